@@ -12,15 +12,14 @@ use ashlar_control::apply::Rejection;
 use ashlar_control::state::CertificateAuthority;
 use tokio::io::AsyncBufReadExt as _;
 use tokio::sync::mpsc;
-use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tonic::Status;
 
 use crate::connection_limits::ConnectionClass;
-use crate::data_links::{self, Link};
+use crate::data_links::{self, Link, SecretLog};
 use crate::leader::raft_error_status;
 use crate::listener::Connection;
-use crate::pki::{ALPN_LINK, ALPN_MEMBER, generate_ca};
+use crate::pki::{ALPN_LINK, ALPN_LINK_LEGACY, ALPN_MEMBER, generate_ca};
 use crate::plane::ControlPlane;
 
 /// Timeout for each step of the connection handshake.
@@ -51,15 +50,15 @@ pub async fn accept_tls(
         tokio::spawn(async move {
             // A node outside a cluster has no certificate.
             let Some(config) = plane.pki.server() else { return };
-            let handshake =
-                tokio::time::timeout(HANDSHAKE_MAX, TlsAcceptor::from(config).accept(connection)).await;
+            let (acceptor, secrets) = SecretLog::acceptor(&config);
+            let handshake = tokio::time::timeout(HANDSHAKE_MAX, acceptor.accept(connection)).await;
             let mut stream = match handshake {
                 Ok(Ok(stream)) => stream,
                 Ok(Err(error)) => return tracing::debug!(%error, "TLS handshake failed"),
                 Err(_) => return,
             };
             let (_, session) = stream.get_ref();
-            let is_data_link = session.alpn_protocol() == Some(ALPN_LINK);
+            let is_data_link = matches!(session.alpn_protocol(), Some(ALPN_LINK | ALPN_LINK_LEGACY));
             let is_member = is_data_link || session.alpn_protocol() == Some(ALPN_MEMBER);
             let presented = session.peer_certificates().map(|presented| plane.pki.is_member(presented));
             // Joining nodes may omit the certificate; data links may not.
@@ -80,7 +79,9 @@ pub async fn accept_tls(
             }
             // Sending fails only if the handler has shut down.
             if is_data_link {
-                if let Ok(Ok(link)) = tokio::time::timeout(HANDSHAKE_MAX, data_links::accept(stream)).await {
+                if let Ok(Ok(link)) =
+                    tokio::time::timeout(HANDSHAKE_MAX, data_links::accept(stream, &secrets)).await
+                {
                     drop(routes.links.send(link).await);
                 }
             } else {

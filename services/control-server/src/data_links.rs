@@ -1,23 +1,31 @@
 //! Handshake for connections between data cores. They share the cluster port and are recognized by ALPN or by their
 //! preamble.
 //!
-//! Both nodes authenticate with mutual TLS and export keys from the session. The socket then moves to a data core,
-//! which encrypts its own frames with those keys (decision 18). Encryption can be disabled on a trusted network.
+//! Both nodes authenticate with mutual TLS. The socket and the traffic secrets then move to a data core, which continues
+//! the session with its own record layer (decision 43). Encryption can be disabled on a trusted network.
 
+use std::fmt;
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
 
 use ashlar_io::{KEY_BYTES, LinkKeys};
 use ashlar_proto::SERVER_NAME;
+use ashlar_tls::{CipherSuite, KeyLimit, Role, Session, TrafficSecret};
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
-use tokio_rustls::rustls::{ConnectionCommon, Error as TlsError};
+use tokio_rustls::rustls::{
+    self, ClientConfig, Error as TlsError, ExtractedSecrets, KeyLog, PeerIncompatible, ServerConfig,
+};
 use tokio_rustls::server::TlsStream;
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+use zeroize::Zeroizing;
 
 use crate::auth::HANDSHAKE_MAX;
 use crate::connection_limits::{ConnectionClass, ConnectionSlot};
 use crate::listener::Connection;
+use crate::pki::ALPN_LINK_LEGACY;
 use crate::plane::ControlPlane;
 
 /// The encryption policy for replication traffic.
@@ -43,7 +51,7 @@ pub struct Link {
     /// Identifies the source. Connections with equal keys must be served by the same core.
     pub connection_key: u16,
     /// Encryption keys, or `None` for plaintext.
-    pub keys: Option<LinkKeys>,
+    pub keys: Option<LinkEncryption>,
     /// The listener slot, to be held until the connection closes.
     pub slot: ConnectionSlot,
 }
@@ -71,16 +79,81 @@ pub(crate) fn is_preamble_prefix(bytes: &[u8]) -> bool {
 /// Sent by the server once it has consumed the whole handshake.
 const READY: u8 = b'.';
 
-/// The TLS exporter label (RFC 5705).
-const EXPORTER_LABEL: &[u8] = b"EXPORTER-ashlar-link";
+/// How an authenticated link is encrypted, as negotiated by ALPN.
+#[derive(Debug)]
+pub enum LinkEncryption {
+    /// TLS records.
+    Tls(Session),
+    /// The records of version 0.3, during a rolling upgrade.
+    Legacy(LinkKeys),
+}
 
-/// Exports the link keys: client-to-server first, then server-to-client.
-fn export_keys<T>(session: &ConnectionCommon<T>) -> Result<[[u8; KEY_BYTES]; 2], TlsError> {
-    let both = session.export_keying_material([0; 2 * KEY_BYTES], EXPORTER_LABEL, None)?;
-    let (mut first, mut second) = ([0; KEY_BYTES], [0; KEY_BYTES]);
-    first.copy_from_slice(&both[..KEY_BYTES]);
-    second.copy_from_slice(&both[KEY_BYTES..]);
-    Ok([first, second])
+/// Collects the traffic secrets of one connection. rustls's secret extraction yields only the keys derived from them,
+/// which are not enough for a KeyUpdate.
+#[derive(Default)]
+pub(crate) struct SecretLog {
+    client: Mutex<Zeroizing<Vec<u8>>>,
+    server: Mutex<Zeroizing<Vec<u8>>>,
+}
+
+impl fmt::Debug for SecretLog {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SecretLog").finish_non_exhaustive()
+    }
+}
+
+impl KeyLog for SecretLog {
+    fn log(&self, label: &str, _client_random: &[u8], secret: &[u8]) {
+        match label {
+            "CLIENT_TRAFFIC_SECRET_0" => self.client.lock().extend_from_slice(secret),
+            "SERVER_TRAFFIC_SECRET_0" => self.server.lock().extend_from_slice(secret),
+            _ => {}
+        }
+    }
+}
+
+impl SecretLog {
+    /// Returns an acceptor for one connection that may turn out to be a data link, and the log of its secrets.
+    pub(crate) fn acceptor(config: &ServerConfig) -> (TlsAcceptor, Arc<Self>) {
+        let (mut config, log) = (config.clone(), Arc::<Self>::default());
+        (config.key_log, config.enable_secret_extraction) = (Arc::<Self>::clone(&log), true);
+        (Arc::new(config).into(), log)
+    }
+
+    fn connector(config: &ClientConfig) -> (TlsConnector, Arc<Self>) {
+        let (mut config, log) = (config.clone(), Arc::<Self>::default());
+        (config.key_log, config.enable_secret_extraction) = (Arc::<Self>::clone(&log), true);
+        (Arc::new(config).into(), log)
+    }
+
+    /// Ends rustls's part in a connection and returns what a data core needs to continue it.
+    fn extract(&self, connection: rustls::Connection) -> Result<LinkEncryption, TlsError> {
+        let role = match connection {
+            rustls::Connection::Client(_) => Role::Client,
+            rustls::Connection::Server(_) => Role::Server,
+        };
+        if connection.alpn_protocol() == Some(ALPN_LINK_LEGACY) {
+            return export_legacy_keys(&connection, role).map(LinkEncryption::Legacy);
+        }
+        let suite =
+            connection.negotiated_cipher_suite().and_then(|suite| CipherSuite::from_id(suite.suite().into()));
+        let suite = suite.ok_or(PeerIncompatible::NoCipherSuitesInCommon)?;
+        let ExtractedSecrets { tx: (sent, _), rx: (received, _) } = connection.dangerous_extract_secrets()?;
+        let (by_client, by_server) = if role == Role::Client { (sent, received) } else { (received, sent) };
+        let client = TrafficSecret::new(&self.client.lock(), by_client);
+        let server = TrafficSecret::new(&self.server.lock(), by_server);
+        Ok(LinkEncryption::Tls(Session { role, suite, client, server, key_limit: KeyLimit::STANDARD }))
+    }
+}
+
+/// Exports the keys that version 0.3 uses (RFC 5705): client-to-server first, then server-to-client.
+fn export_legacy_keys(connection: &rustls::Connection, role: Role) -> Result<LinkKeys, TlsError> {
+    let mut keys = [[0; KEY_BYTES]; 2];
+    connection.export_keying_material(keys.as_flattened_mut(), b"EXPORTER-ashlar-link", None)?;
+    if role == Role::Server {
+        keys.reverse();
+    }
+    Ok(LinkKeys { sent: keys[0], received: keys[1] })
 }
 
 /// Detaches a socket from tokio for use by a data core.
@@ -99,7 +172,7 @@ pub async fn connect(
     plane: &ControlPlane,
     address: SocketAddr,
     connection_key: u16,
-) -> io::Result<(TcpStream, LinkKeys)> {
+) -> io::Result<(TcpStream, LinkEncryption)> {
     let connecting = async {
         let unknown =
             || io::Error::new(ErrorKind::NotConnected, "this node does not have the cluster CA yet");
@@ -107,19 +180,19 @@ pub async fn connect(
         let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
         let stream = tokio::net::TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
-        let mut stream = TlsConnector::from(config).connect(name, stream).await?;
+        let (connector, secrets) = SecretLog::connector(&config);
+        let mut stream = connector.connect(name, stream).await?;
         stream.write_all(&preamble(connection_key)).await?;
         stream.flush().await?;
         stream.read_exact(&mut [0]).await?;
         let (stream, session) = stream.into_inner();
-        let [sent, received] = export_keys(&session).map_err(io::Error::other)?;
-        Ok((detach(stream)?, LinkKeys { sent, received }))
+        Ok((detach(stream)?, secrets.extract(session.into()).map_err(io::Error::other)?))
     };
     tokio::time::timeout(HANDSHAKE_MAX, connecting).await.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
 }
 
 /// Accepts a data link on an authenticated TLS connection.
-pub(crate) async fn accept(mut stream: TlsStream<Connection>) -> io::Result<Link> {
+pub(crate) async fn accept(mut stream: TlsStream<Connection>, secrets: &SecretLog) -> io::Result<Link> {
     let mut preamble = [0; PREAMBLE_BYTES];
     stream.read_exact(&mut preamble).await?;
     let connection_key = parse_preamble(&preamble).ok_or(ErrorKind::InvalidData)?;
@@ -127,9 +200,9 @@ pub(crate) async fn accept(mut stream: TlsStream<Connection>) -> io::Result<Link
     stream.write_all(&[READY]).await?;
     stream.flush().await?;
     let (connection, session) = stream.into_inner();
-    let [received, sent] = export_keys(&session).map_err(io::Error::other)?;
+    let keys = secrets.extract(session.into()).map_err(io::Error::other)?;
     let (stream, slot) = connection.into_parts();
-    Ok(Link { stream: detach(stream)?, connection_key, keys: Some(LinkKeys { sent, received }), slot })
+    Ok(Link { stream: detach(stream)?, connection_key, keys: Some(keys), slot })
 }
 
 /// Accepts a plaintext data link and consumes its preamble.

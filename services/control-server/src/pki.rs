@@ -39,7 +39,9 @@ use crate::plane::ControlPlane;
 /// ALPN protocols (RFC 7301) for API clients, members and data links.
 const ALPN_CLIENT: &[u8] = b"h2";
 pub(crate) const ALPN_MEMBER: &[u8] = b"ashlar-member/1";
-pub(crate) const ALPN_LINK: &[u8] = b"ashlar-link/1";
+pub(crate) const ALPN_LINK: &[u8] = b"ashlar-link/2";
+/// Data links of version 0.3, which do not use TLS records after the handshake.
+pub(crate) const ALPN_LINK_LEGACY: &[u8] = b"ashlar-link/1";
 
 /// Renewal interval and validity of node certificates. The margin allows for client clock skew.
 const RENEW_AFTER: Duration = Duration::from_hours(24);
@@ -238,14 +240,14 @@ fn issue_certificate(StoredCa { cluster, ca }: &StoredCa) -> Result<TlsConfigs, 
         ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&version::TLS13])?;
     let server = server.with_client_cert_verifier(Arc::<Verifier>::clone(&verifier));
     let mut server = server.with_single_cert(all.clone(), key.clone_key())?;
-    server.alpn_protocols = vec![ALPN_CLIENT.to_vec(), ALPN_MEMBER.to_vec(), ALPN_LINK.to_vec()];
+    server.alpn_protocols = [ALPN_CLIENT, ALPN_MEMBER, ALPN_LINK, ALPN_LINK_LEGACY].map(Vec::from).into();
     let client =
         ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&version::TLS13])?;
     let client = client.dangerous().with_custom_certificate_verifier(verifier);
     let mut client = client.with_client_auth_cert(all, key)?;
     client.alpn_protocols = vec![ALPN_MEMBER.to_vec()];
     let mut link = client.clone();
-    link.alpn_protocols = vec![ALPN_LINK.to_vec()];
+    link.alpn_protocols = vec![ALPN_LINK.to_vec(), ALPN_LINK_LEGACY.to_vec()];
     Ok(TlsConfigs { server: Arc::new(server), client: Arc::new(client), link: Arc::new(link) })
 }
 

@@ -13,7 +13,7 @@
 //! | `call`, `remote` | calls between cores; wakeups and closures from other threads |
 //! | [`numa`] | NUMA nodes of CPUs, devices and network interfaces |
 //! | [`buffer`], `frozen` | aligned, registered buffers; immutable shared buffers |
-//! | [`file`], [`net`] | files, block devices, TCP |
+//! | [`file`], [`net`] | files, block devices, TCP, TLS |
 //! | [`world`] | implementations of the storage engine's I/O traits |
 //! | [`sync`], [`timer`], [`clock`] | task synchronization and time |
 //! | [`latency`], [`stages`], [`trace`], [`allocations`] | latency histograms, write tracing, allocation counts |

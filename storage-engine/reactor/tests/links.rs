@@ -6,10 +6,11 @@ use std::time::Duration;
 use std::io::Write;
 
 use ashlar_io::{Dial, KEY_BYTES, Link, LinkKeys, World};
-use ashlar_reactor::net::{Listener, Stream, StreamOptions};
+use ashlar_reactor::net::{Gather, Listener, MaybeTlsStream, Stream, StreamOptions};
 use ashlar_reactor::sync::first;
 use ashlar_reactor::world::{ReactorWorld, TcpDialer, TcpLink};
-use ashlar_reactor::{Cores, CoresConfig};
+use ashlar_reactor::{Cores, CoresConfig, IoBuf};
+use ashlar_tls::{CipherSuite, HEADER_BYTES, KeyLimit, Role, Session, TRAILER_BYTES, TrafficSecret};
 
 const DRAIN: Duration = Duration::from_secs(20);
 
@@ -29,15 +30,36 @@ async fn pair(mut listener: Listener) -> (TcpLink, TcpLink) {
     (client, TcpLink::new(listener.accept().await.expect("accept")))
 }
 
+/// Returns one side of a session whose keys are updated after every MiB.
+fn session(role: Role) -> Session {
+    let [client, server] = [1, 2].map(|byte| TrafficSecret::new(&[byte; 48], 0));
+    Session { role, suite: CipherSuite::Aes256GcmSha384, client, server, key_limit: KeyLimit(1 << 16) }
+}
+
+async fn streams(mut listener: Listener) -> (Stream, Stream) {
+    let client = Stream::connect(&listener.local_address(), StreamOptions::default()).await;
+    (client.expect("connect"), listener.accept().await.expect("accept"))
+}
+
 /// Returns both ends of an encrypted link.
-async fn encrypted_pair(mut listener: Listener) -> (TcpLink, TcpLink) {
-    let (client_key, server_key) = ([1; KEY_BYTES], [2; KEY_BYTES]);
-    let stream = Stream::connect(&listener.local_address(), StreamOptions::default()).await;
-    let client =
-        TcpLink::encrypted(stream.expect("connect"), &LinkKeys { sent: client_key, received: server_key });
-    let stream = listener.accept().await.expect("accept");
-    let server = TcpLink::encrypted(stream, &LinkKeys { sent: server_key, received: client_key });
-    (client.expect("initialize cipher"), server.expect("initialize cipher"))
+async fn encrypted_pair(listener: Listener) -> (TcpLink, TcpLink) {
+    let (client, server) = streams(listener).await;
+    let link = |stream, role| TcpLink::encrypted(stream, session(role)).expect("derive keys");
+    (link(client, Role::Client), link(server, Role::Server))
+}
+
+async fn legacy_pair(listener: Listener) -> (TcpLink, TcpLink) {
+    let (client, server) = streams(listener).await;
+    let link = |stream, sent, received| {
+        let keys = LinkKeys { sent: [sent; KEY_BYTES], received: [received; KEY_BYTES] };
+        TcpLink::legacy_encrypted(stream, &keys).expect("initialize cipher")
+    };
+    (link(client, 1, 2), link(server, 2, 1))
+}
+
+#[test]
+fn messages_with_legacy_encryption_arrive_intact_and_in_order() {
+    check_delivery(legacy_pair);
 }
 
 #[test]
@@ -137,8 +159,8 @@ fn sender_waits_while_the_batch_is_full() {
 
 #[test]
 fn messages_queued_together_share_one_record() {
-    let content_bytes = 10 * MESSAGE_BYTES as u32;
-    assert_eq!(encrypted_wire_bytes(10)[..4], content_bytes.to_le_bytes());
+    let [high, low] = ((3 * MESSAGE_BYTES + TRAILER_BYTES) as u16).to_be_bytes();
+    assert_eq!(encrypted_wire_bytes(3)[..HEADER_BYTES], [23, 3, 3, high, low]);
 }
 
 /// Size of a message of [`encrypted_wire_bytes`]: two lengths, the header and one block.
@@ -147,11 +169,9 @@ const MESSAGE_BYTES: usize = 8 + 6 + 4096;
 /// Returns the wire bytes of `count` encrypted messages.
 fn encrypted_wire_bytes(count: usize) -> Vec<u8> {
     let (sender, receiver) = std::sync::mpsc::channel();
-    run(async move |mut listener| {
-        let stream = Stream::connect(&listener.local_address(), StreamOptions::default()).await;
-        let keys = LinkKeys { sent: [1; KEY_BYTES], received: [2; KEY_BYTES] };
-        let client = TcpLink::encrypted(stream.expect("connect"), &keys).expect("initialize cipher");
-        let server = listener.accept().await.expect("accept");
+    run(async move |listener| {
+        let (client, server) = streams(listener).await;
+        let client = TcpLink::encrypted(client, session(Role::Client)).expect("derive keys");
         let mut block = ReactorWorld.spare_buffer(1);
         block.fill(b's');
         let block = block.freeze();
@@ -160,8 +180,7 @@ fn encrypted_wire_bytes(count: usize) -> Vec<u8> {
             ashlar_reactor::sync::yield_now().await;
         }
         let mut seen = Vec::new();
-        // Record length, content and tag.
-        while seen.len() < 4 + count * MESSAGE_BYTES + 16 {
+        while seen.len() < HEADER_BYTES + count * MESSAGE_BYTES + TRAILER_BYTES {
             seen.extend_from_slice(&server.receive().await.expect("receive").expect("stream is open"));
         }
         sender.send(seen).expect("send result");
@@ -177,9 +196,8 @@ fn decrypt_header(bytes: Vec<u8>) -> Result<Vec<u8>, String> {
         std::thread::spawn(move || {
             TcpStream::connect(address).and_then(|mut stream| stream.write_all(&bytes))
         });
-        let keys = LinkKeys { sent: [2; KEY_BYTES], received: [1; KEY_BYTES] };
         let stream = listener.accept().await.expect("accept");
-        let link = TcpLink::encrypted(stream, &keys).expect("initialize cipher");
+        let link = TcpLink::encrypted(stream, session(Role::Server)).expect("derive keys");
         let mut header = Vec::new();
         let first = link.receive(&mut header).await.map(|_| header).map_err(|error| error.0);
         // A replayed message must be rejected.
@@ -194,11 +212,43 @@ fn encryption_hides_content_and_detects_tampering() {
     let sent = encrypted_wire_bytes(1);
     assert!(!sent.windows(6).any(|window| window == b"secret" || window == b"ssssss"));
     assert_eq!(decrypt_header([&sent[..], &sent].concat()), Ok(b"secret".to_vec()));
-    let stripped = [&[14, 0, 0, 0], &sent[4..4 + 14], &sent[4 + MESSAGE_BYTES..]].concat();
+    let stripped =
+        [&[23, 3, 3, 0, 31], &sent[HEADER_BYTES..][..14], &sent[HEADER_BYTES + MESSAGE_BYTES..]].concat();
     let mut flipped = sent;
     flipped[2000] ^= 1;
     for forged in [stripped, flipped] {
         assert!(decrypt_header(forged).is_err_and(|error| error.contains("authentication failed")));
+    }
+}
+
+#[test]
+fn tls_stream_delivers_a_gather_list_whatever_the_size_of_the_receives() {
+    for (limit, len) in [(3, 20_000), (5000, 200_000), (usize::MAX, 3 << 20)] {
+        run(async move |listener| {
+            let (client, server) = streams(listener).await;
+            let client = MaybeTlsStream::encrypted(client, session(Role::Client)).expect("derive keys");
+            let server = MaybeTlsStream::encrypted(server, session(Role::Server)).expect("derive keys");
+            let mut payload = IoBuf::heap(len);
+            payload.iter_mut().enumerate().for_each(|(index, byte)| *byte = (index % 251) as u8);
+            let expected = [b"head", &payload[..], &[0; 100]].concat();
+            let mut gather = Box::<Gather>::default();
+            gather.header(4).expect("append to gather").copy_from_slice(b"head");
+            gather.buffer(payload, 0..len).expect("append to gather");
+            assert!(gather.zeroes(100));
+            ashlar_reactor::spawn(async move {
+                while !gather.is_empty() {
+                    let result;
+                    (result, gather) = client.send(gather).await;
+                    result.expect("send");
+                }
+                client.shut_down_write();
+            });
+            let mut received = Vec::new();
+            while let Some(bytes) = server.receive_at_most(limit).await.expect("receive") {
+                received.extend_from_slice(&bytes);
+            }
+            assert!(received == expected, "received {} of {} bytes", received.len(), expected.len());
+        });
     }
 }
 

@@ -10,7 +10,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("ashlar-auth", &["ashlar-nvme"]),
     ("ashlar-proto", &[]),
     ("ashlar-io", &[]),
-    ("ashlar-reactor", &["ashlar-io"]),
+    ("ashlar-tls", &[]),
+    ("ashlar-reactor", &["ashlar-io", "ashlar-tls"]),
     ("ashlar-store", &["ashlar-io"]),
     ("ashlar-replication", &["ashlar-io", "ashlar-store"]),
     ("ashlar-volume", &["ashlar-io", "ashlar-store", "ashlar-replication"]),
@@ -26,7 +27,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("ashlar-telemetry", &["ashlar-proto"]),
     ("ashlar-control", &["ashlar-nvme", "ashlar-proto"]),
     ("ashlar-control-store", &["ashlar-control"]),
-    ("ashlar-control-server", &["ashlar-control", "ashlar-io", "ashlar-proto", "ashlar-telemetry"]),
+    (
+        "ashlar-control-server",
+        &["ashlar-control", "ashlar-io", "ashlar-proto", "ashlar-telemetry", "ashlar-tls"],
+    ),
     (
         "ashlar-api",
         &[

@@ -9,8 +9,8 @@ use std::rc::Rc;
 use std::sync::{Arc, OnceLock, Weak};
 
 use ashlar_control_server::ControlPlane;
-use ashlar_control_server::data_links::{self, LinkSecurity};
-use ashlar_io::{Dial, LinkError, LinkKeys};
+use ashlar_control_server::data_links::{self, LinkEncryption, LinkSecurity};
+use ashlar_io::{Dial, LinkError};
 use ashlar_reactor::IoBuf;
 use ashlar_reactor::net::{Gather, Stream, StreamOptions};
 use ashlar_reactor::world::TcpLink;
@@ -49,11 +49,14 @@ impl PeerConnector {
 }
 
 /// Moves an established connection to the calling data core.
-pub(crate) fn accept_link(socket: OwnedFd, keys: Option<LinkKeys>) -> io::Result<TcpLink> {
+pub(crate) fn accept_link(socket: OwnedFd, keys: Option<LinkEncryption>) -> io::Result<TcpLink> {
     let stream = Stream::from_fd(socket);
     stream.set_options(StreamOptions::default())?;
     match keys {
-        Some(keys) => TcpLink::encrypted(stream, &keys).map_err(io::Error::other),
+        Some(LinkEncryption::Tls(session)) => TcpLink::encrypted(stream, session).map_err(io::Error::other),
+        Some(LinkEncryption::Legacy(keys)) => {
+            TcpLink::legacy_encrypted(stream, &keys).map_err(io::Error::other)
+        }
         None => Ok(TcpLink::new(stream)),
     }
 }

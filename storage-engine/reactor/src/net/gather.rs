@@ -177,6 +177,22 @@ impl Gather {
         }
     }
 
+    /// Moves the next unsent bytes into `destination`, as far as both reach.
+    pub(crate) fn read(&mut self, destination: &mut [u8]) {
+        let mut filled = 0;
+        for segment in &self.segments[self.sent..] {
+            if filled == destination.len() {
+                break;
+            }
+            let len = segment.iov_len.min(destination.len() - filled);
+            // SAFETY: segments point into the headers, kept buffers or `ZEROES`, none of which is borrowed mutably.
+            let bytes = unsafe { std::slice::from_raw_parts(segment.iov_base.cast::<u8>(), len) };
+            destination[filled..filled + len].copy_from_slice(bytes);
+            filled += len;
+        }
+        self.advance(filled);
+    }
+
     /// Discards all segments and releases their buffers.
     pub fn clear(&mut self) {
         self.segments.clear();

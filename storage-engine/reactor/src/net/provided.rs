@@ -170,6 +170,26 @@ impl ReceivedBuf {
         Some(Self { shared: Rc::clone(&self.shared), index: self.index, start: self.start + start, len })
     }
 
+    /// Inserts `prefix` before these bytes and returns both for modification. Returns `None` if they do not fit or the
+    /// buffer has another reference.
+    pub(crate) fn prepend(&mut self, prefix: &[u8]) -> Option<&mut [u8]> {
+        let len = prefix.len() + self.len;
+        if self.references().get() != 1 || self.start + len > PROVIDED_BUFFER_BYTES {
+            return None;
+        }
+        // SAFETY: the range is within the buffer, whose memory is initialized. The buffer is not offered to the kernel,
+        // and its only reference is borrowed mutably for as long as the slice lives.
+        let bytes = unsafe {
+            slice::from_raw_parts_mut(self.shared.address(self.index).as_ptr().add(self.start), len)
+        };
+        if !prefix.is_empty() {
+            bytes.copy_within(..self.len, prefix.len());
+            bytes[..prefix.len()].copy_from_slice(prefix);
+        }
+        self.len = len;
+        Some(bytes)
+    }
+
     #[inline]
     fn references(&self) -> &Cell<usize> {
         &self.shared.references[usize::from(self.index)]

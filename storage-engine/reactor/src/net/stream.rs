@@ -174,8 +174,27 @@ impl Stream {
         (completion.value().map(|received| received as usize), buffer)
     }
 
+    /// Sends what fits in the socket's buffer right now, and ignores errors.
+    pub(crate) fn try_send(&self, bytes: &[u8]) {
+        let _ = self.socket().send_with_flags(bytes, libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL);
+    }
+
+    /// Sends all of `buffer[..len]`.
+    pub(crate) async fn send_all(&self, mut buffer: IoBuf, len: usize) -> (io::Result<()>, IoBuf) {
+        let mut sent = 0;
+        while sent < len {
+            let result;
+            (result, buffer) = self.send_range(buffer, sent..len).await;
+            match result {
+                Ok(bytes) => sent += bytes,
+                Err(error) => return (Err(error), buffer),
+            }
+        }
+        (Ok(()), buffer)
+    }
+
     /// Sends some or all of `buffer[range]` and returns the number of bytes sent.
-    pub(crate) async fn send_range(&self, buffer: IoBuf, range: Range<usize>) -> (io::Result<usize>, IoBuf) {
+    async fn send_range(&self, buffer: IoBuf, range: Range<usize>) -> (io::Result<usize>, IoBuf) {
         // SAFETY: the bytes belong to the buffer, which the operation owns; moving an `IoBuf` does not move them.
         let op = unsafe {
             Op::submit((buffer, Rc::clone(&self.fd)), no_cleanup, |(buffer, fd)| {

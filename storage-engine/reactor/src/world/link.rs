@@ -8,9 +8,11 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 
 use ashlar_io::{BLOCK_BYTES, Dial, Link, LinkError, LinkKeys, World};
+use ashlar_tls::{Decryptor, Encryptor, Session};
 
 use super::ReactorWorld;
-use super::encryption::Protection;
+use super::framing::{Framing, tls_error};
+use super::legacy_cipher::LegacyCipher;
 use super::records::{RecordReader, RecordWriter, broken};
 use crate::buffer::IoBuf;
 use crate::frozen::FrozenBuf;
@@ -39,19 +41,28 @@ impl std::fmt::Debug for TcpLink {
 impl TcpLink {
     /// Creates an unencrypted link from a connected stream.
     pub fn new(stream: Stream) -> Self {
-        Self::with_protection(stream, Protection::Checksum, Protection::Checksum)
+        Self::with_framing(stream, Framing::Checksum, Framing::Checksum)
     }
 
-    /// Creates an encrypted, authenticated link from a connected stream.
+    /// Creates a link that continues a TLS session on its stream.
+    ///
+    /// # Errors
+    /// If the session's secrets are invalid.
+    pub fn encrypted(stream: Stream, session: Session) -> Result<Self, LinkError> {
+        let (sent, received) = session.into_halves().map_err(tls_error)?;
+        Ok(Self::with_framing(stream, Framing::Tls(Box::new(sent)), Framing::Tls(Box::new(received))))
+    }
+
+    /// Creates an encrypted link to a node of version 0.3.
     ///
     /// # Errors
     /// If the cipher cannot be initialized.
-    pub fn encrypted(stream: Stream, keys: &LinkKeys) -> Result<Self, LinkError> {
-        let (sent, received) = (Protection::encryption(&keys.sent)?, Protection::encryption(&keys.received)?);
-        Ok(Self::with_protection(stream, sent, received))
+    pub fn legacy_encrypted(stream: Stream, keys: &LinkKeys) -> Result<Self, LinkError> {
+        let (sent, received) = (LegacyCipher::new(&keys.sent)?, LegacyCipher::new(&keys.received)?);
+        Ok(Self::with_framing(stream, Framing::Legacy(sent), Framing::Legacy(received)))
     }
 
-    fn with_protection(stream: Stream, sent: Protection, received: Protection) -> Self {
+    fn with_framing(stream: Stream, sent: Framing<Encryptor>, received: Framing<Decryptor>) -> Self {
         Self {
             writer: RecordWriter::new(stream.clone(), sent),
             reader: Cell::new(Some(Box::new(RecordReader::new(stream, received)))),

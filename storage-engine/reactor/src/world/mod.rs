@@ -13,7 +13,8 @@
 //! | `metrics` | disk latency and error counters |
 //! | `link` | connections to other nodes |
 //! | `records` | the batched, protected byte stream under a link |
-//! | `encryption` | encryption and checksums of records |
+//! | `framing` | record formats: TLS, or a checksum |
+//! | `legacy_cipher` | the encryption of version 0.3, for rolling upgrades |
 
 mod any;
 mod atomicity;
@@ -22,7 +23,8 @@ mod blank;
 mod crc;
 mod device;
 mod disk;
-mod encryption;
+mod framing;
+mod legacy_cipher;
 mod link;
 mod memory;
 mod memory_chunk;

@@ -1,7 +1,6 @@
 //! The record layer between nodes: a protected byte stream over TCP, independent of the messages that it carries.
 //!
-//! A record is a little-endian `u32` content length, the content, and a tag or checksum (see `encryption`). No content
-//! is delivered before its record has been verified.
+//! `framing` defines the record formats. No content is delivered before its record has been verified.
 //!
 //! Everything written during one reactor iteration, or while a send is in flight, forms one batch. A batch is copied
 //! into one buffer, encrypted there in as few records as possible, and sent with one operation. The receiver reads as
@@ -16,16 +15,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::{Instant, LinkError};
+use ashlar_tls::{Decryptor, Encryptor};
 
-use super::encryption::Protection;
+use super::framing::{Framing, Layout, tls_error};
 use crate::buffer::{ALIGNMENT, IoBuf};
 use crate::net::Stream;
 use crate::sync::Notify;
 
-/// Size of a record's length field.
-const LENGTH_BYTES: usize = 4;
-/// Maximum content of a record. Small enough to still be in the CPU cache when it is encrypted or copied out.
-const CONTENT_BYTES_MAX: usize = 64 << 10;
 /// Batch size at which writers wait, and the maximum size of the receive buffer. Larger batches leave the CPU cache.
 const BATCH_BYTES_MAX: usize = 512 << 10;
 /// Time after which a buffer that has stayed mostly empty is replaced by a small one. This happens on its next use,
@@ -65,6 +61,12 @@ impl WireBuffer {
         self.filled = end;
     }
 
+    /// Appends `len` bytes that are filled in later.
+    fn skip(&mut self, len: usize) {
+        self.reserve(self.filled + len);
+        self.filled += len;
+    }
+
     /// Removes the first `len` bytes.
     fn discard(&mut self, len: usize, now: Instant) {
         if self.filled > self.bytes.len() / 8 {
@@ -82,7 +84,8 @@ impl WireBuffer {
 
 /// The records for the next send.
 struct Batch {
-    protection: Protection,
+    framing: Framing<Encryptor>,
+    layout: Layout,
     buffer: WireBuffer,
     /// Content length of the unfinished record at the end of `buffer`, or zero if there is none.
     open_bytes: usize,
@@ -90,18 +93,29 @@ struct Batch {
 
 impl Batch {
     fn write(&mut self, mut bytes: &[u8]) -> Result<(), LinkError> {
+        let content_max = self.layout.content_max;
         while !bytes.is_empty() {
             if self.open_bytes == 0 {
-                self.buffer.append(&[0; LENGTH_BYTES]);
+                self.start_record()?;
             }
-            let (fitting, rest) = bytes.split_at(bytes.len().min(CONTENT_BYTES_MAX - self.open_bytes));
+            let (fitting, rest) = bytes.split_at(bytes.len().min(content_max - self.open_bytes));
             self.buffer.append(fitting);
             self.open_bytes += fitting.len();
-            if self.open_bytes == CONTENT_BYTES_MAX {
+            if self.open_bytes == content_max {
                 self.finish_record()?;
             }
             bytes = rest;
         }
+        Ok(())
+    }
+
+    fn start_record(&mut self) -> Result<(), LinkError> {
+        if let Framing::Tls(encryptor) = &mut self.framing
+            && let Some(update) = encryptor.key_update().map_err(tls_error)?
+        {
+            self.buffer.append(&update);
+        }
+        self.buffer.skip(self.layout.header);
         Ok(())
     }
 
@@ -110,11 +124,9 @@ impl Batch {
         if len == 0 {
             return Ok(());
         }
-        let (start, end) = (buffer.filled - len, buffer.filled + self.protection.trailer_bytes());
-        buffer.reserve(end);
-        buffer.filled = end;
-        buffer.bytes[start - LENGTH_BYTES..start].copy_from_slice(&(len as u32).to_le_bytes());
-        self.protection.protect(&mut buffer.bytes[start..end])
+        let start = buffer.filled - len - self.layout.header;
+        buffer.skip(self.layout.trailer);
+        self.framing.protect(&mut buffer.bytes[start..buffer.filled])
     }
 }
 
@@ -130,10 +142,11 @@ pub(super) struct RecordWriter {
 }
 
 impl RecordWriter {
-    pub(super) fn new(stream: Stream, protection: Protection) -> Rc<Self> {
+    pub(super) fn new(stream: Stream, framing: Framing<Encryptor>) -> Rc<Self> {
+        let layout = framing.layout();
         Rc::new(Self {
             stream,
-            batch: RefCell::new(Batch { protection, buffer: WireBuffer::new(), open_bytes: 0 }),
+            batch: RefCell::new(Batch { framing, layout, buffer: WireBuffer::new(), open_bytes: 0 }),
             spare: Cell::new(Some(WireBuffer::new())),
             progress: Notify::new(),
             is_broken: Cell::new(false),
@@ -174,13 +187,10 @@ impl RecordWriter {
             self.batch.borrow_mut().finish_record()?;
             std::mem::swap(&mut self.batch.borrow_mut().buffer, &mut buffer);
             self.progress.notify_all();
-            let mut sent = 0;
-            while sent < buffer.filled {
-                let (result, bytes) = self.stream.send_range(buffer.bytes, sent..buffer.filled).await;
-                buffer.bytes = bytes;
-                sent += result.map_err(|error| LinkError(error.to_string()))?;
-            }
-            buffer.discard(sent, crate::now());
+            let (result, bytes) = self.stream.send_all(buffer.bytes, buffer.filled).await;
+            buffer.bytes = bytes;
+            result.map_err(|error| LinkError(error.to_string()))?;
+            buffer.discard(buffer.filled, crate::now());
         }
         self.spare.set(Some(buffer));
         Ok(())
@@ -189,6 +199,13 @@ impl RecordWriter {
     /// Closes the connection in both directions. Unsent bytes are lost.
     pub(super) fn shut_down(&self) {
         self.is_broken.set(true);
+        // An alert can follow only if all earlier records have been sent.
+        if self.spare.take().is_some()
+            && let Batch { framing: Framing::Tls(encryptor), .. } = &mut *self.batch.borrow_mut()
+            && let Some(alert) = encryptor.close()
+        {
+            self.stream.try_send(&alert);
+        }
         self.stream.shut_down();
         self.progress.notify_all();
     }
@@ -197,7 +214,7 @@ impl RecordWriter {
 /// The receiving half of a connection. It buffers at most [`BATCH_BYTES_MAX`], whatever the peer sends.
 pub(super) struct RecordReader {
     stream: Stream,
-    protection: Protection,
+    framing: Framing<Decryptor>,
     /// `None` while a receive is in flight, and after it has failed.
     buffer: Option<WireBuffer>,
     /// The verified content in `buffer` that has not been read yet.
@@ -207,8 +224,8 @@ pub(super) struct RecordReader {
 }
 
 impl RecordReader {
-    pub(super) fn new(stream: Stream, protection: Protection) -> Self {
-        Self { stream, protection, buffer: Some(WireBuffer::new()), content: 0..0, next_record: 0 }
+    pub(super) fn new(stream: Stream, framing: Framing<Decryptor>) -> Self {
+        Self { stream, framing, buffer: Some(WireBuffer::new()), content: 0..0, next_record: 0 }
     }
 
     /// Fills `destination`. End of stream is an error. After an error or cancellation, the reader must be dropped.
@@ -231,16 +248,12 @@ impl RecordReader {
     /// Makes the next record's content readable. Returns `false` if the record has not fully arrived.
     fn verify_next_record(&mut self) -> Result<bool, LinkError> {
         let buffer = self.buffer.as_mut().ok_or_else(broken)?;
-        let unverified = &mut buffer.bytes[self.next_record..buffer.filled];
-        let Some((len, rest)) = unverified.split_first_chunk_mut() else { return Ok(false) };
-        let len = u32::from_le_bytes(*len) as usize;
-        if !(1..=CONTENT_BYTES_MAX).contains(&len) {
-            return Err(LinkError(format!("invalid record length: {len} bytes")));
-        }
-        let Some(record) = rest.get_mut(..len + self.protection.trailer_bytes()) else { return Ok(false) };
-        self.protection.verify(record)?;
-        let start = self.next_record + LENGTH_BYTES;
-        (self.content, self.next_record) = (start..start + len, start + record.len());
+        let start = self.next_record;
+        let Some(record) = self.framing.verify(&mut buffer.bytes[start..buffer.filled])? else {
+            return Ok(false);
+        };
+        self.content = start + record.content.start..start + record.content.end;
+        self.next_record += record.len;
         Ok(true)
     }
 
