@@ -12,7 +12,7 @@ use ashlar_control_server::ControlPlane;
 use ashlar_control_server::data_links::{self, LinkEncryption, LinkSecurity};
 use ashlar_io::{Dial, LinkError};
 use ashlar_reactor::IoBuf;
-use ashlar_reactor::net::{Gather, Stream, StreamOptions};
+use ashlar_reactor::net::{Stream, StreamOptions};
 use ashlar_reactor::world::TcpLink;
 use ashlar_volume::ConnectionKey;
 use tokio::runtime::Handle;
@@ -63,16 +63,7 @@ pub(crate) fn accept_link(socket: OwnedFd, keys: Option<LinkEncryption>) -> io::
 
 async fn connect_plaintext(address: SocketAddr, key: ConnectionKey) -> io::Result<TcpLink> {
     let stream = Stream::connect(&address, StreamOptions::default()).await?;
-    let preamble = data_links::preamble(key.0);
-    let mut gather = Box::new(Gather::new());
-    if let Some(space) = gather.header(preamble.len()) {
-        space.copy_from_slice(&preamble);
-    }
-    while !gather.is_empty() {
-        let (sent, back) = stream.send(gather).await;
-        gather = back;
-        sent?;
-    }
+    stream.send_bytes(&data_links::preamble(key.0)).await?;
     Ok(TcpLink::new(stream))
 }
 

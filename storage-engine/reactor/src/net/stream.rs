@@ -179,6 +179,13 @@ impl Stream {
         let _ = self.socket().send_with_flags(bytes, libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL);
     }
 
+    /// Sends a copy of `bytes`. For handshakes.
+    pub async fn send_bytes(&self, bytes: &[u8]) -> io::Result<()> {
+        let mut buffer = IoBuf::heap(bytes.len());
+        buffer.copy_from_slice(bytes);
+        self.send_all(buffer, bytes.len()).await.0
+    }
+
     /// Sends all of `buffer[..len]`.
     pub(crate) async fn send_all(&self, mut buffer: IoBuf, len: usize) -> (io::Result<()>, IoBuf) {
         let mut sent = 0;

@@ -27,6 +27,21 @@ fn invalid_data(error: TlsError) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, error)
 }
 
+impl Stream {
+    /// Completes the TLS record that starts with the bytes in `record`, and receives nothing beyond it. For handshakes.
+    pub async fn receive_tls_record(&self, mut record: Vec<u8>) -> io::Result<Vec<u8>> {
+        loop {
+            let len = record_bytes(&record).map_err(invalid_data)?.unwrap_or(HEADER_BYTES);
+            if record.len() >= len {
+                return Ok(record);
+            }
+            let received = self.receive_at_most(len - record.len()).await?;
+            let closed = || io::Error::new(ErrorKind::UnexpectedEof, TlsError::Closed);
+            record.extend_from_slice(&received.ok_or_else(closed)?);
+        }
+    }
+}
+
 /// A connection on one core, with or without TLS. At most one send and one receive may be in progress.
 #[derive(Debug)]
 pub struct MaybeTlsStream {
