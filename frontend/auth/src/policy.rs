@@ -51,6 +51,8 @@ pub struct SecurityPolicy {
 pub struct Credentials {
     /// The host key of the last successful DH-HMAC-CHAP transaction.
     pub dhchap: Option<DhchapKey>,
+    /// The key of the TLS handshake.
+    pub tls: Option<TlsKey>,
 }
 
 impl Credentials {
@@ -66,6 +68,9 @@ pub enum Violation {
     /// The connection must use TLS.
     #[error("TLS is required")]
     TlsRequired,
+    /// The connection was established with a TLS key that is no longer valid.
+    #[error("the TLS key was removed")]
+    TlsKeyRemoved,
     /// The host must authenticate, but cannot.
     #[error("authentication is required, but the host has no DH-HMAC-CHAP key")]
     NoKey,
@@ -80,14 +85,25 @@ impl SecurityPolicy {
         self.hosts.get(host).map_or(&[], |keys| &keys.dhchap)
     }
 
+    /// Returns the TLS keys of `host`, the current one first.
+    pub fn tls_keys(&self, host: &Nqn) -> &[TlsKey] {
+        self.hosts.get(host).map_or(&[], |keys| &keys.tls)
+    }
+
+    /// Returns whether `host` must use TLS.
+    pub fn requires_tls(&self, host: &Nqn) -> bool {
+        self.tls == Requirement::Required || !self.tls_keys(host).is_empty()
+    }
+
     /// Checks whether a connection of `host` may run commands.
     ///
     /// # Errors
     /// Returns [`Violation::NotAuthenticated`] only if a DH-HMAC-CHAP transaction can satisfy the policy.
     pub fn check(&self, host: &Nqn, credentials: &Credentials) -> Result<(), Violation> {
-        let has_tls_key = self.hosts.get(host).is_some_and(|keys| !keys.tls.is_empty());
-        if self.tls == Requirement::Required || has_tls_key {
-            return Err(Violation::TlsRequired);
+        match &credentials.tls {
+            Some(key) if !self.tls_keys(host).contains(key) => return Err(Violation::TlsKeyRemoved),
+            None if self.requires_tls(host) => return Err(Violation::TlsRequired),
+            Some(_) | None => {}
         }
         match self.dhchap_keys(host) {
             [] if self.authentication == Requirement::Required => Err(Violation::NoKey),
@@ -107,7 +123,7 @@ mod tests {
         let host = Nqn::parse("nqn.2014-08.org.example:host").expect("parse NQN");
         let [current, previous, other] = [(); 3].map(|()| DhchapKey::generate().expect("generate key"));
         let check = |policy: &SecurityPolicy, key: Option<&DhchapKey>| {
-            policy.check(&host, &Credentials { dhchap: key.cloned() })
+            policy.check(&host, &Credentials { dhchap: key.cloned(), tls: None })
         };
         let mut policy = SecurityPolicy::default();
         assert_eq!(check(&policy, None), Ok(()));

@@ -7,7 +7,7 @@ use super::{Finding, Rule};
 /// chosen explicitly.
 const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("ashlar-nvme", &[]),
-    ("ashlar-auth", &["ashlar-nvme"]),
+    ("ashlar-auth", &["ashlar-nvme", "ashlar-tls"]),
     ("ashlar-proto", &[]),
     ("ashlar-io", &[]),
     ("ashlar-tls", &[]),

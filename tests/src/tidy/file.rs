@@ -14,6 +14,8 @@ const VAGUE_NAMES: &[&str] =
     &["manager", "managers", "helper", "helpers", "util", "utils", "common", "misc", "handler2"];
 /// The only crate with unsafe code.
 const UNSAFE_CRATE: &str = "storage-engine/reactor/";
+/// The only other file with unsafe code: OpenSSL functions that have no safe wrapper.
+const UNSAFE_FILE: &str = "frontend/auth/src/tls/callbacks.rs";
 /// Markers of unfinished work, split so that this file does not match itself.
 const MARKERS: &[&str] =
     &[concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X"), concat!("HA", "CK")];
@@ -186,11 +188,11 @@ fn ignored_tests(source: &Source, report: &mut impl FnMut(Rule, usize, String)) 
 }
 
 fn unsafe_code(source: &Source, report: &mut impl FnMut(Rule, usize, String)) {
-    if source.path().starts_with(UNSAFE_CRATE) {
+    if source.path().starts_with(UNSAFE_CRATE) || source.path() == UNSAFE_FILE {
         return;
     }
     for at in words(source.code(), "unsafe") {
-        let message = format!("unsafe code is only allowed in {UNSAFE_CRATE}");
+        let message = format!("unsafe code is only allowed in {UNSAFE_CRATE} and {UNSAFE_FILE}");
         report(Rule::Unsafe, line_of(source.code(), at), message);
     }
 }

@@ -39,6 +39,15 @@ pub enum Failure {
     /// See [`Violation::TlsRequired`].
     #[error("the host must use TLS")]
     TlsRequired,
+    /// See [`crate::tls::TlsHandshakeError`].
+    #[error("the TLS handshake failed")]
+    TlsHandshake,
+    /// Connect contradicts the PSK identity.
+    #[error("Connect names another host or subsystem than the TLS PSK identity")]
+    TlsIdentity,
+    /// An established connection received an invalid record or an error alert.
+    #[error("the host sent an invalid TLS record")]
+    TlsRecord,
     /// An established connection does not satisfy a new policy.
     #[error("the connection no longer satisfies the security policy")]
     Revoked,
@@ -49,7 +58,7 @@ pub enum Failure {
 
 impl Failure {
     /// All reasons, in the order of their discriminants.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 15] = [
         Self::WrongKey,
         Self::NoKey,
         Self::NoControllerKey,
@@ -60,6 +69,9 @@ impl Failure {
         Self::Timeout,
         Self::Overloaded,
         Self::TlsRequired,
+        Self::TlsHandshake,
+        Self::TlsIdentity,
+        Self::TlsRecord,
         Self::Revoked,
         Self::Internal,
     ];
@@ -77,6 +89,9 @@ impl Failure {
             Self::Timeout => "timeout",
             Self::Overloaded => "overloaded",
             Self::TlsRequired => "tls_required",
+            Self::TlsHandshake => "tls_handshake",
+            Self::TlsIdentity => "tls_identity",
+            Self::TlsRecord => "tls_record",
             Self::Revoked => "revoked",
             Self::Internal => "internal",
         }
@@ -88,7 +103,7 @@ impl From<Violation> for Failure {
         match violation {
             Violation::TlsRequired => Self::TlsRequired,
             Violation::NoKey => Self::NoKey,
-            Violation::NotAuthenticated => Self::Revoked,
+            Violation::NotAuthenticated | Violation::TlsKeyRemoved => Self::Revoked,
         }
     }
 }

@@ -1,0 +1,105 @@
+//! The controller's side of the handshake.
+//!
+//! An identity does not always determine the PSK: version 0 has no digest to tell the keys of a rotation apart, and no
+//! version reveals how the host encoded its HKDF labels. OpenSSL accepts only one PSK per identity, so the ClientHello is
+//! first parsed for its identities, and then replayed for each PSK that matches until its binder is valid. No key
+//! exchange is computed before that.
+
+use std::fmt;
+
+use ashlar_tls::{Role, Session};
+
+use super::engine::{Engine, RECORDS_MAX};
+use super::psk::{LabelEncoding, Psk, parse_identity};
+use super::{Step, TlsHandshakeError};
+use crate::dhchap::Parties;
+use crate::keys::TlsKey;
+
+/// An unencrypted `unknown_psk_identity` alert (RFC 8446 §6.2).
+const UNKNOWN_PSK_IDENTITY: [u8; 7] = [21, 3, 3, 0, 2, 2, 115];
+
+/// A completed handshake.
+#[derive(Debug)]
+pub struct Accepted {
+    /// The secrets for the record layer.
+    pub session: Session,
+    /// The only NQNs that a Connect on this connection may name.
+    pub identity: Parties,
+    /// The configured key that the host has proved to know.
+    pub key: TlsKey,
+}
+
+/// A handshake with a host that is not known yet.
+#[derive(Default)]
+pub struct ServerHandshake {
+    /// The records received before a key was selected.
+    client_hello: Vec<Vec<u8>>,
+    selected: Option<(Engine, Parties, TlsKey)>,
+}
+
+impl fmt::Debug for ServerHandshake {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ServerHandshake").finish_non_exhaustive()
+    }
+}
+
+impl ServerHandshake {
+    /// Processes one whole record from the client. `keys` returns the configured keys for an identity.
+    ///
+    /// After [`TlsHandshakeError::UnknownIdentity`], a step without bytes looks up the keys again.
+    ///
+    /// A step can take milliseconds, so it must not run on a data core.
+    pub fn step(&mut self, record: &[u8], keys: impl Fn(&Parties) -> Vec<TlsKey>) -> Step<Accepted> {
+        let Some((engine, identity, key)) = &mut self.selected else {
+            return self.select_key(record, keys).unwrap_or_else(Step::failed);
+        };
+        let Step { output, result } = engine.step(record);
+        let accepted = |session| Accepted { session, identity: identity.clone(), key: key.clone() };
+        Step { output, result: result.map(|session| session.map(accepted)) }
+    }
+
+    fn select_key(
+        &mut self,
+        record: &[u8],
+        keys: impl Fn(&Parties) -> Vec<TlsKey>,
+    ) -> Result<Step<Accepted>, TlsHandshakeError> {
+        if self.client_hello.len() == RECORDS_MAX {
+            return Err(TlsHandshakeError::Protocol("too many handshake records".to_owned()));
+        }
+        self.client_hello.push(record.to_vec());
+        let client_hello = self.client_hello.concat();
+        let mut parser = Engine::new(Role::Server, None)?;
+        let parsed = parser.step(&client_hello);
+        let (mut alert, mut failure) = (UNKNOWN_PSK_IDENTITY.to_vec(), TlsHandshakeError::NoIdentity);
+        match parsed.result {
+            _ if parser.offered().next().is_some() => {}
+            // The ClientHello continues in the next record.
+            Ok(_) if parsed.output.is_empty() => return Ok(Step { output: Vec::new(), result: Ok(None) }),
+            Ok(_) => {}
+            Err(error) => (alert, failure) = (parsed.output, error),
+        }
+        for offered in parser.offered() {
+            let Some((identity, version)) = parse_identity(offered) else { continue };
+            if failure == TlsHandshakeError::NoIdentity {
+                failure = TlsHandshakeError::UnknownIdentity(identity.clone());
+            }
+            let encodings = [LabelEncoding::Standard, LabelEncoding::Compat];
+            for (key, encoding) in
+                keys(&identity).iter().flat_map(|key| encodings.map(|encoding| (key, encoding)))
+            {
+                let psk = Psk::derive(key, &identity, version, encoding)?;
+                let Some(psk) = psk.filter(|psk| psk.identity.as_bytes() == offered) else { continue };
+                let mut engine = Engine::new(Role::Server, Some(psk))?;
+                let Step { output, result } = engine.step(&client_hello);
+                if let Err(error) = result {
+                    (alert, failure) =
+                        (output, TlsHandshakeError::Rejected(identity.clone(), error.to_string()));
+                    continue;
+                }
+                (self.client_hello, self.selected) = (Vec::new(), Some((engine, identity, key.clone())));
+                return Ok(Step { output, result: Ok(None) });
+            }
+        }
+        Ok(Step { output: alert, result: Err(failure) })
+    }
+}
