@@ -26,7 +26,7 @@ pub struct HostKeys {
 }
 
 /// Whether hosts may connect without a security mechanism.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum Requirement {
     /// Only hosts that have a key for the mechanism must use it.
     #[default]

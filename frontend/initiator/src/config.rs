@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ashlar_auth::DhchapKeys;
+use ashlar_auth::{DhchapKeys, TlsKey};
 use ashlar_nvme::pdu::DigestUse;
 use ashlar_nvme::{HostId, Nqn};
 use ashlar_reactor::net::StreamOptions;
@@ -71,6 +71,8 @@ pub struct HostConfig {
     /// Keys for DH-HMAC-CHAP, used if the controller requests authentication. With a controller key, a controller that
     /// does not request it is rejected.
     pub dhchap: Option<DhchapKeys>,
+    /// If set, every queue uses TLS with this key.
+    pub tls_key: Option<TlsKey>,
     /// Whether to use header digests. The controller must grant exactly this setting.
     pub header_digest: DigestUse,
     /// Whether to use data digests. The controller must grant exactly this setting.
@@ -109,6 +111,7 @@ impl HostConfig {
             host_nqn,
             host_id,
             dhchap: None,
+            tls_key: None,
             header_digest: DigestUse::Off,
             data_digest: DigestUse::Off,
             queue_entries: QUEUE_ENTRIES_DEFAULT,

@@ -11,8 +11,8 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use ashlar_nvme::pdu::{Direction, FatalErrorStatus, HeaderError, TermReq};
-use ashlar_nvme::{Qid, Sqe};
-use ashlar_reactor::net::{Gather, Stream};
+use ashlar_nvme::{Nqn, Qid, Sqe};
+use ashlar_reactor::net::{Gather, MaybeTlsStream, Stream};
 use ashlar_reactor::{IoBuf, Notify, spawn, timeout};
 
 use crate::command::PendingCommand;
@@ -25,6 +25,7 @@ use crate::parser::{DirectReceive, Parser};
 use crate::pdu_header::Digests;
 use crate::queue_state::QueueState;
 use crate::slot::Owner;
+use crate::tls;
 
 /// In-capsule data size supported by every admin queue, and by any queue for its Connect command (NVME N4).
 pub(crate) const ADMIN_IN_CAPSULE: u32 = 8192;
@@ -46,7 +47,7 @@ const DIRECT_RECEIVE_MIN: u32 = 32 * 1024;
 type SharedHandler = Rc<RefCell<dyn Handler>>;
 
 pub(crate) struct Connection {
-    stream: Stream,
+    stream: MaybeTlsStream,
     qid: Qid,
     state: RefCell<State>,
     handler: RefCell<SharedHandler>,
@@ -74,17 +75,16 @@ impl std::fmt::Debug for Connection {
 }
 
 impl Connection {
-    /// Connects and performs the ICReq/ICResp handshake. The queue is then ready for its Connect command.
+    /// Connects and performs the TLS and ICReq/ICResp handshakes. The queue is then ready for its Connect command.
     pub(crate) async fn open(
         address: SocketAddr,
+        subsystem: &Nqn,
         qid: Qid,
         entries: u16,
         config: &HostConfig,
     ) -> Result<Rc<Self>, HostError> {
         let opening = async {
-            let stream = Stream::connect(&address, config.stream)
-                .await
-                .map_err(|error| HostError::Connect { address, kind: error.kind() })?;
+            let stream = tls::connect(address, subsystem, config).await?;
             let (negotiated, surplus) = negotiate(&stream, qid, config).await?;
             let digests = Digests { header: config.header_digest.is_on(), data: config.data_digest.is_on() };
             let state = State {
@@ -306,27 +306,11 @@ impl Connection {
     // ---- receiving ----
 
     async fn receive_loop(self: Rc<Self>, surplus: Vec<u8>) {
-        let mut buffer =
-            IoBuf::heap(if self.qid.is_admin() { ADMIN_RECEIVE_BUFFER_BYTES } else { RECEIVE_BUFFER_BYTES });
-        let mut result = self.process_received(&surplus);
-        while result.is_ok() && self.disconnect_reason().is_none() {
-            let direct = {
-                let state = self.state.borrow();
-                state.parser.direct(&state.queue_state).filter(|direct| direct.len >= DIRECT_RECEIVE_MIN)
-            };
-            result = match direct {
-                Some(direct) => self.receive_directly(direct).await,
-                None => {
-                    let (received, returned) = self.stream.receive_into(buffer, 0).await;
-                    buffer = returned;
-                    match received {
-                        Ok(0) => Err(DisconnectReason::ClosedByPeer),
-                        Ok(received) => self.process_received(buffer.get(..received).unwrap_or_default()),
-                        Err(error) => Err(DisconnectReason::Io(error.kind())),
-                    }
-                }
-            };
-        }
+        let result = match (self.process_received(&surplus), self.stream.as_plaintext()) {
+            (Ok(()), Some(stream)) => self.receive_plaintext(stream).await,
+            (Ok(()), None) => self.receive_encrypted().await,
+            (failed, _) => failed,
+        };
         if let Err(disconnect_reason) = result {
             let term_request = match disconnect_reason {
                 DisconnectReason::Protocol(error) => self.termination_request(&error),
@@ -334,6 +318,37 @@ impl Connection {
             };
             self.disconnect(disconnect_reason, term_request);
         }
+    }
+
+    async fn receive_plaintext(&self, stream: &Stream) -> Result<(), DisconnectReason> {
+        let mut buffer =
+            IoBuf::heap(if self.qid.is_admin() { ADMIN_RECEIVE_BUFFER_BYTES } else { RECEIVE_BUFFER_BYTES });
+        while self.disconnect_reason().is_none() {
+            let direct = {
+                let state = self.state.borrow();
+                state.parser.direct(&state.queue_state).filter(|direct| direct.len >= DIRECT_RECEIVE_MIN)
+            };
+            if let Some(direct) = direct {
+                self.receive_directly(stream, direct).await?;
+                continue;
+            }
+            let (received, returned) = stream.receive_into(buffer, 0).await;
+            buffer = returned;
+            match received.map_err(|error| DisconnectReason::Io(error.kind()))? {
+                0 => return Err(DisconnectReason::ClosedByPeer),
+                received => self.process_received(buffer.get(..received).unwrap_or_default())?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn receive_encrypted(&self) -> Result<(), DisconnectReason> {
+        while self.disconnect_reason().is_none() {
+            let received = self.stream.receive_at_most(RECEIVE_BUFFER_BYTES).await;
+            let received = received.map_err(|error| DisconnectReason::Io(error.kind()))?;
+            self.process_received(&received.ok_or(DisconnectReason::ClosedByPeer)?)?;
+        }
+        Ok(())
     }
 
     fn process_received(&self, bytes: &[u8]) -> Result<(), DisconnectReason> {
@@ -355,12 +370,12 @@ impl Connection {
         self.wake_runner();
     }
 
-    async fn receive_directly(&self, direct: DirectReceive) -> Result<(), DisconnectReason> {
+    async fn receive_directly(&self, stream: &Stream, direct: DirectReceive) -> Result<(), DisconnectReason> {
         let Some(buffer) = self.with_queue_state(|queue_state| queue_state.take_sink(direct.index)) else {
             return Ok(());
         };
         let from = direct.offset as usize;
-        let (result, buffer) = self.stream.receive_range(buffer, from..from + direct.len as usize).await;
+        let (result, buffer) = stream.receive_range(buffer, from..from + direct.len as usize).await;
         let received = match result {
             // The caller's buffer is shorter than the command's data: the receive buffer takes the rest.
             Ok(0) if buffer.len() <= from => return Ok(()),

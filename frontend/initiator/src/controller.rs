@@ -110,8 +110,9 @@ impl QueueConnector {
             let (value, max) = (u64::from(qid.0), u64::from(self.io_queues));
             return Err(HostError::Limit { parameter: "I/O queue ID", value, max });
         }
-        let link =
-            ConnectionGuard(Connection::open(self.address, qid, self.queue_entries, &self.config).await?);
+        let link = ConnectionGuard(
+            Connection::open(self.address, &self.subsystem, qid, self.queue_entries, &self.config).await?,
+        );
         connect_command(&link.0, self, qid, self.queue_entries).await?;
         link.0.with_queue_state(|queue_state| queue_state.in_capsule_max = self.in_capsule_max);
         if !self.config.io_timeout.is_zero() {
@@ -193,7 +194,8 @@ impl Controller {
         subsystem: &Nqn,
         config: &HostConfig,
     ) -> Result<Self, HostError> {
-        let link = ConnectionGuard(Connection::open(address, Qid::ADMIN, ADMIN_ENTRIES, config).await?);
+        let link =
+            ConnectionGuard(Connection::open(address, subsystem, Qid::ADMIN, ADMIN_ENTRIES, config).await?);
         let mut connector = QueueConnector {
             address,
             subsystem: subsystem.clone(),

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use ashlar_auth::dhchap::HostFailure;
+use ashlar_auth::tls::TlsHandshakeError;
 use ashlar_nvme::fabrics::InvalidParameter;
 use ashlar_nvme::pdu::FatalErrorStatus;
 use ashlar_nvme::status::StatusField;
@@ -201,6 +202,14 @@ pub enum HostError {
         /// The kind of OS error.
         kind: io::ErrorKind,
     },
+    /// The TLS handshake failed.
+    #[error("TLS handshake with {address} failed: {cause}")]
+    Tls {
+        /// The target's address.
+        address: SocketAddr,
+        /// What went wrong.
+        cause: TlsHandshakeError,
+    },
     /// An operation timed out.
     #[error("{operation} timed out after {limit:?}")]
     TimedOut {
@@ -311,7 +320,8 @@ impl HostError {
                 }
                 status => status == Status::INVALID_NAMESPACE_OR_FORMAT,
             },
-            other => matches!(other, Self::NoNamespace(_)),
+            // A target has no key for a subsystem that it does not export.
+            other => matches!(other, Self::NoNamespace(_) | Self::Tls { .. }),
         }
     }
 

@@ -4,7 +4,7 @@ use ashlar_nvme::Qid;
 use ashlar_nvme::pdu::header::Framing;
 use ashlar_nvme::pdu::{DigestGrant, FatalErrorStatus, IcReq, Pda};
 use ashlar_nvme::wire::Wire;
-use ashlar_reactor::net::{Gather, Stream};
+use ashlar_reactor::net::{Gather, MaybeTlsStream};
 
 use crate::config::HostConfig;
 use crate::error::{DisconnectReason, HostError, ProtocolError};
@@ -19,7 +19,7 @@ const MAXH2CDATA_MIN: u32 = 4096;
 
 /// Exchanges ICReq and ICResp. Also returns any bytes received after ICResp, although a controller should send none.
 pub(crate) async fn negotiate(
-    stream: &Stream,
+    stream: &MaybeTlsStream,
     qid: Qid,
     config: &HostConfig,
 ) -> Result<(NegotiatedParams, Vec<u8>), HostError> {

@@ -34,6 +34,7 @@ pub mod queue;
 mod queue_state;
 pub mod session;
 mod slot;
+mod tls;
 
 pub use association::Association;
 pub use command::PendingCommand;

@@ -70,7 +70,13 @@ impl TargetFixture {
         let target = Target::start(cores).await.expect("start target");
         target.set_controller_ids(&(number * 1000..number * 1000 + 1000));
         let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        let portal = Portal { listen, advertise: None, port_id: number, discovery_only: false };
+        let portal = Portal {
+            listen,
+            advertise: None,
+            port_id: number,
+            discovery_only: false,
+            tls: Default::default(),
+        };
         let address = target.add_portal(portal).await.expect("add portal");
         let fixture = Self { target, address, backend };
         fixture.serve(id, ana_state).await;

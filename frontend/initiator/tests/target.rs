@@ -1,6 +1,7 @@
 //! Tests of the host against the real target: all commands, each framing option, and dropped connections.
 
 mod proxy;
+mod tls;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -85,7 +86,13 @@ impl TargetFixture {
             let opener = memory(BLOCKS * BLOCK as u64).await;
             target.add_namespace(&subsystem(), namespace(1), opener).await.expect("add namespace");
             let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-            let portal = Portal { listen, advertise: None, port_id: 1, discovery_only: false };
+            let portal = Portal {
+                listen,
+                advertise: None,
+                port_id: 1,
+                discovery_only: false,
+                tls: Default::default(),
+            };
             let address = target.add_portal(portal).await.expect("add portal");
             (Arc::new(target), address)
         };

@@ -38,7 +38,15 @@ async fn serve(cores: CoresHandle, nqn: Nqn, listen: SocketAddr) -> Result<Socke
         ana_state: AnaState::Optimized,
     };
     target.add_namespace(&nqn, new, NullOpener::new(BYTES)).await?;
-    target.add_portal(Portal { listen, advertise: None, port_id: 1, discovery_only: false }).await
+    target
+        .add_portal(Portal {
+            listen,
+            advertise: None,
+            port_id: 1,
+            discovery_only: false,
+            tls: Default::default(),
+        })
+        .await
 }
 
 fn main() -> Result<(), Box<dyn Error>> {

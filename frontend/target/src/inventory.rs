@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use ashlar_auth::dhchap::Algorithms;
-use ashlar_auth::{Credentials, SecurityPolicy};
+use ashlar_auth::{Credentials, Requirement, SecurityPolicy};
 use ashlar_nvme::ids::{Nguid, Nqn, Nsid};
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
@@ -137,6 +137,8 @@ pub struct Portal {
     pub port_id: u16,
     /// Only discovery is served here (the well-known port 8009).
     pub discovery_only: bool,
+    /// Whether every connection must use TLS, including those for discovery (NVME N23).
+    pub tls: Requirement,
 }
 
 /// A subsystem exported by other targets, which this target also lists in its discovery log.

@@ -62,6 +62,9 @@ pub(crate) struct ConnectionArgs {
         requires = "dhchap_key_file"
     )]
     dhchap_controller_key_file: Option<PathBuf>,
+    /// File with the host's TLS key, as printed by `nvme gen-tls-key`. All connections then use TLS
+    #[arg(long, value_name = "PATH", env = "ASHLAR_TLS_KEY_FILE")]
+    tls_key_file: Option<PathBuf>,
     /// Enable header digests
     #[arg(long)]
     header_digest: bool,
@@ -129,6 +132,8 @@ impl ConnectionArgs {
             let controller = self.dhchap_controller_key_file.as_deref().map(read_key).transpose()?;
             config.dhchap = Some(DhchapKeys { host: read_key(path)?, controller });
         }
+        let tls_key = self.tls_key_file.as_deref().map(ashlar_auth::keys::read_file).transpose();
+        config.tls_key = tls_key.map_err(|error| Failure::usage("reading the TLS key file", error))?;
         config.header_digest = digest(self.header_digest);
         config.data_digest = digest(self.data_digest);
         config.flow_control = FlowControl::Disabled;
@@ -258,7 +263,7 @@ fn classify_error(error: &HostError) -> (Exit, Option<&'static str>) {
         }
         HostError::NoNamespace(_) => (Exit::NotFound, Some("run `ashlar nvme list` to see the namespaces")),
         HostError::AuthenticationRequired => (Exit::Precondition, Some("set --dhchap-key-file")),
-        HostError::Authentication(_) | HostError::ControllerNotAuthenticated => {
+        HostError::Authentication(_) | HostError::Tls { .. } | HostError::ControllerNotAuthenticated => {
             (Exit::Precondition, Some("check that the host and the target have the same keys"))
         }
         HostError::ConcatenationRequired | HostError::Limit { .. } => (Exit::Precondition, None),

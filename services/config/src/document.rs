@@ -114,6 +114,8 @@ pub(super) struct PortalTable {
     pub(super) advertise: Option<Spanned<String>>,
     #[serde(default)]
     pub(super) discovery_only: bool,
+    #[serde(default)]
+    pub(super) require_tls: bool,
 }
 
 #[derive(Deserialize)]
@@ -127,6 +129,8 @@ pub(super) struct SubsystemTable {
     pub(super) allow_any_host: Option<Spanned<bool>>,
     #[serde(default)]
     pub(super) require_authentication: bool,
+    #[serde(default)]
+    pub(super) require_tls: bool,
     #[serde(default)]
     pub(super) key: Vec<KeyTable>,
     #[serde(default)]
@@ -153,8 +157,9 @@ pub(super) struct DiscoveryTable {
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(super) struct KeyTable {
     pub(super) host: Spanned<String>,
-    pub(super) dhchap_key_file: Spanned<String>,
+    pub(super) dhchap_key_file: Option<Spanned<String>>,
     pub(super) dhchap_controller_key_file: Option<Spanned<String>>,
+    pub(super) tls_key_file: Option<Spanned<String>>,
 }
 
 #[derive(Deserialize)]

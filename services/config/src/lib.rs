@@ -178,6 +178,8 @@ pub struct PortalSettings {
     pub advertise: Option<SocketAddr>,
     /// Whether the portal serves only the discovery subsystem.
     pub discovery_only: bool,
+    /// Whether the portal refuses connections without TLS.
+    pub require_tls: bool,
 }
 
 /// One `[[subsystem]]`; its NQN is the key in [`Config::subsystems`].

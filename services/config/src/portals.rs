@@ -45,7 +45,7 @@ pub(super) fn settings(
 ) -> Vec<PortalSettings> {
     if tables.is_empty() {
         let listen = SocketAddr::new(DEFAULT_IP, PORT);
-        return vec![PortalSettings { listen, advertise: None, discovery_only: false }];
+        return vec![PortalSettings { listen, advertise: None, discovery_only: false, require_tls: false }];
     }
     if let Some(table) = tables.get(PORTALS_MAX) {
         validator.reject(table.span(), format!("too many portals; the maximum is {PORTALS_MAX}"));
@@ -101,5 +101,10 @@ fn portal(validator: &mut Validator<'_>, table: &PortalTable) -> Option<PortalSe
             Some(address)
         }
     };
-    Some(PortalSettings { listen, advertise, discovery_only: table.discovery_only })
+    Some(PortalSettings {
+        listen,
+        advertise,
+        discovery_only: table.discovery_only,
+        require_tls: table.require_tls,
+    })
 }

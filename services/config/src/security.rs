@@ -61,7 +61,8 @@ pub(super) fn subsystem(
     hosts: &HostAccess,
 ) -> Arc<SecurityPolicy> {
     let authentication = requirement(table.require_authentication);
-    Arc::new(SecurityPolicy { authentication, ..keys(validator, &table.key, hosts) })
+    let tls = requirement(table.require_tls);
+    Arc::new(SecurityPolicy { authentication, tls, ..keys(validator, &table.key, hosts) })
 }
 
 fn requirement(is_required: bool) -> Requirement {
@@ -80,9 +81,15 @@ fn keys(validator: &mut Validator<'_>, tables: &[KeyTable], allowed: &HostAccess
         }
         let keys = Arc::make_mut(policy.hosts.entry(host).or_default());
         let controller = table.dhchap_controller_key_file.as_ref().and_then(|path| read_key(validator, path));
-        keys.dhchap
-            .extend(read_key(validator, &table.dhchap_key_file).map(|host| DhchapKeys { host, controller }));
-        if keys.dhchap.len() > KEYS_MAX {
+        let host = table.dhchap_key_file.as_ref().and_then(|path| read_key(validator, path));
+        keys.dhchap.extend(host.map(|host| DhchapKeys { host, controller }));
+        keys.tls.extend(table.tls_key_file.as_ref().and_then(|path| read_key(validator, path)));
+        match (&table.dhchap_key_file, &table.dhchap_controller_key_file, &table.tls_key_file) {
+            (None, Some(controller), _) => validator.reject(controller.span(), "requires dhchap_key_file"),
+            (None, None, None) => validator.reject(span.clone(), "expected dhchap_key_file or tls_key_file"),
+            _ => {}
+        }
+        if keys.dhchap.len().max(keys.tls.len()) > KEYS_MAX {
             validator.reject(
                 span,
                 format!("a host can have at most {KEYS_MAX} keys: the current and the previous"),
@@ -168,6 +175,15 @@ mod tests {
             (key_table("subsystem", "nqn.2026-01.io.x:g", &path), "not listed in the subsystem's hosts"),
             (key_table("subsystem", HOST, &path).repeat(3), "at most 2 keys"),
             (key_table("discovery", HOST, &path) + "[cluster]", "not allowed on a cluster node"),
+            (
+                key_table("subsystem", HOST, &path).replace("dhchap_key", "tls_key"),
+                "invalid key: wrong prefix",
+            ),
+            (
+                key_table("subsystem", HOST, &path).replace("dhchap_", "dhchap_controller_"),
+                "requires dhchap_key_file",
+            ),
+            (format!("[[subsystem.key]]\nhost = {HOST:?}"), "expected dhchap_key_file or tls_key_file"),
             ("[dhchap]\nhashes = []".to_owned(), "the list is empty"),
             ("[dhchap]\nhashes = [\"md5\"]".to_owned(), "expected one of sha256, sha384, sha512"),
         ] {

@@ -86,6 +86,7 @@ fn parses_every_key() {
         [[portal]]
         listen = "::1"
         discovery_only = true
+        require_tls = true
         [[subsystem]]
         nqn = "nqn.2026-01.io.x:a"
         serial = "S1"
@@ -117,9 +118,15 @@ fn parses_every_key() {
             PortalSettings {
                 listen: address("0.0.0.0:4420"),
                 advertise: Some(address("192.0.2.1:4420")),
-                discovery_only: false
+                discovery_only: false,
+                require_tls: false
             },
-            PortalSettings { listen: address("[::1]:8009"), advertise: None, discovery_only: true },
+            PortalSettings {
+                listen: address("[::1]:8009"),
+                advertise: None,
+                discovery_only: true,
+                require_tls: true
+            },
         ]
     );
     let a = &config.subsystems[&nqn("nqn.2026-01.io.x:a")];
@@ -181,7 +188,8 @@ fn unknown_key_reports_line_and_valid_keys() {
         ),
         (
             "[[portal]]\nlisten = \"::\"\nport = 1\n",
-            "a.toml:3: portal.port: unknown key; expected one of `listen`, `advertise`, `discovery_only`",
+            "a.toml:3: portal.port: unknown key; expected one of `listen`, `advertise`, `discovery_only`, \
+             `require_tls`",
         ),
         (
             "[[subsystem]]\nnqn = \"a\"\n[[subsystem.namespace]]\nnsid = 1\nbackend = { kind = \"null\", \

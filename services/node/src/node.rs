@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use ashlar_api::RequestMetrics;
+use ashlar_auth::Requirement;
 use ashlar_reactor::{Cores, CoresConfig, CoresHandle, Error as ReactorError};
 use ashlar_target::Target;
 use ashlar_target::inventory::Portal;
@@ -229,11 +230,12 @@ fn advertised_ip(config: &Config, settings: &PortalSettings) -> Option<IpAddr> {
 fn assign_port_ids(config: &Config) -> Vec<Portal> {
     let (mut advertised, mut others) = (1.., (1..PORT_IDS).rev());
     let number = |settings: &PortalSettings| {
-        let PortalSettings { listen, advertise, discovery_only } = *settings;
+        let PortalSettings { listen, advertise, discovery_only, require_tls } = *settings;
+        let tls = if require_tls { Requirement::Required } else { Requirement::Optional };
         let is_advertised = config.cluster.is_none() || advertised_ip(config, settings).is_some();
         let port_id = if is_advertised { advertised.next() } else { others.next() };
         // The range holds twice the maximum number of portals, so it is never exhausted.
-        Portal { listen, advertise, port_id: port_id.unwrap_or(PORT_IDS), discovery_only }
+        Portal { listen, advertise, port_id: port_id.unwrap_or(PORT_IDS), discovery_only, tls }
     };
     config.portals.iter().map(number).collect()
 }

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use ashlar_auth::{Requirement, SecurityPolicy};
 use ashlar_nvme::Wire;
 use ashlar_nvme::identify::ascii_field;
 use ashlar_nvme::ids::{Cntlid, Nqn};
@@ -67,7 +68,13 @@ fn accepts(portal: &Portal, local: SocketAddr) -> bool {
         && (ip.is_unspecified() || ip.to_canonical() == local.ip().to_canonical())
 }
 
-fn entry(subtype: SubsystemType, nqn: &Nqn, address: SocketAddr, port_id: u16) -> DiscoveryEntry {
+fn entry(
+    subtype: SubsystemType,
+    nqn: &Nqn,
+    address: SocketAddr,
+    port_id: u16,
+    tls: Requirement,
+) -> DiscoveryEntry {
     let mut entry = DiscoveryEntry::zeroed();
     entry.trtype = TransportType::Tcp.code();
     entry.adrfam = match address.ip() {
@@ -75,8 +82,12 @@ fn entry(subtype: SubsystemType, nqn: &Nqn, address: SocketAddr, port_id: u16) -
         IpAddr::V6(_) => AddressFamily::Ipv6.code(),
     };
     entry.subtype = subtype.code();
-    // If this is set to "not required", nvme-cli requests TLS from the kernel (NVME N13).
-    entry.treq = SecureChannel::NotSpecified.code() | TREQ_DISABLE_SQ_FLOW;
+    let (secure_channel, security) = match tls {
+        Requirement::Required => (SecureChannel::Required, TcpSecurity::Tls13),
+        // This host has no key. With "not required", nvme-cli would request TLS from the kernel anyway (NVME N13).
+        Requirement::Optional => (SecureChannel::NotSpecified, TcpSecurity::None),
+    };
+    entry.treq = secure_channel.code() | TREQ_DISABLE_SQ_FLOW;
     entry.portid = U16::new(port_id);
     entry.cntlid = U16::new(Cntlid::DYNAMIC.0);
     entry.asqsz = U16::new(limits::ADMIN_QUEUE_ENTRIES_MAX);
@@ -88,7 +99,7 @@ fn entry(subtype: SubsystemType, nqn: &Nqn, address: SocketAddr, port_id: u16) -
     entry.subnqn = nqn.to_field();
     entry.traddr = ascii_field(&address.ip().to_string());
     if let Some(sectype) = entry.tsas.first_mut() {
-        *sectype = TcpSecurity::None.code();
+        *sectype = security.code();
     }
     entry
 }
@@ -98,21 +109,30 @@ fn entry(subtype: SubsystemType, nqn: &Nqn, address: SocketAddr, port_id: u16) -
 pub fn entries(inventory: &Inventory, host: &Nqn, local: SocketAddr) -> Vec<DiscoveryEntry> {
     let port = |portal: &Portal| {
         let port_id = portal.port_id.saturating_add(inventory.port_id_base);
-        advertised_address(portal, local).map(|address| (address, port_id))
+        advertised_address(portal, local).map(|address| (address, port_id, portal.tls))
+    };
+    let tls = |policy: &SecurityPolicy, portal| {
+        if policy.requires_tls(host) { Requirement::Required } else { portal }
     };
     let current_portal = inventory.portals.iter().find(|portal| accepts(portal, local));
-    let discovery_entry = current_portal.and_then(port).map(|(address, port_id)| {
-        entry(SubsystemType::CurrentDiscovery, &Nqn::discovery(), address, port_id)
+    let discovery_entry = current_portal.and_then(port).map(|(address, port_id, portal)| {
+        let tls = tls(&inventory.discovery_security, portal);
+        entry(SubsystemType::CurrentDiscovery, &Nqn::discovery(), address, port_id, tls)
     });
     let portals: Vec<_> =
         inventory.portals.iter().filter(|portal| !portal.discovery_only).filter_map(port).collect();
     let allowed = inventory.subsystems.values().filter(|subsystem| subsystem.hosts.allows(host));
     let subsystems = allowed.flat_map(|subsystem| {
-        portals.iter().map(|(address, port_id)| entry(SubsystemType::Nvm, &subsystem.nqn, *address, *port_id))
+        portals.iter().map(move |&(address, port_id, portal)| {
+            entry(SubsystemType::Nvm, &subsystem.nqn, address, port_id, tls(&subsystem.security, portal))
+        })
     });
+    // In a cluster, a host has the same keys for discovery and for every volume.
+    let remote_tls = tls(&inventory.discovery_security, Requirement::Optional);
     let remote = inventory.remote_subsystems.iter().filter(|(_, subsystem)| subsystem.hosts.allows(host));
     let remote = remote.flat_map(|(nqn, subsystem)| {
-        subsystem.portals.iter().map(|(address, port_id)| entry(SubsystemType::Nvm, nqn, *address, *port_id))
+        let portals = subsystem.portals.iter();
+        portals.map(move |&(address, port_id)| entry(SubsystemType::Nvm, nqn, address, port_id, remote_tls))
     });
     discovery_entry.into_iter().chain(subsystems).chain(remote).collect()
 }

@@ -173,7 +173,7 @@ impl<F: OpenBackend> CoreState<F> {
             host: admin.controller.host_nqn.clone(),
             peer: admin.peer,
             is_authenticated: admin.credentials.borrow().dhchap.is_some(),
-            is_encrypted: false,
+            is_encrypted: admin.stream.as_plaintext().is_none(),
         };
         queues.filter(|admin| !admin.is_closed()).map(describe).collect()
     }

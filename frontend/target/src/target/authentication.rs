@@ -49,13 +49,24 @@ impl<F: OpenBackend> CoreState<F> {
         peer: SocketAddr,
         failure: Failure,
     ) {
+        self.record_failure_with_cause(Some(parties), peer, failure, &failure);
+    }
+
+    /// Like [`Self::record_authentication_failure`], for a host that may be unknown and with a more specific `error`.
+    pub(crate) fn record_failure_with_cause(
+        &self,
+        parties: Option<&Parties>,
+        peer: SocketAddr,
+        failure: Failure,
+        error: &dyn std::error::Error,
+    ) {
         if let Some(count) = self.shared.authentication.failed.get(failure as usize) {
             count.fetch_add(1, Ordering::Relaxed);
         }
         if let Some(suppressed) = self.acceptors.authentication_log.allow(ashlar_reactor::now()) {
-            let (host, subsystem) = (redact_host_nqn(parties.host.as_str()), &parties.subsystem);
-            let (reason, error) = (failure.name(), failure);
-            tracing::warn!(host, %subsystem, %peer, reason, %error, suppressed, "host authentication failed");
+            let host = parties.map(|parties| redact_host_nqn(parties.host.as_str()));
+            let (subsystem, reason) = (parties.map(|parties| parties.subsystem.as_str()), failure.name());
+            tracing::warn!(host, subsystem, %peer, reason, %error, suppressed, "host authentication failed");
         }
     }
 }

@@ -17,6 +17,7 @@ use crate::target::core_state::CoreState;
 use crate::transport::handshake::{self, Handshake};
 use crate::transport::log_limiter::LogLimiter;
 use crate::transport::placement;
+use crate::transport::tls::{self, AcceptedConnection};
 
 /// Backoff after a failed accept, which usually means temporary file descriptor exhaustion.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
@@ -121,29 +122,36 @@ fn handle_connection<F: OpenBackend>(state: &Rc<CoreState<F>>, stream: Stream, p
     }
     let state = Rc::clone(state);
     ashlar_reactor::spawn(async move {
-        let negotiation = timeout(limits.connect_timeout, handshake::negotiate(&stream));
+        let negotiation = timeout(limits.connect_timeout, async {
+            let (accepted, received) = tls::accept(&state, stream.clone(), peer).await?;
+            let handshake = handshake::negotiate(&accepted.stream, received).await;
+            Some((accepted, handshake))
+        });
         // An idle peer must not prevent the core from stopping.
         let Ok(negotiation) = first(negotiation, ashlar_reactor::stop_requested()).await else {
             return stream.shut_down();
         };
         match negotiation {
-            Ok(Ok(Handshake { params, connect, surplus })) => {
-                placement::place(
-                    &state,
-                    placement::PendingConnection {
-                        stream,
-                        params,
-                        connect,
-                        surplus,
-                        portal,
-                        local,
-                        peer,
-                        slot,
-                    },
-                )
-                .await;
+            Ok(Some((accepted, Ok(Handshake { params, connect, surplus })))) => {
+                // A stream can move to another core only if it has no clone.
+                drop(stream);
+                let AcceptedConnection { stream, identity, credentials } = accepted;
+                let pending = placement::PendingConnection {
+                    stream,
+                    identity,
+                    credentials,
+                    params,
+                    connect,
+                    surplus,
+                    portal,
+                    local,
+                    peer,
+                    slot,
+                };
+                placement::place(&state, pending).await;
             }
-            Ok(Err(error)) => handshake::reject(&stream, error).await,
+            Ok(Some((accepted, Err(error)))) => handshake::reject(&accepted.stream, error).await,
+            Ok(None) => stream.shut_down(),
             Err(_) => {
                 tracing::debug!(%peer, "connection dropped: timed out waiting for Connect");
                 stream.shut_down();

@@ -14,7 +14,7 @@ use ashlar_nvme::pdu::{
 };
 use ashlar_nvme::sgl::DataPointer;
 use ashlar_nvme::{CommandId, Cqe, Sqe, Status, Wire};
-use ashlar_reactor::net::{Gather, Stream};
+use ashlar_reactor::net::{Gather, MaybeTlsStream};
 use ashlar_reactor::timeout;
 
 use crate::limits::{ADMIN_IN_CAPSULE_BYTES, IN_CAPSULE_BYTES, R2TS_PER_COMMAND, SLICE_BYTES};
@@ -54,7 +54,7 @@ pub(crate) enum HandshakeError {
 
 /// Received bytes that have not been consumed yet.
 pub(super) struct Input<'a> {
-    pub(super) stream: &'a Stream,
+    pub(super) stream: &'a MaybeTlsStream,
     pub(super) bytes: Vec<u8>,
 }
 
@@ -138,9 +138,12 @@ impl Input<'_> {
     }
 }
 
-/// Exchanges ICReq and ICResp, then waits for the Connect command.
-pub(crate) async fn negotiate(stream: &Stream) -> Result<Handshake, HandshakeError> {
-    let mut input = Input { stream, bytes: Vec::new() };
+/// Exchanges ICReq and ICResp, then waits for the Connect command. `received` is the start of the ICReq.
+pub(crate) async fn negotiate(
+    stream: &MaybeTlsStream,
+    received: Vec<u8>,
+) -> Result<Handshake, HandshakeError> {
+    let mut input = Input { stream, bytes: received };
     let layout = input.pdu(&HeaderRules::initialize(Direction::HostToController)).await?;
     if layout.kind != PduKind::IcReq {
         return Err(HandshakeError::Disconnected);
@@ -195,7 +198,7 @@ fn digest_at(bytes: &[u8], offset: usize) -> u32 {
     u32::from_le_bytes(digest.unwrap_or_default())
 }
 
-async fn send(stream: &Stream, bytes: &[u8]) -> Result<(), HandshakeError> {
+async fn send(stream: &MaybeTlsStream, bytes: &[u8]) -> Result<(), HandshakeError> {
     let mut gather = Box::new(Gather::new());
     match gather.header(bytes.len()) {
         Some(space) => space.copy_from_slice(bytes),
@@ -213,7 +216,7 @@ async fn send(stream: &Stream, bytes: &[u8]) -> Result<(), HandshakeError> {
 
 /// Sends a command's data, if any, and its completion.
 pub(super) async fn respond(
-    stream: &Stream,
+    stream: &MaybeTlsStream,
     framing: Framing,
     data: &[u8],
     cqe: Cqe,
@@ -235,7 +238,7 @@ pub(super) async fn respond(
 }
 
 /// Sends the termination request or error completion, if any, and closes the connection.
-pub(crate) async fn reject(stream: &Stream, failure: HandshakeError) {
+pub(crate) async fn reject(stream: &MaybeTlsStream, failure: HandshakeError) {
     let send_and_linger = async {
         let sent = match failure {
             HandshakeError::Disconnected => return,
@@ -259,7 +262,7 @@ pub(crate) async fn reject(stream: &Stream, failure: HandshakeError) {
 
 /// Shuts down the sending side and discards input until the peer closes. Closing with unread input would reset the
 /// connection, and the peer could lose data already sent.
-pub(crate) async fn linger(stream: &Stream) {
+pub(crate) async fn linger(stream: &MaybeTlsStream) {
     stream.shut_down_write();
     while let Ok(Some(received)) = stream.receive().await {
         drop(received);

@@ -1,7 +1,9 @@
 //! The NVMe/TCP transport, running on the data cores.
 //!
-//! [`accept`] accepts a connection on the accepting core, where [`handshake`] exchanges ICReq and ICResp and reads
-//! Connect. [`placement`] validates the Connect, runs [`authentication`] if the host has a key, and moves the
+//! [`accept`] accepts a connection on the accepting core, where [`tls`] secures it if the host asks for that, and
+//! [`handshake`] exchanges ICReq and ICResp and reads Connect.
+//!
+//! [`placement`] validates the Connect, runs [`authentication`] if the host has a key, and moves the
 //! connection to the core with the fewest queues. There it becomes a [`queue`], driven by [`tasks`]: [`receive`] parses
 //! PDUs, [`commands`], [`admin`] and [`reauthentication`] start commands, [`host_data`] and [`transfers`] move their
 //! data, and [`outbox`] sends the responses.
@@ -27,4 +29,5 @@ mod reauthentication;
 mod receive;
 pub(crate) mod round_limit;
 mod tasks;
+mod tls;
 mod transfers;

@@ -18,7 +18,7 @@ use ashlar_nvme::pdu::data::Last;
 use ashlar_nvme::pdu::header::Framing;
 use ashlar_nvme::pdu::{C2hData, CapsuleResp, DigestUse, Direction, HeaderError, PduKind, R2t, TermReq};
 use ashlar_nvme::{CommandId, Cqe, Wire};
-use ashlar_reactor::net::{Gather, Stream};
+use ashlar_reactor::net::{Gather, MaybeTlsStream};
 use ashlar_reactor::{FifoMutex, Instant, Notify};
 
 use crate::backend::ReadData;
@@ -328,7 +328,7 @@ impl Outbox {
     }
 
     /// Sends until the outbox is closed, the last PDU is sent, or the peer is gone.
-    pub(crate) async fn run(&self, stream: &Stream) {
+    pub(crate) async fn run(&self, stream: &MaybeTlsStream) {
         while let Some(mut gather) = self.next().await {
             let charged = self.charged.take();
             self.bulk.set(0);

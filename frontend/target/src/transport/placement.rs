@@ -11,7 +11,7 @@ use ashlar_auth::{Credentials, Violation};
 use ashlar_nvme::fabrics::{ConnectResponse, InvalidParameter};
 use ashlar_nvme::status::StatusField;
 use ashlar_nvme::{Cntlid, Cqe, Nqn, Qid, Status, redact_host_nqn};
-use ashlar_reactor::net::Stream;
+use ashlar_reactor::net::{DetachedStream, MaybeTlsStream};
 
 use crate::backend::OpenBackend;
 use crate::controller::connect::{self, AdminAdmission, ConnectRejection, IoQueueAdmission};
@@ -25,11 +25,14 @@ use crate::transport::accept::ConnectionSlot;
 use crate::transport::authentication;
 use crate::transport::handshake::{self, Connect, HandshakeError};
 use crate::transport::queue::{ConnectionParams, Queue, QueueParts, QueueRole};
-use crate::transport::tasks;
+use crate::transport::{tasks, tls};
 
 /// A connection that has sent Connect and awaits placement.
 pub(crate) struct PendingConnection<F: OpenBackend> {
-    pub(crate) stream: Stream,
+    pub(crate) stream: MaybeTlsStream,
+    /// The names in the PSK identity, if the connection uses TLS.
+    pub(crate) identity: Option<Parties>,
+    pub(crate) credentials: Credentials,
     pub(crate) params: ConnectionParams,
     pub(crate) connect: Connect,
     pub(crate) surplus: Vec<u8>,
@@ -41,7 +44,7 @@ pub(crate) struct PendingConnection<F: OpenBackend> {
 
 /// The connection state sent to the destination core.
 struct Handoff {
-    fd: std::os::fd::OwnedFd,
+    socket: DetachedStream,
     params: ConnectionParams,
     connect: Connect,
     surplus: Vec<u8>,
@@ -69,7 +72,7 @@ struct Screened {
 
 /// A connection that the destination core rejected and handed back.
 struct RejectedConnection {
-    fd: std::os::fd::OwnedFd,
+    socket: DetachedStream,
     rejection: ConnectRejection,
 }
 
@@ -87,8 +90,7 @@ pub(crate) async fn place<F: OpenBackend>(state: &Rc<CoreState<F>>, mut pending:
         let field = StatusField::new(rejection.status, rejection.retry());
         HandshakeError::Rejected(framing, Cqe::with_field(connect.cid, 0, field).with_dw0(rejection.dw0))
     };
-    let mut credentials = Credentials::default();
-    let Screened { admin, challenge } = match screen(state, &pending, &credentials).await {
+    let Screened { admin, challenge } = match screen(state, &pending).await {
         Ok(screened) => screened,
         Err(rejection) => return handshake::reject(&pending.stream, rejected(rejection)).await,
     };
@@ -96,18 +98,18 @@ pub(crate) async fn place<F: OpenBackend>(state: &Rc<CoreState<F>>, mut pending:
     if let Some((parties, cntlid)) = challenge {
         let authenticated = authentication::authenticate(state, &mut pending, parties, cntlid).await;
         let Some((authenticated, commands)) = authenticated else { return };
-        credentials.dhchap = Some(authenticated.key);
+        pending.credentials.dhchap = Some(authenticated.key);
         answered = Some(Answered { cntlid, commands });
     }
-    let PendingConnection { stream, params, connect, surplus, local, peer, slot, .. } = pending;
-    let outcome = match stream.into_fd() {
-        Ok(fd) => {
-            let handoff = Handoff { fd, params, connect, surplus, local, peer, credentials, answered };
+    let PendingConnection { stream, credentials, params, connect, surplus, local, peer, slot, .. } = pending;
+    let outcome = match stream.detach() {
+        Ok(socket) => {
+            let handoff = Handoff { socket, params, connect, surplus, local, peer, credentials, answered };
             let placed = match admin {
                 Some(admission) => place_admin(state, handoff, admission).await,
                 None => place_io(state, handoff).await,
             };
-            placed.map_err(|(fd, rejection)| (fd.map(Stream::from_fd), rejection))
+            placed.map_err(|(socket, rejection)| (socket.map(DetachedStream::attach), rejection))
         }
         // Not expected: this fails only if the stream has I/O in flight.
         Err(stream) => Err((Some(stream), ConnectRejection::BUSY)),
@@ -125,12 +127,15 @@ pub(crate) async fn place<F: OpenBackend>(state: &Rc<CoreState<F>>, mut pending:
 async fn screen<F: OpenBackend>(
     state: &Rc<CoreState<F>>,
     pending: &PendingConnection<F>,
-    credentials: &Credentials,
 ) -> Result<Screened, ConnectRejection> {
-    let PendingConnection { connect: Connect { command, data, .. }, portal, .. } = pending;
+    let PendingConnection { connect: Connect { command, data, .. }, portal, credentials, .. } = pending;
     let is_admin = Qid(command.qid.get()).is_admin();
     if !is_admin && portal.discovery_only {
         return Err(ConnectRejection::UNKNOWN_CONTROLLER);
+    }
+    if let Err((parties, failure)) = tls::check_connect(pending) {
+        state.record_authentication_failure(&parties, pending.peer, failure);
+        return Err(ConnectRejection::status(Status::CONNECT_INVALID_HOST));
     }
     let check = || {
         let inventory = Arc::clone(&state.inventory.borrow());
@@ -190,8 +195,8 @@ async fn propose_cntlid<F: OpenBackend>(
     proposed.await.ok().flatten().unwrap_or(Err(ConnectRejection::BUSY))
 }
 
-/// Result of placement. The error has no descriptor if the connection was lost on the way to another core.
-type PlacementResult = Result<(), (Option<std::os::fd::OwnedFd>, ConnectRejection)>;
+/// Result of placement. The error has no socket if the connection was lost on the way to another core.
+type PlacementResult = Result<(), (Option<DetachedStream>, ConnectRejection)>;
 
 async fn place_admin<F: OpenBackend>(
     state: &Rc<CoreState<F>>,
@@ -200,7 +205,7 @@ async fn place_admin<F: OpenBackend>(
 ) -> PlacementResult {
     let host = HostSlot::new(&admission.host_nqn, &handoff.credentials);
     if !state.acquire_host_slot(&host, state.shared.limits.controllers_per_host) {
-        return Err((Some(handoff.fd), ConnectRejection::BUSY));
+        return Err((Some(handoff.socket), ConnectRejection::BUSY));
     }
     let counts = &state.shared.connection_counts;
     let core = match handoff.answered {
@@ -222,8 +227,9 @@ async fn place_admin<F: OpenBackend>(
         Err(returned) => {
             counts.unassign(QueueKind::Admin, core);
             state.release_host_slot(&host);
-            Err(returned
-                .map_or((None, ConnectRejection::BUSY), |returned| (Some(returned.fd), returned.rejection)))
+            Err(returned.map_or((None, ConnectRejection::BUSY), |returned| {
+                (Some(returned.socket), returned.rejection)
+            }))
         }
     }
 }
@@ -233,22 +239,22 @@ fn open_admin<F: OpenBackend>(
     handoff: Handoff,
     admission: AdminAdmission,
 ) -> Result<(), Option<RejectedConnection>> {
-    let Handoff { fd, params, connect, surplus, local, peer, credentials, answered } = handoff;
-    let busy = |fd| Err(Some(RejectedConnection { fd, rejection: ConnectRejection::BUSY }));
+    let Handoff { socket, params, connect, surplus, local, peer, credentials, answered } = handoff;
+    let busy = |socket| Err(Some(RejectedConnection { socket, rejection: ConnectRejection::BUSY }));
     let AdminAdmission { kind, host_nqn, host_id, permission, subsystem, kato_ms, entries, flow_control } =
         admission;
     if state.lifecycle.get() == Lifecycle::Stopping {
-        return busy(fd);
+        return busy(socket);
     }
     // The policy may have changed since the accepting core checked it. The host's next attempt meets the new one.
     if !state.inventory.borrow().accepts(&subsystem, &host_nqn, &credentials) {
-        return busy(fd);
+        return busy(socket);
     }
     let cntlid = answered.map(|answered| answered.cntlid).or_else(|| state.next_cntlid(&subsystem));
     // Another host may have taken the proposed ID while this one authenticated.
     let is_free = |cntlid: &Cntlid| state.association(&(subsystem.clone(), *cntlid)).is_none();
-    let Some(cntlid) = cntlid.filter(is_free) else { return busy(fd) };
-    let Some(namespaces) = state.subsystem(&subsystem) else { return busy(fd) };
+    let Some(cntlid) = cntlid.filter(is_free) else { return busy(socket) };
+    let Some(namespaces) = state.subsystem(&subsystem) else { return busy(socket) };
     let cores = state.shared.cores.count();
     let health = SubsystemHealth { state: Rc::downgrade(state), subsystem: subsystem.clone() };
     let host = (host_nqn, host_id, permission);
@@ -274,7 +280,7 @@ fn open_admin<F: OpenBackend>(
     // The accepting core may have validated the Connect before the host's access was revoked.
     if controller.access() == Access::Revoked {
         let rejection = ConnectRejection::status(Status::CONNECT_INVALID_HOST);
-        return Err(Some(RejectedConnection { fd, rejection }));
+        return Err(Some(RejectedConnection { socket, rejection }));
     }
     let queue = Queue::new(QueueParts {
         core: Rc::clone(state),
@@ -285,7 +291,7 @@ fn open_admin<F: OpenBackend>(
         entries,
         flow_control,
         params,
-        stream: Stream::from_fd(fd),
+        stream: socket.attach(),
         peer,
         credentials,
     });
@@ -301,7 +307,7 @@ async fn place_io<F: OpenBackend>(state: &Rc<CoreState<F>>, handoff: Handoff) ->
     let (command, data) = (handoff.connect.command, handoff.connect.data.clone());
     let (cntlid, qid) = (data.controller(), Qid(command.qid.get()));
     let Ok(subsystem) = data.subsystem() else {
-        return Err((Some(handoff.fd), ConnectRejection::invalid(InvalidParameter::SUBNQN)));
+        return Err((Some(handoff.socket), ConnectRejection::invalid(InvalidParameter::SUBNQN)));
     };
     let owner = state.shared.owner_of(cntlid);
     let admit = move |remote_state: Rc<CoreState<F>>| async move {
@@ -316,7 +322,7 @@ async fn place_io<F: OpenBackend>(state: &Rc<CoreState<F>>, handoff: Handoff) ->
     };
     let (controller, admission) = match admitted {
         Ok(admitted) => admitted,
-        Err(rejection) => return Err((Some(handoff.fd), rejection)),
+        Err(rejection) => return Err((Some(handoff.socket), rejection)),
     };
     let counts = &state.shared.connection_counts;
     let core = state.shared.assign_core(QueueKind::Io, state.acceptors.nic_node(handoff.local));
@@ -340,8 +346,9 @@ async fn place_io<F: OpenBackend>(state: &Rc<CoreState<F>>, handoff: Handoff) ->
         Ok(()) => Ok(()),
         Err(returned) => {
             counts.unassign(QueueKind::Io, core);
-            Err(returned
-                .map_or((None, ConnectRejection::BUSY), |returned| (Some(returned.fd), returned.rejection)))
+            Err(returned.map_or((None, ConnectRejection::BUSY), |returned| {
+                (Some(returned.socket), returned.rejection)
+            }))
         }
     }
 }
@@ -352,17 +359,17 @@ fn open_io<F: OpenBackend>(
     controller: Arc<ControllerShared>,
     admission: IoQueueAdmission,
 ) -> Result<(), Option<RejectedConnection>> {
-    let Handoff { fd, params, connect, surplus, peer, credentials, answered, .. } = handoff;
+    let Handoff { socket, params, connect, surplus, peer, credentials, answered, .. } = handoff;
     let namespaces = state.subsystem(&controller.subsystem);
     // The association may have ended while the connection was being moved.
     let Some(namespaces) = namespaces.filter(|_| {
         state.lifecycle.get() == Lifecycle::Running && controller.state() == ControllerState::Ready
     }) else {
-        return Err(Some(RejectedConnection { fd, rejection: ConnectRejection::UNKNOWN_CONTROLLER }));
+        return Err(Some(RejectedConnection { socket, rejection: ConnectRejection::UNKNOWN_CONTROLLER }));
     };
     if !state.inventory.borrow().accepts(&controller.subsystem, &controller.host_nqn, &credentials) {
         // The controller is about to end for the same reason. The host may retry with a new one.
-        return Err(Some(RejectedConnection { fd, rejection: ConnectRejection::UNKNOWN_CONTROLLER }));
+        return Err(Some(RejectedConnection { socket, rejection: ConnectRejection::UNKNOWN_CONTROLLER }));
     }
     let IoQueueAdmission { qid, entries, flow_control } = admission;
     let queue = Queue::new(QueueParts {
@@ -374,7 +381,7 @@ fn open_io<F: OpenBackend>(
         entries,
         flow_control,
         params,
-        stream: Stream::from_fd(fd),
+        stream: socket.attach(),
         peer,
         credentials,
     });

@@ -16,7 +16,7 @@ use ashlar_nvme::opcode::{AdminOpcode, DataDirection, FABRICS};
 use ashlar_nvme::pdu::header::Framing;
 use ashlar_nvme::pdu::{HeaderError, HeaderRules};
 use ashlar_nvme::{CommandId, Cqe, Qid, Sqe, Status};
-use ashlar_reactor::net::Stream;
+use ashlar_reactor::net::MaybeTlsStream;
 use ashlar_reactor::{Instant, Notify};
 
 use crate::backend::{CancelToken, OpenBackend};
@@ -97,7 +97,7 @@ pub(crate) struct Queue<F: OpenBackend> {
     pub(crate) entries: u16,
     pub(crate) flow_control: FlowControl,
     pub(crate) params: ConnectionParams,
-    pub(crate) stream: Stream,
+    pub(crate) stream: MaybeTlsStream,
     pub(crate) peer: SocketAddr,
     /// Checked against the security policy whenever the inventory changes (NVME N21).
     pub(crate) credentials: RefCell<Credentials>,
@@ -153,7 +153,7 @@ pub(crate) struct QueueParts<F: OpenBackend> {
     pub(crate) entries: u16,
     pub(crate) flow_control: FlowControl,
     pub(crate) params: ConnectionParams,
-    pub(crate) stream: Stream,
+    pub(crate) stream: MaybeTlsStream,
     pub(crate) peer: SocketAddr,
     pub(crate) credentials: Credentials,
 }

@@ -9,6 +9,7 @@
 
 use std::rc::Rc;
 
+use ashlar_auth::dhchap::Failure;
 use ashlar_nvme::Wire;
 use ashlar_nvme::digest::{Crc32c, DIGEST_SIZE, crc32c, matches};
 use ashlar_nvme::pdu::{CapsuleCmd, CommonHeader, H2cData, HeaderError, PduKind, PduLayout};
@@ -157,6 +158,15 @@ pub(crate) async fn run<F: OpenBackend>(queue: &Rc<Queue<F>>, surplus: Vec<u8>) 
         queue.partial_since.set(None);
         match received {
             Ok(Some(received)) => source = Source::Shared(received),
+            Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
+                queue.core.record_failure_with_cause(
+                    Some(&queue.parties()),
+                    queue.peer,
+                    Failure::TlsRecord,
+                    &error,
+                );
+                return ReceiveExit::Close(CloseReason::ConnectionLost);
+            }
             Ok(None) | Err(_) => {
                 return ReceiveExit::Close(queue.reason().unwrap_or(CloseReason::ConnectionLost));
             }
@@ -402,7 +412,7 @@ impl<F: OpenBackend> Parser<'_, F> {
         self.queue.transfers.accept(header)
     }
 
-    /// Receives the remainder of a large H2CData PDU directly into its transfer buffer.
+    /// Receives the remainder of a large H2CData PDU directly into its transfer buffer, unless it is encrypted.
     async fn receive_directly(&mut self) -> Result<(), ReceiveExit> {
         loop {
             let ParseState::Body { layout, sink: Sink::Transfer(chunk), filled, crc, .. } = &mut self.state
@@ -414,11 +424,12 @@ impl<F: OpenBackend> Parser<'_, F> {
                 return Ok(());
             }
             let queue = self.queue;
+            let Some(stream) = queue.stream.as_plaintext() else { return Ok(()) };
             let Some(mut buffer) = queue.transfers.lend(chunk.ttag) else { return Ok(()) };
             let (full_len, from) = (buffer.len(), chunk.offset + *filled);
             buffer.set_len(from + missing);
             queue.partial_since.set(Some(ashlar_reactor::now()));
-            let (result, mut buffer) = queue.stream.receive_into(buffer, from).await;
+            let (result, mut buffer) = stream.receive_into(buffer, from).await;
             let received = result.as_ref().copied().unwrap_or(0);
             if layout.data_digest.is_on() {
                 crc.update(buffer.get(from..from + received).unwrap_or_default());

@@ -1,5 +1,6 @@
 //! Discovery log contents and per-host visibility (NVME N13).
 
+use ashlar_auth::{Requirement, SecurityPolicy};
 use ashlar_nvme::Wire;
 use ashlar_nvme::admin::{RetainEvent, async_event_request};
 use ashlar_nvme::event::AsyncEvent;
@@ -48,6 +49,19 @@ fn line(subtype: u8, nqn: &str, address: &str, port: &str) -> (u8, String, Strin
 }
 
 const DISCOVERY: &str = "nqn.2014-08.org.nvmexpress.discovery";
+
+#[test]
+fn tls_is_advertised_where_the_portal_or_the_subsystem_requires_it() {
+    let security = Arc::new(SecurityPolicy { tls: Requirement::Required, ..SecurityPolicy::default() });
+    let subsystems = [subsystem(SUBSYSTEM, []), Subsystem { security, ..subsystem(TWO, []) }];
+    let portals =
+        vec![portal("192.0.2.7:4420"), Portal { tls: Requirement::Required, ..portal("192.0.2.7:4421") }];
+    let local = portals[0].listen;
+    let entries = entries_for(&with_portals(subsystems, portals, 1), &nqn(HOST), local);
+    let advertised: Vec<_> = entries.iter().map(|entry| (entry.treq & 3, entry.tsas[0])).collect();
+    let (plaintext, tls) = ((0, 0), (1, 2));
+    assert_eq!(advertised, [plaintext, plaintext, tls, tls, tls]);
+}
 
 #[test]
 fn log_lists_accessible_subsystems_on_every_portal() {

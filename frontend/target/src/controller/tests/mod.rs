@@ -97,6 +97,7 @@ pub(super) fn portal(listen: &str) -> Portal {
         advertise: None,
         port_id: 1,
         discovery_only: false,
+        tls: Default::default(),
     }
 }
 

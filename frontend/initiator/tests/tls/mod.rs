@@ -1,0 +1,190 @@
+//! Tests of TLS between the host and the real target.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use ashlar_auth::dhchap::{Failure, Parties};
+use ashlar_auth::tls::ClientHandshake;
+use ashlar_auth::{HostKeys, Requirement, SecurityPolicy, TlsKey};
+
+use super::*;
+
+fn key() -> TlsKey {
+    TlsKey::generate().expect("generate key")
+}
+
+fn with_key(key: &TlsKey) -> HostConfig {
+    HostConfig { tls_key: Some(key.clone()), ..config() }
+}
+
+fn policy(keys: &[&TlsKey]) -> SecurityPolicy {
+    let keys = HostKeys { tls: keys.iter().copied().cloned().collect(), ..HostKeys::default() };
+    SecurityPolicy { hosts: [(config().host_nqn, Arc::new(keys))].into(), ..SecurityPolicy::default() }
+}
+
+fn failures(target: &Target<AnyOpener>, reason: Failure) -> u64 {
+    target.metrics().authentication.failed[&reason]
+}
+
+async fn connect(address: SocketAddr, config: &HostConfig) -> Result<Association, HostError> {
+    Association::connect(address, &subsystem(), config).await
+}
+
+async fn assert_invalid_host(address: SocketAddr, config: &HostConfig) {
+    let error = connect(address, config).await.expect_err("Connect is rejected");
+    assert_eq!(error.status(), Some(Status::CONNECT_INVALID_HOST), "{error}");
+}
+
+#[test]
+fn data_of_every_size_round_trips() {
+    TargetFixture::start().with_host(|address, target| async move {
+        let key = key();
+        target.set_security(&subsystem(), policy(&[&key])).await.expect("set policy");
+        for digests in [DigestUse::Off, DigestUse::On] {
+            let config = HostConfig { header_digest: digests, data_digest: digests, ..with_key(&key) };
+            retry_on_disconnect(async || {
+                let association = connect(address, &config).await?;
+                let queue = &association.queues[0];
+                for blocks in [1, 4, 5, 33, 256] {
+                    let data = pattern(blocks, blocks as usize * BLOCK);
+                    queue.write(NSID, Lba(7), blocks, payload(&data), Fua::No).await?;
+                    assert!(read(queue, 7, blocks).await? == data, "{blocks} blocks differ");
+                }
+                let connections = target.connections().await.expect("list connections");
+                assert!(
+                    !connections.is_empty() && connections.iter().all(|connection| connection.is_encrypted)
+                );
+                Ok(())
+            })
+            .await;
+        }
+        assert_eq!(failures(&target, Failure::TlsRecord), 0);
+    });
+}
+
+#[test]
+fn neither_side_falls_back_to_plaintext() {
+    TargetFixture::start().with_host(|address, target| async move {
+        let (key, wrong) = (key(), key());
+        let is_refused =
+            async |key| matches!(connect(address, &with_key(key)).await, Err(HostError::Tls { .. }));
+        assert!(is_refused(&key).await, "the target has no key");
+
+        let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+        let portal =
+            Portal { listen, advertise: None, port_id: 2, discovery_only: false, tls: Requirement::Required };
+        let strict = target.add_portal(portal).await.expect("add portal");
+        assert_invalid_host(strict, &config()).await;
+
+        let required = SecurityPolicy { tls: Requirement::Required, ..SecurityPolicy::default() };
+        for policy in [required, policy(&[&key])] {
+            target.set_security(&subsystem(), policy).await.expect("set policy");
+            assert_invalid_host(address, &config()).await;
+        }
+        assert!(is_refused(&wrong).await);
+        assert_eq!(
+            [Failure::TlsHandshake, Failure::TlsRequired].map(|reason| failures(&target, reason)),
+            [2, 3]
+        );
+        retry_on_disconnect(async || connect(strict, &with_key(&key)).await).await;
+    });
+}
+
+#[test]
+fn removing_a_key_closes_only_its_connections() {
+    TargetFixture::start().with_host(|address, target| async move {
+        let (old, new) = (key(), key());
+        retry_on_disconnect(async || {
+            target.set_security(&subsystem(), policy(&[&new, &old])).await.expect("set policy");
+            let (revoked, kept) =
+                (connect(address, &with_key(&old)).await?, connect(address, &with_key(&new)).await?);
+            read(&revoked.queues[0], 0, 1).await?;
+            target.set_security(&subsystem(), policy(&[&new])).await.expect("set policy");
+            assert!(read(&revoked.queues[0], 0, 1).await.is_err_and(|error| error.is_lost()));
+            read(&kept.queues[0], 0, 1).await
+        })
+        .await;
+    });
+}
+
+/// Listens for one plaintext connection and forwards it over TLS, with a PSK identity of the caller's choice.
+async fn tunnel(address: SocketAddr, key: &TlsKey, identity: Parties) -> SocketAddr {
+    use ashlar_reactor::net::{Gather, Listener, MaybeTlsStream, Stream, StreamOptions};
+
+    async fn forward(from: &MaybeTlsStream, to: &MaybeTlsStream) {
+        while let Ok(Some(bytes)) = from.receive().await {
+            let mut gather = Box::<Gather>::default();
+            gather.header(bytes.len()).expect("append to gather").copy_from_slice(&bytes);
+            to.send(gather).await.0.expect("forward bytes");
+        }
+    }
+    let stream = Stream::connect(&address, StreamOptions::default()).await.expect("connect");
+    let (mut handshake, mut record) =
+        (ClientHandshake::new(key, &identity).expect("start handshake"), Vec::new());
+    let session = loop {
+        let step = handshake.step(&record);
+        stream.send_bytes(&step.output).await.expect("send records");
+        match step.result.expect("continue handshake") {
+            Some(session) => break session,
+            None => record = stream.receive_tls_record(Vec::new()).await.expect("receive record"),
+        }
+    };
+    let outer = MaybeTlsStream::encrypted(stream, session).expect("derive keys");
+    let mut listener = Listener::bind(&(Ipv4Addr::LOCALHOST, 0).into()).expect("bind listener");
+    let entrance = listener.local_address();
+    ashlar_reactor::spawn(async move {
+        let inner = MaybeTlsStream::plaintext(listener.accept().await.expect("accept"));
+        let _ = ashlar_reactor::first(forward(&inner, &outer), forward(&outer, &inner)).await;
+    });
+    entrance
+}
+
+#[test]
+fn connect_must_name_the_host_and_subsystem_of_the_psk_identity() {
+    TargetFixture::start().with_host(|address, target| async move {
+        let (key, other) = (key(), Nqn::parse("nqn.2014-08.org.example:other").expect("parse NQN"));
+        // The key is valid for both hosts and both subsystems, so only the identity can cause the rejection.
+        let mut policy = policy(&[&key]);
+        policy.hosts.insert(other.clone(), Arc::clone(&policy.hosts[&config().host_nqn]));
+        for subsystem in [subsystem(), Nqn::discovery()] {
+            target.set_security(&subsystem, policy.clone()).await.expect("set policy");
+        }
+        for (host, subsystem) in [(other, subsystem()), (config().host_nqn, Nqn::discovery())] {
+            assert_invalid_host(tunnel(address, &key, Parties { host, subsystem }).await, &config()).await;
+        }
+        assert_eq!(failures(&target, Failure::TlsIdentity), 2);
+    });
+}
+
+#[test]
+fn thousand_failing_handshakes_do_not_disturb_an_established_host() {
+    const HANDSHAKES: u64 = 1000;
+    TargetFixture::start().with_host(|address, target| async move {
+        let key = key();
+        target.set_security(&subsystem(), policy(&[&key])).await.expect("set policy");
+        let identity = Parties { host: config().host_nqn, subsystem: subsystem() };
+        let mut hello = ClientHandshake::new(&key, &identity).expect("start handshake").step(&[]).output;
+        // The ClientHello ends with the binder, which proves knowledge of the key.
+        *hello.last_mut().expect("ClientHello is not empty") ^= 1;
+        retry_on_disconnect(async || {
+            let association = connect(address, &with_key(&key)).await?;
+            let (hello, before) = (hello.clone(), failures(&target, Failure::TlsHandshake));
+            let flood = std::thread::spawn(move || {
+                for _ in 0..HANDSHAKES {
+                    let (mut stream, mut reply) = (TcpStream::connect(address).expect("connect"), Vec::new());
+                    stream.write_all(&hello).and_then(|()| stream.read_to_end(&mut reply)).expect("exchange");
+                    assert_eq!(reply.first(), Some(&21), "expected an alert");
+                }
+            });
+            let mut result = Ok(Vec::new());
+            while !flood.is_finished() {
+                result = result.and(read(&association.queues[0], 0, 1).await);
+                ashlar_reactor::sleep(Duration::from_millis(1)).await;
+            }
+            flood.join().expect("join flood");
+            assert_eq!(failures(&target, Failure::TlsHandshake) - before, HANDSHAKES);
+            result
+        })
+        .await;
+    });
+}
