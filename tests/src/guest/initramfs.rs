@@ -58,6 +58,9 @@ const MODULES: &[&str] = &[
     "ext4",
     "crc32c-intel",
     "libcrc32c",
+    "tls",
+    "gcm",
+    "ghash-generic",
 ];
 
 /// Increment when the archive layout changes, to invalidate cached archives.

@@ -27,23 +27,28 @@ impl Kernel {
 
     /// Fetches the kernel if it is not in the cache yet.
     pub(super) fn fetch(self) -> Result<KernelFiles, GuestError> {
-        let script = repository_root().join("ops/scripts/guest-kernel");
-        let output = Command::new(&script)
-            .arg(self.series())
-            .output()
-            .map_err(GuestError::io(format!("running {}", script.display())))?;
-        if !output.status.success() {
-            return Err(GuestError::Program {
-                program: format!("ops/scripts/guest-kernel {}", self.series()),
-                message: String::from_utf8_lossy(&output.stderr).into_owned(),
-            });
-        }
-        let directory = PathBuf::from(String::from_utf8_lossy(&output.stdout).trim());
+        let directory = download("guest-kernel", &[self.series()])?;
         let release_file = directory.join("release");
         let release = fs::read_to_string(&release_file)
             .map_err(GuestError::io(format!("reading {}", release_file.display())))?;
         Ok(KernelFiles { directory, release: release.trim().to_owned() })
     }
+}
+
+/// Runs a script that fills a directory in the cache, and returns that directory.
+pub(super) fn download(name: &str, arguments: &[&str]) -> Result<PathBuf, GuestError> {
+    let script = repository_root().join("ops/scripts").join(name);
+    let output = Command::new(&script)
+        .args(arguments)
+        .output()
+        .map_err(GuestError::io(format!("running {}", script.display())))?;
+    if !output.status.success() {
+        return Err(GuestError::Program {
+            program: format!("ops/scripts/{name} {}", arguments.join(" ")),
+            message: String::from_utf8_lossy(&output.stderr).into_owned(),
+        });
+    }
+    Ok(PathBuf::from(String::from_utf8_lossy(&output.stdout).trim()))
 }
 
 /// An unpacked kernel package.

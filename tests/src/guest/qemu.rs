@@ -247,6 +247,21 @@ impl Builder {
         self
     }
 
+    /// Adds tlshd, nvme-cli 2.13 and their libraries in `/opt/tls`.
+    ///
+    /// # Errors
+    /// Fails if they are not cached and cannot be downloaded.
+    pub fn tls_tools(mut self) -> Result<Self, GuestError> {
+        let directory = super::kernel::download("guest-tls-tools", &[])?;
+        let context = || GuestError::io(format!("reading {}", directory.display()));
+        for entry in std::fs::read_dir(&directory).map_err(context())? {
+            let entry = entry.map_err(context())?;
+            let content = std::fs::read(entry.path()).map_err(context())?;
+            self.test.files.push((format!("opt/tls/{}", entry.file_name().display()), content));
+        }
+        Ok(self)
+    }
+
     /// Installs a local binary and its libraries in the guest's PATH.
     #[must_use]
     pub fn program(mut self, path: &Path) -> Self {

@@ -1,0 +1,130 @@
+//! NVMe/TCP with TLS between a Linux host and `ashlard` (NVME N22, N23).
+
+use std::error::Error;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use ashlar_auth::TlsKey;
+use ashlar_tests::command::{ashlar, succeed, wait_until};
+use ashlar_tests::guest::{Builder, Guest, Kernel};
+use ashlar_tests::metrics;
+use ashlar_tests::node::Node;
+use ashlar_tests::ports::free_ports;
+use ashlar_tests::relay::Relay;
+
+/// A run takes about a minute, and several times longer on a loaded machine.
+const TIMEOUT: Duration = Duration::from_mins(15);
+
+const NQN: &str = "nqn.2014-08.io.ashlar:main";
+/// As in `linux_host/lib.sh`.
+const HOST_NQN: &str = "nqn.2014-08.org.nvmexpress:uuid:a5b1a1d0-0000-4000-8000-000000000001";
+/// The bytes 0 to 47, for SHA-384.
+const KEY_384: &str =
+    "NVMeTLSkey-1:02:AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8gISIjJCUmJygpKissLS4vcSEgBQ==:";
+
+type Outcome<T> = Result<T, Box<dyn Error>>;
+
+/// A node with two portals, of which the second requires TLS. The first is reached through a recording relay.
+struct Fixture {
+    node: Node,
+    /// The two portals and the metrics endpoint.
+    ports: Vec<SocketAddr>,
+    relay: Relay,
+    /// The name of the setting that the key files are for.
+    setting: &'static str,
+}
+
+fn configuration(directory: &Path, ports: &[SocketAddr], setting: &str, keys: &[&str]) -> String {
+    let mut text = format!(
+        "[metrics]\nlisten = \"{}\"\n[cores]\ncount = 2\npin = false\n\
+         [[portal]]\nlisten = \"{}\"\n[[portal]]\nlisten = \"{}\"\nrequire_tls = true\n\
+         [[subsystem]]\nnqn = {NQN:?}\nhosts = [{HOST_NQN:?}]\n\
+         [[subsystem.namespace]]\nnsid = 1\nbackend = {{ kind = \"memory\", size = \"8 MiB\" }}\n",
+        ports[2], ports[0], ports[1]
+    );
+    for (table, name) in keys.iter().flat_map(|name| [("subsystem", name), ("discovery", name)]) {
+        text += &format!("[[{table}.key]]\nhost = {HOST_NQN:?}\n{setting} = {:?}\n", directory.join(name));
+    }
+    text
+}
+
+impl Fixture {
+    /// Starts a node without keys, and a guest that has each of `keys` in a variable.
+    fn start(
+        guest: Builder,
+        setting: &'static str,
+        keys: &[(&str, String)],
+        script: &str,
+    ) -> Outcome<(Self, Guest)> {
+        let ports = free_ports(3)?;
+        let node = Node::start(&ports, |directory| configuration(directory, &ports, setting, &[]))?;
+        let relay = Relay::recording(ports[0])?;
+        let mut guest = guest
+            .variable("PORT_A", relay.address().port())
+            .variable("PORT_B", ports[1].port())
+            .variable("NQN", NQN)
+            .tls_tools()?
+            .script(include_str!("linux_host/lib.sh"))
+            .script(include_str!("linux_host/tls_lib.sh"));
+        for (name, key) in keys {
+            std::fs::write(node.directory().join(name), key)?;
+            guest = guest.variable(name, key);
+        }
+        Ok((Self { node, ports, relay, setting }, guest.script(script).start()?))
+    }
+
+    fn metric(&self, series: &str) -> String {
+        let page = metrics::scrape(self.ports[2]).expect("scrape metrics");
+        page.lines().find_map(|line| line.strip_prefix(series)).expect("series exists").trim().to_owned()
+    }
+
+    fn handle_request(&mut self, words: &[&str]) -> Outcome<String> {
+        match words {
+            ["keys", keys @ ..] => {
+                let reloads = "ashlar_config_reloads_total{result=\"applied\"}";
+                let before = self.metric(reloads);
+                self.node.reload(&configuration(self.node.directory(), &self.ports, self.setting, keys))?;
+                wait_until("the configuration is applied", || self.metric(reloads) != before);
+            }
+            ["restart"] => self.node.crash_and_restart()?,
+            ["count", reason] => {
+                return Ok(
+                    self.metric(&format!("ashlar_host_authentication_failures_total{{reason=\"{reason}\"}}"))
+                );
+            }
+            other => return Err(format!("unknown request {other:?}").into()),
+        }
+        Ok("done".to_owned())
+    }
+
+    fn run(&mut self, guest: Guest) -> Outcome<()> {
+        let report = guest.finish(TIMEOUT, |words| {
+            self.handle_request(words).unwrap_or_else(|error| error.to_string().replace('\n', " | "))
+        });
+        let log = self.node.log();
+        assert!(report.inspect_err(|_| eprintln!("{log}"))?.passed("script is complete"));
+        assert!(log.contains("host authentication failed") && !log.contains("NVMeTLSkey-1"), "{log}");
+        assert!(self.relay.has_recorded(NQN.as_bytes()), "traffic bypassed the relay");
+        assert!(!self.relay.has_recorded(b"confidential"), "data was sent in plaintext");
+        Ok(())
+    }
+}
+
+#[test]
+fn tls_interoperates_with_linux() -> Outcome<()> {
+    let generate = || TlsKey::generate().map(|key| key.expose_text());
+    let keys = [("KEY", generate()?), ("NEW_KEY", generate()?), ("KEY_384", KEY_384.to_owned())];
+    let guest = Guest::builder(Kernel::V6_12, "tls");
+    let (mut fixture, guest) =
+        Fixture::start(guest, "tls_key_file", &keys, include_str!("linux_host/tls.sh"))?;
+    fixture.run(guest)?;
+
+    // The guest cannot use SHA-384 (NVME N22).
+    fixture.handle_request(&["keys", "KEY_384"])?;
+    let mut verify = ashlar();
+    verify.args(["io", "verify", "--length", "256k", "--yes", "--subsystem", NQN, "--host-nqn", HOST_NQN]);
+    verify.args(["--address", &fixture.ports[1].to_string(), "--tls-key-file"]);
+    succeed(verify.arg(fixture.node.directory().join("KEY_384")));
+    Ok(fixture.node.stop()?)
+}
