@@ -1,11 +1,11 @@
-//! NVMe/TCP with TLS between a Linux host and `ashlard` (NVME N22, N23).
+//! NVMe/TCP with TLS between a Linux host and `ashlard` (NVME N22 to N24).
 
 use std::error::Error;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use ashlar_auth::TlsKey;
+use ashlar_auth::{DhchapKey, TlsKey};
 use ashlar_tests::command::{ashlar, succeed, wait_until};
 use ashlar_tests::guest::{Builder, Guest, Kernel};
 use ashlar_tests::metrics;
@@ -45,6 +45,9 @@ fn configuration(directory: &Path, ports: &[SocketAddr], setting: &str, keys: &[
     );
     for (table, name) in keys.iter().flat_map(|name| [("subsystem", name), ("discovery", name)]) {
         text += &format!("[[{table}.key]]\nhost = {HOST_NQN:?}\n{setting} = {:?}\n", directory.join(name));
+        if setting == "dhchap_key_file" {
+            text += &format!("dhchap_controller_key_file = {:?}\n", directory.join("CONTROLLER_KEY"));
+        }
     }
     text
 }
@@ -126,5 +129,17 @@ fn tls_interoperates_with_linux() -> Outcome<()> {
     verify.args(["io", "verify", "--length", "256k", "--yes", "--subsystem", NQN, "--host-nqn", HOST_NQN]);
     verify.args(["--address", &fixture.ports[1].to_string(), "--tls-key-file"]);
     succeed(verify.arg(fixture.node.directory().join("KEY_384")));
+    Ok(fixture.node.stop()?)
+}
+
+#[test]
+#[ignore = "make test-long: needs the newest kernel from Debian's backports"]
+fn secure_concatenation_interoperates_with_linux() -> Outcome<()> {
+    let generate = || DhchapKey::generate().map(|key| key.expose_text());
+    let keys = [("KEY", generate()?), ("NEW_KEY", generate()?), ("CONTROLLER_KEY", generate()?)];
+    let (guest, script) =
+        (Guest::builder(Kernel::Latest, "concatenation"), include_str!("linux_host/concatenation.sh"));
+    let (mut fixture, guest) = Fixture::start(guest, "dhchap_key_file", &keys, script)?;
+    fixture.run(guest)?;
     Ok(fixture.node.stop()?)
 }

@@ -196,6 +196,11 @@ impl TlsKey {
         Secret::generate(Hash::Sha256).map(Self)
     }
 
+    /// Returns a key without a transform.
+    pub(crate) fn from_bytes(bytes: Vec<u8>) -> Self {
+        Self(Secret { hash: None, bytes: Zeroizing::new(bytes) })
+    }
+
     /// Returns the hash function that derives the retained PSK, or `None` if the key is the retained PSK.
     pub fn transform(&self) -> Option<Hash> {
         self.0.hash

@@ -13,5 +13,5 @@ pub mod tls;
 pub mod workers;
 
 pub use keys::{DhchapKey, Hash, KeyError, TlsKey};
-pub use policy::{Credentials, DhchapKeys, HostKeys, Requirement, SecurityPolicy, Violation};
+pub use policy::{Credentials, DhchapKeys, HostKeys, Requirement, SecurityPolicy, TlsCredential, Violation};
 pub use workers::{Overloaded, WorkerPool};

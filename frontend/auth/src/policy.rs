@@ -46,16 +46,39 @@ pub struct SecurityPolicy {
     pub hosts: BTreeMap<Nqn, Arc<HostKeys>>,
 }
 
+/// A key from which a TLS PSK is derived.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum TlsCredential {
+    /// A key that the operator gave to both sides.
+    Configured(TlsKey),
+    /// The result of a DH-HMAC-CHAP transaction with secure channel concatenation (NVME N24).
+    Generated {
+        /// The generated PSK.
+        key: TlsKey,
+        /// The key with which the host authenticated in that transaction.
+        host_key: DhchapKey,
+    },
+}
+
 /// What a host has proved on one connection. The default is nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Credentials {
     /// The host key of the last successful DH-HMAC-CHAP transaction.
     pub dhchap: Option<DhchapKey>,
     /// The key of the TLS handshake.
-    pub tls: Option<TlsKey>,
+    pub tls: Option<TlsCredential>,
 }
 
 impl Credentials {
+    /// Returns what a TLS handshake with `key` proves.
+    pub fn from_tls(key: TlsCredential) -> Self {
+        let dhchap = match &key {
+            TlsCredential::Configured(_) => None,
+            TlsCredential::Generated { host_key, .. } => Some(host_key.clone()),
+        };
+        Self { dhchap, tls: Some(key) }
+    }
+
     /// Returns whether the host has proved nothing, so that its NQN may belong to someone else.
     pub fn is_anonymous(&self) -> bool {
         *self == Self::default()
@@ -95,13 +118,23 @@ impl SecurityPolicy {
         self.tls == Requirement::Required || !self.tls_keys(host).is_empty()
     }
 
+    /// Returns whether `host` can use TLS with a generated PSK. A host that has a TLS key must use that key.
+    pub fn allows_concatenation(&self, host: &Nqn) -> bool {
+        !self.dhchap_keys(host).is_empty() && self.tls_keys(host).is_empty()
+    }
+
     /// Checks whether a connection of `host` may run commands.
     ///
     /// # Errors
     /// Returns [`Violation::NotAuthenticated`] only if a DH-HMAC-CHAP transaction can satisfy the policy.
     pub fn check(&self, host: &Nqn, credentials: &Credentials) -> Result<(), Violation> {
         match &credentials.tls {
-            Some(key) if !self.tls_keys(host).contains(key) => return Err(Violation::TlsKeyRemoved),
+            Some(TlsCredential::Configured(key)) if !self.tls_keys(host).contains(key) => {
+                return Err(Violation::TlsKeyRemoved);
+            }
+            Some(TlsCredential::Generated { .. }) if !self.allows_concatenation(host) => {
+                return Err(Violation::TlsKeyRemoved);
+            }
             None if self.requires_tls(host) => return Err(Violation::TlsRequired),
             Some(_) | None => {}
         }

@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
-use ashlar_auth::DhchapKeys;
-use ashlar_auth::dhchap::{HostFailure, HostTransaction, MESSAGE_BYTES_MAX, Parties, Session};
+use ashlar_auth::dhchap::{HostFailure, HostTransaction, MESSAGE_BYTES_MAX, Parties};
+use ashlar_auth::{DhchapKeys, TlsCredential};
 use ashlar_nvme::CommandId;
 use ashlar_nvme::fabrics::AuthenticationCommand;
 use ashlar_reactor::IoBuf;
@@ -16,15 +16,24 @@ use crate::connection::{Connection, with_timeout};
 use crate::data::{Data, Payload};
 use crate::error::HostError;
 
-/// Authenticates the host, and the controller too if `keys` has its key.
+/// Whether a transaction also generates a PSK for TLS.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    Authentication,
+    Concatenation,
+}
+
+/// Authenticates the host, and the controller too if `keys` has its key. Returns the generated PSK, if any.
 pub(crate) async fn authenticate(
     connection: &Rc<Connection>,
     parties: &Parties,
     keys: &DhchapKeys,
+    purpose: Purpose,
     limit: Duration,
-) -> Result<Session, HostError> {
+) -> Result<Option<TlsCredential>, HostError> {
     static NEXT_ID: AtomicU16 = AtomicU16::new(1);
     let host = HostTransaction::new(parties, keys, NEXT_ID.fetch_add(1, Ordering::Relaxed));
+    let host = if purpose == Purpose::Concatenation { host.with_concatenation() } else { host };
     let transaction = async {
         let result = exchange(connection, host).await;
         if let Err(HostError::Authentication(HostFailure::Rejected(explanation))) = result {
@@ -36,15 +45,18 @@ pub(crate) async fn authenticate(
     with_timeout(connection, limit, "authentication", transaction).await
 }
 
-async fn exchange(connection: &Rc<Connection>, host: HostTransaction<'_>) -> Result<Session, HostError> {
+async fn exchange(
+    connection: &Rc<Connection>,
+    host: HostTransaction<'_>,
+) -> Result<Option<TlsCredential>, HostError> {
     send(connection, &host.negotiate()).await?;
     let (reply, awaiting) = host.reply(&receive(connection).await?)?;
     send(connection, &reply).await?;
-    let (success2, session) = awaiting.finish(&receive(connection).await?)?;
+    let (success2, generated) = awaiting.finish(&receive(connection).await?)?;
     if let Some(success2) = success2 {
         send(connection, &success2).await?;
     }
-    Ok(session)
+    Ok(generated)
 }
 
 async fn send(connection: &Rc<Connection>, message: &[u8]) -> Result<(), HostError> {

@@ -61,6 +61,18 @@ impl Default for ReconnectPolicy {
     }
 }
 
+/// Whether a host encrypts its connections. It never falls back to plaintext.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub enum TlsMode {
+    /// No encryption.
+    #[default]
+    Off,
+    /// TLS with a configured key.
+    Key(TlsKey),
+    /// TLS with a key that DH-HMAC-CHAP generates for each association. Requires [`HostConfig::dhchap`].
+    Concatenation,
+}
+
 /// Settings of an NVMe/TCP host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostConfig {
@@ -71,8 +83,8 @@ pub struct HostConfig {
     /// Keys for DH-HMAC-CHAP, used if the controller requests authentication. With a controller key, a controller that
     /// does not request it is rejected.
     pub dhchap: Option<DhchapKeys>,
-    /// If set, every queue uses TLS with this key.
-    pub tls_key: Option<TlsKey>,
+    /// Whether every queue uses TLS, and with which key.
+    pub tls: TlsMode,
     /// Whether to use header digests. The controller must grant exactly this setting.
     pub header_digest: DigestUse,
     /// Whether to use data digests. The controller must grant exactly this setting.
@@ -111,7 +123,7 @@ impl HostConfig {
             host_nqn,
             host_id,
             dhchap: None,
-            tls_key: None,
+            tls: TlsMode::Off,
             header_digest: DigestUse::Off,
             data_digest: DigestUse::Off,
             queue_entries: QUEUE_ENTRIES_DEFAULT,

@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
+use ashlar_auth::TlsCredential;
 use ashlar_nvme::pdu::{Direction, FatalErrorStatus, HeaderError, TermReq};
 use ashlar_nvme::{Nqn, Qid, Sqe};
 use ashlar_reactor::net::{Gather, MaybeTlsStream, Stream};
@@ -79,12 +80,13 @@ impl Connection {
     pub(crate) async fn open(
         address: SocketAddr,
         subsystem: &Nqn,
+        tls_key: Option<&TlsCredential>,
         qid: Qid,
         entries: u16,
         config: &HostConfig,
     ) -> Result<Rc<Self>, HostError> {
         let opening = async {
-            let stream = tls::connect(address, subsystem, config).await?;
+            let stream = tls::connect(address, subsystem, config, tls_key).await?;
             let (negotiated, surplus) = negotiate(&stream, qid, config).await?;
             let digests = Digests { header: config.header_digest.is_on(), data: config.data_digest.is_on() };
             let state = State {

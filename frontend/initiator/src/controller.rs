@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_auth::DhchapKeys;
 use ashlar_auth::dhchap::Parties;
+use ashlar_auth::{DhchapKeys, TlsCredential};
 use ashlar_nvme::event::AsyncEvent;
 use ashlar_nvme::fabrics::{ConnectAttributes, ConnectCommand, ConnectData, ConnectResponse};
 use ashlar_nvme::feature::{AsyncEventConfig, FeatureId, NumberOfQueues};
@@ -17,9 +17,9 @@ use ashlar_nvme::wire::Wire;
 use ashlar_nvme::{Cntlid, CommandId, Nqn, Nsid, Qid, Sqe};
 use ashlar_reactor::{now, sleep, spawn, timeout};
 
-use crate::authentication;
+use crate::authentication::{self, Purpose};
 use crate::command::PendingCommand;
-use crate::config::{FlowControl, HostConfig, QUEUE_ENTRIES_MAX, QUEUE_ENTRIES_MIN};
+use crate::config::{FlowControl, HostConfig, QUEUE_ENTRIES_MAX, QUEUE_ENTRIES_MIN, TlsMode};
 use crate::connection::{ADMIN_IN_CAPSULE, Connection, ConnectionGuard, run_watchdog, with_timeout};
 use crate::data::{Data, Payload};
 use crate::error::{DisconnectReason, HostError, ProtocolError};
@@ -78,6 +78,7 @@ pub struct QueueConnector {
     address: SocketAddr,
     subsystem: Nqn,
     config: HostConfig,
+    tls_key: Option<TlsCredential>,
     cntlid: Cntlid,
     queue_entries: u16,
     io_queues: u16,
@@ -101,8 +102,37 @@ impl QueueConnector {
         connection: &Rc<Connection>,
         keys: &DhchapKeys,
     ) -> Result<(), HostError> {
+        self.run_transaction(connection, keys, Purpose::Authentication).await.map(drop)
+    }
+
+    async fn run_transaction(
+        &self,
+        connection: &Rc<Connection>,
+        keys: &DhchapKeys,
+        purpose: Purpose,
+    ) -> Result<Option<TlsCredential>, HostError> {
         let parties = Parties { host: self.config.host_nqn.clone(), subsystem: self.subsystem.clone() };
-        authentication::authenticate(connection, &parties, keys, self.config.admin_timeout).await.map(drop)
+        authentication::authenticate(connection, &parties, keys, purpose, self.config.admin_timeout).await
+    }
+
+    async fn open(&self, qid: Qid, entries: u16) -> Result<ConnectionGuard, HostError> {
+        let Self { address, subsystem, tls_key, config, .. } = self;
+        Connection::open(*address, subsystem, tls_key.as_ref(), qid, entries, config)
+            .await
+            .map(ConnectionGuard)
+    }
+
+    /// Authenticates on a temporary connection without TLS, and returns the PSK that this generates (NVME N24).
+    async fn generate_tls_key(&self) -> Result<TlsCredential, HostError> {
+        let keys = self.config.dhchap.as_ref().ok_or(HostError::AuthenticationRequired)?;
+        let link = self.open(Qid::ADMIN, ADMIN_ENTRIES).await?;
+        let response = send_connect(&link.0, self, Qid::ADMIN, ADMIN_ENTRIES).await?;
+        if !response.atr() && !response.ascr() {
+            return Err(HostError::ConcatenationUnavailable);
+        }
+        self.run_transaction(&link.0, keys, Purpose::Concatenation)
+            .await?
+            .ok_or(HostError::ConcatenationUnavailable)
     }
 
     pub(crate) async fn connect_queue(&self, qid: Qid) -> Result<ConnectionGuard, HostError> {
@@ -110,9 +140,7 @@ impl QueueConnector {
             let (value, max) = (u64::from(qid.0), u64::from(self.io_queues));
             return Err(HostError::Limit { parameter: "I/O queue ID", value, max });
         }
-        let link = ConnectionGuard(
-            Connection::open(self.address, &self.subsystem, qid, self.queue_entries, &self.config).await?,
-        );
+        let link = self.open(qid, self.queue_entries).await?;
         connect_command(&link.0, self, qid, self.queue_entries).await?;
         link.0.with_queue_state(|queue_state| queue_state.in_capsule_max = self.in_capsule_max);
         if !self.config.io_timeout.is_zero() {
@@ -122,14 +150,13 @@ impl QueueConnector {
     }
 }
 
-/// Sends Connect on a new connection, records whether flow control was disabled, authenticates if the controller
-/// requests it, and returns the controller ID.
-async fn connect_command(
+/// Sends Connect on a new connection and records whether flow control was disabled.
+async fn send_connect(
     connection: &Rc<Connection>,
     connector: &QueueConnector,
     qid: Qid,
     entries: u16,
-) -> Result<Cntlid, HostError> {
+) -> Result<ConnectResponse, HostError> {
     let config = &connector.config;
     let requested = config.flow_control == FlowControl::Disabled;
     let attributes = ConnectAttributes(0).with_disable_flow_control(requested);
@@ -139,9 +166,6 @@ async fn connect_command(
     let pending = connection.submit(*command.as_sqe(), Data::Out(Payload::copy_of(data.bytes()))).await?;
     let completion = with_timeout(connection, config.admin_timeout, "Connect", pending).await?;
     let response = ConnectResponse(completion.result as u32);
-    if response.ascr() {
-        return Err(HostError::ConcatenationRequired);
-    }
     let cntlid = Cntlid(response.cntlid());
     if (!qid.is_admin() && cntlid != connector.cntlid) || cntlid.0 >= Cntlid::RESERVED_FROM {
         let value = u64::from(cntlid.0);
@@ -155,16 +179,32 @@ async fn connect_command(
             SqhdMode::Within(entries)
         };
     });
+    Ok(response)
+}
+
+/// Sends Connect, authenticates if the controller requests it, and returns the controller ID.
+async fn connect_command(
+    connection: &Rc<Connection>,
+    connector: &QueueConnector,
+    qid: Qid,
+    entries: u16,
+) -> Result<Cntlid, HostError> {
+    let (response, config) = (send_connect(connection, connector, qid, entries).await?, &connector.config);
+    if response.ascr() {
+        return Err(HostError::ConcatenationRequired);
+    }
     match &config.dhchap {
         Some(keys) if response.atr() => connector.authenticate(connection, keys).await?,
         None if response.atr() => return Err(HostError::AuthenticationRequired),
+        // The controller authenticated itself when the PSK was generated.
+        Some(_) if config.tls == TlsMode::Concatenation => {}
         // Controllers may authenticate the admin queue only.
         Some(keys) if keys.controller.is_some() && qid.is_admin() => {
             return Err(HostError::ControllerNotAuthenticated);
         }
         _ => {}
     }
-    Ok(cntlid)
+    Ok(Cntlid(response.cntlid()))
 }
 
 fn keep_alive_ms(config: &HostConfig) -> u32 {
@@ -194,18 +234,23 @@ impl Controller {
         subsystem: &Nqn,
         config: &HostConfig,
     ) -> Result<Self, HostError> {
-        let link =
-            ConnectionGuard(Connection::open(address, subsystem, Qid::ADMIN, ADMIN_ENTRIES, config).await?);
         let mut connector = QueueConnector {
             address,
             subsystem: subsystem.clone(),
             config: config.clone(),
+            tls_key: None,
             cntlid: Cntlid::DYNAMIC,
             queue_entries: 0,
             io_queues: 0,
             in_capsule_max: 0,
             transfer_max: u32::MAX,
         };
+        connector.tls_key = match &config.tls {
+            TlsMode::Off => None,
+            TlsMode::Key(key) => Some(TlsCredential::Configured(key.clone())),
+            TlsMode::Concatenation => Some(connector.generate_tls_key().await?),
+        };
+        let link = connector.open(Qid::ADMIN, ADMIN_ENTRIES).await?;
         connector.cntlid = connect_command(&link.0, &connector, Qid::ADMIN, ADMIN_ENTRIES).await?;
         let info = ControllerInfo {
             cntlid: connector.cntlid,

@@ -254,9 +254,12 @@ pub enum HostError {
     /// The controller requires authentication, but the host has no key.
     #[error("the controller requires authentication, but this host has no DH-HMAC-CHAP key")]
     AuthenticationRequired,
-    /// The controller requires secure channel concatenation, which is not implemented.
-    #[error("the controller requires secure channel concatenation, which is not supported")]
+    /// The controller requires secure channel concatenation, which this host has not enabled.
+    #[error("the controller requires secure channel concatenation")]
     ConcatenationRequired,
+    /// This host requires secure channel concatenation, but the controller does not request authentication.
+    #[error("secure channel concatenation failed: the controller has no key for this host")]
+    ConcatenationUnavailable,
     /// The host has a controller key, but the controller does not use authentication and so cannot be verified.
     #[error("failed to verify the controller: it does not use authentication for this host")]
     ControllerNotAuthenticated,

@@ -38,7 +38,7 @@ mod tls;
 
 pub use association::Association;
 pub use command::PendingCommand;
-pub use config::{FlowControl, HostConfig, MissingNamespace, ReconnectPolicy};
+pub use config::{FlowControl, HostConfig, MissingNamespace, ReconnectPolicy, TlsMode};
 pub use controller::{Aborted, Controller, ControllerInfo, Event, Namespace, QueueConnector};
 pub use data::{Data, Payload, Sink};
 pub use discovery::{DiscoveryLog, discover};

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use ashlar_auth::TlsCredential;
 use ashlar_auth::dhchap::Parties;
 use ashlar_auth::tls::{ClientHandshake, Step, TlsHandshakeError};
 use ashlar_nvme::Nqn;
@@ -10,15 +11,16 @@ use ashlar_reactor::net::{MaybeTlsStream, Stream};
 use crate::config::HostConfig;
 use crate::error::HostError;
 
-/// Connects to `address`, with TLS if the host has a key.
+/// Connects to `address`, with TLS if there is a key.
 pub(crate) async fn connect(
     address: SocketAddr,
     subsystem: &Nqn,
     config: &HostConfig,
+    key: Option<&TlsCredential>,
 ) -> Result<MaybeTlsStream, HostError> {
     let stream = Stream::connect(&address, config.stream).await;
     let stream = stream.map_err(|error| HostError::Connect { address, kind: error.kind() })?;
-    let Some(key) = &config.tls_key else { return Ok(MaybeTlsStream::plaintext(stream)) };
+    let Some(key) = key else { return Ok(MaybeTlsStream::plaintext(stream)) };
     let failed = |cause| HostError::Tls { address, cause };
     let broken = |error: std::io::Error| failed(TlsHandshakeError::Protocol(error.to_string()));
     let identity = Parties { host: config.host_nqn.clone(), subsystem: subsystem.clone() };

@@ -100,6 +100,13 @@ pub const STALL_MAX: Duration = Duration::from_millis(250);
 /// Maximum connections to the target.
 pub const CONNECTIONS_MAX: usize = 16_384;
 
+/// Maximum PSKs from secure channel concatenation that can start new connections; the oldest is dropped first.
+pub const GENERATED_KEYS_MAX: usize = 1024;
+
+/// Time for which such a PSK can start new connections. A host connects its queues at once, and generates another PSK
+/// when it reconnects.
+pub const GENERATED_KEY_LIFETIME: Duration = Duration::from_mins(10);
+
 /// Maximum connections per peer address that have not yet completed Connect and authentication.
 pub const UNBOUND_CONNECTIONS_PER_PEER: usize = 256;
 

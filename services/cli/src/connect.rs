@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ashlar_auth::{DhchapKey, DhchapKeys};
-use ashlar_initiator::{FlowControl, HostConfig, HostError};
+use ashlar_initiator::{FlowControl, HostConfig, HostError, TlsMode};
 use ashlar_nvme::pdu::DigestUse;
 use ashlar_nvme::{Nqn, Status};
 use ashlar_reactor::{BufferCounts, CoreId, Cores, CoresConfig};
@@ -65,6 +65,9 @@ pub(crate) struct ConnectionArgs {
     /// File with the host's TLS key, as printed by `nvme gen-tls-key`. All connections then use TLS
     #[arg(long, value_name = "PATH", env = "ASHLAR_TLS_KEY_FILE")]
     tls_key_file: Option<PathBuf>,
+    /// Use TLS with a key that is generated during DH-HMAC-CHAP authentication
+    #[arg(long, requires = "dhchap_key_file", conflicts_with = "tls_key_file")]
+    concat: bool,
     /// Enable header digests
     #[arg(long)]
     header_digest: bool,
@@ -132,8 +135,13 @@ impl ConnectionArgs {
             let controller = self.dhchap_controller_key_file.as_deref().map(read_key).transpose()?;
             config.dhchap = Some(DhchapKeys { host: read_key(path)?, controller });
         }
-        let tls_key = self.tls_key_file.as_deref().map(ashlar_auth::keys::read_file).transpose();
-        config.tls_key = tls_key.map_err(|error| Failure::usage("reading the TLS key file", error))?;
+        if let Some(path) = &self.tls_key_file {
+            let key = ashlar_auth::keys::read_file(path);
+            config.tls =
+                TlsMode::Key(key.map_err(|error| Failure::usage("reading the TLS key file", error))?);
+        } else if self.concat {
+            config.tls = TlsMode::Concatenation;
+        }
         config.header_digest = digest(self.header_digest);
         config.data_digest = digest(self.data_digest);
         config.flow_control = FlowControl::Disabled;
@@ -266,7 +274,8 @@ fn classify_error(error: &HostError) -> (Exit, Option<&'static str>) {
         HostError::Authentication(_) | HostError::Tls { .. } | HostError::ControllerNotAuthenticated => {
             (Exit::Precondition, Some("check that the host and the target have the same keys"))
         }
-        HostError::ConcatenationRequired | HostError::Limit { .. } => (Exit::Precondition, None),
+        HostError::ConcatenationRequired => (Exit::Precondition, Some("add --concat")),
+        HostError::ConcatenationUnavailable | HostError::Limit { .. } => (Exit::Precondition, None),
         HostError::Command(error) => classify_status(error.status()),
         _ => (Exit::Failed, None),
     }

@@ -56,12 +56,13 @@ const MODULES: &[&str] = &[
     "brd",
     "xfs",
     "ext4",
-    "crc32c-intel",
-    "libcrc32c",
     "tls",
     "gcm",
-    "ghash-generic",
+    "ctr",
 ];
+
+/// Modules that newer kernels no longer have.
+const OPTIONAL_MODULES: &[&str] = &["crc32c-intel", "libcrc32c", "ghash-generic"];
 
 /// Increment when the archive layout changes, to invalidate cached archives.
 const LAYOUT_VERSION: u32 = 1;
@@ -77,7 +78,7 @@ pub(super) fn base(kernel: &KernelFiles) -> Result<PathBuf, GuestError> {
         .collect::<Result<Vec<_>, GuestError>>()?;
 
     let mut hasher = DefaultHasher::new();
-    (LAYOUT_VERSION, INIT, kernel.release(), MODULES).hash(&mut hasher);
+    (LAYOUT_VERSION, INIT, kernel.release(), MODULES, OPTIONAL_MODULES).hash(&mut hasher);
     for path in programs.iter().map(|(_, path)| path).chain([&busybox]) {
         let metadata =
             fs::metadata(path).map_err(GuestError::io(format!("reading metadata of {}", path.display())))?;
@@ -216,6 +217,7 @@ fn pack_modules<W: Write>(archive: &mut Archive<W>, kernel: &KernelFiles) -> Res
     for module in MODULES {
         files.extend(kernel.module_files(module)?);
     }
+    files.extend(OPTIONAL_MODULES.iter().filter_map(|module| kernel.module_files(module).ok()).flatten());
     for entry in fs::read_dir(&source).map_err(context())? {
         let name = entry.map_err(context())?.file_name().to_string_lossy().into_owned();
         if name.starts_with("modules.") {

@@ -13,15 +13,18 @@ pub enum Kernel {
     V6_1,
     /// Debian 12's backport.
     V6_12,
+    /// The newest backport for Debian 13, for features that the others lack.
+    Latest,
 }
 
 impl Kernel {
-    /// Returns the series as written in package names.
+    /// Returns the series as `ops/scripts/guest-kernel` takes it.
     #[must_use]
     pub fn series(self) -> &'static str {
         match self {
             Self::V6_1 => "6.1",
             Self::V6_12 => "6.12",
+            Self::Latest => "latest",
         }
     }
 

@@ -5,9 +5,11 @@ use std::fmt;
 use super::failure::{Failure, Refusal};
 use super::group::{DhGroup, KeyPair};
 use super::message::{Challenge, Explanation, Message, Offer, Reply, transaction_id};
-use super::response::{Parties, Prover, Session, Transaction, Transcript, new_challenge};
+use super::response::{
+    NEW_TLS_PSK, Parties, Prover, REPLACE_TLS_PSK, Session, Transaction, Transcript, new_challenge,
+};
 use crate::keys::{DhchapKey, Hash};
-use crate::policy::DhchapKeys;
+use crate::policy::{DhchapKeys, TlsCredential};
 
 /// The algorithms that a controller accepts. It selects the first of each list that the host offers.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,8 +34,8 @@ impl Default for Algorithms {
 pub struct Authenticated {
     /// The key that the host proved to know.
     pub key: DhchapKey,
-    /// The inputs for a generated PSK.
-    pub session: Session,
+    /// The PSK for TLS, if the host asked for secure channel concatenation.
+    pub generated: Option<TlsCredential>,
 }
 
 /// The end of a transaction.
@@ -71,6 +73,7 @@ pub struct Authenticator {
     parties: Parties,
     transaction: Transaction,
     state: State,
+    is_concatenation_required: bool,
 }
 
 impl fmt::Debug for Authenticator {
@@ -82,7 +85,17 @@ impl fmt::Debug for Authenticator {
 impl Authenticator {
     /// Creates a state machine that waits for Negotiate.
     pub fn new(parties: Parties) -> Self {
-        Self { parties, transaction: Transaction { id: 0, secure_channel: 0 }, state: State::Idle }
+        Self {
+            parties,
+            transaction: Transaction { id: 0, secure_channel: 0 },
+            state: State::Idle,
+            is_concatenation_required: false,
+        }
+    }
+
+    /// Refuses transactions that do not generate a PSK.
+    pub fn require_concatenation(&mut self) {
+        self.is_concatenation_required = true;
     }
 
     /// Returns the names given at Connect.
@@ -158,12 +171,26 @@ impl Authenticator {
     }
 
     fn challenge(&self, offer: Option<Offer<'_>>, algorithms: &Algorithms) -> Result<State, Refusal> {
-        if self.transaction.secure_channel != 0 {
-            return Err(Explanation::ConcatenationMismatch.into());
-        }
+        let generates_psk = match self.transaction.secure_channel {
+            0 if self.is_concatenation_required => {
+                return Err(Refusal(Failure::TlsRequired, Explanation::ConcatenationMismatch));
+            }
+            0 => false,
+            NEW_TLS_PSK | REPLACE_TLS_PSK => true,
+            _ => return Err(Explanation::ConcatenationMismatch.into()),
+        };
         let offer = offer.ok_or(Explanation::ProtocolUnusable)?;
-        let hash = algorithms.hashes.iter().find(|&&hash| offer.hashes.contains(&(hash as u8)));
-        let group = algorithms.groups.iter().find(|&&group| offer.groups.contains(&(group as u8)));
+        let hash = algorithms
+            .hashes
+            .iter()
+            .filter(|&&hash| !generates_psk || hash != Hash::Sha512)
+            .find(|&&hash| offer.hashes.contains(&(hash as u8)));
+        // Without a session key, an eavesdropper could compute the PSK.
+        let group = algorithms
+            .groups
+            .iter()
+            .filter(|&&group| !generates_psk || group != DhGroup::Null)
+            .find(|&&group| offer.groups.contains(&(group as u8)));
         let (&hash, &group) =
             (hash.ok_or(Explanation::HashUnusable)?, group.ok_or(Explanation::GroupUnusable)?);
         let (pair, (challenge, sequence)) = (KeyPair::generate(group)?, new_challenge(hash)?);
@@ -211,7 +238,11 @@ impl Authenticator {
             None
         };
         let message = Message::Success1 { length: hash.length() as u8, response: response.as_deref() };
-        let authenticated = Authenticated { key: keys.host.clone(), session };
+        let generated = match self.transaction.secure_channel {
+            0 => None,
+            _ => Some(session.generate_psk(&keys.host)?.ok_or(Explanation::IncorrectPayload)?),
+        };
+        let authenticated = Authenticated { key: keys.host.clone(), generated };
         let next = match response {
             Some(_) => State::AwaitingSuccess2(authenticated),
             None => State::Succeeded(authenticated),

@@ -4,9 +4,9 @@ use openssl::error::ErrorStack;
 
 use super::group::{DhGroup, ExchangeError, KeyPair};
 use super::message::{Explanation, Message, Offer, Reply, transaction_id};
-use super::response::{Parties, Prover, Session, Transaction, Transcript, new_challenge};
+use super::response::{NEW_TLS_PSK, Parties, Prover, Session, Transaction, Transcript, new_challenge};
 use crate::keys::Hash;
-use crate::policy::DhchapKeys;
+use crate::policy::{DhchapKeys, TlsCredential};
 
 /// The reason why a transaction failed on the host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -60,6 +60,12 @@ impl<'a> HostTransaction<'a> {
         Self { parties, keys, transaction: Transaction { id, secure_channel: 0 } }
     }
 
+    /// Asks for secure channel concatenation, so that the transaction generates a PSK for TLS.
+    #[must_use]
+    pub fn with_concatenation(self) -> Self {
+        Self { transaction: Transaction { secure_channel: NEW_TLS_PSK, ..self.transaction }, ..self }
+    }
+
     /// Returns the Negotiate message, which offers all hash functions and groups.
     pub fn negotiate(&self) -> Vec<u8> {
         let (hashes, groups) = (Hash::ALL.map(|hash| hash as u8), DhGroup::ALL.map(|group| group as u8));
@@ -88,8 +94,11 @@ impl<'a> HostTransaction<'a> {
         if challenge.challenge.len() != hash.length() {
             return Err(HostFailure::Rejected(Explanation::IncorrectPayload));
         }
-        let (c2, sequence) = self.keys.controller.as_ref().map(|_| new_challenge(hash)).transpose()?.unzip();
-        let (pair, sequence) = (KeyPair::generate(group)?, sequence.unwrap_or(0));
+        let is_bidirectional = self.keys.controller.is_some();
+        let needs_c2 = is_bidirectional || self.transaction.secure_channel != 0;
+        let (c2, sequence) = needs_c2.then(|| new_challenge(hash)).transpose()?.unzip();
+        let (pair, sequence) =
+            (KeyPair::generate(group)?, sequence.filter(|_| is_bidirectional).unwrap_or(0));
         let session =
             Session::agree(hash, &pair, challenge.public_value, (challenge.challenge.to_vec(), c2))?;
         let message = Message::Reply(Reply {
@@ -120,16 +129,25 @@ impl<'a> HostTransaction<'a> {
 }
 
 impl AwaitingSuccess<'_> {
-    /// Checks the controller's second message. Returns Success2, which is sent only in a bidirectional transaction.
+    /// Checks the controller's second message. Returns Success2, which is sent only in a bidirectional transaction, and
+    /// the generated PSK if the host asked for one.
     ///
     /// # Errors
     /// Fails unless the message is Success1, with a correct response if one was requested.
-    pub fn finish(self, bytes: &[u8]) -> Result<(Option<Vec<u8>>, Session), HostFailure> {
+    pub fn finish(self, bytes: &[u8]) -> Result<(Option<Vec<u8>>, Option<TlsCredential>), HostFailure> {
         let Self { host, session, sequence } = self;
         let Message::Success1 { response, .. } = host.decode(bytes)? else {
             return Err(HostFailure::Rejected(Explanation::IncorrectMessage));
         };
-        let Some(key) = &host.keys.controller else { return Ok((None, session)) };
+        let generated = match host.transaction.secure_channel {
+            0 => None,
+            _ => Some(
+                session
+                    .generate_psk(&host.keys.host)?
+                    .ok_or(HostFailure::Rejected(Explanation::ConcatenationMismatch))?,
+            ),
+        };
+        let Some(key) = &host.keys.controller else { return Ok((None, generated)) };
         if !host.transcript(&session).verify(
             Prover::Controller,
             key,
@@ -138,6 +156,6 @@ impl AwaitingSuccess<'_> {
         )? {
             return Err(HostFailure::Rejected(Explanation::Failed));
         }
-        Ok((Some(Message::Success2.encode(host.transaction.id)), session))
+        Ok((Some(Message::Success2.encode(host.transaction.id)), generated))
     }
 }

@@ -36,4 +36,4 @@ pub use failure::Failure;
 pub use group::DhGroup;
 pub use host::{AwaitingSuccess, HostFailure, HostTransaction};
 pub use message::{Explanation, MESSAGE_BYTES_MAX};
-pub use response::{Parties, Session};
+pub use response::Parties;

@@ -10,7 +10,8 @@ use openssl::sign::Signer;
 use zeroize::Zeroizing;
 
 use super::group::{ExchangeError, KeyPair};
-use crate::keys::{DhchapKey, Hash};
+use crate::keys::{DhchapKey, Hash, TlsKey};
+use crate::policy::TlsCredential;
 
 /// The two names in a Connect command. Every response is bound to both.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,15 +24,15 @@ pub struct Parties {
 
 /// The values of a transaction from which secure channel concatenation generates a PSK (NVMe Base 2.0 §8.13.5.9).
 #[derive(Clone, PartialEq, Eq)]
-pub struct Session {
+pub(super) struct Session {
     /// The negotiated hash function.
-    pub hash: Hash,
+    pub(super) hash: Hash,
     /// Ks, the hash of the Diffie-Hellman secret; `None` in the null group.
-    pub key: Option<Zeroizing<Vec<u8>>>,
+    pub(super) key: Option<Zeroizing<Vec<u8>>>,
     /// C1, chosen by the controller.
-    pub c1: Vec<u8>,
+    pub(super) c1: Vec<u8>,
     /// C2, if the host sent one.
-    pub c2: Option<Vec<u8>>,
+    pub(super) c2: Option<Vec<u8>>,
 }
 
 impl fmt::Debug for Session {
@@ -51,7 +52,20 @@ impl Session {
         let key = pair.agree(peer_value)?.map(|secret| openssl::hash::hash(digest(hash), &secret));
         Ok(Self { hash, key: key.transpose()?.map(|key| Zeroizing::new(key.to_vec())), c1, c2 })
     }
+
+    /// Returns the generated PSK, or `None` if the transaction lacks a session key, C2 or a hash function that TLS has.
+    pub(super) fn generate_psk(&self, host_key: &DhchapKey) -> Result<Option<TlsCredential>, ErrorStack> {
+        let (Some(key), Some(c2), Hash::Sha256 | Hash::Sha384) = (&self.key, &self.c2, self.hash) else {
+            return Ok(None);
+        };
+        let key = TlsKey::from_bytes(hmac(self.hash, key, &[&self.c1, c2])?);
+        Ok(Some(TlsCredential::Generated { key, host_key: host_key.clone() }))
+    }
 }
+
+/// Values of SC_C (TP 8018): generate a PSK on a connection without TLS, or replace the PSK of one with TLS.
+pub(super) const NEW_TLS_PSK: u8 = 2;
+pub(super) const REPLACE_TLS_PSK: u8 = 3;
 
 /// The fields of the Negotiate message that responses cover.
 #[derive(Debug, Clone, Copy)]

@@ -4,9 +4,9 @@ use ashlar_nvme::Nqn;
 use zeroize::Zeroizing;
 
 use super::message::Message;
-use super::response::{Prover, Transaction, Transcript};
+use super::response::{Prover, Session, Transaction, Transcript};
 use super::*;
-use crate::{DhchapKey, DhchapKeys, Hash};
+use crate::{DhchapKey, DhchapKeys, Hash, TlsCredential};
 
 const CAPACITY: usize = MESSAGE_BYTES_MAX as usize;
 
@@ -69,7 +69,7 @@ impl Controller {
         &mut self,
         keys: &DhchapKeys,
         mut tamper: impl FnMut(usize, &mut Vec<u8>),
-    ) -> Result<Session, HostFailure> {
+    ) -> Result<Option<TlsCredential>, HostFailure> {
         let parties = parties();
         let host = HostTransaction::new(&parties, keys, 7);
         let mut pass = |index, mut message| {
@@ -79,23 +79,22 @@ impl Controller {
         let challenge = self.exchange(&pass(0, host.negotiate()));
         let (reply, awaiting) = host.reply(&pass(1, challenge))?;
         let success1 = self.exchange(&pass(2, reply));
-        let (success2, session) = awaiting.finish(&pass(3, success1))?;
+        let (success2, generated) = awaiting.finish(&pass(3, success1))?;
         if let Some(success2) = success2 {
             assert_eq!(self.events, [], "a bidirectional transaction ends only with Success2");
             self.send(&success2);
         }
-        Ok(session)
+        Ok(generated)
     }
 
-    fn run(&mut self, keys: &DhchapKeys) -> Result<Session, HostFailure> {
+    fn run(&mut self, keys: &DhchapKeys) -> Result<Option<TlsCredential>, HostFailure> {
         self.run_with(keys, |_, _| {})
     }
 
-    fn assert_accepts(&mut self, keys: &DhchapKeys) -> Session {
-        let session = self.run(keys).expect("authenticate");
-        let expected = Authenticated { key: keys.host.clone(), session: session.clone() };
+    fn assert_accepts(&mut self, keys: &DhchapKeys) {
+        assert_eq!(self.run(keys), Ok(None));
+        let expected = Authenticated { key: keys.host.clone(), generated: None };
         assert_eq!(std::mem::take(&mut self.events), [Event::Authenticated(expected)]);
-        session
     }
 
     fn assert_refused(&self, failure: Failure) {
@@ -130,9 +129,8 @@ fn every_hash_and_group_authenticates_in_both_modes() {
     let keys = new_keys();
     for (hash, group) in Hash::ALL.into_iter().cycle().zip(DhGroup::ALL) {
         let mut controller = Controller::new(&[&keys], hash, group);
-        let session = controller.assert_accepts(&keys);
-        assert_eq!(session.key.map(|key| key.len()), (group != DhGroup::Null).then_some(hash.length()));
-        assert_eq!(controller.assert_accepts(&one_way(&keys)).c2, None);
+        controller.assert_accepts(&keys);
+        controller.assert_accepts(&one_way(&keys));
     }
 }
 
@@ -245,4 +243,27 @@ fn truncated_messages_fail_the_transaction() {
             assert!(Controller::fast(&[&keys]).run_with(&keys, truncate).is_err(), "{truncated} at {length}");
         }
     }
+}
+
+#[test]
+fn concatenation_cannot_be_skipped_stripped_or_weakened() {
+    let (keys, parties) = (new_keys(), parties());
+    let negotiate = HostTransaction::new(&parties, &keys, 7).with_concatenation().negotiate();
+    for (hash, group) in [(Hash::Sha512, DhGroup::Ffdhe2048), (Hash::Sha256, DhGroup::Null)] {
+        let mut controller = Controller::new(&[&keys], hash, group);
+        controller.exchange(&negotiate);
+        controller.assert_refused(Failure::Unsupported);
+    }
+
+    let mut controller = Controller::fast(&[&keys]);
+    controller.authenticator.require_concatenation();
+    assert_eq!(controller.run(&keys), Err(HostFailure::Refused(Explanation::ConcatenationMismatch)));
+    controller.assert_refused(Failure::TlsRequired);
+
+    let (mut controller, mut stripped) = (Controller::fast(&[&keys]), negotiate);
+    stripped[6] = 0;
+    let host = HostTransaction::new(&parties, &keys, 7).with_concatenation();
+    let (reply, _) = host.reply(&controller.exchange(&stripped)).expect("reply");
+    controller.exchange(&reply);
+    controller.assert_refused(Failure::WrongKey);
 }

@@ -8,7 +8,7 @@ use super::engine::Engine;
 use super::psk::{LabelEncoding, Psk, Version};
 use super::{Step, TlsHandshakeError};
 use crate::dhchap::Parties;
-use crate::keys::TlsKey;
+use crate::policy::TlsCredential;
 
 /// A handshake that offers one key, with an identity of version 1.
 pub struct ClientHandshake(Engine);
@@ -24,7 +24,7 @@ impl ClientHandshake {
     ///
     /// # Errors
     /// Fails if OpenSSL does.
-    pub fn new(key: &TlsKey, identity: &Parties) -> Result<Self, TlsHandshakeError> {
+    pub fn new(key: &TlsCredential, identity: &Parties) -> Result<Self, TlsHandshakeError> {
         let psk = Psk::derive(key, identity, Version::WithDigest, LabelEncoding::Standard)?;
         Ok(Self(Engine::new(Role::Client, psk)?))
     }

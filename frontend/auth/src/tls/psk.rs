@@ -2,7 +2,8 @@
 //!
 //! The configured key is bound to the host NQN, which yields the retained PSK. That is bound to the identity, which
 //! yields the TLS PSK. An identity is `NVMe0RHH HOST SUBSYSTEM` or, in version 1, `NVMe1RHH HOST SUBSYSTEM DIGEST`, where
-//! `HH` is the hash function and the digest identifies the retained PSK.
+//! `HH` is the hash function and the digest identifies the retained PSK. A generated PSK takes the place of the retained
+//! PSK, with `G` instead of `R`.
 
 use ashlar_nvme::Nqn;
 use ashlar_tls::CipherSuite;
@@ -16,7 +17,8 @@ use openssl::pkey_ctx::PkeyCtx;
 use zeroize::Zeroizing;
 
 use crate::dhchap::Parties;
-use crate::keys::{Hash, TlsKey};
+use crate::keys::Hash;
+use crate::policy::TlsCredential;
 
 /// The format of an identity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,23 +59,27 @@ pub(super) struct Psk {
 impl Psk {
     /// Derives the TLS PSK. Returns `None` for an identity of version 0 that is too long to be an HKDF context.
     pub(super) fn derive(
-        configured: &TlsKey,
+        credential: &TlsCredential,
         Parties { host, subsystem }: &Parties,
         version: Version,
         encoding: LabelEncoding,
     ) -> Result<Option<Self>, ErrorStack> {
-        let secret = configured.expose_bytes();
+        let (input, kind) = match credential {
+            TlsCredential::Configured(key) => (key, 'R'),
+            TlsCredential::Generated { key, .. } => (key, 'G'),
+        };
+        let secret = input.expose_bytes();
         let by_length = if secret.len() == Hash::Sha384.length() { Hash::Sha384 } else { Hash::Sha256 };
-        let hash = configured.transform().unwrap_or(by_length);
+        let hash = input.transform().unwrap_or(by_length);
         let (digest, suite) = match hash {
             Hash::Sha256 => (Md::sha256(), CipherSuite::Aes128GcmSha256),
             Hash::Sha384 | Hash::Sha512 => (Md::sha384(), CipherSuite::Aes256GcmSha384),
         };
-        let retained = match configured.transform() {
+        let retained = match input.transform() {
             Some(_) => hkdf(digest, secret, "HostNQN", host.as_str(), encoding)?,
             None => Zeroizing::new(secret.to_vec()),
         };
-        let mut identity = format!("NVMe{}R{:02} {host} {subsystem}", version as u8, hash as u8);
+        let mut identity = format!("NVMe{}{kind}{:02} {host} {subsystem}", version as u8, hash as u8);
         let context = match version {
             Version::WithoutDigest if identity.len() > usize::from(u8::MAX) => return Ok(None),
             Version::WithoutDigest => identity.clone(),

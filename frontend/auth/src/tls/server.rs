@@ -13,7 +13,7 @@ use super::engine::{Engine, RECORDS_MAX};
 use super::psk::{LabelEncoding, Psk, parse_identity};
 use super::{Step, TlsHandshakeError};
 use crate::dhchap::Parties;
-use crate::keys::TlsKey;
+use crate::policy::TlsCredential;
 
 /// An unencrypted `unknown_psk_identity` alert (RFC 8446 §6.2).
 const UNKNOWN_PSK_IDENTITY: [u8; 7] = [21, 3, 3, 0, 2, 2, 115];
@@ -25,8 +25,8 @@ pub struct Accepted {
     pub session: Session,
     /// The only NQNs that a Connect on this connection may name.
     pub identity: Parties,
-    /// The configured key that the host has proved to know.
-    pub key: TlsKey,
+    /// The key that the host has proved to know.
+    pub key: TlsCredential,
 }
 
 /// A handshake with a host that is not known yet.
@@ -34,7 +34,7 @@ pub struct Accepted {
 pub struct ServerHandshake {
     /// The records received before a key was selected.
     client_hello: Vec<Vec<u8>>,
-    selected: Option<(Engine, Parties, TlsKey)>,
+    selected: Option<(Engine, Parties, TlsCredential)>,
 }
 
 impl fmt::Debug for ServerHandshake {
@@ -44,12 +44,12 @@ impl fmt::Debug for ServerHandshake {
 }
 
 impl ServerHandshake {
-    /// Processes one whole record from the client. `keys` returns the configured keys for an identity.
+    /// Processes one whole record from the client. `keys` returns the keys for an identity.
     ///
     /// After [`TlsHandshakeError::UnknownIdentity`], a step without bytes looks up the keys again.
     ///
     /// A step can take milliseconds, so it must not run on a data core.
-    pub fn step(&mut self, record: &[u8], keys: impl Fn(&Parties) -> Vec<TlsKey>) -> Step<Accepted> {
+    pub fn step(&mut self, record: &[u8], keys: impl Fn(&Parties) -> Vec<TlsCredential>) -> Step<Accepted> {
         let Some((engine, identity, key)) = &mut self.selected else {
             return self.select_key(record, keys).unwrap_or_else(Step::failed);
         };
@@ -61,7 +61,7 @@ impl ServerHandshake {
     fn select_key(
         &mut self,
         record: &[u8],
-        keys: impl Fn(&Parties) -> Vec<TlsKey>,
+        keys: impl Fn(&Parties) -> Vec<TlsCredential>,
     ) -> Result<Step<Accepted>, TlsHandshakeError> {
         if self.client_hello.len() == RECORDS_MAX {
             return Err(TlsHandshakeError::Protocol("too many handshake records".to_owned()));

@@ -10,6 +10,7 @@ use super::psk::Version::{WithDigest, WithoutDigest};
 use super::{Accepted, ServerHandshake, TlsHandshakeError};
 use crate::dhchap::Parties;
 use crate::keys::TlsKey;
+use crate::policy::TlsCredential;
 
 /// The bytes 0, 1, 2 and so on: without a transform, with SHA-256 and with SHA-384.
 const KEYS: [&str; 3] = [
@@ -18,8 +19,8 @@ const KEYS: [&str; 3] = [
     "NVMeTLSkey-1:02:AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8gISIjJCUmJygpKissLS4vcSEgBQ==:",
 ];
 
-fn keys() -> [TlsKey; 3] {
-    KEYS.map(|key| key.parse().expect("parse key"))
+fn keys() -> [TlsCredential; 3] {
+    KEYS.map(|key| TlsCredential::Configured(key.parse().expect("parse key")))
 }
 
 fn identity() -> Parties {
@@ -27,7 +28,7 @@ fn identity() -> Parties {
     Parties { host: nqn("host"), subsystem: nqn("db") }
 }
 
-fn derive(key: &TlsKey, version: super::psk::Version, encoding: super::psk::LabelEncoding) -> Psk {
+fn derive(key: &TlsCredential, version: super::psk::Version, encoding: super::psk::LabelEncoding) -> Psk {
     Psk::derive(key, &identity(), version, encoding).expect("derive PSK").expect("identity is short")
 }
 
@@ -49,7 +50,7 @@ fn derivation_matches_nvme_cli() {
         assert_eq!(v0.identity, format!("NVMe0R0{hash} {names}"));
         assert!(v1.identity.starts_with(&format!("NVMe1R0{hash} {names} {digest}")), "{}", v1.identity);
         assert_eq!([&v0.key[..8], &v1.key[..8]], [psk_v0, psk_v1].map(u64::to_be_bytes));
-        assert_eq!(v1.key.len(), key.expose_bytes().len());
+        assert_eq!(v1.key.len(), 16 + 16 * hash);
     }
 }
 
@@ -59,7 +60,7 @@ fn split(mut bytes: &[u8]) -> Vec<Vec<u8>> {
 }
 
 /// Runs a handshake, with the ClientHello split into two records.
-fn handshake(psk: Psk, server_keys: &[TlsKey]) -> Result<(Session, Accepted), TlsHandshakeError> {
+fn handshake(psk: Psk, server_keys: &[TlsCredential]) -> Result<(Session, Accepted), TlsHandshakeError> {
     let (mut client, mut server) = (Engine::new(Role::Client, Some(psk))?, ServerHandshake::default());
     let mut serve = |record: &[u8]| server.step(record, |_| server_keys.to_vec());
     let record = |content: &[u8]| [&[22, 3, 1][..], &(content.len() as u16).to_be_bytes(), content].concat();
@@ -97,7 +98,8 @@ fn every_variant_of_every_configured_key_is_accepted() {
 
 #[test]
 fn wrong_and_missing_keys_are_rejected() {
-    let ([_, key, _], other) = (keys(), [TlsKey::generate().expect("generate key")]);
+    let ([_, key, _], other) =
+        (keys(), [TlsCredential::Configured(TlsKey::generate().expect("generate key"))]);
     let failure = |psk, keys| handshake(psk, keys).expect_err("handshake fails");
     let (v0, v1) = (derive(&key, WithoutDigest, Standard), derive(&key, WithDigest, Standard));
     assert_eq!(failure(v1.clone(), &[]), TlsHandshakeError::UnknownIdentity(identity()));

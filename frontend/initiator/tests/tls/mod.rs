@@ -5,7 +5,8 @@ use std::net::TcpStream;
 
 use ashlar_auth::dhchap::{Failure, Parties};
 use ashlar_auth::tls::ClientHandshake;
-use ashlar_auth::{HostKeys, Requirement, SecurityPolicy, TlsKey};
+use ashlar_auth::{DhchapKey, DhchapKeys, HostKeys, Requirement, SecurityPolicy, TlsCredential, TlsKey};
+use ashlar_initiator::TlsMode;
 
 use super::*;
 
@@ -14,7 +15,7 @@ fn key() -> TlsKey {
 }
 
 fn with_key(key: &TlsKey) -> HostConfig {
-    HostConfig { tls_key: Some(key.clone()), ..config() }
+    HostConfig { tls: TlsMode::Key(key.clone()), ..config() }
 }
 
 fn policy(keys: &[&TlsKey]) -> SecurityPolicy {
@@ -107,6 +108,50 @@ fn removing_a_key_closes_only_its_connections() {
     });
 }
 
+#[test]
+fn concatenation_encrypts_every_queue_until_the_host_key_is_removed() {
+    TargetFixture::start().with_host(|address, target| async move {
+        let [host, controller, other] = [(); 3].map(|()| DhchapKey::generate().expect("generate key"));
+        let set_policy = async |dhchap: &[DhchapKeys], tls_keys: &[TlsKey], tls| {
+            let keys = Arc::new(HostKeys { dhchap: dhchap.to_vec(), tls: tls_keys.to_vec() });
+            let policy = SecurityPolicy {
+                tls,
+                hosts: [(config().host_nqn, keys)].into(),
+                ..SecurityPolicy::default()
+            };
+            target.set_security(&subsystem(), policy).await.expect("set policy");
+        };
+        let with_keys = |keys: &DhchapKeys, tls| HostConfig { dhchap: Some(keys.clone()), tls, ..config() };
+        let one_way = [DhchapKeys { host: host.clone(), controller: None }];
+        let both_ways = [DhchapKeys { host, controller: Some(controller) }];
+        let replaced = [DhchapKeys { host: other, controller: None }];
+        let concatenating = with_keys(&one_way[0], TlsMode::Concatenation);
+        assert!(matches!(connect(address, &concatenating).await, Err(HostError::ConcatenationUnavailable)));
+
+        for (keys, tls, next) in
+            [(&one_way, Requirement::Optional, &[][..]), (&both_ways, Requirement::Required, &replaced)]
+        {
+            retry_on_disconnect(async || {
+                set_policy(keys, &[], tls).await;
+                let association = connect(address, &with_keys(&keys[0], TlsMode::Concatenation)).await?;
+                read(&association.queues[0], 0, 1).await?;
+                let connections = target.connections().await.expect("list connections");
+                assert!(matches!(&connections[..], [only] if only.is_encrypted && only.is_authenticated));
+                set_policy(next, &[], tls).await;
+                assert!(read(&association.queues[0], 0, 1).await.is_err_and(|error| error.is_lost()));
+                Ok(())
+            })
+            .await;
+        }
+        assert!(matches!(connect(address, &concatenating).await, Err(HostError::Authentication(_))));
+        let plaintext = with_keys(&replaced[0], TlsMode::Off);
+        assert!(matches!(connect(address, &plaintext).await, Err(HostError::ConcatenationRequired)));
+        // A generated key cannot stand in for a configured one.
+        set_policy(&one_way, &[key()], Requirement::Optional).await;
+        assert_invalid_host(address, &concatenating).await;
+    });
+}
+
 /// Listens for one plaintext connection and forwards it over TLS, with a PSK identity of the caller's choice.
 async fn tunnel(address: SocketAddr, key: &TlsKey, identity: Parties) -> SocketAddr {
     use ashlar_reactor::net::{Gather, Listener, MaybeTlsStream, Stream, StreamOptions};
@@ -119,8 +164,10 @@ async fn tunnel(address: SocketAddr, key: &TlsKey, identity: Parties) -> SocketA
         }
     }
     let stream = Stream::connect(&address, StreamOptions::default()).await.expect("connect");
-    let (mut handshake, mut record) =
-        (ClientHandshake::new(key, &identity).expect("start handshake"), Vec::new());
+    let (mut handshake, mut record) = (
+        ClientHandshake::new(&TlsCredential::Configured(key.clone()), &identity).expect("start handshake"),
+        Vec::new(),
+    );
     let session = loop {
         let step = handshake.step(&record);
         stream.send_bytes(&step.output).await.expect("send records");
@@ -163,7 +210,10 @@ fn thousand_failing_handshakes_do_not_disturb_an_established_host() {
         let key = key();
         target.set_security(&subsystem(), policy(&[&key])).await.expect("set policy");
         let identity = Parties { host: config().host_nqn, subsystem: subsystem() };
-        let mut hello = ClientHandshake::new(&key, &identity).expect("start handshake").step(&[]).output;
+        let mut hello = ClientHandshake::new(&TlsCredential::Configured(key.clone()), &identity)
+            .expect("start handshake")
+            .step(&[])
+            .output;
         // The ClientHello ends with the binder, which proves knowledge of the key.
         *hello.last_mut().expect("ClientHello is not empty") ^= 1;
         retry_on_disconnect(async || {

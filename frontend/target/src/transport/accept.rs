@@ -17,7 +17,7 @@ use crate::target::core_state::CoreState;
 use crate::transport::handshake::{self, Handshake};
 use crate::transport::log_limiter::LogLimiter;
 use crate::transport::placement;
-use crate::transport::tls::{self, AcceptedConnection};
+use crate::transport::tls::{self, AcceptedConnection, GeneratedKeys};
 
 /// Backoff after a failed accept, which usually means temporary file descriptor exhaustion.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
@@ -29,6 +29,7 @@ pub(crate) struct Acceptors {
     /// NUMA nodes of the local addresses, as of the last time a portal was added.
     nic_nodes: RefCell<BTreeMap<IpAddr, NumaNode>>,
     unbound: RefCell<HashMap<IpAddr, usize>>,
+    pub(super) generated_keys: RefCell<GeneratedKeys>,
     /// Rate-limits log messages about failed accepts.
     failure_log: LogLimiter,
     /// Rate-limits log messages about rejected connections and Connect commands.

@@ -19,13 +19,24 @@ use crate::transport::handshake::{self, Capsule, Connect, HandshakeError, Input}
 use crate::transport::placement::PendingConnection;
 use crate::transport::queue::ConnectionParams;
 
+/// What the response to Connect demands of the host (AUTHREQ).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AuthenticationRequest {
+    /// ATR.
+    Transaction,
+    /// ASCR: a transaction that generates a PSK, with which the host connects again (NVME N24).
+    Concatenation,
+}
+
 /// Answers Connect with `cntlid` and a request to authenticate, and runs the transaction. Returns its result and the
 /// number of commands completed, including Connect. On failure, records the reason and closes the connection.
+/// Also returns `None` if the connection has served its purpose by generating a PSK.
 pub(crate) async fn authenticate<F: OpenBackend>(
     state: &CoreState<F>,
     pending: &mut PendingConnection<F>,
     parties: Parties,
     cntlid: Cntlid,
+    request: AuthenticationRequest,
 ) -> Option<(Authenticated, u16)> {
     let PendingConnection { stream, params, connect, surplus, peer, .. } = pending;
     let mut exchange = Exchange {
@@ -38,15 +49,27 @@ pub(crate) async fn authenticate<F: OpenBackend>(
         failure: None,
     };
     let transaction =
-        timeout(state.shared.limits.authentication_timeout, exchange.run(parties.clone(), cntlid));
+        timeout(state.shared.limits.authentication_timeout, exchange.run(parties.clone(), cntlid, request));
     // An idle peer must not prevent the core from stopping.
     let (failure, error) = match first(transaction, ashlar_reactor::stop_requested()).await {
         Ok(Ok(Ok(authenticated))) => {
             state.shared.authentication.record_success();
+            if let Some(key) = authenticated.generated.clone() {
+                state.acceptors.generated_keys.borrow_mut().insert(parties, key, ashlar_reactor::now());
+                if stream.as_plaintext().is_some() {
+                    let closed = timeout(state.shared.limits.connect_timeout, exchange.wait_for_close());
+                    let _ = first(closed, ashlar_reactor::stop_requested()).await;
+                    stream.shut_down();
+                    return None;
+                }
+            }
             *surplus = exchange.input.bytes;
             return Some((authenticated, exchange.commands));
         }
         Ok(Ok(Err(error @ HandshakeError::Violation(..)))) => (Failure::InvalidMessage, error),
+        Ok(Ok(Err(error))) if request == AuthenticationRequest::Concatenation => {
+            (Failure::TlsRequired, error)
+        }
         Ok(Ok(Err(error))) => (Failure::Abandoned, error),
         Ok(Err(_)) => (Failure::Timeout, HandshakeError::Disconnected),
         Err(()) => {
@@ -71,11 +94,23 @@ struct Exchange<'a, F: OpenBackend> {
 }
 
 impl<F: OpenBackend> Exchange<'_, F> {
-    async fn run(&mut self, parties: Parties, cntlid: Cntlid) -> Result<Authenticated, HandshakeError> {
-        let granted = ConnectResponse::default().with_cntlid(cntlid.0).with_atr(true);
+    async fn run(
+        &mut self,
+        parties: Parties,
+        cntlid: Cntlid,
+        request: AuthenticationRequest,
+    ) -> Result<Authenticated, HandshakeError> {
+        let must_concatenate = request == AuthenticationRequest::Concatenation;
+        let granted = ConnectResponse::default()
+            .with_cntlid(cntlid.0)
+            .with_atr(!must_concatenate)
+            .with_ascr(must_concatenate);
         let cqe = Cqe::new(self.connect.cid, self.advance_sqhd(), Status::SUCCESS).with_dw0(granted.0);
         handshake::respond(self.input.stream, self.params.framing, &[], cqe).await?;
         let mut authenticator = Authenticator::new(parties);
+        if must_concatenate {
+            authenticator.require_concatenation();
+        }
         loop {
             let capsule = self.input.capsule(&self.params.rules).await?;
             let (mut status, mut data, mut event) = (Status::SUCCESS, Vec::new(), None);
@@ -103,6 +138,16 @@ impl<F: OpenBackend> Exchange<'_, F> {
                 return Err(HandshakeError::Answered);
             }
         }
+    }
+
+    /// Refuses commands until the host disconnects. Closing first would make Linux start its error recovery.
+    async fn wait_for_close(&mut self) -> Result<(), HandshakeError> {
+        while self.commands < UNAUTHENTICATED_COMMANDS_MAX {
+            let cid = self.input.capsule(&self.params.rules).await?.sqe.command_id();
+            let cqe = Cqe::new(cid, self.advance_sqhd(), Status::AUTHENTICATION_REQUIRED);
+            handshake::respond(self.input.stream, self.params.framing, &[], cqe).await?;
+        }
+        Ok(())
     }
 
     /// Consumes a submission queue entry and returns the new SQHD (NVME N1).

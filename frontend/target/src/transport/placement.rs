@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ashlar_auth::dhchap::Parties;
-use ashlar_auth::{Credentials, Violation};
+use ashlar_auth::dhchap::{Failure, Parties};
+use ashlar_auth::{Credentials, Requirement, Violation};
 use ashlar_nvme::fabrics::{ConnectResponse, InvalidParameter};
 use ashlar_nvme::status::StatusField;
 use ashlar_nvme::{Cntlid, Cqe, Nqn, Qid, Status, redact_host_nqn};
@@ -22,10 +22,10 @@ use crate::target::association::{Association, HostSlot, IoQueueCores, RemoteQueu
 use crate::target::core_state::{CoreState, Lifecycle};
 use crate::target::shared::QueueKind;
 use crate::transport::accept::ConnectionSlot;
-use crate::transport::authentication;
+use crate::transport::authentication::{self, AuthenticationRequest};
 use crate::transport::handshake::{self, Connect, HandshakeError};
 use crate::transport::queue::{ConnectionParams, Queue, QueueParts, QueueRole};
-use crate::transport::{tasks, tls};
+use crate::transport::tasks;
 
 /// A connection that has sent Connect and awaits placement.
 pub(crate) struct PendingConnection<F: OpenBackend> {
@@ -66,8 +66,8 @@ struct Answered {
 struct Screened {
     /// `None` for an I/O queue.
     admin: Option<AdminAdmission>,
-    /// If the host must authenticate: its names, and the controller ID with which to answer.
-    challenge: Option<(Parties, Cntlid)>,
+    /// If the host must authenticate: its names, and the controller ID and request with which to answer.
+    challenge: Option<(Parties, Cntlid, AuthenticationRequest)>,
 }
 
 /// A connection that the destination core rejected and handed back.
@@ -95,8 +95,8 @@ pub(crate) async fn place<F: OpenBackend>(state: &Rc<CoreState<F>>, mut pending:
         Err(rejection) => return handshake::reject(&pending.stream, rejected(rejection)).await,
     };
     let mut answered = None;
-    if let Some((parties, cntlid)) = challenge {
-        let authenticated = authentication::authenticate(state, &mut pending, parties, cntlid).await;
+    if let Some((parties, cntlid, request)) = challenge {
+        let authenticated = authentication::authenticate(state, &mut pending, parties, cntlid, request).await;
         let Some((authenticated, commands)) = authenticated else { return };
         pending.credentials.dhchap = Some(authenticated.key);
         answered = Some(Answered { cntlid, commands });
@@ -133,35 +133,48 @@ async fn screen<F: OpenBackend>(
     if !is_admin && portal.discovery_only {
         return Err(ConnectRejection::UNKNOWN_CONTROLLER);
     }
-    if let Err((parties, failure)) = tls::check_connect(pending) {
-        state.record_authentication_failure(&parties, pending.peer, failure);
+    let named =
+        data.host().ok().zip(data.subsystem().ok()).map(|(host, subsystem)| Parties { host, subsystem });
+    if let Some(identity) = pending.identity.as_ref().filter(|&identity| Some(identity) != named.as_ref()) {
+        state.record_authentication_failure(identity, pending.peer, Failure::TlsIdentity);
         return Err(ConnectRejection::status(Status::CONNECT_INVALID_HOST));
     }
     let check = || {
         let inventory = Arc::clone(&state.inventory.borrow());
         let admin = is_admin.then(|| connect::check_admin(command, data, &inventory, portal)).transpose()?;
         // Placement rejects an I/O Connect with invalid or unknown names.
-        let violation = data.host().ok().zip(data.subsystem().ok()).and_then(|(host, subsystem)| {
-            let violation = inventory.security(&subsystem)?.check(&host, credentials).err()?;
-            Some((Parties { host, subsystem }, violation))
+        let violation = named.clone().and_then(|parties| {
+            let policy = inventory.security(&parties.subsystem).cloned().unwrap_or_default();
+            let violation = match portal.tls {
+                Requirement::Required if credentials.tls.is_none() => Violation::TlsRequired,
+                _ => policy.check(&parties.host, credentials).err()?,
+            };
+            let request = match violation {
+                Violation::NotAuthenticated => Ok(AuthenticationRequest::Transaction),
+                Violation::TlsRequired if is_admin && policy.allows_concatenation(&parties.host) => {
+                    Ok(AuthenticationRequest::Concatenation)
+                }
+                _ => Err(violation),
+            };
+            Some((parties, request))
         });
         Ok::<_, ConnectRejection>((admin, violation))
     };
     let mut checked = check();
     let unknown = [Status::CONNECT_INVALID_HOST, Status::CONNECT_INVALID_PARAMETERS];
     if matches!(&checked, Err(rejection) if unknown.contains(&rejection.status))
-        || matches!(checked, Ok((_, Some((_, Violation::NoKey)))))
+        || matches!(checked, Ok((_, Some((_, Err(Violation::NoKey))))))
     {
         ashlar_reactor::sleep(CONNECT_GRACE_PERIOD).await;
         checked = check();
     }
     match checked? {
         (admin, None) => Ok(Screened { admin, challenge: None }),
-        (admin, Some((parties, Violation::NotAuthenticated))) => {
+        (admin, Some((parties, Ok(request)))) => {
             let cntlid = propose_cntlid(state, pending, parties.subsystem.clone()).await?;
-            Ok(Screened { admin, challenge: Some((parties, cntlid)) })
+            Ok(Screened { admin, challenge: Some((parties, cntlid, request)) })
         }
-        (_, Some((parties, violation))) => {
+        (_, Some((parties, Err(violation)))) => {
             state.record_authentication_failure(&parties, pending.peer, violation.into());
             // An I/O queue's controller has ended for the same reason. The host learns why when it reconnects.
             let invalid_host = ConnectRejection::status(Status::CONNECT_INVALID_HOST);

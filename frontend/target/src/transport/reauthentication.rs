@@ -12,6 +12,8 @@ use ashlar_reactor::first;
 use crate::backend::OpenBackend;
 use crate::io::DataPort;
 use crate::limits::ADMIN_IN_CAPSULE_BYTES;
+use crate::target::core_state::CoreState;
+use crate::target::shared::ACCEPT_CORE;
 use crate::transport::admin::deliver_all;
 use crate::transport::authentication::next_message;
 use crate::transport::host_data::{CapsuleData, Completion, HostData};
@@ -107,6 +109,17 @@ impl<F: OpenBackend> Queue<F> {
             Some(Event::Authenticated(authenticated)) => {
                 self.core.shared.authentication.record_success();
                 self.credentials.borrow_mut().dhchap = Some(authenticated.key);
+                if let Some(key) = authenticated.generated {
+                    let parties = self.parties();
+                    let insert = move |state: Rc<CoreState<F>>| async move {
+                        state.acceptors.generated_keys.borrow_mut().insert(
+                            parties,
+                            key,
+                            ashlar_reactor::now(),
+                        );
+                    };
+                    drop(self.core.shared.run_on(ACCEPT_CORE, insert));
+                }
                 // The key may have been removed during the transaction.
                 self.enforce_policy();
             }

@@ -1,17 +1,17 @@
-//! The TLS handshake of a connection whose host begins one (NVME N22, N23). The caller applies the timeout.
+//! The TLS handshake of a connection whose host begins one (NVME N22 to N24). The caller applies the timeout.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use ashlar_auth::dhchap::{Failure, Parties};
 use ashlar_auth::tls::{Accepted, FIRST_BYTE, ServerHandshake, Step, TlsHandshakeError};
-use ashlar_auth::{Credentials, Overloaded, Requirement};
+use ashlar_auth::{Credentials, Overloaded, TlsCredential};
+use ashlar_reactor::Instant;
 use ashlar_reactor::net::{MaybeTlsStream, Stream};
 
 use crate::backend::OpenBackend;
-use crate::limits::CONNECT_GRACE_PERIOD;
+use crate::limits::{CONNECT_GRACE_PERIOD, GENERATED_KEY_LIFETIME, GENERATED_KEYS_MAX};
 use crate::target::core_state::CoreState;
-use crate::transport::placement::PendingConnection;
 
 #[derive(Debug, thiserror::Error)]
 enum AcceptError {
@@ -21,6 +21,31 @@ enum AcceptError {
     Io(#[from] std::io::Error),
     #[error(transparent)]
     Overloaded(#[from] Overloaded),
+}
+
+/// The PSKs from secure channel concatenation, oldest first, with their expiry times. Kept on the accepting core; a
+/// clone for a worker thread is cheap.
+#[derive(Clone, Default)]
+pub(crate) struct GeneratedKeys(imbl::Vector<(Parties, TlsCredential, Instant)>);
+
+impl GeneratedKeys {
+    pub(super) fn insert(&mut self, parties: Parties, key: TlsCredential, now: Instant) {
+        while self.0.len() >= GENERATED_KEYS_MAX
+            || self.0.front().is_some_and(|(_, _, expiry)| *expiry <= now)
+        {
+            self.0.pop_front();
+        }
+        self.0.push_back((parties, key, now + GENERATED_KEY_LIFETIME));
+    }
+
+    /// Returns the most recent keys for `identity`.
+    fn find(&self, identity: &Parties, now: Instant) -> impl Iterator<Item = TlsCredential> {
+        /// Enough for one controller per portal, and few enough to bound the work for a ClientHello.
+        const KEYS_MAX: usize = 64;
+        let valid =
+            self.0.iter().rev().filter(move |(parties, _, expiry)| parties == identity && now < *expiry);
+        valid.take(KEYS_MAX).map(|(_, key, _)| key.clone())
+    }
 }
 
 /// A connection that is ready for ICReq.
@@ -53,7 +78,7 @@ pub(super) async fn accept<F: OpenBackend>(
     let Accepted { session, identity, key } =
         handshake(state, &stream, peer).await.map_err(record_failure).ok()?;
     let stream = MaybeTlsStream::encrypted(stream, session).ok()?;
-    let credentials = Credentials { tls: Some(key), dhchap: None };
+    let credentials = Credentials::from_tls(key);
     Some((AcceptedConnection { stream, identity: Some(identity), credentials }, Vec::new()))
 }
 
@@ -67,9 +92,15 @@ async fn handshake<F: OpenBackend>(
     let mut record = stream.receive_tls_record(vec![FIRST_BYTE]).await?;
     loop {
         let inventory = Arc::clone(&state.inventory.borrow());
-        let keys = move |identity: &Parties| {
-            let policy = inventory.security(&identity.subsystem);
-            policy.map_or_else(Vec::new, |policy| policy.tls_keys(&identity.host).to_vec())
+        let (generated, now) = (state.acceptors.generated_keys.borrow().clone(), ashlar_reactor::now());
+        let keys = move |identity: &Parties| match inventory.security(&identity.subsystem) {
+            Some(policy) if policy.allows_concatenation(&identity.host) => {
+                generated.find(identity, now).collect()
+            }
+            Some(policy) => {
+                policy.tls_keys(&identity.host).iter().cloned().map(TlsCredential::Configured).collect()
+            }
+            None => Vec::new(),
         };
         let job = move || (handshake.step(&record, keys), handshake);
         let (Step { output, result }, returned) = state.shared.workers.run(peer.ip(), job).await?;
@@ -89,18 +120,24 @@ async fn handshake<F: OpenBackend>(
     }
 }
 
-/// Checks a Connect against the connection's PSK identity or, without TLS, against the portal.
-pub(super) fn check_connect<F: OpenBackend>(
-    pending: &PendingConnection<F>,
-) -> Result<(), (Parties, Failure)> {
-    // Placement rejects invalid NQNs.
-    let (Ok(host), Ok(subsystem)) = (pending.connect.data.host(), pending.connect.data.subsystem()) else {
-        return Ok(());
-    };
-    let named = Parties { host, subsystem };
-    match &pending.identity {
-        Some(identity) if *identity != named => Err((identity.clone(), Failure::TlsIdentity)),
-        None if pending.portal.tls == Requirement::Required => Err((named, Failure::TlsRequired)),
-        Some(_) | None => Ok(()),
+#[cfg(test)]
+mod tests {
+    use ashlar_auth::TlsKey;
+    use ashlar_nvme::Nqn;
+
+    use super::*;
+
+    #[test]
+    fn generated_keys_expire_and_are_bounded() {
+        let parties =
+            |host: &str| Parties { host: host.parse().expect("parse NQN"), subsystem: Nqn::discovery() };
+        let (first, second) = (parties("nqn.2026-01.example:a"), parties("nqn.2026-01.example:b"));
+        let key = TlsCredential::Configured(TlsKey::generate().expect("generate key"));
+        let (mut keys, start) = (GeneratedKeys::default(), Instant::default());
+        keys.insert(first.clone(), key.clone(), start);
+        let counts = [(&first, start), (&second, start), (&first, start + GENERATED_KEY_LIFETIME)];
+        assert_eq!(counts.map(|(identity, now)| keys.find(identity, now).count()), [1, 0, 0]);
+        (0..GENERATED_KEYS_MAX).for_each(|_| keys.insert(second.clone(), key.clone(), start));
+        assert_eq!(keys.find(&first, start).count(), 0);
     }
 }
