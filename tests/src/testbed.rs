@@ -127,7 +127,7 @@ impl Server {
     /// Returns the namespace configured by [`static_namespace`].
     #[must_use]
     pub fn static_namespace(&self) -> Endpoint {
-        Endpoint { portal: self.portal, subsystem: STATIC_SUBSYSTEM.to_owned() }
+        Endpoint { portal: self.portal, subsystem: STATIC_SUBSYSTEM.to_owned(), options: String::new() }
     }
 
     /// Creates a volume that is mirrored on two of this server's pools.
@@ -152,7 +152,7 @@ impl Server {
 
     fn endpoint(&self, volume: &Value) -> Endpoint {
         let subsystem = volume["subsystem_nqn"].as_str().expect("volume has an NQN").to_owned();
-        let endpoint = Endpoint { portal: self.portal, subsystem };
+        let endpoint = Endpoint { portal: self.portal, subsystem, options: String::new() };
         endpoint.wait_until_readable();
         endpoint
     }
@@ -214,15 +214,22 @@ impl Pair {
 pub struct Endpoint {
     portal: SocketAddr,
     subsystem: String,
+    options: String,
 }
 
 impl Endpoint {
+    /// Returns the same namespace with connection options for `ashlar perf`, separated by spaces.
+    #[must_use]
+    pub fn with_options(&self, options: String) -> Self {
+        Self { options, ..self.clone() }
+    }
+
     /// Builds an `ashlar perf` command that prints JSON. `arguments` is split at whitespace.
     #[must_use]
     pub fn perf_command(&self, arguments: &str) -> Command {
         let mut command = ashlar();
         command.args(["perf", "-o", "json", "-a", &self.portal.to_string(), "-n", &self.subsystem]);
-        command.args(arguments.split_whitespace());
+        command.args(self.options.split_whitespace()).args(arguments.split_whitespace());
         command
     }
 

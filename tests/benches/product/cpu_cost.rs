@@ -25,7 +25,7 @@ pub(crate) fn memory_mirror(build: &Build) -> (Server, Endpoint) {
 }
 
 /// Overwrites a volume until its memory devices have allocated their journals and moved to huge pages.
-fn warm_up(volume: &Endpoint) {
+pub(crate) fn warm_up(volume: &Endpoint) {
     volume.perf("--rw write --time 6s");
 }
 

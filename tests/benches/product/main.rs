@@ -12,6 +12,7 @@ mod large;
 mod measure;
 mod plot;
 mod report;
+mod security;
 mod sharing;
 mod spread;
 
@@ -33,6 +34,8 @@ enum Suite {
     Files,
     /// Replication between two nodes
     Remote,
+    /// A mirror with authentication and with TLS, against one with neither
+    Security,
     /// Flush and crash recovery with 4 TiB devices (needs root)
     Large,
     /// Device writes per random write on a simulated 8 TiB device (needs 7 GiB of memory)
@@ -98,6 +101,7 @@ fn main() -> ExitCode {
             Suite::Null => cpu_cost::null(&settings),
             Suite::Files => files::run(&settings),
             Suite::Remote => cpu_cost::remote(&settings),
+            Suite::Security => security::run(&settings),
             Suite::Large => report::or_skipped("4 TiB devices", large::run(&settings)),
             Suite::Amplification => large::amplification(),
             Suite::Capped => report::or_skipped("throttled devices", capped::run(&settings)),
