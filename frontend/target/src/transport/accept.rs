@@ -123,17 +123,19 @@ fn handle_connection<F: OpenBackend>(state: &Rc<CoreState<F>>, stream: Stream, p
     }
     let state = Rc::clone(state);
     ashlar_reactor::spawn(async move {
-        let negotiation = timeout(limits.connect_timeout, async {
-            let (accepted, received) = tls::accept(&state, stream.clone(), peer).await?;
-            let handshake = handshake::negotiate(&accepted.stream, received).await;
-            Some((accepted, handshake))
-        });
+        let deadline = now() + limits.connect_timeout;
+        let negotiation = async {
+            let (accepted, received) = tls::accept(&state, stream.clone(), peer, deadline).await?;
+            let handshake =
+                timeout(deadline.since(now()), handshake::negotiate(&accepted.stream, received)).await;
+            Some((accepted, handshake.ok()?))
+        };
         // An idle peer must not prevent the core from stopping.
         let Ok(negotiation) = first(negotiation, ashlar_reactor::stop_requested()).await else {
             return stream.shut_down();
         };
         match negotiation {
-            Ok(Some((accepted, Ok(Handshake { params, connect, surplus })))) => {
+            Some((accepted, Ok(Handshake { params, connect, surplus }))) => {
                 // A stream can move to another core only if it has no clone.
                 drop(stream);
                 let AcceptedConnection { stream, identity, credentials } = accepted;
@@ -151,10 +153,9 @@ fn handle_connection<F: OpenBackend>(state: &Rc<CoreState<F>>, stream: Stream, p
                 };
                 placement::place(&state, pending).await;
             }
-            Ok(Some((accepted, Err(error)))) => handshake::reject(&accepted.stream, error).await,
-            Ok(None) => stream.shut_down(),
-            Err(_) => {
-                tracing::debug!(%peer, "connection dropped: timed out waiting for Connect");
+            Some((accepted, Err(error))) => handshake::reject(&accepted.stream, error).await,
+            None => {
+                tracing::debug!(%peer, "connection dropped: it failed or timed out before Connect");
                 stream.shut_down();
             }
         }

@@ -1,4 +1,4 @@
-//! The TLS handshake of a connection whose host begins one (NVME N22 to N24). The caller applies the timeout.
+//! The TLS handshake of a connection whose host begins one (NVME N22 to N24).
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -6,8 +6,8 @@ use std::sync::Arc;
 use ashlar_auth::dhchap::{Failure, Parties};
 use ashlar_auth::tls::{Accepted, FIRST_BYTE, ServerHandshake, Step, TlsHandshakeError};
 use ashlar_auth::{Credentials, Overloaded, TlsCredential};
-use ashlar_reactor::Instant;
 use ashlar_reactor::net::{MaybeTlsStream, Stream};
+use ashlar_reactor::{Instant, now, timeout};
 
 use crate::backend::OpenBackend;
 use crate::limits::{CONNECT_GRACE_PERIOD, GENERATED_KEY_LIFETIME, GENERATED_KEYS_MAX};
@@ -21,6 +21,8 @@ enum AcceptError {
     Io(#[from] std::io::Error),
     #[error(transparent)]
     Overloaded(#[from] Overloaded),
+    #[error("the host did not finish the TLS handshake in time")]
+    Timeout,
 }
 
 /// The PSKs from secure channel concatenation, oldest first, with their expiry times. Kept on the accepting core; a
@@ -61,8 +63,9 @@ pub(super) async fn accept<F: OpenBackend>(
     state: &CoreState<F>,
     stream: Stream,
     peer: SocketAddr,
+    deadline: Instant,
 ) -> Option<(AcceptedConnection, Vec<u8>)> {
-    let first = stream.receive_at_most(1).await.ok()??.to_vec();
+    let first = timeout(deadline.since(now()), stream.receive_at_most(1)).await.ok()?.ok()??.to_vec();
     if first != [FIRST_BYTE] {
         let (stream, credentials) = (MaybeTlsStream::plaintext(stream), Credentials::default());
         return Some((AcceptedConnection { stream, identity: None, credentials }, first));
@@ -72,11 +75,13 @@ pub(super) async fn accept<F: OpenBackend>(
             AcceptError::Handshake(error) => (error.identity(), Failure::TlsHandshake),
             AcceptError::Io(_) => (None, Failure::TlsHandshake),
             AcceptError::Overloaded(_) => (None, Failure::Overloaded),
+            AcceptError::Timeout => (None, Failure::Timeout),
         };
         state.record_failure_with_cause(identity, peer, failure, &error);
     };
+    let result = timeout(deadline.since(now()), handshake(state, &stream, peer)).await;
     let Accepted { session, identity, key } =
-        handshake(state, &stream, peer).await.map_err(record_failure).ok()?;
+        result.unwrap_or(Err(AcceptError::Timeout)).map_err(record_failure).ok()?;
     let stream = MaybeTlsStream::encrypted(stream, session).ok()?;
     let credentials = Credentials::from_tls(key);
     Some((AcceptedConnection { stream, identity: Some(identity), credentials }, Vec::new()))
@@ -92,7 +97,7 @@ async fn handshake<F: OpenBackend>(
     let mut record = stream.receive_tls_record(vec![FIRST_BYTE]).await?;
     loop {
         let inventory = Arc::clone(&state.inventory.borrow());
-        let (generated, now) = (state.acceptors.generated_keys.borrow().clone(), ashlar_reactor::now());
+        let (generated, now) = (state.acceptors.generated_keys.borrow().clone(), now());
         let keys = move |identity: &Parties| match inventory.security(&identity.subsystem) {
             Some(policy) if policy.allows_concatenation(&identity.host) => {
                 generated.find(identity, now).collect()
