@@ -1,8 +1,8 @@
 //! Handshake for connections between data cores. They share the cluster port and are recognized by ALPN or by their
 //! preamble.
 //!
-//! Both nodes authenticate with mutual TLS. The socket and the traffic secrets then move to a data core, which continues
-//! the session with its own record layer (decision 43). Encryption can be disabled on a trusted network.
+//! Both nodes authenticate with mutual TLS. The socket and the traffic secrets then move to a data core, which
+//! continues the session with its own record layer (decision 43). Encryption can be disabled on a trusted network.
 
 use std::fmt;
 use std::io::{self, ErrorKind};

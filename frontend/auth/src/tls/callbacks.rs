@@ -1,5 +1,5 @@
-//! OpenSSL's callbacks for external PSKs in TLS 1.3. The `openssl` crate wraps only those of TLS 1.2, which cannot select
-//! SHA-384 and limit the length of an identity.
+//! OpenSSL's callbacks for external PSKs in TLS 1.3. The `openssl` crate wraps only those of TLS 1.2, which cannot
+//! select SHA-384 and limit the length of an identity.
 
 #![allow(unsafe_code, reason = "foreign functions without a safe wrapper; every use has a SAFETY comment")]
 
@@ -141,8 +141,8 @@ unsafe extern "C" fn use_session(
     let ssl = unsafe { SslRef::from_ptr(ssl) };
     let Some(psk) = CallbackState::of(ssl).and_then(|state| state.psk.as_ref()) else { return 0 };
     let created = new_session(ssl, psk);
-    // SAFETY: the three pointers are valid for writing. OpenSSL takes over the reference to the session. The identity is
-    // owned by the connection, and never modified.
+    // SAFETY: the three pointers are valid for writing. OpenSSL takes over the reference to the session. The identity
+    // is owned by the connection, and never modified.
     unsafe { (*identity, *len, *session) = (psk.identity.as_ptr(), psk.identity.len(), created) };
     c_int::from(!created.is_null())
 }

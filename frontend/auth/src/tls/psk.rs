@@ -1,9 +1,9 @@
 //! PSK identities, and the derivation of a TLS PSK from a configured key (NVMe-TCP 1.0 §3.6.1.3, §3.6.1.4; TP 8018).
 //!
 //! The configured key is bound to the host NQN, which yields the retained PSK. That is bound to the identity, which
-//! yields the TLS PSK. An identity is `NVMe0RHH HOST SUBSYSTEM` or, in version 1, `NVMe1RHH HOST SUBSYSTEM DIGEST`, where
-//! `HH` is the hash function and the digest identifies the retained PSK. A generated PSK takes the place of the retained
-//! PSK, with `G` instead of `R`.
+//! yields the TLS PSK. An identity is `NVMe0RHH HOST SUBSYSTEM` or, in version 1, `NVMe1RHH HOST SUBSYSTEM DIGEST`,
+//! where `HH` is the hash function and the digest identifies the retained PSK. A generated PSK takes the place of the
+//! retained PSK, with `G` instead of `R`.
 
 use ashlar_nvme::Nqn;
 use ashlar_tls::CipherSuite;
@@ -44,7 +44,8 @@ pub(super) fn parse_identity(identity: &[u8]) -> Option<(Parties, Version)> {
 pub(super) enum LabelEncoding {
     /// As in RFC 8446 §7.1. Used by nvme-cli 2.16.
     Standard,
-    /// With a little-endian length and no length prefixes. Used by nvme-cli 2.13, and by later versions with `--compat`.
+    /// With a little-endian length and no length prefixes. Used by nvme-cli 2.13, and by later versions with
+    /// `--compat`.
     Compat,
 }
 

@@ -1,8 +1,8 @@
 //! The controller's side of the handshake.
 //!
 //! An identity does not always determine the PSK: version 0 has no digest to tell the keys of a rotation apart, and no
-//! version reveals how the host encoded its HKDF labels. OpenSSL accepts only one PSK per identity, so the ClientHello is
-//! first parsed for its identities, and then replayed for each PSK that matches until its binder is valid. No key
+//! version reveals how the host encoded its HKDF labels. OpenSSL accepts only one PSK per identity, so the ClientHello
+//! is first parsed for its identities, and then replayed for each PSK that matches until its binder is valid. No key
 //! exchange is computed before that.
 
 use std::fmt;
