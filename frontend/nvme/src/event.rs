@@ -100,6 +100,8 @@ events! {
     DiscoveryLogChange = Notice, 0xF0, Discovery;
     /// Normal NVM subsystem shutdown.
     SubsystemNormalShutdown = Immediate, 0x00, SupportedLogPages;
+    /// Reservation log page available.
+    ReservationLogAvailable = IoCommand, 0x00, ReservationNotification;
 }
 
 impl AsyncEvent {

@@ -258,9 +258,23 @@ impl std::str::FromStr for Nqn {
     }
 }
 
-/// Host identifier, 128 bits as over Fabrics (NVMe Base 2.0 §5.27.1.25).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+/// Host identifier, 128 bits as over Fabrics (NVMe Base 2.0 §5.27.1.25). Serialized as a UUID, like
+/// `/etc/nvme/hostid`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
+#[serde(from = "uuid::Uuid", into = "uuid::Uuid")]
 pub struct HostId(pub [u8; 16]);
+
+impl From<uuid::Uuid> for HostId {
+    fn from(uuid: uuid::Uuid) -> Self {
+        Self(uuid.into_bytes())
+    }
+}
+
+impl From<HostId> for uuid::Uuid {
+    fn from(host: HostId) -> Self {
+        Self::from_bytes(host.0)
+    }
+}
 
 impl HostId {
     /// Returns whether the identifier is all zero, which is invalid over Fabrics (NVMe Base 2.0 §6.3).

@@ -8,6 +8,7 @@
 //! - [`admin`]: the Identify, Get Log Page, Features, Abort and Keep Alive commands
 //! - [`fabrics`], [`registers`]: Connect, properties, Disconnect
 //! - [`identify`], [`log`], [`feature`], [`event`]: data structures of the admin commands
+//! - [`reservation`]: persistent reservations and their state machine
 //! - [`pdu`], [`digest`]: NVMe/TCP
 //!
 //! Decoding never panics, whatever the input.
@@ -26,6 +27,7 @@ pub mod nvm;
 pub mod opcode;
 pub mod pdu;
 pub mod registers;
+pub mod reservation;
 pub mod sgl;
 pub mod status;
 pub mod wire;
