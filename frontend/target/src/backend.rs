@@ -5,8 +5,10 @@
 
 use std::future::Future;
 use std::ops::Deref;
+use std::sync::Arc;
 
-use ashlar_nvme::Status;
+use ashlar_nvme::reservation::{Change, Reservations};
+use ashlar_nvme::{HostId, Status};
 use ashlar_reactor::net::ReceivedBuf;
 use ashlar_reactor::{CoreId, IoBuf};
 use uuid::Uuid;
@@ -220,6 +222,21 @@ pub trait Backend: 'static {
         durability: Durability,
         cancel: &CancelToken,
     ) -> impl Future<Output = Result<(), BackendError>>;
+
+    /// Returns the reservations that are in effect.
+    fn reservations(&self) -> impl Future<Output = Result<Arc<Reservations>, Status>> {
+        async { Err(Status::INVALID_OPCODE) }
+    }
+
+    /// Changes the reservations on behalf of `host`. Succeeds only once the new state is durable and
+    /// [`crate::Target::enforce_reservations`] has returned for it (NVME N26).
+    fn change_reservations(
+        &self,
+        _host: HostId,
+        _change: Change,
+    ) -> impl Future<Output = Result<(), Status>> {
+        async { Err(Status::INVALID_OPCODE) }
+    }
 }
 
 /// Opens a namespace's storage on each core.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use ashlar_auth::dhchap::Algorithms;
 use ashlar_auth::{Credentials, Requirement, SecurityPolicy};
+use ashlar_nvme::Status;
 use ashlar_nvme::ids::{Nguid, Nqn, Nsid};
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
@@ -49,6 +50,18 @@ pub enum AnaState {
     Transition,
 }
 
+impl AnaState {
+    /// Fails with the status for a command that needs the namespace, unless this target serves it.
+    #[inline]
+    pub(crate) fn check(self) -> Result<(), Status> {
+        match self {
+            AnaState::Optimized => Ok(()),
+            AnaState::Inaccessible => Err(Status::ANA_INACCESSIBLE),
+            AnaState::Transition => Err(Status::ANA_TRANSITION),
+        }
+    }
+}
+
 /// A namespace as hosts see it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Namespace {
@@ -68,6 +81,8 @@ pub struct Namespace {
     pub ana_group: u32,
     /// State of the ANA group on this target.
     pub ana_state: AnaState,
+    /// Whether hosts can use reservations; see [`crate::Target::enable_reservations`].
+    pub supports_reservations: bool,
 }
 
 /// What a host may do with the namespaces of a subsystem.

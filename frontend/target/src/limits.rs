@@ -52,6 +52,9 @@ pub const ASYNC_EVENTS_MAX: usize = 4;
 /// Entries of the error log (ELPE + 1).
 pub const ERROR_LOG_ENTRIES: usize = 64;
 
+/// Unread reservation notifications per controller. Linux never reads them, so they must not accumulate.
+pub const RESERVATION_NOTIFICATIONS_MAX: usize = 64;
+
 /// Keep-alive granularity (KAS × 100 ms): a smaller KATO is rounded up to this (NVME N7).
 pub const KEEP_ALIVE_GRANULARITY: Duration = Duration::from_secs(1);
 

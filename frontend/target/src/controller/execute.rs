@@ -86,8 +86,8 @@ impl Controller {
         match opcode {
             AdminOpcode::Identify => not_fused().and_then(|()| self.identify(sqe)),
             AdminOpcode::GetLogPage => not_fused().and_then(|()| self.get_log_page(sqe)),
-            AdminOpcode::GetFeatures => not_fused().and_then(|()| self.get_features(sqe)),
-            AdminOpcode::SetFeatures => not_fused().and_then(|()| self.set_features(sqe, data)),
+            AdminOpcode::GetFeatures => not_fused().map(|()| self.get_features(sqe))?.await,
+            AdminOpcode::SetFeatures => not_fused().map(|()| self.set_features(sqe, data))?.await,
             AdminOpcode::Abort => {
                 not_fused().and_then(|()| expect_length(sqe, 0))?;
                 self.abort(sqe).await

@@ -12,6 +12,7 @@ use ashlar_nvme::feature::{
 use ashlar_nvme::ids::Nsid;
 use ashlar_nvme::log::FeatureEffectsLog;
 use ashlar_nvme::log::effects::FeatureEffects;
+use ashlar_nvme::reservation::NotificationMask;
 use ashlar_nvme::{HostId, Sqe, Status, Wire};
 
 use super::execute::{CommandOutput, expect_length};
@@ -44,7 +45,7 @@ const fn feature(fid: FeatureId, scope: Scope, changeability: Changeability) -> 
     SupportedFeature { fid, scope, changeability }
 }
 
-/// Features of I/O controllers. Interrupt features do not apply to Fabrics, and reservations are not supported.
+/// Features of I/O controllers. Interrupt features do not apply to Fabrics.
 const IO_FEATURES: &[SupportedFeature] = &[
     feature(FeatureId::Arbitration, Scope::Controller, Changeability::Allowed),
     feature(FeatureId::PowerManagement, Scope::Controller, Changeability::Allowed),
@@ -56,6 +57,8 @@ const IO_FEATURES: &[SupportedFeature] = &[
     feature(FeatureId::AsyncEventConfiguration, Scope::Controller, Changeability::Allowed),
     feature(FeatureId::KeepAliveTimer, Scope::Controller, Changeability::Allowed),
     feature(FeatureId::HostBehaviorSupport, Scope::Controller, Changeability::Allowed),
+    feature(FeatureId::ReservationNotificationMask, Scope::Namespace, Changeability::Allowed),
+    feature(FeatureId::ReservationPersistence, Scope::Namespace, Changeability::Allowed),
     feature(FeatureId::HostIdentifier, Scope::Controller, Changeability::Never),
 ];
 
@@ -88,6 +91,7 @@ pub(super) struct Features {
     write_atomicity: WriteAtomicity,
     async_events: AsyncEventConfig,
     host_behavior: HostBehaviorSupport,
+    pub(super) notification_masks: BTreeMap<Nsid, NotificationMask>,
 }
 
 impl Default for Features {
@@ -104,6 +108,7 @@ impl Default for Features {
             write_atomicity: WriteAtomicity(0),
             async_events: AsyncEventConfig(0),
             host_behavior: HostBehaviorSupport::zeroed(),
+            notification_masks: BTreeMap::new(),
         }
     }
 }
@@ -111,6 +116,10 @@ impl Default for Features {
 impl Features {
     pub(super) fn async_events(&self) -> AsyncEventConfig {
         self.async_events
+    }
+
+    pub(super) fn notification_mask(&self, nsid: Nsid) -> NotificationMask {
+        self.notification_masks.get(&nsid).copied().unwrap_or_default()
     }
 
     /// Returns the largest QID that may connect.
@@ -128,10 +137,16 @@ pub(super) fn optional_events(kind: ControllerKind) -> AsyncEventConfig {
 }
 
 impl Controller {
-    /// Looks up a supported feature. Volatile Write Cache is supported only if VWC was reported.
+    /// Looks up a supported feature. Volatile Write Cache is supported only if VWC was reported, and the reservation
+    /// features only if a namespace supports reservations.
     fn feature(&self, fid: u8) -> Result<&'static SupportedFeature, Status> {
         let fid = FeatureId::try_from(fid).map_err(|_| Status::INVALID_FIELD)?;
         if fid == FeatureId::VolatileWriteCache && self.reported_cache == ReportedCache::Absent {
+            return Err(Status::INVALID_FIELD);
+        }
+        if matches!(fid, FeatureId::ReservationNotificationMask | FeatureId::ReservationPersistence)
+            && !self.supports_reservations()
+        {
             return Err(Status::INVALID_FIELD);
         }
         let table = match self.shared.kind {
@@ -141,10 +156,15 @@ impl Controller {
         table.iter().find(|feature| feature.fid == fid).ok_or(Status::INVALID_FIELD)
     }
 
-    pub(super) fn get_features(&self, sqe: &Sqe) -> Result<CommandOutput, Status> {
+    pub(super) async fn get_features(&self, sqe: &Sqe) -> Result<CommandOutput, Status> {
         let command = GetFeaturesCommand::from_sqe(sqe);
         let feature = self.feature(command.fid)?;
         let select = Select::try_from(command.sel).map_err(|_| Status::INVALID_FIELD)?;
+        if (feature.fid, select) == (FeatureId::ReservationPersistence, Select::Current) {
+            expect_length(sqe, 0)?;
+            self.check_reservable(sqe.namespace())?;
+            return Ok(CommandOutput::dw0(self.persistence.get(sqe.namespace()).await?.into()));
+        }
         let defaults;
         let current;
         let values = match select {
@@ -218,13 +238,18 @@ impl Controller {
             FeatureId::NumberOfQueues => Ok(values.queues.0),
             FeatureId::WriteAtomicity => Ok(values.write_atomicity.0),
             FeatureId::AsyncEventConfiguration => Ok(values.async_events.0),
+            FeatureId::ReservationNotificationMask => {
+                self.check_reservable(nsid).map(|()| values.notification_mask(nsid).0)
+            }
+            // The default. The current value comes from the backend.
+            FeatureId::ReservationPersistence => self.check_reservable(nsid).map(|()| 0),
             FeatureId::KeepAliveTimer if select == Select::Current => Ok(self.kato_ms.get()),
             FeatureId::KeepAliveTimer => Ok(0),
             _ => Err(Status::INVALID_FIELD),
         }
     }
 
-    pub(super) fn set_features(&self, sqe: &Sqe, data: &[u8]) -> Result<CommandOutput, Status> {
+    pub(super) async fn set_features(&self, sqe: &Sqe, data: &[u8]) -> Result<CommandOutput, Status> {
         let command = SetFeaturesCommand::from_sqe(sqe);
         let feature = self.feature(command.fid)?;
         if feature.fid == FeatureId::HostIdentifier {
@@ -243,9 +268,17 @@ impl Controller {
             return self.set_host_behavior(data);
         }
         expect_length(sqe, 0)?;
-        let cdw11 = command.cdw11;
-        let mut features = self.features.borrow_mut();
         match feature.fid {
+            FeatureId::ReservationNotificationMask => self.set_notification_mask(nsid, command.cdw11)?,
+            FeatureId::ReservationPersistence => self.set_persistence(nsid, command.cdw11).await?,
+            fid => return self.set_feature_value(fid, nsid, command.cdw11),
+        }
+        Ok(CommandOutput::default())
+    }
+
+    fn set_feature_value(&self, fid: FeatureId, nsid: Nsid, cdw11: u32) -> Result<CommandOutput, Status> {
+        let mut features = self.features.borrow_mut();
+        match fid {
             FeatureId::Arbitration => {
                 features.arbitration = Arbitration(0).with_ab(Arbitration(cdw11).ab());
             }

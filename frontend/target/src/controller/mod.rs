@@ -8,9 +8,9 @@
 //!
 //! Until the host sets CC.EN, only Property Get and Set are allowed and other commands fail with Command Sequence
 //! Error. Setting CC.EN makes the controller ready immediately, and I/O queues may connect
-//! ([`Controller::admit_io_queue`]). [`Controller::execute`] completes admin commands immediately, with two exceptions:
-//! an Asynchronous Event Request waits for an event, and an Abort waits for the core that owns the command. Neither
-//! outlives the controller.
+//! ([`Controller::admit_io_queue`]). [`Controller::execute`] completes admin commands immediately, except that an
+//! Asynchronous Event Request waits for an event, an Abort for the core that owns the command, and the Reservation
+//! Persistence feature for the backend. None outlives the controller.
 //!
 //! Clearing CC.EN or setting CC.SHN stops the controller. The shared state changes first, so no core starts another
 //! command. The transport then aborts, closes and releases each I/O queue ([`Controller::release_io_queue`]). CSTS.RDY
@@ -33,6 +33,7 @@
 //! | [`discovery`] | discovery log entries |
 //! | `features` | Get and Set Features, by FID |
 //! | `events` | Asynchronous Event Requests and event masking |
+//! | `reservations` | reservation notifications and features |
 //! | `abort` | Abort |
 //! | `changes` | change notifications for inventory updates |
 //! | `keep_alive` | association timeouts |
@@ -50,6 +51,7 @@ mod keep_alive;
 mod logs;
 mod property;
 mod queues;
+mod reservations;
 mod shared;
 #[cfg(test)]
 mod tests;
@@ -72,6 +74,7 @@ use events::Events;
 use features::Features;
 use logs::errors::ErrorLog;
 use property::Registers;
+use reservations::Notifications;
 
 pub use changes::Access;
 pub use execute::AdminReply;
@@ -79,6 +82,7 @@ pub use health::{HealthCounters, HealthSource};
 pub use logs::errors::CommandError;
 pub use property::PropertyEffect;
 pub use queues::{AbortFuture, Aborted, Queues};
+pub use reservations::PersistenceFeature;
 pub(crate) use shared::ControllerKey;
 pub use shared::{ControllerKind, ControllerShared, ControllerState, Traffic};
 
@@ -94,6 +98,8 @@ pub struct ControllerSettings {
     pub queues: Rc<dyn Queues>,
     /// Source of the SMART log counters.
     pub health: Rc<dyn HealthSource>,
+    /// Access to the Reservation Persistence feature.
+    pub persistence: Rc<dyn PersistenceFeature>,
     /// The clock: [`ashlar_reactor::now`].
     pub now: fn() -> Instant,
 }
@@ -113,6 +119,7 @@ pub struct Controller {
     local_address: SocketAddr,
     queues: Rc<dyn Queues>,
     health: Rc<dyn HealthSource>,
+    persistence: Rc<dyn PersistenceFeature>,
     now: fn() -> Instant,
     created: Instant,
     registers: Cell<Registers>,
@@ -123,6 +130,7 @@ pub struct Controller {
     aborts: Cell<usize>,
     events: Events,
     errors: RefCell<ErrorLog>,
+    notifications: RefCell<Notifications>,
     changed: RefCell<ChangedNamespaces>,
     ana: RefCell<AnaCounts>,
     discovery: RefCell<DiscoveryView>,
@@ -151,6 +159,7 @@ impl Controller {
             local_address: settings.local_address,
             queues: settings.queues,
             health: settings.health,
+            persistence: settings.persistence,
             now: settings.now,
             created: now,
             registers: Cell::new(Registers::new(now)),
@@ -161,6 +170,7 @@ impl Controller {
             aborts: Cell::new(0),
             events: Events::default(),
             errors: RefCell::default(),
+            notifications: RefCell::default(),
             changed: RefCell::default(),
             ana: RefCell::default(),
             discovery: RefCell::new(discovery),
@@ -191,6 +201,7 @@ impl Controller {
     fn reset(&self) {
         self.features.replace(Features::default());
         self.events.reset();
+        self.notifications.take();
         self.changed.replace(ChangedNamespaces::default());
         self.reset_write_cache();
     }

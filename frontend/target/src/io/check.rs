@@ -3,10 +3,11 @@
 use ashlar_nvme::command::{Psdt, Sqe};
 use ashlar_nvme::nvm::{DsmCommand, DsmRange, RwCommand};
 use ashlar_nvme::opcode::NvmOpcode;
+use ashlar_nvme::reservation::{ChangeOpcode, CommandGroup, report_bytes};
 use ashlar_nvme::{Nsid, Status, Wire};
 
 use crate::backend::ByteRange;
-use crate::inventory::{AnaState, Namespace, Permission};
+use crate::inventory::{Namespace, Permission};
 use crate::limits::{MAX_TRANSFER_BYTES, NAMESPACES_MAX, WRITE_ZEROES_BYTES_MAX};
 
 /// Size of a full Dataset Management list in bytes. Linux always sends this much, regardless of NR.
@@ -58,7 +59,7 @@ pub enum Transfer {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Request {
     pub(super) action: Action,
-    /// Affected byte range; empty for Flush and Dataset Management.
+    /// Affected byte range; empty for Flush, Dataset Management and the reservation commands.
     pub(super) range: ByteRange,
     /// FUA.
     pub(super) force_unit_access: bool,
@@ -74,6 +75,8 @@ pub(super) enum Action {
     Verify,
     WriteZeroes { deallocate: bool },
     DatasetManagement { ranges: u16, list_bytes: u16, deallocate: bool },
+    ChangeReservations { opcode: ChangeOpcode, cdw10: u32, data_bytes: u8 },
+    ReportReservations { bytes: u32 },
 }
 
 impl Request {
@@ -85,38 +88,49 @@ impl Request {
             Action::Read => Transfer::ToHost(bytes),
             Action::Write | Action::Compare => Transfer::FromHost(bytes),
             Action::DatasetManagement { list_bytes, .. } => Transfer::FromHost(u32::from(list_bytes)),
+            Action::ChangeReservations { data_bytes, .. } => Transfer::FromHost(data_bytes.into()),
+            Action::ReportReservations { bytes } => Transfer::ToHost(bytes),
             Action::Flush | Action::Verify | Action::WriteZeroes { .. } => Transfer::None,
         }
     }
 
-    /// Fails if the command would modify a namespace that is write protected for the host.
+    /// Fails if the command would modify a namespace that is write protected for the host, or its reservations.
     #[inline]
     pub fn check_permission(&self, permission: Permission) -> Result<(), Status> {
         match (permission, self.action) {
             (Permission::ReadWrite, _)
-            | (_, Action::Read | Action::Flush | Action::Compare | Action::Verify) => Ok(()),
+            | (_, Action::Read | Action::Flush | Action::Compare | Action::Verify)
+            | (_, Action::ReportReservations { .. }) => Ok(()),
             _ => Err(Status::NAMESPACE_WRITE_PROTECTED),
         }
     }
 
-    /// Returns the bytes of namespace data that the command reads or writes, or `None` for a Flush.
+    /// Returns the group under which a reservation restricts the command, if any (NVME N25).
+    #[inline]
+    pub fn command_group(&self) -> Option<CommandGroup> {
+        match self.action {
+            Action::Read | Action::Compare | Action::Verify => Some(CommandGroup::Read),
+            Action::Write | Action::Flush | Action::WriteZeroes { .. } | Action::DatasetManagement { .. } => {
+                Some(CommandGroup::Write)
+            }
+            Action::ChangeReservations { .. } | Action::ReportReservations { .. } => None,
+        }
+    }
+
+    /// Returns the bytes of namespace data that the command reads or writes, or `None` if rate limits do not apply.
     #[inline]
     pub fn data_bytes(&self) -> Option<u64> {
         match self.action {
             Action::Read | Action::Write | Action::Compare | Action::Verify => Some(self.range.len),
             Action::WriteZeroes { .. } | Action::DatasetManagement { .. } => Some(0),
-            Action::Flush => None,
+            Action::Flush | Action::ChangeReservations { .. } | Action::ReportReservations { .. } => None,
         }
     }
 }
 
 /// Validates an I/O command for `namespace`. `data_bytes` is the length in its data pointer.
 pub fn check(sqe: &Sqe, namespace: &Namespace, data_bytes: u32) -> Result<Request, Status> {
-    match namespace.ana_state {
-        AnaState::Optimized => {}
-        AnaState::Inaccessible => return Err(Status::ANA_INACCESSIBLE),
-        AnaState::Transition => return Err(Status::ANA_TRANSITION),
-    }
+    namespace.ana_state.check()?;
     let opcode = NvmOpcode::try_from(sqe.opcode).map_err(|_| Status::INVALID_OPCODE)?;
     check_metadata(sqe)?;
     match opcode {
@@ -131,8 +145,32 @@ pub fn check(sqe: &Sqe, namespace: &Namespace, data_bytes: u32) -> Result<Reques
         NvmOpcode::DatasetManagement => dataset_management(sqe, data_bytes),
         NvmOpcode::Flush if data_bytes == 0 => Ok(without_range(Action::Flush)),
         NvmOpcode::Flush => Err(Status::DATA_SGL_LENGTH_INVALID),
+        _ if namespace.supports_reservations => {
+            reservation_command(opcode, sqe, data_bytes).map(without_range)
+        }
         _ => Err(Status::INVALID_OPCODE),
     }
+}
+
+#[cold]
+fn reservation_command(opcode: NvmOpcode, sqe: &Sqe, data_bytes: u32) -> Result<Action, Status> {
+    let opcode = match opcode {
+        NvmOpcode::ReservationRegister => ChangeOpcode::Register,
+        NvmOpcode::ReservationAcquire => ChangeOpcode::Acquire,
+        NvmOpcode::ReservationRelease => ChangeOpcode::Release,
+        NvmOpcode::ReservationReport => {
+            return match report_bytes(sqe)? {
+                bytes if bytes > u64::from(MAX_TRANSFER_BYTES) => Err(Status::INVALID_FIELD),
+                bytes if bytes != u64::from(data_bytes) => Err(Status::DATA_SGL_LENGTH_INVALID),
+                _ => Ok(Action::ReportReservations { bytes: data_bytes }),
+            };
+        }
+        _ => return Err(Status::INVALID_OPCODE),
+    };
+    if !opcode.accepts_length(data_bytes) {
+        return Err(Status::DATA_SGL_LENGTH_INVALID);
+    }
+    Ok(Action::ChangeReservations { opcode, cdw10: sqe.cdw10.get(), data_bytes: data_bytes as u8 })
 }
 
 /// Rejects a metadata SGL segment (PSDT 10b), which refers to host memory that is unreachable over a fabric. No
@@ -199,7 +237,7 @@ mod tests {
 
     use super::*;
     use crate::backend::{BackendInfo, Deallocated};
-    use crate::inventory::LbaSize;
+    use crate::inventory::{AnaState, LbaSize};
 
     const BLOCKS: u64 = 1 << 20;
 
@@ -212,7 +250,17 @@ mod tests {
         };
         let (uuid, nguid) = (uuid::Uuid::from_u128(1), Nguid([1; 16]));
         let (nsid, ana_state) = (Nsid(1), AnaState::Optimized);
-        Namespace { nsid, uuid, nguid, lba, blocks: BLOCKS, backend, ana_group: 1, ana_state }
+        Namespace {
+            nsid,
+            uuid,
+            nguid,
+            lba,
+            blocks: BLOCKS,
+            backend,
+            ana_group: 1,
+            ana_state,
+            supports_reservations: false,
+        }
     }
 
     fn sqe(opcode: NvmOpcode, slba: u64, nlb: u32) -> Sqe {

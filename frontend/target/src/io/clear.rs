@@ -2,6 +2,7 @@
 
 use ashlar_nvme::Status;
 use ashlar_nvme::nvm::DsmRange;
+use ashlar_nvme::reservation::CommandGroup;
 use ashlar_reactor::yield_now;
 
 use super::execute::{error_status, slices};
@@ -21,6 +22,7 @@ pub(super) async fn write_zeroes<B: Backend, P: DataPort>(
 ) -> Result<(), Status> {
     let mode = if deallocate { Clear::Deallocate } else { Clear::Zero };
     let _running = port.wait(namespace.gate().enter(range)).await?;
+    namespace.fence().check(port.issuer(), CommandGroup::Write)?;
     namespace.backend().clear(range, mode, durability, port.cancel_token()).await.map_err(error_status)
 }
 
@@ -58,6 +60,7 @@ pub(super) async fn discard<B: Backend, P: DataPort>(
     for &range in ranges {
         for (_, slice) in slices(range, CLEAR_SLICE_BYTES) {
             let running = port.wait(namespace.gate().enter(slice)).await?;
+            namespace.fence().check(port.issuer(), CommandGroup::Write)?;
             let cleared = namespace
                 .backend()
                 .clear(slice, Clear::Discard, Durability::Cached, port.cancel_token())

@@ -1,9 +1,10 @@
 //! Execution of validated I/O commands: Read, Write and Flush, and dispatch of the others.
 
 use ashlar_nvme::Status;
+use ashlar_nvme::reservation::CommandGroup;
 
 use super::check::{Action, Request};
-use super::{DataPort, NamespaceCore, clear, compare, pipeline};
+use super::{DataPort, NamespaceCore, clear, compare, pipeline, reservation};
 use crate::WriteCache;
 use crate::backend::{Backend, BackendError, ByteRange, Durability};
 use crate::limits::SLICE_BYTES;
@@ -22,6 +23,12 @@ pub async fn execute<B: Backend, P: DataPort>(
     if range.end() > namespace.bytes() {
         // The namespace shrank after the command was validated.
         return Status::LBA_OUT_OF_RANGE;
+    }
+    // The command may have waited for a rate limit since it arrived.
+    if let Some(Err(status)) =
+        request.command_group().map(|group| namespace.fence().check(port.issuer(), group))
+    {
+        return status;
     }
     let is_one_slice = range.len <= u64::from(SLICE_BYTES);
     let outcome = match request.action {
@@ -61,6 +68,10 @@ async fn execute_slow_path<B: Backend, P: DataPort>(
             // Without AD the ranges are only access hints, which are ignored.
             if deallocate { clear::discard(namespace, &list, durability, port).await } else { Ok(()) }
         }
+        Action::ChangeReservations { opcode, cdw10, data_bytes } => {
+            reservation::change(namespace, (opcode, cdw10), data_bytes, port).await
+        }
+        Action::ReportReservations { bytes } => reservation::report(namespace, bytes, port).await,
     }
 }
 
@@ -106,6 +117,7 @@ async fn write<B: Backend, P: DataPort>(
         None => port.wait(namespace.gate().enter(range)).await?,
     };
     port.cancel_token().check().map_err(error_status)?;
+    namespace.fence().check(port.issuer(), CommandGroup::Write)?;
     port.backend_started();
     let written = namespace.backend().write(range, data, durability, port.cancel_token()).await;
     port.backend_finished();

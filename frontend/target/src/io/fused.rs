@@ -3,6 +3,7 @@
 use ashlar_nvme::Status;
 use ashlar_nvme::command::{FusedOperation, Sqe};
 use ashlar_nvme::opcode::NvmOpcode;
+use ashlar_nvme::reservation::CommandGroup;
 use ashlar_reactor::spawn_join;
 
 use super::check::{Request, check};
@@ -101,7 +102,11 @@ async fn fetch_and_run<B: Backend, P: DataPort>(
     let durability = durability(&request.write, cache);
     let (id, home, owned_namespace) = (namespace.gate_id(), namespace.home(), namespace.clone());
     let cancel = write_port.cancel_token().clone();
+    let (&host, ticket) = write_port.issuer();
     let pair = async move {
+        if let Err(status) = owned_namespace.fence().check((&host, ticket), CommandGroup::Write) {
+            return (Status::ABORTED_FAILED_FUSED, status);
+        }
         let backend = owned_namespace.backend();
         if flush_first && let Err(error) = backend.flush().await {
             return (error.status(), Status::ABORTED_FAILED_FUSED);
@@ -217,7 +222,17 @@ mod tests {
         let (uuid, nguid) = (uuid::Uuid::from_u128(1), Nguid([1; 16]));
         let blocks = (1 << 20) >> lba.shift();
         let ana_state = AnaState::Optimized;
-        Namespace { nsid: Nsid(1), uuid, nguid, lba, blocks, backend, ana_group: 1, ana_state }
+        Namespace {
+            nsid: Nsid(1),
+            uuid,
+            nguid,
+            lba,
+            blocks,
+            backend,
+            ana_group: 1,
+            ana_state,
+            supports_reservations: false,
+        }
     }
 
     fn half(opcode: NvmOpcode, slba: u64, nlb: u32) -> Sqe {

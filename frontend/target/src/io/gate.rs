@@ -18,7 +18,7 @@
 //! hosts retry. The protocol runs in a separate task, so a disconnect cannot leave a gate closed. A core that has not
 //! opened the namespace yet still closes its gate.
 //!
-//! Only fused pairs may close the gate.
+//! A reservation change runs the same protocol with an empty range, to wait for the writes in flight (NVME N26).
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;

@@ -15,10 +15,11 @@
 //! | `clear` | Write Zeroes and Dataset Management |
 //! | `fused` | pairing and execution of Compare-and-Write |
 //! | `gate` | cross-core exclusion of writes during a fused pair |
+//! | `reservation` | the reservation check, and the reservation commands |
 
 use std::future::Future;
 
-use ashlar_nvme::Status;
+use ashlar_nvme::{HostId, Status};
 
 use crate::backend::{CancelToken, ReadData, WriteData};
 
@@ -30,11 +31,14 @@ mod fused;
 mod gate;
 mod namespace;
 mod pipeline;
+mod reservation;
 
 pub use check::{NamespaceScope, Request, Transfer, absent_namespace, check, namespace_scope};
 pub use execute::execute;
 pub use fused::{ATOMIC_BYTES, Arrival, FusedRequest, Pairing, check_fused, execute_fused};
 pub use namespace::{NamespaceCore, SharedNamespace};
+pub(crate) use reservation::Fence;
+pub use reservation::Ticket;
 
 /// The transport's data channel for one command.
 ///
@@ -44,6 +48,9 @@ pub use namespace::{NamespaceCore, SharedNamespace};
 pub trait DataPort {
     /// Returns the token that is canceled when the command's queue closes or its controller ends.
     fn cancel_token(&self) -> &CancelToken;
+
+    /// Returns the host that issued the command, and the ticket with which the reservations admitted it.
+    fn issuer(&self) -> (&HostId, Ticket);
 
     /// Receives `len` bytes of host data at `offset`.
     fn fetch(&self, offset: u32, len: u32) -> impl Future<Output = Result<WriteData, Status>>;

@@ -9,7 +9,8 @@ use ashlar_nvme::Nsid;
 use ashlar_reactor::CoreId;
 
 use super::gate::{self, Gate, GateId};
-use crate::backend::{Backend, BackendError, OpenBackend};
+use super::reservation::Fence;
+use crate::backend::{Backend, BackendError, ByteRange, OpenBackend};
 use crate::inventory::Namespace;
 
 /// Namespace state shared by all cores. Must be opened on every core before any core serves it.
@@ -46,6 +47,7 @@ impl<O: OpenBackend> SharedNamespace<O> {
             backend,
             gate: gate::local(self.gate),
             gate_id: self.gate,
+            fence: Fence::default(),
             core,
             cores: self.cores,
         };
@@ -76,6 +78,7 @@ struct Inner<B> {
     backend: B,
     gate: Rc<Gate>,
     gate_id: GateId,
+    fence: Fence,
     core: CoreId,
     cores: usize,
 }
@@ -109,6 +112,16 @@ impl<B: Backend> NamespaceCore<B> {
 
     pub(super) fn gate(&self) -> &Gate {
         &self.inner.gate
+    }
+
+    pub(crate) fn fence(&self) -> &Fence {
+        &self.inner.fence
+    }
+
+    /// Waits for the writes and fused pairs that are in the backend on any core, without blocking new writes. Returns
+    /// `None` if a core has stopped.
+    pub(crate) async fn drain_writes(&self) -> Option<()> {
+        gate::run_exclusive(self.gate_id(), self.home(), ByteRange { offset: 0, len: 0 }, async {}).await
     }
 
     pub(super) fn gate_id(&self) -> GateId {

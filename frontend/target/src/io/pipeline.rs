@@ -8,6 +8,7 @@
 use std::cell::Cell;
 
 use ashlar_nvme::Status;
+use ashlar_nvme::reservation::CommandGroup;
 use ashlar_reactor::Notify;
 use futures_util::future::join4;
 
@@ -119,6 +120,7 @@ pub(super) async fn write<B: Backend, P: DataPort>(
         pipeline.wait_for_turn(offset).await?;
         let data = port.fetch(offset, slice.len as u32).await?;
         let _running = port.wait(namespace.gate().enter(slice)).await?;
+        namespace.fence().check(port.issuer(), CommandGroup::Write)?;
         pipeline.outcome.get()?;
         pipeline.end_turn();
         let write = async || namespace.backend().write(slice, data, durability, port.cancel_token()).await;

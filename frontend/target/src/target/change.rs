@@ -259,6 +259,7 @@ impl NewNamespace {
             // Each namespace has its own ANA group, whose ID is the NSID.
             ana_group: nsid.0,
             ana_state: self.ana_state,
+            supports_reservations: false,
         })
     }
 }

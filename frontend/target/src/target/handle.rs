@@ -13,6 +13,7 @@ use std::sync::Arc;
 use ashlar_auth::dhchap::Algorithms;
 use ashlar_auth::{SecurityPolicy, WorkerPool};
 use ashlar_nvme::ids::{Nqn, Nsid};
+use ashlar_nvme::reservation::{Effects, Reservations};
 use ashlar_reactor::numa::Topology;
 use ashlar_reactor::{CoresHandle, Reply};
 use parking_lot::{Mutex, MutexGuard};
@@ -353,6 +354,30 @@ impl<F: OpenBackend> Target<F> {
             })
         })?;
         await_all(replies).await
+    }
+
+    /// Advertises reservations for a namespace, whose backend must implement them, and notifies hosts.
+    pub async fn enable_reservations(&self, nqn: &Nqn, nsid: Nsid) -> Result<(), ChangeError> {
+        let replies = self.publish(|inventory, _| {
+            change_namespace(inventory, nqn, nsid, |namespace| {
+                namespace.supports_reservations = true;
+                Ok(())
+            })
+        })?;
+        await_all(replies).await
+    }
+
+    /// Makes all cores check commands against `reservations`, and applies `effects` to the connected hosts. On return,
+    /// no write that the reservations forbid or that `effects` aborts can take effect any more (NVME N26). Cores apply
+    /// calls in the order in which they were first polled.
+    pub async fn enforce_reservations(
+        &self,
+        nqn: &Nqn,
+        nsid: Nsid,
+        reservations: &Arc<Reservations>,
+        effects: &Effects,
+    ) -> Result<(), ChangeError> {
+        super::reservations::enforce::<F>(&self.shared, (nqn, nsid), reservations, effects).await
     }
 
     /// Sets whether more subsystems are still being loaded. If so, a Connect to an unknown subsystem is retryable;

@@ -8,6 +8,7 @@
 //! | `core_state` | namespaces, queues and controllers of one core | data core |
 //! | `association` | a controller and its queues, from Connect to teardown | owner core |
 //! | `authentication` | authentication metrics and policy enforcement | data core |
+//! | `reservations` | enforcement of reservations on all cores | control threads, data core |
 //! | `watchdog` | stall detection, keep-alive and progress timeouts | data core |
 //! | `black_hole` | detection of paths that drop large packets | data core |
 //! | `metrics` | per-core counters | written by one core, read by any thread |
@@ -19,6 +20,7 @@ mod change;
 pub(crate) mod core_state;
 mod handle;
 pub(crate) mod metrics;
+pub(crate) mod reservations;
 pub(crate) mod shared;
 mod watchdog;
 

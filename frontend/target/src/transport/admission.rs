@@ -55,7 +55,7 @@ impl<F: OpenBackend> Queue<F> {
         namespace: &NamespaceGuard<F::Backend>,
         request: &Request,
     ) -> Result<BudgetPermit<'_>, Blocked> {
-        // A Flush needs no buffer and is not limited.
+        // Flushes and reservation commands need no buffer from the pool, and are not limited.
         let Some(bytes) = request.data_bytes() else { return Ok(self.admission.small.charge(0)) };
         if self.admission.throttled.is_locked() || !namespace.core().backend().try_admit(bytes) {
             return Err(Blocked::RateLimit);

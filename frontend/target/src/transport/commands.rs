@@ -10,7 +10,7 @@ use ashlar_reactor::Instant;
 use ashlar_reactor::stages::{self, Direction, Stage};
 
 use crate::backend::OpenBackend;
-use crate::io::{self, Arrival, FusedRequest, NamespaceScope, Pairing, Request, Transfer};
+use crate::io::{self, Arrival, Fence, FusedRequest, NamespaceScope, Pairing, Request, Ticket, Transfer};
 use crate::target::core_state::{NamespaceGuard, ServedNamespace};
 use crate::target::metrics::Operation;
 use crate::transport::admission::Blocked;
@@ -23,6 +23,7 @@ use crate::transport::transfers::DigestCheck;
 struct PreparedCommand<F: OpenBackend> {
     namespace: NamespaceGuard<F::Backend>,
     request: Request,
+    ticket: Ticket,
     pointer: DataPointer,
     operation: Operation,
     location: CommandLocation,
@@ -54,6 +55,7 @@ impl<F: OpenBackend> Queue<F> {
         check_pointer(&request, pointer)?;
         request.check_permission(self.controller.permission)?;
         Ok(PreparedCommand {
+            ticket: self.check_reservation(served.core.fence(), &request)?,
             namespace: NamespaceGuard::begin(served),
             request,
             pointer,
@@ -61,6 +63,11 @@ impl<F: OpenBackend> Queue<F> {
             location: CommandLocation::from_sqe(sqe),
             arrived_at: ashlar_reactor::now(),
         })
+    }
+
+    #[inline]
+    fn check_reservation(&self, fence: &Fence, request: &Request) -> Result<Ticket, Status> {
+        fence.admit(&self.controller.host_id, request.command_group())
     }
 
     fn find_namespace(&self, nsid: Nsid) -> Result<Rc<ServedNamespace<F::Backend>>, Status> {
@@ -123,7 +130,8 @@ async fn execute<F: OpenBackend>(
     prepared: PreparedCommand<F>,
     capsule: CapsuleBytes,
 ) {
-    let PreparedCommand { namespace, request, pointer, operation, location, mut arrived_at } = prepared;
+    let PreparedCommand { namespace, request, ticket, pointer, operation, location, mut arrived_at } =
+        prepared;
     let (to_host, bytes) = match request.transfer() {
         Transfer::None => (0, 0),
         Transfer::ToHost(bytes) => (bytes, bytes),
@@ -131,7 +139,8 @@ async fn execute<F: OpenBackend>(
     };
     let queue = &running.queue;
     queue.core.batch_limit.record_command(to_host as usize);
-    let port = HostData::new(queue, running.cid, pointer, capsule, to_host);
+    let mut port = HostData::new(queue, running.cid, pointer, capsule, to_host);
+    port.ticket = ticket;
     let status = 'command: {
         let _permit = match queue.try_admit(&namespace, &request) {
             Ok(permit) => permit,
@@ -176,6 +185,7 @@ fn record_frontend_latency(operation: Operation, bytes: u32, elapsed: Duration) 
 struct PreparedPair<F: OpenBackend> {
     namespace: NamespaceGuard<F::Backend>,
     request: FusedRequest,
+    ticket: Ticket,
     pointers: (DataPointer, DataPointer),
 }
 
@@ -202,7 +212,9 @@ fn check_pair<F: OpenBackend>(
     check_pointer(request.compare(), pointers.0).map_err(fail_first)?;
     check_pointer(request.write(), pointers.1).map_err(fail_second)?;
     request.write().check_permission(queue.controller.permission).map_err(fail_second)?;
-    Ok(PreparedPair { namespace: NamespaceGuard::begin(served), request, pointers })
+    queue.check_reservation(served.core.fence(), request.compare()).map_err(fail_first)?;
+    let ticket = queue.check_reservation(served.core.fence(), request.write()).map_err(fail_second)?;
+    Ok(PreparedPair { namespace: NamespaceGuard::begin(served), request, ticket, pointers })
 }
 
 async fn execute_pair<F: OpenBackend>(
@@ -220,9 +232,10 @@ async fn execute_pair<F: OpenBackend>(
             queue.count_rejection(locations.1, statuses.1);
             statuses
         }
-        Ok(PreparedPair { namespace, request, pointers }) => {
+        Ok(PreparedPair { namespace, request, ticket, pointers }) => {
             let compare = HostData::new(&queue, first.0.cid, pointers.0, first.1, 0);
-            let write = HostData::new(&queue, second.0.cid, pointers.1, second.1, 0);
+            let mut write = HostData::new(&queue, second.0.cid, pointers.1, second.1, 0);
+            write.ticket = ticket;
             // The pair is admitted as one write.
             let statuses = match queue.admit(&namespace, request.write(), &write, Blocked::RateLimit).await {
                 Ok(_permit) => {
@@ -256,9 +269,11 @@ async fn flush_all<F: OpenBackend>(running: RunningCommand<F>, mut sqe: Sqe) {
         sqe.nsid.set(nsid.0);
         let checked =
             namespace.core().with_namespace(|namespace| io::check(&sqe, namespace, sqe.dptr.length.get()));
-        let outcome = match checked {
-            Ok(request) => {
-                let port = HostData::new(&queue, running.cid, DataPointer::None, CapsuleBytes::None, 0);
+        let admit = |request| Ok((request, queue.check_reservation(namespace.core().fence(), &request)?));
+        let outcome = match checked.and_then(admit) {
+            Ok((request, ticket)) => {
+                let mut port = HostData::new(&queue, running.cid, DataPointer::None, CapsuleBytes::None, 0);
+                port.ticket = ticket;
                 io::execute(namespace.core(), &request, &port, queue.controller.write_cache()).await
             }
             Err(status) => status,

@@ -7,13 +7,13 @@ use ashlar_nvme::command::Psdt;
 use ashlar_nvme::opcode::DataDirection;
 use ashlar_nvme::pdu::data::Last;
 use ashlar_nvme::sgl::DataPointer;
-use ashlar_nvme::{CommandId, Sqe, Status};
+use ashlar_nvme::{CommandId, HostId, Sqe, Status};
 use ashlar_reactor::IoBuf;
 use ashlar_reactor::net::ReceivedBuf;
 
 use crate::backend::{CancelToken, OpenBackend, ReadData, WriteData};
 use crate::controller::connect::FlowControl;
-use crate::io::DataPort;
+use crate::io::{DataPort, Ticket};
 use crate::limits::{R2TS_PER_COMMAND, SLICE_BYTES};
 use crate::transport::budget::{BudgetPermit, buffer_bytes};
 use crate::transport::queue::Queue;
@@ -144,6 +144,8 @@ pub(crate) struct HostData<'a, F: OpenBackend> {
     window: Cell<R2tWindow>,
     /// Nanoseconds spent in the backend. Each call subtracts its start time and adds its end time, with wrapping.
     backend_ns: Cell<u64>,
+    /// Set for commands that a reservation can restrict.
+    pub(super) ticket: Ticket,
 }
 
 impl<F: OpenBackend> Drop for HostData<'_, F> {
@@ -166,7 +168,18 @@ impl<'a, F: OpenBackend> HostData<'a, F> {
         let success = Cell::new(queue.flow_control);
         let window = Cell::new(R2tWindow::EMPTY);
         let (capsule, backend_ns) = (Cell::new(capsule.trim_to(pointer)), Cell::new(0));
-        Self { queue, cid, pointer, capsule, to_host, completion, success, window, backend_ns }
+        Self {
+            queue,
+            cid,
+            pointer,
+            capsule,
+            to_host,
+            completion,
+            success,
+            window,
+            backend_ns,
+            ticket: Ticket::default(),
+        }
     }
 
     pub(crate) fn completion(&self) -> Completion {
@@ -295,6 +308,10 @@ impl<'a, F: OpenBackend> HostData<'a, F> {
 impl<F: OpenBackend> DataPort for HostData<'_, F> {
     fn cancel_token(&self) -> &CancelToken {
         &self.queue.cancel
+    }
+
+    fn issuer(&self) -> (&HostId, Ticket) {
+        (&self.queue.controller.host_id, self.ticket)
     }
 
     async fn fetch(&self, offset: u32, len: u32) -> Result<WriteData, Status> {

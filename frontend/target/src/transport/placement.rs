@@ -20,6 +20,7 @@ use crate::inventory::Portal;
 use crate::limits::CONNECT_GRACE_PERIOD;
 use crate::target::association::{Association, HostSlot, IoQueueCores, RemoteQueues, SubsystemHealth};
 use crate::target::core_state::{CoreState, Lifecycle};
+use crate::target::reservations::BackendPersistence;
 use crate::target::shared::QueueKind;
 use crate::transport::accept::ConnectionSlot;
 use crate::transport::authentication::{self, AuthenticationRequest};
@@ -272,6 +273,11 @@ fn open_admin<F: OpenBackend>(
     let health = SubsystemHealth { state: Rc::downgrade(state), subsystem: subsystem.clone() };
     let host = (host_nqn, host_id, permission);
     let shared = Arc::new(ControllerShared::new(cntlid, kind, host, subsystem, state.id, cores));
+    let persistence = BackendPersistence {
+        state: Rc::downgrade(state),
+        subsystem: shared.subsystem.clone(),
+        host: host_id,
+    };
     let queue_cores = Rc::new(IoQueueCores::default());
     let queues = RemoteQueues::<F> {
         shared: Arc::clone(&state.shared),
@@ -287,6 +293,7 @@ fn open_admin<F: OpenBackend>(
             local_address: local,
             queues: Rc::new(queues),
             health: Rc::new(health),
+            persistence: Rc::new(persistence),
             now: ashlar_reactor::now,
         },
     );

@@ -69,6 +69,10 @@ impl FakePort {
 }
 
 impl DataPort for FakePort {
+    fn issuer(&self) -> (&ashlar_nvme::HostId, ashlar_target::io::Ticket) {
+        (&ashlar_nvme::HostId([7; 16]), Default::default())
+    }
+
     fn cancel_token(&self) -> &CancelToken {
         &self.cancel
     }
@@ -237,6 +241,7 @@ impl Fixture {
             blocks,
             backend: self.info,
             ana_group: 1,
+            supports_reservations: false,
             ana_state: AnaState::Optimized,
         }
     }

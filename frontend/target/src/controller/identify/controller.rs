@@ -94,6 +94,9 @@ impl Controller {
         id.oncs = U16::new(
             oncs::COMPARE | oncs::DATASET_MANAGEMENT | oncs::WRITE_ZEROES | oncs::SAVE_SELECT | oncs::VERIFY,
         );
+        if self.supports_reservations() {
+            id.oncs |= oncs::RESERVATIONS;
+        }
         id.fuses = U16::new(FUSES_COMPARE_AND_WRITE);
         id.vwc = vwc::FLUSH_BROADCAST_SUPPORTED
             | match self.reported_cache {

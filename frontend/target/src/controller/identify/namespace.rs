@@ -8,6 +8,7 @@ use ashlar_nvme::identify::{
 };
 use ashlar_nvme::ids::Nsid;
 use ashlar_nvme::opcode::Csi;
+use ashlar_nvme::reservation::RESCAP_ALL;
 use ashlar_nvme::wire::{U16, U32, U64};
 use ashlar_nvme::{Status, Wire};
 
@@ -31,6 +32,10 @@ fn blocks_0based(lba: LbaSize, bytes: u32) -> U16 {
     U16::new((bytes / lba.bytes() - 1) as u16)
 }
 
+fn rescap(namespace: &Namespace) -> u8 {
+    if namespace.supports_reservations { RESCAP_ALL } else { 0 }
+}
+
 fn describe(namespace: &Namespace) -> IdentifyNamespace {
     let lba = namespace.lba;
     let unit = blocks_0based(lba, STORE_BLOCK_BYTES);
@@ -39,6 +44,7 @@ fn describe(namespace: &Namespace) -> IdentifyNamespace {
     (id.nsze, id.ncap, id.nuse) = (blocks, blocks, blocks);
     id.nsfeat = nsfeat::OPTPERF | nsfeat::NSABP;
     id.nmic = NMIC_SHARED;
+    id.rescap = rescap(namespace);
     id.dlfeat = match namespace.backend.deallocated {
         Deallocated::Zeroes => dlfeat::READS_ZEROES | dlfeat::WRITE_ZEROES_DEALLOCATE,
         Deallocated::Unspecified => 0,
@@ -85,6 +91,7 @@ impl Controller {
             let mut id = IdentifyIndependentNamespace::zeroed();
             id.nsfeat = if namespace.backend.volatile_cache { 0 } else { NSFEAT_NO_WRITE_CACHE };
             id.nmic = NMIC_SHARED;
+            id.rescap = rescap(namespace);
             id.anagrpid = U32::new(namespace.ana_group);
             id.nsattr = self.nsattr();
             id.nstat = NSTAT_NRDY;

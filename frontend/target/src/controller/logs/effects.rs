@@ -4,7 +4,7 @@ use ashlar_nvme::Wire;
 use ashlar_nvme::log::{CommandEffects, CommandsEffectsLog};
 use ashlar_nvme::opcode::{AdminOpcode, NvmOpcode};
 
-use super::super::ControllerKind;
+use super::super::{Controller, ControllerKind};
 
 const ADMIN: &[AdminOpcode] = &[
     AdminOpcode::GetLogPage,
@@ -22,19 +22,33 @@ const NON_MODIFYING: &[NvmOpcode] =
 
 const MODIFYING: &[NvmOpcode] = &[NvmOpcode::Write, NvmOpcode::WriteZeroes, NvmOpcode::DatasetManagement];
 
-pub(super) fn commands(kind: ControllerKind) -> CommandsEffectsLog {
-    let supported = CommandEffects(0).with_csupp(true);
-    let mut log = CommandsEffectsLog::zeroed();
-    for opcode in ADMIN {
-        log.set_admin(opcode.code(), supported);
-    }
-    if kind == ControllerKind::Io {
-        for opcode in NON_MODIFYING {
-            log.set_io(opcode.code(), supported);
+const RESERVATION: &[NvmOpcode] = &[
+    NvmOpcode::ReservationRegister,
+    NvmOpcode::ReservationReport,
+    NvmOpcode::ReservationAcquire,
+    NvmOpcode::ReservationRelease,
+];
+
+impl Controller {
+    pub(super) fn command_effects(&self) -> CommandsEffectsLog {
+        let supported = CommandEffects(0).with_csupp(true);
+        let mut log = CommandsEffectsLog::zeroed();
+        for opcode in ADMIN {
+            log.set_admin(opcode.code(), supported);
         }
-        for opcode in MODIFYING {
-            log.set_io(opcode.code(), supported.with_lbcc(true));
+        if self.shared.kind == ControllerKind::Io {
+            for opcode in NON_MODIFYING {
+                log.set_io(opcode.code(), supported);
+            }
+            for opcode in MODIFYING {
+                log.set_io(opcode.code(), supported.with_lbcc(true));
+            }
         }
+        if self.supports_reservations() {
+            for opcode in RESERVATION {
+                log.set_io(opcode.code(), supported);
+            }
+        }
+        log
     }
-    log
 }

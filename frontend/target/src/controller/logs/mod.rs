@@ -38,18 +38,19 @@ const DISCOVERY_LOGS: &[LogId] = &[
 const DATA_UNIT_BYTES: u64 = 512 * 1000;
 
 impl Controller {
-    fn log_pages(&self) -> &'static [LogId] {
-        match self.shared.kind {
+    fn log_pages(&self) -> impl Iterator<Item = LogId> {
+        let pages = match self.shared.kind {
             ControllerKind::Io => IO_LOGS,
             ControllerKind::Discovery => DISCOVERY_LOGS,
-        }
+        };
+        pages.iter().copied().chain(self.supports_reservations().then_some(LogId::ReservationNotification))
     }
 
     pub(super) fn get_log_page(&self, sqe: &Sqe) -> Result<CommandOutput, Status> {
         let command = GetLogPageCommand::from_sqe(sqe);
         let lid = LogId::try_from(command.lid)
             .ok()
-            .filter(|lid| self.log_pages().contains(lid))
+            .filter(|lid| self.log_pages().any(|page| page == *lid))
             .ok_or(Status::INVALID_LOG_PAGE)?;
         // No page is namespace specific (LPA bit 0 is 0).
         let nsid = sqe.namespace();
@@ -77,6 +78,9 @@ impl Controller {
             self.changed.borrow_mut().clear();
         }
         self.events.log_read(lid, command.rae);
+        if lid == LogId::ReservationNotification {
+            self.notification_read();
+        }
         Ok(CommandOutput::data(data))
     }
 
@@ -85,7 +89,7 @@ impl Controller {
             LogId::SupportedLogPages => {
                 let mut log = SupportedLogPages::zeroed();
                 for lid in self.log_pages() {
-                    log.set(*lid);
+                    log.set(lid);
                 }
                 log.bytes().to_vec()
             }
@@ -100,7 +104,7 @@ impl Controller {
                 log.bytes().to_vec()
             }
             LogId::ChangedNamespaces => self.changed.borrow().list().bytes().to_vec(),
-            LogId::CommandsEffects => effects::commands(self.shared.kind).bytes().to_vec(),
+            LogId::CommandsEffects => self.command_effects().bytes().to_vec(),
             LogId::Ana => {
                 let mut log = self.ana_log(lsp);
                 log.resize(ana::LOG_BYTES as usize, 0);
@@ -108,7 +112,8 @@ impl Controller {
             }
             LogId::FeatureEffects => self.feature_effects().bytes().to_vec(),
             LogId::Discovery => self.discovery.borrow().log(),
-            // Unreachable: `IO_LOGS` and `DISCOVERY_LOGS` contain no other page.
+            LogId::ReservationNotification => self.notifications.borrow().oldest().bytes().to_vec(),
+            // Unreachable: `log_pages` returns no other page.
             _ => Vec::new(),
         }
     }

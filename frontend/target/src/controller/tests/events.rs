@@ -271,6 +271,7 @@ fn aborts_above_limit_are_rejected() {
             local_address: "192.0.2.7:4420".parse().expect("parse address"),
             queues: Rc::new(StalledQueues),
             health: Rc::new(FixedHealth),
+            persistence: Rc::new(super::NoPersistence),
             now,
         },
     );

@@ -76,6 +76,7 @@ pub(super) fn namespace(nsid: u32) -> Namespace {
             deallocated: Deallocated::Zeroes,
         },
         ana_group: nsid,
+        supports_reservations: false,
         ana_state: AnaState::Optimized,
     }
 }
@@ -119,6 +120,18 @@ impl Queues for FakeQueues {
     fn abort(&self, queue: Qid, command: CommandId) -> AbortFuture {
         self.0.borrow_mut().push((queue, command));
         Box::pin(std::future::ready(if queue.is_admin() { Aborted::No } else { Aborted::Yes }))
+    }
+}
+
+struct NoPersistence;
+
+impl super::PersistenceFeature for NoPersistence {
+    fn get(&self, _: Nsid) -> futures_util::future::LocalBoxFuture<'_, Result<bool, Status>> {
+        unreachable!("no namespace supports reservations")
+    }
+
+    fn set(&self, _: Nsid, _: bool) -> futures_util::future::LocalBoxFuture<'_, Result<(), Status>> {
+        unreachable!("no namespace supports reservations")
     }
 }
 
@@ -167,6 +180,7 @@ impl Fixture {
                 local_address: local,
                 queues: Rc::clone(&queues) as Rc<dyn Queues>,
                 health: Rc::new(FixedHealth),
+                persistence: Rc::new(NoPersistence),
                 now,
             },
         );
