@@ -195,6 +195,7 @@ mod tests {
             primary_epoch: 1,
             primary: None,
             blocked_nodes: BTreeSet::new(),
+            reservations: Default::default(),
             segments,
         }
     }

@@ -35,6 +35,8 @@ pub enum Bug {
     KeepImpairedLeader,
     /// Segment changes skip the membership epoch check (PROTOCOL R15).
     DecideUnderOldEpoch,
+    /// A superseded primary can change reservations (CONTROL C30).
+    AcceptStaleReservation,
     /// Replicas on a node that is down get no tombstone (PROTOCOL R10).
     ForgetTombstone,
     /// A primary's report is used regardless of its age (CONTROL C16).

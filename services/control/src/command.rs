@@ -13,8 +13,8 @@ use crate::ids::{
 };
 use crate::state::{
     BlockSize, CertificateAuthority, Credential, FailureDomain, FailureKey, Fence, Format, Impairment,
-    IoLimitsUpdate, PathPolicy, PathState, Primary, RebalanceUpdate, ReplicaMove, SchedulingState,
-    VolumeRecord,
+    IoLimitsUpdate, PathPolicy, PathState, Primary, RebalanceUpdate, ReplicaMove, ReservationRecord,
+    SchedulingState, VolumeRecord,
 };
 
 /// The payload of a Raft log entry. An unknown command or field halts the member; it is never skipped (CONTROL C8).
@@ -504,6 +504,22 @@ pub enum Command {
         /// The new sets.
         sets: Vec<UnwrittenSet>,
     },
+    /// Stores the next version of a volume's NVMe reservations (CONTROL C30).
+    SetReservations {
+        /// The volume.
+        volume: VolumeId,
+        /// The proposer, which must be the current primary.
+        primary: Primary,
+        /// The proposer's primary epoch.
+        primary_epoch: u32,
+        /// The successor of the stored record (compare-and-set).
+        record: ReservationRecord,
+    },
+    /// Removes a volume's NVMe reservation and all its registrants.
+    ClearReservations {
+        /// The volume.
+        volume: VolumeId,
+    },
     /// Adds a blank replica to a segment, optionally replacing an out-of-sync one.
     PlaceReplica {
         /// The segment.
@@ -613,6 +629,7 @@ impl Command {
             | Self::ChangePrimaries { .. }
             | Self::ChangeInSyncSets { .. }
             | Self::ReplaceUnwrittenSets { .. }
+            | Self::SetReservations { .. }
             | Self::PlaceReplica { .. }
             | Self::RemoveReplica { .. }
             | Self::ReportVolumes { .. }
@@ -633,6 +650,7 @@ impl Command {
             | Self::CreateVolume { .. }
             | Self::GrowVolume { .. }
             | Self::DeleteVolume { .. }
+            | Self::ClearReservations { .. }
             | Self::AcceptDataLoss { .. } => false,
         }
     }

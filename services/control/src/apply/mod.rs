@@ -15,6 +15,7 @@ mod paths;
 mod pool_move;
 mod rebalance;
 mod replicas;
+mod reservations;
 mod unwritten;
 mod volumes;
 
@@ -62,7 +63,7 @@ pub enum Rejection {
     /// The instance is not the node's current one.
     #[error("stale instance; the node has restarted")]
     StaleInstance,
-    /// Only a volume's primary may change its in-sync sets (PROTOCOL R15).
+    /// Only a volume's primary may change its in-sync sets and reservations (PROTOCOL R15, R23).
     #[error("caller is not the primary of volume {0}")]
     NotPrimary(VolumeId),
     /// The replica is the last one in sync, or may hold the only copy of a write (PROTOCOL R3).
@@ -199,6 +200,10 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::RequestPrimary { volume, node, paths } => {
             paths::request_primary(state, *volume, *node, *paths)?
         }
+        Command::SetReservations { volume, primary, primary_epoch, record } => {
+            reservations::set(state, *volume, (*primary, *primary_epoch), record)?
+        }
+        Command::ClearReservations { volume } => reservations::clear(state, *volume)?,
         Command::MarkNodeLost { node } => adoption::mark_lost(state, *node)?,
         Command::ChangePrimaries { moves } => {
             return apply_batch(moves, |item| replicas::change_primary(state, item).map(u64::from));

@@ -121,6 +121,7 @@ pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Resu
         primary_epoch: 0,
         primary: None,
         blocked_nodes: BTreeSet::new(),
+        reservations: Default::default(),
         segments: List::default(),
     };
     let mut demand = CapacityDemand::default();

@@ -56,6 +56,7 @@ mod tests {
             primary_epoch: 1,
             primary: None,
             blocked_nodes: BTreeSet::new(),
+            reservations: Default::default(),
             segments: List::default(),
         };
         let id = |number| VolumeId(Uuid::from_u128(number));

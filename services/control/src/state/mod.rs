@@ -14,6 +14,7 @@ mod node;
 mod paths;
 mod rebalance;
 mod request_cache;
+mod reservations;
 mod rows;
 mod table;
 mod volume;
@@ -40,6 +41,7 @@ pub use rebalance::{
     MoveStage, MoveStatus, RebalanceProgress, RebalanceSettings, RebalanceUpdate, ReplicaMove,
 };
 pub use request_cache::{CachedResult, RequestCache};
+pub use reservations::ReservationRecord;
 pub use rows::{Changes, Row, RowError};
 pub use table::Table;
 pub use volume::{

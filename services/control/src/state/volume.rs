@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::IoLimits;
 use super::List;
+use super::ReservationRecord;
 use crate::ids::{Instance, NodeId, PoolId, ReplicaId, VolumeId};
 
 /// Maximum number of segments per volume: 512 TiB with 32 GiB segments.
@@ -135,6 +136,9 @@ pub struct Volume {
     /// recorded here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format: Option<Format>,
+    /// The NVMe reservations.
+    #[serde(default, skip_serializing_if = "ReservationRecord::is_unused")]
+    pub reservations: ReservationRecord,
     /// The segments, in order.
     pub segments: List<Segment>,
 }
@@ -216,6 +220,7 @@ impl Volume {
             primary: self.primary,
             blocked_nodes: self.blocked_nodes.clone(),
             format: self.format.clone(),
+            reservations: self.reservations.clone(),
             segments: List::default(),
         }
     }

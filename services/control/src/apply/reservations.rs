@@ -1,0 +1,73 @@
+//! Stores the NVMe reservations of volumes (CONTROL C30).
+
+use super::{Rejection, volumes};
+use crate::Bug;
+use crate::ids::VolumeId;
+use crate::state::{Primary, ReservationRecord, State};
+
+/// Stores the next version of a volume's reservations, which its primary has computed.
+pub(super) fn set(
+    state: &mut State,
+    id: VolumeId,
+    (primary, epoch): (Primary, u32),
+    record: &ReservationRecord,
+) -> Result<(), Rejection> {
+    let checks_primary = state.bug != Some(Bug::AcceptStaleReservation);
+    let volume = volumes::find(state, id)?;
+    if checks_primary && (volume.primary, volume.primary_epoch) != (Some(primary), epoch) {
+        return Err(Rejection::NotPrimary(id));
+    }
+    // An equal record is a retry after a lost response.
+    if record.version != volume.reservations.version + 1 && *record != volume.reservations {
+        return Err(Rejection::StaleEpoch { epoch: volume.reservations.version });
+    }
+    volume.reservations = record.clone();
+    Ok(())
+}
+
+/// Removes all registrants and the reservation on behalf of an operator.
+pub(super) fn clear(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
+    let record = &mut volumes::find(state, id)?.reservations;
+    *record = record.next(record.state.cleared());
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_nvme::HostId;
+    use ashlar_nvme::reservation::{Change, Registration};
+
+    use super::*;
+    use crate::Command;
+    use crate::command::{PrimaryChange, PrimaryChangeCause};
+    use crate::fixture::{apply_ok, cluster, id};
+    use crate::ids::{Instance, NodeId};
+
+    #[test]
+    fn only_the_current_primary_stores_only_the_next_version() {
+        let (mut state, volume) = (cluster(1), VolumeId(id(1)));
+        let primary = Primary { node: NodeId(id(1)), instance: Instance(id(1)) };
+        let promote = |state: &mut State| {
+            let (epoch, cause) = (state.volumes[&volume].primary_epoch, PrimaryChangeCause::Requested);
+            let moves = vec![PrimaryChange { volume, epoch, primary: Some(primary), cause }];
+            apply_ok(state, Command::ChangePrimaries { moves });
+            (primary, epoch + 1)
+        };
+        let register = |record: &ReservationRecord, new| {
+            let change =
+                Change::Register { action: Registration::Replace { current: None, new }, ptpl: None };
+            record.next(record.state.apply(HostId([1; 16]), change).expect("register").0)
+        };
+        let (old, current, empty) = (promote(&mut state), promote(&mut state), ReservationRecord::default());
+        let first = register(&empty, 1);
+        assert_eq!(set(&mut state, volume, old, &first), Err(Rejection::NotPrimary(volume)));
+        for _ in 0..2 {
+            set(&mut state, volume, current, &first).expect("store record");
+        }
+        let stale = |epoch| Err(Rejection::StaleEpoch { epoch });
+        assert_eq!(set(&mut state, volume, current, &register(&empty, 2)), stale(1));
+        clear(&mut state, volume).expect("clear");
+        assert_eq!(set(&mut state, volume, current, &register(&first, 2)), stale(2));
+        assert!(state.volumes[&volume].reservations.state.registrants().is_empty());
+    }
+}
