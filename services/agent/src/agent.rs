@@ -23,6 +23,7 @@ use crate::corruption_log::CorruptionLog;
 use crate::environment::{ConnectedHosts, ControlError, Environment};
 use crate::error::AgentError;
 use crate::failures::{Failures, Task};
+use crate::reservations::VolumeReservations;
 use crate::slow_replicas::SlowPools;
 
 /// How long a status request waits for the local member before it uses the last dispatched state.
@@ -65,6 +66,7 @@ pub(crate) struct VolumeTask {
     pub(crate) blocked_epoch: Cell<Option<u32>>,
     /// That epoch, while the control plane is unreachable too.
     pub(crate) isolated_epoch: Cell<Option<u32>>,
+    pub(crate) reservations: VolumeReservations,
 }
 
 /// See the [crate documentation](crate).

@@ -169,7 +169,9 @@ impl Dispatcher {
             state.nodes.values().map(|node| node.instance).collect(),
             state.devices.iter().filter(|(_, device)| device.is_missing).map(|(id, _)| *id).collect(),
         );
-        if self.missing != missing || self.slow != slow || self.availability != availability {
+        let is_upgraded =
+            previous.as_ref().is_some_and(|previous| previous.feature_level != state.feature_level);
+        if is_upgraded || self.missing != missing || self.slow != slow || self.availability != availability {
             (self.missing, self.slow, self.availability) = (missing, slow, availability);
             agent.volumes.borrow().values().for_each(|task| task.wake.notify_one());
         }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use ashlar_control::Command;
 use ashlar_control::apply::{Outcome, Rejection};
@@ -11,6 +12,7 @@ use ashlar_control::ids::{Instance, NodeId, VolumeId};
 use ashlar_control::raft::Identity;
 use ashlar_control::report::{BlackHole, NodeReport, Reports};
 use ashlar_control::state::{BlockSize, Revision, State};
+use ashlar_nvme::reservation::{Effects, Reservations};
 use ashlar_volume::{OpenedReplicas, Platform};
 
 use crate::replicas::OpenScope;
@@ -51,6 +53,8 @@ pub struct Export {
     pub hosts: BTreeSet<String>,
     /// The entries of `hosts` that cannot write.
     pub read_only_hosts: BTreeSet<String>,
+    /// Whether the feature level allows reservations. Never reverts to false.
+    pub supports_reservations: bool,
     /// Whether this node is the ANA optimized path. Otherwise the path is inaccessible.
     pub is_primary: bool,
 }
@@ -116,6 +120,15 @@ pub trait Environment: 'static {
 
     /// Ends the controllers of an exported volume, so that their hosts retry outstanding commands. They may reconnect.
     fn disconnect_hosts(&self, volume: VolumeId) -> impl Future<Output = Result<(), ExportError>>;
+
+    /// Makes an exported volume check commands against `reservations`, and applies `effects` to its hosts. Returns
+    /// once no write that they forbid is in flight (NVME N26). A new export has no reservations.
+    fn enforce_reservations(
+        &self,
+        volume: VolumeId,
+        reservations: &Arc<Reservations>,
+        effects: &Effects,
+    ) -> impl Future<Output = Result<(), ExportError>>;
 
     /// Returns the hosts that are connected to this node. Called several times per second.
     fn connected_hosts(&self) -> impl Future<Output = ConnectedHosts>;

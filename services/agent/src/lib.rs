@@ -16,6 +16,7 @@
 //! | `in_sync_set` | in-sync set changes while a volume is open |
 //! | `resync` | starting resyncs and evicting removed replicas |
 //! | `resize` | growing a volume |
+//! | `reservations`, `reservation_client` | NVMe reservation commands, and their way from the data cores |
 //! | `gray_monitor`, `slow_replicas` | measuring this node; avoiding slow replicas |
 //! | `isolation` | withdrawing the paths of a primary that is cut off from the cluster |
 //! | `missing_devices` | the effect of missing devices on volumes |
@@ -50,6 +51,8 @@ mod pool_import;
 mod registration;
 mod replicas;
 mod report;
+mod reservation_client;
+mod reservations;
 mod resize;
 mod resync;
 mod roster;
@@ -67,4 +70,5 @@ pub use error::{AgentError, RebuildBlocker};
 pub use handle::AgentHandle;
 pub use import_plan::{ImportError, ImportOptions};
 pub use replicas::OpenScope;
+pub use reservation_client::{ReservationClient, ReservationServer};
 pub use roster::StoredCluster;

@@ -1,7 +1,8 @@
 //! Opens and closes a volume as its primary (PROTOCOL R1, R3, R13).
 //!
 //! 1. Locate the replicas and assign each shard to a core.
-//! 2. Fence the in-sync replicas with the new epoch, which waits for the old primary's leases.
+//! 2. Fence the in-sync replicas with the new epoch, which waits for the old primary's leases. Enforce the
+//!    volume's reservations (R24).
 //! 3. Remove the replicas that are unreachable or have restarted from the in-sync sets.
 //! 4. Open the shards, which makes the remaining replicas identical.
 //! 5. If all of them had restarted, record their new instances.
@@ -154,7 +155,9 @@ impl<E: Environment> Agent<E> {
     ) -> Result<(), AgentError> {
         let (id, epoch, layout) = (primary.id.0, primary.epoch, primary.route.layout);
         let reached = self.fence(primary, plans).await?;
-        let state = self.env.read().await?.state;
+        let snapshot = self.env.read().await?;
+        self.load_reservations((primary.id, epoch), &snapshot).await?;
+        let state = snapshot.state;
         // An empty replica proves that a segment is unwritten only if it would suffice to open the segment.
         let (volume, mut all_reached) = (volume_at_epoch(&state, primary)?, reached.clone());
         all_reached.extend(primary.unwritten.reached(&state, volume, locations));

@@ -18,6 +18,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_control::FeatureLevel;
 use ashlar_control::command::PrimaryChangeCause;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::Volume;
@@ -47,7 +48,7 @@ enum Role {
 /// Result of one successful pass.
 enum Progress {
     Converged,
-    /// The volume is available, and a resync or eviction needs polling.
+    /// The volume is available, and a resync, an eviction or a reservation change needs polling.
     Pending,
     /// This node is resigning. An earlier failure remains the explanation.
     Resigning,
@@ -139,6 +140,7 @@ impl<E: Environment> Reconciler<'_, E> {
             return Ok(Progress::Pending);
         };
         let slow = Rc::clone(&agent.slow_pools.borrow());
+        let is_enforced = agent.reconcile_reservations((self.id, primary.epoch), &volume.reservations);
         if agent.request_resize(primary, volume).await? {
             return Ok(Progress::Pending);
         }
@@ -152,7 +154,7 @@ impl<E: Environment> Reconciler<'_, E> {
         if can_resync {
             agent.start_resyncs(primary, &avoided).await?;
         }
-        Ok(if are_sets_current? && all_checked && !can_resync && avoided.is_empty() {
+        Ok(if are_sets_current? && is_enforced && all_checked && !can_resync && avoided.is_empty() {
             Progress::Converged
         } else {
             Progress::Pending
@@ -183,8 +185,18 @@ impl<E: Environment> Reconciler<'_, E> {
         let is_primary = epoch.is_some() && !is_isolated;
         let was_primary = self.export.as_ref().is_some_and(|export| export.is_primary);
         let (hosts, read_only_hosts) = (volume.hosts.clone(), volume.read_only_hosts.clone());
-        self.apply(Export { bytes, block_size: volume.block_size, hosts, read_only_hosts, is_primary })
-            .await?;
+        let level = self.agent.dispatched.borrow().as_ref().map(|state| state.feature_level);
+        let supports_reservations = level >= Some(FeatureLevel::SECURITY)
+            || self.export.as_ref().is_some_and(|export| export.supports_reservations);
+        self.apply(Export {
+            bytes,
+            block_size: volume.block_size,
+            hosts,
+            read_only_hosts,
+            supports_reservations,
+            is_primary,
+        })
+        .await?;
         if was_primary && is_isolated {
             tracing::warn!(
                 volume = %volume.name,

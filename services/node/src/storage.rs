@@ -6,6 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use ashlar_agent::ReservationClient;
+use ashlar_nvme::reservation::{Change, Reservations};
+use ashlar_nvme::{HostId, Status};
 use ashlar_reactor::{CoreId, CoresHandle, Error as ReactorError};
 use ashlar_target::backend::{
     Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Durability, OpenBackend, ReadData,
@@ -45,7 +48,7 @@ enum Kind {
     /// An unreplicated null, memory or raw backend.
     Plain(Arc<AnyOpener>),
     /// A replicated volume.
-    Volume(Uuid),
+    Volume(Uuid, ReservationClient),
 }
 
 /// The storage of one namespace. Clones share the same storage.
@@ -70,8 +73,8 @@ impl Storage {
     }
 
     /// Wraps a volume.
-    pub fn from_volume(id: Uuid, bytes: u64) -> Self {
-        Self { kind: Kind::Volume(id), bytes: Arc::new(bytes.into()) }
+    pub fn from_volume(id: Uuid, bytes: u64, reservations: ReservationClient) -> Self {
+        Self { kind: Kind::Volume(id, reservations), bytes: Arc::new(bytes.into()) }
     }
 
     /// Sets the size in bytes.
@@ -106,7 +109,7 @@ impl OpenBackend for Storage {
     fn info(&self) -> BackendInfo {
         let info = match &self.kind {
             Kind::Plain(opener) => opener.info(),
-            Kind::Volume(_) => VOLUME_INFO,
+            Kind::Volume(..) => VOLUME_INFO,
         };
         BackendInfo { bytes: self.bytes.load(Ordering::Acquire), ..info }
     }
@@ -114,14 +117,16 @@ impl OpenBackend for Storage {
     fn volume(&self) -> Option<Uuid> {
         match &self.kind {
             Kind::Plain(_) => None,
-            Kind::Volume(volume) => Some(*volume),
+            Kind::Volume(volume, _) => Some(*volume),
         }
     }
 
     async fn open(&self, core: CoreId) -> Result<NodeBackend, BackendError> {
         match &self.kind {
             Kind::Plain(opener) => opener.open(core).await.map(NodeBackend::Plain),
-            Kind::Volume(volume) => VolumeBackend::open(*volume).map(NodeBackend::Volume),
+            Kind::Volume(volume, client) => {
+                VolumeBackend::open(*volume, client.clone()).map(NodeBackend::Volume)
+            }
         }
     }
 }
@@ -189,6 +194,20 @@ impl Backend for NodeBackend {
         match self {
             NodeBackend::Plain(backend) => backend.clear(range, mode, durability, cancel).await,
             NodeBackend::Volume(backend) => backend.clear(range, mode, durability, cancel).await,
+        }
+    }
+
+    async fn reservations(&self) -> Result<Arc<Reservations>, Status> {
+        match self {
+            NodeBackend::Plain(backend) => backend.reservations().await,
+            NodeBackend::Volume(backend) => backend.reservations().await,
+        }
+    }
+
+    async fn change_reservations(&self, host: HostId, change: Change) -> Result<(), Status> {
+        match self {
+            NodeBackend::Plain(backend) => backend.change_reservations(host, change).await,
+            NodeBackend::Volume(backend) => backend.change_reservations(host, change).await,
         }
     }
 }

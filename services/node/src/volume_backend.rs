@@ -6,8 +6,13 @@
 use std::cell::{OnceCell, RefCell};
 use std::fmt;
 use std::rc::Rc;
+use std::sync::Arc;
 
+use ashlar_agent::ReservationClient;
+use ashlar_control::ids::VolumeId;
 use ashlar_io::{BLOCK_BYTES, Instant, World as _};
+use ashlar_nvme::reservation::{Change, Reservations};
+use ashlar_nvme::{HostId, Status};
 use ashlar_reactor::world::ReactorWorld;
 use ashlar_reactor::{FrozenBuf, IoBuf, next_iteration};
 use ashlar_replication::layout::{Layout, Piece};
@@ -40,6 +45,7 @@ pub(crate) const VOLUME_INFO: BackendInfo = BackendInfo {
 pub struct VolumeBackend {
     id: Uuid,
     gate: Rc<IoGate<ReactorCore>>,
+    reservations: ReservationClient,
 }
 
 impl fmt::Debug for VolumeBackend {
@@ -101,8 +107,9 @@ fn write_result(
 }
 
 impl VolumeBackend {
-    pub(crate) fn open(id: Uuid) -> Result<Self, BackendError> {
-        Ok(Self { id, gate: current_core().and_then(|core| core.gate(id)).ok_or(BackendError::NotReady)? })
+    pub(crate) fn open(id: Uuid, reservations: ReservationClient) -> Result<Self, BackendError> {
+        let gate = current_core().and_then(|core| core.gate(id)).ok_or(BackendError::NotReady)?;
+        Ok(Self { id, gate, reservations })
     }
 
     /// Returns the only piece of a read or write, if it needs no split.
@@ -241,5 +248,13 @@ impl Backend for VolumeBackend {
             Ok(())
         };
         submit_all(clear_pieces(self.gate.layout(), range), clear).await
+    }
+
+    async fn reservations(&self) -> Result<Arc<Reservations>, Status> {
+        self.reservations.reservations(VolumeId(self.id)).await
+    }
+
+    async fn change_reservations(&self, host: HostId, change: Change) -> Result<(), Status> {
+        self.reservations.change_reservations(VolumeId(self.id), host, change).await
     }
 }

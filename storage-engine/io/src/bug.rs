@@ -256,6 +256,10 @@ bugs! {
     LimitPerCore = "Q2",
     /// Background I/O ignores the load on its devices.
     UnthrottledBackground = "Q3",
+    /// A new primary admits I/O without enforcing the volume's reservations.
+    TakeoverIgnoresReservations = "R24",
+    /// A reservation command completes before the target enforces its result.
+    AcknowledgeReservationEarly = "R25",
     /// The agent does not reopen a resized volume.
     AgentIgnoresResize = "C12",
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_agent::{
@@ -22,6 +23,7 @@ use ashlar_control::state::{ClusterChange, ControlMember, Revision, State};
 use ashlar_control::{Command, Entry};
 use ashlar_io::World;
 use ashlar_io::sync::Notify;
+use ashlar_nvme::reservation::{Effects, Reservations};
 use ashlar_sim::disk::DeviceSettings;
 use ashlar_sim::model::Durability;
 use ashlar_sim::network::Network;
@@ -36,6 +38,7 @@ use crate::history::{Ending, History};
 use crate::multipath::{Associations, Host};
 use crate::platform::{Drives, SimNode, SimPlatform};
 use crate::raft::RaftDriver;
+use crate::reservations::Fences;
 use crate::rpc::{address, new_id, now_ms, run_in, timeout, wait_until};
 
 /// How long a call waits for a leader or for a partition to heal.
@@ -311,6 +314,7 @@ impl Cluster {
                 machine: machine.index,
                 raft: Rc::default(),
                 exports: Rc::default(),
+                fences: Rc::default(),
                 associations: Rc::default(),
             },
             agent: OnceCell::new(),
@@ -556,6 +560,7 @@ pub(crate) struct SimEnvironment {
     pub(crate) raft: Rc<RaftDriver>,
     /// Stands in for the NVMe-oF target.
     pub(crate) exports: Rc<RefCell<BTreeMap<VolumeId, Export>>>,
+    pub(crate) fences: Rc<Fences>,
     associations: Rc<RefCell<Associations>>,
 }
 
@@ -699,12 +704,23 @@ impl Environment for SimEnvironment {
 
     async fn unexport(&self, volume: VolumeId) -> Result<(), ExportError> {
         self.exports.borrow_mut().remove(&volume);
+        self.fences.remove(volume);
         self.associations.borrow_mut().close(&self.cluster(), volume);
         Ok(())
     }
 
     async fn disconnect_hosts(&self, volume: VolumeId) -> Result<(), ExportError> {
         self.associations.borrow_mut().disconnect(volume);
+        Ok(())
+    }
+
+    async fn enforce_reservations(
+        &self,
+        volume: VolumeId,
+        reservations: &Arc<Reservations>,
+        _: &Effects,
+    ) -> Result<(), ExportError> {
+        self.fences.enforce(&self.world, volume, reservations).await;
         Ok(())
     }
 

@@ -19,6 +19,7 @@
 //! | `audit` | offline checks of the drives |
 //! | `host`, `controller` | the I/O workload |
 //! | `multipath` | host connections and links |
+//! | `reservations` | the target's enforcement of reservations |
 //! | `cluster` | machines, their processes and the calls between them |
 //! | `history` | the consistency model of one volume |
 //! | `raft` | drives one Raft member and its reconcilers |
@@ -44,6 +45,7 @@ mod multipath;
 mod operator;
 mod platform;
 mod raft;
+mod reservations;
 mod rpc;
 mod scenario;
 mod scripts;

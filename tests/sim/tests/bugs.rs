@@ -91,6 +91,8 @@ fn detection(bug: Bug) -> Detection {
         Bug::AgentHidesMissingDevice => ByScript("drive_fails_during_resync", "reported missing"),
         Bug::AgentNeverRetiresDevice | Bug::AgentLeaksObsoleteReplicas => ByScript("drain_drive", NO_REMOVAL),
         Bug::AgentDropsConnectedExport => ByScript("host_outlives_replicas", "(C17)"),
+        Bug::TakeoverIgnoresReservations => ByScript("preempt_fences_writes", "(R24)"),
+        Bug::AcknowledgeReservationEarly => ByScript("preempt_fences_writes", "(R25)"),
         Bug::AgentIgnoresResize => ByScript("switchover_and_resize", NO_CONVERGENCE),
         Bug::CountLeaseFromResponse
         | Bug::FenceBeforeLeaseEnds
@@ -185,6 +187,7 @@ fn every_control_plane_bug_is_detected() {
         (ControlBug::KeepRecoveredDeviceSlow, "slow_drive", "waiting for the replica's return"),
         (ControlBug::KeepImpairedLeader, "starved_leader", "waiting for another leader"),
         (ControlBug::DecideUnderOldEpoch, "late_addition", "(R15)"),
+        (ControlBug::AcceptStaleReservation, "late_reservation_change", "(C30)"),
         (ControlBug::IgnoreStall, "blocked_eviction_is_explained", "(C16)"),
         (ControlBug::OmitCause, "lost_last_drive_is_explained", "(C16)"),
         (ControlBug::TrustStaleReport, "stuck_agent_is_explained", "(C16)"),

@@ -27,6 +27,14 @@ fn every_script_passes() {
 }
 
 #[test]
+#[ignore = "covers more timings than every_script_passes, at several times the cost"]
+fn reservation_scripts_pass_with_many_seeds() {
+    let names = ["preempt", "reservation"];
+    let scripts = SCRIPTS.iter().filter(|script| names.iter().any(|name| script.name().contains(name)));
+    scripts.for_each(|script| assert_passes(script, 25));
+}
+
+#[test]
 fn cluster_runs_are_deterministic() {
     for seed in 1..=3 {
         let hash = || run(&ClusterScenario::new(Profile::Operations), seed, Bugs::NONE, 0).trace_hash;

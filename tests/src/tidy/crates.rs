@@ -15,12 +15,30 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("ashlar-store", &["ashlar-io"]),
     ("ashlar-replication", &["ashlar-io", "ashlar-store"]),
     ("ashlar-volume", &["ashlar-io", "ashlar-store", "ashlar-replication"]),
-    ("ashlar-agent", &["ashlar-io", "ashlar-store", "ashlar-replication", "ashlar-volume", "ashlar-control"]),
+    (
+        "ashlar-agent",
+        &[
+            "ashlar-io",
+            "ashlar-store",
+            "ashlar-replication",
+            "ashlar-volume",
+            "ashlar-control",
+            "ashlar-nvme",
+        ],
+    ),
     // The simulator's scenarios run the engine.
     ("ashlar-sim", &["ashlar-io", "ashlar-store", "ashlar-replication"]),
     (
         "ashlar-cluster-sim",
-        &["ashlar-io", "ashlar-store", "ashlar-volume", "ashlar-agent", "ashlar-control", "ashlar-sim"],
+        &[
+            "ashlar-io",
+            "ashlar-store",
+            "ashlar-volume",
+            "ashlar-agent",
+            "ashlar-control",
+            "ashlar-nvme",
+            "ashlar-sim",
+        ],
     ),
     ("ashlar-target", &["ashlar-auth", "ashlar-nvme", "ashlar-reactor"]),
     ("ashlar-initiator", &["ashlar-auth", "ashlar-nvme", "ashlar-reactor"]),

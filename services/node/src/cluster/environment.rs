@@ -15,6 +15,7 @@ use ashlar_control::raft::Identity;
 use ashlar_control::report::{BlackHole, NodeReport, Reports};
 use ashlar_control::state::{Revision, State};
 use ashlar_control_server::ControlPlane;
+use ashlar_nvme::reservation::{Effects, Reservations};
 use ashlar_proto::control::v1::replica_service_client::ReplicaServiceClient;
 use ashlar_proto::control::v1::{OpenReplicasRequest, ShardLocation};
 use ashlar_proto::reason::Reason;
@@ -146,6 +147,18 @@ impl Environment for NodeEnvironment {
 
     async fn disconnect_hosts(&self, volume: VolumeId) -> Result<(), ExportError> {
         self.exports.disconnect(volume).await.map_err(|error| ExportError(error.to_string()))
+    }
+
+    async fn enforce_reservations(
+        &self,
+        volume: VolumeId,
+        reservations: &Arc<Reservations>,
+        effects: &Effects,
+    ) -> Result<(), ExportError> {
+        self.exports
+            .enforce(volume, reservations, effects)
+            .await
+            .map_err(|error| ExportError(error.to_string()))
     }
 
     async fn connected_hosts(&self) -> ConnectedHosts {

@@ -5,13 +5,15 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use ashlar_agent::{ConnectedHosts, Export};
+use ashlar_agent::{ConnectedHosts, Export, ReservationClient};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::report::BlackHole;
 use ashlar_control::state::BlockSize;
 use ashlar_control::state::{ANY_HOST, subsystem};
 use ashlar_nvme::ids::{Nqn, Nsid};
+use ashlar_nvme::reservation::{Effects, Reservations};
 use ashlar_target::Target;
 use ashlar_target::inventory::{AnaState, HostAccess, LbaSize, Permission};
 use ashlar_target::target::{ChangeError, Direction, NewNamespace, NewSubsystem};
@@ -27,6 +29,7 @@ const MODEL: &str = "Ashlar volume";
 /// The volumes exported by this node. Calls for one volume must not overlap.
 pub(super) struct Exports {
     pub(super) target: Target<Storage>,
+    pub(super) reservations: ReservationClient,
     pub(super) exported: RefCell<BTreeMap<Nqn, (VolumeId, Storage, Export)>>,
     /// The last result of [`Exports::connected`], and the connection generation for which it is valid.
     pub(super) connected: RefCell<(Option<u64>, ConnectedHosts)>,
@@ -71,6 +74,9 @@ impl Exports {
             storage.set_bytes(export.bytes);
             self.target.resize_namespace(&nqn, NSID, export.bytes >> lba(export.block_size).shift()).await?;
         }
+        if export.supports_reservations && !current.supports_reservations {
+            self.target.enable_reservations(&nqn, NSID).await?;
+        }
         if current.is_primary != export.is_primary {
             self.target.set_ana_state(&nqn, NSID, ana_state(export)).await?;
         }
@@ -92,8 +98,12 @@ impl Exports {
             .await?;
         let (nguid, lba, ana_state) = (identity::nguid(id.0), lba(export.block_size), ana_state(export));
         let namespace = NewNamespace { nsid: NSID, uuid: id.0, nguid, lba, blocks: None, ana_state };
-        let storage = Storage::from_volume(id.0, export.bytes);
-        if let Err(error) = self.target.add_namespace(&nqn, namespace, storage.clone()).await {
+        let storage = Storage::from_volume(id.0, export.bytes, self.reservations.clone());
+        let mut added = self.target.add_namespace(&nqn, namespace, storage.clone()).await;
+        if added.is_ok() && export.supports_reservations {
+            added = self.target.enable_reservations(&nqn, NSID).await;
+        }
+        if let Err(error) = added {
             self.target.remove_subsystem(&nqn).await?;
             return Err(error);
         }
@@ -114,6 +124,15 @@ impl Exports {
 
     pub(super) async fn disconnect(&self, id: VolumeId) -> Result<(), ChangeError> {
         self.target.disconnect_hosts(&nqn(id)?).await
+    }
+
+    pub(super) async fn enforce(
+        &self,
+        id: VolumeId,
+        reservations: &Arc<Reservations>,
+        effects: &Effects,
+    ) -> Result<(), ChangeError> {
+        self.target.enforce_reservations(&nqn(id)?, NSID, reservations, effects).await
     }
 
     pub(super) fn black_holes(&self) -> BTreeMap<VolumeId, BTreeMap<String, BlackHole>> {

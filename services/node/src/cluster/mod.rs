@@ -20,7 +20,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_agent::{Agent, AgentHandle, NodeInfo};
+use ashlar_agent::{Agent, AgentHandle, NodeInfo, ReservationClient};
 use ashlar_api::{Api, Listeners, RequestMetrics};
 use ashlar_control::raft::StorageFailure;
 use ashlar_control_server::auth::{TlsRoutes, accept_tls};
@@ -176,11 +176,17 @@ impl Cluster {
         .await;
         connector.set_plane(&plane);
         engine.spawn(discovery::run(Arc::clone(&plane), target.clone()));
-        let exports =
-            Exports { target: target.clone(), exported: Default::default(), connected: Default::default() };
+        let (reservations, reservation_server) = ReservationClient::new();
+        let exports = Exports {
+            target: target.clone(),
+            reservations,
+            exported: Default::default(),
+            connected: Default::default(),
+        };
         let state_directory = config.state_directory.clone();
         let agent =
             Agent::start(engine, NodeEnvironment { plane: Arc::clone(&plane), exports, state_directory });
+        reservation_server.start(&agent);
         let cluster = Self { plane, handle: AgentHandle::new(&agent), listen_address, agent };
         let socket = ashlar_api::listen(&config.state_directory)
             .map_err(|error| ClusterError::Socket(config.state_directory.clone(), error))?;

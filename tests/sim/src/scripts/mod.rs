@@ -14,6 +14,7 @@ mod operations;
 mod paths;
 mod qos;
 mod recovery;
+mod reservations;
 mod resync;
 mod steps;
 mod unwritten;
@@ -215,6 +216,10 @@ scripts! {
     recovery::mark_node_lost: BUSY_PAIR,
     recovery::forced_promotion: PAIR,
     recovery::recover_from_drives: BUSY_PAIR,
+    reservations::preempt_fences_writes: Setup { replicas: 3, ..PAIR },
+    reservations::late_reservation_change: PAIR,
+    reservations::reservation_without_quorum: PAIR,
+    reservations::reservation_survives_outages: Setup { nodes: &[ONE_DRIVE; 2], ..PAIR },
 }
 
 /// A scripted scenario.

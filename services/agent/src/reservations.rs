@@ -1,0 +1,245 @@
+//! Executes reservation commands on a volume's primary (PROTOCOL R23 to R25).
+//!
+//! The commands of a volume run one at a time:
+//!
+//! 1. Read the committed reservations, and compute the next version.
+//! 2. Commit it, on condition that the primary epoch and the previous version are still current.
+//! 3. Have the target enforce it, which waits for the writes that were admitted earlier.
+//! 4. Save the volume record, and confirm with the replicas that this node is still the primary.
+//!
+//! A takeover enforces the committed version before it admits I/O. A version that no command has enforced, because an
+//! operator made it or its proposal timed out, is enforced in the background.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ashlar_control::Command;
+use ashlar_control::apply::Rejection;
+use ashlar_control::ids::VolumeId;
+use ashlar_control::state::{ReservationRecord, Revision, Volume};
+use ashlar_io::Bug;
+use ashlar_nvme::reservation::{Change, Effects, Reservations};
+use ashlar_nvme::{HostId, Status};
+use ashlar_volume::Platform;
+use ashlar_volume::data_core::IoError;
+use tokio::sync::{Mutex, Semaphore};
+
+use crate::agent::{Agent, Phase, VolumeTask};
+use crate::environment::{Environment, Snapshot};
+use crate::error::AgentError;
+
+/// Time limit of a command. Shorter than the host's 30 s timeout, so that the host gets a retryable status first.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Maximum number of commands in progress per volume: one for each possible registrant.
+const COMMANDS_MAX: usize = ashlar_nvme::reservation::REGISTRANTS_MAX;
+
+/// The reservation state of a volume on this node.
+#[derive(Debug)]
+pub(crate) struct VolumeReservations {
+    permits: Semaphore,
+    /// Held from reading a version until its successor is enforced. A takeover does not wait for this lock.
+    changes: Mutex<()>,
+    enforced: Mutex<Enforced>,
+    is_catching_up: Cell<bool>,
+}
+
+impl Default for VolumeReservations {
+    fn default() -> Self {
+        let (changes, enforced, is_catching_up) = Default::default();
+        Self { permits: Semaphore::new(COMMANDS_MAX), changes, enforced, is_catching_up }
+    }
+}
+
+/// What was last passed to the target.
+#[derive(Debug, Default)]
+struct Enforced {
+    record: ReservationRecord,
+    as_of: Revision,
+    /// The primary epoch in which the target finished enforcing `record`, unless that was interrupted.
+    epoch: Option<u32>,
+}
+
+impl Enforced {
+    fn is(&self, record: &ReservationRecord, epoch: u32) -> bool {
+        self.record == *record && (self.epoch == Some(epoch) || record.is_unused())
+    }
+}
+
+/// A volume in one of this node's primary epochs.
+struct Session {
+    id: VolumeId,
+    epoch: u32,
+    task: Rc<VolumeTask>,
+}
+
+impl Session {
+    fn volume<'a>(&self, snapshot: &'a Snapshot) -> Result<&'a Volume, AgentError> {
+        let volume = snapshot.state.volumes.get(&self.id).ok_or(AgentError::VolumeNotFound)?;
+        if volume.primary_epoch == self.epoch { Ok(volume) } else { Err(AgentError::Superseded) }
+    }
+
+    fn check_current(&self) -> Result<(), AgentError> {
+        match self.task.phase.get() {
+            Phase::Opening(epoch) | Phase::Open(epoch) if epoch == self.epoch => Ok(()),
+            _ => Err(AgentError::Superseded),
+        }
+    }
+}
+
+impl<E: Environment> Agent<E> {
+    /// Returns the reservations that are in effect on a volume that is open on this node. Needs no quorum.
+    ///
+    /// # Errors
+    /// Internal Path Error if this node is not the primary, and Namespace Not Ready if it cannot tell in time.
+    pub async fn reservations(&self, id: VolumeId) -> Result<Arc<Reservations>, Status> {
+        self.run_command(id, async |session| {
+            let enforced = session.task.reservations.enforced.lock().await;
+            if !enforced.is(&enforced.record, session.epoch) {
+                return Ok(Err(Status::NAMESPACE_NOT_READY));
+            }
+            Ok(Ok(Arc::clone(&enforced.record.state)))
+        })
+        .await
+    }
+
+    /// Changes the reservations of a volume that is open on this node, on behalf of `host`.
+    ///
+    /// # Errors
+    /// Returns the status of [`Reservations::apply`], Internal Path Error if this node is not the primary, or Namespace
+    /// Not Ready if there is no quorum. After the last two, the change may or may not take effect.
+    pub async fn change_reservations(
+        &self,
+        id: VolumeId,
+        host: HostId,
+        change: Change,
+    ) -> Result<(), Status> {
+        self.run_command(id, async |session| {
+            let _turn = session.task.reservations.changes.lock().await;
+            let snapshot = self.env.read().await?;
+            // Even a failure can tell the host that an earlier preempt has taken effect.
+            self.enforce(session, &snapshot, None).await?;
+            let before = &session.volume(&snapshot)?.reservations;
+            let (state, effects) = match before.state.apply(host, change) {
+                Ok(outcome) => outcome,
+                Err(status) => return Ok(Err(status)),
+            };
+            let (primary, primary_epoch, record) = (self.local, session.epoch, before.next(state));
+            self.commit(Command::SetReservations { volume: id, primary, primary_epoch, record }).await?;
+            let snapshot = self.env.read().await?;
+            if !self.bug(Bug::AcknowledgeReservationEarly) {
+                self.enforce(session, &snapshot, Some(effects)).await?;
+            }
+            self.save_records(snapshot.revision, [(id, session.volume(&snapshot)?)]).await.map(Ok)
+        })
+        .await
+    }
+
+    /// Runs `command` within the limits, and returns its result only if this node is still the primary afterwards.
+    async fn run_command<T>(
+        &self,
+        id: VolumeId,
+        command: impl AsyncFnOnce(&Session) -> Result<Result<T, Status>, AgentError>,
+    ) -> Result<T, Status> {
+        let session = self.open_epoch(id).and_then(|epoch| self.session(id, epoch));
+        let session = session.ok_or(Status::INTERNAL_PATH_ERROR)?;
+        let _permit =
+            session.task.reservations.permits.try_acquire().map_err(|_| Status::NAMESPACE_NOT_READY)?;
+        let run = async {
+            let result = command(&session).await.map_err(|error| {
+                tracing::debug!(volume = %id, %error, "failed to execute reservation command");
+                match error {
+                    AgentError::Superseded | AgentError::Rejected(Rejection::NotPrimary(_)) => {
+                        Status::INTERNAL_PATH_ERROR
+                    }
+                    _ => Status::NAMESPACE_NOT_READY,
+                }
+            })?;
+            self.confirm_primary(&session).await.and(result)
+        };
+        self.timeout(COMMAND_TIMEOUT, run).await.unwrap_or(Err(Status::NAMESPACE_NOT_READY))
+    }
+
+    fn session(&self, id: VolumeId, epoch: u32) -> Option<Session> {
+        Some(Session { id, epoch, task: Rc::clone(self.volumes.borrow().get(&id)?) })
+    }
+
+    /// Flushes the volume, which also checks the leases (PROTOCOL R20, R25).
+    async fn confirm_primary(&self, session: &Session) -> Result<(), Status> {
+        let id = session.id.0;
+        let flushed = self.platform().run_on(0, move |core| async move {
+            match core.gate(id).ok_or(Status::INTERNAL_PATH_ERROR)?.flush().await {
+                Ok(()) => Ok(()),
+                Err(IoError::NotPrimary) => Err(Status::INTERNAL_PATH_ERROR),
+                Err(_) => Err(Status::NAMESPACE_NOT_READY),
+            }
+        });
+        flushed.await.unwrap_or(Err(Status::INTERNAL_PATH_ERROR))?;
+        session.check_current().map_err(|_| Status::INTERNAL_PATH_ERROR)
+    }
+
+    /// Has the target enforce the reservations in `snapshot`. Without `effects`, they follow from the difference to the
+    /// version that is enforced now.
+    async fn enforce(
+        &self,
+        session: &Session,
+        snapshot: &Snapshot,
+        effects: Option<Effects>,
+    ) -> Result<(), AgentError> {
+        let record = &session.volume(snapshot)?.reservations;
+        let mut enforced = session.task.reservations.enforced.lock().await;
+        session.check_current()?;
+        // A member that restarts can briefly show an older state.
+        if enforced.is(record, session.epoch) || snapshot.revision < enforced.as_of {
+            return Ok(());
+        }
+        let effects = effects.unwrap_or_else(|| record.state.effects_since(&enforced.record.state));
+        *enforced = Enforced { record: record.clone(), as_of: snapshot.revision, epoch: None };
+        self.env.enforce_reservations(session.id, &record.state, &effects).await?;
+        enforced.epoch = Some(session.epoch);
+        Ok(())
+    }
+
+    /// Enforces the reservations of a volume that is being taken over. `snapshot` is from a linearizable read.
+    pub(crate) async fn load_reservations(
+        &self,
+        (id, epoch): (VolumeId, u32),
+        snapshot: &Snapshot,
+    ) -> Result<(), AgentError> {
+        let session = self.session(id, epoch).ok_or(AgentError::Superseded)?;
+        let mut enforced = session.task.reservations.enforced.lock().await;
+        enforced.as_of = Revision::default();
+        if self.bug(Bug::TakeoverIgnoresReservations) {
+            (enforced.record, enforced.epoch) = (session.volume(snapshot)?.reservations.clone(), Some(epoch));
+        }
+        drop(enforced);
+        // The primary that made a change has sent its notifications.
+        self.enforce(&session, snapshot, Some(Effects::default())).await
+    }
+
+    /// Returns whether `desired` is enforced on an open volume, and otherwise starts to catch up. The caller must not
+    /// wait for that: writes in flight may depend on its next pass.
+    pub(crate) fn reconcile_reservations(
+        self: &Rc<Self>,
+        (id, epoch): (VolumeId, u32),
+        desired: &ReservationRecord,
+    ) -> bool {
+        let Some(session) = self.session(id, epoch) else { return true };
+        let reservations = &session.task.reservations;
+        let is_current = reservations.enforced.try_lock().is_ok_and(|enforced| enforced.is(desired, epoch));
+        if !is_current && !reservations.is_catching_up.replace(true) {
+            self.spawn(async move |agent| {
+                let reservations = &session.task.reservations;
+                let _turn = reservations.changes.lock().await;
+                let result = async { agent.enforce(&session, &agent.env.read_local().await?, None).await };
+                if let Err(error) = result.await {
+                    tracing::debug!(volume = %id, %error, "failed to enforce reservations; retrying");
+                }
+                reservations.is_catching_up.set(false);
+            });
+        }
+        is_current
+    }
+}
