@@ -13,6 +13,7 @@
 //! | `volume_status`, `volume_report` | live volume status: fetching it, and producing it on the primary |
 //! | `rebalance` | the settings and progress of rebalancing |
 //! | `health` | health conditions in API form |
+//! | `reservations` | NVMe reservations in API form |
 //! | `revocation` | waiting for a revoked host's I/O to drain |
 //! | `host_paths` | refreshing a node's host paths before a drain or switchover |
 //! | `host_registry` | registration of the hosts that run a CSI node plugin |
@@ -39,6 +40,7 @@ mod operations;
 mod rebalance;
 mod replicas;
 mod request_metrics;
+mod reservations;
 mod revocation;
 pub mod roles;
 mod server;

@@ -47,6 +47,7 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("OperationService/WatchOperations", &[Admin, Viewer]),
     ("VolumeService/CheckHost", &[Admin, Viewer, CsiController]),
     ("VolumeService/CheckVolume", &[Admin, Viewer]),
+    ("VolumeService/ClearReservation", &[Admin]),
     ("VolumeService/CreateVolume", &[Admin, CsiController]),
     ("VolumeService/DeleteVolume", &[Admin, CsiController]),
     ("VolumeService/GetCapacity", &[Admin, Viewer, CsiController]),

@@ -291,6 +291,7 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
         allow_any_host: volume.hosts.contains(ANY_HOST),
         replica_count: volume.replica_count,
         class: volume.class.clone().unwrap_or_default(),
+        reservation: crate::reservations::to_proto(&volume.reservations.state),
         block_size: volume.block_size.bytes(),
         preferred_topology: volume.preferred_topology.clone().into_iter().collect(),
         resync_limit: volume.resync_limit.map_or(0, NonZeroU64::get),

@@ -7,12 +7,13 @@ use ashlar_nvme::{Nqn, redact_host_nqn};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::volume_service_server::VolumeService;
 use ashlar_proto::v1::{
-    CheckHostRequest, CheckHostResponse, CheckVolumeRequest, CheckVolumeResponse, CreateVolumeRequest,
-    CreateVolumeResponse, DeleteVolumeRequest, DeleteVolumeResponse, GetCapacityRequest, GetCapacityResponse,
-    GetVolumeRequest, GetVolumeResponse, GrantHostRequest, GrantHostResponse, ListVolumesRequest,
-    ListVolumesResponse, MoveVolumeRequest, MoveVolumeResponse, RecordFormatRequest, RecordFormatResponse,
-    RecoverVolumeRequest, RecoverVolumeResponse, RegisterHostRequest, RegisterHostResponse,
-    RevokeHostRequest, RevokeHostResponse, UpdateVolumeRequest, UpdateVolumeResponse, Volume,
+    CheckHostRequest, CheckHostResponse, CheckVolumeRequest, CheckVolumeResponse, ClearReservationRequest,
+    ClearReservationResponse, CreateVolumeRequest, CreateVolumeResponse, DeleteVolumeRequest,
+    DeleteVolumeResponse, GetCapacityRequest, GetCapacityResponse, GetVolumeRequest, GetVolumeResponse,
+    GrantHostRequest, GrantHostResponse, ListVolumesRequest, ListVolumesResponse, MoveVolumeRequest,
+    MoveVolumeResponse, RecordFormatRequest, RecordFormatResponse, RecoverVolumeRequest,
+    RecoverVolumeResponse, RegisterHostRequest, RegisterHostResponse, RevokeHostRequest, RevokeHostResponse,
+    UpdateVolumeRequest, UpdateVolumeResponse, Volume,
 };
 use prost::Message as _;
 use tonic::{Request, Response, Status};
@@ -95,6 +96,7 @@ impl VolumeService for Api {
         let mut volume = self.get_by_name(resource_id("volumes", name)?, *allow_stale).await?;
         if !host_nqn.is_empty() {
             volume.revoking_host_nqns.clear();
+            volume.reservation = None;
             volume.host_nqns.retain(|host| host == host_nqn);
             volume.read_only_host_nqns.retain(|host| host == host_nqn);
             volume.connected_host_nqns.retain(|host| host == host_nqn);
@@ -254,6 +256,15 @@ impl VolumeService for Api {
         Ok(Response::new(RecoverVolumeResponse {}))
     }
 
+    async fn clear_reservation(
+        &self,
+        request: Request<ClearReservationRequest>,
+    ) -> Result<Response<ClearReservationResponse>, Status> {
+        let volume = self.resolve_mutable(resource_id("volumes", &request.get_ref().name)?).await?;
+        self.plane.submit(Command::ClearReservations { volume }).await?;
+        Ok(Response::new(ClearReservationResponse {}))
+    }
+
     async fn delete_volume(
         &self,
         request: Request<DeleteVolumeRequest>,
@@ -284,6 +295,7 @@ fn redact_host_nqns<T>(request: &Request<T>, volume: &mut Volume) {
     if request.extensions().get() != Some(&CredentialRole::Viewer) {
         return;
     }
+    volume.reservation.iter_mut().for_each(crate::reservations::redact_host_ids);
     let Volume { host_nqns, read_only_host_nqns, revoking_host_nqns, connected_host_nqns, .. } = volume;
     for name in
         [host_nqns, read_only_host_nqns, revoking_host_nqns, connected_host_nqns].into_iter().flatten()

@@ -22,6 +22,8 @@ const PATTERNS: &[&str] = &[
         r"(?i)(?P<before>\bnqn\.[\w.:-]*?(?::uuid:|:csi\.[\w.-]*?)[0-9a-f]{8})",
         r"(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b",
     ),
+    // The ID of a registered host is usually the end of its NQN.
+    r#"(?P<before>\bhost_id"\s*:\s*"[0-9a-f]{8})(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b"#,
     r"(?P<before>://[^\s/:@]*:)[^\s/@]+@",
     // Values of keys whose names suggest a secret.
     concat!(

@@ -3,6 +3,7 @@
 mod create;
 mod limits;
 pub(crate) mod list;
+mod reservation;
 mod update;
 mod wait;
 
@@ -53,6 +54,8 @@ pub(crate) enum VolumeCommand {
     Move(update::MoveArgs),
     /// Recover a volume from a stale replica after losing all in-sync replicas. Loses data
     Recover(update::RecoverArgs),
+    /// Remove a volume's NVMe reservation and all its registrants. Fenced hosts can write again
+    ClearReservation(reservation::ClearArgs),
     /// Permanently delete a volume and its data
     Delete(DeleteArgs),
 }
@@ -97,6 +100,7 @@ pub(crate) fn run(command: &VolumeCommand, format: Format) -> Outcome {
         VolumeCommand::Revoke(args) => update::revoke(args),
         VolumeCommand::Move(args) => update::move_primary(args),
         VolumeCommand::Recover(args) => update::recover(args),
+        VolumeCommand::ClearReservation(args) => reservation::clear(args),
         VolumeCommand::Delete(args) => delete(args),
     }
 }
@@ -205,8 +209,9 @@ fn tables(all: &[Volume], devices: &[Device]) -> String {
         all.iter().flat_map(|volume| volume.replicas.iter().map(move |replica| (volume, replica)));
     let (volumes, replicas, scrubs) =
         (render_table(&volumes), replica_table(all_replicas), render_table(&scrubs));
+    let registrants = reservation::render(all);
     format!(
-        "{volumes}{primary_status}\n{replicas}\n{scrubs}\ndevices of the contacted node:\n{}",
+        "{volumes}{primary_status}{registrants}\n{replicas}\n{scrubs}\ndevices of the contacted node:\n{}",
         render_table(&device_table(devices))
     )
 }
