@@ -10,6 +10,7 @@ mod encryption;
 mod fixture;
 mod linux_failover;
 mod linux_paths;
+mod linux_reservations;
 mod metrics;
 mod multipath;
 mod quorum_loss;
