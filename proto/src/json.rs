@@ -1,10 +1,26 @@
 //! JSON encoding of API messages, with proto field names, 64-bit integers as numbers, and default values included.
 
+use std::sync::LazyLock;
+
 use prost::Name;
 use prost_reflect::{DescriptorPool, DynamicMessage, SerializeOptions};
 use serde_json::Value;
 
 use crate::DESCRIPTORS;
+
+static POOL: LazyLock<Result<DescriptorPool, String>> =
+    LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).map_err(|error| error.to_string()));
+
+/// Converts the encoded request of `method` (`Service/Method`) to JSON, without default values. Returns `None` if the
+/// method is unknown or the request is malformed.
+pub fn request_json(method: &str, request: &[u8]) -> Option<Value> {
+    let (service, method) = method.split_once('/')?;
+    let service = POOL.as_ref().ok()?.get_service_by_name(&format!("ashlar.v1.{service}"))?;
+    let input = service.methods().find(|candidate| candidate.name() == method)?.input();
+    let options = SerializeOptions::new().use_proto_field_name(true).stringify_64_bit_integers(false);
+    let request = DynamicMessage::decode(input, request).ok()?;
+    request.serialize_with_options(serde_json::value::Serializer, &options).ok()
+}
 
 /// Converts `message` to JSON.
 ///
@@ -12,7 +28,7 @@ use crate::DESCRIPTORS;
 /// Fails if the type is not part of the API.
 pub fn json<M: Name>(message: &M) -> Result<Value, String> {
     let name = &M::full_name();
-    let pool = DescriptorPool::decode(DESCRIPTORS).map_err(|error| error.to_string())?;
+    let pool = POOL.as_ref()?;
     let descriptor = pool.get_message_by_name(name).ok_or_else(|| format!("unknown message type {name}"))?;
     let dynamic = DynamicMessage::decode(descriptor, message.encode_to_vec().as_slice());
     let options = SerializeOptions::new()

@@ -18,6 +18,7 @@ use tonic::Status;
 use tonic::service::Routes;
 use tonic::transport::server::{TcpConnectInfo, TlsConnectInfo};
 
+use crate::audit::set_principal;
 use crate::roles;
 
 /// Maximum number of concurrent watches per node. Every state change wakes all of them.
@@ -61,22 +62,29 @@ impl WatchPermit {
     /// Fails if the credential has expired or was deleted.
     pub(crate) async fn check(&self, plane: &ControlPlane) -> Result<(), Status> {
         let Some(RemoteCaller { certificate, path }) = &self.caller else { return Ok(()) };
-        authorize(plane, certificate, path).await.map(drop)
+        let (_, role) = authenticate(plane, certificate).await?;
+        authorize(role, path).map(drop)
     }
 }
 
-/// Authorizes a call by client certificate and returns the caller's role.
+/// Returns the name and role of the credential that has a client certificate.
 ///
 /// # Errors
-/// Fails if the credential is unknown, its role does not allow the method or the method does not exist.
-async fn authorize(plane: &ControlPlane, certificate: &[u8], path: &str) -> Result<CredentialRole, Status> {
+/// Fails if the credential is unknown or has expired.
+async fn authenticate(plane: &ControlPlane, certificate: &[u8]) -> Result<(String, CredentialRole), Status> {
     let hash = fingerprint(certificate);
-    let role = plane.read_local(move |state| state.role(&hash, now_ms())).await?;
-    let role = role.ok_or_else(|| {
-            Reason::BadCredential.status(
-                "unknown credential: it has expired or was deleted; create a new one with `ashlar credential create`",
-            )
-        })?;
+    plane.read_local(move |state| state.credential(&hash, now_ms())).await?.ok_or_else(|| {
+        Reason::BadCredential.status(
+            "unknown credential: it has expired or was deleted; create a new one with `ashlar credential create`",
+        )
+    })
+}
+
+/// Returns `role` if it may call the method at `path`.
+///
+/// # Errors
+/// Fails if the role does not allow the method or the method does not exist.
+fn authorize(role: CredentialRole, path: &str) -> Result<CredentialRole, Status> {
     match roles::lookup(path) {
         None => Err(Status::unimplemented(format!("method {path} is not implemented in this version"))),
         Some((_, roles)) if roles.contains(&role) => Ok(role),
@@ -99,7 +107,10 @@ async fn authorize_client(
     let method = request.uri().path().to_owned();
     let certificate = certificates.as_ref().and_then(|all| all.first());
     let permitted = match certificate {
-        Some(certificate) => authorize(&plane, certificate, &method).await,
+        Some(certificate) => authenticate(&plane, certificate).await.and_then(|(name, role)| {
+            set_principal(&request, || format!("credential:{name}"));
+            authorize(role, &method)
+        }),
         None => Err(Reason::BadCredential.status("client certificate required")),
     };
     match permitted {
@@ -128,6 +139,11 @@ async fn authorize_member(mut request: Request, next: Next) -> Response {
         }
         // An unauthenticated caller must not claim to be forwarding a request as a member.
         request.headers_mut().remove(MEMBER_HEADER);
+    }
+    // The header is CLUSTER/MEMBER/DISK.
+    let claim = request.headers().get(MEMBER_HEADER).and_then(|value| value.to_str().ok());
+    if let Some(member) = claim.and_then(|claim| claim.split('/').nth(1)?.parse::<u64>().ok()) {
+        set_principal(&request, || format!("member:{member}"));
     }
     next.run(request).await
 }

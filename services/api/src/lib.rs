@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `server` | listeners and the services on each |
 //! | `authorization`, [`roles`] | access control for network callers |
+//! | `audit` | the audit log |
 //! | `cluster`, `credentials`, `devices`, `events`, `nodes`, `operations`, `volumes` | the management services |
 //! | `member`, `replicas` | the services for other members |
 //! | `volume_requests` | volume lookups and changes through the control plane |
@@ -22,6 +23,7 @@
 //! | `request_metrics` | request counts and latency |
 //! | `context`, `target_view`, `convert`, `names` | handler state, conversions and validation |
 
+mod audit;
 mod authorization;
 mod cluster;
 mod context;
@@ -52,6 +54,7 @@ mod volume_requests;
 mod volume_status;
 mod volumes;
 
+pub use audit::AUDIT_TARGET;
 pub use context::Api;
 pub use device_format::{PrepareError, format_unowned};
 pub use names::{Name, NameError, check_topology};

@@ -6,7 +6,9 @@ use ashlar_control::state::CredentialRole::{Admin, CsiController, CsiNode, Viewe
 /// The path prefix of management API methods.
 const PACKAGE: &str = "/ashlar.v1.";
 
-/// Every API method and the roles that may call it. The handlers add two restrictions: `CsiController` may update only
+/// Every API method and the roles that may call it. Calls of methods that `Viewer` may not call are audited.
+///
+/// The handlers add two restrictions: `CsiController` may update only
 /// a volume's size, replica count and I/O limits, and `CsiNode` must name a host that the volume is attached to.
 pub const METHODS: &[(&str, &[CredentialRole])] = &[
     // Authorized by a join token instead.

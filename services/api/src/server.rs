@@ -31,6 +31,7 @@ use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
 use tonic::service::Routes;
 use tonic::transport::Server;
 
+use crate::audit::with_audit;
 use crate::authorization::{with_client_auth, with_member_auth};
 use crate::context::{Api, RequestOrigin};
 use crate::request_metrics::{self, RequestMetrics};
@@ -82,7 +83,7 @@ pub fn serve(api: Api, listeners: Listeners, metrics: RequestMetrics) {
     let keepalive = |server: Server, time| {
         server.http2_keepalive_interval(Some(time)).http2_keepalive_timeout(Some(time))
     };
-    let server = keepalive(Server::builder(), MEMBER_KEEPALIVE).add_routes(member_routes(&api));
+    let server = keepalive(Server::builder(), MEMBER_KEEPALIVE).add_routes(with_audit(member_routes(&api)));
     spawn("members", server.serve_with_incoming(ReceiverStream::new(members)));
 
     let limited = || {
@@ -90,10 +91,10 @@ pub fn serve(api: Api, listeners: Listeners, metrics: RequestMetrics) {
     };
     let routes = management_routes(&api, metrics);
     let authorized = with_client_auth(routes.clone(), Arc::clone(&api.plane));
-    let server = keepalive(limited(), CLIENT_KEEPALIVE).add_routes(authorized);
+    let server = keepalive(limited(), CLIENT_KEEPALIVE).add_routes(with_audit(authorized));
     spawn("clients", server.serve_with_incoming(ReceiverStream::new(clients)));
 
-    let server = limited().add_routes(routes).add_service(LocalClusterServiceServer::new(api));
+    let server = limited().add_routes(with_audit(routes.add_service(LocalClusterServiceServer::new(api))));
     spawn("socket", server.serve_with_incoming(UnixListenerStream::new(socket)));
 }
 

@@ -67,9 +67,9 @@ mod tests {
         let remove = Command::RemoveCredential { name: "b".to_owned() };
         assert_eq!(submit(9, remove.clone()), None);
         assert_eq!(submit(9, remove), Some(Rejection::NotFound("credential b".to_owned())));
-        let role = |state: &State, now_ms| state.role("hash of a", now_ms);
+        let role = |state: &State, now_ms| state.credential("hash of a", now_ms).map(|(_, role)| role);
         assert_eq!([role(&state, 9), role(&state, 10)], [Some(CredentialRole::Viewer), None]);
-        assert_eq!(state.role("hash of b", 9), None);
+        assert_eq!(state.credential("hash of b", 9), None);
         let renewed = Entry { now_ms: 10, request: None, command: add("a", 30) };
         assert!(apply(&mut state, &renewed).is_ok(), "the name of an expired credential can be reused");
         assert_eq!(role(&state, 10), Some(CredentialRole::Viewer));

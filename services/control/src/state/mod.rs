@@ -183,10 +183,10 @@ impl State {
         self.certificate_authorities.values().next_back()
     }
 
-    /// Returns the role of the unexpired credential with the given certificate fingerprint.
-    pub fn role(&self, certificate: &str, now_ms: u64) -> Option<CredentialRole> {
-        let mut valid = self.credentials.values().filter(|item| item.expires_at_ms > now_ms);
-        valid.find(|item| item.certificate == certificate).map(|item| item.role)
+    /// Returns the name and role of the unexpired credential with the given certificate fingerprint.
+    pub fn credential(&self, certificate: &str, now_ms: u64) -> Option<(String, CredentialRole)> {
+        let mut valid = self.credentials.iter().filter(|(_, item)| item.expires_at_ms > now_ms);
+        valid.find(|(_, item)| item.certificate == certificate).map(|(name, item)| (name.clone(), item.role))
     }
 
     /// Returns a pool's display name, `NODE/POOL`.

@@ -4,8 +4,10 @@ mod writer;
 
 use std::io::IsTerminal;
 
+use ashlar_api::AUDIT_TARGET;
 use ashlar_telemetry::Exporter;
 use tracing::level_filters::LevelFilter;
+use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::{Layer, Registry, reload};
 
@@ -14,7 +16,7 @@ use crate::config::{LogFormat, LogLevel, LogSettings};
 
 /// Handle for changing the log level at runtime.
 #[derive(Debug, Clone)]
-pub struct LevelHandle(reload::Handle<LevelFilter, Registry>);
+pub struct LevelHandle(reload::Handle<Targets, Registry>);
 
 impl LevelHandle {
     /// Sets the minimum severity to log.
@@ -46,12 +48,13 @@ pub fn start(settings: LogSettings, format: Option<LogFormat>, exporter: Option<
     LevelHandle(handle)
 }
 
-fn filter(level: LogLevel) -> LevelFilter {
-    match level {
+fn filter(level: LogLevel) -> Targets {
+    let default = match level {
         LogLevel::Error => LevelFilter::ERROR,
         LogLevel::Warn => LevelFilter::WARN,
         LogLevel::Info => LevelFilter::INFO,
         LogLevel::Debug => LevelFilter::DEBUG,
         LogLevel::Trace => LevelFilter::TRACE,
-    }
+    };
+    Targets::new().with_default(default).with_target(AUDIT_TARGET, LevelFilter::INFO)
 }

@@ -21,6 +21,7 @@ use tonic_prost::ProstCodec;
 
 use crate::cluster::{Member, TIMEOUT};
 use crate::devices::api;
+use crate::process::{Daemon, text};
 use crate::replication::eventually;
 use crate::volumes::{device, temp_dir};
 
@@ -216,7 +217,7 @@ fn csi_controller_cannot_update_access() {
 #[test]
 fn credential_is_revoked_on_deletion_and_bound_to_its_cluster() {
     let dir = temp_dir();
-    let member = Member::start(dir.path(), "a", "");
+    let mut member = Member::start(dir.path(), "a", "");
     member.init_cluster().expect("create cluster");
     let [admin, viewer] = [("boss", CredentialRole::Admin), ("guest", CredentialRole::Viewer)]
         .map(|(name, role)| create(&member, name, role));
@@ -224,10 +225,13 @@ fn credential_is_revoked_on_deletion_and_bound_to_its_cluster() {
     let gone = with_credential(&viewer, async |channel| {
         call(&channel, NODES, "").await.expect("list nodes as a viewer");
         let request = DeleteCredentialRequest { name: "credentials/guest".to_owned() };
+        let mut client = CredentialServiceClient::new(channel.clone());
+        client.delete_credential(request.clone()).await.expect_err("a viewer cannot delete credentials");
         delete_as_admin(&admin, request).await;
         call(&channel, NODES, "").await.expect_err("the credential was deleted")
     });
     assert_eq!(Reason::from_status(&gone), Some(Reason::BadCredential), "{gone}");
+    assert_audited(member.daemon.as_mut().expect("daemon is running"));
     // The client rejects a server whose certificate is from a different CA.
     let text = std::fs::read_to_string(&admin).expect("read credential");
     let mut credential: Credential = serde_json::from_str(&text).expect("parse credential");
@@ -238,6 +242,20 @@ fn credential_is_revoked_on_deletion_and_bound_to_its_cluster() {
         .expect("write file");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("create runtime");
     assert!(runtime.block_on(connect(&viewer, TIMEOUT)).is_err(), "connected despite the wrong CA");
+}
+
+/// Checks the audit records of the creation and the two attempts to delete credential `guest`.
+fn assert_audited(daemon: &mut Daemon) {
+    let records = std::iter::repeat_with(|| daemon.log_line("API call"));
+    let records = records.filter(|record| text(record, "method").starts_with("CredentialService/"));
+    let summary = |record| ["principal", "request", "outcome"].map(|field| text(&record, field)).join(" ");
+    let user = format!("uid:{}", rustix::process::geteuid().as_raw());
+    let expected = [
+        format!(r#"{user} {{"display_name":"guest","role":"CREDENTIAL_ROLE_VIEWER"}} OK"#),
+        "credential:guest {} PERMISSION_DENIED".to_owned(),
+        r#"credential:boss {"name":"credentials/guest"} OK"#.to_owned(),
+    ];
+    assert_eq!(Vec::from_iter(records.skip(1).take(3).map(summary)), expected);
 }
 
 async fn delete_as_admin(file: &Path, request: DeleteCredentialRequest) {
