@@ -27,7 +27,7 @@ const MEMBER_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct Credential {
     /// Member addresses (`HOST:PORT`). The first reachable one is used.
     pub addresses: Vec<String>,
-    /// Cluster CA certificate in PEM format.
+    /// The cluster's CA certificates in PEM format. Later CAs are accepted through their cross-certificates.
     pub ca_certificate: String,
     /// Client certificate in PEM format.
     pub certificate: String,

@@ -49,6 +49,9 @@ pub fn volume_claim<T>(label: impl Fn(&str) -> Option<T>) -> Option<(T, T)> {
 /// Maximum number of voters. More would slow every commit, and three simultaneous failures are rare.
 pub const VOTERS_MAX: usize = 5;
 
+/// Resource name of the operation that rotates the cluster CA.
+pub const ROTATE_CA_OPERATION: &str = "operations/rotate-ca";
+
 /// File name of the API socket in a node's state directory.
 pub const SOCKET: &str = "api.sock";
 

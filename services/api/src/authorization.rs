@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use ashlar_control::ids::DiskId;
 use ashlar_control::state::CredentialRole;
 use ashlar_control_server::clock::now_ms;
 use ashlar_control_server::pki::fingerprint;
@@ -127,28 +128,49 @@ async fn authorize_client(
     }
 }
 
-/// The only method allowed without a certificate: a joining node authenticates with a token.
-const JOIN_METHOD: &str = "/ashlar.v1.ClusterService/AddMember";
+/// The methods allowed without a certificate: a joining node authenticates with a token, and a restore has no key.
+const ANONYMOUS_METHODS: [&str; 2] =
+    ["/ashlar.v1.ClusterService/AddMember", "/ashlar.control.v1.MemberService/CheckLeader"];
 
-async fn authorize_member(mut request: Request, next: Next) -> Response {
-    let tls_info = request.extensions().get::<TlsConnectInfo<TcpConnectInfo>>();
-    if tls_info.and_then(TlsConnectInfo::peer_certs).is_none() {
-        if request.uri().path() != JOIN_METHOD {
-            let status = Reason::OtherCluster.status("this method requires a cluster member certificate");
-            return status.into_http::<Body>();
-        }
-        // An unauthenticated caller must not claim to be forwarding a request as a member.
-        request.headers_mut().remove(MEMBER_HEADER);
-    }
-    // The header is CLUSTER/MEMBER/DISK.
-    let claim = request.headers().get(MEMBER_HEADER).and_then(|value| value.to_str().ok());
-    if let Some(member) = claim.and_then(|claim| claim.split('/').nth(1)?.parse::<u64>().ok()) {
-        set_principal(&request, || format!("member:{member}"));
-    }
-    next.run(request).await
+/// Parses the member header, `CLUSTER/MEMBER/DISK`.
+fn claimed_member(request: &Request) -> Option<(u64, DiskId)> {
+    let mut parts = request.headers().get(MEMBER_HEADER)?.to_str().ok()?.split('/').skip(1);
+    Some((parts.next()?.parse().ok()?, DiskId(parts.next()?.parse().ok()?)))
 }
 
-/// Adds tracing and member authorization to `routes`. Certificates were verified during the TLS handshake.
-pub(crate) fn with_member_auth(routes: Routes) -> Routes {
-    Routes::from(routes.into_axum_router().layer(from_fn(trace)).layer(from_fn(authorize_member)))
+/// Checks the caller on every call, because it may have been removed since the handshake (CONTROL C28).
+fn authenticate_member(plane: &ControlPlane, request: &mut Request) -> Result<(), Status> {
+    let tls_info = request.extensions().get::<TlsConnectInfo<TcpConnectInfo>>();
+    let Some(chain) = tls_info.and_then(TlsConnectInfo::peer_certs) else {
+        // An unauthenticated caller must not claim to be forwarding a request as a member.
+        request.headers_mut().remove(MEMBER_HEADER);
+        return match ANONYMOUS_METHODS.contains(&request.uri().path()) {
+            true => Ok(()),
+            false => Err(Reason::OtherCluster.status("this method requires a cluster member certificate")),
+        };
+    };
+    let peer = plane.authenticate_peer(&chain)?;
+    if let Some((member, disk)) = claimed_member(request) {
+        plane.check_peer(&peer, disk)?;
+        set_principal(request, || format!("member:{member}"));
+    }
+    request.extensions_mut().insert(peer);
+    Ok(())
+}
+
+async fn authorize_member(
+    State(plane): State<Arc<ControlPlane>>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    match authenticate_member(&plane, &mut request) {
+        Ok(()) => next.run(request).await,
+        Err(status) => status.into_http::<Body>(),
+    }
+}
+
+/// Adds tracing and member authorization to `routes`.
+pub(crate) fn with_member_auth(routes: Routes, plane: Arc<ControlPlane>) -> Routes {
+    let router = routes.into_axum_router().layer(from_fn(trace));
+    Routes::from(router.layer(from_fn_with_state(plane, authorize_member)))
 }

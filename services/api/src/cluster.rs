@@ -8,13 +8,13 @@ use ashlar_control::backup::Backup;
 use ashlar_control::ids::{DiskId, MemberId, NodeId};
 use ashlar_control::membership::{self, JoinRequest, MembershipError, RemovalStep};
 use ashlar_control::raft::{MemberChange, MemberChangeError, RaftStatus};
-use ashlar_control::state::{CertificateAuthority, ControlMember};
+use ashlar_control::state::ControlMember;
 use ashlar_control::{ClusterView, Command, Entry, FeatureLevel};
 use ashlar_control_server::clock::now_ms;
 use ashlar_control_server::dialer::endpoint;
 use ashlar_control_server::leader::{LEADER_WAIT_MAX, Leader, no_leader, raft_error_status};
 use ashlar_control_server::metrics::tolerated_failures;
-use ashlar_control_server::pki::{self, fingerprint};
+use ashlar_control_server::pki::{PublicKey, fingerprint};
 use ashlar_control_server::plane::ControlPlaneError;
 use ashlar_control_server::raft_driver::{LocalMember, RaftError, RaftHandle};
 use ashlar_proto::BACKUP_BYTES_MAX;
@@ -28,12 +28,11 @@ use ashlar_proto::v1::{
     CreateJoinTokenResponse, FinalizeUpgradeRequest, FinalizeUpgradeResponse, GetClusterRequest,
     GetClusterResponse, GetHealthRequest, GetHealthResponse, JoinClusterRequest, JoinClusterResponse, Member,
     MemberRole, RecoverClusterRequest, RecoverClusterResponse, RemoveMemberRequest, RemoveMemberResponse,
-    RestoreClusterRequest, RestoreClusterResponse,
+    RestoreClusterRequest, RestoreClusterResponse, RotateCaRequest, RotateCaResponse,
 };
 use prost_types::Timestamp;
 use tokio::time::Instant;
 use tokio_stream::Stream;
-use tonic::transport::server::{TcpConnectInfo, TlsConnectInfo};
 use tonic::{Request, Response, Status, Streaming};
 use uuid::Uuid;
 
@@ -71,6 +70,15 @@ impl ClusterService for Api {
         self.check_caller(request.metadata()).await?;
         let level = self.plane.finalize_upgrade().await?;
         Ok(Response::new(FinalizeUpgradeResponse { feature_level: level.0 }))
+    }
+
+    async fn rotate_ca(
+        &self,
+        request: Request<RotateCaRequest>,
+    ) -> Result<Response<RotateCaResponse>, Status> {
+        self.check_caller(request.metadata()).await?;
+        let previous = self.plane.request_ca_rotation().await?;
+        Ok(Response::new(RotateCaResponse { previous_generation: previous.0 }))
     }
 
     async fn backup_cluster(
@@ -133,8 +141,7 @@ impl ClusterService for Api {
             let text = format!("ttl: must be between 1 and {TOKEN_TTL_S_MAX} s, got {seconds} s");
             return Err(Reason::InvalidField.status(text));
         }
-        let secret = pki::generate_join_secret(&self.plane.ensure_ca().await?);
-        let secret = secret.map_err(|error| Status::internal(error.to_string()))?;
+        let secret = self.plane.generate_join_secret().await?;
         let expires_at_ms = now_ms().saturating_add(seconds.unsigned_abs() * 1000);
         self.commit(Command::AddToken { hash: fingerprint(secret.as_bytes()), expires_at_ms }).await?;
         Ok(Response::new(CreateJoinTokenResponse {
@@ -150,7 +157,6 @@ impl ClusterService for Api {
         &self,
         request: Request<AddMemberRequest>,
     ) -> Result<Response<AddMemberResponse>, Status> {
-        let is_tls = request.extensions().get::<TlsConnectInfo<TcpConnectInfo>>().is_some();
         // The caller is authorized by its join secret, unless a member forwarded the request.
         let is_forwarded = self.plane.is_from_member(request.metadata()).await;
         let request = request.into_inner();
@@ -161,7 +167,7 @@ impl ClusterService for Api {
                 Reason::InvalidField.status(format!("address: {:?} is not HOST:PORT", request.address))
             );
         }
-        let disk = DiskId(disk);
+        let (disk, key) = (DiskId(disk), PublicKey::parse(&request.public_key));
         if !is_forwarded {
             let join = JoinRequest {
                 token_hash: fingerprint(request.secret.as_bytes()),
@@ -169,8 +175,12 @@ impl ClusterService for Api {
                 node: Uuid::parse_str(&request.node_uid).ok().map(NodeId),
                 name: request.node_name.clone(),
             };
-            let planned = self.plane.read(move |state| membership::plan_join(state, join, now_ms())).await?;
-            self.commit(planned.map_err(membership_status)?).await?;
+            let key = key.as_ref().map(PublicKey::fingerprint).unwrap_or_default();
+            let planned = self.plane.read(move |state| {
+                let command = membership::plan_join(state, join, now_ms())?;
+                membership::check_join_key(state, disk, &key).map(|()| command)
+            });
+            self.commit(planned.await?.map_err(membership_status)?).await?;
             self.plane.check_joining_node(request.feature_level).await?;
         }
         let response = self.plane.call_leader(is_forwarded, |leader| {
@@ -185,9 +195,8 @@ impl ClusterService for Api {
             })
         });
         let mut response = response.await?;
-        if is_tls && !is_forwarded {
-            let CertificateAuthority { certificate, key } = self.plane.ensure_ca().await?;
-            (response.ca_certificate, response.ca_key) = (certificate, key.0);
+        if !is_forwarded {
+            self.plane.enroll(disk, key.as_ref(), &mut response).await?;
         }
         Ok(Response::new(response))
     }
@@ -243,7 +252,7 @@ impl Api {
         let raft = self.plane.member()?;
         // A sole member elects itself within two seconds.
         raft.leader(Instant::now() + LEADER_WAIT_MAX).await.map_err(raft_error_status)?;
-        self.plane.ensure_ca().await?;
+        self.plane.wait_for_certificate().await?;
         raft.read_local(cluster_status).await.map_err(raft_error_status)
     }
 }
@@ -267,6 +276,7 @@ async fn add_learner(raft: &RaftHandle, member: ControlMember) -> Result<AddMemb
 fn membership_status(error: MembershipError) -> Status {
     let reason = match error {
         MembershipError::InvalidToken => Reason::BadToken,
+        MembershipError::Removed => Reason::MemberRemoved,
         MembershipError::NameTaken { .. } => Reason::NameTaken,
         MembershipError::HoldsReplicas { .. } | MembershipError::ServesVolume { .. } => Reason::NodeInUse,
         MembershipError::LastVoter => Reason::LastMember,
@@ -316,6 +326,7 @@ fn cluster_status(member: &LocalMember) -> Cluster {
         lag_entries: followers.get(id).map(|follower| follower.lag_entries),
         unreachable: followers.get(id).is_some_and(|follower| !follower.is_reachable),
         diverged: followers.get(id).is_some_and(|follower| follower.diverged),
+        ca_key_holder: state.ca().is_some_and(|(_, ca)| ca.key.is_some() || ca.holders.contains(&known.disk)),
         node: state.node_of_member(*id).map_or_else(String::new, |(_, node)| node.name.clone()),
     };
     Cluster {
@@ -332,6 +343,8 @@ fn cluster_status(member: &LocalMember) -> Cluster {
         feature_level: state.feature_level.0,
         max_feature_level: FeatureLevel::NEWEST.0,
         contacted_id: 0,
+        ca_certificate: state.ca_bundle(),
+        ca_generation: state.ca().map_or(0, |(newest, _)| newest.0),
     }
 }
 

@@ -91,14 +91,13 @@ impl CredentialService for Api {
         self.check_caller(request.metadata()).await?;
         let request = request.into_inner();
         let credential = parse_request(&request).map_err(|text| Reason::InvalidField.status(text))?;
-        let ca = self.plane.ensure_ca().await?;
+        self.plane.wait_for_certificate().await?;
         let (name, created) = (request.display_name.clone(), to_proto(&request.display_name, &credential));
         self.plane.submit(Command::AddCredential { name, credential }).await?;
-        let addresses = self
-            .plane
-            .read(|state| state.members.values().map(|member| member.address.clone()).collect())
-            .await?;
-        let ca_certificate = ca.certificate;
+        let read = self.plane.read(|state| {
+            (state.ca_bundle(), state.members.values().map(|member| member.address.clone()).collect())
+        });
+        let (ca_certificate, addresses) = read.await?;
         Ok(Response::new(CreateCredentialResponse { credential: Some(created), ca_certificate, addresses }))
     }
 

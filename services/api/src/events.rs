@@ -228,6 +228,8 @@ fn add_details(kind: &EventKind, proto: &mut Event) -> EventType {
             ClusterChange::RebalanceFinished => EventType::RebalanceFinished,
             ClusterChange::RebalancePaused => EventType::RebalancePaused,
             ClusterChange::RebalanceResumed => EventType::RebalanceResumed,
+            ClusterChange::CaRotationStarted => EventType::CaRotationStarted,
+            ClusterChange::CaRotationFinished => EventType::CaRotationFinished,
             ClusterChange::Upgraded => EventType::ClusterUpgraded,
         },
         EventKind::Overcommit { node, .. } => {

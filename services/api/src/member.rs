@@ -1,12 +1,14 @@
-//! `MemberService`: Raft messages, forwarded proposals and probes from other members.
+//! `MemberService`: Raft messages, forwarded proposals, probes and requests for certificates from other members.
 
 use ashlar_control::Entry;
 use ashlar_control_server::leader::raft_error_status;
+use ashlar_control_server::pki::{Peer, PeerError};
 use ashlar_control_server::wire;
 use ashlar_proto::control::v1::member_service_server::MemberService;
 use ashlar_proto::control::v1::{
-    DeliverRequest, DeliverResponse, ExchangeAddressesRequest, ExchangeAddressesResponse, ProbeRequest,
-    ProbeResponse, ProposeRequest, ProposeResponse,
+    CheckLeaderRequest, CheckLeaderResponse, DeliverRequest, DeliverResponse, ExchangeAddressesRequest,
+    ExchangeAddressesResponse, FetchCaKeysRequest, FetchCaKeysResponse, IssueCertificateRequest,
+    IssueCertificateResponse, ProbeRequest, ProbeResponse, ProposeRequest, ProposeResponse,
 };
 use ashlar_proto::reason::Reason;
 use tonic::{Request, Response, Status, Streaming};
@@ -24,13 +26,15 @@ impl MemberService for Api {
         &self,
         request: Request<Streaming<DeliverRequest>>,
     ) -> Result<Response<DeliverResponse>, Status> {
-        let (metadata, _, mut messages) = request.into_parts();
+        let (metadata, extensions, mut messages) = request.into_parts();
+        let peer = extensions.get::<Peer>().ok_or(PeerError::Untrusted)?;
         let mut is_checked = false;
         while let Some(message) = messages.message().await? {
             let Some(envelope) = wire::decode(message) else {
                 return Err(Reason::InvalidField.status("Raft message has a missing or malformed field"));
             };
             let raft = self.plane.member()?;
+            self.plane.check_peer(peer, envelope.disk)?;
             if !std::mem::replace(&mut is_checked, true) {
                 let (from, cluster, incarnation) = (envelope.from, envelope.cluster, envelope.incarnation);
                 let is_removed = raft.read_local(move |member| {
@@ -65,6 +69,32 @@ impl MemberService for Api {
     ) -> Result<Response<ExchangeAddressesResponse>, Status> {
         self.check_caller(request.metadata()).await?;
         self.plane.exchange_addresses(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn issue_certificate(
+        &self,
+        request: Request<IssueCertificateRequest>,
+    ) -> Result<Response<IssueCertificateResponse>, Status> {
+        self.check_caller(request.metadata()).await?;
+        let certificate_chain = self.plane.issue_certificate(request.into_inner()).await?;
+        Ok(Response::new(IssueCertificateResponse { certificate_chain }))
+    }
+
+    async fn fetch_ca_keys(
+        &self,
+        request: Request<FetchCaKeysRequest>,
+    ) -> Result<Response<FetchCaKeysResponse>, Status> {
+        let peer = request.extensions().get::<Peer>().ok_or(PeerError::Untrusted)?;
+        Ok(Response::new(FetchCaKeysResponse { keys: self.plane.release_ca_keys(peer).await? }))
+    }
+
+    async fn check_leader(
+        &self,
+        _: Request<CheckLeaderRequest>,
+    ) -> Result<Response<CheckLeaderResponse>, Status> {
+        let leader =
+            self.plane.member()?.leader(tokio::time::Instant::now()).await.map_err(raft_error_status)?;
+        Ok(Response::new(CheckLeaderResponse { has_leader: leader.is_some() }))
     }
 
     async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ProposeResponse>, Status> {

@@ -1,4 +1,5 @@
-//! `OperationService`: long-running operations, namely node and device drains, resyncs, rebuilds and rebalancing.
+//! `OperationService`: long-running operations, namely node and device drains, resyncs, rebuilds, rebalancing and CA
+//! rotation.
 
 use std::time::Duration;
 
@@ -124,6 +125,7 @@ impl Api {
             .query(|view| [rebalance::operation(view, &resyncs), rebalance::primary_operation(view)])
             .await?;
         all.extend(rebalance.into_iter().flatten());
+        all.extend(self.plane.ca_rotation_operation().await?);
         all.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(all)
     }

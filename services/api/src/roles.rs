@@ -13,7 +13,7 @@ const PACKAGE: &str = "/ashlar.v1.";
 pub const METHODS: &[(&str, &[CredentialRole])] = &[
     // Authorized by a join token instead.
     ("ClusterService/AddMember", &[]),
-    // Backups contain the CA key.
+    // Below feature level 5, backups contain the CA key.
     ("ClusterService/BackupCluster", &[Admin]),
     ("ClusterService/CheckMembers", &[Admin, Viewer]),
     ("ClusterService/CreateJoinToken", &[Admin]),
@@ -21,6 +21,7 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("ClusterService/GetCluster", &[Admin, Viewer]),
     ("ClusterService/GetHealth", &[Admin, Viewer]),
     ("ClusterService/RemoveMember", &[Admin]),
+    ("ClusterService/RotateCa", &[Admin]),
     ("CredentialService/CreateCredential", &[Admin]),
     ("CredentialService/DeleteCredential", &[Admin]),
     ("CredentialService/ListCredentials", &[Admin, Viewer]),

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | Unix socket | local administrators | file permissions |
 //! | cluster port, client ALPN | remote clients | a credential's role |
-//! | cluster port, member ALPN | other members | a certificate from the cluster CA |
+//! | cluster port, member ALPN | other members | a registered key or a certificate from the cluster CA |
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -118,11 +118,11 @@ fn forwardable_routes(api: &Api) -> Routes {
 }
 
 fn member_routes(api: &Api) -> Routes {
-    let api = Api { origin: RequestOrigin::Network, ..api.clone() };
+    let (plane, api) = (Arc::clone(&api.plane), Api { origin: RequestOrigin::Network, ..api.clone() });
     let routes = forwardable_routes(&api)
         .add_service(ReplicaServiceServer::new(api.clone()))
         .add_service(MemberServiceServer::new(api).max_decoding_message_size(MEMBER_MESSAGE_BYTES_MAX));
-    with_member_auth(routes)
+    with_member_auth(routes, plane)
 }
 
 fn management_routes(api: &Api, metrics: RequestMetrics) -> Routes {

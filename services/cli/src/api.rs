@@ -70,7 +70,7 @@ impl ApiArgs {
 impl EndpointArgs {
     /// Returns the path of the socket or credential file. Flags take precedence over environment variables, which take
     /// precedence over the current context.
-    fn resolve(&self) -> Outcome<PathBuf> {
+    pub(crate) fn resolve(&self) -> Outcome<PathBuf> {
         let env_var = |name| env::var_os(name).filter(|value| !value.is_empty());
         let context_path = |name: &str| {
             let contexts = Contexts::for_current_user().ok_or_else(|| {

@@ -3,17 +3,21 @@
 use std::fs;
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ashlar_proto::credential::Credential as CredentialFile;
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::credential_service_client::CredentialServiceClient;
 use ashlar_proto::v1::{
-    CreateCredentialRequest, Credential, CredentialRole, DeleteCredentialRequest, ListCredentialsRequest,
+    Cluster, CreateCredentialRequest, Credential, CredentialRole, DeleteCredentialRequest, GetClusterRequest,
+    ListCredentialsRequest,
 };
 use clap::{Args, Subcommand, ValueEnum};
 use rcgen::{CertificateParams, DnType, KeyPair};
 use serde_json::json;
+use tempfile::NamedTempFile;
 
 use crate::api::ApiArgs;
 use crate::exit::{Exit, Failure, Outcome};
@@ -28,6 +32,8 @@ pub(crate) enum CredentialCommand {
     List(ListArgs),
     /// Create a credential and write it to a file for use with `--api`
     Create(CreateArgs),
+    /// Update the CA certificate and the member addresses in a credential file or context
+    Refresh(RefreshArgs),
     /// Delete a credential, revoking its access
     Delete(DeleteArgs),
 }
@@ -62,6 +68,15 @@ pub(crate) struct CreateArgs {
     node: ApiArgs,
 }
 
+/// Options of `ashlar credential refresh`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct RefreshArgs {
+    /// Credential file to update. Defaults to the one that this command connects with
+    file: Option<PathBuf>,
+    #[command(flatten)]
+    node: ApiArgs,
+}
+
 /// Options of `ashlar credential delete`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DeleteArgs {
@@ -76,6 +91,7 @@ pub(crate) fn run(command: &CredentialCommand, format: Format) -> Outcome {
     match command {
         CredentialCommand::List(args) => args.watch.show(|| list(&args.node, format)),
         CredentialCommand::Create(args) => create(args),
+        CredentialCommand::Refresh(args) => refresh(args),
         CredentialCommand::Delete(args) => delete(args),
     }
 }
@@ -179,6 +195,42 @@ pub(crate) fn register(
         key: key.serialize_pem(),
     };
     Ok((response.credential.unwrap_or_default(), contents))
+}
+
+/// Returns `file` with the cluster's current CA certificates and member addresses.
+pub(crate) fn refreshed(file: CredentialFile, cluster: &Cluster) -> CredentialFile {
+    let addresses = cluster.members.iter().map(|member| member.address.clone()).collect();
+    // Version 0.3 does not report its CA.
+    let reported = Some(cluster.ca_certificate.clone()).filter(|certificates| !certificates.is_empty());
+    CredentialFile { addresses, ca_certificate: reported.unwrap_or(file.ca_certificate), ..file }
+}
+
+fn refresh(args: &RefreshArgs) -> Outcome {
+    let path = args.file.clone().map_or_else(|| args.node.endpoint.resolve(), Ok)?;
+    let action = format!("refreshing {}", path.display());
+    let file_error = |error: std::io::Error| Failure::file(&action, &error);
+    // Follow a symbolic link instead of replacing it.
+    let path = fs::canonicalize(&path).map_err(file_error)?;
+    let file =
+        fs::read(&path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).ok_or_else(|| {
+            Failure::new(Exit::Precondition, &action, "it is not a readable credential file")
+                .hint("name the file that `ashlar credential create` wrote")
+        })?;
+    let get_cluster =
+        async |channel| ClusterServiceClient::new(channel).get_cluster(GetClusterRequest {}).await;
+    let cluster = args.node.call(&action, get_cluster)?.into_inner().cluster.unwrap_or_default();
+    let mut new = NamedTempFile::new_in(path.parent().unwrap_or(Path::new("."))).map_err(file_error)?;
+    let written = serde_json::to_writer_pretty(&mut new, &refreshed(file, &cluster));
+    written.map_err(Into::into).and_then(|()| new.as_file().sync_all()).map_err(file_error)?;
+    // Keep the file if the cluster does not know the credential, which may belong to another one.
+    args.node.with_path(new.path().to_owned()).call(&action, async |channel| {
+        match get_cluster(channel).await {
+            Err(status) if Reason::from_status(&status) != Some(Reason::NotAllowed) => Err(status),
+            _ => Ok(()),
+        }
+    })?;
+    new.persist(&path).map_err(|failure| file_error(failure.error))?;
+    output::print_success(&format!("credential file {} refreshed", path.display()))
 }
 
 /// Deletes a credential.

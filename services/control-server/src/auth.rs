@@ -1,25 +1,20 @@
 //! TLS authentication of incoming connections.
 //!
-//! Members present certificates signed by the cluster CA. API clients present self-signed certificates that are
-//! registered by fingerprint, so deleting a credential revokes it immediately on every member.
+//! Members are authenticated by the [PKI](crate::pki). API clients present self-signed certificates that are registered
+//! by fingerprint, so deleting a credential revokes it immediately on every member.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_control::Command;
-use ashlar_control::apply::Rejection;
-use ashlar_control::state::CertificateAuthority;
 use tokio::io::AsyncBufReadExt as _;
 use tokio::sync::mpsc;
 use tokio_rustls::server::TlsStream;
-use tonic::Status;
 
 use crate::connection_limits::ConnectionClass;
 use crate::data_links::{self, Link, SecretLog};
-use crate::leader::raft_error_status;
 use crate::listener::Connection;
-use crate::pki::{ALPN_LINK, ALPN_LINK_LEGACY, ALPN_MEMBER, generate_ca};
+use crate::pki::{ALPN_LINK, ALPN_LINK_LEGACY, ALPN_MEMBER, Closing};
 use crate::plane::ControlPlane;
 
 /// Timeout for each step of the connection handshake.
@@ -57,20 +52,20 @@ pub async fn accept_tls(
                 Ok(Err(error)) => return tracing::debug!(%error, "TLS handshake failed"),
                 Err(_) => return,
             };
-            let (_, session) = stream.get_ref();
+            let (connection, session) = stream.get_ref();
             let is_data_link = matches!(session.alpn_protocol(), Some(ALPN_LINK | ALPN_LINK_LEGACY));
             let is_member = is_data_link || session.alpn_protocol() == Some(ALPN_MEMBER);
-            let presented = session.peer_certificates().map(|presented| plane.pki.is_member(presented));
-            // Joining nodes may omit the certificate; data links may not.
-            if is_member && !presented.unwrap_or(!is_data_link) {
-                return tracing::debug!("rejected peer connection: no certificate from this cluster's CA");
-            }
-            let class = match presented {
-                Some(true) if is_data_link => ConnectionClass::DataLink,
-                Some(true) if is_member => ConnectionClass::Member,
-                _ => ConnectionClass::Client,
+            let closing = if is_data_link { Closing::Immediate } else { Closing::AfterResponses };
+            let admitted =
+                is_member.then(|| plane.pki.admit(session.peer_certificates(), connection, closing));
+            let (class, guard) = match admitted {
+                Some(Ok(guard)) if is_data_link => (ConnectionClass::DataLink, Some(guard)),
+                Some(Ok(guard)) => (ConnectionClass::Member, Some(guard)),
+                Some(Err(error)) if is_data_link => return tracing::debug!(%error, "rejected data link"),
+                // Each call is authorized by itself. That lets a node join, and tells a removed one why it is refused.
+                Some(Err(_)) | None => (ConnectionClass::Client, None),
             };
-            if stream.get_mut().0.classify(class).is_err() {
+            if stream.get_mut().0.classify(class, guard).is_err() {
                 return;
             }
             // Drop connections that send nothing, so that they do not hold a slot.
@@ -88,26 +83,5 @@ pub async fn accept_tls(
                 drop(if is_member { routes.members } else { routes.clients }.send(Ok(stream)).await);
             }
         });
-    }
-}
-
-impl ControlPlane {
-    /// Returns the cluster CA, creating it on first use.
-    pub async fn ensure_ca(&self) -> Result<CertificateAuthority, Status> {
-        let raft = self.member()?;
-        let known = raft.read_local(|member| (member.identity().cluster, member.state().ca().cloned()));
-        let (cluster, mut ca) = known.await.map_err(raft_error_status)?;
-        if ca.is_none() {
-            let new = generate_ca(cluster).map_err(|error| Status::internal(error.to_string()))?;
-            match self.propose(Command::SetCa { ca: new }).await? {
-                // Another member may have created the CA first.
-                Ok(_) | Err(Rejection::AlreadyExists(_)) => {}
-                Err(rejection) => return Err(Status::internal(rejection.to_string())),
-            }
-            ca = self.read(|state| state.ca().cloned()).await?;
-        }
-        let ca = ca.ok_or_else(|| Status::internal("cluster CA is missing from the state"))?;
-        self.pki.set_ca(cluster, &ca);
-        Ok(ca)
     }
 }

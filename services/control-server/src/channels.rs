@@ -22,6 +22,11 @@ impl ChannelCache {
         Self { dialer, channels: Mutex::default() }
     }
 
+    /// Forgets all channels. An open one stays authenticated with the key that it was opened with.
+    pub(crate) fn clear(&self) {
+        self.channels.lock().clear();
+    }
+
     /// Returns the channel for `address`. It connects on first use and reconnects after a failure.
     pub(crate) fn get(&self, address: &str) -> Result<Channel, Error> {
         let mut channels = self.channels.lock();

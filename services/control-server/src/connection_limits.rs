@@ -1,8 +1,8 @@
 //! Limits on incoming connections to the cluster port.
 //!
 //! Each class of connection has its own budget, so neither replication nor API clients can use up the connections that
-//! Raft needs. A connection counts as a handshake until its class is known, which takes a bounded time. Together with
-//! the outgoing connections of the largest cluster, the budgets fit in the recommended 65,536 file descriptors.
+//! Raft needs. A connection counts as a handshake until its class is known, which takes a bounded time. A connection
+//! between nodes uses two file descriptors, because the PKI keeps one with which to close it.
 
 use std::collections::HashMap;
 use std::io;
@@ -12,6 +12,8 @@ use std::sync::Arc;
 use ashlar_control::state::NODES_MAX;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+
+use crate::pki::PeerGuard;
 
 /// Maximum number of connections per class and source address, so that one client cannot exhaust a class.
 pub(crate) const CONNECTIONS_PER_ADDRESS: usize = 1024;
@@ -79,7 +81,7 @@ impl ConnectionLimits {
         }
         open.total += 1;
         open.by_address.insert(from, from_address + 1);
-        Ok(ConnectionSlot { limits: Arc::clone(self), class, from })
+        Ok(ConnectionSlot { limits: Arc::clone(self), class, from, guard: None })
     }
 }
 
@@ -89,6 +91,8 @@ pub struct ConnectionSlot {
     limits: Arc<ConnectionLimits>,
     class: ConnectionClass,
     from: IpAddr,
+    /// Set if the peer is a member.
+    pub(crate) guard: Option<PeerGuard>,
 }
 
 impl ConnectionSlot {

@@ -25,7 +25,7 @@ use zeroize::Zeroizing;
 use crate::auth::HANDSHAKE_MAX;
 use crate::connection_limits::{ConnectionClass, ConnectionSlot};
 use crate::listener::Connection;
-use crate::pki::ALPN_LINK_LEGACY;
+use crate::pki::{ALPN_LINK_LEGACY, Closing, PeerGuard};
 use crate::plane::ControlPlane;
 
 /// The encryption policy for replication traffic.
@@ -164,7 +164,7 @@ fn detach(stream: tokio::net::TcpStream) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Opens an authenticated connection to another member.
+/// Opens an authenticated connection to another member. While the guard is held, removing that member closes it.
 ///
 /// # Errors
 /// Fails if the peer is unreachable, or with `InvalidData` if the TLS handshake fails.
@@ -172,21 +172,22 @@ pub async fn connect(
     plane: &ControlPlane,
     address: SocketAddr,
     connection_key: u16,
-) -> io::Result<(TcpStream, LinkEncryption)> {
+) -> io::Result<(TcpStream, LinkEncryption, PeerGuard)> {
     let connecting = async {
-        let unknown =
-            || io::Error::new(ErrorKind::NotConnected, "this node does not have the cluster CA yet");
+        let unknown = || io::Error::new(ErrorKind::NotConnected, "this node has no certificate yet");
         let config = plane.pki.link().ok_or_else(unknown)?;
         let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
         let stream = tokio::net::TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
         let (connector, secrets) = SecretLog::connector(&config);
         let mut stream = connector.connect(name, stream).await?;
+        let (socket, session) = stream.get_ref();
+        let guard = plane.pki.admit(session.peer_certificates(), socket, Closing::Immediate)?;
         stream.write_all(&preamble(connection_key)).await?;
         stream.flush().await?;
         stream.read_exact(&mut [0]).await?;
         let (stream, session) = stream.into_inner();
-        Ok((detach(stream)?, secrets.extract(session.into()).map_err(io::Error::other)?))
+        Ok((detach(stream)?, secrets.extract(session.into()).map_err(io::Error::other)?, guard))
     };
     tokio::time::timeout(HANDSHAKE_MAX, connecting).await.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
 }

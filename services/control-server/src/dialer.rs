@@ -17,18 +17,21 @@ use tokio_rustls::rustls::{ClientConfig, Error as TlsError};
 use tonic::codegen::{Service, http::Uri};
 use tonic::transport::{Channel, Endpoint, Error};
 
-use crate::pki::{self, Pki};
+use crate::listener::Connection;
+use crate::pki::{self, Closing, PeerGuard, Pki};
 
 /// Timeout for connecting and for HTTP/2 keepalive pings.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Supplies the node's current TLS client configuration.
-type TlsConfigSource = Arc<dyn Fn() -> Option<Arc<ClientConfig>> + Send + Sync>;
+type Stream = TokioIo<TlsStream<Connection<Option<PeerGuard>>>>;
 
-/// A tonic connector that authenticates peers against the cluster CA.
+/// A tonic connector that authenticates its peers as members.
 #[derive(Clone)]
-pub(crate) struct Dialer {
-    tls_config: TlsConfigSource,
+pub(crate) enum Dialer {
+    /// Presents this node's current certificate.
+    Member(Arc<Pki>),
+    /// Presents no certificate.
+    Anonymous(Arc<ClientConfig>),
 }
 
 impl fmt::Debug for Dialer {
@@ -55,9 +58,7 @@ pub async fn connect_to_join(
     address: &str,
     ca_fingerprint: &str,
 ) -> Result<Channel, Box<dyn std::error::Error>> {
-    let config = Arc::new(pki::join_config(ca_fingerprint)?);
-    let dialer = Dialer { tls_config: Arc::new(move || Some(Arc::clone(&config))) };
-    Ok(dialer.connect(address).await?)
+    Ok(Dialer::Anonymous(Arc::new(pki::join_config(ca_fingerprint)?)).connect(address).await?)
 }
 
 /// Returns whether the node at `address` presents a certificate, which it does only while it belongs to a cluster.
@@ -74,11 +75,6 @@ pub(crate) async fn presents_certificate(address: &str) -> bool {
 }
 
 impl Dialer {
-    /// Creates a dialer that presents this node's certificate.
-    pub(crate) fn member(pki: Arc<Pki>) -> Self {
-        Self { tls_config: Arc::new(move || pki.client()) }
-    }
-
     /// Returns a channel that connects on first use and reconnects after a failure.
     pub(crate) fn connect_lazy(&self, address: &str) -> Result<Channel, Error> {
         Ok(endpoint(address)?.connect_with_connector_lazy(self.clone()))
@@ -89,21 +85,30 @@ impl Dialer {
         endpoint(address)?.connect_with_connector(self.clone()).await
     }
 
-    async fn dial(self, address: String) -> io::Result<TokioIo<TlsStream<TcpStream>>> {
-        let config = (self.tls_config)()
-            .ok_or_else(|| io::Error::other("this node does not have the cluster CA yet"))?;
+    async fn dial(self, address: String) -> io::Result<Stream> {
+        let config = match &self {
+            Self::Member(pki) => {
+                pki.client().ok_or_else(|| io::Error::other("this node has no certificate yet"))?
+            }
+            Self::Anonymous(config) => Arc::clone(config),
+        };
         let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
         let stream = TcpStream::connect(&address).await?;
         stream.set_nodelay(true)?;
-        let handshake = TlsConnector::from(config).connect(name, stream).await;
-        handshake
-            .map(TokioIo::new)
-            .map_err(|error| io::Error::other(format!("TLS handshake failed: {error}")))
+        let handshake = TlsConnector::from(config).connect(name, Connection { stream, slot: None }).await;
+        let mut stream =
+            handshake.map_err(|error| io::Error::other(format!("TLS handshake failed: {error}")))?;
+        if let Self::Member(pki) = self {
+            let (connection, session) = stream.get_mut();
+            connection.slot =
+                Some(pki.admit(session.peer_certificates(), &connection.stream, Closing::Immediate)?);
+        }
+        Ok(TokioIo::new(stream))
     }
 }
 
 impl Service<Uri> for Dialer {
-    type Response = TokioIo<TlsStream<TcpStream>>;
+    type Response = Stream;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
 

@@ -17,7 +17,7 @@
 //! | `nodes`, `probe` | status of nodes and members |
 //! | `health` | observations for the health model |
 //! | `upgrade` | feature level checks and upgrade finalization |
-//! | `pki` | cluster CA and node certificates |
+//! | [`pki`] | keys, certificates and CA rotation |
 //! | [`auth`] | TLS authentication |
 //! | [`listener`] | connection limits and protocol detection |
 //! | [`connection_limits`] | separate connection budgets for Raft, replication and clients |

@@ -1,6 +1,7 @@
 //! Accepts connections on the cluster port, enforces connection limits, and routes each by its first bytes.
 
 use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -13,6 +14,7 @@ use tonic::transport::server::{Connected, TcpConnectInfo};
 
 use crate::connection_limits::{ConnectionClass, ConnectionLimits, ConnectionSlot};
 use crate::data_links::{self, Link, LinkSecurity, PREAMBLE_BYTES};
+use crate::pki::PeerGuard;
 
 /// Maximum time for a client to send the bytes that identify its protocol.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -23,17 +25,23 @@ const TLS_PREFIX: &[u8] = &[0x16, 0x03];
 /// Delay after a failed accept, and between peeks at an incomplete preamble.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// An accepted connection that holds a listener slot.
+/// A connection, and what must be held until it closes: by default, the listener slot of an accepted one.
 #[derive(Debug)]
-pub struct Connection {
-    stream: TcpStream,
-    slot: ConnectionSlot,
+pub struct Connection<Slot = ConnectionSlot> {
+    pub(crate) stream: TcpStream,
+    pub(crate) slot: Slot,
+}
+
+impl AsFd for Connection {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.stream.as_fd()
+    }
 }
 
 impl Connection {
-    /// See [`ConnectionSlot::classify`].
-    pub(crate) fn classify(&mut self, class: ConnectionClass) -> io::Result<()> {
-        self.slot.classify(class)
+    /// See [`ConnectionSlot::classify`]. The slot keeps `guard`.
+    pub(crate) fn classify(&mut self, class: ConnectionClass, guard: Option<PeerGuard>) -> io::Result<()> {
+        self.slot.classify(class).map(|()| self.slot.guard = guard)
     }
 
     /// Splits the connection into its socket and slot.
@@ -118,7 +126,7 @@ async fn detect_protocol(stream: &TcpStream) -> Option<Protocol> {
     }
 }
 
-impl AsyncRead for Connection {
+impl<Slot: Unpin> AsyncRead for Connection<Slot> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -128,7 +136,7 @@ impl AsyncRead for Connection {
     }
 }
 
-impl AsyncWrite for Connection {
+impl<Slot: Unpin> AsyncWrite for Connection<Slot> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -198,7 +206,8 @@ mod tests {
         let member = connect(TLS_PREFIX).await;
         tokio::select! {
             connection = handshakes.recv() => {
-                connection.expect("accept connection").classify(ConnectionClass::Member).expect("admit member");
+                let mut connection = connection.expect("accept connection");
+                connection.classify(ConnectionClass::Member, None).expect("admit member");
             }
             _ = member.peek(&mut byte) => panic!("member connection was closed"),
         }

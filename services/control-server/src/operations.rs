@@ -1,8 +1,9 @@
-//! Long-running drain operations. They are derived from the cluster state, so there is no separate record to keep
-//! consistent (CONTROL C10, C14).
+//! Drains and CA rotations as long-running operations. They are derived from the cluster state, so there is no separate
+//! record to keep consistent (CONTROL C10, C14).
 
 use ashlar_control::ClusterView;
 use ashlar_control::ids::DeviceId;
+use ashlar_control::pki::PkiView;
 use ashlar_control::reconcile::copy_estimate::{self, CopyProgress, Resyncs};
 use ashlar_control::reconcile::drain::{self, DrainSet};
 use ashlar_control::state::{Device, State};
@@ -10,7 +11,9 @@ use ashlar_proto::v1::{Drain, Operation, OperationType};
 use tonic::Status;
 
 use crate::clock::now_ms;
+use crate::leader::raft_error_status;
 use crate::nodes::drain_progress;
+use crate::pki::state_and_voters;
 use crate::plane::ControlPlane;
 use crate::shard_moves;
 
@@ -31,6 +34,29 @@ impl ControlPlane {
     /// Fails if there is no quorum.
     pub async fn drain_operations(&self, resyncs: &Resyncs) -> Result<Vec<Operation>, Status> {
         self.query(|view| drain_operations(view, resyncs)).await
+    }
+
+    /// Returns the CA rotation that is due or in progress.
+    ///
+    /// # Errors
+    /// Fails if there is no quorum.
+    pub async fn ca_rotation_operation(&self) -> Result<Option<Operation>, Status> {
+        let (state, voters) = self.member()?.read(state_and_voters).await.map_err(raft_error_status)?;
+        let view = PkiView { state: &state, voters: &voters };
+        let (message, blocker) = match view.rotation_cause() {
+            Some(cause) => (format!("creating a new CA because {cause}"), None),
+            None if view.is_reissuing() => {
+                ("reissuing node certificates from the new CA".to_owned(), view.blocker())
+            }
+            None => return Ok(None),
+        };
+        Ok(Some(Operation {
+            name: ashlar_proto::ROTATE_CA_OPERATION.to_owned(),
+            r#type: OperationType::RotateCa.into(),
+            message,
+            blocked_reason: blocker.map(|blocker| blocker.explain(&state).0).unwrap_or_default(),
+            ..Operation::default()
+        }))
     }
 }
 

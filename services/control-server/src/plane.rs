@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::mem::take;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -11,7 +10,7 @@ use ashlar_control::FeatureLevel;
 use ashlar_control::ids::{DiskId, MemberId};
 use ashlar_control::raft::{FatalError, Identity, Member, Storage, StorageFailure, bootstrap};
 use ashlar_control::reconcile::Reconcilers;
-use ashlar_control::state::{CertificateAuthority, ControlMember, Secret};
+use ashlar_control::state::{CaGeneration, CertificateAuthority, ControlMember, Secret};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::root_cause;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -24,7 +23,7 @@ use crate::channels::ChannelCache;
 use crate::dialer::{Dialer, connect_to_join};
 use crate::member_record::{ClusterMembership, MemberRecord, RecordError};
 use crate::metrics::{RaftCounters, TimedStorage};
-use crate::pki::Pki;
+use crate::pki::{Keyring, Pki, PkiError, PublicKey};
 use crate::raft_driver::{ExitReason, LocalMember, RaftHandle, rollback_error};
 use crate::recovery::OpenStorage;
 use crate::rollback_guard::RollbackGuard;
@@ -77,6 +76,9 @@ pub enum ControlPlaneError {
     /// The member record cannot be read or written.
     #[error(transparent)]
     Record(#[from] RecordError),
+    /// The keyring cannot be read, written or used.
+    #[error(transparent)]
+    Pki(#[from] PkiError),
     /// The databases cannot be opened or accessed.
     #[error(transparent)]
     Storage(#[from] StorageFailure),
@@ -186,8 +188,8 @@ impl ControlPlane {
     /// Starts the node's member if the node belongs to a cluster. A failure is logged but not fatal, because I/O does
     /// not depend on the control plane (design D6).
     pub async fn start(settings: Settings) -> Arc<Self> {
-        let pki = Arc::new(Pki::load(&settings.directory));
-        let dialer = Dialer::member(Arc::clone(&pki));
+        let pki = Arc::new(Pki::new(&settings.directory));
+        let dialer = Dialer::Member(Arc::clone(&pki));
         let plane = Arc::new(Self {
             settings,
             counters: Arc::default(),
@@ -402,7 +404,11 @@ impl ControlPlane {
         let fingerprint = pki::ca_fingerprint_in(secret).ok_or(ControlPlaneError::OldToken)?;
         let channel =
             connect_to_join(address, fingerprint).await.map_err(|error| unreachable(root_cause(&*error)))?;
+        // Until the node has left its current cluster, the control directory belongs to that one.
+        let key_file = self.settings.directory.with_extension("key");
+        let node_key = pki::join_key(&key_file, record.disk)?;
         let request = AddMemberRequest {
+            public_key: PublicKey::of(&node_key)?.to_bytes(),
             secret: secret.to_owned(),
             disk: record.disk.to_string(),
             address: self.settings.address.clone(),
@@ -411,26 +417,31 @@ impl ControlPlane {
             feature_level: FeatureLevel::NEWEST.0,
         };
         let response = ClusterServiceClient::new(channel).add_member(request).await;
-        let response = response.map_err(|status| match Reason::from_status(&status) {
+        let reason = response.as_ref().err().and_then(Reason::from_status);
+        if reason == Some(Reason::MemberRemoved) && previous_disk.is_none() {
+            // The disk ID is revoked, so the next attempt needs another.
+            MemberRecord::new().save(&self.settings.directory)?;
+        }
+        let response = response.map_err(|status| match reason {
             // The peer does not speak the member protocol.
             None => {
                 unreachable(format!("{}; check that this is a node's [cluster] address", status.message()))
             }
             Some(_) => ControlPlaneError::Rejected { address: address.to_owned(), status: Box::new(status) },
         })?;
-        let mut response = response.into_inner();
-        let (certificate, key) = (take(&mut response.ca_certificate), Secret(take(&mut response.ca_key)));
-        let membership = parse_membership(record.disk, response)
+        let response = response.into_inner();
+        let membership = parse_membership(record.disk, &response)
             .ok_or_else(|| ControlPlaneError::InvalidResponse(address.to_owned()))?;
-        let Identity { id, cluster, .. } = membership.identity;
+        let Identity { id, cluster, disk, .. } = membership.identity;
+        let keyring = enroll(Keyring::new(cluster, disk, node_key), response)?;
         if previous_disk.is_some() {
             self.archive_membership().await?;
+            record.save(&self.settings.directory)?;
         }
-        if !certificate.is_empty() {
-            self.pki.set_ca(cluster, &CertificateAuthority { certificate, key });
-        }
+        keyring.save(&self.settings.directory)?;
         record.membership = Some(membership);
         record.save(&self.settings.directory)?;
+        std::fs::remove_file(key_file)?;
         self.start_member(record).await?;
         Ok(id)
     }
@@ -443,8 +454,12 @@ impl ControlPlane {
         let (settings, counters) = (self.settings.clone(), Arc::clone(&self.counters));
         let seed_peers =
             record.membership.iter().flat_map(|membership| membership.seed_peers.clone()).collect();
-        let opened = tokio::task::spawn_blocking(move || open_member(&settings, counters, record)).await;
+        let pki = Arc::clone(&self.pki);
+        let opened =
+            tokio::task::spawn_blocking(move || open_member(&settings, &pki, counters, record)).await;
         let member = opened.map_err(std::io::Error::other)??;
+        // A node that has rejoined has a new key.
+        self.channels.clear();
         let identity = member.identity();
         let Identity { cluster, id, disk, .. } = identity;
         let rollback_guard = RollbackGuard::new(&self.settings.directory, disk);
@@ -480,7 +495,7 @@ impl ControlPlane {
         *lifecycle = Lifecycle::Running(raft, identity);
         tokio::spawn(address::run(Arc::downgrade(self), running.clone(), identity));
         tokio::spawn(peer_discovery::run(Arc::downgrade(self), running.clone()));
-        tokio::spawn(pki::initialize(Arc::downgrade(self)));
+        pki::maintenance::spawn(&Arc::downgrade(self), &running, identity);
         tokio::spawn(clock::run(Arc::downgrade(self), running, identity));
         tracing::info!(%cluster, member = %id, "control plane member started");
         Ok(())
@@ -519,14 +534,16 @@ async fn restart_member(plane: Weak<ControlPlane>, failure: Arc<str>) {
     }
 }
 
-/// Opens the databases and starts a Raft member from them.
+/// Opens the keyring and the databases, and starts a Raft member from them.
 fn open_member(
     settings: &Settings,
+    pki: &Pki,
     counters: Arc<RaftCounters>,
     mut record: MemberRecord,
 ) -> Result<LocalMember, ControlPlaneError> {
     let Some(membership) = record.membership.as_mut() else { return Err(FatalError::Halted.into()) };
     let (identity, address) = (membership.identity, settings.address.clone());
+    pki.open(identity)?;
     let mut disk: DynStorage =
         Box::new(TimedStorage { disk: (settings.open)(&settings.directory)?, counters });
     if membership.is_initialized {
@@ -549,16 +566,29 @@ fn open_member(
     Ok(member)
 }
 
+/// Adds the certificate from a join response to a keyring.
+fn enroll(mut keyring: Keyring, response: AddMemberResponse) -> Result<Keyring, PkiError> {
+    let AddMemberResponse { ca_certificate: certificate, ca_key, certificate_chain, ca_generation, .. } =
+        response;
+    if ca_key.is_empty() {
+        keyring.enroll(&certificate, CaGeneration(ca_generation), certificate_chain);
+    } else {
+        let ca = CertificateAuthority { certificate, key: Some(Secret(ca_key)), ..Default::default() };
+        keyring.use_shared_ca(&ca)?;
+    }
+    Ok(keyring)
+}
+
 /// Parses the membership from a join response.
-fn parse_membership(disk: DiskId, response: AddMemberResponse) -> Option<ClusterMembership> {
+fn parse_membership(disk: DiskId, response: &AddMemberResponse) -> Option<ClusterMembership> {
     let AddMemberResponse { cluster, incarnation, member_id, members, .. } = response;
     let identity = Identity {
-        cluster: Uuid::parse_str(&cluster).ok()?,
-        incarnation,
-        id: Some(MemberId(member_id)).filter(|id| id.0 > 0)?,
+        cluster: Uuid::parse_str(cluster).ok()?,
+        incarnation: *incarnation,
+        id: Some(MemberId(*member_id)).filter(|id| id.0 > 0)?,
         disk,
     };
-    let others = members.into_iter().map(|member| (MemberId(member.id), member.address));
+    let others = members.iter().map(|member| (MemberId(member.id), member.address.clone()));
     let others = others.filter(|(id, _)| *id != identity.id).collect();
     Some(ClusterMembership { identity, is_first_member: false, is_initialized: false, seed_peers: others })
 }

@@ -19,7 +19,7 @@ use crate::clock::now_ms;
 use crate::dialer::{Dialer, presents_certificate};
 use crate::leader::raft_error_status;
 use crate::member_record::{ClusterMembership, MemberRecord, StartTokens};
-use crate::pki::Pki;
+use crate::pki::{Keyring, Pki, PkiError, anonymous_config};
 use crate::plane::{ControlPlane, ControlPlaneError, DynStorage};
 use crate::split_brain;
 
@@ -27,8 +27,12 @@ use crate::split_brain;
 pub type OpenStorage = fn(&Path) -> Result<DynStorage, StorageFailure>;
 
 /// Bootstraps a new incarnation of a cluster from `state` on blank storage.
+///
+/// It takes over the CA keys in `old_directory`, if there are any. They let clients follow the rotation that comes
+/// next (CONTROL C27).
 fn bootstrap_incarnation(
     (directory, open): (&Path, OpenStorage),
+    old_directory: Option<&Path>,
     (disk, address): (DiskId, &str),
     (mut state, previous): (State, u64),
     change: ClusterChange,
@@ -39,6 +43,11 @@ fn bootstrap_incarnation(
     let identity = Identity { cluster: state.cluster, incarnation, id, disk };
     state.reset_for_recovery(previous, (id, ControlMember { disk, address: address.to_owned() }), change);
     bootstrap_from_state(&mut open(directory)?, identity, &state)?;
+    let mut keyring = Keyring::generate(state.cluster, disk)?;
+    if let Some(old_directory) = old_directory {
+        keyring.inherit_ca_keys(old_directory);
+    }
+    keyring.save(directory)?;
     let record = MemberRecord {
         disk,
         start_tokens: StartTokens::default(),
@@ -125,23 +134,42 @@ pub fn recover(directory: &Path, open: OpenStorage, address: &str) -> Result<Pat
     let old = archive_path(directory);
     let MemberRecord { disk, .. } = MemberRecord::new();
     let from = (state, identity.incarnation);
-    bootstrap_incarnation((&new, open), (disk, address), from, ClusterChange::Recovered)?;
+    bootstrap_incarnation((&new, open), Some(directory), (disk, address), from, ClusterChange::Recovered)?;
     rename_durably(directory, &old)?;
     rename_durably(&new, directory)?;
     Ok(old)
 }
 
-/// Checks that the salvaged member's cluster is not still running.
+/// Returns a dialer with a temporary certificate, if the CA of `state` has a shared key.
+fn shared_ca_dialer(state: &State, disk: DiskId) -> Result<Option<Dialer>, PkiError> {
+    let Some((_, ca)) = state.ca().filter(|(_, ca)| ca.key.is_some()) else { return Ok(None) };
+    let mut keyring = Keyring::generate(state.cluster, disk)?;
+    keyring.use_shared_ca(ca)?;
+    Ok(Some(Dialer::Member(Arc::new(Pki::from_keyring(keyring)?))))
+}
+
+/// Checks that the cluster of the member that was salvaged from `directory` is not still running.
 ///
 /// # Errors
 /// Fails if a reachable member shows that it is.
-pub async fn check_cluster_down(salvage: &SalvagedState) -> Result<(), ControlPlaneError> {
+pub async fn check_cluster_down(directory: &Path, salvage: &SalvagedState) -> Result<(), ControlPlaneError> {
     let SalvagedState { identity, state, .. } = salvage;
-    let pki = Pki::from_ca(identity.cluster, state.ca());
-    let dialer = Dialer::member(Arc::new(pki));
+    let dialer = match Keyring::load(directory) {
+        Ok(Some(keyring)) => Some(Dialer::Member(Arc::new(Pki::from_keyring(keyring)?))),
+        _ => shared_ca_dialer(state, identity.disk)?,
+    };
+    let Some(dialer) = dialer else { return check_no_leader(state).await };
     split_brain::find_active_member(&dialer, *identity, split_brain::peer_addresses(*identity, state))
         .await
         .map_or(Ok(()), |address| Err(ControlPlaneError::StillRunning(address)))
+}
+
+/// Checks that no member in `state` has a leader, without any key of their cluster.
+async fn check_no_leader(state: &State) -> Result<(), ControlPlaneError> {
+    let dialer = Dialer::Anonymous(Arc::new(anonymous_config(state).map_err(PkiError::from)?));
+    let all = state.members.values().map(|member| member.address.clone()).collect();
+    let led = split_brain::find_member_with_leader(&dialer, all).await;
+    led.map_or(Ok(()), |address| Err(ControlPlaneError::StillRunning(address)))
 }
 
 impl ControlPlane {
@@ -176,7 +204,7 @@ impl ControlPlane {
     pub async fn check_backup_cluster_down(&self, backup: &Backup) -> Result<(), ControlPlaneError> {
         let Backup { incarnation, state } = backup;
         if state.ca().is_none() {
-            // A roster from the devices has no key with which to query the members.
+            // A roster from the devices has no CA with which to authenticate the members.
             let addresses = state.members.values().map(|member| member.address.clone());
             for address in addresses.collect::<Vec<_>>() {
                 if address != self.settings.address && presents_certificate(&address).await {
@@ -186,11 +214,10 @@ impl ControlPlane {
             return Ok(());
         }
         let (cluster, incarnation) = (state.cluster, *incarnation);
-        let pki = Arc::new(Pki::from_ca(cluster, state.ca()));
-        let dialer = Dialer::member(pki);
         // Use a member's identity, because peers reject requests from non-members.
         let Some((id, member)) = state.members.iter().next() else { return Ok(()) };
         let local = Identity { cluster, incarnation, id: *id, disk: member.disk };
+        let Some(dialer) = shared_ca_dialer(state, local.disk)? else { return check_no_leader(state).await };
         let all = state.members.values().map(|member| member.address.clone()).collect();
         split_brain::find_active_member(&dialer, local, all)
             .await
@@ -221,8 +248,10 @@ impl ControlPlane {
         let result = tokio::task::spawn_blocking(move || {
             let Backup { incarnation, state } = backup;
             let local = (record.disk, settings.address.as_str());
+            let archive = latest_archive(&settings.directory).ok().filter(|archive| archive.exists());
             bootstrap_incarnation(
                 (&settings.directory, settings.open),
+                archive.as_deref(),
                 local,
                 (state, incarnation),
                 ClusterChange::Restored,
@@ -244,7 +273,7 @@ impl ControlPlane {
     /// Like [`Self::leave_current`], for callers that hold the membership lock.
     pub(crate) async fn archive_membership(&self) -> Result<(), ControlPlaneError> {
         self.stop_for_leave().await;
-        self.pki.clear();
+        self.pki.close();
         let directory = &self.settings.directory;
         // After an interrupted recovery, only the staging directory exists.
         let previous =

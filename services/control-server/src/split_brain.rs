@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use ashlar_control::raft::Identity;
 use ashlar_control::state::State;
+use ashlar_proto::control::v1::CheckLeaderRequest;
+use ashlar_proto::control::v1::member_service_client::MemberServiceClient;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::GetClusterRequest;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -48,10 +50,25 @@ pub(crate) async fn find_active_member(
         let call = client.get_cluster(peer_request(Some(local), GetClusterRequest {}));
         let is_active = match tokio::time::timeout(PROBE_TIMEOUT, call).await {
             Ok(Ok(response)) => response.into_inner().cluster.is_some_and(|cluster| cluster.leader_id != 0),
-            Ok(Err(status)) => Reason::from_status(&status) == Some(Reason::OtherCluster),
+            Ok(Err(status)) => {
+                matches!(Reason::from_status(&status), Some(Reason::OtherCluster | Reason::MemberRemoved))
+            }
             Err(_) => false,
         };
         if is_active {
+            return Some(address);
+        }
+    }
+    None
+}
+
+/// Returns the address of a member that has a leader. The dialer needs no certificate.
+pub(crate) async fn find_member_with_leader(dialer: &Dialer, addresses: Vec<String>) -> Option<String> {
+    for address in addresses {
+        let Ok(channel) = dialer.connect_lazy(&address) else { continue };
+        let mut client = MemberServiceClient::new(channel);
+        let response = tokio::time::timeout(PROBE_TIMEOUT, client.check_leader(CheckLeaderRequest {})).await;
+        if matches!(response, Ok(Ok(response)) if response.get_ref().has_leader) {
             return Some(address);
         }
     }

@@ -1,7 +1,7 @@
 //! Control plane backup format: the full state as text that can be diffed and searched (CONTROL C13).
 //!
-//! A backup contains the cluster CA's private key, which is enough to impersonate a member, so it must be protected
-//! like a key. Join tokens and credentials appear only as hashes.
+//! Below feature level 5, a backup contains the cluster CA's private key, which is enough to impersonate a member. From
+//! then on, it has only the CA's certificate. Join tokens and credentials appear only as hashes.
 //!
 //! The first line is a JSON header with a checksum of the remaining lines. Each remaining line is one row: key, tab,
 //! value.

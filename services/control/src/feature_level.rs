@@ -65,7 +65,9 @@ impl Command {
             Self::Batch { commands } => {
                 commands.iter().map(Self::required_level).max().unwrap_or(FeatureLevel::FIRST)
             }
-            Self::SetReservations { .. } | Self::ClearReservations { .. } => FeatureLevel::SECURITY,
+            Self::ChangePki { .. } | Self::SetReservations { .. } | Self::ClearReservations { .. } => {
+                FeatureLevel::SECURITY
+            }
             Self::SetLabels { .. } | Self::GrantReadOnlyHost { .. } | Self::RegisterHost { .. } => {
                 FeatureLevel::CSI_METADATA
             }

@@ -19,6 +19,7 @@
 //! | [`gray_failure`] | comparison of devices, nodes and links with their peers |
 //! | [`operator`] | planning of operator requests: create, resize, update, move, delete |
 //! | [`membership`] | decisions on requests to join and to leave |
+//! | [`pki`] | decisions on CA keys, certificates and CA rotation |
 //! | [`takeover`] | in-sync set changes made by a new primary |
 //! | [`scheduler`] | replica placement, run by the proposer |
 
@@ -31,6 +32,7 @@ pub mod health;
 pub mod ids;
 pub mod membership;
 pub mod operator;
+pub mod pki;
 pub mod raft;
 pub mod reconcile;
 pub mod report;

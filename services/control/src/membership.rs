@@ -24,6 +24,11 @@ pub enum MembershipError {
     /// The token is unknown, expired or used.
     #[error("{}", Rejection::InvalidToken)]
     InvalidToken,
+    /// The joining node presents the identity of a removed member.
+    #[error(
+        "an earlier attempt made this node a member, which has since been removed; join with a new token"
+    )]
+    Removed,
     /// The joining node could not register under its name.
     #[error(
         "node name {name} is already in use; set a unique one with `--name` or `cluster.name`, \
@@ -82,6 +87,21 @@ pub fn plan_join(state: &State, request: JoinRequest, now_ms: u64) -> Result<Com
         return Err(MembershipError::NameTaken { name, member });
     }
     Ok(Command::UseToken { hash, disk })
+}
+
+/// Checks that a joining node may use its disk ID and key. A token can be redeemed again by the same disk, in case the
+/// response was lost; this check keeps that from admitting a second node, or a removed one (CONTROL C28).
+///
+/// # Errors
+/// Fails if the disk ID is registered with another key, or belongs to a removed member.
+pub fn check_join_key(state: &State, disk: DiskId, fingerprint: &str) -> Result<(), MembershipError> {
+    match state.member_keys.iter().find(|(other, key)| **other == disk || key.fingerprint == fingerprint) {
+        Some((other, key)) if *other != disk || key.fingerprint != fingerprint => {
+            Err(MembershipError::InvalidToken)
+        }
+        Some(_) if state.member_of_disk(disk).is_none() => Err(MembershipError::Removed),
+        _ => Ok(()),
+    }
 }
 
 /// Checks that the removal of a node's member may start.
@@ -145,5 +165,27 @@ pub fn next_removal_step<S: Storage>(
         Ok(state.node_of_member(id).map(|(node, _)| RemovalStep::RemoveNode(node)))
     } else {
         Err(MembershipError::NotFound(id))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::{apply_ok, id};
+    use crate::pki::PkiChange;
+    use crate::state::ControlMember;
+
+    #[test]
+    fn redeemed_token_admits_only_the_same_key_and_only_until_removal() {
+        let (mut state, disk) = (State::new(id(0)), DiskId(id(1)));
+        assert_eq!(check_join_key(&state, disk, "key"), Ok(()));
+        state.members.insert(MemberId(1), ControlMember { disk, address: String::new() });
+        let change = PkiChange::RegisterKey { disk, fingerprint: "key".to_owned() };
+        apply_ok(&mut state, Command::ChangePki { change });
+        assert_eq!(check_join_key(&state, disk, "key"), Ok(()));
+        assert_eq!(check_join_key(&state, disk, "other"), Err(MembershipError::InvalidToken));
+        assert_eq!(check_join_key(&state, DiskId(id(2)), "key"), Err(MembershipError::InvalidToken));
+        state.members.remove(&MemberId(1));
+        assert_eq!(check_join_key(&state, disk, "key"), Err(MembershipError::Removed));
     }
 }

@@ -63,7 +63,7 @@ pub fn run(args: &RecoverArgs) -> Result<String, RecoverError> {
     {
         tokio::runtime::Runtime::new()
             .map_err(ControlPlaneError::from)?
-            .block_on(recovery::check_cluster_down(&salvage))?;
+            .block_on(recovery::check_cluster_down(&directory, &salvage))?;
     }
     let address = cluster.advertise.clone().unwrap_or_else(|| cluster.listen.to_string());
     let backup = recovery::recover(&directory, open_disk, &address)?;

@@ -2,6 +2,7 @@
 
 mod addresses;
 mod administration;
+mod ca_rotation;
 mod capacity;
 mod cli_checks;
 mod device_add;

@@ -1,6 +1,7 @@
 //! `ashlar cluster`: control plane membership, status and upgrades.
 
 mod backup;
+mod ca;
 mod wait;
 
 use std::time::Duration;
@@ -41,8 +42,10 @@ pub(crate) enum ClusterCommand {
     Check(ApiArgs),
     /// Finalize a rolling upgrade: enable new features and prevent rollback
     FinalizeUpgrade(ApiArgs),
-    /// Permanently remove a control plane member
+    /// Permanently remove a control plane member, and revoke its key
     Remove(RemoveArgs),
+    /// Replace the cluster CA and all node certificates, and wait until the previous CA is retired
+    RotateCa(WaitArgs),
     /// Back up the control plane state to a file
     Backup(backup::BackupArgs),
     /// Restore the control plane from a backup, with this node as its only member
@@ -125,6 +128,7 @@ pub(crate) fn run(command: &ClusterCommand, format: Format) -> Outcome {
         ClusterCommand::Check(args) => health::check(args, format),
         ClusterCommand::FinalizeUpgrade(args) => finalize_upgrade(args),
         ClusterCommand::Remove(args) => remove(args),
+        ClusterCommand::RotateCa(args) => ca::rotate(args),
         ClusterCommand::Backup(args) => backup::back_up(args),
         ClusterCommand::Restore(args) => backup::restore(args, format),
         ClusterCommand::Recover(args) => recover(args, format),

@@ -1,4 +1,4 @@
-//! Keeps a valid credential, with the current member addresses, in each credential Secret.
+//! Keeps a valid credential, with the current CA and member addresses, in each credential Secret.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -39,8 +39,8 @@ enum Step {
     Refuse,
     /// Store a new credential.
     Issue,
-    /// Store the same credential with other addresses.
-    UpdateAddresses,
+    /// Store the same credential with other addresses or CA certificates.
+    Refresh,
     /// Delete these credentials, which were replaced or never stored.
     Revoke(Vec<String>),
 }
@@ -80,8 +80,8 @@ impl CredentialSecret<'_> {
         if age >= RENEWAL_AGE {
             return Step::Issue;
         }
-        if file.addresses != addresses(cluster) {
-            return Step::UpdateAddresses;
+        if file != credential::refreshed(file.clone(), cluster) {
+            return Step::Refresh;
         }
         let obsolete = credentials.iter().filter(|item| {
             age >= REVOCATION_DELAY && item.display_name.starts_with(self.prefix()) && !is_stored(item)
@@ -99,7 +99,7 @@ impl CredentialSecret<'_> {
         let step = self.plan(secret.as_ref(), cluster, &credentials, now_s);
         let mut secret = secret.unwrap_or_default();
         let save = |mut secret: Value, file: CredentialFile| {
-            let text = serde_json::to_vec(&CredentialFile { addresses: addresses(cluster), ..file });
+            let text = serde_json::to_vec(&credential::refreshed(file, cluster));
             let text = text.map_err(|error| Failure::new(Exit::Failed, &action, error))?;
             secret["data"][self.key()] = BASE64_STANDARD.encode(text).into();
             kubernetes.save(Kind::Secret, self.name, secret)
@@ -119,14 +119,10 @@ impl CredentialSecret<'_> {
                 super::log(&format!("stored credential {name} in Secret {}", self.name));
                 Ok(())
             }
-            Step::UpdateAddresses => self.file(&secret).map_or(Ok(()), |file| save(secret, file)),
+            Step::Refresh => self.file(&secret).map_or(Ok(()), |file| save(secret, file)),
             Step::Revoke(names) => names.iter().try_for_each(|name| credential::revoke(api, name)),
         }
     }
-}
-
-fn addresses(cluster: &Cluster) -> Vec<String> {
-    cluster.members.iter().map(|member| member.address.clone()).collect()
 }
 
 #[cfg(test)]
@@ -180,9 +176,11 @@ mod tests {
     }
 
     #[test]
-    fn addresses_follow_the_members() {
-        let step = plan(Some(&stored()), &cluster("uid", "b:1"), &[CURRENT], Duration::ZERO);
-        assert_eq!(step, Step::UpdateAddresses);
+    fn addresses_and_ca_follow_the_cluster() {
+        let rotated = Cluster { ca_certificate: "new".to_owned(), ..cluster("uid", "a:1") };
+        for changed in [cluster("uid", "b:1"), rotated] {
+            assert_eq!(plan(Some(&stored()), &changed, &[CURRENT], Duration::ZERO), Step::Refresh);
+        }
     }
 
     #[test]

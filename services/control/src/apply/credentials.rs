@@ -1,25 +1,13 @@
-//! Commands for the cluster CA and management API credentials.
+//! Commands for management API credentials.
 
 use super::Rejection;
-use crate::state::{CertificateAuthority, Credential, State};
+use crate::state::{Credential, State};
 
 /// Maximum number of credentials.
 const CREDENTIALS_MAX: usize = 1000;
 
-/// Table key of the cluster's only CA.
-const CA_INDEX: u32 = 1;
-
 /// How long an expired credential stays listed, so that operators can see why it is rejected.
 const EXPIRED_RETENTION_MS: u64 = 30 * 24 * 3600 * 1000;
-
-/// Stores the CA. Several members may propose one concurrently; the first wins.
-pub(super) fn set_ca(state: &mut State, ca: &CertificateAuthority) -> Result<(), Rejection> {
-    if !state.certificate_authorities.is_empty() {
-        return Err(Rejection::AlreadyExists("the cluster's certificate authority".to_owned()));
-    }
-    state.certificate_authorities.insert(CA_INDEX, ca.clone());
-    Ok(())
-}
 
 pub(super) fn add(state: &mut State, name: &str, credential: &Credential) -> Result<(), Rejection> {
     let now_ms = state.now_ms;
@@ -47,7 +35,7 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::state::{CredentialRole, Secret};
+    use crate::state::CredentialRole;
     use crate::{Command, Entry, apply};
 
     #[test]
@@ -73,19 +61,5 @@ mod tests {
         let renewed = Entry { now_ms: 10, request: None, command: add("a", 30) };
         assert!(apply(&mut state, &renewed).is_ok(), "the name of an expired credential can be reused");
         assert_eq!(role(&state, 10), Some(CredentialRole::Viewer));
-    }
-
-    #[test]
-    fn ca_is_set_once_and_its_key_is_redacted() {
-        let mut state = State::new(Uuid::nil());
-        let set = |text: &str| {
-            let ca = CertificateAuthority { certificate: text.to_owned(), key: Secret(text.to_owned()) };
-            Entry { now_ms: 5, request: None, command: Command::SetCa { ca } }
-        };
-        assert!(apply(&mut state, &set("the first")).is_ok());
-        assert!(matches!(apply(&mut state, &set("the second")), Err(Rejection::AlreadyExists(_))));
-        let ca = state.ca().expect("CA exists");
-        assert_eq!(ca.key.0, "the first");
-        assert!(!format!("{:?}", ca.key).contains("first"));
     }
 }

@@ -12,6 +12,7 @@ mod hosts;
 mod join_tokens;
 mod nodes;
 mod paths;
+mod pki;
 mod pool_move;
 mod rebalance;
 mod replicas;
@@ -128,7 +129,8 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::RecordConditions { raised, cleared } => conditions::record(state, raised, cleared),
         Command::AddToken { hash, expires_at_ms } => join_tokens::add(state, hash, *expires_at_ms)?,
         Command::UseToken { hash, disk } => join_tokens::redeem(state, hash, *disk)?,
-        Command::SetCa { ca } => credentials::set_ca(state, ca)?,
+        Command::SetCa { ca } => pki::set_shared_ca(state, ca)?,
+        Command::ChangePki { change } => pki::change(state, change)?,
         Command::AddCredential { name, credential } => credentials::add(state, name, credential)?,
         Command::RemoveCredential { name } => credentials::remove(state, name)?,
         Command::SetAddress { member, disk, address, previous, token } => {

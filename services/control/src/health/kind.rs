@@ -58,6 +58,10 @@ kinds! {
     UpgradePending: Warning,
     /// An API credential has expired or expires within 14 days.
     CredentialExpiring: Warning,
+    /// A CA rotation has not finished within a minute, so the previous CA is still trusted.
+    CaRotationStalled: Warning,
+    /// All holders of the CA key are down. No node can join or renew its certificate, and the CA cannot be rotated.
+    CaKeyUnavailable: Warning,
     /// A node is unreachable from the leader or, if there is no leader, from the contacted node.
     NodeDown: Warning,
     /// A node's Raft member is running, but the contacted node has no report from it that is less than 5 s old.
@@ -131,6 +135,8 @@ impl Kind {
             | Self::MemberOrphaned
             | Self::UpgradePending
             | Self::CredentialExpiring
+            | Self::CaRotationStalled
+            | Self::CaKeyUnavailable
             | Self::NodeDown
             | Self::NodeCordoned
             | Self::ClockSkew

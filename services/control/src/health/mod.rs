@@ -10,6 +10,7 @@ mod hosts;
 mod impairments;
 mod kind;
 mod nodes;
+pub(crate) mod pki;
 mod storage;
 mod volumes;
 
@@ -21,6 +22,7 @@ pub use kind::Kind;
 pub use volumes::{VolumeHealth, adoption_condition};
 
 use crate::ids::{MemberId, NodeId, VolumeId};
+use crate::pki::PkiView;
 use crate::raft::{FollowerStatus, Member, Storage};
 use crate::report::{Reports, STALE_AFTER};
 use crate::{ClusterView, State};
@@ -108,6 +110,7 @@ impl Observation {
         let mut found = Vec::new();
         control_plane::check(self, &mut found);
         nodes::check(self, &mut found);
+        pki::check(PkiView { state: &self.state, voters: &self.voters }, self.now_ms, &mut found);
         RULES.iter().for_each(|rule| rule(self.view(), &mut found));
         sorted(found)
     }

@@ -1,4 +1,4 @@
-//! The cluster CA and management API credentials.
+//! Secrets and management API credentials.
 
 use std::fmt;
 
@@ -13,16 +13,6 @@ impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secret")
     }
-}
-
-/// The cluster's certificate authority, which signs node certificates.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct CertificateAuthority {
-    /// The CA certificate in PEM format.
-    pub certificate: String,
-    /// The CA private key, as PKCS #8 in PEM format.
-    pub key: Secret,
 }
 
 /// The permissions granted to a credential.

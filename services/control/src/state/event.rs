@@ -145,6 +145,10 @@ pub enum ClusterChange {
     RebalancePaused,
     /// An operator resumed rebalancing.
     RebalanceResumed,
+    /// A new CA was added.
+    CaRotationStarted,
+    /// The previous CAs were retired.
+    CaRotationFinished,
 }
 
 /// Volume event types.
@@ -323,6 +327,8 @@ impl fmt::Display for EventKind {
                 ClusterChange::RebalanceFinished => "rebalancing finished",
                 ClusterChange::RebalancePaused => "rebalancing was paused",
                 ClusterChange::RebalanceResumed => "rebalancing was resumed",
+                ClusterChange::CaRotationStarted => "a new cluster CA was created",
+                ClusterChange::CaRotationFinished => "the previous cluster CA was retired",
                 ClusterChange::Upgraded => "the upgrade was finalized; older versions can no longer join",
             }),
             Self::Overcommit { node, pool, percent } => {

@@ -12,6 +12,7 @@ mod list;
 mod member;
 mod node;
 mod paths;
+mod pki;
 mod rebalance;
 mod request_cache;
 mod reservations;
@@ -24,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
 pub use adoption::{Adoption, Fence, ReportStatus, Revision, VolumeRecord};
-pub use credential::{CertificateAuthority, Credential, CredentialRole, Secret};
+pub use credential::{Credential, CredentialRole, Secret};
 pub use event::{
     ClusterChange, DeviceChange, EVENTS_MAX, Event, EventKind, NodeChange, ReplicaChange, VolumeChange,
     VolumeRef,
@@ -37,6 +38,7 @@ pub use list::List;
 pub use member::{ControlMember, JoinToken};
 pub use node::{Device, NODES_MAX, Node, Pool, SchedulingState};
 pub use paths::{HostPath, PathPolicy, PathState, VolumePaths};
+pub use pki::{CaGeneration, CertificateAuthority, Holdings, MemberKey};
 pub use rebalance::{
     MoveStage, MoveStatus, RebalanceProgress, RebalanceSettings, RebalanceUpdate, ReplicaMove,
 };
@@ -52,7 +54,7 @@ pub use volume::{
 use crate::Bug;
 use crate::feature_level::FeatureLevel;
 use crate::health::ConditionKey;
-use crate::ids::{DeviceId, MemberId, NodeId, PoolId, ReplicaId, SegmentId, StartToken, VolumeId};
+use crate::ids::{DeviceId, DiskId, MemberId, NodeId, PoolId, ReplicaId, SegmentId, StartToken, VolumeId};
 
 /// The state of the control plane's state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,8 +75,10 @@ pub struct State {
     pub last_member: MemberId,
     /// Join tokens, keyed by the hash of the secret.
     pub tokens: Table<String, JoinToken>,
-    /// Certificate authorities by sequence number. The last one signs node certificates.
-    pub certificate_authorities: Table<u32, CertificateAuthority>,
+    /// The trusted certificate authorities. The last one signs node certificates.
+    pub certificate_authorities: Table<CaGeneration, CertificateAuthority>,
+    /// The keys of current and removed members.
+    pub member_keys: Table<DiskId, MemberKey>,
     /// Management API credentials by name.
     pub credentials: Table<String, Credential>,
     /// When each host with a CSI node plugin last renewed its registration, by CSI node ID.
@@ -127,6 +131,7 @@ impl State {
             last_member: MemberId::default(),
             tokens: Table::default(),
             certificate_authorities: Table::default(),
+            member_keys: Table::default(),
             credentials: Table::default(),
             registered_hosts: Table::default(),
             nodes: Table::default(),
@@ -176,11 +181,6 @@ impl State {
             .keys()
             .copied()
             .find(|id| self.pool_name(*id) == name_or_id || id.to_string() == name_or_id)
-    }
-
-    /// Returns the cluster CA, if it has been created.
-    pub fn ca(&self) -> Option<&CertificateAuthority> {
-        self.certificate_authorities.values().next_back()
     }
 
     /// Returns the name and role of the unexpired credential with the given certificate fingerprint.

@@ -120,6 +120,7 @@ impl State {
         changes.take("start", &mut self.start_tokens)?;
         changes.take("token", &mut self.tokens)?;
         changes.take("ca", &mut self.certificate_authorities)?;
+        changes.take("member_key", &mut self.member_keys)?;
         changes.take("credential", &mut self.credentials)?;
         changes.take("host", &mut self.registered_hosts)?;
         changes.take("node", &mut self.nodes)?;
@@ -170,6 +171,7 @@ impl State {
         put_all("start", &self.start_tokens, &mut rows)?;
         put_all("token", &self.tokens, &mut rows)?;
         put_all("ca", &self.certificate_authorities, &mut rows)?;
+        put_all("member_key", &self.member_keys, &mut rows)?;
         put_all("credential", &self.credentials, &mut rows)?;
         put_all("host", &self.registered_hosts, &mut rows)?;
         put_all("node", &self.nodes, &mut rows)?;
@@ -227,6 +229,7 @@ impl State {
                 b"start" => restore(&mut state.start_tokens, key, value),
                 b"token" => restore(&mut state.tokens, key, value),
                 b"ca" => restore(&mut state.certificate_authorities, key, value),
+                b"member_key" => restore(&mut state.member_keys, key, value),
                 b"credential" => restore(&mut state.credentials, key, value),
                 b"host" => restore(&mut state.registered_hosts, key, value),
                 b"node" => restore(&mut state.nodes, key, value),

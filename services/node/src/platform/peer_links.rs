@@ -10,6 +10,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use ashlar_control_server::ControlPlane;
 use ashlar_control_server::data_links::{self, LinkEncryption, LinkSecurity};
+use ashlar_control_server::pki::PeerGuard;
 use ashlar_io::{Dial, LinkError};
 use ashlar_reactor::IoBuf;
 use ashlar_reactor::net::{Stream, StreamOptions};
@@ -37,14 +38,18 @@ impl PeerConnector {
         self.plane.get_or_init(|| Arc::downgrade(plane));
     }
 
-    async fn connect_encrypted(&self, address: SocketAddr, key: ConnectionKey) -> io::Result<TcpLink> {
+    async fn connect_encrypted(
+        &self,
+        address: SocketAddr,
+        key: ConnectionKey,
+    ) -> io::Result<(TcpLink, PeerGuard)> {
         let plane = self.plane.get().and_then(Weak::upgrade).ok_or(ErrorKind::NotConnected)?;
         let (sender, receiver) = oneshot::channel();
         // If the core has stopped, the connection is dropped.
         self.runtime
             .spawn(async move { drop(sender.send(data_links::connect(&plane, address, key.0).await)) });
-        let (stream, keys) = receiver.await.map_err(io::Error::other)??;
-        accept_link(stream.into(), Some(keys))
+        let (stream, keys, guard) = receiver.await.map_err(io::Error::other)??;
+        Ok((accept_link(stream.into(), Some(keys))?, guard))
     }
 }
 
@@ -77,12 +82,21 @@ pub(crate) struct CoreDialer {
     was_encrypted: Cell<bool>,
     /// False if the last connection was established but never delivered a message.
     mode_accepted: RefCell<Rc<Cell<bool>>>,
+    /// Lets the PKI close the latest connection. A session uses one connection at a time.
+    guard: RefCell<Option<PeerGuard>>,
 }
 
 impl CoreDialer {
     pub(super) fn new(address: SocketAddr, key: ConnectionKey, connector: PeerConnector) -> Self {
         let mode_accepted = RefCell::new(Rc::new(Cell::new(true)));
-        Self { address, key, connector, was_encrypted: Cell::new(false), mode_accepted }
+        Self {
+            address,
+            key,
+            connector,
+            was_encrypted: Cell::new(false),
+            mode_accepted,
+            guard: RefCell::default(),
+        }
     }
 
     /// Returns whether the next attempt should use encryption.
@@ -100,7 +114,10 @@ impl Dial for CoreDialer {
         let should_encrypt = self.should_encrypt();
         self.was_encrypted.set(should_encrypt);
         let result = if should_encrypt {
-            self.connector.connect_encrypted(self.address, self.key).await
+            self.connector.connect_encrypted(self.address, self.key).await.map(|(link, guard)| {
+                self.guard.replace(Some(guard));
+                link
+            })
         } else {
             connect_plaintext(self.address, self.key).await
         };

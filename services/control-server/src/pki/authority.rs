@@ -1,0 +1,139 @@
+//! Generates CAs and signs node certificates.
+
+use std::time::{Duration, SystemTime};
+
+use ashlar_control::state::{CaGeneration, CertificateAuthority, Secret};
+use ashlar_proto::SERVER_NAME;
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm, date_time_ymd,
+};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::{PkiError, fingerprint};
+
+/// Validity of node certificates, which only API clients check.
+const VALIDITY: Duration = Duration::from_hours(30 * 24);
+
+/// 2020-01-01 as Unix time: the start of every certificate's validity, and the time at which members verify each other.
+pub(super) const NOT_BEFORE: Duration = Duration::from_secs(1_577_836_800);
+
+/// Number of earlier CAs that cross-sign the current one, and thus of rotations that a client or a stopped node can
+/// miss. Each adds about 900 bytes to a handshake.
+pub(super) const EARLIER_CAS_MAX: usize = 16;
+
+/// The public key of a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PublicKey(Vec<u8>);
+
+impl PublicKey {
+    /// Parses an uncompressed ECDSA P-256 point (SEC 1, section 2.3.3). Returns `None` for another format.
+    pub fn parse(bytes: &[u8]) -> Option<Self> {
+        (bytes.len() == 65 && bytes.first() == Some(&4)).then(|| Self(bytes.to_vec()))
+    }
+
+    /// Returns the public part of a PKCS #8 key in PEM format.
+    pub(crate) fn of(private_key: &Secret) -> Result<Self, PkiError> {
+        Ok(Self(KeyPair::from_pem(&private_key.0)?.public_key_raw().to_vec()))
+    }
+
+    pub(crate) fn to_bytes(&self) -> Vec<u8> {
+        self.0.clone()
+    }
+
+    /// Returns the hash of the key's SubjectPublicKeyInfo, under which it is registered.
+    pub fn fingerprint(&self) -> String {
+        fingerprint(&self.subject_public_key_info())
+    }
+}
+
+impl PublicKeyData for PublicKey {
+    fn der_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        &PKCS_ECDSA_P256_SHA256
+    }
+}
+
+/// Generates a private key, as PKCS #8 in PEM format.
+pub(super) fn generate_key() -> Result<Secret, PkiError> {
+    Ok(Secret(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?.serialize_pem()))
+}
+
+/// A CA with its private key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CaKey {
+    pub(super) generation: CaGeneration,
+    /// The common name, from which the certificate's parameters follow, so that signing needs no X.509 parser.
+    name: String,
+    /// The self-signed certificate in PEM format.
+    pub(super) certificate: String,
+    pub(super) key: Secret,
+}
+
+/// Returns the name that version 0.3 expects a cluster's CA to have.
+pub(super) fn shared_name(cluster: Uuid) -> String {
+    format!("Ashlar cluster {cluster}")
+}
+
+fn ca_params(name: &str) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
+    // Valid for 100 years, so that the CA never expires unnoticed.
+    (params.not_before, params.not_after) = (date_time_ymd(2020, 1, 1), date_time_ymd(2120, 1, 1));
+    params
+}
+
+impl CaKey {
+    /// Generates a CA that has no generation yet.
+    pub(super) fn generate() -> Result<Self, PkiError> {
+        Self::generate_named(format!("Ashlar CA {}", Uuid::new_v4()))
+    }
+
+    pub(super) fn generate_named(name: String) -> Result<Self, PkiError> {
+        let key = generate_key()?;
+        let certificate = ca_params(&name).self_signed(&KeyPair::from_pem(&key.0)?)?.pem();
+        Ok(Self { generation: CaGeneration::NONE, name, certificate, key })
+    }
+
+    /// Returns the key of a CA that was created below feature level 5, or `None` for a later one.
+    pub(super) fn from_shared(cluster: Uuid, ca: &CertificateAuthority) -> Option<Self> {
+        let (name, certificate) = (shared_name(cluster), ca.certificate.clone());
+        Some(Self { generation: CaGeneration::FIRST, name, certificate, key: ca.key.clone()? })
+    }
+
+    pub(super) fn with_generation(self, generation: CaGeneration) -> Self {
+        Self { generation, ..self }
+    }
+
+    fn issuer(&self) -> Result<Issuer<'static, KeyPair>, PkiError> {
+        Ok(Issuer::new(ca_params(&self.name), KeyPair::from_pem(&self.key.0)?))
+    }
+
+    /// Signs a node certificate, and returns its chain in PEM format: the certificate, this CA, and for each earlier
+    /// CA in `others` a cross-certificate of this one (RFC 4210, section 4.4) and its own certificate.
+    pub(super) fn sign(
+        &self,
+        node: &PublicKey,
+        others: &[Self],
+        now: SystemTime,
+    ) -> Result<String, PkiError> {
+        let mut params = CertificateParams::new([SERVER_NAME.to_owned()])?;
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        let not_before = SystemTime::UNIX_EPOCH + NOT_BEFORE;
+        (params.not_before, params.not_after) = (not_before.into(), (now.max(not_before) + VALIDITY).into());
+        let mut chain = params.signed_by(node, &self.issuer()?)?.pem() + &self.certificate;
+        let own_key = PublicKey::of(&self.key)?;
+        // A signature by a later CA would keep this one valid after its retirement.
+        for earlier in others.iter().filter(|other| other.generation < self.generation) {
+            chain += &ca_params(&self.name).signed_by(&own_key, &earlier.issuer()?)?.pem();
+            chain += &earlier.certificate;
+        }
+        Ok(chain)
+    }
+}

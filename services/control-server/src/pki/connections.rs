@@ -1,0 +1,73 @@
+//! Closes established connections whose peer is no longer trusted (CONTROL C28).
+//!
+//! Each connection is tracked through a duplicate of its socket. Shutting that down ends the connection wherever its
+//! owner runs, so data cores check nothing.
+
+use std::io;
+use std::net::{Shutdown, TcpStream};
+use std::os::fd::AsFd;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::trust::{Peer, Trust};
+
+/// How long a connection on which a peer makes calls outlives the trust in it. Every further call and Raft message is
+/// refused meanwhile, but a node that removes itself still receives the response.
+const RESPONSE_GRACE: Duration = Duration::from_secs(5);
+
+/// When to close a connection whose peer is no longer trusted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Closing {
+    Immediate,
+    AfterResponses,
+}
+
+#[derive(Debug)]
+struct Tracked {
+    peer: Peer,
+    socket: TcpStream,
+    closing: Closing,
+}
+
+/// Keeps a connection tracked. It holds the socket open, so drop it with the connection. Dropping takes no lock.
+#[derive(Debug)]
+pub struct PeerGuard(#[expect(dead_code, reason = "held to keep the weak reference alive")] Arc<Tracked>);
+
+/// The established connections with other nodes, in both directions.
+#[derive(Debug, Default)]
+pub(super) struct Connections(Mutex<Vec<Weak<Tracked>>>);
+
+impl Connections {
+    pub(super) fn track(&self, peer: Peer, socket: impl AsFd, closing: Closing) -> io::Result<PeerGuard> {
+        let tracked =
+            Arc::new(Tracked { peer, socket: socket.as_fd().try_clone_to_owned()?.into(), closing });
+        let mut all = self.0.lock();
+        if all.len() == all.capacity() {
+            all.retain(|other| other.strong_count() > 0);
+        }
+        all.push(Arc::downgrade(&tracked));
+        Ok(PeerGuard(tracked))
+    }
+
+    /// Closes the connections that `trust` refuses. Must be called within a tokio runtime.
+    pub(super) fn close_untrusted(&self, trust: &Trust) {
+        // Shutting down fails only if the connection has already ended.
+        let close = |tracked: &Tracked| drop(tracked.socket.shutdown(Shutdown::Both));
+        self.0.lock().retain(|weak| {
+            let Some(tracked) = weak.upgrade() else { return false };
+            let Err(reason) = trust.check(&tracked.peer) else { return true };
+            let address = tracked.socket.peer_addr().ok().map(tracing::field::display);
+            tracing::info!(address, %reason, "closing connection with a node that is no longer trusted");
+            match tracked.closing {
+                Closing::Immediate => close(&tracked),
+                Closing::AfterResponses => drop(tokio::spawn(async move {
+                    tokio::time::sleep(RESPONSE_GRACE).await;
+                    close(&tracked);
+                })),
+            }
+            false
+        });
+    }
+}

@@ -1,0 +1,213 @@
+//! The cluster PKI: a member's keys and certificate, and the authentication of its peers (CONTROL C26 to C28).
+//!
+//! [`ashlar_control::pki`] decides what to do; this module holds the keys and does it.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `authority` | generating CAs and signing certificates |
+//! | `trust` | which peers are members |
+//! | `keyring` | the file with the private keys |
+//! | `tls` | TLS configurations |
+//! | `connections` | closing the connections of removed members |
+//! | `issuance` | requests for certificates and CA keys, and their handlers |
+//! | `maintenance` | the tasks that follow the state and carry out rotations |
+
+mod authority;
+mod connections;
+mod issuance;
+mod keyring;
+pub(crate) mod maintenance;
+mod tls;
+mod trust;
+
+use std::io;
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use ashlar_control::ids::DiskId;
+use ashlar_control::raft::Identity;
+use parking_lot::{Mutex, RwLock};
+use tokio_rustls::rustls::pki_types::{CertificateDer, pem};
+use tokio_rustls::rustls::{ClientConfig, Error as TlsError, ServerConfig};
+
+pub use self::authority::PublicKey;
+pub(crate) use self::connections::Closing;
+use self::connections::Connections;
+pub use self::connections::PeerGuard;
+pub(crate) use self::issuance::state_and_voters;
+pub(crate) use self::keyring::{Keyring, join_key};
+use self::tls::TlsConfigs;
+pub(crate) use self::tls::{ALPN_LINK, ALPN_LINK_LEGACY, ALPN_MEMBER, anonymous_config, join_config};
+pub use self::trust::{Peer, PeerError};
+
+/// Failure to generate, parse, load or store a key or certificate.
+#[derive(Debug, thiserror::Error)]
+pub enum PkiError {
+    /// A key or certificate could not be generated.
+    #[error("failed to generate a key or certificate: {0}")]
+    Generate(#[from] rcgen::Error),
+    /// The PEM data is malformed.
+    #[error("failed to parse a key or certificate: {0}")]
+    Parse(#[from] pem::Error),
+    /// The TLS library rejected a key or certificate.
+    #[error("invalid key or certificate: {0}")]
+    Tls(#[from] TlsError),
+    /// A file with keys cannot be accessed.
+    #[error("failed to {operation} {}: {source}", path.display())]
+    File {
+        /// `read` or `write`.
+        operation: &'static str,
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+    /// The keyring is not that of the expected member.
+    #[error("this node has left the cluster or is stopping")]
+    Closed,
+}
+
+/// Returns the hex-encoded BLAKE3 hash of a certificate, key or secret.
+pub fn fingerprint(data: &[u8]) -> String {
+    blake3::hash(data).to_hex().to_string()
+}
+
+/// Returns the CA fingerprint in a join secret. Secrets issued before version 0.3 use another separator, which keeps
+/// this version from joining such a cluster.
+pub(crate) fn ca_fingerprint_in(secret: &str) -> Option<&str> {
+    secret.split_once('.').map(|(_, ca)| ca)
+}
+
+/// A keyring and the TLS configurations made from it.
+struct Active {
+    keyring: Keyring,
+    /// `None` until the node has a certificate.
+    configs: Option<TlsConfigs>,
+}
+
+impl Active {
+    fn new(keyring: Keyring) -> Result<Arc<Self>, PkiError> {
+        Ok(Arc::new(Self { configs: TlsConfigs::new(&keyring)?, keyring }))
+    }
+}
+
+/// A member's keyring in use.
+pub(crate) struct Pki {
+    directory: PathBuf,
+    /// Serializes changes. Handshakes do not take it, so they never wait for the disk.
+    writing: Mutex<()>,
+    active: RwLock<Option<Arc<Active>>>,
+    connections: Connections,
+}
+
+impl Pki {
+    /// Creates the PKI of a control directory, without reading it.
+    pub(crate) fn new(directory: &Path) -> Self {
+        let (writing, active, connections) = Default::default();
+        Self { directory: directory.to_owned(), writing, active, connections }
+    }
+
+    /// Creates a PKI that only makes connections with `keyring`.
+    pub(crate) fn from_keyring(keyring: Keyring) -> Result<Self, PkiError> {
+        Ok(Self { active: RwLock::new(Some(Active::new(keyring)?)), ..Self::new(Path::new("")) })
+    }
+
+    fn active(&self) -> Option<Arc<Active>> {
+        self.active.read().clone()
+    }
+
+    /// Starts using the member's keyring. Blocks on the disk.
+    pub(crate) fn open(&self, Identity { cluster, disk, .. }: Identity) -> Result<(), PkiError> {
+        let _writing = self.writing.lock();
+        if self.active().is_none_or(|active| active.keyring.disk != disk) {
+            *self.active.write() = Some(Active::new(Keyring::open(&self.directory, cluster, disk)?)?);
+        }
+        Ok(())
+    }
+
+    /// Stops using the keyring when the node leaves its cluster. Established connections stay until the next cluster's
+    /// state refuses them.
+    pub(crate) fn close(&self) {
+        let _writing = self.writing.lock();
+        *self.active.write() = None;
+    }
+
+    /// Changes and saves the keyring of the member with this disk ID.
+    ///
+    /// A change of trust takes effect at once and even if it cannot be saved, since it may lock a node out. Keys and
+    /// certificates are used only once they are durable, since the member then reports that it has them.
+    async fn update(
+        self: &Arc<Self>,
+        disk: DiskId,
+        change: impl FnOnce(&mut Keyring) + Send + 'static,
+    ) -> Result<(), PkiError> {
+        let pki = Arc::clone(self);
+        let update = move || {
+            let _writing = pki.writing.lock();
+            let before = pki.active().filter(|active| active.keyring.disk == disk).ok_or(PkiError::Closed)?;
+            let mut keyring = before.keyring.clone();
+            change(&mut keyring);
+            if keyring == before.keyring {
+                return Ok(());
+            }
+            let after = Active::new(keyring)?;
+            let Keyring { trust, trust_revision, .. } = &after.keyring;
+            if *trust != before.keyring.trust {
+                let interim = Keyring {
+                    trust: trust.clone(),
+                    trust_revision: *trust_revision,
+                    ..before.keyring.clone()
+                };
+                *pki.active.write() = Some(Active::new(interim)?);
+                pki.connections.close_untrusted(trust);
+            }
+            after.keyring.save(&pki.directory)?;
+            *pki.active.write() = Some(after);
+            Ok(())
+        };
+        tokio::task::spawn_blocking(update).await.unwrap_or(Err(PkiError::Closed))
+    }
+
+    fn config<T>(&self, select: impl FnOnce(&TlsConfigs) -> &Arc<T>) -> Option<Arc<T>> {
+        self.active()?.configs.as_ref().map(select).cloned()
+    }
+
+    /// Returns the server configuration, or `None` until the node has a certificate.
+    pub(crate) fn server(&self) -> Option<Arc<ServerConfig>> {
+        self.config(|configs| &configs.server)
+    }
+
+    /// Returns the client configuration for member connections.
+    pub(crate) fn client(&self) -> Option<Arc<ClientConfig>> {
+        self.config(|configs| &configs.client)
+    }
+
+    /// Returns the client configuration for data links.
+    pub(crate) fn link(&self) -> Option<Arc<ClientConfig>> {
+        self.config(|configs| &configs.link)
+    }
+
+    /// Accepts a connection whose peer has presented `chain`, and closes it when that peer is no longer trusted.
+    ///
+    /// # Errors
+    /// Fails with `PermissionDenied` if the peer is not a member.
+    pub(crate) fn admit(
+        &self,
+        chain: Option<&[CertificateDer<'_>]>,
+        socket: impl AsFd,
+        closing: Closing,
+    ) -> io::Result<PeerGuard> {
+        let refusal = |error: PeerError| io::Error::new(io::ErrorKind::PermissionDenied, error);
+        let peer = self.active().zip(chain).and_then(|(active, chain)| active.keyring.trust.identify(chain));
+        let peer = peer.ok_or_else(|| refusal(PeerError::Untrusted))?;
+        // Track before checking, so that a concurrent removal is seen either here or by `close_untrusted`.
+        let guard = self.connections.track(peer.clone(), socket, closing)?;
+        let checked =
+            self.active().ok_or(PeerError::Untrusted).and_then(|active| active.keyring.trust.check(&peer));
+        checked.map(|_| guard).map_err(refusal)
+    }
+}
+
+#[cfg(test)]
+mod tests;

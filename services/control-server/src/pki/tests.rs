@@ -1,0 +1,175 @@
+//! Tests authentication with real handshakes, across rotations and removals.
+
+use std::time::{Duration, SystemTime};
+
+use ashlar_control::State;
+use ashlar_control::ids::MemberId;
+use ashlar_control::state::{CaGeneration, CertificateAuthority, ControlMember, Holdings, MemberKey};
+use ashlar_proto::SERVER_NAME;
+use tokio::io::AsyncReadExt as _;
+use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::rustls::RootCertStore;
+use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+use uuid::Uuid;
+
+use super::authority::{CaKey, EARLIER_CAS_MAX, shared_name};
+use super::keyring::SHARED_CA_FILE;
+use super::trust::Trust;
+use super::*;
+
+type Chain = Vec<CertificateDer<'static>>;
+
+fn disk(number: u64) -> DiskId {
+    DiskId(Uuid::from_u128(number.into()))
+}
+
+fn generate_cas(count: usize) -> Vec<CaKey> {
+    let generate = |number| CaKey::generate().expect("generate CA").with_generation(CaGeneration(number));
+    (1..).map(generate).take(count).collect()
+}
+
+/// Returns the keyring of a node that trusts only `ca`, which has signed its certificate. `held` are the signer's keys.
+fn node(number: u64, ca: &CaKey, held: &[CaKey]) -> Keyring {
+    let mut keyring = Keyring::generate(Uuid::nil(), disk(number)).expect("generate key");
+    let key = PublicKey::of(&keyring.node_key).expect("parse key");
+    keyring.enroll(&ca.certificate, ca.generation, ca.sign(&key, held, SystemTime::now()).expect("sign key"));
+    keyring
+}
+
+fn chain(keyring: &Keyring) -> Chain {
+    let pem = &keyring.certificate.as_ref().expect("node has a certificate").chain;
+    CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<_, _>>().expect("parse chain")
+}
+
+/// Returns a state that trusts `ca`, and in which `members` have registered their keys.
+fn state(ca: &CaKey, members: &[&Keyring]) -> State {
+    let mut state = State::new(Uuid::nil());
+    let trusted = CertificateAuthority { certificate: ca.certificate.clone(), ..Default::default() };
+    state.certificate_authorities.insert(ca.generation, trusted);
+    for (id, keyring) in (1..).zip(members) {
+        state.members.insert(MemberId(id), ControlMember { disk: keyring.disk, address: String::new() });
+        let fingerprint = PublicKey::of(&keyring.node_key).expect("parse key").fingerprint();
+        state.member_keys.insert(keyring.disk, MemberKey { fingerprint, holdings: Holdings::default() });
+    }
+    state
+}
+
+fn pki(keyring: &Keyring) -> Pki {
+    Pki::from_keyring(keyring.clone()).expect("build TLS configurations")
+}
+
+/// Returns whether `client` accepts `server` in a handshake.
+async fn accepts(client: impl Into<Arc<ClientConfig>>, server: &Keyring) -> bool {
+    let (client_io, server_io) = tokio::io::duplex(1 << 16);
+    let name = ServerName::try_from(SERVER_NAME).expect("parse server name");
+    let client = TlsConnector::from(client.into()).connect(name, client_io);
+    let server = TlsAcceptor::from(pki(server).server().expect("node has a certificate")).accept(server_io);
+    tokio::join!(client, server).0.is_ok()
+}
+
+fn der(ca: &CaKey) -> CertificateDer<'static> {
+    CertificateDer::from_pem_slice(ca.certificate.as_bytes()).expect("parse CA")
+}
+
+/// Returns the configuration of an API client, which uses the standard verifier.
+fn api_client(ca: &CaKey) -> ClientConfig {
+    let mut roots = RootCertStore::empty();
+    roots.add(der(ca)).expect("add CA");
+    let builder = ClientConfig::builder_with_provider(tls::provider()).with_safe_default_protocol_versions();
+    builder.expect("select TLS versions").with_root_certificates(roots).with_no_client_auth()
+}
+
+#[tokio::test]
+async fn clients_tokens_and_stopped_nodes_follow_rotations() {
+    let cas = generate_cas(EARLIER_CAS_MAX + 2);
+    let mut signer = node(9, &cas[0], &[]);
+    signer.add_ca_keys(cas.clone());
+    let server = node(1, &cas[EARLIER_CAS_MAX + 1], &signer.ca_keys);
+    for (index, ca) in cas.iter().enumerate() {
+        let joining = join_config(&fingerprint(&der(ca))).expect("build configuration");
+        let stopped = pki(&node(2, ca, &[])).client().expect("node has a certificate");
+        let accepted = [
+            accepts(api_client(ca), &server).await,
+            accepts(joining, &server).await,
+            accepts(stopped, &server).await,
+        ];
+        assert_eq!(accepted, [index > 0; 3], "CA {}", ca.generation);
+    }
+}
+
+#[tokio::test]
+async fn retired_ca_admits_only_registered_keys() {
+    let cas = generate_cas(2);
+    // The signer of the old certificates already has the new key.
+    let [was_down, forged] = [2, 3].map(|number| node(number, &cas[0], &cas));
+    let (mut local, just_joined) = (node(1, &cas[1], &cas), node(4, &cas[1], &cas));
+    local.follow(&state(&cas[1], &[&local, &was_down]));
+    let client = pki(&local).client().expect("node has a certificate");
+    for (peer, is_member) in [(&was_down, true), (&just_joined, true), (&forged, false)] {
+        assert_eq!(local.trust.authenticate(&chain(peer)).is_ok(), is_member);
+        assert_eq!(accepts(Arc::clone(&client), peer).await, is_member);
+    }
+    assert!(!accepts(api_client(&cas[1]), &forged).await);
+    // The new CA's certificates are public, so presenting them proves nothing.
+    let padded = [chain(&forged), chain(&local)].concat();
+    assert_eq!(local.trust.authenticate(&padded), Err(PeerError::Untrusted));
+}
+
+#[test]
+fn ca_key_does_not_allow_acting_as_a_registered_member() {
+    let cas = generate_cas(1);
+    let [first, second, forged] = [1, 2, 2].map(|number| node(number, &cas[0], &[]));
+    let trust = Trust::from_state(&state(&cas[0], &[&first, &second]));
+    let claim =
+        |peer| trust.check_claim(&trust.authenticate(&chain(peer)).expect("authenticate peer"), disk(2));
+    assert_eq!(
+        [&first, &second, &forged].map(claim),
+        [Err(PeerError::WrongMember), Ok(()), Err(PeerError::WrongMember)]
+    );
+}
+
+#[tokio::test]
+async fn removal_closes_connections_even_if_the_keyring_cannot_be_saved() {
+    let cas = generate_cas(1);
+    let [mut local, staying, removed] = [1, 2, 3].map(|number| node(number, &cas[0], &[]));
+    let mut state = state(&cas[0], &[&local, &staying, &removed]);
+    local.follow(&state);
+    let local = Arc::new(Pki { directory: "/nonexistent".into(), ..pki(&local) });
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind listener");
+    let connect = async |peer| {
+        let remote = TcpStream::connect(listener.local_addr().expect("get address")).await.expect("connect");
+        let (socket, _) = listener.accept().await.expect("accept connection");
+        local.admit(Some(&chain(peer)), &socket, Closing::Immediate).map(|guard| (remote, socket, guard))
+    };
+    let (kept, mut closed) =
+        (connect(&staying).await.expect("admit"), connect(&removed).await.expect("admit"));
+    let before = state.clone();
+    state.members.remove(&MemberId(3));
+    state.revision += 1;
+    local.update(disk(1), move |keyring| keyring.follow(&state)).await.expect_err("the directory is missing");
+    assert_eq!(closed.0.read(&mut [0]).await.expect("read from closed connection"), 0);
+    kept.1.writable().await.expect("wait for the socket");
+    kept.1.try_write(b"x").expect("the other connection is open");
+    local
+        .update(disk(1), move |keyring| keyring.follow(&before))
+        .await
+        .expect("an older state changes nothing");
+    assert_eq!(connect(&removed).await.expect_err("refuse").kind(), io::ErrorKind::PermissionDenied);
+}
+
+#[tokio::test]
+async fn directory_of_version_0_3_yields_a_lasting_key_and_a_certificate() {
+    let (directory, cluster) = (tempfile::tempdir().expect("create temp directory"), Uuid::from_u128(7));
+    let ca = CaKey::generate_named(shared_name(cluster)).expect("generate CA");
+    let file =
+        serde_json::json!({ "cluster": cluster, "ca": { "certificate": ca.certificate, "key": ca.key } });
+    std::fs::write(directory.path().join(SHARED_CA_FILE), file.to_string()).expect("write file");
+    let open = || Keyring::open(directory.path(), cluster, disk(1)).expect("open keyring");
+    let keyring = open();
+    assert!(keyring == open() && accepts(api_client(&ca), &keyring).await);
+    assert!(!format!("{keyring:?}").contains("PRIVATE KEY"));
+    let (now, day) = (SystemTime::now(), Duration::from_hours(24));
+    assert_eq!([now - day, now, now + day].map(|time| keyring.is_renewal_due(time)), [true, false, true]);
+}

@@ -1,0 +1,134 @@
+//! Decides whether a TLS peer is a member (CONTROL C26, C28).
+//!
+//! A registered key decides by itself: it is accepted if its member exists and refused if the member was removed,
+//! whatever CA has signed it. Any other key needs a certificate from a trusted CA. That covers the members that this
+//! node has not heard of yet, and all of them below feature level 5. Validity periods are ignored, so that neither a
+//! wrong clock nor a long downtime locks a member out.
+
+use std::collections::BTreeMap;
+
+use ashlar_control::State;
+use ashlar_control::ids::DiskId;
+use serde::{Deserialize, Serialize};
+use tokio_rustls::rustls::RootCertStore;
+use tokio_rustls::rustls::client::verify_server_cert_signed_by_trust_anchor;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
+use tokio_rustls::rustls::server::ParsedCertificate;
+
+use super::authority::NOT_BEFORE;
+use super::fingerprint;
+use super::tls::provider;
+
+/// The reason that a peer is refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum PeerError {
+    /// The key belongs to a removed member.
+    #[error("the member was removed from the cluster")]
+    Removed,
+    /// The key is not registered, and no trusted CA has signed it.
+    #[error(
+        "the certificate is from another cluster or a retired CA; if the control plane was recovered without \
+         that node, rejoin it with `ashlar cluster join TOKEN --leave-current`"
+    )]
+    Untrusted,
+    /// The peer names a member that has another key.
+    #[error("the certificate does not belong to the member that the caller names")]
+    WrongMember,
+}
+
+/// What a TLS handshake has proved about the other side.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Peer {
+    /// Fingerprint of its public key.
+    key: String,
+    /// Fingerprint of the newest CA that was trusted at the time and verified its certificate.
+    issuer: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct KeyOwner {
+    disk: DiskId,
+    is_removed: bool,
+}
+
+/// The part of the state that authenticates members.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub(super) struct Trust {
+    /// The certificates of the trusted CAs in PEM format, oldest first.
+    authorities: Vec<String>,
+    /// The registered keys by fingerprint.
+    keys: BTreeMap<String, KeyOwner>,
+}
+
+/// Returns whether `ca` has signed the first certificate of `chain`, directly or through a cross-certificate.
+pub(super) fn is_signed_by(chain: &[CertificateDer<'_>], ca: CertificateDer<'_>) -> bool {
+    let Some((leaf, others)) = chain.split_first() else { return false };
+    let (mut roots, now) = (RootCertStore::empty(), UnixTime::since_unix_epoch(NOT_BEFORE));
+    let algorithms = provider().signature_verification_algorithms.all;
+    roots.add(ca).is_ok()
+        && ParsedCertificate::try_from(leaf)
+            .and_then(|leaf| {
+                verify_server_cert_signed_by_trust_anchor(&leaf, &roots, others, now, algorithms)
+            })
+            .is_ok()
+}
+
+impl Trust {
+    pub(super) fn from_state(state: &State) -> Self {
+        let keys = state.member_keys.iter().map(|(disk, key)| {
+            let is_removed = state.member_of_disk(*disk).is_none();
+            (key.fingerprint.clone(), KeyOwner { disk: *disk, is_removed })
+        });
+        let authorities = state.certificate_authorities.values().map(|ca| ca.certificate.clone());
+        Self { authorities: authorities.collect(), keys: keys.collect() }
+    }
+
+    /// Trusts the CAs in a PEM bundle, and knows no keys.
+    pub(super) fn from_bundle(bundle: &str) -> Self {
+        let certificates = bundle.split_inclusive("-----END CERTIFICATE-----\n").map(str::to_owned);
+        Self { authorities: certificates.collect(), keys: BTreeMap::new() }
+    }
+
+    /// Identifies the owner of a certificate chain. Returns `None` if the chain is malformed.
+    pub(super) fn identify(&self, chain: &[CertificateDer<'_>]) -> Option<Peer> {
+        let signed = |pem: &&String| {
+            CertificateDer::from_pem_slice(pem.as_bytes()).is_ok_and(|ca| is_signed_by(chain, ca))
+        };
+        let issuer = self.authorities.iter().rfind(signed).map(|pem| fingerprint(pem.as_bytes()));
+        Some(Peer { key: key_fingerprint(chain)?, issuer })
+    }
+
+    /// Identifies and checks the owner of a chain, verifying signatures only if its key is not registered.
+    pub(super) fn authenticate(&self, chain: &[CertificateDer<'_>]) -> Result<Peer, PeerError> {
+        let registered = key_fingerprint(chain).filter(|key| self.keys.contains_key(key));
+        let peer = registered.map(|key| Peer { key, issuer: None }).or_else(|| self.identify(chain));
+        let peer = peer.ok_or(PeerError::Untrusted)?;
+        self.check(&peer).map(|_| peer)
+    }
+
+    /// Checks that a peer is still trusted, and returns its disk ID if its key is registered.
+    pub(super) fn check(&self, peer: &Peer) -> Result<Option<DiskId>, PeerError> {
+        let is_issuer = |pem: &String| peer.issuer == Some(fingerprint(pem.as_bytes()));
+        match self.keys.get(&peer.key) {
+            Some(KeyOwner { is_removed: true, .. }) => Err(PeerError::Removed),
+            Some(KeyOwner { disk, .. }) => Ok(Some(*disk)),
+            None if self.authorities.iter().any(is_issuer) => Ok(None),
+            None => Err(PeerError::Untrusted),
+        }
+    }
+
+    /// Checks that a peer is still trusted and may act as the member with this disk ID. Not even a holder of the CA key
+    /// can act as a member whose key is registered.
+    pub(super) fn check_claim(&self, peer: &Peer, claimed: DiskId) -> Result<(), PeerError> {
+        let is_valid = match self.check(peer)? {
+            Some(disk) => disk == claimed,
+            None => self.keys.values().all(|owner| owner.disk != claimed),
+        };
+        if is_valid { Ok(()) } else { Err(PeerError::WrongMember) }
+    }
+}
+
+fn key_fingerprint(chain: &[CertificateDer<'_>]) -> Option<String> {
+    Some(fingerprint(&ParsedCertificate::try_from(chain.first()?).ok()?.subject_public_key_info()))
+}

@@ -1,0 +1,95 @@
+//! The public part of the cluster PKI: the trusted CAs and the members' keys (CONTROL C26).
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Secret, State};
+use crate::ids::{DiskId, MemberId};
+
+/// The sequence number of a CA. The first is 1, and 0 stands for none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct CaGeneration(pub u32);
+
+impl CaGeneration {
+    /// No CA.
+    pub const NONE: Self = Self(0);
+
+    /// The generation of a cluster's first CA.
+    pub const FIRST: Self = Self(1);
+
+    /// Returns the following generation.
+    #[must_use]
+    pub fn next(self) -> Self {
+        Self(self.0.saturating_add(1))
+    }
+}
+
+impl std::fmt::Display for CaGeneration {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// A trusted certificate authority.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CertificateAuthority {
+    /// The CA certificate in PEM format.
+    pub certificate: String,
+    /// The private key, as PKCS #8 in PEM format. Only a CA that was created below feature level 5 shares it here.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<Secret>,
+    /// Every member that may ever have received the key, including removed ones.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub holders: BTreeSet<DiskId>,
+    /// An operator has asked for this CA to be replaced.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_obsolete: bool,
+    /// Creation time in milliseconds since the Unix epoch. Unknown for a CA with a shared key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created_ms: Option<u64>,
+}
+
+/// What a member has stored durably.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Holdings {
+    /// The CA that signed its certificate.
+    pub certificate: CaGeneration,
+    /// The newest trusted CA whose key it has.
+    pub ca_key: CaGeneration,
+}
+
+/// The registered key of a member. The row outlives the membership, and then revokes the key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MemberKey {
+    /// Hash of the public key.
+    pub fingerprint: String,
+    /// What the member last reported.
+    pub holdings: Holdings,
+}
+
+impl State {
+    /// Returns the newest CA, which signs node certificates.
+    pub fn ca(&self) -> Option<(CaGeneration, &CertificateAuthority)> {
+        self.certificate_authorities.iter().next_back().map(|(generation, ca)| (*generation, ca))
+    }
+
+    /// Returns the concatenated certificates of all trusted CAs, in PEM format.
+    pub fn ca_bundle(&self) -> String {
+        self.certificate_authorities.values().map(|ca| ca.certificate.as_str()).collect()
+    }
+
+    /// Returns the current member that has this disk.
+    pub fn member_of_disk(&self, disk: DiskId) -> Option<MemberId> {
+        self.members.iter().find(|(_, member)| member.disk == disk).map(|(id, _)| *id)
+    }
+
+    /// Returns what a member has reported, or `None` if it has not registered its key.
+    pub fn holdings(&self, member: MemberId) -> Option<Holdings> {
+        Some(self.member_keys.get(&self.members.get(&member)?.disk)?.holdings)
+    }
+}
