@@ -24,9 +24,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::{Command, Entry};
+use crate::command::{Command, Entry, InSyncChange};
 use crate::ids::{PoolId, VolumeId};
-use crate::state::State;
+use crate::state::{Primary, State};
 
 pub use self::host_registry::HOST_RENEWAL_MS;
 pub use self::volumes::REPLICAS_MAX;
@@ -211,17 +211,25 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
             return apply_batch(moves, |item| replicas::change_primary(state, item).map(u64::from));
         }
         Command::ChangeInSyncSets { primary, changes } => {
-            // A segment's changes build on each other. After a rejection, the epoch that the next one expects may be
-            // the result of an unrelated change (PROTOCOL R15).
-            let mut rejected = BTreeMap::<_, Rejection>::new();
-            return apply_batch(changes, |item| match rejected.get(&item.segment) {
-                Some(rejection) => Err(rejection.clone()),
-                None => replicas::change_in_sync(state, *primary, item)
-                    .inspect_err(|rejection| _ = rejected.insert(item.segment, rejection.clone())),
-            });
+            return change_in_sync_sets(state, *primary, changes);
         }
     }
     Ok(Outcome::Done)
+}
+
+/// A segment's changes build on each other. After a rejection, the epoch that the next one expects may be the result of
+/// an unrelated change (PROTOCOL R15).
+fn change_in_sync_sets(
+    state: &mut State,
+    primary: Primary,
+    changes: &[InSyncChange],
+) -> Result<Outcome, Rejection> {
+    let mut rejected = BTreeMap::<_, Rejection>::new();
+    apply_batch(changes, |item| match rejected.get(&item.segment) {
+        Some(rejection) => Err(rejection.clone()),
+        None => replicas::change_in_sync(state, primary, item)
+            .inspect_err(|rejection| _ = rejected.insert(item.segment, rejection.clone())),
+    })
 }
 
 fn execute_atomically(state: &mut State, commands: &[Command]) -> Result<(), Rejection> {
