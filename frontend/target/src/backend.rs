@@ -66,6 +66,19 @@ pub enum Deallocated {
     Unspecified,
 }
 
+/// How much of a backend is backed by storage (NVME N28).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Provisioning {
+    /// The backend does not track allocation, so all of it counts as allocated.
+    Full,
+    /// Writes allocate space and deallocation frees it.
+    Thin {
+        /// Bytes allocated, or `None` if that is currently unknown. May exceed the size by less than one unit of
+        /// allocation.
+        allocated_bytes: Option<u64>,
+    },
+}
+
 /// Backend properties that stay constant while the backend is open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BackendInfo {
@@ -194,6 +207,11 @@ pub trait Backend: 'static {
         async {}
     }
 
+    /// Returns the current allocation of the whole backend, including other cores.
+    fn provisioning(&self) -> Provisioning {
+        Provisioning::Full
+    }
+
     /// Reads a range. `cancel` identifies the queue and need not be checked.
     fn read(
         &self,
@@ -249,6 +267,11 @@ pub trait OpenBackend: Send + Sync + 'static {
 
     /// Returns the volume ID if the backend is a volume.
     fn volume(&self) -> Option<Uuid> {
+        None
+    }
+
+    /// Returns the name that hosts see in Identify Namespace (NVME N28).
+    fn name(&self) -> Option<&str> {
         None
     }
 

@@ -71,6 +71,8 @@ pub struct Namespace {
     pub uuid: Uuid,
     /// Namespace GUID: identical on all paths.
     pub nguid: Nguid,
+    /// Name of the backend, if it has one.
+    pub name: Option<String>,
     /// Logical block size.
     pub lba: LbaSize,
     /// Size in logical blocks.

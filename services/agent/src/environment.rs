@@ -45,6 +45,8 @@ pub struct Snapshot {
 /// A volume as hosts see it on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Export {
+    /// The volume's name, which never changes.
+    pub name: String,
     /// Size in bytes.
     pub bytes: u64,
     /// Logical block size.

@@ -189,6 +189,7 @@ impl<E: Environment> Reconciler<'_, E> {
         let supports_reservations = level >= Some(FeatureLevel::SECURITY)
             || self.export.as_ref().is_some_and(|export| export.supports_reservations);
         self.apply(Export {
+            name: volume.name.to_string(),
             bytes,
             block_size: volume.block_size,
             hosts,

@@ -11,8 +11,8 @@ use ashlar_nvme::reservation::{Change, Reservations};
 use ashlar_nvme::{HostId, Status};
 use ashlar_reactor::{CoreId, CoresHandle, Error as ReactorError};
 use ashlar_target::backend::{
-    Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Durability, OpenBackend, ReadData,
-    WriteData,
+    Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Durability, OpenBackend, Provisioning,
+    ReadData, WriteData,
 };
 use ashlar_target::backends::{AnyBackend, AnyOpener, BackendSource, PageCache, PrepareError};
 use uuid::Uuid;
@@ -48,7 +48,7 @@ enum Kind {
     /// An unreplicated null, memory or raw backend.
     Plain(Arc<AnyOpener>),
     /// A replicated volume.
-    Volume(Uuid, ReservationClient),
+    Volume { id: Uuid, name: Arc<str>, reservations: ReservationClient },
 }
 
 /// The storage of one namespace. Clones share the same storage.
@@ -73,8 +73,8 @@ impl Storage {
     }
 
     /// Wraps a volume.
-    pub fn from_volume(id: Uuid, bytes: u64, reservations: ReservationClient) -> Self {
-        Self { kind: Kind::Volume(id, reservations), bytes: Arc::new(bytes.into()) }
+    pub fn from_volume(id: Uuid, name: &str, bytes: u64, reservations: ReservationClient) -> Self {
+        Self { kind: Kind::Volume { id, name: name.into(), reservations }, bytes: Arc::new(bytes.into()) }
     }
 
     /// Sets the size in bytes.
@@ -109,7 +109,7 @@ impl OpenBackend for Storage {
     fn info(&self) -> BackendInfo {
         let info = match &self.kind {
             Kind::Plain(opener) => opener.info(),
-            Kind::Volume(..) => VOLUME_INFO,
+            Kind::Volume { .. } => VOLUME_INFO,
         };
         BackendInfo { bytes: self.bytes.load(Ordering::Acquire), ..info }
     }
@@ -117,15 +117,22 @@ impl OpenBackend for Storage {
     fn volume(&self) -> Option<Uuid> {
         match &self.kind {
             Kind::Plain(_) => None,
-            Kind::Volume(volume, _) => Some(*volume),
+            Kind::Volume { id, .. } => Some(*id),
+        }
+    }
+
+    fn name(&self) -> Option<&str> {
+        match &self.kind {
+            Kind::Plain(_) => None,
+            Kind::Volume { name, .. } => Some(name),
         }
     }
 
     async fn open(&self, core: CoreId) -> Result<NodeBackend, BackendError> {
         match &self.kind {
             Kind::Plain(opener) => opener.open(core).await.map(NodeBackend::Plain),
-            Kind::Volume(volume, client) => {
-                VolumeBackend::open(*volume, client.clone()).map(NodeBackend::Volume)
+            Kind::Volume { id, reservations, .. } => {
+                VolumeBackend::open(*id, reservations.clone()).map(NodeBackend::Volume)
             }
         }
     }
@@ -152,6 +159,13 @@ impl Backend for NodeBackend {
     async fn admit(&self, bytes: u64) {
         if let NodeBackend::Volume(backend) = self {
             backend.admit(bytes).await;
+        }
+    }
+
+    fn provisioning(&self) -> Provisioning {
+        match self {
+            NodeBackend::Plain(backend) => backend.provisioning(),
+            NodeBackend::Volume(backend) => backend.provisioning(),
         }
     }
 

@@ -17,8 +17,8 @@ use ashlar_reactor::world::ReactorWorld;
 use ashlar_reactor::{FrozenBuf, IoBuf, next_iteration};
 use ashlar_replication::layout::{Layout, Piece};
 use ashlar_target::backend::{
-    Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Deallocated, Durability, ReadData,
-    WriteData,
+    Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Deallocated, Durability, Provisioning,
+    ReadData, WriteData,
 };
 use ashlar_volume::data_core::{self, IoError, IoGate, ShardResponse};
 use futures_util::stream::{self, StreamExt as _};
@@ -198,6 +198,10 @@ impl Backend for VolumeBackend {
 
     async fn admit(&self, bytes: u64) {
         self.gate.admit(bytes).await;
+    }
+
+    fn provisioning(&self) -> Provisioning {
+        Provisioning::Thin { allocated_bytes: self.gate.allocated_bytes() }
     }
 
     #[inline]

@@ -17,6 +17,7 @@
 //!
 //! All state is local to one core, and all I/O goes through [`ashlar_io::World`].
 
+mod allocation;
 mod digest;
 mod dirty;
 #[cfg(test)]
@@ -41,6 +42,7 @@ pub mod status;
 mod trace;
 pub mod volume;
 
+pub use allocation::AllocationCounter;
 pub use digest::Digest;
 pub use dirty::DirtyFlag;
 pub use in_sync_set::ReplicaFailure;

@@ -17,6 +17,7 @@ use futures_util::future::select;
 use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
 use uuid::Uuid;
 
+use crate::allocation::AllocationCounter;
 use crate::dirty::DirtyFlag;
 use crate::in_sync_set::{FailureSink, InSyncTracker, RETRY_DELAY};
 use crate::layout::{Layout, Piece};
@@ -225,6 +226,11 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// Keeps `flag` set for as long as [`Self::flush`] has anything to do (PROTOCOL R20).
     pub fn publish_dirty(&self, flag: DirtyFlag) {
         self.group.dirty.borrow_mut().publish_to(flag);
+    }
+
+    /// Adds the extents of this core's shards to `total`, and keeps it up to date. Call this at most once.
+    pub fn publish_allocation(&self, total: AllocationCounter) {
+        self.group.allocation.borrow_mut().merge_into(total);
     }
 
     /// Makes all completed writes on this core's shards durable. Visits only dirty shards, so it performs no I/O

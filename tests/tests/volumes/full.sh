@@ -22,6 +22,13 @@ fill() {
     sync /srv/"$1"/filler
 }
 
+check "the namespace is thin" output_matches '^nsfeat +: 0x13$' nvme id-ns "$volume"
+equal "nvme-cli shows the name" "$(nvme id-ns --raw-binary "$volume" | tail -c +385 | tr -d '\0')" db
+check "writes to the last extent" dd if=/dev/zero of="$volume" bs=4k count=1 seek=8191 oflag=direct
+check "NUSE is one extent" output_matches '^nuse +: 0x400$' nvme id-ns "$volume"
+check "discards the volume" blkdiscard "$volume"
+check "NUSE is zero again" output_matches '^nuse +: 0$' nvme id-ns "$volume"
+
 check "fio verifies while there is space" fio_verify "$volume" 4M
 fill 1
 check "fio is unaffected by one full file system" fio_verify "$volume" 8M

@@ -1,4 +1,8 @@
-//! Counters for the SMART / Health Information log.
+//! Values that change with I/O: the counters of the SMART / Health Information log, and namespace utilization.
+
+use ashlar_nvme::Nsid;
+
+use crate::backend::Provisioning;
 
 /// Counters of the subsystem since the target started (NVMe Base 2.0 figure 208).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -17,8 +21,11 @@ pub struct HealthCounters {
     pub busy_minutes: u64,
 }
 
-/// Provides the counters when the SMART log is read.
+/// Provides the values when a host reads them.
 pub trait HealthSource {
     /// Returns the current counter values.
     fn health(&self) -> HealthCounters;
+
+    /// Returns the current allocation of a namespace.
+    fn provisioning(&self, nsid: Nsid) -> Provisioning;
 }

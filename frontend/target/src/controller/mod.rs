@@ -96,7 +96,7 @@ pub struct ControllerSettings {
     pub local_address: SocketAddr,
     /// Access to the controller's queues, for Abort.
     pub queues: Rc<dyn Queues>,
-    /// Source of the SMART log counters.
+    /// Source of the SMART log counters and of namespace utilization.
     pub health: Rc<dyn HealthSource>,
     /// Access to the Reservation Persistence feature.
     pub persistence: Rc<dyn PersistenceFeature>,

@@ -254,6 +254,7 @@ mod tests {
             nsid,
             uuid,
             nguid,
+            name: None,
             lba,
             blocks: BLOCKS,
             backend,

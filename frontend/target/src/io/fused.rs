@@ -226,6 +226,7 @@ mod tests {
             nsid: Nsid(1),
             uuid,
             nguid,
+            name: None,
             lba,
             blocks,
             backend,

@@ -13,10 +13,10 @@ use std::sync::Arc;
 use ashlar_auth::Credentials;
 use ashlar_nvme::Qid;
 use ashlar_nvme::fabrics::{ConnectCommand, ConnectData};
-use ashlar_nvme::ids::{CommandId, Nqn};
+use ashlar_nvme::ids::{CommandId, Nqn, Nsid};
 use ashlar_reactor::{CoreId, Notify};
 
-use crate::backend::OpenBackend;
+use crate::backend::{Backend, OpenBackend, Provisioning};
 use crate::controller::connect::{ConnectRejection, IoQueueAdmission};
 use crate::controller::{
     AbortFuture, Aborted, Controller, ControllerShared, ControllerState, HealthCounters, HealthSource, Queues,
@@ -267,5 +267,10 @@ impl<F: OpenBackend> HealthSource for SubsystemHealth<F> {
             health.media_errors += media.map(|(_, count)| count).sum::<u64>();
         }
         health
+    }
+
+    fn provisioning(&self, nsid: Nsid) -> Provisioning {
+        let served = self.state.upgrade().and_then(|state| state.subsystem(&self.subsystem)?.namespace(nsid));
+        served.map_or(Provisioning::Full, |served| served.core.backend().provisioning())
     }
 }

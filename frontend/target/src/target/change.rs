@@ -9,7 +9,7 @@ use ashlar_nvme::ids::{Nguid, Nqn, Nsid};
 use ashlar_reactor::Error as ReactorError;
 use uuid::Uuid;
 
-use crate::backend::{BackendError, BackendInfo};
+use crate::backend::{BackendError, BackendInfo, OpenBackend};
 use crate::inventory::{AnaState, HostAccess, Inventory, LbaSize, Namespace, Subsystem};
 use crate::limits::NAMESPACES_MAX;
 
@@ -215,10 +215,10 @@ impl NewNamespace {
     pub(super) fn check<'a>(
         &self,
         subsystem: &Nqn,
-        backend: BackendInfo,
+        opener: &impl OpenBackend,
         existing: impl Iterator<Item = (&'a Nqn, &'a Arc<Namespace>)>,
     ) -> Result<Namespace, ChangeError> {
-        let nsid = self.nsid;
+        let (nsid, backend) = (self.nsid, opener.info());
         if nsid.0 == 0 || nsid.0 > NAMESPACES_MAX {
             return Err(ChangeError::BadNsid(nsid));
         }
@@ -253,6 +253,7 @@ impl NewNamespace {
             nsid,
             uuid: self.uuid,
             nguid: self.nguid,
+            name: opener.name().map(str::to_owned),
             lba: self.lba,
             blocks,
             backend,

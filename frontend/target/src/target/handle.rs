@@ -288,7 +288,7 @@ impl<F: OpenBackend> Target<F> {
         let served =
             served.flat_map(|(nqn, subsystem)| subsystem.namespaces.values().map(move |other| (nqn, other)));
         let opening = control.opening.iter().map(|(nqn, other)| (nqn, other));
-        let namespace = Arc::new(new.check(nqn, opener.info(), served.chain(opening))?);
+        let namespace = Arc::new(new.check(nqn, opener, served.chain(opening))?);
         control.opening.push((nqn.clone(), Arc::clone(&namespace)));
         Ok(namespace)
     }

@@ -234,6 +234,7 @@ impl Fixture {
 
     pub(crate) fn describe(&self, blocks: u64) -> Namespace {
         Namespace {
+            name: None,
             nsid: NSID,
             uuid: uuid::Uuid::from_u128(7),
             nguid: Nguid([1; 16]),

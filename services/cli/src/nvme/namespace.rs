@@ -3,7 +3,7 @@
 use ashlar_nvme::identify::IdentifyNamespace;
 use ashlar_nvme::identify::namespace::{NMIC_SHARED, NSATTR_WRITE_PROTECTED, dlfeat, nsfeat};
 
-use super::fields::{BitNames, Fields, hex};
+use super::fields::{BitNames, Fields, ascii, hex};
 use super::list::Identifiers;
 use crate::units::format_bytes;
 
@@ -67,6 +67,7 @@ pub(super) fn decode(n: &IdentifyNamespace, identifiers: &Identifiers) -> Fields
     f.text("nguid", hex(&n.nguid), "");
     f.text("eui64", hex(&n.eui64), "");
     f.text("uuid", identifiers.uuid.clone().unwrap_or_default(), "");
+    f.text("vs", ascii(&n.vs), "vendor specific: the name of an Ashlar volume");
     for (index, format) in n.lbaf.iter().enumerate().take(usize::from(n.nlbaf) + 1) {
         let bits = format.bits();
         let meaning = match bits.lbads() {

@@ -24,6 +24,7 @@ use crate::storage::Storage;
 /// The only namespace of a volume's subsystem.
 const NSID: Nsid = Nsid(1);
 
+/// Part of the device links that udev creates on hosts, so it must never change (decision 0047).
 const MODEL: &str = "Ashlar volume";
 
 /// The volumes exported by this node. Calls for one volume must not overlap.
@@ -98,7 +99,7 @@ impl Exports {
             .await?;
         let (nguid, lba, ana_state) = (identity::nguid(id.0), lba(export.block_size), ana_state(export));
         let namespace = NewNamespace { nsid: NSID, uuid: id.0, nguid, lba, blocks: None, ana_state };
-        let storage = Storage::from_volume(id.0, export.bytes, self.reservations.clone());
+        let storage = Storage::from_volume(id.0, &export.name, export.bytes, self.reservations.clone());
         let mut added = self.target.add_namespace(&nqn, namespace, storage.clone()).await;
         if added.is_ok() && export.supports_reservations {
             added = self.target.enable_reservations(&nqn, NSID).await;

@@ -9,7 +9,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use ashlar_initiator::{Controller, Fua, HostConfig, HostError, IoQueue, Payload};
+use ashlar_nvme::identify::namespace::nsfeat;
 use ashlar_nvme::ids::{HostId, Lba, Nqn, Nsid, Qid};
+use ashlar_nvme::nvm::DsmRange;
 use ashlar_proto::v1::VolumeHealth::{Degraded, Healthy, Unavailable};
 use ashlar_reactor::IoBuf;
 use ashlar_reactor::world::{AnyDevice, FileDevice, ReactorWorld};
@@ -201,15 +203,36 @@ fn unaligned_requests_of_any_length_succeed() {
     node.stop();
 }
 
+/// Returns NUSE in 4 MiB extents, after checking that the namespace is thin and named.
+fn used_extents(node: &mut SingleNode) -> u64 {
+    let (volume, portal) = (nqn(&node.subsystem), node.daemon().portals()[0]);
+    let id = on_core(move || async move {
+        let config = HostConfig::new(nqn(HOST), HostId([7; 16]));
+        let controller = Controller::connect(portal, &volume, &config).await.expect("connect controller");
+        let namespace = controller.namespace(NSID).await.expect("identify namespace");
+        controller.shut_down().await.expect("shut down controller");
+        namespace.identify
+    });
+    assert_eq!((id.nsfeat & nsfeat::THIN, &id.vs[..3]), (nsfeat::THIN, &b"db\0"[..]));
+    id.nuse.get() / 1024
+}
+
 #[test]
-fn a_volume_survives_restarts() {
+fn a_volume_and_its_utilization_survive_restarts() {
     let mut node = SingleNode::with_files(2);
+    assert_eq!(used_extents(&mut node), 0);
     for generation in 1..=2 {
         node.write(generation);
+        assert_eq!(used_extents(&mut node), 5);
         node.stop();
         node.restart(Healthy);
         node.check(generation);
+        assert_eq!(used_extents(&mut node), 5);
     }
+    // Two whole extents and a part of a third.
+    let range = DsmRange::new(Lba(0), 5001);
+    node.as_host(move |queue| async move { queue.deallocate(NSID, &[range]).await.expect("deallocate") });
+    assert_eq!(used_extents(&mut node), 3);
     node.stop();
 }
 

@@ -12,6 +12,7 @@ use super::flush::FlushBatch;
 use super::request::RequestPool;
 use super::watchdog::WatchdogClock;
 use super::{Limits, ShardState};
+use crate::allocation::AllocationCounter;
 use crate::dirty::DirtySet;
 use crate::range_lock::RangeLockTable;
 use crate::read_balance::ReadQueues;
@@ -41,6 +42,7 @@ pub(crate) struct ShardGroup<W: World, P> {
     pub(crate) resync_limit_changed: Notify,
     pub(crate) counters: Counters,
     pub(crate) dirty: RefCell<DirtySet>,
+    pub(crate) allocation: RefCell<AllocationCounter>,
     /// Whether any shard has learned that another primary took over.
     pub(crate) is_demoted: Cell<bool>,
     pub(super) watchdog_running: Cell<bool>,
@@ -61,6 +63,7 @@ impl<W: World, P> ShardGroup<W, P> {
             resync_limit_changed: Notify::new(),
             counters: Counters::default(),
             dirty: RefCell::default(),
+            allocation: RefCell::default(),
             is_demoted: Cell::new(false),
             watchdog_running: Cell::new(false),
             watchdog_clock: Cell::default(),

@@ -569,13 +569,18 @@ fn clearing_a_whole_extent_frees_it_everywhere() {
         let volume = mirror.open().await;
         let shard = shard(&volume);
         write(&world, &shard, 1, blocks(0, 8), 1).await;
+        let allocation = crate::AllocationCounter::default();
+        volume.publish_allocation(allocation.clone());
+        write(&world, &shard, 1, blocks(8, 1), 1).await;
         shard.clear(1, blocks(2, 2)).await.expect("clear blocks");
+        assert_eq!(allocation.bytes(), crate::resync::EXTENT_BYTES);
         assert_eq!([mirror.agreed_byte(1, 1), mirror.agreed_byte(1, 2), mirror.agreed_byte(1, 4)], [1, 0, 1]);
         shard.clear(1, Blocks::ALL).await.expect("clear blocks");
         assert!(mirror.peers.iter().all(|peer| !peer.has_extent(1)));
         let used = shard.committed().sequence;
         shard.clear(1, Blocks::ALL).await.expect("clear unallocated extent");
         assert_eq!(shard.committed().sequence, used, "clearing an unallocated extent is a no-op");
+        assert_eq!(allocation.bytes(), 0);
     });
 }
 

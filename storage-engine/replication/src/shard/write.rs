@@ -184,7 +184,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         if present.len() <= slot {
             present.resize(slot + 1, false);
         }
-        present[slot] = is_present;
+        if std::mem::replace(&mut present[slot], is_present) != is_present {
+            self.group.allocation.borrow().record(is_present);
+        }
     }
 
     pub(crate) fn is_present(&self, extent: u32) -> bool {

@@ -14,7 +14,7 @@ use std::time::Duration;
 use ashlar_io::sync::Notify;
 use ashlar_io::{Buffer, Bug, Instant, World};
 use ashlar_replication::layout::Piece;
-use ashlar_replication::{DirtyFlag, Layout, PeerError, ShardError, Traced, VolumeError};
+use ashlar_replication::{AllocationCounter, DirtyFlag, Layout, PeerError, ShardError, Traced, VolumeError};
 use ashlar_store::lane::ReadData;
 use ashlar_store::qos::{Cost, FairQueue, FlowId, Permit, Scope};
 use smallvec::SmallVec;
@@ -48,6 +48,8 @@ pub struct ShardRoute {
     owners: Arc<[(CoreId, DirtyFlag)]>,
     /// Number of leading `owners` that are certain to have open shards, and so leases.
     initial_owners: usize,
+    /// The extents allocated by all owners.
+    pub(super) allocation: AllocationCounter,
 }
 
 impl ShardRoute {
@@ -56,7 +58,7 @@ impl ShardRoute {
         let owners: BTreeSet<_> = cores.iter().copied().collect();
         let initial_owners = owners.len();
         let owners = owners.into_iter().map(|core| (core, DirtyFlag::default())).collect();
-        Self { layout, cores: cores.into(), owners, initial_owners }
+        Self { layout, cores: cores.into(), owners, initial_owners, allocation: AllocationCounter::default() }
     }
 
     /// Allows any of `core_count` cores to be assigned in [`Self::cores`] (PROTOCOL R21). Call this before cloning.
@@ -245,6 +247,11 @@ impl<C: CorePlatform> IoGate<C> {
     /// Returns the volume's geometry.
     pub fn layout(&self) -> Layout {
         self.route.borrow().layout
+    }
+
+    /// Returns the size of the volume's allocated extents, or `None` if the volume is not open on this node.
+    pub fn allocated_bytes(&self) -> Option<u64> {
+        matches!(*self.state.borrow(), GateState::Open(_)).then(|| self.route.borrow().allocation.bytes())
     }
 
     pub(super) fn volume(&self) -> Option<Rc<OpenVolume<C>>> {

@@ -256,6 +256,7 @@ impl<C: CorePlatform> DataCore<C> {
         if let Some(flag) = route.dirty_flag(self.id) {
             volume.shards.publish_dirty(flag.clone());
         }
+        volume.shards.publish_allocation(route.allocation.clone());
         gate.route.replace(route);
         gate.set_state(GateState::Open(volume));
         Ok(())

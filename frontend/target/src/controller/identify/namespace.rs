@@ -1,4 +1,4 @@
-//! Identify Namespace (CNS 00h, 03h, 05h, 08h); NVME N3, N8–N10.
+//! Identify Namespace (CNS 00h, 03h, 05h, 08h); NVME N3, N8–N10, N28.
 
 use ashlar_nvme::identify::independent::NSTAT_NRDY;
 use ashlar_nvme::identify::namespace::{NMIC_SHARED, NSATTR_WRITE_PROTECTED, dlfeat, nsfeat};
@@ -14,8 +14,8 @@ use ashlar_nvme::{Status, Wire};
 
 use super::super::Controller;
 use super::is_within_nn;
-use crate::backend::Deallocated;
-use crate::inventory::{LbaSize, Namespace, Permission};
+use crate::backend::{Deallocated, Provisioning};
+use crate::inventory::{AnaState, LbaSize, Namespace, Permission};
 use crate::io::ATOMIC_BYTES;
 use crate::limits;
 
@@ -36,13 +36,23 @@ fn rescap(namespace: &Namespace) -> u8 {
     if namespace.supports_reservations { RESCAP_ALL } else { 0 }
 }
 
-fn describe(namespace: &Namespace) -> IdentifyNamespace {
+fn describe(namespace: &Namespace, provisioning: Provisioning) -> IdentifyNamespace {
     let lba = namespace.lba;
     let unit = blocks_0based(lba, STORE_BLOCK_BYTES);
     let mut id = IdentifyNamespace::zeroed();
     let blocks = U64::new(namespace.blocks);
-    (id.nsze, id.ncap, id.nuse) = (blocks, blocks, blocks);
-    id.nsfeat = nsfeat::OPTPERF | nsfeat::NSABP;
+    (id.nsze, id.ncap) = (blocks, blocks);
+    let (thin, allocated_bytes) = match provisioning {
+        Provisioning::Full => (0, None),
+        Provisioning::Thin { allocated_bytes } => (nsfeat::THIN, allocated_bytes),
+    };
+    id.nsfeat = nsfeat::OPTPERF | nsfeat::NSABP | thin;
+    // Both fields are zero on an inaccessible path (NVM Command Set 1.0 §4.1.5.1).
+    if namespace.ana_state != AnaState::Inaccessible {
+        let allocated = allocated_bytes.map_or(namespace.blocks, |bytes| bytes >> lba.shift());
+        id.nuse = U64::new(allocated.min(namespace.blocks));
+        id.nvmcap = (u128::from(namespace.blocks) << lba.shift()).to_le_bytes();
+    }
     id.nmic = NMIC_SHARED;
     id.rescap = rescap(namespace);
     id.dlfeat = match namespace.backend.deallocated {
@@ -53,13 +63,13 @@ fn describe(namespace: &Namespace) -> IdentifyNamespace {
     (id.nabsn, id.nabspf) = (unit, unit);
     (id.npwg, id.npwa, id.npdg, id.npda) = (unit, unit, unit, unit);
     id.nows = blocks_0based(lba, limits::SLICE_BYTES);
-    let bytes = u128::from(namespace.blocks) << lba.shift();
-    id.nvmcap = bytes.to_le_bytes();
     id.anagrpid = U32::new(namespace.ana_group);
     id.nguid = namespace.nguid.0;
     if let Some(format) = id.lbaf.first_mut() {
         *format = LbaFormat::new(lba.shift() as u8);
     }
+    let name = namespace.name.as_deref().unwrap_or_default();
+    id.vs.iter_mut().zip(name.bytes()).for_each(|(field, byte)| *field = byte);
     id
 }
 
@@ -67,7 +77,7 @@ impl Controller {
     /// CNS 00h: all zeroes for an inactive NSID. FFFFFFFFh is invalid without Namespace Management.
     pub(super) fn identify_namespace(&self, nsid: Nsid) -> Result<Vec<u8>, Status> {
         self.namespace_structure(nsid, |namespace| {
-            let mut id = describe(namespace);
+            let mut id = describe(namespace, self.health.provisioning(nsid));
             id.nsattr = self.nsattr();
             id
         })

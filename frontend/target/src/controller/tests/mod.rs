@@ -33,7 +33,7 @@ use ashlar_reactor::{CoreId, Instant};
 use uuid::Uuid;
 
 use super::*;
-use crate::backend::{BackendInfo, Deallocated};
+use crate::backend::{BackendInfo, Deallocated, Provisioning};
 use crate::controller::connect::{ConnectRejection, IoQueueAdmission};
 use crate::inventory::{AnaState, HostAccess, Inventory, LbaSize, Namespace, Permission, Portal, Subsystem};
 
@@ -67,6 +67,7 @@ pub(super) fn namespace(nsid: u32) -> Namespace {
         nsid: Nsid(nsid),
         uuid: Uuid::from_u128(0xA0A1_A2A3_A4A5_A6A7_A8A9_AAAB_ACAD_0000 | u128::from(nsid)),
         nguid: Nguid((0xB0B1_B2B3_B4B5_B6B7_B8B9_BABB_BCBD_0000 | u128::from(nsid)).to_be_bytes()),
+        name: None,
         lba: if nsid % 2 == 1 { LbaSize::B512 } else { LbaSize::B4096 },
         blocks: 0x1_0000,
         backend: BackendInfo {
@@ -146,6 +147,16 @@ impl HealthSource for FixedHealth {
             writes: 4,
             media_errors: 5,
             busy_minutes: 6,
+        }
+    }
+
+    /// Namespaces 101 to 103 are thin.
+    fn provisioning(&self, nsid: Nsid) -> Provisioning {
+        match nsid.0 {
+            101 => Provisioning::Thin { allocated_bytes: Some(4 << 20) },
+            102 => Provisioning::Thin { allocated_bytes: Some(1 << 40) },
+            103 => Provisioning::Thin { allocated_bytes: None },
+            _ => Provisioning::Full,
         }
     }
 }

@@ -1,5 +1,8 @@
 //! Identify Namespace, byte by byte (NVME N3, N8–N10).
 
+use ashlar_nvme::Wire;
+use ashlar_nvme::identify::IdentifyNamespace;
+
 use super::identify::{assert_same, page};
 use super::*;
 use crate::backend::Deallocated;
@@ -43,6 +46,35 @@ fn namespace_with_4096_byte_blocks_matches_golden_bytes() {
     let fixture = Fixture::io();
     assert_same(&fixture.identify(Cns::Namespace, 2).data.expect("response has data"), &expected);
     assert_same(&fixture.identify(Cns::AllocatedNamespace, 2).data.expect("response has data"), &expected);
+}
+
+fn identify(namespace: Namespace) -> IdentifyNamespace {
+    let nsid = namespace.nsid.0;
+    let reply = Fixture::with_namespaces([namespace]).identify(Cns::Namespace, nsid);
+    IdentifyNamespace::read_from(&reply.data.expect("response has data")).expect("decode Identify Namespace")
+}
+
+#[test]
+fn thin_namespace_reports_its_allocation_up_to_its_capacity() {
+    for (nsid, nuse) in [(101, 0x2000), (102, 0x1_0000), (103, 0x1_0000)] {
+        let id = identify(namespace(nsid));
+        assert_eq!(
+            (id.nsfeat, id.nsze.get(), id.ncap.get(), id.nuse.get()),
+            (0x13, 0x1_0000, 0x1_0000, nuse)
+        );
+    }
+}
+
+#[test]
+fn inaccessible_namespace_reports_its_size_but_no_usage() {
+    let id = identify(Namespace { ana_state: AnaState::Inaccessible, ..namespace(103) });
+    assert_eq!((id.nsfeat, id.ncap.get(), id.nuse.get(), id.nvmcap), (0x13, 0x1_0000, 0, [0; 16]));
+}
+
+#[test]
+fn name_starts_the_vendor_specific_area() {
+    let id = identify(Namespace { name: Some("db".to_owned()), ..namespace(1) });
+    assert_eq!(id.bytes()[384..388], *b"db\0\0");
 }
 
 #[test]

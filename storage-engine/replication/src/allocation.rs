@@ -1,0 +1,32 @@
+//! The space allocated to a volume, which hosts see as NUSE (NVME N28).
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::resync::EXTENT_BYTES;
+
+/// The number of allocated extents of a volume, not counting replicas. Clones share the count, and any core may read
+/// it. It is written only when an extent is allocated or freed.
+#[derive(Debug, Clone, Default)]
+pub struct AllocationCounter(Arc<AtomicU64>);
+
+impl AllocationCounter {
+    /// Returns the total size of the extents in bytes.
+    pub fn bytes(&self) -> u64 {
+        self.0.load(Ordering::Relaxed) * EXTENT_BYTES
+    }
+
+    /// Counts an extent that has just been allocated or freed.
+    pub(crate) fn record(&self, is_allocated: bool) {
+        match is_allocated {
+            true => self.0.fetch_add(1, Ordering::Relaxed),
+            false => self.0.fetch_sub(1, Ordering::Relaxed),
+        };
+    }
+
+    /// Adds this count to `total`, and continues counting there.
+    pub(crate) fn merge_into(&mut self, total: Self) {
+        total.0.fetch_add(self.0.load(Ordering::Relaxed), Ordering::Relaxed);
+        *self = total;
+    }
+}
