@@ -50,6 +50,15 @@ pub(super) async fn fetch_ranges<B: Backend, P: DataPort>(
     })
 }
 
+/// Splits a range at multiples of [`CLEAR_SLICE_BYTES`]. A backend could not free a unit of allocation that is split
+/// between two slices (NVME N28).
+fn aligned_slices(range: ByteRange) -> impl Iterator<Item = ByteRange> {
+    let head =
+        ByteRange { len: range.len.min(CLEAR_SLICE_BYTES - range.offset % CLEAR_SLICE_BYTES), ..range };
+    let rest = slices(ByteRange { offset: head.end(), len: range.len - head.len }, CLEAR_SLICE_BYTES);
+    std::iter::once(head).chain(rest.map(|(_, slice)| slice))
+}
+
 /// Discards ranges in bounded slices.
 pub(super) async fn discard<B: Backend, P: DataPort>(
     namespace: &NamespaceCore<B>,
@@ -58,7 +67,7 @@ pub(super) async fn discard<B: Backend, P: DataPort>(
     port: &P,
 ) -> Result<(), Status> {
     for &range in ranges {
-        for (_, slice) in slices(range, CLEAR_SLICE_BYTES) {
+        for slice in aligned_slices(range) {
             let running = port.wait(namespace.gate().enter(slice)).await?;
             namespace.fence().check(port.issuer(), CommandGroup::Write)?;
             let cleared = namespace
@@ -75,4 +84,19 @@ pub(super) async fn discard<B: Backend, P: DataPort>(
         namespace.backend().flush().await.map_err(error_status)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_discard_is_split_at_aligned_offsets() {
+        const GIB: u64 = CLEAR_SLICE_BYTES;
+        let ends =
+            |offset, len| Vec::from_iter(aligned_slices(ByteRange { offset, len }).map(ByteRange::end));
+        assert_eq!(ends(4096, 2 * GIB), [GIB, 2 * GIB, 2 * GIB + 4096]);
+        assert_eq!(ends(GIB, GIB), [2 * GIB]);
+        assert_eq!(ends(512, 512), [1024]);
+    }
 }
