@@ -3,8 +3,9 @@
 # rustup's default location, in case the shell has not been restarted since Rust was installed.
 export PATH := $(PATH):$(HOME)/.cargo/bin
 CARGO ?= cargo
-# Run time of each fuzz target.
+# Run time of each fuzz target, and the targets to run instead of all.
 FUZZ_SECONDS ?= 60
+FUZZ ?=
 # Number of simulator seeds per scenario, the first seed, and additional options.
 SEEDS ?= 1000
 SEED ?= 1
@@ -67,7 +68,7 @@ sim: ## run SEEDS seeds of each simulator scenario, starting at SEED
 
 fuzz: ## run each fuzz target for FUZZ_SECONDS
 	@ops/scripts/setup build fuzz
-	@FUZZ_SECONDS=$(FUZZ_SECONDS) ops/scripts/fuzz
+	@FUZZ_SECONDS=$(FUZZ_SECONDS) ops/scripts/fuzz $(FUZZ)
 
 setup: ## install the dependencies of all targets (each target also installs its own)
 	@ops/scripts/setup

@@ -127,8 +127,8 @@ const ALLOWED_DEV_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("ashlar-replication", &["ashlar-sim"]),
 ];
 
-/// The end-to-end test crate, which may depend on any other.
-const TESTS: &str = "ashlar-tests";
+/// The end-to-end tests and the fuzz targets, which may depend on any other crate.
+const TESTS: [&str; 2] = ["ashlar-tests", "ashlar-fuzz"];
 
 pub(super) fn findings(sources: &[Source]) -> Vec<Finding> {
     sources
@@ -144,16 +144,12 @@ fn manifest(path: &str, text: &str) -> Vec<Finding> {
         findings.push(Finding { rule, path: path.to_owned(), line, message });
     };
     let Some(name) = package_name(text) else { return findings };
-    // Fuzz crates are outside the workspace and exempt.
-    if path.contains("/fuzz/") {
-        return findings;
-    }
     let inherits_lints =
         section_lines(text).any(|(section, _, line)| section == "lints" && line == "workspace = true");
     if !inherits_lints {
         report(Rule::Lints, 0, "lacks `[lints] workspace = true`".to_owned());
     }
-    if name == TESTS {
+    if TESTS.contains(&name.as_str()) {
         return findings;
     }
     let Some(allowed) = listed(ALLOWED_DEPENDENCIES, &name) else {

@@ -46,7 +46,7 @@ impl Source {
         let mut directories: Vec<_> = self.path.split('/').collect();
         let name = directories.pop().unwrap_or_default();
         name == "tests.rs"
-            || directories.iter().skip(1).any(|directory| ["tests", "benches", "fuzz"].contains(directory))
+            || directories.iter().skip(1).any(|directory| ["tests", "benches"].contains(directory))
             || directories.first() == Some(&"tests")
     }
 

@@ -1,4 +1,4 @@
-//! Harness shared by the fuzzer and the corpus test: runs every decoder on arbitrary bytes and checks invariants.
+//! Runs every NVMe and NVMe/TCP decoder on arbitrary bytes and checks invariants.
 
 use ashlar_nvme::admin::*;
 use ashlar_nvme::command::*;
@@ -15,15 +15,17 @@ use ashlar_nvme::pdu::*;
 use ashlar_nvme::sgl::*;
 use ashlar_nvme::wire::{DecodeError, Wire};
 
-/// Runs every decoder on `data`. Panics if an invariant is violated.
-pub(crate) fn decode_everything(data: &[u8]) {
+use crate::Outcome;
+
+pub(crate) fn run(data: &[u8]) -> Outcome {
     structures(data);
-    let Some((setup, rest)) = data.split_first_chunk::<8>() else { return };
+    let Some((setup, rest)) = data.split_first_chunk::<8>() else { return Outcome::Rejected };
     pdu(&rules(setup), rest);
     if let Ok(sqe) = Sqe::ref_from(rest) {
         command(sqe, u32::from(setup[7]) * 64);
     }
     views(rest);
+    Outcome::Accepted
 }
 
 fn structure<T: Wire>(data: &[u8]) {

@@ -1,0 +1,81 @@
+//! Fuzz targets for the code that parses input from hosts, other nodes and disks.
+//!
+//! A target interprets its input as a script, and supplies the framing and checksums that a fuzzer could not guess. It
+//! panics if the code under test panics, hangs or violates an invariant. `make test` replays the corpus with fixed
+//! mutations, and `make fuzz` searches for new inputs with libFuzzer.
+
+mod connection;
+mod device;
+mod host;
+mod input;
+mod node_state;
+mod nvme;
+mod peer_requests;
+mod peer_responses;
+mod replica;
+mod store;
+
+use std::fs;
+use std::io;
+use std::path::Path;
+
+/// How far an input got. The tests use it to detect seeds that no longer match a format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    /// The code under test processed the input to the end.
+    Accepted,
+    /// It returned an error.
+    Rejected,
+}
+
+impl Outcome {
+    fn accepted_if(condition: bool) -> Self {
+        if condition { Self::Accepted } else { Self::Rejected }
+    }
+}
+
+/// A fuzz target.
+#[derive(Debug, Clone, Copy)]
+pub struct Target {
+    /// The name, which is also that of its directory in `corpus`.
+    pub name: &'static str,
+    /// Runs one input.
+    pub run: fn(&[u8]) -> Outcome,
+    /// Returns valid inputs, which `run` accepts.
+    pub seeds: fn() -> Vec<Vec<u8>>,
+}
+
+/// Every target.
+pub const TARGETS: &[Target] = &[
+    Target { name: "nvme", run: nvme::run, seeds: Vec::new },
+    Target { name: "connection", run: connection::run, seeds: connection::seeds },
+    Target { name: "peer-requests", run: peer_requests::run, seeds: peer_requests::seeds },
+    Target { name: "peer-responses", run: peer_responses::run, seeds: peer_responses::seeds },
+    Target { name: "store", run: store::run, seeds: store::seeds },
+    Target { name: "node-state", run: node_state::run, seeds: node_state::seeds },
+];
+
+impl Target {
+    /// Returns the target with this name.
+    pub fn named(name: &str) -> Option<&'static Self> {
+        TARGETS.iter().find(|target| target.name == name)
+    }
+
+    /// Returns the seeds and the committed inputs, with their names.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be read.
+    pub fn corpus(&self) -> io::Result<Vec<(String, Vec<u8>)>> {
+        let seeds = (self.seeds)().into_iter().enumerate();
+        let mut inputs = Vec::from_iter(seeds.map(|(index, seed)| (format!("seed-{index}"), seed)));
+        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(self.name);
+        if directory.exists() {
+            for entry in fs::read_dir(directory)? {
+                let entry = entry?;
+                inputs.push((entry.file_name().display().to_string(), fs::read(entry.path())?));
+            }
+        }
+        inputs.sort();
+        Ok(inputs)
+    }
+}
