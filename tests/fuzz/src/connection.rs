@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::sync::LazyLock;
 
+use ashlar_auth::SecurityPolicy;
 use ashlar_nvme::Nqn;
 
 use crate::Outcome;
@@ -36,7 +37,7 @@ const STEPS_MAX: usize = 32;
 /// Slightly more in-capsule data than the target accepts.
 const CAPSULE_BYTES_MAX: u32 = 17 << 10;
 
-static SERVER: LazyLock<Server> = LazyLock::new(Server::start);
+static SERVER: LazyLock<Server> = LazyLock::new(|| Server::start(SecurityPolicy::default()));
 
 struct Queue {
     connection: Connection,

@@ -4,6 +4,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
+use ashlar_auth::{Requirement, SecurityPolicy};
 use ashlar_nvme::ids::{Nguid, Nqn, Nsid};
 use ashlar_reactor::{BufferCounts, CoreId, Cores, CoresConfig, next_iteration};
 use ashlar_target::Target;
@@ -46,7 +47,7 @@ pub(crate) struct Server {
 
 impl Server {
     /// Starts a target with [`SUBSYSTEM`], which has a namespace of each block size.
-    pub(crate) fn start() -> Self {
+    pub(crate) fn start(security: SecurityPolicy) -> Self {
         let buffers = BufferCounts { blocks: 16, capsules: 4, slices: 4 };
         let config = CoresConfig { buffers, spin: Duration::ZERO, ..CoresConfig::unpinned(1) };
         let cores = Cores::start(&config).expect("start core");
@@ -57,7 +58,13 @@ impl Server {
             let nqn = Nqn::parse(SUBSYSTEM).expect("parse NQN");
             let (serial, model, hosts) = ("1".into(), "Ashlar".into(), HostAccess::Any);
             target
-                .add_subsystem(NewSubsystem { nqn: nqn.clone(), serial, model, hosts })
+                .add_subsystem(NewSubsystem {
+                    nqn: nqn.clone(),
+                    serial,
+                    model,
+                    hosts,
+                    security: security.into(),
+                })
                 .await
                 .expect("add subsystem");
             for (id, lba) in [(1, LbaSize::B512), (2, LbaSize::B4096)] {
@@ -68,7 +75,13 @@ impl Server {
                 target.add_namespace(&nqn, new, opener).await.expect("add namespace");
             }
             let listen = SocketAddr::from(([127, 0, 0, 1], 0));
-            let portal = Portal { listen, advertise: None, port_id: 1, discovery_only: false };
+            let portal = Portal {
+                listen,
+                advertise: None,
+                port_id: 1,
+                discovery_only: false,
+                tls: Requirement::Optional,
+            };
             let address = target.add_portal(portal).await.expect("add portal");
             (target, address)
         });
@@ -208,12 +221,13 @@ impl Connection {
         Some(Pdu { header: pdu, data })
     }
 
-    /// Executes a command whose data fits in the capsule. Returns its completion, with the data that it read.
+    /// Executes a command whose data fits in the capsule. Returns its completion, with the data that it read, or
+    /// `None` if the target asks for more data.
     pub(crate) fn execute(&mut self, sqe: &[u8; 64], data: &[u8]) -> Option<Pdu> {
         self.send(&self.frame(CAPSULE, 0, sqe, data))?;
         let mut data = Vec::new();
         loop {
-            let mut pdu = self.receive()?;
+            let mut pdu = self.receive().filter(|pdu| pdu.kind() != R2T)?;
             data.append(&mut pdu.data);
             if pdu.completion().is_some() {
                 return Some(Pdu { data, ..pdu });

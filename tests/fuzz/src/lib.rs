@@ -4,10 +4,12 @@
 //! panics if the code under test panics, hangs or violates an invariant. `make test` replays the corpus with fixed
 //! mutations, and `make fuzz` searches for new inputs with libFuzzer.
 
+mod authentication;
 mod connection;
 mod device;
 mod host;
 mod input;
+mod keys;
 mod node_state;
 mod nvme;
 mod peer_requests;
@@ -49,6 +51,8 @@ pub struct Target {
 pub const TARGETS: &[Target] = &[
     Target { name: "nvme", run: nvme::run, seeds: Vec::new },
     Target { name: "connection", run: connection::run, seeds: connection::seeds },
+    Target { name: "authentication", run: authentication::run, seeds: authentication::seeds },
+    Target { name: "keys", run: keys::run, seeds: keys::seeds },
     Target { name: "peer-requests", run: peer_requests::run, seeds: peer_requests::seeds },
     Target { name: "peer-responses", run: peer_responses::run, seeds: peer_responses::seeds },
     Target { name: "store", run: store::run, seeds: store::seeds },

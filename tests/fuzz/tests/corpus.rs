@@ -1,5 +1,7 @@
 //! Replays the corpus of each fuzz target, and a fixed series of mutations of it.
 
+use std::{env, panic};
+
 use ashlar_fuzz::{Outcome, Target};
 use rand::{RngCore, SeedableRng};
 use rand_xoshiro::SplitMix64;
@@ -26,11 +28,11 @@ fn replay(name: &str, mutations: usize) {
         let outcome = (target.run)(input);
         assert!(outcome == Outcome::Accepted || !name.starts_with("seed-"), "{name} was rejected");
     }
+    let factor = env::var("FUZZ_FACTOR").map_or(1, |factor| factor.parse().expect("parse FUZZ_FACTOR"));
     let mut random = SplitMix64::seed_from_u64(1);
-    for (_, mut input) in corpus.into_iter().cycle().take(mutations) {
+    for (_, mut input) in corpus.into_iter().cycle().take(mutations * factor) {
         mutate(&mut input, &mut random);
-        println!("{input:?}");
-        (target.run)(&input);
+        assert!(panic::catch_unwind(|| (target.run)(&input)).is_ok(), "failed on the input {input:?}");
     }
 }
 
@@ -49,6 +51,8 @@ macro_rules! tests {
 tests! {
     nvme: 10_000,
     connection: 200,
+    authentication: 50,
+    keys: 1000,
     peer_requests: 50,
     peer_responses: 10,
     store: 50,
