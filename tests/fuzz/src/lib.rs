@@ -16,6 +16,7 @@ mod peer_requests;
 mod peer_responses;
 mod replica;
 mod store;
+mod tls_records;
 
 use std::fs;
 use std::io;
@@ -53,6 +54,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "connection", run: connection::run, seeds: connection::seeds },
     Target { name: "authentication", run: authentication::run, seeds: authentication::seeds },
     Target { name: "keys", run: keys::run, seeds: keys::seeds },
+    Target { name: "tls-records", run: tls_records::run, seeds: tls_records::seeds },
     Target { name: "peer-requests", run: peer_requests::run, seeds: peer_requests::seeds },
     Target { name: "peer-responses", run: peer_responses::run, seeds: peer_responses::seeds },
     Target { name: "store", run: store::run, seeds: store::seeds },

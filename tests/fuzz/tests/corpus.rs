@@ -53,6 +53,7 @@ tests! {
     connection: 200,
     authentication: 50,
     keys: 1000,
+    tls_records: 500,
     peer_requests: 50,
     peer_responses: 10,
     store: 50,
