@@ -514,6 +514,14 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
                 peer.apply(&Update { extent, version, origin, order, kind }).await?;
                 Response::Done
             }
+            ShardRequest::Read { blocks, .. }
+            | ShardRequest::ReadInternal { blocks, .. }
+            | ShardRequest::ReadUnverified { blocks, .. }
+                if blocks.count() as usize > W::MAX_BUFFER_BLOCKS =>
+            {
+                let cause = format!("read of {} blocks exceeds the size of a message", blocks.count());
+                return Err(PeerError::Stopped { cause });
+            }
             // Use spare memory, so that the primary does not time out while local hosts hold the buffer pool.
             // `REQUESTS_MAX` bounds the usage.
             ShardRequest::Read { extent, blocks } => {
