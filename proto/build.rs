@@ -12,6 +12,7 @@ const FILES: &[&str] = &[
     "ashlar/v1/device.proto",
     "ashlar/v1/event.proto",
     "ashlar/v1/health.proto",
+    "ashlar/v1/host.proto",
     "ashlar/v1/node.proto",
     "ashlar/v1/operation.proto",
     "ashlar/v1/volume.proto",
@@ -27,6 +28,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     std::fs::write(Path::new(&out).join("ashlar.bin"), files.encode_to_vec())?;
     let mut config = tonic_prost_build::Config::new();
     config.enable_type_names();
+    config.skip_debug([".ashlar.v1.HostKeys"]);
     tonic_prost_build::configure().compile_fds_with_config(files, config)?;
     Ok(())
 }

@@ -15,6 +15,12 @@ pub use json::{json, request_json};
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 pub mod v1 {
     tonic::include_proto!("ashlar.v1");
+
+    impl std::fmt::Debug for HostKeys {
+        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("HostKeys([redacted])")
+        }
+    }
 }
 
 /// Internal API between control plane members.
@@ -31,6 +37,9 @@ pub const DESCRIPTORS: &[u8] = tonic::include_file_descriptor_set!("ashlar");
 
 /// Maximum size of a control plane backup: 100 times the size of one with 10,000 volumes.
 pub const BACKUP_BYTES_MAX: usize = 1 << 30;
+
+/// Maximum size of a list of connections: more than 100,000 with NQNs of the maximum length.
+pub const CONNECTIONS_BYTES_MAX: usize = 64 << 20;
 
 /// Maximum volume size in bytes.
 pub const VOLUME_BYTES_MAX: u64 = 512 << 40;

@@ -102,6 +102,10 @@ reasons! {
     RevisionGone = "REVISION_GONE", OutOfRange;
     /// A revoked host may still have commands in flight.
     HostRemains = "HOST_REMAINS", Unavailable;
+    /// A volume lists the host, or its keys cannot be rotated now.
+    HostInUse = "HOST_IN_USE", FailedPrecondition;
+    /// The host's keys are revoked or lost.
+    NoKeys = "NO_KEYS", FailedPrecondition;
     /// A member does not support the required feature level.
     NotUpgraded = "NOT_UPGRADED", FailedPrecondition;
     /// The node is starting or stopping.

@@ -11,7 +11,7 @@ use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::ids::{Instance, NodeId, VolumeId};
 use ashlar_control::raft::Identity;
 use ashlar_control::report::{BlackHole, NodeReport, Reports};
-use ashlar_control::state::{BlockSize, Revision, State};
+use ashlar_control::state::{Admission, BlockSize, Revision, State};
 use ashlar_nvme::reservation::{Effects, Reservations};
 use ashlar_volume::{OpenedReplicas, Platform};
 
@@ -51,9 +51,9 @@ pub struct Export {
     pub bytes: u64,
     /// Logical block size.
     pub block_size: BlockSize,
-    /// The allow list.
-    pub hosts: BTreeSet<String>,
-    /// The entries of `hosts` that cannot write.
+    /// The allow list, and the keys that protect it. No host may be admitted before its keys apply (CONTROL C24).
+    pub admission: Admission,
+    /// The allowed hosts that cannot write.
     pub read_only_hosts: BTreeSet<String>,
     /// Whether the feature level allows reservations. Never reverts to false.
     pub supports_reservations: bool,

@@ -26,7 +26,7 @@ use ashlar_io::Bug;
 use ashlar_volume::task::until;
 
 use crate::agent::{Agent, Phase, VolumeTask};
-use crate::environment::{Environment, Export};
+use crate::environment::{ControlError, Environment, Export};
 use crate::error::AgentError;
 use crate::failures::Task;
 use crate::missing_devices::MissingStorage;
@@ -173,7 +173,7 @@ impl<E: Environment> Reconciler<'_, E> {
         self.agent.progress.notify_all();
     }
 
-    /// Exports the volume with its current allow list, and with the size and path state that fit this node's role.
+    /// Exports the volume with its allow list and keys, and with the size and path state that fit this node's role.
     async fn update_export(&mut self, volume: &Volume) -> Result<(), AgentError> {
         let bytes = match (&self.role, &self.export) {
             (Role::Primary(primary), _) => primary.spec.bytes,
@@ -184,15 +184,16 @@ impl<E: Environment> Reconciler<'_, E> {
         let is_isolated = epoch.is_some() && self.task.isolated_epoch.get() == epoch;
         let is_primary = epoch.is_some() && !is_isolated;
         let was_primary = self.export.as_ref().is_some_and(|export| export.is_primary);
-        let (hosts, read_only_hosts) = (volume.hosts.clone(), volume.read_only_hosts.clone());
-        let level = self.agent.dispatched.borrow().as_ref().map(|state| state.feature_level);
-        let supports_reservations = level >= Some(FeatureLevel::SECURITY)
+        let state = self.agent.dispatched.borrow().clone().ok_or(ControlError::NotInCluster)?;
+        let admission = state.admission(volume, self.export.as_ref().map(|export| &export.admission));
+        let read_only_hosts = volume.read_only_hosts.clone();
+        let supports_reservations = state.feature_level >= FeatureLevel::SECURITY
             || self.export.as_ref().is_some_and(|export| export.supports_reservations);
         self.apply(Export {
             name: volume.name.to_string(),
             bytes,
             block_size: volume.block_size,
-            hosts,
+            admission,
             read_only_hosts,
             supports_reservations,
             is_primary,

@@ -1,6 +1,7 @@
 //! Registers and looks up the hosts that run a CSI node plugin.
 
 use ashlar_control::apply::HOST_RENEWAL_MS;
+use ashlar_control::state::Registration;
 use ashlar_control::{Command, FeatureLevel};
 use ashlar_control_server::clock::now_ms;
 use ashlar_proto::reason::Reason;
@@ -16,7 +17,8 @@ impl Api {
             .map_err(|reason| Reason::InvalidField.status(format!("host: {reason}")))?;
         let key = name.clone();
         let age_ms = self.plane.read_local(move |state| {
-            Some(now_ms().max(state.now_ms).saturating_sub(*state.registered_hosts.get(&key)?))
+            let Registration::CsiNode(renewed_ms) = state.registered_hosts.get(&key)? else { return None };
+            Some(now_ms().max(state.now_ms).saturating_sub(*renewed_ms))
         });
         if age_ms.await?.is_some_and(|age_ms| age_ms < HOST_RENEWAL_MS) {
             return Ok(());
@@ -26,8 +28,9 @@ impl Api {
 
     pub(crate) async fn check_host_is_registered(&self, name: String) -> Result<(), Status> {
         let key = name.clone();
-        let found =
-            self.plane.read(move |state| (state.feature_level, state.registered_hosts.contains_key(&key)));
+        let found = self.plane.read(move |state| {
+            (state.feature_level, matches!(state.registered_hosts.get(&key), Some(Registration::CsiNode(_))))
+        });
         match found.await? {
             (_, true) => Ok(()),
             (level, false) if level < FeatureLevel::CSI_METADATA => Err(Reason::NotUpgraded

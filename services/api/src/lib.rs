@@ -8,7 +8,7 @@
 //! | `server` | listeners and the services on each |
 //! | `authorization`, [`roles`] | access control for network callers |
 //! | `audit` | the audit log |
-//! | `cluster`, `credentials`, `devices`, `events`, `nodes`, `operations`, `volumes` | the management services |
+//! | `cluster`, `credentials`, `devices`, `events`, `hosts`, `nodes`, `operations`, `volumes` | management services |
 //! | `member`, `replicas` | the services for other members |
 //! | `volume_requests` | volume lookups and changes through the control plane |
 //! | `volume_status`, `volume_report` | live volume status: fetching it, and producing it on the primary |
@@ -18,6 +18,7 @@
 //! | `revocation` | waiting for a revoked host's I/O to drain |
 //! | `host_paths` | refreshing a node's host paths before a drain or switchover |
 //! | `host_registry` | registration of the hosts that run a CSI node plugin |
+//! | `connections` | the NVMe controllers of all nodes |
 //! | `stored_clusters` | the clusters recorded on this node's devices |
 //! | `device_format` | formatting of devices that are being added |
 //! | `request_metrics` | request counts and latency |
@@ -26,6 +27,7 @@
 mod audit;
 mod authorization;
 mod cluster;
+mod connections;
 mod context;
 mod convert;
 mod credentials;
@@ -35,6 +37,7 @@ mod events;
 mod health;
 mod host_paths;
 mod host_registry;
+mod hosts;
 mod member;
 mod names;
 mod nodes;

@@ -6,8 +6,9 @@ use ashlar_control::state::subsystem;
 use ashlar_nvme::ids::Nqn;
 use ashlar_proto::control::v1::replica_service_server::ReplicaService;
 use ashlar_proto::control::v1::{
-    ConfirmRevokedRequest, ConfirmRevokedResponse, DescribeRequest, DescribeResponse, OpenReplicasRequest,
-    OpenReplicasResponse, ReportHostPathsRequest, ReportHostPathsResponse, ShardLocation,
+    ConfirmRevokedRequest, ConfirmRevokedResponse, DescribeConnectionsRequest, DescribeConnectionsResponse,
+    DescribeRequest, DescribeResponse, OpenReplicasRequest, OpenReplicasResponse, ReportHostPathsRequest,
+    ReportHostPathsResponse, ShardLocation,
 };
 use ashlar_proto::reason::Reason;
 use tonic::{Request, Response, Status};
@@ -76,6 +77,14 @@ impl ReplicaService for Api {
     ) -> Result<Response<DescribeResponse>, Status> {
         self.check_caller(request.metadata()).await?;
         Ok(Response::new(DescribeResponse { volumes: self.report(request.into_inner().volumes).await? }))
+    }
+
+    async fn describe_connections(
+        &self,
+        request: Request<DescribeConnectionsRequest>,
+    ) -> Result<Response<DescribeConnectionsResponse>, Status> {
+        self.check_caller(request.metadata()).await?;
+        Ok(Response::new(DescribeConnectionsResponse { connections: self.local_connections().await? }))
     }
 
     async fn confirm_revoked(

@@ -33,7 +33,7 @@ impl Api {
     }
 
     /// Waits until the volume's primary confirms that `host` is disconnected and has no writes in flight.
-    async fn wait_for_revocation(&self, volume: VolumeId, host: &str) -> Result<(), Status> {
+    pub(crate) async fn wait_for_revocation(&self, volume: VolumeId, host: &str) -> Result<(), Status> {
         let mut reason = "the primary has not responded".to_owned();
         let confirmed = async {
             while let Some(pending_reason) = self.pending_reason(volume, host).await? {

@@ -31,6 +31,16 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("DeviceService/RemoveDevice", &[Admin]),
     ("EventService/ListEvents", &[Admin, Viewer]),
     ("EventService/WatchEvents", &[Admin, Viewer]),
+    ("HostService/CreateHost", &[Admin]),
+    ("HostService/DeleteHost", &[Admin]),
+    ("HostService/FinishKeyRotation", &[Admin]),
+    ("HostService/GetHost", &[Admin, Viewer]),
+    // `CsiNode` gets only the keys of ephemeral hosts.
+    ("HostService/GetHostKeys", &[Admin, CsiNode]),
+    ("HostService/ListConnections", &[Admin, Viewer]),
+    ("HostService/ListHosts", &[Admin, Viewer]),
+    ("HostService/RevokeHostKeys", &[Admin]),
+    ("HostService/RotateHostKeys", &[Admin]),
     // Available only on the node's local socket.
     ("LocalClusterService/CreateCluster", &[]),
     ("LocalClusterService/JoinCluster", &[]),

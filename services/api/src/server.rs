@@ -20,6 +20,7 @@ use ashlar_proto::v1::cluster_service_server::ClusterServiceServer;
 use ashlar_proto::v1::credential_service_server::CredentialServiceServer;
 use ashlar_proto::v1::device_service_server::DeviceServiceServer;
 use ashlar_proto::v1::event_service_server::EventServiceServer;
+use ashlar_proto::v1::host_service_server::HostServiceServer;
 use ashlar_proto::v1::local_cluster_service_server::LocalClusterServiceServer;
 use ashlar_proto::v1::node_service_server::NodeServiceServer;
 use ashlar_proto::v1::operation_service_server::OperationServiceServer;
@@ -128,6 +129,7 @@ fn member_routes(api: &Api) -> Routes {
 fn management_routes(api: &Api, metrics: RequestMetrics) -> Routes {
     let mut routes = forwardable_routes(api)
         .add_service(CredentialServiceServer::new(api.clone()))
+        .add_service(HostServiceServer::new(api.clone()))
         .add_service(OperationServiceServer::new(api.clone()))
         .add_service(VolumeServiceServer::new(api.clone()));
     let reflection = tonic_reflection::server::Builder::configure();

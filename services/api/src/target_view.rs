@@ -7,7 +7,7 @@ use ashlar_nvme::ids::Nqn;
 use ashlar_target::Target;
 use ashlar_target::backend::OpenBackend;
 use ashlar_target::inventory::Inventory;
-use ashlar_target::target::{ChangeError, Metrics};
+use ashlar_target::target::{ChangeError, Connection, Metrics};
 
 /// The methods of [`Target`] that handlers use.
 #[tonic::async_trait]
@@ -18,6 +18,8 @@ pub trait TargetView: Send + Sync + 'static {
     fn metrics(&self) -> Metrics;
     /// See [`Target::connected`].
     async fn connected(&self) -> Result<BTreeSet<(Nqn, Nqn)>, ChangeError>;
+    /// See [`Target::connections`].
+    async fn connections(&self) -> Result<Vec<Connection>, ChangeError>;
     /// See [`Target::has_host`].
     async fn has_host(&self, subsystem: &Nqn, host: &Nqn) -> Result<bool, ChangeError>;
 }
@@ -34,6 +36,10 @@ impl<F: OpenBackend> TargetView for Target<F> {
 
     async fn connected(&self) -> Result<BTreeSet<(Nqn, Nqn)>, ChangeError> {
         Target::connected(self).await
+    }
+
+    async fn connections(&self) -> Result<Vec<Connection>, ChangeError> {
+        Target::connections(self).await
     }
 
     async fn has_host(&self, subsystem: &Nqn, host: &Nqn) -> Result<bool, ChangeError> {

@@ -9,10 +9,10 @@ use ashlar_control::health::{Condition, adoption_condition};
 use ashlar_control::ids::{PoolId, VolumeId};
 use ashlar_control::operator::{NewVolume, Request, VolumeUpdate};
 use ashlar_control::scheduler::{FailureDomain, pending_segments};
-use ashlar_control::state::{self, ANY_HOST, BlockSize, State, subsystem};
+use ashlar_control::state::{self, ANY_HOST, BlockSize, Mechanism, State, subsystem};
 use ashlar_nvme::ids::Nqn;
 use ashlar_proto::reason::Reason;
-use ashlar_proto::v1::{CreateVolumeRequest, IoLimits, Replica, Volume, VolumeHealth};
+use ashlar_proto::v1::{CreateVolumeRequest, IoLimits, Replica, RequiredSecurity, Volume, VolumeHealth};
 use tonic::Status;
 
 use crate::context::Api;
@@ -23,7 +23,7 @@ use ashlar_replication::layout::{SEGMENT_BYTES, SHARDS_PER_SEGMENT};
 const BANDWIDTH_LIMIT_MIN: u64 = 256 << 10;
 
 /// How long a read with `allow_stale` waits for a quorum before using local state.
-const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Limits on a volume's labels, which every node stores.
 const LABELS_MAX: usize = 16;
@@ -113,6 +113,7 @@ impl Api {
         let (mut nqns, mut any, mut changes) =
             (&before.host_nqns, before.allow_any_host, VolumeUpdate::default());
         let limits = || parse_io_limits(desired.io_limits);
+        let required = desired.required_security.unwrap_or_default();
         for path in mask {
             match path.as_str() {
                 "size_bytes" if round_size(desired.size_bytes) == before.size_bytes => {}
@@ -129,6 +130,9 @@ impl Api {
                 "io_limits.burst_ios" => changes.io_limits.burst_ios = Some(limits()?.burst_ios),
                 "io_limits.bytes_per_second" => changes.io_limits.bytes_per_s = Some(limits()?.bytes_per_s),
                 "io_limits.burst_bytes" => changes.io_limits.burst_bytes = Some(limits()?.burst_bytes),
+                "required_security.authentication" => {
+                    changes.security.insert(Mechanism::Authentication, required.authentication);
+                }
                 "host_nqns" => nqns = &desired.host_nqns,
                 "allow_any_host" => any = desired.allow_any_host,
                 other => return Err(invalid(format!("update_mask: {other} cannot be changed"))),
@@ -172,6 +176,7 @@ pub(crate) fn validate_create(request: CreateVolumeRequest) -> Result<NewVolume,
         preferred_topology: parse_topology(request.preferred_topology)?,
         io_limits: parse_io_limits(request.io_limits)?,
         hosts: parse_hosts(&request.host_nqns, request.allow_any_host)?,
+        required_security: parse_security(request.required_security.unwrap_or_default()),
     })
 }
 
@@ -202,6 +207,16 @@ fn parse_io_limits(limits: Option<IoLimits>) -> Result<state::IoLimits, Status> 
 fn describe_io_limits(limits: state::IoLimits) -> Option<IoLimits> {
     let state::IoLimits { iops, burst_ios, bytes_per_s, burst_bytes } = limits;
     (!limits.is_default()).then_some(IoLimits { iops, burst_ios, bytes_per_second: bytes_per_s, burst_bytes })
+}
+
+fn parse_security(required: RequiredSecurity) -> BTreeSet<Mechanism> {
+    let RequiredSecurity { authentication } = required;
+    authentication.then_some(Mechanism::Authentication).into_iter().collect()
+}
+
+fn describe_security(required: &BTreeSet<Mechanism>) -> Option<RequiredSecurity> {
+    (!required.is_empty())
+        .then(|| RequiredSecurity { authentication: required.contains(&Mechanism::Authentication) })
 }
 
 fn parse_block_size(bytes: u32) -> Result<BlockSize, Status> {
@@ -288,6 +303,8 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
         labels: volume.labels.clone().into_iter().collect(),
         read_only_host_nqns: volume.read_only_hosts.iter().cloned().collect(),
         revoking_host_nqns: volume.revoking_hosts.iter().cloned().collect(),
+        keyed_host_nqns: volume.keyed_hosts.keys().cloned().collect(),
+        required_security: describe_security(&volume.required_security),
         allow_any_host: volume.hosts.contains(ANY_HOST),
         replica_count: volume.replica_count,
         class: volume.class.clone().unwrap_or_default(),

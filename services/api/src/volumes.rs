@@ -1,7 +1,7 @@
 //! `VolumeService` handlers and pagination.
 
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{CredentialRole, Format, PathPolicy};
+use ashlar_control::state::{CredentialRole, Format, HostChange, PathPolicy};
 use ashlar_control::{Command, operator};
 use ashlar_nvme::{Nqn, redact_host_nqn};
 use ashlar_proto::reason::Reason;
@@ -21,6 +21,7 @@ use uuid::Uuid;
 
 use crate::context::Api;
 use crate::convert::resource_id;
+use crate::hosts::{DEFAULT_KEY_TYPES, generate_keys};
 use crate::volume_requests::{find, validate_create, volume_not_found};
 
 /// Page limits in volumes and bytes. They keep a response below the 4 MiB gRPC message limit even after live status is
@@ -99,6 +100,7 @@ impl VolumeService for Api {
             volume.reservation = None;
             volume.host_nqns.retain(|host| host == host_nqn);
             volume.read_only_host_nqns.retain(|host| host == host_nqn);
+            volume.keyed_host_nqns.retain(|host| host == host_nqn);
             volume.connected_host_nqns.retain(|host| host == host_nqn);
             if volume.host_nqns.is_empty() {
                 // A restored control plane may have lost the grant, so report "not ready" until recovery completes.
@@ -176,9 +178,17 @@ impl VolumeService for Api {
         &self,
         request: Request<GrantHostRequest>,
     ) -> Result<Response<GrantHostResponse>, Status> {
-        let GrantHostRequest { name, host_nqn: host, exclusive, read_only } = request.into_inner();
+        let GrantHostRequest { name, host_nqn: host, exclusive, read_only, generate_keys: is_keyed } =
+            request.into_inner();
         let volume = self.resolve_for_host(&name, &host).await?;
         let command = match read_only {
+            _ if is_keyed => {
+                let keys = generate_keys(DEFAULT_KEY_TYPES)?;
+                Command::ChangeHost {
+                    nqn: host,
+                    change: HostChange::Attach { volume, exclusive, read_only, keys },
+                }
+            }
             true => Command::GrantReadOnlyHost { volume, host, exclusive },
             false => Command::GrantHost { volume, host, exclusive },
         };
@@ -296,9 +306,17 @@ fn redact_host_nqns<T>(request: &Request<T>, volume: &mut Volume) {
         return;
     }
     volume.reservation.iter_mut().for_each(crate::reservations::redact_host_ids);
-    let Volume { host_nqns, read_only_host_nqns, revoking_host_nqns, connected_host_nqns, .. } = volume;
-    for name in
-        [host_nqns, read_only_host_nqns, revoking_host_nqns, connected_host_nqns].into_iter().flatten()
+    let Volume {
+        host_nqns,
+        read_only_host_nqns,
+        revoking_host_nqns,
+        connected_host_nqns,
+        keyed_host_nqns,
+        ..
+    } = volume;
+    for name in [host_nqns, read_only_host_nqns, revoking_host_nqns, connected_host_nqns, keyed_host_nqns]
+        .into_iter()
+        .flatten()
     {
         *name = redact_host_nqn(name);
     }

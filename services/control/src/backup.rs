@@ -2,6 +2,7 @@
 //!
 //! Below feature level 5, a backup contains the cluster CA's private key, which is enough to impersonate a member. From
 //! then on, it has only the CA's certificate. Join tokens and credentials appear only as hashes.
+//! Host keys are omitted (CONTROL C25).
 //!
 //! The first line is a JSON header with a checksum of the remaining lines. Each remaining line is one row: key, tab,
 //! value.
@@ -65,18 +66,20 @@ pub enum BackupError {
 }
 
 impl Backup {
-    /// Serializes the backup.
+    /// Serializes the backup, without host keys.
     ///
     /// # Errors
     /// Propagates JSON serialization errors; none is expected.
     pub fn encode(&self) -> Result<Vec<u8>, serde_json::Error> {
-        let rows = self.state.rows()?;
+        let mut state = self.state.clone();
+        state.omit_host_keys();
+        let rows = state.rows()?;
         let mut lines = Vec::new();
         for Row { key, value } in &rows {
             // Apart from the table name, keys and values are compact JSON and contain no tab or newline.
             lines.extend([key.as_slice(), b"\t", value.as_slice(), b"\n"].concat());
         }
-        let State { cluster, revision, now_ms, .. } = self.state;
+        let State { cluster, revision, now_ms, .. } = state;
         let mut bytes = serde_json::to_vec(&Header {
             format: FORMAT.to_owned(),
             version: VERSION,

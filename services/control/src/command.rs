@@ -13,9 +13,9 @@ use crate::ids::{
 };
 use crate::pki::PkiChange;
 use crate::state::{
-    BlockSize, CertificateAuthority, Credential, FailureDomain, FailureKey, Fence, Format, Impairment,
-    IoLimitsUpdate, PathPolicy, PathState, Primary, RebalanceUpdate, ReplicaMove, ReservationRecord,
-    SchedulingState, VolumeRecord,
+    BlockSize, CertificateAuthority, Credential, FailureDomain, FailureKey, Fence, Format, HostChange,
+    Impairment, IoLimitsUpdate, Mechanism, PathPolicy, PathState, Primary, RebalanceUpdate, ReplicaMove,
+    ReservationRecord, SchedulingState, VolumeRecord,
 };
 
 /// The payload of a Raft log entry. An unknown command or field halts the member; it is never skipped (CONTROL C8).
@@ -451,6 +451,20 @@ pub enum Command {
         /// The host's CSI node ID.
         name: String,
     },
+    /// Creates or deletes a host with keys, or changes its keys (CONTROL C24).
+    ChangeHost {
+        /// The host's NQN.
+        nqn: String,
+        /// The change.
+        change: HostChange,
+    },
+    /// Changes the security mechanisms that a volume requires of its hosts.
+    RequireSecurity {
+        /// The volume.
+        volume: VolumeId,
+        /// Whether each mechanism is required. The others are unchanged.
+        mechanisms: BTreeMap<Mechanism, bool>,
+    },
     /// Replaces a volume's labels.
     SetLabels {
         /// The volume.
@@ -629,6 +643,7 @@ impl Command {
             | Self::GrantHost { .. }
             | Self::GrantReadOnlyHost { .. }
             | Self::RegisterHost { .. }
+            | Self::RequireSecurity { .. }
             | Self::SetLabels { .. }
             | Self::RevokeHost { .. }
             | Self::CompleteRevocation { .. }
@@ -646,6 +661,7 @@ impl Command {
             | Self::RecordConditions { .. }
             | Self::SetFailureDomain { .. }
             | Self::ClearTombstones { .. } => true,
+            Self::ChangeHost { change, .. } => matches!(change, HostChange::Attach { .. }),
             Self::AddToken { .. }
             | Self::UseToken { .. }
             | Self::Batch { .. }

@@ -71,6 +71,7 @@ impl Command {
             Self::SetLabels { .. } | Self::GrantReadOnlyHost { .. } | Self::RegisterHost { .. } => {
                 FeatureLevel::CSI_METADATA
             }
+            Self::ChangeHost { .. } | Self::RequireSecurity { .. } => FeatureLevel::SECURITY,
             Self::SetClass { .. }
             | Self::SetFailure { .. }
             | Self::RecordConditions { .. }

@@ -65,7 +65,7 @@ impl Associations {
                     host.controllers.borrow_mut().entry(id).or_default().extend(advertised(cluster, id));
                 }
                 // A simulated volume allows either all hosts or none.
-                if export.hosts.is_empty() {
+                if export.admission.hosts.is_empty() {
                     self.0.remove(&(id, host.nqn.clone()));
                 } else if host.reaches(id, node.machine) {
                     let association = self.0.entry((id, host.nqn.clone())).or_insert((now, 0));
@@ -130,7 +130,7 @@ pub(crate) fn stranded_paths(cluster: &Cluster) -> Vec<(VolumeId, usize, usize)>
         for process in cluster.machines().iter().filter_map(|machine| machine.process()) {
             let node = &process.environment;
             for (&id, export) in node.exports.borrow().iter() {
-                if !export.hosts.is_empty() && host.reaches(id, node.machine) {
+                if !export.admission.hosts.is_empty() && host.reaches(id, node.machine) {
                     working.push((id, index, node.machine));
                     served.extend(export.is_primary.then_some(id));
                 }

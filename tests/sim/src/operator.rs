@@ -169,6 +169,7 @@ impl Operator {
         random: &mut Random,
     ) -> Request {
         let spec = NewVolume {
+            required_security: Default::default(),
             name: format!("v{}", random.below(100_000)),
             bytes: random.between(1, 4) * EXTENT_BYTES,
             segment_bytes: 2 * EXTENT_BYTES,

@@ -53,6 +53,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         "ashlar-api",
         &[
             "ashlar-agent",
+            "ashlar-auth",
             "ashlar-control",
             "ashlar-control-server",
             "ashlar-io",

@@ -88,6 +88,7 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
         failure_domain: args.failure_domain.clone().unwrap_or_default(),
         host_nqns: args.hosts.clone(),
         allow_any_host: args.allow_any_host,
+        required_security: None,
         class: args.class.clone().unwrap_or_default(),
         block_size: args.block_size,
         io_limits: Some(args.limits.limits()),

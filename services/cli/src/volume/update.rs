@@ -195,7 +195,8 @@ pub(super) fn grant(args: &GrantArgs) -> Outcome {
         return print_allowed_hosts(name, &volume);
     }
     let volume = node.call(&action, async |channel| {
-        let request = GrantHostRequest { name: resource, host_nqn, exclusive: false, read_only: *read_only };
+        let request =
+            GrantHostRequest { name: resource, host_nqn, read_only: *read_only, ..Default::default() };
         Ok(VolumeServiceClient::new(channel)
             .grant_host(request)
             .await?

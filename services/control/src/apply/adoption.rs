@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Rejection;
 use super::volumes::add_tombstone;
+use super::{Rejection, host_keys};
 use crate::command::VolumeReport;
 use crate::ids::{NodeId, PoolId, ReplicaId, VolumeId};
 use crate::state::{
@@ -211,6 +211,7 @@ fn adopt(state: &mut State, id: VolumeId, resolved: ResolvedVolume) {
         volume.name = format!("{}-{id}", volume.name);
     }
     state.volumes.insert(id, volume);
+    host_keys::adopt(state, id);
     for (pool, replica, bytes) in discarded {
         add_tombstone(state, id, pool, replica, bytes);
         state.record_replica_event(id, pool, ReplicaChange::Removed);

@@ -1,10 +1,10 @@
-//! Host access control: grants and two-phase revocation.
+//! Host access control: grants, two-phase revocation and required security mechanisms.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Rejection, volumes};
+use super::{Rejection, host_keys, volumes};
 use crate::ids::VolumeId;
-use crate::state::{ANY_HOST, State, VolumeChange};
+use crate::state::{ANY_HOST, Mechanism, State, VolumeChange};
 
 /// Maximum number of hosts per volume. Nodes keep the NQNs in memory and check them on every connect.
 const HOSTS_MAX: usize = 1024;
@@ -27,6 +27,7 @@ fn change(
     let (mut hosts, mut revoking) = (volume.hosts.clone(), volume.revoking_hosts.clone());
     change(&mut hosts, &mut revoking);
     check_count(hosts.len().max(revoking.len()))?;
+    check_requirements(&volume.name, &hosts, &volume.required_security)?;
     if volume.revoking_hosts != revoking {
         volume.revoking_hosts = revoking;
     }
@@ -34,7 +35,36 @@ fn change(
         volume.read_only_hosts.retain(|host| hosts.contains(host) && !hosts.contains(ANY_HOST));
         volume.hosts = hosts;
         state.record_volume_event(id, VolumeChange::HostsChanged);
+        host_keys::update_volume(state, id);
     }
+    Ok(())
+}
+
+/// Keys apply only to the hosts that a volume lists (CONTROL C24).
+fn check_requirements(
+    volume: &str,
+    hosts: &BTreeSet<String>,
+    required: &BTreeSet<Mechanism>,
+) -> Result<(), Rejection> {
+    if required.is_empty() || !hosts.contains(ANY_HOST) {
+        return Ok(());
+    }
+    Err(Rejection::Invalid(format!(
+        "volume {volume} cannot both allow any host and require authentication or TLS; list its hosts by NQN"
+    )))
+}
+
+pub(super) fn require(
+    state: &mut State,
+    id: VolumeId,
+    changes: &BTreeMap<Mechanism, bool>,
+) -> Result<(), Rejection> {
+    let volume = volumes::find(state, id)?;
+    let mut required = volume.required_security.clone();
+    required.retain(|mechanism| !changes.contains_key(mechanism));
+    required.extend(changes.iter().filter_map(|(mechanism, is_required)| is_required.then_some(mechanism)));
+    check_requirements(&volume.name, &volume.hosts, &required)?;
+    volume.required_security = required;
     Ok(())
 }
 

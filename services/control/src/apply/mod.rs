@@ -7,6 +7,7 @@ mod devices;
 mod failures;
 mod feature_level;
 mod filesystems;
+mod host_keys;
 mod host_registry;
 mod hosts;
 mod join_tokens;
@@ -176,6 +177,8 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
             hosts::grant_read_only(state, *volume, host, *exclusive)?
         }
         Command::RegisterHost { name } => host_registry::register(state, name)?,
+        Command::ChangeHost { nqn, change } => host_keys::change(state, nqn, change)?,
+        Command::RequireSecurity { volume, mechanisms } => hosts::require(state, *volume, mechanisms)?,
         Command::SetLabels { volume, labels } => volumes::find(state, *volume)?.labels.clone_from(labels),
         Command::RevokeHost { volume, host } => hosts::revoke(state, *volume, host)?,
         Command::CompleteRevocation { volume, host } => hosts::complete_revocation(state, *volume, host)?,

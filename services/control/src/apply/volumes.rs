@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
-use super::{Rejection, adoption, hosts};
+use super::{Rejection, adoption, host_keys, hosts};
 use crate::Bug;
 use crate::command::{Command, Placement};
 use crate::ids::{PoolId, ReplicaId, VolumeId};
@@ -116,6 +116,8 @@ pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Resu
         hosts: allowed_hosts.clone(),
         read_only_hosts: BTreeSet::new(),
         revoking_hosts: BTreeSet::new(),
+        keyed_hosts: BTreeMap::new(),
+        required_security: BTreeSet::new(),
         labels: BTreeMap::new(),
         format: None,
         primary_epoch: 0,
@@ -128,6 +130,7 @@ pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Resu
     add_segments(state, &mut volume, segments, &mut demand)?;
     demand.provision(state)?;
     state.volumes.insert(id, volume);
+    host_keys::update_volume(state, id);
     state.record_volume_event(id, VolumeChange::Created);
     Ok(())
 }
@@ -287,6 +290,7 @@ pub(super) fn delete(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
     state.failures.retain(|key, _| key.volume != Some(id));
     state.paths.remove(&id);
     let Some(volume) = state.volumes.remove(&id) else { return Ok(()) };
+    host_keys::release(state, volume.keyed_hosts.keys());
     for (index, segment) in (0..).zip(&volume.segments) {
         for (replica, info) in &segment.replicas {
             add_tombstone(state, id, info.pool, *replica, volume.segment_space(index));

@@ -1,16 +1,17 @@
-//! Conditions of a volume's host paths (CONTROL C17, C18).
+//! Conditions of a volume's host paths and keys (CONTROL C17, C18, C25).
 
 use ashlar_nvme::redact_host_nqn;
 
 use super::{Condition, Kind, Object};
 use crate::ids::VolumeId;
 use crate::report::BlackHole;
-use crate::state::{PathState, Volume};
+use crate::state::{Keys, PathState, Volume};
 use crate::{ClusterView, MissingPath};
 
 pub(super) fn check(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &mut Vec<Condition>) {
     // Of several conditions of one kind, the first is kept.
     check_black_holes(view, id, volume, found);
+    check_keys(view, id, volume, found);
     let stranded = view.stranded_hosts(id);
     let Some((MissingPath { host, node, command, .. }, others)) = stranded.split_first() else { return };
     let more = if others.is_empty() { String::new() } else { format!(" (and {} more)", others.len()) };
@@ -18,6 +19,38 @@ pub(super) fn check(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found:
     let remedy = format!("repair the host's link to that node, or run `{command}` on the host");
     let primary = volume.primary.map(|primary| Object::Node(primary.node));
     found.push(Kind::HostPathMissing.on(Object::Volume(id), cause, remedy).caused_by(primary));
+}
+
+fn check_keys(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &mut Vec<Condition>) {
+    if volume.keyed_hosts.is_empty() && volume.required_security.is_empty() {
+        return;
+    }
+    const LOST: &str =
+        "lost its keys in a control plane restore or recovery, and cannot make new connections";
+    const LACKING: &str = "has no key for a mechanism that the volume requires";
+    const REATTACH: &str = "detach and attach the volume, for example by stopping and starting its pods";
+    let required = &volume.required_security;
+    let problem = |nqn: &String| match view.state.host(nqn) {
+        Some(host) if host.keys == Keys::Lost && host.version.is_ephemeral => Some((LOST, REATTACH)),
+        Some(host) if host.keys == Keys::Lost => {
+            Some((LOST, "import the host's keys, or generate new ones, with `ashlar host rotate`"))
+        }
+        Some(host) => {
+            let keys = host.keys.current()?;
+            let is_lacking = required.iter().any(|mechanism| !mechanism.is_possible_with(keys));
+            is_lacking.then_some((LACKING, "add the key with `ashlar host rotate`"))
+        }
+        None => (!required.is_empty())
+            .then_some((LACKING, "run `ashlar host create`; on Kubernetes, detach and attach the volume")),
+    };
+    let mut affected = volume.hosts.iter().filter_map(|nqn| Some((nqn, problem(nqn)?)));
+    let Some((nqn, (cause, remedy))) = affected.next() else { return };
+    let more = match affected.count() {
+        0 => String::new(),
+        count => format!(" (and {count} more)"),
+    };
+    let cause = format!("host {}{more} {cause}", redact_host_nqn(nqn));
+    found.push(Kind::HostKeysMissing.on(Object::Volume(id), cause, remedy));
 }
 
 fn check_black_holes(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &mut Vec<Condition>) {

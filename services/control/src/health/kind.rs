@@ -95,6 +95,9 @@ kinds! {
     VolumeSlow: Warning,
     /// In the last 5 minutes, a host's path to a node other than the primary dropped large packets. It is avoided.
     HostPathUnreliable: Warning,
+    /// A host has access to a volume, but cannot connect: its keys were lost in a restore, or it lacks a key that the
+    /// volume requires.
+    HostKeysMissing: Warning,
     /// A device is absent, or was detached after I/O errors.
     DeviceMissing: Warning,
     /// Part of an attached device is unusable.
@@ -143,6 +146,7 @@ impl Kind {
             | Self::ReconcileFailing
             | Self::HostPathMissing
             | Self::HostPathUnreliable
+            | Self::HostKeysMissing
             | Self::VolumeIoErrors
             | Self::VolumeDataLost
             | Self::VolumeSlow

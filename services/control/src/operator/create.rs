@@ -7,7 +7,8 @@ use crate::command::Placement;
 use crate::ids::{IdGenerator, ReplicaId, VolumeId};
 use crate::scheduler::{self, Capacity, PlacementRequest};
 use crate::state::{
-    BlockSize, EXTENT_BYTES, FailureDomain, IoLimits, SEGMENTS_MAX, State, Volume, round_up_to_extents,
+    BlockSize, EXTENT_BYTES, FailureDomain, IoLimits, Mechanism, SEGMENTS_MAX, State, Volume,
+    round_up_to_extents,
 };
 use crate::{ClusterView, Command, Rejection};
 
@@ -38,6 +39,8 @@ pub struct NewVolume {
     pub io_limits: IoLimits,
     /// NQNs of the hosts that may connect.
     pub hosts: BTreeSet<String>,
+    /// The mechanisms that every host must use.
+    pub required_security: BTreeSet<Mechanism>,
 }
 
 /// Returns the pool capacity needed for each segment. Rejects oversized volumes before the scheduler spends time on
@@ -134,10 +137,11 @@ pub(super) fn plan(
         .then(|| Command::SetIoLimits { volume, update: spec.io_limits.into() });
     let labels =
         (!spec.labels.is_empty()).then(|| Command::SetLabels { volume, labels: spec.labels.clone() });
-    Ok(match (limit, labels) {
-        (None, None) => create,
-        (limit, labels) => {
-            Command::Batch { commands: [create].into_iter().chain(limit).chain(labels).collect() }
-        }
+    let mechanisms = BTreeMap::from_iter(spec.required_security.iter().map(|mechanism| (*mechanism, true)));
+    let security = (!mechanisms.is_empty()).then_some(Command::RequireSecurity { volume, mechanisms });
+    let settings = Vec::from_iter([limit, labels, security].into_iter().flatten());
+    Ok(match settings.is_empty() {
+        true => create,
+        false => Command::Batch { commands: [create].into_iter().chain(settings).collect() },
     })
 }

@@ -1,6 +1,6 @@
 //! Plans volume updates. All requested changes are validated and applied together.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
 use super::error::PlanError;
@@ -8,7 +8,7 @@ use super::{create, resize};
 use crate::apply::execute;
 use crate::ids::{IdGenerator, VolumeId};
 use crate::reconcile::classifier::Classifier;
-use crate::state::{ANY_HOST, FailureDomain, IoLimitsUpdate, Volume};
+use crate::state::{ANY_HOST, FailureDomain, IoLimitsUpdate, Mechanism, Volume};
 use crate::{ClusterView, Command};
 
 /// The fields to update. `None` leaves a field unchanged.
@@ -28,6 +28,8 @@ pub struct VolumeUpdate {
     pub io_limits: IoLimitsUpdate,
     /// NQNs of the hosts that may connect.
     pub hosts: Option<BTreeSet<String>>,
+    /// Whether each of these mechanisms is required.
+    pub security: BTreeMap<Mechanism, bool>,
 }
 
 impl VolumeUpdate {
@@ -37,7 +39,8 @@ impl VolumeUpdate {
 
     /// Returns the commands for every change except the size.
     fn commands(&self, volume: VolumeId, before: &BTreeSet<String>) -> Vec<Command> {
-        let Self { bytes: _, replica_count, domain, class, resync_limit, io_limits, hosts } = self.clone();
+        let Self { bytes: _, replica_count, domain, class, resync_limit, io_limits, hosts, security } =
+            self.clone();
         let replica_count =
             replica_count.map(|replica_count| Command::SetReplicaCount { volume, replica_count });
         let domain = domain.map(|domain| Command::SetFailureDomain { volume, domain });
@@ -52,11 +55,17 @@ impl VolumeUpdate {
         let revoked: Vec<Command> =
             revoked.map(|host| Command::RevokeHost { volume, host: host.clone() }).collect();
         let hosts = hosts.map(|hosts| Command::SetHosts { volume, hosts });
-        [replica_count, domain, class, limit, io_limits]
+        // A volume never allows any host while it requires a mechanism, not even between two commands.
+        let (added, dropped) = security.into_iter().partition(|(_, is_required)| *is_required);
+        let require = |mechanisms: BTreeMap<_, _>| {
+            (!mechanisms.is_empty()).then_some(Command::RequireSecurity { volume, mechanisms })
+        };
+        [replica_count, domain, class, limit, io_limits, require(dropped)]
             .into_iter()
             .flatten()
             .chain(revoked)
             .chain(hosts)
+            .chain(require(added))
             .collect()
     }
 }

@@ -51,6 +51,8 @@ mod tests {
             hosts: BTreeSet::new(),
             read_only_hosts: BTreeSet::new(),
             revoking_hosts: BTreeSet::new(),
+            keyed_hosts: BTreeMap::new(),
+            required_security: BTreeSet::new(),
             labels: BTreeMap::new(),
             format: None,
             primary_epoch: 1,

@@ -5,6 +5,7 @@ mod credential;
 mod diff;
 mod event;
 mod failure;
+mod host;
 mod impairment;
 mod io_limits;
 mod latest_data;
@@ -31,6 +32,7 @@ pub use event::{
     VolumeRef,
 };
 pub use failure::FailureKey;
+pub use host::{Admission, Host, HostChange, KeySet, KeyType, KeyVersion, Keys, Mechanism, Registration};
 pub use impairment::Impairment;
 pub use io_limits::{IoLimits, IoLimitsUpdate};
 pub use latest_data::LatestData;
@@ -81,8 +83,8 @@ pub struct State {
     pub member_keys: Table<DiskId, MemberKey>,
     /// Management API credentials by name.
     pub credentials: Table<String, Credential>,
-    /// When each host with a CSI node plugin last renewed its registration, by CSI node ID.
-    pub registered_hosts: Table<String, u64>,
+    /// Hosts with keys by NQN, and hosts with a CSI node plugin by CSI node ID.
+    pub registered_hosts: Table<String, Registration>,
     /// Registered nodes.
     pub nodes: Table<NodeId, Node>,
     /// Storage pools of all nodes.

@@ -6,9 +6,7 @@ use std::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
 
-use super::IoLimits;
-use super::List;
-use super::ReservationRecord;
+use super::{IoLimits, KeyVersion, List, Mechanism, ReservationRecord};
 use crate::ids::{Instance, NodeId, PoolId, ReplicaId, VolumeId};
 
 /// Maximum number of segments per volume: 512 TiB with 32 GiB segments.
@@ -125,6 +123,13 @@ pub struct Volume {
     /// Revoked hosts that may still have I/O in flight.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub revoking_hosts: BTreeSet<String>,
+    /// The entries of `hosts` that have keys; empty if any host may connect. A key change thus changes the volume, and
+    /// a restored control plane learns which hosts must not connect without a key (CONTROL C25).
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub keyed_hosts: BTreeMap<String, KeyVersion>,
+    /// The mechanisms that every host must use.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub required_security: BTreeSet<Mechanism>,
     /// The fencing token, incremented on every primary change (PROTOCOL R1, R15).
     pub primary_epoch: u32,
     /// The process that serves the volume and orders its writes, if any.
@@ -216,6 +221,8 @@ impl Volume {
             hosts: self.hosts.clone(),
             read_only_hosts: self.read_only_hosts.clone(),
             revoking_hosts: self.revoking_hosts.clone(),
+            keyed_hosts: self.keyed_hosts.clone(),
+            required_security: self.required_security.clone(),
             primary_epoch: self.primary_epoch,
             primary: self.primary,
             blocked_nodes: self.blocked_nodes.clone(),

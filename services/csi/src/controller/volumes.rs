@@ -75,6 +75,7 @@ impl Controller {
             allow_any_host: false,
             class: settings.class.clone(),
             block_size: settings.block_size,
+            required_security: None,
             io_limits: Some(settings.io_limits),
             labels: parameters::labels(&request.parameters),
             preferred_topology: topology::preferred(request.accessibility_requirements),

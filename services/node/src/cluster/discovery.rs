@@ -3,6 +3,7 @@
 //! Every node has a local copy of the cluster state (decision 11), so discovery works without a Raft leader.
 
 use std::net::SocketAddr;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use ashlar_target::Target;
 use ashlar_target::inventory::RemoteSubsystem;
 use imbl::OrdMap;
 
-use super::exports::host_access;
+use super::security::{DiscoveryKeys, host_access};
 use crate::storage::Storage;
 
 /// Interval for checking the cluster state for changes.
@@ -33,7 +34,7 @@ fn port_id_base(member: MemberId) -> u16 {
 }
 
 /// Keeps the discovery log up to date until the task is aborted.
-pub(super) async fn run(plane: Arc<ControlPlane>, target: Target<Storage>) {
+pub(super) async fn run(plane: Arc<ControlPlane>, target: Target<Storage>, keys: Rc<DiscoveryKeys>) {
     let mut published: Option<DiscoveryView> = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -41,6 +42,7 @@ pub(super) async fn run(plane: Arc<ControlPlane>, target: Target<Storage>) {
         let Some(local) = plane.identity() else { continue };
         let last_revision = published.as_ref().map(|published| published.revision);
         let Some((revision, state)) = plane.state_if_changed(last_revision).await else { continue };
+        keys.update(revision, &state).await;
         let current = DiscoveryView::new(revision, state, local.id, published.as_ref());
         if published
             .as_ref()
@@ -100,7 +102,8 @@ fn remote_export(state: &State, id: VolumeId, volume: &Volume, local: MemberId) 
     let others = state.advertised_nodes(id, volume).into_iter().filter_map(|id| state.nodes.get(&id));
     // Hosts try each entry only once, so a node that returns must cause a change event.
     let portals = others.filter(|node| node.member != local && !node.is_down).flat_map(portals).collect();
-    RemoteSubsystem { hosts: host_access(&volume.hosts, &volume.read_only_hosts), portals }
+    let allowed = state.admission(volume, None).hosts;
+    RemoteSubsystem { hosts: host_access(&allowed, &volume.read_only_hosts), portals }
 }
 
 /// Returns a node's portal addresses with the same PORTIDs that the node assigns itself.

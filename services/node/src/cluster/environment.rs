@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::path::PathBuf;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +25,7 @@ use ashlar_volume::OpenedReplicas;
 use tonic::Status;
 
 use super::exports::Exports;
+use super::security::DiscoveryKeys;
 use crate::ballast;
 use crate::platform::NodePlatform;
 
@@ -36,6 +38,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) struct NodeEnvironment {
     pub(super) plane: Arc<ControlPlane>,
     pub(super) exports: Exports,
+    pub(super) discovery_keys: Rc<DiscoveryKeys>,
     pub(super) state_directory: PathBuf,
 }
 
@@ -73,6 +76,8 @@ impl Environment for NodeEnvironment {
             // Sleeping first batches the changes of a busy cluster.
             tokio::time::sleep(POLL_INTERVAL).await;
             if let Some((revision, state)) = self.plane.state_if_changed(seen).await {
+                // The agent exports volumes only from these snapshots.
+                self.discovery_keys.update(revision, &state).await;
                 return Snapshot { revision, state };
             }
         }

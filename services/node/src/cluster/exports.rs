@@ -10,14 +10,14 @@ use std::sync::Arc;
 use ashlar_agent::{ConnectedHosts, Export, ReservationClient};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::report::BlackHole;
-use ashlar_control::state::BlockSize;
-use ashlar_control::state::{ANY_HOST, subsystem};
+use ashlar_control::state::{BlockSize, subsystem};
 use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_nvme::reservation::{Effects, Reservations};
 use ashlar_target::Target;
-use ashlar_target::inventory::{AnaState, HostAccess, LbaSize, Permission};
+use ashlar_target::inventory::{AnaState, LbaSize};
 use ashlar_target::target::{ChangeError, Direction, NewNamespace, NewSubsystem};
 
+use super::security::volume_access;
 use crate::config::identity;
 use crate::storage::Storage;
 
@@ -52,24 +52,14 @@ fn lba(size: BlockSize) -> LbaSize {
     }
 }
 
-pub(super) fn host_access(hosts: &BTreeSet<String>, read_only: &BTreeSet<String>) -> HostAccess {
-    let entry = |host: &String| {
-        let permission = if read_only.contains(host) { Permission::ReadOnly } else { Permission::ReadWrite };
-        Some((Nqn::parse(host).ok()?, permission))
-    };
-    match hosts.contains(ANY_HOST) {
-        true => HostAccess::Any,
-        false => HostAccess::Listed(hosts.iter().filter_map(entry).collect()),
-    }
-}
-
 impl Exports {
     pub(super) async fn apply(&self, id: VolumeId, export: &Export) -> Result<(), ChangeError> {
         let nqn = nqn(id)?;
         let current = self.exported.borrow().get(&nqn).cloned();
         let Some((_, storage, current)) = current else { return self.create(id, nqn, export).await };
-        if current.hosts != export.hosts || current.read_only_hosts != export.read_only_hosts {
-            self.target.set_hosts(&nqn, host_access(&export.hosts, &export.read_only_hosts)).await?;
+        if current.admission != export.admission || current.read_only_hosts != export.read_only_hosts {
+            let (hosts, security) = volume_access(&export.admission, &export.read_only_hosts);
+            self.target.set_access(&nqn, hosts, security).await?;
         }
         if current.bytes != export.bytes {
             storage.set_bytes(export.bytes);
@@ -86,17 +76,9 @@ impl Exports {
     }
 
     async fn create(&self, id: VolumeId, nqn: Nqn, export: &Export) -> Result<(), ChangeError> {
-        let (serial, model, hosts) =
-            (identity::serial(&nqn), MODEL.to_owned(), host_access(&export.hosts, &export.read_only_hosts));
-        self.target
-            .add_subsystem(NewSubsystem {
-                nqn: nqn.clone(),
-                serial,
-                model,
-                hosts,
-                security: Default::default(),
-            })
-            .await?;
+        let (serial, model) = (identity::serial(&nqn), MODEL.to_owned());
+        let (hosts, security) = volume_access(&export.admission, &export.read_only_hosts);
+        self.target.add_subsystem(NewSubsystem { nqn: nqn.clone(), serial, model, hosts, security }).await?;
         let (nguid, lba, ana_state) = (identity::nguid(id.0), lba(export.block_size), ana_state(export));
         let namespace = NewNamespace { nsid: NSID, uuid: id.0, nguid, lba, blocks: None, ana_state };
         let storage = Storage::from_volume(id.0, &export.name, export.bytes, self.reservations.clone());

@@ -6,10 +6,12 @@
 //! | `status` | cluster-wide summary for metrics |
 //! | `discovery` | discovery log entries for other nodes' portals |
 //! | `exports` | NVMe subsystems and ANA state of volumes |
+//! | `security` | the target's security policies, from the keys of hosts |
 
 pub(crate) mod discovery;
 mod environment;
 mod exports;
+mod security;
 pub mod status;
 
 use std::collections::BTreeMap;
@@ -41,6 +43,7 @@ use tokio::sync::mpsc;
 
 use self::environment::NodeEnvironment;
 use self::exports::Exports;
+use self::security::DiscoveryKeys;
 use crate::config::{ClusterSettings, Config, DeviceSource, Name};
 use crate::platform::{NodePlatform, PeerConnector, accept_link, current_core, devices};
 use crate::state_directory::{DirectoryError, StateDirectory};
@@ -175,7 +178,8 @@ impl Cluster {
         })
         .await;
         connector.set_plane(&plane);
-        engine.spawn(discovery::run(Arc::clone(&plane), target.clone()));
+        let discovery_keys = Rc::new(DiscoveryKeys::new(target.clone()));
+        engine.spawn(discovery::run(Arc::clone(&plane), target.clone(), Rc::clone(&discovery_keys)));
         let (reservations, reservation_server) = ReservationClient::new();
         let exports = Exports {
             target: target.clone(),
@@ -184,8 +188,10 @@ impl Cluster {
             connected: Default::default(),
         };
         let state_directory = config.state_directory.clone();
-        let agent =
-            Agent::start(engine, NodeEnvironment { plane: Arc::clone(&plane), exports, state_directory });
+        let agent = Agent::start(
+            engine,
+            NodeEnvironment { plane: Arc::clone(&plane), exports, discovery_keys, state_directory },
+        );
         reservation_server.start(&agent);
         let cluster = Self { plane, handle: AgentHandle::new(&agent), listen_address, agent };
         let socket = ashlar_api::listen(&config.state_directory)

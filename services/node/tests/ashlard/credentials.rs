@@ -124,7 +124,9 @@ fn authorization_matches_the_role_table() {
                 let is_denied =
                     rejection.as_ref().is_some_and(|status| status.code() == Code::PermissionDenied);
                 assert_eq!(is_denied, !roles.contains(&role), "{role} calls {method}: {rejection:?}");
-                if role == Role::CsiNode && *method != "VolumeService/RegisterHost" {
+                if role == Role::CsiNode
+                    && !["VolumeService/RegisterHost", "HostService/GetHostKeys"].contains(method)
+                {
                     let rejection = call(&channel, &path, "").await.expect_err("the request has no host NQN");
                     assert_eq!(
                         Reason::from_status(&rejection),

@@ -18,6 +18,7 @@ fn grant_exclusive(member: &Member, host: &str) -> Result<(), Status> {
         host_nqn: host.to_owned(),
         exclusive: true,
         read_only: false,
+        generate_keys: false,
     };
     api(&member.dir, async |channel| VolumeServiceClient::new(channel).grant_host(request).await.map(drop))
 }

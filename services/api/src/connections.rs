@@ -1,0 +1,71 @@
+//! Collects the NVMe controllers of all nodes, with the protection that each one uses.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use ashlar_control::ids::NodeId;
+use ashlar_control::state::{State, subsystem};
+use ashlar_proto::CONNECTIONS_BYTES_MAX;
+use ashlar_proto::control::v1::DescribeConnectionsRequest;
+use ashlar_proto::control::v1::replica_service_client::ReplicaServiceClient;
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::{Connection, ListConnectionsResponse};
+use futures_util::future::join_all;
+use tonic::Status;
+
+use crate::context::Api;
+
+/// Timeout for querying a node. After it, the node is reported as unreachable.
+const NODE_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Api {
+    /// Returns this node's connections, without the names of the node and the volume.
+    pub(crate) async fn local_connections(&self) -> Result<Vec<Connection>, Status> {
+        let all = self.target.connections().await;
+        let all =
+            all.map_err(|error| Reason::NotReady.status(format!("failed to list connections: {error}")))?;
+        let convert = |connection: ashlar_target::target::Connection| Connection {
+            host_nqn: connection.host.to_string(),
+            host_address: connection.peer.to_string(),
+            subsystem_nqn: connection.subsystem.to_string(),
+            authenticated: connection.is_authenticated,
+            encrypted: connection.is_encrypted,
+            ..Connection::default()
+        };
+        Ok(all.into_iter().map(convert).collect())
+    }
+
+    async fn query_connections(&self, state: &State, node: NodeId) -> Option<Vec<Connection>> {
+        if node == self.agent.local().node {
+            return self.local_connections().await.ok();
+        }
+        let client = ReplicaServiceClient::new(self.plane.channel(&state.address(node)?)?);
+        let mut client = client.max_decoding_message_size(CONNECTIONS_BYTES_MAX);
+        let response =
+            client.describe_connections(self.plane.peer_request(DescribeConnectionsRequest {})).await;
+        Some(response.ok()?.into_inner().connections)
+    }
+
+    /// Queries all nodes. Works without a quorum.
+    pub(crate) async fn cluster_connections(&self) -> Result<ListConnectionsResponse, Status> {
+        let state = self.plane.read_local(State::clone).await?;
+        let query = |id: &NodeId| tokio::time::timeout(NODE_TIMEOUT, self.query_connections(&state, *id));
+        let responses = join_all(Vec::from_iter(state.nodes.keys().map(query))).await;
+        let volumes =
+            BTreeMap::from_iter(state.volumes.iter().map(|(id, volume)| (subsystem(*id), &volume.name)));
+        let mut response = ListConnectionsResponse::default();
+        for (node, found) in state.nodes.values().zip(responses) {
+            let Ok(Some(found)) = found else {
+                response.unreachable_nodes.push(node.name.clone());
+                continue;
+            };
+            response.connections.extend(found.into_iter().map(|connection| Connection {
+                node: node.name.clone(),
+                volume:
+                    volumes.get(&connection.subsystem_nqn).map(|name| (*name).clone()).unwrap_or_default(),
+                ..connection
+            }));
+        }
+        Ok(response)
+    }
+}

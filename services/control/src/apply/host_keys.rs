@@ -1,0 +1,262 @@
+//! The lifecycle of host keys, and the copies of their versions in volumes (CONTROL C24, C25).
+
+use std::collections::BTreeMap;
+
+use ashlar_nvme::redact_host_nqn;
+
+use super::{Rejection, host_registry, hosts};
+use crate::ids::VolumeId;
+use crate::state::{ANY_HOST, Host, HostChange, KeySet, KeyType, KeyVersion, Keys, Registration, State};
+
+pub(super) fn change(state: &mut State, nqn: &str, change: &HostChange) -> Result<(), Rejection> {
+    // Rejections are stored and audited, and the NQN of a host without keys is enough to gain access.
+    let name = format!("host {}", redact_host_nqn(nqn));
+    let existing = state.host(nqn).cloned().ok_or_else(|| Rejection::NotFound(name.clone()));
+    match change {
+        HostChange::Create(_) if existing.is_ok() => Err(Rejection::AlreadyExists(name)),
+        HostChange::Create(keys) => {
+            create(state, nqn, keys, KeyVersion { changed_ms: state.now_ms, is_ephemeral: false })
+        }
+        HostChange::Attach { volume, exclusive, read_only, keys } => {
+            let mut next = state.clone();
+            if existing.is_err() {
+                create(&mut next, nqn, keys, KeyVersion { changed_ms: state.now_ms, is_ephemeral: true })?;
+            }
+            let grant = if *read_only { hosts::grant_read_only } else { hosts::grant };
+            grant(&mut next, *volume, nqn, *exclusive).map(|()| *state = next)
+        }
+        HostChange::Rotate(new) => {
+            let host = existing?;
+            replace_keys(state, nqn, host.version, rotated(&name, host, new)?);
+            Ok(())
+        }
+        HostChange::FinishRotation => {
+            if let Host { version, keys: Keys::Rotating { current, .. } } = existing? {
+                replace_keys(state, nqn, version, Keys::Active(current));
+            }
+            Ok(())
+        }
+        HostChange::Revoke => existing.map(|host| replace_keys(state, nqn, host.version, Keys::Revoked)),
+        HostChange::Delete => {
+            existing?;
+            if let Some(volume) = state.volume_listing(nqn) {
+                return Err(Rejection::InUse(format!(
+                    "{name} could then connect to volume {} without a key; run `ashlar volume revoke` first",
+                    volume.name
+                )));
+            }
+            state.registered_hosts.remove(&nqn.to_owned());
+            Ok(())
+        }
+    }
+}
+
+fn check(keys: &KeySet) -> Result<(), Rejection> {
+    let problem = match (keys.get(&KeyType::Host), keys.get(&KeyType::Controller)) {
+        _ if keys.is_empty() => "a host needs at least one key",
+        (None, Some(_)) => "a controller key requires a host key",
+        // Equal secrets would allow a reflection attack.
+        (Some(host), Some(controller)) if host == controller => "the host and controller keys must differ",
+        _ => return Ok(()),
+    };
+    Err(Rejection::Invalid(problem.to_owned()))
+}
+
+fn create(state: &mut State, nqn: &str, keys: &KeySet, version: KeyVersion) -> Result<(), Rejection> {
+    check(keys)?;
+    host_registry::insert(
+        state,
+        nqn,
+        Registration::Keyed(Host { version, keys: Keys::Active(keys.clone()) }),
+    )?;
+    update_volumes_of(state, nqn);
+    Ok(())
+}
+
+fn rotated(name: &str, host: Host, new: &KeySet) -> Result<Keys, Rejection> {
+    match host.keys {
+        _ if host.version.is_ephemeral => Err(Rejection::InUse(format!(
+            "{name} belongs to one attachment; detach and attach the volume to replace its keys"
+        ))),
+        Keys::Rotating { .. } => Err(Rejection::InUse(format!(
+            "the keys of {name} are already being rotated; run `ashlar host rotate --finish` first"
+        ))),
+        Keys::Active(previous) => {
+            let current: KeySet = previous.clone().into_iter().chain(new.clone()).collect();
+            // A node selects the controller key by the host key that the host has used.
+            let is_replaced =
+                |key_type| previous.get(&key_type).is_some_and(|old| current.get(&key_type) != Some(old));
+            if is_replaced(KeyType::Controller) && !is_replaced(KeyType::Host) {
+                return Err(Rejection::Invalid("a new controller key requires a new host key".to_owned()));
+            }
+            check(&current).map(|()| Keys::Rotating { current, previous })
+        }
+        Keys::Revoked | Keys::Lost => check(new).map(|()| Keys::Active(new.clone())),
+    }
+}
+
+fn replace_keys(state: &mut State, nqn: &str, old: KeyVersion, keys: Keys) {
+    let version = KeyVersion { changed_ms: state.now_ms.max(old.changed_ms.saturating_add(1)), ..old };
+    store(state, nqn, Host { version, keys });
+}
+
+fn store(state: &mut State, nqn: &str, host: Host) {
+    state.registered_hosts.insert(nqn.to_owned(), Registration::Keyed(host));
+    update_volumes_of(state, nqn);
+}
+
+fn update_volumes_of(state: &mut State, nqn: &str) {
+    let listing = state.volumes.iter().filter(|(_, volume)| volume.hosts.contains(nqn));
+    for id in Vec::from_iter(listing.map(|(id, _)| *id)) {
+        update_volume(state, id);
+    }
+}
+
+/// Recomputes a volume's `keyed_hosts` after a change to its allow list or to a host.
+pub(super) fn update_volume(state: &mut State, id: VolumeId) {
+    let Some(volume) = state.volumes.get(&id) else { return };
+    let listed = volume.hosts.iter().filter(|_| !volume.hosts.contains(ANY_HOST));
+    let keyed = BTreeMap::from_iter(listed.filter_map(|nqn| Some((nqn.clone(), state.host(nqn)?.version))));
+    if keyed != volume.keyed_hosts
+        && let Some(volume) = state.volumes.get_mut(&id)
+    {
+        let before = std::mem::replace(&mut volume.keyed_hosts, keyed);
+        let dropped = Vec::from_iter(before.keys().filter(|nqn| !volume.hosts.contains(*nqn)));
+        release(state, dropped);
+    }
+}
+
+/// Deletes those of the hosts that are ephemeral and that no volume lists.
+pub(super) fn release<'a>(state: &mut State, nqns: impl IntoIterator<Item = &'a String>) {
+    for nqn in nqns {
+        if state.host(nqn).is_some_and(|host| host.version.is_ephemeral)
+            && state.volume_listing(nqn).is_none()
+        {
+            state.registered_hosts.remove(nqn);
+        }
+    }
+}
+
+/// Marks keys as lost if a newly adopted volume shows that they have changed since this state was current.
+pub(super) fn adopt(state: &mut State, id: VolumeId) {
+    let keyed = state.volumes.get(&id).map(|volume| volume.keyed_hosts.clone()).unwrap_or_default();
+    for (nqn, version) in keyed {
+        if state.host(&nqn).is_none_or(|host| host.version.changed_ms < version.changed_ms) {
+            store(state, &nqn, Host { version, keys: Keys::Lost });
+        }
+    }
+    update_volume(state, id);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::Backup;
+    use crate::fixture::{cluster, id};
+    use crate::state::{Admission, Mechanism, Secret};
+
+    const NQN: &str = "nqn.2014-08.org.example:host";
+
+    fn volume() -> VolumeId {
+        VolumeId(id(1))
+    }
+
+    fn keys(text: &str) -> KeySet {
+        [(KeyType::Host, Secret(text.to_owned()))].into()
+    }
+
+    /// Returns a cluster whose volume lists only [`NQN`], which has the key `first-secret`.
+    fn keyed_cluster() -> State {
+        let mut state = cluster(1);
+        hosts::set(&mut state, volume(), &[NQN.to_owned()].into()).expect("set hosts");
+        change(&mut state, NQN, &HostChange::Create(keys("first-secret"))).expect("create host");
+        state
+    }
+
+    fn admission(state: &State, applied: Option<&Admission>) -> Admission {
+        state.admission(&state.volumes[&volume()], applied)
+    }
+
+    /// Returns the host's valid secrets, or `None` if it is not on the allow list.
+    fn accepted(admission: &Admission) -> Option<String> {
+        let sets = admission.keys.get(NQN).into_iter().flat_map(|host| host.keys.valid());
+        let secrets = Vec::from_iter(sets.map(|set| set[&KeyType::Host].0.as_str()));
+        admission.hosts.contains(NQN).then(|| secrets.join(" "))
+    }
+
+    #[test]
+    fn every_key_change_reaches_the_volume() {
+        let mut state = keyed_cluster();
+        for (step, expected) in [
+            (HostChange::Rotate(keys("second")), Some("second first-secret")),
+            (HostChange::FinishRotation, Some("second")),
+            (HostChange::Revoke, None),
+            (HostChange::Rotate(keys("third")), Some("third")),
+        ] {
+            let (before, applied) = (state.clone(), admission(&state, None));
+            change(&mut state, NQN, &step).expect("change host");
+            assert_eq!(state.changed_volumes(&before), [volume()].into());
+            assert_eq!(accepted(&admission(&state, Some(&applied))).as_deref(), expected);
+        }
+    }
+
+    #[test]
+    fn changes_that_would_drop_a_key_are_rejected() {
+        let mut state = keyed_cluster();
+        change(&mut state, NQN, &HostChange::Rotate(keys("second"))).expect("rotate keys");
+        let before = state.clone();
+        for step in [HostChange::Create(keys("other")), HostChange::Rotate(keys("other")), HostChange::Delete]
+        {
+            assert!(change(&mut state, NQN, &step).is_err(), "{step:?}");
+        }
+        assert!(host_registry::register(&mut state, NQN).is_err());
+        assert_eq!(state, before);
+        hosts::require(&mut state, volume(), &[(Mechanism::Authentication, true)].into()).expect("require");
+        assert!(hosts::set(&mut state, volume(), &[ANY_HOST.to_owned()].into()).is_err());
+    }
+
+    #[test]
+    fn ephemeral_host_exists_only_while_it_is_attached() {
+        const POD: &str = "nqn.2014-08.org.example:pod";
+        let mut state = keyed_cluster();
+        let attach = |exclusive, secret| HostChange::Attach {
+            volume: volume(),
+            exclusive,
+            read_only: false,
+            keys: keys(secret),
+        };
+        assert!(change(&mut state, POD, &attach(true, "rejected")).is_err());
+        for secret in ["kept", "retry"] {
+            change(&mut state, POD, &attach(false, secret)).expect("attach host");
+        }
+        assert_eq!(admission(&state, None).keys[POD].keys, Keys::Active(keys("kept")));
+        let attached = state.volumes[&volume()].clone();
+        for nqn in [POD, NQN] {
+            hosts::revoke(&mut state, volume(), nqn).expect("revoke host");
+        }
+        assert_eq!(Vec::from_iter(state.hosts().map(|(nqn, _)| nqn)), [NQN]);
+        assert!(!state.admission(&attached, None).hosts.contains(POD), "an older volume must fail closed");
+    }
+
+    #[test]
+    fn restore_fails_closed_but_keeps_running_exports() {
+        let live = keyed_cluster();
+        let bytes = Backup { incarnation: 1, state: live.clone() }.encode().expect("encode backup");
+        assert!(!String::from_utf8_lossy(&bytes).contains("first-secret"));
+        assert!(!format!("{live:?}").contains("first-secret"));
+        let mut rotated = live.clone();
+        change(&mut rotated, NQN, &HostChange::Rotate(keys("second"))).expect("rotate keys");
+        // A backup, a backup that predates the host, and a member that missed the rotation.
+        let restored = Backup::decode(&bytes).expect("decode backup").state;
+        for (mut state, newest) in [(restored, &live), (cluster(1), &live), (live.clone(), &rotated)] {
+            state.volumes.insert(volume(), newest.volumes[&volume()].clone());
+            adopt(&mut state, volume());
+            assert_eq!(state.host(NQN).map(|host| &host.keys), Some(&Keys::Lost));
+            assert_eq!(accepted(&admission(&state, None)), None);
+            let applied = admission(newest, None);
+            assert_eq!(admission(&state, Some(&applied)), applied);
+            change(&mut state, NQN, &HostChange::Rotate(keys("imported"))).expect("import keys");
+            assert_eq!(accepted(&admission(&state, Some(&applied))).as_deref(), Some("imported"));
+        }
+    }
+}
