@@ -36,7 +36,7 @@ pub(crate) fn check_host_activity(fixture: &Fixture, host: &str) {
     let hosts = || run_json(fixture, &["host", "list"])["hosts"].take();
     let expected = |connected| {
         serde_json::json!([
-            { "host_nqn": host, "volume": "db", "access": "granted", "connected": connected }
+            { "host_nqn": host, "volume": "db", "access": "granted", "connected": connected, "keys": "none" }
         ])
     };
     assert_eq!(hosts(), expected(false));

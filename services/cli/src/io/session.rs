@@ -113,7 +113,7 @@ impl SessionHandle {
         }
         let target = args.target.resolve(&args.connection)?;
         let name = format!("namespace {} of {}", target.nsid, target.subsystem);
-        let mut config = args.connection.config()?;
+        let mut config = target.config.clone();
         config.queue_entries = args.depth + 1;
         config.reconnect.give_up_after = args.reconnect;
         config.reconnect.missing_namespace = args.target.unknown_subsystem_policy();
@@ -122,7 +122,7 @@ impl SessionHandle {
         }
         let paths: Vec<_> = target.addresses.iter().map(ToString::to_string).collect();
         let action = ErrorContext::new(format!("connecting to {name} at {}", paths.join(", ")));
-        let (Target { addresses, subsystem, nsid }, timeout) = (target.clone(), args.reconnect);
+        let (Target { addresses, subsystem, nsid, .. }, timeout) = (target.clone(), args.reconnect);
         let data_cores = DataCores::start(vec![None])?;
         let info = data_cores.run(move || async move {
             let session = Session::open(&addresses, subsystem, nsid, config, timeout)

@@ -1,14 +1,18 @@
 //! Selects the namespace and paths for `ashlar io` and `ashlar perf`.
 
 use std::net::SocketAddr;
+use std::str::FromStr;
 
-use ashlar_initiator::MissingNamespace;
+use ashlar_auth::{DhchapKeys, KeyError};
+use ashlar_initiator::{HostConfig, MissingNamespace};
 use ashlar_nvme::{Nqn, Nsid};
+use ashlar_proto::v1::HostKeys;
 use clap::Args;
 
 use crate::api::EndpointArgs;
 use crate::connect::{self, ConnectionArgs};
-use crate::exit::{Failure, Outcome};
+use crate::exit::{Exit, Failure, Outcome};
+use crate::host::keys::fetch_keys;
 use crate::volume;
 
 /// Environment variable that provides the default subsystem NQN.
@@ -48,6 +52,8 @@ pub(crate) struct Target {
     pub(crate) subsystem: Nqn,
     /// Namespace ID.
     pub(crate) nsid: Nsid,
+    /// The initiator's identity, keys and connection options.
+    pub(crate) config: HostConfig,
 }
 
 impl TargetArgs {
@@ -57,9 +63,10 @@ impl TargetArgs {
         if self.volume.is_some() { MissingNamespace::Wait } else { MissingNamespace::Fail }
     }
 
-    /// Resolves the options, querying the API for the paths of `--volume`.
+    /// Resolves the options. For `--volume`, queries the API for the paths, and for keys unless they are given.
     pub(crate) fn resolve(&self, connection: &ConnectionArgs) -> Outcome<Target> {
         let usage_error = |reason| Err(Failure::usage("selecting a namespace", reason));
+        let mut config = connection.config()?;
         let (addresses, subsystem) = match (&self.volume, &self.subsystem) {
             // --volume overrides a subsystem from the environment.
             (Some(_), Some(_)) if std::env::var_os(SUBSYSTEM_VAR).is_none() => {
@@ -67,6 +74,14 @@ impl TargetArgs {
             }
             (Some(name), _) => {
                 let volume = volume::fetch_with_paths(name, &self.endpoint, connection.timeout)?;
+                let host = config.host_nqn.to_string();
+                if volume.keyed_host_nqns.contains(&host) && config.dhchap.is_none() {
+                    let action = format!("getting the keys of host {host}");
+                    let fetch = async |channel| fetch_keys(channel, &host).await;
+                    let keys = self.endpoint.call(connection.timeout, &action, fetch)?;
+                    use_keys(&mut config, &keys)
+                        .map_err(|error| Failure::new(Exit::Failed, action, error))?;
+                }
                 (volume.addresses, volume.subsystem_nqn)
             }
             (None, Some(subsystem)) => (self.address.clone(), subsystem.clone()),
@@ -76,6 +91,16 @@ impl TargetArgs {
             addresses: addresses.iter().map(|address| connect::resolve(address)).collect::<Outcome<_>>()?,
             subsystem: connect::parse_subsystem(&subsystem)?,
             nsid: Nsid(self.nsid),
+            config,
         })
     }
+}
+
+fn use_keys(config: &mut HostConfig, keys: &HostKeys) -> Result<(), KeyError> {
+    fn parse<K: FromStr>(text: &str) -> Result<Option<K>, K::Err> {
+        (!text.is_empty()).then(|| text.parse()).transpose()
+    }
+    let controller = parse(&keys.controller_key)?;
+    config.dhchap = parse(&keys.host_key)?.map(|host| DhchapKeys { host, controller });
+    Ok(())
 }

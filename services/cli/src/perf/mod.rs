@@ -265,7 +265,7 @@ async fn connect_accessible_path(
     target: &Target,
     config: &HostConfig,
 ) -> Outcome<(SocketAddr, Controller, Namespace)> {
-    let Target { addresses, subsystem, nsid } = target;
+    let Target { addresses, subsystem, nsid, .. } = target;
     let mut first_failure = None;
     for &address in addresses {
         let connecting = ErrorContext::new(format!("connecting to {subsystem} at {address}"));
@@ -301,7 +301,7 @@ async fn connect_accessible_path(
 
 /// Connects the controller on the first core and identifies the namespace.
 fn attach(args: &PerfArgs, target: Target, data_cores: &DataCores, plan: &Plan) -> Outcome<ControllerSetup> {
-    let mut config = args.connection.config()?;
+    let mut config = target.config.clone();
     let max_depth = plan.groups.iter().map(|group| group.load.depth).max().unwrap_or(1);
     // One entry of a queue always stays empty.
     config.queue_entries = max_depth.saturating_add(1);

@@ -5,13 +5,15 @@ use std::time::Duration;
 use ashlar_nvme::connect_command;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
-use ashlar_proto::v1::{CheckVolumeRequest, CreateVolumeRequest, GetVolumeRequest, Volume};
+use ashlar_proto::v1::{CheckVolumeRequest, CreateVolumeRequest, GetVolumeRequest, HostKeys, Volume};
 use clap::Args;
 use tonic::Status;
 
 use super::limits::LimitArgs;
+use super::security::{self, Mechanism};
 use crate::api::{ApiArgs, EndpointArgs};
-use crate::exit::{Failure, Outcome};
+use crate::exit::{Exit, Failure, Outcome};
+use crate::host::keys::fetch_keys;
 use crate::output::{self, Format};
 use crate::units::{format_bytes, parse_size};
 
@@ -53,6 +55,9 @@ pub(crate) struct CreateArgs {
     /// Allow any host to connect
     #[arg(long, conflicts_with = "hosts")]
     allow_any_host: bool,
+    /// Security mechanisms that every host must use; see `ashlar host create`
+    #[arg(long, value_name = "MECHANISMS", value_delimiter = ',', conflicts_with = "allow_any_host")]
+    require: Vec<Mechanism>,
     /// Show the replica placement without creating the volume
     #[arg(long)]
     dry_run: bool,
@@ -65,6 +70,9 @@ pub(crate) struct CreateArgs {
 pub(crate) struct ConnectArgs {
     /// Volume name or ID
     name: String,
+    /// Print the commands for this host, including its secret keys
+    #[arg(long, value_name = "NQN")]
+    host: Option<String>,
     #[command(flatten)]
     node: ApiArgs,
 }
@@ -88,7 +96,7 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
         failure_domain: args.failure_domain.clone().unwrap_or_default(),
         host_nqns: args.hosts.clone(),
         allow_any_host: args.allow_any_host,
-        required_security: None,
+        required_security: security::required(&args.require),
         class: args.class.clone().unwrap_or_default(),
         block_size: args.block_size,
         io_limits: Some(args.limits.limits()),
@@ -114,6 +122,11 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
         Ok(client.create_volume(request).await.map_err(explain)?.into_inner().volume)
     })?;
     let volume = created.unwrap_or_default();
+    // An older node ignores the field.
+    if volume.required_security != security::required(&args.require) {
+        return Err(Failure::new(Exit::Precondition, action, "the node ignored --require")
+            .hint("run `ashlar volume delete`, and upgrade the cluster"));
+    }
     let pools: Vec<_> = volume.replicas.iter().map(|replica| replica.pool.as_str()).collect();
     let (name, size, pools) = (&volume.display_name, format_bytes(volume.size_bytes), pools.join(", "));
     if args.dry_run {
@@ -141,14 +154,49 @@ pub(crate) fn fetch_with_paths(name: &str, endpoint: &EndpointArgs, timeout: Dur
 /// Runs `ashlar volume connect`.
 pub(super) fn connect(args: &ConnectArgs, format: Format) -> Outcome {
     let volume = fetch_with_paths(&args.name, &args.node.endpoint, args.node.timeout)?;
-    output::print(&format.render(&volume, connect_commands)?)
+    let Some(host) = args.host.as_ref().filter(|_| matches!(format, Format::Table)) else {
+        return output::print(&format.render(&volume, connect_commands)?);
+    };
+    let action = format!("getting the commands of host {host} for volume {}", args.name);
+    if !volume.allow_any_host && !volume.host_nqns.contains(host) {
+        return Err(Failure::new(Exit::Precondition, action, "the host has no access")
+            .hint("run `ashlar volume grant`; a viewer credential cannot use --host"));
+    }
+    let mut keys = HostKeys::default();
+    if volume.keyed_host_nqns.contains(host) || volume.required_security.is_some() {
+        keys = args.node.call(&action, async |channel| fetch_keys(channel, host).await)?;
+    }
+    output::print(&host_commands(&volume, host, &keys))
 }
 
-/// Returns one `nvme connect` command per path.
-fn connect_commands(volume: &Volume) -> String {
+/// Returns one `nvme connect` command per path, each followed by `options`.
+fn path_commands(volume: &Volume, options: &str) -> String {
     let commands =
         volume.addresses.iter().filter_map(|address| connect_command(address, &volume.subsystem_nqn));
-    commands.map(|command| command + "\n").collect()
+    commands.map(|command| format!("{command}{options}\n")).collect()
+}
+
+/// Returns the commands for a host without keys.
+fn connect_commands(volume: &Volume) -> String {
+    let advice = format!(
+        "# `ashlar volume connect {} --host NQN` prints the commands for a host that has keys.\n",
+        volume.display_name
+    );
+    match (volume.required_security, volume.keyed_host_nqns.len()) {
+        (None, 0) => path_commands(volume, ""),
+        (None, keyed) if keyed < volume.host_nqns.len() => path_commands(volume, "") + &advice,
+        _ => advice,
+    }
+}
+
+/// Returns the commands for one host, which contain its keys.
+fn host_commands(volume: &Volume, host: &str, keys: &HostKeys) -> String {
+    // An NQN may contain characters that a shell interprets.
+    let mut options = format!(" --hostnqn='{}'", host.replace('\'', r"'\''"));
+    for (option, key) in [("dhchap-secret", &keys.host_key), ("dhchap-ctrl-secret", &keys.controller_key)] {
+        options.extend((!key.is_empty()).then(|| format!(" --{option}={key}")));
+    }
+    path_commands(volume, &options)
 }
 
 #[cfg(test)]
@@ -156,6 +204,22 @@ mod tests {
     use ashlar_nvme::NVME_CONNECT_OPTIONS;
 
     use super::*;
+
+    #[test]
+    fn keys_are_printed_only_for_a_named_host() {
+        let host = "nqn.2014-08.org.example:it's";
+        let volume = Volume {
+            addresses: vec!["10.0.0.1:4420".to_owned()],
+            host_nqns: vec![host.to_owned()],
+            keyed_host_nqns: vec![host.to_owned()],
+            ..Volume::default()
+        };
+        assert!(connect_commands(&volume).lines().all(|line| line.starts_with('#')));
+        let keys = HostKeys { host_key: "DHHC-1:01:a:".to_owned(), ..HostKeys::default() };
+        let command = host_commands(&volume, host, &keys);
+        let expected = r" --hostnqn='nqn.2014-08.org.example:it'\''s' --dhchap-secret=DHHC-1:01:a:";
+        assert!(command.trim_end().ends_with(expected), "{command}");
+    }
 
     #[test]
     fn one_connect_command_per_path() {

@@ -4,6 +4,7 @@ mod create;
 mod limits;
 pub(crate) mod list;
 mod reservation;
+mod security;
 mod update;
 mod wait;
 
@@ -204,7 +205,10 @@ fn tables(all: &[Volume], devices: &[Device]) -> String {
         labels.sort();
         format!("{}: labels are {}\n", volume.display_name, labels.join(", "))
     });
-    let primary_status: String = all.iter().map(status).chain(limits).chain(labels).collect();
+    let security = all.iter().filter_map(|volume| {
+        Some(format!("{}: requires {}\n", volume.display_name, security::describe(volume.required_security)?))
+    });
+    let primary_status: String = all.iter().map(status).chain(security).chain(limits).chain(labels).collect();
     let all_replicas =
         all.iter().flat_map(|volume| volume.replicas.iter().map(move |replica| (volume, replica)));
     let (volumes, replicas, scrubs) =

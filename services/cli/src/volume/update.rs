@@ -9,6 +9,7 @@ use prost_types::FieldMask;
 
 use super::fetch;
 use super::limits::{self, LimitArgs};
+use super::security::{self, Mechanism};
 use crate::api::ApiArgs;
 use crate::exit::{Exit, Failure, Outcome};
 use crate::output;
@@ -55,6 +56,9 @@ struct VolumeSettings {
     /// Maximum resync rate per second. With 0, resync is throttled only by host I/O
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     resync_limit: Option<u64>,
+    /// Security mechanisms that every host must use. Disconnects the hosts that do not
+    #[arg(long, value_name = "MECHANISMS", value_delimiter = ',')]
+    require: Vec<Mechanism>,
 }
 
 /// Options of `ashlar volume grant`.
@@ -136,7 +140,7 @@ const ANY_CLASS: &str = "any";
 /// Runs `ashlar volume set`.
 pub(super) fn set(args: &SetArgs) -> Outcome {
     let SetArgs { name, settings, limits, node } = args;
-    let VolumeSettings { replicas, failure_domain, class, resync_limit } = settings;
+    let VolumeSettings { replicas, failure_domain, class, resync_limit, require } = settings;
     let action = format!("updating volume {name}");
     let desired = Volume {
         name: format!("volumes/{name}"),
@@ -145,6 +149,7 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
         class: class.clone().filter(|class| class != ANY_CLASS).unwrap_or_default(),
         resync_limit: resync_limit.unwrap_or_default(),
         io_limits: Some(limits.limits()),
+        required_security: security::required(require),
         ..Volume::default()
     };
     let fields = [
@@ -153,7 +158,8 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
         class.as_ref().map(|_| "class"),
         resync_limit.map(|_| "resync_limit"),
     ];
-    let fields: Vec<&str> = fields.into_iter().chain(limits.fields()).flatten().collect();
+    let mut fields: Vec<&str> = fields.into_iter().chain(limits.fields()).flatten().collect();
+    fields.extend(security::FIELDS.iter().filter(|_| !require.is_empty()));
     let volume = update(node, &action, desired, &fields)?;
     let progress = if replicas.is_some() || failure_domain.is_some() || class.is_some() {
         format!("; run `ashlar replica list {name}` to see progress")
@@ -171,6 +177,7 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
         limit => format!("resync limit {}/s", format_bytes(limit)),
     };
     limit.extend(limits::describe(volume.io_limits).map(|limits| format!(", I/O limit {limits}")));
+    limit.extend(security::describe(volume.required_security).map(|names| format!(", requires {names}")));
     let summary = format!(
         "volume {name} updated: {replicas}, class {class}, {limit}, failure domain {}{progress}",
         volume.failure_domain

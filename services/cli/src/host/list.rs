@@ -1,30 +1,23 @@
-//! `ashlar host`: host access and connections to volumes.
+//! `ashlar host list`: one row per host and volume.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_proto::v1::Volume;
-use clap::Subcommand;
+use ashlar_proto::credential::Channel;
+use ashlar_proto::v1::host_service_client::HostServiceClient;
+use ashlar_proto::v1::{KeyState, ListHostsRequest, Volume};
 use serde::Serialize;
 use serde_json::json;
+use tonic::{Code, Status};
 
+use super::keys::state_name;
+use super::yes_or_no;
 use crate::api::ApiArgs;
 use crate::exit::Outcome;
 use crate::output::{self, Column, Format, render_table, table};
 use crate::volume::list::all_volumes;
-use crate::watch::ListArgs;
 
-/// List hosts and their access to volumes
-#[derive(Debug, Clone, Subcommand)]
-pub(crate) enum HostCommand {
-    /// List each host's volumes, access and connection state
-    List(ListArgs),
-}
-
-/// Runs `ashlar host`.
-pub(crate) fn run(command: &HostCommand, format: Format) -> Outcome {
-    let HostCommand::List(args) = command;
-    args.watch.show(|| list(&args.node, format))
-}
+/// The state of each host's keys, by NQN.
+type KeyStates = BTreeMap<String, KeyState>;
 
 /// A host's access to a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -38,6 +31,8 @@ enum Access {
     AnyHost,
     /// Access was revoked, but the host may still have writes in flight.
     Revoking,
+    /// The host has keys, but no volume.
+    None,
 }
 
 /// Access and connection state of one host for one volume.
@@ -47,9 +42,11 @@ struct Attachment {
     volume: String,
     access: Access,
     connected: bool,
+    /// The state of the keys that the host must use, or `none`.
+    keys: &'static str,
 }
 
-fn attachments(volume: &Volume) -> BTreeSet<Attachment> {
+fn attachments(volume: &Volume, states: &KeyStates) -> BTreeSet<Attachment> {
     let all = volume.host_nqns.iter().chain(&volume.revoking_host_nqns).chain(&volume.connected_host_nqns);
     let attachment = |host: &String| Attachment {
         host_nqn: host.clone(),
@@ -61,14 +58,48 @@ fn attachments(volume: &Volume) -> BTreeSet<Attachment> {
             () => Access::Revoking,
         },
         connected: volume.connected_host_nqns.contains(host),
+        keys: match volume.keyed_host_nqns.contains(host) {
+            true => state_name(states.get(host).copied().unwrap_or_default()),
+            false => "none",
+        },
     };
     all.map(attachment).collect()
 }
 
-fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
+/// Fetches all pages of ListHosts.
+async fn key_states(channel: Channel) -> Result<KeyStates, Status> {
+    let (mut client, mut states, mut page_token) =
+        (HostServiceClient::new(channel), KeyStates::new(), String::new());
+    loop {
+        let page = match client.list_hosts(ListHostsRequest { page_size: 0, page_token }).await {
+            // No host has keys while a node runs a version without them.
+            Err(status) if status.code() == Code::Unimplemented => return Ok(states),
+            page => page?.into_inner(),
+        };
+        states.extend(page.hosts.iter().map(|host| (host.nqn.clone(), host.key_state())));
+        page_token = page.next_page_token;
+        if page_token.is_empty() {
+            return Ok(states);
+        }
+    }
+}
+
+pub(super) fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
     let action = "listing hosts";
-    let volumes = node.call(action, all_volumes)?;
-    let attachments: BTreeSet<Attachment> = volumes.iter().flat_map(attachments).collect();
+    let (volumes, mut states) = node.call(action, async |channel| {
+        Ok((all_volumes(channel.clone()).await?, key_states(channel).await?))
+    })?;
+    let mut attachments = BTreeSet::from_iter(volumes.iter().flat_map(|volume| attachments(volume, &states)));
+    for attachment in &attachments {
+        states.remove(&attachment.host_nqn);
+    }
+    attachments.extend(states.into_iter().map(|(host_nqn, state)| Attachment {
+        host_nqn,
+        volume: String::new(),
+        access: Access::None,
+        connected: false,
+        keys: state_name(state),
+    }));
     match format {
         Format::Table => Ok(render(&attachments)),
         Format::Structured => output::document(&json!({ "hosts": attachments })),
@@ -80,6 +111,7 @@ fn render(attachments: &BTreeSet<Attachment>) -> String {
         Column::Id("host"),
         Column::Text("volume"),
         Column::Text("access"),
+        Column::Text("keys"),
         Column::Text("connected"),
     ]);
     for attachment in attachments {
@@ -88,9 +120,10 @@ fn render(attachments: &BTreeSet<Attachment>) -> String {
             Access::ReadOnly => "read-only",
             Access::AnyHost => "any host",
             Access::Revoking => "revoking",
+            Access::None => "none",
         };
-        let connected = if attachment.connected { "yes" } else { "no" };
-        rows.add_row([attachment.host_nqn.as_str(), &attachment.volume, access, connected]);
+        let connected = yes_or_no(attachment.connected);
+        rows.add_row([attachment.host_nqn.as_str(), &attachment.volume, access, attachment.keys, connected]);
     }
     render_table(&rows)
 }
@@ -111,7 +144,7 @@ mod tests {
             ..Volume::default()
         };
         let summary = |allow_any_host| {
-            let attachments = attachments(&volume(allow_any_host)).into_iter();
+            let attachments = attachments(&volume(allow_any_host), &KeyStates::new()).into_iter();
             attachments
                 .map(|attachment| (attachment.host_nqn, attachment.access, attachment.connected))
                 .collect::<Vec<_>>()

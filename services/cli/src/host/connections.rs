@@ -1,0 +1,39 @@
+//! `ashlar host connections`: one row per NVMe controller.
+
+use ashlar_proto::CONNECTIONS_BYTES_MAX;
+use ashlar_proto::v1::host_service_client::HostServiceClient;
+use ashlar_proto::v1::{ListConnectionsRequest, ListConnectionsResponse};
+
+use super::yes_or_no;
+use crate::api::ApiArgs;
+use crate::exit::Outcome;
+use crate::output::{Column, Format, render_table, table};
+
+pub(super) fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
+    let response = node.call("listing connections", async |channel| {
+        let mut client = HostServiceClient::new(channel).max_decoding_message_size(CONNECTIONS_BYTES_MAX);
+        Ok(client.list_connections(ListConnectionsRequest {}).await?.into_inner())
+    })?;
+    format.render(&response, render)
+}
+
+fn render(response: &ListConnectionsResponse) -> String {
+    let mut rows = table(&[
+        Column::Id("host"),
+        Column::Text("volume"),
+        Column::Text("node"),
+        Column::Text("authenticated"),
+        Column::Text("encrypted"),
+    ]);
+    for connection in &response.connections {
+        rows.add_row([
+            connection.host_nqn.as_str(),
+            if connection.volume.is_empty() { &connection.subsystem_nqn } else { &connection.volume },
+            &connection.node,
+            yes_or_no(connection.authenticated),
+            yes_or_no(connection.encrypted),
+        ]);
+    }
+    let warning = |node| format!("warning: node {node} did not respond, so its connections are unknown\n");
+    render_table(&rows) + &response.unreachable_nodes.iter().map(warning).collect::<String>()
+}

@@ -1,0 +1,50 @@
+//! `ashlar host`: the keys of hosts, their access to volumes and their connections.
+
+mod connections;
+pub(crate) mod keys;
+mod list;
+
+use clap::Subcommand;
+
+use crate::exit::Outcome;
+use crate::output::Format;
+use crate::watch::ListArgs;
+
+/// Manage host keys, and list access and connections
+#[derive(Debug, Clone, Subcommand)]
+pub(crate) enum HostCommand {
+    /// List each host's volumes, access, keys and connection state
+    List(ListArgs),
+    /// List the connections to all nodes, and whether each is authenticated and encrypted
+    Connections(ListArgs),
+    /// Register a host with generated or imported keys, which it must use from then on
+    Create(keys::CreateArgs),
+    /// Show the state of a host's keys, without the secrets
+    Show(keys::NqnArgs),
+    /// Print a host's secret keys
+    Keys(keys::NqnArgs),
+    /// Replace a host's keys. The previous keys stay valid until --finish
+    Rotate(keys::RotateArgs),
+    /// Invalidate all keys of a host and disconnect it
+    Revoke(keys::NqnArgs),
+    /// Delete a host that no volume lists, and its keys
+    Delete(keys::NqnArgs),
+}
+
+/// Runs `ashlar host`.
+pub(crate) fn run(command: &HostCommand, format: Format) -> Outcome {
+    match command {
+        HostCommand::List(args) => args.watch.show(|| list::list(&args.node, format)),
+        HostCommand::Connections(args) => args.watch.show(|| connections::list(&args.node, format)),
+        HostCommand::Create(args) => keys::create(args),
+        HostCommand::Show(args) => keys::show(args),
+        HostCommand::Keys(args) => keys::print(args, format),
+        HostCommand::Rotate(args) => keys::rotate(args),
+        HostCommand::Revoke(args) => keys::revoke(args),
+        HostCommand::Delete(args) => keys::delete(args),
+    }
+}
+
+fn yes_or_no(value: bool) -> &'static str {
+    if value { "yes" } else { "no" }
+}
