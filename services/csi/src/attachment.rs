@@ -7,7 +7,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 
-use ashlar_proto::v1::Volume;
+use ashlar_proto::v1::{HostKeys, Volume};
 use tonic::Status;
 use uuid::Uuid;
 
@@ -104,9 +104,10 @@ impl Attachment {
         address: SocketAddr,
         volume: &Volume,
         io_queues: u32,
+        keys: Option<HostKeys>,
     ) -> ConnectParams {
         let host = (self.host_nqn(), self.id.to_string());
-        ConnectParams { address, subsystem: volume.subsystem_nqn.clone(), host, io_queues }
+        ConnectParams { address, subsystem: volume.subsystem_nqn.clone(), host, io_queues, keys }
     }
 }
 

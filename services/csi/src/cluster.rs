@@ -8,11 +8,13 @@ use std::time::Duration;
 
 use ashlar_proto::credential::{Channel, connect_from};
 use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::host_service_client::HostServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
     CheckHostRequest, CreateVolumeRequest, DeleteVolumeRequest, GetCapacityRequest, GetCapacityResponse,
-    GetVolumeRequest, GrantHostRequest, ListVolumesRequest, ListVolumesResponse, RecordFormatRequest,
-    RegisterHostRequest, RevokeHostRequest, UpdateVolumeRequest, Volume,
+    GetHostKeysRequest, GetVolumeRequest, GrantHostRequest, HostKeys, ListVolumesRequest,
+    ListVolumesResponse, RecordFormatRequest, RegisterHostRequest, RevokeHostRequest, UpdateVolumeRequest,
+    Volume,
 };
 use prost_types::FieldMask;
 use tokio::sync::Mutex;
@@ -230,6 +232,13 @@ impl Cluster {
 impl node::Cluster for Arc<Cluster> {
     async fn attached_volume(&self, id: Uuid, host: &str) -> Result<Volume, Status> {
         self.get(&id.to_string(), host.to_owned()).await
+    }
+
+    async fn host_keys(&self, host: &str) -> Result<HostKeys, Status> {
+        let request = GetHostKeysRequest { host_nqn: host.to_owned() };
+        let response =
+            self.call(async |channel| HostServiceClient::new(channel).get_host_keys(request).await);
+        Ok(response.await?.keys.unwrap_or_default())
     }
 
     async fn register(&self, node: &str) -> Result<(), Status> {

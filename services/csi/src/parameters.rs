@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::ops::RangeInclusive;
 
 use ashlar_proto::size::parse_size;
-use ashlar_proto::v1::{IoLimits, Volume};
+use ashlar_proto::v1::{IoLimits, RequiredSecurity, Volume};
 use ashlar_proto::{PVC_NAME_LABEL, PVC_NAMESPACE_LABEL};
 use tonic::Status;
 
@@ -40,11 +40,12 @@ const IO_QUEUES: &str = "nr-io-queues";
 const READ_AHEAD: &str = "read_ahead_kb";
 
 /// All supported parameter names.
-const PARAMETERS: [&str; 10] = [
+const PARAMETERS: [&str; 11] = [
     "replicas",
     "failureDomain",
     "class",
     "blockSize",
+    "authentication",
     "iopsLimit",
     "iopsBurst",
     "bandwidthLimit",
@@ -105,6 +106,8 @@ pub(crate) struct VolumeParameters {
     pub(crate) class: String,
     /// `blockSize`: the logical block size in bytes, 4096 or 512.
     pub(crate) block_size: u32,
+    /// `authentication`: `required` or `none`.
+    pub(crate) security: RequiredSecurity,
     /// `iopsLimit`, `iopsBurst`, `bandwidthLimit` and `bandwidthBurst`.
     pub(crate) io_limits: IoLimits,
     /// Host-side connection settings.
@@ -121,6 +124,7 @@ impl Default for VolumeParameters {
             failure_domain: String::new(),
             class: String::new(),
             block_size: DEFAULT_BLOCK_SIZE,
+            security: RequiredSecurity::default(),
             io_limits: IoLimits::default(),
             connection: ConnectionParameters::default(),
         }
@@ -140,6 +144,7 @@ impl VolumeParameters {
             failure_domain: volume.failure_domain.clone(),
             class: volume.class.clone(),
             block_size: volume.block_size,
+            security: volume.required_security.unwrap_or_default(),
             io_limits: volume.io_limits.unwrap_or_default(),
             connection: ConnectionParameters::default(),
         }
@@ -167,6 +172,11 @@ impl VolumeParameters {
             };
             let count = || value.parse::<u64>().map_err(|_| invalid("whole numbers"));
             let size = || parse_size(value).map_err(|_| invalid("sizes such as 200Mi"));
+            let is_required = || match value.as_str() {
+                "required" => Ok(true),
+                "none" => Ok(false),
+                _ => Err(invalid("required and none")),
+            };
             match key.as_str() {
                 "replicas" => {
                     let replicas = value.parse().ok().filter(|replicas| (1..=3).contains(replicas));
@@ -187,6 +197,7 @@ impl VolumeParameters {
                         Status::invalid_argument(reason)
                     })?;
                 }
+                "authentication" => settings.security.authentication = is_required()?,
                 "iopsLimit" => settings.io_limits.iops = count()?,
                 "iopsBurst" => settings.io_limits.burst_ios = count()?,
                 "bandwidthLimit" => settings.io_limits.bytes_per_second = size()?,
@@ -205,10 +216,11 @@ impl VolumeParameters {
 
     /// Returns whether a volume has these parameters. Connection settings are not stored, so they are not compared.
     pub(crate) fn matches(&self, volume: &Volume) -> bool {
-        let Self { replicas, failure_domain, class, block_size, io_limits, connection: _ } = self;
+        let Self { replicas, failure_domain, class, block_size, security, io_limits, connection: _ } = self;
         // The default depends on the size of the cluster when the volume was created.
         let is_default = failure_domain.is_empty() && ["node", "device"].contains(&&*volume.failure_domain);
         (is_default || *failure_domain == volume.failure_domain)
+            && *security == volume.required_security.unwrap_or_default()
             && *io_limits == volume.io_limits.unwrap_or_default()
             && (replicas, class, *block_size) == (&volume.replica_count, &volume.class, volume.block_size)
     }

@@ -135,7 +135,7 @@ impl Controller {
             host_nqn: host_nqn.clone(),
             exclusive,
             read_only: requested.is_read_only,
-            generate_keys: false,
+            generate_keys: volume.required_security.is_some(),
         });
         let updated = match granted.await {
             // Drop the cluster's message: it contains a host NQN, which is enough to gain access.

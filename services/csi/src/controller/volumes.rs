@@ -75,12 +75,20 @@ impl Controller {
             allow_any_host: false,
             class: settings.class.clone(),
             block_size: settings.block_size,
-            required_security: None,
+            required_security: Some(settings.security),
             io_limits: Some(settings.io_limits),
             labels: parameters::labels(&request.parameters),
             preferred_topology: topology::preferred(request.accessibility_requirements),
         };
         let volume = match self.cluster.create(create_request).await? {
+            // An older storage node ignores the field.
+            Some(volume) if volume.required_security.unwrap_or_default() != settings.security => {
+                self.cluster.delete(&volume.uid).await?;
+                return Err(Status::failed_precondition(format!(
+                    "cannot create volume {display_name} with the required security; upgrade all storage nodes \
+                     and run `ashlar cluster finalize-upgrade`"
+                )));
+            }
             Some(volume) => {
                 // The volume exists either way, and its condition reports any lasting problem.
                 let _ = tokio::time::timeout(OPEN_TIMEOUT, self.wait_until_normal(&volume.uid)).await;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_proto::v1::Volume;
+use ashlar_proto::v1::{HostKeys, Volume};
 use parking_lot::{Mutex, MutexGuard};
 use tonic::Status;
 use uuid::Uuid;
@@ -36,6 +36,8 @@ pub(crate) struct FakeState {
     pub(crate) is_unreachable: bool,
     /// Native NVMe multipath is disabled.
     pub(crate) multipath_disabled: bool,
+    /// The kernel does not support DH-HMAC-CHAP.
+    pub(crate) authentication_disabled: bool,
     /// Number of upcoming flushes that will time out.
     pub(crate) flush_timeouts: usize,
     /// Total simulated time spent in operations that timed out.
@@ -86,6 +88,7 @@ impl FakeHost {
             has_files: false,
             is_unreachable: false,
             multipath_disabled: false,
+            authentication_disabled: false,
             flush_timeouts: 0,
             waited: Duration::ZERO,
             effects_left: usize::MAX,
@@ -190,6 +193,10 @@ impl Host for FakeHost {
         !self.state().multipath_disabled
     }
 
+    fn has_authentication(&self) -> io::Result<bool> {
+        Ok(!self.state().authentication_disabled)
+    }
+
     fn disk(&self, volume: Uuid) -> io::Result<Option<Disk>> {
         let is_connected = {
             let state = self.state();
@@ -211,7 +218,11 @@ impl Host for FakeHost {
     }
 
     async fn connect(&self, params: &ConnectParams) -> io::Result<()> {
-        let ConnectParams { address, subsystem, host: (host_nqn, _), io_queues } = params.clone();
+        let ConnectParams { address, subsystem, host: (host_nqn, _), io_queues, keys } = params.clone();
+        let is_keyed = self.state().volume.keyed_host_nqns.contains(&host_nqn);
+        if keys != is_keyed.then(|| keys_of(&host_nqn)) {
+            return Err(io::Error::other("key was rejected"));
+        }
         self.apply_effect(|state| {
             let name = format!("nvme-{address}");
             assert!(state.controllers.iter().all(|path| path.name != name), "connected the same path twice");
@@ -326,6 +337,10 @@ impl Cluster for FakeHost {
         Err(Status::not_found("volume not found or not published to this host"))
     }
 
+    async fn host_keys(&self, host_nqn: &str) -> Result<HostKeys, Status> {
+        Ok(keys_of(host_nqn))
+    }
+
     async fn register(&self, node: &str) -> Result<(), Status> {
         let registered = self.apply_effect(|state| _ = state.registered.insert(node.to_owned()));
         registered.map_err(|error| Status::unavailable(error.to_string()))
@@ -337,6 +352,10 @@ impl Cluster for FakeHost {
         });
         recorded.map_err(|error| Status::unavailable(error.to_string()))
     }
+}
+
+fn keys_of(host_nqn: &str) -> HostKeys {
+    HostKeys { host_key: format!("secret of {host_nqn}"), ..HostKeys::default() }
 }
 
 /// Returns the addresses of all controllers.

@@ -8,10 +8,14 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use rustix::fs::{statvfs, syncfs};
+use rustix::io::Errno;
 use uuid::Uuid;
 
 use super::mountinfo;
-use super::{CommandOutput, ConnectParams, Controller, Disk, FilesystemUsage, Host, Mount, MountPointKind};
+use super::{
+    CommandOutput, ConnectParams, Controller, Disk, FilesystemUsage, Host, Mount, MountPointKind,
+    NO_AUTHENTICATION,
+};
 use crate::attachment::SUBSYSTEM_NQN_PREFIX;
 use crate::locks::OperationLocks;
 
@@ -154,6 +158,15 @@ impl Host for Linux {
         attribute(Path::new(PARAMETERS), "multipath").as_deref() == Some("Y")
     }
 
+    fn has_authentication(&self) -> io::Result<bool> {
+        // Since Linux 5.17, reading the device lists the connect options. Older kernels fail with EINVAL.
+        match fs::read_to_string(FABRICS) {
+            Ok(options) => Ok(options.contains("dhchap_secret=")),
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
     fn disk(&self, volume: Uuid) -> io::Result<Option<Disk>> {
         let disk = |directory: &PathBuf| {
             // Skip the hidden per-path devices.
@@ -186,20 +199,30 @@ impl Host for Linux {
     }
 
     async fn connect(&self, params: &ConnectParams) -> io::Result<()> {
-        let ConnectParams { address, subsystem, host: (nqn, id), io_queues } = params;
+        let ConnectParams { address, subsystem, host: (nqn, id), io_queues, keys } = params;
         // Same options as `ashlar volume connect`: reconnect for as long as the volume is attached.
-        let options = format!(
+        let mut options = format!(
             "transport=tcp,traddr={},trsvcid={},nqn={subsystem},hostnqn={nqn},hostid={id},nr_io_queues={io_queues},\
              keep_alive_tmo=1,reconnect_delay=1,ctrl_loss_tmo=-1",
             address.ip(),
             address.port()
         );
+        if let Some(keys) = keys {
+            options +=
+                &format!(",dhchap_secret={},dhchap_ctrl_secret={}", keys.host_key, keys.controller_key);
+        }
         let guard = self.connecting.try_acquire(&format!("{subsystem} at {address}"));
         let guard = guard.map_err(|_| io::Error::from(io::ErrorKind::AlreadyExists))?;
         run_blocking(SYSCALL_TIMEOUT, move || {
             let _guard = guard;
             // No need to read the response: the new controller is discovered through sysfs.
-            OpenOptions::new().read(true).write(true).open(FABRICS)?.write_all(options.as_bytes())
+            let written =
+                OpenOptions::new().read(true).write(true).open(FABRICS)?.write_all(options.as_bytes());
+            written.map_err(|error| match Errno::from_io_error(&error) {
+                // Older kernels accept the secrets even if they were built without authentication.
+                Some(Errno::PROTONOSUPPORT) => io::Error::new(io::ErrorKind::Unsupported, NO_AUTHENTICATION),
+                _ => error,
+            })
         })
         .await
     }

@@ -12,9 +12,14 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use ashlar_proto::v1::HostKeys;
 use uuid::Uuid;
 
 pub(crate) use linux::Linux;
+
+/// Why a volume that requires authentication cannot be staged on some hosts, and the remedy.
+pub(crate) const NO_AUTHENTICATION: &str = "the kernel does not support DH-HMAC-CHAP; use one with \
+    CONFIG_NVME_HOST_AUTH (CONFIG_NVME_AUTH before Linux 6.7), or a StorageClass that does not require it";
 
 /// Operations on the host. Each call has at most one side effect, or leaves partial work that can be detected, so a
 /// restarted plugin can resume after a crash at any point.
@@ -24,6 +29,9 @@ pub(crate) trait Host: Debug + Send + Sync + 'static {
 
     /// Returns whether native NVMe multipath is enabled. Without it, each path is a separate block device.
     fn has_multipath(&self) -> bool;
+
+    /// Returns whether the kernel accepts DH-HMAC-CHAP secrets. One that does not would write them to its log.
+    fn has_authentication(&self) -> io::Result<bool>;
 
     /// Finds a connected volume's block device by namespace UUID.
     fn disk(&self, volume: Uuid) -> io::Result<Option<Disk>>;
@@ -101,6 +109,8 @@ pub(crate) struct ConnectParams {
     pub(crate) host: (String, String),
     /// Number of I/O queues.
     pub(crate) io_queues: u32,
+    /// The attachment's keys, if it must authenticate.
+    pub(crate) keys: Option<HostKeys>,
 }
 
 /// A block device.

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_proto::v1::Volume;
+use ashlar_proto::v1::{HostKeys, Volume};
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
@@ -62,6 +62,9 @@ pub(crate) trait Cluster: std::fmt::Debug + Send + Sync + 'static {
         id: Uuid,
         host_nqn: &str,
     ) -> impl Future<Output = Result<Volume, Status>> + Send;
+
+    /// Returns the keys that were generated for an attachment.
+    fn host_keys(&self, host_nqn: &str) -> impl Future<Output = Result<HostKeys, Status>> + Send;
 
     /// Registers a node ID, or renews its registration.
     fn register(&self, node: &str) -> impl Future<Output = Result<(), Status>> + Send;

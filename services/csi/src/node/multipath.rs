@@ -11,9 +11,9 @@ use uuid::Uuid;
 
 use super::{Cluster, Node, POLL_INTERVAL, io_error};
 use crate::attachment::{Attachment, SUBSYSTEM_NQN_PREFIX};
-use crate::host::{ConnectParams, Controller, Disk, Host};
+use crate::host::{ConnectParams, Controller, Disk, Host, NO_AUTHENTICATION};
 use crate::parameters::ConnectionParameters;
-use ashlar_proto::v1::Volume;
+use ashlar_proto::v1::{HostKeys, Volume};
 
 /// Interval between path reconciliations. `ashlar volume move` waits longer than this for a new path.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(5);
@@ -56,6 +56,26 @@ impl<M: Host, C: Cluster> Node<M, C> {
         done.into_iter().collect()
     }
 
+    /// Fetches the attachment's keys, if it has any. They are passed to the kernel and never stored.
+    async fn keys(&self, attachment: &Attachment, volume: &Volume) -> Result<Option<HostKeys>, Status> {
+        let (id, host_nqn) = (&volume.uid, attachment.host_nqn());
+        if !volume.keyed_host_nqns.contains(&host_nqn) {
+            return match volume.required_security {
+                None => Ok(None),
+                Some(_) => Err(Status::failed_precondition(format!(
+                    "volume {id} requires authentication, but was attached without keys; detach and attach it"
+                ))),
+            };
+        }
+        if !self.host.has_authentication().map_err(io_error("list the kernel's NVMe connect options"))? {
+            return Err(Status::failed_precondition(format!(
+                "volume {id} requires authentication, but on node {} {NO_AUTHENTICATION}",
+                self.name
+            )));
+        }
+        self.cluster.host_keys(&host_nqn).await.map(Some)
+    }
+
     /// Connects all paths concurrently and returns the error messages.
     async fn connect(&self, targets: Vec<ConnectParams>) -> Vec<String> {
         let connect = async |params: ConnectParams| {
@@ -72,8 +92,9 @@ impl<M: Host, C: Cluster> Node<M, C> {
         volume: &Volume,
         connection: ConnectionParameters,
     ) -> Result<Disk, Status> {
+        let keys = self.keys(attachment, volume).await?;
         if self.host.has_multipath() {
-            return self.connect_all_paths((id, attachment), volume, connection).await;
+            return self.connect_all_paths((id, attachment), volume, connection, keys).await;
         }
         // Without multipath, each path is a separate disk. Keep only the path to the primary, found by a test read:
         // other nodes reject reads.
@@ -92,7 +113,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
         let mut last_error = Status::unavailable(format!("volume {id} has no addresses to connect to"));
         for address in candidates {
             let single_address = Volume { addresses: vec![address.to_string()], ..volume.clone() };
-            match self.connect_all_paths((id, attachment), &single_address, connection).await {
+            match self.connect_all_paths((id, attachment), &single_address, connection, keys.clone()).await {
                 Ok(disk) => match self.host.is_blank(&disk).await {
                     Ok(_) => return Ok(disk),
                     Err(error) => {
@@ -116,6 +137,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
         (id, attachment): (Uuid, &Attachment),
         volume: &Volume,
         connection: ConnectionParameters,
+        keys: Option<HostKeys>,
     ) -> Result<Disk, Status> {
         let host_nqn = attachment.host_nqn();
         let is_for_volume = |controller: &Controller| controller.subsystem == volume.subsystem_nqn;
@@ -132,7 +154,9 @@ impl<M: Host, C: Cluster> Node<M, C> {
         self.disconnect(&stale).await?;
         let connected: BTreeSet<SocketAddr> =
             controllers.iter().filter_map(|controller| controller.address).collect();
-        let params = |address: &SocketAddr| attachment.connect_params(*address, volume, connection.io_queues);
+        let params = |address: &SocketAddr| {
+            attachment.connect_params(*address, volume, connection.io_queues, keys.clone())
+        };
         let targets = addresses(volume).difference(&connected).map(params).collect();
         let mut errors = Vec::new();
         let start = Instant::now();
@@ -252,15 +276,17 @@ impl<M: Host, C: Cluster> Node<M, C> {
         let connected: BTreeSet<SocketAddr> =
             controllers.iter().filter_map(|controller| controller.address).collect();
         let io_queues = controllers.iter().map(|controller| controller.io_queues).max().unwrap_or_default();
-        let missing = desired
-            .difference(&connected)
-            .map(|address| attachment.connect_params(*address, &volume, io_queues));
-        let missing: Vec<ConnectParams> = missing.collect();
+        let missing = Vec::from_iter(desired.difference(&connected).copied());
         if !missing.is_empty() {
             // Connect in the background, because an unreachable node takes seconds to time out.
-            let node = Arc::clone(self);
+            let (node, attachment) = (Arc::clone(self), attachment.clone());
             tokio::spawn(async move {
-                for error in node.connect(missing).await {
+                let keys = match node.keys(&attachment, &volume).await {
+                    Ok(keys) => keys,
+                    Err(status) => return tracing::warn!(%id, error = status.message(), "failed to get keys"),
+                };
+                let params = |address| attachment.connect_params(address, &volume, io_queues, keys.clone());
+                for error in node.connect(missing.into_iter().map(params).collect()).await {
                     tracing::debug!(%id, error, "failed to connect path; will retry");
                 }
             });

@@ -558,3 +558,19 @@ async fn failed_mount_does_not_reveal_its_flags() {
     let error = node(&fake).stage(request).await.expect_err("the mount fails");
     assert!(error.message().contains("run mount") && !error.message().contains("secret"), "{error}");
 }
+
+#[tokio::test]
+async fn every_path_of_a_keyed_attachment_authenticates() {
+    let fake = FakeHost::new(ID);
+    fake.state().volume.keyed_host_nqns.push(HOST_NQN.to_owned());
+    fake.state().authentication_disabled = true;
+    let refusal = call(&fake, "NodeStageVolume", ID, EXT4).await.expect_err("the kernel has no support");
+    assert_eq!(refusal.code(), Code::FailedPrecondition);
+    assert!(refusal.message().contains("CONFIG_NVME_HOST_AUTH"), "{refusal}");
+    fake.state().authentication_disabled = false;
+    call(&fake, "NodeStageVolume", ID, EXT4).await.expect("stage volume");
+    fake.state().volume.addresses.push("10.0.0.3:4420".to_owned());
+    node(&fake).reconcile_all().await.expect("reconcile paths");
+    tokio::task::yield_now().await;
+    assert_eq!(addresses(&fake.state()).len(), 3);
+}
