@@ -9,6 +9,7 @@ mod device_add;
 mod device_import;
 mod encryption;
 mod fixture;
+mod host_keys;
 mod linux_failover;
 mod linux_paths;
 mod linux_reservations;
