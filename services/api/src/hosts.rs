@@ -33,8 +33,11 @@ const CONFIRMATIONS_MAX: usize = 32;
 pub(crate) const DEFAULT_KEY_TYPES: [KeyType; 2] = [KeyType::Host, KeyType::Controller];
 
 /// Each key type with its name in the API.
-const KEY_TYPES: [(KeyType, v1::KeyType); 2] =
-    [(KeyType::Host, v1::KeyType::Host), (KeyType::Controller, v1::KeyType::Controller)];
+const KEY_TYPES: [(KeyType, v1::KeyType); 3] = [
+    (KeyType::Host, v1::KeyType::Host),
+    (KeyType::Controller, v1::KeyType::Controller),
+    (KeyType::Tls, v1::KeyType::Tls),
+];
 
 /// Generates one key of each type.
 pub(crate) fn generate_keys(types: impl IntoIterator<Item = KeyType>) -> Result<KeySet, Status> {
@@ -58,10 +61,12 @@ fn requested_keys(imported: Option<HostKeys>, generate: &[i32]) -> Result<KeySet
     };
     let types: BTreeSet<_> = generate.iter().map(parse_type).collect::<Result<_, _>>()?;
     let mut keys = generate_keys(types)?;
-    let HostKeys { host_key, controller_key } = imported.unwrap_or_default();
-    for (key_type, field, text) in
-        [(KeyType::Host, "host_key", host_key), (KeyType::Controller, "controller_key", controller_key)]
-    {
+    let HostKeys { host_key, controller_key, tls_key } = imported.unwrap_or_default();
+    for (key_type, field, text) in [
+        (KeyType::Host, "host_key", host_key),
+        (KeyType::Controller, "controller_key", controller_key),
+        (KeyType::Tls, "tls_key", tls_key),
+    ] {
         let canonical = match key_type {
             _ if text.is_empty() => continue,
             KeyType::Host | KeyType::Controller => text.parse().map(|key: DhchapKey| key.expose_text()),
@@ -192,7 +197,11 @@ impl HostService for Api {
             ))
         })?;
         let text = |key_type| keys.get(&key_type).map(|secret| secret.0.clone()).unwrap_or_default();
-        let keys = HostKeys { host_key: text(KeyType::Host), controller_key: text(KeyType::Controller) };
+        let keys = HostKeys {
+            host_key: text(KeyType::Host),
+            controller_key: text(KeyType::Controller),
+            tls_key: text(KeyType::Tls),
+        };
         Ok(Response::new(GetHostKeysResponse { keys: Some(keys) }))
     }
 

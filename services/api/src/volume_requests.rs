@@ -133,6 +133,9 @@ impl Api {
                 "required_security.authentication" => {
                     changes.security.insert(Mechanism::Authentication, required.authentication);
                 }
+                "required_security.tls" => {
+                    changes.security.insert(Mechanism::Tls, required.tls);
+                }
                 "host_nqns" => nqns = &desired.host_nqns,
                 "allow_any_host" => any = desired.allow_any_host,
                 other => return Err(invalid(format!("update_mask: {other} cannot be changed"))),
@@ -210,13 +213,18 @@ fn describe_io_limits(limits: state::IoLimits) -> Option<IoLimits> {
 }
 
 fn parse_security(required: RequiredSecurity) -> BTreeSet<Mechanism> {
-    let RequiredSecurity { authentication } = required;
-    authentication.then_some(Mechanism::Authentication).into_iter().collect()
+    let RequiredSecurity { authentication, tls } = required;
+    [authentication.then_some(Mechanism::Authentication), tls.then_some(Mechanism::Tls)]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 fn describe_security(required: &BTreeSet<Mechanism>) -> Option<RequiredSecurity> {
-    (!required.is_empty())
-        .then(|| RequiredSecurity { authentication: required.contains(&Mechanism::Authentication) })
+    (!required.is_empty()).then(|| RequiredSecurity {
+        authentication: required.contains(&Mechanism::Authentication),
+        tls: required.contains(&Mechanism::Tls),
+    })
 }
 
 fn parse_block_size(bytes: u32) -> Result<BlockSize, Status> {

@@ -107,7 +107,8 @@ impl Attachment {
         keys: Option<HostKeys>,
     ) -> ConnectParams {
         let host = (self.host_nqn(), self.id.to_string());
-        ConnectParams { address, subsystem: volume.subsystem_nqn.clone(), host, io_queues, keys }
+        let uses_tls = volume.required_security.is_some_and(|required| required.tls);
+        ConnectParams { address, subsystem: volume.subsystem_nqn.clone(), host, io_queues, keys, uses_tls }
     }
 }
 

@@ -40,12 +40,13 @@ const IO_QUEUES: &str = "nr-io-queues";
 const READ_AHEAD: &str = "read_ahead_kb";
 
 /// All supported parameter names.
-const PARAMETERS: [&str; 11] = [
+const PARAMETERS: [&str; 12] = [
     "replicas",
     "failureDomain",
     "class",
     "blockSize",
     "authentication",
+    "tls",
     "iopsLimit",
     "iopsBurst",
     "bandwidthLimit",
@@ -106,7 +107,7 @@ pub(crate) struct VolumeParameters {
     pub(crate) class: String,
     /// `blockSize`: the logical block size in bytes, 4096 or 512.
     pub(crate) block_size: u32,
-    /// `authentication`: `required` or `none`.
+    /// `authentication` and `tls`: `required` or `none`.
     pub(crate) security: RequiredSecurity,
     /// `iopsLimit`, `iopsBurst`, `bandwidthLimit` and `bandwidthBurst`.
     pub(crate) io_limits: IoLimits,
@@ -198,6 +199,7 @@ impl VolumeParameters {
                     })?;
                 }
                 "authentication" => settings.security.authentication = is_required()?,
+                "tls" => settings.security.tls = is_required()?,
                 "iopsLimit" => settings.io_limits.iops = count()?,
                 "iopsBurst" => settings.io_limits.burst_ios = count()?,
                 "bandwidthLimit" => settings.io_limits.bytes_per_second = size()?,

@@ -120,7 +120,20 @@ fn keyed_host_survives_rotation_and_failover_until_it_is_revoked() {
     assert_no_leak(&mut fixture, &[FIRST_KEY, second, controller]);
     fixture.run(&["host", "rotate", HOST, "--finish"]);
     wait_until("the first key is refused", || admitted_by(&fixture, &subsystem, HOST, Some(FIRST_KEY)) == 0);
-    fixture.run(&[&verify[..], &["--phase", "check"]].concat());
+    let check = [&verify[..], &["--phase", "check"]].concat();
+    fixture.run(&check);
+
+    // Secure concatenation, and then a TLS key.
+    fixture.run(&["volume", "set", "db", "--require", "tls"]);
+    wait_until("plaintext is refused", || admitted_by(&fixture, &subsystem, HOST, Some(second)) == 0);
+    fixture.run(&check);
+    fixture.run(&["host", "rotate", HOST, "--generate", "tls"]);
+    assert!(
+        fixture.run(&["volume", "connect", "db", "--host", HOST]).contains(" --tls --tls-key=NVMeTLSkey-1:")
+    );
+    wait_until("the TLS key is accepted", || {
+        fixture.command(&check).output().expect("run command").status.success()
+    });
 
     // Without the requirement, a host whose keys are revoked must not be treated as one that has none.
     fixture.run(&["volume", "set", "db", "--require", "none"]);

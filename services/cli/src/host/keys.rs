@@ -59,6 +59,9 @@ struct KeySources {
     /// Import the DH-HMAC-CHAP secret that authenticates controllers to the host
     #[arg(long, value_name = "FILE")]
     controller_key_file: Option<PathBuf>,
+    /// Import a TLS pre-shared key, as printed by `nvme gen-tls-key`
+    #[arg(long, value_name = "FILE")]
+    tls_key_file: Option<PathBuf>,
 }
 
 /// A value of `--generate`.
@@ -68,6 +71,8 @@ enum KeyName {
     Host,
     /// The controllers' DH-HMAC-CHAP secret
     Controller,
+    /// The TLS pre-shared key
+    Tls,
 }
 
 impl KeySources {
@@ -86,10 +91,12 @@ impl KeySources {
         let keys = HostKeys {
             host_key: read(&self.host_key_file)?,
             controller_key: read(&self.controller_key_file)?,
+            tls_key: read(&self.tls_key_file)?,
         };
         let types = self.generate.iter().map(|name| match name {
             KeyName::Host => KeyType::Host,
             KeyName::Controller => KeyType::Controller,
+            KeyName::Tls => KeyType::Tls,
         });
         Ok((Some(keys), types.map(i32::from).collect()))
     }
@@ -131,6 +138,7 @@ fn print_host(host: Option<Host>, advice: &str) -> Outcome {
         KeyType::Unspecified => "unknown",
         KeyType::Host => "host",
         KeyType::Controller => "controller",
+        KeyType::Tls => "tls",
     }));
     let types = if types.is_empty() { String::new() } else { format!(" ({})", types.join(", ")) };
     let summary = format!("host {}: keys are {}{types}{advice}", host.nqn, state_name(host.key_state()));
@@ -154,8 +162,8 @@ pub(super) fn show(args: &NqnArgs) -> Outcome {
 pub(super) fn print(args: &NqnArgs, format: Format) -> Outcome {
     let action = format!("getting the keys of host {}", args.nqn);
     let keys = args.node.call(&action, async |channel| fetch_keys(channel, &args.nqn).await)?;
-    output::print(&format.render(&keys, |HostKeys { host_key, controller_key }| {
-        let all = [("host", host_key), ("controller", controller_key)].into_iter();
+    output::print(&format.render(&keys, |HostKeys { host_key, controller_key, tls_key }| {
+        let all = [("host", host_key), ("controller", controller_key), ("tls", tls_key)].into_iter();
         all.filter(|(_, key)| !key.is_empty()).map(|(name, key)| format!("{name:<10} {key}\n")).collect()
     })?)
 }

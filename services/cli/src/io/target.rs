@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::str::FromStr;
 
 use ashlar_auth::{DhchapKeys, KeyError};
-use ashlar_initiator::{HostConfig, MissingNamespace};
+use ashlar_initiator::{HostConfig, MissingNamespace, TlsMode};
 use ashlar_nvme::{Nqn, Nsid};
-use ashlar_proto::v1::HostKeys;
+use ashlar_proto::v1::{HostKeys, RequiredSecurity};
 use clap::Args;
 
 use crate::api::EndpointArgs;
@@ -75,11 +75,14 @@ impl TargetArgs {
             (Some(name), _) => {
                 let volume = volume::fetch_with_paths(name, &self.endpoint, connection.timeout)?;
                 let host = config.host_nqn.to_string();
-                if volume.keyed_host_nqns.contains(&host) && config.dhchap.is_none() {
+                if volume.keyed_host_nqns.contains(&host)
+                    && config.dhchap.is_none()
+                    && config.tls == TlsMode::Off
+                {
                     let action = format!("getting the keys of host {host}");
                     let fetch = async |channel| fetch_keys(channel, &host).await;
                     let keys = self.endpoint.call(connection.timeout, &action, fetch)?;
-                    use_keys(&mut config, &keys)
+                    use_keys(&mut config, &keys, volume.required_security.unwrap_or_default())
                         .map_err(|error| Failure::new(Exit::Failed, action, error))?;
                 }
                 (volume.addresses, volume.subsystem_nqn)
@@ -96,11 +99,16 @@ impl TargetArgs {
     }
 }
 
-fn use_keys(config: &mut HostConfig, keys: &HostKeys) -> Result<(), KeyError> {
+fn use_keys(config: &mut HostConfig, keys: &HostKeys, required: RequiredSecurity) -> Result<(), KeyError> {
     fn parse<K: FromStr>(text: &str) -> Result<Option<K>, K::Err> {
         (!text.is_empty()).then(|| text.parse()).transpose()
     }
     let controller = parse(&keys.controller_key)?;
     config.dhchap = parse(&keys.host_key)?.map(|host| DhchapKeys { host, controller });
+    config.tls = match parse(&keys.tls_key)? {
+        Some(key) => TlsMode::Key(key),
+        None if required.tls => TlsMode::Concatenation,
+        None => TlsMode::Off,
+    };
     Ok(())
 }

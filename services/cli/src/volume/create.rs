@@ -196,6 +196,11 @@ fn host_commands(volume: &Volume, host: &str, keys: &HostKeys) -> String {
     for (option, key) in [("dhchap-secret", &keys.host_key), ("dhchap-ctrl-secret", &keys.controller_key)] {
         options.extend((!key.is_empty()).then(|| format!(" --{option}={key}")));
     }
+    if !keys.tls_key.is_empty() {
+        options += &format!(" --tls --tls-key={}", keys.tls_key);
+    } else if volume.required_security.is_some_and(|required| required.tls) {
+        options += " --concat";
+    }
     path_commands(volume, &options)
 }
 

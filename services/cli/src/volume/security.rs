@@ -8,20 +8,29 @@ use clap::ValueEnum;
 pub(super) enum Mechanism {
     /// DH-HMAC-CHAP
     Authentication,
+    /// TLS 1.3, with a TLS key or by secure concatenation
+    Tls,
     /// Only hosts that have keys must use them
     None,
 }
 
 /// The update mask for `--require`, which replaces all requirements.
-pub(super) const FIELDS: &[&str] = &["required_security.authentication"];
+pub(super) const FIELDS: &[&str] = &["required_security.authentication", "required_security.tls"];
 
 /// Converts the values of `--require`. As in the API's responses, no requirement is `None`.
 pub(super) fn required(mechanisms: &[Mechanism]) -> Option<RequiredSecurity> {
-    let required = RequiredSecurity { authentication: mechanisms.contains(&Mechanism::Authentication) };
+    let required = RequiredSecurity {
+        authentication: mechanisms.contains(&Mechanism::Authentication),
+        tls: mechanisms.contains(&Mechanism::Tls),
+    };
     (required != RequiredSecurity::default()).then_some(required)
 }
 
 /// Names the required mechanisms, if there are any.
 pub(super) fn describe(required: Option<RequiredSecurity>) -> Option<&'static str> {
-    required?.authentication.then_some("authentication")
+    match required? {
+        RequiredSecurity { authentication: true, tls: true } => Some("authentication and TLS"),
+        RequiredSecurity { authentication: true, tls: false } => Some("authentication"),
+        RequiredSecurity { authentication: false, tls } => tls.then_some("TLS"),
+    }
 }

@@ -36,8 +36,8 @@ pub(crate) struct FakeState {
     pub(crate) is_unreachable: bool,
     /// Native NVMe multipath is disabled.
     pub(crate) multipath_disabled: bool,
-    /// The kernel does not support DH-HMAC-CHAP.
-    pub(crate) authentication_disabled: bool,
+    /// A connect option that the kernel does not know.
+    pub(crate) missing_option: Option<&'static str>,
     /// Number of upcoming flushes that will time out.
     pub(crate) flush_timeouts: usize,
     /// Total simulated time spent in operations that timed out.
@@ -88,7 +88,7 @@ impl FakeHost {
             has_files: false,
             is_unreachable: false,
             multipath_disabled: false,
-            authentication_disabled: false,
+            missing_option: None,
             flush_timeouts: 0,
             waited: Duration::ZERO,
             effects_left: usize::MAX,
@@ -193,8 +193,8 @@ impl Host for FakeHost {
         !self.state().multipath_disabled
     }
 
-    fn has_authentication(&self) -> io::Result<bool> {
-        Ok(!self.state().authentication_disabled)
+    fn has_connect_option(&self, name: &str) -> io::Result<bool> {
+        Ok(self.state().missing_option != Some(name))
     }
 
     fn disk(&self, volume: Uuid) -> io::Result<Option<Disk>> {
@@ -218,7 +218,9 @@ impl Host for FakeHost {
     }
 
     async fn connect(&self, params: &ConnectParams) -> io::Result<()> {
-        let ConnectParams { address, subsystem, host: (host_nqn, _), io_queues, keys } = params.clone();
+        let ConnectParams { address, subsystem, host: (host_nqn, _), io_queues, keys, uses_tls } =
+            params.clone();
+        assert_eq!(uses_tls, self.state().volume.required_security.is_some_and(|required| required.tls));
         let is_keyed = self.state().volume.keyed_host_nqns.contains(&host_nqn);
         if keys != is_keyed.then(|| keys_of(&host_nqn)) {
             return Err(io::Error::other("key was rejected"));

@@ -158,10 +158,10 @@ impl Host for Linux {
         attribute(Path::new(PARAMETERS), "multipath").as_deref() == Some("Y")
     }
 
-    fn has_authentication(&self) -> io::Result<bool> {
+    fn has_connect_option(&self, name: &str) -> io::Result<bool> {
         // Since Linux 5.17, reading the device lists the connect options. Older kernels fail with EINVAL.
         match fs::read_to_string(FABRICS) {
-            Ok(options) => Ok(options.contains("dhchap_secret=")),
+            Ok(options) => Ok(options.trim().split([',', '=']).any(|option| option == name)),
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(false),
             Err(error) => Err(error),
         }
@@ -199,7 +199,7 @@ impl Host for Linux {
     }
 
     async fn connect(&self, params: &ConnectParams) -> io::Result<()> {
-        let ConnectParams { address, subsystem, host: (nqn, id), io_queues, keys } = params;
+        let ConnectParams { address, subsystem, host: (nqn, id), io_queues, keys, uses_tls } = params;
         // Same options as `ashlar volume connect`: reconnect for as long as the volume is attached.
         let mut options = format!(
             "transport=tcp,traddr={},trsvcid={},nqn={subsystem},hostnqn={nqn},hostid={id},nr_io_queues={io_queues},\
@@ -211,6 +211,7 @@ impl Host for Linux {
             options +=
                 &format!(",dhchap_secret={},dhchap_ctrl_secret={}", keys.host_key, keys.controller_key);
         }
+        options.extend(uses_tls.then_some(",concat"));
         let guard = self.connecting.try_acquire(&format!("{subsystem} at {address}"));
         let guard = guard.map_err(|_| io::Error::from(io::ErrorKind::AlreadyExists))?;
         run_blocking(SYSCALL_TIMEOUT, move || {

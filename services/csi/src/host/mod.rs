@@ -30,8 +30,8 @@ pub(crate) trait Host: Debug + Send + Sync + 'static {
     /// Returns whether native NVMe multipath is enabled. Without it, each path is a separate block device.
     fn has_multipath(&self) -> bool;
 
-    /// Returns whether the kernel accepts DH-HMAC-CHAP secrets. One that does not would write them to its log.
-    fn has_authentication(&self) -> io::Result<bool>;
+    /// Returns whether the kernel knows a connect option. It writes unknown ones to its log, including any secret.
+    fn has_connect_option(&self, name: &str) -> io::Result<bool>;
 
     /// Finds a connected volume's block device by namespace UUID.
     fn disk(&self, volume: Uuid) -> io::Result<Option<Disk>>;
@@ -111,6 +111,8 @@ pub(crate) struct ConnectParams {
     pub(crate) io_queues: u32,
     /// The attachment's keys, if it must authenticate.
     pub(crate) keys: Option<HostKeys>,
+    /// Whether to derive a TLS key from the authentication (secure concatenation).
+    pub(crate) uses_tls: bool,
 }
 
 /// A block device.

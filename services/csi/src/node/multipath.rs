@@ -63,13 +63,21 @@ impl<M: Host, C: Cluster> Node<M, C> {
             return match volume.required_security {
                 None => Ok(None),
                 Some(_) => Err(Status::failed_precondition(format!(
-                    "volume {id} requires authentication, but was attached without keys; detach and attach it"
+                    "volume {id} requires authentication or TLS, but was attached without keys; detach and attach it"
                 ))),
             };
         }
-        if !self.host.has_authentication().map_err(io_error("list the kernel's NVMe connect options"))? {
+        let has = |name| self.host.has_connect_option(name).map_err(io_error("list NVMe connect options"));
+        if !has("dhchap_secret")? {
             return Err(Status::failed_precondition(format!(
                 "volume {id} requires authentication, but on node {} {NO_AUTHENTICATION}",
+                self.name
+            )));
+        }
+        if volume.required_security.is_some_and(|required| required.tls) && !has("concat")? {
+            return Err(Status::failed_precondition(format!(
+                "volume {id} requires TLS, but on node {} the kernel does not support secure concatenation; use \
+                 Linux 6.15 or later with CONFIG_NVME_TCP_TLS, or a StorageClass that does not require it",
                 self.name
             )));
         }

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_proto::v1::RequiredSecurity;
 use tonic::{Code, Request, Status};
 use uuid::Uuid;
 
@@ -563,11 +564,14 @@ async fn failed_mount_does_not_reveal_its_flags() {
 async fn every_path_of_a_keyed_attachment_authenticates() {
     let fake = FakeHost::new(ID);
     fake.state().volume.keyed_host_nqns.push(HOST_NQN.to_owned());
-    fake.state().authentication_disabled = true;
-    let refusal = call(&fake, "NodeStageVolume", ID, EXT4).await.expect_err("the kernel has no support");
-    assert_eq!(refusal.code(), Code::FailedPrecondition);
-    assert!(refusal.message().contains("CONFIG_NVME_HOST_AUTH"), "{refusal}");
-    fake.state().authentication_disabled = false;
+    fake.state().volume.required_security = Some(RequiredSecurity { authentication: true, tls: true });
+    for (option, remedy) in [("dhchap_secret", "CONFIG_NVME_HOST_AUTH"), ("concat", "CONFIG_NVME_TCP_TLS")] {
+        fake.state().missing_option = Some(option);
+        let refusal = call(&fake, "NodeStageVolume", ID, EXT4).await.expect_err("the kernel has no support");
+        assert_eq!(refusal.code(), Code::FailedPrecondition);
+        assert!(refusal.message().contains(remedy), "{refusal}");
+    }
+    fake.state().missing_option = None;
     call(&fake, "NodeStageVolume", ID, EXT4).await.expect("stage volume");
     fake.state().volume.addresses.push("10.0.0.3:4420".to_owned());
     node(&fake).reconcile_all().await.expect("reconcile paths");
