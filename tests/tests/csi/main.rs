@@ -1,6 +1,7 @@
 //! End-to-end tests of `ashlar-csi` against the behavior in `docs/reference/csi.md`.
 
 mod api_connection;
+mod authentication;
 mod crashes;
 mod fixture;
 mod pods;
