@@ -230,7 +230,9 @@ fn sources(directory: &Path, text: &mut String) {
     for entry in fs::read_dir(directory).expect("list directory") {
         let path = entry.expect("read directory entry").path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        if path.is_dir() && !matches!(name, "target" | "node_modules" | ".git") {
+        // The NVMe target's crate has the same name as Cargo's build directory.
+        let is_build_output = name.starts_with("target") && !path.join("Cargo.toml").exists();
+        if path.is_dir() && !is_build_output && !matches!(name, "node_modules" | ".git") {
             sources(&path, text);
         } else if name.ends_with(".rs") {
             text.push_str(&fs::read_to_string(&path).expect("valid UTF-8"));
