@@ -52,7 +52,16 @@ pub(super) fn settings(validator: &mut Validator<'_>, document: &Document) -> Op
     let threshold_ms =
         validator.integer(table.slow_threshold_ms.as_ref(), 1..=SLOW_THRESHOLD_MS_MAX, SLOW_THRESHOLD_MS);
     let slow_threshold = Duration::from_millis(threshold_ms.into());
-    Some(ClusterSettings { listen: listen?, advertise, seeds, slow_threshold, data, name, topology })
+    Some(ClusterSettings {
+        listen: listen?,
+        advertise,
+        seeds,
+        slow_threshold,
+        data,
+        authenticate_discovery: table.authenticate_discovery,
+        name,
+        topology,
+    })
 }
 
 fn insecure(validator: &mut Validator<'_>, value: &Spanned<Value>) -> Option<LinkSecurity> {

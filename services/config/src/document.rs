@@ -222,6 +222,8 @@ pub(super) struct ClusterTable {
     pub(super) slow_threshold_ms: Option<Spanned<i64>>,
     pub(super) insecure: Option<Spanned<toml::Value>>,
     #[serde(default)]
+    pub(super) authenticate_discovery: bool,
+    #[serde(default)]
     pub(super) topology: BTreeMap<String, Spanned<String>>,
 }
 

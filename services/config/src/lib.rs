@@ -131,6 +131,8 @@ pub struct ClusterSettings {
     pub slow_threshold: Duration,
     /// Whether replication traffic is encrypted.
     pub data: LinkSecurity,
+    /// Whether hosts that have DH-HMAC-CHAP keys must also use them for discovery.
+    pub authenticate_discovery: bool,
     /// Node name. Defaults to the hostname.
     pub name: Option<Name>,
     /// Topology labels, such as zone or rack, used as failure domains.

@@ -35,6 +35,15 @@ pub(crate) fn wait_for_writes(state: &Path) {
 impl Fixture {
     /// Starts the cluster and creates the volume. `hosts` holds the access options for `volume create`.
     pub(crate) fn start(replicas: &str, hosts: &[&str]) -> Self {
+        Self::start_with(replicas, hosts, node)
+    }
+
+    /// Like [`Self::start`], but `node` starts each node from its index, portal and cluster address.
+    pub(crate) fn start_with(
+        replicas: &str,
+        hosts: &[&str],
+        node: fn(usize, SocketAddr, SocketAddr) -> Node,
+    ) -> Self {
         let ports = free_ports(8).expect("reserve ports");
         let (portals, peers) = ([0, 1, 2, 3].map(|at| ports[at]), [4, 5, 6, 7].map(|at| ports[at]));
         let nodes = (0..3).map(|index| node(index, portals[index], peers[index]));

@@ -1,9 +1,12 @@
 //! Host keys from creation to revocation, and the places where they must not appear (CONTROL C24, C25).
 
 use std::fs;
+use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 
+use ashlar_tests::cluster::{NAMES, configuration};
 use ashlar_tests::command::{ashlar, succeed, wait_until};
+use ashlar_tests::node::Node;
 use serde_json::Value;
 
 use crate::fixture::{Fixture, wait_for_writes};
@@ -14,6 +17,15 @@ const HOST: &str = "nqn.2014-08.org.example:keyed";
 const KEYLESS: &str = "nqn.2014-08.org.example:keyless";
 
 const FIRST_KEY: &str = "DHHC-1:00:AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh+KfiaR:";
+
+/// Starts a node. Only the first one authenticates discovery.
+fn node(index: usize, portal: SocketAddr, peers: SocketAddr) -> Node {
+    let table = format!("[cluster]\nauthenticate_discovery = {}\n", index == 0);
+    let node = Node::start(&[portal], |directory| {
+        configuration(directory, NAMES[index], portal, peers).replace("[cluster]\n", &table)
+    });
+    node.expect("start process")
+}
 
 fn json(fixture: &Fixture, args: &[&str]) -> Value {
     serde_json::from_str(&fixture.run(&[args, &["-o", "json"]].concat())).expect("parse JSON")
@@ -74,7 +86,7 @@ fn assert_no_leak(fixture: &mut Fixture, keys: &[&str]) {
 #[test]
 fn keyed_host_survives_rotation_and_failover_until_it_is_revoked() {
     let mut fixture =
-        Fixture::start("3", &["--host", HOST, "--host", KEYLESS, "--require", "authentication"]);
+        Fixture::start_with("3", &["--host", HOST, "--host", KEYLESS, "--require", "authentication"], node);
     assert_eq!(fixture.volume()["conditions"][0]["kind"], "HostKeysMissing");
     let (subsystem, [key_file, state]) =
         (fixture.subsystem(), ["key", "written"].map(|name| path(&mut fixture, name)));
@@ -85,9 +97,11 @@ fn keyed_host_survives_rotation_and_failover_until_it_is_revoked() {
         (0..3).filter(|node| admits(fixture, *node, subsystem, host, key)).count()
     };
     wait_until("all nodes have the key", || admitted_by(&fixture, &subsystem, HOST, Some(FIRST_KEY)) == 3);
-    for (subsystem, host) in [(&*subsystem, HOST), (&*subsystem, KEYLESS), ("discovery", HOST)] {
-        assert_eq!(admitted_by(&fixture, subsystem, host, None), 0, "{host} connects to {subsystem}");
+    for host in [HOST, KEYLESS] {
+        assert_eq!(admitted_by(&fixture, &subsystem, host, None), 0, "{host} connects without a key");
     }
+    assert_eq!(admitted_by(&fixture, "discovery", HOST, None), 2, "only one node authenticates discovery");
+    assert_eq!(admitted_by(&fixture, "discovery", HOST, Some(FIRST_KEY)), 3);
 
     // The writer fetches the first key and keeps it, so it reconnects with the previous key.
     let verify = ["io", "verify", "--volume", "db", "--host-nqn", HOST, "--state", &state, "-o", "json"];

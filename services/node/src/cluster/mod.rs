@@ -178,7 +178,7 @@ impl Cluster {
         })
         .await;
         connector.set_plane(&plane);
-        let discovery_keys = Rc::new(DiscoveryKeys::new(target.clone()));
+        let discovery_keys = Rc::new(DiscoveryKeys::new(target.clone(), settings));
         engine.spawn(discovery::run(Arc::clone(&plane), target.clone(), Rc::clone(&discovery_keys)));
         let (reservations, reservation_server) = ReservationClient::new();
         let exports = Exports {

@@ -12,6 +12,7 @@ use ashlar_target::Target;
 use ashlar_target::inventory::{HostAccess, Permission};
 use tokio::sync::Mutex;
 
+use crate::config::ClusterSettings;
 use crate::storage::Storage;
 
 fn parse_keys(host: &Host) -> Result<HostKeys, KeyError> {
@@ -70,6 +71,8 @@ pub(super) fn volume_access(
 /// first, so that no entry is visible before the keys that protect it apply.
 pub(super) struct DiscoveryKeys {
     target: Target<Storage>,
+    /// Off by default, because nvme-cli passes no DH-HMAC-CHAP secret for the well-known discovery NQN.
+    authenticates: bool,
     applied: Mutex<Applied>,
 }
 
@@ -81,8 +84,8 @@ struct Applied {
 }
 
 impl DiscoveryKeys {
-    pub(super) fn new(target: Target<Storage>) -> Self {
-        Self { target, applied: Mutex::default() }
+    pub(super) fn new(target: Target<Storage>, settings: &ClusterSettings) -> Self {
+        Self { target, authenticates: settings.authenticate_discovery, applied: Mutex::default() }
     }
 
     /// Applies the keys of `state`, unless those of a later revision have been.
@@ -92,7 +95,10 @@ impl DiscoveryKeys {
             return;
         }
         if applied.registry != state.registered_hosts {
-            let hosts = state.hosts().filter_map(policy_entry).collect();
+            let mut hosts: BTreeMap<_, _> = state.hosts().filter_map(policy_entry).collect();
+            if !self.authenticates {
+                hosts.values_mut().for_each(|keys| Arc::make_mut(keys).dhchap.clear());
+            }
             // This fails only if the target is shutting down.
             let _ = self
                 .target
