@@ -214,6 +214,7 @@ impl Host for Linux {
         options.extend(uses_tls.then_some(",concat"));
         let guard = self.connecting.try_acquire(&format!("{subsystem} at {address}"));
         let guard = guard.map_err(|_| io::Error::from(io::ErrorKind::AlreadyExists))?;
+        let has_keys = keys.is_some();
         run_blocking(SYSCALL_TIMEOUT, move || {
             let _guard = guard;
             // No need to read the response: the new controller is discovered through sysfs.
@@ -222,6 +223,10 @@ impl Host for Linux {
             written.map_err(|error| match Errno::from_io_error(&error) {
                 // Older kernels accept the secrets even if they were built without authentication.
                 Some(Errno::PROTONOSUPPORT) => io::Error::new(io::ErrorKind::Unsupported, NO_AUTHENTICATION),
+                // Linux 6.1 reports that case like any rejected Connect.
+                Some(Errno::IO) if has_keys => io::Error::other(format!(
+                    "{error}: either the storage node refused the host, or {NO_AUTHENTICATION}"
+                )),
                 _ => error,
             })
         })
