@@ -29,7 +29,7 @@ pub const TRUSTED_CAS_MAX: usize = 8;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum PkiChange {
-    /// Binds a public key to a member for good.
+    /// Permanently binds a public key to a member.
     RegisterKey {
         /// The member's disk ID.
         disk: DiskId,

@@ -67,8 +67,8 @@ pub(super) fn volume_access(
     (host_access(&allowed, read_only), Arc::new(SecurityPolicy { authentication, tls, hosts }))
 }
 
-/// Gives the discovery controller the keys of all hosts. Whoever adds discovery log entries calls [`Self::update`]
-/// first, so that no entry is visible before the keys that protect it apply.
+/// Gives the discovery controller the keys of all hosts. Call [`Self::update`] before adding discovery log
+/// entries, so that none is visible before the keys that protect it apply.
 pub(super) struct DiscoveryKeys {
     target: Target<Storage>,
     /// Off by default, because nvme-cli passes no DH-HMAC-CHAP secret for the well-known discovery NQN.
