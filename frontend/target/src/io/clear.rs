@@ -2,7 +2,6 @@
 
 use ashlar_nvme::Status;
 use ashlar_nvme::nvm::DsmRange;
-use ashlar_nvme::reservation::CommandGroup;
 use ashlar_reactor::yield_now;
 
 use super::execute::{error_status, slices};
@@ -21,8 +20,7 @@ pub(super) async fn write_zeroes<B: Backend, P: DataPort>(
     port: &P,
 ) -> Result<(), Status> {
     let mode = if deallocate { Clear::Deallocate } else { Clear::Zero };
-    let _running = port.wait(namespace.gate().enter(range)).await?;
-    namespace.fence().check(port.issuer(), CommandGroup::Write)?;
+    let _running = namespace.start_write(range, port).await?;
     namespace.backend().clear(range, mode, durability, port.cancel_token()).await.map_err(error_status)
 }
 
@@ -68,8 +66,7 @@ pub(super) async fn discard<B: Backend, P: DataPort>(
 ) -> Result<(), Status> {
     for &range in ranges {
         for slice in aligned_slices(range) {
-            let running = port.wait(namespace.gate().enter(slice)).await?;
-            namespace.fence().check(port.issuer(), CommandGroup::Write)?;
+            let running = namespace.start_write(slice, port).await?;
             let cleared = namespace
                 .backend()
                 .clear(slice, Clear::Discard, Durability::Cached, port.cancel_token())

@@ -1,7 +1,6 @@
 //! Execution of validated I/O commands: Read, Write and Flush, and dispatch of the others.
 
 use ashlar_nvme::Status;
-use ashlar_nvme::reservation::CommandGroup;
 
 use super::check::{Action, Request};
 use super::{DataPort, NamespaceCore, clear, compare, pipeline, reservation};
@@ -112,12 +111,11 @@ async fn write<B: Backend, P: DataPort>(
     durability: Durability,
 ) -> Result<(), Status> {
     let data = port.fetch(0, range.len as u32).await?;
-    let _running = match namespace.gate().try_enter(range) {
+    let _running = match namespace.try_start_write(range, port)? {
         Some(running) => running,
-        None => port.wait(namespace.gate().enter(range)).await?,
+        None => namespace.start_write(range, port).await?,
     };
     port.cancel_token().check().map_err(error_status)?;
-    namespace.fence().check(port.issuer(), CommandGroup::Write)?;
     port.backend_started();
     let written = namespace.backend().write(range, data, durability, port.cancel_token()).await;
     port.backend_finished();

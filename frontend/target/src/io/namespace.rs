@@ -5,10 +5,12 @@ use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ashlar_nvme::Nsid;
+use ashlar_nvme::reservation::CommandGroup;
+use ashlar_nvme::{Nsid, Status};
 use ashlar_reactor::CoreId;
 
-use super::gate::{self, Gate, GateId};
+use super::DataPort;
+use super::gate::{self, Gate, GateId, WriteGuard};
 use super::reservation::Fence;
 use crate::backend::{Backend, BackendError, ByteRange, OpenBackend};
 use crate::inventory::Namespace;
@@ -110,8 +112,28 @@ impl<B: Backend> NamespaceCore<B> {
         &self.inner.backend
     }
 
-    pub(super) fn gate(&self) -> &Gate {
-        &self.inner.gate
+    /// Waits until the command of `port` may modify `range`. The modification must end before the guard is dropped.
+    ///
+    /// # Errors
+    /// Fails if the command was aborted, or now conflicts with a reservation (NVME N26).
+    pub(super) async fn start_write(
+        &self,
+        range: ByteRange,
+        port: &impl DataPort,
+    ) -> Result<WriteGuard<'_>, Status> {
+        let guard = port.wait(self.inner.gate.enter(range)).await?;
+        self.fence().check(port.issuer(), CommandGroup::Write).map(|()| guard)
+    }
+
+    /// Like [`Self::start_write`], but returns `None` instead of waiting.
+    #[inline]
+    pub(super) fn try_start_write(
+        &self,
+        range: ByteRange,
+        port: &impl DataPort,
+    ) -> Result<Option<WriteGuard<'_>>, Status> {
+        let Some(guard) = self.inner.gate.try_enter(range) else { return Ok(None) };
+        self.fence().check(port.issuer(), CommandGroup::Write).map(|()| Some(guard))
     }
 
     pub(crate) fn fence(&self) -> &Fence {

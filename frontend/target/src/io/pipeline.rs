@@ -8,7 +8,6 @@
 use std::cell::Cell;
 
 use ashlar_nvme::Status;
-use ashlar_nvme::reservation::CommandGroup;
 use ashlar_reactor::Notify;
 use futures_util::future::join4;
 
@@ -119,8 +118,7 @@ pub(super) async fn write<B: Backend, P: DataPort>(
     let write_slice = async |offset, slice: ByteRange| {
         pipeline.wait_for_turn(offset).await?;
         let data = port.fetch(offset, slice.len as u32).await?;
-        let _running = port.wait(namespace.gate().enter(slice)).await?;
-        namespace.fence().check(port.issuer(), CommandGroup::Write)?;
+        let _running = namespace.start_write(slice, port).await?;
         pipeline.outcome.get()?;
         pipeline.end_turn();
         let write = async || namespace.backend().write(slice, data, durability, port.cancel_token()).await;
