@@ -119,7 +119,7 @@ impl Reservations {
         if let Change::Preempt { commands, .. } = change {
             let removed = self.registrants.keys().filter(|other| !next.registrants.contains_key(other));
             for &other in removed.filter(|other| **other != host) {
-                // Even if nobody is left, which otherwise indicates a clear.
+                // Even if no registrant is left, which otherwise indicates a clear.
                 effects.notifications.insert(other, NotificationType::RegistrationPreempted);
                 effects.aborted.extend((commands == OutstandingCommands::Abort).then_some(other));
             }

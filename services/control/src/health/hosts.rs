@@ -27,7 +27,7 @@ fn check_keys(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &mut 
     }
     const LOST: &str =
         "lost its keys in a control plane restore or recovery, and cannot make new connections";
-    const LACKING: &str = "has no key for a mechanism that the volume requires";
+    const MISSING: &str = "has no key for a mechanism that the volume requires";
     const REATTACH: &str = "detach and attach the volume, for example by stopping and starting its pods";
     let required = &volume.required_security;
     let problem = |nqn: &String| match view.state.host(nqn) {
@@ -37,11 +37,11 @@ fn check_keys(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &mut 
         }
         Some(host) => {
             let keys = host.keys.current()?;
-            let is_lacking = required.iter().any(|mechanism| !mechanism.is_possible_with(keys));
-            is_lacking.then_some((LACKING, "add the key with `ashlar host rotate`"))
+            let is_missing = required.iter().any(|mechanism| !mechanism.is_possible_with(keys));
+            is_missing.then_some((MISSING, "add the key with `ashlar host rotate`"))
         }
         None => (!required.is_empty())
-            .then_some((LACKING, "run `ashlar host create`; on Kubernetes, detach and attach the volume")),
+            .then_some((MISSING, "run `ashlar host create`; on Kubernetes, detach and attach the volume")),
     };
     let mut affected = volume.hosts.iter().filter_map(|nqn| Some((nqn, problem(nqn)?)));
     let Some((nqn, (cause, remedy))) = affected.next() else { return };
