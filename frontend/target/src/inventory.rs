@@ -165,6 +165,8 @@ pub struct RemoteSubsystem {
     pub hosts: HostAccess,
     /// Address and PORTID of each remote portal.
     pub portals: Vec<(SocketAddr, u16)>,
+    /// Whether the subsystem requires TLS of every host.
+    pub tls: Requirement,
 }
 
 /// A snapshot of everything the target exports.

@@ -12,7 +12,7 @@ use ashlar_nvme::log::discovery::{
 };
 use ashlar_nvme::wire::{U16, U64};
 
-use crate::inventory::{Inventory, Portal};
+use crate::inventory::{HostAccess, Inventory, Portal};
 use crate::limits;
 
 /// The discovery entries visible to one host, with their generation counter.
@@ -127,12 +127,15 @@ pub fn entries(inventory: &Inventory, host: &Nqn, local: SocketAddr) -> Vec<Disc
             entry(SubsystemType::Nvm, &subsystem.nqn, address, port_id, tls(&subsystem.security, portal))
         })
     });
-    // In a cluster, a host has the same keys for discovery and for every volume.
-    let remote_tls = tls(&inventory.discovery_security, Requirement::Optional);
     let remote = inventory.remote_subsystems.iter().filter(|(_, subsystem)| subsystem.hosts.allows(host));
     let remote = remote.flat_map(|(nqn, subsystem)| {
+        // In a cluster, a host has the same keys for discovery and for every volume that lists it.
+        let tls = match subsystem.hosts {
+            HostAccess::Listed(_) => tls(&inventory.discovery_security, subsystem.tls),
+            HostAccess::Any => subsystem.tls,
+        };
         let portals = subsystem.portals.iter();
-        portals.map(move |&(address, port_id)| entry(SubsystemType::Nvm, nqn, address, port_id, remote_tls))
+        portals.map(move |&(address, port_id)| entry(SubsystemType::Nvm, nqn, address, port_id, tls))
     });
     discovery_entry.into_iter().chain(subsystems).chain(remote).collect()
 }

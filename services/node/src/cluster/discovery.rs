@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use ashlar_control::ids::{MemberId, VolumeId};
 use ashlar_control::state::subsystem;
-use ashlar_control::state::{Node, Revision, State, Volume};
+use ashlar_control::state::{Mechanism, Node, Revision, State, Volume};
 use ashlar_control_server::ControlPlane;
 use ashlar_nvme::ids::Nqn;
 use ashlar_target::Target;
 use ashlar_target::inventory::RemoteSubsystem;
 use imbl::OrdMap;
 
-use super::security::{DiscoveryKeys, host_access};
+use super::security::{DiscoveryKeys, host_access, requirement};
 use crate::storage::Storage;
 
 /// Interval for checking the cluster state for changes.
@@ -102,8 +102,9 @@ fn remote_export(state: &State, id: VolumeId, volume: &Volume, local: MemberId) 
     let others = state.advertised_nodes(id, volume).into_iter().filter_map(|id| state.nodes.get(&id));
     // Hosts try each entry only once, so a node that returns must cause a change event.
     let portals = others.filter(|node| node.member != local && !node.is_down).flat_map(portals).collect();
-    let allowed = state.admission(volume, None).hosts;
-    RemoteSubsystem { hosts: host_access(&allowed, &volume.read_only_hosts), portals }
+    let admission = state.admission(volume, None);
+    let hosts = host_access(&admission.hosts, &volume.read_only_hosts);
+    RemoteSubsystem { hosts, portals, tls: requirement(&admission, Mechanism::Tls) }
 }
 
 /// Returns a node's portal addresses with the same PORTIDs that the node assigns itself.

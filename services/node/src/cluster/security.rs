@@ -47,6 +47,10 @@ pub(super) fn host_access(hosts: &BTreeSet<String>, read_only: &BTreeSet<String>
     }
 }
 
+pub(super) fn requirement(admission: &Admission, mechanism: Mechanism) -> Requirement {
+    if admission.required.contains(&mechanism) { Requirement::Required } else { Requirement::Optional }
+}
+
 /// Returns the allow list and the policy of a volume, which must be applied together.
 pub(super) fn volume_access(
     admission: &Admission,
@@ -59,11 +63,8 @@ pub(super) fn volume_access(
             None => drop(allowed.remove(nqn)),
         }
     }
-    let requirement = |mechanism| match admission.required.contains(&mechanism) {
-        true => Requirement::Required,
-        false => Requirement::Optional,
-    };
-    let (authentication, tls) = (requirement(Mechanism::Authentication), requirement(Mechanism::Tls));
+    let authentication = requirement(admission, Mechanism::Authentication);
+    let tls = requirement(admission, Mechanism::Tls);
     (host_access(&allowed, read_only), Arc::new(SecurityPolicy { authentication, tls, hosts }))
 }
 

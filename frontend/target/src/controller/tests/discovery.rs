@@ -1,10 +1,10 @@
 //! Discovery log contents and per-host visibility (NVME N13).
 
-use ashlar_auth::{Requirement, SecurityPolicy};
+use ashlar_auth::{HostKeys, Requirement, SecurityPolicy, TlsKey};
 use ashlar_nvme::Wire;
 use ashlar_nvme::admin::{RetainEvent, async_event_request};
 use ashlar_nvme::event::AsyncEvent;
-use ashlar_nvme::log::discovery::{DiscoveryEntry, DiscoveryHeader};
+use ashlar_nvme::log::discovery::{DiscoveryEntry, DiscoveryHeader, SecureChannel, TREQ_DISABLE_SQ_FLOW};
 
 use super::*;
 use crate::controller::discovery::entries as entries_for;
@@ -84,11 +84,41 @@ fn log_lists_accessible_subsystems_on_every_portal() {
     assert_eq!(log.entries, expected);
 }
 
+fn listed() -> HostAccess {
+    HostAccess::Listed([(nqn(HOST), Permission::ReadWrite)].into())
+}
+
+fn remote_subsystem(hosts: HostAccess, tls: Requirement) -> RemoteSubsystem {
+    RemoteSubsystem { hosts, portals: vec![("198.51.100.2:4420".parse().expect("parse address"), 1)], tls }
+}
+
+#[test]
+fn remote_entry_requires_tls_only_if_the_remote_target_does() {
+    use Requirement::{Optional, Required};
+
+    let keys = HostKeys { tls: vec![TlsKey::generate().expect("generate key")], ..HostKeys::default() };
+    let with_key =
+        SecurityPolicy { hosts: [(nqn(HOST), Arc::new(keys))].into(), ..SecurityPolicy::default() };
+    for (policy, hosts, tls, expected) in [
+        (SecurityPolicy::default(), listed(), Optional, SecureChannel::NotSpecified),
+        (SecurityPolicy::default(), listed(), Required, SecureChannel::Required),
+        (with_key.clone(), listed(), Optional, SecureChannel::Required),
+        (with_key, HostAccess::Any, Optional, SecureChannel::NotSpecified),
+    ] {
+        let inventory = Inventory {
+            remote_subsystems: Arc::new([(nqn(SUBSYSTEM), remote_subsystem(hosts, tls))].into()),
+            discovery_security: Arc::new(policy),
+            ..Inventory::default()
+        };
+        let local = "192.0.2.7:4420".parse().expect("parse address");
+        let entries = entries_for(&inventory, &nqn(HOST), local);
+        assert_eq!(entries[0].treq & !TREQ_DISABLE_SQ_FLOW, expected.code(), "{inventory:?}");
+    }
+}
+
 #[test]
 fn log_lists_accessible_remote_subsystems() {
-    let portals = vec![("198.51.100.2:4420".parse().expect("parse address"), 1)];
-    let allowed =
-        RemoteSubsystem { hosts: HostAccess::Listed([(nqn(HOST), Permission::ReadWrite)].into()), portals };
+    let allowed = remote_subsystem(listed(), Requirement::Optional);
     let denied = RemoteSubsystem { hosts: HostAccess::default(), ..allowed.clone() };
     let with_remote = |remote: Vec<(&str, &RemoteSubsystem)>, revision| {
         let remote = remote.into_iter().map(|(name, entry)| (nqn(name), entry.clone())).collect();
