@@ -7,6 +7,9 @@ use ashlar_auth::dhchap::{Failure, Parties};
 use ashlar_auth::tls::ClientHandshake;
 use ashlar_auth::{DhchapKey, DhchapKeys, HostKeys, Requirement, SecurityPolicy, TlsCredential, TlsKey};
 use ashlar_initiator::TlsMode;
+use ashlar_nvme::Wire as _;
+use ashlar_nvme::fabrics::{ConnectAttributes, ConnectCommand, ConnectData};
+use ashlar_nvme::ids::Cntlid;
 
 use super::*;
 
@@ -149,6 +152,36 @@ fn concatenation_encrypts_every_queue_until_the_host_key_is_removed() {
         // A generated key cannot stand in for a configured one.
         set_policy(&one_way, &[key()], Requirement::Optional).await;
         assert_invalid_host(address, &concatenating).await;
+    });
+}
+
+/// Sends the Connect of I/O queue 1 without TLS, and returns the status code type and status code of the response.
+fn connect_plaintext_queue(address: SocketAddr, cntlid: Cntlid) -> u16 {
+    let (mut stream, mut response) = (TcpStream::connect(address).expect("connect"), [0; 128]);
+    let icreq = [&[0, 0, 128, 0, 128][..], &[0; 123]].concat();
+    stream.write_all(&icreq).and_then(|()| stream.read_exact(&mut response)).expect("initialize");
+    let capsule_header = [4, 0, 72, 72, 72, 4, 0, 0];
+    let command = ConnectCommand::new(CommandId(0), Qid(1), 3, ConnectAttributes(0), 0);
+    let data = ConnectData::new(config().host_id, cntlid, &subsystem(), &config().host_nqn);
+    stream.write_all(&[&capsule_header, command.bytes(), data.bytes()].concat()).expect("send Connect");
+    stream.read_exact(&mut response[..24]).expect("receive response");
+    (u16::from_le_bytes([response[22], response[23]]) >> 1) & 0x7FF
+}
+
+#[test]
+fn controller_with_tls_refuses_plaintext_io_queues() {
+    const CONNECT_INVALID_PARAMETERS: u16 = 0x182;
+    TargetFixture::start().with_host(|address, target| async move {
+        let keys = DhchapKeys { host: DhchapKey::generate().expect("generate key"), controller: None };
+        let host_keys = Arc::new(HostKeys { dhchap: vec![keys.clone()], ..HostKeys::default() });
+        let policy = SecurityPolicy { hosts: [(config().host_nqn, host_keys)].into(), ..Default::default() };
+        target.set_security(&subsystem(), policy).await.expect("set policy");
+        for (tls, expected) in [(TlsMode::Off, 0), (TlsMode::Concatenation, CONNECT_INVALID_PARAMETERS)] {
+            let config = HostConfig { dhchap: Some(keys.clone()), tls, ..config() };
+            let controller =
+                retry_on_disconnect(async || Controller::connect(address, &subsystem(), &config).await).await;
+            assert_eq!(connect_plaintext_queue(address, controller.info().cntlid), expected);
+        }
     });
 }
 

@@ -37,7 +37,7 @@ pub struct Connection {
     pub peer: SocketAddr,
     /// Whether the host authenticated with DH-HMAC-CHAP.
     pub is_authenticated: bool,
-    /// Whether the connection uses TLS.
+    /// Whether all queues use TLS.
     pub is_encrypted: bool,
 }
 
@@ -88,6 +88,20 @@ impl<F: OpenBackend> Association<F> {
     /// Returns whether any I/O queue is connected or being placed.
     pub(crate) fn has_io(&self) -> bool {
         self.pending_placements.get() > 0 || !self.queue_cores.0.borrow().is_empty()
+    }
+
+    /// Validates the I/O Connect of a host that has yet to authenticate. Takes no queue ID.
+    pub(crate) fn check(
+        &self,
+        command: &ConnectCommand,
+        data: &ConnectData,
+        credentials: &Credentials,
+    ) -> Result<(), ConnectRejection> {
+        // The policy alone would admit this if the host chose secure concatenation voluntarily (NVME N23).
+        if self.admin.credentials.borrow().tls.is_some() && credentials.tls.is_none() {
+            return Err(ConnectRejection::UNKNOWN_CONTROLLER);
+        }
+        self.controller.check_io_queue(command, data).map(drop)
     }
 
     /// Validates an I/O Connect. On success the caller must later call [`Association::finish_placement`].

@@ -199,11 +199,11 @@ async fn propose_cntlid<F: OpenBackend>(
             remote_state.next_cntlid(&subsystem).ok_or(ConnectRejection::BUSY)
         })
     } else {
-        let cntlid = data.controller();
+        let (cntlid, credentials) = (data.controller(), pending.credentials.clone());
         state.shared.run_on(state.shared.owner_of(cntlid), move |remote_state: Rc<CoreState<F>>| async move {
             let association = remote_state.association(&(subsystem, cntlid));
             let association = association.ok_or(ConnectRejection::UNKNOWN_CONTROLLER)?;
-            association.controller.check_io_queue(&command, &data).map(|_| cntlid)
+            association.check(&command, &data, &credentials).map(|()| cntlid)
         })
     };
     proposed.await.ok().flatten().unwrap_or(Err(ConnectRejection::BUSY))
