@@ -1,4 +1,4 @@
-//! A Linux host keeps its file system through link failures and drains, and follows new paths (CONTROL C17, C18).
+//! A Linux host keeps its file system through link failures, drains and key rotations (CONTROL C17, C18, C24).
 
 use std::error::Error;
 use std::fs;
@@ -8,12 +8,18 @@ use std::time::Duration;
 
 use ashlar_tests::cluster::{Cluster, NAMES, configuration};
 use ashlar_tests::command::wait_until;
-use ashlar_tests::guest::{Guest, Kernel};
+use ashlar_tests::guest::{Builder, Guest, Kernel};
 use ashlar_tests::node::Node;
 use ashlar_tests::ports::free_ports;
+use serde_json::Value;
 
 /// A run takes about two minutes, and several times longer on a loaded machine.
 const GUEST_TIMEOUT: Duration = Duration::from_mins(12);
+
+/// As in `linux_host/lib.sh`.
+const HOST_NQN: &str = "nqn.2014-08.org.nvmexpress:uuid:a5b1a1d0-0000-4000-8000-000000000001";
+
+const CREATE: [&str; 7] = ["volume", "create", "db", "--size", "16m", "--replicas", "2"];
 
 /// Starts a node that advertises the address under which the guest reaches it.
 fn node(index: usize, ports: &[SocketAddr]) -> Node {
@@ -47,27 +53,36 @@ fn respond(cluster: &mut Cluster, ports: &[SocketAddr], args: &[&str]) -> String
             cluster.command(&["volume", "move", "db", name]).output().expect("run command").status.success()
         }),
         ["add", name] => cluster.add(node(index(name), ports)),
+        ["kill", name] => cluster.nodes[index(name)].crash().expect("kill node"),
+        ["secured"] => {
+            let listed = cluster.run(&["host", "connections", "-o", "json"]);
+            let listed: Value = serde_json::from_str(&listed).expect("parse JSON");
+            let connections = listed["connections"].as_array().into_iter().flatten();
+            let secured =
+                connections.filter(|path| path["authenticated"] == true && path["encrypted"] == true);
+            return secured.count().to_string();
+        }
         ["print", words @ ..] => println!("{}", words.join(" ")),
         other => panic!("unexpected {other:?}"),
     }
     "done".to_owned()
 }
 
-#[test]
-#[ignore = "make test-long: boots a Linux guest"]
-fn linux_host_keeps_its_disk_while_it_has_a_path() -> Result<(), Box<dyn Error>> {
+/// Runs `script` on a host that has the files of `ops/host`, against a volume with replicas on nodes a and b.
+fn run(guest: Builder, script: &str, prepare: impl FnOnce(&Cluster)) -> Result<(), Box<dyn Error>> {
     let ports = free_ports(8)?;
     let mut cluster = Cluster::form((0..3).map(|index| node(index, &ports)).collect());
     cluster.run(&["node", "cordon", "c"]);
-    cluster.run(&["volume", "create", "db", "--size", "16m", "--replicas", "2", "--allow-any-host"]);
+    prepare(&cluster);
     cluster.run(&["node", "uncordon", "c"]);
     cluster.wait_until_healthy("db");
-    let mut guest = Guest::builder(Kernel::V6_12, "cluster-paths")
+    let mut guest = guest
         // Busybox's version cannot match ports.
         .program(Path::new("/sbin/ip"))
         .file("/nvmf-connect.service", &fs::read("/lib/systemd/system/nvmf-connect@.service")?)
         .script(include_str!("../linux_host/lib.sh"))
-        .script(include_str!("paths.sh"));
+        .script(include_str!("paths_lib.sh"))
+        .script(script);
     for entry in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/host"))? {
         let entry = entry?;
         guest = guest.file(&format!("/{}", entry.file_name().display()), &fs::read(entry.path())?);
@@ -75,4 +90,22 @@ fn linux_host_keeps_its_disk_while_it_has_a_path() -> Result<(), Box<dyn Error>>
     let report = guest.start()?.finish(GUEST_TIMEOUT, |args| respond(&mut cluster, &ports, args))?;
     assert!(report.passed("the file system is clean"), "{:?}", report.checks);
     Ok(())
+}
+
+#[test]
+#[ignore = "make test-long: boots a Linux guest"]
+fn linux_host_keeps_its_disk_while_it_has_a_path() -> Result<(), Box<dyn Error>> {
+    run(Guest::builder(Kernel::V6_12, "cluster-paths"), include_str!("paths.sh"), |cluster| {
+        cluster.run(&[&CREATE[..], &["--allow-any-host"]].concat());
+    })
+}
+
+#[test]
+#[ignore = "make test-long: boots a Linux guest"]
+fn linux_host_with_keys_survives_failover_and_key_rotation() -> Result<(), Box<dyn Error>> {
+    let script = concat!(include_str!("../linux_host/tls_lib.sh"), include_str!("paths_with_keys.sh"));
+    run(Guest::builder(Kernel::V6_12, "cluster-keys").tls_tools()?, script, |cluster| {
+        cluster.run(&["host", "create", HOST_NQN, "--generate", "host,controller,tls"]);
+        cluster.run(&[&CREATE[..], &["--host", HOST_NQN, "--require", "authentication,tls"]].concat());
+    })
 }
