@@ -1,6 +1,6 @@
 //! Kills the node plugin around each external command and checks that a restarted plugin converges. Runs over IPv6.
 
-use ashlar_tests::guest::Kernel;
+use ashlar_tests::guest::{Guest, Kernel};
 use tonic::Code;
 
 use crate::api;
@@ -50,7 +50,7 @@ fn run_lifecycle(plugin: &Plugin, worker: &mut Worker, name: &str) -> ([String; 
 fn plugin_killed_at_every_step_converges_to_the_same_state() {
     let cluster = cluster(2, IPV6);
     let plugin = Plugin::start(&api(&cluster));
-    let mut worker = Worker::start(&cluster, Kernel::V6_1, "csi-kills");
+    let mut worker = Worker::start(&cluster, Guest::builder(Kernel::V6_1, "csi-kills"));
     let (baseline, kills) = run_lifecycle(&plugin, &mut worker, "calm");
     assert_eq!(kills, [0; 5]);
     worker.run("arm_killers");

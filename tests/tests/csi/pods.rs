@@ -8,7 +8,7 @@ use ashlar_csi::v1::{
 };
 use ashlar_tests::cluster::{Cluster, NAMES};
 use ashlar_tests::command::{ashlar, succeed, wait_until};
-use ashlar_tests::guest::{HOST_ADDRESS, Kernel};
+use ashlar_tests::guest::{Guest, HOST_ADDRESS, Kernel};
 use tonic::Code;
 
 use crate::api;
@@ -254,7 +254,7 @@ fn check_partitioned_worker_is_fenced(cluster: &Cluster, plugin: &Plugin, worker
 fn pod_data_survives_node_plugin_and_network_failures() {
     let mut cluster = cluster(4, IPV4);
     let plugin = Plugin::start(&api(&cluster));
-    let mut worker = Worker::start(&cluster, Kernel::V6_12, "csi");
+    let mut worker = Worker::start(&cluster, Guest::builder(Kernel::V6_12, "csi"));
     check_data_persists(&plugin, &mut worker);
     let claim = claim(&plugin, "db", 64 * MIB, mount_capability("ext4"));
     check_abandoned_calls(&plugin, &mut worker, &claim);

@@ -16,7 +16,7 @@ use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_tests::built;
 use ashlar_tests::cluster::{self, Cluster, NAMES};
 use ashlar_tests::command::wait_until;
-use ashlar_tests::guest::{Guest, HOST_ADDRESS, Kernel};
+use ashlar_tests::guest::{Builder, Guest, HOST_ADDRESS};
 use ashlar_tests::node::Node;
 use ashlar_tests::ports::free_ports;
 use futures_util::future::select_all;
@@ -108,14 +108,14 @@ pub(crate) fn retry<T>(description: &str, mut attempt: impl FnMut() -> Result<T,
 
 impl Worker {
     /// Boots a guest and starts the plugin in it.
-    pub(crate) fn start(cluster: &Cluster, kernel: Kernel, name: &str) -> Self {
+    pub(crate) fn start(cluster: &Cluster, guest: Builder) -> Self {
         let directory = tempfile::tempdir().expect("create temp directory");
         let file = directory.path().join("csi-node.json");
         let path = file.to_str().expect("valid UTF-8");
         cluster.run(&["credential", "create", "csi-node", path, "--role", "csi-node"]);
         let credential = std::fs::read_to_string(&file).expect("read credential");
         let credential = credential.replace("127.0.0.1", HOST_ADDRESS);
-        let guest = Guest::builder(kernel, name)
+        let guest = guest
             .program(&built::binary("ashlar-csi").expect("build binary"))
             .file("killer.sh", include_bytes!("killer.sh"))
             .file(CREDENTIAL, credential.as_bytes())
