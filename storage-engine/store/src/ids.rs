@@ -54,6 +54,10 @@ impl fmt::Display for ExtentId {
     }
 }
 
+/// Largest valid generation, sequence number or record number. No counter gets this far, so a larger value on a device
+/// or from a peer is corrupt, and increments of a valid one cannot overflow.
+pub const COUNTER_MAX: u64 = 1 << 62;
+
 /// Version of a write within its shard: the primary epoch and a sequence number that never restarts (PROTOCOL R15).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Version {

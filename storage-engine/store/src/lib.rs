@@ -16,4 +16,4 @@ pub mod lane;
 pub mod qos;
 
 pub use checksum::{Checksum, Checksummer};
-pub use ids::{Blocks, EXTENT_BLOCKS, ExtentId, SegmentId, ShardId, Version};
+pub use ids::{Blocks, COUNTER_MAX, EXTENT_BLOCKS, ExtentId, SegmentId, ShardId, Version};

@@ -7,6 +7,8 @@ use uuid::Uuid;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
+use crate::ids::COUNTER_MAX;
+
 /// Size of the common header in bytes. Type-specific fields follow it.
 pub const HEADER_BYTES: usize = size_of::<RawHeader>();
 
@@ -146,6 +148,11 @@ pub(crate) fn bad_field(field: &'static str, value: impl Into<u64>) -> BadBlock 
     BadBlock::Field { field, value: value.into() }
 }
 
+/// Decodes a field that is limited to [`COUNTER_MAX`].
+pub(crate) fn counter(field: &'static str, raw: U64) -> Result<u64, BadBlock> {
+    if raw.get() <= COUNTER_MAX { Ok(raw.get()) } else { Err(bad_field(field, raw.get())) }
+}
+
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 struct RawHeader {
@@ -216,7 +223,7 @@ pub fn open_any_device(block: &[u8], kind: BlockKind, address: u64) -> Result<(D
         return Err(BadBlock::Address { expected: address, found: header.address.get() });
     }
     let device = DeviceId(Uuid::from_bytes(header.device));
-    Ok((device, Header { generation: header.generation.get(), crc: computed }))
+    Ok((device, Header { generation: counter("generation", header.generation)?, crc: computed }))
 }
 
 /// Interprets the bytes at `offset` of a verified block as a `T`.

@@ -183,7 +183,7 @@ impl<'a> JournalBlock<'a> {
             sequence,
             incarnation: raw.incarnation.get(),
             predecessor: raw.predecessor.get(),
-            first_record: raw.first_record.get(),
+            first_record: block::counter("first record", raw.first_record)?,
             acked_through: raw.acked_through.get(),
             landed: raw.landed.get(),
         };
@@ -193,9 +193,6 @@ impl<'a> JournalBlock<'a> {
                 Record::decode(rest, layout).map_err(|cause| BadJournal::Record { index: records, cause })?;
             rest = &rest[length..];
             records += 1;
-        }
-        if header.first_record.checked_add(u64::from(records)).is_none() {
-            return Err(bad_field("first record", header.first_record).into());
         }
         Ok(Self { header, crc: found.crc, records, bytes, layout })
     }

@@ -7,7 +7,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use super::layout::{Extent, Layout, Slab};
 use super::root::ShardEntry;
 use crate::checksum::Checksum;
-use crate::ids::{Blocks, ExtentId, SegmentId, ShardId, Version};
+use crate::ids::{Blocks, COUNTER_MAX, ExtentId, SegmentId, ShardId, Version};
 use crate::lane::{Origin, ShardSlot};
 
 /// Record flag: the change applies to this replica only (PROTOCOL S3).
@@ -234,6 +234,9 @@ pub enum BadRecord {
     /// The slab does not exist on the device.
     #[error("slab {0} is out of range")]
     Slab(Slab),
+    /// The generation exceeds [`COUNTER_MAX`].
+    #[error("generation {0} is out of range")]
+    Generation(u64),
     /// The block range exceeds the device.
     #[error("block range {address}+{count} exceeds the device")]
     Address {
@@ -723,6 +726,11 @@ impl<'a> Body<'a, '_> {
         if !self.layout.has_slab(slab) {
             return Err(BadRecord::Slab(slab));
         }
-        Ok((slab, raw.generation.get()))
+        let generation = raw.generation.get();
+        if generation <= COUNTER_MAX {
+            Ok((slab, generation))
+        } else {
+            Err(BadRecord::Generation(generation))
+        }
     }
 }

@@ -365,9 +365,9 @@ impl RootHeader {
             generation: header.generation,
             lane,
             incarnation: raw.incarnation.get(),
-            tail: raw.tail.get(),
-            first_record: raw.first_record.get(),
-            acked_through: raw.acked_through.get(),
+            tail: block::counter("tail", raw.tail)?,
+            first_record: block::counter("first record", raw.first_record)?,
+            acked_through: block::counter("acked-through", raw.acked_through)?,
             slabs,
             shards,
             body_bytes: bytes,
@@ -422,7 +422,7 @@ fn slab_entry(bytes: &[u8], layout: &Layout) -> Result<SlabEntry, BadBlock> {
             Ok((page.generation != 0).then_some(page))
         })
         .collect::<Result<_, BadBlock>>()?;
-    Ok(SlabEntry { slab, owner_generation: raw.owner_generation.get(), pages })
+    Ok(SlabEntry { slab, owner_generation: block::counter("owner generation", raw.owner_generation)?, pages })
 }
 
 fn shard_entry(bytes: &[u8]) -> Result<ShardEntry, BadBlock> {

@@ -107,7 +107,7 @@ impl From<&Entry> for RawEntry {
 
 impl RawEntry {
     fn decode(&self) -> Result<Entry, BadBlock> {
-        let page_generation = self.page_generation.get();
+        let page_generation = block::counter("entry checksum page generation", self.page_generation)?;
         let allocation = match self.state {
             STATE_FREE => None,
             STATE_ALLOCATED => {

@@ -1,6 +1,7 @@
 //! Tests that decoders reject corrupt input and never panic.
 
-use ashlar_store::format::{BadBlock, BlockLocation, DeviceId};
+use ashlar_store::COUNTER_MAX;
+use ashlar_store::format::{BadBlock, BlockKind, BlockLocation, DeviceId, block};
 use proptest::prelude::*;
 use uuid::Uuid;
 
@@ -40,6 +41,17 @@ fn any_single_byte_corruption_is_detected() {
             bytes[offset] ^= 0x10;
         }
     }
+}
+
+#[test]
+fn generation_that_could_overflow_is_rejected() {
+    let (mut block, location) = ([0; 4096], samples::expected_slab_header_location());
+    let mut open = |generation| {
+        block::seal(&mut block, BlockKind::Root, location, generation);
+        block::open(&block, BlockKind::Root, location).map(|header| header.generation)
+    };
+    assert_eq!(open(COUNTER_MAX), Ok(COUNTER_MAX));
+    assert_eq!(open(u64::MAX), Err(BadBlock::Field { field: "generation", value: u64::MAX }));
 }
 
 #[test]

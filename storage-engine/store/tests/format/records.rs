@@ -7,7 +7,7 @@ use ashlar_store::format::{
     Slab,
 };
 use ashlar_store::lane::{Origin, ShardSlot, ShardStage};
-use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, ExtentId, SegmentId, ShardId, Version};
+use ashlar_store::{Blocks, COUNTER_MAX, Checksum, EXTENT_BLOCKS, ExtentId, SegmentId, ShardId, Version};
 use proptest::prelude::*;
 use uuid::Uuid;
 
@@ -112,9 +112,9 @@ fn record() -> impl Strategy<Value = OwnedRecord> {
         1 => (extent(), version()).prop_map(move |(extent, version)| plain(Record::Imported { extent, version })),
         1 => shard().prop_map(move |entry| plain(Record::Shard(entry))),
         1 => mark().prop_map(move |(shard, _, _)| plain(Record::ShardRemoved { shard })),
-        1 => (slab(), any::<u64>())
+        1 => (slab(), 0..=COUNTER_MAX)
             .prop_map(move |(slab, generation)| plain(Record::SlabAcquired { slab, generation })),
-        1 => (slab(), any::<u64>())
+        1 => (slab(), 0..=COUNTER_MAX)
             .prop_map(move |(slab, generation)| plain(Record::SlabReleased { slab, generation })),
     ]
 }
@@ -217,8 +217,8 @@ proptest! {
     #[test]
     fn journal_block_round_trips(
         records in prop::collection::vec(record(), 0..40),
-        sequence in 1_u64..u64::MAX,
-        first_record in 0..u64::MAX / 2,
+        sequence in 1..=COUNTER_MAX,
+        first_record in 0..=COUNTER_MAX,
     ) {
         let (layout, device) = (samples::layout(), samples::DEVICE);
         let mut builder = JournalBuilder::new(vec![0x5a; 4096]);
