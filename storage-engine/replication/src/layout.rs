@@ -103,6 +103,12 @@ impl Layout {
         self.shards
     }
 
+    /// Returns the number of extents in a full segment.
+    pub(crate) fn extents_per_segment(&self) -> u32 {
+        // `new` has checked the range.
+        (self.segment_bytes / EXTENT_BYTES) as u32
+    }
+
     /// Returns the number of extents of `segment` that lie within the volume.
     pub fn extents(&self, segment: u32) -> u32 {
         let begin = u64::from(segment).saturating_mul(self.segment_bytes);

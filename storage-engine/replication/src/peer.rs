@@ -6,9 +6,9 @@
 use std::future::Future;
 
 use ashlar_io::{Buffer, Instant, World};
-use ashlar_store::lane::{BufferSource, ExtentReport, Order, Origin, ReadData, TailRecord};
+use ashlar_store::lane::{BufferSource, ExtentReport, Order, Origin, ReadData, TailKind, TailRecord};
 use ashlar_store::qos::Reservation;
-use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
+use ashlar_store::{Blocks, COUNTER_MAX, Checksum, EXTENT_BLOCKS, Version};
 
 use smallvec::SmallVec;
 use uuid::Uuid;
@@ -117,6 +117,31 @@ impl ReplicaReport {
             tail: Vec::new(),
             extents: Vec::new(),
         }
+    }
+
+    /// Returns the highest epoch and sequence number that appear anywhere in the report.
+    pub(crate) fn highest_version(&self) -> Version {
+        let tail = self.tail.iter().map(|record| record.version);
+        let extents = self.extents.iter().map(|extent| extent.last);
+        tail.chain(extents).chain(self.base).fold(self.committed, |highest, version| Version {
+            epoch: highest.epoch.max(version.epoch),
+            sequence: highest.sequence.max(version.sequence),
+        })
+    }
+
+    /// Checks the numbers from which a primary derives versions and the sizes of its tables.
+    pub(crate) fn validate(&self, extents_per_segment: u32) -> Result<(), PeerError> {
+        let allocated = self.extents.iter().map(|extent| extent.index);
+        let changed = self.tail.iter().filter(|record| record.kind != TailKind::Empty);
+        let last_extent = allocated.chain(changed.map(|record| record.extent)).max();
+        let cause = match (last_extent, self.highest_version().sequence) {
+            (Some(extent), _) if extent >= extents_per_segment => {
+                format!("extent {extent} is outside the segment")
+            }
+            (_, sequence) if sequence > COUNTER_MAX => format!("sequence number {sequence} is out of range"),
+            _ => return Ok(()),
+        };
+        Err(PeerError::Device { cause })
     }
 }
 
@@ -281,5 +306,21 @@ pub trait Peer<W: World>: 'static {
     /// Renews the lease granted by this replica.
     fn renew_lease(&self) -> impl Future<Output = Result<(), PeerError>> {
         async { Ok(()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn report_with_numbers_out_of_range_is_invalid() {
+        let validate = |index, sequence| {
+            let extent = ExtentReport { index, last: Version { epoch: 1, sequence }, suspect: false };
+            ReplicaReport { extents: vec![extent], ..ReplicaReport::blank() }.validate(8)
+        };
+        assert_eq!(validate(7, COUNTER_MAX), Ok(()));
+        assert!(validate(8, 1).is_err());
+        assert!(validate(0, COUNTER_MAX + 1).is_err());
     }
 }

@@ -105,13 +105,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         let members = InSyncTracker::new(self.world.clone(), segment, Rc::clone(membership), set);
         remove_absent(&members, segment, &shards).await?;
         let opening = shards.into_iter().map(|(index, peers)| {
-            recovery::open(
-                &self.group,
-                &members,
-                (ShardId { segment, index }, self.layout.shards()),
-                epoch,
-                peers,
-            )
+            recovery::open(&self.group, &members, (ShardId { segment, index }, self.layout), epoch, peers)
         });
         let shards = stream::iter(opening).buffer_unordered(CONCURRENT_SHARDS).try_collect().await?;
         self.insert_segment(index, members, shards);
@@ -125,7 +119,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         let members = InSyncTracker::new(self.world.clone(), segment, Rc::clone(membership), open.set);
         let shards = Vec::from_iter(open.shards.into_iter().map(|(index, peers)| {
             let id = ShardId { segment, index };
-            recovery::open_empty(&self.group, &members, (id, self.layout.shards()), epoch, peers)
+            recovery::open_empty(&self.group, &members, (id, self.layout), epoch, peers)
         }));
         self.insert_segment(open.index, members, shards);
     }

@@ -110,16 +110,6 @@ pub(crate) fn contiguous_end(report: &ReplicaReport) -> u64 {
         .sequence
 }
 
-/// Returns the highest epoch and sequence number that appear anywhere in `report`.
-pub(crate) fn highest_version(report: &ReplicaReport) -> Version {
-    let tail = report.tail.iter().map(|record| record.version);
-    let extents = report.extents.iter().map(|extent| extent.last);
-    tail.chain(extents).chain(report.base).fold(report.committed, |highest, version| Version {
-        epoch: highest.epoch.max(version.epoch),
-        sequence: highest.sequence.max(version.sequence),
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use ashlar_store::Checksum;
@@ -195,6 +185,6 @@ mod tests {
     fn contiguous_end_stops_at_first_gap() {
         let with_gap = report(4, vec![write(5, 0, Verdict::Valid), write(7, 0, Verdict::Valid)]);
         assert_eq!(contiguous_end(&with_gap), 5);
-        assert_eq!(highest_version(&with_gap).sequence, 7);
+        assert_eq!(with_gap.highest_version().sequence, 7);
     }
 }

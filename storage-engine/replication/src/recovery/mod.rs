@@ -19,6 +19,7 @@ use ashlar_store::{Blocks, EXTENT_BLOCKS, ShardId, Version};
 
 use crate::digest::{group_runs, max_read_blocks};
 use crate::in_sync_set::{FailureSink, InSyncTracker, SetListener};
+use crate::layout::Layout;
 use crate::member::{Member, Role};
 use crate::membership::{Membership, RemovalReason, ReplicaId};
 use crate::peer::{Condition, Peer, PeerError, ReplicaReport, UpdateKind};
@@ -77,12 +78,12 @@ struct MemberReport<P> {
 fn attach<W: World, P: Peer<W>, M: Membership>(
     group: &Rc<ShardGroup<W, P>>,
     segment: &Rc<InSyncTracker<W, M>>,
-    (id, stride): (ShardId, u32),
+    (id, layout): (ShardId, Layout),
     epoch: u32,
     peers: Vec<(ReplicaId, Rc<P>)>,
 ) -> Rc<ShardState<W, P>> {
     let failures: Rc<dyn FailureSink> = Rc::clone(segment) as Rc<dyn FailureSink>;
-    let shard = ShardState::new(group, (id, stride), failures, Sequence::new(epoch, 0));
+    let shard = ShardState::new(group, (id, layout), failures, Sequence::new(epoch, 0));
     for (replica, peer) in peers {
         if segment.set().contains(replica) {
             shard.add_member(replica, peer, Role::InSync);
@@ -96,11 +97,11 @@ fn attach<W: World, P: Peer<W>, M: Membership>(
 pub(crate) fn open_empty<W: World, P: Peer<W>, M: Membership>(
     group: &Rc<ShardGroup<W, P>>,
     segment: &Rc<InSyncTracker<W, M>>,
-    (id, stride): (ShardId, u32),
+    (id, layout): (ShardId, Layout),
     epoch: u32,
     peers: Vec<(ReplicaId, Rc<P>)>,
 ) -> Shard<W, P> {
-    let shard = attach(group, segment, (id, stride), epoch, peers);
+    let shard = attach(group, segment, (id, layout), epoch, peers);
     shard.init_marker(false);
     shard.update_mode();
     shard.recovery_end.set(Some(Version { epoch, sequence: 0 }));
@@ -112,11 +113,11 @@ pub(crate) fn open_empty<W: World, P: Peer<W>, M: Membership>(
 pub(crate) async fn open<W: World, P: Peer<W>, M: Membership>(
     group: &Rc<ShardGroup<W, P>>,
     segment: &Rc<InSyncTracker<W, M>>,
-    (id, stride): (ShardId, u32),
+    (id, layout): (ShardId, Layout),
     epoch: u32,
     peers: Vec<(ReplicaId, Rc<P>)>,
 ) -> Result<Shard<W, P>, OpenError> {
-    let shard = attach(group, segment, (id, stride), epoch, peers);
+    let shard = attach(group, segment, (id, layout), epoch, peers);
     let reports = collect_reports(&shard, segment).await?;
     // Detach replicas that left the set before reporting. They may be missing writes and must not receive the commit
     // watermark.
@@ -127,13 +128,13 @@ pub(crate) async fn open<W: World, P: Peer<W>, M: Membership>(
         .iter()
         .filter(|member| !has_reported(member))
         .for_each(|member| member.role.set(Role::Out));
-    let seen = reports.iter().map(|entry| in_doubt::highest_version(&entry.report)).fold(
-        Version::ZERO,
-        |highest, version| Version {
-            epoch: highest.epoch.max(version.epoch),
-            sequence: highest.sequence.max(version.sequence),
-        },
-    );
+    let seen =
+        reports.iter().map(|entry| entry.report.highest_version()).fold(Version::ZERO, |highest, version| {
+            Version {
+                epoch: highest.epoch.max(version.epoch),
+                sequence: highest.sequence.max(version.sequence),
+            }
+        });
     if seen.epoch >= epoch {
         return Err(OpenError::StaleEpoch { shard: id, epoch, seen: seen.epoch });
     }
@@ -185,7 +186,7 @@ async fn collect_reports<W: World, P: Peer<W>, M: Membership>(
         let mut to_remove: Option<(ReplicaId, RemovalReason)> = None;
         for member in members {
             let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
-            match shard.call(&member, &lock, member.peer.report()).await {
+            match shard.report(&member, &lock).await {
                 Ok(report) => {
                     match unusable_reason(shard, &report) {
                         Some(reason) => {

@@ -148,7 +148,7 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
     }
     *member.failure.borrow_mut() = None;
     let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
-    let destination = shard.call(member, &lock, member.peer.report()).await.map_err(replica_error)?;
+    let destination = shard.report(member, &lock).await.map_err(replica_error)?;
     let (committed, source_sequence) = (destination.committed, shard.sequence_at_open.get());
     if committed.epoch < shard.sequence.borrow().newest().epoch && committed.sequence > source_sequence {
         return Err(ResyncError::SourceRolledBack { replica_version: committed, source_sequence });
@@ -192,7 +192,7 @@ async fn source_report<W: World, P: Peer<W>>(
     let mut last_error = PeerError::Detached;
     for source in shard.in_sync() {
         let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
-        match shard.call(&source, &lock, source.peer.report()).await {
+        match shard.report(&source, &lock).await {
             Ok(report) => return Ok(report),
             Err(error) => last_error = error,
         }

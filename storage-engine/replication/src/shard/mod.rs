@@ -38,6 +38,7 @@ pub(crate) use request::Job;
 pub use write::ByteRange;
 
 use crate::in_sync_set::{FailureSink, RETRY_DELAY, SetListener};
+use crate::layout::Layout;
 use crate::member::{Member, Role};
 use crate::membership::{InSyncSet, ReplicaId};
 use crate::peer::{Peer, PeerError};
@@ -133,6 +134,7 @@ pub(crate) struct ShardState<W: World, P> {
     pub(crate) checksummer: Checksummer,
     /// The segment's shard count, which is the index distance between consecutive extents of this shard.
     pub(crate) stride: u32,
+    extents_per_segment: u32,
     pub(crate) group: Rc<ShardGroup<W, P>>,
     /// The shard's slot in its group.
     slot: u32,
@@ -179,7 +181,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Creates a shard that has not been recovered yet (see [`crate::recovery`]).
     pub(crate) fn new(
         group: &Rc<ShardGroup<W, P>>,
-        (id, stride): (ShardId, u32),
+        (id, layout): (ShardId, Layout),
         failures: Rc<dyn FailureSink>,
         sequence: Sequence,
     ) -> Rc<Self> {
@@ -188,7 +190,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             world: group.world.clone(),
             id,
             checksummer: Checksummer::accelerated::<W>(ExtentId { segment: id.segment, index: 0 }),
-            stride: stride.max(1),
+            stride: layout.shards(),
+            extents_per_segment: layout.extents_per_segment(),
             group: Rc::clone(group),
             slot: shards.len() as u32,
             members: RefCell::default(),

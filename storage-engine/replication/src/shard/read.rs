@@ -11,7 +11,7 @@ use ashlar_store::lane::{BufferSource, ReadData};
 use ashlar_store::qos::Reservation;
 
 use crate::member::{Member, Role};
-use crate::peer::{Peer, PeerError};
+use crate::peer::{Peer, PeerError, ReplicaReport};
 use crate::range_lock::{LockMode, LockRange, RangeLock};
 use crate::shard::{Shard, ShardError, ShardState};
 
@@ -55,6 +55,16 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let (_guard, role) = (member.track_read(), member.role.get());
         let mut request = pin!(request);
         poll_fn(|context| self.poll_call((member, role), lock, request.as_mut(), context)).await
+    }
+
+    /// Requests the report of `member`. One whose numbers are out of range counts as a device error.
+    pub(crate) async fn report(
+        self: &Rc<Self>,
+        member: &Member<P>,
+        lock: &RangeLock,
+    ) -> Result<ReplicaReport, PeerError> {
+        let report = self.call(member, lock, member.peer.report()).await?;
+        report.validate(self.extents_per_segment).map(|()| report)
     }
 
     /// Polls the request of a [`Self::call`] that started while `member` had `role`.
