@@ -2,6 +2,7 @@
 //! member services.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use ashlar_control::ids::DiskId;
 use ashlar_control::state::CredentialRole;
@@ -10,7 +11,7 @@ use ashlar_control_server::pki::fingerprint;
 use ashlar_control_server::{ControlPlane, MEMBER_HEADER};
 use ashlar_proto::reason::Reason;
 use ashlar_telemetry::grpc::trace;
-use axum::body::Body;
+use axum::body::{Body, to_bytes};
 use axum::extract::{Request, State};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::Response;
@@ -132,6 +133,23 @@ async fn authorize_client(
 const ANONYMOUS_METHODS: [&str; 2] =
     ["/ashlar.v1.ClusterService/AddMember", "/ashlar.control.v1.MemberService/CheckLeader"];
 
+/// Maximum number of anonymous requests that a node receives at the same time.
+const ANONYMOUS_REQUESTS_MAX: usize = 64;
+
+/// Maximum size of an anonymous request. The largest has a token and a public key.
+const ANONYMOUS_BYTES_MAX: usize = 64 << 10;
+
+/// Time allowed for sending an anonymous request.
+const ANONYMOUS_TIMEOUT: Duration = Duration::from_secs(10);
+
+static ANONYMOUS_REQUESTS: Semaphore = Semaphore::const_new(ANONYMOUS_REQUESTS_MAX);
+
+/// Who calls a member service.
+enum Caller {
+    Member,
+    Anonymous,
+}
+
 /// Parses the member header, `CLUSTER/MEMBER/DISK`.
 fn claimed_member(request: &Request) -> Option<(u64, DiskId)> {
     let mut parts = request.headers().get(MEMBER_HEADER)?.to_str().ok()?.split('/').skip(1);
@@ -139,13 +157,13 @@ fn claimed_member(request: &Request) -> Option<(u64, DiskId)> {
 }
 
 /// Checks the caller on every call, because it may have been removed since the handshake (CONTROL C28).
-fn authenticate_member(plane: &ControlPlane, request: &mut Request) -> Result<(), Status> {
+fn authenticate_member(plane: &ControlPlane, request: &mut Request) -> Result<Caller, Status> {
     let tls_info = request.extensions().get::<TlsConnectInfo<TcpConnectInfo>>();
     let Some(chain) = tls_info.and_then(TlsConnectInfo::peer_certs) else {
         // An unauthenticated caller must not claim to be forwarding a request as a member.
         request.headers_mut().remove(MEMBER_HEADER);
         return match ANONYMOUS_METHODS.contains(&request.uri().path()) {
-            true => Ok(()),
+            true => Ok(Caller::Anonymous),
             false => Err(Reason::OtherCluster.status("this method requires a cluster member certificate")),
         };
     };
@@ -155,7 +173,7 @@ fn authenticate_member(plane: &ControlPlane, request: &mut Request) -> Result<()
         set_principal(request, || format!("member:{member}"));
     }
     request.extensions_mut().insert(peer);
-    Ok(())
+    Ok(Caller::Member)
 }
 
 async fn authorize_member(
@@ -163,9 +181,27 @@ async fn authorize_member(
     mut request: Request,
     next: Next,
 ) -> Response {
-    match authenticate_member(&plane, &mut request) {
-        Ok(()) => next.run(request).await,
+    let admitted = match authenticate_member(&plane, &mut request) {
+        Ok(Caller::Member) => Ok(request),
+        Ok(Caller::Anonymous) => receive_anonymous(request).await,
+        Err(status) => Err(status),
+    };
+    match admitted {
+        Ok(request) => next.run(request).await,
         Err(status) => status.into_http::<Body>(),
+    }
+}
+
+/// Receives the whole request of an anonymous caller, who must not get the large buffers that members need.
+async fn receive_anonymous(request: Request) -> Result<Request, Status> {
+    let _permit = ANONYMOUS_REQUESTS.try_acquire().map_err(|_| {
+        Status::unavailable("this node is receiving too many requests without a certificate; try again")
+    })?;
+    let (parts, body) = request.into_parts();
+    match tokio::time::timeout(ANONYMOUS_TIMEOUT, to_bytes(body, ANONYMOUS_BYTES_MAX)).await {
+        Ok(Ok(bytes)) => Ok(Request::from_parts(parts, Body::from(bytes))),
+        Ok(Err(error)) => Err(Status::invalid_argument(format!("failed to receive the request: {error}"))),
+        Err(_) => Err(Status::deadline_exceeded("timed out receiving the request")),
     }
 }
 
@@ -173,4 +209,30 @@ async fn authorize_member(
 pub(crate) fn with_member_auth(routes: Routes, plane: Arc<ControlPlane>) -> Routes {
     let router = routes.into_axum_router().layer(from_fn(trace));
     Routes::from(router.layer(from_fn_with_state(plane, authorize_member)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use futures_util::{FutureExt as _, stream};
+    use tonic::Code;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn anonymous_requests_are_limited_in_size_and_number() {
+        let receive = async |bytes| {
+            let received = receive_anonymous(Request::new(Body::from(vec![0_u8; bytes]))).await;
+            received.map(drop).map_err(|status| status.code())
+        };
+        assert_eq!(receive(ANONYMOUS_BYTES_MAX + 1).await, Err(Code::InvalidArgument));
+        let unfinished = || Request::new(Body::from_stream(stream::pending::<io::Result<Vec<u8>>>()));
+        let mut waiting =
+            Vec::from_iter((0..ANONYMOUS_REQUESTS_MAX).map(|_| Box::pin(receive_anonymous(unfinished()))));
+        assert!(waiting.iter_mut().all(|request| request.now_or_never().is_none()));
+        assert_eq!(receive(1).await, Err(Code::Unavailable));
+        waiting.pop();
+        assert_eq!(receive(ANONYMOUS_BYTES_MAX).await, Ok(()));
+    }
 }

@@ -49,6 +49,9 @@ const CLIENT_KEEPALIVE: Duration = Duration::from_secs(20);
 /// Maximum number of concurrent requests per connection.
 const CONCURRENT_REQUESTS_MAX: usize = 16;
 
+/// Maximum number of open HTTP/2 streams per network connection. Clients queue further requests.
+const STREAMS_MAX: u32 = 1024;
+
 /// Request timeout, sized for the slowest request: freeing a large volume.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -81,10 +84,13 @@ pub struct Listeners {
 /// Spawns the servers, which run until the runtime shuts down.
 pub fn serve(api: Api, listeners: Listeners, metrics: RequestMetrics) {
     let Listeners { socket, clients, members } = listeners;
-    let keepalive = |server: Server, time| {
-        server.http2_keepalive_interval(Some(time)).http2_keepalive_timeout(Some(time))
+    let remote = |server: Server, time| {
+        server
+            .max_concurrent_streams(STREAMS_MAX)
+            .http2_keepalive_interval(Some(time))
+            .http2_keepalive_timeout(Some(time))
     };
-    let server = keepalive(Server::builder(), MEMBER_KEEPALIVE).add_routes(with_audit(member_routes(&api)));
+    let server = remote(Server::builder(), MEMBER_KEEPALIVE).add_routes(with_audit(member_routes(&api)));
     spawn("members", server.serve_with_incoming(ReceiverStream::new(members)));
 
     let limited = || {
@@ -92,7 +98,7 @@ pub fn serve(api: Api, listeners: Listeners, metrics: RequestMetrics) {
     };
     let routes = management_routes(&api, metrics);
     let authorized = with_client_auth(routes.clone(), Arc::clone(&api.plane));
-    let server = keepalive(limited(), CLIENT_KEEPALIVE).add_routes(with_audit(authorized));
+    let server = remote(limited(), CLIENT_KEEPALIVE).add_routes(with_audit(authorized));
     spawn("clients", server.serve_with_incoming(ReceiverStream::new(clients)));
 
     let server = limited().add_routes(with_audit(routes.add_service(LocalClusterServiceServer::new(api))));
