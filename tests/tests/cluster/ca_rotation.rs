@@ -162,6 +162,7 @@ fn rotate_while_the_learner_is_down(cluster: &mut Cluster, runtime: &Runtime, ad
 
 fn remove_a_voter(cluster: &Cluster, runtime: &Runtime, address: SocketAddr) {
     let removed = Intruder::with_node_key(address, &keyring(&cluster.nodes[2]));
+    let token = cluster.run(&["cluster", "token"]);
     removed.assert_locked_out_by(runtime, Reason::MemberRemoved, || {
         drop(cluster.run(&["cluster", "remove", "3"]))
     });
@@ -172,6 +173,9 @@ fn remove_a_voter(cluster: &Cluster, runtime: &Runtime, address: SocketAddr) {
     let newest = |index: usize| keyring(&cluster.nodes[index])["ca_keys"][2]["generation"] == 3;
     wait_until("d, now a voter, has the key", || newest(3));
     assert!(!newest(2));
+    let join = cluster.command_on(2, &["cluster", "join", token.trim(), "--leave-current"]).output();
+    let refusal = String::from_utf8(join.expect("run command").stderr).expect("valid UTF-8");
+    assert!(refusal.contains("predates a member's removal"), "{refusal}");
 }
 
 #[test]

@@ -86,7 +86,7 @@ pub enum Rejection {
     #[error("volume {0} already has a file system of type {1}")]
     AlreadyFormatted(String, String),
     /// The join token is unknown, expired or already used.
-    #[error("join token is unknown, has expired or was used by another node")]
+    #[error("join token is unknown, has expired, was used by another node, or predates a member's removal")]
     InvalidToken,
     /// The request cache is full (CONTROL C9).
     #[error("too many requests in the last 24 hours; try again later")]

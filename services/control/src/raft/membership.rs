@@ -9,6 +9,7 @@ use super::member::{Member, leader_name};
 use super::pending::{Completion, Ticket};
 use super::startup::FatalError;
 use super::storage::Storage;
+use crate::feature_level::FeatureLevel;
 use crate::ids::MemberId;
 use crate::state::ControlMember;
 
@@ -211,7 +212,12 @@ impl<S: Storage> Member<S> {
             self.state.members.insert(id, member);
         }
         // Outgoing voters of a joint configuration remain members, so their messages are still accepted.
+        let before = self.state.members.len();
         self.state.members.retain(|id, _| present.contains(id));
+        if self.state.members.len() < before && self.state.feature_level >= FeatureLevel::SECURITY {
+            // The removed node could have created a token with which to join again (CONTROL C28).
+            self.state.tokens.retain(|_, token| token.disk.is_some());
+        }
         self.state.revision += 1;
         Ok(Completion::MembersChanged(ids))
     }

@@ -29,13 +29,13 @@ pub(crate) struct ReadFloor {
     revision: u64,
 }
 
-/// Returns the name of the token that command `number` adds. Its length makes snapshots span several chunks.
+/// Returns the name of the credential that command `number` adds. Its length makes snapshots span several chunks.
 pub(crate) fn name(number: usize) -> String {
     format!("{number:0200}")
 }
 
 fn check_contains(state: &State, numbers: &BTreeSet<usize>) -> Result<(), String> {
-    let names: BTreeSet<&str> = state.tokens.keys().map(String::as_str).collect();
+    let names: BTreeSet<&str> = state.credentials.keys().map(String::as_str).collect();
     match numbers.iter().find(|number| !names.contains(name(**number).as_str())) {
         Some(number) => Err(format!("acknowledged command {number} was lost")),
         None => Ok(()),

@@ -11,7 +11,7 @@ use ashlar_control::raft::{
     Body, Completion, Envelope, FatalError, Identity, Member, Output, Role, SalvagedState, Settings, Ticket,
     bootstrap, salvage,
 };
-use ashlar_control::state::ControlMember;
+use ashlar_control::state::{ControlMember, Credential, CredentialRole};
 use uuid::Uuid;
 
 use crate::corruption::corrupt;
@@ -299,8 +299,10 @@ impl World {
             false => self.commands,
         };
         let request = number.to_string();
-        // Applying a retry a second time would fail, because the token exists.
-        let command = Command::AddToken { hash: name(number), expires_at_ms: u64::MAX };
+        // Applying a retry a second time would fail, because the credential exists.
+        let credential =
+            Credential { certificate: String::new(), role: CredentialRole::Viewer, expires_at_ms: u64::MAX };
+        let command = Command::AddCredential { name: name(number), credential };
         if let Ok(ticket) = member.propose(&Entry { now_ms: self.now, request: Some(request), command }) {
             self.commands = self.commands.max(number + 1);
             self.pending.insert((id, ticket), PendingRequest::Command(number));
