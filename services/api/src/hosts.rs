@@ -226,12 +226,15 @@ impl HostService for Api {
         let RotateHostKeysRequest { host_nqn: nqn, keys, generate } = request.into_inner();
         let mut keys = requested_keys(keys, &generate)?;
         if keys.is_empty() {
-            keys = match self.find_host(&nqn).await?.keys.current() {
+            let host = self.find_host(&nqn).await?;
+            keys = match host.keys.current() {
                 // Linux re-authenticates after each secret that is changed, so changing both causes a failed attempt.
                 Some(valid) => {
                     generate_keys(valid.keys().copied().filter(|key| *key != KeyType::Controller))?
                 }
-                None => generate_keys(DEFAULT_KEY_TYPES)?,
+                None => generate_keys(
+                    DEFAULT_KEY_TYPES.into_iter().chain(host.version.uses_tls.then_some(KeyType::Tls)),
+                )?,
             };
         }
         let host = self.change_host(&nqn, HostChange::Rotate(keys)).await?;
@@ -283,8 +286,7 @@ mod tests {
     #[test]
     fn pagination_lists_each_host_once() {
         let mut state = State::new(Uuid::nil());
-        let host =
-            state::Host { version: KeyVersion { changed_ms: 0, is_ephemeral: false }, keys: Keys::Lost };
+        let host = state::Host { version: KeyVersion::default(), keys: Keys::Lost };
         for name in ["a", "b", "c", "d"] {
             state.registered_hosts.insert(name.to_owned(), Registration::Keyed(host.clone()));
         }

@@ -14,13 +14,11 @@ pub(super) fn change(state: &mut State, nqn: &str, change: &HostChange) -> Resul
     let existing = state.host(nqn).cloned().ok_or_else(|| Rejection::NotFound(name.clone()));
     match change {
         HostChange::Create(_) if existing.is_ok() => Err(Rejection::AlreadyExists(name)),
-        HostChange::Create(keys) => {
-            create(state, nqn, keys, KeyVersion { changed_ms: state.now_ms, is_ephemeral: false })
-        }
+        HostChange::Create(keys) => create(state, nqn, keys, KeyVersion::default()),
         HostChange::Attach { volume, exclusive, read_only, keys } => {
             let mut next = state.clone();
             if existing.is_err() {
-                create(&mut next, nqn, keys, KeyVersion { changed_ms: state.now_ms, is_ephemeral: true })?;
+                create(&mut next, nqn, keys, KeyVersion { is_ephemeral: true, ..KeyVersion::default() })?;
             }
             let grant = if *read_only { hosts::grant_read_only } else { hosts::grant };
             grant(&mut next, *volume, nqn, *exclusive).map(|()| *state = next)
@@ -64,6 +62,8 @@ fn check(keys: &KeySet) -> Result<(), Rejection> {
 
 fn create(state: &mut State, nqn: &str, keys: &KeySet, version: KeyVersion) -> Result<(), Rejection> {
     check(keys)?;
+    let version =
+        KeyVersion { changed_ms: state.now_ms, uses_tls: keys.contains_key(&KeyType::Tls), ..version };
     host_registry::insert(
         state,
         nqn,
@@ -91,12 +91,20 @@ fn rotated(name: &str, host: Host, new: &KeySet) -> Result<Keys, Rejection> {
             }
             check(&current).map(|()| Keys::Rotating { current, previous })
         }
+        Keys::Revoked | Keys::Lost if host.version.uses_tls && !new.contains_key(&KeyType::Tls) => {
+            Err(Rejection::Invalid(format!(
+                "{name} had a TLS key, and could connect unencrypted without one; add `--tls-key-file` or \
+                 `--generate tls`"
+            )))
+        }
         Keys::Revoked | Keys::Lost => check(new).map(|()| Keys::Active(new.clone())),
     }
 }
 
 fn replace_keys(state: &mut State, nqn: &str, old: KeyVersion, keys: Keys) {
-    let version = KeyVersion { changed_ms: state.now_ms.max(old.changed_ms.saturating_add(1)), ..old };
+    let uses_tls = keys.current().map_or(old.uses_tls, |keys| keys.contains_key(&KeyType::Tls));
+    let version =
+        KeyVersion { changed_ms: state.now_ms.max(old.changed_ms.saturating_add(1)), uses_tls, ..old };
     store(state, nqn, Host { version, keys });
 }
 
@@ -213,6 +221,20 @@ mod tests {
         assert_eq!(state, before);
         hosts::require(&mut state, volume(), &[(Mechanism::Authentication, true)].into()).expect("require");
         assert!(hosts::set(&mut state, volume(), &[ANY_HOST.to_owned()].into()).is_err());
+    }
+
+    #[test]
+    fn replacement_of_revoked_or_lost_keys_must_keep_tls() {
+        let tls = KeySet::from([(KeyType::Tls, Secret("tls".to_owned()))]);
+        let mut revoked = keyed_cluster();
+        change(&mut revoked, NQN, &HostChange::Rotate(tls.clone())).expect("add TLS key");
+        let mut lost = revoked.clone();
+        lost.omit_host_keys();
+        change(&mut revoked, NQN, &HostChange::Revoke).expect("revoke keys");
+        for mut state in [revoked, lost] {
+            assert!(change(&mut state, NQN, &HostChange::Rotate(keys("second"))).is_err());
+            change(&mut state, NQN, &HostChange::Rotate(tls.clone())).expect("replace keys");
+        }
     }
 
     #[test]

@@ -69,7 +69,7 @@ impl Keys {
 }
 
 /// The part of a [`Host`] that is not secret. Volumes keep a copy, which nodes persist.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KeyVersion {
     /// Cluster time of the last change to the keys. Increases with every change.
@@ -77,6 +77,9 @@ pub struct KeyVersion {
     /// The host exists for one attachment, and is deleted when its last grant is.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_ephemeral: bool,
+    /// The host has a TLS key, or had one when its keys were revoked or lost. New keys must then include one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub uses_tls: bool,
 }
 
 /// A host that must prove its identity.
