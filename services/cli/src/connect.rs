@@ -287,7 +287,8 @@ fn classify_status(status: Status) -> (Exit, Option<&'static str>) {
             Exit::Precondition,
             Some(
                 "allow this host's NQN (printed by `ashlar nvme discover`) with `ashlar volume grant` or \
-                 in the target's configuration, or set --host-nqn",
+                 in the target's configuration, or set --host-nqn; if it is allowed, it may need keys \
+                 (--dhchap-key-file, --tls-key-file)",
             ),
         ),
         Status::CONNECT_INVALID_PARAMETERS => {
