@@ -142,9 +142,7 @@ fn keyed_host_survives_rotation_and_failover_until_it_is_revoked() {
     wait_until("plaintext is refused", || admitted_by(&fixture, &subsystem, HOST, Some(second)) == 0);
     fixture.run(&check);
     fixture.run(&["host", "rotate", HOST, "--generate", "tls"]);
-    assert!(
-        fixture.run(&["volume", "connect", "db", "--host", HOST]).contains(" --tls --tls-key=NVMeTLSkey-1:")
-    );
+    assert!(fixture.run(&["volume", "connect", "db", "--host", HOST]).contains(" --keydata=NVMeTLSkey-1:"));
     wait_until("the TLS key is accepted", || {
         fixture.command(&check).output().expect("run command").status.success()
     });

@@ -57,3 +57,11 @@ writes "through the new path"
 
 check "data still verifies" fio_verify /mnt/data 2M --verify_only
 check_file_system
+
+request ashlar host rotate $HOST_NQN
+request ashlar host rotate $HOST_NQN --finish
+# connects_manually: a node may not have the new keys yet.
+connects_manually() {
+    nvme disconnect-all && sh -ec "$(request ashlar volume connect db --host $HOST_NQN)"
+}
+eventually "connects with the printed commands" connects_manually

@@ -192,16 +192,23 @@ fn connect_commands(volume: &Volume) -> String {
 /// Returns the commands for one host, which contain its keys.
 fn host_commands(volume: &Volume, host: &str, keys: &HostKeys) -> String {
     // An NQN may contain characters that a shell interprets.
-    let mut options = format!(" --hostnqn='{}'", host.replace('\'', r"'\''"));
+    let host = format!(" --hostnqn='{}'", host.replace('\'', r"'\''"));
+    let (mut preparation, mut options) = (String::new(), host.clone());
     for (option, key) in [("dhchap-secret", &keys.host_key), ("dhchap-ctrl-secret", &keys.controller_key)] {
         options.extend((!key.is_empty()).then(|| format!(" --{option}={key}")));
     }
     if !keys.tls_key.is_empty() {
-        options += &format!(" --tls --tls-key={}", keys.tls_key);
+        // All paths share one key in the kernel's keyring. A version 0 identity is the same for every key, so that a new
+        // key replaces the previous one.
+        let (subsystem, key) = (&volume.subsystem_nqn, &keys.tls_key);
+        preparation = format!(
+            "nvme check-tls-key --insert --identity=0{host} --subsysnqn={subsystem} --keydata={key}\n"
+        );
+        options += " --tls";
     } else if volume.required_security.is_some_and(|required| required.tls) {
         options += " --concat";
     }
-    path_commands(volume, &options)
+    preparation + &path_commands(volume, &options)
 }
 
 #[cfg(test)]
