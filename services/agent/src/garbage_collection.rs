@@ -94,7 +94,7 @@ impl<E: Environment> Agent<E> {
         for (segment, replica) in self.engine.free_unwritten(obsolete).await? {
             // Freeing takes time, so the volume may have started to open since the check above.
             if !self.is_stale_primary(state, VolumeId(segment.volume)) {
-                outcome = outcome.and(self.engine.free_replica(segment, replica).await.map(drop));
+                outcome = outcome.and(self.engine.free_replica(segment, replica.id).await.map(drop));
             }
         }
         deleted.retain(|id| self.phase(VolumeId(*id)).is_none());

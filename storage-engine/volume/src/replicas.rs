@@ -156,14 +156,15 @@ impl<P: Platform> Engine<P> {
     ///
     /// # Errors
     /// Fails if a device fails or the node state cannot be written.
-    pub async fn free_replica(
-        &self,
-        segment: SegmentId,
-        replica: &ReplicaState,
-    ) -> Result<bool, EngineError> {
-        // The lock prevents a new replica of this segment from being opened meanwhile.
+    pub async fn free_replica(&self, segment: SegmentId, id: Uuid) -> Result<bool, EngineError> {
+        // The lock prevents a new replica of this segment from being opened meanwhile. The record is read under it,
+        // because a shard move adds its destination to the replica's devices.
         let mut map = self.placement.lock().await;
-        let (volume, id) = (segment.volume, replica.id);
+        let (volume, state) = (segment.volume, self.state()?);
+        let stored = state.replicas.get(&volume).and_then(|segments| segments.get(segment.index as usize));
+        let Some(replica) = stored.into_iter().flatten().find(|replica| replica.id == id) else {
+            return Ok(true);
+        };
         self.on_all_cores(move |core| async move { core.close_replicas(volume, Some(ReplicaId(id))) })
             .await?;
         if !replica.devices.iter().all(|device| map.is_usable(device)) {

@@ -16,6 +16,13 @@ fn cluster_stays_consistent_and_converges_under_operations_and_faults() {
     assert_passes(&ClusterScenario::new(Profile::Operations), 12);
 }
 
+/// In this run, a shard moves to a new device between the start of a garbage collection pass and its replica's turn.
+#[test]
+fn replica_is_freed_on_a_device_that_it_has_just_moved_to() {
+    let outcome = run(&ClusterScenario::new(Profile::Operations), 171_000_885, Bugs::NONE, 0);
+    assert!(outcome.failure.is_none(), "{:?}", outcome.failure);
+}
+
 #[test]
 fn acknowledged_writes_survive_failovers() {
     assert_passes(&ClusterScenario::new(Profile::Failover), 8);
