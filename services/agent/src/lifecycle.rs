@@ -42,7 +42,10 @@ const FINAL_BACKUP_TIMEOUT: Duration = Duration::from_secs(2);
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long shutdown waits for volumes to switch over to other nodes.
-const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(3);
+const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The part of that time that the last flush of the volumes may take.
+const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl<E: Environment> Agent<E> {
     /// Starts reconciling. The node becomes a primary only after [`Agent::start_registration`].
@@ -196,11 +199,20 @@ impl<E: Environment> Agent<E> {
             self.open_remote(&state, *node, *id, OpenScope::Assigned).await.map(|_| *node)
         });
         let live_nodes: BTreeSet<NodeId> = join_all(probes).await.into_iter().flatten().collect();
+        // Another replica may have lost its write cache since the probe. The local one must then stay in sync.
+        let flushes = open.iter().map(async |&(id, _)| {
+            let flushed = self.timeout(FINAL_FLUSH_TIMEOUT, self.flush_volume(id)).await;
+            (flushed != Some(Ok(()))).then_some(id)
+        });
+        let unflushed: BTreeSet<VolumeId> = join_all(flushes).await.into_iter().flatten().collect();
         let (state, now_ms) = (self.env.read().await?.state, self.platform().unix_time_s() * 1000);
         let reports = &self.env.reports().await;
-        for command in
+        for mut command in
             plan_shutdown(ClusterView { state: &state, live_nodes: &live_nodes, reports, now_ms }, self.local)
         {
+            if let Command::ChangeInSyncSets { changes, .. } = &mut command {
+                changes.retain(|change| !unflushed.contains(&change.segment.volume));
+            }
             // A rejected volume has a new primary already, or fails over later.
             let _ = self.env.propose(command).await?;
         }

@@ -168,7 +168,12 @@ impl<E: Environment> Agent<E> {
 
     /// Flushes the volume, which also checks the leases (PROTOCOL R20, R25).
     async fn confirm_primary(&self, session: &Session) -> Result<(), Status> {
-        let id = session.id.0;
+        self.flush_volume(session.id).await?;
+        session.check_current().map_err(|_| Status::INTERNAL_PATH_ERROR)
+    }
+
+    /// Flushes a volume that is open on this node, as a host's Flush command does.
+    pub(crate) async fn flush_volume(&self, VolumeId(id): VolumeId) -> Result<(), Status> {
         let flushed = self.platform().run_on(0, move |core| async move {
             match core.gate(id).ok_or(Status::INTERNAL_PATH_ERROR)?.flush().await {
                 Ok(()) => Ok(()),
@@ -176,8 +181,7 @@ impl<E: Environment> Agent<E> {
                 Err(_) => Err(Status::NAMESPACE_NOT_READY),
             }
         });
-        flushed.await.unwrap_or(Err(Status::INTERNAL_PATH_ERROR))?;
-        session.check_current().map_err(|_| Status::INTERNAL_PATH_ERROR)
+        flushed.await.unwrap_or(Err(Status::INTERNAL_PATH_ERROR))
     }
 
     /// Has the target enforce the reservations in `snapshot`. Without `effects`, they follow from the difference to the
