@@ -198,8 +198,8 @@ fn host_commands(volume: &Volume, host: &str, keys: &HostKeys) -> String {
         options.extend((!key.is_empty()).then(|| format!(" --{option}={key}")));
     }
     if !keys.tls_key.is_empty() {
-        // All paths share one key in the kernel's keyring. A version 0 identity is the same for every key, so that a new
-        // key replaces the previous one.
+        // All paths share one key in the kernel's keyring. A version 0 identity is the same for every key, so a new key
+        // replaces the previous one.
         let (subsystem, key) = (&volume.subsystem_nqn, &keys.tls_key);
         preparation = format!(
             "nvme check-tls-key --insert --identity=0{host} --subsysnqn={subsystem} --keydata={key}\n"
