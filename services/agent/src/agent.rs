@@ -14,6 +14,7 @@ use ashlar_control::state::{Primary, State, Volume};
 use ashlar_io::sync::Notify;
 use ashlar_io::{Bug, Instant};
 use ashlar_replication::{Layout, LayoutError};
+use ashlar_volume::data_core::IoError;
 use ashlar_volume::status::{ReplicaSpec, VolumeSpec, VolumeStatus};
 use ashlar_volume::task::until;
 use ashlar_volume::{Engine, Platform};
@@ -178,6 +179,14 @@ impl<E: Environment> Agent<E> {
 
     pub(crate) async fn timeout<T>(&self, limit: Duration, future: impl Future<Output = T>) -> Option<T> {
         until(self.platform().sleep(limit), future).await
+    }
+
+    /// Flushes a volume that is open on this node, as a host's Flush command does.
+    pub(crate) async fn flush_volume(&self, VolumeId(id): VolumeId) -> Result<(), IoError> {
+        let flushed = self
+            .platform()
+            .run_on(0, move |core| async move { core.gate(id).ok_or(IoError::NotPrimary)?.flush().await });
+        flushed.await.unwrap_or(Err(IoError::NotPrimary))
     }
 
     /// Spawns a task that runs until the agent stops.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_control::ids::{Instance, NodeId, VolumeId};
@@ -12,6 +13,7 @@ use ashlar_io::Bug;
 use ashlar_replication::status::Counts;
 use ashlar_volume::{Engine, Platform};
 use futures_util::future::join_all;
+use futures_util::{StreamExt as _, stream};
 use tokio::sync::Semaphore;
 
 use crate::agent::{Agent, Phase, layout};
@@ -46,6 +48,9 @@ const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The part of that time that the last flush of the volumes may take.
 const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Maximum number of volumes that are flushed concurrently at shutdown.
+const CONCURRENT_FLUSHES_MAX: usize = 256;
 
 impl<E: Environment> Agent<E> {
     /// Starts reconciling. The node becomes a primary only after [`Agent::start_registration`].
@@ -199,20 +204,11 @@ impl<E: Environment> Agent<E> {
             self.open_remote(&state, *node, *id, OpenScope::Assigned).await.map(|_| *node)
         });
         let live_nodes: BTreeSet<NodeId> = join_all(probes).await.into_iter().flatten().collect();
-        // Another replica may have lost its write cache since the probe. The local one must then stay in sync.
-        let flushes = open.iter().map(async |&(id, _)| {
-            let flushed = self.timeout(FINAL_FLUSH_TIMEOUT, self.flush_volume(id)).await;
-            (flushed != Some(Ok(()))).then_some(id)
-        });
-        let unflushed: BTreeSet<VolumeId> = join_all(flushes).await.into_iter().flatten().collect();
+        let durable = self.make_durable(open.iter().map(|(id, _)| *id).collect()).await?;
         let (state, now_ms) = (self.env.read().await?.state, self.platform().unix_time_s() * 1000);
         let reports = &self.env.reports().await;
-        for mut command in
-            plan_shutdown(ClusterView { state: &state, live_nodes: &live_nodes, reports, now_ms }, self.local)
-        {
-            if let Command::ChangeInSyncSets { changes, .. } = &mut command {
-                changes.retain(|change| !unflushed.contains(&change.segment.volume));
-            }
+        let view = ClusterView { state: &state, live_nodes: &live_nodes, reports, now_ms };
+        for command in plan_shutdown(view, self.local, &durable) {
             // A rejected volume has a new primary already, or fails over later.
             let _ = self.env.propose(command).await?;
         }
@@ -222,5 +218,22 @@ impl<E: Environment> Agent<E> {
             self.progress.notified().await;
         }
         Ok(())
+    }
+
+    /// Switches volumes to write-through and flushes them (PROTOCOL R16). Returns those that were flushed in time. From
+    /// now on, none of their acknowledged writes is only in the cache of an in-sync replica.
+    async fn make_durable(&self, volumes: Arc<[VolumeId]>) -> Result<BTreeSet<VolumeId>, AgentError> {
+        if !self.bug(Bug::ShutdownKeepsCaching) {
+            let volumes = Arc::clone(&volumes);
+            let enabled = self.engine.on_all_cores(move |core| async move {
+                volumes.iter().filter_map(|id| core.gate(id.0)).for_each(|gate| gate.enable_write_through());
+            });
+            enabled.await?;
+        }
+        let flushed = stream::iter(volumes.iter().copied())
+            .map(async |id| self.flush_volume(id).await.is_ok().then_some(id))
+            .buffer_unordered(CONCURRENT_FLUSHES_MAX)
+            .take_until(self.platform().sleep(FINAL_FLUSH_TIMEOUT));
+        Ok(flushed.filter_map(std::future::ready).collect().await)
     }
 }

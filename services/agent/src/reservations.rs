@@ -22,7 +22,6 @@ use ashlar_control::state::{ReservationRecord, Revision, Volume};
 use ashlar_io::Bug;
 use ashlar_nvme::reservation::{Change, Effects, Reservations};
 use ashlar_nvme::{HostId, Status};
-use ashlar_volume::Platform;
 use ashlar_volume::data_core::IoError;
 use tokio::sync::{Mutex, Semaphore};
 
@@ -168,20 +167,11 @@ impl<E: Environment> Agent<E> {
 
     /// Flushes the volume, which also checks the leases (PROTOCOL R20, R25).
     async fn confirm_primary(&self, session: &Session) -> Result<(), Status> {
-        self.flush_volume(session.id).await?;
+        self.flush_volume(session.id).await.map_err(|error| match error {
+            IoError::NotPrimary => Status::INTERNAL_PATH_ERROR,
+            _ => Status::NAMESPACE_NOT_READY,
+        })?;
         session.check_current().map_err(|_| Status::INTERNAL_PATH_ERROR)
-    }
-
-    /// Flushes a volume that is open on this node, as a host's Flush command does.
-    pub(crate) async fn flush_volume(&self, VolumeId(id): VolumeId) -> Result<(), Status> {
-        let flushed = self.platform().run_on(0, move |core| async move {
-            match core.gate(id).ok_or(Status::INTERNAL_PATH_ERROR)?.flush().await {
-                Ok(()) => Ok(()),
-                Err(IoError::NotPrimary) => Err(Status::INTERNAL_PATH_ERROR),
-                Err(_) => Err(Status::NAMESPACE_NOT_READY),
-            }
-        });
-        flushed.await.unwrap_or(Err(Status::INTERNAL_PATH_ERROR))
     }
 
     /// Has the target enforce the reservations in `snapshot`. Without `effects`, they follow from the difference to the

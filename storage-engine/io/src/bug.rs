@@ -182,6 +182,8 @@ bugs! {
     RestartSequence = "R15",
     /// During a switchover, the primary releases its leases before the promotion of its successor is committed.
     ReleaseBeforePromotion = "R16",
+    /// A stopping primary acknowledges cached writes after its last flush.
+    ShutdownKeepsCaching = "R16",
     /// A local replica counts as lease coverage for replicas on other nodes.
     CoverByLocalReplica = "R17",
     /// A shard counts as clean as soon as its flush starts, so a concurrent Flush returns early.

@@ -71,6 +71,7 @@ fn detection(bug: Bug) -> Detection {
         }
         Bug::StartLateCommand => ByScript("late_command", "(D1, D2)"),
         Bug::FlushOneCore | Bug::CleanBeforeFlushed => ByScript("power_loss_after_flush", "(D1, D2)"),
+        Bug::ShutdownKeepsCaching => ByScript("power_loss_during_shutdown", "(D1, D2)"),
         Bug::FlushWithoutLease => ByScript("superseded_primary_flushes", "(D5)"),
         Bug::ReadAfterLastReplicaFails => ByScript("source_fails_before_addition", "(D1, D2)"),
         Bug::LowerEpochAtRestore => ByScript("restore_after_replica_failure", "(R10)"),

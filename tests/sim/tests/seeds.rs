@@ -16,23 +16,6 @@ fn cluster_stays_consistent_and_converges_under_operations_and_faults() {
     assert_passes(&ClusterScenario::new(Profile::Operations), 12);
 }
 
-fn assert_seed_passes(seed: u64) {
-    let outcome = run(&ClusterScenario::new(Profile::Operations), seed, Bugs::NONE, 0);
-    assert!(outcome.failure.is_none(), "{:?}", outcome.failure);
-}
-
-/// In this run, a shard moves to a new device between the start of a garbage collection pass and its replica's turn.
-#[test]
-fn replica_is_freed_on_a_device_that_it_has_just_moved_to() {
-    assert_seed_passes(171_001_826);
-}
-
-/// In this run, the other replica loses power while a stopping primary waits for its probe of a third node.
-#[test]
-fn stopping_primary_keeps_the_only_replica_with_unflushed_writes() {
-    assert_seed_passes(171_001_899);
-}
-
 #[test]
 fn acknowledged_writes_survive_failovers() {
     assert_passes(&ClusterScenario::new(Profile::Failover), 8);

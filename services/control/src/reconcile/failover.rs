@@ -4,7 +4,7 @@
 //! A node counts as down once the failure detector times out. Leases need no handling here: replicas refuse the new
 //! primary's fence until the old primary's lease has expired (R13).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::candidates::Candidates;
@@ -156,9 +156,9 @@ impl Failover {
 /// Plans the switchover of every volume of a primary that is shutting down. Propose the commands in order; a rejection
 /// means that a concurrent change superseded the command.
 ///
-/// The node's replicas first leave every in-sync set that keeps a live replica, so that the new primaries do not wait
-/// for them.
-pub fn plan_shutdown(view: ClusterView<'_>, primary: Primary) -> Vec<Command> {
+/// The node's replicas of the `durable` volumes first leave every in-sync set that keeps a live replica, so that the
+/// new primaries do not wait for them. Any other replica may hold the only copy of a cached write (PROTOCOL R16).
+pub fn plan_shutdown(view: ClusterView<'_>, primary: Primary, durable: &BTreeSet<VolumeId>) -> Vec<Command> {
     let live_nodes = &view.live_nodes.iter().copied().filter(|node| *node != primary.node).collect();
     let view = ClusterView { live_nodes, ..view };
     let (mut moves, _) =
@@ -166,7 +166,10 @@ pub fn plan_shutdown(view: ClusterView<'_>, primary: Primary) -> Vec<Command> {
     let mut removals = Vec::new();
     for change in &mut moves {
         change.cause = PrimaryChangeCause::Shutdown;
-        removals.extend(in_sync_removals(view.state, change.volume, primary.node, |node| view.is_live(node)));
+        if durable.contains(&change.volume) {
+            let is_live = |node| view.is_live(node);
+            removals.extend(in_sync_removals(view.state, change.volume, primary.node, is_live));
+        }
     }
     let removals = removals
         .chunks(ITEMS_MAX)

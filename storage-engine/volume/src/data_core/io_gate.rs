@@ -222,6 +222,7 @@ pub struct IoGate<C: CorePlatform> {
     changed: Notify,
     queue: FairQueue,
     limiter: RefCell<Option<RateLimiter>>,
+    is_write_through: Cell<bool>,
 }
 
 impl<C: CorePlatform> IoGate<C> {
@@ -241,6 +242,7 @@ impl<C: CorePlatform> IoGate<C> {
             changed: Notify::new(),
             queue,
             limiter: RefCell::default(),
+            is_write_through: Cell::new(false),
         }
     }
 
@@ -275,6 +277,12 @@ impl<C: CorePlatform> IoGate<C> {
         self.route.replace(route);
         self.generation.set(self.generation.get() + 1);
         self.changed.notify_all();
+    }
+
+    /// Makes every write to this core's shards durable before it completes, including the writes in flight. Cannot be
+    /// undone (PROTOCOL R16).
+    pub fn enable_write_through(&self) {
+        self.is_write_through.set(true);
     }
 
     pub(crate) fn configure_qos(&self, scope: Scope, limiter: Option<RateLimiter>) {
@@ -456,7 +464,7 @@ impl<C: CorePlatform> IoGate<C> {
                 (None, durability)
             }
         };
-        if *durability == Durability::Durable {
+        if *durability == Durability::Durable || self.is_write_through.get() {
             shard.flush().await.map_err(|error| request_failed(&volume, error))?;
         }
         record_latency();

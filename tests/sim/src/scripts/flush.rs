@@ -1,11 +1,15 @@
-//! The host's Flush command (PROTOCOL R20).
+//! The host's Flush command (PROTOCOL R20), and the last flush of a stopping primary (R16).
 
 use std::time::Duration;
 
+use ashlar_io::World;
 use ashlar_store::EXTENT_BLOCKS;
-use futures_util::future::select_all;
+use ashlar_volume::task::until;
+use futures_util::future::{join, select_all};
 
+use crate::faults::shut_down;
 use crate::harness::Harness;
+use crate::history::BLOCKS;
 use crate::rpc::timeout;
 
 /// Both replicas lose power as soon as the first of several concurrent Flushes completes.
@@ -35,4 +39,51 @@ pub(super) async fn superseded_primary_flushes(h: &Harness) {
     h.isolate(old);
     h.write(h.wait_for_failover(old).await, 0).await;
     timeout(&h.cluster.world, Duration::from_secs(12), path.flush()).await;
+}
+
+/// Restarts a primary that has shut down, and reads the blocks that it wrote.
+async fn restart_and_read(h: &Harness, stopped: usize) {
+    h.kill(stopped);
+    h.settle().await;
+    for block in 0..BLOCKS {
+        h.read(h.primary().await, block).await;
+    }
+}
+
+/// The other replica loses power at a random point of a shutdown, so the primary may hold the only copy of a write.
+pub(super) async fn power_loss_before_shutdown(h: &Harness) {
+    for _ in 0..3 {
+        let [primary, other] = h.roles().await;
+        for block in 0..BLOCKS {
+            h.write(primary, block).await;
+        }
+        let power_loss = async {
+            h.cluster.simulation.after_steps(h.random().below(400)).await;
+            h.cut_power(other);
+        };
+        join(shut_down(&h.cluster, &h.cluster.machine(primary)), power_loss).await;
+        restart_and_read(h, primary).await;
+    }
+}
+
+/// A host keeps writing during a shutdown, and the other replica loses power as soon as it is the last one in sync.
+pub(super) async fn power_loss_during_shutdown(h: &Harness) {
+    let [primary, other] = h.roles().await;
+    let path = h.path(primary);
+    let writes = async {
+        for block in (0..BLOCKS).cycle() {
+            // Writes fail once the volume has switched over.
+            let _ = path.write(block..block + 1, h.value()).await;
+            h.cluster.world.sleep(Duration::from_micros(100)).await;
+        }
+    };
+    let power_loss = async {
+        until(writes, h.wait("the replica's removal", || !h.is_in_sync(primary))).await;
+        // All acknowledged writes must survive, although no host has flushed them.
+        let flush = h.cluster.history(h.volume_id()).model.flush();
+        h.cluster.history(h.volume_id()).model.flushed(flush);
+        h.cut_power(other);
+    };
+    join(shut_down(&h.cluster, &h.cluster.machine(primary)), power_loss).await;
+    restart_and_read(h, primary).await;
 }

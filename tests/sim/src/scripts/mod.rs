@@ -126,6 +126,8 @@ scripts! {
     flush::power_loss_after_flush:
         Setup { nodes: &[TWO_DRIVES; 3], lanes: Some(1), cache: Cache::Volatile, ..TWO_CORES },
     flush::superseded_primary_flushes: PAIR,
+    flush::power_loss_before_shutdown: Setup { cache: Cache::Volatile, ..PAIR },
+    flush::power_loss_during_shutdown: Setup { cache: Cache::Volatile, ..PAIR },
     gray::slow_drive: BUSY_TRIPLE,
     gray::all_drives_slow: BUSY_PAIR,
     gray::last_good_drive_slows_down: PAIR,
