@@ -55,6 +55,11 @@ impl<E: Environment> Agent<E> {
         on_other_pool: OnOtherPool,
     ) -> Result<Uuid, AgentError> {
         let _exclusive = self.device_changes.lock().await;
+        // The name must not stand for a pool that another node has imported meanwhile (PROTOCOL R22).
+        match self.release_imported_pools().await {
+            Err(AgentError::Control(ControlError::NotInCluster)) => {}
+            released => released?,
+        }
         let device = DeviceId(self.engine.add_device(path, pool, on_other_pool).await?);
         let state = match self.env.read().await {
             Err(ControlError::NotInCluster) => return Ok(device.0),

@@ -49,7 +49,7 @@ impl<E: Environment> Agent<E> {
     ) -> Result<Vec<Uuid>, AgentError> {
         let _exclusive = self.device_changes.lock().await;
         // A pool that returns to this node must first be released, because its records here are outdated.
-        self.env.read().await?;
+        self.release_imported_pools().await?;
         self.register().await?;
         let (mut ids, mut pools) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
         for path in paths {
@@ -158,6 +158,13 @@ impl<E: Environment> Agent<E> {
             self.platform().sleep(ATTACH_POLL_INTERVAL).await;
         }
         Ok(())
+    }
+
+    /// Gives up every pool whose import by another node was committed before this call.
+    pub(crate) async fn release_imported_pools(&self) -> Result<(), AgentError> {
+        self.env.read().await?;
+        let _registration = self.info.lock().await;
+        self.reconcile_pool_owners().await
     }
 
     /// Gives up the pools that other nodes have imported, and reclaims those whose import a restored control plane has

@@ -98,7 +98,8 @@ pub enum DeviceError {
     Removed(Uuid),
     /// The device's pool is no longer configured.
     #[error(
-        "device {0} belongs to pool {1}, which is not configured; a pool cannot be renamed while it has devices"
+        "device {0} belongs to pool {1}, which is not configured; restore the pool's name if it was renamed, or, if \
+         the pool has moved to another node without this device, format the device with --force"
     )]
     OtherPool(Uuid, String),
     /// The device was formatted for another pool than the requested one.

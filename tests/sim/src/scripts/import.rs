@@ -10,6 +10,7 @@ use ashlar_control::state::SchedulingState;
 use ashlar_sim::fault_matrix::Zone;
 use ashlar_sim::scenarios::zone;
 use ashlar_store::EXTENT_BLOCKS;
+use futures_util::future::join;
 
 use crate::drive::Drive;
 use crate::harness::Harness;
@@ -116,6 +117,22 @@ pub(super) async fn pool_moves_away_and_back(h: &Harness) {
         )
         .await;
     }
+}
+
+/// The old node gets a new drive under the pool's old name, before it has learned of the import.
+pub(super) async fn drive_is_added_before_pool_is_released(h: &Harness) {
+    let [from, _, to] = h.roles().await;
+    import(h, to, &move_drives(h, from, to).await).await;
+    h.isolate(from);
+    h.start(from);
+    let machine = h.cluster.machine(from);
+    h.wait("the node to start", || machine.process().is_some_and(|process| process.agent.get().is_some()))
+        .await;
+    let reconnect = async {
+        h.sleep_ms(5_000).await;
+        h.heal();
+    };
+    join(h.operator.add_drive(&machine, "a"), reconnect).await;
 }
 
 /// A control plane that is restored from before an import learns the pool's new owner.
