@@ -155,4 +155,5 @@ fn keyed_host_survives_rotation_and_failover_until_it_is_revoked() {
     for key in [Some(second), None] {
         assert!(!admits(&fixture, primary, &subsystem, HOST, key));
     }
+    assert!(!admits(&fixture, primary, "discovery", HOST, None), "discovery still requires TLS");
 }

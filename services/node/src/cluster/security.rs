@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use ashlar_auth::{DhchapKeys, HostKeys, KeyError, Requirement, SecurityPolicy};
+use ashlar_auth::{DhchapKey, DhchapKeys, HostKeys, KeyError, Requirement, SecurityPolicy, TlsKey};
 use ashlar_control::state::{
-    ANY_HOST, Admission, Host, KeySet, KeyType, Mechanism, Registration, Revision, State, Table,
+    ANY_HOST, Admission, Host, KeySet, KeyType, KeyVersion, Mechanism, Registration, Revision, State, Table,
 };
 use ashlar_nvme::ids::Nqn;
 use ashlar_target::Target;
@@ -82,6 +82,7 @@ struct Applied {
     cluster: uuid::Uuid,
     revision: Revision,
     registry: Table<String, Registration>,
+    pending: Vec<(String, KeyVersion)>,
 }
 
 impl DiscoveryKeys {
@@ -95,17 +96,89 @@ impl DiscoveryKeys {
         if applied.cluster == state.cluster && applied.revision >= revision {
             return;
         }
-        if applied.registry != state.registered_hosts {
-            let mut hosts: BTreeMap<_, _> = state.hosts().filter_map(policy_entry).collect();
-            if !self.authenticates {
-                hosts.values_mut().for_each(|keys| Arc::make_mut(keys).dhchap.clear());
-            }
+        let pending = pending_versions(state);
+        if applied.registry != state.registered_hosts || applied.pending != pending {
+            let policy = discovery_policy(state, &pending, self.authenticates);
+            let is_failed = policy.is_err();
+            let policy = policy.unwrap_or_else(|error| {
+                tracing::error!(%error, "failed to apply host keys to discovery; refusing all hosts");
+                SecurityPolicy { authentication: Requirement::Required, ..Default::default() }
+            });
             // This fails only if the target is shutting down.
-            let _ = self
-                .target
-                .set_security(&Nqn::discovery(), SecurityPolicy { hosts, ..Default::default() })
-                .await;
+            let _ = self.target.set_security(&Nqn::discovery(), policy).await;
+            if is_failed {
+                *applied = Applied::default();
+                return;
+            }
         }
-        *applied = Applied { cluster: state.cluster, revision, registry: state.registered_hosts.clone() };
+        *applied =
+            Applied { cluster: state.cluster, revision, registry: state.registered_hosts.clone(), pending };
+    }
+}
+
+/// Returns the key versions that volumes awaiting adoption name, and that `state` lacks. Nodes may still export them.
+fn pending_versions(state: &State) -> Vec<(String, KeyVersion)> {
+    let named = state.adoptions.values().flat_map(|adoption| &adoption.newest.volume.keyed_hosts);
+    let missing = named.filter(|(nqn, version)| {
+        state.host(nqn).is_none_or(|host| host.version.changed_ms < version.changed_ms)
+    });
+    missing.map(|(nqn, version)| (nqn.clone(), *version)).collect()
+}
+
+/// Returns the policy of the discovery controller. It has no allow list, so a host whose keys are revoked or lost gets
+/// random keys that nobody knows, for each mechanism that its own keys would enforce.
+fn discovery_policy(
+    state: &State,
+    pending: &[(String, KeyVersion)],
+    authenticates: bool,
+) -> Result<SecurityPolicy, KeyError> {
+    let mut hosts = BTreeMap::new();
+    let mut unusable = Vec::new();
+    for (nqn, host) in state.hosts() {
+        match policy_entry((nqn, host)) {
+            Some((nqn, keys)) => drop(hosts.insert(nqn, keys)),
+            None => unusable.push((nqn, host.version)),
+        }
+    }
+    for (nqn, version) in unusable.into_iter().chain(pending.iter().map(|(nqn, version)| (nqn, *version))) {
+        let Ok(nqn) = Nqn::parse(nqn) else { continue };
+        let uses_tls = version.uses_tls || hosts.get(&nqn).is_some_and(|keys| !keys.tls.is_empty());
+        let dhchap = vec![DhchapKeys { host: DhchapKey::generate()?, controller: None }];
+        let tls = Vec::from_iter(uses_tls.then(TlsKey::generate).transpose()?);
+        hosts.insert(nqn, Arc::new(HostKeys { dhchap, tls }));
+    }
+    if !authenticates {
+        hosts.values_mut().for_each(|keys| Arc::make_mut(keys).dhchap.clear());
+    }
+    Ok(SecurityPolicy { hosts, ..Default::default() })
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_auth::Credentials;
+    use ashlar_control::state::Keys;
+
+    use super::*;
+
+    #[test]
+    fn discovery_stays_protected_without_valid_keys() {
+        const NQN: &str = "nqn.2014-08.org.example:host";
+        let nqn = Nqn::parse(NQN).expect("parse NQN");
+        for (uses_tls, authenticates, is_open) in
+            [(true, false, false), (false, true, false), (true, true, false), (false, false, true)]
+        {
+            let admits = |state: &State, pending: &[(String, KeyVersion)]| {
+                let policy = discovery_policy(state, pending, authenticates).expect("generate keys");
+                policy.check(&nqn, &Credentials::default()).is_ok()
+            };
+            let version = KeyVersion { uses_tls, ..KeyVersion::default() };
+            let mut state = State::new(uuid::Uuid::nil());
+            assert!(admits(&state, &[]));
+            assert_eq!(admits(&state, &[(NQN.to_owned(), version)]), is_open);
+            for keys in [Keys::Lost, Keys::Revoked] {
+                state.registered_hosts.insert(NQN.to_owned(), Registration::Keyed(Host { version, keys }));
+                assert_eq!(admits(&state, &[]), is_open, "{version:?}, {authenticates}");
+            }
+        }
     }
 }
