@@ -6,7 +6,12 @@ use ashlar_nvme::redact_host_nqn;
 
 use super::{Rejection, host_registry, hosts};
 use crate::ids::VolumeId;
-use crate::state::{ANY_HOST, Host, HostChange, KeySet, KeyType, KeyVersion, Keys, Registration, State};
+use crate::state::{
+    ANY_HOST, Host, HostChange, KeySet, KeyType, KeyVersion, Keys, Registration, Secret, State,
+};
+
+/// Number of revoked keys that are remembered (about 400 kB). The oldest are forgotten first.
+const REVOKED_KEYS_MAX: usize = 4096;
 
 pub(super) fn change(state: &mut State, nqn: &str, change: &HostChange) -> Result<(), Rejection> {
     // Rejections are stored and audited, and the NQN of a host without keys is enough to gain access.
@@ -25,6 +30,7 @@ pub(super) fn change(state: &mut State, nqn: &str, change: &HostChange) -> Resul
         }
         HostChange::Rotate(new) => {
             let host = existing?;
+            check_not_revoked(state, new)?;
             replace_keys(state, nqn, host.version, rotated(&name, host, new)?);
             Ok(())
         }
@@ -34,7 +40,12 @@ pub(super) fn change(state: &mut State, nqn: &str, change: &HostChange) -> Resul
             }
             Ok(())
         }
-        HostChange::Revoke => existing.map(|host| replace_keys(state, nqn, host.version, Keys::Revoked)),
+        HostChange::Revoke => {
+            let host = existing?;
+            record_revoked(state, &host.keys);
+            replace_keys(state, nqn, host.version, Keys::Revoked);
+            Ok(())
+        }
         HostChange::Delete => {
             existing?;
             if let Some(volume) = state.volume_listing(nqn) {
@@ -60,8 +71,38 @@ fn check(keys: &KeySet) -> Result<(), Rejection> {
     Err(Rejection::Invalid(problem.to_owned()))
 }
 
+/// Identifies the secret in `PREFIX:HH:BASE64:`. The other fields are ignored, because anyone can change them.
+fn fingerprint(Secret(text): &Secret) -> String {
+    blake3::hash(text.split(':').nth(2).unwrap_or(text).as_bytes()).to_hex().to_string()
+}
+
+fn record_revoked(state: &mut State, keys: &Keys) {
+    for secret in keys.valid().flat_map(KeySet::values) {
+        state.revoked_host_keys.insert(fingerprint(secret), state.now_ms);
+    }
+    while state.revoked_host_keys.len() > REVOKED_KEYS_MAX {
+        let oldest = state.revoked_host_keys.iter().min_by_key(|(_, revoked_ms)| **revoked_ms);
+        let Some(oldest) = oldest.map(|(hash, _)| hash.clone()) else { break };
+        state.revoked_host_keys.remove(&oldest);
+    }
+}
+
+fn check_not_revoked(state: &State, keys: &KeySet) -> Result<(), Rejection> {
+    let revoked = keys.iter().find(|(_, secret)| state.revoked_host_keys.contains_key(&fingerprint(secret)));
+    let name = match revoked {
+        None => return Ok(()),
+        Some((KeyType::Host, _)) => "host",
+        Some((KeyType::Controller, _)) => "controller",
+        Some((KeyType::Tls, _)) => "TLS",
+    };
+    Err(Rejection::Invalid(format!(
+        "the {name} key was revoked and cannot be imported again; import another key, or use `--generate`"
+    )))
+}
+
 fn create(state: &mut State, nqn: &str, keys: &KeySet, version: KeyVersion) -> Result<(), Rejection> {
     check(keys)?;
+    check_not_revoked(state, keys)?;
     let version =
         KeyVersion { changed_ms: state.now_ms, uses_tls: keys.contains_key(&KeyType::Tls), ..version };
     host_registry::insert(
@@ -161,7 +202,7 @@ mod tests {
     use super::*;
     use crate::backup::Backup;
     use crate::fixture::{cluster, id};
-    use crate::state::{Admission, Mechanism, Secret};
+    use crate::state::{Admission, Mechanism};
 
     const NQN: &str = "nqn.2014-08.org.example:host";
 
@@ -225,16 +266,35 @@ mod tests {
 
     #[test]
     fn replacement_of_revoked_or_lost_keys_must_keep_tls() {
-        let tls = KeySet::from([(KeyType::Tls, Secret("tls".to_owned()))]);
+        let tls = |text: &str| KeySet::from([(KeyType::Tls, Secret(text.to_owned()))]);
         let mut revoked = keyed_cluster();
-        change(&mut revoked, NQN, &HostChange::Rotate(tls.clone())).expect("add TLS key");
+        change(&mut revoked, NQN, &HostChange::Rotate(tls("old"))).expect("add TLS key");
         let mut lost = revoked.clone();
         lost.omit_host_keys();
         change(&mut revoked, NQN, &HostChange::Revoke).expect("revoke keys");
         for mut state in [revoked, lost] {
             assert!(change(&mut state, NQN, &HostChange::Rotate(keys("second"))).is_err());
-            change(&mut state, NQN, &HostChange::Rotate(tls.clone())).expect("replace keys");
+            change(&mut state, NQN, &HostChange::Rotate(tls("new"))).expect("replace keys");
         }
+    }
+
+    #[test]
+    fn revoked_keys_cannot_be_imported_again() {
+        let mut state = keyed_cluster();
+        change(&mut state, NQN, &HostChange::Rotate(keys("DHHC-1:01:second:"))).expect("rotate keys");
+        change(&mut state, NQN, &HostChange::Revoke).expect("revoke keys");
+        let bytes = Backup { incarnation: 1, state }.encode().expect("encode backup");
+        let mut state = Backup::decode(&bytes).expect("decode backup").state;
+        let mut deleted = state.clone();
+        hosts::revoke(&mut deleted, volume(), NQN).expect("revoke host");
+        change(&mut deleted, NQN, &HostChange::Delete).expect("delete host");
+        for text in ["first-secret", "DHHC-1:01:second:", "DHHC-1:00:second:"] {
+            let rotated = change(&mut state, NQN, &HostChange::Rotate(keys(text)));
+            for result in [rotated, change(&mut deleted, NQN, &HostChange::Create(keys(text)))] {
+                assert!(result.expect_err(text).to_string().contains("host key was revoked"), "{text}");
+            }
+        }
+        change(&mut state, NQN, &HostChange::Rotate(keys("DHHC-1:01:third:"))).expect("import a new key");
     }
 
     #[test]

@@ -85,6 +85,8 @@ pub struct State {
     pub credentials: Table<String, Credential>,
     /// Hosts with keys by NQN, and hosts with a CSI node plugin by CSI node ID.
     pub registered_hosts: Table<String, Registration>,
+    /// The time of revocation of host keys, by the hash of the secret (CONTROL C24).
+    pub revoked_host_keys: Table<String, u64>,
     /// Registered nodes.
     pub nodes: Table<NodeId, Node>,
     /// Storage pools of all nodes.
@@ -136,6 +138,7 @@ impl State {
             member_keys: Table::default(),
             credentials: Table::default(),
             registered_hosts: Table::default(),
+            revoked_host_keys: Table::default(),
             nodes: Table::default(),
             pools: Table::default(),
             devices: Table::default(),

@@ -123,6 +123,7 @@ impl State {
         changes.take("member_key", &mut self.member_keys)?;
         changes.take("credential", &mut self.credentials)?;
         changes.take("host", &mut self.registered_hosts)?;
+        changes.take("revoked_host_key", &mut self.revoked_host_keys)?;
         changes.take("node", &mut self.nodes)?;
         changes.take("pool", &mut self.pools)?;
         changes.take("move", &mut self.replica_moves)?;
@@ -174,6 +175,7 @@ impl State {
         put_all("member_key", &self.member_keys, &mut rows)?;
         put_all("credential", &self.credentials, &mut rows)?;
         put_all("host", &self.registered_hosts, &mut rows)?;
+        put_all("revoked_host_key", &self.revoked_host_keys, &mut rows)?;
         put_all("node", &self.nodes, &mut rows)?;
         put_all("pool", &self.pools, &mut rows)?;
         put_all("move", &self.replica_moves, &mut rows)?;
@@ -232,6 +234,7 @@ impl State {
                 b"member_key" => restore(&mut state.member_keys, key, value),
                 b"credential" => restore(&mut state.credentials, key, value),
                 b"host" => restore(&mut state.registered_hosts, key, value),
+                b"revoked_host_key" => restore(&mut state.revoked_host_keys, key, value),
                 b"node" => restore(&mut state.nodes, key, value),
                 b"pool" => restore(&mut state.pools, key, value),
                 b"move" => restore(&mut state.replica_moves, key, value),
