@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs the released chart and image on a three-node Kubernetes cluster, and checks that a volume survives a rolling
-# update, the loss of Secrets, a reinstallation and the loss of state directories.
+# update, the loss of Secrets, a CA rotation, a reinstallation and the loss of state directories.
 #
 # Usage: kubernetes.sh DIRECTORY     as root, in new mount, network, PID and UTS namespaces
 #
@@ -201,6 +201,28 @@ lost_secrets_are_replaced() {
     verify check
 }
 
+ca_of() { grep -o '"ca_certificate":"[^"]*"' "$work/$1.json"; }
+
+# trusts_only_the_current_ca SECRET KEY     Refreshing a copy of such a credential file leaves its CA unchanged.
+trusts_only_the_current_ca() {
+    fetch_credential "$1" "$2" && cp "$work/$1.json" "$work/refreshed.json" &&
+        api node-1 credential refresh "$work/refreshed.json" &&
+        [ "$(tr -d ' \n' < "$work/$1.json")" = "$(tr -d ' \n' < "$work/refreshed.json")" ]
+}
+
+secrets_follow_a_ca_rotation() {
+    local before
+    fetch_credential ashlar-csi-controller csi
+    before=$(ca_of ashlar-csi-controller)
+    api node-1 cluster rotate-ca > /dev/null
+    wait_until "the admin Secret is refreshed" trusts_only_the_current_ca ashlar-admin admin
+    wait_until "the controller's Secret is refreshed" trusts_only_the_current_ca ashlar-csi-controller csi
+    [ "$(ca_of ashlar-csi-controller)" != "$before" ] || fail "the controller's Secret still has the retired CA"
+    wait_until "the controller plugin works" create_volume after-rotation
+    check_cluster
+    verify check
+}
+
 reinstall_keeps_the_data() {
     uninstall
     chart install --wait
@@ -244,8 +266,9 @@ cluster_without_any_state_is_recovered() {
 }
 
 for step in set_up silent_node_prevents_the_bootstrap install_forms_a_cluster upgrade_without_devices_is_refused \
-    rolling_update_waits_for_replicas lost_secrets_are_replaced reinstall_keeps_the_data \
-    node_without_state_rejoins_and_spares_a_used_device cluster_without_any_state_is_recovered; do
+    rolling_update_waits_for_replicas lost_secrets_are_replaced secrets_follow_a_ca_rotation \
+    reinstall_keeps_the_data node_without_state_rejoins_and_spares_a_used_device \
+    cluster_without_any_state_is_recovered; do
     log "$step"
     "$step"
 done

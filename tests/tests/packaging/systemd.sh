@@ -57,3 +57,19 @@ check "data survives the upgrade" inside $verify --phase check
 check "service stops" inside systemctl stop ashlard
 check "service is not marked failed" [ "$(inside systemctl is-failed ashlard)" = inactive ]
 inside journalctl --no-pager -u ashlard
+
+# The host's units. The image has no nvme-cli, so its unit and the connect script only record that they ran.
+mkdir -p /debian/etc/nvme
+echo 127.0.0.1 > /debian/etc/nvme/ashlar-portals
+cat > /debian/etc/systemd/system/nvmf-connect@.service << 'END'
+[Service]
+Type=oneshot
+Environment="CONNECT_ARGS=%i"
+ExecStart=/bin/sh -c 'echo ${CONNECT_ARGS} >> /connects'
+END
+check "host files are installed" inside /usr/share/ashlar/host/install
+printf '#!/bin/sh\nsleep 1\necho ashlar-connect >> /connects\n' > /debian/usr/local/sbin/ashlar-connect
+inside systemctl daemon-reload
+check "discovery event is handled" inside systemctl start nvmf-connect@event.service
+check "paths with keys are connected first" [ "$(head -n 1 /debian/connects)" = ashlar-connect ]
+check "other paths get the timeouts" grep -q '^event --keep-alive-tmo=1 ' /debian/connects
