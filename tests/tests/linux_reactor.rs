@@ -22,6 +22,7 @@ cd /mnt
 "#;
 
 #[test]
+#[ignore = "make test-long: a second kernel"]
 fn reactor_tests_pass_on_linux_6_1() -> Result<(), Box<dyn Error>> {
     let programs = built::test_binaries("ashlar-reactor")?;
     // target/PROFILE/deps/program and target/tmp.

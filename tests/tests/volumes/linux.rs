@@ -61,6 +61,7 @@ fn configuration_in_guest(devices: [&str; 2], state: &str) -> String {
 }
 
 #[test]
+#[ignore = "make test-long: runs the daemon under emulation, with no other test beside it"]
 fn linux_verifies_its_data_while_a_disk_is_pulled_out_and_file_systems_fill_up() -> Result<(), Box<dyn Error>>
 {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
