@@ -6,7 +6,8 @@ use std::time::Duration;
 use ashlar_control::command::PrimaryChangeCause;
 use ashlar_control::health::Object;
 use ashlar_control::state::{
-    self, ClusterChange, DeviceChange, EventKind, NodeChange, ReplicaChange, State, VolumeChange,
+    self, ClusterChange, DeviceChange, EventKind, HostKeyChange, NodeChange, ReplicaChange, State,
+    VolumeChange,
 };
 use ashlar_control_server::plane::ControlPlane;
 use ashlar_proto::reason::Reason;
@@ -167,6 +168,7 @@ fn to_proto(event: &state::Event) -> Event {
         | EventKind::Replica { volume, .. } => Some(volume.clone()),
         EventKind::Reconcile { volume, .. } | EventKind::Condition { volume, .. } => volume.clone(),
         EventKind::Device { .. }
+        | EventKind::Host { .. }
         | EventKind::Node { .. }
         | EventKind::Overcommit { .. }
         | EventKind::Cluster { .. } => None,
@@ -246,6 +248,17 @@ fn add_details(kind: &EventKind, proto: &mut Event) -> EventType {
                 DeviceChange::Draining => EventType::DeviceDraining,
                 DeviceChange::RemovalCanceled => EventType::DeviceRemovalCanceled,
                 DeviceChange::Removed => EventType::DeviceRemoved,
+            }
+        }
+        EventKind::Host { host, change } => {
+            proto.host_nqn.clone_from(host);
+            match change {
+                HostKeyChange::Created => EventType::HostCreated,
+                HostKeyChange::RotationStarted => EventType::HostKeyRotationStarted,
+                HostKeyChange::RotationFinished => EventType::HostKeyRotationFinished,
+                HostKeyChange::Replaced => EventType::HostKeysReplaced,
+                HostKeyChange::Revoked => EventType::HostKeysRevoked,
+                HostKeyChange::Deleted => EventType::HostDeleted,
             }
         }
         EventKind::Node { node, change } => {

@@ -7,13 +7,37 @@ use ashlar_nvme::redact_host_nqn;
 use super::{Rejection, host_registry, hosts};
 use crate::ids::VolumeId;
 use crate::state::{
-    ANY_HOST, Host, HostChange, KeySet, KeyType, KeyVersion, Keys, Registration, Secret, State,
+    ANY_HOST, EventKind, Host, HostChange, HostKeyChange, KeySet, KeyType, KeyVersion, Keys, Registration,
+    Secret, State,
 };
 
 /// Number of revoked keys that are remembered (about 400 kB). The oldest are forgotten first.
 const REVOKED_KEYS_MAX: usize = 4096;
 
 pub(super) fn change(state: &mut State, nqn: &str, change: &HostChange) -> Result<(), Rejection> {
+    let event = event_for(change, state.host(nqn).map(|host| &host.keys));
+    apply_change(state, nqn, change)?;
+    if let Some(change) = event {
+        state.record_event(EventKind::Host { host: redact_host_nqn(nqn), change });
+    }
+    Ok(())
+}
+
+/// Returns the event for an accepted change to `keys`. Retries have none, and attachments have the volume's event.
+fn event_for(change: &HostChange, keys: Option<&Keys>) -> Option<HostKeyChange> {
+    match (change, keys) {
+        (HostChange::Create(_), _) => Some(HostKeyChange::Created),
+        (HostChange::Rotate(_), Some(Keys::Active(_))) => Some(HostKeyChange::RotationStarted),
+        (HostChange::Rotate(_), _) => Some(HostKeyChange::Replaced),
+        (HostChange::FinishRotation, Some(Keys::Rotating { .. })) => Some(HostKeyChange::RotationFinished),
+        (HostChange::Attach { .. } | HostChange::FinishRotation, _)
+        | (HostChange::Revoke, Some(Keys::Revoked)) => None,
+        (HostChange::Revoke, _) => Some(HostKeyChange::Revoked),
+        (HostChange::Delete, _) => Some(HostKeyChange::Deleted),
+    }
+}
+
+fn apply_change(state: &mut State, nqn: &str, change: &HostChange) -> Result<(), Rejection> {
     // Rejections are stored and audited, and the NQN of a host without keys is enough to gain access.
     let name = format!("host {}", redact_host_nqn(nqn));
     let existing = state.host(nqn).cloned().ok_or_else(|| Rejection::NotFound(name.clone()));
@@ -247,6 +271,36 @@ mod tests {
             assert_eq!(state.changed_volumes(&before), [volume()].into());
             assert_eq!(accepted(&admission(&state, Some(&applied))).as_deref(), expected);
         }
+    }
+
+    #[test]
+    fn each_key_change_records_one_event() {
+        const UUID_NQN: &str = "nqn.2014-08.org.nvmexpress:uuid:01234567-89ab-cdef-0123-456789abcdef";
+        let mut state = State::new(id(1));
+        for step in [
+            HostChange::Create(keys("first")),
+            HostChange::Rotate(keys("second")),
+            HostChange::FinishRotation,
+            HostChange::FinishRotation,
+            HostChange::Revoke,
+            HostChange::Revoke,
+            HostChange::Rotate(keys("third")),
+            HostChange::Delete,
+        ] {
+            change(&mut state, UUID_NQN, &step).expect("change host");
+        }
+        assert!(change(&mut state, UUID_NQN, &HostChange::Delete).is_err());
+        let redacted = redact_host_nqn(UUID_NQN);
+        let texts = state.events.values().map(|event| event.kind.to_string().replace(&redacted, "H"));
+        let expected = [
+            "host H was created",
+            "key rotation of host H started",
+            "key rotation of host H finished",
+            "keys of host H were revoked",
+            "keys of host H were replaced",
+            "host H was deleted",
+        ];
+        assert_eq!(Vec::from_iter(texts), expected);
     }
 
     #[test]

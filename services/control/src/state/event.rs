@@ -118,6 +118,13 @@ pub enum EventKind {
         /// The type of change.
         change: DeviceChange,
     },
+    /// The keys of a host changed.
+    Host {
+        /// The host's NQN, redacted because every role can read events.
+        host: String,
+        /// The type of change.
+        change: HostKeyChange,
+    },
     /// A node changed.
     Node {
         /// The node name.
@@ -203,6 +210,24 @@ pub enum DeviceChange {
     RemovalCanceled,
     /// The device was removed.
     Removed,
+}
+
+/// Host event types.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum HostKeyChange {
+    /// The host was registered with keys.
+    Created,
+    /// The host has new keys, and the previous ones are still valid.
+    RotationStarted,
+    /// The previous keys are no longer valid.
+    RotationFinished,
+    /// Revoked or lost keys were replaced.
+    Replaced,
+    /// All keys were revoked.
+    Revoked,
+    /// The host and its keys were deleted.
+    Deleted,
 }
 
 /// Node event types.
@@ -345,6 +370,14 @@ impl fmt::Display for EventKind {
                 };
                 write!(f, "device {path} in pool {pool} on node {node} {text}")
             }
+            Self::Host { host, change } => match change {
+                HostKeyChange::Created => write!(f, "host {host} was created"),
+                HostKeyChange::RotationStarted => write!(f, "key rotation of host {host} started"),
+                HostKeyChange::RotationFinished => write!(f, "key rotation of host {host} finished"),
+                HostKeyChange::Replaced => write!(f, "keys of host {host} were replaced"),
+                HostKeyChange::Revoked => write!(f, "keys of host {host} were revoked"),
+                HostKeyChange::Deleted => write!(f, "host {host} was deleted"),
+            },
             Self::Node { node, change } => write!(f, "node {node} {}", change.description()),
         }
     }

@@ -28,8 +28,8 @@ use uuid::Uuid;
 pub use adoption::{Adoption, Fence, ReportStatus, Revision, VolumeRecord};
 pub use credential::{Credential, CredentialRole, Secret};
 pub use event::{
-    ClusterChange, DeviceChange, EVENTS_MAX, Event, EventKind, NodeChange, ReplicaChange, VolumeChange,
-    VolumeRef,
+    ClusterChange, DeviceChange, EVENTS_MAX, Event, EventKind, HostKeyChange, NodeChange, ReplicaChange,
+    VolumeChange, VolumeRef,
 };
 pub use failure::FailureKey;
 pub use host::{Admission, Host, HostChange, KeySet, KeyType, KeyVersion, Keys, Mechanism, Registration};
