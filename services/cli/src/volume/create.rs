@@ -89,6 +89,7 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
         return Err(Failure::usage(action, "no hosts are allowed")
             .hint("specify --host NQN (on Linux, see /etc/nvme/hostnqn) or --allow-any-host"));
     }
+    let required_security = security::required(&args.require)?;
     let request = CreateVolumeRequest {
         display_name: args.name.clone(),
         size_bytes: args.size,
@@ -96,7 +97,7 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
         failure_domain: args.failure_domain.clone().unwrap_or_default(),
         host_nqns: args.hosts.clone(),
         allow_any_host: args.allow_any_host,
-        required_security: security::required(&args.require),
+        required_security,
         class: args.class.clone().unwrap_or_default(),
         block_size: args.block_size,
         io_limits: Some(args.limits.limits()),
@@ -123,7 +124,7 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
     })?;
     let volume = created.unwrap_or_default();
     // An older node ignores the field.
-    if volume.required_security != security::required(&args.require) {
+    if volume.required_security != required_security {
         return Err(Failure::new(Exit::Precondition, action, "the node ignored --require")
             .hint("run `ashlar volume delete`, and upgrade the cluster"));
     }

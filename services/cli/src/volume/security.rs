@@ -3,6 +3,8 @@
 use ashlar_proto::v1::RequiredSecurity;
 use clap::ValueEnum;
 
+use crate::exit::{Failure, Outcome};
+
 /// A value of `--require`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Mechanism {
@@ -18,12 +20,17 @@ pub(super) enum Mechanism {
 pub(super) const FIELDS: &[&str] = &["required_security.authentication", "required_security.tls"];
 
 /// Converts the values of `--require`. As in the API's responses, no requirement is `None`.
-pub(super) fn required(mechanisms: &[Mechanism]) -> Option<RequiredSecurity> {
+pub(super) fn required(mechanisms: &[Mechanism]) -> Outcome<Option<RequiredSecurity>> {
     let required = RequiredSecurity {
         authentication: mechanisms.contains(&Mechanism::Authentication),
         tls: mechanisms.contains(&Mechanism::Tls),
     };
-    (required != RequiredSecurity::default()).then_some(required)
+    let required = (required != RequiredSecurity::default()).then_some(required);
+    if required.is_some() && mechanisms.contains(&Mechanism::None) {
+        return Err(Failure::usage("parsing --require", "`none` cannot be combined with a mechanism")
+            .hint("specify either `none`, or one or both of `authentication` and `tls`"));
+    }
+    Ok(required)
 }
 
 /// Names the required mechanisms, if there are any.
@@ -32,5 +39,19 @@ pub(super) fn describe(required: Option<RequiredSecurity>) -> Option<&'static st
         RequiredSecurity { authentication: true, tls: true } => Some("authentication and TLS"),
         RequiredSecurity { authentication: true, tls: false } => Some("authentication"),
         RequiredSecurity { authentication: false, tls } => tls.then_some("TLS"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn none_excludes_the_mechanisms() {
+        assert!(matches!(required(&[Mechanism::None]), Ok(None)));
+        for mechanism in [Mechanism::Authentication, Mechanism::Tls] {
+            assert!(matches!(required(&[mechanism]), Ok(Some(_))));
+            assert!(required(&[Mechanism::None, mechanism]).is_err());
+        }
     }
 }

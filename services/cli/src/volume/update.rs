@@ -149,7 +149,7 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
         class: class.clone().filter(|class| class != ANY_CLASS).unwrap_or_default(),
         resync_limit: resync_limit.unwrap_or_default(),
         io_limits: Some(limits.limits()),
-        required_security: security::required(require),
+        required_security: security::required(require)?,
         ..Volume::default()
     };
     let fields = [
