@@ -15,6 +15,9 @@ use crate::connect::{self, DataCores, ErrorContext, HostArgs};
 use crate::exit::Outcome;
 use crate::output::{self, Column, Format};
 
+/// Follows the connect commands. A discovery log does not show whether a subsystem requires authentication.
+const KEY_HINT: &str = "# These commands use no keys. For a host that has keys, run `ashlar volume connect VOLUME --host NQN`.\n";
+
 /// Options of `ashlar nvme discover`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DiscoverArgs {
@@ -189,10 +192,8 @@ impl DiscoveryReport {
             self.entries.iter().filter(|entry| entry.is_nvm() && !entry.command.is_empty()).collect();
         if !commands.is_empty() {
             text.push_str("\nTo connect from Linux, as root:\n");
-        }
-        for entry in commands {
-            text.push_str(&entry.command);
-            text.push('\n');
+            text.extend(commands.iter().map(|entry| format!("{}\n", entry.command)));
+            text.push_str(KEY_HINT);
         }
         text
     }
@@ -250,6 +251,7 @@ mod tests {
                     --hostnqn=nqn.2024-01.example:host --hostid=07070707-0707-0707-0707-070707070707";
         assert!(text.contains(&format!("{line} {}\n", ashlar_nvme::NVME_CONNECT_OPTIONS)), "{text}");
         assert_eq!(text.matches("nvme connect").count(), 1, "{text}");
+        assert!(text.ends_with(KEY_HINT), "{text}");
         assert!(text.contains("2 entries, generation 3"), "{text}");
         // The well-known discovery NQN is not wrapped.
         assert!(text.contains(" nqn.2014-08.org.nvmexpress.discovery"), "{text}");

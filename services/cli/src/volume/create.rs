@@ -167,7 +167,19 @@ pub(super) fn connect(args: &ConnectArgs, format: Format) -> Outcome {
     if volume.keyed_host_nqns.contains(host) || volume.required_security.is_some() {
         keys = args.node.call(&action, async |channel| fetch_keys(channel, host).await)?;
     }
+    check_keys(&action, &volume, &keys)?;
     output::print(&host_commands(&volume, host, &keys))
+}
+
+/// Fails if the volume would refuse a host with these keys. Any key is enough for TLS.
+fn check_keys(action: &str, volume: &Volume, keys: &HostKeys) -> Outcome {
+    if volume.required_security.is_some_and(|required| required.authentication) && keys.host_key.is_empty() {
+        let cause = "the volume requires authentication, but the host has no DH-HMAC-CHAP key";
+        return Err(Failure::new(Exit::Precondition, action, cause).hint(
+            "run `ashlar host rotate NQN --generate host,controller`, then `ashlar host rotate NQN --finish`",
+        ));
+    }
+    Ok(())
 }
 
 /// Returns one `nvme connect` command per path, each followed by `options`.
@@ -215,6 +227,7 @@ fn host_commands(volume: &Volume, host: &str, keys: &HostKeys) -> String {
 #[cfg(test)]
 mod tests {
     use ashlar_nvme::NVME_CONNECT_OPTIONS;
+    use ashlar_proto::v1::RequiredSecurity;
 
     use super::*;
 
@@ -232,6 +245,18 @@ mod tests {
         let command = host_commands(&volume, host, &keys);
         let expected = r" --hostnqn='nqn.2014-08.org.example:it'\''s' --dhchap-secret=DHHC-1:01:a:";
         assert!(command.trim_end().ends_with(expected), "{command}");
+    }
+
+    #[test]
+    fn tls_key_does_not_satisfy_required_authentication() {
+        let is_accepted = |authentication, host_key: &str| {
+            let required_security = Some(RequiredSecurity { authentication, tls: true });
+            let keys =
+                HostKeys { host_key: host_key.to_owned(), tls_key: "tls".to_owned(), ..HostKeys::default() };
+            check_keys("connecting", &Volume { required_security, ..Volume::default() }, &keys).is_ok()
+        };
+        assert!(!is_accepted(true, ""));
+        assert!(is_accepted(true, "secret") && is_accepted(false, ""));
     }
 
     #[test]
