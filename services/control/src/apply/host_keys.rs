@@ -43,11 +43,11 @@ fn apply_change(state: &mut State, nqn: &str, change: &HostChange) -> Result<(),
     let existing = state.host(nqn).cloned().ok_or_else(|| Rejection::NotFound(name.clone()));
     match change {
         HostChange::Create(_) if existing.is_ok() => Err(Rejection::AlreadyExists(name)),
-        HostChange::Create(keys) => create(state, nqn, keys, KeyVersion::default()),
+        HostChange::Create(keys) => create(state, nqn, keys, false),
         HostChange::Attach { volume, exclusive, read_only, keys } => {
             let mut next = state.clone();
             if existing.is_err() {
-                create(&mut next, nqn, keys, KeyVersion { is_ephemeral: true, ..KeyVersion::default() })?;
+                create(&mut next, nqn, keys, true)?;
             }
             let grant = if *read_only { hosts::grant_read_only } else { hosts::grant };
             grant(&mut next, *volume, nqn, *exclusive).map(|()| *state = next)
@@ -124,18 +124,19 @@ fn check_not_revoked(state: &State, keys: &KeySet) -> Result<(), Rejection> {
     )))
 }
 
-fn create(state: &mut State, nqn: &str, keys: &KeySet, version: KeyVersion) -> Result<(), Rejection> {
+fn create(state: &mut State, nqn: &str, keys: &KeySet, is_ephemeral: bool) -> Result<(), Rejection> {
     check(keys)?;
     check_not_revoked(state, keys)?;
-    let version =
-        KeyVersion { changed_ms: state.now_ms, uses_tls: keys.contains_key(&KeyType::Tls), ..version };
-    host_registry::insert(
-        state,
-        nqn,
-        Registration::Keyed(Host { version, keys: Keys::Active(keys.clone()) }),
-    )?;
+    let version = KeyVersion { changed_ms: state.now_ms, is_ephemeral, uses_tls: false };
+    host_registry::insert(state, nqn, Registration::Keyed(host_with(version, Keys::Active(keys.clone()))))?;
     update_volumes_of(state, nqn);
     Ok(())
+}
+
+/// Returns a host whose `uses_tls` matches its keys. Without valid keys, it keeps the value in `version`.
+fn host_with(version: KeyVersion, keys: Keys) -> Host {
+    let uses_tls = keys.current().map_or(version.uses_tls, |keys| keys.contains_key(&KeyType::Tls));
+    Host { version: KeyVersion { uses_tls, ..version }, keys }
 }
 
 fn rotated(name: &str, host: Host, new: &KeySet) -> Result<Keys, Rejection> {
@@ -167,10 +168,8 @@ fn rotated(name: &str, host: Host, new: &KeySet) -> Result<Keys, Rejection> {
 }
 
 fn replace_keys(state: &mut State, nqn: &str, old: KeyVersion, keys: Keys) {
-    let uses_tls = keys.current().map_or(old.uses_tls, |keys| keys.contains_key(&KeyType::Tls));
-    let version =
-        KeyVersion { changed_ms: state.now_ms.max(old.changed_ms.saturating_add(1)), uses_tls, ..old };
-    store(state, nqn, Host { version, keys });
+    let changed_ms = state.now_ms.max(old.changed_ms.saturating_add(1));
+    store(state, nqn, host_with(KeyVersion { changed_ms, ..old }, keys));
 }
 
 fn store(state: &mut State, nqn: &str, host: Host) {
