@@ -144,11 +144,8 @@ const ANONYMOUS_TIMEOUT: Duration = Duration::from_secs(10);
 
 static ANONYMOUS_REQUESTS: Semaphore = Semaphore::const_new(ANONYMOUS_REQUESTS_MAX);
 
-/// Who calls a member service.
-enum Caller {
-    Member,
-    Anonymous,
-}
+/// The method with which members learn of removals. It cannot wait for that itself, and changes nothing.
+const PROBE_METHOD: &str = "/ashlar.control.v1.MemberService/Probe";
 
 /// Parses the member header, `CLUSTER/MEMBER/DISK`.
 fn claimed_member(request: &Request) -> Option<(u64, DiskId)> {
@@ -157,36 +154,30 @@ fn claimed_member(request: &Request) -> Option<(u64, DiskId)> {
 }
 
 /// Checks the caller on every call, because it may have been removed since the handshake (CONTROL C28).
-fn authenticate_member(plane: &ControlPlane, request: &mut Request) -> Result<Caller, Status> {
+async fn authenticate_member(plane: &Arc<ControlPlane>, mut request: Request) -> Result<Request, Status> {
     let tls_info = request.extensions().get::<TlsConnectInfo<TcpConnectInfo>>();
     let Some(chain) = tls_info.and_then(TlsConnectInfo::peer_certs) else {
         // An unauthenticated caller must not claim to be forwarding a request as a member.
         request.headers_mut().remove(MEMBER_HEADER);
-        return match ANONYMOUS_METHODS.contains(&request.uri().path()) {
-            true => Ok(Caller::Anonymous),
-            false => Err(Reason::OtherCluster.status("this method requires a cluster member certificate")),
-        };
+        if !ANONYMOUS_METHODS.contains(&request.uri().path()) {
+            return Err(Reason::OtherCluster.status("this method requires a cluster member certificate"));
+        }
+        return receive_anonymous(request).await;
     };
     let peer = plane.authenticate_peer(&chain)?;
-    if let Some((member, disk)) = claimed_member(request) {
+    if let Some((member, disk)) = claimed_member(&request) {
         plane.check_peer(&peer, disk)?;
-        set_principal(request, || format!("member:{member}"));
+        set_principal(&request, || format!("member:{member}"));
+    }
+    if request.uri().path() != PROBE_METHOD {
+        plane.confirm_peer(&peer).await?;
     }
     request.extensions_mut().insert(peer);
-    Ok(Caller::Member)
+    Ok(request)
 }
 
-async fn authorize_member(
-    State(plane): State<Arc<ControlPlane>>,
-    mut request: Request,
-    next: Next,
-) -> Response {
-    let admitted = match authenticate_member(&plane, &mut request) {
-        Ok(Caller::Member) => Ok(request),
-        Ok(Caller::Anonymous) => receive_anonymous(request).await,
-        Err(status) => Err(status),
-    };
-    match admitted {
+async fn authorize_member(State(plane): State<Arc<ControlPlane>>, request: Request, next: Next) -> Response {
+    match authenticate_member(&plane, request).await {
         Ok(request) => next.run(request).await,
         Err(status) => status.into_http::<Body>(),
     }

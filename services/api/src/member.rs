@@ -34,7 +34,7 @@ impl MemberService for Api {
                 return Err(Reason::InvalidField.status("Raft message has a missing or malformed field"));
             };
             let raft = self.plane.member()?;
-            self.plane.check_peer(peer, envelope.disk)?;
+            self.plane.check_raft_sender(peer, envelope.disk).await?;
             if !std::mem::replace(&mut is_checked, true) {
                 let (from, cluster, incarnation) = (envelope.from, envelope.cluster, envelope.incarnation);
                 let is_removed = raft.read_local(move |member| {

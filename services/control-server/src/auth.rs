@@ -52,8 +52,12 @@ pub async fn accept_tls(
                 Ok(Err(error)) => return tracing::debug!(%error, "TLS handshake failed"),
                 Err(_) => return,
             };
+            let is_data_link =
+                matches!(stream.get_ref().1.alpn_protocol(), Some(ALPN_LINK | ALPN_LINK_LEGACY));
+            if is_data_link {
+                Arc::clone(&plane).probe_removals_if_due().await;
+            }
             let (connection, session) = stream.get_ref();
-            let is_data_link = matches!(session.alpn_protocol(), Some(ALPN_LINK | ALPN_LINK_LEGACY));
             let is_member = is_data_link || session.alpn_protocol() == Some(ALPN_MEMBER);
             let closing = if is_data_link { Closing::Immediate } else { Closing::AfterResponses };
             let admitted =

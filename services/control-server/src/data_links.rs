@@ -181,6 +181,7 @@ pub async fn connect(
         stream.set_nodelay(true)?;
         let (connector, secrets) = SecretLog::connector(&config);
         let mut stream = connector.connect(name, stream).await?;
+        plane.pki.wait_for_probes().await;
         let (socket, session) = stream.get_ref();
         let guard = plane.pki.admit(session.peer_certificates(), socket, Closing::Immediate)?;
         stream.write_all(&preamble(connection_key)).await?;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use tonic::codegen::{Service, http::Uri};
 use tonic::transport::{Channel, Endpoint, Error};
 
 use crate::listener::Connection;
-use crate::pki::{self, Closing, PeerGuard, Pki};
+use crate::pki::{self, Closing, Peer, PeerGuard, Pki};
 
 /// Timeout for connecting and for HTTP/2 keepalive pings.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -30,6 +30,8 @@ type Stream = TokioIo<TlsStream<Connection<Option<PeerGuard>>>>;
 pub(crate) enum Dialer {
     /// Presents this node's current certificate.
     Member(Arc<Pki>),
+    /// Like `Member`, but connects only once, records the peer, and accepts one whose membership is disputed.
+    Probe(Arc<Pki>, Arc<OnceLock<Peer>>),
     /// Presents no certificate.
     Anonymous(Arc<ClientConfig>),
 }
@@ -87,7 +89,7 @@ impl Dialer {
 
     async fn dial(self, address: String) -> io::Result<Stream> {
         let config = match &self {
-            Self::Member(pki) => {
+            Self::Member(pki) | Self::Probe(pki, _) => {
                 pki.client().ok_or_else(|| io::Error::other("this node has no certificate yet"))?
             }
             Self::Anonymous(config) => Arc::clone(config),
@@ -98,10 +100,18 @@ impl Dialer {
         let handshake = TlsConnector::from(config).connect(name, Connection { stream, slot: None }).await;
         let mut stream =
             handshake.map_err(|error| io::Error::other(format!("TLS handshake failed: {error}")))?;
-        if let Self::Member(pki) = self {
-            let (connection, session) = stream.get_mut();
-            connection.slot =
-                Some(pki.admit(session.peer_certificates(), &connection.stream, Closing::Immediate)?);
+        match self {
+            Self::Member(pki) => {
+                pki.wait_for_probes().await;
+                let (connection, session) = stream.get_mut();
+                connection.slot =
+                    Some(pki.admit(session.peer_certificates(), &connection.stream, Closing::Immediate)?);
+            }
+            Self::Probe(pki, sender) => {
+                let peer = pki.identify(stream.get_ref().1.peer_certificates());
+                peer.and_then(|peer| sender.set(peer).ok()).ok_or(io::ErrorKind::PermissionDenied)?;
+            }
+            Self::Anonymous(_) => {}
         }
         Ok(TokioIo::new(stream))
     }

@@ -45,7 +45,7 @@ pub(crate) async fn run(plane: Weak<ControlPlane>, raft: Weak<RaftHandle>) {
 }
 
 /// Returns every address of each seed, since one name may stand for all nodes, including this one.
-async fn resolve(seeds: &[String]) -> Vec<String> {
+pub(crate) async fn resolve(seeds: &[String]) -> Vec<String> {
     let mut addresses = Vec::new();
     for seed in seeds {
         match timeout(CALL_TIMEOUT, tokio::net::lookup_host(seed))

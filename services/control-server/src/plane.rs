@@ -63,6 +63,10 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for Raft requests: 6 s, which is shorter than the CLI's timeout.
 const REQUEST_TIMEOUT_TICKS: u32 = 60;
 
+/// The remedy for a node whose member was removed.
+const REMOVED_REMEDY: &str = "to add this node again, run `ashlar cluster token` on a member and `ashlar cluster \
+    join TOKEN --leave-current` here";
+
 /// Failure to create, join, start or recover a control plane.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -300,8 +304,7 @@ impl ControlPlane {
                  not help, {rejoin}"
             ),
         };
-        tracing::error!(reason, remedy, "control plane member failed");
-        Lifecycle::Failed(format!("{reason}; {remedy}").into())
+        failure(reason, &remedy)
     }
 
     /// Returns the Raft handle if the member is running.
@@ -469,8 +472,11 @@ impl ControlPlane {
         let (plane, tasks) = (Arc::downgrade(self), tokio::runtime::Handle::current());
         let on_exit = move |exit: ExitReason| {
             if let Some(plane) = plane.upgrade() {
-                let is_permanent =
-                    matches!(exit, ExitReason::Removed | ExitReason::Failed(FatalError::DataLoss(_)));
+                if matches!(exit, ExitReason::Removed) {
+                    *plane.lifecycle() = failure(&exit.to_string(), REMOVED_REMEDY);
+                    return;
+                }
+                let is_permanent = matches!(exit, ExitReason::Failed(FatalError::DataLoss(_)));
                 plane.fail(&exit.to_string(), is_permanent);
                 if matches!(exit, ExitReason::Failed(FatalError::Storage(_))) {
                     plane.schedule_restart(&tasks);
@@ -493,6 +499,7 @@ impl ControlPlane {
         )?);
         let running = Arc::downgrade(&raft);
         *lifecycle = Lifecycle::Running(raft, identity);
+        tokio::spawn(Arc::clone(self).probe_removals_if_due());
         tokio::spawn(address::run(Arc::downgrade(self), running.clone(), identity));
         tokio::spawn(peer_discovery::run(Arc::downgrade(self), running.clone()));
         pki::maintenance::spawn(&Arc::downgrade(self), &running, identity);
@@ -500,6 +507,12 @@ impl ControlPlane {
         tracing::info!(%cluster, member = %id, "control plane member started");
         Ok(())
     }
+}
+
+/// Logs why the member has stopped, and returns the resulting lifecycle state.
+fn failure(reason: &str, remedy: &str) -> Lifecycle {
+    tracing::error!(reason, remedy, "control plane member failed");
+    Lifecycle::Failed(format!("{reason}; {remedy}").into())
 }
 
 /// Returns a seed for generating IDs.

@@ -39,7 +39,15 @@ impl ControlPlane {
     pub fn probe_response(&self) -> ProbeResponse {
         let disk = self.identity().map(|identity| identity.disk.0.as_bytes().to_vec());
         let process = self.process.as_bytes().to_vec();
-        ProbeResponse { disk: disk.unwrap_or_default(), process, ..probe_response() }
+        let trust = self.pki.trust_report();
+        ProbeResponse {
+            disk: disk.unwrap_or_default(),
+            process,
+            member_keys: trust.member_keys.into_iter().collect(),
+            removed_keys: trust.removed_keys.into_iter().collect(),
+            oldest_ca_generation: trust.oldest_ca.0,
+            ..probe_response()
+        }
     }
 
     /// Probes all members, including this one, and returns those that respond.

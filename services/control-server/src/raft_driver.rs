@@ -239,6 +239,11 @@ impl RaftHandle {
         self.revision.clone()
     }
 
+    /// Returns whether a leader is known, without waiting for the driver.
+    pub(crate) fn has_leader(&self) -> bool {
+        self.raft_status.borrow().leader.is_some()
+    }
+
     /// Waits for a leader. Returns `None` if the deadline passes.
     pub async fn leader(&self, deadline: tokio::time::Instant) -> Result<Option<MemberId>, RaftError> {
         let mut raft_status = self.raft_status.clone();

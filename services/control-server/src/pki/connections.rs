@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::trust::{Peer, Trust};
+use super::trust::{Peer, PeerError};
 
 /// How long a connection on which a peer makes calls outlives the trust in it. Every further call and Raft message is
 /// refused meanwhile, but a node that removes itself still receives the response.
@@ -51,13 +51,13 @@ impl Connections {
         Ok(PeerGuard(tracked))
     }
 
-    /// Closes the connections that `trust` refuses. Must be called within a tokio runtime.
-    pub(super) fn close_untrusted(&self, trust: &Trust) {
+    /// Closes the connections that `check` refuses. Must be called within a tokio runtime.
+    pub(super) fn close_untrusted(&self, check: impl Fn(&Peer) -> Result<(), PeerError>) {
         // Shutting down fails only if the connection has already ended.
         let close = |tracked: &Tracked| drop(tracked.socket.shutdown(Shutdown::Both));
         self.0.lock().retain(|weak| {
             let Some(tracked) = weak.upgrade() else { return false };
-            let Err(reason) = trust.check(&tracked.peer) else { return true };
+            let Err(reason) = check(&tracked.peer) else { return true };
             let address = tracked.socket.peer_addr().ok().map(tracing::field::display);
             tracing::info!(address, %reason, "closing connection with a node that is no longer trusted");
             match tracked.closing {

@@ -39,7 +39,12 @@ impl From<PkiError> for Status {
 
 impl From<PeerError> for Status {
     fn from(error: PeerError) -> Self {
-        let reason = if error == PeerError::Removed { Reason::MemberRemoved } else { Reason::OtherCluster };
+        let reason = match error {
+            PeerError::Removed => Reason::MemberRemoved,
+            // The report may be false, and `MemberRemoved` would stop the caller's member.
+            PeerError::Disputed => Reason::NotReady,
+            PeerError::Untrusted | PeerError::WrongMember => Reason::OtherCluster,
+        };
         reason.status(error.to_string())
     }
 }

@@ -9,6 +9,7 @@
 //! | `keyring` | the file with the private keys |
 //! | `tls` | TLS configurations |
 //! | `connections` | closing the connections of removed members |
+//! | `removals` | learning of removals that this member has missed |
 //! | `issuance` | requests for certificates and CA keys, and their handlers |
 //! | `maintenance` | the tasks that follow the state and carry out rotations |
 
@@ -17,6 +18,7 @@ mod connections;
 mod issuance;
 mod keyring;
 pub(crate) mod maintenance;
+mod removals;
 mod tls;
 mod trust;
 
@@ -37,6 +39,7 @@ use self::connections::Connections;
 pub use self::connections::PeerGuard;
 pub(crate) use self::issuance::state_and_voters;
 pub(crate) use self::keyring::{Keyring, join_key};
+use self::removals::Removals;
 use self::tls::TlsConfigs;
 pub(crate) use self::tls::{ALPN_LINK, ALPN_LINK_LEGACY, ALPN_MEMBER, anonymous_config, join_config};
 pub use self::trust::{Peer, PeerError};
@@ -99,13 +102,14 @@ pub(crate) struct Pki {
     writing: Mutex<()>,
     active: RwLock<Option<Arc<Active>>>,
     connections: Connections,
+    removals: Removals,
 }
 
 impl Pki {
     /// Creates the PKI of a control directory, without reading it.
     pub(crate) fn new(directory: &Path) -> Self {
-        let (writing, active, connections) = Default::default();
-        Self { directory: directory.to_owned(), writing, active, connections }
+        let (writing, active, connections, removals) = Default::default();
+        Self { directory: directory.to_owned(), writing, active, connections, removals }
     }
 
     /// Creates a PKI that only makes connections with `keyring`.
@@ -160,7 +164,7 @@ impl Pki {
                     ..before.keyring.clone()
                 };
                 *pki.active.write() = Some(Active::new(interim)?);
-                pki.connections.close_untrusted(trust);
+                pki.connections.close_untrusted(|peer| trust.check(peer).map(drop));
             }
             after.keyring.save(&pki.directory)?;
             *pki.active.write() = Some(after);
@@ -188,6 +192,11 @@ impl Pki {
         self.config(|configs| &configs.link)
     }
 
+    /// Identifies the peer that has presented `chain`, without checking it.
+    pub(crate) fn identify(&self, chain: Option<&[CertificateDer<'_>]>) -> Option<Peer> {
+        self.active()?.keyring.trust.identify(chain?)
+    }
+
     /// Accepts a connection whose peer has presented `chain`, and closes it when that peer is no longer trusted.
     ///
     /// # Errors
@@ -199,13 +208,10 @@ impl Pki {
         closing: Closing,
     ) -> io::Result<PeerGuard> {
         let refusal = |error: PeerError| io::Error::new(io::ErrorKind::PermissionDenied, error);
-        let peer = self.active().zip(chain).and_then(|(active, chain)| active.keyring.trust.identify(chain));
-        let peer = peer.ok_or_else(|| refusal(PeerError::Untrusted))?;
+        let peer = self.identify(chain).ok_or_else(|| refusal(PeerError::Untrusted))?;
         // Track before checking, so that a concurrent removal is seen either here or by `close_untrusted`.
         let guard = self.connections.track(peer.clone(), socket, closing)?;
-        let checked =
-            self.active().ok_or(PeerError::Untrusted).and_then(|active| active.keyring.trust.check(&peer));
-        checked.map(|_| guard).map_err(refusal)
+        self.check(&peer).map(|()| guard).map_err(refusal)
     }
 }
 

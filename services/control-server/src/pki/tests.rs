@@ -16,6 +16,7 @@ use uuid::Uuid;
 
 use super::authority::{CaKey, EARLIER_CAS_MAX, shared_name};
 use super::keyring::SHARED_CA_FILE;
+use super::removals::TrustReport;
 use super::trust::Trust;
 use super::*;
 
@@ -157,6 +158,67 @@ async fn removal_closes_connections_even_if_the_keyring_cannot_be_saved() {
         .await
         .expect("an older state changes nothing");
     assert_eq!(connect(&removed).await.expect_err("refuse").kind(), io::ErrorKind::PermissionDenied);
+}
+
+/// Returns the key of `sender`, and the report that it sends once it has applied `state`.
+fn report(sender: &Keyring, state: &State) -> (String, TrustReport) {
+    (PublicKey::of(&sender.node_key).expect("parse key").fingerprint(), Trust::from_state(state).report())
+}
+
+fn without_members(state: &State, ids: &[u64]) -> State {
+    let mut state = state.clone();
+    for id in ids {
+        state.members.remove(&MemberId(*id));
+    }
+    state
+}
+
+fn check(local: &Pki, peer: &Keyring) -> Result<(), PeerError> {
+    local.check(&local.identify(Some(&chain(peer))).expect("identify peer"))
+}
+
+#[test]
+fn stale_member_refuses_a_reported_removal_and_the_retired_ca() {
+    let cas = generate_cas(2);
+    let [mut stale, honest, removed, forged] = [1, 2, 3, 9].map(|number| node(number, &cas[0], &[]));
+    let joined = node(4, &cas[1], &cas);
+    let before = state(&cas[0], &[&stale, &honest, &removed]);
+    stale.follow(&before);
+    let local = pki(&stale);
+    let verdicts = || [&honest, &joined, &removed, &forged].map(|peer| check(&local, peer));
+    local.add_reports([report(&honest, &before), report(&forged, &without_members(&before, &[2]))].into());
+    assert_eq!(
+        verdicts(),
+        [Ok(()); 4],
+        "reports with nothing new, or from unregistered keys, have no effect"
+    );
+
+    let after = without_members(&state(&cas[1], &[&stale, &honest, &removed, &joined]), &[3]);
+    let lie = state(&cas[1], &[&stale, &honest, &removed, &forged]);
+    local.add_reports([report(&honest, &after), report(&removed, &lie)].into());
+    let disputed = Err(PeerError::Disputed);
+    assert_eq!(verdicts(), [Ok(()), Ok(()), disputed, disputed], "honest, joined, removed, forged");
+
+    // A member that went down between the removal and the retirement of the CA.
+    stale.follow(&without_members(&before, &[3]));
+    let local = pki(&stale);
+    local.add_reports([report(&honest, &after)].into());
+    assert_eq!([&joined, &forged].map(|peer| check(&local, peer)), [Ok(()), disputed], "joined, forged");
+}
+
+#[test]
+fn false_report_admits_no_removed_node_and_is_outvoted() {
+    let cas = generate_cas(1);
+    let [mut stale, first, second, removed] = [1, 2, 3, 4].map(|number| node(number, &cas[0], &[]));
+    let before = state(&cas[0], &[&stale, &first, &second, &removed]);
+    stale.follow(&before);
+    let (local, after) = (pki(&stale), without_members(&before, &[4]));
+    let verdicts = || [&first, &second, &removed].map(|peer| check(&local, peer));
+    let disputed = Err(PeerError::Disputed);
+    local.add_reports([report(&first, &after), report(&removed, &without_members(&before, &[2, 3]))].into());
+    assert_eq!(verdicts(), [disputed; 3], "one report against another");
+    local.add_reports([report(&second, &after)].into());
+    assert_eq!(verdicts(), [Ok(()), Ok(()), disputed], "two reports against one");
 }
 
 #[tokio::test]

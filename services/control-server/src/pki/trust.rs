@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use ashlar_control::State;
 use ashlar_control::ids::DiskId;
+use ashlar_control::state::CaGeneration;
 use serde::{Deserialize, Serialize};
 use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::client::verify_server_cert_signed_by_trust_anchor;
@@ -18,6 +19,7 @@ use tokio_rustls::rustls::server::ParsedCertificate;
 
 use super::authority::NOT_BEFORE;
 use super::fingerprint;
+use super::removals::TrustReport;
 use super::tls::provider;
 
 /// The reason that a peer is refused.
@@ -35,6 +37,12 @@ pub enum PeerError {
     /// The peer names a member that has another key.
     #[error("the certificate does not belong to the member that the caller names")]
     WrongMember,
+    /// Another member reports a change that revokes the peer, and this member has not applied it.
+    #[error(
+        "another member reports that the node is no longer a member; it is refused until the refusing member has \
+         caught up with the leader"
+    )]
+    Disputed,
 }
 
 /// What a TLS handshake has proved about the other side.
@@ -44,6 +52,12 @@ pub struct Peer {
     key: String,
     /// Fingerprint of the newest CA that was trusted at the time and verified its certificate.
     issuer: Option<String>,
+}
+
+impl Peer {
+    pub(super) fn key(&self) -> &str {
+        &self.key
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,6 +73,9 @@ pub(super) struct Trust {
     authorities: Vec<String>,
     /// The registered keys by fingerprint.
     keys: BTreeMap<String, KeyOwner>,
+    /// The generation of the first of `authorities`, if known.
+    #[serde(default)]
+    oldest_ca: CaGeneration,
 }
 
 /// Returns whether `ca` has signed the first certificate of `chain`, directly or through a cross-certificate.
@@ -81,13 +98,38 @@ impl Trust {
             (key.fingerprint.clone(), KeyOwner { disk: *disk, is_removed })
         });
         let authorities = state.certificate_authorities.values().map(|ca| ca.certificate.clone());
-        Self { authorities: authorities.collect(), keys: keys.collect() }
+        let oldest_ca = state.certificate_authorities.keys().next().copied().unwrap_or_default();
+        Self { authorities: authorities.collect(), keys: keys.collect(), oldest_ca }
     }
 
     /// Trusts the CAs in a PEM bundle, and knows no keys.
     pub(super) fn from_bundle(bundle: &str) -> Self {
         let certificates = bundle.split_inclusive("-----END CERTIFICATE-----\n").map(str::to_owned);
-        Self { authorities: certificates.collect(), keys: BTreeMap::new() }
+        Self { authorities: certificates.collect(), ..Self::default() }
+    }
+
+    /// Returns the disk ID of the current member that has registered this key.
+    pub(super) fn member_disk(&self, key: &str) -> Option<DiskId> {
+        self.keys.get(key).filter(|owner| !owner.is_removed).map(|owner| owner.disk)
+    }
+
+    /// Returns the number of current members that have registered a key.
+    pub(super) fn member_count(&self) -> usize {
+        self.keys.values().filter(|owner| !owner.is_removed).count()
+    }
+
+    pub(super) fn report(&self) -> TrustReport {
+        let keys = |is_removed: bool| {
+            let matching = self.keys.iter().filter(|(_, owner)| owner.is_removed == is_removed);
+            matching.map(|(key, _)| key.clone()).collect()
+        };
+        TrustReport { member_keys: keys(false), removed_keys: keys(true), oldest_ca: self.oldest_ca }
+    }
+
+    /// Returns whether `report` shows a removal or a retired CA that this node has not applied.
+    pub(super) fn is_behind(&self, report: &TrustReport) -> bool {
+        let is_applied = |key: &String| self.keys.get(key).is_some_and(|owner| owner.is_removed);
+        report.oldest_ca > self.oldest_ca || !report.removed_keys.iter().all(is_applied)
     }
 
     /// Identifies the owner of a certificate chain. Returns `None` if the chain is malformed.
