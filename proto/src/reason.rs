@@ -60,7 +60,7 @@ reasons! {
     ForeignReplicas = "FOREIGN_REPLICAS", FailedPrecondition;
     /// The node has records of several clusters, and the request names none.
     AmbiguousCluster = "AMBIGUOUS_CLUSTER", FailedPrecondition;
-    /// The join token is unknown, expired or already used by another node.
+    /// The join token is unknown, expired, already used by another node, or was revoked by the removal of a member.
     BadToken = "BAD_TOKEN", PermissionDenied;
     /// The member is the only voter.
     LastMember = "LAST_MEMBER", FailedPrecondition;
