@@ -218,16 +218,30 @@ fn refresh(args: &RefreshArgs) -> Outcome {
         })?;
     let get_cluster =
         async |channel| ClusterServiceClient::new(channel).get_cluster(GetClusterRequest {}).await;
-    let cluster = args.node.call(&action, get_cluster)?.into_inner().cluster.unwrap_or_default();
+    let response = args.node.call(&action, get_cluster).map_err(|failure| match failure.exit() {
+        Exit::Unavailable => failure.hint(
+            "check that ashlard is running; if the CA or the addresses in the file are out of date, run \
+             `ashlar credential refresh FILE` on a node, through its socket",
+        ),
+        _ => failure,
+    })?;
+    let cluster = response.into_inner().cluster.unwrap_or_default();
     let mut new = NamedTempFile::new_in(path.parent().unwrap_or(Path::new("."))).map_err(file_error)?;
     let written = serde_json::to_writer_pretty(&mut new, &refreshed(file, &cluster));
     written.map_err(Into::into).and_then(|()| new.as_file().sync_all()).map_err(file_error)?;
     // Keep the file if the cluster does not know the credential, which may belong to another one.
-    args.node.with_path(new.path().to_owned()).call(&action, async |channel| {
-        match get_cluster(channel).await {
-            Err(status) if Reason::from_status(&status) != Some(Reason::NotAllowed) => Err(status),
-            _ => Ok(()),
-        }
+    let verified =
+        args.node.with_path(new.path().to_owned()).call(&action, async |channel| {
+            match get_cluster(channel).await {
+                Err(status) if Reason::from_status(&status) != Some(Reason::NotAllowed) => Err(status),
+                _ => Ok(()),
+            }
+        });
+    verified.map_err(|failure| {
+        failure.hint(
+            "the file is unchanged; check that it belongs to this cluster, and that this machine can reach \
+             the member addresses in `ashlar cluster status`",
+        )
     })?;
     new.persist(&path).map_err(|failure| file_error(failure.error))?;
     output::print_success(&format!("credential file {} refreshed", path.display()))
