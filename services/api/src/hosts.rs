@@ -21,7 +21,7 @@ use uuid::Uuid;
 
 use crate::context::Api;
 use crate::convert::timestamp;
-use crate::volume_requests::QUORUM_TIMEOUT;
+use crate::volume_requests::read_or_stale;
 
 /// Maximum number of hosts per page: about 250 kB.
 const PAGE_MAX: usize = 1000;
@@ -183,10 +183,8 @@ impl HostService for Api {
     ) -> Result<Response<GetHostKeysResponse>, Status> {
         let nqn = &request.get_ref().host_nqn;
         // Hosts must be able to connect without a quorum, because I/O does not need one.
-        let state = match tokio::time::timeout(QUORUM_TIMEOUT, self.plane.read(State::clone)).await {
-            Ok(Ok(state)) => state,
-            Ok(Err(_)) | Err(_) => self.plane.read_local(State::clone).await?,
-        };
+        let state =
+            read_or_stale(self.plane.read(State::clone), |_| self.plane.read_local(State::clone)).await?;
         let is_csi_node = request.extensions().get() == Some(&CredentialRole::CsiNode);
         let host = state.host(nqn).filter(|host| host.version.is_ephemeral || !is_csi_node);
         let keys = host.ok_or_else(|| host_not_found(nqn))?.keys.current().ok_or_else(|| {

@@ -23,7 +23,7 @@ use ashlar_replication::layout::{SEGMENT_BYTES, SHARDS_PER_SEGMENT};
 const BANDWIDTH_LIMIT_MIN: u64 = 256 << 10;
 
 /// How long a read with `allow_stale` waits for a quorum before using local state.
-pub(crate) const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Limits on a volume's labels, which every node stores.
 const LABELS_MAX: usize = 16;
@@ -31,6 +31,18 @@ const LABEL_KEY_BYTES_MAX: usize = 63;
 
 /// Replica count used when the request specifies none.
 const DEFAULT_REPLICA_COUNT: u32 = 2;
+
+/// Returns the result of `read`. If that finds no quorum in time, calls `stale` with the error instead.
+pub(crate) async fn read_or_stale<T, F: Future<Output = Result<T, Status>>>(
+    read: impl Future<Output = Result<T, Status>>,
+    stale: impl FnOnce(Status) -> F,
+) -> Result<T, Status> {
+    let timed_out = |_| Err(Reason::NoLeader.status("timed out waiting for control plane quorum"));
+    match tokio::time::timeout(QUORUM_TIMEOUT, read).await.unwrap_or_else(timed_out) {
+        Err(error) if Reason::from_status(&error) == Some(Reason::NoLeader) => stale(error).await,
+        result => result,
+    }
+}
 
 impl Api {
     /// Lists volumes from local, possibly stale state. Fails outside a cluster, where they are unknown.
@@ -91,15 +103,12 @@ impl Api {
         if !allow_stale {
             return request.await;
         }
-        let timed_out = |_| Err(Reason::NoLeader.status("timed out waiting for control plane quorum"));
-        let response = tokio::time::timeout(QUORUM_TIMEOUT, request).await.unwrap_or_else(timed_out);
-        let Err(error) = response else { return response };
-        if Reason::from_status(&error) != Some(Reason::NoLeader) {
-            return Err(error);
-        }
-        let key = name_or_id.to_owned();
-        let cached = self.plane.read_local(move |state| find(state, state.find_volume(&key)?)).await?;
-        Ok(self.with_live_status(cached.ok_or(error)?).await)
+        let stale = |error: Status| async move {
+            let key = name_or_id.to_owned();
+            let cached = self.plane.read_local(move |state| find(state, state.find_volume(&key)?)).await?;
+            Ok(self.with_live_status(cached.ok_or(error)?).await)
+        };
+        read_or_stale(request, stale).await
     }
 
     pub(crate) async fn update(
