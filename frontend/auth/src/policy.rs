@@ -123,6 +123,16 @@ impl SecurityPolicy {
         !self.dhchap_keys(host).is_empty() && self.tls_keys(host).is_empty()
     }
 
+    /// Returns whether a connection of `host` depends on a key that a rotation is replacing.
+    pub fn uses_previous_key(&self, host: &Nqn, credentials: &Credentials) -> bool {
+        let dhchap = credentials.dhchap.as_ref().zip(self.dhchap_keys(host).first());
+        let is_tls_previous = match &credentials.tls {
+            Some(TlsCredential::Configured(key)) => self.tls_keys(host).first() != Some(key),
+            Some(TlsCredential::Generated { .. }) | None => false,
+        };
+        is_tls_previous || dhchap.is_some_and(|(used, current)| *used != current.host)
+    }
+
     /// Checks whether a connection of `host` may run commands.
     ///
     /// # Errors
@@ -150,6 +160,24 @@ impl SecurityPolicy {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn previous_key_of_either_mechanism_is_reported() {
+        let host = Nqn::parse("nqn.2014-08.org.example:host").expect("parse NQN");
+        let secrets = [(); 2].map(|()| DhchapKey::generate().expect("generate key"));
+        let tls = [(); 2].map(|()| TlsKey::generate().expect("generate key"));
+        let dhchap = secrets.clone().map(|host| DhchapKeys { host, controller: None });
+        let mut policy = SecurityPolicy::default();
+        policy.hosts.insert(host.clone(), Arc::new(HostKeys { dhchap: dhchap.into(), tls: tls.to_vec() }));
+        for (secret, psk, expected) in [(0, 0, false), (1, 0, true), (0, 1, true)] {
+            let credentials = Credentials {
+                dhchap: Some(secrets[secret].clone()),
+                tls: Some(TlsCredential::Configured(tls[psk].clone())),
+            };
+            assert_eq!(policy.uses_previous_key(&host, &credentials), expected, "{secret}, {psk}");
+        }
+        assert!(!policy.uses_previous_key(&host, &Credentials::default()));
+    }
 
     #[test]
     fn policy_admits_only_connections_that_meet_every_requirement() {

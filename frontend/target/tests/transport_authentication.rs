@@ -251,6 +251,9 @@ fn key_rotation_keeps_only_the_queues_that_reauthenticated() {
     let half = DhchapKeys { host: new.host.clone(), ..old.clone() };
     assert_eq!(authenticate(&mut admin, &half), Err(HostFailure::Rejected(Explanation::Failed)));
     assert_eq!((authenticate(&mut admin, &new), authenticate(&mut io, &new)), (Ok(()), Ok(())));
+    let connections = fixture.block_on(|target| async move { target.connections().await.expect("list") });
+    let stale = connections.iter().filter(|connection| connection.uses_previous_key);
+    assert_eq!((stale.count(), connections.len()), (1, 2));
 
     set_policy(&fixture, nqn(), policy(&[&new]));
     stale_admin.expect_closed();

@@ -30,6 +30,7 @@ impl Api {
             subsystem_nqn: connection.subsystem.to_string(),
             authenticated: connection.is_authenticated,
             encrypted: connection.is_encrypted,
+            uses_previous_key: connection.uses_previous_key,
             ..Connection::default()
         };
         Ok(all.into_iter().map(convert).collect())

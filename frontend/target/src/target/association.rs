@@ -39,6 +39,8 @@ pub struct Connection {
     pub is_authenticated: bool,
     /// Whether all queues use TLS.
     pub is_encrypted: bool,
+    /// Whether the admin queue uses a key that a rotation is replacing.
+    pub uses_previous_key: bool,
 }
 
 /// A controller and its queues, kept on the owner core.
@@ -182,12 +184,16 @@ impl<F: OpenBackend> CoreState<F> {
     pub(crate) fn connections(&self) -> Vec<Connection> {
         let associations = self.associations.borrow();
         let queues = associations.values().map(|association| &association.admin);
+        let inventory = self.inventory.borrow();
         let describe = |admin: &Rc<Queue<F>>| Connection {
             subsystem: admin.controller.subsystem.clone(),
             host: admin.controller.host_nqn.clone(),
             peer: admin.peer,
             is_authenticated: admin.credentials.borrow().dhchap.is_some(),
             is_encrypted: admin.stream.as_plaintext().is_none(),
+            uses_previous_key: inventory.security(&admin.controller.subsystem).is_some_and(|policy| {
+                policy.uses_previous_key(&admin.controller.host_nqn, &admin.credentials.borrow())
+            }),
         };
         queues.filter(|admin| !admin.is_closed()).map(describe).collect()
     }

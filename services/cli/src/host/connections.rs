@@ -24,6 +24,7 @@ fn render(response: &ListConnectionsResponse) -> String {
         Column::Text("node"),
         Column::Text("authenticated"),
         Column::Text("encrypted"),
+        Column::Text("previous key"),
     ]);
     for connection in &response.connections {
         rows.add_row([
@@ -32,6 +33,7 @@ fn render(response: &ListConnectionsResponse) -> String {
             &connection.node,
             yes_or_no(connection.authenticated),
             yes_or_no(connection.encrypted),
+            yes_or_no(connection.uses_previous_key),
         ]);
     }
     let warning = |node| format!("warning: node {node} did not respond, so its connections are unknown\n");
