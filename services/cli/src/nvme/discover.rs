@@ -16,7 +16,8 @@ use crate::exit::Outcome;
 use crate::output::{self, Column, Format};
 
 /// Follows the connect commands. A discovery log does not show whether a subsystem requires authentication.
-const KEY_HINT: &str = "# These commands use no keys. For a host that has keys, run `ashlar volume connect VOLUME --host NQN`.\n";
+const KEY_HINT: &str =
+    "# For a host that has keys, use the commands from `ashlar volume connect VOLUME --host NQN`.\n";
 
 /// Options of `ashlar nvme discover`.
 #[derive(Debug, Clone, Args)]
