@@ -161,8 +161,7 @@ impl<P: Platform> Engine<P> {
         // because a shard move adds its destination to the replica's devices.
         let mut map = self.placement.lock().await;
         let (volume, state) = (segment.volume, self.state()?);
-        let stored = state.replicas.get(&volume).and_then(|segments| segments.get(segment.index as usize));
-        let Some(replica) = stored.into_iter().flatten().find(|replica| replica.id == id) else {
+        let Some(replica) = state.segment_replicas(segment).iter().find(|replica| replica.id == id) else {
             return Ok(true);
         };
         self.on_all_cores(move |core| async move { core.close_replicas(volume, Some(ReplicaId(id))) })

@@ -42,15 +42,6 @@ const CUTOVER_ATTEMPTS: u32 = 16;
 /// Time between two pauses, in which the waiting requests start.
 const PAUSE_GAP: Duration = Duration::from_millis(10);
 
-fn replica_in(state: &State, ShardId { segment, .. }: ShardId, pool: Uuid) -> Option<&ReplicaState> {
-    state
-        .replicas
-        .get(&segment.volume)?
-        .get(segment.index as usize)?
-        .iter()
-        .find(|replica| replica.pool == pool)
-}
-
 /// Returns the replica that a shard belongs to, if all its devices are attached.
 pub(super) fn complete_replica<'a>(
     map: &PlacementMap,
@@ -58,8 +49,8 @@ pub(super) fn complete_replica<'a>(
     shard: ShardId,
     pool: Uuid,
 ) -> Option<&'a ReplicaState> {
-    replica_in(state, shard, pool)
-        .filter(|replica| replica.devices.iter().all(|device| map.is_usable(device)))
+    let replica = state.segment_replicas(shard.segment).iter().find(|replica| replica.pool == pool);
+    replica.filter(|replica| replica.devices.iter().all(|device| map.is_usable(device)))
 }
 
 impl<P: Platform> Engine<P> {

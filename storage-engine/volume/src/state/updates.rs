@@ -40,6 +40,14 @@ impl State {
         with_replicas.chain(self.deleted.values().flatten()).copied().collect()
     }
 
+    /// Returns this node's replicas of a segment.
+    pub(crate) fn segment_replicas(&self, SegmentId { volume, index }: SegmentId) -> &[ReplicaState] {
+        self.replicas
+            .get(&volume)
+            .and_then(|segments| segments.get(index as usize))
+            .map_or(&[], Vec::as_slice)
+    }
+
     pub(crate) fn pool_name(&self, pool: Uuid) -> String {
         self.pools
             .iter()
