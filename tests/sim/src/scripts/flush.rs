@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use ashlar_io::World;
 use ashlar_store::EXTENT_BLOCKS;
-use ashlar_volume::task::until;
-use futures_util::future::{join, select_all};
+use futures_util::future::{join, join3, select_all};
 
 use crate::faults::shut_down;
 use crate::harness::Harness;
@@ -41,9 +40,12 @@ pub(super) async fn superseded_primary_flushes(h: &Harness) {
     timeout(&h.cluster.world, Duration::from_secs(12), path.flush()).await;
 }
 
-/// Restarts a primary that has shut down, and reads the blocks that it wrote.
-async fn restart_and_read(h: &Harness, stopped: usize) {
-    h.kill(stopped);
+async fn stop(h: &Harness, node: usize) {
+    shut_down(&h.cluster, &h.cluster.machine(node)).await;
+    h.kill(node);
+}
+
+async fn restart_and_read(h: &Harness) {
     h.settle().await;
     for block in 0..BLOCKS {
         h.read(h.primary().await, block).await;
@@ -61,8 +63,8 @@ pub(super) async fn power_loss_before_shutdown(h: &Harness) {
             h.cluster.simulation.after_steps(h.random().below(400)).await;
             h.cut_power(other);
         };
-        join(shut_down(&h.cluster, &h.cluster.machine(primary)), power_loss).await;
-        restart_and_read(h, primary).await;
+        join(stop(h, primary), power_loss).await;
+        restart_and_read(h).await;
     }
 }
 
@@ -71,19 +73,19 @@ pub(super) async fn power_loss_during_shutdown(h: &Harness) {
     let [primary, other] = h.roles().await;
     let path = h.path(primary);
     let writes = async {
-        for block in (0..BLOCKS).cycle() {
-            // Writes fail once the volume has switched over.
+        for block in (0..BLOCKS).cycle().take_while(|_| h.is_in_sync(primary)) {
+            // The last write may fail.
             let _ = path.write(block..block + 1, h.value()).await;
             h.cluster.world.sleep(Duration::from_micros(100)).await;
         }
     };
     let power_loss = async {
-        until(writes, h.wait("the replica's removal", || !h.is_in_sync(primary))).await;
+        h.wait("the replica's removal", || !h.is_in_sync(primary)).await;
         // All acknowledged writes must survive, although no host has flushed them.
         let flush = h.cluster.history(h.volume_id()).model.flush();
         h.cluster.history(h.volume_id()).model.flushed(flush);
         h.cut_power(other);
     };
-    join(shut_down(&h.cluster, &h.cluster.machine(primary)), power_loss).await;
-    restart_and_read(h, primary).await;
+    join3(stop(h, primary), writes, power_loss).await;
+    restart_and_read(h).await;
 }
