@@ -264,6 +264,30 @@ bugs! {
     AcknowledgeReservationEarly = "R25",
     /// The agent does not reopen a resized volume.
     AgentIgnoresResize = "C12",
+    /// A write overwrites a block's newest version even if a snapshot contains it.
+    OverwriteSnapshotBlock = "L1",
+    /// A discard removes the delta's own data without hiding the inherited data.
+    DiscardExposesInherited = "L2",
+    /// Recovery keeps the tag of a cell whose first write did not land.
+    KeepUnlandedCell = "L3",
+    /// A cell is reused before its release is flushed.
+    ReuseCellBeforeFlush = "L4",
+    /// Only the newest version of a block in a delta is removed.
+    RemoveNewestVersionOnly = "L5",
+    /// A pack map is overwritten in place.
+    OneSlotPackMaps = "L6",
+    /// A read does not check whether its blocks have moved.
+    ReadMovedCell = "L7",
+    /// Reclamation merges layers that its list of snapshots does not cover yet.
+    ReclaimUnknownLayers = "L8",
+    /// Reclamation releases a version before its replacement has landed.
+    ReclaimBeforeLanded = "L9",
+    /// Reclamation does not exclude changes to the extent.
+    ReclaimWithoutLock = "L10",
+    /// Reclamation gives a corrupt block a new checksum.
+    ReclaimCorruptBlock = "L11",
+    /// Layer records are written to a device that older versions can still open.
+    LayersWithoutFeature = "L12",
 }
 
 impl fmt::Display for Bug {
