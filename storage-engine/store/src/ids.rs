@@ -48,6 +48,16 @@ pub struct ExtentId {
     pub index: u32,
 }
 
+impl ExtentId {
+    /// Extent indices from this value up identify packs. Volume data uses only lower ones.
+    pub const FIRST_PACK: u32 = 1 << 31;
+
+    /// Returns whether this is a pack, which stores blocks of other extents (`docs/design/snapshots.md`).
+    pub const fn is_pack(self) -> bool {
+        self.index >= Self::FIRST_PACK
+    }
+}
+
 impl fmt::Display for ExtentId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.segment, self.index)
@@ -78,8 +88,65 @@ impl fmt::Display for Version {
     }
 }
 
+/// The period between two snapshots of a volume. A volume starts in layer 0, and snapshot *n* ends layer *n*.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Layer(pub u32);
+
+impl Layer {
+    /// The first layer of every volume.
+    pub const BASE: Self = Self(0);
+}
+
+impl fmt::Display for Layer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// The consecutive layers between a snapshot, or the head, and the previous snapshot that still exists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Delta {
+    first: Layer,
+    last: Layer,
+}
+
+impl Delta {
+    /// Returns the layers after snapshot `previous` up to and including `last`, or `None` if there are none.
+    pub fn new(previous: Option<Layer>, last: Layer) -> Option<Self> {
+        match previous {
+            None => Some(Self::through(last)),
+            Some(previous) => (previous < last).then(|| Self { first: Layer(previous.0 + 1), last }),
+        }
+    }
+
+    /// Returns all layers up to and including `last`.
+    pub const fn through(last: Layer) -> Self {
+        Self { first: Layer::BASE, last }
+    }
+
+    /// Returns the delta that consists of one layer.
+    pub const fn single(layer: Layer) -> Self {
+        Self { first: layer, last: layer }
+    }
+
+    /// Returns the newest layer.
+    pub const fn last(self) -> Layer {
+        self.last
+    }
+
+    /// Returns whether this is the oldest delta of its volume, which includes the home extents.
+    pub const fn is_base(self) -> bool {
+        self.first.0 == Layer::BASE.0
+    }
+
+    /// Returns whether `layer` is part of the delta.
+    pub fn contains(self, layer: Layer) -> bool {
+        (self.first..=self.last).contains(&layer)
+    }
+}
+
 /// A non-empty range of blocks within one extent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Blocks {
     first: u16,
     count: u16,
@@ -95,6 +162,19 @@ impl Blocks {
             return None;
         }
         Some(Self { first: first as u16, count: count as u16 })
+    }
+
+    /// Iterates over the single blocks of the range.
+    pub fn singles(self) -> impl Iterator<Item = Self> + Clone {
+        (self.first..self.first + self.count).map(|first| Self { first, count: 1 })
+    }
+
+    /// Returns the range followed by `next`, if they are adjacent.
+    pub const fn join(self, next: Self) -> Option<Self> {
+        if self.end() != next.first() {
+            return None;
+        }
+        Some(Self { first: self.first, count: self.count + next.count })
     }
 
     /// Returns the first block.

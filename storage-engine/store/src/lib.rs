@@ -2,7 +2,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`ids`] | identifiers for segments, shards, extents, blocks and versions |
+//! | [`ids`] | identifiers for segments, shards, extents, blocks, versions and layers |
 //! | [`checksum`] | per-block data checksums |
 //! | [`device`] | formatting, opening, growing and checking a device |
 //! | [`format`] | on-disk structures (`docs/reference/on-disk-format.md`) |
@@ -16,4 +16,4 @@ pub mod lane;
 pub mod qos;
 
 pub use checksum::{Checksum, Checksummer};
-pub use ids::{Blocks, COUNTER_MAX, EXTENT_BLOCKS, ExtentId, SegmentId, ShardId, Version};
+pub use ids::{Blocks, COUNTER_MAX, Delta, EXTENT_BLOCKS, ExtentId, Layer, SegmentId, ShardId, Version};

@@ -53,6 +53,7 @@ pub(crate) fn superblock() -> Superblock {
         layout: Layout::check(geometry).expect("geometry is valid"),
         formatted_at: 0,
         non_atomic_writes: false,
+        layers: false,
         label: Label::default(),
     }
 }

@@ -14,8 +14,8 @@ use super::lane_view::{self, LaneView, Slots, newest};
 use super::open::{OpenDevice, OpenError, open};
 use crate::checksum::{Checksum, Checksummer};
 use crate::format::{
-    Allocation, BadBlock, BlockLocation, Entry, Extent, PageRef, Slab, SlabHeader, Slot, Superblock,
-    checksum_page,
+    Allocation, BadBlock, BlockLocation, Entry, Extent, PackMap, PageRef, Slab, SlabHeader, Slot, Superblock,
+    Tag, checksum_page,
 };
 use crate::ids::{EXTENT_BLOCKS, ExtentId};
 
@@ -391,6 +391,13 @@ impl<W: World> Checker<'_, W> {
         depth: Depth,
     ) -> Result<(), DiskError> {
         self.counts.extents += 1;
+        let Some(map) = self.read_map(view, extent, allocation).await? else { return Ok(()) };
+        let checksummer = Checksummer::new(allocation.extent);
+        let compute = |block: u32, bytes: &[u8]| {
+            let tag = map.get(block).filter(|_| allocation.extent.is_pack());
+            let (index, block) = tag.map_or((allocation.extent.index, block), Tag::address);
+            checksummer.for_extent(index).checksum(block, bytes)
+        };
         let checksums = match entry.page() {
             None => Box::new([Checksum::UNWRITTEN; checksum_page::PAGE_CHECKSUMS]),
             Some(page) => match self.read_checksums(extent, allocation, page).await? {
@@ -403,10 +410,10 @@ impl<W: World> Checker<'_, W> {
             return Ok(());
         }
         let (mut repairable, mut bad) = (Vec::new(), Vec::new());
-        for block in self.check_data(view, extent, allocation, &checksums).await? {
+        for block in self.check_data(view, extent, compute, &checksums).await? {
             let chain = view.chains.get(&extent).and_then(|chains| chains.get(&block));
             match chain {
-                Some(chain) if self.has_intact_copy(allocation.extent, block, chain).await => {
+                Some(chain) if self.has_intact_copy(|bytes| compute(block, bytes), chain).await => {
                     repairable.push(block)
                 }
                 _ => bad.push(block),
@@ -434,15 +441,51 @@ impl<W: World> Checker<'_, W> {
     }
 
     /// Returns whether recovery can restore a block from a staged copy (PROTOCOL S9).
-    async fn has_intact_copy(&self, extent: ExtentId, block: u32, chain: &lane_view::Chain) -> bool {
+    async fn has_intact_copy(&self, compute: impl Fn(&[u8]) -> Checksum, chain: &lane_view::Chain) -> bool {
         for address in &chain.staged {
             if let Ok(copy) = self.blocks.read_one(*address).await
-                && chain.candidates.contains(&Checksummer::new(extent).checksum(block, &copy[..BLOCK_BYTES]))
+                && chain.candidates.contains(&compute(&copy[..BLOCK_BYTES]))
             {
                 return true;
             }
         }
         false
+    }
+
+    /// Checks both copies of a pack's map and returns its current tags, or `None` if they are lost (SNAPSHOTS L6).
+    async fn read_map(
+        &mut self,
+        view: &LaneView,
+        extent: Extent,
+        allocation: &Allocation,
+    ) -> Result<Option<PackMap>, DiskError> {
+        let mut map = PackMap::default();
+        if let Some(expected) = allocation.map {
+            let (mut valid, mut invalid) = (None, Vec::new());
+            for address in PackMap::addresses(&self.superblock.layout, extent, expected.slot) {
+                let bytes = self.blocks.read_chunk(address, PackMap::BLOCKS).await?;
+                match PackMap::decode(&bytes, allocation.extent, expected) {
+                    Ok(copy) => valid = Some(copy),
+                    Err(bad) => invalid.push((address, bad)),
+                }
+            }
+            let severity = if valid.is_some() { Severity::Warning } else { Severity::Error };
+            for (address, bad) in invalid {
+                let component = Component::Entry { extent, extent_id: allocation.extent };
+                self.add_finding(
+                    severity,
+                    component,
+                    Some(address),
+                    format!("corrupt copy of the pack map: {bad}"),
+                );
+            }
+            let Some(valid) = valid else { return Ok(None) };
+            map = valid;
+        }
+        for (cell, tag) in view.tags.get(&extent).into_iter().flatten() {
+            map.set(*cell, *tag);
+        }
+        Ok(Some(map))
     }
 
     async fn read_checksums(
@@ -470,11 +513,10 @@ impl<W: World> Checker<'_, W> {
         &mut self,
         view: &LaneView,
         extent: Extent,
-        allocation: &Allocation,
+        compute: impl Fn(u32, &[u8]) -> Checksum,
         checksums: &[Checksum; checksum_page::PAGE_CHECKSUMS],
     ) -> Result<Vec<u32>, DiskError> {
         let chains = view.chains.get(&extent);
-        let checksummer = Checksummer::new(allocation.extent);
         let mut bad = Vec::new();
         let chunk_blocks = W::MAX_BUFFER_BLOCKS.min(EXTENT_BLOCKS as usize);
         for first in (0..EXTENT_BLOCKS).step_by(chunk_blocks) {
@@ -490,7 +532,7 @@ impl<W: World> Checker<'_, W> {
             for ((block, bytes), valid) in (first..).zip(buffer.chunks_exact(BLOCK_BYTES)).zip(valid) {
                 if valid.has_data() {
                     self.counts.data_blocks += 1;
-                    if !valid.accepts(checksummer.checksum(block, bytes)) {
+                    if !valid.accepts(compute(block, bytes)) {
                         bad.push(block);
                     }
                 }

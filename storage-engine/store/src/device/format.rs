@@ -135,6 +135,7 @@ pub async fn format<W: World>(
         layout,
         formatted_at: options.formatted_at,
         non_atomic_writes: options.torn == TornBlocks::Stage,
+        layers: false,
         label: options.label.clone(),
     };
     for area in layout.fixed_areas() {

@@ -1,4 +1,4 @@
-//! Extends a device after its disk was enlarged, and repairs superblock copies (PROTOCOL S17).
+//! Extends a device after its disk was enlarged, and rewrites superblock copies (PROTOCOL S17).
 
 use ashlar_io::{BLOCK_BYTES, Bug, Disk, DiskError, World};
 
@@ -82,4 +82,17 @@ pub async fn restore<W: World>(
         write_copies(&blocks, &superblock).await?;
     }
     Ok(superblock)
+}
+
+/// Sets the incompatible feature for snapshots and clones in all superblock copies (SNAPSHOTS L12). Versions without
+/// that feature reject the device from then on. The lanes may be open, and `superblock` must be the current one.
+///
+/// # Errors
+/// Fails on an I/O error. The feature may then be set in some copies.
+pub async fn enable_layers<W: World>(
+    world: &W,
+    disk: &W::Disk,
+    superblock: &Superblock,
+) -> Result<Superblock, DiskError> {
+    restore(world, disk, &Superblock { layers: true, ..superblock.clone() }).await
 }

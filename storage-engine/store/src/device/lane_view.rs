@@ -11,7 +11,7 @@ use super::journal_scan::{self, JournalSummary};
 use crate::checksum::Checksum;
 use crate::format::{
     Allocation, BadBlock, BlockLocation, ChangeSubject, Entry, Extent, PageRef, Record, Root, RootHeader,
-    ShardEntry, Slab, SlabEntry, SlabHeader, Slot, Superblock, table,
+    ShardEntry, Slab, SlabEntry, SlabHeader, Slot, Superblock, Tag, table,
 };
 use crate::ids::Blocks as BlockRange;
 use crate::lane::ShardSlot;
@@ -64,6 +64,8 @@ pub(super) struct LaneView {
     pub(super) bad_pages: Vec<BadPage>,
     /// Journaled checksums, by extent and block.
     pub(super) chains: BTreeMap<Extent, BTreeMap<u32, Chain>>,
+    /// Journaled tags, which override the pack maps, by extent and cell.
+    pub(super) tags: BTreeMap<Extent, BTreeMap<u32, Tag>>,
 }
 
 /// Reads all slab headers, indexed by slab.
@@ -110,6 +112,7 @@ impl LaneView {
             shards: BTreeMap::new(),
             bad_pages: Vec::new(),
             chains: BTreeMap::new(),
+            tags: BTreeMap::new(),
         };
         let Some(root) = view.root().cloned() else { return Ok(view) };
         view.read_slabs(blocks, superblock, headers, &root).await?;
@@ -245,7 +248,15 @@ impl Replay<'_> {
                 self.landed = true;
                 self.change(subject, *blocks, std::iter::repeat(Checksum::ZERO));
             }
+            Record::Placed { subject, blocks, tag, checksums } => {
+                let tags = (blocks.first()..blocks.end()).zip(tag.per_cell());
+                self.view.tags.entry(subject.extent).or_default().extend(tags);
+                self.landed |= tag.kind.marker().is_some();
+                let markers = tag.kind.marker().into_iter().cycle();
+                self.change(subject, *blocks, checksums.iter().chain(markers));
+            }
             Record::Allocate { subject, extent_id } => {
+                self.view.tags.remove(&subject.extent);
                 self.view.chains.remove(&subject.extent);
                 if let Some(entry) = self.entry(subject.extent) {
                     entry.allocation = Some(Allocation {
@@ -255,6 +266,7 @@ impl Replay<'_> {
                         open: false,
                         suspect: false,
                         page_crc: None,
+                        map: None,
                     });
                 }
             }
@@ -308,7 +320,7 @@ impl Replay<'_> {
             }
             // Slab ownership comes from the header, which is written before the record. The other kinds change no
             // state.
-            Record::SlabAcquired { .. } | Record::Empty { .. } | Record::Staged { .. } => {}
+            Record::SlabAcquired { .. } | Record::Empty { .. } | Record::Staged { .. } | Record::Updated { .. } => {}
         }
     }
 

@@ -79,7 +79,7 @@ impl Slot {
         if generation.is_multiple_of(2) { Slot::Even } else { Slot::Odd }
     }
 
-    const fn index(self) -> u64 {
+    pub(super) const fn index(self) -> u64 {
         match self {
             Slot::Even => 0,
             Slot::Odd => 1,

@@ -13,6 +13,7 @@
 //! | [`slab_header`] | slab ownership |
 //! | [`table`] | extent table |
 //! | [`checksum_page`] | block checksums of an extent |
+//! | [`pack`] | the map of an extent that stores blocks of snapshots |
 //! | [`journal`] | journal blocks |
 //! | [`record`] | journal records |
 
@@ -21,7 +22,9 @@ pub mod catalog;
 pub mod checksum_page;
 pub mod journal;
 pub mod layout;
+pub mod pack;
 pub mod record;
+mod record_checksums;
 pub mod root;
 pub mod slab_header;
 pub mod superblock;
@@ -31,7 +34,9 @@ pub use block::{BadBlock, BlockKind, BlockLocation, DeviceId, Header, PageRef};
 pub use catalog::{CatalogHeader, CatalogImage};
 pub use journal::{JournalBlock, JournalBuilder, JournalHeader};
 pub use layout::{Area, Extent, Layout, LayoutError, Slab, SlabLayout, Slot};
-pub use record::{ChangeSubject, Record, RecordChecksums};
+pub use pack::{MapRef, PackMap, Tag, TagKind};
+pub use record::{ChangeSubject, Record};
+pub use record_checksums::RecordChecksums;
 pub use root::{Root, RootHeader, RootImage, ShardEntry, SlabEntry};
 pub use slab_header::SlabHeader;
 pub use superblock::{BadSuperblock, Label, Superblock};

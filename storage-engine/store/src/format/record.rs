@@ -5,6 +5,8 @@ use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::layout::{Extent, Layout, Slab};
+use super::pack::{RawTag, Tag, TagKind};
+use super::record_checksums::RecordChecksums;
 use super::root::ShardEntry;
 use crate::checksum::Checksum;
 use crate::ids::{Blocks, COUNTER_MAX, ExtentId, SegmentId, ShardId, Version};
@@ -42,55 +44,6 @@ impl ChangeSubject {
         Self { extent: Extent(0), shard, index: 0, version, origin: Origin::Shard, carried: false }
     }
 }
-
-/// Per-block checksums of a write record, borrowed from the caller or from an encoded journal block.
-#[derive(Debug, Clone, Copy)]
-pub struct RecordChecksums<'a>(ChecksumSlice<'a>);
-
-#[derive(Debug, Clone, Copy)]
-enum ChecksumSlice<'a> {
-    Native(&'a [Checksum]),
-    Encoded(&'a [U32]),
-}
-
-impl<'a> RecordChecksums<'a> {
-    /// Returns the number of checksums.
-    pub const fn len(&self) -> usize {
-        match self.0 {
-            ChecksumSlice::Native(checksums) => checksums.len(),
-            ChecksumSlice::Encoded(checksums) => checksums.len(),
-        }
-    }
-
-    /// Returns whether there are no checksums.
-    pub const fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
-
-    /// Iterates over the checksums in block order.
-    #[inline]
-    pub fn iter(&self) -> impl Iterator<Item = Checksum> + use<'a> {
-        let (native, encoded): (&[Checksum], &[U32]) = match self.0 {
-            ChecksumSlice::Native(checksums) => (checksums, &[]),
-            ChecksumSlice::Encoded(checksums) => (&[], checksums),
-        };
-        native.iter().copied().chain(encoded.iter().map(|checksum| Checksum(checksum.get())))
-    }
-}
-
-impl<'a> From<&'a [Checksum]> for RecordChecksums<'a> {
-    fn from(checksums: &'a [Checksum]) -> Self {
-        Self(ChecksumSlice::Native(checksums))
-    }
-}
-
-impl PartialEq for RecordChecksums<'_> {
-    fn eq(&self, other: &Self) -> bool {
-        self.iter().eq(other.iter())
-    }
-}
-
-impl Eq for RecordChecksums<'_> {}
 
 /// A journal record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -201,6 +154,26 @@ pub enum Record<'a> {
         /// Version of its last change in the source lane.
         version: Version,
     },
+    /// Part of a change to a layer: data, zero markers or nothing were placed in a pack or home extent (SNAPSHOTS L3).
+    Placed {
+        /// The pack or home extent, and the version of the change.
+        subject: ChangeSubject,
+        /// The range within that extent.
+        blocks: Blocks,
+        /// What the range now holds.
+        tag: Tag,
+        /// One checksum per block for [`TagKind::Data`], otherwise none.
+        checksums: RecordChecksums<'a>,
+    },
+    /// A replicated change to a layer, wherever it was placed. Recovery only reports it (PROTOCOL S1).
+    Updated {
+        /// Shard and version of the change. The physical extent is meaningless.
+        subject: ChangeSubject,
+        /// The change.
+        tag: Tag,
+        /// One checksum per block for [`TagKind::Data`], otherwise none.
+        checksums: RecordChecksums<'a>,
+    },
 }
 
 /// Reason a journal record is invalid.
@@ -245,6 +218,9 @@ pub enum BadRecord {
         /// Number of blocks.
         count: u32,
     },
+    /// The tag is malformed or does not match the record's block range.
+    #[error("invalid layer tag")]
+    Tag,
     /// The block range is empty or exceeds the extent.
     #[error("block range {first}+{count} is empty or exceeds the extent")]
     Blocks {
@@ -369,6 +345,8 @@ mod kind {
     pub(super) const STAGED: u8 = 14;
     pub(super) const RESOLVED: u8 = 15;
     pub(super) const IMPORTED: u8 = 16;
+    pub(super) const PLACED: u8 = 17;
+    pub(super) const UPDATED: u8 = 18;
 }
 
 /// Size of a write record in bytes, excluding checksums.
@@ -408,6 +386,9 @@ impl<'a> Record<'a> {
                 Record::Staged { .. } => size_of::<RawStaged>(),
                 Record::Resolved { .. } => size_of::<RawResolved>(),
                 Record::Imported { .. } => size_of::<RawImported>(),
+                Record::Placed { checksums, .. } | Record::Updated { checksums, .. } => {
+                    size_of::<RawBlocks>() + size_of::<RawTag>() + checksums.len() * size_of::<U32>()
+                }
             }
     }
 
@@ -432,9 +413,13 @@ impl<'a> Record<'a> {
                 debug_assert_eq!(checksums.len(), blocks.count() as usize, "a checksum per block");
                 let (raw, rest) = out.split_at_mut(size_of::<RawBlocks>());
                 raw.copy_from_slice(raw_blocks(subject, *blocks).as_bytes());
-                for (out, checksum) in rest.chunks_exact_mut(size_of::<U32>()).zip(checksums.iter()) {
-                    out.copy_from_slice(&checksum.0.to_le_bytes());
-                }
+                checksums.encode(rest);
+            }
+            Record::Placed { subject, blocks, tag, checksums } => {
+                encode_tagged(out, &raw_blocks(subject, *blocks), *tag, checksums);
+            }
+            Record::Updated { subject, tag, checksums } => {
+                encode_tagged(out, &raw_blocks(subject, tag.blocks), *tag, checksums);
             }
             Record::Zero { subject, blocks } => {
                 out.copy_from_slice(raw_blocks(subject, *blocks).as_bytes());
@@ -516,6 +501,8 @@ impl<'a> Record<'a> {
             Record::Staged { .. } => kind::STAGED,
             Record::Resolved { .. } => kind::RESOLVED,
             Record::Imported { .. } => kind::IMPORTED,
+            Record::Placed { .. } => kind::PLACED,
+            Record::Updated { .. } => kind::UPDATED,
         }
     }
 
@@ -525,6 +512,8 @@ impl<'a> Record<'a> {
             Record::Write { subject, .. }
             | Record::Zero { subject, .. }
             | Record::Allocate { subject, .. }
+            | Record::Placed { subject, .. }
+            | Record::Updated { subject, .. }
             | Record::Free { subject } => {
                 let copy = if subject.origin == Origin::Copy { FLAG_COPY } else { 0 };
                 copy | if subject.carried { FLAG_CARRIED } else { 0 }
@@ -561,6 +550,14 @@ fn raw_blocks(subject: &ChangeSubject, blocks: Blocks) -> RawBlocks {
     }
 }
 
+fn encode_tagged(out: &mut [u8], blocks: &RawBlocks, tag: Tag, checksums: &RecordChecksums<'_>) {
+    let (raw, rest) = out.split_at_mut(size_of::<RawBlocks>());
+    raw.copy_from_slice(blocks.as_bytes());
+    let (raw, rest) = rest.split_at_mut(size_of::<RawTag>());
+    raw.copy_from_slice(RawTag::from(tag).as_bytes());
+    checksums.encode(rest);
+}
+
 fn raw_shard(entry: &ShardEntry) -> RawShard {
     RawShard {
         slot: entry.slot.0.into(),
@@ -585,7 +582,8 @@ impl<'a> Body<'a, '_> {
     fn decode(&self) -> Result<Record<'a>, BadRecord> {
         let allowed = match self.kind {
             kind::WRITE..=kind::FREE => FLAG_COPY | FLAG_CARRIED,
-            kind::EMPTY => FLAG_CARRIED,
+            kind::EMPTY | kind::UPDATED => FLAG_CARRIED,
+            kind::PLACED => FLAG_COPY,
             _ => 0,
         };
         if self.flags & !allowed != 0 {
@@ -646,6 +644,7 @@ impl<'a> Body<'a, '_> {
                 let raw: &RawImported = self.exact()?;
                 Record::Imported { extent: self.extent(raw.extent)?, version: raw.version.get() }
             }
+            kind::PLACED | kind::UPDATED => self.tagged()?,
             kind => return Err(BadRecord::Kind(kind)),
         })
     }
@@ -702,7 +701,25 @@ impl<'a> Body<'a, '_> {
         let (subject, blocks) = self.blocks(raw)?;
         let checksums =
             <[U32]>::ref_from_bytes_with_elems(rest, blocks.count() as usize).map_err(|_| self.bad_size())?;
-        Ok(Record::Write { subject, blocks, checksums: RecordChecksums(ChecksumSlice::Encoded(checksums)) })
+        Ok(Record::Write { subject, blocks, checksums: RecordChecksums::encoded(checksums) })
+    }
+
+    fn tagged(&self) -> Result<Record<'a>, BadRecord> {
+        let (raw, rest) = RawBlocks::ref_from_prefix(self.bytes).map_err(|_| self.bad_size())?;
+        let (tag, rest) = RawTag::ref_from_prefix(rest).map_err(|_| self.bad_size())?;
+        let ((subject, blocks), tag) = (self.blocks(raw)?, tag.decode().ok_or(BadRecord::Tag)?);
+        let count = if tag.kind == TagKind::Data { blocks.count() as usize } else { 0 };
+        let checksums = <[U32]>::ref_from_bytes_with_elems(rest, count).map_err(|_| self.bad_size())?;
+        let checksums = RecordChecksums::encoded(checksums);
+        match self.kind {
+            kind::UPDATED if (tag.index, tag.blocks) == (subject.index, blocks) => {
+                Ok(Record::Updated { subject, tag, checksums })
+            }
+            kind::PLACED if tag.kind != TagKind::Data || tag.blocks.count() == blocks.count() => {
+                Ok(Record::Placed { subject, blocks, tag, checksums })
+            }
+            _ => Err(BadRecord::Tag),
+        }
     }
 
     fn shard(&self) -> Result<Record<'a>, BadRecord> {

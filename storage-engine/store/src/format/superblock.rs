@@ -17,6 +17,9 @@ pub const LABEL_BYTES: usize = 64;
 /// Superblock flag: the device may tear blocks (PROTOCOL S9).
 const FLAG_NON_ATOMIC_WRITES: u32 = 1 << 0;
 
+/// Incompatible feature: the lanes may contain packs and layer records (SNAPSHOTS L12).
+const FEATURE_LAYERS: u32 = 1 << 0;
+
 /// Human-readable device label: at most 64 bytes of UTF-8 without control characters.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Label(String);
@@ -59,6 +62,8 @@ pub struct Superblock {
     pub formatted_at: u64,
     /// Whether the device may tear blocks, so that writes must be staged (PROTOCOL S9).
     pub non_atomic_writes: bool,
+    /// Whether the device may store snapshots and clones. Set by [`crate::device::enable_layers`], and never cleared.
+    pub layers: bool,
     /// Human-readable label.
     pub label: Label,
 }
@@ -132,7 +137,7 @@ impl Superblock {
         label[..self.label.0.len()].copy_from_slice(self.label.0.as_bytes());
         let raw = Raw {
             version: FORMAT_VERSION.into(),
-            incompatible: U32::ZERO,
+            incompatible: if self.layers { FEATURE_LAYERS } else { 0 }.into(),
             cluster: self.cluster.unwrap_or(Uuid::nil()).into_bytes(),
             node: self.node.into_bytes(),
             pool: self.pool.into_bytes(),
@@ -169,8 +174,9 @@ impl Superblock {
         if raw.version.get() != FORMAT_VERSION {
             return Err(BadSuperblock::Version { found: raw.version.get() });
         }
-        if raw.incompatible.get() != 0 {
-            return Err(BadSuperblock::Features { bits: raw.incompatible.get() });
+        let unknown = raw.incompatible.get() & !FEATURE_LAYERS;
+        if unknown != 0 {
+            return Err(BadSuperblock::Features { bits: unknown });
         }
         let areas = |areas: [U64; 2]| AreaArray { first: areas[0].get(), blocks: areas[1].get() };
         let layout = Layout::check(Geometry {
@@ -199,6 +205,7 @@ impl Superblock {
             layout,
             formatted_at: raw.formatted_at.get(),
             non_atomic_writes: raw.flags.get() & FLAG_NON_ATOMIC_WRITES != 0,
+            layers: raw.incompatible.get() & FEATURE_LAYERS != 0,
             label: Label::new(label).ok_or(BadSuperblock::Label)?,
         })
     }

@@ -5,7 +5,8 @@ use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::block::{self, BadBlock, BlockKind, BlockLocation, HEADER_BYTES, PageRef, bad_field};
-use super::layout::{ENTRIES_PER_PAGE, Layout, Slab};
+use super::layout::{ENTRIES_PER_PAGE, Layout, Slab, Slot};
+use super::pack::MapRef;
 use crate::ids::{ExtentId, SegmentId, Version};
 use crate::lane::ShardSlot;
 
@@ -21,7 +22,9 @@ const STATE_ALLOCATED: u8 = 1;
 const FLAG_OPEN: u8 = 1 << 0;
 const FLAG_SUSPECT: u8 = 1 << 1;
 const FLAG_CHECKSUMS: u8 = 1 << 2;
-const FLAGS: u8 = FLAG_OPEN | FLAG_SUSPECT | FLAG_CHECKSUMS;
+const FLAG_MAP: u8 = 1 << 3;
+const FLAG_MAP_ODD: u8 = 1 << 4;
+const FLAGS: u8 = FLAG_OPEN | FLAG_SUSPECT | FLAG_CHECKSUMS | FLAG_MAP | FLAG_MAP_ODD;
 
 /// Table entry for one physical extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -48,6 +51,8 @@ pub struct Allocation {
     pub suspect: bool,
     /// CRC of the checksum page at [`Entry::page_generation`], or `None` if this allocation has no page yet.
     pub page_crc: Option<u32>,
+    /// The map of a pack, once a checkpoint has written one.
+    pub map: Option<MapRef>,
 }
 
 impl Entry {
@@ -72,7 +77,8 @@ struct RawEntry {
     page_generation: U64,
     page_crc: U32,
     shard: U32,
-    reserved_end: [u8; 8],
+    map_crc: U32,
+    reserved_end: [u8; 4],
 }
 
 const _: () = assert!(size_of::<RawEntry>() == 64, "an entry is 64 bytes");
@@ -100,6 +106,10 @@ impl From<&Entry> for RawEntry {
                 | if allocation.suspect { FLAG_SUSPECT } else { 0 }
                 | if allocation.page_crc.is_some() { FLAG_CHECKSUMS } else { 0 };
             raw.page_crc = allocation.page_crc.unwrap_or(0).into();
+            if let Some(map) = allocation.map {
+                raw.flags |= FLAG_MAP | if map.slot == Slot::Odd { FLAG_MAP_ODD } else { 0 };
+                raw.map_crc = map.crc.into();
+            }
         }
         raw
     }
@@ -119,6 +129,7 @@ impl RawEntry {
                     return Err(bad_field("entry checksum page generation", page_generation));
                 }
                 let segment = SegmentId { volume: Uuid::from_bytes(self.volume), index: self.segment.get() };
+                let slot = if self.flags & FLAG_MAP_ODD != 0 { Slot::Odd } else { Slot::Even };
                 Some(Allocation {
                     extent: ExtentId { segment, index: self.index.get() },
                     shard: ShardSlot(self.shard.get()),
@@ -126,6 +137,7 @@ impl RawEntry {
                     open: self.flags & FLAG_OPEN != 0,
                     suspect: self.flags & FLAG_SUSPECT != 0,
                     page_crc,
+                    map: (self.flags & FLAG_MAP != 0).then_some(MapRef { slot, crc: self.map_crc.get() }),
                 })
             }
             state => return Err(bad_field("entry state", state)),

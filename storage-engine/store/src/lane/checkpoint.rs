@@ -1,6 +1,6 @@
 //! Checkpoints write dirty metadata so that the journal tail can advance (PROTOCOL S4, S10, S15).
 //!
-//! 1. Write dirty checksum pages, then dirty table pages.
+//! 1. Write dirty checksum pages and pack maps, then dirty table pages.
 //! 2. Carry uncommitted records forward to the journal head (S1).
 //! 3. Flush, making this metadata and the data it describes durable.
 //! 4. Write the root and flush again.
@@ -24,7 +24,7 @@ use super::types::{LaneError, ShardSlot};
 use super::{Inner, TICK, retry, try_for_each_concurrent};
 use crate::format::layout::ENTRIES_PER_PAGE;
 use crate::format::{
-    BlockLocation, ChangeSubject, Entry, Extent, Record, Root, RootImage, Slab, SlabEntry, Slot, table,
+    BlockLocation, ChangeSubject, Entry, Extent, Record, Root, RootImage, Slab, SlabEntry, Slot, Tag, table,
 };
 
 /// Delay after a checkpoint that did not advance the tail.
@@ -119,6 +119,7 @@ impl<W: World> Inner<W> {
         let target = self.journal.next_tail();
         let dirty = self.scratch.dirty.collect(self.cache.borrow().dirty());
         self.write_checksum_pages(&dirty).await?;
+        self.write_maps().await?;
         self.close_extents(close).await;
         if self.world.bug(Bug::RootBeforePages) {
             self.write_root(target.0, target.1).await?;
@@ -328,6 +329,10 @@ pub(super) fn carried(old: &Uncommitted) -> Record<'_> {
         }
         UncommittedKind::Zero { blocks } => Record::Zero { subject, blocks: *blocks },
         UncommittedKind::Free => Record::Free { subject },
+        &UncommittedKind::Layered { kind, layer, blocks, ref checksums } => {
+            let tag = Tag { kind, layer, index: subject.index, blocks };
+            Record::Updated { subject, tag, checksums: checksums[..].into() }
+        }
         UncommittedKind::Empty => {
             Record::Empty { shard: subject.shard, version: subject.version, carried: true }
         }

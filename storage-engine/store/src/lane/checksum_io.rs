@@ -219,7 +219,7 @@ impl<W: World> Inner<W> {
 
 /// Returns whether an extent in this state needs its checksum page. `Freeing` does, because a crash before the free
 /// record is durable restores the extent (PROTOCOL S7).
-fn has_page(state: ExtentState) -> bool {
+pub(super) fn has_page(state: ExtentState) -> bool {
     matches!(state, ExtentState::Allocated | ExtentState::Allocating | ExtentState::Freeing)
 }
 

@@ -14,7 +14,7 @@ use super::tables::{ExtentInfo, Uncommitted};
 use super::types::{ExtentReport, LaneError, ShardMarks, ShardSlot, TailKind, Verdict};
 use super::{DataOf, Inner, Lane};
 use crate::checksum::{Checksum, Checksummer};
-use crate::format::Extent;
+use crate::format::{Extent, Tag, TagKind};
 use crate::ids::{Blocks, ExtentId, ShardId};
 
 /// Blocks per read (128 KiB). Fits the largest buffer of every [`World`].
@@ -64,12 +64,14 @@ pub struct ExportProgress {
     pub passes: u32,
 }
 
-/// Consecutive blocks that all hold data or are all zeroed.
+/// Consecutive blocks that all hold data or are all zeroed, or cells of a pack that one tag describes.
 #[derive(Debug)]
 pub(super) struct Run<D> {
     pub(super) extent: u32,
     pub(super) blocks: Blocks,
     pub(super) data: Option<(D, Vec<Checksum>)>,
+    /// Set if the extent is a pack.
+    pub(super) tag: Option<Tag>,
 }
 
 /// A part of a shard's data, for [`Lane::import`].
@@ -182,7 +184,7 @@ impl<W: World> Lane<W> {
         }
         let (pending, freed) = Default::default();
         let mut export = Export { slot, pending, freed, cursor: (0, 0), passes: 0 };
-        self.extents(slot).iter().for_each(|extent| export.add(extent.index, Blocks::ALL));
+        self.extents_and_packs(slot).iter().for_each(|extent| export.add(extent.index, Blocks::ALL));
         self.0.export.replace(Some(Box::new(export)));
         Ok(())
     }
@@ -212,6 +214,7 @@ impl<W: World> Lane<W> {
         id: ShardId,
         bad_sectors: BadSectors,
     ) -> Result<Batch<DataOf<W>>, TransferError> {
+        self.0.wait_for_reclaim_step(id).await?;
         let may_have_data = |index, blocks| {
             let extent = self.0.tables.borrow().find(ExtentId { segment: id.segment, index });
             extent.is_some_and(|extent| self.0.has_data(extent, blocks) != Some(false))
@@ -239,7 +242,7 @@ impl<W: World> Lane<W> {
         let slot = self.0.with_export(id, |export| export.slot)?;
         let marks = self.marks(slot).ok_or(TransferError::Canceled)?;
         let uncommitted = self.0.tables.borrow().shards[&slot].uncommitted.iter().cloned().collect();
-        Ok(ShardMetadata { marks, extents: self.extents(slot), uncommitted })
+        Ok(ShardMetadata { marks, extents: self.extents_and_packs(slot), uncommitted })
     }
 
     /// Reads blocks with their stored checksums. Corrupt blocks are copied as they are, so they stay detectable.
@@ -248,7 +251,7 @@ impl<W: World> Lane<W> {
         loop {
             let stored = self.checksums(id).await?;
             if !stored[blocks.indices()].iter().any(|checksum| checksum.has_data()) {
-                return Ok(split(id.index, blocks, &stored[blocks.indices()], None));
+                return Ok(self.split(id, blocks, &stored[blocks.indices()], None));
             }
             attempts += 1;
             let Unverified { buffer, checksums } = match self.read_unverified(id, blocks).await {
@@ -261,10 +264,11 @@ impl<W: World> Lane<W> {
             let mut all = (blocks.first()..).zip(buffer.chunks_exact(BLOCK_BYTES)).zip(&checksums);
             if attempts >= READ_ATTEMPTS
                 || all.all(|((block, bytes), sum)| {
-                    !sum.has_data() || checksummer.checksum(block, bytes) == *sum
+                    let (index, block) = self.0.tag(id, block).map_or((id.index, block), Tag::address);
+                    !sum.has_data() || checksummer.for_extent(index).checksum(block, bytes) == *sum
                 })
             {
-                return Ok(split(id.index, blocks, &checksums, Some(&buffer.freeze())));
+                return Ok(self.split(id, blocks, &checksums, Some(&buffer.freeze())));
             }
         }
     }
@@ -278,12 +282,42 @@ impl<W: World> Lane<W> {
                     tracing::warn!(extent = %id, %error, "moved unreadable block; a read or scrub will repair it");
                     let mut zeroes = self.0.world.spare_buffer(1);
                     zeroes.fill(0);
-                    split(id.index, block, &[Checksum::LOST], Some(&zeroes.freeze()))
+                    self.split(id, block, &[Checksum::LOST], Some(&zeroes.freeze()))
                 }
                 result => result?,
             });
         }
         Ok(runs)
+    }
+
+    /// Splits a range into runs. The checksums must be current, because those of a pack are paired with its tags.
+    fn split<D: Data>(
+        &self,
+        id: ExtentId,
+        range: Blocks,
+        checksums: &[Checksum],
+        data: Option<&D>,
+    ) -> Vec<Run<D>> {
+        if !id.is_pack() {
+            return split(id.index, range, checksums, data);
+        }
+        let mut runs: Vec<(Blocks, Tag)> = Vec::new();
+        for cell in range.singles() {
+            let Some(tag) = self.0.tag(id, cell.first()) else { break };
+            let joined = runs.last().and_then(|(cells, last)| Some((cells.join(cell)?, last.join(tag)?)));
+            runs.truncate(runs.len() - usize::from(joined.is_some()));
+            runs.push(joined.unwrap_or((cell, tag)));
+        }
+        let run = |(blocks, tag): (Blocks, Tag)| {
+            let (start, end) =
+                ((blocks.first() - range.first()) as usize, (blocks.end() - range.first()) as usize);
+            let data = data.filter(|_| tag.kind == TagKind::Data);
+            let data = data.map(|data| {
+                (data.slice(start * BLOCK_BYTES..end * BLOCK_BYTES), checksums[start..end].to_vec())
+            });
+            Run { extent: id.index, blocks, data, tag: Some(tag) }
+        };
+        runs.into_iter().map(run).collect()
     }
 }
 
@@ -297,7 +331,7 @@ fn split<D: Data>(extent: u32, range: Blocks, checksums: &[Checksum], data: Opti
         {
             let data = data.filter(|_| sums[0].has_data());
             let data = data.map(|data| (data.slice(start * BLOCK_BYTES..end * BLOCK_BYTES), sums.to_vec()));
-            runs.push(Run { extent, blocks, data });
+            runs.push(Run { extent, blocks, data, tag: None });
         }
         start = end;
     }

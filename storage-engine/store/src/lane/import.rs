@@ -13,7 +13,8 @@ use futures_util::future::join_all;
 use super::checkpoint::carried;
 use super::export::{Batch, Run, ShardMetadata, TransferError};
 use super::journal::SpaceClass;
-use super::tables::{OpenState, Uncommitted};
+use super::layers::Mark;
+use super::tables::{OpenState, Uncommitted, UncommittedKind};
 use super::types::{Change, ExtentReport, LaneError, Order, Origin, ShardSlot, ShardStage, Write};
 use super::{DataOf, Lane};
 use crate::format::{ChangeSubject, Extent, Record};
@@ -21,7 +22,7 @@ use crate::ids::{Blocks, ExtentId, ShardId, Version};
 use crate::qos::Cost;
 
 /// Poll interval while writes in flight hold up an import or a deletion.
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 fn change(id: ShardId, shard: ShardSlot, index: u32) -> Change {
     Change {
@@ -65,16 +66,30 @@ impl<W: World> Lane<W> {
         for run in &batch.runs {
             self.ensure_allocated(change(id, slot, run.extent)).await?;
         }
-        let changes = batch.runs.iter().map(|&Run { extent, blocks, ref data }| async move {
+        let changes = batch.runs.iter().map(|&Run { extent, blocks, ref data, tag }| async move {
             let change = change(id, slot, extent);
-            let Some((data, checksums)) = data else { return self.zero(change, blocks).await };
-            self.write(&Write { change, blocks, checksums, data, order: Order::Parallel }).await
+            let write = data.as_ref().map(|(data, checksums)| Write {
+                change,
+                blocks,
+                checksums,
+                data,
+                order: Order::Parallel,
+            });
+            match (write, tag) {
+                (Some(write), None) => self.write(&write).await,
+                (None, None) => self.zero(change, blocks).await,
+                (Some(write), Some(tag)) => self.0.place_data(&write, tag).await,
+                (None, Some(tag)) => self.0.place_marks(change, &[Mark { index: extent, blocks, tag }]).await,
+            }
         });
         Ok(join_all(changes).await.into_iter().collect::<Result<(), _>>()?)
     }
 
-    async fn ensure_allocated(&self, change: Change) -> Result<Extent, LaneError> {
+    pub(super) async fn ensure_allocated(&self, change: Change) -> Result<Extent, LaneError> {
         let inner = &self.0;
+        if change.extent.is_pack() {
+            inner.check_layers_allowed()?;
+        }
         if let Some(extent) = inner.tables.borrow().find(change.extent) {
             return Ok(extent);
         }
@@ -106,6 +121,12 @@ impl<W: World> Lane<W> {
         let end = inner.journal.barrier().record;
         self.update(slot, |state| (state.base, state.single) = (marks.base, marks.single)).await?;
         // Recovery would take a corrupt block of an in-doubt first write for one that was never written (S12).
+        Ok(self.wait_landed(end).await?)
+    }
+
+    /// Waits until the durable landed watermark covers all records below `end`.
+    pub(super) async fn wait_landed(&self, end: u64) -> Result<(), LaneError> {
+        let inner = &self.0;
         while inner.journal.landed_durable() < end {
             inner.world.sleep(POLL_INTERVAL).await;
             inner.journal.wait_for_space(SpaceClass::Ordinary).await?;
@@ -126,6 +147,7 @@ impl<W: World> Lane<W> {
             inner.tables.borrow_mut().modify(extent).suspect = true;
             inner.journal.append(&Record::Open { extent }).done();
             inner.journal.append(&Record::Suspect { extent }).done();
+            inner.verify_unused_cells(extent);
         }
         Ok(())
     }
@@ -141,6 +163,9 @@ impl<W: World> Lane<W> {
         let known: BTreeSet<_> = self.uncommitted(slot).iter().map(|record| record.version).collect();
         for mut record in records.into_iter().filter(|record| !known.contains(&record.subject.version)) {
             inner.journal.wait_for_space(SpaceClass::Ordinary).await?;
+            if matches!(record.kind, UncommittedKind::Layered { .. }) {
+                inner.check_layers_allowed()?;
+            }
             // If the extent has been freed since, any other has the same effect: the record counts as superseded.
             let extent = inner.tables.borrow().find(change(id, slot, record.subject.index).extent);
             record.subject =
@@ -204,7 +229,7 @@ impl<W: World> Lane<W> {
             self.0.journal.check()?;
             self.0.world.sleep(POLL_INTERVAL).await;
         }
-        super::try_for_each_concurrent(self.extents(slot), async |extent: ExtentReport| {
+        super::try_for_each_concurrent(self.extents_and_packs(slot), async |extent: ExtentReport| {
             self.free(Change { version: extent.last, ..change(id, slot, extent.index) }).await
         })
         .await?;

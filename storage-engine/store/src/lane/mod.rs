@@ -6,6 +6,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `write`, `read` | the I/O path |
+//! | `layers` | snapshots and clones |
 //! | `journal` | group commit, watermarks and journal space |
 //! | `flush` | cache flushes, coalesced across a device's lanes |
 //! | `tables` | in-memory slab, extent and shard state |
@@ -24,6 +25,7 @@ mod first_writes;
 mod flush;
 mod import;
 mod journal;
+mod layers;
 mod read;
 mod recovery;
 pub(crate) mod retry;
@@ -57,6 +59,9 @@ use crate::ids::{ShardId, Version};
 use crate::qos::{BackgroundThrottle, FairQueue};
 
 pub use self::export::{BadSectors, Batch, ExportProgress, ShardMetadata, TransferError};
+pub use self::layers::{
+    Ancestor, DeltaData, Head, LayerUpdate, Lineage, PackUsage, Reclaimed, Retention, View, ViewUsage,
+};
 pub use self::recovery::OpenError;
 pub use self::slabs::SlabMap;
 pub use self::staging::STAGING_EXTENTS;
@@ -126,6 +131,7 @@ struct Inner<W: World> {
     flushes: Rc<FlushCoalescer<W>>,
     suspects: RefCell<Suspects>,
     first_writes: RefCell<FirstWrites>,
+    layers: layers::Layers,
     /// Whether writes are staged before being written in place (PROTOCOL S9).
     stage_writes: bool,
     staging: Staging,
@@ -135,7 +141,7 @@ struct Inner<W: World> {
     export: RefCell<Option<Box<export::Export>>>,
     /// The shard being imported. An import cannot continue after recovery, which may have lost batches.
     import: Cell<Option<ShardId>>,
-    /// Serializes imports and shard deletions.
+    /// Serializes imports, shard deletions and the steps of space reclamation.
     import_lock: FifoMutex,
     /// The shard of each write that is waiting to append its record, and may yet allocate an extent.
     preparing: RefCell<Vec<ShardSlot>>,
@@ -328,13 +334,19 @@ impl<W: World> Lane<W> {
         state.into_iter().flat_map(|state| &state.uncommitted).map(Uncommitted::report).collect()
     }
 
-    /// Returns the number of extents allocated to a shard.
+    /// Returns the number of extents allocated to a shard, including its packs.
     pub fn extent_count(&self, shard: ShardSlot) -> u64 {
         self.0.tables.borrow().extent_count(shard)
     }
 
-    /// Returns the extents allocated to a shard.
+    /// Returns the extents allocated to a shard, without its packs.
     pub fn extents(&self, shard: ShardSlot) -> Vec<ExtentReport> {
+        let mut extents = self.extents_and_packs(shard);
+        extents.retain(|extent| extent.index < crate::ids::ExtentId::FIRST_PACK);
+        extents
+    }
+
+    fn extents_and_packs(&self, shard: ShardSlot) -> Vec<ExtentReport> {
         let tables = self.0.tables.borrow();
         let report =
             |info: &ExtentInfo| ExtentReport { index: info.id.index, last: info.last, suspect: info.suspect };

@@ -86,12 +86,12 @@ impl<W: World> Lane<W> {
         let tables = self.0.tables.borrow();
         let suspects =
             tables.extents().filter(|(_, info)| info.suspect && info.state == ExtentState::Allocated);
-        suspects.map(|(_, info)| info.id).collect()
+        suspects.map(|(_, info)| info.id).filter(|id| !id.is_pack()).collect()
     }
 }
 
 /// Result of a read before verification.
-enum RawRead<B> {
+pub(super) enum RawRead<B> {
     /// The extent is not allocated.
     Unallocated,
     /// None of the blocks holds data.
@@ -101,7 +101,7 @@ enum RawRead<B> {
 }
 
 /// Counts an I/O as in flight until dropped, which prevents reuse of the extent (PROTOCOL S7). Cancel-safe.
-struct IoGuard<'a>(&'a RefCell<Tables>, Extent);
+pub(super) struct IoGuard<'a>(&'a RefCell<Tables>, Extent);
 
 impl Drop for IoGuard<'_> {
     fn drop(&mut self) {
@@ -110,7 +110,7 @@ impl Drop for IoGuard<'_> {
 }
 
 impl<W: World> Inner<W> {
-    fn io_guard(&self, extent: Extent) -> IoGuard<'_> {
+    pub(super) fn io_guard(&self, extent: Extent) -> IoGuard<'_> {
         self.tables.borrow_mut().begin_io(extent);
         IoGuard(&self.tables, extent)
     }
@@ -123,7 +123,7 @@ impl<W: World> Inner<W> {
 
     /// Reads blocks and calls `finish` while the cache has their checksums as of read completion (PROTOCOL S8).
     /// Uncommon paths are boxed, because this future is part of every read command.
-    async fn read_with<T>(
+    pub(super) async fn read_with<T>(
         &self,
         id: ExtentId,
         blocks: Blocks,

@@ -62,6 +62,14 @@ impl Staging {
         Some((first.extent, offset))
     }
 
+    /// Fails unless there is one extent to fill and one to drain.
+    fn check_space(&self, change: Change) -> Result<(), LaneError> {
+        match self.extents.borrow().len() {
+            2.. => Ok(()),
+            _ => Err(LaneError::NoSpace { extent: change.extent, is_temporary: false }),
+        }
+    }
+
     /// Associates the latest allocation with `record`.
     fn set_newest_record(&self, record: u64) {
         if let Some(first) = self.extents.borrow_mut().front_mut() {
@@ -99,14 +107,23 @@ impl<W: World> Inner<W> {
         Ok(())
     }
 
+    /// Fails if a write would fail for lack of staging space.
+    pub(super) async fn check_staging(&self, change: Change) -> Result<(), LaneError> {
+        if !self.stage_writes {
+            return Ok(());
+        }
+        if !self.staging.is_reserved.get() {
+            self.reserve_staging_extents().await?;
+        }
+        self.staging.check_space(change)
+    }
+
     /// Waits for `count` staging blocks and returns their device address.
     async fn allocate_staging(&self, change: Change, count: u32) -> Result<u64, LaneError> {
         let _guard = self.staging.mutex.lock().await;
         loop {
             self.journal.check()?;
-            if self.staging.extents.borrow().len() < 2 {
-                return Err(LaneError::NoSpace { extent: change.extent, is_temporary: false });
-            }
+            self.staging.check_space(change)?;
             if let Some((extent, block)) = self.staging.allocate(count, self.journal.landed_durable()) {
                 return Ok(self.site.layout.extent_block(extent, block));
             }

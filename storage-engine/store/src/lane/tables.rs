@@ -2,15 +2,18 @@
 //!
 //! This state may be ahead of the durable journal. Checkpoints write only [`ExtentInfo::entry`], which never is.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use rustc_hash::{FxHashMap, FxHashSet};
 use smallvec::SmallVec;
 
+use super::layers::MapState;
 use super::types::{Occupancy, ShardSlot, ShardStage, TailKind, TailRecord, Verdict};
 use crate::checksum::Checksum;
-use crate::format::{Allocation, ChangeSubject, Entry, Extent, Layout, PageRef, ShardEntry, Slab};
-use crate::ids::{Blocks, ExtentId, ShardId, Version};
+use crate::format::{
+    Allocation, ChangeSubject, Entry, Extent, Layout, MapRef, PageRef, ShardEntry, Slab, TagKind,
+};
+use crate::ids::{Blocks, ExtentId, Layer, ShardId, Version};
 
 /// Maximum number of checksum vectors kept for reuse by large writes.
 const SPARE_CHECKSUM_VECTORS: usize = 1024;
@@ -59,6 +62,8 @@ pub(super) struct ExtentInfo {
     /// Newest checksum page generation. `page_crc` is set if the current allocation has a page.
     pub(super) page_generation: u64,
     pub(super) page_crc: Option<u32>,
+    /// The on-disk map of a pack.
+    pub(super) map: Option<MapRef>,
     /// Number of I/Os in flight.
     pub(super) in_flight: u32,
     /// The lane's tick counter at the last write.
@@ -83,6 +88,7 @@ impl ExtentInfo {
             suspect: allocation.is_some_and(|allocation| allocation.suspect),
             page_generation: entry.page_generation,
             page_crc: allocation.and_then(|allocation| allocation.page_crc),
+            map: allocation.and_then(|allocation| allocation.map),
             in_flight: 0,
             last_write: 0,
         }
@@ -98,6 +104,7 @@ impl ExtentInfo {
                 open: self.open != OpenState::Closed,
                 suspect: self.suspect,
                 page_crc: self.page_crc,
+                map: self.map,
             });
         Entry { page_generation: self.page_generation, allocation }
     }
@@ -118,6 +125,7 @@ impl ExtentInfo {
     fn clear(&mut self) {
         self.suspect = false;
         self.page_crc = None;
+        self.map = None;
         self.last = Version::ZERO;
     }
 }
@@ -179,6 +187,13 @@ pub(super) enum UncommittedKind {
     Free,
     /// An unused sequence number. Only the subject's shard and version are meaningful.
     Empty,
+    /// A change to a layer. The subject's physical extent is meaningless.
+    Layered {
+        kind: TagKind,
+        layer: Layer,
+        blocks: Blocks,
+        checksums: WriteChecksums,
+    },
 }
 
 /// A record above its shard's commit watermark (PROTOCOL S1).
@@ -200,7 +215,7 @@ impl Uncommitted {
             }
             UncommittedKind::Zero { blocks } => TailKind::Zero { blocks: *blocks },
             UncommittedKind::Free => TailKind::Free,
-            UncommittedKind::Empty => TailKind::Empty,
+            UncommittedKind::Empty | UncommittedKind::Layered { .. } => TailKind::Empty,
         };
         let ChangeSubject { index, version, origin, .. } = self.subject;
         TailRecord { extent: index, version, origin, kind }
@@ -271,8 +286,9 @@ impl ShardState {
         }
         self.committed = version;
         while self.uncommitted.front().is_some_and(|record| record.subject.version <= version) {
-            if let Some(Uncommitted { kind: UncommittedKind::Write { checksums, .. }, .. }) =
-                self.uncommitted.pop_front()
+            if let Some(
+                UncommittedKind::Write { checksums, .. } | UncommittedKind::Layered { checksums, .. },
+            ) = self.uncommitted.pop_front().map(|record| record.kind)
             {
                 release(checksums);
             }
@@ -348,6 +364,8 @@ pub(super) struct Tables {
     spare_checksums: Vec<WriteChecksums>,
     /// Number of extents reserved for staging.
     staging_extents: u64,
+    /// The maps of the packs. A map stays until the free record of its pack is durable.
+    pub(super) maps: BTreeMap<Extent, MapState>,
 }
 
 impl Tables {
@@ -363,6 +381,7 @@ impl Tables {
             open_extents: 0,
             spare_checksums: Vec::new(),
             staging_extents: 0,
+            maps: BTreeMap::new(),
         }
     }
 
@@ -385,6 +404,9 @@ impl Tables {
                 }
                 _ => {
                     self.index.insert(info.id, info.shard, extent);
+                    if info.id.is_pack() {
+                        self.maps.insert(extent, MapState::default());
+                    }
                     self.open_extents += usize::from(info.open != OpenState::Closed);
                 }
             }
@@ -481,6 +503,11 @@ impl Tables {
         info.id = id;
         info.shard = shard;
         self.index.insert(id, shard, extent);
+        if id.is_pack() {
+            self.maps.insert(extent, MapState::default());
+        } else if old.is_pack() {
+            self.maps.remove(&extent);
+        }
     }
 
     /// Completes an allocation once its record is durable.
@@ -503,6 +530,9 @@ impl Tables {
     pub(super) fn finish_free(&mut self, extent: Extent) {
         let &ExtentInfo { id, shard, .. } = self.info(extent);
         self.index.remove(id, shard, extent);
+        if id.is_pack() {
+            self.maps.remove(&extent);
+        }
         self.set_open(extent, OpenState::Closed);
         let info = self.modify(extent);
         info.clear();

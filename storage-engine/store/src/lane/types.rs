@@ -6,7 +6,7 @@ use ashlar_io::{DiskError, DiskFull};
 
 use crate::checksum::Checksum;
 use crate::format::{DeviceId, Layout};
-use crate::ids::{Blocks, ExtentId, ShardId, Version};
+use crate::ids::{Blocks, ExtentId, Layer, SegmentId, ShardId, Version};
 
 /// Index of a shard in the lane's shard table, used as its identifier in journal records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -118,6 +118,34 @@ pub enum LaneError {
         /// record (PROTOCOL S2).
         suspect: bool,
     },
+    /// Data that a view inherits from a snapshot failed checksum verification. A crash never explains this.
+    #[error("checksum mismatch in blocks {blocks:?} of extent {extent} in layer {layer}")]
+    InheritedMismatch {
+        /// The extent, which may belong to an ancestor of the volume that was read.
+        extent: ExtentId,
+        /// A layer of the delta that must be repaired.
+        layer: Layer,
+        /// Indices of the blocks in the extent.
+        blocks: Vec<u32>,
+    },
+    /// [`super::Lane::allow_layers`] has not succeeded. The change was not applied.
+    #[error("failed to store snapshot data: the feature is not enabled on device {device}")]
+    LayersDisabled {
+        /// The device.
+        device: DeviceId,
+    },
+    /// The lane does not have a shard that the request names (PROTOCOL R4).
+    #[error("failed to access snapshot data: the lane has no shard of segment {segment}")]
+    MissingShard {
+        /// The segment of the shard.
+        segment: SegmentId,
+    },
+    /// The index of the extent or its shard is too large for a volume with layers.
+    #[error("failed to access snapshot data: extent {extent} or its shard is out of range")]
+    OutOfRange {
+        /// The extent.
+        extent: ExtentId,
+    },
     /// The lane's root cannot hold another shard. The shard was not added.
     #[error("device cannot hold more volumes: reached the limit of {max} shards per lane")]
     TooManyShards {
@@ -157,7 +185,7 @@ pub enum TailKind {
     },
     /// Freed the extent.
     Free,
-    /// An assigned but unused sequence number.
+    /// An assigned but unused sequence number, or a change that [`super::Lane::uncommitted_layers`] describes.
     Empty,
 }
 

@@ -43,8 +43,45 @@ struct JournaledWrite {
     staged: Option<Ticket>,
 }
 
+/// Appends the record of a write.
+pub(super) trait Recorder: Copy {
+    fn append<W: World>(
+        self,
+        inner: &Inner<W>,
+        subject: ChangeSubject,
+        write: &Write<'_, DataOf<W>>,
+    ) -> Ticket;
+}
+
+/// Records a write to a volume without layers.
+#[derive(Clone, Copy)]
+struct InPlace;
+
+impl Recorder for InPlace {
+    #[inline]
+    fn append<W: World>(
+        self,
+        inner: &Inner<W>,
+        subject: ChangeSubject,
+        write: &Write<'_, DataOf<W>>,
+    ) -> Ticket {
+        let (blocks, checksums) = (write.blocks, write.checksums);
+        let ticket = inner.journal.append(&Record::Write { subject, blocks, checksums: checksums.into() });
+        let checksums = inner.tables.borrow_mut().copy_checksums(checksums);
+        inner.track_uncommitted(&ticket, subject, UncommittedKind::Write { blocks, checksums });
+        ticket
+    }
+}
+
 /// Lists a write in [`Inner::preparing`] until dropped.
-struct PreparingGuard<'a>(&'a RefCell<Vec<ShardSlot>>, ShardSlot);
+pub(super) struct PreparingGuard<'a>(&'a RefCell<Vec<ShardSlot>>, ShardSlot);
+
+impl<'a> PreparingGuard<'a> {
+    pub(super) fn new(preparing: &'a RefCell<Vec<ShardSlot>>, shard: ShardSlot) -> Self {
+        preparing.borrow_mut().push(shard);
+        Self(preparing, shard)
+    }
+}
 
 impl Drop for PreparingGuard<'_> {
     fn drop(&mut self) {
@@ -61,30 +98,8 @@ impl<W: World> Lane<W> {
     ///
     /// # Errors
     /// Fails if the device is full, the write fails or the lane has stopped.
-    pub async fn write(&self, write: &Write<'_, DataOf<W>>) -> Result<(), LaneError> {
-        let inner = &self.0;
-        let journaled = match inner.try_journal_write(write) {
-            Some(journaled) => journaled,
-            None => Box::pin(inner.prepare_and_journal_write(write)).await?,
-        };
-        // Any error from here on has stopped the lane, so nothing needs to be undone.
-        if journaled.order == Order::RecordFirst {
-            inner.journal.wait_durable(&journaled.ticket).await?;
-            if !(journaled.target.is_opening && inner.world.bug(Bug::OpenNotFlushed)) {
-                inner.flush().await?;
-            }
-        }
-        let address = inner.before_data_write(write, &journaled);
-        if let Err(error) = inner.disk.write(address, write.data.clone()).await {
-            Box::pin(inner.retry_data_write(address, write.data, error)).await?;
-        }
-        journaled.ticket.mark_completed();
-        if journaled.order == Order::Parallel {
-            inner.journal.end_parallel_write(&journaled.ticket);
-        }
-        inner.journal.wait_durable(&journaled.ticket).await?;
-        inner.finish_write(write, &journaled);
-        Ok(())
+    pub fn write(&self, write: &Write<'_, DataOf<W>>) -> impl Future<Output = Result<(), LaneError>> {
+        self.0.write_with(write, InPlace)
     }
 
     /// Marks blocks as zero without writing them. Completes when the record is written.
@@ -118,6 +133,9 @@ impl<W: World> Lane<W> {
         let Some(extent) = inner.tables.borrow().find(change.extent) else {
             return self.empty(change.shard, change.version).await;
         };
+        if change.extent.is_pack() {
+            inner.unindex_pack(extent);
+        }
         inner.tables.borrow_mut().begin_free(extent);
         inner.track_export(extent, None);
         inner.suspects.borrow_mut().remove(extent);
@@ -188,7 +206,7 @@ impl<W: World> Lane<W> {
     }
 }
 
-fn subject(change: Change, extent: Extent) -> ChangeSubject {
+pub(super) fn subject(change: Change, extent: Extent) -> ChangeSubject {
     ChangeSubject {
         extent,
         shard: change.shard,
@@ -200,22 +218,56 @@ fn subject(change: Change, extent: Extent) -> ChangeSubject {
 }
 
 impl<W: World> Inner<W> {
+    /// Implements [`Lane::write`]. The last await is followed by the publication of the checksums.
+    pub(super) async fn write_with(
+        self: &Rc<Self>,
+        write: &Write<'_, DataOf<W>>,
+        recorder: impl Recorder,
+    ) -> Result<(), LaneError> {
+        let journaled = match self.try_journal_write(write, recorder) {
+            Some(journaled) => journaled,
+            None => Box::pin(self.prepare_and_journal_write(write, recorder)).await?,
+        };
+        // Any error from here on has stopped the lane, so nothing needs to be undone.
+        if journaled.order == Order::RecordFirst {
+            self.journal.wait_durable(&journaled.ticket).await?;
+            if !(journaled.target.is_opening && self.world.bug(Bug::OpenNotFlushed)) {
+                self.flush().await?;
+            }
+        }
+        let address = self.before_data_write(write, &journaled);
+        if let Err(error) = self.disk.write(address, write.data.clone()).await {
+            Box::pin(self.retry_data_write(address, write.data, error)).await?;
+        }
+        journaled.ticket.mark_completed();
+        if journaled.order == Order::Parallel {
+            self.journal.end_parallel_write(&journaled.ticket);
+        }
+        self.journal.wait_durable(&journaled.ticket).await?;
+        self.finish_write(write, &journaled);
+        Ok(())
+    }
+
     /// Appends the record of a write, unless that requires waiting.
     #[inline]
-    fn try_journal_write(&self, write: &Write<'_, DataOf<W>>) -> Option<JournaledWrite> {
+    fn try_journal_write(
+        &self,
+        write: &Write<'_, DataOf<W>>,
+        recorder: impl Recorder,
+    ) -> Option<JournaledWrite> {
         if self.stage_writes || self.world.bug(Bug::ReadPageOnOverwrite) {
             return None;
         }
-        Some(self.journal_write(write, self.try_begin_write(write.change, write.blocks)?))
+        Some(self.journal_write(write, recorder, self.try_begin_write(write.change, write.blocks)?))
     }
 
     /// Waits for journal space, allocates the extent and stages the data as needed, and appends the write's record.
     async fn prepare_and_journal_write(
         self: &Rc<Self>,
         write: &Write<'_, DataOf<W>>,
+        recorder: impl Recorder,
     ) -> Result<JournaledWrite, LaneError> {
-        self.preparing.borrow_mut().push(write.change.shard);
-        let _guard = PreparingGuard(&self.preparing, write.change.shard);
+        let _guard = PreparingGuard::new(&self.preparing, write.change.shard);
         if self.stage_writes && !self.staging.is_reserved.get() {
             self.reserve_staging_extents().await?;
         }
@@ -224,20 +276,24 @@ impl<W: World> Inner<W> {
             self.load_page(target.extent).await?;
         }
         if !self.stage_writes {
-            return Ok(self.journal_write(write, target));
+            return Ok(self.journal_write(write, recorder, target));
         }
         let staged = self.begin_staging(write.change, target.extent, write.blocks).await;
         let staged = staged.inspect_err(|_| self.end_write(&target))?;
-        let journaled = self.journal_write(write, target);
+        let journaled = self.journal_write(write, recorder, target);
         self.copy(&staged, write.data, &journaled.ticket).await?;
         Ok(JournaledWrite { order: Order::RecordFirst, staged: Some(staged.record), ..journaled })
     }
 
     #[inline]
-    fn journal_write(&self, write: &Write<'_, DataOf<W>>, target: WritableExtent) -> JournaledWrite {
-        let (blocks, checksums) = (write.blocks, write.checksums);
+    fn journal_write(
+        &self,
+        write: &Write<'_, DataOf<W>>,
+        recorder: impl Recorder,
+        target: WritableExtent,
+    ) -> JournaledWrite {
         // Call unconditionally: this also prunes first writes that have landed.
-        let overlaps_first_write = self.overlaps_first_write(target.extent, blocks);
+        let overlaps_first_write = self.overlaps_first_write(target.extent, write.blocks);
         let order = if overlaps_first_write || target.is_opening {
             Order::RecordFirst
         } else if self.world.bug(Bug::RecordAfterDataWhenSingle) {
@@ -245,10 +301,7 @@ impl<W: World> Inner<W> {
         } else {
             write.order
         };
-        let subject = subject(write.change, target.extent);
-        let ticket = self.journal.append(&Record::Write { subject, blocks, checksums: checksums.into() });
-        let checksums = self.tables.borrow_mut().copy_checksums(checksums);
-        self.track_uncommitted(&ticket, subject, UncommittedKind::Write { blocks, checksums });
+        let ticket = recorder.append(self, subject(write.change, target.extent), write);
         JournaledWrite { target, ticket, order, staged: None }
     }
 
@@ -327,7 +380,7 @@ impl<W: World> Inner<W> {
     }
 
     /// Makes new checksums visible (PROTOCOL S8: at completion).
-    fn publish(&self, extent: Extent, version: Version, blocks: Blocks, checksums: &[Checksum]) {
+    pub(super) fn publish(&self, extent: Extent, version: Version, blocks: Blocks, checksums: &[Checksum]) {
         self.cache.borrow_mut().set_all(extent, blocks.first(), checksums, |_, _| {});
         self.after_publish(extent, version, blocks);
     }
@@ -348,7 +401,7 @@ impl<W: World> Inner<W> {
 
     /// Retains a record so that it can be carried forward until it is committed (PROTOCOL S1).
     #[inline]
-    fn track_uncommitted(&self, ticket: &Ticket, subject: ChangeSubject, kind: UncommittedKind) {
+    pub(super) fn track_uncommitted(&self, ticket: &Ticket, subject: ChangeSubject, kind: UncommittedKind) {
         // Resync copies and repairs have no sequence number of their own; the next resync compares them anyway (R5).
         if subject.origin == Origin::Copy {
             return;
@@ -415,7 +468,10 @@ impl<W: World> Inner<W> {
     }
 
     /// Allocates an extent, acquiring a slab if necessary. Returns `None` if another task allocated it concurrently.
-    async fn allocate(self: &Rc<Self>, change: Change) -> Result<Option<WritableExtent>, LaneError> {
+    pub(super) async fn allocate(
+        self: &Rc<Self>,
+        change: Change,
+    ) -> Result<Option<WritableExtent>, LaneError> {
         let mut failed_attempts = 0;
         while failed_attempts < SLAB_CLAIM_ATTEMPTS {
             self.reserve_next(change.extent).await?;
@@ -430,6 +486,9 @@ impl<W: World> Inner<W> {
                 // (R5).
                 tables.modify(extent).last = change.version;
                 drop(tables);
+                if change.extent.is_pack() {
+                    self.index_pack(extent);
+                }
                 let record = Record::Allocate { subject: subject(change, extent), extent_id: change.extent };
                 let ticket = self.journal.append(&record);
                 // Shared with the first write's journal block (S12).

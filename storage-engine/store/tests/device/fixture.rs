@@ -139,6 +139,7 @@ impl Fixture {
             page = checksum_page::encode(block, location, generation, &checksums)
         });
         let allocation = Allocation {
+            map: None,
             extent: id(index),
             shard: SHARD,
             last: version(3),

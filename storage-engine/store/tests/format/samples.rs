@@ -70,6 +70,7 @@ fn superblock() -> Superblock {
         layout: layout(),
         formatted_at: 1_800_000_000,
         non_atomic_writes: true,
+        layers: false,
         label: Label::new("rack 4, bay 2 – größer").expect("valid label"),
     }
 }
@@ -165,6 +166,7 @@ fn table_location() -> BlockLocation {
 
 fn entries() -> Vec<Entry> {
     let allocation = |index: u32| Allocation {
+        map: None,
         extent: ExtentId { segment: SEGMENT, index },
         shard: ShardSlot(index % 32),
         last: Version { epoch: 4, sequence: 0x1_0000_0000 + u64::from(index) },

@@ -597,6 +597,11 @@ impl<W: World> Journal<W> {
         state.landed = state.progress.completed;
     }
 
+    /// Returns whether the next recovery would resolve the in-doubt records of an earlier incarnation again.
+    pub(super) fn is_in_doubt(&self) -> bool {
+        self.state.borrow().in_doubt
+    }
+
     /// Returns the durable landed watermark.
     pub(super) fn landed_durable(&self) -> u64 {
         self.state.borrow().landed_durable

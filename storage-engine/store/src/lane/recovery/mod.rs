@@ -32,6 +32,7 @@ use super::{Inner, Lane, retry, try_for_each_concurrent};
 use crate::format::{
     BadBlock, BlockLocation, Entry, PageRef, Record, Root, RootHeader, Slab, SlabEntry, Slot, table,
 };
+use crate::ids::ExtentId;
 use crate::qos::{FairQueue, Scope};
 
 /// Records of the recovery result that are appended at once: at most 32 journal blocks.
@@ -67,6 +68,14 @@ pub enum OpenError {
         /// The page.
         page: u32,
         /// The decoding error.
+        cause: BadBlock,
+    },
+    /// Both copies of a pack map are corrupt (SNAPSHOTS L6).
+    #[error("map of pack {pack} is corrupt: {cause}; the device must be rebuilt from other replicas")]
+    BadMap {
+        /// The pack.
+        pack: ExtentId,
+        /// The error for the second copy.
         cause: BadBlock,
     },
     /// Two lanes own the same slab and may have overwritten each other's data.
@@ -173,6 +182,7 @@ impl<W: World> Lane<W> {
             flushes,
             suspects: RefCell::new(Suspects::default()),
             first_writes: RefCell::default(),
+            layers: Default::default(),
             stage_writes,
             staging: Staging::default(),
             reports: Vec::new(),
@@ -198,6 +208,7 @@ impl<W: World> Lane<W> {
         inner.reports = inner.report(tails, &bad).await?;
         inner.mark_open_extents_suspect(&mut result);
         inner.list_new_slabs(&root, &mut result);
+        inner.index_packs();
         let inner = Rc::new(inner);
         let marks: Rc<dyn super::journal::MarkSource<W::Buffer>> = Rc::clone(&inner) as _;
         inner.journal.set_marks(&marks);

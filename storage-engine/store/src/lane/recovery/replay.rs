@@ -13,7 +13,7 @@ use super::super::tables::{ExtentState, OpenState, ShardState, Tables, Uncommitt
 use super::super::types::ShardSlot;
 use super::landed_writes::LandedWrites;
 use crate::checksum::Checksum;
-use crate::format::{ChangeSubject, Extent, JournalBlock, Record, Slab};
+use crate::format::{ChangeSubject, Extent, JournalBlock, Record, RecordChecksums, Slab, Tag};
 use crate::ids::{Blocks, ExtentId, Version};
 
 /// An extent record, queued in journal order until the landed watermark passes it.
@@ -23,9 +23,17 @@ pub(super) enum PendingRecord {
         blocks: Blocks,
         checksums: SmallVec<[Checksum; 4]>,
     },
+    /// Gives blocks a checksum that stands for no data.
     Zero {
         subject: ChangeSubject,
         blocks: Blocks,
+        checksum: Checksum,
+    },
+    /// Sets the tags of cells. Has no effect on a home extent.
+    Tags {
+        extent: Extent,
+        cells: Blocks,
+        tag: Tag,
     },
     Allocate {
         subject: ChangeSubject,
@@ -123,9 +131,9 @@ impl Replay {
                     }
                 }
                 // These commute with writes.
-                PendingRecord::SetOpen { .. } | PendingRecord::Suspect { .. } => {
-                    apply(tables, cache, &record, WriteState::Landed)
-                }
+                PendingRecord::SetOpen { .. }
+                | PendingRecord::Suspect { .. }
+                | PendingRecord::Tags { .. } => apply(tables, cache, &record, WriteState::Landed),
                 PendingRecord::Staged { .. } => {}
                 _ => {
                     landed_writes.apply_region(record.extent(), tables, cache);
@@ -158,9 +166,20 @@ impl Replay {
                 let kind = UncommittedKind::Zero { blocks: *blocks };
                 self.track_uncommitted(number, *subject, kind);
                 if !subject.carried {
-                    let blocks = *blocks;
-                    self.window.push_back((number, PendingRecord::Zero { subject: *subject, blocks }));
+                    let (subject, blocks, checksum) = (*subject, *blocks, Checksum::ZERO);
+                    self.window.push_back((number, PendingRecord::Zero { subject, blocks, checksum }));
                 }
+            }
+            &Record::Placed { subject, blocks, tag, checksums } => {
+                self.placed(number, subject, blocks, tag, checksums)
+            }
+            &Record::Updated { subject, tag: Tag { kind, layer, blocks, .. }, checksums } => {
+                let checksums = checksums.iter().collect();
+                self.track_uncommitted(
+                    number,
+                    subject,
+                    UncommittedKind::Layered { kind, layer, blocks, checksums },
+                );
             }
             Record::Allocate { subject, extent_id } => {
                 self.window.push_back((
@@ -223,6 +242,23 @@ impl Replay {
                 }
             }
         }
+    }
+
+    /// Queues a placement, which affects checksums exactly like a write or zero record (SNAPSHOTS L3).
+    fn placed(
+        &mut self,
+        number: u64,
+        subject: ChangeSubject,
+        blocks: Blocks,
+        tag: Tag,
+        checksums: RecordChecksums<'_>,
+    ) {
+        self.window.push_back((number, PendingRecord::Tags { extent: subject.extent, cells: blocks, tag }));
+        let record = match tag.kind.marker() {
+            Some(checksum) => PendingRecord::Zero { subject, blocks, checksum },
+            None => PendingRecord::Write { subject, blocks, checksums: checksums.iter().collect() },
+        };
+        self.window.push_back((number, record));
     }
 
     /// Replays a slab acquisition. The header is written before the record, so an older header means that the current
@@ -296,6 +332,7 @@ impl PendingRecord {
             | PendingRecord::Free { subject } => subject.extent,
             PendingRecord::SetOpen { extent, .. }
             | PendingRecord::Suspect { extent }
+            | PendingRecord::Tags { extent, .. }
             | PendingRecord::Imported { extent, .. }
             | PendingRecord::Resolved { extent, .. }
             | PendingRecord::Staged { extent, .. } => *extent,
@@ -352,8 +389,10 @@ pub(super) fn apply(
         PendingRecord::Resolved { block, checksum, .. } => {
             if write_state == WriteState::Landed {
                 cache.set(extent, *block, *checksum);
+                tables.free_unlanded_cell(extent, *block, *checksum);
             }
         }
+        PendingRecord::Tags { cells, tag, .. } => tables.replay_tags(extent, *cells, *tag),
         PendingRecord::Imported { version, .. } => {
             let info = tables.modify(extent);
             info.last = info.last.max(*version);
@@ -363,9 +402,9 @@ pub(super) fn apply(
             let info = tables.modify(extent);
             info.last = info.last.max(subject.version);
         }
-        PendingRecord::Zero { subject, blocks } => {
+        PendingRecord::Zero { subject, blocks, checksum } => {
             for block in blocks.first()..blocks.end() {
-                cache.set(extent, block, Checksum::ZERO);
+                cache.set(extent, block, *checksum);
             }
             let info = tables.modify(extent);
             info.last = info.last.max(subject.version);

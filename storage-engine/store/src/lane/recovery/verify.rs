@@ -10,6 +10,7 @@ use smallvec::SmallVec;
 use super::super::tables::{ExtentState, Uncommitted, UncommittedKind};
 use super::super::types::{LaneError, Origin, ShardReport, ShardSlot, TailKind, TailRecord, Verdict};
 use super::super::{Inner, retry, try_for_each_concurrent};
+use super::OpenError;
 use super::replay::{PendingRecord, WriteState, apply};
 use crate::checksum::{Checksum, Checksummer};
 use crate::format::{ChangeSubject, Extent, Record};
@@ -41,7 +42,7 @@ impl<W: World> Inner<W> {
     pub(super) async fn resolve_in_doubt(
         &self,
         window: VecDeque<(u64, PendingRecord)>,
-    ) -> Result<(CorruptBlocks, Vec<Record<'static>>), LaneError> {
+    ) -> Result<(CorruptBlocks, Vec<Record<'static>>), OpenError> {
         let mut chains: BTreeMap<BlockKey, Chain> = BTreeMap::new();
         {
             let mut tables = self.tables.borrow_mut();
@@ -91,12 +92,17 @@ impl<W: World> Inner<W> {
                 apply(&mut tables, &mut cache, record, WriteState::InDoubt);
             }
         }
+        // Only now is it known which of the checkpointed packs still exist.
+        self.load_maps().await?;
         let (corrupt, resolved) = (RefCell::new(CorruptBlocks::new()), RefCell::new(Vec::new()));
         let chains: Vec<(BlockKey, Chain)> = chains.into_iter().collect();
         try_for_each_concurrent(&chains, async |(key, chain): &(BlockKey, Chain)| {
             let (extent, block) = *key;
             let (checksum, is_intact) = self.resolve_block(*key, chain).await?;
             self.cache.borrow_mut().set(extent, block, checksum);
+            if !self.world.bug(Bug::KeepUnlandedCell) {
+                self.tables.borrow_mut().free_unlanded_cell(extent, block, checksum);
+            }
             if chain.replayed != Some(checksum) && !self.world.bug(Bug::ForgetRecoveryResult) {
                 resolved.borrow_mut().push(Record::Resolved { extent, block: block as u16, checksum });
             }
@@ -125,11 +131,11 @@ impl<W: World> Inner<W> {
         (extent, block): BlockKey,
         chain: &Chain,
     ) -> Result<(Checksum, bool), LaneError> {
-        let id = self.tables.borrow().info(extent).id;
+        let (id, logical) = self.tables.borrow().logical_address(extent, block);
         let address = self.site.layout.extent_block(extent, block);
         let (result, buffer) =
             retry::read(&self.world, &self.disk, address, self.world.spare_buffer(1)).await;
-        let found = Checksummer::new(id).checksum(block, &buffer[..BLOCK_BYTES]);
+        let found = Checksummer::new(id).checksum(logical, &buffer[..BLOCK_BYTES]);
         // Most writes have landed, and then the checksum page is not needed.
         if result.is_ok() && chain.candidates.last() == Some(&found) {
             return Ok((found, true));
@@ -145,7 +151,7 @@ impl<W: World> Inner<W> {
                 return Err(stopped);
             }
             // A power failure during the write can leave the sector unreadable.
-            let repaired = self.repair_torn(address, (id, block), chain).await?;
+            let repaired = self.repair_torn(address, (id, logical), chain).await?;
             return Ok((repaired.unwrap_or(newest), repaired.is_some()));
         }
         let matching = || chain.candidates.iter().rev().copied().find(|checksum| *checksum == found);
@@ -155,7 +161,7 @@ impl<W: World> Inner<W> {
                 Some(checksum) => Some(checksum),
                 // If the floor reads as zeroes, any on-disk content is acceptable.
                 None => self
-                    .repair_torn(address, (id, block), chain)
+                    .repair_torn(address, (id, logical), chain)
                     .await?
                     .or_else(|| (!floor.has_data()).then_some(floor)),
             },

@@ -1,0 +1,298 @@
+//! The inverse of the pack maps: the versions of each logical block, and the free cells of each shard.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use rustc_hash::FxHashMap;
+use smallvec::{SmallVec, smallvec};
+
+use super::types::PackUsage;
+use crate::format::pack::PACK_CELLS;
+use crate::format::{Tag, TagKind};
+use crate::ids::{Blocks, Delta, ExtentId, Layer, ShardId};
+use crate::lane::ShardSlot;
+
+/// The low bits of a pack's extent index number the packs of a shard. The bits above hold the shard index, so that a
+/// pack keeps its ID when it moves to a lane with other shards of the segment.
+const PACK_NUMBER_BITS: u32 = 24;
+
+/// Shard indices that fit in a pack's extent index. Segments have 32 shards.
+pub(super) const SHARDS_MAX: u32 = ExtentId::FIRST_PACK >> PACK_NUMBER_BITS;
+
+/// Iterates over the IDs that the packs of a shard may have, in ascending order.
+pub(super) fn pack_ids(shard: ShardId) -> impl Iterator<Item = ExtentId> {
+    let first = ExtentId::FIRST_PACK | shard.index << PACK_NUMBER_BITS;
+    (0..1 << PACK_NUMBER_BITS).map(move |number| ExtentId { segment: shard.segment, index: first | number })
+}
+
+/// One value for each block of a request. Requests of up to 32 KiB need no allocation.
+pub(super) type PerBlock<T> = SmallVec<[T; 8]>;
+
+/// A cell of a pack or a block of a home, within a segment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Location {
+    /// Extent index of the pack or home.
+    pub(super) index: u32,
+    pub(super) block: u32,
+}
+
+impl Location {
+    /// Returns the range of `count` blocks that starts here.
+    pub(super) fn blocks(self, count: usize) -> Blocks {
+        Blocks::new(self.block, count as u32).expect("locations lie within their extent")
+    }
+
+    pub(super) fn is_followed_by(self, next: Self) -> bool {
+        self.index == next.index && self.block + 1 == next.block
+    }
+}
+
+/// A cell in use. Of two entries for a block, the greater hides the lesser. Data entries with the same layer exist only
+/// after an interrupted move; their locations then decide, in the same way after every restart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Entry {
+    pub(super) layer: Layer,
+    pub(super) kind: TagKind,
+    pub(super) cell: Location,
+    pub(super) blocks: Blocks,
+}
+
+impl Entry {
+    /// Returns the cell's tag, given the index of the logical extent.
+    pub(super) fn tag(self, index: u32) -> Tag {
+        Tag { kind: self.kind, layer: self.layer, index, blocks: self.blocks }
+    }
+}
+
+/// Compact form of a data [`Entry`], ordered by block first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct DataEntry {
+    block: u16,
+    layer: Layer,
+    pack: u32,
+    cell: u16,
+}
+
+impl DataEntry {
+    fn new(entry: Entry) -> Self {
+        let Entry { layer, cell, blocks, .. } = entry;
+        Self { block: blocks.first() as u16, layer, pack: cell.index, cell: cell.block as u16 }
+    }
+
+    fn entry(&self) -> Entry {
+        let cell = Location { index: self.pack, block: self.cell.into() };
+        let blocks = Blocks::new(self.block.into(), 1).expect("entries are built from valid ranges");
+        Entry { layer: self.layer, kind: TagKind::Data, cell, blocks }
+    }
+}
+
+/// The entries of one logical extent. Both lists are sorted.
+#[derive(Debug, Default)]
+struct Versions {
+    data: Vec<DataEntry>,
+    zeroes: Vec<Entry>,
+}
+
+/// Inserts `item` into a sorted list.
+fn insert_sorted<T: Ord>(list: &mut Vec<T>, item: T) {
+    list.insert(list.partition_point(|other| *other < item), item);
+}
+
+fn remove_sorted<T: Ord>(list: &mut Vec<T>, item: &T) {
+    if let Ok(position) = list.binary_search(item) {
+        list.remove(position);
+    }
+}
+
+/// The cells of a pack that are neither in use nor reserved.
+#[derive(Debug)]
+struct FreeCells([u64; PACK_CELLS.div_ceil(64) as usize]);
+
+impl FreeCells {
+    fn all() -> Self {
+        Self(std::array::from_fn(|word| u64::MAX >> (64 * (word as u32 + 1)).saturating_sub(PACK_CELLS)))
+    }
+
+    fn count(&self) -> u32 {
+        self.0.iter().map(|word| word.count_ones()).sum()
+    }
+
+    fn iter(&self) -> impl Iterator<Item = u32> {
+        (0..).step_by(64).zip(self.0).flat_map(|(first, mut word)| {
+            std::iter::from_fn(move || {
+                let bit = (word != 0).then(|| word.trailing_zeros())?;
+                word &= word - 1;
+                Some(first + bit)
+            })
+        })
+    }
+
+    /// Returns the first of `count` consecutive free cells.
+    fn find_run(&self, count: u32) -> Option<u32> {
+        let mut run = 0..0;
+        self.iter().find_map(|cell| {
+            run = if cell == run.end { run.start } else { cell }..cell + 1;
+            (run.end - run.start == count).then_some(run.start)
+        })
+    }
+}
+
+/// The index of one shard.
+#[derive(Debug, Default)]
+pub(super) struct ShardIndex {
+    extents: BTreeMap<u32, Versions>,
+    packs: BTreeMap<u32, FreeCells>,
+    /// The packs that have free cells.
+    with_space: BTreeSet<u32>,
+    /// A pack that is being emptied, whose cells are not handed out.
+    pub(super) draining: Option<u32>,
+}
+
+impl ShardIndex {
+    pub(super) fn add_pack(&mut self, pack: u32) {
+        self.packs.insert(pack, FreeCells::all());
+        self.with_space.insert(pack);
+    }
+
+    /// Changes the tag of a cell from `old` to `new`.
+    pub(super) fn retag(&mut self, cell: Location, old: Tag, new: Tag) {
+        let entry = |tag: Tag| Entry { layer: tag.layer, kind: tag.kind, cell, blocks: tag.blocks };
+        if old.kind != TagKind::Absent
+            && let Some(versions) = self.extents.get_mut(&old.index)
+        {
+            match old.kind {
+                TagKind::Data => remove_sorted(&mut versions.data, &DataEntry::new(entry(old))),
+                _ => remove_sorted(&mut versions.zeroes, &entry(old)),
+            }
+            if versions.data.is_empty() && versions.zeroes.is_empty() {
+                self.extents.remove(&old.index);
+            }
+        }
+        if new.kind == TagKind::Absent {
+            return self.release(cell);
+        }
+        self.take(cell);
+        let versions = self.extents.entry(new.index).or_default();
+        match new.kind {
+            TagKind::Data => insert_sorted(&mut versions.data, DataEntry::new(entry(new))),
+            _ => insert_sorted(&mut versions.zeroes, entry(new)),
+        }
+    }
+
+    fn take(&mut self, cell: Location) {
+        let Some(free) = self.packs.get_mut(&cell.index) else { return };
+        free.0[cell.block as usize / 64] &= !(1 << (cell.block % 64));
+        if free.0.iter().all(|word| *word == 0) {
+            self.with_space.remove(&cell.index);
+        }
+    }
+
+    /// Makes a cell available again.
+    pub(super) fn release(&mut self, cell: Location) {
+        let Some(free) = self.packs.get_mut(&cell.index) else { return };
+        free.0[cell.block as usize / 64] |= 1 << (cell.block % 64);
+        self.with_space.insert(cell.index);
+    }
+
+    /// Reserves `count` cells, consecutive ones if possible. Reserves none if there are too few.
+    pub(super) fn reserve(&mut self, count: usize) -> Option<PerBlock<Location>> {
+        let packs = self.with_space.iter().filter(|pack| Some(**pack) != self.draining);
+        let packs = packs.filter_map(|pack| Some((*pack, self.packs.get(pack)?)));
+        let run = packs.clone().find_map(|(pack, free)| Some((pack, free.find_run(count as u32)?)));
+        let cells: PerBlock<_> = match run {
+            Some((index, first)) => (first..).take(count).map(|block| Location { index, block }).collect(),
+            None => {
+                let all =
+                    packs.flat_map(|(index, free)| free.iter().map(move |block| Location { index, block }));
+                all.take(count).collect()
+            }
+        };
+        if cells.len() < count {
+            return None;
+        }
+        cells.iter().for_each(|cell| self.take(*cell));
+        Some(cells)
+    }
+
+    /// Iterates over the packs and their numbers of free cells.
+    pub(super) fn packs(&self) -> impl Iterator<Item = (u32, u32)> {
+        self.packs.iter().map(|(pack, free)| (*pack, free.count()))
+    }
+
+    pub(super) fn usage(&self) -> PackUsage {
+        let (packs, free_cells) =
+            (self.packs.len() as u64, self.packs().map(|(_, free)| u64::from(free)).sum());
+        PackUsage { packs, used_cells: packs * u64::from(PACK_CELLS) - free_cells, free_cells }
+    }
+}
+
+/// The indexes of the shards that have packs.
+#[derive(Debug, Default)]
+pub(super) struct Index(FxHashMap<ShardSlot, ShardIndex>);
+
+impl Index {
+    pub(super) fn get(&self, shard: ShardSlot) -> Option<&ShardIndex> {
+        self.0.get(&shard)
+    }
+
+    pub(super) fn get_mut(&mut self, shard: ShardSlot) -> Option<&mut ShardIndex> {
+        self.0.get_mut(&shard)
+    }
+
+    pub(super) fn get_or_insert(&mut self, shard: ShardSlot) -> &mut ShardIndex {
+        self.0.entry(shard).or_default()
+    }
+
+    /// Removes a pack that has no entries.
+    pub(super) fn remove_pack(&mut self, shard: ShardSlot, pack: u32) {
+        let Some(index) = self.0.get_mut(&shard) else { return };
+        index.packs.remove(&pack);
+        index.with_space.remove(&pack);
+        if index.packs.is_empty() {
+            self.0.remove(&shard);
+        }
+    }
+
+    /// Returns the indices of the logical extents that have entries, in ascending order.
+    pub(super) fn extents(&self, shard: ShardSlot) -> Vec<u32> {
+        self.get(shard).map(|index| index.extents.keys().copied().collect()).unwrap_or_default()
+    }
+
+    /// Iterates over all entries of a logical extent.
+    pub(super) fn entries(&self, shard: ShardSlot, index: u32) -> impl Iterator<Item = Entry> {
+        let versions = self.get(shard).and_then(|shard| shard.extents.get(&index)).into_iter();
+        versions.flat_map(|all| all.data.iter().map(DataEntry::entry).chain(all.zeroes.iter().copied()))
+    }
+
+    /// Returns the newest entry within `delta` for each of `blocks`. Data takes one binary search per block, whatever
+    /// the number of layers.
+    pub(super) fn newest(
+        &self,
+        shard: ShardSlot,
+        index: u32,
+        delta: Delta,
+        blocks: Blocks,
+    ) -> PerBlock<Option<Entry>> {
+        let mut newest: PerBlock<_> = smallvec![None; blocks.count() as usize];
+        let Some(Versions { data, zeroes }) = self.get(shard).and_then(|shard| shard.extents.get(&index))
+        else {
+            return newest;
+        };
+        for (block, newest) in (blocks.first() as u16..).zip(&mut newest) {
+            let end = data.partition_point(|entry| (entry.block, entry.layer) <= (block, delta.last()));
+            let found =
+                data[..end].last().filter(|entry| entry.block == block && delta.contains(entry.layer));
+            *newest = found.map(DataEntry::entry);
+        }
+        let zeroes = zeroes[..zeroes.partition_point(|zero| zero.layer <= delta.last())].iter().rev();
+        for zero in zeroes.take_while(|zero| delta.contains(zero.layer)) {
+            for block in zero.blocks.first().max(blocks.first())..zero.blocks.end().min(blocks.end()) {
+                let newest = &mut newest[(block - blocks.first()) as usize];
+                *newest = (*newest).max(Some(*zero));
+            }
+            if zero.blocks.contains(blocks) {
+                break;
+            }
+        }
+        newest
+    }
+}

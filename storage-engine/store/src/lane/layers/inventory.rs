@@ -1,0 +1,162 @@
+//! Lists what deltas hold, for resync, recovery, changed ranges and space accounting. Reads no data.
+
+use std::collections::BTreeMap;
+
+use ashlar_io::World;
+
+use super::index::ShardIndex;
+use super::types::{LayerUpdate, PackUsage, Retention, ViewUsage};
+use super::view::{LastHome, Search, Source};
+use crate::checksum::Checksum;
+use crate::format::checksum_page::PAGE_CHECKSUMS;
+use crate::format::{Tag, TagKind};
+use crate::ids::{Blocks, Delta, ExtentId, ShardId, Version};
+use crate::lane::checksum_cache::PageChecksums;
+use crate::lane::tables::{Uncommitted, UncommittedKind};
+use crate::lane::{ExtentReport, Lane, LaneError, ShardSlot};
+
+impl<W: World> Lane<W> {
+    /// Returns the logical extents in which a delta holds anything. Versions and suspect flags are kept per pack, so
+    /// they may be too high, but never too low (PROTOCOL R5, S2).
+    ///
+    /// # Errors
+    /// Fails if the shard is missing or the lane has stopped.
+    pub fn delta_extents(&self, shard: ShardId, delta: Delta) -> Result<Vec<ExtentReport>, LaneError> {
+        let slot = self.0.require_shard(shard)?;
+        let physical: BTreeMap<_, _> =
+            self.extents_and_packs(slot).into_iter().map(|all| (all.index, all)).collect();
+        let homes = physical.range(..ExtentId::FIRST_PACK).filter(|_| delta.is_base());
+        let mut reports: BTreeMap<_, _> = homes.map(|(index, home)| (*index, *home)).collect();
+        let layers = self.0.layers.index.borrow();
+        for index in layers.extents(slot) {
+            let entries = layers.entries(slot, index).filter(|entry| delta.contains(entry.layer));
+            for pack in entries.filter_map(|entry| physical.get(&entry.cell.index)) {
+                let report = reports.entry(index).or_insert(ExtentReport {
+                    index,
+                    last: Version::ZERO,
+                    suspect: false,
+                });
+                report.last = report.last.max(pack.last);
+                report.suspect |= pack.suspect;
+            }
+        }
+        Ok(reports.into_values().collect())
+    }
+
+    /// Like [`Lane::checksums`], for one delta. [`Checksum::UNWRITTEN`] means that a block is inherited. The result
+    /// does not depend on where the blocks are stored.
+    ///
+    /// # Errors
+    /// Fails if the shard is missing or the lane has stopped.
+    pub async fn delta_checksums(
+        &self,
+        shard: ShardId,
+        delta: Delta,
+        index: u32,
+    ) -> Result<PageChecksums, LaneError> {
+        let _guard = self.0.layers.locks.lock(super::logical_extent(shard, index)?, Blocks::ALL).await;
+        let sources =
+            self.0.locate(&Search::delta(shard, delta, index, Blocks::ALL), LastHome::Assumed).await?;
+        let mut checksums = Box::new([Checksum::UNWRITTEN; PAGE_CHECKSUMS]);
+        let mut stored = Vec::new();
+        for (block, source) in sources.into_iter().enumerate() {
+            match source {
+                Source::Absent => {}
+                Source::Zero => checksums[block] = Checksum::ZERO,
+                Source::Stored { location, .. } => stored.push((location, block)),
+            }
+        }
+        stored.sort_unstable();
+        for blocks in stored.chunk_by(|a, b| a.0.index == b.0.index) {
+            let page = self.checksums(ExtentId { segment: shard.segment, index: blocks[0].0.index }).await?;
+            blocks.iter().for_each(|(location, block)| checksums[*block] = page[location.block as usize]);
+        }
+        Ok(checksums)
+    }
+
+    /// Returns the ranges of a logical extent that were written or discarded in `layers`. With the layers after one
+    /// snapshot up to a later one, these are the changes between the two.
+    ///
+    /// # Errors
+    /// Fails if the shard is missing or the lane has stopped.
+    pub async fn changed_ranges(
+        &self,
+        shard: ShardId,
+        layers: Delta,
+        index: u32,
+    ) -> Result<Vec<Blocks>, LaneError> {
+        let sources =
+            self.0.locate(&Search::delta(shard, layers, index, Blocks::ALL), LastHome::Checked).await?;
+        let (mut ranges, mut first) = (Vec::new(), 0);
+        for run in sources.chunk_by(|a, b| (*a == Source::Absent) == (*b == Source::Absent)) {
+            ranges.extend(Blocks::new(first, run.len() as u32).filter(|_| run[0] != Source::Absent));
+            first += run.len() as u32;
+        }
+        Ok(ranges)
+    }
+
+    /// Returns a shard's replicated changes to layers above its commit watermark, in version order. After a crash, any
+    /// of their blocks may be missing; [`Lane::read_delta`] shows what the lane holds.
+    pub fn uncommitted_layers(&self, shard: ShardSlot) -> Vec<LayerUpdate> {
+        let tables = self.0.tables.borrow();
+        let update = |record: &Uncommitted| {
+            let UncommittedKind::Layered { kind, layer, blocks, ref checksums } = record.kind else {
+                return None;
+            };
+            let tag = Tag { kind, layer, index: record.subject.index, blocks };
+            Some(LayerUpdate { version: record.subject.version, tag, checksums: checksums.to_vec() })
+        };
+        tables
+            .shards
+            .get(&shard)
+            .into_iter()
+            .flat_map(|state| &state.uncommitted)
+            .filter_map(update)
+            .collect()
+    }
+
+    /// Returns the space in a shard's packs.
+    pub fn pack_usage(&self, shard: ShardSlot) -> PackUsage {
+        self.0.layers.index.borrow().get(shard).map(ShardIndex::usage).unwrap_or_default()
+    }
+
+    /// Returns the exclusive and shared data of each view, oldest first. Loads the checksum pages of the shard's homes.
+    ///
+    /// # Errors
+    /// Fails if the shard is missing or the lane has stopped.
+    pub async fn view_usage(
+        &self,
+        shard: ShardId,
+        retention: &Retention,
+    ) -> Result<Vec<ViewUsage>, LaneError> {
+        let deltas = retention.deltas();
+        let mut usage: Vec<_> =
+            deltas.iter().map(|delta| ViewUsage { layer: delta.last(), exclusive: 0, shared: 0 }).collect();
+        let Some(newest) = deltas.last() else { return Ok(usage) };
+        // Counts a version that views `first..end` see.
+        let mut count = |first: usize, end: usize| match &mut usage[first..end] {
+            [only] => only.exclusive += 1,
+            views => views.iter_mut().for_each(|view| view.shared += 1),
+        };
+        for ExtentReport { index, .. } in self.delta_extents(shard, Delta::through(newest.last()))? {
+            let home = self.checksums(ExtentId { segment: shard.segment, index }).await?;
+            let slot = self.0.require_shard(shard)?;
+            // For each block that has data, the oldest view that sees it.
+            let mut since: Vec<_> = home.iter().map(|checksum| checksum.has_data().then_some(0)).collect();
+            for (view, delta) in deltas.iter().enumerate() {
+                let newest = self.0.layers.index.borrow().newest(slot, index, *delta, Blocks::ALL);
+                for (since, entry) in since.iter_mut().zip(newest) {
+                    let Some(entry) = entry else { continue };
+                    if let Some(first) =
+                        std::mem::replace(since, (entry.kind == TagKind::Data).then_some(view))
+                    {
+                        count(first, view);
+                    }
+                }
+            }
+            since.into_iter().flatten().for_each(|first| count(first, deltas.len()));
+            self.0.world.yield_now().await;
+        }
+        Ok(usage)
+    }
+}

@@ -1,0 +1,243 @@
+//! Allocates cells, and journals what cells and homes hold.
+//!
+//! Data takes the ordinary write path with a record that also carries its tag, so a cell is exactly as durable as a
+//! block of a volume without snapshots (SNAPSHOTS L3).
+
+use std::rc::Rc;
+
+use ashlar_io::{BLOCK_BYTES, Bug, Data, World};
+use futures_util::future::join_all;
+
+use super::index::{Entry, Location, PerBlock, pack_ids};
+use crate::checksum::Checksum;
+use crate::format::checksum_page::PAGE_CHECKSUMS;
+use crate::format::{ChangeSubject, Record, Tag, TagKind};
+use crate::ids::{Blocks, ExtentId, Layer, ShardId};
+use crate::lane::journal::{SpaceClass, Ticket};
+use crate::lane::write::{Recorder, subject};
+use crate::lane::{Change, DataOf, Inner, LaneError, Write};
+
+/// Marks that are appended after one check for journal space: three journal blocks.
+const MARKS_PER_BATCH: usize = 224;
+
+/// A placement without data: zeroes or clears blocks of a home, stores a zero range in a cell, or releases cells.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::lane) struct Mark {
+    /// Extent index of the pack or home.
+    pub(in crate::lane) index: u32,
+    pub(in crate::lane) blocks: Blocks,
+    pub(in crate::lane) tag: Tag,
+}
+
+impl Mark {
+    /// Gives a cell a tag that has no data.
+    pub(super) fn cell(cell: Location, tag: Tag) -> Self {
+        Self { index: cell.index, blocks: cell.blocks(1), tag }
+    }
+
+    /// Appends the mark to a list, as an extension of the last one if possible.
+    pub(super) fn push_to(self, marks: &mut Vec<Self>) {
+        if let Some(last) = marks.last_mut().filter(|last| (last.index, last.tag) == (self.index, self.tag))
+            && let Some(blocks) = last.blocks.join(self.blocks)
+        {
+            last.blocks = blocks;
+        } else {
+            marks.push(self);
+        }
+    }
+
+    /// Appends the releases of `entries`, oldest first. Any prefix then leaves each block with its newest version or
+    /// none (SNAPSHOTS L5).
+    pub(super) fn push_releases(mut entries: Vec<Entry>, marks: &mut Vec<Self>) {
+        entries.sort_unstable();
+        entries.iter().for_each(|entry| Self::cell(entry.cell, Tag::FREE).push_to(marks));
+    }
+}
+
+/// Cells that are set aside for one change. Those that have no tag are released on drop, so this must not outlive the
+/// change's lock.
+pub(super) struct Reservation<'a, W: World> {
+    inner: &'a Inner<W>,
+    change: Change,
+    pub(super) cells: PerBlock<Location>,
+}
+
+impl<W: World> Drop for Reservation<'_, W> {
+    fn drop(&mut self) {
+        for cell in &self.cells {
+            let pack = ExtentId { index: cell.index, ..self.change.extent };
+            if self.inner.tag(pack, cell.block) == Some(Tag::FREE)
+                && let Some(index) = self.inner.layers.index.borrow_mut().get_mut(self.change.shard)
+            {
+                index.release(*cell);
+            }
+        }
+    }
+}
+
+impl Recorder for Tag {
+    fn append<W: World>(
+        self,
+        inner: &Inner<W>,
+        subject: ChangeSubject,
+        write: &Write<'_, DataOf<W>>,
+    ) -> Ticket {
+        let (blocks, checksums) = (write.blocks, write.checksums.into());
+        inner.journal.append(&Record::Placed { subject, blocks, tag: self, checksums })
+    }
+}
+
+/// Returns `change` for another extent of the same segment.
+pub(super) fn redirect(change: Change, index: u32) -> Change {
+    Change { extent: ExtentId { index, ..change.extent }, ..change }
+}
+
+impl<W: World> Inner<W> {
+    /// Reserves cells in the shard's existing packs.
+    pub(super) fn try_reserve_cells(&self, change: Change, count: usize) -> Option<Reservation<'_, W>> {
+        let cells = match count {
+            0 => PerBlock::new(),
+            _ => self.layers.index.borrow_mut().get_mut(change.shard)?.reserve(count)?,
+        };
+        Some(Reservation { inner: self, change, cells })
+    }
+
+    /// Reserves cells, and allocates packs as needed.
+    pub(super) async fn reserve_cells(
+        self: &Rc<Self>,
+        shard: ShardId,
+        change: Change,
+        count: usize,
+    ) -> Result<Reservation<'_, W>, LaneError> {
+        let mut failure = None;
+        loop {
+            if let Some(reservation) = self.try_reserve_cells(change, count) {
+                return Ok(reservation);
+            }
+            if let Some(error) = failure {
+                return Err(error);
+            }
+            // Writes that run out of cells at the same time choose the same ID, and so allocate only one pack.
+            let pack = pack_ids(shard).find(|pack| self.tables.borrow().find(*pack).is_none());
+            let pack = pack.ok_or(LaneError::NoSpace { extent: change.extent, is_temporary: false })?;
+            // Cells may be released while the allocation waits for space, so a failure is followed by another attempt.
+            failure =
+                Box::pin(self.begin_allocation(redirect(change, pack.index))).await.err().map(|error| {
+                    match error {
+                        LaneError::NoSpace { is_temporary, .. } => {
+                            LaneError::NoSpace { extent: change.extent, is_temporary }
+                        }
+                        other => other,
+                    }
+                });
+        }
+    }
+
+    /// Allocates an extent unless it exists. Does not wait for the record, which can therefore share a journal block
+    /// with the first write (PROTOCOL S12).
+    pub(super) async fn begin_allocation(self: &Rc<Self>, change: Change) -> Result<(), LaneError> {
+        self.journal.wait_for_space(SpaceClass::Ordinary).await?;
+        let Some(target) = self.allocate(change).await? else { return Ok(()) };
+        let inner = Rc::clone(self);
+        self.spawn_background(async move {
+            if let Some(ticket) = &target.allocation
+                && inner.journal.wait_durable(ticket).await.is_ok()
+            {
+                inner.end_write(&target);
+            }
+        });
+        Ok(())
+    }
+
+    /// Returns whether an extent can probably be allocated without waiting.
+    pub(super) fn has_free_extent(&self) -> bool {
+        self.tables.borrow().next_free().is_some() || self.slabs.unowned() > 0
+    }
+
+    /// Writes data to the pack or home that `write` names.
+    pub(in crate::lane) async fn place_data(
+        self: &Rc<Self>,
+        write: &Write<'_, DataOf<W>>,
+        tag: Tag,
+    ) -> Result<(), LaneError> {
+        self.write_with(write, tag).await?;
+        // No await separates this from the publication of the checksums, so no read or checkpoint sees only one.
+        self.publish_tags(write.change.extent, write.blocks, tag);
+        Ok(())
+    }
+
+    /// Writes each block of a logical write to its target, in parallel. The target extents must be allocated.
+    pub(super) async fn scatter(
+        self: &Rc<Self>,
+        write: &Write<'_, DataOf<W>>,
+        targets: &[(Location, Layer)],
+    ) -> Result<(), LaneError> {
+        let (index, mut offset) = (write.change.extent.index, 0);
+        let runs = targets.chunk_by(|a, b| a.0.is_followed_by(b.0) && a.1 == b.1);
+        let is_single = runs.clone().nth(1).is_none();
+        let mut pieces = runs.map(|run| {
+            let ((target, layer), start) = (run[0], offset);
+            offset += run.len();
+            async move {
+                let end = start + run.len();
+                let piece = Write {
+                    change: redirect(write.change, target.index),
+                    blocks: target.blocks(run.len()),
+                    checksums: &write.checksums[start..end],
+                    data: &write.data.slice(start * BLOCK_BYTES..end * BLOCK_BYTES),
+                    order: write.order,
+                };
+                let blocks = Location { index, block: write.blocks.first() + start as u32 }.blocks(run.len());
+                self.place_data(&piece, Tag { kind: TagKind::Data, layer, index, blocks }).await
+            }
+        });
+        if is_single && let Some(piece) = pieces.next() {
+            return piece.await;
+        }
+        join_all(pieces).await.into_iter().collect()
+    }
+
+    /// Journals and applies marks in order. A crash may keep any prefix of them.
+    pub(in crate::lane) async fn place_marks(&self, change: Change, marks: &[Mark]) -> Result<(), LaneError> {
+        for batch in marks.chunks(MARKS_PER_BATCH) {
+            self.journal.wait_for_space(SpaceClass::Ordinary).await?;
+            let mut records = Vec::with_capacity(batch.len());
+            for &Mark { index, blocks, tag } in batch {
+                let change = redirect(change, index);
+                let (Some(extent), Some(marker)) =
+                    (self.tables.borrow().find(change.extent), tag.kind.marker())
+                else {
+                    continue;
+                };
+                let record = Record::Placed {
+                    subject: subject(change, extent),
+                    blocks,
+                    tag,
+                    checksums: [][..].into(),
+                };
+                let ticket = self.journal.append(&record);
+                ticket.mark_completed();
+                records.push((ticket, change.extent, extent, blocks, tag, marker));
+            }
+            let Some((last, ..)) = records.last() else { continue };
+            self.journal.wait_durable(last).await?;
+            // SNAPSHOTS L4: the next write to an unwritten block does not wait for any record.
+            if batch.iter().any(|mark| mark.tag.kind == TagKind::Absent)
+                && !self.world.bug(Bug::ReuseCellBeforeFlush)
+            {
+                self.flush().await?;
+            }
+            for (ticket, id, extent, blocks, tag, marker) in records {
+                self.publish(extent, change.version, blocks, &[marker; PAGE_CHECKSUMS][blocks.indices()]);
+                self.publish_tags(id, blocks, tag);
+                if marker == Checksum::UNWRITTEN && !id.is_pack() {
+                    // An export skips unwritten blocks, so it has to start the extent over.
+                    self.track_export(extent, None);
+                    self.track_export(extent, Some(Blocks::ALL));
+                }
+                ticket.mark_applied();
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,384 @@
+//! Frees the space of deleted snapshots, without changing what any remaining view reads (SNAPSHOTS L8-L11).
+//!
+//! Reclamation works in steps on one logical extent. A step copies some blocks, waits until they have landed, and then
+//! releases cells:
+//!
+//! - Versions that are hidden within their delta, or that no view sees, are released.
+//! - The base delta is *folded* into the homes, whose blocks it hides.
+//! - If many cells are free, the emptiest pack is *drained* into the others.
+//!
+//! Each step starts from the index alone, so there is no progress to persist and nothing to resume after a crash.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ashlar_io::{Buffer, Bug, World};
+use futures_util::future::join_all;
+
+use super::index::{Entry, Location, PerBlock};
+use super::logical_extent;
+use super::placement::{Mark, redirect};
+use super::types::{Head, Lineage, Reclaimed, Retention};
+use crate::checksum::{Checksum, Checksummer};
+use crate::format::pack::PACK_CELLS;
+use crate::format::{Tag, TagKind};
+use crate::ids::{Blocks, Delta, ExtentId, Layer, ShardId, Version};
+use crate::lane::import::POLL_INTERVAL;
+use crate::lane::journal::SpaceClass;
+use crate::lane::tables::ExtentState;
+use crate::lane::{Change, Inner, Lane, LaneError, Order, Origin, ShardSlot, ShardStage, Write};
+
+/// Blocks that one step copies (128 KiB), which bounds the delay of host writes. Fits a buffer of every [`World`].
+const MOVES_PER_STEP: usize = 32;
+
+/// Packs are drained while the free cells exceed one pack plus this share of all cells. Emptying a pack then copies at
+/// most nine cells for each cell that it returns.
+const FREE_PERCENT_MAX: u64 = 10;
+
+/// One run of [`Lane::reclaim`].
+struct Reclaimer<'a, W: World> {
+    lane: &'a Lane<W>,
+    shard: ShardId,
+    retention: &'a Retention,
+    /// Cells that could not be read or verified.
+    corrupt: BTreeSet<Location>,
+    result: Reclaimed,
+}
+
+/// The entries of a logical extent, by what a step does with them.
+#[derive(Default)]
+struct Plan {
+    /// No view sees these.
+    dead: Vec<Entry>,
+    /// Visible data of the base delta, in block order.
+    base_data: Vec<Entry>,
+    /// Zero ranges of the base delta, and the blocks for which one of them is the newest version.
+    base_ranges: Vec<Entry>,
+    base_zeroes: Vec<Blocks>,
+    /// Visible entries of the other deltas.
+    others: Vec<Entry>,
+}
+
+/// Announces a step to exports, and reserves the drained pack, until dropped.
+struct StepGuard<'a, W: World>(&'a Inner<W>, ShardSlot);
+
+impl<'a, W: World> StepGuard<'a, W> {
+    fn new(inner: &'a Inner<W>, shard: ShardId, slot: ShardSlot, draining: Option<u32>) -> Self {
+        inner.layers.reclaiming.set(Some(shard));
+        inner.layers.index.borrow_mut().get_mut(slot).into_iter().for_each(|index| index.draining = draining);
+        Self(inner, slot)
+    }
+}
+
+impl<W: World> Drop for StepGuard<'_, W> {
+    fn drop(&mut self) {
+        self.0.layers.reclaiming.set(None);
+        self.0.layers.index.borrow_mut().get_mut(self.1).into_iter().for_each(|index| index.draining = None);
+    }
+}
+
+impl<W: World> Lane<W> {
+    /// Frees what none of the views in `retention` sees. Works on a full device, may run during any other I/O, and can
+    /// be repeated at any time. A volume without any view is removed with [`Lane::delete_shard`] instead.
+    ///
+    /// `pace` is called after each step with the number of blocks copied, while no lock is held (PROTOCOL Q3). Only
+    /// there may the future be dropped.
+    ///
+    /// # Errors
+    /// Fails if layers are not allowed, the shard is missing or the lane has stopped.
+    pub async fn reclaim(
+        &self,
+        shard: ShardId,
+        retention: &Retention,
+        mut pace: impl AsyncFnMut(u64),
+    ) -> Result<Reclaimed, LaneError> {
+        let inner = &self.0;
+        inner.check_layers_allowed()?;
+        inner.wait_for_recovery_result().await?;
+        let mut reclaimer = Reclaimer {
+            lane: self,
+            shard,
+            retention,
+            corrupt: BTreeSet::new(),
+            result: Reclaimed::default(),
+        };
+        let extents = inner.layers.index.borrow().extents(inner.require_shard(shard)?);
+        reclaimer.pass(extents, None, &mut pace).await?;
+        let mut drained = BTreeSet::new();
+        while let Some(pack) = reclaimer.pack_to_drain(&drained)? {
+            drained.insert(pack);
+            let cells = inner.used_cells(ExtentId { segment: shard.segment, index: pack });
+            let extents: BTreeSet<_> = cells.iter().map(|(_, tag)| tag.index).collect();
+            reclaimer.pass(extents, Some(pack), &mut pace).await?;
+        }
+        Ok(Reclaimed { corrupt_blocks: reclaimer.corrupt.len() as u64, ..reclaimer.result })
+    }
+}
+
+impl<W: World> Inner<W> {
+    /// Waits for a step that began before the shard's export. No further step starts during the export.
+    pub(in crate::lane) async fn wait_for_reclaim_step(&self, shard: ShardId) -> Result<(), LaneError> {
+        while self.layers.reclaiming.get() == Some(shard) {
+            self.journal.check()?;
+            self.world.sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+}
+
+impl<W: World> Reclaimer<'_, W> {
+    /// Processes logical extents, then frees the packs that are empty.
+    async fn pass(
+        &mut self,
+        extents: impl IntoIterator<Item = u32>,
+        draining: Option<u32>,
+        pace: &mut impl AsyncFnMut(u64),
+    ) -> Result<(), LaneError> {
+        for index in extents {
+            // Enough for every block, but bounded even if the host keeps writing.
+            for _ in 0..=Blocks::ALL.count() as usize / MOVES_PER_STEP {
+                let before = (self.result.moved_blocks, self.result.released_cells, self.corrupt.len());
+                self.step(index, draining).await?;
+                if before == (self.result.moved_blocks, self.result.released_cells, self.corrupt.len()) {
+                    break;
+                }
+                pace(self.result.moved_blocks - before.0).await;
+            }
+            self.lane.0.world.yield_now().await;
+        }
+        while self.free_empty_pack().await? {}
+        Ok(())
+    }
+
+    /// Returns the slot of the shard, or `None` if it is being exported.
+    fn available_slot(&mut self) -> Result<Option<ShardSlot>, LaneError> {
+        let slot = self.lane.0.require_shard(self.shard)?;
+        let is_moving =
+            self.lane.0.is_exporting(slot) || self.lane.stage(self.shard) != Some(ShardStage::Live);
+        self.result.is_deferred |= is_moving;
+        Ok((!is_moving).then_some(slot))
+    }
+
+    fn change(&self, slot: ShardSlot, index: u32) -> Change {
+        let extent = ExtentId { segment: self.shard.segment, index };
+        Change { shard: slot, extent, version: Version::ZERO, origin: Origin::Copy }
+    }
+
+    async fn free_empty_pack(&mut self) -> Result<bool, LaneError> {
+        let inner = &self.lane.0;
+        let _serial = inner.import_lock.lock().await;
+        // With space in the journal, the pack leaves the index before any write can reserve a cell in it.
+        inner.journal.wait_for_space(SpaceClass::Reserve).await?;
+        let Some(slot) = self.available_slot()? else { return Ok(false) };
+        let empty = inner.layers.index.borrow().get(slot).and_then(|index| {
+            let tables = inner.tables.borrow();
+            let empty = index.packs().filter(|(_, free)| *free == PACK_CELLS);
+            empty.map(|(pack, _)| self.change(slot, pack)).find(|pack| {
+                tables
+                    .find(pack.extent)
+                    .is_some_and(|extent| tables.info(extent).state == ExtentState::Allocated)
+            })
+        });
+        let Some(pack) = empty else { return Ok(false) };
+        self.lane.free_unreported(pack).await?;
+        self.result.freed_extents += 1;
+        Ok(true)
+    }
+
+    fn pack_to_drain(&mut self, drained: &BTreeSet<u32>) -> Result<Option<u32>, LaneError> {
+        let Some(slot) = self.available_slot()? else { return Ok(None) };
+        let usage = self.lane.pack_usage(slot);
+        let tolerated =
+            u64::from(PACK_CELLS) + (usage.used_cells + usage.free_cells) * FREE_PERCENT_MAX / 100;
+        let index = self.lane.0.layers.index.borrow();
+        let packs =
+            index.get(slot).filter(|_| usage.free_cells > tolerated).into_iter().flat_map(|all| all.packs());
+        let emptiest = packs.max_by_key(|(pack, free)| (*free, *pack));
+        Ok(emptiest.map(|(pack, _)| pack).filter(|pack| !drained.contains(pack)))
+    }
+
+    fn delta_of(&self, layer: Layer) -> Option<Delta> {
+        match self.retention.head {
+            Head::Live(head) if layer >= head && self.lane.0.world.bug(Bug::ReclaimUnknownLayers) => {
+                Delta::new(self.retention.snapshots.last().copied(), Layer(u32::MAX))
+            }
+            _ => self.retention.delta_of(layer),
+        }
+    }
+
+    fn plan(&self, slot: ShardSlot, index: u32) -> Plan {
+        let layers = self.lane.0.layers.index.borrow();
+        let mut deltas: BTreeMap<_, Vec<Entry>> = BTreeMap::new();
+        layers
+            .entries(slot, index)
+            .for_each(|entry| deltas.entry(self.delta_of(entry.layer)).or_default().push(entry));
+        let mut plan = Plan { dead: deltas.remove(&None).unwrap_or_default(), ..Plan::default() };
+        for (delta, entries) in deltas.into_iter().filter_map(|(delta, entries)| Some((delta?, entries))) {
+            for entry in entries {
+                let newest = layers.newest(slot, index, delta, entry.blocks);
+                // Zero ranges of one layer do not hide each other, because any of them may carry the newest version.
+                let is_visible = |newest: &Option<Entry>| match entry.kind {
+                    TagKind::Zero => {
+                        newest.is_some_and(|newest| (newest.layer, newest.kind) == (entry.layer, entry.kind))
+                    }
+                    _ => *newest == Some(entry),
+                };
+                let list = match (newest.iter().any(is_visible), delta.is_base(), entry.kind) {
+                    (false, ..) => &mut plan.dead,
+                    (true, false, _) => &mut plan.others,
+                    (true, true, TagKind::Data) => &mut plan.base_data,
+                    (true, true, _) => &mut plan.base_ranges,
+                };
+                list.push(entry);
+            }
+            if delta.is_base() && !plan.base_ranges.is_empty() {
+                let newest = Blocks::ALL.singles().zip(layers.newest(slot, index, delta, Blocks::ALL));
+                let zeroes =
+                    newest.filter(|(_, newest)| newest.is_some_and(|entry| entry.kind == TagKind::Zero));
+                plan.base_zeroes = zeroes.map(|(block, _)| block).collect();
+            }
+        }
+        plan
+    }
+
+    async fn step(&mut self, index: u32, draining: Option<u32>) -> Result<(), LaneError> {
+        let (lane, inner) = (self.lane, &self.lane.0);
+        let _serial = inner.import_lock.lock().await;
+        let lock = inner.layers.locks.lock(logical_extent(self.shard, index)?, Blocks::ALL).await;
+        let _lock = (!inner.world.bug(Bug::ReclaimWithoutLock)).then_some(lock);
+        let Some(slot) = self.available_slot()? else { return Ok(()) };
+        let _step = StepGuard::new(inner, self.shard, slot, draining);
+        let mut plan = self.plan(slot, index);
+        let change = self.change(slot, index);
+        let mut released = std::mem::take(&mut plan.dead);
+        // Placements that must precede the releases.
+        let mut marks = Vec::new();
+        let mut moves: Vec<(Entry, Location)> = Vec::new();
+        let can_write = inner.check_staging(change).await.is_ok();
+        if self.is_base_empty(change, &plan).await? {
+            if lane.contains(change.extent) {
+                lane.free_unreported(change).await?;
+                self.result.freed_extents += 1;
+            }
+            released.append(&mut plan.base_ranges);
+        } else if can_write && self.ensure_home(change, &plan).await? {
+            let tag = Tag { kind: TagKind::Zero, layer: Layer::BASE, index, blocks: Blocks::ALL };
+            plan.base_zeroes.iter().for_each(|&blocks| Mark { index, blocks, tag }.push_to(&mut marks));
+            released.append(&mut plan.base_ranges);
+            let intact = plan.base_data.drain(..).filter(|entry| !self.corrupt.contains(&entry.cell));
+            let home = |entry: Entry| (entry, Location { index, block: entry.blocks.first() });
+            moves.extend(intact.map(home).take(MOVES_PER_STEP));
+        }
+        let mut drained: Vec<_> = [plan.base_data, plan.base_ranges, plan.others].concat();
+        drained.retain(|entry| {
+            can_write && Some(entry.cell.index) == draining && !self.corrupt.contains(&entry.cell)
+        });
+        drained.truncate(MOVES_PER_STEP - moves.len());
+        let reservation = inner.try_reserve_cells(change, drained.len());
+        for (entry, cell) in drained.into_iter().zip(reservation.iter().flat_map(|all| &all.cells)) {
+            if entry.kind == TagKind::Data {
+                moves.push((entry, *cell));
+            } else {
+                marks.push(Mark::cell(*cell, entry.tag(index)));
+                released.push(entry);
+            }
+        }
+        released.extend(self.copy(change, &moves).await?);
+        if released.is_empty() {
+            return Ok(());
+        }
+        // SNAPSHOTS L9: this covers the copies, and the host's writes that hide the dead versions.
+        if !inner.world.bug(Bug::ReclaimBeforeLanded) {
+            lane.settle().await?;
+        }
+        let ranges = released.iter().filter(|entry| entry.kind == TagKind::Zero);
+        inner.place_marks(self.with_version_of(change, ranges), &marks).await?;
+        self.result.released_cells += released.len() as u64;
+        marks.clear();
+        Mark::push_releases(released, &mut marks);
+        inner.place_marks(change, &marks).await
+    }
+
+    /// Returns whether the base delta has zero ranges and reads the same without them and without the home.
+    async fn is_base_empty(&self, change: Change, plan: &Plan) -> Result<bool, LaneError> {
+        if self.retention.lineage == Lineage::Clone
+            || plan.base_ranges.is_empty()
+            || !plan.base_data.is_empty()
+        {
+            return Ok(false);
+        }
+        let mut home = self.lane.checksums(change.extent).await?;
+        plan.base_zeroes.iter().for_each(|blocks| home[blocks.indices()].fill(Checksum::ZERO));
+        Ok(!home.iter().any(|checksum| checksum.has_data()))
+    }
+
+    /// Allocates the home if there is data to fold. Returns whether it exists.
+    async fn ensure_home(&mut self, change: Change, plan: &Plan) -> Result<bool, LaneError> {
+        if self.lane.contains(change.extent) || plan.base_data.is_empty() {
+            return Ok(self.lane.contains(change.extent));
+        }
+        if self.lane.0.has_free_extent() {
+            match self.lane.ensure_allocated(change).await {
+                Ok(_) => return Ok(true),
+                Err(LaneError::NoSpace { .. } | LaneError::Full(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        self.result.is_deferred = true;
+        Ok(false)
+    }
+
+    /// Gives `change` the newest version of the packs of `entries`, so that resync still finds them after a move.
+    fn with_version_of<'e>(&self, change: Change, entries: impl Iterator<Item = &'e Entry>) -> Change {
+        let tables = self.lane.0.tables.borrow();
+        let packs = entries.filter_map(|entry| tables.find(redirect(change, entry.cell.index).extent));
+        Change { version: packs.map(|pack| tables.info(pack).last).max().unwrap_or_default(), ..change }
+    }
+
+    /// Copies data entries to new locations, and returns those that were copied.
+    async fn copy(&mut self, change: Change, moves: &[(Entry, Location)]) -> Result<Vec<Entry>, LaneError> {
+        let runs = moves.chunk_by(|(a, _), (b, _)| a.layer == b.layer && a.blocks.end() == b.blocks.first());
+        let results = join_all(runs.clone().map(|run| self.copy_run(change, run))).await;
+        let mut copied = Vec::new();
+        for (run, corrupt) in runs.zip(results) {
+            let (entries, corrupt) = (run.iter().map(|(entry, _)| *entry), corrupt?);
+            if corrupt.is_empty() {
+                copied.extend(entries);
+            } else {
+                // The next step copies the rest of the run.
+                let entries = entries.filter(|entry| corrupt.contains(&entry.blocks.first()));
+                self.corrupt.extend(entries.map(|entry| entry.cell));
+            }
+        }
+        self.result.moved_blocks += copied.len() as u64;
+        Ok(copied)
+    }
+
+    /// Copies consecutive blocks of one layer with their checksums. If any is corrupt, copies none and returns the
+    /// corrupt ones (SNAPSHOTS L11).
+    async fn copy_run(&self, change: Change, run: &[(Entry, Location)]) -> Result<Vec<u32>, LaneError> {
+        let (inner, index, Entry { layer, blocks, .. }) = (&self.lane.0, change.extent.index, run[0].0);
+        let blocks = Location { index, block: blocks.first() }.blocks(run.len());
+        let all = || (blocks.first()..blocks.end()).collect();
+        let mut read = match self.lane.read_delta(self.shard, Delta::single(layer), index, blocks).await {
+            Err(LaneError::Disk(_)) => return Ok(all()),
+            result => result?,
+        };
+        let Some(buffer) = read.buffer else { return Ok(all()) };
+        if inner.world.bug(Bug::ReclaimCorruptBlock) {
+            read.checksums = Checksummer::new(change.extent).checksums(blocks.first(), &buffer).collect();
+        } else if !read.corrupt.is_empty() {
+            return Ok(read.corrupt);
+        }
+        let change = self.with_version_of(change, run.iter().map(|(entry, _)| entry));
+        // With the record first, a crash cannot leave a home with data that matches no checksum (PROTOCOL S2).
+        let write = Write {
+            change,
+            blocks,
+            checksums: &read.checksums,
+            data: &buffer.freeze(),
+            order: Order::RecordFirst,
+        };
+        let targets: PerBlock<_> = run.iter().map(|(_, target)| (*target, layer)).collect();
+        inner.scatter(&write, &targets).await.map(|()| Vec::new())
+    }
+}

@@ -1,0 +1,207 @@
+//! Writes, discards and erasures within a delta. None of them affects another delta (SNAPSHOTS L1).
+
+use ashlar_io::{Bug, World};
+
+use super::index::{Entry, Location, PerBlock};
+use super::locks::RangeGuard;
+use super::logical_extent;
+use super::placement::Mark;
+use crate::checksum::Checksum;
+use crate::format::{Extent, Record, Tag, TagKind};
+use crate::ids::{Blocks, Delta, Layer, ShardId, Version};
+use crate::lane::journal::{SpaceClass, Ticket};
+use crate::lane::tables::UncommittedKind;
+use crate::lane::write::{PreparingGuard, subject};
+use crate::lane::{Change, DataOf, Inner, Lane, LaneError, Origin, Write};
+
+/// Keeps reclamation away from an update's blocks, and its shard from being deleted.
+struct UpdateGuard<'a> {
+    shard: ShardId,
+    _range: RangeGuard<'a>,
+    _preparing: PreparingGuard<'a>,
+}
+
+impl<W: World> Lane<W> {
+    /// Like [`Lane::write`], for a volume that is a clone or has ever had a snapshot. A block that the delta already
+    /// has data for is overwritten in place. Nothing is read or copied.
+    ///
+    /// # Errors
+    /// Fails like [`Lane::write`], or if layers are not allowed. If space is lacking, no block has changed.
+    pub async fn write_layer(&self, delta: Delta, write: &Write<'_, DataOf<W>>) -> Result<(), LaneError> {
+        let (inner, change) = (&self.0, write.change);
+        let guard = inner.begin_update(change, write.blocks).await?;
+        inner.check_staging(change).await?;
+        let existing = inner.existing_targets(delta, change, write.blocks);
+        let missing = existing.iter().filter(|target| target.is_none()).count();
+        let reservation = inner.reserve_cells(guard.shard, change, missing).await?;
+        let mut new = reservation.cells.iter().map(|cell| (*cell, delta.last()));
+        let targets: PerBlock<_> =
+            existing.iter().filter_map(|target| target.or_else(|| new.next())).collect();
+        let needs_home = targets.iter().any(|(target, _)| target.index == change.extent.index);
+        if needs_home && inner.home(change, delta).is_none() {
+            Box::pin(inner.begin_allocation(change)).await?;
+        }
+        inner
+            .journal_update(change, tag(TagKind::Data, delta, change, write.blocks), write.checksums)
+            .await?;
+        inner.scatter(write, &targets).await
+    }
+
+    /// Makes blocks read as zeroes in a delta, whatever they would inherit, and releases the delta's own data
+    /// (SNAPSHOTS L2). Takes one cell, unless the blocks can be marked in an existing home.
+    ///
+    /// # Errors
+    /// Fails if layers are not allowed or the lane has stopped. If space is lacking, no block has changed.
+    pub async fn zero_layer(&self, delta: Delta, change: Change, blocks: Blocks) -> Result<(), LaneError> {
+        let inner = &self.0;
+        let guard = inner.begin_update(change, Blocks::ALL).await?;
+        let tag = tag(TagKind::Zero, delta, change, blocks);
+        let mut obsolete = inner.overlapping_entries(delta, change, blocks);
+        let covering = obsolete
+            .iter()
+            .copied()
+            .find(|old| old.kind == TagKind::Zero && old.layer == tag.layer && old.blocks.contains(blocks));
+        obsolete.retain(|old| blocks.contains(old.blocks) && Some(*old) != covering);
+        let has_home = inner.home(change, delta).is_some();
+        let reservation = match (covering, has_home) {
+            (Some(_), _) => None,
+            (None, false) => Some(inner.reserve_cells(guard.shard, change, 1).await?),
+            // One cell can replace the whole home, but a discard must not fail for lack of that cell.
+            (None, true) if blocks != Blocks::ALL => None,
+            (None, true) if inner.has_free_extent() => inner.reserve_cells(guard.shard, change, 1).await.ok(),
+            (None, true) => inner.try_reserve_cells(change, 1),
+        };
+        let mark = match (covering, &reservation) {
+            // The tag is unchanged, but the record updates the pack's version for resync.
+            (Some(range), _) => Mark::cell(range.cell, range.tag(tag.index)),
+            (None, Some(reservation)) => Mark::cell(reservation.cells[0], tag),
+            (None, None) => Mark { index: tag.index, blocks, tag },
+        };
+        let mut marks = Vec::from_iter((!inner.world.bug(Bug::DiscardExposesInherited)).then_some(mark));
+        Mark::push_releases(obsolete, &mut marks);
+        inner.journal_update(change, tag, &[]).await?;
+        inner.place_marks(change, &marks).await?;
+        if has_home && blocks == Blocks::ALL && mark.index != tag.index {
+            self.free_unreported(change).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes everything that a delta holds for `blocks`, so that they are inherited again. This undoes uncommitted
+    /// changes and removes surplus blocks during a resync. It must not remove committed changes, because it may leave
+    /// no version for [`Lane::delta_extents`] to report. It takes a cell for each zero range that it splits.
+    ///
+    /// # Errors
+    /// See [`Lane::zero_layer`].
+    pub async fn erase_layer(&self, delta: Delta, change: Change, blocks: Blocks) -> Result<(), LaneError> {
+        let (inner, index) = (&self.0, change.extent.index);
+        let guard = inner.begin_update(change, Blocks::ALL).await?;
+        let mut entries = inner.overlapping_entries(delta, change, blocks);
+        if inner.world.bug(Bug::RemoveNewestVersionOnly) {
+            let newest = inner.layers.index.borrow().newest(change.shard, index, delta, blocks);
+            entries.retain(|entry| newest.contains(&Some(*entry)));
+        }
+        let splits = entries.iter().filter(|entry| remainders(entry.blocks, blocks).count() == 2).count();
+        let reservation = inner.reserve_cells(guard.shard, change, splits).await?;
+        let mut spare = reservation.cells.iter();
+        let update = inner.journal_update(change, tag(TagKind::Absent, delta, change, blocks), &[]).await?;
+        // SNAPSHOTS L5: oldest first, starting with the home.
+        let mut marks = Vec::new();
+        match inner.home(change, delta) {
+            Some(_) if blocks == Blocks::ALL => self.free_unreported(change).await?,
+            Some(_) => marks.push(Mark { index, blocks, tag: Tag::FREE }),
+            None => {}
+        }
+        entries.sort_unstable();
+        for entry in entries {
+            let mut kept = remainders(entry.blocks, blocks).map(|blocks| Tag { blocks, ..entry.tag(index) });
+            let first = kept.next().unwrap_or(Tag::FREE);
+            marks.extend(kept.zip(&mut spare).map(|(second, cell)| Mark::cell(*cell, second)));
+            Mark::cell(entry.cell, first).push_to(&mut marks);
+        }
+        inner.place_marks(change, &marks).await?;
+        match update {
+            Some(ticket) => inner.journal.wait_durable(&ticket).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Frees a home or pack with a record that recovery does not report to replication.
+    pub(super) async fn free_unreported(&self, change: Change) -> Result<(), LaneError> {
+        self.free(Change { version: Version::ZERO, origin: Origin::Copy, ..change }).await
+    }
+}
+
+fn tag(kind: TagKind, delta: Delta, change: Change, blocks: Blocks) -> Tag {
+    Tag { kind, layer: delta.last(), index: change.extent.index, blocks }
+}
+
+/// Iterates over the parts of `range` before and after `removed`, which overlaps it.
+fn remainders(range: Blocks, removed: Blocks) -> impl Iterator<Item = Blocks> {
+    let before = Blocks::new(range.first(), removed.first().saturating_sub(range.first()));
+    before.into_iter().chain(Blocks::new(removed.end(), range.end().saturating_sub(removed.end())))
+}
+
+impl<W: World> Inner<W> {
+    /// Validates an update and locks `blocks`. Updates that edit zero ranges lock the whole extent.
+    async fn begin_update(&self, change: Change, blocks: Blocks) -> Result<UpdateGuard<'_>, LaneError> {
+        self.check_layers_allowed()?;
+        let segment = change.extent.segment;
+        let shard = self.tables.borrow().shards.get(&change.shard).map(|state| state.id);
+        let shard =
+            shard.filter(|shard| shard.segment == segment).ok_or(LaneError::MissingShard { segment })?;
+        let extent = logical_extent(shard, change.extent.index)?;
+        let preparing = PreparingGuard::new(&self.preparing, change.shard);
+        let range = self.layers.locks.lock(extent, blocks).await;
+        self.wait_for_recovery_result().await?;
+        Ok(UpdateGuard { shard, _range: range, _preparing: preparing })
+    }
+
+    /// Returns the extent's home, if it is allocated and part of `delta`.
+    pub(super) fn home(&self, change: Change, delta: Delta) -> Option<Extent> {
+        delta.is_base().then(|| self.tables.borrow().find(change.extent))?
+    }
+
+    /// Returns for each block where the delta can overwrite it, or `None` if it needs a new cell.
+    fn existing_targets(
+        &self,
+        delta: Delta,
+        change: Change,
+        blocks: Blocks,
+    ) -> PerBlock<Option<(Location, Layer)>> {
+        let delta =
+            if self.world.bug(Bug::OverwriteSnapshotBlock) { Delta::through(delta.last()) } else { delta };
+        let index = change.extent.index;
+        let newest = self.layers.index.borrow().newest(change.shard, index, delta, blocks);
+        let target = |(block, newest): (u32, Option<Entry>)| match newest {
+            Some(entry) => (entry.kind == TagKind::Data).then_some((entry.cell, entry.layer)),
+            None => delta.is_base().then_some((Location { index, block }, Layer::BASE)),
+        };
+        (blocks.first()..).zip(newest).map(target).collect()
+    }
+
+    fn overlapping_entries(&self, delta: Delta, change: Change, blocks: Blocks) -> Vec<Entry> {
+        let index = self.layers.index.borrow();
+        let entries = index.entries(change.shard, change.extent.index);
+        entries.filter(|entry| delta.contains(entry.layer) && entry.blocks.overlaps(blocks)).collect()
+    }
+
+    /// Journals a replicated change as a whole, ahead of its placements, and retains it until it is committed.
+    async fn journal_update(
+        &self,
+        change: Change,
+        tag: Tag,
+        checksums: &[Checksum],
+    ) -> Result<Option<Ticket>, LaneError> {
+        self.journal.wait_for_space(SpaceClass::Ordinary).await?;
+        if change.origin == Origin::Copy {
+            return Ok(None);
+        }
+        let (subject, Tag { kind, layer, blocks, .. }) = (subject(change, Extent(0)), tag);
+        let ticket = self.journal.append(&Record::Updated { subject, tag, checksums: checksums.into() });
+        ticket.done();
+        let checksums = self.tables.borrow_mut().copy_checksums(checksums);
+        self.track_uncommitted(&ticket, subject, UncommittedKind::Layered { kind, layer, blocks, checksums });
+        Ok(Some(ticket))
+    }
+}

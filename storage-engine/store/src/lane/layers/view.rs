@@ -1,0 +1,359 @@
+//! Reads of views and deltas: locate each block, read the locations in parallel, and check that nothing has moved.
+
+use ashlar_io::{BLOCK_BYTES, Bug, World};
+use futures_util::future::join_all;
+use smallvec::{SmallVec, smallvec};
+
+use super::index::{Location, PerBlock};
+use super::logical_extent;
+use super::types::{Ancestor, DeltaData, View};
+use crate::checksum::{Checksum, Checksummer};
+use crate::format::TagKind;
+use crate::ids::{Blocks, Delta, ExtentId, Layer, ShardId};
+use crate::lane::read::RawRead;
+use crate::lane::{BufferSource, Inner, Lane, LaneError, ReadData};
+
+/// The layers that a read searches: a delta of one shard, and then the ancestors.
+#[derive(Clone, Copy)]
+pub(super) struct Search<'a> {
+    shard: ShardId,
+    delta: Delta,
+    ancestors: &'a [Ancestor],
+    index: u32,
+    blocks: Blocks,
+}
+
+impl Search<'_> {
+    /// Searches one delta only.
+    pub(super) fn delta(shard: ShardId, delta: Delta, index: u32, blocks: Blocks) -> Self {
+        Self { shard, delta, ancestors: &[], index, blocks }
+    }
+
+    /// Returns the shard and layers that are `depth` clones away.
+    fn level(&self, depth: usize) -> (ShardId, Delta) {
+        match depth.checked_sub(1).map(|depth| self.ancestors[depth]) {
+            Some(ancestor) => (ancestor.shard, Delta::through(ancestor.layer)),
+            None => (self.shard, self.delta),
+        }
+    }
+
+    /// Returns the ID of an extent of the shard at `depth`.
+    fn extent(&self, depth: usize, index: u32) -> ExtentId {
+        ExtentId { segment: self.level(depth).0.segment, index }
+    }
+}
+
+/// Where the newest version of a block is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Source {
+    /// The searched layers have no version.
+    Absent,
+    /// A zero range covers the block.
+    Zero,
+    /// In a cell or home of the shard at `depth`.
+    Stored { depth: usize, layer: Layer, location: Location },
+}
+
+/// How blocks in the last home of a search are located.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum LastHome {
+    /// All count as stored, so that a read can load the checksum page in parallel (PROTOCOL S11).
+    Assumed,
+    /// Unwritten blocks count as absent.
+    Checked,
+}
+
+/// Whether one device read may include blocks that the request does not need.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Gaps {
+    Included,
+    Excluded,
+}
+
+/// One device read. Its blocks correspond to those of the request from `offset` on.
+#[derive(Clone, Copy)]
+struct Span {
+    depth: usize,
+    start: Location,
+    offset: usize,
+    count: usize,
+}
+
+impl Span {
+    /// Returns whether the block at `offset` of the request is in this span or in line with it.
+    fn lines_up(&self, offset: usize, source: Source) -> bool {
+        let Source::Stored { depth, location, .. } = source else { return false };
+        (depth, location.index) == (self.depth, self.start.index)
+            && location.block as usize + self.offset == self.start.block as usize + offset
+    }
+}
+
+fn spans(sources: &[Source], gaps: Gaps) -> SmallVec<[Span; 2]> {
+    let mut spans = SmallVec::<[Span; 2]>::new();
+    for (offset, &source) in sources.iter().enumerate() {
+        let Source::Stored { depth, location, .. } = source else { continue };
+        let is_near = |span: &Span| gaps == Gaps::Included || span.offset + span.count == offset;
+        match spans.iter_mut().find(|span| span.lines_up(offset, source) && is_near(span)) {
+            Some(span) => span.count = offset + 1 - span.offset,
+            None => spans.push(Span { depth, start: location, offset, count: 1 }),
+        }
+    }
+    spans
+}
+
+/// Unverified data, if there is any, and the stored checksums.
+struct Fetched<B> {
+    buffer: Option<B>,
+    checksums: PerBlock<Checksum>,
+}
+
+/// A block whose data does not match its checksum.
+struct Corrupt {
+    block: u32,
+    depth: usize,
+    layer: Layer,
+    is_suspect: bool,
+}
+
+impl<W: World> Lane<W> {
+    /// Reads and verifies blocks of the logical extent `index` as a view sees them.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, or if the shard or a needed ancestor is missing. Corrupt blocks are reported as
+    /// [`LaneError::Mismatch`] if they belong to the view's own delta, and otherwise, for one layer at a time, as
+    /// [`LaneError::InheritedMismatch`].
+    pub async fn read_view(
+        &self,
+        view: View<'_>,
+        index: u32,
+        blocks: Blocks,
+        source: BufferSource<W::Buffer>,
+    ) -> Result<ReadData<W::Buffer>, LaneError> {
+        let View { shard, delta, ancestors } = view;
+        let search = Search { shard, delta: Delta::through(delta.last()), ancestors, index, blocks };
+        let (fetched, mut corrupt) = self.0.read_search(&search, source).await?;
+        if corrupt.is_empty() {
+            return Ok(fetched.buffer.map_or(ReadData::Zeroes, ReadData::Buffer));
+        }
+        let inherited = corrupt.iter().find(|bad| bad.depth > 0 || !delta.contains(bad.layer));
+        let Some(&Corrupt { depth, layer, .. }) = inherited else {
+            let suspect = corrupt.iter().all(|bad| bad.is_suspect);
+            return Err(LaneError::Mismatch {
+                extent: search.extent(0, index),
+                blocks: indices(&corrupt),
+                suspect,
+            });
+        };
+        corrupt.retain(|bad| (bad.depth, bad.layer) == (depth, layer));
+        Err(LaneError::InheritedMismatch {
+            extent: search.extent(depth, index),
+            layer,
+            blocks: indices(&corrupt),
+        })
+    }
+
+    /// Reads and verifies only what one delta holds for `blocks`, for resync, repair and scrub. Corrupt blocks are
+    /// listed in the result and returned as they are.
+    ///
+    /// # Errors
+    /// Fails on an I/O error or if the shard is missing.
+    pub async fn read_delta(
+        &self,
+        shard: ShardId,
+        delta: Delta,
+        index: u32,
+        blocks: Blocks,
+    ) -> Result<DeltaData<W::Buffer>, LaneError> {
+        let search = Search::delta(shard, delta, index, blocks);
+        let (Fetched { buffer, checksums }, corrupt) =
+            self.0.read_search(&search, BufferSource::Spare).await?;
+        let suspect = !corrupt.is_empty() && corrupt.iter().all(|bad| bad.is_suspect);
+        Ok(DeltaData { buffer, checksums: checksums.into_vec(), corrupt: indices(&corrupt), suspect })
+    }
+}
+
+fn indices(corrupt: &[Corrupt]) -> Vec<u32> {
+    corrupt.iter().map(|bad| bad.block).collect()
+}
+
+impl<W: World> Inner<W> {
+    /// Finds the newest version of each block.
+    pub(super) async fn locate(
+        &self,
+        search: &Search<'_>,
+        last_home: LastHome,
+    ) -> Result<PerBlock<Source>, LaneError> {
+        let (index, blocks) = (search.index, search.blocks);
+        let mut sources: PerBlock<_> = smallvec![Source::Absent; blocks.count() as usize];
+        let mut depth = 0;
+        while depth <= search.ancestors.len() && sources.contains(&Source::Absent) {
+            let (shard, delta) = search.level(depth);
+            let (slot, id) = (self.require_shard(shard)?, logical_extent(shard, index)?);
+            let home = delta.is_base().then(|| self.tables.borrow().find(id)).flatten();
+            let is_checked = last_home == LastHome::Checked || depth < search.ancestors.len();
+            let mut stored = None;
+            if let Some(home) = home.filter(|_| is_checked) {
+                stored = self.cache.borrow_mut().get_all(home, blocks).map(PerBlock::from_iter);
+                if stored.is_none() {
+                    let _guard = self.io_guard(home);
+                    Box::pin(self.load_page(home)).await?;
+                    continue;
+                }
+            }
+            let newest = self.layers.index.borrow().newest(slot, index, delta, blocks);
+            for (offset, source) in
+                sources.iter_mut().enumerate().filter(|(_, source)| **source == Source::Absent)
+            {
+                let is_unwritten =
+                    stored.as_ref().is_some_and(|stored| stored[offset] == Checksum::UNWRITTEN);
+                let location = Location { index, block: blocks.first() + offset as u32 };
+                *source = match newest[offset] {
+                    Some(entry) if entry.kind == TagKind::Zero => Source::Zero,
+                    Some(entry) => Source::Stored { depth, layer: entry.layer, location: entry.cell },
+                    None if home.is_none() || is_unwritten => Source::Absent,
+                    None => Source::Stored { depth, layer: Layer::BASE, location },
+                };
+            }
+            depth += 1;
+        }
+        Ok(sources)
+    }
+
+    async fn read_search(
+        &self,
+        search: &Search<'_>,
+        buffer: BufferSource<W::Buffer>,
+    ) -> Result<(Fetched<W::Buffer>, Vec<Corrupt>), LaneError> {
+        let (mut buffer, mut gaps) = (Some(buffer), Gaps::Included);
+        let mut sources = self.locate(search, LastHome::Assumed).await?;
+        loop {
+            let buffer = buffer.take().unwrap_or(BufferSource::Spare);
+            let device_reads = spans(&sources, gaps);
+            let mut fetched = match self.fetch(search, &sources, &device_reads, buffer).await {
+                // The bad sector may be in a gap, where no repair of these blocks would rewrite it.
+                Err(LaneError::Disk(_)) if spans(&sources, Gaps::Excluded).len() > device_reads.len() => {
+                    gaps = Gaps::Excluded;
+                    continue;
+                }
+                result => result?,
+            };
+            // SNAPSHOTS L7: reclamation does not wait for reads.
+            let current = self.locate(search, LastHome::Assumed).await?;
+            if current == sources || self.world.bug(Bug::ReadMovedCell) {
+                let corrupt = self.verify_fetched(search, &sources, &mut fetched);
+                return Ok((fetched, corrupt));
+            }
+            sources = current;
+        }
+    }
+
+    /// Reads `spans` and assembles the blocks of the request. A span that covers the whole request is not copied.
+    async fn fetch(
+        &self,
+        search: &Search<'_>,
+        sources: &[Source],
+        spans: &[Span],
+        buffer: BufferSource<W::Buffer>,
+    ) -> Result<Fetched<W::Buffer>, LaneError> {
+        let is_whole = |span: &Span| span.count == sources.len();
+        let mut buffer = Some(buffer);
+        let mut read = |span: &Span| {
+            let buffer = buffer.take_if(|_| is_whole(span)).unwrap_or(BufferSource::Spare);
+            let id = search.extent(span.depth, span.start.index);
+            self.read_with(id, span.start.blocks(span.count), buffer, |inner, blocks, read| {
+                Ok(inner.fetched(blocks, read))
+            })
+        };
+        let mut parts = SmallVec::<[Fetched<W::Buffer>; 1]>::new();
+        match spans {
+            [span] => parts.push(read(span).await?),
+            _ => parts = join_all(spans.iter().map(read)).await.into_iter().collect::<Result<_, _>>()?,
+        }
+        let has_data = parts.iter().any(|part| part.buffer.is_some());
+        let mut output = spans.iter().position(is_whole).and_then(|whole| parts[whole].buffer.take());
+        if has_data && output.is_none() {
+            output = Some(match buffer.unwrap_or(BufferSource::Spare) {
+                BufferSource::Pool => self.world.buffer(sources.len()).await,
+                BufferSource::Spare => self.world.spare_buffer(sources.len()),
+                BufferSource::Provided(buffer) => buffer,
+            });
+        }
+        let marker =
+            |source: &Source| if *source == Source::Zero { Checksum::ZERO } else { Checksum::UNWRITTEN };
+        let mut checksums: PerBlock<_> = sources.iter().map(marker).collect();
+        for (span, part) in spans.iter().zip(&parts) {
+            for (from, to) in (span.offset..span.offset + span.count).enumerate() {
+                if !span.lines_up(to, sources[to]) {
+                    continue;
+                }
+                checksums[to] = part.checksums[from];
+                if let (Some(output), Some(data)) = (&mut output, &part.buffer) {
+                    output[to * BLOCK_BYTES..][..BLOCK_BYTES]
+                        .copy_from_slice(&data[from * BLOCK_BYTES..][..BLOCK_BYTES]);
+                }
+            }
+        }
+        Ok(Fetched { buffer: output, checksums })
+    }
+
+    fn fetched(&self, blocks: Blocks, read: RawRead<W::Buffer>) -> Fetched<W::Buffer> {
+        let (extent, buffer) = match read {
+            RawRead::Unallocated => {
+                return Fetched {
+                    buffer: None,
+                    checksums: smallvec![Checksum::UNWRITTEN; blocks.count() as usize],
+                };
+            }
+            RawRead::Zeroes(extent) => (extent, None),
+            RawRead::Data(extent, buffer) => (extent, Some(buffer)),
+        };
+        let mut cache = self.cache.borrow_mut();
+        Fetched {
+            buffer,
+            checksums: cache.get_all(extent, blocks).expect("read_with has loaded the checksums").collect(),
+        }
+    }
+
+    /// Zero-fills the blocks without data, verifies the others and returns those that are corrupt.
+    fn verify_fetched(
+        &self,
+        search: &Search<'_>,
+        sources: &[Source],
+        fetched: &mut Fetched<W::Buffer>,
+    ) -> Vec<Corrupt> {
+        let mut corrupt = Vec::new();
+        let mut data = fetched.buffer.iter_mut().flat_map(|buffer| buffer.chunks_exact_mut(BLOCK_BYTES));
+        for ((block, source), checksum) in (search.blocks.first()..).zip(sources).zip(&fetched.checksums) {
+            let mut bytes = data.next();
+            bytes.take_if(|_| !checksum.has_data()).into_iter().for_each(|bytes| bytes.fill(0));
+            let Source::Stored { depth, layer, location } = *source else { continue };
+            let id = search.extent(depth, location.index);
+            let is_valid = match bytes {
+                Some(bytes) => {
+                    Checksummer::accelerated::<W>(search.extent(depth, search.index)).checksum(block, bytes)
+                        == *checksum
+                }
+                // A cell with a data tag never reads as zeroes.
+                None => !id.is_pack(),
+            };
+            let suspect = {
+                let tables = self.tables.borrow();
+                tables.find(id).filter(|extent| tables.info(*extent).suspect)
+            };
+            if !is_valid {
+                // A crash can explain unrecorded data, but not a lost checksum.
+                let is_suspect = *checksum != Checksum::LOST
+                    && suspect
+                        .is_some_and(|extent| !self.suspects.borrow().is_verified(extent, location.block));
+                corrupt.push(Corrupt { block, depth, layer, is_suspect });
+            } else if let Some(extent) = suspect {
+                self.mark_verified(extent, location.blocks(1));
+            }
+        }
+        drop(data);
+        if !fetched.checksums.iter().any(|checksum| checksum.has_data()) {
+            fetched.buffer = None;
+        }
+        corrupt
+    }
+}
