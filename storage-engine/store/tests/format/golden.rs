@@ -42,18 +42,22 @@ fn from_text(text: &str) -> Vec<u8> {
     bytes
 }
 
+/// Checks that `bytes` equal the golden file `name`, and returns the contents of that file.
+pub(crate) fn check(name: &str, bytes: &[u8]) -> Vec<u8> {
+    let path = path(name);
+    if std::env::var_os("ASHLAR_WRITE_GOLDEN").is_some() {
+        fs::write(&path, to_text(bytes)).expect("write golden file");
+    }
+    let text = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+    // Compare as text so that a failure shows the offset.
+    assert_eq!(to_text(bytes), text, "encoding of {name} changed");
+    from_text(&text)
+}
+
 #[test]
 fn golden_blocks_round_trip() {
-    let write = std::env::var_os("ASHLAR_WRITE_GOLDEN").is_some();
     for sample in samples::all() {
-        let path = path(sample.name);
-        if write {
-            fs::write(&path, to_text(&sample.bytes)).expect("write golden file");
-        }
-        let text = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-        let golden = from_text(&text);
+        let golden = check(sample.name, &sample.bytes);
         assert_eq!((sample.open)(&golden), Decoded::Same, "the golden {} opens", sample.name);
-        // Compare as text so that a failure shows the offset.
-        assert_eq!(to_text(&sample.bytes), text, "encoding of {} changed", sample.name);
     }
 }

@@ -3,5 +3,6 @@
 mod corruption;
 mod golden;
 mod layout;
+mod packs;
 mod records;
 mod samples;

@@ -1,0 +1,106 @@
+//! Tests the encoding of pack maps and layer records.
+
+use ashlar_store::format::pack::PACK_CELLS;
+use ashlar_store::format::record::BadRecord;
+use ashlar_store::format::{ChangeSubject, Extent, MapRef, PackMap, Record, Slot, Tag, TagKind};
+use ashlar_store::lane::{Origin, ShardSlot};
+use ashlar_store::{Blocks, Checksum, ExtentId, Layer, SegmentId, Version};
+use proptest::prelude::*;
+use uuid::Uuid;
+
+use crate::{golden, samples};
+
+const PACK: ExtentId = ExtentId {
+    segment: SegmentId { volume: Uuid::from_u128(0x1112_1314), index: 7 },
+    index: ExtentId::FIRST_PACK + 5,
+};
+const CHECKSUMS: [Checksum; 2] = [Checksum(0xa1a2_a3a4), Checksum(0xb1b2_b3b4)];
+
+fn blocks(first: u32, count: u32) -> Blocks {
+    Blocks::new(first, count).expect("valid block range")
+}
+
+fn tag(kind: TagKind, blocks: Blocks) -> Tag {
+    Tag { kind, layer: Layer(0x0102_0304), index: 8191, blocks }
+}
+
+fn records() -> [Record<'static>; 5] {
+    let version = Version { epoch: 3, sequence: 0x1_0000_0002 };
+    let subject =
+        ChangeSubject { extent: Extent(9), index: PACK.index, ..ChangeSubject::empty(ShardSlot(4), version) };
+    let (copy, logical) =
+        (ChangeSubject { origin: Origin::Copy, ..subject }, ChangeSubject { index: 8191, ..subject });
+    let (data, zero) = (tag(TagKind::Data, blocks(1022, 2)), tag(TagKind::Zero, Blocks::ALL));
+    let (checksums, none) = (CHECKSUMS[..].into(), CHECKSUMS[..0].into());
+    [
+        Record::Placed { subject, blocks: blocks(17, 2), tag: data, checksums },
+        Record::Placed { subject, blocks: blocks(19, 1), tag: zero, checksums: none },
+        Record::Placed { subject: copy, blocks: blocks(17, 3), tag: Tag::FREE, checksums: none },
+        Record::Updated { subject: logical, tag: data, checksums },
+        Record::Updated { subject: ChangeSubject { carried: true, ..logical }, tag: zero, checksums: none },
+    ]
+}
+
+fn encoded(record: &Record<'_>) -> Vec<u8> {
+    let mut bytes = vec![0; record.encoded_bytes()];
+    record.encode(&mut bytes).expect("the record fits");
+    bytes
+}
+
+fn encoded_map(map: &PackMap) -> (Vec<u8>, MapRef) {
+    let mut bytes = vec![0xa5; PackMap::BLOCKS * 4096];
+    let crc = map.encode(&mut bytes, PACK);
+    (bytes, MapRef { slot: Slot::Even, crc })
+}
+
+#[test]
+fn golden_layer_records_round_trip() {
+    let golden = golden::check("layer-records", &Vec::from_iter(records().iter().flat_map(encoded)));
+    let mut rest = &golden[..];
+    for expected in records() {
+        let (record, length) = Record::decode(rest, &samples::layout()).expect("decode record");
+        assert_eq!(record, expected);
+        rest = &rest[length..];
+    }
+}
+
+#[test]
+fn golden_map_round_trips_and_detects_damage() {
+    let mut map = PackMap::default();
+    map.set(0, tag(TagKind::Data, blocks(1023, 1)));
+    map.set(PACK_CELLS - 1, tag(TagKind::Zero, Blocks::ALL));
+    let (mut bytes, expected) = encoded_map(&map);
+    bytes.extend(expected.crc.to_le_bytes());
+    let mut golden = golden::check("pack-map", &bytes);
+    assert_eq!(PackMap::decode(&golden, PACK, expected), Ok(map));
+    assert!(PackMap::decode(&golden, ExtentId { index: PACK.index + 1, ..PACK }, expected).is_err());
+    assert!(PackMap::decode(&golden[..4096], PACK, expected).is_err());
+    golden[PACK_CELLS as usize * 12 - 1] ^= 0x10;
+    assert!(PackMap::decode(&golden, PACK, expected).is_err());
+}
+
+#[test]
+fn data_tag_must_match_its_cells() {
+    let data = tag(TagKind::Data, blocks(0, 3));
+    let mut map = PackMap::default();
+    map.set(5, data);
+    let (bytes, expected) = encoded_map(&map);
+    assert!(PackMap::decode(&bytes, PACK, expected).is_err());
+    let Record::Placed { subject, blocks, checksums, .. } = records()[0] else {
+        panic!("the first is a placement")
+    };
+    let bytes = encoded(&Record::Placed { subject, blocks, tag: data, checksums });
+    assert_eq!(Record::decode(&bytes, &samples::layout()), Err(BadRecord::Tag));
+}
+
+proptest! {
+    #[test]
+    fn mutated_layer_records_never_panic(offset in 0_usize..44, value: u8) {
+        for record in records() {
+            let mut bytes = encoded(&record);
+            bytes[offset] = value;
+            // Some mutations are valid, so only panics fail the test.
+            let _ = Record::decode(&bytes, &samples::layout());
+        }
+    }
+}
