@@ -118,6 +118,18 @@ fn detection(bug: Bug) -> Detection {
         | Bug::ServeIncomplete => RULES,
         Bug::ReadPageOnOverwrite | Bug::SerializeColdRead => IO_COST,
         Bug::ShowChecksumEarly | Bug::CapacityBeforeHandover => LANE_TESTS,
+        Bug::OverwriteSnapshotBlock
+        | Bug::DiscardExposesInherited
+        | Bug::KeepUnlandedCell
+        | Bug::ReuseCellBeforeFlush
+        | Bug::RemoveNewestVersionOnly
+        | Bug::OneSlotPackMaps
+        | Bug::ReadMovedCell
+        | Bug::ReclaimUnknownLayers
+        | Bug::ReclaimBeforeLanded
+        | Bug::ReclaimWithoutLock
+        | Bug::ReclaimCorruptBlock
+        | Bug::LayersWithoutFeature => InTestFile("store/tests/lane/snapshots/bugs.rs"),
         Bug::GrowFrontFirst => InTestFile("store/tests/device/grow.rs"),
         _ => LANE,
     }

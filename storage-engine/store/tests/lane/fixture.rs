@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
 use ashlar_sim::bugs::Bugs;
-use ashlar_sim::disk::{Content, Device, DeviceSettings, Faults};
+use ashlar_sim::disk::{Content, Device, DeviceSettings, Faults, SimDisk};
 use ashlar_sim::executor::Simulation;
 use ashlar_sim::fault_matrix::{Fault, Zone};
 use ashlar_sim::process::ProcessSettings;
@@ -19,7 +19,7 @@ use ashlar_store::lane::{
 use ashlar_store::{Blocks, Checksum, Checksummer, ExtentId, SegmentId, ShardId, Version};
 use uuid::Uuid;
 
-const DEVICE: DeviceId = DeviceId(Uuid::from_u128(77));
+pub(crate) const DEVICE: DeviceId = DeviceId(Uuid::from_u128(77));
 const SEGMENT: SegmentId = SegmentId { volume: Uuid::from_u128(5), index: 0 };
 
 /// Device size in blocks (1 GiB).
@@ -116,18 +116,23 @@ impl Fixture {
         self.try_open(lanes, config).await.expect("open lanes")
     }
 
+    /// Opens the device once the previous process has no more I/O in flight.
+    pub(crate) async fn open_disk(&self) -> SimDisk {
+        loop {
+            match self.device.open(&self.world()) {
+                Ok(disk) => return disk,
+                Err(_) => self.simulation.world().sleep(Duration::from_millis(10)).await,
+            }
+        }
+    }
+
     pub(crate) async fn try_open(
         &self,
         lanes: &[u32],
         config: LaneConfig,
     ) -> Result<Vec<Lane<SimWorld>>, OpenError> {
         let world = self.world();
-        let disk = loop {
-            match self.device.open(&world) {
-                Ok(disk) => break disk,
-                Err(_) => self.simulation.world().sleep(Duration::from_millis(10)).await,
-            }
-        };
+        let disk = self.open_disk().await;
         let slabs = SlabMap::read(&world, &disk, DEVICE, &self.layout).await.expect("read slab headers");
         let slabs = Arc::new(slabs);
         let mut open = Vec::new();
@@ -142,6 +147,12 @@ impl Fixture {
     pub(crate) async fn kill(&self, lane: impl Sized) {
         self.simulation.kill(self.world().process());
         drop(lane);
+        *self.world.borrow_mut() = self.simulation.start(ProcessSettings::named("store"));
+    }
+
+    /// Cuts the power of the process and the device, and starts another process.
+    pub(crate) fn lose_power(&self) {
+        self.simulation.power_loss(&[self.world().process()], std::slice::from_ref(&self.device));
         *self.world.borrow_mut() = self.simulation.start(ProcessSettings::named("store"));
     }
 

@@ -4,6 +4,7 @@ mod fixture;
 mod flush;
 mod metadata_cost;
 mod recovery;
+mod snapshots;
 mod transfer;
 
 use std::pin::pin;

@@ -1,0 +1,81 @@
+//! Checks that a violation of each rule in `docs/design/snapshots.md` is detected.
+
+use ashlar_io::Bug;
+use ashlar_sim::bugs::Bugs;
+use ashlar_sim::disk::DeviceSettings;
+use ashlar_sim::executor::Simulation;
+use ashlar_store::lane::LaneError;
+
+use super::simulation::run_seed;
+use super::volume::Volume;
+use crate::blocks;
+use crate::fixture::{DEVICE_BLOCKS, Fixture, run, run_in, run_with_bug};
+
+/// Seeds that are tried for each bug, several times the most that has been needed.
+const SEEDS: u64 = 100;
+
+#[test]
+fn simulation_detects_each_bug() {
+    // The search starts at a seed that is known to expose the bug.
+    let cases = [
+        (Bug::OverwriteSnapshotBlock, 0),
+        (Bug::DiscardExposesInherited, 0),
+        (Bug::KeepUnlandedCell, 3),
+        (Bug::RemoveNewestVersionOnly, 1),
+        (Bug::OneSlotPackMaps, 0),
+        (Bug::ReadMovedCell, 1),
+        (Bug::ReclaimUnknownLayers, 0),
+        (Bug::ReclaimBeforeLanded, 9),
+        (Bug::ReclaimWithoutLock, 0),
+        (Bug::ReclaimCorruptBlock, 19),
+    ];
+    let is_detected = |&(bug, first): &(Bug, u64)| {
+        (first..first + SEEDS).any(|seed| {
+            let Err(failure) = run_seed(seed, Bugs::NONE.with(bug)) else { return false };
+            println!("{bug}: seed {seed}: {failure}");
+            run_seed(seed, Bugs::NONE).is_ok()
+        })
+    };
+    let undetected = Vec::from_iter(cases.into_iter().filter(|case| !is_detected(case)));
+    assert!(undetected.is_empty(), "undetected bugs: {undetected:?}");
+}
+
+#[test]
+fn layers_need_the_device_feature() {
+    async fn write(fixture: &Fixture) -> Result<(), LaneError> {
+        let (lane, mut volume) = (fixture.open().await, Volume::new(0));
+        assert!(lane.allow_layers(&fixture.add_superblocks()).is_err());
+        volume.snapshot();
+        volume.write(fixture, &lane, 0, blocks(0, 1), 1).await
+    }
+    run(async |fixture: Fixture| {
+        assert!(matches!(write(&fixture).await, Err(LaneError::LayersDisabled { .. })))
+    });
+    run_with_bug(Bug::LayersWithoutFeature, async |fixture: Fixture| {
+        assert_eq!(write(&fixture).await, Ok(()))
+    });
+}
+
+#[test]
+fn cell_is_reused_only_after_its_release_is_flushed() {
+    let survives = |seed, bugs| {
+        run_in(
+            &Simulation::new(seed, bugs),
+            DeviceSettings::volatile(DEVICE_BLOCKS),
+            1,
+            async |fixture: Fixture| {
+                let (lane, mut volume) = (fixture.layered_lane().await, Volume::new(0));
+                volume.snapshot();
+                volume.write(&fixture, &lane, 0, blocks(0, 1), 1).await.expect("write block");
+                lane.settle().await.expect("settle changes");
+                volume.zero(&fixture, &lane, 0, blocks(0, 1)).await.expect("release the cell");
+                volume.write(&fixture, &lane, 0, blocks(1, 1), 2).await.expect("reuse the cell");
+                fixture.lose_power();
+                drop(lane);
+                volume.read(&fixture.layered_lane().await, volume.head(), 0, blocks(0, 2)).await.is_ok()
+            },
+        )
+    };
+    assert!((0..32).all(|seed| survives(seed, Bugs::NONE)));
+    assert!(!(0..32).all(|seed| survives(seed, Bugs::NONE.with(Bug::ReuseCellBeforeFlush))));
+}

@@ -1,0 +1,323 @@
+//! Snapshots on full devices, with interrupted reclamation and with damaged metadata.
+
+use std::time::Duration;
+
+use ashlar_io::World;
+use ashlar_sim::bugs::Bugs;
+use ashlar_sim::disk::{Content, DeviceSettings};
+use ashlar_sim::executor::Simulation;
+use ashlar_store::device::Severity;
+use ashlar_store::format::{Extent, PackMap, Slot, Superblock};
+use ashlar_store::lane::{LaneConfig, LaneError, OpenError};
+use ashlar_store::{Blocks, EXTENT_BLOCKS, ExtentId, Layer, Version};
+
+use super::replica::resync;
+use super::volume::{SimLane, Volume, chunks, write_values};
+use crate::blocks;
+use crate::fixture::{DEVICE_BLOCKS, Fixture, extent, run, run_in};
+
+/// The physical extents of [`one_snapshot`].
+const HOME: Extent = Extent(0);
+const PACK: Extent = Extent(1);
+
+/// Creates a volume with a snapshot of eight blocks of 1, and a head in which the middle four are 2.
+async fn one_snapshot(fixture: &Fixture) -> (SimLane, Volume) {
+    let (lane, mut volume) = (fixture.layered_lane().await, Volume::new(0));
+    volume.write(fixture, &lane, 0, blocks(0, 8), 1).await.expect("write blocks");
+    volume.snapshot();
+    volume.write(fixture, &lane, 0, blocks(2, 4), 2).await.expect("write blocks");
+    (lane, volume)
+}
+
+async fn assert_head(lane: &SimLane, volume: &Volume) {
+    assert_eq!(volume.read(lane, volume.head(), 0, blocks(0, 8)).await, Ok(vec![1, 1, 2, 2, 2, 2, 1, 1]));
+}
+
+/// Creates three snapshots and a head, whose blocks all hold their layer plus one. Every pack has cells of all layers
+/// but the first, so deleting one of them empties no pack.
+async fn interleaved_snapshots(fixture: &Fixture) -> (SimLane, Volume) {
+    let (lane, mut volume) = (fixture.layered_lane().await, Volume::new(0));
+    volume.fill(fixture, &lane, 0, 1).await;
+    let heads = [(); 3].map(|()| {
+        volume.snapshot();
+        volume.clone()
+    });
+    for range in chunks(EXTENT_BLOCKS) {
+        for head in &heads {
+            head.write(fixture, &lane, 0, range, u64::from(head.head().0) + 1).await.expect("write blocks");
+        }
+    }
+    (lane, volume)
+}
+
+async fn assert_interleaved(lane: &SimLane, volume: &Volume) {
+    for view in volume.retention.deltas().into_iter().map(|delta| delta.last()) {
+        for range in chunks(EXTENT_BLOCKS) {
+            assert_eq!(volume.read(lane, view, 0, range).await, Ok(vec![u64::from(view.0) + 1; 32]));
+        }
+    }
+}
+
+/// Closes the lane with its journal tail past all changes.
+async fn close(fixture: &Fixture, lane: SimLane) {
+    lane.settle().await.expect("settle changes");
+    lane.close().await.expect("close lane");
+    fixture.kill(lane).await;
+}
+
+/// Allocates all free extents to another volume.
+async fn fill_device(fixture: &Fixture, lane: &SimLane) {
+    fixture.world().sleep(Duration::from_millis(10)).await;
+    let shard = fixture.shard(lane).await;
+    while lane.space().free > 0 {
+        let next = extent(lane.extent_count(shard) as u32);
+        let version = fixture.write(lane, shard, next, blocks(0, 1), 9).await.expect("write block");
+        lane.mark_committed(shard, version);
+    }
+}
+
+#[test]
+fn write_without_space_changes_nothing() {
+    run(async |fixture: Fixture| {
+        let (lane, volume) = one_snapshot(&fixture).await;
+        for range in chunks(1008) {
+            volume.write(&fixture, &lane, 1, range, 3).await.expect("fill the pack");
+        }
+        fill_device(&fixture, &lane).await;
+        let refused = volume.write(&fixture, &lane, 0, blocks(0, 4), 4).await;
+        assert!(
+            matches!(refused, Err(LaneError::NoSpace { extent, .. }) if extent.index == 0),
+            "{refused:?}"
+        );
+        assert!(matches!(
+            volume.zero(&fixture, &lane, 0, blocks(0, 4)).await,
+            Err(LaneError::NoSpace { .. })
+        ));
+        assert_head(&lane, &volume).await;
+        volume.write(&fixture, &lane, 0, blocks(2, 4), 5).await.expect("overwrite without space");
+    });
+}
+
+#[test]
+fn snapshots_are_deleted_on_a_full_device_in_any_order() {
+    for order in [[0, 1, 2], [2, 1, 0], [1, 0, 2]] {
+        run(async move |fixture: Fixture| {
+            let (lane, mut volume) = interleaved_snapshots(&fixture).await;
+            for layer in order {
+                fill_device(&fixture, &lane).await;
+                volume.retention.snapshots.remove(&Layer(layer));
+                let reclaimed = volume.reclaim(&lane).await.expect("reclaim space");
+                assert!(reclaimed.freed_extents >= 1 && !reclaimed.is_deferred, "{reclaimed:?}");
+                assert_interleaved(&lane, &volume).await;
+            }
+            assert_eq!(lane.extent_count(lane.slot(volume.shard).expect("shard exists")), 1);
+        });
+    }
+}
+
+#[test]
+fn draining_survives_repeated_power_loss() {
+    for (settings, micros_max) in
+        [(DeviceSettings::durable(DEVICE_BLOCKS), 600), (DeviceSettings::volatile(DEVICE_BLOCKS), 20_000)]
+    {
+        run_in(&Simulation::new(1, Bugs::NONE), settings, 1, async move |fixture: Fixture| {
+            let (mut lane, mut volume) = interleaved_snapshots(&fixture).await;
+            volume.retention.snapshots.remove(&Layer(1));
+            volume.reclaim(&lane).await.expect("reclaim space");
+            volume.retention.snapshots.remove(&Layer(2));
+            let (mut random, mut duplicates) = (fixture.simulation.random(), 0);
+            let usage = |lane: &SimLane, volume: &Volume| {
+                lane.pack_usage(lane.slot(volume.shard).expect("shard exists"))
+            };
+            while usage(&lane, &volume).packs > 2 {
+                let (reclaiming, reclaimed) = (lane, volume.clone());
+                fixture.world().spawn(async move { drop(reclaimed.reclaim(&reclaiming).await) });
+                fixture.simulation.world().sleep(Duration::from_micros(random.below(micros_max))).await;
+                fixture.lose_power();
+                lane = fixture.layered_lane().await;
+                assert_interleaved(&lane, &volume).await;
+                if (1025..=1024 + 32).contains(&usage(&lane, &volume).used_cells) {
+                    // An overwrite must hide the second copy that an interrupted move has left.
+                    duplicates += 1;
+                    volume.fill(&fixture, &lane, 0, 9).await;
+                    close(&fixture, lane).await;
+                    lane = fixture.layered_lane().await;
+                    for range in chunks(EXTENT_BLOCKS) {
+                        assert_eq!(volume.read(&lane, volume.head(), 0, range).await, Ok(vec![9; 32]));
+                    }
+                    volume.fill(&fixture, &lane, 0, 4).await;
+                    lane.settle().await.expect("settle changes");
+                }
+            }
+            assert!(duplicates > 0, "no move was interrupted");
+        });
+    }
+}
+
+#[test]
+fn folding_is_deferred_without_space_for_the_home() {
+    run(async |fixture: Fixture| {
+        let (lane, mut volume) = one_snapshot(&fixture).await;
+        volume.write(&fixture, &lane, 1, blocks(0, 1), 3).await.expect("write block");
+        fill_device(&fixture, &lane).await;
+        volume.retention.snapshots.clear();
+        let reclaimed = volume.reclaim(&lane).await.expect("reclaim space");
+        assert_eq!((reclaimed.moved_blocks, reclaimed.is_deferred), (4, true));
+        assert_eq!(volume.read(&lane, volume.head(), 1, blocks(0, 2)).await, Ok(vec![3, 0]));
+    });
+}
+
+#[test]
+fn discard_frees_the_home_of_a_clone_without_exposing_its_source() {
+    run(async |fixture: Fixture| {
+        let (lane, volume) = one_snapshot(&fixture).await;
+        let clone = volume.clone_at(Layer::BASE, 1);
+        for index in 0..3 {
+            clone.write(&fixture, &lane, index, blocks(0, 1), 3).await.expect("write block");
+            clone.zero(&fixture, &lane, index, Blocks::ALL).await.expect("discard extent");
+        }
+        clone.reclaim(&lane).await.expect("reclaim space");
+        assert_eq!(lane.extent_count(lane.slot(clone.shard).expect("shard exists")), 1, "one pack");
+        assert_eq!(clone.read(&lane, clone.head(), 0, blocks(0, 8)).await, Ok(vec![0; 8]));
+    });
+}
+
+#[test]
+fn update_on_one_replica_is_undone_by_copying_the_delta() {
+    run(async |fixture: Fixture| {
+        let lanes = fixture.open_layered(LaneConfig::default()).await.expect("open lanes");
+        let (mut volume, both) = (Volume::new(0), [&lanes[0], &lanes[1]]);
+        for (range, value) in [(blocks(0, 8), 1), (blocks(2, 4), 2)] {
+            volume.snapshot();
+            for lane in both {
+                volume.write(&fixture, lane, 0, range, value).await.expect("write blocks");
+            }
+        }
+        volume.write(&fixture, &lanes[1], 0, blocks(0, 4), 3).await.expect("write blocks");
+        volume.zero(&fixture, &lanes[1], 0, blocks(5, 3)).await.expect("discard blocks");
+        resync(&fixture, &volume, both, Version::ZERO).await.expect("undo the updates");
+        assert_head(&lanes[1], &volume).await;
+    });
+}
+
+#[test]
+fn flattened_clone_outlives_its_source() {
+    run(async |fixture: Fixture| {
+        let (lane, volume) = one_snapshot(&fixture).await;
+        let mut clone = volume.clone_at(Layer::BASE, 1);
+        let snapshot = clone.snapshot();
+        clone.write(&fixture, &lane, 0, blocks(2, 4), 2).await.expect("write blocks");
+        let inherited = clone.read(&lane, snapshot, 0, blocks(0, 8)).await.expect("read blocks");
+        let base = (clone.delta(snapshot), clone.change(&fixture, &lane, 0).await);
+        write_values(&fixture, &lane, base, blocks(0, 8), &inherited).await.expect("copy inherited blocks");
+        clone.ancestors.clear();
+        lane.delete_shard(volume.shard).await.expect("delete source");
+        assert_head(&lane, &clone).await;
+        assert_eq!(clone.read(&lane, snapshot, 0, blocks(0, 8)).await, Ok(vec![1; 8]));
+    });
+}
+
+#[test]
+fn missing_ancestor_is_an_error() {
+    run(async |fixture: Fixture| {
+        let (lane, volume) = one_snapshot(&fixture).await;
+        let clone = volume.clone_at(Layer::BASE, 1);
+        lane.shard(clone.shard).await.expect("add shard");
+        lane.delete_shard(volume.shard).await.expect("delete shard");
+        let read = clone.read(&lane, clone.head(), 0, blocks(0, 1)).await;
+        assert_eq!(read, Err(LaneError::MissingShard { segment: volume.shard.segment }));
+    });
+}
+
+#[test]
+fn corrupt_inherited_block_is_not_blamed_on_a_crash() {
+    run(async |fixture: Fixture| {
+        let (lane, mut volume) = one_snapshot(&fixture).await;
+        volume.write(&fixture, &lane, 0, blocks(2, 1), 3).await.expect("open the pack");
+        let layer = volume.snapshot();
+        lane.settle().await.expect("settle changes");
+        fixture.kill(lane).await;
+        fixture.device.corrupt(fixture.layout.extent_block(PACK, 0));
+        let lane = fixture.layered_lane().await;
+        let read = volume.read(&lane, volume.head(), 0, blocks(0, 8)).await;
+        let extent = ExtentId { segment: volume.shard.segment, index: 0 };
+        assert_eq!(read, Err(LaneError::InheritedMismatch { extent, layer, blocks: vec![2] }));
+    });
+}
+
+#[test]
+fn bad_sector_under_a_redirected_block_does_not_fail_the_head() {
+    run(async |fixture: Fixture| {
+        let (lane, volume) = one_snapshot(&fixture).await;
+        fixture.device.make_unreadable(fixture.layout.extent_block(HOME, 3));
+        assert_head(&lane, &volume).await;
+        assert!(matches!(volume.read(&lane, Layer::BASE, 0, blocks(0, 8)).await, Err(LaneError::Disk(_))));
+    });
+}
+
+#[test]
+fn lost_checksum_page_does_not_expose_older_data() {
+    run(async |fixture: Fixture| {
+        let (lane, volume) = one_snapshot(&fixture).await;
+        let clone = volume.clone_at(Layer::BASE, 1);
+        clone.write(&fixture, &lane, 0, blocks(2, 1), 3).await.expect("write block");
+        close(&fixture, lane).await;
+        for (extent, slot) in
+            [PACK, Extent(2)].into_iter().flat_map(|extent| Slot::BOTH.map(|slot| (extent, slot)))
+        {
+            fixture.device.corrupt(fixture.layout.checksum_page(extent, slot));
+        }
+        let lane = fixture.layered_lane().await;
+        for volume in [volume, clone] {
+            let read = volume.read(&lane, volume.head(), 0, blocks(2, 1)).await;
+            assert!(matches!(read, Err(LaneError::Mismatch { suspect: false, .. })), "{read:?}");
+        }
+    });
+}
+
+#[test]
+fn pack_map_survives_the_loss_of_one_copy() {
+    run(async |fixture: Fixture| {
+        let (lane, volume) = one_snapshot(&fixture).await;
+        close(&fixture, lane).await;
+        fixture.device.make_unreadable(PackMap::addresses(&fixture.layout, PACK, Slot::Even)[0]);
+        let lane = fixture.layered_lane().await;
+        assert_head(&lane, &volume).await;
+        fixture.checkpoint(&lane).await;
+        assert_eq!(lane.scrub_maps(volume.shard).await, Ok(0), "the checkpoint rewrote the map");
+        fixture.device.corrupt(PackMap::addresses(&fixture.layout, PACK, Slot::Odd)[1]);
+        assert_eq!(lane.scrub_maps(volume.shard).await, Ok(1));
+        fixture.checkpoint(&lane).await;
+        assert_eq!(lane.scrub_maps(volume.shard).await, Ok(0));
+    });
+}
+
+#[test]
+fn lane_does_not_open_without_a_pack_map() {
+    run(async |fixture: Fixture| {
+        let (lane, _) = one_snapshot(&fixture).await;
+        close(&fixture, lane).await;
+        let errors = async || fixture.findings(Severity::Error).await.expect("check device").len();
+        assert_eq!(errors().await, 0);
+        fixture.device.corrupt(fixture.layout.extent_block(PACK, 1));
+        assert_eq!(errors().await, 1, "the offline check verifies cells");
+        for address in PackMap::addresses(&fixture.layout, PACK, Slot::Even) {
+            fixture.device.overwrite(address, Content::ZERO);
+        }
+        assert_eq!(errors().await, 2);
+        let opened = fixture.try_open(&[0], LaneConfig::default()).await.map(drop);
+        assert!(matches!(opened, Err(OpenError::BadMap { .. })), "{opened:?}");
+    });
+}
+
+#[test]
+fn feature_is_set_in_every_superblock_copy() {
+    run(async |fixture: Fixture| {
+        fixture.layered_lane().await;
+        for address in fixture.layout.superblocks() {
+            let copy =
+                Superblock::decode(fixture.device.peek(address).bytes().expect("copy exists"), address);
+            assert!(copy.expect("decode superblock").layers);
+        }
+    });
+}

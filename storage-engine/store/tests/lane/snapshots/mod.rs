@@ -1,0 +1,23 @@
+//! Tests of snapshots and clones (`docs/design/snapshots.md`).
+
+mod bugs;
+mod cost;
+mod faults;
+mod model;
+mod replica;
+mod simulation;
+mod volume;
+mod workload;
+
+/// Describes a violated expectation.
+type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
+
+/// Fails with a formatted message unless the condition holds.
+macro_rules! ensure {
+    ($condition:expr, $($message:tt)+) => {
+        if !$condition {
+            return Err(format!($($message)+).into());
+        }
+    };
+}
+use ensure;
