@@ -262,6 +262,24 @@ impl From<SchedulingState> for NodeChange {
     }
 }
 
+impl ClusterChange {
+    fn description(self) -> &'static str {
+        match self {
+            Self::Recovered => {
+                "the control plane was recovered from one member; all other members were removed"
+            }
+            Self::Restored => "the control plane was restored from a backup",
+            Self::RebalanceStarted => "a rebalance was planned",
+            Self::RebalanceFinished => "rebalancing finished",
+            Self::RebalancePaused => "rebalancing was paused",
+            Self::RebalanceResumed => "rebalancing was resumed",
+            Self::CaRotationStarted => "a new cluster CA was created",
+            Self::CaRotationFinished => "the previous cluster CA was retired",
+            Self::Upgraded => "the upgrade was finalized; older versions can no longer join",
+        }
+    }
+}
+
 impl NodeChange {
     fn description(self) -> &'static str {
         match self {
@@ -343,19 +361,7 @@ impl fmt::Display for EventKind {
                 Some(cause) => write!(f, "{} raised for {subject}: {cause}", key.kind),
                 None => write!(f, "{} cleared for {subject}", key.kind),
             },
-            Self::Cluster { change } => f.write_str(match change {
-                ClusterChange::Recovered => {
-                    "the control plane was recovered from one member; all other members were removed"
-                }
-                ClusterChange::Restored => "the control plane was restored from a backup",
-                ClusterChange::RebalanceStarted => "a rebalance was planned",
-                ClusterChange::RebalanceFinished => "rebalancing finished",
-                ClusterChange::RebalancePaused => "rebalancing was paused",
-                ClusterChange::RebalanceResumed => "rebalancing was resumed",
-                ClusterChange::CaRotationStarted => "a new cluster CA was created",
-                ClusterChange::CaRotationFinished => "the previous cluster CA was retired",
-                ClusterChange::Upgraded => "the upgrade was finalized; older versions can no longer join",
-            }),
+            Self::Cluster { change } => f.write_str(change.description()),
             Self::Overcommit { node, pool, percent } => {
                 write!(f, "pool {node}/{pool} can now be provisioned to {percent}% of its capacity")
             }
