@@ -472,6 +472,9 @@ impl<W: World> Inner<W> {
         self: &Rc<Self>,
         change: Change,
     ) -> Result<Option<WritableExtent>, LaneError> {
+        if change.extent.is_pack() {
+            self.check_layers_allowed()?;
+        }
         let mut failed_attempts = 0;
         while failed_attempts < SLAB_CLAIM_ATTEMPTS {
             self.reserve_next(change.extent).await?;

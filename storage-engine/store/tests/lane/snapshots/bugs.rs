@@ -4,12 +4,13 @@ use ashlar_io::Bug;
 use ashlar_sim::bugs::Bugs;
 use ashlar_sim::disk::DeviceSettings;
 use ashlar_sim::executor::Simulation;
+use ashlar_store::ExtentId;
 use ashlar_store::lane::LaneError;
 
 use super::simulation::run_seed;
 use super::volume::Volume;
 use crate::blocks;
-use crate::fixture::{DEVICE_BLOCKS, Fixture, run, run_in, run_with_bug};
+use crate::fixture::{DEVICE_BLOCKS, Fixture, extent, run, run_in, run_with_bug};
 
 /// Seeds that are tried for each bug, several times the most that has been needed.
 const SEEDS: u64 = 100;
@@ -53,6 +54,16 @@ fn layers_need_the_device_feature() {
     });
     run_with_bug(Bug::LayersWithoutFeature, async |fixture: Fixture| {
         assert_eq!(write(&fixture).await, Ok(()))
+    });
+}
+
+#[test]
+fn plain_write_allocates_no_pack_without_the_feature() {
+    run(async |fixture: Fixture| {
+        let lane = fixture.open().await;
+        let shard = fixture.shard(&lane).await;
+        let written = fixture.write(&lane, shard, extent(ExtentId::FIRST_PACK), blocks(0, 1), 1).await;
+        assert!(matches!(written, Err(LaneError::LayersDisabled { .. })), "{written:?}");
     });
 }
 
