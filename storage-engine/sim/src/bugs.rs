@@ -4,23 +4,22 @@ use ashlar_io::Bug;
 
 /// A bit set of injected bugs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Bugs(u128);
-
-const _: () = assert!(Bug::ALL.len() <= u128::BITS as usize, "too many bugs for the bit set");
+pub struct Bugs([u64; Bug::ALL.len().div_ceil(64)]);
 
 impl Bugs {
     /// The empty set.
-    pub const NONE: Self = Self(0);
+    pub const NONE: Self = Self([0; _]);
 
     /// Returns the set with `bug` added.
     #[must_use]
-    pub const fn with(self, bug: Bug) -> Self {
-        Self(self.0 | 1 << bug as u64)
+    pub const fn with(mut self, bug: Bug) -> Self {
+        self.0[bug as usize / 64] |= 1 << (bug as usize % 64);
+        self
     }
 
     /// Returns whether `bug` is in the set.
     pub const fn contains(self, bug: Bug) -> bool {
-        self.0 >> bug as u64 & 1 == 1
+        self.0[bug as usize / 64] >> (bug as usize % 64) & 1 == 1
     }
 
     /// Iterates over the bugs in the order of [`Bug::ALL`].
