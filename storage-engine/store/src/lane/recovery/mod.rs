@@ -214,11 +214,7 @@ impl<W: World> Lane<W> {
         inner.journal.set_marks(&marks);
         inner.restore_headers(lost_headers).await?;
         inner.begin_incarnation(&result, released).await?;
-        // Reads and frees need no staging space.
-        match if stage_writes { inner.reserve_staging_extents().await } else { Ok(()) } {
-            Ok(()) | Err(LaneError::Full(_)) => {}
-            Err(error) => return Err(error.into()),
-        }
+        inner.prepare_staging().await?;
         inner.spawn_background(Rc::clone(&inner).checkpoint_loop());
         inner.spawn_background(Rc::clone(&inner).tick());
         Ok(Self(inner))
@@ -226,6 +222,14 @@ impl<W: World> Lane<W> {
 }
 
 impl<W: World> Inner<W> {
+    /// Reserves staging space, if writes are staged. A full device still opens, because reads and frees need none.
+    async fn prepare_staging(self: &Rc<Self>) -> Result<(), LaneError> {
+        match if self.stage_writes { self.reserve_staging_extents().await } else { Ok(()) } {
+            Err(LaneError::Full(_)) => Ok(()),
+            result => result,
+        }
+    }
+
     /// Marks open extents as suspect, because data may have been written without its record (PROTOCOL S2). This cannot
     /// happen in single-replica mode, where records are written first.
     fn mark_open_extents_suspect(&self, result: &mut Vec<Record<'_>>) {
