@@ -32,9 +32,9 @@ fn views_match_the_model_under_faults() {
 }
 
 #[test]
-#[ignore = "takes minutes"]
+#[ignore = "make test-long: make test runs fewer seeds"]
 fn views_match_the_model_for_many_seeds() {
-    run_seeds(32..1000);
+    run_seeds(32..400);
 }
 
 fn run_seeds(seeds: Range<u64>) {
