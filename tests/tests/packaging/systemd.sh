@@ -39,12 +39,20 @@ pool = "main"
 listen = "127.0.0.1"
 name = "guest"
 END
-verify="ashlar io verify --volume db --length 16m --state /tmp/state"
+# verify PHASE: an emulated core can stall for long enough to close its connections (PROTOCOL R9). The initiator then
+# reconnects, except during its first connect, which fails with status 6.
+verify() {
+    for _ in 1 2 3 4 5; do
+        inside ashlar io verify --volume db --length 16m --state /tmp/state --phase "$1" && return
+        [ $? = 6 ] || break
+    done
+    return 1
+}
 check "service starts" inside systemctl start ashlard
 check "cluster is created" inside ashlar cluster init --timeout 2m
 check "volume is created" inside ashlar volume create db --size 512M --replicas 1 --allow-any-host
 check "volume is healthy" inside ashlar volume wait db
-check "service serves I/O" inside $verify --phase both
+check "service serves I/O" verify both
 pid=$(inside systemctl show --property MainPID --value ashlard)
 # Field 19 is the nice value (proc(5)).
 nice='^[0-9]* (core-0) \([^ ]* \)\{16\}-10 '
@@ -53,7 +61,7 @@ check "service reloads" inside systemctl reload ashlard
 check "package upgrade succeeds" inside /usr/bin/dpkg --install /package.deb
 check "upgrade restarts the service" [ "$(inside systemctl show --property MainPID --value ashlard)" != "$pid" ]
 check "volume is healthy again" inside ashlar volume wait db
-check "data survives the upgrade" inside $verify --phase check
+check "data survives the upgrade" verify check
 check "service stops" inside systemctl stop ashlard
 check "service is not marked failed" [ "$(inside systemctl is-failed ashlard)" = inactive ]
 inside journalctl --no-pager -u ashlard
