@@ -126,7 +126,7 @@ fn pending_versions(state: &State) -> Vec<(String, KeyVersion)> {
 }
 
 /// Returns the policy of the discovery controller. It has no allow list, so a host whose keys are revoked or lost gets
-/// random keys that nobody knows, for each mechanism that its own keys would enforce.
+/// random, undisclosed keys for each mechanism that its own keys would enforce.
 fn discovery_policy(
     state: &State,
     pending: &[(String, KeyVersion)],

@@ -26,7 +26,7 @@ impl<W: World> Lane<W> {
     /// has data for is overwritten in place. Nothing is read or copied.
     ///
     /// # Errors
-    /// Fails like [`Lane::write`], or if layers are not allowed. If space is lacking, no block has changed.
+    /// Fails like [`Lane::write`], or if layers are not allowed. A `NoSpace` error changes no block.
     pub async fn write_layer(&self, delta: Delta, write: &Write<'_, DataOf<W>>) -> Result<(), LaneError> {
         let (inner, change) = (&self.0, write.change);
         let guard = inner.begin_update(change, write.blocks).await?;
@@ -51,7 +51,7 @@ impl<W: World> Lane<W> {
     /// (SNAPSHOTS L2). Takes one cell, unless the blocks can be marked in an existing home.
     ///
     /// # Errors
-    /// Fails if layers are not allowed or the lane has stopped. If space is lacking, no block has changed.
+    /// Fails if layers are not allowed or the lane has stopped. A `NoSpace` error changes no block.
     pub async fn zero_layer(&self, delta: Delta, change: Change, blocks: Blocks) -> Result<(), LaneError> {
         let inner = &self.0;
         let guard = inner.begin_update(change, Blocks::ALL).await?;
