@@ -15,7 +15,7 @@ use ashlar_control::report::STALE_AFTER;
 use ashlar_control::state::{Impairment, State};
 use ashlar_io::Bug;
 use ashlar_volume::data_core::CoreActivity;
-use ashlar_volume::{Platform, ProbeResult};
+use ashlar_volume::{PROBE_OPERATION_TIMEOUT, Platform, ProbeResult};
 use futures_util::future::{join, join_all};
 
 use crate::agent::Agent;
@@ -84,7 +84,9 @@ impl Sample {
                 let peer = state.nodes.iter().find(|(_, node)| node.instance.0 == *instance);
                 peer.map(|(id, _)| Subject::Link(*id))
             };
-            if session.stalls >= STALLS_MIN && per_second(session.blocks) < BUSY_NODE_RATE {
+            // A stall has no measured duration, so only a probe can compare it with the threshold.
+            let is_stalling = session.stalls >= STALLS_MIN && threshold <= PROBE_OPERATION_TIMEOUT;
+            if is_stalling && per_second(session.blocks) < BUSY_NODE_RATE {
                 suspicious.extend(link());
             }
             if session.has_timed_out {
@@ -228,5 +230,40 @@ impl<E: Environment> Agent<E> {
             links: links.into_iter().flatten().collect(),
             ..sample.measurements
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_control::ids::{Instance, MemberId};
+    use ashlar_control::state::{Node, SchedulingState};
+    use ashlar_replication::remote::SessionActivity;
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn stalling_link_is_not_probed_if_detection_is_disabled() {
+        let (mut state, id) = (State::new(Uuid::nil()), Uuid::from_u128(1));
+        let peer = Node {
+            name: "peer".to_owned(),
+            instance: Instance(id),
+            member: MemberId(1),
+            addresses: Vec::new(),
+            topology: BTreeMap::new(),
+            scheduling: SchedulingState::Ready,
+            is_down: false,
+            is_stopping: false,
+            impairment: None,
+            controller_slot: 0,
+        };
+        state.nodes.insert(NodeId(id), peer);
+        let session = SessionActivity { stalls: STALLS_MIN, ..SessionActivity::default() };
+        let cores = [CoreActivity { sessions: vec![(id, session)], ..CoreActivity::default() }];
+        let suspicious = |threshold_ms| {
+            Sample::new(&state, &cores, ROUND_INTERVAL, Duration::from_millis(threshold_ms)).suspicious
+        };
+        assert_eq!(suspicious(10), [Subject::Link(NodeId(id))].into());
+        assert_eq!(suspicious(60_000), BTreeSet::new());
     }
 }

@@ -57,7 +57,7 @@ pub use error::{DeviceError, EngineError, MoveError, RecoverError};
 pub use moves::{MovePolicy, MoveProgress, MoveReason};
 pub use platform::{CoreStopped, DeviceOf, Platform};
 pub use pool_import::ImportedPool;
-pub use probes::ProbeResult;
+pub use probes::{PROBE_OPERATION_TIMEOUT, ProbeResult};
 pub use qos::RateLimit;
 pub use replicas::{Assignment, OpenedReplicas, ShardCores};
 pub use settings::{EngineSettings, MissingDevices, PoolSettings, RestoreSettings, ScrubSettings};

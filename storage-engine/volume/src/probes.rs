@@ -18,8 +18,8 @@ use crate::task::until;
 /// Time after which a probe starts no further operation.
 const PROBE_TIME: Duration = Duration::from_millis(250);
 
-/// Time after which a probe stops waiting for an operation.
-const OPERATION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time after which a probe stops waiting for an operation, and hence the highest latency that it can measure.
+pub const PROBE_OPERATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Writes per flush, so that a slow flush is noticed but a normal one does not dominate.
 const WRITES_PER_FLUSH: u32 = 64;
@@ -42,7 +42,7 @@ async fn measure<C: CorePlatform>(
     let (mut completed, mut total_ns, mut squares) = (0, 0, 0);
     while completed < C::PROBE_OPERATIONS && total_ns < PROBE_TIME.as_nanos() {
         let start = world.now();
-        if let Some(result) = until(world.sleep(OPERATION_TIMEOUT), operation(completed)).await {
+        if let Some(result) = until(world.sleep(PROBE_OPERATION_TIMEOUT), operation(completed)).await {
             result?;
             completed += 1;
         }
@@ -89,12 +89,12 @@ impl<P: Platform> Engine<P> {
             // Checked first, because on such a link the pings below would block a session that carries I/O.
             let dialer = core.platform.dialer(address, ConnectionKey::new(identity.node, 0));
             if drops_large_messages(core.world(), dialer, identity).await {
-                return Some(ProbeResult { latency: OPERATION_TIMEOUT, rate: 0 });
+                return Some(ProbeResult { latency: PROBE_OPERATION_TIMEOUT, rate: 0 });
             }
             // The core may have stopped serving meanwhile.
             let session = core.session(core.server().ok()?.0, address);
             if !session.is_connected() {
-                until(core.world().sleep(OPERATION_TIMEOUT), session.ping()).await?.ok()?;
+                until(core.world().sleep(PROBE_OPERATION_TIMEOUT), session.ping()).await?.ok()?;
             }
             let result = measure::<P::Core>(core.world(), async |_| session.ping().await.ok()).await;
             result.filter(|result| result.rate > 0)
