@@ -61,6 +61,19 @@ pub struct Export {
     pub is_primary: bool,
 }
 
+/// Another node's response to [`Environment::open_replicas`].
+#[derive(Debug, Clone)]
+pub struct RemoteReplicas {
+    /// The resolved address that was called.
+    pub address: SocketAddr,
+    /// The node that responded. Version 0.3 does not report it.
+    pub node: Option<NodeId>,
+    /// The process instance that responded.
+    pub instance: Instance,
+    /// The node's available replicas.
+    pub opened: OpenedReplicas,
+}
+
 /// The NQNs of the hosts that have I/O queues on this node, for each volume that has any.
 pub type ConnectedHosts = Rc<BTreeMap<VolumeId, BTreeSet<String>>>;
 
@@ -96,14 +109,14 @@ pub trait Environment: 'static {
     /// Returns the latest report of each node, or none if the local member is not running.
     fn reports(&self) -> impl Future<Output = Reports>;
 
-    /// Calls `Agent::open_replicas` on the node at `address`. Returns the resolved address and the responding instance
-    /// with the response, or `None` on failure. The agent applies the timeout.
+    /// Calls `Agent::open_replicas` on the node at `address`. Returns `None` on failure. The agent applies
+    /// the timeout.
     fn open_replicas(
         &self,
         address: &str,
         volume: VolumeId,
         scope: OpenScope,
-    ) -> impl Future<Output = Option<(SocketAddr, Instance, OpenedReplicas)>>;
+    ) -> impl Future<Output = Option<RemoteReplicas>>;
 
     /// Resolves a peer address.
     fn resolve(&self, address: &str) -> impl Future<Output = Option<SocketAddr>>;

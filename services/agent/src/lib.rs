@@ -65,7 +65,9 @@ mod volume_records;
 
 pub use agent::{Agent, NodeInfo};
 pub use ashlar_replication::ReplicaId;
-pub use environment::{ConnectedHosts, ControlError, Environment, Export, ExportError, Snapshot};
+pub use environment::{
+    ConnectedHosts, ControlError, Environment, Export, ExportError, RemoteReplicas, Snapshot,
+};
 pub use error::{AgentError, RebuildBlocker};
 pub use handle::AgentHandle;
 pub use import_plan::{ImportError, ImportOptions};

@@ -14,7 +14,7 @@ use ashlar_volume::ShardCores;
 use ashlar_volume::data_core::Eviction;
 
 use crate::agent::Agent;
-use crate::environment::Environment;
+use crate::environment::{Environment, RemoteReplicas};
 use crate::error::AgentError;
 use crate::replicas::{Locations, OpenScope};
 use crate::takeover::PrimaryVolume;
@@ -128,7 +128,8 @@ impl<E: Environment> Agent<E> {
             if primary.handled_devices.contains(device) || !primary.spec.pools().contains(pool) {
                 continue;
             }
-            let Some((.., opened)) = self.open_remote(state, *node, primary.id, OpenScope::Assigned).await
+            let Some(RemoteReplicas { opened, .. }) =
+                self.open_remote(state, *node, primary.id, OpenScope::Assigned).await
             else {
                 all_checked = false;
                 continue;

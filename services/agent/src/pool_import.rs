@@ -23,7 +23,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use uuid::Uuid;
 
 use crate::agent::Agent;
-use crate::environment::Environment;
+use crate::environment::{Environment, RemoteReplicas};
 use crate::error::AgentError;
 use crate::import_plan::{ImportError, ImportOptions, ImportRequest, imported_name};
 use crate::replicas::OpenScope;
@@ -137,7 +137,9 @@ impl<E: Environment> Agent<E> {
         id: VolumeId,
         volume: &Volume,
     ) -> Result<bool, AgentError> {
-        let Some((address, ..)) = self.open_remote(state, node, id, OpenScope::Assigned).await else {
+        let Some(RemoteReplicas { address, .. }) =
+            self.open_remote(state, node, id, OpenScope::Assigned).await
+        else {
             return Ok(false);
         };
         // The newest epoch that has no current primary. The import created one.

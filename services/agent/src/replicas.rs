@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use ashlar_control::ids::{Instance, NodeId, VolumeId};
 use ashlar_control::state::{State, Volume};
+use ashlar_io::Bug;
 use ashlar_replication::ReplicaId;
 use ashlar_replication::remote::Identity;
 use ashlar_volume::data_core::{CoreAddress, ReplicaLocation};
@@ -14,7 +15,7 @@ use futures_util::future::join_all;
 use uuid::Uuid;
 
 use crate::agent::{Agent, layout};
-use crate::environment::Environment;
+use crate::environment::{Environment, RemoteReplicas};
 use crate::error::AgentError;
 
 /// Timeout of a call to open another node's replicas.
@@ -129,18 +130,22 @@ impl<E: Environment> Agent<E> {
         node: NodeId,
         id: VolumeId,
         scope: OpenScope,
-    ) -> Option<(SocketAddr, Instance, OpenedReplicas)> {
+    ) -> Option<RemoteReplicas> {
         let address = state.address(node)?;
+        // Another node may have taken over the registered address (CONTROL C7).
+        let is_expected = |response: &RemoteReplicas| {
+            response.node.is_none_or(|responder| responder == node) || self.bug(Bug::TrustRegisteredAddress)
+        };
+        let call = async { self.env.open_replicas(&address, id, scope).await.filter(is_expected) };
         if !state.is_down(node) {
             self.unreachable.borrow_mut().remove(&node);
-            return self.timeout(REMOTE_TIMEOUT, self.env.open_replicas(&address, id, scope)).await?;
+            return self.timeout(REMOTE_TIMEOUT, call).await?;
         }
         // Avoid repeating the timeout for every volume.
         if self.unreachable.borrow().contains(&node) {
             return None;
         }
-        let response =
-            self.timeout(DOWN_NODE_TIMEOUT, self.env.open_replicas(&address, id, scope)).await.flatten();
+        let response = self.timeout(DOWN_NODE_TIMEOUT, call).await.flatten();
         self.unreachable.borrow_mut().extend(response.is_none().then_some(node));
         response
     }
@@ -186,7 +191,8 @@ impl<E: Environment> Agent<E> {
                         .map(|opened| (node, self.local.instance, None, opened)),
                 );
             }
-            let (address, instance, opened) = self.open_remote(state, node, id, scope).await?;
+            let RemoteReplicas { address, instance, opened, .. } =
+                self.open_remote(state, node, id, scope).await?;
             Some(Ok((node, instance, Some(address), opened)))
         });
         let mut locations = Locations::default();

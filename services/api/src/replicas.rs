@@ -68,6 +68,7 @@ impl ReplicaService for Api {
             shards: shards.collect(),
             unwritten_replicas: opened.unwritten.iter().map(ToString::to_string).collect(),
             instance: self.agent.local().instance.0.to_string(),
+            node: self.agent.local().node.0.to_string(),
         }))
     }
 

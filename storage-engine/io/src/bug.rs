@@ -202,6 +202,8 @@ bugs! {
     ReadUnwrittenWithoutLease = "R21",
     /// A replica counts as unwritten although one of its devices is missing.
     MissingShardsAreUnwritten = "R21",
+    /// A response is attributed to the node that is registered at the address, whichever node sent it.
+    TrustRegisteredAddress = "C7",
     /// A takeover relies on a node's list of unwritten replicas from before the node was fenced.
     ListUnwrittenBeforeFence = "R21",
     /// An unwritten segment is opened although a change of its in-sync set may still commit.

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_agent::{
-    Agent, ConnectedHosts, ControlError, Environment, Export, ExportError, NodeInfo, OpenScope, Snapshot,
+    Agent, ConnectedHosts, ControlError, Environment, Export, ExportError, NodeInfo, OpenScope,
+    RemoteReplicas, Snapshot,
 };
 use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId, StartToken, VolumeId};
@@ -29,7 +30,7 @@ use ashlar_sim::model::Durability;
 use ashlar_sim::network::Network;
 use ashlar_sim::{ProcessSettings, SimWorld, Simulation};
 use ashlar_volume::task::until;
-use ashlar_volume::{Engine, EngineSettings, OpenedReplicas, PoolSettings, ScrubSettings};
+use ashlar_volume::{Engine, EngineSettings, PoolSettings, ScrubSettings};
 
 use crate::database::{MetadataDatabase, RaftDatabase, Rows, StateDisk};
 use crate::drive::Drive;
@@ -673,12 +674,13 @@ impl Environment for SimEnvironment {
         address: &str,
         volume: VolumeId,
         scope: OpenScope,
-    ) -> Option<(SocketAddr, Instance, OpenedReplicas)> {
+    ) -> Option<RemoteReplicas> {
         let (address, is_listing): (SocketAddr, _) =
             (address.parse().ok()?, matches!(scope, OpenScope::Assigned));
         let handler = async move |process: Rc<Process>| {
             let agent = process.agent.get()?;
-            Some((address, agent.local().instance, agent.open_replicas(volume, scope).await.ok()?))
+            let (local, opened) = (agent.local(), agent.open_replicas(volume, scope).await.ok()?);
+            Some(RemoteReplicas { address, node: Some(local.node), instance: local.instance, opened })
         };
         let to = self.cluster().network.resolve(address.port().into())?;
         let response = self.cluster().call((self.machine, to), handler).await;

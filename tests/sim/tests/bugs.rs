@@ -86,6 +86,9 @@ fn detection(bug: Bug) -> Detection {
         Bug::ReadUnwrittenWithoutLease => ByScript("superseded_primary_reads_zeroes", "(D5)"),
         Bug::MissingShardsAreUnwritten => ByScript("segment_on_missing_drive", "(R21)"),
         Bug::ListUnwrittenBeforeFence => ByScript("first_write_races_takeover", "(D1, D2)"),
+        Bug::TrustRegisteredAddress => {
+            ByScript("node_takes_address_of_dead_node", "the restarted node's replica")
+        }
         Bug::OpenUnwrittenInDoubt => ByScript("first_write_races_addition", "(R21)"),
         Bug::ImportIgnoresAbsentDevices => ByScript("pool_is_imported_in_parts", "(R22)"),
         Bug::ImportTrustsBackup => ByScript("import_with_outdated_backup", "(D1, D2)"),

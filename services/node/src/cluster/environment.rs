@@ -8,7 +8,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_agent::{ConnectedHosts, ControlError, Environment, Export, ExportError, OpenScope, Snapshot};
+use ashlar_agent::{
+    ConnectedHosts, ControlError, Environment, Export, ExportError, OpenScope, RemoteReplicas, Snapshot,
+};
 use ashlar_control::Command;
 use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::ids::{Instance, NodeId, VolumeId};
@@ -110,7 +112,7 @@ impl Environment for NodeEnvironment {
         address: &str,
         volume: VolumeId,
         scope: OpenScope,
-    ) -> Option<(SocketAddr, Instance, OpenedReplicas)> {
+    ) -> Option<RemoteReplicas> {
         let resolved = self.resolve(address).await?;
         let mut request = OpenReplicasRequest { volume: volume.to_string(), ..Default::default() };
         if let OpenScope::Listed(replicas) = scope {
@@ -125,7 +127,12 @@ impl Environment for NodeEnvironment {
         let unwritten =
             response.unwritten_replicas.iter().filter_map(|id| id.parse().ok().map(ReplicaId)).collect();
         let shards = response.shards.into_iter().filter_map(decode).collect();
-        Some((resolved, Instance(response.instance.parse().ok()?), OpenedReplicas { shards, unwritten }))
+        Some(RemoteReplicas {
+            address: resolved,
+            node: response.node.parse().ok().map(NodeId),
+            instance: Instance(response.instance.parse().ok()?),
+            opened: OpenedReplicas { shards, unwritten },
+        })
     }
 
     async fn resolve(&self, address: &str) -> Option<SocketAddr> {

@@ -178,6 +178,7 @@ scripts! {
     unwritten::first_write_with_unreachable_replica: SPARSE,
     unwritten::first_write_races_takeover: SPARSE,
     unwritten::first_write_races_addition: SPARSE,
+    unwritten::node_takes_address_of_dead_node: SPARSE,
     unwritten::superseded_primary_reads_zeroes: SPARSE,
     unwritten::segment_on_missing_drive: Setup { extents: 1, shards: 1, ..SPARE_POOL },
     import::only_current_replica_is_imported: Setup { nodes: &[TWO_DRIVES; 3], extents: 4, ..PAIR },

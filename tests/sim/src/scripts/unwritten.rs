@@ -10,6 +10,7 @@ use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::fault_matrix::Zone;
 use ashlar_sim::value::Value;
 
+use crate::faults::change_addresses;
 use crate::harness::Harness;
 use crate::rpc::timeout;
 
@@ -156,6 +157,16 @@ pub(super) async fn first_write_races_addition(h: &Harness) {
     h.cluster.delay_filter.take();
     let is_added = h.operator.propose(addition().expect("the addition was delayed")).await;
     h.ensure(written.is_err() || !is_added, "a replica was added as empty after a write (R21)").await;
+}
+
+/// A node restarts at the registered address of one that stays down, and so receives the calls for both.
+pub(super) async fn node_takes_address_of_dead_node(h: &Harness) {
+    let [_, mut secondaries @ ..] = h.roles::<3>().await;
+    // Responses are merged in the order of node IDs, so the one attributed to the dead node would prevail.
+    secondaries.sort_by_key(|node| h.node_id(*node));
+    change_addresses(&h.cluster, &secondaries.map(|node| h.cluster.machine(node)));
+    h.start(secondaries[0]);
+    h.wait("the restarted node's replica of segment 1 to rejoin", || members(h, 1) == 2).await;
 }
 
 /// An isolated primary must not return zeroes for a segment that its successor has written.
