@@ -98,6 +98,14 @@ reasons! {
     NameTaken = "NAME_TAKEN", AlreadyExists;
     /// There is not enough capacity to place the replicas.
     NoSpace = "NO_SPACE", ResourceExhausted;
+    /// A limit on the number of snapshots or ancestors, or on the memory for them, has been reached.
+    SnapshotLimit = "SNAPSHOT_LIMIT", ResourceExhausted;
+    /// A snapshot is being taken or a volume is being flattened. A retry may succeed.
+    SnapshotBusy = "SNAPSHOT_BUSY", Aborted;
+    /// The request conflicts with the dependency of a clone on its source.
+    CloneDependency = "CLONE_DEPENDENCY", FailedPrecondition;
+    /// The volume is a read-only clone.
+    VolumeReadOnly = "VOLUME_READ_ONLY", FailedPrecondition;
     /// Events after the requested revision are no longer retained.
     RevisionGone = "REVISION_GONE", OutOfRange;
     /// A revoked host may still have commands in flight.

@@ -156,8 +156,11 @@ mod tests {
     fn volume_is_blocked_only_if_its_own_shards_are_missing() {
         let id = Uuid::from_u128(1);
         let mut segments = List::default();
-        segments
-            .push(Segment { membership_epoch: 1, replicas: [(ids::ReplicaId(id), replica(1, true))].into() });
+        segments.push(Segment {
+            membership_epoch: 1,
+            replicas: [(ids::ReplicaId(id), replica(1, true))].into(),
+            history: Default::default(),
+        });
         let (state, volume, mut locations) =
             (State::new(Uuid::nil()), volume(segments), Locations::default());
         for shard in 0..volume.shards {
@@ -199,6 +202,7 @@ mod tests {
             primary: None,
             blocked_nodes: BTreeSet::new(),
             reservations: Default::default(),
+            history: Default::default(),
             segments,
         }
     }
@@ -227,7 +231,11 @@ mod tests {
         let mut segments = List::default();
         let replicas = [(1, true), (2, false)]
             .map(|(pool, is_in_sync)| (ids::ReplicaId(id(pool)), replica(pool, is_in_sync)));
-        segments.push(Segment { membership_epoch: 1, replicas: replicas.into() });
+        segments.push(Segment {
+            membership_epoch: 1,
+            replicas: replicas.into(),
+            history: Default::default(),
+        });
         let volume = volume(segments);
         for is_down in [true, false] {
             let state = execute(Command::SetNodeDown { node: NodeId(id(2)), is_down });
@@ -245,7 +253,7 @@ mod tests {
         for (first, in_sync) in [(10, true), (20, false)] {
             let replicas = [(first, replica(1, in_sync)), (first + 1, replica(2, true))];
             let replicas = replicas.map(|(number, replica)| (ids::ReplicaId(id(number)), replica)).into();
-            segments.push(Segment { membership_epoch: 1, replicas });
+            segments.push(Segment { membership_epoch: 1, replicas, history: Default::default() });
         }
         let volume = volume(segments);
         let stored = ShardCores::from([((0, ReplicaId(id(10)), 1), 0)]);

@@ -164,6 +164,7 @@ fn to_proto(event: &state::Event) -> Event {
     };
     let volume = match &event.kind {
         EventKind::Volume { volume, .. }
+        | EventKind::Snapshot { volume, .. }
         | EventKind::Primary { volume, .. }
         | EventKind::Replica { volume, .. } => Some(volume.clone()),
         EventKind::Reconcile { volume, .. } | EventKind::Condition { volume, .. } => volume.clone(),
@@ -180,18 +181,29 @@ fn to_proto(event: &state::Event) -> Event {
     proto
 }
 
+fn volume_event_type(change: VolumeChange) -> EventType {
+    match change {
+        VolumeChange::Created => EventType::VolumeCreated,
+        VolumeChange::Resized => EventType::VolumeResized,
+        VolumeChange::HostsChanged => EventType::VolumeHostsChanged,
+        VolumeChange::ReplicaCountChanged => EventType::VolumeReplicaCountChanged,
+        VolumeChange::FailureDomainChanged => EventType::VolumeFailureDomainChanged,
+        VolumeChange::ClassChanged => EventType::VolumeClassChanged,
+        VolumeChange::Deleted => EventType::VolumeDeleted,
+        VolumeChange::Recovered => EventType::VolumeRecovered,
+        VolumeChange::Reverted => EventType::VolumeReverted,
+        VolumeChange::Flattened => EventType::VolumeFlattened,
+    }
+}
+
 /// Sets the fields that depend on the kind of event, and returns its type.
 fn add_details(kind: &EventKind, proto: &mut Event) -> EventType {
     match kind {
-        EventKind::Volume { change, .. } => match change {
-            VolumeChange::Created => EventType::VolumeCreated,
-            VolumeChange::Resized => EventType::VolumeResized,
-            VolumeChange::HostsChanged => EventType::VolumeHostsChanged,
-            VolumeChange::ReplicaCountChanged => EventType::VolumeReplicaCountChanged,
-            VolumeChange::FailureDomainChanged => EventType::VolumeFailureDomainChanged,
-            VolumeChange::ClassChanged => EventType::VolumeClassChanged,
-            VolumeChange::Deleted => EventType::VolumeDeleted,
-            VolumeChange::Recovered => EventType::VolumeRecovered,
+        EventKind::Volume { change, .. } => volume_event_type(*change),
+        EventKind::Snapshot { change, .. } => match change {
+            state::SnapshotEvent::Created => EventType::SnapshotCreated,
+            state::SnapshotEvent::Aborted(_) => EventType::SnapshotAborted,
+            state::SnapshotEvent::Deleted => EventType::SnapshotDeleted,
         },
         EventKind::Primary { from, to, cause, .. } => {
             proto.node = to.clone().unwrap_or_default();

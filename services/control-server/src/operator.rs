@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use ashlar_control::apply::{Rejection, apply};
+use ashlar_control::apply::{Rejection, SnapshotError, apply};
 use ashlar_control::ids::{IdGenerator, NodeId};
 use ashlar_control::operator::{self, PlanError, Request};
 use ashlar_control::report::Reports;
@@ -56,6 +56,20 @@ fn rejection_status(rejection: &Rejection) -> Status {
         Rejection::InUse(_) => Reason::VolumeInUse,
         Rejection::NoSpace { .. } => Reason::NoSpace,
         Rejection::AlreadyFormatted(..) => Reason::HasFilesystem,
+        Rejection::Snapshot(error) => match error {
+            SnapshotError::GroupSize(_) => Reason::InvalidField,
+            SnapshotError::TooManySnapshots(_)
+            | SnapshotError::TooManyAncestors(_)
+            | SnapshotError::IndexFull { .. } => Reason::SnapshotLimit,
+            SnapshotError::NoSpace { .. } => Reason::NoSpace,
+            SnapshotError::NoPrimary(_) | SnapshotError::SourceNotInSync { .. } => Reason::NotInSync,
+            SnapshotError::Pending { .. } | SnapshotError::Flattening(_) => Reason::SnapshotBusy,
+            SnapshotError::ReadOnly(_) => Reason::VolumeReadOnly,
+            SnapshotError::Attached { .. } => Reason::VolumeInUse,
+            SnapshotError::HasClones { .. }
+            | SnapshotError::SharedPlacement { .. }
+            | SnapshotError::ReplicaHasClone { .. } => Reason::CloneDependency,
+        },
         Rejection::StaleEpoch { .. } => {
             return Reason::Changed.status("the volume was modified concurrently; try again");
         }

@@ -39,6 +39,24 @@ pub enum Bug {
     AcceptStaleReservation,
     /// Replicas on a node that is down get no tombstone (PROTOCOL R10).
     ForgetTombstone,
+    /// The layer of an aborted snapshot is allocated again (CONTROL C31).
+    ReuseAbortedLayer,
+    /// A pending snapshot survives a new primary epoch (CONTROL C32).
+    KeepCutInNewEpoch,
+    /// The first seal of a group makes all its snapshots ready (CONTROL C32).
+    ReadyBeforeGroupIsSealed,
+    /// A snapshot is taken although a pool is too full (CONTROL C33).
+    SnapshotWithoutSpace,
+    /// A replica of a clone joins the in-sync set before that of its parent (CONTROL C34).
+    JoinBeforeParent,
+    /// A replica is discarded although a clone is in sync in its pool (CONTROL C34).
+    RemoveParentFirst,
+    /// A deleted snapshot is removed although it has a clone (CONTROL C35).
+    DropClonedSnapshot,
+    /// Adoption keeps a pending snapshot (CONTROL C37).
+    AdoptPendingSnapshot,
+    /// Accepting data loss keeps the snapshots that the stale replica has missed (CONTROL C37).
+    KeepMissedSnapshots,
     /// A primary's report is used regardless of its age (CONTROL C16).
     TrustStaleReport,
     /// Stalled I/O raises no condition (CONTROL C16).

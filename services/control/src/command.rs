@@ -1,6 +1,8 @@
 //! State machine commands. Each carries its preconditions and all nondeterministic inputs, such as IDs, placements and
 //! the time (CONTROL C8).
 
+mod snapshots;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
@@ -17,6 +19,8 @@ use crate::state::{
     Impairment, IoLimitsUpdate, Mechanism, PathPolicy, PathState, Primary, RebalanceUpdate, ReplicaMove,
     ReservationRecord, SchedulingState, VolumeRecord,
 };
+
+pub use self::snapshots::{CloneLayout, Proposer, SnapshotChange};
 
 /// The payload of a Raft log entry. An unknown command or field halts the member; it is never skipped (CONTROL C8).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -495,7 +499,12 @@ pub enum Command {
         /// The file system type and progress.
         format: Format,
     },
-    /// Deletes a volume.
+    /// Changes snapshots or clones (CONTROL C31–C38).
+    ChangeSnapshots {
+        /// The change.
+        change: SnapshotChange,
+    },
+    /// Deletes a volume. Its snapshots remain.
     DeleteVolume {
         /// The volume.
         volume: VolumeId,
@@ -662,6 +671,7 @@ impl Command {
             | Self::SetFailureDomain { .. }
             | Self::ClearTombstones { .. } => true,
             Self::ChangeHost { change, .. } => matches!(change, HostChange::Attach { .. }),
+            Self::ChangeSnapshots { change } => change.is_idempotent(),
             Self::AddToken { .. }
             | Self::UseToken { .. }
             | Self::Batch { .. }

@@ -208,7 +208,8 @@ impl<'a> Connectivity<'a> {
     fn describe(&self, host: &Host<'_>, node: NodeId) -> MissingPath {
         let (state, volume) = (self.view.state, self.volume.name.clone());
         let portal = state.nodes.get(&node).and_then(|node| node.addresses.first());
-        let command = portal.and_then(|portal| connect_command(portal, &subsystem(self.id)));
+        let command =
+            portal.and_then(|portal| connect_command(portal, &subsystem(self.volume.identity(self.id))));
         let command = command.unwrap_or_else(|| format!("ashlar volume connect {volume} | sh"));
         MissingPath { host: redact_host_nqn(host.nqn), volume, node: state.node_name(node), command }
     }

@@ -9,6 +9,7 @@
 //! | 3 | 0.3 | baseline; lower levels are not supported |
 //! | 4 | 0.3 | volume labels, read-only hosts and host registration |
 //! | 5 | 0.4 | host keys, CA rotation and persistent reservations |
+//! | 6 | 0.4 | snapshots and clones |
 
 use serde::{Deserialize, Serialize};
 
@@ -29,8 +30,11 @@ impl FeatureLevel {
     /// The level that adds host keys, CA rotation and persistent reservations.
     pub const SECURITY: Self = Self(5);
 
+    /// The level that adds snapshots and clones.
+    pub const SNAPSHOTS: Self = Self(6);
+
     /// The highest level that this version supports.
-    pub const NEWEST: Self = Self::SECURITY;
+    pub const NEWEST: Self = Self::SNAPSHOTS;
 }
 
 impl std::fmt::Display for FeatureLevel {
@@ -72,6 +76,7 @@ impl Command {
                 FeatureLevel::CSI_METADATA
             }
             Self::ChangeHost { .. } | Self::RequireSecurity { .. } => FeatureLevel::SECURITY,
+            Self::ChangeSnapshots { .. } => FeatureLevel::SNAPSHOTS,
             Self::SetClass { .. }
             | Self::SetFailure { .. }
             | Self::RecordConditions { .. }

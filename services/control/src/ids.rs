@@ -53,6 +53,8 @@ ids! {
     VolumeId,
     /// Identifies one replica of one segment.
     ReplicaId,
+    /// Identifies a snapshot, or a group of snapshots that were taken together.
+    SnapshotId,
     /// Identifies a Raft member's storage. Generated when the storage is blank (CONTROL C7).
     DiskId,
     /// Changes on every start of a member, so that copies of its storage diverge detectably (CONTROL C7).
@@ -65,6 +67,17 @@ ids! {
 pub struct MemberId(pub u64);
 
 impl fmt::Display for MemberId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// The period between two snapshots of a volume. A volume starts in layer 0, and snapshot *n* ends layer *n*.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Layer(pub u32);
+
+impl fmt::Display for Layer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }

@@ -7,7 +7,7 @@
 //! | module | contents |
 //! |---|---|
 //! | [`ids`] | identifier types |
-//! | [`state`] | nodes, pools, volumes, events and tombstones |
+//! | [`state`] | nodes, pools, volumes, snapshots, events and tombstones |
 //! | [`command`] | commands stored in the Raft log |
 //! | [`apply`](mod@apply) | command validation and execution |
 //! | [`backup`] | backup file format |

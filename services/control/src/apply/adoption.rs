@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::volumes::add_tombstone;
-use super::{Rejection, host_keys};
+use super::{Rejection, host_keys, snapshot_adoption};
 use crate::command::VolumeReport;
-use crate::ids::{NodeId, PoolId, ReplicaId, VolumeId};
+use crate::ids::{NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::state::{
     Adoption, EventKind, List, ReplicaChange, ReportStatus, Segment, State, Volume, VolumeChange,
     VolumeRecord, VolumeRef,
@@ -87,6 +87,7 @@ pub(super) fn delete_pending(state: &mut State, id: VolumeId) -> Result<(), Reje
         }
     }
     discard_unlisted(state, id, &stored_replicas);
+    snapshot_adoption::collect(state);
     state.recompute_provisioned();
     let volume = VolumeRef { id, name: volume.name };
     state.record_event(EventKind::Volume { volume, change: VolumeChange::Deleted });
@@ -135,15 +136,21 @@ fn set_report_status(state: &mut State, node: NodeId, status: ReportStatus) {
 
 /// Adopts every volume whose required reports have all arrived.
 pub(super) fn adopt_ready(state: &mut State) {
-    let volumes: Vec<VolumeId> = state.adoptions.keys().copied().collect();
-    for id in volumes {
-        if let Some(resolved) = state.adoptions.get(&id).and_then(|adoption| resolve(state, adoption)) {
-            let stored = state.adoptions.get(&id).map(|adoption| adoption.stored_replicas.clone());
-            state.adoptions.remove(&id);
-            adopt(state, id, resolved);
-            discard_unlisted(state, id, &stored.unwrap_or_default());
+    // A clone becomes ready with the adoption of its ancestors.
+    let mut has_adopted = true;
+    while std::mem::take(&mut has_adopted) {
+        for id in Vec::from_iter(state.adoptions.keys().copied()) {
+            if let Some(resolved) = state.adoptions.get(&id).and_then(|adoption| resolve(state, id, adoption))
+            {
+                let stored = state.adoptions.remove(&id).map(|adoption| adoption.stored_replicas);
+                adopt(state, id, resolved);
+                discard_unlisted(state, id, &stored.unwrap_or_default());
+                snapshot_adoption::finish(state, id);
+                has_adopted = true;
+            }
         }
     }
+    snapshot_adoption::collect(state);
 }
 
 /// A volume that is ready for adoption, and the replicas to discard.
@@ -152,8 +159,9 @@ struct ResolvedVolume {
     discarded: Vec<(PoolId, ReplicaId, u64)>,
 }
 
-/// Computes a volume's adopted state. Returns `None` if reports are pending or a segment has no in-sync replica.
-fn resolve(state: &State, adoption: &Adoption) -> Option<ResolvedVolume> {
+/// Computes a volume's adopted state. Returns `None` if reports are pending or a segment has no in-sync replica,
+/// and for a clone whose ancestors have not been adopted.
+fn resolve(state: &State, id: VolumeId, adoption: &Adoption) -> Option<ResolvedVolume> {
     let Adoption { newest: VolumeRecord { volume, .. }, epoch, stored_replicas, .. } = adoption;
     let node_reports = state.node_reports.as_ref()?;
     let mut status_by_pool = BTreeMap::new();
@@ -163,10 +171,11 @@ fn resolve(state: &State, adoption: &Adoption) -> Option<ResolvedVolume> {
     if !state.extra_pending_nodes_for(adoption).is_empty() {
         return None;
     }
+    let volume = &snapshot_adoption::prepare(state, volume)?;
     let mut resolved = ResolvedVolume { volume: volume.clone(), discarded: Vec::new() };
     resolved.volume.segments = List::default();
     resolved.volume.blocked_nodes.clear();
-    for (index, segment) in (0..).zip(&volume.segments) {
+    for (index, segment) in (0_u32..).zip(&volume.segments) {
         let is_lost = |pool: &PoolId| status_by_pool.get(pool) == Some(&ReportStatus::Lost);
         let has_in_sync = segment.in_sync().any(|id| stored_replicas.contains_key(&id));
         // A segment that was added by a resize and never served has no data, so its replicas need not exist yet.
@@ -180,6 +189,7 @@ fn resolve(state: &State, adoption: &Adoption) -> Option<ResolvedVolume> {
         retained.retain(|id, replica| {
             stored_replicas.contains_key(id) || (!has_in_sync && (is_unwritten || is_lost(&replica.pool)))
         });
+        snapshot_adoption::align(state, (SegmentId { volume: id, index }, segment), &mut retained, is_lost);
         if !retained.values().any(|replica| replica.in_sync.is_some()) {
             return None;
         }
@@ -189,10 +199,11 @@ fn resolve(state: &State, adoption: &Adoption) -> Option<ResolvedVolume> {
             .filter(|(id, replica)| !retained.contains_key(id) && is_lost(&replica.pool));
         // Replicas in an unknown pool are dealt with once that pool registers.
         let known = gone.filter(|(_, replica)| state.pools.contains_key(&replica.pool));
-        let bytes = volume.segment_space(index);
+        let bytes = volume.segment_space(index.into());
         resolved.discarded.extend(known.map(|(id, replica)| (replica.pool, *id, bytes)));
-        let membership_epoch = segment.membership_epoch + u64::from(retained.len() < segment.replicas.len());
-        resolved.volume.segments.push(Segment { membership_epoch, replicas: retained });
+        let membership_epoch = segment.membership_epoch + u64::from(retained != segment.replicas);
+        let history = segment.history.clone();
+        resolved.volume.segments.push(Segment { membership_epoch, replicas: retained, history });
     }
     // Keep a primary that is still running. Had another been promoted, a node would have reported a higher epoch.
     let live_primary = volume.primary.filter(|primary| {
@@ -206,7 +217,8 @@ fn resolve(state: &State, adoption: &Adoption) -> Option<ResolvedVolume> {
 
 fn adopt(state: &mut State, id: VolumeId, resolved: ResolvedVolume) {
     let ResolvedVolume { mut volume, discarded } = resolved;
-    if state.volume(&volume.name).is_some() {
+    let is_other = |(other, known): (VolumeId, &Volume)| known.identity(other) != volume.identity(id);
+    if !volume.is_hidden() && state.volume(&volume.name).is_some_and(is_other) {
         // The name has been taken by another volume.
         volume.name = format!("{}-{id}", volume.name);
     }

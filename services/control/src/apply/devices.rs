@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Rejection, check_count};
+use super::{Rejection, check_count, family};
 use crate::ids::{DeviceId, PoolId, ReplicaId, SegmentId};
 use crate::state::{Device, DeviceChange, State};
 
@@ -82,6 +82,10 @@ pub(super) fn invalidate_replicas(
     if let Some((segment, replica)) = replicas.iter().find(is_in_sync) {
         return Err(Rejection::InUse(format!("replica {replica} of segment {segment} is in sync")));
     }
+    let pools = replicas.iter().filter_map(|(id, replica)| Some((*id, state.replica(*id, *replica)?.pool)));
+    let pools = Vec::from_iter(pools);
+    pools.iter().try_for_each(|(id, pool)| family::check_unused(state, *id, *pool))?;
+    pools.into_iter().for_each(|(id, pool)| family::invalidate_dependents(state, id, pool));
     for (id, replica) in replicas {
         let volume = state.volumes.get_mut(&id.volume);
         let segment = volume.and_then(|volume| volume.segments.get_mut(id.index as usize));

@@ -23,6 +23,7 @@ fn change(
     id: VolumeId,
     change: impl FnOnce(&mut BTreeSet<String>, &mut BTreeSet<String>),
 ) -> Result<(), Rejection> {
+    volumes::visible(state, id)?;
     let volume = volumes::find(state, id)?;
     let (mut hosts, mut revoking) = (volume.hosts.clone(), volume.revoking_hosts.clone());
     change(&mut hosts, &mut revoking);

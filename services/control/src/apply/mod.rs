@@ -1,10 +1,12 @@
 //! Applies commands to the state. A rejected command has no effect.
 
 mod adoption;
+pub(crate) mod clones;
 mod conditions;
 mod credentials;
 mod devices;
 mod failures;
+mod family;
 mod feature_level;
 mod filesystems;
 mod host_keys;
@@ -18,6 +20,10 @@ mod pool_move;
 mod rebalance;
 mod replicas;
 mod reservations;
+mod snapshot_adoption;
+mod snapshot_error;
+mod snapshot_space;
+mod snapshots;
 mod unwritten;
 mod volumes;
 
@@ -30,6 +36,7 @@ use crate::ids::{PoolId, VolumeId};
 use crate::state::{Primary, State};
 
 pub use self::host_registry::HOST_RENEWAL_MS;
+pub use self::snapshot_error::SnapshotError;
 pub use self::volumes::REPLICAS_MAX;
 
 /// The result of an accepted command.
@@ -91,6 +98,9 @@ pub enum Rejection {
     /// The request cache is full (CONTROL C9).
     #[error("too many requests in the last 24 hours; try again later")]
     TooManyRequests,
+    /// The command conflicts with a rule for snapshots or clones.
+    #[error(transparent)]
+    Snapshot(#[from] SnapshotError),
 }
 
 /// Applies a committed log entry.
@@ -183,6 +193,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::RevokeHost { volume, host } => hosts::revoke(state, *volume, host)?,
         Command::CompleteRevocation { volume, host } => hosts::complete_revocation(state, *volume, host)?,
         Command::RecordFormat { volume, host, format } => filesystems::record(state, *volume, host, format)?,
+        Command::ChangeSnapshots { change } => atomically(state, |next| snapshots::change(next, change))?,
         Command::DeleteVolume { volume } => volumes::delete(state, *volume)?,
         Command::ClearTombstones { pool, replicas } => volumes::clear_tombstones(state, *pool, replicas)?,
         Command::ReplaceUnwrittenSets { volume, primary, primary_epoch, sets } => {
@@ -236,13 +247,22 @@ fn change_in_sync_sets(
 }
 
 fn execute_atomically(state: &mut State, commands: &[Command]) -> Result<(), Rejection> {
+    atomically(state, |next| {
+        commands.iter().try_for_each(|command| match execute(next, command)? {
+            Outcome::Items(items) => items.into_iter().try_for_each(|item| item.map(drop)),
+            Outcome::Done => Ok(()),
+        })
+    })
+}
+
+/// Keeps the effects of `change` only if it succeeds.
+fn atomically(
+    state: &mut State,
+    change: impl FnOnce(&mut State) -> Result<(), Rejection>,
+) -> Result<(), Rejection> {
     // Cloning is cheap, because the tables share structure.
     let mut next = state.clone();
-    for command in commands {
-        if let Outcome::Items(items) = execute(&mut next, command)? {
-            items.into_iter().try_for_each(|item| item.map(drop))?;
-        }
-    }
+    change(&mut next)?;
     *state = next;
     Ok(())
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::volumes::{self, CapacityDemand, add_tombstone};
-use super::{Rejection, paths};
+use super::{Rejection, family, paths, snapshots};
 use crate::Bug;
 use crate::command::{InSyncChange, Placement, PrimaryChange, PrimaryChangeCause};
 use crate::ids::{Instance, NodeId, ReplicaId, SegmentId, VolumeId};
@@ -42,6 +42,7 @@ pub(super) fn change_primary(state: &mut State, request: &PrimaryChange) -> Resu
     let before = std::mem::replace(&mut volume.primary, request.primary);
     volume.primary_epoch += 1;
     let epoch = volume.primary_epoch;
+    snapshots::on_new_epoch(state, request.volume);
     let [from, to] = [before, request.primary].map(|primary| primary.map(|primary| primary.node));
     if let Some(node) = to.filter(|_| from != to) {
         paths::record_promotion(state, request.volume, node, request.cause);
@@ -99,6 +100,9 @@ pub(super) fn change_in_sync(
             node.ok_or_else(|| Rejection::NotFound(format!("pool {}", replica.pool)))?,
             instance,
         )?;
+        if replica.in_sync.is_none() {
+            family::check_join(state, id, replica.pool)?;
+        }
     }
     let segment = segment_at_epoch(state, id, request.epoch)?;
     if request.joins.is_none() && segment.in_sync().eq([request.replica]) {
@@ -111,6 +115,9 @@ pub(super) fn change_in_sync(
     let segment = segment_at_epoch(state, id, request.epoch)?;
     let is_blank = replica.is_blank && replica.in_sync.is_none() && request.joins.is_none();
     segment.replicas.insert(request.replica, Replica { in_sync: request.joins, is_blank, ..replica });
+    if request.joins.is_some() {
+        segment.history.missed.remove(&request.replica);
+    }
     segment.membership_epoch += 1;
     let epoch = segment.membership_epoch;
     match (replica.in_sync, request.joins) {
@@ -146,6 +153,8 @@ pub(super) fn place(
         return Err(Rejection::AlreadyExists(format!("a replica of segment {id} in pool {}", new.pool)));
     }
     volumes::check_new(state, &BTreeSet::from([new.replica]))?;
+    family::check_placement(state, id, new.pool)?;
+    replaced.map_or(Ok(()), |(_, pool)| family::check_unused(state, id, pool))?;
     let mut demand = CapacityDemand::default();
     demand.add(new.pool, bytes);
     demand.provision(state)?;
@@ -156,6 +165,7 @@ pub(super) fn place(
         segment.replicas.remove(&old);
         add_tombstone(state, id.volume, pool, old, bytes);
         state.record_replica_event(id.volume, pool, ReplicaChange::Removed);
+        family::remove_dependents(state, id, pool);
     }
     state.record_replica_event(id.volume, new.pool, ReplicaChange::Placed);
     Ok(())
@@ -187,20 +197,24 @@ pub(super) fn remove(
         );
         return Err(Rejection::InUse(text));
     }
-    if state.volumes.get(&id.volume).is_some_and(|volume| state.is_on_primary(volume, &known)) {
-        // The primary uses its local replicas until it closes the volume.
-        volumes::find(state, id.volume)?.primary_epoch += 1;
-    }
+    family::check_unused(state, id, known.pool)?;
     let segment = segment_at_epoch(state, id, epoch)?;
     segment.replicas.remove(&replica);
     segment.membership_epoch += 1;
     add_tombstone(state, id.volume, known.pool, replica, bytes);
     state.record_replica_event(id.volume, known.pool, ReplicaChange::Removed);
+    if state.volumes.get(&id.volume).is_some_and(|volume| state.is_on_primary(volume, &known)) {
+        // The primary uses its local replicas until it closes the volume.
+        volumes::find(state, id.volume)?.primary_epoch += 1;
+        snapshots::on_new_epoch(state, id.volume);
+    }
+    family::remove_dependents(state, id, known.pool);
     Ok(())
 }
 
 /// Makes one node's stale replicas authoritative for the segments whose latest data is lost. The other replicas of
-/// those segments are discarded, because their history diverges from the new one (PROTOCOL R5).
+/// those segments are discarded, because their history diverges from the new one (PROTOCOL R5). So are the snapshots
+/// that the stale replicas have missed (CONTROL C37).
 pub(super) fn accept_data_loss(
     state: &mut State,
     id: VolumeId,
@@ -215,7 +229,7 @@ pub(super) fn accept_data_loss(
     let instance = known
         .ok_or_else(|| Rejection::NotFound(format!("reachable node {}", state.node_name(from))))?
         .instance;
-    let mut discarded = Vec::new();
+    let (mut discarded, mut missed) = (Vec::new(), BTreeSet::new());
     for index in 0..volume.segments.len() {
         let bytes = volume.segment_space(index as u64);
         let Some(segment) = volume.segments.get_mut(index) else { continue };
@@ -232,8 +246,14 @@ pub(super) fn accept_data_loss(
                 "node {name} has no complete replica of segment {index}"
             )));
         };
+        let segment_id = SegmentId { volume: id, index: index as u32 };
+        family::check_recovery(state, segment_id, replica.pool)?;
+        if let Some(first) = std::mem::take(&mut segment.history.missed).remove(&kept) {
+            segment.history.written_since.take_if(|layer| *layer >= first);
+            missed.insert(first);
+        }
         let others = segment.replicas.iter().filter(|(other, _)| **other != kept);
-        discarded.extend(others.map(|(other, replica)| (replica.pool, *other, bytes)));
+        discarded.extend(others.map(|(other, replica)| (segment_id, replica.pool, *other, bytes)));
         segment.replicas = BTreeMap::from([(kept, Replica { in_sync: Some(instance), ..replica })]);
         segment.membership_epoch += 1;
     }
@@ -243,9 +263,14 @@ pub(super) fn accept_data_loss(
     (volume.primary, volume.primary_epoch) = (None, volume.primary_epoch + 1);
     state.volumes.insert(id, volume);
     state.record_volume_event(id, VolumeChange::Recovered);
-    for (pool, replica, bytes) in discarded {
+    for (segment, pool, replica, bytes) in discarded {
         add_tombstone(state, id, pool, replica, bytes);
         state.record_replica_event(id, pool, ReplicaChange::Removed);
+        family::remove_dependents(state, segment, pool);
+    }
+    snapshots::on_new_epoch(state, id);
+    if let Some(first) = missed.pop_first() {
+        family::delete_missed(state, id, first);
     }
     Ok(())
 }

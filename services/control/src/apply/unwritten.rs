@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use super::replicas::check_instance;
-use super::{Rejection, volumes};
+use super::{Rejection, family, volumes};
 use crate::command::UnwrittenSet;
-use crate::ids::{PoolId, VolumeId};
+use crate::ids::{PoolId, SegmentId, VolumeId};
 use crate::state::{EventKind, Primary, ReplicaChange, State, Volume};
 
-fn check_set(state: &State, volume: &Volume, set: &UnwrittenSet) -> Result<(), Rejection> {
+fn check_set(state: &State, (id, volume): (VolumeId, &Volume), set: &UnwrittenSet) -> Result<(), Rejection> {
     if set.members.is_empty() {
         return Err(Rejection::LastInSyncReplica);
     }
@@ -26,6 +26,8 @@ fn check_set(state: &State, volume: &Volume, set: &UnwrittenSet) -> Result<(), R
         if let Some(pool) = set.members.keys().find(is_unused) {
             return Err(Rejection::NotFound(format!("replica of segment {index} in pool {pool}")));
         }
+        let mut joining = set.members.keys().filter(|pool| !segment.is_in_sync_in(**pool));
+        joining.try_for_each(|pool| family::check_join(state, SegmentId { volume: id, index }, *pool))?;
     }
     Ok(())
 }
@@ -42,7 +44,7 @@ pub(super) fn replace_sets(
     if volume.primary != Some(primary) || volume.primary_epoch != epoch {
         return Err(Rejection::NotPrimary(id));
     }
-    sets.iter().try_for_each(|set| check_set(state, volume, set))?;
+    sets.iter().try_for_each(|set| check_set(state, (id, volume), set))?;
     let (volume, mut counts) = (volumes::find(state, id)?, BTreeMap::new());
     for set in sets {
         for index in set.segments.keys() {

@@ -3,23 +3,49 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
-use super::{Rejection, adoption, host_keys, hosts};
+use super::{Rejection, SnapshotError, adoption, clones, family, host_keys, hosts};
 use crate::Bug;
 use crate::command::{Command, Placement};
 use crate::ids::{PoolId, ReplicaId, VolumeId};
 use crate::state::{
-    EXTENT_BYTES, FailureDomain, IoLimitsUpdate, List, Replica, SEGMENTS_MAX, Segment, State, Tombstone,
-    Volume, VolumeChange,
+    Access, EXTENT_BYTES, FailureDomain, IoLimitsUpdate, List, Replica, SEGMENTS_MAX, Segment, State,
+    Tombstone, Volume, VolumeChange,
 };
 
 /// The store's block size. Volume sizes must be a multiple of it.
-const BLOCK_BYTES: u64 = 4096;
+pub(super) const BLOCK_BYTES: u64 = 4096;
 
 /// Maximum replica count (design §7).
 pub const REPLICAS_MAX: u32 = 3;
 
 pub(super) fn find(state: &mut State, id: VolumeId) -> Result<&mut Volume, Rejection> {
     state.volumes.get_mut(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")))
+}
+
+/// Returns a volume unless it is hidden.
+pub(super) fn visible(state: &State, id: VolumeId) -> Result<&Volume, Rejection> {
+    let volume = state.volumes.get(&id).filter(|volume| !volume.is_hidden());
+    volume.ok_or_else(|| Rejection::NotFound(format!("volume {id}")))
+}
+
+/// Returns a volume unless it is hidden or read-only.
+pub(super) fn writable(state: &State, id: VolumeId) -> Result<&Volume, Rejection> {
+    let volume = visible(state, id)?;
+    if volume.history.access == Access::ReadOnly {
+        return Err(SnapshotError::ReadOnly(volume.name.clone()).into());
+    }
+    Ok(volume)
+}
+
+/// Checks the name of a new volume.
+pub(super) fn check_name(state: &State, name: &str) -> Result<(), Rejection> {
+    if state.volume(name).is_some() {
+        return Err(Rejection::AlreadyExists(format!("volume {name}")));
+    }
+    if name.is_empty() {
+        return invalid("volume name must not be empty".to_owned());
+    }
+    Ok(())
 }
 
 fn invalid<T>(message: String) -> Result<T, Rejection> {
@@ -80,12 +106,7 @@ pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Resu
     if state.volumes.contains_key(&id) {
         return Err(Rejection::AlreadyExists(format!("volume {id}")));
     }
-    if state.volume(name).is_some() {
-        return Err(Rejection::AlreadyExists(format!("volume {name}")));
-    }
-    if name.is_empty() {
-        return invalid("volume name must not be empty".to_owned());
-    }
+    check_name(state, name)?;
     if *bytes == 0 || !bytes.is_multiple_of(BLOCK_BYTES) {
         return invalid(format!("volume size {bytes} is not a positive multiple of {BLOCK_BYTES} bytes"));
     }
@@ -124,6 +145,7 @@ pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Resu
         primary: None,
         blocked_nodes: BTreeSet::new(),
         reservations: Default::default(),
+        history: Default::default(),
         segments: List::default(),
     };
     let mut demand = CapacityDemand::default();
@@ -135,7 +157,7 @@ pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Resu
     Ok(())
 }
 
-fn check_replica_count(replica_count: u32) -> Result<(), Rejection> {
+pub(super) fn check_replica_count(replica_count: u32) -> Result<(), Rejection> {
     match replica_count {
         1..=REPLICAS_MAX => Ok(()),
         _ => invalid(format!("invalid replica count {replica_count}: must be between 1 and {REPLICAS_MAX}")),
@@ -149,32 +171,19 @@ pub(super) fn set_replica_count(
     replica_count: u32,
 ) -> Result<(), Rejection> {
     check_replica_count(replica_count)?;
-    let volume = find(state, id)?;
-    if volume.replica_count != replica_count {
-        volume.replica_count = replica_count;
-        state.record_volume_event(id, VolumeChange::ReplicaCountChanged);
-    }
-    Ok(())
+    family::set_placement(state, id, VolumeChange::ReplicaCountChanged, |new| {
+        new.replica_count = replica_count
+    })
 }
 
 /// Sets the failure domain. The leader migrates the replicas that violate it.
 pub(super) fn set_domain(state: &mut State, id: VolumeId, domain: &FailureDomain) -> Result<(), Rejection> {
-    let volume = find(state, id)?;
-    if volume.domain != *domain {
-        volume.domain = domain.clone();
-        state.record_volume_event(id, VolumeChange::FailureDomainChanged);
-    }
-    Ok(())
+    family::set_placement(state, id, VolumeChange::FailureDomainChanged, |new| new.domain = domain.clone())
 }
 
 /// Sets the pool class. The leader migrates replicas to pools of that class.
 pub(super) fn set_class(state: &mut State, id: VolumeId, class: Option<&String>) -> Result<(), Rejection> {
-    let volume = find(state, id)?;
-    if volume.class.as_ref() != class {
-        volume.class = class.cloned();
-        state.record_volume_event(id, VolumeChange::ClassChanged);
-    }
-    Ok(())
+    family::set_placement(state, id, VolumeChange::ClassChanged, |new| new.class = class.cloned())
 }
 
 pub(super) fn set_io_limits(
@@ -242,7 +251,7 @@ fn add_segments(
         {
             return Err(Rejection::NoSpace { pool, free_bytes: 0 });
         }
-        volume.segments.push(Segment { membership_epoch: 1, replicas });
+        volume.segments.push(Segment { membership_epoch: 1, replicas, history: Default::default() });
     }
     check_new(state, &ids)
 }
@@ -258,7 +267,7 @@ pub(super) fn grow(
     bytes: u64,
     new: &[Vec<Placement>],
 ) -> Result<(), Rejection> {
-    let mut volume = find(state, id)?.clone();
+    let mut volume = writable(state, id)?.clone();
     if bytes <= volume.bytes || !bytes.is_multiple_of(BLOCK_BYTES) {
         return invalid(format!("cannot expand volume {id} from {} to {bytes} bytes", volume.bytes));
     }
@@ -282,21 +291,25 @@ pub(super) fn delete(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
     if state.adoptions.contains_key(&id) {
         return adoption::delete_pending(state, id);
     }
-    let volume = find(state, id)?;
+    let volume = visible(state, id)?;
     if volume.primary.is_some() {
         return Err(Rejection::InUse(format!("volume {} still has a primary", volume.name)));
     }
     state.record_volume_event(id, VolumeChange::Deleted);
+    clones::hide(state, id);
+    Ok(())
+}
+
+/// Removes a hidden volume that has no snapshot left.
+pub(super) fn remove(state: &mut State, id: VolumeId) {
     state.failures.retain(|key, _| key.volume != Some(id));
     state.paths.remove(&id);
-    let Some(volume) = state.volumes.remove(&id) else { return Ok(()) };
-    host_keys::release(state, volume.keyed_hosts.keys());
+    let Some(volume) = state.volumes.remove(&id) else { return };
     for (index, segment) in (0..).zip(&volume.segments) {
         for (replica, info) in &segment.replicas {
             add_tombstone(state, id, info.pool, *replica, volume.segment_space(index));
         }
     }
-    Ok(())
 }
 
 /// Marks a replica for garbage collection. Its space stays provisioned until the node frees it (PROTOCOL R10).

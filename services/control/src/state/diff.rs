@@ -59,6 +59,7 @@ mod tests {
             primary: None,
             blocked_nodes: BTreeSet::new(),
             reservations: Default::default(),
+            history: Default::default(),
             segments: List::default(),
         };
         let id = |number| VolumeId(Uuid::from_u128(number));

@@ -45,6 +45,15 @@ pub enum EventKind {
         /// The type of change.
         change: VolumeChange,
     },
+    /// A snapshot changed.
+    Snapshot {
+        /// The snapshot's volume.
+        volume: VolumeRef,
+        /// The snapshot name.
+        snapshot: String,
+        /// The type of change.
+        change: SnapshotEvent,
+    },
     /// A volume's primary changed.
     Primary {
         /// The volume.
@@ -178,6 +187,52 @@ pub enum VolumeChange {
     Deleted,
     /// An operator recovered the volume from stale replicas, accepting data loss.
     Recovered,
+    /// The volume was reverted to a snapshot.
+    Reverted,
+    /// The clone no longer depends on its ancestors.
+    Flattened,
+}
+
+/// Snapshot event types.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SnapshotEvent {
+    /// The snapshot became ready.
+    Created,
+    /// The snapshot was removed before it became ready.
+    Aborted(AbortCause),
+    /// The snapshot was deleted.
+    Deleted,
+}
+
+/// The reason that a pending snapshot was aborted (CONTROL C32).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AbortCause {
+    /// A primary could not make the cut or seal the snapshot.
+    Failed,
+    /// A volume of the group has a new primary epoch.
+    PrimaryChanged,
+    /// The snapshot was deleted, or a volume of the group was deleted or reverted.
+    Deleted,
+    /// The snapshot was pending for too long.
+    TimedOut,
+    /// The control plane was restored or recovered.
+    Recovery,
+}
+
+impl fmt::Display for SnapshotEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Created => "was created",
+            Self::Deleted => "was deleted",
+            Self::Aborted(AbortCause::Failed) => "was aborted: a primary failed to take it",
+            Self::Aborted(AbortCause::PrimaryChanged) => "was aborted: a primary changed",
+            Self::Aborted(AbortCause::Deleted) => "was aborted by a deletion or a revert",
+            Self::Aborted(AbortCause::TimedOut) => "was aborted: it did not become ready in time",
+            Self::Aborted(AbortCause::Recovery) => "was aborted: the control plane was restored or recovered",
+        })
+    }
 }
 
 /// Replica event types.
@@ -295,21 +350,29 @@ impl NodeChange {
     }
 }
 
+impl VolumeChange {
+    fn description(self) -> &'static str {
+        match self {
+            Self::Created => "was created",
+            Self::Resized => "was resized",
+            Self::HostsChanged => "has a new list of allowed hosts",
+            Self::ReplicaCountChanged => "has a new replica count",
+            Self::FailureDomainChanged => "has a new failure domain",
+            Self::ClassChanged => "has a new pool class",
+            Self::Deleted => "was deleted",
+            Self::Recovered => "was recovered from stale replicas with accepted data loss",
+            Self::Reverted => "was reverted to a snapshot",
+            Self::Flattened => "was flattened",
+        }
+    }
+}
+
 impl fmt::Display for EventKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Volume { volume, change } => {
-                let text = match change {
-                    VolumeChange::Created => "was created",
-                    VolumeChange::Resized => "was resized",
-                    VolumeChange::HostsChanged => "has a new list of allowed hosts",
-                    VolumeChange::ReplicaCountChanged => "has a new replica count",
-                    VolumeChange::FailureDomainChanged => "has a new failure domain",
-                    VolumeChange::ClassChanged => "has a new pool class",
-                    VolumeChange::Deleted => "was deleted",
-                    VolumeChange::Recovered => "was recovered from stale replicas with accepted data loss",
-                };
-                write!(f, "volume {} {text}", volume.name)
+            Self::Volume { volume, change } => write!(f, "volume {} {}", volume.name, change.description()),
+            Self::Snapshot { volume, snapshot, change } => {
+                write!(f, "snapshot {snapshot} of volume {} {change}", volume.name)
             }
             Self::Primary { volume, from, to, cause } => {
                 let name = &volume.name;

@@ -5,6 +5,7 @@ mod credential;
 mod diff;
 mod event;
 mod failure;
+mod family;
 mod host;
 mod impairment;
 mod io_limits;
@@ -18,6 +19,7 @@ mod rebalance;
 mod request_cache;
 mod reservations;
 mod rows;
+mod snapshot;
 mod table;
 mod volume;
 
@@ -28,8 +30,8 @@ use uuid::Uuid;
 pub use adoption::{Adoption, Fence, ReportStatus, Revision, VolumeRecord};
 pub use credential::{Credential, CredentialRole, Secret};
 pub use event::{
-    ClusterChange, DeviceChange, EVENTS_MAX, Event, EventKind, HostKeyChange, NodeChange, ReplicaChange,
-    VolumeChange, VolumeRef,
+    AbortCause, ClusterChange, DeviceChange, EVENTS_MAX, Event, EventKind, HostKeyChange, NodeChange,
+    ReplicaChange, SnapshotEvent, VolumeChange, VolumeRef,
 };
 pub use failure::FailureKey;
 pub use host::{Admission, Host, HostChange, KeySet, KeyType, KeyVersion, Keys, Mechanism, Registration};
@@ -47,6 +49,11 @@ pub use rebalance::{
 pub use request_cache::{CachedResult, RequestCache};
 pub use reservations::ReservationRecord;
 pub use rows::{Changes, Row, RowError};
+pub use snapshot::{
+    ANCESTORS_MAX, Access, Ancestor, Cut, FlattenStage, GROUP_VOLUMES_MAX, History, NODE_CELLS_MAX, Revert,
+    SNAPSHOTS_MAX, Schedule, SchedulePolicy, SegmentHistory, Snapshot, SnapshotRef, SnapshotState,
+    SnapshotUsage,
+};
 pub use table::Table;
 pub use volume::{
     ANY_HOST, BlockSize, EXTENT_BYTES, FailureDomain, Format, Primary, Replica, SEGMENTS_MAX, Segment,
@@ -99,7 +106,7 @@ pub struct State {
     pub rebalance_progress: RebalanceProgress,
     /// The remaining moves of the current rebalance, by the replica that each removes.
     pub replica_moves: Table<ReplicaId, ReplicaMove>,
-    /// Volumes, except those awaiting adoption.
+    /// Volumes, including hidden ones (CONTROL C35), except those awaiting adoption.
     pub volumes: Table<VolumeId, Volume>,
     /// The host paths of the volumes that have any (CONTROL C17).
     pub paths: Table<VolumeId, VolumePaths>,
@@ -158,18 +165,23 @@ impl State {
         }
     }
 
-    /// Looks up a volume by name.
+    /// Looks up a volume by name. Hidden volumes have given up theirs.
     pub fn volume(&self, name: &str) -> Option<(VolumeId, &Volume)> {
-        self.volumes.iter().find(|(_, volume)| volume.name == name).map(|(id, volume)| (*id, volume))
+        let mut all = self.volumes.iter().map(|(id, volume)| (*id, volume));
+        all.find(|(_, volume)| volume.name == name && !volume.is_hidden())
     }
 
-    /// Looks up a volume by name or ID, including volumes awaiting adoption.
+    /// Looks up a volume by name or ID, including volumes awaiting adoption, but not hidden ones. The ID that a volume
+    /// had before a revert yields its current record (CONTROL C36).
     pub fn find_volume(&self, name_or_id: &str) -> Option<VolumeId> {
-        let by_id = Uuid::parse_str(name_or_id).ok().map(VolumeId);
-        let by_id = by_id.filter(|id| self.volumes.contains_key(id) || self.adoptions.contains_key(id));
-        let mut pending = self.adoptions.iter().map(|(id, adoption)| (id, &adoption.newest.volume));
-        let by_name = self.volume(name_or_id).map(|(id, _)| id);
-        by_id.or(by_name).or_else(|| pending.find(|(_, volume)| volume.name == name_or_id).map(|(id, _)| *id))
+        let visible = || self.known_records().filter(|(_, volume)| !volume.is_hidden());
+        let by_id = Uuid::parse_str(name_or_id).ok().map(VolumeId).and_then(|wanted| {
+            if self.volumes.get(&wanted).is_some_and(|volume| !volume.is_hidden()) {
+                return Some(wanted);
+            }
+            visible().find(|(id, volume)| *id == wanted || volume.identity(*id) == wanted).map(|(id, _)| id)
+        });
+        by_id.or_else(|| visible().find(|(_, volume)| volume.name == name_or_id).map(|(id, _)| id))
     }
 
     /// Looks up a node by name or ID.
@@ -259,7 +271,13 @@ impl State {
 
     /// Returns all volumes, including those awaiting adoption.
     fn known_volumes(&self) -> impl Iterator<Item = &Volume> {
-        self.volumes.values().chain(self.adoptions.values().map(|item| &item.newest.volume))
+        self.known_records().map(|(_, volume)| volume)
+    }
+
+    /// Returns all volumes with their IDs, those awaiting adoption last.
+    pub(crate) fn known_records(&self) -> impl Iterator<Item = (VolumeId, &Volume)> {
+        let pending = self.adoptions.iter().map(|(id, item)| (*id, &item.newest.volume));
+        self.volumes.iter().map(|(id, volume)| (*id, volume)).chain(pending)
     }
 
     /// Recomputes the provisioned bytes of every pool after adoption has changed the set of replicas.
@@ -411,6 +429,6 @@ impl State {
         {
             return Err(format!("device {id} refers to unknown pool {}", device.pool));
         }
-        Ok(())
+        self.check_histories()
     }
 }

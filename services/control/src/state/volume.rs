@@ -6,7 +6,8 @@ use std::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
 
-use super::{IoLimits, KeyVersion, List, Mechanism, ReservationRecord};
+use super::snapshot::is_default;
+use super::{History, IoLimits, KeyVersion, List, Mechanism, ReservationRecord, SegmentHistory};
 use crate::ids::{Instance, NodeId, PoolId, ReplicaId, VolumeId};
 
 /// Maximum number of segments per volume: 512 TiB with 32 GiB segments.
@@ -18,7 +19,7 @@ pub const EXTENT_BYTES: u64 = 4 << 20;
 /// The wildcard that allows any host to connect.
 pub const ANY_HOST: &str = "*";
 
-/// Returns a volume's subsystem NQN, which is the same on every node.
+/// Returns a volume's subsystem NQN, which is the same on every node. Pass its [`Volume::identity`].
 pub fn subsystem(volume: VolumeId) -> String {
     format!("nqn.2026-01.io.ashlar:volume.{volume}")
 }
@@ -144,6 +145,9 @@ pub struct Volume {
     /// The NVMe reservations.
     #[serde(default, skip_serializing_if = "ReservationRecord::is_unused")]
     pub reservations: ReservationRecord,
+    /// The snapshots and the origin.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub history: History,
     /// The segments, in order.
     pub segments: List<Segment>,
 }
@@ -176,6 +180,9 @@ pub struct Segment {
     pub membership_epoch: u64,
     /// The replicas, each in a different pool.
     pub replicas: BTreeMap<ReplicaId, Replica>,
+    /// The ancestors, and the space that snapshots use.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub history: SegmentHistory,
 }
 
 /// One replica of a segment.
@@ -228,6 +235,7 @@ impl Volume {
             blocked_nodes: self.blocked_nodes.clone(),
             format: self.format.clone(),
             reservations: self.reservations.clone(),
+            history: self.history.clone(),
             segments: List::default(),
         }
     }
@@ -243,9 +251,9 @@ impl Volume {
         self.bytes.saturating_sub(index.saturating_mul(self.segment_bytes)).min(self.segment_bytes)
     }
 
-    /// Returns the pool capacity in bytes that one replica of a segment uses.
+    /// Returns the pool capacity in bytes that one replica of a segment uses, with its snapshots.
     pub fn segment_space(&self, index: u64) -> u64 {
-        round_up_to_extents(self.segment_len(index))
+        self.space_for(self.segment_len(index), self.segments.get(index as usize))
     }
 
     /// Returns the number of segments needed for `bytes`.

@@ -252,7 +252,11 @@ fn stale_replica_is_not_adopted_while_reports_are_pending() {
         let template = &segment.replicas[&first];
         let replica_in = |id, number| (id, Replica { pool: PoolId(uuid(2, number)), ..*template });
         let replicas = [replica_in(newest, 2), replica_in(other, 3)].into();
-        newer.segments.push(Segment { membership_epoch: segment.membership_epoch + 4, replicas });
+        newer.segments.push(Segment {
+            membership_epoch: segment.membership_epoch + 4,
+            replicas,
+            ..segment.clone()
+        });
     }
     let report =
         |state: &mut State, node, (revision, known): (u64, &Volume), stored_replicas: Option<ReplicaId>| {

@@ -1,0 +1,273 @@
+//! Clones, reverts, flattening and hidden volumes (CONTROL C34–C36).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::snapshot_space::{self as space, update};
+use super::volumes::{self, CapacityDemand};
+use super::{Rejection, SnapshotError, host_keys, snapshots};
+use crate::command::{CloneLayout, Placement, Proposer};
+use crate::ids::{Layer, SegmentId, VolumeId};
+use crate::state::{
+    ANCESTORS_MAX, AbortCause, Access, FlattenStage, History, List, Replica, Revert, SEGMENTS_MAX, Segment,
+    SegmentHistory, SnapshotRef, SnapshotState, State, Volume, VolumeChange, round_up_to_extents,
+};
+
+/// Returns the record of a clone of `source`, with default settings. Its segments have ancestors, but no replicas.
+pub(crate) fn draft(
+    state: &State,
+    source: SnapshotRef,
+    (name, access): (&str, Access),
+    (bytes, replica_count): (Option<u64>, Option<u32>),
+) -> Result<Volume, Rejection> {
+    let found =
+        state.volumes.get(&source.volume).and_then(|item| Some((item, item.history.find(source.snapshot)?)));
+    let (parent, (layer, snapshot)) =
+        found.ok_or_else(|| Rejection::NotFound(format!("snapshot {}", source.snapshot)))?;
+    let (bytes, replica_count) =
+        (bytes.unwrap_or(snapshot.bytes), replica_count.unwrap_or(parent.replica_count));
+    if snapshot.state != SnapshotState::Ready {
+        return Err(
+            SnapshotError::Pending { volume: parent.name.clone(), snapshot: snapshot.name.clone() }.into()
+        );
+    }
+    if parent.history.flatten.is_some() {
+        return Err(SnapshotError::Flattening(parent.name.clone()).into());
+    }
+    volumes::check_replica_count(replica_count)?;
+    if replica_count > parent.replica_count {
+        return Err(
+            SnapshotError::SharedPlacement { volume: parent.name.clone(), clone: name.to_owned() }.into()
+        );
+    }
+    let max = match access {
+        Access::ReadWrite => SEGMENTS_MAX.saturating_mul(parent.segment_bytes),
+        Access::ReadOnly => snapshot.bytes,
+        Access::Hidden => return Err(Rejection::Invalid("a new clone cannot be hidden".to_owned())),
+    };
+    if !(snapshot.bytes..=max).contains(&bytes) || !bytes.is_multiple_of(volumes::BLOCK_BYTES) {
+        return Err(Rejection::Invalid(format!(
+            "invalid size {bytes} for a clone of snapshot {}: must be a multiple of {} from {} to {max} bytes",
+            snapshot.name,
+            volumes::BLOCK_BYTES,
+            snapshot.bytes
+        )));
+    }
+    let mut segments = List::default();
+    for index in 0..Volume::segment_count(bytes, parent.segment_bytes) {
+        let ancestors = parent.ancestors_for_clone(source.volume, layer, index as usize);
+        if ancestors.len() > ANCESTORS_MAX {
+            return Err(SnapshotError::TooManyAncestors(parent.name.clone()).into());
+        }
+        let history = SegmentHistory { ancestors, ..SegmentHistory::default() };
+        segments.push(Segment { membership_epoch: 1, replicas: BTreeMap::new(), history });
+    }
+    Ok(Volume {
+        name: name.to_owned(),
+        labels: BTreeMap::new(),
+        bytes,
+        segment_bytes: parent.segment_bytes,
+        shards: parent.shards,
+        replica_count,
+        domain: parent.domain.clone(),
+        class: parent.class.clone(),
+        block_size: parent.block_size,
+        preferred_topology: BTreeMap::new(),
+        resync_limit: None,
+        io_limits: Default::default(),
+        hosts: BTreeSet::new(),
+        read_only_hosts: BTreeSet::new(),
+        revoking_hosts: BTreeSet::new(),
+        keyed_hosts: BTreeMap::new(),
+        required_security: BTreeSet::new(),
+        primary_epoch: 0,
+        primary: None,
+        blocked_nodes: BTreeSet::new(),
+        format: snapshot.format.clone(),
+        reservations: Default::default(),
+        history: History { access, origin: Some(source), ..History::default() },
+        segments,
+    })
+}
+
+/// Gives a draft its replicas, and adds it to the state. They are all empty, so they start in sync.
+fn insert(state: &mut State, layout: &CloneLayout, mut volume: Volume) -> Result<(), Rejection> {
+    let id = layout.volume;
+    if state.known_records().any(|(other, known)| other == id || known.identity(other) == id) {
+        return Err(Rejection::AlreadyExists(format!("volume {id}")));
+    }
+    if layout.segments.len() != volume.segments.len() {
+        let (expected, got) = (volume.segments.len(), layout.segments.len());
+        return Err(Rejection::Invalid(format!("expected {expected} segments, got {got}")));
+    }
+    let (mut demand, mut ids) = (CapacityDemand::default(), BTreeSet::new());
+    for (index, placements) in (0_u32..).zip(&layout.segments) {
+        let bytes = volume.segment_space(index.into());
+        let Some(segment) = volume.segments.get_mut(index as usize) else { continue };
+        if !(1..=layout.replica_count as usize).contains(&placements.len()) {
+            return Err(Rejection::Invalid(format!("segment {index} has {} replicas", placements.len())));
+        }
+        for &Placement { replica, pool } in placements {
+            if segment.replica_in(pool).is_some() || !ids.insert(replica) {
+                return Err(Rejection::Invalid(format!(
+                    "segment {index} has two replicas in pool {pool} or a duplicate replica ID"
+                )));
+            }
+            let node = state.node_of(pool).and_then(|node| state.nodes.get(&node));
+            let instance = node.ok_or_else(|| Rejection::NotFound(format!("pool {pool}")))?.instance;
+            let parent = segment.parent().and_then(|volume| state.segment(SegmentId { volume, index }));
+            if let Some(parent) = parent.filter(|parent| !parent.is_in_sync_in(pool)) {
+                // The parent has changed since the command was planned.
+                return Err(Rejection::StaleEpoch { epoch: parent.membership_epoch });
+            }
+            segment.replicas.insert(replica, Replica { pool, in_sync: Some(instance), is_blank: false });
+            demand.add(pool, bytes);
+        }
+    }
+    volumes::check_new(state, &ids)?;
+    demand.provision(state)?;
+    state.volumes.insert(id, volume);
+    Ok(())
+}
+
+pub(super) fn create(
+    state: &mut State,
+    layout: &CloneLayout,
+    (name, access): (&str, Access),
+    preferred_topology: &BTreeMap<String, String>,
+) -> Result<(), Rejection> {
+    volumes::check_name(state, name)?;
+    let volume =
+        draft(state, layout.source, (name, access), (Some(layout.bytes), Some(layout.replica_count)))?;
+    insert(state, layout, Volume { preferred_topology: preferred_topology.clone(), ..volume })?;
+    state.record_volume_event(layout.volume, VolumeChange::Created);
+    Ok(())
+}
+
+/// Returns the record that replaces volume `id` in a revert to `source`. Its segments have no replicas.
+pub(crate) fn draft_revert(state: &State, id: VolumeId, source: SnapshotRef) -> Result<Volume, Rejection> {
+    let old = volumes::writable(state, id)?;
+    if let Some(host) = old.hosts.iter().chain(&old.revoking_hosts).next() {
+        return Err(SnapshotError::Attached { volume: old.name.clone(), host: host.clone() }.into());
+    }
+    let identity = old.identity(id);
+    let parent =
+        state.volumes.get(&source.volume).filter(|parent| parent.identity(source.volume) == identity);
+    let parent = parent
+        .ok_or_else(|| Rejection::NotFound(format!("snapshot {} of volume {}", source.snapshot, old.name)))?;
+    let replica_count = old.replica_count.min(parent.replica_count);
+    let new = draft(state, source, (&old.name, Access::ReadWrite), (Some(old.bytes), Some(replica_count)))?;
+    let revert = Some(Revert { identity, generation: old.generation() + 1 });
+    Ok(Volume {
+        labels: old.labels.clone(),
+        preferred_topology: old.preferred_topology.clone(),
+        resync_limit: old.resync_limit,
+        io_limits: old.io_limits,
+        required_security: old.required_security.clone(),
+        reservations: old.reservations.clone(),
+        history: History { revert, schedules: old.history.schedules.clone(), ..new.history },
+        ..new
+    })
+}
+
+pub(super) fn revert(state: &mut State, id: VolumeId, layout: &CloneLayout) -> Result<(), Rejection> {
+    let volume = draft_revert(state, id, layout.source)?;
+    if (volume.bytes, volume.replica_count) != (layout.bytes, layout.replica_count) {
+        return Err(Rejection::StaleEpoch { epoch: volumes::visible(state, id)?.primary_epoch.into() });
+    }
+    insert(state, layout, volume)?;
+    hide(state, id);
+    state.record_volume_event(layout.volume, VolumeChange::Reverted);
+    Ok(())
+}
+
+/// Drops a volume's head. The record remains while it has snapshots, and gets a new primary for them (CONTROL C35).
+pub(super) fn hide(state: &mut State, id: VolumeId) {
+    snapshots::abort(state, id, AbortCause::Deleted);
+    state.paths.remove(&id);
+    let mut keyed_hosts = BTreeMap::new();
+    update(state, id, |volume| {
+        // The head's space stays provisioned until the primary has reclaimed it.
+        space::hold(volume, |volume, index| {
+            let held =
+                volume.segments.get(index as usize).map_or(0, |segment| segment.history.usage.held_bytes);
+            volume.segment_space(index).saturating_sub(round_up_to_extents(held))
+        });
+        volume.history.access = Access::Hidden;
+        volume.history.flatten.take_if(|stage| *stage == FlattenStage::Copying);
+        volume.history.schedules.clear();
+        (volume.hosts, volume.read_only_hosts, volume.revoking_hosts) = Default::default();
+        keyed_hosts = std::mem::take(&mut volume.keyed_hosts);
+        (volume.primary, volume.primary_epoch) = (None, volume.primary_epoch + 1);
+    });
+    host_keys::release(state, keyed_hosts.keys());
+    snapshots::collect(state, [id]);
+}
+
+pub(super) fn flatten(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
+    let volume = volumes::writable(state, id)?;
+    if volume.history.flatten.is_some() || volume.ancestors().is_empty() {
+        return Ok(());
+    }
+    // The clone would keep all its ancestors, which would no longer move together.
+    if let Some(clone) = state.cloned_layers(id).into_values().next() {
+        return Err(
+            SnapshotError::HasClones { volume: volume.name.clone(), clone: clone.name.clone() }.into()
+        );
+    }
+    space::try_update(state, id, |volume| volume.history.flatten = Some(FlattenStage::Copying))
+}
+
+pub(super) fn report_copied(state: &mut State, proposer: Proposer) -> Result<(), Rejection> {
+    let volume = snapshots::served_by(state, proposer)?;
+    match volume.history.flatten {
+        Some(FlattenStage::Copying) => {}
+        Some(FlattenStage::Copied) => return Ok(()),
+        None => return Err(Rejection::Invalid(format!("volume {} is not being flattened", volume.name))),
+    }
+    update(state, proposer.volume, |volume| {
+        space::hold(volume, |volume, index| {
+            let inherits = volume.segments.get(index as usize).and_then(Segment::parent).is_some();
+            if inherits && !volume.history.snapshots.is_empty() { volume.segment_len(index) } else { 0 }
+        });
+        volume.history.flatten = Some(FlattenStage::Copied);
+        for_each_inheriting(volume, |segment| {
+            // The copies belong to every snapshot, even to those that had no shards.
+            segment.history.written_since = Some(Layer::default());
+            // The other replicas would read zeroes in place of the inherited blocks.
+            let stale = segment.replicas.values_mut().filter(|replica| replica.in_sync.is_none());
+            let invalidated = stale.map(|replica| replica.is_blank = true).count();
+            segment.membership_epoch += u64::from(invalidated > 0);
+        });
+    });
+    Ok(())
+}
+
+fn for_each_inheriting(volume: &mut Volume, change: impl Fn(&mut Segment)) {
+    for index in 0..volume.segments.len() {
+        if volume.segments.get(index).and_then(Segment::parent).is_some() {
+            volume.segments.get_mut(index).into_iter().for_each(&change);
+        }
+    }
+}
+
+/// Ends a flatten whose copy is complete.
+pub(super) fn unlink(volume: &mut Volume) {
+    for_each_inheriting(volume, |segment| segment.history.ancestors.clear());
+    volume.history.flatten = None;
+    volume.history.revision += 1;
+}
+
+pub(super) fn drop_ancestors(state: &mut State, proposer: Proposer) -> Result<(), Rejection> {
+    let volume = snapshots::served_by(state, proposer)?;
+    let ancestors = volume.ancestors();
+    if ancestors.is_empty() {
+        return Ok(());
+    }
+    if volume.history.flatten != Some(FlattenStage::Copied) {
+        return Err(Rejection::Invalid(format!("volume {} still needs its ancestors", volume.name)));
+    }
+    update(state, proposer.volume, unlink);
+    state.record_volume_event(proposer.volume, VolumeChange::Flattened);
+    snapshots::collect(state, ancestors.into_iter().map(|ancestor| ancestor.volume));
+    Ok(())
+}

@@ -1,0 +1,190 @@
+//! Keeps the replicas of clones with those of their ancestors (CONTROL C34), also when data loss is accepted.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::volumes::{self, add_tombstone};
+use super::{Rejection, SnapshotError, snapshots};
+use crate::Bug;
+use crate::ids::{Layer, PoolId, SegmentId, VolumeId};
+use crate::state::{FailureDomain, ReplicaChange, Segment, State, Volume, VolumeChange};
+
+fn name(state: &State, id: VolumeId) -> String {
+    state.volumes.get(&id).map_or_else(|| id.to_string(), |volume| volume.name.clone())
+}
+
+fn not_in_sync(state: &State, id: SegmentId, pool: PoolId) -> Rejection {
+    SnapshotError::SourceNotInSync { volume: name(state, id.volume), pool: state.pool_name(pool) }.into()
+}
+
+fn has_clone(state: &State, id: SegmentId, pool: PoolId, clone: &Volume) -> Rejection {
+    let (volume, pool) = (name(state, id.volume), state.pool_name(pool));
+    SnapshotError::ReplicaHasClone { volume, pool, clone: clone.name.clone() }.into()
+}
+
+/// Checks that a new replica of a segment would be with one of its parent.
+pub(super) fn check_placement(state: &State, id: SegmentId, pool: PoolId) -> Result<(), Rejection> {
+    let parent = state.segment(id).and_then(Segment::parent);
+    match parent.and_then(|volume| state.segment(SegmentId { volume, ..id })) {
+        Some(parent) if parent.replica_in(pool).is_none() => Err(not_in_sync(state, id, pool)),
+        _ => Ok(()),
+    }
+}
+
+/// Checks that an out-of-sync replica of a segment may join the in-sync set.
+pub(super) fn check_join(state: &State, id: SegmentId, pool: PoolId) -> Result<(), Rejection> {
+    if state.may_join(id, pool) || state.bug == Some(Bug::JoinBeforeParent) {
+        return Ok(());
+    }
+    Err(not_in_sync(state, id, pool))
+}
+
+/// Checks that no clone is in sync in the pool of a replica that is about to lose its data.
+pub(super) fn check_unused(state: &State, id: SegmentId, pool: PoolId) -> Result<(), Rejection> {
+    match state.dependents(id).into_iter().find(|(.., segment)| segment.is_in_sync_in(pool)) {
+        Some((_, clone, _)) if state.bug != Some(Bug::RemoveParentFirst) => {
+            Err(has_clone(state, id, pool, clone))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn dependent_ids(state: &State, id: SegmentId) -> Vec<SegmentId> {
+    state.dependents(id).into_iter().map(|(volume, ..)| SegmentId { volume, ..id }).collect()
+}
+
+/// Removes the replicas that depend on a segment's replica in `pool`.
+pub(super) fn remove_dependents(state: &mut State, id: SegmentId, pool: PoolId) {
+    for id in dependent_ids(state, id) {
+        let Some((replica, info)) = state.segment(id).and_then(|segment| segment.replica_in(pool)) else {
+            continue;
+        };
+        let is_local = state.volumes.get(&id.volume).is_some_and(|volume| state.is_on_primary(volume, &info));
+        let Some(volume) = state.volumes.get_mut(&id.volume) else { continue };
+        let bytes = volume.segment_space(id.index.into());
+        if let Some(segment) = volume.segments.get_mut(id.index as usize) {
+            segment.replicas.remove(&replica);
+            segment.membership_epoch += 1;
+        }
+        // The primary uses local and in-sync replicas until it closes the volume.
+        if is_local || info.in_sync.is_some() {
+            volume.primary_epoch += 1;
+            snapshots::on_new_epoch(state, id.volume);
+        }
+        add_tombstone(state, id.volume, pool, replica, bytes);
+        state.record_replica_event(id.volume, pool, ReplicaChange::Removed);
+    }
+}
+
+/// Marks the replicas that depend on a segment's replica in `pool` as blank.
+pub(super) fn invalidate_dependents(state: &mut State, id: SegmentId, pool: PoolId) {
+    for id in dependent_ids(state, id) {
+        let segment =
+            state.volumes.get_mut(&id.volume).and_then(|item| item.segments.get_mut(id.index as usize));
+        if let Some(segment) = segment
+            && let Some(replica) = segment.replicas.values_mut().find(|replica| replica.pool == pool)
+        {
+            replica.is_blank = true;
+            segment.membership_epoch += 1;
+        }
+    }
+}
+
+/// Checks that every clone of a segment has its latest data in `kept`, the only pool in which the segment remains.
+pub(super) fn check_recovery(state: &State, id: SegmentId, kept: PoolId) -> Result<(), Rejection> {
+    for (_, clone, segment) in state.dependents(id) {
+        let is_complete = segment.is_in_sync_in(kept)
+            && state.latest_data(segment).is_available(|node| Some(node) == state.node_of(kept));
+        let mut members = segment.replicas.values().filter(|replica| replica.in_sync.is_some());
+        if let Some(other) = members.find(|replica| replica.pool != kept && !is_complete) {
+            return Err(has_clone(state, id, other.pool, clone));
+        }
+    }
+    Ok(())
+}
+
+/// Deletes the snapshots from `first` on, which a replica that has become authoritative does not have.
+pub(super) fn delete_missed(state: &mut State, id: VolumeId, first: Layer) {
+    let Some(volume) = state.volumes.get(&id).filter(|_| state.bug != Some(Bug::KeepMissedSnapshots)) else {
+        return;
+    };
+    for layer in
+        Vec::from_iter(volume.history.listed().map(|(layer, _)| layer).filter(|layer| *layer >= first))
+    {
+        snapshots::delete_ready(state, id, layer);
+    }
+}
+
+/// The settings that determine where a volume's replicas are.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct PlacementSettings {
+    pub(super) replica_count: u32,
+    pub(super) domain: FailureDomain,
+    pub(super) class: Option<String>,
+}
+
+impl PlacementSettings {
+    fn of(volume: &Volume) -> Self {
+        Self {
+            replica_count: volume.replica_count,
+            domain: volume.domain.clone(),
+            class: volume.class.clone(),
+        }
+    }
+}
+
+/// Changes the settings of a volume and of its hidden records, unless that would separate a clone from its source.
+pub(super) fn set_placement(
+    state: &mut State,
+    id: VolumeId,
+    event: VolumeChange,
+    change: impl Fn(&mut PlacementSettings),
+) -> Result<(), Rejection> {
+    let volume = state.volumes.get(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")))?;
+    let mut wanted = PlacementSettings::of(volume);
+    change(&mut wanted);
+    if wanted == PlacementSettings::of(volume) {
+        return Ok(());
+    }
+    let mut changed = BTreeMap::from([(id, wanted.clone())]);
+    if !volume.history.is_plain() {
+        let records = Vec::from_iter(state.records_of(volume.identity(id)));
+        // No client knows a hidden source, so it gets as many replicas as its clones need.
+        for ancestor in records.iter().flat_map(|(_, record)| record.ancestors()) {
+            if let Some(source) = state.volumes.get(&ancestor.volume).filter(|source| source.is_hidden()) {
+                let replica_count = source.replica_count.max(wanted.replica_count);
+                changed.insert(
+                    ancestor.volume,
+                    PlacementSettings { replica_count, ..PlacementSettings::of(source) },
+                );
+            }
+        }
+        changed.extend(records.into_iter().map(|(id, _)| (id, wanted.clone())));
+        check_links(state, &changed)?;
+    }
+    for (id, PlacementSettings { replica_count, domain, class }) in changed {
+        let volume = volumes::find(state, id)?;
+        (volume.replica_count, volume.domain, volume.class) = (replica_count, domain, class);
+    }
+    state.record_volume_event(id, event);
+    Ok(())
+}
+
+fn check_links(state: &State, changed: &BTreeMap<VolumeId, PlacementSettings>) -> Result<(), Rejection> {
+    let settings = |id, volume| changed.get(&id).cloned().unwrap_or_else(|| PlacementSettings::of(volume));
+    for (id, clone) in state.clones() {
+        let sources = BTreeSet::from_iter(clone.ancestors().into_iter().map(|ancestor| ancestor.volume));
+        for source in
+            sources.into_iter().filter(|source| changed.contains_key(source) || changed.contains_key(&id))
+        {
+            let Some(volume) = state.volumes.get(&source) else { continue };
+            let (own, limit) = (settings(id, clone), settings(source, volume));
+            if own.replica_count > limit.replica_count
+                || (own.domain, own.class) != (limit.domain, limit.class)
+            {
+                let (volume, clone) = (volume.name.clone(), clone.name.clone());
+                return Err(SnapshotError::SharedPlacement { volume, clone }.into());
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,77 @@
+//! Makes adopted volumes consistent with each other: their records may be of different ages (CONTROL C37).
+
+use std::collections::BTreeMap;
+
+use super::{clones, snapshots};
+use crate::Bug;
+use crate::ids::{PoolId, ReplicaId, SegmentId, VolumeId};
+use crate::state::{AbortCause, FlattenStage, Replica, Segment, State, Volume};
+
+/// Returns the record to adopt, or `None` unless all its ancestors exist in adopted volumes.
+pub(super) fn prepare(state: &State, record: &Volume) -> Option<Volume> {
+    let mut volume = record.clone();
+    // The ancestors may have been dropped and reclaimed since.
+    if volume.history.flatten == Some(FlattenStage::Copied) {
+        clones::unlink(&mut volume);
+    }
+    let mut ancestors = volume.ancestors().into_iter();
+    let exists =
+        |id, layer| state.volumes.get(&id).is_some_and(|item| item.history.snapshots.contains_key(&layer));
+    ancestors.all(|ancestor| exists(ancestor.volume, ancestor.layer)).then_some(volume)
+}
+
+/// Adjusts the `retained` replicas of a segment to its parent and its clones.
+pub(super) fn align(
+    state: &State,
+    (id, segment): (SegmentId, &Segment),
+    retained: &mut BTreeMap<ReplicaId, Replica>,
+    is_lost: impl Fn(&PoolId) -> bool,
+) {
+    // A clone whose only data is on a lost node needs its ancestors there, in case the node returns (PROTOCOL R15).
+    let has_lost = segment.replicas.values().any(|replica| is_lost(&replica.pool));
+    for (clone, _, dependent) in if has_lost { state.dependents(id) } else { Vec::new() } {
+        let stored = state.adoptions.get(&clone).map(|adoption| &adoption.stored_replicas);
+        if stored.is_some_and(|stored| dependent.in_sync().all(|replica| !stored.contains_key(&replica))) {
+            let needed = segment.replicas.iter().filter(|(_, Replica { pool, .. })| {
+                is_lost(pool) && state.pools.contains_key(pool) && dependent.is_in_sync_in(*pool)
+            });
+            for (id, replica) in needed {
+                retained.entry(*id).or_insert(Replica { in_sync: None, ..*replica });
+            }
+        }
+    }
+    let Some(parent) = segment.parent().and_then(|volume| state.segment(SegmentId { volume, ..id })) else {
+        return;
+    };
+    retained.retain(|_, replica| {
+        let Some((_, source)) = parent.replica_in(replica.pool) else { return false };
+        if source.is_blank && source.in_sync.is_none() {
+            (replica.in_sync, replica.is_blank) = (None, true);
+        }
+        true
+    });
+}
+
+/// Completes the adoption of a volume.
+pub(super) fn finish(state: &mut State, id: VolumeId) {
+    let Some(volume) = state.volumes.get(&id).filter(|volume| !volume.history.is_plain()) else { return };
+    let identity = volume.identity(id);
+    // The other members of the group may be older or newer, or already taking another snapshot.
+    if state.bug != Some(Bug::AdoptPendingSnapshot) {
+        snapshots::abort_member(state, id, AbortCause::Recovery);
+    }
+    // The record that a revert has replaced may predate the revert.
+    let records = || state.known_records().filter(|(id, volume)| volume.identity(*id) == identity);
+    let newest = records().map(|(id, volume)| (volume.generation(), id)).max();
+    let replaced =
+        records().filter(|(id, item)| !item.is_hidden() && Some((item.generation(), *id)) != newest);
+    for id in Vec::from_iter(replaced.map(|(id, _)| id).filter(|id| state.volumes.contains_key(id))) {
+        clones::hide(state, id);
+    }
+}
+
+/// Removes the hidden snapshots and volumes whose clones were deleted or flattened in newer records.
+pub(super) fn collect(state: &mut State) {
+    let candidates = state.volumes.iter().filter(|(_, volume)| !volume.history.snapshots.is_empty());
+    snapshots::collect(state, Vec::from_iter(candidates.map(|(id, _)| *id)));
+}

@@ -1,0 +1,124 @@
+//! Reasons for refusing a request because of snapshots or clones.
+
+use serde::{Deserialize, Serialize};
+
+use crate::scheduler::Size;
+use crate::state::{ANCESTORS_MAX, GROUP_VOLUMES_MAX, SNAPSHOTS_MAX};
+
+/// A request conflicts with a rule for snapshots or clones. All fields of type `String` are display names.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum SnapshotError {
+    /// The volume has reached [`SNAPSHOTS_MAX`].
+    #[error(
+        "cannot snapshot volume {0}: it has {SNAPSHOTS_MAX} snapshots, including deleted ones that have clones; \
+         delete snapshots or flatten clones"
+    )]
+    TooManySnapshots(String),
+    /// The group is empty or exceeds [`GROUP_VOLUMES_MAX`].
+    #[error("cannot snapshot {0} volumes together: a group must have 1 to {GROUP_VOLUMES_MAX}")]
+    GroupSize(usize),
+    /// The clone would exceed [`ANCESTORS_MAX`].
+    #[error(
+        "cannot clone or revert to a snapshot of volume {0}: the result would have more than {ANCESTORS_MAX} \
+         ancestors; flatten the volume first"
+    )]
+    TooManyAncestors(String),
+    /// A pool has too little unprovisioned capacity.
+    #[error(
+        "volume {volume} needs another {} in pool {pool} to stay fully writable, but only {} is unprovisioned; \
+         delete snapshots or volumes, add a device, or see `ashlar pool set --help` for overcommit",
+        Size(*needed_bytes),
+        Size(*free_bytes)
+    )]
+    NoSpace {
+        /// The volume.
+        volume: String,
+        /// The pool.
+        pool: String,
+        /// The bytes that the request would provision.
+        needed_bytes: u64,
+        /// The pool's unprovisioned bytes.
+        free_bytes: u64,
+    },
+    /// A node has reached [`crate::state::NODE_CELLS_MAX`].
+    #[error(
+        "cannot snapshot volume {volume}: the snapshot index on node {node} has reached its memory limit; delete the \
+         oldest snapshots of the volumes on that node"
+    )]
+    IndexFull {
+        /// The volume.
+        volume: String,
+        /// A node with one of its replicas.
+        node: String,
+    },
+    /// The volume has no primary to make the cut.
+    #[error("cannot snapshot volume {0}: it has no primary; try again when it is available")]
+    NoPrimary(String),
+    /// A snapshot is pending.
+    #[error("snapshot {snapshot} of volume {volume} is still being taken; try again when it is ready")]
+    Pending {
+        /// The volume.
+        volume: String,
+        /// The pending snapshot.
+        snapshot: String,
+    },
+    /// The source of a clone is being flattened.
+    #[error(
+        "cannot clone or revert to a snapshot of volume {0} while it is being flattened; try again afterward"
+    )]
+    Flattening(String),
+    /// The volume is a read-only clone.
+    #[error("volume {0} is a read-only clone and cannot be changed; create a writable clone instead")]
+    ReadOnly(String),
+    /// A host has access to the volume, or may still have I/O in flight.
+    #[error(
+        "cannot revert volume {volume}: host {host} has access to it; unmount it and revoke all hosts first"
+    )]
+    Attached {
+        /// The volume.
+        volume: String,
+        /// One of the hosts.
+        host: String,
+    },
+    /// The volume to flatten is an ancestor itself.
+    #[error("cannot flatten volume {volume}: volume {clone} is a clone of it; flatten or delete that first")]
+    HasClones {
+        /// The volume.
+        volume: String,
+        /// One of its clones.
+        clone: String,
+    },
+    /// A clone would have more replicas than its source, or another failure domain or pool class.
+    #[error(
+        "volume {clone} shares the pools of its source {volume}, so it needs the same failure domain and pool class, \
+         and cannot have more replicas; change the replica count of the other volume first, or flatten the clone"
+    )]
+    SharedPlacement {
+        /// The source.
+        volume: String,
+        /// The clone.
+        clone: String,
+    },
+    /// A replica holds blocks that an in-sync replica of a clone inherits.
+    #[error(
+        "cannot discard the replica of volume {volume} in pool {pool}: its clone {clone} depends on it; move, \
+         recover, flatten or delete the clone first"
+    )]
+    ReplicaHasClone {
+        /// The source.
+        volume: String,
+        /// The pool.
+        pool: String,
+        /// The clone.
+        clone: String,
+    },
+    /// A replica of a clone cannot be placed in a pool, or join there.
+    #[error("the source of volume {volume} is not in sync in pool {pool}; try again after its resync")]
+    SourceNotInSync {
+        /// The clone.
+        volume: String,
+        /// The pool.
+        pool: String,
+    },
+}

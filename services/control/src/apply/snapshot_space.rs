@@ -1,0 +1,106 @@
+//! Space accounting for snapshots and clones (CONTROL C33).
+
+use std::collections::BTreeMap;
+
+use super::{Rejection, SnapshotError};
+use crate::Bug;
+use crate::ids::{PoolId, VolumeId};
+use crate::state::{NODE_CELLS_MAX, SNAPSHOTS_MAX, SnapshotUsage, State, Volume};
+
+fn footprint(volume: &Volume) -> BTreeMap<PoolId, u64> {
+    volume.sum_by_pool(|index, _| volume.segment_space(index))
+}
+
+/// Changes a volume, but not its replicas, and provisions or releases the difference even if a pool is too full.
+pub(super) fn update(state: &mut State, id: VolumeId, change: impl FnOnce(&mut Volume)) {
+    let Some(volume) = state.volumes.get_mut(&id) else { return };
+    let before = footprint(volume);
+    change(volume);
+    for ((pool, before), after) in before.into_iter().zip(footprint(volume).into_values()) {
+        if before != after
+            && let Some(pool) = state.pools.get_mut(&pool)
+        {
+            pool.provisioned_bytes = pool.provisioned_bytes.saturating_sub(before).saturating_add(after);
+        }
+    }
+}
+
+/// Like [`update`], but changes nothing if a pool is too full.
+pub(super) fn try_update(
+    state: &mut State,
+    id: VolumeId,
+    change: impl FnOnce(&mut Volume),
+) -> Result<(), Rejection> {
+    let Some(mut volume) = state.volumes.get(&id).cloned() else { return Ok(()) };
+    let (before, offline) = (footprint(&volume), state.offline_pools(&volume));
+    change(&mut volume);
+    for ((pool, before), after) in before.into_iter().zip(footprint(&volume).into_values()) {
+        let free_bytes = offline.get(&pool).copied().or(state.pools.get(&pool).map(|pool| pool.free_bytes()));
+        let (needed_bytes, free_bytes) = (after.saturating_sub(before), free_bytes.unwrap_or(0));
+        if needed_bytes > free_bytes && state.bug != Some(Bug::SnapshotWithoutSpace) {
+            let (volume, pool) = (volume.name, state.pool_name(pool));
+            return Err(SnapshotError::NoSpace { volume, pool, needed_bytes, free_bytes }.into());
+        }
+    }
+    update(state, id, |stored| *stored = volume);
+    Ok(())
+}
+
+/// Adds to what each segment holds, until the primary reports the actual figure.
+pub(super) fn hold(volume: &mut Volume, bytes: impl Fn(&Volume, u64) -> u64) {
+    for index in 0..volume.segments.len() {
+        let bytes = bytes(volume, index as u64);
+        if bytes > 0
+            && let Some(segment) = volume.segments.get_mut(index)
+        {
+            let held = &mut segment.history.usage.held_bytes;
+            *held = held.saturating_add(bytes);
+        }
+    }
+    volume.history.revision += 1;
+}
+
+/// Rejects a report that no replica could have produced, so that sums cannot overflow.
+pub(super) fn check_usage(volume: &Volume, segments: &BTreeMap<u32, SnapshotUsage>) -> Result<(), Rejection> {
+    // Deleted snapshots hold space until they are reclaimed.
+    let max = volume.packed_space(volume.segment_bytes).saturating_mul(4 * SNAPSHOTS_MAX as u64);
+    let is_invalid = |(index, usage): &(&u32, &SnapshotUsage)| {
+        **index as usize >= volume.segments.len() || usage.held_bytes > max
+    };
+    segments.iter().find(is_invalid).map_or(Ok(()), |(index, _)| {
+        Err(Rejection::Invalid(format!("invalid usage of segment {index} of volume {}", volume.name)))
+    })
+}
+
+pub(super) fn set_usage(volume: &mut Volume, segments: &BTreeMap<u32, SnapshotUsage>) {
+    for index in 0..volume.segments.len() {
+        let usage = u32::try_from(index).ok().and_then(|index| segments.get(&index)).copied();
+        if volume
+            .segments
+            .get(index)
+            .is_some_and(|segment| segment.history.usage != usage.unwrap_or_default())
+            && let Some(segment) = volume.segments.get_mut(index)
+        {
+            segment.history.usage = usage.unwrap_or_default();
+        }
+    }
+}
+
+/// Checks that no node with a replica of one of the volumes has reached the limit for index memory.
+pub(super) fn check_index<'a>(
+    state: &State,
+    volumes: impl Iterator<Item = &'a Volume>,
+) -> Result<(), Rejection> {
+    let cells = state.cells_by_node();
+    for volume in volumes {
+        let mut nodes = volume.pools().into_iter().filter_map(|pool| state.node_of(pool));
+        if let Some(node) = nodes.find(|node| cells.get(node).is_some_and(|cells| *cells >= NODE_CELLS_MAX)) {
+            return Err(SnapshotError::IndexFull {
+                volume: volume.name.clone(),
+                node: state.node_name(node),
+            }
+            .into());
+        }
+    }
+    Ok(())
+}

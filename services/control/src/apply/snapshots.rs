@@ -1,0 +1,344 @@
+//! The life cycle of snapshots: creation, seal, abort, deletion and schedules (CONTROL C31, C32, C35).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::snapshot_space::{self as space, update};
+use super::{Rejection, SnapshotError, clones, volumes};
+use crate::Bug;
+use crate::command::{Proposer, SnapshotChange};
+use crate::ids::{Layer, SnapshotId, VolumeId};
+use crate::state::{
+    AbortCause, Cut, EventKind, GROUP_VOLUMES_MAX, SNAPSHOTS_MAX, Schedule, SchedulePolicy, Snapshot,
+    SnapshotEvent, SnapshotState, SnapshotUsage, State, Volume,
+};
+
+/// Maximum length of a snapshot name in bytes, as in CSI.
+const NAME_MAX: usize = 128;
+
+/// Maximum length of a schedule name in bytes. It is part of the names of its snapshots.
+const SCHEDULE_NAME_MAX: usize = 32;
+
+/// Maximum number of schedules per volume: enough for hourly to yearly ones.
+const SCHEDULES_MAX: usize = 8;
+
+/// Minimum interval of a schedule. Each snapshot pauses writes and rewrites the volume's record on its nodes.
+const INTERVAL_S_MIN: u32 = 60;
+
+/// Applies a change. A rejected one may leave partial effects, so the caller passes a copy of the state.
+pub(super) fn change(state: &mut State, change: &SnapshotChange) -> Result<(), Rejection> {
+    match change {
+        SnapshotChange::Create { snapshot, name, volumes, schedule } => {
+            create(state, (*snapshot, name), volumes, schedule.as_ref())
+        }
+        SnapshotChange::Seal { proposer, layer, segments } => seal(state, *proposer, *layer, segments),
+        SnapshotChange::Abort { volume, layer, cause } => {
+            if cut_of(state, *volume).is_some_and(|cut| cut.layer == *layer) {
+                abort(state, *volume, *cause);
+            }
+            Ok(())
+        }
+        SnapshotChange::Delete { snapshot, volume } => delete(state, *snapshot, *volume),
+        SnapshotChange::ReportUsage { proposer, revision, segments } => {
+            report_usage(state, *proposer, *revision, segments)
+        }
+        SnapshotChange::Clone { layout, name, access, preferred_topology } => {
+            clones::create(state, layout, (name, *access), preferred_topology)
+        }
+        SnapshotChange::Revert { volume, layout } => clones::revert(state, *volume, layout),
+        SnapshotChange::Flatten { volume } => clones::flatten(state, *volume),
+        SnapshotChange::ReportCopied { proposer } => clones::report_copied(state, *proposer),
+        SnapshotChange::DropAncestors { proposer } => clones::drop_ancestors(state, *proposer),
+        SnapshotChange::SetSchedule { volume, name, policy } => set_schedule(state, *volume, name, *policy),
+    }
+}
+
+/// Returns the proposer's volume if it is still the primary.
+pub(super) fn served_by(state: &State, proposer: Proposer) -> Result<&Volume, Rejection> {
+    let Proposer { volume: id, primary, epoch } = proposer;
+    let volume = state.volumes.get(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")))?;
+    if (volume.primary, volume.primary_epoch) != (Some(primary), epoch) {
+        return Err(Rejection::NotPrimary(id));
+    }
+    Ok(volume)
+}
+
+fn cut_of(state: &State, id: VolumeId) -> Option<&Cut> {
+    state.volumes.get(&id)?.history.cut.as_ref()
+}
+
+fn record_event(state: &mut State, id: VolumeId, layer: Layer, change: SnapshotEvent) {
+    let snapshot = state.volumes.get(&id).and_then(|volume| volume.history.snapshots.get(&layer));
+    if let Some((volume, snapshot)) = state.volume_ref(id).zip(snapshot.map(|item| item.name.clone())) {
+        state.record_event(EventKind::Snapshot { volume, snapshot, change });
+    }
+}
+
+fn snapshot_mut(volume: &mut Volume, layer: Layer) -> Option<&mut Snapshot> {
+    Arc::make_mut(&mut volume.history.snapshots).get_mut(&layer)
+}
+
+fn check_name(kind: &str, name: &str, max: usize) -> Result<(), Rejection> {
+    if (1..=max).contains(&name.len()) {
+        return Ok(());
+    }
+    Err(Rejection::Invalid(format!("{kind} name must be 1 to {max} bytes long")))
+}
+
+/// Returns whether the volumes already have a snapshot of this name, and fails if others do.
+fn exists(state: &State, name: &str, group: &BTreeSet<VolumeId>) -> Result<bool, Rejection> {
+    // A revert does not make it the snapshot of another volume.
+    let identity = |id: VolumeId| state.volumes.get(&id).map_or(id, |volume| volume.identity(id));
+    let named = state.snapshots().filter(|(.., snapshot)| snapshot.name == name);
+    let owners: BTreeSet<_> = named.map(|(id, ..)| identity(id)).collect();
+    if owners.is_empty() || owners == group.iter().copied().map(identity).collect() {
+        return Ok(!owners.is_empty());
+    }
+    Err(Rejection::AlreadyExists(format!("snapshot {name}")))
+}
+
+/// Fails if the volume has a pending snapshot.
+fn check_idle(volume: &Volume) -> Result<(), Rejection> {
+    let pending = volume.history.cut.as_ref().and_then(|cut| volume.history.snapshots.get(&cut.layer));
+    pending.map_or(Ok(()), |pending| {
+        Err(SnapshotError::Pending { volume: volume.name.clone(), snapshot: pending.name.clone() }.into())
+    })
+}
+
+fn create(
+    state: &mut State,
+    (snapshot, name): (SnapshotId, &str),
+    group: &BTreeSet<VolumeId>,
+    schedule: Option<&String>,
+) -> Result<(), Rejection> {
+    check_name("snapshot", name, NAME_MAX)?;
+    schedule.map_or(Ok(()), |schedule| check_name("schedule", schedule, SCHEDULE_NAME_MAX))?;
+    if !(1..=GROUP_VOLUMES_MAX).contains(&group.len()) {
+        return Err(SnapshotError::GroupSize(group.len()).into());
+    }
+    if exists(state, name, group)? {
+        return Ok(());
+    }
+    if state.snapshots().any(|(.., other)| other.id == snapshot) {
+        return Err(Rejection::AlreadyExists(format!("snapshot {snapshot}")));
+    }
+    space::check_index(state, group.iter().filter_map(|id| state.volumes.get(id)))?;
+    for &id in group {
+        let volume = volumes::writable(state, id)?;
+        check_idle(volume)?;
+        let layer = volume.history.head;
+        let head = layer.0.checked_add(1).filter(|_| volume.history.snapshots.len() < SNAPSHOTS_MAX);
+        let head = head.ok_or_else(|| SnapshotError::TooManySnapshots(volume.name.clone()))?;
+        if volume.primary.is_none() {
+            return Err(SnapshotError::NoPrimary(volume.name.clone()).into());
+        }
+        let pending = Snapshot {
+            id: snapshot,
+            name: name.to_owned(),
+            state: SnapshotState::Pending,
+            created_ms: state.now_ms,
+            bytes: volume.bytes,
+            group_size: group.len() as u32,
+            format: volume.format.clone(),
+            schedule: schedule.cloned(),
+        };
+        space::try_update(state, id, |volume| {
+            // The head may have been written in full since the last snapshot.
+            space::hold(volume, |volume, index| volume.packed_space(volume.segment_len(index)));
+            volume.history.head = Layer(head);
+            volume.history.cut = Some(Cut { layer, group: group.clone(), is_sealed: false });
+            Arc::make_mut(&mut volume.history.snapshots).insert(layer, pending);
+        })?;
+    }
+    Ok(())
+}
+
+fn seal(
+    state: &mut State,
+    proposer: Proposer,
+    layer: Layer,
+    segments: &BTreeMap<u32, SnapshotUsage>,
+) -> Result<(), Rejection> {
+    let volume = served_by(state, proposer)?;
+    if !volume.history.snapshots.contains_key(&layer) {
+        return Err(Rejection::NotFound(format!("snapshot in layer {layer} of volume {}", volume.name)));
+    }
+    // Otherwise this is a retry after a lost response.
+    let Some(cut) = volume.history.cut.clone().filter(|cut| cut.layer == layer && !cut.is_sealed) else {
+        return Ok(());
+    };
+    space::check_usage(volume, segments)?;
+    update(state, proposer.volume, |volume| {
+        space::set_usage(volume, segments);
+        for index in segments.keys() {
+            let Some(segment) = volume.segments.get_mut(*index as usize) else { continue };
+            let (history, replicas) = (&mut segment.history, &segment.replicas);
+            history.written_since.get_or_insert(layer);
+            history.missed.retain(|id, _| replicas.contains_key(id));
+            for (id, _) in replicas.iter().filter(|(_, replica)| replica.in_sync.is_none()) {
+                history.missed.entry(*id).or_insert(layer);
+            }
+        }
+        // Hosts may have written to space that was added between the request and the cut.
+        let bytes = volume.bytes;
+        snapshot_mut(volume, layer).into_iter().for_each(|snapshot| snapshot.bytes = bytes);
+        volume.history.cut = Some(Cut { is_sealed: true, ..cut.clone() });
+        volume.history.revision += 1;
+    });
+    let is_sealed = |member: &VolumeId| cut_of(state, *member).is_some_and(|cut| cut.is_sealed);
+    if cut.group.iter().all(is_sealed) || state.bug == Some(Bug::ReadyBeforeGroupIsSealed) {
+        cut.group.into_iter().for_each(|member| make_ready(state, member));
+    }
+    Ok(())
+}
+
+fn make_ready(state: &mut State, id: VolumeId) {
+    let Some(volume) = state.volumes.get_mut(&id) else { return };
+    let Some(Cut { layer, .. }) = volume.history.cut.take() else { return };
+    let Some(snapshot) = snapshot_mut(volume, layer) else { return };
+    snapshot.state = SnapshotState::Ready;
+    let (name, created_ms) = (snapshot.schedule.clone(), snapshot.created_ms);
+    if let Some(schedule) = name.and_then(|name| volume.history.schedules.get_mut(&name)) {
+        schedule.last_ms = created_ms;
+    }
+    record_event(state, id, layer, SnapshotEvent::Created);
+}
+
+/// Call whenever a volume's primary epoch is raised: the new primary knows nothing about the cut (CONTROL C32).
+pub(super) fn on_new_epoch(state: &mut State, id: VolumeId) {
+    if state.bug != Some(Bug::KeepCutInNewEpoch) {
+        abort(state, id, AbortCause::PrimaryChanged);
+    }
+}
+
+/// Aborts a volume's pending snapshot, if it has one, for the whole group.
+pub(super) fn abort(state: &mut State, id: VolumeId, cause: AbortCause) {
+    for member in cut_of(state, id).map(|cut| cut.group.clone()).unwrap_or_default() {
+        abort_member(state, member, cause);
+    }
+}
+
+/// Aborts one volume's part of a pending snapshot. Its layer is not reused, because the primary may have left it.
+pub(super) fn abort_member(state: &mut State, id: VolumeId, cause: AbortCause) {
+    let Some(&Cut { layer, .. }) = cut_of(state, id) else { return };
+    update(state, id, |volume| volume.history.cut = None);
+    record_event(state, id, layer, SnapshotEvent::Aborted(cause));
+    hide(state, id, layer);
+    collect(state, [id]);
+    if state.bug == Some(Bug::ReuseAbortedLayer) {
+        update(state, id, |volume| volume.history.head = layer);
+    }
+}
+
+fn hide(state: &mut State, id: VolumeId, layer: Layer) {
+    if let Some(snapshot) = state.volumes.get_mut(&id).and_then(|volume| snapshot_mut(volume, layer)) {
+        snapshot.state = SnapshotState::Hidden;
+    }
+}
+
+fn delete(state: &mut State, snapshot: SnapshotId, only: Option<VolumeId>) -> Result<(), Rejection> {
+    let is_selected = |id: VolumeId| only.is_none_or(|only| only == id);
+    // Adoption would bring the snapshot back.
+    let mut adopting = state.adoptions.iter().map(|(id, adoption)| (*id, &adoption.newest.volume));
+    if let Some((_, volume)) =
+        adopting.find(|(id, item)| is_selected(*id) && item.history.find(snapshot).is_some())
+    {
+        return Err(Rejection::InUse(format!(
+            "volume {} is awaiting recovery; try again afterward",
+            volume.name
+        )));
+    }
+    let members = state.snapshots().filter(|(id, _, other)| other.id == snapshot && is_selected(*id));
+    let members = Vec::from_iter(members.map(|(id, layer, member)| (id, layer, member.state)));
+    match members.first() {
+        None => return Err(Rejection::NotFound(format!("snapshot {snapshot}"))),
+        Some((id, _, SnapshotState::Pending)) => abort(state, *id, AbortCause::Deleted),
+        Some(_) => members.into_iter().for_each(|(id, layer, _)| delete_ready(state, id, layer)),
+    }
+    Ok(())
+}
+
+pub(super) fn delete_ready(state: &mut State, id: VolumeId, layer: Layer) {
+    record_event(state, id, layer, SnapshotEvent::Deleted);
+    hide(state, id, layer);
+    collect(state, [id]);
+}
+
+/// Removes the hidden snapshots of `volumes` that have no clone, and the hidden volumes that have no snapshot. Each
+/// such volume may have been the last clone of another (CONTROL C35).
+pub(super) fn collect(state: &mut State, volumes: impl IntoIterator<Item = VolumeId>) {
+    let mut queue = BTreeSet::from_iter(volumes);
+    while let Some(id) = queue.pop_first() {
+        let Some(volume) = state.volumes.get(&id) else { continue };
+        let hidden = volume.history.snapshots.iter().filter(|(_, item)| item.state == SnapshotState::Hidden);
+        let mut unused = BTreeSet::from_iter(hidden.map(|(layer, _)| *layer));
+        if !unused.is_empty() && state.bug != Some(Bug::DropClonedSnapshot) {
+            let cloned = state.cloned_layers(id);
+            unused.retain(|layer| !cloned.contains_key(layer));
+        }
+        if volume.is_hidden() && unused.len() == volume.history.snapshots.len() {
+            queue.extend(volume.ancestors().into_iter().map(|ancestor| ancestor.volume));
+            volumes::remove(state, id);
+        } else if !unused.is_empty() {
+            update(state, id, |volume| {
+                Arc::make_mut(&mut volume.history.snapshots).retain(|layer, _| !unused.contains(layer));
+                volume.history.revision += 1;
+            });
+        }
+    }
+}
+
+fn report_usage(
+    state: &mut State,
+    proposer: Proposer,
+    revision: u64,
+    segments: &BTreeMap<u32, SnapshotUsage>,
+) -> Result<(), Rejection> {
+    let volume = served_by(state, proposer)?;
+    if volume.history.revision != revision {
+        return Err(Rejection::StaleEpoch { epoch: volume.history.revision });
+    }
+    // The report may predate the cut.
+    check_idle(volume)?;
+    space::check_usage(volume, segments)?;
+    if volume.history.is_plain() {
+        return Err(Rejection::Invalid(format!("volume {} never had a snapshot", volume.name)));
+    }
+    update(state, proposer.volume, |volume| {
+        space::set_usage(volume, segments);
+        volume.history.reported_revision = revision;
+    });
+    Ok(())
+}
+
+fn set_schedule(
+    state: &mut State,
+    id: VolumeId,
+    name: &str,
+    policy: Option<SchedulePolicy>,
+) -> Result<(), Rejection> {
+    check_name("schedule", name, SCHEDULE_NAME_MAX)?;
+    let mut schedules = volumes::writable(state, id)?.history.schedules.clone();
+    let last_ms = schedules.remove(name).map_or(state.now_ms, |schedule| schedule.last_ms);
+    if let Some(policy) = policy {
+        schedules.insert(name.to_owned(), Schedule { policy, last_ms });
+        // A schedule deletes its oldest snapshot only after the next one is ready.
+        let needed: u64 = schedules.values().map(|schedule| u64::from(schedule.policy.keep) + 1).sum();
+        let problem = if policy.interval_s < INTERVAL_S_MIN {
+            Some(format!("the interval must be at least {INTERVAL_S_MIN} seconds"))
+        } else if policy.keep == 0 {
+            Some("it must keep at least one snapshot".to_owned())
+        } else if schedules.len() > SCHEDULES_MAX {
+            Some(format!("a volume can have at most {SCHEDULES_MAX} schedules; remove one"))
+        } else {
+            (needed > SNAPSHOTS_MAX as u64).then(|| {
+                format!("the volume would need {needed} snapshots, more than {SNAPSHOTS_MAX}; keep fewer")
+            })
+        };
+        if let Some(problem) = problem {
+            return Err(Rejection::Invalid(format!("invalid schedule {name}: {problem}")));
+        }
+    }
+    volumes::find(state, id)?.history.schedules = schedules;
+    Ok(())
+}

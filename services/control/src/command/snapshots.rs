@@ -1,0 +1,141 @@
+//! The commands for snapshots and clones (CONTROL C31–C38).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::Placement;
+use crate::ids::{Layer, SnapshotId, VolumeId};
+use crate::state::{AbortCause, Access, Primary, SchedulePolicy, SnapshotRef, SnapshotUsage};
+
+/// The primary that proposes a command. The command is rejected unless it is the volume's current one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Proposer {
+    /// The volume.
+    pub volume: VolumeId,
+    /// The process.
+    pub primary: Primary,
+    /// The primary epoch in which it has opened the volume.
+    pub epoch: u32,
+}
+
+/// The storage of a new clone.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CloneLayout {
+    /// A newly generated volume ID.
+    pub volume: VolumeId,
+    /// A ready snapshot.
+    pub source: SnapshotRef,
+    /// Size in bytes, at least that of the snapshot.
+    pub bytes: u64,
+    /// Desired number of replicas, at most that of the snapshot's volume.
+    pub replica_count: u32,
+    /// Replicas of each segment. Those of a segment with ancestors must be in pools where its parent is in sync, and
+    /// may be fewer than desired.
+    pub segments: Vec<Vec<Placement>>,
+}
+
+/// A change to snapshots or clones.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum SnapshotChange {
+    /// Records a pending snapshot of one volume or of a crash-consistent group. Succeeds without effect if these
+    /// volumes already have a snapshot of this name, so callers must look the result up by name.
+    Create {
+        /// A newly generated ID.
+        snapshot: SnapshotId,
+        /// The name, of 1 to 128 bytes.
+        name: String,
+        /// 1 to 64 volumes.
+        volumes: BTreeSet<VolumeId>,
+        /// The schedule that requests the snapshot.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        schedule: Option<String>,
+    },
+    /// Reports that every in-sync replica has the pending snapshot. The last report of a group makes it ready.
+    Seal {
+        /// The primary that made the cut.
+        proposer: Proposer,
+        /// The layer that the snapshot ended.
+        layer: Layer,
+        /// The usage, including this snapshot, of exactly those segments that have shards, by index.
+        segments: BTreeMap<u32, SnapshotUsage>,
+    },
+    /// Aborts a snapshot for its whole group. Has no effect unless it is pending.
+    Abort {
+        /// One volume of the group.
+        volume: VolumeId,
+        /// The snapshot's layer in that volume.
+        layer: Layer,
+        /// The reason, reported in events.
+        cause: AbortCause,
+    },
+    /// Deletes a snapshot. A pending one is aborted for its whole group.
+    Delete {
+        /// The snapshot or group.
+        snapshot: SnapshotId,
+        /// The only member to delete, or `None` for all.
+        volume: Option<VolumeId>,
+    },
+    /// Replaces the recorded usage of all segments, after reclamation has finished on every in-sync replica.
+    ReportUsage {
+        /// The primary.
+        proposer: Proposer,
+        /// The history revision that was reclaimed and measured (compare-and-set).
+        revision: u64,
+        /// The usage by segment index. Segments that are omitted use nothing.
+        segments: BTreeMap<u32, SnapshotUsage>,
+    },
+    /// Creates a clone, with the geometry, failure domain and pool class of its source.
+    Clone {
+        /// The source, size and replicas.
+        layout: CloneLayout,
+        /// The volume name.
+        name: String,
+        /// Whether the clone is writable or read-only.
+        access: Access,
+        /// Topology labels of the preferred location for the primary.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        preferred_topology: BTreeMap<String, String>,
+    },
+    /// Replaces a detached volume with a clone of one of its snapshots.
+    Revert {
+        /// The volume's current record.
+        volume: VolumeId,
+        /// The new record, which must have the current size.
+        layout: CloneLayout,
+    },
+    /// Starts making a clone independent of its ancestors. Has no effect on other volumes.
+    Flatten {
+        /// The clone.
+        volume: VolumeId,
+    },
+    /// Reports that the inherited blocks are durable in the base delta of every in-sync replica.
+    ReportCopied {
+        /// The clone's primary.
+        proposer: Proposer,
+    },
+    /// Ends a flatten, once the primary has persisted the record that follows [`Self::ReportCopied`] and has stopped
+    /// using the ancestors.
+    DropAncestors {
+        /// The clone's primary.
+        proposer: Proposer,
+    },
+    /// Creates, changes or removes a schedule. Removing it keeps its snapshots.
+    SetSchedule {
+        /// The volume.
+        volume: VolumeId,
+        /// The schedule's name, of 1 to 32 bytes.
+        name: String,
+        /// The policy, or `None` to remove the schedule.
+        policy: Option<SchedulePolicy>,
+    },
+}
+
+impl SnapshotChange {
+    pub(super) fn is_idempotent(&self) -> bool {
+        !matches!(self, Self::Create { .. } | Self::Delete { .. } | Self::Clone { .. } | Self::Revert { .. })
+    }
+}

@@ -1,0 +1,329 @@
+//! The snapshots, layers and origin of a volume (CONTROL C31–C38).
+//!
+//! All of it is part of the volume's record, so nodes persist it and adoption restores it (C37). The defaults describe
+//! a volume that never had a snapshot, and are not serialized.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{EXTENT_BYTES, Format, Segment, State, Volume, round_up_to_extents};
+use crate::ids::{Layer, NodeId, PoolId, ReplicaId, SnapshotId, VolumeId};
+
+/// Maximum number of snapshots per volume record, including hidden ones. Bounds the size of the record.
+pub const SNAPSHOTS_MAX: usize = 1024;
+
+/// Maximum number of volumes in a group. All of them pause their writes until the slowest has.
+pub const GROUP_VOLUMES_MAX: usize = 64;
+
+/// Maximum number of ancestors of a segment. A read searches each in turn.
+pub const ANCESTORS_MAX: usize = 16;
+
+/// Number of cells on a node from which new snapshots are refused: 1 TiB in packs, or 7.5 GiB of index memory.
+pub const NODE_CELLS_MAX: u64 = 1 << 28;
+
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// What a volume knows about its snapshots and its origin.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct History {
+    /// The layer in which a new primary writes. It never decreases.
+    pub head: Layer,
+    /// Whether the head can be written, or exists at all.
+    #[serde(skip_serializing_if = "is_default")]
+    pub access: Access,
+    /// The snapshots whose data must be kept, by the layer that each ended.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub snapshots: Arc<BTreeMap<Layer, Snapshot>>,
+    /// The progress of the pending snapshot.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cut: Option<Cut>,
+    /// Incremented by every change that can affect the set of views or the space that they hold.
+    pub revision: u64,
+    /// The revision of the last usage report. While it differs, the primary must reclaim and report (CONTROL C33).
+    pub reported_revision: u64,
+    /// The snapshot from which the volume was cloned or reverted. It may no longer exist.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub origin: Option<SnapshotRef>,
+    /// The progress of a flatten.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub flatten: Option<FlattenStage>,
+    /// Set if a revert created this record.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub revert: Option<Revert>,
+    /// The snapshot schedules by name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub schedules: BTreeMap<String, Schedule>,
+}
+
+/// What hosts can do with a volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Access {
+    /// Read and write.
+    #[default]
+    ReadWrite,
+    /// Only read. The volume is a clone that exposes its source snapshot.
+    ReadOnly,
+    /// Nothing. The volume was deleted or reverted, has no head, and remains only for its snapshots.
+    Hidden,
+}
+
+/// One volume's part of a snapshot. The members of a group share the ID and the name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Snapshot {
+    /// The snapshot or group.
+    pub id: SnapshotId,
+    /// The name, unique among the cluster's snapshots and groups that are not hidden.
+    pub name: String,
+    /// Whether the snapshot can be used.
+    pub state: SnapshotState,
+    /// Time of the request, in milliseconds since the Unix epoch.
+    pub created_ms: u64,
+    /// Size in bytes. Final once the snapshot is ready.
+    pub bytes: u64,
+    /// Number of volumes in the request.
+    pub group_size: u32,
+    /// The volume's file system at the time of the request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub format: Option<Format>,
+    /// The schedule that took the snapshot and will delete it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<String>,
+}
+
+/// The life cycle of a snapshot. An aborted or deleted one is simply absent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SnapshotState {
+    /// Not all primaries of the group have sealed it.
+    Pending,
+    /// Every in-sync replica has it.
+    Ready,
+    /// It was deleted, but is the ancestor of a clone.
+    Hidden,
+}
+
+/// One volume's part of a snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SnapshotRef {
+    /// The record that holds the snapshot, which may be hidden.
+    pub volume: VolumeId,
+    /// The snapshot or group.
+    pub snapshot: SnapshotId,
+}
+
+/// A pending snapshot (CONTROL C32).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Cut {
+    /// The layer that the snapshot ends. With the volume ID, it identifies the attempt.
+    pub layer: Layer,
+    /// The volumes that must hold their writes together, including this one.
+    pub group: BTreeSet<VolumeId>,
+    /// This volume's primary has reported the seal.
+    pub is_sealed: bool,
+}
+
+/// The progress of a flatten (CONTROL C36).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FlattenStage {
+    /// The primary is copying the inherited blocks.
+    Copying,
+    /// Every in-sync replica has them. The ancestors are kept until the primary has stopped using them.
+    Copied,
+}
+
+/// The place of a record in the sequence of reverts of one volume (CONTROL C36).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Revert {
+    /// The ID of the first record, by which hosts and clients know the volume.
+    pub identity: VolumeId,
+    /// Number of reverts up to and including the one that created this record.
+    pub generation: u64,
+}
+
+/// How often snapshots are taken, and how many are kept (CONTROL C38).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SchedulePolicy {
+    /// Seconds between snapshots, at least 60. They are due at multiples of this since the Unix epoch.
+    pub interval_s: u32,
+    /// Number of ready snapshots to keep, at least 1.
+    pub keep: u32,
+}
+
+/// A snapshot schedule.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Schedule {
+    /// The interval and the retention.
+    pub policy: SchedulePolicy,
+    /// The time of the last snapshot that became ready, or of the schedule's creation, in milliseconds since the Unix
+    /// epoch.
+    pub last_ms: u64,
+}
+
+/// A snapshot from which a segment inherits, in the segment with the same index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Ancestor {
+    /// The snapshot's volume.
+    pub volume: VolumeId,
+    /// The layer that the snapshot ended.
+    pub layer: Layer,
+}
+
+/// What snapshots use in one replica of a segment, as the maximum over its in-sync replicas (CONTROL C33).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SnapshotUsage {
+    /// Bytes of all allocated extents, less the homes and cells that the head can overwrite in place.
+    pub held_bytes: u64,
+    /// Number of cells in use, including those of the head.
+    pub cells: u64,
+}
+
+/// What a segment knows about snapshots and ancestors.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct SegmentHistory {
+    /// The ancestors, nearest first. The volume of the first is the segment's *parent* (CONTROL C34).
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ancestors: Vec<Ancestor>,
+    /// The snapshots from this layer on have shards in the segment. Older ones do not (PROTOCOL R21).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub written_since: Option<Layer>,
+    /// The last reported usage, plus the worst case for what has happened since.
+    #[serde(skip_serializing_if = "is_default")]
+    pub usage: SnapshotUsage,
+    /// The first snapshot that each out-of-sync replica has missed. Used only when data loss is accepted.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub missed: BTreeMap<ReplicaId, Layer>,
+}
+
+impl History {
+    /// Returns whether the volume is not a clone and never had a snapshot, so that its shards have only homes.
+    pub fn is_plain(&self) -> bool {
+        self.head == Layer::default() && self.origin.is_none()
+    }
+
+    /// Returns the snapshots that are pending or ready, oldest first.
+    pub fn listed(&self) -> impl Iterator<Item = (Layer, &Snapshot)> {
+        let all = self.snapshots.iter().map(|(layer, snapshot)| (*layer, snapshot));
+        all.filter(|(_, snapshot)| snapshot.state != SnapshotState::Hidden)
+    }
+
+    /// Looks up a snapshot that is pending or ready.
+    pub fn find(&self, id: SnapshotId) -> Option<(Layer, &Snapshot)> {
+        self.listed().find(|(_, snapshot)| snapshot.id == id)
+    }
+}
+
+impl Segment {
+    /// Returns the volume in whose pools the replicas must be.
+    pub fn parent(&self) -> Option<VolumeId> {
+        self.history.ancestors.first().map(|ancestor| ancestor.volume)
+    }
+}
+
+impl Volume {
+    /// Returns whether the volume was deleted or reverted, and remains only for its snapshots.
+    pub fn is_hidden(&self) -> bool {
+        self.history.access == Access::Hidden
+    }
+
+    /// Returns the ID by which hosts and clients know the record `id`. Its NQN, NGUID and UID derive from it.
+    pub fn identity(&self, id: VolumeId) -> VolumeId {
+        self.history.revert.map_or(id, |revert| revert.identity)
+    }
+
+    /// Returns the number of reverts that led to this record.
+    pub fn generation(&self) -> u64 {
+        self.history.revert.map_or(0, |revert| revert.generation)
+    }
+
+    /// Returns the ancestors of all segments.
+    pub fn ancestors(&self) -> BTreeSet<Ancestor> {
+        let segments = self.segments.iter().filter(|_| self.history.origin.is_some());
+        segments.flat_map(|segment| &segment.history.ancestors).copied().collect()
+    }
+
+    /// Returns the space for `bytes` in packs: 12 of a pack's 1,024 blocks are metadata, and each shard has one that is
+    /// partly filled.
+    pub(crate) fn packed_space(&self, bytes: u64) -> u64 {
+        let bytes = round_up_to_extents(bytes);
+        round_up_to_extents(bytes.saturating_add(bytes / 64))
+            .saturating_add(u64::from(self.shards) * EXTENT_BYTES)
+    }
+
+    /// Returns the pool capacity for one replica of `segment`, or of a new one, if it is `bytes` long (CONTROL C33).
+    pub(crate) fn space_for(&self, bytes: u64, segment: Option<&Segment>) -> u64 {
+        let (history, whole) = (&self.history, round_up_to_extents(bytes));
+        if history.is_plain() {
+            return whole;
+        }
+        let inherits = segment.is_some_and(|segment| segment.parent().is_some());
+        let has_snapshots = !history.snapshots.is_empty();
+        let may_have_packs = inherits || has_snapshots || history.revision != history.reported_revision;
+        let head = match history.access {
+            Access::ReadWrite if may_have_packs => self.packed_space(bytes),
+            Access::ReadWrite => whole,
+            Access::ReadOnly | Access::Hidden => 0,
+        };
+        // A flatten copies to the base delta, which the head does not own.
+        let is_copying = inherits && has_snapshots && history.flatten == Some(FlattenStage::Copying);
+        let held = segment.map_or(0, |segment| round_up_to_extents(segment.history.usage.held_bytes));
+        // Every replica counts, so that a pool with nothing provisioned is empty.
+        head.saturating_add(held).saturating_add(if is_copying { whole } else { 0 }).max(EXTENT_BYTES)
+    }
+
+    /// Sums a figure of each segment over the pools of its replicas.
+    pub(crate) fn sum_by_pool(&self, figure: impl Fn(u64, &Segment) -> u64) -> BTreeMap<PoolId, u64> {
+        let mut sums = BTreeMap::<PoolId, u64>::new();
+        for (index, segment) in (0..).zip(&self.segments) {
+            for replica in segment.replicas.values() {
+                let sum = sums.entry(replica.pool).or_default();
+                *sum = sum.saturating_add(figure(index, segment));
+            }
+        }
+        sums
+    }
+}
+
+impl State {
+    /// Returns all snapshots that are pending or ready, with their volume records.
+    pub fn snapshots(&self) -> impl Iterator<Item = (VolumeId, Layer, &Snapshot)> {
+        self.volumes.iter().flat_map(|(id, volume)| {
+            volume.history.listed().map(move |(layer, snapshot)| (*id, layer, snapshot))
+        })
+    }
+
+    /// Returns the records of the volume known as `identity`: the current one, and hidden ones from before its reverts.
+    pub fn records_of(&self, identity: VolumeId) -> impl Iterator<Item = (VolumeId, &Volume)> {
+        let all = self.volumes.iter().map(|(id, volume)| (*id, volume));
+        all.filter(move |(id, volume)| volume.identity(*id) == identity)
+    }
+
+    /// Returns the reported number of cells on each node that may have any.
+    pub fn cells_by_node(&self) -> BTreeMap<NodeId, u64> {
+        let mut sums = BTreeMap::<NodeId, u64>::new();
+        for volume in self.volumes.values().filter(|volume| !volume.history.is_plain()) {
+            for (pool, cells) in volume.sum_by_pool(|_, segment| segment.history.usage.cells) {
+                if let Some(node) = self.node_of(pool) {
+                    let sum = sums.entry(node).or_default();
+                    *sum = sum.saturating_add(cells);
+                }
+            }
+        }
+        sums
+    }
+}
