@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use crate::ClusterView;
-use crate::ids::{NodeId, PoolId};
+use crate::ids::{NodeId, PoolId, SegmentId};
 pub use crate::state::FailureDomain;
 use crate::state::{EXTENT_BYTES, Node, Pool, SchedulingState, Segment, State, Volume};
 
@@ -153,12 +153,15 @@ pub struct ReplicaRequest<'a> {
 pub struct CapacityTracker<'a> {
     view: ClusterView<'a>,
     candidates: Vec<Candidate<'a>>,
+    /// The pools that a capacity check has chosen for segments with clones, which those can follow (CONTROL C34).
+    pub(crate) planned: BTreeMap<SegmentId, Vec<PoolId>>,
 }
 
 impl<'a> CapacityTracker<'a> {
     /// Creates a tracker for the schedulable pools on live nodes.
     pub fn new(view: ClusterView<'a>, is_live: impl Fn(NodeId) -> bool) -> Self {
-        Self { view, candidates: candidates(view).filter(|candidate| is_live(candidate.pool.node)).collect() }
+        let candidates = candidates(view).filter(|candidate| is_live(candidate.pool.node)).collect();
+        Self { view, candidates, planned: BTreeMap::new() }
     }
 
     /// Picks a pool in an unused failure domain and reserves capacity in it.
@@ -166,11 +169,20 @@ impl<'a> CapacityTracker<'a> {
     /// # Errors
     /// Fails if no such pool has enough capacity.
     pub fn reserve(&mut self, request: &ReplicaRequest<'_>) -> Result<PoolId, InsufficientCapacity> {
+        self.reserve_if(request, |_, pool, _| pool.class == request.class)
+    }
+
+    /// Like [`Self::reserve`], but `accepts` replaces the class. It is given each pool with its remaining bytes.
+    pub(crate) fn reserve_if(
+        &mut self,
+        request: &ReplicaRequest<'_>,
+        accepts: impl Fn(PoolId, &Pool, u64) -> bool,
+    ) -> Result<PoolId, InsufficientCapacity> {
         let ReplicaRequest { bytes, class, domain, others, excluded } = *request;
         let known = others.iter().filter_map(|id| Candidate::new(self.view, *id)?.domain_name(domain));
         let taken: BTreeSet<String> = known.collect();
         let fits = |candidate: &Candidate<'_>| {
-            candidate.pool.class == class
+            accepts(candidate.id, candidate.pool, candidate.free_bytes)
                 && candidate.free_bytes >= bytes
                 && !excluded.contains(&candidate.id)
         };

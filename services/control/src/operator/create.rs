@@ -133,15 +133,21 @@ pub(super) fn plan(
         preferred_topology: request.preferred_topology,
         hosts: spec.hosts.clone(),
     };
-    let limit = (!spec.io_limits.is_default())
-        .then(|| Command::SetIoLimits { volume, update: spec.io_limits.into() });
-    let labels =
-        (!spec.labels.is_empty()).then(|| Command::SetLabels { volume, labels: spec.labels.clone() });
-    let mechanisms = BTreeMap::from_iter(spec.required_security.iter().map(|mechanism| (*mechanism, true)));
+    Ok(with_settings(vec![create], volume, spec.io_limits, &spec.labels, &spec.required_security))
+}
+
+/// Combines the commands that create a volume with those for the settings that differ from their defaults.
+pub(super) fn with_settings(
+    mut commands: Vec<Command>,
+    volume: VolumeId,
+    io_limits: IoLimits,
+    labels: &BTreeMap<String, String>,
+    required_security: &BTreeSet<Mechanism>,
+) -> Command {
+    let limit = (!io_limits.is_default()).then(|| Command::SetIoLimits { volume, update: io_limits.into() });
+    let labels = (!labels.is_empty()).then(|| Command::SetLabels { volume, labels: labels.clone() });
+    let mechanisms = BTreeMap::from_iter(required_security.iter().map(|mechanism| (*mechanism, true)));
     let security = (!mechanisms.is_empty()).then_some(Command::RequireSecurity { volume, mechanisms });
-    let settings = Vec::from_iter([limit, labels, security].into_iter().flatten());
-    Ok(match settings.is_empty() {
-        true => create,
-        false => Command::Batch { commands: [create].into_iter().chain(settings).collect() },
-    })
+    commands.extend([limit, labels, security].into_iter().flatten());
+    <[Command; 1]>::try_from(commands).map_or_else(|commands| Command::Batch { commands }, |[single]| single)
 }

@@ -2,6 +2,7 @@
 //!
 //! Applying the command checks its preconditions again. If it lost a race, the caller plans it again (CONTROL C8).
 
+mod clone;
 mod create;
 mod error;
 mod resize;
@@ -9,6 +10,7 @@ mod update;
 
 use std::collections::BTreeSet;
 
+pub use clone::NewClone;
 pub use create::{NewVolume, capacity};
 pub use error::PlanError;
 pub use update::VolumeUpdate;
@@ -17,7 +19,7 @@ use crate::command::{PrimaryChange, PrimaryChangeCause};
 use crate::connectivity::Connectivity;
 use crate::ids::{DeviceId, IdGenerator, NodeId, ReplicaId, VolumeId};
 use crate::reconcile::drain::{self, DrainSet};
-use crate::state::{PathPolicy, Primary, SchedulingState, Volume};
+use crate::state::{PathPolicy, Primary, SchedulingState, SnapshotRef, Volume};
 use crate::{ClusterView, Command, Rejection};
 
 /// An operator request that needs planning. Simpler ones map directly to a [`Command`].
@@ -29,6 +31,22 @@ pub enum Request {
         volume: VolumeId,
         /// The volume's properties.
         spec: NewVolume,
+    },
+    /// Creates a volume from a snapshot.
+    CloneSnapshot {
+        /// A newly generated volume ID.
+        volume: VolumeId,
+        /// The clone's source and properties.
+        spec: NewClone,
+    },
+    /// Returns a detached volume to one of its snapshots. It keeps its size, its settings and all its snapshots.
+    RevertVolume {
+        /// The volume's current record.
+        volume: VolumeId,
+        /// A newly generated ID for the record that replaces it.
+        replacement: VolumeId,
+        /// The snapshot.
+        source: SnapshotRef,
     },
     /// Resizes or reconfigures a volume.
     UpdateVolume {
@@ -53,7 +71,7 @@ pub enum Request {
         /// The node whose replicas become authoritative.
         from: NodeId,
     },
-    /// Deletes a volume and its data. Nodes free the space asynchronously.
+    /// Deletes a volume and its data, but not its snapshots. Nodes free the space asynchronously.
     DeleteVolume {
         /// The volume.
         volume: VolumeId,
@@ -78,7 +96,10 @@ impl Request {
     /// Returns whether [`plan`] reads the view's live nodes, which only the leader knows.
     pub fn needs_liveness(&self) -> bool {
         match self {
-            Self::CreateVolume { .. } | Self::DeleteVolume { .. } => false,
+            Self::CreateVolume { .. }
+            | Self::CloneSnapshot { .. }
+            | Self::RevertVolume { .. }
+            | Self::DeleteVolume { .. } => false,
             Self::UpdateVolume { update, .. } => update.moves_replicas(),
             Self::MoveVolume { .. }
             | Self::RecoverVolume { .. }
@@ -97,6 +118,10 @@ pub fn plan(view: ClusterView<'_>, request: &Request, ids: &mut IdGenerator) -> 
     let find = |id| state.volumes.get(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")));
     Ok(match *request {
         Request::CreateVolume { volume, ref spec } => create::plan(view, volume, spec, ids)?,
+        Request::CloneSnapshot { volume, ref spec } => clone::plan(view, volume, spec, ids)?,
+        Request::RevertVolume { volume, replacement, source } => {
+            clone::plan_revert(view, (volume, replacement), source, ids)?
+        }
         Request::UpdateVolume { volume, ref update } => {
             update::plan(view, (volume, find(volume)?), update, ids)?
         }

@@ -24,7 +24,8 @@ pub(super) fn plan(
     }
     // The last segment grows in place, so reserve its space before placing the new ones.
     let last = volume.segments.len().saturating_sub(1);
-    let growth = sizes.nth(last).unwrap_or(0).saturating_sub(volume.segment_space(last as u64));
+    let grown = volume.space_for(sizes.nth(last).unwrap_or(0), volume.segments.last());
+    let growth = grown.saturating_sub(volume.segment_space(last as u64));
     let (mut reserved, offline_pools) = (state.clone(), state.offline_pools(volume));
     for replica in volume.segments.last().into_iter().flat_map(|segment| segment.replicas.values()) {
         let Some(pool) = reserved.pools.get_mut(&replica.pool) else { continue };
@@ -49,7 +50,7 @@ pub(super) fn plan(
     }
     let request = PlacementRequest {
         replica_count: volume.replica_count,
-        segments: sizes.collect(),
+        segments: sizes.map(|bytes| volume.space_for(bytes, None)).collect(),
         class: volume.class.clone(),
         required: volume.domain.clone(),
         preferred_topology: volume.preferred_topology.clone(),

@@ -7,7 +7,7 @@ use super::error::PlanError;
 use super::{create, resize};
 use crate::apply::execute;
 use crate::ids::{IdGenerator, VolumeId};
-use crate::reconcile::classifier::Classifier;
+use crate::reconcile::classifier::{Classifier, parents_first};
 use crate::state::{ANY_HOST, FailureDomain, IoLimitsUpdate, Mechanism, Volume};
 use crate::{ClusterView, Command};
 
@@ -91,9 +91,19 @@ pub(super) fn plan(
         create::check_pool_count(&state, &volume.domain, volume.replica_count)?;
         let classifier = Classifier::new(ClusterView { state: &state, ..view });
         let mut capacity = classifier.capacity();
-        classifier
-            .unsettled(id, volume)
-            .try_for_each(|segment| segment.reserve_all(&state, &mut capacity))?;
+        // The volume's hidden records and sources may have changed with it (CONTROL C34).
+        let has_changed = |other: &VolumeId, after: &Volume| {
+            view.state.volumes.get(other).is_some_and(|before| {
+                (before.replica_count, &before.domain, &before.class)
+                    != (after.replica_count, &after.domain, &after.class)
+            })
+        };
+        let changed = state
+            .volumes
+            .iter()
+            .filter(|(other, after)| **other == id || after.is_hidden() && has_changed(other, after));
+        let segments = changed.flat_map(|(id, volume)| classifier.unsettled(*id, volume));
+        parents_first(segments).try_for_each(|segment| segment.reserve_all(&state, &mut capacity))?;
     }
     Ok(Command::Batch { commands })
 }

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use uuid::Uuid;
 
+use super::family::{Dependent, Dependents, Destination, Target};
 use crate::ClusterView;
 use crate::ids::{NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::scheduler::{CapacityTracker, InsufficientCapacity, ReplicaRequest, is_separate};
-use crate::state::{MoveStage, Replica, Segment, State, Volume};
+use crate::state::{MoveStage, Pool, Replica, Segment, State, Volume};
 
 /// No pool can take an additional replica.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -73,10 +74,24 @@ pub(crate) struct ClassifiedSegment<'a> {
     pub(super) all: &'a Segment,
     /// Replicas in distinct failure domains that can stay, the most valuable first.
     pub(super) keep: Vec<(ReplicaId, Replica)>,
-    /// Replicas that are being drained or rebalanced, or that violate the pool class or the failure domain.
+    /// Replicas that are being drained or rebalanced, that violate the pool class or the failure domain, or whose
+    /// parent is leaving their pool.
     pub(super) evict: Vec<(ReplicaId, Replica)>,
     /// Out-of-sync replicas that are not expected to return.
     pub(super) lost: Vec<(ReplicaId, Replica)>,
+    /// The targets of the parent, if the segment has one.
+    pub(super) parent: Option<Vec<Target>>,
+    /// The segments that have an ancestor in this one.
+    pub(super) dependents: Vec<Dependent<'a>>,
+}
+
+/// Orders segments for [`ClassifiedSegment::reserve_all`], in which clones follow the choices of their parents.
+pub(crate) fn parents_first<'a>(
+    segments: impl Iterator<Item = ClassifiedSegment<'a>>,
+) -> impl Iterator<Item = ClassifiedSegment<'a>> {
+    let mut segments = Vec::from_iter(segments);
+    segments.sort_by_key(|segment| segment.all.history.ancestors.len());
+    segments.into_iter()
 }
 
 impl ClassifiedSegment<'_> {
@@ -88,11 +103,28 @@ impl ClassifiedSegment<'_> {
         self.keep.len() < self.desired()
     }
 
-    /// Reserves capacity for one more replica.
+    /// Reserves capacity for one more replica. Returns `None` if a clone has to wait for its parent.
     pub(super) fn reserve(
+        &self,
+        view: ClusterView<'_>,
+        capacity: &mut CapacityTracker<'_>,
+    ) -> Result<Option<PoolId>, PlacementError> {
+        match self.parent.as_ref().map(|_| self.destination(view)) {
+            None => self.reserve_among(view.state, capacity, None).map(Some),
+            Some(Destination::Among(pools)) => {
+                self.reserve_among(view.state, capacity, Some(&pools)).map(Some)
+            }
+            Some(Destination::Interim(pool)) => Ok(Some(pool)),
+            Some(Destination::Wait) => Ok(None),
+        }
+    }
+
+    /// Reserves capacity in one of the `allowed` pools, or in any pool of the volume's class.
+    fn reserve_among(
         &self,
         state: &State,
         capacity: &mut CapacityTracker<'_>,
+        allowed: Option<&[PoolId]>,
     ) -> Result<PoolId, PlacementError> {
         let pools = |replicas: &[(ReplicaId, Replica)]| {
             Vec::from_iter(replicas.iter().map(|(_, replica)| replica.pool))
@@ -103,6 +135,7 @@ impl ClassifiedSegment<'_> {
             // A replacement in a slow pool would not be resynced, and would be replaced in turn.
             excluded.extend(state.slow_pools());
         }
+        excluded.extend(pools(&self.lost).into_iter().filter(|pool| self.is_pinned(*pool)));
         let request = ReplicaRequest {
             bytes: self.volume.segment_space(self.id.index.into()),
             class: self.volume.class.as_ref().or(current.map(|pool| &pool.class)).map_or("", String::as_str),
@@ -110,7 +143,28 @@ impl ClassifiedSegment<'_> {
             others: &pools(&self.keep),
             excluded: &excluded,
         };
-        capacity.reserve(&request).map_err(|shortage| PlacementError {
+        let accepts =
+            |id, pool: &Pool| allowed.map_or(pool.class == request.class, |pools| pools.contains(&id));
+        // A pool with room for the clones too is better. Any other still restores this segment's redundancy.
+        let family_bytes = request.bytes.saturating_add(self.follower_bytes());
+        if family_bytes > request.bytes
+            && let Ok(pool) =
+                capacity.reserve_if(&request, |id, pool, free| accepts(id, pool) && free >= family_bytes)
+        {
+            return Ok(pool);
+        }
+        let reserved = match allowed {
+            None => capacity.reserve(&request),
+            Some(_) => {
+                capacity.reserve_if(&request, |id, pool, _| accepts(id, pool)).map_err(|mut shortage| {
+                    shortage
+                        .obstacles
+                        .push("until it is flattened, a clone can use only its source's pools".to_owned());
+                    InsufficientCapacity { class: None, ..shortage }
+                })
+            }
+        };
+        reserved.map_err(|shortage| PlacementError {
             volume: self.volume.name.clone(),
             shortage: Box::new(shortage),
         })
@@ -123,7 +177,16 @@ impl ClassifiedSegment<'_> {
         capacity: &mut CapacityTracker<'_>,
     ) -> Result<(), PlacementError> {
         while self.needs_replica() {
-            let pool = self.reserve(state, capacity)?;
+            let allowed = self.all.parent().map(|volume| {
+                let planned =
+                    capacity.planned.get(&SegmentId { volume, ..self.id }).into_iter().flatten().copied();
+                let kept = self.unused_targets().filter(|target| target.is_kept).map(|target| target.pool);
+                Vec::from_iter(kept.chain(planned))
+            });
+            let pool = self.reserve_among(state, capacity, allowed.as_deref())?;
+            if !self.dependents.is_empty() {
+                capacity.planned.entry(self.id).or_default().push(pool);
+            }
             self.keep.push((ReplicaId(Uuid::nil()), Replica { pool, in_sync: None, is_blank: true }));
         }
         Ok(())
@@ -149,6 +212,7 @@ pub(crate) struct Classifier<'a> {
     pub(super) draining: DrainSet,
     /// Replicas on devices that are both draining and missing.
     on_missing_devices: BTreeSet<ReplicaId>,
+    pub(super) dependents: Dependents<'a>,
 }
 
 impl<'a> Classifier<'a> {
@@ -159,6 +223,7 @@ impl<'a> Classifier<'a> {
         Self {
             view,
             expired: ExpiredOutages::default(),
+            dependents: Dependents::new(state),
             draining: DrainSet { nodes, replicas: state.draining_replicas() },
             on_missing_devices: missing
                 .filter_map(|device| device.draining.as_ref())
@@ -190,6 +255,10 @@ impl<'a> Classifier<'a> {
             .zip(&volume.segments)
             .map(move |(index, segment)| self.classify(SegmentId { volume: id, index }, volume, segment))
             .filter(|segment| segment.needs_replica() || segment.all.replicas.len() > segment.desired())
+            .map(|segment| ClassifiedSegment {
+                dependents: self.dependents.of(segment.id).to_vec(),
+                ..segment
+            })
     }
 
     /// Returns whether the replica is out of sync and its node or device is considered lost.
@@ -213,12 +282,18 @@ impl<'a> Classifier<'a> {
         replicas.sort_by_key(|(id, replica)| {
             (is_moving(*id), replica.in_sync.is_none(), !state.is_on_primary(volume, replica))
         });
-        let (keep, evict, lost) = Default::default();
-        let mut segment = ClassifiedSegment { id, volume, all, keep, evict, lost };
+        let parent = all.parent().and_then(|volume| {
+            let id = SegmentId { volume, ..id };
+            Some(self.classify(id, state.volumes.get(&volume)?, state.segment(id)?).targets())
+        });
+        let (keep, evict, lost, dependents) = Default::default();
+        let mut segment = ClassifiedSegment { id, volume, all, keep, evict, lost, parent, dependents };
         for (id, replica) in replicas {
             // The device of the last in-sync replica may return, and there is no other source.
             let is_awaited = self.on_missing_devices.contains(&id) && all.in_sync().eq([id]);
+            let stays = |target: &Target| target.pool == replica.pool && target.is_kept;
             let must_move = self.draining.contains(state, id, &replica)
+                || segment.parent.as_ref().is_some_and(|targets| !targets.iter().any(stays))
                 || (is_moving(id) && !segment.needs_replica())
                 || state.is_misplaced(volume, &replica)
                 || !is_separate(

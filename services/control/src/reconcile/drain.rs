@@ -3,8 +3,8 @@
 //! A drain is a flag in the state. The `rebuild` reconciler moves the replicas, and `failover` moves the primaries.
 
 pub use super::classifier::DrainSet;
-use super::classifier::{Classifier, PlacementError};
-use crate::ids::{NodeId, PoolId};
+use super::classifier::{Classifier, PlacementError, parents_first};
+use crate::ids::{NodeId, PoolId, SegmentId};
 use crate::{ClusterView, MissingPath};
 
 /// The work that remains in a drain.
@@ -33,9 +33,13 @@ pub fn check_capacity(view: ClusterView<'_>, new: &DrainSet) -> Result<(), Place
     classifier.draining.nodes.extend(&new.nodes);
     classifier.draining.replicas.extend(&new.replicas);
     let mut capacity = classifier.capacity();
-    classifier.all_unsettled().try_for_each(|segment| {
-        let is_affected =
-            segment.all.replicas.iter().any(|(id, replica)| new.contains(view.state, *id, replica));
+    parents_first(classifier.all_unsettled()).try_for_each(|segment| {
+        // A clone moves with its ancestors, even if it has no data of its own on a device.
+        let ancestors = segment.all.history.ancestors.iter();
+        let ancestors =
+            ancestors.filter_map(|item| view.state.segment(SegmentId { volume: item.volume, ..segment.id }));
+        let mut replicas = ancestors.chain([segment.all]).flat_map(|segment| &segment.replicas);
+        let is_affected = replicas.any(|(id, replica)| new.contains(view.state, *id, replica));
         // Reserve for unrelated segments too, since they compete for the same capacity.
         let reserved = segment.reserve_all(view.state, &mut capacity);
         if is_affected { reserved } else { Ok(()) }

@@ -19,6 +19,7 @@
 //! | `candidates` | the ranking of possible primaries |
 //! | `health_events` | events for raised and cleared health conditions |
 //! | `classifier` | which replicas stay, must move or are lost |
+//! | `family` | the order in which clones and their ancestors move |
 //! | `runner` | scheduling, backoff and failure reports |
 
 pub mod copy_estimate;
@@ -28,6 +29,7 @@ pub mod rebalance;
 
 mod candidates;
 pub(crate) mod classifier;
+mod family;
 mod health_events;
 mod impairments;
 mod learner_promotion;

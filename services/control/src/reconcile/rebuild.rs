@@ -77,7 +77,10 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
             continue;
         }
         // At the replica limit, one replica must be removed before the next is added.
-        if segment.needs_replica() && segment.keep.len() + segment.evict.len() < ACTIVE_REPLICAS_MAX {
+        let can_grow =
+            segment.needs_replica() && segment.keep.len() + segment.evict.len() < ACTIVE_REPLICAS_MAX;
+        let surplus = segment.surplus();
+        if can_grow && surplus.as_ref().is_none_or(Vec::is_empty) {
             incomplete.push(segment);
             continue;
         }
@@ -87,7 +90,11 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
         });
         // A switchover keeps I/O local. A primary that cannot move continues without its replica (CONTROL C18).
         let must_wait = |id| can_switch_over && state.is_needed_by_primary(segment.volume, segment.all, id);
-        if let Some(replica) = removable_replica(state, &segment, must_wait)
+        let removable = match surplus {
+            Some(surplus) => surplus.into_iter().find(|id| !must_wait(*id)),
+            None => removable_replica(state, &segment, must_wait),
+        };
+        if let Some(replica) = removable
             && (plan.commands.len() < REMOVALS_MAX || is_unwritten(view, &segment) && spare.next().is_some())
         {
             tracing::info!(segment = %segment.id, %replica, "removing surplus replica");
@@ -110,12 +117,15 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
     let limit = |pool: PoolId| REBUILDS_MAX.saturating_sub(if slow.contains(&pool) { suspended } else { 0 });
     let (mut capacity, mut active) = (classifier.capacity(), rebuilds.len() - suspended);
     for segment in incomplete {
-        match segment.reserve(state, &mut capacity) {
-            Ok(pool) if active < limit(pool) || is_unwritten(view, &segment) && spare.next().is_some() => {
+        match segment.reserve(view, &mut capacity) {
+            Ok(Some(pool))
+                if active < limit(pool) || is_unwritten(view, &segment) && spare.next().is_some() =>
+            {
                 active += 1;
                 let replica = ReplicaId(ids.generate());
                 // A pool cannot hold two replicas of a segment, so a lost one in the chosen pool goes first.
-                let old = segment.lost.iter().min_by_key(|(_, lost)| lost.pool != pool).map(|(id, _)| *id);
+                let lost = segment.lost.iter().filter(|(_, lost)| !segment.is_pinned(lost.pool));
+                let old = lost.min_by_key(|(_, lost)| lost.pool != pool).map(|(id, _)| *id);
                 tracing::info!(segment = %segment.id, %replica, pool = state.pool_name(pool), "placing new replica");
                 let (epoch, new) = (segment.all.membership_epoch, Placement { replica, pool });
                 plan.commands.push(Command::PlaceReplica { segment: segment.id, epoch, new, old });

@@ -15,6 +15,7 @@ use std::ops::Range;
 
 use super::constraints::{Constraints, Location, headroom, is_healthy};
 use crate::ids::{PoolId, ReplicaId, SegmentId};
+use crate::reconcile::family::Dependents;
 use crate::state::ReplicaMove;
 use crate::{Bug, ClusterView};
 
@@ -118,16 +119,18 @@ impl<'a> Planner<'a> {
         };
         let mut pools: Vec<_> =
             state.pools.keys().filter_map(|id| Location::new(state, *id)).map(model).collect();
-        let mut replicas = Vec::new();
+        let (mut replicas, dependents) = (Vec::new(), Dependents::new(state));
         for (&volume_id, volume) in &state.volumes {
             for (index, segment) in (0..).zip(&volume.segments) {
+                let segment_id = SegmentId { volume: volume_id, index };
                 let siblings = replicas.len()..replicas.len() + segment.replicas.len();
                 let models = segment.replicas.iter().map(|(&id, replica)| {
                     let origin = pools.binary_search_by_key(&replica.pool, |pool| pool.location.id).ok()?;
                     Some(ReplicaModel {
                         id,
-                        segment: SegmentId { volume: volume_id, index },
-                        bytes: volume.segment_space(index.into()),
+                        segment: segment_id,
+                        bytes: volume.segment_space(index.into())
+                            + dependents.bytes_in(segment_id, replica.pool),
                         constraints: Constraints::new(state, (volume_id, volume), segment, replica.pool)?,
                         is_on_primary: state.is_on_primary(volume, replica),
                         siblings: siblings.clone(),
@@ -135,7 +138,9 @@ impl<'a> Planner<'a> {
                         pool: origin,
                     })
                 });
-                if is_healthy(view, volume, segment) {
+                // Clones move only with their ancestors (CONTROL C34).
+                let mut family = dependents.of(segment_id).iter().copied().chain([(volume, segment)]);
+                if segment.parent().is_none() && family.all(|(volume, item)| is_healthy(view, volume, item)) {
                     replicas.extend(models.collect::<Option<Vec<_>>>().unwrap_or_default());
                 }
             }

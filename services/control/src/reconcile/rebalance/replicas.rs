@@ -8,6 +8,7 @@ use super::planner;
 use crate::command::{ITEMS_MAX, Placement};
 use crate::ids::{IdGenerator, PoolId, ReplicaId};
 use crate::reconcile::classifier::{ClassifiedSegment, Classifier};
+use crate::reconcile::family::Dependents;
 use crate::reconcile::rebuild::has_source;
 use crate::reconcile::runner::{Plan, Reconciler};
 use crate::state::{MoveStage, MoveStatus, ReplicaMove, State};
@@ -85,7 +86,7 @@ impl Observation {
             let ClassifiedSegment { id, volume, all, keep, evict, .. } = &segment;
             if segment.needs_replica() {
                 has_pending_rebuild = has_pending_rebuild
-                    || (has_source(view, all) && segment.reserve(state, &mut capacity).is_ok());
+                    || (has_source(view, all) && matches!(segment.reserve(view, &mut capacity), Ok(Some(_))));
                 continue;
             }
             for (_, replica) in evict.iter().chain(keep.iter().skip(segment.desired())) {
@@ -110,12 +111,13 @@ impl Observation {
 
     /// Returns the loads after `moves`, which have not started.
     fn loads_after(&self, state: &State, moves: &[(ReplicaId, ReplicaMove)]) -> PoolBytes {
-        let mut loads = self.loads.clone();
+        let (mut loads, dependents) = (self.loads.clone(), Dependents::new(state));
         for (id, ReplicaMove { segment, to }) in moves {
             if let Some((replica, volume)) =
                 state.replica(*segment, *id).zip(state.volumes.get(&segment.volume))
             {
-                let bytes = volume.segment_space(segment.index.into());
+                let bytes =
+                    volume.segment_space(segment.index.into()) + dependents.bytes_in(*segment, replica.pool);
                 loads.entry(*to).and_modify(|load| *load += bytes);
                 loads.entry(replica.pool).and_modify(|load| *load = load.saturating_sub(bytes));
             }
@@ -158,15 +160,23 @@ impl Reconciler for ReplicaBalancer {
         }
         let is_paused = state.rebalance.is_paused && state.bug != Some(Bug::IgnoreRebalancePause);
         let (observed, headroom) = (Observation::new(view, &self.pools), headroom(view));
+        let dependents = Dependents::new(state);
+        let with_clones = state.pending_moves().map(|status| MoveStatus {
+            bytes: status.bytes + dependents.bytes_in(status.plan.segment, status.from),
+            ..status
+        });
         let (mut waiting, started): (Vec<_>, Vec<_>) =
-            state.pending_moves().partition(|status| status.stage == MoveStage::Planned);
+            with_clones.partition(|status| status.stage == MoveStage::Planned);
+        // The loads do not show where clones will go until they have followed.
+        let has_followers =
+            started.iter().any(|status| dependents.bytes_in(status.plan.segment, status.from) > 0);
         let must_stop = |to| is_paused || !self.pools.contains_key(&to) || is_filling(view, to);
         plan.commands.extend(started.iter().filter(|status| must_stop(status.plan.to)).filter_map(cancel));
 
         waiting.retain(|status| self.is_valid(view, status, &headroom));
         let entry = |status: &MoveStatus<'_>| (status.replica, status.plan);
         let mut moves: Vec<_> = waiting.iter().map(entry).collect();
-        if is_due && !observed.has_pending_rebuild {
+        if is_due && !observed.has_pending_rebuild && !has_followers {
             (self.last_change, self.revision) = (elapsed, state.revision);
             if !is_running || self.expected != Some(observed.loads_after(state, &moves)) {
                 moves = planner::plan(view, &observed.loads, ITEMS_MAX.saturating_sub(started.len()));

@@ -1,0 +1,131 @@
+//! Plans clones and reverts (CONTROL C34, C36).
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::create::{place, with_settings};
+use super::error::PlanError;
+use crate::apply::{SnapshotError, clones};
+use crate::command::{CloneLayout, Placement, SnapshotChange};
+use crate::ids::{IdGenerator, PoolId, ReplicaId, SegmentId, VolumeId};
+use crate::scheduler::PlacementRequest;
+use crate::state::{Access, IoLimits, Mechanism, Segment, SnapshotRef, Volume};
+use crate::{ClusterView, Command, Rejection};
+
+/// The specification of a clone. Its geometry, block size, failure domain and pool class are those of its source.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NewClone {
+    /// The volume name, unique in the cluster.
+    pub name: String,
+    /// A ready snapshot.
+    pub source: SnapshotRef,
+    /// Whether the clone is writable or read-only.
+    pub access: Access,
+    /// Size in bytes. The default and the minimum is that of the snapshot. A read-only clone cannot be larger.
+    pub bytes: Option<u64>,
+    /// Number of replicas. The default and the maximum is that of the snapshot's volume.
+    pub replica_count: Option<u32>,
+    /// Informational labels.
+    pub labels: BTreeMap<String, String>,
+    /// Topology labels of the preferred location for the primary.
+    pub preferred_topology: BTreeMap<String, String>,
+    /// Limits on host I/O.
+    pub io_limits: IoLimits,
+    /// NQNs of the hosts that may connect.
+    pub hosts: BTreeSet<String>,
+    /// The mechanisms that every host must use.
+    pub required_security: BTreeSet<Mechanism>,
+}
+
+pub(super) fn plan(
+    view: ClusterView<'_>,
+    volume: VolumeId,
+    spec: &NewClone,
+    ids: &mut IdGenerator,
+) -> Result<Command, PlanError> {
+    let NewClone { name, source, access, preferred_topology, .. } = spec.clone();
+    // Check the name first, so that a retry reports the conflict instead of missing capacity.
+    if view.state.volume(&name).is_some() {
+        return Err(Rejection::AlreadyExists(format!("volume {name}")).into());
+    }
+    let mut draft = clones::draft(view.state, source, (&name, access), (spec.bytes, spec.replica_count))?;
+    draft.preferred_topology.clone_from(&preferred_topology);
+    let layout = layout(view, (volume, &draft), source, ids)?;
+    let change = SnapshotChange::Clone { layout, name, access, preferred_topology };
+    let hosts = (!spec.hosts.is_empty()).then(|| Command::SetHosts { volume, hosts: spec.hosts.clone() });
+    let commands = [Command::ChangeSnapshots { change }].into_iter().chain(hosts).collect();
+    Ok(with_settings(commands, volume, spec.io_limits, &spec.labels, &spec.required_security))
+}
+
+pub(super) fn plan_revert(
+    view: ClusterView<'_>,
+    (volume, replacement): (VolumeId, VolumeId),
+    source: SnapshotRef,
+    ids: &mut IdGenerator,
+) -> Result<Command, PlanError> {
+    let draft = clones::draft_revert(view.state, volume, source)?;
+    let layout = layout(view, (replacement, &draft), source, ids)?;
+    Ok(Command::ChangeSnapshots { change: SnapshotChange::Revert { volume, layout } })
+}
+
+/// Places the segments that have ancestors first, because they have the fewest choices.
+fn layout(
+    view: ClusterView<'_>,
+    (volume, draft): (VolumeId, &Volume),
+    source: SnapshotRef,
+    ids: &mut IdGenerator,
+) -> Result<CloneLayout, PlanError> {
+    let (mut reserved, mut bound, mut sizes) = (view.state.clone(), Vec::new(), Vec::new());
+    for (index, segment) in (0_u32..).zip(&draft.segments) {
+        let bytes = draft.segment_space(index.into());
+        let Some(parent) =
+            segment.parent().and_then(|volume| view.state.segment(SegmentId { volume, index }))
+        else {
+            sizes.push(bytes);
+            bound.push(None);
+            continue;
+        };
+        let pools = choose(ClusterView { state: &reserved, ..view }, draft, parent, bytes)?;
+        for id in &pools {
+            reserved.pools.get_mut(id).into_iter().for_each(|pool| pool.provisioned_bytes += bytes);
+        }
+        let placement = |pool| Placement { replica: ReplicaId(ids.generate()), pool };
+        bound.push(Some(Vec::from_iter(pools.into_iter().map(placement))));
+    }
+    let request = PlacementRequest {
+        replica_count: draft.replica_count,
+        segments: sizes,
+        class: draft.class.clone(),
+        required: draft.domain.clone(),
+        preferred_topology: draft.preferred_topology.clone(),
+        offline_pools: BTreeMap::new(),
+    };
+    let mut free = place(ClusterView { state: &reserved, ..view }, &request, ids)?.into_iter();
+    let segments = bound.into_iter().filter_map(|placements| placements.or_else(|| free.next())).collect();
+    Ok(CloneLayout { volume, source, bytes: draft.bytes, replica_count: draft.replica_count, segments })
+}
+
+/// Chooses among the pools in which `parent` is in sync. If they are too few, the rebuild adds the other replicas.
+fn choose(
+    view: ClusterView<'_>,
+    clone: &Volume,
+    parent: &Segment,
+    bytes: u64,
+) -> Result<Vec<PoolId>, Rejection> {
+    let state = view.state;
+    let members = parent.replicas.values().filter(|replica| replica.in_sync.is_some());
+    let mut pools = Vec::from_iter(members.map(|replica| replica.pool));
+    pools.sort_by_cached_key(|pool| {
+        let (node, free_bytes) =
+            (state.node_of(*pool).and_then(|id| state.nodes.get(&id)), view.available_bytes(*pool));
+        let rank = node
+            .map(|node| (node.is_down, node.scheduling, Reverse(node.affinity(&clone.preferred_topology))));
+        (free_bytes < bytes, rank, Reverse(free_bytes))
+    });
+    pools.truncate(clone.replica_count as usize);
+    let Some(&full) = pools.iter().find(|pool| view.available_bytes(**pool) < bytes) else {
+        return Ok(pools);
+    };
+    let (volume, pool, free_bytes) = (clone.name.clone(), state.pool_name(full), view.available_bytes(full));
+    Err(SnapshotError::NoSpace { volume, pool, needed_bytes: bytes, free_bytes }.into())
+}

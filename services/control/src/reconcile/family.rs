@@ -1,0 +1,150 @@
+//! Moves clones together with their ancestors (CONTROL C34).
+//!
+//! A segment of a *family* has a parent or dependents. It ranks its replicas, and the first of them, up to the desired
+//! count, are its *targets*. The others are surplus. A clone takes its pools from its parent's targets, and a replica
+//! that is anywhere else is *displaced*. Changes thus spread in two waves:
+//!
+//! 1. From the root down, each segment adds a replica once its parent is in sync in the new pool.
+//! 2. From the leaves up, each segment removes its displaced replica once its targets are in sync.
+//!
+//! No segment waits for a dependent in order to add a replica, unless it is at the limit of active replicas. All
+//! dependents then agree on the pool to leave, because it is the one that is not a target. They can always leave it:
+//! they have at most as many replicas as there are targets, and may use a target that is itself being drained.
+
+use std::collections::BTreeMap;
+
+use super::classifier::ClassifiedSegment;
+use crate::ClusterView;
+use crate::ids::{PoolId, ReplicaId, SegmentId};
+use crate::state::{Replica, Segment, State, Volume};
+
+/// A segment of a clone.
+pub(super) type Dependent<'a> = (&'a Volume, &'a Segment);
+
+/// The segments that have an ancestor in each segment, directly or not.
+pub(super) struct Dependents<'a>(BTreeMap<SegmentId, Vec<Dependent<'a>>>);
+
+impl<'a> Dependents<'a> {
+    pub(super) fn new(state: &'a State) -> Self {
+        let mut all = BTreeMap::<_, Vec<_>>::new();
+        for (_, clone) in state.clones() {
+            for (index, segment) in (0..).zip(&clone.segments) {
+                for ancestor in &segment.history.ancestors {
+                    all.entry(SegmentId { volume: ancestor.volume, index })
+                        .or_default()
+                        .push((clone, segment));
+                }
+            }
+        }
+        Self(all)
+    }
+
+    pub(super) fn of(&self, id: SegmentId) -> &[Dependent<'a>] {
+        self.0.get(&id).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the bytes that follow a segment's replica when it leaves `pool`.
+    pub(super) fn bytes_in(&self, id: SegmentId, pool: PoolId) -> u64 {
+        let local = self.of(id).iter().filter(|(_, segment)| segment.replica_in(pool).is_some());
+        local.map(|(volume, _)| volume.segment_space(id.index.into())).sum()
+    }
+}
+
+/// A pool that a parent offers to its clones.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Target {
+    pub(super) pool: PoolId,
+    /// The parent's replica stays. Otherwise it has yet to be replaced.
+    pub(super) is_kept: bool,
+    is_in_sync: bool,
+}
+
+/// Where a clone can add a replica.
+pub(super) enum Destination {
+    /// In any of these pools that the scheduler accepts.
+    Among(Vec<PoolId>),
+    /// In a pool that the parent will leave later, in order to release another one now.
+    Interim(PoolId),
+    /// Nowhere, until the parent has made progress.
+    Wait,
+}
+
+impl ClassifiedSegment<'_> {
+    fn is_displaced(&self, replica: &Replica) -> bool {
+        self.parent.as_ref().is_some_and(|targets| targets.iter().all(|target| target.pool != replica.pool))
+    }
+
+    /// Returns the replicas that are not lost, the targets first.
+    fn ranked(&self) -> Vec<(ReplicaId, Replica)> {
+        let mut evict = self.evict.clone();
+        evict.sort_by_key(|(_, replica)| {
+            (self.is_displaced(replica), replica.in_sync.is_none(), replica.pool)
+        });
+        [self.keep.as_slice(), &evict].concat()
+    }
+
+    pub(super) fn targets(&self) -> Vec<Target> {
+        let target = |(rank, (_, replica)): (usize, (_, Replica))| Target {
+            pool: replica.pool,
+            is_kept: rank < self.keep.len(),
+            is_in_sync: replica.in_sync.is_some(),
+        };
+        self.ranked().into_iter().take(self.desired()).enumerate().map(target).collect()
+    }
+
+    /// Returns whether a dependent is in sync in a pool, so that the segment cannot leave it.
+    pub(super) fn is_pinned(&self, pool: PoolId) -> bool {
+        self.dependents.iter().any(|(_, segment)| segment.is_in_sync_in(pool))
+    }
+
+    /// Returns the replicas that can be removed now, or `None` if the segment is not part of a family.
+    pub(super) fn surplus(&self) -> Option<Vec<ReplicaId>> {
+        if self.parent.is_none() && self.dependents.is_empty() {
+            return None;
+        }
+        let ranked = self.ranked();
+        let Some((targets, rest)) = ranked.split_at_checked(self.desired()) else { return Some(Vec::new()) };
+        let is_replaced = targets.iter().all(|(_, replica)| replica.in_sync.is_some());
+        let removable = self.lost.iter().chain(rest).filter(|(_, replica)| {
+            (replica.in_sync.is_none() || is_replaced) && !self.is_pinned(replica.pool)
+        });
+        Some(removable.map(|(id, _)| *id).collect())
+    }
+
+    /// Returns the parent's targets in which the segment has no replica, or only a lost one.
+    pub(super) fn unused_targets(&self) -> impl Iterator<Item = Target> {
+        let is_used = |pool| self.keep.iter().chain(&self.evict).any(|(_, replica)| replica.pool == pool);
+        self.parent.iter().flatten().copied().filter(move |target| !is_used(target.pool))
+    }
+
+    /// Returns where a clone can add a replica now.
+    pub(super) fn destination(&self, view: ClusterView<'_>) -> Destination {
+        let (kept, leaving): (Vec<_>, Vec<_>) = self.unused_targets().partition(|target| target.is_kept);
+        let ready = |targets: &[Target]| {
+            Vec::from_iter(targets.iter().filter(|target| target.is_in_sync).map(|target| target.pool))
+        };
+        let pools = ready(&kept);
+        if !pools.is_empty() {
+            return Destination::Among(pools);
+        }
+        let needs_displaced =
+            self.ranked().iter().take(self.desired()).any(|(_, item)| self.is_displaced(item));
+        let bytes = self.volume.segment_space(self.id.index.into());
+        let fits = |pool: &PoolId| {
+            view.is_pool_live(*pool)
+                && view.available_bytes(*pool) >= bytes
+                && self.all.replica_in(*pool).is_none()
+        };
+        let interim = ready(&leaving).into_iter().find(fits).filter(|_| kept.is_empty() && needs_displaced);
+        interim.map_or(Destination::Wait, Destination::Interim)
+    }
+
+    /// Returns the bytes of the dependents that will follow the segment's next replica.
+    pub(super) fn follower_bytes(&self) -> u64 {
+        let followers = self.dependents.iter().filter(|(volume, segment)| {
+            let staying = self.keep.iter().filter(|(_, replica)| segment.replica_in(replica.pool).is_some());
+            staying.count() < volume.replica_count as usize
+        });
+        followers.map(|(volume, _)| volume.segment_space(self.id.index.into())).sum()
+    }
+}
