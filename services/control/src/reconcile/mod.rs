@@ -14,6 +14,7 @@
 //! | [`rebalance`] | evening out pool utilization and the number of primaries |
 //! | [`drain`] | capacity checks and progress of node and device drains |
 //! | [`copy_estimate`] | the data that a drain or a rebalance has yet to copy |
+//! | `snapshots` | snapshot schedules, and the timeout of pending snapshots |
 //! | `impairments` | gray failures of nodes and devices |
 //! | `learner_promotion` | promotion of Raft learners to voters |
 //! | `candidates` | the ranking of possible primaries |
@@ -35,6 +36,7 @@ mod impairments;
 mod learner_promotion;
 mod rebuild;
 mod runner;
+mod snapshots;
 
 use std::time::Duration;
 
@@ -47,6 +49,7 @@ use self::impairments::{Impairments, relieve_leader};
 use self::rebalance::{PrimaryBalancer, ReplicaBalancer};
 use self::rebuild::Rebuild;
 use self::runner::Runner;
+use self::snapshots::Snapshots;
 #[cfg(doc)]
 use crate::ClusterView;
 use crate::ids::IdGenerator;
@@ -71,6 +74,7 @@ struct Leadership {
     rebuild: Runner<Rebuild>,
     replica_balancer: Runner<ReplicaBalancer>,
     primary_balancer: Runner<PrimaryBalancer>,
+    snapshots: Runner<Snapshots>,
 }
 
 impl Reconcilers {
@@ -100,6 +104,7 @@ impl Reconcilers {
             rebuild,
             replica_balancer,
             primary_balancer,
+            snapshots,
             ..
         } = self.leadership.get_or_insert_with(|| Leadership {
             term,
@@ -110,6 +115,7 @@ impl Reconcilers {
             rebuild: Runner::new(Rebuild::new(self.rebuild_after)),
             replica_balancer: Runner::new(ReplicaBalancer::default()),
             primary_balancer: Runner::new(PrimaryBalancer::default()),
+            snapshots: Runner::new(Snapshots::default()),
         });
         *elapsed += TICK;
         failover.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
@@ -118,6 +124,7 @@ impl Reconcilers {
         relieve_leader(member, *elapsed);
         replica_balancer.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
         primary_balancer.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
+        snapshots.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
         health_events.tick(member, now_ms, *elapsed);
         learner_promotion::tick(member);
     }
@@ -125,7 +132,13 @@ impl Reconcilers {
     /// Records the result of a proposal. Tickets of other callers are ignored.
     pub fn on_completion(&mut self, ticket: Ticket, completion: &Completion) {
         if let Some(Leadership {
-            failover, impairments, rebuild, replica_balancer, primary_balancer, ..
+            failover,
+            impairments,
+            rebuild,
+            replica_balancer,
+            primary_balancer,
+            snapshots,
+            ..
         }) = &mut self.leadership
         {
             failover.on_completion(ticket, completion);
@@ -133,6 +146,7 @@ impl Reconcilers {
             rebuild.on_completion(ticket, completion);
             replica_balancer.on_completion(ticket, completion);
             primary_balancer.on_completion(ticket, completion);
+            snapshots.on_completion(ticket, completion);
         }
     }
 }

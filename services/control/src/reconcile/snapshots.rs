@@ -1,0 +1,158 @@
+//! Takes scheduled snapshots, deletes expired ones, and aborts those that stay pending (CONTROL C32, C38).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::runner::{Plan, Reconciler, Timers};
+use crate::apply::{SnapshotError, execute};
+use crate::command::SnapshotChange;
+use crate::ids::{IdGenerator, Layer, SnapshotId, VolumeId};
+use crate::state::{AbortCause, Schedule, SnapshotState, State, Volume};
+use crate::{ClusterView, Command, Rejection};
+
+/// How long a snapshot may be pending. Sealing it can include verifying suspect extents (PROTOCOL S2).
+const PENDING_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Time between two attempts of one schedule. A failed attempt may have paused writes.
+const RETRY_AFTER: Duration = Duration::from_secs(30);
+
+/// Maximum number of snapshots that schedules start per pass. Each reserves its worst case until it is sealed.
+const ATTEMPTS_MAX: usize = 16;
+
+/// Maximum number of deletions per pass, so that other proposals are not delayed.
+const DELETIONS_MAX: usize = 64;
+
+/// The last attempt of a schedule that is still due.
+#[derive(Debug)]
+struct Attempt {
+    at: Duration,
+    refusal: Option<String>,
+}
+
+/// The reconciler for snapshots.
+#[derive(Debug)]
+pub(super) struct Snapshots {
+    pending: Timers<(VolumeId, Layer)>,
+    attempts: BTreeMap<(VolumeId, String), Attempt>,
+}
+
+impl Default for Snapshots {
+    fn default() -> Self {
+        Self { pending: Timers::new(), attempts: BTreeMap::new() }
+    }
+}
+
+impl Reconciler for Snapshots {
+    const TASK: &str = "snapshot";
+    const INTERVAL: Duration = Duration::from_secs(1);
+
+    fn plan(&mut self, view: ClusterView<'_>, elapsed: Duration, ids: &mut IdGenerator) -> Plan {
+        let (state, mut plan) = (view.state, Plan::default());
+        plan.is_waiting = state
+            .volumes
+            .values()
+            .any(|item| item.history.cut.is_some() || !item.history.schedules.is_empty());
+        let cuts =
+            state.volumes.iter().filter_map(|(id, volume)| Some((*id, volume.history.cut.as_ref()?.layer)));
+        let overdue = self.pending.update(cuts, elapsed, PENDING_TIMEOUT).into_iter();
+        let aborts = overdue.map(|(volume, layer)| SnapshotChange::Abort {
+            volume,
+            layer,
+            cause: AbortCause::TimedOut,
+        });
+        let changes = aborts.chain(expired(state)).take(DELETIONS_MAX);
+        plan.commands.extend(changes.map(|change| Command::ChangeSnapshots { change }));
+        self.plan_due(view, elapsed, ids, &mut plan);
+        plan
+    }
+}
+
+impl Snapshots {
+    fn plan_due(&mut self, view: ClusterView<'_>, elapsed: Duration, ids: &mut IdGenerator, plan: &mut Plan) {
+        // The commands of one pass compete for capacity.
+        let (mut next, mut before) = (view.state.clone(), std::mem::take(&mut self.attempts));
+        let mut budget = 0..ATTEMPTS_MAX;
+        for (&id, volume) in &view.state.volumes {
+            for (name, schedule) in &volume.history.schedules {
+                let Some(due_s) = due_since_s(schedule, view.now_ms) else { continue };
+                let key = (id, name.clone());
+                let mut attempt = before.remove(&key);
+                // A volume without a primary is reported as unavailable.
+                let is_idle = next.volumes.get(&id).is_some_and(|item| item.history.cut.is_none());
+                if is_idle
+                    && volume.primary.is_some()
+                    && attempt.as_ref().is_none_or(|attempt| elapsed >= attempt.at + RETRY_AFTER)
+                    && budget.next().is_some()
+                {
+                    let change = SnapshotChange::Create {
+                        snapshot: SnapshotId(ids.generate()),
+                        name: format!("{name}-{}-{due_s}", volume.identity(id)),
+                        volumes: [id].into(),
+                        schedule: Some(name.clone()),
+                    };
+                    let command = Command::ChangeSnapshots { change };
+                    match execute(&mut next, &command) {
+                        Ok(_) => {
+                            plan.commands.push(command);
+                            attempt = Some(Attempt { at: elapsed, refusal: None });
+                        }
+                        Err(Rejection::Snapshot(SnapshotError::NoSpace { .. }))
+                            if awaits_seal(&next, volume) => {}
+                        Err(error) => {
+                            attempt = Some(Attempt { at: elapsed, refusal: Some(error.to_string()) })
+                        }
+                    }
+                }
+                if let Some(refusal) = attempt.as_ref().and_then(|attempt| attempt.refusal.as_ref()) {
+                    plan.blocked.insert(id, format!("schedule {name} cannot take a snapshot: {refusal}"));
+                }
+                self.attempts.extend(attempt.map(|attempt| (key, attempt)));
+            }
+        }
+    }
+}
+
+/// Returns whether a pending snapshot has reserved space in one of the volume's pools, which its seal may release.
+fn awaits_seal(state: &State, volume: &Volume) -> bool {
+    let (pools, mut others) = (volume.pools(), state.volumes.values());
+    others.any(|other| {
+        other.history.cut.as_ref().is_some_and(|cut| !cut.is_sealed) && !other.pools().is_disjoint(&pools)
+    })
+}
+
+/// Returns the start of the current interval, in seconds since the Unix epoch, unless it has a snapshot.
+fn due_since_s(schedule: &Schedule, now_ms: u64) -> Option<u64> {
+    let interval_s = u64::from(schedule.policy.interval_s.max(1));
+    let start_s = now_ms / 1000 / interval_s * interval_s;
+    (schedule.last_ms / 1000 < start_s).then_some(start_s)
+}
+
+/// Returns the deletions that leave each schedule with its newest ready snapshots, also across reverts.
+fn expired(state: &State) -> Vec<SnapshotChange> {
+    let (mut policies, mut taken) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
+    for (&id, volume) in &state.volumes {
+        let identity = volume.identity(id);
+        policies.extend(volume.history.schedules.iter().map(|(name, item)| ((identity, name), item.policy)));
+        for (layer, snapshot) in
+            volume.history.listed().filter(|(_, item)| item.state == SnapshotState::Ready)
+        {
+            if let Some(name) = &snapshot.schedule {
+                taken.entry((identity, name)).or_default().push((
+                    volume.generation(),
+                    layer,
+                    id,
+                    snapshot.id,
+                ));
+            }
+        }
+    }
+    let mut deletions = Vec::new();
+    for (key, policy) in policies {
+        let mut snapshots = taken.remove(&key).unwrap_or_default();
+        snapshots.sort();
+        snapshots.truncate(snapshots.len().saturating_sub(policy.keep as usize));
+        let delete = |(_, _, volume, snapshot)| SnapshotChange::Delete { snapshot, volume: Some(volume) };
+        deletions.extend(snapshots.into_iter().map(delete));
+    }
+    deletions
+}
