@@ -115,6 +115,10 @@ kinds! {
     PoolNearFull: Warning,
     /// Less than 3% of a pool is physically free, and its volumes can still write more than that.
     PoolFull: Critical,
+    /// Snapshots hold at least 80% of the space that they can use in a pool before new ones are refused.
+    SnapshotSpaceLow: Warning,
+    /// The snapshot index on a node uses at least 80% of the memory at which new snapshots are refused.
+    SnapshotIndexLarge: Warning,
 }
 
 impl Kind {
@@ -157,7 +161,9 @@ impl Kind {
             | Self::NetworkSlow
             | Self::StateDiskFull
             | Self::PoolNearFull
-            | Self::PoolFull => false,
+            | Self::PoolFull
+            | Self::SnapshotSpaceLow
+            | Self::SnapshotIndexLarge => false,
         }
     }
 }

@@ -209,6 +209,35 @@ fn pool_is_critical_only_if_writes_can_fail() {
     }
 }
 
+#[test]
+fn snapshots_warn_before_they_are_refused() {
+    use crate::command::{Command, Proposer, SnapshotChange};
+    use crate::fixture::{SEGMENT_BYTES, apply_ok};
+    use crate::ids::{Layer, SnapshotId};
+    use crate::state::{NODE_CELLS_MAX, SnapshotUsage};
+
+    let mut seen = healthy();
+    let primary = volume(&mut seen).primary.expect("volume has a primary");
+    let proposer = Proposer { volume: VOLUME, primary, epoch: 0 };
+    let change =
+        |seen: &mut Observation, change| apply_ok(&mut seen.state, Command::ChangeSnapshots { change });
+    let (snapshot, name) = (SnapshotId(id(1)), "s".to_owned());
+    change(&mut seen, SnapshotChange::Create { snapshot, name, volumes: [VOLUME].into(), schedule: None });
+    expect(&seen, VolumeHealth::Healthy, &[]);
+    change(&mut seen, SnapshotChange::Seal { proposer, layer: Layer(0), segments: BTreeMap::new() });
+    // Of 100 segments, 2.25 are needed for the head and the next snapshot.
+    for (segments, cells, expected) in [
+        (78, NODE_CELLS_MAX / 4 * 3, &[][..]),
+        (79, 0, &["SnapshotSpaceLow pool n1/p1: snapshots hold 4.9 GiB", "SnapshotSpaceLow pool n2/p2"]),
+        (1, NODE_CELLS_MAX / 8 * 7, &["SnapshotIndexLarge node n1: the snapshot index uses 87%", "node n2"]),
+    ] {
+        let segments = [(0, SnapshotUsage { held_bytes: segments * SEGMENT_BYTES, cells })].into();
+        let revision = volume(&mut seen).history.revision;
+        change(&mut seen, SnapshotChange::ReportUsage { proposer, revision, segments });
+        expect(&seen, VolumeHealth::Healthy, expected);
+    }
+}
+
 #[track_caller]
 fn find(seen: &Observation, kind: Kind) -> Condition {
     seen.conditions().into_iter().find(|found| found.kind == kind).expect("find condition")
