@@ -156,3 +156,12 @@ fn expired(state: &State) -> Vec<SnapshotChange> {
     }
     deletions
 }
+
+#[cfg(test)]
+mod checker;
+#[cfg(test)]
+mod model;
+#[cfg(test)]
+mod random;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,138 @@
+//! Checks every command against a model of what the replicas store, which does not rely on the state machine's rules.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::command::SnapshotChange;
+use crate::ids::{Layer, ReplicaId, SegmentId, SnapshotId, VolumeId};
+use crate::state::{Ancestor, Segment, SnapshotState};
+use crate::{Command, State};
+
+/// A snapshot attempt of one volume.
+#[derive(Debug)]
+struct Attempt {
+    id: SnapshotId,
+    /// The primary epoch at the time of the request.
+    epoch: u32,
+    /// The segments that had shards, once the primary has sealed the snapshot.
+    segments: Option<BTreeSet<u32>>,
+    state: Option<SnapshotState>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Checker {
+    attempts: BTreeMap<(VolumeId, Layer), Attempt>,
+    /// The snapshots that each replica has in full.
+    stored: BTreeMap<ReplicaId, BTreeSet<Layer>>,
+}
+
+fn segments(state: &State) -> impl Iterator<Item = (SegmentId, &Segment)> {
+    state.volumes.iter().flat_map(|(id, volume)| {
+        (0..).zip(&volume.segments).map(|(index, segment)| (SegmentId { volume: *id, index }, segment))
+    })
+}
+
+impl Checker {
+    /// Checks the effect of an accepted command.
+    pub(super) fn observe(&mut self, before: &State, command: &Command, after: &State) -> Result<(), String> {
+        after.check_invariants()?;
+        self.record_data(before, command);
+        self.check_snapshots(after)?;
+        self.check_data(after)?;
+        let is_request =
+            matches!(command, Command::ChangeSnapshots { change: SnapshotChange::Create { .. } });
+        let overfilled = after.pools.iter().find(|(id, pool)| {
+            let limit =
+                before.pools.get(*id).map_or(0, |pool| pool.provisioned_bytes.max(pool.limit_bytes()));
+            is_request && pool.provisioned_bytes > limit
+        });
+        overfilled.map_or(Ok(()), |(id, _)| Err(format!("a snapshot has overfilled pool {id} (C33)")))
+    }
+
+    fn record_data(&mut self, state: &State, command: &Command) {
+        match command {
+            Command::ChangeSnapshots { change: SnapshotChange::Seal { proposer, layer, segments } } => {
+                let attempt =
+                    self.attempts.get_mut(&(proposer.volume, *layer)).expect("snapshot was requested");
+                attempt.segments = Some(segments.keys().copied().collect());
+                for replica in state.volumes[&proposer.volume].segments.iter().flat_map(Segment::in_sync) {
+                    self.stored.entry(replica).or_default().insert(*layer);
+                }
+            }
+            Command::ChangeInSyncSets { changes, .. } => {
+                for change in changes.iter().filter(|change| change.joins.is_some()) {
+                    let source = state.segment(change.segment).and_then(|segment| segment.in_sync().next());
+                    let layers = source.and_then(|source| self.stored.get(&source)).cloned();
+                    self.stored.insert(change.replica, layers.unwrap_or_default());
+                }
+            }
+            Command::InvalidateReplicas { replicas } => {
+                replicas.iter().for_each(|(_, replica)| _ = self.stored.remove(replica));
+            }
+            _ => {}
+        }
+    }
+
+    fn check_snapshots(&mut self, state: &State) -> Result<(), String> {
+        for (&id, volume) in &state.volumes {
+            for (&layer, snapshot) in volume.history.snapshots.iter() {
+                let new = Attempt {
+                    id: snapshot.id,
+                    epoch: volume.primary_epoch,
+                    segments: None,
+                    state: Some(SnapshotState::Pending),
+                };
+                let attempt = self.attempts.entry((id, layer)).or_insert(new);
+                let is_revived =
+                    attempt.state == Some(SnapshotState::Hidden) && attempt.state != Some(snapshot.state);
+                if attempt.id != snapshot.id || attempt.state.is_none() || is_revived {
+                    return Err(format!("layer {layer} of volume {id} was reused or revived (C31)"));
+                }
+                let was_pending = attempt.state.replace(snapshot.state) == Some(SnapshotState::Pending);
+                if was_pending
+                    && snapshot.state == SnapshotState::Ready
+                    && (attempt.segments.is_none() || attempt.epoch != volume.primary_epoch)
+                {
+                    return Err(format!(
+                        "snapshot {layer} of volume {id} is ready without a valid seal (C32)"
+                    ));
+                }
+            }
+        }
+        for ((id, layer), attempt) in &mut self.attempts {
+            let Some(volume) = state.volumes.get(id) else { continue };
+            if volume.history.head <= *layer {
+                return Err(format!("the head of volume {id} has returned to layer {layer} (C31)"));
+            }
+            attempt.state.take_if(|_| !volume.history.snapshots.contains_key(layer));
+        }
+        Ok(())
+    }
+
+    /// Checks that every in-sync replica can read its volume's ready snapshots and its ancestors.
+    fn check_data(&self, state: &State) -> Result<(), String> {
+        let lacks = |replica: Option<ReplicaId>, id: SegmentId, layer: Layer| {
+            let attempt =
+                self.attempts.get(&(id.volume, layer)).and_then(|attempt| attempt.segments.as_ref());
+            attempt.is_some_and(|segments| segments.contains(&id.index))
+                && replica.and_then(|id| self.stored.get(&id)).is_none_or(|layers| !layers.contains(&layer))
+        };
+        for (id, segment) in segments(state) {
+            for (replica, info) in segment.replicas.iter().filter(|(_, replica)| replica.in_sync.is_some()) {
+                let mut own = state.volumes[&id.volume].history.listed();
+                if own.any(|(layer, item)| {
+                    item.state == SnapshotState::Ready && lacks(Some(*replica), id, layer)
+                }) {
+                    return Err(format!("an in-sync replica of segment {id} lacks a snapshot (C37)"));
+                }
+                for &Ancestor { volume, layer } in &segment.history.ancestors {
+                    let source = SegmentId { volume, ..id };
+                    let local = state.segment(source).and_then(|source| source.replica_in(info.pool));
+                    if lacks(local.map(|(id, _)| id), source, layer) {
+                        return Err(format!("an in-sync replica of segment {id} lacks an ancestor (C34)"));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,327 @@
+//! A cluster with the real state machine and reconcilers, whose primaries finish each task in one step.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::Snapshots;
+use super::checker::Checker;
+use crate::command::{InSyncChange, Proposer, SnapshotChange, VolumeReport};
+use crate::fixture::{SEGMENT_BYTES, id, new_volume, start, view};
+use crate::ids::{DiskId, IdGenerator, MemberId, NodeId, PoolId, ReplicaId, SegmentId, SnapshotId, VolumeId};
+use crate::operator::{self, NewClone, NewVolume, PlanError, Request};
+use crate::reconcile::failover::Failover;
+use crate::reconcile::rebalance::ReplicaBalancer;
+use crate::reconcile::rebuild::Rebuild;
+use crate::reconcile::runner::Reconciler;
+use crate::state::{
+    Access, ClusterChange, ControlMember, FlattenStage, Revision, SnapshotRef, SnapshotUsage, VolumeRecord,
+};
+use crate::{ClusterView, Command, Entry, Outcome, Rejection, State, apply};
+
+/// What a primary reports for each segment that has shards, while the volume has snapshots.
+pub(super) const HELD_BYTES: u64 = 8 << 20;
+
+/// Nodes with one pool each, numbered from 1.
+pub(super) struct Model {
+    pub(super) state: State,
+    pub(super) live_nodes: BTreeSet<NodeId>,
+    pub(super) elapsed: Duration,
+    /// The segments without shards.
+    pub(super) unwritten: BTreeSet<SegmentId>,
+    /// The first violation of a rule.
+    pub(super) violation: Option<String>,
+    /// The volumes that the last pass could not reconcile.
+    pub(super) blocked: BTreeMap<VolumeId, String>,
+    ids: IdGenerator,
+    checker: Checker,
+    rebuild: Rebuild,
+    balancer: ReplicaBalancer,
+    snapshots: Snapshots,
+}
+
+impl Drop for Model {
+    fn drop(&mut self) {
+        assert!(std::thread::panicking() || self.violation.is_none(), "{:?}", self.violation);
+    }
+}
+
+impl Model {
+    /// Takes the capacity of each pool, in segments.
+    pub(super) fn new(capacities: &[u64]) -> Self {
+        let (live_nodes, elapsed, unwritten, violation, blocked, checker, balancer, snapshots) =
+            Default::default();
+        let (state, ids) = (State::new(id(0)), IdGenerator::new(1));
+        let rebuild = Rebuild::new(Some(Duration::from_secs(30)));
+        let mut model = Self {
+            state,
+            live_nodes,
+            elapsed,
+            unwritten,
+            violation,
+            blocked,
+            ids,
+            checker,
+            rebuild,
+            balancer,
+            snapshots,
+        };
+        (1..).zip(capacities).for_each(|(node, segments)| model.set_capacity(node, *segments));
+        model
+    }
+
+    /// Resizes a node's pool, or adds the node.
+    pub(super) fn set_capacity(&mut self, number: u128, segments: u64) {
+        let (pool, node) = (PoolId(id(number)), NodeId(id(number)));
+        if !self.state.nodes.contains_key(&node) {
+            start(&mut self.state, number, number);
+            self.live_nodes.insert(node);
+        }
+        let (name, class, capacity_bytes) = ("p".to_owned(), "nvme".to_owned(), segments * SEGMENT_BYTES);
+        self.apply(Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false })
+            .expect("set pool");
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.elapsed.as_secs() * 1000
+    }
+
+    /// Applies and checks a command. A batched one must have a single item, or be certain to succeed.
+    pub(super) fn apply(&mut self, command: Command) -> Result<(), Rejection> {
+        self.state.now_ms = self.now_ms();
+        let (before, entry) = (self.state.clone(), Entry { now_ms: self.now_ms(), request: None, command });
+        let result = apply(&mut self.state, &entry).and_then(|outcome| match outcome {
+            Outcome::Items(items) => items.into_iter().try_for_each(|item| item.map(drop)),
+            Outcome::Done => Ok(()),
+        });
+        let checked = match result {
+            Ok(()) => self.checker.observe(&before, &entry.command, &self.state),
+            Err(_) if self.state == before => Ok(()),
+            Err(_) => Err("a rejected command has changed the state".to_owned()),
+        };
+        if let Err(violation) = checked {
+            self.violation.get_or_insert(format!("{violation} after {:?}", entry.command));
+        }
+        result
+    }
+
+    pub(super) fn change(&mut self, change: SnapshotChange) -> Result<(), Rejection> {
+        self.apply(Command::ChangeSnapshots { change })
+    }
+
+    pub(super) fn execute(&mut self, request: &Request) -> Result<(), PlanError> {
+        let command = operator::plan(view(&self.state, &self.live_nodes), request, &mut self.ids)?;
+        Ok(self.apply(command)?)
+    }
+
+    pub(super) fn create(&mut self, segments: u64, replica_count: u32) -> Result<VolumeId, PlanError> {
+        let volume = VolumeId(self.ids.generate());
+        let spec =
+            NewVolume { name: volume.to_string(), replica_count, ..new_volume(0, segments * SEGMENT_BYTES) };
+        self.execute(&Request::CreateVolume { volume, spec }).map(|()| volume)
+    }
+
+    pub(super) fn clone_snapshot(
+        &mut self,
+        source: SnapshotRef,
+        edit: impl FnOnce(&mut NewClone),
+    ) -> Result<VolumeId, PlanError> {
+        let volume = VolumeId(self.ids.generate());
+        let mut spec = NewClone {
+            name: volume.to_string(),
+            source,
+            access: Access::ReadWrite,
+            bytes: None,
+            replica_count: None,
+            labels: BTreeMap::new(),
+            preferred_topology: BTreeMap::new(),
+            io_limits: Default::default(),
+            hosts: BTreeSet::new(),
+            required_security: BTreeSet::new(),
+        };
+        edit(&mut spec);
+        self.execute(&Request::CloneSnapshot { volume, spec }).map(|()| volume)
+    }
+
+    pub(super) fn revert(&mut self, volume: VolumeId, source: SnapshotRef) -> Result<VolumeId, PlanError> {
+        let replacement = VolumeId(self.ids.generate());
+        self.execute(&Request::RevertVolume { volume, replacement, source }).map(|()| replacement)
+    }
+
+    /// Requests a snapshot, which is named after its ID.
+    pub(super) fn request(&mut self, volumes: &[VolumeId]) -> Result<SnapshotId, Rejection> {
+        let (snapshot, volumes) = (SnapshotId(self.ids.generate()), volumes.iter().copied().collect());
+        self.change(SnapshotChange::Create {
+            snapshot,
+            name: snapshot.to_string(),
+            volumes,
+            schedule: None,
+        })?;
+        Ok(snapshot)
+    }
+
+    /// Takes a snapshot, after assigning a primary if necessary.
+    pub(super) fn snapshot(&mut self, volume: VolumeId) -> SnapshotRef {
+        self.fail_over();
+        let snapshot = self.request(&[volume]).expect("request snapshot");
+        self.seal(volume);
+        SnapshotRef { volume, snapshot }
+    }
+
+    pub(super) fn proposer(&self, id: VolumeId) -> Option<Proposer> {
+        let volume = self.state.volumes.get(&id)?;
+        let primary = volume.primary.filter(|primary| self.live_nodes.contains(&primary.node))?;
+        Some(Proposer { volume: id, primary, epoch: volume.primary_epoch })
+    }
+
+    fn usage(&self, volume: VolumeId) -> BTreeMap<u32, SnapshotUsage> {
+        let record = &self.state.volumes[&volume];
+        let held_bytes = if record.history.snapshots.is_empty() { 0 } else { HELD_BYTES };
+        let all = (0..).take(record.segments.len());
+        let written = all.filter(|index| !self.unwritten.contains(&SegmentId { volume, index: *index }));
+        written.map(|index| (index, SnapshotUsage { held_bytes, cells: 0 })).collect()
+    }
+
+    /// Seals the volume's pending snapshot, if it has one.
+    pub(super) fn seal(&mut self, id: VolumeId) {
+        let Some(proposer) = self.proposer(id) else { return };
+        if let Some(cut) = self.state.volumes[&id].history.cut.clone().filter(|cut| !cut.is_sealed) {
+            let segments = self.usage(id);
+            self.change(SnapshotChange::Seal { proposer, layer: cut.layer, segments })
+                .expect("seal snapshot");
+        }
+    }
+
+    pub(super) fn set_in_sync(
+        &mut self,
+        segment: SegmentId,
+        pool: PoolId,
+        joins: bool,
+    ) -> Result<(), Rejection> {
+        let Proposer { primary, epoch: primary_epoch, .. } =
+            self.proposer(segment.volume).ok_or(Rejection::NotPrimary(segment.volume))?;
+        let record = self.state.segment(segment).expect("segment exists");
+        let (epoch, (replica, _)) =
+            (record.membership_epoch, record.replica_in(pool).expect("replica exists"));
+        let joins = joins.then(|| self.state.nodes[&NodeId(pool.0)].instance);
+        let changes =
+            vec![InSyncChange { segment, epoch, primary_epoch, replica, joins, is_incomplete: false }];
+        self.apply(Command::ChangeInSyncSets { primary, changes })
+    }
+
+    /// Does the work of a volume's primary.
+    pub(super) fn serve(&mut self, id: VolumeId) {
+        let Some(proposer) = self.proposer(id) else { return };
+        let volume = self.state.volumes[&id].clone();
+        for (index, segment) in (0..).zip(&volume.segments) {
+            let is_live = |pool: PoolId| self.live_nodes.contains(&NodeId(pool.0));
+            if !segment.replicas.values().any(|replica| replica.in_sync.is_some() && is_live(replica.pool)) {
+                return;
+            }
+            let wrong = segment.replicas.values().filter(|item| item.in_sync.is_some() != is_live(item.pool));
+            for replica in Vec::from_iter(wrong) {
+                // The state machine decides whether a clone may join.
+                let _ = self.set_in_sync(
+                    SegmentId { volume: id, index },
+                    replica.pool,
+                    replica.in_sync.is_none(),
+                );
+            }
+        }
+        self.seal(id);
+        let (history, segments) = (&self.state.volumes[&id].history, self.usage(id));
+        let is_due = history.revision != history.reported_revision && history.cut.is_none();
+        let next = match history.flatten {
+            Some(FlattenStage::Copying) => Some(SnapshotChange::ReportCopied { proposer }),
+            Some(FlattenStage::Copied) => Some(SnapshotChange::DropAncestors { proposer }),
+            None => is_due.then_some(SnapshotChange::ReportUsage {
+                proposer,
+                revision: history.revision,
+                segments,
+            }),
+        };
+        next.into_iter().for_each(|change| self.change(change).expect("report progress"));
+    }
+
+    fn plan<R: Reconciler>(&mut self, select: impl FnOnce(&mut Self) -> R) -> R {
+        let (mut reconciler, now_ms) = (select(self), self.now_ms());
+        let view = ClusterView { now_ms, ..view(&self.state, &self.live_nodes) };
+        let plan = reconciler.plan(view, self.elapsed, &mut self.ids);
+        self.blocked.extend(plan.blocked);
+        // An earlier command of the pass may have changed a clone along with its parent.
+        plan.commands.into_iter().for_each(|command| _ = self.apply(command));
+        reconciler
+    }
+
+    pub(super) fn fail_over(&mut self) {
+        self.plan(|_| Failover::default());
+    }
+
+    /// Runs one pass of each reconciler, 10 s after the previous one.
+    pub(super) fn reconcile(&mut self) {
+        self.elapsed += Duration::from_secs(10);
+        self.blocked.clear();
+        self.fail_over();
+        self.rebuild = self.plan(|model| std::mem::replace(&mut model.rebuild, Rebuild::new(None)));
+        self.balancer = self.plan(|model| std::mem::take(&mut model.balancer));
+        self.snapshots = self.plan(|model| std::mem::take(&mut model.snapshots));
+    }
+
+    /// Runs the reconcilers, the primaries and garbage collection once.
+    pub(super) fn step(&mut self) {
+        self.reconcile();
+        Vec::from_iter(self.state.volumes.keys().copied()).into_iter().for_each(|id| self.serve(id));
+        for (&pool, tombstones) in &self.state.tombstones.clone() {
+            if self.live_nodes.contains(&NodeId(pool.0)) {
+                let replicas = tombstones.keys().copied().collect();
+                self.apply(Command::ClearTombstones { pool, replicas }).expect("clear tombstones");
+            }
+        }
+    }
+
+    /// Takes steps until nothing has changed for longer than any delay. Returns false if that does not happen.
+    pub(super) fn settle(&mut self) -> bool {
+        let mut idle = 0;
+        (0..300).any(|_| {
+            let revision = self.state.revision;
+            self.step();
+            idle = if self.state.revision == revision { idle + 1 } else { 0 };
+            idle > 4
+        })
+    }
+
+    pub(super) fn pools(&self, volume: VolumeId) -> BTreeSet<u128> {
+        self.state.volumes[&volume].pools().into_iter().map(|pool| pool.0.as_u128()).collect()
+    }
+
+    /// Restores a backup. Each live node reports the volumes of the current state, as `records` has them. The other
+    /// nodes are marked as lost.
+    pub(super) fn restore(&mut self, backup: &State, records: impl Fn(VolumeId) -> State) {
+        let last = std::mem::replace(&mut self.state, backup.clone());
+        let member = ControlMember { disk: DiskId(id(1)), address: String::new() };
+        self.state.reset_for_recovery(1, (MemberId(1), member), ClusterChange::Restored);
+        // One incarnation is enough, since the model's nodes keep no records between restores.
+        self.state.revision += last.revision;
+        last.nodes
+            .iter()
+            .for_each(|(node, info)| start(&mut self.state, node.0.as_u128(), info.instance.0.as_u128()));
+        for &node in last.nodes.keys() {
+            let report = |&volume: &VolumeId| {
+                let state = records(volume);
+                let record = state.volumes.get(&volume)?;
+                let local = record.segments.iter().filter_map(|segment| segment.replica_in(PoolId(node.0)));
+                let stored_replicas: BTreeMap<ReplicaId, _> =
+                    local.map(|(id, item)| (id, item.pool)).collect();
+                let (epoch, as_of) =
+                    (record.primary_epoch, Revision { incarnation: 1, revision: state.revision });
+                let record = Some(VolumeRecord { as_of, volume: record.clone() });
+                Some(VolumeReport { volume, epoch, fence: None, record, stored_replicas })
+            };
+            let volumes = last.volumes.keys().filter_map(report).collect();
+            let command = match self.live_nodes.contains(&node) {
+                true => Command::ReportVolumes { node, volumes, is_last: true },
+                false => Command::MarkNodeLost { node },
+            };
+            self.apply(command).expect("report volumes");
+        }
+    }
+}

@@ -1,0 +1,326 @@
+//! Random operations and faults, followed by the loss or drain of nodes and the deletion of everything.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use rand::{RngCore, SeedableRng};
+use rand_xoshiro::Xoshiro256PlusPlus;
+
+use super::model::Model;
+use crate::command::SnapshotChange;
+use crate::fixture::{SEGMENT_BYTES, id};
+use crate::ids::{NodeId, PoolId, SegmentId, VolumeId};
+use crate::operator::{Request, VolumeUpdate};
+use crate::scheduler::pending_segments;
+use crate::state::{AbortCause, Access, PathPolicy, Row, SchedulingState, SnapshotRef};
+use crate::{Bug, Command, State};
+
+const NODES: u64 = 7;
+const OPERATIONS: u32 = 160;
+const VOLUMES_MAX: usize = 8;
+
+struct Run {
+    model: Model,
+    rng: Xoshiro256PlusPlus,
+    /// The lowest replica count. With 2, the run ends in the loss of a node, and otherwise in drains.
+    replicas_min: u32,
+    backup: State,
+    /// The rows, as maintained by incremental changes.
+    rows: BTreeMap<Vec<u8>, Row>,
+}
+
+impl Run {
+    fn below(&mut self, bound: u64) -> u64 {
+        self.rng.next_u64() % bound.max(1)
+    }
+
+    fn pick<T: Copy>(&mut self, items: Vec<T>) -> Option<T> {
+        items.get(self.below(items.len() as u64) as usize).copied()
+    }
+
+    fn node(&mut self) -> NodeId {
+        NodeId(id(u128::from(1 + self.below(NODES))))
+    }
+
+    fn replica_count(&mut self) -> u32 {
+        (1 + self.below(4) as u32).clamp(self.replicas_min, 3)
+    }
+
+    fn volume(&mut self) -> Option<VolumeId> {
+        self.pick(self.model.state.volumes.keys().copied().collect())
+    }
+
+    fn snapshot(&mut self) -> Option<SnapshotRef> {
+        let all =
+            self.model.state.snapshots().map(|(volume, _, item)| SnapshotRef { volume, snapshot: item.id });
+        self.pick(all.collect())
+    }
+
+    /// Leaves some segments of a new volume without shards.
+    fn add(&mut self, volume: VolumeId) {
+        let index = 1 + self.below(3) as u32;
+        self.model.unwritten.insert(SegmentId { volume, index });
+    }
+
+    /// Makes a request, which may well be impossible.
+    fn operate(&mut self) -> Option<()> {
+        let (has_room, count) = (self.model.state.volumes.len() < VOLUMES_MAX, self.replica_count());
+        let segments = 1 + self.below(3);
+        if self.model.state.volumes.len() < 2 {
+            return self.model.create(segments, count).ok().map(|volume| self.add(volume));
+        }
+        let volume = self.volume()?;
+        match self.below(16) {
+            0..4 => {
+                let group = [volume, self.volume()?];
+                self.model.request(&group[..1 + segments as usize % 2]).ok().map(drop)
+            }
+            4..8 if has_room => {
+                let (source, variant) = (self.snapshot()?, self.below(6));
+                let clone = self.model.clone_snapshot(source, |spec| match variant {
+                    0 => spec.access = Access::ReadOnly,
+                    1 => spec.bytes = Some(segments * SEGMENT_BYTES),
+                    2 | 3 => spec.replica_count = Some(count),
+                    _ => {}
+                });
+                clone.ok().map(|clone| self.add(clone))
+            }
+            8 if has_room => {
+                let source = self.snapshot()?;
+                let identity = self.model.state.volumes[&source.volume].identity(source.volume);
+                let current = self.model.state.find_volume(&identity.to_string())?;
+                self.model.revert(current, source).ok().map(|volume| self.add(volume))
+            }
+            9 => self.model.change(SnapshotChange::Flatten { volume }).ok(),
+            10 | 11 => self.delete(),
+            12 => {
+                let update = VolumeUpdate { replica_count: Some(count), ..VolumeUpdate::default() };
+                self.model.execute(&Request::UpdateVolume { volume, update }).ok()
+            }
+            13 => {
+                let update =
+                    VolumeUpdate { bytes: Some(segments * SEGMENT_BYTES), ..VolumeUpdate::default() };
+                self.model.execute(&Request::UpdateVolume { volume, update }).ok()
+            }
+            14 => {
+                let layer = self.model.state.volumes[&volume].history.cut.as_ref()?.layer;
+                self.model.change(SnapshotChange::Abort { volume, layer, cause: AbortCause::Failed }).ok()
+            }
+            _ => {
+                self.model.unwritten.retain(|segment| segment.volume != volume);
+                None
+            }
+        }
+    }
+
+    fn delete(&mut self) -> Option<()> {
+        if self.below(2) == 0 {
+            let volume = self.volume()?;
+            return self.model.execute(&Request::DeleteVolume { volume }).ok();
+        }
+        let SnapshotRef { volume, snapshot } = self.snapshot()?;
+        let volume = (self.below(2) == 0).then_some(volume);
+        self.model.change(SnapshotChange::Delete { snapshot, volume }).ok()
+    }
+
+    fn inject_fault(&mut self) -> Option<()> {
+        let (node, volume) = (self.node(), self.volume()?);
+        let count = self.model.state.volumes[&volume].segments.len() as u64;
+        let segment = SegmentId { volume, index: self.below(count) as u32 };
+        let record = self.model.state.segment(segment)?.clone();
+        let (&replica, &info) = self.pick(record.replicas.iter().collect())?;
+        match self.below(13) {
+            0 | 1 => self.model.live_nodes.remove(&NodeId(info.pool.0)).then_some(()),
+            2 | 3 => self.model.live_nodes.insert(node).then_some(()),
+            4 => self.model.execute(&Request::DrainNode { node, paths: PathPolicy::Force }).ok(),
+            5 => self.model.apply(Command::SetScheduling { node, scheduling: SchedulingState::Ready }).ok(),
+            6 => self.model.execute(&Request::MoveVolume { volume, to: node, paths: PathPolicy::Force }).ok(),
+            7 => self
+                .model
+                .apply(Command::RemoveReplica { segment, epoch: record.membership_epoch, replica })
+                .ok(),
+            8 | 12 => {
+                // A device is lost. The primaries of the clones may notice that first.
+                self.model.set_in_sync(segment, info.pool, false).ok()?;
+                let dependents = self.model.state.dependents(segment).into_iter();
+                let clones = dependents.filter(|(.., item)| item.is_in_sync_in(info.pool)).map(|(id, ..)| id);
+                let mut clones = Vec::from_iter(clones);
+                clones.truncate(self.below(8) as usize);
+                for &volume in &clones {
+                    self.model.set_in_sync(SegmentId { volume, ..segment }, info.pool, false).ok()?;
+                }
+                self.model.apply(Command::InvalidateReplicas { replicas: vec![(segment, replica)] }).ok()?;
+                self.pick(clones).map(|clone| self.model.serve(clone))
+            }
+            9 => {
+                // The replica misses a snapshot, and then the others are lost for a while.
+                self.model.set_in_sync(segment, info.pool, false).ok()?;
+                self.model.request(&[volume]).ok()?;
+                self.model.seal(volume);
+                let (from, epoch) = (NodeId(info.pool.0), self.model.state.volumes[&volume].primary_epoch);
+                let lost = self.model.state.nodes.keys().copied().filter(|node| *node != from).collect();
+                self.model.apply(Command::AcceptDataLoss { volume, epoch, from, lost }).ok()
+            }
+            10 => {
+                self.restore();
+                None
+            }
+            _ => {
+                self.backup = self.model.state.clone();
+                None
+            }
+        }
+    }
+
+    fn restore(&mut self) {
+        let last = self.model.state.clone();
+        self.model.live_nodes = last.nodes.keys().copied().collect();
+        self.model.restore(&self.backup, |_| last.clone());
+        for volume in Vec::from_iter(self.model.state.adoptions.keys().copied()) {
+            assert!(!last.volumes.contains_key(&volume), "only deleted volumes cannot be adopted");
+            self.model.apply(Command::DeleteVolume { volume }).expect("delete volume");
+        }
+        self.model.state.take_changes().expect("serialize rows");
+        let rows = self.model.state.rows().expect("serialize rows");
+        self.rows = rows.into_iter().map(|row| (row.key.clone(), row)).collect();
+    }
+
+    fn store_changes(&mut self) {
+        let changes = self.model.state.take_changes().expect("serialize rows");
+        self.rows.retain(|key, _| {
+            !changes.delete.contains(key)
+                && !changes.delete_prefixes.iter().any(|prefix| key.starts_with(prefix))
+        });
+        self.rows.extend(changes.put.into_iter().map(|row| (row.key.clone(), row)));
+    }
+
+    /// Ends all faults, then loses or drains nodes, and checks that every volume recovers.
+    fn evacuate(&mut self) -> Result<(), String> {
+        for number in 1..=u128::from(NODES) {
+            let (node, scheduling) = (NodeId(id(number)), SchedulingState::Ready);
+            self.model.live_nodes.insert(node);
+            self.model.set_capacity(number, 400);
+            self.model.apply(Command::SetScheduling { node, scheduling }).expect("uncordon node");
+        }
+        self.check_settled(&[])?;
+        let mut nodes = Vec::new();
+        for _ in 0..if self.replicas_min > 1 { 1 } else { 4 } {
+            let pools = self.model.state.volumes.values().flat_map(|volume| volume.pools());
+            let Some(node) = self.pick(pools.map(|pool| NodeId(pool.0)).collect()) else { break };
+            nodes.push(node);
+            if self.replicas_min > 1 {
+                self.model.live_nodes.remove(&node);
+                continue;
+            }
+            let drain = Request::DrainNode { node, paths: PathPolicy::Force };
+            self.model.execute(&drain).map_err(|error| format!("drain was refused: {error}"))?;
+            (0..self.below(4)).for_each(|_| self.model.step());
+        }
+        self.check_settled(&nodes)
+    }
+
+    fn check_settled(&mut self, empty: &[NodeId]) -> Result<(), String> {
+        let (has_settled, state) = (self.model.settle(), &self.model.state);
+        let unsettled = state.volumes.iter().find(|(_, volume)| {
+            pending_segments(state, volume) > 0
+                || volume.primary.is_none_or(|primary| empty.contains(&primary.node))
+                || empty.iter().any(|node| volume.pools().contains(&PoolId(node.0)))
+                || volume.history.cut.is_some()
+                || volume.history.flatten.is_some()
+        });
+        match unsettled {
+            None if has_settled => Ok(()),
+            _ => Err(format!("no convergence without {empty:?}: {unsettled:?}, {:?}", self.model.blocked)),
+        }
+    }
+
+    fn operate_with_faults(&mut self) -> Result<(), String> {
+        for _ in 0..OPERATIONS {
+            match self.below(10) {
+                0..5 => _ = self.operate(),
+                5 | 6 => _ = self.inject_fault(),
+                7 => self.model.reconcile(),
+                8 => self.volume().into_iter().for_each(|volume| self.model.serve(volume)),
+                _ => self.model.step(),
+            }
+            self.model.violation.take().map_or(Ok(()), Err)?;
+        }
+        Ok(())
+    }
+
+    fn wind_down(&mut self) -> Result<(), String> {
+        self.store_changes();
+        self.evacuate()?;
+        self.store_changes();
+        let stored = State::from_rows(self.rows.values()).expect("load rows");
+        if (&stored.volumes, &stored.pools) != (&self.model.state.volumes, &self.model.state.pools) {
+            return Err("the stored rows differ from the state".to_owned());
+        }
+        self.model.live_nodes = self.model.state.nodes.keys().copied().collect();
+        for _ in 0..1000 {
+            if self.model.state.volumes.is_empty() {
+                break;
+            }
+            if self.delete().is_some() && self.below(8) == 0 {
+                self.model.step();
+            }
+        }
+        self.model.step();
+        let State { volumes, tombstones, pools, .. } = &self.model.state;
+        if !volumes.is_empty()
+            || !tombstones.is_empty()
+            || pools.values().any(|pool| pool.provisioned_bytes > 0)
+        {
+            return Err(format!("something is left: {volumes:?}, {pools:?} (C35)"));
+        }
+        Ok(())
+    }
+}
+
+fn start(seed: u64, bug: Option<Bug>) -> Run {
+    let mut model = Model::new(&[[8, 16, 60][seed as usize % 3]; NODES as usize]);
+    model.state.bug = bug;
+    let (rng, backup) = (Xoshiro256PlusPlus::seed_from_u64(seed), model.state.clone());
+    Run { model, rng, replicas_min: 1 + (seed % 2) as u32, backup, rows: BTreeMap::new() }
+}
+
+/// `ASHLAR_SNAPSHOT_SEEDS` sets a higher number of runs.
+#[test]
+fn random_operations_keep_the_rules_and_converge() {
+    let seeds =
+        std::env::var("ASHLAR_SNAPSHOT_SEEDS").map_or(30, |text| text.parse().expect("parse seed count"));
+    let mut seen = BTreeSet::new();
+    for seed in 0..seeds {
+        let mut run = start(seed, None);
+        assert_eq!(run.operate_with_faults(), Ok(()), "seed {seed}");
+        for volume in run.model.state.volumes.values() {
+            let depth = volume.segments.iter().map(|segment| segment.history.ancestors.len()).max();
+            seen.extend((depth > Some(1)).then_some("nested"));
+            seen.extend(volume.is_hidden().then_some("hidden"));
+            seen.extend(volume.history.revert.map(|_| "reverted"));
+            seen.extend(volume.history.origin.filter(|_| depth == Some(0)).map(|_| "flattened"));
+        }
+        let result = run.wind_down();
+        assert_eq!((run.model.violation.take(), result), (None, Ok(())), "seed {seed}");
+    }
+    assert_eq!(seen, ["flattened", "hidden", "nested", "reverted"].into(), "the runs are too simple");
+}
+
+#[test]
+fn injected_bugs_are_detected() {
+    for (bug, rule) in [
+        (Bug::ReuseAbortedLayer, "(C31)"),
+        (Bug::KeepCutInNewEpoch, "(C32)"),
+        (Bug::ReadyBeforeGroupIsSealed, "(C32)"),
+        (Bug::SnapshotWithoutSpace, "(C33)"),
+        (Bug::JoinBeforeParent, "(C34)"),
+        (Bug::RemoveParentFirst, "(C34)"),
+        (Bug::DropClonedSnapshot, "(C35)"),
+        (Bug::AdoptPendingSnapshot, "(C32)"),
+        (Bug::KeepMissedSnapshots, "(C37)"),
+    ] {
+        let is_detected =
+            |seed: &u64| start(*seed, Some(bug)).operate_with_faults().is_err_and(|text| text.contains(rule));
+        let seed = (0..200).find(is_detected).unwrap_or_else(|| panic!("{bug:?} was not detected"));
+        println!("{bug:?} was detected with seed {seed}");
+    }
+}

@@ -1,0 +1,476 @@
+//! Tests of individual rules for snapshots and clones, through requests and the reconcilers.
+
+use std::collections::BTreeSet;
+
+use super::model::{HELD_BYTES, Model};
+use super::*;
+use crate::command::{PrimaryChange, PrimaryChangeCause, UnwrittenSet};
+use crate::fixture::{SEGMENT_BYTES, id, set_scheduling};
+use crate::ids::{DeviceId, NodeId, PoolId, SegmentId};
+use crate::operator::{PlanError, Request, VolumeUpdate};
+use crate::state::{
+    ANCESTORS_MAX, Access, FailureDomain, NODE_CELLS_MAX, PathPolicy, SNAPSHOTS_MAX, SchedulePolicy,
+    SchedulingState, SnapshotRef, SnapshotUsage,
+};
+
+/// The space for the head of one segment in packs.
+const PACKED_BYTES: u64 = SEGMENT_BYTES + (8 << 20);
+
+/// Returns a cluster with one volume of one segment, in the first pools.
+fn cluster(capacities: &[u64], replica_count: u32) -> (Model, VolumeId) {
+    let mut model = Model::new(capacities);
+    let volume = model.create(1, replica_count).expect("create volume");
+    model.fail_over();
+    (model, volume)
+}
+
+#[track_caller]
+fn refusal<T: std::fmt::Debug>(result: Result<T, impl Into<PlanError>>) -> SnapshotError {
+    match result.map_err(Into::into) {
+        Err(PlanError::Rejected(Rejection::Snapshot(error))) => error,
+        other => panic!("unexpected result {other:?}"),
+    }
+}
+
+fn states(model: &Model, volume: VolumeId) -> Vec<(u32, SnapshotState)> {
+    model.state.volumes[&volume].history.snapshots.iter().map(|(layer, item)| (layer.0, item.state)).collect()
+}
+
+fn provisioned(model: &Model) -> u64 {
+    model.state.pools[&PoolId(id(1))].provisioned_bytes
+}
+
+fn last_event(model: &Model) -> String {
+    model.state.events.values().next_back().expect("log has events").kind.to_string()
+}
+
+fn delete(model: &mut Model, SnapshotRef { snapshot, .. }: SnapshotRef) {
+    model.change(SnapshotChange::Delete { snapshot, volume: None }).expect("delete snapshot");
+}
+
+fn update(
+    model: &mut Model,
+    volume: VolumeId,
+    edit: impl FnOnce(&mut VolumeUpdate),
+) -> Result<(), PlanError> {
+    let mut update = VolumeUpdate::default();
+    edit(&mut update);
+    model.execute(&Request::UpdateVolume { volume, update })
+}
+
+fn drain(model: &mut Model, node: u128) -> Result<(), PlanError> {
+    model.execute(&Request::DrainNode { node: NodeId(id(node)), paths: PathPolicy::Force })
+}
+
+#[test]
+fn group_is_ready_after_its_last_seal_and_aborted_by_any_new_epoch() {
+    let (mut model, first) = cluster(&[20, 20], 2);
+    let second = model.create(1, 2).expect("create volume");
+    assert!(matches!(refusal(model.request(&[first, second])), SnapshotError::NoPrimary(_)));
+    model.fail_over();
+    model.request(&[first, second]).expect("request group");
+    model.seal(first);
+    assert_eq!(states(&model, first), [(0, SnapshotState::Pending)]);
+    assert!(matches!(refusal(model.request(&[first])), SnapshotError::Pending { .. }));
+    let stale = model.proposer(second).expect("volume has a primary");
+    let cause = PrimaryChangeCause::Requested;
+    let moves =
+        vec![PrimaryChange { volume: second, epoch: stale.epoch, primary: Some(stale.primary), cause }];
+    model.apply(Command::ChangePrimaries { moves }).expect("raise epoch");
+    assert_eq!((states(&model, first), states(&model, second)), (vec![], vec![]));
+    assert!(last_event(&model).ends_with("was aborted: a primary changed"));
+
+    model.request(&[first, second]).expect("request group");
+    let late = SnapshotChange::Seal { proposer: stale, layer: Layer(1), segments: BTreeMap::new() };
+    assert_eq!(model.change(late), Err(Rejection::NotPrimary(second)));
+    model
+        .change(SnapshotChange::Abort { volume: first, layer: Layer(0), cause: AbortCause::Failed })
+        .expect("abort");
+    for volume in [first, second] {
+        model.seal(volume);
+    }
+    assert_eq!([first, second].map(|volume| states(&model, volume)), [[(1, SnapshotState::Ready)]; 2]);
+}
+
+#[test]
+fn creation_is_idempotent_by_name() {
+    let (mut model, volume) = cluster(&[20, 20], 2);
+    let (other, source) = (model.create(1, 2).expect("create volume"), model.snapshot(volume));
+    let again = |model: &mut Model, volume| {
+        let (snapshot, name) = (SnapshotId(id(9)), source.snapshot.to_string());
+        model.change(SnapshotChange::Create { snapshot, name, volumes: [volume].into(), schedule: None })
+    };
+    assert_eq!((again(&mut model, volume), states(&model, volume).len()), (Ok(()), 1));
+    assert!(matches!(again(&mut model, other), Err(Rejection::AlreadyExists(_))));
+    let reverted = model.revert(volume, source).expect("revert volume");
+    assert_eq!((again(&mut model, reverted), states(&model, reverted).len()), (Ok(()), 0));
+}
+
+#[test]
+fn snapshot_reserves_the_worst_case_until_the_primary_reports() {
+    let (mut model, volume) = cluster(&[3], 1);
+    let first = model.request(&[volume]).expect("request snapshot");
+    assert_eq!(provisioned(&model), 2 * PACKED_BYTES);
+    model.seal(volume);
+    assert_eq!(provisioned(&model), PACKED_BYTES + HELD_BYTES);
+    let (proposer, revision) =
+        (model.proposer(volume).expect("primary"), model.state.volumes[&volume].history.revision);
+    let report = |revision, held_bytes, cells| SnapshotChange::ReportUsage {
+        proposer,
+        revision,
+        segments: [(0, SnapshotUsage { held_bytes, cells })].into(),
+    };
+    assert!(matches!(model.change(report(revision - 1, 0, 0)), Err(Rejection::StaleEpoch { .. })));
+    assert!(matches!(model.change(report(revision, u64::MAX, 0)), Err(Rejection::Invalid(_))));
+    model.change(report(revision, 0, NODE_CELLS_MAX)).expect("report usage");
+    assert!(matches!(refusal(model.request(&[volume])), SnapshotError::IndexFull { .. }));
+    model.change(report(revision, SEGMENT_BYTES, 0)).expect("report usage");
+    let text = refusal(model.request(&[volume])).to_string();
+    assert!(
+        text.contains("needs another 72 MiB in pool n1/p to stay fully writable, but only 56 MiB"),
+        "{text}"
+    );
+    model.apply(Command::SetOvercommit { pool: PoolId(id(1)), percent: 200 }).expect("allow overcommit");
+    let second = model.snapshot(volume);
+    [SnapshotRef { volume, snapshot: first }, second]
+        .into_iter()
+        .for_each(|source| delete(&mut model, source));
+    assert_eq!(provisioned(&model), PACKED_BYTES + HELD_BYTES, "nothing has been reclaimed yet");
+    model.serve(volume);
+    assert_eq!(provisioned(&model), SEGMENT_BYTES);
+}
+
+#[test]
+fn limits_are_enforced() {
+    let (mut model, volume) = cluster(&[100], 1);
+    let group = Vec::from_iter((0..65).map(|number| VolumeId(id(number))));
+    assert_eq!(refusal(model.request(&group)), SnapshotError::GroupSize(65));
+    let mut source = model.snapshot(volume);
+    for _ in 0..ANCESTORS_MAX {
+        let clone = model.clone_snapshot(source, |_| {}).expect("clone snapshot");
+        source = model.snapshot(clone);
+    }
+    assert!(matches!(refusal(model.clone_snapshot(source, |_| {})), SnapshotError::TooManyAncestors(_)));
+    let history = &mut model.state.volumes.get_mut(&volume).expect("volume exists").history;
+    let (first, layers) = (history.snapshots[&Layer(0)].clone(), 0..SNAPSHOTS_MAX as u32);
+    history.head = Layer(layers.end);
+    history.snapshots = BTreeMap::from_iter(layers.map(|layer| (Layer(layer), first.clone()))).into();
+    assert!(matches!(refusal(model.request(&[volume])), SnapshotError::TooManySnapshots(_)));
+}
+
+#[test]
+fn clone_inherits_only_where_a_snapshot_had_shards() {
+    let mut model = Model::new(&[40, 40, 40]);
+    let root = model.create(3, 2).expect("create volume");
+    model.unwritten.insert(SegmentId { volume: root, index: 2 });
+    let source = model.snapshot(root);
+    model.unwritten.clear();
+    model.snapshot(root);
+    assert!(model.clone_snapshot(source, |spec| spec.bytes = Some(SEGMENT_BYTES)).is_err());
+    let child =
+        model.clone_snapshot(source, |spec| spec.bytes = Some(4 * SEGMENT_BYTES)).expect("clone snapshot");
+    model.unwritten.extend([1, 3].map(|index| SegmentId { volume: child, index }));
+    let source = model.snapshot(child);
+    let reader = model.clone_snapshot(source, |spec| spec.access = Access::ReadOnly).expect("clone snapshot");
+    let segments = model.state.volumes[&reader].segments.iter();
+    let ancestors =
+        segments.map(|segment| Vec::from_iter(segment.history.ancestors.iter().map(|item| item.volume)));
+    assert_eq!(Vec::from_iter(ancestors), [vec![child, root], vec![root], vec![child], vec![]]);
+    assert!(matches!(refusal(model.request(&[reader])), SnapshotError::ReadOnly(_)));
+    let grow = update(&mut model, reader, |update| update.bytes = Some(5 * SEGMENT_BYTES));
+    assert!(matches!(refusal(grow), SnapshotError::ReadOnly(_)));
+}
+
+#[test]
+fn flatten_releases_a_deleted_source() {
+    let (mut model, root) = cluster(&[20, 20], 2);
+    let source = model.snapshot(root);
+    let name = model.state.volumes[&root].name.clone();
+    model.execute(&Request::DeleteVolume { volume: root }).expect("delete volume");
+    assert_eq!((model.state.find_volume(&name), model.state.find_volume(&root.to_string())), (None, None));
+    assert!(
+        model.apply(Command::GrantHost { volume: root, host: "h".to_owned(), exclusive: false }).is_err()
+    );
+    let clone = model.clone_snapshot(source, |spec| spec.name = name).expect("reuse the name");
+    delete(&mut model, source);
+    assert_eq!(states(&model, root), [(0, SnapshotState::Hidden)]);
+    let own = model.snapshot(clone);
+    let leaf = model.clone_snapshot(own, |_| {}).expect("clone snapshot");
+    let flatten = SnapshotChange::Flatten { volume: clone };
+    assert!(matches!(refusal(model.change(flatten.clone())), SnapshotError::HasClones { .. }));
+    model.execute(&Request::DeleteVolume { volume: leaf }).expect("delete volume");
+    model.change(flatten).expect("start flatten");
+    assert!(matches!(refusal(model.clone_snapshot(own, |_| {})), SnapshotError::Flattening(_)));
+    let (proposer, segment) =
+        (model.proposer(clone).expect("primary"), SegmentId { volume: clone, index: 0 });
+    assert!(model.change(SnapshotChange::DropAncestors { proposer }).is_err(), "nothing has been copied");
+    model.set_in_sync(segment, PoolId(id(2)), false).expect("evict replica");
+    model.change(SnapshotChange::ReportCopied { proposer }).expect("report copy");
+    assert!(
+        model
+            .state
+            .segment(segment)
+            .and_then(|item| item.replica_in(PoolId(id(2))))
+            .expect("replica")
+            .1
+            .is_blank
+    );
+    assert!(model.state.volumes.contains_key(&root) && model.settle());
+    assert_eq!((model.state.volumes.len(), provisioned(&model)), (1, PACKED_BYTES + HELD_BYTES));
+}
+
+#[test]
+fn revert_keeps_identity_size_settings_and_snapshots() {
+    let (mut model, volume) = cluster(&[20, 20, 20], 2);
+    let (older, newer) = (model.snapshot(volume), model.snapshot(volume));
+    update(&mut model, volume, |update| {
+        (update.bytes, update.hosts) = (Some(2 * SEGMENT_BYTES), Some(["h".to_owned()].into()));
+        update.io_limits.iops = Some(5);
+    })
+    .expect("update volume");
+    let host = "h".to_owned();
+    for command in
+        [Command::RevokeHost { volume, host: host.clone() }, Command::CompleteRevocation { volume, host }]
+    {
+        assert!(matches!(refusal(model.revert(volume, older)), SnapshotError::Attached { .. }));
+        model.apply(command).expect("revoke host");
+    }
+    let other = model.create(2, 2).expect("create volume");
+    assert!(model.revert(other, older).is_err(), "the snapshot belongs to another volume");
+    let first = model.revert(volume, older).expect("revert volume");
+    let second = model.revert(first, newer).expect("revert to a newer snapshot");
+    let record = &model.state.volumes[&second];
+    assert_eq!(
+        (record.identity(second), record.bytes, record.io_limits.iops),
+        (volume, 2 * SEGMENT_BYTES, 5)
+    );
+    assert_eq!(model.state.find_volume(&volume.to_string()), Some(second));
+    assert!(!model.state.volumes.contains_key(&first), "it had no snapshots");
+    update(&mut model, second, |update| update.replica_count = Some(3)).expect("add replica");
+    assert!(model.settle());
+    assert_eq!([volume, second].map(|volume| model.pools(volume).len()), [3, 3]);
+}
+
+#[test]
+fn clone_and_source_need_compatible_placement() {
+    let (mut model, root) = cluster(&[20, 20, 20], 2);
+    let source = model.snapshot(root);
+    let clone = model.clone_snapshot(source, |_| {}).expect("clone snapshot");
+    for result in [
+        model.clone_snapshot(source, |spec| spec.replica_count = Some(3)).map(drop),
+        update(&mut model, clone, |update| update.replica_count = Some(3)),
+        update(&mut model, root, |update| update.replica_count = Some(1)),
+        update(&mut model, root, |update| update.domain = Some(FailureDomain::Device)),
+        update(&mut model, clone, |update| update.class = Some(Some("nvme".to_owned()))),
+    ] {
+        assert!(matches!(refusal(result), SnapshotError::SharedPlacement { .. }));
+    }
+    model.execute(&Request::DeleteVolume { volume: root }).expect("delete volume");
+    update(&mut model, clone, |update| update.replica_count = Some(3)).expect("a hidden source follows");
+    assert!(model.settle());
+    assert_eq!(model.pools(clone).len(), 3);
+}
+
+#[test]
+fn drain_needs_and_prefers_a_pool_for_the_whole_family() {
+    let (mut model, root) = cluster(&[20, 20], 2);
+    let source = model.snapshot(root);
+    let clones = [(); 3].map(|()| model.clone_snapshot(source, |_| {}).expect("clone snapshot"));
+    model.set_capacity(3, 3);
+    let error = drain(&mut model, 1).expect_err("only the source and one clone fit").to_string();
+    assert!(error.contains("a clone can use only its source's pools"), "{error}");
+    // Pool 4 is fuller than pool 3, but has more space left.
+    model.set_capacity(4, 20);
+    model.state.rebalance.is_paused = true;
+    (1..=3).for_each(|node| set_scheduling(&mut model.state, node, SchedulingState::Cordoned));
+    model.create(14, 1).expect("create volume");
+    (1..=3).for_each(|node| set_scheduling(&mut model.state, node, SchedulingState::Ready));
+    drain(&mut model, 1).expect("drain node");
+    assert!(model.settle());
+    assert_eq!(clones.map(|clone| model.pools(clone)), [(); 3].map(|()| BTreeSet::from([2, 4])));
+}
+
+#[test]
+fn family_leaves_all_its_pools_although_clones_hold_different_ones() {
+    let (mut model, root) = cluster(&[20, 20, 20], 3);
+    let source = model.snapshot(root);
+    model.state.rebalance.is_paused = true;
+    (4..=6).for_each(|node| model.set_capacity(node, 20));
+    set_scheduling(&mut model.state, 1, SchedulingState::Draining);
+    model.step();
+    assert_eq!(model.pools(root), [1, 2, 3, 4].into());
+    // The source is at the limit of active replicas, and each of its old pools has a clone that has the new one too.
+    let clones = [1, 2, 3].map(|pool| {
+        for node in 1..=3 {
+            let scheduling = if node == pool { SchedulingState::Ready } else { SchedulingState::Cordoned };
+            set_scheduling(&mut model.state, node, scheduling);
+        }
+        let clone =
+            model.clone_snapshot(source, |spec| spec.replica_count = Some(2)).expect("clone snapshot");
+        assert_eq!(model.pools(clone), [pool, 4].into());
+        clone
+    });
+    (1..=3).for_each(|node| set_scheduling(&mut model.state, node, SchedulingState::Draining));
+    assert!(model.settle());
+    assert_eq!(model.pools(root), [4, 5, 6].into());
+    assert!(clones.iter().all(|clone| model.pools(*clone).len() == 2));
+}
+
+#[test]
+fn lost_device_is_replaced_in_its_pool_for_the_whole_family() {
+    let (mut model, root) = cluster(&[20, 20], 2);
+    let source = model.snapshot(root);
+    let clone = model.clone_snapshot(source, |_| {}).expect("clone snapshot");
+    model.fail_over();
+    let (pool, device) = (PoolId(id(2)), DeviceId(id(2)));
+    let [parent, child] = [root, clone].map(|volume| SegmentId { volume, index: 0 });
+    let replica =
+        |model: &Model, segment| model.state.segment(segment).and_then(|item| item.replica_in(pool));
+    let old = [parent, child].map(|segment| replica(&model, segment).expect("replica exists").0);
+    let invalidate = Command::InvalidateReplicas { replicas: vec![(parent, old[0])] };
+    model.set_in_sync(parent, pool, false).expect("evict source");
+    assert!(matches!(refusal(model.apply(invalidate.clone())), SnapshotError::ReplicaHasClone { .. }));
+    model.set_in_sync(child, pool, false).expect("evict clone");
+    model.apply(invalidate).expect("invalidate replica");
+    assert!(replica(&model, child).is_some_and(|(_, replica)| replica.is_blank));
+    assert!(matches!(refusal(model.set_in_sync(child, pool, true)), SnapshotError::SourceNotInSync { .. }));
+    let (proposer, epoch) =
+        (model.proposer(clone).expect("primary"), model.state.volumes[&clone].segments[0].membership_epoch);
+    let members = [(pool, model.state.nodes[&NodeId(pool.0)].instance)].into();
+    let (primary, sets) = (proposer.primary, vec![UnwrittenSet { members, segments: [(0, epoch)].into() }]);
+    let replace =
+        Command::ReplaceUnwrittenSets { volume: clone, primary, primary_epoch: proposer.epoch, sets };
+    assert!(matches!(refusal(model.apply(replace)), SnapshotError::SourceNotInSync { .. }));
+    let missing =
+        Command::SetDevice { device, pool, path: String::new(), is_missing: true, capacity_bytes: 0 };
+    for command in [missing, Command::DrainDevice { device, replicas: Some([old[0]].into()) }] {
+        model.apply(command).expect("remove device");
+    }
+    assert!(model.settle());
+    for segment in [parent, child] {
+        assert!(
+            replica(&model, segment).is_some_and(|(id, new)| !old.contains(&id) && new.in_sync.is_some())
+        );
+    }
+}
+
+#[test]
+fn source_is_rebuilt_while_a_clone_has_its_only_data_on_the_lost_node() {
+    let (mut model, root) = cluster(&[20, 20, 20], 2);
+    let source = model.snapshot(root);
+    let clone = model.clone_snapshot(source, |spec| spec.replica_count = Some(1)).expect("clone snapshot");
+    assert_eq!(model.pools(clone), [1].into());
+    let (before, lost) = (model.state.clone(), NodeId(id(1)));
+    model.live_nodes.remove(&lost);
+    model.restore(&before, |_| before.clone());
+    assert!(model.settle());
+    assert_eq!(model.pools(root), [1, 2, 3].into());
+    model.live_nodes.insert(lost);
+    assert!(model.settle());
+    assert_eq!(model.pools(root).len(), 2);
+    assert!(model.state.volumes[&clone].primary.is_some());
+}
+
+#[test]
+fn rebalancing_moves_families_together() {
+    let mut model = Model::new(&[20, 20]);
+    for _ in 0..4 {
+        let root = model.create(1, 2).expect("create volume");
+        let source = model.snapshot(root);
+        (0..2).for_each(|_| _ = model.clone_snapshot(source, |_| {}).expect("clone snapshot"));
+    }
+    (3..=4).for_each(|node| model.set_capacity(node, 20));
+    assert!(model.settle());
+    let family_bytes = 3 * PACKED_BYTES + HELD_BYTES;
+    assert_eq!(
+        Vec::from_iter(model.state.pools.values().map(|pool| pool.provisioned_bytes)),
+        [2 * family_bytes; 4]
+    );
+}
+
+#[test]
+fn data_loss_deletes_only_missed_snapshots_and_spares_clones() {
+    let (mut model, volume) = cluster(&[20, 20], 2);
+    let source = model.snapshot(volume);
+    let clone = model.clone_snapshot(source, |_| {}).expect("clone snapshot");
+    model.fail_over();
+    for volume in [volume, clone] {
+        model.set_in_sync(SegmentId { volume, index: 0 }, PoolId(id(2)), false).expect("evict replica");
+    }
+    model.snapshot(volume);
+    model.live_nodes.remove(&NodeId(id(1)));
+    let recover =
+        |model: &mut Model, volume| model.execute(&Request::RecoverVolume { volume, from: NodeId(id(2)) });
+    assert!(matches!(refusal(recover(&mut model, volume)), SnapshotError::ReplicaHasClone { .. }));
+    [clone, volume].into_iter().for_each(|volume| recover(&mut model, volume).expect("recover volume"));
+    assert_eq!(states(&model, volume), [(0, SnapshotState::Ready)]);
+}
+
+#[test]
+fn adoption_reconciles_records_of_different_ages() {
+    let (mut model, root) = cluster(&[20, 20], 2);
+    let (backup, source) = (model.state.clone(), model.snapshot(root));
+    let before_revert = model.state.clone();
+    let reverted = model.revert(root, source).expect("revert volume");
+    model.fail_over();
+    model.request(&[reverted]).expect("request snapshot");
+    let last = model.state.clone();
+    model.restore(&backup, |id| if id == root { before_revert.clone() } else { last.clone() });
+    let record = &model.state.volumes[&reverted];
+    assert_eq!((&record.name, record.history.head), (&backup.volumes[&root].name, Layer(1)));
+    assert!(model.state.volumes[&root].is_hidden() && record.history.snapshots.is_empty());
+
+    // The source may be gone as soon as the copy is on record, but not earlier.
+    delete(&mut model, source);
+    model.change(SnapshotChange::Flatten { volume: reverted }).expect("start flatten");
+    let copying = model.state.clone();
+    model.serve(reverted);
+    let copied = model.state.clone();
+    model.serve(reverted);
+    let done = model.state.clone();
+    for (records, is_adopted) in [(copied, true), (copying, false)] {
+        model.state = done.clone();
+        model.restore(&State { volumes: Default::default(), ..done.clone() }, |_| records.clone());
+        assert_eq!(model.state.volumes.contains_key(&reverted), is_adopted);
+    }
+}
+
+#[test]
+fn schedule_keeps_its_newest_snapshots_across_a_revert() {
+    let (mut model, volume) = cluster(&[20], 1);
+    let set = |model: &mut Model, interval_s, keep| {
+        let policy = Some(SchedulePolicy { interval_s, keep });
+        model.change(SnapshotChange::SetSchedule { volume, name: "often".to_owned(), policy })
+    };
+    assert!(
+        [(59, 1), (60, 0), (60, 1024)]
+            .iter()
+            .all(|(interval_s, keep)| set(&mut model, *interval_s, *keep).is_err())
+    );
+    set(&mut model, 60, 2).expect("set schedule");
+    let manual = model.snapshot(volume);
+    let times = |model: &mut Model, steps| {
+        (0..steps).for_each(|_| model.step());
+        BTreeSet::from_iter(model.state.snapshots().map(|(.., snapshot)| snapshot.created_ms / 1000))
+    };
+    assert_eq!(times(&mut model, 19), [0, 120, 180].into());
+    let reverted = model.revert(volume, manual).expect("revert volume");
+    assert_eq!(times(&mut model, 6), [0, 180, 240].into());
+    model.set_capacity(1, 2);
+    assert_eq!(times(&mut model, 12), [0, 180, 240].into(), "nothing expires without a successor");
+    assert!(model.blocked[&reverted].starts_with("schedule often cannot take a snapshot: volume"));
+    model.set_capacity(1, 20);
+    assert_eq!((times(&mut model, 4), model.blocked.len()), ([0, 240, 390].into(), 0));
+}
+
+#[test]
+fn leader_aborts_a_snapshot_that_stays_pending() {
+    let (mut model, volume) = cluster(&[20], 1);
+    model.request(&[volume]).expect("request snapshot");
+    (0..30).for_each(|_| model.reconcile());
+    assert_eq!(states(&model, volume), [(0, SnapshotState::Pending)]);
+    model.reconcile();
+    assert!(
+        states(&model, volume).is_empty() && last_event(&model).ends_with("did not become ready in time")
+    );
+}
