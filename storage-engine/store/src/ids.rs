@@ -129,6 +129,11 @@ impl Delta {
         Self { first: layer, last: layer }
     }
 
+    /// Returns the layer before the oldest one, or `None` for the base delta.
+    pub fn previous(self) -> Option<Layer> {
+        self.first.0.checked_sub(1).map(Layer)
+    }
+
     /// Returns the newest layer.
     pub const fn last(self) -> Layer {
         self.last
