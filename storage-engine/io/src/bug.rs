@@ -290,6 +290,24 @@ bugs! {
     ReclaimCorruptBlock = "L11",
     /// Layer records are written to a device that older versions can still open.
     LayersWithoutFeature = "L12",
+    /// Host writes are assigned versions while their core holds for a cut.
+    WriteDuringHold = "H1",
+    /// A core switches to the next layer although its hold has ended.
+    SwitchAfterTimeout = "H2",
+    /// A snapshot is sealed before its updates are complete and durable.
+    SealIncomplete = "H3",
+    /// A clone skips the discard of an extent that it has only inherited.
+    DropInheritedDiscard = "H4",
+    /// Recovery ignores the uncommitted updates of layers.
+    SkipLayerRecovery = "H5",
+    /// An update of a delta that was refused for lack of space is undone by zeroing.
+    UndoByZeroing = "H6",
+    /// A resync compares only the newest delta.
+    ResyncHeadOnly = "H7",
+    /// Reclamation starts while requests still use the deltas from before a deletion.
+    ReclaimBeforeDrain = "H8",
+    /// A suspect block of a sealed snapshot is arbitrated.
+    ArbitrateSnapshot = "H9",
 }
 
 impl fmt::Display for Bug {

@@ -4,7 +4,7 @@ use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_store::Blocks;
 use ashlar_store::lane::ReadData;
 
-use crate::peer::{Peer, PeerError};
+use crate::peer::{Peer, PeerError, Scope};
 
 /// Maximum number of blocks covered by one digest.
 pub(crate) const RUN_BLOCKS: u32 = 64;
@@ -14,7 +14,12 @@ pub(crate) const RUN_BLOCKS: u32 = 64;
 pub struct Digest(pub(crate) [u8; 16]);
 
 /// Computes the digest of `blocks` by reading them from a local peer.
-pub(crate) async fn compute<W, P>(peer: &P, extent: u32, blocks: Blocks) -> Result<Digest, PeerError>
+pub(crate) async fn compute<W, P>(
+    peer: &P,
+    scope: Scope,
+    extent: u32,
+    blocks: Blocks,
+) -> Result<Digest, PeerError>
 where
     W: World,
     P: Peer<W>,
@@ -22,7 +27,7 @@ where
     const ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
     let mut hasher = blake3::Hasher::new();
     for chunk in chunks(blocks, max_read_blocks::<W>()) {
-        match peer.read_internal(extent, chunk).await? {
+        match peer.read_internal(scope.clone(), extent, chunk).await? {
             ReadData::Zeroes => (0..chunk.count()).for_each(|_| {
                 hasher.update(&ZEROES);
             }),

@@ -13,6 +13,8 @@
 //! | [`scrub`] | background verification of all replicas |
 //! | [`layout`] | mapping of volume offsets to segments, extents and shards |
 //! | [`volume`] | the shards of a volume that one core owns |
+//! | [`history`] | a volume's snapshots and ancestors |
+//! | [`snapshots`] | taking and deleting snapshots, and flattening clones |
 //! | [`status`] | status and counters |
 //!
 //! All state is local to one core, and all I/O goes through [`ashlar_io::World`].
@@ -22,6 +24,7 @@ mod digest;
 mod dirty;
 #[cfg(test)]
 mod fake;
+pub mod history;
 mod in_sync_set;
 pub mod layout;
 mod local;
@@ -38,6 +41,7 @@ mod rule_tests;
 pub mod scrub;
 mod sequence;
 pub mod shard;
+pub mod snapshots;
 pub mod status;
 mod trace;
 pub mod volume;
@@ -45,13 +49,15 @@ pub mod volume;
 pub use allocation::AllocationCounter;
 pub use digest::Digest;
 pub use dirty::DirtyFlag;
+pub use history::{Ancestor, Ancestry, History};
 pub use in_sync_set::ReplicaFailure;
 pub use layout::{Layout, LayoutError, Piece};
 pub use local::LocalPeer;
 pub use membership::{InSyncSet, Membership, MembershipEpoch, MembershipError, RemovalReason, ReplicaId};
-pub use peer::{Location, Peer, PeerError, ReplicaReport, Update};
+pub use peer::{Location, Peer, PeerError, ReplicaReport, Scope, Update};
 pub use recovery::OpenError;
 pub use resync::ResyncError;
 pub use shard::{ByteRange, CoreResources, Limits, Shard, ShardError};
+pub use snapshots::SnapshotError;
 pub use trace::Traced;
 pub use volume::{OpenSegment, Volume, VolumeError};

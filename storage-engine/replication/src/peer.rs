@@ -4,22 +4,66 @@
 //! or on another node ([`crate::remote::RemotePeer`]).
 
 use std::future::Future;
+use std::sync::Arc;
 
 use ashlar_io::{Buffer, Instant, World};
-use ashlar_store::lane::{BufferSource, ExtentReport, Order, Origin, ReadData, TailKind, TailRecord};
+use ashlar_store::lane::{
+    BufferSource, ExtentReport, LayerUpdate, Order, Origin, PackUsage, ReadData, Reclaimed, Retention,
+    TailKind, TailRecord, ViewUsage,
+};
 use ashlar_store::qos::Reservation;
-use ashlar_store::{Blocks, COUNTER_MAX, Checksum, EXTENT_BLOCKS, Version};
+use ashlar_store::{Blocks, COUNTER_MAX, Checksum, Delta, EXTENT_BLOCKS, Layer, Version};
 
 use smallvec::SmallVec;
 use uuid::Uuid;
 
 use crate::digest::Digest;
+use crate::history::Ancestor;
 
 /// The immutable write payload type of a [`World`].
 pub type DataOf<W> = <<W as World>::Buffer as Buffer>::Data;
 
 /// Per-block checksums. Stored inline for up to 128 KiB, the size of the largest I/O buffer.
 pub type Checksums = SmallVec<[Checksum; 32]>;
+
+/// A snapshot or the head of a segment, with everything that it inherits.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct View {
+    /// The view's own delta. It inherits all older layers.
+    pub delta: Delta,
+    /// See [`crate::Ancestry`].
+    pub ancestors: Vec<Ancestor>,
+}
+
+/// The versions of a shard's blocks that a request addresses.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Scope {
+    /// The only versions, of a segment that has no ancestors and is still written in layer 0.
+    Plain,
+    /// What one delta holds. Other blocks read as zeroes and have the checksum [`Checksum::UNWRITTEN`].
+    Delta(Delta),
+    /// What a view sees. Operations on checksums address only its own delta.
+    View(Arc<View>),
+}
+
+impl Scope {
+    /// Returns the scope's own delta, or `None` for [`Scope::Plain`].
+    #[inline]
+    pub fn delta(&self) -> Option<Delta> {
+        match self {
+            Self::Plain => None,
+            Self::Delta(delta) => Some(*delta),
+            Self::View(view) => Some(view.delta),
+        }
+    }
+}
+
+impl From<Option<Delta>> for Scope {
+    #[inline]
+    fn from(delta: Option<Delta>) -> Self {
+        delta.map_or(Self::Plain, Self::Delta)
+    }
+}
 
 /// The operation that an [`Update`] performs.
 #[derive(Debug, Clone)]
@@ -37,6 +81,8 @@ pub enum UpdateKind<D> {
     Zero(Blocks),
     /// Deallocates the whole extent, which then reads as zeroes.
     Free,
+    /// Removes what the update's delta holds for a block range, which is then inherited again.
+    Erase(Blocks),
     /// A no-op that fills an assigned but unused sequence number (PROTOCOL S3).
     Empty,
 }
@@ -46,6 +92,8 @@ pub enum UpdateKind<D> {
 pub struct Update<D> {
     /// Index of the extent in the segment.
     pub extent: u32,
+    /// The delta to modify, or `None` for [`Scope::Plain`]. Fixed together with the version (SNAPSHOTS H1).
+    pub delta: Option<Delta>,
     /// The version assigned by the primary.
     pub version: Version,
     /// Whether the update goes to all replicas, or to only one for repair or resync.
@@ -145,6 +193,66 @@ impl ReplicaReport {
     }
 }
 
+/// What a replica has in the layers of a shard. Complements its [`ReplicaReport`], which covers only the homes.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Inventory {
+    /// The extents in which the delta holds anything, without duplicates.
+    pub extents: Vec<ExtentReport>,
+    /// The extents in which an ancestor holds anything.
+    pub inherited: Vec<u32>,
+    /// The delta's updates above the commit watermark, in version order.
+    pub updates: Vec<LayerUpdate>,
+}
+
+impl Inventory {
+    /// See [`ReplicaReport::validate`].
+    pub(crate) fn validate(&self, extents_per_segment: u32) -> Result<(), PeerError> {
+        let own = self.extents.iter().map(|extent| (extent.index, extent.last));
+        let changed = self.updates.iter().map(|update| (update.tag.index, update.version));
+        let inherited = self.inherited.iter().map(|index| (*index, Version::ZERO));
+        let mut all = own.chain(changed).chain(inherited);
+        match all.find(|(index, version)| *index >= extents_per_segment || version.sequence > COUNTER_MAX) {
+            Some((index, version)) => Err(PeerError::Device {
+                cause: format!("extent {index} at version {version} is out of range"),
+            }),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Where a step of reclamation starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReclaimFrom {
+    /// At the shard's first extent.
+    Start,
+    /// After the previous step, if the replica remembers one with the same views.
+    LastStep,
+}
+
+/// Result of [`Peer::reclaim`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReclaimStep {
+    /// More steps are needed.
+    Paused {
+        /// Number of blocks that the step copied.
+        blocks: u32,
+    },
+    /// The run is complete.
+    Finished {
+        /// Totals of all its steps.
+        reclaimed: Reclaimed,
+    },
+}
+
+/// The space that snapshots take on one replica.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Usage {
+    /// Exclusive and shared blocks of each view, oldest first.
+    pub views: Vec<ViewUsage>,
+    /// The packs.
+    pub packs: PackUsage,
+}
+
 /// Failure of a request to a replica.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -203,6 +311,25 @@ pub enum PeerError {
         /// The current primary epoch.
         epoch: u32,
     },
+    /// Data that a view inherits failed checksum verification.
+    #[error("checksum mismatch in extent {extent} of layer {layer} of volume {volume}")]
+    InheritedMismatch {
+        /// The volume that was read, or one of its ancestors.
+        volume: Uuid,
+        /// A layer of the delta that must be repaired.
+        layer: Layer,
+        /// Index of the extent in the segment.
+        extent: u32,
+    },
+    /// The replica's device does not allow layers (SNAPSHOTS L12). The request had no effect.
+    #[error("snapshots are not enabled on the replica's device")]
+    LayersDisabled,
+    /// The replica's lane does not have the shard of an ancestor.
+    #[error("the replica lacks the data that it inherits from volume {volume}; rebuild that volume first")]
+    MissingAncestor {
+        /// The ancestor's volume.
+        volume: Uuid,
+    },
 }
 
 impl PeerError {
@@ -217,7 +344,7 @@ impl PeerError {
         match self {
             PeerError::Mismatch { blocks, .. } => Some(blocks.clone()),
             // Rewriting a bad sector makes it readable again.
-            PeerError::BadPage { .. } | PeerError::Device { .. } => {
+            PeerError::BadPage { .. } | PeerError::Device { .. } | PeerError::InheritedMismatch { .. } => {
                 Some((requested.first()..requested.end()).collect())
             }
             _ => None,
@@ -232,13 +359,14 @@ pub trait Peer<W: World>: 'static {
     fn report(&self) -> impl Future<Output = Result<ReplicaReport, PeerError>>;
 
     /// Applies an update. On return, this and all previously accepted updates are *accepted* (PROTOCOL S1): durable,
-    /// except for a volatile write cache. A duplicate update is acknowledged again. Zeroing or freeing an unallocated
-    /// extent needs no space.
+    /// except for a volatile write cache. A duplicate update is acknowledged again. Without a delta, zeroing or freeing
+    /// needs no space.
     fn apply(&self, update: &Update<DataOf<W>>) -> impl Future<Output = Result<(), PeerError>>;
 
     /// Reads blocks for a host and verifies their checksums.
     fn read(
         &self,
+        scope: Scope,
         extent: u32,
         blocks: Blocks,
         memory: BufferSource<W::Buffer>,
@@ -248,10 +376,11 @@ pub trait Peer<W: World>: 'static {
     /// queue, because the caller holds a range lock, and does not count as host I/O (PROTOCOL Q3).
     fn read_internal(
         &self,
+        scope: Scope,
         extent: u32,
         blocks: Blocks,
     ) -> impl Future<Output = Result<ReadData<W::Buffer>, PeerError>> {
-        self.read(extent, blocks, BufferSource::Spare)
+        self.read(scope, extent, blocks, BufferSource::Spare)
     }
 
     /// Requests time for `bytes` of background I/O on the replica's device (PROTOCOL Q3). Responds immediately.
@@ -262,6 +391,7 @@ pub trait Peer<W: World>: 'static {
     /// Reads blocks without verifying them, and returns the data with its stored checksums (PROTOCOL S2).
     fn read_unverified(
         &self,
+        scope: Scope,
         extent: u32,
         blocks: Blocks,
     ) -> impl Future<Output = Result<(W::Buffer, Vec<Checksum>), PeerError>>;
@@ -269,11 +399,36 @@ pub trait Peer<W: World>: 'static {
     /// Returns the checksums of an extent, all [`Checksum::UNWRITTEN`] if the extent is unallocated.
     fn checksums(
         &self,
+        scope: Scope,
         extent: u32,
     ) -> impl Future<Output = Result<Box<[Checksum; EXTENT_BLOCKS as usize]>, PeerError>>;
 
     /// Reads and verifies blocks, and returns their digest (PROTOCOL S13).
-    fn digest(&self, extent: u32, blocks: Blocks) -> impl Future<Output = Result<Digest, PeerError>>;
+    fn digest(
+        &self,
+        scope: Scope,
+        extent: u32,
+        blocks: Blocks,
+    ) -> impl Future<Output = Result<Digest, PeerError>>;
+
+    /// Lists what the replica has in `scope`. Fails if an ancestor is missing.
+    fn inventory(&self, scope: Scope) -> impl Future<Output = Result<Inventory, PeerError>>;
+
+    /// Makes all accepted updates durable and no longer in doubt on the device (SNAPSHOTS H3).
+    fn settle(&self) -> impl Future<Output = Result<(), PeerError>>;
+
+    /// Performs one step of freeing what no view in `retention` sees. The future must not be dropped.
+    fn reclaim(
+        &self,
+        retention: Retention,
+        from: ReclaimFrom,
+    ) -> impl Future<Output = Result<ReclaimStep, PeerError>>;
+
+    /// Verifies and repairs the maps of the shard's packs. Returns the number of corrupt copies.
+    fn scrub_maps(&self) -> impl Future<Output = Result<u64, PeerError>>;
+
+    /// Returns the space that the views in `retention` take.
+    fn usage(&self, retention: Retention) -> impl Future<Output = Result<Usage, PeerError>>;
 
     /// Advances the commit watermark to `version` (PROTOCOL S1). The watermark is persisted asynchronously.
     fn set_committed(&self, version: Version);

@@ -75,6 +75,8 @@ struct Entry {
     /// Whether a later lock has counted this one as a blocker.
     is_contended: bool,
     is_invalidated: bool,
+    /// The table's generation when the lock was requested.
+    generation: u64,
     started: Instant,
     pending_members: MemberBits,
     waker: Option<Waker>,
@@ -113,6 +115,8 @@ struct Table {
     counts: [u32; 3],
     /// Key of the newest entry of each chain.
     chains: [u32; 1 << CHAIN_BITS],
+    /// See [`RangeLockTable::next_generation`].
+    generation: u64,
 }
 
 impl Table {
@@ -145,7 +149,7 @@ pub(crate) struct RangeLockTable(RefCell<Table>);
 
 impl Default for RangeLockTable {
     fn default() -> Self {
-        Self(RefCell::new(Table { entries: Slab::new(), counts: [0; _], chains: [END; _] }))
+        Self(RefCell::new(Table { entries: Slab::new(), counts: [0; _], chains: [END; _], generation: 0 }))
     }
 }
 
@@ -179,6 +183,7 @@ impl RangeLockTable {
             blockers,
             is_contended: false,
             is_invalidated: false,
+            generation: table.generation,
             started: Instant::default(),
             pending_members: 0,
             waker: None,
@@ -207,6 +212,19 @@ impl RangeLockTable {
         for (_, entry) in entries.iter_mut().take(locks).filter(|(_, entry)| entry.range.shard == shard) {
             entry.wake_if_granted();
         }
+    }
+
+    /// Returns a generation that is above that of all existing locks, and not above that of any later one.
+    pub(crate) fn next_generation(&self) -> u64 {
+        let mut table = self.0.borrow_mut();
+        table.generation += 1;
+        table.generation
+    }
+
+    /// Returns whether a shard has a granted or queued lock from before `generation`.
+    pub(crate) fn has_older(&self, shard: u32, generation: u64) -> bool {
+        let table = self.0.borrow();
+        table.entries.iter().any(|(_, entry)| entry.range.shard == shard && entry.generation < generation)
     }
 
     /// Returns the start time of the oldest outstanding replica request.
@@ -293,7 +311,7 @@ impl RangeLock {
 
 impl Drop for RangeLock {
     fn drop(&mut self) {
-        let Table { entries, counts, chains } = &mut *self.table.0.borrow_mut();
+        let Table { entries, counts, chains, .. } = &mut *self.table.0.borrow_mut();
         let Entry { range, mode, older, newer, is_contended, .. } = entries.remove(self.key);
         counts[mode as usize] -= 1;
         if let Some(entry) = entries.get_mut(older as usize) {

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Bug, World};
-use ashlar_store::lane::ReadData;
+use ashlar_store::lane::{Head, ReadData};
 use ashlar_store::qos::TokenBucket;
 use ashlar_store::{Blocks, SegmentId, ShardId};
 use futures_util::future::select;
@@ -19,6 +19,7 @@ use uuid::Uuid;
 
 use crate::allocation::AllocationCounter;
 use crate::dirty::DirtyFlag;
+use crate::history::{ANCESTORS_MAX, Ancestry, History, HistoryState};
 use crate::in_sync_set::{FailureSink, InSyncTracker, RETRY_DELAY};
 use crate::layout::{Layout, Piece};
 use crate::member::Role;
@@ -33,7 +34,7 @@ use crate::status::{Counts, ReplicaState, ReplicaSymptoms, SegmentStatus, Volume
 use crate::trace::Traced;
 
 /// Number of shards that open or resync concurrently: enough to keep devices busy without exhausting buffers.
-const CONCURRENT_SHARDS: usize = 8;
+pub(crate) const CONCURRENT_SHARDS: usize = 8;
 /// Number of segments that open concurrently. Most have nothing to recover and only wait for round trips.
 const CONCURRENT_SEGMENTS: usize = 8;
 /// Initial and maximum backoff between resync attempts.
@@ -68,22 +69,42 @@ pub struct Volume<W: World, P, M> {
     layout: Layout,
     /// One slot per segment. It is empty if the segment is unwritten or has no shard on this core.
     segments: Box<[OnceCell<Segment<W, P, M>>]>,
-    group: Rc<ShardGroup<W, P>>,
+    pub(crate) group: Rc<ShardGroup<W, P>>,
     scrub: Scrub<W>,
 }
 
 impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
+    /// Like [`Self::open_with_history`], for a volume that never had a snapshot and is not a clone.
+    pub async fn open(
+        world: W,
+        core: Rc<CoreResources<W, P>>,
+        volume: (Uuid, Layout),
+        options: (u32, Limits),
+        membership: &Rc<M>,
+        open: Vec<OpenSegment<P>>,
+    ) -> Result<Self, OpenError> {
+        Self::open_with_history(world, core, volume, options, Default::default(), membership, open).await
+    }
+
     /// Opens this core's shards under a previously unused primary epoch (PROTOCOL R1). On return, every in-doubt block
     /// is identical on all in-sync replicas (R8).
-    pub async fn open(
+    ///
+    /// `history` must be at least as new as the command that assigned the epoch, and have no pending snapshot. `open`
+    /// must include every segment that has ancestors. The lanes must allow layers unless both are the default.
+    pub async fn open_with_history(
         world: W,
         core: Rc<CoreResources<W, P>>,
         (id, layout): (Uuid, Layout),
         (epoch, limits): (u32, Limits),
+        (history, ancestry): (History, Ancestry),
         membership: &Rc<M>,
         open: Vec<OpenSegment<P>>,
     ) -> Result<Self, OpenError> {
-        let group = ShardGroup::new(world.clone(), core, limits);
+        let is_ordered = !matches!(history.head, Head::Live(head) if history.snapshots.last() >= Some(&head));
+        if !is_ordered || ancestry.values().any(|ancestors| ancestors.len() > ANCESTORS_MAX) {
+            return Err(OpenError::InvalidHistory { volume: id });
+        }
+        let group = ShardGroup::new(world.clone(), core, limits, HistoryState::new(history, ancestry));
         let scrub = Scrub::new(world.clone());
         let segments = (0..layout.segments()).map(|_| OnceCell::new()).collect();
         let volume = Self { world, layout, segments, group, scrub };
@@ -113,7 +134,8 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     }
 
     /// Opens an unwritten segment of an open volume. Each shard must have a peer for every in-sync replica, and those
-    /// replicas must have been empty after they accepted `epoch` (PROTOCOL R21).
+    /// replicas must have been empty after they accepted `epoch` (PROTOCOL R21). A segment with ancestors is never
+    /// unwritten.
     pub fn open_unwritten(&self, (volume, epoch): (Uuid, u32), membership: &Rc<M>, open: OpenSegment<P>) {
         let segment = SegmentId { volume, index: open.index };
         let members = InSyncTracker::new(self.world.clone(), segment, Rc::clone(membership), open.set);
@@ -139,6 +161,11 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
 
     fn open_segments(&self) -> impl Iterator<Item = (u32, &Segment<W, P, M>)> {
         (0..).zip(&self.segments).filter_map(|(index, slot)| Some((index, slot.get()?)))
+    }
+
+    /// Returns this core's shards in address order.
+    pub(crate) fn shards(&self) -> Vec<Shard<W, P>> {
+        self.open_segments().flat_map(|(_, segment)| segment.shards.values().cloned()).collect()
     }
 
     /// Returns the volume's layout.
@@ -327,6 +354,9 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
                 if let Some(shard) = segment.shards.get(&(extent % self.layout.shards())) {
                     self.scrub.extent(shard, extent, &limit).await;
                 }
+            }
+            for shard in segment.shards.values() {
+                self.scrub.maps(shard).await;
             }
         }
         pass.end();

@@ -121,5 +121,6 @@ pub(crate) async fn apply(
     kind: UpdateKind<DataOf<SimWorld>>,
 ) -> Result<(), PeerError> {
     let version = Version { epoch: 1, sequence };
-    peer.apply(&Update { extent, version, origin: Origin::Shard, order: Order::Parallel, kind }).await
+    peer.apply(&Update { extent, delta: None, version, origin: Origin::Shard, order: Order::Parallel, kind })
+        .await
 }

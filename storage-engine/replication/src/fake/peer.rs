@@ -8,14 +8,19 @@ use std::time::Duration;
 use ashlar_io::sync::Notify;
 use ashlar_io::{BLOCK_BYTES, Instant, World};
 use ashlar_store::lane::{
-    BufferSource, ExtentReport, Order, Origin, ReadData, TailKind, TailRecord, Verdict,
+    BufferSource, ExtentReport, Order, Origin, ReadData, Retention, TailKind, TailRecord, Verdict,
 };
 use ashlar_store::{Blocks, Checksum, Checksummer, EXTENT_BLOCKS, ExtentId, SegmentId, Version};
 use uuid::Uuid;
 
 use super::world::{Bytes, SharedBytes, TestWorld};
 use crate::digest::{self, Digest};
-use crate::peer::{Condition, Location, Peer, PeerError, ReplicaReport, Update, UpdateKind};
+use crate::peer::{
+    Condition, Inventory, Location, Peer, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport, Scope, Update,
+    UpdateKind, Usage,
+};
+
+const PLAIN_ONLY: &str = "a volume without a history sends no requests for layers";
 
 /// How the fake responds to requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -205,7 +210,7 @@ impl MemoryPeer {
                 let sums = checksums.iter().map(|sum| (*sum, Verdict::Valid)).collect();
                 TailKind::Write { blocks: *blocks, checksums: sums }
             }
-            UpdateKind::Zero(blocks) => {
+            UpdateKind::Zero(blocks) | UpdateKind::Erase(blocks) => {
                 if let Some(extent) = extents.get_mut(&update.extent) {
                     extent.last = extent.last.max(update.version);
                     extent.sums[blocks.indices()].fill(Checksum::ZERO);
@@ -255,8 +260,11 @@ impl Peer<TestWorld> for MemoryPeer {
     }
 
     async fn apply(&self, update: &Update<SharedBytes>) -> Result<(), PeerError> {
+        assert_eq!(update.delta, None, "{PLAIN_ONLY}");
         let blocks = match &update.kind {
-            UpdateKind::Write { blocks, .. } | UpdateKind::Zero(blocks) => Some(*blocks),
+            UpdateKind::Write { blocks, .. } | UpdateKind::Zero(blocks) | UpdateKind::Erase(blocks) => {
+                Some(*blocks)
+            }
             UpdateKind::Free => Some(Blocks::ALL),
             UpdateKind::Empty => None,
         };
@@ -279,6 +287,7 @@ impl Peer<TestWorld> for MemoryPeer {
 
     async fn read(
         &self,
+        scope: Scope,
         extent: u32,
         blocks: Blocks,
         memory: BufferSource<Bytes>,
@@ -300,7 +309,7 @@ impl Peer<TestWorld> for MemoryPeer {
         if sums[blocks.indices()].iter().all(|sum| !sum.has_data()) {
             return Ok(ReadData::Zeroes);
         }
-        let (buffer, sums) = self.read_unverified(extent, blocks).await?;
+        let (buffer, sums) = self.read_unverified(scope, extent, blocks).await?;
         let checksummer = Checksummer::new(self.identity(extent));
         let found = checksummer.checksums(blocks.first(), &buffer);
         let bad: Vec<u32> = (blocks.first()..)
@@ -316,9 +325,11 @@ impl Peer<TestWorld> for MemoryPeer {
 
     async fn read_unverified(
         &self,
+        scope: Scope,
         extent: u32,
         blocks: Blocks,
     ) -> Result<(Bytes, Vec<Checksum>), PeerError> {
+        assert_eq!(scope, Scope::Plain, "{PLAIN_ONLY}");
         let mut buffer = self.world.buffer(blocks.count() as usize).await;
         buffer.fill(0);
         let sums = self.sums(extent);
@@ -332,13 +343,38 @@ impl Peer<TestWorld> for MemoryPeer {
         Ok((buffer, sums[blocks.indices()].to_vec()))
     }
 
-    async fn checksums(&self, extent: u32) -> Result<Box<[Checksum; EXTENT_BLOCKS as usize]>, PeerError> {
+    async fn checksums(
+        &self,
+        scope: Scope,
+        extent: u32,
+    ) -> Result<Box<[Checksum; EXTENT_BLOCKS as usize]>, PeerError> {
+        assert_eq!(scope, Scope::Plain, "{PLAIN_ONLY}");
         self.inject_faults().await?;
         Ok(self.sums(extent))
     }
 
-    async fn digest(&self, extent: u32, blocks: Blocks) -> Result<Digest, PeerError> {
-        digest::compute(self, extent, blocks).await
+    async fn digest(&self, scope: Scope, extent: u32, blocks: Blocks) -> Result<Digest, PeerError> {
+        digest::compute(self, scope, extent, blocks).await
+    }
+
+    async fn inventory(&self, _scope: Scope) -> Result<Inventory, PeerError> {
+        panic!("{PLAIN_ONLY}")
+    }
+
+    async fn settle(&self) -> Result<(), PeerError> {
+        panic!("{PLAIN_ONLY}")
+    }
+
+    async fn reclaim(&self, _retention: Retention, _from: ReclaimFrom) -> Result<ReclaimStep, PeerError> {
+        panic!("{PLAIN_ONLY}")
+    }
+
+    async fn scrub_maps(&self) -> Result<u64, PeerError> {
+        panic!("{PLAIN_ONLY}")
+    }
+
+    async fn usage(&self, _retention: Retention) -> Result<Usage, PeerError> {
+        panic!("{PLAIN_ONLY}")
     }
 
     fn set_committed(&self, version: Version) {

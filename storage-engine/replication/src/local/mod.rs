@@ -1,18 +1,25 @@
 //! The [`Peer`] implementation for a lane on the same core.
 
+mod layers;
+mod reclamation;
+
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 
 use ashlar_io::trace::Stage;
 use ashlar_io::{Bug, World};
 use ashlar_store::lane::{
-    BufferSource, Change, Lane, LaneError, Origin, ReadData, ShardReport, ShardSlot, Write,
+    BufferSource, Change, Lane, LaneError, Origin, ReadData, Retention, ShardReport, ShardSlot, Write,
 };
 use ashlar_store::qos::{Cost, FlowId, Permit, Reservation};
 use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, ExtentId, ShardId, Version};
 
+use self::reclamation::Reclamation;
 use crate::digest::{self, Digest};
-use crate::peer::{Condition, DataOf, Location, Peer, PeerError, ReplicaReport, Update, UpdateKind};
+use crate::peer::{
+    Condition, DataOf, Inventory, Location, Peer, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport, Scope,
+    Update, UpdateKind, Usage,
+};
 use crate::trace::Traced;
 
 /// Stored base value meaning that no resync is in progress, so the base tracks the commit watermark.
@@ -38,6 +45,8 @@ pub struct LocalPeer<W: World> {
     committed: Cell<Version>,
     base: Cell<Option<Version>>,
     single: Cell<bool>,
+    /// A run of reclamation that is waiting for its next step.
+    reclamation: RefCell<Option<Box<Reclamation>>>,
 }
 
 impl<W: World> LocalPeer<W> {
@@ -81,6 +90,7 @@ impl<W: World> LocalPeer<W> {
             committed: Cell::new(committed),
             base: Cell::new(base),
             single: Cell::new(single),
+            reclamation: RefCell::default(),
         }
     }
 
@@ -137,6 +147,10 @@ fn error(error: LaneError) -> PeerError {
         LaneError::Mismatch { extent, blocks, suspect } => {
             PeerError::Mismatch { extent: extent.index, blocks, suspect }
         }
+        LaneError::InheritedMismatch { extent, layer, .. } => {
+            PeerError::InheritedMismatch { volume: extent.segment.volume, layer, extent: extent.index }
+        }
+        LaneError::LayersDisabled { .. } => PeerError::LayersDisabled,
         LaneError::Stopped(cause) => PeerError::Stopped { cause },
         other => PeerError::Stopped { cause: other.to_string() },
     }
@@ -182,15 +196,20 @@ impl<W: World> Peer<W> for LocalPeer<W> {
             Some(permit) => permit.await,
             None => self.record_internal(blocks),
         }
-        let applied = match &update.kind {
-            UpdateKind::Write { blocks, checksums, data } => {
+        let applied = match (&update.kind, update.delta) {
+            (UpdateKind::Empty, _) => self.lane.empty(self.slot, update.version).await,
+            // Boxed, so that volumes without snapshots do not pay for the larger future.
+            (_, Some(delta)) => Box::pin(self.apply_to_delta(delta, change, update)).await,
+            (UpdateKind::Write { blocks, checksums, data }, None) => {
                 let write = Write { change, blocks: *blocks, checksums, data, order: update.order };
                 self.lane.write(&write).await
             }
-            UpdateKind::Zero(_) | UpdateKind::Free if nothing_to_do => Ok(()),
-            UpdateKind::Zero(blocks) => self.lane.zero(change, *blocks).await,
-            UpdateKind::Free => self.lane.free(change).await,
-            UpdateKind::Empty => self.lane.empty(self.slot, update.version).await,
+            (UpdateKind::Zero(_) | UpdateKind::Erase(_) | UpdateKind::Free, None) if nothing_to_do => Ok(()),
+            // Without layers, nothing is inherited.
+            (UpdateKind::Zero(blocks) | UpdateKind::Erase(blocks), None) => {
+                self.lane.zero(change, *blocks).await
+            }
+            (UpdateKind::Free, None) => self.lane.free(change).await,
         };
         match &mut permit {
             Some(permit) => self.complete(permit),
@@ -205,22 +224,36 @@ impl<W: World> Peer<W> for LocalPeer<W> {
     #[inline]
     async fn read(
         &self,
+        scope: Scope,
         extent: u32,
         blocks: Blocks,
         memory: BufferSource<W::Buffer>,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
         let mut permit = self.enqueue(Cost::read(blocks.count()));
         (&mut permit).await;
-        let read = self.lane.read_into(self.extent(extent), blocks, memory).await;
+        let read = match scope {
+            Scope::Plain => self.lane.read_into(self.extent(extent), blocks, memory).await.map_err(error),
+            _ => Box::pin(self.read_scope(&scope, extent, blocks, memory)).await,
+        };
         self.complete(&mut permit);
-        read.map_err(error)
+        read
     }
 
-    async fn read_internal(&self, extent: u32, blocks: Blocks) -> Result<ReadData<W::Buffer>, PeerError> {
+    async fn read_internal(
+        &self,
+        scope: Scope,
+        extent: u32,
+        blocks: Blocks,
+    ) -> Result<ReadData<W::Buffer>, PeerError> {
         self.record_internal(blocks.count());
-        let read = self.lane.read_into(self.extent(extent), blocks, BufferSource::Spare).await;
+        let read = match scope {
+            Scope::Plain => {
+                self.lane.read_into(self.extent(extent), blocks, BufferSource::Spare).await.map_err(error)
+            }
+            _ => Box::pin(self.read_scope(&scope, extent, blocks, BufferSource::Spare)).await,
+        };
         self.record_internal(blocks.count());
-        read.map_err(error)
+        read
     }
 
     async fn reserve_background(&self, bytes: u32) -> Result<Reservation, PeerError> {
@@ -232,24 +265,73 @@ impl<W: World> Peer<W> for LocalPeer<W> {
 
     async fn read_unverified(
         &self,
+        scope: Scope,
         extent: u32,
         blocks: Blocks,
     ) -> Result<(W::Buffer, Vec<Checksum>), PeerError> {
-        let unverified = self.lane.read_unverified(self.extent(extent), blocks).await.map_err(error)?;
-        if let Some(unverified) = unverified {
-            return Ok((unverified.buffer, unverified.checksums));
+        let (buffer, checksums) = match scope.delta() {
+            Some(delta) => {
+                let read =
+                    Box::pin(self.lane.read_delta(self.id, delta, extent, blocks)).await.map_err(error)?;
+                (read.buffer, read.checksums)
+            }
+            None => match self.lane.read_unverified(self.extent(extent), blocks).await.map_err(error)? {
+                Some(unverified) => (Some(unverified.buffer), unverified.checksums),
+                None => (None, vec![Checksum::UNWRITTEN; blocks.count() as usize]),
+            },
+        };
+        let zeroes = || {
+            let mut buffer = self.world.spare_buffer(blocks.count() as usize);
+            buffer.fill(0);
+            buffer
+        };
+        Ok((buffer.unwrap_or_else(zeroes), checksums))
+    }
+
+    async fn checksums(
+        &self,
+        scope: Scope,
+        extent: u32,
+    ) -> Result<Box<[Checksum; EXTENT_BLOCKS as usize]>, PeerError> {
+        let checksums = match scope.delta() {
+            Some(delta) => Box::pin(self.lane.delta_checksums(self.id, delta, extent)).await,
+            None => self.lane.checksums(self.extent(extent)).await,
+        };
+        checksums.map_err(error)
+    }
+
+    async fn digest(&self, scope: Scope, extent: u32, blocks: Blocks) -> Result<Digest, PeerError> {
+        digest::compute(self, scope, extent, blocks).await
+    }
+
+    async fn inventory(&self, scope: Scope) -> Result<Inventory, PeerError> {
+        self.list(&scope).map_err(|cause| self.layer_error(cause))
+    }
+
+    async fn settle(&self) -> Result<(), PeerError> {
+        Box::pin(self.lane.settle()).await.map_err(error)
+    }
+
+    async fn reclaim(&self, retention: Retention, from: ReclaimFrom) -> Result<ReclaimStep, PeerError> {
+        let paused =
+            self.reclamation.take().filter(|run| from == ReclaimFrom::LastStep && run.is_for(&retention));
+        let mut run = paused.unwrap_or_else(|| Box::new(Reclamation::new(&self.lane, self.id, retention)));
+        self.lane.throttle().record_background(self.world.now());
+        let step = run.step().await.map_err(error)?;
+        self.lane.throttle().record_background(self.world.now());
+        if let ReclaimStep::Paused { .. } = step {
+            self.reclamation.replace(Some(run));
         }
-        let mut buffer = self.world.spare_buffer(blocks.count() as usize);
-        buffer.fill(0);
-        Ok((buffer, vec![Checksum::UNWRITTEN; blocks.count() as usize]))
+        Ok(step)
     }
 
-    async fn checksums(&self, extent: u32) -> Result<Box<[Checksum; EXTENT_BLOCKS as usize]>, PeerError> {
-        self.lane.checksums(self.extent(extent)).await.map_err(error)
+    async fn scrub_maps(&self) -> Result<u64, PeerError> {
+        Box::pin(self.lane.scrub_maps(self.id)).await.map_err(error)
     }
 
-    async fn digest(&self, extent: u32, blocks: Blocks) -> Result<Digest, PeerError> {
-        digest::compute(self, extent, blocks).await
+    async fn usage(&self, retention: Retention) -> Result<Usage, PeerError> {
+        let views = Box::pin(self.lane.view_usage(self.id, &retention)).await.map_err(error)?;
+        Ok(Usage { views, packs: self.lane.pack_usage(self.slot) })
     }
 
     #[inline]
@@ -278,6 +360,7 @@ impl<W: World> Peer<W> for LocalPeer<W> {
     async fn delete(&self) -> Result<(), PeerError> {
         self.lane.delete_shard(self.id).await.map_err(error)?;
         *self.recovered.borrow_mut() = None;
+        self.reclamation.take();
         Ok(())
     }
 

@@ -3,11 +3,14 @@
 //! A block's version on a replica is that of its newest uncommitted record with valid data, or else the replica's
 //! commit watermark. The highest version wins (PROTOCOL S1, R8). An acknowledged write is never discarded, because on
 //! every replica it is either a valid uncommitted record or below the watermark.
+//!
+//! Updates of layers have no verdicts. One is valid for a block if its delta holds what it stored (SNAPSHOTS H5).
 
 use std::collections::BTreeMap;
 
-use ashlar_store::lane::{Origin, TailKind, Verdict};
-use ashlar_store::{Blocks, EXTENT_BLOCKS, Version};
+use ashlar_store::format::{Tag, TagKind};
+use ashlar_store::lane::{LayerUpdate, Origin, TailKind, TailRecord, Verdict};
+use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Layer, Version};
 
 use crate::peer::ReplicaReport;
 
@@ -16,11 +19,11 @@ use crate::peer::ReplicaReport;
 pub(crate) struct InDoubtBlocks(Box<[bool; EXTENT_BLOCKS as usize]>);
 
 impl InDoubtBlocks {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(Box::new([false; EXTENT_BLOCKS as usize]))
     }
 
-    fn add(&mut self, blocks: Blocks) {
+    pub(crate) fn add(&mut self, blocks: Blocks) {
         self.0[blocks.indices()].fill(true);
     }
 
@@ -87,6 +90,52 @@ pub(crate) fn block_versions(report: &ReplicaReport, extent: u32) -> BlockVersio
     versions
 }
 
+/// Converts a record from before the first snapshot into an update of layer 0.
+pub(crate) fn as_layer_update(record: &TailRecord) -> Option<LayerUpdate> {
+    let (kind, blocks, checksums) = match &record.kind {
+        TailKind::Write { blocks, checksums } => {
+            (TagKind::Data, *blocks, checksums.iter().map(|(sum, _)| *sum).collect())
+        }
+        TailKind::Zero { blocks } => (TagKind::Zero, *blocks, Vec::new()),
+        TailKind::Free => (TagKind::Zero, Blocks::ALL, Vec::new()),
+        TailKind::Empty => return None,
+    };
+    let tag = Tag { kind, layer: Layer::BASE, index: record.extent, blocks };
+    Some(LayerUpdate { version: record.version, tag, checksums })
+}
+
+/// Returns the block versions of an extent of one delta on the replica with index `replica`.
+///
+/// `updates` are the uncommitted updates of that extent and delta on all replicas, with their indices. `stored` are the
+/// replica's checksums, and `unwritten` is the checksum that an unwritten block is equivalent to.
+pub(crate) fn delta_versions(
+    (replica, committed): (usize, Version),
+    updates: &[(usize, LayerUpdate)],
+    stored: &[Checksum; EXTENT_BLOCKS as usize],
+    unwritten: Checksum,
+) -> BlockVersions {
+    let normalized = |sum: Checksum| if sum == Checksum::UNWRITTEN { unwritten } else { sum };
+    let mut versions: BlockVersions =
+        stored.iter().map(|sum| (*sum != Checksum::LOST).then_some(committed)).collect();
+    for (_, LayerUpdate { version, tag, checksums }) in updates.iter().filter(|(owner, _)| *owner == replica)
+    {
+        // Arbitration and flattening write below newer layers, so they rank below the updates that hide them.
+        let hiding = updates.iter().map(|(_, other)| other).filter(|other| other.tag.layer > tag.layer);
+        let hiding = Vec::from_iter(hiding.filter(|other| other.version < *version));
+        for (offset, block) in tag.blocks.indices().enumerate() {
+            let written = tag.kind.marker().or(checksums.get(offset).copied());
+            if written.map(normalized) == Some(normalized(stored[block])) {
+                let above = hiding.iter().filter(|other| other.tag.blocks.indices().contains(&block));
+                let below =
+                    |Version { epoch, sequence }| Version { epoch, sequence: sequence.saturating_sub(1) };
+                let rank = above.map(|other| below(other.version)).min().unwrap_or(*version);
+                versions[block] = versions[block].map(|known| known.max(rank));
+            }
+        }
+    }
+    versions
+}
+
 /// Returns the indices of the replicas that have valid data for `block`, newest first.
 pub(crate) fn rank_replicas(versions: &[BlockVersions], block: u32) -> Vec<usize> {
     let version_on = |index: usize| versions[index].get(block as usize).copied().flatten();
@@ -112,9 +161,6 @@ pub(crate) fn contiguous_end(report: &ReplicaReport) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_store::Checksum;
-    use ashlar_store::lane::TailRecord;
-
     use super::*;
 
     fn version(sequence: u64) -> Version {
@@ -179,6 +225,22 @@ mod tests {
         let kept = report(4, vec![write(7, 3, Verdict::Valid), carried.clone()]);
         let missing_write = report(4, vec![carried, write(6, 3, Verdict::Valid)]);
         assert_eq!(newest(&[missing_write, kept], 3), Some(1));
+    }
+
+    #[test]
+    fn later_write_to_an_older_layer_does_not_beat_the_write_that_hides_it() {
+        let update = |sequence, layer, checksum| {
+            let tag =
+                Tag { kind: TagKind::Data, layer: Layer(layer), index: 0, blocks: crate::fake::blocks(3, 1) };
+            LayerUpdate { version: version(sequence), tag, checksums: vec![Checksum(checksum)] }
+        };
+        let updates =
+            [0, 1].map(|replica| [(replica, update(8, 1, 80)), (replica, update(9, 0, 90))]).concat();
+        // The write to layer 1 has landed only on the second replica.
+        let versions = [(0, 90), (1, 80)].map(|(replica, stored)| {
+            delta_versions((replica, version(4)), &updates, &[Checksum(stored); _], Checksum::UNWRITTEN)
+        });
+        assert_eq!(rank_replicas(&versions, 3), [1, 0]);
     }
 
     #[test]

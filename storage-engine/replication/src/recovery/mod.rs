@@ -7,25 +7,32 @@
 //! 3. *Equalize* the block: write it to all replicas as a new write of the new epoch, even if it is zeroed, freed or
 //!    apparently identical everywhere. A crash during this step just leaves the block in doubt again.
 //! 4. Persist the commit watermark and open the shard.
+//!
+//! With snapshots, steps 2 and 3 apply to each delta separately (SNAPSHOTS H5).
 
 pub(crate) mod in_doubt;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use ashlar_io::{Buffer, Bug, World};
-use ashlar_store::lane::ReadData;
-use ashlar_store::{Blocks, EXTENT_BLOCKS, ShardId, Version};
+use ashlar_store::lane::{LayerUpdate, ReadData};
+use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, ShardId, Version};
+use uuid::Uuid;
 
-use crate::digest::{group_runs, max_read_blocks};
+use crate::digest::{chunks, group_runs, max_read_blocks};
+use crate::history::{ANCESTORS_MAX, DeltaExtent};
 use crate::in_sync_set::{FailureSink, InSyncTracker, SetListener};
 use crate::layout::Layout;
 use crate::member::{Member, Role};
 use crate::membership::{Membership, RemovalReason, ReplicaId};
-use crate::peer::{Condition, Peer, PeerError, ReplicaReport, UpdateKind};
+use crate::peer::{Condition, DataOf, Inventory, Peer, PeerError, ReplicaReport, UpdateKind};
 use crate::range_lock::{LockMode, RangeLock};
 use crate::sequence::Sequence;
-use crate::shard::{Fanout, Job, Listener, Recipients, Shard, ShardError, ShardGroup, ShardState};
+use crate::shard::{
+    Content, ExtentChecksums, Fanout, Job, Listener, Recipients, Shard, ShardError, ShardGroup, ShardState,
+    WhenFull,
+};
 use in_doubt::{BlockVersions, InDoubtBlocks, Scope};
 
 /// Failure to open a shard.
@@ -63,6 +70,15 @@ pub enum OpenError {
         /// The highest epoch found on any replica.
         seen: u32,
     },
+    /// The history or the ancestors are out of range.
+    #[error(
+        "failed to open volume {volume}: its snapshots must be below its head, and a segment can have at most \
+         {ANCESTORS_MAX} ancestors"
+    )]
+    InvalidHistory {
+        /// The volume.
+        volume: Uuid,
+    },
     /// In-doubt blocks could not be rewritten.
     #[error("failed to resolve in-doubt writes: {0}")]
     Equalize(#[from] ShardError),
@@ -71,7 +87,31 @@ pub enum OpenError {
 /// A member and its report.
 struct MemberReport<P> {
     member: Rc<Member<P>>,
+    /// With layers, its extents are those of all deltas.
     report: ReplicaReport,
+    /// See [`Inventory::inherited`].
+    inherited: Vec<u32>,
+    /// See [`Inventory::updates`].
+    updates: Vec<LayerUpdate>,
+}
+
+impl<P> MemberReport<P> {
+    fn new(member: Rc<Member<P>>, mut report: ReplicaReport, inventory: Option<Inventory>) -> Self {
+        let Some(Inventory { extents, inherited, updates }) = inventory else {
+            return Self { member, report, inherited: Vec::new(), updates: Vec::new() };
+        };
+        report.extents = extents;
+        Self { member, report, inherited, updates }
+    }
+}
+
+/// The in-doubt blocks of an extent in one delta, and what each replica has for them. Indexed like the reports.
+struct InDoubtExtent<'a> {
+    extent: DeltaExtent,
+    blocks: &'a InDoubtBlocks,
+    versions: Vec<BlockVersions>,
+    /// The checksums from which the versions were derived. Empty without a delta.
+    checksums: Vec<Option<ExtentChecksums>>,
 }
 
 /// Creates a shard with those of `peers` that are in sync.
@@ -102,6 +142,11 @@ pub(crate) fn open_empty<W: World, P: Peer<W>, M: Membership>(
     peers: Vec<(ReplicaId, Rc<P>)>,
 ) -> Shard<W, P> {
     let shard = attach(group, segment, (id, layout), epoch, peers);
+    if group.history.has_ancestors(id.segment.index) {
+        // It is not known which extents are inherited (SNAPSHOTS H4).
+        let extents = (id.index..layout.extents(id.segment.index)).step_by(layout.shards() as usize);
+        extents.for_each(|extent| shard.set_present(extent, true));
+    }
     shard.init_marker(false);
     shard.update_mode();
     shard.recovery_end.set(Some(Version { epoch, sequence: 0 }));
@@ -143,6 +188,9 @@ pub(crate) async fn open<W: World, P: Peer<W>, M: Membership>(
     shard.sequence_at_open.set(seen.sequence);
     for extent in reports.iter().flat_map(|entry| &entry.report.extents) {
         shard.set_present(extent.index, true);
+    }
+    if !shard.world.bug(Bug::DropInheritedDiscard) {
+        reports.iter().flat_map(|entry| &entry.inherited).for_each(|extent| shard.set_present(*extent, true));
     }
     reports.iter().for_each(|entry| shard.suspects.add(&entry.report));
     let single = reports.iter().map(|entry| entry.report.single).collect::<BTreeSet<_>>();
@@ -186,15 +234,18 @@ async fn collect_reports<W: World, P: Peer<W>, M: Membership>(
         let mut to_remove: Option<(ReplicaId, RemovalReason)> = None;
         for member in members {
             let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
-            match shard.report(&member, &lock).await {
-                Ok(report) => {
+            let state = async {
+                Ok((shard.report(&member, &lock).await?, shard.full_inventory(&member, &lock).await?))
+            };
+            match state.await {
+                Ok((report, inventory)) => {
                     match unusable_reason(shard, &report) {
                         Some(reason) => {
                             to_remove = Some((member.replica, RemovalReason::Incomplete(reason.to_owned())))
                         }
                         None => intact += 1,
                     }
-                    reports.push(MemberReport { member, report });
+                    reports.push(MemberReport::new(member, report, inventory));
                 }
                 // The replica was removed during the request.
                 Err(PeerError::Detached) if member.role.get() != Role::InSync => {}
@@ -254,13 +305,52 @@ async fn equalize<W: World, P: Peer<W>>(
     if shard.world.bug(Bug::OpenBeforeEqual) {
         return Ok(());
     }
+    if !shard.is_plain() {
+        return equalize_deltas(shard, reports).await;
+    }
     let writes_only = shard.world.bug(Bug::ReconcileWritesOnly);
     let scope = if writes_only { Scope::WritesOnly } else { Scope::All };
     let extents = in_doubt::find_blocks(reports.iter().map(|entry| &entry.report), scope);
-    for (&extent, blocks_in_doubt) in &extents {
-        let versions: Vec<BlockVersions> =
-            reports.iter().map(|entry| in_doubt::block_versions(&entry.report, extent)).collect();
-        equalize_extent(shard, reports, (extent, blocks_in_doubt), &versions).await?;
+    for (&index, blocks) in &extents {
+        let versions = reports.iter().map(|entry| in_doubt::block_versions(&entry.report, index)).collect();
+        let extent = DeltaExtent { delta: None, index };
+        equalize_extent(shard, reports, &InDoubtExtent { extent, blocks, versions, checksums: Vec::new() })
+            .await?;
+        shard.world.yield_now().await;
+    }
+    Ok(())
+}
+
+/// Equalizes each in-doubt block within the delta of its updates. Updates that no view sees are ignored.
+async fn equalize_deltas<W: World, P: Peer<W>>(
+    shard: &Rc<ShardState<W, P>>,
+    reports: &[MemberReport<P>],
+) -> Result<(), ShardError> {
+    let mut extents: BTreeMap<_, Vec<(usize, LayerUpdate)>> = BTreeMap::new();
+    for (replica, entry) in reports.iter().enumerate() {
+        let layered = entry.updates.iter().filter(|_| !shard.world.bug(Bug::SkipLayerRecovery)).cloned();
+        for update in entry.report.tail.iter().filter_map(in_doubt::as_layer_update).chain(layered) {
+            if let Some(delta) = shard.group.history.delta_of(update.tag.layer) {
+                extents.entry((delta, update.tag.index)).or_default().push((replica, update));
+            }
+        }
+    }
+    for ((delta, index), updates) in extents {
+        let (extent, mut blocks) = (DeltaExtent { delta: Some(delta), index }, InDoubtBlocks::new());
+        updates.iter().for_each(|(_, update)| blocks.add(update.tag.blocks));
+        let unwritten = if shard.inherits(extent) { Checksum::UNWRITTEN } else { Checksum::ZERO };
+        let (mut versions, mut checksums) = (Vec::new(), Vec::new());
+        for (replica, MemberReport { member, report, .. }) in reports.iter().enumerate() {
+            let lock = shard.lock(index, Blocks::ALL, LockMode::Optimistic).await;
+            let stored =
+                query_source(shard, member, async || shard.checksums(member, &lock, extent).await).await?;
+            versions.push(stored.as_ref().map_or_else(Vec::new, |stored| {
+                in_doubt::delta_versions((replica, report.committed), &updates, stored, unwritten)
+            }));
+            checksums.push(stored);
+        }
+        equalize_extent(shard, reports, &InDoubtExtent { extent, blocks: &blocks, versions, checksums })
+            .await?;
         shard.world.yield_now().await;
     }
     Ok(())
@@ -269,43 +359,49 @@ async fn equalize<W: World, P: Peer<W>>(
 async fn equalize_extent<W: World, P: Peer<W>>(
     shard: &Rc<ShardState<W, P>>,
     reports: &[MemberReport<P>],
-    (extent, blocks_in_doubt): (u32, &InDoubtBlocks),
-    versions: &[BlockVersions],
+    in_doubt: &InDoubtExtent<'_>,
 ) -> Result<(), ShardError> {
+    let InDoubtExtent { extent, blocks, ref versions, ref checksums } = *in_doubt;
     let newest = |block: u32| {
-        blocks_in_doubt.contains(block).then(|| in_doubt::rank_replicas(versions, block).first().copied())
+        blocks.contains(block).then(|| in_doubt::rank_replicas(versions, block).first().copied())
     };
     let runs = group_runs(Blocks::ALL, EXTENT_BLOCKS, newest);
-    if blocks_in_doubt.is_all()
+    if blocks.is_all()
+        && extent.delta.is_none()
         && let [(_, Some(Some(source)))] = runs[..]
         && let Some(entry) = reports.get(source)
-        && entry.report.extents.iter().all(|stored| stored.index != extent)
+        && entry.report.extents.iter().all(|stored| stored.index != extent.index)
     {
         // The newest update freed the whole extent.
-        let lock = shard.lock_exclusive(extent, Blocks::ALL).await;
+        let lock = shard.lock_exclusive(extent.index, Blocks::ALL).await;
         shard.group.counters.equalized.add(u64::from(EXTENT_BLOCKS));
         return shard.replicate(lock, extent, UpdateKind::Free).await.map(drop);
     }
     for (run, source) in runs {
         let Some(source) = source else { continue };
-        let sums = match source.and_then(|source| reports.get(source)) {
-            Some(MemberReport { member, .. }) => {
-                let lock = shard.lock(extent, run, LockMode::Optimistic).await;
-                shard.call(member, &lock, member.peer.checksums(extent)).await.ok()
+        let sums = match source {
+            Some(source) if extent.delta.is_some() => checksums[source].clone(),
+            Some(source) => {
+                let lock = shard.lock(extent.index, run, LockMode::Optimistic).await;
+                shard.checksums(&reports[source].member, &lock, extent).await.ok()
             }
             None => None,
         };
         // If the checksums are unavailable, assume that the block has data and read it.
-        let has_data = |block: u32| {
-            sums.as_ref().is_none_or(|sums| sums.get(block as usize).is_none_or(|stored| stored.has_data()))
+        let content = |block: u32| {
+            sums.as_ref().map_or(Content::Data, |sums| shard.content(extent, sums[block as usize]))
         };
-        for (chunk, has_data) in group_runs(run, max_read_blocks::<W>(), has_data) {
-            shard.group.counters.equalized.add(u64::from(chunk.count()));
-            if has_data {
-                equalize_range(shard, reports, (extent, chunk), versions).await?;
-            } else {
-                let lock = shard.lock_exclusive(extent, chunk).await;
-                shard.replicate(lock, extent, UpdateKind::Zero(chunk)).await?;
+        // Each range of zeroes takes a cell of its delta.
+        let run_blocks = if extent.delta.is_some() { EXTENT_BLOCKS } else { max_read_blocks::<W>() };
+        for (range, content) in group_runs(run, run_blocks, content) {
+            shard.group.counters.equalized.add(u64::from(range.count()));
+            if let (Some(kind), Some(source)) = (content.update(range), source) {
+                let lock = shard.lock_exclusive(extent.index, range).await;
+                write_to_all(shard, lock, extent, kind, &reports[source].member).await?;
+                continue;
+            }
+            for chunk in chunks(range, max_read_blocks::<W>()) {
+                equalize_range(shard, reports, in_doubt, chunk).await?;
             }
         }
     }
@@ -316,55 +412,57 @@ async fn equalize_extent<W: World, P: Peer<W>>(
 async fn equalize_range<W: World, P: Peer<W>>(
     shard: &Rc<ShardState<W, P>>,
     reports: &[MemberReport<P>],
-    (extent, chunk): (u32, Blocks),
-    versions: &[BlockVersions],
+    in_doubt: &InDoubtExtent<'_>,
+    chunk: Blocks,
 ) -> Result<(), ShardError> {
-    let lock = shard.lock_exclusive(extent, chunk).await;
-    let order = in_doubt::rank_replicas(versions, chunk.first());
-    if let Some(entry) = order.first().and_then(|&index| reports.get(index))
-        && let Some(data) = read_source(shard, &entry.member, &lock, (extent, chunk)).await?
+    let InDoubtExtent { extent, ref versions, ref checksums, .. } = *in_doubt;
+    let read_source = async |source: usize, lock: &RangeLock| {
+        let (member, blocks) = (&reports[source].member, lock.blocks());
+        let read = async || shard.read_from(member, lock, extent.scope(), extent.index, blocks).await;
+        Ok::<_, ShardError>(query_source(shard, member, read).await?.map(|data| match data {
+            ReadData::Buffer(buffer) => shard.write_update(extent.index, blocks, Buffer::freeze(buffer)),
+            ReadData::Zeroes => {
+                let stored = checksums.get(source).and_then(Option::as_ref);
+                let content = stored.map(|stored| shard.content(extent, stored[blocks.first() as usize]));
+                content.and_then(|content| content.update(blocks)).unwrap_or(UpdateKind::Zero(blocks))
+            }
+        }))
+    };
+    let lock = shard.lock_exclusive(extent.index, chunk).await;
+    if let Some(&source) = in_doubt::rank_replicas(versions, chunk.first()).first()
+        && let Some(kind) = read_source(source, &lock).await?
     {
-        return write_to_all(shard, lock, extent, data).await;
+        return write_to_all(shard, lock, extent, kind, &reports[source].member).await;
     }
     drop(lock);
-    for block in chunk.first()..chunk.end() {
-        let Some(range) = Blocks::new(block, 1) else { continue };
-        let lock = shard.lock_exclusive(extent, range).await;
-        let mut data = None;
-        for entry in
-            in_doubt::rank_replicas(versions, block).into_iter().filter_map(|index| reports.get(index))
-        {
-            data = read_source(shard, &entry.member, &lock, (extent, range)).await?;
-            if data.is_some() {
-                break;
+    'blocks: for block in chunk.singles() {
+        let lock = shard.lock_exclusive(extent.index, block).await;
+        for source in in_doubt::rank_replicas(versions, block.first()) {
+            if let Some(kind) = read_source(source, &lock).await? {
+                write_to_all(shard, lock, extent, kind, &reports[source].member).await?;
+                continue 'blocks;
             }
         }
-        match data {
-            Some(data) => write_to_all(shard, lock, extent, data).await?,
-            None => {
-                // No replica has a valid version. Read repair arbitrates if the extent is suspect. Otherwise the block
-                // is lost, and host reads will report that.
-                let (_lock, _lost) = shard.read_and_repair(lock, extent, range, None).await;
-            }
-        }
+        // No replica has a valid version. Read repair arbitrates if the extent is suspect. Otherwise the block is lost,
+        // and host reads will report that.
+        let (_lock, _lost) = shard.read_and_repair(lock, extent, block, None).await;
     }
     Ok(())
 }
 
-/// Reads in-doubt blocks. Returns `None` if they are corrupt or the replica has left the in-sync set.
+/// Reads in-doubt blocks or their checksums. Returns `None` if they are corrupt or the replica has left the in-sync set.
 ///
 /// A replica that has failed but cannot be removed may have the only copy of an acknowledged write (PROTOCOL R3). Older
 /// data from another replica must not replace it, so the recovery fails.
-async fn read_source<W: World, P: Peer<W>>(
+async fn query_source<W: World, P: Peer<W>, T>(
     shard: &Rc<ShardState<W, P>>,
     member: &Member<P>,
-    lock: &RangeLock,
-    (extent, blocks): (u32, Blocks),
-) -> Result<Option<ReadData<W::Buffer>>, ShardError> {
+    request: impl AsyncFn() -> Result<T, PeerError>,
+) -> Result<Option<T>, ShardError> {
     while member.role.get() == Role::InSync {
-        match shard.read_from(member, lock, extent, blocks).await {
-            Ok(data) => return Ok(Some(data)),
-            Err(error) if error.bad_blocks(blocks).is_some() => break,
+        match request().await {
+            Ok(response) => return Ok(Some(response)),
+            Err(error) if error.bad_blocks(Blocks::ALL).is_some() => break,
             Err(_) if member.role.get() != Role::InSync => break,
             Err(error) => shard.report_and_back_off(member, error).await?,
         }
@@ -372,19 +470,22 @@ async fn read_source<W: World, P: Peer<W>>(
     Ok(None)
 }
 
-/// Writes data read from one replica to all replicas.
+/// Gives all replicas the content that `source` has for the locked blocks.
 async fn write_to_all<W: World, P: Peer<W>>(
     shard: &Rc<ShardState<W, P>>,
     lock: RangeLock,
-    extent: u32,
-    data: ReadData<W::Buffer>,
+    extent: DeltaExtent,
+    kind: UpdateKind<DataOf<W>>,
+    source: &Rc<Member<P>>,
 ) -> Result<(), ShardError> {
     let blocks = lock.blocks();
-    let kind = match data {
-        ReadData::Zeroes => UpdateKind::Zero(blocks),
-        ReadData::Buffer(buffer) => shard.write_update(extent, blocks, Buffer::freeze(buffer)),
-    };
     match shard.replicate(lock, extent, kind).await {
+        Err(ShardError::NoSpace { .. }) if extent.delta.is_some() => {
+            // Only a volatile cache can have lost an acknowledged write on the full replica (SNAPSHOTS H6).
+            let when_full = if shard.volatile() { WhenFull::Remove } else { WhenFull::Adopt };
+            let lock = shard.lock_exclusive(extent.index, blocks).await;
+            shard.converge(lock, (extent, blocks), Rc::clone(source), when_full).await.1
+        }
         // `NoSpace` means that the original write never completed. It has now been rolled back on all replicas.
         Ok(_) | Err(ShardError::NoSpace { .. }) => Ok(()),
         Err(error) => Err(error),

@@ -24,7 +24,8 @@ async fn apply_to_one(
     kind: UpdateKind<crate::fake::SharedBytes>,
 ) {
     let version = Version { epoch: mirror.epoch.get(), sequence };
-    let update = Update { extent: 0, version, origin: Origin::Shard, order: Order::Parallel, kind };
+    let update =
+        Update { extent: 0, delta: None, version, origin: Origin::Shard, order: Order::Parallel, kind };
     mirror.peers[index].apply(&update).await.expect("apply update");
 }
 

@@ -107,6 +107,9 @@ impl_codec!(enum PeerError {
     6 => TimedOut,
     7 => Detached,
     8 => Fenced { epoch },
+    9 => InheritedMismatch { volume, layer, extent },
+    10 => LayersDisabled,
+    11 => MissingAncestor { volume },
 });
 
 impl Codec for bool {

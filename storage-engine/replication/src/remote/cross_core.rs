@@ -106,14 +106,15 @@ impl<W: World, N: ServerNode<W>> CrossCorePeer<W, N> {
     }
 
     /// Runs `request` on the lane's core, and holds `permit` until the lane answers even if the future is dropped.
-    pub(super) async fn modify<F, Fut>(
+    pub(super) async fn modify<T, F, Fut>(
         self: &Rc<Self>,
         permit: RequestPermit,
         request: F,
-    ) -> Result<(), PeerError>
+    ) -> Result<T, PeerError>
     where
+        T: Send + 'static,
         F: FnOnce(Rc<LocalPeer<W>>) -> Fut + Send + 'static,
-        Fut: Future<Output = Result<(), PeerError>> + 'static,
+        Fut: Future<Output = Result<T, PeerError>> + 'static,
     {
         let mut guard = ModificationGuard { peer: self, pending: None };
         let (call, _) = guard.pending.insert((self.call(request), permit));

@@ -5,7 +5,7 @@
 use std::rc::Rc;
 
 use ashlar_io::{Instant, World};
-use ashlar_store::lane::{BufferSource, ReadData};
+use ashlar_store::lane::{BufferSource, ReadData, Retention};
 use ashlar_store::qos::Reservation;
 use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
 use uuid::Uuid;
@@ -15,7 +15,10 @@ use super::fencing::Fence;
 use super::route::{LaneRoute, Route};
 use super::server::ServerNode;
 use crate::digest::Digest;
-use crate::peer::{DataOf, Location, Peer, PeerError, ReplicaReport, Update};
+use crate::peer::{
+    DataOf, Inventory, Location, Peer, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport, Scope, Update,
+    Usage,
+};
 
 /// A replica on any core of this node, bound to one primary epoch. Requests fail once a newer primary has taken over.
 pub struct FencedPeer<W: World, N> {
@@ -122,15 +125,21 @@ impl<W: World, N: ServerNode<W>> Peer<W> for FencedPeer<W, N> {
     #[inline]
     async fn read(
         &self,
+        scope: Scope,
         extent: u32,
         blocks: Blocks,
         memory: BufferSource<W::Buffer>,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
-        query!(self, peer => peer.read(extent, blocks, memory))
+        query!(self, peer => peer.read(scope, extent, blocks, memory))
     }
 
-    async fn read_internal(&self, extent: u32, blocks: Blocks) -> Result<ReadData<W::Buffer>, PeerError> {
-        query!(self, peer => peer.read_internal(extent, blocks))
+    async fn read_internal(
+        &self,
+        scope: Scope,
+        extent: u32,
+        blocks: Blocks,
+    ) -> Result<ReadData<W::Buffer>, PeerError> {
+        query!(self, peer => peer.read_internal(scope, extent, blocks))
     }
 
     async fn reserve_background(&self, bytes: u32) -> Result<Reservation, PeerError> {
@@ -139,18 +148,43 @@ impl<W: World, N: ServerNode<W>> Peer<W> for FencedPeer<W, N> {
 
     async fn read_unverified(
         &self,
+        scope: Scope,
         extent: u32,
         blocks: Blocks,
     ) -> Result<(W::Buffer, Vec<Checksum>), PeerError> {
-        query!(self, peer => peer.read_unverified(extent, blocks))
+        query!(self, peer => peer.read_unverified(scope, extent, blocks))
     }
 
-    async fn checksums(&self, extent: u32) -> Result<Box<[Checksum; EXTENT_BLOCKS as usize]>, PeerError> {
-        query!(self, peer => peer.checksums(extent))
+    async fn checksums(
+        &self,
+        scope: Scope,
+        extent: u32,
+    ) -> Result<Box<[Checksum; EXTENT_BLOCKS as usize]>, PeerError> {
+        query!(self, peer => peer.checksums(scope, extent))
     }
 
-    async fn digest(&self, extent: u32, blocks: Blocks) -> Result<Digest, PeerError> {
-        query!(self, peer => peer.digest(extent, blocks))
+    async fn digest(&self, scope: Scope, extent: u32, blocks: Blocks) -> Result<Digest, PeerError> {
+        query!(self, peer => peer.digest(scope, extent, blocks))
+    }
+
+    async fn inventory(&self, scope: Scope) -> Result<Inventory, PeerError> {
+        query!(self, peer => peer.inventory(scope))
+    }
+
+    async fn settle(&self) -> Result<(), PeerError> {
+        modify!(self, peer => peer.settle())
+    }
+
+    async fn reclaim(&self, retention: Retention, from: ReclaimFrom) -> Result<ReclaimStep, PeerError> {
+        modify!(self, peer => peer.reclaim(retention, from))
+    }
+
+    async fn scrub_maps(&self) -> Result<u64, PeerError> {
+        query!(self, peer => peer.scrub_maps())
+    }
+
+    async fn usage(&self, retention: Retention) -> Result<Usage, PeerError> {
+        query!(self, peer => peer.usage(retention))
     }
 
     #[inline]

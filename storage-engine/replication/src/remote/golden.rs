@@ -4,10 +4,15 @@
 //! Each line of `golden.txt` has a message name and its encoding in hex.
 
 use std::fmt::Write as _;
+use std::sync::Arc;
 
-use ashlar_store::lane::{ExtentReport, Order, Origin, TailKind, TailRecord, Verdict};
+use ashlar_store::format::{Tag, TagKind};
+use ashlar_store::lane::{
+    ExtentReport, Head, LayerUpdate, Lineage, Order, Origin, PackUsage, Reclaimed, Retention, TailKind,
+    TailRecord, Verdict, ViewUsage,
+};
 use ashlar_store::qos::Reservation;
-use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
+use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Layer, Version};
 use smallvec::smallvec;
 use uuid::Uuid;
 
@@ -17,8 +22,11 @@ use super::message::{
     Watermark, encode_request, to_bytes,
 };
 use crate::digest::Digest;
+use crate::history::Ancestor;
 use crate::membership::ReplicaId;
-use crate::peer::{Condition, PeerError, ReplicaReport};
+use crate::peer::{
+    Condition, Inventory, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport, Scope, Usage, View,
+};
 
 const VERSION: Version = Version { epoch: 3, sequence: 0x0102_0304_0506_0708 };
 const CALL: CallId = CallId { sequence: 1 << 40, slot: 2 };
@@ -104,6 +112,61 @@ fn responses() -> Vec<(&'static str, Response)> {
     ]
 }
 
+fn layer_requests() -> Vec<(&'static str, Scope, ShardRequest)> {
+    let delta = Delta::new(Some(Layer(1)), Layer(4)).expect("delta has layers");
+    let ancestors = vec![Ancestor { volume: id(8), layer: Layer(2) }];
+    let view = Scope::View(Arc::new(View { delta: Delta::through(Layer(4)), ancestors }));
+    let retention = |head, lineage| Retention { snapshots: [Layer(1)].into(), head, lineage };
+    let (origin, order, change) = (Origin::Copy, Order::Parallel, Change::Erase { blocks: blocks() });
+    let (live, from) = (retention(Head::Live(Layer(4)), Lineage::Clone), ReclaimFrom::LastStep);
+    vec![
+        (
+            "erase",
+            Scope::Delta(delta),
+            ShardRequest::Apply { extent: 7, version: VERSION, origin, order, change },
+        ),
+        ("read-view", view, ShardRequest::Read { extent: 7, blocks: blocks() }),
+        ("inventory", Scope::Delta(delta), ShardRequest::Inventory),
+        ("settle", Scope::Plain, ShardRequest::Settle),
+        ("reclaim", Scope::Plain, ShardRequest::Reclaim { retention: live, from }),
+        ("scrub-maps", Scope::Plain, ShardRequest::ScrubMaps),
+        (
+            "usage",
+            Scope::Plain,
+            ShardRequest::Usage { retention: retention(Head::Deleted, Lineage::Original) },
+        ),
+    ]
+}
+
+fn layer_responses() -> Vec<(&'static str, Response)> {
+    let (failed, volume, layer) = (|error| Response::Failed { error }, id(8), Layer(2));
+    let tag = Tag { kind: TagKind::Data, layer, index: 7, blocks: blocks() };
+    let inventory = Inventory {
+        extents: vec![ExtentReport { index: 7, last: VERSION, suspect: true }],
+        inherited: vec![3],
+        updates: vec![LayerUpdate { version: VERSION, tag, checksums: vec![Checksum(9), Checksum(10)] }],
+    };
+    let reclaimed = Reclaimed {
+        released_cells: 1,
+        moved_blocks: 2,
+        freed_extents: 3,
+        corrupt_blocks: 4,
+        is_deferred: true,
+    };
+    let packs = PackUsage { packs: 1, used_cells: 2, free_cells: 3 };
+    let usage = Usage { views: vec![ViewUsage { layer, exclusive: 5, shared: 6 }], packs };
+    vec![
+        ("inherited-mismatch", failed(PeerError::InheritedMismatch { volume, layer, extent: 7 })),
+        ("layers-disabled", failed(PeerError::LayersDisabled)),
+        ("missing-ancestor", failed(PeerError::MissingAncestor { volume })),
+        ("inventory", Response::Inventory { inventory }),
+        ("reclaim-paused", Response::Reclaimed { step: ReclaimStep::Paused { blocks: 9 } }),
+        ("reclaim-finished", Response::Reclaimed { step: ReclaimStep::Finished { reclaimed } }),
+        ("maps-scrubbed", Response::MapsScrubbed { corrupt: 9 }),
+        ("usage", Response::Usage { usage }),
+    ]
+}
+
 #[test]
 fn encoding_matches_golden_file() {
     let mut text = String::new();
@@ -128,7 +191,7 @@ fn encoding_matches_golden_file() {
     );
     add_request("release", Request::Release { volume: id(4), epoch: 4 });
     for (name, request) in shard_requests() {
-        add_request(&format!("ask-{name}"), Request::Shard { address, request });
+        add_request(&format!("ask-{name}"), Request::Shard { address, scope: Scope::Plain, request });
     }
     let (watermark, mut header) = (Watermark { address, version: VERSION }, Vec::new());
     let message = (vec![watermark], Some(Envelope { id: CALL, body: Request::Renew }));
@@ -137,6 +200,13 @@ fn encoding_matches_golden_file() {
     line(&mut text, "request-header", &message);
     for (name, body) in responses() {
         line(&mut text, &format!("answer-{name}"), &Envelope { id: CALL, body });
+    }
+    for (name, scope, request) in layer_requests() {
+        let body = Request::Shard { address, scope, request };
+        line(&mut text, &format!("request-{name}"), &Envelope { id: CALL, body });
+    }
+    for (name, body) in layer_responses() {
+        line(&mut text, &format!("response-{name}"), &Envelope { id: CALL, body });
     }
     // For a new message, copy its line from the assertion output into `golden.txt`.
     for (actual, golden) in text.lines().zip(include_str!("golden.txt").lines()) {

@@ -1,6 +1,6 @@
 //! Messages of the replication protocol.
 
-use ashlar_store::lane::{Order, Origin};
+use ashlar_store::lane::{Order, Origin, Retention};
 use ashlar_store::qos::Reservation;
 use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
 use uuid::Uuid;
@@ -9,7 +9,7 @@ use super::codec::{Codec, decode_exact, impl_codec};
 use super::server::ShardLocation;
 use crate::digest::Digest;
 use crate::membership::ReplicaId;
-use crate::peer::{Checksums, PeerError, ReplicaReport};
+use crate::peer::{Checksums, Inventory, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport, Scope, Usage};
 
 /// Version of the replication protocol. A peer with another version is rejected.
 pub(crate) const PROTOCOL: u32 = 2;
@@ -56,8 +56,8 @@ pub(crate) enum Request {
     TakeOver { volume: Uuid, epoch: u32, shards: Vec<ShardLocation> },
     /// Releases the lease on a volume that the primary of `epoch` has stopped serving (PROTOCOL R13, R16).
     Release { volume: Uuid, epoch: u32 },
-    /// Performs an operation on one replica shard.
-    Shard { address: Address, request: ShardRequest },
+    /// Performs an operation on one replica shard. Operations that do not address blocks ignore `scope`.
+    Shard { address: Address, scope: Scope, request: ShardRequest },
 }
 
 /// Wire form of the [`crate::Peer`] operations.
@@ -75,6 +75,36 @@ pub(crate) enum ShardRequest {
     Delete,
     ReadInternal { extent: u32, blocks: Blocks },
     ReserveBackground { bytes: u32 },
+    Inventory,
+    Settle,
+    Reclaim { retention: Retention, from: ReclaimFrom },
+    ScrubMaps,
+    Usage { retention: Retention },
+}
+
+impl ShardRequest {
+    /// Returns the index of the extent that the request addresses.
+    pub(crate) fn extent(&self) -> Option<u32> {
+        match *self {
+            Self::Apply { extent, .. }
+            | Self::Read { extent, .. }
+            | Self::ReadUnverified { extent, .. }
+            | Self::Checksums { extent }
+            | Self::Digest { extent, .. }
+            | Self::ReadInternal { extent, .. } => Some(extent),
+            Self::Report
+            | Self::SetBase { .. }
+            | Self::SetSingle { .. }
+            | Self::Flush
+            | Self::Delete
+            | Self::ReserveBackground { .. }
+            | Self::Inventory
+            | Self::Settle
+            | Self::Reclaim { .. }
+            | Self::ScrubMaps
+            | Self::Usage { .. } => None,
+        }
+    }
 }
 
 /// Wire form of an update. Write data is sent as the message payload.
@@ -84,6 +114,7 @@ pub(crate) enum Change {
     Zero { blocks: Blocks },
     Free,
     Empty,
+    Erase { blocks: Blocks },
 }
 
 /// The response to a [`Request`].
@@ -123,6 +154,18 @@ pub(crate) enum Response {
     Reserved {
         reservation: Reservation,
     },
+    Inventory {
+        inventory: Inventory,
+    },
+    Reclaimed {
+        step: ReclaimStep,
+    },
+    MapsScrubbed {
+        corrupt: u64,
+    },
+    Usage {
+        usage: Usage,
+    },
 }
 
 /// The commit watermark of a replica shard (PROTOCOL S1). It has no response.
@@ -158,9 +201,10 @@ impl_codec!(enum Request {
     0 => Renew,
     1 => TakeOver { volume, epoch, shards },
     2 => Release { volume, epoch },
-    3 => Shard { address, request },
+    3 => Shard { address, scope, request },
     4 => Ping,
 });
+// Tags from 128 on are reserved for the scope that precedes the request.
 impl_codec!(enum ShardRequest {
     0 => Report,
     1 => Apply { extent, version, origin, order, change },
@@ -174,8 +218,19 @@ impl_codec!(enum ShardRequest {
     10 => Delete,
     20 => ReadInternal { extent, blocks },
     21 => ReserveBackground { bytes },
+    22 => Inventory,
+    23 => Settle,
+    24 => Reclaim { retention, from },
+    25 => ScrubMaps,
+    26 => Usage { retention },
 });
-impl_codec!(enum Change { 0 => Write { blocks, checksums }, 1 => Zero { blocks }, 2 => Free, 3 => Empty });
+impl_codec!(enum Change {
+    0 => Write { blocks, checksums },
+    1 => Zero { blocks },
+    2 => Free,
+    3 => Empty,
+    4 => Erase { blocks },
+});
 impl_codec!(enum Reservation { 0 => Granted { delay_us }, 1 => Denied });
 impl_codec!(enum Response {
     0 => Done,
@@ -189,6 +244,10 @@ impl_codec!(enum Response {
     8 => Checksums { sums },
     9 => Digest { digest },
     20 => Reserved { reservation },
+    21 => Inventory { inventory },
+    22 => Reclaimed { step },
+    23 => MapsScrubbed { corrupt },
+    24 => Usage { usage },
 });
 
 impl<T: Codec> Codec for Envelope<T> {

@@ -12,7 +12,7 @@
 //! | `calls` | a session's outstanding requests and unsent commit watermarks |
 //! | `peer` | client for a replica on another node |
 //! | `node_peer` | dispatch between local and remote replicas |
-//! | `message`, `codec` | wire messages and their encoding |
+//! | `message`, `codec`, `layer_codec` | wire messages and their encoding |
 
 mod calls;
 mod codec;
@@ -20,6 +20,7 @@ mod connection;
 mod cross_core;
 mod fenced_peer;
 mod fencing;
+mod layer_codec;
 mod message;
 mod mtu_check;
 mod node_peer;

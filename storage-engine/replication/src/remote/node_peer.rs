@@ -1,7 +1,7 @@
 //! Dispatch between local and remote replicas.
 
 use ashlar_io::{Dial, Instant, World};
-use ashlar_store::lane::{BufferSource, ReadData};
+use ashlar_store::lane::{BufferSource, ReadData, Retention};
 use ashlar_store::qos::Reservation;
 use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
 
@@ -9,7 +9,10 @@ use super::fenced_peer::FencedPeer;
 use super::peer::RemotePeer;
 use super::server::ServerNode;
 use crate::digest::Digest;
-use crate::peer::{DataOf, Location, Peer, PeerError, ReplicaReport, Update};
+use crate::peer::{
+    DataOf, Inventory, Location, Peer, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport, Scope, Update,
+    Usage,
+};
 
 /// A replica on this node or on another one.
 pub enum NodePeer<W: World, D: Dial<Buffer = W::Buffer>, N> {
@@ -51,15 +54,21 @@ impl<W: World, D: Dial<Buffer = W::Buffer>, N: ServerNode<W>> Peer<W> for NodePe
     #[inline]
     async fn read(
         &self,
+        scope: Scope,
         extent: u32,
         blocks: Blocks,
         memory: BufferSource<W::Buffer>,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
-        either!(self, peer => peer.read(extent, blocks, memory).await)
+        either!(self, peer => peer.read(scope, extent, blocks, memory).await)
     }
 
-    async fn read_internal(&self, extent: u32, blocks: Blocks) -> Result<ReadData<W::Buffer>, PeerError> {
-        either!(self, peer => peer.read_internal(extent, blocks).await)
+    async fn read_internal(
+        &self,
+        scope: Scope,
+        extent: u32,
+        blocks: Blocks,
+    ) -> Result<ReadData<W::Buffer>, PeerError> {
+        either!(self, peer => peer.read_internal(scope, extent, blocks).await)
     }
 
     async fn reserve_background(&self, bytes: u32) -> Result<Reservation, PeerError> {
@@ -68,18 +77,43 @@ impl<W: World, D: Dial<Buffer = W::Buffer>, N: ServerNode<W>> Peer<W> for NodePe
 
     async fn read_unverified(
         &self,
+        scope: Scope,
         extent: u32,
         blocks: Blocks,
     ) -> Result<(W::Buffer, Vec<Checksum>), PeerError> {
-        either!(self, peer => peer.read_unverified(extent, blocks).await)
+        either!(self, peer => peer.read_unverified(scope, extent, blocks).await)
     }
 
-    async fn checksums(&self, extent: u32) -> Result<Box<[Checksum; EXTENT_BLOCKS as usize]>, PeerError> {
-        either!(self, peer => peer.checksums(extent).await)
+    async fn checksums(
+        &self,
+        scope: Scope,
+        extent: u32,
+    ) -> Result<Box<[Checksum; EXTENT_BLOCKS as usize]>, PeerError> {
+        either!(self, peer => peer.checksums(scope, extent).await)
     }
 
-    async fn digest(&self, extent: u32, blocks: Blocks) -> Result<Digest, PeerError> {
-        either!(self, peer => peer.digest(extent, blocks).await)
+    async fn digest(&self, scope: Scope, extent: u32, blocks: Blocks) -> Result<Digest, PeerError> {
+        either!(self, peer => peer.digest(scope, extent, blocks).await)
+    }
+
+    async fn inventory(&self, scope: Scope) -> Result<Inventory, PeerError> {
+        either!(self, peer => peer.inventory(scope).await)
+    }
+
+    async fn settle(&self) -> Result<(), PeerError> {
+        either!(self, peer => peer.settle().await)
+    }
+
+    async fn reclaim(&self, retention: Retention, from: ReclaimFrom) -> Result<ReclaimStep, PeerError> {
+        either!(self, peer => peer.reclaim(retention, from).await)
+    }
+
+    async fn scrub_maps(&self) -> Result<u64, PeerError> {
+        either!(self, peer => peer.scrub_maps().await)
+    }
+
+    async fn usage(&self, retention: Retention) -> Result<Usage, PeerError> {
+        either!(self, peer => peer.usage(retention).await)
     }
 
     #[inline]

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use ashlar_io::{BLOCK_BYTES, Dial, Instant, World};
-use ashlar_store::lane::{BufferSource, ReadData};
+use ashlar_store::lane::{BufferSource, ReadData, Retention};
 use ashlar_store::qos::Reservation;
 use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
 use uuid::Uuid;
@@ -13,7 +13,10 @@ use super::message::{Address, Change, Request, Response, ShardRequest};
 use super::server::{ShardLocation, shard_not_found};
 use super::session::{Session, unexpected_response};
 use crate::digest::Digest;
-use crate::peer::{DataOf, Location, Peer, PeerError, ReplicaReport, Update, UpdateKind};
+use crate::peer::{
+    DataOf, Inventory, Location, Peer, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport, Scope, Update,
+    UpdateKind, Usage,
+};
 
 /// A [`Peer`] that forwards requests over a [`Session`].
 pub struct RemotePeer<W: World, D: Dial<Buffer = W::Buffer>> {
@@ -63,23 +66,28 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
         self.instance
     }
 
-    fn call(&self, request: ShardRequest, data: Option<DataOf<W>>) -> PendingCall<'_, W> {
-        self.session.call(Some(self.instance), Request::Shard { address: self.address, request }, data)
+    fn call(&self, request: ShardRequest) -> PendingCall<'_, W> {
+        self.call_in(Scope::Plain, request, None)
+    }
+
+    fn call_in(&self, scope: Scope, request: ShardRequest, data: Option<DataOf<W>>) -> PendingCall<'_, W> {
+        self.session.call(Some(self.instance), Request::Shard { address: self.address, scope, request }, data)
     }
 
     /// Queues an update. Not part of [`Peer::apply`], so that its future does not have to store the request.
     fn call_apply(&self, update: &Update<DataOf<W>>) -> PendingCall<'_, W> {
-        let Update { extent, version, origin, order, kind } = update;
+        let Update { extent, delta, version, origin, order, kind } = update;
         let (change, data) = match kind {
             UpdateKind::Write { blocks, checksums, data } => {
                 (Change::Write { blocks: *blocks, checksums: checksums.clone() }, Some(data.clone()))
             }
             UpdateKind::Zero(blocks) => (Change::Zero { blocks: *blocks }, None),
+            UpdateKind::Erase(blocks) => (Change::Erase { blocks: *blocks }, None),
             UpdateKind::Free => (Change::Free, None),
             UpdateKind::Empty => (Change::Empty, None),
         };
         let (extent, version, origin, order) = (*extent, *version, *origin, *order);
-        self.call(ShardRequest::Apply { extent, version, origin, order, change }, data)
+        self.call_in((*delta).into(), ShardRequest::Apply { extent, version, origin, order, change }, data)
     }
 }
 
@@ -131,7 +139,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
     async fn report(&self) -> Result<ReplicaReport, PeerError> {
         // Drain requests sent by earlier peers, which could otherwise invalidate the report.
         self.session.drain_calls((self.address.replica, self.address.shard), self.first_call_id).await;
-        match self.call(ShardRequest::Report, None).await? {
+        match self.call(ShardRequest::Report).await? {
             (Response::Report { report }, _) => Ok(report),
             _ => Err(unexpected_response()),
         }
@@ -143,21 +151,27 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
 
     async fn read(
         &self,
+        scope: Scope,
         extent: u32,
         blocks: Blocks,
         memory: BufferSource<W::Buffer>,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
         // The response has its own buffer. Holding the caller's buffer limits the number of reads in flight.
         let _reservation = memory;
-        read_data::<W>(self.call(ShardRequest::Read { extent, blocks }, None).await, blocks)
+        read_data::<W>(self.call_in(scope, ShardRequest::Read { extent, blocks }, None).await, blocks)
     }
 
-    async fn read_internal(&self, extent: u32, blocks: Blocks) -> Result<ReadData<W::Buffer>, PeerError> {
-        read_data::<W>(self.call(ShardRequest::ReadInternal { extent, blocks }, None).await, blocks)
+    async fn read_internal(
+        &self,
+        scope: Scope,
+        extent: u32,
+        blocks: Blocks,
+    ) -> Result<ReadData<W::Buffer>, PeerError> {
+        read_data::<W>(self.call_in(scope, ShardRequest::ReadInternal { extent, blocks }, None).await, blocks)
     }
 
     async fn reserve_background(&self, bytes: u32) -> Result<Reservation, PeerError> {
-        match self.call(ShardRequest::ReserveBackground { bytes }, None).await? {
+        match self.call(ShardRequest::ReserveBackground { bytes }).await? {
             (Response::Reserved { reservation }, _) => Ok(reservation),
             _ => Err(unexpected_response()),
         }
@@ -165,10 +179,11 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
 
     async fn read_unverified(
         &self,
+        scope: Scope,
         extent: u32,
         blocks: Blocks,
     ) -> Result<(W::Buffer, Vec<Checksum>), PeerError> {
-        match self.call(ShardRequest::ReadUnverified { extent, blocks }, None).await? {
+        match self.call_in(scope, ShardRequest::ReadUnverified { extent, blocks }, None).await? {
             (Response::Unverified { sums }, data) if sums.len() == blocks.count() as usize => {
                 Ok((checked_payload(data, blocks)?, sums))
             }
@@ -176,16 +191,52 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
         }
     }
 
-    async fn checksums(&self, extent: u32) -> Result<Box<[Checksum; EXTENT_BLOCKS as usize]>, PeerError> {
-        match self.call(ShardRequest::Checksums { extent }, None).await? {
+    async fn checksums(
+        &self,
+        scope: Scope,
+        extent: u32,
+    ) -> Result<Box<[Checksum; EXTENT_BLOCKS as usize]>, PeerError> {
+        match self.call_in(scope, ShardRequest::Checksums { extent }, None).await? {
             (Response::Checksums { sums }, _) => Ok(sums),
             _ => Err(unexpected_response()),
         }
     }
 
-    async fn digest(&self, extent: u32, blocks: Blocks) -> Result<Digest, PeerError> {
-        match self.call(ShardRequest::Digest { extent, blocks }, None).await? {
+    async fn digest(&self, scope: Scope, extent: u32, blocks: Blocks) -> Result<Digest, PeerError> {
+        match self.call_in(scope, ShardRequest::Digest { extent, blocks }, None).await? {
             (Response::Digest { digest }, _) => Ok(digest),
+            _ => Err(unexpected_response()),
+        }
+    }
+
+    async fn inventory(&self, scope: Scope) -> Result<Inventory, PeerError> {
+        match self.call_in(scope, ShardRequest::Inventory, None).await? {
+            (Response::Inventory { inventory }, _) => Ok(inventory),
+            _ => Err(unexpected_response()),
+        }
+    }
+
+    async fn settle(&self) -> Result<(), PeerError> {
+        check_done::<W>(self.call(ShardRequest::Settle).after_watermark(&self.watermark).await)
+    }
+
+    async fn reclaim(&self, retention: Retention, from: ReclaimFrom) -> Result<ReclaimStep, PeerError> {
+        match self.call(ShardRequest::Reclaim { retention, from }).await? {
+            (Response::Reclaimed { step }, _) => Ok(step),
+            _ => Err(unexpected_response()),
+        }
+    }
+
+    async fn scrub_maps(&self) -> Result<u64, PeerError> {
+        match self.call(ShardRequest::ScrubMaps).await? {
+            (Response::MapsScrubbed { corrupt }, _) => Ok(corrupt),
+            _ => Err(unexpected_response()),
+        }
+    }
+
+    async fn usage(&self, retention: Retention) -> Result<Usage, PeerError> {
+        match self.call(ShardRequest::Usage { retention }).await? {
+            (Response::Usage { usage }, _) => Ok(usage),
             _ => Err(unexpected_response()),
         }
     }
@@ -195,21 +246,19 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
     }
 
     async fn set_base(&self, base: Option<Version>) -> Result<(), PeerError> {
-        check_done::<W>(
-            self.call(ShardRequest::SetBase { base }, None).after_watermark(&self.watermark).await,
-        )
+        check_done::<W>(self.call(ShardRequest::SetBase { base }).after_watermark(&self.watermark).await)
     }
 
     async fn set_single(&self, single: bool) -> Result<(), PeerError> {
-        check_done::<W>(self.call(ShardRequest::SetSingle { single }, None).await)
+        check_done::<W>(self.call(ShardRequest::SetSingle { single }).await)
     }
 
     async fn flush(&self) -> Result<(), PeerError> {
-        check_done::<W>(self.call(ShardRequest::Flush, None).await)
+        check_done::<W>(self.call(ShardRequest::Flush).await)
     }
 
     async fn delete(&self) -> Result<(), PeerError> {
-        check_done::<W>(self.call(ShardRequest::Delete, None).await)
+        check_done::<W>(self.call(ShardRequest::Delete).await)
     }
 
     fn location(&self) -> Location {

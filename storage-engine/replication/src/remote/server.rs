@@ -15,7 +15,7 @@ use std::rc::Rc;
 use ashlar_io::sync::{FifoMutex, Notify};
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Instant, World};
 use ashlar_store::lane::{BufferSource, ReadData};
-use ashlar_store::{ShardId, Version};
+use ashlar_store::{ExtentId, ShardId, Version};
 use futures_util::future::{join_all, try_join_all};
 use uuid::Uuid;
 
@@ -26,7 +26,7 @@ use super::message::{Address, Change, Request, Response, ShardRequest};
 use super::route::{DRAIN_POLL_INTERVAL, LaneRoute, Route};
 use crate::local::LocalPeer;
 use crate::membership::ReplicaId;
-use crate::peer::{DataOf, Peer, PeerError, Update, UpdateKind};
+use crate::peer::{DataOf, Peer, PeerError, Scope, Update, UpdateKind};
 
 /// Number of process instances tracked per node, in addition to those that a fence or connection refers to.
 const INSTANCES_MAX: usize = 4;
@@ -491,8 +491,8 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
                 self.release(lease_holder, volume, epoch);
                 (Response::Done, None)
             }
-            Request::Shard { address, request } => {
-                match self.handle_shard_request(address, request, data).await {
+            Request::Shard { address, scope, request } => {
+                match self.handle_shard_request(address, scope, request, data).await {
                     Ok(response) => response,
                     Err(error) => (Response::Failed { error }, None),
                 }
@@ -503,15 +503,20 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     async fn handle_shard_request(
         &self,
         address: Address,
+        scope: Scope,
         request: ShardRequest,
         data: Option<W::Buffer>,
     ) -> Result<(Response, Option<DataOf<W>>), PeerError> {
         let peer = self.peer(address)?;
+        if let Some(extent) = request.extent().filter(|extent| *extent >= ExtentId::FIRST_PACK) {
+            // Without a delta, the lane would treat a pack like any other extent.
+            return Err(PeerError::Stopped { cause: format!("extent {extent} is outside every segment") });
+        }
         let response = match request {
             ShardRequest::Report => Response::Report { report: peer.report().await? },
             ShardRequest::Apply { extent, version, origin, order, change } => {
                 let kind = update_kind::<W>(change, data)?;
-                peer.apply(&Update { extent, version, origin, order, kind }).await?;
+                peer.apply(&Update { extent, delta: scope.delta(), version, origin, order, kind }).await?;
                 Response::Done
             }
             ShardRequest::Read { blocks, .. }
@@ -525,13 +530,13 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             // Use spare memory, so that the primary does not time out while local hosts hold the buffer pool.
             // `REQUESTS_MAX` bounds the usage.
             ShardRequest::Read { extent, blocks } => {
-                match peer.read(extent, blocks, BufferSource::Spare).await? {
+                match peer.read(scope, extent, blocks, BufferSource::Spare).await? {
                     ReadData::Zeroes => Response::Zeroes,
                     ReadData::Buffer(buffer) => return Ok((Response::Bytes, Some(buffer.freeze()))),
                 }
             }
             ShardRequest::ReadInternal { extent, blocks } => {
-                match peer.read_internal(extent, blocks).await? {
+                match peer.read_internal(scope, extent, blocks).await? {
                     ReadData::Zeroes => Response::Zeroes,
                     ReadData::Buffer(buffer) => return Ok((Response::Bytes, Some(buffer.freeze()))),
                 }
@@ -540,12 +545,14 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
                 Response::Reserved { reservation: peer.reserve_background(bytes).await? }
             }
             ShardRequest::ReadUnverified { extent, blocks } => {
-                let (buffer, sums) = peer.read_unverified(extent, blocks).await?;
+                let (buffer, sums) = peer.read_unverified(scope, extent, blocks).await?;
                 return Ok((Response::Unverified { sums }, Some(buffer.freeze())));
             }
-            ShardRequest::Checksums { extent } => Response::Checksums { sums: peer.checksums(extent).await? },
+            ShardRequest::Checksums { extent } => {
+                Response::Checksums { sums: peer.checksums(scope, extent).await? }
+            }
             ShardRequest::Digest { extent, blocks } => {
-                Response::Digest { digest: peer.digest(extent, blocks).await? }
+                Response::Digest { digest: peer.digest(scope, extent, blocks).await? }
             }
             ShardRequest::SetBase { base } => {
                 peer.set_base(base).await?;
@@ -563,6 +570,16 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
                 peer.delete().await?;
                 Response::Done
             }
+            ShardRequest::Inventory => Response::Inventory { inventory: peer.inventory(scope).await? },
+            ShardRequest::Settle => {
+                peer.settle().await?;
+                Response::Done
+            }
+            ShardRequest::Reclaim { retention, from } => {
+                Response::Reclaimed { step: peer.reclaim(retention, from).await? }
+            }
+            ShardRequest::ScrubMaps => Response::MapsScrubbed { corrupt: peer.scrub_maps().await? },
+            ShardRequest::Usage { retention } => Response::Usage { usage: peer.usage(retention).await? },
         };
         Ok((response, None))
     }
@@ -586,6 +603,7 @@ fn update_kind<W: World>(
             UpdateKind::Write { blocks, checksums, data: data.freeze() }
         }
         (Change::Zero { blocks }, None) => UpdateKind::Zero(blocks),
+        (Change::Erase { blocks }, None) => UpdateKind::Erase(blocks),
         (Change::Free, None) => UpdateKind::Free,
         (Change::Empty, None) => UpdateKind::Empty,
         (change, _) => {

@@ -90,7 +90,7 @@ fn run(test: impl AsyncFnOnce(&Fixture) + 'static) {
 
 fn update(sequence: u64) -> Update<DataOf<SimWorld>> {
     let (origin, order) = (Origin::Shard, Order::Parallel);
-    Update { extent: 0, version: version(sequence), origin, order, kind: UpdateKind::Empty }
+    Update { extent: 0, delta: None, version: version(sequence), origin, order, kind: UpdateKind::Empty }
 }
 
 #[test]

@@ -155,7 +155,8 @@ fn drain_waits_for_outstanding_calls_to_same_shard() {
         let (caller, drained) = (Rc::clone(&session), Rc::new(Cell::new(false)));
         local.spawn(async move {
             let address = Address { volume, replica, shard: 0, epoch: 1 };
-            let request = Request::Shard { address, request: ShardRequest::Flush };
+            let request =
+                Request::Shard { address, scope: crate::Scope::Plain, request: ShardRequest::Flush };
             caller.call(None, request, None).await.expect_err("replica does not exist");
         });
         local.sleep(Duration::from_millis(1)).await;

@@ -9,16 +9,17 @@ use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
 use ashlar_store::lane::ReadData;
-use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS};
+use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Layer};
 use futures_util::future::{Either, join, select};
 
 use super::progress::Progress;
 use super::{EXTENT_BYTES, ResyncError, check_attached};
 use crate::digest::{Digest, RUN_BLOCKS, chunks, group_runs, max_read_blocks};
+use crate::history::DeltaExtent;
 use crate::member::Member;
-use crate::peer::{Checksums, Peer, PeerError, UpdateKind};
+use crate::peer::{Checksums, DataOf, Peer, PeerError, UpdateKind};
 use crate::range_lock::{LockMode, RangeLock};
-use crate::shard::{ShardError, ShardState};
+use crate::shard::{Content, ExtentChecksums, ShardError, ShardState};
 
 /// Length of the race window opened by the injected bugs.
 const RACE_WINDOW: Duration = Duration::from_millis(10);
@@ -34,6 +35,8 @@ enum Action {
     Copy,
     /// The source has zeroes.
     Zero,
+    /// The source inherits the block.
+    Erase,
 }
 
 fn action_for(source: Checksum, destination: Checksum) -> Action {
@@ -47,52 +50,110 @@ fn action_for(source: Checksum, destination: Checksum) -> Action {
     }
 }
 
-/// State of the resync of one extent.
+/// State of the resync of one extent in one delta.
 struct ExtentResync<'a, W: World, P> {
     shard: &'a Rc<ShardState<W, P>>,
     member: &'a Rc<Member<P>>,
+    layer: Layer,
+    /// The extent in the delta that contained `layer` when the last lock was granted.
+    extent: Cell<DeltaExtent>,
     index: u32,
     progress: &'a Progress,
-    /// Whether any update for this extent was sent to the destination.
+    /// Whether an update that advances the extent's version was sent to the destination.
     is_modified: Cell<bool>,
 }
 
-/// Makes one extent of `member` identical to the source.
+/// Makes one extent of `member` identical to the source in the delta of `layer`.
 pub(super) async fn resync_extent<W: World, P: Peer<W>>(
     shard: &Rc<ShardState<W, P>>,
     member: &Rc<Member<P>>,
-    index: u32,
+    (layer, index): (Layer, u32),
     progress: &Progress,
 ) -> Result<(), ResyncError> {
-    let extent = ExtentResync { shard, member, index, progress, is_modified: Cell::new(false) };
-    if !shard.is_present(index) {
+    let Some(extent) = shard.in_layer(layer, index).map(Cell::new) else { return Ok(()) };
+    let extent =
+        ExtentResync { shard, member, layer, extent, index, progress, is_modified: Cell::new(false) };
+    if shard.is_plain() && !shard.is_present(index) {
         extent.apply_limit(BLOCK_BYTES as u64).await;
         if extent.free().await? {
             progress.compared(EXTENT_BYTES);
             return Ok(());
         }
     }
-    let checksums =
-        extent.source_checksums(&shard.lock(index, Blocks::ALL, LockMode::Optimistic).await).await;
+    let Some(lock) = extent.lock(Blocks::ALL, LockMode::Optimistic).await else { return Ok(()) };
+    let checksums = extent.source_checksums(&lock).await;
+    // Most deltas are sparse. New updates reach both sides, so a run that is empty on both needs no lock.
+    let found = match extent.extent.get().delta {
+        Some(_) => shard.checksums(member, &lock, extent.extent.get()).await.ok(),
+        None => None,
+    };
+    drop(lock);
+    if checksums.as_ref().is_some_and(|checksums| extent.whole_update(checksums).is_some())
+        && extent.clear().await?
+    {
+        progress.compared(EXTENT_BYTES);
+        return Ok(());
+    }
     for blocks in chunks(Blocks::ALL, RUN_BLOCKS) {
         let bytes = u64::from(blocks.count()) * BLOCK_BYTES as u64;
-        extent.apply_limit(bytes).await;
-        extent.pace(blocks, checksums.as_deref()).await;
-        check_attached(member)?;
-        let lock = shard.lock(index, blocks, LockMode::Exclusive).await;
-        extent.resync_run(lock, blocks).await?;
+        let is_empty = |side: &Option<ExtentChecksums>| {
+            side.as_ref()
+                .is_some_and(|all| all[blocks.indices()].iter().all(|sum| *sum == Checksum::UNWRITTEN))
+        };
+        if !is_empty(&found) || !is_empty(&checksums) {
+            extent.apply_limit(bytes).await;
+            extent.pace(blocks, checksums.as_deref()).await;
+            check_attached(member)?;
+            let Some(lock) = extent.lock(blocks, LockMode::Exclusive).await else { return Ok(()) };
+            extent.resync_run(lock, blocks).await?;
+        }
         progress.compared(bytes);
     }
-    if let (false, Some(first_block)) = (extent.is_modified.get(), Blocks::new(0, 1)) {
-        // The replica may have missed writes that later writes reverted. Copy one block to advance the extent's
-        // version. Otherwise, as a future resync source, it would skip the extent for a replica that missed only the
-        // revert (PROTOCOL R5).
-        extent.copy(shard.lock(index, first_block, LockMode::Exclusive).await, first_block).await?;
+    // The replica may have missed writes that later writes reverted. Copy one block to advance the extent's version.
+    // Otherwise, as a future resync source, it would skip the extent for a replica that missed only the revert
+    // (PROTOCOL R5). In a delta, only a block that it holds has a version.
+    let stored = checksums.filter(|_| extent.extent.get().delta.is_some()).and_then(|all| {
+        all.iter()
+            .position(|sum| sum.has_data())
+            .or_else(|| all.iter().position(|sum| *sum == Checksum::ZERO))
+    });
+    if let (false, Some(block)) = (extent.is_modified.get(), Blocks::new(stored.unwrap_or(0) as u32, 1))
+        && let Some(lock) = extent.lock(block, LockMode::Exclusive).await
+    {
+        extent.copy(lock, block).await?;
     }
     Ok(())
 }
 
 impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
+    /// Takes a lock and looks up the delta, which deletions may have extended. Returns `None` if no view needs it.
+    async fn lock(&self, blocks: Blocks, mode: LockMode) -> Option<RangeLock> {
+        let lock = self.shard.lock(self.index, blocks, mode).await;
+        self.extent.set(self.shard.in_layer(self.layer, self.index)?);
+        Some(lock)
+    }
+
+    /// Returns a single update that gives a delta these checksums and frees its home, if there is one.
+    fn whole_update(&self, checksums: &ExtentChecksums) -> Option<UpdateKind<DataOf<W>>> {
+        let extent = Some(self.extent.get()).filter(|extent| extent.delta.is_some())?;
+        let content = self.shard.content(extent, checksums[0]);
+        let is_uniform = checksums.iter().all(|sum| self.shard.content(extent, *sum) == content);
+        // With nothing to hide, zeroes need no cell.
+        let needs_nothing = content == Content::Zeroes && !self.shard.inherits(extent);
+        let content = if needs_nothing { Content::Inherited } else { content };
+        content.update(Blocks::ALL).filter(|_| is_uniform)
+    }
+
+    /// Applies [`Self::whole_update`]. Returns `false` if a concurrent write has ruled it out.
+    async fn clear(&self) -> Result<bool, ResyncError> {
+        self.apply_limit(BLOCK_BYTES as u64).await;
+        let Some(lock) = self.lock(Blocks::ALL, LockMode::Exclusive).await else { return Ok(true) };
+        match self.source_checksums(&lock).await.and_then(|checksums| self.whole_update(&checksums)) {
+            Some(kind) => self.apply(lock, kind).await.map(|_| true),
+            None => Ok(false),
+        }
+    }
+
     /// Waits until the volume's resync limit allows another `bytes`. A new limit replaces the wait, which can
     /// take minutes.
     async fn apply_limit(&self, bytes: u64) {
@@ -118,12 +179,12 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
         self.shard.pace(self.member, blocks).await;
     }
 
-    /// Frees an extent that the source does not have. Returns `false` if a concurrent write has allocated it.
+    /// Frees an extent that the source does not have. Returns `false` after a concurrent write or snapshot.
     async fn free(&self) -> Result<bool, ResyncError> {
         let racing = self.shard.world.bug(Bug::FreeRacingWrite);
         let mode = if racing { LockMode::Optimistic } else { LockMode::Exclusive };
         let lock = self.shard.lock(self.index, Blocks::ALL, mode).await;
-        if !racing && self.shard.is_present(self.index) {
+        if !self.shard.is_plain() || !racing && self.shard.is_present(self.index) {
             return Ok(false);
         }
         if racing {
@@ -134,39 +195,37 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
     }
 
     /// Applies an update to the destination only.
-    async fn apply(
-        &self,
-        lock: RangeLock,
-        kind: UpdateKind<<W::Buffer as Buffer>::Data>,
-    ) -> Result<RangeLock, ResyncError> {
+    async fn apply(&self, lock: RangeLock, kind: UpdateKind<DataOf<W>>) -> Result<RangeLock, ResyncError> {
         check_attached(self.member)?;
-        self.is_modified.set(true);
-        let (lock, outcome) = self.shard.apply_to_one(lock, self.member, self.index, kind).await;
-        match (outcome, lock) {
-            (Ok(()), Some(lock)) => Ok(lock),
-            (Err(ShardError::Failed { cause, .. }), _) => {
+        self.is_modified.update(|is_modified| is_modified || !matches!(kind, UpdateKind::Erase(_)));
+        let (lock, outcome) = self.shard.apply_to_one(lock, self.member, self.extent.get(), kind).await;
+        match outcome {
+            Ok(()) => Ok(lock),
+            Err(ShardError::Failed { cause, .. }) => {
                 let recorded = self.member.failure.borrow().clone();
                 Err(ResyncError::Replica(recorded.unwrap_or(cause)))
             }
-            (Err(ShardError::NoSpace { extent, is_temporary, .. }), _) => {
+            Err(ShardError::NoSpace { extent, is_temporary, .. }) => {
                 Err(ResyncError::Replica(PeerError::NoSpace { extent, is_temporary }))
             }
-            _ => Err(ResyncError::Replica(PeerError::Detached)),
+            Err(_) => Err(ResyncError::Replica(PeerError::Detached)),
         }
     }
 
     async fn resync_run(&self, mut lock: RangeLock, blocks: Blocks) -> Result<(), ResyncError> {
-        let destination = self.shard.call(self.member, &lock, self.member.peer.checksums(self.index)).await;
-        let destination = match destination {
+        let destination = match self.shard.checksums(self.member, &lock, self.extent.get()).await {
             Ok(sums) => Some(sums),
             // Without checksums to compare, copy the whole run.
             Err(PeerError::BadPage { .. }) => None,
             Err(error) => return Err(ResyncError::Replica(error)),
         };
-        let source = self.source_checksums(&lock).await;
+        let (source, inherits) = (self.source_checksums(&lock).await, self.shard.inherits(self.extent.get()));
         let block_action = |block: u32| {
             let checksum_in = |sums: &[Checksum; EXTENT_BLOCKS as usize]| sums.get(block as usize).copied();
             match (source.as_deref().and_then(checksum_in), destination.as_deref().and_then(checksum_in)) {
+                (Some(Checksum::UNWRITTEN), found) if inherits && found != Some(Checksum::UNWRITTEN) => {
+                    Action::Erase
+                }
                 (Some(source), Some(destination)) => action_for(source, destination),
                 (Some(source), None) if !source.has_data() => Action::Zero,
                 _ => Action::Copy,
@@ -177,6 +236,7 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
                 Action::Skip => lock,
                 Action::Zero if self.shard.world.bug(Bug::ForgetDeallocations) => lock,
                 Action::Zero => self.apply(lock, UpdateKind::Zero(range)).await?,
+                Action::Erase => self.apply(lock, UpdateKind::Erase(range)).await?,
                 Action::Copy => self.copy(lock, range).await?,
                 Action::CompareDigest if self.digests_match(&lock, range).await? => lock,
                 Action::CompareDigest => self.copy(lock, range).await?,
@@ -185,20 +245,17 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
         Ok(())
     }
 
-    async fn source_checksums(&self, lock: &RangeLock) -> Option<Box<[Checksum; EXTENT_BLOCKS as usize]>> {
-        for source in self.shard.in_sync() {
-            let sums = self.shard.call(&source, lock, source.peer.checksums(self.index)).await;
-            if let Ok(sums) = sums {
-                return Some(sums);
-            }
-        }
-        None
+    async fn source_checksums(&self, lock: &RangeLock) -> Option<ExtentChecksums> {
+        self.shard
+            .query(async |source| self.shard.checksums(source, lock, self.extent.get()).await)
+            .await
+            .ok()
     }
 
     async fn source_digest(&self, range: Blocks) -> Option<Digest> {
         let lock = self.shard.lock(self.index, range, LockMode::Optimistic).await;
         for source in self.shard.in_sync() {
-            let digest = source.peer.digest(self.index, range);
+            let digest = source.peer.digest(self.extent.get().scope(), self.index, range);
             if let Ok(digest) = self.shard.call(&source, &lock, digest).await {
                 return Some(digest);
             }
@@ -213,7 +270,11 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
         if shard.world.bug(Bug::SkipHashProof) {
             return Ok(true);
         }
-        let destination = shard.call(self.member, lock, self.member.peer.digest(self.index, range));
+        let destination = shard.call(
+            self.member,
+            lock,
+            self.member.peer.digest(self.extent.get().scope(), self.index, range),
+        );
         // The source request runs concurrently under its own lock, because the watchdog tracks one request per lock.
         let (destination, source) = join(destination, self.source_digest(range)).await;
         match destination {
@@ -225,7 +286,7 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
 
     /// Copies blocks from any in-sync replica that has valid data.
     async fn copy(&self, lock: RangeLock, range: Blocks) -> Result<RangeLock, ResyncError> {
-        let (mut lock, data) = self.shard.read_and_repair(lock, self.index, range, None).await;
+        let (mut lock, data) = self.shard.read_and_repair(lock, self.extent.get(), range, None).await;
         match data {
             Ok(data) => {
                 if self.shard.world.bug(Bug::CopyOvertakesWrite) {
@@ -233,13 +294,9 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
                     self.shard.world.sleep(RACE_WINDOW).await;
                     lock = self.shard.lock(self.index, range, LockMode::Optimistic).await;
                 }
-                let kind = match data {
-                    ReadData::Zeroes => UpdateKind::Zero(range),
-                    ReadData::Buffer(buffer) => self.shard.write_update(self.index, range, buffer.freeze()),
-                };
                 self.progress.copied(u64::from(range.count()) * BLOCK_BYTES as u64);
                 self.shard.group.counters.copied.add(u64::from(range.count()));
-                self.apply(lock, kind).await
+                self.store(lock, range, data).await
             }
             Err(ShardError::Unrecovered { .. }) => {
                 for block in (range.first()..range.end()).filter_map(|block| Blocks::new(block, 1)) {
@@ -251,17 +308,36 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
         }
     }
 
+    /// Gives the destination the content that was read from a source.
+    async fn store(
+        &self,
+        mut lock: RangeLock,
+        range: Blocks,
+        data: ReadData<W::Buffer>,
+    ) -> Result<RangeLock, ResyncError> {
+        let extent = self.extent.get();
+        if extent.delta.is_none() {
+            let kind = match data {
+                ReadData::Zeroes => UpdateKind::Zero(range),
+                ReadData::Buffer(buffer) => self.shard.write_update(self.index, range, buffer.freeze()),
+            };
+            return self.apply(lock, kind).await;
+        }
+        let unknown =
+            ResyncError::Source(ShardError::Failed { shard: self.shard.id, cause: PeerError::Detached });
+        for (_, kind) in self.shard.copies(&lock, (extent, range), &data, |_| true).await.ok_or(unknown)? {
+            lock = self.apply(lock, kind).await?;
+        }
+        Ok(lock)
+    }
+
     /// Copies a block that may be corrupt on all sources. If the destination has the expected data, the source is
     /// repaired from it. Otherwise the corrupt data and its checksum are copied, so that reads fail instead of
     /// returning stale data (design D2, D4).
     async fn copy_corrupt_block(&self, lock: RangeLock, block: Blocks) -> Result<RangeLock, ResyncError> {
-        let (mut lock, data) = self.shard.read_and_repair(lock, self.index, block, None).await;
+        let (mut lock, data) = self.shard.read_and_repair(lock, self.extent.get(), block, None).await;
         match data {
-            Ok(ReadData::Zeroes) => return self.apply(lock, UpdateKind::Zero(block)).await,
-            Ok(ReadData::Buffer(buffer)) => {
-                let kind = self.shard.write_update(self.index, block, buffer.freeze());
-                return self.apply(lock, kind).await;
-            }
+            Ok(data) => return self.store(lock, block, data).await,
             Err(ShardError::Unrecovered { .. }) => {}
             Err(error) => return Err(ResyncError::Source(error)),
         }
@@ -271,13 +347,14 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
                 cause: PeerError::Detached,
             }));
         };
-        let unverified =
-            self.shard.call(&source, &lock, source.peer.read_unverified(self.index, block)).await;
+        let extent = self.extent.get();
+        let unverified = source.peer.read_unverified(extent.scope(), self.index, block);
+        let unverified = self.shard.call(&source, &lock, unverified).await;
         let failed = |cause| ResyncError::Source(ShardError::Failed { shard: self.shard.id, cause });
         let (bytes, sums) = unverified.map_err(failed)?;
         // The source may have lost only the checksum, with its data intact.
         let is_lost = sums.first() == Some(&Checksum::LOST);
-        let repair = match self.shard.read_from(self.member, &lock, self.index, block).await {
+        let repair = match self.shard.read_from(self.member, &lock, extent.scope(), self.index, block).await {
             Ok(ReadData::Buffer(destination)) => {
                 let is_same = is_lost && *destination == *bytes;
                 let kind = self.shard.write_update(self.index, block, destination.freeze());
@@ -285,16 +362,18 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
                     matches!(&kind, UpdateKind::Write { checksums, .. } if checksums.first() == sums.first());
                 (is_same || checksum_matches).then_some(kind)
             }
-            Ok(ReadData::Zeroes) if is_lost && bytes.iter().all(|byte| *byte == 0) => {
+            Ok(ReadData::Zeroes)
+                if is_lost && !self.shard.inherits(extent) && bytes.iter().all(|byte| *byte == 0) =>
+            {
                 Some(UpdateKind::Zero(block))
             }
             _ => None,
         };
         if let Some(kind) = repair {
-            let (returned_lock, outcome) = self.shard.apply_to_one(lock, &source, self.index, kind).await;
+            let (lock, outcome) = self.shard.apply_to_one(lock, &source, extent, kind).await;
             outcome.map_err(ResyncError::Source)?;
             self.shard.group.counters.repaired.add(1);
-            return returned_lock.ok_or(ResyncError::Replica(PeerError::Detached));
+            return Ok(lock);
         }
         let checksums: Checksums = sums.into_iter().collect();
         lock = self.apply(lock, UpdateKind::Write { blocks: block, checksums, data: bytes.freeze() }).await?;

@@ -12,6 +12,8 @@
 //! Each run of blocks is locked exclusively while it is compared and copied, so a copy never overwrites a newer write
 //! (R7). Host writes wait for the attached replica like for any other, which bounds its backlog.
 //!
+//! With snapshots, step 3 applies to each delta, so a block that several views share is copied once (SNAPSHOTS H7).
+//!
 //! After a failure the base stays frozen and the replica out of sync. The next attempt starts at step 1.
 
 mod compare;
@@ -21,12 +23,12 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use ashlar_io::{BLOCK_BYTES, Bug, World};
-use ashlar_store::lane::TailKind;
-use ashlar_store::{Blocks, EXTENT_BLOCKS, Version};
+use ashlar_store::lane::{ExtentReport, TailKind};
+use ashlar_store::{Blocks, EXTENT_BLOCKS, Layer, Version};
 
 use crate::member::{Member, Role};
 use crate::membership::MembershipError;
-use crate::peer::{Condition, Peer, PeerError, ReplicaReport};
+use crate::peer::{Condition, Peer, PeerError, ReplicaReport, Scope};
 use crate::range_lock::LockMode;
 use crate::shard::{ShardError, ShardState};
 use progress::Progress;
@@ -72,8 +74,9 @@ impl ResyncError {
     pub(crate) fn is_transient(&self) -> bool {
         !matches!(
             self,
-            ResyncError::Replica(PeerError::Stopped { .. } | PeerError::Fenced { .. })
-                | ResyncError::SourceRolledBack { .. }
+            ResyncError::Replica(
+                PeerError::Stopped { .. } | PeerError::Fenced { .. } | PeerError::MissingAncestor { .. }
+            ) | ResyncError::SourceRolledBack { .. }
                 | ResyncError::Source(
                     ShardError::Demoted { .. } | ShardError::Failed { cause: PeerError::Stopped { .. }, .. }
                 )
@@ -95,33 +98,27 @@ fn base<W: World>(world: &W, report: &ReplicaReport) -> Version {
     }
 }
 
-/// Returns the extents that may differ between source and destination.
+/// Returns the extents that may differ between source and destination. `uncommitted` are those in which the destination
+/// has uncommitted updates.
 fn changed_extents<W: World>(
     world: &W,
     base: Version,
-    source: &ReplicaReport,
-    destination: &ReplicaReport,
+    [source, destination]: [&[ExtentReport]; 2],
+    uncommitted: impl Iterator<Item = u32>,
 ) -> BTreeSet<u32> {
-    let above = |report: &ReplicaReport| {
-        report
-            .extents
-            .iter()
-            .filter(|extent| extent.last > base)
-            .map(|extent| extent.index)
-            .collect::<Vec<_>>()
+    let above = |extents: &[ExtentReport]| -> BTreeSet<u32> {
+        extents.iter().filter(|extent| extent.last > base).map(|extent| extent.index).collect()
     };
-    let mut changed: BTreeSet<u32> = above(source).into_iter().collect();
+    let mut changed = above(source);
     if world.bug(Bug::CompareOneSide) {
         return changed;
     }
     changed.extend(above(destination));
-    let uncommitted = destination.tail.iter().filter(|record| record.kind != TailKind::Empty);
-    changed.extend(uncommitted.map(|record| record.extent));
+    changed.extend(uncommitted);
     // A suspect extent may contain a write that no journal recorded (PROTOCOL S2).
-    changed.extend(destination.extents.iter().filter(|extent| extent.suspect).map(|extent| extent.index));
-    let indices = |report: &ReplicaReport| -> BTreeSet<u32> {
-        report.extents.iter().map(|extent| extent.index).collect()
-    };
+    changed.extend(destination.iter().filter(|extent| extent.suspect).map(|extent| extent.index));
+    let indices =
+        |extents: &[ExtentReport]| -> BTreeSet<u32> { extents.iter().map(|extent| extent.index).collect() };
     let (on_source, on_destination) = (indices(source), indices(destination));
     if world.bug(Bug::KeepFreedExtents) {
         changed.retain(|extent| on_source.contains(extent));
@@ -146,9 +143,10 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
         member.is_ahead.set(false);
         member.role.set(Role::Returning);
     }
-    *member.failure.borrow_mut() = None;
+    let was_full = matches!(member.failure.take(), Some(PeerError::NoSpace { .. }));
     let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
     let destination = shard.report(member, &lock).await.map_err(replica_error)?;
+    let inventory = shard.full_inventory(member, &lock).await.map_err(replica_error)?;
     let (committed, source_sequence) = (destination.committed, shard.sequence_at_open.get());
     if committed.epoch < shard.sequence.borrow().newest().epoch && committed.sequence > source_sequence {
         return Err(ResyncError::SourceRolledBack { replica_version: committed, source_sequence });
@@ -160,6 +158,11 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
     if destination.single {
         shard.call(member, &lock, member.peer.set_single(false)).await.map_err(replica_error)?;
     }
+    drop(lock);
+    if was_full {
+        // The replica may have missed the deletion of a snapshot.
+        shard.reclaim(member).await.map_err(ResyncError::Source)?;
+    }
     if member.role.get() == Role::Returning {
         member.role.set(Role::Attached);
     }
@@ -170,34 +173,61 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
         progress.skip_shard(shard.allocated_bytes());
     } else if !shard.world.bug(Bug::TrustReturnedInstance) {
         member.is_compared.set(false);
-        let source = source_report(shard).await?;
-        let changed = changed_extents(&shard.world, base, &source, &destination);
+        let plain = destination.tail.iter().filter(|record| record.kind != TailKind::Empty);
+        let layered = inventory.iter().flat_map(|inventory| &inventory.updates);
+        let uncommitted = plain.map(|record| (Layer::BASE, record.extent));
+        let uncommitted =
+            Vec::from_iter(uncommitted.chain(layered.map(|update| (update.tag.layer, update.tag.index))));
+        let changed = find_changes(shard, member, base, &destination, &uncommitted).await?;
         progress.add_shard(changed.len() as u64 * EXTENT_BYTES, shard.allocated_bytes());
         tracing::debug!(
             shard = %shard.id, replica = %member.replica, %base, extents = changed.len(), "starting resync"
         );
-        // Free extents first, because the copies may need the space.
-        let (kept, freed): (Vec<u32>, Vec<u32>) =
-            changed.into_iter().partition(|&extent| shard.is_present(extent));
-        for extent in freed.into_iter().chain(kept) {
+        for extent in changed {
             compare::resync_extent(shard, member, extent, progress).await?;
         }
     }
     join(shard, member, base).await
 }
 
-async fn source_report<W: World, P: Peer<W>>(
+/// Returns the extents to compare, each with a layer of its delta. Those that the source does not have come first,
+/// because the copies may need their space.
+async fn find_changes<W: World, P: Peer<W>>(
     shard: &Rc<ShardState<W, P>>,
-) -> Result<ReplicaReport, ResyncError> {
-    let mut last_error = PeerError::Detached;
-    for source in shard.in_sync() {
-        let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
-        match shard.report(&source, &lock).await {
-            Ok(report) => return Ok(report),
-            Err(error) => last_error = error,
+    member: &Member<P>,
+    base: Version,
+    destination: &ReplicaReport,
+    uncommitted: &[(Layer, u32)],
+) -> Result<Vec<(Layer, u32)>, ResyncError> {
+    // One lock for all listings, so that reclamation moves no block from one listed delta to another (SNAPSHOTS H8).
+    let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+    let (is_plain, mut deltas) = (shard.is_plain(), shard.group.history.deltas());
+    if shard.world.bug(Bug::ResyncHeadOnly) {
+        deltas.drain(..deltas.len().saturating_sub(1));
+    }
+    let (mut freed, mut kept) = (Vec::new(), Vec::new());
+    for delta in deltas {
+        let list = async |member: &Member<P>| match is_plain {
+            true => shard.report(member, &lock).await.map(|report| report.extents),
+            false => {
+                shard.inventory(member, &lock, Scope::Delta(delta)).await.map(|inventory| inventory.extents)
+            }
+        };
+        let source = shard.query(list).await.map_err(ResyncError::Source)?;
+        let found = if is_plain {
+            destination.extents.clone()
+        } else {
+            list(member).await.map_err(ResyncError::Replica)?
+        };
+        let uncommitted =
+            uncommitted.iter().filter(|(layer, _)| delta.contains(*layer)).map(|(_, extent)| *extent);
+        let on_source = BTreeSet::from_iter(source.iter().map(|extent| extent.index));
+        for extent in changed_extents(&shard.world, base, [&source, &found], uncommitted) {
+            let is_kept = if is_plain { shard.is_present(extent) } else { on_source.contains(&extent) };
+            if is_kept { &mut kept } else { &mut freed }.push((delta.last(), extent));
         }
     }
-    Err(ResyncError::Source(ShardError::Failed { shard: shard.id, cause: last_error }))
+    Ok([freed, kept].concat())
 }
 
 /// Marks a resynced replica as joining, after which only a membership change can drop it (PROTOCOL R2).
@@ -214,6 +244,10 @@ async fn join<W: World, P: Peer<W>>(
     shard.flush().await.map_err(ResyncError::Source)?;
     member.peer.set_committed(shard.committed.get());
     let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+    if !shard.is_plain() {
+        // The copies belong to snapshots that were sealed without this replica (SNAPSHOTS H7).
+        shard.call(member, &lock, member.peer.settle()).await.map_err(ResyncError::Replica)?;
+    }
     let base = (!shard.world.bug(Bug::BaseDuringResync)).then_some(base);
     shard.call(member, &lock, member.peer.set_base(base)).await.map_err(ResyncError::Replica)
 }

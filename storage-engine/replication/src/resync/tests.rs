@@ -636,6 +636,7 @@ fn injected_resync_bugs_cause_divergence() {
                 // Apply a later sequence number without the earlier ones.
                 let version = shard.committed();
                 let update = crate::peer::Update {
+                    delta: None,
                     extent: 5,
                     version,
                     origin: ashlar_store::lane::Origin::Shard,

@@ -7,12 +7,12 @@
 use std::cell::Cell;
 
 use ashlar_io::{BLOCK_BYTES, World};
-use ashlar_store::Blocks;
 use ashlar_store::qos::TokenBucket;
+use ashlar_store::{Blocks, Layer};
 
-use crate::digest::{chunks, max_read_blocks};
 use crate::peer::Peer;
-use crate::shard::{Shard, ShardError};
+use crate::range_lock::LockMode;
+use crate::shard::{Coverage, Shard, ShardError};
 use crate::status::Counter;
 
 /// Number of extents visited between yields, so that skipping unallocated extents does not starve other tasks.
@@ -86,19 +86,45 @@ impl<W: World> Scrub<W> {
         Pass { scrub: self, visited: Cell::new(0) }
     }
 
-    /// Verifies an extent on all in-sync replicas.
-    pub(crate) async fn extent<P: Peer<W>>(&self, shard: &Shard<W, P>, extent: u32, limit: &TokenBucket) {
+    /// Verifies and repairs the pack maps of a shard on all in-sync replicas.
+    pub(crate) async fn maps<P: Peer<W>>(&self, shard: &Shard<W, P>) {
         let shard = &shard.0;
-        for chunk in chunks(Blocks::ALL, max_read_blocks::<W>()) {
+        for member in shard.in_sync().into_iter().filter(|_| !shard.is_plain()) {
+            shard.pace(&member, 1).await;
+            let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+            match shard.call(&member, &lock, member.peer.scrub_maps()).await {
+                Ok(corrupt) => self.bad.add(corrupt.min(u32::MAX.into())),
+                Err(_) => self.unread.add(1),
+            }
+        }
+    }
+
+    /// Verifies an extent in all deltas on all in-sync replicas. Inherited data is left to the ancestor's scrub.
+    pub(crate) async fn extent<P: Peer<W>>(&self, shard: &Shard<W, P>, extent: u32, limit: &TokenBucket) {
+        if shard.0.is_present(extent) {
+            for layer in shard.0.views() {
+                self.delta(shard, (layer, extent), limit).await;
+            }
+        }
+    }
+
+    async fn delta<P: Peer<W>>(
+        &self,
+        shard: &Shard<W, P>,
+        (layer, extent): (Layer, u32),
+        limit: &TokenBucket,
+    ) {
+        let shard = &shard.0;
+        for chunk in shard.chunks_to_verify(layer, extent, Coverage::Home).await {
             for member in shard.in_sync() {
-                // The extent was never written or has been freed.
+                // The extent has been freed.
                 if !shard.is_present(extent) {
                     return;
                 }
                 let bytes = u64::from(chunk.count()) * BLOCK_BYTES as u64;
                 limit.acquire(&self.world, bytes).await;
                 shard.pace(&member, chunk.count()).await;
-                let (bad, outcome) = shard.verify_replica(member, extent, chunk).await;
+                let (bad, outcome) = shard.verify_replica(member, (layer, extent), chunk).await;
                 self.verified.add(bytes);
                 self.bad.add(bad);
                 match outcome {

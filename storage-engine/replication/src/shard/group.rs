@@ -14,6 +14,7 @@ use super::watchdog::WatchdogClock;
 use super::{Limits, ShardState};
 use crate::allocation::AllocationCounter;
 use crate::dirty::DirtySet;
+use crate::history::HistoryState;
 use crate::range_lock::RangeLockTable;
 use crate::read_balance::ReadQueues;
 use crate::status::Counters;
@@ -37,6 +38,7 @@ pub(crate) struct ShardGroup<W: World, P> {
     pub(super) limits: Limits,
     pub(super) shards: RefCell<Vec<Weak<ShardState<W, P>>>>,
     pub(super) locks: Rc<RangeLockTable>,
+    pub(crate) history: HistoryState,
     /// The configured resync rate in bytes per second.
     pub(crate) resync_limit: RefCell<Option<TokenBucket>>,
     pub(crate) resync_limit_changed: Notify,
@@ -52,13 +54,19 @@ pub(crate) struct ShardGroup<W: World, P> {
 }
 
 impl<W: World, P> ShardGroup<W, P> {
-    pub(crate) fn new(world: W, core: Rc<CoreResources<W, P>>, limits: Limits) -> Rc<Self> {
+    pub(crate) fn new(
+        world: W,
+        core: Rc<CoreResources<W, P>>,
+        limits: Limits,
+        history: HistoryState,
+    ) -> Rc<Self> {
         Rc::new(Self {
             world,
             core,
             limits,
             shards: RefCell::default(),
             locks: Rc::default(),
+            history,
             resync_limit: RefCell::default(),
             resync_limit_changed: Notify::new(),
             counters: Counters::default(),

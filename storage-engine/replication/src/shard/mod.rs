@@ -13,12 +13,16 @@
 mod fanout;
 mod flush;
 mod group;
+mod layers;
 mod lease;
 mod read;
+mod reclaim;
 mod repair;
 mod request;
 mod single_replica;
 mod suspects;
+mod undo;
+mod view_repair;
 mod watchdog;
 mod write;
 
@@ -29,19 +33,22 @@ use std::time::Duration;
 use ashlar_io::sync::Notify;
 use ashlar_io::{Bug, World};
 use ashlar_store::lane::Order;
-use ashlar_store::{Blocks, Checksummer, ExtentId, ShardId, Version};
+use ashlar_store::{Blocks, Checksummer, ExtentId, Layer, ShardId, Version};
 
 pub(crate) use fanout::{Fanout, Recipients};
 pub use group::CoreResources;
 pub(crate) use group::ShardGroup;
+pub(crate) use layers::{Content, ExtentChecksums};
 pub(crate) use request::Job;
+pub(crate) use suspects::Coverage;
+pub(crate) use undo::WhenFull;
 pub use write::ByteRange;
 
 use crate::in_sync_set::{FailureSink, RETRY_DELAY, SetListener};
 use crate::layout::Layout;
 use crate::member::{Member, Role};
 use crate::membership::{InSyncSet, ReplicaId};
-use crate::peer::{Peer, PeerError};
+use crate::peer::{Peer, PeerError, Scope};
 use crate::range_lock::{LockMode, LockRange, RangeLock};
 use crate::sequence::Sequence;
 use crate::status::Counters;
@@ -64,7 +71,7 @@ impl Default for Limits {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ShardError {
-    /// A replica has no space for the extent. The blocks are unchanged.
+    /// A replica has no space for the extent. The blocks are unchanged, unless that replica then failed (SNAPSHOTS H6).
     #[error("no space for extent {extent} of shard {shard}")]
     NoSpace {
         /// The shard.
@@ -107,6 +114,12 @@ pub enum ShardError {
         shard: ShardId,
         /// The current primary epoch.
         epoch: u32,
+    },
+    /// The volume was deleted or reverted, and only its snapshots remain.
+    #[error("shard {shard} cannot serve hosts: its volume was deleted and has only snapshots")]
+    NoHead {
+        /// The shard.
+        shard: ShardId,
     },
     /// The request does not fit in one buffer.
     #[error("request of {blocks} blocks exceeds the maximum buffer size")]
@@ -154,7 +167,12 @@ pub(crate) struct ShardState<W: World, P> {
     pub(crate) order: Cell<Order>,
     mode: single_replica::ModeState,
     flush: flush::FlushState,
-    /// Allocation flag of each extent, indexed by its position in the shard.
+    /// What hosts read and write, or `None` if the volume has no head. Derived from the group's history.
+    head: RefCell<Option<Scope>>,
+    /// The newest snapshot that has been sealed since the shard opened (SNAPSHOTS H9).
+    sealed: Cell<Option<Layer>>,
+    /// Whether any view may have data in each extent, even if inherited (SNAPSHOTS H4). Indexed by the extent's position
+    /// in the shard.
     pub(crate) present: RefCell<Vec<bool>>,
     /// Number of updates that were rolled back.
     rollbacks: Cell<u64>,
@@ -206,6 +224,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             order: Cell::new(Order::RecordFirst),
             mode: single_replica::ModeState::default(),
             flush: flush::FlushState::default(),
+            head: RefCell::new(group.history.head_scope(id.segment.index)),
+            sealed: Cell::new(None),
             present: RefCell::default(),
             rollbacks: Cell::new(0),
             next_reader: Cell::new(0),

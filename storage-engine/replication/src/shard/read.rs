@@ -11,7 +11,7 @@ use ashlar_store::lane::{BufferSource, ReadData};
 use ashlar_store::qos::Reservation;
 
 use crate::member::{Member, Role};
-use crate::peer::{Peer, PeerError, ReplicaReport};
+use crate::peer::{Peer, PeerError, ReplicaReport, Scope};
 use crate::range_lock::{LockMode, LockRange, RangeLock};
 use crate::shard::{Shard, ShardError, ShardState};
 
@@ -113,10 +113,11 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         self: &Rc<Self>,
         member: &Member<P>,
         lock: &RangeLock,
+        scope: Scope,
         extent: u32,
         blocks: Blocks,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
-        self.call(member, lock, member.peer.read_internal(extent, blocks)).await
+        self.call(member, lock, member.peer.read_internal(scope, extent, blocks)).await
     }
 
     /// Completes a read under a lock, after an optimistic attempt.
@@ -141,16 +142,19 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
         if failed.is_none() {
             let lock = self.lock(extent, blocks, LockMode::Shared).await;
-            if let Some(member) = self.select_reader() {
+            if let (Some(member), Some(scope)) = (self.select_reader(), self.head_scope()) {
                 // Spare memory, because requests queued behind the lock may hold all pool buffers.
-                match self.call(&member, &lock, member.peer.read(extent, blocks, BufferSource::Spare)).await {
+                match self
+                    .call(&member, &lock, member.peer.read(scope, extent, blocks, BufferSource::Spare))
+                    .await
+                {
                     Ok(data) => return Ok(data),
                     Err(_) => failed = Some(member),
                 }
             }
         }
         let lock = self.lock(extent, blocks, LockMode::Exclusive).await;
-        let (_lock, data) = Box::pin(self.read_and_repair(lock, extent, blocks, failed)).await;
+        let (_lock, data) = Box::pin(self.read_head(lock, extent, blocks, failed)).await;
         data
     }
 }
@@ -177,8 +181,9 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
             // the replica, so that the wait does not count toward its timeout.
             let buffer = shard.world.buffer(blocks.count() as usize).await;
             let Some(member) = shard.select_reader() else { break 'attempt Attempt::Skipped };
+            let Some(scope) = shard.head_scope() else { break 'attempt Attempt::Skipped };
             let (_guard, role) = (member.track_read(), member.role.get());
-            let mut read = pin!(member.peer.read(extent, blocks, BufferSource::Provided(buffer)));
+            let mut read = pin!(member.peer.read(scope, extent, blocks, BufferSource::Provided(buffer)));
             match poll_fn(|context| shard.poll_call((&member, role), &lock, read.as_mut(), context)).await {
                 Ok(data) if lock.is_invalidated() && !ignores_writes() => {
                     Attempt::Overtaken { data, rollbacks }

@@ -7,11 +7,12 @@ use std::rc::Rc;
 
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
 use ashlar_store::lane::ReadData;
-use ashlar_store::{Blocks, EXTENT_BLOCKS};
+use ashlar_store::{Blocks, EXTENT_BLOCKS, Layer};
 
 use crate::digest::group_runs;
+use crate::history::DeltaExtent;
 use crate::member::{Member, Role};
-use crate::peer::{Peer, PeerError, UpdateKind};
+use crate::peer::{Peer, PeerError, Scope};
 use crate::range_lock::{LockMode, RangeLock};
 use crate::shard::{ShardError, ShardState};
 use crate::status::BlockAddress;
@@ -23,13 +24,6 @@ enum BlockOutcome {
     /// The checksum fails on every replica, but a crash explains it, so one replica's data was selected (PROTOCOL S2).
     Arbitrated,
     Lost,
-}
-
-/// Content to write to a corrupt block.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RepairContent {
-    Zeroes,
-    Bytes,
 }
 
 /// A replica and the blocks that it failed to read.
@@ -66,29 +60,35 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         members.iter().filter(|member| member.role.get() == Role::Joining).cloned().collect()
     }
 
-    /// Reads blocks under an exclusive lock, trying `first` before other replicas, and repairs any corruption found.
+    /// Returns the replicas to read from under an exclusive lock, starting with `first`.
+    pub(super) fn readers(&self, first: Option<Rc<Member<P>>>) -> Vec<Rc<Member<P>>> {
+        let mut members = self.in_sync();
+        if let Some(first) = first {
+            members.sort_by_key(|member| !Rc::ptr_eq(member, &first));
+        }
+        // Try joining replicas last. Their addition may have committed without this core knowing (PROTOCOL R2), in
+        // which case the others may already have been removed.
+        members.extend(self.joining());
+        members.retain(|member| !member.is_ahead.get());
+        members
+    }
+
+    /// Reads blocks of one delta under an exclusive lock, trying `first` before other replicas, and repairs any
+    /// corruption found.
     pub(crate) async fn read_and_repair(
         self: &Rc<Self>,
         lock: RangeLock,
-        extent: u32,
+        extent: DeltaExtent,
         blocks: Blocks,
         first: Option<Rc<Member<P>>>,
     ) -> (RangeLock, Result<ReadData<W::Buffer>, ShardError>) {
         if let Err(error) = self.check_size(blocks) {
             return (lock, Err(error));
         }
-        let mut members = self.in_sync();
-        if let Some(first) = &first {
-            members.sort_by_key(|member| !Rc::ptr_eq(member, first));
-        }
-        // Try joining replicas last. Their addition may have committed without this core knowing (PROTOCOL R2), in
-        // which case the others may already have been removed.
-        members.extend(self.joining());
-        members.retain(|member| !member.is_ahead.get());
         let mut failed_reads = Vec::new();
         let mut cause = PeerError::Detached;
-        for member in &members {
-            match self.read_with_retry(member, &lock, extent, blocks).await {
+        for member in &self.readers(first) {
+            match self.read_with_retry(member, &lock, extent.scope(), extent.index, blocks).await {
                 Ok(data) => return self.repair(lock, (extent, blocks), data, failed_reads).await,
                 Err(error) => {
                     match error.bad_blocks(blocks) {
@@ -96,7 +96,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                         None => self.member_failed(member, error.clone()),
                     }
                     if matches!(error, PeerError::BadPage { .. }) {
-                        self.restore_extent(extent);
+                        self.restore_extent(extent.index);
                     }
                     cause = error;
                 }
@@ -109,16 +109,17 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     }
 
     /// Reads blocks and retries once, so that a transient error is not treated as corruption.
-    async fn read_with_retry(
+    pub(super) async fn read_with_retry(
         self: &Rc<Self>,
         member: &Member<P>,
         lock: &RangeLock,
+        scope: Scope,
         extent: u32,
         blocks: Blocks,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
-        match self.read_from(member, lock, extent, blocks).await {
+        match self.read_from(member, lock, scope.clone(), extent, blocks).await {
             Err(error) if error.bad_blocks(blocks).is_some() && !self.world.bug(Bug::RepairWithoutReread) => {
-                self.read_from(member, lock, extent, blocks).await
+                self.read_from(member, lock, scope, extent, blocks).await
             }
             result => result,
         }
@@ -128,7 +129,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     async fn read_per_block(
         self: &Rc<Self>,
         mut lock: RangeLock,
-        (extent, blocks): (u32, Blocks),
+        (extent, blocks): (DeltaExtent, Blocks),
         failed_reads: Vec<FailedRead<P>>,
     ) -> (RangeLock, Result<ReadData<W::Buffer>, ShardError>) {
         let mut buffer = self.world.spare_buffer(blocks.count() as usize);
@@ -144,16 +145,19 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             .filter(|(_, outcome)| *outcome == BlockOutcome::Arbitrated)
         {
             tracing::debug!(
-                shard = %self.id, extent, blocks = %arbitrated,
+                shard = %self.id, extent = extent.index, blocks = %arbitrated,
                 "checksum mismatch on all replicas after a crash; selected one replica's data"
             );
             self.group.counters.arbitrated.add(u64::from(arbitrated.count()));
-            let kind = self.write_update(extent, arbitrated, self.copy_range(blocks, &buffer, arbitrated));
+            let kind =
+                self.write_update(extent.index, arbitrated, self.copy_range(blocks, &buffer, arbitrated));
             let outcome = self.replicate(lock, extent, kind).await;
             self.record_repair();
             match outcome {
                 Ok(changed) => lock = changed.lock,
-                Err(error) => return (self.lock(extent, blocks, LockMode::Exclusive).await, Err(error)),
+                Err(error) => {
+                    return (self.lock(extent.index, blocks, LockMode::Exclusive).await, Err(error));
+                }
             }
         }
         let lost: Vec<u32> =
@@ -164,18 +168,24 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         });
         let (lock, data) =
             self.repair(lock, (extent, blocks), ReadData::Buffer(buffer), repairable.collect()).await;
-        let Some(&block) = lost.first() else { return (lock, data) };
+        if lost.is_empty() {
+            return (lock, data);
+        }
+        self.record_lost(extent.index, &lost);
+        (lock, Err(ShardError::Unrecovered { shard: self.id, extent: extent.index, blocks: lost }))
+    }
+
+    pub(super) fn record_lost(&self, extent: u32, lost: &[u32]) {
         self.group.counters.lost.add(lost.len() as u64);
-        let lost_at = BlockAddress { segment: self.id.segment.index, extent, block };
-        self.group.counters.lost_at.set(Some(lost_at));
+        let address = |&block| BlockAddress { segment: self.id.segment.index, extent, block };
+        self.group.counters.lost_at.set(lost.first().map(address));
         tracing::debug!(shard = %self.id, extent, blocks = ?lost, "blocks are corrupt on all replicas");
-        (lock, Err(ShardError::Unrecovered { shard: self.id, extent, blocks: lost }))
     }
 
     async fn recover_block(
         self: &Rc<Self>,
         lock: &RangeLock,
-        extent: u32,
+        extent: DeltaExtent,
         block: u32,
         candidates: &[FailedRead<P>],
         bytes: &mut [u8],
@@ -183,7 +193,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let Some(range) = Blocks::new(block, 1) else { return BlockOutcome::Lost };
         let (mut mismatched, mut any_suspect) = (Vec::new(), false);
         for FailedRead { member, .. } in candidates {
-            match self.read_from(member, lock, extent, range).await {
+            match self.read_from(member, lock, extent.scope(), extent.index, range).await {
                 Ok(ReadData::Zeroes) => {
                     bytes.fill(0);
                     return BlockOutcome::Valid;
@@ -199,17 +209,20 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 Err(_) => {}
             }
         }
-        if !any_suspect {
+        // No write to a sealed snapshot was in flight during a crash (SNAPSHOTS H9).
+        if !any_suspect || self.is_sealed(extent) && !self.world.bug(Bug::ArbitrateSnapshot) {
             return BlockOutcome::Lost;
         }
         let mut versions = Vec::new();
         for (member, suspect) in mismatched {
-            let unverified = self.call(member, lock, member.peer.read_unverified(extent, range)).await;
+            let unverified = self
+                .call(member, lock, member.peer.read_unverified(extent.scope(), extent.index, range))
+                .await;
             versions.extend(unverified.ok().map(|(data, sums)| (suspect, data, sums)));
         }
         // Prefer data that matches any replica's checksum: one replica may have only the data, another only the record.
         let is_known = |data: &W::Buffer| {
-            let sum = self.checksummer.for_extent(extent).checksum(block, data);
+            let sum = self.checksummer.for_extent(extent.index).checksum(block, data);
             versions.iter().any(|(_, _, sums)| sums.contains(&sum))
         };
         let known = versions.iter().find(|(_, data, _)| is_known(data));
@@ -226,39 +239,21 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     async fn repair(
         self: &Rc<Self>,
         mut lock: RangeLock,
-        (extent, whole): (u32, Blocks),
+        (extent, whole): (DeltaExtent, Blocks),
         data: ReadData<W::Buffer>,
         failed_reads: Vec<FailedRead<P>>,
     ) -> (RangeLock, Result<ReadData<W::Buffer>, ShardError>) {
         for FailedRead { member, blocks } in failed_reads {
             self.group.counters.corrupted.add(blocks.len() as u64);
-            // All-zero blocks are repaired without a data write.
-            let content = |block: u32| match &data {
-                _ if !blocks.contains(&block) => None,
-                ReadData::Zeroes => Some(RepairContent::Zeroes),
-                ReadData::Buffer(buffer) => {
-                    let first = (block - whole.first()) as usize * BLOCK_BYTES;
-                    let has_bytes = buffer[first..first + BLOCK_BYTES].iter().any(|byte| *byte != 0);
-                    Some(if has_bytes { RepairContent::Bytes } else { RepairContent::Zeroes })
-                }
-            };
-            for (range, content) in group_runs(whole, EXTENT_BLOCKS, content) {
-                let kind = match (content, &data) {
-                    (None, _) => continue,
-                    (Some(RepairContent::Bytes), ReadData::Buffer(buffer)) => {
-                        self.write_update(extent, range, self.copy_range(whole, buffer, range))
-                    }
-                    (Some(_), _) => UpdateKind::Zero(range),
-                };
-                let (returned_lock, outcome) = self.apply_to_one(lock, &member, extent, kind).await;
-                lock = match returned_lock {
-                    Some(lock) => lock,
-                    None => self.lock(extent, whole, LockMode::Exclusive).await,
-                };
+            let copies = self.copies(&lock, (extent, whole), &data, |block| blocks.contains(&block)).await;
+            for (range, kind) in copies.into_iter().flatten() {
+                let outcome;
+                (lock, outcome) = self.apply_to_one(lock, &member, extent, kind).await;
                 if outcome.is_ok() {
                     self.group.counters.repaired.add(u64::from(range.count()));
                     tracing::debug!(
-                        shard = %self.id, extent, blocks = %range, replica = %member.replica, "repaired corrupt blocks"
+                        shard = %self.id, extent = extent.index, blocks = %range, replica = %member.replica,
+                        "repaired corrupt blocks"
                     );
                 }
             }
@@ -267,7 +262,12 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     }
 
     /// Copies `range` out of `bytes`, which holds the blocks of `whole`, into a new write buffer.
-    fn copy_range(&self, whole: Blocks, bytes: &[u8], range: Blocks) -> <W::Buffer as Buffer>::Data {
+    pub(super) fn copy_range(
+        &self,
+        whole: Blocks,
+        bytes: &[u8],
+        range: Blocks,
+    ) -> <W::Buffer as Buffer>::Data {
         let mut buffer = self.world.spare_buffer(range.count() as usize);
         let first = (range.first() - whole.first()) as usize * BLOCK_BYTES;
         let len = range.count() as usize * BLOCK_BYTES;
@@ -289,22 +289,24 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         });
     }
 
-    /// Verifies blocks on one replica and repairs them if needed. Returns the number of blocks that failed the first
-    /// read, and an error if any could not be recovered.
+    /// Verifies blocks in the delta of `layer` on one replica, and repairs them if needed. Returns the number of blocks
+    /// that failed the first read, and an error if any could not be recovered.
     pub(crate) async fn verify_replica(
         self: &Rc<Self>,
         member: Rc<Member<P>>,
-        extent: u32,
+        (layer, index): (Layer, u32),
         range: Blocks,
     ) -> (u64, Result<(), ShardError>) {
-        let lock = self.lock(extent, range, LockMode::Shared).await;
-        let failed = match self.read_from(&member, &lock, extent, range).await {
+        let lock = self.lock(index, range, LockMode::Shared).await;
+        let Some(extent) = self.in_layer(layer, index) else { return (0, Ok(())) };
+        let failed = match self.read_from(&member, &lock, extent.scope(), index, range).await {
             Ok(_) => return (0, Ok(())),
             Err(error) => error.bad_blocks(range).map_or(0, |blocks| blocks.len() as u64),
         };
         drop(lock);
         // Confirm the failure under an exclusive lock to rule out a concurrent write (PROTOCOL S8).
-        let lock = self.lock(extent, range, LockMode::Exclusive).await;
+        let lock = self.lock(index, range, LockMode::Exclusive).await;
+        let Some(extent) = self.in_layer(layer, index) else { return (0, Ok(())) };
         let (_lock, data) = self.read_and_repair(lock, extent, range, Some(member)).await;
         (failed, data.map(drop))
     }

@@ -34,6 +34,8 @@ pub(crate) enum Job<D> {
     Single(bool),
     /// See [`Peer::set_base`].
     Base(Option<Version>),
+    /// See [`Peer::settle`].
+    Settle,
 }
 
 impl<D> Job<D> {
@@ -74,6 +76,7 @@ impl<W: World, P: Peer<W>> Request<W, P> {
             Job::Flush => member.peer.flush().await,
             Job::Single(single) => Box::pin(member.peer.set_single(*single)).await,
             Job::Base(base) => Box::pin(member.peer.set_base(*base)).await,
+            Job::Settle => Box::pin(member.peer.settle()).await,
         };
         if let Some(traced) = &self.traced {
             traced.end(&self.world, Stage::Replica(member.replica.0.as_u128()));

@@ -3,21 +3,33 @@
 //! One replica may hold an unjournaled write while another holds the previous data. Either is valid until a host reads
 //! the block; after that the value must not change, whichever replica fails next. The first read therefore makes the
 //! replicas durably identical before it completes. A background scan handles the remaining blocks.
+//!
+//! Only the delta that was the head's when the volume opened can have such blocks (SNAPSHOTS H3).
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use ashlar_io::{Bug, World};
-use ashlar_store::{Blocks, EXTENT_BLOCKS};
+use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Layer};
 
 use crate::digest::{chunks, max_read_blocks};
 use crate::peer::{Peer, ReplicaReport};
+use crate::range_lock::LockMode;
 use crate::shard::{Shard, ShardError, ShardState};
 
 /// One bit for each verified block of an extent. `None` until the first is verified, because a crash can leave millions
 /// of extents suspect.
 type Verified = Option<Box<[u64; EXTENT_BLOCKS as usize / 64]>>;
+
+/// The blocks of a delta that a verification reads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Coverage {
+    /// Those with data, which are the only ones that can be corrupt.
+    Data,
+    /// The rest of the home too, which the store requires before it clears the suspect flag.
+    Home,
+}
 
 /// Suspect blocks that have not been verified since the shard opened, by extent.
 #[derive(Debug, Default)]
@@ -28,6 +40,10 @@ impl Suspects {
     pub(crate) fn add(&self, report: &ReplicaReport) {
         let suspects = report.extents.iter().filter(|extent| extent.suspect);
         self.0.borrow_mut().extend(suspects.map(|extent| (extent.index, None)));
+    }
+
+    fn extents(&self) -> Vec<u32> {
+        self.0.borrow().keys().copied().collect()
     }
 
     #[inline]
@@ -54,37 +70,113 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// own read to report.
     pub(super) async fn resolve_suspects(self: &Rc<Self>, extent: u32, blocks: Blocks) {
         if self.suspects.contains(extent, blocks) && !self.world.bug(Bug::ReadSuspectFromOneReplica) {
-            let _reported_by_read = self.verify_blocks(extent, blocks).await;
+            let _reported_by_read = self.verify_blocks((self.group.history.opened_in, extent), blocks).await;
         }
     }
 
-    async fn verify_blocks(self: &Rc<Self>, extent: u32, blocks: Blocks) -> Result<(), ShardError> {
+    /// Returns whether `layer` is in the delta that may have suspect blocks.
+    fn may_be_suspect(&self, layer: Layer) -> bool {
+        let history = &self.group.history;
+        history.delta_of(layer) == history.delta_of(history.opened_in)
+    }
+
+    async fn verify_blocks(
+        self: &Rc<Self>,
+        (layer, extent): (Layer, u32),
+        blocks: Blocks,
+    ) -> Result<(), ShardError> {
         // Continue after an error, so that the recoverable blocks are repaired on every replica.
-        let mut outcome = Ok(());
+        let (mut outcome, resolves_suspects) = (Ok(()), self.may_be_suspect(layer));
         for member in self.in_sync() {
-            outcome = self.verify_replica(member, extent, blocks).await.1.and(outcome);
+            outcome = self.verify_replica(member, (layer, extent), blocks).await.1.and(outcome);
         }
         outcome?;
         self.flush_repairs().await?;
-        self.suspects.mark_verified(extent, blocks);
+        if resolves_suspects {
+            self.suspects.mark_verified(extent, blocks);
+        }
         Ok(())
+    }
+
+    /// Returns the chunks of an extent that must be read to verify the delta of `layer`. Most deltas are sparse.
+    pub(crate) async fn chunks_to_verify(
+        self: &Rc<Self>,
+        layer: Layer,
+        index: u32,
+        coverage: Coverage,
+    ) -> Vec<Blocks> {
+        let mut remaining = Vec::from_iter(chunks(Blocks::ALL, max_read_blocks::<W>()));
+        if self.is_plain() {
+            return remaining;
+        }
+        let (lock, mut selected) = (self.lock(index, Blocks::ALL, LockMode::Optimistic).await, Vec::new());
+        let Some(extent) = self.in_layer(layer, index) else { return selected };
+        for member in self.in_sync() {
+            let checksums = self.checksums(&member, &lock, extent).await.ok();
+            let has_home = coverage == Coverage::Home
+                && extent.delta.is_some_and(Delta::is_base)
+                && checksums.as_ref().is_some_and(|all| all.iter().any(|sum| *sum != Checksum::UNWRITTEN));
+            selected.extend(remaining.extract_if(.., |chunk| {
+                has_home
+                    || checksums
+                        .as_ref()
+                        .is_none_or(|all| all[chunk.indices()].iter().any(|sum| sum.has_data()))
+            }));
+        }
+        selected
+    }
+
+    /// Verifies an extent in the delta of `layer`. A failed replica takes precedence over lost blocks in the result.
+    async fn verify_delta(
+        self: &Rc<Self>,
+        layer: Layer,
+        extent: u32,
+        coverage: Coverage,
+    ) -> Result<(), ShardError> {
+        let (mut outcome, resolves_suspects) = (Ok(()), self.may_be_suspect(layer));
+        for chunk in self.chunks_to_verify(layer, extent, coverage).await {
+            for member in self.in_sync() {
+                self.pace(&member, chunk.count()).await;
+            }
+            let verified = self.verify_blocks((layer, extent), chunk).await;
+            if matches!(outcome, Ok(()) | Err(ShardError::Unrecovered { .. })) {
+                outcome = verified.and(outcome);
+            }
+        }
+        if resolves_suspects && outcome.is_ok() {
+            self.suspects.mark_verified(extent, Blocks::ALL);
+        }
+        outcome
     }
 
     pub(super) async fn verify(self: &Rc<Self>, extent: u32) -> Result<(), ShardError> {
         let mut outcome = Ok(());
-        for chunk in chunks(Blocks::ALL, max_read_blocks::<W>()) {
-            for member in self.in_sync() {
-                self.pace(&member, chunk.count()).await;
-            }
-            outcome = self.verify_blocks(extent, chunk).await.and(outcome);
+        for layer in self.views() {
+            outcome = self.verify_delta(layer, extent, Coverage::Home).await.and(outcome);
         }
         outcome
+    }
+
+    /// Resolves all suspect blocks. Lost blocks are counted, and are not an error.
+    pub(super) async fn verify_suspects(self: &Rc<Self>) -> Result<(), ShardError> {
+        for extent in self.suspects.extents() {
+            match self.verify_delta(self.group.history.opened_in, extent, Coverage::Data).await {
+                Ok(()) | Err(ShardError::Unrecovered { .. }) => self.world.yield_now().await,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 }
 
 impl<W: World, P: Peer<W>> Shard<W, P> {
-    /// Verifies and repairs an extent on all in-sync replicas, for example after a crash left it suspect. Returns the
-    /// last error if some blocks could not be repaired.
+    /// Returns the extents that may still differ between replicas after a crash, including those that are in packs.
+    pub fn suspects(&self) -> Vec<u32> {
+        self.0.suspects.extents()
+    }
+
+    /// Verifies and repairs an extent in all deltas on all in-sync replicas, for example after a crash left it suspect.
+    /// Returns an error if some blocks could not be repaired.
     pub async fn verify(&self, extent: u32) -> Result<(), ShardError> {
         self.0.verify(extent).await
     }

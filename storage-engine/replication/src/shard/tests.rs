@@ -506,7 +506,10 @@ fn suspect_block_without_valid_replica_is_arbitrated() {
         mirror.peers[1].suspect.set(true);
         let (selected, _) = {
             use crate::peer::Peer;
-            mirror.peers[1].read_unverified(0, blocks(1, 1)).await.expect("read unverified block")
+            mirror.peers[1]
+                .read_unverified(crate::Scope::Plain, 0, blocks(1, 1))
+                .await
+                .expect("read unverified block")
         };
         let ashlar_store::lane::ReadData::Buffer(read) =
             shard.read(0, blocks(1, 1)).await.expect("read arbitrated block")

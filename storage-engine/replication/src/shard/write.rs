@@ -8,10 +8,11 @@ use ashlar_store::lane::{Order, Origin, ReadData};
 use ashlar_store::{Blocks, Version};
 
 use super::request::SharedJob;
+use crate::history::DeltaExtent;
 use crate::member::{Member, Role};
 use crate::peer::{Checksums, DataOf, Peer, PeerError, Update, UpdateKind};
 use crate::range_lock::{LockMode, MemberBits, RangeLock};
-use crate::shard::{Fanout, Job, Recipients, Shard, ShardError, ShardState};
+use crate::shard::{Fanout, Job, Recipients, Shard, ShardError, ShardState, WhenFull};
 use crate::trace::Traced;
 
 /// A nonempty byte range within an extent, not necessarily block-aligned.
@@ -39,7 +40,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     fn start_update(
         self: &Rc<Self>,
         lock: RangeLock,
-        extent: u32,
+        DeltaExtent { delta, index: extent }: DeltaExtent,
         kind: UpdateKind<DataOf<W>>,
         traced: &mut Option<Traced>,
     ) -> Fanout<'_, W, P> {
@@ -48,7 +49,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
         let version = self.sequence.borrow_mut().assign();
         lock.invalidate_readers();
-        let update = Update { extent, version, origin: Origin::Shard, order: self.order.get(), kind };
+        let update = Update { extent, delta, version, origin: Origin::Shard, order: self.order.get(), kind };
         *traced = Traced::begin(&self.world, self.id, &update);
         Fanout::start(self, lock, Job::Update(update), Recipients::All)
     }
@@ -69,18 +70,22 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     pub(crate) async fn replicate(
         self: &Rc<Self>,
         lock: RangeLock,
-        extent: u32,
+        extent: DeltaExtent,
         kind: UpdateKind<DataOf<W>>,
     ) -> Result<CompletedUpdate, ShardError> {
         self.check_primary()?;
-        let (frees, blocks, mut traced) = (matches!(kind, UpdateKind::Free), lock.blocks(), None);
+        // Snapshots and ancestors keep their data in the extent (SNAPSHOTS H4).
+        let frees = matches!(kind, UpdateKind::Free) && !self.inherits(extent);
+        let (blocks, mut traced) = (lock.blocks(), None);
         let (lock, outcome) = self.start_update(lock, extent, kind, &mut traced).await;
         match outcome {
-            Err(error) if lock.is_none() => return Err(self.wait_for_rollback(extent, blocks, error).await),
+            Err(error) if lock.is_none() => {
+                return Err(self.wait_for_rollback(extent.index, blocks, error).await);
+            }
             outcome => outcome?,
         }
         if frees {
-            self.set_present(extent, false);
+            self.set_present(extent.index, false);
         }
         if let Some(traced) = &traced {
             traced.end(&self.world, Stage::Shard);
@@ -90,21 +95,37 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         Ok(CompletedUpdate { lock, traced })
     }
 
+    /// Applies a host's change to the head, after any cut that is in progress. `lock` must be exclusive.
+    async fn replicate_to_head(
+        self: &Rc<Self>,
+        lock: RangeLock,
+        extent: u32,
+        kind: UpdateKind<DataOf<W>>,
+    ) -> Result<CompletedUpdate, ShardError> {
+        self.wait_for_cut().await;
+        self.replicate(lock, self.in_head(extent)?, kind).await
+    }
+
     /// Applies a repair or resync update to one replica. Reuses the newest version instead of consuming a sequence
     /// number (PROTOCOL S3).
     pub(crate) async fn apply_to_one(
         self: &Rc<Self>,
         lock: RangeLock,
         member: &Rc<Member<P>>,
-        extent: u32,
+        DeltaExtent { delta, index: extent }: DeltaExtent,
         kind: UpdateKind<DataOf<W>>,
-    ) -> (Option<RangeLock>, Result<(), ShardError>) {
+    ) -> (RangeLock, Result<(), ShardError>) {
+        let blocks = lock.blocks();
         let newest = self.sequence.borrow().newest();
         let version = if self.world.bug(Bug::AdoptWithoutVersion) { Version::ZERO } else { newest };
         // A resync destination is never in single-replica mode, which would cost a flush per copy (PROTOCOL S2).
         let order = if member.role.get() == Role::Attached { Order::Parallel } else { self.order.get() };
-        let update = Update { extent, version, origin: Origin::Copy, order, kind };
-        Fanout::start(self, lock, Job::Update(update), Recipients::One(Rc::clone(member))).await
+        let update = Update { extent, delta, version, origin: Origin::Copy, order, kind };
+        match Fanout::start(self, lock, Job::Update(update), Recipients::One(Rc::clone(member))).await {
+            (Some(lock), outcome) => (lock, outcome),
+            // Only the rollback of a replicated update takes the lock.
+            (None, outcome) => (self.lock(extent, blocks, LockMode::Exclusive).await, outcome),
+        }
     }
 
     /// Builds a write update, computing its checksums.
@@ -118,22 +139,33 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Rolls back a failed update: fills its sequence number with a no-op where it is missing, then restores the
     /// blocks.
     ///
-    /// A replica runs out of space only for an unallocated extent, so the blocks previously read as zeroes on all
-    /// replicas and can be restored by zeroing.
+    /// Without a delta, a replica runs out of space only for an unallocated extent, so the blocks previously read as
+    /// zeroes on all replicas and can be restored by zeroing. A delta is restored by copying, and before the no-op: the
+    /// copies may leave no version, so a replica that misses them must not get a watermark above the update (SNAPSHOTS
+    /// H6).
     pub(super) async fn roll_back(
         self: Rc<Self>,
-        lock: RangeLock,
+        mut lock: RangeLock,
         job: SharedJob<W>,
         accepted: MemberBits,
         without_space: MemberBits,
     ) {
-        let Some(update @ &Update { extent, version, .. }) = job.replicated() else { return };
+        let Some(update @ &Update { extent, delta, version, .. }) = job.replicated() else { return };
+        let restored = DeltaExtent { delta, index: extent };
+        let is_zeroed = delta.is_none() || self.world.bug(Bug::UndoByZeroing);
+        let unchanged = self.members.borrow().iter().find(|member| member.bit & without_space != 0).cloned();
+        // During recovery the replicas differed before the update, so it selects the source itself.
+        if let Some(source) = unchanged.filter(|_| !is_zeroed && self.recovery_end.get().is_some()) {
+            let blocks = lock.blocks();
+            lock = Box::pin(self.converge(lock, (restored, blocks), source, WhenFull::Remove)).await.0;
+        }
         let lock = if self.world.bug(Bug::LeaveSequenceUnfilled) {
             self.finish(version);
             lock
         } else {
             let empty = Update {
                 extent,
+                delta: None,
                 version,
                 origin: Origin::Shard,
                 order: update.order,
@@ -155,7 +187,10 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
         let UpdateKind::Write { blocks, .. } = &update.kind else { return };
         // `replicate` handles its own failures.
-        if without_space != 0 && self.replicate(lock, extent, UpdateKind::Zero(*blocks)).await.is_ok() {
+        if without_space != 0
+            && is_zeroed
+            && self.replicate(lock, restored, UpdateKind::Zero(*blocks)).await.is_ok()
+        {
             self.free_if_zero(extent).await;
         }
     }
@@ -163,11 +198,12 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Frees an extent that contains no data after a rollback.
     async fn free_if_zero(self: &Rc<Self>, extent: u32) {
         let lock = self.lock(extent, Blocks::ALL, LockMode::Exclusive).await;
-        for member in self.in_sync() {
-            let sums = self.call(&member, &lock, member.peer.checksums(extent)).await;
+        let plain = DeltaExtent { delta: None, index: extent };
+        for member in self.in_sync().into_iter().take_while(|_| self.is_plain()) {
+            let sums = self.checksums(&member, &lock, plain).await;
             let is_zero = sums.is_ok_and(|sums| !sums.iter().any(|sum| sum.has_data()));
             if is_zero && self.is_present(extent) {
-                let _best_effort = self.replicate(lock, extent, UpdateKind::Free).await;
+                let _best_effort = self.replicate(lock, plain, UpdateKind::Free).await;
                 return;
             }
         }
@@ -214,9 +250,12 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         let (shard, mut traced) = (&self.0, None);
         let lock = shard.enqueue(extent, blocks, LockMode::Exclusive);
         lock.granted().await;
+        if shard.is_holding() {
+            Box::pin(shard.wait_for_cut()).await;
+        }
         shard.check_primary()?;
-        let kind = shard.write_update(extent, blocks, data);
-        let rollback = match shard.start_update(lock, extent, kind, &mut traced).await {
+        let (head, kind) = (shard.in_head(extent)?, shard.write_update(extent, blocks, data));
+        let rollback = match shard.start_update(lock, head, kind, &mut traced).await {
             (_, Ok(())) => {
                 return Ok(traced.inspect(|traced| traced.end(&shard.world, Stage::Shard)));
             }
@@ -234,12 +273,12 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         bytes: &[u8],
     ) -> Result<Option<Traced>, ShardError> {
         let lock = self.0.lock(extent, range.blocks, LockMode::Exclusive).await;
-        let (lock, current) = self.0.read_and_repair(lock, extent, range.blocks, None).await;
+        let (lock, current) = self.0.read_head(lock, extent, range.blocks, None).await;
         let mut buffer = self.0.buffer_from(range.blocks, current?)?;
         let bytes = &bytes[..range.len.min(bytes.len())];
         buffer[range.skip..range.skip + bytes.len()].copy_from_slice(bytes);
         let kind = self.0.write_update(extent, range.blocks, ashlar_io::Buffer::freeze(buffer));
-        self.0.replicate(lock, extent, kind).await.map(|completed| completed.traced)
+        self.0.replicate_to_head(lock, extent, kind).await.map(|completed| completed.traced)
     }
 
     /// Atomically writes `data` if the blocks contain `expected`.
@@ -253,7 +292,7 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         // The result reveals the blocks' content, so treat the comparison as a read.
         self.0.resolve_suspects(extent, blocks).await;
         let lock = self.0.lock(extent, blocks, LockMode::Exclusive).await;
-        let (lock, current) = self.0.read_and_repair(lock, extent, blocks, None).await;
+        let (lock, current) = self.0.read_head(lock, extent, blocks, None).await;
         let mismatch = match current? {
             ReadData::Zeroes => {
                 expected.chunks(BLOCK_BYTES).position(|block| block.iter().any(|&byte| byte != 0))
@@ -269,17 +308,18 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
             return Err(ShardError::Miscompare { extent, block });
         }
         let kind = self.0.write_update(extent, blocks, data);
-        self.0.replicate(lock, extent, kind).await.map(drop)
+        self.0.replicate_to_head(lock, extent, kind).await.map(drop)
     }
 
     /// Zeroes blocks, or frees the extent if the range covers all of it.
     pub async fn clear(&self, extent: u32, blocks: Blocks) -> Result<(), ShardError> {
         let lock = self.0.lock(extent, blocks, LockMode::Exclusive).await;
         if !self.0.is_present(extent) {
+            self.0.in_head(extent)?;
             // An unallocated extent already reads as zeroes, unless a newer primary has written to it.
             return self.0.ensure_leases().await;
         }
         let kind = if blocks == Blocks::ALL { UpdateKind::Free } else { UpdateKind::Zero(blocks) };
-        self.0.replicate(lock, extent, kind).await.map(drop)
+        self.0.replicate_to_head(lock, extent, kind).await.map(drop)
     }
 }

@@ -1,0 +1,93 @@
+//! Maps requests that name a delta or view to the lane.
+
+use std::collections::BTreeSet;
+
+use ashlar_io::World;
+use ashlar_store::lane::{self, BufferSource, Change, LaneError, ReadData, Write};
+use ashlar_store::{Blocks, Delta, Layer, SegmentId, ShardId};
+
+use super::{LocalPeer, error};
+use crate::history::Ancestor;
+use crate::peer::{DataOf, Inventory, PeerError, Scope, Update, UpdateKind};
+
+impl<W: World> LocalPeer<W> {
+    pub(super) async fn apply_to_delta(
+        &self,
+        delta: Delta,
+        change: Change,
+        update: &Update<DataOf<W>>,
+    ) -> Result<(), LaneError> {
+        match update.kind {
+            UpdateKind::Write { blocks, ref checksums, ref data } => {
+                self.lane
+                    .write_layer(delta, &Write { change, blocks, checksums, data, order: update.order })
+                    .await
+            }
+            UpdateKind::Zero(blocks) => self.lane.zero_layer(delta, change, blocks).await,
+            // The store frees the home only if it belongs to this delta.
+            UpdateKind::Free => self.lane.zero_layer(delta, change, Blocks::ALL).await,
+            UpdateKind::Erase(blocks) => self.lane.erase_layer(delta, change, blocks).await,
+            UpdateKind::Empty => self.lane.empty(self.slot, update.version).await,
+        }
+    }
+
+    pub(super) async fn read_scope(
+        &self,
+        scope: &Scope,
+        extent: u32,
+        blocks: Blocks,
+        memory: BufferSource<W::Buffer>,
+    ) -> Result<ReadData<W::Buffer>, PeerError> {
+        if let Scope::View(view) = scope {
+            let ancestors = self.ancestors(scope);
+            let view = lane::View { shard: self.id, delta: view.delta, ancestors: &ancestors };
+            return self
+                .lane
+                .read_view(view, extent, blocks, memory)
+                .await
+                .map_err(|cause| self.layer_error(cause));
+        }
+        let read = self.lane.read_delta(self.id, own_delta(scope), extent, blocks).await.map_err(error)?;
+        if !read.corrupt.is_empty() {
+            return Err(PeerError::Mismatch { extent, blocks: read.corrupt, suspect: read.suspect });
+        }
+        Ok(read.buffer.map_or(ReadData::Zeroes, ReadData::Buffer))
+    }
+
+    pub(super) fn list(&self, scope: &Scope) -> Result<Inventory, LaneError> {
+        let (delta, mut inherited) = (own_delta(scope), BTreeSet::new());
+        for lane::Ancestor { shard, layer } in self.ancestors(scope) {
+            inherited.extend(
+                self.lane.delta_extents(shard, Delta::through(layer))?.iter().map(|extent| extent.index),
+            );
+        }
+        let mut updates = self.lane.uncommitted_layers(self.slot);
+        updates.retain(|update| delta.contains(update.tag.layer) && update.version > self.committed.get());
+        let extents = self.lane.delta_extents(self.id, delta)?;
+        Ok(Inventory { extents, inherited: inherited.into_iter().collect(), updates })
+    }
+
+    /// Returns the shards that correspond to this one in the ancestors of `scope`.
+    fn ancestors(&self, scope: &Scope) -> Vec<lane::Ancestor> {
+        let Scope::View(view) = scope else { return Vec::new() };
+        let in_lane = |&Ancestor { volume, layer }| {
+            let segment = SegmentId { volume, ..self.id.segment };
+            lane::Ancestor { shard: ShardId { segment, ..self.id }, layer }
+        };
+        view.ancestors.iter().map(in_lane).collect()
+    }
+
+    /// Converts the error of a request that names ancestors.
+    pub(super) fn layer_error(&self, cause: LaneError) -> PeerError {
+        match cause {
+            LaneError::MissingShard { segment } if segment != self.id.segment => {
+                PeerError::MissingAncestor { volume: segment.volume }
+            }
+            cause => error(cause),
+        }
+    }
+}
+
+fn own_delta(scope: &Scope) -> Delta {
+    scope.delta().unwrap_or(Delta::single(Layer::BASE))
+}

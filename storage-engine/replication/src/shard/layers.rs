@@ -1,0 +1,300 @@
+//! Resolves layers to deltas, seals snapshots and flattens clones (SNAPSHOTS H1, H3).
+//!
+//! A deletion merges deltas, so work that outlives a range lock refers to a layer, and looks up its delta again under
+//! each lock.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_io::{BLOCK_BYTES, Bug, World};
+use ashlar_store::lane::ReadData;
+use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Layer};
+
+use crate::digest::{chunks, group_runs, max_read_blocks};
+use crate::history::{Cut, DeltaExtent};
+use crate::member::Member;
+use crate::peer::{DataOf, Inventory, Peer, PeerError, Scope, UpdateKind};
+use crate::range_lock::{LockMode, RangeLock};
+use crate::shard::{Fanout, Job, Recipients, ShardError, ShardGroup, ShardState};
+
+/// Interval for checking whether earlier requests have finished. Polling adds nothing to the release of a lock.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The checksums of an extent.
+pub(crate) type ExtentChecksums = Box<[Checksum; EXTENT_BLOCKS as usize]>;
+
+/// What a delta holds for a block (SNAPSHOTS L2).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Content {
+    /// Data, which may be corrupt.
+    Data,
+    Zeroes,
+    Inherited,
+}
+
+impl Content {
+    /// Returns the update that gives `blocks` this content, unless it needs data.
+    pub(crate) fn update<D>(self, blocks: Blocks) -> Option<UpdateKind<D>> {
+        match self {
+            Self::Data => None,
+            Self::Zeroes => Some(UpdateKind::Zero(blocks)),
+            Self::Inherited => Some(UpdateKind::Erase(blocks)),
+        }
+    }
+}
+
+impl<W: World, P> ShardGroup<W, P> {
+    /// Makes the shards follow a change of the history.
+    pub(crate) fn update_heads(&self) {
+        for shard in self.shards.borrow().iter().filter_map(std::rc::Weak::upgrade) {
+            shard.head.replace(self.history.head_scope(shard.id.segment.index));
+        }
+    }
+}
+
+impl<W: World, P: Peer<W>> ShardState<W, P> {
+    pub(crate) fn is_plain(&self) -> bool {
+        self.group.history.is_plain(self.id.segment.index)
+    }
+
+    /// Returns what hosts read, or `None` if the volume has no head.
+    #[inline]
+    pub(super) fn head_scope(&self) -> Option<Scope> {
+        self.head.borrow().clone()
+    }
+
+    /// Returns whether host writes must call [`Self::wait_for_cut`].
+    #[inline]
+    pub(super) fn is_holding(&self) -> bool {
+        self.group.history.cut.get() == Cut::Holding && !self.world.bug(Bug::WriteDuringHold)
+    }
+
+    pub(super) async fn wait_for_cut(&self) {
+        while self.is_holding() {
+            self.group.history.resumed.notified().await;
+        }
+    }
+
+    /// Returns where a host write goes. It must be assigned its version before the next await (SNAPSHOTS H1).
+    #[inline]
+    pub(super) fn in_head(&self, index: u32) -> Result<DeltaExtent, ShardError> {
+        match &*self.head.borrow() {
+            Some(scope) => Ok(DeltaExtent { delta: scope.delta(), index }),
+            None => Err(ShardError::NoHead { shard: self.id }),
+        }
+    }
+
+    /// Returns an extent in the delta of `layer`, or `None` if no view sees the layer. The result stays usable while a
+    /// lock that was requested before the call is held (SNAPSHOTS H8).
+    pub(crate) fn in_layer(&self, layer: Layer, index: u32) -> Option<DeltaExtent> {
+        let delta = self.group.history.delta_of(layer)?;
+        Some(DeltaExtent { delta: (!self.is_plain()).then_some(delta), index })
+    }
+
+    /// Returns the layer of each view, oldest first.
+    pub(crate) fn views(&self) -> Vec<Layer> {
+        self.group.history.deltas().into_iter().map(Delta::last).collect()
+    }
+
+    /// Returns whether blocks that the delta has no version of may read as anything but zeroes.
+    pub(crate) fn inherits(&self, extent: DeltaExtent) -> bool {
+        let has_ancestors = || self.group.history.has_ancestors(self.id.segment.index);
+        extent.delta.is_some_and(|delta| !delta.is_base() || has_ancestors())
+    }
+
+    /// Returns the content of a block of `extent` that has `checksum`.
+    pub(crate) fn content(&self, extent: DeltaExtent, checksum: Checksum) -> Content {
+        match checksum {
+            Checksum::UNWRITTEN if self.inherits(extent) => Content::Inherited,
+            Checksum::UNWRITTEN | Checksum::ZERO => Content::Zeroes,
+            _ => Content::Data,
+        }
+    }
+
+    /// Returns whether the delta belongs to a sealed snapshot, which must never change.
+    pub(super) fn is_sealed(&self, extent: DeltaExtent) -> bool {
+        extent.delta.is_some_and(|delta| {
+            delta.last() < self.group.history.opened_in || Some(delta.last()) <= self.sealed.get()
+        })
+    }
+
+    pub(crate) async fn checksums(
+        self: &Rc<Self>,
+        member: &Member<P>,
+        lock: &RangeLock,
+        extent: DeltaExtent,
+    ) -> Result<ExtentChecksums, PeerError> {
+        self.call(member, lock, member.peer.checksums(extent.scope(), extent.index)).await
+    }
+
+    /// Requests an inventory. One whose numbers are out of range counts as a device error.
+    pub(crate) async fn inventory(
+        self: &Rc<Self>,
+        member: &Member<P>,
+        lock: &RangeLock,
+        scope: Scope,
+    ) -> Result<Inventory, PeerError> {
+        let inventory = self.call(member, lock, member.peer.inventory(scope)).await?;
+        inventory.validate(self.extents_per_segment).map(|()| inventory)
+    }
+
+    /// Lists all layers and the ancestors. Returns `None`, without a request, if the shard is plain.
+    pub(crate) async fn full_inventory(
+        self: &Rc<Self>,
+        member: &Member<P>,
+        lock: &RangeLock,
+    ) -> Result<Option<Inventory>, PeerError> {
+        if self.is_plain() {
+            return Ok(None);
+        }
+        let scope = self.group.history.view(self.id.segment.index, Delta::through(Layer(u32::MAX)));
+        self.inventory(member, lock, scope).await.map(Some)
+    }
+
+    /// Returns the first response that an in-sync replica gives to `request`.
+    pub(crate) async fn query<T>(
+        self: &Rc<Self>,
+        request: impl AsyncFn(&Member<P>) -> Result<T, PeerError>,
+    ) -> Result<T, ShardError> {
+        let mut cause = PeerError::Detached;
+        for member in self.in_sync() {
+            match request(&member).await {
+                Ok(response) => return Ok(response),
+                Err(error) => cause = error,
+            }
+        }
+        self.check_primary().and(Err(ShardError::Failed { shard: self.id, cause }))
+    }
+
+    /// Waits for all requests that have asked for a lock, and may therefore have looked up a delta.
+    pub(crate) async fn drain_requests(&self) -> Result<(), ShardError> {
+        let generation = self.group.locks.next_generation();
+        while self.group.locks.has_older(self.slot, generation) {
+            self.check_primary()?;
+            self.world.sleep(DRAIN_POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Makes the snapshot that ended `layer` complete and immutable on all members (SNAPSHOTS H3).
+    pub(crate) async fn seal(self: &Rc<Self>, layer: Layer) -> Result<(), ShardError> {
+        if self.world.bug(Bug::SealIncomplete) {
+            return Ok(());
+        }
+        self.verify_suspects().await?;
+        self.sealed.set(self.sealed.get().max(Some(layer)));
+        self.drain_requests().await?;
+        self.settle().await
+    }
+
+    /// Commits all updates that have a version, and settles them on all members.
+    async fn settle(self: &Rc<Self>) -> Result<(), ShardError> {
+        let newest = self.sequence.borrow().newest();
+        self.wait_complete().await;
+        self.flush().await?;
+        self.check_primary()?;
+        if self.committed.get() < newest {
+            // The last in-sync replica has missed an update (PROTOCOL R5).
+            return Err(ShardError::Failed { shard: self.id, cause: PeerError::Detached });
+        }
+        let lock = self.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+        Fanout::start(self, lock, Job::Settle, Recipients::All).await.1
+    }
+
+    /// Copies the data that the base delta inherits from ancestors into it, on all members. No view changes.
+    pub(crate) async fn flatten(self: &Rc<Self>) -> Result<(), ShardError> {
+        let lock = self.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+        let inventory = self.query(async |member| self.full_inventory(member, &lock).await).await?;
+        drop(lock);
+        for index in inventory.unwrap_or_default().inherited {
+            for chunk in chunks(Blocks::ALL, max_read_blocks::<W>()) {
+                // One block stands for the checksums.
+                let cost = self.flatten_blocks(index, chunk).await? + 1;
+                for member in self.in_sync() {
+                    self.pace(&member, cost).await;
+                }
+            }
+        }
+        self.settle().await
+    }
+
+    /// Flattens a range, and returns the number of blocks that it had to read.
+    async fn flatten_blocks(self: &Rc<Self>, index: u32, blocks: Blocks) -> Result<u32, ShardError> {
+        let lock = self.lock(index, blocks, LockMode::Exclusive).await;
+        let Some(extent @ DeltaExtent { delta: Some(base), .. }) = self.in_layer(Layer::BASE, index) else {
+            return Ok(0);
+        };
+        let scope = self.group.history.view(self.id.segment.index, base);
+        let (mut lock, data) = self.read_view(lock, scope, (index, blocks), None).await;
+        // The read has also repaired any lost checksums.
+        let ReadData::Buffer(buffer) = data? else { return Ok(0) };
+        let own = self.contents(&lock, extent).await;
+        let mut missing = Vec::new();
+        for (block, bytes) in blocks.indices().zip(buffer.chunks_exact(BLOCK_BYTES)) {
+            let content =
+                own[block].ok_or(ShardError::Failed { shard: self.id, cause: PeerError::Detached })?;
+            missing.push(content == Content::Inherited && bytes.iter().any(|byte| *byte != 0));
+        }
+        let runs = group_runs(blocks, EXTENT_BLOCKS, |block| missing[(block - blocks.first()) as usize]);
+        for (run, _) in runs.into_iter().filter(|(_, is_missing)| *is_missing) {
+            let kind = self.write_update(index, run, self.copy_range(blocks, &buffer, run));
+            lock = self.replicate(lock, extent, kind).await?.lock;
+        }
+        Ok(blocks.count())
+    }
+
+    /// Returns the content of each block of `extent` according to the in-sync replicas, or `None` for a block whose
+    /// checksum none of them could provide.
+    async fn contents(self: &Rc<Self>, lock: &RangeLock, extent: DeltaExtent) -> Vec<Option<Content>> {
+        let mut contents = vec![None; EXTENT_BLOCKS as usize];
+        for member in self.readers(None) {
+            let Ok(checksums) = self.checksums(&member, lock, extent).await else { continue };
+            for (content, checksum) in contents.iter_mut().zip(*checksums) {
+                *content = content.or((checksum != Checksum::LOST).then(|| self.content(extent, checksum)));
+            }
+            if !contents.contains(&None) {
+                break;
+            }
+        }
+        contents
+    }
+
+    /// Returns the updates that store the `selected` blocks of `data` on another replica, or `None` if the content of
+    /// one is unknown. `data` was read from the range `whole` of `extent`. Zeroes stay distinct from inherited blocks.
+    pub(crate) async fn copies(
+        self: &Rc<Self>,
+        lock: &RangeLock,
+        (extent, whole): (DeltaExtent, Blocks),
+        data: &ReadData<W::Buffer>,
+        selected: impl Fn(u32) -> bool,
+    ) -> Option<Vec<(Blocks, UpdateKind<DataOf<W>>)>> {
+        let bytes: &[u8] = if let ReadData::Buffer(buffer) = data { buffer } else { &[] };
+        let has_bytes = |block: u32| {
+            let mut blocks = bytes.chunks_exact(BLOCK_BYTES);
+            blocks
+                .nth((block - whole.first()) as usize)
+                .is_some_and(|block| block.iter().any(|byte| *byte != 0))
+        };
+        let is_ambiguous = (whole.first()..whole.end()).any(|block| selected(block) && !has_bytes(block));
+        let stored = match extent.delta {
+            Some(_) if is_ambiguous => Some(self.contents(lock, extent).await),
+            _ => None,
+        };
+        let content = |block: u32| {
+            selected(block).then(|| match &stored {
+                _ if has_bytes(block) => Some(Content::Data),
+                Some(stored) => {
+                    stored[block as usize].filter(|content| *content != Content::Data || !bytes.is_empty())
+                }
+                // All-zero blocks need no data write.
+                None => Some(Content::Zeroes),
+            })
+        };
+        let runs = group_runs(whole, EXTENT_BLOCKS, content).into_iter();
+        let updates = runs.filter_map(|(run, content)| Some((run, content?))).map(|(run, content)| {
+            let write = || self.write_update(extent.index, run, self.copy_range(whole, bytes, run));
+            Some((run, content?.update(run).unwrap_or_else(write)))
+        });
+        updates.collect()
+    }
+}

@@ -1,0 +1,278 @@
+//! One core's part in taking and deleting snapshots, and in flattening clones (SNAPSHOTS H1-H9).
+//!
+//! A snapshot starts as *pending* in the history. Its *cut* has three steps, each of which must succeed on all cores of
+//! all volumes of the group before the next one starts: [`Volume::hold`], [`Volume::switch`] and [`Volume::seal`].
+//! After any failure, the control plane aborts the snapshot by removing it from the history.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_io::{Bug, World};
+use ashlar_store::lane::{Head, Reclaimed, ViewUsage};
+use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Layer};
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+
+use crate::digest::group_runs;
+use crate::history::{CorruptAncestor, Cut, DeltaExtent, History};
+use crate::membership::Membership;
+use crate::peer::{Peer, Scope, Usage};
+use crate::range_lock::LockMode;
+use crate::shard::{Shard, ShardError};
+use crate::volume::{CONCURRENT_SHARDS, Volume};
+
+/// Longest time for which a cut delays host writes.
+pub const HOLD_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// Number of shards that are sealed concurrently. Large, because shards that settle together share a device flush.
+const CONCURRENT_SEALS: usize = 256;
+
+/// Failure of an operation on a snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum SnapshotError {
+    /// The snapshot is not in this core's history. It was deleted or aborted, or has not been adopted yet.
+    #[error("the primary has no snapshot in layer {layer}")]
+    NotFound {
+        /// The snapshot's layer.
+        layer: Layer,
+    },
+    /// The step is out of order, or the hold ended before the switch.
+    #[error("failed to cut the snapshot in layer {layer}: writes were not held; abort it and take a new one")]
+    Refused {
+        /// The snapshot's layer.
+        layer: Layer,
+    },
+    /// Without ancestors, a volume in layer 0 would count as plain, and its packs would be ignored.
+    #[error("failed to drop the ancestors of a clone: it is still written in layer 0; raise its head first")]
+    InBaseLayer,
+    /// A shard failed.
+    #[error(transparent)]
+    Shard(#[from] ShardError),
+}
+
+/// Blocks that were written or discarded between two snapshots.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ChangedRange {
+    /// Index of the extent in the segment.
+    pub extent: u32,
+    /// The blocks in the extent.
+    pub blocks: Blocks,
+}
+
+impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
+    /// Adopts a committed revision of the history. Revisions may be skipped, repeated or arrive in any order.
+    ///
+    /// Writes stay in the layer of a pending snapshot until [`Self::switch`]. If it is aborted, they continue in the
+    /// next layer at once, so the lanes must allow layers by now. Without a head, host I/O fails. Space is freed only by
+    /// [`Self::reclaim`].
+    pub fn set_history(&self, history: &History) {
+        self.group.history.adopt(history);
+        self.group.update_heads();
+    }
+
+    /// Stops assigning versions to host writes for the cut of the pending snapshot `layer` (SNAPSHOTS H1). Nothing is
+    /// drained, and reads continue. Without a switch, writes resume after [`HOLD_TIMEOUT`]. Idempotent.
+    ///
+    /// # Errors
+    /// Fails if `layer` is not the oldest pending snapshot, or if an earlier hold for it has ended without a switch.
+    pub fn hold(&self, layer: Layer) -> Result<(), SnapshotError> {
+        match self.cut_state(layer)? {
+            None | Some(Cut::Holding) => return Ok(()),
+            Some(Cut::Refused) => return Err(SnapshotError::Refused { layer }),
+            Some(Cut::NotStarted) => self.group.history.cut.set(Cut::Holding),
+        }
+        let (group, world) = (Rc::downgrade(&self.group), self.group.world.clone());
+        self.group.world.spawn(async move {
+            world.sleep(HOLD_TIMEOUT).await;
+            if let Some(group) = group.upgrade().filter(|group| group.history.head() == Head::Live(layer)) {
+                group.history.end_hold(Cut::Refused);
+            }
+        });
+        Ok(())
+    }
+
+    /// Ends or prevents the hold for `layer`, as its timeout does. Has no effect after the switch.
+    pub fn release(&self, layer: Layer) {
+        if let Ok(Some(_)) = self.cut_state(layer) {
+            self.group.history.end_hold(Cut::Refused);
+        }
+    }
+
+    /// Ends `layer` and resumes writes in the next one. Call this only after [`Self::hold`] has succeeded on every core
+    /// of every volume of the group. Idempotent.
+    ///
+    /// # Errors
+    /// Fails unless the core is still holding for `layer` or has switched (SNAPSHOTS H2).
+    pub fn switch(&self, layer: Layer) -> Result<(), SnapshotError> {
+        match self.cut_state(layer)? {
+            None => return Ok(()),
+            Some(Cut::Holding) => {}
+            Some(Cut::Refused) if self.group.world.bug(Bug::SwitchAfterTimeout) => {}
+            Some(Cut::NotStarted | Cut::Refused) => return Err(SnapshotError::Refused { layer }),
+        }
+        self.group.history.write_from(Layer(layer.0.saturating_add(1)));
+        self.group.update_heads();
+        Ok(())
+    }
+
+    /// Returns the state of the cut of snapshot `layer`, or `None` if this core has switched.
+    fn cut_state(&self, layer: Layer) -> Result<Option<Cut>, SnapshotError> {
+        let history = &self.group.history;
+        match history.head() {
+            _ if !history.has_snapshot(layer) => Err(SnapshotError::NotFound { layer }),
+            Head::Live(head) if layer == head => Ok(Some(history.cut.get())),
+            // The head passes a snapshot only by a switch.
+            Head::Live(head) if (history.opened_in..head).contains(&layer) => Ok(None),
+            _ => Err(SnapshotError::Refused { layer }),
+        }
+    }
+
+    /// Makes the snapshot complete, identical and durable on all in-sync and joining replicas of this core's shards
+    /// (SNAPSHOTS H3). Returns the indices of their segments. Host I/O continues. Can be repeated or dropped.
+    ///
+    /// Suspect extents are verified first, under the background throttle, so this can take long after a crash.
+    ///
+    /// # Errors
+    /// Fails if the core has not switched, the snapshot is aborted, the last replica fails or the primary is demoted.
+    pub async fn seal(&self, layer: Layer) -> Result<BTreeSet<u32>, SnapshotError> {
+        let check_switched = || match self.cut_state(layer)? {
+            None => Ok(()),
+            Some(_) => Err(SnapshotError::Refused { layer }),
+        };
+        check_switched()?;
+        let shards = self.shards();
+        let seals = stream::iter(&shards).map(|shard| shard.0.seal(layer));
+        seals.buffer_unordered(CONCURRENT_SEALS).try_collect::<()>().await?;
+        check_switched().map(|()| shards.iter().map(|shard| shard.id().segment.index).collect())
+    }
+
+    /// Frees what no view sees, on all replicas that receive writes, under the throttles of their devices. Returns the
+    /// totals over all replicas. Can be dropped, but must not be called concurrently.
+    ///
+    /// Call this after opening, after each deletion, abort, resync and shard move, and periodically. Retry later if the
+    /// result is deferred, and scrub if it has corrupt blocks. Sends no request for a volume without a history.
+    ///
+    /// # Errors
+    /// Fails if the primary is demoted.
+    pub async fn reclaim(&self) -> Result<Reclaimed, ShardError> {
+        let mut replicas = Vec::new();
+        for Shard(shard) in self.shards() {
+            let members = shard.members.borrow().clone();
+            let members = members.into_iter().filter(|member| member.role.get().receives_writes());
+            replicas.extend(members.map(|member| (Rc::clone(&shard), member)));
+        }
+        let add = async |total: Reclaimed, next: Reclaimed| {
+            Ok(Reclaimed {
+                released_cells: total.released_cells.saturating_add(next.released_cells),
+                moved_blocks: total.moved_blocks.saturating_add(next.moved_blocks),
+                freed_extents: total.freed_extents.saturating_add(next.freed_extents),
+                corrupt_blocks: total.corrupt_blocks.saturating_add(next.corrupt_blocks),
+                is_deferred: total.is_deferred || next.is_deferred,
+            })
+        };
+        let runs = stream::iter(&replicas).map(|(shard, member)| shard.reclaim(member));
+        runs.buffer_unordered(CONCURRENT_SHARDS).try_fold(Reclaimed::default(), add).await
+    }
+
+    /// Returns and forgets the inherited extents in which reads found corruption. The primary of each ancestor should
+    /// repair them with [`Shard::verify`] (SNAPSHOTS H9).
+    pub fn take_corrupt_ancestors(&self) -> BTreeSet<CorruptAncestor> {
+        self.group.history.corrupt_ancestors.take()
+    }
+
+    /// Copies all inherited data into the clone, under the throttles of the devices. No view changes. On return, the
+    /// copies are durable on all in-sync and joining replicas of this core's shards. Can be repeated or dropped.
+    ///
+    /// # Errors
+    /// Fails if a replica has no space, a block is lost, the last replica fails or the primary is demoted.
+    pub async fn flatten(&self) -> Result<(), ShardError> {
+        let mut shards = self.shards();
+        shards.retain(|shard| self.group.history.has_ancestors(shard.id().segment.index));
+        let copies = stream::iter(&shards).map(|shard| shard.0.flatten());
+        copies.buffer_unordered(CONCURRENT_SHARDS).try_collect().await
+    }
+
+    /// Stops reading from ancestors, and waits for the requests that still do. Call this only after [`Self::flatten`]
+    /// has succeeded on all cores and the control plane has committed that, with a head above layer 0. The ancestors can
+    /// be deleted afterwards.
+    ///
+    /// No other clone may inherit through this volume. It would keep the same ancestors, whose data the volume no longer
+    /// hides where it has zeroes.
+    ///
+    /// # Errors
+    /// Fails if the volume is still written in layer 0, or the primary is demoted.
+    pub async fn drop_ancestors(&self) -> Result<(), SnapshotError> {
+        if self.group.history.head() == Head::Live(Layer::BASE) {
+            return Err(SnapshotError::InBaseLayer);
+        }
+        self.group.history.ancestry.take();
+        self.group.update_heads();
+        for shard in self.shards() {
+            shard.0.drain_requests().await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the space that the views take in this core's shards, on one in-sync replica of each. Loads the checksums
+    /// of all extents. Sends no request for a volume without a history, whose result is empty.
+    ///
+    /// # Errors
+    /// Fails if no in-sync replica of a shard responds.
+    pub async fn usage(&self) -> Result<Usage, ShardError> {
+        let (mut total, mut views) = (Usage::default(), BTreeMap::new());
+        for Shard(shard) in self.shards().into_iter().filter(|shard| !shard.0.is_plain()) {
+            let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+            let retention = self.group.history.retention(shard.id.segment.index);
+            let Usage { views: found, packs } = shard
+                .query(async |member| shard.call(member, &lock, member.peer.usage(retention.clone())).await)
+                .await?;
+            total.packs.packs = total.packs.packs.saturating_add(packs.packs);
+            total.packs.used_cells = total.packs.used_cells.saturating_add(packs.used_cells);
+            total.packs.free_cells = total.packs.free_cells.saturating_add(packs.free_cells);
+            for ViewUsage { layer, exclusive, shared } in found {
+                let view = views.entry(layer).or_insert(ViewUsage { layer, exclusive: 0, shared: 0 });
+                view.exclusive = view.exclusive.saturating_add(exclusive);
+                view.shared = view.shared.saturating_add(shared);
+            }
+        }
+        Ok(Usage { views: views.into_values().collect(), ..total })
+    }
+}
+
+impl<W: World, P: Peer<W>> Shard<W, P> {
+    /// Returns the blocks that may differ between the ready snapshots `from` and `to`, in address order. Without `from`,
+    /// they are compared with the ancestors, or with zeroes. Blocks whose checksums are lost count as changed.
+    ///
+    /// # Errors
+    /// Fails if either snapshot does not exist, `from` is not older than `to`, or no in-sync replica responds.
+    pub async fn changed_ranges(
+        &self,
+        from: Option<Layer>,
+        to: Layer,
+    ) -> Result<Vec<ChangedRange>, SnapshotError> {
+        let (shard, history) = (&self.0, &self.0.group.history);
+        // The lock keeps both snapshots from being reclaimed (SNAPSHOTS H8).
+        let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+        let exists = |layer: &Layer| history.has_snapshot(*layer) && history.is_behind_head(*layer);
+        if let Some(layer) = from.into_iter().chain([to]).find(|layer| !exists(layer)) {
+            return Err(SnapshotError::NotFound { layer });
+        }
+        let delta = Delta::new(from, to).ok_or(SnapshotError::NotFound { layer: to })?;
+        let inventory =
+            shard.query(async |member| shard.inventory(member, &lock, Scope::Delta(delta)).await).await?;
+        let mut ranges = Vec::new();
+        for index in inventory.extents.iter().map(|extent| extent.index) {
+            let extent = DeltaExtent { delta: Some(delta), index };
+            let checksums = shard.query(async |member| shard.checksums(member, &lock, extent).await).await?;
+            let runs = group_runs(Blocks::ALL, EXTENT_BLOCKS, |block| {
+                checksums[block as usize] != Checksum::UNWRITTEN
+            });
+            let changed = runs.into_iter().filter(|(_, is_changed)| *is_changed);
+            ranges.extend(changed.map(|(blocks, _)| ChangedRange { extent: index, blocks }));
+        }
+        // A newer primary may have deleted and reclaimed the snapshots.
+        shard.ensure_leases().await?;
+        Ok(ranges)
+    }
+}
