@@ -64,8 +64,8 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// Adopts a committed revision of the history. Revisions may be skipped, repeated or arrive in any order.
     ///
     /// Writes stay in the layer of a pending snapshot until [`Self::switch`]. If it is aborted, they continue in the
-    /// next layer at once, so the lanes must allow layers by now. Without a head, host I/O fails. Space is freed only by
-    /// [`Self::reclaim`].
+    /// next layer at once, so the lanes must allow layers by now. Without a head, host I/O fails. Space is freed only
+    /// by [`Self::reclaim`].
     pub fn set_history(&self, history: &History) {
         self.group.history.adopt(history);
         self.group.update_heads();
@@ -194,11 +194,11 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     }
 
     /// Stops reading from ancestors, and waits for the requests that still do. Call this only after [`Self::flatten`]
-    /// has succeeded on all cores and the control plane has committed that, with a head above layer 0. The ancestors can
-    /// be deleted afterwards.
+    /// has succeeded on all cores and the control plane has committed that, with a head above layer 0. The ancestors
+    /// can be deleted afterwards.
     ///
-    /// No other clone may inherit through this volume. It would keep the same ancestors, whose data the volume no longer
-    /// hides where it has zeroes.
+    /// No other clone may inherit through this volume. It would keep the same ancestors, whose data the volume no
+    /// longer hides where it has zeroes.
     ///
     /// # Errors
     /// Fails if the volume is still written in layer 0, or the primary is demoted.
@@ -241,8 +241,8 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
 }
 
 impl<W: World, P: Peer<W>> Shard<W, P> {
-    /// Returns the blocks that may differ between the ready snapshots `from` and `to`, in address order. Without `from`,
-    /// they are compared with the ancestors, or with zeroes. Blocks whose checksums are lost count as changed.
+    /// Returns the blocks that may differ between the ready snapshots `from` and `to`, in address order. Without
+    /// `from`, they are compared with the ancestors, or with zeroes. Blocks whose checksums are lost count as changed.
     ///
     /// # Errors
     /// Fails if either snapshot does not exist, `from` is not older than `to`, or no in-sync replica responds.

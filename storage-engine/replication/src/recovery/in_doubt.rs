@@ -106,8 +106,8 @@ pub(crate) fn as_layer_update(record: &TailRecord) -> Option<LayerUpdate> {
 
 /// Returns the block versions of an extent of one delta on the replica with index `replica`.
 ///
-/// `updates` are the uncommitted updates of that extent and delta on all replicas, with their indices. `stored` are the
-/// replica's checksums, and `unwritten` is the checksum that an unwritten block is equivalent to.
+/// `updates` are the uncommitted updates of that extent and delta on all replicas, with their indices, in version
+/// order. `stored` are the replica's checksums, and `unwritten` is the checksum that an unwritten block is equal to.
 pub(crate) fn delta_versions(
     (replica, committed): (usize, Version),
     updates: &[(usize, LayerUpdate)],
@@ -117,18 +117,20 @@ pub(crate) fn delta_versions(
     let normalized = |sum: Checksum| if sum == Checksum::UNWRITTEN { unwritten } else { sum };
     let mut versions: BlockVersions =
         stored.iter().map(|sum| (*sum != Checksum::LOST).then_some(committed)).collect();
-    for (_, LayerUpdate { version, tag, checksums }) in updates.iter().filter(|(owner, _)| *owner == replica)
-    {
-        // Arbitration and flattening write below newer layers, so they rank below the updates that hide them.
-        let hiding = updates.iter().map(|(_, other)| other).filter(|other| other.tag.layer > tag.layer);
-        let hiding = Vec::from_iter(hiding.filter(|other| other.version < *version));
+    // For each block, the first version in each layer that was the highest so far.
+    let mut layers: Vec<Vec<(Layer, Version)>> = vec![Vec::new(); EXTENT_BLOCKS as usize];
+    for &(owner, LayerUpdate { version, tag, ref checksums }) in updates {
         for (offset, block) in tag.blocks.indices().enumerate() {
+            if layers[block].last().is_none_or(|(highest, _)| *highest < tag.layer) {
+                layers[block].push((tag.layer, version));
+            }
             let written = tag.kind.marker().or(checksums.get(offset).copied());
-            if written.map(normalized) == Some(normalized(stored[block])) {
-                let above = hiding.iter().filter(|other| other.tag.blocks.indices().contains(&block));
-                let below =
-                    |Version { epoch, sequence }| Version { epoch, sequence: sequence.saturating_sub(1) };
-                let rank = above.map(|other| below(other.version)).min().unwrap_or(*version);
+            if owner == replica && written.map(normalized) == Some(normalized(stored[block])) {
+                // Arbitration and flattening write below newer layers, so they rank below the updates that hide them.
+                let rank = match layers[block].iter().find(|(layer, _)| *layer > tag.layer) {
+                    Some(&(_, hiding)) => Version { sequence: hiding.sequence.saturating_sub(1), ..hiding },
+                    None => version,
+                };
                 versions[block] = versions[block].map(|known| known.max(rank));
             }
         }
@@ -235,7 +237,7 @@ mod tests {
             LayerUpdate { version: version(sequence), tag, checksums: vec![Checksum(checksum)] }
         };
         let updates =
-            [0, 1].map(|replica| [(replica, update(8, 1, 80)), (replica, update(9, 0, 90))]).concat();
+            [update(8, 1, 80), update(9, 0, 90)].map(|update| [(0, update.clone()), (1, update)]).concat();
         // The write to layer 1 has landed only on the second replica.
         let versions = [(0, 90), (1, 80)].map(|(replica, stored)| {
             delta_versions((replica, version(4)), &updates, &[Checksum(stored); _], Checksum::UNWRITTEN)

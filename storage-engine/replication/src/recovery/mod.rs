@@ -335,7 +335,8 @@ async fn equalize_deltas<W: World, P: Peer<W>>(
             }
         }
     }
-    for ((delta, index), updates) in extents {
+    for ((delta, index), mut updates) in extents {
+        updates.sort_by_key(|(_, update)| update.version);
         let (extent, mut blocks) = (DeltaExtent { delta: Some(delta), index }, InDoubtBlocks::new());
         updates.iter().for_each(|(_, update)| blocks.add(update.tag.blocks));
         let unwritten = if shard.inherits(extent) { Checksum::UNWRITTEN } else { Checksum::ZERO };
@@ -450,7 +451,8 @@ async fn equalize_range<W: World, P: Peer<W>>(
     Ok(())
 }
 
-/// Reads in-doubt blocks or their checksums. Returns `None` if they are corrupt or the replica has left the in-sync set.
+/// Reads in-doubt blocks or their checksums. Returns `None` if they are corrupt or the replica has left the in-sync
+/// set.
 ///
 /// A replica that has failed but cannot be removed may have the only copy of an acknowledged write (PROTOCOL R3). Older
 /// data from another replica must not replace it, so the recovery fails.

@@ -171,8 +171,8 @@ pub(crate) struct ShardState<W: World, P> {
     head: RefCell<Option<Scope>>,
     /// The newest snapshot that has been sealed since the shard opened (SNAPSHOTS H9).
     sealed: Cell<Option<Layer>>,
-    /// Whether any view may have data in each extent, even if inherited (SNAPSHOTS H4). Indexed by the extent's position
-    /// in the shard.
+    /// Whether any view may have data in each extent, even if inherited (SNAPSHOTS H4). Indexed by the extent's
+    /// position in the shard.
     pub(crate) present: RefCell<Vec<bool>>,
     /// Number of updates that were rolled back.
     rollbacks: Cell<u64>,
