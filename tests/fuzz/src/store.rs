@@ -9,8 +9,8 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, World};
-use ashlar_replication::Peer;
 use ashlar_replication::peer::UpdateKind;
+use ashlar_replication::{Peer, Scope};
 use ashlar_sim::disk::{Content, Device};
 use ashlar_sim::fault_matrix::Zone;
 use ashlar_sim::scenarios::zone;
@@ -164,9 +164,7 @@ async fn exercise(world: &SimWorld, device: &Device) -> Result<(), Box<dyn Error
     let peer = open_shard(world, &disk, &superblock).await?;
     let mut result = Ok(());
     for extent in peer.report().await?.extents {
-        result = result.and(
-            peer.read_internal(ashlar_replication::Scope::Plain, extent.index, blocks(0, 4)).await.map(drop),
-        );
+        result = result.and(peer.read_internal(Scope::Plain, extent.index, blocks(0, 4)).await.map(drop));
     }
     apply(&peer, 11, 2, write(world, 2, blocks(1, 1), 6)).await?;
     apply(&peer, 12, 5, write(world, 5, blocks(0, 1), 7)).await?;

@@ -133,6 +133,7 @@ fn detection(bug: Bug) -> Detection {
         | Bug::ReclaimWithoutLock
         | Bug::ReclaimCorruptBlock
         | Bug::LayersWithoutFeature => InTestFile("store/tests/lane/snapshots/bugs.rs"),
+        _ if bug.rule().starts_with('H') => InTestFile("replication/tests/snapshots/rules.rs"),
         Bug::GrowFrontFirst => InTestFile("store/tests/device/grow.rs"),
         _ => LANE,
     }

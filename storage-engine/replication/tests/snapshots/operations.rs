@@ -1,0 +1,185 @@
+//! Repair, scrub, listings and rejected requests.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use ashlar_io::World;
+use ashlar_replication::history::CorruptAncestor;
+use ashlar_replication::snapshots::ChangedRange;
+use ashlar_replication::{Peer as _, PeerError, ResyncError, Scope, SnapshotError};
+use ashlar_sim::Bugs;
+use ashlar_store::lane::{Head, ViewUsage};
+use ashlar_store::{ExtentId, Layer};
+
+use crate::Outcome;
+use crate::cluster::{AMPLE, Cluster, Setup, WINDOW, simulate, volume_id};
+use crate::node::{Node, blocks};
+use crate::rules::with_snapshot;
+
+fn run(setup: Setup, test: impl AsyncFnOnce(Rc<Cluster>) -> Outcome + 'static) {
+    if let Err(failure) = simulate((1, Bugs::NONE), setup, test) {
+        panic!("{failure}");
+    }
+}
+
+#[test]
+fn read_repairs_each_block_within_its_delta() {
+    run(Setup::DURABLE, async |cluster| {
+        let node = with_snapshot(&cluster).await?;
+        node.write(0, 0, blocks(0, 1), 2).await?;
+        let expected = node.read(0, 0).await?;
+        assert_eq!((cluster.corrupt(0, 1), cluster.corrupt(0, 2)), (WINDOW, 1));
+        assert_eq!(node.read(0, 0).await?, expected);
+        assert_eq!(node.volume(0).counts().repaired, WINDOW as u64 + 1);
+        assert_eq!(node.stored_head(0).await?[0], expected);
+        node.check_snapshots().await
+    });
+}
+
+#[test]
+fn scrub_repairs_a_volume_without_a_head() {
+    run(Setup::DURABLE, async |cluster| {
+        let node = with_snapshot(&cluster).await?;
+        node.write(0, 1, blocks(3, 1), 2).await?;
+        node.snapshot(0).await?;
+        cluster.record_mut(0).history.head = Head::Deleted;
+        node.open_volume(0).await?;
+        assert_eq!((cluster.corrupt(0, 1), cluster.corrupt(1, 2)), (WINDOW, 1));
+        node.volume(0).scrub(Default::default(), 1_u64 << 40).await;
+        assert_eq!(node.volume(0).status().scrub.bad_blocks, WINDOW as u64 + 1);
+        node.check_snapshots().await
+    });
+}
+
+#[test]
+fn clone_reads_around_a_corrupt_ancestor_and_leaves_the_repair_to_it() {
+    run(Setup::DURABLE, async |cluster| {
+        let node = with_snapshot(&cluster).await?;
+        node.write(0, 0, blocks(0, 1), 2).await?;
+        let clone = node.add_clone(0, node.snapshot(0).await?);
+        node.open_volume(clone).await?;
+        let expected = node.read(clone, 0).await?;
+        assert_eq!((cluster.corrupt(0, 2), cluster.corrupt(1, 1)), (1, WINDOW));
+        assert_eq!(node.read(clone, 0).await?, expected);
+        assert!(node.check_snapshots().await.is_err());
+        let corrupt = CorruptAncestor { volume: volume_id(0), segment: 0, extent: 0 };
+        assert_eq!(node.volume(clone).take_corrupt_ancestors(), BTreeSet::from([corrupt]));
+        node.shard(0, 0).verify(0).await?;
+        node.check_snapshots().await
+    });
+}
+
+#[test]
+fn seal_resolves_suspect_blocks_that_no_host_has_read() {
+    run(Setup::DURABLE, async |cluster| {
+        let node = with_snapshot(&cluster).await?;
+        for value in [2, 3] {
+            node.write(0, 0, blocks(0, 1), value).await?;
+        }
+        node.sleep_ms(3_000).await;
+        node.lose_power();
+        assert_eq!(cluster.corrupt(0, 3) + cluster.corrupt(1, 3), 2);
+        let node = Node::start(&cluster).await?;
+        assert_eq!(node.shard(0, 0).suspects(), [0]);
+        let (layer, volume) = (node.begin_snapshot(0), node.volume(0));
+        volume.hold(layer).and_then(|()| volume.switch(layer))?;
+        assert_eq!(volume.seal(layer).await?, BTreeSet::from([0]));
+        assert_eq!((volume.counts().arbitrated, node.shard(0, 0).suspects()), (1, Vec::new()));
+        Ok(node.shard(0, 0).read(0, blocks(0, 1)).await.map(drop)?)
+    });
+}
+
+#[test]
+fn recovery_without_a_cell_keeps_both_replicas_unless_they_are_volatile() {
+    for is_volatile in [false, true] {
+        run(Setup { is_volatile, extents: [AMPLE, 1] }, async move |cluster| {
+            let node = with_snapshot(&cluster).await?;
+            node.network.partition(0, 1);
+            let writer = Rc::clone(&node);
+            node.world.spawn(async move { drop(writer.write(0, 0, blocks(0, 1), 2).await) });
+            node.sleep_ms(300).await;
+            cluster.simulation.kill(node.world.process());
+            let found = Node::start(&cluster).await?.stored_head(0).await?[0][0];
+            assert_eq!(
+                (found, cluster.is_in_sync(0, 1)),
+                if is_volatile { ([2; 2], false) } else { ([1; 2], true) }
+            );
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn changed_ranges_and_usage_follow_the_snapshots() {
+    run(Setup::DURABLE, async |cluster| {
+        let node = with_snapshot(&cluster).await?;
+        node.write(0, 0, blocks(1, 2), 2).await?;
+        node.snapshot(0).await?;
+        node.shard(0, 0).clear(0, blocks(5, 1)).await?;
+        let (last, shard) = (node.snapshot(0).await?, node.shard(0, 0));
+        node.write(0, 0, blocks(7, 1), 3).await?;
+        // Leaves only the remote replica to answer.
+        node.suspend(0, 0).await?;
+        let changed = [blocks(1, 2), blocks(5, 1)].map(|blocks| ChangedRange { extent: 0, blocks });
+        assert_eq!(shard.changed_ranges(Some(Layer(0)), last).await?, changed);
+        assert_eq!(
+            shard.changed_ranges(None, Layer(3)).await,
+            Err(SnapshotError::NotFound { layer: Layer(3) })
+        );
+        let views = [(0, 2, 6), (1, 0, 8), (2, 0, 7), (3, 1, 6)];
+        let views =
+            views.map(|(layer, exclusive, shared)| ViewUsage { layer: Layer(layer), exclusive, shared });
+        let usage = node.volume(0).usage().await?;
+        assert_eq!((&usage.views[..], usage.packs.used_cells), (&views[..], 4));
+        Ok(())
+    });
+}
+
+#[test]
+fn flattened_clone_outlives_its_ancestor() {
+    run(Setup::DURABLE, async |cluster| {
+        let node = with_snapshot(&cluster).await?;
+        let clone = node.add_clone(0, Layer::BASE);
+        node.open_volume(clone).await?;
+        node.shard(clone, 0).clear(0, blocks(0, 1)).await?;
+        node.snapshot(clone).await?;
+        node.write(clone, 0, blocks(1, 1), 2).await?;
+        let expected = node.read(clone, 0).await?;
+        node.suspend(clone, 1).await?;
+        node.flatten(clone).await?;
+        node.resync(clone, 1).await?;
+        assert_eq!((node.read(clone, 0).await?, node.stored_head(clone).await?[0]), (expected, expected));
+        node.check_snapshots().await
+    });
+}
+
+#[test]
+fn replica_without_layers_or_ancestors_is_removed() {
+    run(Setup::DURABLE, async |cluster| {
+        let node = Node::new(&cluster, 0, 1);
+        node.open_device(1).await?;
+        node.open_all(&[0]).await?;
+        let layer = node.snapshot(0).await?;
+        let clone = node.add_clone(0, layer);
+        node.write(0, 0, blocks(0, 1), 1).await?;
+        assert!(!cluster.is_in_sync(0, 1));
+        node.peers(0, 1).await?[0].delete().await?;
+        node.open_volume(clone).await?;
+        assert!(!cluster.is_in_sync(clone, 1));
+        let refused = node.resync(clone, 1).await.expect_err("an ancestor is missing");
+        let missing = PeerError::MissingAncestor { volume: volume_id(0) };
+        assert_eq!(refused.downcast_ref(), Some(&ResyncError::Replica(missing)));
+        Ok(())
+    });
+}
+
+#[test]
+fn remote_request_cannot_address_a_pack() {
+    run(Setup::DURABLE, async |cluster| {
+        let node = with_snapshot(&cluster).await?;
+        node.write(0, 0, blocks(0, 1), 2).await?;
+        let checksums = node.peers(0, 1).await?[0].checksums(Scope::Plain, ExtentId::FIRST_PACK).await;
+        assert!(matches!(checksums, Err(PeerError::Stopped { .. })));
+        Ok(())
+    });
+}
