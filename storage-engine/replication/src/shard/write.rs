@@ -95,15 +95,10 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         Ok(CompletedUpdate { lock, traced })
     }
 
-    /// Applies a host's change to the head, after any cut that is in progress. `lock` must be exclusive.
-    async fn replicate_to_head(
-        self: &Rc<Self>,
-        lock: RangeLock,
-        extent: u32,
-        kind: UpdateKind<DataOf<W>>,
-    ) -> Result<CompletedUpdate, ShardError> {
+    /// Like [`Self::in_head`], after any cut that is in progress.
+    async fn writable_head(&self, extent: u32) -> Result<DeltaExtent, ShardError> {
         self.wait_for_cut().await;
-        self.replicate(lock, self.in_head(extent)?, kind).await
+        self.in_head(extent)
     }
 
     /// Applies a repair or resync update to one replica. Reuses the newest version instead of consuming a sequence
@@ -254,7 +249,8 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
             Box::pin(shard.wait_for_cut()).await;
         }
         shard.check_primary()?;
-        let (head, kind) = (shard.in_head(extent)?, shard.write_update(extent, blocks, data));
+        let head = shard.in_head(extent)?;
+        let kind = shard.write_update(extent, blocks, data);
         let rollback = match shard.start_update(lock, head, kind, &mut traced).await {
             (_, Ok(())) => {
                 return Ok(traced.inspect(|traced| traced.end(&shard.world, Stage::Shard)));
@@ -277,8 +273,9 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         let mut buffer = self.0.buffer_from(range.blocks, current?)?;
         let bytes = &bytes[..range.len.min(bytes.len())];
         buffer[range.skip..range.skip + bytes.len()].copy_from_slice(bytes);
+        let head = self.0.writable_head(extent).await?;
         let kind = self.0.write_update(extent, range.blocks, ashlar_io::Buffer::freeze(buffer));
-        self.0.replicate_to_head(lock, extent, kind).await.map(|completed| completed.traced)
+        self.0.replicate(lock, head, kind).await.map(|completed| completed.traced)
     }
 
     /// Atomically writes `data` if the blocks contain `expected`.
@@ -307,8 +304,9 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
             let block = blocks.first() + u32::try_from(index).unwrap_or(0);
             return Err(ShardError::Miscompare { extent, block });
         }
+        let head = self.0.writable_head(extent).await?;
         let kind = self.0.write_update(extent, blocks, data);
-        self.0.replicate_to_head(lock, extent, kind).await.map(drop)
+        self.0.replicate(lock, head, kind).await.map(drop)
     }
 
     /// Zeroes blocks, or frees the extent if the range covers all of it.
@@ -319,7 +317,8 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
             // An unallocated extent already reads as zeroes, unless a newer primary has written to it.
             return self.0.ensure_leases().await;
         }
+        let head = self.0.writable_head(extent).await?;
         let kind = if blocks == Blocks::ALL { UpdateKind::Free } else { UpdateKind::Zero(blocks) };
-        self.0.replicate_to_head(lock, extent, kind).await.map(drop)
+        self.0.replicate(lock, head, kind).await.map(drop)
     }
 }
