@@ -416,6 +416,12 @@ async fn run_processes(cluster: Rc<Cluster>, events: Rc<RefCell<BTreeMap<&'stati
         while !is_open.get() && !interrupts_recovery {
             simulation.world().sleep(Duration::from_millis(5)).await;
         }
+        // A refusal takes longer than most processes live.
+        let refusals = || events.borrow().get("refused write").copied().unwrap_or(0);
+        let (enough, limit) = (refusals() + 6, simulation.steps() + 24_000);
+        while is_tight && !interrupts_recovery && refusals() < enough && simulation.steps() < limit {
+            simulation.after_steps(1_000).await;
+        }
         simulation.after_steps(random.between(1, if interrupts_recovery { 1_500 } else { 16_000 })).await;
         // Flattening takes longer than most processes live.
         while run.is_flattening.get() && !random.one_in(8) {
@@ -436,7 +442,7 @@ async fn run_processes(cluster: Rc<Cluster>, events: Rc<RefCell<BTreeMap<&'stati
 fn run_seeds(seeds: std::ops::Range<u64>) {
     let events = Rc::default();
     for seed in seeds {
-        let extents = [AMPLE, if seed % 4 == 3 { 3 + seed / 4 % 5 } else { AMPLE }];
+        let extents = [AMPLE, if seed % 4 == 3 { 2 + seed / 4 % 5 } else { AMPLE }];
         let (setup, events) = (Setup { is_volatile: seed % 3 == 0, extents }, Rc::clone(&events));
         let test = async |cluster| run_processes(cluster, events).await;
         if let Err(failure) = simulate((seed, Bugs::NONE), setup, test) {
