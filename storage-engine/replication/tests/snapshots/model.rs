@@ -442,7 +442,7 @@ async fn run_processes(cluster: Rc<Cluster>, events: Rc<RefCell<BTreeMap<&'stati
 fn run_seeds(seeds: std::ops::Range<u64>) {
     let events = Rc::default();
     for seed in seeds {
-        let extents = [AMPLE, if seed % 4 == 3 { 2 + seed / 4 % 5 } else { AMPLE }];
+        let extents = [AMPLE, if seed % 4 == 3 { 2 + seed / 8 % 5 } else { AMPLE }];
         let (setup, events) = (Setup { is_volatile: seed % 3 == 0, extents }, Rc::clone(&events));
         let test = async |cluster| run_processes(cluster, events).await;
         if let Err(failure) = simulate((seed, Bugs::NONE), setup, test) {
