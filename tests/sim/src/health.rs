@@ -216,7 +216,6 @@ impl Monitor {
             for (node, _) in self.running.iter().filter(|(_, since)| now.since(**since) >= CHECK_AFTER) {
                 if let Some(found) = conditions(&processes[node])
                     && !self.explains(&found, (*node, id), &state, now)
-                    && !self.explains_unknown_volume(&found, &processes[node], id)
                 {
                     unexplained.insert((*node, id), (outage, found));
                 }
@@ -248,18 +247,6 @@ impl Monitor {
             .filter(|(id, since, _)| state.volumes.contains_key(id) && now.since(*since) >= CHECK_AFTER)
             .map(|(id, _, outage)| (id, outage))
             .collect()
-    }
-
-    /// A member that can receive but not send hears its leader's heartbeats and gets no new entries. It cannot name a
-    /// volume that was created meanwhile, but must name the node that it cannot reach.
-    fn explains_unknown_volume(&self, found: &[Condition], observer: &Process, id: VolumeId) -> bool {
-        let is_unreachable = |condition: &Condition| {
-            let is_cut =
-                |fault: &Fault| matches!(fault, Fault::Link(_, to) if condition.object == Object::Node(*to));
-            condition.kind == Kind::NodeStatusUnknown && self.faults.keys().any(is_cut)
-        };
-        observer.environment.raft.member().is_some_and(|member| !member.state().volumes.contains_key(&id))
-            && found.iter().any(is_unreachable)
     }
 
     fn explains(

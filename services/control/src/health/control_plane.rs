@@ -86,6 +86,8 @@ fn check_members(observation: &Observation, found: &mut Vec<Condition>) {
     };
     if !state.members.contains_key(local) {
         found.push(lagging(*local, "has not received the cluster state"));
+    } else if observation.lacks_leader_report {
+        found.push(lagging(*local, "has no current report from the leader, so its view may be outdated"));
     }
     for id in state.members.keys() {
         if state.node_of_member(*id).is_none() {

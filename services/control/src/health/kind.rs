@@ -46,7 +46,7 @@ kinds! {
     MemberFailed: Critical,
     /// A member's state differs from the leader's, so one of them is corrupt.
     MemberDiverged: Critical,
-    /// A member is more than 100 log entries behind the leader.
+    /// A member is more than 100 log entries behind the leader, or has no current report from it.
     MemberLagging: Warning,
     /// A member has no registered node, usually because its node has rejoined as a new member.
     MemberOrphaned: Warning,

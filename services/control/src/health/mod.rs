@@ -47,6 +47,8 @@ pub struct Observation {
     pub live_nodes: BTreeSet<NodeId>,
     local: MemberId,
     has_leader: bool,
+    /// Another member leads, but its report is missing or stale. Its heartbeats alone do not update the state.
+    lacks_leader_report: bool,
     voters: BTreeSet<MemberId>,
     /// The leader's view of the other members. Those without a problem may be omitted.
     followers: BTreeMap<MemberId, FollowerStatus>,
@@ -60,18 +62,26 @@ impl Observation {
             (member.state().clone(), member.reports().clone(), member.status().leader);
         let (local, voters) = (member.identity().id, member.voters());
         let leader_report = leader.and_then(|leader| reports.latest(state.node_of_member(leader)?.0));
-        let followers = match leader_report {
-            Some((report, age)) if leader != Some(local) && age < STALE_AFTER => {
-                report.summary.followers.clone()
-            }
-            _ => member.followers(),
-        };
+        let is_follower = leader != Some(local);
+        let leader_report = leader_report.filter(|(_, age)| is_follower && *age < STALE_AFTER);
+        let lacks_leader_report = is_follower && leader_report.is_none();
+        let followers =
+            leader_report.map_or_else(|| member.followers(), |(report, _)| report.summary.followers.clone());
         // The leader's report also reaches a member that can no longer follow the log.
         let is_reachable = |member| followers.get(member).is_none_or(|follower| follower.is_reachable);
         let up = state.nodes.iter().filter(|(_, node)| !node.is_down && is_reachable(&node.member));
         let live_nodes = member.live_nodes().unwrap_or_else(|| up.map(|(id, _)| *id).collect());
-        let observation =
-            Self { state, reports, live_nodes, local, has_leader: true, voters, followers, now_ms };
+        let observation = Self {
+            state,
+            reports,
+            live_nodes,
+            local,
+            has_leader: true,
+            lacks_leader_report,
+            voters,
+            followers,
+            now_ms,
+        };
         if leader.is_some() { observation } else { observation.without_leader() }
     }
 
@@ -88,6 +98,7 @@ impl Observation {
         Self {
             live_nodes: live.map(|(id, _)| *id).collect(),
             has_leader: false,
+            lacks_leader_report: false,
             followers: BTreeMap::new(),
             ..self
         }

@@ -36,6 +36,7 @@ fn healthy() -> Observation {
         live_nodes: nodes([1, 2, 3]),
         local: MemberId(3),
         has_leader: true,
+        lacks_leader_report: false,
         voters: [1, 2, 3].map(MemberId).into(),
         followers: BTreeMap::new(),
         now_ms: 0,
@@ -255,6 +256,12 @@ fn missing_leader_is_named_as_the_blocker() {
     assert!(cause.ends_with("has no leader") && remedy.contains("quorum"), "{cause}; {remedy}");
     assert_eq!(find(&seen, Kind::NodeStatusUnknown).remedy, "resolve NoLeader first");
     assert_eq!(find(&seen, Kind::NodeDown).cause, "unreachable at 10.0.0.1:9420");
+}
+
+#[test]
+fn follower_without_a_report_from_the_leader_doubts_its_own_view() {
+    let seen = Observation { lacks_leader_report: true, ..healthy() };
+    expect(&seen, VolumeHealth::Healthy, &["MemberLagging node n3: has no current report from the leader"]);
 }
 
 #[test]
