@@ -48,7 +48,7 @@ pub struct CorruptAncestor {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct History {
     /// The layers of all snapshots, including pending ones and hidden ones that a clone depends on. A layer below the
-    /// head that is not listed counts as deleted for good.
+    /// head that is not listed counts as permanently deleted.
     pub snapshots: BTreeSet<Layer>,
     /// The newest layer that was allocated, which is above all snapshots, or [`Head::Deleted`].
     pub head: Head,
