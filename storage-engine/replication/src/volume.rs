@@ -22,7 +22,7 @@ use crate::dirty::DirtyFlag;
 use crate::history::{ANCESTORS_MAX, Ancestry, History, HistoryState};
 use crate::in_sync_set::{FailureSink, InSyncTracker, RETRY_DELAY};
 use crate::layout::{Layout, Piece};
-use crate::member::Role;
+use crate::member::{Member, Role};
 use crate::membership::{InSyncSet, Membership, MembershipError, RemovalReason, ReplicaId};
 use crate::peer::{DataOf, Peer, PeerError};
 use crate::recovery::{self, OpenError};
@@ -463,15 +463,19 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         let (mut joining, mut has_stale_peer) = (Vec::new(), false);
         for (index, peer) in peers {
             let Some(shard) = segment.shards.get(index) else { continue };
+            let attach = || {
+                // The replica may have been detached during a drain. Nothing would detach it again.
+                if segment.members.suspended.borrow().contains(&replica) {
+                    return Err(ResyncError::Replica(PeerError::Detached));
+                }
+                shard.0.add_member(replica, Rc::clone(peer), Role::Out).ok_or(ResyncError::TooManyReplicas)
+            };
             let member = match shard.0.member(replica) {
                 Some(member) if Rc::ptr_eq(&member.peer, peer) => member,
                 // The replica was reopened. Drain updates sent through the old peer first (PROTOCOL R6).
                 Some(previous) if previous.role.get() == Role::Out => {
                     previous.drained().await;
-                    shard
-                        .0
-                        .add_member(replica, Rc::clone(peer), Role::Out)
-                        .ok_or(ResyncError::TooManyReplicas)?
+                    attach()?
                 }
                 // This shard kept writing through the old peer after other shards lost the replica. Detach all old
                 // peers, then retry.
@@ -480,10 +484,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
                     has_stale_peer = true;
                     continue;
                 }
-                None => shard
-                    .0
-                    .add_member(replica, Rc::clone(peer), Role::Out)
-                    .ok_or(ResyncError::TooManyReplicas)?,
+                None => attach()?,
             };
             joining.push((Rc::clone(&shard.0), member));
         }
@@ -501,11 +502,8 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
                     progress.skip_shard(shard.allocated_bytes());
                     return Ok(());
                 }
-                let outcome = resync::resync(shard, member, progress).await;
-                if member.role.get() == Role::Returning {
-                    member.role.set(Role::Out);
-                }
-                outcome
+                let _guard = ReturningGuard(member);
+                resync::resync(shard, member, progress).await
             }
         });
         let mut steps = stream::iter(steps).buffer_unordered(CONCURRENT_SHARDS);
@@ -566,6 +564,17 @@ struct ProgressGuard<'a>(&'a RefCell<BTreeMap<ReplicaId, Rc<Progress>>>, Replica
 impl Drop for ProgressGuard<'_> {
     fn drop(&mut self) {
         self.0.borrow_mut().remove(&self.1);
+    }
+}
+
+/// Makes a member's slot reusable if its resync fails before it is attached, or is canceled by another shard's failure.
+struct ReturningGuard<'a, P>(&'a Member<P>);
+
+impl<P> Drop for ReturningGuard<'_, P> {
+    fn drop(&mut self) {
+        if self.0.role.get() == Role::Returning {
+            self.0.role.set(Role::Out);
+        }
     }
 }
 

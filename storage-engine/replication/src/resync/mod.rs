@@ -139,6 +139,10 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
     if member.role.get() == Role::Out {
         // Drain only a detached replica. One that stayed attached has no stale requests and may never be idle.
         member.drained().await;
+        // A member that has lost its slot receives no writes, whatever its role.
+        if shard.member(member.replica).is_none_or(|current| !Rc::ptr_eq(&current, member)) {
+            return Err(replica_error(PeerError::Detached));
+        }
         member.is_compared.set(false);
         member.is_ahead.set(false);
         member.role.set(Role::Returning);

@@ -211,6 +211,48 @@ fn detaching_a_replica_ends_its_resync() {
 }
 
 #[test]
+fn replica_that_is_detached_while_its_updates_drain_stays_detached() {
+    for is_reopened in [false, true] {
+        let world = TestWorld::default();
+        world.run(async {
+            let mirror = Mirror::new(&world, 2);
+            let volume = mirror.open().await;
+            mirror.peers[1].set_behavior(Behavior::Hangs);
+            write(&world, &shard(&volume), 0, blocks(0, 8), 1).await;
+            assert_eq!(mirror.members(), [replica(0)]);
+            let peer =
+                if is_reopened { MemoryPeer::new(&world, segment()) } else { Rc::clone(&mirror.peers[1]) };
+            let detach = async {
+                world.sleep(MS).await;
+                volume.detach(0, replica(1), &[0], "a test").await.expect("another replica is in sync");
+                mirror.peers[1].set_behavior(Behavior::Healthy);
+            };
+            let resync = volume.resync(0, replica(1), vec![(0, peer)]);
+            futures_util::future::join(resync, detach).await.0.expect("the resync ends");
+            assert_eq!(mirror.membership.set.borrow().epoch.0, 2, "one removal and no addition");
+            assert!(shard(&volume).0.member(replica(1)).is_none(), "the slot is free");
+        });
+    }
+}
+
+#[test]
+fn failure_on_one_shard_releases_the_slots_on_the_others() {
+    let world = TestWorld::default();
+    world.run(async {
+        let mirror = Mirror::new(&world, 1);
+        let volume = mirror.open_shards(2).await;
+        let peers = [Behavior::Hangs, Behavior::Stopped].map(|behavior| {
+            let peer = MemoryPeer::new(&world, segment());
+            peer.set_behavior(behavior);
+            peer
+        });
+        volume.resync(0, replica(1), (0..).zip(peers).collect()).await.expect_err("a peer has stopped");
+        let member = shard(&volume).0.member(replica(1)).expect("the resync had started");
+        assert_eq!(member.role.get(), Role::Out);
+    });
+}
+
+#[test]
 fn resync_racing_with_removal_does_not_diverge() {
     let world = TestWorld::default();
     world.run(async {
