@@ -436,12 +436,18 @@ fn wait_until_drained(contacted: &Member, node: usize) {
     wait_until_moved_off(contacted, node);
 }
 
-/// Waits until the volume is healthy without a replica on `node`. A new primary may still be taking over.
+/// Waits until the volume is healthy and `node` has no replica and is not the primary.
+///
+/// The primary may move last, because a host that has just disconnected delays the switchover (CONTROL C17, C18).
+/// Polling with I/O would renew that delay.
 pub(crate) fn wait_until_moved_off(contacted: &Member, node: usize) {
-    let is_elsewhere = |now: &Result<Volume, Status>| {
-        is_healthy(now) && now.as_ref().is_ok_and(|now| !replica_nodes(now).contains(&node))
-    };
-    eventually("all replicas are on other nodes", || volume(contacted), is_elsewhere);
+    let is_elsewhere =
+        |now: &Volume| now.primary_node != ["a", "b", "c"][node] && !replica_nodes(now).contains(&node);
+    eventually(
+        "the primary and all replicas are on other nodes",
+        || volume(contacted),
+        |now| is_healthy(now) && now.as_ref().is_ok_and(is_elsewhere),
+    );
 }
 
 #[test]
