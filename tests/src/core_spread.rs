@@ -80,8 +80,8 @@ fn write_at_least(volume: &Endpoint, minimum: f64, mut before_run: impl FnMut())
     let mut runs = (0..ATTEMPTS_MAX).map(|attempt| {
         before_run();
         volume
-            .perf(&format!("--rw write -d 32 --rate {RATE} --warmup 0s -t {}s", shortest_s << attempt))
-            .operations()
+            .try_perf(&format!("--rw write -d 32 --rate {RATE} --warmup 0s -t {}s", shortest_s << attempt))
+            .map_or(0.0, |report| report.operations())
     });
     runs.find(|&writes| writes >= minimum).expect("complete enough writes")
 }

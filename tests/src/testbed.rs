@@ -22,6 +22,9 @@ use crate::{built, metrics};
 /// NQN of the subsystem that holds a server's static namespaces.
 const STATIC_SUBSYSTEM: &str = "nqn.2026-01.io.ashlar:bench";
 
+/// The CLI's exit code for a lost connection (docs/reference/cli.md).
+const UNAVAILABLE: i32 = 6;
+
 /// A directory that contains `ashlard` and `ashlar`.
 #[derive(Debug, Clone)]
 pub struct Build(pub PathBuf);
@@ -236,6 +239,17 @@ impl Endpoint {
     /// Runs `ashlar perf`.
     pub fn perf(&self, arguments: &str) -> PerfReport {
         PerfReport(json(&mut self.perf_command(arguments)))
+    }
+
+    /// Like [`Self::perf`], but returns `None` if the connection is lost, as it is after a core stall (PROTOCOL R9).
+    pub(crate) fn try_perf(&self, arguments: &str) -> Option<PerfReport> {
+        let output = self.perf_command(arguments).output().expect("run ashlar perf");
+        if output.status.code() == Some(UNAVAILABLE) {
+            eprintln!("{}", String::from_utf8_lossy(&output.stderr));
+            return None;
+        }
+        assert!(output.status.success(), "{output:?}");
+        Some(PerfReport(serde_json::from_slice(&output.stdout).expect("parse JSON")))
     }
 
     /// Waits until a read succeeds.

@@ -21,6 +21,13 @@ impl Reader {
         let mut command = fixture.command(&[&load[..], &["--volume", "db", "--host-nqn", host]].concat());
         Self(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("run command"))
     }
+
+    /// Reconnects if a stalled core has closed the connection (PROTOCOL R9), which ends `ashlar perf`.
+    fn keep_running(&mut self, fixture: &Fixture, host: &str) {
+        if self.0.try_wait().expect("poll reader").is_some() {
+            *self = Self::start(fixture, host);
+        }
+    }
 }
 
 impl Drop for Reader {
@@ -49,10 +56,14 @@ pub(crate) fn check_host_activity(fixture: &Fixture, host: &str) {
     let (portal, subsystem) = (fixture.portals[other].to_string(), fixture.subsystem());
     let elsewhere = ["perf", "--address", &portal, "--subsystem", &subsystem, "--host-nqn", host];
     assert!(fixture.expect_failure(&elsewhere, 6).contains("use --volume"));
-    let reader = Reader::start(fixture, host);
-    wait_until("the host is connected", || hosts() == expected(true));
+    let mut reader = Reader::start(fixture, host);
+    wait_until("the host is connected", || {
+        reader.keep_running(fixture, host);
+        hosts() == expected(true)
+    });
     for (subject, name) in [("volumes", "db"), ("nodes", crate::fixture::NAMES[fixture.primary()])] {
         wait_until("top shows the reads", || {
+            reader.keep_running(fixture, host);
             let top = run_json(fixture, &["top", subject, "--once"]);
             let busiest = &top[subject][0];
             busiest["name"] == name && busiest["reads_per_second"].as_f64().is_some_and(|rate| rate > 0.0)
