@@ -155,9 +155,10 @@ fn a_volume_grows_while_it_is_served() {
     node.as_host(|queue| async move {
         // A block in the third segment.
         let far = (69_u64 << 30) / 4096;
-        queue.write(NSID, Lba(far), 1, Payload::copy_of(&content(far, 5)), Fua::Yes).await.expect("write");
-        let read = queue.read(NSID, Lba(far), 1, IoBuf::heap(4096)).await.expect("read");
+        queue.write(NSID, Lba(far), 1, Payload::copy_of(&content(far, 5)), Fua::Yes).await?;
+        let read = queue.read(NSID, Lba(far), 1, IoBuf::heap(4096)).await?;
         assert!(read[..] == content(far, 5));
+        Ok(())
     });
     node.stop();
 }

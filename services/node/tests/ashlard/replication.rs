@@ -255,7 +255,12 @@ fn graceful_shutdown_switches_volumes_over() {
         let mut daemon = members[primary].daemon.take().expect("daemon is running");
         let (portal, written) = (daemon.portals()[0], Arc::<AtomicU64>::default());
         std::thread::scope(|scope| {
-            let writer = scope.spawn(|| write_steadily(subsystem, portal, Arc::clone(&written)));
+            // The host reconnects if a stalled core closes its connection before the shutdown (PROTOCOL R9).
+            let write = || {
+                write_steadily(subsystem, portal, Arc::clone(&written));
+                written.load(Ordering::Relaxed)
+            };
+            let writer = scope.spawn(move || eventually("the host has written", write, |count| *count > 100));
             eventually("a host writes", || written.load(Ordering::Relaxed), |count| *count > 100);
             assert!(daemon.stop().success());
             writer.join().expect("join writer");

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use ashlar_initiator::IoQueue;
+use ashlar_initiator::{HostError, IoQueue};
 use ashlar_nvme::ids::Lba;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{CreateVolumeRequest, Volume, VolumeHealth};
@@ -125,13 +125,23 @@ impl SingleNode {
         Ok(())
     }
 
-    /// Connects to the volume, runs `work` on an I/O queue, and disconnects.
-    pub(crate) fn as_host<F: Future<Output = ()> + 'static>(
+    /// Connects to the volume, runs `work` on an I/O queue, and disconnects. Like Linux, reconnects and repeats the I/O
+    /// if a stalled core closes the connection (PROTOCOL R9). Any other error fails the test.
+    pub(crate) fn as_host<F: Future<Output = Result<(), HostError>> + 'static>(
         &mut self,
-        work: impl FnOnce(Rc<IoQueue>) -> F + Send + 'static,
+        work: impl FnOnce(Rc<IoQueue>) -> F + Copy + Send + 'static,
     ) {
         let portal = self.daemon().portals()[0];
-        as_host_of(&self.subsystem, portal, work).expect("connect controller");
+        let completes = move |queue: Rc<IoQueue>| async move {
+            match work(queue).await {
+                Ok(()) => true,
+                Err(HostError::ConnectionLost { .. }) => false,
+                Err(error) => panic!("I/O failed: {error}"),
+            }
+        };
+        while as_host_of(&self.subsystem, portal, completes) != Some(true) {
+            self.daemon().log_line("core stalled");
+        }
     }
 
     /// Writes `generation` to the test blocks and flushes.

@@ -153,35 +153,37 @@ pub(crate) fn health(daemon: &Daemon, state: &str) -> Option<f64> {
 /// Blocks in different shards, and therefore on both cores, including the volume's last block.
 pub(crate) const BLOCKS: [u64; 7] = [0, 1, 1023, 1024, 5000, 9216, 51_199];
 
-pub(crate) async fn write_all(queue: &IoQueue, generation: u8) {
+pub(crate) async fn write_all(queue: &IoQueue, generation: u8) -> Result<(), HostError> {
     for block in BLOCKS {
         let data = Payload::copy_of(&content(block, generation));
-        queue.write(NSID, Lba(block), 1, data, Fua::No).await.expect("write");
+        queue.write(NSID, Lba(block), 1, data, Fua::No).await?;
     }
-    queue.flush(NSID).await.expect("flush");
+    queue.flush(NSID).await
 }
 
-pub(crate) async fn check_all(queue: &IoQueue, generation: u8) {
+pub(crate) async fn check_all(queue: &IoQueue, generation: u8) -> Result<(), HostError> {
     for block in BLOCKS {
-        let read = queue.read(NSID, Lba(block), 1, IoBuf::heap(4096)).await.expect("read");
+        let read = queue.read(NSID, Lba(block), 1, IoBuf::heap(4096)).await?;
         assert!(read[..] == content(block, generation), "block {block} is not generation {generation}");
     }
-    let between = queue.read(NSID, Lba(3000), 1, IoBuf::heap(4096)).await.expect("read");
+    let between = queue.read(NSID, Lba(3000), 1, IoBuf::heap(4096)).await?;
     assert!(between.iter().all(|byte| *byte == 0), "unwritten blocks must read as zero");
+    Ok(())
 }
 
 #[test]
 fn memory_volume_reads_back_writes() {
     let mut node = SingleNode::in_memory(4096);
     node.as_host(|queue| async move {
-        write_all(&queue, 1).await;
-        check_all(&queue, 1).await;
+        write_all(&queue, 1).await?;
+        check_all(&queue, 1).await?;
         // A write that spans two shards.
         let mut across = content(2047, 9);
         across.extend(content(2048, 9));
-        queue.write(NSID, Lba(2047), 2, Payload::copy_of(&across), Fua::Yes).await.expect("write");
-        let read = queue.read(NSID, Lba(2047), 2, IoBuf::heap(8192)).await.expect("read");
+        queue.write(NSID, Lba(2047), 2, Payload::copy_of(&across), Fua::Yes).await?;
+        let read = queue.read(NSID, Lba(2047), 2, IoBuf::heap(8192)).await?;
         assert!(read[..] == across[..]);
+        Ok(())
     });
     node.stop();
 }
@@ -195,10 +197,11 @@ fn unaligned_requests_of_any_length_succeed() {
         for (first, count) in [(1, 256), (7, 249), (3, 600), (8192 - 5, 256), (8192 - 257, 700)] {
             let bytes: Vec<u8> = (0..count * 512).map(|at| (at / 512 + first + at) as u8).collect();
             let (lba, blocks) = (Lba(first as u64), count as u32);
-            queue.write(NSID, lba, blocks, Payload::copy_of(&bytes), Fua::No).await.expect("write");
-            let read = queue.read(NSID, lba, blocks, IoBuf::heap(bytes.len())).await.expect("read");
+            queue.write(NSID, lba, blocks, Payload::copy_of(&bytes), Fua::No).await?;
+            let read = queue.read(NSID, lba, blocks, IoBuf::heap(bytes.len())).await?;
             assert!(read[..] == bytes[..], "{count} from {first}");
         }
+        Ok(())
     });
     node.stop();
 }
@@ -231,7 +234,7 @@ fn a_volume_and_its_utilization_survive_restarts() {
     }
     // Two whole extents and a part of a third.
     let range = DsmRange::new(Lba(0), 5001);
-    node.as_host(move |queue| async move { queue.deallocate(NSID, &[range]).await.expect("deallocate") });
+    node.as_host(move |queue| async move { queue.deallocate(NSID, &[range]).await });
     assert_eq!(used_extents(&mut node), 3);
     node.stop();
 }
