@@ -61,10 +61,12 @@ fn lost_device_is_rebuilt_on_another_node_and_freed_on_return() {
             is_healthy(volume) && volume.as_ref().is_ok_and(all)
         };
         eventually("the replica is rebuilt on another node", || volume(&members[lost]), is_moved);
-        let node = use_volume(&members, subsystem, (generation, generation + 1));
-        // The primary's portal must stay listed even if the node no longer has a replica.
+        use_volume(&members, subsystem, (generation, generation + 1));
+        // The primary's portal must stay listed even if the node no longer has a replica. Such a primary can move at
+        // any time, so both come from one response.
+        let Volume { primary_node, addresses, .. } = volume(&members[new]).expect("get volume");
+        let node = NAMES.iter().position(|name| primary_node == *name).expect("the volume has a primary");
         let portal = members[node].daemon.as_ref().map(|daemon| daemon.portals()[0].to_string());
-        let addresses = volume(&members[new]).expect("get volume").addresses;
         assert!(portal.is_some_and(|portal| addresses.contains(&portal)), "{addresses:?}");
         std::fs::rename(&aside, &disk).expect("rename");
         eventually(

@@ -269,7 +269,8 @@ fn graceful_shutdown_switches_volumes_over() {
         assert_ne!(next, primary);
         members[primary].restart();
         eventually("all replicas are in sync", || volume(&members[next]), is_healthy);
-        primary = next;
+        // A failover on a loaded machine may have moved the primary again.
+        primary = use_volume(&members, subsystem, (generation + 1, generation + 1));
     }
 }
 
