@@ -18,7 +18,8 @@ use crate::volumes::temp_dir;
 const SHORT_LIVED: u32 = 16;
 
 fn delete(member: &Member, name: &str) -> Result<(), Status> {
-    let request = DeleteVolumeRequest { name: format!("volumes/{name}"), force: false };
+    // Without `force`, the request fails if a primary that is busy opening volumes takes a second to list its hosts.
+    let request = DeleteVolumeRequest { name: format!("volumes/{name}"), force: true };
     api(&member.dir, async |channel| VolumeServiceClient::new(channel).delete_volume(request).await.map(drop))
 }
 
