@@ -105,10 +105,11 @@ impl Intruder {
         MemberServiceClient::connect(format!("http://{address}")).await.expect("connect to relay")
     }
 
-    /// Returns why the node rejects a member call on a new connection, or `None` if it answers.
+    /// Returns why the node rejects a member call on a new connection, or `None` if it answers. A connection that
+    /// was admitted just before the lock-out is closed without a reason, which also yields `None`.
     async fn rejection(&self) -> Option<Reason> {
         let response = self.open_member_connection().await.check_leader(CheckLeaderRequest {}).await;
-        response.err().map(|status| Reason::from_status(&status).expect("the node gives a reason"))
+        Reason::from_status(&response.err()?)
     }
 
     /// Runs `lock_out`, and checks that the intruder has access before and none after, even on open connections.

@@ -7,7 +7,7 @@ use ashlar_csi::v1::{
     VolumeCapability,
 };
 use ashlar_tests::cluster::{Cluster, NAMES};
-use ashlar_tests::command::{ashlar, succeed, wait_until};
+use ashlar_tests::command::{ashlar, wait_until};
 use ashlar_tests::guest::{Guest, HOST_ADDRESS, Kernel};
 use tonic::Code;
 
@@ -231,12 +231,9 @@ fn check_partitioned_worker_is_fenced(cluster: &Cluster, plugin: &Plugin, worker
     std::fs::write(pattern.path(), "new\n".repeat(PATTERN_BYTES / 4)).expect("write file");
     let mut write = ashlar();
     write.args(["io", "write", "-a", &addresses, "--host-nqn", &host, "-n"]);
-    succeed(
-        write
-            .arg(response["subsystem_nqn"].as_str().expect("field is set"))
-            .arg("--from")
-            .arg(pattern.path()),
-    );
+    write.arg(response["subsystem_nqn"].as_str().expect("field is set")).arg("--from").arg(pattern.path());
+    // The nodes apply the grant after the call has returned.
+    wait_until("the second worker has written", || write.status().expect("run command").success());
     plugin.unpublish(&claim.volume, "worker-2");
 
     let again = publish_request(&claim.volume, NAME, claim.capability.clone());
