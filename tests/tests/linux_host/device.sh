@@ -1,6 +1,6 @@
 # Block device limits, verified I/O, zeroing, discard, and nvme-cli I/O commands.
 check "connects for the device" attach "$PORT_A"
-eventually "namespaces appear for the device" disk 2
+eventually "namespaces appear for the device" all_disks 1 2
 large=$(disk 1)
 small=$(disk 2)
 

@@ -1,6 +1,6 @@
 # Creates, verifies and trims file systems, then checks them after a reconnect.
 check "connects for file systems" attach "$PORT_A"
-eventually "namespaces appear for file systems" disk 2
+eventually "namespaces appear for file systems" all_disks 1 2
 file_system() {
     fs_type=$1
     fs_disk=$2
@@ -24,7 +24,7 @@ file_system ext4 "$(disk 2)" -q -F
 check "disconnects after file systems" detach
 
 check "reconnects with digests" attach "$PORT_B" --hdr-digest --data-digest
-eventually "namespaces appear again" disk 2
+eventually "namespaces appear again" all_disks 1 2
 file_system_again xfs "$(disk 1)"
 file_system_again ext4 "$(disk 2)"
 check "xfs: repair finds nothing" xfs_repair -n "$(disk 1)"

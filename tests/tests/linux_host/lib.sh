@@ -31,6 +31,13 @@ disk() {
     disks "$1" | grep -m 1 .
 }
 
+# all_disks NSID...: every namespace has a block device. Linux 6.12 scans namespaces in parallel.
+all_disks() {
+    for all_nsid in "$@"; do
+        disk "$all_nsid" || return 1
+    done
+}
+
 # no_disk NSID
 no_disk() {
     ! disk "$1"
