@@ -189,7 +189,11 @@ test('panels match host I/O and the API', async () => {
     }
   }
   await panelsAgree({ 'cluster: Unreachable nodes': 0, 'cluster: Failed devices': 0 });
-  assert.deepEqual(await alerts(), [], 'a healthy cluster raises no alerts');
+  // One scrape that times out makes an alert pending until the next.
+  await eventually('a healthy cluster raises no alerts', async () => {
+    assert.deepEqual(await alerts(), []);
+    return true;
+  });
 });
 
 test('a node failure shows in panels and pages once', async () => {
