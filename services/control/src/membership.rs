@@ -110,19 +110,21 @@ pub fn check_join_key(state: &State, disk: DiskId, fingerprint: &str) -> Result<
 /// Fails if the node is reachable and holds in-sync replicas.
 pub fn check_removal(view: ClusterView<'_>, node: NodeId) -> Result<(), MembershipError> {
     let state = view.state;
-    let is_on_node = |volume: &&Volume| {
+    let is_on_node = |volume: &Volume| {
         let mut replicas = volume.segments.iter().flat_map(|segment| segment.replicas.values());
         replicas.any(|replica| replica.in_sync.is_some() && state.node_of(replica.pool) == Some(node))
     };
-    let mut volumes = state.volumes.values().filter(is_on_node);
+    let mut volumes = state.volumes.iter().filter(|(_, volume)| is_on_node(volume));
     if !view.is_live(node) {
         return Ok(());
     }
-    let Some(first) = volumes.next() else {
-        let served =
-            state.volumes.values().find(|volume| volume.primary.is_some_and(|primary| primary.node == node));
+    let Some((first, _)) = volumes.next() else {
+        let served = state
+            .volumes
+            .iter()
+            .find(|(_, volume)| volume.primary.is_some_and(|primary| primary.node == node));
         let served = served
-            .map(|volume| volume.name.clone())
+            .map(|(id, volume)| volume.display_name(*id))
             .or_else(|| Some(view.replacement_paths(node).pop()?.volume));
         return served.map_or(Ok(()), |volume| {
             Err(MembershipError::ServesVolume { name: state.node_name(node), volume })
@@ -130,7 +132,7 @@ pub fn check_removal(view: ClusterView<'_>, node: NodeId) -> Result<(), Membersh
     };
     Err(MembershipError::HoldsReplicas {
         name: state.node_name(node),
-        volume: first.name.clone(),
+        volume: state.volume_name(*first),
         others: volumes.count(),
     })
 }

@@ -89,7 +89,7 @@ pub(super) fn delete_pending(state: &mut State, id: VolumeId) -> Result<(), Reje
     discard_unlisted(state, id, &stored_replicas);
     snapshot_adoption::collect(state);
     state.recompute_provisioned();
-    let volume = VolumeRef { id, name: volume.name };
+    let volume = VolumeRef::new(id, &volume);
     state.record_event(EventKind::Volume { volume, change: VolumeChange::Deleted });
     Ok(())
 }

@@ -210,9 +210,11 @@ pub(super) fn flatten(state: &mut State, id: VolumeId) -> Result<(), Rejection> 
     }
     // The clone would keep all its ancestors, which would no longer move together.
     if let Some(clone) = state.cloned_layers(id).into_values().next() {
-        return Err(
-            SnapshotError::HasClones { volume: volume.name.clone(), clone: clone.name.clone() }.into()
-        );
+        return Err(SnapshotError::HasClones {
+            volume: volume.name.clone(),
+            clone: state.volume_name(clone),
+        }
+        .into());
     }
     space::try_update(state, id, |volume| volume.history.flatten = Some(FlattenStage::Copying))
 }
@@ -230,6 +232,8 @@ pub(super) fn report_copied(state: &mut State, proposer: Proposer) -> Result<(),
             if inherits && !volume.history.snapshots.is_empty() { volume.segment_len(index) } else { 0 }
         });
         volume.history.flatten = Some(FlattenStage::Copied);
+        // Without ancestors, replication would take a volume in layer 0 for plain, and ignore its packs.
+        volume.history.head = volume.history.head.max(Layer(1));
         for_each_inheriting(volume, |segment| {
             // The copies belong to every snapshot, even to those that had no shards.
             segment.history.written_since = Some(Layer::default());

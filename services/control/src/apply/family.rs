@@ -8,17 +8,14 @@ use crate::Bug;
 use crate::ids::{Layer, PoolId, SegmentId, VolumeId};
 use crate::state::{FailureDomain, ReplicaChange, Segment, State, Volume, VolumeChange};
 
-fn name(state: &State, id: VolumeId) -> String {
-    state.volumes.get(&id).map_or_else(|| id.to_string(), |volume| volume.name.clone())
-}
-
 fn not_in_sync(state: &State, id: SegmentId, pool: PoolId) -> Rejection {
-    SnapshotError::SourceNotInSync { volume: name(state, id.volume), pool: state.pool_name(pool) }.into()
+    SnapshotError::SourceNotInSync { volume: state.volume_name(id.volume), pool: state.pool_name(pool) }
+        .into()
 }
 
-fn has_clone(state: &State, id: SegmentId, pool: PoolId, clone: &Volume) -> Rejection {
-    let (volume, pool) = (name(state, id.volume), state.pool_name(pool));
-    SnapshotError::ReplicaHasClone { volume, pool, clone: clone.name.clone() }.into()
+fn has_clone(state: &State, id: SegmentId, pool: PoolId, clone: VolumeId) -> Rejection {
+    let (volume, pool) = (state.volume_name(id.volume), state.pool_name(pool));
+    SnapshotError::ReplicaHasClone { volume, pool, clone: state.volume_name(clone) }.into()
 }
 
 /// Checks that a new replica of a segment would be with one of its parent.
@@ -41,7 +38,7 @@ pub(super) fn check_join(state: &State, id: SegmentId, pool: PoolId) -> Result<(
 /// Checks that no clone is in sync in the pool of a replica that is about to lose its data.
 pub(super) fn check_unused(state: &State, id: SegmentId, pool: PoolId) -> Result<(), Rejection> {
     match state.dependents(id).into_iter().find(|(.., segment)| segment.is_in_sync_in(pool)) {
-        Some((_, clone, _)) if state.bug != Some(Bug::RemoveParentFirst) => {
+        Some((clone, ..)) if state.bug != Some(Bug::RemoveParentFirst) => {
             Err(has_clone(state, id, pool, clone))
         }
         _ => Ok(()),
@@ -91,7 +88,7 @@ pub(super) fn invalidate_dependents(state: &mut State, id: SegmentId, pool: Pool
 
 /// Checks that every clone of a segment has its latest data in `kept`, the only pool in which the segment remains.
 pub(super) fn check_recovery(state: &State, id: SegmentId, kept: PoolId) -> Result<(), Rejection> {
-    for (_, clone, segment) in state.dependents(id) {
+    for (clone, _, segment) in state.dependents(id) {
         let is_complete = segment.is_in_sync_in(kept)
             && state.latest_data(segment).is_available(|node| Some(node) == state.node_of(kept));
         let mut members = segment.replicas.values().filter(|replica| replica.in_sync.is_some());
@@ -181,7 +178,7 @@ fn check_links(state: &State, changed: &BTreeMap<VolumeId, PlacementSettings>) -
             if own.replica_count > limit.replica_count
                 || (own.domain, own.class) != (limit.domain, limit.class)
             {
-                let (volume, clone) = (volume.name.clone(), clone.name.clone());
+                let (volume, clone) = (volume.display_name(source), clone.display_name(id));
                 return Err(SnapshotError::SharedPlacement { volume, clone }.into());
             }
         }

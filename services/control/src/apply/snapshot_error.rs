@@ -73,7 +73,8 @@ pub enum SnapshotError {
     ReadOnly(String),
     /// A host has access to the volume, or may still have I/O in flight.
     #[error(
-        "cannot revert volume {volume}: host {host} has access to it; unmount it and revoke all hosts first"
+        "cannot revert volume {volume}: host {host} has access to it; unmount it, then run `ashlar volume revoke \
+         {volume} --all`"
     )]
     Attached {
         /// The volume.

@@ -88,7 +88,7 @@ fn check_name(kind: &str, name: &str, max: usize) -> Result<(), Rejection> {
 /// Returns whether the volumes already have a snapshot of this name, and fails if others do.
 fn exists(state: &State, name: &str, group: &BTreeSet<VolumeId>) -> Result<bool, Rejection> {
     // A revert does not make it the snapshot of another volume.
-    let identity = |id: VolumeId| state.volumes.get(&id).map_or(id, |volume| volume.identity(id));
+    let identity = |id: VolumeId| state.identity_of(id);
     let named = state.snapshots().filter(|(.., snapshot)| snapshot.name == name);
     let owners: BTreeSet<_> = named.map(|(id, ..)| identity(id)).collect();
     if owners.is_empty() || owners == group.iter().copied().map(identity).collect() {

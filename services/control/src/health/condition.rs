@@ -84,10 +84,7 @@ impl Object {
                 .get(id)
                 .zip(self.node(state))
                 .map(|(device, node)| format!("{}:{}", state.node_name(node), device.path)),
-            Self::Volume(id) => {
-                let pending = || Some(&state.adoptions.get(id)?.newest.volume);
-                state.volumes.get(id).or_else(pending).map(|volume| volume.name.clone())
-            }
+            Self::Volume(id) => Some(state.volume_name(*id)),
             Self::Cluster | Self::Member(_) | Self::Credential(_) => None,
         };
         name.unwrap_or_else(|| self.id())

@@ -46,12 +46,14 @@ impl VolumeHealth {
 
 /// Explains why a volume is still pending after a control plane recovery or restore, if it is.
 pub fn adoption_condition(state: &State, id: VolumeId) -> Option<Condition> {
-    let names = Vec::from_iter(state.pending_nodes_for(state.adoptions.get(&id)?));
+    let adoption = state.adoptions.get(&id)?;
+    let names = Vec::from_iter(state.pending_nodes_for(adoption));
+    // Another volume may have taken the name, and a revert passes the ID on to the next record.
+    let key = if adoption.newest.volume.is_hidden() { state.volume_name(id) } else { id.to_string() };
     let (cause, remedy) = match names.is_empty() {
         true => (
             "no complete replica was found: the volume was deleted after the backup, or is lost".to_owned(),
-            // Another volume may have taken the name.
-            format!("remove it with `ashlar volume delete {id}`"),
+            format!("remove it with `ashlar volume delete {key}`"),
         ),
         false => (
             format!("control plane recovery is waiting for nodes {}", names.join(", ")),

@@ -1,4 +1,4 @@
-//! Takes scheduled snapshots, deletes expired ones, and aborts those that stay pending (CONTROL C32, C38).
+//! Takes scheduled snapshots, deletes expired ones, and aborts those that stay pending (CONTROL C32, C35, C38).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,11 +7,14 @@ use super::runner::{Plan, Reconciler, Timers};
 use crate::apply::{SnapshotError, execute};
 use crate::command::SnapshotChange;
 use crate::ids::{IdGenerator, Layer, SnapshotId, VolumeId};
-use crate::state::{AbortCause, Schedule, SnapshotState, State, Volume};
+use crate::state::{AbortCause, Schedule, SnapshotState, State};
 use crate::{ClusterView, Command, Rejection};
 
 /// How long a snapshot may be pending. Sealing it can include verifying suspect extents (PROTOCOL S2).
 const PENDING_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// How long a temporary snapshot may be ready. The call that took it needs it for only one more command.
+const TEMPORARY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time between two attempts of one schedule. A failed attempt may have paused writes.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
@@ -33,12 +36,13 @@ struct Attempt {
 #[derive(Debug)]
 pub(super) struct Snapshots {
     pending: Timers<(VolumeId, Layer)>,
+    temporary: Timers<SnapshotId>,
     attempts: BTreeMap<(VolumeId, String), Attempt>,
 }
 
 impl Default for Snapshots {
     fn default() -> Self {
-        Self { pending: Timers::new(), attempts: BTreeMap::new() }
+        Self { pending: Timers::new(), temporary: Timers::new(), attempts: BTreeMap::new() }
     }
 }
 
@@ -60,7 +64,13 @@ impl Reconciler for Snapshots {
             layer,
             cause: AbortCause::TimedOut,
         });
-        let changes = aborts.chain(expired(state)).take(DELETIONS_MAX);
+        let temporary =
+            state.snapshots().filter(|(.., item)| item.is_temporary() && item.state == SnapshotState::Ready);
+        let temporary = Vec::from_iter(temporary.map(|(.., snapshot)| snapshot.id));
+        plan.is_waiting |= !temporary.is_empty();
+        let abandoned = self.temporary.update(temporary, elapsed, TEMPORARY_TIMEOUT).into_iter();
+        let abandoned = abandoned.map(|snapshot| SnapshotChange::Delete { snapshot, volume: None });
+        let changes = aborts.chain(abandoned).chain(expired(state)).take(DELETIONS_MAX);
         plan.commands.extend(changes.map(|change| Command::ChangeSnapshots { change }));
         self.plan_due(view, elapsed, ids, &mut plan);
         plan
@@ -97,7 +107,7 @@ impl Snapshots {
                             attempt = Some(Attempt { at: elapsed, refusal: None });
                         }
                         Err(Rejection::Snapshot(SnapshotError::NoSpace { .. }))
-                            if awaits_seal(&next, volume) => {}
+                            if next.awaits_seal(volume) => {}
                         Err(error) => {
                             attempt = Some(Attempt { at: elapsed, refusal: Some(error.to_string()) })
                         }
@@ -110,14 +120,6 @@ impl Snapshots {
             }
         }
     }
-}
-
-/// Returns whether a pending snapshot has reserved space in one of the volume's pools, which its seal may release.
-fn awaits_seal(state: &State, volume: &Volume) -> bool {
-    let (pools, mut others) = (volume.pools(), state.volumes.values());
-    others.any(|other| {
-        other.history.cut.as_ref().is_some_and(|cut| !cut.is_sealed) && !other.pools().is_disjoint(&pools)
-    })
 }
 
 /// Returns the start of the current interval, in seconds since the Unix epoch, unless it has a snapshot.

@@ -28,10 +28,16 @@ pub struct Event {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeRef {
-    /// The volume ID.
+    /// The volume's identity, which a revert does not change.
     pub id: VolumeId,
     /// The volume name.
     pub name: String,
+}
+
+impl VolumeRef {
+    pub(crate) fn new(id: VolumeId, volume: &Volume) -> Self {
+        Self { id: volume.identity(id), name: volume.display_name(id) }
+    }
 }
 
 /// The type and details of an [`Event`]. Nodes are identified by name.
@@ -528,7 +534,7 @@ impl State {
     }
 
     pub(crate) fn volume_ref(&self, id: VolumeId) -> Option<VolumeRef> {
-        self.volumes.get(&id).map(|Volume { name, .. }| VolumeRef { id, name: name.clone() })
+        self.volumes.get(&id).map(|volume| VolumeRef::new(id, volume))
     }
 }
 

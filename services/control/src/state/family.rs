@@ -19,7 +19,7 @@ impl Segment {
 
 impl Volume {
     /// Returns the ancestors that a clone of the snapshot in `layer` has in one segment. `id` is this volume.
-    pub(crate) fn ancestors_for_clone(&self, id: VolumeId, layer: Layer, index: usize) -> Vec<Ancestor> {
+    pub fn ancestors_for_clone(&self, id: VolumeId, layer: Layer, index: usize) -> Vec<Ancestor> {
         let Some(Segment { history, .. }) = self.segments.get(index) else { return Vec::new() };
         let has_shards = history.written_since.is_some_and(|first| first <= layer);
         let own = has_shards.then_some(Ancestor { volume: id, layer });
@@ -42,7 +42,7 @@ impl State {
     }
 
     /// Returns all clones, including those awaiting adoption.
-    pub(crate) fn clones(&self) -> impl Iterator<Item = (VolumeId, &Volume)> {
+    pub fn clones(&self) -> impl Iterator<Item = (VolumeId, &Volume)> {
         self.known_records().filter(|(_, volume)| volume.history.origin.is_some())
     }
 
@@ -59,9 +59,9 @@ impl State {
     }
 
     /// Returns the layers of a volume's snapshots that are ancestors, each with one of its clones.
-    pub(crate) fn cloned_layers(&self, id: VolumeId) -> BTreeMap<Layer, &Volume> {
-        let links = self.clones().flat_map(|(_, clone)| {
-            clone
+    pub(crate) fn cloned_layers(&self, id: VolumeId) -> BTreeMap<Layer, VolumeId> {
+        let links = self.clones().flat_map(|(clone, volume)| {
+            volume
                 .ancestors()
                 .into_iter()
                 .filter(|item| item.volume == id)

@@ -52,7 +52,7 @@ pub use rows::{Changes, Row, RowError};
 pub use snapshot::{
     ANCESTORS_MAX, Access, Ancestor, Cut, FlattenStage, GROUP_VOLUMES_MAX, History, NODE_CELLS_MAX, Revert,
     SNAPSHOTS_MAX, Schedule, SchedulePolicy, SegmentHistory, Snapshot, SnapshotRef, SnapshotState,
-    SnapshotUsage,
+    SnapshotUsage, TEMPORARY_PREFIX,
 };
 pub use table::Table;
 pub use volume::{
@@ -274,8 +274,18 @@ impl State {
         self.known_records().map(|(_, volume)| volume)
     }
 
+    /// Looks up a record, which may be hidden or awaiting adoption.
+    pub fn known_record(&self, id: VolumeId) -> Option<&Volume> {
+        self.volumes.get(&id).or_else(|| Some(&self.adoptions.get(&id)?.newest.volume))
+    }
+
+    /// Returns a record's [`Volume::display_name`], or its ID if it is unknown.
+    pub fn volume_name(&self, id: VolumeId) -> String {
+        self.known_record(id).map_or_else(|| id.to_string(), |volume| volume.display_name(id))
+    }
+
     /// Returns all volumes with their IDs, those awaiting adoption last.
-    pub(crate) fn known_records(&self) -> impl Iterator<Item = (VolumeId, &Volume)> {
+    pub fn known_records(&self) -> impl Iterator<Item = (VolumeId, &Volume)> {
         let pending = self.adoptions.iter().map(|(id, item)| (*id, &item.newest.volume));
         self.volumes.iter().map(|(id, volume)| (*id, volume)).chain(pending)
     }

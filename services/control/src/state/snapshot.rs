@@ -23,6 +23,9 @@ pub const ANCESTORS_MAX: usize = 16;
 /// Number of cells on a node from which new snapshots are refused: 1 TiB in packs, or 7.5 GiB of index memory.
 pub const NODE_CELLS_MAX: u64 = 1 << 28;
 
+/// Starts the name of a snapshot that exists only to clone a volume (CONTROL C35). Clients cannot choose such a name.
+pub const TEMPORARY_PREFIX: &str = "clone:";
+
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
@@ -210,6 +213,13 @@ pub struct SegmentHistory {
     pub missed: BTreeMap<ReplicaId, Layer>,
 }
 
+impl Snapshot {
+    /// Returns whether the snapshot exists only to clone its volume.
+    pub fn is_temporary(&self) -> bool {
+        self.name.starts_with(TEMPORARY_PREFIX)
+    }
+}
+
 impl History {
     /// Returns whether the volume is not a clone and never had a snapshot, so that its shards have only homes.
     pub fn is_plain(&self) -> bool {
@@ -244,6 +254,12 @@ impl Volume {
     /// Returns the ID by which hosts and clients know the record `id`. Its NQN, NGUID and UID derive from it.
     pub fn identity(&self, id: VolumeId) -> VolumeId {
         self.history.revert.map_or(id, |revert| revert.identity)
+    }
+
+    /// Returns the name under which operators see the record `id`. That of a hidden one ends with the start of its ID,
+    /// because its name and its ID may both refer to another record.
+    pub fn display_name(&self, id: VolumeId) -> String {
+        if self.is_hidden() { format!("{}~{:08x}", self.name, id.0.as_fields().0) } else { self.name.clone() }
     }
 
     /// Returns the number of reverts that led to this record.
@@ -311,6 +327,25 @@ impl State {
     pub fn records_of(&self, identity: VolumeId) -> impl Iterator<Item = (VolumeId, &Volume)> {
         let all = self.volumes.iter().map(|(id, volume)| (*id, volume));
         all.filter(move |(id, volume)| volume.identity(*id) == identity)
+    }
+
+    /// Returns the [`Volume::identity`] of a record, or `id` if it is unknown.
+    pub fn identity_of(&self, id: VolumeId) -> VolumeId {
+        self.known_record(id).map_or(id, |volume| volume.identity(id))
+    }
+
+    /// Looks up a hidden record by its [`Volume::display_name`].
+    pub fn find_hidden(&self, name: &str) -> Option<VolumeId> {
+        let mut hidden = self.known_records().filter(|(_, volume)| volume.is_hidden());
+        hidden.find(|(id, volume)| volume.display_name(*id) == name).map(|(id, _)| id)
+    }
+
+    /// Returns whether a pending snapshot has reserved space in one of the volume's pools, which its seal may release.
+    pub fn awaits_seal(&self, volume: &Volume) -> bool {
+        let (pools, mut others) = (volume.pools(), self.volumes.values());
+        others.any(|other| {
+            other.history.cut.as_ref().is_some_and(|cut| !cut.is_sealed) && !other.pools().is_disjoint(&pools)
+        })
     }
 
     /// Returns the reported number of cells on each node that may have any.

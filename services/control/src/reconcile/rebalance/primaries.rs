@@ -86,12 +86,14 @@ pub fn primary_progress(view: ClusterView<'_>) -> Option<PrimaryProgress> {
             EventKind::Primary { volume, to: Some(to), cause: PrimaryChangeCause::Rebalance, .. }
                 if age < RETRY_AFTER =>
             {
-                tried.insert((volume.id, to.clone()));
+                tried.insert((volume.id, volume.name.clone(), to.clone()));
             }
             _ => {}
         }
     }
-    let was_tried = |volume, to: Primary| tried.contains(&(volume, state.node_name(to.node)));
+    let was_tried = |volume, to: Primary| {
+        tried.contains(&(state.identity_of(volume), state.volume_name(volume), state.node_name(to.node)))
+    };
     let switchovers = plan_moves(view, &nodes, load, was_tried).count();
     let passes = u32::try_from(switchovers.div_ceil(SWITCHOVERS_MAX)).unwrap_or(u32::MAX);
     let remaining = match state.rebalance.is_paused {

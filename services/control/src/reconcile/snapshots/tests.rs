@@ -6,11 +6,12 @@ use super::model::{HELD_BYTES, Model};
 use super::*;
 use crate::command::{PrimaryChange, PrimaryChangeCause, UnwrittenSet};
 use crate::fixture::{SEGMENT_BYTES, id, set_scheduling};
+use crate::health::adoption_condition;
 use crate::ids::{DeviceId, NodeId, PoolId, SegmentId};
 use crate::operator::{PlanError, Request, VolumeUpdate};
 use crate::state::{
-    ANCESTORS_MAX, Access, FailureDomain, NODE_CELLS_MAX, PathPolicy, SNAPSHOTS_MAX, SchedulePolicy,
-    SchedulingState, SnapshotRef, SnapshotUsage,
+    ANCESTORS_MAX, Access, Adoption, FailureDomain, NODE_CELLS_MAX, PathPolicy, SNAPSHOTS_MAX,
+    SchedulePolicy, SchedulingState, SnapshotRef, SnapshotUsage, TEMPORARY_PREFIX, VolumeRecord,
 };
 
 /// The space for the head of one segment in packs.
@@ -461,6 +462,37 @@ fn schedule_keeps_its_newest_snapshots_across_a_revert() {
     assert!(model.blocked[&reverted].starts_with("schedule often cannot take a snapshot: volume"));
     model.set_capacity(1, 20);
     assert_eq!((times(&mut model, 4), model.blocked.len()), ([0, 240, 390].into(), 0));
+}
+
+#[test]
+fn leader_deletes_an_abandoned_temporary_snapshot() {
+    let (mut model, volume) = cluster(&[20], 1);
+    model.snapshot(volume);
+    let (snapshot, name) = (SnapshotId(id(1)), format!("{TEMPORARY_PREFIX}1"));
+    let create = SnapshotChange::Create { snapshot, name, volumes: [volume].into(), schedule: None };
+    model.change(create).expect("request snapshot");
+    model.seal(volume);
+    (0..6).for_each(|_| model.reconcile());
+    assert_eq!(states(&model, volume).len(), 2);
+    model.reconcile();
+    assert_eq!(states(&model, volume), [(0, SnapshotState::Ready)]);
+}
+
+#[test]
+fn remedy_for_a_lost_hidden_record_does_not_name_the_current_volume() {
+    let (mut model, root) = cluster(&[20], 1);
+    let source = model.snapshot(root);
+    model.revert(root, source).expect("revert volume");
+    let mut state = model.state.clone();
+    let volume = state.volumes[&root].clone();
+    state.volumes.remove(&root);
+    let newest = VolumeRecord { as_of: Default::default(), volume };
+    state
+        .adoptions
+        .insert(root, Adoption { newest, epoch: 0, fence: None, stored_replicas: BTreeMap::new() });
+    let remedy = adoption_condition(&state, root).expect("record awaits adoption").remedy;
+    let name = remedy.trim_end_matches('`').rsplit(' ').next().expect("remedy ends with a name");
+    assert_eq!((state.find_volume(name), state.find_hidden(name)), (None, Some(root)));
 }
 
 #[test]
