@@ -15,7 +15,9 @@ const FILES: &[&str] = &[
     "ashlar/v1/host.proto",
     "ashlar/v1/node.proto",
     "ashlar/v1/operation.proto",
+    "ashlar/v1/snapshot.proto",
     "ashlar/v1/volume.proto",
+    "ashlar/control/v1/layer.proto",
     "ashlar/control/v1/member.proto",
 ];
 

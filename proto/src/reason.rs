@@ -102,6 +102,8 @@ reasons! {
     SnapshotLimit = "SNAPSHOT_LIMIT", ResourceExhausted;
     /// A snapshot is being taken or a volume is being flattened. A retry may succeed.
     SnapshotBusy = "SNAPSHOT_BUSY", Aborted;
+    /// A snapshot was interrupted before it became ready, and does not exist. A retry may succeed.
+    SnapshotAborted = "SNAPSHOT_ABORTED", Aborted;
     /// The request conflicts with the dependency of a clone on its source.
     CloneDependency = "CLONE_DEPENDENCY", FailedPrecondition;
     /// The volume is a read-only clone.

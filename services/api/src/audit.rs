@@ -39,6 +39,10 @@ const FIELDS: &[&str] = &[
     "role",
     "update_mask",
     "force",
+    "volume",
+    "volumes",
+    "snapshot",
+    "source",
 ];
 
 /// Fields that are recorded in redacted form, because a full host NQN can give access to a volume.

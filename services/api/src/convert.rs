@@ -1,6 +1,7 @@
 //! Conversions between internal values and their gRPC form.
 
 use ashlar_agent::{AgentError, ControlError, ImportError, RebuildBlocker};
+use ashlar_control::ids::VolumeId;
 use ashlar_proto::reason::Reason;
 use ashlar_volume::EngineError;
 use prost_types::Timestamp;
@@ -37,6 +38,16 @@ pub(crate) fn resource_id<'a>(collection: &str, name: &'a str) -> Result<&'a str
     rest.filter(|rest| !rest.is_empty()).ok_or_else(|| {
         Reason::InvalidField.status(format!("invalid name {name:?}: expected {collection}/ID"))
     })
+}
+
+/// Parses the ID of a volume record in a request from another member.
+pub(crate) fn volume_id(text: &str) -> Result<VolumeId, Status> {
+    text.parse().map(VolumeId).map_err(|_| Reason::InvalidField.status("invalid volume: expected a UUID"))
+}
+
+/// Returns the requested page size, for which `max` is both the default and the limit.
+pub(crate) fn page_size(requested: u32, max: usize) -> usize {
+    if requested == 0 { max } else { max.min(requested as usize) }
 }
 
 pub(crate) fn timestamp(seconds: u64) -> Timestamp {

@@ -9,9 +9,11 @@
 //! | `authorization`, [`roles`] | access control for network callers |
 //! | `audit` | the audit log |
 //! | `cluster`, `credentials`, `devices`, `events`, `hosts`, `nodes`, `operations`, `volumes` | management services |
-//! | `member`, `replicas` | the services for other members |
+//! | `member`, `replicas`, `layers` | the services for other members |
 //! | `volume_requests` | volume lookups and changes through the control plane |
 //! | `volume_status`, `volume_report` | live volume status: fetching it, and producing it on the primary |
+//! | `snapshots`, `snapshot_catalog`, `snapshot_creation` | the snapshot service, its lookups, and waiting for a cut |
+//! | `clones`, `changed_ranges` | clones and reverts; the difference between two snapshots |
 //! | `rebalance` | the settings and progress of rebalancing |
 //! | `health` | health conditions in API form |
 //! | `reservations` | NVMe reservations in API form |
@@ -26,6 +28,8 @@
 
 mod audit;
 mod authorization;
+mod changed_ranges;
+mod clones;
 mod cluster;
 mod connections;
 mod context;
@@ -38,6 +42,7 @@ mod health;
 mod host_paths;
 mod host_registry;
 mod hosts;
+mod layers;
 mod member;
 mod names;
 mod nodes;
@@ -49,6 +54,9 @@ mod reservations;
 mod revocation;
 pub mod roles;
 mod server;
+mod snapshot_catalog;
+mod snapshot_creation;
+mod snapshots;
 mod stored_clusters;
 mod switchover;
 mod target_view;

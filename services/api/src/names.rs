@@ -1,4 +1,4 @@
-//! Validated names of nodes, pools, classes and volumes, and topology labels.
+//! Validated names of nodes, pools, classes, volumes and snapshots, and topology labels.
 
 use std::fmt;
 
@@ -80,6 +80,21 @@ pub(crate) fn check_label(text: &str, bytes_max: usize) -> Result<(), String> {
     ))
 }
 
+/// Checks the characters of a snapshot or schedule name, and that it cannot be mistaken for a UID. The state machine
+/// limits the length.
+pub(crate) fn check_snapshot_name(text: &str) -> Result<(), String> {
+    let is_valid = text.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+        && uuid::Uuid::try_parse(text).is_err();
+    if is_valid {
+        return Ok(());
+    }
+    Err(format!(
+        "{text:?} is not a valid name; expected ASCII letters, digits, '-', '_' and '.', beginning with a letter or \
+         digit, and not a UUID"
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -91,6 +106,16 @@ mod tests {
         }
         for bad in ["", "-a", ".", "A", "a b", "a/b", "ä", &"a".repeat(64)] {
             assert!(Name::parse(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn snapshot_name_is_neither_a_uid_nor_temporary() {
+        assert!(check_snapshot_name("Before-v1.2_a").is_ok());
+        for bad in
+            ["", "-", "a/b", "a@b", ashlar_control::state::TEMPORARY_PREFIX, &uuid::Uuid::nil().to_string()]
+        {
+            assert!(check_snapshot_name(bad).is_err(), "{bad}");
         }
     }
 

@@ -1,9 +1,11 @@
-//! `OperationService`: long-running operations, namely node and device drains, resyncs, rebuilds, rebalancing and CA
-//! rotation.
+//! `OperationService`: long-running operations, namely node and device drains, resyncs, rebuilds, flattening,
+//! rebalancing and CA rotation.
 
 use std::time::Duration;
 
+use ashlar_control::health::Kind;
 use ashlar_control::reconcile::copy_estimate::{CopyProgress, Resyncs};
+use ashlar_control::state;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::operation_service_server::OperationService;
 use ashlar_proto::v1::{
@@ -17,7 +19,7 @@ use tonic::{Request, Response, Status};
 
 use crate::authorization::WatchPermit;
 use crate::context::Api;
-use crate::convert::resource_id;
+use crate::convert::{page_size, resource_id};
 use crate::rebalance;
 
 /// Maximum page size, which keeps a response below the 4 MiB gRPC message limit.
@@ -29,8 +31,31 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A watch resends unchanged state after this many polls, as a heartbeat.
 const IDLE_POLLS_MAX: u32 = 5;
 
-fn has_out_of_sync_replicas(volume: &Volume) -> bool {
-    volume.replicas.iter().any(|replica| replica.segments_offline + replica.segments_resyncing > 0)
+fn has_operation(volume: &state::Volume) -> bool {
+    let mut replicas = volume.segments.iter().flat_map(|segment| segment.replicas.values());
+    volume.history.flatten.is_some() || replicas.any(|replica| replica.in_sync.is_none())
+}
+
+/// Returns the part of an operation's name that identifies its volume. A hidden one shares its UID with others.
+fn volume_key(volume: &Volume) -> &str {
+    volume.name.trim_start_matches("volumes/")
+}
+
+pub(crate) fn flatten_operation_name(volume: &str) -> String {
+    format!("operations/flatten-{volume}")
+}
+
+/// Returns the operation of a volume that is being flattened. Its size is unknown.
+fn flatten_operation(volume: &Volume) -> Option<Operation> {
+    let failure = volume.conditions.iter().find(|condition| condition.kind == Kind::ReconcileFailing.name());
+    volume.origin.as_ref()?.flattening.then(|| Operation {
+        name: flatten_operation_name(volume_key(volume)),
+        r#type: OperationType::FlattenVolume.into(),
+        message: format!("flattening volume {}", volume.display_name),
+        volume: volume.display_name.clone(),
+        blocked_reason: failure.map_or(&volume.reason, |failure| &failure.cause).clone(),
+        ..Operation::default()
+    })
 }
 
 /// Returns the resyncs of `volumes` whose size is known.
@@ -79,7 +104,7 @@ fn sync_operation(volume: &Volume) -> Option<Operation> {
             reason => reason.to_owned(),
         });
     Some(Operation {
-        name: format!("operations/sync-{}", volume.uid),
+        name: format!("operations/sync-{}", volume_key(volume)),
         r#type: OperationType::SyncReplicas.into(),
         message,
         volume: volume.display_name.clone(),
@@ -99,8 +124,7 @@ fn sync_operation(volume: &Volume) -> Option<Operation> {
 /// Returns the requested page of `all`, which must be sorted by name.
 fn page(mut all: Vec<Operation>, request: &ListOperationsRequest) -> ListOperationsResponse {
     all.retain(|operation| operation.name > request.page_token);
-    let size =
-        Some(request.page_size as usize).filter(|size| (1..=PAGE_MAX).contains(size)).unwrap_or(PAGE_MAX);
+    let size = page_size(request.page_size, PAGE_MAX);
     let is_last = all.len() <= size;
     all.truncate(size);
     let last = all.last().filter(|_| !is_last);
@@ -114,12 +138,12 @@ impl Api {
         if self.plane.is_unjoined() {
             return Ok(Vec::new());
         }
-        let mut degraded = self.all_volumes().await?;
-        degraded.retain(has_out_of_sync_replicas);
-        self.add_live_status(&mut degraded).await;
-        let resyncs = resyncs(&degraded);
+        let mut volumes = self.select_volumes(has_operation).await?;
+        self.add_live_status(&mut volumes).await;
+        let resyncs = resyncs(&volumes);
         let mut all = self.plane.drain_operations(&resyncs).await?;
-        all.extend(degraded.iter().filter_map(sync_operation));
+        all.extend(volumes.iter().filter_map(sync_operation));
+        all.extend(volumes.iter().filter_map(flatten_operation));
         let rebalance = self
             .plane
             .query(|view| [rebalance::operation(view, &resyncs), rebalance::primary_operation(view)])
@@ -220,8 +244,11 @@ mod tests {
     fn volume(uid: &str, resync: Option<Resync>) -> Volume {
         let replica =
             Replica { pool: "b/fast".to_owned(), segments_offline: 1, resync, ..Replica::default() };
-        let uid = uid.to_owned();
-        Volume { uid, replicas: vec![Replica::default(), replica], ..Volume::default() }
+        Volume {
+            name: format!("volumes/{uid}"),
+            replicas: vec![Replica::default(), replica],
+            ..Volume::default()
+        }
     }
 
     #[test]

@@ -6,16 +6,17 @@ use ashlar_control::state::subsystem;
 use ashlar_nvme::ids::Nqn;
 use ashlar_proto::control::v1::replica_service_server::ReplicaService;
 use ashlar_proto::control::v1::{
-    ConfirmRevokedRequest, ConfirmRevokedResponse, DescribeConnectionsRequest, DescribeConnectionsResponse,
-    DescribeRequest, DescribeResponse, OpenReplicasRequest, OpenReplicasResponse, ReportHostPathsRequest,
-    ReportHostPathsResponse, ShardLocation,
+    CallAgentRequest, CallAgentResponse, ConfirmRevokedRequest, ConfirmRevokedResponse,
+    DescribeConnectionsRequest, DescribeConnectionsResponse, DescribeRequest, DescribeResponse,
+    OpenReplicasRequest, OpenReplicasResponse, ReportHostPathsRequest, ReportHostPathsResponse,
+    ShardLocation,
 };
 use ashlar_proto::reason::Reason;
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
 use crate::context::Api;
-use crate::convert::to_status;
+use crate::convert::{to_status, volume_id};
 
 impl Api {
     /// Returns why a revoked host might still write to the volume, or `None` if it cannot.
@@ -28,7 +29,10 @@ impl Api {
         if self.agent.open_epoch(volume).await != Some(epoch) {
             return Some("the primary has not opened the volume yet");
         }
-        let (target, Ok(exported)) = (&self.target, Nqn::parse(&subsystem(volume))) else {
+        let Ok(identity) = self.plane.read_local(move |state| state.identity_of(volume)).await else {
+            return Some("the primary's control plane member is not running");
+        };
+        let (target, Ok(exported)) = (&self.target, Nqn::parse(&subsystem(identity))) else {
             return Some("the volume has an invalid NQN");
         };
         let inventory = target.inventory();
@@ -47,8 +51,7 @@ impl ReplicaService for Api {
         request: Request<OpenReplicasRequest>,
     ) -> Result<Response<OpenReplicasResponse>, Status> {
         self.check_caller(request.metadata()).await?;
-        let volume = Uuid::parse_str(&request.get_ref().volume);
-        let volume = volume.map_err(|_| Reason::InvalidField.status("invalid volume: expected a UUID"))?;
+        let volume = volume_id(&request.get_ref().volume)?;
         let listed = &request.get_ref().replicas;
         let replicas =
             listed.iter().map(|(id, segment)| Uuid::parse_str(id).map(|id| (ReplicaId(id), *segment)));
@@ -56,7 +59,7 @@ impl ReplicaService for Api {
         let replicas =
             replicas.map_err(|_| Reason::InvalidField.status("invalid replicas: expected UUIDs"))?;
         let scope = if listed.is_empty() { OpenScope::Assigned } else { OpenScope::Listed(replicas) };
-        let opened = self.agent.open_replicas(VolumeId(volume), scope).await;
+        let opened = self.agent.open_replicas(volume, scope).await;
         let opened = opened.map_err(|error| Reason::NotReady.status(error.to_string()))?;
         let shards = opened.shards.into_iter().map(|((segment, replica, shard), core)| ShardLocation {
             segment,
@@ -70,6 +73,17 @@ impl ReplicaService for Api {
             instance: self.agent.local().instance.0.to_string(),
             node: self.agent.local().node.0.to_string(),
         }))
+    }
+
+    async fn call_agent(
+        &self,
+        request: Request<CallAgentRequest>,
+    ) -> Result<Response<CallAgentResponse>, Status> {
+        self.check_caller(request.metadata()).await?;
+        let request = serde_json::from_slice(&request.get_ref().request)
+            .map_err(|error| Reason::InvalidField.status(format!("invalid request: {error}")))?;
+        self.agent.serve_agent(request).await.map_err(|error| Reason::NotReady.status(error.to_string()))?;
+        Ok(Response::new(CallAgentResponse {}))
     }
 
     async fn describe(
@@ -94,8 +108,7 @@ impl ReplicaService for Api {
     ) -> Result<Response<ConfirmRevokedResponse>, Status> {
         self.check_caller(request.metadata()).await?;
         let ConfirmRevokedRequest { volume, primary_epoch, host_nqn } = request.get_ref();
-        let volume = Uuid::parse_str(volume).map(VolumeId);
-        let volume = volume.map_err(|_| Reason::InvalidField.status("invalid volume: expected a UUID"))?;
+        let volume = volume_id(volume)?;
         let host = Nqn::parse(host_nqn).map_err(|_| Reason::InvalidField.status("invalid host_nqn"))?;
         if let Some(reason) = self.revocation_pending_reason(volume, *primary_epoch, &host).await {
             return Err(Reason::HostRemains.status(reason));

@@ -75,7 +75,7 @@ impl Api {
     async fn pending_reason(&self, volume: VolumeId, host: &str) -> Result<Option<String>, Status> {
         let plane = &self.plane;
         let primary = plane.read(move |state| {
-            let record = state.volumes.get(&volume)?;
+            let record = state.volumes.get(&volume).filter(|record| !record.is_hidden())?;
             let address = record.primary.and_then(|primary| state.address(primary.node));
             Some((record.primary_epoch, address))
         });

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_control_server::auth::TlsConnection;
+use ashlar_proto::control::v1::layer_service_server::LayerServiceServer;
 use ashlar_proto::control::v1::member_service_server::MemberServiceServer;
 use ashlar_proto::control::v1::replica_service_server::ReplicaServiceServer;
 use ashlar_proto::v1::cluster_service_server::ClusterServiceServer;
@@ -24,6 +25,7 @@ use ashlar_proto::v1::host_service_server::HostServiceServer;
 use ashlar_proto::v1::local_cluster_service_server::LocalClusterServiceServer;
 use ashlar_proto::v1::node_service_server::NodeServiceServer;
 use ashlar_proto::v1::operation_service_server::OperationServiceServer;
+use ashlar_proto::v1::snapshot_service_server::SnapshotServiceServer;
 use ashlar_proto::v1::volume_service_server::VolumeServiceServer;
 use axum::middleware::from_fn_with_state;
 use tokio::net::UnixListener;
@@ -127,6 +129,7 @@ fn forwardable_routes(api: &Api) -> Routes {
 fn member_routes(api: &Api) -> Routes {
     let (plane, api) = (Arc::clone(&api.plane), Api { origin: RequestOrigin::Network, ..api.clone() });
     let routes = forwardable_routes(&api)
+        .add_service(LayerServiceServer::new(api.clone()))
         .add_service(ReplicaServiceServer::new(api.clone()))
         .add_service(MemberServiceServer::new(api).max_decoding_message_size(MEMBER_MESSAGE_BYTES_MAX));
     with_member_auth(routes, plane)
@@ -137,6 +140,7 @@ fn management_routes(api: &Api, metrics: RequestMetrics) -> Routes {
         .add_service(CredentialServiceServer::new(api.clone()))
         .add_service(HostServiceServer::new(api.clone()))
         .add_service(OperationServiceServer::new(api.clone()))
+        .add_service(SnapshotServiceServer::new(api.clone()))
         .add_service(VolumeServiceServer::new(api.clone()));
     let reflection = tonic_reflection::server::Builder::configure();
     match reflection.register_encoded_file_descriptor_set(ashlar_proto::DESCRIPTORS).build_v1() {

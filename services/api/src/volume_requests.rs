@@ -9,7 +9,7 @@ use ashlar_control::health::{Condition, adoption_condition};
 use ashlar_control::ids::{PoolId, VolumeId};
 use ashlar_control::operator::{NewVolume, Request, VolumeUpdate};
 use ashlar_control::scheduler::{FailureDomain, pending_segments};
-use ashlar_control::state::{self, ANY_HOST, BlockSize, Mechanism, State, subsystem};
+use ashlar_control::state::{self, ANY_HOST, Access, BlockSize, Mechanism, State, subsystem};
 use ashlar_nvme::ids::Nqn;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{CreateVolumeRequest, IoLimits, Replica, RequiredSecurity, Volume, VolumeHealth};
@@ -17,6 +17,7 @@ use tonic::Status;
 
 use crate::context::Api;
 use crate::names::{LABEL_VALUE_BYTES_MAX, Name, check_label, check_topology};
+use crate::snapshot_catalog;
 use ashlar_replication::layout::{SEGMENT_BYTES, SHARDS_PER_SEGMENT};
 
 /// Lowest bandwidth limit in bytes per second. The largest command then takes 4 s, well within a host's timeout.
@@ -45,44 +46,29 @@ pub(crate) async fn read_or_stale<T, F: Future<Output = Result<T, Status>>>(
 }
 
 impl Api {
-    /// Lists volumes from local, possibly stale state. Fails outside a cluster, where they are unknown.
-    pub(crate) async fn all_volumes(&self) -> Result<Vec<Volume>, Status> {
-        let all = |state: &State| {
-            let ids = state.volumes.keys().chain(state.adoptions.keys());
-            ids.filter_map(|id| find(state, *id)).collect::<Vec<_>>()
-        };
-        self.plane.read_local(all).await
+    /// Lists the selected records from local, possibly stale state. Fails outside a cluster, where they are unknown.
+    pub(crate) async fn select_volumes(
+        &self,
+        is_selected: fn(&state::Volume) -> bool,
+    ) -> Result<Vec<Volume>, Status> {
+        let state = self.plane.read_local(State::clone).await?;
+        let selected = state.known_records().filter(|(_, volume)| is_selected(volume));
+        Ok(selected.map(|(id, volume)| to_proto(&state, id, volume)).collect())
     }
 
+    /// Like [`resolve_in`], but also accepts the display name of a hidden record, so that operators can maintain it.
     pub(crate) async fn resolve(&self, name_or_id: &str) -> Result<VolumeId, Status> {
         if self.plane.is_unjoined() {
             return Err(volume_not_found(name_or_id));
         }
         let state = self.plane.read(State::clone).await?;
-        if let Some(id) = state.find_volume(name_or_id) {
-            return Ok(id);
-        }
-        // Callers treat "not found" as proof that no host can write to the volume, so it must not be returned while
-        // recovery could still find the volume.
-        let pending_nodes = state.unreported_nodes();
-        if pending_nodes.is_empty() {
-            return Err(volume_not_found(name_or_id));
-        }
-        let names = Vec::from_iter(pending_nodes).join(", ");
-        Err(Reason::NotReady.status(format!(
-            "cannot look up volume {name_or_id} yet: control plane recovery is waiting for nodes {names}. \
-             Run `ashlar node mark-lost` for any that are permanently lost"
-        )))
+        resolve_in(&state, name_or_id).or_else(|error| state.find_hidden(name_or_id).ok_or(error))
     }
 
     /// Resolves a volume name or ID, failing if the volume is pending control plane recovery.
     pub(crate) async fn resolve_mutable(&self, name_or_id: &str) -> Result<VolumeId, Status> {
         let id = self.resolve(name_or_id).await?;
-        match self.plane.read_local(move |state| adoption_condition(state, id)).await? {
-            Some(Condition { cause, remedy, .. }) => Err(Reason::NotReady
-                .status(format!("volume {name_or_id} cannot be changed yet: {cause}; {remedy}"))),
-            None => Ok(id),
-        }
+        self.plane.read_local(move |state| check_adopted(state, id).map(|_| id)).await?
     }
 
     pub(crate) async fn get(&self, id: VolumeId) -> Result<Volume, Status> {
@@ -159,6 +145,40 @@ impl Api {
         }
         self.get(id).await
     }
+}
+
+/// Returns the current record of the volume with this name or UID.
+pub(crate) fn resolve_in(state: &State, name_or_id: &str) -> Result<VolumeId, Status> {
+    if let Some(id) = state.find_volume(name_or_id) {
+        return Ok(id);
+    }
+    check_all_reported(state, &format!("volume {name_or_id}"))?;
+    Err(volume_not_found(name_or_id))
+}
+
+/// Fails while control plane recovery could still find `object`. Callers treat "not found" as proof that it is deleted,
+/// and that no host can write to it.
+pub(crate) fn check_all_reported(state: &State, object: &str) -> Result<(), Status> {
+    let pending_nodes = state.unreported_nodes();
+    if pending_nodes.is_empty() {
+        return Ok(());
+    }
+    let names = Vec::from_iter(pending_nodes).join(", ");
+    Err(Reason::NotReady.status(format!(
+        "cannot look up {object} yet: control plane recovery is waiting for nodes {names}. \
+         Run `ashlar node mark-lost` for any that are permanently lost"
+    )))
+}
+
+/// Returns a record, unless it is pending control plane recovery.
+pub(crate) fn check_adopted(state: &State, id: VolumeId) -> Result<&state::Volume, Status> {
+    if let Some(Condition { cause, remedy, .. }) = adoption_condition(state, id) {
+        let name = state.volume_name(id);
+        return Err(
+            Reason::NotReady.status(format!("volume {name} cannot be changed yet: {cause}; {remedy}"))
+        );
+    }
+    state.volumes.get(&id).ok_or_else(|| volume_not_found(&id.to_string()))
 }
 
 pub(crate) fn volume_not_found(name_or_id: &str) -> Status {
@@ -275,8 +295,13 @@ fn parse_hosts(nqns: &[String], any: bool) -> Result<BTreeSet<String>, Status> {
 }
 
 pub(crate) fn find(state: &State, id: VolumeId) -> Option<Volume> {
-    let pending = || Some(&state.adoptions.get(&id)?.newest.volume);
-    state.volumes.get(&id).or_else(pending).map(|volume| to_proto(state, id, volume))
+    state.known_record(id).map(|volume| to_proto(state, id, volume))
+}
+
+/// Returns the resource name that resolves to the record `id`.
+pub(crate) fn resource_name(id: VolumeId, volume: &state::Volume) -> String {
+    let key = if volume.is_hidden() { volume.display_name(id) } else { volume.identity(id).to_string() };
+    format!("volumes/{key}")
 }
 
 /// Parses a failure domain. An empty one selects the default.
@@ -304,16 +329,17 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
     }
     let primary = volume.primary.and_then(|primary| state.nodes.get(&primary.node));
     let exporters = state.advertised_nodes(id, volume).into_iter().filter_map(|node| state.nodes.get(&node));
-    let addresses: BTreeSet<String> = exporters.flat_map(|node| node.addresses.clone()).collect();
+    let addresses: BTreeSet<String> =
+        exporters.filter(|_| !volume.is_hidden()).flat_map(|node| node.addresses.clone()).collect();
     Volume {
-        name: format!("volumes/{id}"),
-        uid: id.to_string(),
-        display_name: volume.name.clone(),
+        name: resource_name(id, volume),
+        uid: volume.identity(id).to_string(),
+        display_name: volume.display_name(id),
         size_bytes: volume.bytes,
         health: VolumeHealth::Unknown.into(),
         primary_epoch: volume.primary_epoch,
         replicas: replicas.into_values().collect(),
-        subsystem_nqn: subsystem(id),
+        subsystem_nqn: if volume.is_hidden() { String::new() } else { subsystem(volume.identity(id)) },
         primary_node: primary.map(|node| node.name.clone()).unwrap_or_default(),
         addresses: addresses.into_iter().collect(),
         host_nqns: volume.hosts.iter().filter(|host| *host != ANY_HOST).cloned().collect(),
@@ -334,6 +360,9 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
         pending_segments: pending_segments(state, volume),
         filesystem: volume.format.as_ref().map(|format| format.filesystem.clone()).unwrap_or_default(),
         formatting: volume.format.as_ref().is_some_and(|format| !format.is_done),
+        read_only: volume.history.access == Access::ReadOnly,
+        origin: snapshot_catalog::origin(state, volume),
+        snapshot_schedules: snapshot_catalog::schedules(volume),
         ..Volume::default()
     }
 }

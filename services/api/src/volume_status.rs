@@ -17,7 +17,7 @@ use crate::context::Api;
 use crate::convert::to_status;
 use crate::health::set_conditions;
 use crate::volume_report::with_usage;
-use crate::volume_requests::find;
+use crate::volume_requests::{find, resource_name};
 
 /// Timeout for querying a primary. After it, the primary's volumes are reported as unavailable.
 const PRIMARY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -40,10 +40,16 @@ impl Api {
         let Ok(mut observation) = self.plane.observe().await else { return };
         let state = &observation.state.clone();
         let id_of = |uid: &str| VolumeId(Uuid::parse_str(uid).unwrap_or_default());
+        // Primaries know only the IDs of records, which a revert separates from the UID.
+        let renamed =
+            state.known_records().filter(|(_, volume)| volume.is_hidden() || volume.generation() > 0);
+        let renamed = BTreeMap::from_iter(renamed.map(|(id, volume)| (resource_name(id, volume), id)));
+        let record_of =
+            |volume: &Volume| renamed.get(&volume.name).copied().unwrap_or_else(|| id_of(&volume.uid));
         let mut by_primary = BTreeMap::<Primary, Vec<_>>::new();
-        for volume in &*volumes {
-            if let Some(primary) = state.volumes.get(&id_of(&volume.uid)).and_then(|volume| volume.primary) {
-                by_primary.entry(primary).or_default().push(volume.uid.clone());
+        for id in volumes.iter().map(record_of) {
+            if let Some(primary) = state.volumes.get(&id).and_then(|volume| volume.primary) {
+                by_primary.entry(primary).or_default().push(id.to_string());
             }
         }
         let queries =
@@ -63,11 +69,13 @@ impl Api {
         let conditions = observation.volume_checker();
         for volume in volumes {
             // All fields must describe the same revision.
-            let id = id_of(&volume.uid);
-            let Some(current) = find(state, id) else { continue };
+            let id = record_of(volume);
+            let Some(current) = find(state, id).filter(|current| current.name == volume.name) else {
+                continue;
+            };
             *volume = current;
             set_conditions(state, volume, &conditions(id));
-            if let Some(reported) = details.remove(&volume.uid) {
+            if let Some(reported) = details.remove(&id.to_string()) {
                 merge(volume, reported);
             }
             for host in observation.stranded_host_nqns(id) {

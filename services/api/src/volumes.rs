@@ -1,5 +1,6 @@
 //! `VolumeService` handlers and pagination.
 
+use ashlar_control::command::SnapshotChange;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{CredentialRole, Format, HostChange, PathPolicy};
 use ashlar_control::{Command, operator};
@@ -8,20 +9,23 @@ use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::volume_service_server::VolumeService;
 use ashlar_proto::v1::{
     CheckHostRequest, CheckHostResponse, CheckVolumeRequest, CheckVolumeResponse, ClearReservationRequest,
-    ClearReservationResponse, CreateVolumeRequest, CreateVolumeResponse, DeleteVolumeRequest,
-    DeleteVolumeResponse, GetCapacityRequest, GetCapacityResponse, GetVolumeRequest, GetVolumeResponse,
+    ClearReservationResponse, CloneVolumeRequest, CloneVolumeResponse, CreateVolumeRequest,
+    CreateVolumeResponse, DeleteVolumeRequest, DeleteVolumeResponse, FlattenVolumeRequest,
+    FlattenVolumeResponse, GetCapacityRequest, GetCapacityResponse, GetVolumeRequest, GetVolumeResponse,
     GrantHostRequest, GrantHostResponse, ListVolumesRequest, ListVolumesResponse, MoveVolumeRequest,
     MoveVolumeResponse, RecordFormatRequest, RecordFormatResponse, RecoverVolumeRequest,
-    RecoverVolumeResponse, RegisterHostRequest, RegisterHostResponse, RevokeHostRequest, RevokeHostResponse,
-    UpdateVolumeRequest, UpdateVolumeResponse, Volume,
+    RecoverVolumeResponse, RegisterHostRequest, RegisterHostResponse, RevertVolumeRequest,
+    RevertVolumeResponse, RevokeHostRequest, RevokeHostResponse, UpdateVolumeRequest, UpdateVolumeResponse,
+    Volume,
 };
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
 use crate::context::Api;
-use crate::convert::resource_id;
+use crate::convert::{page_size, resource_id};
 use crate::hosts::{DEFAULT_KEY_TYPES, generate_keys};
+use crate::operations::flatten_operation_name;
 use crate::volume_requests::{find, validate_create, volume_not_found};
 
 /// Page limits in volumes and bytes. They keep a response below the 4 MiB gRPC message limit even after live status is
@@ -45,8 +49,7 @@ fn page(mut all: Vec<Volume>, request: &ListVolumesRequest) -> Result<ListVolume
         let after = after.ok_or_else(|| Reason::InvalidField.status("invalid page_token"))?;
         all.retain(|volume| sort_key(volume) > after);
     }
-    let size =
-        Some(request.page_size as usize).filter(|size| (1..=PAGE_MAX).contains(size)).unwrap_or(PAGE_MAX);
+    let size = page_size(request.page_size, PAGE_MAX);
     let mut bytes = 0;
     let fitting = all.iter().take_while(|volume| {
         bytes += volume.encoded_len();
@@ -80,7 +83,7 @@ impl VolumeService for Api {
         &self,
         request: Request<ListVolumesRequest>,
     ) -> Result<Response<ListVolumesResponse>, Status> {
-        let mut volumes = self.all_volumes().await?;
+        let mut volumes = self.select_volumes(|volume| !volume.is_hidden()).await?;
         volumes.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)));
         let mut response = page(volumes, request.get_ref())?;
         self.add_live_status(&mut response.volumes).await;
@@ -120,6 +123,37 @@ impl VolumeService for Api {
         let (volume, spec) = (VolumeId(Uuid::new_v4()), validate_create(request.into_inner())?);
         self.plane.execute(operator::Request::CreateVolume { volume, spec }).await?;
         Ok(Response::new(CreateVolumeResponse { volume: Some(self.get(volume).await?) }))
+    }
+
+    async fn clone_volume(
+        &self,
+        request: Request<CloneVolumeRequest>,
+    ) -> Result<Response<CloneVolumeResponse>, Status> {
+        let (api, request) = (self.clone(), request.into_inner());
+        // Continue if the client times out, so that its retry finds the clone even if snapshots are slow.
+        let created =
+            ashlar_telemetry::grpc::run_to_completion(async move { api.create_clone(&request).await });
+        created.await?.map(Response::new)
+    }
+
+    async fn flatten_volume(
+        &self,
+        request: Request<FlattenVolumeRequest>,
+    ) -> Result<Response<FlattenVolumeResponse>, Status> {
+        let volume = self.resolve_mutable(resource_id("volumes", &request.get_ref().name)?).await?;
+        self.change_snapshots(SnapshotChange::Flatten { volume }).await?;
+        // Operations are listed from local state, which this read brings up to date.
+        let identity = self.plane.read(move |state| state.identity_of(volume)).await?;
+        Ok(Response::new(FlattenVolumeResponse { operation: flatten_operation_name(&identity.to_string()) }))
+    }
+
+    async fn revert_volume(
+        &self,
+        request: Request<RevertVolumeRequest>,
+    ) -> Result<Response<RevertVolumeResponse>, Status> {
+        let RevertVolumeRequest { name, snapshot } = request.get_ref();
+        let record = self.revert(resource_id("volumes", name)?, snapshot).await?;
+        Ok(Response::new(RevertVolumeResponse { volume: Some(self.get(record).await?) }))
     }
 
     async fn check_volume(
@@ -280,6 +314,16 @@ impl VolumeService for Api {
         request: Request<DeleteVolumeRequest>,
     ) -> Result<Response<DeleteVolumeResponse>, Status> {
         let volume = self.resolve(resource_id("volumes", &request.get_ref().name)?).await?;
+        if self
+            .plane
+            .read_local(move |state| state.volumes.get(&volume).is_some_and(|item| item.is_hidden()))
+            .await?
+        {
+            return Err(Reason::CloneDependency.status(
+                "the volume is hidden and remains only for its snapshots; delete them, and flatten or delete their \
+                 clones",
+            ));
+        }
         if !request.get_ref().force {
             self.check_no_connected_hosts(volume).await?;
         }

@@ -1,0 +1,142 @@
+//! The ranges in which two snapshots may differ.
+//!
+//! In each segment, a snapshot sees the layers of its own record and of its ancestors, each up to some layer. Two
+//! snapshots can differ only in blocks that were changed in a layer that just one of them sees. The result is the union
+//! of these changes over all records, which covers reverts and clones alike. Without a base, all layers count.
+//!
+//! A page does not cross a segment boundary, because ancestors differ between segments.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::Duration;
+
+use ashlar_agent::{ChangeQuery, ChangedRanges};
+use ashlar_control::apply::SnapshotError;
+use ashlar_control::ids::{Layer, VolumeId};
+use ashlar_control::state::{SnapshotState, State};
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::{ListChangedRangesRequest, ListChangedRangesResponse};
+use tokio::time::Instant;
+use tonic::Status;
+
+use crate::context::Api;
+use crate::convert::page_size;
+use crate::layers::{RANGES_MAX, first_ranges};
+use crate::snapshot_catalog::{Entry, Selector};
+
+/// How long a page is retried. A record has no primary for a moment after a failover, a revert or a deletion.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The last layer of each record that a snapshot sees.
+type Lineage = BTreeMap<VolumeId, Layer>;
+
+/// Returns a snapshot's lineage at the start of `window`, and ends the window with that segment.
+fn lineage(entry: Entry<'_>, window: &mut Range<u64>) -> Lineage {
+    let segment_bytes = entry.volume.segment_bytes.max(1);
+    let index = window.start / segment_bytes;
+    window.end = window.end.min((index + 1) * segment_bytes);
+    let ancestors = entry.volume.ancestors_for_clone(entry.record, entry.layer, index as usize);
+    ancestors.into_iter().map(|ancestor| (ancestor.volume, ancestor.layer)).collect()
+}
+
+/// Returns the layers that only one lineage has: for each record, those after one layer up to another.
+fn difference(a: &Lineage, b: &Lineage) -> Vec<(VolumeId, Option<Layer>, Layer)> {
+    let differing = |record: &VolumeId| {
+        let (a, b) = (a.get(record).copied(), b.get(record).copied());
+        (a != b).then_some((*record, a.min(b), a.max(b)?))
+    };
+    BTreeSet::from_iter(a.keys().chain(b.keys())).into_iter().filter_map(differing).collect()
+}
+
+fn find_ready<'a>(state: &'a State, name: &str) -> Result<Entry<'a>, Status> {
+    let entry = Selector::parse(name)?.one(state)?;
+    if entry.snapshot.state == SnapshotState::Ready {
+        return Ok(entry);
+    }
+    let error =
+        SnapshotError::Pending { volume: entry.volume.name.clone(), snapshot: entry.snapshot.name.clone() };
+    Err(Reason::SnapshotBusy.status(error.to_string()))
+}
+
+impl Api {
+    /// Returns one page. A primary refuses a query about a snapshot that is gone, so a concurrent deletion or flatten
+    /// leads to another attempt and not to a wrong result.
+    pub(crate) async fn changed_ranges(
+        &self,
+        request: &ListChangedRangesRequest,
+    ) -> Result<ListChangedRangesResponse, Status> {
+        let deadline = Instant::now() + RETRY_TIMEOUT;
+        loop {
+            match self.try_changed_ranges(request).await {
+                Err(status)
+                    if Reason::from_status(&status) == Some(Reason::NotReady)
+                        && Instant::now() < deadline =>
+                {
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn try_changed_ranges(
+        &self,
+        request: &ListChangedRangesRequest,
+    ) -> Result<ListChangedRangesResponse, Status> {
+        let state = self.plane.read(State::clone).await?;
+        let snapshot = find_ready(&state, &request.name)?;
+        let base = (!request.base.is_empty()).then(|| find_ready(&state, &request.base)).transpose()?;
+        let (start, size_bytes) = (request.start_offset, snapshot.snapshot.bytes);
+        if start > size_bytes {
+            let text = format!("invalid start_offset {start}: the snapshot has {size_bytes} bytes");
+            return Err(Reason::InvalidField.status(text));
+        }
+        let mut window = start - start % ashlar_io::BLOCK_BYTES as u64..size_bytes;
+        let base = base.map(|base| lineage(base, &mut window)).unwrap_or_default();
+        let mut ranges = Vec::new();
+        for (record, from, to) in difference(&lineage(snapshot, &mut window), &base) {
+            // An ancestor may be smaller than its clone.
+            let end = state.known_record(record).map_or(window.end, |volume| volume.bytes.min(window.end));
+            if window.start < end {
+                let query = ChangeQuery { from, to, window: window.start..end };
+                let changes = self.layer_changes(&state, record, query).await?;
+                if changes.end < end {
+                    window.end = changes.end;
+                }
+                ranges.extend(changes.ranges);
+            }
+        }
+        let (ranges, end) =
+            first_ranges(&ChangedRanges::new(ranges, window), page_size(request.page_size, RANGES_MAX));
+        Ok(ListChangedRangesResponse { ranges, next_offset: (end < size_bytes).then_some(end), size_bytes })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_proto::v1::ByteRange;
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn difference_across_a_revert_includes_the_abandoned_layers() {
+        let [source, old, new] = [1, 2, 3].map(|number| VolumeId(Uuid::from_u128(number)));
+        let before = Lineage::from([(source, Layer(7)), (old, Layer(5))]);
+        let after = Lineage::from([(source, Layer(7)), (old, Layer(2)), (new, Layer(0))]);
+        let expected = [(old, Some(Layer(2)), Layer(5)), (new, None, Layer(0))];
+        assert_eq!(difference(&before, &after), expected);
+        assert_eq!(difference(&after, &before), expected);
+        assert_eq!(difference(&before, &Lineage::new()), [(source, None, Layer(7)), (old, None, Layer(5))]);
+    }
+
+    #[test]
+    fn page_ends_where_its_ranges_stop_being_complete() {
+        let changes = ChangedRanges::new(vec![20..40, 0..8, 2..4, 8..10, 30..35, 25..50], 0..30);
+        assert_eq!(changes.ranges, [0..10, 20..30]);
+        assert_eq!(first_ranges(&changes, 1), (vec![ByteRange { offset: 0, length: 10 }], 20));
+        assert_eq!(first_ranges(&changes, 2).1, 30);
+    }
+}

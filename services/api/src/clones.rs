@@ -1,0 +1,174 @@
+//! Clones and reverts (CONTROL C34, C36).
+
+use ashlar_control::apply::SnapshotError;
+use ashlar_control::ids::VolumeId;
+use ashlar_control::operator::{NewClone, NewVolume, Request};
+use ashlar_control::state::{Access, SnapshotRef, State, TEMPORARY_PREFIX, Volume};
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::{CloneVolumeRequest, CloneVolumeResponse};
+use tonic::Status;
+use uuid::Uuid;
+
+use crate::context::Api;
+use crate::convert::resource_id;
+use crate::snapshot_catalog::{Selector, origin};
+use crate::volume_requests::{check_adopted, resolve_in, validate_create};
+
+/// What a clone is created from.
+#[derive(Debug, Clone, Copy)]
+enum Source<'a> {
+    Snapshot(Selector<'a>),
+    Volume(&'a str),
+}
+
+/// A validated request. Settings that it omits are those of the source.
+#[derive(Debug)]
+struct CloneSpec<'a> {
+    source: Source<'a>,
+    access: Access,
+    volume: NewVolume,
+    replica_count: Option<u32>,
+    block_size: Option<u32>,
+}
+
+impl<'a> CloneSpec<'a> {
+    fn parse(request: &'a CloneVolumeRequest) -> Result<Self, Status> {
+        let volume = request.volume.clone().unwrap_or_default();
+        Ok(Self {
+            source: match resource_id("volumes", &request.source)? {
+                path if path.contains('/') => Source::Snapshot(Selector::parse(&request.source)?),
+                name => Source::Volume(name),
+            },
+            access: if request.read_only { Access::ReadOnly } else { Access::ReadWrite },
+            replica_count: Some(volume.replica_count).filter(|count| *count > 0),
+            block_size: Some(volume.block_size).filter(|bytes| *bytes > 0),
+            volume: validate_create(volume)?,
+        })
+    }
+
+    /// Returns the clone that an earlier call has created. Fails if any other volume has the name.
+    fn existing(&self, state: &State) -> Result<Option<VolumeId>, Status> {
+        let Some((id, clone)) = state.volume(&self.volume.name) else { return Ok(None) };
+        let has_source = origin(state, clone).is_some_and(|origin| {
+            let is_volume = |key: &str| key == origin.volume_uid || key == origin.volume;
+            let is_snapshot = |key: &str| key == origin.snapshot_uid || key == origin.snapshot;
+            match self.source {
+                Source::Snapshot(source) => {
+                    source.volume.is_none_or(is_volume) && source.snapshot.is_some_and(is_snapshot)
+                }
+                Source::Volume(key) => is_volume(key) && origin.snapshot.is_empty(),
+            }
+        });
+        if has_source && clone.history.access == self.access && clone.history.revert.is_none() {
+            return Ok(Some(id));
+        }
+        Err(Reason::NameTaken.status(format!("volume {} already exists", clone.name)))
+    }
+
+    /// Checks the settings that a clone must share with its source.
+    fn check_inherited(&self, source: &Volume) -> Result<(), Status> {
+        let (NewVolume { name, domain, class, .. }, expected) = (&self.volume, source.block_size.bytes());
+        if let Some(bytes) = self.block_size.filter(|bytes| *bytes != expected) {
+            let text =
+                format!("invalid block_size {bytes}: a clone of volume {} must use {expected}", source.name);
+            return Err(Reason::InvalidField.status(text));
+        }
+        if domain.as_ref().is_some_and(|domain| *domain != source.domain)
+            || (class.is_some() && *class != source.class)
+            || self.replica_count > Some(source.replica_count)
+        {
+            let error = SnapshotError::SharedPlacement { volume: source.name.clone(), clone: name.clone() };
+            return Err(Reason::CloneDependency.status(error.to_string()));
+        }
+        Ok(())
+    }
+
+    fn to_request(&self, volume: VolumeId, source: SnapshotRef) -> Request {
+        let NewVolume {
+            name, bytes, labels, preferred_topology, io_limits, hosts, required_security, ..
+        } = self.volume.clone();
+        let spec = NewClone {
+            name,
+            source,
+            access: self.access,
+            bytes: (bytes > 0).then_some(bytes),
+            replica_count: self.replica_count,
+            labels,
+            preferred_topology,
+            io_limits,
+            hosts,
+            required_security,
+        };
+        Request::CloneSnapshot { volume, spec }
+    }
+}
+
+impl Api {
+    pub(crate) async fn create_clone(
+        &self,
+        request: &CloneVolumeRequest,
+    ) -> Result<CloneVolumeResponse, Status> {
+        let (spec, new) = (CloneSpec::parse(request)?, VolumeId(Uuid::new_v4()));
+        let state = self.plane.read(State::clone).await?;
+        let id = match spec.existing(&state)? {
+            Some(id) => id,
+            None => match self.clone_source(&state, &spec, new).await {
+                // A concurrent call may have created the same clone.
+                Err(status) if Reason::from_status(&status) == Some(Reason::NameTaken) => {
+                    spec.existing(&self.plane.read(State::clone).await?)?.ok_or(status)?
+                }
+                result => result.map(|()| new)?,
+            },
+        };
+        Ok(CloneVolumeResponse { volume: Some(self.get(id).await?), already_existed: id != new })
+    }
+
+    async fn clone_source(&self, state: &State, spec: &CloneSpec<'_>, new: VolumeId) -> Result<(), Status> {
+        match spec.source {
+            Source::Snapshot(selector) => {
+                let entry = selector.one(state)?;
+                spec.check_inherited(check_adopted(state, entry.record)?)?;
+                self.plane.execute(spec.to_request(new, entry.reference())).await
+            }
+            Source::Volume(name) => {
+                let id = resolve_in(state, name)?;
+                spec.check_inherited(check_adopted(state, id)?)?;
+                self.clone_head(state.identity_of(id), spec, new).await
+            }
+        }
+    }
+
+    /// Clones a volume through a temporary snapshot. If this node fails to delete that, the leader does (CONTROL C35).
+    async fn clone_head(&self, source: VolumeId, spec: &CloneSpec<'_>, new: VolumeId) -> Result<(), Status> {
+        // The name is unique, because the snapshot of an interrupted call would lack the writes since then.
+        let name = format!("{TEMPORARY_PREFIX}{new}");
+        let temporary = Selector::group(&name);
+        let create = async {
+            let state = self.take_snapshot(&name, &[source].into()).await?;
+            self.plane.execute(spec.to_request(new, temporary.one(&state)?.reference())).await
+        };
+        let result = create.await;
+        if let Err(status) = self.delete_selected(temporary).await
+            && Reason::from_status(&status) != Some(Reason::NoSuchResource)
+        {
+            tracing::warn!(snapshot = name, error = status.message(), "failed to delete temporary snapshot");
+        }
+        result
+    }
+
+    /// Reverts a volume, and returns its new record.
+    pub(crate) async fn revert(&self, name_or_id: &str, snapshot: &str) -> Result<VolumeId, Status> {
+        let state = self.plane.read(State::clone).await?;
+        let volume = resolve_in(&state, name_or_id)?;
+        let identity = check_adopted(&state, volume)?.identity(volume);
+        // A deleted volume may have had the same name.
+        let own =
+            Selector::group(snapshot).all(&state).into_iter().find(|entry| entry.identity() == identity);
+        let wanted = Selector { volume: Some(name_or_id), snapshot: Some(snapshot) };
+        let source = own.ok_or_else(|| wanted.not_found(&state))?.reference();
+        check_adopted(&state, source.volume)?;
+        let replacement = VolumeId(Uuid::new_v4());
+        self.plane.execute(Request::RevertVolume { volume, replacement, source }).await?;
+        Ok(replacement)
+    }
+}

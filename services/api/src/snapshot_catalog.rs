@@ -1,0 +1,197 @@
+//! Finds snapshots in the cluster state and converts them to their API form.
+//!
+//! Clients know a volume by its identity, while its snapshots may be in several records (CONTROL C36).
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::{Duration, UNIX_EPOCH};
+
+use ashlar_control::ids::{Layer, SnapshotId, VolumeId};
+use ashlar_control::state::{Ancestor, Snapshot, SnapshotRef, SnapshotState, State, Volume};
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1;
+use tonic::Status;
+use uuid::Uuid;
+
+use crate::volume_requests::check_all_reported;
+
+/// Maximum number of clones listed per snapshot. Keeps a page below the 4 MiB gRPC message limit.
+const CLONES_MAX: usize = 32;
+
+/// One volume's part of a snapshot, and the record that holds it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Entry<'a> {
+    pub(crate) record: VolumeId,
+    pub(crate) volume: &'a Volume,
+    pub(crate) layer: Layer,
+    pub(crate) snapshot: &'a Snapshot,
+}
+
+impl Entry<'_> {
+    pub(crate) fn identity(&self) -> VolumeId {
+        self.volume.identity(self.record)
+    }
+
+    pub(crate) fn reference(&self) -> SnapshotRef {
+        SnapshotRef { volume: self.record, snapshot: self.snapshot.id }
+    }
+
+    /// Returns the position in listings, which never changes.
+    pub(crate) fn sort_key(&self) -> (u64, SnapshotId, VolumeId) {
+        (self.snapshot.created_ms, self.snapshot.id, self.identity())
+    }
+}
+
+/// Selects snapshots by UIDs or display names. `None` matches any.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Selector<'a> {
+    pub(crate) volume: Option<&'a str>,
+    pub(crate) snapshot: Option<&'a str>,
+}
+
+impl fmt::Display for Selector<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("snapshot")?;
+        self.snapshot.map_or(Ok(()), |snapshot| write!(f, " {snapshot}"))?;
+        self.volume.map_or(Ok(()), |volume| write!(f, " of volume {volume}"))
+    }
+}
+
+/// Returns a function that tells whether `key` is an object's UID or display name.
+fn matcher(key: Option<&str>) -> impl Fn(Uuid, &str) -> bool {
+    let wanted = key.and_then(|key| Uuid::parse_str(key).ok());
+    move |uid, name| key.is_none_or(|key| key == name || wanted == Some(uid))
+}
+
+impl<'a> Selector<'a> {
+    /// Selects all members of a group.
+    pub(crate) fn group(name: &'a str) -> Self {
+        Self { volume: None, snapshot: Some(name) }
+    }
+
+    /// Parses the resource name of a snapshot.
+    pub(crate) fn parse(name: &'a str) -> Result<Self, Status> {
+        match Vec::from_iter(name.splitn(5, '/'))[..] {
+            ["volumes", volume, "snapshots", snapshot] if !volume.is_empty() && !snapshot.is_empty() => {
+                Ok(Self { volume: (volume != "-").then_some(volume), snapshot: Some(snapshot) })
+            }
+            _ => Err(Reason::InvalidField
+                .status(format!("invalid name {name:?}: expected volumes/ID/snapshots/ID"))),
+        }
+    }
+
+    /// Returns the matches in listing order, including those that await adoption.
+    pub(crate) fn all(self, state: &State) -> Vec<Entry<'_>> {
+        let (is_volume, is_snapshot) = (matcher(self.volume), matcher(self.snapshot));
+        let records =
+            state.known_records().filter(|(id, volume)| is_volume(volume.identity(*id).0, &volume.name));
+        let entries = records.flat_map(|(record, volume)| {
+            volume.history.listed().map(move |(layer, snapshot)| Entry { record, volume, layer, snapshot })
+        });
+        let mut found =
+            Vec::from_iter(entries.filter(|entry| is_snapshot(entry.snapshot.id.0, &entry.snapshot.name)));
+        found.sort_by_key(Entry::sort_key);
+        found
+    }
+
+    /// Returns the only match.
+    pub(crate) fn one(self, state: &State) -> Result<Entry<'_>, Status> {
+        match &self.all(state)[..] {
+            [] => Err(self.not_found(state)),
+            [only] => Ok(*only),
+            group => {
+                let names = Vec::from_iter(group.iter().map(|entry| entry.volume.name.as_str())).join(", ");
+                Err(Reason::InvalidField
+                    .status(format!("{self} is a group; specify one of its volumes: {names}")))
+            }
+        }
+    }
+
+    pub(crate) fn not_found(self, state: &State) -> Status {
+        let not_found = || Reason::NoSuchResource.status(format!("{self} not found"));
+        check_all_reported(state, &self.to_string()).err().unwrap_or_else(not_found)
+    }
+}
+
+/// Converts snapshots to their API form, without their space.
+pub(crate) fn to_proto(state: &State, entries: &[Entry<'_>]) -> Vec<v1::Snapshot> {
+    let (mut current_names, mut clones) = (BTreeMap::new(), BTreeMap::<Ancestor, Vec<String>>::new());
+    for (id, volume) in state.known_records().filter(|(_, volume)| !volume.history.is_plain()) {
+        current_names.extend((!volume.is_hidden()).then_some((volume.identity(id), &volume.name)));
+        for ancestor in volume.ancestors() {
+            clones.entry(ancestor).or_default().push(volume.display_name(id));
+        }
+    }
+    clones.values_mut().for_each(|names| names.sort());
+    let convert = |entry: &Entry<'_>| {
+        let (Entry { record, volume, layer, snapshot }, identity) = (*entry, entry.identity());
+        let current_name = current_names.get(&identity).copied();
+        let state = match snapshot.state {
+            SnapshotState::Pending => v1::SnapshotState::Pending,
+            SnapshotState::Ready | SnapshotState::Hidden => v1::SnapshotState::Ready,
+        };
+        let clones = clones.get(&Ancestor { volume: record, layer }).into_iter().flatten();
+        v1::Snapshot {
+            name: format!("volumes/{identity}/snapshots/{}", snapshot.id),
+            uid: snapshot.id.to_string(),
+            display_name: snapshot.name.clone(),
+            volume: current_name.unwrap_or(&volume.name).clone(),
+            volume_uid: identity.to_string(),
+            volume_deleted: current_name.is_none(),
+            state: state.into(),
+            create_time: UNIX_EPOCH.checked_add(Duration::from_millis(snapshot.created_ms)).map(Into::into),
+            size_bytes: snapshot.bytes,
+            group_size: snapshot.group_size,
+            schedule: snapshot.schedule.clone().unwrap_or_default(),
+            filesystem: snapshot.format.as_ref().map(|format| format.filesystem.clone()).unwrap_or_default(),
+            clones: clones.take(CLONES_MAX).cloned().collect(),
+            space: None,
+        }
+    };
+    entries.iter().map(convert).collect()
+}
+
+/// Describes the source of a clone or revert.
+pub(crate) fn origin(state: &State, volume: &Volume) -> Option<v1::VolumeOrigin> {
+    let source = volume.history.origin?;
+    let record = state.known_record(source.volume);
+    let snapshot = record.and_then(|record| record.history.find(source.snapshot));
+    let snapshot = snapshot.map(|(_, snapshot)| snapshot).filter(|snapshot| !snapshot.is_temporary());
+    Some(v1::VolumeOrigin {
+        snapshot_uid: source.snapshot.to_string(),
+        snapshot: snapshot.map(|snapshot| snapshot.name.clone()).unwrap_or_default(),
+        volume_uid: record.map(|record| record.identity(source.volume).to_string()).unwrap_or_default(),
+        volume: record.map(|record| record.name.clone()).unwrap_or_default(),
+        dependent: volume.segments.iter().any(|segment| segment.parent().is_some()),
+        flattening: volume.history.flatten.is_some(),
+    })
+}
+
+pub(crate) fn schedules(volume: &Volume) -> Vec<v1::SnapshotSchedule> {
+    let schedules = volume.history.schedules.iter().map(|(name, schedule)| v1::SnapshotSchedule {
+        display_name: name.clone(),
+        interval_seconds: schedule.policy.interval_s,
+        keep: schedule.policy.keep,
+    });
+    schedules.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn resource_name_selects_a_member_or_a_group() {
+        let parse = |name| Selector::parse(name).ok();
+        assert_eq!(
+            parse("volumes/db/snapshots/s"),
+            Some(Selector { volume: Some("db"), snapshot: Some("s") })
+        );
+        assert_eq!(parse("volumes/-/snapshots/s"), Some(Selector::group("s")));
+        for invalid in
+            ["", "volumes/db", "volumes//snapshots/s", "volumes/-/snapshots/", "volumes/a/snapshots/s/t"]
+        {
+            assert_eq!(parse(invalid), None, "{invalid}");
+        }
+    }
+}

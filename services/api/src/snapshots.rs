@@ -1,0 +1,170 @@
+//! `SnapshotService` handlers and pagination.
+
+use std::collections::BTreeSet;
+
+use ashlar_control::apply::SnapshotError;
+use ashlar_control::command::SnapshotChange;
+use ashlar_control::ids::{SnapshotId, VolumeId};
+use ashlar_control::state::{GROUP_VOLUMES_MAX, SchedulePolicy, State};
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::snapshot_service_server::SnapshotService;
+use ashlar_proto::v1::{
+    CreateSnapshotRequest, CreateSnapshotResponse, DeleteSnapshotRequest, DeleteSnapshotResponse,
+    DeleteSnapshotScheduleRequest, DeleteSnapshotScheduleResponse, GetSnapshotRequest, GetSnapshotResponse,
+    ListChangedRangesRequest, ListChangedRangesResponse, ListSnapshotsRequest, ListSnapshotsResponse,
+    SetSnapshotScheduleRequest, SetSnapshotScheduleResponse, SnapshotSchedule,
+};
+use tonic::{Request, Response, Status};
+
+use crate::context::Api;
+use crate::convert::{page_size, resource_id};
+use crate::names::check_snapshot_name;
+use crate::snapshot_catalog::{Entry, Selector, to_proto};
+use crate::volume_requests::{check_adopted, check_all_reported, resolve_in};
+
+/// Maximum page size, which keeps a response below the 4 MiB gRPC message limit.
+const PAGE_MAX: usize = 1000;
+
+fn check_name(name: &str) -> Result<(), Status> {
+    check_snapshot_name(name).map_err(|reason| Reason::InvalidField.status(format!("display_name: {reason}")))
+}
+
+fn parse_token(token: &str) -> Option<(u64, SnapshotId, VolumeId)> {
+    let [time, snapshot, volume] = Vec::from_iter(token.splitn(3, '/'))[..] else { return None };
+    Some((time.parse().ok()?, SnapshotId(snapshot.parse().ok()?), VolumeId(volume.parse().ok()?)))
+}
+
+/// Reduces `entries` to the requested page, and returns the token for the next. It is the sort key of the last entry,
+/// so concurrent changes cause no duplicates or gaps.
+fn page(entries: &mut Vec<Entry<'_>>, request: &ListSnapshotsRequest) -> Result<String, Status> {
+    if !request.page_token.is_empty() {
+        let after = parse_token(&request.page_token)
+            .ok_or_else(|| Reason::InvalidField.status("invalid page_token"))?;
+        entries.retain(|entry| entry.sort_key() > after);
+    }
+    let size = page_size(request.page_size, PAGE_MAX);
+    let has_more = entries.len() > size;
+    entries.truncate(size);
+    let last = entries.last().filter(|_| has_more).map(Entry::sort_key);
+    Ok(last.map(|(time, snapshot, volume)| format!("{time}/{snapshot}/{volume}")).unwrap_or_default())
+}
+
+/// Returns the identities of the volumes of a new snapshot.
+fn resolve_group(state: &State, names: &[String]) -> Result<BTreeSet<VolumeId>, Status> {
+    if !(1..=GROUP_VOLUMES_MAX).contains(&names.len()) {
+        return Err(Reason::InvalidField.status(SnapshotError::GroupSize(names.len()).to_string()));
+    }
+    let identity = |name: &String| Ok(state.identity_of(resolve_in(state, resource_id("volumes", name)?)?));
+    names.iter().map(identity).collect()
+}
+
+#[tonic::async_trait]
+impl SnapshotService for Api {
+    async fn create_snapshot(
+        &self,
+        request: Request<CreateSnapshotRequest>,
+    ) -> Result<Response<CreateSnapshotResponse>, Status> {
+        let CreateSnapshotRequest { display_name, volumes } = request.get_ref();
+        check_name(display_name)?;
+        let (before, group) = (self.plane.read(State::clone).await?, Selector::group(display_name));
+        let state = self.take_snapshot(display_name, &resolve_group(&before, volumes)?).await?;
+        let entries = group.all(&state);
+        let already_existed =
+            group.all(&before).first().map(Entry::reference) == entries.first().map(Entry::reference);
+        Ok(Response::new(CreateSnapshotResponse { snapshots: to_proto(&state, &entries), already_existed }))
+    }
+
+    async fn list_snapshots(
+        &self,
+        request: Request<ListSnapshotsRequest>,
+    ) -> Result<Response<ListSnapshotsResponse>, Status> {
+        let ListSnapshotsRequest { volume, snapshot, include_space, .. } = request.get_ref();
+        let selector = Selector {
+            volume: (!volume.is_empty()).then(|| resource_id("volumes", volume)).transpose()?,
+            snapshot: (!snapshot.is_empty()).then_some(snapshot.as_str()),
+        };
+        let state = self.plane.read(State::clone).await?;
+        let mut entries = selector.all(&state);
+        if entries.is_empty() && selector.snapshot.is_some() {
+            check_all_reported(&state, &selector.to_string())?;
+        }
+        entries.retain(|entry| !entry.snapshot.is_temporary());
+        let next_page_token = page(&mut entries, request.get_ref())?;
+        let mut snapshots = to_proto(&state, &entries);
+        if *include_space {
+            self.add_space(&state, &entries, &mut snapshots).await;
+        }
+        Ok(Response::new(ListSnapshotsResponse { snapshots, next_page_token }))
+    }
+
+    async fn get_snapshot(
+        &self,
+        request: Request<GetSnapshotRequest>,
+    ) -> Result<Response<GetSnapshotResponse>, Status> {
+        let selector = Selector::parse(&request.get_ref().name)?;
+        let state = self.plane.read(State::clone).await?;
+        let entries = [selector.one(&state)?];
+        let mut snapshots = to_proto(&state, &entries);
+        if request.get_ref().include_space {
+            self.add_space(&state, &entries, &mut snapshots).await;
+        }
+        Ok(Response::new(GetSnapshotResponse { snapshot: snapshots.pop() }))
+    }
+
+    async fn delete_snapshot(
+        &self,
+        request: Request<DeleteSnapshotRequest>,
+    ) -> Result<Response<DeleteSnapshotResponse>, Status> {
+        self.delete_selected(Selector::parse(&request.get_ref().name)?).await?;
+        Ok(Response::new(DeleteSnapshotResponse {}))
+    }
+
+    async fn list_changed_ranges(
+        &self,
+        request: Request<ListChangedRangesRequest>,
+    ) -> Result<Response<ListChangedRangesResponse>, Status> {
+        self.changed_ranges(request.get_ref()).await.map(Response::new)
+    }
+
+    async fn set_snapshot_schedule(
+        &self,
+        request: Request<SetSnapshotScheduleRequest>,
+    ) -> Result<Response<SetSnapshotScheduleResponse>, Status> {
+        let SetSnapshotScheduleRequest { volume, schedule } = request.into_inner();
+        let SnapshotSchedule { display_name: name, interval_seconds, keep } = schedule.unwrap_or_default();
+        check_name(&name)?;
+        let volume = self.resolve_mutable(resource_id("volumes", &volume)?).await?;
+        let policy = Some(SchedulePolicy { interval_s: interval_seconds, keep });
+        self.change_snapshots(SnapshotChange::SetSchedule { volume, name, policy }).await?;
+        Ok(Response::new(SetSnapshotScheduleResponse {}))
+    }
+
+    async fn delete_snapshot_schedule(
+        &self,
+        request: Request<DeleteSnapshotScheduleRequest>,
+    ) -> Result<Response<DeleteSnapshotScheduleResponse>, Status> {
+        let DeleteSnapshotScheduleRequest { volume, display_name: name } = request.into_inner();
+        let state = self.plane.read(State::clone).await?;
+        let volume = resolve_in(&state, resource_id("volumes", &volume)?)?;
+        let record = check_adopted(&state, volume)?;
+        if !record.history.schedules.contains_key(&name) {
+            return Err(
+                Reason::NoSuchResource.status(format!("schedule {name} of volume {} not found", record.name))
+            );
+        }
+        self.change_snapshots(SnapshotChange::SetSchedule { volume, name, policy: None }).await?;
+        Ok(Response::new(DeleteSnapshotScheduleResponse {}))
+    }
+}
+
+impl Api {
+    /// Deletes one volume's snapshot, or a whole group.
+    pub(crate) async fn delete_selected(&self, selector: Selector<'_>) -> Result<(), Status> {
+        let state = self.plane.read(State::clone).await?;
+        let entries = selector.all(&state);
+        entries.iter().try_for_each(|entry| check_adopted(&state, entry.record).map(drop))?;
+        let first = entries.first().ok_or_else(|| selector.not_found(&state))?;
+        let volume = selector.volume.map(|_| first.record);
+        self.change_snapshots(SnapshotChange::Delete { snapshot: first.snapshot.id, volume }).await
+    }
+}
