@@ -23,6 +23,7 @@ mod pool;
 mod rebalance;
 mod replica;
 mod shell;
+mod snapshot;
 mod support;
 mod telemetry;
 mod top;
@@ -71,6 +72,9 @@ enum Command {
     /// Manage volumes
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
+    /// Manage snapshots and their schedules
+    #[command(subcommand)]
+    Snapshot(snapshot::SnapshotCommand),
     /// List volume replicas
     #[command(subcommand)]
     Replica(replica::ReplicaCommand),
@@ -123,6 +127,7 @@ fn run(cli: &Cli) -> Outcome {
         Command::Io(command) => io::run(command, format),
         Command::Device(command) => device::run(command, format),
         Command::Volume(command) => volume::run(command, format),
+        Command::Snapshot(command) => snapshot::run(command, format),
         Command::Replica(command) => replica::run(command, format),
         Command::Host(command) => host::run(command, format),
         Command::Top(args) => top::run(args, format),

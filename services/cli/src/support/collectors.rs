@@ -14,7 +14,7 @@ use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::operation_service_client::OperationServiceClient;
 use ashlar_proto::v1::{
     CheckMembersRequest, GetClusterRequest, GetHealthRequest, ListDevicesRequest, ListNodesRequest,
-    ListOperationsRequest, ListVolumesResponse,
+    ListOperationsRequest, ListSnapshotsRequest, ListVolumesResponse,
 };
 use tonic::Status;
 
@@ -22,6 +22,7 @@ use super::SupportArgs;
 use crate::api::ApiArgs;
 use crate::events::fetch_recent;
 use crate::output::message;
+use crate::snapshot::list::all_snapshots;
 use crate::volume::list::all_volumes;
 
 /// Maximum number of bytes read from one source.
@@ -96,6 +97,9 @@ fn api_collectors(args: &SupportArgs) -> Vec<(String, Collector)> {
         }),
         api_collector(node, "volumes", async |channel| {
             Ok(ListVolumesResponse { volumes: all_volumes(channel).await?, ..Default::default() })
+        }),
+        api_collector(node, "snapshots", async |channel| {
+            all_snapshots(channel, ListSnapshotsRequest::default()).await
         }),
         api_collector(node, "devices", async |channel| {
             let mut client = DeviceServiceClient::new(channel);

@@ -23,8 +23,6 @@ const ATTACH_COMMENT: &str = "# To attach the volume, run as root on the host:";
 /// Options of `ashlar volume create`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct CreateArgs {
-    /// Volume name, unique in the cluster
-    name: String,
     /// Volume size, such as 10G. Device space is allocated on first write
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     size: u64,
@@ -41,6 +39,20 @@ pub(crate) struct CreateArgs {
     /// Logical block size: 4096, or 512 for applications that require it
     #[arg(long, value_name = "BYTES", default_value_t = 4096)]
     block_size: u32,
+    #[command(flatten)]
+    new: NewVolumeArgs,
+    /// Show the replica placement without creating the volume
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    node: ApiArgs,
+}
+
+/// Options shared by `ashlar volume create` and `ashlar volume clone`.
+#[derive(Debug, Clone, Args)]
+pub(super) struct NewVolumeArgs {
+    /// Volume name, unique in the cluster
+    pub(super) name: String,
     /// Prefer a node with this topology label, such as zone=a, for the primary and one replica. Repeatable
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
     preferred_topology: Vec<(String, String)>,
@@ -58,11 +70,30 @@ pub(crate) struct CreateArgs {
     /// Security mechanisms that every host must use; see `ashlar host create`
     #[arg(long, value_name = "MECHANISMS", value_delimiter = ',', conflicts_with = "allow_any_host")]
     require: Vec<Mechanism>,
-    /// Show the replica placement without creating the volume
-    #[arg(long)]
-    dry_run: bool,
-    #[command(flatten)]
-    node: ApiArgs,
+}
+
+impl NewVolumeArgs {
+    /// Fails if no host could connect.
+    pub(super) fn check_hosts(&self, action: &str) -> Outcome {
+        if self.hosts.is_empty() && !self.allow_any_host {
+            return Err(Failure::usage(action, "no hosts are allowed")
+                .hint("specify --host NQN (on Linux, see /etc/nvme/hostnqn) or --allow-any-host"));
+        }
+        Ok(())
+    }
+
+    pub(super) fn request(&self) -> Outcome<CreateVolumeRequest> {
+        Ok(CreateVolumeRequest {
+            display_name: self.name.clone(),
+            host_nqns: self.hosts.clone(),
+            allow_any_host: self.allow_any_host,
+            required_security: security::required(&self.require)?,
+            io_limits: Some(self.limits.limits()),
+            labels: self.labels.iter().cloned().collect(),
+            preferred_topology: self.preferred_topology.iter().cloned().collect(),
+            ..CreateVolumeRequest::default()
+        })
+    }
 }
 
 /// Options of `ashlar volume connect`.
@@ -84,26 +115,19 @@ fn parse_key_value(text: &str) -> Result<(String, String), String> {
 
 /// Runs `ashlar volume create`.
 pub(super) fn create(args: &CreateArgs) -> Outcome {
-    let action = format!("creating volume {}", args.name);
-    if args.hosts.is_empty() && !args.allow_any_host && !args.dry_run {
-        return Err(Failure::usage(action, "no hosts are allowed")
-            .hint("specify --host NQN (on Linux, see /etc/nvme/hostnqn) or --allow-any-host"));
+    let action = format!("creating volume {}", args.new.name);
+    if !args.dry_run {
+        args.new.check_hosts(&action)?;
     }
-    let required_security = security::required(&args.require)?;
     let request = CreateVolumeRequest {
-        display_name: args.name.clone(),
         size_bytes: args.size,
         replica_count: args.replicas,
         failure_domain: args.failure_domain.clone().unwrap_or_default(),
-        host_nqns: args.hosts.clone(),
-        allow_any_host: args.allow_any_host,
-        required_security,
         class: args.class.clone().unwrap_or_default(),
         block_size: args.block_size,
-        io_limits: Some(args.limits.limits()),
-        labels: args.labels.iter().cloned().collect(),
-        preferred_topology: args.preferred_topology.iter().cloned().collect(),
+        ..args.new.request()?
     };
+    let required_security = request.required_security;
     let explain = |status: Status| match Reason::from_status(&status) {
         // The scheduler reports the one segment that it could not place, not the size that was requested.
         Some(Reason::NoSpace) => Reason::NoSpace.status(format!(
@@ -128,17 +152,24 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
         return Err(Failure::new(Exit::Precondition, action, "the node ignored --require")
             .hint("run `ashlar volume delete`, and upgrade the cluster"));
     }
-    let pools: Vec<_> = volume.replicas.iter().map(|replica| replica.pool.as_str()).collect();
-    let (name, size, pools) = (&volume.display_name, format_bytes(volume.size_bytes), pools.join(", "));
     if args.dry_run {
-        let summary = format!("volume {name} would be created: {size}, replicas in {pools} (dry run)");
+        let summary =
+            format!("volume {} would be created: {} (dry run)", volume.display_name, placement(&volume));
         return output::print_updated(&volume, &summary);
     }
-    let summary = format!(
-        "volume {name} created: {size}, replicas in {pools}\n{ATTACH_COMMENT}\n{}",
-        connect_commands(&volume)
-    );
-    output::print_updated(&volume, summary.trim_end())
+    print_created(&volume)
+}
+
+fn placement(volume: &Volume) -> String {
+    let pools = Vec::from_iter(volume.replicas.iter().map(|replica| replica.pool.as_str()));
+    format!("{}, replicas in {}", format_bytes(volume.size_bytes), pools.join(", "))
+}
+
+/// Prints a new volume with its connect commands.
+pub(super) fn print_created(volume: &Volume) -> Outcome {
+    let (name, commands) = (&volume.display_name, connect_commands(volume));
+    let summary = format!("volume {name} created: {}\n{ATTACH_COMMENT}\n{commands}", placement(volume));
+    output::print_updated(volume, summary.trim_end())
 }
 
 /// Fetches a volume with its subsystem NQN and path addresses.

@@ -1,5 +1,6 @@
 //! `ashlar volume`: creates, shows, updates and deletes volumes.
 
+mod clone;
 mod create;
 mod limits;
 pub(crate) mod list;
@@ -39,6 +40,12 @@ pub(crate) enum VolumeCommand {
     Show(ShowArgs),
     /// Create a replicated volume
     Create(create::CreateArgs),
+    /// Create a volume from a snapshot or another volume, without copying data
+    Clone(clone::CloneArgs),
+    /// Copy the data that a clone shares with its source, making it independent
+    Flatten(clone::FlattenArgs),
+    /// Return a detached volume to one of its snapshots
+    Revert(clone::RevertArgs),
     /// Wait until a volume is healthy, available or degraded
     Wait(wait::VolumeWaitArgs),
     /// Print the `nvme connect` commands for all paths to a volume
@@ -50,14 +57,14 @@ pub(crate) enum VolumeCommand {
     /// Grant a host access to a volume
     Grant(update::GrantArgs),
     /// Revoke a host's access to a volume
-    Revoke(update::HostArgs),
+    Revoke(update::RevokeArgs),
     /// Switch a volume's primary over to another node
     Move(update::MoveArgs),
     /// Recover a volume from a stale replica after losing all in-sync replicas. Loses data
     Recover(update::RecoverArgs),
     /// Remove a volume's NVMe reservation and all its registrants. Fenced hosts can write again
     ClearReservation(reservation::ClearArgs),
-    /// Permanently delete a volume and its data
+    /// Permanently delete a volume and its data, but not its snapshots and clones
     Delete(DeleteArgs),
 }
 
@@ -93,6 +100,9 @@ pub(crate) fn run(command: &VolumeCommand, format: Format) -> Outcome {
         VolumeCommand::List(args) => list::run(args, format),
         VolumeCommand::Show(args) => args.watch.show(|| show(args, format)),
         VolumeCommand::Create(args) => create::create(args),
+        VolumeCommand::Clone(args) => clone::clone(args),
+        VolumeCommand::Flatten(args) => clone::flatten(args),
+        VolumeCommand::Revert(args) => clone::revert(args),
         VolumeCommand::Wait(args) => wait::run(args),
         VolumeCommand::Connect(args) => create::connect(args, format),
         VolumeCommand::Set(args) => update::set(args),
@@ -107,7 +117,7 @@ pub(crate) fn run(command: &VolumeCommand, format: Format) -> Outcome {
 }
 
 /// Fetches the current state of a volume by name or ID.
-async fn fetch(channel: Channel, name: &str) -> Result<Volume, Status> {
+pub(crate) async fn fetch(channel: Channel, name: &str) -> Result<Volume, Status> {
     let request = GetVolumeRequest { name: format!("volumes/{name}"), ..GetVolumeRequest::default() };
     Ok(VolumeServiceClient::new(channel).get_volume(request).await?.into_inner().volume.unwrap_or_default())
 }
@@ -208,7 +218,9 @@ fn tables(all: &[Volume], devices: &[Device]) -> String {
     let security = all.iter().filter_map(|volume| {
         Some(format!("{}: requires {}\n", volume.display_name, security::describe(volume.required_security)?))
     });
-    let primary_status: String = all.iter().map(status).chain(security).chain(limits).chain(labels).collect();
+    let origins = all.iter().filter_map(clone::describe_origin);
+    let primary_status: String =
+        all.iter().map(status).chain(origins).chain(security).chain(limits).chain(labels).collect();
     let all_replicas =
         all.iter().flat_map(|volume| volume.replicas.iter().map(move |replica| (volume, replica)));
     let (volumes, replicas, scrubs) =

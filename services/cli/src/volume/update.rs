@@ -64,23 +64,35 @@ struct VolumeSettings {
 /// Options of `ashlar volume grant`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct GrantArgs {
-    #[command(flatten)]
-    access: HostArgs,
+    /// Volume name or ID
+    name: String,
+    /// Host NQN (on Linux, see /etc/nvme/hostnqn)
+    #[arg(required_unless_present = "allow_any_host")]
+    host: Option<String>,
+    /// Allow any host to connect
+    #[arg(long, conflicts_with_all = ["host", "only", "read_only"])]
+    allow_any_host: bool,
     /// Revoke access from all other hosts and turn off --allow-any-host
     #[arg(long)]
     only: bool,
     /// Make the volume write protected for the host
     #[arg(long, conflicts_with = "only")]
     read_only: bool,
+    #[command(flatten)]
+    node: ApiArgs,
 }
 
 /// Options of `ashlar volume revoke`.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct HostArgs {
+pub(crate) struct RevokeArgs {
     /// Volume name or ID
     name: String,
     /// Host NQN (on Linux, see /etc/nvme/hostnqn)
-    host: String,
+    #[arg(required_unless_present = "all")]
+    host: Option<String>,
+    /// Revoke access from all hosts and turn off --allow-any-host
+    #[arg(long, conflicts_with = "host")]
+    all: bool,
     #[command(flatten)]
     node: ApiArgs,
 }
@@ -187,13 +199,23 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
 
 /// Prints a volume's allowed hosts after an access change.
 fn print_allowed_hosts(name: &str, volume: &Volume) -> Outcome {
-    let hosts = if volume.host_nqns.is_empty() { "none".to_owned() } else { volume.host_nqns.join(", ") };
+    let hosts = match &volume.host_nqns[..] {
+        _ if volume.allow_any_host => "any".to_owned(),
+        [] => "none".to_owned(),
+        hosts => hosts.join(", "),
+    };
     output::print_updated(volume, &format!("volume {name} updated; allowed hosts: {hosts}"))
 }
 
 /// Runs `ashlar volume grant`. Concurrent access changes are preserved unless `--only` is set.
 pub(super) fn grant(args: &GrantArgs) -> Outcome {
-    let GrantArgs { access: HostArgs { name, host, node }, only, read_only } = args;
+    let GrantArgs { name, host, allow_any_host, only, read_only, node } = args;
+    let Some(host) = host else {
+        let desired =
+            Volume { name: format!("volumes/{name}"), allow_any_host: *allow_any_host, ..Volume::default() };
+        let action = format!("granting any host access to volume {name}");
+        return print_allowed_hosts(name, &update(node, &action, desired, &["allow_any_host"])?);
+    };
     let action = format!("granting {host} access to volume {name}");
     let (resource, host_nqn) = (format!("volumes/{name}"), host.clone());
     if *only {
@@ -220,8 +242,13 @@ pub(super) fn grant(args: &GrantArgs) -> Outcome {
 }
 
 /// Runs `ashlar volume revoke`. Fails if the host had no access, so that a mistyped NQN does not look like success.
-pub(super) fn revoke(args: &HostArgs) -> Outcome {
-    let HostArgs { name, host, node } = args;
+pub(super) fn revoke(args: &RevokeArgs) -> Outcome {
+    let RevokeArgs { name, host, all, node } = args;
+    let (Some(host), false) = (host, all) else {
+        let desired = Volume { name: format!("volumes/{name}"), ..Volume::default() };
+        let action = format!("revoking all access to volume {name}");
+        return print_allowed_hosts(name, &update(node, &action, desired, &["host_nqns", "allow_any_host"])?);
+    };
     let action = format!("revoking {host} access to volume {name}");
     let (resource, host_nqn) = (format!("volumes/{name}"), host.clone());
     let (had_access, volume) = node.call(&action, async |channel| {

@@ -7,7 +7,7 @@ use clap::{Args, ValueEnum};
 use super::{fetch, health};
 use crate::exit::Outcome;
 use crate::output;
-use crate::wait::WaitArgs;
+use crate::wait::{WaitArgs, Waiter};
 
 /// Options of `ashlar volume wait`.
 #[derive(Debug, Clone, Args)]
@@ -23,7 +23,7 @@ pub(crate) struct VolumeWaitArgs {
 
 /// A volume state to wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Condition {
+pub(super) enum Condition {
     /// All requested replicas are in sync.
     Healthy,
     /// A primary is serving the volume.
@@ -63,16 +63,20 @@ fn describe(volume: &Volume) -> String {
     format!("volume {} is {} ({detail})", volume.display_name, health(volume.health()))
 }
 
-/// Runs `ashlar volume wait`.
-pub(super) fn run(args: &VolumeWaitArgs) -> Outcome {
-    let action = format!("waiting for volume {}", args.name);
-    let volume = args.wait.start().poll(&action, async |channel| {
-        let volume = fetch(channel, &args.name).await?;
-        Ok(match args.condition.holds(&volume) {
+/// Waits until a volume meets `condition`, and returns it.
+pub(super) fn wait_for(waiter: &Waiter<'_>, name: &str, condition: Condition) -> Outcome<Volume> {
+    waiter.poll(&format!("waiting for volume {name}"), async |channel| {
+        let volume = fetch(channel, name).await?;
+        Ok(match condition.holds(&volume) {
             true => Readiness::Ready(volume),
             false => Readiness::Pending(describe(&volume)),
         })
-    })?;
+    })
+}
+
+/// Runs `ashlar volume wait`.
+pub(super) fn run(args: &VolumeWaitArgs) -> Outcome {
+    let volume = wait_for(&args.wait.start(), &args.name, args.condition)?;
     output::print_updated(&volume, &describe(&volume))
 }
 

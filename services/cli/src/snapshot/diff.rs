@@ -1,0 +1,65 @@
+//! `ashlar snapshot diff`: the changed or allocated ranges of a snapshot.
+
+use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
+use ashlar_proto::v1::{ByteRange, GetSnapshotRequest, ListChangedRangesRequest, ListChangedRangesResponse};
+use clap::Args;
+
+use super::resource_name;
+use crate::api::ApiArgs;
+use crate::exit::Outcome;
+use crate::output::{self, Format};
+use crate::units::format_bytes;
+
+/// Options of `ashlar snapshot diff`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct DiffArgs {
+    /// Snapshot name or ID, or VOLUME@NAME for a member of a group
+    name: String,
+    /// Snapshot to compare with. Without it, the allocated ranges are listed
+    #[arg(long, value_name = "SNAPSHOT")]
+    base: Option<String>,
+    #[command(flatten)]
+    node: ApiArgs,
+}
+
+/// Runs `ashlar snapshot diff`. The timeout applies to each page.
+pub(super) fn run(args: &DiffArgs, format: Format) -> Outcome {
+    let action = format!("listing the ranges of snapshot {}", args.name);
+    // Use UIDs, because a name can pass to another snapshot between two pages.
+    let resolve = |name: &str| {
+        args.node.call(&action, async |channel| {
+            let request = GetSnapshotRequest { name: resource_name(name), include_space: false };
+            let response = SnapshotServiceClient::new(channel).get_snapshot(request).await?;
+            Ok(response.into_inner().snapshot.unwrap_or_default().name)
+        })
+    };
+    let (name, base) =
+        (resolve(&args.name)?, args.base.as_deref().map(resolve).transpose()?.unwrap_or_default());
+    let mut all = ListChangedRangesResponse { next_offset: Some(0), ..Default::default() };
+    while let Some(start_offset) = all.next_offset {
+        let request =
+            ListChangedRangesRequest { name: name.clone(), base: base.clone(), start_offset, page_size: 0 };
+        let page = args.node.call(&action, async |channel| {
+            Ok(SnapshotServiceClient::new(channel).list_changed_ranges(request).await?.into_inner())
+        })?;
+        (all.next_offset, all.size_bytes) = (page.next_offset, page.size_bytes);
+        page.ranges.into_iter().for_each(|range| append(&mut all.ranges, range));
+    }
+    output::print(&format.render(&all, render)?)
+}
+
+/// Appends a range, which may continue the last one of the previous page.
+fn append(ranges: &mut Vec<ByteRange>, range: ByteRange) {
+    match ranges.last_mut() {
+        Some(last) if last.offset + last.length == range.offset => last.length += range.length,
+        _ => ranges.push(range),
+    }
+}
+
+/// Uses fixed columns, because there can be millions of rows.
+fn render(all: &ListChangedRangesResponse) -> String {
+    let mut text = format!("{:>16} {:>16}\n", "offset", "length");
+    text.extend(all.ranges.iter().map(|range| format!("{:>16} {:>16}\n", range.offset, range.length)));
+    let total = all.ranges.iter().map(|range| range.length).sum();
+    text + &format!("total: {} of {}\n", format_bytes(total), format_bytes(all.size_bytes))
+}

@@ -1,0 +1,165 @@
+//! `ashlar snapshot list|show`: snapshots and their space.
+
+use ashlar_proto::credential::Channel;
+use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
+use ashlar_proto::v1::{
+    GetSnapshotRequest, ListSnapshotsRequest, ListSnapshotsResponse, Snapshot, SnapshotState,
+};
+use clap::Args;
+use prost_types::Timestamp;
+use tonic::Status;
+
+use super::resource_name;
+use crate::api::ApiArgs;
+use crate::exit::Outcome;
+use crate::output::{Column, Format, render_table, table};
+use crate::units::format_bytes;
+use crate::volume;
+use crate::watch::WatchArgs;
+
+/// Options of `ashlar snapshot list`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct ListArgs {
+    /// Name or ID of a volume, which may be deleted. Defaults to all volumes
+    volume: Option<String>,
+    /// Do not measure space, which takes up to 5 s per 1000 snapshots
+    #[arg(long)]
+    no_space: bool,
+    #[command(flatten)]
+    watch: WatchArgs,
+    #[command(flatten)]
+    node: ApiArgs,
+}
+
+/// Options of `ashlar snapshot show`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct ShowArgs {
+    /// Snapshot name or ID, or VOLUME@NAME for a member of a group
+    name: String,
+    #[command(flatten)]
+    watch: WatchArgs,
+    #[command(flatten)]
+    node: ApiArgs,
+}
+
+/// Fetches all pages of ListSnapshots.
+pub(crate) async fn all_snapshots(
+    channel: Channel,
+    mut request: ListSnapshotsRequest,
+) -> Result<ListSnapshotsResponse, Status> {
+    let (mut client, mut all) = (SnapshotServiceClient::new(channel), ListSnapshotsResponse::default());
+    loop {
+        let page = client.list_snapshots(request.clone()).await?.into_inner();
+        all.snapshots.extend(page.snapshots);
+        request.page_token = page.next_page_token;
+        if request.page_token.is_empty() {
+            return Ok(all);
+        }
+    }
+}
+
+/// Runs `ashlar snapshot list`.
+pub(super) fn list(args: &ListArgs, format: Format) -> Outcome {
+    let request = ListSnapshotsRequest {
+        volume: args.volume.as_ref().map(|name| format!("volumes/{name}")).unwrap_or_default(),
+        include_space: !args.no_space,
+        ..ListSnapshotsRequest::default()
+    };
+    args.watch.show(|| {
+        let all = args.node.call("listing snapshots", async |channel| {
+            let all = all_snapshots(channel.clone(), request.clone()).await?;
+            // A misspelled name must not look like a volume without snapshots.
+            if let Some(name) = args.volume.as_ref().filter(|_| all.snapshots.is_empty()) {
+                volume::fetch(channel, name).await?;
+            }
+            Ok(all)
+        })?;
+        format.render(&all, |all| render_list(&all.snapshots))
+    })
+}
+
+/// Runs `ashlar snapshot show`.
+pub(super) fn show(args: &ShowArgs, format: Format) -> Outcome {
+    args.watch.show(|| {
+        let request = GetSnapshotRequest { name: resource_name(&args.name), include_space: true };
+        let response = args.node.call(&format!("getting snapshot {}", args.name), async |channel| {
+            SnapshotServiceClient::new(channel).get_snapshot(request).await
+        })?;
+        format.render(&response.into_inner().snapshot.unwrap_or_default(), render_details)
+    })
+}
+
+/// Returns the time of a snapshot in UTC.
+pub(super) fn created(snapshot: &Snapshot) -> String {
+    snapshot.create_time.map(|time| Timestamp { nanos: 0, ..time }.to_string()).unwrap_or_default()
+}
+
+fn cells(snapshot: &Snapshot) -> [String; 6] {
+    let state = match snapshot.state() {
+        SnapshotState::Unspecified => "unknown",
+        SnapshotState::Pending => "pending",
+        SnapshotState::Ready => "ready",
+    };
+    let [exclusive, shared] = match snapshot.space {
+        Some(space) => [space.exclusive_bytes, space.shared_bytes].map(format_bytes),
+        None => ["unknown"; 2].map(str::to_owned),
+    };
+    let volume = format!("{}{}", snapshot.volume, if snapshot.volume_deleted { " (deleted)" } else { "" });
+    [snapshot.display_name.clone(), volume, state.to_owned(), created(snapshot), exclusive, shared]
+}
+
+fn render_list(snapshots: &[Snapshot]) -> String {
+    let mut rows = table(&[
+        Column::Id("snapshot"),
+        Column::Text("volume"),
+        Column::Text("state"),
+        Column::Id("created"),
+        Column::Number("exclusive"),
+        Column::Number("shared"),
+    ]);
+    render_table(rows.add_rows(snapshots.iter().map(cells)))
+}
+
+fn render_details(snapshot: &Snapshot) -> String {
+    let [name, volume, state, created, exclusive, shared] = cells(snapshot);
+    let group =
+        if snapshot.group_size > 1 { format!("{} volumes", snapshot.group_size) } else { String::new() };
+    let fields = [
+        ("snapshot", name),
+        ("ID", snapshot.uid.clone()),
+        ("volume", volume),
+        ("state", state),
+        ("created", created),
+        ("size", format_bytes(snapshot.size_bytes)),
+        ("exclusive", exclusive),
+        ("shared", shared),
+        ("group", group),
+        ("schedule", snapshot.schedule.clone()),
+        ("file system", snapshot.filesystem.clone()),
+        ("clones", snapshot.clones.join(", ")),
+    ];
+    let present = fields.iter().filter(|(_, value)| !value.is_empty());
+    present.map(|(label, value)| format!("{label:<12} {value}\n")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_proto::v1::SnapshotSpace;
+
+    use super::*;
+    use crate::layout::tests::{assert_fits_with_names, long_name};
+
+    #[test]
+    fn unknown_space_is_not_shown_as_zero() {
+        assert_eq!(cells(&Snapshot::default())[4..], ["unknown", "unknown"]);
+        let space = Some(SnapshotSpace { exclusive_bytes: 0, shared_bytes: 4096 });
+        assert_eq!(cells(&Snapshot { space, ..Snapshot::default() })[4..], ["0 B", "4 KiB"]);
+    }
+
+    #[test]
+    fn long_names_fit_a_terminal() {
+        let [name, volume] = ["hourly", "db"].map(long_name);
+        let snapshot = Snapshot { display_name: name.clone(), volume: volume.clone(), ..Snapshot::default() };
+        assert_fits_with_names(&render_list(&[snapshot]), &[&name, &volume]);
+    }
+}

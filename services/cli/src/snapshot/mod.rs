@@ -1,0 +1,101 @@
+//! `ashlar snapshot`: creates, shows, compares and deletes snapshots.
+
+mod diff;
+pub(crate) mod list;
+mod schedule;
+
+use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
+use ashlar_proto::v1::{CreateSnapshotRequest, DeleteSnapshotRequest};
+use clap::{Args, Subcommand};
+
+use crate::api::ApiArgs;
+use crate::exit::{Failure, Outcome};
+use crate::output::{self, Format};
+use crate::wait::WaitArgs;
+
+/// Manage snapshots and their schedules
+#[derive(Debug, Clone, Subcommand)]
+pub(crate) enum SnapshotCommand {
+    /// List snapshots with their exclusive and shared space
+    List(list::ListArgs),
+    /// Show a snapshot and its clones
+    Show(list::ShowArgs),
+    /// Take a crash-consistent snapshot of one volume, or of several at the same instant
+    Create(CreateArgs),
+    /// List the byte ranges that a snapshot has allocated, or that differ from another
+    Diff(diff::DiffArgs),
+    /// Take snapshots periodically
+    #[command(subcommand)]
+    Schedule(schedule::ScheduleCommand),
+    /// Permanently delete a snapshot. Its clones keep their data
+    Delete(DeleteArgs),
+}
+
+/// Options of `ashlar snapshot create`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct CreateArgs {
+    /// Snapshot name, unique in the cluster
+    name: String,
+    /// Volume names or IDs
+    #[arg(required = true)]
+    volumes: Vec<String>,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+/// Options of `ashlar snapshot delete`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct DeleteArgs {
+    /// Name or ID of a snapshot or a whole group, or VOLUME@NAME for one member of a group
+    name: String,
+    /// Confirm that the snapshot's data will be destroyed
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    node: ApiArgs,
+}
+
+/// Runs `ashlar snapshot`.
+pub(crate) fn run(command: &SnapshotCommand, format: Format) -> Outcome {
+    match command {
+        SnapshotCommand::List(args) => list::list(args, format),
+        SnapshotCommand::Show(args) => list::show(args, format),
+        SnapshotCommand::Create(args) => create(args),
+        SnapshotCommand::Diff(args) => diff::run(args, format),
+        SnapshotCommand::Schedule(command) => schedule::run(command, format),
+        SnapshotCommand::Delete(args) => delete(args),
+    }
+}
+
+/// Converts `[VOLUME@]SNAPSHOT` to a resource name.
+pub(crate) fn resource_name(text: &str) -> String {
+    let (volume, snapshot) = text.split_once('@').unwrap_or(("-", text));
+    format!("volumes/{volume}/snapshots/{snapshot}")
+}
+
+fn create(args: &CreateArgs) -> Outcome {
+    let CreateArgs { name, volumes, wait } = args;
+    let request = CreateSnapshotRequest {
+        display_name: name.clone(),
+        volumes: volumes.iter().map(|volume| format!("volumes/{volume}")).collect(),
+    };
+    let response = wait.start().call(&format!("creating snapshot {name}"), async |channel| {
+        Ok(SnapshotServiceClient::new(channel).create_snapshot(request).await?.into_inner())
+    })?;
+    let outcome = match response.snapshots.first().filter(|_| response.already_existed) {
+        Some(existing) => format!("already exists; it was taken at {}", list::created(existing)),
+        None => "created".to_owned(),
+    };
+    output::print_updated(&response, &format!("snapshot {name} of {} {outcome}", volumes.join(", ")))
+}
+
+fn delete(args: &DeleteArgs) -> Outcome {
+    let action = format!("deleting snapshot {}", args.name);
+    if !args.yes {
+        return Err(Failure::usage(action, "its data will be lost").hint("use --yes to confirm"));
+    }
+    let request = DeleteSnapshotRequest { name: resource_name(&args.name) };
+    args.node
+        .call(&action, async |channel| SnapshotServiceClient::new(channel).delete_snapshot(request).await)?;
+    output::print_success(&format!("snapshot {} deleted", args.name))
+}

@@ -1,0 +1,153 @@
+//! `ashlar volume clone|flatten|revert`: volumes that share data with a snapshot.
+
+use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
+use ashlar_proto::v1::{
+    CloneVolumeRequest, CreateVolumeRequest, FlattenVolumeRequest, RevertVolumeRequest, Volume,
+};
+use clap::Args;
+
+use super::create::{NewVolumeArgs, print_created};
+use super::fetch;
+use super::wait::{Condition, wait_for};
+use crate::api::ApiArgs;
+use crate::exit::{Exit, Failure, Outcome};
+use crate::units::parse_size;
+use crate::wait::WaitArgs;
+use crate::{operation, output, snapshot};
+
+/// Options of `ashlar volume clone`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct CloneArgs {
+    #[command(flatten)]
+    source: SourceArgs,
+    /// Volume size, at least that of the source [default: that of the source]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    size: Option<u64>,
+    /// Number of replicas, at most that of the source [default: that of the source]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=3))]
+    replicas: Option<u32>,
+    /// Make the clone permanently write protected, so that it needs almost no capacity
+    #[arg(long, conflicts_with = "size")]
+    read_only: bool,
+    #[command(flatten)]
+    new: NewVolumeArgs,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+/// The source of a clone. Exactly one is required.
+#[derive(Debug, Clone, Args)]
+#[group(required = true, multiple = false)]
+struct SourceArgs {
+    /// Snapshot to clone: its name or ID, or VOLUME@NAME for a member of a group
+    #[arg(long)]
+    snapshot: Option<String>,
+    /// Volume whose current contents to clone
+    #[arg(long)]
+    volume: Option<String>,
+}
+
+/// Options of `ashlar volume flatten`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct FlattenArgs {
+    /// Volume name or ID
+    name: String,
+    /// Return without waiting for the copy to complete
+    #[arg(long)]
+    no_wait: bool,
+    #[command(flatten)]
+    node: ApiArgs,
+}
+
+/// Options of `ashlar volume revert`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct RevertArgs {
+    /// Volume name or ID
+    name: String,
+    /// Name or ID of one of the volume's snapshots
+    snapshot: String,
+    /// Confirm that the writes since the volume's last snapshot will be lost
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+/// Runs `ashlar volume clone`.
+pub(super) fn clone(args: &CloneArgs) -> Outcome {
+    let action = format!("creating clone {}", args.new.name);
+    args.new.check_hosts(&action)?;
+    let source = match &args.source.snapshot {
+        Some(name) => snapshot::resource_name(name),
+        None => format!("volumes/{}", args.source.volume.as_deref().unwrap_or_default()),
+    };
+    let (size_bytes, replica_count) = (args.size.unwrap_or(0), args.replicas.unwrap_or(0));
+    let volume = Some(CreateVolumeRequest { size_bytes, replica_count, ..args.new.request()? });
+    let request = CloneVolumeRequest { source, volume, read_only: args.read_only };
+    let response = args.wait.start().call(&action, async |channel| {
+        Ok(VolumeServiceClient::new(channel).clone_volume(request).await?.into_inner())
+    })?;
+    // Its contents and settings may not be what this command asks for.
+    if response.already_existed {
+        return Err(Failure::new(Exit::Conflict, action, "it already exists")
+            .hint("delete it, or choose another name"));
+    }
+    print_created(&response.volume.unwrap_or_default())
+}
+
+/// Runs `ashlar volume flatten`.
+pub(super) fn flatten(args: &FlattenArgs) -> Outcome {
+    let FlattenArgs { name, no_wait, node } = args;
+    let action = format!("flattening volume {name}");
+    let started = node.call(&action, async |channel| {
+        let request = FlattenVolumeRequest { name: format!("volumes/{name}") };
+        Ok(VolumeServiceClient::new(channel).flatten_volume(request).await?.into_inner())
+    })?;
+    if *no_wait {
+        return output::print_updated(&started, &format!("flatten of volume {name} started"));
+    }
+    operation::wait(node, &action, "flattening", |operation| operation.name == started.operation)?;
+    let volume = node.call(&action, async |channel| fetch(channel, name).await)?;
+    if volume.origin.as_ref().is_some_and(|origin| origin.dependent) {
+        return Err(Failure::new(Exit::Conflict, action, "the flatten was interrupted").hint("try again"));
+    }
+    output::print_updated(&volume, &format!("volume {name} flattened"))
+}
+
+/// Runs `ashlar volume revert`.
+pub(super) fn revert(args: &RevertArgs) -> Outcome {
+    let RevertArgs { name, snapshot, yes, wait } = args;
+    let action = format!("reverting volume {name} to snapshot {snapshot}");
+    if !yes {
+        return Err(Failure::usage(action, "the writes since its last snapshot will be lost")
+            .hint("use --yes to confirm"));
+    }
+    let request = RevertVolumeRequest { name: format!("volumes/{name}"), snapshot: snapshot.clone() };
+    let waiter = wait.start();
+    waiter.call(&action, async |channel| VolumeServiceClient::new(channel).revert_volume(request).await)?;
+    let volume = wait_for(&waiter, name, Condition::Available)?;
+    let summary =
+        format!("volume {name} reverted to snapshot {snapshot}; restore access with `ashlar volume grant`");
+    output::print_updated(&volume, &summary)
+}
+
+/// Returns a line about the source of a clone or a reverted volume.
+pub(super) fn describe_origin(volume: &Volume) -> Option<String> {
+    let origin = volume.origin.as_ref()?;
+    let source = match (origin.volume.as_str(), origin.snapshot.as_str()) {
+        ("", _) => "a deleted volume".to_owned(),
+        (volume, "") => format!("an earlier state of {volume}"),
+        (volume, snapshot) => format!("{volume}@{snapshot}"),
+    };
+    let relation = match volume.read_only {
+        true => "read-only clone of",
+        false if origin.volume_uid == volume.uid => "reverted to",
+        false => "clone of",
+    };
+    let dependency = match origin.dependent {
+        true if origin.flattening => "being flattened",
+        true => "shares its data",
+        false => "independent",
+    };
+    Some(format!("{}: {relation} {source} ({dependency})\n", volume.display_name))
+}
