@@ -29,9 +29,12 @@ sidecars:
   provisioner: registry.k8s.io/sig-storage/csi-provisioner:v6.3.0@sha256:a4b0b1a37605b7b04a293e136edf7006ec1786a8eb3f4e5a945f81d667dcc371
   attacher: registry.k8s.io/sig-storage/csi-attacher:v4.13.0@sha256:d1a26170efed45491074ca4545c81844eee2b9043fb885ac01fb4aed6f8b72d2
   resizer: registry.k8s.io/sig-storage/csi-resizer:v2.2.1@sha256:ea1d25e23479000c7e8eeb92d827df66258df4e482ca054c5e7ce3fc0f5c41a5
+  snapshotter: registry.k8s.io/sig-storage/csi-snapshotter:v8.6.0@sha256:42af0929bcd60a43499825c078a60ff0534e08af8fbeb283aa391be40feb9f3e
   healthMonitor: registry.k8s.io/sig-storage/csi-external-health-monitor-controller:v0.18.0@sha256:430c1f2267152ce6e4547ebbad225a2b399d03e5894f2f39ba233a38e4750a47
   registrar: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.18.0@sha256:b7fefd08651f00ac4df1a196ed4c621c2451fbb899297fe9fad9e36c667af0c0
   livenessProbe: registry.k8s.io/sig-storage/livenessprobe:v2.19.0@sha256:06da0d5b8908072f2e4522692aee8dc119fba7247a9658497e1153992cd777e9
+  # Not pinned: add the digest when you enable `snapshotMetadata`.
+  snapshotMetadata: registry.k8s.io/sig-storage/csi-snapshot-metadata:v1.1.0
 
 # The controller plugin provisions and attaches volumes. Its sidecars use leader election.
 controller:
@@ -76,6 +79,23 @@ storageClasses:
   - name: ashlar
     default: true
     parameters: { replicas: 2, csi.storage.k8s.io/fstype: ext4 }
+
+# Each entry becomes a VolumeSnapshotClass and a VolumeGroupSnapshotClass, if the cluster has the CRD for that kind.
+# Optional keys and their defaults:
+#   default: false (true makes this the default class for Ashlar volumes)
+#   deletionPolicy: Delete
+#   labels: {} (some backup applications select a class by label)
+snapshotClasses:
+  - name: ashlar
+    default: true
+
+# Changed block tracking for backup applications. Requires the snapshot CRDs and the SnapshotMetadataService CRD.
+snapshotMetadata:
+  enabled: false
+  # TLS Secret with a certificate for ashlar-snapshot-metadata.NAMESPACE.svc.
+  secret: ashlar-snapshot-metadata
+  # The PEM certificate of the CA that issued it.
+  caCertificate: ''
 
 # Prometheus Operator and Grafana integration. See docs/how-to/monitoring.md.
 monitoring:

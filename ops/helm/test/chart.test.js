@@ -16,10 +16,13 @@ const read = (path) => readFileSync(repoPath(path), 'utf8');
 // These objects embed files from ops, and are compared with those instead of the golden files.
 const isEmbeddedFile = (document) => /^kind: (ConfigMap|PrometheusRule)$/m.test(document);
 
+const SNAPSHOT_CRDS = ['--api-versions', 'snapshot.storage.k8s.io/v1'];
+const GROUP_CRDS = ['--api-versions', 'groupsnapshot.storage.k8s.io/v1'];
+
 for (const file of readdirSync(repoPath('ops/helm/test/values'))) {
   test(`${file} renders valid manifests that match the golden file`, () => {
-    const version = file === 'full.yaml' ? ['--kube-version', '1.35'] : [];
-    const text = render('--values', repoPath(`ops/helm/test/values/${file}`), ...version);
+    const cluster = file === 'full.yaml' ? ['--kube-version', '1.35', ...SNAPSHOT_CRDS, ...GROUP_CRDS] : [];
+    const text = render('--values', repoPath(`ops/helm/test/values/${file}`), ...cluster);
     const all = objects(text);
     assert.deepEqual(schemaErrors(all), []);
     assert.deepEqual(brokenReferences(all), []);
@@ -102,6 +105,21 @@ test('the sidecars use VolumeAttributesClasses only where Kubernetes serves them
     const text = render('--values', repoPath('ops/helm/test/values/minimal.yaml'), '--kube-version', version);
     assert.equal(text.split(`VolumeAttributesClass=${isEnabled}`).length - 1, 2);
   }
+});
+
+test('snapshots and group snapshots are enabled only where their CRDs exist', () => {
+  const enabled = (...crds) =>
+    render('--set', 'image=x', ...crds).match(/(?<=^kind: ).*Snapshot.*|CSIVolumeGroupSnapshot=.*/gm);
+  assert.equal(enabled(), null);
+  assert.deepEqual(enabled(...SNAPSHOT_CRDS), ['CSIVolumeGroupSnapshot=false', 'VolumeSnapshotClass']);
+  const all = ['CSIVolumeGroupSnapshot=true', 'VolumeGroupSnapshotClass', 'VolumeSnapshotClass'];
+  assert.deepEqual(enabled(...SNAPSHOT_CRDS, ...GROUP_CRDS), all);
+});
+
+test('snapshot metadata is rejected without its prerequisites', () => {
+  const values = ['--set', 'image=x,snapshotMetadata.enabled=true'];
+  assert.throws(() => render(...values), /requires the VolumeSnapshot CRDs/);
+  assert.throws(() => render(...values, ...SNAPSHOT_CRDS), /caCertificate is required/);
 });
 
 test('unknown values are rejected', () => {

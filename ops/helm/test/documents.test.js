@@ -60,8 +60,8 @@ test('documented installation runs storage pods on the labeled nodes', () => {
 });
 
 test('example manifests and values are valid', () => {
-  const [pods] = COMMANDS.flatMap((command) => command.match(/(?<=<< 'END'\n)[^]*(?=\nEND)/) ?? []);
-  const example = objects(pods);
+  const manifests = COMMANDS.flatMap((command) => command.match(/(?<=<< 'END'\n)[^]*(?=\nEND)/) ?? []);
+  const example = manifests.flatMap(objects);
   assert.deepEqual(schemaErrors(example), []);
 
   writeFileSync(`${credentials}/values.yaml`, VALUES.at(-1));

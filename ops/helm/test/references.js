@@ -26,7 +26,7 @@ function* podProblems({ metadata, spec }, find) {
 function* pluginProblems(pod) {
   // Every declared or probed port must have a sidecar listening on it.
   const allArgs = pod.containers.flatMap(({ args }) => args);
-  const listens = (port) => allArgs.some((arg) => arg.startsWith('--http-endpoint=') && arg.endsWith(`:${port}`));
+  const listens = (port) => allArgs.some((arg) => new RegExp(`^--(http-endpoint=.*:|port=)${port}$`).test(arg));
   for (const container of pod.containers) {
     const { name, ports = [], readinessProbe, livenessProbe } = container;
     const usedPorts = [
@@ -57,8 +57,8 @@ function* monitorProblems({ spec }, _, all) {
   for (const { port } of spec.podMetricsEndpoints) if (!ports.includes(port)) yield `no port ${port}`;
 }
 
-function* classProblems({ provisioner }, find) {
-  if (!find('CSIDriver', provisioner)) yield `no CSIDriver ${provisioner}`;
+function* classProblems({ provisioner, driver = provisioner }, find) {
+  if (!find('CSIDriver', driver)) yield `no CSIDriver ${driver}`;
 }
 
 const PROBLEMS = {
@@ -68,6 +68,8 @@ const PROBLEMS = {
   PodMonitor: monitorProblems,
   RoleBinding: bindingProblems,
   StorageClass: classProblems,
+  VolumeGroupSnapshotClass: classProblems,
+  VolumeSnapshotClass: classProblems,
 };
 
 // Returns all broken references. Secrets are not part of the chart and are checked in documents.test.js.

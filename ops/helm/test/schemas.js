@@ -20,9 +20,11 @@ const VALIDATORS = readdirSync(DIRECTORY).map((version) => {
   };
 });
 
+// The schemas do not cover custom resources.
+const CUSTOM_GROUPS = /^(monitoring\.coreos\.com|(snapshot|groupsnapshot|cbt)\.storage\.k8s\.io)\//;
+
 export function schemaErrors(all) {
-  // The schemas do not cover the Prometheus Operator's custom resources.
-  const known = all.filter(({ apiVersion }) => !apiVersion.startsWith('monitoring.coreos.com/'));
+  const known = all.filter(({ apiVersion }) => !CUSTOM_GROUPS.test(apiVersion));
   return known.flatMap((object) => {
     const name = `${object.kind} ${object.metadata.name}`;
     return VALIDATORS.flatMap((validate) => validate(object)).map((error) => `${name}: ${error}`);

@@ -18,6 +18,14 @@ app.kubernetes.io/component: {{ . }}
 {{ required "image is required: set it to your Ashlar image, such as registry.example/ashlar:0.3.0" .Values.image }}
 {{- end }}
 
+{{- /* Not empty if the cluster has the CRDs for snapshots, or for group snapshots. Argument: the root context */}}
+{{- define "ashlar.hasSnapshots" -}}
+{{ if .Capabilities.APIVersions.Has "snapshot.storage.k8s.io/v1" }}true{{ end }}
+{{- end }}
+{{- define "ashlar.hasGroupSnapshots" -}}
+{{ if .Capabilities.APIVersions.Has "groupsnapshot.storage.k8s.io/v1" }}true{{ end }}
+{{- end }}
+
 {{- /* Shell code that sets the array `devices` for the node $NODE_NAME. Argument: .Values.storage */}}
 {{- define "ashlar.selectDevices" -}}
 case $NODE_NAME in

@@ -107,6 +107,38 @@ spec:
           securityContext: {{- include "ashlar.restrictedSecurityContext" . | nindent 12 }}
           resources: {{- toYaml .Values.controller.resources | nindent 12 }}
           volumeMounts: [{ name: socket, mountPath: /csi }]
+        {{- if include "ashlar.hasSnapshots" . }}
+        - name: csi-snapshotter
+          image: {{ .Values.sidecars.snapshotter }}
+          args:
+            - --csi-address=/csi/csi.sock
+            - --http-endpoint=:8083
+            - --leader-election
+            - --timeout=60s
+            - --retry-interval-max=30s
+            # If this is enabled without its CRDs, the sidecar takes no snapshots at all.
+            - --feature-gates=CSIVolumeGroupSnapshot={{ include "ashlar.hasGroupSnapshots" . | default false }}
+          ports: [{ name: snapshotter, containerPort: 8083 }]
+          securityContext: {{- include "ashlar.restrictedSecurityContext" . | nindent 12 }}
+          resources: {{- toYaml .Values.controller.resources | nindent 12 }}
+          volumeMounts: [{ name: socket, mountPath: /csi }]
+        {{- end }}
+        {{- if .Values.snapshotMetadata.enabled }}
+        - name: csi-snapshot-metadata
+          image: {{ .Values.sidecars.snapshotMetadata }}
+          args:
+            - --csi-address=/csi/csi.sock
+            - --http-endpoint=:8084
+            - --port=50051
+            - --tls-cert=/etc/tls/tls.crt
+            - --tls-key=/etc/tls/tls.key
+          ports: [{ name: metadata, containerPort: 50051 }]
+          securityContext: {{- include "ashlar.restrictedSecurityContext" . | nindent 12 }}
+          resources: {{- toYaml .Values.controller.resources | nindent 12 }}
+          volumeMounts:
+            - { name: socket, mountPath: /csi }
+            - { name: metadata-tls, mountPath: /etc/tls, readOnly: true }
+        {{- end }}
         {{- if .Values.controller.healthMonitor }}
         - name: csi-health-monitor
           image: {{ .Values.sidecars.healthMonitor }}
@@ -126,3 +158,7 @@ spec:
           emptyDir: {}
         - name: credential
           secret: { secretName: {{ .Values.controller.secret }} }
+        {{- if .Values.snapshotMetadata.enabled }}
+        - name: metadata-tls
+          secret: { secretName: {{ .Values.snapshotMetadata.secret }} }
+        {{- end }}

@@ -48,6 +48,9 @@ spec:
     - port: provisioner
     - port: attacher
     - port: resizer
+    {{- if include "ashlar.hasSnapshots" $ }}
+    - port: snapshotter
+    {{- end }}
 {{- end }}
 {{- if .dashboards }}
 {{- range $path, $text := $.Files.Glob "files/dashboards/*.json" }}

@@ -151,6 +151,38 @@ rules:
   - apiGroups: [storage.k8s.io]
     resources: [volumeattachments/status]
     verbs: [patch]
+  # The provisioner sets a finalizer on a snapshot while it restores it.
+  - apiGroups: [snapshot.storage.k8s.io]
+    resources: [volumesnapshots]
+    verbs: [get, list, watch, update]
+  - apiGroups: [snapshot.storage.k8s.io]
+    resources: [volumesnapshotclasses]
+    verbs: [get, list, watch]
+  - apiGroups: [snapshot.storage.k8s.io]
+    resources: [volumesnapshotcontents]
+    verbs: [get, list, watch, update, patch]
+  - apiGroups: [snapshot.storage.k8s.io]
+    resources: [volumesnapshotcontents/status]
+    verbs: [update, patch]
+  - apiGroups: [groupsnapshot.storage.k8s.io]
+    resources: [volumegroupsnapshotclasses]
+    verbs: [get, list, watch]
+  - apiGroups: [groupsnapshot.storage.k8s.io]
+    resources: [volumegroupsnapshotcontents]
+    verbs: [get, list, watch, update, patch]
+  - apiGroups: [groupsnapshot.storage.k8s.io]
+    resources: [volumegroupsnapshotcontents/status]
+    verbs: [update, patch]
+  # The metadata sidecar authenticates and authorizes backup applications.
+  - apiGroups: [cbt.storage.k8s.io]
+    resources: [snapshotmetadataservices]
+    verbs: [get]
+  - apiGroups: [authentication.k8s.io]
+    resources: [tokenreviews]
+    verbs: [create]
+  - apiGroups: [authorization.k8s.io]
+    resources: [subjectaccessreviews]
+    verbs: [create]
   - apiGroups: ['']
     resources: [events, pods]
     verbs: [get, list, watch]
@@ -297,6 +329,25 @@ roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: ashlar-storage
 subjects:
   - { kind: ServiceAccount, name: ashlar-storage, namespace: ashlar }
 
+---
+# Source: ashlar/templates/snapshotmetadata.yaml
+apiVersion: v1
+kind: Service
+metadata:
+  name: ashlar-snapshot-metadata
+  namespace: ashlar
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: controller
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
+spec:
+  selector:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: controller
+  ports: [{ name: metadata, port: 443, targetPort: metadata }]
 ---
 # Source: ashlar/templates/node.yaml
 apiVersion: apps/v1
@@ -769,6 +820,50 @@ spec:
               cpu: 10m
               memory: 32Mi
           volumeMounts: [{ name: socket, mountPath: /csi }]
+        - name: csi-snapshotter
+          image: registry.k8s.io/sig-storage/csi-snapshotter:v8.6.0@sha256:42af0929bcd60a43499825c078a60ff0534e08af8fbeb283aa391be40feb9f3e
+          args:
+            - --csi-address=/csi/csi.sock
+            - --http-endpoint=:8083
+            - --leader-election
+            - --timeout=60s
+            - --retry-interval-max=30s
+            # If this is enabled without its CRDs, the sidecar takes no snapshots at all.
+            - --feature-gates=CSIVolumeGroupSnapshot=true
+          ports: [{ name: snapshotter, containerPort: 8083 }]
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          resources:
+            limits:
+              memory: 128Mi
+            requests:
+              cpu: 10m
+              memory: 32Mi
+          volumeMounts: [{ name: socket, mountPath: /csi }]
+        - name: csi-snapshot-metadata
+          image: registry.k8s.io/sig-storage/csi-snapshot-metadata:v1.1.0
+          args:
+            - --csi-address=/csi/csi.sock
+            - --http-endpoint=:8084
+            - --port=50051
+            - --tls-cert=/etc/tls/tls.crt
+            - --tls-key=/etc/tls/tls.key
+          ports: [{ name: metadata, containerPort: 50051 }]
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          resources:
+            limits:
+              memory: 128Mi
+            requests:
+              cpu: 10m
+              memory: 32Mi
+          volumeMounts:
+            - { name: socket, mountPath: /csi }
+            - { name: metadata-tls, mountPath: /etc/tls, readOnly: true }
         - name: csi-health-monitor
           image: registry.k8s.io/sig-storage/csi-external-health-monitor-controller:v0.18.0@sha256:430c1f2267152ce6e4547ebbad225a2b399d03e5894f2f39ba233a38e4750a47
           args: [--csi-address=/csi/csi.sock, --leader-election, --timeout=60s]
@@ -802,6 +897,8 @@ spec:
           emptyDir: {}
         - name: credential
           secret: { secretName: controller-credential }
+        - name: metadata-tls
+          secret: { secretName: metadata-certificate }
 
 ---
 # Source: ashlar/templates/csidriver.yaml
@@ -849,6 +946,7 @@ spec:
     - port: provisioner
     - port: attacher
     - port: resizer
+    - port: snapshotter
 ---
 # Source: ashlar/templates/monitoring.yaml
 # Rules and dashboards depend on the `job` and `cluster` labels.
@@ -872,3 +970,92 @@ spec:
         - 192.0.2.1:9420
         - '[2001:db8::1]:9420'
       labels: { cluster: "1" }
+---
+# Source: ashlar/templates/snapshotmetadata.yaml
+apiVersion: cbt.storage.k8s.io/v1beta1
+kind: SnapshotMetadataService
+metadata:
+  # Backup applications look this object up by the driver's name.
+  name: csi.ashlar.io
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: controller
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
+spec:
+  address: ashlar-snapshot-metadata.ashlar.svc:443
+  audience: ashlar-snapshot-metadata.ashlar.svc
+  caCert: UEVN
+
+---
+# Source: ashlar/templates/snapshotclasses.yaml
+apiVersion: groupsnapshot.storage.k8s.io/v1
+kind: VolumeGroupSnapshotClass
+metadata:
+  name: "hourly"
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: storage
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
+  annotations:
+    groupsnapshot.storage.kubernetes.io/is-default-class: "true"
+driver: csi.ashlar.io
+deletionPolicy: Delete
+---
+# Source: ashlar/templates/snapshotclasses.yaml
+apiVersion: groupsnapshot.storage.k8s.io/v1
+kind: VolumeGroupSnapshotClass
+metadata:
+  name: "backup"
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: storage
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
+    velero.io/csi-volumesnapshot-class: "true"
+  annotations:
+    groupsnapshot.storage.kubernetes.io/is-default-class: "false"
+driver: csi.ashlar.io
+deletionPolicy: Retain
+---
+# Source: ashlar/templates/snapshotclasses.yaml
+apiVersion: snapshot.storage.k8s.io/v1
+kind: VolumeSnapshotClass
+metadata:
+  name: "hourly"
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: storage
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
+  annotations:
+    snapshot.storage.kubernetes.io/is-default-class: "true"
+driver: csi.ashlar.io
+deletionPolicy: Delete
+---
+# Source: ashlar/templates/snapshotclasses.yaml
+apiVersion: snapshot.storage.k8s.io/v1
+kind: VolumeSnapshotClass
+metadata:
+  name: "backup"
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: storage
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
+    velero.io/csi-volumesnapshot-class: "true"
+  annotations:
+    snapshot.storage.kubernetes.io/is-default-class: "false"
+driver: csi.ashlar.io
+deletionPolicy: Retain

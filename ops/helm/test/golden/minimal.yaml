@@ -90,6 +90,10 @@ rules:
   - apiGroups: [storage.k8s.io]
     resources: [volumeattachments/status]
     verbs: [patch]
+  # The provisioner sets a finalizer on a snapshot while it restores it.
+  - apiGroups: [snapshot.storage.k8s.io]
+    resources: [volumesnapshots]
+    verbs: [get, list, watch, update]
 ---
 # Source: ashlar/templates/rbac.yaml
 apiVersion: rbac.authorization.k8s.io/v1

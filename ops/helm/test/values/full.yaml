@@ -35,6 +35,10 @@ storageClasses:
     reclaimPolicy: Retain
     parameters: { replicas: 3, failureDomain: zone }
   - name: '1'
+snapshotClasses:
+  - { name: hourly, default: true }
+  - { name: backup, deletionPolicy: Retain, labels: { velero.io/csi-volumesnapshot-class: 'true' } }
+snapshotMetadata: { enabled: true, secret: metadata-certificate, caCertificate: PEM }
 monitoring:
   labels: { release: kube-prometheus-stack }
   rules: true
