@@ -53,12 +53,39 @@ pub(crate) fn size(range: Option<CapacityRange>, min_bytes: u64) -> Result<u64, 
     })
 }
 
+/// Like [`size`], but defaults to `source_bytes`, which is also the minimum.
+pub(crate) fn clone_size(range: Option<CapacityRange>, source_bytes: u64) -> Result<u64, Status> {
+    match bounds(range)? {
+        (_, Some(max)) if max < source_bytes => Err(Status::out_of_range(format!(
+            "capacity_range: limit_bytes ({max}) is less than the size of the source ({source_bytes})"
+        ))),
+        (Some(min), _) if min > source_bytes => size(range, source_bytes),
+        _ => Ok(source_bytes),
+    }
+}
+
+/// Converts a size or count to the signed type that CSI uses.
+pub(crate) fn signed(count: u64) -> i64 {
+    i64::try_from(count).unwrap_or(i64::MAX)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn sized(required_bytes: i64, limit_bytes: i64) -> Option<u64> {
         size(Some(CapacityRange { required_bytes, limit_bytes }), 0).ok()
+    }
+
+    #[test]
+    fn clone_is_at_least_as_large_as_its_source() {
+        let source = MIB + BLOCK;
+        let sized = |required_bytes, limit_bytes| {
+            clone_size(Some(CapacityRange { required_bytes, limit_bytes }), source).ok()
+        };
+        assert_eq!([sized(0, 0), sized(1, 0), sized(0, 8 << 20)], [Some(source); 3]);
+        assert_eq!(sized((2 << 20) + 1, 0), Some(3 * MIB));
+        assert_eq!(sized(1, 1 << 20), None);
     }
 
     #[test]

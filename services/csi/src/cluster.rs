@@ -9,12 +9,14 @@ use std::time::Duration;
 use ashlar_proto::credential::{Channel, connect_from};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::host_service_client::HostServiceClient;
+use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
-    CheckHostRequest, CreateVolumeRequest, DeleteVolumeRequest, GetCapacityRequest, GetCapacityResponse,
-    GetHostKeysRequest, GetVolumeRequest, GrantHostRequest, HostKeys, ListVolumesRequest,
-    ListVolumesResponse, RecordFormatRequest, RegisterHostRequest, RevokeHostRequest, UpdateVolumeRequest,
-    Volume,
+    CheckHostRequest, CloneVolumeRequest, CreateSnapshotRequest, CreateVolumeRequest, DeleteSnapshotRequest,
+    DeleteVolumeRequest, GetCapacityRequest, GetCapacityResponse, GetHostKeysRequest, GetSnapshotRequest,
+    GetVolumeRequest, GrantHostRequest, HostKeys, ListChangedRangesRequest, ListChangedRangesResponse,
+    ListSnapshotsRequest, ListSnapshotsResponse, ListVolumesRequest, ListVolumesResponse,
+    RecordFormatRequest, RegisterHostRequest, RevokeHostRequest, Snapshot, UpdateVolumeRequest, Volume,
 };
 use prost_types::FieldMask;
 use tokio::sync::Mutex;
@@ -22,6 +24,7 @@ use tonic::{Code, Response, Status};
 use uuid::Uuid;
 
 use crate::node;
+use crate::snapshot_id::SnapshotId;
 
 /// Timeout for connecting to the cluster.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -72,10 +75,14 @@ fn to_csi_status(status: &Status) -> Status {
     if is_not_upgraded(status) {
         return Reason::NotUpgraded.status(status.message());
     }
-    let code = match status.code() {
+    let code = match (status.code(), Reason::from_status(status)) {
         // The connection failed, so the outcome is unknown and the caller should retry.
-        Code::Unknown | Code::Cancelled => Code::Unavailable,
-        code => code,
+        (Code::Unknown | Code::Cancelled, _) => Code::Unavailable,
+        // The volume has no primary, as during a failover.
+        (_, Some(Reason::NotInSync)) => Code::Unavailable,
+        // CSI's code for parameters that are incompatible with the content source.
+        (_, Some(Reason::CloneDependency)) => Code::InvalidArgument,
+        (code, _) => code,
     };
     Status::new(code, status.message())
 }
@@ -83,6 +90,14 @@ fn to_csi_status(status: &Status) -> Status {
 /// Returns whether the error is `NOT_FOUND`.
 pub(crate) fn is_not_found(status: &Status) -> bool {
     status.code() == Code::NotFound
+}
+
+/// Converts `NOT_FOUND` to `None`.
+pub(crate) fn optional<T>(result: Result<T, Status>) -> Result<Option<T>, Status> {
+    match result {
+        Err(status) if is_not_found(&status) => Ok(None),
+        result => result.map(Some),
+    }
 }
 
 /// Returns whether a request failed because an upgrade of the cluster has not been finalized.
@@ -133,12 +148,16 @@ impl Cluster {
         self.call(async |channel| rpc(VolumeServiceClient::new(channel)).await).await
     }
 
+    async fn snapshots<T>(
+        &self,
+        rpc: impl AsyncFnOnce(SnapshotServiceClient<Channel>) -> Result<Response<T>, Status>,
+    ) -> Result<T, Status> {
+        self.call(async |channel| rpc(SnapshotServiceClient::new(channel)).await).await
+    }
+
     /// Checks connectivity and authorization by looking up a volume that cannot exist.
     pub(crate) async fn probe(&self) -> Result<(), Status> {
-        match self.get(&Uuid::nil().to_string(), PROBE_HOST_NQN.to_owned()).await {
-            Err(status) if is_not_found(&status) => Ok(()),
-            result => result.map(drop),
-        }
+        optional(self.get(&Uuid::nil().to_string(), PROBE_HOST_NQN.to_owned()).await).map(drop)
     }
 
     /// Looks up a volume by name.
@@ -178,6 +197,12 @@ impl Cluster {
             Err(status) if status.code() == Code::AlreadyExists => Ok(None),
             created => Ok(Some(created?.volume.unwrap_or_default())),
         }
+    }
+
+    /// Creates a clone, or returns the one that has this name and source.
+    pub(crate) async fn clone_volume(&self, request: CloneVolumeRequest) -> Result<Volume, Status> {
+        let response = self.volumes(async |mut client| client.clone_volume(request).await).await?;
+        Ok(response.volume.unwrap_or_default())
     }
 
     pub(crate) async fn delete(&self, id: &str) -> Result<(), Status> {
@@ -226,6 +251,50 @@ impl Cluster {
 
     pub(crate) async fn capacity(&self, request: GetCapacityRequest) -> Result<GetCapacityResponse, Status> {
         self.volumes(async |mut client| client.get_capacity(request).await).await
+    }
+
+    /// Takes a snapshot, and returns that of each volume once all are ready.
+    pub(crate) async fn create_snapshot(
+        &self,
+        request: CreateSnapshotRequest,
+    ) -> Result<Vec<Snapshot>, Status> {
+        Ok(self.snapshots(async |mut client| client.create_snapshot(request).await).await?.snapshots)
+    }
+
+    pub(crate) async fn snapshot(&self, id: SnapshotId) -> Result<Snapshot, Status> {
+        let request = GetSnapshotRequest { name: id.to_string(), include_space: false };
+        let response = self.snapshots(async |mut client| client.get_snapshot(request).await).await?;
+        Ok(response.snapshot.unwrap_or_default())
+    }
+
+    /// Lists one page of snapshots.
+    pub(crate) async fn list_snapshots(
+        &self,
+        request: ListSnapshotsRequest,
+    ) -> Result<ListSnapshotsResponse, Status> {
+        self.snapshots(async |mut client| client.list_snapshots(request).await).await
+    }
+
+    /// Returns the snapshots that have this UID or display name, ordered by volume. A group always fits in one page.
+    pub(crate) async fn group_members(&self, group: &str) -> Result<Vec<Snapshot>, Status> {
+        let request = ListSnapshotsRequest { snapshot: group.to_owned(), ..Default::default() };
+        let mut members = self.list_snapshots(request).await?.snapshots;
+        members.sort_by(|member, other| member.volume_uid.cmp(&other.volume_uid));
+        Ok(members)
+    }
+
+    /// Deletes the snapshot or group with this resource name, if it exists.
+    pub(crate) async fn delete_snapshot(&self, name: String) -> Result<(), Status> {
+        let request = DeleteSnapshotRequest { name };
+        optional(self.snapshots(async |mut client| client.delete_snapshot(request).await).await).map(drop)
+    }
+
+    /// Lists one page of changed ranges.
+    pub(crate) async fn changed_ranges(
+        &self,
+        request: ListChangedRangesRequest,
+    ) -> Result<ListChangedRangesResponse, Status> {
+        self.snapshots(async |mut client| client.list_changed_ranges(request).await).await
     }
 }
 

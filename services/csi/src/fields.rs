@@ -1,4 +1,4 @@
-//! Required request fields.
+//! Validation of request fields.
 
 use tonic::Status;
 
@@ -38,4 +38,9 @@ impl<'a> Field for &'a String {
 /// precedence over an unknown volume.
 pub(crate) fn required<F: Field>(name: &str, field: F) -> Result<F::Value, Status> {
     field.present().ok_or_else(|| Status::invalid_argument(format!("{name}: required field is missing")))
+}
+
+/// Returns a count, or `INVALID_ARGUMENT` if it is negative.
+pub(crate) fn non_negative(name: &str, count: i32) -> Result<u32, Status> {
+    u32::try_from(count).map_err(|_| Status::invalid_argument(format!("{name}: must not be negative")))
 }

@@ -51,7 +51,12 @@ impl Identity for Plugin {
         let service = |service_type: service::Type| Type::Service(Service { r#type: service_type.into() });
         let expansion = VolumeExpansion { r#type: volume_expansion::Type::Online.into() };
         // All processes must report the same capabilities, whichever services they run (CSI, GetPluginCapabilities).
-        let controller = [service(service::Type::ControllerService)];
+        let controller = [
+            service::Type::ControllerService,
+            service::Type::GroupControllerService,
+            service::Type::SnapshotMetadataService,
+        ]
+        .map(service);
         // Without this capability, CreateVolume receives no topology preference.
         let topology = self.has_topology.then_some(service(service::Type::VolumeAccessibilityConstraints));
         let all = controller.into_iter().chain(topology).chain([Type::VolumeExpansion(expansion)]);

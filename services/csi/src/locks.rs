@@ -1,4 +1,4 @@
-//! Per-volume operation locks. A concurrent call fails with `ABORTED` and is retried by the caller.
+//! Operation locks for volumes and snapshots. A concurrent call fails with `ABORTED` and is retried by the caller.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tonic::Status;
 
-/// The names or IDs of volumes that have an operation in progress.
+/// The names or IDs of the objects that have an operation in progress.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct OperationLocks(Arc<Mutex<BTreeSet<String>>>);
 
@@ -15,20 +15,20 @@ pub(crate) struct OperationLocks(Arc<Mutex<BTreeSet<String>>>);
 pub(crate) struct OperationGuard(OperationLocks, String);
 
 impl OperationLocks {
-    /// Locks a volume until the guard is dropped. Fails with `ABORTED` if it is already locked.
-    pub(crate) fn try_acquire(&self, volume: &str) -> Result<OperationGuard, Status> {
-        let acquired = self.0.lock().insert(volume.to_owned());
+    /// Locks an object until the guard is dropped. Fails with `ABORTED` if it is already locked.
+    pub(crate) fn try_acquire(&self, key: &str) -> Result<OperationGuard, Status> {
+        let acquired = self.0.lock().insert(key.to_owned());
         if acquired {
-            return Ok(OperationGuard(self.clone(), volume.to_owned()));
+            return Ok(OperationGuard(self.clone(), key.to_owned()));
         }
-        Err(Status::aborted(format!("an operation on volume {volume} is already in progress; retry later")))
+        Err(Status::aborted(format!("an operation on {key} is already in progress; retry later")))
     }
 }
 
 impl Drop for OperationGuard {
     fn drop(&mut self) {
-        let Self(locks, volume) = self;
-        locks.0.lock().remove(volume);
+        let Self(locks, key) = self;
+        locks.0.lock().remove(key);
     }
 }
 

@@ -17,6 +17,7 @@ mod listener;
 mod locks;
 mod node;
 mod parameters;
+mod snapshot_id;
 mod topology;
 
 use std::path::PathBuf;
@@ -24,8 +25,10 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use ashlar_csi::v1::controller_server::ControllerServer;
+use ashlar_csi::v1::group_controller_server::GroupControllerServer;
 use ashlar_csi::v1::identity_server::IdentityServer;
 use ashlar_csi::v1::node_server::NodeServer;
+use ashlar_csi::v1::snapshot_metadata_server::SnapshotMetadataServer;
 use ashlar_proto::reason::truncate_message;
 use ashlar_telemetry::{Exporter, Settings, StartError};
 use axum::middleware::{Next, from_fn};
@@ -86,8 +89,13 @@ async fn serve(arguments: Arguments) -> Result<(), String> {
         None => {
             let plugin = Plugin::new(Arc::clone(&cluster), arguments.preferred_topology);
             let identity = IdentityServer::new(plugin);
+            let controller = Arc::new(Controller::new(cluster));
             let mut services = Routes::builder();
-            services.add_service(identity).add_service(ControllerServer::new(Controller::new(cluster)));
+            services
+                .add_service(identity)
+                .add_service(ControllerServer::from_arc(Arc::clone(&controller)))
+                .add_service(GroupControllerServer::from_arc(Arc::clone(&controller)))
+                .add_service(SnapshotMetadataServer::from_arc(controller));
             services
         }
         Some(name) => {

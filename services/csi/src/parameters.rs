@@ -26,6 +26,13 @@ pub(crate) fn labels(parameters: &HashMap<String, String>) -> HashMap<String, St
         .collect()
 }
 
+/// Validates the parameters of a snapshot class, of which Ashlar defines none.
+pub(crate) fn check_snapshot_class(parameters: &HashMap<String, String>) -> Result<(), Status> {
+    parameters.keys().find(|key| !key.starts_with(RESERVED_PREFIX)).map_or(Ok(()), |key| {
+        Err(Status::invalid_argument(format!("parameters: {key} is unknown; snapshots have no parameters")))
+    })
+}
+
 /// Host-side connection settings. They reach the node plugin through the volume context and are not stored in the
 /// cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -226,6 +233,14 @@ impl VolumeParameters {
             && *io_limits == volume.io_limits.unwrap_or_default()
             && (replicas, class, *block_size) == (&volume.replica_count, &volume.class, volume.block_size)
     }
+
+    /// Like [`Self::matches`], but a clone inherits the placement parameters that are not set.
+    pub(crate) fn matches_clone(&self, clone: &Volume) -> bool {
+        let or_inherited =
+            |own: &str, inherited: &str| if own.is_empty() { inherited } else { own }.to_owned();
+        let failure_domain = or_inherited(&self.failure_domain, &clone.failure_domain);
+        Self { failure_domain, class: or_inherited(&self.class, &clone.class), ..*self }.matches(clone)
+    }
 }
 
 #[cfg(test)]
@@ -259,6 +274,7 @@ mod tests {
         );
         volume.class = "disks".to_owned();
         assert!(!settings.matches(&volume) && !VolumeParameters::default().matches(&volume));
+        assert!(!settings.matches_clone(&volume) && VolumeParameters::default().matches_clone(&volume));
     }
 
     #[test]

@@ -12,19 +12,21 @@ use ashlar_csi::v1::plugin_capability::{Service, Type, service};
 use ashlar_csi::v1::volume_capability::access_mode::Mode;
 use ashlar_csi::v1::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
 use ashlar_csi::v1::{
-    CapacityRange, ControllerPublishVolumeRequest, ControllerUnpublishVolumeRequest, CreateVolumeRequest,
-    GetPluginCapabilitiesRequest, ProbeRequest, ProbeResponse, Volume, VolumeCapability,
+    CapacityRange, ControllerPublishVolumeRequest, ControllerUnpublishVolumeRequest, CreateSnapshotRequest,
+    CreateVolumeRequest, DeleteSnapshotRequest, DeleteVolumeRequest, GetPluginCapabilitiesRequest,
+    ProbeRequest, ProbeResponse, Snapshot, Volume, VolumeCapability,
 };
 use ashlar_proto::credential::Channel;
 use ashlar_proto::credential::connect;
 use ashlar_proto::v1::RegisterHostRequest;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_tests::built;
+use ashlar_tests::cluster::Cluster;
 use ashlar_tests::command::wait_until;
 use tokio::runtime::Runtime;
 use tonic::{Code, Status};
 
-use crate::worker::retry;
+use crate::worker::{retry, settle};
 
 /// Longer than the plugin's own timeout for cluster calls.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -50,6 +52,14 @@ impl Plugin {
     /// Starts a plugin that uses the given API socket or credential file.
     pub(crate) fn start(api: &Path) -> Self {
         Self::start_with(api, &[])
+    }
+
+    /// Starts a plugin that has only the permissions of the `csi-controller` role.
+    pub(crate) fn with_credential(cluster: &Cluster) -> Self {
+        let file = cluster.nodes[0].directory().join("csi.json");
+        let path = file.to_str().expect("valid UTF-8");
+        cluster.run(&["credential", "create", "csi", path, "--role", "csi-controller"]);
+        Self::start(&file)
     }
 
     /// Like `start`, with extra command-line options.
@@ -91,15 +101,19 @@ impl Plugin {
         }
     }
 
+    /// Runs `work` with a connection to the plugin.
+    pub(crate) fn with_channel<T>(&self, work: impl AsyncFnOnce(Channel) -> T) -> T {
+        self.runtime
+            .block_on(async { work(connect(&self.socket, REQUEST_TIMEOUT).await.expect("connect")).await })
+    }
+
     /// Calls the Controller service.
     pub(crate) fn call<T>(
         &self,
         work: impl AsyncFnOnce(ControllerClient<Channel>) -> Result<tonic::Response<T>, Status>,
     ) -> Result<T, Status> {
-        self.runtime.block_on(async {
-            let channel = connect(&self.socket, REQUEST_TIMEOUT).await.expect("connect");
-            work(ControllerClient::new(channel)).await.map(tonic::Response::into_inner)
-        })
+        self.with_channel(async |channel| work(ControllerClient::new(channel)).await)
+            .map(tonic::Response::into_inner)
     }
 
     /// Calls the Controller service and returns only the status code.
@@ -113,8 +127,7 @@ impl Plugin {
     /// Returns whether the plugin advertises `VOLUME_ACCESSIBILITY_CONSTRAINTS`.
     pub(crate) fn supports_topology(&self) -> bool {
         let requested = Service { r#type: service::Type::VolumeAccessibilityConstraints.into() };
-        self.runtime.block_on(async {
-            let channel = connect(&self.socket, REQUEST_TIMEOUT).await.expect("connect");
+        self.with_channel(async |channel| {
             let mut plugin = IdentityClient::new(channel);
             let response = plugin.get_plugin_capabilities(GetPluginCapabilitiesRequest {});
             let offered = response.await.expect("get plugin capabilities").into_inner().capabilities;
@@ -124,8 +137,7 @@ impl Plugin {
 
     /// Returns whether `Probe` reports ready.
     pub(crate) fn is_ready(&self) -> bool {
-        self.runtime.block_on(async {
-            let channel = connect(&self.socket, REQUEST_TIMEOUT).await.expect("connect");
+        self.with_channel(async |channel| {
             reports_ready(IdentityClient::new(channel).probe(ProbeRequest {}).await)
         })
     }
@@ -147,6 +159,31 @@ impl Plugin {
         retry("the volume is created", create).volume.expect("response contains the volume")
     }
 
+    /// Deletes a volume, after revoking the access of [`write_block`] and [`read_block`].
+    pub(crate) fn delete(&self, volume: &str) {
+        self.unpublish(volume, "");
+        let request = DeleteVolumeRequest { volume_id: volume.to_owned() };
+        wait_until("the volume is deleted", || {
+            self.call(async |mut client| client.delete_volume(request.clone()).await).is_ok()
+        });
+    }
+
+    /// Takes a snapshot, retrying transient errors.
+    pub(crate) fn snapshot(&self, name: &str, volume: &str) -> Result<Snapshot, Code> {
+        let (name, source_volume_id) = (name.to_owned(), volume.to_owned());
+        let request = CreateSnapshotRequest { name, source_volume_id, ..Default::default() };
+        let response =
+            settle(|| self.call(async |mut client| client.create_snapshot(request.clone()).await))?;
+        Ok(response.snapshot.expect("response contains the snapshot"))
+    }
+
+    pub(crate) fn delete_snapshot(&self, id: &str) {
+        let request = DeleteSnapshotRequest { snapshot_id: id.to_owned() };
+        retry("the snapshot is deleted", || {
+            self.call(async |mut client| client.delete_snapshot(request.clone()).await)
+        });
+    }
+
     /// Unpublishes a volume from a CSI node.
     pub(crate) fn unpublish(&self, volume: &str, node: &str) {
         let request = unpublish_request(volume, node);
@@ -154,6 +191,33 @@ impl Plugin {
             || self.call(async |mut client| client.controller_unpublish_volume(request.clone()).await);
         retry("the volume is unpublished", unpublish);
     }
+}
+
+/// Runs `ashlar io` as an attached host, and returns its output.
+fn io(cluster: &Cluster, volume: &str, args: &[&str]) -> Vec<u8> {
+    const HOST: &str = "nqn.2026-01.io.ashlar:csi.test.00000000-0000-0000-0000-000000000007";
+    cluster.run(&["volume", "grant", volume, HOST]);
+    let mut command = cluster.command(&[&["io"], args, &["--volume", volume, "--host-nqn", HOST]].concat());
+    let mut stdout = Vec::new();
+    wait_until("the host has access", || {
+        let output = command.output().expect("run command");
+        stdout = output.stdout;
+        output.status.success()
+    });
+    stdout
+}
+
+/// Fills 4 KiB of a volume with `byte`.
+pub(crate) fn write_block(cluster: &Cluster, volume: &str, offset: i64, byte: u8) {
+    let data = tempfile::NamedTempFile::new().expect("create file");
+    std::fs::write(&data, [byte; 4096]).expect("write file");
+    let path = data.path().to_str().expect("valid UTF-8");
+    io(cluster, volume, &["write", "--from", path, "--offset", &offset.to_string()]);
+}
+
+/// Reads the first 4 KiB of a volume.
+pub(crate) fn read_block(cluster: &Cluster, volume: &str) -> Vec<u8> {
+    io(cluster, volume, &["read", "--length", "4k"])
 }
 
 /// Returns whether a `Probe` response reports ready.

@@ -2,9 +2,11 @@
 
 mod api_connection;
 mod authentication;
+mod clones;
 mod crashes;
 mod fixture;
 mod pods;
+mod snapshots;
 mod status_codes;
 mod topology;
 mod worker;
@@ -116,17 +118,7 @@ fn target_rejects_writes_through_a_read_only_attachment() {
 #[test]
 fn volume_has_the_labels_of_its_claim_and_can_be_modified() {
     let cluster = Cluster::start(2);
-    let directory = tempfile::tempdir().expect("create temp directory");
-    let file = directory.path().join("csi.json");
-    cluster.run(&[
-        "credential",
-        "create",
-        "csi",
-        file.to_str().expect("valid UTF-8"),
-        "--role",
-        "csi-controller",
-    ]);
-    let plugin = Plugin::start(&file);
+    let plugin = Plugin::with_credential(&cluster);
     let pair = |(key, value): (&str, &str)| (key.to_owned(), value.to_owned());
     let mut request = create_request("pvc-1");
     let claim = [("csi.storage.k8s.io/pvc/name", "data"), ("csi.storage.k8s.io/pvc/namespace", "shop")];

@@ -7,14 +7,15 @@ use std::time::Duration;
 
 use ashlar_csi::v1::{
     CapacityRange, ControllerExpandVolumeRequest, ControllerGetVolumeRequest, ControllerModifyVolumeRequest,
-    DeleteVolumeRequest, ValidateVolumeCapabilitiesRequest,
+    CreateSnapshotRequest, DeleteVolumeRequest, ValidateVolumeCapabilitiesRequest,
 };
 use ashlar_tests::cluster::Cluster;
-use tonic::Code;
+use tonic::{Code, Status};
 use uuid::Uuid;
 
 use crate::api;
 use crate::fixture::{Plugin, create_request, mounted, publish_request, unpublish_request};
+use crate::worker::settle;
 
 const TEXT: &str = include_str!("../../../docs/reference/csi.md");
 
@@ -55,6 +56,12 @@ fn call(plugin: &Plugin, method: &str, name: &str, volume: &str, size: i64) -> C
                 request.capacity_range = capacity_range;
                 client.create_volume(request).await.map(drop)
             }
+            "CreateSnapshot" => {
+                let name = format!("snapshot-of-{volume}");
+                let request =
+                    CreateSnapshotRequest { name, source_volume_id: volume_id, ..Default::default() };
+                client.create_snapshot(request).await.map(drop)
+            }
             "DeleteVolume" => client.delete_volume(DeleteVolumeRequest { volume_id }).await.map(drop),
             "ControllerPublishVolume" => {
                 client.controller_publish_volume(publish_request(volume, "here", mounted())).await.map(drop)
@@ -90,6 +97,15 @@ fn call(plugin: &Plugin, method: &str, name: &str, volume: &str, size: i64) -> C
     })
 }
 
+/// Like [`call`], but retries transient errors, such as an interrupted snapshot.
+fn final_code(plugin: &Plugin, method: &str, name: &str, volume: &str, size: i64) -> Code {
+    let result = settle(|| match call(plugin, method, name, volume, size) {
+        Code::Ok => Ok(()),
+        code => Err(Status::new(code, method)),
+    });
+    result.err().unwrap_or(Code::Ok)
+}
+
 const SIZE: i64 = 16 << 20;
 
 #[test]
@@ -97,7 +113,7 @@ fn status_codes_match_the_documented_table() {
     let cluster = Cluster::start(1);
     let plugin = Plugin::start(&api(&cluster));
     let rows = rows();
-    assert_eq!(rows.len(), 8);
+    assert_eq!(rows.len(), 9);
     plugin.register(&["here", "there"]);
     plugin.create(UNKNOWN);
     for (number, (method, codes)) in rows.into_iter().enumerate() {
@@ -110,20 +126,20 @@ fn status_codes_match_the_documented_table() {
         let named = |situation: &str| format!("pvc-{number}-{situation}");
         check("repeated", repeated, &|| {
             let volume = plugin.create(&named("repeated"));
-            assert_eq!(call(&plugin, method, &named("repeated"), &volume, SIZE), Code::Ok, "{method}");
-            call(&plugin, method, &named("repeated"), &volume, SIZE)
+            assert_eq!(final_code(&plugin, method, &named("repeated"), &volume, SIZE), Code::Ok, "{method}");
+            final_code(&plugin, method, &named("repeated"), &volume, SIZE)
         });
         check("other", other, &|| {
             let volume = plugin.create(&named("other"));
-            call(&plugin, method, &named("other"), &volume, SIZE / 2)
+            final_code(&plugin, method, &named("other"), &volume, SIZE / 2)
         });
-        check("unknown", unknown, &|| call(&plugin, method, "", UNKNOWN, SIZE));
+        check("unknown", unknown, &|| final_code(&plugin, method, "", UNKNOWN, SIZE));
         check("in use", in_use, &|| {
             let volume = plugin.create(&named("used"));
             let request = publish_request(&volume, "there", mounted());
             let published = plugin.code(async |mut client| client.controller_publish_volume(request).await);
             assert_eq!(published, Code::Ok);
-            call(&plugin, method, &named("used"), &volume, SIZE)
+            final_code(&plugin, method, &named("used"), &volume, SIZE)
         });
     }
 }
@@ -136,7 +152,7 @@ fn concurrent_calls_for_one_volume_are_aborted() {
     let _listener = UnixListener::bind(&unresponsive).expect("bind socket");
     let plugin = Plugin::start(&unresponsive);
     let exclusive: Vec<_> = rows().into_iter().filter(|(_, codes)| codes[4] == "ABORTED").collect();
-    assert_eq!(exclusive.len(), 6);
+    assert_eq!(exclusive.len(), 7);
     let (sender, receiver) = mpsc::channel();
     thread::scope(|scope| {
         for (method, _) in &exclusive {

@@ -89,6 +89,17 @@ impl Claim {
     }
 }
 
+/// The codes after which a container orchestrator repeats a call unchanged.
+const TRANSIENT: [Code; 3] = [Code::Unavailable, Code::Aborted, Code::DeadlineExceeded];
+
+/// Like [`retry`], but returns the code of a final error.
+pub(crate) fn settle<T>(mut attempt: impl FnMut() -> Result<T, Status>) -> Result<T, Code> {
+    retry("the call has a final result", || match attempt() {
+        Err(status) if TRANSIENT.contains(&status.code()) => Err(status),
+        result => Ok(result.map_err(|status| status.code())),
+    })
+}
+
 /// Retries a call on transient errors, as a container orchestrator does.
 pub(crate) fn retry<T>(description: &str, mut attempt: impl FnMut() -> Result<T, Status>) -> T {
     let mut done = None;
@@ -98,8 +109,7 @@ pub(crate) fn retry<T>(description: &str, mut attempt: impl FnMut() -> Result<T,
             true
         }
         Err(status) => {
-            let transient = [Code::Unavailable, Code::Aborted, Code::DeadlineExceeded];
-            assert!(transient.contains(&status.code()), "{description}: {status:?}");
+            assert!(TRANSIENT.contains(&status.code()), "{description}: {status:?}");
             false
         }
     });

@@ -7,8 +7,9 @@ use super::Controller;
 use super::volumes::to_csi_volume;
 use crate::access;
 use crate::attachment::attached_nodes;
+use crate::capacity::signed;
 use crate::condition::condition;
-use crate::fields::required;
+use crate::fields::{non_negative, required};
 use crate::parameters::VolumeParameters;
 use ashlar_csi::v1::list_volumes_response::Entry;
 use ashlar_csi::v1::volume_capability::access_mode::Mode;
@@ -22,17 +23,19 @@ fn status(volume: &Volume) -> VolumeStatus {
     VolumeStatus { published_node_ids: attached_nodes(volume), volume_condition: Some(condition(volume)) }
 }
 
+/// Converts the error of a listing in which only the token can be invalid. `ABORTED` makes the caller start over.
+pub(super) fn restart_on_invalid_token(status: Status) -> Status {
+    match status.code() {
+        Code::InvalidArgument => Status::aborted(format!("starting_token: {}", status.message())),
+        _ => status,
+    }
+}
+
 impl Controller {
     pub(super) async fn list(&self, request: ListVolumesRequest) -> Result<ListVolumesResponse, Status> {
-        let Ok(page_size) = u32::try_from(request.max_entries) else {
-            return Err(Status::invalid_argument("max_entries: must not be negative"));
-        };
+        let page_size = non_negative("max_entries", request.max_entries)?;
         let page_request = v1::ListVolumesRequest { page_size, page_token: request.starting_token };
-        let page = self.cluster.list_volumes(page_request).await.map_err(|status| match status.code() {
-            // Only the token can be invalid. ABORTED makes the caller restart the listing.
-            Code::InvalidArgument => Status::aborted(format!("starting_token: {}", status.message())),
-            _ => status,
-        })?;
+        let page = self.cluster.list_volumes(page_request).await.map_err(restart_on_invalid_token)?;
         let entry = |volume| Entry { volume: Some(to_csi_volume(volume)), status: Some(status(volume)) };
         let entries = page.volumes.iter().map(entry).collect();
         Ok(ListVolumesResponse { entries, next_token: page.next_page_token })
@@ -60,7 +63,6 @@ impl Controller {
         } else {
             v1::GetCapacityResponse::default()
         };
-        let signed = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
         Ok(GetCapacityResponse {
             available_capacity: signed(capacity.available_bytes),
             maximum_volume_size: Some(signed(capacity.max_volume_bytes)),

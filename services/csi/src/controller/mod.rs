@@ -1,14 +1,21 @@
-//! The CSI Controller service: provisions volumes and controls which hosts can access them.
+//! The CSI Controller service: provisions volumes and snapshots, and controls which hosts can access them.
 
+mod clones;
+mod groups;
 mod list;
+mod metadata;
+mod names;
 mod publish;
+mod snapshots;
 mod volumes;
 
 use std::sync::Arc;
 
 use tonic::{Request, Response, Status};
 
+use self::snapshots::to_csi_snapshot;
 use crate::cluster::Cluster;
+use crate::fields::required;
 use crate::locks::OperationLocks;
 use ashlar_csi::v1::controller_server;
 use ashlar_csi::v1::controller_service_capability::rpc::Type as RpcType;
@@ -18,13 +25,15 @@ use ashlar_csi::v1::{
     ControllerGetCapabilitiesResponse, ControllerGetVolumeRequest, ControllerGetVolumeResponse,
     ControllerModifyVolumeRequest, ControllerModifyVolumeResponse, ControllerPublishVolumeRequest,
     ControllerPublishVolumeResponse, ControllerServiceCapability, ControllerUnpublishVolumeRequest,
-    ControllerUnpublishVolumeResponse, CreateVolumeRequest, CreateVolumeResponse, DeleteVolumeRequest,
-    DeleteVolumeResponse, GetCapacityRequest, GetCapacityResponse, ListVolumesRequest, ListVolumesResponse,
+    ControllerUnpublishVolumeResponse, CreateSnapshotRequest, CreateSnapshotResponse, CreateVolumeRequest,
+    CreateVolumeResponse, DeleteSnapshotRequest, DeleteSnapshotResponse, DeleteVolumeRequest,
+    DeleteVolumeResponse, GetCapacityRequest, GetCapacityResponse, GetSnapshotRequest, GetSnapshotResponse,
+    ListSnapshotsRequest, ListSnapshotsResponse, ListVolumesRequest, ListVolumesResponse,
     ValidateVolumeCapabilitiesRequest, ValidateVolumeCapabilitiesResponse,
 };
 
 /// Supported controller capabilities.
-const CAPABILITIES: [RpcType; 11] = [
+const CAPABILITIES: [RpcType; 15] = [
     RpcType::CreateDeleteVolume,
     RpcType::PublishUnpublishVolume,
     RpcType::ListVolumes,
@@ -36,18 +45,24 @@ const CAPABILITIES: [RpcType; 11] = [
     RpcType::VolumeCondition,
     RpcType::GetVolume,
     RpcType::SingleNodeMultiWriter,
+    RpcType::CreateDeleteSnapshot,
+    RpcType::ListSnapshots,
+    RpcType::GetSnapshot,
+    RpcType::CloneVolume,
 ];
 
-/// Implements the CSI Controller service.
+/// Implements the CSI Controller, GroupController and SnapshotMetadata services.
 #[derive(Debug)]
 pub(crate) struct Controller {
     cluster: Arc<Cluster>,
     locks: OperationLocks,
+    /// Separate, because a snapshot can have the same name as a volume.
+    snapshot_locks: OperationLocks,
 }
 
 impl Controller {
     pub(crate) fn new(cluster: Arc<Cluster>) -> Self {
-        Self { cluster, locks: OperationLocks::default() }
+        Self { cluster, locks: OperationLocks::default(), snapshot_locks: OperationLocks::default() }
     }
 }
 
@@ -135,5 +150,38 @@ impl controller_server::Controller for Controller {
         request: Request<ControllerGetVolumeRequest>,
     ) -> Result<Response<ControllerGetVolumeResponse>, Status> {
         Ok(Response::new(self.get(&request.into_inner().volume_id).await?))
+    }
+
+    async fn create_snapshot(
+        &self,
+        request: Request<CreateSnapshotRequest>,
+    ) -> Result<Response<CreateSnapshotResponse>, Status> {
+        let CreateSnapshotRequest { source_volume_id, name, parameters } = request.into_inner();
+        let volumes = [required("source_volume_id", &source_volume_id)?].into();
+        let snapshot = self.take_snapshot(&name, volumes, &parameters).await?.pop().map(to_csi_snapshot);
+        Ok(Response::new(CreateSnapshotResponse { snapshot }))
+    }
+
+    async fn delete_snapshot(
+        &self,
+        request: Request<DeleteSnapshotRequest>,
+    ) -> Result<Response<DeleteSnapshotResponse>, Status> {
+        self.remove_snapshot(&request.into_inner().snapshot_id).await?;
+        Ok(Response::new(DeleteSnapshotResponse {}))
+    }
+
+    async fn list_snapshots(
+        &self,
+        request: Request<ListSnapshotsRequest>,
+    ) -> Result<Response<ListSnapshotsResponse>, Status> {
+        Ok(Response::new(self.snapshots(request.into_inner()).await?))
+    }
+
+    async fn get_snapshot(
+        &self,
+        request: Request<GetSnapshotRequest>,
+    ) -> Result<Response<GetSnapshotResponse>, Status> {
+        let snapshot = self.snapshot(&request.into_inner().snapshot_id).await?;
+        Ok(Response::new(GetSnapshotResponse { snapshot: Some(to_csi_snapshot(snapshot)) }))
     }
 }

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use ashlar_proto::v1::{self, Volume};
 use tonic::Status;
-use uuid::Uuid;
 
 use super::Controller;
+use super::clones::{ContentSource, is_clone};
+use super::names::volume_name;
 use crate::access;
 use crate::attachment::Attachment;
-use crate::capacity::{self, bounds};
-use crate::cluster::is_not_found;
+use crate::capacity::{self, bounds, signed};
+use crate::cluster::optional;
 use crate::condition::condition;
 use crate::fields::required;
 use crate::parameters::{self, VolumeParameters};
@@ -24,31 +25,19 @@ use ashlar_csi::v1::{
     validate_volume_capabilities_response::Confirmed,
 };
 
-/// Maximum length of an Ashlar volume name.
-const NAME_MAX: usize = 63;
-
 /// How long `CreateVolume` waits for the primary to open a new volume. Half of the provisioner's default timeout.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Interval between health checks of a new volume.
 const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Returns the CSI name if it is a valid Ashlar volume name, or else a name derived from its hash.
-fn display_name(name: &str) -> String {
-    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-    let has_valid_ends = name.starts_with(|c: char| c != '-') && name.ends_with(|c: char| c != '-');
-    if has_valid_ends && name.len() <= NAME_MAX && name.chars().all(is_allowed) {
-        return name.to_owned();
-    }
-    format!("csi-{}", Uuid::new_v5(&Uuid::NAMESPACE_OID, name.as_bytes()))
-}
-
 /// Converts a volume to its CSI representation. There are no topology constraints because every host can access it.
 pub(super) fn to_csi_volume(volume: &Volume) -> csi::Volume {
     csi::Volume {
-        capacity_bytes: i64::try_from(volume.size_bytes).unwrap_or(i64::MAX),
+        capacity_bytes: signed(volume.size_bytes),
         volume_id: volume.uid.clone(),
         volume_context: HashMap::new(),
+        content_source: None,
         accessible_topology: Vec::new(),
     }
 }
@@ -57,15 +46,11 @@ impl Controller {
     pub(super) async fn create(&self, request: CreateVolumeRequest) -> Result<CreateVolumeResponse, Status> {
         let name = required("name", &request.name)?;
         let min_bytes = access::check(&request.volume_capabilities)?;
-        if request.volume_content_source.is_some() {
-            return Err(Status::invalid_argument(
-                "volume_content_source: snapshots and clones are not supported",
-            ));
-        }
         let settings = VolumeParameters::parse(&request.parameters)?.modified(&request.mutable_parameters)?;
         let size_bytes = capacity::size(request.capacity_range, min_bytes)?;
+        let source = request.volume_content_source.as_ref().map(ContentSource::parse).transpose()?;
         let _guard = self.locks.try_acquire(name)?;
-        let display_name = display_name(name);
+        let display_name = volume_name(name);
         let create_request = v1::CreateVolumeRequest {
             display_name: display_name.clone(),
             size_bytes,
@@ -80,37 +65,48 @@ impl Controller {
             labels: parameters::labels(&request.parameters),
             preferred_topology: topology::preferred(request.accessibility_requirements),
         };
-        let volume = match self.cluster.create(create_request).await? {
-            // An older storage node ignores the field.
-            Some(volume) if volume.required_security.unwrap_or_default() != settings.security => {
-                self.cluster.delete(&volume.uid).await?;
-                return Err(Status::failed_precondition(format!(
-                    "cannot create volume {display_name} with the required security; upgrade all storage nodes \
-                     and run `ashlar cluster finalize-upgrade`"
-                )));
-            }
-            Some(volume) => {
-                // The volume exists either way, and its condition reports any lasting problem.
-                let _ = tokio::time::timeout(OPEN_TIMEOUT, self.wait_until_normal(&volume.uid)).await;
-                volume
-            }
-            None => {
-                let existing = self.cluster.volume_by_name(&display_name).await?;
-                let (min, max) = bounds(request.capacity_range)?;
-                let is_within = min.unwrap_or(0).max(min_bytes) <= existing.size_bytes
-                    && max.is_none_or(|max| existing.size_bytes <= max);
-                if !is_within || !settings.matches(&existing) {
-                    return Err(Status::already_exists(format!(
-                        "volume {display_name} already exists with a different size or parameters: {} \
-                         bytes, {} replicas, failure domain {}",
-                        existing.size_bytes, existing.replica_count, existing.failure_domain
-                    )));
-                }
-                existing
-            }
+        let (volume, is_compatible) = if let Some(source) = source {
+            let clone = self.create_clone(source, create_request, request.capacity_range, min_bytes).await?;
+            let is_compatible = settings.matches_clone(&clone);
+            (clone, is_compatible)
+        } else if let Some(created) = self.create_empty(create_request).await? {
+            (created, true)
+        } else {
+            let existing = self.cluster.volume_by_name(&display_name).await?;
+            let is_compatible = settings.matches(&existing) && !is_clone(&existing);
+            (existing, is_compatible)
         };
-        let volume_context = settings.connection.context();
-        Ok(CreateVolumeResponse { volume: Some(csi::Volume { volume_context, ..to_csi_volume(&volume) }) })
+        let (min, max) = bounds(request.capacity_range)?;
+        let sizes = min.unwrap_or(0).max(min_bytes)..=max.unwrap_or(u64::MAX);
+        if !is_compatible || !sizes.contains(&volume.size_bytes) {
+            return Err(Status::already_exists(format!(
+                "volume {display_name} already exists with a different size, source or parameters: {} bytes, {} \
+                 replicas, failure domain {}",
+                volume.size_bytes, volume.replica_count, volume.failure_domain
+            )));
+        }
+        // The volume exists either way, and its condition reports any lasting problem.
+        let _ = tokio::time::timeout(OPEN_TIMEOUT, self.wait_until_normal(&volume.uid)).await;
+        let (volume_context, content_source) = (settings.connection.context(), request.volume_content_source);
+        let volume = csi::Volume { volume_context, content_source, ..to_csi_volume(&volume) };
+        Ok(CreateVolumeResponse { volume: Some(volume) })
+    }
+
+    /// Creates a volume without a content source. Returns `None` if the name is taken.
+    async fn create_empty(&self, request: v1::CreateVolumeRequest) -> Result<Option<Volume>, Status> {
+        let security = request.required_security.unwrap_or_default();
+        match self.cluster.create(request).await? {
+            // An older storage node ignores the field.
+            Some(volume) if volume.required_security.unwrap_or_default() != security => {
+                self.cluster.delete(&volume.uid).await?;
+                Err(Status::failed_precondition(format!(
+                    "cannot create volume {} with the required security; upgrade all storage nodes and run \
+                     `ashlar cluster finalize-upgrade`",
+                    volume.display_name
+                )))
+            }
+            created => Ok(created),
+        }
     }
 
     /// Returns once the volume's condition is normal or cannot be read.
@@ -122,10 +118,7 @@ impl Controller {
 
     pub(super) async fn delete(&self, id: &str) -> Result<(), Status> {
         let _guard = self.locks.try_acquire(required("volume_id", id)?)?;
-        let volume = match self.cluster.volume(id).await {
-            Err(status) if is_not_found(&status) => return Ok(()),
-            other => other?,
-        };
+        let Some(volume) = optional(self.cluster.volume(id).await)? else { return Ok(()) };
         for host in &volume.revoking_host_nqns {
             self.cluster.revoke(id, host.clone()).await?;
         }
@@ -135,10 +128,7 @@ impl Controller {
                 .map_or_else(|| "a host".to_owned(), |attachment| format!("node {}", attachment.node));
             return Err(Status::failed_precondition(format!("volume {id} is in use by {user}")));
         }
-        match self.cluster.delete(id).await {
-            Err(status) if is_not_found(&status) => Ok(()),
-            other => other,
-        }
+        optional(self.cluster.delete(id).await).map(drop)
     }
 
     pub(super) async fn expand(
@@ -230,22 +220,5 @@ impl Controller {
                 ValidateVolumeCapabilitiesResponse { confirmed: None, message: reason.message().to_owned() }
             }
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn any_csi_name_maps_to_valid_volume_name() {
-        let valid = "pvc-2f0a7c7e-9a1e-4a0c-8d9a-0a4d3e5f6a7b";
-        assert_eq!(display_name(valid), valid);
-        for invalid in ["Größe", "-a", "a-", &"x".repeat(128), "a/b"] {
-            let name = display_name(invalid);
-            assert!(name.len() <= NAME_MAX && display_name(&name) == name, "{name}");
-            assert_eq!(display_name(invalid), name, "the mapping must be deterministic");
-        }
-        assert_ne!(display_name("A"), display_name("B"));
     }
 }

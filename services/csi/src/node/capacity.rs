@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::{Cluster, Node, POLL_INTERVAL, SHORT_TIMEOUT, find_mount, io_error, volume_id};
 use crate::attachment::SUBSYSTEM_NQN_PREFIX;
-use crate::capacity::bounds;
+use crate::capacity::{bounds, signed};
 use crate::condition::condition;
 use crate::fields::required;
 use crate::host::{Disk, FilesystemUsage, Host, Mount};
@@ -22,9 +22,8 @@ use ashlar_csi::v1::{
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn usage((total, available): (u64, u64), unit: Unit) -> VolumeUsage {
-    let to_i64 = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
-    let used = to_i64(total.saturating_sub(available));
-    VolumeUsage { available: to_i64(available), total: to_i64(total), used, unit: unit.into() }
+    let used = signed(total.saturating_sub(available));
+    VolumeUsage { available: signed(available), total: signed(total), used, unit: unit.into() }
 }
 
 impl<M: Host, C: Cluster> Node<M, C> {
@@ -73,7 +72,11 @@ impl<M: Host, C: Cluster> Node<M, C> {
             () if live == 0 => (true, "no live path to the volume; I/O is blocked".to_owned()),
             () => match self.query_volume(id).await.unwrap_or_default() {
                 // The cluster lists only this host.
-                volume if mount.is_filesystem_read_only && volume.read_only_host_nqns.is_empty() => {
+                volume
+                    if mount.is_filesystem_read_only
+                        && !volume.read_only
+                        && volume.read_only_host_nqns.is_empty() =>
+                {
                     (true, "the file system is read-only".to_owned())
                 }
                 volume => {
@@ -123,6 +126,6 @@ impl<M: Host, C: Cluster> Node<M, C> {
         if !mount.is_raw(&disk) {
             self.grow_filesystem(&disk, &mount.mount_point, &mount.filesystem).await?;
         }
-        Ok(NodeExpandVolumeResponse { capacity_bytes: i64::try_from(disk.bytes).unwrap_or(i64::MAX) })
+        Ok(NodeExpandVolumeResponse { capacity_bytes: signed(disk.bytes) })
     }
 }

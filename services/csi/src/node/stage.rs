@@ -73,7 +73,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
             };
         };
         let (filesystem, _) = access::filesystem(mount)?;
-        let is_read_only = volume.read_only_host_nqns.contains(&attachment.host_nqn());
+        let is_read_only = volume.read_only || volume.read_only_host_nqns.contains(&attachment.host_nqn());
         self.remove_stale_mount(&mount_point).await?;
         match find_mount(&self.mounts()?, &mount_point) {
             Some(mount) if mount.device != disk.number => {
@@ -92,6 +92,9 @@ impl<M: Host, C: Cluster> Node<M, C> {
                 created.map_err(io_error(format!("create mount point {}", mount_point.display())))?;
                 let (path, target) = (disk.path(), mount_point.to_string_lossy());
                 let flags = mount.mount_flags.iter().map(String::as_str);
+                // XFS refuses a UUID that is already mounted. A clone and its source have the same one, and either may
+                // be mounted second.
+                let flags = flags.chain((filesystem == "xfs").then_some("nouuid"));
                 let options = ["defaults"].into_iter().chain(flags).chain(is_read_only.then_some("ro"));
                 let options = Vec::from_iter(options).join(",");
                 // The specification treats mount flags as sensitive.

@@ -170,6 +170,19 @@ async fn retry_after_crash_at_any_point_reaches_same_state() {
 }
 
 #[tokio::test]
+async fn clone_is_not_formatted_and_is_grown_unless_read_only() {
+    for (read_only, expected_bytes) in [(false, 1 << 30), (true, 1 << 29)] {
+        let mut state = FakeHost::new(ID).state().clone();
+        (state.volume.filesystem, state.volume.read_only) = ("ext4".to_owned(), read_only);
+        let content = Some(("ext4".to_owned(), true));
+        let fake = FakeHost::from(FakeState { content, has_files: true, filesystem_bytes: 1 << 29, ..state });
+        call(&fake, "NodeStageVolume", ID, EXT4).await.expect("stage volume");
+        let state = fake.state();
+        assert_eq!((state.mounts[0].is_read_only, state.filesystem_bytes), (read_only, expected_bytes));
+    }
+}
+
+#[tokio::test]
 async fn reconciler_tracks_volume_addresses() {
     let fake = FakeHost::new(ID);
     call(&fake, "NodeStageVolume", ID, EXT4).await.expect("stage volume");

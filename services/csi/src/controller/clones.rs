@@ -1,0 +1,75 @@
+//! Content sources in `CreateVolume`: clones of a snapshot or of another volume.
+
+use ashlar_proto::v1::{CloneVolumeRequest, CreateVolumeRequest, Volume};
+use tonic::Status;
+use uuid::Uuid;
+
+use super::Controller;
+use crate::capacity;
+use crate::cluster::optional;
+use crate::fields::required;
+use crate::snapshot_id::SnapshotId;
+use ashlar_csi::v1::volume_content_source::Type;
+use ashlar_csi::v1::{CapacityRange, VolumeContentSource};
+
+/// The source of a clone.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum ContentSource {
+    Snapshot(SnapshotId),
+    Volume(Uuid),
+}
+
+impl ContentSource {
+    pub(super) fn parse(source: &VolumeContentSource) -> Result<Self, Status> {
+        match required("volume_content_source.type", source.r#type.as_ref())? {
+            Type::Snapshot(source) => {
+                let id = required("volume_content_source.snapshot_id", &source.snapshot_id)?;
+                SnapshotId::parse(id).map(Self::Snapshot)
+            }
+            Type::Volume(source) => {
+                let id = required("volume_content_source.volume_id", &source.volume_id)?;
+                id.parse().map(Self::Volume).map_err(|_| Status::not_found(format!("volume {id} not found")))
+            }
+        }
+    }
+
+    fn resource_name(self) -> String {
+        match self {
+            Self::Snapshot(id) => id.to_string(),
+            Self::Volume(uid) => format!("volumes/{uid}"),
+        }
+    }
+}
+
+/// Returns whether a volume's contents came from another volume, as opposed to a revert.
+pub(super) fn is_clone(volume: &Volume) -> bool {
+    volume.origin.as_ref().is_some_and(|origin| origin.volume_uid != volume.uid)
+}
+
+impl Controller {
+    /// Creates a clone of at least `min_bytes`, or returns the clone of `source` that already has the name.
+    pub(super) async fn create_clone(
+        &self,
+        source: ContentSource,
+        request: CreateVolumeRequest,
+        range: Option<CapacityRange>,
+        min_bytes: u64,
+    ) -> Result<Volume, Status> {
+        let size_bytes = match optional(self.cluster.volume_by_name(&request.display_name).await)? {
+            // The source may have been expanded or deleted since the first call.
+            Some(existing) => existing.size_bytes,
+            None => capacity::clone_size(range, self.source_bytes(source).await?.max(min_bytes))?,
+        };
+        let volume = Some(CreateVolumeRequest { size_bytes, ..request });
+        self.cluster
+            .clone_volume(CloneVolumeRequest { source: source.resource_name(), volume, read_only: false })
+            .await
+    }
+
+    async fn source_bytes(&self, source: ContentSource) -> Result<u64, Status> {
+        Ok(match source {
+            ContentSource::Snapshot(id) => self.cluster.snapshot(id).await?.size_bytes,
+            ContentSource::Volume(uid) => self.cluster.volume(&uid.to_string()).await?.size_bytes,
+        })
+    }
+}

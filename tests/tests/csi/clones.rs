@@ -1,0 +1,136 @@
+//! Volumes that are created from a snapshot or from another volume.
+
+use ashlar_csi::v1::volume_content_source::{SnapshotSource, Type, VolumeSource};
+use ashlar_csi::v1::{CapacityRange, CreateVolumeRequest, VolumeContentSource};
+use ashlar_tests::cluster::Cluster;
+use ashlar_tests::guest::{Guest, Kernel};
+use tonic::Code;
+use uuid::Uuid;
+
+use crate::fixture::{Plugin, create_request, read_block, write_block};
+use crate::pods::{claim, mount_capability};
+use crate::snapshots::list;
+use crate::worker::{Claim, IPV4, Worker, cluster, settle};
+
+const MIB: i64 = 1 << 20;
+
+fn of_snapshot(id: &str) -> Type {
+    Type::Snapshot(SnapshotSource { snapshot_id: id.to_owned() })
+}
+
+fn of_volume(id: &str) -> Type {
+    Type::Volume(VolumeSource { volume_id: id.to_owned() })
+}
+
+fn clone_request(name: &str, source: Type, required_bytes: i64) -> CreateVolumeRequest {
+    CreateVolumeRequest {
+        volume_content_source: Some(VolumeContentSource { r#type: Some(source) }),
+        capacity_range: Some(CapacityRange { required_bytes, limit_bytes: 0 }),
+        ..create_request(name)
+    }
+}
+
+fn with_parameter(mut request: CreateVolumeRequest, key: &str, value: &str) -> CreateVolumeRequest {
+    request.parameters.insert(key.to_owned(), value.to_owned());
+    request
+}
+
+#[test]
+fn clones_have_the_data_of_their_source_and_outlive_it() {
+    let cluster = Cluster::start(1);
+    let plugin = Plugin::with_credential(&cluster);
+    let source = plugin.create("source");
+    write_block(&cluster, &source, 0, b'a');
+    let snapshot = plugin.snapshot("snap", &source).expect("create snapshot").snapshot_id;
+    write_block(&cluster, &source, 0, b'b');
+    let requests = [
+        with_parameter(clone_request("restored", of_snapshot(&snapshot), 0), "iopsLimit", "500"),
+        clone_request("copy", of_volume(&source), 32 * MIB),
+    ];
+    let clones = requests.each_ref().map(|request| plugin.volume(request));
+    assert_eq!(clones.each_ref().map(|clone| clone.capacity_bytes), [16 * MIB, 32 * MIB]);
+    write_block(&cluster, &source, 0, b'c');
+
+    plugin.delete_snapshot(&snapshot);
+    plugin.delete(&source);
+    assert_eq!(list(&plugin, "", ""), [], "no temporary snapshot remains");
+    for ((request, clone), byte) in requests.iter().zip(clones).zip(*b"ab") {
+        assert_eq!(clone.content_source, request.volume_content_source);
+        assert_eq!(plugin.volume(request), clone, "a repeated call returns the same volume");
+        assert_eq!(read_block(&cluster, &clone.volume_id), [byte; 4096]);
+    }
+}
+
+#[test]
+fn impossible_clones_are_refused_and_leave_nothing_behind() {
+    let cluster = Cluster::start(1);
+    let plugin = Plugin::with_credential(&cluster);
+    let [source, other] = ["source", "other"].map(|name| plugin.create(name));
+    let snapshot = plugin.snapshot("snap", &source).expect("create snapshot");
+    let id = &snapshot.snapshot_id;
+    plugin.volume(&clone_request("taken", of_snapshot(id), 0));
+    let new = |source| clone_request("new", source, 0);
+    let too_small = Some(CapacityRange { required_bytes: 0, limit_bytes: MIB });
+    for (request, code) in [
+        (create_request("taken"), Code::AlreadyExists),
+        (clone_request("taken", of_volume(&source), 0), Code::AlreadyExists),
+        (clone_request("taken", of_snapshot(id), 32 * MIB), Code::AlreadyExists),
+        (with_parameter(clone_request("taken", of_snapshot(id), 0), "iopsLimit", "500"), Code::AlreadyExists),
+        (clone_request("other", of_snapshot(id), 0), Code::AlreadyExists),
+        (new(of_snapshot("snap")), Code::NotFound),
+        (new(of_snapshot(&id.replace(&source, &other))), Code::NotFound),
+        (new(of_volume(&Uuid::from_u128(7).to_string())), Code::NotFound),
+        (new(of_volume("")), Code::InvalidArgument),
+        (with_parameter(new(of_volume(&source)), "replicas", "2"), Code::InvalidArgument),
+        (with_parameter(new(of_snapshot(id)), "blockSize", "512"), Code::InvalidArgument),
+        (with_parameter(new(of_snapshot(id)), "class", "other"), Code::InvalidArgument),
+        (CreateVolumeRequest { capacity_range: too_small, ..new(of_snapshot(id)) }, Code::OutOfRange),
+        (clone_request("new", of_volume(&source), 4096 * MIB), Code::ResourceExhausted),
+    ] {
+        let result = settle(|| plugin.call(async |mut client| client.create_volume(request.clone()).await));
+        assert_eq!(result, Err(code), "{request:?}");
+    }
+    assert_eq!(list(&plugin, "", ""), [snapshot]);
+    // The name is still free.
+    plugin.create("new");
+}
+
+/// The source is mounted while it is cloned, so the clone also needs journal recovery.
+#[test]
+#[ignore = "make test-long: formats and grows file systems in an emulated guest"]
+fn larger_clone_mounts_beside_its_source_and_is_grown() {
+    let cluster = cluster(2, IPV4);
+    for pool in ["a/fast", "b/fast"] {
+        cluster.run(&["pool", "set", pool, "--overcommit", "200"]);
+    }
+    let plugin = Plugin::with_credential(&cluster);
+    let mut worker = Worker::start(&cluster, Guest::builder(Kernel::V6_12, "csi-clones"));
+    for (filesystem, bytes) in [("xfs", 320 * MIB), ("ext4", 64 * MIB)] {
+        let source = claim(&plugin, filesystem, bytes, mount_capability(filesystem));
+        let source_file = format!("{}/note", source.target_path());
+        worker.mount(&plugin, &source);
+        worker.run(&format!("echo shared | dd of={source_file} conv=fsync"));
+        let created = plugin.volume(&CreateVolumeRequest {
+            volume_capabilities: vec![source.capability.clone()],
+            ..clone_request(&format!("{filesystem}-clone"), of_volume(&source.volume), 2 * bytes)
+        });
+        let capability = source.capability.clone();
+        let clone = Claim { volume: created.volume_id, context: created.volume_context, capability };
+        let clone_file = format!("{}/note", clone.target_path());
+        worker.run(&format!("echo source >> {source_file}; sync"));
+        worker.mount(&plugin, &clone);
+        worker.run(&format!("echo clone >> {clone_file}; sync"));
+        let kib = worker.run(&format!("df -Pk {} | awk 'END {{ print $2 }}'", clone.target_path()));
+        assert!(kib.parse::<i64>().expect("parse size") * 1024 > bytes, "{filesystem}: {kib} KiB");
+        // Each is mounted second once, and is then read from its device.
+        for claim in [&source, &clone] {
+            worker.unmount(claim);
+            worker.mount(&plugin, claim);
+        }
+        assert_eq!(worker.run(&format!("cat {source_file} {clone_file}")), "shared source shared clone");
+        for claim in [&source, &clone] {
+            worker.unmount_and_detach(&plugin, claim);
+        }
+    }
+    worker.finish();
+}
