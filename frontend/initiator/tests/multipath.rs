@@ -85,7 +85,7 @@ impl TargetFixture {
 
     /// Exports a namespace whose identifiers are derived from `id`.
     async fn serve(&self, id: u8, ana_state: AnaState) {
-        let (serial, model, hosts) = ("1".to_owned(), "Ashlar".to_owned(), HostAccess::Any);
+        let (serial, model, hosts) = ("1".to_owned(), "Ashlar".to_owned(), HostAccess::any_read_write());
         let new = NewSubsystem { nqn: subsystem(), serial, model, hosts, security: Arc::default() };
         self.target.add_subsystem(new).await.expect("add subsystem");
         let namespace = NewNamespace {

@@ -72,7 +72,7 @@ impl TargetFixture {
         let handle = cores.handle();
         let serve = move || async move {
             let target = Target::start(handle).await.expect("start target");
-            let (serial, model, hosts) = ("1".to_owned(), "Ashlar".to_owned(), HostAccess::Any);
+            let (serial, model, hosts) = ("1".to_owned(), "Ashlar".to_owned(), HostAccess::any_read_write());
             target
                 .add_subsystem(NewSubsystem {
                     nqn: subsystem(),

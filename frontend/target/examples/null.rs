@@ -25,7 +25,7 @@ async fn serve(cores: CoresHandle, nqn: Nqn, listen: SocketAddr) -> Result<Socke
             nqn: nqn.clone(),
             serial,
             model,
-            hosts: HostAccess::Any,
+            hosts: HostAccess::any_read_write(),
             security: Default::default(),
         })
         .await?;

@@ -102,10 +102,15 @@ pub enum HostAccess {
     /// Only the listed host NQNs.
     Listed(BTreeMap<Nqn, Permission>),
     /// Any host: only by explicit configuration (`allow_any_host`).
-    Any,
+    Any(Permission),
 }
 
 impl HostAccess {
+    /// Lets any host read and write.
+    pub fn any_read_write() -> Self {
+        Self::Any(Permission::ReadWrite)
+    }
+
     /// Returns whether `host` may connect.
     pub fn allows(&self, host: &Nqn) -> bool {
         self.permission(host).is_some()
@@ -115,7 +120,7 @@ impl HostAccess {
     pub fn permission(&self, host: &Nqn) -> Option<Permission> {
         match self {
             HostAccess::Listed(hosts) => hosts.get(host).copied(),
-            HostAccess::Any => Some(Permission::ReadWrite),
+            HostAccess::Any(permission) => Some(*permission),
         }
     }
 }
@@ -229,7 +234,7 @@ mod tests {
                 nqn: name("x"),
                 serial: serial.to_owned(),
                 model: "m".to_owned(),
-                hosts: HostAccess::Any,
+                hosts: HostAccess::any_read_write(),
                 security: Arc::default(),
                 namespaces: BTreeMap::new(),
             })

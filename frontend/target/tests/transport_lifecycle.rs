@@ -58,7 +58,7 @@ fn each_subsystem_has_its_own_controller_ids() {
             nqn,
             serial: "2".into(),
             model: "Ashlar".into(),
-            hosts: HostAccess::Any,
+            hosts: HostAccess::any_read_write(),
             security: Default::default(),
         };
         target.add_subsystem(new).await.expect("add subsystem");

@@ -215,7 +215,7 @@ fn controllers_are_limited_per_host() {
     }
     fixture.block_on(|target| async move {
         target
-            .set_hosts(&fixture::nqn(), ashlar_target::inventory::HostAccess::Any)
+            .set_hosts(&fixture::nqn(), ashlar_target::inventory::HostAccess::any_read_write())
             .await
             .expect("update target");
     });

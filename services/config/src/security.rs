@@ -52,7 +52,7 @@ pub(super) fn discovery(validator: &mut Validator<'_>, document: &Document) -> A
     }
     let table = table.get_ref();
     let authentication = requirement(table.require_authentication);
-    Arc::new(SecurityPolicy { authentication, ..keys(validator, &table.key, &HostAccess::Any) })
+    Arc::new(SecurityPolicy { authentication, ..keys(validator, &table.key, &HostAccess::any_read_write()) })
 }
 
 pub(super) fn subsystem(

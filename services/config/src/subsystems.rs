@@ -159,7 +159,7 @@ fn hosts(
             if !listed.is_empty() {
                 validator.reject(any.span(), "allow_any_host and hosts are mutually exclusive");
             }
-            HostAccess::Any
+            HostAccess::any_read_write()
         }
         _ => HostAccess::Listed(hosts.into_iter().map(|host| (host, Permission::ReadWrite)).collect()),
     }

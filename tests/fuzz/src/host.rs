@@ -56,7 +56,7 @@ impl Server {
             let limits = Limits { stall_max: TIMEOUT, ..Limits::default() };
             let target = Target::start_with(handle, limits).await.expect("start target");
             let nqn = Nqn::parse(SUBSYSTEM).expect("parse NQN");
-            let (serial, model, hosts) = ("1".into(), "Ashlar".into(), HostAccess::Any);
+            let (serial, model, hosts) = ("1".into(), "Ashlar".into(), HostAccess::any_read_write());
             target
                 .add_subsystem(NewSubsystem {
                     nqn: nqn.clone(),

@@ -132,7 +132,7 @@ pub fn entries(inventory: &Inventory, host: &Nqn, local: SocketAddr) -> Vec<Disc
         // In a cluster, a host has the same keys for discovery and for every volume that lists it.
         let tls = match subsystem.hosts {
             HostAccess::Listed(_) => tls(&inventory.discovery_security, subsystem.tls),
-            HostAccess::Any => subsystem.tls,
+            HostAccess::Any(_) => subsystem.tls,
         };
         let portals = subsystem.portals.iter();
         portals.map(move |&(address, port_id)| entry(SubsystemType::Nvm, nqn, address, port_id, tls))

@@ -13,7 +13,7 @@ use ashlar_control::state::{Mechanism, Node, Revision, State, Volume};
 use ashlar_control_server::ControlPlane;
 use ashlar_nvme::ids::Nqn;
 use ashlar_target::Target;
-use ashlar_target::inventory::RemoteSubsystem;
+use ashlar_target::inventory::{Permission, RemoteSubsystem};
 use imbl::OrdMap;
 
 use super::security::{DiscoveryKeys, host_access, requirement};
@@ -72,29 +72,37 @@ impl DiscoveryView {
     fn new(revision: Revision, state: State, local: MemberId, before: Option<&DiscoveryView>) -> Self {
         let owners =
             |state: &State| state.pools.iter().map(|(id, pool)| (*id, pool.node)).collect::<Vec<_>>();
-        let has_same_nodes = |published: &&DiscoveryView| {
+        let is_reusable = |published: &&DiscoveryView| {
             published.local == local
+                // Until they are adopted, the records from before and after a revert can both claim an NQN.
+                && published.state.adoptions.is_empty()
                 && published.state.nodes == state.nodes
                 && owners(&published.state) == owners(&state)
         };
-        let (changed, mut remote) = match before.filter(has_same_nodes) {
+        let (changed, mut remote) = match before.filter(is_reusable) {
             Some(published) => (state.changed_volumes(&published.state), published.remote.clone()),
             None => (state.volumes.keys().chain(state.adoptions.keys()).copied().collect(), OrdMap::new()),
         };
+        // A revert passes the NQN from one record to another, so all removals precede the insertions.
+        for (nqn, _) in changed.iter().filter_map(|id| visible_volume(&before?.state, *id)) {
+            remote.remove(&nqn);
+        }
         for id in changed {
-            let Ok(nqn) = Nqn::parse(&subsystem(id)) else { continue };
-            let pending = || state.adoptions.get(&id).map(|adoption| &adoption.newest.volume);
-            let volume = state.volumes.get(&id).or_else(pending);
-            match volume
-                .map(|volume| remote_export(&state, id, volume, local))
-                .filter(|export| !export.portals.is_empty())
-            {
-                Some(export) => remote.insert(nqn, export),
-                None => remote.remove(&nqn),
-            };
+            let Some((nqn, volume)) = visible_volume(&state, id) else { continue };
+            let export = remote_export(&state, id, volume, local);
+            if !export.portals.is_empty() {
+                remote.insert(nqn, export);
+            }
         }
         Self { revision, local, state, remote }
     }
+}
+
+/// Returns a record and its NQN, unless it is hidden (CONTROL C35). It may be awaiting adoption.
+fn visible_volume(state: &State, id: VolumeId) -> Option<(Nqn, &Volume)> {
+    let pending = || state.adoptions.get(&id).map(|adoption| &adoption.newest.volume);
+    let volume = state.volumes.get(&id).or_else(pending).filter(|volume| !volume.is_hidden())?;
+    Some((Nqn::parse(&subsystem(volume.identity(id))).ok()?, volume))
 }
 
 /// Returns a volume's allowed hosts and its portals on nodes other than `local`.
@@ -103,7 +111,8 @@ fn remote_export(state: &State, id: VolumeId, volume: &Volume, local: MemberId) 
     // Hosts try each entry only once, so a node that returns must cause a change event.
     let portals = others.filter(|node| node.member != local && !node.is_down).flat_map(portals).collect();
     let admission = state.admission(volume, None);
-    let hosts = host_access(&admission.hosts, &volume.read_only_hosts);
+    // The discovery log does not show permissions.
+    let hosts = host_access(&admission.hosts, |_| Permission::ReadOnly);
     RemoteSubsystem { hosts, portals, tls: requirement(&admission, Mechanism::Tls) }
 }
 

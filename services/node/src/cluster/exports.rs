@@ -1,7 +1,8 @@
 //! NVMe-oF exports of volumes.
 //!
 //! All nodes export a volume with the same NQN and namespace identity. The primary is the ANA optimized path
-//! (design §9, NVME N12).
+//! (design §9, NVME N12). Both identifiers derive from the volume's identity, which a revert passes on to a new record
+//! (CONTROL C36). All other IDs here are those of records.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,13 +33,15 @@ pub(super) struct Exports {
     pub(super) target: Target<Storage>,
     pub(super) reservations: ReservationClient,
     pub(super) exported: RefCell<BTreeMap<Nqn, (VolumeId, Storage, Export)>>,
+    /// The key in `exported` of each record.
+    pub(super) nqns: RefCell<BTreeMap<VolumeId, Nqn>>,
     /// The last result of [`Exports::connected`], and the connection generation for which it is valid.
     pub(super) connected: RefCell<(Option<u64>, ConnectedHosts)>,
 }
 
-fn nqn(volume: VolumeId) -> Result<Nqn, ChangeError> {
+fn nqn(identity: VolumeId) -> Result<Nqn, ChangeError> {
     // Cannot fail: the generated NQN contains only valid characters.
-    Nqn::parse(&subsystem(volume)).map_err(|_| ChangeError::Stopped)
+    Nqn::parse(&subsystem(identity)).map_err(|_| ChangeError::Stopped)
 }
 
 fn ana_state(export: &Export) -> AnaState {
@@ -53,12 +56,19 @@ fn lba(size: BlockSize) -> LbaSize {
 }
 
 impl Exports {
+    fn exported_nqn(&self, id: VolumeId) -> Option<Nqn> {
+        self.nqns.borrow().get(&id).cloned()
+    }
+
     pub(super) async fn apply(&self, id: VolumeId, export: &Export) -> Result<(), ChangeError> {
-        let nqn = nqn(id)?;
+        let nqn = nqn(export.identity)?;
         let current = self.exported.borrow().get(&nqn).cloned();
-        let Some((_, storage, current)) = current else { return self.create(id, nqn, export).await };
+        let Some((owner, storage, current)) = current else { return self.create(id, nqn, export).await };
+        if owner != id {
+            return Err(ChangeError::SubsystemExists(nqn));
+        }
         if current.admission != export.admission || current.read_only_hosts != export.read_only_hosts {
-            let (hosts, security) = volume_access(&export.admission, &export.read_only_hosts);
+            let (hosts, security) = volume_access(export);
             self.target.set_access(&nqn, hosts, security).await?;
         }
         if current.bytes != export.bytes {
@@ -77,10 +87,11 @@ impl Exports {
 
     async fn create(&self, id: VolumeId, nqn: Nqn, export: &Export) -> Result<(), ChangeError> {
         let (serial, model) = (identity::serial(&nqn), MODEL.to_owned());
-        let (hosts, security) = volume_access(&export.admission, &export.read_only_hosts);
+        let (hosts, security) = volume_access(export);
         self.target.add_subsystem(NewSubsystem { nqn: nqn.clone(), serial, model, hosts, security }).await?;
-        let (nguid, lba, ana_state) = (identity::nguid(id.0), lba(export.block_size), ana_state(export));
-        let namespace = NewNamespace { nsid: NSID, uuid: id.0, nguid, lba, blocks: None, ana_state };
+        let uuid = export.identity.0;
+        let (nguid, lba, ana_state) = (identity::nguid(uuid), lba(export.block_size), ana_state(export));
+        let namespace = NewNamespace { nsid: NSID, uuid, nguid, lba, blocks: None, ana_state };
         let storage = Storage::from_volume(id.0, &export.name, export.bytes, self.reservations.clone());
         let mut added = self.target.add_namespace(&nqn, namespace, storage.clone()).await;
         if added.is_ok() && export.supports_reservations {
@@ -90,6 +101,7 @@ impl Exports {
             self.target.remove_subsystem(&nqn).await?;
             return Err(error);
         }
+        self.nqns.borrow_mut().insert(id, nqn.clone());
         self.exported.borrow_mut().insert(nqn, (id, storage, export.clone()));
         // A host may have connected before the subsystem was listed here.
         self.connected.borrow_mut().0 = None;
@@ -97,16 +109,17 @@ impl Exports {
     }
 
     pub(super) async fn remove(&self, id: VolumeId) -> Result<(), ChangeError> {
-        let nqn = nqn(id)?;
-        if self.exported.borrow().contains_key(&nqn) {
+        if let Some(nqn) = self.exported_nqn(id) {
             self.target.remove_subsystem(&nqn).await?;
             self.exported.borrow_mut().remove(&nqn);
+            self.nqns.borrow_mut().remove(&id);
         }
         Ok(())
     }
 
     pub(super) async fn disconnect(&self, id: VolumeId) -> Result<(), ChangeError> {
-        self.target.disconnect_hosts(&nqn(id)?).await
+        let Some(nqn) = self.exported_nqn(id) else { return Ok(()) };
+        self.target.disconnect_hosts(&nqn).await
     }
 
     pub(super) async fn enforce(
@@ -115,7 +128,8 @@ impl Exports {
         reservations: &Arc<Reservations>,
         effects: &Effects,
     ) -> Result<(), ChangeError> {
-        self.target.enforce_reservations(&nqn(id)?, NSID, reservations, effects).await
+        let Some(nqn) = self.exported_nqn(id) else { return Err(ChangeError::NoSubsystem(nqn(id)?)) };
+        self.target.enforce_reservations(&nqn, NSID, reservations, effects).await
     }
 
     pub(super) fn black_holes(&self) -> BTreeMap<VolumeId, BTreeMap<String, BlackHole>> {

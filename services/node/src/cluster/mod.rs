@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `environment` | the agent's access to the control plane, peers and the target |
 //! | `status` | cluster-wide summary for metrics |
+//! | `volume_labels` | the IDs under which volume records appear in metrics |
 //! | `discovery` | discovery log entries for other nodes' portals |
 //! | `exports` | NVMe subsystems and ANA state of volumes |
 //! | `security` | the target's security policies, from the keys of hosts |
@@ -13,6 +14,7 @@ mod environment;
 mod exports;
 mod security;
 pub mod status;
+pub(crate) mod volume_labels;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -185,6 +187,7 @@ impl Cluster {
             target: target.clone(),
             reservations,
             exported: Default::default(),
+            nqns: Default::default(),
             connected: Default::default(),
         };
         let state_directory = config.state_directory.clone();

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use ashlar_agent::Export;
 use ashlar_auth::{DhchapKey, DhchapKeys, HostKeys, KeyError, Requirement, SecurityPolicy, TlsKey};
 use ashlar_control::state::{
     ANY_HOST, Admission, Host, KeySet, KeyType, KeyVersion, Mechanism, Registration, Revision, State, Table,
@@ -36,13 +37,10 @@ fn policy_entry((nqn, host): (&String, &Host)) -> Option<(Nqn, Arc<HostKeys>)> {
     Some((Nqn::parse(nqn).ok()?, Arc::new(keys.ok()?)))
 }
 
-pub(super) fn host_access(hosts: &BTreeSet<String>, read_only: &BTreeSet<String>) -> HostAccess {
-    let entry = |host: &String| {
-        let permission = if read_only.contains(host) { Permission::ReadOnly } else { Permission::ReadWrite };
-        Some((Nqn::parse(host).ok()?, permission))
-    };
+pub(super) fn host_access(hosts: &BTreeSet<String>, permission: impl Fn(&str) -> Permission) -> HostAccess {
+    let entry = |host: &String| Some((Nqn::parse(host).ok()?, permission(host)));
     match hosts.contains(ANY_HOST) {
-        true => HostAccess::Any,
+        true => HostAccess::Any(permission(ANY_HOST)),
         false => HostAccess::Listed(hosts.iter().filter_map(entry).collect()),
     }
 }
@@ -52,10 +50,8 @@ pub(super) fn requirement(admission: &Admission, mechanism: Mechanism) -> Requir
 }
 
 /// Returns the allow list and the policy of a volume, which must be applied together.
-pub(super) fn volume_access(
-    admission: &Admission,
-    read_only: &BTreeSet<String>,
-) -> (HostAccess, Arc<SecurityPolicy>) {
+pub(super) fn volume_access(export: &Export) -> (HostAccess, Arc<SecurityPolicy>) {
+    let admission = &export.admission;
     let (mut allowed, mut hosts) = (admission.hosts.clone(), BTreeMap::new());
     for (nqn, host) in &admission.keys {
         match policy_entry((nqn, host)) {
@@ -65,7 +61,11 @@ pub(super) fn volume_access(
     }
     let authentication = requirement(admission, Mechanism::Authentication);
     let tls = requirement(admission, Mechanism::Tls);
-    (host_access(&allowed, read_only), Arc::new(SecurityPolicy { authentication, tls, hosts }))
+    let permission = |host: &str| match export.is_read_only || export.read_only_hosts.contains(host) {
+        true => Permission::ReadOnly,
+        false => Permission::ReadWrite,
+    };
+    (host_access(&allowed, permission), Arc::new(SecurityPolicy { authentication, tls, hosts }))
 }
 
 /// Gives the discovery controller the keys of all hosts. Call [`Self::update`] before adding discovery log

@@ -102,7 +102,7 @@ fn unlisted_host_is_denied() {
     let unknown_host = nqn("nqn.2026-01.example:stranger").to_field();
     assert_eq!(check(|_, data| data.hostnqn = unknown_host), denied);
     let (command, data) = admin_connect();
-    for (hosts, admitted) in [(HostAccess::default(), false), (HostAccess::Any, true)] {
+    for (hosts, admitted) in [(HostAccess::default(), false), (HostAccess::any_read_write(), true)] {
         let restricted = Subsystem { hosts, ..subsystem(SUBSYSTEM, []) };
         let result = check_admin(&command, &data, &inventory([restricted], 1), &portal("0.0.0.0:4420"));
         assert_eq!(result.is_ok(), admitted);

@@ -103,7 +103,7 @@ fn remote_entry_requires_tls_only_if_the_remote_target_does() {
         (SecurityPolicy::default(), listed(), Optional, SecureChannel::NotSpecified),
         (SecurityPolicy::default(), listed(), Required, SecureChannel::Required),
         (with_key.clone(), listed(), Optional, SecureChannel::Required),
-        (with_key, HostAccess::Any, Optional, SecureChannel::NotSpecified),
+        (with_key, HostAccess::any_read_write(), Optional, SecureChannel::NotSpecified),
     ] {
         let inventory = Inventory {
             remote_subsystems: Arc::new([(nqn(SUBSYSTEM), remote_subsystem(hosts, tls))].into()),
