@@ -12,6 +12,7 @@ use ashlar_volume::status::{DeviceStatus, VolumeStatus};
 use parking_lot::Mutex;
 
 use crate::cluster::status::{ClusterStatus, cluster_status};
+use crate::cluster::volume_labels::VolumeLabels;
 use crate::config_apply::Outcome;
 use crate::metrics::server::Source;
 use crate::metrics::{CoreSnapshot, HealthMetrics, LastReload, NodeCounts, Snapshot};
@@ -49,13 +50,16 @@ pub struct Observer {
     phase: Mutex<Phase>,
     /// Last reported busy time per core, used to keep the counter monotonic.
     busy_ns: Mutex<Vec<u64>>,
-    failovers: Mutex<Failovers>,
+    events: Mutex<EventCounts>,
+    /// From the last observation of the cluster, so that series keep their labels while the member is down.
+    labels: Mutex<VolumeLabels>,
 }
 
-/// Failovers of the cluster since the first scrape.
+/// Events of the cluster since the first scrape.
 #[derive(Debug, Default)]
-struct Failovers {
-    count: u64,
+struct EventCounts {
+    failovers: u64,
+    snapshot_aborts: u64,
     /// Sequence number of the last event counted.
     last_event: Option<u64>,
 }
@@ -73,8 +77,8 @@ impl Observer {
         let start_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let busy_ns = Mutex::new(vec![0; cores.count()]);
         let counts = Mutex::new(NodeCounts { start_s, ..NodeCounts::default() });
-        let (phase, failovers) = (Mutex::new(Phase::Starting), Mutex::default());
-        Self { cores, target, cluster, calls, cores_started, counts, phase, busy_ns, failovers }
+        let (phase, events, labels) = (Mutex::new(Phase::Starting), Mutex::default(), Mutex::default());
+        Self { cores, target, cluster, calls, cores_started, counts, phase, busy_ns, events, labels }
     }
 
     /// Records that the node accepts host connections.
@@ -130,17 +134,23 @@ impl Observer {
         let Some((plane, agent)) = self.cluster.as_ref().filter(|(plane, _)| !plane.is_unjoined()) else {
             return (None, None);
         };
-        let after = self.failovers.lock().last_event;
+        let after = self.events.lock().last_event;
         let observed = plane.observe().await;
         let status = observed.as_ref().ok().map(|observation| {
-            let mut reported = self.failovers.lock();
+            *self.labels.lock() = VolumeLabels::new(&observation.state);
+            let mut reported = self.events.lock();
             let (status, last_event) = cluster_status(observation, agent.local().node, after);
-            // A concurrent scrape may already have counted these failovers.
+            // A concurrent scrape may already have counted these events.
             if reported.last_event == after {
-                reported.count += status.failovers;
+                reported.failovers += status.failovers;
+                reported.snapshot_aborts += status.snapshot_aborts;
                 reported.last_event = Some(last_event);
             }
-            ClusterStatus { failovers: reported.count, ..status }
+            ClusterStatus {
+                failovers: reported.failovers,
+                snapshot_aborts: reported.snapshot_aborts,
+                ..status
+            }
         });
         (Some(HealthMetrics::new(&observed)), status)
     }
@@ -185,7 +195,9 @@ impl Source for Observer {
         };
         let (target, calls) = (self.target.metrics(), self.calls.snapshot());
         let stages = self.cores.stages();
-        let exemplars = traces::exemplars();
+        let labels = self.labels.lock();
+        let volumes = labels.apply(volumes);
+        let exemplars = traces::exemplars().into_iter().map(|(id, slow)| (labels.get(id), slow)).collect();
         Snapshot { cores, stages, node, target, volumes, devices, cluster, health, member, calls, exemplars }
     }
 

@@ -4,12 +4,16 @@ use std::collections::BTreeMap;
 
 use ashlar_control::command::PrimaryChangeCause;
 use ashlar_control::health::{Observation, VolumeHealth};
-use ashlar_control::ids::{NodeId, PoolId};
-use ashlar_control::state::{EventKind, Pool, SchedulingState};
+use ashlar_control::ids::{NodeId, PoolId, VolumeId};
+use ashlar_control::state::{
+    AbortCause, EventKind, Pool, SchedulingState, SnapshotEvent, SnapshotState, State, Volume,
+};
 use ashlar_proto::volume_claim;
 use uuid::Uuid;
 
-/// Summary of the cluster as seen by this node.
+use super::volume_labels::label;
+
+/// Summary of the cluster as seen by this node. Volumes are keyed by their metric label.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ClusterStatus {
     /// This node's ID.
@@ -18,16 +22,33 @@ pub struct ClusterStatus {
     pub name: String,
     /// Node counts by state.
     pub nodes: NodeCount,
-    /// The health of every volume, by ID.
+    /// The health of every volume.
     pub volumes: BTreeMap<String, VolumeHealth>,
-    /// The namespace and name of the Kubernetes claim of each volume whose primary is this node, by volume ID.
+    /// The health of the records that remain only for their snapshots.
+    pub hidden_volumes: BTreeMap<String, VolumeHealth>,
+    /// The snapshots of each volume that has any and whose primary is this node.
+    pub snapshots: BTreeMap<String, SnapshotSummary>,
+    /// The namespace and name of the Kubernetes claim of each volume whose primary is this node.
     pub claims: BTreeMap<String, (String, String)>,
     /// Number of primary changes caused by a node failure.
     pub failovers: u64,
+    /// Number of snapshots aborted by a fault, counting each volume of a group.
+    pub snapshot_aborts: u64,
     /// Pools of this node.
     pub pools: BTreeMap<PoolId, Pool>,
     /// Expiry of each API credential by name, as a Unix timestamp in seconds.
     pub credentials: BTreeMap<String, u64>,
+}
+
+/// The snapshots of one volume, including those from before its reverts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct SnapshotSummary {
+    /// Number of ready snapshots.
+    pub count: u64,
+    /// Space that snapshots hold in one replica (CONTROL C33).
+    pub held_bytes: u64,
+    /// Time at which the newest ready snapshot was requested, as a Unix timestamp in seconds, or 0.
+    pub newest_s: u64,
 }
 
 /// Node counts by state. Each node is in exactly one state.
@@ -43,7 +64,7 @@ pub struct NodeCount {
     pub unreachable: u64,
 }
 
-/// Returns the cluster status and the latest event number. Counts failovers after event `after`, if given.
+/// Returns the cluster status and the latest event number. Counts the events after number `after`, if given.
 pub(crate) fn cluster_status(
     observation: &Observation,
     local: NodeId,
@@ -55,17 +76,25 @@ pub(crate) fn cluster_status(
 
 fn status(observation: &Observation, local: NodeId, after: u64) -> ClusterStatus {
     let state = &observation.state;
-    let volumes = state.volumes.keys().chain(state.adoptions.keys());
+    let adoptions = state.adoptions.iter().map(|(id, adoption)| (id, &adoption.newest.volume));
     let conditions = observation.volume_checker();
-    let volumes = volumes.map(|id| (id.to_string(), VolumeHealth::from_conditions(&conditions(*id))));
+    let (mut volumes, mut hidden_volumes) = (BTreeMap::new(), BTreeMap::new());
+    for (id, volume) in adoptions.chain(&state.volumes) {
+        let healths = if volume.is_hidden() { &mut hidden_volumes } else { &mut volumes };
+        healths.insert(label(*id, volume), VolumeHealth::from_conditions(&conditions(*id)));
+    }
     let claims = state.volumes.iter().filter_map(|(id, volume)| {
-        volume.primary.filter(|primary| primary.node == local)?;
+        volume.primary.filter(|primary| primary.node == local && !volume.is_hidden())?;
         let claim = volume_claim(|key| volume.labels.get(key).cloned())?;
-        Some((id.to_string(), claim))
+        Some((label(*id, volume), claim))
     });
-    let new = state.events.iter().rev().take_while(|(number, _)| **number > after);
-    let failovers = new.filter(|(_, event)| {
+    let new = || state.events.iter().rev().take_while(|(number, _)| **number > after);
+    let failovers = new().filter(|(_, event)| {
         matches!(event.kind, EventKind::Primary { to: Some(_), cause: PrimaryChangeCause::NodeDown, .. })
+    });
+    let aborts = new().filter(|(_, event)| match event.kind {
+        EventKind::Snapshot { change: SnapshotEvent::Aborted(cause), .. } => cause != AbortCause::Deleted,
+        _ => false,
     });
     let pools = state.nonempty_pools(local);
     let credentials =
@@ -74,12 +103,38 @@ fn status(observation: &Observation, local: NodeId, after: u64) -> ClusterStatus
         node: local.0,
         name: state.node_name(local),
         nodes: nodes(observation),
-        volumes: volumes.collect(),
+        volumes,
+        hidden_volumes,
+        snapshots: snapshots(state, local),
         claims: claims.collect(),
         failovers: failovers.count() as u64,
+        snapshot_aborts: aborts.count() as u64,
         pools: pools.map(|(id, pool)| (*id, pool.clone())).collect(),
         credentials: credentials.collect(),
     }
+}
+
+/// Sums the snapshots over the records of each volume. The primary of the newest record reports them.
+fn snapshots(state: &State, local: NodeId) -> BTreeMap<String, SnapshotSummary> {
+    let mut by_identity = BTreeMap::<VolumeId, Vec<(VolumeId, &Volume)>>::new();
+    for (id, volume) in state.volumes.iter().filter(|(_, volume)| !volume.history.is_plain()) {
+        by_identity.entry(volume.identity(*id)).or_default().push((*id, volume));
+    }
+    let summaries = by_identity.values().filter_map(|records| {
+        let (id, newest) = records.iter().max_by_key(|(_, volume)| volume.generation())?;
+        newest.primary.filter(|primary| primary.node == local)?;
+        let all = records.iter().flat_map(|(_, volume)| volume.history.snapshots.values());
+        all.clone().next()?;
+        let ready = all.filter(|snapshot| snapshot.state == SnapshotState::Ready);
+        let segments = records.iter().flat_map(|(_, volume)| &volume.segments);
+        let summary = SnapshotSummary {
+            count: ready.clone().count() as u64,
+            held_bytes: segments.map(|segment| segment.history.usage.held_bytes).fold(0, u64::saturating_add),
+            newest_s: ready.map(|snapshot| snapshot.created_ms / 1000).max().unwrap_or(0),
+        };
+        Some((label(*id, newest), summary))
+    });
+    summaries.collect()
 }
 
 fn nodes(observation: &Observation) -> NodeCount {

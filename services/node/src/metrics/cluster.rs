@@ -5,7 +5,7 @@ use std::fmt;
 use prometheus_client::encoding::DescriptorEncoder;
 
 use super::encoding::{Descriptor, Labels, counter, gauges, infos};
-use crate::cluster::status::{ClusterStatus, NodeCount};
+use crate::cluster::status::{ClusterStatus, NodeCount, SnapshotSummary};
 
 const NODE: Descriptor = Descriptor::count("node", "ID and name of this node.");
 const NODES: Descriptor = Descriptor::count("cluster_nodes", "Number of cluster nodes, by state.");
@@ -14,6 +14,17 @@ const VOLUMES: Descriptor =
 const CLAIM: Descriptor = Descriptor::count("volume_claim", "Kubernetes claim of a volume.");
 const FAILOVERS: Descriptor =
     Descriptor::count("cluster_failovers", "Volume failovers caused by the loss of a primary.");
+const SNAPSHOT_ABORTS: Descriptor = Descriptor::count(
+    "cluster_snapshot_aborts",
+    "Volume snapshots aborted by a fault or a change of primary.",
+);
+const SNAPSHOTS: Descriptor = Descriptor::count("volume_snapshots", "Number of ready snapshots of a volume.");
+const SNAPSHOT_HELD: Descriptor =
+    Descriptor::bytes("volume_snapshot_held", "Space that a volume's snapshots hold in one replica.");
+const LAST_SNAPSHOT: Descriptor = Descriptor::seconds(
+    "volume_last_snapshot_timestamp",
+    "Unix time of the newest ready snapshot, or 0 if there is none.",
+);
 const CREDENTIAL: Descriptor =
     Descriptor::seconds("credential_expiry_timestamp", "Unix time at which a credential expires.");
 const POOL: Descriptor =
@@ -36,6 +47,7 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, status: &ClusterStatus
     });
     infos(encoder, &CLAIM, claims)?;
     counter(encoder, &FAILOVERS, status.failovers)?;
+    encode_snapshots(encoder, status)?;
     let expiries = status
         .credentials
         .iter()
@@ -47,4 +59,14 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, status: &ClusterStatus
             .map(|(state, bytes)| (Labels([("pool", id.as_str()), ("state", state)]), bytes))
     });
     gauges(encoder, &POOL, space)
+}
+
+fn encode_snapshots(encoder: &mut DescriptorEncoder<'_>, status: &ClusterStatus) -> Result<(), fmt::Error> {
+    let by_volume = |value: fn(&SnapshotSummary) -> u64| {
+        status.snapshots.iter().map(move |(id, summary)| (Labels([("volume", id.as_str())]), value(summary)))
+    };
+    gauges(encoder, &SNAPSHOTS, by_volume(|summary| summary.count))?;
+    gauges(encoder, &SNAPSHOT_HELD, by_volume(|summary| summary.held_bytes))?;
+    gauges(encoder, &LAST_SNAPSHOT, by_volume(|summary| summary.newest_s))?;
+    counter(encoder, &SNAPSHOT_ABORTS, status.snapshot_aborts)
 }

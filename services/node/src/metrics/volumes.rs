@@ -73,8 +73,9 @@ fn sources_by_id<'a>(
     for namespace in &target.namespaces {
         match namespace.volume {
             None => sources.entry(namespace.uuid.to_string()).or_default().namespace = Some(namespace),
-            Some(volume) => {
-                if let Some(sources) = sources.get_mut(&volume.to_string()) {
+            // The UUID of the namespace is the volume's identity.
+            Some(_) => {
+                if let Some(sources) = sources.get_mut(&namespace.uuid.to_string()) {
                     sources.namespace = Some(namespace);
                 }
             }
@@ -136,7 +137,8 @@ pub(super) fn encode_health(
     volumes: &[VolumeStatus],
     cluster: Option<&ClusterStatus>,
 ) -> Result<(), fmt::Error> {
-    let health = |id: &String| match cluster.and_then(|cluster| cluster.volumes.get(id)) {
+    let find = |id: &String| cluster?.volumes.get(id).or(cluster?.hidden_volumes.get(id));
+    let health = |id: &String| match find(id) {
         Some(VolumeHealth::Healthy) => "healthy",
         Some(VolumeHealth::Resyncing) => "resyncing",
         Some(VolumeHealth::Degraded) => "degraded",

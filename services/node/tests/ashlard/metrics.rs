@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 use std::time::{Duration, UNIX_EPOCH};
 
+use ashlar_node::cluster::status::ClusterStatus;
 use ashlar_node::metrics::{Exemplar, Snapshot, render};
 use ashlar_target::target::{Metrics, NamespaceMetrics};
 use ashlar_volume::status::VolumeStatus;
@@ -12,7 +13,7 @@ use flate2::write::GzEncoder;
 use uuid::Uuid;
 
 use crate::exposition::{parse, value};
-use crate::sample_metrics::{VOLUME, busy, namespace, snapshot, volume};
+use crate::sample_metrics::{SNAPSHOTS, VOLUME, busy, cluster, namespace, snapshot, volume};
 
 const DOCUMENT: &str = include_str!("../../../../docs/reference/metrics.md");
 
@@ -85,6 +86,7 @@ fn node_metrics_have_the_expected_values() {
         ("ashlar_cluster_nodes", vec![("state", "unreachable")], 1.0),
         ("ashlar_cluster_volumes", vec![("state", "unavailable")], 1.0),
         ("ashlar_cluster_failovers_total", vec![], 3.0),
+        ("ashlar_cluster_snapshot_aborts_total", vec![], 2.0),
         ("ashlar_credential_expiry_timestamp_seconds", vec![("credential", "csi")], 1_800_000_000.0),
         ("ashlar_build_info", vec![("version", env!("CARGO_PKG_VERSION"))], 1.0),
     ] {
@@ -103,6 +105,9 @@ fn volume_metrics_are_exported_only_by_the_primary() {
         ("ashlar_volume_claim_info", vec![("pvc_namespace", "shop"), ("pvc_name", "data")], 1.0),
         ("ashlar_volume_size_bytes", vec![], 1_073_741_824.0),
         ("ashlar_volume_used_bytes", vec![], 4_194_304.0),
+        ("ashlar_volume_snapshots", vec![], 24.0),
+        ("ashlar_volume_snapshot_held_bytes", vec![], 536_870_912.0),
+        ("ashlar_volume_last_snapshot_timestamp_seconds", vec![], 1_750_000_000.0),
         ("ashlar_volume_health", vec![("health", "resyncing")], 1.0),
         ("ashlar_volume_replicas", vec![("state", "in_sync")], 1.0),
         ("ashlar_volume_resync_remaining_bytes", vec![], 30.0),
@@ -160,7 +165,10 @@ fn thousand_volumes_stay_within_series_and_size_limits() {
     let target = Metrics { namespaces, ..Metrics::default() };
     let exemplar = Exemplar { trace: u128::MAX, latency: Duration::from_micros(90), ended: UNIX_EPOCH };
     let exemplars = volumes.iter().map(|volume| (volume.id.clone(), exemplar)).collect();
-    let text = render(Snapshot { volumes, target, exemplars, ..snapshot() }).expect("render metrics");
+    let snapshots = volumes.iter().map(|volume| (volume.id.clone(), SNAPSHOTS)).collect();
+    let cluster = Some(ClusterStatus { snapshots, ..cluster() });
+    let text =
+        render(Snapshot { volumes, target, cluster, exemplars, ..snapshot() }).expect("render metrics");
     let series = text.lines().filter(|line| line.contains("volume=\"")).count();
     assert!(series <= 60 * VOLUMES as usize, "{series} series");
     let mut compressed = GzEncoder::new(Vec::new(), Compression::fast());

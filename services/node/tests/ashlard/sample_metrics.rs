@@ -11,7 +11,7 @@ use ashlar_control::raft::SnapshotCounts;
 use ashlar_control::state::Pool;
 use ashlar_control_server::metrics::{MemberMetrics, RaftMetrics};
 use ashlar_io::DiskOperation;
-use ashlar_node::cluster::status::{ClusterStatus, NodeCount};
+use ashlar_node::cluster::status::{ClusterStatus, NodeCount, SnapshotSummary};
 use ashlar_node::metrics::{CoreSnapshot, HealthMetrics, LastReload, NodeCounts, Snapshot};
 use ashlar_nvme::Status;
 use ashlar_nvme::ids::{Nqn, Nsid};
@@ -139,14 +139,17 @@ pub(crate) fn namespace(nsid: u32, volume: Option<Uuid>) -> NamespaceMetrics {
     NamespaceMetrics {
         subsystem: nqn(),
         nsid: Nsid(nsid),
-        uuid: Uuid::from_u128(u128::from(nsid)),
+        uuid: volume.unwrap_or(Uuid::from_u128(u128::from(nsid))),
         bytes: 1 << 20,
         volume,
         counts: sum,
     }
 }
 
-fn cluster() -> ClusterStatus {
+pub(crate) const SNAPSHOTS: SnapshotSummary =
+    SnapshotSummary { count: 24, held_bytes: 1 << 29, newest_s: 1_750_000_000 };
+
+pub(crate) fn cluster() -> ClusterStatus {
     let pool = Pool {
         node: NodeId(Uuid::from_u128(8)),
         name: "b".to_owned(),
@@ -163,7 +166,10 @@ fn cluster() -> ClusterStatus {
         volumes: [(VOLUME.to_string(), VolumeHealth::Resyncing), ("other".to_owned(), VolumeHealth::Unknown)]
             .into(),
         claims: [(VOLUME.to_string(), ("shop".to_owned(), "data".to_owned()))].into(),
+        hidden_volumes: [(format!("{VOLUME}/0"), VolumeHealth::Unavailable)].into(),
+        snapshots: [(VOLUME.to_string(), SNAPSHOTS)].into(),
         failovers: 3,
+        snapshot_aborts: 2,
         pools: BTreeMap::from([(PoolId(POOL), pool)]),
         credentials: BTreeMap::from([("csi".to_owned(), 1_800_000_000)]),
     }
