@@ -142,6 +142,14 @@ groups:
           summary: '{{ $labels.object }} is overcommitted and almost full'
           runbook_url: docs/runbooks/AshlarPoolFull.md
 
+      - alert: AshlarSnapshotSpaceLow
+        expr: max by (cluster, object) (object:ashlar_condition:present{kind=~"SnapshotSpaceLow|SnapshotIndexLarge"})
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: '{{ $labels.object }} is running out of space for snapshots'
+          runbook_url: docs/runbooks/AshlarSnapshotSpaceLow.md
+
   - name: ashlar-control
     rules:
       - alert: AshlarNoLeader
@@ -192,7 +200,7 @@ groups:
         expr: >-
           cluster:ashlar_conditions:count{severity="warning",
           kind!~"QuorumAtRisk|CredentialExpiring|Node(Down|Cordoned)|Device(Missing|Damaged|Slow)",
-          kind!~"Volume(Degraded|NoRedundancy|Resyncing)"} > 0
+          kind!~"Volume(Degraded|NoRedundancy|Resyncing)|Snapshot(SpaceLow|IndexLarge)"} > 0
         for: 15m
         labels: { severity: ticket }
         annotations:

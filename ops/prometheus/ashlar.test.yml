@@ -330,6 +330,24 @@ tests:
               summary: 'pool b/fast is overcommitted and almost full'
               runbook_url: docs/runbooks/AshlarPoolFull.md
 
+  - name: AshlarSnapshotSpaceLow
+    interval: 1m
+    input_series:
+      - series: 'ashlar_health_condition{cluster="main", instance="a", kind="SnapshotSpaceLow", object="pool b/fast"}'
+        values: '_x11 1x30'
+      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="SnapshotSpaceLow", severity="warning"}'
+        values: '0x10 1x30'
+    alert_rule_test:
+      - { alertname: AshlarSnapshotSpaceLow, eval_time: 25m }
+      - { alertname: AshlarHealthWarning, eval_time: 30m }
+      - alertname: AshlarSnapshotSpaceLow
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: { cluster: main, object: 'pool b/fast', severity: ticket }
+            exp_annotations:
+              summary: 'pool b/fast is running out of space for snapshots'
+              runbook_url: docs/runbooks/AshlarSnapshotSpaceLow.md
+
   - name: AshlarNoLeader
     interval: 1m
     input_series:

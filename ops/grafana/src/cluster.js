@@ -233,4 +233,21 @@ export default board('cluster', 'Cluster', 'Overview of cluster health, performa
       span: 12,
     }),
   ],
+  Snapshots: [
+    graphPanel({
+      title: 'Snapshot space',
+      description: 'Top 10 volumes by the space that their snapshots hold in one replica.',
+      unit: 'bytes',
+      queries: { '{{name}}': withName(top(10, 'max by (volume) (ashlar_volume_snapshot_held_bytes)')) },
+      links: [TO_VOLUME],
+      span: 12,
+    }),
+    graphPanel({
+      title: 'Aborted snapshots',
+      description: 'Snapshots aborted by a fault or a change of primary. Run `ashlar events` for the causes.',
+      unit: 'short',
+      queries: { aborted: 'round(max(increase(ashlar_cluster_snapshot_aborts_total[$__rate_interval])))' },
+      span: 12,
+    }),
+  ],
 });

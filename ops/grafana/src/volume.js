@@ -124,6 +124,26 @@ export default board(
         queries: { errors: 'sum(rate(ashlar_volume_errors_total[$__rate_interval]))' },
       }),
     ],
+    Snapshots: [
+      graphPanel({
+        title: 'Snapshot count',
+        description: 'Ready snapshots, including those from before a revert.',
+        unit: 'short',
+        queries: { snapshots: 'max(ashlar_volume_snapshots)' },
+      }),
+      graphPanel({
+        title: 'Snapshot space',
+        description: 'Space that snapshots hold in one replica, including blocks that the volume shares with them.',
+        unit: 'bytes',
+        queries: { held: 'max(ashlar_volume_snapshot_held_bytes)' },
+      }),
+      graphPanel({
+        title: 'Age of the newest snapshot',
+        description: 'With a schedule, this should stay below its interval.',
+        unit: 's',
+        queries: { age: 'time() - max(ashlar_volume_last_snapshot_timestamp_seconds > 0)' },
+      }),
+    ],
     'Data integrity': [
       graphPanel({
         title: 'Block errors',

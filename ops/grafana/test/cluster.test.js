@@ -260,6 +260,8 @@ test('every expression returns data', async () => {
   await eventually('the volume is healthy again', isHealthy);
   ashlar('volume', 'move', 'db', dead);
   await eventually('the volume is scrubbed', () => value('sum(ashlar_volume_last_scrub_timestamp_seconds)'));
+  await eventually('a snapshot is taken', () => ashlar('snapshot', 'create', 'nightly', 'scratch'));
+  await eventually('the snapshot is counted', async () => (await value('sum(ashlar_volume_snapshots)')) === 1);
   const recorded = [...readFileSync(repoPath('ops/prometheus/ashlar.rules.yml'), 'utf8').matchAll(/record: (.+)/g)];
   const panels = BOARDS.flatMap(({ uid, panels }) =>
     panels.flatMap(({ title, targets = [] }) =>
@@ -340,6 +342,7 @@ test('runbook commands work', () => {
   useNode(survivor);
   const names = {
     VOLUME: 'db',
+    SNAPSHOT: 'nightly',
     NODE: idle,
     MEMBER: String(member),
     NEW: 'second',
