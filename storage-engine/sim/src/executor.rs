@@ -51,6 +51,9 @@ pub enum RunError {
     },
 }
 
+/// How often each situation or check occurred, by name.
+pub type Coverage = BTreeMap<&'static str, u64>;
+
 type TaskId = u64;
 type Ready = Arc<Mutex<Vec<TaskId>>>;
 
@@ -119,6 +122,7 @@ struct Inner {
     devices: RefCell<Vec<Device>>,
     trace: RefCell<Trace>,
     failed: RefCell<Option<String>>,
+    coverage: RefCell<Coverage>,
 }
 
 impl fmt::Debug for Simulation {
@@ -139,6 +143,15 @@ impl Simulation {
     /// Stops the rare long delays between cores and on the network, which would dominate a latency measurement.
     pub fn disable_latency_spikes(&self) {
         self.inner.has_latency_spikes.set(false);
+    }
+
+    /// Counts one occurrence of a situation or check, to show that the runs reach it.
+    pub fn cover(&self, name: &'static str) {
+        *self.inner.coverage.borrow_mut().entry(name).or_default() += 1;
+    }
+
+    pub(crate) fn take_coverage(&self) -> Coverage {
+        self.inner.coverage.take()
     }
 
     pub(crate) fn has_latency_spikes(&self) -> bool {
@@ -166,6 +179,7 @@ impl Simulation {
             processes: RefCell::default(),
             devices: RefCell::default(),
             trace: RefCell::default(),
+            coverage: RefCell::default(),
             failed: RefCell::default(),
         };
         let this = Self { inner: Rc::new(inner) };

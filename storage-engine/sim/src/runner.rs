@@ -7,6 +7,7 @@ use std::thread;
 use parking_lot::Mutex;
 
 use crate::bugs::Bugs;
+use crate::executor::Coverage;
 use crate::scenario::{EVENTS_SHOWN, Outcome, Scenario, run};
 
 /// Parameters for a batch of runs.
@@ -41,6 +42,8 @@ pub struct Summary {
     pub passed: u64,
     /// Total polls across all runs.
     pub steps: u64,
+    /// Total coverage counts across all runs.
+    pub coverage: Coverage,
     /// Failed runs, sorted by seed.
     pub failures: Vec<Outcome>,
 }
@@ -59,6 +62,9 @@ pub fn run_seeds(scenario: &dyn Scenario, plan: &Plan) -> Summary {
             let outcome = run(scenario, plan.first.wrapping_add(index), plan.bugs, plan.events);
             let mut summary = summary.lock();
             summary.steps += outcome.steps;
+            for (name, count) in &outcome.coverage {
+                *summary.coverage.entry(name).or_default() += count;
+            }
             if outcome.failure.is_some() {
                 summary.failures.push(outcome);
             } else {

@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::panic::{self, AssertUnwindSafe};
 
 use crate::bugs::Bugs;
-use crate::executor::{RunError, Simulation};
+use crate::executor::{Coverage, RunError, Simulation};
 use crate::trace::Trace;
 
 /// A workload with its fault schedule and checks.
@@ -33,6 +33,8 @@ pub struct Outcome {
     pub trace_hash: u64,
     /// The last trace events of a failed run.
     pub trace: String,
+    /// The counts of [`Simulation::cover`].
+    pub coverage: Coverage,
 }
 
 /// Default number of trace events shown for a failure.
@@ -70,8 +72,8 @@ pub fn run(scenario: &dyn Scenario, seed: u64, bugs: Bugs, events_shown: usize) 
         }
     };
     let trace = if failure.is_some() { simulation.trace_tail(events_shown) } else { String::new() };
-    let outcome =
-        Outcome { seed, failure, steps: simulation.steps(), trace_hash: simulation.trace_hash(), trace };
+    let (steps, trace_hash) = (simulation.steps(), simulation.trace_hash());
+    let outcome = Outcome { seed, failure, steps, trace_hash, trace, coverage: simulation.take_coverage() };
     simulation.finish();
     outcome
 }
