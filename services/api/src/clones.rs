@@ -54,7 +54,9 @@ impl<'a> CloneSpec<'a> {
             let is_snapshot = |key: &str| key == origin.snapshot_uid || key == origin.snapshot;
             match self.source {
                 Source::Snapshot(source) => {
-                    source.volume.is_none_or(is_volume) && source.snapshot.is_some_and(is_snapshot)
+                    // The source's record is gone if it was deleted and the clone inherits nothing from it.
+                    (origin.volume_uid.is_empty() || source.volume.is_none_or(is_volume))
+                        && source.snapshot.is_some_and(is_snapshot)
                 }
                 Source::Volume(key) => is_volume(key) && origin.snapshot.is_empty(),
             }
