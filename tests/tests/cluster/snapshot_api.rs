@@ -1,0 +1,191 @@
+//! Snapshots, clones and reverts through the CLI and the API: names, listings, changed ranges and refusals.
+
+use ashlar_proto::credential::connect;
+use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
+use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
+use ashlar_proto::v1::{
+    CloneVolumeRequest, CreateVolumeRequest, ListChangedRangesRequest, ListSnapshotsRequest,
+};
+use ashlar_tests::cluster::Cluster;
+use ashlar_tests::command::{TIMEOUT, wait_until};
+use serde_json::{Value, json};
+
+const MIB: u64 = 1 << 20;
+
+/// Runs commands whose arguments are separated by spaces.
+struct Cli(Cluster);
+
+impl Cli {
+    fn run(&self, command: &str) -> String {
+        self.0.run(&Vec::from_iter(command.split(' ')))
+    }
+
+    fn query(&self, command: &str) -> Value {
+        serde_json::from_str(&self.run(&format!("{command} -o json"))).expect("parse JSON")
+    }
+
+    fn refuses(&self, command: &str, code: i32, expected: &str) {
+        let error = self.0.expect_failure(&Vec::from_iter(command.split(' ')), code);
+        assert!(error.contains(expected), "{command}: {error}");
+    }
+
+    /// Writes 1 MiB at an offset in MiB, then takes a snapshot.
+    fn change(&self, volume: &str, offset: u64, snapshot: &str) {
+        self.0.wait_until_healthy(volume);
+        self.run(&format!(
+            "io verify --volume {volume} --offset {offset}m --length 1m --seed 1 --phase write"
+        ));
+        self.0.snapshot(snapshot, &[volume]);
+    }
+
+    /// Asserts that the ranges are 1 MiB at each of these offsets in MiB.
+    fn assert_diff(&self, args: &str, offsets: &[u64]) {
+        let expected =
+            Value::from_iter(offsets.iter().map(|at| json!({ "offset": at * MIB, "length": MIB })));
+        let (command, mut stdout) = (format!("snapshot diff {args} -o json"), Vec::new());
+        wait_until("all primaries respond", || {
+            let output = self.0.command(&Vec::from_iter(command.split(' '))).output().expect("run command");
+            stdout = output.stdout;
+            output.status.code() != Some(6)
+        });
+        assert_eq!(
+            serde_json::from_slice::<Value>(&stdout).expect("parse JSON")["ranges"],
+            expected,
+            "{args}"
+        );
+    }
+
+    fn names(&self, command: &str, collection: &str) -> Vec<Value> {
+        let listing = self.query(command);
+        listing[collection]
+            .as_array()
+            .expect("listing is an array")
+            .iter()
+            .map(|item| item["display_name"].clone())
+            .collect()
+    }
+}
+
+#[test]
+fn snapshots_keep_their_names_and_ranges_across_reverts_clones_and_deletions() {
+    let cli = Cli(Cluster::start(2));
+    cli.run("volume create db --size 16m --allow-any-host");
+    cli.change("db", 0, "one");
+    cli.change("db", 2, "two");
+    assert_eq!(cli.query("snapshot create one db")["already_existed"], true);
+    wait_until("the space is measured", || {
+        cli.query("snapshot show two")["space"] == json!({ "exclusive_bytes": 0, "shared_bytes": 2 * MIB })
+    });
+    check_revert(&cli);
+    check_clones(&cli);
+    check_groups_and_schedules(&cli);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.expect("create runtime").block_on(check_pages_and_retries(&cli));
+
+    cli.run("volume delete db --yes --force");
+    cli.refuses("volume show db", 3, "not found");
+    assert_eq!(cli.query("snapshot show db@three")["volume_deleted"], true);
+    cli.assert_diff("three --base two", &[2, 4]);
+    // The record of the revert is now hidden, and still inherits from `one`.
+    let clones = cli.query("snapshot show one")["clones"].take();
+    let hidden = clones[0].as_str().expect("snapshot has a clone");
+    cli.0.wait_until_healthy(hidden);
+    cli.refuses(&format!("volume delete {hidden} --yes"), 5, "only for its snapshots");
+    cli.run("volume delete large --yes --force");
+    for name in ["one", "two", "three", "four"] {
+        cli.run(&format!("snapshot delete {name} --yes"));
+    }
+    cli.refuses(&format!("volume show {hidden}"), 3, "not found");
+    cli.refuses("snapshot list db", 3, "volume db not found");
+}
+
+fn check_revert(cli: &Cli) {
+    let before = cli.0.volume("db");
+    cli.refuses("volume revert db one --yes", 5, "ashlar volume revoke db --all");
+    cli.run("volume revoke db --all");
+    cli.refuses("volume revert db none --yes", 3, "snapshot none of volume db not found");
+    let after = cli.query("volume revert db one --yes");
+    for field in ["name", "uid", "subsystem_nqn"] {
+        assert_eq!(after[field], before[field]);
+    }
+    assert_eq!(cli.names("volume list", "volumes"), ["db"]);
+    let events = cli.query("events")["events"].take();
+    let mut events = events.as_array().expect("listing is an array").iter();
+    assert!(
+        events.any(
+            |event| event["type"] == "EVENT_TYPE_VOLUME_REVERTED" && event["volume_uid"] == before["uid"]
+        )
+    );
+    // The primary confirms a revocation under the NQN of the first record.
+    cli.run("volume grant db nqn.2014-08.org.example:host");
+    cli.run("volume revoke db nqn.2014-08.org.example:host");
+    cli.run("volume grant db --allow-any-host");
+    cli.change("db", 4, "three");
+    cli.assert_diff("two --base one", &[2]);
+    cli.assert_diff("three", &[0, 4]);
+    cli.assert_diff("two --base three", &[2, 4]);
+}
+
+fn check_clones(cli: &Cli) {
+    let clone = "volume clone large --allow-any-host";
+    cli.refuses(&format!("{clone} --snapshot two --size 8m"), 2, "invalid size");
+    cli.refuses(&format!("{clone} --snapshot two --replicas 3"), 5, "cannot have more replicas");
+    cli.refuses(&format!("{clone} --volume db --size 30g"), 5, "add a device");
+    cli.run(&format!("{clone} --snapshot three --size 32m"));
+    cli.refuses(&format!("{clone} --snapshot one"), 4, "volume large already exists");
+    cli.refuses("volume flatten db", 5, "volume large is a clone of it");
+    cli.change("large", 20, "four");
+    cli.assert_diff("four --base two", &[2, 4, 20]);
+    cli.assert_diff("two --base four", &[2, 4]);
+    assert_eq!(cli.query("volume flatten large")["origin"]["dependent"], false);
+    cli.assert_diff("four", &[0, 4, 20]);
+    cli.run("volume clone view --snapshot two --read-only --allow-any-host");
+    cli.refuses("snapshot create five view", 5, "read-only clone");
+    cli.run("volume delete view --yes --force");
+}
+
+fn check_groups_and_schedules(cli: &Cli) {
+    cli.refuses("snapshot create one db large", 4, "choose another name");
+    cli.0.snapshot("both", &["db", "large"]);
+    cli.refuses("snapshot show both", 2, "specify one of its volumes");
+    cli.run("snapshot delete db@both --yes");
+    assert_eq!(cli.query("snapshot show both")["volume"], "large");
+    cli.run("snapshot delete both --yes");
+    cli.refuses("snapshot schedule set db rare --every 1s --keep 2", 2, "at least 60 seconds");
+    // This schedule is first due in 2070.
+    cli.run("snapshot schedule set db rare --every 100y --keep 2");
+    assert_eq!(cli.query("snapshot schedule list db")["schedules"][0]["schedule"]["keep"], 2);
+    cli.run("snapshot schedule delete db rare");
+    cli.refuses("snapshot schedule delete db rare", 3, "not found");
+}
+
+async fn check_pages_and_retries(cli: &Cli) {
+    let socket = cli.0.nodes[1].directory().join("state").join(ashlar_proto::SOCKET);
+    let channel = connect(&socket, TIMEOUT).await.expect("connect to node");
+    let (mut volumes, mut snapshots) =
+        (VolumeServiceClient::new(channel.clone()), SnapshotServiceClient::new(channel));
+    for is_retry in [false, true] {
+        let volume = Some(CreateVolumeRequest { display_name: "copy".to_owned(), ..Default::default() });
+        let request = CloneVolumeRequest { source: "volumes/db".to_owned(), volume, read_only: false };
+        assert_eq!(
+            volumes.clone_volume(request).await.expect("clone volume").get_ref().already_existed,
+            is_retry
+        );
+    }
+    cli.run("volume delete copy --yes");
+
+    let mut request = ListSnapshotsRequest { page_size: 3, ..Default::default() };
+    for expected in [&["one", "two", "three"][..], &["four"]] {
+        let page = snapshots.list_snapshots(request.clone()).await.expect("list snapshots").into_inner();
+        assert_eq!(Vec::from_iter(page.snapshots.iter().map(|item| &item.display_name)), expected);
+        request.page_token = page.next_page_token;
+    }
+    assert_eq!(request.page_token, "");
+
+    for (start_offset, first, next) in [(4097, 4096, Some(4 * MIB)), (4 * MIB, 4 * MIB, None)] {
+        let name = "volumes/db/snapshots/three".to_owned();
+        let request = ListChangedRangesRequest { name, start_offset, page_size: 1, ..Default::default() };
+        let page = snapshots.list_changed_ranges(request).await.expect("list ranges").into_inner();
+        assert_eq!((page.ranges.len(), page.ranges[0].offset, page.next_offset), (1, first, next));
+    }
+}
