@@ -71,6 +71,16 @@ fn operations_guide_runs_on_the_tutorial_cluster() {
 }
 
 #[test]
+fn snapshot_guide_runs_on_the_tutorial_cluster() {
+    let setup = shell_blocks("tutorial.md").into_iter().take_while(|block| !block.contains("volume create"));
+    let (stdout, _) =
+        run_script(&Vec::from_iter(setup.chain(shell_blocks("how-to/snapshots.md"))).join("\n"));
+    for expected in ["\nverified", "total: 64 KiB of 64 MiB", "staging flattened", "shop reverted"] {
+        assert!(stdout.contains(expected), "{expected}:\n{stdout}");
+    }
+}
+
+#[test]
 fn single_node_guide_builds_a_mirror_in_four_commands() {
     let blocks = shell_blocks("how-to/single-node.md");
     let setup = blocks.iter().find(|block| block.contains("volume create")).expect("find setup block");
@@ -83,7 +93,7 @@ fn single_node_guide_builds_a_mirror_in_four_commands() {
 
 #[test]
 fn guides_need_no_retry_loops_or_process_name_matching() {
-    for document in ["tutorial.md", "how-to/operations.md", "how-to/single-node.md"] {
+    for document in ["tutorial.md", "how-to/operations.md", "how-to/single-node.md", "how-to/snapshots.md"] {
         let script = shell_blocks(document).join("\n");
         let banned =
             script.split_whitespace().find(|word| ["until", "while", "pkill", "pgrep"].contains(word));
