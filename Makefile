@@ -21,7 +21,7 @@ CORES =
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-demo: ## start three nodes, kill the primary of a volume under load, and verify the data
+demo: ## start three nodes, kill the primary of a volume under load, restore a snapshot, and verify the data
 	@ops/scripts/demo cluster
 
 demo-full: ## also attach a Linux guest in QEMU, and corrupt, remove and replace devices

@@ -1,4 +1,5 @@
-# Tour of ops/scripts/demo: a three-node cluster loses the primary of a volume while a host is writing.
+# Tour of ops/scripts/demo: a three-node cluster loses the primary of a volume while a host is writing. The
+# volume is then overwritten and restored from a snapshot.
 
 cluster=$directory/cluster
 use_node() { export ASHLAR_API=$cluster/$1/state/api.sock; }
@@ -44,6 +45,21 @@ run ashlar volume wait db
 run ashlar events -n 6
 
 heading "Check that every block holds its last acknowledged write"
+run "${verify[@]}" --phase check
+
+heading "Take a snapshot, then overwrite part of the volume by mistake"
+run ashlar snapshot create before-mistake db
+run ashlar io write --volume db --from /dev/urandom --length 8M
+run ashlar snapshot show before-mistake
+if run "${verify[@]}" --phase check; then
+    echo "demo: the check did not detect the overwrite" >&2
+    exit 1
+fi
+
+heading "Detach the volume, revert it to the snapshot, and check every block again"
+run ashlar volume revoke db --all
+run ashlar volume revert db before-mistake --yes
+run ashlar volume grant db --allow-any-host
 run "${verify[@]}" --phase check
 
 cd "$OLDPWD"
