@@ -243,6 +243,28 @@ impl Cluster {
         found.expect("primary is set after the wait")
     }
 
+    /// Takes a snapshot of `volumes` through any node. Retries, because a change of primary aborts it.
+    ///
+    /// # Panics
+    /// On timeout.
+    pub fn snapshot(&self, name: &str, volumes: &[&str]) {
+        let create = [&["snapshot", "create", name], volumes].concat();
+        let succeeds = |node: &Node| node.cli(&create).status().is_ok_and(|status| status.success());
+        wait_until("the snapshot is ready", || self.nodes.iter().any(succeeds));
+    }
+
+    /// Waits until a volume is healthy, and returns its contents. It must allow this machine as a host.
+    ///
+    /// # Panics
+    /// If a read fails.
+    #[must_use]
+    pub fn read(&self, volume: &str) -> Vec<u8> {
+        self.wait_until_healthy(volume);
+        let output = self.command(&["io", "read", "--volume", volume]).output().expect("run command");
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        output.stdout
+    }
+
     /// Returns the index of the Raft leader, if there is one.
     #[must_use]
     pub fn leader(&self) -> Option<usize> {

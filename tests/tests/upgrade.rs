@@ -106,11 +106,29 @@ fn rolling_restart_does_not_interrupt_io() {
 
 #[test]
 #[ignore = "make test-long: builds the last release"]
-fn rolling_upgrade_does_not_interrupt_io() {
-    upgrade_from(&baseline_binary());
+fn rolling_upgrade_does_not_interrupt_io_and_enables_snapshots() {
+    let cluster = upgrade_from(&baseline_binary());
+    // The volume and its devices were created by the old version.
+    let before = cluster.read(VOLUME);
+    cluster.snapshot("upgraded", &[VOLUME]);
+    cluster.run(&["io", "verify", "--volume", VOLUME, "--length", "16m", "--yes"]);
+    cluster.run(&[
+        "volume",
+        "clone",
+        "copy",
+        "--snapshot",
+        "upgraded",
+        "--allow-any-host",
+        "--timeout",
+        "2m",
+    ]);
+    assert!(cluster.read("copy") == before, "the snapshot has changed");
+    let after = cluster.read(VOLUME);
+    assert!(after != before && after[16 << 20..] == before[16 << 20..], "the volume has the wrong contents");
+    assert_no_divergence(&cluster);
 }
 
-fn upgrade_from(old: &Path) {
+fn upgrade_from(old: &Path) -> Cluster {
     let (mut cluster, new) = (cluster(old), built::binary("ashlard").expect("build ashlard"));
     let directory = tempfile::tempdir().expect("create temp directory");
     let state = directory.path().join("state").display().to_string();
@@ -141,4 +159,5 @@ fn upgrade_from(old: &Path) {
         println!("{} verification passes during the upgrade", writing.join().expect("all reads verify"));
     });
     assert!(fs::metadata(&state).is_ok_and(|state| state.len() > 4096), "something was written");
+    cluster
 }

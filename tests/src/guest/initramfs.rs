@@ -42,6 +42,7 @@ const PROGRAMS: &[&str] = &[
     "blkdiscard",
     "fstrim",
     "lsblk",
+    "sqlite3",
 ];
 
 /// Modules available in the guest. Their dependencies are included automatically.
