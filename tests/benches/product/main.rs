@@ -14,7 +14,9 @@ mod plot;
 mod report;
 mod security;
 mod sharing;
+mod snapshots;
 mod spread;
+mod writer;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -48,6 +50,8 @@ enum Suite {
     Isolation,
     /// CPU usage of an idle node
     Idle,
+    /// I/O, space, write pauses and rebuilds with snapshots (needs 10 GiB of memory)
+    Snapshots,
 }
 
 #[derive(Debug, Parser)]
@@ -63,8 +67,11 @@ struct Settings {
     #[arg(long, default_value_t = 1, value_parser = value_parser!(u64).range(1..))]
     seconds: u64,
     /// Directory with the binaries of version 0.2
-    #[arg(long, env = "ASHLAR_BASELINE_DIR", required_unless_present = "devices")]
+    #[arg(long, env = "ASHLAR_BASELINE_DIR", required_unless_present_any = ["devices", "before_snapshots"])]
     baseline: Option<PathBuf>,
+    /// Directory with the binaries of the last commit without snapshots
+    #[arg(long, env = "ASHLAR_BEFORE_SNAPSHOTS_DIR")]
+    before_snapshots: Option<PathBuf>,
     /// Instead of the suites, compare a mirror on these blank devices with fio
     #[arg(long, num_args = 1..)]
     devices: Vec<PathBuf>,
@@ -79,7 +86,7 @@ struct Settings {
 impl Settings {
     /// Returns the baseline and the current build, in the order of [`BUILD_NAMES`].
     fn builds(&self) -> [Build; 2] {
-        [Build(self.baseline.clone().expect("clap requires a baseline")), Build::current()]
+        [Build(self.baseline.clone().expect("this suite needs --baseline")), Build::current()]
     }
 }
 
@@ -108,6 +115,7 @@ fn main() -> ExitCode {
             Suite::Fairness => sharing::fairness(&settings),
             Suite::Isolation => isolation::run(&settings),
             Suite::Idle => sharing::idle(),
+            Suite::Snapshots => snapshots::run(&settings),
         };
         if std::panic::catch_unwind(run).is_err() {
             println!("| suite {suite:?} | | | **failed** | see the error above |");

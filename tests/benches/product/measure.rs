@@ -27,6 +27,13 @@ impl Samples {
         median(&self.0, |value| *value)
     }
 
+    /// Returns the nearest-rank percentile, from 1 to 100.
+    pub(crate) fn percentile(&self, percent: usize) -> f64 {
+        let mut sorted = self.0.clone();
+        sorted.sort_by(f64::total_cmp);
+        sorted[(sorted.len() * percent).div_ceil(100) - 1]
+    }
+
     /// Returns the 95% confidence interval of the median (sign test), or the range of fewer than six values.
     pub(crate) fn interval(&self) -> (f64, f64) {
         let (mut sorted, count) = (self.0.clone(), self.0.len() as f64);
