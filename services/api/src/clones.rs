@@ -1,6 +1,5 @@
 //! Clones and reverts (CONTROL C34, C36).
 
-use ashlar_control::apply::SnapshotError;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::{NewClone, NewVolume, Request};
 use ashlar_control::state::{Access, SnapshotRef, State, TEMPORARY_PREFIX, Volume};
@@ -69,7 +68,7 @@ impl<'a> CloneSpec<'a> {
 
     /// Checks the settings that a clone must share with its source.
     fn check_inherited(&self, source: &Volume) -> Result<(), Status> {
-        let (NewVolume { name, domain, class, .. }, expected) = (&self.volume, source.block_size.bytes());
+        let (NewVolume { domain, class, .. }, expected) = (&self.volume, source.block_size.bytes());
         if let Some(bytes) = self.block_size.filter(|bytes| *bytes != expected) {
             let text =
                 format!("invalid block_size {bytes}: a clone of volume {} must use {expected}", source.name);
@@ -79,8 +78,11 @@ impl<'a> CloneSpec<'a> {
             || (class.is_some() && *class != source.class)
             || self.replica_count > Some(source.replica_count)
         {
-            let error = SnapshotError::SharedPlacement { volume: source.name.clone(), clone: name.clone() };
-            return Err(Reason::CloneDependency.status(error.to_string()));
+            return Err(Reason::CloneDependency.status(format!(
+                "a clone shares the pools of volume {}, so it needs the same failure domain and pool class, and cannot \
+                 have more replicas than {}; create it with these settings, then flatten it to change them",
+                source.name, source.replica_count
+            )));
         }
         Ok(())
     }
@@ -167,7 +169,16 @@ impl Api {
         let own =
             Selector::group(snapshot).all(&state).into_iter().find(|entry| entry.identity() == identity);
         let wanted = Selector { volume: Some(name_or_id), snapshot: Some(snapshot) };
-        let source = own.ok_or_else(|| wanted.not_found(&state))?.reference();
+        let source = match own {
+            Some(entry) => entry.reference(),
+            None if wanted.all(&state).is_empty() => return Err(wanted.not_found(&state)),
+            None => {
+                return Err(Reason::NoSuchResource.status(format!(
+                    "snapshot {snapshot} belongs to a deleted volume that was also named {name_or_id}; clone it with \
+                     `ashlar volume clone NAME --snapshot {name_or_id}@{snapshot}`"
+                )));
+            }
+        };
         check_adopted(&state, source.volume)?;
         let replacement = VolumeId(Uuid::new_v4());
         self.plane.execute(Request::RevertVolume { volume, replacement, source }).await?;

@@ -100,9 +100,10 @@ impl<'a> Selector<'a> {
             [] => Err(self.not_found(state)),
             [only] => Ok(*only),
             group => {
-                let names = Vec::from_iter(group.iter().map(|entry| entry.volume.name.as_str())).join(", ");
+                let member = |entry: &Entry<'_>| format!("{}@{}", entry.volume.name, entry.snapshot.name);
+                let names = Vec::from_iter(group.iter().map(member)).join(", ");
                 Err(Reason::InvalidField
-                    .status(format!("{self} is a group; specify one of its volumes: {names}")))
+                    .status(format!("{self} is a group; specify one of its members: {names}")))
             }
         }
     }

@@ -26,7 +26,7 @@ use crate::volume_requests::{check_adopted, check_all_reported, resolve_in};
 const PAGE_MAX: usize = 1000;
 
 fn check_name(name: &str) -> Result<(), Status> {
-    check_snapshot_name(name).map_err(|reason| Reason::InvalidField.status(format!("display_name: {reason}")))
+    check_snapshot_name(name).map_err(|reason| Reason::InvalidField.status(reason))
 }
 
 fn parse_token(token: &str) -> Option<(u64, SnapshotId, VolumeId)> {

@@ -82,7 +82,7 @@ fn snapshots_keep_their_names_and_ranges_across_reverts_clones_and_deletions() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.expect("create runtime").block_on(check_pages_and_retries(&cli));
 
-    cli.run("volume delete db --yes --force");
+    assert!(cli.run("volume delete db --yes --force").contains("snapshots remain"));
     cli.refuses("volume show db", 3, "not found");
     assert_eq!(cli.query("snapshot show db@three")["volume_deleted"], true);
     cli.assert_diff("three --base two", &[2, 4]);
@@ -91,6 +91,9 @@ fn snapshots_keep_their_names_and_ranges_across_reverts_clones_and_deletions() {
     let hidden = clones[0].as_str().expect("snapshot has a clone");
     cli.0.wait_until_healthy(hidden);
     cli.refuses(&format!("volume delete {hidden} --yes"), 5, "only for its snapshots");
+    cli.run("volume create db --size 16m --allow-any-host");
+    cli.refuses("volume revert db one --yes", 3, "belongs to a deleted volume");
+    cli.run("volume delete db --yes --force");
     cli.run("volume delete large --yes --force");
     for name in ["one", "two", "three", "four"] {
         cli.run(&format!("snapshot delete {name} --yes"));
@@ -102,6 +105,7 @@ fn snapshots_keep_their_names_and_ranges_across_reverts_clones_and_deletions() {
 fn check_revert(cli: &Cli) {
     let before = cli.0.volume("db");
     cli.refuses("volume revert db one --yes", 5, "ashlar volume revoke db --all");
+    cli.refuses("volume revert db one --yes", 5, "any host has access");
     cli.run("volume revoke db --all");
     cli.refuses("volume revert db none --yes", 3, "snapshot none of volume db not found");
     let after = cli.query("volume revert db one --yes");
@@ -128,7 +132,7 @@ fn check_revert(cli: &Cli) {
 
 fn check_clones(cli: &Cli) {
     let clone = "volume clone large --allow-any-host";
-    cli.refuses(&format!("{clone} --snapshot two --size 8m"), 2, "invalid size");
+    cli.refuses(&format!("{clone} --snapshot two --size 8m"), 2, "at least 16 MiB");
     cli.refuses(&format!("{clone} --snapshot two --replicas 3"), 5, "cannot have more replicas");
     cli.refuses(&format!("{clone} --volume db --size 30g"), 5, "add a device");
     cli.run(&format!("{clone} --snapshot three --size 32m"));
@@ -138,6 +142,7 @@ fn check_clones(cli: &Cli) {
     cli.assert_diff("four --base two", &[2, 4, 20]);
     cli.assert_diff("two --base four", &[2, 4]);
     assert_eq!(cli.query("volume flatten large")["origin"]["dependent"], false);
+    assert!(cli.run("volume flatten large").contains("nothing to flatten"));
     cli.assert_diff("four", &[0, 4, 20]);
     cli.run("volume clone view --snapshot two --read-only --allow-any-host");
     cli.refuses("snapshot create five view", 5, "read-only clone");
@@ -147,7 +152,10 @@ fn check_clones(cli: &Cli) {
 fn check_groups_and_schedules(cli: &Cli) {
     cli.refuses("snapshot create one db large", 4, "choose another name");
     cli.0.snapshot("both", &["db", "large"]);
-    cli.refuses("snapshot show both", 2, "specify one of its volumes");
+    cli.refuses("snapshot show both", 2, "db@both");
+    cli.refuses("snapshot delete both", 2, "volumes db, large");
+    cli.assert_diff("three --base both", &[]);
+    assert!(cli.run("snapshot create one db db").contains("of db already exists"));
     cli.run("snapshot delete db@both --yes");
     assert_eq!(cli.query("snapshot show both")["volume"], "large");
     cli.run("snapshot delete both --yes");

@@ -1,10 +1,16 @@
 //! `ashlar snapshot diff`: the changed or allocated ranges of a snapshot.
 
-use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
-use ashlar_proto::v1::{ByteRange, GetSnapshotRequest, ListChangedRangesRequest, ListChangedRangesResponse};
-use clap::Args;
+use std::io::{self, Write};
 
-use super::resource_name;
+use ashlar_proto::credential::Channel;
+use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
+use ashlar_proto::v1::{
+    ByteRange, GetSnapshotRequest, ListChangedRangesRequest, ListChangedRangesResponse, Snapshot,
+};
+use clap::Args;
+use tonic::Status;
+
+use super::{members, resource_name};
 use crate::api::ApiArgs;
 use crate::exit::Outcome;
 use crate::output::{self, Format};
@@ -25,16 +31,17 @@ pub(crate) struct DiffArgs {
 /// Runs `ashlar snapshot diff`. The timeout applies to each page.
 pub(super) fn run(args: &DiffArgs, format: Format) -> Outcome {
     let action = format!("listing the ranges of snapshot {}", args.name);
+    let (snapshot, base) = args.node.call(&action, async |channel| resolve(channel, args).await)?;
+    if let Some(base) = base.as_ref().filter(|base| base.volume_uid != snapshot.volume_uid) {
+        let note = format!(
+            "note: the snapshots belong to different volumes ({} and {}); all data that they do not share is listed",
+            snapshot.volume, base.volume
+        );
+        // The result is still useful if stderr is closed.
+        let _ = writeln!(io::stderr(), "ashlar: {note}");
+    }
     // Use UIDs, because a name can pass to another snapshot between two pages.
-    let resolve = |name: &str| {
-        args.node.call(&action, async |channel| {
-            let request = GetSnapshotRequest { name: resource_name(name), include_space: false };
-            let response = SnapshotServiceClient::new(channel).get_snapshot(request).await?;
-            Ok(response.into_inner().snapshot.unwrap_or_default().name)
-        })
-    };
-    let (name, base) =
-        (resolve(&args.name)?, args.base.as_deref().map(resolve).transpose()?.unwrap_or_default());
+    let (name, base) = (snapshot.name, base.unwrap_or_default().name);
     let mut all = ListChangedRangesResponse { next_offset: Some(0), ..Default::default() };
     while let Some(start_offset) = all.next_offset {
         let request =
@@ -46,6 +53,24 @@ pub(super) fn run(args: &DiffArgs, format: Format) -> Outcome {
         page.ranges.into_iter().for_each(|range| append(&mut all.ranges, range));
     }
     output::print(&format.render(&all, render)?)
+}
+
+/// Fetches the snapshot and its base. If the base is a group, selects the member from the snapshot's volume.
+async fn resolve(channel: Channel, args: &DiffArgs) -> Result<(Snapshot, Option<Snapshot>), Status> {
+    let snapshot = fetch(channel.clone(), &args.name).await?;
+    let Some(base) = &args.base else { return Ok((snapshot, None)) };
+    let group = members(channel.clone(), base).await?;
+    let base = match group.into_iter().find(|member| member.volume_uid == snapshot.volume_uid) {
+        Some(member) => member,
+        None => fetch(channel, base).await?,
+    };
+    Ok((snapshot, Some(base)))
+}
+
+async fn fetch(channel: Channel, name: &str) -> Result<Snapshot, Status> {
+    let request = GetSnapshotRequest { name: resource_name(name), include_space: false };
+    let response = SnapshotServiceClient::new(channel).get_snapshot(request).await?;
+    Ok(response.into_inner().snapshot.unwrap_or_default())
 }
 
 /// Appends a range, which may continue the last one of the previous page.

@@ -4,9 +4,11 @@ mod diff;
 pub(crate) mod list;
 mod schedule;
 
+use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
-use ashlar_proto::v1::{CreateSnapshotRequest, DeleteSnapshotRequest};
+use ashlar_proto::v1::{CreateSnapshotRequest, DeleteSnapshotRequest, ListSnapshotsRequest, Snapshot};
 use clap::{Args, Subcommand};
+use tonic::Status;
 
 use crate::api::ApiArgs;
 use crate::exit::{Failure, Outcome};
@@ -73,6 +75,21 @@ pub(crate) fn resource_name(text: &str) -> String {
     format!("volumes/{volume}/snapshots/{snapshot}")
 }
 
+/// Returns the members of the group with this name or ID. `VOLUME@SNAPSHOT` names no group.
+async fn members(channel: Channel, name: &str) -> Result<Vec<Snapshot>, Status> {
+    if name.is_empty() || name.contains('@') {
+        return Ok(Vec::new());
+    }
+    let request = ListSnapshotsRequest { snapshot: name.to_owned(), ..Default::default() };
+    Ok(list::all_snapshots(channel, request).await?.snapshots)
+}
+
+fn volume_names(group: &[Snapshot]) -> String {
+    let mut names = Vec::from_iter(group.iter().map(|member| member.volume.as_str()));
+    names.sort_unstable();
+    names.join(", ")
+}
+
 fn create(args: &CreateArgs) -> Outcome {
     let CreateArgs { name, volumes, wait } = args;
     let request = CreateSnapshotRequest {
@@ -86,12 +103,19 @@ fn create(args: &CreateArgs) -> Outcome {
         Some(existing) => format!("already exists; it was taken at {}", list::created(existing)),
         None => "created".to_owned(),
     };
-    output::print_updated(&response, &format!("snapshot {name} of {} {outcome}", volumes.join(", ")))
+    let volumes = volume_names(&response.snapshots);
+    output::print_updated(&response, &format!("snapshot {name} of {volumes} {outcome}"))
 }
 
 fn delete(args: &DeleteArgs) -> Outcome {
     let action = format!("deleting snapshot {}", args.name);
     if !args.yes {
+        let group = args.node.call(&action, async |channel| members(channel, &args.name).await)?;
+        if group.len() > 1 {
+            let reason = format!("the snapshots of volumes {} will be lost", volume_names(&group));
+            let hint = format!("use --yes to confirm, or name one member as VOLUME@{}", args.name);
+            return Err(Failure::usage(action, reason).hint(hint));
+        }
         return Err(Failure::usage(action, "its data will be lost").hint("use --yes to confirm"));
     }
     let request = DeleteSnapshotRequest { name: resource_name(&args.name) };

@@ -99,19 +99,25 @@ pub(super) fn clone(args: &CloneArgs) -> Outcome {
 pub(super) fn flatten(args: &FlattenArgs) -> Outcome {
     let FlattenArgs { name, no_wait, node } = args;
     let action = format!("flattening volume {name}");
-    let started = node.call(&action, async |channel| {
+    let (before, started) = node.call(&action, async |channel| {
+        let before = fetch(channel.clone(), name).await?;
         let request = FlattenVolumeRequest { name: format!("volumes/{name}") };
-        Ok(VolumeServiceClient::new(channel).flatten_volume(request).await?.into_inner())
+        Ok((before, VolumeServiceClient::new(channel).flatten_volume(request).await?.into_inner()))
     })?;
+    let summary = match before.origin.is_some_and(|origin| origin.dependent) {
+        true if *no_wait => format!("flatten of volume {name} started"),
+        true => format!("volume {name} flattened"),
+        false => format!("volume {name} is already independent; nothing to flatten"),
+    };
     if *no_wait {
-        return output::print_updated(&started, &format!("flatten of volume {name} started"));
+        return output::print_updated(&started, &summary);
     }
     operation::wait(node, &action, "flattening", |operation| operation.name == started.operation)?;
     let volume = node.call(&action, async |channel| fetch(channel, name).await)?;
     if volume.origin.as_ref().is_some_and(|origin| origin.dependent) {
         return Err(Failure::new(Exit::Conflict, action, "the flatten was interrupted").hint("try again"));
     }
-    output::print_updated(&volume, &format!("volume {name} flattened"))
+    output::print_updated(&volume, &summary)
 }
 
 /// Runs `ashlar volume revert`.

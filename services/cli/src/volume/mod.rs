@@ -15,8 +15,8 @@ use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
-    DeleteVolumeRequest, Device, GetVolumeRequest, ListDevicesRequest, Replica, ScrubStage, Volume,
-    VolumeHealth,
+    DeleteVolumeRequest, Device, GetVolumeRequest, ListDevicesRequest, ListSnapshotsRequest, Replica,
+    ScrubStage, Volume, VolumeHealth,
 };
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -28,6 +28,7 @@ use crate::device::online::device_table;
 use crate::exit::{Failure, Outcome};
 use crate::health::render_conditions;
 use crate::output::{self, Column, Format, render_table, table};
+use crate::snapshot::list::all_snapshots;
 use crate::units::format_bytes;
 use crate::watch::{ListArgs, WatchArgs};
 
@@ -125,12 +126,21 @@ pub(crate) async fn fetch(channel: Channel, name: &str) -> Result<Volume, Status
 fn delete(args: &DeleteArgs) -> Outcome {
     let action = format!("deleting volume {}", args.name);
     if !args.yes {
-        return Err(Failure::usage(action, "all data will be lost").hint("use --yes to confirm"));
+        return Err(Failure::usage(action, "all data will be lost, except for its snapshots")
+            .hint("use --yes to confirm"));
     }
     let request = DeleteVolumeRequest { name: format!("volumes/{}", args.name), force: args.force };
     args.node
         .call(&action, async |channel| VolumeServiceClient::new(channel).delete_volume(request).await)?;
-    output::print_success(&format!("volume {} deleted", args.name))
+    let name = &args.name;
+    let request = ListSnapshotsRequest { volume: format!("volumes/{name}"), ..Default::default() };
+    // The volume is already deleted, so a failed listing must not fail the command.
+    let listing = args.node.call("listing snapshots", async |channel| all_snapshots(channel, request).await);
+    let note = match listing.is_ok_and(|listing| !listing.snapshots.is_empty()) {
+        true => format!("; snapshots remain, see `ashlar snapshot list {name}`"),
+        false => String::new(),
+    };
+    output::print_success(&format!("volume {name} deleted{note}"))
 }
 
 fn show(args: &ShowArgs, format: Format) -> Outcome<String> {

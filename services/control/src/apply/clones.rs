@@ -7,6 +7,7 @@ use super::volumes::{self, CapacityDemand};
 use super::{Rejection, SnapshotError, host_keys, snapshots};
 use crate::command::{CloneLayout, Placement, Proposer};
 use crate::ids::{Layer, SegmentId, VolumeId};
+use crate::scheduler::Size;
 use crate::state::{
     ANCESTORS_MAX, AbortCause, Access, FlattenStage, History, List, Replica, Revert, SEGMENTS_MAX, Segment,
     SegmentHistory, SnapshotRef, SnapshotState, State, Volume, VolumeChange, round_up_to_extents,
@@ -44,7 +45,14 @@ pub(crate) fn draft(
         Access::ReadOnly => snapshot.bytes,
         Access::Hidden => return Err(Rejection::Invalid("a new clone cannot be hidden".to_owned())),
     };
-    if !(snapshot.bytes..=max).contains(&bytes) || !bytes.is_multiple_of(volumes::BLOCK_BYTES) {
+    if bytes < snapshot.bytes {
+        return Err(Rejection::Invalid(format!(
+            "invalid size for clone {name}: must be at least {} ({} bytes), the size of its source",
+            Size(snapshot.bytes),
+            snapshot.bytes
+        )));
+    }
+    if bytes > max || !bytes.is_multiple_of(volumes::BLOCK_BYTES) {
         return Err(Rejection::Invalid(format!(
             "invalid size {bytes} for a clone of snapshot {}: must be a multiple of {} from {} to {max} bytes",
             snapshot.name,

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::scheduler::Size;
-use crate::state::{ANCESTORS_MAX, GROUP_VOLUMES_MAX, SNAPSHOTS_MAX};
+use crate::state::{ANCESTORS_MAX, ANY_HOST, GROUP_VOLUMES_MAX, SNAPSHOTS_MAX};
 
 /// A request conflicts with a rule for snapshots or clones. All fields of type `String` are display names.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -69,12 +69,16 @@ pub enum SnapshotError {
     )]
     Flattening(String),
     /// The volume is a read-only clone.
-    #[error("volume {0} is a read-only clone and cannot be changed; create a writable clone instead")]
+    #[error(
+        "volume {0} is a read-only clone and cannot be changed, flattened, snapshotted or cloned; clone its source \
+         snapshot instead"
+    )]
     ReadOnly(String),
     /// A host has access to the volume, or may still have I/O in flight.
     #[error(
-        "cannot revert volume {volume}: host {host} has access to it; unmount it, then run `ashlar volume revoke \
-         {volume} --all`"
+        "cannot revert volume {volume}: {} has access to it; unmount it, then run `ashlar volume revoke \
+         {volume} --all`",
+        if host == ANY_HOST { "any host".to_owned() } else { format!("host {host}") }
     )]
     Attached {
         /// The volume.

@@ -96,7 +96,7 @@ impl Snapshots {
                 {
                     let change = SnapshotChange::Create {
                         snapshot: SnapshotId(ids.generate()),
-                        name: format!("{name}-{}-{due_s}", volume.identity(id)),
+                        name: scheduled_name(name, volume.identity(id), due_s),
                         volumes: [id].into(),
                         schedule: Some(name.clone()),
                     };
@@ -120,6 +120,12 @@ impl Snapshots {
             }
         }
     }
+}
+
+/// Names a scheduled snapshot. Every leader derives the same name, so a repeated proposal takes no second snapshot.
+fn scheduled_name(schedule: &str, identity: VolumeId, due_s: u64) -> String {
+    // The last group of a UUID has 48 random bits. Among 10,000 volumes, a collision has a probability of 2e-7.
+    format!("{schedule}-{:012x}-{due_s}", identity.0.as_u128() & 0xffff_ffff_ffff)
 }
 
 /// Returns the start of the current interval, in seconds since the Unix epoch, unless it has a snapshot.
