@@ -242,6 +242,10 @@ bugs! {
     NeverMoveShards = "V5",
     /// A write fails although a shard move is about to free space.
     FailWriteBeforeMove = "V6",
+    /// A shard moves without the shards of its clones.
+    MoveLeavesClones = "F4",
+    /// Recovery completes an interrupted move only for the shards whose source is retired.
+    RecoverySplitsFamily = "F5",
     /// The agent does not resync out-of-sync replicas.
     AgentSkipsResync = "R5",
     /// The agent removes an export along with its last replica, although a host is connected.
@@ -308,6 +312,16 @@ bugs! {
     ReclaimBeforeDrain = "H8",
     /// A suspect block of a sealed snapshot is arbitrated.
     ArbitrateSnapshot = "H9",
+    /// A primary acts on a history that the nodes of its in-sync replicas have not persisted.
+    AgentSkipsHistoryRecord = "A1",
+    /// Each primary of a group makes its cut without waiting for the others.
+    AgentSwitchesWithoutGroup = "A2",
+    /// A primary reports a snapshot without sealing it.
+    AgentSkipsSeal = "A3",
+    /// The space of deleted snapshots is never reclaimed.
+    AgentSkipsReclaim = "A4",
+    /// A flatten is reported without copying the inherited blocks.
+    AgentSkipsFlattenCopy = "A5",
 }
 
 impl fmt::Display for Bug {
