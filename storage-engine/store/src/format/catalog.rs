@@ -46,7 +46,7 @@ pub struct CatalogHeader {
 }
 
 /// Returns the maximum body length. The first block is the header, and the last is [`Layout::scratch_block`] or unused.
-fn capacity_bytes(slot: Area) -> u64 {
+pub fn capacity_bytes(slot: Area) -> u64 {
     (slot.blocks - 2) * BLOCK_BYTES as u64
 }
 

@@ -100,7 +100,7 @@ pub struct ShardMetadata {
 /// The changes that have not been exported yet.
 #[derive(Debug)]
 pub(super) struct Export {
-    pub(super) slot: ShardSlot,
+    slot: ShardSlot,
     /// First and end block of the pending range, by extent and chunk.
     pending: BTreeMap<(u32, u32), (u32, u32)>,
     freed: BTreeSet<u32>,
@@ -140,15 +140,15 @@ impl Export {
 
 impl<W: World> Inner<W> {
     pub(super) fn is_exporting(&self, slot: ShardSlot) -> bool {
-        self.export.borrow().as_ref().is_some_and(|export| export.slot == slot)
+        self.exports.borrow().contains_key(&slot)
     }
 
     /// Records a change of `blocks`, or with `None` that the extent was freed.
     #[cold]
     pub(super) fn track_export(&self, extent: Extent, blocks: Option<Blocks>) {
         let &ExtentInfo { id, shard, .. } = self.tables.borrow().info(extent);
-        let mut export = self.export.borrow_mut();
-        let Some(export) = export.as_mut().filter(|export| export.slot == shard) else { return };
+        let mut exports = self.exports.borrow_mut();
+        let Some(export) = exports.get_mut(&shard) else { return };
         match blocks {
             Some(_) if self.world.bug(Bug::MoveMissesWrites) => {}
             Some(blocks) => export.add(id.index, blocks),
@@ -159,14 +159,13 @@ impl<W: World> Inner<W> {
     fn with_export<T>(&self, id: ShardId, access: impl FnOnce(&mut Export) -> T) -> Result<T, TransferError> {
         self.journal.check()?;
         let slot = self.tables.borrow().slot(id);
-        let mut export = self.export.borrow_mut();
-        let export = export.as_deref_mut().filter(|export| Some(export.slot) == slot);
-        export.map(access).ok_or(TransferError::Canceled)
+        let mut exports = self.exports.borrow_mut();
+        slot.and_then(|slot| exports.get_mut(&slot)).map(access).ok_or(TransferError::Canceled)
     }
 }
 
 impl<W: World> Lane<W> {
-    /// Starts exporting a shard, which ends any other export of this lane.
+    /// Starts exporting a shard, or starts over. A lane can export several shards at once.
     ///
     /// # Errors
     /// Fails if the shard does not exist or has unresolved writes.
@@ -185,13 +184,13 @@ impl<W: World> Lane<W> {
         let (pending, freed) = Default::default();
         let mut export = Export { slot, pending, freed, cursor: (0, 0), passes: 0 };
         self.extents_and_packs(slot).iter().for_each(|extent| export.add(extent.index, Blocks::ALL));
-        self.0.export.replace(Some(Box::new(export)));
+        self.0.exports.borrow_mut().insert(slot, export);
         Ok(())
     }
 
-    /// Stops tracking changes.
+    /// Stops tracking the changes of all shards.
     pub fn end_export(&self) {
-        self.0.export.take();
+        self.0.exports.take();
     }
 
     /// Returns the progress of a shard's export.

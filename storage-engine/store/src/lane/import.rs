@@ -43,13 +43,14 @@ impl<W: World> Lane<W> {
         if self.slot(id).is_some() {
             return Err(TransferError::Exists);
         }
-        self.0.import.set(Some(id));
-        Ok(self.add_shard(id, ShardStage::Incoming).await.map(drop)?)
+        self.add_shard(id, ShardStage::Incoming).await?;
+        self.0.imports.borrow_mut().insert(id);
+        Ok(())
     }
 
     fn incoming(&self, id: ShardId) -> Result<ShardSlot, TransferError> {
         self.slot(id)
-            .filter(|_| self.0.import.get() == Some(id) && self.stage(id) == Some(ShardStage::Incoming))
+            .filter(|_| self.0.imports.borrow().contains(&id) && self.stage(id) == Some(ShardStage::Incoming))
             .ok_or(TransferError::Canceled)
     }
 
@@ -108,7 +109,7 @@ impl<W: World> Lane<W> {
     /// See [`Lane::import`].
     pub async fn finish_import(&self, id: ShardId, metadata: ShardMetadata) -> Result<(), TransferError> {
         let (inner, ShardMetadata { marks, extents, uncommitted }) = (&self.0, metadata);
-        let _guard = inner.import_lock.lock().await;
+        let guard = inner.import_lock.lock().await;
         let slot = self.incoming(id)?;
         for extent in extents {
             self.import_extent(change(id, slot, extent.index), extent).await?;
@@ -119,7 +120,12 @@ impl<W: World> Lane<W> {
         }
         inner.journal.wait_for_space(SpaceClass::Ordinary).await?;
         let end = inner.journal.barrier().record;
-        self.update(slot, |state| (state.base, state.single) = (marks.base, marks.single)).await?;
+        self.update(slot, |state| {
+            (state.base, state.single) = (marks.base, marks.single);
+            // Only waiting remains, so shards that move together can share their flushes.
+            drop(guard);
+        })
+        .await?;
         // Recovery would take a corrupt block of an in-doubt first write for one that was never written (S12).
         Ok(self.wait_landed(end).await?)
     }
@@ -190,6 +196,7 @@ impl<W: World> Lane<W> {
     /// Fails if the lane has stopped. The change may still have taken effect.
     pub async fn set_stage(&self, id: ShardId, stage: ShardStage) -> Result<(), LaneError> {
         let Some(slot) = self.slot(id) else { return Ok(()) };
+        self.0.imports.borrow_mut().remove(&id);
         self.update(slot, |state| {
             // The slot may have been reused while the journal was full.
             if state.id == id {
@@ -221,9 +228,8 @@ impl<W: World> Lane<W> {
 
     async fn delete_locked(&self, id: ShardId) -> Result<(), LaneError> {
         let Some(slot) = self.slot(id) else { return self.0.journal.check() };
-        if self.0.is_exporting(slot) {
-            self.end_export();
-        }
+        self.0.exports.borrow_mut().remove(&slot);
+        self.0.imports.borrow_mut().remove(&id);
         // An extent that is allocated after the listing below would outlive its shard.
         while self.0.preparing.borrow().contains(&slot) {
             self.0.journal.check()?;

@@ -38,7 +38,7 @@ mod types;
 mod write;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,7 +60,8 @@ use crate::qos::{BackgroundThrottle, FairQueue};
 
 pub use self::export::{BadSectors, Batch, ExportProgress, ShardMetadata, TransferError};
 pub use self::layers::{
-    Ancestor, DeltaData, Head, LayerUpdate, Lineage, PackUsage, Reclaimed, Retention, View, ViewUsage,
+    Ancestor, DeltaData, Footprint, Head, LayerUpdate, Lineage, PackUsage, Reclaimed, Retention, View,
+    ViewUsage,
 };
 pub use self::recovery::OpenError;
 pub use self::slabs::SlabMap;
@@ -138,9 +139,9 @@ struct Inner<W: World> {
     reports: Vec<ShardReport>,
     /// Serializes slab acquisition and release, and space reservation on sparse devices.
     allocation_lock: FifoMutex,
-    export: RefCell<Option<Box<export::Export>>>,
-    /// The shard being imported. An import cannot continue after recovery, which may have lost batches.
-    import: Cell<Option<ShardId>>,
+    exports: RefCell<BTreeMap<ShardSlot, export::Export>>,
+    /// The shards being imported. An import cannot continue after recovery, which may have lost batches.
+    imports: RefCell<BTreeSet<ShardId>>,
     /// Serializes imports, shard deletions and the steps of space reclamation.
     import_lock: FifoMutex,
     /// The shard of each write that is waiting to append its record, and may yet allocate an extent.

@@ -390,7 +390,7 @@ impl<W: World> Inner<W> {
         if self.cache.borrow().is_checkpoint_due() {
             self.journal.checkpoint_due.notify_one();
         }
-        if self.export.borrow().is_some() {
+        if !self.exports.borrow().is_empty() {
             self.track_export(extent, Some(blocks));
         }
         let suspect = self.tables.borrow_mut().record_write(extent, version, self.ticks.get());

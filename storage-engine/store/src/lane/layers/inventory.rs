@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use ashlar_io::World;
 
 use super::index::ShardIndex;
-use super::types::{LayerUpdate, PackUsage, Retention, ViewUsage};
+use super::types::{Footprint, LayerUpdate, PackUsage, Retention, ViewUsage};
 use super::view::{LastHome, Search, Source};
 use crate::checksum::Checksum;
 use crate::format::checksum_page::PAGE_CHECKSUMS;
@@ -120,6 +120,30 @@ impl<W: World> Lane<W> {
         self.0.layers.index.borrow().get(shard).map(ShardIndex::usage).unwrap_or_default()
     }
 
+    /// Returns what snapshots cost in a shard whose head, if it has one, has the delta `head`. Performs no I/O.
+    ///
+    /// # Errors
+    /// Fails if the shard is missing or the lane has stopped.
+    pub fn footprint(&self, shard: ShardId, head: Option<Delta>) -> Result<Footprint, LaneError> {
+        let (slot, extent_blocks) = (self.0.require_shard(shard)?, u64::from(Blocks::ALL.count()));
+        let PackUsage { packs, used_cells: cells, .. } = self.pack_usage(slot);
+        if head.is_some_and(|head| head.is_base()) {
+            // The head owns the homes, and reclamation folds its cells into them.
+            return Ok(Footprint { held_blocks: packs * extent_blocks, cells });
+        }
+        let layers = self.0.layers.index.borrow();
+        let mut own_cells = 0;
+        for index in layers.extents(slot) {
+            let data = layers.entries(slot, index).filter(|entry| entry.kind == TagKind::Data);
+            let own = data.filter(|entry| head.is_some_and(|head| head.contains(entry.layer)));
+            // Until they are reclaimed, the versions of a deleted snapshot are in the head's delta too.
+            let mut last = None;
+            own_cells += own.filter(|entry| last.replace(entry.blocks) != Some(entry.blocks)).count() as u64;
+        }
+        let extents = self.0.tables.borrow().extents_of(slot).count() as u64;
+        Ok(Footprint { held_blocks: (extents * extent_blocks).saturating_sub(own_cells), cells })
+    }
+
     /// Returns the exclusive and shared data of each view, oldest first. Loads the checksum pages of the shard's homes.
     ///
     /// # Errors
@@ -133,29 +157,45 @@ impl<W: World> Lane<W> {
         let mut usage: Vec<_> =
             deltas.iter().map(|delta| ViewUsage { layer: delta.last(), exclusive: 0, shared: 0 }).collect();
         let Some(newest) = deltas.last() else { return Ok(usage) };
-        // Counts a version that views `first..end` see.
-        let mut count = |first: usize, end: usize| match &mut usage[first..end] {
-            [only] => only.exclusive += 1,
-            views => views.iter_mut().for_each(|view| view.shared += 1),
-        };
+        // The number of versions that exactly the views `first..end` see.
+        let mut spans = BTreeMap::<(usize, usize), u64>::new();
         for ExtentReport { index, .. } in self.delta_extents(shard, Delta::through(newest.last()))? {
             let home = self.checksums(ExtentId { segment: shard.segment, index }).await?;
             let slot = self.0.require_shard(shard)?;
             // For each block that has data, the oldest view that sees it.
             let mut since: Vec<_> = home.iter().map(|checksum| checksum.has_data().then_some(0)).collect();
-            for (view, delta) in deltas.iter().enumerate() {
-                let newest = self.0.layers.index.borrow().newest(slot, index, *delta, Blocks::ALL);
-                for (since, entry) in since.iter_mut().zip(newest) {
-                    let Some(entry) = entry else { continue };
-                    if let Some(first) =
-                        std::mem::replace(since, (entry.kind == TagKind::Data).then_some(view))
-                    {
-                        count(first, view);
+            let view_of = |layer| deltas.partition_point(|delta| delta.last() < layer);
+            let mut changes = Vec::from_iter(
+                self.0
+                    .layers
+                    .index
+                    .borrow()
+                    .entries(slot, index)
+                    .map(|entry| (view_of(entry.layer), entry.blocks)),
+            );
+            changes.sort_unstable();
+            for (view, blocks) in changes {
+                let Some(delta) = deltas.get(view) else { break };
+                let newest = self.0.layers.index.borrow().newest(slot, index, *delta, blocks);
+                for (since, entry) in since[blocks.first() as usize..].iter_mut().zip(newest) {
+                    let has_data = entry.is_some_and(|entry| entry.kind == TagKind::Data);
+                    if let Some(first) = std::mem::replace(since, has_data.then_some(view)) {
+                        *spans.entry((first, view)).or_default() += 1;
                     }
                 }
             }
-            since.into_iter().flatten().for_each(|first| count(first, deltas.len()));
+            for run in since.chunk_by(|a, b| a == b) {
+                if let Some(first) = run[0] {
+                    *spans.entry((first, deltas.len())).or_default() += run.len() as u64;
+                }
+            }
             self.0.world.yield_now().await;
+        }
+        for ((first, end), count) in spans {
+            match &mut usage[first..end] {
+                [only] => only.exclusive += count,
+                views => views.iter_mut().for_each(|view| view.shared += count),
+            }
         }
         Ok(usage)
     }

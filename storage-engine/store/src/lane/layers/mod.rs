@@ -43,7 +43,8 @@ use crate::ids::{ExtentId, ShardId};
 pub(super) use self::maps::MapState;
 pub(super) use self::placement::Mark;
 pub use self::types::{
-    Ancestor, DeltaData, Head, LayerUpdate, Lineage, PackUsage, Reclaimed, Retention, View, ViewUsage,
+    Ancestor, DeltaData, Footprint, Head, LayerUpdate, Lineage, PackUsage, Reclaimed, Retention, View,
+    ViewUsage,
 };
 
 /// The layer state of a lane that is not persisted.

@@ -124,6 +124,22 @@ pub struct PackUsage {
     pub free_cells: u64,
 }
 
+/// What snapshots cost in a shard (CONTROL C33).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Footprint {
+    /// Blocks of all homes and packs, less those that the head keeps and can overwrite in place.
+    pub held_blocks: u64,
+    /// Cells that are in use, including those of the head.
+    pub cells: u64,
+}
+
+impl std::ops::AddAssign for Footprint {
+    fn add_assign(&mut self, other: Self) {
+        self.held_blocks = self.held_blocks.saturating_add(other.held_blocks);
+        self.cells = self.cells.saturating_add(other.cells);
+    }
+}
+
 /// Result of [`crate::lane::Lane::reclaim`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Reclaimed {
