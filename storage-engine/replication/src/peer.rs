@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use ashlar_io::{Buffer, Instant, World};
 use ashlar_store::lane::{
-    BufferSource, ExtentReport, LayerUpdate, Order, Origin, PackUsage, ReadData, Reclaimed, Retention,
+    BufferSource, ExtentReport, Footprint, LayerUpdate, Order, Origin, ReadData, Reclaimed, Retention,
     TailKind, TailRecord, ViewUsage,
 };
 use ashlar_store::qos::Reservation;
@@ -244,15 +244,6 @@ pub enum ReclaimStep {
     },
 }
 
-/// The space that snapshots take on one replica.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Usage {
-    /// Exclusive and shared blocks of each view, oldest first.
-    pub views: Vec<ViewUsage>,
-    /// The packs.
-    pub packs: PackUsage,
-}
-
 /// Failure of a request to a replica.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -427,8 +418,11 @@ pub trait Peer<W: World>: 'static {
     /// Verifies and repairs the maps of the shard's packs. Returns the number of corrupt copies.
     fn scrub_maps(&self) -> impl Future<Output = Result<u64, PeerError>>;
 
-    /// Returns the space that the views in `retention` take.
-    fn usage(&self, retention: Retention) -> impl Future<Output = Result<Usage, PeerError>>;
+    /// Returns the exclusive and shared blocks of each view in `retention`, oldest first.
+    fn usage(&self, retention: Retention) -> impl Future<Output = Result<Vec<ViewUsage>, PeerError>>;
+
+    /// Returns what snapshots cost, given the delta of the head if there is one. Performs no device I/O.
+    fn footprint(&self, head: Option<Delta>) -> impl Future<Output = Result<Footprint, PeerError>>;
 
     /// Advances the commit watermark to `version` (PROTOCOL S1). The watermark is persisted asynchronously.
     fn set_committed(&self, version: Version);

@@ -5,18 +5,19 @@
 //! After any failure, the control plane aborts the snapshot by removing it from the history.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::{Bug, World};
-use ashlar_store::lane::{Head, Reclaimed, ViewUsage};
+use ashlar_store::lane::{Footprint, Head, Reclaimed, ViewUsage};
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Layer};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
 use crate::digest::group_runs;
 use crate::history::{CorruptAncestor, Cut, DeltaExtent, History};
 use crate::membership::Membership;
-use crate::peer::{Peer, Scope, Usage};
+use crate::peer::{Peer, PeerError, Scope};
 use crate::range_lock::LockMode;
 use crate::shard::{Shard, ShardError};
 use crate::volume::{CONCURRENT_SHARDS, Volume};
@@ -24,7 +25,8 @@ use crate::volume::{CONCURRENT_SHARDS, Volume};
 /// Longest time for which a cut delays host writes.
 pub const HOLD_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Number of shards that are sealed concurrently. Large, because shards that settle together share a device flush.
+/// Number of shards that are sealed or measured concurrently. Large, because shards that settle together share a device
+/// flush.
 const CONCURRENT_SEALS: usize = 256;
 
 /// Failure of an operation on a snapshot.
@@ -214,35 +216,65 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         Ok(())
     }
 
-    /// Returns the space that the views take in this core's shards, on one in-sync replica of each. Loads the checksums
+    /// Returns the blocks that each view has in this core's shards, on one in-sync replica. Loads the checksums
     /// of all extents. Sends no request for a volume without a history, whose result is empty.
     ///
     /// # Errors
     /// Fails if no in-sync replica of a shard responds.
-    pub async fn usage(&self) -> Result<Usage, ShardError> {
-        let (mut total, mut views) = (Usage::default(), BTreeMap::new());
-        for Shard(shard) in self.shards().into_iter().filter(|shard| !shard.0.is_plain()) {
+    pub async fn usage(&self) -> Result<Vec<ViewUsage>, ShardError> {
+        let shards = self.shards().into_iter().filter(|shard| !shard.0.is_plain());
+        let queries = stream::iter(shards).map(async |Shard(shard)| {
             let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
             let retention = self.group.history.retention(shard.id.segment.index);
-            let Usage { views: found, packs } = shard
+            shard
                 .query(async |member| shard.call(member, &lock, member.peer.usage(retention.clone())).await)
-                .await?;
-            total.packs.packs = total.packs.packs.saturating_add(packs.packs);
-            total.packs.used_cells = total.packs.used_cells.saturating_add(packs.used_cells);
-            total.packs.free_cells = total.packs.free_cells.saturating_add(packs.free_cells);
+                .await
+        });
+        let (mut queries, mut views) = (queries.buffer_unordered(CONCURRENT_SHARDS), BTreeMap::new());
+        while let Some(found) = queries.try_next().await? {
             for ViewUsage { layer, exclusive, shared } in found {
                 let view = views.entry(layer).or_insert(ViewUsage { layer, exclusive: 0, shared: 0 });
                 view.exclusive = view.exclusive.saturating_add(exclusive);
                 view.shared = view.shared.saturating_add(shared);
             }
         }
-        Ok(Usage { views: views.into_values().collect(), ..total })
+        Ok(views.into_values().collect())
+    }
+
+    /// Returns what snapshots cost in this core's shards, by segment index. Each shard counts with the maximum over its
+    /// in-sync replicas. Performs no device I/O.
+    ///
+    /// # Errors
+    /// Fails if no in-sync replica of a shard responds.
+    pub async fn footprint(&self) -> Result<BTreeMap<u32, Footprint>, ShardError> {
+        let queries = stream::iter(self.shards())
+            .map(async |shard| shard.footprint().await.map(|found| (shard.id().segment.index, found)));
+        let (mut queries, mut segments) = (queries.buffer_unordered(CONCURRENT_SEALS), BTreeMap::new());
+        while let Some((index, found)) = queries.try_next().await? {
+            *segments.entry(index).or_default() += found;
+        }
+        Ok(segments)
     }
 }
 
 impl<W: World, P: Peer<W>> Shard<W, P> {
-    /// Returns the blocks that may differ between the ready snapshots `from` and `to`, in address order. Without
-    /// `from`, they are compared with the ancestors, or with zeroes. Blocks whose checksums are lost count as changed.
+    async fn footprint(&self) -> Result<Footprint, ShardError> {
+        let (shard, history) = (&self.0, &self.0.group.history);
+        let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+        let head = if let Head::Live(layer) = history.head() { history.delta_of(layer) } else { None };
+        let (mut largest, mut cause) = (None, PeerError::Detached);
+        for member in shard.in_sync() {
+            match shard.call(&member, &lock, member.peer.footprint(head)).await {
+                Ok(found) => largest = largest.into_iter().chain([found]).max_by_key(|item| item.held_blocks),
+                Err(error) => cause = error,
+            }
+        }
+        largest.ok_or(ShardError::Failed { shard: shard.id, cause })
+    }
+
+    /// Returns the blocks of `extents` that may differ between the ready snapshots `from` and `to`, in address order.
+    /// Without `from`, they are compared with the ancestors, or with zeroes. Blocks whose checksums are lost count as
+    /// changed.
     ///
     /// # Errors
     /// Fails if either snapshot does not exist, `from` is not older than `to`, or no in-sync replica responds.
@@ -250,6 +282,7 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         &self,
         from: Option<Layer>,
         to: Layer,
+        extents: Range<u32>,
     ) -> Result<Vec<ChangedRange>, SnapshotError> {
         let (shard, history) = (&self.0, &self.0.group.history);
         // The lock keeps both snapshots from being reclaimed (SNAPSHOTS H8).
@@ -262,7 +295,9 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         let inventory =
             shard.query(async |member| shard.inventory(member, &lock, Scope::Delta(delta)).await).await?;
         let mut ranges = Vec::new();
-        for index in inventory.extents.iter().map(|extent| extent.index) {
+        for index in
+            inventory.extents.iter().map(|extent| extent.index).filter(|index| extents.contains(index))
+        {
             let extent = DeltaExtent { delta: Some(delta), index };
             let checksums = shard.query(async |member| shard.checksums(member, &lock, extent).await).await?;
             let runs = group_runs(Blocks::ALL, EXTENT_BLOCKS, |block| {

@@ -8,16 +8,17 @@ use std::time::Duration;
 use ashlar_io::sync::Notify;
 use ashlar_io::{BLOCK_BYTES, Instant, World};
 use ashlar_store::lane::{
-    BufferSource, ExtentReport, Order, Origin, ReadData, Retention, TailKind, TailRecord, Verdict,
+    BufferSource, ExtentReport, Footprint, Order, Origin, ReadData, Retention, TailKind, TailRecord, Verdict,
+    ViewUsage,
 };
-use ashlar_store::{Blocks, Checksum, Checksummer, EXTENT_BLOCKS, ExtentId, SegmentId, Version};
+use ashlar_store::{Blocks, Checksum, Checksummer, Delta, EXTENT_BLOCKS, ExtentId, SegmentId, Version};
 use uuid::Uuid;
 
 use super::world::{Bytes, SharedBytes, TestWorld};
 use crate::digest::{self, Digest};
 use crate::peer::{
     Condition, Inventory, Location, Peer, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport, Scope, Update,
-    UpdateKind, Usage,
+    UpdateKind,
 };
 
 const PLAIN_ONLY: &str = "a volume without a history sends no requests for layers";
@@ -373,7 +374,11 @@ impl Peer<TestWorld> for MemoryPeer {
         panic!("{PLAIN_ONLY}")
     }
 
-    async fn usage(&self, _retention: Retention) -> Result<Usage, PeerError> {
+    async fn footprint(&self, _head: Option<Delta>) -> Result<Footprint, PeerError> {
+        panic!("{PLAIN_ONLY}")
+    }
+
+    async fn usage(&self, _retention: Retention) -> Result<Vec<ViewUsage>, PeerError> {
         panic!("{PLAIN_ONLY}")
     }
 

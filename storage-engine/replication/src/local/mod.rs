@@ -9,16 +9,17 @@ use std::collections::BTreeSet;
 use ashlar_io::trace::Stage;
 use ashlar_io::{Bug, World};
 use ashlar_store::lane::{
-    BufferSource, Change, Lane, LaneError, Origin, ReadData, Retention, ShardReport, ShardSlot, Write,
+    BufferSource, Change, Footprint, Lane, LaneError, Origin, ReadData, Retention, ShardReport, ShardSlot,
+    ViewUsage, Write,
 };
 use ashlar_store::qos::{Cost, FlowId, Permit, Reservation};
-use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, ExtentId, ShardId, Version};
+use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ExtentId, ShardId, Version};
 
 use self::reclamation::Reclamation;
 use crate::digest::{self, Digest};
 use crate::peer::{
     Condition, DataOf, Inventory, Location, Peer, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport, Scope,
-    Update, UpdateKind, Usage,
+    Update, UpdateKind,
 };
 use crate::trace::Traced;
 
@@ -329,9 +330,12 @@ impl<W: World> Peer<W> for LocalPeer<W> {
         Box::pin(self.lane.scrub_maps(self.id)).await.map_err(error)
     }
 
-    async fn usage(&self, retention: Retention) -> Result<Usage, PeerError> {
-        let views = Box::pin(self.lane.view_usage(self.id, &retention)).await.map_err(error)?;
-        Ok(Usage { views, packs: self.lane.pack_usage(self.slot) })
+    async fn footprint(&self, head: Option<Delta>) -> Result<Footprint, PeerError> {
+        self.lane.footprint(self.id, head).map_err(error)
+    }
+
+    async fn usage(&self, retention: Retention) -> Result<Vec<ViewUsage>, PeerError> {
+        Box::pin(self.lane.view_usage(self.id, &retention)).await.map_err(error)
     }
 
     #[inline]

@@ -5,9 +5,9 @@
 use std::rc::Rc;
 
 use ashlar_io::{Instant, World};
-use ashlar_store::lane::{BufferSource, ReadData, Retention};
+use ashlar_store::lane::{BufferSource, Footprint, ReadData, Retention, ViewUsage};
 use ashlar_store::qos::Reservation;
-use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
+use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Version};
 use uuid::Uuid;
 
 use super::cross_core::lane_closed;
@@ -17,7 +17,6 @@ use super::server::ServerNode;
 use crate::digest::Digest;
 use crate::peer::{
     DataOf, Inventory, Location, Peer, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport, Scope, Update,
-    Usage,
 };
 
 /// A replica on any core of this node, bound to one primary epoch. Requests fail once a newer primary has taken over.
@@ -183,7 +182,11 @@ impl<W: World, N: ServerNode<W>> Peer<W> for FencedPeer<W, N> {
         query!(self, peer => peer.scrub_maps())
     }
 
-    async fn usage(&self, retention: Retention) -> Result<Usage, PeerError> {
+    async fn footprint(&self, head: Option<Delta>) -> Result<Footprint, PeerError> {
+        query!(self, peer => peer.footprint(head))
+    }
+
+    async fn usage(&self, retention: Retention) -> Result<Vec<ViewUsage>, PeerError> {
         query!(self, peer => peer.usage(retention))
     }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use ashlar_store::format::{Tag, TagKind};
 use ashlar_store::lane::{
-    ExtentReport, Head, LayerUpdate, Lineage, Order, Origin, PackUsage, Reclaimed, Retention, TailKind,
+    ExtentReport, Footprint, Head, LayerUpdate, Lineage, Order, Origin, Reclaimed, Retention, TailKind,
     TailRecord, Verdict, ViewUsage,
 };
 use ashlar_store::qos::Reservation;
@@ -24,9 +24,7 @@ use super::message::{
 use crate::digest::Digest;
 use crate::history::Ancestor;
 use crate::membership::ReplicaId;
-use crate::peer::{
-    Condition, Inventory, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport, Scope, Usage, View,
-};
+use crate::peer::{Condition, Inventory, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport, Scope, View};
 
 const VERSION: Version = Version { epoch: 3, sequence: 0x0102_0304_0506_0708 };
 const CALL: CallId = CallId { sequence: 1 << 40, slot: 2 };
@@ -135,6 +133,7 @@ fn layer_requests() -> Vec<(&'static str, Scope, ShardRequest)> {
             Scope::Plain,
             ShardRequest::Usage { retention: retention(Head::Deleted, Lineage::Original) },
         ),
+        ("footprint", Scope::Plain, ShardRequest::Footprint { head: None }),
     ]
 }
 
@@ -153,8 +152,7 @@ fn layer_responses() -> Vec<(&'static str, Response)> {
         corrupt_blocks: 4,
         is_deferred: true,
     };
-    let packs = PackUsage { packs: 1, used_cells: 2, free_cells: 3 };
-    let usage = Usage { views: vec![ViewUsage { layer, exclusive: 5, shared: 6 }], packs };
+    let usage = vec![ViewUsage { layer, exclusive: 5, shared: 6 }];
     vec![
         ("inherited-mismatch", failed(PeerError::InheritedMismatch { volume, layer, extent: 7 })),
         ("layers-disabled", failed(PeerError::LayersDisabled)),
@@ -164,6 +162,7 @@ fn layer_responses() -> Vec<(&'static str, Response)> {
         ("reclaim-finished", Response::Reclaimed { step: ReclaimStep::Finished { reclaimed } }),
         ("maps-scrubbed", Response::MapsScrubbed { corrupt: 9 }),
         ("usage", Response::Usage { usage }),
+        ("footprint", Response::Footprint { footprint: Footprint { held_blocks: 1, cells: 2 } }),
     ]
 }
 

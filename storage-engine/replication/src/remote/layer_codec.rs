@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use ashlar_store::format::{Tag, TagKind};
-use ashlar_store::lane::{Head, LayerUpdate, Lineage, PackUsage, Reclaimed, Retention, ViewUsage};
+use ashlar_store::lane::{Footprint, Head, LayerUpdate, Lineage, Reclaimed, Retention, ViewUsage};
 use ashlar_store::{Delta, Layer};
 
 use super::codec::{Codec, impl_codec};
 use crate::history::{ANCESTORS_MAX, Ancestor};
-use crate::peer::{Inventory, ReclaimFrom, ReclaimStep, Scope, Usage, View};
+use crate::peer::{Inventory, ReclaimFrom, ReclaimStep, Scope, View};
 
 /// Tags of the scopes other than [`Scope::Plain`]. They differ from the tag of every request.
 const DELTA_TAG: u8 = 128;
@@ -21,8 +21,7 @@ impl_codec!(struct LayerUpdate { version, tag, checksums });
 impl_codec!(struct Inventory { extents, inherited, updates });
 impl_codec!(struct Reclaimed { released_cells, moved_blocks, freed_extents, corrupt_blocks, is_deferred });
 impl_codec!(struct ViewUsage { layer, exclusive, shared });
-impl_codec!(struct PackUsage { packs, used_cells, free_cells });
-impl_codec!(struct Usage { views, packs });
+impl_codec!(struct Footprint { held_blocks, cells });
 impl_codec!(enum TagKind { 0 => Absent, 1 => Zero, 2 => Data });
 impl_codec!(enum Lineage { 0 => Original, 1 => Clone });
 impl_codec!(enum ReclaimFrom { 0 => Start, 1 => LastStep });

@@ -1,15 +1,15 @@
 //! Messages of the replication protocol.
 
-use ashlar_store::lane::{Order, Origin, Retention};
+use ashlar_store::lane::{Footprint, Order, Origin, Retention, ViewUsage};
 use ashlar_store::qos::Reservation;
-use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
+use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Version};
 use uuid::Uuid;
 
 use super::codec::{Codec, decode_exact, impl_codec};
 use super::server::ShardLocation;
 use crate::digest::Digest;
 use crate::membership::ReplicaId;
-use crate::peer::{Checksums, Inventory, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport, Scope, Usage};
+use crate::peer::{Checksums, Inventory, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport, Scope};
 
 /// Version of the replication protocol. A peer with another version is rejected.
 pub(crate) const PROTOCOL: u32 = 2;
@@ -80,6 +80,7 @@ pub(crate) enum ShardRequest {
     Reclaim { retention: Retention, from: ReclaimFrom },
     ScrubMaps,
     Usage { retention: Retention },
+    Footprint { head: Option<Delta> },
 }
 
 impl ShardRequest {
@@ -102,7 +103,8 @@ impl ShardRequest {
             | Self::Settle
             | Self::Reclaim { .. }
             | Self::ScrubMaps
-            | Self::Usage { .. } => None,
+            | Self::Usage { .. }
+            | Self::Footprint { .. } => None,
         }
     }
 }
@@ -164,7 +166,10 @@ pub(crate) enum Response {
         corrupt: u64,
     },
     Usage {
-        usage: Usage,
+        usage: Vec<ViewUsage>,
+    },
+    Footprint {
+        footprint: Footprint,
     },
 }
 
@@ -223,6 +228,7 @@ impl_codec!(enum ShardRequest {
     24 => Reclaim { retention, from },
     25 => ScrubMaps,
     26 => Usage { retention },
+    27 => Footprint { head },
 });
 impl_codec!(enum Change {
     0 => Write { blocks, checksums },
@@ -248,6 +254,7 @@ impl_codec!(enum Response {
     22 => Reclaimed { step },
     23 => MapsScrubbed { corrupt },
     24 => Usage { usage },
+    25 => Footprint { footprint },
 });
 
 impl<T: Codec> Codec for Envelope<T> {

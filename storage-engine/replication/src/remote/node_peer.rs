@@ -1,9 +1,9 @@
 //! Dispatch between local and remote replicas.
 
 use ashlar_io::{Dial, Instant, World};
-use ashlar_store::lane::{BufferSource, ReadData, Retention};
+use ashlar_store::lane::{BufferSource, Footprint, ReadData, Retention, ViewUsage};
 use ashlar_store::qos::Reservation;
-use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
+use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Version};
 
 use super::fenced_peer::FencedPeer;
 use super::peer::RemotePeer;
@@ -11,7 +11,6 @@ use super::server::ServerNode;
 use crate::digest::Digest;
 use crate::peer::{
     DataOf, Inventory, Location, Peer, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport, Scope, Update,
-    Usage,
 };
 
 /// A replica on this node or on another one.
@@ -112,7 +111,11 @@ impl<W: World, D: Dial<Buffer = W::Buffer>, N: ServerNode<W>> Peer<W> for NodePe
         either!(self, peer => peer.scrub_maps().await)
     }
 
-    async fn usage(&self, retention: Retention) -> Result<Usage, PeerError> {
+    async fn footprint(&self, head: Option<Delta>) -> Result<Footprint, PeerError> {
+        either!(self, peer => peer.footprint(head).await)
+    }
+
+    async fn usage(&self, retention: Retention) -> Result<Vec<ViewUsage>, PeerError> {
         either!(self, peer => peer.usage(retention).await)
     }
 

@@ -3,9 +3,9 @@
 use std::rc::Rc;
 
 use ashlar_io::{BLOCK_BYTES, Dial, Instant, World};
-use ashlar_store::lane::{BufferSource, ReadData, Retention};
+use ashlar_store::lane::{BufferSource, Footprint, ReadData, Retention, ViewUsage};
 use ashlar_store::qos::Reservation;
-use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
+use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Version};
 use uuid::Uuid;
 
 use super::calls::{CallResult, PendingCall, ShardWatermark};
@@ -15,7 +15,7 @@ use super::session::{Session, unexpected_response};
 use crate::digest::Digest;
 use crate::peer::{
     DataOf, Inventory, Location, Peer, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport, Scope, Update,
-    UpdateKind, Usage,
+    UpdateKind,
 };
 
 /// A [`Peer`] that forwards requests over a [`Session`].
@@ -234,7 +234,14 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
         }
     }
 
-    async fn usage(&self, retention: Retention) -> Result<Usage, PeerError> {
+    async fn footprint(&self, head: Option<Delta>) -> Result<Footprint, PeerError> {
+        match self.call(ShardRequest::Footprint { head }).await? {
+            (Response::Footprint { footprint }, _) => Ok(footprint),
+            _ => Err(unexpected_response()),
+        }
+    }
+
+    async fn usage(&self, retention: Retention) -> Result<Vec<ViewUsage>, PeerError> {
         match self.call(ShardRequest::Usage { retention }).await? {
             (Response::Usage { usage }, _) => Ok(usage),
             _ => Err(unexpected_response()),

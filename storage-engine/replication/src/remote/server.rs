@@ -88,8 +88,8 @@ pub struct ReplicaServer<W: World, N> {
     next_registration: Cell<u64>,
     /// Number of calls to [`Self::remove_device`].
     removed_devices: Cell<u64>,
-    /// The volume and shard that a move has paused.
-    paused: Cell<Option<(Uuid, ShardKey)>>,
+    /// The shard of each volume that a move has paused.
+    paused: RefCell<BTreeMap<Uuid, ShardKey>>,
     resumed: Notify,
     volumes: RefCell<BTreeMap<Uuid, Rc<ServedVolume<W, N>>>>,
     /// Keyed by node and instance, so that a late handshake from a dead process cannot displace the running one's
@@ -124,7 +124,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             identity,
             registered: RefCell::default(),
             removed_devices: Cell::default(),
-            paused: Cell::default(),
+            paused: RefCell::default(),
             resumed: Notify::new(),
             volumes: RefCell::default(),
             lease_holders: RefCell::default(),
@@ -319,7 +319,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         (id, epoch): (Uuid, u32),
         shards: &[ShardLocation],
     ) -> Vec<Result<FencedPeer<W, N>, PeerError>> {
-        while self.paused.get().is_some_and(|(volume, _)| volume == id) {
+        while self.paused.borrow().contains_key(&id) {
             self.resumed.notified().await;
         }
         let _lookup = Rc::clone(&self.volume(id).lookups);
@@ -386,31 +386,34 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         })
     }
 
-    fn paused_route(&self) -> Option<Rc<Route<W, N>>> {
-        let (volume, key) = self.paused.get()?;
+    fn paused_route(&self, volume: Uuid) -> Option<Rc<Route<W, N>>> {
+        let key = *self.paused.borrow().get(&volume)?;
         self.volumes.borrow().get(&volume)?.routes.borrow().get(&key).cloned()
     }
 
-    /// Holds this core's requests to a shard until [`Self::resume`], and waits for those in flight (PROTOCOL V3). Only
-    /// one shard can be paused at a time.
-    pub async fn pause(&self, replica: ReplicaId, shard: ShardId) {
-        let paused = Some((shard.segment.volume, (replica, shard.index)));
-        self.paused.set(paused);
-        // A route that is being opened would escape the pause.
-        let volume = self.volumes.borrow().get(&shard.segment.volume).cloned();
-        while volume.as_ref().is_some_and(|volume| Rc::strong_count(&volume.lookups) > 1) {
-            self.world.sleep(DRAIN_POLL_INTERVAL).await;
-        }
-        if let Some(route) = self.paused_route().filter(|_| self.paused.get() == paused) {
-            route.is_paused.set(true);
-            route.drain(&self.world).await;
-        }
+    /// Holds this core's requests to `shards` until [`Self::resume`], and waits for those in flight (PROTOCOL V3). Only
+    /// one shard of a volume can be paused at a time.
+    pub async fn pause(&self, shards: &[(ReplicaId, ShardId)]) {
+        let keys = shards.iter().map(|(replica, shard)| (shard.segment.volume, (*replica, shard.index)));
+        self.paused.borrow_mut().extend(keys);
+        let drains = shards.iter().map(async |(_, shard)| {
+            // A route that is being opened would escape the pause.
+            let volume = self.volumes.borrow().get(&shard.segment.volume).cloned();
+            while volume.as_ref().is_some_and(|volume| Rc::strong_count(&volume.lookups) > 1) {
+                self.world.sleep(DRAIN_POLL_INTERVAL).await;
+            }
+            if let Some(route) = self.paused_route(shard.segment.volume) {
+                route.is_paused.set(true);
+                route.drain(&self.world).await;
+            }
+        });
+        join_all(drains).await;
     }
 
     /// Ends a pause.
     pub fn resume(&self) {
-        self.paused_route().inspect(|route| route.resume());
-        self.paused.set(None);
+        self.paused.borrow().keys().filter_map(|id| self.paused_route(*id)).for_each(|route| route.resume());
+        self.paused.take();
         self.resumed.notify_all();
     }
 
@@ -427,7 +430,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     pub async fn redirect(&self, replica: ReplicaId, shard: ShardId) -> Option<()> {
         let registration = self.registration(shard.segment.volume, (replica, shard.index))?;
         let redirect = move |server: Rc<Self>| async move {
-            if let Some(route) = server.paused_route() {
+            if let Some(route) = server.paused_route(shard.segment.volume) {
                 route.redirect(server.lane_route(registration)?, registration);
                 if server.world.bug(Bug::MoveHidesVolatileCache) {
                     route.is_write_through.set(false);
@@ -579,6 +582,9 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
                 Response::Reclaimed { step: peer.reclaim(retention, from).await? }
             }
             ShardRequest::ScrubMaps => Response::MapsScrubbed { corrupt: peer.scrub_maps().await? },
+            ShardRequest::Footprint { head } => {
+                Response::Footprint { footprint: peer.footprint(head).await? }
+            }
             ShardRequest::Usage { retention } => Response::Usage { usage: peer.usage(retention).await? },
         };
         Ok((response, None))

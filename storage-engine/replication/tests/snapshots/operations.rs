@@ -8,7 +8,7 @@ use ashlar_replication::history::CorruptAncestor;
 use ashlar_replication::snapshots::ChangedRange;
 use ashlar_replication::{Peer as _, PeerError, ResyncError, Scope, SnapshotError};
 use ashlar_sim::Bugs;
-use ashlar_store::lane::{Head, ViewUsage};
+use ashlar_store::lane::{Footprint, Head, ViewUsage};
 use ashlar_store::{ExtentId, Layer};
 
 use crate::Outcome;
@@ -121,16 +121,18 @@ fn changed_ranges_and_usage_follow_the_snapshots() {
         // Leaves only the remote replica to answer.
         node.suspend(0, 0).await?;
         let changed = [blocks(1, 2), blocks(5, 1)].map(|blocks| ChangedRange { extent: 0, blocks });
-        assert_eq!(shard.changed_ranges(Some(Layer(0)), last).await?, changed);
+        assert_eq!(shard.changed_ranges(Some(Layer(0)), last, 0..1).await?, changed);
+        assert_eq!(shard.changed_ranges(Some(Layer(0)), last, 1..2).await?, []);
         assert_eq!(
-            shard.changed_ranges(None, Layer(3)).await,
+            shard.changed_ranges(None, Layer(3), 0..1).await,
             Err(SnapshotError::NotFound { layer: Layer(3) })
         );
         let views = [(0, 2, 6), (1, 0, 8), (2, 0, 7), (3, 1, 6)];
         let views =
             views.map(|(layer, exclusive, shared)| ViewUsage { layer: Layer(layer), exclusive, shared });
-        let usage = node.volume(0).usage().await?;
-        assert_eq!((&usage.views[..], usage.packs.used_cells), (&views[..], 4));
+        assert_eq!(node.volume(0).usage().await?, views);
+        // One home and one pack, in which the head has one cell.
+        assert_eq!(node.volume(0).footprint().await?[&0], Footprint { held_blocks: 2047, cells: 4 });
         Ok(())
     });
 }
