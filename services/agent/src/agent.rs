@@ -13,7 +13,7 @@ use ashlar_control::report::NodeReport;
 use ashlar_control::state::{Primary, State, Volume};
 use ashlar_io::sync::Notify;
 use ashlar_io::{Bug, Instant};
-use ashlar_replication::{Layout, LayoutError};
+use ashlar_replication::{Ancestry, History, Layout, LayoutError};
 use ashlar_volume::data_core::IoError;
 use ashlar_volume::status::{ReplicaSpec, VolumeSpec, VolumeStatus};
 use ashlar_volume::task::until;
@@ -24,6 +24,7 @@ use crate::corruption_log::CorruptionLog;
 use crate::environment::{ConnectedHosts, ControlError, Environment};
 use crate::error::AgentError;
 use crate::failures::{Failures, Task};
+use crate::history::OpenHistory;
 use crate::reservations::VolumeReservations;
 use crate::slow_replicas::SlowPools;
 
@@ -68,6 +69,10 @@ pub(crate) struct VolumeTask {
     /// That epoch, while the control plane is unreachable too.
     pub(crate) isolated_epoch: Cell<Option<u32>>,
     pub(crate) reservations: VolumeReservations,
+    /// The views and ancestors that the backups on the devices are known to have.
+    pub(crate) backed_up: RefCell<Option<(History, Ancestry)>>,
+    /// Set while the volume is open.
+    pub(crate) history: RefCell<Option<Rc<OpenHistory>>>,
 }
 
 /// See the [crate documentation](crate).
@@ -85,7 +90,9 @@ pub struct Agent<E: Environment> {
     pub(crate) slow_pools: RefCell<Rc<SlowPools>>,
     /// Volumes with a running task. They must not be garbage collected.
     pub(crate) volumes: RefCell<BTreeMap<VolumeId, Rc<VolumeTask>>>,
-    /// Notified when `dispatched`, `volumes` or a volume's phase changes.
+    /// The record that is exported under each volume identity.
+    pub(crate) exported: RefCell<BTreeMap<VolumeId, VolumeId>>,
+    /// Notified when `dispatched`, `volumes`, `exported` or a volume's phase changes.
     pub(crate) progress: Notify,
     /// Notified when a volume's `blocked_epoch` changes.
     pub(crate) blocked_changed: Notify,

@@ -4,7 +4,7 @@
 //! rebuilt there. Otherwise the control plane places replicas in other pools. An evacuation is recorded as a drain that
 //! lists no replicas. The device leaves the pool once it is empty (PROTOCOL R4).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use ashlar_control::command::ITEMS_MAX;
@@ -20,6 +20,7 @@ use uuid::Uuid;
 use crate::agent::Agent;
 use crate::environment::{ControlError, Environment};
 use crate::error::{AgentError, RebuildBlocker};
+use crate::replicas::clones_by_replica;
 
 type SegmentReplica = (SegmentId, ReplicaId);
 
@@ -200,6 +201,40 @@ impl<E: Environment> Agent<E> {
         self.commit(operator::plan(view, &request, &mut ids)?).await
     }
 
+    /// Removes from `lost`, the replicas on a missing device, every family that needs that device for an in-sync
+    /// replica (SNAPSHOTS F3). Returns the other replicas to invalidate, and a volume that needs the device.
+    async fn select_rebuildable(
+        &self,
+        state: &State,
+        pool: PoolId,
+        lost: &mut Vec<SegmentReplica>,
+    ) -> Result<(Vec<SegmentReplica>, Option<VolumeId>), AgentError> {
+        let local = self.engine.state()?;
+        let stored = |id: SegmentId| ashlar_store::SegmentId { volume: id.volume.0, index: id.index };
+        let root = |id: SegmentId| local.family_root(stored(id), pool.0);
+        let volumes = BTreeSet::from_iter(lost.iter().map(|(segment, _)| segment.volume));
+        let clones = BTreeMap::from_iter(volumes.into_iter().flat_map(|id| clones_by_replica(state, id)));
+        let (mut invalid, mut kept) = (Vec::new(), BTreeMap::new());
+        for &(segment, id) in lost.iter() {
+            let Some((volume, replica)) = state.volumes.get(&segment.volume).zip(state.replica(segment, id))
+            else {
+                continue;
+            };
+            let user = replica.in_sync.map(|_| segment.volume);
+            let Some(user) = user.or_else(|| clones.get(&id.0)?.in_sync.map(VolumeId)) else {
+                invalid.push((segment, id));
+                continue;
+            };
+            // A replica is recorded on all devices of its pool, but may have no shard on this one.
+            if !self.engine.has_all_shards(stored(segment), pool.0, volume.shards).await {
+                kept.insert(root(segment), user);
+            }
+        }
+        lost.retain(|(segment, _)| !kept.contains_key(&root(*segment)));
+        invalid.retain(|(segment, _)| !kept.contains_key(&root(*segment)));
+        Ok((invalid, kept.into_values().next()))
+    }
+
     /// Marks a missing device as lost and rebuilds its data within its pool. If it holds in-sync replicas, rebuilds
     /// only the others and returns an error.
     async fn rebuild_in_pool(&self, device: Uuid) -> Result<(), AgentError> {
@@ -220,19 +255,8 @@ impl<E: Environment> Agent<E> {
             if is_assigned && !self.engine.has_usable_device(record.pool).await {
                 return Err(RebuildBlocker::NoCapacity.into());
             }
-            let is_in_sync =
-                |stored: &SegmentReplica| replica(stored).map(|replica| replica.in_sync.is_some());
-            let in_sync: Vec<_> = lost.extract_if(.., |stored| is_in_sync(stored) == Some(true)).collect();
-            for (segment, id) in in_sync {
-                let Some(volume) = state.volumes.get(&segment.volume) else { continue };
-                let local = ashlar_store::SegmentId { volume: segment.volume.0, index: segment.index };
-                // A replica is recorded on all devices of its pool, but may have no shard on this one.
-                if self.engine.has_all_shards(local, record.pool, volume.shards).await {
-                    lost.push((segment, id));
-                } else {
-                    outcome = outcome.and(Err(RebuildBlocker::LastReplica(volume.name.clone())));
-                }
-            }
+            let (invalid, user) = self.select_rebuildable(&state, PoolId(record.pool), &mut lost).await?;
+            outcome = user.map_or(Ok(()), |id| Err(RebuildBlocker::LastReplica(state.volume_name(id))));
             let capacity = if is_assigned {
                 check_capacity(&state, DeviceId(device), PoolId(record.pool))
             } else {
@@ -241,9 +265,7 @@ impl<E: Environment> Agent<E> {
             if capacity.is_err() || lost.is_empty() {
                 return Ok(outcome.and(capacity)?);
             }
-            let assigned: Vec<_> =
-                lost.iter().filter(|stored| is_in_sync(stored) == Some(false)).copied().collect();
-            for replicas in assigned.chunks(ITEMS_MAX) {
+            for replicas in invalid.chunks(ITEMS_MAX) {
                 let verdict =
                     self.env.propose(Command::InvalidateReplicas { replicas: replicas.to_vec() }).await?;
                 // A rejection means that a replica rejoined its in-sync set after the check.

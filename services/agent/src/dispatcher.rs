@@ -131,7 +131,7 @@ impl Dispatcher {
         agent: &Rc<Agent<E>>,
         snapshot: Snapshot,
     ) -> Result<(), AgentError> {
-        let (state, node) = (Rc::new(snapshot.state), agent.local.node);
+        let (state, node) = (Rc::new(snapshot.state.clone()), agent.local.node);
         let draining = state.devices.values().filter(|device| device.draining.is_some()).count();
         let member = agent.env.identity().map(|identity| identity.id);
         let registration = (member, state.nodes.get(&node).map(|node| node.instance), draining);
@@ -159,7 +159,7 @@ impl Dispatcher {
         let records =
             records.filter(|(id, volume)| is_relevant(volume) || local.replicas.contains_key(&id.0));
         // Dispatch even if this fails: closing a volume or revoking a host must not depend on the state directory.
-        let saved = agent.save_records(snapshot.revision, records).await;
+        let saved = agent.save_records(&snapshot, records.map(|(id, _)| id)).await;
         agent.dispatched.replace(Some(Rc::clone(&state)));
         let slow = Rc::new(SlowPools::new(&state, node));
         agent.slow_pools.replace(Rc::clone(&slow));
@@ -185,7 +185,11 @@ fn set_desired<E: Environment>(agent: &Rc<Agent<E>>, id: VolumeId, volume: Optio
     let task = agent.volumes.borrow().get(&id).cloned();
     match task {
         Some(task) if task.desired.borrow().as_deref() != volume => {
-            task.desired.replace(volume.cloned().map(Rc::new));
+            let volume = volume.cloned().map(Rc::new);
+            if let Some((history, volume)) = task.history.borrow().as_ref().zip(volume.as_ref()) {
+                history.update(volume);
+            }
+            task.desired.replace(volume);
             task.wake.notify_one();
         }
         None if volume.is_some() => {

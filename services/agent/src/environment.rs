@@ -15,6 +15,7 @@ use ashlar_control::state::{Admission, BlockSize, Revision, State};
 use ashlar_nvme::reservation::{Effects, Reservations};
 use ashlar_volume::{OpenedReplicas, Platform};
 
+use crate::history::AgentRequest;
 use crate::replicas::OpenScope;
 
 /// A control plane request failed. A failed proposal may still be committed.
@@ -45,6 +46,8 @@ pub struct Snapshot {
 /// A volume as hosts see it on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Export {
+    /// The ID from which the NQN and the namespace identifiers derive. It survives reverts (CONTROL C36).
+    pub identity: VolumeId,
     /// The volume's name, which never changes.
     pub name: String,
     /// Size in bytes.
@@ -55,6 +58,8 @@ pub struct Export {
     pub admission: Admission,
     /// The allowed hosts that cannot write.
     pub read_only_hosts: BTreeSet<String>,
+    /// Whether no host can write. Never changes.
+    pub is_read_only: bool,
     /// Whether the feature level allows reservations. Never reverts to false.
     pub supports_reservations: bool,
     /// Whether this node is the ANA optimized path. Otherwise the path is inaccessible.
@@ -118,6 +123,10 @@ pub trait Environment: 'static {
         scope: OpenScope,
     ) -> impl Future<Output = Option<RemoteReplicas>>;
 
+    /// Calls `Agent::serve_agent` on the node at `address`. Returns a description of any failure. The agent applies the
+    /// timeout.
+    fn call_agent(&self, address: &str, request: AgentRequest) -> impl Future<Output = Result<(), String>>;
+
     /// Resolves a peer address.
     fn resolve(&self, address: &str) -> impl Future<Output = Option<SocketAddr>>;
 
@@ -127,7 +136,7 @@ pub trait Environment: 'static {
     /// Selects the node's range of NVMe controller IDs. Called before any volume is exported.
     fn set_controller_ids(&self, ids: Range<u16>);
 
-    /// Creates or updates a volume's export.
+    /// Creates or updates a volume's export. No other volume is exported with the same identity.
     fn export(&self, volume: VolumeId, export: &Export) -> impl Future<Output = Result<(), ExportError>>;
 
     /// Removes a volume's export, if it has one.

@@ -1,9 +1,12 @@
 //! Errors of the agent.
 
+use std::time::Duration;
+
 use ashlar_control::apply::Rejection;
+use ashlar_control::ids::NodeId;
 use ashlar_control::operator::PlanError;
 use ashlar_control::takeover::TakeoverBlocked;
-use ashlar_replication::LayoutError;
+use ashlar_replication::{LayoutError, SnapshotError};
 use ashlar_volume::data_core::CoreError;
 use ashlar_volume::state::StateError;
 use ashlar_volume::{CoreStopped, EngineError, MoveError};
@@ -53,6 +56,26 @@ pub enum AgentError {
     /// A volume record could not be encoded or decoded.
     #[error("invalid volume record: {0}")]
     Record(#[from] serde_json::Error),
+    /// An operation on a snapshot or clone failed on a data core.
+    #[error(transparent)]
+    Snapshot(#[from] SnapshotError),
+    /// A request to another node's agent failed.
+    #[error("request to node {node} failed: {cause}")]
+    Remote {
+        /// The node's name.
+        node: String,
+        /// The error of the transport or of that node.
+        cause: String,
+    },
+    /// A request was addressed to a node whose address this one has taken over.
+    #[error("node {0} is no longer at this address")]
+    WrongRecipient(NodeId),
+    /// A request between agents did not finish in time.
+    #[error("timed out after {0:?}")]
+    TimedOut(Duration),
+    /// The request needs the volume's primary.
+    #[error("the volume is not open on this node; try again once it has a primary")]
+    NotPrimary,
     /// The volume does not exist.
     #[error("volume not found")]
     VolumeNotFound,

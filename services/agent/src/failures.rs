@@ -27,9 +27,14 @@ pub(crate) enum Task {
     VolumeRecords,
     HostPaths,
     Volume(VolumeId),
+    History(VolumeId),
+    Snapshot(VolumeId),
+    Reclamation(VolumeId),
+    Flatten(VolumeId),
     Devices,
     ShardMoves,
     GarbageCollection,
+    StateBackup,
 }
 
 impl Task {
@@ -39,14 +44,26 @@ impl Task {
             Task::VolumeRecords => "synchronize volume records",
             Task::HostPaths => "report host paths",
             Task::Volume(_) => "reconcile volume",
+            Task::History(_) => "persist snapshot list",
+            Task::Snapshot(_) => "take snapshot",
+            Task::Reclamation(_) => "reclaim snapshot space",
+            Task::Flatten(_) => "flatten volume",
             Task::Devices => "drain or rebuild device",
             Task::ShardMoves => "move shards",
             Task::GarbageCollection => "free obsolete replicas",
+            Task::StateBackup => "back up node state",
         }
     }
 
     fn volume(self) -> Option<VolumeId> {
-        if let Task::Volume(id) = self { Some(id) } else { None }
+        match self {
+            Task::Volume(id)
+            | Task::History(id)
+            | Task::Snapshot(id)
+            | Task::Reclamation(id)
+            | Task::Flatten(id) => Some(id),
+            _ => None,
+        }
     }
 }
 

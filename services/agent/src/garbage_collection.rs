@@ -2,6 +2,8 @@
 //!
 //! Data is freed only on positive evidence from a linearizable read: a tombstone, or an existing volume that no longer
 //! lists the replica. The absence of a volume is not enough, because the control plane may have been restored.
+//!
+//! Clones are freed before their ancestors, because a shard that is being freed reads as zeroes (SNAPSHOTS F7).
 
 use std::collections::BTreeSet;
 
@@ -48,6 +50,28 @@ fn stale_records(state: &State, local: &NodeState) -> BTreeSet<Uuid> {
         .collect()
 }
 
+/// Returns the segments that still have a parent on this node, although they have been flattened. A segment never
+/// gains ancestors, so `state` may be outdated.
+fn flattened(state: &State, local: &NodeState) -> Vec<SegmentId> {
+    let linked = local.all_replicas().filter(|(_, replica)| replica.parent.is_some());
+    let is_flat = |id: &SegmentId| {
+        let segment =
+            state.volumes.get(&VolumeId(id.volume)).and_then(|volume| volume.segments.get(id.index as usize));
+        segment.is_some_and(|segment| segment.parent().is_none())
+    };
+    linked.map(|(id, _)| id).filter(is_flat).collect()
+}
+
+/// Leaves for a later round the replicas from which others in `garbage` inherit. A deleted volume is freed as a whole,
+/// so all its replicas wait.
+fn defer_ancestors(state: &State, garbage: &mut Vec<(SegmentId, &ReplicaState)>) {
+    let unit = |volume, index, pool| (volume, exists(state, volume).then_some((index, pool)));
+    let parents =
+        garbage.iter().filter_map(|(id, replica)| Some(unit(replica.parent?, id.index, replica.pool)));
+    let parents = BTreeSet::from_iter(parents);
+    garbage.retain(|(id, replica)| !parents.contains(&unit(id.volume, id.index, replica.pool)));
+}
+
 impl<E: Environment> Agent<E> {
     pub(crate) async fn collect_garbage(&self) -> Result<(), AgentError> {
         let freed = self.engine.free_deleted().await;
@@ -64,7 +88,9 @@ impl<E: Environment> Agent<E> {
                     || !orphans(state, &before).is_empty()
                     || !stale_records(state, &before).is_empty())
         };
-        if !has_garbage(&self.env.read_local().await?.state) {
+        let known = self.env.read_local().await?.state;
+        self.engine.unlink_segments(flattened(&known, &before)).await?;
+        if !has_garbage(&known) {
             return Ok(());
         }
         let snapshot = self.env.read().await?;
@@ -79,10 +105,10 @@ impl<E: Environment> Agent<E> {
         let mut forgotten = &stale_records(state, &before) & &stale_records(state, &local);
         let mut deleted = forgotten.clone();
         let (mut outcome, mut obsolete) = (Ok(()), Vec::new());
-        for (segment, replica) in local.all_replicas() {
-            if !has_tombstone(state, replica) && !orphans.contains(&replica.id) {
-                continue;
-            }
+        let mut garbage = Vec::from_iter(local.all_replicas());
+        garbage.retain(|(_, replica)| has_tombstone(state, replica) || orphans.contains(&replica.id));
+        defer_ancestors(state, &mut garbage);
+        for (segment, replica) in garbage {
             if !exists(state, segment.volume) {
                 deleted.insert(segment.volume);
             } else if !self.is_stale_primary(state, VolumeId(segment.volume))
@@ -142,13 +168,26 @@ mod tests {
     use super::*;
 
     #[test]
+    fn deleted_source_is_freed_after_its_clone() {
+        let [source, clone, pool] = [1, 2, 3].map(Uuid::from_u128);
+        let replica = |id, parent| ReplicaState { id, pool, devices: BTreeSet::new(), parent };
+        let (inherited, inheriting) = (replica(source, None), replica(clone, Some(source)));
+        let all = [(&inherited, 0), (&inherited, 1), (&inheriting, 0)]
+            .map(|(replica, index)| (SegmentId { volume: replica.id, index }, replica));
+        for (mut garbage, expected) in [(all.to_vec(), &all[2..]), (all[..2].to_vec(), &all[..2])] {
+            defer_ancestors(&State::new(Uuid::nil()), &mut garbage);
+            assert_eq!(garbage, expected);
+        }
+    }
+
+    #[test]
     fn unknown_volume_keeps_its_replicas_until_there_is_a_tombstone() {
         let [with_replica, foreign, metadata_only, pool, id] = [1, 2, 3, 4, 5].map(Uuid::from_u128);
         let (mut state, mut local) = (State::new(Uuid::nil()), NodeState::new(Uuid::nil()));
         for volume in [with_replica, foreign, metadata_only] {
             local.takeovers.insert(volume, TakeoverState { epoch: 1, node: Uuid::nil() });
         }
-        let replica = ReplicaState { id, pool, devices: BTreeSet::new() };
+        let replica = ReplicaState { id, pool, devices: BTreeSet::new(), parent: None };
         local.replicas.insert(with_replica, vec![vec![replica.clone()]]);
         local.foreign_volumes.insert(foreign, Uuid::max());
         assert_eq!(stale_records(&state, &local), [metadata_only].into());

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::rc::Rc;
 
-use ashlar_control::ids::VolumeId;
+use ashlar_control::ids::{Layer, VolumeId};
 use ashlar_control::state::Primary;
 use ashlar_volume::status::{DeviceStatus, VolumeStatus};
 use ashlar_volume::{OnOtherPool, OpenedReplicas};
@@ -15,6 +15,7 @@ use uuid::Uuid;
 use crate::agent::Agent;
 use crate::environment::Environment;
 use crate::error::AgentError;
+use crate::history::{AgentRequest, ChangeQuery, ChangedRanges, ViewSpace};
 use crate::import_plan::ImportOptions;
 use crate::replicas::OpenScope;
 use crate::roster::StoredCluster;
@@ -27,6 +28,9 @@ type Reply<T> = oneshot::Sender<Result<T, AgentError>>;
 #[derive(Debug)]
 enum Request {
     OpenReplicas(VolumeId, OpenScope, Reply<OpenedReplicas>),
+    ServeAgent(AgentRequest, Reply<()>),
+    ViewUsage(VolumeId, Reply<BTreeMap<Layer, ViewSpace>>),
+    ChangedRanges(VolumeId, ChangeQuery, Reply<ChangedRanges>),
     OpenEpoch(VolumeId, Reply<Option<u32>>),
     BackUpRecord(VolumeId, Reply<()>),
     ReportHostPaths(Reply<()>),
@@ -75,6 +79,25 @@ impl AgentHandle {
         scope: OpenScope,
     ) -> Result<OpenedReplicas, AgentError> {
         self.call(|reply| Request::OpenReplicas(volume, scope, reply)).await
+    }
+
+    /// See [`Agent::serve_agent`].
+    pub async fn serve_agent(&self, request: AgentRequest) -> Result<(), AgentError> {
+        self.call(|reply| Request::ServeAgent(request, reply)).await
+    }
+
+    /// See [`Agent::view_usage`].
+    pub async fn view_usage(&self, volume: VolumeId) -> Result<BTreeMap<Layer, ViewSpace>, AgentError> {
+        self.call(|reply| Request::ViewUsage(volume, reply)).await
+    }
+
+    /// See [`Agent::changed_ranges`].
+    pub async fn changed_ranges(
+        &self,
+        volume: VolumeId,
+        query: ChangeQuery,
+    ) -> Result<ChangedRanges, AgentError> {
+        self.call(|reply| Request::ChangedRanges(volume, query, reply)).await
     }
 
     /// See [`Agent::open_epoch`].
@@ -136,6 +159,11 @@ async fn serve<E: Environment>(agent: &Agent<E>, request: Request) {
     match request {
         Request::OpenReplicas(volume, scope, reply) => {
             drop(reply.send(agent.open_replicas(volume, scope).await))
+        }
+        Request::ServeAgent(request, reply) => drop(reply.send(agent.serve_agent(request).await)),
+        Request::ViewUsage(volume, reply) => drop(reply.send(agent.view_usage(volume).await)),
+        Request::ChangedRanges(volume, query, reply) => {
+            drop(reply.send(agent.changed_ranges(volume, query).await))
         }
         Request::OpenEpoch(volume, reply) => drop(reply.send(Ok(agent.open_epoch(volume)))),
         Request::BackUpRecord(volume, reply) => drop(reply.send(agent.back_up_record(volume).await)),

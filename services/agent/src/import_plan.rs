@@ -212,7 +212,7 @@ impl ImportRequest<'_> {
         let stored = backup.all_replicas().filter(|(_, replica)| replica.pool == pool);
         let mut replicas = BTreeMap::from_iter(stored.map(|(segment, replica)| {
             let possible = devices.iter().filter(|id| replica.devices.contains(id) || !is_still_missing(id));
-            (segment, ReplicaState { id: replica.id, pool, devices: possible.copied().collect() })
+            (segment, ReplicaState { devices: possible.copied().collect(), ..*replica })
         }));
         for (volume, record) in &self.state.volumes {
             for (index, segment) in (0..).zip(&record.segments) {
@@ -227,9 +227,10 @@ impl ImportRequest<'_> {
                 if let Some((id, _)) =
                     assigned.filter(|(_, new)| stored.is_none() || new.in_sync.is_some() || !new.is_blank)
                 {
-                    replicas.insert(key, ReplicaState { id: id.0, pool, devices: devices.clone() });
+                    let parent = segment.parent().map(|parent| parent.0);
+                    replicas.insert(key, ReplicaState { id: id.0, pool, devices: devices.clone(), parent });
                 } else {
-                    obsolete.insert(record.name.clone());
+                    obsolete.insert(record.display_name(*volume));
                 }
             }
         }

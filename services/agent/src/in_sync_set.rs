@@ -193,7 +193,7 @@ impl<E: Environment> Proposer<'_, E> {
         );
         // Persist the new set before any write completes without a removed replica. Otherwise a later recovery report
         // could list that replica as in sync (PROTOCOL R10).
-        agent.save_records(snapshot.revision, [(self.volume, volume)]).await.map_err(unavailable)?;
+        agent.save_records(&snapshot, [self.volume]).await.map_err(unavailable)?;
         match rejection {
             // The read may already show a successor's sets, which this primary must not adopt.
             _ if volume.primary_epoch > self.epoch => {

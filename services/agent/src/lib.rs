@@ -16,6 +16,7 @@
 //! | `in_sync_set` | in-sync set changes while a volume is open |
 //! | `resync` | starting resyncs and evicting removed replicas |
 //! | `resize` | growing a volume |
+//! | `history` | taking and reclaiming snapshots; flattening clones |
 //! | `reservations`, `reservation_client` | NVMe reservation commands, and their way from the data cores |
 //! | `gray_monitor`, `slow_replicas` | measuring this node; avoiding slow replicas |
 //! | `isolation` | withdrawing the paths of a primary that is cut off from the cluster |
@@ -41,6 +42,7 @@ mod failures;
 mod garbage_collection;
 mod gray_monitor;
 mod handle;
+mod history;
 mod host_paths;
 mod import_plan;
 mod in_sync_set;
@@ -70,6 +72,7 @@ pub use environment::{
 };
 pub use error::{AgentError, RebuildBlocker};
 pub use handle::AgentHandle;
+pub use history::{AgentRequest, ChangeQuery, ChangedRanges, ViewSpace};
 pub use import_plan::{ImportError, ImportOptions};
 pub use replicas::OpenScope;
 pub use reservation_client::{ReservationClient, ReservationServer};

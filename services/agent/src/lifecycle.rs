@@ -64,6 +64,7 @@ impl<E: Environment> Agent<E> {
             dispatched: Default::default(),
             slow_pools: Default::default(),
             volumes: Default::default(),
+            exported: Default::default(),
             progress: Default::default(),
             blocked_changed: Default::default(),
             connected: Default::default(),
@@ -90,6 +91,7 @@ impl<E: Environment> Agent<E> {
             loop {
                 agent.platform().sleep(MAINTENANCE_INTERVAL).await;
                 agent.save_revision().await;
+                agent.record(Task::StateBackup, agent.engine.check_backup_size().map_err(AgentError::from));
                 agent.report_failures().await;
             }
         });

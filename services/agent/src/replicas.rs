@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use ashlar_control::ids::{Instance, NodeId, VolumeId};
+use ashlar_control::ids::{Instance, NodeId, SegmentId, VolumeId};
 use ashlar_control::state::{State, Volume};
 use ashlar_io::Bug;
 use ashlar_replication::ReplicaId;
 use ashlar_replication::remote::Identity;
 use ashlar_volume::data_core::{CoreAddress, ReplicaLocation};
-use ashlar_volume::{Assignment, OpenedReplicas};
+use ashlar_volume::{Assignment, Clones, OpenedReplicas};
 use futures_util::future::join_all;
 use uuid::Uuid;
 
@@ -52,6 +52,28 @@ impl Locations {
     pub(crate) fn shard_count(&self, segment: u32, replica: ReplicaId) -> u32 {
         self.shards.range((segment, replica, 0)..=(segment, replica, u32::MAX)).count() as u32
     }
+}
+
+/// Returns the clones of each replica of a volume that has any, including clones that await adoption.
+pub(crate) fn clones_by_replica(state: &State, id: VolumeId) -> BTreeMap<Uuid, Clones> {
+    let mut by_replica = BTreeMap::<_, Clones>::new();
+    let Some(source) = state.volumes.get(&id).filter(|source| !source.history.snapshots.is_empty()) else {
+        return by_replica;
+    };
+    for (clone, volume) in state.clones() {
+        let pairs = volume.segments.iter().zip(&source.segments);
+        for (own, source) in
+            pairs.filter(|(own, _)| own.history.ancestors.iter().any(|item| item.volume == id))
+        {
+            for replica in own.replicas.values() {
+                let Some((inherited, _)) = source.replica_in(replica.pool) else { continue };
+                let clones = by_replica.entry(inherited.0).or_default();
+                clones.volumes.push(clone.0);
+                clones.in_sync = clones.in_sync.or(replica.in_sync.map(|_| clone.0));
+            }
+        }
+    }
+    by_replica
 }
 
 impl<E: Environment> Agent<E> {
@@ -103,18 +125,33 @@ impl<E: Environment> Agent<E> {
         let state = snapshot.state;
         let volume = state.volumes.get(&id).ok_or(AgentError::VolumeNotFound)?;
         self.enter_cluster(state.cluster).await?;
-        Ok(self.engine.open_replicas(id.0, self.assignment(&state, volume)?).await?)
+        if !volume.history.is_plain() {
+            self.engine.enable_layers().await?;
+        }
+        Ok(self.engine.open_replicas(id.0, self.assignment(&state, id, volume)?).await?)
     }
 
-    fn assignment(&self, state: &State, volume: &Volume) -> Result<Assignment, AgentError> {
+    fn assignment(&self, state: &State, id: VolumeId, volume: &Volume) -> Result<Assignment, AgentError> {
         let mut pools = self.pools()?;
         pools.retain(|pool| state.node_of(*pool) == Some(self.local.node));
-        let segments = volume.segments.iter().map(|segment| {
-            let replicas = segment.replicas.iter().filter(|(_, replica)| pools.contains(&replica.pool));
+        let segments = (0..).zip(&volume.segments).map(|(index, segment)| {
+            // Until its parent is in sync, a clone might get the lanes of an obsolete replica (SNAPSHOTS F3).
+            let replicas = segment.replicas.iter().filter(|(_, replica)| {
+                pools.contains(&replica.pool)
+                    && (replica.in_sync.is_some()
+                        || state.may_join(SegmentId { volume: id, index }, replica.pool))
+            });
             replicas.map(|(id, replica)| (id.0, replica.pool.0)).collect()
         });
-        let excluded_devices = self.excluded_devices(state)?;
-        Ok(Assignment { layout: layout(volume)?, segments: segments.collect(), excluded_devices })
+        let parents =
+            (0..).zip(&volume.segments).filter_map(|(index, segment)| Some((index, segment.parent()?.0)));
+        Ok(Assignment {
+            layout: layout(volume)?,
+            segments: segments.collect(),
+            parents: parents.collect(),
+            clones: clones_by_replica(state, id),
+            excluded_devices: self.excluded_devices(state)?,
+        })
     }
 
     /// Returns the other nodes that have replicas of a volume.

@@ -131,7 +131,8 @@ impl<E: Environment> Agent<E> {
             if !self.bug(Bug::AcknowledgeReservationEarly) {
                 self.enforce(session, &snapshot, Some(effects)).await?;
             }
-            self.save_records(snapshot.revision, [(id, session.volume(&snapshot)?)]).await.map(Ok)
+            session.volume(&snapshot)?;
+            self.save_records(&snapshot, [id]).await.map(Ok)
         })
         .await
     }

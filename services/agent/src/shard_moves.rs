@@ -3,13 +3,27 @@
 use std::collections::BTreeSet;
 
 use ashlar_control::ids::{PoolId, VolumeId};
-use ashlar_control::state::State;
-use ashlar_volume::MovePolicy;
+use ashlar_control::state::{Access, EXTENT_BYTES, FlattenStage, State, Volume};
+use ashlar_store::SegmentId;
+use ashlar_volume::{HeadSpace, LayeredSpace, MovePolicy};
 use uuid::Uuid;
 
 use crate::agent::{Agent, layout};
 use crate::environment::Environment;
 use crate::error::AgentError;
+
+/// Returns the space of a segment, unless it is provisioned like that of a plain volume (CONTROL C33).
+fn layered_space(volume: &Volume, index: u32) -> Option<LayeredSpace> {
+    let (history, segment) = (&volume.history, volume.segments.get(index as usize)?);
+    let is_copying = history.flatten == Some(FlattenStage::Copying) && segment.parent().is_some();
+    let head = match history.access {
+        Access::ReadOnly | Access::Hidden => HeadSpace::None,
+        Access::ReadWrite if history.is_plain() => return None,
+        Access::ReadWrite if is_copying && !history.snapshots.is_empty() => HeadSpace::Flattening,
+        Access::ReadWrite => HeadSpace::Packed,
+    };
+    Some(LayeredSpace { head, held_extents: segment.history.usage.held_bytes.div_ceil(EXTENT_BYTES) })
+}
 
 impl<E: Environment> Agent<E> {
     /// Returns the local devices that must not receive shards.
@@ -51,6 +65,8 @@ impl<E: Environment> Agent<E> {
         let volume = |id: &Uuid| state.volumes.get(&VolumeId(*id));
         policy.layouts =
             local.replicas.keys().filter_map(|id| Some((*id, layout(volume(id)?).ok()?))).collect();
+        let space = |id: SegmentId| Some((id, layered_space(volume(&id.volume)?, id.index)?));
+        policy.layered = local.all_replicas().filter_map(|(id, _)| space(id)).collect();
         for (segment, replica) in policy.evacuating.iter().flat_map(|device| local.replicas_on(*device)) {
             let segment =
                 volume(&segment.volume).and_then(|volume| volume.segments.get(segment.index as usize));

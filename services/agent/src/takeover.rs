@@ -2,7 +2,7 @@
 //!
 //! 1. Locate the replicas and assign each shard to a core.
 //! 2. Fence the in-sync replicas with the new epoch, which waits for the old primary's leases. Enforce the
-//!    volume's reservations (R24).
+//!    volume's reservations (R24), and have its snapshot list persisted (SNAPSHOTS A1).
 //! 3. Remove the replicas that are unreachable or have restarted from the in-sync sets.
 //! 4. Open the shards, which makes the remaining replicas identical.
 //! 5. If all of them had restarted, record their new instances.
@@ -29,6 +29,7 @@ use futures_util::future::join_all;
 use crate::agent::{Agent, layout};
 use crate::environment::Environment;
 use crate::error::AgentError;
+use crate::history::initial_history;
 use crate::in_sync_set::{self, ProposerHandle, in_sync_set_of};
 use crate::replicas::Locations;
 use crate::unwritten::UnwrittenSegments;
@@ -154,9 +155,13 @@ impl<E: Environment> Agent<E> {
         locations: &Locations,
     ) -> Result<(), AgentError> {
         let (id, epoch, layout) = (primary.id.0, primary.epoch, primary.route.layout);
-        let reached = self.fence(primary, plans).await?;
+        let mut reached = self.fence(primary, plans).await?;
         let snapshot = self.env.read().await?;
-        self.load_reservations((primary.id, epoch), &snapshot).await?;
+        volume_at_epoch(&snapshot.state, primary)?;
+        self.distribute_initial_history(&snapshot, (primary.id, &primary.spec), &mut reached).await?;
+        if !primary.spec.is_hidden() {
+            self.load_reservations((primary.id, epoch), &snapshot).await?;
+        }
         let state = snapshot.state;
         // An empty replica proves that a segment is unwritten only if it would suffice to open the segment.
         let (volume, mut all_reached) = (volume_at_epoch(&state, primary)?, reached.clone());
@@ -165,11 +170,11 @@ impl<E: Environment> Agent<E> {
         removals.retain(|removal| !primary.unwritten.contains(removal.segment.index));
         self.commit_members(removals).await?;
         self.commit_unwritten_sets(primary, &state, locations).await?;
-        let first_writes = primary.unwritten.sender();
+        let (first_writes, history) = (primary.unwritten.sender(), initial_history(&primary.spec));
         let (mut restarted, mut sets) = self.read_members(primary, &reached).await?;
         let (initial, requests) = (Arc::clone(&sets), primary.proposer.requests.clone());
         let opened = self.engine.on_all_cores(move |core| async move {
-            core.open((id, layout), epoch, &initial, requests, first_writes).await
+            core.open((id, layout), epoch, history, &initial, requests, first_writes).await
         });
         opened.await?.into_iter().collect::<Result<(), _>>()?;
         // A stale epoch means that a member was removed concurrently, which can happen only once per member.
@@ -223,7 +228,7 @@ impl<E: Environment> Agent<E> {
     ) -> Result<(Vec<InSyncChange>, Arc<InSyncSets>), AgentError> {
         let snapshot = self.env.read().await?;
         let volume = volume_at_epoch(&snapshot.state, primary)?;
-        self.save_records(snapshot.revision, [(primary.id, volume)]).await?;
+        self.save_records(&snapshot, [primary.id]).await?;
         let sets = primary
             .unwritten
             .others(volume)

@@ -196,7 +196,8 @@ impl<E: Environment> Agent<E> {
         let (in_doubt, wanted, mut fenced) = Default::default();
         let mut locations = self.locate_fenced(id, volume, &mut fenced).await?;
         let segments = (0..).zip(&volume.segments).skip(1).filter(|(index, segment)| {
-            segment.in_sync().any(|id| locations.unwritten.contains_key(&ReplicaId(id.0)))
+            segment.parent().is_none()
+                && segment.in_sync().any(|id| locations.unwritten.contains_key(&ReplicaId(id.0)))
                 && !has_shards(&locations, *index, segment)
         });
         let segments = segments.map(|(index, segment)| (index, segment.clone())).collect();
@@ -249,7 +250,7 @@ impl<E: Environment> Agent<E> {
         let snapshot = self.env.read().await?;
         let volume = volume_at_epoch(&snapshot.state, primary)?;
         // As for any in-sync set, persist it before a write depends on it (PROTOCOL R10).
-        self.save_records(snapshot.revision, [(id, volume)]).await?;
+        self.save_records(&snapshot, [id]).await?;
         primary.unwritten.refresh(volume);
         primary.unwritten.in_doubt.retain(|index| !changed.contains(index));
         Ok(())

@@ -12,7 +12,8 @@
 //!
 //! An epoch permits only one takeover, so a node never reopens a volume by itself. In `Failed` it resigns, and the
 //! control plane assigns a new epoch, possibly to the same node. The volume is exported in every state, and its path is
-//! accessible only in `Primary`, unless the node is isolated (CONTROL C20).
+//! accessible only in `Primary`, unless the node is isolated (CONTROL C20). A hidden volume (C35) is opened like any
+//! other, but not exported.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -21,14 +22,15 @@ use std::time::Duration;
 use ashlar_control::FeatureLevel;
 use ashlar_control::command::PrimaryChangeCause;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::Volume;
+use ashlar_control::state::{Access, Volume};
 use ashlar_io::Bug;
 use ashlar_volume::task::until;
 
 use crate::agent::{Agent, Phase, VolumeTask};
-use crate::environment::{ControlError, Environment, Export};
+use crate::environment::{ControlError, Environment, Export, ExportError};
 use crate::error::AgentError;
 use crate::failures::Task;
+use crate::history;
 use crate::missing_devices::MissingStorage;
 use crate::takeover::PrimaryVolume;
 
@@ -63,11 +65,13 @@ struct Reconciler<'a, E: Environment> {
     role: Role,
     /// The export as last applied.
     export: Option<Export>,
+    /// The identity under which the volume may be exported.
+    identity: Option<VolumeId>,
 }
 
 /// Reconciles a volume until it is no longer relevant to this node and has been torn down.
 pub(crate) async fn run<E: Environment>(agent: &Rc<Agent<E>>, id: VolumeId, task: &VolumeTask) {
-    let mut reconciler = Reconciler { agent, id, task, role: Role::Standby, export: None };
+    let mut reconciler = Reconciler { agent, id, task, role: Role::Standby, export: None, identity: None };
     let record = |result| agent.record(Task::Volume(id), result);
     loop {
         let desired = task.desired.borrow().clone();
@@ -95,6 +99,11 @@ impl<E: Environment> Reconciler<'_, E> {
     async fn reconcile(&mut self, volume: &Rc<Volume>) -> Result<Progress, AgentError> {
         let agent = self.agent;
         let assigned_epoch = (volume.primary == Some(agent.local)).then_some(volume.primary_epoch);
+        if volume.is_hidden() && self.identity.is_some() {
+            // Hiding a volume ends its primary epoch.
+            self.close(Role::Standby).await?;
+            self.unexport().await?;
+        }
         self.update_export(volume).await?;
         if let Role::Primary(primary) = &self.role {
             if assigned_epoch != Some(primary.epoch) {
@@ -140,7 +149,8 @@ impl<E: Environment> Reconciler<'_, E> {
             return Ok(Progress::Pending);
         };
         let slow = Rc::clone(&agent.slow_pools.borrow());
-        let is_enforced = agent.reconcile_reservations((self.id, primary.epoch), &volume.reservations);
+        let is_enforced = volume.is_hidden()
+            || agent.reconcile_reservations((self.id, primary.epoch), &volume.reservations);
         if agent.request_resize(primary, volume).await? {
             return Ok(Progress::Pending);
         }
@@ -180,6 +190,42 @@ impl<E: Environment> Reconciler<'_, E> {
             (_, Some(export)) if export.bytes == volume.bytes => export.bytes,
             _ => self.agent.resize_gates(self.id, volume).await.map(|()| volume.bytes)?,
         };
+        if !volume.is_hidden() {
+            self.claim_identity(volume.identity(self.id)).await?;
+            self.export(volume, bytes).await?;
+        }
+        if self.task.phase.get() == Phase::Unexported {
+            self.set_phase(Phase::Standby);
+        }
+        Ok(())
+    }
+
+    /// Waits until the record that a revert has replaced is no longer exported (SNAPSHOTS A6).
+    async fn claim_identity(&mut self, identity: VolumeId) -> Result<(), AgentError> {
+        let (agent, id) = (self.agent, self.id);
+        let claim = async {
+            while *agent.exported.borrow_mut().entry(identity).or_insert(id) != id {
+                agent.progress.notified().await;
+            }
+        };
+        let busy = || ExportError("the volume is still exported as it was before a revert".to_owned());
+        agent.timeout(PENDING_INTERVAL, claim).await.ok_or_else(busy)?;
+        self.identity = Some(identity);
+        Ok(())
+    }
+
+    async fn unexport(&mut self) -> Result<(), AgentError> {
+        self.export = None;
+        if let Some(identity) = self.identity {
+            self.agent.env.unexport(self.id).await?;
+            self.identity = None;
+            self.agent.exported.borrow_mut().remove(&identity);
+            self.agent.progress.notify_all();
+        }
+        Ok(())
+    }
+
+    async fn export(&mut self, volume: &Volume, bytes: u64) -> Result<(), AgentError> {
         let epoch = if let Role::Primary(primary) = &self.role { Some(primary.epoch) } else { None };
         let is_isolated = epoch.is_some() && self.task.isolated_epoch.get() == epoch;
         let is_primary = epoch.is_some() && !is_isolated;
@@ -190,11 +236,13 @@ impl<E: Environment> Reconciler<'_, E> {
         let supports_reservations = state.feature_level >= FeatureLevel::SECURITY
             || self.export.as_ref().is_some_and(|export| export.supports_reservations);
         self.apply(Export {
+            identity: volume.identity(self.id),
             name: volume.name.to_string(),
             bytes,
             block_size: volume.block_size,
             admission,
             read_only_hosts,
+            is_read_only: volume.history.access == Access::ReadOnly,
             supports_reservations,
             is_primary,
         })
@@ -205,9 +253,6 @@ impl<E: Environment> Reconciler<'_, E> {
                 "disconnecting hosts: this primary reaches neither all in-sync replicas nor the control plane"
             );
             self.agent.env.disconnect_hosts(self.id).await?;
-        }
-        if self.task.phase.get() == Phase::Unexported {
-            self.set_phase(Phase::Standby);
         }
         Ok(())
     }
@@ -230,6 +275,7 @@ impl<E: Environment> Reconciler<'_, E> {
         match opened {
             Ok(primary) => {
                 self.role = Role::Primary(Box::new(primary));
+                history::start(self.agent, self.id, volume, self.task);
                 self.set_phase(Phase::Open(volume.primary_epoch));
                 self.update_export(volume).await
             }
@@ -263,6 +309,7 @@ impl<E: Environment> Reconciler<'_, E> {
             self.apply(Export { is_primary: false, ..export }).await?;
         }
         if let Role::Primary(primary) = std::mem::replace(&mut self.role, next) {
+            self.task.history.take().iter().for_each(|history| history.close());
             self.agent.close(*primary).await?;
             self.set_phase(Phase::Standby);
         }
@@ -277,7 +324,7 @@ impl<E: Environment> Reconciler<'_, E> {
         if self.task.desired.borrow().is_some() {
             return Ok(());
         }
-        self.agent.env.unexport(self.id).await?;
+        self.unexport().await?;
         let id = self.id.0;
         self.agent.engine.on_all_cores(move |core| async move { core.remove_gate(id) }).await?;
         self.set_phase(Phase::Unexported);

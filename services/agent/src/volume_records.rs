@@ -12,10 +12,10 @@ use ashlar_volume::state::{State as NodeState, VolumeRecord};
 use uuid::Uuid;
 
 use crate::agent::Agent;
-use crate::environment::{ControlError, Environment};
+use crate::environment::{ControlError, Environment, Snapshot};
 use crate::error::AgentError;
 
-/// Approximate number of segments per report command. Each takes a few hundred bytes.
+/// Approximate number of segments and snapshots per report command. Each takes a few hundred bytes.
 const SEGMENTS_PER_BATCH: usize = 4096;
 
 /// Added to the epochs of a state restored from the devices. That backup is written asynchronously, so the data
@@ -53,15 +53,19 @@ fn report(local: &NodeState, id: Uuid) -> Result<VolumeReport, AgentError> {
 }
 
 impl<E: Environment> Agent<E> {
-    /// Durably stores the records of `volumes`, observed at `revision`, that are newer than the local ones.
+    /// Durably stores the records of `volumes` and of their ancestors (CONTROL C37), if they are newer than the local
+    /// ones.
     pub(crate) async fn save_records(
         &self,
-        revision: Revision,
-        volumes: impl IntoIterator<Item = (VolumeId, &Volume)>,
+        Snapshot { revision, state }: &Snapshot,
+        volumes: impl IntoIterator<Item = VolumeId>,
     ) -> Result<(), AgentError> {
         let (local, as_of) = (self.engine.state()?, (revision.incarnation, revision.revision));
+        let ancestors =
+            |id| state.volumes.get(&id).into_iter().flat_map(Volume::ancestors).map(|item| item.volume);
+        let ids = BTreeSet::from_iter(volumes.into_iter().flat_map(|id| ancestors(id).chain([id])));
         let mut records = Vec::new();
-        for (id, volume) in volumes {
+        for (id, volume) in ids.iter().filter_map(|id| Some((id, state.volumes.get(id)?))) {
             let record = (id.0, VolumeRecord { as_of, spec: serde_json::to_string(volume)?.into() });
             records.extend(is_newer(&local, &record).then_some(record));
         }
@@ -82,9 +86,7 @@ impl<E: Environment> Agent<E> {
     /// # Errors
     /// Fails without a quorum, or if the node state cannot be written.
     pub async fn back_up_record(&self, id: VolumeId) -> Result<(), AgentError> {
-        let snapshot = self.env.read().await?;
-        self.save_records(snapshot.revision, snapshot.state.volumes.get(&id).map(|volume| (id, volume)))
-            .await?;
+        self.save_records(&self.env.read().await?, [id]).await?;
         self.engine.wait_for_backup().await;
         Ok(())
     }
@@ -153,7 +155,10 @@ impl<E: Environment> Agent<E> {
             if self.bug(Bug::LowerEpochAtRestore) {
                 (report.epoch, report.record) = (0, None);
             }
-            segments += 1 + report.record.as_ref().map_or(0, |record| record.volume.segments.len());
+            segments += 1 + report
+                .record
+                .as_ref()
+                .map_or(0, |record| record.volume.segments.len() + record.volume.history.snapshots.len());
             volumes.push(report);
             if segments >= SEGMENTS_PER_BATCH {
                 self.commit(Command::ReportVolumes {

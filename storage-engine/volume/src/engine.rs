@@ -9,6 +9,7 @@ use std::sync::Arc;
 use ashlar_io::Instant;
 use ashlar_io::sync::Notify;
 use ashlar_store::format::Superblock;
+use ashlar_store::format::catalog::CatalogTooLarge;
 use ashlar_store::qos::Contention;
 use futures_util::future::join_all;
 use tokio::sync::Mutex;
@@ -51,10 +52,14 @@ pub struct Engine<P: Platform> {
     /// while waiting for the control plane.
     pub(crate) placement: Mutex<PlacementMap>,
     pub(crate) mover: Mover,
+    /// All working lanes allow layers (SNAPSHOTS F1).
+    pub(crate) has_layers: Cell<bool>,
     pub(crate) devices_changed: Notify,
     /// The state revision of the last backup to the devices.
     pub(crate) backup_revision: Cell<u64>,
     pub(crate) backup_finished: Notify,
+    /// The devices whose catalog was too small for the last backup.
+    pub(crate) backup_overflows: RefCell<BTreeMap<Uuid, CatalogTooLarge>>,
     /// Tracks whether several volumes are active on this primary.
     pub(crate) contention: Arc<Contention>,
     pub(crate) started: Instant,

@@ -4,7 +4,9 @@ use std::io;
 use std::path::PathBuf;
 
 use ashlar_replication::PeerError;
+use ashlar_store::ShardId;
 use ashlar_store::device::{GrowError, OpenError};
+use ashlar_store::format::catalog::CatalogTooLarge;
 use uuid::Uuid;
 
 use crate::data_core::CoreError;
@@ -38,6 +40,25 @@ pub enum EngineError {
     /// The device is attached or holds data.
     #[error("device {0} is in use")]
     DeviceInUse(Uuid),
+    /// The lane in which a clone's shard must be has reached its shard limit.
+    #[error(
+        "failed to create shard {shard}: its family's lane on device {device} has reached the limit of {max} shards; \
+         delete clones of the same source, or other volumes on that device"
+    )]
+    LaneFull {
+        /// The new shard.
+        shard: ShardId,
+        /// The device that stores its family.
+        device: Uuid,
+        /// Maximum number of shards per lane on that device.
+        max: u64,
+    },
+    /// The backup of the node state on this device is outdated.
+    #[error(
+        "the node state does not fit device {0} even when compressed: {1}; delete snapshots or volumes, because a \
+         restore or import from this device would use outdated metadata"
+    )]
+    BackupTooLarge(Uuid, #[source] CatalogTooLarge),
     /// A device operation is taking too long.
     #[error("timed out waiting for a device")]
     Busy,

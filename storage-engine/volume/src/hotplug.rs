@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Instant};
+use ashlar_store::format::Root;
 use ashlar_store::lane::{LaneConfig, LaneLocation, ShardStage, SlabMap};
 use ashlar_store::{SegmentId, ShardId};
 use futures_util::future::join_all;
@@ -118,7 +119,7 @@ impl<P: Platform> Engine<P> {
     }
 
     /// Fails all pending and future operations on a device.
-    async fn stop_lanes(&self, device: Uuid, reason: String) -> Result<(), CoreStopped> {
+    pub(crate) async fn stop_lanes(&self, device: Uuid, reason: String) -> Result<(), CoreStopped> {
         let stopped = self.on_all_cores(move |core| async move {
             core.lanes_of(device).iter().for_each(|lane| lane.stop(&reason));
         });
@@ -177,7 +178,7 @@ impl<P: Platform> Engine<P> {
         &self,
         mut devices: Vec<Device<P>>,
         map: &mut PlacementMap,
-    ) -> Result<(), CoreStopped> {
+    ) -> Result<(), EngineError> {
         // Pool by pool, so that each pool spreads over the cores and the replicas of a shard can share one.
         devices.sort_by_key(|device| device.superblock.pool);
         let allocator = self.platform.core_allocator();
@@ -208,7 +209,9 @@ impl<P: Platform> Engine<P> {
             };
             self.faults.borrow_mut().remove(&id);
             self.mover.exhausted.borrow_mut().remove(&id);
-            map.attach(id, DeviceCapacity { pool, lane_cores, space: DeviceSpace::new(&device.superblock) });
+            let (space, shards_max) =
+                (DeviceSpace::new(&device.superblock), Root::shards_max(&device.superblock.layout));
+            map.attach(id, DeviceCapacity { pool, lane_cores, space, shards_max });
             for (lane, shards) in (0..).zip(lanes) {
                 shards.into_iter().for_each(|(shard, stage)| map.record_stage(shard, (id, lane), stage));
             }
@@ -219,8 +222,9 @@ impl<P: Platform> Engine<P> {
                 self.stop_lanes(id, format!("failed to delete stale segments: {error}")).await?;
             }
         }
+        self.propagate_layers(map).await?;
         self.recover_moves(map).await?;
-        self.update_budgets(map).await
+        Ok(self.update_budgets(map).await?)
     }
 
     /// Opens each lane of a device on its core. Returns the shards of each lane, or the first fault.

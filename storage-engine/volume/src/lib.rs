@@ -12,6 +12,7 @@
 //! | `hotplug` | device failure and return |
 //! | `device_admin` | adding, retiring and replacing devices |
 //! | `pool_import` | taking over the pool of another node, and giving one up |
+//! | `layers` | enabling snapshots and clones in the on-disk format |
 //! | `core_allocator` | assigning lanes and connections to cores |
 //! | `budgets` | dividing cache memory among lanes |
 //! | `placement` | assigning shards to lanes |
@@ -34,6 +35,7 @@ mod device_discovery;
 mod engine;
 mod error;
 mod hotplug;
+mod layers;
 mod moves;
 mod placement;
 mod platform;
@@ -55,10 +57,12 @@ pub use device_admin::OnOtherPool;
 pub use engine::Engine;
 pub use error::{DeviceError, EngineError, MoveError, RecoverError};
 pub use moves::{MovePolicy, MoveProgress, MoveReason};
+pub use placement::Clones;
 pub use platform::{CoreStopped, DeviceOf, Platform};
 pub use pool_import::ImportedPool;
 pub use probes::{PROBE_OPERATION_TIMEOUT, ProbeResult};
 pub use qos::RateLimit;
 pub use replicas::{Assignment, OpenedReplicas, ShardCores};
 pub use settings::{EngineSettings, MissingDevices, PoolSettings, RestoreSettings, ScrubSettings};
+pub use space::{HeadSpace, LayeredSpace};
 pub use state_backup::DeviceBackup;

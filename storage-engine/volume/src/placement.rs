@@ -2,7 +2,7 @@
 //!
 //! Existing shards keep their lanes. Each pool places a new shard independently: first the device, then the lane.
 //! Placement is computed when a volume is opened but persisted only by the shard's first write, so an unwritten shard
-//! can move after a restart.
+//! can move after a restart. A clone's shard has no choice: it is in the lane of its ancestors (SNAPSHOTS F2).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{RangeBounds, RangeInclusive};
@@ -13,8 +13,9 @@ use ashlar_store::{EXTENT_BLOCKS, SegmentId, ShardId};
 use uuid::Uuid;
 
 use crate::data_core::{CoreId, LaneId};
+use crate::error::EngineError;
 use crate::space::{self, DeviceSpace, LaneSpace};
-use crate::state::{ReplicaState, UsableDevices};
+use crate::state::{ReplicaState, UsableDevices, shard_in};
 
 /// The properties of a device that placement uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,6 +24,25 @@ pub(crate) struct DeviceCapacity {
     /// The core that runs each lane.
     pub(crate) lane_cores: Vec<CoreId>,
     pub(crate) space: DeviceSpace,
+    /// Maximum number of shards per lane.
+    pub(crate) shards_max: u64,
+}
+
+/// The clones that inherit from a replica, directly or not.
+#[derive(Debug, Clone, Default)]
+pub struct Clones {
+    /// The volumes that have such a replica in the same pool.
+    pub volumes: Vec<Uuid>,
+    /// One of them whose replica is in sync, if any is.
+    pub in_sync: Option<Uuid>,
+}
+
+/// A replica to place, and the volumes with which it must share its lanes.
+#[derive(Debug, Clone)]
+pub(crate) struct LinkedReplica {
+    pub(crate) record: ReplicaState,
+    pub(crate) ancestors: Vec<Uuid>,
+    pub(crate) clones: Clones,
 }
 
 /// Number of shards in each lane.
@@ -60,6 +80,8 @@ pub(crate) struct PlacementMap {
     remnants: BTreeMap<(ShardId, LaneId), ShardStage>,
     /// Determines the quotas. A shard of an unknown volume has none.
     layouts: BTreeMap<Uuid, Layout>,
+    /// Overrides the quotas of shards with snapshots or ancestors.
+    layered_quotas: BTreeMap<ShardId, u64>,
     /// Devices that get new shards only as a last resort.
     pub(crate) excluded: BTreeSet<Uuid>,
 }
@@ -96,7 +118,9 @@ impl PlacementMap {
 
     /// Returns the number of extents that a shard can grow to.
     pub(crate) fn quota(&self, shard: ShardId) -> u64 {
-        self.layouts.get(&shard.segment.volume).map_or(0, |layout| space::quota(layout, shard))
+        let plain =
+            || self.layouts.get(&shard.segment.volume).map_or(0, |layout| space::quota(layout, shard));
+        self.layered_quotas.get(&shard).copied().unwrap_or_else(plain)
     }
 
     fn placements(&self, shards: impl RangeBounds<ShardId>) -> Vec<(ShardId, LaneId)> {
@@ -111,6 +135,16 @@ impl PlacementMap {
         let placements = self.placements(shards_of(volume));
         placements.iter().for_each(|(shard, lane)| self.forget(*shard, *lane));
         self.layouts.insert(volume, layout);
+        placements.iter().for_each(|(shard, lane)| self.record(*shard, *lane));
+    }
+
+    /// Replaces the quotas of all shards with snapshots or ancestors.
+    pub(crate) fn set_layered_quotas(&mut self, quotas: BTreeMap<ShardId, u64>) {
+        let old = &self.layered_quotas;
+        let changed = old.keys().chain(quotas.keys()).filter(|shard| old.get(shard) != quotas.get(shard));
+        let placements = BTreeSet::from_iter(changed.flat_map(|shard| self.placements(*shard..=*shard)));
+        placements.iter().for_each(|(shard, lane)| self.forget(*shard, *lane));
+        self.layered_quotas = quotas;
         placements.iter().for_each(|(shard, lane)| self.record(*shard, *lane));
     }
 
@@ -165,29 +199,59 @@ impl PlacementMap {
     pub(crate) fn place(
         &mut self,
         shard: ShardId,
-        replicas: &[ReplicaState],
+        replicas: &[LinkedReplica],
         volume: &mut ShardCounts,
-    ) -> Vec<(ReplicaId, LaneId)> {
+    ) -> Result<Vec<(ReplicaId, LaneId)>, EngineError> {
         let mut placed = Vec::new();
         let mut new = Vec::new();
-        for replica in replicas {
-            match self.lane_in(shard, replica.pool) {
-                Some(lane) => placed.push((ReplicaId(replica.id), lane)),
-                None if self.has_remnants(shard, replica.pool) => {}
+        for replica @ LinkedReplica { record, ancestors, clones } in replicas {
+            match self.lane_in(shard, record.pool) {
+                Some(lane) if self.has_ancestors(shard, ancestors, lane) => {
+                    placed.push((ReplicaId(record.id), lane))
+                }
+                Some(_) => {}
+                None if self.has_remnants(shard, record.pool) => {}
+                // The clone would inherit zeroes from an empty shard (SNAPSHOTS F3).
+                None if clones.in_sync.is_some() => {}
                 // A missing device might already hold the shard, so place it only if all are usable (PROTOCOL R4).
-                None if replica.devices.iter().all(|device| self.is_usable(device)) => new.push(replica),
+                None if record.devices.iter().all(|device| self.is_usable(device)) => new.push(replica),
                 None => {}
             }
         }
-        for replica in new {
+        for replica @ LinkedReplica { record, ancestors, .. } in new {
             let cores: Vec<_> = placed.iter().filter_map(|(_, lane)| self.core_of(*lane)).collect();
-            if let Some(lane) = self.select_lane(self.quota(shard), replica, volume, &cores) {
+            let lane = self.family_lane(shard, replica)?;
+            let lane = lane.or_else(|| self.select_lane(self.quota(shard), record, volume, &cores));
+            if let Some(lane) = lane.filter(|lane| self.has_ancestors(shard, ancestors, *lane)) {
                 self.record(shard, lane);
                 volume.add(lane);
-                placed.push((ReplicaId(replica.id), lane));
+                placed.push((ReplicaId(record.id), lane));
             }
         }
-        placed
+        Ok(placed)
+    }
+
+    /// Returns whether `lane` has the live shards of `ancestors` from which `shard` inherits.
+    pub(crate) fn has_ancestors(&self, shard: ShardId, ancestors: &[Uuid], lane: LaneId) -> bool {
+        ancestors
+            .iter()
+            .all(|id| self.lanes.get(&shard_in(*id, shard)).is_some_and(|lanes| lanes.contains(&lane)))
+    }
+
+    /// Returns the lane of a new shard's ancestors or, if the shard is being rebuilt, of its surviving clones.
+    fn family_lane(
+        &self,
+        shard: ShardId,
+        LinkedReplica { record, ancestors, clones }: &LinkedReplica,
+    ) -> Result<Option<LaneId>, EngineError> {
+        let relatives = ancestors.iter().chain(&clones.volumes);
+        let mut lanes = relatives.filter_map(|volume| self.lane_in(shard_in(*volume, shard), record.pool));
+        let Some(lane) = lanes.find(|lane| record.devices.contains(&lane.0)) else { return Ok(None) };
+        let max = self.devices[&lane.0].shards_max;
+        if self.counts.in_lane(lane) >= max {
+            return Err(EngineError::LaneFull { shard, device: lane.0, max });
+        }
+        Ok(Some(lane))
     }
 
     /// Records that a lane stores a shard.
@@ -293,7 +357,8 @@ impl PlacementMap {
         })?;
         let lanes = (0..).map(|number| (*id, number)).zip(&device.lane_cores).zip(device.space.headroom());
         let best = lanes.min_by_key(|&((lane, core), room)| {
-            (room < quota, volume.in_lane(lane), self.counts.in_lane(lane), !cores.contains(core))
+            let is_full = self.counts.in_lane(lane) >= device.shards_max;
+            (is_full, room < quota, volume.in_lane(lane), self.counts.in_lane(lane), !cores.contains(core))
         });
         best.map(|((lane, _), _)| lane)
     }
@@ -304,6 +369,7 @@ mod tests {
     use super::*;
 
     const VOLUME: Uuid = Uuid::from_u128(9);
+    const SHARDS_MAX: u64 = 32;
 
     fn id(number: u128) -> Uuid {
         Uuid::from_u128(number)
@@ -314,21 +380,27 @@ mod tests {
     }
 
     /// Takes the pool, lane cores and free extents of devices 0, 1 and so on. Returns one replica per pool.
-    fn node(devices: &[(u128, &[CoreId], u64)]) -> (PlacementMap, Vec<ReplicaState>) {
+    fn node(devices: &[(u128, &[CoreId], u64)]) -> (PlacementMap, Vec<LinkedReplica>) {
         let mut map = PlacementMap::default();
         for (number, &(pool, cores, free_extents)) in (0..).zip(devices) {
             let lanes = vec![LaneSpace::default(); cores.len()];
             let space = DeviceSpace { slabs: free_extents, slab_extents: 1, staging: 0, lanes };
-            map.attach(id(number), DeviceCapacity { pool: id(pool), lane_cores: cores.to_vec(), space });
+            map.attach(
+                id(number),
+                DeviceCapacity { pool: id(pool), lane_cores: cores.to_vec(), space, shards_max: SHARDS_MAX },
+            );
         }
         let pools = map.usable_devices().into_iter();
-        (map, pools.map(|(pool, devices)| ReplicaState { id: pool, pool, devices }).collect())
+        let records = pools.map(|(pool, devices)| ReplicaState { id: pool, pool, devices, parent: None });
+        let unrelated = |record| LinkedReplica { record, ancestors: Vec::new(), clones: Clones::default() };
+        (map, records.map(unrelated).collect())
     }
 
-    fn place(map: &mut PlacementMap, replicas: &[ReplicaState], shards: u32) -> Vec<Vec<LaneId>> {
+    fn place(map: &mut PlacementMap, replicas: &[LinkedReplica], shards: u32) -> Vec<Vec<LaneId>> {
         let mut counts = map.volume_counts(VOLUME);
         let lanes = |index| {
-            map.place(shard(index), replicas, &mut counts).into_iter().map(|(_, lane)| lane).collect()
+            let placed = map.place(shard(index), replicas, &mut counts).expect("place shard");
+            placed.into_iter().map(|(_, lane)| lane).collect()
         };
         (0..shards).map(lanes).collect()
     }
@@ -374,5 +446,37 @@ mod tests {
         map.record(shard(0), (id(1), 0));
         map.devices.remove(&id(0));
         assert_eq!(place(&mut map, &replicas, 2), [vec![(id(1), 0), (id(2), 0)], vec![(id(2), 0)]]);
+    }
+
+    #[test]
+    fn clone_is_available_only_in_the_lane_of_all_its_ancestors() {
+        let ((mut map, mut replicas), lane) = (node(&[(1, &[0, 1], 10), (1, &[2], 1000)]), (id(0), 1));
+        replicas[0].ancestors = vec![id(7), id(8)];
+        for (volume, index) in [(7, 0), (8, 0), (7, 1)] {
+            map.record(shard_in(id(volume), shard(index)), lane);
+        }
+        assert_eq!(place(&mut map, &replicas, 3), [vec![lane], vec![], vec![]]);
+        map.record_stage(shard_in(id(8), shard(0)), lane, ShardStage::Retired);
+        assert_eq!(place(&mut map, &replicas, 1), [vec![]]);
+    }
+
+    #[test]
+    fn lost_ancestor_is_recreated_beside_its_clones_once_none_is_in_sync() {
+        let ((mut map, mut replicas), lane) = (node(&[(1, &[0, 1], 10), (1, &[2], 1000)]), (id(0), 1));
+        map.record(shard_in(id(7), shard(0)), lane);
+        for (in_sync, expected) in [(Some(id(7)), vec![]), (None, vec![lane])] {
+            replicas[0].clones = Clones { volumes: vec![id(7)], in_sync };
+            assert_eq!(place(&mut map, &replicas, 1), [expected]);
+        }
+    }
+
+    #[test]
+    fn clone_is_refused_if_the_lane_of_its_family_is_full() {
+        let (mut map, mut replicas) = node(&[(1, &[0, 1], 1000)]);
+        (0..SHARDS_MAX as u32).for_each(|index| map.record(shard_in(id(7), shard(index)), (id(0), 0)));
+        replicas[0].ancestors = vec![id(7)];
+        let placed = map.place(shard(0), &replicas, &mut ShardCounts::default());
+        assert!(matches!(placed, Err(EngineError::LaneFull { max: SHARDS_MAX, .. })), "{placed:?}");
+        assert!(!map.has_segment(shard(0).segment));
     }
 }

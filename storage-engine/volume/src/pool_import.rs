@@ -54,10 +54,8 @@ impl ImportedPool {
                 state.volume_records.entry(*volume).or_insert_with(|| record.clone());
             }
         }
-        for (SegmentId { volume, index }, replica) in replicas {
-            let segments = state.replicas.entry(volume).or_default();
-            segments.resize(segments.len().max(index as usize + 1), Vec::new());
-            segments[index as usize].push(replica);
+        for (segment @ SegmentId { volume, .. }, replica) in replicas {
+            state.insert_replica(segment, replica);
             if let Some(cluster) = previous.foreign_volumes.get(&volume) {
                 state.foreign_volumes.insert(volume, *cluster);
             }

@@ -11,7 +11,7 @@ use uuid::Uuid;
 use crate::data_core::CoreId;
 use crate::engine::Engine;
 use crate::error::EngineError;
-use crate::placement::PlacementMap;
+use crate::placement::{Clones, LinkedReplica, PlacementMap};
 use crate::platform::Platform;
 use crate::state::ReplicaState;
 
@@ -34,13 +34,17 @@ pub struct Assignment {
     pub layout: Layout,
     /// (replica ID, pool ID) of the local replicas of each segment.
     pub segments: Vec<Vec<(Uuid, Uuid)>>,
+    /// The nearest ancestor of each segment that has any.
+    pub parents: BTreeMap<u32, Uuid>,
+    /// The clones of each local replica that has any, by replica ID.
+    pub clones: BTreeMap<Uuid, Clones>,
     /// Devices that must not receive new replicas.
     pub excluded_devices: BTreeSet<Uuid>,
 }
 
 impl<P: Platform> Engine<P> {
     /// Records the local replicas of a volume, and opens those of segment 0 and of the segments that have shards on
-    /// this node. Shards on missing devices are omitted from the result.
+    /// this node, ancestors or clones. Shards on missing devices, or without their ancestors, are omitted.
     ///
     /// # Errors
     /// Fails if the node state cannot be written or a shard cannot be opened.
@@ -49,15 +53,19 @@ impl<P: Platform> Engine<P> {
         volume: Uuid,
         assignment: Assignment,
     ) -> Result<OpenedReplicas, EngineError> {
-        let Assignment { layout, segments, excluded_devices } = assignment;
+        let Assignment { layout, segments, parents, clones, excluded_devices } = assignment;
         let mut map = self.placement.lock().await;
         map.excluded.clone_from(&excluded_devices);
-        let mut usable = map.usable_devices();
+        let attached = map.usable_devices();
+        let mut usable = attached.clone();
         usable.values_mut().for_each(|devices| devices.retain(|device| !excluded_devices.contains(device)));
-        let stored =
-            self.metadata.update(move |state| state.record_replicas(volume, &segments, &usable)).await?;
-        let (used, empty): (Vec<_>, Vec<_>) = (0..).zip(stored).partition(|&(index, _)| {
+        let stored = self.metadata.update(move |state| {
+            state.record_links(volume, &segments, &parents, &attached);
+            state.record_replicas(volume, &segments, &usable)
+        });
+        let (used, empty): (Vec<_>, Vec<_>) = (0..).zip(stored.await?).partition(|&(index, ref replicas)| {
             index == 0
+                || replicas.iter().any(|replica| replica.parent.is_some() || clones.contains_key(&replica.id))
                 || map.has_segment(SegmentId { volume, index })
                 || self.platform.bug(Bug::OpenAllSegments)
         });
@@ -68,7 +76,8 @@ impl<P: Platform> Engine<P> {
         };
         let unwritten = empty.iter().flat_map(|(_, replicas)| replicas).filter(is_complete);
         let unwritten = unwritten.map(|replica| ReplicaId(replica.id)).collect();
-        Ok(OpenedReplicas { shards: self.open_shards(&mut map, (volume, layout), &used).await?, unwritten })
+        let shards = self.open_shards(&mut map, (volume, layout), used, clones).await?;
+        Ok(OpenedReplicas { shards, unwritten })
     }
 
     /// Opens replicas, given with their segment indices, that [`Engine::open_replicas`] has recorded, and creates their
@@ -88,7 +97,7 @@ impl<P: Platform> Engine<P> {
             stored.retain(|replica| replicas.contains_key(&ReplicaId(replica.id)));
             Some((index, stored))
         });
-        self.open_shards(&mut map, (volume, layout), &Vec::from_iter(segments)).await
+        self.open_shards(&mut map, (volume, layout), segments.collect(), BTreeMap::new()).await
     }
 
     /// Places and opens all shards of the given replicas of each segment.
@@ -96,15 +105,21 @@ impl<P: Platform> Engine<P> {
         &self,
         map: &mut PlacementMap,
         (volume, layout): (Uuid, Layout),
-        segments: &[(u32, Vec<ReplicaState>)],
+        segments: Vec<(u32, Vec<ReplicaState>)>,
+        mut clones: BTreeMap<Uuid, Clones>,
     ) -> Result<ShardCores, EngineError> {
         let (mut cores, mut by_core) = (ShardCores::new(), BTreeMap::<CoreId, Vec<_>>::new());
         map.set_layout(volume, layout);
-        let mut counts = map.volume_counts(volume);
-        for &(index, ref replicas) in segments {
-            for shard in 0..layout.shards() {
-                let shard = ShardId { segment: SegmentId { volume, index }, index: shard };
-                for (replica, lane) in map.place(shard, replicas, &mut counts) {
+        let (state, mut counts) = (self.state()?, map.volume_counts(volume));
+        for (index, replicas) in segments {
+            let segment = SegmentId { volume, index };
+            let replicas = Vec::from_iter(replicas.into_iter().map(|record| LinkedReplica {
+                ancestors: state.ancestors(segment, record.pool).collect(),
+                clones: clones.remove(&record.id).unwrap_or_default(),
+                record,
+            }));
+            for shard in (0..layout.shards()).map(|index| ShardId { segment, index }) {
+                for (replica, lane) in map.place(shard, &replicas, &mut counts)? {
                     let Some(core) = map.core_of(lane) else { continue };
                     cores.insert((index, replica, shard.index), core);
                     by_core.entry(core).or_default().push((replica, shard, lane));
@@ -120,12 +135,27 @@ impl<P: Platform> Engine<P> {
         Ok(cores)
     }
 
-    /// Returns whether all `shards` shards of a segment's replica in `pool` are on usable devices.
+    /// Returns whether all `shards` shards of a segment's replica in `pool` are on usable devices, with ancestors.
     pub async fn has_all_shards(&self, segment: SegmentId, pool: Uuid, shards: u32) -> bool {
         let map = self.placement.lock().await;
-        (0..shards).all(|index| {
-            map.lane_in(ShardId { segment, index }, pool).is_some_and(|(device, _)| map.is_usable(&device))
+        let Ok(state) = self.state() else { return false };
+        let ancestors = Vec::from_iter(state.ancestors(segment, pool));
+        (0..shards).map(|index| ShardId { segment, index }).all(|shard| {
+            map.lane_in(shard, pool).is_some_and(|lane| map.has_ancestors(shard, &ancestors, lane))
         })
+    }
+
+    /// Lets flattened segments move independently of their former ancestors.
+    ///
+    /// # Errors
+    /// Fails if the node state cannot be written.
+    pub async fn unlink_segments(&self, segments: Vec<SegmentId>) -> Result<(), EngineError> {
+        if !segments.is_empty() {
+            // A family must not change while its move commits.
+            let _map = self.placement.lock().await;
+            self.metadata.update(|state| segments.into_iter().for_each(|id| state.unlink(id))).await?;
+        }
+        Ok(())
     }
 
     /// Frees those of the obsolete `replicas` that are unwritten, in one update of the node state. Returns the others.

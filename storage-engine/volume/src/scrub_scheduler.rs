@@ -68,6 +68,14 @@ impl<P: Platform> Engine<P> {
         }
     }
 
+    /// Makes a volume's next pass due, if scrubbing is enabled.
+    ///
+    /// # Errors
+    /// Fails if the node state cannot be written.
+    pub async fn request_scrub(&self, volume: Uuid) -> Result<(), StateError> {
+        self.update_scrub(volume, |scrub| scrub.started_s = None).await
+    }
+
     async fn update_scrub(
         &self,
         volume: Uuid,

@@ -4,23 +4,74 @@
 //! device is *oversubscribed* if its slabs cannot hold the quotas of its lanes. A pool offers slightly less than the
 //! sum of its devices, so that whenever one device is oversubscribed, some lane has room for one of its shards.
 
+use std::collections::BTreeMap;
+
 use ashlar_replication::Layout;
 use ashlar_replication::layout::{SEGMENT_BYTES, SHARDS_PER_SEGMENT};
-use ashlar_store::ShardId;
 use ashlar_store::format::Superblock;
 use ashlar_store::lane::{Occupancy, STAGING_EXTENTS};
+use ashlar_store::{SegmentId, ShardId};
 
 use crate::status::EXTENT_BYTES;
 
-/// The largest quota (1 GiB).
+/// The largest quota of a plain volume (1 GiB).
 const QUOTA_MAX: u64 = SEGMENT_BYTES / EXTENT_BYTES / SHARDS_PER_SEGMENT as u64;
 
 /// A lane's reserve is limited to this fraction of its device. Matters only for devices below 128 GiB.
 const LANE_RESERVE_DIVISOR: u64 = 128;
 
+/// Data in packs is provisioned with this fraction more space, for their metadata (CONTROL C33).
+const PACK_OVERHEAD_DIVISOR: u64 = 64;
+
 /// Returns the number of extents that a shard has when its volume is fully written.
 pub(crate) fn quota(layout: &Layout, shard: ShardId) -> u64 {
     layout.extents(shard.segment.index).saturating_sub(shard.index).div_ceil(layout.shards()).into()
+}
+
+/// Where a full rewrite of a segment goes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HeadSpace {
+    /// Nowhere, because the volume is read-only or hidden.
+    None,
+    /// To packs.
+    Packed,
+    /// To packs, while a flatten also fills the homes.
+    Flattening,
+}
+
+/// The space that is provisioned for a replica of a segment with snapshots or ancestors (CONTROL C33).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LayeredSpace {
+    /// The space for the head.
+    pub head: HeadSpace,
+    /// The extents that snapshots hold.
+    pub held_extents: u64,
+}
+
+impl LayeredSpace {
+    /// Divides the space among the shards of `segment`, given the extents that each index uses (SNAPSHOTS F6).
+    pub(crate) fn quotas(
+        self,
+        layout: &Layout,
+        segment: SegmentId,
+        used: &BTreeMap<u32, u64>,
+    ) -> impl Iterator<Item = (ShardId, u64)> {
+        let total: u64 = used.values().sum();
+        used.iter().map(move |(&index, &used)| {
+            let shard = ShardId { segment, index };
+            // A pending snapshot is provisioned as a whole head, but cannot hold more than is stored.
+            let held = self.held_extents.min(total).saturating_mul(used) / total.max(1);
+            let homes = quota(layout, shard);
+            let packs = homes + homes / PACK_OVERHEAD_DIVISOR + 1;
+            // The share of `held` is an estimate, so a shard that has used it up may still need another pack.
+            let quota = match self.head {
+                HeadSpace::Packed if homes > 0 => (held + packs).max(used + 1),
+                HeadSpace::Flattening if homes > 0 => (held + homes + packs).max(used + 1),
+                _ => used,
+            };
+            (shard, quota)
+        })
+    }
 }
 
 /// The space of one lane.
@@ -123,6 +174,23 @@ pub(crate) fn pool_capacity(devices: &[u64]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn layered_quota_is_a_packed_rewrite_plus_a_share_of_what_snapshots_hold() {
+        let layout = Layout::new(512 * EXTENT_BYTES, SEGMENT_BYTES, 2).expect("valid layout");
+        let quotas = |head, held_extents, used: [u64; 2]| {
+            let (segment, used) =
+                (SegmentId { volume: uuid::Uuid::nil(), index: 0 }, (0..).zip(used).collect());
+            Vec::from_iter(
+                LayeredSpace { head, held_extents }.quotas(&layout, segment, &used).map(|(_, quota)| quota),
+            )
+        };
+        assert_eq!(quotas(HeadSpace::Packed, 400, [300, 100]), [300 + 261, 100 + 261]);
+        assert_eq!(quotas(HeadSpace::Packed, 522, [3, 0]), [3 + 261, 261], "a pending snapshot");
+        assert_eq!(quotas(HeadSpace::Packed, 0, [300, 0]), [301, 261], "an outdated report");
+        assert_eq!(quotas(HeadSpace::Flattening, 0, [0, 0]), [256 + 261; 2]);
+        assert_eq!(quotas(HeadSpace::None, 400, [300, 100]), [300, 100]);
+    }
 
     #[test]
     fn pool_reserves_less_than_one_shard_per_additional_device() {

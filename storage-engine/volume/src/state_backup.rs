@@ -4,20 +4,26 @@
 //! missed the latest writes. This is harmless when all devices are present, because opening a volume compares its
 //! replicas. A restore therefore requires all expected devices, unless the operator declares the missing ones lost.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
+use std::io::Read as _;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_store::device::{CatalogError, open, read_catalog, write_catalog};
+use ashlar_store::format::Slot;
+use ashlar_store::format::catalog::{CatalogTooLarge, capacity_bytes};
+use flate2::Compression;
+use flate2::bufread::{GzDecoder, GzEncoder};
 use futures_util::future::join_all;
 use uuid::Uuid;
 
 use crate::data_core::CorePlatform as _;
 use crate::device_discovery::{BUSY_TIMEOUT, lock};
 use crate::engine::{Device, Engine};
-use crate::error::RecoverError;
+use crate::error::{EngineError, RecoverError};
 use crate::platform::Platform;
 use crate::settings::{EngineSettings, MissingDevices};
 use crate::state::{Presence, State};
@@ -34,6 +40,25 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A revision increment larger than any revision reached in normal operation.
 const REVISION_JUMP: u64 = 1 << 40;
+
+/// Maximum size of a backup after decompression: 64 times the largest catalog.
+const DECOMPRESSED_BYTES_MAX: u64 = 1 << 30;
+
+fn compress(json: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    GzEncoder::new(json, Compression::fast()).read_to_end(&mut bytes).expect("reading memory cannot fail");
+    bytes
+}
+
+/// Decodes a backup, which is compressed if it would not have fit otherwise (SNAPSHOTS F8).
+fn decode(bytes: &[u8]) -> Option<State> {
+    if bytes.starts_with(b"{") {
+        return serde_json::from_slice(bytes).ok();
+    }
+    let mut json = Vec::new();
+    GzDecoder::new(bytes).take(DECOMPRESSED_BYTES_MAX).read_to_end(&mut json).ok()?;
+    serde_json::from_slice(&json).ok()
+}
 
 /// A device's owner and the state backup found on it.
 #[derive(Debug)]
@@ -65,7 +90,7 @@ pub(crate) async fn read_all<P: Platform>(
             let disk = core.platform.open_disk(&device).ok()?;
             let superblock = open(core.world(), &disk).await.ok()?.superblock;
             let catalog = read_catalog(core.world(), &disk, &superblock).await.ok();
-            let state = catalog.and_then(|catalog| serde_json::from_slice(&catalog.bytes).ok());
+            let state = catalog.and_then(|catalog| decode(&catalog.bytes));
             let state = state.map(|state: State| State { is_restored: true, ..state });
             Some(DeviceBackup {
                 path,
@@ -170,6 +195,16 @@ struct BackupVersion {
 }
 
 impl<P: Platform> Engine<P> {
+    /// Checks that the state fits the catalogs of all attached devices.
+    ///
+    /// # Errors
+    /// Fails with [`EngineError::BackupTooLarge`].
+    pub fn check_backup_size(&self) -> Result<(), EngineError> {
+        let overflows = self.backup_overflows.borrow();
+        let first = overflows.iter().find(|(id, _)| self.is_attached(**id));
+        first.map_or(Ok(()), |(id, cause)| Err(EngineError::BackupTooLarge(*id, *cause)))
+    }
+
     /// Waits until the current state has been written to the devices, or the attempt has failed.
     pub async fn wait_for_backup(&self) {
         let revision = self.state().map_or(0, |state| state.revision);
@@ -189,11 +224,19 @@ pub(crate) async fn run<P: Platform>(engine: Rc<Engine<P>>) {
             |device: &&Device<P>| written.get(&device.id()).is_none_or(|last| last.revision != revision);
         let outdated: Vec<_> = engine.devices.borrow().values().filter(is_outdated).cloned().collect();
         if !outdated.is_empty()
-            && let Ok(bytes) = serde_json::to_vec(&state)
+            && let Ok(json) = serde_json::to_vec(&state)
         {
+            let compressed = LazyCell::new(|| compress(&json));
             let writes = outdated.into_iter().map(|device| {
+                let capacity = capacity_bytes(device.superblock.layout.catalog(Slot::Even));
+                let backup = if json.len() as u64 > capacity { &*compressed } else { &json };
+                let (bytes, mut overflows) = (backup.len() as u64, engine.backup_overflows.borrow_mut());
+                match bytes > capacity {
+                    true => overflows.insert(device.id(), CatalogTooLarge { bytes, capacity }),
+                    false => overflows.remove(&device.id()),
+                };
                 let generation = written.get(&device.id()).and_then(|last| last.generation);
-                write(&engine.platform, device, generation, bytes.clone())
+                write(&engine.platform, device, generation, backup.clone())
             });
             for (id, generation) in join_all(writes).await.into_iter().flatten() {
                 written.insert(id, BackupVersion { revision, generation });
@@ -231,4 +274,37 @@ async fn write<P: Platform>(
         tracing::warn!(device = %id, %error, "failed to back up node state to device");
     }
     Some((id, result.ok()))
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_store::format::Layout;
+
+    use super::*;
+    use crate::state::VolumeRecord;
+
+    #[test]
+    fn compression_fits_three_records_with_1024_snapshots_on_a_device_of_1_gib() {
+        let snapshot = |number: u128| {
+            let id = Uuid::from_u128(number.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835));
+            let created_ms = 1_800_000_000_000 + number as u64 * 3_600_017;
+            serde_json::json!({
+                "id": id, "name": format!("db-hourly-{created_ms}"), "state": "ready", "created_ms": created_ms,
+                "bytes": 1 << 30, "group_size": 1, "schedule": "hourly",
+            })
+        };
+        let mut state = State::new(Uuid::nil());
+        for volume in 0..3 {
+            let spec = serde_json::Value::from_iter((volume * 1024..).take(1024).map(snapshot)).to_string();
+            state
+                .volume_records
+                .insert(Uuid::from_u128(volume), VolumeRecord { as_of: (1, 1), spec: spec.into() });
+        }
+        let capacity = capacity_bytes(Layout::plan(1 << 18, 4).expect("plan layout").catalog(Slot::Even));
+        let json = serde_json::to_vec(&state).expect("encode state");
+        let compressed = compress(&json);
+        assert!((compressed.len()..json.len()).contains(&(capacity as usize)), "{} bytes", compressed.len());
+        assert_eq!(decode(&compressed[..compressed.len() - 1]), None);
+        assert_eq!([decode(&json), decode(&compressed)], [Some(state.clone()), Some(state)]);
+    }
 }

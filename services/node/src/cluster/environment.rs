@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_agent::{
-    ConnectedHosts, ControlError, Environment, Export, ExportError, OpenScope, RemoteReplicas, Snapshot,
+    AgentRequest, ConnectedHosts, ControlError, Environment, Export, ExportError, OpenScope, RemoteReplicas, Snapshot,
 };
 use ashlar_control::Command;
 use ashlar_control::apply::{Outcome, Rejection};
@@ -20,7 +20,7 @@ use ashlar_control::state::{Revision, State};
 use ashlar_control_server::ControlPlane;
 use ashlar_nvme::reservation::{Effects, Reservations};
 use ashlar_proto::control::v1::replica_service_client::ReplicaServiceClient;
-use ashlar_proto::control::v1::{OpenReplicasRequest, ShardLocation};
+use ashlar_proto::control::v1::{CallAgentRequest, OpenReplicasRequest, ShardLocation};
 use ashlar_proto::reason::Reason;
 use ashlar_replication::ReplicaId;
 use ashlar_volume::OpenedReplicas;
@@ -133,6 +133,14 @@ impl Environment for NodeEnvironment {
             instance: Instance(response.instance.parse().ok()?),
             opened: OpenedReplicas { shards, unwritten },
         })
+    }
+
+    async fn call_agent(&self, address: &str, request: AgentRequest) -> Result<(), String> {
+        let channel = self.plane.channel(address).ok_or_else(|| format!("failed to connect to {address}"))?;
+        let request = serde_json::to_vec(&request).map_err(|error| error.to_string())?;
+        let request = self.plane.peer_request(CallAgentRequest { request });
+        let response = ReplicaServiceClient::new(channel).call_agent(request).await;
+        response.map(drop).map_err(|status| status.message().to_owned())
     }
 
     async fn resolve(&self, address: &str) -> Option<SocketAddr> {

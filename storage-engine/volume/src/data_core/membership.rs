@@ -35,7 +35,7 @@ pub struct MembershipRequest {
 }
 
 /// One core's [`Membership`] for one primary epoch of a volume.
-pub(crate) struct CoreMembership {
+pub struct CoreMembership {
     pub(super) core: CoreId,
     pub(super) epoch: u32,
     pub(super) requests: mpsc::Sender<MembershipRequest>,

@@ -36,9 +36,10 @@ mod unwritten;
 
 pub use activity::{CoreActivity, LaneActivity};
 pub use io_gate::{Durability, IoError, IoGate, RequestOf, ShardRequest, ShardResponse, ShardRoute};
-pub use membership::{MemberChange, MembershipRequest};
-pub use open_volume::{Eviction, OpenVolume};
+pub use membership::{CoreMembership, MemberChange, MembershipRequest};
+pub use open_volume::{Eviction, OpenVolume, Peer, Shards};
 pub use platform::{BufferOf, CoreAddress, CoreId, CorePlatform, DiskOf, OperationCounts, RequestStage};
+pub use server_node::CoreNode;
 pub(crate) use shard_move::{Cutover, ShardMove};
 pub(crate) use state::LaneId;
 pub use state::{CoreError, DataCore};

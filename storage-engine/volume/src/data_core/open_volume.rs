@@ -26,7 +26,10 @@ const CONCURRENT_EVICTIONS_MAX: usize = 32;
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Handle to one local or remote replica of a shard.
-pub(crate) type Peer<C> = NodePeer<<C as CorePlatform>::World, <C as CorePlatform>::Dialer, CoreNode<C>>;
+pub type Peer<C> = NodePeer<<C as CorePlatform>::World, <C as CorePlatform>::Dialer, CoreNode<C>>;
+
+/// One core's replicated shards of a volume.
+pub type Shards<C> = Volume<<C as CorePlatform>::World, Peer<C>, CoreMembership>;
 
 /// Segment index, replica ID and shard index.
 pub(super) type PeerKey = (u32, ReplicaId, u32);
@@ -56,7 +59,7 @@ pub(super) enum Resync {
 /// See the [module documentation](self). Every request and background task holds a reference.
 pub struct OpenVolume<C: CorePlatform> {
     pub(super) world: C::World,
-    pub(crate) shards: Volume<C::World, Peer<C>, CoreMembership>,
+    pub(crate) shards: Shards<C>,
     pub(super) membership: Rc<CoreMembership>,
     /// The peers that the shards use. Weak, so that an evicted peer does not keep its device locked.
     pub(super) peers: RefCell<TrackedPeers<C>>,
@@ -119,6 +122,18 @@ impl<C: CorePlatform> OpenVolume<C> {
         if let Err(MembershipError::LastMember(_)) = self.evict(evictions).await {
             self.has_failed.set(true);
         }
+    }
+
+    /// Runs an operation on the shards. Cancels it and returns `None` if the volume closes, or is not open in `epoch`.
+    pub async fn run_in_epoch<T>(
+        &self,
+        epoch: u32,
+        operation: impl AsyncFnOnce(&Shards<C>) -> T,
+    ) -> Option<T> {
+        if self.membership.epoch != epoch {
+            return None;
+        }
+        self.closed.run(operation(&self.shards)).await
     }
 
     /// Spawns a task that is canceled when the volume closes.

@@ -12,7 +12,7 @@ use super::platform::{CoreId, CorePlatform};
 use crate::state::{MetadataStore, TakeoverState};
 
 /// The node as one core's replica server sees it.
-pub(crate) struct CoreNode<C> {
+pub struct CoreNode<C> {
     pub(super) id: CoreId,
     pub(super) platform: Rc<C>,
     pub(super) metadata: Rc<MetadataStore>,

@@ -24,17 +24,19 @@ const STEP_TIMEOUT_S: u32 = 60;
 /// A lane and the core that runs it.
 pub(crate) type LaneAddress = (CoreId, LaneId);
 
-/// One shard move.
+/// The move of one shard. The members of a family have the same lanes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ShardMove {
     pub(crate) shard: ShardId,
+    /// Number of ancestors.
+    pub(crate) depth: usize,
     pub(crate) replica: ReplicaId,
     pub(crate) from: LaneAddress,
     pub(crate) to: LaneAddress,
     pub(crate) bad_sectors: BadSectors,
 }
 
-/// Result of an attempt to switch a shard to its destination.
+/// Result of an attempt to switch a family to its destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cutover {
     /// The pause was too short. The source is still live, and the move can continue.
@@ -93,9 +95,16 @@ impl<C: CorePlatform> DataCore<C> {
 
     pub(crate) async fn begin_move(
         &self,
-        ShardMove { shard, from, to, .. }: ShardMove,
+        ShardMove { shard, depth, from, to, .. }: ShardMove,
     ) -> Result<(), TransferError> {
-        self.on_lane(from, move |_, lane| async move { lane.begin_export(shard) }).await?;
+        let export = self.on_lane(from, move |_, lane| async move {
+            if depth > 0 {
+                // An empty shard keeps its placement even if its creation was lost when the lane was reopened.
+                lane.shard(shard).await?;
+            }
+            lane.begin_export(shard)
+        });
+        export.await?;
         self.on_lane(to, move |_, lane| async move { lane.begin_import(shard).await }).await
     }
 
@@ -125,35 +134,28 @@ impl<C: CorePlatform> DataCore<C> {
         self.lanes.borrow().get(&plan.from.1).cloned().ok_or_else(|| detached(plan.from.1))
     }
 
-    /// Pauses the shard, completes the copy and commits the move. If the commit cannot start within `limit`, the shard
-    /// resumes on its source, as it does after an error. The caller must hold the placement lock.
-    pub(crate) async fn cut_over(&self, plan: ShardMove, limit: Duration) -> Result<Cutover, TransferError> {
-        let ShardMove { shard, replica, to, .. } = plan;
+    /// Pauses a family, given ancestors first, completes the copies and commits the move. If the commit cannot start
+    /// within `limit`, the shards resume on the source, as they do after an error. Needs the placement lock.
+    pub(crate) async fn cut_over(
+        &self,
+        family: &[ShardMove],
+        limit: Duration,
+    ) -> Result<Cutover, TransferError> {
         let (mut expired, is_paused) = (pin!(self.world().sleep(limit)), Cell::new(true));
+        let shards = Vec::from_iter(family.iter().map(|plan| (plan.replica, plan.shard)));
         let pause = move |core: Rc<Self>| async move {
             if let Ok((_, server)) = core.server() {
-                server.pause(replica, shard).await;
+                server.pause(&shards).await;
             }
         };
-        let paused = join_all((0..self.platform.core_count()).map(|core| self.call(core, pause)));
+        let paused = join_all((0..self.platform.core_count()).map(|core| self.call(core, pause.clone())));
         if until(&mut expired, paused).await.is_none() {
             self.resume().await;
             return Ok(Cutover::TimedOut);
         }
-        let mut catch_up = pin!(async {
-            while is_paused.get() {
-                if self.source_lane(plan)?.export_progress(shard)?.pending == 0 {
-                    let metadata = self.source_lane(plan)?.export_metadata(shard)?;
-                    return self
-                        .on_lane(to, move |_, lane| async move { lane.finish_import(shard, metadata).await })
-                        .await;
-                }
-                self.copy_batch(plan).await?;
-            }
-            Ok(())
-        });
+        let mut catch_up = pin!(self.complete_copies(family, &is_paused));
         let result = match until(&mut expired, &mut catch_up).await {
-            Some(Ok(())) => Ok(self.commit_move(plan).await),
+            Some(Ok(())) => Ok(self.commit_move(family).await),
             Some(Err(error)) => Err(error),
             None => {
                 is_paused.set(false);
@@ -166,14 +168,50 @@ impl<C: CorePlatform> DataCore<C> {
         result
     }
 
-    /// After a failure, the routes lead to the lane that has stopped, so neither copy is served.
-    async fn commit_move(&self, ShardMove { shard, replica, from, to, .. }: ShardMove) -> Cutover {
-        if !self.world().bug(Bug::MoveKeepsSourceLive)
-            && self.set_stage(from, shard, ShardStage::Retired).await.is_err()
-        {
-            return Cutover::SourceFailed;
+    /// Copies the pending blocks and the metadata of a paused family. Returns early if the pause ends.
+    async fn complete_copies(
+        &self,
+        family: &[ShardMove],
+        is_paused: &Cell<bool>,
+    ) -> Result<(), TransferError> {
+        let mut imports = Vec::new();
+        for &plan @ ShardMove { shard, to, .. } in family {
+            while is_paused.get() && self.source_lane(plan)?.export_progress(shard)?.pending > 0 {
+                self.copy_batch(plan).await?;
+            }
+            if !is_paused.get() {
+                return Ok(());
+            }
+            let metadata = self.source_lane(plan)?.export_metadata(shard)?;
+            imports.push(
+                self.on_lane(to, move |_, lane| async move { lane.finish_import(shard, metadata).await }),
+            );
         }
-        let is_live = self.set_stage(to, shard, ShardStage::Live).await.is_ok();
+        join_all(imports).await.into_iter().collect()
+    }
+
+    /// After a failure, the routes lead to the lane that has stopped, so neither copy is served.
+    async fn commit_move(&self, family: &[ShardMove]) -> Cutover {
+        let levels = || family.chunk_by(|a, b| a.depth == b.depth);
+        for level in levels().filter(|_| !self.world().bug(Bug::MoveKeepsSourceLive)) {
+            let retired = level.iter().map(|plan| self.set_stage(plan.from, plan.shard, ShardStage::Retired));
+            if join_all(retired).await.iter().any(Result::is_err) {
+                return Cutover::SourceFailed;
+            }
+        }
+        let mut outcome = Cutover::Committed;
+        for level in levels().rev() {
+            let activated = level.iter().map(|plan| self.set_stage(plan.to, plan.shard, ShardStage::Live));
+            if join_all(activated).await.iter().any(Result::is_err) {
+                outcome = Cutover::DestinationFailed;
+                break;
+            }
+        }
+        join_all(family.iter().map(|plan| self.redirect(*plan))).await;
+        outcome
+    }
+
+    async fn redirect(&self, ShardMove { shard, replica, from, to, .. }: ShardMove) {
         if self.server().is_ok_and(|(_, server)| server.unregister(replica, shard)) {
             let registered = self.call(to.0, move |core| async move {
                 let lane = core.lanes.borrow().get(&to.1).cloned()?;
@@ -190,7 +228,6 @@ impl<C: CorePlatform> DataCore<C> {
                 self.lanes_of(from.1.0).iter().for_each(|lane| lane.stop("a shard move was interrupted"));
             }
         }
-        if is_live { Cutover::Committed } else { Cutover::DestinationFailed }
     }
 
     async fn resume(&self) {

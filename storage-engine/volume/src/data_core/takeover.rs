@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use ashlar_io::World;
 use ashlar_replication::remote::{self, Identity, NodePeer, RemotePeer, Session, ShardLocation};
-use ashlar_replication::{InSyncSet, Layout, Limits, OpenSegment, PeerError, ReplicaId, Volume};
+use ashlar_replication::{Ancestry, History, InSyncSet, Layout, Limits, OpenSegment, PeerError, ReplicaId, Volume};
 use futures_util::future::join_all;
 use tokio::sync::mpsc;
 use uuid::Uuid;
@@ -204,6 +204,7 @@ impl<C: CorePlatform> DataCore<C> {
         &self,
         (id, layout): (Uuid, Layout),
         epoch: u32,
+        history: (History, Ancestry),
         sets: &InSyncSets,
         requests: mpsc::Sender<MembershipRequest>,
         first_writes: mpsc::UnboundedSender<u32>,
@@ -212,11 +213,12 @@ impl<C: CorePlatform> DataCore<C> {
         let membership =
             Rc::new(CoreMembership { core: self.id, epoch, requests, instances: RefCell::default() });
         let (world, first_writes) = (self.world().clone(), FirstWrites::new(sets, first_writes));
-        let shards = Volume::open(
+        let shards = Volume::open_with_history(
             world.clone(),
             Rc::clone(&self.resources),
             (id, layout),
             (epoch, Limits::default()),
+            history,
             &membership,
             segments,
         )

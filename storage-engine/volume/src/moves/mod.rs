@@ -3,7 +3,9 @@
 //!
 //! Moves are local to the node. The replica stays in sync, and its primary sees only a short delay. One task measures
 //! the lanes, asks the `planner` for moves and executes them one at a time (`transfer`). Plans are never persisted.
+//! A shard always moves together with those of its clones (`family`).
 
+mod family;
 mod planner;
 mod transfer;
 
@@ -15,8 +17,8 @@ use std::time::Duration;
 use ashlar_io::sync::Notify;
 use ashlar_io::{Bug, Instant};
 use ashlar_replication::Layout;
-use ashlar_store::ShardId;
 use ashlar_store::lane::TransferError;
+use ashlar_store::{SegmentId, ShardId};
 use uuid::Uuid;
 
 use self::planner::{Candidate, LOW_SPACE_PERCENT, PlannedMove, Planner, Rebalancing};
@@ -25,7 +27,7 @@ use crate::engine::Engine;
 use crate::error::MoveError;
 use crate::placement::PlacementMap;
 use crate::platform::Platform;
-use crate::space::{DeviceSpace, pool_capacity};
+use crate::space::{DeviceSpace, LayeredSpace, pool_capacity};
 use crate::status::EXTENT_BYTES;
 
 /// Time after which the rest of a plan is discarded.
@@ -56,6 +58,8 @@ pub enum MoveReason {
 pub struct MovePolicy {
     /// The layout of each volume with local replicas.
     pub layouts: BTreeMap<Uuid, Layout>,
+    /// The space of those segments that are provisioned with more or less than their size.
+    pub layered: BTreeMap<SegmentId, LayeredSpace>,
     /// The devices that may receive shards.
     pub destinations: BTreeSet<Uuid>,
     /// Other devices, whose shards must move to the rest of their pool.
@@ -201,6 +205,7 @@ impl<P: Platform> Engine<P> {
     }
 
     async fn measure_urgency(&self, map: &mut PlacementMap) -> Result<(), MoveError> {
+        self.update_quotas(map).await?;
         self.measure_space(map).await?;
         let mut devices = map.devices.values().map(|device| &device.space);
         self.mover
@@ -324,19 +329,6 @@ impl<P: Platform> Engine<P> {
         Ok(sources.into_iter().map(|device| (device, progress(device))).collect())
     }
 
-    /// Returns the shards of a pool that can move now.
-    async fn candidates(&self, map: &PlacementMap, pool: Uuid) -> Result<Vec<Candidate>, MoveError> {
-        let stored = self.on_all_cores(|core| async move { core.shard_sizes().await }).await?;
-        let (state, failures, now) = (self.state()?, self.mover.failures.borrow(), self.platform.now());
-        let movable = stored.into_iter().flatten().filter(|&(id, lane, _)| {
-            map.lane_in(id, pool) == Some(lane)
-                && !map.has_remnants(id, pool)
-                && complete_replica(map, &state, id, pool).is_some()
-                && failures.get(&(lane.0, id)).is_none_or(|failure| now.since(failure.at) >= failure.backoff)
-        });
-        Ok(movable.map(|(id, lane, used)| Candidate { id, lane, used, quota: map.quota(id) }).collect())
-    }
-
     /// Tells the lanes whether a write that finds no space should wait for a move (PROTOCOL V6).
     async fn update_exhausted(&self, map: &PlacementMap, moves: &[PlannedMove]) -> Result<(), MoveError> {
         let mut relieved: BTreeSet<_> = moves.iter().map(|planned| planned.shard.lane.0).collect();
@@ -373,11 +365,14 @@ impl<P: Platform> Engine<P> {
                 self.metadata.update(move |state| state.release_device(device, &staying)).await?;
             }
         }
-        let added = moves.iter().filter_map(|&PlannedMove { shard, to: (device, _), .. }| {
-            let replica = complete_replica(map, &state, shard.id, map.devices[&device].pool)?;
-            (!replica.devices.contains(&device)).then_some((shard.id.segment, replica.id, device))
-        });
-        let added: BTreeSet<_> = added.collect();
+        let mut added = BTreeSet::new();
+        for &PlannedMove { shard, to: (device, _), .. } in moves {
+            let pool = map.devices[&device].pool;
+            added.extend(self.members(map, &state, shard, pool).into_iter().filter_map(|(_, member)| {
+                let replica = complete_replica(map, &state, member, pool)?;
+                (!replica.devices.contains(&device)).then_some((member.segment, replica.id, device))
+            }));
+        }
         if added.is_empty() {
             return Ok(());
         }

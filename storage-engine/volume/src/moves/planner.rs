@@ -27,7 +27,7 @@ const DEVIATION_MAX: f64 = 0.10;
 /// In an overcommitted pool, a device with at most this percentage of empty slabs is relieved even during a pause.
 pub(super) const LOW_SPACE_PERCENT: u64 = 10;
 
-/// A shard that may be moved. Sizes are in extents.
+/// A shard that may be moved. Sizes are in extents, and include the shards of its clones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Candidate {
     pub(super) id: ShardId,

@@ -11,27 +11,31 @@
 //!
 //! A copy that is not live is a *remnant*. A shard moves only if all devices of its replica are attached and have no
 //! remnant of it, so a retired and an incoming copy always belong to the same move.
+//!
+//! The shards of a family go through each step together. Ancestors are retired first and activated last, so no clone
+//! is served until all have switched, and the state of the root decides the outcome (SNAPSHOTS F4, F5).
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ashlar_io::Bug;
-use ashlar_replication::ReplicaId;
 use ashlar_store::ShardId;
 use ashlar_store::lane::{BadSectors, ShardStage, TransferError};
 use uuid::Uuid;
 
-use super::MoveReason;
 use super::planner::PlannedMove;
 use crate::data_core::{Cutover, LaneId, ShardMove};
 use crate::engine::Engine;
-use crate::error::MoveError;
+use crate::error::{EngineError, MoveError};
 use crate::placement::PlacementMap;
-use crate::platform::{CoreStopped, Platform};
+use crate::platform::Platform;
 use crate::state::{ReplicaState, State};
 
-/// The shard is paused once at most this many reads are pending, or after this many passes.
+/// A pass over a shard ends early once at most this many reads are pending.
 const CUTOVER_PENDING: usize = 4;
-const PASSES_MAX: u32 = 4;
+
+/// Number of passes over the shards before they are paused. Each copies what changed during the previous one.
+const PASSES: u32 = 4;
 
 /// Initial and maximum limit of a pause, which doubles with each attempt. Well below the replica timeout.
 const PAUSE_LIMITS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(1_600));
@@ -49,76 +53,99 @@ pub(super) fn complete_replica<'a>(
     shard: ShardId,
     pool: Uuid,
 ) -> Option<&'a ReplicaState> {
-    let replica = state.segment_replicas(shard.segment).iter().find(|replica| replica.pool == pool);
+    let replica = state.replica_in(shard.segment, pool);
     replica.filter(|replica| replica.devices.iter().all(|device| map.is_usable(device)))
 }
 
 impl<P: Platform> Engine<P> {
-    /// Checks a planned move against the current placement.
-    fn validate(
-        &self,
-        map: &PlacementMap,
-        &PlannedMove { shard, to, reason }: &PlannedMove,
-    ) -> Option<ShardMove> {
-        let (state, pool) = (self.state().ok()?, map.devices.get(&to.0)?.pool);
-        let replica = complete_replica(map, &state, shard.id, pool)?;
-        let is_redundant =
-            reason == MoveReason::Evacuation && self.mover.policy().redundant.contains(&replica.id);
-        let is_valid = map.lane_in(shard.id, pool) == Some(shard.lane) && replica.devices.contains(&to.0);
-        (is_valid && self.mover.policy().destinations.contains(&to.0)).then_some(ShardMove {
-            shard: shard.id,
-            replica: ReplicaId(replica.id),
-            from: (map.core_of(shard.lane)?, shard.lane),
-            to: (map.core_of(to)?, to),
-            bad_sectors: if is_redundant { BadSectors::MarkLost } else { BadSectors::Fail },
-        })
-    }
-
-    /// Performs steps 2 to 5. Afterwards, [`Self::delete_remnants`] deletes whichever copy is not live.
+    /// Performs steps 2 to 5. Afterwards, [`Self::delete_remnants`] deletes whichever copies are not live.
     pub(super) async fn move_shard(&self, planned: &PlannedMove) -> Result<(), MoveError> {
-        let mut map = self.placement.lock().await;
-        let plan = self.validate(&map, planned).ok_or(TransferError::Canceled)?;
-        let begun =
-            self.platform.run_on(plan.from.0, move |core| async move { core.begin_move(plan).await }).await?;
-        if begun.is_ok() {
-            map.record_stage(plan.shard, planned.to, ShardStage::Incoming);
-        }
-        drop(map);
-        let result = match begun {
-            Ok(()) => self.copy_and_commit(planned, plan).await,
-            Err(error) => Err(error.into()),
-        };
-        let end = self.platform.run_on(plan.from.0, move |core| async move {
-            core.lanes_of(plan.from.1.0).iter().for_each(|lane| lane.end_export());
+        let members = self.validate(&*self.placement.lock().await, planned);
+        let root = members.and_then(|members| members.first().copied()).ok_or(TransferError::Canceled)?;
+        let result = self.copy_and_commit(planned, root).await;
+        let end = self.platform.run_on(root.from.0, move |core| async move {
+            core.lanes_of(root.from.1.0).iter().for_each(|lane| lane.end_export());
         });
         end.await?;
         result
     }
 
-    async fn copy_and_commit(&self, planned: &PlannedMove, plan: ShardMove) -> Result<(), MoveError> {
-        let (from, to) = (planned.shard.lane, planned.to);
-        let mut is_first_pass = true;
+    /// Returns the current members of a move, ancestors first, and begins to move those that are not among the
+    /// `started` ones. Clones may be created and deleted at any time, which must not keep a family from moving.
+    async fn update_members(
+        &self,
+        map: &mut PlacementMap,
+        (planned, root): (&PlannedMove, ShardMove),
+        started: Vec<ShardMove>,
+    ) -> Result<Vec<ShardMove>, MoveError> {
+        let mut members = self.validate(map, planned).ok_or(TransferError::Canceled)?;
+        let mut started = BTreeMap::from_iter(started.into_iter().map(|plan| (plan.replica, plan)));
+        for member in &mut members {
+            match started.remove(&member.replica).map(|plan| plan.bad_sectors) {
+                // A lane was reopened on another core.
+                _ if (member.from, member.to) != (root.from, root.to) => {
+                    return Err(TransferError::Canceled.into());
+                }
+                // The other replicas have failed since unreadable blocks were given up.
+                Some(BadSectors::MarkLost) if member.bad_sectors == BadSectors::Fail => {
+                    return Err(TransferError::Canceled.into());
+                }
+                Some(bad_sectors) => member.bad_sectors = bad_sectors,
+                None => {
+                    let plan = *member;
+                    let begin = self
+                        .platform
+                        .run_on(plan.from.0, move |core| async move { core.begin_move(plan).await });
+                    begin.await??;
+                    map.record_stage(plan.shard, planned.to, ShardStage::Incoming);
+                }
+            }
+        }
+        // A flattened clone leaves a partial copy. After a commit, a state restored from the devices could activate it.
+        let state = self.state()?;
+        let is_flattened = |plan: &ShardMove| {
+            state.segment_replicas(plan.shard.segment).iter().any(|replica| replica.id == plan.replica.0)
+        };
+        if started.values().any(is_flattened) { Err(TransferError::Canceled.into()) } else { Ok(members) }
+    }
+
+    /// Copies one member until it has completed the given pass, or few reads are pending.
+    async fn copy_pass(&self, planned: &PlannedMove, plan: ShardMove, pass: u32) -> Result<(), MoveError> {
         loop {
             let copy =
                 self.platform.run_on(plan.from.0, move |core| async move { core.copy_batch(plan).await });
-            let (bytes, progress) = copy.await??;
-            self.mover.record_copied(from.0, bytes);
+            let (bytes, progress) = match copy.await? {
+                // A clone was deleted. Should it still be a member at the cutover, that fails in the same way.
+                Err(TransferError::Canceled) if plan.depth > 0 => return Ok(()),
+                copied => copied?,
+            };
+            self.mover.record_copied(planned.shard.lane.0, bytes);
             if !self.mover.policy().allows(planned) {
                 return Err(TransferError::Canceled.into());
             }
             // Later passes must outrun the hosts' writes.
-            if bytes > 0 && is_first_pass && !self.mover.is_urgent.get() {
+            if bytes > 0 && pass == 0 && !self.mover.is_urgent.get() {
                 self.platform
                     .run_on(plan.from.0, move |core| async move { core.pace_move(plan, bytes).await })
                     .await?;
             }
-            is_first_pass = progress.passes == 0;
-            if progress.pending <= CUTOVER_PENDING || progress.passes >= PASSES_MAX {
-                break;
+            if progress.pending <= CUTOVER_PENDING || progress.passes > pass {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn copy_and_commit(&self, planned: &PlannedMove, root: ShardMove) -> Result<(), MoveError> {
+        let (from, to, mut members) = (planned.shard.lane, planned.to, Vec::new());
+        for pass in 0..PASSES {
+            members =
+                self.update_members(&mut *self.placement.lock().await, (planned, root), members).await?;
+            for member in &members {
+                self.copy_pass(planned, *member, pass).await?;
             }
         }
         // Empty the write caches first, which shortens the pause.
-        for lane in [plan.from, plan.to] {
+        for lane in [root.from, root.to] {
             let flush = self.platform.run_on(lane.0, move |core| async move {
                 core.on_lane(lane, |_, lane| async move { Ok(lane.flush().await?) }).await
             });
@@ -127,19 +154,17 @@ impl<P: Platform> Engine<P> {
         for attempt in 0..CUTOVER_ATTEMPTS {
             let limit = (PAUSE_LIMITS.0 * (1 << attempt)).min(PAUSE_LIMITS.1);
             let mut map = self.placement.lock().await;
-            // The other replicas may have failed since unreadable blocks were given up.
-            let is_same = |now: &ShardMove| {
-                now.replica == plan.replica
-                    && (plan.bad_sectors == BadSectors::Fail || now.bad_sectors == plan.bad_sectors)
-            };
-            self.validate(&map, planned).filter(is_same).ok_or(TransferError::Canceled)?;
+            members = self.update_members(&mut map, (planned, root), members).await?;
+            let family = members.clone();
             let cutover = self
                 .platform
-                .run_on(plan.from.0, move |core| async move { core.cut_over(plan, limit).await });
+                .run_on(root.from.0, move |core| async move { core.cut_over(&family, limit).await });
             let cutover = cutover.await??;
             if matches!(cutover, Cutover::Committed | Cutover::DestinationFailed) {
-                map.record_stage(plan.shard, from, ShardStage::Retired);
-                map.record_stage(plan.shard, to, ShardStage::Live);
+                for member in &members {
+                    map.record_stage(member.shard, from, ShardStage::Retired);
+                    map.record_stage(member.shard, to, ShardStage::Live);
+                }
             }
             let failed = match cutover {
                 Cutover::Committed => return Ok(()),
@@ -159,8 +184,8 @@ impl<P: Platform> Engine<P> {
     }
 
     /// Completes the moves that were interrupted between steps 4 and 5. Runs whenever devices have been attached.
-    pub(crate) async fn recover_moves(&self, map: &mut PlacementMap) -> Result<(), CoreStopped> {
-        let remnants = map.remnants();
+    pub(crate) async fn recover_moves(&self, map: &mut PlacementMap) -> Result<(), EngineError> {
+        let (state, remnants) = (self.state()?, map.remnants());
         for &(shard, pool, to, _) in remnants.iter().filter(|remnant| remnant.3 == ShardStage::Incoming) {
             let source = remnants
                 .iter()
@@ -170,12 +195,16 @@ impl<P: Platform> Engine<P> {
             {
                 continue;
             }
+            let mut family = state.family(shard, pool);
+            family.retain(|&(depth, member)| {
+                remnants.contains(&(member, pool, to, ShardStage::Incoming))
+                    && (depth == 0 || !self.platform.bug(Bug::RecoverySplitsFamily))
+            });
             // Retire the source again, because recovery may have seen the flag only in its newest root.
-            let steps = source
-                .map(|source| (source.2, ShardStage::Retired))
-                .into_iter()
-                .chain([(to, ShardStage::Live)]);
-            for (lane, stage) in steps {
+            let retire =
+                family.iter().filter_map(|(_, member)| Some((*member, source?.2, ShardStage::Retired)));
+            let activate = family.iter().rev().map(|(_, member)| (*member, to, ShardStage::Live));
+            for (shard, lane, stage) in retire.chain(activate) {
                 let Some(id) = map.core_of(lane) else { break };
                 let set = self
                     .platform

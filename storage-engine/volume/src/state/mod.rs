@@ -4,16 +4,19 @@
 //! |---|---|
 //! | `schema` | the persisted types |
 //! | `updates` | queries and changes of devices and replicas |
+//! | `family` | the links from clones to their parents |
 //! | `key_value` | the interface to durable storage |
 //! | `rows` | encoding of the state as key-value rows |
 //! | `metadata_store` | batching and publication of updates |
 
+mod family;
 mod key_value;
 mod metadata_store;
 mod rows;
 mod schema;
 mod updates;
 
+pub(crate) use family::shard_in;
 pub use key_value::{Batch, KeyValueStore, Row, StateError};
 pub use metadata_store::MetadataStore;
 pub use rows::{load, save};

@@ -151,6 +151,9 @@ pub struct ReplicaState {
     pub pool: Uuid,
     /// Devices that may hold shards of this replica (PROTOCOL R4).
     pub devices: BTreeSet<Uuid>,
+    /// The volume whose replica in this pool the segment inherits from (SNAPSHOTS F2).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<Uuid>,
 }
 
 impl State {

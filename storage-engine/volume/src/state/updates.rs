@@ -96,19 +96,29 @@ impl State {
         stored.resize(stored.len().max(assigned.len()), Vec::new());
         let record = |(stored, assigned): (&mut Vec<ReplicaState>, &Vec<(Uuid, Uuid)>)| {
             for &(id, pool) in assigned {
-                // A replica recorded while its pool had no usable device is treated as new.
-                stored.retain(|replica| replica.id != id || !replica.devices.is_empty());
+                // A replica recorded while its pool had no usable device is treated as new, unless it is a clone.
+                stored.retain(|replica| {
+                    replica.id != id || !replica.devices.is_empty() || replica.parent.is_some()
+                });
                 if stored.iter().all(|replica| replica.pool != pool) {
                     stored.push(ReplicaState {
                         id,
                         pool,
                         devices: usable.get(&pool).cloned().unwrap_or_default(),
+                        parent: None,
                     });
                 }
             }
             stored.iter().filter(|replica| assigned.contains(&(replica.id, replica.pool))).cloned().collect()
         };
         stored.iter_mut().zip(assigned).map(record).collect()
+    }
+
+    /// Adds the record of a replica. Its pool must have no other replica of the segment.
+    pub(crate) fn insert_replica(&mut self, SegmentId { volume, index }: SegmentId, replica: ReplicaState) {
+        let segments = self.replicas.entry(volume).or_default();
+        segments.resize(segments.len().max(index as usize + 1), Vec::new());
+        segments[index as usize].push(replica);
     }
 
     /// Removes the records of obsolete replicas whose space has been freed.

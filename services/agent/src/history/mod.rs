@@ -1,0 +1,213 @@
+//! The primary's work on the snapshots and ancestors of a volume (SNAPSHOTS A1-A6).
+//!
+//! The control plane only records what should happen. For each primary epoch, a [`Session`] runs five activities
+//! concurrently, so that a long one such as a flatten delays neither a snapshot nor the volume's reconciler:
+//!
+//! | module | activity |
+//! |---|---|
+//! | `revisions` | has each committed history persisted, and then applies it to the data cores |
+//! | `cut` | cuts and seals the pending snapshot, together with the other primaries of its group |
+//! | `reclamation` | frees the space of deleted snapshots, and reports what the others hold |
+//! | `ancestors` | flattens a clone; has corrupt inherited blocks repaired |
+//!
+//! None of them has state that outlives the epoch. `requests` has the calls between agents, and `listings` the queries
+//! of the API.
+
+mod ancestors;
+mod cut;
+mod listings;
+mod reclamation;
+mod requests;
+mod revisions;
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::command::{Command, Proposer, SnapshotChange};
+use ashlar_control::ids::{Layer, VolumeId};
+use ashlar_control::state::Volume;
+use ashlar_io::sync::Notify;
+use ashlar_replication::SnapshotError;
+use ashlar_volume::Platform;
+use ashlar_volume::data_core::Shards;
+use ashlar_volume::task::CancelSignal;
+use futures_util::FutureExt as _;
+use futures_util::future::join5;
+pub use listings::{ChangeQuery, ChangedRanges, ViewSpace};
+pub use requests::AgentRequest;
+pub(crate) use revisions::initial_history;
+
+use crate::agent::{Agent, VolumeTask};
+use crate::environment::Environment;
+use crate::error::AgentError;
+use crate::failures::Task;
+
+/// How long a committed change may take to appear in the volume's record before the work is repeated.
+const EFFECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+type ShardsOf<E> = Shards<<<E as Environment>::Platform as Platform>::Core>;
+
+fn store_layer(Layer(layer): Layer) -> ashlar_store::Layer {
+    ashlar_store::Layer(layer)
+}
+
+/// The history of a volume in one of this node's primary epochs.
+#[derive(Debug)]
+pub(crate) struct OpenHistory {
+    epoch: u32,
+    /// The newest record of the epoch.
+    committed: RefCell<Rc<Volume>>,
+    /// The newest record whose history is in effect on the data cores.
+    applied: RefCell<Option<Rc<Volume>>>,
+    /// The last snapshot for which all cores have switched to the next layer.
+    switched: Cell<Option<Layer>>,
+    /// Notified when any of the above changes.
+    changed: Notify,
+    closed: CancelSignal,
+}
+
+impl OpenHistory {
+    /// Takes note of a committed record. One from a later epoch is for the next primary to act on.
+    pub(crate) fn update(&self, volume: &Rc<Volume>) {
+        if volume.primary_epoch == self.epoch {
+            self.committed.replace(Rc::clone(volume));
+            self.changed.notify_all();
+        }
+    }
+
+    /// Cancels all activities.
+    pub(crate) fn close(&self) {
+        self.closed.cancel();
+    }
+
+    fn committed(&self) -> Rc<Volume> {
+        Rc::clone(&self.committed.borrow())
+    }
+
+    fn applied(&self) -> Option<Rc<Volume>> {
+        self.applied.borrow().clone()
+    }
+
+    /// Waits until `probe` finds something in this history.
+    async fn wait_for<T>(&self, probe: impl Fn(&Self) -> Option<T>) -> T {
+        loop {
+            if let Some(found) = probe(self) {
+                return found;
+            }
+            self.changed.notified().await;
+        }
+    }
+
+    async fn wait_until(&self, condition: impl Fn(&Self) -> bool) {
+        self.wait_for(|history| condition(history).then_some(())).await;
+    }
+}
+
+/// Access to a volume that is open on this node. Its operations fail once the volume has been closed.
+struct Session<'a, E: Environment> {
+    agent: &'a Agent<E>,
+    id: VolumeId,
+    history: Rc<OpenHistory>,
+}
+
+/// Starts the activities for a volume that has just been opened with the record `volume`.
+pub(crate) fn start<E: Environment>(
+    agent: &Rc<Agent<E>>,
+    id: VolumeId,
+    volume: &Rc<Volume>,
+    task: &VolumeTask,
+) {
+    let history = Rc::new(OpenHistory {
+        epoch: volume.primary_epoch,
+        committed: RefCell::new(Rc::clone(volume)),
+        applied: RefCell::default(),
+        switched: Cell::default(),
+        changed: Notify::new(),
+        closed: CancelSignal::default(),
+    });
+    task.desired.borrow().iter().for_each(|newest| history.update(newest));
+    task.history.replace(Some(Rc::clone(&history)));
+    agent.spawn(async move |agent| {
+        let has_history = history.wait_until(|history| !history.committed().history.is_plain());
+        if history.closed.run(has_history).await.is_some() {
+            // Boxed, so that plain volumes need no memory for the activities.
+            Box::pin(Session { agent, id, history }.run()).await;
+        }
+    });
+}
+
+impl<'a, E: Environment> Session<'a, E> {
+    fn find(agent: &'a Agent<E>, id: VolumeId) -> Result<Self, AgentError> {
+        let history = agent.volumes.borrow().get(&id).and_then(|task| task.history.borrow().clone());
+        Ok(Self { agent, id, history: history.ok_or(AgentError::NotPrimary)? })
+    }
+
+    async fn run(&self) {
+        let (id, last_run) = (self.id, RefCell::default());
+        join5(
+            self.repeat(Task::History(id), Self::history_due, Self::apply_history),
+            self.repeat(Task::Snapshot(id), Self::cut_due, Self::take_snapshot),
+            self.repeat(
+                Task::Reclamation(id),
+                async |session| session.reclamation_due(&last_run).await,
+                async |session, volume| session.reclaim(volume, &last_run).await,
+            ),
+            self.repeat(Task::Flatten(id), Self::flatten_due, Self::flatten),
+            self.history.closed.run(self.repair_ancestors()),
+        )
+        .await;
+    }
+
+    /// Calls `act` with each result of `due`, and backs off after failures, until the volume is closed.
+    async fn repeat<T>(
+        &self,
+        task: Task,
+        due: impl AsyncFn(&Self) -> T,
+        act: impl AsyncFn(&Self, T) -> Result<(), AgentError>,
+    ) {
+        let activity = async {
+            loop {
+                let work = match due(self).now_or_never() {
+                    Some(work) => work,
+                    None => {
+                        // Work that failed is no longer needed.
+                        self.agent.record(task, Ok(()));
+                        due(self).await
+                    }
+                };
+                if let Some(backoff) = self.agent.record(task, act(self, work).await) {
+                    self.agent.platform().sleep(backoff).await;
+                }
+            }
+        };
+        self.history.closed.run::<()>(activity).await;
+        self.agent.record(task, Ok(()));
+    }
+
+    /// Runs an operation on the shards of every core. It continues there even if the returned future is dropped.
+    async fn on_cores<T: Send + 'static>(
+        &self,
+        operation: impl AsyncFnOnce(&ShardsOf<E>) -> Result<T, SnapshotError> + Clone + Send + 'static,
+    ) -> Result<Vec<T>, AgentError> {
+        let (id, epoch) = (self.id.0, self.history.epoch);
+        let results = self
+            .agent
+            .engine
+            .on_all_cores(move |core| async move { core.volume(id)?.run_in_epoch(epoch, operation).await });
+        results.await?.into_iter().map(|result| Ok(result.ok_or(AgentError::NotPrimary)??)).collect()
+    }
+
+    fn proposer(&self) -> Proposer {
+        Proposer { volume: self.id, primary: self.agent.local, epoch: self.history.epoch }
+    }
+
+    async fn commit(&self, change: SnapshotChange) -> Result<(), AgentError> {
+        self.agent.commit(Command::ChangeSnapshots { change }).await
+    }
+
+    /// Waits until the record shows the effect of a commit. A restore of the control plane can undo that first.
+    async fn wait_for_effect(&self, condition: impl Fn(&OpenHistory) -> bool) {
+        self.agent.timeout(EFFECT_TIMEOUT, self.history.wait_until(condition)).await;
+    }
+}

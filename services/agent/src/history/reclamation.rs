@@ -1,0 +1,121 @@
+//! Frees the space of deleted snapshots, and reports what the others hold (SNAPSHOTS A4, CONTROL C33).
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::apply::Rejection;
+use ashlar_control::command::SnapshotChange;
+use ashlar_control::state::{SnapshotUsage, Volume};
+use ashlar_io::{BLOCK_BYTES, Bug, Instant};
+use ashlar_store::lane::Footprint;
+use ashlar_volume::Platform as _;
+
+use super::{OpenHistory, Session};
+use crate::environment::Environment;
+use crate::error::AgentError;
+
+/// Time between runs while the record is unchanged. Discards leave free cells, and writes change the reported usage.
+const IDLE_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Delay after a run that left work because a device was full, a shard was moving or a replica failed.
+const DEFERRED_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The last successful run of reclamation.
+#[derive(Clone)]
+pub(super) struct LastRun {
+    volume: Rc<Volume>,
+    next_at: Instant,
+    corrupt_blocks: u64,
+}
+
+impl LastRun {
+    /// Returns whether the views or the replicas have changed, or a restore has undone the report.
+    fn is_outdated(&self, volume: &Volume) -> bool {
+        let mut segments = self.volume.segments.iter().zip(&volume.segments);
+        self.volume.history.revision != volume.history.revision
+            || volume.history.reported_revision != volume.history.revision
+            || segments.any(|(before, after)| before.membership_epoch != after.membership_epoch)
+    }
+}
+
+/// Returns the applied record, unless a snapshot is pending, during which reports are rejected.
+fn without_cut(history: &OpenHistory) -> Option<Rc<Volume>> {
+    history.applied().filter(|volume| volume.history.cut.is_none() && !volume.history.is_plain())
+}
+
+impl<E: Environment> Session<'_, E> {
+    pub(super) async fn reclamation_due(&self, last_run: &RefCell<Option<LastRun>>) -> Rc<Volume> {
+        let (last_run, now) = (last_run.borrow().clone(), self.agent.platform().now());
+        if let Some(last) = last_run.filter(|last| last.next_at > now) {
+            let outdated = self
+                .history
+                .wait_until(|history| history.applied().is_some_and(|volume| last.is_outdated(&volume)));
+            self.agent.timeout(last.next_at - now, outdated).await;
+        }
+        self.history.wait_for(without_cut).await
+    }
+
+    pub(super) async fn reclaim(
+        &self,
+        volume: Rc<Volume>,
+        last_run: &RefCell<Option<LastRun>>,
+    ) -> Result<(), AgentError> {
+        let results = match self.agent.bug(Bug::AgentSkipsReclaim) {
+            true => Vec::new(),
+            false => self.on_cores(async |shards| Ok(shards.reclaim().await?)).await?,
+        };
+        let corrupt_blocks = results.iter().map(|result| result.corrupt_blocks).fold(0, u64::saturating_add);
+        // Blocks that no replica can repair must not cause a scrub after every run.
+        if corrupt_blocks > last_run.borrow().as_ref().map_or(0, |last| last.corrupt_blocks) {
+            self.agent.engine.request_scrub(self.id.0).await?;
+        }
+        self.report_usage(&volume).await?;
+        let interval =
+            if results.iter().any(|result| result.is_deferred) { DEFERRED_INTERVAL } else { IDLE_INTERVAL };
+        last_run.replace(Some(LastRun {
+            volume,
+            next_at: self.agent.platform().now() + interval,
+            corrupt_blocks,
+        }));
+        Ok(())
+    }
+
+    async fn report_usage(&self, volume: &Volume) -> Result<(), AgentError> {
+        let (revision, segments) = (volume.history.revision, self.measure().await?);
+        let is_recorded = (0..).zip(&volume.segments).all(|(index, segment)| {
+            segment.history.usage == segments.get(&index).copied().unwrap_or_default()
+        });
+        if is_recorded && volume.history.reported_revision == revision {
+            return Ok(());
+        }
+        match self.commit(SnapshotChange::ReportUsage { proposer: self.proposer(), revision, segments }).await
+        {
+            // A newer revision causes another run.
+            Ok(()) | Err(AgentError::Rejected(Rejection::StaleEpoch { .. })) => {}
+            Err(error) => return Err(error),
+        }
+        self.wait_for_effect(|history| {
+            history.applied().is_some_and(|new| {
+                new.history.revision != revision || new.history.reported_revision == revision
+            })
+        })
+        .await;
+        Ok(())
+    }
+
+    /// Returns the usage of each segment that has shards.
+    pub(super) async fn measure(&self) -> Result<BTreeMap<u32, SnapshotUsage>, AgentError> {
+        let cores = self.on_cores(async |shards| Ok(shards.footprint().await?)).await?;
+        let mut segments = BTreeMap::<u32, Footprint>::new();
+        for (index, footprint) in cores.into_iter().flatten() {
+            *segments.entry(index).or_default() += footprint;
+        }
+        let usage = |Footprint { held_blocks, cells }| SnapshotUsage {
+            held_bytes: held_blocks.saturating_mul(BLOCK_BYTES as u64),
+            cells,
+        };
+        Ok(segments.into_iter().map(|(index, footprint)| (index, usage(footprint))).collect())
+    }
+}

@@ -1,0 +1,171 @@
+//! Applies committed histories to the data cores, after the replicas' nodes have persisted them (SNAPSHOTS A1).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use ashlar_control::ids::{Layer, NodeId, VolumeId};
+use ashlar_control::state::{FlattenStage, State, Volume};
+use ashlar_control::takeover::ReachedReplicas;
+use ashlar_io::Bug;
+use ashlar_replication::{Ancestor, Ancestry, History};
+use ashlar_store::lane::Head;
+use futures_util::future::join_all;
+
+use super::requests::Operation;
+use super::{Session, store_layer};
+use crate::agent::Agent;
+use crate::environment::{Environment, Snapshot};
+use crate::error::AgentError;
+
+/// Returns the views of a volume whose newest layer is `head`.
+fn views(volume: &Volume, head: Layer) -> History {
+    History {
+        snapshots: volume.history.snapshots.range(..head).map(|(layer, _)| store_layer(*layer)).collect(),
+        head: if volume.is_hidden() { Head::Deleted } else { Head::Live(store_layer(head)) },
+    }
+}
+
+/// Returns the ancestors that the primary must read from.
+fn ancestry(volume: &Volume) -> Ancestry {
+    let is_copied = volume.history.flatten == Some(FlattenStage::Copied);
+    let inheriting =
+        (0..).zip(&volume.segments).filter(|(_, segment)| segment.parent().is_some() && !is_copied);
+    inheriting
+        .map(|(index, segment)| {
+            let all = segment.history.ancestors.iter();
+            (
+                index,
+                all.map(|item| Ancestor { volume: item.volume.0, layer: store_layer(item.layer) }).collect(),
+            )
+        })
+        .collect()
+}
+
+/// Returns what a takeover opens the volume with. A pending snapshot was requested in the new epoch, so no primary has
+/// written above its layer, and it is cut like any other.
+pub(crate) fn initial_history(volume: &Volume) -> (History, Ancestry) {
+    let head = volume.history.cut.as_ref().map_or(volume.history.head, |cut| cut.layer);
+    (views(volume, head), ancestry(volume))
+}
+
+fn in_sync_nodes(state: &State, volume: &Volume) -> BTreeSet<NodeId> {
+    let replicas = volume.segments.iter().flat_map(|segment| segment.replicas.values());
+    replicas
+        .filter(|replica| replica.in_sync.is_some())
+        .filter_map(|replica| state.node_of(replica.pool))
+        .collect()
+}
+
+impl<E: Environment> Agent<E> {
+    /// Waits until the local cluster state has a revision of a volume's history.
+    pub(super) async fn wait_for_history(
+        &self,
+        id: VolumeId,
+        incarnation: u64,
+        revision: u64,
+    ) -> Result<Snapshot, AgentError> {
+        let mut current = self.env.read_local().await?;
+        while current.revision.incarnation != incarnation
+            || current.state.volumes.get(&id).is_none_or(|volume| volume.history.revision < revision)
+        {
+            current = self.env.wait_for_change(Some(current.revision)).await;
+        }
+        Ok(current)
+    }
+
+    /// Allows layers on this node, and persists a volume's record in the state directory and on the devices.
+    pub(super) async fn persist_history(&self, current: &Snapshot, id: VolumeId) -> Result<(), AgentError> {
+        self.enter_cluster(current.state.cluster).await?;
+        self.engine.enable_layers().await?;
+        if self.bug(Bug::AgentSkipsHistoryRecord) {
+            return Ok(());
+        }
+        self.save_records(current, [id]).await?;
+        // Backups are batched, so a failover must not wait for one unless it has to.
+        let task = self.volumes.borrow().get(&id).cloned().unwrap_or_default();
+        let saved = current
+            .state
+            .volumes
+            .get(&id)
+            .map(|volume| (views(volume, volume.history.head), ancestry(volume)));
+        if *task.backed_up.borrow() != saved {
+            self.engine.wait_for_backup().await;
+            task.backed_up.replace(saved);
+        }
+        Ok(())
+    }
+
+    /// Has this node and `nodes` persist the history of `volume`. Returns the errors of the other nodes.
+    async fn distribute_history(
+        &self,
+        current: &Snapshot,
+        (id, volume): (VolumeId, &Volume),
+        mut nodes: BTreeSet<NodeId>,
+    ) -> Result<BTreeMap<NodeId, AgentError>, AgentError> {
+        let (incarnation, revision) = (current.revision.incarnation, volume.history.revision);
+        let operation = Operation::PersistHistory { volume: id, incarnation, revision };
+        nodes.insert(self.local.node);
+        let calls = nodes
+            .into_iter()
+            .map(async |node| Some((node, self.call(&current.state, node, operation.clone()).await.err()?)));
+        let mut errors = BTreeMap::from_iter(join_all(calls).await.into_iter().flatten());
+        errors.remove(&self.local.node).map_or(Ok(errors), Err)
+    }
+
+    /// Has the history with which a takeover opens `volume` persisted. The replicas of a node that fails to do so no
+    /// longer count as reached.
+    pub(crate) async fn distribute_initial_history(
+        &self,
+        current: &Snapshot,
+        (id, volume): (VolumeId, &Volume),
+        reached: &mut ReachedReplicas,
+    ) -> Result<(), AgentError> {
+        if volume.history.is_plain() {
+            return Ok(());
+        }
+        let node_of = |(index, replica): &(u32, _)| {
+            current.state.node_of(volume.segments.get(*index as usize)?.replicas.get(replica)?.pool)
+        };
+        let nodes = reached.keys().filter_map(node_of).collect();
+        for (node, error) in self.distribute_history(current, (id, volume), nodes).await? {
+            tracing::warn!(volume = %volume.name, %error, "failed to persist snapshot list during takeover");
+            reached.retain(|replica, _| node_of(replica) != Some(node));
+        }
+        Ok(())
+    }
+}
+
+impl<E: Environment> Session<'_, E> {
+    pub(super) async fn history_due(&self) -> Rc<Volume> {
+        self.history
+            .wait_for(|history| {
+                let committed = history.committed();
+                history.applied().is_none_or(|applied| !Rc::ptr_eq(&applied, &committed)).then_some(committed)
+            })
+            .await
+    }
+
+    pub(super) async fn apply_history(&self, volume: Rc<Volume>) -> Result<(), AgentError> {
+        let previous = self.history.applied();
+        // A restore can undo the request for a first snapshot.
+        if !volume.history.is_plain()
+            && previous.as_ref().is_none_or(|previous| previous.history.revision != volume.history.revision)
+        {
+            let current = self.agent.env.read_local().await?;
+            let nodes = in_sync_nodes(&current.state, &volume);
+            let mut errors = self.agent.distribute_history(&current, (self.id, &volume), nodes).await?;
+            errors.pop_first().map_or(Ok(()), |(_, error)| Err(error))?;
+            let views = views(&volume, volume.history.head);
+            let is_flattened = ancestry(&volume).is_empty()
+                && previous.is_some_and(|previous| !ancestry(&previous).is_empty());
+            self.on_cores(async move |shards| {
+                shards.set_history(&views);
+                if is_flattened { shards.drop_ancestors().await } else { Ok(()) }
+            })
+            .await?;
+        }
+        self.history.applied.replace(Some(volume));
+        self.history.changed.notify_all();
+        Ok(())
+    }
+}
