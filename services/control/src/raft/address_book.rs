@@ -49,7 +49,12 @@ impl AddressBook {
     /// Returns the registered addresses and the hints of all other members.
     pub fn known<S: Storage>(&self, local: &Member<S>) -> BTreeSet<String> {
         let others = local.state.members.iter().filter(|(id, _)| **id != local.identity.id);
-        others.flat_map(|(id, member)| self.hint(*id).into_iter().chain([member.address.clone()])).collect()
+        let listed =
+            others.flat_map(|(id, member)| self.hint(*id).into_iter().chain([member.address.clone()]));
+        // A member that has yet to receive the state may be the only one that the seeds lead to.
+        let newer =
+            self.hints.iter().filter(|(id, _)| **id > local.state.last_member && **id != local.identity.id);
+        listed.chain(newer.map(|(_, address)| address.clone())).collect()
     }
 
     /// Returns the addresses to contact in this round. `seeds` are the resolved seed addresses.
