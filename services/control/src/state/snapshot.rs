@@ -289,10 +289,9 @@ impl Volume {
         }
         let inherits = segment.is_some_and(|segment| segment.parent().is_some());
         let has_snapshots = !history.snapshots.is_empty();
-        let may_have_packs = inherits || has_snapshots || history.revision != history.reported_revision;
         let head = match history.access {
-            Access::ReadWrite if may_have_packs => self.packed_space(bytes),
-            Access::ReadWrite => whole,
+            // Even without snapshots, a discarded extent is rewritten in packs until the next reclamation.
+            Access::ReadWrite => self.packed_space(bytes),
             Access::ReadOnly | Access::Hidden => 0,
         };
         // A flatten copies to the base delta, which the head does not own.

@@ -138,7 +138,7 @@ fn snapshot_reserves_the_worst_case_until_the_primary_reports() {
         .for_each(|source| delete(&mut model, source));
     assert_eq!(provisioned(&model), PACKED_BYTES + HELD_BYTES, "nothing has been reclaimed yet");
     model.serve(volume);
-    assert_eq!(provisioned(&model), SEGMENT_BYTES);
+    assert_eq!(provisioned(&model), PACKED_BYTES);
 }
 
 #[test]
