@@ -5,54 +5,85 @@ use std::error::Error;
 use std::sync::Arc;
 
 use ashlar_control::ids::{DeviceId, PoolId, VolumeId};
-use ashlar_control::state::EXTENT_BYTES;
+use ashlar_control::state::{EXTENT_BYTES, Volume};
 use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::SimWorld;
+use ashlar_sim::buffer::SimBuffer;
 use ashlar_sim::value::Value;
-use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, ReadData, SlabMap};
-use ashlar_store::{Blocks, EXTENT_BLOCKS, ExtentId, SegmentId};
+use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, ReadData, ShardSlot, SlabMap};
+use ashlar_store::{Blocks, EXTENT_BLOCKS, ExtentId, SegmentId, ShardId};
 
 use crate::cluster::Cluster;
 use crate::history::BLOCKS;
+use crate::snapshot_audit::LayeredShard;
 
-/// The lane that stores each allocated extent.
-type Extents = BTreeMap<(PoolId, ExtentId), Lane<SimWorld>>;
+/// The blocks of each extent that the workload and the final checks write.
+pub(crate) const USED_BLOCKS: Blocks = Blocks::new(0, BLOCKS as u32 + 1).expect("valid range");
+
+/// The location of each shard.
+type Shards = BTreeMap<(PoolId, ShardId), (Lane<SimWorld>, ShardSlot)>;
 
 /// Checks that every replica has the expected data (D3), and that every allocated extent belongs to a replica. All
-/// extents of all volumes must have been read and written just before.
+/// extents of all volumes must have been read, and written if possible, just before.
 pub(crate) async fn check(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
     for machine in cluster.machines() {
         cluster.kill(&machine);
         machine.drives.borrow().iter().for_each(|drive| drive.device.lose_power());
     }
-    let (state, mut extents) = (cluster.state(), allocated_extents(cluster).await?);
-    for (&id, volume) in &state.volumes {
-        let per_segment = volume.segment_bytes / EXTENT_BYTES;
+    let (state, mut shards) = (cluster.state(), stored_shards(cluster).await?);
+    for (id, volume) in &state.volumes {
         for (index, segment) in (0..).zip(&volume.segments) {
-            for extent in 0..volume.segment_len(index) / EXTENT_BYTES {
-                let first = (index * per_segment + extent) * u64::from(EXTENT_BLOCKS);
-                let extent = ExtentId {
-                    segment: SegmentId { volume: id.0, index: index as u32 },
-                    index: extent as u32,
-                };
-                for replica in segment.replicas.values() {
-                    let location = format!("{extent:?} on {}", state.pool_name(replica.pool));
-                    let lane = extents
-                        .remove(&(replica.pool, extent))
-                        .ok_or_else(|| format!("{location} is missing (D3)"))?;
-                    compare(cluster, &lane, extent, first)
-                        .await
-                        .map_err(|error| format!("{location}: {error} (D3)"))?;
-                    check_sequence(cluster, &lane, extent, first)
-                        .map_err(|error| format!("{location}: {error} (R15)"))?;
-                }
+            for pool in segment.replicas.values().map(|replica| replica.pool) {
+                let segment = SegmentId { volume: id.0, index };
+                check_replica(cluster, volume, (pool, segment), &mut shards)
+                    .await
+                    .map_err(|error| format!("{segment} on {}: {error}", state.pool_name(pool)))?;
             }
         }
     }
-    match extents.into_keys().next() {
-        Some((pool, extent)) => Err(format!("leaked {extent:?} on {}", state.pool_name(pool)).into()),
-        None => Ok(()),
+    match shards.iter().find(|(_, stored)| allocated_extents(stored) > 0) {
+        Some(((pool, shard), _)) => Err(format!("leaked {shard} on {}", state.pool_name(*pool)).into()),
+        None => Ok(cluster.snapshots.borrow().check_changes()?),
     }
+}
+
+fn allocated_extents((lane, slot): &(Lane<SimWorld>, ShardSlot)) -> u64 {
+    lane.extents(*slot).len() as u64 + lane.pack_usage(*slot).packs
+}
+
+/// Checks one replica of a segment, and removes it from `shards`.
+async fn check_replica(
+    cluster: &Cluster,
+    volume: &Volume,
+    (pool, segment): (PoolId, SegmentId),
+    shards: &mut Shards,
+) -> Result<(), Box<dyn Error>> {
+    let position = u64::from(segment.index);
+    for index in 0..(volume.segment_len(position) / EXTENT_BYTES) as u32 {
+        let first =
+            (position * volume.segment_bytes / EXTENT_BYTES + u64::from(index)) * u64::from(EXTENT_BLOCKS);
+        let (extent, id) = (ExtentId { segment, index }, ShardId { segment, index: index % volume.shards });
+        let stored = shards.get(&(pool, id));
+        if volume.history.is_plain() {
+            let (lane, _) = stored.ok_or_else(|| format!("extent {index} is missing (D3)"))?;
+            compare(cluster, VolumeId(segment.volume), first, &lane.read(extent, USED_BLOCKS).await?)?;
+            check_sequence(cluster, lane, extent, first)
+                .map_err(|error| format!("extent {index}: {error} (R15)"))?;
+        } else {
+            let shard = LayeredShard { cluster, volume, id, stored };
+            shard.check_views(index, first).await?;
+            shard.check_space(index).await.map_err(|error| format!("extent {index}: {error}"))?;
+        }
+    }
+    let stored = (0..volume.shards).filter_map(|index| shards.remove(&(pool, ShardId { segment, index })));
+    let allocated: u64 = stored.map(|stored| allocated_extents(&stored)).sum();
+    let provisioned = volume.segment_space(position) / EXTENT_BYTES;
+    if allocated > provisioned {
+        return Err(
+            format!("{allocated} extents are allocated, but only {provisioned} provisioned (C33)").into()
+        );
+    }
+    Ok(())
 }
 
 /// Checks that sequence numbers were not reused. Each acknowledged write has consumed one, unless it was lost.
@@ -72,31 +103,35 @@ fn check_sequence(
     }
 }
 
-async fn compare(
-    cluster: &Cluster,
-    lane: &Lane<SimWorld>,
-    extent: ExtentId,
-    first: u64,
-) -> Result<(), Box<dyn Error>> {
-    let ReadData::Buffer(bytes) =
-        lane.read(extent, Blocks::new(0, BLOCKS as u32 + 1).expect("valid range")).await?
-    else {
-        return Err("extent has no data".into());
+/// Returns the address and value of the used blocks of the extent that starts at block `first`.
+pub(crate) fn decode(first: u64, data: &ReadData<SimBuffer>) -> Result<Vec<(u64, Value)>, String> {
+    let decode = |(address, index): (u64, usize)| match data {
+        ReadData::Zeroes => Ok((address, Value::Zero)),
+        ReadData::Buffer(bytes) => Value::decode(address, &bytes[index * BLOCK_BYTES..][..BLOCK_BYTES])
+            .map(|value| (address, value))
+            .ok_or_else(|| format!("block {address} is garbage (D3)")),
     };
-    for (address, bytes) in (first..).zip(bytes.chunks_exact(BLOCK_BYTES)) {
-        let (value, possible) = (
-            Value::decode(address, bytes),
-            cluster.history(VolumeId(extent.segment.volume)).model.possible(address),
-        );
-        if possible.iter().any(|expected| Some(*expected) != value) {
-            return Err(format!("block {address} is {value:?} instead of {possible:?}").into());
+    (first..).zip(USED_BLOCKS.indices()).map(decode).collect()
+}
+
+/// Compares an extent of a volume's head with the model.
+pub(crate) fn compare(
+    cluster: &Cluster,
+    volume: VolumeId,
+    first: u64,
+    data: &ReadData<SimBuffer>,
+) -> Result<(), Box<dyn Error>> {
+    for (address, value) in decode(first, data)? {
+        let possible = cluster.history(volume).model.possible(address);
+        if possible.iter().any(|expected| *expected != value) {
+            return Err(format!("block {address} is {value:?} instead of {possible:?} (D3)").into());
         }
     }
     Ok(())
 }
 
-async fn allocated_extents(cluster: &Cluster) -> Result<Extents, Box<dyn Error>> {
-    let (world, state, mut extents) = (&cluster.world, cluster.state(), Extents::new());
+async fn stored_shards(cluster: &Cluster) -> Result<Shards, Box<dyn Error>> {
+    let (world, state, mut shards) = (&cluster.world, cluster.state(), Shards::new());
     for drive in cluster.machines().iter().flat_map(|machine| machine.drives.borrow().clone()) {
         let Some(pool) = state.devices.get(&DeviceId(drive.id)).map(|device| device.pool) else { continue };
         let (disk, device, layout) =
@@ -108,14 +143,17 @@ async fn allocated_extents(cluster: &Cluster) -> Result<Extents, Box<dyn Error>>
                 Lane::open(world.clone(), disk.clone(), location, Arc::clone(&slabs), LaneConfig::default())
                     .await?;
             for (slot, shard) in lane.shards() {
-                for extent in lane.extents(slot) {
-                    let extent = ExtentId { segment: shard.segment, index: extent.index };
-                    if extents.insert((pool, extent), lane.clone()).is_some() {
-                        return Err(format!("{extent:?} is stored twice on {}", state.pool_name(pool)).into());
-                    }
+                let stored = (lane.clone(), slot);
+                if allocated_extents(&stored) == 0 {
+                    shards.entry((pool, shard)).or_insert(stored);
+                } else if shards
+                    .insert((pool, shard), stored)
+                    .is_some_and(|other| allocated_extents(&other) > 0)
+                {
+                    return Err(format!("{shard} is stored twice on {}", state.pool_name(pool)).into());
                 }
             }
         }
     }
-    Ok(extents)
+    Ok(shards)
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_agent::{
-    Agent, ConnectedHosts, ControlError, Environment, Export, ExportError, NodeInfo, OpenScope,
+    Agent, AgentRequest, ConnectedHosts, ControlError, Environment, Export, ExportError, NodeInfo, OpenScope,
     RemoteReplicas, Snapshot,
 };
 use ashlar_control::apply::{Outcome, Rejection};
@@ -41,6 +41,8 @@ use crate::platform::{Drives, SimNode, SimPlatform};
 use crate::raft::RaftDriver;
 use crate::reservations::Fences;
 use crate::rpc::{address, new_id, now_ms, run_in, timeout, wait_until};
+use crate::snapshot_model::SnapshotModel;
+use crate::trace::describe;
 
 /// How long a call waits for a leader or for a partition to heal.
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
@@ -63,6 +65,8 @@ pub(crate) struct ClusterSettings {
     pub(crate) raft: Settings,
     /// Journal size of each lane.
     pub(crate) journal_blocks: u64,
+    /// Slabs per drive.
+    pub(crate) slabs: u64,
     /// Data cores per process, or `None` to vary them with every start.
     pub(crate) cores: Cell<Option<u16>>,
     /// Lanes per drive, or `None` to vary them by machine.
@@ -135,6 +139,7 @@ pub(crate) struct Cluster {
     pub(crate) hosts: RefCell<Vec<Rc<Host>>>,
     pub(crate) host_log: HostLog,
     pub(crate) histories: RefCell<BTreeMap<VolumeId, History>>,
+    pub(crate) snapshots: RefCell<SnapshotModel>,
     /// Notified when a volume's configuration changes.
     pub(crate) changed: Notify,
     /// Proposals that match time out, and are kept in `delayed`.
@@ -164,6 +169,7 @@ impl Cluster {
             hosts: RefCell::default(),
             host_log: HostLog::default(),
             histories: RefCell::default(),
+            snapshots: RefCell::new(SnapshotModel::new(simulation)),
             changed: Notify::new(),
             delay_filter: Cell::new(None),
             delayed: RefCell::default(),
@@ -257,7 +263,7 @@ impl Cluster {
             &self.world,
             &name,
             pool,
-            (lanes, Drive::SLABS, self.settings.journal_blocks),
+            (lanes, self.settings.slabs, self.settings.journal_blocks),
             self.settings.drive.clone(),
         ));
         self.simulation.note(format!("drive {name} for pool {pool} is {}", drive.id));
@@ -276,6 +282,7 @@ impl Cluster {
         let mut state = backup.as_ref().map_or_else(|| self.state(), |backup| backup.state.clone());
         let id = MemberId(state.last_member.0 + 1);
         if let Some(backup) = backup {
+            self.snapshots.borrow_mut().restore();
             state.reset_for_recovery(
                 backup.revision.incarnation,
                 (id, founder.as_member(&self.network)),
@@ -472,7 +479,9 @@ impl Cluster {
 
     fn update_histories(&self) {
         for (id, volume) in &self.state().volumes {
-            self.history(*id).observe(volume, &self.ended.borrow());
+            let mut history = self.history(*id);
+            history.observe(volume, &self.ended.borrow());
+            self.snapshots.borrow_mut().observe_record(*id, volume, &mut history.model);
         }
     }
 
@@ -528,23 +537,6 @@ impl Cluster {
         };
         run_in(&self.world, exchange).await?
     }
-}
-
-/// Formats a volume's configuration for the trace. An asterisk marks an in-sync replica.
-pub(crate) fn describe(state: &State, id: VolumeId) -> String {
-    let Some(volume) = state.volumes.get(&id) else { return format!("volume {id} is deleted") };
-    let primary = volume.primary.map_or_else(|| "none".to_owned(), |primary| state.node_name(primary.node));
-    let (name, epoch) = (&volume.name, volume.primary_epoch);
-    let mut text =
-        format!("{name} ({id}) {} per {}, epoch {epoch} on {primary}", volume.replica_count, volume.domain);
-    for segment in &volume.segments {
-        text += &format!(" | {}:", segment.membership_epoch);
-        for (id, replica) in &segment.replicas {
-            let mark = if replica.in_sync.is_some() { "*" } else { "" };
-            text += &format!(" {}:{:.4}{mark}", state.pool_name(replica.pool), id.to_string());
-        }
-    }
-    text
 }
 
 /// Returns whether every item of a batch took effect.
@@ -686,6 +678,17 @@ impl Environment for SimEnvironment {
         let response = self.cluster().call((self.machine, to), handler).await;
         wait_until(&self.world, || !(is_listing && self.cluster().is_listing_delayed.get())).await;
         response
+    }
+
+    async fn call_agent(&self, address: &str, request: AgentRequest) -> Result<(), String> {
+        let handler = async move |process: Rc<Process>| {
+            Some(process.agent.get()?.serve_agent(request).await.map_err(|error| error.to_string()))
+        };
+        let call = async {
+            let to = self.cluster().network.resolve(self.resolve(address).await?.port().into())?;
+            self.cluster().call((self.machine, to), handler).await
+        };
+        call.await.unwrap_or_else(|| Err("connection failed".to_owned()))
     }
 
     async fn resolve(&self, address: &str) -> Option<SocketAddr> {

@@ -29,6 +29,9 @@ impl Drive {
     /// Default number of slabs, which have four extents each.
     pub(crate) const SLABS: u64 = 12;
 
+    /// Number of slabs in runs with snapshots, for which a tiny volume provisions several times its size.
+    pub(crate) const SNAPSHOT_SLABS: u64 = 56;
+
     /// Creates a drive that no node has claimed yet.
     pub(crate) fn new(
         world: &SimWorld,

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
+use ashlar_control::ids::VolumeId;
 use ashlar_control::raft::Settings;
 use ashlar_control::state::RebalanceUpdate;
 use ashlar_io::World;
@@ -13,6 +14,7 @@ use ashlar_sim::{Random, Simulation};
 use ashlar_store::format::layout::MIN_DEVICE_BLOCKS;
 
 use crate::cluster::{Cluster, ClusterSettings};
+use crate::drive::Drive;
 use crate::operator::Operator;
 use crate::rpc::{timeout, wait_until};
 use crate::{audit, health, host, liveness, multipath};
@@ -53,6 +55,7 @@ pub(crate) fn settings(
             ..Settings::default()
         },
         journal_blocks: 64,
+        slabs: Drive::SLABS,
         cores: Cell::new(None),
         lanes: Cell::new(None),
         scrub: None,
@@ -63,13 +66,15 @@ pub(crate) fn settings(
 pub(crate) struct Harness {
     pub(crate) cluster: Rc<Cluster>,
     pub(crate) operator: Rc<Operator>,
+    /// The volume on which the steps of a script act.
+    pub(crate) selected: Cell<Option<VolumeId>>,
 }
 
 impl Harness {
     pub(crate) fn new(simulation: &Simulation, settings: ClusterSettings) -> Self {
         simulation.note(format!("{settings:?}"));
         let cluster = Cluster::new(simulation, settings);
-        Self { operator: Operator::new(&cluster), cluster }
+        Self { operator: Operator::new(&cluster), cluster, selected: Cell::new(None) }
     }
 
     pub(crate) fn random(&self) -> Random {

@@ -16,9 +16,10 @@ use ashlar_control::state::{Primary, State, Volume};
 use ashlar_io::{Instant, World};
 use ashlar_volume::data_core::IoError;
 
-use crate::cluster::{Cluster, Process, describe};
+use crate::cluster::{Cluster, Process};
 use crate::multipath;
 use crate::rpc::now_ms;
+use crate::trace::describe;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -149,8 +150,15 @@ pub(crate) fn false_alarm(cluster: &Cluster) -> Option<String> {
         .map(|found| (found.key(), found.cause));
     let state = cluster.state();
     let mut all = reported.chain(state.conditions.keys().map(|key| (key.clone(), "not cleared".to_owned())));
-    // Hosts may really have filled a pool.
-    let (key, cause) = all.find(|(key, _)| key.kind != Kind::PoolNearFull.name())?;
+    // Hosts and snapshots may really have filled a pool.
+    let is_half_provisioned = |object: &Object| {
+        let Object::Pool(id) = object else { return false };
+        state.pools.get(id).is_some_and(|pool| pool.provisioned_bytes > pool.capacity_bytes / 2)
+    };
+    let (key, cause) = all.find(|(key, _)| {
+        key.kind != Kind::PoolNearFull.name()
+            && !(key.kind == Kind::SnapshotSpaceLow.name() && is_half_provisioned(&key.object))
+    })?;
     Some(format!("{} on {} in a healthy cluster (C16): {cause}", key.kind, key.object.describe(&state)))
 }
 
@@ -239,12 +247,14 @@ impl Monitor {
         let on_primary = pending
             .values()
             .filter(|(id, on, _)| state.volumes.get(id).is_some_and(|volume| volume.primary == Some(*on)));
+        // A hidden volume has no hosts.
+        let is_visible = |id: &VolumeId| state.volumes.get(id).is_some_and(|volume| !volume.is_hidden());
         on_primary
             .map(|(id, _, since)| (*id, *since, "a stalled request"))
             .chain(failures.iter().map(|(id, (since, _))| (*id, *since, "failing requests")))
             .chain(self.without_path.iter().map(|(id, since)| (*id, *since, "a missing path")))
             .chain(self.stranded.iter().map(|((id, ..), since)| (*id, *since, "a stranded host")))
-            .filter(|(id, since, _)| state.volumes.contains_key(id) && now.since(*since) >= CHECK_AFTER)
+            .filter(|(id, since, _)| is_visible(id) && now.since(*since) >= CHECK_AFTER)
             .map(|(id, _, outage)| (id, outage))
             .collect()
     }

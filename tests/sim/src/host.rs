@@ -37,8 +37,9 @@ const PATH_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) struct HostPath {
     cluster: Rc<Cluster>,
     process: Rc<Process>,
-    volume: VolumeId,
+    pub(crate) volume: VolumeId,
     extents: u64,
+    is_read_only: bool,
 }
 
 /// Returns all paths that are ANA optimized.
@@ -49,10 +50,34 @@ pub(crate) fn optimized_paths(cluster: &Rc<Cluster>) -> Vec<HostPath> {
             process.environment.exports.borrow().iter().filter(|(_, export)| export.is_primary)
         {
             let (cluster, process) = (Rc::clone(cluster), Rc::clone(&process));
-            paths.push(HostPath { cluster, process, volume, extents: export.bytes / EXTENT_BYTES });
+            let (extents, is_read_only) = (export.bytes / EXTENT_BYTES, export.is_read_only);
+            paths.push(HostPath { cluster, process, volume, extents, is_read_only });
         }
     }
     paths
+}
+
+/// Returns an optimized path to a volume that is not known to be superseded.
+pub(crate) fn path_to(cluster: &Rc<Cluster>, volume: VolumeId) -> Option<HostPath> {
+    optimized_paths(cluster).into_iter().find(|path| path.volume == volume && !path.is_superseded())
+}
+
+/// Writes to the volumes of `group` in turn. Each write starts after the previous one was acknowledged.
+pub(crate) async fn write_in_order(
+    cluster: &Rc<Cluster>,
+    group: &[VolumeId],
+    turns: impl Iterator<Item = u64>,
+) {
+    let mut random = cluster.simulation.random();
+    for turn in turns {
+        let Some(path) = path_to(cluster, group[turn as usize % group.len()]) else { return };
+        let block = random.below(path.extents) * u64::from(EXTENT_BLOCKS) + random.below(BLOCKS);
+        if path.write(block..block + 1, Value::new(&mut random)).await.is_err() {
+            return;
+        }
+        // The snapshot model cannot order events within one step.
+        cluster.world.yield_now().await;
+    }
 }
 
 /// Starts `count` random requests without waiting for them.
@@ -103,6 +128,7 @@ impl HostPath {
         let first = extent + random.below(BLOCKS);
         let blocks = first..random.between(first + 1, extent + BLOCKS);
         match random.below(100) {
+            _ if self.is_read_only => self.read(blocks).await,
             0..14 => self.write_with_retry(blocks, &mut random).await,
             14..42 => self.write(blocks, Value::new(&mut random)).await,
             42..46 => self.write(blocks, Value::Zero).await,
@@ -113,8 +139,19 @@ impl HostPath {
         }
     }
 
-    /// Reads and checks all used blocks, then writes to every extent and flushes.
+    /// Reads and checks all used blocks.
+    pub(crate) async fn read_all(&self) -> Result<(), IoError> {
+        for extent in (0..self.extents).map(|extent| extent * u64::from(EXTENT_BLOCKS)) {
+            self.read(extent..extent + BLOCKS + 1).await?;
+        }
+        Ok(())
+    }
+
+    /// Reads and checks all used blocks. If the volume is writable, also writes to every extent and flushes.
     pub(crate) async fn verify(&self, random: &mut Random) -> Result<(), IoError> {
+        if self.is_read_only {
+            return self.read_all().await;
+        }
         for extent in (0..self.extents).map(|extent| extent * u64::from(EXTENT_BLOCKS)) {
             self.read(extent..extent + BLOCKS).await?;
             self.write(extent + BLOCKS..extent + BLOCKS + 1, Value::new(random)).await?;
@@ -206,11 +243,14 @@ impl HostPath {
         value: Value,
         attempt: impl Future<Output = Result<T, IoError>>,
     ) -> Result<(), IoError> {
-        let values = blocks.clone().take(BLOCKS as usize).map(|address| (address, value));
+        let used = blocks.start..blocks.end.min(blocks.start + BLOCKS + 1);
+        let logged = self.cluster.snapshots.borrow_mut().start_write(self.volume, used.clone(), value);
+        let values = used.map(|address| (address, value));
         let write = self.cluster.history(self.volume).model.write(values);
         self.note(format!("write {blocks:?} {value:?}"));
         let result = attempt.await.map(drop);
         self.note(format!("wrote {blocks:?} {value:?}: {result:?}"));
+        self.cluster.snapshots.borrow_mut().end_write(self.volume, logged, &result);
         let mut history = self.cluster.history(self.volume);
         if result.is_ok() {
             let extent = blocks.start - blocks.start % u64::from(EXTENT_BLOCKS);
@@ -227,14 +267,33 @@ impl HostPath {
         let result = self.execute(&blocks, ShardRequest::Read, Controller::default()).await;
         self.note(format!("read {blocks:?}: {result:?}"));
         let model = &mut self.cluster.history(self.volume).model;
-        let checked = match result.inspect_err(|_| model.read_failed(read))? {
-            ShardResponse::Blocks(bytes) => model.check_read(read, &bytes),
+        let response = result.inspect_err(|_| model.read_failed(read))?;
+        let checked = match &response {
+            ShardResponse::Blocks(bytes) => model.check_read(read, bytes),
             _ => model.check_zero_read(read),
         };
-        if let Err(violation) = checked {
+        let checked = checked.map_err(|violation| violation.to_string());
+        if let Err(violation) = checked.and_then(|()| self.check_inherited(blocks, &response)) {
             self.cluster.simulation.fail(format!("volume {}: {violation}", self.volume));
         }
         Ok(())
+    }
+
+    /// Checks what a clone has read from its origin against that snapshot.
+    fn check_inherited(&self, blocks: Range<u64>, response: &ShardResponse<SimBuffer>) -> Result<(), String> {
+        let mut snapshots = self.cluster.snapshots.borrow_mut();
+        if !snapshots.is_clone(self.volume) {
+            return Ok(());
+        }
+        blocks.enumerate().try_for_each(|(index, block)| {
+            let value = match response {
+                ShardResponse::Blocks(bytes) => {
+                    Value::decode(block, &bytes[index * BLOCK_BYTES..][..BLOCK_BYTES])
+                }
+                _ => Some(Value::Zero),
+            };
+            value.map_or(Ok(()), |value| snapshots.check_inherited(self.volume, block, value))
+        })
     }
 
     pub(crate) async fn flush(&self) -> Result<(), IoError> {

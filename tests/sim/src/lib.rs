@@ -14,18 +14,21 @@
 //! | `harness` | the start and the final checks of a run |
 //! | `faults` | crashes, stalls, partitions and drive failures |
 //! | `operator` | random changes to volumes, drives, nodes and the control plane |
+//! | `snapshot_operations` | random operations on snapshots and clones |
 //! | `liveness` | the definition of a converged cluster |
 //! | `health` | outages have a condition that names their cause, and a healthy cluster has none |
-//! | `audit` | offline checks of the drives |
+//! | `audit`, `snapshot_audit` | offline checks of the drives |
 //! | `host`, `controller` | the I/O workload |
 //! | `multipath` | host connections and links |
 //! | `reservations` | the target's enforcement of reservations |
 //! | `cluster` | machines, their processes and the calls between them |
 //! | `history` | the consistency model of one volume |
+//! | `snapshot_model` | the consistency model of snapshots |
 //! | `raft` | drives one Raft member and its reconcilers |
 //! | `platform` | the volume runtime's platform |
 //! | `drive`, `database` | storage that survives a process |
 //! | `rpc` | calls into a process and across the network |
+//! | `trace` | descriptions of the cluster state |
 
 mod addresses;
 mod audit;
@@ -49,6 +52,10 @@ mod reservations;
 mod rpc;
 mod scenario;
 mod scripts;
+mod snapshot_audit;
+mod snapshot_model;
+mod snapshot_operations;
+mod trace;
 
 use ashlar_sim::scenario::Scenario;
 pub use scenario::{ClusterScenario, Profile};

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use ashlar_control::ids::VolumeId;
 use ashlar_control::reconcile::VOTERS_MAX;
-use ashlar_control::state::{FailureDomain, SchedulingState, State, Volume};
+use ashlar_control::state::{Access, FailureDomain, History, SchedulingState, State, Volume};
 
-use crate::cluster::{Cluster, Machine, describe};
+use crate::cluster::{Cluster, Machine};
 use crate::multipath;
+use crate::trace::describe;
 
 macro_rules! ensure {
     ($condition:expr, $($message:tt)+) => {
@@ -29,14 +30,20 @@ pub(crate) fn check(cluster: &Cluster) -> Result<(), String> {
     ensure!(state.slow_pools().is_empty(), "pools are slow: {:?}", state.slow_pools());
     ensure!(state.adoptions.is_empty(), "volumes await reports of {:?}", state.pending_nodes());
     for (id, history) in cluster.histories.borrow().iter() {
-        ensure!(history.may_be_deleted || state.volumes.contains_key(id), "volume {id} has disappeared");
+        let is_visible = state.volumes.get(id).is_some_and(|volume| !volume.is_hidden());
+        ensure!(history.may_be_deleted || is_visible, "volume {id} has disappeared");
+    }
+    if let Some(snapshot) = cluster.snapshots.borrow().find_lost(&state) {
+        return Err(format!("{snapshot:?} has disappeared"));
     }
     ensure!(state.rebalance.is_paused || state.replica_moves.is_empty(), "the rebalance has not ended");
     for device in state.devices.values() {
         ensure!(!device.is_missing && device.draining.is_none(), "drive is missing or draining: {device:?}");
     }
     for (id, volume) in &state.volumes {
-        check_replicas(&state, volume).map_err(|problem| format!("{problem}: {}", describe(&state, *id)))?;
+        check_replicas(&state, volume)
+            .and_then(|()| check_history(&volume.history))
+            .map_err(|problem| format!("{problem}: {}", describe(&state, *id)))?;
     }
     for machine in cluster.machines() {
         check_node(&state, &machine).map_err(|problem| format!("{} {problem}", machine.name))?;
@@ -72,6 +79,13 @@ fn check_replicas(state: &State, volume: &Volume) -> Result<(), String> {
     Ok(())
 }
 
+fn check_history(history: &History) -> Result<(), String> {
+    ensure!(history.cut.is_none(), "a snapshot is pending");
+    ensure!(history.flatten.is_none(), "the flatten has not ended");
+    ensure!(history.revision == history.reported_revision, "the usage has not been reported");
+    Ok(())
+}
+
 fn check_node(state: &State, machine: &Machine) -> Result<(), String> {
     let process = machine.process().ok_or("is down")?;
     let agent = process.agent.get().ok_or("has not started")?;
@@ -88,18 +102,28 @@ fn check_node(state: &State, machine: &Machine) -> Result<(), String> {
     ensure!(process.requests.get() == 0, "has unfinished host requests");
     let exports = process.environment.exports.borrow();
     for id in state.volumes.keys().chain(exports.keys()).copied().collect::<BTreeSet<VolumeId>>() {
-        let expected = state.volumes.get(&id).and_then(|volume| {
-            let epoch = (volume.primary == Some(local)).then_some(volume.primary_epoch);
+        let volume = state.volumes.get(&id);
+        let epoch = volume.filter(|volume| volume.primary == Some(local)).map(|volume| volume.primary_epoch);
+        ensure!(
+            agent.open_epoch(id) == epoch,
+            "is open in epoch {:?}: {}",
+            agent.open_epoch(id),
+            describe(state, id)
+        );
+        let expected = volume.filter(|volume| !volume.is_hidden()).and_then(|volume| {
             state.exporting_nodes(id, volume).contains(&local.node).then_some((
                 volume.bytes,
                 epoch.is_some(),
-                epoch,
+                volume.identity(id),
+                volume.history.access == Access::ReadOnly,
             ))
         });
-        let actual = exports.get(&id).map(|export| (export.bytes, export.is_primary, agent.open_epoch(id)));
+        let actual = exports
+            .get(&id)
+            .map(|export| (export.bytes, export.is_primary, export.identity, export.is_read_only));
         ensure!(
             actual == expected,
-            "exports (bytes, primary, epoch) {actual:?} instead of {expected:?}: {}",
+            "exports (bytes, primary, identity, read-only) {actual:?} instead of {expected:?}: {}",
             describe(state, id)
         );
     }

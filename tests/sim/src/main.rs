@@ -1,5 +1,6 @@
 //! `ashlar-sim`: runs scenarios over many seeds and prints a command to reproduce each failure.
 
+use std::io::{self, Write};
 use std::num::NonZeroUsize;
 use std::process::ExitCode;
 
@@ -40,18 +41,27 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
-    if arguments.list {
-        list();
-        return ExitCode::SUCCESS;
+    let (arguments, out) = (Arguments::parse(), &mut io::stdout());
+    let result = if arguments.list { list(out).map(|()| ExitCode::SUCCESS) } else { run(out, &arguments) };
+    match result {
+        Ok(code) => code,
+        // The reader has seen enough. A run that is cut short has not passed, however.
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe && arguments.list => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("failed to write to standard output: {error}");
+            ExitCode::FAILURE
+        }
     }
+}
+
+fn run(out: &mut impl Write, arguments: &Arguments) -> io::Result<ExitCode> {
     let selected: Vec<_> = match &arguments.scenario {
         Some(name) => find(name).into_iter().collect(),
         None => scenarios().collect(),
     };
     if selected.is_empty() {
         eprintln!("unknown scenario; use --list to see the available scenarios");
-        return ExitCode::FAILURE;
+        return Ok(ExitCode::FAILURE);
     }
     capture_panics();
     let mut plan = Plan::new(arguments.seed, arguments.seeds);
@@ -62,48 +72,58 @@ fn main() -> ExitCode {
     let mut all_passed = true;
     for scenario in selected {
         let summary = run_seeds(scenario, &plan);
-        report(scenario, &arguments, &summary);
+        report(out, scenario, arguments, &summary)?;
         all_passed &= summary.failures.is_empty();
     }
-    if all_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    Ok(if all_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn list() {
-    println!("scenarios:");
+fn list(out: &mut impl Write) -> io::Result<()> {
+    writeln!(out, "scenarios:")?;
     for scenario in scenarios() {
-        println!("  {:<16} {}", scenario.name(), scenario.description());
+        writeln!(out, "  {:<16} {}", scenario.name(), scenario.description())?;
     }
-    println!("scripts:");
+    writeln!(out, "scripts:")?;
     for script in SCRIPTS {
-        println!("  {}", script.name());
+        writeln!(out, "  {}", script.name())?;
     }
-    println!("injectable bugs:");
+    writeln!(out, "injectable bugs:")?;
     for bug in Bug::ALL {
-        println!("  {:<4} {bug}", bug.rule());
+        writeln!(out, "  {:<4} {bug}", bug.rule())?;
     }
+    Ok(())
 }
 
-fn report(scenario: &dyn Scenario, arguments: &Arguments, summary: &Summary) {
+fn report(
+    out: &mut impl Write,
+    scenario: &dyn Scenario,
+    arguments: &Arguments,
+    summary: &Summary,
+) -> io::Result<()> {
     for failure in &summary.failures {
-        println!("{}", failure.trace);
-        println!(
+        writeln!(out, "{}", failure.trace)?;
+        writeln!(
+            out,
             "{} FAILED with seed {}: {}",
             scenario.name(),
             failure.seed,
             failure.failure.as_deref().unwrap_or_default()
-        );
+        )?;
         let bugs: String = arguments.bug.iter().map(|bug| format!(" --bug {bug}")).collect();
-        println!(
+        writeln!(
+            out,
             "to reproduce: cargo run --profile sim -p ashlar-cluster-sim -- --scenario {} --seed {} --seeds 1{bugs}",
             scenario.name(),
             failure.seed
-        );
+        )?;
     }
-    println!(
+    writeln!(
+        out,
         "{}: {} seeds passed, {} failed, {} steps",
         scenario.name(),
         summary.passed,
         summary.failures.len(),
         summary.steps
-    );
+    )?;
+    summary.coverage.iter().try_for_each(|(name, count)| writeln!(out, "{count:>10} {name}"))
 }

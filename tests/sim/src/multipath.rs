@@ -13,9 +13,10 @@ use ashlar_control::ids::VolumeId;
 use ashlar_io::{Instant, World};
 use ashlar_sim::Random;
 
-use crate::cluster::{Cluster, Process, SimEnvironment, describe};
+use crate::cluster::{Cluster, Process, SimEnvironment};
 use crate::host;
 use crate::rpc::{timeout, wait_until};
+use crate::trace::describe;
 
 /// Time after which the target ends an association without traffic (NVME N7).
 const KEEP_ALIVE_EXPIRY: Duration = Duration::from_millis(2_200);

@@ -28,7 +28,7 @@ use crate::rpc::{new_id, now_ms, run_in};
 
 pub(crate) const NODES_MAX: usize = 5;
 const VOLUMES_MAX: usize = 3;
-const VOLUME_EXTENTS_MAX: u64 = 6;
+pub(crate) const VOLUME_EXTENTS_MAX: u64 = 6;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Settings under which the small volumes of a run are rebalanced between its faults.
@@ -59,7 +59,7 @@ impl Operator {
         Rc::new(Self { cluster: Rc::clone(cluster), pending, is_removing, moving_from, backup })
     }
 
-    fn note(&self, message: impl std::fmt::Display) {
+    pub(crate) fn note(&self, message: impl std::fmt::Display) {
         self.cluster.simulation.note(format!("operator: {message}"));
     }
 
@@ -67,7 +67,7 @@ impl Operator {
         self.cluster.world.sleep(POLL_INTERVAL).await;
     }
 
-    fn spawn(self: &Rc<Self>, description: String, operation: impl AsyncFnOnce(&Self) + 'static) {
+    pub(crate) fn spawn(self: &Rc<Self>, description: String, operation: impl AsyncFnOnce(&Self) + 'static) {
         self.note(&description);
         self.pending.borrow_mut().push(description.clone());
         let operator = Rc::clone(self);
@@ -80,7 +80,7 @@ impl Operator {
         });
     }
 
-    fn spawn_request(self: &Rc<Self>, request: Request) {
+    pub(crate) fn spawn_request(self: &Rc<Self>, request: Request) {
         self.spawn(format!("{request:?}"), async move |operator| _ = operator.execute(&request).await);
     }
 
@@ -190,9 +190,13 @@ impl Operator {
         let state = self.cluster.state();
         let replica_count = *random.pick(&[1, 2, 2, 3]);
         let domain = Some(random.pick(&[FailureDomain::Device, FailureDomain::Node]).clone());
-        let Some((&volume, current)) = state.volumes.iter().nth(random.index(VOLUMES_MAX)) else {
+        let index = random.index(VOLUMES_MAX.max(state.volumes.len()));
+        let Some((&volume, current)) = state.volumes.iter().nth(index) else {
             return self.spawn_request(self.create_request(replica_count, domain, random));
         };
+        if current.is_hidden() {
+            return;
+        }
         let mut update = VolumeUpdate::default();
         update.io_limits.iops = *random.pick(&[None, Some(0), Some(200)]);
         update.io_limits.bytes_per_s = *random.pick(&[None, Some(0), Some(4 << 20)]);

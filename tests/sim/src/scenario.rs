@@ -9,6 +9,7 @@ use ashlar_sim::scenario::Scenario;
 use ashlar_sim::{Random, RunError, Simulation};
 use ashlar_volume::task::until;
 
+use crate::drive::Drive;
 use crate::faults::Faults;
 use crate::harness::{self, Cache, Harness};
 use crate::host;
@@ -46,7 +47,7 @@ impl Scenario for ClusterScenario {
     fn description(&self) -> &'static str {
         match self.profile {
             Profile::Operations => {
-                "one to five whole nodes with a random operator and faults: D1-D5, liveness"
+                "one to five whole nodes with a random operator and faults: D1-D5, snapshots, liveness"
             }
             Profile::Failover => "three whole nodes and a busy volume with rapid failovers: D1-D5, liveness",
         }
@@ -56,7 +57,12 @@ impl Scenario for ClusterScenario {
         let mut random = simulation.random();
         let mut settings = harness::settings(Cache::Random, None, &mut random);
         settings.rebuild_after = random.pick(&[Some(3), Some(8), None]).map(Duration::from_secs);
-        let run = Run { harness: Harness::new(simulation, settings), profile: self.profile, random };
+        let has_snapshots = self.profile == Profile::Operations && !random.one_in(5);
+        if has_snapshots {
+            settings.slabs = Drive::SNAPSHOT_SLABS;
+        }
+        let run =
+            Run { harness: Harness::new(simulation, settings), profile: self.profile, has_snapshots, random };
         simulation.run(run.run())?.map_err(RunError::Failed)
     }
 }
@@ -71,6 +77,7 @@ impl ClusterScenario {
 struct Run {
     harness: Harness,
     profile: Profile,
+    has_snapshots: bool,
     random: Random,
 }
 
@@ -91,12 +98,17 @@ impl Run {
             }
             multipath::check_progress(&cluster, REROUTE_TIMEOUT).await?;
         }
+        if self.has_snapshots {
+            multipath::heal(&cluster);
+            self.harness.converge(Duration::ZERO).await?;
+            self.harness.operator.finish_snapshots(&mut self.random);
+        }
         self.harness.finish().await
     }
 
     async fn set_up(&mut self) -> Result<(), String> {
-        let Self { harness, random, profile } = self;
-        let Harness { cluster, operator } = &*harness;
+        let Self { harness, random, profile, .. } = self;
+        let Harness { cluster, operator, .. } = &*harness;
         let (nodes, drive_sets, volumes) = match profile {
             Profile::Operations => (random.between(1, NODES_MAX as u64), &DRIVE_SETS[..], 2),
             Profile::Failover => (3, &DRIVE_SETS[..1], 1),
@@ -122,7 +134,7 @@ impl Run {
 
     /// Starts random faults and operations, and waits until the faults have cleared.
     async fn disturb(&mut self) {
-        let Self { harness: Harness { cluster, operator }, random, profile } = self;
+        let Self { harness: Harness { cluster, operator, .. }, random, profile, has_snapshots } = self;
         let faults = Faults::new(cluster);
         for _ in 0..random.between(5, 25) {
             let max_ms = *random.pick(&[20, 1_500, 5_000]);
@@ -134,8 +146,18 @@ impl Run {
                 _ = timeout(&cluster.world, delay, cluster.changed.notified()).await
             }
             host::submit(cluster, random.below(12), random);
+            // These come on top of the other events, so that a fault often strikes while one is in progress.
+            if *has_snapshots && !random.one_in(3) {
+                operator.act_on_snapshots(random);
+                if !random.one_in(4) {
+                    operator.wait_for_primaries().await;
+                }
+                let head_start_us = *random.pick(&[2_000, 10_000, 300_000]);
+                cluster.world.sleep(Duration::from_micros(random.below(head_start_us))).await;
+            }
             timeout(&cluster.world, delay, cluster.simulation.after_steps(random.below(400))).await;
             match (*profile, random.below(20)) {
+                (Profile::Operations, 0..2) if *has_snapshots => operator.back_up_or_restore(random),
                 (Profile::Operations, 0..10) => operator.act(random),
                 (Profile::Failover, 0..5) => operator.move_volume(random),
                 (Profile::Failover, 5) => operator.back_up_or_restore(random),

@@ -43,6 +43,8 @@ fn detection(bug: Bug) -> Detection {
     match bug {
         Bug::MoveHidesVolatileCache => ByScript("move_to_volatile_cache", "(V3)"),
         Bug::MoveKeepsSourceLive => ByScript("move_crashes_and_loses_destination", "(V4)"),
+        Bug::MoveLeavesClones => ByScript("family_moves_while_clones_change", "(F2)"),
+        Bug::RecoverySplitsFamily => ByScript("family_move_crashes", "(F2)"),
         Bug::DeleteUndecidedShard => ByScript("move_crashes_and_loses_source", "(D1, D2)"),
         Bug::ServeIncomingShard => ByScript("move_crashes_and_loses_source", "(V4)"),
         Bug::NeverMoveShards | Bug::FailWriteBeforeMove => ByScript("grow_after_adding_a_drive", "NoSpace"),
@@ -98,6 +100,11 @@ fn detection(bug: Bug) -> Detection {
         Bug::TakeoverIgnoresReservations => ByScript("preempt_fences_writes", "(R24)"),
         Bug::AcknowledgeReservationEarly => ByScript("preempt_fences_writes", "(R25)"),
         Bug::AgentIgnoresResize => ByScript("switchover_and_resize", NO_CONVERGENCE),
+        Bug::AgentSwitchesWithoutGroup => ByScript("group_snapshot_orders_writes", "(H1)"),
+        Bug::AgentSkipsSeal => ByScript("power_loss_after_snapshot", "(H3)"),
+        Bug::AgentSkipsHistoryRecord => ByScript("restore_after_snapshot_deletion", "(H3)"),
+        Bug::AgentSkipsReclaim => ByScript("deletions_free_space", "leaked"),
+        Bug::AgentSkipsFlattenCopy => ByScript("flattened_clone_outlives_source", "(D1, D2)"),
         Bug::CountLeaseFromResponse
         | Bug::FenceBeforeLeaseEnds
         | Bug::ObjectToTakeover

@@ -2,18 +2,32 @@
 
 use ashlar_cluster_sim::{ClusterScenario, Profile, SCRIPTS};
 use ashlar_sim::Bugs;
-use ashlar_sim::runner::{Plan, run_seeds};
+use ashlar_sim::runner::{Plan, Summary, run_seeds};
 use ashlar_sim::scenario::{Scenario, run};
 
-fn assert_passes(scenario: &dyn Scenario, seeds: u64) {
-    if let Some(outcome) = run_seeds(scenario, &Plan::new(1, seeds)).failures.first() {
+fn assert_passes(scenario: &dyn Scenario, seeds: u64) -> Summary {
+    let summary = run_seeds(scenario, &Plan::new(1, seeds));
+    if let Some(outcome) = summary.failures.first() {
         panic!("{}{}, seed {}: {:?}", outcome.trace, scenario.name(), outcome.seed, outcome.failure);
     }
+    summary
 }
 
 #[test]
 fn cluster_stays_consistent_and_converges_under_operations_and_faults() {
-    assert_passes(&ClusterScenario::new(Profile::Operations), 12);
+    let Summary { coverage, .. } = assert_passes(&ClusterScenario::new(Profile::Operations), 12);
+    // Only what any dozen seeds reach, because each change to the code changes what a seed does.
+    for name in [
+        "snapshots ready in groups",
+        "racing writes before a cut",
+        "racing writes after a cut",
+        "inherited blocks checked",
+        "changed blocks listed",
+        "unchanged blocks omitted",
+        "snapshot extents audited",
+    ] {
+        assert!(coverage.contains_key(name), "no {name}: {coverage:?}");
+    }
 }
 
 #[test]
@@ -23,7 +37,7 @@ fn acknowledged_writes_survive_failovers() {
 
 #[test]
 fn every_script_passes() {
-    SCRIPTS.iter().for_each(|script| assert_passes(script, 2));
+    SCRIPTS.iter().for_each(|script| _ = assert_passes(script, 2));
 }
 
 #[test]
@@ -31,7 +45,7 @@ fn every_script_passes() {
 fn reservation_scripts_pass_with_many_seeds() {
     let names = ["preempt", "reservation"];
     let scripts = SCRIPTS.iter().filter(|script| names.iter().any(|name| script.name().contains(name)));
-    scripts.for_each(|script| assert_passes(script, 25));
+    scripts.for_each(|script| _ = assert_passes(script, 25));
 }
 
 #[test]

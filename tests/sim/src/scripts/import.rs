@@ -18,13 +18,13 @@ use crate::harness::Harness;
 /// The first block of the second shard, which is on another drive than the first if the pool has two.
 const SECOND_SHARD: u64 = EXTENT_BLOCKS as u64;
 
-async fn move_drives(h: &Harness, from: usize, to: usize) -> Vec<Rc<Drive>> {
+pub(super) async fn move_drives(h: &Harness, from: usize, to: usize) -> Vec<Rc<Drive>> {
     let drives = h.operator.move_drives([&h.cluster.machine(from), &h.cluster.machine(to)], |_| true);
     h.wait("the node to be down", || h.cluster.state().is_down(h.node_id(from))).await;
     drives
 }
 
-async fn import(h: &Harness, node: usize, drives: &[Rc<Drive>]) {
+pub(super) async fn import(h: &Harness, node: usize, drives: &[Rc<Drive>]) {
     let is_imported = h.operator.import(&h.cluster.machine(node), drives, ImportOptions::default()).await;
     h.ensure(is_imported, "the import failed").await;
 }

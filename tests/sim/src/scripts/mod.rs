@@ -5,6 +5,7 @@ mod capacity;
 mod cores;
 mod devices;
 mod failover;
+mod family_moves;
 mod flush;
 mod gray;
 mod health;
@@ -16,6 +17,8 @@ mod qos;
 mod recovery;
 mod reservations;
 mod resync;
+mod snapshot_steps;
+mod snapshots;
 mod steps;
 mod unwritten;
 
@@ -29,6 +32,7 @@ use ashlar_volume::ScrubSettings;
 use ashlar_volume::task::until;
 use futures_util::future::LocalBoxFuture;
 
+use crate::drive::Drive;
 use crate::harness::{self, Cache, Harness};
 use crate::host;
 use crate::rpc::timeout;
@@ -55,6 +59,8 @@ struct Setup {
     cores: Option<u16>,
     /// Lanes per drive, or `None` for a random number.
     lanes: Option<u32>,
+    /// Slabs per drive.
+    slabs: u64,
     cache: Cache,
     scrub: Option<ScrubSettings>,
     /// Whether hosts issue random requests in the background.
@@ -74,6 +80,7 @@ const PAIR: Setup = Setup {
     shard_extents: 1,
     cores: None,
     lanes: None,
+    slabs: Drive::SLABS,
     cache: Cache::Random,
     scrub: None,
     is_busy: false,
@@ -99,6 +106,9 @@ const ONE_LANE: Setup = Setup { cores: Some(4), lanes: Some(1), ..DURABLE_PAIR }
 const TIMED: Setup = Setup { is_timed: true, cores: Some(4), lanes: Some(2), ..MIRROR };
 /// One node, one drive and one shard.
 const ONE_SHARD: Setup = Setup { nodes: &[ONE_DRIVE], replicas: 1, shards: 1, shard_extents: 2, ..PAIR };
+/// Has space for snapshots and clones.
+const FAMILY: Setup = Setup { slabs: Drive::SNAPSHOT_SLABS, ..PAIR };
+const BUSY_FAMILY: Setup = Setup { is_busy: true, ..FAMILY };
 
 macro_rules! scripts {
     ($($module:ident::$name:ident: $setup:expr,)+) => {
@@ -163,6 +173,12 @@ scripts! {
         Setup { nodes: &[ONE_DRIVE; 2], extents: 42, shards: 32, shard_extents: 4, ..PAIR },
     moves::grow_over_mixed_drives: Setup { extents: 42, shards: 32, shard_extents: 4, is_busy: true, ..ONE_SHARD },
     moves::rebalance_onto_new_drive: Setup { extents: 16, shards: 8, ..ONE_SHARD },
+    family_moves::family_move_crashes: Setup { slabs: FAMILY.slabs, ..ONE_SHARD },
+    family_moves::family_moves_while_clones_change: Setup { slabs: FAMILY.slabs, ..ONE_SHARD },
+    family_moves::family_move_loses_a_drive: Setup { replicas: 3, ..FAMILY },
+    family_moves::family_waits_for_its_drive: FAMILY,
+    family_moves::family_is_imported: Setup { nodes: &[TWO_DRIVES; 3], replicas: 1, cache: Cache::Durable, ..FAMILY },
+    family_moves::family_outgrows_its_drive: Setup { extents: 16, shards: 8, ..ONE_SHARD },
     cores::two_drives_use_8_cores: MANY_CORES,
     cores::four_drives_use_16_cores: Setup { nodes: &[&["a", "b", "b", "b"]], ..MANY_CORES },
     cores::eight_drives_use_32_cores: Setup { nodes: &[&["a", "a", "a", "a", "b", "b", "b", "b"]], ..MANY_CORES },
@@ -208,6 +224,7 @@ scripts! {
     paths::move_without_replica: BUSY_PAIR,
     paths::restore_waits_for_primary: Setup { nodes: FIVE_NODES.nodes, ..PAIR },
     operations::all_addresses_change: FIVE_NODES,
+    operations::seed_leads_to_new_member: Setup { nodes: FIVE_NODES.nodes, ..PAIR },
     operations::two_nodes_stop_in_turn: Setup { nodes: &[ONE_DRIVE; 2], ..BUSY_PAIR },
     operations::crash_during_vote_transfer: Setup { nodes: &[ONE_DRIVE; 2], ..BUSY_PAIR },
     qos::deep_queue: Setup { replicas: 1, nodes: &[ONE_DRIVE], ..TIMED },
@@ -224,6 +241,14 @@ scripts! {
     reservations::late_reservation_change: PAIR,
     reservations::reservation_without_quorum: PAIR,
     reservations::reservation_survives_outages: Setup { nodes: &[ONE_DRIVE; 2], ..PAIR },
+    snapshots::group_snapshot_orders_writes: FAMILY,
+    snapshots::power_loss_after_snapshot: Setup { cache: Cache::Volatile, ..FAMILY },
+    snapshots::failover_aborts_snapshot: BUSY_FAMILY,
+    snapshots::replica_misses_snapshots: BUSY_FAMILY,
+    snapshots::deletions_free_space: FAMILY,
+    snapshots::flattened_clone_outlives_source: FAMILY,
+    snapshots::restore_after_reverts: BUSY_FAMILY,
+    snapshots::restore_after_snapshot_deletion: Setup { cache: Cache::Durable, ..FAMILY },
 }
 
 /// A scripted scenario.
@@ -238,10 +263,11 @@ pub struct Script {
 
 impl Script {
     async fn play(self, harness: Harness) -> Result<(), String> {
-        let (Harness { cluster, operator }, setup) = (&harness, self.setup);
+        let (Harness { cluster, operator, .. }, setup) = (&harness, self.setup);
         harness.boot(setup.nodes).await?;
         let mut request = operator.create_request(setup.replicas, None, &mut harness.random());
-        if let Request::CreateVolume { spec, .. } = &mut request {
+        if let Request::CreateVolume { volume, spec } = &mut request {
+            harness.select(*volume);
             (spec.bytes, spec.shards) = (setup.extents * EXTENT_BYTES, setup.shards);
             spec.segment_bytes = u64::from(setup.shards) * setup.shard_extents * EXTENT_BYTES;
         }
@@ -273,6 +299,7 @@ impl Scenario for Script {
         let Setup { cores, lanes, cache, scrub, .. } = self.setup;
         let mut settings = harness::settings(cache, self.control_bug, &mut simulation.random());
         (settings.cores, settings.lanes, settings.scrub) = (cores.into(), lanes.into(), scrub);
+        settings.slabs = self.setup.slabs;
         if self.setup.is_timed {
             simulation.disable_latency_spikes();
             settings.drive = qos::slow_drive(settings.drive);

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use ashlar_agent::Agent;
 use ashlar_control::Command;
-use ashlar_control::ids::DeviceId;
+use ashlar_control::ids::{DeviceId, VolumeId};
 use ashlar_control::operator::{Request, VolumeUpdate};
 use ashlar_control::state::EXTENT_BYTES;
 use ashlar_control::state::RebalanceUpdate;
@@ -21,8 +21,8 @@ use crate::harness::Harness;
 use crate::rpc::run_in;
 
 /// Indices into a pair of drives.
-const SOURCE: usize = 0;
-const DESTINATION: usize = 1;
+pub(super) const SOURCE: usize = 0;
+pub(super) const DESTINATION: usize = 1;
 
 /// The points at which a move is interrupted: up to this many polls after a drive's copy has entered a stage, which
 /// happens before the stage is durable.
@@ -33,7 +33,7 @@ const STEPS: [(usize, ShardStage, u64); 4] = [
     (DESTINATION, ShardStage::Live, 60),
 ];
 
-async fn on_agent<T: 'static>(
+pub(super) async fn on_agent<T: 'static>(
     h: &Harness,
     node: usize,
     call: impl AsyncFnOnce(Rc<Agent<SimEnvironment>>) -> T + 'static,
@@ -44,7 +44,7 @@ async fn on_agent<T: 'static>(
 }
 
 /// Adds a drive. Returns the node's previous drive and the new one.
-async fn add_drive(h: &Harness, node: usize) -> [Rc<Drive>; 2] {
+pub(super) async fn add_drive(h: &Harness, node: usize) -> [Rc<Drive>; 2] {
     let count = h.cluster.machine(node).drives.borrow().len();
     h.operator.add_drive(&h.cluster.machine(node), "a").await;
     [count - 1, count].map(|index| h.drive(node, index))
@@ -68,15 +68,15 @@ async fn add_custom_drive(h: &Harness, slabs: u64, settings: DeviceSettings) -> 
     drive
 }
 
-async fn start_removal(h: &Harness, node: usize, &Drive { id, .. }: &Drive) {
+pub(super) async fn start_removal(h: &Harness, node: usize, &Drive { id, .. }: &Drive) {
     on_agent(h, node, async move |agent| agent.remove_device(id).await).await.expect("start removal");
 }
 
-async fn wait_for_removal(h: &Harness, drive: &Drive) {
+pub(super) async fn wait_for_removal(h: &Harness, drive: &Drive) {
     h.wait("the drive's removal", || !h.cluster.state().devices.contains_key(&DeviceId(drive.id))).await;
 }
 
-async fn set_paused(h: &Harness, is_paused: bool) {
+pub(super) async fn set_paused(h: &Harness, is_paused: bool) {
     let update = RebalanceUpdate { is_paused: Some(is_paused), ..RebalanceUpdate::default() };
     h.ensure(h.operator.propose(Command::UpdateRebalance { update }).await, "failed to pause or resume")
         .await;
@@ -88,9 +88,9 @@ async fn fill(h: &Harness) {
     join_all((0..extents).map(|extent| h.write(primary, extent * u64::from(EXTENT_BLOCKS)))).await;
 }
 
-/// Returns the drive and the stage of each copy of the first shard.
-fn copies(h: &Harness, node: usize) -> Vec<(uuid::Uuid, ShardStage)> {
-    let shard = ShardId { segment: SegmentId { volume: h.volume_id().0, index: 0 }, index: 0 };
+/// Returns the drive and the stage of each copy of a volume's first shard.
+pub(super) fn copies(h: &Harness, node: usize, volume: VolumeId) -> Vec<(uuid::Uuid, ShardStage)> {
+    let shard = ShardId { segment: SegmentId { volume: volume.0, index: 0 }, index: 0 };
     let process = h.cluster.machine(node).process().expect("the node is running");
     process.platform.cores.iter().flat_map(|core| core.shard_stages(shard)).collect()
 }
@@ -106,7 +106,7 @@ async fn move_until(
     start_removal(h, node, &drives[SOURCE]).await;
     let mut has_started = false;
     loop {
-        let copies = copies(h, node);
+        let copies = copies(h, node, h.volume_id());
         h.ensure(
             copies.iter().filter(|copy| copy.1 == ShardStage::Live).count() < 2,
             "two copies are live (V4)",
@@ -127,7 +127,8 @@ async fn move_until(
 async fn crash_at_each_step(h: &Harness, absent: usize) {
     for step in STEPS {
         let drives = move_until(h, 0, step).await;
-        let is_undecided = copies(h, 0).contains(&(drives[DESTINATION].id, ShardStage::Incoming));
+        let is_undecided =
+            copies(h, 0, h.volume_id()).contains(&(drives[DESTINATION].id, ShardStage::Incoming));
         h.crash(0);
         drives[absent].device.fail();
         h.start(0);

@@ -71,6 +71,17 @@ pub(super) async fn all_addresses_change(h: &Harness) {
     h.wait("a leader", || h.cluster.leader().is_some()).await;
 }
 
+/// Like [`all_addresses_change`], but the seed leads to a member that has just joined and knows no other (CONTROL C7).
+pub(super) async fn seed_leads_to_new_member(h: &Harness) {
+    let voters = || Some(h.cluster.leader()?.environment.raft.member()?.voters().len());
+    h.kill(0);
+    h.cluster.bootstrap(&h.cluster.machine(1), Some(h.cluster.snapshot()));
+    h.wait("three voters", || voters() == Some(3)).await;
+    h.start(0);
+    h.wait("the join", || h.cluster.machine(0).identity.get().is_some()).await;
+    all_addresses_change(h).await;
+}
+
 /// Each of two nodes is stopped as the voter and as the learner, and the other serves the volume alone (CONTROL C7).
 pub(super) async fn two_nodes_stop_in_turn(h: &Harness) {
     for node in [0, 0, 1, 1] {

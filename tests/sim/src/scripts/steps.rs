@@ -78,7 +78,12 @@ impl Harness {
     }
 
     pub(super) fn volume_id(&self) -> VolumeId {
-        *self.cluster.histories.borrow().keys().next().expect("the volume was created")
+        self.selected.get().expect("the volume was created")
+    }
+
+    /// Makes all further steps act on another volume.
+    pub(super) fn select(&self, volume: VolumeId) {
+        self.selected.set(Some(volume));
     }
 
     pub(super) fn volume(&self) -> Volume {
@@ -155,7 +160,9 @@ impl Harness {
     /// Returns the path through a node that considers itself the primary.
     pub(super) fn path(&self, node: usize) -> HostPath {
         let mut paths = host::optimized_paths(&self.cluster).into_iter();
-        paths.find(|path| path.machine() == node).expect("the node has an optimized path")
+        paths
+            .find(|path| path.machine() == node && path.volume == self.volume_id())
+            .expect("the node has an optimized path")
     }
 
     pub(super) fn value(&self) -> Value {

@@ -1,0 +1,147 @@
+//! Snapshots, clones and reverts (SNAPSHOTS H1-H9, CONTROL C31-C37).
+
+use ashlar_control::Command;
+use ashlar_control::command::SnapshotChange;
+use ashlar_control::state::Access;
+use futures_util::future::join;
+
+use crate::harness::Harness;
+
+/// Each snapshot of a group with two primaries respects the order of dependent writes (SNAPSHOTS H1).
+pub(super) async fn group_snapshot_orders_writes(h: &Harness) {
+    h.overwrite().await;
+    let (source, [_, other]) = (h.snapshot().await, h.roles().await);
+    h.select(h.clone_snapshot(source, Access::ReadWrite).await);
+    h.switch_over(other).await;
+    for _ in 0..8 {
+        h.snapshot_group(&[source.volume, h.volume_id()]).await;
+    }
+}
+
+/// A snapshot of unflushed writes is durable as soon as it is ready (SNAPSHOTS H3).
+pub(super) async fn power_loss_after_snapshot(h: &Harness) {
+    // Backing up the record flushes a node's drives. The write follows that, except on a primary without a replica.
+    let ([.., primary], value) = (h.roles::<3>().await, h.value());
+    h.switch_over(primary).await;
+    // The first snapshot enables layers, which flushes as well.
+    h.snapshot().await;
+    h.settle().await;
+    h.cluster.frozen_machine.set(Some(primary));
+    let write = async {
+        h.operator.wait_for_primaries().await;
+        h.ensure(h.path(primary).write(0..1, value).await.is_ok(), "the write failed").await;
+        h.cluster.frozen_machine.take();
+    };
+    let (snapshot, ()) = join(h.snapshot(), write).await;
+    // The model does not know that the cut had to wait for the write.
+    h.cluster.snapshots.borrow_mut().check_block(snapshot, 0, value).expect("the value is possible");
+    h.cluster.machines().iter().for_each(|machine| h.cluster.cut_power(machine));
+}
+
+/// The primary dies between the cut and its report. The snapshot is aborted, and the next one works (CONTROL C32).
+pub(super) async fn failover_aborts_snapshot(h: &Harness) {
+    let primary = h.primary().await;
+    h.overwrite().await;
+    h.delay(|command| {
+        use SnapshotChange::{Abort, Seal};
+        matches!(command, Command::ChangeSnapshots { change: Seal { .. } | Abort { .. } })
+    });
+    let crash = async {
+        h.wait_for_delayed().await;
+        h.burst(300).await;
+        h.crash(primary);
+    };
+    let (ready, ()) = join(h.operator.snapshot(&[h.volume_id()], 0), crash).await;
+    h.settle().await;
+    for command in h.cluster.delayed.take() {
+        h.operator.propose(command).await;
+    }
+    let is_aborted = ready.is_none() && h.volume().history.snapshots.is_empty();
+    h.ensure(is_aborted, "a snapshot survived its primary (C32)").await;
+    h.read_snapshot(h.snapshot().await).await;
+}
+
+/// A replica misses the creation and the deletion of snapshots, and then serves them alone (SNAPSHOTS H7).
+pub(super) async fn replica_misses_snapshots(h: &Harness) {
+    let [primary, stale] = h.roles().await;
+    h.overwrite().await;
+    let deleted = h.snapshot().await;
+    h.overwrite().await;
+    h.make_stale(stale).await;
+    let older = h.snapshot().await;
+    h.overwrite().await;
+    let newer = h.snapshot().await;
+    h.delete_snapshot(deleted).await;
+    h.settle().await;
+    h.make_stale(primary).await;
+    h.list_changes(Some(older), newer).await;
+    h.read_snapshot(older).await;
+}
+
+/// The space of a deleted snapshot and of a deleted head is freed (CONTROL C35).
+pub(super) async fn deletions_free_space(h: &Harness) {
+    let mut snapshots = Vec::new();
+    for _ in 0..3 {
+        h.overwrite().await;
+        snapshots.push(h.snapshot().await);
+    }
+    h.overwrite().await;
+    h.delete_snapshot(*h.random().pick(&snapshots)).await;
+    h.delete_volume().await;
+}
+
+/// A flattened clone and its snapshot keep their data when the source is deleted (CONTROL C36).
+pub(super) async fn flattened_clone_outlives_source(h: &Harness) {
+    h.overwrite().await;
+    let source = h.snapshot().await;
+    let clone = h.clone_snapshot(source, Access::ReadWrite).await;
+    h.delete_snapshot(source).await;
+    h.delete_volume().await;
+    h.select(clone);
+    if h.random().coin() {
+        h.snapshot().await;
+    }
+    h.write(h.primary().await, 1).await;
+    h.flatten().await;
+    h.ensure(h.cluster.state().volumes.len() == 1, "the source outlives its last clone (C35)").await;
+    h.verify().await;
+}
+
+/// A volume is reverted back and forth, and the control plane is restored to before its first snapshot (CONTROL C37).
+pub(super) async fn restore_after_reverts(h: &Harness) {
+    let backup = h.cluster.snapshot();
+    h.overwrite().await;
+    let older = h.snapshot().await;
+    h.overwrite().await;
+    for source in [older, h.snapshot().await] {
+        h.revert(source).await;
+        h.verify().await;
+        h.overwrite().await;
+    }
+    h.cluster.bootstrap(&h.cluster.machine(0), Some(backup));
+}
+
+/// The primary is destroyed along with the control plane after a snapshot was deleted, and the other node lags. The
+/// snapshot may return only if it has not been reclaimed (CONTROL C37).
+pub(super) async fn restore_after_snapshot_deletion(h: &Harness) {
+    let [primary, lagging, spare] = h.roles().await;
+    h.overwrite().await;
+    let snapshot = h.snapshot().await;
+    h.overwrite().await;
+    h.settle().await;
+    let (backup, node) = (h.cluster.snapshot(), h.node_id(primary));
+    h.cluster.frozen_machine.set(Some(lagging));
+    h.delete_snapshot(snapshot).await;
+    // Long enough to reclaim, which a correct primary need not do while the node lags.
+    h.sleep_ms(500).await;
+    h.kill(lagging);
+    h.cut_power(primary);
+    h.cluster.machine(primary).is_retired.set(true);
+    h.cluster.frozen_machine.take();
+    h.cluster.bootstrap(&h.cluster.machine(spare), Some(backup));
+    h.start(lagging);
+    h.wait("the other reports", || h.cluster.state().unreported_nodes().len() == 1).await;
+    for command in [Command::MarkNodeLost { node }, Command::RemoveNode { node }] {
+        h.ensure(h.operator.propose(command).await, "failed to give up the node").await;
+    }
+}

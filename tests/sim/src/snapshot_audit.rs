@@ -1,0 +1,102 @@
+//! The part of the drive audit for volumes that have layers or ancestors.
+
+use std::collections::BTreeSet;
+use std::error::Error;
+
+use ashlar_control::ids::VolumeId;
+use ashlar_control::state::{SnapshotRef, Volume};
+use ashlar_sim::SimWorld;
+use ashlar_store::lane::{
+    Ancestor, BufferSource, Head, Lane, LaneError, Lineage, ReadData, Retention, ShardSlot, View,
+};
+use ashlar_store::{Blocks, Checksum, Delta, Layer, SegmentId, ShardId};
+
+use crate::audit::{self, USED_BLOCKS};
+use crate::cluster::Cluster;
+
+/// One replica of a shard.
+pub(crate) struct LayeredShard<'a> {
+    pub(crate) cluster: &'a Cluster,
+    pub(crate) volume: &'a Volume,
+    pub(crate) id: ShardId,
+    /// `None` if no drive of the pool has the shard.
+    pub(crate) stored: Option<&'a (Lane<SimWorld>, ShardSlot)>,
+}
+
+impl LayeredShard<'_> {
+    fn ancestors(&self) -> Vec<Ancestor> {
+        let ancestors = self.volume.segments[self.id.segment.index as usize].history.ancestors.iter();
+        Vec::from_iter(ancestors.map(|ancestor| Ancestor {
+            shard: ShardId { segment: SegmentId { volume: ancestor.volume.0, ..self.id.segment }, ..self.id },
+            layer: Layer(ancestor.layer.0),
+        }))
+    }
+
+    /// Checks one extent, which starts at block `first` of the volume, in every snapshot and in the head.
+    pub(crate) async fn check_views(&self, extent: u32, first: u64) -> Result<(), Box<dyn Error>> {
+        let (volume, history, ancestors) =
+            (VolumeId(self.id.segment.volume), &self.volume.history, self.ancestors());
+        let snapshots = history.snapshots.iter().map(|(layer, snapshot)| (*layer, Some(snapshot.id)));
+        for (layer, snapshot) in snapshots.chain((!self.volume.is_hidden()).then_some((history.head, None))) {
+            let view = View { shard: self.id, delta: Delta::through(Layer(layer.0)), ancestors: &ancestors };
+            let data = match self.stored {
+                Some((lane, _)) => lane.read_view(view, extent, USED_BLOCKS, BufferSource::Spare).await?,
+                None => ReadData::Zeroes,
+            };
+            let Some(snapshot) = snapshot else { return audit::compare(self.cluster, volume, first, &data) };
+            for (block, value) in audit::decode(first, &data)? {
+                self.cluster.snapshots.borrow_mut().check_block(
+                    SnapshotRef { volume, snapshot },
+                    block,
+                    value,
+                )?;
+            }
+            self.cluster.simulation.cover(match self.volume.is_hidden() {
+                true => "snapshot extents audited in hidden volumes",
+                false => "snapshot extents audited",
+            });
+        }
+        Ok(())
+    }
+
+    /// Returns whether the head has replaced a whole home with a zero range. That takes a pack until the next periodic
+    /// reclamation (SNAPSHOTS A4), which comes after the end of the run.
+    async fn has_discarded_extent(&self, lane: &Lane<SimWorld>) -> Result<bool, LaneError> {
+        let head = Delta::single(Layer(self.volume.history.head.0));
+        for extent in lane.delta_extents(self.id, head)? {
+            if lane.changed_ranges(self.id, head, extent.index).await? == [Blocks::ALL] {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Checks that some view sees each data block of an extent, and that the shard has no needless pack.
+    pub(crate) async fn check_space(&self, extent: u32) -> Result<(), Box<dyn Error>> {
+        let (Some((lane, slot)), history) = (self.stored, &self.volume.history) else { return Ok(()) };
+        let retention = Retention {
+            snapshots: history.snapshots.keys().map(|layer| Layer(layer.0)).collect(),
+            head: if self.volume.is_hidden() { Head::Deleted } else { Head::Live(Layer(history.head.0)) },
+            lineage: if self.ancestors().is_empty() { Lineage::Original } else { Lineage::Clone },
+        };
+        let mut covered = BTreeSet::new();
+        for layer in (0..=history.head.0).rev().map(Layer) {
+            let delta = retention.delta_of(layer);
+            let stored = lane.read_delta(self.id, Delta::single(layer), extent, USED_BLOCKS).await?.checksums;
+            for (block, checksum) in stored.iter().enumerate().filter(|(_, sum)| **sum != Checksum::UNWRITTEN)
+            {
+                let is_visible = delta.is_some() && covered.insert((delta, block));
+                if checksum.has_data() && !is_visible {
+                    return Err(format!("leaked block {block} in layer {layer}, given {retention:?}").into());
+                }
+            }
+        }
+        if retention.snapshots.is_empty() && retention.lineage == Lineage::Original {
+            self.cluster.simulation.cover("extents audited after their last snapshot or ancestor");
+            if lane.pack_usage(*slot).packs > 0 && !self.has_discarded_extent(lane).await? {
+                return Err(format!("leaked {:?}", lane.pack_usage(*slot)).into());
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,284 @@
+//! The consistency model of snapshots (SNAPSHOTS H1, H3, CONTROL C32).
+//!
+//! A snapshot's *window* lasts while it is pending. Each block may hold what a read at the start of the window could
+//! return, or any write that starts within it. The first observation of a block, through a clone or on a drive, fixes
+//! its value for good. It also bounds the time of the cut, which is the same for a whole group: the cut follows the
+//! start of the observed write, and precedes the acknowledgment of any write that replaced it.
+//!
+//! Time is measured in steps of the simulation.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use ashlar_control::ids::{SnapshotId, VolumeId};
+use ashlar_control::state::{SnapshotRef, SnapshotState, State, Volume};
+use ashlar_io::BLOCK_BYTES;
+use ashlar_sim::Simulation;
+use ashlar_sim::model::Model;
+use ashlar_sim::value::Value;
+
+/// The end of a write or window that has not ended yet.
+const NEVER: u64 = u64::MAX;
+
+struct Write {
+    blocks: Range<u64>,
+    value: Value,
+    time: Range<u64>,
+    is_acknowledged: bool,
+}
+
+/// One volume's part of a snapshot. It is kept after its deletion, which a restore may undo.
+struct Image {
+    window: Range<u64>,
+    /// The possible values at the start of the window. Blocks that are not listed are zero.
+    initial: BTreeMap<u64, Vec<Value>>,
+    observed: BTreeMap<u64, Value>,
+    /// Set once the primary has acted on the ready snapshot, so that a restore must keep it (CONTROL C37).
+    is_persisted: bool,
+    may_be_deleted: bool,
+}
+
+impl Image {
+    fn initial(&self, block: u64) -> &[Value] {
+        self.initial.get(&block).map_or(&[Value::Zero], Vec::as_slice)
+    }
+}
+
+/// A response to a query for changed ranges.
+pub(crate) struct Changes {
+    /// The older snapshot, or `None` for zeroes.
+    pub(crate) from: Option<SnapshotRef>,
+    pub(crate) to: SnapshotRef,
+    /// In bytes.
+    pub(crate) ranges: Vec<Range<u64>>,
+}
+
+pub(crate) struct SnapshotModel {
+    simulation: Simulation,
+    writes: BTreeMap<VolumeId, Vec<Write>>,
+    images: BTreeMap<SnapshotRef, Image>,
+    origins: BTreeMap<VolumeId, SnapshotRef>,
+    flattening: BTreeSet<VolumeId>,
+    /// The times at which each group may have been cut.
+    cuts: BTreeMap<SnapshotId, Range<u64>>,
+    /// Checked at the end of the run, when the most is known about the snapshots.
+    pub(crate) changes: Vec<Changes>,
+}
+
+impl SnapshotModel {
+    pub(crate) fn new(simulation: &Simulation) -> Self {
+        let (writes, images, origins, flattening, cuts, changes) = Default::default();
+        Self { simulation: simulation.clone(), writes, images, origins, flattening, cuts, changes }
+    }
+
+    /// Records the start of a write, and returns its index for [`Self::end_write`].
+    pub(crate) fn start_write(&mut self, volume: VolumeId, blocks: Range<u64>, value: Value) -> usize {
+        let writes = self.writes.entry(volume).or_default();
+        writes.push(Write { blocks, value, time: self.simulation.steps()..NEVER, is_acknowledged: false });
+        writes.len() - 1
+    }
+
+    pub(crate) fn end_write<E>(&mut self, volume: VolumeId, index: usize, result: &Result<(), E>) {
+        let write = &mut self.writes.entry(volume).or_default()[index];
+        (write.time.end, write.is_acknowledged) = (self.simulation.steps(), result.is_ok());
+    }
+
+    fn writes_to(&self, volume: VolumeId, block: u64) -> impl Iterator<Item = &Write> + Clone {
+        self.writes.get(&volume).into_iter().flatten().filter(move |write| write.blocks.contains(&block))
+    }
+
+    /// Records a committed volume record. `head` is the model of its head, which this initializes for a new clone.
+    pub(crate) fn observe_record(&mut self, id: VolumeId, volume: &Volume, head: &mut Model) {
+        let (history, now) = (&volume.history, self.simulation.steps());
+        if let Some(origin) = history.origin
+            && self.origins.insert(id, origin).is_none()
+        {
+            self.simulation.cover(if history.revert.is_some() { "reverts" } else { "clones" });
+            self.inherit(origin, head);
+        }
+        if history.flatten.is_some() {
+            self.flattening.insert(id);
+        } else if self.flattening.remove(&id) && volume.ancestors().is_empty() {
+            self.simulation.cover("flattens");
+        }
+        for snapshot in history.snapshots.values() {
+            let image =
+                self.images.entry(SnapshotRef { volume: id, snapshot: snapshot.id }).or_insert_with(|| {
+                    self.simulation.cover("snapshots started");
+                    Image {
+                        window: now..NEVER,
+                        initial: head
+                            .addresses()
+                            .into_iter()
+                            .map(|block| (block, head.possible(block)))
+                            .collect(),
+                        observed: BTreeMap::new(),
+                        is_persisted: false,
+                        may_be_deleted: false,
+                    }
+                });
+            if snapshot.state == SnapshotState::Pending {
+                continue;
+            }
+            image.is_persisted |= history.revision == history.reported_revision;
+            if image.window.end == NEVER {
+                image.window.end = now;
+                self.simulation.cover("snapshots ready");
+                if snapshot.group_size > 1 {
+                    self.simulation.cover("snapshots ready in groups");
+                }
+            }
+        }
+    }
+
+    /// Makes every possible value of `origin` a possible and durable value of `head`.
+    fn inherit(&self, origin: SnapshotRef, head: &mut Model) {
+        for block in self.blocks(origin) {
+            for (index, value) in self.possible(origin, block).into_iter().enumerate() {
+                let write = head.write([(block, value)]);
+                if index == 0 { head.acknowledge(write) } else { head.mark_in_doubt(write) }
+            }
+        }
+        let flush = head.flush();
+        head.flushed(flush);
+    }
+
+    /// Returns the blocks of a snapshot that may not be zero.
+    fn blocks(&self, snapshot: SnapshotRef) -> BTreeSet<u64> {
+        let written =
+            self.writes.get(&snapshot.volume).into_iter().flatten().flat_map(|write| write.blocks.clone());
+        written.chain(self.images[&snapshot].initial.keys().copied()).collect()
+    }
+
+    fn possible(&self, snapshot: SnapshotRef, block: u64) -> BTreeSet<Value> {
+        let image = &self.images[&snapshot];
+        if let Some(value) = image.observed.get(&block) {
+            return [*value].into();
+        }
+        let racing =
+            self.writes_to(snapshot.volume, block).filter(|write| image.window.contains(&write.time.start));
+        racing.map(|write| write.value).chain(image.initial(block).iter().copied()).collect()
+    }
+
+    pub(crate) fn is_clone(&self, volume: VolumeId) -> bool {
+        self.origins.contains_key(&volume)
+    }
+
+    /// Checks a value that was read from any view of a volume against its origin, unless it was written to the volume.
+    pub(crate) fn check_inherited(
+        &mut self,
+        volume: VolumeId,
+        block: u64,
+        value: Value,
+    ) -> Result<(), String> {
+        match self.origins.get(&volume) {
+            Some(&origin) if self.writes_to(volume, block).all(|write| write.value != value) => {
+                self.simulation.cover("inherited blocks checked");
+                self.check_block(origin, block, value)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks a value that was read from a snapshot.
+    pub(crate) fn check_block(
+        &mut self,
+        snapshot: SnapshotRef,
+        block: u64,
+        value: Value,
+    ) -> Result<(), String> {
+        let (possible, SnapshotRef { volume, snapshot: id }) = (self.possible(snapshot, block), snapshot);
+        let image = self.images.get_mut(&snapshot).expect("the snapshot was committed");
+        let problem = match image.observed.insert(block, value) {
+            Some(earlier) if earlier == value => return Ok(()),
+            Some(earlier) => format!("but was {earlier:?} earlier or on another replica (H3)"),
+            None if !possible.contains(&value) => format!("instead of one of {possible:?} (H3)"),
+            None => match self.narrow_cut(snapshot, block, value) {
+                Range { start, end } if start <= end => return self.check_inherited(volume, block, value),
+                Range { start, end } => format!(
+                    "so its group has a write that started at step {start}, but lacks one that was acknowledged at \
+                     step {end} (H1)"
+                ),
+            },
+        };
+        Err(format!("block {block} of snapshot {id} of volume {volume} is {value:?} {problem}"))
+    }
+
+    /// Returns the remaining times at which the group may have been cut, given that a block has `value`.
+    fn narrow_cut(&mut self, snapshot: SnapshotRef, block: u64, value: Value) -> Range<u64> {
+        let image = &self.images[&snapshot];
+        let writes =
+            self.writes_to(snapshot.volume, block).filter(|write| write.time.start < image.window.end);
+        // Retries and zeroing store the same value more than once.
+        let sources = writes.clone().filter(|write| write.value == value).map(|write| &write.time);
+        let is_racing = !image.initial(block).contains(&value);
+        let started = sources.clone().map(|time| time.start).min().filter(|_| is_racing);
+        let ended = sources.map(|time| time.end).max().unwrap_or(0);
+        // A write that was acknowledged before the window may have been lost with the caches.
+        let replaced = writes
+            .filter(|write| write.is_acknowledged && write.time.start > ended)
+            .map(|write| write.time.end)
+            .filter(|end| image.window.contains(end))
+            .min();
+        let cut = self.cuts.entry(snapshot.snapshot).or_insert(0..NEVER);
+        if let Some(started) = started {
+            self.simulation.cover("racing writes before a cut");
+            cut.start = cut.start.max(started);
+        }
+        if let Some(replaced) = replaced {
+            self.simulation.cover("racing writes after a cut");
+            cut.end = cut.end.min(replaced);
+        }
+        cut.clone()
+    }
+
+    /// Checks that the reported ranges cover every block that is known to differ.
+    pub(crate) fn check_changes(&self) -> Result<(), String> {
+        for Changes { from, to, ranges } in &self.changes {
+            for block in self.blocks(*to) {
+                let old = from.map_or_else(|| [Value::Zero].into(), |from| self.possible(from, block));
+                let is_listed = ranges.iter().any(|range| range.contains(&(block * BLOCK_BYTES as u64)));
+                match (old.is_disjoint(&self.possible(*to, block)), is_listed) {
+                    (true, true) => self.simulation.cover("changed blocks listed"),
+                    (false, false) => self.simulation.cover("unchanged blocks omitted"),
+                    (false, true) => {}
+                    (true, false) => {
+                        return Err(format!(
+                            "the changes from {from:?} to {to:?} omit block {block}: {ranges:?}"
+                        ));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Records that the deletion of a group, or of one member, has been requested.
+    pub(crate) fn allow_deletion(&mut self, snapshot: SnapshotId, only: Option<VolumeId>) {
+        for (key, image) in &mut self.images {
+            image.may_be_deleted |= key.snapshot == snapshot && only.is_none_or(|only| only == key.volume);
+        }
+    }
+
+    /// Records a restore of the control plane, which aborts the snapshots that nodes still know as pending.
+    pub(crate) fn restore(&mut self) {
+        for image in self.images.values_mut() {
+            image.may_be_deleted |= !image.is_persisted;
+            if !image.may_be_deleted {
+                self.simulation.cover("snapshots across a restore");
+            }
+        }
+    }
+
+    /// Returns a snapshot that was ready and has disappeared without being deleted.
+    pub(crate) fn find_lost(&self, state: &State) -> Option<SnapshotRef> {
+        let expected =
+            self.images.iter().filter(|(_, image)| image.window.end != NEVER && !image.may_be_deleted);
+        expected.map(|(key, _)| *key).find(|key| state_of(state, *key) != Some(SnapshotState::Ready))
+    }
+}
+
+/// Returns whether a snapshot is pending or ready, if it is either.
+pub(crate) fn state_of(state: &State, key: SnapshotRef) -> Option<SnapshotState> {
+    Some(state.volumes.get(&key.volume)?.history.find(key.snapshot)?.1.state)
+}

@@ -1,0 +1,257 @@
+//! The operator takes, reads, clones, reverts and deletes snapshots (CONTROL C31–C36).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_agent::{AgentError, ChangeQuery};
+use ashlar_control::Command;
+use ashlar_control::command::SnapshotChange;
+use ashlar_control::ids::{SnapshotId, VolumeId};
+use ashlar_control::operator::{NewClone, Request};
+use ashlar_control::state::{ANY_HOST, Access, EXTENT_BYTES, SnapshotRef, SnapshotState, State};
+use ashlar_io::World;
+use ashlar_sim::Random;
+use ashlar_volume::task::until;
+use futures_util::future::{join, join_all};
+
+use crate::host;
+use crate::operator::{Operator, VOLUME_EXTENTS_MAX};
+use crate::rpc::{new_id, run_in, timeout, wait_until};
+use crate::snapshot_model::{Changes, state_of};
+
+/// Number of volume records from which no clones are added, so that any one drive can hold them all.
+const RECORDS_MAX: usize = 5;
+
+/// Number of dependent writes that usually lasts from the request of a snapshot until after its cut.
+pub(crate) const RACING_WRITES: u64 = 32;
+
+/// How long the operator tries to read a read-only clone.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The time in which nodes usually save a committed record.
+const SAVE_TIME: Duration = Duration::from_millis(2);
+
+fn listed(state: &State) -> Vec<SnapshotRef> {
+    state.snapshots().map(|(volume, _, snapshot)| SnapshotRef { volume, snapshot: snapshot.id }).collect()
+}
+
+impl Operator {
+    /// Starts a random operation on snapshots or clones.
+    pub(crate) fn act_on_snapshots(self: &Rc<Self>, random: &mut Random) {
+        let state = self.cluster.state();
+        let snapshots = listed(&state);
+        if snapshots.is_empty() || random.one_in(3) {
+            return self.snapshot_random_volumes(random);
+        }
+        let (source, may_clone) = (*random.pick(&snapshots), state.volumes.len() < RECORDS_MAX);
+        let clones = state.volumes.iter().filter(|(_, volume)| {
+            volume.history.access == Access::ReadWrite && !volume.ancestors().is_empty()
+        });
+        let clones = Vec::from_iter(clones.map(|(id, _)| *id));
+        match random.below(16) {
+            0..3 if !clones.is_empty() => {
+                let change = SnapshotChange::Flatten { volume: *random.pick(&clones) };
+                self.spawn(format!("{change:?}"), async move |operator| _ = operator.change(change).await);
+            }
+            0..5 if may_clone => {
+                let parent = &state.volumes[&source.volume];
+                let mut spec = self.clone_spec(source, Access::ReadWrite);
+                let larger = (parent.bytes + EXTENT_BYTES).min(VOLUME_EXTENTS_MAX * EXTENT_BYTES);
+                spec.bytes = random.one_in(3).then_some(larger);
+                spec.replica_count = random.one_in(4).then(|| parent.replica_count.div_ceil(2));
+                let volume = VolumeId(new_id(&self.cluster.world));
+                self.spawn_request(Request::CloneSnapshot { volume, spec });
+            }
+            5..7 if may_clone => {
+                let is_kept = random.one_in(4);
+                self.spawn(format!("read {source:?}"), async move |operator| {
+                    if let Some(clone) = operator.clone_snapshot(source, Access::ReadOnly).await {
+                        timeout(&operator.cluster.world, READ_TIMEOUT, operator.read_volume(clone)).await;
+                        if !is_kept {
+                            operator.delete_volume(clone).await;
+                        }
+                    }
+                });
+            }
+            7..9 if may_clone => self.spawn(format!("revert to {source:?}"), async move |operator| {
+                _ = operator.revert(source).await
+            }),
+            9 => self.spawn(format!("delete the volume of {source:?}"), async move |operator| {
+                _ = operator.delete_volume(source.volume).await
+            }),
+            10..12 => self.list_random_changes(source, random),
+            _ => {
+                let only = random.coin().then_some(source.volume);
+                self.spawn(
+                    format!("delete snapshot {} of {only:?}", source.snapshot),
+                    async move |operator| _ = operator.delete_snapshot(source.snapshot, only).await,
+                );
+            }
+        }
+    }
+
+    fn snapshot_random_volumes(self: &Rc<Self>, random: &mut Random) {
+        let state = self.cluster.state();
+        let writable = state.volumes.iter().filter(|(_, volume)| volume.history.access == Access::ReadWrite);
+        let writable = Vec::from_iter(writable.map(|(id, _)| *id));
+        if writable.is_empty() {
+            return;
+        }
+        let group = BTreeSet::from_iter((0..random.between(1, 3)).map(|_| *random.pick(&writable)));
+        let writes = if random.coin() { RACING_WRITES } else { 0 };
+        self.spawn(format!("snapshot {group:?}"), async move |operator| {
+            _ = operator.snapshot(&Vec::from_iter(group), writes).await
+        });
+    }
+
+    fn list_random_changes(self: &Rc<Self>, to: SnapshotRef, random: &mut Random) {
+        let older = listed(&self.cluster.state()).into_iter().take_while(|other| *other != to);
+        let bases = Vec::from_iter(older.filter(|other| other.volume == to.volume).map(Some).chain([None]));
+        let from = *random.pick(&bases);
+        self.spawn(format!("list the changes from {from:?} to {to:?}"), async move |operator| {
+            _ = operator.list_changes(from, to).await
+        });
+    }
+
+    /// Lists the changes up to each snapshot, or deletes them all, after which no space may remain in use for them.
+    pub(crate) fn finish_snapshots(self: &Rc<Self>, random: &mut Random) {
+        let is_deleting = random.one_in(4);
+        for key in listed(&self.cluster.state()) {
+            if is_deleting {
+                self.spawn(format!("delete {key:?}"), async move |operator| {
+                    _ = operator.delete_snapshot(key.snapshot, Some(key.volume)).await
+                });
+            } else {
+                self.list_random_changes(key, random);
+            }
+        }
+    }
+
+    pub(crate) async fn change(&self, change: SnapshotChange) -> bool {
+        self.propose(Command::ChangeSnapshots { change }).await
+    }
+
+    /// Waits until primaries are about to act on the next change, which nodes must first back up (SNAPSHOTS A1).
+    pub(crate) async fn wait_for_primaries(&self) {
+        let backed_up = async {
+            self.cluster.changed.notified().await;
+            self.cluster.world.sleep(SAVE_TIME).await;
+            let processes = self.cluster.processes();
+            let agents = processes.iter().filter_map(|process| process.agent.get());
+            join_all(agents.map(|agent| agent.engine().wait_for_backup())).await;
+        };
+        until(self.pause(), backed_up).await;
+    }
+
+    /// Takes a snapshot while a host issues up to `writes` dependent writes. Returns its ID if it has become ready.
+    pub(crate) async fn snapshot(&self, group: &[VolumeId], writes: u64) -> Option<SnapshotId> {
+        let (cluster, snapshot) = (&self.cluster, SnapshotId(new_id(&self.cluster.world)));
+        let state = move |state: State| state_of(&state, SnapshotRef { volume: group[0], snapshot });
+        let is_pending = || state(cluster.state()) == Some(SnapshotState::Pending);
+        let (name, volumes) = (snapshot.to_string(), group.iter().copied().collect());
+        let request = self.change(SnapshotChange::Create { snapshot, name, volumes, schedule: None });
+        let race = async {
+            self.wait_for_primaries().await;
+            host::write_in_order(cluster, group, (0..writes).take_while(|_| is_pending())).await;
+        };
+        join(request, race).await;
+        while is_pending() {
+            until(self.pause(), cluster.changed.notified()).await;
+        }
+        state(cluster.state()).map(|_| snapshot)
+    }
+
+    pub(crate) async fn delete_snapshot(&self, snapshot: SnapshotId, only: Option<VolumeId>) -> bool {
+        self.cluster.snapshots.borrow_mut().allow_deletion(snapshot, only);
+        self.change(SnapshotChange::Delete { snapshot, volume: only }).await
+    }
+
+    pub(crate) async fn delete_volume(&self, volume: VolumeId) -> bool {
+        self.cluster.history(volume).may_be_deleted = true;
+        self.execute(&Request::DeleteVolume { volume }).await
+    }
+
+    fn clone_spec(&self, source: SnapshotRef, access: Access) -> NewClone {
+        NewClone {
+            name: format!("c{}", self.cluster.world.random() as u32),
+            source,
+            access,
+            bytes: None,
+            replica_count: None,
+            labels: BTreeMap::new(),
+            preferred_topology: BTreeMap::new(),
+            io_limits: Default::default(),
+            hosts: [ANY_HOST.to_owned()].into(),
+            required_security: BTreeSet::new(),
+        }
+    }
+
+    pub(crate) async fn clone_snapshot(&self, source: SnapshotRef, access: Access) -> Option<VolumeId> {
+        let (volume, spec) = (VolumeId(new_id(&self.cluster.world)), self.clone_spec(source, access));
+        self.execute(&Request::CloneSnapshot { volume, spec }).await.then_some(volume)
+    }
+
+    /// Reads and checks all used blocks of a volume, retrying until that succeeds.
+    pub(crate) async fn read_volume(&self, volume: VolumeId) {
+        loop {
+            wait_until(&self.cluster.world, || host::path_to(&self.cluster, volume).is_some()).await;
+            if let Some(path) = host::path_to(&self.cluster, volume)
+                && path.read_all().await.is_ok()
+            {
+                return;
+            }
+            self.pause().await;
+        }
+    }
+
+    /// Detaches the snapshot's volume, reverts it and attaches it again. Returns its new record.
+    pub(crate) async fn revert(&self, source: SnapshotRef) -> Option<VolumeId> {
+        let (state, replacement) = (self.cluster.state(), VolumeId(new_id(&self.cluster.world)));
+        let identity = state.volumes.get(&source.volume)?.identity(source.volume);
+        let (volume, _) = state.records_of(identity).find(|(_, record)| !record.is_hidden())?;
+        self.cluster.history(volume).may_be_deleted = true;
+        self.propose(Command::SetHosts { volume, hosts: BTreeSet::new() }).await;
+        let is_reverted = self.execute(&Request::RevertVolume { volume, replacement, source }).await;
+        let volume = if is_reverted { replacement } else { volume };
+        self.propose(Command::SetHosts { volume, hosts: [ANY_HOST.to_owned()].into() }).await;
+        is_reverted.then_some(replacement)
+    }
+
+    /// Queries a node that has the record open for the changed ranges, and passes them to the model.
+    pub(crate) async fn list_changes(&self, from: Option<SnapshotRef>, to: SnapshotRef) -> Option<()> {
+        let (state, id) = (self.cluster.state(), to.volume);
+        let record = state.volumes.get(&id)?;
+        let (layer, snapshot) =
+            record.history.find(to.snapshot).filter(|(_, found)| found.state == SnapshotState::Ready)?;
+        let (base, end) = (from.and_then(|from| Some(record.history.find(from.snapshot)?.0)), snapshot.bytes);
+        let (world, agent) = self.cluster.processes().into_iter().find_map(|process| {
+            let agent = process.agent.get().filter(|agent| agent.open_epoch(id).is_some())?;
+            Some((process.world.clone(), Rc::clone(agent)))
+        })?;
+        let query = run_in(&world, async move {
+            let (mut ranges, mut start) = (Vec::new(), 0);
+            while start < end {
+                let page = agent
+                    .changed_ranges(id, ChangeQuery { from: base, to: layer, window: start..end })
+                    .await?;
+                ranges.extend(page.ranges);
+                start = page.end;
+            }
+            Ok::<_, AgentError>(ranges)
+        });
+        let ranges = query.await?.inspect_err(|error| self.note(format!("refused: {error}"))).ok()?;
+        let from = match base {
+            Some(_) => from,
+            None if record.ancestors().is_empty() => None,
+            // The changes are relative to the origin, unless a flatten has ended meanwhile.
+            None => {
+                let state = self.cluster.state();
+                let current = state.volumes.get(&id).filter(|current| current.history.flatten.is_none());
+                current.filter(|current| !current.ancestors().is_empty())?.history.origin
+            }
+        };
+        self.cluster.snapshots.borrow_mut().changes.push(Changes { from, to, ranges });
+        Some(())
+    }
+}

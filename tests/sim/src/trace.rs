@@ -1,0 +1,32 @@
+//! Descriptions of the cluster state for traces and failure messages.
+
+use ashlar_control::ids::VolumeId;
+use ashlar_control::state::{History, State};
+
+/// Formats a volume's configuration for the trace. An asterisk marks an in-sync replica.
+pub(crate) fn describe(state: &State, id: VolumeId) -> String {
+    let Some(volume) = state.volumes.get(&id) else { return format!("volume {id} is deleted") };
+    let primary = volume.primary.map_or_else(|| "none".to_owned(), |primary| state.node_name(primary.node));
+    let (name, epoch) = (&volume.name, volume.primary_epoch);
+    let mut text =
+        format!("{name} ({id}) {} per {}, epoch {epoch} on {primary}", volume.replica_count, volume.domain);
+    for segment in &volume.segments {
+        text += &format!(" | {}:", segment.membership_epoch);
+        for (id, replica) in &segment.replicas {
+            let mark = if replica.in_sync.is_some() { "*" } else { "" };
+            text += &format!(" {}:{:.4}{mark}", state.pool_name(replica.pool), id.to_string());
+        }
+    }
+    if !volume.history.is_plain() {
+        let History { access, head, revision, reported_revision, .. } = &volume.history;
+        text += &format!(" | {access:?} in layer {head}, reported {reported_revision} of {revision}");
+        for (layer, snapshot) in volume.history.snapshots.iter() {
+            text += &format!(", {layer}:{:.4} {:?}", snapshot.id.to_string(), snapshot.state);
+        }
+        for ancestor in volume.ancestors() {
+            text += &format!(", inherits {:.8}@{}", ancestor.volume.to_string(), ancestor.layer);
+        }
+        text.extend(volume.history.flatten.map(|stage| format!(", {stage:?}")));
+    }
+    text
+}
