@@ -9,8 +9,8 @@ use crate::command::{CloneLayout, Placement, Proposer};
 use crate::ids::{Layer, SegmentId, VolumeId};
 use crate::scheduler::Size;
 use crate::state::{
-    ANCESTORS_MAX, AbortCause, Access, FlattenStage, History, List, Replica, Revert, SEGMENTS_MAX, Segment,
-    SegmentHistory, SnapshotRef, SnapshotState, State, Volume, VolumeChange, round_up_to_extents,
+    AbortCause, Access, FlattenStage, History, List, Replica, Revert, SEGMENTS_MAX, Segment, SegmentHistory,
+    SnapshotRef, SnapshotState, State, Volume, VolumeChange, round_up_to_extents,
 };
 
 /// Returns the record of a clone of `source`, with default settings. Its segments have ancestors, but no replicas.
@@ -63,9 +63,6 @@ pub(crate) fn draft(
     let mut segments = List::default();
     for index in 0..Volume::segment_count(bytes, parent.segment_bytes) {
         let ancestors = parent.ancestors_for_clone(source.volume, layer, index as usize);
-        if ancestors.len() > ANCESTORS_MAX {
-            return Err(SnapshotError::TooManyAncestors(parent.name.clone()).into());
-        }
         let history = SegmentHistory { ancestors, ..SegmentHistory::default() };
         segments.push(Segment { membership_epoch: 1, replicas: BTreeMap::new(), history });
     }

@@ -5,6 +5,16 @@ use serde::{Deserialize, Serialize};
 use crate::scheduler::Size;
 use crate::state::{ANCESTORS_MAX, ANY_HOST, GROUP_VOLUMES_MAX, SNAPSHOTS_MAX};
 
+/// Returns how to end the dependency of the clone with this display name. Only that of a hidden volume has a `~`.
+fn unlink_remedy(clone: &str) -> String {
+    match clone.split_once('~') {
+        Some((name, _)) => {
+            format!("delete the snapshots from before {name} was reverted or deleted, and their clones")
+        }
+        None => "delete the clone or, if it is writable, flatten it".to_owned(),
+    }
+}
+
 /// A request conflicts with a rule for snapshots or clones. All fields of type `String` are display names.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
@@ -18,10 +28,10 @@ pub enum SnapshotError {
     /// The group is empty or exceeds [`GROUP_VOLUMES_MAX`].
     #[error("cannot snapshot {0} volumes together: a group must have 1 to {GROUP_VOLUMES_MAX}")]
     GroupSize(usize),
-    /// The clone would exceed [`ANCESTORS_MAX`].
+    /// A clone of the snapshot would exceed [`ANCESTORS_MAX`].
     #[error(
-        "cannot clone or revert to a snapshot of volume {0}: the result would have more than {ANCESTORS_MAX} \
-         ancestors; flatten the volume first"
+        "cannot snapshot volume {0}: it is the result of {ANCESTORS_MAX} nested clones or reverts, which is the limit; \
+         run `ashlar volume flatten {0}` first"
     )]
     TooManyAncestors(String),
     /// A pool has too little unprovisioned capacity.
@@ -87,7 +97,10 @@ pub enum SnapshotError {
         host: String,
     },
     /// The volume to flatten is an ancestor itself.
-    #[error("cannot flatten volume {volume}: volume {clone} is a clone of it; flatten or delete that first")]
+    #[error(
+        "cannot flatten volume {volume}: volume {clone} is a clone of it; first {}",
+        unlink_remedy(clone)
+    )]
     HasClones {
         /// The volume.
         volume: String,
@@ -97,7 +110,8 @@ pub enum SnapshotError {
     /// A clone would have more replicas than its source, or another failure domain or pool class.
     #[error(
         "volume {clone} shares the pools of its source {volume}, so it needs the same failure domain and pool class, \
-         and cannot have more replicas; change the replica count of the other volume first, or flatten the clone"
+         and cannot have more replicas; change the replica count of the other volume first, or {}",
+        unlink_remedy(clone)
     )]
     SharedPlacement {
         /// The source.

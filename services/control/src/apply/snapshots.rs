@@ -9,8 +9,8 @@ use crate::Bug;
 use crate::command::{Proposer, SnapshotChange};
 use crate::ids::{Layer, SnapshotId, VolumeId};
 use crate::state::{
-    AbortCause, Cut, EventKind, GROUP_VOLUMES_MAX, SNAPSHOTS_MAX, Schedule, SchedulePolicy, Snapshot,
-    SnapshotEvent, SnapshotState, SnapshotUsage, State, Volume,
+    ANCESTORS_MAX, AbortCause, Cut, EventKind, GROUP_VOLUMES_MAX, SNAPSHOTS_MAX, Schedule, SchedulePolicy,
+    Snapshot, SnapshotEvent, SnapshotState, SnapshotUsage, State, Volume,
 };
 
 /// Maximum length of a snapshot name in bytes, as in CSI.
@@ -129,6 +129,10 @@ fn create(
         let layer = volume.history.head;
         let head = layer.0.checked_add(1).filter(|_| volume.history.snapshots.len() < SNAPSHOTS_MAX);
         let head = head.ok_or_else(|| SnapshotError::TooManySnapshots(volume.name.clone()))?;
+        // A snapshot can be read only through a clone, and its volume can be flattened only until it is hidden.
+        if volume.segments.iter().any(|segment| segment.history.ancestors.len() >= ANCESTORS_MAX) {
+            return Err(SnapshotError::TooManyAncestors(volume.name.clone()).into());
+        }
         if volume.primary.is_none() {
             return Err(SnapshotError::NoPrimary(volume.name.clone()).into());
         }

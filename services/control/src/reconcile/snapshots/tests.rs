@@ -147,11 +147,12 @@ fn limits_are_enforced() {
     let group = Vec::from_iter((0..65).map(|number| VolumeId(id(number))));
     assert_eq!(refusal(model.request(&group)), SnapshotError::GroupSize(65));
     let mut source = model.snapshot(volume);
-    for _ in 0..ANCESTORS_MAX {
+    for _ in 1..ANCESTORS_MAX {
         let clone = model.clone_snapshot(source, |_| {}).expect("clone snapshot");
         source = model.snapshot(clone);
     }
-    assert!(matches!(refusal(model.clone_snapshot(source, |_| {})), SnapshotError::TooManyAncestors(_)));
+    let deepest = model.clone_snapshot(source, |_| {}).expect("every snapshot can be cloned");
+    assert!(matches!(refusal(model.request(&[deepest])), SnapshotError::TooManyAncestors(_)));
     let history = &mut model.state.volumes.get_mut(&volume).expect("volume exists").history;
     let (first, layers) = (history.snapshots[&Layer(0)].clone(), 0..SNAPSHOTS_MAX as u32);
     history.head = Layer(layers.end);
