@@ -185,10 +185,9 @@ fn run_on(cluster: &Cluster, line: &str) {
 }
 
 fn create_volume(cluster: &Cluster, name: &str, size: &str, primary: &str) -> Writer {
-    run_on(cluster, &format!("volume create {name} --size {size} --replicas 2"));
+    run_on(cluster, &format!("volume create {name} --size {size} --replicas 2 --host {HOST}"));
     cluster.wait_until_healthy(name);
     run_on(cluster, &format!("volume move {name} {primary}"));
-    run_on(cluster, &format!("volume grant {name} {HOST}"));
     Writer::new(cluster.volume(name))
 }
 
@@ -239,7 +238,7 @@ fn durations(settings: &Settings, cluster: &Cluster) {
     };
     measure("snapshot", &|round| run_on(cluster, &format!("snapshot create large-{round} large")));
     measure("clone", &|round| {
-        run_on(cluster, &format!("volume clone copy-{round} --snapshot large-{round}"));
+        run_on(cluster, &format!("volume clone copy-{round} --snapshot large-{round} --host {HOST}"));
         run_on(cluster, &format!("volume wait copy-{round} --for available"));
     });
     measure("revert", &|round| run_on(cluster, &format!("volume revert large large-{round} --yes")));
