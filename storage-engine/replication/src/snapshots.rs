@@ -156,10 +156,12 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// result is deferred, and scrub if it has corrupt blocks. Sends no request for a volume without a history.
     ///
     /// # Errors
-    /// Fails if the primary is demoted.
+    /// Fails if the primary is demoted, or the last replica fails while suspect extents are verified.
     pub async fn reclaim(&self) -> Result<Reclaimed, ShardError> {
         let mut replicas = Vec::new();
-        for Shard(shard) in self.shards() {
+        for Shard(shard) in self.shards().into_iter().filter(|shard| !shard.0.is_plain()) {
+            // A block that a crash has torn would count as corrupt, and stay where it is (SNAPSHOTS L11).
+            shard.verify_suspects().await?;
             let members = shard.members.borrow().clone();
             let members = members.into_iter().filter(|member| member.role.get().receives_writes());
             replicas.extend(members.map(|member| (Rc::clone(&shard), member)));

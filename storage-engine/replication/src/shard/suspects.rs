@@ -158,7 +158,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     }
 
     /// Resolves all suspect blocks. Lost blocks are counted, and are not an error.
-    pub(super) async fn verify_suspects(self: &Rc<Self>) -> Result<(), ShardError> {
+    pub(crate) async fn verify_suspects(self: &Rc<Self>) -> Result<(), ShardError> {
         for extent in self.suspects.extents() {
             match self.verify_delta(self.group.history.opened_in, extent, Coverage::Data).await {
                 Ok(()) | Err(ShardError::Unrecovered { .. }) => self.world.yield_now().await,
