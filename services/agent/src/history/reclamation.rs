@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ashlar_control::apply::Rejection;
 use ashlar_control::command::SnapshotChange;
-use ashlar_control::state::{SnapshotUsage, Volume};
+use ashlar_control::state::{History, Segment, SnapshotUsage, Volume};
 use ashlar_io::{BLOCK_BYTES, Bug, Instant};
 use ashlar_store::lane::Footprint;
 use ashlar_volume::Platform as _;
@@ -31,12 +31,12 @@ pub(super) struct LastRun {
 }
 
 impl LastRun {
-    /// Returns whether the views or the replicas have changed, or a restore has undone the report.
+    /// Returns whether a snapshot or the ancestors are gone, or the replicas have changed. New snapshots free nothing.
     fn is_outdated(&self, volume: &Volume) -> bool {
-        let mut segments = self.volume.segments.iter().zip(&volume.segments);
-        self.volume.history.revision != volume.history.revision
-            || volume.history.reported_revision != volume.history.revision
-            || segments.any(|(before, after)| before.membership_epoch != after.membership_epoch)
+        let deleted = |history: &History| u64::from(history.head.0).abs_diff(history.snapshots.len() as u64);
+        let basis = |segment: &Segment| (segment.membership_epoch, segment.parent());
+        deleted(&self.volume.history) != deleted(&volume.history)
+            || self.volume.segments.iter().map(basis).ne(volume.segments.iter().map(basis))
     }
 }
 
@@ -49,9 +49,11 @@ impl<E: Environment> Session<'_, E> {
     pub(super) async fn reclamation_due(&self, last_run: &RefCell<Option<LastRun>>) -> Rc<Volume> {
         let (last_run, now) = (last_run.borrow().clone(), self.agent.platform().now());
         if let Some(last) = last_run.filter(|last| last.next_at > now) {
-            let outdated = self
-                .history
-                .wait_until(|history| history.applied().is_some_and(|volume| last.is_outdated(&volume)));
+            let outdated = self.history.wait_until(|history| {
+                history.applied().is_some_and(|volume| {
+                    last.is_outdated(&volume) || volume.history.reported_revision != volume.history.revision
+                })
+            });
             self.agent.timeout(last.next_at - now, outdated).await;
         }
         self.history.wait_for(without_cut).await
@@ -62,6 +64,10 @@ impl<E: Environment> Session<'_, E> {
         volume: Rc<Volume>,
         last_run: &RefCell<Option<LastRun>>,
     ) -> Result<(), AgentError> {
+        let now = self.agent.platform().now();
+        if last_run.borrow().as_ref().is_some_and(|last| last.next_at > now && !last.is_outdated(&volume)) {
+            return self.report_usage(&volume).await;
+        }
         let results = match self.agent.bug(Bug::AgentSkipsReclaim) {
             true => Vec::new(),
             false => self.on_cores(async |shards| Ok(shards.reclaim().await?)).await?,
