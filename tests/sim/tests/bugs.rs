@@ -128,18 +128,7 @@ fn detection(bug: Bug) -> Detection {
         | Bug::ServeIncomplete => RULES,
         Bug::ReadPageOnOverwrite | Bug::SerializeColdRead => IO_COST,
         Bug::ShowChecksumEarly | Bug::CapacityBeforeHandover => LANE_TESTS,
-        Bug::OverwriteSnapshotBlock
-        | Bug::DiscardExposesInherited
-        | Bug::KeepUnlandedCell
-        | Bug::ReuseCellBeforeFlush
-        | Bug::RemoveNewestVersionOnly
-        | Bug::OneSlotPackMaps
-        | Bug::ReadMovedCell
-        | Bug::ReclaimUnknownLayers
-        | Bug::ReclaimBeforeLanded
-        | Bug::ReclaimWithoutLock
-        | Bug::ReclaimCorruptBlock
-        | Bug::LayersWithoutFeature => InTestFile("store/tests/lane/snapshots/bugs.rs"),
+        _ if bug.rule().starts_with('L') => InTestFile("store/tests/lane/snapshots/bugs.rs"),
         _ if bug.rule().starts_with('H') => InTestFile("replication/tests/snapshots/rules.rs"),
         Bug::GrowFrontFirst => InTestFile("store/tests/device/grow.rs"),
         _ => LANE,

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_agent::{
-    AgentRequest, ConnectedHosts, ControlError, Environment, Export, ExportError, OpenScope, RemoteReplicas, Snapshot,
+    AgentRequest, ConnectedHosts, ControlError, Environment, Export, ExportError, OpenScope, RemoteReplicas,
+    Snapshot,
 };
 use ashlar_control::Command;
 use ashlar_control::apply::{Outcome, Rejection};

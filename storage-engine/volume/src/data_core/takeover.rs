@@ -11,7 +11,9 @@ use std::time::Duration;
 
 use ashlar_io::World;
 use ashlar_replication::remote::{self, Identity, NodePeer, RemotePeer, Session, ShardLocation};
-use ashlar_replication::{Ancestry, History, InSyncSet, Layout, Limits, OpenSegment, PeerError, ReplicaId, Volume};
+use ashlar_replication::{
+    Ancestry, History, InSyncSet, Layout, Limits, OpenSegment, PeerError, ReplicaId, Volume,
+};
 use futures_util::future::join_all;
 use tokio::sync::mpsc;
 use uuid::Uuid;
