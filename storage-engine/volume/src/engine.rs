@@ -58,6 +58,8 @@ pub struct Engine<P: Platform> {
     /// The state revision of the last backup to the devices.
     pub(crate) backup_revision: Cell<u64>,
     pub(crate) backup_finished: Notify,
+    /// Notified by tasks that wait for a backup.
+    pub(crate) backup_wanted: Notify,
     /// The devices whose catalog was too small for the last backup.
     pub(crate) backup_overflows: RefCell<BTreeMap<Uuid, CatalogTooLarge>>,
     /// Tracks whether several volumes are active on this primary.

@@ -76,6 +76,7 @@ impl<P: Platform> Engine<P> {
             devices_changed: Default::default(),
             backup_revision: Default::default(),
             backup_finished: Default::default(),
+            backup_wanted: Default::default(),
             backup_overflows: Default::default(),
             started: platform.now(),
             stopped: Default::default(),

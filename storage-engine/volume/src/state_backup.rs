@@ -209,6 +209,7 @@ impl<P: Platform> Engine<P> {
     pub async fn wait_for_backup(&self) {
         let revision = self.state().map_or(0, |state| state.revision);
         while self.backup_revision.get() < revision {
+            self.backup_wanted.notify_one();
             self.backup_finished.notified().await;
         }
     }
@@ -245,7 +246,11 @@ pub(crate) async fn run<P: Platform>(engine: Rc<Engine<P>>) {
         engine.backup_revision.set(revision);
         engine.backup_finished.notify_all();
         let idle = engine.platform.now().since(start) * IDLE_FACTOR;
-        engine.platform.sleep(idle.clamp(BATCH_DELAY, WRITE_TIMEOUT)).await;
+        engine.platform.sleep(BATCH_DELAY).await;
+        // A takeover may be waiting, and would give up on this node (SNAPSHOTS A1).
+        if let Some(rest) = idle.min(WRITE_TIMEOUT).checked_sub(BATCH_DELAY) {
+            until(engine.backup_wanted.notified(), engine.platform.sleep(rest)).await;
+        }
     }
 }
 
