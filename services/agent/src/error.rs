@@ -76,6 +76,9 @@ pub enum AgentError {
     /// The request needs the volume's primary.
     #[error("the volume is not open on this node; try again once it has a primary")]
     NotPrimary,
+    /// Too many measurements of the volume's snapshots are running.
+    #[error("the volume's snapshots are already being measured; try again later")]
+    MeasurementBusy,
     /// The volume does not exist.
     #[error("volume not found")]
     VolumeNotFound,

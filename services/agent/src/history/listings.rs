@@ -18,6 +18,9 @@ use crate::error::AgentError;
 /// each.
 const WINDOW_EXTENTS_MAX: u32 = 256;
 
+/// Maximum number of concurrent measurements of a volume. One continues after its caller has timed out.
+pub(super) const MEASUREMENTS_MAX: usize = 2;
+
 /// The data that a snapshot or the head has in one replica. Data inherited from another volume is not counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ViewSpace {
@@ -75,9 +78,11 @@ impl<E: Environment> Agent<E> {
     /// checksums are cached. The result is empty for a volume that is not a clone and never had a snapshot.
     ///
     /// # Errors
-    /// Fails if the volume is not open on this node, or no in-sync replica of a shard responds.
+    /// Fails if the volume is not open on this node, is being measured already, or no in-sync replica responds.
     pub async fn view_usage(&self, volume: VolumeId) -> Result<BTreeMap<Layer, ViewSpace>, AgentError> {
-        let cores = Session::find(self, volume)?.on_cores(async |shards| Ok(shards.usage().await?)).await?;
+        let session = Session::find(self, volume)?;
+        let _permit = session.history.measurements.try_acquire().map_err(|_| AgentError::MeasurementBusy)?;
+        let cores = session.on_cores(async |shards| Ok(shards.usage().await?)).await?;
         let mut views = BTreeMap::<Layer, ViewSpace>::new();
         for usage in cores.into_iter().flatten() {
             let view = views.entry(Layer(usage.layer.0)).or_default();

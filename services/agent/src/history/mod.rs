@@ -37,6 +37,7 @@ use futures_util::future::join5;
 pub use listings::{ChangeQuery, ChangedRanges, ViewSpace};
 pub use requests::AgentRequest;
 pub(crate) use revisions::initial_history;
+use tokio::sync::Semaphore;
 
 use crate::agent::{Agent, VolumeTask};
 use crate::environment::Environment;
@@ -64,6 +65,8 @@ pub(crate) struct OpenHistory {
     switched: Cell<Option<Layer>>,
     /// Notified when any of the above changes.
     changed: Notify,
+    /// Limits concurrent calls of [`Agent::view_usage`].
+    measurements: Semaphore,
     closed: CancelSignal,
 }
 
@@ -124,6 +127,7 @@ pub(crate) fn start<E: Environment>(
         applied: RefCell::default(),
         switched: Cell::default(),
         changed: Notify::new(),
+        measurements: Semaphore::new(listings::MEASUREMENTS_MAX),
         closed: CancelSignal::default(),
     });
     task.desired.borrow().iter().for_each(|newest| history.update(newest));
