@@ -20,6 +20,12 @@ impl Cli {
         self.0.run(&Vec::from_iter(command.split(' ')))
     }
 
+    /// Repeats a command that fails until a grant has reached the nodes, or during a failover.
+    fn retry(&self, command: &str) {
+        let mut process = self.0.command(&Vec::from_iter(command.split(' ')));
+        wait_until(command, || process.output().expect("run command").status.success());
+    }
+
     fn query(&self, command: &str) -> Value {
         serde_json::from_str(&self.run(&format!("{command} -o json"))).expect("parse JSON")
     }
@@ -32,7 +38,7 @@ impl Cli {
     /// Writes 1 MiB at an offset in MiB, then takes a snapshot.
     fn change(&self, volume: &str, offset: u64, snapshot: &str) {
         self.0.wait_until_healthy(volume);
-        self.run(&format!(
+        self.retry(&format!(
             "io verify --volume {volume} --offset {offset}m --length 1m --seed 1 --phase write"
         ));
         self.0.snapshot(snapshot, &[volume]);
@@ -106,7 +112,7 @@ fn check_revert(cli: &Cli) {
     let before = cli.0.volume("db");
     cli.refuses("volume revert db one --yes", 5, "ashlar volume revoke db --all");
     cli.refuses("volume revert db one --yes", 5, "any host has access");
-    cli.run("volume revoke db --all");
+    cli.retry("volume revoke db --all");
     cli.refuses("volume revert db none --yes", 3, "snapshot none of volume db not found");
     let after = cli.query("volume revert db one --yes");
     for field in ["name", "uid", "subsystem_nqn"] {
@@ -122,7 +128,7 @@ fn check_revert(cli: &Cli) {
     );
     // The primary confirms a revocation under the NQN of the first record.
     cli.run("volume grant db nqn.2014-08.org.example:host");
-    cli.run("volume revoke db nqn.2014-08.org.example:host");
+    cli.retry("volume revoke db nqn.2014-08.org.example:host");
     cli.run("volume grant db --allow-any-host");
     cli.change("db", 4, "three");
     cli.assert_diff("two --base one", &[2]);
