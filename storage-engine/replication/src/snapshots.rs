@@ -131,13 +131,13 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     }
 
     /// Makes the snapshot complete, identical and durable on all in-sync and joining replicas of this core's shards
-    /// (SNAPSHOTS H3). Returns the indices of their segments. Host I/O continues. Can be repeated or dropped.
+    /// (SNAPSHOTS H3). Host I/O continues. Can be repeated or dropped.
     ///
     /// Suspect extents are verified first, under the background throttle, so this can take long after a crash.
     ///
     /// # Errors
     /// Fails if the core has not switched, the snapshot is aborted, the last replica fails or the primary is demoted.
-    pub async fn seal(&self, layer: Layer) -> Result<BTreeSet<u32>, SnapshotError> {
+    pub async fn seal(&self, layer: Layer) -> Result<(), SnapshotError> {
         let check_switched = || match self.cut_state(layer)? {
             None => Ok(()),
             Some(_) => Err(SnapshotError::Refused { layer }),
@@ -146,7 +146,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         let shards = self.shards();
         let seals = stream::iter(&shards).map(|shard| shard.0.seal(layer));
         seals.buffer_unordered(CONCURRENT_SEALS).try_collect::<()>().await?;
-        check_switched().map(|()| shards.iter().map(|shard| shard.id().segment.index).collect())
+        check_switched()
     }
 
     /// Frees what no view sees, on all replicas that receive writes, under the throttles of their devices. Returns the

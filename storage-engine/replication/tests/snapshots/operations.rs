@@ -83,7 +83,7 @@ fn seal_resolves_suspect_blocks_that_no_host_has_read() {
         assert_eq!(node.shard(0, 0).suspects(), [0]);
         let (layer, volume) = (node.begin_snapshot(0), node.volume(0));
         volume.hold(layer).and_then(|()| volume.switch(layer))?;
-        assert_eq!(volume.seal(layer).await?, BTreeSet::from([0]));
+        volume.seal(layer).await?;
         assert_eq!((volume.counts().arbitrated, node.shard(0, 0).suspects()), (1, Vec::new()));
         Ok(node.shard(0, 0).read(0, blocks(0, 1)).await.map(drop)?)
     });
