@@ -284,7 +284,7 @@ impl<E: Environment> Agent<E> {
     pub(crate) async fn reconcile_devices(&self) -> Result<(), AgentError> {
         let mut outcome = Ok(());
         for device in self.engine.overdue_devices()? {
-            outcome = outcome.and(self.rebuild_overdue(device).await);
+            outcome = outcome.and(self.rebuild_missing(device).await);
         }
         let (state, pools) = (self.env.read_local().await?.state, self.pools()?);
         for (id, device) in state.devices.iter().filter(|(_, device)| pools.contains(&device.pool)) {
@@ -295,7 +295,8 @@ impl<E: Environment> Agent<E> {
         outcome
     }
 
-    async fn rebuild_overdue(&self, device: Uuid) -> Result<(), AgentError> {
+    /// Rebuilds as much of a missing device within its pool as is possible now.
+    async fn rebuild_missing(&self, device: Uuid) -> Result<(), AgentError> {
         let pool = self.engine.state()?.devices.get(&device).map(|device| device.pool).unwrap_or_default();
         // With nothing to rebuild on, keep the device, so that it is usable without reformatting if it returns.
         if !self.stored_on(device)?.is_empty() && !self.engine.has_usable_device(pool).await {
@@ -323,6 +324,13 @@ impl<E: Environment> Agent<E> {
         device: DeviceId,
         reported: &BTreeSet<ReplicaId>,
     ) -> Result<(), AgentError> {
+        // A device that fails during its evacuation is rebuilt in its pool, since no other may be able to take over.
+        if !self.engine.is_attached(device.0) && !self.stored_on(device.0)?.is_empty() {
+            let state = self.env.read().await?.state;
+            if state.devices.get(&device).is_some_and(|device| device.draining.is_some()) {
+                self.rebuild_missing(device.0).await?;
+            }
+        }
         let (state, remaining) = self.assigned_on(device.0).await?;
         // The drain may have been canceled since the local state was read.
         if state.devices.get(&device).is_none_or(|device| device.draining.is_none()) {

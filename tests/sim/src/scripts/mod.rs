@@ -167,6 +167,7 @@ scripts! {
     moves::move_crashes_and_loses_source: Setup { is_busy: true, ..ONE_SHARD },
     moves::move_crashes_and_loses_destination: Setup { is_busy: true, ..ONE_SHARD },
     moves::drive_fails_during_move: Setup { nodes: &[ONE_DRIVE; 2], ..BUSY_PAIR },
+    moves::evacuated_drive_is_lost: Setup { nodes: &[ONE_DRIVE; 2], ..BUSY_PAIR },
     moves::replace_working_drives: BUSY_TRIPLE,
     moves::move_to_volatile_cache: Setup { cache: Cache::Durable, ..ONE_SHARD },
     moves::grow_after_adding_a_drive:

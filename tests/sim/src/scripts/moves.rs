@@ -171,6 +171,14 @@ pub(super) async fn drive_fails_during_move(h: &Harness) {
     }
 }
 
+/// A drive fails permanently during its evacuation, and no other pool can take its replica. Its removal still finishes.
+pub(super) async fn evacuated_drive_is_lost(h: &Harness) {
+    let [source, _] = move_until(h, h.random().index(2), STEPS[0]).await;
+    source.is_broken.set(true);
+    source.device.fail();
+    wait_for_removal(h, &source).await;
+}
+
 /// The drives of the primary and of a secondary are replaced under load. No replica leaves the in-sync set.
 pub(super) async fn replace_working_drives(h: &Harness) {
     let before = h.volume();
