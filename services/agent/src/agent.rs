@@ -69,8 +69,8 @@ pub(crate) struct VolumeTask {
     /// That epoch, while the control plane is unreachable too.
     pub(crate) isolated_epoch: Cell<Option<u32>>,
     pub(crate) reservations: VolumeReservations,
-    /// The views and ancestors that the backups on the devices are known to have.
-    pub(crate) backed_up: RefCell<Option<(History, Ancestry)>>,
+    /// The views and ancestors that were last persisted, and a revision of the node state that has them.
+    pub(crate) persisted: RefCell<Option<((History, Ancestry), u64)>>,
     /// Set while the volume is open.
     pub(crate) history: RefCell<Option<Rc<OpenHistory>>>,
 }

@@ -85,6 +85,7 @@ fn backoff(name: &str, event: SnapshotEvent, attempts: u32) -> Result<Duration, 
         SnapshotEvent::Deleted | SnapshotEvent::Aborted(AbortCause::Deleted) => {
             format!("snapshot {name} {event}")
         }
+        SnapshotEvent::Aborted(AbortCause::BackupTooLarge) => format!("snapshot {name} {event}"),
         _ if attempts < ATTEMPTS_MAX => return Ok(BACKOFF_MIN * (1 << attempts.saturating_sub(1))),
         _ => format!(
             "snapshot {name} {event} ({attempts} attempts); check the volumes with `ashlar volume show`, and try again"

@@ -34,7 +34,7 @@ struct Arguments {
     /// Print an example configuration and exit
     #[arg(long, conflicts_with_all = ["config", "check"])]
     print_example_config: bool,
-    /// Restore lost node state from the devices even if some are missing; newer data on those devices is lost
+    /// Restore lost node state from the devices even if some are missing or outdated; newer data may be lost
     #[arg(long)]
     accept_missing_devices: bool,
     /// Restore a lost state directory from these devices, which need not be in the configuration

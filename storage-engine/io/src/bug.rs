@@ -246,6 +246,8 @@ bugs! {
     MoveLeavesClones = "F4",
     /// Recovery completes an interrupted move only for the shards whose source is retired.
     RecoverySplitsFamily = "F5",
+    /// A snapshot is taken although the state backup does not record it.
+    SnapshotWithoutBackup = "F8",
     /// The agent does not resync out-of-sync replicas.
     AgentSkipsResync = "R5",
     /// The agent removes an export along with its last replica, although a host is connected.

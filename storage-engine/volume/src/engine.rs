@@ -9,7 +9,6 @@ use std::sync::Arc;
 use ashlar_io::Instant;
 use ashlar_io::sync::Notify;
 use ashlar_store::format::Superblock;
-use ashlar_store::format::catalog::CatalogTooLarge;
 use ashlar_store::qos::Contention;
 use futures_util::future::join_all;
 use tokio::sync::Mutex;
@@ -21,6 +20,7 @@ use crate::placement::PlacementMap;
 use crate::platform::{CoreStopped, DeviceOf, Platform};
 use crate::settings::EngineSettings;
 use crate::state::{MetadataStore, State, StateError};
+use crate::state_backup::BackupProgress;
 use crate::task::CancelSignal;
 
 /// A locked device of this node.
@@ -55,13 +55,7 @@ pub struct Engine<P: Platform> {
     /// All working lanes allow layers (SNAPSHOTS F1).
     pub(crate) has_layers: Cell<bool>,
     pub(crate) devices_changed: Notify,
-    /// The state revision of the last backup to the devices.
-    pub(crate) backup_revision: Cell<u64>,
-    pub(crate) backup_finished: Notify,
-    /// Notified by tasks that wait for a backup.
-    pub(crate) backup_wanted: Notify,
-    /// The devices whose catalog was too small for the last backup.
-    pub(crate) backup_overflows: RefCell<BTreeMap<Uuid, CatalogTooLarge>>,
+    pub(crate) backups: BackupProgress,
     /// Tracks whether several volumes are active on this primary.
     pub(crate) contention: Arc<Contention>,
     pub(crate) started: Instant,

@@ -55,10 +55,13 @@ pub enum EngineError {
     },
     /// The backup of the node state on this device is outdated.
     #[error(
-        "the node state does not fit device {0} even when compressed: {1}; delete snapshots or volumes, because a \
-         restore or import from this device would use outdated metadata"
+        "the node state does not fit device {0} even when compressed: {1}; delete snapshots or volumes, because the \
+         backup on this device is outdated until it fits"
     )]
     BackupTooLarge(Uuid, #[source] CatalogTooLarge),
+    /// No device has accepted the backup of the node state.
+    #[error("failed to write the backup of the node state to any device; check the node's devices")]
+    BackupFailed,
     /// A device operation is taking too long.
     #[error("timed out waiting for a device")]
     Busy,
@@ -162,6 +165,13 @@ pub enum RecoverError {
          reformat the devices, which erases their data"
     )]
     NoBackup(Uuid),
+    /// The node's state has changed since the newest backup that fit a device.
+    #[error(
+        "no node state found, and the backup on the devices of node {0} is outdated, because the state had outgrown \
+         them. Restore the state directory, or start once with --accept-missing-devices; unless the control plane or \
+         another node has newer records, volumes and snapshots may then return old or wrong data"
+    )]
+    Outdated(Uuid),
     /// A device that the operator named cannot be used for the restore.
     #[error(
         "cannot restore from {}: the device is unreadable, was formatted by Ashlar 0.2 or earlier, or has \

@@ -65,4 +65,4 @@ pub use qos::RateLimit;
 pub use replicas::{Assignment, OpenedReplicas, ShardCores};
 pub use settings::{EngineSettings, MissingDevices, PoolSettings, RestoreSettings, ScrubSettings};
 pub use space::{HeadSpace, LayeredSpace};
-pub use state_backup::DeviceBackup;
+pub use state_backup::{BackupCoverage, DeviceBackup};

@@ -44,7 +44,7 @@ pub struct ScrubSettings {
     pub interval: Duration,
 }
 
-/// Policy for restoring the node state when devices are missing.
+/// Policy for restoring the node state when devices are missing, or their backups are marked as outdated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum MissingDevices {
     /// Fail startup, because the missing devices may have newer data.

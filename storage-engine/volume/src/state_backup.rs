@@ -3,8 +3,11 @@
 //! Each device's catalog is updated asynchronously after a change, so a backup can list a replica as in sync that
 //! missed the latest writes. This is harmless when all devices are present, because opening a volume compares its
 //! replicas. A restore therefore requires all expected devices, unless the operator declares the missing ones lost.
+//!
+//! A backup that lacks a snapshot would hide all later writes. If the state does not fit, the previous backup is
+//! therefore marked as outdated, which a restore also accepts only with the operator's consent (SNAPSHOTS F8).
 
-use std::cell::LazyCell;
+use std::cell::{Cell, LazyCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::io::Read as _;
@@ -12,12 +15,15 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_io::Bug;
+use ashlar_io::sync::Notify;
 use ashlar_store::device::{CatalogError, open, read_catalog, write_catalog};
-use ashlar_store::format::Slot;
 use ashlar_store::format::catalog::{CatalogTooLarge, capacity_bytes};
+use ashlar_store::format::{Slot, Superblock};
 use flate2::Compression;
 use flate2::bufread::{GzDecoder, GzEncoder};
-use futures_util::future::join_all;
+use futures_util::FutureExt as _;
+use futures_util::future::{join, join_all};
 use uuid::Uuid;
 
 use crate::data_core::CorePlatform as _;
@@ -29,7 +35,7 @@ use crate::settings::{EngineSettings, MissingDevices};
 use crate::state::{Presence, State};
 use crate::task::until;
 
-/// Minimum delay between backups, to batch changes.
+/// Minimum delay between backups that no task waits for, to batch changes.
 const BATCH_DELAY: Duration = Duration::from_millis(200);
 
 /// After a backup, wait this multiple of its duration, so that a large state does not starve other work.
@@ -43,6 +49,32 @@ const REVISION_JUMP: u64 = 1 << 40;
 
 /// Maximum size of a backup after decompression: 64 times the largest catalog.
 const DECOMPRESSED_BYTES_MAX: u64 = 1 << 30;
+
+/// First byte of the mark that precedes an outdated backup. The rest is the revision that did not fit.
+const MARK_TAG: u8 = b'!';
+
+const MARK_BYTES: usize = 1 + size_of::<u64>();
+
+/// Returns the maximum size of a backup, which leaves space for a mark.
+fn capacity(superblock: &Superblock) -> u64 {
+    capacity_bytes(superblock.layout.catalog(Slot::Even)).saturating_sub(MARK_BYTES as u64)
+}
+
+/// Splits a catalog into the revision in its mark, if it has one, and the backup.
+fn split_mark(catalog: &[u8]) -> (Option<u64>, &[u8]) {
+    match catalog.split_first_chunk::<MARK_BYTES>() {
+        Some(([MARK_TAG, revision @ ..], backup)) => (Some(u64::from_le_bytes(*revision)), backup),
+        _ => (None, catalog),
+    }
+}
+
+/// Returns `catalog` with a mark for `revision`.
+fn with_mark(catalog: &[u8], revision: u64, capacity: u64) -> Vec<u8> {
+    let (_, backup) = split_mark(catalog);
+    // Version 0.3 left no space for the mark, but did not compress.
+    let backup = if backup.len() as u64 > capacity { &compress(backup) } else { backup };
+    [&[MARK_TAG][..], &revision.to_le_bytes(), backup].concat()
+}
 
 fn compress(json: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
@@ -73,6 +105,8 @@ pub struct DeviceBackup {
     pub pool: Uuid,
     /// The backup, if it is valid. During an import, it is still that of the previous owner.
     pub state: Option<State>,
+    /// The revision of a newer state that did not fit the device.
+    outdated_by: Option<u64>,
 }
 
 /// Reads the backups on the configured devices and on `added`. Discovery later reports unreadable devices.
@@ -90,14 +124,15 @@ pub(crate) async fn read_all<P: Platform>(
             let disk = core.platform.open_disk(&device).ok()?;
             let superblock = open(core.world(), &disk).await.ok()?.superblock;
             let catalog = read_catalog(core.world(), &disk, &superblock).await.ok();
-            let state = catalog.and_then(|catalog| decode(&catalog.bytes));
-            let state = state.map(|state: State| State { is_restored: true, ..state });
+            let (outdated_by, backup) = split_mark(catalog.as_ref().map_or(&[], |catalog| &catalog.bytes));
+            let state = decode(backup).map(|state| State { is_restored: true, ..state });
             Some(DeviceBackup {
                 path,
                 device: superblock.device.0,
                 node: superblock.node,
                 pool: superblock.pool,
                 state,
+                outdated_by,
             })
         });
         found.extend(read.await.ok().flatten().filter(|backup| !backup.node.is_nil()));
@@ -171,27 +206,63 @@ pub(crate) async fn recover<P: Platform>(
     let missing: Vec<String> =
         missing.map(|(id, device)| format!("{id} ({})", device.path.display())).collect();
     state.abandoned_devices.extend(abandoned);
+    let is_outdated = found.iter().any(|backup| backup.outdated_by > Some(state.revision));
     match settings.restore.missing_devices {
-        _ if missing.is_empty() => {}
+        _ if missing.is_empty() && !is_outdated => {}
+        MissingDevices::Reject if is_outdated => return Err(RecoverError::Outdated(node)),
         MissingDevices::Reject => return Err(RecoverError::Missing(missing)),
-        // Make future revisions outrank the backup on a missing device, in case that device returns.
+        // Make future revisions outrank all marks, and the backup on a missing device, in case that device returns.
         MissingDevices::Accept => state.revision += REVISION_JUMP,
     }
     tracing::warn!(
         revision = state.revision,
         volumes = state.replicas.len(),
         missing = missing.len(),
+        is_outdated,
         "node state not found; restored it from the backup on the devices"
     );
     Ok(Some(state))
 }
 
-/// The backup last written to a device.
+/// The result of the last write to a device's catalog.
 #[derive(Debug, Clone, Copy)]
-struct BackupVersion {
-    revision: u64,
-    /// Catalog generation, unless the write failed.
-    generation: Option<u64>,
+enum LastWrite {
+    Succeeded { revision: u64, generation: u64 },
+    Failed,
+}
+
+/// What the devices have of a revision of the node state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BackupCoverage {
+    /// A restore would include the revision, or the node has no attached device.
+    Complete,
+    /// The state is too large. A restore would be refused as outdated.
+    MarkOnly,
+}
+
+/// The progress of backups, in revisions of the node state.
+#[derive(Debug, Default)]
+pub(crate) struct BackupProgress {
+    /// The last revision whose writes have all succeeded, failed or timed out.
+    attempted: Cell<u64>,
+    /// The last revision that any device has stored.
+    stored: Cell<u64>,
+    /// The last revision for which any device has stored a mark.
+    marked: Cell<u64>,
+    finished: Notify,
+    /// Notified by tasks that wait for a backup.
+    wanted: Notify,
+    /// The devices whose catalog was too small for the last backup.
+    overflows: RefCell<BTreeMap<Uuid, CatalogTooLarge>>,
+}
+
+impl BackupProgress {
+    async fn wait_for_attempt(&self, revision: u64) {
+        while self.attempted.get() < revision {
+            self.wanted.notify_one();
+            self.finished.notified().await;
+        }
+    }
 }
 
 impl<P: Platform> Engine<P> {
@@ -200,85 +271,116 @@ impl<P: Platform> Engine<P> {
     /// # Errors
     /// Fails with [`EngineError::BackupTooLarge`].
     pub fn check_backup_size(&self) -> Result<(), EngineError> {
-        let overflows = self.backup_overflows.borrow();
+        let overflows = self.backups.overflows.borrow();
         let first = overflows.iter().find(|(id, _)| self.is_attached(**id));
         first.map_or(Ok(()), |(id, cause)| Err(EngineError::BackupTooLarge(*id, *cause)))
     }
 
     /// Waits until the current state has been written to the devices, or the attempt has failed.
     pub async fn wait_for_backup(&self) {
-        let revision = self.state().map_or(0, |state| state.revision);
-        while self.backup_revision.get() < revision {
-            self.backup_wanted.notify_one();
-            self.backup_finished.notified().await;
+        self.backups.wait_for_attempt(self.state().map_or(0, |state| state.revision)).await;
+    }
+
+    /// Waits until a restore can no longer silently miss `revision` of the node state. One device suffices, because a
+    /// restore reads all of them.
+    ///
+    /// # Errors
+    /// Fails with [`EngineError::BackupFailed`] if the write failed on every attached device.
+    pub async fn require_backup(&self, revision: u64) -> Result<BackupCoverage, EngineError> {
+        self.backups.wait_for_attempt(revision).await;
+        if self.backups.stored.get().max(self.backups.marked.get()) < revision {
+            // A device may have been attached since that attempt.
+            self.wait_for_backup().await;
+        }
+        if self.backups.stored.get() >= revision
+            || self.devices.borrow().is_empty()
+            || self.platform.bug(Bug::SnapshotWithoutBackup)
+        {
+            Ok(BackupCoverage::Complete)
+        } else if self.backups.marked.get() >= revision {
+            Ok(BackupCoverage::MarkOnly)
+        } else {
+            Err(EngineError::BackupFailed)
         }
     }
 }
 
 /// Keeps the backup on every attached device up to date.
 pub(crate) async fn run<P: Platform>(engine: Rc<Engine<P>>) {
-    let mut written: BTreeMap<Uuid, BackupVersion> = BTreeMap::new();
+    let (platform, progress) = (&engine.platform, &engine.backups);
+    let mut written: BTreeMap<Uuid, LastWrite> = BTreeMap::new();
     while let Ok(state) = engine.state() {
-        let (start, revision) = (engine.platform.now(), state.revision);
+        let (start, revision) = (platform.now(), state.revision);
         written.retain(|id, _| engine.is_attached(*id));
-        let is_outdated =
-            |device: &&Device<P>| written.get(&device.id()).is_none_or(|last| last.revision != revision);
+        let is_outdated = |device: &&Device<P>| match written.get(&device.id()) {
+            Some(LastWrite::Succeeded { revision: last, .. }) => *last != revision,
+            Some(LastWrite::Failed) | None => true,
+        };
         let outdated: Vec<_> = engine.devices.borrow().values().filter(is_outdated).cloned().collect();
         if !outdated.is_empty()
             && let Ok(json) = serde_json::to_vec(&state)
         {
             let compressed = LazyCell::new(|| compress(&json));
-            let writes = outdated.into_iter().map(|device| {
-                let capacity = capacity_bytes(device.superblock.layout.catalog(Slot::Even));
+            let writes = outdated.into_iter().map(async |device| {
+                let (id, capacity) = (device.id(), capacity(&device.superblock));
                 let backup = if json.len() as u64 > capacity { &*compressed } else { &json };
-                let (bytes, mut overflows) = (backup.len() as u64, engine.backup_overflows.borrow_mut());
-                match bytes > capacity {
-                    true => overflows.insert(device.id(), CatalogTooLarge { bytes, capacity }),
-                    false => overflows.remove(&device.id()),
+                let bytes = backup.len() as u64;
+                let (backup, reached) = if bytes > capacity {
+                    progress.overflows.borrow_mut().insert(id, CatalogTooLarge { bytes, capacity });
+                    (None, &progress.marked)
+                } else {
+                    progress.overflows.borrow_mut().remove(&id);
+                    (Some(backup.clone()), &progress.stored)
                 };
-                let generation = written.get(&device.id()).and_then(|last| last.generation);
-                write(&engine.platform, device, generation, backup.clone())
+                let result = write(platform, device, written.get(&id).copied(), revision, backup).await;
+                if let LastWrite::Succeeded { .. } = result {
+                    reached.set(revision);
+                }
+                (id, result)
             });
-            for (id, generation) in join_all(writes).await.into_iter().flatten() {
-                written.insert(id, BackupVersion { revision, generation });
-            }
+            let results = join_all(writes).await;
+            written.extend(results);
         }
-        engine.backup_revision.set(revision);
-        engine.backup_finished.notify_all();
-        let idle = engine.platform.now().since(start) * IDLE_FACTOR;
-        engine.platform.sleep(BATCH_DELAY).await;
-        // A takeover may be waiting, and would give up on this node (SNAPSHOTS A1).
-        if let Some(rest) = idle.min(WRITE_TIMEOUT).checked_sub(BATCH_DELAY) {
-            until(engine.backup_wanted.notified(), engine.platform.sleep(rest)).await;
-        }
+        progress.attempted.set(revision);
+        progress.finished.notify_all();
+        let elapsed = platform.now().since(start);
+        // A snapshot or takeover that waits (SNAPSHOTS A1) shortens the pause, but leaves time for other work.
+        let wanted = join(platform.sleep(elapsed.min(BATCH_DELAY)), progress.wanted.notified());
+        until(wanted.map(drop), platform.sleep((elapsed * IDLE_FACTOR).clamp(BATCH_DELAY, WRITE_TIMEOUT)))
+            .await;
     }
 }
 
-/// Writes a backup and returns the device ID and new generation. Returns `None` on a timeout, which is worth a retry.
+/// Writes the backup of `revision`. Without one, marks the device's previous backup as outdated.
 async fn write<P: Platform>(
     platform: &P,
     Device { superblock, handle, .. }: Device<P>,
-    generation: Option<u64>,
-    bytes: Vec<u8>,
-) -> Option<(Uuid, Option<u64>)> {
+    last: Option<LastWrite>,
+    revision: u64,
+    backup: Option<Vec<u8>>,
+) -> LastWrite {
     let id = superblock.device.0;
     let write = platform.run_on(0, move |core| async move {
         let disk = core.platform.open_disk(&handle)?;
-        let generation = match generation {
-            Some(generation) => generation,
-            None => match read_catalog(core.world(), &disk, &superblock).await {
-                Err(CatalogError::BothBad { .. }) => 0,
-                catalog => catalog?.generation,
+        let (generation, previous) = match last {
+            Some(LastWrite::Succeeded { generation, .. }) if backup.is_some() => (generation, Vec::new()),
+            _ => match read_catalog(core.world(), &disk, &superblock).await {
+                Err(CatalogError::BothBad { .. }) => (0, Vec::new()),
+                catalog => catalog.map(|catalog| (catalog.generation, catalog.bytes))?,
             },
         };
+        let bytes = backup.unwrap_or_else(|| with_mark(&previous, revision, capacity(&superblock)));
         let catalog = write_catalog(core.world(), &disk, &superblock, generation, &bytes).await?;
         Ok::<_, Box<dyn Error + Send + Sync>>(catalog.generation)
     });
-    let result = until(platform.sleep(WRITE_TIMEOUT), write).await?.ok()?;
-    if let Err(error) = &result {
-        tracing::warn!(device = %id, %error, "failed to back up node state to device");
+    match until(platform.sleep(WRITE_TIMEOUT), write).await.and_then(Result::ok) {
+        Some(Ok(generation)) => LastWrite::Succeeded { revision, generation },
+        Some(Err(error)) if !matches!(last, Some(LastWrite::Failed)) => {
+            tracing::warn!(device = %id, %error, "failed to back up node state to device");
+            LastWrite::Failed
+        }
+        Some(Err(_)) | None => LastWrite::Failed,
     }
-    Some((id, result.ok()))
 }
 
 #[cfg(test)]
@@ -287,6 +389,19 @@ mod tests {
 
     use super::*;
     use crate::state::VolumeRecord;
+
+    #[test]
+    fn mark_keeps_the_backup_and_always_fits() {
+        let state = State::new(Uuid::nil());
+        let json = serde_json::to_vec(&state).expect("encode state");
+        assert_eq!(split_mark(&json), (None, &json[..]));
+        for capacity in [json.len(), json.len() - MARK_BYTES] {
+            let catalog = with_mark(&with_mark(&json, 7, capacity as u64), 8, capacity as u64);
+            assert!(catalog.starts_with(b"!\x08\0") && catalog.len() <= capacity + MARK_BYTES);
+            let (revision, backup) = split_mark(&catalog);
+            assert_eq!((revision, decode(backup).as_ref()), (Some(8), Some(&state)));
+        }
+    }
 
     #[test]
     fn compression_fits_three_records_with_1024_snapshots_on_a_device_of_1_gib() {

@@ -30,7 +30,7 @@ use ashlar_sim::model::Durability;
 use ashlar_sim::network::Network;
 use ashlar_sim::{ProcessSettings, SimWorld, Simulation};
 use ashlar_volume::task::until;
-use ashlar_volume::{Engine, EngineSettings, PoolSettings, ScrubSettings};
+use ashlar_volume::{Engine, EngineError, EngineSettings, PoolSettings, RecoverError, ScrubSettings};
 
 use crate::database::{MetadataDatabase, RaftDatabase, Rows, StateDisk};
 use crate::drive::Drive;
@@ -85,6 +85,8 @@ pub(crate) struct Machine {
     inserted_drives: Cell<usize>,
     /// Set if the machine stays down when faults are cleared.
     pub(crate) is_retired: Cell<bool>,
+    /// Set once a process has failed to start because the state backups on the drives were outdated.
+    pub(crate) has_refused_restore: Cell<bool>,
     pub(crate) identity: Cell<Option<Identity>>,
     pub(crate) state_disk: Rc<Cell<StateDisk>>,
     /// Set while the process gets only a small share of a CPU.
@@ -230,6 +232,7 @@ impl Cluster {
             name: format!("n{index}"),
             drives: Drives::default(),
             inserted_drives: Cell::new(0),
+            has_refused_restore: Cell::default(),
             is_retired: Cell::new(false),
             identity: Cell::new(None),
             pools: RefCell::default(),
@@ -346,7 +349,12 @@ impl Cluster {
             EngineSettings { pools, rebuild_after, scrub: self.settings.scrub, ..EngineSettings::default() };
         let engine =
             Engine::start(process.platform.clone(), store, settings, || panic!("metadata was rolled back"));
-        let agent = Agent::start(engine.await.expect("start engine"), process.environment.clone());
+        let agent = match engine.await {
+            Err(EngineError::Recover(RecoverError::Outdated(_))) => {
+                return machine.has_refused_restore.set(true);
+            }
+            engine => Agent::start(engine.expect("start engine"), process.environment.clone()),
+        };
         agent.start_registration(NodeInfo {
             name: machine.name.clone(),
             addresses: Vec::new(),

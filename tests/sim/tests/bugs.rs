@@ -103,6 +103,7 @@ fn detection(bug: Bug) -> Detection {
         Bug::AgentSwitchesWithoutGroup => ByScript("group_snapshot_orders_writes", "(H1)"),
         Bug::AgentSkipsSeal => ByScript("power_loss_after_snapshot", "(H3)"),
         Bug::AgentSkipsHistoryRecord => ByScript("restore_after_snapshot_deletion", "(H3)"),
+        Bug::SnapshotWithoutBackup => ByScript("backup_writes_fail", "(D1, D2)"),
         Bug::AgentSkipsReclaim => ByScript("deletions_free_space", "leaked"),
         Bug::AgentSkipsFlattenCopy => ByScript("flattened_clone_outlives_source", "(D1, D2)"),
         Bug::CountLeaseFromResponse

@@ -121,10 +121,12 @@ pub(crate) fn start<E: Environment>(
     volume: &Rc<Volume>,
     task: &VolumeTask,
 ) {
+    // The takeover has persisted and applied the history, except for a pending snapshot.
+    let is_applied = !volume.history.is_plain() && volume.history.cut.is_none();
     let history = Rc::new(OpenHistory {
         epoch: volume.primary_epoch,
         committed: RefCell::new(Rc::clone(volume)),
-        applied: RefCell::default(),
+        applied: RefCell::new(is_applied.then(|| Rc::clone(volume))),
         switched: Cell::default(),
         changed: Notify::new(),
         measurements: Semaphore::new(listings::MEASUREMENTS_MAX),

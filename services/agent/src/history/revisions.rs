@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use ashlar_control::command::{Command, SnapshotChange};
 use ashlar_control::ids::{Layer, NodeId, VolumeId};
-use ashlar_control::state::{FlattenStage, State, Volume};
+use ashlar_control::state::{AbortCause, FlattenStage, State, Volume};
 use ashlar_control::takeover::ReachedReplicas;
 use ashlar_io::Bug;
 use ashlar_replication::{Ancestor, Ancestry, History};
 use ashlar_store::lane::Head;
+use ashlar_volume::{BackupCoverage, EngineError};
 use futures_util::future::join_all;
 
 use super::requests::Operation;
@@ -48,6 +50,11 @@ pub(crate) fn initial_history(volume: &Volume) -> (History, Ancestry) {
     (views(volume, head), ancestry(volume))
 }
 
+/// Returns the part of a record that must be persisted before it takes effect.
+fn committed_history(volume: &Volume) -> (History, Ancestry) {
+    (views(volume, volume.history.head), ancestry(volume))
+}
+
 fn in_sync_nodes(state: &State, volume: &Volume) -> BTreeSet<NodeId> {
     let replicas = volume.segments.iter().flat_map(|segment| segment.replicas.values());
     replicas
@@ -74,6 +81,7 @@ impl<E: Environment> Agent<E> {
     }
 
     /// Allows layers on this node, and persists a volume's record in the state directory and on the devices.
+    /// Aborts a pending snapshot if the backup does not fit (SNAPSHOTS F8).
     pub(super) async fn persist_history(&self, current: &Snapshot, id: VolumeId) -> Result<(), AgentError> {
         self.enter_cluster(current.state.cluster).await?;
         self.engine.enable_layers().await?;
@@ -81,35 +89,39 @@ impl<E: Environment> Agent<E> {
             return Ok(());
         }
         self.save_records(current, [id]).await?;
-        // Backups are batched, so a failover must not wait for one unless it has to.
+        let Some(volume) = current.state.volumes.get(&id) else { return Ok(()) };
+        // A failover must not wait for a backup unless the history has changed.
         let task = self.volumes.borrow().get(&id).cloned().unwrap_or_default();
-        let saved = current
-            .state
-            .volumes
-            .get(&id)
-            .map(|volume| (views(volume, volume.history.head), ancestry(volume)));
-        if *task.backed_up.borrow() != saved {
-            self.engine.wait_for_backup().await;
-            task.backed_up.replace(saved);
+        let history = committed_history(volume);
+        let revision = match task.persisted.take() {
+            Some((persisted, revision)) if persisted == history => revision,
+            _ => self.engine.state()?.revision,
+        };
+        task.persisted.replace(Some((history, revision)));
+        if self.engine.require_backup(revision).await? == BackupCoverage::MarkOnly
+            && let Some(cut) = &volume.history.cut
+        {
+            let change =
+                SnapshotChange::Abort { volume: id, layer: cut.layer, cause: AbortCause::BackupTooLarge };
+            self.commit(Command::ChangeSnapshots { change }).await?;
         }
         Ok(())
     }
 
-    /// Has this node and `nodes` persist the history of `volume`. Returns the errors of the other nodes.
+    /// Has this node and `nodes` persist the history of `volume`. Returns the errors of those that failed.
     async fn distribute_history(
         &self,
         current: &Snapshot,
         (id, volume): (VolumeId, &Volume),
         mut nodes: BTreeSet<NodeId>,
-    ) -> Result<BTreeMap<NodeId, AgentError>, AgentError> {
+    ) -> BTreeMap<NodeId, AgentError> {
         let (incarnation, revision) = (current.revision.incarnation, volume.history.revision);
         let operation = Operation::PersistHistory { volume: id, incarnation, revision };
         nodes.insert(self.local.node);
         let calls = nodes
             .into_iter()
             .map(async |node| Some((node, self.call(&current.state, node, operation.clone()).await.err()?)));
-        let mut errors = BTreeMap::from_iter(join_all(calls).await.into_iter().flatten());
-        errors.remove(&self.local.node).map_or(Ok(errors), Err)
+        join_all(calls).await.into_iter().flatten().collect()
     }
 
     /// Has the history with which a takeover opens `volume` persisted. The replicas of a node that fails to do so no
@@ -127,7 +139,11 @@ impl<E: Environment> Agent<E> {
             current.state.node_of(volume.segments.get(*index as usize)?.replicas.get(replica)?.pool)
         };
         let nodes = reached.keys().filter_map(node_of).collect();
-        for (node, error) in self.distribute_history(current, (id, volume), nodes).await? {
+        for (node, error) in self.distribute_history(current, (id, volume), nodes).await {
+            // A primary needs its state directory, but none of its devices.
+            if node == self.local.node && !matches!(error, AgentError::Engine(EngineError::BackupFailed)) {
+                return Err(error);
+            }
             tracing::warn!(volume = %volume.name, %error, "failed to persist snapshot list during takeover");
             reached.retain(|replica, _| node_of(replica) != Some(node));
         }
@@ -149,11 +165,13 @@ impl<E: Environment> Session<'_, E> {
         let previous = self.history.applied();
         // A restore can undo the request for a first snapshot.
         if !volume.history.is_plain()
-            && previous.as_ref().is_none_or(|previous| previous.history.revision != volume.history.revision)
+            && previous
+                .as_ref()
+                .is_none_or(|previous| committed_history(previous) != committed_history(&volume))
         {
             let current = self.agent.env.read_local().await?;
             let nodes = in_sync_nodes(&current.state, &volume);
-            let mut errors = self.agent.distribute_history(&current, (self.id, &volume), nodes).await?;
+            let mut errors = self.agent.distribute_history(&current, (self.id, &volume), nodes).await;
             errors.pop_first().map_or(Ok(()), |(_, error)| Err(error))?;
             let views = views(&volume, volume.history.head);
             let is_flattened = ancestry(&volume).is_empty()

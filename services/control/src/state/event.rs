@@ -225,6 +225,8 @@ pub enum AbortCause {
     TimedOut,
     /// The control plane was restored or recovered.
     Recovery,
+    /// The state of a node no longer fits the backup on any of its devices (SNAPSHOTS F8).
+    BackupTooLarge,
 }
 
 impl fmt::Display for SnapshotEvent {
@@ -237,6 +239,9 @@ impl fmt::Display for SnapshotEvent {
             Self::Aborted(AbortCause::Deleted) => "was aborted by a deletion or a revert",
             Self::Aborted(AbortCause::TimedOut) => "was aborted: it did not become ready in time",
             Self::Aborted(AbortCause::Recovery) => "was aborted: the control plane was restored or recovered",
+            Self::Aborted(AbortCause::BackupTooLarge) => {
+                "was aborted: a node's metadata is too large to back up on its devices; delete snapshots or volumes"
+            }
         })
     }
 }

@@ -1,6 +1,7 @@
 //! Scripted runs. A script drives a cluster with one volume into a specific situation, whatever the seed, which only
 //! varies the timing. Afterwards all faults are cleared, and the final checks of a random run apply.
 
+mod backups;
 mod capacity;
 mod cores;
 mod devices;
@@ -238,6 +239,9 @@ scripts! {
     recovery::mark_node_lost: BUSY_PAIR,
     recovery::forced_promotion: PAIR,
     recovery::recover_from_drives: BUSY_PAIR,
+    backups::backup_writes_fail: Setup { slabs: FAMILY.slabs, ..MIRROR },
+    backups::state_outgrows_backup: Setup { slabs: FAMILY.slabs, ..MIRROR },
+    backups::awaited_backup_starts_early: ONE_SHARD,
     reservations::preempt_fences_writes: Setup { replicas: 3, ..PAIR },
     reservations::late_reservation_change: PAIR,
     reservations::reservation_without_quorum: PAIR,

@@ -93,9 +93,14 @@ pub(super) async fn recover_from_drives(h: &Harness) {
     h.burst(300).await;
     h.make_stale(*h.random().pick(&nodes)).await;
     h.burst(300).await;
+    reinstall_and_recover(h, *h.random().pick(&nodes)).await;
+}
+
+/// Erases all state directories, and recreates the control plane from the drives of `founder`.
+pub(super) async fn reinstall_and_recover(h: &Harness, founder: usize) {
     h.cluster.machines().iter().for_each(|machine| h.cluster.reinstall(machine));
     h.heal();
-    let founder = h.cluster.machine(*h.random().pick(&nodes));
+    let founder = h.cluster.machine(founder);
     let roster = || founder.process()?.agent.get()?.stored_clusters().ok()?.pop_first()?.1.roster;
     h.wait("the roster", || roster().is_some()).await;
     let Backup { incarnation, state } =
