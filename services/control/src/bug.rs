@@ -53,10 +53,16 @@ pub enum Bug {
     RemoveParentFirst,
     /// A deleted snapshot is removed although it has a clone (CONTROL C35).
     DropClonedSnapshot,
+    /// A volume is reverted although a host can still use it (CONTROL C36).
+    RevertAttachedVolume,
+    /// A replica that has missed a flatten is not marked as blank (CONTROL C36).
+    KeepUnflattenedReplica,
     /// Adoption keeps a pending snapshot (CONTROL C37).
     AdoptPendingSnapshot,
     /// Accepting data loss keeps the snapshots that the stale replica has missed (CONTROL C37).
     KeepMissedSnapshots,
+    /// A pending snapshot counts toward those that a schedule keeps (CONTROL C38).
+    ExpireBeforeSuccessorIsReady,
     /// A primary's report is used regardless of its age (CONTROL C16).
     TrustStaleReport,
     /// Stalled I/O raises no condition (CONTROL C16).

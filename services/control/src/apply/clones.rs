@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::snapshot_space::{self as space, update};
 use super::volumes::{self, CapacityDemand};
 use super::{Rejection, SnapshotError, host_keys, snapshots};
+use crate::Bug;
 use crate::command::{CloneLayout, Placement, Proposer};
 use crate::ids::{Layer, SegmentId, VolumeId};
 use crate::scheduler::Size;
@@ -151,7 +152,9 @@ pub(super) fn create(
 /// Returns the record that replaces volume `id` in a revert to `source`. Its segments have no replicas.
 pub(crate) fn draft_revert(state: &State, id: VolumeId, source: SnapshotRef) -> Result<Volume, Rejection> {
     let old = volumes::writable(state, id)?;
-    if let Some(host) = old.hosts.iter().chain(&old.revoking_hosts).next() {
+    if let Some(host) = old.hosts.iter().chain(&old.revoking_hosts).next()
+        && state.bug != Some(Bug::RevertAttachedVolume)
+    {
         return Err(SnapshotError::Attached { volume: old.name.clone(), host: host.clone() }.into());
     }
     let identity = old.identity(id);
@@ -231,6 +234,7 @@ pub(super) fn report_copied(state: &mut State, proposer: Proposer) -> Result<(),
         Some(FlattenStage::Copied) => return Ok(()),
         None => return Err(Rejection::Invalid(format!("volume {} is not being flattened", volume.name))),
     }
+    let keeps_stale = state.bug == Some(Bug::KeepUnflattenedReplica);
     update(state, proposer.volume, |volume| {
         space::hold(volume, |volume, index| {
             let inherits = volume.segments.get(index as usize).and_then(Segment::parent).is_some();
@@ -243,7 +247,8 @@ pub(super) fn report_copied(state: &mut State, proposer: Proposer) -> Result<(),
             // The copies belong to every snapshot, even to those that had no shards.
             segment.history.written_since = Some(Layer::default());
             // The other replicas would read zeroes in place of the inherited blocks.
-            let stale = segment.replicas.values_mut().filter(|replica| replica.in_sync.is_none());
+            let stale =
+                segment.replicas.values_mut().filter(|replica| replica.in_sync.is_none() && !keeps_stale);
             let invalidated = stale.map(|replica| replica.is_blank = true).count();
             segment.membership_epoch += u64::from(invalidated > 0);
         });

@@ -8,7 +8,7 @@ use crate::apply::{SnapshotError, execute};
 use crate::command::SnapshotChange;
 use crate::ids::{IdGenerator, Layer, SnapshotId, VolumeId};
 use crate::state::{AbortCause, Schedule, SnapshotState, State};
-use crate::{ClusterView, Command, Rejection};
+use crate::{Bug, ClusterView, Command, Rejection};
 
 /// How long a snapshot may be pending. Sealing it can include verifying suspect extents (PROTOCOL S2).
 const PENDING_TIMEOUT: Duration = Duration::from_secs(300);
@@ -137,12 +137,13 @@ fn due_since_s(schedule: &Schedule, now_ms: u64) -> Option<u64> {
 
 /// Returns the deletions that leave each schedule with its newest ready snapshots, also across reverts.
 fn expired(state: &State) -> Vec<SnapshotChange> {
+    let counts_pending = state.bug == Some(Bug::ExpireBeforeSuccessorIsReady);
     let (mut policies, mut taken) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
     for (&id, volume) in &state.volumes {
         let identity = volume.identity(id);
         policies.extend(volume.history.schedules.iter().map(|(name, item)| ((identity, name), item.policy)));
         for (layer, snapshot) in
-            volume.history.listed().filter(|(_, item)| item.state == SnapshotState::Ready)
+            volume.history.listed().filter(|(_, item)| item.state == SnapshotState::Ready || counts_pending)
         {
             if let Some(name) = &snapshot.schedule {
                 taken.entry((identity, name)).or_default().push((

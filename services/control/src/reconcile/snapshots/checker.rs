@@ -23,12 +23,32 @@ pub(super) struct Checker {
     attempts: BTreeMap<(VolumeId, Layer), Attempt>,
     /// The snapshots that each replica has in full.
     stored: BTreeMap<ReplicaId, BTreeSet<Layer>>,
+    /// The replicas that lack the blocks that a flatten has copied.
+    unflattened: BTreeSet<ReplicaId>,
 }
 
 fn segments(state: &State) -> impl Iterator<Item = (SegmentId, &Segment)> {
     state.volumes.iter().flat_map(|(id, volume)| {
         (0..).zip(&volume.segments).map(|(index, segment)| (SegmentId { volume: *id, index }, segment))
     })
+}
+
+/// Checks that a pass of the leader has left each schedule as many ready snapshots as it had, up to those it keeps.
+pub(super) fn check_retention(before: &State, after: &State) -> Result<(), String> {
+    for (&id, volume) in &before.volumes {
+        for (name, schedule) in &volume.history.schedules {
+            let ready = |state: &State| {
+                let all =
+                    state.records_of(volume.identity(id)).flat_map(|(_, record)| record.history.listed());
+                let own = all.filter(|(_, item)| item.schedule.as_ref() == Some(name));
+                own.filter(|(_, item)| item.state == SnapshotState::Ready).count()
+            };
+            if ready(after) < ready(before).min(schedule.policy.keep as usize) {
+                return Err(format!("schedule {name} of volume {id} has deleted too many snapshots (C38)"));
+            }
+        }
+    }
+    Ok(())
 }
 
 impl Checker {
@@ -38,6 +58,11 @@ impl Checker {
         self.record_data(before, command);
         self.check_snapshots(after)?;
         self.check_data(after)?;
+        if let Command::ChangeSnapshots { change: SnapshotChange::Revert { volume, .. } } = command
+            && !(before.volumes[volume].hosts.is_empty() && before.volumes[volume].revoking_hosts.is_empty())
+        {
+            return Err(format!("volume {volume} was reverted while a host could use it (C36)"));
+        }
         let is_request =
             matches!(command, Command::ChangeSnapshots { change: SnapshotChange::Create { .. } });
         let overfilled = after.pools.iter().find(|(id, pool)| {
@@ -58,11 +83,19 @@ impl Checker {
                     self.stored.entry(replica).or_default().insert(*layer);
                 }
             }
+            Command::ChangeSnapshots { change: SnapshotChange::ReportCopied { proposer } } => {
+                let copied =
+                    state.volumes[&proposer.volume].segments.iter().filter(|item| item.parent().is_some());
+                let replicas = copied.flat_map(|segment| &segment.replicas);
+                self.unflattened
+                    .extend(replicas.filter(|(_, item)| item.in_sync.is_none()).map(|(id, _)| *id));
+            }
             Command::ChangeInSyncSets { changes, .. } => {
                 for change in changes.iter().filter(|change| change.joins.is_some()) {
                     let source = state.segment(change.segment).and_then(|segment| segment.in_sync().next());
                     let layers = source.and_then(|source| self.stored.get(&source)).cloned();
                     self.stored.insert(change.replica, layers.unwrap_or_default());
+                    self.unflattened.remove(&change.replica);
                 }
             }
             Command::InvalidateReplicas { replicas } => {
@@ -117,6 +150,12 @@ impl Checker {
                 && replica.and_then(|id| self.stored.get(&id)).is_none_or(|layers| !layers.contains(&layer))
         };
         for (id, segment) in segments(state) {
+            // Accepting data loss can put any replica in sync that is not blank.
+            let mut usable =
+                segment.replicas.iter().filter(|(_, item)| item.in_sync.is_some() || !item.is_blank);
+            if segment.parent().is_none() && usable.any(|(replica, _)| self.unflattened.contains(replica)) {
+                return Err(format!("a usable replica of segment {id} lacks its inherited blocks (C36)"));
+            }
             for (replica, info) in segment.replicas.iter().filter(|(_, replica)| replica.in_sync.is_some()) {
                 let mut own = state.volumes[&id.volume].history.listed();
                 if own.any(|(layer, item)| {

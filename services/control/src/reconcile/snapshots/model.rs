@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::Snapshots;
-use super::checker::Checker;
+use super::checker::{Checker, check_retention};
 use crate::command::{InSyncChange, Proposer, SnapshotChange, VolumeReport};
 use crate::fixture::{SEGMENT_BYTES, id, new_volume, start, view};
 use crate::ids::{DiskId, IdGenerator, MemberId, NodeId, PoolId, ReplicaId, SegmentId, SnapshotId, VolumeId};
@@ -263,7 +263,11 @@ impl Model {
         self.fail_over();
         self.rebuild = self.plan(|model| std::mem::replace(&mut model.rebuild, Rebuild::new(None)));
         self.balancer = self.plan(|model| std::mem::take(&mut model.balancer));
+        let before = self.state.clone();
         self.snapshots = self.plan(|model| std::mem::take(&mut model.snapshots));
+        if let Err(violation) = check_retention(&before, &self.state) {
+            self.violation.get_or_insert(violation);
+        }
     }
 
     /// Runs the reconcilers, the primaries and garbage collection once.

@@ -11,7 +11,7 @@ use crate::fixture::{SEGMENT_BYTES, id};
 use crate::ids::{NodeId, PoolId, SegmentId, VolumeId};
 use crate::operator::{Request, VolumeUpdate};
 use crate::scheduler::pending_segments;
-use crate::state::{AbortCause, Access, PathPolicy, Row, SchedulingState, SnapshotRef};
+use crate::state::{AbortCause, Access, PathPolicy, Row, SchedulePolicy, SchedulingState, SnapshotRef};
 use crate::{Bug, Command, State};
 
 const NODES: u64 = 7;
@@ -69,7 +69,7 @@ impl Run {
             return self.model.create(segments, count).ok().map(|volume| self.add(volume));
         }
         let volume = self.volume()?;
-        match self.below(16) {
+        match self.below(18) {
             0..4 => {
                 let group = [volume, self.volume()?];
                 self.model.request(&group[..1 + segments as usize % 2]).ok().map(drop)
@@ -105,11 +105,30 @@ impl Run {
                 let layer = self.model.state.volumes[&volume].history.cut.as_ref()?.layer;
                 self.model.change(SnapshotChange::Abort { volume, layer, cause: AbortCause::Failed }).ok()
             }
+            15 => self.set_schedule(volume, Some(SchedulePolicy { interval_s: 60, keep: 1 + count % 2 })),
+            16 => self.advance_host(volume),
             _ => {
                 self.model.unwritten.retain(|segment| segment.volume != volume);
                 None
             }
         }
+    }
+
+    fn set_schedule(&mut self, volume: VolumeId, policy: Option<SchedulePolicy>) -> Option<()> {
+        self.model.change(SnapshotChange::SetSchedule { volume, name: "often".to_owned(), policy }).ok()
+    }
+
+    /// Takes the next step in granting and revoking the access of a host.
+    fn advance_host(&mut self, volume: VolumeId) -> Option<()> {
+        let (record, host) = (&self.model.state.volumes[&volume], "h".to_owned());
+        let command = if record.hosts.contains(&host) {
+            Command::RevokeHost { volume, host }
+        } else if record.revoking_hosts.contains(&host) {
+            Command::CompleteRevocation { volume, host }
+        } else {
+            Command::GrantHost { volume, host, exclusive: false }
+        };
+        self.model.apply(command).ok()
     }
 
     fn delete(&mut self) -> Option<()> {
@@ -248,6 +267,9 @@ impl Run {
     }
 
     fn wind_down(&mut self) -> Result<(), String> {
+        for volume in Vec::from_iter(self.model.state.volumes.keys().copied()) {
+            self.set_schedule(volume, None);
+        }
         self.store_changes();
         self.evacuate()?;
         self.store_changes();
@@ -315,8 +337,11 @@ fn injected_bugs_are_detected() {
         (Bug::JoinBeforeParent, "(C34)"),
         (Bug::RemoveParentFirst, "(C34)"),
         (Bug::DropClonedSnapshot, "(C35)"),
+        (Bug::RevertAttachedVolume, "(C36)"),
+        (Bug::KeepUnflattenedReplica, "(C36)"),
         (Bug::AdoptPendingSnapshot, "(C32)"),
         (Bug::KeepMissedSnapshots, "(C37)"),
+        (Bug::ExpireBeforeSuccessorIsReady, "(C38)"),
     ] {
         let is_detected =
             |seed: &u64| start(*seed, Some(bug)).operate_with_faults().is_err_and(|text| text.contains(rule));
