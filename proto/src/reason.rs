@@ -98,7 +98,7 @@ reasons! {
     NameTaken = "NAME_TAKEN", AlreadyExists;
     /// There is not enough capacity to place the replicas.
     NoSpace = "NO_SPACE", ResourceExhausted;
-    /// A limit on the number of snapshots or ancestors, or on the memory for them, has been reached.
+    /// A limit on the number of snapshots, clones or ancestors, or on the memory for them, has been reached.
     SnapshotLimit = "SNAPSHOT_LIMIT", ResourceExhausted;
     /// A snapshot is being taken or a volume is being flattened. A retry may succeed.
     SnapshotBusy = "SNAPSHOT_BUSY", Aborted;

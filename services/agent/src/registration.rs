@@ -145,3 +145,19 @@ impl<E: Environment> Agent<E> {
         Ok(commands)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use ashlar_control::state::clone_shards_max;
+    use ashlar_io::BLOCK_BYTES;
+    use ashlar_store::format::{Layout, Root};
+
+    /// Nodes report only capacities, from which the control plane infers the shard limit (CONTROL C33).
+    #[test]
+    fn admitted_clones_take_at_most_about_half_of_a_lane() {
+        for gib in (1..=1024).chain([4 << 10, 64 << 10]) {
+            let layout = Layout::plan((gib << 30) / BLOCK_BYTES as u64, 1).expect("plan layout");
+            assert!(clone_shards_max(gib << 30) * 100 <= Root::shards_max(&layout) * 55, "{gib} GiB");
+        }
+    }
+}

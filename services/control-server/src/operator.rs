@@ -60,8 +60,9 @@ fn rejection_status(rejection: &Rejection) -> Status {
             SnapshotError::GroupSize(_) => Reason::InvalidField,
             SnapshotError::TooManySnapshots(_)
             | SnapshotError::TooManyAncestors(_)
+            | SnapshotError::TooManyClones { .. }
             | SnapshotError::IndexFull { .. } => Reason::SnapshotLimit,
-            SnapshotError::NoSpace { .. } => Reason::NoSpace,
+            SnapshotError::NoSpace { .. } | SnapshotError::FamilyTooLarge { .. } => Reason::NoSpace,
             SnapshotError::NoPrimary(_) | SnapshotError::SourceNotInSync { .. } => Reason::NotInSync,
             SnapshotError::Pending { .. } | SnapshotError::Flattening(_) => Reason::SnapshotBusy,
             SnapshotError::ReadOnly(_) => Reason::VolumeReadOnly,

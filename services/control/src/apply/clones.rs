@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::snapshot_space::{self as space, update};
 use super::volumes::{self, CapacityDemand};
-use super::{Rejection, SnapshotError, host_keys, snapshots};
+use super::{Rejection, SnapshotError, family_limits, host_keys, snapshots};
 use crate::Bug;
 use crate::command::{CloneLayout, Placement, Proposer};
 use crate::ids::{Layer, SegmentId, VolumeId};
@@ -37,9 +37,8 @@ pub(crate) fn draft(
     }
     volumes::check_replica_count(replica_count)?;
     if replica_count > parent.replica_count {
-        return Err(
-            SnapshotError::SharedPlacement { volume: parent.name.clone(), clone: name.to_owned() }.into()
-        );
+        let (volume, clone) = (parent.name.clone(), name.to_owned());
+        return Err(SnapshotError::SharedPlacement { volume, clone, access }.into());
     }
     let max = match access {
         Access::ReadWrite => SEGMENTS_MAX.saturating_mul(parent.segment_bytes),
@@ -131,6 +130,8 @@ fn insert(state: &mut State, layout: &CloneLayout, mut volume: Volume) -> Result
     }
     volumes::check_new(state, &ids)?;
     demand.provision(state)?;
+    family_limits::check_shard_count(state, &volume)?;
+    family_limits::check_size(state, id, &volume)?;
     state.volumes.insert(id, volume);
     Ok(())
 }
@@ -221,6 +222,7 @@ pub(super) fn flatten(state: &mut State, id: VolumeId) -> Result<(), Rejection> 
         return Err(SnapshotError::HasClones {
             volume: volume.name.clone(),
             clone: state.volume_name(clone),
+            access: state.known_record(clone).map(|record| record.history.access).unwrap_or_default(),
         }
         .into());
     }

@@ -178,8 +178,9 @@ fn check_links(state: &State, changed: &BTreeMap<VolumeId, PlacementSettings>) -
             if own.replica_count > limit.replica_count
                 || (own.domain, own.class) != (limit.domain, limit.class)
             {
+                let access = clone.history.access;
                 let (volume, clone) = (volume.display_name(source), clone.display_name(id));
-                return Err(SnapshotError::SharedPlacement { volume, clone }.into());
+                return Err(SnapshotError::SharedPlacement { volume, clone, access }.into());
             }
         }
     }

@@ -7,6 +7,7 @@ mod credentials;
 mod devices;
 mod failures;
 mod family;
+mod family_limits;
 mod feature_level;
 mod filesystems;
 mod host_keys;

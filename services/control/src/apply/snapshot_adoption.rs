@@ -14,10 +14,14 @@ pub(super) fn prepare(state: &State, record: &Volume) -> Option<Volume> {
     if volume.history.flatten == Some(FlattenStage::Copied) {
         clones::unlink(&mut volume);
     }
-    let mut ancestors = volume.ancestors().into_iter();
-    let exists =
-        |id, layer| state.volumes.get(&id).is_some_and(|item| item.history.snapshots.contains_key(&layer));
-    ancestors.all(|ancestor| exists(ancestor.volume, ancestor.layer)).then_some(volume)
+    for ancestor in volume.ancestors() {
+        let source = state.volumes.get(&ancestor.volume)?;
+        source.history.snapshots.get(&ancestor.layer)?;
+        // The source's settings may have changed after a deletion of the clone that the restore has undone (C34).
+        volume.replica_count = volume.replica_count.min(source.replica_count);
+        (volume.domain, volume.class) = (source.domain.clone(), source.class.clone());
+    }
+    Some(volume)
 }
 
 /// Adjusts the `retained` replicas of a segment to its parent and its clones.

@@ -3,15 +3,16 @@
 use serde::{Deserialize, Serialize};
 
 use crate::scheduler::Size;
-use crate::state::{ANCESTORS_MAX, ANY_HOST, GROUP_VOLUMES_MAX, SNAPSHOTS_MAX};
+use crate::state::{ANCESTORS_MAX, ANY_HOST, Access, GROUP_VOLUMES_MAX, SNAPSHOTS_MAX};
 
-/// Returns how to end the dependency of the clone with this display name. Only that of a hidden volume has a `~`.
-fn unlink_remedy(clone: &str) -> String {
-    match clone.split_once('~') {
-        Some((name, _)) => {
-            format!("delete the snapshots from before {name} was reverted or deleted, and their clones")
+/// Returns how to end the dependency of a clone on its source.
+fn unlink_remedy(access: Access) -> &'static str {
+    match access {
+        Access::ReadWrite => "flatten or delete the clone",
+        Access::ReadOnly => "delete the clone",
+        Access::Hidden => {
+            "delete the snapshots from before the clone was reverted or deleted, and their clones"
         }
-        None => "delete the clone or, if it is writable, flatten it".to_owned(),
     }
 }
 
@@ -50,6 +51,38 @@ pub enum SnapshotError {
         needed_bytes: u64,
         /// The pool's unprovisioned bytes.
         free_bytes: u64,
+    },
+    /// The families of a segment could not be divided among the devices of a pool.
+    #[error(
+        "volume {volume} would not stay fully writable in pool {pool}: with its snapshots, sources and clones it needs \
+         {families} x {}, each on a single device; delete snapshots, flatten or delete clones, or add a device of at \
+         least that size",
+        Size(*family_bytes)
+    )]
+    FamilyTooLarge {
+        /// The volume.
+        volume: String,
+        /// The pool.
+        pool: String,
+        /// The number of families.
+        families: u64,
+        /// The bytes that each would have provisioned.
+        family_bytes: u64,
+    },
+    /// A pool would exceed [`crate::state::clone_shards_max`].
+    #[error(
+        "cannot create or revert volume {volume}: the clones in pool {pool} would have {shards} shards, and the limit \
+         for its capacity is {max}; flatten or delete clones or reverted volumes in that pool"
+    )]
+    TooManyClones {
+        /// The new clone, or the volume to revert.
+        volume: String,
+        /// The pool.
+        pool: String,
+        /// The number of shards with ancestors, including the new ones.
+        shards: u64,
+        /// The pool's limit.
+        max: u64,
     },
     /// A node has reached [`crate::state::NODE_CELLS_MAX`].
     #[error(
@@ -99,25 +132,29 @@ pub enum SnapshotError {
     /// The volume to flatten is an ancestor itself.
     #[error(
         "cannot flatten volume {volume}: volume {clone} is a clone of it; first {}",
-        unlink_remedy(clone)
+        unlink_remedy(*access)
     )]
     HasClones {
         /// The volume.
         volume: String,
         /// One of its clones.
         clone: String,
+        /// The kind of the clone, which determines the remedy.
+        access: Access,
     },
     /// A clone would have more replicas than its source, or another failure domain or pool class.
     #[error(
         "volume {clone} shares the pools of its source {volume}, so it needs the same failure domain and pool class, \
          and cannot have more replicas; change the replica count of the other volume first, or {}",
-        unlink_remedy(clone)
+        unlink_remedy(*access)
     )]
     SharedPlacement {
         /// The source.
         volume: String,
         /// The clone.
         clone: String,
+        /// The kind of the clone, which determines the remedy.
+        access: Access,
     },
     /// A replica holds blocks that an in-sync replica of a clone inherits.
     #[error(

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Rejection, SnapshotError};
+use super::{Rejection, SnapshotError, family_limits};
 use crate::Bug;
 use crate::ids::{PoolId, VolumeId};
 use crate::state::{NODE_CELLS_MAX, SNAPSHOTS_MAX, SnapshotUsage, State, Volume};
@@ -25,7 +25,7 @@ pub(super) fn update(state: &mut State, id: VolumeId, change: impl FnOnce(&mut V
     }
 }
 
-/// Like [`update`], but changes nothing if a pool is too full.
+/// Like [`update`], but changes nothing if a pool is too full or its devices are too small.
 pub(super) fn try_update(
     state: &mut State,
     id: VolumeId,
@@ -42,6 +42,7 @@ pub(super) fn try_update(
             return Err(SnapshotError::NoSpace { volume, pool, needed_bytes, free_bytes }.into());
         }
     }
+    family_limits::check_size(state, id, &volume)?;
     update(state, id, |stored| *stored = volume);
     Ok(())
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
-use super::{Rejection, SnapshotError, adoption, clones, family, host_keys, hosts};
+use super::{Rejection, SnapshotError, adoption, clones, family, family_limits, host_keys, hosts};
 use crate::Bug;
 use crate::command::{Command, Placement};
 use crate::ids::{PoolId, ReplicaId, VolumeId};
@@ -281,6 +281,7 @@ pub(super) fn grow(
         demand.add(replica.pool, growth);
     }
     add_segments(state, &mut volume, new, &mut demand)?;
+    family_limits::check_size(state, id, &volume)?;
     demand.provision(state)?;
     state.volumes.insert(id, volume);
     state.record_volume_event(id, VolumeChange::Resized);

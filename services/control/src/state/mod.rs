@@ -52,7 +52,7 @@ pub use rows::{Changes, Row, RowError};
 pub use snapshot::{
     ANCESTORS_MAX, Access, Ancestor, Cut, FlattenStage, GROUP_VOLUMES_MAX, History, NODE_CELLS_MAX, Revert,
     SNAPSHOTS_MAX, Schedule, SchedulePolicy, SegmentHistory, Snapshot, SnapshotRef, SnapshotState,
-    SnapshotUsage, TEMPORARY_PREFIX,
+    SnapshotUsage, TEMPORARY_PREFIX, clone_shards_max,
 };
 pub use table::Table;
 pub use volume::{

@@ -26,6 +26,14 @@ pub const NODE_CELLS_MAX: u64 = 1 << 28;
 /// Starts the name of a snapshot that exists only to clone a volume (CONTROL C35). Clients cannot choose such a name.
 pub const TEMPORARY_PREFIX: &str = "clone:";
 
+/// Returns the maximum number of shards with ancestors in a pool. It is at most about half of what one lane of a device
+/// of that size can hold (SNAPSHOTS F2).
+pub fn clone_shards_max(capacity_bytes: u64) -> u64 {
+    const BYTES_PER_SHARD: u64 = 32 << 20;
+    const SMALL_POOL_SHARDS: u64 = 4096;
+    (capacity_bytes / BYTES_PER_SHARD).max(SMALL_POOL_SHARDS)
+}
+
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
@@ -273,12 +281,17 @@ impl Volume {
         segments.flat_map(|segment| &segment.history.ancestors).copied().collect()
     }
 
+    /// Returns the number of shards that can have data in a segment that is `bytes` long.
+    pub(crate) fn used_shards(&self, bytes: u64) -> u64 {
+        bytes.div_ceil(EXTENT_BYTES).min(self.shards.into())
+    }
+
     /// Returns the space for `bytes` in packs: 12 of a pack's 1,024 blocks are metadata, and each shard has one that is
     /// partly filled.
     pub(crate) fn packed_space(&self, bytes: u64) -> u64 {
         let bytes = round_up_to_extents(bytes);
         round_up_to_extents(bytes.saturating_add(bytes / 64))
-            .saturating_add(u64::from(self.shards) * EXTENT_BYTES)
+            .saturating_add(self.used_shards(bytes) * EXTENT_BYTES)
     }
 
     /// Returns the pool capacity for one replica of `segment`, or of a new one, if it is `bytes` long (CONTROL C33).

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use super::model::{HELD_BYTES, Model};
 use super::*;
 use crate::command::{PrimaryChange, PrimaryChangeCause, UnwrittenSet};
-use crate::fixture::{SEGMENT_BYTES, id, set_scheduling};
+use crate::fixture::{SEGMENT_BYTES, id, new_volume, set_scheduling};
 use crate::health::adoption_condition;
 use crate::ids::{DeviceId, NodeId, PoolId, SegmentId};
-use crate::operator::{PlanError, Request, VolumeUpdate};
+use crate::operator::{NewVolume, PlanError, Request, VolumeUpdate};
 use crate::state::{
     ANCESTORS_MAX, Access, Adoption, FailureDomain, NODE_CELLS_MAX, PathPolicy, SNAPSHOTS_MAX,
     SchedulePolicy, SchedulingState, SnapshotRef, SnapshotUsage, TEMPORARY_PREFIX, VolumeRecord,
@@ -158,6 +158,97 @@ fn limits_are_enforced() {
     history.head = Layer(layers.end);
     history.snapshots = BTreeMap::from_iter(layers.map(|layer| (Layer(layer), first.clone()))).into();
     assert!(matches!(refusal(model.request(&[volume])), SnapshotError::TooManySnapshots(_)));
+}
+
+/// Creates a volume with one replica, and 32 shards per segment of 1 GiB.
+fn create_sharded(model: &mut Model, number: u128, bytes: u64) -> VolumeId {
+    let volume = VolumeId(id(number));
+    let spec =
+        NewVolume { segment_bytes: 1 << 30, shards: 32, replica_count: 1, ..new_volume(number, bytes) };
+    model.execute(&Request::CreateVolume { volume, spec }).expect("create volume");
+    volume
+}
+
+#[test]
+fn small_volume_provisions_packs_only_for_shards_with_data() {
+    let mut model = Model::new(&[1]);
+    let volume = create_sharded(&mut model, 1, 8 << 20);
+    model.snapshot(volume);
+    assert_eq!(provisioned(&model), (20 << 20) + HELD_BYTES);
+}
+
+#[test]
+fn families_must_fit_the_devices_of_their_pool() {
+    let (mut model, pool) = (Model::new(&[20]), PoolId(id(1)));
+    let add_device = |model: &mut Model, number, mib: u64| {
+        let (device, path, capacity_bytes) = (DeviceId(id(number)), String::new(), mib << 20);
+        let command = Command::SetDevice { device, pool, path, is_missing: false, capacity_bytes };
+        model.apply(command).expect("add device");
+    };
+    (1..=10).for_each(|number| add_device(&mut model, number, if number == 1 { 70 } else { 30 }));
+    // Each volume has two shards of 10 MiB, and a snapshot adds 4 MiB to each.
+    let [root, unrelated] = [1, 2].map(|number| create_sharded(&mut model, number, 8 << 20));
+    let source = model.snapshot(root);
+    let [clone, _] = [(); 2].map(|()| model.clone_snapshot(source, |_| {}).expect("clone snapshot"));
+    model.snapshot(unrelated);
+    for error in [
+        refusal(model.clone_snapshot(source, |_| {})),
+        refusal(model.revert(root, source)),
+        refusal(model.request(&[root])),
+        refusal(model.request(&[clone])),
+    ] {
+        assert!(error.to_string().contains("needs 2 x 44 MiB, each on a single device"), "{error}");
+    }
+    let grow = update(&mut model, clone, |update| update.bytes = Some(256 << 20));
+    assert!(matches!(refusal(grow), SnapshotError::FamilyTooLarge { .. }));
+    model.change(SnapshotChange::Flatten { volume: clone }).expect("start flatten");
+    assert!(model.settle());
+    model.clone_snapshot(source, |_| {}).expect("the flattened clone has left the family");
+    add_device(&mut model, 11, 44);
+    model.clone_snapshot(source, |_| {}).expect("the new device takes one family");
+    assert!(matches!(refusal(model.clone_snapshot(source, |_| {})), SnapshotError::FamilyTooLarge { .. }));
+    model.apply(Command::SetOvercommit { pool, percent: 200 }).expect("allow overcommit");
+    model.clone_snapshot(source, |_| {}).expect("overcommit applies to devices");
+}
+
+#[test]
+fn capacity_of_a_pool_limits_the_shards_of_its_clones() {
+    // 256 GiB allow 8,192 shards, and each clone inherits in 512.
+    let mut model = Model::new(&[4096]);
+    let root = create_sharded(&mut model, 1, 17 << 30);
+    model.unwritten.insert(SegmentId { volume: root, index: 16 });
+    let source = model.snapshot(root);
+    let attach = |model: &mut Model| model.clone_snapshot(source, |spec| spec.access = Access::ReadOnly);
+    let clones = [(); 16].map(|()| attach(&mut model).expect("clone snapshot"));
+    for result in [attach(&mut model), model.revert(root, source)] {
+        assert!(matches!(refusal(result), SnapshotError::TooManyClones { shards: 8704, max: 8192, .. }));
+    }
+    model.execute(&Request::DeleteVolume { volume: clones[0] }).expect("delete clone");
+    attach(&mut model).expect("clone snapshot");
+}
+
+#[test]
+fn remedy_for_a_dependency_suits_the_kind_of_clone() {
+    for (access, remedy) in [
+        (Access::ReadWrite, "flatten or delete the clone"),
+        (Access::ReadOnly, "delete the clone"),
+        (Access::Hidden, "delete the snapshots from before"),
+    ] {
+        let (mut model, root) = cluster(&[20, 20], 2);
+        let source = model.snapshot(root);
+        let volume = model.clone_snapshot(source, |_| {}).expect("clone snapshot");
+        let source = model.snapshot(volume);
+        let initial = if access == Access::Hidden { Access::ReadWrite } else { access };
+        let leaf = model.clone_snapshot(source, |spec| spec.access = initial).expect("clone snapshot");
+        if access == Access::Hidden {
+            model.snapshot(leaf);
+            model.execute(&Request::DeleteVolume { volume: leaf }).expect("delete volume");
+        }
+        let text = refusal(model.change(SnapshotChange::Flatten { volume })).to_string();
+        assert!(text.contains(&format!("; first {remedy}")), "{text}");
+        let text = refusal(update(&mut model, volume, |update| update.replica_count = Some(1))).to_string();
+        assert!(text.contains(&format!(", or {remedy}")), "{text}");
+    }
 }
 
 #[test]
@@ -435,6 +526,22 @@ fn adoption_reconciles_records_of_different_ages() {
         model.restore(&State { volumes: Default::default(), ..done.clone() }, |_| records.clone());
         assert_eq!(model.state.volumes.contains_key(&reverted), is_adopted);
     }
+}
+
+#[test]
+fn clone_whose_deletion_is_undone_follows_the_settings_of_its_source() {
+    let (mut model, root) = cluster(&[20, 20, 20], 3);
+    let source = model.snapshot(root);
+    let clone = model.clone_snapshot(source, |_| {}).expect("clone snapshot");
+    let backup = model.state.clone();
+    model.execute(&Request::DeleteVolume { volume: clone }).expect("delete clone");
+    update(&mut model, root, |update| update.replica_count = Some(2)).expect("set replica count");
+    update(&mut model, root, |update| update.domain = Some(FailureDomain::Device)).expect("set domain");
+    let last = std::mem::replace(&mut model.state, backup.clone());
+    model.restore(&backup, |id| if id == root { last.clone() } else { backup.clone() });
+    assert_eq!(model.state.volumes[&clone].domain, FailureDomain::Device);
+    assert!(model.settle());
+    assert_eq!([root, clone].map(|id| model.pools(id).len()), [2, 2]);
 }
 
 #[test]
