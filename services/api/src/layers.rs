@@ -28,7 +28,7 @@ pub(crate) const RANGES_MAX: usize = 1 << 16;
 /// Time for measuring one page of snapshots, after which the rest is unknown. Shorter than the timeout of the CLI.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Number of volumes that one request measures at a time. Measuring reads checksum pages on the data cores.
+/// Number of volumes that one request measures at a time. Measuring scans their indexes on the data cores.
 const MEASUREMENTS_MAX: usize = 8;
 
 /// Returns at most `limit` ranges in API form, and the offset up to which they are complete.

@@ -218,8 +218,8 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         Ok(())
     }
 
-    /// Returns the blocks that each view has in this core's shards, on one in-sync replica. Loads the checksums
-    /// of all extents. Sends no request for a volume without a history, whose result is empty.
+    /// Returns the blocks that each view has in this core's shards, on one in-sync replica. Performs no device I/O.
+    /// Sends no request for a volume without a history, whose result is empty.
     ///
     /// # Errors
     /// Fails if no in-sync replica of a shard responds.

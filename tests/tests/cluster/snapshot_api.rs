@@ -79,8 +79,9 @@ fn snapshots_keep_their_names_and_ranges_across_reverts_clones_and_deletions() {
     cli.change("db", 0, "one");
     cli.change("db", 2, "two");
     assert_eq!(cli.query("snapshot create one db")["already_existed"], true);
+    // Both writes are in the first extent.
     wait_until("the space is measured", || {
-        cli.query("snapshot show two")["space"] == json!({ "exclusive_bytes": 0, "shared_bytes": 2 * MIB })
+        cli.query("snapshot show two")["space"] == json!({ "exclusive_bytes": 0, "shared_bytes": 4 * MIB })
     });
     check_revert(&cli);
     check_clones(&cli);

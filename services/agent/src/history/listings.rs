@@ -18,10 +18,11 @@ use crate::error::AgentError;
 /// each.
 const WINDOW_EXTENTS_MAX: u32 = 256;
 
-/// Maximum number of concurrent measurements of a volume. One continues after its caller has timed out.
+/// Maximum number of concurrent measurements of a volume. Each scans its index on the data cores, and continues after
+/// its caller has timed out.
 pub(super) const MEASUREMENTS_MAX: usize = 2;
 
-/// The data that a snapshot or the head has in one replica. Data inherited from another volume is not counted.
+/// The allocated space of a snapshot or the head in one replica. Data inherited from another volume is not counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ViewSpace {
     /// Bytes that no other view of the volume sees.
@@ -74,8 +75,8 @@ fn bytes(blocks: impl Into<u64>) -> u64 {
 }
 
 impl<E: Environment> Agent<E> {
-    /// Returns the space of each snapshot and of the head, by layer. Reads 1/1024 of the allocated size, unless the
-    /// checksums are cached. The result is empty for a volume that is not a clone and never had a snapshot.
+    /// Returns the space of each snapshot and of the head, by layer. Performs no device I/O. The result is empty for
+    /// a volume that is not a clone and never had a snapshot.
     ///
     /// # Errors
     /// Fails if the volume is not open on this node, is being measured already, or no in-sync replica responds.

@@ -127,7 +127,7 @@ fn changed_ranges_and_usage_follow_the_snapshots() {
             shard.changed_ranges(None, Layer(3), 0..1).await,
             Err(SnapshotError::NotFound { layer: Layer(3) })
         );
-        let views = [(0, 2, 6), (1, 0, 8), (2, 0, 7), (3, 1, 6)];
+        let views = [(0, 2, 1022), (1, 0, 1024), (2, 0, 1023), (3, 1, 1022)];
         let views =
             views.map(|(layer, exclusive, shared)| ViewUsage { layer: Layer(layer), exclusive, shared });
         assert_eq!(node.volume(0).usage().await?, views);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use ashlar_io::World;
 
 use super::index::ShardIndex;
-use super::types::{Footprint, LayerUpdate, PackUsage, Retention, ViewUsage};
+use super::types::{Footprint, LayerUpdate, PackUsage};
 use super::view::{LastHome, Search, Source};
 use crate::checksum::Checksum;
 use crate::format::checksum_page::PAGE_CHECKSUMS;
@@ -142,61 +142,5 @@ impl<W: World> Lane<W> {
         }
         let extents = self.0.tables.borrow().extents_of(slot).count() as u64;
         Ok(Footprint { held_blocks: (extents * extent_blocks).saturating_sub(own_cells), cells })
-    }
-
-    /// Returns the exclusive and shared data of each view, oldest first. Loads the checksum pages of the shard's homes.
-    ///
-    /// # Errors
-    /// Fails if the shard is missing or the lane has stopped.
-    pub async fn view_usage(
-        &self,
-        shard: ShardId,
-        retention: &Retention,
-    ) -> Result<Vec<ViewUsage>, LaneError> {
-        let deltas = retention.deltas();
-        let mut usage: Vec<_> =
-            deltas.iter().map(|delta| ViewUsage { layer: delta.last(), exclusive: 0, shared: 0 }).collect();
-        let Some(newest) = deltas.last() else { return Ok(usage) };
-        // The number of versions that exactly the views `first..end` see.
-        let mut spans = BTreeMap::<(usize, usize), u64>::new();
-        for ExtentReport { index, .. } in self.delta_extents(shard, Delta::through(newest.last()))? {
-            let home = self.checksums(ExtentId { segment: shard.segment, index }).await?;
-            let slot = self.0.require_shard(shard)?;
-            // For each block that has data, the oldest view that sees it.
-            let mut since: Vec<_> = home.iter().map(|checksum| checksum.has_data().then_some(0)).collect();
-            let view_of = |layer| deltas.partition_point(|delta| delta.last() < layer);
-            let mut changes = Vec::from_iter(
-                self.0
-                    .layers
-                    .index
-                    .borrow()
-                    .entries(slot, index)
-                    .map(|entry| (view_of(entry.layer), entry.blocks)),
-            );
-            changes.sort_unstable();
-            for (view, blocks) in changes {
-                let Some(delta) = deltas.get(view) else { break };
-                let newest = self.0.layers.index.borrow().newest(slot, index, *delta, blocks);
-                for (since, entry) in since[blocks.first() as usize..].iter_mut().zip(newest) {
-                    let has_data = entry.is_some_and(|entry| entry.kind == TagKind::Data);
-                    if let Some(first) = std::mem::replace(since, has_data.then_some(view)) {
-                        *spans.entry((first, view)).or_default() += 1;
-                    }
-                }
-            }
-            for run in since.chunk_by(|a, b| a == b) {
-                if let Some(first) = run[0] {
-                    *spans.entry((first, deltas.len())).or_default() += run.len() as u64;
-                }
-            }
-            self.0.world.yield_now().await;
-        }
-        for ((first, end), count) in spans {
-            match &mut usage[first..end] {
-                [only] => only.exclusive += count,
-                views => views.iter_mut().for_each(|view| view.shared += count),
-            }
-        }
-        Ok(usage)
     }
 }

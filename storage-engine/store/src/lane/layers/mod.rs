@@ -25,6 +25,7 @@ mod placement;
 mod reclaim;
 mod types;
 mod update;
+mod usage;
 mod view;
 
 use std::cell::{Cell, RefCell};

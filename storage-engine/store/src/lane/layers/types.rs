@@ -102,7 +102,8 @@ pub struct LayerUpdate {
     pub checksums: Vec<Checksum>,
 }
 
-/// The data that one view has in a shard, in blocks. Data that is inherited from another volume is not counted.
+/// The space that one view has in a shard, in blocks. All blocks of a home count, because they are allocated even if
+/// they hold no data. Data that is inherited from another volume is not counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ViewUsage {
     /// The view's layer.

@@ -7,7 +7,7 @@ use ashlar_sim::disk::{DeviceSettings, Latency};
 use ashlar_sim::executor::Simulation;
 use ashlar_sim::random::Random;
 use ashlar_store::lane::LaneConfig;
-use ashlar_store::{EXTENT_BLOCKS, Layer, Version};
+use ashlar_store::{EXTENT_BLOCKS, ExtentId, Layer, Version};
 
 use super::replica::resync;
 use super::volume::{SimLane, Volume};
@@ -134,6 +134,36 @@ fn snapshots_take_space_in_proportion_to_the_changes() {
             assert_eq!(lane.occupancy().extents, full);
         },
     );
+}
+
+#[test]
+fn usage_needs_no_device_io_with_a_cold_cache() {
+    const EXTENTS: u32 = 16;
+    run(async |fixture: Fixture| {
+        let (lane, mut volume) = (fixture.layered_lane().await, Volume::new(0));
+        for index in 0..EXTENTS {
+            volume.write(&fixture, &lane, index, blocks(0, 1), 1).await.expect("write block");
+        }
+        volume.snapshot();
+        volume.write(&fixture, &lane, 0, blocks(0, 2), 2).await.expect("write blocks");
+        // Enough versions for the count to yield in between.
+        for index in 1..=8 {
+            volume.zero(&fixture, &lane, index, blocks(0, EXTENT_BLOCKS)).await.expect("discard extent");
+        }
+        commit(&fixture, &lane, &volume).await;
+        fixture.checkpoint(&lane).await;
+        fixture.kill(lane).await;
+        let lane = fixture.layered_lane().await;
+        let count = async {
+            let usage = lane.view_usage(volume.shard, &volume.retention).await.expect("count usage");
+            let usage = Vec::from_iter(usage.iter().map(|view| (view.exclusive, view.shared)));
+            assert_eq!(usage, [(8 * 1024 + 2, 8 * 1024 - 2), (2, 8 * 1024 - 2)]);
+        };
+        assert_eq!(measure(&fixture, count).await[0], 0);
+        let home = ExtentId { segment: volume.shard.segment, index: EXTENTS - 1 };
+        let load = async { drop(lane.checksums(home).await.expect("load checksums")) };
+        assert_eq!(measure(&fixture, load).await[0], 1, "the cache was cold");
+    });
 }
 
 #[test]

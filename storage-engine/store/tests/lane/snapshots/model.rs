@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_sim::random::Random;
 use ashlar_store::lane::{Head, LaneError, Retention, ViewUsage};
-use ashlar_store::{Blocks, Layer, Version};
+use ashlar_store::{Blocks, EXTENT_BLOCKS, Layer, Version};
 
 use super::volume::{SimLane, Volume, chunks};
 use super::{Outcome, ensure};
@@ -14,6 +14,11 @@ pub(super) const EXTENTS: u32 = 2;
 
 const VOLUMES_MAX: usize = 4;
 const SNAPSHOTS_MAX: usize = 5;
+
+/// Returns whether a value is data that volume `number` has not inherited.
+fn is_written_by(value: u64, number: usize) -> bool {
+    value != 0 && value >> 32 == number as u64
+}
 
 /// A volume and its expected contents.
 pub(super) struct Expected {
@@ -212,13 +217,35 @@ impl Model {
         Ok(())
     }
 
+    /// Adds the blocks of homes that have no data. They count for the views before the first that changes them.
+    async fn add_holes(&self, lane: &SimLane, number: usize, usage: &mut [ViewUsage]) -> Outcome {
+        let Expected { volume, views, .. } = &self.volumes[&number];
+        let Some(oldest) = views.values().next() else { return Ok(()) };
+        for home in lane.extents(lane.slot(volume.shard).ok_or("missing shard")?) {
+            let mut ends = [views.len(); EXTENT_BLOCKS as usize];
+            for (view, &layer) in views.keys().enumerate().skip(1).rev() {
+                for blocks in lane.changed_ranges(volume.shard, volume.delta(layer), home.index).await? {
+                    ends[blocks.first() as usize..blocks.end() as usize].fill(view);
+                }
+            }
+            let values = &oldest[self.positions(home.index, Blocks::ALL)];
+            for (block, end) in ends.into_iter().enumerate() {
+                match &mut usage[..end] {
+                    _ if values.get(block).is_some_and(|value| is_written_by(*value, number)) => {}
+                    [only] => only.exclusive += 1,
+                    views => views.iter_mut().for_each(|view| view.shared += 1),
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Checks the changed ranges and the space accounting, and that reclamation has left no unused data.
     pub(super) async fn check_inventory(&self, lane: &SimLane) -> Outcome {
         for (&number, Expected { volume, views, discards, .. }) in &self.volumes {
-            let is_own = |value: u64| value != 0 && value >> 32 == number as u64;
             let (mut usage, mut redirected) = (Vec::new(), 0);
             for (&layer, view) in views {
-                let own = view.iter().enumerate().filter(|(_, value)| is_own(**value));
+                let own = view.iter().enumerate().filter(|(_, value)| is_written_by(**value, number));
                 let sharing = own.map(|(position, value)| {
                     views.values().filter(|other| other[position] == *value).count()
                 });
@@ -240,6 +267,7 @@ impl Model {
                     redirected += u64::from(old != new && *new != 0);
                 }
             }
+            self.add_holes(lane, number, &mut usage).await?;
             let found = lane.view_usage(volume.shard, &volume.retention).await?;
             ensure!(found == usage, "volume {number} has usage {found:?}, expected {usage:?}");
             let cells = lane.pack_usage(lane.slot(volume.shard).ok_or("missing shard")?);
