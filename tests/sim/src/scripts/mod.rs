@@ -18,6 +18,7 @@ mod qos;
 mod recovery;
 mod reservations;
 mod resync;
+mod snapshot_space;
 mod snapshot_steps;
 mod snapshots;
 mod steps;
@@ -246,6 +247,7 @@ scripts! {
     reservations::late_reservation_change: PAIR,
     reservations::reservation_without_quorum: PAIR,
     reservations::reservation_survives_outages: Setup { nodes: &[ONE_DRIVE; 2], ..PAIR },
+    snapshot_space::space_measurements_are_limited: MIRROR,
     snapshots::group_snapshot_orders_writes: FAMILY,
     snapshots::power_loss_after_snapshot: Setup { cache: Cache::Volatile, ..FAMILY },
     snapshots::failover_aborts_snapshot: BUSY_FAMILY,
