@@ -230,7 +230,10 @@ impl<E: Environment> Agent<E> {
                 kept.insert(root(segment), user);
             }
         }
-        lost.retain(|(segment, _)| !kept.contains_key(&root(*segment)));
+        lost.retain(|(segment, _)| match kept.get(&root(*segment)) {
+            Some(user) => self.bug(Bug::RecreateNeededAncestor) && *user != segment.volume,
+            None => true,
+        });
         invalid.retain(|(segment, _)| !kept.contains_key(&root(*segment)));
         Ok((invalid, kept.into_values().next()))
     }

@@ -107,7 +107,9 @@ impl<E: Environment> Agent<E> {
         let (mut outcome, mut obsolete) = (Ok(()), Vec::new());
         let mut garbage = Vec::from_iter(local.all_replicas());
         garbage.retain(|(_, replica)| has_tombstone(state, replica) || orphans.contains(&replica.id));
-        defer_ancestors(state, &mut garbage);
+        if !self.bug(Bug::FreeAncestorBeforeClone) {
+            defer_ancestors(state, &mut garbage);
+        }
         for (segment, replica) in garbage {
             if !exists(state, segment.volume) {
                 deleted.insert(segment.volume);

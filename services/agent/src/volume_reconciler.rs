@@ -204,7 +204,9 @@ impl<E: Environment> Reconciler<'_, E> {
     async fn claim_identity(&mut self, identity: VolumeId) -> Result<(), AgentError> {
         let (agent, id) = (self.agent, self.id);
         let claim = async {
-            while *agent.exported.borrow_mut().entry(identity).or_insert(id) != id {
+            while *agent.exported.borrow_mut().entry(identity).or_insert(id) != id
+                && !agent.bug(Bug::AgentExportsIdentityTwice)
+            {
                 agent.progress.notified().await;
             }
         };

@@ -1,5 +1,5 @@
-//! Injectable bugs. Each violates one rule of `docs/design/protocol.md`, to prove that the simulator detects the
-//! violation.
+//! Injectable bugs. Each violates one rule of `docs/design/protocol.md` or `docs/design/snapshots.md`, to prove that
+//! the simulator detects the violation.
 
 use std::fmt;
 use std::str::FromStr;
@@ -242,10 +242,20 @@ bugs! {
     NeverMoveShards = "V5",
     /// A write fails although a shard move is about to free space.
     FailWriteBeforeMove = "V6",
+    /// A device that is added after a node's first snapshot does not allow layers.
+    NewDeviceWithoutLayers = "F1",
+    /// The shards of a clone are placed without regard to its ancestors.
+    PlaceCloneInAnyLane = "F2",
+    /// The ancestors of an in-sync clone give up a missing device and are recreated.
+    RecreateNeededAncestor = "F3",
     /// A shard moves without the shards of its clones.
     MoveLeavesClones = "F4",
     /// Recovery completes an interrupted move only for the shards whose source is retired.
     RecoverySplitsFamily = "F5",
+    /// The quota of a shard with snapshots or ancestors covers only what it already stores.
+    QuotaOmitsRewrite = "F6",
+    /// A deleted ancestor is freed while its deleted clone can still be read.
+    FreeAncestorBeforeClone = "F7",
     /// A snapshot is taken although the state backup does not record it.
     SnapshotWithoutBackup = "F8",
     /// The agent does not resync out-of-sync replicas.
@@ -314,6 +324,8 @@ bugs! {
     ReclaimBeforeDrain = "H8",
     /// A suspect block of a sealed snapshot is arbitrated.
     ArbitrateSnapshot = "H9",
+    /// Corruption that a clone finds in an ancestor is not reported to the ancestor's primary.
+    AgentSkipsAncestorRepair = "H9",
     /// A primary acts on a history that the nodes of its in-sync replicas have not persisted.
     AgentSkipsHistoryRecord = "A1",
     /// Each primary of a group makes its cut without waiting for the others.
@@ -322,8 +334,12 @@ bugs! {
     AgentSkipsSeal = "A3",
     /// The space of deleted snapshots is never reclaimed.
     AgentSkipsReclaim = "A4",
+    /// Reclamation does not verify suspect extents first.
+    ReclaimUnverifiedSuspects = "A4",
     /// A flatten is reported without copying the inherited blocks.
     AgentSkipsFlattenCopy = "A5",
+    /// A reverted volume is exported while its previous record still is.
+    AgentExportsIdentityTwice = "A6",
 }
 
 impl fmt::Display for Bug {
@@ -360,9 +376,10 @@ mod tests {
 
     #[test]
     fn every_breakable_rule_has_a_bug() {
-        let rules = (1..=18).map(|number| format!("S{number}"));
-        for rule in rules.chain((1..=17).map(|number| format!("R{number}"))) {
-            assert!(Bug::ALL.iter().any(|bug| bug.rule() == rule), "no bug covers rule {rule}");
+        for (prefix, last) in [('S', 19), ('R', 17), ('L', 12), ('H', 9), ('A', 6), ('F', 8)] {
+            for rule in (1..=last).map(|number| format!("{prefix}{number}")) {
+                assert!(Bug::ALL.iter().any(|bug| bug.rule() == rule), "no bug covers rule {rule}");
+            }
         }
     }
 }

@@ -161,7 +161,9 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         let mut replicas = Vec::new();
         for Shard(shard) in self.shards().into_iter().filter(|shard| !shard.0.is_plain()) {
             // A block that a crash has torn would count as corrupt, and stay where it is (SNAPSHOTS L11).
-            shard.verify_suspects().await?;
+            if !shard.world.bug(Bug::ReclaimUnverifiedSuspects) {
+                shard.verify_suspects().await?;
+            }
             let members = shard.members.borrow().clone();
             let members = members.into_iter().filter(|member| member.role.get().receives_writes());
             replicas.extend(members.map(|member| (Rc::clone(&shard), member)));

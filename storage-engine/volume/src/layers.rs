@@ -3,6 +3,7 @@
 //! A shard can move to any device of its pool, so all devices of a node get the feature together. Their superblocks are
 //! the only record of it.
 
+use ashlar_io::Bug;
 use ashlar_store::device::enable_layers;
 use ashlar_store::lane::{LaneError, TransferError};
 use futures_util::future::join_all;
@@ -28,6 +29,9 @@ impl<P: Platform> Engine<P> {
 
     /// Allows layers in lanes that have just been opened, if the node or any of its devices has the feature.
     pub(crate) async fn propagate_layers(&self, map: &PlacementMap) -> Result<(), CoreStopped> {
+        if self.has_layers.get() && self.platform.bug(Bug::NewDeviceWithoutLayers) {
+            return Ok(());
+        }
         if self.has_layers.get() || self.devices.borrow().values().any(|device| device.superblock.layers) {
             self.enable_layers_locked(map).await?;
         }

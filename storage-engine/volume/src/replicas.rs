@@ -53,7 +53,13 @@ impl<P: Platform> Engine<P> {
         volume: Uuid,
         assignment: Assignment,
     ) -> Result<OpenedReplicas, EngineError> {
-        let Assignment { layout, segments, parents, clones, excluded_devices } = assignment;
+        let Assignment { layout, segments, mut parents, mut clones, excluded_devices } = assignment;
+        if self.platform.bug(Bug::PlaceCloneInAnyLane) {
+            parents.clear();
+        }
+        if self.platform.bug(Bug::RecreateNeededAncestor) {
+            clones.values_mut().for_each(|clones| clones.in_sync = None);
+        }
         let mut map = self.placement.lock().await;
         map.excluded.clone_from(&excluded_devices);
         let attached = map.usable_devices();

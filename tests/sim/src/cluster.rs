@@ -149,6 +149,8 @@ pub(crate) struct Cluster {
     pub(crate) delayed: RefCell<Vec<Command>>,
     /// While set, the lists of a node's replicas arrive late.
     pub(crate) is_listing_delayed: Cell<bool>,
+    /// While set, targets do not finish removing an export.
+    pub(crate) is_unexport_delayed: Cell<bool>,
     /// A machine whose agent is not notified of changes to the cluster state.
     pub(crate) frozen_machine: Cell<Option<usize>>,
     pub(crate) settings: ClusterSettings,
@@ -176,6 +178,7 @@ impl Cluster {
             delay_filter: Cell::new(None),
             delayed: RefCell::default(),
             is_listing_delayed: Cell::new(false),
+            is_unexport_delayed: Cell::new(false),
             frozen_machine: Cell::new(None),
             settings,
             machines: RefCell::default(),
@@ -711,11 +714,16 @@ impl Environment for SimEnvironment {
     fn set_controller_ids(&self, _ids: Range<u16>) {}
 
     async fn export(&self, volume: VolumeId, export: &Export) -> Result<(), ExportError> {
+        if self.exports.borrow().iter().any(|(id, other)| *id != volume && other.identity == export.identity)
+        {
+            self.cluster().simulation.fail(format!("two subsystems have the NQN of {} (A6)", export.name));
+        }
         self.exports.borrow_mut().insert(volume, export.clone());
         Ok(())
     }
 
     async fn unexport(&self, volume: VolumeId) -> Result<(), ExportError> {
+        wait_until(&self.world, || !self.cluster().is_unexport_delayed.get()).await;
         self.exports.borrow_mut().remove(&volume);
         self.fences.remove(volume);
         self.associations.borrow_mut().close(&self.cluster(), volume);

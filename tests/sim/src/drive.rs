@@ -8,6 +8,7 @@ use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::SimWorld;
 use ashlar_sim::disk::{Content, Device, DeviceSettings};
 use ashlar_sim::scenarios::zone;
+use ashlar_sim::value::Value;
 use ashlar_store::format::layout::{AreaArray, Geometry, MIN_DEVICE_BLOCKS};
 use ashlar_store::format::{CatalogImage, DeviceId, Layout, Root, Superblock};
 use uuid::Uuid;
@@ -76,6 +77,19 @@ impl Drive {
             layout,
             is_broken: Cell::new(false),
         }
+    }
+
+    /// Returns whether the drive's block at `address` has `value` as it was written to `block` of a volume.
+    pub(crate) fn holds(&self, address: u64, block: u64, value: Value) -> bool {
+        self.device.peek(address).bytes().is_some_and(|bytes| Value::decode(block, bytes) == Some(value))
+    }
+
+    /// Returns the address at which the drive stores a write of `value` to `block` of a volume.
+    pub(crate) fn locate(&self, block: u64, value: Value) -> u64 {
+        let [front, back] = self.layout.fixed_areas();
+        (front.end..back.start)
+            .find(|address| self.holds(*address, block, value))
+            .expect("the drive has the block")
     }
 
     /// Returns the newest superblock, or `None` if the drive is hung or has failed.

@@ -2,7 +2,7 @@
 //!
 //! A snapshot's *window* lasts while it is pending. Each block may hold what a read at the start of the window could
 //! return, or any write that starts within it. The first observation of a block, through a clone or on a drive, fixes
-//! its value for good. It also bounds the time of the cut, which is the same for a whole group: the cut follows the
+//! its final value. It also bounds the time of the cut, which is the same for a whole group: the cut follows the
 //! start of the observed write, and precedes the acknowledgment of any write that replaced it.
 //!
 //! Time is measured in steps of the simulation.

@@ -43,8 +43,6 @@ fn detection(bug: Bug) -> Detection {
     match bug {
         Bug::MoveHidesVolatileCache => ByScript("move_to_volatile_cache", "(V3)"),
         Bug::MoveKeepsSourceLive => ByScript("move_crashes_and_loses_destination", "(V4)"),
-        Bug::MoveLeavesClones => ByScript("family_moves_while_clones_change", "(F2)"),
-        Bug::RecoverySplitsFamily => ByScript("family_move_crashes", "(F2)"),
         Bug::DeleteUndecidedShard => ByScript("move_crashes_and_loses_source", "(D1, D2)"),
         Bug::ServeIncomingShard => ByScript("move_crashes_and_loses_source", "(V4)"),
         Bug::NeverMoveShards | Bug::FailWriteBeforeMove => ByScript("grow_after_adding_a_drive", "NoSpace"),
@@ -100,12 +98,6 @@ fn detection(bug: Bug) -> Detection {
         Bug::TakeoverIgnoresReservations => ByScript("preempt_fences_writes", "(R24)"),
         Bug::AcknowledgeReservationEarly => ByScript("preempt_fences_writes", "(R25)"),
         Bug::AgentIgnoresResize => ByScript("switchover_and_resize", NO_CONVERGENCE),
-        Bug::AgentSwitchesWithoutGroup => ByScript("group_snapshot_orders_writes", "(H1)"),
-        Bug::AgentSkipsSeal => ByScript("power_loss_after_snapshot", "(H3)"),
-        Bug::AgentSkipsHistoryRecord => ByScript("restore_after_snapshot_deletion", "(H3)"),
-        Bug::SnapshotWithoutBackup => ByScript("backup_writes_fail", "(D1, D2)"),
-        Bug::AgentSkipsReclaim => ByScript("deletions_free_space", "leaked"),
-        Bug::AgentSkipsFlattenCopy => ByScript("flattened_clone_outlives_source", "(D1, D2)"),
         Bug::CountLeaseFromResponse
         | Bug::FenceBeforeLeaseEnds
         | Bug::ObjectToTakeover
@@ -129,11 +121,34 @@ fn detection(bug: Bug) -> Detection {
         | Bug::ServeIncomplete => RULES,
         Bug::ReadPageOnOverwrite | Bug::SerializeColdRead => IO_COST,
         Bug::ShowChecksumEarly | Bug::CapacityBeforeHandover => LANE_TESTS,
+        Bug::GrowFrontFirst => InTestFile("store/tests/device/grow.rs"),
+        _ => snapshot_detection(bug).unwrap_or(LANE),
+    }
+}
+
+/// Returns `None` unless `bug` violates a rule of docs/design/snapshots.md.
+fn snapshot_detection(bug: Bug) -> Option<Detection> {
+    Some(match bug {
+        Bug::NewDeviceWithoutLayers => ByScript("family_drive_is_replaced", NO_REMOVAL),
+        Bug::PlaceCloneInAnyLane => ByScript("family_drive_is_replaced", "waiting for a path"),
+        Bug::RecreateNeededAncestor => ByScript("family_waits_for_its_drive", "no running primary"),
+        Bug::QuotaOmitsRewrite => ByScript("family_outgrows_its_drive", "AwaitingSpace"),
+        Bug::FreeAncestorBeforeClone => ByScript("deleted_clone_is_still_read", "(D1, D2)"),
+        Bug::MoveLeavesClones => ByScript("family_moves_while_clones_change", "(F2)"),
+        Bug::RecoverySplitsFamily => ByScript("family_move_crashes", "(F2)"),
+        Bug::AgentSwitchesWithoutGroup => ByScript("group_snapshot_orders_writes", "(H1)"),
+        Bug::AgentSkipsSeal => ByScript("power_loss_after_snapshot", "(H3)"),
+        Bug::AgentSkipsHistoryRecord => ByScript("restore_after_snapshot_deletion", "(H3)"),
+        Bug::SnapshotWithoutBackup => ByScript("backup_writes_fail", "(D1, D2)"),
+        Bug::AgentSkipsReclaim => ByScript("deletions_free_space", "leaked"),
+        Bug::AgentSkipsFlattenCopy => ByScript("flattened_clone_outlives_source", "(D1, D2)"),
+        Bug::ReclaimUnverifiedSuspects => ByScript("torn_block_is_reclaimed", "leaked"),
+        Bug::AgentExportsIdentityTwice => ByScript("revert_waits_for_old_export", "(A6)"),
+        Bug::AgentSkipsAncestorRepair => ByScript("clone_read_repairs_ancestor", "the ancestor's repair"),
         _ if bug.rule().starts_with('L') => InTestFile("store/tests/lane/snapshots/bugs.rs"),
         _ if bug.rule().starts_with('H') => InTestFile("replication/tests/snapshots/rules.rs"),
-        Bug::GrowFrontFirst => InTestFile("store/tests/device/grow.rs"),
-        _ => LANE,
-    }
+        _ => return None,
+    })
 }
 
 fn scenario(name: &str) -> &'static dyn Scenario {

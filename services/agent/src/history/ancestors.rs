@@ -60,6 +60,9 @@ impl<E: Environment> Session<'_, E> {
         &self,
         CorruptAncestor { volume, segment, extent }: CorruptAncestor,
     ) -> Result<(), AgentError> {
+        if self.agent.bug(Bug::AgentSkipsAncestorRepair) {
+            return Ok(());
+        }
         let (state, volume) = (self.agent.env.read_local().await?.state, VolumeId(volume));
         let Some(primary) = state.volumes.get(&volume).and_then(|volume| volume.primary) else {
             return Ok(());

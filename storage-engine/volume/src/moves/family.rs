@@ -16,6 +16,7 @@ use crate::engine::Engine;
 use crate::error::MoveError;
 use crate::placement::PlacementMap;
 use crate::platform::{CoreStopped, Platform};
+use crate::space::HeadSpace;
 use crate::state::State;
 
 impl<P: Platform> Engine<P> {
@@ -35,7 +36,11 @@ impl<P: Platform> Engine<P> {
             *largest = extents.max(*largest);
         }
         let quotas = used.iter().filter_map(|(segment, used)| {
-            Some(policy.layered.get(segment)?.quotas(policy.layouts.get(&segment.volume)?, *segment, used))
+            let mut space = *policy.layered.get(segment)?;
+            if self.platform.bug(Bug::QuotaOmitsRewrite) {
+                space.head = HeadSpace::None;
+            }
+            Some(space.quotas(policy.layouts.get(&segment.volume)?, *segment, used))
         });
         map.set_layered_quotas(quotas.flatten().collect());
         Ok(())

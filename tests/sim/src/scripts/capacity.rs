@@ -1,15 +1,17 @@
-//! Rebalancing between nodes, and overcommit (CONTROL C22, C23).
+//! Rebalancing between nodes, and overcommit (CONTROL C22, C23, C33).
 
 use std::collections::BTreeSet;
 
 use ashlar_control::Command;
+use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::{Request, VolumeUpdate};
-use ashlar_control::state::{EXTENT_BYTES, EventKind, RebalanceUpdate, ReplicaChange, Segment};
+use ashlar_control::state::{Access, EXTENT_BYTES, EventKind, RebalanceUpdate, ReplicaChange, Segment};
 use ashlar_sim::value::Value;
 use ashlar_store::EXTENT_BLOCKS;
 use ashlar_volume::data_core::IoError;
 use ashlar_volume::task::until;
 
+use super::{PAIR, Setup};
 use crate::harness::Harness;
 use crate::operator::EAGER_REBALANCE;
 
@@ -120,4 +122,56 @@ pub(super) async fn overcommitted_pool_fills(h: &Harness) {
     h.write(node, block(extent)).await;
     h.cluster.history(h.volume_id()).may_be_deleted = true;
     h.execute(Request::DeleteVolume { volume: h.volume_id() }).await;
+}
+
+/// Writes to the extents of a volume from `extent` on until its pools are full. Returns the first that was refused.
+async fn fill_pools(h: &Harness, volume: VolumeId, mut extent: u64) -> u64 {
+    h.select(volume);
+    loop {
+        let block = extent * u64::from(EXTENT_BLOCKS);
+        match h.path(h.primary().await).write(block..block + 1, h.value()).await {
+            Ok(()) => extent += 1,
+            Err(IoError::NoSpace) => return extent,
+            Err(error) => h.ensure(false, &format!("write to extent {extent} failed: {error}")).await,
+        }
+    }
+}
+
+/// A source, its clones and their snapshots are deleted in a random order, each while the pools are full. The others
+/// keep their data, and all space is returned (CONTROL C33, C35).
+pub(super) async fn deletions_in_full_pool(h: &Harness) {
+    for &pool in h.cluster.state().pools.keys() {
+        h.operator.propose(Command::SetOvercommit { pool, percent: 400 }).await;
+    }
+    // The second extent gets no home, so folding it needs space.
+    h.write_block(0).await;
+    let (mut volumes, mut snapshots) = (vec![h.volume_id()], vec![h.snapshot().await]);
+    for access in [Access::ReadWrite, Access::ReadOnly] {
+        h.overwrite().await;
+        let source = h.snapshot().await;
+        h.overwrite().await;
+        h.select(h.clone_snapshot(source, access).await);
+        snapshots.push(source);
+        volumes.push(h.volume_id());
+    }
+    let capacity = u64::from(h.drive(0, 0).layout.extents());
+    let filler = h.create_volume(Setup { extents: capacity + 1, shard_extents: capacity, ..PAIR }).await;
+    h.settle().await;
+    let mut filled = fill_pools(h, filler, 0).await;
+    for remaining in (1..=volumes.len() + snapshots.len()).rev() {
+        let index = h.random().index(remaining);
+        if index < snapshots.len() {
+            h.delete_snapshot(snapshots.remove(index)).await;
+        } else {
+            h.select(volumes.remove(index - snapshots.len()));
+            h.delete_volume().await;
+        }
+        h.settle().await;
+        filled = fill_pools(h, filler, filled).await;
+        for &volume in &volumes {
+            h.operator.read_volume(volume).await;
+        }
+    }
+    h.ensure(filled == capacity, &format!("only {filled} of {capacity} extents can be written")).await;
+    h.delete_volume().await;
 }

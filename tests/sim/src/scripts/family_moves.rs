@@ -10,7 +10,7 @@ use ashlar_volume::Platform;
 
 use super::import::{import, move_drives};
 use super::moves::{
-    DESTINATION, SOURCE, add_drive, copies, on_agent, set_paused, start_removal, wait_for_removal,
+    DESTINATION, SOURCE, add_drive, copies, fill, on_agent, set_paused, start_removal, wait_for_removal,
 };
 use crate::drive::Drive;
 use crate::harness::Harness;
@@ -98,6 +98,18 @@ async fn has_layers(h: &Harness, node: usize) -> bool {
     superblock.await.expect("read superblock").layers
 }
 
+/// A clone reads its inherited blocks before and after a move to a drive that is newer than the snapshot.
+pub(super) async fn family_drive_is_replaced(h: &Harness) {
+    h.overwrite().await;
+    h.select(h.clone_snapshot(h.snapshot().await, Access::ReadWrite).await);
+    h.read(0, 0).await;
+    h.snapshot().await;
+    h.overwrite().await;
+    let [old, _] = add_drive(h, 0).await;
+    start_removal(h, 0, &old).await;
+    wait_for_removal(h, &old).await;
+}
+
 /// The only replica's node crashes at each step of a move, and restarts without one of the drives at first.
 pub(super) async fn family_move_crashes(h: &Harness) {
     let family = create_family(h).await;
@@ -138,7 +150,7 @@ pub(super) async fn family_moves_while_clones_change(h: &Harness) {
     verify_all(h, &family).await;
 }
 
-/// Either drive is lost for good at some step of a move. The family is rebuilt within the pool, and then read there.
+/// Either drive fails permanently at some step of a move. The family is rebuilt within the pool, and then read there.
 pub(super) async fn family_move_loses_a_drive(h: &Harness) {
     let family = create_family(h).await;
     let drives = move_until(h, &family, *h.random().pick(&STEPS)).await;
@@ -173,9 +185,10 @@ pub(super) async fn family_waits_for_its_drive(h: &Harness) {
     for _ in 0..8 {
         request_removal(h, node, &old).await;
     }
-    h.ensure(family.iter().all(|id| copies(h, node, *id).is_empty()), "a shard was recreated (F3)").await;
+    let is_missing = family.iter().all(|id| copies(h, node, *id).is_empty());
     h.settle().await;
     verify_all(h, &family).await;
+    h.ensure(is_missing, "a shard was recreated (F3)").await;
 }
 
 /// A node that has never seen a snapshot imports a family with a hidden root.
@@ -196,11 +209,13 @@ pub(super) async fn family_outgrows_its_drive(h: &Harness) {
     set_paused(h, true).await;
     h.overwrite().await;
     let capacity = h.cluster.state().pools.values().map(|pool| pool.capacity_bytes).sum::<u64>();
-    for _ in 0..2 {
+    // With fewer, the families could not always be divided among the drives, and a clone would be refused (C33).
+    for _ in 0..3 {
         add_drive(h, 0).await;
     }
     let snapshot = h.snapshot().await;
     for _ in 0..capacity.div_ceil(h.volume().bytes) {
-        written_clone(h, snapshot).await;
+        h.select(h.clone_snapshot(snapshot, Access::ReadWrite).await);
+        fill(h).await;
     }
 }

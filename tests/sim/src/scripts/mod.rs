@@ -26,8 +26,6 @@ mod unwritten;
 
 use std::time::Duration;
 
-use ashlar_control::operator::Request;
-use ashlar_control::state::EXTENT_BYTES;
 use ashlar_sim::scenario::Scenario;
 use ashlar_sim::{RunError, Simulation};
 use ashlar_volume::ScrubSettings;
@@ -166,6 +164,7 @@ scripts! {
     capacity::rebalance_onto_new_node: SIX_SEGMENTS,
     capacity::crashes_during_rebalance: SIX_SEGMENTS,
     capacity::overcommitted_pool_fills: Setup { nodes: &[ONE_DRIVE, TWO_DRIVES], shards: 32, lanes: Some(1), ..PAIR },
+    capacity::deletions_in_full_pool: Setup { nodes: &[ONE_DRIVE; 2], lanes: Some(1), ..PAIR },
     moves::move_crashes_and_loses_source: Setup { is_busy: true, ..ONE_SHARD },
     moves::move_crashes_and_loses_destination: Setup { is_busy: true, ..ONE_SHARD },
     moves::drive_fails_during_move: Setup { nodes: &[ONE_DRIVE; 2], ..BUSY_PAIR },
@@ -176,6 +175,7 @@ scripts! {
         Setup { nodes: &[ONE_DRIVE; 2], extents: 42, shards: 32, shard_extents: 4, ..PAIR },
     moves::grow_over_mixed_drives: Setup { extents: 42, shards: 32, shard_extents: 4, is_busy: true, ..ONE_SHARD },
     moves::rebalance_onto_new_drive: Setup { extents: 16, shards: 8, ..ONE_SHARD },
+    family_moves::family_drive_is_replaced: Setup { lanes: Some(2), ..ONE_SHARD },
     family_moves::family_move_crashes: Setup { slabs: FAMILY.slabs, ..ONE_SHARD },
     family_moves::family_moves_while_clones_change: Setup { slabs: FAMILY.slabs, ..ONE_SHARD },
     family_moves::family_move_loses_a_drive: Setup { replicas: 3, ..FAMILY },
@@ -253,6 +253,10 @@ scripts! {
     snapshots::failover_aborts_snapshot: BUSY_FAMILY,
     snapshots::replica_misses_snapshots: BUSY_FAMILY,
     snapshots::deletions_free_space: FAMILY,
+    snapshots::torn_block_is_reclaimed: Setup { cores: Some(1), ..MIRROR },
+    snapshots::clone_read_repairs_ancestor: FAMILY,
+    snapshots::deleted_clone_is_still_read: Setup { replicas: 1, ..FAMILY },
+    snapshots::revert_waits_for_old_export: FAMILY,
     snapshots::flattened_clone_outlives_source: FAMILY,
     snapshots::restore_after_reverts: BUSY_FAMILY,
     snapshots::restore_after_snapshot_deletion: Setup { cache: Cache::Durable, ..FAMILY },
@@ -270,15 +274,9 @@ pub struct Script {
 
 impl Script {
     async fn play(self, harness: Harness) -> Result<(), String> {
-        let (Harness { cluster, operator, .. }, setup) = (&harness, self.setup);
+        let (cluster, setup) = (&harness.cluster, self.setup);
         harness.boot(setup.nodes).await?;
-        let mut request = operator.create_request(setup.replicas, None, &mut harness.random());
-        if let Request::CreateVolume { volume, spec } = &mut request {
-            harness.select(*volume);
-            (spec.bytes, spec.shards) = (setup.extents * EXTENT_BYTES, setup.shards);
-            spec.segment_bytes = u64::from(setup.shards) * setup.shard_extents * EXTENT_BYTES;
-        }
-        harness.execute(request).await;
+        harness.create_volume(setup).await;
         harness.converge(Duration::ZERO).await?;
         let script = timeout(&cluster.world, SCRIPT_TIMEOUT, (self.body)(&harness));
         let finished = match setup.is_busy {

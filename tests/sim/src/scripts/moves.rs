@@ -83,7 +83,7 @@ pub(super) async fn set_paused(h: &Harness, is_paused: bool) {
 }
 
 /// Writes to all extents at once.
-async fn fill(h: &Harness) {
+pub(super) async fn fill(h: &Harness) {
     let (primary, extents) = (h.primary().await, h.volume().bytes / EXTENT_BYTES);
     join_all((0..extents).map(|extent| h.write(primary, extent * u64::from(EXTENT_BLOCKS)))).await;
 }

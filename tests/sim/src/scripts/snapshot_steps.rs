@@ -3,6 +3,7 @@
 use ashlar_control::command::SnapshotChange;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{Access, EXTENT_BYTES, SnapshotRef};
+use ashlar_sim::value::Value;
 use ashlar_store::EXTENT_BLOCKS;
 
 use crate::harness::Harness;
@@ -92,12 +93,20 @@ impl Harness {
         self.wait("the flatten", || self.volume().ancestors().is_empty()).await;
     }
 
+    /// Writes a new value to a block through any primary, and returns it.
+    pub(super) async fn write_block(&self, block: u64) -> Value {
+        self.retry("write", async || {
+            let (path, value) = (host::path_to(&self.cluster, self.volume_id())?, self.value());
+            path.write(block..block + 1, value).await.ok().map(|()| value)
+        })
+        .await
+    }
+
     /// Writes the first block and a random one of every extent.
     pub(super) async fn overwrite(&self) {
         for first in (0..self.volume().bytes / EXTENT_BYTES).map(|extent| extent * u64::from(EXTENT_BLOCKS)) {
             for block in [first, first + self.random().between(1, BLOCKS - 1)] {
-                let path = || host::path_to(&self.cluster, self.volume_id());
-                self.retry("write", async || path()?.write(block..block + 1, self.value()).await.ok()).await;
+                self.write_block(block).await;
             }
         }
     }

@@ -1,8 +1,12 @@
-//! Snapshots, clones and reverts (SNAPSHOTS H1-H9, CONTROL C31-C37).
+//! Snapshots, clones and reverts (SNAPSHOTS H1-H9, A1-A6, CONTROL C31-C37).
+
+use std::time::Duration;
 
 use ashlar_control::Command;
 use ashlar_control::command::SnapshotChange;
 use ashlar_control::state::Access;
+use ashlar_store::EXTENT_BLOCKS;
+use ashlar_volume::task::until;
 use futures_util::future::join;
 
 use crate::harness::Harness;
@@ -88,6 +92,99 @@ pub(super) async fn deletions_free_space(h: &Harness) {
     h.overwrite().await;
     h.delete_snapshot(*h.random().pick(&snapshots)).await;
     h.delete_volume().await;
+}
+
+/// A crash tears a block that reclamation is about to fold. The version that it hides is still freed (SNAPSHOTS A4).
+pub(super) async fn torn_block_is_reclaimed(h: &Harness) {
+    h.overwrite().await;
+    let snapshot = h.snapshot().await;
+    h.settle().await;
+    h.cluster.frozen_machine.set(Some(0));
+    h.delete_snapshot(snapshot).await;
+    // The background scan of suspect extents reaches the last one after reclamation does.
+    h.overwrite().await;
+    let block = u64::from(EXTENT_BLOCKS);
+    let value = h.write_block(block).await;
+    // Later records commit the write, so that recovery does not examine it.
+    for _ in 0..3 {
+        h.write_block(block + 1).await;
+    }
+    h.kill(0);
+    // The effect of an overwrite whose data reached a drive without its record (PROTOCOL S2).
+    let drive = h.drive(0, h.random().index(2));
+    drive.device.corrupt(drive.locate(block, value));
+    h.cluster.frozen_machine.take();
+}
+
+/// A clone reads corrupt blocks in a home and in a pack of its source, whose primary is another node. That primary
+/// repairs them without a scrub (SNAPSHOTS H9).
+pub(super) async fn clone_read_repairs_ancestor(h: &Harness) {
+    let mut written = Vec::new();
+    for block in [0, u64::from(EXTENT_BLOCKS)] {
+        written.push((block, h.write_block(block).await, h.snapshot().await));
+    }
+    let clone = h.clone_snapshot(written[1].2, Access::ReadWrite).await;
+    if h.random().coin() {
+        h.delete_volume().await
+    } else {
+        h.overwrite().await
+    }
+    h.settle().await;
+    let [_, reader] = h.roles().await;
+    h.select(clone);
+    h.switch_over(reader).await;
+    let drive = h.drive(reader, 0);
+    for (block, value, _) in written {
+        let address = drive.locate(block, value);
+        drive.device.corrupt(address);
+        h.read(reader, block).await;
+        h.wait("the ancestor's repair", || drive.holds(address, block, value)).await;
+    }
+}
+
+/// The last clone of a deleted source is deleted. Its primary lags and keeps reading, from a node that is slow to
+/// release the clone. A read may fail, but must not return zeroes (SNAPSHOTS F7).
+pub(super) async fn deleted_clone_is_still_read(h: &Harness) {
+    let [storage, primary] = h.roles().await;
+    h.overwrite().await;
+    let source = h.snapshot().await;
+    let clone = h.clone_snapshot(source, Access::ReadOnly).await;
+    h.delete_snapshot(source).await;
+    h.delete_volume().await;
+    h.select(clone);
+    h.switch_over(primary).await;
+    h.settle().await;
+    let (path, drive) = (h.path(primary), h.drive(storage, 0));
+    // Freeing a shard then takes longer than the pause between reads.
+    drive.device.set_slowdown(Duration::ZERO, Duration::from_millis(50));
+    h.cluster.frozen_machine.set(Some(primary));
+    h.cluster.is_unexport_delayed.set(true);
+    h.delete_volume().await;
+    let reads = async {
+        while path.read_all().await.is_ok() {
+            h.sleep_ms(20).await;
+        }
+    };
+    // Long enough for a round of garbage collection.
+    until(h.sleep_ms(3_000), reads).await;
+    drive.device.set_slowdown(Duration::ZERO, Duration::ZERO);
+    h.cluster.frozen_machine.take();
+    h.cluster.is_unexport_delayed.take();
+}
+
+/// The targets are slow to remove the export of a record that a revert has replaced (SNAPSHOTS A6).
+pub(super) async fn revert_waits_for_old_export(h: &Harness) {
+    h.overwrite().await;
+    let source = h.snapshot().await;
+    h.overwrite().await;
+    h.cluster.is_unexport_delayed.set(true);
+    let release = async {
+        h.wait("the revert", || h.cluster.state().volumes[&source.volume].is_hidden()).await;
+        // Before or after the first attempt to export the new record times out.
+        h.sleep_ms(h.random().between(100, 2_000)).await;
+        h.cluster.is_unexport_delayed.take();
+    };
+    join(h.revert(source), release).await;
 }
 
 /// A flattened clone and its snapshot keep their data when the source is deleted (CONTROL C36).

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::operator::{Request, VolumeUpdate};
-use ashlar_control::state::{PathPolicy, Replica, Volume};
+use ashlar_control::state::{EXTENT_BYTES, PathPolicy, Replica, Volume};
 use ashlar_io::World;
 use ashlar_sim::value::Value;
 
+use super::Setup;
 use crate::cluster::CommandFilter;
 use crate::drive::Drive;
 use crate::harness::Harness;
@@ -75,6 +76,18 @@ impl Harness {
         if let Err(problem) = self.converge(Duration::ZERO).await {
             self.ensure(false, &problem).await;
         }
+    }
+
+    /// Creates and selects the volume that `setup` describes.
+    pub(super) async fn create_volume(&self, setup: Setup) -> VolumeId {
+        let mut request = self.operator.create_request(setup.replicas, None, &mut self.random());
+        if let Request::CreateVolume { volume, spec } = &mut request {
+            self.select(*volume);
+            (spec.bytes, spec.shards) = (setup.extents * EXTENT_BYTES, setup.shards);
+            spec.segment_bytes = u64::from(setup.shards) * setup.shard_extents * EXTENT_BYTES;
+        }
+        self.execute(request).await;
+        self.volume_id()
     }
 
     pub(super) fn volume_id(&self) -> VolumeId {
