@@ -41,7 +41,8 @@ macro_rules! admit {
     }};
 }
 
-/// Runs a read-only request on the lane's core. Its result counts only if the epoch is still current afterwards.
+/// Runs a read-only request on the lane's core. Its result counts only if the epoch is still current afterwards,
+/// and the route still open: a shard that is being freed reads as zeroes (SNAPSHOTS F7).
 macro_rules! query {
     ($self:ident, $peer:ident => $request:expr) => {{
         let _permit = admit!($self);
@@ -49,7 +50,8 @@ macro_rules! query {
             LaneRoute::SameCore($peer) => $request.await,
             LaneRoute::CrossCore(peer) => peer.call(move |$peer| async move { $request.await }).await,
         }?;
-        $self.fence.check($self.epoch).map(|()| response)
+        $self.fence.check($self.epoch)?;
+        if $self.route.is_closed.get() { Err(lane_closed()) } else { Ok(response) }
     }};
 }
 
