@@ -306,6 +306,8 @@ bugs! {
     ReclaimCorruptBlock = "L11",
     /// Layer records are written to a device that older versions can still open.
     LayersWithoutFeature = "L12",
+    /// A clone reads from a deleted snapshot whose blocks have been reused.
+    ReadDeletedAncestor = "L13",
     /// Host writes are assigned versions while their core holds for a cut.
     WriteDuringHold = "H1",
     /// A core switches to the next layer although its hold has ended.
@@ -376,7 +378,7 @@ mod tests {
 
     #[test]
     fn every_breakable_rule_has_a_bug() {
-        for (prefix, last) in [('S', 19), ('R', 17), ('L', 12), ('H', 9), ('A', 6), ('F', 8)] {
+        for (prefix, last) in [('S', 19), ('R', 17), ('L', 13), ('H', 9), ('A', 6), ('F', 8)] {
             for rule in (1..=last).map(|number| format!("{prefix}{number}")) {
                 assert!(Bug::ALL.iter().any(|bug| bug.rule() == rule), "no bug covers rule {rule}");
             }

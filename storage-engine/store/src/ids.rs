@@ -134,6 +134,11 @@ impl Delta {
         self.first.0.checked_sub(1).map(Layer)
     }
 
+    /// Returns the oldest layer.
+    pub const fn first(self) -> Layer {
+        self.first
+    }
+
     /// Returns the newest layer.
     pub const fn last(self) -> Layer {
         self.last

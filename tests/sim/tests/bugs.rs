@@ -136,6 +136,7 @@ fn snapshot_detection(bug: Bug) -> Option<Detection> {
         Bug::FreeAncestorBeforeClone => ByScript("deleted_clone_is_still_read", "(D1, D2)"),
         Bug::MoveLeavesClones => ByScript("family_moves_while_clones_change", "(F2)"),
         Bug::RecoverySplitsFamily => ByScript("family_move_crashes", "(F2)"),
+        Bug::ReadDeletedAncestor => ByScript("source_overwrites_deleted_clone", "(D1, D2)"),
         Bug::AgentSwitchesWithoutGroup => ByScript("group_snapshot_orders_writes", "(H1)"),
         Bug::AgentSkipsSeal => ByScript("power_loss_after_snapshot", "(H3)"),
         Bug::AgentSkipsHistoryRecord => ByScript("restore_after_snapshot_deletion", "(H3)"),

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Data, World};
 use futures_util::future::try_join_all;
 
+use super::layers::DeletedSnapshots;
 use super::read::Unverified;
 use super::tables::{ExtentInfo, Uncommitted};
 use super::types::{ExtentReport, LaneError, ShardMarks, ShardSlot, TailKind, Verdict};
@@ -95,6 +96,7 @@ pub struct ShardMetadata {
     pub(super) marks: ShardMarks,
     pub(super) extents: Vec<ExtentReport>,
     pub(super) uncommitted: Vec<Uncommitted>,
+    pub(super) deleted: Option<DeletedSnapshots>,
 }
 
 /// The changes that have not been exported yet.
@@ -241,7 +243,8 @@ impl<W: World> Lane<W> {
         let slot = self.0.with_export(id, |export| export.slot)?;
         let marks = self.marks(slot).ok_or(TransferError::Canceled)?;
         let uncommitted = self.0.tables.borrow().shards[&slot].uncommitted.iter().cloned().collect();
-        Ok(ShardMetadata { marks, extents: self.extents_and_packs(slot), uncommitted })
+        let deleted = self.0.layers.deleted.borrow().get(&slot).cloned();
+        Ok(ShardMetadata { marks, extents: self.extents_and_packs(slot), uncommitted, deleted })
     }
 
     /// Reads blocks with their stored checksums. Corrupt blocks are copied as they are, so they stay detectable.

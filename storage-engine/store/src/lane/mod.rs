@@ -404,6 +404,7 @@ impl<W: World> Lane<W> {
         let inner = &self.0;
         inner.journal.wait_for_space(SpaceClass::Reserve).await?;
         inner.tables.borrow_mut().remove_shard(shard);
+        inner.layers.deleted.borrow_mut().remove(&shard);
         let ticket = inner.journal.append(&Record::ShardRemoved { shard });
         ticket.done();
         inner.journal.wait_durable(&ticket).await?;

@@ -140,6 +140,14 @@ pub enum LaneError {
         /// The segment of the shard.
         segment: SegmentId,
     },
+    /// A view inherits from a snapshot that has been deleted (SNAPSHOTS L13).
+    #[error("failed to read clone: its source, snapshot {layer} of segment {segment}, has been deleted")]
+    DeletedAncestor {
+        /// The segment of the snapshot.
+        segment: SegmentId,
+        /// The layer that the snapshot ended.
+        layer: Layer,
+    },
     /// The index of the extent or its shard is too large for a volume with layers.
     #[error("failed to access snapshot data: extent {extent} or its shard is out of range")]
     OutOfRange {

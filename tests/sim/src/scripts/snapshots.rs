@@ -187,6 +187,35 @@ pub(super) async fn revert_waits_for_old_export(h: &Harness) {
     join(h.revert(source), release).await;
 }
 
+/// The last clone of a deleted snapshot is deleted, and the source reuses the snapshot's blocks. The clone's primary
+/// lags. Its read may fail, but must not return the source's newer data (SNAPSHOTS L13).
+pub(super) async fn source_overwrites_deleted_clone(h: &Harness) {
+    let [_, lagging] = h.roles().await;
+    h.write_block(0).await;
+    let source = h.snapshot().await;
+    let is_folded = h.random().coin();
+    if is_folded {
+        h.write_block(0).await;
+    }
+    h.select(h.clone_snapshot(source, Access::ReadOnly).await);
+    h.delete_snapshot(source).await;
+    h.switch_over(lagging).await;
+    h.settle().await;
+    let path = h.path(lagging);
+    h.cluster.frozen_machine.set(Some(lagging));
+    // Keeps the replica's node from freeing the clone.
+    h.cluster.is_unexport_delayed.set(true);
+    h.delete_volume().await;
+    h.select(source.volume);
+    h.wait("reclamation", || h.volume().history.reported_revision == h.volume().history.revision).await;
+    if !is_folded {
+        h.write_block(0).await;
+    }
+    until(h.sleep_ms(500), path.read(0..1)).await;
+    h.cluster.frozen_machine.take();
+    h.cluster.is_unexport_delayed.take();
+}
+
 /// A flattened clone and its snapshot keep their data when the source is deleted (CONTROL C36).
 pub(super) async fn flattened_clone_outlives_source(h: &Harness) {
     h.overwrite().await;

@@ -15,8 +15,10 @@
 //! | `view` | reads |
 //! | `inventory` | listings for resync, changed ranges and space accounting |
 //! | `reclaim` | frees the space of deleted snapshots |
+//! | `deletions` | keeps clones from reading deleted snapshots |
 //! | `locks` | orders reclamation and updates |
 
+mod deletions;
 mod index;
 mod inventory;
 mod locks;
@@ -29,6 +31,7 @@ mod usage;
 mod view;
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 
 use ashlar_io::{Bug, World};
 
@@ -41,6 +44,7 @@ use super::{Inner, Lane};
 use crate::format::Superblock;
 use crate::ids::{ExtentId, ShardId};
 
+pub(super) use self::deletions::DeletedSnapshots;
 pub(super) use self::maps::MapState;
 pub(super) use self::placement::Mark;
 pub use self::types::{
@@ -54,6 +58,7 @@ pub(super) struct Layers {
     is_allowed: Cell<bool>,
     index: RefCell<Index>,
     locks: RangeLocks,
+    pub(super) deleted: RefCell<BTreeMap<ShardSlot, DeletedSnapshots>>,
     /// The shard for which a step of reclamation is running.
     reclaiming: Cell<Option<ShardId>>,
 }

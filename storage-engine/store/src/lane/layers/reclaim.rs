@@ -101,7 +101,9 @@ impl<W: World> Lane<W> {
             corrupt: BTreeSet::new(),
             result: Reclaimed::default(),
         };
-        let extents = inner.layers.index.borrow().extents(inner.require_shard(shard)?);
+        let slot = inner.require_shard(shard)?;
+        inner.record_retention(slot, retention);
+        let extents = inner.layers.index.borrow().extents(slot);
         reclaimer.pass(extents, None, &mut pace).await?;
         let mut drained = BTreeSet::new();
         while let Some(pack) = reclaimer.pack_to_drain(&drained)? {

@@ -30,6 +30,7 @@ impl<W: World> Lane<W> {
     pub async fn write_layer(&self, delta: Delta, write: &Write<'_, DataOf<W>>) -> Result<(), LaneError> {
         let (inner, change) = (&self.0, write.change);
         let guard = inner.begin_update(change, write.blocks).await?;
+        inner.record_delta(change.shard, delta);
         inner.check_staging(change).await?;
         let existing = inner.existing_targets(delta, change, write.blocks);
         let missing = existing.iter().filter(|target| target.is_none()).count();
@@ -56,6 +57,7 @@ impl<W: World> Lane<W> {
         let inner = &self.0;
         let guard = inner.begin_update(change, Blocks::ALL).await?;
         let tag = tag(TagKind::Zero, delta, change, blocks);
+        inner.record_delta(change.shard, delta);
         let mut obsolete = inner.overlapping_entries(delta, change, blocks);
         let covering = obsolete
             .iter()
@@ -101,6 +103,7 @@ impl<W: World> Lane<W> {
             let newest = inner.layers.index.borrow().newest(change.shard, index, delta, blocks);
             entries.retain(|entry| newest.contains(&Some(*entry)));
         }
+        inner.record_delta(change.shard, delta);
         let splits = entries.iter().filter(|entry| remainders(entry.blocks, blocks).count() == 2).count();
         let reservation = inner.reserve_cells(guard.shard, change, splits).await?;
         let mut spare = reservation.cells.iter();

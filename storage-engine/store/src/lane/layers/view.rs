@@ -119,9 +119,9 @@ impl<W: World> Lane<W> {
     /// Reads and verifies blocks of the logical extent `index` as a view sees them.
     ///
     /// # Errors
-    /// Fails on an I/O error, or if the shard or a needed ancestor is missing. Corrupt blocks are reported as
-    /// [`LaneError::Mismatch`] if they belong to the view's own delta, and otherwise, for one layer at a time, as
-    /// [`LaneError::InheritedMismatch`].
+    /// Fails on an I/O error, if the shard or a needed ancestor is missing, or if an ancestor was deleted. Corrupt
+    /// blocks are reported as [`LaneError::Mismatch`] if they belong to the view's own delta, and otherwise, for one
+    /// layer at a time, as [`LaneError::InheritedMismatch`].
     pub async fn read_view(
         &self,
         view: View<'_>,
@@ -132,6 +132,7 @@ impl<W: World> Lane<W> {
         let View { shard, delta, ancestors } = view;
         let search = Search { shard, delta: Delta::through(delta.last()), ancestors, index, blocks };
         let (fetched, mut corrupt) = self.0.read_search(&search, source).await?;
+        self.0.check_ancestors(ancestors)?;
         if corrupt.is_empty() {
             return Ok(fetched.buffer.map_or(ReadData::Zeroes, ReadData::Buffer));
         }

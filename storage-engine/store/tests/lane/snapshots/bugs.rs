@@ -5,8 +5,9 @@ use ashlar_sim::bugs::Bugs;
 use ashlar_sim::disk::DeviceSettings;
 use ashlar_sim::executor::Simulation;
 use ashlar_store::ExtentId;
-use ashlar_store::lane::LaneError;
+use ashlar_store::lane::{Head, LaneConfig, LaneError};
 
+use super::replica::copy_shard;
 use super::simulation::run_seed;
 use super::volume::Volume;
 use crate::blocks;
@@ -89,4 +90,60 @@ fn cell_is_reused_only_after_its_release_is_flushed() {
     };
     assert!((0..32).all(|seed| survives(seed, Bugs::NONE)));
     assert!(!(0..32).all(|seed| survives(seed, Bugs::NONE.with(Bug::ReuseCellBeforeFlush))));
+}
+
+#[test]
+fn clone_does_not_read_a_snapshot_whose_blocks_were_reused() {
+    #[derive(Debug, Clone, Copy)]
+    enum Reuse {
+        Write,
+        Zero,
+        Erase,
+        Reclaim,
+        ReclaimWithoutHead,
+    }
+    /// Returns what the clone reads before and after a shard move.
+    async fn read_after(fixture: &Fixture, reuse: Reuse) -> [Result<Vec<u64>, LaneError>; 2] {
+        let lanes = fixture.open_layered(LaneConfig::default()).await.expect("open lanes");
+        let (lane, mut volume, block) = (&lanes[0], Volume::new(0), blocks(0, 1));
+        let kept = volume.snapshot();
+        volume.write(fixture, lane, 0, block, 1).await.expect("write block");
+        let deleted = volume.snapshot();
+        if let Reuse::Reclaim = reuse {
+            volume.write(fixture, lane, 0, block, 2).await.expect("write block");
+        }
+        let (clone, sibling) = (volume.clone_at(deleted, 1), volume.clone_at(kept, 2));
+        volume.retention.snapshots.remove(&deleted);
+        let (delta, change) = (volume.delta(volume.head()), volume.change(fixture, lane, 0).await);
+        let reused = match reuse {
+            Reuse::Write => volume.write(fixture, lane, 0, block, 2).await,
+            Reuse::Zero => lane.zero_layer(delta, change, block).await,
+            Reuse::Erase => lane.erase_layer(delta, change, block).await,
+            Reuse::Reclaim => volume.reclaim(lane).await.map(drop),
+            Reuse::ReclaimWithoutHead => {
+                volume.retention.head = Head::Deleted;
+                volume.reclaim(lane).await.map(drop)
+            }
+        };
+        reused.expect("reuse block");
+        copy_shard(fixture, volume.shard, [lane, &lanes[1]], || true).await.expect("copy shard");
+        let read = async |clone: &Volume, lane: usize| {
+            lanes[lane].shard(clone.shard).await.expect("add shard");
+            clone.read(&lanes[lane], clone.head(), 0, block).await
+        };
+        assert_eq!(read(&sibling, 0).await, Ok(vec![0]));
+        [read(&clone, 0).await, read(&clone, 1).await]
+    }
+    for reuse in [Reuse::Write, Reuse::Zero, Reuse::Erase, Reuse::Reclaim, Reuse::ReclaimWithoutHead] {
+        run(async move |fixture: Fixture| {
+            for read in read_after(&fixture, reuse).await {
+                assert!(matches!(read, Err(LaneError::DeletedAncestor { .. })), "{reuse:?}: {read:?}");
+            }
+        });
+        run_with_bug(Bug::ReadDeletedAncestor, async move |fixture: Fixture| {
+            for read in read_after(&fixture, reuse).await {
+                assert_ne!(read.expect("read block"), [1], "{reuse:?}");
+            }
+        });
+    }
 }

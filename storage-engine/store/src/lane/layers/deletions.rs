@@ -1,0 +1,86 @@
+//! Fails the reads of a clone whose source snapshot has been deleted (SNAPSHOTS L13).
+//!
+//! No takeover fences the primary of a deleted clone, so it can still read while the source's primary reuses the
+//! snapshot's blocks. Their requests meet only in the lane. Every request that could change what a snapshot sees also
+//! shows that it is gone, because no snapshot ends a layer within a delta.
+
+use std::ops::Range;
+
+use ashlar_io::{Bug, World};
+
+use super::types::{Ancestor, Head, Retention};
+use crate::ids::{Delta, Layer};
+use crate::lane::{Inner, LaneError, ShardSlot};
+
+/// The layers of a shard whose snapshots are known to be deleted. The ranges are sorted, and a snapshot that may still
+/// exist separates each from the next.
+#[derive(Debug, Clone, Default)]
+pub(in crate::lane) struct DeletedSnapshots(Vec<Range<Layer>>);
+
+impl DeletedSnapshots {
+    fn insert(&mut self, new: Range<Layer>) {
+        let first = self.0.partition_point(|old| old.end < new.start);
+        if self.0.get(first).is_some_and(|old| old.start <= new.start && new.end <= old.end) {
+            return;
+        }
+        let end = self.0.partition_point(|old| old.start <= new.end);
+        let joined = self.0.drain(first..end).fold(new, |a, b| a.start.min(b.start)..a.end.max(b.end));
+        self.0.insert(first, joined);
+    }
+
+    fn contains(&self, layer: Layer) -> bool {
+        self.0
+            .get(self.0.partition_point(|range| range.end <= layer))
+            .is_some_and(|range| range.contains(&layer))
+    }
+}
+
+impl<W: World> Inner<W> {
+    /// Records the deletions that `delta` implies. Must precede any change to it.
+    #[inline]
+    pub(super) fn record_delta(&self, slot: ShardSlot, delta: Delta) {
+        if delta.first() < delta.last() {
+            self.layers.deleted.borrow_mut().entry(slot).or_default().insert(delta.first()..delta.last());
+        }
+    }
+
+    /// Records the deletions that `retention` implies. Must precede reclamation.
+    pub(super) fn record_retention(&self, slot: ShardSlot, retention: &Retention) {
+        let unseen = Delta::new(retention.snapshots.last().copied(), Layer(u32::MAX));
+        for delta in retention.deltas().into_iter().chain(unseen.filter(|_| retention.head == Head::Deleted))
+        {
+            self.record_delta(slot, delta);
+        }
+    }
+
+    /// Fails if one of `ancestors` has been deleted. A read must call this after its data has arrived.
+    pub(super) fn check_ancestors(&self, ancestors: &[Ancestor]) -> Result<(), LaneError> {
+        let (deleted, tables) = (self.layers.deleted.borrow(), self.tables.borrow());
+        for &Ancestor { shard, layer } in ancestors {
+            if tables
+                .slot(shard)
+                .and_then(|slot| deleted.get(&slot))
+                .is_some_and(|layers| layers.contains(layer))
+                && !self.world.bug(Bug::ReadDeletedAncestor)
+            {
+                return Err(LaneError::DeletedAncestor { segment: shard.segment, layer });
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ranges_are_joined_unless_a_snapshot_separates_them() {
+        let mut deleted = DeletedSnapshots::default();
+        for (start, end) in [(7, 8), (1, 2), (3, 4), (2, 3), (5, 9), (1, 3)] {
+            deleted.insert(Layer(start)..Layer(end));
+        }
+        assert_eq!(deleted.0, [Layer(1)..Layer(4), Layer(5)..Layer(9)]);
+        assert_eq!(Vec::from_iter((0..10).filter(|layer| !deleted.contains(Layer(*layer)))), [0, 4, 9]);
+    }
+}
