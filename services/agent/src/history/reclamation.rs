@@ -19,7 +19,10 @@ use crate::error::AgentError;
 /// Time between runs while the record is unchanged. Discards leave free cells, and writes change the reported usage.
 const IDLE_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Delay after a run that left work because a device was full, a shard was moving or a replica failed.
+/// Delay after the first run that leaves work. It doubles with each further one.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Longest delay after a run that left work because a device was full, a shard was moving or a replica failed.
 const DEFERRED_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The last successful run of reclamation.
@@ -27,6 +30,8 @@ const DEFERRED_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) struct LastRun {
     volume: Rc<Volume>,
     next_at: Instant,
+    /// The delay until `next_at`, if the run left work.
+    backoff: Option<Duration>,
     corrupt_blocks: u64,
 }
 
@@ -78,11 +83,18 @@ impl<E: Environment> Session<'_, E> {
             self.agent.engine.request_scrub(self.id.0).await?;
         }
         self.report_usage(&volume).await?;
-        let interval =
-            if results.iter().any(|result| result.is_deferred) { DEFERRED_INTERVAL } else { IDLE_INTERVAL };
+        let previous =
+            last_run.take().filter(|last| !last.is_outdated(&volume)).and_then(|last| last.backoff);
+        let delay = previous.map_or(RETRY_INTERVAL, |delay| delay * 2);
+        let backoff = match results.iter().any(|result| result.is_deferred) {
+            true => Some(delay.min(DEFERRED_INTERVAL)),
+            // A read error may be transient, and a host's read or the scrub may repair a block at any time.
+            false => (corrupt_blocks > 0).then_some(delay.min(IDLE_INTERVAL)),
+        };
         last_run.replace(Some(LastRun {
             volume,
-            next_at: self.agent.platform().now() + interval,
+            next_at: self.agent.platform().now() + backoff.unwrap_or(IDLE_INTERVAL),
+            backoff,
             corrupt_blocks,
         }));
         Ok(())

@@ -259,6 +259,7 @@ scripts! {
     snapshots::revert_waits_for_old_export: FAMILY,
     snapshots::flattened_clone_outlives_source: FAMILY,
     snapshots::source_overwrites_deleted_clone: Setup { replicas: 1, ..FAMILY },
+    snapshots::reclamation_retries_after_bad_read: MIRROR,
     snapshots::restore_after_reverts: BUSY_FAMILY,
     snapshots::restore_after_snapshot_deletion: Setup { cache: Cache::Durable, ..FAMILY },
 }

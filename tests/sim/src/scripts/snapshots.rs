@@ -233,6 +233,21 @@ pub(super) async fn flattened_clone_outlives_source(h: &Harness) {
     h.verify().await;
 }
 
+/// A block fails to read only while reclamation first tries to fold it. Its space is still freed soon (SNAPSHOTS A4).
+pub(super) async fn reclamation_retries_after_bad_read(h: &Harness) {
+    h.write_block(0).await;
+    let snapshot = h.snapshot().await;
+    let (value, drive) = (h.write_block(0).await, h.drive(0, 0));
+    h.settle().await;
+    let address = drive.locate(0, value);
+    let intact = drive.device.peek(address);
+    drive.device.corrupt(address);
+    h.delete_snapshot(snapshot).await;
+    h.wait("reclamation", || h.volume().history.reported_revision == h.volume().history.revision).await;
+    h.ensure(!drive.holds(address, 0, value), "the block was repaired before the first attempt").await;
+    drive.device.overwrite(address, intact);
+}
+
 /// A volume is reverted back and forth, and the control plane is restored to before its first snapshot (CONTROL C37).
 pub(super) async fn restore_after_reverts(h: &Harness) {
     let backup = h.cluster.snapshot();
