@@ -93,7 +93,7 @@ pub(crate) struct Machine {
     pub(crate) is_starved: Cell<bool>,
     /// The pools in the configuration file.
     pools: RefCell<BTreeMap<String, PoolSettings>>,
-    metadata: Rc<RefCell<Rows>>,
+    pub(crate) metadata: Rc<RefCell<Rows>>,
     raft: RefCell<RaftDatabase>,
     disk: Cell<DiskId>,
     instances: RefCell<Vec<Instance>>,
