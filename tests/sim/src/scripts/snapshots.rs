@@ -114,6 +114,10 @@ pub(super) async fn torn_block_is_reclaimed(h: &Harness) {
     let drive = h.drive(0, h.random().index(2));
     drive.device.corrupt(drive.locate(block, value));
     h.cluster.frozen_machine.take();
+    h.start(0);
+    // The first run counts. A later one would succeed only because the scan has repaired the block by then.
+    h.wait("reclamation", || h.volume().history.reported_revision == h.volume().history.revision).await;
+    h.ensure(h.volume().segments[0].history.usage.cells == 0, "reclamation leaked a cell (A4)").await;
 }
 
 /// A clone reads corrupt blocks in a home and in a pack of its source, whose primary is another node. That primary
