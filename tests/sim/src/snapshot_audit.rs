@@ -9,7 +9,7 @@ use ashlar_sim::SimWorld;
 use ashlar_store::lane::{
     Ancestor, BufferSource, Head, Lane, LaneError, Lineage, ReadData, Retention, ShardSlot, View,
 };
-use ashlar_store::{Blocks, Checksum, Delta, Layer, SegmentId, ShardId};
+use ashlar_store::{Checksum, Delta, Layer, SegmentId, ShardId};
 
 use crate::audit::{self, USED_BLOCKS};
 use crate::cluster::Cluster;
@@ -59,16 +59,23 @@ impl LayeredShard<'_> {
         Ok(())
     }
 
-    /// Returns whether the head has replaced a whole home with a zero range. That takes a pack until the next periodic
-    /// reclamation (SNAPSHOTS A4), which comes after the end of the run.
-    async fn has_discarded_extent(&self, lane: &Lane<SimWorld>) -> Result<bool, LaneError> {
+    /// Returns whether a shard's `cells` stem from discards in the head layer. One that covers a whole home, or finds
+    /// none, stores a zero range, and later writes to that range take cells as well (SNAPSHOTS L1, L2). They remain
+    /// until the next periodic reclamation (A4), which comes after the end of the run.
+    async fn stem_from_discards(&self, lane: &Lane<SimWorld>, cells: u64) -> Result<bool, LaneError> {
         let head = Delta::single(Layer(self.volume.history.head.0));
-        for extent in lane.delta_extents(self.id, head)? {
-            if lane.changed_ranges(self.id, head, extent.index).await? == [Blocks::ALL] {
-                return Ok(true);
-            }
+        if let Some(older) = head.previous().and_then(|last| Delta::new(Some(Layer::BASE), last))
+            && !lane.delta_extents(self.id, older)?.is_empty()
+        {
+            return Ok(false);
         }
-        Ok(false)
+        let (extents, mut data_cells) = (lane.delta_extents(self.id, head)?, 0);
+        for extent in &extents {
+            let checksums = lane.delta_checksums(self.id, head, extent.index).await?;
+            data_cells += checksums.iter().filter(|checksum| checksum.has_data()).count() as u64;
+        }
+        // Data may hide all of a zero range.
+        Ok(!extents.is_empty() && data_cells < cells)
     }
 
     /// Checks that some view sees each data block of an extent, and that the shard has no needless pack.
@@ -93,8 +100,9 @@ impl LayeredShard<'_> {
         }
         if retention.snapshots.is_empty() && retention.lineage == Lineage::Original {
             self.cluster.simulation.cover("extents audited after their last snapshot or ancestor");
-            if lane.pack_usage(*slot).packs > 0 && !self.has_discarded_extent(lane).await? {
-                return Err(format!("leaked {:?}", lane.pack_usage(*slot)).into());
+            let usage = lane.pack_usage(*slot);
+            if usage.packs > 0 && !self.stem_from_discards(lane, usage.used_cells).await? {
+                return Err(format!("leaked {usage:?}").into());
             }
         }
         Ok(())
