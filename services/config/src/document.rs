@@ -239,4 +239,5 @@ pub(super) struct PoolTable {
 pub(super) struct DeviceTable {
     pub(super) path: Spanned<String>,
     pub(super) pool: Spanned<String>,
+    pub(super) preallocate: Option<Spanned<bool>>,
 }

@@ -148,6 +148,8 @@ pub enum DeviceSource {
     Memory {
         /// Size in bytes.
         bytes: u64,
+        /// Whether all memory is allocated at startup.
+        preallocate: bool,
     },
 }
 

@@ -39,8 +39,8 @@ pub(super) fn settings(
     }
     let mut paths: BTreeMap<PathBuf, Range<usize>> = BTreeMap::new();
     for device in devices {
-        let DeviceTable { path, pool } = device.get_ref();
-        let source = device_source(validator, path);
+        let DeviceTable { path, pool, .. } = device.get_ref();
+        let source = device_source(validator, device.get_ref());
         if let Some(DeviceSource::Path(device_path)) = &source
             && let Some(before) = paths.insert(device_path.clone(), path.span())
         {
@@ -80,7 +80,8 @@ pub(super) fn classes(validator: &mut Validator<'_>, pools: &[Spanned<PoolTable>
     pools.iter().filter_map(class).collect()
 }
 
-fn device_source(validator: &mut Validator<'_>, path: &Spanned<String>) -> Option<DeviceSource> {
+fn device_source(validator: &mut Validator<'_>, table: &DeviceTable) -> Option<DeviceSource> {
+    let (path, preallocate) = (&table.path, table.preallocate.as_ref().filter(|value| *value.get_ref()));
     let text = path.get_ref();
     if let Some(size) = text.strip_prefix(MEMORY_PREFIX) {
         let bytes = validator.accept(path.span(), parse_size(size))?;
@@ -88,7 +89,10 @@ fn device_source(validator: &mut Validator<'_>, path: &Spanned<String>) -> Optio
             validator.reject(path.span(), format!("{text:?} is invalid; expected 1 GiB to 1 TiB of memory"));
             return None;
         }
-        return Some(DeviceSource::Memory { bytes });
+        return Some(DeviceSource::Memory { bytes, preallocate: preallocate.is_some() });
+    }
+    if let Some(preallocate) = preallocate {
+        validator.reject(preallocate.span(), format!("{text:?} is not an in-memory device; remove this key"));
     }
     if !text.starts_with('/') {
         let message = format!("{text:?} is invalid; expected an absolute path, or \"memory:10 GiB\"");

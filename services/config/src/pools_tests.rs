@@ -24,7 +24,7 @@ fn parses_pools_and_state_directory() {
     let config = parse("").expect("valid");
     assert_eq!(config.state_directory, Path::new(STATE_DIRECTORY));
     assert_eq!(config.pools[&name("a")], [DeviceSource::Path("/dev/x".into())]);
-    assert_eq!(config.pools[&name("b")], [DeviceSource::Memory { bytes: 2 << 30 }]);
+    assert_eq!(config.pools[&name("b")], [DeviceSource::Memory { bytes: 2 << 30, preallocate: false }]);
 }
 
 #[test]
@@ -55,6 +55,18 @@ fn rejects_unknown_and_empty_pools() {
     assert_eq!(
         empty,
         "a.toml:14: pool.name: pool c has no devices; add at least one [[device]] with pool = \"c\""
+    );
+}
+
+#[test]
+fn only_memory_devices_can_be_preallocated() {
+    let config = parse("preallocate = true\n").expect("valid");
+    assert_eq!(config.pools[&name("b")], [DeviceSource::Memory { bytes: 2 << 30, preallocate: true }]);
+    let error =
+        parse("[[device]]\npath = \"/dev/y\"\npool = \"a\"\npreallocate = true\n").expect_err("drive");
+    assert_eq!(
+        error.to_string(),
+        "a.toml:16: device.preallocate: \"/dev/y\" is not an in-memory device; remove this key"
     );
 }
 

@@ -179,6 +179,15 @@ fn memory_disk_round_trips_data_and_frees_discarded_chunks() {
     .expect("discard");
 }
 
+#[test]
+fn preallocated_memory_disk_keeps_all_chunks() {
+    let memory = MemoryDisk::preallocated(2 * BLOCKS);
+    let (device, disk) = (AnyDevice::Memory(memory.clone()), memory.clone());
+    on_core(move || async move { exercise(device.open().expect("open")).await });
+    on_core(|| async move { disk.discard(0..2 * BLOCKS).await }).expect("discard");
+    assert_eq!(memory.memory_bytes(), 2 * BLOCKS * BLOCK_BYTES as u64);
+}
+
 /// A loop device that is detached on drop.
 struct LoopDevice(String);
 

@@ -80,6 +80,18 @@ pub enum ClusterError {
     /// An in-memory device could not be formatted.
     #[error("failed to create in-memory device: {0}")]
     MemoryDevice(#[source] io::Error),
+    /// The in-memory devices would exhaust the memory.
+    #[error(
+        "failed to preallocate {} MiB for in-memory devices: the memory limit is {} MiB; reduce their sizes",
+        bytes >> 20,
+        limit_bytes >> 20
+    )]
+    Preallocation {
+        /// Total size of the preallocated devices.
+        bytes: u64,
+        /// The memory of the machine or cgroup.
+        limit_bytes: u64,
+    },
     /// The storage engine failed to start.
     #[error("failed to start storage engine: {0}")]
     Engine(#[from] EngineError),
@@ -109,6 +121,7 @@ async fn start_engine(
     // Opening a database needs space. The agent reports a shortage.
     let _ = crate::ballast::maintain(&config.state_directory);
     let database = directory.open_database().map_err(EngineError::from)?;
+    check_preallocation(config)?;
     let (mut pools, mut memory_devices) = (BTreeMap::new(), BTreeMap::new());
     for (name, sources) in &config.pools {
         let mut pool =
@@ -117,8 +130,9 @@ async fn start_engine(
             pool.devices.push(match source {
                 DeviceSource::Path(path) => path.clone(),
                 // After a restart, this looks like a replaced device and is rebuilt.
-                DeviceSource::Memory { bytes } => {
-                    let device = AnyDevice::Memory(MemoryDisk::new(bytes / ashlar_io::BLOCK_BYTES as u64));
+                DeviceSource::Memory { bytes, preallocate } => {
+                    let create = if *preallocate { MemoryDisk::preallocated } else { MemoryDisk::new };
+                    let device = AnyDevice::Memory(create(bytes / ashlar_io::BLOCK_BYTES as u64));
                     devices::format_unowned(cores, device.clone())
                         .await
                         .map_err(ClusterError::MemoryDevice)?;
@@ -137,6 +151,18 @@ async fn start_engine(
     let on_rollback =
         || ashlar_control_server::mark_rolled_back(&config.state_directory.join(CONTROL_DIRECTORY));
     Ok(Engine::start(platform, database, settings, on_rollback).await?)
+}
+
+fn check_preallocation(config: &Config) -> Result<(), ClusterError> {
+    let size = |source: &DeviceSource| match source {
+        DeviceSource::Memory { bytes, preallocate: true } => *bytes,
+        _ => 0,
+    };
+    let bytes = config.pools.values().flatten().map(size).sum();
+    match crate::platform::memory::limit_bytes() {
+        Some(limit_bytes) if bytes > limit_bytes => Err(ClusterError::Preallocation { bytes, limit_bytes }),
+        _ => Ok(()),
+    }
 }
 
 /// Passes incoming replication connections to their destination cores.

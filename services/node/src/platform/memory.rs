@@ -12,7 +12,7 @@ const CACHE_DIVISOR: u64 = 4;
 const CACHE_BYTES_MIN: u64 = 16 << 20;
 
 /// Returns the smaller of the machine's memory and the process's cgroup limit, in bytes.
-pub(super) fn limit_bytes() -> Option<u64> {
+pub(crate) fn limit_bytes() -> Option<u64> {
     let total = Meminfo::from_file("/proc/meminfo").ok().map(|memory| memory.mem_total);
     let groups = ProcessCGroups::from_file("/proc/self/cgroup").ok();
     total

@@ -1,7 +1,7 @@
 //! The production [`Platform`]: a tokio `LocalSet` as the control thread, and the io_uring reactor as the data cores.
 
 pub mod devices;
-mod memory;
+pub(crate) mod memory;
 mod peer_links;
 mod reactor_core;
 

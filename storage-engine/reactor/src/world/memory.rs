@@ -1,5 +1,5 @@
 //! A non-persistent in-memory disk for tests, demos and benchmarks. Memory is allocated in chunks on first write and
-//! freed on discard.
+//! freed on discard, unless it is preallocated.
 //!
 //! All cores share the disk, with one lock per chunk. Lanes share few chunks, so the locks are rarely contended.
 
@@ -30,6 +30,7 @@ pub struct MemoryDisk {
 
 struct MemoryDiskInner {
     blocks: u64,
+    is_preallocated: bool,
     chunks: Box<[Mutex<Chunk>]>,
 }
 
@@ -43,7 +44,15 @@ impl MemoryDisk {
     /// Creates a zeroed disk of `blocks` blocks.
     pub fn new(blocks: u64) -> Self {
         let chunks = (0..blocks.div_ceil(CHUNK_BLOCKS)).map(|_| Mutex::default()).collect();
-        Self { shared: Arc::new(MemoryDiskInner { blocks, chunks }) }
+        Self { shared: Arc::new(MemoryDiskInner { blocks, is_preallocated: false, chunks }) }
+    }
+
+    /// Like [`Self::new`], but allocates all memory now and ignores discards. As on a drive, a first write then takes
+    /// no more CPU time than an overwrite.
+    pub fn preallocated(blocks: u64) -> Self {
+        let chunk = |_| Mutex::new(Some(MemoryChunk::preallocated()));
+        let chunks = (0..blocks.div_ceil(CHUNK_BLOCKS)).map(chunk).collect();
+        Self { shared: Arc::new(MemoryDiskInner { blocks, is_preallocated: true, chunks }) }
     }
 
     /// Returns the number of bytes currently allocated.
@@ -113,6 +122,9 @@ impl Disk for MemoryDisk {
     }
 
     async fn discard(&self, blocks: Range<u64>) -> Result<(), DiskError> {
+        if self.shared.is_preallocated {
+            return Ok(());
+        }
         // Free fully covered chunks. Partially covered chunks keep their contents.
         let end = blocks.end.min(self.shared.blocks);
         let last = if end == self.shared.blocks { end.div_ceil(CHUNK_BLOCKS) } else { end / CHUNK_BLOCKS };

@@ -42,6 +42,15 @@ impl MemoryChunk {
         Self { memory: memory.cast(), written: Some(0) }
     }
 
+    /// Like [`Self::new`], but allocates all memory now, as a huge page if possible.
+    pub(super) fn preallocated() -> Self {
+        let memory = sys::map_huge_pages(CHUNK_BYTES);
+        let memory = memory.unwrap_or_else(|_| handle_alloc_error(Layout::new::<[u8; CHUNK_BYTES]>()));
+        // SAFETY: the mapping is new, writable and has this size.
+        unsafe { memory.write_bytes(0, CHUNK_BYTES) };
+        Self { memory: memory.cast(), written: None }
+    }
+
     /// Asks the kernel to move the chunk to a huge page, unless it is still moving another. That can take
     /// milliseconds, so it runs in the background. If it fails, the chunk keeps its small pages.
     #[cold]
