@@ -14,6 +14,7 @@ use ashlar_control::command::SnapshotChange;
 use ashlar_control::ids::{Layer, NodeId, SnapshotId, VolumeId};
 use ashlar_control::state::{AbortCause, Cut};
 use ashlar_io::Bug;
+use ashlar_volume::Platform as _;
 use ashlar_volume::task::until;
 use futures_util::future::{join_all, try_join_all};
 use serde::{Deserialize, Serialize};
@@ -129,11 +130,15 @@ impl<E: Environment> Session<'_, E> {
             })
         };
         try_join_all(calls(CutStep::Prepare)).await?;
+        let start = agent.platform().now();
         if let Err(error) = try_join_all(calls(CutStep::Hold)).await {
             join_all(calls(CutStep::Release)).await;
             return Err(error);
         }
-        join_all(calls(CutStep::Switch)).await.into_iter().collect()
+        join_all(calls(CutStep::Switch)).await.into_iter().collect::<Result<(), _>>()?;
+        let write_pause_us = agent.platform().now().since(start).as_micros();
+        tracing::info!(volume = %self.history.committed().name, %snapshot, write_pause_us, "cut snapshot");
+        Ok(())
     }
 
     async fn seal(&self, layer: Layer) -> Result<SnapshotChange, AgentError> {
