@@ -20,7 +20,7 @@ pub const GROUP_VOLUMES_MAX: usize = 64;
 /// Maximum number of ancestors of a segment. A read searches each in turn.
 pub const ANCESTORS_MAX: usize = 16;
 
-/// Number of cells on a node from which new snapshots are refused: 1 TiB in packs, or 7.5 GiB of index memory.
+/// Number of cells on a node from which new snapshots are refused: 1 TiB in packs, or 9 GiB of index memory.
 pub const NODE_CELLS_MAX: u64 = 1 << 28;
 
 /// Starts the name of a snapshot that exists only to clone a volume (CONTROL C35). Clients cannot choose such a name.

@@ -2,7 +2,7 @@
 //!
 //! This state may be ahead of the durable journal. Checkpoints write only [`ExtentInfo::entry`], which never is.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
 use rustc_hash::{FxHashMap, FxHashSet};
 use smallvec::SmallVec;
@@ -365,7 +365,7 @@ pub(super) struct Tables {
     /// Number of extents reserved for staging.
     staging_extents: u64,
     /// The maps of the packs. A map stays until the free record of its pack is durable.
-    pub(super) maps: BTreeMap<Extent, MapState>,
+    pub(super) maps: FxHashMap<Extent, MapState>,
 }
 
 impl Tables {
@@ -381,7 +381,7 @@ impl Tables {
             open_extents: 0,
             spare_checksums: Vec::new(),
             staging_extents: 0,
-            maps: BTreeMap::new(),
+            maps: FxHashMap::default(),
         }
     }
 

@@ -1,10 +1,11 @@
 //! The inverse of the pack maps: the versions of each logical block, and the free cells of each shard.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, hash_map};
 
 use rustc_hash::FxHashMap;
 use smallvec::{SmallVec, smallvec};
 
+use super::data_entries::DataEntries;
 use super::types::PackUsage;
 use crate::format::pack::PACK_CELLS;
 use crate::format::{Tag, TagKind};
@@ -63,48 +64,56 @@ impl Entry {
     }
 }
 
-/// Compact form of a data [`Entry`], ordered by block first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct DataEntry {
-    block: u16,
-    layer: Layer,
-    pack: u32,
-    cell: u16,
-}
-
-impl DataEntry {
-    fn new(entry: Entry) -> Self {
-        let Entry { layer, cell, blocks, .. } = entry;
-        Self { block: blocks.first() as u16, layer, pack: cell.index, cell: cell.block as u16 }
-    }
-
-    fn entry(&self) -> Entry {
-        let cell = Location { index: self.pack, block: self.cell.into() };
-        let blocks = Blocks::new(self.block.into(), 1).expect("entries are built from valid ranges");
-        Entry { layer: self.layer, kind: TagKind::Data, cell, blocks }
-    }
-}
-
-/// The entries of one logical extent. Both lists are sorted.
+/// The entries of one logical extent.
 #[derive(Debug, Default)]
 struct Versions {
-    data: Vec<DataEntry>,
+    data: DataEntries,
+    /// Sorted.
     zeroes: Vec<Entry>,
 }
 
-/// Inserts `item` into a sorted list.
-fn insert_sorted<T: Ord>(list: &mut Vec<T>, item: T) {
-    list.insert(list.partition_point(|other| *other < item), item);
+/// For each layer, the number of blocks whose newest data entry is in it.
+#[derive(Debug, Default)]
+struct NewestCounts(FxHashMap<Layer, u64>);
+
+impl NewestCounts {
+    /// Counts a block in the layer `new` instead of `old`.
+    fn transfer(&mut self, old: Option<Layer>, new: Option<Layer>) {
+        if let Some(new) = new {
+            *self.0.entry(new).or_default() += 1;
+        }
+        if let Some(hash_map::Entry::Occupied(mut count)) = old.map(|old| self.0.entry(old)) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
+    }
 }
 
-fn remove_sorted<T: Ord>(list: &mut Vec<T>, item: &T) {
-    if let Ok(position) = list.binary_search(item) {
-        list.remove(position);
+impl Versions {
+    fn insert(&mut self, entry: Entry, counts: &mut NewestCounts) {
+        if entry.kind == TagKind::Data {
+            let before = self.data.insert(entry);
+            counts.transfer(before, before.max(Some(entry.layer)));
+        } else {
+            self.zeroes.insert(self.zeroes.partition_point(|other| *other < entry), entry);
+        }
+    }
+
+    fn remove(&mut self, entry: Entry, counts: &mut NewestCounts) {
+        if entry.kind == TagKind::Data {
+            let before = self.data.highest_layer(entry.blocks.first());
+            self.data.remove(entry);
+            counts.transfer(before, self.data.highest_layer(entry.blocks.first()));
+        } else if let Ok(position) = self.zeroes.binary_search(&entry) {
+            self.zeroes.remove(position);
+        }
     }
 }
 
 /// The cells of a pack that are neither in use nor reserved.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct FreeCells([u64; PACK_CELLS.div_ceil(64) as usize]);
 
 impl FreeCells {
@@ -117,7 +126,7 @@ impl FreeCells {
     }
 
     fn iter(&self) -> impl Iterator<Item = u32> {
-        (0..).step_by(64).zip(self.0).flat_map(|(first, mut word)| {
+        (0..).step_by(64).zip(self.0.iter().copied()).flat_map(|(first, mut word)| {
             std::iter::from_fn(move || {
                 let bit = (word != 0).then(|| word.trailing_zeros())?;
                 word &= word - 1;
@@ -139,18 +148,19 @@ impl FreeCells {
 /// The index of one shard.
 #[derive(Debug, Default)]
 pub(super) struct ShardIndex {
-    extents: BTreeMap<u32, Versions>,
-    packs: BTreeMap<u32, FreeCells>,
+    extents: FxHashMap<u32, Versions>,
+    newest_counts: NewestCounts,
+    packs: BTreeSet<u32>,
     /// The packs that have free cells.
-    with_space: BTreeSet<u32>,
+    with_space: BTreeMap<u32, FreeCells>,
     /// A pack that is being emptied, whose cells are not handed out.
     pub(super) draining: Option<u32>,
 }
 
 impl ShardIndex {
     pub(super) fn add_pack(&mut self, pack: u32) {
-        self.packs.insert(pack, FreeCells::all());
-        self.with_space.insert(pack);
+        self.packs.insert(pack);
+        self.with_space.insert(pack, FreeCells::all());
     }
 
     /// Changes the tag of a cell from `old` to `new`.
@@ -159,10 +169,7 @@ impl ShardIndex {
         if old.kind != TagKind::Absent
             && let Some(versions) = self.extents.get_mut(&old.index)
         {
-            match old.kind {
-                TagKind::Data => remove_sorted(&mut versions.data, &DataEntry::new(entry(old))),
-                _ => remove_sorted(&mut versions.zeroes, &entry(old)),
-            }
+            versions.remove(entry(old), &mut self.newest_counts);
             if versions.data.is_empty() && versions.zeroes.is_empty() {
                 self.extents.remove(&old.index);
             }
@@ -171,41 +178,55 @@ impl ShardIndex {
             return self.release(cell);
         }
         self.take(cell);
-        let versions = self.extents.entry(new.index).or_default();
-        match new.kind {
-            TagKind::Data => insert_sorted(&mut versions.data, DataEntry::new(entry(new))),
-            _ => insert_sorted(&mut versions.zeroes, entry(new)),
-        }
+        self.extents.entry(new.index).or_default().insert(entry(new), &mut self.newest_counts);
+    }
+
+    /// Returns the number of blocks whose newest data entry is in `delta`.
+    pub(super) fn newest_blocks(&self, delta: Delta) -> u64 {
+        self.newest_counts.0.iter().filter(|(layer, _)| delta.contains(**layer)).map(|(_, count)| count).sum()
     }
 
     fn take(&mut self, cell: Location) {
-        let Some(free) = self.packs.get_mut(&cell.index) else { return };
-        free.0[cell.block as usize / 64] &= !(1 << (cell.block % 64));
-        if free.0.iter().all(|word| *word == 0) {
+        let Some(free) = self.with_space.get_mut(&cell.index) else { return };
+        let word = &mut free.0[cell.block as usize / 64];
+        *word &= !(1 << (cell.block % 64));
+        if *word == 0 && free.count() == 0 {
             self.with_space.remove(&cell.index);
         }
     }
 
     /// Makes a cell available again.
     pub(super) fn release(&mut self, cell: Location) {
-        let Some(free) = self.packs.get_mut(&cell.index) else { return };
-        free.0[cell.block as usize / 64] |= 1 << (cell.block % 64);
-        self.with_space.insert(cell.index);
+        if self.packs.contains(&cell.index) {
+            self.with_space.entry(cell.index).or_default().0[cell.block as usize / 64] |=
+                1 << (cell.block % 64);
+        }
+    }
+
+    fn available_packs(&self) -> impl Iterator<Item = (u32, &FreeCells)> {
+        self.with_space
+            .iter()
+            .map(|(pack, free)| (*pack, free))
+            .filter(|(pack, _)| Some(*pack) != self.draining)
+    }
+
+    /// Reserves `count` consecutive cells, and returns the first.
+    pub(super) fn reserve_run(&mut self, count: u32) -> Option<Location> {
+        let (index, first) =
+            self.available_packs().find_map(|(pack, free)| Some((pack, free.find_run(count)?)))?;
+        (first..first + count).for_each(|block| self.take(Location { index, block }));
+        Some(Location { index, block: first })
     }
 
     /// Reserves `count` cells, consecutive ones if possible. Reserves none if there are too few.
     pub(super) fn reserve(&mut self, count: usize) -> Option<PerBlock<Location>> {
-        let packs = self.with_space.iter().filter(|pack| Some(**pack) != self.draining);
-        let packs = packs.filter_map(|pack| Some((*pack, self.packs.get(pack)?)));
-        let run = packs.clone().find_map(|(pack, free)| Some((pack, free.find_run(count as u32)?)));
-        let cells: PerBlock<_> = match run {
-            Some((index, first)) => (first..).take(count).map(|block| Location { index, block }).collect(),
-            None => {
-                let all =
-                    packs.flat_map(|(index, free)| free.iter().map(move |block| Location { index, block }));
-                all.take(count).collect()
-            }
-        };
+        if let Some(first) = self.reserve_run(count as u32) {
+            return Some((first.block..).take(count).map(|block| Location { block, ..first }).collect());
+        }
+        let all = self
+            .available_packs()
+            .flat_map(|(index, free)| free.iter().map(move |block| Location { index, block }));
+        let cells: PerBlock<_> = all.take(count).collect();
         if cells.len() < count {
             return None;
         }
@@ -215,7 +236,7 @@ impl ShardIndex {
 
     /// Iterates over the packs and their numbers of free cells.
     pub(super) fn packs(&self) -> impl Iterator<Item = (u32, u32)> {
-        self.packs.iter().map(|(pack, free)| (*pack, free.count()))
+        self.packs.iter().map(|pack| (*pack, self.with_space.get(pack).map_or(0, FreeCells::count)))
     }
 
     pub(super) fn usage(&self) -> PackUsage {
@@ -254,16 +275,19 @@ impl Index {
 
     /// Returns the indices of the logical extents that have entries, in ascending order.
     pub(super) fn extents(&self, shard: ShardSlot) -> Vec<u32> {
-        self.get(shard).map(|index| index.extents.keys().copied().collect()).unwrap_or_default()
+        let mut indices =
+            Vec::from_iter(self.get(shard).into_iter().flat_map(|index| index.extents.keys().copied()));
+        indices.sort_unstable();
+        indices
     }
 
     /// Iterates over all entries of a logical extent.
     pub(super) fn entries(&self, shard: ShardSlot, index: u32) -> impl Iterator<Item = Entry> {
         let versions = self.get(shard).and_then(|shard| shard.extents.get(&index)).into_iter();
-        versions.flat_map(|all| all.data.iter().map(DataEntry::entry).chain(all.zeroes.iter().copied()))
+        versions.flat_map(|all| all.data.iter().chain(all.zeroes.iter().copied()))
     }
 
-    /// Returns the newest entry within `delta` for each of `blocks`. Data takes one binary search per block, whatever
+    /// Returns the newest entry within `delta` for each of `blocks`. Data takes one search per block, whatever
     /// the number of layers.
     pub(super) fn newest(
         &self,
@@ -277,11 +301,8 @@ impl Index {
         else {
             return newest;
         };
-        for (block, newest) in (blocks.first() as u16..).zip(&mut newest) {
-            let end = data.partition_point(|entry| (entry.block, entry.layer) <= (block, delta.last()));
-            let found =
-                data[..end].last().filter(|entry| entry.block == block && delta.contains(entry.layer));
-            *newest = found.map(DataEntry::entry);
+        for (block, newest) in (blocks.first()..).zip(&mut newest) {
+            *newest = data.newest(block, delta.last()).filter(|entry| delta.contains(entry.layer));
         }
         let zeroes = zeroes[..zeroes.partition_point(|zero| zero.layer <= delta.last())].iter().rev();
         for zero in zeroes.take_while(|zero| delta.contains(zero.layer)) {

@@ -9,7 +9,7 @@ use super::types::{Footprint, LayerUpdate, PackUsage};
 use super::view::{LastHome, Search, Source};
 use crate::checksum::Checksum;
 use crate::format::checksum_page::PAGE_CHECKSUMS;
-use crate::format::{Tag, TagKind};
+use crate::format::Tag;
 use crate::ids::{Blocks, Delta, ExtentId, ShardId, Version};
 use crate::lane::checksum_cache::PageChecksums;
 use crate::lane::tables::{Uncommitted, UncommittedKind};
@@ -132,15 +132,9 @@ impl<W: World> Lane<W> {
             return Ok(Footprint { held_blocks: packs * extent_blocks, cells });
         }
         let layers = self.0.layers.index.borrow();
-        let mut own_cells = 0;
-        for index in layers.extents(slot) {
-            let data = layers.entries(slot, index).filter(|entry| entry.kind == TagKind::Data);
-            let own = data.filter(|entry| head.is_some_and(|head| head.contains(entry.layer)));
-            // Until they are reclaimed, the versions of a deleted snapshot are in the head's delta too.
-            let mut last = None;
-            own_cells += own.filter(|entry| last.replace(entry.blocks) != Some(entry.blocks)).count() as u64;
-        }
-        let extents = self.0.tables.borrow().extents_of(slot).count() as u64;
+        // Until they are reclaimed, the versions of a deleted snapshot are in the head's delta too.
+        let own_cells = layers.get(slot).zip(head).map_or(0, |(index, head)| index.newest_blocks(head));
+        let extents = self.0.tables.borrow().extent_count(slot);
         Ok(Footprint { held_blocks: (extents * extent_blocks).saturating_sub(own_cells), cells })
     }
 }

@@ -8,16 +8,18 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `index` | finds the versions of a block, and free cells |
+//! | `index`, `data_entries` | find the versions of a block, and free cells |
 //! | `maps` | loads, checkpoints and scrubs pack maps |
 //! | `placement` | allocates cells, and journals what cells and homes hold |
 //! | `update` | writes, discards and erasures |
 //! | `view` | reads |
 //! | `inventory` | listings for resync, changed ranges and space accounting |
+//! | `usage` | exclusive and shared space of each view |
 //! | `reclaim` | frees the space of deleted snapshots |
 //! | `deletions` | keeps clones from reading deleted snapshots |
 //! | `locks` | orders reclamation and updates |
 
+mod data_entries;
 mod deletions;
 mod index;
 mod inventory;
