@@ -3,34 +3,14 @@
 use std::collections::BTreeSet;
 
 use ashlar_io::World;
-use ashlar_store::lane::{self, BufferSource, Change, LaneError, ReadData, Write};
+use ashlar_store::lane::{self, BufferSource, LaneError, ReadData};
 use ashlar_store::{Blocks, Delta, Layer, SegmentId, ShardId};
 
 use super::{LocalPeer, error};
 use crate::history::Ancestor;
-use crate::peer::{DataOf, Inventory, PeerError, Scope, Update, UpdateKind};
+use crate::peer::{Inventory, PeerError, Scope};
 
 impl<W: World> LocalPeer<W> {
-    pub(super) async fn apply_to_delta(
-        &self,
-        delta: Delta,
-        change: Change,
-        update: &Update<DataOf<W>>,
-    ) -> Result<(), LaneError> {
-        match update.kind {
-            UpdateKind::Write { blocks, ref checksums, ref data } => {
-                self.lane
-                    .write_layer(delta, &Write { change, blocks, checksums, data, order: update.order })
-                    .await
-            }
-            UpdateKind::Zero(blocks) => self.lane.zero_layer(delta, change, blocks).await,
-            // The store frees the home only if it belongs to this delta.
-            UpdateKind::Free => self.lane.zero_layer(delta, change, Blocks::ALL).await,
-            UpdateKind::Erase(blocks) => self.lane.erase_layer(delta, change, blocks).await,
-            UpdateKind::Empty => self.lane.empty(self.slot, update.version).await,
-        }
-    }
-
     pub(super) async fn read_scope(
         &self,
         scope: &Scope,
@@ -47,7 +27,8 @@ impl<W: World> LocalPeer<W> {
                 .await
                 .map_err(|cause| self.layer_error(cause));
         }
-        let read = self.lane.read_delta(self.id, own_delta(scope), extent, blocks).await.map_err(error)?;
+        let read =
+            Box::pin(self.lane.read_delta(self.id, own_delta(scope), extent, blocks)).await.map_err(error)?;
         if !read.corrupt.is_empty() {
             return Err(PeerError::Mismatch { extent, blocks: read.corrupt, suspect: read.suspect });
         }

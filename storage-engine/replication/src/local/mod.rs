@@ -199,11 +199,23 @@ impl<W: World> Peer<W> for LocalPeer<W> {
         }
         let applied = match (&update.kind, update.delta) {
             (UpdateKind::Empty, _) => self.lane.empty(self.slot, update.version).await,
-            // Boxed, so that volumes without snapshots do not pay for the larger future.
-            (_, Some(delta)) => Box::pin(self.apply_to_delta(delta, change, update)).await,
-            (UpdateKind::Write { blocks, checksums, data }, None) => {
+            (UpdateKind::Write { blocks, checksums, data }, delta) => {
                 let write = Write { change, blocks: *blocks, checksums, data, order: update.order };
-                self.lane.write(&write).await
+                match delta {
+                    None => self.lane.write(&write).await,
+                    Some(delta) => self.lane.write_layer(delta, &write).await,
+                }
+            }
+            // Boxed, so that writes do not pay for the larger futures.
+            (UpdateKind::Zero(blocks), Some(delta)) => {
+                Box::pin(self.lane.zero_layer(delta, change, *blocks)).await
+            }
+            (UpdateKind::Erase(blocks), Some(delta)) => {
+                Box::pin(self.lane.erase_layer(delta, change, *blocks)).await
+            }
+            // The store frees the home only if it belongs to this delta.
+            (UpdateKind::Free, Some(delta)) => {
+                Box::pin(self.lane.zero_layer(delta, change, Blocks::ALL)).await
             }
             (UpdateKind::Zero(_) | UpdateKind::Erase(_) | UpdateKind::Free, None) if nothing_to_do => Ok(()),
             // Without layers, nothing is inherited.

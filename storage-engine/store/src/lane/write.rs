@@ -51,6 +51,9 @@ pub(super) trait Recorder: Copy {
         subject: ChangeSubject,
         write: &Write<'_, DataOf<W>>,
     ) -> Ticket;
+
+    /// Makes visible what the record holds besides checksums. No read or checkpoint sees only one of the two.
+    fn publish<W: World>(self, _inner: &Inner<W>, _write: &Write<'_, DataOf<W>>) {}
 }
 
 /// Records a write to a volume without layers.
@@ -245,6 +248,7 @@ impl<W: World> Inner<W> {
         }
         self.journal.wait_durable(&journaled.ticket).await?;
         self.finish_write(write, &journaled);
+        recorder.publish(self, write);
         Ok(())
     }
 

@@ -64,6 +64,15 @@ impl Entry {
     }
 }
 
+/// Blocks that one device I/O can serve.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Run {
+    /// None has an entry.
+    Absent,
+    /// Their newest entries are the consecutive cells from this one on, all in this layer.
+    Cells(Location, Layer),
+}
+
 /// The entries of one logical extent.
 #[derive(Debug, Default)]
 struct Versions {
@@ -285,6 +294,26 @@ impl Index {
     pub(super) fn entries(&self, shard: ShardSlot, index: u32) -> impl Iterator<Item = Entry> {
         let versions = self.get(shard).and_then(|shard| shard.extents.get(&index)).into_iter();
         versions.flat_map(|all| all.data.iter().chain(all.zeroes.iter().copied()))
+    }
+
+    /// Returns how `delta` holds `blocks`, or `None` if they differ in that or it has zeroes for them.
+    #[inline]
+    pub(super) fn run(&self, shard: ShardSlot, index: u32, delta: Delta, blocks: Blocks) -> Option<Run> {
+        let Some(Versions { data, zeroes }) = self.get(shard).and_then(|shard| shard.extents.get(&index))
+        else {
+            return Some(Run::Absent);
+        };
+        if zeroes.iter().any(|zero| delta.contains(zero.layer) && zero.blocks.overlaps(blocks)) {
+            return None;
+        }
+        // The run that a block would be part of.
+        let run_at = |offset| match data.newest(blocks.first() + offset, delta.last()) {
+            Some(Entry { layer, cell, .. }) if delta.contains(layer) => {
+                Some(Run::Cells(Location { block: cell.block.checked_sub(offset)?, ..cell }, layer))
+            }
+            _ => Some(Run::Absent),
+        };
+        run_at(0).filter(|run| (1..blocks.count()).all(|offset| run_at(offset) == Some(*run)))
     }
 
     /// Returns the newest entry within `delta` for each of `blocks`. Data takes one search per block, whatever

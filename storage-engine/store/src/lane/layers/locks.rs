@@ -1,10 +1,15 @@
 //! Exclusive locks on ranges of logical blocks, granted in FIFO order (SNAPSHOTS L10).
 
 use std::cell::{Cell, RefCell};
+use std::hash::BuildHasher;
 
 use ashlar_io::sync::Notify;
+use rustc_hash::FxBuildHasher;
 
 use crate::ids::{Blocks, ExtentId};
+
+/// Number of queues over which the extents are spread. More would be shorter, but miss the CPU cache.
+const QUEUES: usize = 8;
 
 struct Request {
     number: u64,
@@ -12,40 +17,65 @@ struct Request {
     blocks: Blocks,
 }
 
+/// Granted and waiting requests, in any order. The lane's queue bounds their number (PROTOCOL Q1).
+type Queue = RefCell<Vec<Request>>;
+
 /// The locks of a lane.
 #[derive(Default)]
 pub(super) struct RangeLocks {
-    /// Granted and waiting requests, oldest first. The lane's queue bounds their number (PROTOCOL Q1).
-    requests: RefCell<Vec<Request>>,
+    queues: [Queue; QUEUES],
     next_number: Cell<u64>,
     released: Notify,
 }
 
 /// Holds a lock until dropped.
 pub(super) struct RangeGuard<'a> {
-    locks: &'a RangeLocks,
+    queue: &'a Queue,
+    released: &'a Notify,
     number: u64,
 }
 
 impl RangeLocks {
     /// Waits until all earlier requests that overlap the range have been released.
     pub(super) async fn lock(&self, extent: ExtentId, blocks: Blocks) -> RangeGuard<'_> {
-        let number = self.next_number.replace(self.next_number.get() + 1);
-        self.requests.borrow_mut().push(Request { number, extent, blocks });
-        let guard = RangeGuard { locks: self, number };
-        let conflicts = |other: &Request| {
-            other.number < number && other.blocks.overlaps(blocks) && other.extent == extent
-        };
-        while self.requests.borrow().iter().any(conflicts) {
+        let guard = self.enqueue(extent, blocks);
+        while !guard.is_granted(extent, blocks) {
             self.released.notified().await;
         }
         guard
+    }
+
+    /// Like [`Self::lock`], unless that would wait.
+    #[inline]
+    pub(super) fn try_lock(&self, extent: ExtentId, blocks: Blocks) -> Option<RangeGuard<'_>> {
+        Some(self.enqueue(extent, blocks)).filter(|guard| guard.is_granted(extent, blocks))
+    }
+
+    #[inline]
+    fn enqueue(&self, extent: ExtentId, blocks: Blocks) -> RangeGuard<'_> {
+        let queue = &self.queues[FxBuildHasher.hash_one(extent) as usize % QUEUES];
+        let number = self.next_number.replace(self.next_number.get() + 1);
+        queue.borrow_mut().push(Request { number, extent, blocks });
+        RangeGuard { queue, released: &self.released, number }
+    }
+}
+
+impl RangeGuard<'_> {
+    #[inline]
+    fn is_granted(&self, extent: ExtentId, blocks: Blocks) -> bool {
+        let conflicts = |other: &Request| {
+            other.extent == extent && other.number < self.number && other.blocks.overlaps(blocks)
+        };
+        !self.queue.borrow().iter().any(conflicts)
     }
 }
 
 impl Drop for RangeGuard<'_> {
     fn drop(&mut self) {
-        self.locks.requests.borrow_mut().retain(|request| request.number != self.number);
-        self.locks.released.notify_all();
+        let position = self.queue.borrow().iter().position(|request| request.number == self.number);
+        if let Some(position) = position {
+            self.queue.borrow_mut().swap_remove(position);
+        }
+        self.released.notify_all();
     }
 }

@@ -85,6 +85,10 @@ impl Recorder for Tag {
         let (blocks, checksums) = (write.blocks, write.checksums.into());
         inner.journal.append(&Record::Placed { subject, blocks, tag: self, checksums })
     }
+
+    fn publish<W: World>(self, inner: &Inner<W>, write: &Write<'_, DataOf<W>>) {
+        inner.publish_tags(write.change.extent, write.blocks, self);
+    }
 }
 
 /// Returns `change` for another extent of the same segment.
@@ -155,15 +159,12 @@ impl<W: World> Inner<W> {
     }
 
     /// Writes data to the pack or home that `write` names.
-    pub(in crate::lane) async fn place_data(
+    pub(in crate::lane) fn place_data(
         self: &Rc<Self>,
         write: &Write<'_, DataOf<W>>,
         tag: Tag,
-    ) -> Result<(), LaneError> {
-        self.write_with(write, tag).await?;
-        // No await separates this from the publication of the checksums, so no read or checkpoint sees only one.
-        self.publish_tags(write.change.extent, write.blocks, tag);
-        Ok(())
+    ) -> impl Future<Output = Result<(), LaneError>> {
+        self.write_with(write, tag)
     }
 
     /// Writes each block of a logical write to its target, in parallel. The target extents must be allocated.

@@ -2,13 +2,13 @@
 
 use ashlar_io::{Bug, World};
 
-use super::index::{Entry, Location, PerBlock};
+use super::index::{Entry, Location, PerBlock, Run};
 use super::locks::RangeGuard;
 use super::logical_extent;
-use super::placement::Mark;
+use super::placement::{Mark, redirect};
 use crate::checksum::Checksum;
 use crate::format::{Extent, Record, Tag, TagKind};
-use crate::ids::{Blocks, Delta, Layer, ShardId, Version};
+use crate::ids::{Blocks, Delta, ExtentId, Layer, ShardId, Version};
 use crate::lane::journal::{SpaceClass, Ticket};
 use crate::lane::tables::UncommittedKind;
 use crate::lane::write::{PreparingGuard, subject};
@@ -16,7 +16,6 @@ use crate::lane::{Change, DataOf, Inner, Lane, LaneError, Origin, Write};
 
 /// Keeps reclamation away from an update's blocks, and its shard from being deleted.
 struct UpdateGuard<'a> {
-    shard: ShardId,
     _range: RangeGuard<'a>,
     _preparing: PreparingGuard<'a>,
 }
@@ -27,14 +26,25 @@ impl<W: World> Lane<W> {
     ///
     /// # Errors
     /// Fails like [`Lane::write`], or if layers are not allowed. A `NoSpace` error changes no block.
+    #[inline]
     pub async fn write_layer(&self, delta: Delta, write: &Write<'_, DataOf<W>>) -> Result<(), LaneError> {
+        // This future is part of every write command, so it contains only the waits of the common case.
+        let Some((_guard, placed, tag)) = self.0.try_begin_run(delta, write) else {
+            return Box::pin(self.write_scattered(delta, write)).await;
+        };
+        // An error has stopped the lane, so the cells need not be released.
+        self.0.place_data(&placed, tag).await
+    }
+
+    /// Implements [`Lane::write_layer`] for writes that have to wait or need several device I/Os.
+    async fn write_scattered(&self, delta: Delta, write: &Write<'_, DataOf<W>>) -> Result<(), LaneError> {
         let (inner, change) = (&self.0, write.change);
-        let guard = inner.begin_update(change, write.blocks).await?;
+        let (shard, _guard) = inner.begin_update(change, write.blocks).await?;
         inner.record_delta(change.shard, delta);
         inner.check_staging(change).await?;
         let existing = inner.existing_targets(delta, change, write.blocks);
         let missing = existing.iter().filter(|target| target.is_none()).count();
-        let reservation = inner.reserve_cells(guard.shard, change, missing).await?;
+        let reservation = inner.reserve_cells(shard, change, missing).await?;
         let mut new = reservation.cells.iter().map(|cell| (*cell, delta.last()));
         let targets: PerBlock<_> =
             existing.iter().filter_map(|target| target.or_else(|| new.next())).collect();
@@ -55,7 +65,7 @@ impl<W: World> Lane<W> {
     /// Fails if layers are not allowed or the lane has stopped. A `NoSpace` error changes no block.
     pub async fn zero_layer(&self, delta: Delta, change: Change, blocks: Blocks) -> Result<(), LaneError> {
         let inner = &self.0;
-        let guard = inner.begin_update(change, Blocks::ALL).await?;
+        let (shard, _guard) = inner.begin_update(change, Blocks::ALL).await?;
         let tag = tag(TagKind::Zero, delta, change, blocks);
         inner.record_delta(change.shard, delta);
         let mut obsolete = inner.overlapping_entries(delta, change, blocks);
@@ -67,10 +77,10 @@ impl<W: World> Lane<W> {
         let has_home = inner.home(change, delta).is_some();
         let reservation = match (covering, has_home) {
             (Some(_), _) => None,
-            (None, false) => Some(inner.reserve_cells(guard.shard, change, 1).await?),
+            (None, false) => Some(inner.reserve_cells(shard, change, 1).await?),
             // One cell can replace the whole home, but a discard must not fail for lack of that cell.
             (None, true) if blocks != Blocks::ALL => None,
-            (None, true) if inner.has_free_extent() => inner.reserve_cells(guard.shard, change, 1).await.ok(),
+            (None, true) if inner.has_free_extent() => inner.reserve_cells(shard, change, 1).await.ok(),
             (None, true) => inner.try_reserve_cells(change, 1),
         };
         let mark = match (covering, &reservation) {
@@ -97,7 +107,7 @@ impl<W: World> Lane<W> {
     /// See [`Lane::zero_layer`].
     pub async fn erase_layer(&self, delta: Delta, change: Change, blocks: Blocks) -> Result<(), LaneError> {
         let (inner, index) = (&self.0, change.extent.index);
-        let guard = inner.begin_update(change, Blocks::ALL).await?;
+        let (shard, _guard) = inner.begin_update(change, Blocks::ALL).await?;
         let mut entries = inner.overlapping_entries(delta, change, blocks);
         if inner.world.bug(Bug::RemoveNewestVersionOnly) {
             let newest = inner.layers.index.borrow().newest(change.shard, index, delta, blocks);
@@ -105,7 +115,7 @@ impl<W: World> Lane<W> {
         }
         inner.record_delta(change.shard, delta);
         let splits = entries.iter().filter(|entry| remainders(entry.blocks, blocks).count() == 2).count();
-        let reservation = inner.reserve_cells(guard.shard, change, splits).await?;
+        let reservation = inner.reserve_cells(shard, change, splits).await?;
         let mut spare = reservation.cells.iter();
         let update = inner.journal_update(change, tag(TagKind::Absent, delta, change, blocks), &[]).await?;
         // SNAPSHOTS L5: oldest first, starting with the home.
@@ -146,18 +156,68 @@ fn remainders(range: Blocks, removed: Blocks) -> impl Iterator<Item = Blocks> {
 }
 
 impl<W: World> Inner<W> {
-    /// Validates an update and locks `blocks`. Updates that edit zero ranges lock the whole extent.
-    async fn begin_update(&self, change: Change, blocks: Blocks) -> Result<UpdateGuard<'_>, LaneError> {
+    /// Validates an update, and returns its shard and logical extent.
+    #[inline]
+    fn check_update(&self, change: Change) -> Result<(ShardId, ExtentId), LaneError> {
         self.check_layers_allowed()?;
         let segment = change.extent.segment;
         let shard = self.tables.borrow().shards.get(&change.shard).map(|state| state.id);
-        let shard =
-            shard.filter(|shard| shard.segment == segment).ok_or(LaneError::MissingShard { segment })?;
-        let extent = logical_extent(shard, change.extent.index)?;
+        let Some(shard) = shard.filter(|shard| shard.segment == segment) else {
+            return Err(LaneError::MissingShard { segment });
+        };
+        Ok((shard, logical_extent(shard, change.extent.index)?))
+    }
+
+    /// Validates an update and locks `blocks`. Updates that edit zero ranges lock the whole extent.
+    async fn begin_update(
+        &self,
+        change: Change,
+        blocks: Blocks,
+    ) -> Result<(ShardId, UpdateGuard<'_>), LaneError> {
+        let (shard, extent) = self.check_update(change)?;
         let preparing = PreparingGuard::new(&self.preparing, change.shard);
         let range = self.layers.locks.lock(extent, blocks).await;
         self.wait_for_recovery_result().await?;
-        Ok(UpdateGuard { shard, _range: range, _preparing: preparing })
+        Ok((shard, UpdateGuard { _range: range, _preparing: preparing }))
+    }
+
+    /// Locks and journals a write, if that needs no waiting and its blocks go to consecutive locations. Returns the
+    /// write to these locations and their tag.
+    #[inline(never)]
+    fn try_begin_run<'a>(
+        &self,
+        delta: Delta,
+        write: &Write<'a, DataOf<W>>,
+    ) -> Option<(UpdateGuard<'_>, Write<'a, DataOf<W>>, Tag)> {
+        let Write { change, blocks, .. } = *write;
+        if self.stage_writes || self.journal.is_in_doubt() || !self.journal.has_space(SpaceClass::Ordinary) {
+            return None;
+        }
+        self.journal.check().ok()?;
+        let (_, extent) = self.check_update(change).ok()?;
+        let range = self.layers.locks.try_lock(extent, blocks)?;
+        self.record_delta(change.shard, delta);
+        let mut index = self.layers.index.borrow_mut();
+        let overwritten = self.overwritable(delta);
+        let (first, layer) = match index.run(change.shard, extent.index, overwritten, blocks)? {
+            Run::Cells(first, layer) => (first, layer),
+            Run::Absent if overwritten.is_base() => {
+                self.home(change, overwritten)?;
+                (Location { index: extent.index, block: blocks.first() }, Layer::BASE)
+            }
+            Run::Absent => (index.get_mut(change.shard)?.reserve_run(blocks.count())?, delta.last()),
+        };
+        let tag = tag(TagKind::Data, delta, change, blocks);
+        self.append_update(change, tag, write.checksums);
+        let guard =
+            UpdateGuard { _range: range, _preparing: PreparingGuard::new(&self.preparing, change.shard) };
+        let (change, blocks) = (redirect(change, first.index), first.blocks(blocks.count() as usize));
+        Some((guard, Write { change, blocks, ..*write }, Tag { layer, ..tag }))
+    }
+
+    /// Returns the layers whose data a write to `delta` overwrites in place.
+    fn overwritable(&self, delta: Delta) -> Delta {
+        if self.world.bug(Bug::OverwriteSnapshotBlock) { Delta::through(delta.last()) } else { delta }
     }
 
     /// Returns the extent's home, if it is allocated and part of `delta`.
@@ -172,9 +232,7 @@ impl<W: World> Inner<W> {
         change: Change,
         blocks: Blocks,
     ) -> PerBlock<Option<(Location, Layer)>> {
-        let delta =
-            if self.world.bug(Bug::OverwriteSnapshotBlock) { Delta::through(delta.last()) } else { delta };
-        let index = change.extent.index;
+        let (delta, index) = (self.overwritable(delta), change.extent.index);
         let newest = self.layers.index.borrow().newest(change.shard, index, delta, blocks);
         let target = |(block, newest): (u32, Option<Entry>)| match newest {
             Some(entry) => (entry.kind == TagKind::Data).then_some((entry.cell, entry.layer)),
@@ -197,14 +255,20 @@ impl<W: World> Inner<W> {
         checksums: &[Checksum],
     ) -> Result<Option<Ticket>, LaneError> {
         self.journal.wait_for_space(SpaceClass::Ordinary).await?;
+        Ok(self.append_update(change, tag, checksums))
+    }
+
+    /// Like [`Self::journal_update`], if the journal has space.
+    #[inline]
+    fn append_update(&self, change: Change, tag: Tag, checksums: &[Checksum]) -> Option<Ticket> {
         if change.origin == Origin::Copy {
-            return Ok(None);
+            return None;
         }
         let (subject, Tag { kind, layer, blocks, .. }) = (subject(change, Extent(0)), tag);
         let ticket = self.journal.append(&Record::Updated { subject, tag, checksums: checksums.into() });
         ticket.done();
         let checksums = self.tables.borrow_mut().copy_checksums(checksums);
         self.track_uncommitted(&ticket, subject, UncommittedKind::Layered { kind, layer, blocks, checksums });
-        Ok(Some(ticket))
+        Some(ticket)
     }
 }
