@@ -42,7 +42,7 @@ impl<W: World> Lane<W> {
         blocks: Blocks,
         source: BufferSource<W::Buffer>,
     ) -> impl Future<Output = Result<ReadData<W::Buffer>, LaneError>> {
-        self.0.read_with(id, blocks, source, Inner::verify)
+        self.0.read_with(id, blocks, source, |inner, blocks, read| inner.verify(blocks, None, read))
     }
 
     /// Reads blocks and their expected checksums without verifying them, for arbitration between replicas (PROTOCOL S2)
@@ -181,7 +181,14 @@ impl<W: World> Inner<W> {
         page.map(|()| data)
     }
 
-    fn verify(&self, blocks: Blocks, read: RawRead<W::Buffer>) -> Result<ReadData<W::Buffer>, LaneError> {
+    /// `logical` is the extent index and block with which the first checksum is seeded, if not its own (PROTOCOL S7).
+    #[inline]
+    pub(super) fn verify(
+        &self,
+        blocks: Blocks,
+        logical: Option<(u32, u32)>,
+        read: RawRead<W::Buffer>,
+    ) -> Result<ReadData<W::Buffer>, LaneError> {
         let (extent, mut buffer) = match read {
             RawRead::Unallocated => return Ok(ReadData::Zeroes),
             RawRead::Zeroes(extent) => {
@@ -191,7 +198,8 @@ impl<W: World> Inner<W> {
             RawRead::Data(extent, buffer) => (extent, buffer),
         };
         let &ExtentInfo { id, suspect, .. } = self.tables.borrow().info(extent);
-        let checksummer = Checksummer::accelerated::<W>(id);
+        let (index, first) = logical.unwrap_or((id.index, blocks.first()));
+        let checksummer = Checksummer::accelerated::<W>(ExtentId { index, ..id });
         let (mut bad, mut is_explained) = (Vec::new(), suspect);
         let mut cache = self.cache.borrow_mut();
         let checksums = cache.get_all(extent, blocks).expect("read_with has loaded the checksums");
@@ -200,7 +208,7 @@ impl<W: World> Inner<W> {
         {
             if !checksum.has_data() {
                 bytes.fill(0);
-            } else if checksummer.checksum(block, bytes) != checksum {
+            } else if checksummer.checksum(first + block - blocks.first(), bytes) != checksum {
                 bad.push(block);
                 // A crash can explain unrecorded data, but not a lost checksum.
                 is_explained &=

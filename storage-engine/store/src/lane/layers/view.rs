@@ -4,11 +4,11 @@ use ashlar_io::{BLOCK_BYTES, Bug, World};
 use futures_util::future::join_all;
 use smallvec::{SmallVec, smallvec};
 
-use super::index::{Location, PerBlock};
+use super::index::{Location, PerBlock, Run};
 use super::logical_extent;
 use super::types::{Ancestor, DeltaData, View};
 use crate::checksum::{Checksum, Checksummer};
-use crate::format::TagKind;
+use crate::format::{Extent, TagKind};
 use crate::ids::{Blocks, Delta, ExtentId, Layer, ShardId};
 use crate::lane::read::RawRead;
 use crate::lane::{BufferSource, Inner, Lane, LaneError, ReadData};
@@ -71,7 +71,7 @@ enum Gaps {
 }
 
 /// One device read. Its blocks correspond to those of the request from `offset` on.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 struct Span {
     depth: usize,
     start: Location,
@@ -127,11 +127,19 @@ impl<W: World> Lane<W> {
         view: View<'_>,
         index: u32,
         blocks: Blocks,
-        source: BufferSource<W::Buffer>,
+        mut source: BufferSource<W::Buffer>,
     ) -> Result<ReadData<W::Buffer>, LaneError> {
         let View { shard, delta, ancestors } = view;
         let search = Search { shard, delta: Delta::through(delta.last()), ancestors, index, blocks };
-        let (fetched, mut corrupt) = self.0.read_search(&search, source).await?;
+        if let Some(span) = self.0.locate_span(&search) {
+            let (id, stored) = (search.extent(span.depth, span.start.index), span.start.blocks(span.count));
+            let verify = |inner: &Inner<W>, _, read| Ok(inner.verify_span(&search, span, read));
+            match self.0.read_with(id, stored, source, verify).await? {
+                Some(data) => return self.0.check_ancestors(ancestors).map(|()| data),
+                None => source = BufferSource::Spare,
+            }
+        }
+        let (fetched, mut corrupt) = Box::pin(self.0.read_search(&search, source)).await?;
         self.0.check_ancestors(ancestors)?;
         if corrupt.is_empty() {
             return Ok(fetched.buffer.map_or(ReadData::Zeroes, ReadData::Buffer));
@@ -218,6 +226,59 @@ impl<W: World> Inner<W> {
             depth += 1;
         }
         Ok(sources)
+    }
+
+    /// Like [`Self::locate`] for a view, in the common case that one device read serves all blocks without waiting.
+    fn locate_span(&self, search: &Search<'_>) -> Option<Span> {
+        let (index, blocks) = (search.index, search.blocks);
+        for depth in 0..=search.ancestors.len() {
+            let (shard, delta) = search.level(depth);
+            let (slot, id) = (self.require_shard(shard).ok()?, logical_extent(shard, index).ok()?);
+            let span = |start| Some(Span { depth, start, offset: 0, count: blocks.count() as usize });
+            if let Run::Cells(first, _) = self.layers.index.borrow().run(slot, index, delta, blocks)? {
+                return span(first);
+            }
+            if depth < search.ancestors.len() {
+                let Some(home) = self.tables.borrow().find(id) else { continue };
+                match self.count_checksums(home, blocks, |checksum| checksum == Checksum::UNWRITTEN)? {
+                    0 => {}
+                    inherited if inherited == blocks.count() => continue,
+                    _ => return None,
+                }
+            }
+            return span(Location { index, block: blocks.first() });
+        }
+        None
+    }
+
+    /// Returns how many checksums of `blocks` match `predicate`, if they are cached.
+    fn count_checksums(
+        &self,
+        extent: Extent,
+        blocks: Blocks,
+        predicate: impl Fn(Checksum) -> bool,
+    ) -> Option<u32> {
+        Some(self.cache.borrow_mut().get_all(extent, blocks)?.map(predicate).map(u32::from).sum())
+    }
+
+    /// Returns the data of a span from [`Self::locate_span`], unless a block has moved (SNAPSHOTS L7) or is corrupt.
+    fn verify_span(
+        &self,
+        search: &Search<'_>,
+        span: Span,
+        read: RawRead<W::Buffer>,
+    ) -> Option<ReadData<W::Buffer>> {
+        if self.locate_span(search) != Some(span) && !self.world.bug(Bug::ReadMovedCell) {
+            return None;
+        }
+        let stored = span.start.blocks(span.count);
+        // A cell with a data tag never reads as zeroes.
+        if span.start.index != search.index {
+            let RawRead::Data(pack, _) = read else { return None };
+            self.count_checksums(pack, stored, Checksum::has_data)
+                .filter(|count| *count == stored.count())?;
+        }
+        self.verify(stored, Some((search.index, search.blocks.first())), read).ok()
     }
 
     async fn read_search(
