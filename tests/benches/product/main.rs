@@ -50,7 +50,7 @@ enum Suite {
     Isolation,
     /// CPU usage of an idle node
     Idle,
-    /// I/O, space, write pauses and rebuilds with snapshots (needs 10 GiB of memory)
+    /// I/O, space, write pauses and rebuilds with snapshots (needs 14 GiB of memory)
     Snapshots,
 }
 

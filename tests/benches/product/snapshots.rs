@@ -1,9 +1,11 @@
 //! The cost of snapshots in I/O performance, space, time and rebuild traffic.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::iter::repeat_with;
 use std::path::Path;
-use std::time::Instant;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::Random;
@@ -12,33 +14,36 @@ use ashlar_tests::command::{succeed, wait_until};
 use ashlar_tests::node::Node;
 use ashlar_tests::ports::free_ports;
 use ashlar_tests::replicas::EXTENT_BYTES;
-use ashlar_tests::testbed::{Build, Endpoint, PerfReport, Server, json, pools};
+use ashlar_tests::testbed::{Build, PerfReport, Server, json, pools};
+use rustix::thread::{CpuSet, Pid, sched_getaffinity, sched_setaffinity};
 use serde_json::Value;
 
 use crate::Settings;
 use crate::cpu_cost::{VOLUME_MIB, memory_mirror, warm_up};
-use crate::measure::{ONE_CORE, interleave};
+use crate::measure::{ONE_CORE, Samples, interleave};
 use crate::report::{Goal, iops_ratio, row, time_ratio};
 use crate::writer::{HOST, Writer};
 
 const MIB_BLOCKS: u64 = (1 << 20) / BLOCK_BYTES as u64;
 const EXTENT_BLOCKS: u64 = EXTENT_BYTES / BLOCK_BYTES as u64;
 
-/// Device paths must be unique, hence the different sizes. Memory is allocated when it is written.
-const MEMORY_DEVICES: [&str; 3] = ["memory:128 GiB", "memory:129 GiB", "memory:130 GiB"];
-
 pub(crate) fn run(settings: &Settings) {
     without_snapshots(settings);
-    first_writes(settings);
+    first_writes();
     reads_and_rebuild(settings);
     space();
-    let cluster = start_cluster();
-    write_pause(settings, &cluster);
-    durations(settings, &cluster);
+    write_pause();
+    durations(settings);
 }
 
-fn start_server(devices: usize) -> Server {
-    Server::start_cluster(&Build::current(), ONE_CORE, &pools(devices, &MEMORY_DEVICES[..devices]))
+/// Returns `configuration` with its memory devices preallocated. Otherwise the data core takes a page fault for each
+/// new block, which it does not with a drive.
+fn preallocated(configuration: &str) -> String {
+    configuration.replace("[[device]]\n", "[[device]]\npreallocate = true\n")
+}
+
+fn start_server(tables: &str) -> Server {
+    Server::start_cluster(&Build::current(), ONE_CORE, tables)
 }
 
 fn describe(server: &Server, volume: &str) -> Value {
@@ -69,61 +74,57 @@ fn without_snapshots(settings: &Settings) {
     }
 }
 
-/// Unlike a drive, a memory device takes a page fault on the data core for each block that it stores for the first
-/// time. Appending to a volume without snapshots has the same cost, so it serves as a second reference.
-fn first_writes(settings: &Settings) {
+fn first_writes() {
     // A burst of 20,000 random writes then repeats only 4% of its blocks.
     const MIB: u64 = 1024;
-    let server = start_server(2);
-    let [plain, layered] = ["plain", "db"].map(|name| server.create_mirror(name, &format!("{MIB}m")));
-    let blank = server.create_mirror("blank", "64g");
-    plain.fill(MIB);
-    layered.fill(MIB);
-    warm_up(&plain);
-    let (mut snapshots, mut appended_mib) = (0, 0);
+    // Limited by the size of the devices, because every snapshot is kept.
+    const ROUNDS: u64 = 21;
+    let server = start_server(&preallocated(&pools(2, &["memory:6 GiB"; 2])));
+    let volumes = ["plain", "db"].map(|name| server.create_mirror(name, &format!("{MIB}m")));
+    for pool in json(&mut server.cli("pool list -o json"))["pools"].as_array().expect("list of pools") {
+        let pool = pool["pool"]["uid"].as_str().expect("pool has an ID");
+        succeed(&mut server.cli(&format!("pool set {pool} --overcommit 200")));
+    }
+    volumes.iter().for_each(|volume| volume.fill(MIB));
+    warm_up(&volumes[0]);
+    let mut snapshots = 0;
     let mut measure = |depth: u32, figure: fn(&PerfReport) -> f64| {
-        let burst = |volume: &Endpoint, options: &str| {
-            volume.perf(&format!("--cpus 1 --warmup 20ms --time 100ms --rw write --depth {depth} {options}"))
-        };
-        interleave(3 * settings.rounds, |index| match index {
-            0 => figure(&burst(&plain, "")),
-            1 => {
+        interleave(ROUNDS, |index| {
+            if index == 1 {
                 snapshots += 1;
                 snapshot(&server, "db", snapshots);
-                figure(&burst(&layered, ""))
             }
-            _ => {
-                let report = burst(&blank, &format!("--pattern sequential --offset {appended_mib}m"));
-                // The report does not count the warm-up.
-                appended_mib += 2 * (report.operations() as u64).div_ceil(MIB_BLOCKS);
-                figure(&report)
-            }
+            figure(
+                &volumes[index]
+                    .perf(&format!("--cpus 1 --warmup 20ms --time 100ms --rw write --depth {depth}")),
+            )
         })
     };
-    let figure = |reference| format!("first write after a snapshot ÷ plain {reference}");
-    let [overwrite, first, append] = measure(1, |report| report.number("/total/all/latency_ns/p50") / 1e3);
-    time_ratio(&figure("overwrite: latency, depth 1"), &first, &overwrite, Goal::AtMost(1.1));
-    time_ratio(&figure("append: latency, depth 1"), &first, &append, Goal::None);
-    let [overwrite, first, append] = measure(128, PerfReport::iops);
-    iops_ratio(&figure("overwrite: IOPS"), &first, &overwrite, Goal::AtLeast(0.7));
-    iops_ratio(&figure("append: IOPS"), &first, &append, Goal::None);
+    let figure = |name| format!("first write after a snapshot ÷ plain overwrite: {name}");
+    let [overwrite, first] = measure(1, |report| report.number("/total/all/latency_ns/p50") / 1e3);
+    time_ratio(&figure("latency, depth 1"), &first, &overwrite, Goal::AtMost(1.1));
+    let [overwrite, first] = measure(128, PerfReport::iops);
+    iops_ratio(&figure("IOPS"), &first, &overwrite, Goal::AtLeast(0.7));
 }
 
 fn reads_and_rebuild(settings: &Settings) {
     const BLOCKS: u64 = VOLUME_MIB * MIB_BLOCKS;
-    let (server, changed) = (start_server(3), random_blocks(0, BLOCKS, BLOCKS / 4));
-    let volumes = [("one", 1), ("many", 256)].map(|(name, snapshots)| {
+    let server = start_server(&preallocated(&pools(3, &["memory:3 GiB"; 3])));
+    let changed = random_blocks(0, BLOCKS, BLOCKS / 4);
+    let volumes = [("none", 0), ("one", 1), ("many", 256)].map(|(name, snapshots)| {
         let volume = server.create_mirror(name, &format!("{VOLUME_MIB}m"));
         volume.fill(VOLUME_MIB);
         let writer = Writer::new(describe(&server, name));
-        for (number, blocks) in (0..).zip(changed.chunks(changed.len() / snapshots)) {
+        for (number, blocks) in (0..snapshots).zip(changed.chunks(changed.len() / snapshots.max(1) as usize))
+        {
             snapshot(&server, name, number);
             writer.write(blocks.to_vec());
         }
         volume
     });
-    let [one, many] = settings.iops(volumes.each_ref(), "--rw read --depth 128");
+    let [none, one, many] = settings.iops(volumes.each_ref(), "--rw read --depth 128");
     iops_ratio("reads with 256 snapshots ÷ with 1, 25% changed", &many, &one, Goal::AtLeast(0.9));
+    iops_ratio("reads with 1 snapshot ÷ with none", &one, &none, Goal::None);
 
     succeed(&mut server.cli("volume set many --replicas 3"));
     wait_until("the new replica is in sync", || {
@@ -146,7 +147,7 @@ fn space() {
     const BLOCKS: u64 = (32 << 10) * MIB_BLOCKS;
     const SNAPSHOTS: u64 = 24;
     const CHANGED_BLOCKS: u64 = BLOCKS * 13 / 10_000;
-    let server = start_server(2);
+    let server = start_server(&pools(2, &["memory:128 GiB"; 2]));
     let _volume = server.create_mirror("db", "32g");
     let writer = Writer::new(describe(&server, "db"));
     // One block per extent allocates as much space as a full volume has.
@@ -162,13 +163,13 @@ fn space() {
     row("space for 24 snapshots ÷ bytes changed", added / changed, Goal::AtMost(1.5), &details);
 }
 
-/// Starts two nodes that can provision several volumes of 1 TiB.
-fn start_cluster() -> Cluster {
+/// Starts two nodes whose pools allow overcommit. `edit` is applied to their configurations.
+fn start_cluster(device: &str, edit: fn(&str) -> String) -> Cluster {
     let nodes = NAMES[..2].iter().map(|name| {
         let ports = free_ports(2).expect("reserve ports");
         let configure = |directory: &Path| {
             // Polling would take the CPU from the other node and the host.
-            configuration_with(directory, name, (ports[0], ports[1]), "memory:1 TiB")
+            edit(&configuration_with(directory, name, (ports[0], ports[1]), device))
                 .replace("[cores]\n", "[scrub]\nenabled = false\n[cores]\nspin_us = 0\n")
         };
         Node::start(&ports[..1], configure).expect("start process")
@@ -185,42 +186,78 @@ fn run_on(cluster: &Cluster, line: &str) {
 }
 
 fn create_volume(cluster: &Cluster, name: &str, size: &str, primary: &str) -> Writer {
-    run_on(cluster, &format!("volume create {name} --size {size} --replicas 2 --host {HOST}"));
+    let create = ["volume", "create", name, "--size", size, "--replicas", "2", "--host", HOST];
+    wait_until("the pools have capacity for the volume", || {
+        cluster.command(&create).output().is_ok_and(|output| output.status.success())
+    });
     cluster.wait_until_healthy(name);
     run_on(cluster, &format!("volume move {name} {primary}"));
     Writer::new(cluster.volume(name))
 }
 
-/// The slowest write is an upper bound of the pause. The reference shows how much of it any request causes, because
-/// the CLI and the control plane share the CPUs with the host.
-fn write_pause(settings: &Settings, cluster: &Cluster) {
-    let writers = [("db", "a"), ("log", "b")].map(|(name, node)| create_volume(cluster, name, "1g", node));
-    writers.iter().for_each(|writer| writer.write(vec![0]));
-    let (rounds, mut number) = (20 * settings.rounds, 0);
-    let [single, group, reference] = interleave(rounds, |index| {
-        number += 1;
-        let line = match index {
-            0 => format!("snapshot create single-{number} db"),
-            1 => format!("snapshot create group-{number} db log"),
-            _ => format!("volume set db --resync-limit {number}g"),
-        };
-        // The members of a group pause for different times, so the host alternates between them every round.
-        let writer = &writers[if index == 1 { number / 3 % 2 } else { 0 }];
-        writer.longest_write(|| run_on(cluster, &line)).as_secs_f64() * 1e3
-    });
-    for (request, samples, goal) in [
-        ("a snapshot", single, Goal::AtMost(5.0)),
-        ("a group snapshot on two primaries", group, Goal::AtMost(20.0)),
-        ("a change of settings, for reference", reference, Goal::None),
-    ] {
-        let details = format!("median {:.1}; {rounds} requests, two nodes, depth 1", samples.median());
-        row(&format!("p99 ms of the slowest write during {request}"), samples.percentile(99), goal, &details);
+/// Moves the data cores of a process to CPU 0, and its other threads and future children to CPU 1. As on a server with
+/// more CPUs, the CLI and the control plane then cannot preempt I/O.
+fn isolate_cores(pid: u32) {
+    for thread in fs::read_dir(format!("/proc/{pid}/task")).expect("list threads").flatten() {
+        let is_core =
+            fs::read_to_string(thread.path().join("comm")).is_ok_and(|name| name.starts_with("core-"));
+        let id = thread.file_name().to_string_lossy().parse().expect("thread ID is a number");
+        let mut cpus = CpuSet::new();
+        cpus.set(usize::from(!is_core));
+        let _may_have_exited = sched_setaffinity(Pid::from_raw(id), &cpus);
     }
 }
 
-fn durations(settings: &Settings, cluster: &Cluster) {
+/// Returns the write pause of each snapshot in milliseconds, oldest first, as the coordinators have logged them.
+fn logged_pauses(cluster: &Cluster) -> Vec<f64> {
+    let logs: String = cluster.nodes.iter().map(Node::log).collect();
+    // Lines start with the time.
+    let lines = BTreeSet::from_iter(logs.lines().filter_map(|line| line.split_once("write_pause_us=")));
+    lines.iter().map(|(_, value)| value.parse::<f64>().expect("pause is a number") / 1e3).collect()
+}
+
+/// Reports the time from before the first core holds writes until after the last has resumed, and the host's slowest
+/// write during the whole request. The reference shows how much of the latter is the machine's noise.
+fn write_pause() {
+    const ROUNDS: u64 = 200;
+    let cluster = &start_cluster("memory:1 GiB", preallocated);
+    let writers = [("db", "a"), ("log", "b")].map(|(name, node)| create_volume(cluster, name, "128m", node));
+    writers.iter().for_each(|writer| writer.write(vec![0]));
+    let all_cpus = sched_getaffinity(None).expect("read CPU affinity");
+    cluster.nodes.iter().map(Node::pid).chain([std::process::id()]).for_each(isolate_cores);
+    let (mut sequence, mut duration) = (Vec::new(), Duration::ZERO);
+    let slowest: [Samples; 3] = interleave(ROUNDS, |index| {
+        // The members of a group pause for different times, so the host alternates between them every round.
+        let writer = &writers[if index == 1 { sequence.len() / 2 % 2 } else { 0 }];
+        let longest = writer.longest_write(|| {
+            let Some(volumes) = ["db", "db log"].get(index) else { return thread::sleep(duration) };
+            let start = Instant::now();
+            run_on(cluster, &format!("snapshot create s{} {volumes}", sequence.len()));
+            duration = start.elapsed();
+            sequence.push(index);
+        });
+        longest.as_secs_f64() * 1e3
+    });
+    sched_setaffinity(None, &all_cpus).expect("restore CPU affinity");
+    let pauses = logged_pauses(cluster);
+    assert_eq!(pauses.len(), sequence.len(), "each snapshot logs one pause");
+    let report = |figure: &str, samples: &Samples, goal| {
+        let details = format!("median {:.2}; {ROUNDS} rounds, two nodes, depth 1", samples.median());
+        row(&format!("p99 ms of {figure}"), samples.percentile(99), goal, &details);
+    };
+    for (index, request, limit) in [(0, "a snapshot", 5.0), (1, "a group snapshot on two primaries", 20.0)] {
+        let pauses =
+            sequence.iter().zip(&pauses).filter(|(kind, _)| **kind == index).map(|(_, pause)| *pause);
+        report(&format!("the write pause of {request}"), &Vec::from_iter(pauses).into(), Goal::AtMost(limit));
+        report(&format!("the slowest write during {request}"), &slowest[index], Goal::None);
+    }
+    report("the slowest write in the same time without a snapshot", &slowest[2], Goal::None);
+}
+
+fn durations(settings: &Settings) {
     // Odd, to reach every shard. Each allocated extent needs memory mappings, whose number the kernel limits.
     const EXTENT_STRIDE: u64 = 15;
+    let cluster = &start_cluster("memory:1 TiB", str::to_owned);
     let blocks = (0..MIB_BLOCKS << 20).step_by((EXTENT_STRIDE * EXTENT_BLOCKS) as usize);
     create_volume(cluster, "large", "1t", "a").write(blocks.collect());
     run_on(cluster, &format!("volume revoke large {HOST}"));
