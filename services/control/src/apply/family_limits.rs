@@ -1,5 +1,6 @@
 //! Refuses what a pool has capacity for, but its devices cannot store because a family stays in one lane (CONTROL C33).
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Rejection, SnapshotError};
@@ -60,12 +61,13 @@ pub(super) fn check_size(state: &State, id: VolumeId, volume: &Volume) -> Result
     if volume.history.is_plain() {
         return Ok(());
     }
-    let (relatives, limits) = (relatives(state, id, volume), device_limits(state));
-    for (index, segment) in (0..).zip(&volume.segments) {
+    let grows = |index: u64| {
         let old = state.volumes.get(&id).filter(|old| index < old.segments.len() as u64);
-        if old.is_some_and(|old| old.segment_space(index) >= volume.segment_space(index)) {
-            continue;
-        }
+        old.is_none_or(|old| old.segment_space(index) < volume.segment_space(index))
+    };
+    let (relatives, limits) =
+        (LazyCell::new(|| relatives(state, id, volume)), LazyCell::new(|| device_limits(state)));
+    for (index, segment) in (0..).zip(&volume.segments).filter(|(index, _)| grows(*index)) {
         for pool in segment.replicas.values().map(|replica| replica.pool) {
             let Some(devices) = limits.get(&pool) else { continue };
             let members = relatives.iter().filter_map(|&(other, record)| {
