@@ -125,8 +125,13 @@ impl World for ReactorWorld {
     #[inline]
     fn prefetch<T>(value: &T) {
         use std::arch::x86_64::{_MM_HINT_T1, _mm_prefetch};
-        // SAFETY: every x86-64 CPU has SSE, and a prefetch has no visible effect.
-        unsafe { _mm_prefetch::<_MM_HINT_T1>(std::ptr::from_ref(value).cast()) }
+        const CACHE_LINE_BYTES: usize = 64;
+        // The value may start anywhere in a cache line that its alignment permits.
+        let span = size_of::<T>() + CACHE_LINE_BYTES.saturating_sub(align_of::<T>());
+        for offset in (0..span).step_by(CACHE_LINE_BYTES) {
+            // SAFETY: every x86-64 CPU has SSE, and a prefetch of any address has no visible effect.
+            unsafe { _mm_prefetch::<_MM_HINT_T1>(std::ptr::from_ref(value).wrapping_byte_add(offset).cast()) }
+        }
     }
 
     fn record_step(&self, step: Step) {

@@ -1,10 +1,11 @@
 //! The data entries of one logical extent, in a form whose cost per write does not grow with the number of snapshots.
 
+use ashlar_io::World;
 use smallvec::SmallVec;
 
 use super::index::{Entry, Location};
 use crate::format::TagKind;
-use crate::ids::{Blocks, EXTENT_BLOCKS, Layer};
+use crate::ids::{Blocks, Delta, EXTENT_BLOCKS, Layer};
 
 /// Mean number of entries per bucket at which all buckets are split.
 const MEAN_BUCKET_ENTRIES_MAX: usize = 12;
@@ -35,17 +36,59 @@ impl DataEntry {
     }
 }
 
+/// Number of adjacent blocks that share a bit in [`TopLayer`].
+const BLOCKS_PER_BIT: u32 = 4;
+
+/// Tells without loading a bucket that a block has not been written since the last snapshot. Removals are ignored.
+#[derive(Debug)]
+struct TopLayer {
+    /// No entry has a higher layer.
+    layer: Layer,
+    /// The blocks that may have an entry in `layer`.
+    blocks: [u32; (EXTENT_BLOCKS / BLOCKS_PER_BIT / u32::BITS) as usize],
+}
+
+impl TopLayer {
+    fn new(layer: Layer) -> Self {
+        Self { layer, blocks: Default::default() }
+    }
+
+    #[inline]
+    fn word_and_mask(block: u32) -> (usize, u32) {
+        let bit = block / BLOCKS_PER_BIT;
+        ((bit / u32::BITS) as usize, 1 << (bit % u32::BITS))
+    }
+
+    fn insert(&mut self, block: u32, layer: Layer) {
+        if layer > self.layer {
+            *self = Self::new(layer);
+        }
+        if layer == self.layer {
+            let (word, mask) = Self::word_and_mask(block);
+            self.blocks[word] |= mask;
+        }
+    }
+
+    /// Returns true only if `block` has no entry in the layer `first` or above.
+    #[inline]
+    fn excludes(&self, block: u32, first: Layer) -> bool {
+        let (word, mask) = Self::word_and_mask(block);
+        first > self.layer || first == self.layer && self.blocks[word] & mask == 0
+    }
+}
+
 /// A sorted list that is divided into buckets for equal ranges of blocks. An insertion shifts only one bucket.
 #[derive(Debug)]
 pub(super) struct DataEntries {
     /// Their number is a power of two, and at most one per block.
     buckets: Box<[Bucket]>,
     len: usize,
+    top: TopLayer,
 }
 
 impl Default for DataEntries {
     fn default() -> Self {
-        Self { buckets: Box::new([Bucket::new()]), len: 0 }
+        Self { buckets: Box::new([Bucket::new()]), len: 0, top: TopLayer::new(Layer::BASE) }
     }
 }
 
@@ -77,18 +120,26 @@ impl DataEntries {
         self.buckets.iter().flatten().map(DataEntry::entry)
     }
 
-    /// Returns the newest entry of `block` up to the layer `last`.
+    /// Returns the newest entry of `block` within `delta`.
     #[inline]
-    pub(super) fn newest(&self, block: u32, last: Layer) -> Option<Entry> {
+    pub(super) fn newest(&self, block: u32, delta: Delta) -> Option<Entry> {
+        if self.top.excludes(block, delta.first()) {
+            return None;
+        }
         let block = block as u16;
-        let bucket = &self.buckets[bucket_of(block, self.buckets.len())];
-        let end = position_after(bucket, block, last);
-        bucket[..end].last().filter(|entry| entry.block == block).map(DataEntry::entry)
+        let bucket = self.bucket(block);
+        let newest = bucket[..position_after(bucket, block, delta.last())].last()?;
+        (newest.block == block && delta.contains(newest.layer)).then(|| newest.entry())
+    }
+
+    /// Prefetches the memory that inserting an entry for `block` will touch.
+    pub(super) fn prefetch<W: World>(&self, block: u32) {
+        W::prefetch(self.bucket(block as u16));
     }
 
     /// Returns the highest layer in which `block` has an entry.
     pub(super) fn highest_layer(&self, block: u32) -> Option<Layer> {
-        self.newest(block, Layer(u32::MAX)).map(|entry| entry.layer)
+        self.newest(block, Delta::through(Layer(u32::MAX))).map(|entry| entry.layer)
     }
 
     /// Inserts an entry, and returns the previous result of [`Self::highest_layer`] for its block.
@@ -98,6 +149,7 @@ impl DataEntries {
             self.split();
         }
         self.len += 1;
+        self.top.insert(entry.blocks.first(), entry.layer);
         let entry = DataEntry::new(entry);
         let bucket = self.bucket_mut(entry);
         let mut position = position_after(bucket, entry.block, Layer(u32::MAX));
@@ -116,6 +168,11 @@ impl DataEntries {
             bucket.remove(position);
             self.len -= 1;
         }
+    }
+
+    #[inline]
+    fn bucket(&self, block: u16) -> &Bucket {
+        &self.buckets[bucket_of(block, self.buckets.len())]
     }
 
     fn bucket_mut(&mut self, entry: DataEntry) -> &mut Bucket {
@@ -137,12 +194,31 @@ impl DataEntries {
 mod tests {
     use super::*;
 
+    fn entry(block: u32, layer: u32) -> Entry {
+        DataEntry { block: block as u16, layer: Layer(layer), pack: 0, cell: 0 }.entry()
+    }
+
+    #[test]
+    fn lookup_in_any_delta_agrees_with_a_scan() {
+        let mut entries = DataEntries::default();
+        for (block, layer) in [(9, 0), (0, 1), (1023, 3), (9, 2), (130, 3), (0, 4)] {
+            entries.insert(entry(block, layer));
+            for delta in (0..5)
+                .flat_map(|after| (0..6).filter_map(move |last| Delta::new(Some(Layer(after)), Layer(last))))
+            {
+                for block in 0..EXTENT_BLOCKS {
+                    let matching = entries
+                        .iter()
+                        .filter(|entry| entry.blocks.first() == block && delta.contains(entry.layer));
+                    assert_eq!(entries.newest(block, delta), matching.max());
+                }
+            }
+        }
+    }
+
     #[test]
     fn entries_stay_ordered_and_buckets_short_with_many_layers() {
         const LAYERS: u32 = 40;
-        let entry = |block: u32, layer| {
-            DataEntry { block: block as u16, layer: Layer(layer), pack: 0, cell: 0 }.entry()
-        };
         let mut entries = DataEntries::default();
         // The factors shuffle the layers and blocks.
         for layer in (0..LAYERS).map(|number| number * 7 % LAYERS) {
@@ -156,8 +232,8 @@ mod tests {
 
         entries.remove(entry(5, 0));
         entries.remove(entry(5, 9));
-        assert_eq!(entries.newest(5, Layer(0)), None);
-        assert_eq!(entries.newest(5, Layer(9)), Some(entry(5, 8)));
+        assert_eq!(entries.newest(5, Delta::through(Layer(0))), None);
+        assert_eq!(entries.newest(5, Delta::through(Layer(9))), Some(entry(5, 8)));
         all.for_each(|entry| entries.remove(entry));
         assert!(entries.is_empty());
     }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, hash_map};
 
+use ashlar_io::World;
 use rustc_hash::FxHashMap;
 use smallvec::{SmallVec, smallvec};
 
@@ -190,6 +191,13 @@ impl ShardIndex {
         self.extents.entry(new.index).or_default().insert(entry(new), &mut self.newest_counts);
     }
 
+    /// Prefetches the memory that tagging a cell with a block of the logical extent `index` will touch.
+    pub(super) fn prefetch<W: World>(&self, index: u32, block: u32) {
+        if let Some(versions) = self.extents.get(&index) {
+            versions.data.prefetch::<W>(block);
+        }
+    }
+
     /// Returns the number of blocks whose newest data entry is in `delta`.
     pub(super) fn newest_blocks(&self, delta: Delta) -> u64 {
         self.newest_counts.0.iter().filter(|(layer, _)| delta.contains(**layer)).map(|(_, count)| count).sum()
@@ -307,11 +315,11 @@ impl Index {
             return None;
         }
         // The run that a block would be part of.
-        let run_at = |offset| match data.newest(blocks.first() + offset, delta.last()) {
-            Some(Entry { layer, cell, .. }) if delta.contains(layer) => {
+        let run_at = |offset| match data.newest(blocks.first() + offset, delta) {
+            Some(Entry { layer, cell, .. }) => {
                 Some(Run::Cells(Location { block: cell.block.checked_sub(offset)?, ..cell }, layer))
             }
-            _ => Some(Run::Absent),
+            None => Some(Run::Absent),
         };
         run_at(0).filter(|run| (1..blocks.count()).all(|offset| run_at(offset) == Some(*run)))
     }
@@ -331,7 +339,7 @@ impl Index {
             return newest;
         };
         for (block, newest) in (blocks.first()..).zip(&mut newest) {
-            *newest = data.newest(block, delta.last()).filter(|entry| delta.contains(entry.layer));
+            *newest = data.newest(block, delta);
         }
         let zeroes = zeroes[..zeroes.partition_point(|zero| zero.layer <= delta.last())].iter().rev();
         for zero in zeroes.take_while(|zero| delta.contains(zero.layer)) {

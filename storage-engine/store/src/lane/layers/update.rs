@@ -205,7 +205,11 @@ impl<W: World> Inner<W> {
                 self.home(change, overwritten)?;
                 (Location { index: extent.index, block: blocks.first() }, Layer::BASE)
             }
-            Run::Absent => (index.get_mut(change.shard)?.reserve_run(blocks.count())?, delta.last()),
+            Run::Absent => {
+                let index = index.get_mut(change.shard)?;
+                index.prefetch::<W>(extent.index, blocks.first());
+                (index.reserve_run(blocks.count())?, delta.last())
+            }
         };
         let tag = tag(TagKind::Data, delta, change, blocks);
         self.append_update(change, tag, write.checksums);
