@@ -82,6 +82,12 @@ struct Versions {
     zeroes: Vec<Entry>,
 }
 
+/// Iterates over sorted entries from the layer `last` down.
+#[inline]
+fn newest_first(entries: &[Entry], last: Layer) -> impl Iterator<Item = &Entry> {
+    entries[..entries.partition_point(|entry| entry.layer <= last)].iter().rev()
+}
+
 /// For each layer, the number of blocks whose newest data entry is in it.
 #[derive(Debug, Default)]
 struct NewestCounts(FxHashMap<Layer, u64>);
@@ -304,16 +310,13 @@ impl Index {
         versions.flat_map(|all| all.data.iter().chain(all.zeroes.iter().copied()))
     }
 
-    /// Returns how `delta` holds `blocks`, or `None` if they differ in that or it has zeroes for them.
+    /// Returns how `delta` holds `blocks`, or `None` if they differ in that or a zero range is their newest entry.
     #[inline]
     pub(super) fn run(&self, shard: ShardSlot, index: u32, delta: Delta, blocks: Blocks) -> Option<Run> {
         let Some(Versions { data, zeroes }) = self.get(shard).and_then(|shard| shard.extents.get(&index))
         else {
             return Some(Run::Absent);
         };
-        if zeroes.iter().any(|zero| delta.contains(zero.layer) && zero.blocks.overlaps(blocks)) {
-            return None;
-        }
         // The run that a block would be part of.
         let run_at = |offset| match data.newest(blocks.first() + offset, delta) {
             Some(Entry { layer, cell, .. }) => {
@@ -321,7 +324,14 @@ impl Index {
             }
             None => Some(Run::Absent),
         };
-        run_at(0).filter(|run| (1..blocks.count()).all(|offset| run_at(offset) == Some(*run)))
+        let run = run_at(0).filter(|run| (1..blocks.count()).all(|offset| run_at(offset) == Some(*run)))?;
+        let is_newer = |zero: &&Entry| match run {
+            Run::Cells(_, layer) => zero.layer > layer,
+            Run::Absent => zero.layer >= delta.first(),
+        };
+        let is_hidden =
+            newest_first(zeroes, delta.last()).take_while(is_newer).any(|zero| zero.blocks.overlaps(blocks));
+        (!is_hidden).then_some(run)
     }
 
     /// Returns the newest entry within `delta` for each of `blocks`. Data takes one search per block, whatever
@@ -341,8 +351,7 @@ impl Index {
         for (block, newest) in (blocks.first()..).zip(&mut newest) {
             *newest = data.newest(block, delta);
         }
-        let zeroes = zeroes[..zeroes.partition_point(|zero| zero.layer <= delta.last())].iter().rev();
-        for zero in zeroes.take_while(|zero| delta.contains(zero.layer)) {
+        for zero in newest_first(zeroes, delta.last()).take_while(|zero| delta.contains(zero.layer)) {
             for block in zero.blocks.first().max(blocks.first())..zero.blocks.end().min(blocks.end()) {
                 let newest = &mut newest[(block - blocks.first()) as usize];
                 *newest = (*newest).max(Some(*zero));
@@ -352,5 +361,35 @@ impl Index {
             }
         }
         newest
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_newer_zero_range_interrupts_a_run() {
+        let (mut index, shard, blocks) =
+            (Index::default(), ShardSlot(0), Blocks::new(7, 1).expect("valid range"));
+        let cell = |block| Location { index: ExtentId::FIRST_PACK, block };
+        for (number, (kind, layer)) in
+            (0..).zip([(TagKind::Zero, 1), (TagKind::Zero, 2), (TagKind::Data, 2), (TagKind::Zero, 4)])
+        {
+            index.get_or_insert(shard).retag(
+                cell(number),
+                Tag::FREE,
+                Tag { kind, layer: Layer(layer), index: 0, blocks },
+            );
+        }
+        let (absent, data) = (Some(Run::Absent), Some(Run::Cells(cell(2), Layer(2))));
+        let views = [0, 1, 2, 3, 4].map(|last| index.run(shard, 0, Delta::through(Layer(last)), blocks));
+        assert_eq!(views, [absent, None, data, data, None]);
+        let deltas = [1, 2, 3, 4, 5]
+            .map(|layer| Delta::new(Some(Layer(layer - 1)), Layer(layer)).expect("valid delta"));
+        assert_eq!(
+            deltas.map(|delta| index.run(shard, 0, delta, blocks)),
+            [None, data, absent, None, absent]
+        );
     }
 }
