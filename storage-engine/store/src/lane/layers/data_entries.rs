@@ -103,6 +103,10 @@ fn position_after(bucket: &Bucket, block: u16, layer: Layer) -> usize {
     // Comparing one integer avoids unpredictable branches.
     let key = |block: u16, layer: Layer| u64::from(block) << u32::BITS | u64::from(layer.0);
     let is_included = |entry: &DataEntry| key(entry.block, entry.layer) <= key(block, layer);
+    // A block that is rewritten after every snapshot has a long bucket, of which the head needs only the end.
+    if bucket.spilled() && bucket.last().is_some_and(is_included) {
+        return bucket.len();
+    }
     match bucket.len() <= 2 * bucket.inline_size() {
         // Unlike a binary search, a scan loads its cache lines in parallel.
         true => bucket.iter().filter(|entry| is_included(entry)).count(),
