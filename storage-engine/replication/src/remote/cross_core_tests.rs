@@ -13,7 +13,7 @@ use ashlar_sim::fault_matrix::Zone;
 use ashlar_sim::{Bugs, SimWorld};
 use ashlar_store::format::{DeviceId, Layout, Root};
 use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, SlabMap};
-use ashlar_store::{SegmentId, ShardId, Version};
+use ashlar_store::{Blocks, SegmentId, ShardId, Version};
 use futures_util::future::{Either, FutureExt as _, join_all, select};
 use uuid::Uuid;
 
@@ -21,6 +21,7 @@ use super::tests::{MemoryLedger, VOLUME, assert_detects, identity, simulate};
 use super::{
     FencedPeer, Identity, LEASE, ReplicaServer, ServerNode, ShardLocation, TakeoverLedger, TakeoverRecord,
 };
+use crate::peer::Scope;
 use crate::{LocalPeer, Peer, PeerError, ReplicaId};
 
 const DEVICE: Uuid = Uuid::from_u128(8);
@@ -147,6 +148,20 @@ fn removed_replica_rejects_requests_on_every_core() {
         }
         let report = lane.report().await.expect("report");
         assert_eq!((report.committed, report.single), (Version::ZERO, false));
+    });
+}
+
+#[test]
+fn read_fails_if_its_replica_is_removed_before_it_completes() {
+    simulate(Bugs::NONE, async |world: SimWorld| {
+        let Fixture { node, peer, servers, .. } = fixture(&world).await;
+        node.queues.pause((0, 2));
+        let mut read = pin!(peer.read_internal(Scope::Plain, 0, Blocks::new(0, 1).expect("valid range")));
+        assert!(is_blocked(&world, &mut read).await);
+        // The lane's core still serves the request.
+        servers[0].remove_replica(VOLUME, LOCATION.replica);
+        node.queues.resume();
+        assert!(matches!(read.await, Err(PeerError::Stopped { .. })));
     });
 }
 
