@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::health::{Condition, Kind, Object, Observation, Severity};
-use ashlar_control::ids::{DeviceId, NodeId, VolumeId};
+use ashlar_control::ids::{DeviceId, MemberId, NodeId, VolumeId};
 use ashlar_control::state::{Primary, State, Volume};
 use ashlar_io::{Instant, World};
 use ashlar_volume::data_core::IoError;
@@ -223,7 +223,8 @@ impl Monitor {
         for (id, outage) in self.outages(cluster, &state) {
             for (node, _) in self.running.iter().filter(|(_, since)| now.since(**since) >= CHECK_AFTER) {
                 if let Some(found) = conditions(&processes[node])
-                    && !self.explains(&found, (*node, id), &state, now)
+                    && let Some(member) = processes[node].environment.raft.member()
+                    && !self.explains(&found, (*node, member.identity().id), id, &state, now)
                 {
                     unexplained.insert((*node, id), (outage, found));
                 }
@@ -262,7 +263,8 @@ impl Monitor {
     fn explains(
         &self,
         found: &[Condition],
-        (observer, id): (NodeId, VolumeId),
+        (observer, member): (NodeId, MemberId),
+        id: VolumeId,
         state: &State,
         now: Instant,
     ) -> bool {
@@ -272,7 +274,10 @@ impl Monitor {
         };
         let is_cut_off = |condition: &Condition| match condition.kind {
             Kind::NoLeader => true,
-            Kind::NodeDown | Kind::MemberLagging => condition.object == Object::Node(observer),
+            // A member that has not received the state does not know its node.
+            Kind::NodeDown | Kind::MemberLagging => {
+                [Object::Node(observer), Object::Member(member)].contains(&condition.object)
+            }
             _ => false,
         };
         let has_lasting_fault = self.faults.iter().any(|(fault, since)| {
