@@ -1,5 +1,7 @@
 //! Snapshots, clones and reverts through the CLI and the API: names, listings, changed ranges and refusals.
 
+use std::collections::BTreeSet;
+
 use ashlar_proto::credential::connect;
 use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
@@ -107,6 +109,33 @@ fn snapshots_keep_their_names_and_ranges_across_reverts_clones_and_deletions() {
     }
     cli.refuses(&format!("volume show {hidden}"), 3, "not found");
     cli.refuses("snapshot list db", 3, "volume db not found");
+}
+
+#[test]
+#[ignore = "make test-long: waits for two intervals of a schedule"]
+fn schedule_replaces_its_own_snapshots_within_minutes() {
+    let cli = Cli(Cluster::start(2));
+    cli.run("volume create db --size 16m --allow-any-host");
+    cli.change("db", 0, "manual");
+    cli.run("snapshot schedule set db often --every 1m --keep 1");
+    let mut seen = BTreeSet::new();
+    wait_until("the schedule has replaced a snapshot", || {
+        let names = cli.names("snapshot list db", "snapshots");
+        assert_eq!(names[0], "manual");
+        seen.extend(names[1..].iter().map(Value::to_string));
+        seen.len() > 1 && names.len() == 2
+    });
+}
+
+#[test]
+fn snapshot_without_space_is_refused_unless_the_pool_allows_overcommit() {
+    let cli = Cli(Cluster::start(1));
+    cli.run("volume create db --size 512m --replicas 1 --allow-any-host");
+    cli.0.wait_until_healthy("db");
+    cli.refuses("snapshot create one db", 5, "overcommit");
+    assert!(cli.names("snapshot list db", "snapshots").is_empty());
+    cli.run("pool set a/fast --overcommit 300");
+    cli.0.snapshot("one", &["db"]);
 }
 
 fn check_revert(cli: &Cli) {
