@@ -10,6 +10,7 @@ use ashlar_io::{DiskError, DiskOperation, World};
 use ashlar_replication::{LocalPeer, MembershipError, PeerError, ReplicaId};
 use ashlar_store::ShardId;
 use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, Occupancy, OpenError, ShardStage, SlabMap};
+use futures_util::future::join_all;
 use uuid::Uuid;
 
 use super::io_gate::GateState;
@@ -50,12 +51,14 @@ impl<C: CorePlatform> DataCore<C> {
         Ok(shards)
     }
 
+    /// Closes the lanes concurrently, because each waits for its next tick and for its device.
     pub(super) async fn close_lanes(&self) {
-        for ((device, number), lane) in self.lanes.take() {
+        let closing = self.lanes.take().into_iter().map(async |((device, number), lane)| {
             if let Err(error) = lane.close().await {
                 tracing::warn!(%device, lane = number, %error, "failed to close lane cleanly");
             }
-        }
+        });
+        join_all(closing).await;
     }
 
     pub(crate) fn lanes_of(&self, device: Uuid) -> Vec<Lane<C::World>> {

@@ -228,6 +228,7 @@ scripts! {
     paths::restore_waits_for_primary: Setup { nodes: FIVE_NODES.nodes, ..PAIR },
     operations::all_addresses_change: FIVE_NODES,
     operations::seed_leads_to_new_member: Setup { nodes: FIVE_NODES.nodes, ..PAIR },
+    operations::shutdown_with_many_lanes: Setup { nodes: &[&["a"; 6]], cores: Some(1), lanes: Some(4), ..ONE_SHARD },
     operations::two_nodes_stop_in_turn: Setup { nodes: &[ONE_DRIVE; 2], ..BUSY_PAIR },
     operations::crash_during_vote_transfer: Setup { nodes: &[ONE_DRIVE; 2], ..BUSY_PAIR },
     qos::deep_queue: Setup { replicas: 1, nodes: &[ONE_DRIVE], ..TIMED },

@@ -110,3 +110,12 @@ pub(super) async fn crash_during_vote_transfer(h: &Harness) {
         h.settle().await;
     }
 }
+
+/// The time that a core takes to shut down does not grow with the number of its lanes.
+pub(super) async fn shutdown_with_many_lanes(h: &Harness) {
+    h.write(0, 0).await;
+    let stopped =
+        timeout(&h.cluster.world, Duration::from_secs(3), shut_down(&h.cluster, &h.cluster.machine(0))).await;
+    h.ensure(stopped.is_some(), "the shutdown took more than 3 s").await;
+    h.kill(0);
+}
