@@ -54,8 +54,9 @@ pub struct PlacementRequest {
 /// Too few failure domains have enough free capacity.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "need {needed} {domain}s, but {} {} a pool{} with {} of unprovisioned capacity for a segment{}: {}{}; \
+    "need {needed} {domain}{}, but {} {} a pool{} with {} of unprovisioned capacity for a segment{}: {}{}; \
      add capacity, use fewer replicas, or see `ashlar pool set --help` for overcommit",
+    if *needed == 1 { "" } else { "s" },
     eligible.len(),
     if eligible.len() == 1 { "has" } else { "have" },
     class.as_ref().map_or_else(String::new, |class| format!(" of class {class}")),
