@@ -1,11 +1,11 @@
 //! Refuses what a pool has capacity for, but its devices cannot store because a family stays in one lane (CONTROL C33).
 
 use std::cell::LazyCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::{Rejection, SnapshotError};
-use crate::ids::{PoolId, VolumeId};
-use crate::state::{Segment, State, Volume, clone_shards_max};
+use crate::ids::VolumeId;
+use crate::state::{FamilySize, State, Volume, clone_shards_max};
 
 /// Checks that the pools of a new clone can take its shards. Capacity alone does not bound the number of read-only or
 /// overcommitted clones.
@@ -28,31 +28,13 @@ pub(super) fn check_shard_count(state: &State, clone: &Volume) -> Result<(), Rej
     Ok(())
 }
 
-/// Returns the volume at the root of the families of a segment of volume `id`.
-fn root(id: VolumeId, segment: &Segment) -> VolumeId {
-    segment.history.ancestors.last().map_or(id, |ancestor| ancestor.volume)
-}
-
 /// Returns the other volumes that may be in a family with volume `id`.
 fn relatives<'a>(state: &'a State, id: VolumeId, volume: &Volume) -> Vec<(VolumeId, &'a Volume)> {
-    let roots = BTreeSet::from_iter(volume.segments.iter().map(|segment| root(id, segment)));
+    let roots = BTreeSet::from_iter(volume.segments.iter().map(|segment| segment.root(id)));
     let others = state.known_records().filter(|(other, record)| *other != id && !record.history.is_plain());
     others
-        .filter(|(other, record)| {
-            record.segments.iter().any(|segment| roots.contains(&root(*other, segment)))
-        })
+        .filter(|(other, record)| record.segments.iter().any(|segment| roots.contains(&segment.root(*other))))
         .collect()
-}
-
-/// Returns how many bytes can be provisioned on each device, for the pools whose device sizes are all known.
-fn device_limits(state: &State) -> BTreeMap<PoolId, Vec<u64>> {
-    let mut limits = BTreeMap::<_, Vec<_>>::new();
-    for device in state.devices.values() {
-        let limit = state.pools.get(&device.pool).map_or(0, |pool| pool.limit_for(device.capacity_bytes));
-        limits.entry(device.pool).or_default().push(limit);
-    }
-    limits.retain(|_, devices| !devices.contains(&0));
-    limits
 }
 
 /// Checks that the families that grow if `volume` becomes the record `id` can still be divided among the devices of
@@ -66,27 +48,26 @@ pub(super) fn check_size(state: &State, id: VolumeId, volume: &Volume) -> Result
         old.is_none_or(|old| old.segment_space(index) < volume.segment_space(index))
     };
     let (relatives, limits) =
-        (LazyCell::new(|| relatives(state, id, volume)), LazyCell::new(|| device_limits(state)));
+        (LazyCell::new(|| relatives(state, id, volume)), LazyCell::new(|| state.device_limits()));
     for (index, segment) in (0..).zip(&volume.segments).filter(|(index, _)| grows(*index)) {
         for pool in segment.replicas.values().map(|replica| replica.pool) {
             let Some(devices) = limits.get(&pool) else { continue };
             let members = relatives.iter().filter_map(|&(other, record)| {
                 let theirs = record.segments.get(index as usize)?;
-                (root(other, theirs) == root(id, segment) && theirs.replica_in(pool).is_some())
+                (theirs.root(other) == segment.root(id) && theirs.replica_in(pool).is_some())
                     .then_some(record)
             });
-            // Members can differ in size. The largest families are those in which all of them have data.
-            let (mut families, mut family_bytes) = (u64::MAX, 0_u64);
-            for member in members.chain([volume]) {
-                let shards = member.used_shards(member.segment_len(index)).max(1);
-                families = families.min(shards);
-                family_bytes = family_bytes.saturating_add(member.segment_space(index) / shards);
-            }
-            let fitting =
-                devices.iter().map(|limit| limit / family_bytes.max(1)).fold(0, u64::saturating_add);
-            if fitting < families {
-                let (volume, pool) = (volume.name.clone(), state.pool_name(pool));
-                return Err(SnapshotError::FamilyTooLarge { volume, pool, families, family_bytes }.into());
+            let mut size = FamilySize::default();
+            members.chain([volume]).for_each(|member| size.add(member, index, member.segment_space(index)));
+            if !size.fits(devices) {
+                return Err(SnapshotError::FamilyTooLarge {
+                    volume: volume.name.clone(),
+                    pool: state.pool_name(pool),
+                    families: size.families,
+                    family_bytes: size.bytes,
+                    device_bytes: devices.iter().copied().max().unwrap_or(0),
+                }
+                .into());
             }
         }
     }

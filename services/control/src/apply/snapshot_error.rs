@@ -55,8 +55,10 @@ pub enum SnapshotError {
     /// The families of a segment could not be divided among the devices of a pool.
     #[error(
         "volume {volume} would not stay fully writable in pool {pool}: with its snapshots, sources and clones it needs \
-         {families} x {}, each on a single device; delete snapshots, flatten or delete clones, or add a device of at \
-         least that size",
+         {families} x {}, each on a single device, and the largest device has {} usable; delete snapshots, flatten or \
+         delete clones, or add a device with at least {} usable",
+        Size(*family_bytes),
+        Size(*device_bytes),
         Size(*family_bytes)
     )]
     FamilyTooLarge {
@@ -68,11 +70,14 @@ pub enum SnapshotError {
         families: u64,
         /// The bytes that each would have provisioned.
         family_bytes: u64,
+        /// The most bytes that can be provisioned on one device of the pool.
+        device_bytes: u64,
     },
     /// A pool would exceed [`crate::state::clone_shards_max`].
     #[error(
-        "cannot create or revert volume {volume}: the clones in pool {pool} would have {shards} shards, and the limit \
-         for its capacity is {max}; flatten or delete clones or reverted volumes in that pool"
+        "cannot create or revert volume {volume}: the clones in pool {pool} would have {shards} shards (normally 32 \
+         per segment), and the limit for its capacity is {max}; delete clones in that pool, or flatten writable clones \
+         or reverted volumes"
     )]
     TooManyClones {
         /// The new clone, or the volume to revert.

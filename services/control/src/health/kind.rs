@@ -115,7 +115,7 @@ kinds! {
     PoolNearFull: Warning,
     /// Less than 3% of a pool is physically free, and its volumes can still write more than that.
     PoolFull: Critical,
-    /// Snapshots hold at least 80% of the space that they can use in a pool before new ones are refused.
+    /// A pool or its devices cannot reserve the next snapshot, or snapshots hold 80% of the space up to that point.
     SnapshotSpaceLow: Warning,
     /// The snapshot index on a node uses at least 80% of the memory at which new snapshots are refused.
     SnapshotIndexLarge: Warning,

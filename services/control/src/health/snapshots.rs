@@ -6,7 +6,7 @@ use super::{Condition, Kind, Object};
 use crate::ClusterView;
 use crate::ids::PoolId;
 use crate::scheduler::Size;
-use crate::state::{Access, NODE_CELLS_MAX};
+use crate::state::{Access, FamilySize, NODE_CELLS_MAX, State, Volume};
 
 /// Share of a limit at which a warning is raised. Leaves time to delete snapshots or add a device.
 const WARNING_PERCENT: u64 = 80;
@@ -21,26 +21,59 @@ struct PoolSnapshots {
     pending_bytes: u64,
 }
 
+fn has_unsealed_snapshot(volume: &Volume) -> bool {
+    volume.history.cut.as_ref().is_some_and(|cut| !cut.is_sealed)
+}
+
+fn uses_snapshots(volume: &Volume) -> bool {
+    !volume.history.snapshots.is_empty() || !volume.history.schedules.is_empty()
+}
+
+/// Returns for each pool a volume whose family is close to outgrowing the devices with its next snapshot, if any.
+fn large_families(state: &State) -> BTreeMap<PoolId, &Volume> {
+    let (limits, mut sizes, mut growing) =
+        (state.device_limits(), BTreeMap::<_, FamilySize>::new(), Vec::new());
+    for (id, volume) in state.volumes.iter().filter(|(_, volume)| !volume.history.is_plain()) {
+        for (index, segment) in (0..).zip(&volume.segments) {
+            let next = volume.packed_space(volume.segment_len(index));
+            let pending = if has_unsealed_snapshot(volume) { next } else { 0 };
+            let margin = segment.history.usage.held_bytes.saturating_sub(pending) / WARNING_PERCENT
+                * (100 - WARNING_PERCENT);
+            let bytes = volume.segment_space(index).saturating_sub(pending).saturating_add(margin);
+            for replica in segment.replicas.values() {
+                let key = (replica.pool, segment.root(*id), index);
+                sizes.entry(key).or_default().add(volume, index, bytes);
+                if volume.history.access == Access::ReadWrite && uses_snapshots(volume) {
+                    growing.push((key, volume, next));
+                }
+            }
+        }
+    }
+    let large = growing.into_iter().filter_map(|(key @ (pool, _, index), volume, next)| {
+        let mut size = *sizes.get(&key)?;
+        size.add(volume, index, next);
+        (!size.fits(limits.get(&pool)?)).then_some((pool, volume))
+    });
+    large.collect()
+}
+
 pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     let (state, mut pools) = (view.state, BTreeMap::<PoolId, PoolSnapshots>::new());
-    for volume in state.volumes.values() {
-        let history = &volume.history;
-        if history.snapshots.is_empty() && history.schedules.is_empty() {
-            continue;
-        }
+    for volume in state.volumes.values().filter(|volume| uses_snapshots(volume)) {
         let held = volume.sum_by_pool(|_, segment| segment.history.usage.held_bytes);
         let next = volume.sum_by_pool(|index, _| volume.packed_space(volume.segment_len(index)));
         for ((pool, held_bytes), next_bytes) in held.into_iter().zip(next.into_values()) {
             let pool = pools.entry(pool).or_default();
             pool.held_bytes = pool.held_bytes.saturating_add(held_bytes);
-            if history.access == Access::ReadWrite {
+            if volume.history.access == Access::ReadWrite {
                 pool.next_bytes = pool.next_bytes.max(next_bytes);
             }
-            if history.cut.as_ref().is_some_and(|cut| !cut.is_sealed) {
+            if has_unsealed_snapshot(volume) {
                 pool.pending_bytes = pool.pending_bytes.saturating_add(next_bytes);
             }
         }
     }
+    let large_families = large_families(state);
     for (id, PoolSnapshots { held_bytes, next_bytes, pending_bytes }) in pools {
         // An offline pool has its own condition.
         let Some(pool) = state.pools.get(&id).filter(|pool| pool.capacity_bytes > 0 && next_bytes > 0) else {
@@ -61,6 +94,12 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
                     Size(next_bytes)
                 ),
                 "delete snapshots or volumes, keep fewer scheduled snapshots, or add a device",
+            ));
+        } else if let Some(Volume { name, .. }) = large_families.get(&id) {
+            found.push(Kind::SnapshotSpaceLow.on(
+                Object::Pool(id),
+                format!("volume {name}, with its snapshots, sources and clones, is outgrowing the devices"),
+                "delete its snapshots, flatten or delete its clones, or add a larger device",
             ));
         }
     }

@@ -237,6 +237,18 @@ fn snapshots_warn_before_they_are_refused() {
         change(&mut seen, SnapshotChange::ReportUsage { proposer, revision, segments });
         expect(&seen, VolumeHealth::Healthy, expected);
     }
+    // The only shard needs 12.25 segments on one device for its snapshots to grow by a quarter.
+    let segments = [(0, SnapshotUsage { held_bytes: 8 * SEGMENT_BYTES, cells: 0 })].into();
+    let revision = volume(&mut seen).history.revision;
+    change(&mut seen, SnapshotChange::ReportUsage { proposer, revision, segments });
+    for (segments, expected) in [(13, &[][..]), (12, &["is outgrowing the devices"])] {
+        let (device, pool, capacity_bytes) = (DeviceId(id(1)), PoolId(id(1)), segments * SEGMENT_BYTES);
+        apply_ok(
+            &mut seen.state,
+            Command::SetDevice { device, pool, path: String::new(), is_missing: false, capacity_bytes },
+        );
+        expect(&seen, VolumeHealth::Healthy, expected);
+    }
 }
 
 #[track_caller]

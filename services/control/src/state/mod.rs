@@ -6,6 +6,7 @@ mod diff;
 mod event;
 mod failure;
 mod family;
+mod family_size;
 mod host;
 mod impairment;
 mod io_limits;
@@ -34,6 +35,7 @@ pub use event::{
     ReplicaChange, SnapshotEvent, VolumeChange, VolumeRef,
 };
 pub use failure::FailureKey;
+pub(crate) use family_size::FamilySize;
 pub use host::{Admission, Host, HostChange, KeySet, KeyType, KeyVersion, Keys, Mechanism, Registration};
 pub use impairment::Impairment;
 pub use io_limits::{IoLimits, IoLimitsUpdate};

@@ -1,0 +1,56 @@
+//! Whether the families of a segment can be divided among the devices of a pool (CONTROL C33).
+
+use std::collections::BTreeMap;
+
+use super::{Segment, State, Volume};
+use crate::ids::{PoolId, VolumeId};
+
+/// The largest families of a segment in one pool. Members can differ in size, and the largest families are those in
+/// which all of them have data.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FamilySize {
+    /// The number of these families.
+    pub(crate) families: u64,
+    /// The bytes in each.
+    pub(crate) bytes: u64,
+}
+
+impl Default for FamilySize {
+    fn default() -> Self {
+        Self { families: u64::MAX, bytes: 0 }
+    }
+}
+
+impl FamilySize {
+    /// Adds `bytes`, spread over the shards of the member's segment `index`.
+    pub(crate) fn add(&mut self, member: &Volume, index: u64, bytes: u64) {
+        let shards = member.used_shards(member.segment_len(index)).max(1);
+        self.families = self.families.min(shards);
+        self.bytes = self.bytes.saturating_add(bytes / shards);
+    }
+
+    /// Returns whether the families fit otherwise empty devices with these limits in bytes.
+    pub(crate) fn fits(self, devices: &[u64]) -> bool {
+        devices.iter().map(|limit| limit / self.bytes.max(1)).fold(0, u64::saturating_add) >= self.families
+    }
+}
+
+impl Segment {
+    /// Returns the volume at the root of the families of this segment of `volume`.
+    pub(crate) fn root(&self, volume: VolumeId) -> VolumeId {
+        self.history.ancestors.last().map_or(volume, |ancestor| ancestor.volume)
+    }
+}
+
+impl State {
+    /// Returns how many bytes can be provisioned on each device, for the pools whose device sizes are all known.
+    pub(crate) fn device_limits(&self) -> BTreeMap<PoolId, Vec<u64>> {
+        let mut limits = BTreeMap::<_, Vec<_>>::new();
+        for device in self.devices.values() {
+            let limit = self.pools.get(&device.pool).map_or(0, |pool| pool.limit_for(device.capacity_bytes));
+            limits.entry(device.pool).or_default().push(limit);
+        }
+        limits.retain(|_, devices| !devices.contains(&0));
+        limits
+    }
+}
