@@ -63,15 +63,9 @@ pub(super) fn mark_lost(state: &mut State, node: NodeId) -> Result<(), Rejection
 
 /// Deletes a volume that cannot be adopted because no complete replica remains. Reported replicas get tombstones.
 pub(super) fn delete_pending(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
-    let Some(Adoption { newest: VolumeRecord { volume, .. }, stored_replicas, .. }) =
-        state.adoptions.get(&id).cloned()
-    else {
-        return Err(Rejection::NotFound(format!("volume {id}")));
-    };
-    let is_pending = |pool| state.awaits_report(state.reporter_of(pool));
-    let others_pending =
-        state.adoptions.get(&id).is_some_and(|adoption| !state.extra_pending_nodes_for(adoption).is_empty());
-    if others_pending || volume.pools().into_iter().any(is_pending) {
+    let adoption = state.adoptions.get(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")))?;
+    let Adoption { newest: VolumeRecord { volume, .. }, stored_replicas, .. } = adoption.clone();
+    if !state.awaited_nodes(adoption).is_empty() {
         return Err(Rejection::InUse(format!(
             "volume {} is still waiting for nodes to report their replicas",
             volume.name

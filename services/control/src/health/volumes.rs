@@ -47,7 +47,7 @@ impl VolumeHealth {
 /// Explains why a volume is still pending after a control plane recovery or restore, if it is.
 pub fn adoption_condition(state: &State, id: VolumeId) -> Option<Condition> {
     let adoption = state.adoptions.get(&id)?;
-    let names = Vec::from_iter(state.pending_nodes_for(adoption));
+    let names = Vec::from_iter(state.awaited_nodes(adoption));
     // Another volume may have taken the name, and a revert passes the ID on to the next record.
     let key = if adoption.newest.volume.is_hidden() { state.volume_name(id) } else { id.to_string() };
     let (cause, remedy) = match names.is_empty() {

@@ -12,6 +12,7 @@ use uuid::Uuid;
 
 use super::{ClusterChange, ControlMember, EventKind, Node, State, Volume};
 use crate::Bug;
+use crate::feature_level::FeatureLevel;
 use crate::ids::{Instance, MemberId, NodeId, PoolId, ReplicaId, VolumeId};
 
 /// A state revision that is ordered across cluster incarnations.
@@ -154,6 +155,24 @@ impl State {
             nodes.filter(|node| self.awaits_report(*node)).map(|node| self.node_name(node)).collect();
         pending_nodes.extend(self.extra_pending_nodes_for(adoption));
         pending_nodes
+    }
+
+    /// Returns the names of the nodes that must report before a volume is adopted or can be given up. A clone waits
+    /// for its ancestors, and any node may have a stale replica that would revive a deleted volume.
+    pub(crate) fn awaited_nodes(&self, adoption: &Adoption) -> BTreeSet<String> {
+        let (mut names, mut visited, mut queue) = (BTreeSet::new(), BTreeSet::new(), vec![adoption]);
+        while let Some(next) = queue.pop() {
+            names.extend(self.pending_nodes_for(next));
+            for ancestor in next.newest.volume.ancestors() {
+                queue
+                    .extend(self.adoptions.get(&ancestor.volume).filter(|_| visited.insert(ancestor.volume)));
+            }
+        }
+        // Older members must reach the same decision.
+        if names.is_empty() && self.feature_level >= FeatureLevel::SNAPSHOTS {
+            return self.unreported_nodes();
+        }
+        names
     }
 
     /// Returns the unreported nodes that matter even without a replica. The primary may be the only node that knows of

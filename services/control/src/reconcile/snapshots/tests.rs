@@ -5,14 +5,16 @@ use std::collections::BTreeSet;
 use super::model::{HELD_BYTES, Model};
 use super::*;
 use crate::command::{PrimaryChange, PrimaryChangeCause, UnwrittenSet};
-use crate::fixture::{SEGMENT_BYTES, id, new_volume, set_scheduling};
+use crate::fixture::{SEGMENT_BYTES, apply_ok, id, new_volume, set_scheduling};
 use crate::health::adoption_condition;
-use crate::ids::{DeviceId, NodeId, PoolId, SegmentId};
+use crate::ids::{DeviceId, DiskId, MemberId, NodeId, PoolId, SegmentId};
 use crate::operator::{NewVolume, PlanError, Request, VolumeUpdate};
 use crate::state::{
-    ANCESTORS_MAX, Access, Adoption, FailureDomain, NODE_CELLS_MAX, PathPolicy, SNAPSHOTS_MAX,
-    SchedulePolicy, SchedulingState, SnapshotRef, SnapshotUsage, TEMPORARY_PREFIX, VolumeRecord,
+    ANCESTORS_MAX, Access, Adoption, ClusterChange, ControlMember, FailureDomain, NODE_CELLS_MAX, PathPolicy,
+    SNAPSHOTS_MAX, SchedulePolicy, SchedulingState, SnapshotRef, SnapshotUsage, TEMPORARY_PREFIX,
+    VolumeRecord,
 };
+use crate::{Entry, apply};
 
 /// The space for the head of one segment in packs.
 const PACKED_BYTES: u64 = SEGMENT_BYTES + (8 << 20);
@@ -525,6 +527,27 @@ fn adoption_reconciles_records_of_different_ages() {
         model.state = done.clone();
         model.restore(&State { volumes: Default::default(), ..done.clone() }, |_| records.clone());
         assert_eq!(model.state.volumes.contains_key(&reverted), is_adopted);
+    }
+}
+
+#[test]
+fn volume_is_not_given_up_while_its_source_or_any_node_awaits_a_report() {
+    let (mut model, root) = cluster(&[20, 20, 20], 2);
+    let source = model.snapshot(root);
+    let volume = model.clone_snapshot(source, |spec| spec.replica_count = Some(1)).expect("clone snapshot");
+    assert_eq!([volume, root].map(|id| model.pools(id)), [[1].into(), [1, 2].into()]);
+    let mut state = model.state.clone();
+    let member = ControlMember { disk: DiskId(id(1)), address: String::new() };
+    state.reset_for_recovery(1, (MemberId(1), member), ClusterChange::Restored);
+    for (node, cause) in [(1, "waiting for nodes n2"), (2, "waiting for nodes n3"), (3, "or is lost")] {
+        apply_ok(
+            &mut state,
+            Command::ReportVolumes { node: NodeId(id(node)), volumes: Vec::new(), is_last: true },
+        );
+        let condition = adoption_condition(&state, volume).expect("the clone awaits adoption");
+        assert!(condition.cause.ends_with(cause), "{condition:?}");
+        let delete = Entry { now_ms: 0, request: None, command: Command::DeleteVolume { volume } };
+        assert_eq!(apply(&mut state, &delete).is_ok(), node == 3);
     }
 }
 
