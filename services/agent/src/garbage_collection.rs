@@ -151,9 +151,13 @@ impl<E: Environment> Agent<E> {
     async fn clear_tombstones(&self, state: &State, pools: BTreeSet<PoolId>) -> Result<(), AgentError> {
         let stored: BTreeSet<Uuid> =
             self.engine.state()?.all_replicas().map(|(_, replica)| replica.id).collect();
+        // After a restore, only its tombstones keep a late report from reviving a deleted volume (PROTOCOL R10).
+        let may_forget = state.unreported_nodes().is_empty() || self.bug(Bug::ForgetDeletedVolumeEarly);
         for (&pool, tombstones) in state.tombstones.iter().filter(|(pool, _)| pools.contains(pool)) {
-            let replicas: BTreeSet<_> =
-                tombstones.keys().filter(|id| !stored.contains(&id.0)).copied().collect();
+            let cleared = tombstones.iter().filter(|(id, tombstone)| {
+                !stored.contains(&id.0) && (may_forget || exists(state, tombstone.volume.0))
+            });
+            let replicas = BTreeSet::from_iter(cleared.map(|(id, _)| *id));
             if !replicas.is_empty() {
                 self.commit(Command::ClearTombstones { pool, replicas }).await?;
             }

@@ -3,7 +3,7 @@
 use ashlar_agent::Snapshot;
 use ashlar_control::Command;
 use ashlar_control::backup::Backup;
-use ashlar_control::operator::Request;
+use ashlar_control::operator::{Request, VolumeUpdate};
 use ashlar_control::state::Revision;
 
 use crate::harness::Harness;
@@ -49,6 +49,27 @@ pub(super) async fn restore_after_deletion(h: &Harness) {
     .await;
     h.ensure(h.cluster.state().volumes.is_empty(), "a stale replica of a deleted volume was adopted (R10)")
         .await;
+}
+
+/// A volume is adopted and deleted before a node reports a replica that was removed after the backup.
+pub(super) async fn deletion_before_last_report(h: &Harness) {
+    let (backup, volume, [primary, stale]) = (h.cluster.snapshot(), h.volume_id(), h.roles().await);
+    h.make_stale(stale).await;
+    let update = VolumeUpdate { replica_count: Some(1), ..VolumeUpdate::default() };
+    h.execute(Request::UpdateVolume { volume, update }).await;
+    h.wait("the removal of the replica", || h.volume().segments[0].replicas.len() == 1).await;
+    // The primary persists the record asynchronously.
+    h.sleep_ms(1_000).await;
+    h.cluster.bootstrap(&h.cluster.machine(primary), Some(backup));
+    h.wait("the other reports", || h.cluster.state().unreported_nodes().len() == 1).await;
+    h.wait("the adoption", || !h.cluster.state().volumes.is_empty()).await;
+    h.cluster.history(volume).may_be_deleted = true;
+    h.execute(Request::DeleteVolume { volume }).await;
+    // Several rounds of garbage collection.
+    h.sleep_ms(10_000).await;
+    h.start(stale);
+    h.wait("the last report", || h.cluster.state().unreported_nodes().is_empty()).await;
+    h.ensure(h.cluster.state().known_records().next().is_none(), "a deleted volume was revived (R10)").await;
 }
 
 /// A replica node is destroyed along with the control plane. The volume is adopted once the node is marked lost.
