@@ -61,6 +61,8 @@ pub(super) struct Layers {
     index: RefCell<Index>,
     locks: RangeLocks,
     pub(super) deleted: RefCell<BTreeMap<ShardSlot, DeletedSnapshots>>,
+    /// The number of allocations that have failed for lack of space, and whether the last failure was temporary.
+    refusals: Cell<(u64, bool)>,
     /// The shard for which a step of reclamation is running.
     reclaiming: Cell<Option<ShardId>>,
 }

@@ -141,7 +141,11 @@ impl<W: World> Inner<W> {
     /// with the first write (PROTOCOL S12).
     pub(super) async fn begin_allocation(self: &Rc<Self>, change: Change) -> Result<(), LaneError> {
         self.journal.wait_for_space(SpaceClass::Ordinary).await?;
-        let Some(target) = self.allocate(change).await? else { return Ok(()) };
+        let allocated = self.allocate(change).await;
+        if let Err(LaneError::NoSpace { is_temporary, .. }) = allocated {
+            self.layers.refusals.update(|(count, _)| (count + 1, is_temporary));
+        }
+        let Some(target) = allocated? else { return Ok(()) };
         let inner = Rc::clone(self);
         self.spawn_background(async move {
             if let Some(ticket) = &target.allocation

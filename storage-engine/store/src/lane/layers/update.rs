@@ -1,11 +1,13 @@
 //! Writes, discards and erasures within a delta. None of them affects another delta (SNAPSHOTS L1).
 
+use std::rc::Rc;
+
 use ashlar_io::{Bug, World};
 
 use super::index::{Entry, Location, PerBlock, Run};
 use super::locks::RangeGuard;
 use super::logical_extent;
-use super::placement::{Mark, redirect};
+use super::placement::{Mark, Reservation, redirect};
 use crate::checksum::Checksum;
 use crate::format::{Extent, Record, Tag, TagKind};
 use crate::ids::{Blocks, Delta, ExtentId, Layer, ShardId, Version};
@@ -18,6 +20,33 @@ use crate::lane::{Change, DataOf, Inner, Lane, LaneError, Origin, Write};
 struct UpdateGuard<'a> {
     _range: RangeGuard<'a>,
     _preparing: PreparingGuard<'a>,
+}
+
+/// Finds space for one update. A full lane waits for a slab before it refuses an allocation (PROTOCOL S16). Updates
+/// that were queued meanwhile are refused at once, or their waits would add up to a replica timeout.
+struct UpdateSpace<'a, W: World> {
+    inner: &'a Rc<Inner<W>>,
+    shard: ShardId,
+    change: Change,
+    /// The lane's number of refusals when the update arrived.
+    refusals: u64,
+}
+
+impl<'a, W: World> UpdateSpace<'a, W> {
+    fn check_not_refused(&self) -> Result<(), LaneError> {
+        let (refusals, is_temporary) = self.inner.layers.refusals.get();
+        if refusals == self.refusals || self.inner.has_free_extent() {
+            return Ok(());
+        }
+        Err(LaneError::NoSpace { extent: self.change.extent, is_temporary })
+    }
+
+    async fn reserve_cells(&self, count: usize) -> Result<Reservation<'a, W>, LaneError> {
+        match self.check_not_refused() {
+            Ok(()) => self.inner.reserve_cells(self.shard, self.change, count).await,
+            Err(error) => self.inner.try_reserve_cells(self.change, count).ok_or(error),
+        }
+    }
 }
 
 impl<W: World> Lane<W> {
@@ -39,17 +68,18 @@ impl<W: World> Lane<W> {
     /// Implements [`Lane::write_layer`] for writes that have to wait or need several device I/Os.
     async fn write_scattered(&self, delta: Delta, write: &Write<'_, DataOf<W>>) -> Result<(), LaneError> {
         let (inner, change) = (&self.0, write.change);
-        let (shard, _guard) = inner.begin_update(change, write.blocks).await?;
+        let (space, _guard) = inner.begin_update(change, write.blocks).await?;
         inner.record_delta(change.shard, delta);
         inner.check_staging(change).await?;
         let existing = inner.existing_targets(delta, change, write.blocks);
         let missing = existing.iter().filter(|target| target.is_none()).count();
-        let reservation = inner.reserve_cells(shard, change, missing).await?;
+        let reservation = space.reserve_cells(missing).await?;
         let mut new = reservation.cells.iter().map(|cell| (*cell, delta.last()));
         let targets: PerBlock<_> =
             existing.iter().filter_map(|target| target.or_else(|| new.next())).collect();
         let needs_home = targets.iter().any(|(target, _)| target.index == change.extent.index);
         if needs_home && inner.home(change, delta).is_none() {
+            space.check_not_refused()?;
             Box::pin(inner.begin_allocation(change)).await?;
         }
         inner
@@ -65,7 +95,7 @@ impl<W: World> Lane<W> {
     /// Fails if layers are not allowed or the lane has stopped. A `NoSpace` error changes no block.
     pub async fn zero_layer(&self, delta: Delta, change: Change, blocks: Blocks) -> Result<(), LaneError> {
         let inner = &self.0;
-        let (shard, _guard) = inner.begin_update(change, Blocks::ALL).await?;
+        let (space, _guard) = inner.begin_update(change, Blocks::ALL).await?;
         let tag = tag(TagKind::Zero, delta, change, blocks);
         inner.record_delta(change.shard, delta);
         let mut obsolete = inner.overlapping_entries(delta, change, blocks);
@@ -77,10 +107,10 @@ impl<W: World> Lane<W> {
         let has_home = inner.home(change, delta).is_some();
         let reservation = match (covering, has_home) {
             (Some(_), _) => None,
-            (None, false) => Some(inner.reserve_cells(shard, change, 1).await?),
+            (None, false) => Some(space.reserve_cells(1).await?),
             // One cell can replace the whole home, but a discard must not fail for lack of that cell.
             (None, true) if blocks != Blocks::ALL => None,
-            (None, true) if inner.has_free_extent() => inner.reserve_cells(shard, change, 1).await.ok(),
+            (None, true) if inner.has_free_extent() => space.reserve_cells(1).await.ok(),
             (None, true) => inner.try_reserve_cells(change, 1),
         };
         let mark = match (covering, &reservation) {
@@ -107,7 +137,7 @@ impl<W: World> Lane<W> {
     /// See [`Lane::zero_layer`].
     pub async fn erase_layer(&self, delta: Delta, change: Change, blocks: Blocks) -> Result<(), LaneError> {
         let (inner, index) = (&self.0, change.extent.index);
-        let (shard, _guard) = inner.begin_update(change, Blocks::ALL).await?;
+        let (space, _guard) = inner.begin_update(change, Blocks::ALL).await?;
         let mut entries = inner.overlapping_entries(delta, change, blocks);
         if inner.world.bug(Bug::RemoveNewestVersionOnly) {
             let newest = inner.layers.index.borrow().newest(change.shard, index, delta, blocks);
@@ -115,7 +145,7 @@ impl<W: World> Lane<W> {
         }
         inner.record_delta(change.shard, delta);
         let splits = entries.iter().filter(|entry| remainders(entry.blocks, blocks).count() == 2).count();
-        let reservation = inner.reserve_cells(shard, change, splits).await?;
+        let reservation = space.reserve_cells(splits).await?;
         let mut spare = reservation.cells.iter();
         let update = inner.journal_update(change, tag(TagKind::Absent, delta, change, blocks), &[]).await?;
         // SNAPSHOTS L5: oldest first, starting with the home.
@@ -169,16 +199,17 @@ impl<W: World> Inner<W> {
     }
 
     /// Validates an update and locks `blocks`. Updates that edit zero ranges lock the whole extent.
-    async fn begin_update(
-        &self,
+    async fn begin_update<'a>(
+        self: &'a Rc<Self>,
         change: Change,
         blocks: Blocks,
-    ) -> Result<(ShardId, UpdateGuard<'_>), LaneError> {
+    ) -> Result<(UpdateSpace<'a, W>, UpdateGuard<'a>), LaneError> {
         let (shard, extent) = self.check_update(change)?;
+        let space = UpdateSpace { inner: self, shard, change, refusals: self.layers.refusals.get().0 };
         let preparing = PreparingGuard::new(&self.preparing, change.shard);
         let range = self.layers.locks.lock(extent, blocks).await;
         self.wait_for_recovery_result().await?;
-        Ok((shard, UpdateGuard { _range: range, _preparing: preparing }))
+        Ok((space, UpdateGuard { _range: range, _preparing: preparing }))
     }
 
     /// Locks and journals a write, if that needs no waiting and its blocks go to consecutive locations. Returns the

@@ -10,6 +10,7 @@ use ashlar_store::device::Severity;
 use ashlar_store::format::{Extent, PackMap, Slot, Superblock};
 use ashlar_store::lane::{LaneConfig, LaneError, OpenError};
 use ashlar_store::{Blocks, EXTENT_BLOCKS, ExtentId, Layer, Version};
+use futures_util::future::join_all;
 
 use super::replica::resync;
 use super::volume::{SimLane, Volume, chunks, write_values};
@@ -95,6 +96,26 @@ fn write_without_space_changes_nothing() {
         ));
         assert_head(&lane, &volume).await;
         volume.write(&fixture, &lane, 0, blocks(2, 4), 5).await.expect("overwrite without space");
+    });
+}
+
+#[test]
+fn updates_that_queue_behind_a_refusal_do_not_wait_again() {
+    run(async |fixture: Fixture| {
+        let (lane, volume) = one_snapshot(&fixture).await;
+        for range in chunks(1008) {
+            volume.write(&fixture, &lane, 1, range, 3).await.expect("fill the pack");
+        }
+        fill_device(&fixture, &lane).await;
+        let refuse = async |count| {
+            let start = fixture.world().now();
+            let results =
+                join_all((0..count).map(|block| volume.zero(&fixture, &lane, 0, blocks(block, 1)))).await;
+            assert!(results.iter().all(|result| matches!(result, Err(LaneError::NoSpace { .. }))));
+            fixture.world().now().since(start)
+        };
+        let (one, eight) = (refuse(1).await, refuse(8).await);
+        assert!(eight < one * 3 / 2, "one refusal took {one:?}, and eight took {eight:?}");
     });
 }
 
