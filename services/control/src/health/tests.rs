@@ -165,6 +165,18 @@ fn failing_and_stalled_io_is_not_healthy() {
 }
 
 #[test]
+fn io_error_names_a_replica_that_was_evicted_since() {
+    let (mut seen, pool) = (healthy(), PoolId(id(2)));
+    let replicas = volume(&mut seen).segments.get_mut(0).expect("segment exists").replicas.values_mut();
+    replicas.filter(|replica| replica.pool == pool).for_each(|replica| replica.in_sync = None);
+    symptom(&mut seen, |symptoms| {
+        symptoms.error = Some((0, "no space".to_owned()));
+        symptoms.failures.insert(pool, "timed out".to_owned());
+    });
+    assert!(find(&seen, Kind::VolumeIoErrors).caused_by.contains(&Object::Pool(pool)));
+}
+
+#[test]
 fn black_hole_names_the_host_and_the_node() {
     let black_hole = |node, state| {
         let mut seen = healthy();

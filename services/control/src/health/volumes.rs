@@ -207,8 +207,14 @@ impl<'a> VolumeCheck<'a> {
             ));
         }
         if let Some((segment, error)) = &symptoms.error {
-            let pools: BTreeSet<_> =
-                self.volume.segments.get(*segment as usize).into_iter().flat_map(in_sync_pools).collect();
+            let segment = self.volume.segments.get(*segment as usize);
+            // The replica that caused the error may have been evicted since.
+            let pools: BTreeSet<_> = segment
+                .into_iter()
+                .flat_map(|segment| segment.replicas.values())
+                .filter(|replica| replica.in_sync.is_some() || symptoms.failures.contains_key(&replica.pool))
+                .map(|replica| replica.pool)
+                .collect();
             let has_failed =
                 |pool: &PoolId| self.fault(*pool).is_some() || symptoms.failures.contains_key(pool);
             let (failed, others): (BTreeSet<PoolId>, BTreeSet<PoolId>) =
@@ -226,8 +232,9 @@ impl<'a> VolumeCheck<'a> {
         if symptoms.has_lost_blocks {
             found.push(Kind::VolumeDataLost.on(
                 Object::Volume(self.id),
-                "some blocks have no intact replica",
-                "restore the affected data from a backup; the primary's log has the offsets",
+                "a recent read or scrub found blocks with no intact replica",
+                "bring all replicas online and read the offsets in the primary's log again; restore the data from a \
+                 backup if that still fails",
             ));
         }
     }
