@@ -489,10 +489,14 @@ impl Cluster {
     }
 
     fn update_histories(&self) {
-        for (id, volume) in &self.state().volumes {
+        let state = self.state();
+        let full = self.machines().into_iter().filter(|machine| machine.state_disk.get() >= StateDisk::Full);
+        let full = Vec::from_iter(full.filter_map(|machine| machine.node(&state)));
+        for (id, volume) in &state.volumes {
+            let can_persist = volume.primary.is_none_or(|primary| !full.contains(&primary.node));
             let mut history = self.history(*id);
             history.observe(volume, &self.ended.borrow());
-            self.snapshots.borrow_mut().observe_record(*id, volume, &mut history.model);
+            self.snapshots.borrow_mut().observe_record(*id, volume, &mut history.model, can_persist);
         }
     }
 
