@@ -9,7 +9,9 @@ use std::fmt;
 use crate::ClusterView;
 use crate::ids::{NodeId, PoolId, SegmentId};
 pub use crate::state::FailureDomain;
-use crate::state::{EXTENT_BYTES, Node, Pool, SchedulingState, Segment, State, Volume};
+use crate::state::{
+    DeviceLimits, EXTENT_BYTES, FamilySize, Node, Pool, SchedulingState, Segment, State, Volume,
+};
 
 /// Physical usage at which a pool accepts nothing more beyond its capacity. The rest is left to existing volumes.
 const OVERCOMMIT_USAGE_PERCENT_MAX: u64 = 80;
@@ -154,6 +156,7 @@ pub struct ReplicaRequest<'a> {
 pub struct CapacityTracker<'a> {
     view: ClusterView<'a>,
     candidates: Vec<Candidate<'a>>,
+    device_limits: DeviceLimits,
     /// The pools that a capacity check has chosen for segments with clones, which those can follow (CONTROL C34).
     pub(crate) planned: BTreeMap<SegmentId, Vec<PoolId>>,
 }
@@ -162,7 +165,13 @@ impl<'a> CapacityTracker<'a> {
     /// Creates a tracker for the schedulable pools on live nodes.
     pub fn new(view: ClusterView<'a>, is_live: impl Fn(NodeId) -> bool) -> Self {
         let candidates = candidates(view).filter(|candidate| is_live(candidate.pool.node)).collect();
-        Self { view, candidates, planned: BTreeMap::new() }
+        Self { view, candidates, device_limits: view.state.device_limits(), planned: BTreeMap::new() }
+    }
+
+    /// Returns the pools whose devices are too small for a family.
+    pub(crate) fn too_small_for(&self, family: FamilySize) -> Vec<PoolId> {
+        let pools = self.candidates.iter().map(|candidate| candidate.id);
+        pools.filter(|pool| !family.fits_pool(&self.device_limits, *pool)).collect()
     }
 
     /// Picks a pool in an unused failure domain and reserves capacity in it.

@@ -57,8 +57,7 @@ pub(super) fn check_size(state: &State, id: VolumeId, volume: &Volume) -> Result
                 (theirs.root(other) == segment.root(id) && theirs.replica_in(pool).is_some())
                     .then_some(record)
             });
-            let mut size = FamilySize::default();
-            members.chain([volume]).for_each(|member| size.add(member, index, member.segment_space(index)));
+            let size = FamilySize::of(members.chain([volume]), index);
             if !size.fits(devices) {
                 return Err(SnapshotError::FamilyTooLarge {
                     volume: volume.name.clone(),

@@ -52,7 +52,7 @@ fn large_families(state: &State) -> BTreeMap<PoolId, &Volume> {
     let large = growing.into_iter().filter_map(|(key @ (pool, _, index), volume, next)| {
         let mut size = *sizes.get(&key)?;
         size.add(volume, index, next);
-        (!size.fits(limits.get(&pool)?)).then_some((pool, volume))
+        (!size.fits_pool(&limits, pool)).then_some((pool, volume))
     });
     large.collect()
 }

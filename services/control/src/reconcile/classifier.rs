@@ -7,8 +7,8 @@ use uuid::Uuid;
 use super::family::{Dependent, Dependents, Destination, Target};
 use crate::ClusterView;
 use crate::ids::{NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
-use crate::scheduler::{CapacityTracker, InsufficientCapacity, ReplicaRequest, is_separate};
-use crate::state::{MoveStage, Pool, Replica, Segment, State, Volume};
+use crate::scheduler::{CapacityTracker, InsufficientCapacity, ReplicaRequest, Size, is_separate};
+use crate::state::{FamilySize, MoveStage, Pool, Replica, Segment, State, Volume};
 
 /// No pool can take an additional replica.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -110,27 +110,54 @@ impl ClassifiedSegment<'_> {
         capacity: &mut CapacityTracker<'_>,
     ) -> Result<Option<PoolId>, PlacementError> {
         match self.parent.as_ref().map(|_| self.destination(view)) {
-            None => self.reserve_among(view.state, capacity, None).map(Some),
+            // Devices that are too small restore redundancy for as long as the written data fits.
+            None => self
+                .reserve_root(view.state, capacity)
+                .or_else(|_| self.reserve_among(view.state, capacity, None, &[]))
+                .map(Some),
             Some(Destination::Among(pools)) => {
-                self.reserve_among(view.state, capacity, Some(&pools)).map(Some)
+                self.reserve_among(view.state, capacity, Some(&pools), &[]).map(Some)
             }
             Some(Destination::Interim(pool)) => Ok(Some(pool)),
             Some(Destination::Wait) => Ok(None),
         }
     }
 
-    /// Reserves capacity in one of the `allowed` pools, or in any pool of the volume's class.
+    /// Reserves capacity for a segment without a parent, in a pool whose devices can hold its families (CONTROL C33).
+    fn reserve_root(
+        &self,
+        state: &State,
+        capacity: &mut CapacityTracker<'_>,
+    ) -> Result<PoolId, PlacementError> {
+        let family = FamilySize::of(self.followers().chain([self.volume]), self.id.index.into());
+        let too_small = capacity.too_small_for(family);
+        self.reserve_among(state, capacity, None, &too_small).map_err(|mut error| {
+            let unused = too_small.iter().find(|pool| self.all.replica_in(**pool).is_none());
+            error.shortage.obstacles.extend(unused.map(|pool| {
+                format!(
+                    "with its snapshots and clones it needs {} x {}, each on a single device, which pool {} lacks",
+                    family.families,
+                    Size(family.bytes),
+                    state.pool_name(*pool)
+                )
+            }));
+            error
+        })
+    }
+
+    /// Reserves capacity in one of the `allowed` pools, or in any pool of the volume's class that is not `too_small`.
     fn reserve_among(
         &self,
         state: &State,
         capacity: &mut CapacityTracker<'_>,
         allowed: Option<&[PoolId]>,
+        too_small: &[PoolId],
     ) -> Result<PoolId, PlacementError> {
         let pools = |replicas: &[(ReplicaId, Replica)]| {
             Vec::from_iter(replicas.iter().map(|(_, replica)| replica.pool))
         };
         let current = self.all.replicas.values().find_map(|replica| state.pools.get(&replica.pool));
-        let mut excluded = pools(&self.evict);
+        let mut excluded = [pools(&self.evict).as_slice(), too_small].concat();
         if !self.lost.is_empty() {
             // A replacement in a slow pool would not be resynced, and would be replaced in turn.
             excluded.extend(state.slow_pools());
@@ -146,7 +173,8 @@ impl ClassifiedSegment<'_> {
         let accepts =
             |id, pool: &Pool| allowed.map_or(pool.class == request.class, |pools| pools.contains(&id));
         // A pool with room for the clones too is better. Any other still restores this segment's redundancy.
-        let family_bytes = request.bytes.saturating_add(self.follower_bytes());
+        let followers = self.followers().map(|volume| volume.segment_space(self.id.index.into()));
+        let family_bytes = followers.fold(request.bytes, u64::saturating_add);
         if family_bytes > request.bytes
             && let Ok(pool) =
                 capacity.reserve_if(&request, |id, pool, free| accepts(id, pool) && free >= family_bytes)
@@ -183,7 +211,10 @@ impl ClassifiedSegment<'_> {
                 let kept = self.unused_targets().filter(|target| target.is_kept).map(|target| target.pool);
                 Vec::from_iter(kept.chain(planned))
             });
-            let pool = self.reserve_among(state, capacity, allowed.as_deref())?;
+            let pool = match allowed {
+                Some(pools) => self.reserve_among(state, capacity, Some(&pools), &[])?,
+                None => self.reserve_root(state, capacity)?,
+            };
             if !self.dependents.is_empty() {
                 capacity.planned.entry(self.id).or_default().push(pool);
             }

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use super::classifier::ClassifiedSegment;
 use crate::ClusterView;
 use crate::ids::{PoolId, ReplicaId, SegmentId};
-use crate::state::{Replica, Segment, State, Volume};
+use crate::state::{FamilySize, Replica, Segment, State, Volume};
 
 /// A segment of a clone.
 pub(super) type Dependent<'a> = (&'a Volume, &'a Segment);
@@ -43,10 +43,20 @@ impl<'a> Dependents<'a> {
         self.0.get(&id).map_or(&[], Vec::as_slice)
     }
 
+    /// Returns the clones that follow a segment's replica when it leaves `pool`.
+    fn in_pool(&self, id: SegmentId, pool: PoolId) -> impl Iterator<Item = &'a Volume> {
+        let local = self.of(id).iter().filter(move |(_, segment)| segment.replica_in(pool).is_some());
+        local.map(|(volume, _)| *volume)
+    }
+
     /// Returns the bytes that follow a segment's replica when it leaves `pool`.
     pub(super) fn bytes_in(&self, id: SegmentId, pool: PoolId) -> u64 {
-        let local = self.of(id).iter().filter(|(_, segment)| segment.replica_in(pool).is_some());
-        local.map(|(volume, _)| volume.segment_space(id.index.into())).sum()
+        self.in_pool(id, pool).map(|volume| volume.segment_space(id.index.into())).sum()
+    }
+
+    /// Returns the size of the families in `pool` whose root is the segment `id` of `root`.
+    pub(super) fn family_in(&self, id: SegmentId, root: &'a Volume, pool: PoolId) -> FamilySize {
+        FamilySize::of(self.in_pool(id, pool).chain([root]), id.index.into())
     }
 }
 
@@ -139,12 +149,12 @@ impl ClassifiedSegment<'_> {
         interim.map_or(Destination::Wait, Destination::Interim)
     }
 
-    /// Returns the bytes of the dependents that will follow the segment's next replica.
-    pub(super) fn follower_bytes(&self) -> u64 {
+    /// Returns the dependents that will follow the segment's next replica.
+    pub(super) fn followers(&self) -> impl Iterator<Item = &Volume> {
         let followers = self.dependents.iter().filter(|(volume, segment)| {
             let staying = self.keep.iter().filter(|(_, replica)| segment.replica_in(replica.pool).is_some());
             staying.count() < volume.replica_count as usize
         });
-        followers.map(|(volume, _)| volume.segment_space(self.id.index.into())).sum()
+        followers.map(|(volume, _)| *volume)
     }
 }

@@ -5,6 +5,9 @@ use std::collections::BTreeMap;
 use super::{Segment, State, Volume};
 use crate::ids::{PoolId, VolumeId};
 
+/// The bytes that can be provisioned on each device, for the pools whose device sizes are all known.
+pub(crate) type DeviceLimits = BTreeMap<PoolId, Vec<u64>>;
+
 /// The largest families of a segment in one pool. Members can differ in size, and the largest families are those in
 /// which all of them have data.
 #[derive(Debug, Clone, Copy)]
@@ -22,6 +25,15 @@ impl Default for FamilySize {
 }
 
 impl FamilySize {
+    /// Returns the size of segment `index` of these volumes. A plain volume forms no family.
+    pub(crate) fn of<'a>(members: impl Iterator<Item = &'a Volume>, index: u64) -> Self {
+        let mut size = Self::default();
+        for member in members.filter(|member| !member.history.is_plain()) {
+            size.add(member, index, member.segment_space(index));
+        }
+        size
+    }
+
     /// Adds `bytes`, spread over the shards of the member's segment `index`.
     pub(crate) fn add(&mut self, member: &Volume, index: u64, bytes: u64) {
         let shards = member.used_shards(member.segment_len(index)).max(1);
@@ -31,7 +43,13 @@ impl FamilySize {
 
     /// Returns whether the families fit otherwise empty devices with these limits in bytes.
     pub(crate) fn fits(self, devices: &[u64]) -> bool {
-        devices.iter().map(|limit| limit / self.bytes.max(1)).fold(0, u64::saturating_add) >= self.families
+        self.bytes == 0
+            || devices.iter().map(|limit| limit / self.bytes).fold(0, u64::saturating_add) >= self.families
+    }
+
+    /// Like [`Self::fits`], for the devices of a pool. Devices of unknown size are assumed to be large enough.
+    pub(crate) fn fits_pool(self, limits: &DeviceLimits, pool: PoolId) -> bool {
+        limits.get(&pool).is_none_or(|devices| self.fits(devices))
     }
 }
 
@@ -43,9 +61,9 @@ impl Segment {
 }
 
 impl State {
-    /// Returns how many bytes can be provisioned on each device, for the pools whose device sizes are all known.
-    pub(crate) fn device_limits(&self) -> BTreeMap<PoolId, Vec<u64>> {
-        let mut limits = BTreeMap::<_, Vec<_>>::new();
+    /// Returns the limits of all devices, including overcommit.
+    pub(crate) fn device_limits(&self) -> DeviceLimits {
+        let mut limits = DeviceLimits::new();
         for device in self.devices.values() {
             let limit = self.pools.get(&device.pool).map_or(0, |pool| pool.limit_for(device.capacity_bytes));
             limits.entry(device.pool).or_default().push(limit);

@@ -35,7 +35,7 @@ pub use event::{
     ReplicaChange, SnapshotEvent, VolumeChange, VolumeRef,
 };
 pub use failure::FailureKey;
-pub(crate) use family_size::FamilySize;
+pub(crate) use family_size::{DeviceLimits, FamilySize};
 pub use host::{Admission, Host, HostChange, KeySet, KeyType, KeyVersion, Keys, Mechanism, Registration};
 pub use impairment::Impairment;
 pub use io_limits::{IoLimits, IoLimitsUpdate};

@@ -16,7 +16,7 @@ use std::ops::Range;
 use super::constraints::{Constraints, Location, headroom, is_healthy};
 use crate::ids::{PoolId, ReplicaId, SegmentId};
 use crate::reconcile::family::Dependents;
-use crate::state::ReplicaMove;
+use crate::state::{DeviceLimits, FamilySize, ReplicaMove};
 use crate::{Bug, ClusterView};
 
 /// Number of valid replicas from which a step chooses.
@@ -53,6 +53,7 @@ struct ReplicaModel<'a> {
     id: ReplicaId,
     segment: SegmentId,
     bytes: u64,
+    family: FamilySize,
     constraints: Constraints<'a>,
     is_on_primary: bool,
     /// All replicas of the segment.
@@ -74,6 +75,7 @@ struct Step {
 struct Planner<'a> {
     pools: Vec<PoolModel<'a>>,
     replicas: Vec<ReplicaModel<'a>>,
+    device_limits: DeviceLimits,
     moves: usize,
     moves_max: usize,
     work: Cell<u64>,
@@ -131,6 +133,7 @@ impl<'a> Planner<'a> {
                         segment: segment_id,
                         bytes: volume.segment_space(index.into())
                             + dependents.bytes_in(segment_id, replica.pool),
+                        family: dependents.family_in(segment_id, volume, replica.pool),
                         constraints: Constraints::new(state, (volume_id, volume), segment, replica.pool)?,
                         is_on_primary: state.is_on_primary(volume, replica),
                         siblings: siblings.clone(),
@@ -148,7 +151,8 @@ impl<'a> Planner<'a> {
         for (index, replica) in replicas.iter().enumerate() {
             pools[replica.pool].replicas.push(index);
         }
-        Self { pools, replicas, moves: 0, moves_max, work: Cell::new(0), bug: state.bug }
+        let device_limits = state.device_limits();
+        Self { pools, replicas, device_limits, moves: 0, moves_max, work: Cell::new(0), bug: state.bug }
     }
 
     /// Takes steps between pools that differ by more than `gap_min`, until each pool has failed to offer one. Returns
@@ -217,7 +221,8 @@ impl<'a> Planner<'a> {
             [origin, if returning == Some(other) { origin } else { pool }]
                 .map(|pool| self.pools[pool].location)
         });
-        let fits = returning.is_some() || self.pools[to].headroom_bytes >= replica.bytes;
+        let fits = (returning.is_some() || self.pools[to].headroom_bytes >= replica.bytes)
+            && replica.family.fits_pool(&self.device_limits, self.pools[to].location.id);
         (to == replica.origin || (fits && replica.constraints.allow(self.pools[to].location, others)))
             .then_some(Step { replica: index, to, returning })
     }

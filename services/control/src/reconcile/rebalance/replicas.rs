@@ -173,7 +173,11 @@ impl Reconciler for ReplicaBalancer {
         let must_stop = |to| is_paused || !self.pools.contains_key(&to) || is_filling(view, to);
         plan.commands.extend(started.iter().filter(|status| must_stop(status.plan.to)).filter_map(cancel));
 
-        waiting.retain(|status| self.is_valid(view, status, &headroom));
+        let limits = state.device_limits();
+        waiting.retain(|status| {
+            let family = dependents.family_in(status.plan.segment, status.volume, status.from);
+            family.fits_pool(&limits, status.plan.to) && self.is_valid(view, status, &headroom)
+        });
         let entry = |status: &MoveStatus<'_>| (status.replica, status.plan);
         let mut moves: Vec<_> = waiting.iter().map(entry).collect();
         if is_due && !observed.has_pending_rebuild && !has_followers {

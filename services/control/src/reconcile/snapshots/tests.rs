@@ -385,6 +385,56 @@ fn drain_needs_and_prefers_a_pool_for_the_whole_family() {
     assert_eq!(clones.map(|clone| model.pools(clone)), [(); 3].map(|()| BTreeSet::from([2, 4])));
 }
 
+/// Adds a node whose pool consists of `count` devices of `segments` each.
+fn add_node(model: &mut Model, node: u128, count: u64, segments: u64) {
+    model.set_capacity(node, count * segments);
+    for number in 0..u128::from(count) {
+        let (device, pool) = (DeviceId(id(100 * node + number)), PoolId(id(node)));
+        let (path, capacity_bytes) = (String::new(), segments * SEGMENT_BYTES);
+        let command = Command::SetDevice { device, pool, path, is_missing: false, capacity_bytes };
+        model.apply(command).expect("add device");
+    }
+}
+
+/// Returns two families of 3.5 segments in pools 1 and 2. The devices of pool 3 hold 3 segments each.
+fn families_beside_small_devices() -> (Model, [VolumeId; 2]) {
+    let mut model = Model::new(&[20, 20]);
+    let roots = [(); 2].map(|()| {
+        let root = model.create(1, 2).expect("create volume");
+        let source = model.snapshot(root);
+        (0..2).for_each(|_| _ = model.clone_snapshot(source, |_| {}).expect("clone snapshot"));
+        root
+    });
+    add_node(&mut model, 3, 20, 3);
+    (model, roots)
+}
+
+#[test]
+fn rebalancing_and_drains_avoid_devices_that_are_too_small_for_a_family() {
+    let (mut model, roots) = families_beside_small_devices();
+    assert!(model.settle());
+    assert!(roots.iter().all(|root| model.pools(*root) == [1, 2].into()));
+    let error = drain(&mut model, 1).expect_err("no device is large enough").to_string();
+    assert!(error.contains("1 x 224 MiB, each on a single device, which pool n3/p lacks"), "{error}");
+    add_node(&mut model, 4, 2, 4);
+    drain(&mut model, 1).expect("drain node");
+    assert!(model.settle());
+    assert!(roots.iter().all(|root| model.pools(*root) == [2, 4].into()));
+}
+
+#[test]
+fn rebuild_uses_small_devices_as_a_last_resort() {
+    for pool in [3, 4] {
+        let (mut model, roots) = families_beside_small_devices();
+        if pool == 4 {
+            add_node(&mut model, 4, 2, 4);
+        }
+        model.live_nodes.remove(&NodeId(id(1)));
+        assert!(model.settle());
+        assert!(roots.iter().all(|root| model.pools(*root) == [2, pool].into()));
+    }
+}
+
 #[test]
 fn family_leaves_all_its_pools_although_clones_hold_different_ones() {
     let (mut model, root) = cluster(&[20, 20, 20], 3);
