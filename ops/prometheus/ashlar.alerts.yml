@@ -143,7 +143,9 @@ groups:
           runbook_url: docs/runbooks/AshlarPoolFull.md
 
       - alert: AshlarSnapshotSpaceLow
-        expr: max by (cluster, object) (object:ashlar_condition:present{kind=~"SnapshotSpaceLow|SnapshotIndexLarge"})
+        expr: >-
+          max by (cluster, object)
+          (object:ashlar_condition:present{kind=~"SnapshotSpaceLow|SnapshotIndexLarge|CloneCountHigh"})
         for: 15m
         labels: { severity: ticket }
         annotations:

@@ -10,15 +10,9 @@ use crate::state::{FamilySize, State, Volume, clone_shards_max};
 /// Checks that the pools of a new clone can take its shards. Capacity alone does not bound the number of read-only or
 /// overcommitted clones.
 pub(super) fn check_shard_count(state: &State, clone: &Volume) -> Result<(), Rejection> {
-    let inheriting_shards = |volume: &Volume| {
-        volume.sum_by_pool(|_, segment| segment.parent().map_or(0, |_| volume.shards.into()))
-    };
-    let mut counts = inheriting_shards(clone);
-    counts.retain(|_, count| *count > 0);
-    for (pool, count) in state.clones().flat_map(|(_, other)| inheriting_shards(other)) {
-        counts.entry(pool).and_modify(|sum| *sum = sum.saturating_add(count));
-    }
-    for (pool, shards) in counts {
+    let existing = state.clone_shards();
+    for (pool, added) in clone.inheriting_shards().into_iter().filter(|(_, added)| *added > 0) {
+        let shards = added.saturating_add(existing.get(&pool).copied().unwrap_or(0));
         let max = clone_shards_max(state.pools.get(&pool).map_or(0, |pool| pool.capacity_bytes));
         if shards > max {
             let (volume, pool) = (clone.name.clone(), state.pool_name(pool));

@@ -119,6 +119,8 @@ kinds! {
     SnapshotSpaceLow: Warning,
     /// The snapshot index on a node uses at least 80% of the memory at which new snapshots are refused.
     SnapshotIndexLarge: Warning,
+    /// The clones in a pool have at least 80% of the shards at which new clones and reverts are refused.
+    CloneCountHigh: Warning,
 }
 
 impl Kind {
@@ -163,7 +165,8 @@ impl Kind {
             | Self::PoolNearFull
             | Self::PoolFull
             | Self::SnapshotSpaceLow
-            | Self::SnapshotIndexLarge => false,
+            | Self::SnapshotIndexLarge
+            | Self::CloneCountHigh => false,
         }
     }
 }

@@ -11,7 +11,7 @@ mod impairments;
 mod kind;
 mod nodes;
 pub(crate) mod pki;
-mod snapshots;
+pub(crate) mod snapshots;
 mod storage;
 mod volumes;
 

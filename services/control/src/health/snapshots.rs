@@ -1,4 +1,4 @@
-//! Warnings that snapshots are about to be refused (CONTROL C33).
+//! Warnings that snapshots or clones are about to be refused (CONTROL C33).
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use super::{Condition, Kind, Object};
 use crate::ClusterView;
 use crate::ids::PoolId;
 use crate::scheduler::Size;
-use crate::state::{Access, FamilySize, NODE_CELLS_MAX, State, Volume};
+use crate::state::{Access, FamilySize, NODE_CELLS_MAX, State, Volume, clone_shards_max};
 
 /// Share of a limit at which a warning is raised. Leaves time to delete snapshots or add a device.
 const WARNING_PERCENT: u64 = 80;
@@ -57,7 +57,7 @@ fn large_families(state: &State) -> BTreeMap<PoolId, &Volume> {
     large.collect()
 }
 
-pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
+pub(crate) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     let (state, mut pools) = (view.state, BTreeMap::<PoolId, PoolSnapshots>::new());
     for volume in state.volumes.values().filter(|volume| uses_snapshots(volume)) {
         let held = volume.sum_by_pool(|_, segment| segment.history.usage.held_bytes);
@@ -100,6 +100,17 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
                 Object::Pool(id),
                 format!("volume {name}, with its snapshots, sources and clones, is outgrowing the devices"),
                 "delete its snapshots, flatten or delete its clones, or add a larger device",
+            ));
+        }
+    }
+    for (id, shards) in state.clone_shards() {
+        let Some(pool) = state.pools.get(&id).filter(|pool| pool.capacity_bytes > 0) else { continue };
+        let max = clone_shards_max(pool.capacity_bytes);
+        if shards.saturating_mul(100) / max >= WARNING_PERCENT {
+            found.push(Kind::CloneCountHigh.on(
+                Object::Pool(id),
+                format!("clones have {shards} shards, and the limit for the pool's capacity is {max}"),
+                "delete clones, or flatten writable clones or reverted volumes",
             ));
         }
     }

@@ -1,4 +1,4 @@
-//! Whether the families of a segment can be divided among the devices of a pool (CONTROL C33).
+//! The space and the shards that families need on the devices of a pool (CONTROL C33).
 
 use std::collections::BTreeMap;
 
@@ -60,7 +60,24 @@ impl Segment {
     }
 }
 
+impl Volume {
+    /// Returns the number of this volume's shards that have ancestors, in each of its pools.
+    pub(crate) fn inheriting_shards(&self) -> BTreeMap<PoolId, u64> {
+        self.sum_by_pool(|_, segment| segment.parent().map_or(0, |_| self.shards.into()))
+    }
+}
+
 impl State {
+    /// Returns the number of shards with ancestors in each pool that has clones.
+    pub(crate) fn clone_shards(&self) -> BTreeMap<PoolId, u64> {
+        let mut counts = BTreeMap::<_, u64>::new();
+        for (pool, count) in self.clones().flat_map(|(_, clone)| clone.inheriting_shards()) {
+            let sum = counts.entry(pool).or_default();
+            *sum = sum.saturating_add(count);
+        }
+        counts
+    }
+
     /// Returns the limits of all devices, including overcommit.
     pub(crate) fn device_limits(&self) -> DeviceLimits {
         let mut limits = DeviceLimits::new();

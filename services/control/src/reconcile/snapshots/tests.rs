@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use super::model::{HELD_BYTES, Model};
 use super::*;
 use crate::command::{PrimaryChange, PrimaryChangeCause, UnwrittenSet};
-use crate::fixture::{SEGMENT_BYTES, apply_ok, id, new_volume, set_scheduling};
-use crate::health::adoption_condition;
+use crate::fixture::{SEGMENT_BYTES, apply_ok, id, new_volume, set_scheduling, view};
+use crate::health::{self, Kind, adoption_condition};
 use crate::ids::{DeviceId, DiskId, MemberId, NodeId, PoolId, SegmentId};
 use crate::operator::{NewVolume, PlanError, Request, VolumeUpdate};
 use crate::state::{
@@ -221,7 +221,12 @@ fn capacity_of_a_pool_limits_the_shards_of_its_clones() {
     model.unwritten.insert(SegmentId { volume: root, index: 16 });
     let source = model.snapshot(root);
     let attach = |model: &mut Model| model.clone_snapshot(source, |spec| spec.access = Access::ReadOnly);
-    let clones = [(); 16].map(|()| attach(&mut model).expect("clone snapshot"));
+    let clones: [_; 16] = std::array::from_fn(|count| {
+        let mut found = Vec::new();
+        health::snapshots::check(view(&model.state, &model.live_nodes), &mut found);
+        assert_eq!(found.iter().any(|condition| condition.kind == Kind::CloneCountHigh), count >= 13);
+        attach(&mut model).expect("clone snapshot")
+    });
     for result in [attach(&mut model), model.revert(root, source)] {
         assert!(matches!(refusal(result), SnapshotError::TooManyClones { shards: 8704, max: 8192, .. }));
     }
