@@ -7,7 +7,18 @@ use crate::Bug;
 use crate::ids::{PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::state::{AbortCause, FlattenStage, Replica, Segment, State, Volume};
 
-/// Returns the record to adopt, or `None` unless all its ancestors exist in adopted volumes.
+/// Returns whether a clone inherits through a volume whose flatten has started or ended. A volume with clones cannot be
+/// flattened, so the clone had been deleted, and reviving it would leave a family with two roots (C36).
+fn inherits_through_flattened(state: &State, clone: &Volume) -> bool {
+    clone.segments.iter().enumerate().any(|(index, segment)| {
+        let intermediate = segment.history.ancestors.iter().rev().skip(1);
+        intermediate.filter_map(|ancestor| state.volumes.get(&ancestor.volume)).any(|source| {
+            source.history.flatten.is_some() || source.segments.get(index).and_then(Segment::parent).is_none()
+        })
+    })
+}
+
+/// Returns the record to adopt, or `None` unless all its ancestors exist in adopted volumes of one family.
 pub(super) fn prepare(state: &State, record: &Volume) -> Option<Volume> {
     let mut volume = record.clone();
     // The ancestors may have been dropped and reclaimed since.
@@ -21,7 +32,7 @@ pub(super) fn prepare(state: &State, record: &Volume) -> Option<Volume> {
         volume.replica_count = volume.replica_count.min(source.replica_count);
         (volume.domain, volume.class) = (source.domain.clone(), source.class.clone());
     }
-    Some(volume)
+    (!inherits_through_flattened(state, &volume)).then_some(volume)
 }
 
 /// Adjusts the `retained` replicas of a segment to its parent and its clones.

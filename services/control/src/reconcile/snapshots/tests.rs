@@ -623,6 +623,28 @@ fn clone_whose_deletion_is_undone_follows_the_settings_of_its_source() {
 }
 
 #[test]
+fn deleted_clone_is_not_revived_once_its_source_is_being_flattened() {
+    for stages in 0..=3 {
+        let (mut model, root) = cluster(&[20, 20], 2);
+        let source = model.snapshot(root);
+        let volume = model.clone_snapshot(source, |_| {}).expect("clone snapshot");
+        let source = model.snapshot(volume);
+        let leaf = model.clone_snapshot(source, |_| {}).expect("clone snapshot");
+        let backup = model.state.clone();
+        model.execute(&Request::DeleteVolume { volume: leaf }).expect("delete clone");
+        if stages > 0 {
+            model.change(SnapshotChange::Flatten { volume }).expect("start flatten");
+            (1..stages).for_each(|_| model.serve(volume));
+        }
+        let last = std::mem::replace(&mut model.state, backup.clone());
+        model.restore(&backup, |id| if id == leaf { backup.clone() } else { last.clone() });
+        assert_eq!(model.state.volumes.contains_key(&leaf), stages == 0);
+        model.apply(Command::DeleteVolume { volume: leaf }).expect("delete clone again");
+        assert!(model.settle());
+    }
+}
+
+#[test]
 fn schedule_keeps_its_newest_snapshots_across_a_revert() {
     let (mut model, volume) = cluster(&[20], 1);
     let set = |model: &mut Model, interval_s, keep| {
