@@ -489,14 +489,10 @@ impl Cluster {
     }
 
     fn update_histories(&self) {
-        let state = self.state();
-        let full = self.machines().into_iter().filter(|machine| machine.state_disk.get() >= StateDisk::Full);
-        let full = Vec::from_iter(full.filter_map(|machine| machine.node(&state)));
-        for (id, volume) in &state.volumes {
-            let can_persist = volume.primary.is_none_or(|primary| !full.contains(&primary.node));
+        for (id, volume) in &self.state().volumes {
             let mut history = self.history(*id);
             history.observe(volume, &self.ended.borrow());
-            self.snapshots.borrow_mut().observe_record(*id, volume, &mut history.model, can_persist);
+            self.snapshots.borrow_mut().observe_record(*id, volume, &mut history.model);
         }
     }
 

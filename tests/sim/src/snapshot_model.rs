@@ -88,14 +88,7 @@ impl SnapshotModel {
     }
 
     /// Records a committed volume record. `head` is the model of its head, which this initializes for a new clone.
-    /// `can_persist` is whether the primary can write its node state.
-    pub(crate) fn observe_record(
-        &mut self,
-        id: VolumeId,
-        volume: &Volume,
-        head: &mut Model,
-        can_persist: bool,
-    ) {
+    pub(crate) fn observe_record(&mut self, id: VolumeId, volume: &Volume, head: &mut Model) {
         let (history, now) = (&volume.history, self.simulation.steps());
         if let Some(origin) = history.origin
             && self.origins.insert(id, origin).is_none()
@@ -127,7 +120,7 @@ impl SnapshotModel {
             if snapshot.state == SnapshotState::Pending {
                 continue;
             }
-            image.is_persisted |= can_persist && history.revision == history.reported_revision;
+            image.is_persisted |= history.revision == history.reported_revision;
             if image.window.end == NEVER {
                 image.window.end = now;
                 self.simulation.cover("snapshots ready");

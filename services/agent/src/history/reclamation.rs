@@ -108,6 +108,8 @@ impl<E: Environment> Session<'_, E> {
         if is_recorded && volume.history.reported_revision == revision {
             return Ok(());
         }
+        // The snapshots that a report covers survive the loss of the control plane (CONTROL C37).
+        self.agent.save_records(&self.agent.env.read_local().await?, [self.id]).await?;
         match self.commit(SnapshotChange::ReportUsage { proposer: self.proposer(), revision, segments }).await
         {
             // A newer revision causes another run.
