@@ -30,7 +30,7 @@ struct Dispatcher {
     baseline: Option<(Rc<State>, BTreeSet<PoolId>)>,
     missing: MissingStorage,
     slow: Rc<SlowPools>,
-    /// Volumes that stay exported only for a connection that the cluster state does not show yet.
+    /// Volumes that stay exported only for a connection, which the cluster state does not show yet.
     unreported: BTreeSet<VolumeId>,
     /// The instances of all nodes, and all missing devices. No I/O reveals their effect on unwritten segments.
     availability: (Vec<Instance>, Vec<DeviceId>),
@@ -53,6 +53,11 @@ pub(crate) async fn watch_cluster<E: Environment>(agent: &Rc<Agent<E>>) {
 /// Returns the instances of all nodes, or `None` during a recovery, when they may be outdated.
 fn registered_instances(state: &State) -> Option<BTreeSet<uuid::Uuid>> {
     state.pending_nodes().is_empty().then(|| state.nodes.values().map(|node| node.instance.0).collect())
+}
+
+/// Returns whether a volume that a recovering control plane does not know may still be reported by another node.
+fn may_be_unreported(state: &State, id: VolumeId) -> bool {
+    !state.unreported_nodes().is_empty() && !state.unfreed_volumes().contains(&id)
 }
 
 /// Reports the symptoms of open volumes. Wakes those that have lost their last in-sync device or have been fenced,
@@ -116,6 +121,12 @@ impl Dispatcher {
                 Some(volume) => obsolete.extend(agent.phase(id).map(|_| (id, volume))),
                 // A volume that is pending control plane recovery is left unchanged.
                 None if state.adoptions.contains_key(&id) => {}
+                None if agent.phase(id).is_some()
+                    && may_be_unreported(state, id)
+                    && agent.env.connected_hosts().await.contains_key(&id) =>
+                {
+                    self.unreported.insert(id);
+                }
                 None => set_desired(agent, id, None),
             }
         }

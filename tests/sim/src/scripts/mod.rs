@@ -218,6 +218,7 @@ scripts! {
     operations::replace_leader: BUSY_TRIPLE,
     operations::drain_drive: BUSY_PAIR,
     operations::address_changes: BUSY_TRIPLE,
+    paths::path_survives_restore: PAIR,
     paths::host_loses_link: BUSY_TRIPLE,
     paths::isolated_primary_withdraws_its_path: BUSY_PAIR,
     paths::primary_without_quorum_keeps_its_path: Setup { nodes: FIVE_NODES.nodes, ..PAIR },

@@ -8,6 +8,7 @@ use ashlar_control::operator::Request;
 use ashlar_control::reconcile::drain::{DrainProgress, node_progress};
 use ashlar_control::state::{PathPolicy, SchedulingState};
 
+use super::moves::on_agent;
 use crate::harness::Harness;
 use crate::host::optimized_paths;
 use crate::multipath::{self, Host};
@@ -177,4 +178,32 @@ pub(super) async fn restore_waits_for_primary(h: &Harness) {
     })
     .await;
     h.ensure(h.cluster.state().volumes.is_empty(), "the volume was adopted without its primary (R10)").await;
+}
+
+/// A node with a path but no record reports first to a control plane whose backup predates the volume (CONTROL C13).
+pub(super) async fn path_survives_restore(h: &Harness) {
+    let (mut backup, volume, [primary, drained, spare]) =
+        (h.cluster.snapshot(), h.volume_id(), h.roles().await);
+    backup.state.volumes.remove(&volume);
+    for pool in h.volume().pools() {
+        backup.state.pools.get_mut(&pool).expect("pool exists").provisioned_bytes = 0;
+    }
+    attach(h, &[]).await;
+    h.execute(Request::DrainNode { node: h.node_id(drained), paths: PathPolicy::Force }).await;
+    h.wait("the release of the replica", || {
+        let state = h.cluster.state();
+        state.pools.values().any(|pool| pool.node == h.node_id(drained) && pool.provisioned_bytes == 0)
+    })
+    .await;
+    on_agent(h, drained, async |agent| {
+        let update = agent.engine().metadata().update(|state| state.volume_records = Default::default());
+        update.await.expect("update node state");
+    })
+    .await;
+    [primary, spare].into_iter().for_each(|node| h.kill(node));
+    h.cluster.bootstrap(&h.cluster.machine(drained), Some(backup));
+    h.wait("the first report", || h.cluster.state().unreported_nodes().len() == 2).await;
+    h.sleep_ms(3_000).await;
+    h.ensure(h.cluster.state().known_records().next().is_none(), "the volume is already known").await;
+    h.ensure(exports(h, drained), "the host has lost its path (C17)").await;
 }
