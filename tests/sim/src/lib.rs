@@ -70,9 +70,10 @@ pub fn find(name: &str) -> Option<&'static dyn Scenario> {
 
 /// Returns every scenario, including those of the storage engine.
 pub fn scenarios() -> impl Iterator<Item = &'static dyn Scenario> {
-    const CLUSTERS: [&dyn Scenario; 3] = [
+    const CLUSTERS: [&dyn Scenario; 4] = [
         &ClusterScenario::new(Profile::Operations),
         &ClusterScenario::new(Profile::Failover),
+        &ClusterScenario::new(Profile::Restore),
         &scripts::AllScripts,
     ];
     ashlar_sim::scenarios::ALL.iter().copied().chain(CLUSTERS)

@@ -27,6 +27,8 @@ pub enum Profile {
     Operations,
     /// Three nodes and one busy volume, with faults and switchovers in quick succession.
     Failover,
+    /// Like `Operations`, with bursts of snapshot operations and frequent restores of the control plane.
+    Restore,
 }
 
 /// A whole-cluster scenario.
@@ -41,6 +43,7 @@ impl Scenario for ClusterScenario {
         match self.profile {
             Profile::Operations => "cluster",
             Profile::Failover => "failover",
+            Profile::Restore => "restore",
         }
     }
 
@@ -50,6 +53,7 @@ impl Scenario for ClusterScenario {
                 "one to five whole nodes with a random operator and faults: D1-D5, snapshots, liveness"
             }
             Profile::Failover => "three whole nodes and a busy volume with rapid failovers: D1-D5, liveness",
+            Profile::Restore => "like cluster, with more snapshot operations and control plane restores",
         }
     }
 
@@ -57,7 +61,11 @@ impl Scenario for ClusterScenario {
         let mut random = simulation.random();
         let mut settings = harness::settings(Cache::Random, None, &mut random);
         settings.rebuild_after = random.pick(&[Some(3), Some(8), None]).map(Duration::from_secs);
-        let has_snapshots = self.profile == Profile::Operations && !random.one_in(5);
+        let has_snapshots = match self.profile {
+            Profile::Operations => !random.one_in(5),
+            Profile::Failover => false,
+            Profile::Restore => true,
+        };
         if has_snapshots {
             settings.slabs = Drive::SNAPSHOT_SLABS;
         }
@@ -110,7 +118,9 @@ impl Run {
         let Self { harness, random, profile, .. } = self;
         let Harness { cluster, operator, .. } = &*harness;
         let (nodes, drive_sets, volumes) = match profile {
-            Profile::Operations => (random.between(1, NODES_MAX as u64), &DRIVE_SETS[..], 2),
+            Profile::Operations | Profile::Restore => {
+                (random.between(1, NODES_MAX as u64), &DRIVE_SETS[..], 2)
+            }
             Profile::Failover => (3, &DRIVE_SETS[..1], 1),
         };
         harness.boot(&Vec::from_iter((0..nodes).map(|_| *random.pick(drive_sets)))).await?;
@@ -147,7 +157,11 @@ impl Run {
             }
             host::submit(cluster, random.below(12), random);
             // These come on top of the other events, so that a fault often strikes while one is in progress.
-            if *has_snapshots && !random.one_in(3) {
+            let operations = match profile {
+                Profile::Restore => random.below(5),
+                _ => u64::from(*has_snapshots && !random.one_in(3)),
+            };
+            for _ in 0..operations {
                 operator.act_on_snapshots(random);
                 if !random.one_in(4) {
                     operator.wait_for_primaries().await;
@@ -158,9 +172,9 @@ impl Run {
             timeout(&cluster.world, delay, cluster.simulation.after_steps(random.below(400))).await;
             match (*profile, random.below(20)) {
                 (Profile::Operations, 0..2) if *has_snapshots => operator.back_up_or_restore(random),
-                (Profile::Operations, 0..10) => operator.act(random),
+                (Profile::Operations, 0..10) | (Profile::Restore, 8..12) => operator.act(random),
                 (Profile::Failover, 0..5) => operator.move_volume(random),
-                (Profile::Failover, 5) => operator.back_up_or_restore(random),
+                (Profile::Failover, 5) | (Profile::Restore, 0..8) => operator.back_up_or_restore(random),
                 _ => faults.inject(random.fork()),
             }
         }

@@ -36,6 +36,11 @@ fn acknowledged_writes_survive_failovers() {
 }
 
 #[test]
+fn snapshots_and_clones_survive_restores() {
+    assert_passes(&ClusterScenario::new(Profile::Restore), 3);
+}
+
+#[test]
 fn every_script_passes() {
     SCRIPTS.iter().for_each(|script| _ = assert_passes(script, 2));
 }
