@@ -90,6 +90,9 @@ pub struct Agent<E: Environment> {
     pub(crate) slow_pools: RefCell<Rc<SlowPools>>,
     /// Volumes with a running task. They must not be garbage collected.
     pub(crate) volumes: RefCell<BTreeMap<VolumeId, Rc<VolumeTask>>>,
+    /// The highest primary epoch in which this process has tried to open each volume. An entry outlives its volume,
+    /// because a control plane restore can undo the deletion (PROTOCOL R1).
+    pub(crate) used_epochs: RefCell<BTreeMap<VolumeId, u32>>,
     /// The record that is exported under each volume identity.
     pub(crate) exported: RefCell<BTreeMap<VolumeId, VolumeId>>,
     /// Notified when `dispatched`, `volumes`, `exported` or a volume's phase changes.

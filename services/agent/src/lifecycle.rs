@@ -64,6 +64,7 @@ impl<E: Environment> Agent<E> {
             dispatched: Default::default(),
             slow_pools: Default::default(),
             volumes: Default::default(),
+            used_epochs: Default::default(),
             exported: Default::default(),
             progress: Default::default(),
             blocked_changed: Default::default(),

@@ -43,8 +43,6 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 enum Role {
     Standby,
     Primary(Box<PrimaryVolume>),
-    /// The volume failed in this primary epoch.
-    Failed(u32),
 }
 
 /// Result of one successful pass.
@@ -101,24 +99,28 @@ impl<E: Environment> Reconciler<'_, E> {
         let assigned_epoch = (volume.primary == Some(agent.local)).then_some(volume.primary_epoch);
         if volume.is_hidden() && self.identity.is_some() {
             // Hiding a volume ends its primary epoch.
-            self.close(Role::Standby).await?;
+            self.close().await?;
             self.unexport().await?;
         }
         self.update_export(volume).await?;
-        if let Role::Primary(primary) = &self.role {
-            if assigned_epoch != Some(primary.epoch) {
-                self.close(Role::Standby).await?;
-            } else if !agent.is_active(self.id).await? {
-                self.close(Role::Failed(volume.primary_epoch)).await?;
-            }
+        if let Role::Primary(primary) = &self.role
+            && (assigned_epoch != Some(primary.epoch) || !agent.is_active(self.id).await?)
+        {
+            self.close().await?;
         }
         match (&self.role, assigned_epoch) {
             (_, None) => {
                 self.update_export(volume).await?;
                 return Ok(if volume.primary.is_some() { Progress::Converged } else { Progress::Unassigned });
             }
-            (Role::Failed(failed), Some(epoch)) if *failed == epoch => return self.resign(volume).await,
-            (Role::Standby | Role::Failed(_), Some(_)) => self.open(volume).await?,
+            // The volume has failed in this epoch, or a restored control plane has returned to it (PROTOCOL R1).
+            (Role::Standby, Some(epoch)) if agent.used_epochs.borrow().get(&self.id) >= Some(&epoch) => {
+                return self.resign(volume).await;
+            }
+            (Role::Standby, Some(epoch)) => {
+                agent.used_epochs.borrow_mut().insert(self.id, epoch);
+                self.open(volume).await?;
+            }
             (Role::Primary(_), Some(_)) => {}
         }
         self.maintain(volume).await
@@ -282,7 +284,6 @@ impl<E: Environment> Reconciler<'_, E> {
                 self.update_export(volume).await
             }
             Err(error) => {
-                self.role = Role::Failed(volume.primary_epoch);
                 self.set_phase(Phase::Standby);
                 // The next pass repeats a failed resignation.
                 let _ = self.resign(volume).await;
@@ -306,11 +307,11 @@ impl<E: Environment> Reconciler<'_, E> {
         Ok(Progress::Resigning)
     }
 
-    async fn close(&mut self, next: Role) -> Result<(), AgentError> {
+    async fn close(&mut self) -> Result<(), AgentError> {
         if let Some(export) = self.export.clone() {
             self.apply(Export { is_primary: false, ..export }).await?;
         }
-        if let Role::Primary(primary) = std::mem::replace(&mut self.role, next) {
+        if let Role::Primary(primary) = std::mem::replace(&mut self.role, Role::Standby) {
             self.task.history.take().iter().for_each(|history| history.close());
             self.agent.close(*primary).await?;
             self.set_phase(Phase::Standby);
@@ -321,7 +322,7 @@ impl<E: Environment> Reconciler<'_, E> {
     async fn tear_down(&mut self) -> Result<(), AgentError> {
         self.export = None;
         // Close the volume first, to unblock host commands that are waiting on it.
-        self.close(Role::Standby).await?;
+        self.close().await?;
         // Closing can take long. If the export is wanted again, hosts may already have connected to it.
         if self.task.desired.borrow().is_some() {
             return Ok(());

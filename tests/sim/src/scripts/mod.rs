@@ -239,6 +239,7 @@ scripts! {
     recovery::restore_after_resize: BUSY_PAIR,
     recovery::restore_after_replica_failure: PAIR,
     recovery::restore_after_deletion: PAIR,
+    recovery::restore_revives_closed_volume: PAIR,
     recovery::deletion_before_last_report: PAIR,
     recovery::mark_node_lost: BUSY_PAIR,
     recovery::forced_promotion: PAIR,

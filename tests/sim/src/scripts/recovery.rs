@@ -51,6 +51,27 @@ pub(super) async fn restore_after_deletion(h: &Harness) {
         .await;
 }
 
+/// A restore undoes a deletion after the primary has closed the volume, but before the replicas are freed.
+pub(super) async fn restore_revives_closed_volume(h: &Harness) {
+    let (primary, volume) = (h.primary().await, h.volume_id());
+    let (backup, epoch) = (h.cluster.snapshot(), h.volume().primary_epoch);
+    let process = h.cluster.machine(primary).process().expect("primary is running");
+    let open_epoch = || process.agent.get().and_then(|agent| agent.open_epoch(volume));
+    h.cluster.history(volume).may_be_deleted = true;
+    h.execute(Request::DeleteVolume { volume }).await;
+    while open_epoch().is_some() {
+        h.sleep_ms(1).await;
+    }
+    h.cluster.bootstrap(&h.cluster.machine(primary), Some(backup));
+    h.wait("the reports", || h.cluster.state().unreported_nodes().is_empty()).await;
+    // With some seeds, garbage collection comes first.
+    if h.cluster.state().volumes.contains_key(&volume) {
+        h.cluster.simulation.cover("deletions undone");
+        h.primary().await;
+        h.ensure(open_epoch() != Some(epoch), "a volume was opened twice in one epoch (R1)").await;
+    }
+}
+
 /// A volume is adopted and deleted before a node reports a replica that was removed after the backup.
 pub(super) async fn deletion_before_last_report(h: &Harness) {
     let (backup, volume, [primary, stale]) = (h.cluster.snapshot(), h.volume_id(), h.roles().await);
