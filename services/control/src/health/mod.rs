@@ -61,10 +61,14 @@ impl Observation {
         let (state, reports, leader) =
             (member.state().clone(), member.reports().clone(), member.status().leader);
         let (local, voters) = (member.identity().id, member.voters());
-        let leader_report = leader.and_then(|leader| reports.latest(state.node_of_member(leader)?.0));
+        let leader_node = leader.and_then(|leader| state.node_of_member(leader));
+        let leader_report = leader_node.and_then(|(id, _)| reports.latest(id));
         let is_follower = leader != Some(local);
         let leader_report = leader_report.filter(|(_, age)| is_follower && *age < STALE_AFTER);
-        let lacks_leader_report = is_follower && leader_report.is_none();
+        // A report from an instance that the local state does not know shows that the state may be outdated.
+        let instance = leader_node.map(|(_, node)| node.instance);
+        let lacks_leader_report =
+            is_follower && leader_report.is_none_or(|(report, _)| report.summary.instance != instance);
         let followers =
             leader_report.map_or_else(|| member.followers(), |(report, _)| report.summary.followers.clone());
         // The leader's report also reaches a member that can no longer follow the log.
