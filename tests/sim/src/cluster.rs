@@ -718,7 +718,10 @@ impl Environment for SimEnvironment {
         {
             self.cluster().simulation.fail(format!("two subsystems have the NQN of {} (A6)", export.name));
         }
-        self.exports.borrow_mut().insert(volume, export.clone());
+        let previous = self.exports.borrow_mut().insert(volume, export.clone());
+        if export.is_primary && previous.is_none_or(|previous| !previous.is_primary) {
+            self.cluster().host_log.new_paths.borrow_mut().insert(volume);
+        }
         Ok(())
     }
 

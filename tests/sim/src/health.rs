@@ -39,6 +39,8 @@ pub(crate) struct HostLog {
     pending: RefCell<BTreeMap<u64, (VolumeId, Primary, Instant)>>,
     /// The first and the last failure of an uninterrupted series.
     failures: RefCell<BTreeMap<VolumeId, (Instant, Instant)>>,
+    /// The volumes that have gained an optimized path since the last check.
+    pub(crate) new_paths: RefCell<BTreeSet<VolumeId>>,
 }
 
 /// A host request in flight.
@@ -212,6 +214,9 @@ impl Monitor {
                 process.environment.exports.borrow().get(id).is_some_and(|export| export.is_primary)
             })
         };
+        // A path that appears and fails between two checks ends one outage and starts another.
+        let new_paths = cluster.host_log.new_paths.take();
+        self.without_path.retain(|id, _| !new_paths.contains(id));
         track(&mut self.without_path, state.volumes.keys().copied().filter(|id| !has_path(id)), now);
         // A host can be served and lose another link between two checks, which starts a new outage.
         let links: Vec<_> = cluster.hosts.borrow().iter().map(|host| host.blocked.borrow().clone()).collect();
