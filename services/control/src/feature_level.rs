@@ -33,8 +33,11 @@ impl FeatureLevel {
     /// The level that adds snapshots and clones.
     pub const SNAPSHOTS: Self = Self(6);
 
+    /// The level that adds the handling of lost blocks, damaged metadata and replicas that never return.
+    pub const INTEGRITY: Self = Self(7);
+
     /// The highest level that this version supports.
-    pub const NEWEST: Self = Self::SNAPSHOTS;
+    pub const NEWEST: Self = Self::INTEGRITY;
 }
 
 impl std::fmt::Display for FeatureLevel {
