@@ -54,6 +54,18 @@ bugs! {
     SuspectInMemoryOnly = "S2",
     /// Reads after a crash are served from one replica without reconciling the others.
     ReadSuspectFromOneReplica = "S2",
+    /// A suspect block that matches no checksum is accepted from one replica.
+    AcceptWithoutEvidence = "R26",
+    /// Data that looks like an erased block is written in parallel with its record.
+    WriteErasedInParallel = "R26",
+    /// A lost block is healed from a returning replica that may have missed a write to it.
+    TrustOutdatedReplica = "R27",
+    /// An unreadable block of the source fails the resync.
+    StopResyncAtBadSector = "R27",
+    /// Scrub verifies each replica, but does not compare them.
+    ScrubSkipsComparison = "R28",
+    /// A block is overwritten in parallel although the record of its previous write is not durable.
+    OverwriteUnflushedRecord = "S20",
     /// With a single in-sync replica, data is written before its record is durable.
     RecordAfterDataWhenSingle = "S2",
     /// Resync copies and repairs are applied without a shard version.

@@ -17,6 +17,12 @@ impl Checksum {
     /// The checksum page was lost (S4). No data matches this value, so the block is repaired from another replica.
     pub const LOST: Self = Self(2);
 
+    /// Returns the value to store for intact data that must not be served, because it may be outdated (PROTOCOL R27).
+    /// It fails verification, but still shows that the data is undamaged.
+    pub const fn withheld(self) -> Self {
+        if !self.0 > Self::LOST.0 { Self(!self.0) } else { Self::LOST }
+    }
+
     /// Returns whether the block must be read from the device, as opposed to reading as zeroes.
     pub const fn has_data(self) -> bool {
         self.0 > Self::ZERO.0

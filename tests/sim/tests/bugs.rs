@@ -58,6 +58,13 @@ fn detection(bug: Bug) -> Detection {
         | Bug::OpenBeforeEqual
         | Bug::ReadInFlight
         | Bug::ReadStaleReplica => MIRROR,
+        Bug::AcceptWithoutEvidence
+        | Bug::TrustOutdatedReplica
+        | Bug::StopResyncAtBadSector
+        | Bug::ScrubSkipsComparison => InTestFile("replication/src/lost_block_tests.rs"),
+        Bug::OverwriteUnflushedRecord | Bug::WriteErasedInParallel => {
+            InTestFile("replication/tests/mirror/power_cuts.rs")
+        }
         Bug::FifoDeviceQueue => ByScript("heavy_writer_on_secondary", "(Q1)"),
         Bug::FifoHostQueues => ByScript("deep_queue", "(Q1)"),
         Bug::LimitPerCore => ByScript("io_limits", "(Q2)"),

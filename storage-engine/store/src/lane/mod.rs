@@ -35,6 +35,7 @@ mod staging;
 mod suspects;
 mod tables;
 mod types;
+mod unflushed_writes;
 mod write;
 
 use std::cell::{Cell, RefCell};
@@ -132,6 +133,7 @@ struct Inner<W: World> {
     flushes: Rc<FlushCoalescer<W>>,
     suspects: RefCell<Suspects>,
     first_writes: RefCell<FirstWrites>,
+    unflushed: RefCell<unflushed_writes::UnflushedWrites>,
     layers: layers::Layers,
     /// Whether writes are staged before being written in place (PROTOCOL S9).
     stage_writes: bool,
@@ -197,9 +199,13 @@ impl<W: World> Inner<W> {
     async fn flush(&self) -> Result<(), LaneError> {
         self.journal.check()?;
         let before = self.journal.before_flush();
+        let epoch = self.unflushed.borrow_mut().begin_flush();
         let flushed = self.flushes.flush().await;
         self.journal.check()?;
-        flushed.map(|()| self.journal.after_flush(before))
+        flushed?;
+        self.journal.after_flush(before);
+        self.unflushed.borrow_mut().end_flush(epoch);
+        Ok(())
     }
 
     /// Checks that the device responds by reading a root slot. Falls back to the other slot after a delay, so that one

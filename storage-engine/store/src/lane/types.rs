@@ -225,6 +225,8 @@ pub struct ShardReport {
     pub single: bool,
     /// Records above `committed`, in journal order.
     pub tail: Vec<TailRecord>,
+    /// The changes to layers among them.
+    pub layer_updates: Vec<super::LayerUpdate>,
 }
 
 /// Current watermarks and mode of a shard.

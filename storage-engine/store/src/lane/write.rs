@@ -184,29 +184,6 @@ impl<W: World> Lane<W> {
         ticket.done();
         inner.journal.wait_durable(&ticket).await
     }
-
-    /// Accepts the on-disk contents of a suspect block by journaling their checksum (PROTOCOL S2, the only exception to
-    /// D4). The caller must count and log the event.
-    ///
-    /// # Errors
-    /// Fails if the lane has stopped.
-    pub async fn accept(&self, change: Change, block: u32, checksum: Checksum) -> Result<(), LaneError> {
-        let inner = &self.0;
-        inner.journal.wait_for_space(SpaceClass::Ordinary).await?;
-        let (Some(extent), Some(blocks)) = (inner.tables.borrow().find(change.extent), Blocks::new(block, 1))
-        else {
-            return Ok(());
-        };
-        let subject = subject(change, extent);
-        let checksums = [checksum];
-        let ticket =
-            inner.journal.append(&Record::Write { subject, blocks, checksums: checksums[..].into() });
-        ticket.mark_completed();
-        inner.journal.wait_durable(&ticket).await?;
-        inner.publish(extent, change.version, blocks, &checksums);
-        ticket.mark_applied();
-        Ok(())
-    }
 }
 
 pub(super) fn subject(change: Change, extent: Extent) -> ChangeSubject {
@@ -298,7 +275,9 @@ impl<W: World> Inner<W> {
     ) -> JournaledWrite {
         // Call unconditionally: this also prunes first writes that have landed.
         let overlaps_first_write = self.overlaps_first_write(target.extent, write.blocks);
-        let order = if overlaps_first_write || target.is_opening {
+        let needs_flush = self.unflushed.borrow().needs_flush(target.extent, write.blocks)
+            && !self.world.bug(Bug::OverwriteUnflushedRecord);
+        let order = if overlaps_first_write || needs_flush || target.is_opening {
             Order::RecordFirst
         } else if self.world.bug(Bug::RecordAfterDataWhenSingle) {
             Order::Parallel
@@ -340,6 +319,9 @@ impl<W: World> Inner<W> {
     #[inline]
     fn finish_write(&self, write: &Write<'_, DataOf<W>>, journaled: &JournaledWrite) {
         self.publish_write(write, journaled.target.extent, &journaled.ticket);
+        if journaled.order == Order::Parallel && self.journal.volatile {
+            self.unflushed.borrow_mut().add(journaled.target.extent, write.blocks);
+        }
         journaled.ticket.mark_applied();
         if let Some(staged) = &journaled.staged {
             staged.done();

@@ -307,7 +307,8 @@ impl Worker {
         }
     }
 
-    /// Accepts the stored data of a suspect block that fails its checksum, as an ordered update (PROTOCOL S2).
+    /// Rewrites the stored data of a suspect block that fails its checksum, as replication does when another replica
+    /// confirms it (PROTOCOL R26).
     async fn arbitrate(&self, extent: u32, block: u32) {
         let blocks = Blocks::new(block, 1).expect("block is within the extent");
         let (change, _) = self.start(extent, blocks).await;
@@ -326,7 +327,10 @@ impl Worker {
                 }
                 self.state().shards[Shard::index_of(extent)].arbitrated.insert((extent, block));
                 let copy = Change { origin: Origin::Copy, ..change };
-                if let Err(error) = self.lane(extent).accept(copy, block, sum).await {
+                let data = found.buffer.freeze();
+                let write =
+                    Write { change: copy, blocks, checksums: &[sum], data: &data, order: Order::RecordFirst };
+                if let Err(error) = self.lane(extent).write(&write).await {
                     self.fail(format!("failed to accept suspect block: {error}"));
                 }
             }

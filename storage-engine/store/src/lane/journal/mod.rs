@@ -160,7 +160,7 @@ pub(super) struct Journal<W: World> {
     site: LaneLocation,
     /// Ring size in blocks.
     blocks: u64,
-    volatile: bool,
+    pub(super) volatile: bool,
     /// See [`super::LaneConfig::early_bytes`].
     early_bytes: usize,
     state: RefCell<JournalState<W::Buffer>>,

@@ -15,6 +15,15 @@ use crate::lane::checksum_cache::PageChecksums;
 use crate::lane::tables::{Uncommitted, UncommittedKind};
 use crate::lane::{ExtentReport, Lane, LaneError, ShardSlot};
 
+impl Uncommitted {
+    /// Returns the change to a layer that the record describes, if any.
+    pub(in crate::lane) fn layer_update(&self) -> Option<LayerUpdate> {
+        let UncommittedKind::Layered { kind, layer, blocks, ref checksums } = self.kind else { return None };
+        let tag = Tag { kind, layer, index: self.subject.index, blocks };
+        Some(LayerUpdate { version: self.subject.version, tag, checksums: checksums.to_vec() })
+    }
+}
+
 impl<W: World> Lane<W> {
     /// Returns the logical extents in which a delta holds anything. Versions and suspect flags are kept per pack, so
     /// they may be too high, but never too low (PROTOCOL R5, S2).
@@ -99,20 +108,8 @@ impl<W: World> Lane<W> {
     /// of their blocks may be missing; [`Lane::read_delta`] shows what the lane holds.
     pub fn uncommitted_layers(&self, shard: ShardSlot) -> Vec<LayerUpdate> {
         let tables = self.0.tables.borrow();
-        let update = |record: &Uncommitted| {
-            let UncommittedKind::Layered { kind, layer, blocks, ref checksums } = record.kind else {
-                return None;
-            };
-            let tag = Tag { kind, layer, index: record.subject.index, blocks };
-            Some(LayerUpdate { version: record.subject.version, tag, checksums: checksums.to_vec() })
-        };
-        tables
-            .shards
-            .get(&shard)
-            .into_iter()
-            .flat_map(|state| &state.uncommitted)
-            .filter_map(update)
-            .collect()
+        let uncommitted = tables.shards.get(&shard).into_iter().flat_map(|state| &state.uncommitted);
+        uncommitted.filter_map(Uncommitted::layer_update).collect()
     }
 
     /// Returns the space in a shard's packs.

@@ -182,6 +182,7 @@ impl<W: World> Lane<W> {
             flushes,
             suspects: RefCell::new(Suspects::default()),
             first_writes: RefCell::default(),
+            unflushed: RefCell::default(),
             layers: Default::default(),
             stage_writes,
             staging: Staging::default(),

@@ -231,6 +231,7 @@ impl<W: World> Inner<W> {
                 base: shard.base,
                 single: shard.single,
                 tail: records,
+                layer_updates: tail.iter().filter_map(Uncommitted::layer_update).collect(),
             });
             // Resync copies and repairs have no sequence number of their own; the next resync compares them anyway
             // (R5).
