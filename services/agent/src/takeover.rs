@@ -17,11 +17,12 @@ use std::sync::Arc;
 
 use ashlar_control::apply::Rejection;
 use ashlar_control::command::{Command, ITEMS_MAX, InSyncChange, PrimaryChangeCause};
+use ashlar_control::feature_level::FeatureLevel;
 use ashlar_control::ids::{self, DeviceId, Instance, VolumeId};
 use ashlar_control::state::{Segment, State, Volume};
 use ashlar_control::takeover::{self, ReachedReplicas};
 use ashlar_io::Bug;
-use ashlar_replication::{Layout, ReplicaId};
+use ashlar_replication::{Layout, Limits, PeerProtocol, ReplicaId};
 use ashlar_volume::Platform;
 use ashlar_volume::data_core::{CoreId, InSyncSets, ReplicaLocation, ShardPlan, ShardRoute};
 use futures_util::future::join_all;
@@ -173,8 +174,11 @@ impl<E: Environment> Agent<E> {
         let (first_writes, history) = (primary.unwritten.sender(), initial_history(&primary.spec));
         let (mut restarted, mut sets) = self.read_members(primary, &reached).await?;
         let (initial, requests) = (Arc::clone(&sets), primary.proposer.requests.clone());
+        let has_provenance = state.feature_level >= FeatureLevel::INTEGRITY;
+        let protocol = if has_provenance { PeerProtocol::Provenance } else { PeerProtocol::Layers };
+        let limits = Limits { protocol, ..Limits::default() };
         let opened = self.engine.on_all_cores(move |core| async move {
-            core.open((id, layout), epoch, history, &initial, requests, first_writes).await
+            core.open((id, layout), (epoch, limits), history, &initial, requests, first_writes).await
         });
         opened.await?.into_iter().collect::<Result<(), _>>()?;
         // A stale epoch means that a member was removed concurrently, which can happen only once per member.

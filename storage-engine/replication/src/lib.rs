@@ -28,6 +28,8 @@ pub mod history;
 mod in_sync_set;
 pub mod layout;
 mod local;
+#[cfg(test)]
+mod lost_block_tests;
 mod member;
 pub mod membership;
 pub mod peer;
@@ -57,7 +59,8 @@ pub use membership::{InSyncSet, Membership, MembershipEpoch, MembershipError, Re
 pub use peer::{Location, Peer, PeerError, ReplicaReport, Scope, Update};
 pub use recovery::OpenError;
 pub use resync::ResyncError;
-pub use shard::{ByteRange, CoreResources, Limits, Shard, ShardError};
+pub use shard::{ByteRange, CoreResources, Limits, PeerProtocol, Shard, ShardError};
 pub use snapshots::SnapshotError;
+pub use status::LostRange;
 pub use trace::Traced;
 pub use volume::{OpenSegment, Volume, VolumeError};

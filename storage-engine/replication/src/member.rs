@@ -1,12 +1,14 @@
 //! Per-shard state of one replica.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use ashlar_io::sync::Notify;
+use ashlar_store::{Delta, Version};
 
 use crate::membership::ReplicaId;
-use crate::peer::{Location, PeerError};
+use crate::peer::{Location, PeerError, Provenance};
 use crate::range_lock::MemberBits;
 use crate::read_balance::ReadQueue;
 
@@ -41,6 +43,27 @@ impl Role {
     }
 }
 
+/// What a replica had when it returned, which tells for which blocks it is still current (PROTOCOL R27).
+#[derive(Debug, Default)]
+pub(crate) struct ReplicaHistory {
+    /// The replica had every update up to this version, if that is known.
+    pub(crate) end: Option<Version>,
+    /// The updates that it had beyond `end`.
+    pub(crate) later: BTreeSet<Version>,
+    /// The extents that had changed on neither side when the running resync listed them.
+    pub(crate) unchanged: BTreeSet<(Delta, u32)>,
+}
+
+impl ReplicaHistory {
+    /// Returns whether the replica had all updates that another replica's block reflects.
+    pub(crate) fn covers(&self, provenance: &Provenance) -> bool {
+        self.end.is_some_and(|end| {
+            provenance.committed <= end
+                && provenance.update.is_none_or(|update| update <= end || self.later.contains(&update))
+        })
+    }
+}
+
 /// A replica of a shard, with its role and in-flight request counts.
 #[derive(Debug)]
 pub(crate) struct Member<P> {
@@ -57,6 +80,9 @@ pub(crate) struct Member<P> {
     /// Set if the replica was joining and accepted an update that the last in-sync replica rejected. It serves no reads
     /// while a replica without that update is in sync, because a takeover could undo the update (PROTOCOL R5).
     pub(crate) is_ahead: Cell<bool>,
+    /// Set once a resync has marked a block as lost on this replica.
+    pub(crate) has_marks: Cell<bool>,
+    pub(crate) history: RefCell<ReplicaHistory>,
     /// Reads in flight on the replica's device or node.
     pub(crate) read_queue: RefCell<Rc<ReadQueue>>,
     /// Updates in flight, including those that the shard no longer waits for.
@@ -83,6 +109,8 @@ impl<P> Member<P> {
             is_unremovable: Cell::new(false),
             is_compared: Cell::new(false),
             is_ahead: Cell::new(false),
+            has_marks: Cell::new(false),
+            history: RefCell::default(),
             read_queue: RefCell::default(),
             updates_in_flight: Cell::new(0),
             drained: Notify::new(),

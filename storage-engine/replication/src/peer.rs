@@ -220,6 +220,15 @@ impl Inventory {
     }
 }
 
+/// The updates that a block reflected when its lane was last recovered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Provenance {
+    /// The shard's commit watermark at that time.
+    pub committed: Version,
+    /// The newest update of the block above it, in any layer.
+    pub update: Option<Version>,
+}
+
 /// Where a step of reclamation starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReclaimFrom {
@@ -401,6 +410,14 @@ pub trait Peer<W: World>: 'static {
         extent: u32,
         blocks: Blocks,
     ) -> impl Future<Output = Result<Digest, PeerError>>;
+
+    /// Returns the provenance of a block, or `None` if the shard has arrived in its lane since the recovery. It still
+    /// applies if the block is suspect, because a write ends that state (PROTOCOL R27). Performs no device I/O.
+    fn provenance(
+        &self,
+        extent: u32,
+        block: u32,
+    ) -> impl Future<Output = Result<Option<Provenance>, PeerError>>;
 
     /// Lists what the replica has in `scope`. Fails if an ancestor is missing.
     fn inventory(&self, scope: Scope) -> impl Future<Output = Result<Inventory, PeerError>>;

@@ -107,8 +107,7 @@ fn suspect_block_is_stable_after_first_read() {
         assert_eq!(read, 7, "replica 0 is read first and is intact");
         let is_durable = mirror.peers[1].flushes.get() > before;
         mirror.peers[0].set_behavior(Behavior::Stopped);
-        let again = first_byte(shard(&volume).read(0, blocks(0, 1)).await.expect("read from replica 1"));
-        is_durable && again == read
+        is_durable && shard(&volume).read(0, blocks(0, 1)).await.map(first_byte) == Ok(read)
     });
 }
 

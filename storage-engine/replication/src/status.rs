@@ -4,6 +4,8 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use ashlar_store::Layer;
+
 use crate::in_sync_set::ReplicaFailure;
 use crate::membership::{MembershipEpoch, ReplicaId};
 use crate::scrub::ScrubStatus;
@@ -32,8 +34,8 @@ pub struct Counters {
     pub repaired: Counter,
     /// Reads of blocks that are corrupt on every replica.
     pub lost: Counter,
-    /// Suspect blocks that failed their checksum on every replica after a crash, for which one replica's data was
-    /// selected (PROTOCOL S2).
+    /// Suspect blocks that failed their checksum on every in-sync replica after a crash, and were reconstructed from
+    /// the evidence of several replicas (PROTOCOL R26). No data was lost.
     pub arbitrated: Counter,
     /// In-doubt blocks rewritten to all replicas when the shard opened (PROTOCOL R8).
     pub equalized: Counter,
@@ -52,6 +54,17 @@ pub struct BlockAddress {
     pub extent: u32,
     /// Index of the block in the extent.
     pub block: u32,
+}
+
+/// Consecutive blocks within one extent for which no replica has data that is known to be current (PROTOCOL R27).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LostRange {
+    /// A layer of the delta that holds the blocks, which identifies the head or a snapshot.
+    pub layer: Layer,
+    /// Offset from the start of the volume, in 4 KiB blocks.
+    pub first_block: u64,
+    /// Number of 4 KiB blocks.
+    pub blocks: u32,
 }
 
 /// A snapshot of [`Counters`] that can be summed across cores.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use ashlar_io::{BLOCK_BYTES, Bug, World};
 use ashlar_store::lane::{Head, ReadData};
 use ashlar_store::qos::TokenBucket;
-use ashlar_store::{Blocks, SegmentId, ShardId};
+use ashlar_store::{Blocks, EXTENT_BLOCKS, SegmentId, ShardId};
 use futures_util::future::select;
 use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
 use uuid::Uuid;
@@ -30,7 +30,7 @@ use crate::resync::progress::Progress;
 use crate::resync::{self, ResyncError};
 use crate::scrub::{Position, Scrub};
 use crate::shard::{ByteRange, CoreResources, Limits, Shard, ShardError, ShardGroup};
-use crate::status::{Counts, ReplicaState, ReplicaSymptoms, SegmentStatus, VolumeStatus};
+use crate::status::{Counts, LostRange, ReplicaState, ReplicaSymptoms, SegmentStatus, VolumeStatus};
 use crate::trace::Traced;
 
 /// Number of shards that open or resync concurrently: enough to keep devices busy without exhausting buffers.
@@ -360,6 +360,75 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
             }
         }
         pass.end();
+    }
+
+    /// Returns the blocks of this core's shards that reads, scrubs and resyncs have found to be lost since the volume
+    /// opened, and that have not healed. At most [`crate::shard::LOST_EXTENTS_MAX`] extents per shard are listed.
+    pub fn lost_ranges(&self) -> Vec<LostRange> {
+        let mut ranges = Vec::new();
+        for (index, segment) in self.open_segments() {
+            let first_extent = u64::from(index) * u64::from(self.layout.extents_per_segment());
+            for (layer, extent, run) in segment.shards.values().flat_map(|shard| shard.0.lost_runs()) {
+                let first_block =
+                    (first_extent + u64::from(extent)) * u64::from(EXTENT_BLOCKS) + u64::from(run.first());
+                ranges.push(LostRange { layer, first_block, blocks: run.count() });
+            }
+        }
+        ranges
+    }
+
+    /// Returns the shard, extent and blocks of each part of `range` that is on this core.
+    fn parts(&self, range: LostRange) -> impl Iterator<Item = (&Shard<W, P>, u32, Blocks)> {
+        let (extent_blocks, extents) =
+            (u64::from(EXTENT_BLOCKS), u64::from(self.layout.extents_per_segment()));
+        let end = range
+            .first_block
+            .saturating_add(range.blocks.into())
+            .min(self.layout.bytes() / BLOCK_BYTES as u64);
+        (range.first_block / extent_blocks..end.div_ceil(extent_blocks)).filter_map(move |position| {
+            let (start, extent) = (position * extent_blocks, (position % extents) as u32);
+            let first = range.first_block.max(start);
+            let count = end.min(start + extent_blocks).checked_sub(first)?;
+            let shard = self.shard((position / extents) as u32, extent % self.layout.shards())?;
+            Some((shard, extent, Blocks::new((first - start) as u32, count as u32)?))
+        })
+    }
+
+    /// Verifies and repairs the parts of `range` that are on this core, so that [`Self::lost_ranges`] lists those that
+    /// are still lost.
+    ///
+    /// # Errors
+    /// Fails if the last replica has failed or this node is no longer the primary.
+    pub async fn recheck(&self, range: LostRange) -> Result<(), VolumeError> {
+        for (shard, extent, blocks) in self.parts(range) {
+            shard.0.recheck((range.layer, extent), blocks).await?;
+        }
+        Ok(())
+    }
+
+    /// Durably makes the lost blocks in this core's parts of `range` readable as they are, and returns their number
+    /// (PROTOCOL R29). Other blocks do not change. The data is taken from the replica `from`. By default, a damaged
+    /// block is preferred to an older intact one. A block that cannot be read at all becomes zeroes.
+    ///
+    /// # Errors
+    /// Fails like a write, or if `from` is not in sync.
+    pub async fn accept(&self, range: LostRange, from: Option<ReplicaId>) -> Result<u64, VolumeError> {
+        let mut accepted = 0;
+        for (shard, extent, blocks) in self.parts(range) {
+            accepted += shard.0.accept((range.layer, extent), blocks, from).await?;
+        }
+        Ok(accepted)
+    }
+
+    /// Verifies the extents that were open during a crash on any in-sync replica (PROTOCOL S2). Lost blocks are counted
+    /// and listed, and a replica that fails is verified by its resync.
+    pub async fn verify_suspects(&self) {
+        for shard in self.shards() {
+            for extent in shard.suspects() {
+                let _ = shard.verify(extent).await;
+                self.world.yield_now().await;
+            }
+        }
     }
 
     /// Returns the status and counters of this core's shards.

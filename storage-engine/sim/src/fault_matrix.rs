@@ -4,8 +4,8 @@
 //! The injector draws only from this table, because faults outside the guarantees would produce false failures.
 //!
 //! Two replicas tolerate one failure. A crash during a write can leave unjournaled data on the healthy replica, so the
-//! block has no redundancy until it is next read or written. If the other device corrupts it in that window, the block
-//! is arbitrated (PROTOCOL S2), possibly in favor of the corrupt data.
+//! block has no redundancy until it is next read or written. If the other device corrupts it in that window, its reads
+//! fail (PROTOCOL R26).
 
 use std::fmt;
 

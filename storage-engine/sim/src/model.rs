@@ -8,7 +8,7 @@
 //!
 //! Media faults weaken one guarantee; see [`Model::with_media_faults`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 
 use crate::value::Value;
@@ -95,20 +95,12 @@ struct Register {
     pending: BTreeMap<WriteId, PendingWrite>,
     /// Whether a crash interrupted a write and the block has not been read or written since.
     interrupted: bool,
-    /// Whether an invalid read was tolerated as arbitration. The block may then hold anything until it is rewritten.
-    undefined: bool,
 }
 
 impl Default for Register {
     fn default() -> Self {
         let zero = vec![Candidate { value: Value::Zero, invoked: 0, since: 0, certain: true }];
-        Self {
-            current: zero.clone(),
-            after_power_loss: zero,
-            pending: BTreeMap::new(),
-            interrupted: false,
-            undefined: false,
-        }
+        Self { current: zero.clone(), after_power_loss: zero, pending: BTreeMap::new(), interrupted: false }
     }
 }
 
@@ -133,8 +125,6 @@ struct PendingRead {
     invoked: u64,
     /// Permitted results for each block.
     allowed: BTreeMap<u64, Vec<Value>>,
-    /// Blocks for which any result is tolerated.
-    exempt: BTreeSet<u64>,
 }
 
 /// The point at which a write survives power loss.
@@ -150,8 +140,7 @@ pub enum Durability {
 #[derive(Debug, Clone)]
 pub struct Model {
     durability: Durability,
-    /// Number of registers per block. Set only if media faults are enabled.
-    registers_per_block: Option<u64>,
+    registers_per_block: u64,
     clock: u64,
     blocks: BTreeMap<u64, Register>,
     writes: BTreeMap<WriteId, Vec<u64>>,
@@ -163,7 +152,7 @@ impl Model {
     pub fn new(durability: Durability) -> Self {
         Self {
             durability,
-            registers_per_block: None,
+            registers_per_block: 1,
             clock: 0,
             blocks: BTreeMap::new(),
             writes: BTreeMap::new(),
@@ -171,14 +160,16 @@ impl Model {
         }
     }
 
-    /// Allows for one corrupt replica of any block. Each block consists of `registers` registers.
-    ///
-    /// After a crash during a write, the healthy replica may hold unjournaled data. The engine then cannot tell which
-    /// replica is corrupt and may select either (PROTOCOL S2). The model tolerates this for interrupted writes, until
-    /// the block is next read or written.
+    /// Declares that each block consists of `registers` registers, which a crash interrupts together.
     #[must_use]
-    pub fn with_media_faults(self, registers: u64) -> Self {
-        Self { registers_per_block: Some(registers), ..self }
+    pub fn with_registers_per_block(self, registers: u64) -> Self {
+        Self { registers_per_block: registers, ..self }
+    }
+
+    /// Returns whether a crash has interrupted a write to the register's block, which has not been read or written
+    /// since. Until then, a replica may hold data without its record, and the block has no redundancy (PROTOCOL R26).
+    pub fn is_interrupted(&self, register: u64) -> bool {
+        self.blocks.get(&register).is_some_and(|register| register.interrupted)
     }
 
     fn tick(&mut self) -> u64 {
@@ -215,7 +206,7 @@ impl Model {
             let Some(register) = self.blocks.get_mut(&block) else { continue };
             let Some(pending) = register.pending.remove(&id) else { continue };
             let candidate = pending.candidate(now, true);
-            (register.interrupted, register.undefined) = (false, false);
+            register.interrupted = false;
             register.current.retain(|other| other.since > pending.invoked);
             register.current.push(candidate);
             if self.durability == Durability::Acknowledged {
@@ -276,12 +267,7 @@ impl Model {
         let invoked = self.tick();
         let id = ReadId(invoked);
         let allowed: BTreeMap<_, _> = blocks.into_iter().map(|block| (block, self.possible(block))).collect();
-        let is_exempt = |block: &u64| {
-            self.registers_per_block.is_some()
-                && self.blocks.get(block).is_some_and(|register| register.interrupted || register.undefined)
-        };
-        let exempt = allowed.keys().copied().filter(is_exempt).collect();
-        self.reads.insert(id, PendingRead { invoked, allowed, exempt });
+        self.reads.insert(id, PendingRead { invoked, allowed });
         id
     }
 
@@ -298,12 +284,7 @@ impl Model {
         for ((block, allowed), bytes) in
             pending_read.allowed.iter().zip(bytes.chunks_exact(register_bytes.max(1)))
         {
-            let value = Value::decode(*block, bytes);
-            if !value.is_some_and(|value| allowed.contains(&value)) && pending_read.exempt.contains(block) {
-                self.mark_undefined(*block);
-                continue;
-            }
-            let Some(value) = value else {
+            let Some(value) = Value::decode(*block, bytes) else {
                 return Err(Violation::Garbage { block: *block, possible: allowed.clone() });
             };
             self.observe(*block, value, allowed, pending_read.invoked)?;
@@ -318,14 +299,6 @@ impl Model {
         self.check_read(id, &zeroes)
     }
 
-    /// Marks a block's content as undefined after arbitration selected invalid data.
-    fn mark_undefined(&mut self, block: u64) {
-        if let Some(register) = self.blocks.get_mut(&block) {
-            // Has no effect if a write was acknowledged after the read started.
-            register.undefined |= register.interrupted;
-        }
-    }
-
     /// Discards a failed read.
     pub fn read_failed(&mut self, id: ReadId) {
         self.reads.remove(&id);
@@ -337,7 +310,7 @@ impl Model {
         }
         let now = self.tick();
         let register = self.blocks.entry(block).or_default();
-        register.interrupted = register.undefined;
+        register.interrupted = false;
         if !register.current.iter().any(|candidate| candidate.value == read) {
             let pending =
                 register.pending.values_mut().find(|pending| !pending.seen && pending.value == read);
@@ -413,7 +386,7 @@ impl Model {
 
     /// Marks all registers of the blocks that contain `registers` as interrupted by a crash.
     fn mark_interrupted(&mut self, registers: Vec<u64>) {
-        let Some(count) = self.registers_per_block else { return };
+        let count = self.registers_per_block;
         for register in registers {
             let first = register / count * count;
             for part in first..first + count {
@@ -430,8 +403,7 @@ impl Model {
     /// Checks that a block has the same valid value on all in-sync replicas. No I/O may be in flight.
     pub fn check_replicas(&self, block: u64, values: &[Option<Value>]) -> Result<(), Violation> {
         let first = values.first().copied().flatten();
-        let is_known = first.is_some() || self.blocks.get(&block).is_some_and(|register| register.undefined);
-        let equal = is_known && values.iter().all(|value| *value == first);
+        let equal = first.is_some() && values.iter().all(|value| *value == first);
         if equal { Ok(()) } else { Err(Violation::Diverged { block, values: values.to_vec() }) }
     }
 }
@@ -619,25 +591,22 @@ mod tests {
     }
 
     #[test]
-    fn arbitration_is_tolerated_only_for_unresolved_interrupted_writes() {
-        let crashed = |with_media_faults: bool| {
-            let model = Model::new(Durability::Acknowledged);
-            let mut model = if with_media_faults { model.with_media_faults(2) } else { model };
+    fn block_is_interrupted_until_it_is_read_or_written() {
+        let crashed = || {
+            let mut model = Model::new(Durability::Acknowledged);
             acknowledged(&mut model, 1);
             acknowledged(&mut model, 2);
-            assert!(read(&mut model, Value::Write(1)).is_err(), "no crash");
             let _interrupted = write(&mut model, 3);
+            assert!(!model.is_interrupted(BLOCK));
             model.crash();
+            assert!(model.is_interrupted(BLOCK));
             model
         };
-        assert!(read(&mut crashed(false), Value::Write(1)).is_err(), "no media faults");
-        let mut model = crashed(true);
-        assert_eq!(read(&mut model, Value::Write(1)), Ok(()));
-        acknowledged(&mut model, 4);
-        assert!(read(&mut model, Value::Write(1)).is_err(), "block was rewritten after the crash");
-        let mut model = crashed(true);
-        assert_eq!(read(&mut model, Value::Write(3)), Ok(()));
-        assert!(read(&mut model, Value::Write(1)).is_err(), "block was read after the crash");
+        assert!(read(&mut crashed(), Value::Write(1)).is_err(), "an interruption excuses no wrong data");
+        let (mut rewritten, mut was_read) = (crashed(), crashed());
+        acknowledged(&mut rewritten, 4);
+        assert_eq!(read(&mut was_read, Value::Write(3)), Ok(()));
+        assert!(!rewritten.is_interrupted(BLOCK) && !was_read.is_interrupted(BLOCK));
     }
 
     #[test]

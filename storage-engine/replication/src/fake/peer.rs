@@ -17,8 +17,8 @@ use uuid::Uuid;
 use super::world::{Bytes, SharedBytes, TestWorld};
 use crate::digest::{self, Digest};
 use crate::peer::{
-    Condition, Inventory, Location, Peer, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport, Scope, Update,
-    UpdateKind,
+    Condition, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom, ReclaimStep, ReplicaReport,
+    Scope, Update, UpdateKind,
 };
 
 const PLAIN_ONLY: &str = "a volume without a history sends no requests for layers";
@@ -54,6 +54,9 @@ pub(crate) struct MemoryPeer {
     /// Whether running out of capacity is reported as a full file system.
     pub(crate) is_sparse: Cell<bool>,
     pub(crate) suspect: Cell<bool>,
+    pub(crate) provenance: Cell<Option<Provenance>>,
+    /// Blocks that cannot be read until they are written, by extent and block.
+    pub(crate) bad_sectors: RefCell<BTreeSet<(u32, u32)>>,
     pub(crate) location: Cell<Location>,
     pub(crate) is_volatile: Cell<bool>,
     /// Whether the lease has expired. Cleared by a successful renewal.
@@ -88,6 +91,8 @@ impl MemoryPeer {
             capacity: Cell::new(usize::MAX),
             is_sparse: Cell::default(),
             suspect: Cell::default(),
+            provenance: Cell::default(),
+            bad_sectors: RefCell::default(),
             location: Cell::new(Location::Core { device: Uuid::from_u128(world.random().into()) }),
             is_volatile: Cell::default(),
             lease_expired: Cell::default(),
@@ -117,6 +122,14 @@ impl MemoryPeer {
         let mut extents = self.extents.borrow_mut();
         let stored = extents.get_mut(&extent).expect("extent is allocated");
         stored.bytes.insert(block, vec![fill; BLOCK_BYTES]);
+    }
+
+    /// Replaces a block and its checksum, as a device that returns with older contents does.
+    pub(crate) fn roll_back(&self, extent: u32, block: u32, fill: u8) {
+        self.write_unjournaled(extent, block, fill);
+        let checksum = Checksummer::new(self.identity(extent)).checksum(block, &[fill; BLOCK_BYTES]);
+        self.extents.borrow_mut().get_mut(&extent).expect("extent is allocated").sums[block as usize] =
+            checksum;
     }
 
     /// Simulates a lost journal record by giving the block a stale checksum.
@@ -207,6 +220,7 @@ impl MemoryPeer {
                 for (block, (bytes, sum)) in (blocks.first()..).zip(content) {
                     extent.sums[block as usize] = *sum;
                     extent.bytes.insert(block, bytes.to_vec());
+                    self.bad_sectors.borrow_mut().remove(&(update.extent, block));
                 }
                 let sums = checksums.iter().map(|sum| (*sum, Verdict::Valid)).collect();
                 TailKind::Write { blocks: *blocks, checksums: sums }
@@ -331,6 +345,10 @@ impl Peer<TestWorld> for MemoryPeer {
         blocks: Blocks,
     ) -> Result<(Bytes, Vec<Checksum>), PeerError> {
         assert_eq!(scope, Scope::Plain, "{PLAIN_ONLY}");
+        if self.bad_sectors.borrow().range((extent, blocks.first())..(extent, blocks.end())).next().is_some()
+        {
+            return Err(PeerError::Device { cause: "injected bad sector".to_owned() });
+        }
         let mut buffer = self.world.buffer(blocks.count() as usize).await;
         buffer.fill(0);
         let sums = self.sums(extent);
@@ -358,12 +376,16 @@ impl Peer<TestWorld> for MemoryPeer {
         digest::compute(self, scope, extent, blocks).await
     }
 
+    async fn provenance(&self, _extent: u32, _block: u32) -> Result<Option<Provenance>, PeerError> {
+        Ok(self.provenance.get())
+    }
+
     async fn inventory(&self, _scope: Scope) -> Result<Inventory, PeerError> {
         panic!("{PLAIN_ONLY}")
     }
 
     async fn settle(&self) -> Result<(), PeerError> {
-        panic!("{PLAIN_ONLY}")
+        self.flush().await
     }
 
     async fn reclaim(&self, _retention: Retention, _from: ReclaimFrom) -> Result<ReclaimStep, PeerError> {

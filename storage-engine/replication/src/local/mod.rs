@@ -18,9 +18,10 @@ use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ExtentId, ShardId, Ve
 use self::reclamation::Reclamation;
 use crate::digest::{self, Digest};
 use crate::peer::{
-    Condition, DataOf, Inventory, Location, Peer, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport, Scope,
-    Update, UpdateKind,
+    Condition, DataOf, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom, ReclaimStep,
+    ReplicaReport, Scope, Update, UpdateKind,
 };
+use crate::recovery::in_doubt::as_layer_update;
 use crate::trace::Traced;
 
 /// Stored base value meaning that no resync is in progress, so the base tracks the commit watermark.
@@ -103,12 +104,6 @@ impl<W: World> LocalPeer<W> {
     /// Returns the number of allocated extents.
     pub fn extent_count(&self) -> u64 {
         self.lane.extent_count(self.slot)
-    }
-
-    /// Returns the extents that a crash left suspect. [`crate::Shard::verify`] resolves them (PROTOCOL S2).
-    pub fn suspects(&self) -> Vec<u32> {
-        let extents = self.lane.extents(self.slot);
-        extents.into_iter().filter(|extent| extent.suspect).map(|extent| extent.index).collect()
     }
 
     /// Enqueues a host request in the lane's queue (PROTOCOL Q1).
@@ -315,6 +310,18 @@ impl<W: World> Peer<W> for LocalPeer<W> {
 
     async fn digest(&self, scope: Scope, extent: u32, blocks: Blocks) -> Result<Digest, PeerError> {
         digest::compute(self, scope, extent, blocks).await
+    }
+
+    async fn provenance(&self, extent: u32, block: u32) -> Result<Option<Provenance>, PeerError> {
+        let provenance = |recovered: &ShardReport| {
+            let plain = recovered.tail.iter().filter(|record| record.origin == Origin::Shard);
+            let updates = plain.filter_map(as_layer_update).chain(recovered.layer_updates.iter().cloned());
+            let of_block = updates.filter(|update| {
+                update.tag.index == extent && update.tag.blocks.indices().contains(&(block as usize))
+            });
+            Provenance { committed: recovered.committed, update: of_block.map(|update| update.version).max() }
+        };
+        Ok(self.recovered.borrow().as_ref().map(provenance))
     }
 
     async fn inventory(&self, scope: Scope) -> Result<Inventory, PeerError> {

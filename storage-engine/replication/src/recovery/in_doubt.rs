@@ -146,19 +146,16 @@ pub(crate) fn rank_replicas(versions: &[BlockVersions], block: u32) -> Vec<usize
     order
 }
 
-/// Returns the highest sequence number up to which a replica has every update.
+/// Returns the highest version up to which a replica has every update.
 ///
 /// Numbers skipped at an epoch change are not gaps (PROTOCOL R15): a replica with a record of the new epoch took part
 /// in that epoch's recovery and has all its earlier records.
-pub(crate) fn contiguous_end(report: &ReplicaReport) -> u64 {
+pub(crate) fn contiguous_end(report: &ReplicaReport) -> Version {
     let records = report.tail.iter().filter(|record| record.origin == Origin::Shard);
     let mut versions: Vec<Version> = records.map(|record| record.version).collect();
     versions.sort_unstable();
     let continues = |end: Version, next: Version| next.epoch > end.epoch || next.sequence == end.sequence + 1;
-    versions
-        .into_iter()
-        .fold(report.committed, |end, next| if continues(end, next) { next } else { end })
-        .sequence
+    versions.into_iter().fold(report.committed, |end, next| if continues(end, next) { next } else { end })
 }
 
 #[cfg(test)]
@@ -248,7 +245,7 @@ mod tests {
     #[test]
     fn contiguous_end_stops_at_first_gap() {
         let with_gap = report(4, vec![write(5, 0, Verdict::Valid), write(7, 0, Verdict::Valid)]);
-        assert_eq!(contiguous_end(&with_gap), 5);
+        assert_eq!(contiguous_end(&with_gap).sequence, 5);
         assert_eq!(with_gap.highest_version().sequence, 7);
     }
 }

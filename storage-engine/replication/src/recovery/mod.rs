@@ -291,7 +291,7 @@ fn unusable_reason<W: World, P: Peer<W>>(
 /// (PROTOCOL S5).
 fn find_truncated<P>(reports: &[MemberReport<P>]) -> Option<(ReplicaId, RemovalReason)> {
     let committed = reports.iter().map(|entry| entry.report.committed.sequence).max()?;
-    let ends = reports.iter().map(|entry| (entry, in_doubt::contiguous_end(&entry.report)));
+    let ends = reports.iter().map(|entry| (entry, in_doubt::contiguous_end(&entry.report).sequence));
     let (entry, end) = ends.into_iter().find(|(_, end)| *end < committed)?;
     let reason = format!("journal ends at sequence {end}, but {committed} is committed");
     Some((entry.member.replica, RemovalReason::Incomplete(reason)))
@@ -444,8 +444,8 @@ async fn equalize_range<W: World, P: Peer<W>>(
                 continue 'blocks;
             }
         }
-        // No replica has a valid version. Read repair arbitrates if the extent is suspect. Otherwise the block is lost,
-        // and host reads will report that.
+        // No replica has a valid version. Read repair looks for other evidence. Without it the block is lost, and
+        // host reads will report that.
         let (_lock, _lost) = shard.read_and_repair(lock, extent, block, None).await;
     }
     Ok(())

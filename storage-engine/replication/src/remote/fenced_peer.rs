@@ -16,7 +16,8 @@ use super::route::{LaneRoute, Route};
 use super::server::ServerNode;
 use crate::digest::Digest;
 use crate::peer::{
-    DataOf, Inventory, Location, Peer, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport, Scope, Update,
+    DataOf, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom, ReclaimStep, ReplicaReport, Scope,
+    Update,
 };
 
 /// A replica on any core of this node, bound to one primary epoch. Requests fail once a newer primary has taken over.
@@ -91,14 +92,6 @@ impl<W: World, N: ServerNode<W>> FencedPeer<W, N> {
     pub async fn stopped(&self) {
         self.route.stopped().await;
     }
-
-    /// See [`crate::LocalPeer::suspects`].
-    ///
-    /// # Errors
-    /// Fails if the primary was fenced or the replica was closed.
-    pub async fn suspects(&self) -> Result<Vec<u32>, PeerError> {
-        query!(self, peer => std::future::ready(Ok(peer.suspects())))
-    }
 }
 
 impl<W: World, N: ServerNode<W>> Peer<W> for FencedPeer<W, N> {
@@ -166,6 +159,10 @@ impl<W: World, N: ServerNode<W>> Peer<W> for FencedPeer<W, N> {
 
     async fn digest(&self, scope: Scope, extent: u32, blocks: Blocks) -> Result<Digest, PeerError> {
         query!(self, peer => peer.digest(scope, extent, blocks))
+    }
+
+    async fn provenance(&self, extent: u32, block: u32) -> Result<Option<Provenance>, PeerError> {
+        query!(self, peer => peer.provenance(extent, block))
     }
 
     async fn inventory(&self, scope: Scope) -> Result<Inventory, PeerError> {

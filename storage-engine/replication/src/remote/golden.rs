@@ -134,6 +134,7 @@ fn layer_requests() -> Vec<(&'static str, Scope, ShardRequest)> {
             ShardRequest::Usage { retention: retention(Head::Deleted, Lineage::Original) },
         ),
         ("footprint", Scope::Plain, ShardRequest::Footprint { head: None }),
+        ("provenance", Scope::Plain, ShardRequest::Provenance { extent: 3, block: 4 }),
     ]
 }
 
@@ -163,6 +164,12 @@ fn layer_responses() -> Vec<(&'static str, Response)> {
         ("maps-scrubbed", Response::MapsScrubbed { corrupt: 9 }),
         ("usage", Response::Usage { usage }),
         ("footprint", Response::Footprint { footprint: Footprint { held_blocks: 1, cells: 2 } }),
+        (
+            "provenance",
+            Response::Provenance {
+                provenance: Some(crate::peer::Provenance { committed: VERSION, update: None }),
+            },
+        ),
     ]
 }
 

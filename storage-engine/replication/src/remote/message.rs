@@ -9,7 +9,9 @@ use super::codec::{Codec, decode_exact, impl_codec};
 use super::server::ShardLocation;
 use crate::digest::Digest;
 use crate::membership::ReplicaId;
-use crate::peer::{Checksums, Inventory, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport, Scope};
+use crate::peer::{
+    Checksums, Inventory, PeerError, Provenance, ReclaimFrom, ReclaimStep, ReplicaReport, Scope,
+};
 
 /// Version of the replication protocol. A peer with another version is rejected.
 pub(crate) const PROTOCOL: u32 = 2;
@@ -81,6 +83,7 @@ pub(crate) enum ShardRequest {
     ScrubMaps,
     Usage { retention: Retention },
     Footprint { head: Option<Delta> },
+    Provenance { extent: u32, block: u32 },
 }
 
 impl ShardRequest {
@@ -91,6 +94,7 @@ impl ShardRequest {
             | Self::Read { extent, .. }
             | Self::ReadUnverified { extent, .. }
             | Self::Checksums { extent }
+            | Self::Provenance { extent, .. }
             | Self::Digest { extent, .. }
             | Self::ReadInternal { extent, .. } => Some(extent),
             Self::Report
@@ -171,6 +175,9 @@ pub(crate) enum Response {
     Footprint {
         footprint: Footprint,
     },
+    Provenance {
+        provenance: Option<Provenance>,
+    },
 }
 
 /// The commit watermark of a replica shard (PROTOCOL S1). It has no response.
@@ -200,6 +207,7 @@ impl_codec!(struct Hello { protocol, cluster, node, instance, core });
 impl_codec!(enum HelloResponse { 0 => Accepted { instance }, 1 => Rejected { reason } });
 impl_codec!(struct Address { volume, replica, shard, epoch });
 impl_codec!(struct Watermark { address, version });
+impl_codec!(struct Provenance { committed, update });
 impl_codec!(struct CallId { sequence, slot });
 impl_codec!(struct ShardLocation { replica, shard, core });
 impl_codec!(enum Request {
@@ -229,6 +237,7 @@ impl_codec!(enum ShardRequest {
     25 => ScrubMaps,
     26 => Usage { retention },
     27 => Footprint { head },
+    28 => Provenance { extent, block },
 });
 impl_codec!(enum Change {
     0 => Write { blocks, checksums },
@@ -255,6 +264,7 @@ impl_codec!(enum Response {
     23 => MapsScrubbed { corrupt },
     24 => Usage { usage },
     25 => Footprint { footprint },
+    26 => Provenance { provenance },
 });
 
 impl<T: Codec> Codec for Envelope<T> {

@@ -10,7 +10,8 @@ use super::peer::RemotePeer;
 use super::server::ServerNode;
 use crate::digest::Digest;
 use crate::peer::{
-    DataOf, Inventory, Location, Peer, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport, Scope, Update,
+    DataOf, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom, ReclaimStep, ReplicaReport, Scope,
+    Update,
 };
 
 /// A replica on this node or on another one.
@@ -93,6 +94,10 @@ impl<W: World, D: Dial<Buffer = W::Buffer>, N: ServerNode<W>> Peer<W> for NodePe
 
     async fn digest(&self, scope: Scope, extent: u32, blocks: Blocks) -> Result<Digest, PeerError> {
         either!(self, peer => peer.digest(scope, extent, blocks).await)
+    }
+
+    async fn provenance(&self, extent: u32, block: u32) -> Result<Option<Provenance>, PeerError> {
+        either!(self, peer => peer.provenance(extent, block).await)
     }
 
     async fn inventory(&self, scope: Scope) -> Result<Inventory, PeerError> {

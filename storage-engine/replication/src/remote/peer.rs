@@ -14,8 +14,8 @@ use super::server::{ShardLocation, shard_not_found};
 use super::session::{Session, unexpected_response};
 use crate::digest::Digest;
 use crate::peer::{
-    DataOf, Inventory, Location, Peer, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport, Scope, Update,
-    UpdateKind,
+    DataOf, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom, ReclaimStep, ReplicaReport, Scope,
+    Update, UpdateKind,
 };
 
 /// A [`Peer`] that forwards requests over a [`Session`].
@@ -205,6 +205,13 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
     async fn digest(&self, scope: Scope, extent: u32, blocks: Blocks) -> Result<Digest, PeerError> {
         match self.call_in(scope, ShardRequest::Digest { extent, blocks }, None).await? {
             (Response::Digest { digest }, _) => Ok(digest),
+            _ => Err(unexpected_response()),
+        }
+    }
+
+    async fn provenance(&self, extent: u32, block: u32) -> Result<Option<Provenance>, PeerError> {
+        match self.call(ShardRequest::Provenance { extent, block }).await? {
+            (Response::Provenance { provenance }, _) => Ok(provenance),
             _ => Err(unexpected_response()),
         }
     }

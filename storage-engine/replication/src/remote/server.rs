@@ -581,6 +581,9 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             ShardRequest::Reclaim { retention, from } => {
                 Response::Reclaimed { step: peer.reclaim(retention, from).await? }
             }
+            ShardRequest::Provenance { extent, block } => {
+                Response::Provenance { provenance: peer.provenance(extent, block).await? }
+            }
             ShardRequest::ScrubMaps => Response::MapsScrubbed { corrupt: peer.scrub_maps().await? },
             ShardRequest::Footprint { head } => {
                 Response::Footprint { footprint: peer.footprint(head).await? }

@@ -17,9 +17,9 @@ use super::{EXTENT_BYTES, ResyncError, check_attached};
 use crate::digest::{Digest, RUN_BLOCKS, chunks, group_runs, max_read_blocks};
 use crate::history::DeltaExtent;
 use crate::member::Member;
-use crate::peer::{Checksums, DataOf, Peer, PeerError, UpdateKind};
+use crate::peer::{DataOf, Peer, PeerError, UpdateKind};
 use crate::range_lock::{LockMode, RangeLock};
-use crate::shard::{Content, ExtentChecksums, ShardError, ShardState};
+use crate::shard::{Content, ExtentChecksums, ShardError, ShardState, selected_runs};
 
 /// Length of the race window opened by the injected bugs.
 const RACE_WINDOW: Duration = Duration::from_millis(10);
@@ -298,12 +298,7 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
                 self.shard.group.counters.copied.add(u64::from(range.count()));
                 self.store(lock, range, data).await
             }
-            Err(ShardError::Unrecovered { .. }) => {
-                for block in (range.first()..range.end()).filter_map(|block| Blocks::new(block, 1)) {
-                    lock = self.copy_corrupt_block(lock, block).await?;
-                }
-                Ok(lock)
-            }
+            Err(ShardError::Unrecovered { blocks, .. }) => self.copy_around_lost(lock, range, &blocks).await,
             Err(error) => Err(ResyncError::Source(error)),
         }
     }
@@ -331,68 +326,33 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
         Ok(lock)
     }
 
-    /// Copies a block that may be corrupt on all sources. If the destination has the expected data, the source is
-    /// repaired from it. Otherwise the corrupt data and its checksum are copied, so that reads fail instead of
-    /// returning stale data (design D2, D4).
-    async fn copy_corrupt_block(&self, lock: RangeLock, block: Blocks) -> Result<RangeLock, ResyncError> {
-        let (mut lock, data) = self.shard.read_and_repair(lock, self.extent.get(), block, None).await;
-        match data {
-            Ok(data) => return self.store(lock, block, data).await,
-            Err(ShardError::Unrecovered { .. }) => {}
-            Err(error) => return Err(ResyncError::Source(error)),
+    /// Copies the blocks of `range` that are not `lost`, and marks the others, so that reads from the destination fail
+    /// too instead of returning outdated data. The read that failed has already looked for evidence there.
+    async fn copy_around_lost(
+        &self,
+        mut lock: RangeLock,
+        range: Blocks,
+        lost: &[u32],
+    ) -> Result<RangeLock, ResyncError> {
+        let (shard, extent) = (self.shard, self.extent.get());
+        for run in selected_runs(range, |block| !lost.contains(&block)) {
+            lock = match shard.read_and_repair(lock, extent, run, None).await {
+                (lock, Ok(data)) => self.store(lock, run, data).await?,
+                // The source is getting worse. The next attempt starts from what is readable then.
+                (_, Err(error)) => return Err(ResyncError::Source(error)),
+            };
         }
-        let Some(source) = self.shard.in_sync().into_iter().next() else {
-            return Err(ResyncError::Source(ShardError::Failed {
-                shard: self.shard.id,
-                cause: PeerError::Detached,
-            }));
-        };
-        let extent = self.extent.get();
-        let unverified = source.peer.read_unverified(extent.scope(), self.index, block);
-        let unverified = self.shard.call(&source, &lock, unverified).await;
-        let failed = |cause| ResyncError::Source(ShardError::Failed { shard: self.shard.id, cause });
-        let (bytes, sums) = unverified.map_err(failed)?;
-        // The source may have lost only the checksum, with its data intact.
-        let is_lost = sums.first() == Some(&Checksum::LOST);
-        let repair = match self.shard.read_from(self.member, &lock, extent.scope(), self.index, block).await {
-            Ok(ReadData::Buffer(destination)) => {
-                let is_same = is_lost && *destination == *bytes;
-                let kind = self.shard.write_update(self.index, block, destination.freeze());
-                let checksum_matches =
-                    matches!(&kind, UpdateKind::Write { checksums, .. } if checksums.first() == sums.first());
-                (is_same || checksum_matches).then_some(kind)
-            }
-            Ok(ReadData::Zeroes)
-                if is_lost && !self.shard.inherits(extent) && bytes.iter().all(|byte| *byte == 0) =>
-            {
-                Some(UpdateKind::Zero(block))
-            }
-            _ => None,
-        };
-        if let Some(kind) = repair {
-            let (lock, outcome) = self.shard.apply_to_one(lock, &source, extent, kind).await;
-            outcome.map_err(ResyncError::Source)?;
-            self.shard.group.counters.repaired.add(1);
-            return Ok(lock);
+        if let Some(source) = shard.in_sync().first().filter(|_| shard.world.bug(Bug::StopResyncAtBadSector))
+        {
+            let read = source.peer.read_unverified(extent.scope(), self.index, range);
+            let failed = |cause| ResyncError::Source(ShardError::Failed { shard: shard.id, cause });
+            shard.call(source, &lock, read).await.map_err(failed)?;
         }
-        let checksums: Checksums = sums.into_iter().collect();
-        lock = self.apply(lock, UpdateKind::Write { blocks: block, checksums, data: bytes.freeze() }).await?;
+        for run in selected_runs(range, |block| lost.contains(&block)) {
+            let marks = shard.marks(self.member, &lock, (extent, run)).await.map_err(ResyncError::Replica)?;
+            self.member.has_marks.set(true);
+            lock = self.apply(lock, marks).await?;
+        }
         Ok(lock)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn action_is_derived_from_checksums() {
-        let (one, other) = (Checksum(7), Checksum(8));
-        assert_eq!(action_for(one, one), Action::CompareDigest);
-        assert_eq!(action_for(one, other), Action::Copy);
-        assert_eq!(action_for(one, Checksum::UNWRITTEN), Action::Copy);
-        assert_eq!(action_for(Checksum::UNWRITTEN, one), Action::Zero);
-        assert_eq!(action_for(Checksum::ZERO, Checksum::UNWRITTEN), Action::Zero);
-        assert_eq!(action_for(Checksum::UNWRITTEN, Checksum::ZERO), Action::Skip);
     }
 }

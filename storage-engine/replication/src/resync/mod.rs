@@ -12,6 +12,9 @@
 //! Each run of blocks is locked exclusively while it is compared and copied, so a copy never overwrites a newer write
 //! (R7). Host writes wait for the attached replica like for any other, which bounds its backlog.
 //!
+//! A block that no in-sync replica can provide is taken from the returning replica if that provably has the current
+//! data. Otherwise it is marked as lost there, and the resync continues (R27).
+//!
 //! With snapshots, step 3 applies to each delta, so a block that several views share is copied once (SNAPSHOTS H7).
 //!
 //! After a failure the base stays frozen and the replica out of sync. The next attempt starts at step 1.
@@ -23,13 +26,14 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use ashlar_io::{BLOCK_BYTES, Bug, World};
-use ashlar_store::lane::{ExtentReport, TailKind};
+use ashlar_store::lane::{ExtentReport, Origin, TailKind};
 use ashlar_store::{Blocks, EXTENT_BLOCKS, Layer, Version};
 
-use crate::member::{Member, Role};
+use crate::member::{Member, ReplicaHistory, Role};
 use crate::membership::MembershipError;
 use crate::peer::{Condition, Peer, PeerError, ReplicaReport, Scope};
 use crate::range_lock::LockMode;
+use crate::recovery::in_doubt::contiguous_end;
 use crate::shard::{ShardError, ShardState};
 use progress::Progress;
 
@@ -98,6 +102,29 @@ fn base<W: World>(world: &W, report: &ReplicaReport) -> Version {
     }
 }
 
+/// Remembers which updates a returning replica has, before it receives the commit watermark and forgets its tail.
+fn record_history<P>(member: &Member<P>, report: &ReplicaReport, base: Version) {
+    let mut history = member.history.borrow_mut();
+    if report.condition != Condition::Intact {
+        *history = ReplicaHistory::default();
+    } else if report.base.is_none() {
+        let updates = report.tail.iter().filter(|record| record.origin == Origin::Shard);
+        (history.end, history.later) =
+            (Some(contiguous_end(report)), updates.map(|record| record.version).collect());
+    } else {
+        // An earlier attempt has frozen the base. If that was under this primary, the history is still known.
+        history.end = history.end.max(Some(base));
+    }
+}
+
+/// Returns the extents that exist on both sides and have not changed above `base` on either.
+fn unchanged_extents(base: Version, sides: [&[ExtentReport]; 2]) -> BTreeSet<u32> {
+    let [source, destination] = sides.map(|extents| {
+        BTreeSet::from_iter(extents.iter().filter(|extent| extent.last <= base).map(|extent| extent.index))
+    });
+    &source & &destination
+}
+
 /// Returns the extents that may differ between source and destination. `uncommitted` are those in which the destination
 /// has uncommitted updates.
 fn changed_extents<W: World>(
@@ -145,6 +172,7 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
         }
         member.is_compared.set(false);
         member.is_ahead.set(false);
+        member.history.borrow_mut().unchanged.clear();
         member.role.set(Role::Returning);
     }
     let was_full = matches!(member.failure.take(), Some(PeerError::NoSpace { .. }));
@@ -156,6 +184,7 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
         return Err(ResyncError::SourceRolledBack { replica_version: committed, source_sequence });
     }
     let base = base(&shard.world, &destination);
+    record_history(member, &destination, base);
     if !shard.world.bug(Bug::BaseDuringResync) {
         shard.call(member, &lock, member.peer.set_base(Some(base))).await.map_err(replica_error)?;
     }
@@ -225,6 +254,9 @@ async fn find_changes<W: World, P: Peer<W>>(
         };
         let uncommitted =
             uncommitted.iter().filter(|(layer, _)| delta.contains(*layer)).map(|(_, extent)| *extent);
+        let mut unchanged = unchanged_extents(base, [&source, &found]);
+        uncommitted.clone().for_each(|extent| _ = unchanged.remove(&extent));
+        member.history.borrow_mut().unchanged.extend(unchanged.into_iter().map(|extent| (delta, extent)));
         let on_source = BTreeSet::from_iter(source.iter().map(|extent| extent.index));
         for extent in changed_extents(&shard.world, base, [&source, &found], uncommitted) {
             let is_kept = if is_plain { shard.is_present(extent) } else { on_source.contains(&extent) };
@@ -242,14 +274,16 @@ async fn join<W: World, P: Peer<W>>(
 ) -> Result<(), ResyncError> {
     check_attached(member)?;
     member.is_compared.set(true);
+    member.history.borrow_mut().unchanged.clear();
     member.role.set(Role::Joining);
     // Make all updates so far durable, so that a crash after the addition leaves no gap in the replica's history.
     shard.wait_complete().await;
     shard.flush().await.map_err(ResyncError::Source)?;
     member.peer.set_committed(shard.committed.get());
     let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
-    if !shard.is_plain() {
-        // The copies belong to snapshots that were sealed without this replica (SNAPSHOTS H7).
+    if !shard.is_plain() || member.has_marks.get() {
+        // The copies belong to snapshots that were sealed without this replica (SNAPSHOTS H7). And recovery would undo
+        // a mark that is still in doubt, because the data matches its previous checksum (PROTOCOL R27).
         shard.call(member, &lock, member.peer.settle()).await.map_err(ResyncError::Replica)?;
     }
     let base = (!shard.world.bug(Bug::BaseDuringResync)).then_some(base);

@@ -428,21 +428,6 @@ fn corrupt_source_block_is_repaired_from_returning_replica() {
 }
 
 #[test]
-fn lost_checksums_of_the_source_are_restored_from_the_returning_replica() {
-    let world = TestWorld::default();
-    world.run(async {
-        let (mirror, volume) = degraded(&world).await;
-        mirror.peers[1].set_behavior(Behavior::Healthy);
-        // Block 5 has data, and block 9 was never written.
-        mirror.peers[0].lose_checksum(0, 5);
-        mirror.peers[0].lose_checksum(0, 9);
-        mirror.resync(&volume, 1).await;
-        shard(&volume).verify(0).await.expect("all replicas verify");
-        assert_eq!([mirror.agreed_byte(0, 5), mirror.agreed_byte(0, 9)], [1, 0]);
-    });
-}
-
-#[test]
 fn write_rejected_by_last_replica_is_rolled_back_on_resyncing_replica() {
     let world = TestWorld::default();
     world.run(async {

@@ -1,10 +1,11 @@
 //! Scrub: verifies every block on every in-sync replica in the background, and repairs corruption while a valid replica
-//! still exists (design D4, PROTOCOL S8).
+//! still exists (design D4, PROTOCOL S8). It also compares the replicas with each other (PROTOCOL R28).
 //!
 //! Every core scans its shards in volume address order. The minimum position across cores is therefore the volume's
 //! progress, and remains valid if the node restarts with a different core count.
 
 use std::cell::Cell;
+use std::rc::Rc;
 
 use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_store::qos::TokenBucket;
@@ -12,7 +13,7 @@ use ashlar_store::{Blocks, Layer};
 
 use crate::peer::Peer;
 use crate::range_lock::LockMode;
-use crate::shard::{Coverage, Shard, ShardError};
+use crate::shard::{Coverage, Shard, ShardError, ShardState};
 use crate::status::Counter;
 
 /// Number of extents visited between yields, so that skipping unallocated extents does not starve other tasks.
@@ -36,7 +37,9 @@ pub struct ScrubStatus {
     pub verified_bytes: u64,
     /// Blocks whose first read failed, counted per replica. Those that also failed a reread were repaired or are lost.
     pub bad_blocks: u64,
-    /// Blocks that are corrupt on every replica.
+    /// Blocks that were valid on several replicas, but different. They were repaired from a majority or are lost.
+    pub divergent_blocks: u64,
+    /// Blocks that are corrupt on every replica, or differ without a majority.
     pub lost_blocks: u64,
     /// Blocks that could not be read because the last replica failed.
     pub unread_blocks: u64,
@@ -49,6 +52,7 @@ pub(crate) struct Scrub<W> {
     position: Cell<Option<Position>>,
     verified: Counter,
     bad: Counter,
+    divergent: Counter,
     lost: Counter,
     unread: Counter,
 }
@@ -66,6 +70,7 @@ impl<W: World> Scrub<W> {
             position: Cell::default(),
             verified: Counter::default(),
             bad: Counter::default(),
+            divergent: Counter::default(),
             lost: Counter::default(),
             unread: Counter::default(),
         }
@@ -76,6 +81,7 @@ impl<W: World> Scrub<W> {
             position: self.position.get(),
             verified_bytes: self.verified.get(),
             bad_blocks: self.bad.get(),
+            divergent_blocks: self.divergent.get(),
             lost_blocks: self.lost.get(),
             unread_blocks: self.unread.get(),
         }
@@ -115,26 +121,45 @@ impl<W: World> Scrub<W> {
         limit: &TokenBucket,
     ) {
         let shard = &shard.0;
-        for chunk in shard.chunks_to_verify(layer, extent, Coverage::Home).await {
+        let holes = shard.chunks_with_other_holes(layer, extent).await;
+        let mut chunks = shard.chunks_to_verify(layer, extent, Coverage::Home).await;
+        chunks.retain(|chunk| !holes.contains(chunk));
+        for &chunk in chunks.iter().chain(&holes) {
+            let bytes = u64::from(chunk.count()) * BLOCK_BYTES as u64;
             for member in shard.in_sync() {
                 // The extent has been freed.
                 if !shard.is_present(extent) {
                     return;
                 }
-                let bytes = u64::from(chunk.count()) * BLOCK_BYTES as u64;
                 limit.acquire(&self.world, bytes).await;
                 shard.pace(&member, chunk.count()).await;
-                let (bad, outcome) = shard.verify_replica(member, (layer, extent), chunk).await;
                 self.verified.add(bytes);
-                self.bad.add(bad);
-                match outcome {
-                    Ok(()) => continue,
-                    Err(ShardError::Unrecovered { blocks, .. }) => self.lost.add(blocks.len() as u64),
-                    Err(_) => self.unread.add(u64::from(chunk.count())),
-                }
-                // The failed repair has already read all replicas.
-                break;
             }
+            if holes.contains(&chunk) || !shard.is_identical((layer, extent), chunk).await {
+                self.repair(shard, (layer, extent), chunk).await;
+            }
+        }
+    }
+
+    /// Repairs blocks that are corrupt on some replica or differ between replicas.
+    async fn repair<P: Peer<W>>(&self, shard: &Rc<ShardState<W, P>>, at: (Layer, u32), chunk: Blocks) {
+        for member in shard.in_sync() {
+            let (bad, outcome) = shard.verify_replica(member, at, chunk).await;
+            self.bad.add(bad);
+            match outcome {
+                Ok(()) => continue,
+                Err(ShardError::Unrecovered { blocks, .. }) => self.lost.add(blocks.len() as u64),
+                Err(_) => return self.unread.add(u64::from(chunk.count())),
+            }
+            // The failed repair has already read all replicas.
+            break;
+        }
+        match shard.resolve_divergence(at, chunk).await {
+            Ok(divergence) => {
+                self.divergent.add(divergence.blocks);
+                self.lost.add(divergence.lost);
+            }
+            Err(_) => self.unread.add(u64::from(chunk.count())),
         }
     }
 }

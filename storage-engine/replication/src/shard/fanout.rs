@@ -274,6 +274,7 @@ impl<W: World, P: Peer<W>> Future for Fanout<'_, W, P> {
             return Poll::Ready(this.fail(lock, job));
         }
         if let Some(update) = job.replicated() {
+            shard.lost.remove_updated(update);
             shard.finish(update.version);
         }
         shard.group.core.requests.recycle_job(job);

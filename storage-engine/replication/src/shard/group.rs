@@ -4,8 +4,8 @@
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
 
-use ashlar_io::World;
 use ashlar_io::sync::Notify;
+use ashlar_io::{Instant, World};
 use ashlar_store::qos::TokenBucket;
 
 use super::flush::FlushBatch;
@@ -36,6 +36,7 @@ pub(crate) struct ShardGroup<W: World, P> {
     pub(crate) world: W,
     pub(super) core: Rc<CoreResources<W, P>>,
     pub(super) limits: Limits,
+    pub(super) opened_at: Instant,
     pub(super) shards: RefCell<Vec<Weak<ShardState<W, P>>>>,
     pub(super) locks: Rc<RangeLockTable>,
     pub(crate) history: HistoryState,
@@ -61,6 +62,7 @@ impl<W: World, P> ShardGroup<W, P> {
         history: HistoryState,
     ) -> Rc<Self> {
         Rc::new(Self {
+            opened_at: world.now(),
             world,
             core,
             limits,

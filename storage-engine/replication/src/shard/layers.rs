@@ -188,7 +188,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     }
 
     /// Commits all updates that have a version, and settles them on all members.
-    async fn settle(self: &Rc<Self>) -> Result<(), ShardError> {
+    pub(super) async fn settle(self: &Rc<Self>) -> Result<(), ShardError> {
         let newest = self.sequence.borrow().newest();
         self.wait_complete().await;
         self.flush().await?;
@@ -210,9 +210,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             for chunk in chunks(Blocks::ALL, max_read_blocks::<W>()) {
                 // One block stands for the checksums.
                 let cost = self.flatten_blocks(index, chunk).await? + 1;
-                for member in self.in_sync() {
-                    self.pace(&member, cost).await;
-                }
+                self.pace_in_sync(cost).await;
             }
         }
         self.settle().await

@@ -10,11 +10,15 @@
 //! **Watermarks**: updates up to *complete* are accepted by all replicas, and updates up to *committed* are durable on
 //! all replicas. The two differ only with volatile write caches (PROTOCOL S1).
 
+mod comparison;
+mod evidence;
 mod fanout;
 mod flush;
 mod group;
+mod inspection;
 mod layers;
 mod lease;
+mod lost;
 mod read;
 mod reclaim;
 mod repair;
@@ -39,6 +43,8 @@ pub(crate) use fanout::{Fanout, Recipients};
 pub use group::CoreResources;
 pub(crate) use group::ShardGroup;
 pub(crate) use layers::{Content, ExtentChecksums};
+pub use lost::LOST_EXTENTS_MAX;
+pub(crate) use lost::selected_runs;
 pub(crate) use request::Job;
 pub(crate) use suspects::Coverage;
 pub(crate) use undo::WhenFull;
@@ -53,17 +59,35 @@ use crate::range_lock::{LockMode, LockRange, RangeLock};
 use crate::sequence::Sequence;
 use crate::status::Counters;
 
-/// Shard timeouts.
+/// The requests that the replica servers of all nodes understand.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PeerProtocol {
+    /// All but [`Peer::provenance`].
+    Layers,
+    /// All.
+    Provenance,
+}
+
+/// Shard timeouts, and the limits of other nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// A replica that does not respond within this time is considered failed.
     pub replica_timeout: Duration,
+    /// For this long after the volume has opened, [`ShardError::Unrecovered`] is temporary if the blocks may only need
+    /// the evidence of a replica that has not returned yet (PROTOCOL R26).
+    pub replica_wait: Duration,
+    /// The requests that may be sent to other nodes.
+    pub protocol: PeerProtocol,
 }
 
 impl Default for Limits {
-    /// Uses 4 s, which leaves time to remove a hung replica within 5 s.
+    /// Uses a timeout of 4 s, which leaves time to remove a hung replica within 5 s, and waits for a minute.
     fn default() -> Self {
-        Self { replica_timeout: Duration::from_secs(4) }
+        Self {
+            replica_timeout: Duration::from_secs(4),
+            replica_wait: Duration::from_secs(60),
+            protocol: PeerProtocol::Provenance,
+        }
     }
 }
 
@@ -90,6 +114,8 @@ pub enum ShardError {
         extent: u32,
         /// Indices of the lost blocks in the extent.
         blocks: Vec<u32>,
+        /// Whether a replica that is expected to return may still provide them. See [`Limits::replica_wait`].
+        is_temporary: bool,
     },
     /// The last in-sync replica failed the request.
     #[error("the last replica of shard {shard} failed: {cause}")]
@@ -179,6 +205,7 @@ pub(crate) struct ShardState<W: World, P> {
     next_reader: Cell<usize>,
     /// Blocks that may differ between replicas after a crash (PROTOCOL S2).
     pub(crate) suspects: suspects::Suspects,
+    lost: lost::LostBlocks,
     /// Extents whose checksums are being restored on some member.
     restoring: RefCell<Vec<u32>>,
     /// Keeps the listener alive, because the segment holds only a weak reference.
@@ -230,6 +257,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             rollbacks: Cell::new(0),
             next_reader: Cell::new(0),
             suspects: suspects::Suspects::default(),
+            lost: lost::LostBlocks::default(),
             restoring: RefCell::default(),
             listener: RefCell::default(),
         });
@@ -302,8 +330,11 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     }
 
     pub(crate) fn in_sync(&self) -> Vec<Rc<Member<P>>> {
-        let members = self.members.borrow();
-        members.iter().filter(|member| member.role.get() == Role::InSync).cloned().collect()
+        self.with_role(Role::InSync)
+    }
+
+    fn with_role(&self, role: Role) -> Vec<Rc<Member<P>>> {
+        self.members.borrow().iter().filter(|member| member.role.get() == role).cloned().collect()
     }
 
     /// Returns whether any replica that receives writes has a volatile write cache.

@@ -108,6 +108,13 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
     }
 
+    /// Like [`Self::pace`], for all in-sync replicas.
+    pub(crate) async fn pace_in_sync(self: &Rc<Self>, blocks: u32) {
+        for member in self.in_sync() {
+            self.pace(&member, blocks).await;
+        }
+    }
+
     /// Reads from `member` under `lock`. See [`Peer::read_internal`].
     pub(crate) async fn read_from(
         self: &Rc<Self>,

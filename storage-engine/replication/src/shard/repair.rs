@@ -1,7 +1,8 @@
 //! Read repair: reads each block from a replica where it is valid, and rewrites it where it is corrupt (design D4).
 //!
 //! Repair runs under an exclusive lock and only after a confirming reread (PROTOCOL S8), so an in-flight write is never
-//! mistaken for corruption.
+//! mistaken for corruption. A block that is valid on no in-sync replica is reconstructed if there is `evidence` of its
+//! content, and is otherwise `lost`.
 
 use std::rc::Rc;
 
@@ -9,20 +10,23 @@ use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
 use ashlar_store::lane::ReadData;
 use ashlar_store::{Blocks, EXTENT_BLOCKS, Layer};
 
+use super::evidence::{self, BlockState, Mutability, Standing, StoredBlock};
+use super::inspection::Inspection;
+use super::lost::Loss;
 use crate::digest::group_runs;
 use crate::history::DeltaExtent;
 use crate::member::{Member, Role};
-use crate::peer::{Peer, PeerError, Scope};
+use crate::peer::{DataOf, Peer, PeerError, Scope, UpdateKind};
 use crate::range_lock::{LockMode, RangeLock};
-use crate::shard::{ShardError, ShardState};
-use crate::status::BlockAddress;
+use crate::shard::{Content, ShardError, ShardState};
 
 /// Outcome for one block after all replicas were tried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum BlockOutcome {
+    /// An in-sync replica has valid data.
     Valid,
-    /// The checksum fails on every replica, but a crash explains it, so one replica's data was selected (PROTOCOL S2).
-    Arbitrated,
+    /// None has, but the evidence of several replicas shows what the block contains (PROTOCOL R26).
+    Reconstructed(Content),
     Lost,
 }
 
@@ -30,6 +34,15 @@ enum BlockOutcome {
 struct FailedRead<P> {
     member: Rc<Member<P>>,
     blocks: Vec<u32>,
+}
+
+fn in_sync_blocks<P>(replicas: &[Inspection<P>], block: u32) -> impl Iterator<Item = &StoredBlock> {
+    replicas.iter().filter(|replica| replica.role.is_required()).map(move |replica| replica.block(block))
+}
+
+/// Returns whether a crash may explain why `block` fails verification on some in-sync replica.
+fn is_suspect<P>(replicas: &[Inspection<P>], block: u32) -> bool {
+    in_sync_blocks(replicas, block).any(|stored| stored.state == BlockState::Suspect)
 }
 
 impl<W: World, P: Peer<W>> ShardState<W, P> {
@@ -55,11 +68,6 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
     }
 
-    fn joining(&self) -> Vec<Rc<Member<P>>> {
-        let members = self.members.borrow();
-        members.iter().filter(|member| member.role.get() == Role::Joining).cloned().collect()
-    }
-
     /// Returns the replicas to read from under an exclusive lock, starting with `first`.
     pub(super) fn readers(&self, first: Option<Rc<Member<P>>>) -> Vec<Rc<Member<P>>> {
         let mut members = self.in_sync();
@@ -68,7 +76,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
         // Try joining replicas last. Their addition may have committed without this core knowing (PROTOCOL R2), in
         // which case the others may already have been removed.
-        members.extend(self.joining());
+        members.extend(self.with_role(Role::Joining));
         members.retain(|member| !member.is_ahead.get());
         members
     }
@@ -89,7 +97,10 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let mut cause = PeerError::Detached;
         for member in &self.readers(first) {
             match self.read_with_retry(member, &lock, extent.scope(), extent.index, blocks).await {
-                Ok(data) => return self.repair(lock, (extent, blocks), data, failed_reads).await,
+                Ok(data) => {
+                    self.lost.remove(extent, blocks);
+                    return self.repair(lock, (extent, blocks), data, failed_reads).await;
+                }
                 Err(error) => {
                     match error.bad_blocks(blocks) {
                         Some(blocks) => failed_reads.push(FailedRead { member: Rc::clone(member), blocks }),
@@ -132,106 +143,112 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         (extent, blocks): (DeltaExtent, Blocks),
         failed_reads: Vec<FailedRead<P>>,
     ) -> (RangeLock, Result<ReadData<W::Buffer>, ShardError>) {
-        let mut buffer = self.world.spare_buffer(blocks.count() as usize);
-        let mut outcomes = Vec::new();
-        for (block, bytes) in (blocks.first()..blocks.end()).zip(buffer.chunks_exact_mut(BLOCK_BYTES)) {
-            outcomes.push(self.recover_block(&lock, extent, block, &failed_reads, bytes).await);
+        let failed = failed_reads.iter().map(|failed| Rc::clone(&failed.member));
+        let members = Vec::from_iter(failed.chain(self.with_role(Role::Attached)));
+        let replicas = self.inspect_all(members, &lock, (extent, blocks)).await;
+        if !replicas.iter().any(|replica| replica.role.is_required()) {
+            let failed = ShardError::Failed { shard: self.id, cause: PeerError::Detached };
+            return (lock, self.check_primary().and(Err(failed)));
         }
-        let outcome_of = |block: u32| {
-            outcomes.get((block - blocks.first()) as usize).copied().unwrap_or(BlockOutcome::Lost)
-        };
-        for (arbitrated, _) in group_runs(blocks, EXTENT_BLOCKS, outcome_of)
-            .into_iter()
-            .filter(|(_, outcome)| *outcome == BlockOutcome::Arbitrated)
-        {
-            tracing::debug!(
-                shard = %self.id, extent = extent.index, blocks = %arbitrated,
-                "checksum mismatch on all replicas after a crash; selected one replica's data"
-            );
-            self.group.counters.arbitrated.add(u64::from(arbitrated.count()));
-            let kind =
-                self.write_update(extent.index, arbitrated, self.copy_range(blocks, &buffer, arbitrated));
-            let outcome = self.replicate(lock, extent, kind).await;
-            self.record_repair();
-            match outcome {
-                Ok(changed) => lock = changed.lock,
+        let (mut buffer, mut outcomes) = (self.world.spare_buffer(blocks.count() as usize), Vec::new());
+        for (block, bytes) in (blocks.first()..).zip(buffer.chunks_exact_mut(BLOCK_BYTES)) {
+            outcomes.push(self.recover_block(&replicas, &lock, (extent, block), bytes).await);
+        }
+        let outcome_of = |block: u32| outcomes[(block - blocks.first()) as usize];
+        for (run, outcome) in group_runs(blocks, EXTENT_BLOCKS, outcome_of) {
+            let BlockOutcome::Reconstructed(content) = outcome else { continue };
+            let write = || self.write_update(extent.index, run, self.copy_range(blocks, &buffer, run));
+            match self.reconstruct(lock, extent, content.update(run).unwrap_or_else(write)).await {
+                Ok(returned) => lock = returned,
                 Err(error) => {
                     return (self.lock(extent.index, blocks, LockMode::Exclusive).await, Err(error));
                 }
             }
+            self.count_reconstructed(&replicas, run);
         }
-        let lost: Vec<u32> =
-            (blocks.first()..blocks.end()).filter(|&block| outcome_of(block) == BlockOutcome::Lost).collect();
+        let lost = Vec::from_iter(
+            (blocks.first()..blocks.end()).filter(|&block| outcome_of(block) == BlockOutcome::Lost),
+        );
         let repairable = failed_reads.into_iter().map(|mut failed| {
-            failed.blocks.retain(|&block| outcome_of(block) == BlockOutcome::Valid);
+            failed.blocks.retain(|&block| {
+                blocks.indices().contains(&(block as usize)) && outcome_of(block) == BlockOutcome::Valid
+            });
             failed
         });
         let (lock, data) =
             self.repair(lock, (extent, blocks), ReadData::Buffer(buffer), repairable.collect()).await;
+        self.lost.remove(extent, blocks);
         if lost.is_empty() {
             return (lock, data);
         }
-        self.record_lost(extent.index, &lost);
-        (lock, Err(ShardError::Unrecovered { shard: self.id, extent: extent.index, blocks: lost }))
+        let is_awaited = self.awaits_replica() && lost.iter().all(|block| is_suspect(&replicas, *block));
+        let loss = if is_awaited { Loss::AwaitingReplica } else { Loss::Damage };
+        self.record_lost(extent, &lost, loss);
+        (lock, Err(self.unrecovered(extent.index, lost, loss)))
     }
 
-    pub(super) fn record_lost(&self, extent: u32, lost: &[u32]) {
-        self.group.counters.lost.add(lost.len() as u64);
-        let address = |&block| BlockAddress { segment: self.id.segment.index, extent, block };
-        self.group.counters.lost_at.set(lost.first().map(address));
-        tracing::debug!(shard = %self.id, extent, blocks = ?lost, "blocks are corrupt on all replicas");
-    }
-
+    /// Determines the content of one block from what all `replicas` have, and copies it to `bytes`.
     async fn recover_block(
         self: &Rc<Self>,
+        replicas: &[Inspection<P>],
         lock: &RangeLock,
-        extent: DeltaExtent,
-        block: u32,
-        candidates: &[FailedRead<P>],
+        (extent, block): (DeltaExtent, u32),
         bytes: &mut [u8],
     ) -> BlockOutcome {
-        let Some(range) = Blocks::new(block, 1) else { return BlockOutcome::Lost };
-        let (mut mismatched, mut any_suspect) = (Vec::new(), false);
-        for FailedRead { member, .. } in candidates {
-            match self.read_from(member, lock, extent.scope(), extent.index, range).await {
-                Ok(ReadData::Zeroes) => {
-                    bytes.fill(0);
-                    return BlockOutcome::Valid;
-                }
-                Ok(ReadData::Buffer(data)) => {
-                    bytes.copy_from_slice(&data);
-                    return BlockOutcome::Valid;
-                }
-                Err(PeerError::Mismatch { suspect, .. }) => {
-                    any_suspect |= suspect;
-                    mismatched.push((member, suspect));
-                }
-                Err(_) => {}
-            }
+        let in_sync = || in_sync_blocks(replicas, block);
+        if let Some(valid) = in_sync().find(|stored| matches!(stored.state, BlockState::Valid(_))) {
+            bytes.copy_from_slice(&valid.bytes);
+            return BlockOutcome::Valid;
         }
-        // No write to a sealed snapshot was in flight during a crash (SNAPSHOTS H9).
-        if !any_suspect || self.is_sealed(extent) && !self.world.bug(Bug::ArbitrateSnapshot) {
-            return BlockOutcome::Lost;
-        }
-        let mut versions = Vec::new();
-        for (member, suspect) in mismatched {
-            let unverified = self
-                .call(member, lock, member.peer.read_unverified(extent.scope(), extent.index, range))
-                .await;
-            versions.extend(unverified.ok().map(|(data, sums)| (suspect, data, sums)));
-        }
-        // Prefer data that matches any replica's checksum: one replica may have only the data, another only the record.
-        let is_known = |data: &W::Buffer| {
-            let sum = self.checksummer.for_extent(extent.index).checksum(block, data);
-            versions.iter().any(|(_, _, sums)| sums.contains(&sum))
+        let standings = self.standings(replicas, lock, (extent, block)).await;
+        let candidates: Vec<(Standing, _)> =
+            standings.into_iter().zip(replicas.iter().map(|replica| replica.block(block))).collect();
+        let is_sealed = self.is_sealed(extent) && !self.world.bug(Bug::ArbitrateSnapshot);
+        let mutability = if is_sealed { Mutability::Sealed } else { Mutability::Writable };
+        let guess = || {
+            let suspect = in_sync().find(|stored| stored.state == BlockState::Suspect);
+            Some((suspect.filter(|_| self.world.bug(Bug::AcceptWithoutEvidence))?, Content::Data))
         };
-        let known = versions.iter().find(|(_, data, _)| is_known(data));
-        match known.or_else(|| versions.iter().find(|(suspect, ..)| *suspect)) {
-            Some((_, data, _)) => {
-                bytes.copy_from_slice(data);
-                BlockOutcome::Arbitrated
+        let Some((selected, content)) = evidence::select(&candidates, mutability).or_else(guess) else {
+            bytes.fill(0);
+            return BlockOutcome::Lost;
+        };
+        bytes.copy_from_slice(&selected.bytes);
+        BlockOutcome::Reconstructed(content)
+    }
+
+    /// Stores reconstructed blocks on all replicas. They are flushed before any host sees them, because the evidence
+    /// that remains after another crash might support a different version.
+    async fn reconstruct(
+        self: &Rc<Self>,
+        mut lock: RangeLock,
+        extent: DeltaExtent,
+        kind: UpdateKind<DataOf<W>>,
+    ) -> Result<RangeLock, ShardError> {
+        if let UpdateKind::Erase(_) = kind {
+            // An erasure leaves no version, so it cannot be a replicated update.
+            for member in self.readers(None) {
+                let outcome;
+                (lock, outcome) = self.apply_to_one(lock, &member, extent, kind.clone()).await;
+                outcome?;
             }
-            None => BlockOutcome::Lost,
+        } else {
+            lock = self.replicate(lock, extent, kind).await?.lock;
+            self.record_repair();
+        }
+        self.flush_repairs().await.map(|()| lock)
+    }
+
+    fn count_reconstructed(&self, replicas: &[Inspection<P>], run: Blocks) {
+        let counters = &self.group.counters;
+        for block in run.first()..run.end() {
+            if is_suspect(replicas, block) {
+                counters.arbitrated.add(1);
+            } else {
+                let failed = in_sync_blocks(replicas, block).count() as u64;
+                counters.corrupted.add(failed);
+                counters.repaired.add(failed);
+            }
         }
     }
 
@@ -300,7 +317,10 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let lock = self.lock(index, range, LockMode::Shared).await;
         let Some(extent) = self.in_layer(layer, index) else { return (0, Ok(())) };
         let failed = match self.read_from(&member, &lock, extent.scope(), index, range).await {
-            Ok(_) => return (0, Ok(())),
+            Ok(_) => {
+                self.lost.remove(extent, range);
+                return (0, Ok(()));
+            }
             Err(error) => error.bad_blocks(range).map_or(0, |blocks| blocks.len() as u64),
         };
         drop(lock);

@@ -80,7 +80,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         history.delta_of(layer) == history.delta_of(history.opened_in)
     }
 
-    async fn verify_blocks(
+    /// Verifies and repairs blocks in the delta of `layer` on all in-sync replicas.
+    pub(super) async fn verify_blocks(
         self: &Rc<Self>,
         (layer, extent): (Layer, u32),
         blocks: Blocks,
@@ -135,9 +136,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     ) -> Result<(), ShardError> {
         let (mut outcome, resolves_suspects) = (Ok(()), self.may_be_suspect(layer));
         for chunk in self.chunks_to_verify(layer, extent, coverage).await {
-            for member in self.in_sync() {
-                self.pace(&member, chunk.count()).await;
-            }
+            self.pace_in_sync(chunk.count()).await;
             let verified = self.verify_blocks((layer, extent), chunk).await;
             if matches!(outcome, Ok(()) | Err(ShardError::Unrecovered { .. })) {
                 outcome = verified.and(outcome);

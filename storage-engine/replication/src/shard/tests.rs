@@ -495,34 +495,6 @@ fn read_error_lists_exactly_the_lost_blocks() {
 }
 
 #[test]
-fn suspect_block_without_valid_replica_is_arbitrated() {
-    let world = TestWorld::default();
-    world.run(async {
-        let mirror = Mirror::new(&world, 2);
-        let volume = mirror.open().await;
-        let shard = shard(&volume);
-        write(&world, &shard, 0, blocks(0, 2), 5).await;
-        mirror.peers.iter().for_each(|peer| peer.corrupt(0, 1));
-        mirror.peers[1].suspect.set(true);
-        let (selected, _) = {
-            use crate::peer::Peer;
-            mirror.peers[1]
-                .read_unverified(crate::Scope::Plain, 0, blocks(1, 1))
-                .await
-                .expect("read unverified block")
-        };
-        let ashlar_store::lane::ReadData::Buffer(read) =
-            shard.read(0, blocks(1, 1)).await.expect("read arbitrated block")
-        else {
-            panic!("expected data, got zeroes")
-        };
-        assert_eq!(read[..], selected[..]);
-        assert_eq!(shard.counters().arbitrated.get(), 1);
-        shard.verify(0).await.expect("all replicas verify");
-    });
-}
-
-#[test]
 fn sub_block_writes_are_atomic() {
     let world = TestWorld::default();
     world.run(async {

@@ -9,6 +9,7 @@ use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_store::lane::ReadData;
 use ashlar_store::{Blocks, Delta};
 
+use super::lost::Loss;
 use crate::history::{CorruptAncestor, DeltaExtent};
 use crate::member::Member;
 use crate::peer::{Peer, PeerError, Scope};
@@ -44,7 +45,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         if let Err(error) = self.check_size(blocks) {
             return (lock, Err(error));
         }
-        let (mut corrupt, mut is_loss_counted, mut cause) = (Vec::new(), false, PeerError::Detached);
+        let (mut corrupt, mut counted, mut cause) = (Vec::new(), None, PeerError::Detached);
         for member in self.readers(first) {
             let mut repaired = Vec::new();
             cause = loop {
@@ -61,7 +62,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                     let (extent, first) =
                         (DeltaExtent { delta: Some(delta), index }, Some(Rc::clone(&member)));
                     let (returned, outcome) = self.read_and_repair(lock, extent, blocks, first).await;
-                    is_loss_counted |= matches!(outcome, Err(ShardError::Unrecovered { .. }));
+                    if let Err(ShardError::Unrecovered { is_temporary, .. }) = outcome {
+                        counted = Some(is_temporary);
+                    }
                     lock = returned;
                     repaired.push(delta);
                 }
@@ -78,10 +81,13 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         if lost.is_empty() {
             return (lock, Ok(ReadData::Buffer(buffer)));
         }
-        if !is_loss_counted {
-            self.record_lost(index, &lost);
-        }
-        (lock, Err(ShardError::Unrecovered { shard: self.id, extent: index, blocks: lost }))
+        let error = match counted {
+            Some(is_temporary) => {
+                ShardError::Unrecovered { shard: self.id, extent: index, blocks: lost, is_temporary }
+            }
+            None => self.unrecovered(index, lost, Loss::Damage),
+        };
+        (lock, Err(error))
     }
 
     /// Returns the volume's own deltas that may have caused `error`, and records corruption of an ancestor.

@@ -5,9 +5,12 @@ use std::rc::Rc;
 use ashlar_io::trace::Stage;
 use ashlar_io::{BLOCK_BYTES, Bug, World};
 use ashlar_store::lane::{Order, Origin, ReadData};
-use ashlar_store::{Blocks, Version};
+use ashlar_store::{Blocks, EXTENT_BLOCKS, Version};
+use futures_util::future::join_all;
 
+use super::evidence::{is_filled_with, looks_erased};
 use super::request::SharedJob;
+use crate::digest::group_runs;
 use crate::history::DeltaExtent;
 use crate::member::{Member, Role};
 use crate::peer::{Checksums, DataOf, Peer, PeerError, Update, UpdateKind};
@@ -44,12 +47,21 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         kind: UpdateKind<DataOf<W>>,
         traced: &mut Option<Traced>,
     ) -> Fanout<'_, W, P> {
-        if matches!(kind, UpdateKind::Write { .. }) {
+        let mut order = self.order.get();
+        if let UpdateKind::Write { data, .. } = &kind {
+            // Without its record, such data could not be told from an erased block after a crash (PROTOCOL R26). A new
+            // extent has nothing that the data could replace.
+            if data.chunks_exact(BLOCK_BYTES).any(looks_erased)
+                && self.is_present(extent)
+                && !self.world.bug(Bug::WriteErasedInParallel)
+            {
+                order = Order::RecordFirst;
+            }
             self.set_present(extent, true);
         }
         let version = self.sequence.borrow_mut().assign();
         lock.invalidate_readers();
-        let update = Update { extent, delta, version, origin: Origin::Shard, order: self.order.get(), kind };
+        let update = Update { extent, delta, version, origin: Origin::Shard, order, kind };
         *traced = Traced::begin(&self.world, self.id, &update);
         Fanout::start(self, lock, Job::Update(update), Recipients::All)
     }
@@ -243,6 +255,9 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
     ) -> Result<Option<Traced>, ShardError> {
         // Equivalent to `lock` and `replicate`, but without nested futures that would each store the update.
         let (shard, mut traced) = (&self.0, None);
+        if data.chunks_exact(BLOCK_BYTES).any(|block| is_filled_with(block, 0)) && shard.is_present(extent) {
+            return Box::pin(self.write_around_zeroes(extent, blocks, data)).await.map(|()| None);
+        }
         let lock = shard.enqueue(extent, blocks, LockMode::Exclusive);
         lock.granted().await;
         if shard.is_holding() {
@@ -261,6 +276,34 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         Err(rollback.await)
     }
 
+    /// Writes data that contains blocks of zeroes. These are journaled as zeroed, because as data they would have to
+    /// wait for their record, which takes a flush.
+    async fn write_around_zeroes(
+        &self,
+        extent: u32,
+        blocks: Blocks,
+        data: DataOf<W>,
+    ) -> Result<(), ShardError> {
+        let (shard, data) = (&self.0, &data);
+        let is_zero = |block: u32| {
+            is_filled_with(&data[(block - blocks.first()) as usize * BLOCK_BYTES..][..BLOCK_BYTES], 0)
+        };
+        let updates = group_runs(blocks, EXTENT_BLOCKS, is_zero).into_iter().map(|(run, is_zero)| {
+            // All locks are requested before the first await, like that of an undivided write (PROTOCOL R9).
+            let lock = shard.enqueue(extent, run, LockMode::Exclusive);
+            async move {
+                lock.granted().await;
+                let head = shard.writable_head(extent).await?;
+                let kind = match is_zero {
+                    true => UpdateKind::Zero(run),
+                    false => shard.write_update(extent, run, shard.copy_range(blocks, data, run)),
+                };
+                shard.replicate(lock, head, kind).await.map(drop)
+            }
+        });
+        join_all(updates).await.into_iter().collect()
+    }
+
     /// Writes an unaligned range by read-modify-write. Each block is updated atomically.
     pub async fn write_unaligned(
         &self,
@@ -274,7 +317,10 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         let bytes = &bytes[..range.len.min(bytes.len())];
         buffer[range.skip..range.skip + bytes.len()].copy_from_slice(bytes);
         let head = self.0.writable_head(extent).await?;
-        let kind = self.0.write_update(extent, range.blocks, ashlar_io::Buffer::freeze(buffer));
+        let kind = match is_filled_with(&buffer, 0) && self.0.is_present(extent) {
+            true => UpdateKind::Zero(range.blocks),
+            false => self.0.write_update(extent, range.blocks, ashlar_io::Buffer::freeze(buffer)),
+        };
         self.0.replicate(lock, head, kind).await.map(|completed| completed.traced)
     }
 

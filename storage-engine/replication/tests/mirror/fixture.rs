@@ -98,6 +98,8 @@ pub(crate) struct Fixture {
     membership: FakeMembership,
     epoch: Rc<Cell<u32>>,
     pub(crate) model: Model,
+    /// Whether blocks with an interrupted write may be lost, because one replica has served alone (PROTOCOL R27).
+    pub(crate) may_lose_blocks: Rc<Cell<bool>>,
 }
 
 /// An open volume with its peers, by shard and replica.
@@ -113,7 +115,19 @@ pub(crate) fn replica(index: usize) -> ReplicaId {
 
 /// Runs a test on two formatted devices.
 pub(crate) fn run(seed: u64, settings: DeviceSettings, test: impl AsyncFnOnce(Fixture) + 'static) {
-    let simulation = Simulation::new(seed, Bugs::default());
+    if let Err(failure) = try_run(seed, Bugs::NONE, settings, test) {
+        panic!("seed {seed}: {failure}");
+    }
+}
+
+/// Like [`run`], with injected bugs. Returns the failure of the simulation, if any.
+pub(crate) fn try_run(
+    seed: u64,
+    bugs: Bugs,
+    settings: DeviceSettings,
+    test: impl AsyncFnOnce(Fixture) + 'static,
+) -> Result<(), String> {
+    let simulation = Simulation::new(seed, bugs);
     let layout = DeviceLayout::plan(DEVICE_BLOCKS, 1).expect("plan device layout");
     let devices: Vec<Device> = (0..2)
         .map(|index| {
@@ -134,10 +148,10 @@ pub(crate) fn run(seed: u64, settings: DeviceSettings, test: impl AsyncFnOnce(Fi
         membership: FakeMembership(Rc::new(RefCell::new(InSyncSet { epoch: MembershipEpoch(1), members }))),
         epoch: Rc::default(),
         model: Rc::default(),
+        may_lose_blocks: Rc::default(),
     };
-    if let Err(stop) = simulation.run(async move { test(fixture).await }) {
-        panic!("seed {seed}: {stop:?}\n{}", simulation.trace_tail(40));
-    }
+    let outcome = simulation.run(async move { test(fixture).await });
+    outcome.map_err(|stop| format!("{stop:?}\n{}", simulation.trace_tail(40)))
 }
 
 fn id(index: usize) -> DeviceId {
@@ -255,10 +269,13 @@ impl Fixture {
                 shard.clear(extent, range).await.expect("clear blocks");
                 self.record_ack(extent, block, 0);
             }
-            _ => {
-                let found = fill_byte(shard.read(extent, range).await.expect("read blocks"));
-                self.check_read(extent, block, found);
-            }
+            _ => match shard.read(extent, range).await {
+                Ok(data) => self.check_read(extent, block, fill_byte(data)),
+                Err(error) => {
+                    let is_interrupted = self.model.borrow()[&(extent, block)].len() > 1;
+                    assert!(self.may_lose_blocks.get() && is_interrupted, "{error}");
+                }
+            },
         }
     }
 
@@ -286,6 +303,12 @@ impl Fixture {
         for extent in 0..EXTENTS {
             let shard = open.volume.shard(0, extent % SHARDS).expect("shard is open");
             shard.quiesce().await;
+            // Accepting such a block must give one of the interrupted write's two versions.
+            if self.may_lose_blocks.get() && shard.verify(extent).await.is_err() {
+                for range in open.volume.lost_ranges() {
+                    open.volume.accept(range, None).await.expect("accept lost blocks");
+                }
+            }
             // Verify suspect extents, as the node does in the background (PROTOCOL S2).
             shard.verify(extent).await.expect("every block is valid on some replica");
             for block in 0..BLOCKS {

@@ -1,6 +1,7 @@
 //! Tests of a two-lane mirror on simulated disks: process kills, power loss, and device failure and recovery.
 
 mod fixture;
+mod power_cuts;
 
 use std::future::pending;
 use std::time::Duration;
@@ -101,6 +102,7 @@ fn offline_device_resyncs_before_serving_reads() {
             let mut open = fixture.open(&[0, 1]).await;
             fixture.spawn_workers(&open, WORKERS, &mut random);
             sleep_random(&fixture, &mut random, 5_000).await;
+            fixture.may_lose_blocks.set(true);
             for available in [&[1 - offline][..], &[1 - offline]] {
                 fixture.simulation.kill(fixture.world.borrow().process());
                 fixture.restart();

@@ -151,13 +151,24 @@ impl Cluster {
 
     /// Corrupts the data blocks of a device that are filled with `value`, and returns their number.
     pub(crate) fn corrupt(&self, device: usize, value: u8) -> usize {
+        self.alter(device, value, Device::corrupt)
+    }
+
+    /// Like [`Self::corrupt`] on both devices, but gives the blocks the same bytes, as a write without a record does.
+    pub(crate) fn overwrite_unrecorded(&self, value: u8) -> usize {
+        let overwrite =
+            |device: &Device, address| device.overwrite(address, Content::new(vec![!value; BLOCK_BYTES]));
+        self.alter(0, value, overwrite) + self.alter(1, value, overwrite)
+    }
+
+    fn alter(&self, device: usize, value: u8, change: impl Fn(&Device, u64)) -> usize {
         let (device, layout) = &self.devices[device];
         let extents = (0..layout.slabs()).flat_map(|slab| layout.extents_of(Slab(slab)));
         let addresses =
             extents.flat_map(|extent| (0..32).map(move |block| layout.extent_block(extent, block)));
         let holds =
             |address: &u64| device.peek(*address).bytes().is_some_and(|bytes| *bytes == [value; BLOCK_BYTES]);
-        addresses.filter(holds).map(|address| device.corrupt(address)).count()
+        addresses.filter(holds).map(|address| change(device, address)).count()
     }
 
     pub(crate) fn change_set(

@@ -78,7 +78,7 @@ fn seal_resolves_suspect_blocks_that_no_host_has_read() {
         }
         node.sleep_ms(3_000).await;
         node.lose_power();
-        assert_eq!(cluster.corrupt(0, 3) + cluster.corrupt(1, 3), 2);
+        assert_eq!(cluster.overwrite_unrecorded(3), 2);
         let node = Node::start(&cluster).await?;
         assert_eq!(node.shard(0, 0).suspects(), [0]);
         let (layer, volume) = (node.begin_snapshot(0), node.volume(0));

@@ -30,9 +30,10 @@ use crate::task::until;
 /// a retryable error first.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a write is retried while shard moves free space. Also shorter than the host's timeout.
-const SPACE_TIMEOUT: Duration = Duration::from_secs(20);
-const SPACE_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long a request is retried while shard moves free space or a replica returns. Also shorter than the host's
+/// timeout.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Number of other cores that a Flush calls without allocating: all owners of a mirror of two devices.
 const INLINE_FLUSH_CALLS: usize = 8;
@@ -145,6 +146,9 @@ pub enum IoError {
     /// A device is full, but a shard move is freeing space. The host should retry on this path.
     #[error("waiting for a shard move to free space")]
     AwaitingSpace,
+    /// No in-sync replica has valid data, but a replica that may be booting could. The host should retry on this path.
+    #[error("waiting for a replica that can verify the data")]
+    AwaitingReplica,
     /// No replica has valid data.
     #[error("unrecovered read error")]
     Unrecovered,
@@ -188,6 +192,7 @@ impl From<VolumeError> for IoError {
             VolumeError::Shard(
                 ShardError::NoSpace { .. } | ShardError::Failed { cause: PeerError::Full { .. }, .. },
             ) => Self::NoSpace,
+            VolumeError::Shard(ShardError::Unrecovered { is_temporary: true, .. }) => Self::AwaitingReplica,
             VolumeError::Shard(ShardError::Unrecovered { .. }) => Self::Unrecovered,
             // The last in-sync device is missing but may return.
             VolumeError::ShardNotOpen { .. }
@@ -340,6 +345,20 @@ impl<C: CorePlatform> IoGate<C> {
         until(self.world.sleep(OPEN_TIMEOUT), wait).await.unwrap_or(Err(IoError::NotReady))
     }
 
+    /// Waits until a request that failed temporarily under `generation` is worth retrying.
+    async fn wait_for_retry(
+        &self,
+        error: IoError,
+        (segment, generation): (u32, u64),
+        since: &mut Option<Instant>,
+    ) -> Result<(), IoError> {
+        match error {
+            IoError::NotReady => self.wait_for_open(generation).await.map(drop),
+            IoError::AwaitingSpace => self.wait_for_space(segment, since).await,
+            error => self.back_off(since, error).await,
+        }
+    }
+
     /// Delays the retry of a write that found no space (PROTOCOL V6).
     async fn wait_for_space(&self, segment: u32, since: &mut Option<Instant>) -> Result<(), IoError> {
         if self.world.bug(Bug::FailWriteBeforeMove) {
@@ -349,10 +368,15 @@ impl<C: CorePlatform> IoGate<C> {
         if let Some(volume) = self.volume() {
             volume.record_space_wait(segment, waited);
         }
-        if waited >= SPACE_TIMEOUT {
-            return Err(IoError::AwaitingSpace);
+        self.back_off(since, IoError::AwaitingSpace).await
+    }
+
+    /// Delays the retry of a request that has been failing with `error` since the given time, or gives up.
+    async fn back_off(&self, since: &mut Option<Instant>, error: IoError) -> Result<(), IoError> {
+        if self.world.now().since(*since.get_or_insert(self.world.now())) >= RETRY_TIMEOUT {
+            return Err(error);
         }
-        self.world.sleep(SPACE_RETRY_DELAY).await;
+        self.world.sleep(RETRY_DELAY).await;
         Ok(())
     }
 
@@ -368,7 +392,7 @@ impl<C: CorePlatform> IoGate<C> {
         request: &RequestOf<C>,
         cancel: Option<&C::CancelToken>,
     ) -> Result<ShardResponse<BufferOf<C>>, IoError> {
-        let mut full_since = None;
+        let mut failing_since = None;
         loop {
             let mut permit = self.enqueue(piece, request, cancel);
             (&mut permit).await;
@@ -382,16 +406,11 @@ impl<C: CorePlatform> IoGate<C> {
                 self.forward(owner, piece, request, cancel).await
             };
             permit.complete(self.world.now());
-            let is_full = match result {
-                Err(IoError::NotReady) => false,
-                Err(IoError::AwaitingSpace) => true,
+            let error = match result {
+                Err(error @ (IoError::NotReady | IoError::AwaitingSpace | IoError::AwaitingReplica)) => error,
                 result => return result,
             };
-            if is_full {
-                Box::pin(self.wait_for_space(piece.segment, &mut full_since)).await?;
-            } else {
-                Box::pin(self.wait_for_open(generation)).await?;
-            }
+            Box::pin(self.wait_for_retry(error, (piece.segment, generation), &mut failing_since)).await?;
         }
     }
 

@@ -1,7 +1,7 @@
 //! One core's shards of a volume that is open as primary.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
@@ -150,25 +150,6 @@ impl<C: CorePlatform> OpenVolume<C> {
             if let Some(local) = peer.upgrade().as_deref().and_then(NodePeer::local) {
                 visit(*key, local);
             }
-        }
-    }
-
-    /// Verifies every local extent that was open during a crash (PROTOCOL S2).
-    pub(super) async fn verify_suspects(&self) {
-        let mut suspects = BTreeSet::new();
-        let peers = self.peers.borrow().clone();
-        for ((segment, _, shard), peer) in peers {
-            if let Some(local) = peer.upgrade().as_deref().and_then(NodePeer::local) {
-                // A replica that has failed is verified by its resync.
-                let extents = local.suspects().await.unwrap_or_default();
-                suspects.extend(extents.into_iter().map(|extent| (segment, shard, extent)));
-            }
-        }
-        for (segment, shard, extent) in suspects {
-            let Some(shard) = self.shards.shard(segment, shard) else { continue };
-            // Lost blocks are counted and logged with the volume's other block errors.
-            let _ = shard.verify(extent).await;
-            self.world.yield_now().await;
         }
     }
 

@@ -205,7 +205,7 @@ impl<C: CorePlatform> DataCore<C> {
     pub async fn open(
         &self,
         (id, layout): (Uuid, Layout),
-        epoch: u32,
+        (epoch, limits): (u32, Limits),
         history: (History, Ancestry),
         sets: &InSyncSets,
         requests: mpsc::Sender<MembershipRequest>,
@@ -219,7 +219,7 @@ impl<C: CorePlatform> DataCore<C> {
             world.clone(),
             Rc::clone(&self.resources),
             (id, layout),
-            (epoch, Limits::default()),
+            (epoch, limits),
             history,
             &membership,
             segments,
@@ -256,7 +256,7 @@ impl<C: CorePlatform> DataCore<C> {
             return Err(CoreError::DeviceFailed);
         }
         sets.iter().for_each(|(segment, set)| volume.apply_set(*segment, set.clone()));
-        volume.spawn(async |volume| volume.verify_suspects().await);
+        volume.spawn(async |volume| volume.shards.verify_suspects().await);
         if let Some(flag) = route.dirty_flag(self.id) {
             volume.shards.publish_dirty(flag.clone());
         }

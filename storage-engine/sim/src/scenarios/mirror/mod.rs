@@ -81,6 +81,8 @@ struct MirrorState {
     membership: SimMembership,
     epoch: Rc<Cell<u32>>,
     model: Rc<RefCell<Model>>,
+    /// Set once an absent replica may no longer be able to prove that it is current (PROTOCOL R27).
+    has_lost_evidence: Rc<Cell<bool>>,
 }
 
 impl MirrorState {
@@ -94,11 +96,8 @@ impl MirrorState {
         let slots = [disk(0, random), disk(1, random)];
         let members = slots.iter().map(|disk| disk.replica).collect();
         let durability = if profile.volatile { Durability::Flushed } else { Durability::Acknowledged };
-        let model = Model::new(durability);
-        let model = match faulty {
-            Some(_) => model.with_media_faults((ashlar_io::BLOCK_BYTES / HALF_BLOCK) as u64),
-            None => model,
-        };
+        let model =
+            Model::new(durability).with_registers_per_block((ashlar_io::BLOCK_BYTES / HALF_BLOCK) as u64);
         simulation.note(format!("{profile:?}"));
         Self {
             simulation: simulation.clone(),
@@ -107,6 +106,7 @@ impl MirrorState {
             device_count: Rc::new(Cell::new(2)),
             membership: SimMembership::new(simulation, members, random.fork()),
             epoch: Rc::default(),
+            has_lost_evidence: Rc::default(),
             model: Rc::new(RefCell::new(model)),
         }
     }
@@ -128,6 +128,15 @@ impl MirrorState {
     /// Returns whether neither device has media faults.
     fn is_intact(&self) -> bool {
         self.slots.borrow().iter().all(|disk| !disk.faulty)
+    }
+
+    /// Returns those of `blocks` whose reads may fail: a crash has interrupted a write to them, and the evidence of the
+    /// other replica is missing or may be damaged (PROTOCOL R26).
+    fn losable(&self, extent: u32, blocks: Blocks) -> Vec<u32> {
+        let is_possible = !self.is_intact() || !self.both_in_sync() || self.has_lost_evidence.get();
+        let is_interrupted =
+            |block: &Blocks| halves(extent, *block).any(|half| self.model.borrow().is_interrupted(half));
+        blocks.singles().filter(|block| is_possible && is_interrupted(block)).map(Blocks::first).collect()
     }
 
     /// Returns whether the device in `slot` may be disrupted, which requires the other to be healthy and in sync.

@@ -186,9 +186,14 @@ impl Node {
             let peers = open.iter().flatten().filter(|open| open.is_healthy());
             (shard, peers.map(|open| (open.replica, Rc::clone(&open.peers[shard as usize]))).collect())
         };
-        let shards = (0..SHARDS).map(shard_peers).collect();
+        let shards: Vec<(u32, Vec<_>)> = (0..SHARDS).map(shard_peers).collect();
         let segment = OpenSegment { index: 0, set: self.mirror.membership.set(), shards };
         let layout = volume_layout();
+        // The survivor has been serving alone, or the absent replica has lost records with its cache.
+        let is_incomplete = segment.shards.iter().any(|(_, peers)| peers.len() < 2);
+        if !self.mirror.both_in_sync() || is_incomplete && self.mirror.profile.volatile {
+            self.mirror.has_lost_evidence.set(true);
+        }
         let options = (self.mirror.next_epoch(), Limits::default());
         let membership = Rc::new(self.mirror.membership.clone());
         let world = self.world.clone();

@@ -10,7 +10,7 @@ use ashlar_store::lane::{LaneError, ReadData};
 use ashlar_store::{Checksum, Checksummer};
 
 use super::node::{MirrorVolume, Node, OpenReplica};
-use super::worker::{RANGE_MAX, Worker};
+use super::worker::{RANGE_MAX, Worker, is_excused};
 use super::{BLOCKS, EXTENTS, HALF_BLOCK, SEGMENT, SHARDS, halves};
 use crate::random::Random;
 use crate::value::Value;
@@ -42,10 +42,19 @@ impl Node {
         }
         let worker = Worker::new(self, volume, random);
         for extent in 0..EXTENTS {
+            let shard = volume.shard(0, extent % SHARDS).expect("all shards are open");
+            let used = Blocks::new(0, BLOCKS).expect("block range fits in an extent");
+            // Overwriting a lost block must heal it.
+            for block in
+                self.mirror.losable(extent, used).into_iter().filter_map(|block| Blocks::new(block, 1))
+            {
+                if shard.read(extent, block).await.is_err_and(|error| is_excused(&error, &[block.first()])) {
+                    worker.clear(extent, block).await;
+                }
+            }
             if intact {
                 self.compare(extent, BlockState::Suspect).await;
             }
-            let shard = volume.shard(0, extent % SHARDS).expect("all shards are open");
             if let Err(error) = shard.verify(extent).await {
                 self.fail(format!("failed to repair extent {extent}: {error}"));
             }
@@ -56,9 +65,8 @@ impl Node {
                     .await;
             }
         }
-        let lost = volume.status().counts.lost;
-        if lost > 0 {
-            self.fail(format!("{lost} block reads found no valid replica (D4)"));
+        if let [lost, ..] = volume.lost_ranges()[..] {
+            self.fail(format!("{lost:?} is readable, but still listed as lost (R27)"));
         }
         self.world.simulation().note("all replicas match");
     }

@@ -18,6 +18,11 @@ use crate::world::SimWorld;
 /// Maximum request size in blocks.
 pub(super) const RANGE_MAX: u32 = 6;
 
+/// Returns whether `error` reports only blocks that may be lost.
+pub(super) fn is_excused(error: &ShardError, losable: &[u32]) -> bool {
+    matches!(error, ShardError::Unrecovered { blocks, .. } if blocks.iter().all(|block| losable.contains(block)))
+}
+
 pub(super) struct Worker {
     node: Node,
     volume: Rc<MirrorVolume>,
@@ -114,11 +119,14 @@ impl Worker {
         let values = changed.into_iter().map(|address| (address, value));
         let write = self.node.mirror.model.borrow_mut().write(values);
         let _request = self.node.track_request(format!("partial write of extent {extent} blocks {blocks}"));
-        let result = self.shard(extent).write_unaligned(extent, range, &bytes).await;
-        self.record_result(write, result.map(drop));
+        let losable = self.node.mirror.losable(extent, blocks);
+        match self.shard(extent).write_unaligned(extent, range, &bytes).await {
+            Err(error) if is_excused(&error, &losable) => self.node.mirror.model.borrow_mut().reject(write),
+            result => self.record_result(write, result.map(drop)),
+        }
     }
 
-    async fn clear(&mut self, extent: u32, blocks: Blocks) {
+    pub(super) async fn clear(&self, extent: u32, blocks: Blocks) {
         self.note("clear", extent, blocks);
         let used = if blocks == Blocks::ALL {
             Blocks::new(0, BLOCKS).expect("block range is nonempty")
@@ -144,6 +152,7 @@ impl Worker {
     pub(super) async fn read(&self, extent: u32, blocks: Blocks) {
         let read = self.node.mirror.model.borrow_mut().read(halves(extent, blocks));
         let _request = self.node.track_request(format!("read of extent {extent} blocks {blocks}"));
+        let losable = self.node.mirror.losable(extent, blocks);
         let result = self.shard(extent).read(extent, blocks).await;
         let mut model = self.node.mirror.model.borrow_mut();
         match result {
@@ -165,7 +174,9 @@ impl Worker {
             }
             Err(error) => {
                 model.read_failed(read);
-                self.node.fail(format!("read failed: {error}"));
+                if !is_excused(&error, &losable) {
+                    self.node.fail(format!("read failed: {error}"));
+                }
             }
         }
     }

@@ -1,0 +1,234 @@
+//! Tests of blocks that no in-sync replica can verify (PROTOCOL R26-R29).
+
+use std::time::Duration;
+
+use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
+use ashlar_store::{Layer, Version};
+use futures_util::future::{Either, select};
+
+use crate::fake::{
+    Behavior, Mirror, TestVolume, TestWorld, assert_detects, blocks, first_byte, replica, shard, write,
+};
+use crate::peer::Provenance;
+use crate::scrub::Position;
+use crate::{Limits, LostRange, ShardError};
+
+/// The block of extent 0 that the tests damage. All of the first 8 are written.
+const BLOCK: u32 = 5;
+const LOST: LostRange = LostRange { layer: Layer::BASE, first_block: BLOCK as u64, blocks: 1 };
+
+fn run(test: impl AsyncFn(&TestWorld)) {
+    let world = TestWorld::default();
+    world.run(test(&world));
+}
+
+async fn written(world: &TestWorld, replicas: usize) -> (Mirror, TestVolume) {
+    let mirror = Mirror::new(world, replicas);
+    let volume = mirror.open().await;
+    write(world, &shard(&volume), 0, blocks(0, 8), 1).await;
+    (mirror, volume)
+}
+
+/// Returns a mirror whose second replica has missed a write of 2 to `block`, and is ready to return.
+async fn degraded(world: &TestWorld, block: u32) -> (Mirror, TestVolume) {
+    let (mirror, volume) = written(world, 2).await;
+    mirror.peers[1].set_behavior(Behavior::Stopped);
+    write(world, &shard(&volume), 0, blocks(block, 1), 2).await;
+    mirror.peers[1].set_behavior(Behavior::Healthy);
+    (mirror, volume)
+}
+
+/// Restarts both replicas after a crash, and opens the volume on the first alone.
+async fn crash(mirror: &Mirror) -> TestVolume {
+    for peer in &mirror.peers {
+        peer.suspect.set(true);
+        peer.provenance.set(Some(Provenance { committed: peer.committed.get(), update: None }));
+    }
+    mirror.open_with(&[0]).await.expect("open with one replica")
+}
+
+/// Returns the first byte of [`BLOCK`], or whether the error is temporary.
+async fn read(volume: &TestVolume) -> Result<u8, bool> {
+    shard(volume).read(0, blocks(BLOCK, 1)).await.map(first_byte).map_err(|error| match error {
+        ShardError::Unrecovered { is_temporary, .. } => is_temporary,
+        error => panic!("{error}"),
+    })
+}
+
+async fn scrub(volume: &TestVolume) {
+    volume.scrub(Position::default(), 1 << 40).await;
+}
+
+#[test]
+fn rot_on_the_only_replica_after_a_crash_fails_until_the_other_returns() {
+    assert_detects(Bug::AcceptWithoutEvidence, async |world| {
+        let (mirror, _) = written(world, 2).await;
+        mirror.peers[0].write_unjournaled(0, BLOCK, 9);
+        let volume = crash(&mirror).await;
+        if read(&volume).await != Err(true) {
+            return false;
+        }
+        assert_eq!(volume.lost_ranges(), [], "the other replica may still be booting");
+        world.sleep(Limits::default().replica_wait + Duration::from_secs(2)).await;
+        assert_eq!((volume.lost_ranges(), read(&volume).await), (vec![LOST], Err(false)));
+        shard(&volume).read(0, blocks(0, BLOCK)).await.expect("read the other blocks");
+        mirror.resync(&volume, 1).await;
+        (volume.lost_ranges(), read(&volume).await, mirror.agreed_byte(0, BLOCK)) == (vec![], Ok(1), 1)
+    });
+}
+
+#[test]
+fn replica_that_boots_later_confirms_an_unrecorded_write() {
+    run(async |world| {
+        let (mirror, _) = written(world, 2).await;
+        mirror.peers.iter().for_each(|peer| peer.write_unjournaled(0, BLOCK, 9));
+        let volume = crash(&mirror).await;
+        assert_eq!(read(&volume).await, Err(true));
+        // The equal checksums show that the second replica is current, even if the first has restarted again.
+        write(world, &shard(&volume), 0, blocks(0, 1), 2).await;
+        mirror.peers[0].provenance.set(None);
+        mirror.resync(&volume, 1).await;
+        assert_eq!((read(&volume).await, volume.counts().arbitrated, volume.counts().lost), (Ok(9), 1, 0));
+    });
+}
+
+#[test]
+fn outdated_replica_does_not_heal_a_block() {
+    assert_detects(Bug::TrustOutdatedReplica, async |world| {
+        let (mirror, _) = degraded(world, BLOCK).await;
+        // The device has lost the write, so both replicas have the same bytes, and the second has their checksum.
+        mirror.peers[0].write_unjournaled(0, BLOCK, 1);
+        let volume = crash(&mirror).await;
+        mirror.resync(&volume, 1).await;
+        read(&volume).await == Err(false)
+    });
+}
+
+#[test]
+fn uncommitted_update_that_the_returning_replica_missed_makes_it_outdated() {
+    run(async |world| {
+        let (mirror, _) = written(world, 2).await;
+        mirror.peers[0].lose_record(0, BLOCK);
+        let (volume, committed) = (crash(&mirror).await, mirror.peers[1].committed.get());
+        let update = Some(Version { sequence: committed.sequence + 1, ..committed });
+        mirror.peers[0].provenance.set(Some(Provenance { committed, update }));
+        write(world, &shard(&volume), 0, blocks(0, 1), 2).await;
+        mirror.resync(&volume, 1).await;
+        assert_eq!(read(&volume).await, Err(false));
+    });
+}
+
+#[test]
+fn copies_of_corrupt_data_are_no_evidence() {
+    run(async |world| {
+        let (mirror, volume) = degraded(world, 100).await;
+        mirror.peers[0].write_unjournaled(0, 100, 9);
+        mirror.resync(&volume, 1).await;
+        assert_eq!(mirror.agreed_byte(0, 100), 9, "the block can still be accepted from either replica");
+        mirror.peers.iter().for_each(|peer| peer.suspect.set(true));
+        let volume = mirror.open().await;
+        shard(&volume).read(0, blocks(100, 1)).await.expect_err("the block is lost");
+    });
+}
+
+#[test]
+fn bad_sector_is_replaced_from_the_returning_replica() {
+    run(async |world| {
+        let (mirror, volume) = degraded(world, 0).await;
+        mirror.peers[0].bad_sectors.borrow_mut().insert((0, BLOCK));
+        assert_eq!((read(&volume).await, volume.lost_ranges()), (Err(false), vec![LOST]));
+        mirror.resync(&volume, 1).await;
+        assert_eq!((volume.lost_ranges(), read(&volume).await), (vec![], Ok(1)));
+        assert!(mirror.peers[0].bad_sectors.borrow().is_empty());
+    });
+}
+
+#[test]
+fn bad_sector_costs_one_block_and_keeps_its_older_version() {
+    assert_detects(Bug::StopResyncAtBadSector, async |world| {
+        let (mirror, volume) = degraded(world, BLOCK).await;
+        write(world, &shard(&volume), 0, blocks(BLOCK + 1, 1), 3).await;
+        mirror.peers[0].bad_sectors.borrow_mut().insert((0, BLOCK));
+        let (resync, timeout) =
+            (std::pin::pin!(mirror.resync(&volume, 1)), world.sleep(Duration::from_secs(60)));
+        if let Either::Right(_) = select(resync, std::pin::pin!(timeout)).await {
+            return false;
+        }
+        assert_eq!((read(&volume).await, volume.lost_ranges()), (Err(false), vec![LOST]));
+        assert_eq!(mirror.agreed_byte(0, BLOCK + 1), 3);
+        assert_eq!(volume.accept(LostRange { first_block: 0, blocks: 5000, ..LOST }, None).await, Ok(1));
+        assert_eq!((read(&volume).await, volume.lost_ranges()), (Ok(1), vec![]));
+        mirror.agreed_byte(0, BLOCK + 1) == 3
+    });
+}
+
+#[test]
+fn lost_checksum_is_restored_only_if_the_extent_has_not_changed() {
+    run(async |world| {
+        let (mirror, volume) = written(world, 2).await;
+        write(world, &shard(&volume), 1, blocks(0, 8), 1).await;
+        mirror.peers[1].set_behavior(Behavior::Stopped);
+        // The bytes stay on the device, and equal those of the other replica.
+        shard(&volume).clear(1, blocks(BLOCK, 1)).await.expect("discard");
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        mirror.peers[1].suspect.set(true);
+        (0..2).for_each(|extent| mirror.peers[0].lose_checksum(extent, BLOCK));
+        mirror.resync(&volume, 1).await;
+        assert_eq!(read(&volume).await, Ok(1));
+        shard(&volume).read(1, blocks(BLOCK, 1)).await.expect_err("discarded data must not reappear");
+    });
+}
+
+#[test]
+fn lost_block_is_listed_again_after_a_takeover_and_healed_by_a_write() {
+    run(async |world| {
+        let (mirror, _) = written(world, 2).await;
+        mirror.peers.iter().for_each(|peer| peer.corrupt(0, BLOCK));
+        let volume = mirror.open().await;
+        volume.recheck(LostRange { first_block: 0, blocks: 8, ..LOST }).await.expect("recheck");
+        assert_eq!(volume.lost_ranges(), [LOST]);
+        write(world, &shard(&volume), 0, blocks(BLOCK, 1), 4).await;
+        assert_eq!((volume.lost_ranges(), read(&volume).await), (vec![], Ok(4)));
+    });
+}
+
+/// Makes the last replica miss a write of 2 to [`BLOCK`] without any trace.
+async fn diverged(world: &TestWorld, replicas: usize) -> (Mirror, TestVolume) {
+    let (mirror, volume) = written(world, replicas).await;
+    write(world, &shard(&volume), 0, blocks(BLOCK, 1), 2).await;
+    mirror.peers[replicas - 1].roll_back(0, BLOCK, 1);
+    (mirror, volume)
+}
+
+#[test]
+fn scrub_repairs_a_divergent_block_from_the_majority() {
+    assert_detects(Bug::ScrubSkipsComparison, async |world| {
+        let (mirror, volume) = diverged(world, 3).await;
+        scrub(&volume).await;
+        let status = volume.status().scrub;
+        (mirror.peers[2].first_byte(0, BLOCK), status.divergent_blocks, status.lost_blocks) == (2, 1, 0)
+    });
+}
+
+#[test]
+fn divergent_block_without_a_majority_is_lost_until_one_version_is_accepted() {
+    run(async |world| {
+        let (mirror, volume) = diverged(world, 2).await;
+        scrub(&volume).await;
+        assert_eq!((volume.lost_ranges(), read(&volume).await), (vec![LOST], Err(false)));
+        assert_eq!(volume.accept(LOST, Some(replica(1))).await, Ok(1));
+        assert_eq!((read(&volume).await, mirror.agreed_byte(0, BLOCK)), (Ok(1), 1));
+    });
+}
+
+#[test]
+fn zeroes_within_a_write_need_no_record_first_order() {
+    run(async |world| {
+        let (mirror, volume) = written(world, 2).await;
+        let (mut buffer, before) = (world.buffer(4).await, mirror.peers[0].record_first_writes.get());
+        buffer.chunks_exact_mut(BLOCK_BYTES).zip([0, 7, 0, 8]).for_each(|(block, fill)| block.fill(fill));
+        shard(&volume).write(0, blocks(1, 4), buffer.freeze()).await.expect("write blocks");
+        assert_eq!([0, 1, 2, 3, 4, 5].map(|block| mirror.agreed_byte(0, block)), [1, 0, 7, 0, 8, 1]);
+        assert_eq!(mirror.peers[0].record_first_writes.get(), before);
+    });
+}

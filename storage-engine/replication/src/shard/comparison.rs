@@ -1,0 +1,174 @@
+//! Compares the in-sync replicas with each other during a scrub (PROTOCOL R28).
+//!
+//! Checksums show that a block is what its own replica wrote, not that the replicas agree. They can differ if a device
+//! has lost a write together with its record, or has returned with older contents. The majority repairs such a block.
+//! Without one, nothing tells which version is current, so the block is marked as lost and both versions are kept.
+
+use std::rc::Rc;
+
+use ashlar_io::{Bug, World};
+use ashlar_store::lane::ReadData;
+use ashlar_store::{Blocks, Layer};
+
+use super::evidence::{BlockState, StoredBlock, is_filled_with};
+use super::inspection::Inspection;
+use super::lost::{Loss, mark, selected_runs};
+use super::{Content, ShardError, ShardState};
+use crate::digest::{chunks, max_read_blocks};
+use crate::history::DeltaExtent;
+use crate::member::Member;
+use crate::peer::Peer;
+use crate::range_lock::{LockMode, RangeLock};
+
+/// The blocks of a range that were valid on several replicas, but different.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Divergence {
+    pub(crate) blocks: u64,
+    /// Those among them for which there was no majority.
+    pub(crate) lost: u64,
+}
+
+fn is_same<B: std::ops::Deref<Target = [u8]>>(left: &ReadData<B>, right: &ReadData<B>) -> bool {
+    match (left, right) {
+        (ReadData::Buffer(left), ReadData::Buffer(right)) => **left == **right,
+        (ReadData::Buffer(data), ReadData::Zeroes) | (ReadData::Zeroes, ReadData::Buffer(data)) => {
+            is_filled_with(data, 0)
+        }
+        (ReadData::Zeroes, ReadData::Zeroes) => true,
+    }
+}
+
+/// Returns whether two valid blocks of a delta are equivalent in it.
+fn agrees(left: &StoredBlock, right: &StoredBlock) -> bool {
+    let inherits = |block: &StoredBlock| block.state == BlockState::Valid(Content::Inherited);
+    left.bytes == right.bytes && inherits(left) == inherits(right)
+}
+
+impl<W: World, P: Peer<W>> ShardState<W, P> {
+    /// Reads blocks of the delta of `layer` from all in-sync replicas. Returns whether all are valid and identical.
+    pub(crate) async fn is_identical(self: &Rc<Self>, (layer, index): (Layer, u32), blocks: Blocks) -> bool {
+        let lock = self.lock(index, blocks, LockMode::Shared).await;
+        let Some(extent) = self.in_layer(layer, index) else { return true };
+        let mut first = None;
+        for member in self.in_sync() {
+            let Ok(data) = self.read_from(&member, &lock, extent.scope(), index, blocks).await else {
+                return false;
+            };
+            match &first {
+                Some(first) if !is_same(first, &data) => return false,
+                Some(_) => {}
+                None => first = Some(data),
+            }
+        }
+        self.lost.remove(extent, blocks);
+        true
+    }
+
+    /// Returns the chunks in which one replica may inherit a block that another hides. Reads of the delta return zeroes
+    /// for both.
+    pub(crate) async fn chunks_with_other_holes(self: &Rc<Self>, layer: Layer, index: u32) -> Vec<Blocks> {
+        let lock = self.lock(index, Blocks::ALL, LockMode::Optimistic).await;
+        let Some(extent) = self.in_layer(layer, index).filter(|extent| self.inherits(*extent)) else {
+            return Vec::new();
+        };
+        let mut holes = Vec::new();
+        for member in self.in_sync() {
+            let checksums = self.checksums(&member, &lock, extent).await;
+            holes.extend(checksums.map(|all| all.map(|sum| self.content(extent, sum) == Content::Inherited)));
+        }
+        let differs =
+            |chunk: &Blocks| holes.iter().any(|other| other[chunk.indices()] != holes[0][chunk.indices()]);
+        chunks(Blocks::ALL, max_read_blocks::<W>()).filter(differs).collect()
+    }
+
+    /// Finds the blocks of the delta of `layer` that differ between in-sync replicas, and repairs or marks them.
+    pub(crate) async fn resolve_divergence(
+        self: &Rc<Self>,
+        (layer, index): (Layer, u32),
+        range: Blocks,
+    ) -> Result<Divergence, ShardError> {
+        let (mut lock, mut divergence) =
+            (self.lock(index, range, LockMode::Exclusive).await, Divergence::default());
+        let extent = self.in_layer(layer, index).filter(|_| !self.world.bug(Bug::ScrubSkipsComparison));
+        let Some(extent) = extent else { return Ok(divergence) };
+        let replicas = self.inspect_all(self.readers(None), &lock, (extent, range)).await;
+        let mut lost = Vec::new();
+        for single in range.singles() {
+            let block = single.first();
+            let valid =
+                replicas.iter().filter(|replica| matches!(replica.block(block).state, BlockState::Valid(_)));
+            let valid = Vec::from_iter(valid);
+            if !self.differ(&valid, &lock, (extent, single)).await {
+                continue;
+            }
+            divergence.blocks += 1;
+            let votes =
+                |own: &StoredBlock| valid.iter().filter(|other| agrees(own, other.block(block))).count();
+            let majority =
+                valid.iter().map(|replica| replica.block(block)).find(|own| 2 * votes(own) > valid.len());
+            let Some(majority @ &StoredBlock { state: BlockState::Valid(content), .. }) = majority else {
+                lost.push(block);
+                continue;
+            };
+            for replica in valid.iter().filter(|replica| !agrees(majority, replica.block(block))) {
+                let write = || self.write_of(single, |_| (&majority.bytes, majority.stored));
+                let kind = content.update(single).unwrap_or_else(write);
+                let outcome;
+                (lock, outcome) = self.apply_to_one(lock, &replica.member, extent, kind).await;
+                outcome?;
+                self.group.counters.repaired.add(1);
+            }
+        }
+        for run in selected_runs(range, |block| lost.contains(&block)) {
+            for replica in &replicas {
+                let kind = self.write_of(run, |block| mark(replica.block(block), None));
+                let outcome;
+                (lock, outcome) = self.apply_to_one(lock, &replica.member, extent, kind).await;
+                outcome?;
+            }
+        }
+        if !lost.is_empty() {
+            self.record_lost(extent, &lost, Loss::Damage);
+            divergence.lost = lost.len() as u64;
+            // Recovery would otherwise find that the data matches its previous checksum, and undo the marks.
+            self.settle().await?;
+        }
+        Ok(divergence)
+    }
+
+    /// Returns whether hosts would read different data from the replicas on which `block` is valid.
+    async fn differ(
+        self: &Rc<Self>,
+        valid: &[&Inspection<P>],
+        lock: &RangeLock,
+        (extent, block): (DeltaExtent, Blocks),
+    ) -> bool {
+        let blocks = Vec::from_iter(valid.iter().map(|replica| replica.block(block.first())));
+        if blocks.windows(2).all(|pair| agrees(pair[0], pair[1])) {
+            return false;
+        }
+        if blocks.windows(2).any(|pair| pair[0].bytes != pair[1].bytes) {
+            return true;
+        }
+        // Each replica reclaims space by itself, and may drop zeroes that hide nothing.
+        for replica in valid {
+            if self.shows_data(&replica.member, lock, (extent, block)).await {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Returns whether the view that ends with the extent's delta has anything but zeroes in `block`.
+    async fn shows_data(
+        self: &Rc<Self>,
+        member: &Member<P>,
+        lock: &RangeLock,
+        (extent, block): (DeltaExtent, Blocks),
+    ) -> bool {
+        let Some(delta) = extent.delta else { return false };
+        let view = self.group.history.view(self.id.segment.index, delta);
+        let read = self.read_from(member, lock, view, extent.index, block).await;
+        read.is_ok_and(|data| !is_same(&data, &ReadData::Zeroes))
+    }
+}

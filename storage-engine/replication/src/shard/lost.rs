@@ -1,0 +1,276 @@
+//! Lost blocks, for which no replica has data that is known to be current (PROTOCOL R27, R29).
+//!
+//! Their reads fail, and everything else is served. On the devices, a lost block is simply one that fails verification
+//! on every in-sync replica. The list in memory exists only to report them, and is rebuilt by reads and scrubs.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use ashlar_io::{BLOCK_BYTES, Buffer, World};
+use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Layer};
+
+use super::evidence::{BlockState, StoredBlock, looks_erased};
+use super::{ShardError, ShardState};
+use crate::digest::{chunks, group_runs, max_read_blocks};
+use crate::history::DeltaExtent;
+use crate::member::Member;
+use crate::membership::ReplicaId;
+use crate::peer::{DataOf, Peer, PeerError, Update, UpdateKind};
+use crate::range_lock::{LockMode, RangeLock};
+use crate::status::BlockAddress;
+
+/// Maximum number of extents with lost blocks that a shard lists: all of a default shard. With snapshots there can be
+/// more, which are listed once these have been dealt with and a scrub finds them again.
+pub const LOST_EXTENTS_MAX: usize = 256;
+
+/// Interval at which a shard with lost blocks looks for changes that may have healed them.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Why no replica could provide a block.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Loss {
+    Damage,
+    /// A crash may be the cause, and the replica that could confirm it may still be booting.
+    AwaitingReplica,
+}
+
+#[derive(Debug)]
+struct LostExtent {
+    blocks: Box<[bool; EXTENT_BLOCKS as usize]>,
+    loss: Loss,
+}
+
+/// The known lost blocks of a shard, by extent and by a layer of their delta.
+#[derive(Debug, Default)]
+pub(super) struct LostBlocks {
+    extents: RefCell<BTreeMap<(u32, Layer), LostExtent>>,
+    is_watched: Cell<bool>,
+}
+
+impl LostBlocks {
+    /// Forgets blocks that can be read again.
+    #[inline]
+    pub(super) fn remove(&self, extent: DeltaExtent, blocks: Blocks) {
+        if !self.extents.borrow().is_empty() {
+            self.remove_listed(extent, blocks);
+        }
+    }
+
+    #[cold]
+    fn remove_listed(&self, DeltaExtent { delta, index }: DeltaExtent, blocks: Blocks) {
+        let (delta, layers) =
+            (delta.unwrap_or(Delta::single(Layer::BASE)), (index, Layer::BASE)..=(index, Layer(u32::MAX)));
+        let is_healed = |(_, layer): &(u32, Layer), lost: &mut LostExtent| {
+            delta.contains(*layer) && {
+                lost.blocks[blocks.indices()].fill(false);
+                !lost.blocks.contains(&true)
+            }
+        };
+        self.extents.borrow_mut().extract_if(layers, is_healed).for_each(drop);
+    }
+
+    /// Forgets the blocks that a completed update has replaced.
+    #[inline]
+    pub(super) fn remove_updated<D>(&self, update: &Update<D>) {
+        let blocks = match update.kind {
+            UpdateKind::Write { blocks, .. } | UpdateKind::Zero(blocks) | UpdateKind::Erase(blocks) => blocks,
+            UpdateKind::Free => Blocks::ALL,
+            UpdateKind::Empty => return,
+        };
+        self.remove(DeltaExtent { delta: update.delta, index: update.extent }, blocks);
+    }
+
+    /// Returns the runs of lost blocks in the extents whose loss `is_selected`.
+    fn runs(&self, is_selected: impl Fn(Loss) -> bool) -> Vec<(Layer, u32, Blocks)> {
+        let mut runs = Vec::new();
+        for (&(extent, layer), lost) in
+            self.extents.borrow().iter().filter(|(_, lost)| is_selected(lost.loss))
+        {
+            let all = group_runs(Blocks::ALL, EXTENT_BLOCKS, |block| lost.blocks[block as usize]);
+            runs.extend(all.into_iter().filter(|(_, is_lost)| *is_lost).map(|(run, _)| (layer, extent, run)));
+        }
+        runs
+    }
+}
+
+/// Returns the bytes and checksum that make a replica's block fail verification without destroying anything. A replica
+/// that has no data for the block gets that of `source`, so that there is a second copy to accept.
+pub(super) fn mark<'a>(own: &'a StoredBlock, source: Option<&'a StoredBlock>) -> (&'a [u8], Checksum) {
+    match (own.state, source) {
+        (BlockState::Valid(_), _) if own.stored.has_data() => (&own.bytes, own.stored.withheld()),
+        (BlockState::Withheld, _) => (&own.bytes, own.stored),
+        (BlockState::Valid(_) | BlockState::Unreadable, Some(source)) => (&source.bytes, Checksum::LOST),
+        _ => (&own.bytes, Checksum::LOST),
+    }
+}
+
+impl<W: World, P: Peer<W>> ShardState<W, P> {
+    /// Returns whether the only in-sync replica may soon be joined by one that has crashed together with it.
+    pub(super) fn awaits_replica(&self) -> bool {
+        let waited = self.world.now().since(self.group.opened_at);
+        self.readers(None).len() == 1 && waited < self.group.limits.replica_wait
+    }
+
+    /// Counts the blocks that a read could not provide, and returns its error.
+    pub(super) fn unrecovered(&self, extent: u32, blocks: Vec<u32>, loss: Loss) -> ShardError {
+        if loss == Loss::Damage {
+            self.group.counters.lost.add(blocks.len() as u64);
+            let address = |&block| BlockAddress { segment: self.id.segment.index, extent, block };
+            self.group.counters.lost_at.set(blocks.first().map(address));
+        }
+        tracing::debug!(shard = %self.id, extent, ?blocks, ?loss, "blocks are corrupt on all replicas");
+        ShardError::Unrecovered {
+            shard: self.id,
+            extent,
+            blocks,
+            is_temporary: loss == Loss::AwaitingReplica,
+        }
+    }
+
+    /// Adds blocks to the list.
+    pub(super) fn record_lost(self: &Rc<Self>, extent: DeltaExtent, blocks: &[u32], loss: Loss) {
+        let mut extents = self.lost.extents.borrow_mut();
+        let key = (extent.index, extent.delta.map_or(Layer::BASE, Delta::last));
+        if extents.len() >= LOST_EXTENTS_MAX && !extents.contains_key(&key) {
+            return;
+        }
+        let new = || LostExtent { blocks: Box::new([false; EXTENT_BLOCKS as usize]), loss };
+        let lost = extents.entry(key).or_insert_with(new);
+        blocks.iter().for_each(|block| lost.blocks[*block as usize] = true);
+        if loss == Loss::Damage {
+            lost.loss = loss;
+        }
+        if !self.lost.is_watched.replace(true) {
+            self.world.spawn(Self::watch_lost(Rc::downgrade(self), self.world.clone(), self.healing_state()));
+        }
+    }
+
+    /// Returns the lost blocks as layer, extent and range. Omits those that are still waiting for a replica.
+    pub(crate) fn lost_runs(&self) -> Vec<(Layer, u32, Blocks)> {
+        self.lost.runs(|loss| loss == Loss::Damage)
+    }
+
+    /// Returns everything but overwrites that can change whether a block is lost.
+    fn healing_state(&self) -> (Vec<ReplicaId>, Vec<Delta>, bool) {
+        let in_sync = self.in_sync().iter().map(|member| member.replica).collect();
+        (in_sync, self.group.history.deltas(), self.awaits_replica())
+    }
+
+    /// Verifies the listed blocks again whenever a replica has returned or a snapshot was deleted. Reading them
+    /// periodically instead would make a failing drive spend its time on error recovery.
+    async fn watch_lost(shard: Weak<Self>, world: W, mut seen: (Vec<ReplicaId>, Vec<Delta>, bool)) {
+        loop {
+            world.sleep(WATCH_INTERVAL).await;
+            let Some(shard) = shard.upgrade().filter(|shard| shard.check_primary().is_ok()) else { return };
+            shard
+                .lost
+                .extents
+                .borrow_mut()
+                .retain(|(_, layer), _| shard.group.history.delta_of(*layer).is_some());
+            if shard.lost.extents.borrow().is_empty() {
+                return shard.lost.is_watched.set(false);
+            }
+            if std::mem::replace(&mut seen, shard.healing_state()) != seen {
+                for (layer, extent, run) in shard.lost.runs(|_| true) {
+                    // A failed replica leads to another change.
+                    let _ = Box::pin(shard.recheck((layer, extent), run)).await;
+                }
+            }
+        }
+    }
+
+    /// Verifies and repairs blocks of the delta of `layer`, and lists those that are lost. They are not an error.
+    pub(crate) async fn recheck(self: &Rc<Self>, at: (Layer, u32), blocks: Blocks) -> Result<(), ShardError> {
+        for chunk in chunks(blocks, max_read_blocks::<W>()) {
+            self.pace_in_sync(chunk.count()).await;
+            match self.verify_blocks(at, chunk).await {
+                Ok(()) | Err(ShardError::Unrecovered { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Builds a write of `run` from the bytes and checksum that `block` returns for each index in the extent.
+    pub(super) fn write_of<'a>(
+        &self,
+        run: Blocks,
+        block: impl Fn(u32) -> (&'a [u8], Checksum),
+    ) -> UpdateKind<DataOf<W>> {
+        let mut buffer = self.world.spare_buffer(run.count() as usize);
+        let fill = |(index, target): (u32, &mut [u8])| {
+            let (bytes, checksum) = block(index);
+            target.copy_from_slice(bytes);
+            checksum
+        };
+        let checksums = (run.first()..).zip(buffer.chunks_exact_mut(BLOCK_BYTES)).map(fill).collect();
+        UpdateKind::Write { blocks: run, checksums, data: buffer.freeze() }
+    }
+
+    /// Returns the update that marks `run` as lost on a replica that is being resynced. See [`mark`].
+    ///
+    /// # Errors
+    /// Fails if that replica has failed.
+    pub(crate) async fn marks(
+        self: &Rc<Self>,
+        member: &Rc<Member<P>>,
+        lock: &RangeLock,
+        (extent, run): (DeltaExtent, Blocks),
+    ) -> Result<UpdateKind<DataOf<W>>, PeerError> {
+        let sources = self.inspect_all(self.readers(None), lock, (extent, run)).await;
+        let own = self.inspect(member, lock, (extent, run)).await?;
+        let source = |block| as_it_is(sources.iter().map(|source| source.block(block)));
+        Ok(self.write_of(run, |block| mark(own.block(block), source(block))))
+    }
+
+    /// Makes the lost blocks among `blocks` readable as they are on `from`, or else on the replica that most likely has
+    /// the newest data. Returns their number.
+    pub(crate) async fn accept(
+        self: &Rc<Self>,
+        (layer, index): (Layer, u32),
+        blocks: Blocks,
+        from: Option<ReplicaId>,
+    ) -> Result<u64, ShardError> {
+        let mut accepted = 0;
+        for chunk in chunks(blocks, max_read_blocks::<W>()) {
+            let lock = self.lock(index, chunk, LockMode::Exclusive).await;
+            let Some(extent) = self.in_layer(layer, index) else { break };
+            let (mut lock, lost) = match self.read_and_repair(lock, extent, chunk, None).await {
+                (_, Ok(_)) => continue,
+                (lock, Err(ShardError::Unrecovered { blocks, .. })) => (lock, blocks),
+                (_, Err(error)) => return Err(error),
+            };
+            let mut sources = self.readers(None);
+            sources.retain(|member| from.is_none_or(|from| from == member.replica));
+            let sources = self.inspect_all(sources, &lock, (extent, chunk)).await;
+            let Some(first) = sources.first() else {
+                return Err(ShardError::Failed { shard: self.id, cause: PeerError::Detached });
+            };
+            let checksummer = self.checksummer.for_extent(index);
+            let block = |block| {
+                let best = as_it_is(sources.iter().map(|source| source.block(block)));
+                let bytes = &*best.unwrap_or(first.block(block)).bytes;
+                (bytes, checksummer.checksum(block, bytes))
+            };
+            for run in selected_runs(chunk, |block| lost.contains(&block)) {
+                lock = self.replicate(lock, extent, self.write_of(run, block)).await?.lock;
+                accepted += u64::from(run.count());
+            }
+        }
+        self.flush().await.map(|()| accepted)
+    }
+}
+
+/// Returns the runs of consecutive blocks of `range` that are selected.
+pub(crate) fn selected_runs(range: Blocks, is_selected: impl Fn(u32) -> bool) -> Vec<Blocks> {
+    let runs = group_runs(range, EXTENT_BLOCKS, is_selected).into_iter();
+    runs.filter_map(|(run, is_selected)| is_selected.then_some(run)).collect()
+}
+
+/// Returns the most plausible version of a lost block: the one in place, even if damaged, or else an intact older one.
+fn as_it_is<'a>(blocks: impl Iterator<Item = &'a StoredBlock>) -> Option<&'a StoredBlock> {
+    let readable = blocks.filter(|block| block.state != BlockState::Unreadable);
+    readable.min_by_key(|block| (looks_erased(&block.bytes), block.state == BlockState::Withheld))
+}

@@ -1,0 +1,133 @@
+//! An ordinary power cut causes no read error and needs no operator, although nothing is accepted without evidence
+//! (PROTOCOL S20, R26, R27).
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+use ashlar_io::{Buffer, Bug, World};
+use ashlar_sim::bugs::Bugs;
+use ashlar_sim::disk::DeviceSettings;
+use ashlar_sim::random::Random;
+use ashlar_store::Blocks;
+
+use crate::fixture::{Fixture, OpenVolume, fill_byte, try_run};
+use crate::{DEVICE_BLOCKS, sleep_random};
+
+const SEEDS: std::ops::RangeInclusive<u64> = 1..=12;
+const BLOCKS: u32 = 24;
+
+/// The fill bytes that each block may contain after a power cut.
+type Allowed = Rc<RefCell<Vec<Vec<u8>>>>;
+
+/// When the second replica returns after the power cut.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Boot {
+    Together,
+    /// After the first has served alone, under two primary epochs.
+    Later,
+}
+
+fn block(index: u32) -> Blocks {
+    Blocks::new(index, 1).expect("block is within the extent")
+}
+
+/// Rewrites each block continuously with bytes from `fills`, until the process dies.
+fn spawn_writers(
+    fixture: &Fixture,
+    open: &OpenVolume,
+    (allowed, fills): (&Allowed, &'static [u8]),
+    random: &mut Random,
+) {
+    let is_volatile = open.peers.iter().any(|(_, _, peer)| peer.lane().is_volatile());
+    for index in 0..BLOCKS {
+        let (world, allowed, mut random) =
+            (fixture.world.borrow().clone(), Rc::clone(allowed), random.fork());
+        let shard = open.volume.shard(0, 0).expect("shard is open").clone();
+        fixture.world.borrow().spawn(async move {
+            loop {
+                let (mut buffer, fill) = (world.buffer(1).await, *random.pick(fills));
+                buffer.fill(fill);
+                allowed.borrow_mut()[index as usize].push(fill);
+                shard.write(0, block(index), buffer.freeze()).await.expect("write block");
+                if !is_volatile {
+                    allowed.borrow_mut()[index as usize] = vec![fill];
+                }
+            }
+        });
+    }
+}
+
+/// Cuts the power under load a few times. Fails the simulation unless all blocks can be read afterwards. Returns the
+/// number of blocks that were valid on no in-sync replica.
+async fn cut_power(fixture: &Fixture, boot: Boot, fills: &'static [u8]) -> u64 {
+    let (mut random, mut reconstructed) = (fixture.simulation.random(), 0);
+    let allowed: Allowed = Rc::new(RefCell::new(vec![vec![0]; BLOCKS as usize]));
+    let mut open = fixture.open(&[0, 1]).await;
+    for _ in 0..4 {
+        spawn_writers(fixture, &open, (&allowed, fills), &mut random);
+        fixture.simulation.world().sleep(std::time::Duration::from_millis(10)).await;
+        sleep_random(fixture, &mut random, 2_000).await;
+        fixture.simulation.power_loss(&[fixture.world.borrow().process()], &fixture.devices);
+        fixture.restart();
+        open = match boot {
+            Boot::Together => fixture.open(&[0, 1]).await,
+            Boot::Later => {
+                let lanes = [(0, fixture.lane(0).await)];
+                fixture.open_on(&lanes).await.volume.drained(async |_| std::future::pending().await).await;
+                fixture.resync(&fixture.open_on(&lanes).await, 1).await
+            }
+        };
+        for index in 0..BLOCKS {
+            let shard = open.volume.shard(0, 0).expect("shard is open");
+            match shard.read(0, block(index)).await.map(fill_byte) {
+                Ok(fill) if allowed.borrow()[index as usize].contains(&fill) => {
+                    allowed.borrow_mut()[index as usize] = vec![fill];
+                }
+                other => fixture.simulation.fail(format!("block {index} read as {other:?}")),
+            }
+        }
+        reconstructed += open.volume.counts().arbitrated;
+    }
+    reconstructed
+}
+
+/// Asserts that all seeds pass and some needed evidence, and that some seed fails with `bug`.
+fn check(settings: &DeviceSettings, (boot, fills): (Boot, &'static [u8]), bug: Option<Bug>) {
+    let reconstructed = Rc::new(Cell::new(0));
+    let run = |seed, bugs| {
+        let total = Rc::clone(&reconstructed);
+        try_run(seed, bugs, settings.clone(), async move |fixture: Fixture| {
+            let count = cut_power(&fixture, boot, fills).await;
+            total.update(|total| total + count);
+        })
+    };
+    SEEDS.for_each(|seed| assert_eq!(run(seed, Bugs::NONE), Ok(()), "seed {seed}"));
+    assert!(reconstructed.get() > 0, "no power cut left a block without a valid replica");
+    if let Some(bug) = bug {
+        let fails =
+            |seed| run(seed, Bugs::NONE.with(bug)).is_err_and(|failure| failure.contains("Unrecovered"));
+        assert!(SEEDS.into_iter().any(fails), "{bug} was not detected");
+    }
+}
+
+const DATA: &[u8] = &[1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16];
+
+#[test]
+fn hot_blocks_survive_the_loss_of_all_caches() {
+    check(
+        &DeviceSettings::volatile(DEVICE_BLOCKS),
+        (Boot::Together, DATA),
+        Some(Bug::OverwriteUnflushedRecord),
+    );
+}
+
+#[test]
+fn data_that_looks_erased_survives() {
+    let fills = &[0, u8::MAX, 1, 2];
+    check(&DeviceSettings::durable(DEVICE_BLOCKS), (Boot::Together, fills), Some(Bug::WriteErasedInParallel));
+}
+
+#[test]
+fn blocks_heal_when_the_second_replica_boots_later() {
+    check(&DeviceSettings::durable(DEVICE_BLOCKS), (Boot::Later, DATA), None);
+}
