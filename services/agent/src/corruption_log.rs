@@ -47,7 +47,7 @@ impl CorruptionLog {
             tracing::warn!(
                 volume,
                 blocks = arbitrated,
-                "no replica of some blocks passed verification after a crash; copied one replica's data to all"
+                "reconstructed blocks whose writes a crash had interrupted from the data of several replicas"
             );
         }
         if corrupted + repaired > 0 {

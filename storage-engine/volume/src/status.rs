@@ -66,7 +66,7 @@ pub struct VolumeStatus {
     pub repaired_blocks: u64,
     /// Block reads for which no replica had valid data.
     pub lost_blocks: u64,
-    /// Blocks for which one replica's data was selected after a crash (PROTOCOL S2).
+    /// Blocks reconstructed from the evidence of several replicas after a crash (PROTOCOL R26).
     pub arbitrated_blocks: u64,
     /// Blocks copied by resyncs and rebuilds.
     pub copied_blocks: u64,

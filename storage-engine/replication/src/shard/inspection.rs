@@ -122,7 +122,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
     /// Returns the standing of each inspected replica for `block`.
     ///
-    /// A replica that is being resynced is current if the extent has not changed since it left. It is also current if an
+    /// A returning replica is current if the extent has not changed since it left. It is also current if an
     /// in-sync replica has not touched the block since its own crash, and had nothing then that the returning replica
     /// does not have. That is the case after a power cut from which one node boots later than the other.
     pub(super) async fn standings(
