@@ -50,7 +50,6 @@ fn detection(bug: Bug) -> Detection {
         Bug::AcknowledgeBeforeAll
         | Bug::ForgetDeallocations
         | Bug::TrustReturnedInstance
-        | Bug::HoleInBase
         | Bug::BaseDuringResync
         | Bug::CompareOneSide
         | Bug::KeepFreedExtents
@@ -118,7 +117,7 @@ fn detection(bug: Bug) -> Detection {
         Bug::KeepOldIncarnation | Bug::IgnoreBrokenChain | Bug::ReuseBeforeFreeDurable => {
             InTestFile("store/tests/lane/recovery.rs")
         }
-        Bug::SkipHashProof | Bug::FreeRacingWrite => RESYNC,
+        Bug::SkipHashProof | Bug::FreeRacingWrite | Bug::HoleInBase => RESYNC,
         Bug::CommitBeforeEqual | Bug::ReconcileWritesOnly => InTestFile("replication/src/recovery/tests.rs"),
         Bug::AdoptWithoutVersion
         | Bug::CommitWithoutLastReplica
