@@ -20,6 +20,7 @@ use ashlar_volume::task::until;
 use ashlar_volume::{Engine, Platform};
 use tokio::sync::{Mutex, RwLock, Semaphore};
 
+use crate::cache_reports::PoolWait;
 use crate::corruption_log::CorruptionLog;
 use crate::environment::{ConnectedHosts, ControlError, Environment};
 use crate::error::AgentError;
@@ -84,6 +85,7 @@ pub struct Agent<E: Environment> {
     /// The lock serializes registrations.
     pub(crate) info: Mutex<Option<NodeInfo>>,
     pub(crate) registration_due: Notify,
+    pub(crate) pool_waits: RefCell<BTreeMap<PoolId, PoolWait>>,
     /// The state that was last dispatched to the volume tasks.
     pub(crate) dispatched: RefCell<Option<Rc<State>>>,
     /// The slow pools in `dispatched`.

@@ -31,6 +31,19 @@ fn check_capacity(state: &State, device: DeviceId, pool: PoolId) -> Result<(), R
     if state.undersized_pools().contains(&pool) { Err(RebuildBlocker::NoCapacity) } else { Ok(()) }
 }
 
+/// Explains why a segment's in-sync replica in `pool` keeps a missing device from being removed.
+fn explain_blocker(state: &State, id: SegmentId, pool: PoolId) -> RebuildBlocker {
+    let volume = state.volume_name(id.volume);
+    let replicas = state.segment(id).into_iter().flat_map(|segment| segment.replicas.values());
+    let others =
+        replicas.filter(|replica| replica.pool != pool && (replica.in_sync.is_some() || !replica.is_blank));
+    let nodes = others.filter_map(|replica| Some((state.node_of(replica.pool)?, replica)));
+    match nodes.min_by_key(|(node, replica)| (state.is_down(*node), replica.in_sync.is_none())) {
+        Some((node, _)) => RebuildBlocker::NewestReplica { volume, node: state.node_name(node) },
+        None => RebuildBlocker::LastReplica(volume),
+    }
+}
+
 /// Returns the replicas that are assigned to a pool, including those that its node has not created yet.
 fn replicas_in(state: &State, pool: PoolId) -> impl Iterator<Item = ReplicaId> {
     let volumes =
@@ -202,13 +215,13 @@ impl<E: Environment> Agent<E> {
     }
 
     /// Removes from `lost`, the replicas on a missing device, every family that needs that device for an in-sync
-    /// replica (SNAPSHOTS F3). Returns the other replicas to invalidate, and a volume that needs the device.
+    /// replica (SNAPSHOTS F3). Returns the other replicas to invalidate, and a segment that needs the device.
     async fn select_rebuildable(
         &self,
         state: &State,
         pool: PoolId,
         lost: &mut Vec<SegmentReplica>,
-    ) -> Result<(Vec<SegmentReplica>, Option<VolumeId>), AgentError> {
+    ) -> Result<(Vec<SegmentReplica>, Option<SegmentId>), AgentError> {
         let local = self.engine.state()?;
         let stored = |id: SegmentId| ashlar_store::SegmentId { volume: id.volume.0, index: id.index };
         let root = |id: SegmentId| local.family_root(stored(id), pool.0);
@@ -227,11 +240,11 @@ impl<E: Environment> Agent<E> {
             };
             // A replica is recorded on all devices of its pool, but may have no shard on this one.
             if !self.engine.has_all_shards(stored(segment), pool.0, volume.shards).await {
-                kept.insert(root(segment), user);
+                kept.insert(root(segment), SegmentId { volume: user, ..segment });
             }
         }
         lost.retain(|(segment, _)| match kept.get(&root(*segment)) {
-            Some(user) => self.bug(Bug::RecreateNeededAncestor) && *user != segment.volume,
+            Some(user) => self.bug(Bug::RecreateNeededAncestor) && user.volume != segment.volume,
             None => true,
         });
         invalid.retain(|(segment, _)| !kept.contains_key(&root(*segment)));
@@ -259,7 +272,7 @@ impl<E: Environment> Agent<E> {
                 return Err(RebuildBlocker::NoCapacity.into());
             }
             let (invalid, user) = self.select_rebuildable(&state, PoolId(record.pool), &mut lost).await?;
-            outcome = user.map_or(Ok(()), |id| Err(RebuildBlocker::LastReplica(state.volume_name(id))));
+            outcome = user.map_or(Ok(()), |id| Err(explain_blocker(&state, id, PoolId(record.pool))));
             let capacity = if is_assigned {
                 check_capacity(&state, DeviceId(device), PoolId(record.pool))
             } else {
@@ -307,7 +320,11 @@ impl<E: Environment> Agent<E> {
         }
         match self.rebuild_in_pool(device).await {
             // The device may return with the last in-sync replica, so drain it instead.
-            Err(error @ AgentError::Rebuild(RebuildBlocker::LastReplica(_))) => {
+            Err(
+                error @ AgentError::Rebuild(
+                    RebuildBlocker::LastReplica(_) | RebuildBlocker::NewestReplica { .. },
+                ),
+            ) => {
                 let state = self.env.read_local().await?.state;
                 match state.devices.get(&DeviceId(device)).is_some_and(|device| device.draining.is_none()) {
                     true => self.start_drain(device).await.map_err(|_| error),

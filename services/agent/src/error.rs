@@ -117,12 +117,24 @@ impl From<CoreStopped> for AgentError {
 /// The reason a missing device cannot be rebuilt within its pool.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RebuildBlocker {
-    /// The device holds the last in-sync replica of a segment of the named volume.
+    /// The device holds the only complete replica of a segment of the named volume.
     #[error(
         "device holds the last in-sync replica of a segment of volume {0}; reattach the device, or delete the volume \
          if the device is permanently lost"
     )]
     LastReplica(String),
+    /// The device holds an in-sync replica of a volume that can be recovered from another replica.
+    #[error(
+        "device holds an in-sync replica of volume {volume}, which may have writes that its other replicas lack; \
+         reattach the device, repeat the command once the volume is available, or give up those writes with `ashlar \
+         volume recover {volume} --from {node} --accept-data-loss`"
+    )]
+    NewestReplica {
+        /// The volume's name.
+        volume: String,
+        /// The name of a node with another replica.
+        node: String,
+    },
     /// The control plane may still rely on the device's replicas.
     #[error("device has not yet been reported missing to the control plane")]
     NotReported,

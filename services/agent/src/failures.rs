@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ashlar_control::Command;
 use ashlar_control::ids::{NodeId, VolumeId};
-use ashlar_control::state::{FailureKey, State};
+use ashlar_control::state::{FailureKey, State, VOLUME_TASK};
 
 use crate::environment::ControlError;
 use crate::error::AgentError;
@@ -43,7 +43,7 @@ impl Task {
             Task::Registration => "register node",
             Task::VolumeRecords => "synchronize volume records",
             Task::HostPaths => "report host paths",
-            Task::Volume(_) => "reconcile volume",
+            Task::Volume(_) => VOLUME_TASK,
             Task::History(_) => "persist snapshot list",
             Task::Snapshot(_) => "take snapshot",
             Task::Reclamation(_) => "reclaim snapshot space",

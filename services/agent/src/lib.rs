@@ -33,6 +33,7 @@
 //! | `handle` | requests from other threads |
 
 mod agent;
+mod cache_reports;
 mod corruption_log;
 mod device_drain;
 mod dispatcher;

@@ -61,6 +61,7 @@ impl<E: Environment> Agent<E> {
             env,
             info: Default::default(),
             registration_due: Default::default(),
+            pool_waits: Default::default(),
             dispatched: Default::default(),
             slow_pools: Default::default(),
             volumes: Default::default(),

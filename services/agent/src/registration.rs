@@ -60,6 +60,7 @@ impl<E: Environment> Agent<E> {
                 self.commit(command).await?;
             }
         }
+        self.report_caches().await?;
         match self.effective_name(&state, info)? {
             name if name == info.name => Ok(()),
             kept => Err(AgentError::NameInUse { name: info.name.clone(), kept: Some(kept) }),

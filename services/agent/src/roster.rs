@@ -34,7 +34,7 @@ fn roster_of(state: &State) -> State {
         roster.nodes.insert(*id, Node { is_down: false, ..node.clone() });
     }
     for (id, pool) in &state.pools {
-        roster.pools.insert(*id, Pool { provisioned_bytes: 0, ..pool.clone() });
+        roster.pools.insert(*id, Pool { provisioned_bytes: 0, cache: None, ..pool.clone() });
     }
     roster
 }

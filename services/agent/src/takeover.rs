@@ -163,13 +163,22 @@ impl<E: Environment> Agent<E> {
         if !primary.spec.is_hidden() {
             self.load_reservations((primary.id, epoch), &snapshot).await?;
         }
-        let state = snapshot.state;
+        let mut state = snapshot.state;
         // An empty replica proves that a segment is unwritten only if it would suffice to open the segment.
         let (volume, mut all_reached) = (volume_at_epoch(&state, primary)?, reached.clone());
         all_reached.extend(primary.unwritten.reached(&state, volume, locations));
         let mut removals = takeover::begin(&state, primary.id, volume, &all_reached)?;
-        removals.retain(|removal| !primary.unwritten.contains(removal.segment.index));
+        let is_unwritten = |removal: &InSyncChange| primary.unwritten.contains(removal.segment.index);
+        // The sets of unwritten segments are replaced in bulk, unless the control plane must record a possible loss.
+        removals.retain(|removal| {
+            !is_unwritten(removal)
+                || takeover::may_lose_writes(&state, volume, removal.segment.index, &all_reached)
+        });
+        let changes_unwritten = removals.iter().any(is_unwritten);
         self.commit_members(removals).await?;
+        if changes_unwritten {
+            state = self.env.read().await?.state;
+        }
         self.commit_unwritten_sets(primary, &state, locations).await?;
         let (first_writes, history) = (primary.unwritten.sender(), initial_history(&primary.spec));
         let (mut restarted, mut sets) = self.read_members(primary, &reached).await?;

@@ -190,6 +190,7 @@ fn volume_event_type(change: VolumeChange) -> EventType {
         VolumeChange::FailureDomainChanged => EventType::VolumeFailureDomainChanged,
         VolumeChange::ClassChanged => EventType::VolumeClassChanged,
         VolumeChange::Deleted => EventType::VolumeDeleted,
+        VolumeChange::PossibleWriteLoss => EventType::VolumePossibleWriteLoss,
         VolumeChange::Recovered => EventType::VolumeRecovered,
         VolumeChange::Reverted => EventType::VolumeReverted,
         VolumeChange::Flattened => EventType::VolumeFlattened,

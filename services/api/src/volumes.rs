@@ -296,7 +296,7 @@ impl VolumeService for Api {
         let volume = self.resolve(resource_id("volumes", name)?).await?;
         let from = self.resolve_node(node).await?;
         self.plane.execute(operator::Request::RecoverVolume { volume, from }).await?;
-        tracing::warn!(%volume, node = %from, "recovered volume from stale replicas with accepted data loss");
+        tracing::warn!(%volume, node = %from, "recovered volume with accepted data loss");
         Ok(Response::new(RecoverVolumeResponse {}))
     }
 

@@ -22,6 +22,13 @@ const SLOW_THRESHOLD_MS: u32 = 10;
 /// Maximum gray failure threshold. It exceeds every timeout, and so disables the detection.
 const SLOW_THRESHOLD_MS_MAX: u32 = 60_000;
 
+/// Default wait for absent replicas after an outage. Servers that regain power together boot within this time of each
+/// other, and hosts keep retrying for longer.
+const REPLICA_WAIT: Duration = Duration::from_secs(60);
+
+/// Maximum finite wait in seconds (one week).
+const REPLICA_WAIT_S_MAX: i64 = 7 * 24 * 3600;
+
 /// Returns `None` if the file has neither `[cluster]` nor `[[pool]]`, and so serves only static namespaces.
 pub(super) fn settings(validator: &mut Validator<'_>, document: &Document) -> Option<ClusterSettings> {
     let defaults = (!document.pool.is_empty()).then(ClusterTable::default);
@@ -52,16 +59,32 @@ pub(super) fn settings(validator: &mut Validator<'_>, document: &Document) -> Op
     let threshold_ms =
         validator.integer(table.slow_threshold_ms.as_ref(), 1..=SLOW_THRESHOLD_MS_MAX, SLOW_THRESHOLD_MS);
     let slow_threshold = Duration::from_millis(threshold_ms.into());
+    let replica_wait =
+        table.replica_wait_s.as_ref().map_or(Some(REPLICA_WAIT), |value| replica_wait(validator, value));
     Some(ClusterSettings {
         listen: listen?,
         advertise,
         seeds,
         slow_threshold,
+        replica_wait,
         data,
         authenticate_discovery: table.authenticate_discovery,
         name,
         topology,
     })
+}
+
+fn replica_wait(validator: &mut Validator<'_>, value: &Spanned<Value>) -> Option<Duration> {
+    match value.get_ref() {
+        Value::Integer(seconds @ 0..=REPLICA_WAIT_S_MAX) => Some(Duration::from_secs(seconds.unsigned_abs())),
+        Value::String(text) if text == "forever" => None,
+        other => {
+            let message =
+                format!("invalid value {other}: expected 0 to {REPLICA_WAIT_S_MAX}, or \"forever\"");
+            validator.reject(value.span(), message);
+            None
+        }
+    }
 }
 
 fn insecure(validator: &mut Validator<'_>, value: &Spanned<Value>) -> Option<LinkSecurity> {

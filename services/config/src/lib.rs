@@ -129,6 +129,8 @@ pub struct ClusterSettings {
     pub seeds: Vec<String>,
     /// The latency below which the node, its devices and its links never count as slow.
     pub slow_threshold: Duration,
+    /// How long replicas that may have lost their write cache wait for absent ones, or `None` for no limit.
+    pub replica_wait: Option<Duration>,
     /// Whether replication traffic is encrypted.
     pub data: LinkSecurity,
     /// Whether hosts that have DH-HMAC-CHAP keys must also use them for discovery.

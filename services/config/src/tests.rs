@@ -243,7 +243,14 @@ fn validates_cluster_table() {
         let safe = cluster(&format!("listen = \"192.0.2.1\"\n{safe}"));
         assert_eq!(safe.data, LinkSecurity::Encrypted);
     }
+    for (key, wait_s) in
+        [("", Some(60)), ("replica_wait_s = 0", Some(0)), ("replica_wait_s = \"forever\"", None)]
+    {
+        let wait = cluster(&format!("listen = \"192.0.2.1\"\n{key}\n")).replica_wait;
+        assert_eq!(wait.map(|wait| wait.as_secs()), wait_s);
+    }
     for (keys, message) in [
+        ("listen = \"127.0.0.1\"\nreplica_wait_s = -1", "expected 0 to 604800, or"),
         ("listen = \"127.0.0.1\"\ninsecure = \"a bit\"", "expected false, or"),
         ("listen = \"127.0.0.1\"\ninsecure = true", "expected false, or"),
         ("listen = \"0.0.0.0\"", "set advertise"),

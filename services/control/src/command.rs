@@ -15,9 +15,9 @@ use crate::ids::{
 };
 use crate::pki::PkiChange;
 use crate::state::{
-    BlockSize, CertificateAuthority, Credential, FailureDomain, FailureKey, Fence, Format, HostChange,
-    Impairment, IoLimitsUpdate, Mechanism, PathPolicy, PathState, Primary, RebalanceUpdate, ReplicaMove,
-    ReservationRecord, SchedulingState, VolumeRecord,
+    BlockSize, CacheReport, CertificateAuthority, Credential, FailureDomain, FailureKey, Fence, Format,
+    HostChange, Impairment, IoLimitsUpdate, Mechanism, PathPolicy, PathState, Primary, RebalanceUpdate,
+    ReplicaMove, ReservationRecord, SchedulingState, VolumeRecord,
 };
 
 pub use self::snapshots::{CloneLayout, Proposer, SnapshotChange};
@@ -224,6 +224,13 @@ pub enum Command {
         /// The devices have a volatile write cache and may lose unflushed writes on power loss.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         is_volatile: bool,
+    },
+    /// Records the state of a pool's volatile write caches (PROTOCOL R30, R31).
+    ReportCache {
+        /// The pool.
+        pool: PoolId,
+        /// The report of the pool's node.
+        report: CacheReport,
     },
     /// Sets how much of a pool can be provisioned (CONTROL C23).
     SetOvercommit {
@@ -570,7 +577,7 @@ pub enum Command {
         /// The replica.
         replica: ReplicaId,
     },
-    /// Recovers a volume from stale replicas after the nodes with its latest data were permanently lost.
+    /// Recovers a volume without the nodes and pools that may have its latest data (PROTOCOL R32).
     AcceptDataLoss {
         /// The volume.
         volume: VolumeId,
@@ -580,6 +587,9 @@ pub enum Command {
         from: NodeId,
         /// The unreachable nodes.
         lost: BTreeSet<NodeId>,
+        /// The pools on other nodes whose replicas cannot be used either.
+        #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+        failed_pools: BTreeSet<PoolId>,
     },
     /// Reports a node's volumes to a restored or recovered control plane.
     ReportVolumes {
@@ -629,6 +639,7 @@ impl Command {
             Self::SetAddress { .. }
             | Self::RegisterNode { .. }
             | Self::SetPool { .. }
+            | Self::ReportCache { .. }
             | Self::UpdateRebalance { .. }
             | Self::SetReplicaMoves { .. }
             | Self::SetOvercommit { .. }

@@ -10,6 +10,7 @@
 //! | 4 | 0.3 | volume labels, read-only hosts and host registration |
 //! | 5 | 0.4 | host keys, CA rotation and persistent reservations |
 //! | 6 | 0.4 | snapshots and clones |
+//! | 7 | 0.4 | lost blocks, damaged metadata and replicas that never return |
 
 use serde::{Deserialize, Serialize};
 
@@ -80,6 +81,8 @@ impl Command {
             }
             Self::ChangeHost { .. } | Self::RequireSecurity { .. } => FeatureLevel::SECURITY,
             Self::ChangeSnapshots { .. } => FeatureLevel::SNAPSHOTS,
+            Self::ReportCache { .. } => FeatureLevel::INTEGRITY,
+            Self::AcceptDataLoss { failed_pools, .. } if !failed_pools.is_empty() => FeatureLevel::INTEGRITY,
             Self::SetClass { .. }
             | Self::SetFailure { .. }
             | Self::RecordConditions { .. }

@@ -498,6 +498,7 @@ mod tests {
                 capacity_bytes: gib * GIB,
                 overcommit_percent: None,
                 is_volatile: false,
+                cache: None,
                 provisioned_bytes: 0,
             };
             state.pools.insert(PoolId(Uuid::from_u128(number)), pool);

@@ -6,12 +6,16 @@
 //!    by a resize may now hold data.
 //!
 //! Confirming earlier would allow the removal of a replica that holds the only copy of a write.
+//!
+//! For example, a, b and c lose power with volatile write caches, and only a and b return. c may have kept writes that
+//! they lost, so [`begin`] fails until the [`Standing`] of a or b improves: it proves that it kept its cache (R30), or
+//! its wait expires (R31). Step 1 then removes c, and step 2 uses both a and b.
 
 use std::collections::BTreeMap;
 
 use crate::command::InSyncChange;
 use crate::ids::{Instance, ReplicaId, SegmentId, VolumeId};
-use crate::state::{Segment, State, Volume};
+use crate::state::{Segment, Standing, State, Volume};
 
 /// The instance of each replica reached during takeover, keyed by segment index and replica ID.
 pub type ReachedReplicas = BTreeMap<(u32, ReplicaId), Instance>;
@@ -46,6 +50,23 @@ fn change(
     InSyncChange { segment, epoch, primary_epoch: volume.primary_epoch, replica, joins, is_incomplete: false }
 }
 
+/// Returns the best standing among the reached members of a segment's in-sync set.
+fn best_standing(
+    state: &State,
+    (index, segment): (u32, &Segment),
+    reached: &ReachedReplicas,
+) -> Option<Standing> {
+    let standing =
+        |(id, replica): (&ReplicaId, _)| state.standing_under(segment, replica, *reached.get(&(index, *id))?);
+    segment.replicas.iter().filter_map(standing).max()
+}
+
+/// Returns whether segment `index` opens only because the wait for its absent members has expired.
+pub fn may_lose_writes(state: &State, volume: &Volume, index: u32, reached: &ReachedReplicas) -> bool {
+    let segment = volume.segments.get(index as usize);
+    segment.is_some_and(|segment| best_standing(state, (index, segment), reached) == Some(Standing::Expired))
+}
+
 /// Returns the removals to commit before opening the volume.
 ///
 /// # Errors
@@ -70,7 +91,7 @@ pub fn begin(
             return Err(TakeoverBlocked::NoInSyncReplica(index));
         }
         if let Some(&replica) = leaving.first()
-            && !any_unrestarted
+            && best_standing(state, (index, segment), reached) == Some(Standing::Waiting)
             && state.may_diverge_on_restart(segment)
         {
             return Err(TakeoverBlocked::RequiredReplicaUnreachable { segment: index, replica });
@@ -96,3 +117,6 @@ pub fn confirm(id: VolumeId, volume: &Volume, reached: &ReachedReplicas) -> Vec<
     };
     (0..).zip(&volume.segments).flat_map(segment_changes).collect()
 }
+
+#[cfg(test)]
+mod tests;

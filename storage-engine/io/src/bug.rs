@@ -148,6 +148,12 @@ bugs! {
     TrustReturnedInstance = "R3",
     /// A restarted replica stays in sync as if it were the previous instance.
     RejoinSilently = "R3",
+    /// A restarted replica claims to have kept its write cache even after a power loss.
+    TrustLostCache = "R30",
+    /// Restarted replicas with volatile write caches wait for all others indefinitely.
+    WaitForAllReplicas = "R31",
+    /// Restarted replicas that may have lost their write cache do not wait for absent ones.
+    SkipReplicaWait = "R31",
     /// A replica with a missing device serves the affected shards.
     ServeIncomplete = "R4",
     /// The base advances past sequence numbers that were not applied.
@@ -224,6 +230,8 @@ bugs! {
     ImportIgnoresAbsentDevices = "R22",
     /// An import trusts the replica IDs in an outdated state backup.
     ImportTrustsBackup = "R22",
+    /// An import keeps a deleted volume that its backup last saw before a control plane restore.
+    ImportKeepsDeletedVolume = "R22",
     /// The agent does not report a missing device to the control plane.
     AgentHidesMissingDevice = "R4",
     /// The agent does not remove a drained device from its pool.
@@ -346,6 +354,8 @@ bugs! {
     AgentSwitchesWithoutGroup = "A2",
     /// A primary reports a snapshot without sealing it.
     AgentSkipsSeal = "A3",
+    /// A snapshot becomes ready before the nodes have persisted its seal.
+    ReadyBeforeSealIsPersisted = "A3",
     /// The space of deleted snapshots is never reclaimed.
     AgentSkipsReclaim = "A4",
     /// Reclamation does not verify suspect extents first.

@@ -194,7 +194,9 @@ impl<P: Platform> Engine<P> {
             ))
         });
         let (superblock, is_volatile) = claimed.await??;
-        Ok(Device { superblock, path: path.to_owned(), is_volatile, handle })
+        let cache_id =
+            if is_volatile { self.platform.cache_id(&handle).await } else { Some("durable".to_owned()) };
+        Ok(Device { superblock, path: path.to_owned(), is_volatile, cache_id, handle })
     }
 }
 

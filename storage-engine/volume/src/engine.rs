@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ashlar_io::Instant;
 use ashlar_io::sync::Notify;
@@ -29,6 +30,8 @@ pub(crate) struct Device<P: Platform> {
     pub(crate) superblock: Superblock,
     pub(crate) path: PathBuf,
     pub(crate) is_volatile: bool,
+    /// See [`Engine::cache_id`].
+    pub(crate) cache_id: Option<String>,
     pub(crate) handle: DeviceOf<P>,
 }
 
@@ -106,6 +109,17 @@ impl<P: Platform> Engine<P> {
     /// Returns whether a device is attached.
     pub fn is_attached(&self, device: Uuid) -> bool {
         self.devices.borrow().contains_key(&device)
+    }
+
+    /// Returns the [`Platform::cache_id`] that a device had when it was attached, or `None` if it is not attached. The
+    /// ID of a device without a volatile write cache never changes.
+    pub fn cache_id(&self, device: Uuid) -> Option<String> {
+        self.devices.borrow().get(&device)?.cache_id.clone()
+    }
+
+    /// Returns [`EngineSettings::replica_wait`].
+    pub fn replica_wait(&self) -> Option<Duration> {
+        self.settings.replica_wait
     }
 
     /// Waits until a device has been attached, detached or removed since the last call. Supports one waiter.

@@ -76,6 +76,10 @@ pub trait Platform: Clone + 'static {
     /// Returns the current size of a device in bytes, or an error if it has disappeared.
     fn device_bytes(&self, device: &DeviceOf<Self>) -> impl Future<Output = io::Result<u64>>;
 
+    /// Returns a value that never recurs once the device may have lost its volatile write cache, not even in another
+    /// process. Returns `None` if such a loss cannot be detected (PROTOCOL R30).
+    fn cache_id(&self, device: &DeviceOf<Self>) -> impl Future<Output = Option<String>>;
+
     /// Returns the memory that the checksum caches of all lanes may use together, in bytes.
     fn cache_bytes(&self) -> u64;
 

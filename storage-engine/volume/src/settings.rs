@@ -13,6 +13,9 @@ pub struct EngineSettings {
     pub scrub: Option<ScrubSettings>,
     /// Delay before a missing device is rebuilt, or `None` to wait indefinitely.
     pub rebuild_after: Option<Duration>,
+    /// How long replicas that may have lost their write cache wait for absent ones, or `None` to wait indefinitely
+    /// (PROTOCOL R31).
+    pub replica_wait: Option<Duration>,
     /// Applies only if the node state must be restored from the devices.
     pub restore: RestoreSettings,
 }

@@ -43,6 +43,7 @@ use crate::reservations::Fences;
 use crate::rpc::{address, new_id, now_ms, run_in, timeout, wait_until};
 use crate::snapshot_model::SnapshotModel;
 use crate::trace::describe;
+use crate::wait_checker::WaitChecker;
 
 /// How long a call waits for a leader or for a partition to heal.
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
@@ -62,6 +63,8 @@ const DRIFT_PPM_MAX: u64 = 5_000;
 pub(crate) struct ClusterSettings {
     pub(crate) drive: DeviceSettings,
     pub(crate) rebuild_after: Option<Duration>,
+    /// The wait for absent replicas of the processes that start from now on.
+    pub(crate) replica_wait: Cell<Option<Duration>>,
     pub(crate) raft: Settings,
     /// Journal size of each lane.
     pub(crate) journal_blocks: u64,
@@ -140,6 +143,7 @@ pub(crate) struct Cluster {
     pub(crate) control_blocked: RefCell<BTreeSet<usize>>,
     pub(crate) hosts: RefCell<Vec<Rc<Host>>>,
     pub(crate) host_log: HostLog,
+    pub(crate) wait_checker: WaitChecker,
     pub(crate) histories: RefCell<BTreeMap<VolumeId, History>>,
     pub(crate) snapshots: RefCell<SnapshotModel>,
     /// Notified when a volume's configuration changes.
@@ -172,6 +176,7 @@ impl Cluster {
             control_blocked: RefCell::default(),
             hosts: RefCell::default(),
             host_log: HostLog::default(),
+            wait_checker: WaitChecker::default(),
             histories: RefCell::default(),
             snapshots: RefCell::new(SnapshotModel::new(simulation)),
             changed: Notify::new(),
@@ -348,8 +353,9 @@ impl Cluster {
             disk: Rc::clone(&machine.state_disk),
         };
         let (pools, rebuild_after) = (machine.pools.borrow().clone(), self.settings.rebuild_after);
+        let (scrub, replica_wait) = (self.settings.scrub, self.settings.replica_wait.get());
         let settings =
-            EngineSettings { pools, rebuild_after, scrub: self.settings.scrub, ..EngineSettings::default() };
+            EngineSettings { pools, rebuild_after, replica_wait, scrub, ..EngineSettings::default() };
         let engine =
             Engine::start(process.platform.clone(), store, settings, || panic!("metadata was rolled back"));
         let agent = match engine.await {
@@ -480,6 +486,7 @@ impl Cluster {
         if let Err(violation) = state.check_invariants() {
             self.simulation.fail(violation);
         }
+        self.wait_checker.observe(self, &previous.state, state, &self.ended.borrow());
         for id in state.changed_volumes(&previous.state) {
             self.simulation.note(format!("committed: {}", describe(state, id)));
             self.changed.notify_all();
@@ -629,6 +636,7 @@ impl Environment for SimEnvironment {
             self.world.sleep(RETRY_DELAY).await;
             return Err(ControlError::Unavailable("timed out".to_owned()));
         }
+        self.cluster().wait_checker.note_proposal(&command);
         let id = self.world.random().to_string();
         let request = (!command.is_idempotent()).then_some(id);
         let incarnation = self.identity().ok_or(ControlError::NotInCluster)?.incarnation;

@@ -24,6 +24,8 @@ pub(crate) struct Drive {
     pub(crate) layout: Layout,
     /// Set if the drive stays failed when faults are cleared.
     pub(crate) is_broken: Cell<bool>,
+    /// Whether a node can tell if the drive has kept its write cache. True for half of all drives.
+    pub(crate) has_cache_id: Cell<bool>,
 }
 
 impl Drive {
@@ -76,6 +78,7 @@ impl Drive {
             device,
             layout,
             is_broken: Cell::new(false),
+            has_cache_id: Cell::new(id.0.as_u128().is_multiple_of(2)),
         }
     }
 

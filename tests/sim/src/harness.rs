@@ -46,6 +46,7 @@ pub(crate) fn settings(
     ClusterSettings {
         drive: DeviceSettings { late_max: Duration::from_secs(2), ..drive(MIN_DEVICE_BLOCKS) },
         rebuild_after: None,
+        replica_wait: Cell::new(Some(Duration::from_secs(60))),
         // A short log makes returning members need snapshots.
         raft: Settings {
             seed: random.bits(),

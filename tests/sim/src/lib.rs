@@ -23,6 +23,7 @@
 //! | `reservations` | the target's enforcement of reservations |
 //! | `cluster` | machines, their processes and the calls between them |
 //! | `history` | the consistency model of one volume |
+//! | `wait_checker` | unflushed writes are given up only after the configured wait, and with an event |
 //! | `snapshot_model` | the consistency model of snapshots |
 //! | `raft` | drives one Raft member and its reconcilers |
 //! | `platform` | the volume runtime's platform |
@@ -56,6 +57,7 @@ mod snapshot_audit;
 mod snapshot_model;
 mod snapshot_operations;
 mod trace;
+mod wait_checker;
 
 use ashlar_sim::scenario::Scenario;
 pub use scenario::{ClusterScenario, Profile};

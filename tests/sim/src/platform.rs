@@ -214,6 +214,11 @@ impl Platform for SimPlatform {
         Ok(self.node.drives.borrow()[*index].layout.device_blocks() * BLOCK_BYTES as u64)
     }
 
+    async fn cache_id(&self, (index, _): &LockedDrive) -> Option<String> {
+        let drive = &self.node.drives.borrow()[*index];
+        drive.has_cache_id.get().then(|| drive.device.power_losses().to_string())
+    }
+
     fn cache_bytes(&self) -> u64 {
         64 * BLOCK_BYTES as u64
     }

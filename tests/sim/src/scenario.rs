@@ -61,6 +61,7 @@ impl Scenario for ClusterScenario {
         let mut random = simulation.random();
         let mut settings = harness::settings(Cache::Random, None, &mut random);
         settings.rebuild_after = random.pick(&[Some(3), Some(8), None]).map(Duration::from_secs);
+        settings.replica_wait.set(random.pick(&[Some(0), Some(4), Some(60), None]).map(Duration::from_secs));
         let has_snapshots = match self.profile {
             Profile::Operations => !random.one_in(5),
             Profile::Failover => false,

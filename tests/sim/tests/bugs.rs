@@ -84,6 +84,8 @@ fn detection(bug: Bug) -> Detection {
         Bug::ForgetDeletedVolumeEarly => ByScript("restore_after_deletion", "(R10)"),
         Bug::RestartSequence => ByScript("switchover_and_resize", "(R15)"),
         Bug::RejoinSilently => ByScript("unflushed_writes", "(R3)"),
+        Bug::TrustLostCache | Bug::SkipReplicaWait => ByScript("node_stays_down", "(R31)"),
+        Bug::WaitForAllReplicas => ByScript("wait_survives_leader_changes", "(R31)"),
         Bug::AgentKeepsFailedEpoch => ByScript("source_fails_before_addition", "waiting for the resignation"),
         Bug::AgentWritesToSlowReplica => ByScript("slow_drive", "I/O is still slow"),
         Bug::AgentHidesFullStateDisk => ByScript("full_state_disk", "waiting for the switchover"),

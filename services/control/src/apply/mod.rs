@@ -4,6 +4,7 @@ mod adoption;
 pub(crate) mod clones;
 mod conditions;
 mod credentials;
+mod data_loss;
 mod devices;
 mod failures;
 mod family;
@@ -154,6 +155,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile } => {
             nodes::set_pool(state, *pool, *node, (name, class), (*capacity_bytes, *is_volatile))?;
         }
+        Command::ReportCache { pool, report } => nodes::report_cache(state, *pool, report)?,
         Command::SetOvercommit { pool, percent } => nodes::set_overcommit(state, *pool, *percent)?,
         Command::UpdateRebalance { update } => rebalance::update(state, update)?,
         Command::SetReplicaMoves { moves } => rebalance::set_moves(state, moves)?,
@@ -207,8 +209,8 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
             replicas::remove(state, *segment, *epoch, *replica)?;
             rebalance::complete_move(state, *replica);
         }
-        Command::AcceptDataLoss { volume, epoch, from, lost } => {
-            replicas::accept_data_loss(state, *volume, (*epoch, *from), lost)?;
+        Command::AcceptDataLoss { volume, epoch, from, lost, failed_pools } => {
+            data_loss::accept(state, *volume, (*epoch, *from), (lost, failed_pools))?;
         }
         Command::ReportVolumes { node, volumes, is_last } => {
             adoption::report_volumes(state, *node, volumes, *is_last)?

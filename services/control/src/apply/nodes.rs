@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::replicas::check_instance;
 use super::{Rejection, adoption, paths, volumes};
 use crate::ids::{Instance, MemberId, NodeId, PoolId};
 use crate::scheduler::Size;
 use crate::state::{
-    EventKind, Impairment, NODES_MAX, Node, NodeChange, Pool, Replica, SchedulingState, State,
+    CacheRecord, CacheReport, EventKind, Impairment, NODES_MAX, Node, NodeChange, Pool, Replica,
+    SchedulingState, State,
 };
 
 /// Highest overcommit. Without a limit, a mistyped value would disable capacity checks.
@@ -84,8 +86,18 @@ pub(super) fn set_pool(
     };
     let (name, class) = (name.to_owned(), class.to_owned());
     let overcommit_percent = state.pools.get(&id).and_then(|pool| pool.overcommit_percent);
-    let pool = Pool { node, name, class, capacity_bytes, overcommit_percent, is_volatile, provisioned_bytes };
+    let cache = state.pools.get(&id).and_then(|pool| pool.cache.clone());
+    let pool =
+        Pool { node, name, class, capacity_bytes, overcommit_percent, is_volatile, cache, provisioned_bytes };
     state.pools.insert(id, pool);
+    Ok(())
+}
+
+pub(super) fn report_cache(state: &mut State, id: PoolId, report: &CacheReport) -> Result<(), Rejection> {
+    let not_found = || Rejection::NotFound(format!("pool {id}"));
+    check_instance(state, state.node_of(id).ok_or_else(not_found)?, report.instance)?;
+    let pool = state.pools.get_mut(&id).ok_or_else(not_found)?;
+    pool.cache = Some(CacheRecord::next(pool.cache.as_ref(), report, state.now_ms));
     Ok(())
 }
 

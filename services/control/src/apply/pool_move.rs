@@ -21,7 +21,7 @@ pub(super) fn apply(
     let pool = state.pools.get_mut(&id).filter(|pool| pool.node == from);
     let pool = pool.ok_or_else(|| Rejection::NotFound(format!("pool {id} of node {from}")))?;
     // Nothing must be placed in the pool until the new owner has attached and registered the devices.
-    (pool.node, pool.name, pool.capacity_bytes) = (to, name.to_owned(), 0);
+    (pool.node, pool.name, pool.capacity_bytes, pool.cache) = (to, name.to_owned(), 0, None);
     let has_member = |volume: &Volume| {
         let mut replicas = volume.segments.iter().flat_map(|segment| segment.replicas.values());
         replicas.any(|replica| replica.pool == id && replica.in_sync.is_some())

@@ -1,13 +1,14 @@
 //! Commands that change primaries, replicas and in-sync sets (PROTOCOL R1–R3, R15).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::volumes::{self, CapacityDemand, add_tombstone};
 use super::{Rejection, family, paths, snapshots};
 use crate::Bug;
 use crate::command::{InSyncChange, Placement, PrimaryChange, PrimaryChangeCause};
-use crate::ids::{Instance, NodeId, ReplicaId, SegmentId, VolumeId};
-use crate::state::{EventKind, Primary, Replica, ReplicaChange, Segment, State, VolumeChange};
+use crate::feature_level::FeatureLevel;
+use crate::ids::{Instance, NodeId, ReplicaId, SegmentId};
+use crate::state::{EventKind, Primary, Replica, ReplicaChange, Segment, Standing, State};
 
 /// Checks that `instance` is the node's current instance.
 pub(super) fn check_instance(state: &State, node: NodeId, instance: Instance) -> Result<(), Rejection> {
@@ -72,6 +73,33 @@ fn needs_all_replicas(state: &State, id: SegmentId) -> bool {
     segment.is_some_and(|segment| state.latest_data(segment).needs_all)
 }
 
+/// The effect of removing a member from an in-sync set.
+#[derive(PartialEq, Eq)]
+enum Removal {
+    Lossless,
+    MayLoseUnflushedWrites,
+}
+
+/// Checks that the remaining members have all acknowledged writes, or need not wait for them (PROTOCOL R3, R31).
+fn check_removal(state: &State, request: &InSyncChange) -> Result<Removal, Rejection> {
+    if state.feature_level < FeatureLevel::INTEGRITY {
+        let is_needed = !request.is_incomplete && needs_all_replicas(state, request.segment);
+        return if is_needed { Err(Rejection::LastInSyncReplica) } else { Ok(Removal::Lossless) };
+    }
+    let segment = state.segment(request.segment).ok_or(Rejection::LastInSyncReplica)?;
+    let others = segment.replicas.iter().filter(|(id, _)| **id != request.replica);
+    let leaving = segment.replicas.get(&request.replica).and_then(|replica| state.standing(segment, replica));
+    match others.filter_map(|(_, replica)| state.standing(segment, replica)).max() {
+        Some(Standing::Running | Standing::Intact) => Ok(Removal::Lossless),
+        Some(Standing::Expired) => Ok(Removal::MayLoseUnflushedWrites),
+        // Waiting cannot repair a member that has returned damaged. A running one may only lack a device for a while.
+        Some(Standing::Waiting) if request.is_incomplete && leaving != Some(Standing::Running) => {
+            Ok(Removal::MayLoseUnflushedWrites)
+        }
+        Some(Standing::Waiting) | None => Err(Rejection::LastInSyncReplica),
+    }
+}
+
 /// Adds a replica to the in-sync set or removes it. Removal raises the epoch even if the replica is not in the set,
 /// which cancels an addition whose outcome is unknown (PROTOCOL R2).
 pub(super) fn change_in_sync(
@@ -108,9 +136,9 @@ pub(super) fn change_in_sync(
     if request.joins.is_none() && segment.in_sync().eq([request.replica]) {
         return Err(Rejection::LastInSyncReplica);
     }
-    let leaves = replica.in_sync.is_some() && request.joins.is_none() && !request.is_incomplete;
-    if leaves && needs_all_replicas(state, id) {
-        return Err(Rejection::LastInSyncReplica);
+    let leaves = replica.in_sync.is_some() && request.joins.is_none();
+    if leaves && check_removal(state, request)? == Removal::MayLoseUnflushedWrites {
+        state.record_possible_write_loss(id.volume);
     }
     let segment = segment_at_epoch(state, id, request.epoch)?;
     let is_blank = replica.is_blank && replica.in_sync.is_none() && request.joins.is_none();
@@ -209,68 +237,5 @@ pub(super) fn remove(
         snapshots::on_new_epoch(state, id.volume);
     }
     family::remove_dependents(state, id, known.pool);
-    Ok(())
-}
-
-/// Makes one node's stale replicas authoritative for the segments whose latest data is lost. The other replicas of
-/// those segments are discarded, because their history diverges from the new one (PROTOCOL R5). So are the snapshots
-/// that the stale replicas have missed (CONTROL C37).
-pub(super) fn accept_data_loss(
-    state: &mut State,
-    id: VolumeId,
-    (epoch, from): (u32, NodeId),
-    lost: &BTreeSet<NodeId>,
-) -> Result<(), Rejection> {
-    let mut volume = volumes::find(state, id)?.clone();
-    if volume.primary_epoch != epoch {
-        return Err(Rejection::StaleEpoch { epoch: volume.primary_epoch.into() });
-    }
-    let known = state.nodes.get(&from).filter(|_| !lost.contains(&from));
-    let instance = known
-        .ok_or_else(|| Rejection::NotFound(format!("reachable node {}", state.node_name(from))))?
-        .instance;
-    let (mut discarded, mut missed) = (Vec::new(), BTreeSet::new());
-    for index in 0..volume.segments.len() {
-        let bytes = volume.segment_space(index as u64);
-        let Some(segment) = volume.segments.get_mut(index) else { continue };
-        if state.latest_data(segment).is_available(|node| !lost.contains(&node)) {
-            continue;
-        }
-        let is_source = |replica: &Replica| {
-            (!replica.is_blank || replica.in_sync.is_some()) && state.node_of(replica.pool) == Some(from)
-        };
-        let kept = segment.replicas.iter().find(|(_, replica)| is_source(replica));
-        let Some((&kept, &replica)) = kept else {
-            let name = state.node_name(from);
-            return Err(Rejection::Invalid(format!(
-                "node {name} has no complete replica of segment {index}"
-            )));
-        };
-        let segment_id = SegmentId { volume: id, index: index as u32 };
-        family::check_recovery(state, segment_id, replica.pool)?;
-        if let Some(first) = std::mem::take(&mut segment.history.missed).remove(&kept) {
-            segment.history.written_since.take_if(|layer| *layer >= first);
-            missed.insert(first);
-        }
-        let others = segment.replicas.iter().filter(|(other, _)| **other != kept);
-        discarded.extend(others.map(|(other, replica)| (segment_id, replica.pool, *other, bytes)));
-        segment.replicas = BTreeMap::from([(kept, Replica { in_sync: Some(instance), ..replica })]);
-        segment.membership_epoch += 1;
-    }
-    if discarded.is_empty() {
-        return Err(Rejection::InUse("the latest data is still available on reachable nodes".to_owned()));
-    }
-    (volume.primary, volume.primary_epoch) = (None, volume.primary_epoch + 1);
-    state.volumes.insert(id, volume);
-    state.record_volume_event(id, VolumeChange::Recovered);
-    for (segment, pool, replica, bytes) in discarded {
-        add_tombstone(state, id, pool, replica, bytes);
-        state.record_replica_event(id, pool, ReplicaChange::Removed);
-        family::remove_dependents(state, segment, pool);
-    }
-    snapshots::on_new_epoch(state, id);
-    if let Some(first) = missed.pop_first() {
-        family::delete_missed(state, id, first);
-    }
     Ok(())
 }

@@ -6,8 +6,8 @@ use super::{Condition, Kind, Object, Observation, Severity};
 use crate::ids::{PoolId, VolumeId};
 use crate::reconcile::failover::NO_CANDIDATE;
 use crate::report::{STALE_AFTER, VolumeSymptoms};
-use crate::state::{Replica, Segment, Volume};
-use crate::{Bug, ClusterView, State};
+use crate::state::{Replica, Segment, Standing, Volume};
+use crate::{Bug, ClusterView, FeatureLevel, State};
 
 /// A one-word summary of a volume's conditions, ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -189,12 +189,63 @@ impl<'a> VolumeCheck<'a> {
         if !self.has_leader {
             condition.cause += "; failover is blocked because the control plane has no leader";
         }
+        if let Some((wait, remedy)) = self.replica_wait().filter(|_| self.has_leader) {
+            return Condition { cause: format!("{}; {wait}", condition.cause), remedy, ..condition };
+        }
         let is_reachable = |segment| state.latest_data(segment).is_available(|node| self.view.is_live(node));
         if self.has_leader || !self.volume.segments.iter().all(is_reachable) {
             condition.cause +=
                 &format!("; the latest data is on node {}", state.describe_required_nodes(self.volume));
         }
         condition
+    }
+
+    /// Describes the wait for absent replicas and how to end it, if nothing else blocks the volume (PROTOCOL R31).
+    fn replica_wait(&self) -> Option<(String, String)> {
+        let (state, now_ms) = (self.view.state, self.view.now_ms);
+        if state.feature_level < FeatureLevel::INTEGRITY {
+            return None;
+        }
+        let faulty =
+            BTreeSet::from_iter(self.volume.pools().into_iter().filter(|pool| self.fault(*pool).is_some()));
+        let is_failing = faulty.is_empty() && state.is_takeover_failing(self.id);
+        let (mut awaited, mut source, mut longest_s) = (BTreeSet::new(), None, 0);
+        for segment in &self.volume.segments {
+            let members = segment.replicas.values().filter(|replica| replica.in_sync.is_some());
+            let (absent, present): (Vec<_>, Vec<_>) =
+                members.partition(|replica| faulty.contains(&replica.pool));
+            let best = present.iter().filter_map(|replica| state.standing(segment, replica)).max()?;
+            if best > Standing::Waiting || absent.is_empty() && !is_failing {
+                continue;
+            }
+            let pools = || present.iter().filter_map(|replica| state.pools.get(&replica.pool));
+            let records = pools().filter_map(|pool| {
+                let instance = state.nodes.get(&pool.node)?.instance;
+                pool.cache.as_ref().filter(|cache| cache.report.instance == instance)
+            });
+            longest_s =
+                longest_s.max(records.map(|cache| cache.remaining_s(now_ms).unwrap_or(u64::MAX)).min()?);
+            awaited.extend(absent.iter().map(|replica| state.pool_name(replica.pool)));
+            source = source.or(pools().map(|pool| pool.node).next());
+        }
+        let (volume, source) = (state.volume_name(self.id), state.node_name(source?));
+        let awaited = match awaited.is_empty() {
+            true => "all in-sync replicas".to_owned(),
+            false => format!("the replicas in {}", Vec::from_iter(awaited).join(" and ")),
+        };
+        let (duration, alternative) = match longest_s {
+            u64::MAX => ("indefinitely".to_owned(), ""),
+            seconds => (format!("up to {seconds} s more"), ", wait"),
+        };
+        let cause = format!(
+            "waiting {duration} (`cluster.replica_wait_s`) for {awaited}, which may have unflushed writes that were \
+             lost elsewhere in the outage"
+        );
+        let remedy = format!(
+            "restore these nodes, their devices and their links{alternative}, or give up the unflushed writes with \
+             `ashlar volume recover {volume} --from {source} --accept-data-loss`"
+        );
+        Some((cause, remedy))
     }
 
     fn io(&self, symptoms: &VolumeSymptoms, found: &mut Vec<Condition>) {

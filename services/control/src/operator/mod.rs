@@ -5,6 +5,7 @@
 mod clone;
 mod create;
 mod error;
+mod recover;
 mod resize;
 mod update;
 
@@ -64,7 +65,7 @@ pub enum Request {
         /// Whether hosts may lose their last usable path.
         paths: PathPolicy,
     },
-    /// Recovers a volume from stale replicas, accepting the loss of newer data on unreachable nodes.
+    /// Recovers a volume, accepting the loss of newer data on unreachable nodes and failed devices.
     RecoverVolume {
         /// The volume.
         volume: VolumeId,
@@ -126,12 +127,7 @@ pub fn plan(view: ClusterView<'_>, request: &Request, ids: &mut IdGenerator) -> 
             update::plan(view, (volume, find(volume)?), update, ids)?
         }
         Request::MoveVolume { volume, to, paths } => plan_move(view, (volume, find(volume)?), to, paths)?,
-        Request::RecoverVolume { volume, from } => Command::AcceptDataLoss {
-            volume,
-            epoch: find(volume)?.primary_epoch,
-            from,
-            lost: view.down_nodes(),
-        },
+        Request::RecoverVolume { volume, from } => recover::plan(view, (volume, find(volume)?), from),
         // A volume awaiting adoption has no primary to clear.
         Request::DeleteVolume { volume } if state.adoptions.contains_key(&volume) => {
             Command::DeleteVolume { volume }

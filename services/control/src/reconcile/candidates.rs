@@ -56,11 +56,11 @@ impl<'a> Candidates<'a> {
         let (mut segments, mut vacating) = (BTreeMap::<NodeId, usize>::new(), BTreeSet::new());
         for segment in &volume.segments {
             let latest = state.latest_data(segment);
-            if !latest.is_available(|node| view.is_live(node)) {
+            let Some(sources) = latest.sources(|node| view.is_live(node)) else {
                 segments.clear();
                 break;
-            }
-            latest.nodes.into_iter().for_each(|node| *segments.entry(node).or_default() += 1);
+            };
+            sources.iter().for_each(|node| *segments.entry(*node).or_default() += 1);
         }
         let is_eligible = |node: &NodeId| view.is_live(*node) && !volume.blocked_nodes.contains(node);
         segments.retain(|node, _| is_eligible(node));

@@ -193,6 +193,8 @@ pub enum VolumeChange {
     Deleted,
     /// An operator recovered the volume from stale replicas, accepting data loss.
     Recovered,
+    /// Replicas that may have had the only copy of unflushed writes left the in-sync set (PROTOCOL R31).
+    PossibleWriteLoss,
     /// The volume was reverted to a snapshot.
     Reverted,
     /// The clone no longer depends on its ancestors.
@@ -372,6 +374,9 @@ impl VolumeChange {
             Self::ClassChanged => "has a new pool class",
             Self::Deleted => "was deleted",
             Self::Recovered => "was recovered from stale replicas with accepted data loss",
+            Self::PossibleWriteLoss => {
+                "continues without a replica that is absent or damaged after an outage; unflushed writes may be lost"
+            }
             Self::Reverted => "was reverted to a snapshot",
             Self::Flattened => "was flattened",
         }
@@ -511,6 +516,16 @@ impl State {
     /// Returns a node's name, or its ID if the node is unknown.
     pub fn node_name(&self, node: NodeId) -> String {
         self.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone())
+    }
+
+    /// Records [`VolumeChange::PossibleWriteLoss`], once per command.
+    pub(crate) fn record_possible_write_loss(&mut self, id: VolumeId) {
+        let Some(volume) = self.volume_ref(id) else { return };
+        let kind = EventKind::Volume { volume, change: VolumeChange::PossibleWriteLoss };
+        let mut current = self.events.values().rev().take_while(|event| event.revision > self.revision);
+        if current.all(|event| event.kind != kind) {
+            self.record_event(kind);
+        }
     }
 
     pub(crate) fn record_volume_event(&mut self, id: VolumeId, change: VolumeChange) {

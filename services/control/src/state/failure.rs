@@ -5,6 +5,9 @@ use serde::{Deserialize, Serialize};
 use super::State;
 use crate::ids::{NodeId, VolumeId};
 
+/// The name of the task in which a node opens and maintains a volume.
+pub const VOLUME_TASK: &str = "reconcile volume";
+
 /// Identifies a failing reconciliation.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -31,6 +34,11 @@ impl State {
     pub fn node_failures(&self, node: NodeId) -> Vec<String> {
         let failures = self.failures_of(None).filter(|(key, _)| key.node == Some(node));
         failures.map(|(key, message)| format!("{}: {message}", key.task)).collect()
+    }
+
+    /// Returns whether nodes keep failing to open a volume. Meaningful only while the volume is not open.
+    pub(crate) fn is_takeover_failing(&self, volume: VolumeId) -> bool {
+        self.failures_of(Some(volume)).any(|(key, _)| key.task == VOLUME_TASK)
     }
 
     pub(crate) fn failures_of(

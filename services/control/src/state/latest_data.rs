@@ -2,8 +2,22 @@
 
 use std::collections::BTreeSet;
 
-use super::{Segment, State, Volume};
-use crate::ids::NodeId;
+use super::{Replica, Segment, State, Volume, WaitStage};
+use crate::feature_level::FeatureLevel;
+use crate::ids::{Instance, NodeId};
+
+/// Whether an in-sync replica can be served without the other members of its set. Ordered from worst to best.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Standing {
+    /// It may have lost unflushed writes in a restart, and must wait for members that may still have them.
+    Waiting,
+    /// It may have lost unflushed writes, but the wait is over (PROTOCOL R31).
+    Expired,
+    /// It has restarted without losing a write (PROTOCOL R30).
+    Intact,
+    /// Its node is not known to have restarted.
+    Running,
+}
 
 /// The location of a segment's latest data.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -12,13 +26,23 @@ pub struct LatestData {
     pub nodes: BTreeSet<NodeId>,
     /// All of the nodes are required, because each may hold writes that the others lost in a power failure.
     pub needs_all: bool,
+    /// Restarted nodes, any of which can serve the segment if `nodes` are unavailable.
+    pub fallback: BTreeSet<NodeId>,
 }
 
 impl LatestData {
-    /// Returns whether the live nodes have all of the latest data.
+    /// Returns whether the live nodes can serve the segment.
     pub fn is_available(&self, is_live: impl Fn(NodeId) -> bool) -> bool {
+        self.sources(is_live).is_some()
+    }
+
+    /// Returns the nodes from which the segment would be served, some of which may be down.
+    pub fn sources(&self, is_live: impl Fn(NodeId) -> bool) -> Option<&BTreeSet<NodeId>> {
         let mut nodes = self.nodes.iter().copied();
-        if self.needs_all { nodes.all(is_live) } else { nodes.any(is_live) }
+        if if self.needs_all { nodes.all(&is_live) } else { nodes.any(&is_live) } {
+            return Some(&self.nodes);
+        }
+        self.fallback.iter().copied().any(is_live).then_some(&self.fallback)
     }
 }
 
@@ -26,9 +50,14 @@ impl State {
     /// Describes the nodes needed to serve a volume, for example `a or b, and c`.
     pub fn describe_required_nodes(&self, volume: &Volume) -> String {
         let describe = |segment: &Segment| {
-            let latest = self.latest_data(segment);
-            let nodes: BTreeSet<String> = latest.nodes.iter().map(|node| self.node_name(*node)).collect();
-            Vec::from_iter(nodes).join(if latest.needs_all { " and " } else { " or " })
+            let LatestData { nodes, needs_all, fallback } = self.latest_data(segment);
+            let (nodes, separator) = match needs_all {
+                true if fallback.is_empty() => (nodes, " and "),
+                true => (fallback, " or "),
+                false => (&nodes | &fallback, " or "),
+            };
+            let names: BTreeSet<String> = nodes.iter().map(|node| self.node_name(*node)).collect();
+            Vec::from_iter(names).join(separator)
         };
         let each: BTreeSet<String> = volume.segments.iter().map(describe).collect();
         Vec::from_iter(each).join(", and ")
@@ -47,7 +76,42 @@ impl State {
             .filter(|(_, same_instance)| *same_instance || !any_unrestarted)
             .map(|(node, ..)| node)
             .collect();
-        LatestData { nodes, needs_all: !any_unrestarted && self.may_diverge_on_restart(segment) }
+        let is_fallback = |replica: &&Replica| {
+            matches!(self.standing(segment, replica), Some(Standing::Expired | Standing::Intact))
+        };
+        let fallback = segment.replicas.values().filter(is_fallback);
+        LatestData {
+            nodes,
+            needs_all: !any_unrestarted && self.may_diverge_on_restart(segment),
+            fallback: fallback.filter_map(|replica| self.node_of(replica.pool)).collect(),
+        }
+    }
+
+    /// Returns the standing of a replica under its node's registered instance, or `None` if it is out of sync.
+    pub fn standing(&self, segment: &Segment, replica: &Replica) -> Option<Standing> {
+        self.standing_under(segment, replica, self.nodes.get(&self.node_of(replica.pool)?)?.instance)
+    }
+
+    /// Returns the standing of a replica that `instance` serves, or `None` if it is out of sync.
+    pub(crate) fn standing_under(
+        &self,
+        segment: &Segment,
+        replica: &Replica,
+        instance: Instance,
+    ) -> Option<Standing> {
+        let (member, pool) = (replica.in_sync?, self.pools.get(&replica.pool)?);
+        let cache = pool.cache.as_ref().filter(|cache| cache.report.instance == instance);
+        let stage = cache.map_or(WaitStage::Returned, |cache| cache.report.stage);
+        Some(match stage {
+            _ if member == instance => Standing::Running,
+            // Older members must reach the same decisions.
+            _ if self.feature_level < FeatureLevel::INTEGRITY => Standing::Waiting,
+            _ if !pool.is_volatile || !self.may_diverge_on_restart(segment) => Standing::Intact,
+            WaitStage::Returned => Standing::Waiting,
+            _ if cache.is_some_and(|cache| cache.kept.contains(&member)) => Standing::Intact,
+            WaitStage::Waiting => Standing::Waiting,
+            WaitStage::Expired => Standing::Expired,
+        })
     }
 
     /// Returns whether a restarted in-sync replica may have lost writes that another one still has. Replicas on one

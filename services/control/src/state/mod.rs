@@ -1,6 +1,7 @@
 //! The replicated cluster state. Usage and progress are not stored here; nodes report them (CONTROL C10, C17).
 
 mod adoption;
+mod cache;
 mod credential;
 mod diff;
 mod event;
@@ -29,17 +30,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
 pub use adoption::{Adoption, Fence, ReportStatus, Revision, VolumeRecord};
+pub use cache::{CacheRecord, CacheReport, WaitStage};
 pub use credential::{Credential, CredentialRole, Secret};
 pub use event::{
     AbortCause, ClusterChange, DeviceChange, EVENTS_MAX, Event, EventKind, HostKeyChange, NodeChange,
     ReplicaChange, SnapshotEvent, VolumeChange, VolumeRef,
 };
-pub use failure::FailureKey;
+pub use failure::{FailureKey, VOLUME_TASK};
 pub(crate) use family_size::{DeviceLimits, FamilySize};
 pub use host::{Admission, Host, HostChange, KeySet, KeyType, KeyVersion, Keys, Mechanism, Registration};
 pub use impairment::Impairment;
 pub use io_limits::{IoLimits, IoLimitsUpdate};
-pub use latest_data::LatestData;
+pub use latest_data::{LatestData, Standing};
 pub use list::List;
 pub use member::{ControlMember, JoinToken};
 pub use node::{Device, NODES_MAX, Node, Pool, SchedulingState};

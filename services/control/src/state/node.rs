@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::Impairment;
+use super::{CacheRecord, Impairment};
 use crate::ids::{Instance, MemberId, NodeId, PoolId, ReplicaId};
 
 /// Maximum number of nodes. Together, their controller ID ranges stay below the reserved IDs from 0xFFF0 on.
@@ -89,6 +89,9 @@ pub struct Pool {
     /// The devices have a volatile write cache and may lose unflushed writes on power loss.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_volatile: bool,
+    /// What those caches have kept across restarts, once the node has reported it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cache: Option<CacheRecord>,
     /// Bytes provisioned to replicas, including those not yet freed. Exceeds the limit only if the pool has shrunk
     /// or is offline.
     pub provisioned_bytes: u64,

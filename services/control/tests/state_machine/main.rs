@@ -143,7 +143,7 @@ fn command() -> impl Strategy<Value = Command> {
         1 => (node(), any::<bool>()).prop_map(|(node, is_down)| Command::SetNodeDown { node, is_down }),
         1 => (node(), scheduling()).prop_map(|(node, scheduling)| Command::SetScheduling { node, scheduling }),
         1 => (volume(), 0..4u32, node(), prop::collection::btree_set(node(), 0..4))
-            .prop_map(|(volume, epoch, from, lost)| Command::AcceptDataLoss { volume, epoch, from, lost }),
+            .prop_map(|(volume, epoch, from, lost)| Command::AcceptDataLoss { volume, epoch, from, lost, failed_pools: [].into() }),
         2 => (pool(), prop::collection::btree_set(replica(), 0..20))
             .prop_map(|(pool, replicas)| Command::ClearTombstones { pool, replicas }),
     ]
@@ -628,7 +628,7 @@ fn invalidated_replica_is_unusable_until_rebuilt() {
     let late = change(&mut state, primary, (volume, 2), second, Some(current));
     assert_eq!(late, Err(Rejection::StaleEpoch { epoch: 3 }));
     let (from, lost) = (NodeId(uuid(1, 1)), BTreeSet::from([primary.node]));
-    let accept = entry(Command::AcceptDataLoss { volume, epoch: 1, from, lost });
+    let accept = entry(Command::AcceptDataLoss { volume, epoch: 1, from, lost, failed_pools: [].into() });
     assert!(matches!(apply(&mut state, &accept), Err(Rejection::Invalid(_))));
     assert_eq!(change(&mut state, primary, (volume, 3), second, Some(current)), Ok(4));
     assert_eq!(

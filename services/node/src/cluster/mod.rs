@@ -146,8 +146,14 @@ async fn start_engine(
     }
     let platform =
         NodePlatform::start(cores.clone(), config.cores.buffers, connector, memory_devices).await?;
-    let settings =
-        EngineSettings { pools, scrub: config.scrub, rebuild_after: config.rebuild_after, restore };
+    let replica_wait = config.cluster.as_ref().and_then(|cluster| cluster.replica_wait);
+    let settings = EngineSettings {
+        pools,
+        scrub: config.scrub,
+        rebuild_after: config.rebuild_after,
+        replica_wait,
+        restore,
+    };
     let on_rollback =
         || ashlar_control_server::mark_rolled_back(&config.state_directory.join(CONTROL_DIRECTORY));
     Ok(Engine::start(platform, database, settings, on_rollback).await?)

@@ -11,8 +11,15 @@ use ashlar_reactor::CoresHandle;
 use ashlar_reactor::world::{AnyDevice, ClaimError, FileDevice};
 use ashlar_store::device::{ExistingData, OpenError, TornBlocks};
 use ashlar_store::format::{BadSuperblock, Superblock};
+use rustix::fs::{AtFlags, CWD, StatxFlags, statfs, statx};
 
 use crate::config::{DeviceSource, Name};
+
+/// `STATX_MNT_ID_UNIQUE`, from Linux 6.8 on. Unlike the classic mount ID, it is not reused within a boot.
+const UNIQUE_MOUNT_ID: StatxFlags = StatxFlags::from_bits_retain(0x4000);
+
+/// The magic numbers of ext4, XFS, Btrfs and tmpfs. Other file systems may have a server that restarts unnoticed.
+const LOCAL_FILE_SYSTEMS: [u32; 4] = [0xef53, 0x5846_5342, 0x9123_683e, 0x0102_1994];
 
 pub(crate) fn lock(path: &Path) -> io::Result<AnyDevice> {
     FileDevice::claim(path).map(AnyDevice::File).map_err(|error| match error {
@@ -27,6 +34,24 @@ pub(super) fn current_bytes(device: &AnyDevice) -> io::Result<u64> {
         AnyDevice::File(_) => Err(io::Error::other("device file was deleted or moved")),
         AnyDevice::Memory(_) => Ok(device.geometry().blocks * BLOCK_BYTES as u64),
     }
+}
+
+/// Identifies a regular file and the mount of its file system, which keeps completed writes for as long as it stays
+/// mounted (PROTOCOL R30).
+///
+/// Block devices have no such ID. A drive can lose power and be reset without a change in sysfs, and reading its power
+/// cycle counter needs `CAP_SYS_ADMIN`.
+pub(super) fn cache_id(path: &Path) -> Option<String> {
+    let is_local = LOCAL_FILE_SYSTEMS.contains(&(statfs(path).ok()?.f_type as u32));
+    let file =
+        statx(CWD, path, AtFlags::empty(), StatxFlags::INO | StatxFlags::BTIME | UNIQUE_MOUNT_ID).ok()?;
+    if !is_local || !path.is_file() || file.stx_mask & UNIQUE_MOUNT_ID.bits() == 0 {
+        return None;
+    }
+    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    // Inode numbers are reused, so the creation time is needed too.
+    let (mount, inode, created) = (file.stx_mnt_id, file.stx_ino, file.stx_btime);
+    Some(format!("{}/{mount}/{inode}/{}.{}", boot.trim(), created.tv_sec, created.tv_nsec))
 }
 
 /// Formats a blank device. The first node that opens it claims it.

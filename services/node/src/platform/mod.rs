@@ -128,6 +128,11 @@ impl Platform for NodePlatform {
         spawn_blocking(move || devices::current_bytes(&device)).await?
     }
 
+    async fn cache_id(&self, device: &AnyDevice) -> Option<String> {
+        let AnyDevice::File(file) = device.clone() else { return None };
+        spawn_blocking(move || devices::cache_id(file.path()).filter(|_| file.is_at_path())).await.ok()?
+    }
+
     fn cache_bytes(&self) -> u64 {
         self.cache_bytes
     }

@@ -156,6 +156,7 @@ pub(crate) fn cluster() -> ClusterStatus {
         class: "any".to_owned(),
         capacity_bytes: 100,
         is_volatile: false,
+        cache: None,
         overcommit_percent: None,
         provisioned_bytes: 60,
     };

@@ -68,6 +68,7 @@ impl Device {
             faults: Faults::NONE,
             counts: BTreeMap::new(),
             flushes: 0,
+            power_losses: 0,
             full: false,
             slowdown_ns: (0, 0),
             random: simulation.random(),
@@ -245,11 +246,17 @@ impl Device {
         state.contents.truncate(blocks);
     }
 
+    /// Returns how often the device has lost power.
+    pub fn power_losses(&self) -> u64 {
+        self.inner.state.borrow().power_losses
+    }
+
     /// Cuts power to the device only. See [`Simulation::power_loss`] to include processes.
     pub fn lose_power(&self) {
         self.trace_fault("loses power");
         let mut state = self.inner.state.borrow_mut();
         let dropped = state.interrupt(|_| true);
+        state.power_losses += 1;
         let tearing = state.geometry.tearing;
         let State { contents, random, .. } = &mut *state;
         contents.lose_power(tearing, random);

@@ -41,6 +41,7 @@ pub(super) struct State {
     pub(super) faults: Faults,
     pub(super) counts: BTreeMap<Zone, IoCounts>,
     pub(super) flushes: u64,
+    pub(super) power_losses: u64,
     /// Whether space reservations on a sparse device fail.
     pub(super) full: bool,
     /// Additional latency of reads and of writes, in nanoseconds.

@@ -13,6 +13,7 @@ mod health;
 mod import;
 mod moves;
 mod operations;
+mod outage;
 mod paths;
 mod qos;
 mod recovery;
@@ -87,6 +88,7 @@ const PAIR: Setup = Setup {
     is_timed: false,
 };
 const DURABLE_PAIR: Setup = Setup { cache: Cache::Durable, ..PAIR };
+const VOLATILE_TRIPLE: Setup = Setup { replicas: 3, cache: Cache::Volatile, ..PAIR };
 const TWO_CORES: Setup = Setup { cores: Some(2), lanes: Some(2), ..PAIR };
 const BUSY_PAIR: Setup = Setup { is_busy: true, ..PAIR };
 const BUSY_TRIPLE: Setup = Setup { replicas: 3, ..BUSY_PAIR };
@@ -138,6 +140,13 @@ scripts! {
     flush::superseded_primary_flushes: PAIR,
     flush::power_loss_before_shutdown: Setup { cache: Cache::Volatile, ..PAIR },
     flush::power_loss_during_shutdown: Setup { cache: Cache::Volatile, ..PAIR },
+    outage::node_stays_down: Setup { extents: 6, ..VOLATILE_TRIPLE },
+    outage::drive_stays_dead: Setup { slabs: FAMILY.slabs, ..VOLATILE_TRIPLE },
+    outage::kept_cache_is_served_at_once: VOLATILE_TRIPLE,
+    outage::durable_replicas_are_served_at_once: Setup { replicas: 3, ..DURABLE_PAIR },
+    outage::wait_survives_leader_changes: Setup { nodes: FIVE_NODES.nodes, ..VOLATILE_TRIPLE },
+    outage::operator_ends_unlimited_wait: VOLATILE_TRIPLE,
+    outage::stale_replica_replaces_dead_drive: PAIR,
     gray::slow_drive: BUSY_TRIPLE,
     gray::all_drives_slow: BUSY_PAIR,
     gray::last_good_drive_slows_down: PAIR,

@@ -177,7 +177,9 @@ impl Run {
                 self.model.seal(volume);
                 let (from, epoch) = (NodeId(info.pool.0), self.model.state.volumes[&volume].primary_epoch);
                 let lost = self.model.state.nodes.keys().copied().filter(|node| *node != from).collect();
-                self.model.apply(Command::AcceptDataLoss { volume, epoch, from, lost }).ok()
+                self.model
+                    .apply(Command::AcceptDataLoss { volume, epoch, from, lost, failed_pools: [].into() })
+                    .ok()
             }
             10 => {
                 self.restore();

@@ -1,0 +1,93 @@
+//! Reports the write caches of this node's pools, and times their wait for absent replicas (PROTOCOL R30, R31).
+//!
+//! A pool's wait starts when the control plane has its first report, because no other node can rejoin without a quorum.
+//! It starts again when another of its devices appears, because the devices of other nodes may be returning too.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use ashlar_control::ids::{DeviceId, PoolId};
+use ashlar_control::state::{CacheReport, WaitStage};
+use ashlar_control::{Command, FeatureLevel};
+use ashlar_io::{Bug, Instant};
+use ashlar_volume::Platform;
+
+use crate::agent::Agent;
+use crate::environment::Environment;
+use crate::error::AgentError;
+
+/// How long even a pool that has kept its cache waits. Nodes that restart together then all take part in the takeover,
+/// which saves their resync and lets it detect a device that has returned with older contents.
+const GRACE_PERIOD: Duration = Duration::from_secs(3);
+
+/// The wait of one pool.
+#[derive(Debug, Default)]
+pub(crate) struct PoolWait {
+    /// The devices that this process has had attached. One that keeps failing must not prolong the wait.
+    seen: BTreeSet<DeviceId>,
+    /// `None` until the control plane has a report with all of them.
+    since: Option<Instant>,
+}
+
+impl PoolWait {
+    fn stage(&mut self, attached: BTreeSet<DeviceId>, limit: Option<Duration>, now: Instant) -> WaitStage {
+        if attached.is_empty() || !attached.is_subset(&self.seen) {
+            self.since = None;
+        }
+        self.seen.extend(attached);
+        match self.since.map(|since| now.since(since)) {
+            Some(elapsed) if limit.is_some_and(|limit| elapsed >= limit) => WaitStage::Expired,
+            Some(elapsed) if elapsed >= GRACE_PERIOD => WaitStage::Waiting,
+            _ => WaitStage::Returned,
+        }
+    }
+}
+
+impl<E: Environment> Agent<E> {
+    /// Brings the cache records of this node's volatile pools up to date. The node must be registered.
+    pub(crate) async fn report_caches(&self) -> Result<(), AgentError> {
+        let state = self.env.read_local().await?.state;
+        if state.feature_level < FeatureLevel::INTEGRITY || self.bug(Bug::WaitForAllReplicas) {
+            return Ok(());
+        }
+        let pools = self.pools()?;
+        self.pool_waits.borrow_mut().retain(|pool, _| pools.contains(pool));
+        for id in pools {
+            let Some(pool) =
+                state.pools.get(&id).filter(|pool| pool.node == self.local.node && pool.is_volatile)
+            else {
+                continue;
+            };
+            let report = self.cache_report(id)?;
+            if pool.cache.as_ref().is_none_or(|known| known.report != report) {
+                self.commit(Command::ReportCache { pool: id, report }).await?;
+            }
+            self.pool_waits.borrow_mut().entry(id).or_default().since.get_or_insert(self.platform().now());
+        }
+        Ok(())
+    }
+
+    fn cache_report(&self, pool: PoolId) -> Result<CacheReport, AgentError> {
+        let local = self.engine.state()?;
+        let devices =
+            local.devices.iter().filter(|(_, device)| device.pool == pool.0 && !device.presence.is_removed());
+        let devices = devices.map(|(id, _)| DeviceId(*id));
+        let cache_id = |device: DeviceId| match self.bug(Bug::TrustLostCache) {
+            true => Some(String::new()),
+            false => self.engine.cache_id(device.0),
+        };
+        let attached = devices.clone().filter(|device| self.engine.is_attached(device.0)).collect();
+        let limit =
+            if self.bug(Bug::SkipReplicaWait) { Some(Duration::ZERO) } else { self.engine.replica_wait() };
+        Ok(CacheReport {
+            instance: self.local.instance,
+            devices: devices.map(|device| (device, cache_id(device))).collect(),
+            wait_s: limit.map(|limit| limit.as_secs()),
+            stage: self.pool_waits.borrow_mut().entry(pool).or_default().stage(
+                attached,
+                limit,
+                self.platform().now(),
+            ),
+        })
+    }
+}

@@ -1,0 +1,126 @@
+//! An operator's recovery of a volume whose latest data may be on unavailable replicas (PROTOCOL R32).
+//!
+//! Each segment loses as little as possible:
+//!
+//! - If a usable in-sync replica can be served as it is, the segment does not change.
+//! - If usable in-sync replicas are waiting for absent ones (R31), those leave the in-sync set. Only unflushed writes
+//!   can be lost.
+//! - Otherwise a stale replica becomes authoritative. All others are discarded, because their history diverges from the
+//!   new one (R5). So are the snapshots that the stale replica has missed (CONTROL C37).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::volumes::{self, add_tombstone};
+use super::{Rejection, family, snapshots};
+use crate::feature_level::FeatureLevel;
+use crate::ids::{NodeId, PoolId, SegmentId, VolumeId};
+use crate::state::{Replica, ReplicaChange, Segment, Standing, State, VolumeChange};
+
+enum Recovery {
+    Unneeded,
+    StopWaiting,
+    UseStaleReplica,
+}
+
+fn select_recovery(
+    state: &State,
+    segment: &Segment,
+    lost: &BTreeSet<NodeId>,
+    is_usable: impl Fn(&Replica) -> bool,
+) -> Recovery {
+    // Older members must reach the same decision.
+    if state.feature_level < FeatureLevel::INTEGRITY {
+        let is_available = state.latest_data(segment).is_available(|node| !lost.contains(&node));
+        return if is_available { Recovery::Unneeded } else { Recovery::UseStaleReplica };
+    }
+    let members = || segment.replicas.values().filter(|replica| replica.in_sync.is_some());
+    let usable = members().filter(|replica| is_usable(replica));
+    match usable.filter_map(|replica| state.standing(segment, replica)).max() {
+        None => Recovery::UseStaleReplica,
+        Some(Standing::Waiting) if !members().all(&is_usable) => Recovery::StopWaiting,
+        Some(_) => Recovery::Unneeded,
+    }
+}
+
+/// Recovers a volume without the `lost` nodes and the `failed` pools. Stale replicas are taken from node `from`.
+pub(super) fn accept(
+    state: &mut State,
+    id: VolumeId,
+    (epoch, from): (u32, NodeId),
+    (lost, failed): (&BTreeSet<NodeId>, &BTreeSet<PoolId>),
+) -> Result<(), Rejection> {
+    let mut volume = volumes::find(state, id)?.clone();
+    if volume.primary_epoch != epoch {
+        return Err(Rejection::StaleEpoch { epoch: volume.primary_epoch.into() });
+    }
+    let (known, name) = (state.nodes.get(&from).filter(|_| !lost.contains(&from)), state.node_name(from));
+    let instance = known.ok_or_else(|| Rejection::NotFound(format!("reachable node {name}")))?.instance;
+    let is_usable = |replica: &Replica| {
+        !failed.contains(&replica.pool)
+            && state.node_of(replica.pool).is_some_and(|node| !lost.contains(&node))
+    };
+    let (mut evicted, mut discarded, mut missed) = (Vec::new(), Vec::new(), BTreeSet::new());
+    for index in 0..volume.segments.len() {
+        let bytes = volume.segment_space(index as u64);
+        let Some(segment) = volume.segments.get_mut(index) else { continue };
+        match select_recovery(state, segment, lost, is_usable) {
+            Recovery::Unneeded => continue,
+            Recovery::StopWaiting => {
+                for replica in segment.replicas.values_mut().filter(|replica| !is_usable(replica)) {
+                    if replica.in_sync.take().is_some() {
+                        replica.is_blank = false;
+                        evicted.push(replica.pool);
+                    }
+                }
+            }
+            Recovery::UseStaleReplica => {
+                let kept = segment.replicas.iter().find(|(_, replica)| {
+                    (!replica.is_blank || replica.in_sync.is_some())
+                        && state.node_of(replica.pool) == Some(from)
+                        && is_usable(replica)
+                });
+                let Some((&kept, &replica)) = kept else {
+                    return Err(Rejection::Invalid(format!(
+                        "node {name} has no complete replica of segment {index}"
+                    )));
+                };
+                let segment_id = SegmentId { volume: id, index: index as u32 };
+                family::check_recovery(state, segment_id, replica.pool)?;
+                if let Some(first) = std::mem::take(&mut segment.history.missed).remove(&kept) {
+                    segment.history.written_since.take_if(|layer| *layer >= first);
+                    missed.insert(first);
+                }
+                let others = segment.replicas.iter().filter(|(other, _)| **other != kept);
+                discarded.extend(others.map(|(other, replica)| (segment_id, replica.pool, *other, bytes)));
+                segment.replicas = BTreeMap::from([(kept, Replica { in_sync: Some(instance), ..replica })]);
+            }
+        }
+        segment.membership_epoch += 1;
+    }
+    if evicted.is_empty() && discarded.is_empty() {
+        return Err(Rejection::InUse("the latest data is still available on reachable nodes".to_owned()));
+    }
+    (volume.primary, volume.primary_epoch) = (None, volume.primary_epoch + 1);
+    if state.feature_level >= FeatureLevel::INTEGRITY {
+        volume.blocked_nodes.clear();
+    }
+    state.volumes.insert(id, volume);
+    evicted.sort();
+    for pool in evicted {
+        state.record_possible_write_loss(id);
+        state.record_replica_event(id, pool, ReplicaChange::OutOfSync);
+    }
+    if !discarded.is_empty() {
+        state.record_volume_event(id, VolumeChange::Recovered);
+    }
+    for (segment, pool, replica, bytes) in discarded {
+        add_tombstone(state, id, pool, replica, bytes);
+        state.record_replica_event(id, pool, ReplicaChange::Removed);
+        family::remove_dependents(state, segment, pool);
+    }
+    snapshots::on_new_epoch(state, id);
+    if let Some(first) = missed.pop_first() {
+        family::delete_missed(state, id, first);
+    }
+    Ok(())
+}

@@ -1,0 +1,114 @@
+//! Takeovers and forced recoveries after an outage on volatile write caches (PROTOCOL R30–R32).
+
+use super::*;
+use crate::command::{PrimaryChange, PrimaryChangeCause};
+use crate::fixture::{apply_ok, cluster, id, nodes, start, view};
+use crate::ids::{DeviceId, IdGenerator, NodeId, PoolId};
+use crate::operator::{self, Request};
+use crate::state::{CacheReport, EventKind, FailureKey, Primary, VOLUME_TASK, VolumeChange, WaitStage};
+use crate::{Command, Entry, FeatureLevel, Outcome, Rejection, apply};
+
+const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
+
+/// The instance of node 1 after the outage.
+const RETURNED: Instance = Instance(uuid::Uuid::from_u128(101));
+
+fn report(state: &mut State, cache: &str, stage: WaitStage) {
+    let (instance, devices) =
+        (state.nodes[&NodeId(id(1))].instance, [(DeviceId(id(1)), Some(cache.to_owned()))]);
+    let report = CacheReport { instance, devices: devices.into(), wait_s: Some(60), stage };
+    apply_ok(state, Command::ReportCache { pool: PoolId(id(1)), report });
+}
+
+/// Returns a volume with replicas on nodes 1 and 2. Node 1 had the cache ID `old`, has restarted and is the primary.
+fn after_outage() -> State {
+    let mut state = cluster(1);
+    for pool in [1, 2] {
+        state.pools.get_mut(&PoolId(id(pool))).expect("pool exists").is_volatile = true;
+    }
+    report(&mut state, "old", WaitStage::Expired);
+    start(&mut state, 1, 101);
+    let (primary, cause) =
+        (Some(Primary { node: NodeId(id(1)), instance: RETURNED }), PrimaryChangeCause::NodeDown);
+    apply_ok(
+        &mut state,
+        Command::ChangePrimaries { moves: vec![PrimaryChange { volume: VOLUME, epoch: 0, primary, cause }] },
+    );
+    state
+}
+
+fn loss_events(state: &State) -> usize {
+    let kinds = state.events.values().map(|event| &event.kind);
+    kinds
+        .filter(|kind| matches!(kind, EventKind::Volume { change: VolumeChange::PossibleWriteLoss, .. }))
+        .count()
+}
+
+/// Returns whether the state machine removes the replica on node 2.
+fn remove(state: &mut State, is_incomplete: bool) -> bool {
+    let volume = &state.volumes[&VOLUME];
+    let removal = change(VOLUME, volume, 0, volume.segments[0].membership_epoch, (ReplicaId(id(12)), None));
+    let (primary, changes) =
+        (volume.primary.expect("volume has a primary"), vec![InSyncChange { is_incomplete, ..removal }]);
+    let outcome = apply(
+        state,
+        &Entry { now_ms: 0, request: None, command: Command::ChangeInSyncSets { primary, changes } },
+    );
+    outcome != Ok(Outcome::Items(vec![Err(Rejection::LastInSyncReplica)]))
+}
+
+#[test]
+fn leader_primary_and_state_machine_agree_on_when_one_replica_suffices() {
+    for (cache, stage, suffices, events) in [
+        (None, WaitStage::Returned, false, 0),
+        (Some("old"), WaitStage::Returned, false, 0),
+        (Some("old"), WaitStage::Waiting, true, 0),
+        (Some("old"), WaitStage::Expired, true, 0),
+        (Some("new"), WaitStage::Waiting, false, 0),
+        (Some("new"), WaitStage::Expired, true, 1),
+    ] {
+        let mut state = after_outage();
+        cache.inspect(|cache| report(&mut state, cache, stage));
+        let (volume, reached) = (&state.volumes[&VOLUME], [((0, ReplicaId(id(11))), RETURNED)].into());
+        let is_promoted = state.latest_data(&volume.segments[0]).is_available(|node| node == NodeId(id(1)));
+        let begins = begin(&state, VOLUME, volume, &reached).is_ok();
+        assert_eq!([is_promoted, begins, remove(&mut state, false)], [suffices; 3], "{cache:?} {stage:?}");
+        assert_eq!(loss_events(&state), events, "{cache:?} {stage:?}");
+    }
+}
+
+#[test]
+fn damaged_member_is_not_awaited_once_it_has_restarted() {
+    let mut state = after_outage();
+    assert!(!remove(&mut state, true), "its device may return with the cache");
+    start(&mut state, 2, 102);
+    assert!(remove(&mut state, true));
+    assert_eq!(loss_events(&state), 1);
+}
+
+#[test]
+fn older_feature_level_waits_for_an_unrestarted_member() {
+    let mut state = State { feature_level: FeatureLevel::SNAPSHOTS, ..cluster(1) };
+    start(&mut state, 1, 101);
+    assert!(
+        !state.latest_data(&state.volumes[&VOLUME].segments[0]).is_available(|node| node == NodeId(id(1)))
+    );
+}
+
+#[test]
+fn recovery_gives_up_a_running_node_only_if_takeovers_keep_failing() {
+    let (mut state, live) = (after_outage(), nodes([1, 2, 3]));
+    let recover = |state: &mut State| {
+        let request = Request::RecoverVolume { volume: VOLUME, from: NodeId(id(1)) };
+        let command =
+            operator::plan(view(state, &live), &request, &mut IdGenerator::new(1)).expect("plan recovery");
+        apply(state, &Entry { now_ms: 0, request: None, command })
+    };
+    assert!(matches!(recover(&mut state), Err(Rejection::InUse(_))));
+    let key = FailureKey { volume: Some(VOLUME), node: Some(NodeId(id(1))), task: VOLUME_TASK.to_owned() };
+    apply_ok(&mut state, Command::SetFailure { key, message: Some("unreachable".to_owned()) });
+    assert_eq!(recover(&mut state), Ok(Outcome::Done));
+    let segment = &state.volumes[&VOLUME].segments[0];
+    assert!(segment.in_sync().eq([ReplicaId(id(11))]) && segment.replicas.len() == 2, "{segment:?}");
+    assert_eq!(loss_events(&state), 1);
+}

@@ -1,0 +1,92 @@
+//! Checks when a takeover may give up unflushed writes (PROTOCOL R31).
+//!
+//! The model of a volume permits their loss as soon as all members of an in-sync set have lost their caches. A product
+//! that removed the other members too early would thus excuse itself. This check closes that gap: once the control plane
+//! knows that the remaining members have restarted, it may remove the last member that has kept its cache only after
+//! the configured wait, and must record an event.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+use ashlar_control::Command;
+use ashlar_control::ids::{Instance, NodeId, VolumeId};
+use ashlar_control::state::{EventKind, Segment, State, VolumeChange};
+use ashlar_io::{Instant, World};
+
+use crate::cluster::Cluster;
+use crate::history::Ending;
+
+#[derive(Default)]
+pub(crate) struct WaitChecker {
+    /// When each instance was first seen registered.
+    registered: RefCell<BTreeMap<Instance, Instant>>,
+    /// Volumes that need not wait, because an operator has recovered them or a primary has found a damaged replica.
+    excused: RefCell<BTreeSet<VolumeId>>,
+}
+
+/// Returns the node and the recorded instance of each in-sync replica.
+fn members(state: &State, segment: &Segment) -> Vec<(NodeId, Instance)> {
+    segment.replicas.values().filter_map(|replica| state.node_of(replica.pool).zip(replica.in_sync)).collect()
+}
+
+impl WaitChecker {
+    pub(crate) fn note_proposal(&self, command: &Command) {
+        let mut excused = self.excused.borrow_mut();
+        match command {
+            Command::AcceptDataLoss { volume, .. } => _ = excused.insert(*volume),
+            Command::ChangeInSyncSets { changes, .. } => excused.extend(
+                changes.iter().filter(|change| change.is_incomplete).map(|change| change.segment.volume),
+            ),
+            _ => {}
+        }
+    }
+
+    /// Checks the commits between two states.
+    pub(crate) fn observe(
+        &self,
+        cluster: &Cluster,
+        before: &State,
+        after: &State,
+        ended: &BTreeMap<Instance, Ending>,
+    ) {
+        let (now, mut registered) = (cluster.world.now(), self.registered.borrow_mut());
+        after.nodes.values().for_each(|node| _ = registered.entry(node.instance).or_insert(now));
+        let has_lost_cache = |(node, instance): &(NodeId, Instance)| {
+            ended.get(instance) == Some(&Ending::LostCache)
+                && before.nodes.get(node).is_some_and(|node| node.instance != *instance)
+        };
+        // A node's clock may run up to 1% fast.
+        let has_waited = |(node, _): &(NodeId, Instance)| {
+            let since = before.nodes.get(node).and_then(|node| registered.get(&node.instance));
+            let wait = cluster.settings.replica_wait.get();
+            since.zip(wait).is_some_and(|(since, wait)| now.since(*since) >= wait * 99 / 100)
+        };
+        for id in after.changed_volumes(before) {
+            let Some((old, new)) = before.volumes.get(&id).zip(after.volumes.get(&id)) else { continue };
+            let has_event = after.events.values().rev().take_while(|event| event.revision > before.revision).any(|event| {
+                matches!(&event.kind, EventKind::Volume { volume, change: VolumeChange::PossibleWriteLoss | VolumeChange::Recovered } if volume.id == new.identity(id))
+            });
+            for (old, new) in old.segments.iter().zip(&new.segments) {
+                let (old, new) = (members(before, old), members(after, new));
+                // Replicas on one node do not wait for each other (R19).
+                let gives_up_cache = old.iter().any(|(node, instance)| {
+                    ended.get(instance) != Some(&Ending::LostCache)
+                        && new.iter().all(|(other, _)| other != node)
+                });
+                if !gives_up_cache || !new.iter().all(has_lost_cache) {
+                    continue;
+                }
+                cluster.simulation.cover("takeovers that gave up a cache");
+                if !new.iter().any(has_waited) && !self.excused.borrow().contains(&id) {
+                    cluster
+                        .simulation
+                        .fail(format!("volume {id} gave up unflushed writes before its wait ended (R31)"));
+                } else if !has_event {
+                    cluster
+                        .simulation
+                        .fail(format!("volume {id} gave up unflushed writes without an event (R31)"));
+                }
+            }
+        }
+    }
+}
