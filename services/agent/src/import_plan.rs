@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use ashlar_control::ids::{DeviceId, NodeId, PoolId, VolumeId};
-use ashlar_control::state::State;
+use ashlar_control::state::{ReportStatus, State};
 use ashlar_io::Bug;
 use ashlar_store::SegmentId;
 use ashlar_volume::state::{Presence, ReplicaState, State as NodeState};
@@ -114,10 +114,19 @@ impl ImportRequest<'_> {
         replicas: &BTreeMap<SegmentId, ReplicaState>,
     ) -> BTreeSet<Uuid> {
         let tombstones = self.state.tombstones.get(&self.pool).into_iter().flatten();
-        // The absence of a volume proves its deletion only if the control plane has not been restored (PROTOCOL R10).
+        // The absence of a volume proves its deletion only if this control plane has known it (PROTOCOL R10). After a
+        // restore, the pool's owner has reported every volume in the backup that it had not deleted already.
+        let owner = self.state.node_of(self.pool).filter(|owner| owner.0 == backup.node);
+        let status = owner.and_then(|owner| self.state.node_reports.as_ref()?.get(&owner));
+        let was_reported = status == Some(&ReportStatus::Reported)
+            && self.state.unreported_nodes().is_empty()
+            && !(self.bug)(Bug::ImportKeepsDeletedVolume);
         let recorded = replicas.keys().map(|segment| segment.volume).filter(|volume| {
             !backup.foreign_volumes.contains_key(volume)
-                && backup.volume_records.get(volume).is_some_and(|record| record.as_of.0 == self.incarnation)
+                && backup
+                    .volume_records
+                    .get(volume)
+                    .is_some_and(|record| was_reported || record.as_of.0 == self.incarnation)
         });
         let candidates = tombstones.map(|(_, tombstone)| tombstone.volume.0).chain(recorded);
         candidates.filter(|volume| !exists(self.state, *volume)).collect()

@@ -100,6 +100,7 @@ fn detection(bug: Bug) -> Detection {
         Bug::OpenUnwrittenInDoubt => ByScript("first_write_races_addition", "(R21)"),
         Bug::ImportIgnoresAbsentDevices => ByScript("pool_is_imported_in_parts", "(R22)"),
         Bug::ImportTrustsBackup => ByScript("import_with_outdated_backup", "(D1, D2)"),
+        Bug::ImportKeepsDeletedVolume => ByScript("deleted_volume_is_freed_after_restore", "leaked"),
         Bug::AgentHidesMissingDevice => ByScript("drive_fails_during_resync", "reported missing"),
         Bug::AgentNeverRetiresDevice | Bug::AgentLeaksObsoleteReplicas => ByScript("drain_drive", NO_REMOVAL),
         Bug::AgentDropsConnectedExport => ByScript("host_outlives_replicas", "(C17)"),

@@ -103,6 +103,27 @@ pub(super) async fn deleted_volume_is_freed_after_import(h: &Harness) {
     import(h, to, &drives).await;
 }
 
+/// Like [`deleted_volume_is_freed_after_import`], but the control plane is also restored while the drives are away.
+pub(super) async fn deleted_volume_is_freed_after_restore(h: &Harness) {
+    let [primary, from, to] = h.roles().await;
+    h.write(primary, 0).await;
+    h.sleep_ms(1_000).await;
+    let (backup, drives) = (h.cluster.snapshot(), move_drives(h, from, to).await);
+    h.start(from);
+    h.cluster.bootstrap(&h.cluster.machine(primary), Some(backup));
+    h.wait("the adoption", || {
+        let state = h.cluster.state();
+        !state.volumes.is_empty() && state.unreported_nodes().is_empty()
+    })
+    .await;
+    h.primary().await;
+    h.delete_volume().await;
+    h.wait("the tombstones to be cleared", || h.cluster.state().tombstones.is_empty()).await;
+    h.kill(from);
+    h.wait("the node to be down", || h.cluster.state().is_down(h.node_id(from))).await;
+    import(h, to, &drives).await;
+}
+
 /// A pool moves under load while its old node is running again, and then returns.
 pub(super) async fn pool_moves_away_and_back(h: &Harness) {
     let [first, _, second] = h.roles().await;

@@ -214,6 +214,7 @@ scripts! {
     import::pool_is_imported_in_parts: Setup { nodes: &[TWO_DRIVES; 3], replicas: 1, ..DURABLE_PAIR },
     import::import_with_outdated_backup: Setup { replicas: 1, ..DURABLE_PAIR },
     import::deleted_volume_is_freed_after_import: DURABLE_PAIR,
+    import::deleted_volume_is_freed_after_restore: DURABLE_PAIR,
     import::pool_moves_away_and_back: BUSY_PAIR,
     import::drive_is_added_before_pool_is_released: DURABLE_PAIR,
     import::restore_after_import: Setup { replicas: 1, ..DURABLE_PAIR },
