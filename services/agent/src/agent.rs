@@ -13,7 +13,7 @@ use ashlar_control::report::NodeReport;
 use ashlar_control::state::{Primary, State, Volume};
 use ashlar_io::sync::Notify;
 use ashlar_io::{Bug, Instant};
-use ashlar_replication::{Ancestry, History, Layout, LayoutError};
+use ashlar_replication::{Layout, LayoutError};
 use ashlar_volume::data_core::IoError;
 use ashlar_volume::status::{ReplicaSpec, VolumeSpec, VolumeStatus};
 use ashlar_volume::task::until;
@@ -25,7 +25,7 @@ use crate::corruption_log::CorruptionLog;
 use crate::environment::{ConnectedHosts, ControlError, Environment};
 use crate::error::AgentError;
 use crate::failures::{Failures, Task};
-use crate::history::OpenHistory;
+use crate::history::{CommittedHistory, OpenHistory};
 use crate::reservations::VolumeReservations;
 use crate::slow_replicas::SlowPools;
 
@@ -70,8 +70,8 @@ pub(crate) struct VolumeTask {
     /// That epoch, while the control plane is unreachable too.
     pub(crate) isolated_epoch: Cell<Option<u32>>,
     pub(crate) reservations: VolumeReservations,
-    /// The views and ancestors that were last persisted, and a revision of the node state that has them.
-    pub(crate) persisted: RefCell<Option<((History, Ancestry), u64)>>,
+    /// The history that was last persisted, and a revision of the node state that has it.
+    pub(crate) persisted: RefCell<Option<(CommittedHistory, u64)>>,
     /// Set while the volume is open.
     pub(crate) history: RefCell<Option<Rc<OpenHistory>>>,
 }

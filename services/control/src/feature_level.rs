@@ -14,7 +14,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::Command;
+use crate::command::{Command, SnapshotChange};
 
 /// Identifies the set of commands and state fields that every member supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -80,6 +80,7 @@ impl Command {
                 FeatureLevel::CSI_METADATA
             }
             Self::ChangeHost { .. } | Self::RequireSecurity { .. } => FeatureLevel::SECURITY,
+            Self::ChangeSnapshots { change: SnapshotChange::RecordSeal { .. } } => FeatureLevel::INTEGRITY,
             Self::ChangeSnapshots { .. } => FeatureLevel::SNAPSHOTS,
             Self::ReportCache { .. } => FeatureLevel::INTEGRITY,
             Self::AcceptDataLoss { failed_pools, .. } if !failed_pools.is_empty() => FeatureLevel::INTEGRITY,

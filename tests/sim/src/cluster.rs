@@ -293,7 +293,7 @@ impl Cluster {
         let mut state = backup.as_ref().map_or_else(|| self.state(), |backup| backup.state.clone());
         let id = MemberId(state.last_member.0 + 1);
         if let Some(backup) = backup {
-            self.snapshots.borrow_mut().restore();
+            self.snapshots.borrow().restore();
             state.reset_for_recovery(
                 backup.revision.incarnation,
                 (id, founder.as_member(&self.network)),

@@ -33,8 +33,6 @@ struct Image {
     /// The possible values at the start of the window. Blocks that are not listed are zero.
     initial: BTreeMap<u64, Vec<Value>>,
     observed: BTreeMap<u64, Value>,
-    /// Set once the primary has acted on the ready snapshot, so that a restore must keep it (CONTROL C37).
-    is_persisted: bool,
     may_be_deleted: bool,
 }
 
@@ -113,14 +111,12 @@ impl SnapshotModel {
                             .map(|block| (block, head.possible(block)))
                             .collect(),
                         observed: BTreeMap::new(),
-                        is_persisted: false,
                         may_be_deleted: false,
                     }
                 });
             if snapshot.state == SnapshotState::Pending {
                 continue;
             }
-            image.is_persisted |= history.revision == history.reported_revision;
             if image.window.end == NEVER {
                 image.window.end = now;
                 self.simulation.cover("snapshots ready");
@@ -261,10 +257,9 @@ impl SnapshotModel {
     }
 
     /// Records a restore of the control plane, which aborts the snapshots that nodes still know as pending.
-    pub(crate) fn restore(&mut self) {
-        for image in self.images.values_mut() {
-            image.may_be_deleted |= !image.is_persisted;
-            if !image.may_be_deleted {
+    pub(crate) fn restore(&self) {
+        for image in self.images.values() {
+            if image.window.end != NEVER && !image.may_be_deleted {
                 self.simulation.cover("snapshots across a restore");
             }
         }

@@ -148,6 +148,7 @@ fn snapshot_detection(bug: Bug) -> Option<Detection> {
         Bug::ReadDeletedAncestor => ByScript("source_overwrites_deleted_clone", "(D1, D2)"),
         Bug::AgentSwitchesWithoutGroup => ByScript("group_snapshot_orders_writes", "(H1)"),
         Bug::AgentSkipsSeal => ByScript("power_loss_after_snapshot", "(H3)"),
+        Bug::ReadyBeforeSealIsPersisted => ByScript("restore_keeps_ready_snapshot", "(C39)"),
         Bug::AgentSkipsHistoryRecord => ByScript("restore_after_snapshot_deletion", "(H3)"),
         Bug::SnapshotWithoutBackup => ByScript("backup_writes_fail", "(D1, D2)"),
         Bug::AgentSkipsReclaim => ByScript("deletions_free_space", "leaked"),

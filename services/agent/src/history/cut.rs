@@ -2,17 +2,20 @@
 //!
 //! The primary of the group's first volume is the *coordinator*. It takes all primaries through the steps of
 //! [`CutStep`], and starts each only after the previous one has succeeded everywhere. Writes therefore pause for one
-//! round trip, without any device I/O. Each primary then seals and reports its own volume.
+//! round trip, without any device I/O. Each primary then seals its own volume, has the nodes persist that, and reports
+//! it.
 //!
 //! The coordinator keeps no durable state. If it fails, the holds time out, and its volume's next primary epoch aborts
 //! the group.
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_control::FeatureLevel;
 use ashlar_control::command::SnapshotChange;
 use ashlar_control::ids::{Layer, NodeId, SnapshotId, VolumeId};
-use ashlar_control::state::{AbortCause, Cut};
+use ashlar_control::state::{AbortCause, Cut, SnapshotUsage, Volume};
 use ashlar_io::Bug;
 use ashlar_volume::Platform as _;
 use ashlar_volume::task::until;
@@ -103,12 +106,50 @@ impl<E: Environment> Session<'_, E> {
             self.seal(cut.layer).await
         };
         let Some(result) = until(self.history.wait_until(is_over), attempt).await else { return Ok(()) };
-        let change = result.unwrap_or_else(|error| {
-            tracing::warn!(volume = %self.history.committed().name, %error, "failed to take snapshot; aborting it");
-            SnapshotChange::Abort { volume: self.id, layer: cut.layer, cause: AbortCause::Failed }
-        });
-        self.commit(change).await?;
-        self.wait_for_effect(is_over).await;
+        let (proposer, layer) = (self.proposer(), cut.layer);
+        let change = match result {
+            Ok(segments) => {
+                self.persist_seal(layer, &segments).await?;
+                SnapshotChange::Seal { proposer, layer, segments }
+            }
+            Err(error) => {
+                tracing::warn!(volume = %self.history.committed().name, %error, "failed to take snapshot; aborting it");
+                SnapshotChange::Abort { volume: self.id, layer, cause: AbortCause::Failed }
+            }
+        };
+        if !is_over(&self.history) {
+            self.commit(change).await?;
+            self.wait_for_effect(is_over).await;
+        }
+        Ok(())
+    }
+
+    /// Records a seal and waits until the nodes of all in-sync replicas have persisted it, or the snapshot has been
+    /// aborted. A restore of the control plane then keeps the snapshot (CONTROL C39).
+    async fn persist_seal(
+        &self,
+        layer: Layer,
+        segments: &BTreeMap<u32, SnapshotUsage>,
+    ) -> Result<(), AgentError> {
+        let level = self.agent.env.read_local().await?.state.feature_level;
+        if level < FeatureLevel::INTEGRITY || self.agent.bug(Bug::ReadyBeforeSealIsPersisted) {
+            return Ok(());
+        }
+        self.commit(SnapshotChange::RecordSeal {
+            proposer: self.proposer(),
+            layer,
+            segments: segments.clone(),
+        })
+        .await?;
+        let is_recorded = |volume: Rc<Volume>| {
+            volume.history.cut.as_ref().filter(|cut| cut.layer == layer).map(|cut| cut.is_recorded)
+        };
+        self.history
+            .wait_until(|history| {
+                history.applied().and_then(is_recorded) == Some(true)
+                    || is_recorded(history.committed()).is_none()
+            })
+            .await;
         Ok(())
     }
 
@@ -141,10 +182,10 @@ impl<E: Environment> Session<'_, E> {
         Ok(())
     }
 
-    async fn seal(&self, layer: Layer) -> Result<SnapshotChange, AgentError> {
+    async fn seal(&self, layer: Layer) -> Result<BTreeMap<u32, SnapshotUsage>, AgentError> {
         if !self.agent.bug(Bug::AgentSkipsSeal) {
             self.on_cores(async move |shards| shards.seal(store_layer(layer)).await).await?;
         }
-        Ok(SnapshotChange::Seal { proposer: self.proposer(), layer, segments: self.measure().await? })
+        self.measure().await
     }
 }

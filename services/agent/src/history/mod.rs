@@ -36,7 +36,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::join5;
 pub use listings::{ChangeQuery, ChangedRanges, ViewSpace};
 pub use requests::AgentRequest;
-pub(crate) use revisions::initial_history;
+pub(crate) use revisions::{CommittedHistory, initial_history};
 use tokio::sync::Semaphore;
 
 use crate::agent::{Agent, VolumeTask};

@@ -50,9 +50,21 @@ pub(crate) fn initial_history(volume: &Volume) -> (History, Ancestry) {
     (views(volume, head), ancestry(volume))
 }
 
-/// Returns the part of a record that must be persisted before it takes effect.
-fn committed_history(volume: &Volume) -> (History, Ancestry) {
-    (views(volume, volume.history.head), ancestry(volume))
+/// The part of a record that must be persisted before it takes effect.
+#[derive(Debug, PartialEq)]
+pub(crate) struct CommittedHistory {
+    views: History,
+    ancestry: Ancestry,
+    /// A restored control plane would abort the newest snapshot (CONTROL C39).
+    is_unsealed: bool,
+}
+
+fn committed_history(volume: &Volume) -> CommittedHistory {
+    CommittedHistory {
+        views: views(volume, volume.history.head),
+        ancestry: ancestry(volume),
+        is_unsealed: volume.history.cut.as_ref().is_some_and(|cut| !cut.is_recorded),
+    }
 }
 
 fn in_sync_nodes(state: &State, volume: &Volume) -> BTreeSet<NodeId> {

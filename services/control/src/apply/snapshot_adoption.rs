@@ -72,7 +72,9 @@ pub(super) fn finish(state: &mut State, id: VolumeId) {
     let Some(volume) = state.volumes.get(&id).filter(|volume| !volume.history.is_plain()) else { return };
     let identity = volume.identity(id);
     // The other members of the group may be older or newer, or already taking another snapshot.
-    if state.bug != Some(Bug::AdoptPendingSnapshot) {
+    if volume.history.cut.as_ref().is_some_and(|cut| cut.is_recorded) {
+        snapshots::make_ready(state, id);
+    } else if state.bug != Some(Bug::AdoptPendingSnapshot) {
         snapshots::abort_member(state, id, AbortCause::Recovery);
     }
     // The record that a revert has replaced may predate the revert.

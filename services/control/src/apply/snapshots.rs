@@ -31,7 +31,12 @@ pub(super) fn change(state: &mut State, change: &SnapshotChange) -> Result<(), R
         SnapshotChange::Create { snapshot, name, volumes, schedule } => {
             create(state, (*snapshot, name), volumes, schedule.as_ref())
         }
-        SnapshotChange::Seal { proposer, layer, segments } => seal(state, *proposer, *layer, segments),
+        SnapshotChange::RecordSeal { proposer, layer, segments } => {
+            seal(state, (*proposer, *layer), segments, |cut| cut.is_recorded = true)
+        }
+        SnapshotChange::Seal { proposer, layer, segments } => {
+            seal(state, (*proposer, *layer), segments, |cut| cut.is_sealed = true)
+        }
         SnapshotChange::Abort { volume, layer, cause } => {
             if cut_of(state, *volume).is_some_and(|cut| cut.layer == *layer) {
                 abort(state, *volume, *cause);
@@ -150,18 +155,20 @@ fn create(
             // The head may have been written in full since the last snapshot.
             space::hold(volume, |volume, index| volume.packed_space(volume.segment_len(index)));
             volume.history.head = Layer(head);
-            volume.history.cut = Some(Cut { layer, group: group.clone(), is_sealed: false });
+            volume.history.cut =
+                Some(Cut { layer, group: group.clone(), is_sealed: false, is_recorded: false });
             Arc::make_mut(&mut volume.history.snapshots).insert(layer, pending);
         })?;
     }
     Ok(())
 }
 
+/// Records what a pending snapshot contains, and lets `advance` mark the step that its primary has completed.
 fn seal(
     state: &mut State,
-    proposer: Proposer,
-    layer: Layer,
+    (proposer, layer): (Proposer, Layer),
     segments: &BTreeMap<u32, SnapshotUsage>,
+    advance: impl Fn(&mut Cut),
 ) -> Result<(), Rejection> {
     let volume = served_by(state, proposer)?;
     if !volume.history.snapshots.contains_key(&layer) {
@@ -186,7 +193,7 @@ fn seal(
         // Hosts may have written to space that was added between the request and the cut.
         let bytes = volume.bytes;
         snapshot_mut(volume, layer).into_iter().for_each(|snapshot| snapshot.bytes = bytes);
-        volume.history.cut = Some(Cut { is_sealed: true, ..cut.clone() });
+        volume.history.cut.iter_mut().for_each(advance);
         volume.history.revision += 1;
     });
     let is_sealed = |member: &VolumeId| cut_of(state, *member).is_some_and(|cut| cut.is_sealed);
@@ -196,7 +203,7 @@ fn seal(
     Ok(())
 }
 
-fn make_ready(state: &mut State, id: VolumeId) {
+pub(super) fn make_ready(state: &mut State, id: VolumeId) {
     let Some(volume) = state.volumes.get_mut(&id) else { return };
     let Some(Cut { layer, .. }) = volume.history.cut.take() else { return };
     let Some(snapshot) = snapshot_mut(volume, layer) else { return };

@@ -54,6 +54,16 @@ pub enum SnapshotChange {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         schedule: Option<String>,
     },
+    /// Records that every in-sync replica has the pending snapshot, which stays pending until [`Self::Seal`]. The nodes
+    /// persist this first, so that a restore of the control plane cannot abort a ready snapshot (CONTROL C39).
+    RecordSeal {
+        /// The primary that made the cut.
+        proposer: Proposer,
+        /// The layer that the snapshot ended.
+        layer: Layer,
+        /// As in [`Self::Seal`].
+        segments: BTreeMap<u32, SnapshotUsage>,
+    },
     /// Reports that every in-sync replica has the pending snapshot. The last report of a group makes it ready.
     Seal {
         /// The primary that made the cut.

@@ -140,6 +140,9 @@ pub struct Cut {
     pub group: BTreeSet<VolumeId>,
     /// This volume's primary has reported the seal.
     pub is_sealed: bool,
+    /// The seal is on record, so adoption makes the snapshot ready instead of aborting it (CONTROL C39).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_recorded: bool,
 }
 
 /// The progress of a flatten (CONTROL C36).

@@ -9,6 +9,7 @@ use ashlar_store::EXTENT_BLOCKS;
 use ashlar_volume::task::until;
 use futures_util::future::join;
 
+use super::recovery::reinstall_and_recover;
 use crate::harness::Harness;
 
 /// Each snapshot of a group with two primaries respects the order of dependent writes (SNAPSHOTS H1).
@@ -264,6 +265,25 @@ pub(super) async fn restore_after_reverts(h: &Harness) {
         h.overwrite().await;
     }
     h.cluster.bootstrap(&h.cluster.machine(0), Some(backup));
+}
+
+/// The control plane and all state directories are lost at the moment when a snapshot becomes ready (CONTROL C39).
+pub(super) async fn restore_keeps_ready_snapshot(h: &Harness) {
+    let backup = h.cluster.snapshot();
+    h.overwrite().await;
+    let snapshot = h.snapshot().await;
+    if h.random().coin() {
+        reinstall_and_recover(h, 0).await;
+    } else {
+        (0..3).for_each(|node| h.cut_power(node));
+        h.cluster.bootstrap(&h.cluster.machine(0), Some(backup));
+        h.heal();
+    }
+    h.wait("the adoption", || !h.cluster.state().volumes.is_empty()).await;
+    h.ensure(h.volume().history.find(snapshot.snapshot).is_some(), "a ready snapshot was aborted (C39)")
+        .await;
+    h.settle().await;
+    h.read_snapshot(snapshot).await;
 }
 
 /// The primary is destroyed along with the control plane after a snapshot was deleted, and the other node lags. The
