@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_control::backup::Backup;
+use ashlar_control::health::{Condition, adoption_condition};
+use ashlar_control::ids::VolumeId;
 use ashlar_control::ids::{DiskId, MemberId, NodeId};
 use ashlar_control::membership::{self, JoinRequest, MembershipError, RemovalStep};
 use ashlar_control::raft::{MemberChange, MemberChangeError, RaftStatus};
@@ -315,6 +317,9 @@ async fn remove(raft: &RaftHandle, id: MemberId) -> Result<(), Status> {
     Ok(())
 }
 
+/// Maximum number of pending volumes that the cluster status explains. The health conditions cover all.
+const PROBLEMS_MAX: usize = 10;
+
 /// Builds the cluster status from a member's local view.
 fn cluster_status(member: &LocalMember) -> Cluster {
     let (identity, state, voters) = (member.identity(), member.state(), member.voters());
@@ -329,6 +334,10 @@ fn cluster_status(member: &LocalMember) -> Cluster {
         ca_key_holder: state.ca().is_some_and(|(_, ca)| ca.key.is_some() || ca.holders.contains(&known.disk)),
         node: state.node_of_member(*id).map_or_else(String::new, |(_, node)| node.name.clone()),
     };
+    let describe_problem = |id: &VolumeId| {
+        let Condition { cause, remedy, .. } = adoption_condition(state, *id)?;
+        Some(format!("volume {}: {cause}; {remedy}", state.volume_name(*id)))
+    };
     Cluster {
         uid: identity.cluster.to_string(),
         incarnation: identity.incarnation,
@@ -340,6 +349,12 @@ fn cluster_status(member: &LocalMember) -> Cluster {
         responder_id: identity.id.0,
         pending_nodes: state.pending_nodes().into_iter().collect(),
         pending_volumes: state.adoptions.len() as u64,
+        pending_volume_problems: state
+            .adoptions
+            .keys()
+            .take(PROBLEMS_MAX)
+            .filter_map(describe_problem)
+            .collect(),
         feature_level: state.feature_level.0,
         max_feature_level: FeatureLevel::NEWEST.0,
         contacted_id: 0,

@@ -31,8 +31,8 @@ fn recovery_readiness(cluster: Cluster) -> Readiness<Cluster> {
     if !cluster.pending_nodes.is_empty() {
         Readiness::Pending(format!("these nodes have not reported: {}", cluster.pending_nodes.join(", ")))
     } else if cluster.pending_volumes > 0 {
-        let count = cluster.pending_volumes;
-        Readiness::Pending(format!("{count} volumes are pending; see `ashlar volume show`"))
+        let summary = format!("{} volumes are pending; see `ashlar cluster check`", cluster.pending_volumes);
+        Readiness::Pending([vec![summary], cluster.pending_volume_problems].concat().join("\n  "))
     } else {
         Readiness::Ready(cluster)
     }

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::volumes::add_tombstone;
-use super::{Rejection, host_keys, snapshot_adoption};
+use super::{Rejection, clones, host_keys, snapshot_adoption};
 use crate::command::VolumeReport;
+use crate::feature_level::FeatureLevel;
 use crate::ids::{NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::state::{
     Adoption, EventKind, List, ReplicaChange, ReportStatus, Segment, State, Volume, VolumeChange,
@@ -64,14 +65,24 @@ pub(super) fn mark_lost(state: &mut State, node: NodeId) -> Result<(), Rejection
 /// Deletes a volume that cannot be adopted because no complete replica remains. Reported replicas get tombstones.
 pub(super) fn delete_pending(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
     let adoption = state.adoptions.get(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")))?;
-    let Adoption { newest: VolumeRecord { volume, .. }, stored_replicas, .. } = adoption.clone();
+    let volume = &adoption.newest.volume;
     if !state.awaited_nodes(adoption).is_empty() {
         return Err(Rejection::InUse(format!(
             "volume {} is still waiting for nodes to report their replicas",
             volume.name
         )));
     }
-    state.adoptions.remove(&id);
+    let volume = VolumeRef::new(id, volume);
+    discard_pending(state, id);
+    snapshot_adoption::collect(state);
+    state.recompute_provisioned();
+    state.record_event(EventKind::Volume { volume, change: VolumeChange::Deleted });
+    Ok(())
+}
+
+fn discard_pending(state: &mut State, id: VolumeId) {
+    let Some(adoption) = state.adoptions.remove(&id) else { return };
+    let Adoption { newest: VolumeRecord { volume, .. }, stored_replicas, .. } = adoption;
     state.paths.remove(&id);
     for (index, segment) in (0..).zip(&volume.segments) {
         for (replica, info) in
@@ -81,11 +92,35 @@ pub(super) fn delete_pending(state: &mut State, id: VolumeId) -> Result<(), Reje
         }
     }
     discard_unlisted(state, id, &stored_replicas);
-    snapshot_adoption::collect(state);
-    state.recompute_provisioned();
-    let volume = VolumeRef::new(id, &volume);
-    state.record_event(EventKind::Volume { volume, change: VolumeChange::Deleted });
-    Ok(())
+}
+
+/// Deals with the records that a revert has replaced, and that cannot be adopted although all nodes have reported. Such
+/// a record was removed after the backup, together with its last snapshot (CONTROL C37).
+fn retire_replaced(state: &mut State) {
+    // Older members must reach the same decision.
+    if state.feature_level < FeatureLevel::INTEGRITY || !state.unreported_nodes().is_empty() {
+        return;
+    }
+    let mut newest = BTreeMap::new();
+    for (id, volume) in state.known_records().filter(|(_, volume)| volume.generation() > 0) {
+        let generation = newest.entry(volume.identity(id)).or_insert(0);
+        *generation = volume.generation().max(*generation);
+    }
+    let replaced = state.adoptions.iter().filter(|(id, adoption)| {
+        let volume = &adoption.newest.volume;
+        newest.get(&volume.identity(**id)) > Some(&volume.generation())
+            && state.awaited_nodes(adoption).is_empty()
+    });
+    for id in Vec::from_iter(replaced.map(|(id, _)| *id)) {
+        let Some(Adoption { newest, stored_replicas, .. }) = state.adoptions.get_mut(&id) else { continue };
+        if stored_replicas.is_empty() || newest.volume.history.snapshots.is_empty() {
+            discard_pending(state, id);
+        } else if !newest.volume.is_hidden() {
+            // Only an operator frees what is left of its snapshots. The record needs a name of its own for that,
+            // because its ID may be the identity of the current one.
+            clones::drop_head(&mut newest.volume);
+        }
+    }
 }
 
 /// Recreates the tombstones of `stored` replicas that were removed from their volume after the backup. Without them,
@@ -144,6 +179,7 @@ pub(super) fn adopt_ready(state: &mut State) {
             }
         }
     }
+    retire_replaced(state);
     snapshot_adoption::collect(state);
 }
 

@@ -10,8 +10,8 @@ use crate::command::{CloneLayout, Placement, Proposer};
 use crate::ids::{Layer, SegmentId, VolumeId};
 use crate::scheduler::Size;
 use crate::state::{
-    AbortCause, Access, FlattenStage, History, List, Replica, Revert, SEGMENTS_MAX, Segment, SegmentHistory,
-    SnapshotRef, SnapshotState, State, Volume, VolumeChange, round_up_to_extents,
+    AbortCause, Access, FlattenStage, History, KeyVersion, List, Replica, Revert, SEGMENTS_MAX, Segment,
+    SegmentHistory, SnapshotRef, SnapshotState, State, Volume, VolumeChange, round_up_to_extents,
 };
 
 /// Returns the record of a clone of `source`, with default settings. Its segments have ancestors, but no replicas.
@@ -189,6 +189,16 @@ pub(super) fn revert(state: &mut State, id: VolumeId, layout: &CloneLayout) -> R
     Ok(())
 }
 
+/// Marks a record as hidden, and returns the hosts whose keys it no longer needs.
+pub(super) fn drop_head(volume: &mut Volume) -> BTreeMap<String, KeyVersion> {
+    volume.history.access = Access::Hidden;
+    volume.history.flatten.take_if(|stage| *stage == FlattenStage::Copying);
+    volume.history.schedules.clear();
+    (volume.hosts, volume.read_only_hosts, volume.revoking_hosts) = Default::default();
+    (volume.primary, volume.primary_epoch) = (None, volume.primary_epoch + 1);
+    std::mem::take(&mut volume.keyed_hosts)
+}
+
 /// Drops a volume's head. The record remains while it has snapshots, and gets a new primary for them (CONTROL C35).
 pub(super) fn hide(state: &mut State, id: VolumeId) {
     snapshots::abort(state, id, AbortCause::Deleted);
@@ -201,12 +211,7 @@ pub(super) fn hide(state: &mut State, id: VolumeId) {
                 volume.segments.get(index as usize).map_or(0, |segment| segment.history.usage.held_bytes);
             volume.segment_space(index).saturating_sub(round_up_to_extents(held))
         });
-        volume.history.access = Access::Hidden;
-        volume.history.flatten.take_if(|stage| *stage == FlattenStage::Copying);
-        volume.history.schedules.clear();
-        (volume.hosts, volume.read_only_hosts, volume.revoking_hosts) = Default::default();
-        keyed_hosts = std::mem::take(&mut volume.keyed_hosts);
-        (volume.primary, volume.primary_epoch) = (None, volume.primary_epoch + 1);
+        keyed_hosts = drop_head(volume);
     });
     host_keys::release(state, keyed_hosts.keys());
     snapshots::collect(state, [id]);

@@ -275,6 +275,7 @@ scripts! {
     snapshots::source_overwrites_deleted_clone: Setup { replicas: 1, ..FAMILY },
     snapshots::reclamation_retries_after_bad_read: MIRROR,
     snapshots::restore_after_reverts: BUSY_FAMILY,
+    snapshots::restore_lists_replaced_record: FAMILY,
     snapshots::restore_keeps_ready_snapshot: FAMILY,
     snapshots::restore_after_snapshot_deletion: Setup { cache: Cache::Durable, ..FAMILY },
 }

@@ -267,6 +267,27 @@ pub(super) async fn restore_after_reverts(h: &Harness) {
     h.cluster.bootstrap(&h.cluster.machine(0), Some(backup));
 }
 
+/// The backup lists a record that later reverts have replaced and removed. Recovery needs no operator (CONTROL C37).
+pub(super) async fn restore_lists_replaced_record(h: &Harness) {
+    h.overwrite().await;
+    let first = h.snapshot().await;
+    h.revert(first).await;
+    let (backup, replaced) = (h.cluster.snapshot(), h.volume_id());
+    for _ in 0..2 {
+        h.overwrite().await;
+        h.revert(first).await;
+    }
+    if h.random().coin() {
+        h.settle().await;
+    }
+    h.ensure(!h.cluster.state().volumes.contains_key(&replaced), "the replaced record still exists").await;
+    h.cluster.bootstrap(&h.cluster.machine(0), Some(backup));
+    h.wait("the reports", || h.cluster.state().unreported_nodes().is_empty()).await;
+    h.ensure(h.cluster.state().adoptions.is_empty(), "a replaced record stays pending (C37)").await;
+    h.settle().await;
+    h.verify().await;
+}
+
 /// The control plane and all state directories are lost at the moment when a snapshot becomes ready (CONTROL C39).
 pub(super) async fn restore_keeps_ready_snapshot(h: &Harness) {
     let backup = h.cluster.snapshot();
