@@ -79,6 +79,7 @@ fn device_report(status: &DeviceStatus) -> Option<(DeviceId, DeviceReport)> {
         used_bytes: status.used_bytes,
         free_bytes: status.free_bytes,
         failure: status.failure.clone(),
+        damaged_shards: status.damaged_shards,
         moves: status.moves.as_ref().map(|moves| MoveReport {
             done_bytes: moves.done_bytes,
             remaining_bytes: moves.remaining_bytes,

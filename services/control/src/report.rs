@@ -58,6 +58,8 @@ pub struct DeviceReport {
     pub free_bytes: u64,
     /// Why the device or one of its lanes is unusable.
     pub failure: Option<String>,
+    /// Shards with blocks that are uncertain after a loss of metadata (PROTOCOL S22).
+    pub damaged_shards: u64,
     /// The shard moves off the device, if any are due.
     pub moves: Option<MoveReport>,
 }

@@ -90,6 +90,10 @@ bugs! {
     IgnoreGapBelowAcked = "S5",
     /// Replay accepts a journal block whose predecessor CRC does not match.
     IgnoreBrokenChain = "S5",
+    /// A lane that has lost a journal block, table page or pack map fails to open, and with it its device.
+    FailDeviceOnBadMetadata = "S22",
+    /// The blocks that lost metadata may have described are served as if nothing had been lost.
+    ServeUncertainBlocks = "S22",
     /// FUA does not flush a volatile cache.
     FuaWithoutFlush = "S6",
     /// An extent is closed, or the tail moves, before the data is flushed.

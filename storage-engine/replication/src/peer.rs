@@ -131,7 +131,7 @@ pub enum Condition {
     Intact,
     /// A device that stores part of the replica is missing (PROTOCOL R4).
     Incomplete,
-    /// The journal has lost acknowledged records (PROTOCOL S5).
+    /// The replica has lost metadata. Its uncertain blocks appear as lost, and their extents as suspect (PROTOCOL S22).
     Damaged,
 }
 

@@ -162,28 +162,43 @@ pub const FAULT_MATRIX: &[Entry] = &[
         reason: "the I/O is retried, and nothing depends on a write until it succeeds (S4, S5)",
     },
     Entry {
-        zones: &[Catalog, Root, SlabHeader],
+        zones: &[Catalog],
         faults: UNREADABLE,
         one_replica: Stopped,
         two_replicas: Masked,
-        reason: "the content cannot be reconstructed: the lane opens from the other slot only if the journal \
-             still covers it; the other replica has all data (R4)",
+        reason: "the content cannot be reconstructed, and the other slot is older; the other replica has all data \
+             (R4)",
     },
     Entry {
-        zones: &[Catalog, Root, SlabHeader],
+        zones: &[Catalog],
         faults: &[MisdirectedWrite, LostWrite],
         one_replica: Unsupported,
         two_replicas: Unsupported,
-        reason: "the older slot is still valid, but the journal after it may have been overwritten; detection \
-             would require reading back every write",
+        reason: "the older slot is still valid; detection would require reading back every write",
+    },
+    Entry {
+        zones: &[Root],
+        faults: &[ReadErrorUntilWritten, BitRot, MisdirectedWrite, LostWrite],
+        one_replica: Stopped,
+        two_replicas: Masked,
+        reason: "the lane opens from the other slot, and whatever has since been overwritten counts as lost metadata \
+             (S22); it fails to open only without a valid root, or if the older one needs the whole journal",
+    },
+    Entry {
+        zones: &[SlabHeader],
+        faults: &[ReadErrorUntilWritten, BitRot, MisdirectedWrite, LostWrite],
+        one_replica: Reported,
+        two_replicas: Masked,
+        reason: "the owner's root or journal restores the header (S7); if another lane has taken the slab, its \
+             table pages count as lost (S22)",
     },
     Entry {
         zones: &[TablePage],
         faults: &[ReadErrorUntilWritten, BitRot, MisdirectedWrite, LostWrite],
-        one_replica: Stopped,
+        one_replica: Reported,
         two_replicas: Masked,
-        reason: "CRC, address and generation are checked against the root (S4); the lane cannot open without \
-             the page, but the other replica has all data (R4)",
+        reason: "CRC, address and generation are checked against the root (S4); the blocks that the page may have \
+             described are uncertain (S22), and are repaired from the other replica (S23)",
     },
     Entry {
         zones: &[ChecksumPage],
@@ -196,10 +211,10 @@ pub const FAULT_MATRIX: &[Entry] = &[
     Entry {
         zones: &[Journal],
         faults: &[ReadErrorUntilWritten, BitRot, MisdirectedWrite, LostWrite],
-        one_replica: Stopped,
+        one_replica: Reported,
         two_replicas: Masked,
-        reason: "a gap at or below a later acked-through makes the replica stale (S5); loss of the newest \
-             block is detectable only from another replica's watermark",
+        reason: "a later block has a copy (S21), or else the affected shards are uncertain (S22); loss of the \
+             newest block is detectable only from another replica's watermark (S5)",
     },
     Entry {
         zones: &[Data],

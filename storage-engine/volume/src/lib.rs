@@ -29,6 +29,7 @@
 
 mod budgets;
 mod core_allocator;
+mod damage;
 pub mod data_core;
 mod device_admin;
 mod device_discovery;

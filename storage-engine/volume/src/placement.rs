@@ -78,6 +78,8 @@ pub(crate) struct PlacementMap {
     counts: ShardCounts,
     /// The copies that are not live (PROTOCOL V4).
     remnants: BTreeMap<(ShardId, LaneId), ShardStage>,
+    /// The lanes that may have lost whole shards of a segment (PROTOCOL S22).
+    pub(crate) incomplete: BTreeSet<(SegmentId, LaneId)>,
     /// Determines the quotas. A shard of an unknown volume has none.
     layouts: BTreeMap<Uuid, Layout>,
     /// Overrides the quotas of shards with snapshots or ancestors.
@@ -99,6 +101,20 @@ impl PlacementMap {
             .next()
             .is_some()
             || self.remnants.keys().any(|(shard, _)| shard.segment == segment)
+            || self.incomplete_lanes(segment).next().is_some()
+    }
+
+    fn incomplete_lanes(&self, segment: SegmentId) -> impl Iterator<Item = LaneId> {
+        let lanes = (segment, (Uuid::nil(), 0))..=(segment, (Uuid::max(), u32::MAX));
+        self.incomplete.range(lanes).map(|(_, lane)| *lane)
+    }
+
+    /// Returns whether another attached lane of the pool has a live copy of a shard that is live in `lane`.
+    pub(crate) fn is_duplicate(&self, shard: ShardId, lane: LaneId) -> bool {
+        let pool = |lane: &LaneId| self.devices.get(&lane.0).map(|device| device.pool);
+        self.lanes.get(&shard).is_some_and(|lanes| {
+            lanes.contains(&lane) && lanes.iter().any(|other| *other != lane && pool(other) == pool(&lane))
+        })
     }
 
     /// Adds a device. The caller then records the shards that were found on it.
@@ -220,7 +236,12 @@ impl PlacementMap {
         }
         for replica @ LinkedReplica { record, ancestors, .. } in new {
             let cores: Vec<_> = placed.iter().filter_map(|(_, lane)| self.core_of(*lane)).collect();
-            let lane = self.family_lane(shard, replica)?;
+            // Only a lane that may have lost the shard creates it as damaged. Anywhere else it would read as zeroes.
+            let lane =
+                match self.incomplete_lanes(shard.segment).find(|lane| record.devices.contains(&lane.0)) {
+                    None => self.family_lane(shard, replica)?,
+                    lane => lane,
+                };
             let lane = lane.or_else(|| self.select_lane(self.quota(shard), record, volume, &cores));
             if let Some(lane) = lane.filter(|lane| self.has_ancestors(shard, ancestors, *lane)) {
                 self.record(shard, lane);
@@ -296,6 +317,9 @@ impl PlacementMap {
     /// Removes the placements of `shards` whose segment and device match.
     fn remove(&mut self, shards: impl RangeBounds<ShardId>, matches: impl Fn(SegmentId, Uuid) -> bool) {
         self.remnants.retain(|(shard, lane), _| !(shards.contains(shard) && matches(shard.segment, lane.0)));
+        self.incomplete.retain(|&(segment, lane)| {
+            !(shards.contains(&ShardId { segment, index: 0 }) && matches(segment, lane.0))
+        });
         for (shard, lane) in self.placements(shards) {
             if matches(shard.segment, lane.0) {
                 self.forget(shard, lane);

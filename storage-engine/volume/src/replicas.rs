@@ -133,7 +133,7 @@ impl<P: Platform> Engine<P> {
             }
         }
         let opening = by_core.into_iter().map(|(core, shards)| {
-            self.platform.run_on(core, move |core| async move { core.open_replicas(shards).await })
+            self.platform.run_on(core, move |core| async move { core.open_replicas(layout, shards).await })
         });
         for opened in join_all(opening).await {
             opened??;

@@ -135,6 +135,8 @@ pub struct DeviceStatus {
     pub operations: Vec<OperationCounts>,
     /// Unix time at which the device went missing, in seconds.
     pub missing_since_s: Option<u64>,
+    /// Shards with blocks that are uncertain after a loss of metadata (PROTOCOL S22).
+    pub damaged_shards: u64,
     /// Reason the device or one of its lanes is unusable, if any.
     pub failure: Option<String>,
 }
@@ -250,12 +252,19 @@ impl<P: Platform> Engine<P> {
         let lanes = self.on_all_cores(move |core| async move {
             Vec::from_iter(core.lanes_of(device).iter().map(|lane| {
                 let failure = lane.stopped().map(|error| error.to_string());
-                (lane.space(), lane.counters(), core.platform.disk_counts(lane.disk()), failure)
+                (
+                    lane.space(),
+                    lane.counters(),
+                    core.platform.disk_counts(lane.disk()),
+                    failure,
+                    lane.damage(),
+                )
             }))
         });
-        for (space, counters, operations, failure) in lanes.await?.into_iter().flatten() {
+        for (space, counters, operations, failure, damage) in lanes.await?.into_iter().flatten() {
             status.used_bytes += space.used * EXTENT_BYTES;
             status.lanes += 1;
+            status.damaged_shards += damage.shards.len() as u64;
             status.journal_writes += counters.journal_writes;
             status.metadata_writes += counters.metadata_writes;
             status.failure = failure.or(status.failure.take());

@@ -102,6 +102,9 @@ kinds! {
     DeviceMissing: Warning,
     /// Part of an attached device is unusable.
     DeviceDamaged: Warning,
+    /// A device has lost metadata. The blocks that it may have described are being repaired from other replicas, or
+    /// are lost if there are none.
+    DeviceMetadataLost: Warning,
     /// A device is much slower than the others of its class. The replicas in its pool are avoided.
     DeviceSlow: Warning,
     /// A node is starved of CPU time. It is avoided as primary and as replica.
@@ -158,6 +161,7 @@ impl Kind {
             | Self::VolumeSlow
             | Self::DeviceMissing
             | Self::DeviceDamaged
+            | Self::DeviceMetadataLost
             | Self::DeviceSlow
             | Self::NodeSlow
             | Self::NetworkSlow

@@ -32,6 +32,16 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             let remedy = format!("reattach the device, or {add} and run `ashlar device remove {id}`");
             found.push(kind.on(Object::Device(*id), failure.unwrap_or("missing"), remedy));
         }
+        if let Some(shards @ 1..) =
+            report.and_then(|report| Some(report.summary.devices.get(id)?.damaged_shards))
+        {
+            found.push(Kind::DeviceMetadataLost.on(
+                Object::Device(*id),
+                format!("{shards} shards have uncertain blocks because metadata was unreadable or corrupt"),
+                "wait for the repair from other replicas, follow the remedy of any VolumeDataLost condition, and \
+                 then consider replacing the device",
+            ));
+        }
     }
     for (id, pool) in &view.state.pools {
         let Some(PoolUsage { used_bytes, free_bytes }) = view.pool_usage(*id) else { continue };

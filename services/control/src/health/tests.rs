@@ -199,6 +199,15 @@ fn black_hole_names_the_host_and_the_node() {
 }
 
 #[test]
+fn device_with_damaged_shards_is_reported() {
+    let (mut seen, device) = (healthy(), DeviceId(id(1)));
+    let row = serde_json::json!({ "pool": id(1), "path": "/x", "is_missing": false, "capacity_bytes": 0 });
+    seen.state.devices.insert(device, serde_json::from_value(row).expect("valid device"));
+    report(&mut seen, 1, |report| report.summary.devices.entry(device).or_default().damaged_shards = 3);
+    expect(&seen, VolumeHealth::Healthy, &["DeviceMetadataLost device n1:/x: 3 shards"]);
+}
+
+#[test]
 fn pool_is_critical_only_if_writes_can_fail() {
     let (mut seen, device) = (healthy(), DeviceId(id(1)));
     let row = serde_json::json!({ "pool": id(1), "path": "/x", "is_missing": false, "capacity_bytes": 0 });

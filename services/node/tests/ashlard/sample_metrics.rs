@@ -122,6 +122,7 @@ fn device() -> DeviceStatus {
         free_bytes: 8192,
         journal_writes: 11,
         metadata_writes: 12,
+        damaged_shards: 0,
         operations: vec![OperationCounts {
             operation: DiskOperation::Write,
             latency,

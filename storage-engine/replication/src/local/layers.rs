@@ -37,6 +37,10 @@ impl<W: World> LocalPeer<W> {
 
     pub(super) fn list(&self, scope: &Scope) -> Result<Inventory, LaneError> {
         let (delta, mut inherited) = (own_delta(scope), BTreeSet::new());
+        // A primary lists a view only to see all layers, or to name the highest one (PROTOCOL S23).
+        if matches!(scope, Scope::View(_)) && delta.last() < Layer(u32::MAX) {
+            self.lane.limit_damaged_layers(self.id, delta.last());
+        }
         for lane::Ancestor { shard, layer } in self.ancestors(scope) {
             inherited.extend(
                 self.lane.delta_extents(shard, Delta::through(layer))?.iter().map(|extent| extent.index),

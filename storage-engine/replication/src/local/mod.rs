@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use ashlar_io::trace::Stage;
 use ashlar_io::{Bug, World};
 use ashlar_store::lane::{
-    BufferSource, Change, Footprint, Lane, LaneError, Origin, ReadData, Retention, ShardReport, ShardSlot,
-    ViewUsage, Write,
+    BufferSource, Change, Footprint, Lane, LaneError, Origin, ReadData, Retention, ShardCondition,
+    ShardReport, ShardSlot, ViewUsage, Write,
 };
 use ashlar_store::qos::{Cost, FlowId, Permit, Reservation};
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ExtentId, ShardId, Version};
@@ -127,6 +127,38 @@ impl<W: World> LocalPeer<W> {
         }
     }
 
+    fn condition(&self) -> Condition {
+        match (self.condition, self.lane.condition(self.id)) {
+            (Condition::Intact, ShardCondition::Damaged) => Condition::Damaged,
+            // The report would omit uncertain extents, which a resync would then free on the other replicas.
+            (_, ShardCondition::Unlisted) => Condition::Incomplete,
+            (condition, _) => condition,
+        }
+    }
+
+    /// Makes the uncertain blocks that an update has replaced readable again (PROTOCOL S22).
+    async fn finish_damaged(
+        &self,
+        update: &Update<DataOf<W>>,
+        applied: Result<(), LaneError>,
+    ) -> Result<(), PeerError> {
+        applied.map_err(|cause| match cause {
+            // The primary would conclude that the blocks were unwritten, and roll back by zeroing them everywhere.
+            LaneError::NoSpace { .. } | LaneError::Full(_) if update.delta.is_none() => {
+                PeerError::Device { cause: cause.to_string() }
+            }
+            cause => error(cause),
+        })?;
+        let blocks = match &update.kind {
+            UpdateKind::Empty => return Ok(()),
+            UpdateKind::Write { blocks, .. } | UpdateKind::Zero(blocks) | UpdateKind::Erase(blocks) => {
+                *blocks
+            }
+            UpdateKind::Free => Blocks::ALL,
+        };
+        self.lane.mark_repaired(self.id, update.delta, (update.extent, blocks)).await.map_err(error)
+    }
+
     fn extent(&self, index: u32) -> ExtentId {
         ExtentId { segment: self.id.segment, index }
     }
@@ -170,7 +202,7 @@ impl<W: World> Peer<W> for LocalPeer<W> {
         let new = self.lane.uncommitted(self.slot).into_iter();
         tail.extend(new.filter(|record| record.version > committed && !known.contains(&record.version)));
         Ok(ReplicaReport {
-            condition: self.condition,
+            condition: self.condition(),
             committed,
             base: self.base.get(),
             single: self.single.get(),
@@ -219,6 +251,10 @@ impl<W: World> Peer<W> for LocalPeer<W> {
             }
             (UpdateKind::Free, None) => self.lane.free(change).await,
         };
+        let applied = match self.lane.condition(self.id) {
+            ShardCondition::Intact => applied.map_err(error),
+            _ => Box::pin(self.finish_damaged(update, applied)).await,
+        };
         match &mut permit {
             Some(permit) => self.complete(permit),
             None => self.record_internal(blocks),
@@ -226,7 +262,7 @@ impl<W: World> Peer<W> for LocalPeer<W> {
         if let Some(traced) = traced {
             traced.end(&self.world, Stage::Store);
         }
-        applied.map_err(error)
+        applied
     }
 
     #[inline]

@@ -1,7 +1,7 @@
 //! Shard recovery: resolves in-doubt writes before a new primary serves I/O (PROTOCOL R1, R8).
 //!
-//! 1. Collect a report from every in-sync replica. Remove replicas that are damaged, incomplete or missing committed
-//!    writes.
+//! 1. Collect a report from every in-sync replica. Remove replicas that are incomplete or missing committed writes.
+//!    A damaged replica stays, because it may have blocks that the others have lost (PROTOCOL S23).
 //! 2. For each block with an uncommitted record on any replica, select the newest version that has valid data
 //!    (`in_doubt`).
 //! 3. *Equalize* the block: write it to all replicas as a new write of the new epoch, even if it is zeroed, freed or
@@ -193,6 +193,7 @@ pub(crate) async fn open<W: World, P: Peer<W>, M: Membership>(
         reports.iter().flat_map(|entry| &entry.inherited).for_each(|extent| shard.set_present(*extent, true));
     }
     reports.iter().for_each(|entry| shard.suspects.add(&entry.report));
+    reports.iter().for_each(|entry| shard.add_damage(&entry.report));
     let single = reports.iter().map(|entry| entry.report.single).collect::<BTreeSet<_>>();
     if let (1, Some(&single)) = (single.len(), single.first()) {
         shard.init_marker(single);
@@ -235,7 +236,7 @@ async fn collect_reports<W: World, P: Peer<W>, M: Membership>(
         for member in members {
             let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
             let state = async {
-                Ok((shard.report(&member, &lock).await?, shard.full_inventory(&member, &lock).await?))
+                Ok((shard.initial_report(&member, &lock).await?, shard.full_inventory(&member, &lock).await?))
             };
             match state.await {
                 Ok((report, inventory)) => {
@@ -279,11 +280,10 @@ fn unusable_reason<W: World, P: Peer<W>>(
     report: &ReplicaReport,
 ) -> Option<&'static str> {
     match report.condition {
-        Condition::Intact => None,
+        Condition::Intact | Condition::Damaged => None,
         // PROTOCOL R4
         Condition::Incomplete if shard.world.bug(Bug::ServeIncomplete) => None,
         Condition::Incomplete => Some("a device is missing"),
-        Condition::Damaged => Some("the journal is damaged"),
     }
 }
 
@@ -501,7 +501,10 @@ async fn commit_recovery<W: World, P: Peer<W>>(
     shard: &Rc<ShardState<W, P>>,
     reports: &[MemberReport<P>],
 ) -> Result<(), ShardError> {
-    let unsettled = |report: &ReplicaReport| !report.tail.is_empty() || report.base.is_some();
+    // A damaged replica needs a watermark of the new epoch as the bound of the versions that it has lost.
+    let unsettled = |report: &ReplicaReport| {
+        !report.tail.is_empty() || report.base.is_some() || report.condition == Condition::Damaged
+    };
     let are_settled = !reports.iter().any(|entry| unsettled(&entry.report));
     let agree = |pair: &[MemberReport<P>]| pair[0].report.committed == pair[1].report.committed;
     if are_settled && reports.windows(2).all(agree) {

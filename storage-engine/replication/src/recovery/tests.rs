@@ -210,7 +210,7 @@ fn incomplete_replica_is_removed_unless_last() {
         mirror.peers[0].condition.set(Condition::Incomplete);
         let _volume = mirror.open().await;
         assert_eq!(mirror.members(), [replica(1)]);
-        mirror.peers[1].condition.set(Condition::Damaged);
+        mirror.peers[1].condition.set(Condition::Incomplete);
         let error = mirror.open_with(&[0, 1]).await.err();
         assert!(matches!(error, Some(OpenError::NoCompleteReplica { .. })), "{error:?}");
         assert_eq!(mirror.members(), [replica(1)]);

@@ -177,7 +177,7 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
     }
     let was_full = matches!(member.failure.take(), Some(PeerError::NoSpace { .. }));
     let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
-    let destination = shard.report(member, &lock).await.map_err(replica_error)?;
+    let destination = shard.initial_report(member, &lock).await.map_err(replica_error)?;
     let inventory = shard.full_inventory(member, &lock).await.map_err(replica_error)?;
     let (committed, source_sequence) = (destination.committed, shard.sequence_at_open.get());
     if committed.epoch < shard.sequence.borrow().newest().epoch && committed.sequence > source_sequence {
@@ -255,10 +255,22 @@ async fn find_changes<W: World, P: Peer<W>>(
         let uncommitted =
             uncommitted.iter().filter(|(layer, _)| delta.contains(*layer)).map(|(_, extent)| *extent);
         let mut unchanged = unchanged_extents(base, [&source, &found]);
+        // A damaged source also lists holes. They are holes indeed if a replica with all its updates has nothing there.
+        let holes = source.iter().filter(|extent| {
+            shard.damaged.borrow().contains(&extent.index)
+                && base.epoch > 0
+                && extent.last <= base
+                && found.iter().all(|other| other.index != extent.index)
+        });
+        unchanged.extend(holes.map(|extent| extent.index));
         uncommitted.clone().for_each(|extent| _ = unchanged.remove(&extent));
         member.history.borrow_mut().unchanged.extend(unchanged.into_iter().map(|extent| (delta, extent)));
         let on_source = BTreeSet::from_iter(source.iter().map(|extent| extent.index));
-        for extent in changed_extents(&shard.world, base, [&source, &found], uncommitted) {
+        let mut changed = changed_extents(&shard.world, base, [&source, &found], uncommitted);
+        // The replica may have what the source has lost (PROTOCOL S23).
+        let uncertain = source.iter().filter(|extent| extent.suspect).map(|extent| extent.index);
+        changed.extend(uncertain.filter(|extent| shard.damaged.borrow().contains(extent)));
+        for extent in changed {
             let is_kept = if is_plain { shard.is_present(extent) } else { on_source.contains(&extent) };
             if is_kept { &mut kept } else { &mut freed }.push((delta.last(), extent));
         }

@@ -11,8 +11,8 @@ use std::time::Duration;
 use ashlar_io::{BLOCK_BYTES, Buffer, World};
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Layer};
 
-use super::evidence::{BlockState, StoredBlock, looks_erased};
-use super::{ShardError, ShardState};
+use super::evidence::{BlockState, StoredBlock, is_filled_with, looks_erased};
+use super::{Content, ShardError, ShardState};
 use crate::digest::{chunks, group_runs, max_read_blocks};
 use crate::history::DeltaExtent;
 use crate::member::Member;
@@ -254,8 +254,22 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 let bytes = &*best.unwrap_or(first.block(block)).bytes;
                 (bytes, checksummer.checksum(block, bytes))
             };
-            for run in selected_runs(chunk, |block| lost.contains(&block)) {
-                lock = self.replicate(lock, extent, self.write_of(run, block)).await?.lock;
+            // Most uncertain blocks were never written in this delta. Storing zeroes for them would allocate every
+            // hole, and hide what they inherit (PROTOCOL S23).
+            let is_damaged = self.damaged.borrow().contains(&index);
+            let content = |index| match is_damaged && is_filled_with(block(index).0, 0) {
+                true => self.content(extent, Checksum::UNWRITTEN),
+                false => Content::Data,
+            };
+            for (run, content) in
+                group_runs(chunk, EXTENT_BLOCKS, |at| lost.contains(&at).then(|| content(at)))
+            {
+                lock = match content.map(|content| content.update(run)) {
+                    None => continue,
+                    Some(None) => self.replicate(lock, extent, self.write_of(run, block)).await?.lock,
+                    Some(Some(kind)) => self.reconstruct(lock, extent, kind).await?,
+                };
+                self.lost.remove(extent, run);
                 accepted += u64::from(run.count());
             }
         }

@@ -11,6 +11,7 @@
 //! all replicas. The two differ only with volatile write caches (PROTOCOL S1).
 
 mod comparison;
+mod damage;
 mod evidence;
 mod fanout;
 mod flush;
@@ -203,6 +204,8 @@ pub(crate) struct ShardState<W: World, P> {
     /// Number of updates that were rolled back.
     rollbacks: Cell<u64>,
     next_reader: Cell<usize>,
+    /// The extents in which an in-sync replica had uncertain blocks when the shard opened (PROTOCOL S23).
+    pub(crate) damaged: RefCell<std::collections::BTreeSet<u32>>,
     /// Blocks that may differ between replicas after a crash (PROTOCOL S2).
     pub(crate) suspects: suspects::Suspects,
     lost: lost::LostBlocks,
@@ -256,6 +259,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             present: RefCell::default(),
             rollbacks: Cell::new(0),
             next_reader: Cell::new(0),
+            damaged: RefCell::default(),
             suspects: suspects::Suspects::default(),
             lost: lost::LostBlocks::default(),
             restoring: RefCell::default(),

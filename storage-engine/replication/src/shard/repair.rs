@@ -219,7 +219,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
     /// Stores reconstructed blocks on all replicas. They are flushed before any host sees them, because the evidence
     /// that remains after another crash might support a different version.
-    async fn reconstruct(
+    pub(super) async fn reconstruct(
         self: &Rc<Self>,
         mut lock: RangeLock,
         extent: DeltaExtent,

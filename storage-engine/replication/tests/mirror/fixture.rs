@@ -18,7 +18,7 @@ use ashlar_sim::fault_matrix::Zone;
 use ashlar_sim::process::ProcessSettings;
 use ashlar_sim::random::Random;
 use ashlar_sim::world::SimWorld;
-use ashlar_store::format::{DeviceId, Layout as DeviceLayout, Root};
+use ashlar_store::format::{DeviceId, Layout as DeviceLayout, Root, Slab, Slot};
 use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, ReadData, SlabMap};
 use ashlar_store::{Blocks, ExtentId, SegmentId, ShardId};
 use uuid::Uuid;
@@ -188,7 +188,14 @@ impl Fixture {
     /// Opens a new peer for `shard` on `lane`.
     pub(crate) async fn peer(&self, lane: &Lane<SimWorld>, shard: u32) -> Peer {
         let (world, id) = (self.world.borrow().clone(), ShardId { segment: SEGMENT, index: shard });
+        lane.limit_damaged_extents(id, (shard..16).step_by(SHARDS as usize));
         Peer::open(world, lane.clone(), id).await.expect("open peer")
+    }
+
+    /// Corrupts the table page of the `slab`th extent that a device has allocated.
+    pub(crate) fn lose_table_page(&self, index: usize, slab: u32) {
+        let slab = self.layout.slab(Slab(slab));
+        Slot::BOTH.into_iter().for_each(|slot| self.devices[index].corrupt(slab.table_page(0, slot)));
     }
 
     /// Opens the volume on lanes that are already open and may have served I/O.

@@ -1,5 +1,6 @@
 //! Tests of a two-lane mirror on simulated disks: process kills, power loss, and device failure and recovery.
 
+mod damage;
 mod fixture;
 mod power_cuts;
 

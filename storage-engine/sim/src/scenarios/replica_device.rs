@@ -169,7 +169,9 @@ pub(super) async fn peers(
     for shard in 0..SHARDS {
         let id = ShardId { segment: SEGMENT, index: shard };
         let lane = lanes[shard as usize % lanes.len()].clone();
-        let peer = LocalPeer::open(world.clone(), lane, id).await;
+        lane.set_incomplete_segments([SEGMENT]);
+        let peer = LocalPeer::open(world.clone(), lane.clone(), id).await;
+        lane.limit_damaged_extents(id, (shard..EXTENTS).step_by(SHARDS as usize));
         peers.push(Rc::new(peer.map_err(|error| error.to_string())?));
     }
     Ok(peers)

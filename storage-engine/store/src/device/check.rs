@@ -319,9 +319,16 @@ impl<W: World> Checker<'_, W> {
             self.counts.journal_blocks += journal.end - journal.tail;
             if let Some(missing) = journal.gap {
                 let address = self.superblock.layout.journal_block(lane, missing);
-                let message = format!("durable journal block {missing} is missing; its records are lost");
+                let message = format!("durable journal block {missing} is missing");
                 self.add_finding(Severity::Error, Component::Journal { lane }, Some(address), message);
             }
+        }
+        let damage = view.root().and_then(|root| root.damage.as_ref());
+        if let Some(shards @ 1..) = damage.map(|damage| damage.shards.len()) {
+            let message = format!(
+                "{shards} shards had uncertain blocks at the last checkpoint, after a loss of metadata"
+            );
+            self.add_finding(Severity::Error, Component::Root { lane }, None, message);
         }
         self.check_entries(view);
     }

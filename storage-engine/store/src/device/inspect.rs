@@ -224,11 +224,13 @@ pub async fn history<W: World>(
         let view = LaneView::read(&blocks, superblock, &headers, lane).await?;
         let extents = superblock.layout.extents_per_slab();
         let allocation = view.allocations(extents).find(|(_, _, allocation)| allocation.extent == id);
-        let (Some((extent, entry, allocation)), Some(journal)) = (allocation, &view.journal) else {
+        let (Some((extent, entry, allocation)), Some(journal), Some(root)) =
+            (allocation, &view.journal, view.root())
+        else {
             continue;
         };
         let mut events = Vec::new();
-        journal_scan::replay(&blocks, superblock, lane, journal, |journal_block| {
+        journal_scan::scan(&blocks, superblock, root, |journal_block| {
             for (record, content) in journal_block.records() {
                 let is_same_extent =
                     |subject: &ChangeSubject| subject.shard == allocation.shard && subject.index == id.index;

@@ -118,9 +118,9 @@ impl LaneView {
         view.read_slabs(blocks, superblock, headers, &root).await?;
         view.shards = root.shards.iter().map(|shard| (shard.slot, *shard)).collect();
         // Watermarks in later blocks apply to records in earlier ones, so the ring is read twice.
-        let journal = journal_scan::scan(blocks, superblock, &root).await?;
+        let journal = journal_scan::scan(blocks, superblock, &root, |_| {}).await?;
         let layout = superblock.layout;
-        journal_scan::replay(blocks, superblock, lane, &journal, |block| {
+        journal_scan::scan(blocks, superblock, &root, |block| {
             for (number, record) in block.records() {
                 let landed = number < journal.landed;
                 Replay { view: &mut view, extents: layout.extents_per_slab(), landed }.record(&record);
@@ -321,6 +321,7 @@ impl Replay<'_> {
             // Slab ownership comes from the header, which is written before the record. The other kinds change no
             // state.
             Record::SlabAcquired { .. } | Record::Empty { .. } | Record::Staged { .. } | Record::Updated { .. } => {}
+            Record::Damaged { .. } | Record::Repaired(_) => {}
         }
     }
 

@@ -40,6 +40,8 @@ pub enum BlockKind {
     TablePage,
     /// Journal block of a lane.
     Journal,
+    /// Journal anchor of a lane.
+    JournalAnchor,
 }
 
 impl BlockKind {
@@ -52,6 +54,7 @@ impl BlockKind {
             BlockKind::SlabHeader => *b"ASLH",
             BlockKind::TablePage => *b"ASLT",
             BlockKind::Journal => *b"ASLJ",
+            BlockKind::JournalAnchor => *b"ASLA",
         }
     }
 }
@@ -65,6 +68,7 @@ impl fmt::Display for BlockKind {
             BlockKind::SlabHeader => "slab header",
             BlockKind::TablePage => "table page",
             BlockKind::Journal => "journal block",
+            BlockKind::JournalAnchor => "journal anchor",
         })
     }
 }
@@ -224,6 +228,11 @@ pub fn open_any_device(block: &[u8], kind: BlockKind, address: u64) -> Result<(D
     }
     let device = DeviceId(Uuid::from_bytes(header.device));
     Ok((device, Header { generation: counter("generation", header.generation)?, crc: computed }))
+}
+
+/// Returns the generation in a block's header without verifying anything.
+pub(crate) fn unverified_generation(block: &[u8]) -> u64 {
+    RawHeader::ref_from_prefix(block).map_or(0, |(header, _)| header.generation.get())
 }
 
 /// Interprets the bytes at `offset` of a verified block as a `T`.

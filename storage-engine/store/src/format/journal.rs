@@ -7,6 +7,7 @@ use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::block::{self, BadBlock, BlockKind, BlockLocation, DeviceId, HEADER_BYTES, bad_field};
+use super::journal_copies::{self, BlockCopy, RecentBlocks, ShardMask};
 use super::layout::Layout;
 use super::record::{BadRecord, Record, WRITE_BYTES};
 
@@ -44,7 +45,8 @@ struct Raw {
     lane: U16,
     record_bytes: U16,
     predecessor: U32,
-    reserved: U32,
+    copy_bytes: U16,
+    reserved: U16,
     first_record: U64,
     acked_through: U64,
     landed: U64,
@@ -56,6 +58,7 @@ pub struct JournalBuilder<B> {
     block: B,
     used: usize,
     records: u32,
+    shards: ShardMask,
 }
 
 impl<B: DerefMut<Target = [u8]>> JournalBuilder<B> {
@@ -65,13 +68,14 @@ impl<B: DerefMut<Target = [u8]>> JournalBuilder<B> {
     /// If `block` is not 4096 bytes.
     pub fn new(block: B) -> Self {
         assert_eq!(block.len(), BLOCK_BYTES, "a journal block is one block");
-        Self { block, used: 0, records: 0 }
+        Self { block, used: 0, records: 0, shards: ShardMask::EMPTY }
     }
 
     /// Appends a record and returns its index in the block, or `None` if it does not fit.
     pub fn push(&mut self, record: &Record<'_>) -> Option<u32> {
         self.used += record.encode(&mut self.block[RECORDS_OFFSET + self.used..])?;
         self.records += 1;
+        self.shards.add(record);
         Some(self.records - 1)
     }
 
@@ -90,32 +94,59 @@ impl<B: DerefMut<Target = [u8]>> JournalBuilder<B> {
         self.records == 0
     }
 
+    /// Returns whether losing the block could expose outdated data.
+    pub fn changes_shards(&self) -> bool {
+        self.shards != ShardMask::EMPTY
+    }
+
     /// Finalizes the block and returns it with its CRC, which the next block must reference.
     ///
     /// # Panics
     /// If the device has no such lane.
     pub fn seal(mut self, header: &JournalHeader, layout: &Layout, device: DeviceId, lane: u32) -> (B, u32) {
+        let crc = self.finish(header, 0, (layout, device, lane));
+        (self.block, crc)
+    }
+
+    /// Like [`Self::seal`], but fills the unused space with copies of `recent`, and then adds the block to it.
+    ///
+    /// # Panics
+    /// If the device has no such lane.
+    pub fn seal_with_copies(
+        mut self,
+        header: &JournalHeader,
+        recent: &mut RecentBlocks,
+        location: (&Layout, DeviceId, u32),
+    ) -> (B, u32) {
+        let end = RECORDS_OFFSET + self.used;
+        let copy_bytes = recent.encode(&mut self.block[end..]);
+        let crc = self.finish(header, copy_bytes, location);
+        recent.push(header, crc, &self.block[RECORDS_OFFSET..end], self.shards);
+        (self.block, crc)
+    }
+
+    fn finish(
+        &mut self,
+        header: &JournalHeader,
+        copy_bytes: usize,
+        (layout, device, lane): (&Layout, DeviceId, u32),
+    ) -> u32 {
         let raw = Raw {
             incarnation: header.incarnation.into(),
             // The casts are lossless: at most 16 lanes and 4016 bytes.
             lane: (lane as u16).into(),
             record_bytes: (self.used as u16).into(),
             predecessor: header.predecessor.into(),
-            reserved: U32::ZERO,
+            copy_bytes: (copy_bytes as u16).into(),
+            reserved: U16::ZERO,
             first_record: header.first_record.into(),
             acked_through: header.acked_through.into(),
             landed: header.landed.into(),
         };
         let address = layout.journal_block(lane, header.sequence);
         self.block[HEADER_BYTES..RECORDS_OFFSET].copy_from_slice(raw.as_bytes());
-        self.block[RECORDS_OFFSET + self.used..].fill(0);
-        let crc = block::seal(
-            &mut self.block,
-            BlockKind::Journal,
-            BlockLocation { device, address },
-            header.sequence,
-        );
-        (self.block, crc)
+        self.block[RECORDS_OFFSET + self.used + copy_bytes..].fill(0);
+        block::seal(&mut self.block, BlockKind::Journal, BlockLocation { device, address }, header.sequence)
     }
 }
 
@@ -144,8 +175,15 @@ pub struct JournalBlock<'a> {
     pub crc: u32,
     /// Number of records.
     pub records: u32,
-    bytes: &'a [u8],
+    bytes: Records<'a>,
     layout: &'a Layout,
+}
+
+/// The encoded contents of a block.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Records<'a> {
+    pub(super) own: &'a [u8],
+    pub(super) copies: &'a [u8],
 }
 
 impl<'a> JournalBlock<'a> {
@@ -187,25 +225,49 @@ impl<'a> JournalBlock<'a> {
             acked_through: raw.acked_through.get(),
             landed: raw.landed.get(),
         };
-        let (mut rest, mut records) = (bytes, 0);
+        let copies = block[RECORDS_OFFSET + used..].get(..raw.copy_bytes.get().into());
+        let copies = copies.ok_or_else(|| bad_field("length of copies", raw.copy_bytes.get()))?;
+        Self::new(header, found.crc, Records { own: bytes, copies }, layout)
+    }
+
+    /// Validates and counts the records.
+    pub(super) fn new(
+        header: JournalHeader,
+        crc: u32,
+        bytes: Records<'a>,
+        layout: &'a Layout,
+    ) -> Result<Self, BadJournal> {
+        let (mut rest, mut records) = (bytes.own, 0);
         while !rest.is_empty() {
             let (_, length) =
                 Record::decode(rest, layout).map_err(|cause| BadJournal::Record { index: records, cause })?;
             rest = &rest[length..];
             records += 1;
         }
-        Ok(Self { header, crc: found.crc, records, bytes, layout })
+        Ok(Self { header, crc, records, bytes, layout })
     }
 
     /// Iterates over the records and their record numbers.
     pub fn records(&self) -> impl Iterator<Item = (u64, Record<'a>)> + use<'a> {
-        let (mut rest, layout) = (self.bytes, self.layout);
-        let records = std::iter::from_fn(move || {
-            // `open` validated every record, so decoding fails only at the end of the input.
-            let (record, length) = Record::decode(rest, layout).ok()?;
-            rest = &rest[length..];
-            Some(record)
-        });
-        (self.header.first_record..).zip(records)
+        (self.header.first_record..).zip(decode_records(self.bytes.own, self.layout))
     }
+
+    /// Returns what the block has of the earlier block `sequence`.
+    pub fn copy_of(&self, sequence: u64) -> Option<BlockCopy<'a>> {
+        let mut copies = journal_copies::decode(self.bytes.copies, self.header.sequence, self.layout);
+        copies.find(|(copied, _)| *copied == sequence).map(|(_, copy)| copy)
+    }
+
+    pub(super) fn record_bytes(&self) -> &'a [u8] {
+        self.bytes.own
+    }
+}
+
+/// Iterates over records that have been validated, so that decoding fails only at the end of the input.
+pub(super) fn decode_records<'a>(mut rest: &'a [u8], layout: &'a Layout) -> impl Iterator<Item = Record<'a>> {
+    std::iter::from_fn(move || {
+        let (record, length) = Record::decode(rest, layout).ok()?;
+        rest = &rest[length..];
+        Some(record)
+    })
 }

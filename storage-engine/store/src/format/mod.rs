@@ -15,12 +15,19 @@
 //! | [`checksum_page`] | block checksums of an extent |
 //! | [`pack`] | the map of an extent that stores blocks of snapshots |
 //! | [`journal`] | journal blocks |
+//! | [`journal_copies`] | copies of earlier blocks within a journal block |
+//! | [`journal_anchor`] | a recent position of a large journal |
+//! | [`damage`] | the part of a root that lists uncertain blocks |
 //! | [`record`] | journal records |
 
 pub mod block;
 pub mod catalog;
 pub mod checksum_page;
+pub mod damage;
+mod damage_record;
 pub mod journal;
+pub mod journal_anchor;
+pub mod journal_copies;
 pub mod layout;
 pub mod pack;
 pub mod record;
@@ -32,12 +39,16 @@ pub mod table;
 
 pub use block::{BadBlock, BlockKind, BlockLocation, DeviceId, Header, PageRef};
 pub use catalog::{CatalogHeader, CatalogImage};
+pub use damage::{LaneDamage, ShardDamage};
+pub use damage_record::Repaired;
 pub use journal::{JournalBlock, JournalBuilder, JournalHeader};
+pub use journal_anchor::JournalAnchor;
+pub use journal_copies::{BlockCopy, RecentBlocks, ShardMask};
 pub use layout::{Area, Extent, Layout, LayoutError, Slab, SlabLayout, Slot};
 pub use pack::{MapRef, PackMap, Tag, TagKind};
 pub use record::{ChangeSubject, Record};
 pub use record_checksums::RecordChecksums;
-pub use root::{Root, RootHeader, RootImage, ShardEntry, SlabEntry};
+pub use root::{ExtentCounts, Root, RootHeader, RootImage, ShardEntry, SlabEntry};
 pub use slab_header::SlabHeader;
 pub use superblock::{BadSuperblock, Label, Superblock};
 pub use table::{Allocation, Entry};

@@ -4,6 +4,7 @@ use uuid::Uuid;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
+use super::damage_record::{RawRepaired, RawShardId, Repaired};
 use super::layout::{Extent, Layout, Slab};
 use super::pack::{RawTag, Tag, TagKind};
 use super::record_checksums::RecordChecksums;
@@ -174,6 +175,13 @@ pub enum Record<'a> {
         /// One checksum per block for [`TagKind::Data`], otherwise none.
         checksums: RecordChecksums<'a>,
     },
+    /// The shard that is added next replaces one that may have been lost, so its blocks are uncertain (PROTOCOL S22).
+    Damaged {
+        /// The shard.
+        shard: ShardId,
+    },
+    /// Uncertain blocks were rewritten, and the change is durable (PROTOCOL S22).
+    Repaired(Repaired),
 }
 
 /// Reason a journal record is invalid.
@@ -347,6 +355,8 @@ mod kind {
     pub(super) const IMPORTED: u8 = 16;
     pub(super) const PLACED: u8 = 17;
     pub(super) const UPDATED: u8 = 18;
+    pub(super) const DAMAGED: u8 = 19;
+    pub(super) const REPAIRED: u8 = 20;
 }
 
 /// Size of a write record in bytes, excluding checksums.
@@ -386,6 +396,8 @@ impl<'a> Record<'a> {
                 Record::Staged { .. } => size_of::<RawStaged>(),
                 Record::Resolved { .. } => size_of::<RawResolved>(),
                 Record::Imported { .. } => size_of::<RawImported>(),
+                Record::Damaged { .. } => size_of::<RawShardId>(),
+                Record::Repaired(_) => size_of::<RawRepaired>(),
                 Record::Placed { checksums, .. } | Record::Updated { checksums, .. } => {
                     size_of::<RawBlocks>() + size_of::<RawTag>() + checksums.len() * size_of::<U32>()
                 }
@@ -457,6 +469,8 @@ impl<'a> Record<'a> {
                     RawImported { extent: extent.0.into(), version: (*version).into() }.as_bytes(),
                 );
             }
+            Record::Damaged { shard } => out.copy_from_slice(RawShardId::from(*shard).as_bytes()),
+            Record::Repaired(repaired) => out.copy_from_slice(RawRepaired::from(*repaired).as_bytes()),
             Record::Shard(entry) => out.copy_from_slice(raw_shard(entry).as_bytes()),
             Record::SlabAcquired { slab, generation } | Record::SlabReleased { slab, generation } => {
                 let raw = RawSlab { slab: slab.0.into(), generation: (*generation).into() };
@@ -503,6 +517,8 @@ impl<'a> Record<'a> {
             Record::Imported { .. } => kind::IMPORTED,
             Record::Placed { .. } => kind::PLACED,
             Record::Updated { .. } => kind::UPDATED,
+            Record::Damaged { .. } => kind::DAMAGED,
+            Record::Repaired(_) => kind::REPAIRED,
         }
     }
 
@@ -645,6 +661,8 @@ impl<'a> Body<'a, '_> {
                 Record::Imported { extent: self.extent(raw.extent)?, version: raw.version.get() }
             }
             kind::PLACED | kind::UPDATED => self.tagged()?,
+            kind::DAMAGED => Record::Damaged { shard: self.exact::<RawShardId>()?.get() },
+            kind::REPAIRED => Record::Repaired(self.exact::<RawRepaired>()?.get().ok_or(BadRecord::Tag)?),
             kind => return Err(BadRecord::Kind(kind)),
         })
     }

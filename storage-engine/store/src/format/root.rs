@@ -7,6 +7,8 @@ use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::block::{self, BadBlock, BlockKind, BlockLocation, DeviceId, HEADER_BYTES, PageRef, bad_field};
+use super::damage::LaneDamage;
+use super::journal_anchor::JournalAnchor;
 use super::layout::{Area, Layout, Slab, Slot};
 use crate::ids::{SegmentId, ShardId, Version};
 use crate::lane::{ShardSlot, ShardStage};
@@ -38,6 +40,20 @@ pub struct Root {
     pub slabs: Vec<SlabEntry>,
     /// Shards stored in the lane.
     pub shards: Vec<ShardEntry>,
+    /// What the referenced table pages list for each of `shards`, which shows whose extents a lost page had (PROTOCOL
+    /// S22). Empty if the root was written by a version that does not count them.
+    pub extent_counts: Vec<ExtentCounts>,
+    /// The damage section. Versions that do not know it reject the root, and so never serve uncertain blocks.
+    pub damage: Option<LaneDamage>,
+}
+
+/// The numbers of extents that are allocated to a shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ExtentCounts {
+    /// Ordinary extents.
+    pub homes: u32,
+    /// Packs.
+    pub packs: u32,
 }
 
 /// A slab of a lane.
@@ -132,6 +148,7 @@ pub struct RootHeader {
     shards: u32,
     body_bytes: u32,
     body_crc: u32,
+    damage_bytes: u32,
 }
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -146,6 +163,7 @@ struct Raw {
     body_bytes: U32,
     body_crc: U32,
     acked_through: U64,
+    damage_bytes: U32,
 }
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -168,7 +186,8 @@ struct RawPageRef {
 #[repr(C)]
 struct RawVersion {
     epoch: U32,
-    reserved: U32,
+    /// One of the shard's extent counts plus one, or 0 if it is unknown.
+    count: U32,
     sequence: U64,
 }
 
@@ -192,13 +211,12 @@ const _: () = assert!(
     "sizes must match the on-disk format reference"
 );
 
-impl From<Version> for RawVersion {
-    fn from(version: Version) -> Self {
-        Self { epoch: version.epoch.into(), reserved: U32::ZERO, sequence: version.sequence.into() }
-    }
-}
-
 impl RawVersion {
+    fn new(version: Version, count: Option<u32>) -> Self {
+        let count = count.map_or(0, |count| count.wrapping_add(1)).into();
+        Self { epoch: version.epoch.into(), count, sequence: version.sequence.into() }
+    }
+
     fn get(&self) -> Version {
         Version { epoch: self.epoch.get(), sequence: self.sequence.get() }
     }
@@ -216,6 +234,8 @@ impl Root {
             acked_through: 0,
             slabs: Vec::new(),
             shards: Vec::new(),
+            extent_counts: Vec::new(),
+            damage: None,
         }
     }
 
@@ -267,7 +287,18 @@ impl Root {
         body.clear();
         body.reserve((bytes as usize).next_multiple_of(BLOCK_BYTES));
         self.slabs.iter().for_each(|slab| push_slab(&mut body, slab, layout.table_pages()));
-        self.shards.iter().for_each(|shard| push_shard(&mut body, shard));
+        for (index, shard) in self.shards.iter().enumerate() {
+            push_shard(&mut body, shard, self.extent_counts.get(index));
+        }
+        if let Some(damage) = &self.damage {
+            damage.encode(&mut body);
+            // The last block of the slot may hold the journal anchor.
+            let capacity =
+                capacity - JournalAnchor::address(layout, self.lane).map_or(0, |_| BLOCK_BYTES as u64);
+            if body.len() as u64 > capacity {
+                return Err(RootTooLarge { lane: self.lane, bytes: body.len() as u64, capacity });
+            }
+        }
         let raw = Raw {
             lane: self.lane.into(),
             incarnation: self.incarnation.into(),
@@ -278,6 +309,7 @@ impl Root {
             body_bytes: (body.len() as u32).into(),
             body_crc: crc32c::crc32c(&body).into(),
             acked_through: self.acked_through.into(),
+            damage_bytes: ((body.len() as u64 - bytes) as u32).into(),
         };
         body.resize(body.len().next_multiple_of(BLOCK_BYTES), 0);
         first.clear();
@@ -314,15 +346,15 @@ fn push_slab(body: &mut Vec<u8>, entry: &SlabEntry, pages: u32) {
     }
 }
 
-fn push_shard(body: &mut Vec<u8>, entry: &ShardEntry) {
+fn push_shard(body: &mut Vec<u8>, entry: &ShardEntry, counts: Option<&ExtentCounts>) {
     let raw = RawShard {
         volume: entry.shard.segment.volume.into_bytes(),
         segment: entry.shard.segment.index.into(),
         shard: entry.shard.index.into(),
         slot: entry.slot.0.into(),
         flags: entry.flags().into(),
-        committed: entry.committed.into(),
-        base: entry.base.into(),
+        committed: RawVersion::new(entry.committed, counts.map(|counts| counts.homes)),
+        base: RawVersion::new(entry.base, counts.map(|counts| counts.packs)),
     };
     body.extend_from_slice(raw.as_bytes());
 }
@@ -355,7 +387,10 @@ impl RootHeader {
         if slabs > layout.slabs() {
             return Err(bad_field("number of slabs", slabs));
         }
-        if Root::body_bytes(layout, slabs as usize, shards as usize) != u64::from(bytes) {
+        let damage_bytes = raw.damage_bytes.get();
+        if Root::body_bytes(layout, slabs as usize, shards as usize) + u64::from(damage_bytes)
+            != u64::from(bytes)
+        {
             return Err(bad_field("number of shards", shards));
         }
         if u64::from(bytes) > Root::capacity(layout) {
@@ -372,6 +407,7 @@ impl RootHeader {
             shards,
             body_bytes: bytes,
             body_crc: raw.body_crc.get(),
+            damage_bytes,
         })
     }
 
@@ -393,6 +429,15 @@ impl RootHeader {
         let pages = layout.table_pages() as usize;
         let slabs_end = self.slabs as usize * (SLAB_BYTES + PAGE_BYTES * pages);
         let (slabs, shards) = bytes.split_at_checked(slabs_end).ok_or(BadBlock::Length(bytes.len()))?;
+        let (shards, damage) = shards
+            .split_at_checked(self.shards as usize * SHARD_BYTES)
+            .ok_or(BadBlock::Length(bytes.len()))?;
+        let damage = match damage {
+            [] => None,
+            _ => Some(
+                LaneDamage::decode(damage).ok_or_else(|| bad_field("damage section", self.damage_bytes))?,
+            ),
+        };
         Ok(Root {
             generation: self.generation,
             lane: self.lane,
@@ -405,6 +450,12 @@ impl RootHeader {
                 .map(|entry| slab_entry(entry, layout))
                 .collect::<Result<_, _>>()?,
             shards: shards.chunks_exact(SHARD_BYTES).map(shard_entry).collect::<Result<_, _>>()?,
+            extent_counts: shards
+                .chunks_exact(SHARD_BYTES)
+                .map(extent_counts)
+                .collect::<Option<_>>()
+                .unwrap_or_default(),
+            damage,
         })
     }
 }
@@ -423,6 +474,14 @@ fn slab_entry(bytes: &[u8], layout: &Layout) -> Result<SlabEntry, BadBlock> {
         })
         .collect::<Result<_, BadBlock>>()?;
     Ok(SlabEntry { slab, owner_generation: block::counter("owner generation", raw.owner_generation)?, pages })
+}
+
+fn extent_counts(bytes: &[u8]) -> Option<ExtentCounts> {
+    let raw: &RawShard = block::fields(bytes, 0).ok()?;
+    Some(ExtentCounts {
+        homes: raw.committed.count.get().checked_sub(1)?,
+        packs: raw.base.count.get().checked_sub(1)?,
+    })
 }
 
 fn shard_entry(bytes: &[u8]) -> Result<ShardEntry, BadBlock> {

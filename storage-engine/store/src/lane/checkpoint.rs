@@ -16,10 +16,11 @@ use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
 
+use super::census::Listing;
 use super::checksum_io::PageIo;
 use super::journal::SpaceClass;
 use super::scratch::{Scratch, ScratchList};
-use super::tables::{OpenState, Uncommitted, UncommittedKind};
+use super::tables::{OpenState, Tables, Uncommitted, UncommittedKind};
 use super::types::{LaneError, ShardSlot};
 use super::{Inner, TICK, retry, try_for_each_concurrent};
 use crate::format::layout::ENTRIES_PER_PAGE;
@@ -196,14 +197,18 @@ impl<W: World> Inner<W> {
         let mut buffer = self.world.spare_buffer(1);
         let (address, image) = {
             let mut tables = self.tables.borrow_mut();
-            let Some(state) = tables.slabs.get_mut(slab) else { return Ok(()) };
+            let Tables { slabs, census, .. } = &mut *tables;
+            let Some(state) = slabs.get_mut(slab) else { return Ok(()) };
             state.dirty[page as usize] = false;
             state.writing += 1;
             let generation = state.pages[page as usize].map_or(0, |old| old.generation) + 1;
             let address = self.site.layout.slab(slab).table_page(page, Slot::of(generation));
             let infos =
-                state.extents.chunks(ENTRIES_PER_PAGE as usize).nth(page as usize).unwrap_or_default();
+                state.extents.chunks_mut(ENTRIES_PER_PAGE as usize).nth(page as usize).unwrap_or_default();
             let entries = self.scratch.entries.collect(infos.iter().map(|info| self.entry(info)));
+            for (info, listed) in infos.iter_mut().zip(entries.iter().map(Listing::of)) {
+                census.replace(std::mem::replace(&mut info.listed, listed), listed);
+            }
             let location = BlockLocation { device: self.site.device, address };
             (address, table::encode_page(&mut buffer, location, generation, (slab, page), entries.iter()))
         };
@@ -270,9 +275,14 @@ impl<W: World> Inner<W> {
         slots
     }
 
-    fn encode_root(&self, generation: u64, tail: u64, first_record: u64) -> Result<RootImage, LaneError> {
+    fn encode_root(
+        &self,
+        generation: u64,
+        (tail, first_record): (u64, u64),
+        acked_through: u64,
+    ) -> Result<RootImage, LaneError> {
         let (tables, lane) = (self.tables.borrow(), self.site.lane);
-        let Root { mut slabs, mut shards, .. } =
+        let Root { mut slabs, mut shards, mut extent_counts, .. } =
             self.scratch.root.take().unwrap_or_else(|| Root::empty(lane));
         slabs.resize(
             tables.slabs.iter().count(),
@@ -285,18 +295,40 @@ impl<W: World> Inner<W> {
         }
         shards.clear();
         shards.extend(self.shard_slots().iter().map(|slot| tables.shards[slot].entry(*slot)));
-        let incarnation = self.journal.incarnation_from(tail);
-        // Durable with the flush that precedes the root's first block.
-        let acked_through = self.journal.written_through();
-        let root = Root { generation, lane, incarnation, tail, first_record, acked_through, slabs, shards };
-        let image = root.encode_reusing(self.scratch.root_image.take(), &self.site.layout, self.site.device);
+        extent_counts.clear();
+        extent_counts.extend(shards.iter().map(|shard| tables.census.counts(shard.slot)));
+        let (incarnation, damage) = (self.journal.incarnation_from(tail), self.damage.section(first_record));
+        let mut root = Root {
+            generation,
+            lane,
+            incarnation,
+            tail,
+            first_record,
+            acked_through,
+            slabs,
+            shards,
+            extent_counts,
+            damage,
+        };
+        let (layout, device) = (&self.site.layout, self.site.device);
+        let image = root.encode_reusing(self.scratch.root_image.take(), layout, device).or_else(|error| {
+            tracing::warn!(%device, %error, "omitting repairs of damaged shards; a restart will repeat them");
+            root.damage.iter_mut().for_each(super::damage::omit_repairs);
+            root.encode(layout, device)
+        });
         self.scratch.root.set(Some(root));
         image.map_err(|error| LaneError::Stopped(format!("failed to encode root: {error}")))
     }
 
     async fn write_root(&self, tail: u64, first_record: u64) -> Result<(), LaneError> {
         let generation = self.root_generation.get() + 1;
-        let image = self.encode_root(generation, tail, first_record)?;
+        // Durable with the flush that precedes the root's first block.
+        let acked_through = self.journal.written_through();
+        let image = self.encode_root(generation, (tail, first_record), acked_through)?;
+        // The root makes the newest block indispensable, so another block must hold a copy of it (PROTOCOL S21).
+        if self.journal.has_space(SpaceClass::Reserve) {
+            self.journal.wait_durable(&self.journal.barrier()).await?;
+        }
         let addresses = (image.slot.first + 1..).step_by(W::MAX_BUFFER_BLOCKS);
         let parts = addresses.zip(image.body.chunks(W::MAX_BUFFER_BLOCKS * BLOCK_BYTES));
         try_for_each_concurrent(parts, async |(address, part): (u64, &[u8])| {

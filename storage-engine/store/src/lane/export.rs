@@ -13,7 +13,7 @@ use super::layers::DeletedSnapshots;
 use super::read::Unverified;
 use super::tables::{ExtentInfo, Uncommitted};
 use super::types::{ExtentReport, LaneError, ShardMarks, ShardSlot, TailKind, Verdict};
-use super::{DataOf, Inner, Lane};
+use super::{DataOf, Inner, Lane, ShardCondition};
 use crate::checksum::{Checksum, Checksummer};
 use crate::format::{Extent, Tag, TagKind};
 use crate::ids::{Blocks, ExtentId, ShardId};
@@ -45,6 +45,11 @@ pub enum TransferError {
     /// Recovery found writes that did not land, and no primary has resolved them yet (PROTOCOL R8).
     #[error("the shard has in-doubt writes from a crash; its volume must be opened or resynced first")]
     InDoubt,
+    /// The shard has uncertain blocks (PROTOCOL S22).
+    #[error(
+        "the shard has lost metadata; its blocks must first be repaired from another replica, overwritten or accepted"
+    )]
+    Damaged,
 }
 
 /// Handling of blocks that the source device cannot read.
@@ -173,6 +178,9 @@ impl<W: World> Lane<W> {
     /// Fails if the shard does not exist or has unresolved writes.
     pub fn begin_export(&self, id: ShardId) -> Result<(), TransferError> {
         let slot = self.slot(id).ok_or(TransferError::Canceled)?;
+        if self.condition(id) != ShardCondition::Intact {
+            return Err(TransferError::Damaged);
+        }
         let committed = self.marks(slot).ok_or(TransferError::Canceled)?.committed;
         // The destination would report these records as valid.
         let tail = self.reports().iter().filter(|report| report.shard == id).flat_map(|report| &report.tail);

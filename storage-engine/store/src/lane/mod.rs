@@ -13,13 +13,16 @@
 //! | `checksum_cache`, `checksum_io` | caching, loading and writing checksum pages |
 //! | `checkpoint` | writes dirty metadata and advances the journal tail |
 //! | `recovery` | crash recovery |
+//! | `damage`, `census` | blocks that are uncertain because metadata was lost |
 //! | `staging` | double writes for devices that tear blocks |
 //! | `export`, `import` | copying a shard to another lane |
 //! | `slabs` | slab ownership shared by a device's lanes |
 
+mod census;
 mod checkpoint;
 mod checksum_cache;
 mod checksum_io;
+mod damage;
 mod export;
 mod first_writes;
 mod flush;
@@ -27,7 +30,7 @@ mod import;
 mod journal;
 mod layers;
 mod read;
-mod recovery;
+pub(crate) mod recovery;
 pub(crate) mod retry;
 mod scratch;
 mod slabs;
@@ -55,10 +58,12 @@ use self::journal::{Journal, SpaceClass};
 use self::staging::Staging;
 use self::suspects::Suspects;
 use self::tables::{ExtentInfo, ExtentState, ShardState, Tables, Uncommitted};
+use crate::format::journal_copies::SUMMARY_BYTES;
 use crate::format::{JournalBuilder, Record, Root, Slot};
-use crate::ids::{ShardId, Version};
+use crate::ids::{Delta, Layer, ShardId, Version};
 use crate::qos::{BackgroundThrottle, FairQueue};
 
+pub use self::damage::{DamageReport, ShardCondition};
 pub use self::export::{BadSectors, Batch, ExportProgress, ShardMetadata, TransferError};
 pub use self::layers::{
     Ancestor, DeltaData, Footprint, Head, LayerUpdate, Lineage, PackUsage, Reclaimed, Retention, View,
@@ -135,6 +140,7 @@ struct Inner<W: World> {
     first_writes: RefCell<FirstWrites>,
     unflushed: RefCell<unflushed_writes::UnflushedWrites>,
     layers: layers::Layers,
+    damage: damage::Damage,
     /// Whether writes are staged before being written in place (PROTOCOL S9).
     stage_writes: bool,
     staging: Staging,
@@ -267,7 +273,9 @@ impl<W: World> journal::MarkSource<W::Buffer> for Inner<W> {
         let mut added = 0;
         while let Some(slot) = tables.pending_marks.front().copied() {
             if let Some(shard) = tables.shards.get_mut(&slot) {
-                if block.push(&Record::Committed { shard: slot, version: shard.committed }).is_none() {
+                let record = Record::Committed { shard: slot, version: shard.committed };
+                if block.remaining() < record.encoded_bytes() + SUMMARY_BYTES || block.push(&record).is_none()
+                {
                     break;
                 }
                 shard.mark_pending = false;
@@ -315,6 +323,9 @@ impl<W: World> Lane<W> {
         let entry = state.entry(slot);
         tables.add_shard(slot, state);
         drop(tables);
+        if stage == ShardStage::Live {
+            inner.damage_if_recreated(id);
+        }
         let ticket = inner.journal.append(&Record::Shard(entry));
         ticket.done();
         Ok(slot)
@@ -346,10 +357,11 @@ impl<W: World> Lane<W> {
         self.0.tables.borrow().extent_count(shard)
     }
 
-    /// Returns the extents allocated to a shard, without its packs.
+    /// Returns the extents allocated to a shard, without its packs, and those with uncertain blocks (PROTOCOL S22).
     pub fn extents(&self, shard: ShardSlot) -> Vec<ExtentReport> {
         let mut extents = self.extents_and_packs(shard);
         extents.retain(|extent| extent.index < crate::ids::ExtentId::FIRST_PACK);
+        self.0.add_uncertain_extents(shard, Delta::single(Layer::BASE), &mut extents);
         extents
     }
 
@@ -365,6 +377,9 @@ impl<W: World> Lane<W> {
     /// Records that the shard's changes up to `version` are durable on every in-sync replica (PROTOCOL S1). The
     /// watermark is journaled with the next block, or within a second.
     pub fn mark_committed(&self, shard: ShardSlot, version: Version) {
+        if !self.0.damage.is_absent() {
+            self.0.limit_damaged_versions(shard, version);
+        }
         self.0.tables.borrow_mut().mark_committed(shard, version);
     }
 
@@ -409,6 +424,7 @@ impl<W: World> Lane<W> {
     pub async fn remove_shard(&self, shard: ShardSlot) -> Result<(), LaneError> {
         let inner = &self.0;
         inner.journal.wait_for_space(SpaceClass::Reserve).await?;
+        inner.forget_damage(shard);
         inner.tables.borrow_mut().remove_shard(shard);
         inner.layers.deleted.borrow_mut().remove(&shard);
         let ticket = inner.journal.append(&Record::ShardRemoved { shard });

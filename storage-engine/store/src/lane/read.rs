@@ -42,11 +42,15 @@ impl<W: World> Lane<W> {
         blocks: Blocks,
         source: BufferSource<W::Buffer>,
     ) -> impl Future<Output = Result<ReadData<W::Buffer>, LaneError>> {
-        self.0.read_with(id, blocks, source, |inner, blocks, read| inner.verify(blocks, None, read))
+        self.0.read_with(id, blocks, source, move |inner, blocks, read| {
+            let verified = inner.verify(blocks, None, read);
+            if inner.damage.is_absent() { verified } else { inner.fail_uncertain(id, blocks, verified) }
+        })
     }
 
     /// Reads blocks and their expected checksums without verifying them, for arbitration between replicas (PROTOCOL S2)
-    /// or diagnostics. Returns `None` if the whole range reads as zeroes.
+    /// or diagnostics. Returns `None` if the whole range reads as zeroes. An uncertain block has its last known
+    /// contents and [`Checksum::LOST`] (S22).
     ///
     /// # Errors
     /// Fails on an I/O error or if the lane has stopped.
@@ -57,7 +61,12 @@ impl<W: World> Lane<W> {
     ) -> Result<Option<Unverified<W::Buffer>>, LaneError> {
         self.0
             .read_with(id, blocks, BufferSource::Spare, |inner, blocks, read| {
-                Ok(inner.unverified(blocks, read))
+                let mut read = inner.unverified(blocks, read);
+                for block in inner.uncertain_blocks(id, blocks) {
+                    let read = read.get_or_insert_with(|| inner.unwritten(blocks));
+                    read.checksums[(block - blocks.first()) as usize] = Checksum::LOST;
+                }
+                Ok(read)
             })
             .await
     }
@@ -67,6 +76,15 @@ impl<W: World> Lane<W> {
     /// # Errors
     /// Fails if the device has failed.
     pub async fn checksums(&self, id: ExtentId) -> Result<PageChecksums, LaneError> {
+        let mut checksums = self.stored_checksums(id).await?;
+        for block in self.0.uncertain_blocks(id, Blocks::ALL) {
+            checksums[block as usize] = Checksum::LOST;
+        }
+        Ok(checksums)
+    }
+
+    /// Like [`Lane::checksums`], even for uncertain blocks.
+    pub(super) async fn stored_checksums(&self, id: ExtentId) -> Result<PageChecksums, LaneError> {
         let inner = &self.0;
         loop {
             inner.journal.check()?;
@@ -222,6 +240,12 @@ impl<W: World> Inner<W> {
             self.mark_verified(extent, blocks);
         }
         Ok(ReadData::Buffer(buffer))
+    }
+
+    fn unwritten(&self, blocks: Blocks) -> Unverified<W::Buffer> {
+        let mut buffer = self.world.spare_buffer(blocks.count() as usize);
+        buffer.fill(0);
+        Unverified { buffer, checksums: vec![Checksum::UNWRITTEN; blocks.count() as usize] }
     }
 
     fn unverified(&self, blocks: Blocks, read: RawRead<W::Buffer>) -> Option<Unverified<W::Buffer>> {

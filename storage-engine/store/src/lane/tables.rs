@@ -7,6 +7,7 @@ use std::collections::{BTreeSet, VecDeque};
 use rustc_hash::{FxHashMap, FxHashSet};
 use smallvec::SmallVec;
 
+use super::census::{Census, Listing};
 use super::layers::MapState;
 use super::types::{Occupancy, ShardSlot, ShardStage, TailKind, TailRecord, Verdict};
 use crate::checksum::Checksum;
@@ -68,6 +69,8 @@ pub(super) struct ExtentInfo {
     pub(super) in_flight: u32,
     /// The lane's tick counter at the last write.
     pub(super) last_write: u64,
+    /// What the table page on the device lists.
+    pub(super) listed: Option<Listing>,
 }
 
 impl ExtentInfo {
@@ -91,6 +94,7 @@ impl ExtentInfo {
             map: allocation.and_then(|allocation| allocation.map),
             in_flight: 0,
             last_write: 0,
+            listed: Listing::of(entry),
         }
     }
 
@@ -366,6 +370,7 @@ pub(super) struct Tables {
     staging_extents: u64,
     /// The maps of the packs. A map stays until the free record of its pack is durable.
     pub(super) maps: FxHashMap<Extent, MapState>,
+    pub(super) census: Census,
 }
 
 impl Tables {
@@ -382,6 +387,7 @@ impl Tables {
             spare_checksums: Vec::new(),
             staging_extents: 0,
             maps: FxHashMap::default(),
+            census: Census::default(),
         }
     }
 
@@ -398,6 +404,7 @@ impl Tables {
         let extents: Vec<_> =
             (0..count).map(|index| ExtentInfo::from_entry(entries.get(index).unwrap_or(&free))).collect();
         for (extent, info) in self.layout.extents_of(slab).zip(&extents) {
+            self.census.replace(None, info.listed);
             match info.state {
                 ExtentState::Free => {
                     self.free.insert(extent);
@@ -419,6 +426,8 @@ impl Tables {
     pub(super) fn remove_slab(&mut self, slab: Slab) {
         for extent in self.layout.extents_of(slab) {
             self.free.remove(&extent);
+            let listed = self.info(extent).listed;
+            self.census.replace(listed, None);
         }
         self.slabs.set(slab, None);
     }
@@ -610,6 +619,8 @@ impl Tables {
 
     /// Adds a shard under a slot.
     pub(super) fn add_shard(&mut self, slot: ShardSlot, state: ShardState) {
+        // The slot is still in use if replay has yet to reach the removal of its shard, or if that record was lost.
+        self.remove_shard(slot);
         self.by_shard.insert(state.id, slot);
         self.shards.insert(slot, state);
     }
@@ -640,7 +651,9 @@ impl Tables {
 
     /// Removes a shard.
     pub(super) fn remove_shard(&mut self, slot: ShardSlot) {
-        if let Some(state) = self.shards.remove(&slot) {
+        if let Some(state) = self.shards.remove(&slot)
+            && self.slot(state.id) == Some(slot)
+        {
             self.by_shard.remove(&state.id);
         }
     }

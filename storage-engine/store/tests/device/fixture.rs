@@ -178,6 +178,8 @@ impl Fixture {
             acked_through: *JOURNAL.end() - 1,
             slabs: vec![SlabEntry { slab: SLAB, owner_generation: 1, pages }],
             shards: vec![shard()],
+            extent_counts: Vec::new(),
+            damage: None,
         };
         let image =
             root.encode(&self.superblock.layout, self.device()).expect("data fits in the slot or block");

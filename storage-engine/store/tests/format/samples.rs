@@ -118,6 +118,8 @@ fn root() -> Root {
         incarnation: 9,
         tail: 70_000,
         first_record: 5_000_000,
+        extent_counts: Vec::new(),
+        damage: None,
         acked_through: 0,
         slabs: vec![
             SlabEntry { slab: Slab(0), owner_generation: 1, pages: vec![page(3), None] },

@@ -1,5 +1,6 @@
 //! Lane tests on a simulated disk: normal operation, faults and crash recovery.
 
+mod damage;
 mod fixture;
 mod flush;
 mod metadata_cost;
@@ -13,9 +14,7 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Bug, World};
-use ashlar_store::lane::{
-    ExtentReport, LaneConfig, LaneError, OpenError, Order, ReadData, TailKind, Verdict,
-};
+use ashlar_store::lane::{ExtentReport, LaneConfig, LaneError, Order, ReadData, TailKind, Verdict};
 use ashlar_store::{Blocks, Checksum, Checksummer, SegmentId, ShardId, Version};
 use futures_util::future::{Either, join_all, select};
 use uuid::Uuid;
@@ -70,19 +69,18 @@ fn acknowledged_writes_survive_crash() {
 }
 
 #[test]
-fn loss_of_last_block_with_carried_record_is_detected() {
+fn carried_record_survives_loss_of_last_block() {
     run(async |fixture: Fixture| {
         let lane = fixture.open().await;
         let shard = fixture.shard(&lane).await;
         fixture.write(&lane, shard, extent(0), blocks(0, 1), 1).await.expect("write blocks");
         fixture.kill(lane).await;
-        // The checkpoint advances the tail, which carries the uncommitted record into the last block.
+        // The checkpoint advances the tail, which carries the uncommitted record forward.
         let lane = fixture.open().await;
         fixture.checkpoint(&lane).await;
         fixture.kill(lane).await;
         fixture.lose_journal_end();
-        let opened = fixture.try_open(&[0], LaneConfig::default()).await.map(drop);
-        assert!(matches!(opened, Err(OpenError::Gap { .. })), "{opened:?}");
+        assert_eq!(fixture.open().await.reports()[0].tail.len(), 1);
     });
 }
 

@@ -6,7 +6,8 @@ use ashlar_io::{Bug, World};
 use ashlar_sim::disk::{Content, DeviceSettings};
 use ashlar_sim::fault_matrix::Zone;
 use ashlar_sim::{Bugs, Simulation};
-use ashlar_store::lane::{LaneConfig, OpenError, ReadData};
+use ashlar_store::format::JournalAnchor;
+use ashlar_store::lane::ReadData;
 use futures_util::future::join;
 
 use crate::blocks;
@@ -40,23 +41,29 @@ fn recovery_result_survives_a_second_crash_before_any_checkpoint() {
 }
 
 #[test]
-fn large_journal_is_not_read_in_full_but_a_long_gap_is_detected() {
-    let four_tib = DeviceSettings::durable(1 << 30);
-    run_in(&Simulation::new(1, Bugs::NONE), four_tib, 4, async |fixture: Fixture| {
-        let lane = fixture.open().await;
-        let read = fixture.device.counts()[&Zone::Journal].blocks_read;
-        assert!(read < fixture.layout.journal(0).blocks / 40, "{read} blocks");
-        let shard = fixture.shard(&lane).await;
-        while lane.counters().journal_writes < 5000 {
-            fixture.zero(&lane, shard, extent(0), blocks(0, 1)).await.expect("append a record");
-        }
-        fixture.kill(lane).await;
-        for sequence in 100..4700 {
-            fixture.device.poke(fixture.layout.journal_block(0, sequence), Content::ZERO);
-        }
-        let opened = fixture.try_open(&[0], LaneConfig::default()).await;
-        assert!(matches!(opened, Err(OpenError::Gap { missing: 100, .. })), "{opened:?}");
-    });
+fn large_journal_is_not_read_in_full_but_one_block_after_a_long_gap_is_found() {
+    for has_anchor in [true, false] {
+        let settings = DeviceSettings::durable(1 << 25);
+        run_in(&Simulation::new(1, Bugs::NONE), settings, 4, async move |fixture: Fixture| {
+            let blocks_read = || fixture.device.counts()[&Zone::Journal].blocks_read;
+            fixture.kill(fixture.open().await).await;
+            let before = blocks_read();
+            let lane = fixture.open().await;
+            assert!(blocks_read() - before < fixture.layout.journal(0).blocks / 3);
+            let shard = fixture.shard(&lane).await;
+            while lane.counters().journal_writes < 4400 {
+                fixture.zero(&lane, shard, extent(0), blocks(0, 1)).await.expect("append a record");
+            }
+            fixture.kill(lane).await;
+            for sequence in (100..4500).filter(|sequence| *sequence != 4333) {
+                fixture.device.poke(fixture.layout.journal_block(0, sequence), Content::ZERO);
+            }
+            if !has_anchor {
+                fixture.device.corrupt(JournalAnchor::address(&fixture.layout, 0).expect("journal is large"));
+            }
+            assert_eq!(fixture.open().await.damage().shards.len(), 1);
+        });
+    }
 }
 
 #[test]

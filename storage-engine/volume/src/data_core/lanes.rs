@@ -7,9 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_io::{DiskError, DiskOperation, World};
-use ashlar_replication::{LocalPeer, MembershipError, PeerError, ReplicaId};
-use ashlar_store::ShardId;
-use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, Occupancy, OpenError, ShardStage, SlabMap};
+use ashlar_replication::{Layout, LocalPeer, MembershipError, PeerError, ReplicaId};
+use ashlar_store::lane::{
+    DamageReport, Lane, LaneConfig, LaneLocation, Occupancy, OpenError, ShardStage, SlabMap,
+};
+use ashlar_store::{SegmentId, ShardId};
 use futures_util::future::join_all;
 use uuid::Uuid;
 
@@ -67,6 +69,17 @@ impl<C: CorePlatform> DataCore<C> {
 
     pub(crate) fn occupancy(&self) -> Vec<(LaneId, Occupancy)> {
         self.lanes.borrow().iter().map(|(id, lane)| (*id, lane.occupancy())).collect()
+    }
+
+    /// Returns the damage of each lane. One that may have lost whole shards first gets the `segments` of its device.
+    pub(crate) fn damage(&self, segments: &BTreeMap<Uuid, Vec<SegmentId>>) -> Vec<(LaneId, DamageReport)> {
+        let report = |(id, lane): (&LaneId, &Lane<C::World>)| {
+            if let Some(segments) = segments.get(&id.0) {
+                lane.set_incomplete_segments(segments.iter().copied());
+            }
+            (*id, lane.damage())
+        };
+        self.lanes.borrow().iter().map(report).collect()
     }
 
     /// Returns the lane and the number of extents of each shard.
@@ -146,6 +159,7 @@ impl<C: CorePlatform> DataCore<C> {
     /// Opens shard replicas and registers them with the replica server.
     pub(crate) async fn open_replicas(
         &self,
+        layout: Layout,
         shards: Vec<(ReplicaId, ShardId, LaneId)>,
     ) -> Result<(), CoreError> {
         let (_, server) = self.server()?;
@@ -153,7 +167,11 @@ impl<C: CorePlatform> DataCore<C> {
             let lane = self.lanes.borrow().get(&lane).cloned();
             let Some(lane) = lane.filter(|_| !server.contains(replica, shard)) else { continue };
             match LocalPeer::open(self.world().clone(), lane.clone(), shard).await {
-                Ok(peer) => server.register(replica, shard, Rc::new(peer)),
+                Ok(peer) => {
+                    let extents = shard.index..layout.extents(shard.segment.index);
+                    lane.limit_damaged_extents(shard, extents.step_by(layout.shards() as usize));
+                    server.register(replica, shard, Rc::new(peer));
+                }
                 // One failed device must not make the node's other replicas unavailable.
                 Err(_) if lane.stopped().is_some() => {}
                 Err(cause) => return Err(CoreError::Replica(replica, shard, cause)),
@@ -183,11 +201,10 @@ impl<C: CorePlatform> DataCore<C> {
         volume: Uuid,
         segment: Option<u32>,
     ) -> Result<(), PeerError> {
-        let matches = |shard: &ShardId| {
-            shard.segment.volume == volume && segment.is_none_or(|index| shard.segment.index == index)
-        };
+        let matches = |id: SegmentId| id.volume == volume && segment.is_none_or(|index| id.index == index);
         for lane in self.lanes_of(device) {
-            for shard in lane.shards().into_values().filter(matches) {
+            lane.forget_incomplete_segments(matches);
+            for shard in lane.shards().into_values().filter(|shard| matches(shard.segment)) {
                 lane.delete_shard(shard)
                     .await
                     .map_err(|error| PeerError::Stopped { cause: error.to_string() })?;

@@ -2,7 +2,7 @@
 //! [`crate::fault_matrix`]).
 
 use ashlar_io::BLOCK_BYTES;
-use ashlar_store::format::{Extent, JournalBlock, RootHeader, Slot};
+use ashlar_store::format::{BlockCopy, Extent, JournalBlock, RootHeader, Slab, Slot};
 use ashlar_store::lane::{LaneError, LaneLocation};
 
 use super::{BLOCKS, State};
@@ -28,8 +28,11 @@ pub(super) enum Medium {
 /// One-time damage to a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Damage {
-    /// A journal block that later blocks record as durable. The lane must fail to open (PROTOCOL S5).
+    /// A journal block that later blocks record as durable. If the next block has a copy, nothing may be lost
+    /// (PROTOCOL S21). Otherwise reads may fail.
     JournalBlock,
+    /// Both slots of a table page. Reads may fail, but must not return wrong data (PROTOCOL S22).
+    TablePage,
     /// The newest root. The lane may open from the older root if the journal covers it. Results of the last recovery
     /// may be lost, which causes read errors.
     Root,
@@ -50,6 +53,7 @@ impl Medium {
             6 => Self::TransientErrors,
             7 => Self::LosesChecksums,
             8 => Self::BadSectors,
+            9 if random.one_in(3) => Self::Damaged(Damage::TablePage),
             9 => Self::Damaged(Damage::JournalBlock),
             10 => Self::Damaged(Damage::Root),
             _ => Self::Damaged(Damage::Data),
@@ -83,7 +87,8 @@ impl Medium {
             (Self::LosesChecksums | Self::BadSectors, LaneError::Disk(_) | LaneError::Mismatch { .. }) => {
                 true
             }
-            (Self::Damaged(Damage::Root), LaneError::Mismatch { .. }) => true,
+            (Self::Damaged(Damage::Root | Damage::TablePage), LaneError::Mismatch { .. }) => true,
+            (Self::Damaged(Damage::JournalBlock), LaneError::Mismatch { .. }) => state.has_lost_records,
             (Self::Damaged(Damage::Data), LaneError::Mismatch { extent, blocks, .. }) => {
                 state.lost.extend(blocks.iter().map(|block| (*extent, *block)));
                 state.lost.len() == 1
@@ -95,10 +100,20 @@ impl Medium {
 
 impl Damage {
     /// Damages the device. Returns `false` if it has no suitable block.
-    pub(super) fn apply(self, device: &Device, site: &LaneLocation, random: &mut Random) -> bool {
+    pub(super) fn apply(
+        self,
+        device: &Device,
+        site: &LaneLocation,
+        state: &mut State,
+        random: &mut Random,
+    ) -> bool {
         let Some((slot, root)) = newest_root(device, site) else { return false };
         match self {
             Self::Root => device.corrupt(site.layout.root(site.lane, slot).first),
+            Self::TablePage => {
+                let slab = site.layout.slab(Slab(random.below(site.layout.slabs().into()) as u32));
+                Slot::BOTH.into_iter().for_each(|slot| device.corrupt(slab.table_page(0, slot)));
+            }
             Self::Data => {
                 let extent = Extent(random.below(u64::from(site.layout.extents())) as u32);
                 let block = random.below(u64::from(BLOCKS)) as u32;
@@ -106,7 +121,9 @@ impl Damage {
             }
             Self::JournalBlock => {
                 let Some(last) = last_durable(device, site, &root) else { return false };
-                let lost = site.layout.journal_block(site.lane, random.between(root.tail, last));
+                let sequence = random.between(root.tail, last);
+                state.has_lost_records = !has_copy(device, site, sequence);
+                let lost = site.layout.journal_block(site.lane, sequence);
                 let other = site.layout.journal_block(site.lane, random.between(root.tail, last + 1));
                 match random.below(3) {
                     0 => device.corrupt(lost),
@@ -124,6 +141,14 @@ impl Damage {
 
 fn bytes(content: &Content) -> Vec<u8> {
     content.bytes().map_or_else(|| vec![0; BLOCK_BYTES], <[u8]>::to_vec)
+}
+
+/// Returns whether the successor of a journal block has all its records.
+fn has_copy(device: &Device, site: &LaneLocation, sequence: u64) -> bool {
+    let address = site.layout.journal_block(site.lane, sequence + 1);
+    let block = bytes(&device.peek(address));
+    let next = JournalBlock::open(&block, &site.layout, site.device, site.lane, address);
+    next.is_ok_and(|next| matches!(next.copy_of(sequence), Some(BlockCopy::Whole(_))))
 }
 
 fn newest_root(device: &Device, site: &LaneLocation) -> Option<(Slot, RootHeader)> {

@@ -89,6 +89,8 @@ struct State {
     shards: Vec<Shard>,
     /// Whether durable data was deliberately damaged.
     damaged: bool,
+    /// Whether that was a journal block without a copy.
+    has_lost_records: bool,
     /// Blocks that could not be read.
     lost: BTreeSet<(ExtentId, u32)>,
     /// Blocks whose next write is forged to have a reserved checksum value (PROTOCOL S4). Each is forged only once,
@@ -167,6 +169,7 @@ impl Engine {
                 model: Model::new(durability),
                 shards,
                 damaged: false,
+                has_lost_records: false,
                 lost: BTreeSet::new(),
                 to_forge,
             })),
@@ -309,11 +312,9 @@ impl Engine {
             let site = *fork.pick(&engine.sites);
             let is_damaged = damage != Damage::Data && engine.damage(damage, &site, &mut fork);
             match (engine.open_lanes(&world).await, damage) {
-                (Err(OpenError::Gap { .. }), _) if is_damaged => {}
-                (Err(_), Damage::Root) if is_damaged => {}
-                (Ok(_), Damage::JournalBlock) if is_damaged => {
-                    engine.simulation.fail("lane opened despite a missing durable journal block (S5)");
-                }
+                // The older root may need the whole journal, or be the only one.
+                (Err(OpenError::JournalFull { .. } | OpenError::NoRoot { .. }), Damage::Root)
+                    if is_damaged => {}
                 (Ok(lanes), _) => {
                     engine.recover_shards(&lanes, u32::MAX).await;
                     engine.read_all(&world, &lanes, fork.fork()).await;
@@ -331,9 +332,9 @@ impl Engine {
 
     /// Applies `damage`. Returns `false` if there was nothing to damage.
     fn damage(&self, damage: Damage, site: &LaneLocation, random: &mut Random) -> bool {
-        let damaged = damage.apply(&self.device, site, random);
-        self.state.borrow_mut().damaged = damaged;
-        damaged
+        let mut state = self.state.borrow_mut();
+        state.damaged = damage.apply(&self.device, site, &mut state, random);
+        state.damaged
     }
 
     /// Runs `work` to completion in a new process.

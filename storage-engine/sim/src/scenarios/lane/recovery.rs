@@ -21,9 +21,10 @@ impl Engine {
             };
             let report = lane.reports().iter().find(|report| report.shard == id);
             let checked = check(&self.state.borrow().shards[index], report, self.medium);
-            if let Err(violation) = checked {
+            if let (Err(violation), false) = (checked, self.state.borrow().has_lost_records) {
                 self.simulation.fail(format!("shard {}: {violation}", id.index));
             }
+            lane.set_incomplete_segments([id.segment]);
             let slot = match lane.shard(id).await {
                 Ok(slot) => slot,
                 Err(error) => return self.simulation.fail(format!("failed to register shard: {error}")),
@@ -52,7 +53,8 @@ impl Engine {
 /// assigned.
 fn check(shard: &Shard, report: Option<&ShardReport>, medium: Medium) -> Result<(), String> {
     // Some media faults legitimately lose data.
-    let may_lose_data = medium.may_lose_data() || medium == Medium::Damaged(Damage::Root);
+    let may_lose_data =
+        medium.may_lose_data() || matches!(medium, Medium::Damaged(Damage::Root | Damage::TablePage));
     let empty = Vec::new();
     let (committed, tail) = report.map_or((Version::ZERO, &empty), |report| (report.committed, &report.tail));
     if committed > shard.committed {

@@ -20,14 +20,15 @@ use std::task::Poll;
 use std::time::Duration;
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{Buffer, Bug, Disk, World};
+use ashlar_io::{Buffer, Bug, Disk, DiskError, World};
 
 use self::progress::{BlockState, Progress};
 use super::DataOf;
 use super::flush::DeviceFlushes;
 use super::types::{LaneError, LaneLocation};
 use crate::format::journal::RECORD_BYTES;
-use crate::format::{JournalBuilder, JournalHeader, Record};
+use crate::format::journal_anchor::ANCHOR_INTERVAL;
+use crate::format::{JournalAnchor, JournalBuilder, JournalHeader, RecentBlocks, Record};
 
 pub(super) use self::progress::Ticket;
 
@@ -49,7 +50,7 @@ const COLLECT_WRITES: u32 = 20;
 /// Maximum time for which a block collects writes from further reactor iterations.
 const COLLECT_TIME: Duration = Duration::from_micros(200);
 
-/// Bytes per block reserved for commit watermark records.
+/// Bytes per block reserved for commit watermark records and the summary of the previous block (S21).
 const MARK_BYTES: usize = 512;
 
 /// Journal usage that triggers a checkpoint (S15).
@@ -113,6 +114,9 @@ struct JournalState<B> {
     /// First block of this incarnation, and the minimum incarnation of the blocks before it.
     incarnation_start: (u64, u32),
     previous_crc: u32,
+    recent: RecentBlocks,
+    /// Whether the newest block needs a successor, without which its loss could not be detected (S21).
+    needs_successor: bool,
     /// First record number of each block from the tail to the newest sealed block.
     first_records: VecDeque<u64>,
     /// Full blocks, oldest first, followed by the block being filled.
@@ -198,6 +202,8 @@ impl<W: World> Journal<W> {
             incarnation: resume.incarnation,
             incarnation_start: (resume.sequence, resume.oldest_incarnation),
             previous_crc: resume.previous_crc,
+            recent: RecentBlocks::default(),
+            needs_successor: false,
             first_records: VecDeque::new(),
             queue: VecDeque::new(),
             in_flight: VecDeque::new(),
@@ -241,9 +247,10 @@ impl<W: World> Journal<W> {
         self.marks.borrow().as_ref()?.upgrade()
     }
 
-    /// Sets the first record number of each recovered block, starting at the tail.
-    pub(super) fn set_first_records(&self, first_records: VecDeque<u64>) {
-        self.state.borrow_mut().first_records = first_records;
+    /// Sets the first record number of each recovered block, starting at the tail, and the newest of those blocks.
+    pub(super) fn set_recovered(&self, first_records: VecDeque<u64>, recent: RecentBlocks) {
+        let mut state = self.state.borrow_mut();
+        (state.first_records, state.recent) = (first_records, recent);
     }
 
     /// Returns the number of blocks in use, including those not yet submitted.
@@ -389,14 +396,15 @@ impl<W: World> Journal<W> {
         }
     }
 
-    /// Writes a watermark-only block if the journal is idle and a watermark has advanced (S1).
+    /// Writes a watermark-only block if the journal is idle and a watermark has advanced (S1), or if the newest block
+    /// has no copy (S21).
     pub(super) fn mark_idle(self: &Rc<Self>) {
         let pending = self.marks().is_some_and(|marks| marks.pending());
         {
             let mut state = self.state.borrow_mut();
             self.update_watermarks(&mut state);
             let landed = state.landed > state.landed_sent;
-            if !(pending || landed) || !state.queue.is_empty() {
+            if !(pending || landed || state.needs_successor) || !state.queue.is_empty() {
                 return;
             }
         }
@@ -463,12 +471,32 @@ impl<W: World> Journal<W> {
             // The next block may be due as well.
             journal.schedule_write();
             let address = journal.site.layout.journal_block(journal.site.lane, sequence);
+            if let Some(anchor) = journal.anchor_for(sequence)
+                && let Err(error) = journal.write_anchor(anchor).await
+            {
+                return journal.stop(&format!("failed to write journal anchor: {error}"));
+            }
             let started = journal.world.now();
             match super::retry::write(&journal.world, &journal.disk, address, &data).await {
                 Ok(()) => journal.block_written(sequence, journal.world.now().since(started)),
                 Err(error) => journal.stop(&format!("failed to write journal: {error}")),
             }
         });
+    }
+
+    /// Returns the anchor to write with a block, and its address. The block waits for it, so that the journal cannot
+    /// run ahead of the anchor (S5).
+    fn anchor_for(&self, sequence: u64) -> Option<(JournalAnchor, u64)> {
+        let state = self.state.borrow();
+        let is_due = sequence.is_multiple_of(ANCHOR_INTERVAL) || sequence == state.incarnation_start.0;
+        let address = is_due.then(|| JournalAnchor::address(&self.site.layout, self.site.lane))??;
+        Some((JournalAnchor { sequence, incarnation: state.incarnation }, address))
+    }
+
+    async fn write_anchor(&self, (anchor, address): (JournalAnchor, u64)) -> Result<(), DiskError> {
+        let mut buffer = self.world.spare_buffer(1);
+        anchor.encode(&mut buffer, self.site.device, address);
+        super::retry::write(&self.world, &self.disk, address, &buffer.freeze()).await
     }
 
     /// Waits for the writes of this reactor iteration, and for those of the next as long as more keep arriving. A
@@ -531,10 +559,12 @@ impl<W: World> Journal<W> {
             landed,
         };
         state.landed_sent = landed;
+        state.needs_successor = block.builder.changes_shards();
         state.first_records.push_back(block.state.first_record);
         state.in_flight.push_back(InFlightBlock { state: block.state, written: false, landed });
         let LaneLocation { device, layout, lane } = &self.site;
-        let (buffer, crc) = block.builder.seal(&header, layout, *device, *lane);
+        let (buffer, crc) =
+            block.builder.seal_with_copies(&header, &mut state.recent, (layout, *device, *lane));
         state.previous_crc = crc;
         drop(state);
         self.blocks_written.set(self.blocks_written.get() + 1);
@@ -653,6 +683,11 @@ impl<W: World> Journal<W> {
     /// Returns the sequence number up to which all blocks are written.
     pub(super) fn written_through(&self) -> u64 {
         self.state.borrow().written - 1
+    }
+
+    /// Returns the number of the next record.
+    pub(super) fn next_record(&self) -> u64 {
+        self.state.borrow().progress.next
     }
 
     /// Returns whether the tail has passed all blocks of earlier incarnations.

@@ -49,7 +49,9 @@ impl<W: World> Lane<W> {
                 report.suspect |= pack.suspect;
             }
         }
-        Ok(reports.into_values().collect())
+        let mut reports = reports.into_values().collect();
+        self.0.add_uncertain_extents(slot, delta, &mut reports);
+        Ok(reports)
     }
 
     /// Like [`Lane::checksums`], for one delta. [`Checksum::UNWRITTEN`] means that a block is inherited. The result
@@ -64,22 +66,25 @@ impl<W: World> Lane<W> {
         index: u32,
     ) -> Result<PageChecksums, LaneError> {
         let _guard = self.0.layers.locks.lock(super::logical_extent(shard, index)?, Blocks::ALL).await;
-        let sources =
-            self.0.locate(&Search::delta(shard, delta, index, Blocks::ALL), LastHome::Assumed).await?;
+        let search = Search::delta(shard, delta, index, Blocks::ALL);
+        let sources = self.0.locate(&search, LastHome::Assumed).await?;
+        let uncertain = self.0.uncertain_sources(&search, &sources);
         let mut checksums = Box::new([Checksum::UNWRITTEN; PAGE_CHECKSUMS]);
         let mut stored = Vec::new();
         for (block, source) in sources.into_iter().enumerate() {
             match source {
                 Source::Absent => {}
-                Source::Zero => checksums[block] = Checksum::ZERO,
+                Source::Zero { .. } => checksums[block] = Checksum::ZERO,
                 Source::Stored { location, .. } => stored.push((location, block)),
             }
         }
         stored.sort_unstable();
         for blocks in stored.chunk_by(|a, b| a.0.index == b.0.index) {
-            let page = self.checksums(ExtentId { segment: shard.segment, index: blocks[0].0.index }).await?;
+            let page =
+                self.stored_checksums(ExtentId { segment: shard.segment, index: blocks[0].0.index }).await?;
             blocks.iter().for_each(|(location, block)| checksums[*block] = page[location.block as usize]);
         }
+        uncertain.iter().for_each(|bad| checksums[bad.block as usize] = Checksum::LOST);
         Ok(checksums)
     }
 
@@ -94,8 +99,12 @@ impl<W: World> Lane<W> {
         layers: Delta,
         index: u32,
     ) -> Result<Vec<Blocks>, LaneError> {
-        let sources =
-            self.0.locate(&Search::delta(shard, layers, index, Blocks::ALL), LastHome::Checked).await?;
+        let search = Search::delta(shard, layers, index, Blocks::ALL);
+        let mut sources = self.0.locate(&search, LastHome::Checked).await?;
+        // An uncertain block may have changed.
+        for bad in self.0.uncertain_sources(&search, &sources) {
+            sources[bad.block as usize] = Source::Zero { depth: 0, layer: layers.last() };
+        }
         let (mut ranges, mut first) = (Vec::new(), 0);
         for run in sources.chunk_by(|a, b| (*a == Source::Absent) == (*b == Source::Absent)) {
             ranges.extend(Blocks::new(first, run.len() as u32).filter(|_| run[0] != Source::Absent));

@@ -3,6 +3,7 @@
 //! Like a checksum page, a map reflects only written records and may be newer than the journal tail. Every record sets
 //! cells to absolute values, so replaying it on a newer map is harmless.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use ashlar_io::{Buffer, Bug, World};
@@ -13,7 +14,7 @@ use crate::format::{BadBlock, Extent, MapRef, PackMap, Slot, Tag, TagKind};
 use crate::ids::{Blocks, ExtentId, ShardId};
 use crate::lane::checksum_io::has_page;
 use crate::lane::tables::{ExtentInfo, Tables};
-use crate::lane::{Inner, Lane, LaneError, OpenError, retry, try_for_each_concurrent};
+use crate::lane::{Inner, Lane, LaneError, ShardSlot, retry, try_for_each_concurrent};
 
 /// The map of a pack in memory.
 #[derive(Debug, Default)]
@@ -131,27 +132,32 @@ impl<W: World> Inner<W> {
         }
     }
 
-    /// Reads the checkpointed maps. The journal must have been replayed: a pack that it frees may be overwritten.
-    pub(in crate::lane) async fn load_maps(&self) -> Result<(), OpenError> {
-        let packs: Vec<_> = self.tables.borrow().maps.keys().copied().collect();
+    /// Reads the checkpointed maps, and returns the shard of each one that is lost (PROTOCOL S22). The journal must
+    /// have been replayed: a pack that it frees may be overwritten.
+    pub(in crate::lane) async fn load_maps(&self) -> Result<Vec<ShardSlot>, LaneError> {
+        let (packs, lost) =
+            (Vec::from_iter(self.tables.borrow().maps.keys().copied()), RefCell::new(Vec::new()));
         try_for_each_concurrent(packs, async |extent: Extent| {
-            let &ExtentInfo { id: pack, map: Some(expected), .. } = self.tables.borrow().info(extent) else {
-                return Ok(());
+            let &ExtentInfo { id: pack, shard, map: Some(expected), .. } = self.tables.borrow().info(extent) else {
+                return Ok::<_, LaneError>(());
             };
             let [first, second] = PackMap::addresses(&self.site.layout, extent, expected.slot);
             let (tags, is_dirty) = match self.read_map(first, pack, expected).await? {
-                Ok(tags) => (tags, false),
-                Err(_) => {
-                    let tags = self.read_map(second, pack, expected).await?;
-                    (tags.map_err(|cause| OpenError::BadMap { pack, cause })?, true)
-                }
+                Ok(tags) => (Ok(tags), false),
+                Err(_) => (self.read_map(second, pack, expected).await?, true),
             };
+            let tags = tags.unwrap_or_else(|error| {
+                tracing::error!(device = %self.site.device, %pack, %error, "failed to read both copies of a pack map");
+                lost.borrow_mut().push(shard);
+                PackMap::default()
+            });
             if let Some(map) = self.tables.borrow_mut().maps.get_mut(&extent) {
                 (map.tags, map.is_dirty) = (tags, is_dirty);
             }
             Ok(())
         })
-        .await
+        .await?;
+        Ok(lost.into_inner())
     }
 
     /// Reads one copy of a map. The outer error means that the device has failed.

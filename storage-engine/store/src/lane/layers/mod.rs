@@ -107,7 +107,7 @@ impl<W: World> Inner<W> {
 
     /// Waits until the result of recovery is durable, which it is at once unless the journal was full. Until then,
     /// another recovery could revive a cell that this one has freed (SNAPSHOTS L3).
-    async fn wait_for_recovery_result(&self) -> Result<(), LaneError> {
+    pub(super) async fn wait_for_recovery_result(&self) -> Result<(), LaneError> {
         while self.journal.is_in_doubt() {
             self.journal.check()?;
             self.request_checkpoint();

@@ -25,7 +25,9 @@ use crate::ids::{Blocks, Delta, ExtentId, Layer, ShardId, Version};
 use crate::lane::import::POLL_INTERVAL;
 use crate::lane::journal::SpaceClass;
 use crate::lane::tables::ExtentState;
-use crate::lane::{Change, Inner, Lane, LaneError, Order, Origin, ShardSlot, ShardStage, Write};
+use crate::lane::{
+    Change, Inner, Lane, LaneError, Order, Origin, ShardCondition, ShardSlot, ShardStage, Write,
+};
 
 /// Blocks that one step copies (128 KiB), which bounds the delay of host writes. Fits a buffer of every [`World`].
 const MOVES_PER_STEP: usize = 32;
@@ -151,13 +153,15 @@ impl<W: World> Reclaimer<'_, W> {
         Ok(())
     }
 
-    /// Returns the slot of the shard, or `None` if it is being exported.
+    /// Returns the slot of the shard, or `None` if it is being exported. A damaged shard must wait too, because folding
+    /// would move repaired blocks to layers that are still uncertain (PROTOCOL S22).
     fn available_slot(&mut self) -> Result<Option<ShardSlot>, LaneError> {
         let slot = self.lane.0.require_shard(self.shard)?;
         let is_moving =
             self.lane.0.is_exporting(slot) || self.lane.stage(self.shard) != Some(ShardStage::Live);
-        self.result.is_deferred |= is_moving;
-        Ok((!is_moving).then_some(slot))
+        let must_wait = is_moving || self.lane.condition(self.shard) != ShardCondition::Intact;
+        self.result.is_deferred |= must_wait;
+        Ok((!must_wait).then_some(slot))
     }
 
     fn change(&self, slot: ShardSlot, index: u32) -> Change {

@@ -48,8 +48,8 @@ impl Search<'_> {
 pub(super) enum Source {
     /// The searched layers have no version.
     Absent,
-    /// A zero range covers the block.
-    Zero,
+    /// A zero range of the shard at `depth` covers the block.
+    Zero { depth: usize, layer: Layer },
     /// In a cell or home of the shard at `depth`.
     Stored { depth: usize, layer: Layer, location: Location },
 }
@@ -107,9 +107,9 @@ struct Fetched<B> {
     checksums: PerBlock<Checksum>,
 }
 
-/// A block whose data does not match its checksum.
-struct Corrupt {
-    block: u32,
+/// A block whose data does not match its checksum, or is uncertain.
+pub(super) struct Corrupt {
+    pub(super) block: u32,
     depth: usize,
     layer: Layer,
     is_suspect: bool,
@@ -217,7 +217,7 @@ impl<W: World> Inner<W> {
                     stored.as_ref().is_some_and(|stored| stored[offset] == Checksum::UNWRITTEN);
                 let location = Location { index, block: blocks.first() + offset as u32 };
                 *source = match newest[offset] {
-                    Some(entry) if entry.kind == TagKind::Zero => Source::Zero,
+                    Some(entry) if entry.kind == TagKind::Zero => Source::Zero { depth, layer: entry.layer },
                     Some(entry) => Source::Stored { depth, layer: entry.layer, location: entry.cell },
                     None if home.is_none() || is_unwritten => Source::Absent,
                     None => Source::Stored { depth, layer: Layer::BASE, location },
@@ -228,12 +228,37 @@ impl<W: World> Inner<W> {
         Ok(sources)
     }
 
+    /// Returns the blocks for which a lost version may hide the one that was found, each with the newest layer in which
+    /// that is possible (PROTOCOL S22).
+    pub(super) fn uncertain_sources(&self, search: &Search<'_>, sources: &[Source]) -> Vec<Corrupt> {
+        if self.damage.is_absent() {
+            return Vec::new();
+        }
+        let uncertain = |(block, source): (u32, &Source)| {
+            let (found_at, found_in) = match *source {
+                Source::Absent => (search.ancestors.len(), Layer::BASE),
+                Source::Zero { depth, layer } | Source::Stored { depth, layer, .. } => (depth, layer),
+            };
+            (0..=found_at).find_map(|depth| {
+                let (shard, delta) = search.level(depth);
+                let first = if depth == found_at { found_in.max(delta.first()) } else { delta.first() };
+                let layer =
+                    self.damage.uncertain_layer(shard, (search.index, block), first..=delta.last())?;
+                Some(Corrupt { block, depth, layer, is_suspect: false })
+            })
+        };
+        (search.blocks.first()..).zip(sources).filter_map(uncertain).collect()
+    }
+
     /// Like [`Self::locate`] for a view, in the common case that one device read serves all blocks without waiting.
     fn locate_span(&self, search: &Search<'_>) -> Option<Span> {
         let (index, blocks) = (search.index, search.blocks);
         for depth in 0..=search.ancestors.len() {
             let (shard, delta) = search.level(depth);
             let (slot, id) = (self.require_shard(shard).ok()?, logical_extent(shard, index).ok()?);
+            if self.damage.contains(shard) {
+                return None;
+            }
             let span = |start| Some(Span { depth, start, offset: 0, count: blocks.count() as usize });
             if let Run::Cells(first, _) = self.layers.index.borrow().run(slot, index, delta, blocks)? {
                 return span(first);
@@ -302,7 +327,14 @@ impl<W: World> Inner<W> {
             // SNAPSHOTS L7: reclamation does not wait for reads.
             let current = self.locate(search, LastHome::Assumed).await?;
             if current == sources || self.world.bug(Bug::ReadMovedCell) {
-                let corrupt = self.verify_fetched(search, &sources, &mut fetched);
+                let mut corrupt = self.verify_fetched(search, &sources, &mut fetched);
+                for bad in self.uncertain_sources(search, &sources) {
+                    fetched.checksums[(bad.block - search.blocks.first()) as usize] = Checksum::LOST;
+                    match corrupt.binary_search_by_key(&bad.block, |other| other.block) {
+                        Ok(position) => corrupt[position] = bad,
+                        Err(position) => corrupt.insert(position, bad),
+                    }
+                }
                 return Ok((fetched, corrupt));
             }
             sources = current;
@@ -340,8 +372,9 @@ impl<W: World> Inner<W> {
                 BufferSource::Provided(buffer) => buffer,
             });
         }
-        let marker =
-            |source: &Source| if *source == Source::Zero { Checksum::ZERO } else { Checksum::UNWRITTEN };
+        let marker = |source: &Source| {
+            if matches!(source, Source::Zero { .. }) { Checksum::ZERO } else { Checksum::UNWRITTEN }
+        };
         let mut checksums: PerBlock<_> = sources.iter().map(marker).collect();
         for (span, part) in spans.iter().zip(&parts) {
             for (from, to) in (span.offset..span.offset + span.count).enumerate() {

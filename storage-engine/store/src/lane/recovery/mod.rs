@@ -4,10 +4,13 @@
 //! watermark are trusted; the rest are verified against the data on disk. It then starts a new journal incarnation and
 //! journals the result. A checkpoint would have to read and write a page for every recently written extent, so it runs
 //! later, while the lane serves I/O.
+//!
+//! Lost metadata does not prevent the lane from opening. `losses` determines what it may have described (S22).
 
 mod landed_writes;
+mod losses;
 mod replay;
-mod scan;
+pub(crate) mod scan;
 mod verify;
 
 use std::cell::{Cell, RefCell};
@@ -18,6 +21,7 @@ use std::sync::Arc;
 use ashlar_io::sync::{FifoMutex, Notify};
 use ashlar_io::{BLOCK_BYTES, Bug, Disk, DiskError, Tearing, World};
 
+use self::losses::Losses;
 use self::replay::Replay;
 use super::checkpoint::CloseExtents;
 use super::checksum_cache::ChecksumCache;
@@ -29,10 +33,11 @@ use super::suspects::Suspects;
 use super::tables::{OpenState, ShardState, Tables};
 use super::types::{LaneConfig, LaneError, LaneLocation};
 use super::{Inner, Lane, retry, try_for_each_concurrent};
+use crate::format::layout::ENTRIES_PER_PAGE;
 use crate::format::{
-    BadBlock, BlockLocation, Entry, PageRef, Record, Root, RootHeader, Slab, SlabEntry, Slot, table,
+    BadBlock, BlockLocation, Entry, JournalBlock, PageRef, Record, Root, RootHeader, Slab, SlabEntry, Slot,
+    table,
 };
-use crate::ids::ExtentId;
 use crate::qos::{FairQueue, Scope};
 
 /// Records of the recovery result that are appended at once: at most 32 journal blocks.
@@ -45,7 +50,7 @@ pub enum OpenError {
     /// Disk I/O failed.
     #[error(transparent)]
     Disk(#[from] DiskError),
-    /// Both root slots are corrupt.
+    /// Both root slots are corrupt, and the journal no longer goes back to the formatting of the device.
     #[error(
         "both roots of lane {lane} are corrupt ({even}; {odd}); run `ashlar device check` for details; \
          the device must be rebuilt from other replicas"
@@ -58,55 +63,18 @@ pub enum OpenError {
         /// Error for the odd slot.
         odd: BadBlock,
     },
-    /// A table page is corrupt.
+    /// The journal has no space for the checkpoints that recovery needs.
     #[error(
-        "table page {page} of slab {slab} is corrupt: {cause}; the device must be rebuilt from other replicas"
-    )]
-    BadTable {
-        /// The slab.
-        slab: u32,
-        /// The page.
-        page: u32,
-        /// The decoding error.
-        cause: BadBlock,
-    },
-    /// Both copies of a pack map are corrupt (SNAPSHOTS L6).
-    #[error("map of pack {pack} is corrupt: {cause}; the device must be rebuilt from other replicas")]
-    BadMap {
-        /// The pack.
-        pack: ExtentId,
-        /// The error for the second copy.
-        cause: BadBlock,
-    },
-    /// Two lanes own the same slab and may have overwritten each other's data.
-    #[error(
-        "slab {slab} is owned by both lane {lane} and lane {other}; the device must be rebuilt from other replicas"
-    )]
-    SlabConflict {
-        /// The slab.
-        slab: u32,
-        /// The lane being opened.
-        lane: u32,
-        /// The lane named in the slab header.
-        other: u32,
-    },
-    /// An acknowledged journal block is missing, so its records are lost (PROTOCOL S5).
-    #[error(
-        "durable journal block {missing} of lane {lane} is missing; this replica is stale and must be \
-         rebuilt from other replicas"
-    )]
-    Gap {
-        /// The lane.
-        lane: u32,
-        /// Sequence number of the missing block.
-        missing: u64,
-    },
-    /// The newest root was lost, and the journal is full as measured from the older root's tail.
-    #[error(
-        "journal of lane {lane} is full because its newest root was lost; this replica must be rebuilt \
-         from other replicas"
+        "journal of lane {lane} is full after the loss of a root or other metadata; the device must be rebuilt \
+         from other replicas, or read with `ashlar device salvage`"
     )]
     JournalFull {
+        /// The lane.
+        lane: u32,
+    },
+    /// Metadata was lost. Only [`Bug::FailDeviceOnBadMetadata`] treats that as an error.
+    #[error("metadata of lane {lane} is damaged")]
+    Damaged {
         /// The lane.
         lane: u32,
     },
@@ -132,21 +100,12 @@ impl<W: World> Lane<W> {
         // journal block declares them durable, so flush first (PROTOCOL S5, S6).
         let flushes = FlushCoalescer::new(world.clone(), disk.clone(), site.lane, Arc::clone(&slabs.flushes));
         flushes.flush().await?;
-        let root = read_root(&world, &disk, &site).await?;
-        let (mut tables, lost_headers) = read_tables(&world, &disk, &site, &slabs, &root).await?;
-        for entry in &root.shards {
-            tables.add_shard(entry.slot, ShardState::from_entry(entry));
-        }
-        let cache = ChecksumCache::new(config.cache_pages);
-        let mut replay = Replay::new(tables, cache, site.lane, Arc::clone(&slabs), lost_headers);
-        let end = scan::journal(&world, &disk, &site, &root, &mut replay).await?;
-        replay.finish(&world).await;
-        if end.sequence - root.tail >= site.layout.journal(site.lane).blocks {
-            return Err(OpenError::JournalFull { lane: site.lane });
-        }
+        let mut losses = Losses::default();
+        let root = read_root(&world, &disk, &site, &mut losses).await?;
+        let (replay, end) = replay(&world, &disk, (&site, &slabs), (&root, config), &mut losses).await?;
         let resume = ResumePoint {
             sequence: end.sequence,
-            tail: root.tail,
+            tail: end.tail,
             record: end.next_record,
             landed: replay.window.front().map_or(end.next_record, |(number, _)| *number),
             incarnation: match world.bug(Bug::KeepOldIncarnation) {
@@ -156,18 +115,11 @@ impl<W: World> Lane<W> {
             oldest_incarnation: root.incarnation,
             previous_crc: end.crc,
         };
-        let journal = Journal::new(
-            world.clone(),
-            disk.clone(),
-            (site, config.early_bytes),
-            Arc::clone(&slabs.flushes),
-            resume,
-        );
-        journal.set_first_records(end.first_records);
-        let Replay { tables, cache, window, tails, released, lost_headers, conflict: disputed, .. } = replay;
-        if let Some((slab, other)) = disputed {
-            return Err(OpenError::SlabConflict { slab: slab.0, lane: site.lane, other });
-        }
+        let flush_state = Arc::clone(&slabs.flushes);
+        let journal =
+            Journal::new(world.clone(), disk.clone(), (site, config.early_bytes), flush_state, resume);
+        journal.set_recovered(end.first_records, end.recent);
+        let Replay { tables, cache, window, tails, released, lost_headers, damage, .. } = replay;
         let stage_writes = config.non_atomic_writes || disk.geometry().tearing == Tearing::Torn;
         let mut inner = Inner {
             queue: FairQueue::new(Scope::Lane { device: Arc::clone(&slabs.contention) }),
@@ -184,6 +136,7 @@ impl<W: World> Lane<W> {
             first_writes: RefCell::default(),
             unflushed: RefCell::default(),
             layers: Default::default(),
+            damage,
             stage_writes,
             staging: Staging::default(),
             reports: Vec::new(),
@@ -205,8 +158,13 @@ impl<W: World> Lane<W> {
             metadata_writes: Cell::new(0),
             lost_pages: Cell::new(0),
         };
-        let (bad, mut result) = inner.resolve_in_doubt(window).await?;
+        let (bad, mut result) = inner.resolve_in_doubt(window, &mut losses).await?;
+        if losses.any() && world.bug(Bug::FailDeviceOnBadMetadata) {
+            return Err(OpenError::Damaged { lane: site.lane });
+        }
+        inner.free_orphans(&losses);
         inner.reports = inner.report(tails, &bad).await?;
+        inner.mark_damage(&losses);
         inner.mark_open_extents_suspect(&mut result);
         inner.list_new_slabs(&root, &mut result);
         inner.index_packs();
@@ -215,6 +173,9 @@ impl<W: World> Lane<W> {
         inner.journal.set_marks(&marks);
         inner.restore_headers(lost_headers).await?;
         inner.begin_incarnation(&result, released).await?;
+        if losses.any() || !inner.damage.is_empty() {
+            Box::pin(inner.replace_roots()).await?;
+        }
         inner.prepare_staging().await?;
         inner.spawn_background(Rc::clone(&inner).checkpoint_loop());
         inner.spawn_background(Rc::clone(&inner).tick());
@@ -223,6 +184,22 @@ impl<W: World> Lane<W> {
 }
 
 impl<W: World> Inner<W> {
+    /// Writes checkpoints until both roots have the damage section and need none of the lost metadata. Otherwise the
+    /// next recovery would find the same loss, and discard the repairs made in between (PROTOCOL S22).
+    async fn replace_roots(self: &Rc<Self>) -> Result<(), OpenError> {
+        while !self.journal.tail_in_current_incarnation() {
+            let before = self.journal.tail();
+            self.checkpoint(CloseExtents::Idle).await?;
+            if self.journal.tail() == before {
+                return Err(OpenError::JournalFull { lane: self.site.lane });
+            }
+        }
+        for _ in Slot::BOTH {
+            self.checkpoint(CloseExtents::Idle).await?;
+        }
+        Ok(())
+    }
+
     /// Reserves staging space, if writes are staged. A full device still opens, because reads and frees need none.
     async fn prepare_staging(self: &Rc<Self>) -> Result<(), LaneError> {
         match if self.stage_writes { self.reserve_staging_extents().await } else { Ok(()) } {
@@ -330,14 +307,57 @@ impl<W: World> Inner<W> {
     }
 }
 
-/// Reads the newest valid root.
-async fn read_root<W: World>(world: &W, disk: &W::Disk, site: &LaneLocation) -> Result<Root, OpenError> {
+/// Loads the tables of `root` and replays the journal.
+async fn replay<W: World>(
+    world: &W,
+    disk: &W::Disk,
+    (site, slabs): (&LaneLocation, &Arc<SlabMap>),
+    (root, config): (&Root, LaneConfig),
+    losses: &mut Losses,
+) -> Result<(Replay, scan::JournalEnd), OpenError> {
+    let (mut tables, lost_headers) = read_tables(world, disk, (site, slabs), root, losses).await?;
+    for entry in &root.shards {
+        tables.add_shard(entry.slot, ShardState::from_entry(entry));
+    }
+    let (cache, damage) = (ChecksumCache::new(config.cache_pages), root.damage.clone().unwrap_or_default());
+    let mut replay = Replay::new(tables, cache, site.lane, Arc::clone(slabs), lost_headers, damage);
+    let mut end = scan::journal(world, disk, site, root, |block| replay.block(block)).await?;
+    replay.finish(world).await;
+    if end.sequence - end.tail >= site.layout.journal(site.lane).blocks {
+        return Err(OpenError::JournalFull { lane: site.lane });
+    }
+    losses.gaps = std::mem::take(&mut end.gaps);
+    if let Some((slab, other)) = replay.conflict {
+        tracing::error!(device = %site.device, lane = site.lane, %slab, other, "lost a new slab to another lane");
+        losses.has_lost_new_slab = true;
+    }
+    Ok((replay, end))
+}
+
+/// Reads the newest valid root. The initial root replaces two invalid ones as long as the journal has its first block.
+async fn read_root<W: World>(
+    world: &W,
+    disk: &W::Disk,
+    site: &LaneLocation,
+    losses: &mut Losses,
+) -> Result<Root, OpenError> {
     let even = read_root_slot(world, disk, site, Slot::Even).await;
     let odd = read_root_slot(world, disk, site, Slot::Odd).await;
     match retry::either_slot(even, odd)?.into() {
         (Ok(even), Ok(odd)) => Ok(if even.generation > odd.generation { even } else { odd }),
         (Ok(root), Err(_)) | (Err(_), Ok(root)) => Ok(root),
-        (Err(even), Err(odd)) => Err(OpenError::NoRoot { lane: site.lane, even, odd }),
+        (Err(even), Err(odd)) => {
+            let (root, LaneLocation { device, layout, lane }) = (Root::empty(site.lane), site);
+            let address = layout.journal_block(*lane, root.tail);
+            let (bytes, _) = retry::read_lossy(world, disk, address, world.spare_buffer(1)).await?;
+            let first = JournalBlock::open(&bytes, layout, *device, *lane, address);
+            if !first.is_ok_and(|block| block.header.sequence == root.tail) {
+                return Err(OpenError::NoRoot { lane: *lane, even, odd });
+            }
+            tracing::warn!(%device, lane, %even, %odd, "found no valid root; replaying the whole journal");
+            losses.has_lost_roots = true;
+            Ok(root)
+        }
     }
 }
 
@@ -373,12 +393,12 @@ async fn read_root_slot<W: World>(
 async fn read_tables<W: World>(
     world: &W,
     disk: &W::Disk,
-    site: &LaneLocation,
-    slabs: &SlabMap,
+    (site, slabs): (&LaneLocation, &Arc<SlabMap>),
     root: &Root,
+    losses: &mut Losses,
 ) -> Result<(Tables, Vec<(Slab, u64)>), OpenError> {
     let tables = RefCell::new(Tables::new(site.layout));
-    let mut entries = Vec::new();
+    let (mut entries, has_lost_pages) = (Vec::new(), Cell::new(false));
     let mut lost_headers = Vec::new();
     for entry in &root.slabs {
         match slabs.claim(entry.slab, site.lane, entry.owner_generation) {
@@ -391,17 +411,29 @@ async fn read_tables<W: World>(
             _ if world.bug(Bug::ReplayOldOwner) => entries.push(entry),
             Claim::Outdated => {}
             Claim::Conflict(other) => {
-                return Err(OpenError::SlabConflict { slab: entry.slab.0, lane: site.lane, other });
+                let (device, lane) = (site.device, site.lane);
+                tracing::error!(%device, lane, slab = %entry.slab, other, "lost a slab to another lane");
+                has_lost_pages.set(true);
             }
         }
     }
     try_for_each_concurrent(&entries, async |entry: &&SlabEntry| {
-        let table_entries = read_slab(world, disk, site, entry).await?;
-        tables.borrow_mut().add_slab(entry.slab, entry.owner_generation, entry.pages.clone(), &table_entries);
+        let (table_entries, lost_pages) = read_slab(world, disk, site, entry).await?;
+        let mut tables = tables.borrow_mut();
+        tables.add_slab(entry.slab, entry.owner_generation, entry.pages.clone(), &table_entries);
+        for page in lost_pages {
+            has_lost_pages.set(true);
+            // The next checkpoint replaces the page.
+            let first = site.layout.extents_of(entry.slab).nth((page * ENTRIES_PER_PAGE) as usize);
+            first.into_iter().for_each(|extent| _ = tables.modify(extent));
+        }
         Ok::<_, OpenError>(())
     })
     .await?;
     let mut tables = tables.into_inner();
+    if has_lost_pages.get() {
+        losses.set_lost_entries(root, &tables.census);
+    }
     for (slab, generation) in slabs.owned_by(site.lane) {
         if tables.slabs.get(slab).is_none() {
             tables.add_slab(slab, generation, vec![None; site.layout.table_pages() as usize], &[]);
@@ -410,36 +442,49 @@ async fn read_tables<W: World>(
     Ok((tables, lost_headers))
 }
 
+/// Returns the entries of a slab, and the pages that are lost. The extents of those count as free.
 async fn read_slab<W: World>(
     world: &W,
     disk: &W::Disk,
     site: &LaneLocation,
     entry: &SlabEntry,
-) -> Result<Vec<Entry>, OpenError> {
-    let mut entries = Vec::new();
-    let layout = site.layout.slab(entry.slab);
+) -> Result<(Vec<Entry>, Vec<u32>), OpenError> {
+    let (mut entries, mut lost) = (Vec::new(), Vec::new());
+    let (slab, layout) = (entry.slab, site.layout.slab(entry.slab));
     for (page, expected) in (0u32..).zip(&entry.pages) {
-        match expected {
-            None => entries.resize(entries.len() + layout.entries(page) as usize, Entry::default()),
-            Some(expected) => {
-                entries.extend(read_page(world, disk, site, (entry.slab, page), *expected).await?)
+        let end = entries.len() + layout.entries(page) as usize;
+        if let Some(expected) = expected {
+            match read_page(world, disk, site, (slab, page), *expected).await? {
+                Ok(read) => entries.extend(read),
+                Err(error) => {
+                    let (device, lane) = (site.device, site.lane);
+                    tracing::error!(%device, lane, %slab, page, %error, "failed to read table page");
+                    lost.push(page);
+                }
             }
         }
+        entries.resize(end, Entry::default());
     }
-    Ok(entries)
+    Ok((entries, lost))
 }
 
+/// Reads a table page. The outer error means that the device has failed.
 async fn read_page<W: World>(
     world: &W,
     disk: &W::Disk,
     site: &LaneLocation,
     (slab, page): (Slab, u32),
     expected: PageRef,
-) -> Result<Vec<Entry>, OpenError> {
+) -> Result<Result<Vec<Entry>, BadBlock>, DiskError> {
     let address = site.layout.slab(slab).table_page(page, Slot::of(expected.generation));
-    let (result, buffer) = retry::read(world, disk, address, world.spare_buffer(1)).await;
-    result?;
+    let (mut result, mut buffer) = retry::read(world, disk, address, world.spare_buffer(1)).await;
+    if result.is_err() {
+        // Giving up a page is final, so the error must outlast a read that shows that the device works.
+        let even = read_root_slot(world, disk, site, Slot::Even).await;
+        _ = retry::either_slot(even, read_root_slot(world, disk, site, Slot::Odd).await)?;
+        (result, buffer) = retry::read(world, disk, address, buffer).await;
+    }
     let location = BlockLocation { device: site.device, address };
-    table::decode_page(&buffer, location, expected, &site.layout, (slab, page))
-        .map_err(|cause| OpenError::BadTable { slab: slab.0, page, cause })
+    let decode = |()| table::decode_page(&buffer, location, expected, &site.layout, (slab, page));
+    Ok(result.map_or(Err(BadBlock::Unreadable), decode))
 }

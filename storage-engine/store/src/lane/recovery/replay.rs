@@ -8,12 +8,15 @@ use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
 use super::super::checksum_cache::ChecksumCache;
+use super::super::damage::Damage;
 use super::super::slabs::{Claim, SlabMap};
 use super::super::tables::{ExtentState, OpenState, ShardState, Tables, Uncommitted, UncommittedKind};
 use super::super::types::ShardSlot;
 use super::landed_writes::LandedWrites;
 use crate::checksum::Checksum;
-use crate::format::{ChangeSubject, Extent, JournalBlock, Record, RecordChecksums, Slab, Tag};
+use crate::format::{
+    ChangeSubject, Extent, JournalBlock, LaneDamage, Record, RecordChecksums, ShardEntry, Slab, Tag,
+};
 use crate::ids::{Blocks, ExtentId, Version};
 
 /// An extent record, queued in journal order until the landed watermark passes it.
@@ -80,6 +83,7 @@ pub(super) struct Replay {
     pub(super) lost_headers: Vec<(Slab, u64)>,
     /// A slab that is also owned by another lane, and that lane.
     pub(super) conflict: Option<(Slab, u32)>,
+    pub(super) damage: Damage,
     landed_writes: LandedWrites,
     lane: u32,
     slabs: Arc<SlabMap>,
@@ -92,6 +96,7 @@ impl Replay {
         lane: u32,
         slabs: Arc<SlabMap>,
         lost_headers: Vec<(Slab, u64)>,
+        damage: LaneDamage,
     ) -> Self {
         Self {
             tables,
@@ -101,6 +106,7 @@ impl Replay {
             released: Vec::new(),
             lost_headers,
             conflict: None,
+            damage: Damage::new(damage),
             landed_writes: LandedWrites::default(),
             lane,
             slabs,
@@ -218,20 +224,11 @@ impl Replay {
                 self.window
                     .push_back((number, PendingRecord::Imported { extent: *extent, version: *version }));
             }
+            Record::Damaged { shard } => self.damage.apply_damaged(number, *shard),
+            Record::Repaired(repaired) => self.damage.apply_repaired(number, repaired),
             Record::Committed { shard, version } => self.mark_committed(*shard, *version),
-            Record::Shard(entry) => {
-                let mut state = ShardState::from_entry(entry);
-                if let Some(known) = self.tables.shards.get(&entry.slot).filter(|known| known.id == state.id)
-                {
-                    state.commit(known.committed);
-                }
-                self.tables.add_shard(entry.slot, state);
-                self.mark_committed(entry.slot, entry.committed);
-            }
-            Record::ShardRemoved { shard } => {
-                self.tables.remove_shard(*shard);
-                self.tails.remove(shard);
-            }
+            Record::Shard(entry) => self.shard_updated(entry),
+            Record::ShardRemoved { shard } => self.shard_removed(number, *shard),
             Record::SlabAcquired { slab, generation } => self.slab_acquired(*slab, *generation),
             Record::SlabReleased { slab, generation } => {
                 let owned = self.tables.slabs.get(*slab).is_some_and(|state| state.generation == *generation);
@@ -242,6 +239,23 @@ impl Replay {
                 }
             }
         }
+    }
+
+    fn shard_updated(&mut self, entry: &ShardEntry) {
+        let mut state = ShardState::from_entry(entry);
+        if let Some(known) = self.tables.shards.get(&entry.slot).filter(|known| known.id == state.id) {
+            state.commit(known.committed);
+        }
+        self.tables.add_shard(entry.slot, state);
+        self.mark_committed(entry.slot, entry.committed);
+    }
+
+    fn shard_removed(&mut self, number: u64, shard: ShardSlot) {
+        if let Some(state) = self.tables.shards.get(&shard) {
+            self.damage.apply_removal(number, state.id);
+        }
+        self.tables.remove_shard(shard);
+        self.tails.remove(&shard);
     }
 
     /// Queues a placement, which affects checksums exactly like a write or zero record (SNAPSHOTS L3).

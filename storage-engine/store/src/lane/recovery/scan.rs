@@ -1,150 +1,283 @@
-//! Scans the journal ring from its tail during recovery (PROTOCOL S5).
+//! Scans the journal ring from its tail (PROTOCOL S5, S21).
+//!
+//! 1. Follow the chain of valid blocks. After a crash it simply ends.
+//! 2. Search the rest of the ring, or as far as the anchor allows, for blocks that declare later ones durable.
+//! 3. If there are any, the chain ended at damage. Follow it again from there, and replace each missing block with the
+//!    copy in the next valid one. A missing block without a copy is a gap.
 
 use std::collections::VecDeque;
+use std::ops::{ControlFlow, Range};
 
 use ashlar_io::{BLOCK_BYTES, Bug, DiskError, World};
 use futures_util::stream::{self, StreamExt};
 
+use super::super::retry;
 use super::super::types::LaneLocation;
-use super::super::{retry, try_for_each_concurrent};
-use super::OpenError;
-use super::replay::Replay;
-use crate::format::{JournalBlock, Root};
+use crate::format::block::unverified_generation;
+use crate::format::journal::RECORD_BYTES;
+use crate::format::journal_anchor::ANCHOR_INTERVAL;
+use crate::format::{BlockCopy, JournalAnchor, JournalBlock, RecentBlocks, Root, ShardMask};
 
 /// Maximum concurrent journal reads.
 const READS_IN_FLIGHT: usize = 8;
 
-/// Blocks after the end of the chain (16 MiB) that are all searched for evidence of a missing block.
-const SEARCHED_BLOCKS: u64 = 4096;
+/// Blocks that are searched after the anchor and the last valid block (16 MiB). One interval would suffice unless the
+/// device has lost a write of the anchor.
+const SEARCHED_BLOCKS: u64 = 4 * ANCHOR_INTERVAL;
 
-/// In the rest of the ring, one block in this many is read. Reading all of it would dominate recovery.
-const SAMPLE_INTERVAL: usize = 256;
+/// Upper bound of the number of records in a block, whose smallest record has 8 bytes.
+const RECORDS_PER_BLOCK_MAX: u64 = RECORD_BYTES as u64 / 8;
 
-/// Position after the last valid journal block.
-pub(super) struct JournalEnd {
+/// Consecutive durable blocks that are missing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Gap {
+    /// Sequence number of the first.
+    pub(crate) first: u64,
+    pub(crate) count: u64,
+    /// The shards whose records are lost. Empty if the blocks were restored from their copies.
+    pub(crate) shards: ShardMask,
+}
+
+/// The live part of a journal.
+pub(crate) struct JournalEnd {
+    /// Sequence number of the first block. Later than the root's tail if the journal has overwritten that.
+    pub(crate) tail: u64,
     /// Sequence number of the next block.
-    pub(super) sequence: u64,
-    /// Incarnation of the last valid block.
-    pub(super) incarnation: u32,
+    pub(crate) sequence: u64,
+    /// Incarnation of the last block.
+    pub(crate) incarnation: u32,
     /// CRC of the last valid block.
-    pub(super) crc: u32,
+    pub(crate) crc: u32,
     /// Number of the next record.
-    pub(super) next_record: u64,
+    pub(crate) next_record: u64,
     /// First record number of each block, starting at the tail.
-    pub(super) first_records: VecDeque<u64>,
+    pub(crate) first_records: VecDeque<u64>,
+    pub(crate) recent: RecentBlocks,
+    pub(crate) gaps: Vec<Gap>,
+    /// Whether the last block is known, so that the next one must chain to it.
+    is_linked: bool,
 }
 
-/// Result of reading consecutive journal blocks.
-struct Chunk<B> {
-    sequence: u64,
-    address: u64,
-    read: Result<B, DiskError>,
+impl JournalEnd {
+    fn is_continued_by(&self, world: &impl World, block: &JournalBlock<'_>) -> bool {
+        let header = block.header;
+        let chains = header.predecessor == self.crc && header.first_record == self.next_record;
+        header.sequence == self.sequence
+            && header.incarnation >= self.incarnation
+            && (chains || !self.is_linked || world.bug(Bug::IgnoreBrokenChain))
+    }
+
+    fn accept(&mut self, block: &JournalBlock<'_>) {
+        self.sequence += 1;
+        self.incarnation = block.header.incarnation;
+        (self.crc, self.is_linked) = (block.crc, true);
+        self.next_record = block.header.first_record + u64::from(block.records);
+        self.first_records.push_back(block.header.first_record);
+        self.recent.push_recovered(block);
+    }
+
+    /// Passes the next block, whose records for `shards` are lost.
+    fn skip(&mut self, shards: ShardMask) {
+        match self.gaps.last_mut() {
+            Some(gap) if gap.first + gap.count == self.sequence && gap.shards == shards => gap.count += 1,
+            _ => self.gaps.push(Gap { first: self.sequence, count: 1, shards }),
+        }
+        self.sequence += 1;
+        (self.crc, self.is_linked) = (0, false);
+        self.first_records.push_back(self.next_record);
+        self.recent.clear();
+    }
 }
 
-/// Replays the chain of valid blocks, then searches the rest of the ring for evidence that a durable block is missing.
-pub(super) async fn journal<W: World>(
+/// What the root and the blocks after the end of the chain reveal.
+#[derive(Debug, Clone, Copy)]
+struct Evidence {
+    /// All blocks up to this sequence number were durable.
+    acked_through: u64,
+    /// The oldest incarnation of a block that says so.
+    witness: u32,
+    /// The highest sequence number and incarnation of any valid block.
+    newest: u64,
+    incarnation: u32,
+}
+
+impl Evidence {
+    fn add(&mut self, block: &JournalBlock<'_>) {
+        let header = block.header;
+        if header.acked_through > self.acked_through {
+            (self.acked_through, self.witness) = (header.acked_through, header.incarnation);
+        } else if header.acked_through == self.acked_through {
+            self.witness = self.witness.min(header.incarnation);
+        }
+        self.newest = self.newest.max(header.sequence);
+        self.incarnation = self.incarnation.max(header.incarnation);
+    }
+
+    /// Returns whether a block is known not to be left over from beyond the end that an earlier recovery found.
+    fn vouches_for(&self, block: &JournalBlock<'_>) -> bool {
+        block.header.sequence <= self.acked_through || block.header.incarnation >= self.witness
+    }
+}
+
+/// Calls `visit` for each live block or its copy, in order.
+pub(crate) async fn journal<W: World>(
     world: &W,
     disk: &W::Disk,
     site: &LaneLocation,
     root: &Root,
-    replay: &mut Replay,
-) -> Result<JournalEnd, OpenError> {
-    let ring = site.layout.journal(site.lane).blocks;
+    mut visit: impl FnMut(&JournalBlock<'_>),
+) -> Result<JournalEnd, DiskError> {
+    let (ring, anchor) = (site.layout.journal(site.lane).blocks, read_anchor(world, disk, site).await?);
     let mut end = JournalEnd {
+        tail: root.tail,
         sequence: root.tail,
         incarnation: root.incarnation,
         crc: 0,
         next_record: root.first_record,
         first_records: VecDeque::new(),
+        recent: RecentBlocks::default(),
+        gaps: Vec::new(),
+        // The tail block's predecessor may have been overwritten.
+        is_linked: false,
     };
-    let mut ended = false;
-    let chunks = chunks(site, root.tail, ring, W::MAX_BUFFER_BLOCKS as u64);
-    let reads = chunks.map(|(sequence, address, blocks)| async move {
-        let buffer = world.spare_buffer(blocks as usize);
-        let read = retry::read_lossy(world, disk, address, buffer).await;
-        Chunk { sequence, address, read: read.map(|(buffer, _)| buffer) }
-    });
-    let mut reads = stream::iter(reads).buffered(READS_IN_FLIGHT);
-    while let Some(chunk) = reads.next().await {
-        let buffer = chunk.read?;
-        for (offset, bytes) in (0u64..).zip(buffer.chunks_exact(BLOCK_BYTES)) {
-            let expected = chunk.sequence + offset;
-            let block =
-                JournalBlock::open(bytes, &site.layout, site.device, site.lane, chunk.address + offset);
-            let Ok(block) = block else {
-                ended = true;
-                continue;
-            };
-            let header = block.header;
-            if header.sequence != expected {
-                ended = true;
-                continue;
-            }
-            // The tail block's predecessor may have been overwritten. Every other block must chain to the previous one,
-            // and incarnations must not decrease.
-            let continues = end.first_records.is_empty()
-                || header.predecessor == end.crc && header.first_record == end.next_record
-                || world.bug(Bug::IgnoreBrokenChain);
-            if !ended && continues && header.incarnation >= end.incarnation {
-                end.sequence = expected + 1;
-                end.incarnation = header.incarnation;
-                end.crc = block.crc;
-                end.next_record = header.first_record + u64::from(block.records);
-                end.first_records.push_back(header.first_record);
-                replay.block(&block);
-                continue;
-            }
-            ended = true;
-            if header.acked_through >= end.sequence && !world.bug(Bug::IgnoreGapBelowAcked) {
-                return Err(OpenError::Gap { lane: site.lane, missing: end.sequence });
+    // Every root except the initial one needs at least its tail block.
+    let acked_through = root.acked_through.max(if root.incarnation > 0 { root.tail } else { 0 });
+    let mut evidence =
+        Evidence { acked_through, witness: u32::MAX, newest: 0, incarnation: root.incarnation };
+    read_blocks(world, disk, site, root.tail..root.tail + ring, |position, block| {
+        if let Some(block) = block {
+            evidence.add(block);
+            if position == end.sequence && end.is_continued_by(world, block) {
+                end.accept(block);
+                visit(block);
             }
         }
-        if chunk.sequence >= end.sequence + SEARCHED_BLOCKS {
-            break;
-        }
-        world.yield_now().await;
-    }
-    drop(reads);
-    let samples: Vec<u64> =
-        (end.sequence + SEARCHED_BLOCKS..root.tail + ring).step_by(SAMPLE_INTERVAL).collect();
-    try_for_each_concurrent(&samples, async |sequence: &u64| {
-        let address = site.layout.journal_block(site.lane, *sequence);
-        let (bytes, _) = retry::read_lossy(world, disk, address, world.spare_buffer(1)).await?;
-        match JournalBlock::open(&bytes, &site.layout, site.device, site.lane, address) {
-            Ok(block) if block.header.acked_through >= end.sequence => {
-                Err(OpenError::Gap { lane: site.lane, missing: end.sequence })
-            }
-            _ => Ok(()),
+        // An anchor of an earlier incarnation is from before a version that does not write it opened the lane.
+        let anchor = anchor.filter(|anchor| anchor.incarnation >= evidence.incarnation);
+        let known = anchor.map(|anchor| anchor.sequence.max(evidence.newest).max(evidence.acked_through));
+        match known {
+            Some(known) if position >= known + SEARCHED_BLOCKS => ControlFlow::Break(()),
+            _ => ControlFlow::Continue(()),
         }
     })
     .await?;
-    // The root guarantees that the blocks from its tail to `acked_through`, which include carried records, were
-    // durable.
-    let tail_missing = end.first_records.is_empty() && root.incarnation > 0;
-    let end_missing = end.sequence <= root.acked_through && !world.bug(Bug::IgnoreGapBelowAcked);
-    if tail_missing || end_missing {
-        return Err(OpenError::Gap { lane: site.lane, missing: end.sequence });
+    let is_ignored = world.bug(Bug::IgnoreGapBelowAcked) && !end.first_records.is_empty();
+    if evidence.acked_through >= end.sequence && !is_ignored {
+        Box::pin(pass_gaps(world, disk, site, (&mut end, evidence), visit)).await?;
     }
+    end.recent.finish_recovery(&site.layout);
     Ok(end)
 }
 
-/// Splits the ring, starting at `tail`, into reads that do not wrap around. Yields (sequence, address, block count).
-fn chunks(
+/// Continues the chain up to the last block that was durable, and from there as far as it is intact.
+async fn pass_gaps<W: World>(
+    world: &W,
+    disk: &W::Disk,
     site: &LaneLocation,
-    tail: u64,
-    ring: u64,
-    max_blocks: u64,
-) -> impl Iterator<Item = (u64, u64, u64)> {
-    let (layout, lane) = (site.layout, site.lane);
-    let mut sequence = tail;
-    std::iter::from_fn(move || {
-        let remaining = tail + ring - sequence;
-        if remaining == 0 {
-            return None;
+    (end, evidence): (&mut JournalEnd, Evidence),
+    mut visit: impl FnMut(&JournalBlock<'_>),
+) -> Result<(), DiskError> {
+    let ring = site.layout.journal(site.lane).blocks;
+    let newest = evidence.newest.max(evidence.acked_through);
+    if newest >= end.tail + ring {
+        // A newer root was lost, and the journal has since overwritten what this one needs. Half of the ring is given
+        // up as well, so that it has space for a checkpoint.
+        let tail = (newest + 1 - ring / 2).max(end.sequence);
+        end.gaps.push(Gap { first: end.sequence, count: tail - end.sequence, shards: ShardMask::ALL });
+        (end.tail, end.sequence, end.is_linked) = (tail, tail, false);
+        end.first_records.clear();
+        end.recent.clear();
+    }
+    read_blocks(world, disk, site, end.sequence..newest + 1, |position, block| {
+        let block = block.filter(|block| block.header.sequence == position);
+        if end.sequence <= evidence.acked_through {
+            let is_current = |block: &&JournalBlock<'_>| {
+                evidence.vouches_for(block) && block.header.incarnation >= end.incarnation
+            };
+            let Some(block) = block.filter(is_current) else { return ControlFlow::Continue(()) };
+            while end.sequence < position && end.sequence <= evidence.acked_through {
+                match block.copy_of(end.sequence) {
+                    Some(BlockCopy::Whole(copy))
+                        if !end.is_linked || copy.header.first_record == end.next_record =>
+                    {
+                        end.gaps.push(Gap { first: end.sequence, count: 1, shards: ShardMask::EMPTY });
+                        end.accept(&copy);
+                        visit(&copy);
+                    }
+                    Some(BlockCopy::Summary(shards)) => end.skip(shards),
+                    _ => end.skip(ShardMask::ALL),
+                }
+            }
         }
-        let blocks = max_blocks.min(remaining).min(ring - sequence % ring);
-        let chunk = (sequence, layout.journal_block(lane, sequence), blocks);
-        sequence += blocks;
-        Some(chunk)
+        match block.filter(|block| end.is_continued_by(world, block)) {
+            Some(block) => {
+                end.accept(block);
+                visit(block);
+            }
+            None if end.sequence > evidence.acked_through => return ControlFlow::Break(()),
+            None => {}
+        }
+        ControlFlow::Continue(())
     })
+    .await?;
+    while end.sequence <= evidence.acked_through {
+        end.skip(ShardMask::ALL);
+    }
+    if !end.is_linked {
+        // Record numbers and incarnations must not repeat those of the missing blocks.
+        end.next_record += (end.sequence - end.tail) * RECORDS_PER_BLOCK_MAX;
+        end.incarnation = end.incarnation.max(evidence.incarnation);
+    }
+    Ok(())
+}
+
+/// Returns the anchor, if the lane has a valid one.
+async fn read_anchor<W: World>(
+    world: &W,
+    disk: &W::Disk,
+    site: &LaneLocation,
+) -> Result<Option<JournalAnchor>, DiskError> {
+    let Some(address) = JournalAnchor::address(&site.layout, site.lane) else { return Ok(None) };
+    let (bytes, _) = retry::read_lossy(world, disk, address, world.spare_buffer(1)).await?;
+    Ok(JournalAnchor::decode(&bytes, site.device, address))
+}
+
+/// Reads the ring at the positions of `sequences`. Calls `visit` with each, and with the block there if it is valid and
+/// not from an earlier pass through the ring.
+async fn read_blocks<W: World>(
+    world: &W,
+    disk: &W::Disk,
+    site: &LaneLocation,
+    sequences: Range<u64>,
+    mut visit: impl FnMut(u64, Option<&JournalBlock<'_>>) -> ControlFlow<()>,
+) -> Result<(), DiskError> {
+    let LaneLocation { device, layout, lane } = site;
+    let ring = layout.journal(*lane).blocks;
+    let mut next = sequences.start;
+    // No read wraps around.
+    let chunks = std::iter::from_fn(|| {
+        let blocks =
+            sequences.end.saturating_sub(next).min(W::MAX_BUFFER_BLOCKS as u64).min(ring - next % ring);
+        next += blocks;
+        (blocks > 0).then_some((next - blocks, blocks))
+    });
+    let reads = chunks.map(|(first, blocks)| async move {
+        let buffer = world.spare_buffer(blocks as usize);
+        (first, retry::read_lossy(world, disk, layout.journal_block(*lane, first), buffer).await)
+    });
+    let mut reads = stream::iter(reads).buffered(READS_IN_FLIGHT);
+    while let Some((first, read)) = reads.next().await {
+        let (buffer, _) = read?;
+        for (position, bytes) in (first..).zip(buffer.chunks_exact(BLOCK_BYTES)) {
+            let open =
+                || JournalBlock::open(bytes, layout, *device, *lane, layout.journal_block(*lane, position));
+            // Most of the ring is outdated, and not worth a CRC.
+            let block = (unverified_generation(bytes) >= position).then(open).and_then(Result::ok);
+            if visit(position, block.as_ref()).is_break() {
+                return Ok(());
+            }
+        }
+        world.yield_now().await;
+    }
+    Ok(())
 }

@@ -11,6 +11,7 @@ use super::super::tables::{ExtentState, Uncommitted, UncommittedKind};
 use super::super::types::{LaneError, Origin, ShardReport, ShardSlot, TailKind, TailRecord, Verdict};
 use super::super::{Inner, retry, try_for_each_concurrent};
 use super::OpenError;
+use super::losses::Losses;
 use super::replay::{PendingRecord, WriteState, apply};
 use crate::checksum::{Checksum, Checksummer};
 use crate::format::{ChangeSubject, Extent, Record};
@@ -42,6 +43,7 @@ impl<W: World> Inner<W> {
     pub(super) async fn resolve_in_doubt(
         &self,
         window: VecDeque<(u64, PendingRecord)>,
+        losses: &mut Losses,
     ) -> Result<(CorruptBlocks, Vec<Record<'static>>), OpenError> {
         let mut chains: BTreeMap<BlockKey, Chain> = BTreeMap::new();
         {
@@ -93,7 +95,7 @@ impl<W: World> Inner<W> {
             }
         }
         // Only now is it known which of the checkpointed packs still exist.
-        self.load_maps().await?;
+        losses.maps = self.load_maps().await?;
         let (corrupt, resolved) = (RefCell::new(CorruptBlocks::new()), RefCell::new(Vec::new()));
         let chains: Vec<(BlockKey, Chain)> = chains.into_iter().collect();
         try_for_each_concurrent(&chains, async |(key, chain): &(BlockKey, Chain)| {

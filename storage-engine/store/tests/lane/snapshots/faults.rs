@@ -8,8 +8,8 @@ use ashlar_sim::disk::{Content, DeviceSettings};
 use ashlar_sim::executor::Simulation;
 use ashlar_store::device::Severity;
 use ashlar_store::format::{Extent, PackMap, Slot, Superblock};
-use ashlar_store::lane::{LaneConfig, LaneError, OpenError};
-use ashlar_store::{Blocks, EXTENT_BLOCKS, ExtentId, Layer, Version};
+use ashlar_store::lane::{BufferSource, LaneConfig, LaneError, View};
+use ashlar_store::{Blocks, Delta, EXTENT_BLOCKS, ExtentId, Layer, Version};
 use futures_util::future::join_all;
 
 use super::replica::resync;
@@ -314,9 +314,9 @@ fn pack_map_survives_the_loss_of_one_copy() {
 }
 
 #[test]
-fn lane_does_not_open_without_a_pack_map() {
+fn lost_pack_map_never_exposes_older_versions() {
     run(async |fixture: Fixture| {
-        let (lane, _) = one_snapshot(&fixture).await;
+        let (lane, volume) = one_snapshot(&fixture).await;
         close(&fixture, lane).await;
         let errors = async || fixture.findings(Severity::Error).await.expect("check device").len();
         assert_eq!(errors().await, 0);
@@ -326,8 +326,19 @@ fn lane_does_not_open_without_a_pack_map() {
             fixture.device.overwrite(address, Content::ZERO);
         }
         assert_eq!(errors().await, 2);
-        let opened = fixture.try_open(&[0], LaneConfig::default()).await.map(drop);
-        assert!(matches!(opened, Err(OpenError::BadMap { .. })), "{opened:?}");
+        let (lane, shard, block) = (fixture.layered_lane().await, volume.shard, blocks(0, 1));
+        lane.limit_damaged_extents(shard, [0]);
+        lane.limit_damaged_layers(shard, Layer(1));
+        let is_readable = async |layer| {
+            let view = View { shard, delta: Delta::single(Layer(layer)), ancestors: &[] };
+            lane.read_view(view, 0, block, BufferSource::Spare).await.is_ok()
+        };
+        assert_eq!([is_readable(0).await, is_readable(1).await, is_readable(2).await], [false; 3]);
+        // The head must not inherit a repaired snapshot, because its own version may be lost.
+        lane.mark_repaired(shard, Some(Delta::single(Layer(0))), (0, Blocks::ALL)).await.expect("repair");
+        assert_eq!([is_readable(0).await, is_readable(1).await, is_readable(2).await], [true, false, false]);
+        lane.mark_repaired(shard, Some(Delta::single(Layer(1))), (0, Blocks::ALL)).await.expect("repair");
+        assert!(is_readable(2).await && lane.damage().shards.is_empty());
     });
 }
 

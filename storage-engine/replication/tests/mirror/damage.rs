@@ -1,0 +1,144 @@
+//! Replicas that have lost metadata (PROTOCOL S23).
+
+use ashlar_io::{Buffer, World};
+use ashlar_replication::{LostRange, ShardError};
+use ashlar_store::{Blocks, Layer};
+
+use crate::devices;
+use crate::fixture::{EXTENTS, Fixture, OpenVolume, fill_byte, replica, run};
+
+const FIRST: Blocks = Blocks::new(0, 1).expect("valid range");
+
+/// The first block of each extent after [`populate`].
+const EXPECTED: [Option<u8>; 4] = [Some(1), Some(2), Some(3), Some(4)];
+
+async fn write(fixture: &Fixture, open: &OpenVolume, extent: u32, value: u8) {
+    let mut buffer = fixture.world.borrow().spare_buffer(1);
+    buffer.fill(value);
+    let shard = open.volume.shard(0, extent % 2).expect("shard is open");
+    shard.write(extent, FIRST, buffer.freeze()).await.expect("write block");
+}
+
+async fn contents(open: &OpenVolume) -> Vec<Option<u8>> {
+    let mut contents = Vec::new();
+    for extent in 0..EXTENTS {
+        contents.push(
+            match open.volume.shard(0, extent % 2).expect("shard is open").read(extent, FIRST).await {
+                Ok(data) => Some(fill_byte(data)),
+                Err(ShardError::Unrecovered { .. }) => None,
+                Err(error) => panic!("unexpected error: {error}"),
+            },
+        );
+    }
+    contents
+}
+
+fn crash(fixture: &Fixture, open: impl Sized) {
+    fixture.simulation.kill(fixture.world.borrow().process());
+    drop(open);
+    fixture.restart();
+}
+
+/// Writes the extents in order, so that each is in the slab with its index, and shuts down.
+async fn populate(fixture: &Fixture) {
+    let lanes = [(0, fixture.lane(0).await), (1, fixture.lane(1).await)];
+    let open = fixture.open_on(&lanes).await;
+    for extent in 0..EXTENTS {
+        write(fixture, &open, extent, extent as u8 + 1).await;
+    }
+    open.volume.flush().await.expect("flush");
+    for (_, lane) in &lanes {
+        lane.close().await.expect("close lane");
+    }
+    crash(fixture, (open, lanes));
+}
+
+fn damaged_shards(open: &OpenVolume) -> usize {
+    open.peers
+        .iter()
+        .filter(|(shard, ..)| *shard == 0)
+        .map(|(.., peer)| peer.lane().damage().shards.len())
+        .sum()
+}
+
+#[test]
+fn damaged_replica_is_repaired_in_place() {
+    run(1, devices(), async |fixture: Fixture| {
+        populate(&fixture).await;
+        fixture.lose_table_page(0, 0);
+        let open = fixture.open(&[0, 1]).await;
+        assert_eq!(damaged_shards(&open), 1);
+        open.volume.verify_suspects().await;
+        assert_eq!((damaged_shards(&open), fixture.members().len()), (0, 2));
+        crash(&fixture, open);
+        assert_eq!(contents(&fixture.open(&[0]).await).await, EXPECTED);
+    });
+}
+
+#[test]
+fn replicas_with_different_damage_complement_each_other() {
+    run(1, devices(), async |fixture: Fixture| {
+        populate(&fixture).await;
+        [(0, 0), (0, 1), (1, 2)].into_iter().for_each(|(index, slab)| fixture.lose_table_page(index, slab));
+        let open = fixture.open(&[0, 1]).await;
+        assert_eq!(contents(&open).await, EXPECTED);
+        assert_eq!(fixture.members().len(), 2);
+    });
+}
+
+#[test]
+fn only_replica_serves_the_rest_and_accepts_writes() {
+    run(1, devices(), async |fixture: Fixture| {
+        populate(&fixture).await;
+        fixture.lose_table_page(0, 0);
+        let open = fixture.open(&[0]).await;
+        assert_eq!(contents(&open).await, [None, Some(2), Some(3), Some(4)]);
+        write(&fixture, &open, 0, 1).await;
+        crash(&fixture, open);
+        let open = fixture.open(&[0]).await;
+        assert_eq!(contents(&open).await, EXPECTED);
+        let shard = open.volume.shard(0, 0).expect("shard is open");
+        assert!(shard.read(4, FIRST).await.is_err(), "the page may have described any missing extent");
+        shard.clear(4, Blocks::ALL).await.expect("deallocate extent");
+        assert_eq!(shard.read(4, FIRST).await.map(fill_byte), Ok(0));
+    });
+}
+
+#[test]
+fn damaged_replica_is_repaired_by_its_resync() {
+    run(1, devices(), async |fixture: Fixture| {
+        populate(&fixture).await;
+        fixture.lose_table_page(0, 0);
+        let open = fixture.resync(&fixture.open(&[1]).await, 0).await;
+        assert_eq!(damaged_shards(&open), 0);
+        crash(&fixture, open);
+        assert_eq!(contents(&fixture.open(&[0]).await).await, EXPECTED);
+    });
+}
+
+#[test]
+fn damaged_source_never_erases_a_returning_replica() {
+    run(1, devices(), async |fixture: Fixture| {
+        populate(&fixture).await;
+        fixture.lose_table_page(0, 0);
+        let open = fixture.resync(&fixture.open(&[0]).await, 1).await;
+        assert_eq!(fixture.members(), [replica(0), replica(1)]);
+        assert_eq!(contents(&open).await, EXPECTED);
+        assert_eq!(damaged_shards(&open), 0);
+        let hole = open.volume.shard(0, 0).expect("shard is open").read(4, FIRST).await;
+        assert_eq!(hole.map(fill_byte), Ok(0), "the returning replica knows that the extent is unwritten");
+    });
+}
+
+#[test]
+fn accepted_blocks_take_no_space_and_end_the_damage() {
+    run(1, devices(), async |fixture: Fixture| {
+        populate(&fixture).await;
+        fixture.lose_table_page(0, 0);
+        let open = fixture.open(&[0]).await;
+        let range = LostRange { layer: Layer::BASE, first_block: 0, blocks: 16 * 1024 };
+        assert_eq!(open.volume.accept(range, None).await, Ok(7 * 1024));
+        assert_eq!(contents(&open).await, [Some(0), Some(2), Some(3), Some(4)]);
+        assert_eq!((damaged_shards(&open), open.peers[0].2.extent_count()), (0, 1));
+    });
+}

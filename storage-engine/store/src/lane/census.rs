@@ -1,0 +1,46 @@
+//! Counts the extents of each shard in the table pages on the device (PROTOCOL S22).
+//!
+//! Each root stores the counts. If a page is lost, the shards that had extents in it are those that fall short.
+
+use rustc_hash::FxHashMap;
+
+use super::types::ShardSlot;
+use crate::format::{Entry, ExtentCounts};
+
+/// The owner of an allocated table entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Listing {
+    Home(ShardSlot),
+    Pack(ShardSlot),
+}
+
+impl Listing {
+    pub(super) fn of(entry: &Entry) -> Option<Self> {
+        let allocation = entry.allocation?;
+        Some(if allocation.extent.is_pack() { Self::Pack } else { Self::Home }(allocation.shard))
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Census(FxHashMap<ShardSlot, ExtentCounts>);
+
+impl Census {
+    /// Accounts for a table entry that changes from `old` to `new`.
+    pub(super) fn replace(&mut self, old: Option<Listing>, new: Option<Listing>) {
+        if old != new {
+            old.into_iter().for_each(|old| *self.count(old) -= 1);
+            new.into_iter().for_each(|new| *self.count(new) += 1);
+        }
+    }
+
+    fn count(&mut self, listing: Listing) -> &mut u32 {
+        match listing {
+            Listing::Home(shard) => &mut self.0.entry(shard).or_default().homes,
+            Listing::Pack(shard) => &mut self.0.entry(shard).or_default().packs,
+        }
+    }
+
+    pub(super) fn counts(&self, shard: ShardSlot) -> ExtentCounts {
+        self.0.get(&shard).copied().unwrap_or_default()
+    }
+}

@@ -1,0 +1,261 @@
+//! Lost journal blocks, table pages and roots (PROTOCOL S21, S22).
+
+use std::time::Duration;
+
+use ashlar_io::{Bug, World};
+use ashlar_sim::disk::Content;
+use ashlar_sim::world::SimWorld;
+use ashlar_store::format::{JournalBlock, Record, Root, RootHeader, Slab, Slot};
+use ashlar_store::lane::{Lane, LaneConfig, LaneError, ReadData, ShardCondition, ShardSlot, TransferError};
+use ashlar_store::{Blocks, Checksum, ExtentId, SegmentId, ShardId};
+use futures_util::future::join_all;
+
+use crate::blocks;
+use crate::fixture::{DEVICE, Fixture, extent, run, run_with_bug};
+
+/// Extents of each shard. Extent 0 holds ones, and extent 1 held twos until it was zeroed. Extent 2 is unwritten.
+const EXTENTS: std::ops::Range<u32> = 0..3;
+const EXPECTED: [Option<u8>; 3] = [Some(1), Some(0), Some(0)];
+
+fn shard(number: u32) -> ShardId {
+    ShardId { segment: SegmentId { index: number, ..extent(0).segment }, index: 0 }
+}
+
+fn id(number: u32, index: u32) -> ExtentId {
+    ExtentId { segment: shard(number).segment, index }
+}
+
+/// Returns the first byte of each extent of a shard, or `None` where the read fails.
+async fn contents(lane: &Lane<SimWorld>, number: u32) -> Vec<Option<u8>> {
+    let read = async |index| match lane.read(id(number, index), blocks(0, 1)).await {
+        Ok(ReadData::Zeroes) => Some(0),
+        Ok(ReadData::Buffer(data)) => Some(data[0]),
+        Err(LaneError::Mismatch { suspect: false, .. }) => None,
+        Err(error) => panic!("unexpected error: {error}"),
+    };
+    join_all(EXTENTS.map(read)).await
+}
+
+impl Fixture {
+    /// Writes two shards, and zeroes extent 1 of each with `records` records that are appended at once.
+    async fn populate(&self, records: u32) -> Lane<SimWorld> {
+        let lane = self.open().await;
+        for number in 0..2 {
+            let slot = lane.shard(shard(number)).await.expect("add shard");
+            for (index, byte) in [(0, 1), (1, 2)] {
+                self.write(&lane, slot, id(number, index), blocks(0, 1), byte).await.expect("write block");
+            }
+            let zeroes = (0..records).map(|block| self.zero(&lane, slot, id(number, 1), blocks(block, 1)));
+            join_all(zeroes).await.into_iter().for_each(|zeroed| zeroed.expect("zero block"));
+            self.world().sleep(Duration::from_secs(1)).await;
+        }
+        lane
+    }
+
+    /// Opens lane 0 and lists the extents of its shards.
+    async fn reopen(&self, lane: impl Sized) -> Lane<SimWorld> {
+        self.kill(lane).await;
+        let lane = self.open().await;
+        lane.shards().into_values().for_each(|shard| lane.limit_damaged_extents(shard, EXTENTS));
+        lane
+    }
+
+    /// Returns the sequence numbers of the journal blocks of lane 0 that satisfy `select`.
+    fn journal_blocks(&self, select: impl Fn(&JournalBlock<'_>) -> bool) -> Vec<u64> {
+        let sequence = |address| {
+            let content = self.device.peek(address);
+            let block = JournalBlock::open(content.bytes()?, &self.layout, DEVICE, 0, address).ok()?;
+            select(&block).then_some(block.header.sequence)
+        };
+        self.layout.journal(0).range().filter_map(sequence).collect()
+    }
+
+    /// Returns the first journal block that zeroes a block of shard 0.
+    fn zeroing_block(&self) -> u64 {
+        let is_zero = |record: Record<'_>| match record {
+            Record::Zero { subject, .. } => subject.shard == ShardSlot(0),
+            _ => false,
+        };
+        self.journal_blocks(|block| block.records().any(|(_, record)| is_zero(record)))[0]
+    }
+
+    fn newest_root(&self) -> Root {
+        let read = |slot| {
+            let first = self.layout.root(0, slot).first;
+            let header = RootHeader::decode(self.device.peek(first).bytes()?, &self.layout, DEVICE, 0, slot);
+            header.ok()?.decode_body(self.device.peek(first + 1).bytes()?, &self.layout).ok()
+        };
+        Slot::BOTH.into_iter().filter_map(read).max_by_key(|root| root.generation).expect("lane has a root")
+    }
+
+    /// Closes the lane and corrupts the table page with extent 0 of shard 0. Each slab has one extent.
+    async fn lose_table_page(&self, lane: Lane<SimWorld>) {
+        lane.close().await.expect("close lane");
+        Slot::BOTH
+            .into_iter()
+            .for_each(|slot| self.device.corrupt(self.layout.slab(Slab(0)).table_page(0, slot)));
+        self.kill(lane).await;
+    }
+}
+
+#[test]
+fn any_journal_block_is_restored_from_its_copy() {
+    for (is_closed, sequence) in
+        [false, true].into_iter().flat_map(|is_closed| (1..16).map(move |at| (is_closed, at)))
+    {
+        run(async move |fixture: Fixture| {
+            let lane = fixture.populate(1).await;
+            if is_closed {
+                lane.close().await.expect("close lane");
+            }
+            assert!(fixture.journal_blocks(|_| true).len() < 16);
+            let address = fixture.layout.journal_block(0, sequence);
+            match sequence % 3 {
+                0 => fixture.device.corrupt(address),
+                1 => fixture.device.make_unreadable(address),
+                _ => fixture.device.overwrite(address, fixture.device.peek(address - 1)),
+            }
+            let mut lane = lane;
+            for _ in 0..2 {
+                lane = fixture.reopen(lane).await;
+                assert_eq!([contents(&lane, 0).await, contents(&lane, 1).await], [EXPECTED; 2], "{sequence}");
+            }
+        });
+    }
+}
+
+#[test]
+fn adjacent_journal_blocks_are_restored() {
+    run(async |fixture: Fixture| {
+        let lane = fixture.populate(1).await;
+        (1..=8).for_each(|sequence| fixture.device.corrupt(fixture.layout.journal_block(0, sequence)));
+        let lane = fixture.reopen(lane).await;
+        assert_eq!([contents(&lane, 0).await, contents(&lane, 1).await], [EXPECTED; 2]);
+    });
+}
+
+#[test]
+fn full_journal_block_costs_only_its_shards() {
+    let expect = |expected: [Option<u8>; 3]| {
+        async move |fixture: Fixture| {
+            let lane = fixture.populate(300).await;
+            fixture.device.corrupt(fixture.layout.journal_block(0, fixture.zeroing_block()));
+            let lane = fixture.reopen(lane).await;
+            assert_eq!([contents(&lane, 0).await, contents(&lane, 1).await], [expected, EXPECTED]);
+            assert!(!lane.damage().may_lack_shards);
+        }
+    };
+    run(expect([None; 3]));
+    run_with_bug(Bug::ServeUncertainBlocks, expect([Some(1), Some(2), Some(0)]));
+}
+
+#[test]
+fn shard_that_is_lost_with_its_records_is_recreated_as_damaged() {
+    run(async |fixture: Fixture| {
+        let lane = fixture.populate(1).await;
+        let (slot, last) =
+            (lane.slot(shard(0)).expect("shard exists"), fixture.journal_blocks(|_| true).len() as u64);
+        for _ in 0..40 {
+            fixture.zero(&lane, slot, id(0, 1), blocks(0, 1)).await.expect("append a record");
+        }
+        for sequence in fixture.zeroing_block() + 1..last + 36 {
+            fixture.device.overwrite(fixture.layout.journal_block(0, sequence), Content::ZERO);
+        }
+        let lane = fixture.reopen(lane).await;
+        let lane = fixture.reopen(lane).await;
+        assert!(lane.damage().may_lack_shards && lane.slot(shard(1)).is_none());
+        lane.set_incomplete_segments([shard(1).segment]);
+        for number in [1, 2] {
+            lane.shard(shard(number)).await.expect("add shard");
+        }
+        lane.settle().await.expect("make shards durable");
+        let lane = fixture.reopen(lane).await;
+        assert_eq!([contents(&lane, 0).await, contents(&lane, 1).await], [[None; 3]; 2]);
+        assert_eq!(contents(&lane, 2).await, [Some(0); 3]);
+    });
+}
+
+#[test]
+fn table_page_costs_only_the_missing_extents_of_its_shards() {
+    run(async |fixture: Fixture| {
+        fixture.lose_table_page(fixture.populate(1).await).await;
+        let mut lane = fixture.reopen(()).await;
+        for _ in 0..3 {
+            assert_eq!(
+                [contents(&lane, 0).await, contents(&lane, 1).await],
+                [[None, Some(0), None], EXPECTED]
+            );
+            assert_eq!(lane.checksums(id(0, 0)).await.expect("read checksums")[7], Checksum::LOST);
+            let listed = lane.extents(lane.slot(shard(0)).expect("shard exists"));
+            assert_eq!(Vec::from_iter(listed.iter().map(|extent| extent.suspect)), [true, false, true]);
+            assert_eq!(lane.begin_export(shard(0)), Err(TransferError::Damaged));
+            fixture.checkpoint(&lane).await;
+            lane = fixture.reopen(lane).await;
+        }
+    });
+    run_with_bug(Bug::FailDeviceOnBadMetadata, async |fixture: Fixture| {
+        fixture.lose_table_page(fixture.populate(1).await).await;
+        assert!(fixture.try_open(&[0], LaneConfig::default()).await.is_err());
+    });
+}
+
+#[test]
+fn repairs_survive_restarts_but_not_further_damage() {
+    run(async |fixture: Fixture| {
+        fixture.lose_table_page(fixture.populate(1).await).await;
+        let lane = fixture.reopen(()).await;
+        let slot = lane.slot(shard(0)).expect("shard exists");
+        fixture.write(&lane, slot, id(0, 0), blocks(0, 1), 9).await.expect("overwrite block");
+        lane.mark_repaired(shard(0), None, (0, blocks(0, 1))).await.expect("repair block");
+        let mut lane = lane;
+        for _ in 0..2 {
+            lane = fixture.reopen(lane).await;
+            assert_eq!(contents(&lane, 0).await, [Some(9), Some(0), None]);
+            assert!(lane.read(id(0, 0), blocks(1, 1)).await.is_err());
+        }
+        fixture.lose_table_page(lane).await;
+        let lane = fixture.reopen(()).await;
+        assert_eq!(contents(&lane, 0).await, [None; 3]);
+        for index in EXTENTS {
+            lane.mark_repaired(shard(0), None, (index, Blocks::ALL)).await.expect("repair extent");
+        }
+        let lane = fixture.reopen(lane).await;
+        assert_eq!(contents(&lane, 0).await, [Some(0); 3]);
+        assert_eq!(lane.condition(shard(0)), ShardCondition::Intact);
+        assert!(fixture.newest_root().damage.is_some());
+        lane.close().await.expect("close lane");
+        assert_eq!(fixture.newest_root().damage, None, "earlier versions can open the lane again");
+    });
+}
+
+#[test]
+fn journal_replaces_the_only_root() {
+    run(async |fixture: Fixture| {
+        let lane = fixture.populate(1).await;
+        fixture.device.corrupt(fixture.layout.root(0, Slot::Odd).first);
+        let lane = fixture.reopen(lane).await;
+        assert_eq!([contents(&lane, 0).await, contents(&lane, 1).await], [EXPECTED; 2]);
+    });
+}
+
+#[test]
+fn root_whose_journal_was_overwritten_exposes_no_older_data() {
+    run(async |fixture: Fixture| {
+        let lane = fixture.populate(1).await;
+        fixture.checkpoint(&lane).await;
+        let roots = Slot::BOTH.map(|slot| fixture.layout.root(0, slot).first);
+        let old = Vec::from_iter(
+            roots.iter().flat_map(|first| [*first, first + 1]).map(|at| (at, fixture.device.peek(at))),
+        );
+        let slot = lane.slot(shard(0)).expect("shard exists");
+        for _ in 0..fixture.layout.journal(0).blocks + 50 {
+            let change = fixture.change(slot, id(0, 0));
+            lane.zero(change, blocks(0, 1)).await.expect("zero block");
+            lane.mark_committed(slot, change.version);
+        }
+        fixture.kill(lane).await;
+        old.into_iter().for_each(|(address, content)| fixture.device.overwrite(address, content));
+        let lane = fixture.reopen(()).await;
+        assert_eq!(contents(&lane, 0).await, [None; 3]);
+    });
+}
