@@ -3,6 +3,7 @@
 //! - [`format`]: formats a block device or file
 //! - [`inspect`]: dumps on-disk metadata, or the history of one block
 //! - [`check`]: read-only consistency check
+//! - [`salvage`], [`state_backup`]: copies what is readable of a volume to an image
 //! - [`import`]: takes over the devices of another node
 //! - [`online`]: manages the devices of running nodes through the API
 
@@ -11,6 +12,8 @@ mod format;
 mod import;
 mod inspect;
 pub(crate) mod online;
+mod salvage;
+mod state_backup;
 
 use std::future::Future;
 use std::path::Path;
@@ -36,6 +39,8 @@ pub(crate) enum DeviceCommand {
     Inspect(inspect::InspectArgs),
     /// Check a device for corruption without modifying it (offline)
     Check(check::CheckArgs),
+    /// Copy what is readable of a volume to an image file, without modifying the devices (offline)
+    Salvage(salvage::SalvageArgs),
     /// List devices, including missing ones
     List(ListArgs),
     /// Show a device
@@ -56,6 +61,7 @@ pub(crate) fn run(command: &DeviceCommand, format: Format) -> Outcome {
         DeviceCommand::Format(args) => format::run(args, format),
         DeviceCommand::Inspect(args) => inspect::run(args, format),
         DeviceCommand::Check(args) => check::run(args, format),
+        DeviceCommand::Salvage(args) => salvage::run(args, format),
         DeviceCommand::List(args) => online::list(args, format),
         DeviceCommand::Show(args) => online::show(args, format),
         DeviceCommand::Add(args) => online::add(args, format),

@@ -9,6 +9,7 @@
 //! | [`catalog`] | reads and writes replication metadata |
 //! | [`mod@inspect`] | reports device contents for diagnostics |
 //! | [`mod@check`] | verifies all metadata and checksums |
+//! | [`salvage`] | reads what is left of a volume |
 
 mod block_io;
 pub mod catalog;
@@ -19,6 +20,8 @@ pub mod inspect;
 mod journal_scan;
 mod lane_view;
 pub mod open;
+mod read_only;
+pub mod salvage;
 pub mod signature;
 
 pub use catalog::{Catalog, CatalogError, read_catalog, write_catalog};
@@ -27,4 +30,5 @@ pub use format::{ExistingData, FormatError, FormatOptions, TornBlocks, format};
 pub use grow::{GrowError, enable_layers, grow, restore};
 pub use inspect::{DeviceReport, history, inspect};
 pub use open::{CopyState, OpenDevice, OpenError, open};
+pub use salvage::{Defect, DefectRange, Salvage, SalvagePlan, SegmentPlan};
 pub use signature::{Signature, SignatureMatch};

@@ -540,6 +540,12 @@ impl<W: World> Lane<W> {
         }
     }
 
+    /// Ends checkpoints and the periodic task. Reads still work.
+    pub(crate) fn stop_background_tasks(&self) {
+        self.0.closing.set(true);
+        self.0.journal.checkpoint_due.notify_all();
+    }
+
     /// Shuts down the lane: stops background tasks, closes extents and writes a final checkpoint. No I/O may be in
     /// flight.
     ///
@@ -547,8 +553,7 @@ impl<W: World> Lane<W> {
     /// Fails if the lane has stopped or the checkpoint cannot be written.
     pub async fn close(&self) -> Result<(), LaneError> {
         let inner = &self.0;
-        inner.closing.set(true);
-        inner.journal.checkpoint_due.notify_all();
+        self.stop_background_tasks();
         inner.journal.freed.notify_all();
         while inner.tasks.get() > 0 {
             inner.task_finished.notified().await;

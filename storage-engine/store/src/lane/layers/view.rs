@@ -173,9 +173,23 @@ impl<W: World> Lane<W> {
         index: u32,
         blocks: Blocks,
     ) -> Result<DeltaData<W::Buffer>, LaneError> {
-        let search = Search::delta(shard, delta, index, blocks);
+        self.read_unverified_search(&Search::delta(shard, delta, index, blocks)).await
+    }
+
+    /// Like [`Lane::read_delta`], for everything that a view sees.
+    pub(crate) async fn read_view_unverified(
+        &self,
+        View { shard, delta, ancestors }: View<'_>,
+        index: u32,
+        blocks: Blocks,
+    ) -> Result<DeltaData<W::Buffer>, LaneError> {
+        let delta = Delta::through(delta.last());
+        self.read_unverified_search(&Search { shard, delta, ancestors, index, blocks }).await
+    }
+
+    async fn read_unverified_search(&self, search: &Search<'_>) -> Result<DeltaData<W::Buffer>, LaneError> {
         let (Fetched { buffer, checksums }, corrupt) =
-            self.0.read_search(&search, BufferSource::Spare).await?;
+            self.0.read_search(search, BufferSource::Spare).await?;
         let suspect = !corrupt.is_empty() && corrupt.iter().all(|bad| bad.is_suspect);
         Ok(DeltaData { buffer, checksums: checksums.into_vec(), corrupt: indices(&corrupt), suspect })
     }

@@ -5,6 +5,7 @@ mod cost;
 mod faults;
 mod model;
 mod replica;
+mod salvage;
 mod simulation;
 mod volume;
 mod workload;

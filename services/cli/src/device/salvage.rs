@@ -1,0 +1,172 @@
+//! `ashlar device salvage`: copies what is readable of a volume from its devices to a sparse image.
+
+use std::fs::{File, OpenOptions};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use ashlar_reactor::world::{AnyDevice, FileDevice, ReactorWorld};
+use ashlar_store::device::{Defect, DefectRange, Salvage, open, read_catalog};
+use clap::Args;
+use serde::Serialize;
+
+use super::state_backup::{Backups, Selection};
+use super::{BLOCK_BYTES, lock_failure, open_failure};
+use crate::connect::DataCores;
+use crate::exit::{Exit, Failure, Outcome};
+use crate::output::{self, Column, Format, render_table, table};
+use crate::units::{format_bytes, parse_size};
+
+/// Options of `ashlar device salvage`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct SalvageArgs {
+    /// Paths of the block devices or files that store the volume, from any number of nodes
+    #[arg(required = true)]
+    paths: Vec<PathBuf>,
+    /// Name or ID of the volume
+    #[arg(long)]
+    volume: String,
+    /// Read this snapshot of the volume
+    #[arg(long, value_name = "NAME")]
+    snapshot: Option<String>,
+    /// Image file to create
+    #[arg(long, value_name = "FILE")]
+    image: PathBuf,
+    /// Size of the volume, if the devices have no current record of it
+    #[arg(long, value_parser = parse_size)]
+    size: Option<u64>,
+}
+
+/// A range of the image that cannot be trusted, for display.
+#[derive(Debug, Clone, Serialize)]
+struct RangeRecord {
+    offset: u64,
+    bytes: u64,
+    state: &'static str,
+    reason: &'static str,
+}
+
+impl From<&DefectRange> for RangeRecord {
+    fn from(range: &DefectRange) -> Self {
+        let (state, reason) = match range.defect {
+            Defect::Missing => ("missing", "not found or unreadable; the image has zeroes"),
+            Defect::Unverified => ("uncertain", "checksum mismatch or lost metadata"),
+            Defect::Outdated => ("uncertain", "from a replica that may have missed writes"),
+        };
+        Self { offset: range.first * BLOCK_BYTES, bytes: range.blocks * BLOCK_BYTES, state, reason }
+    }
+}
+
+/// Result of a salvage, for display.
+#[derive(Debug, Clone, Serialize)]
+struct SalvageSummary {
+    volume: String,
+    image: PathBuf,
+    bytes: u64,
+    written_bytes: u64,
+    missing_bytes: u64,
+    uncertain_bytes: u64,
+    ranges: Vec<RangeRecord>,
+    warnings: Vec<String>,
+}
+
+impl SalvageSummary {
+    fn render(&self) -> String {
+        let mut text: String = self.warnings.iter().map(|warning| format!("warning: {warning}\n")).collect();
+        if !self.ranges.is_empty() {
+            let mut rows = table(&["offset", "bytes", "state", "reason"].map(Column::Text));
+            for RangeRecord { offset, bytes, state, reason } in &self.ranges {
+                rows.add_row([&offset.to_string(), &bytes.to_string(), *state, *reason]);
+            }
+            text += &render_table(&rows);
+        }
+        let [bytes, written, missing, uncertain] =
+            [self.bytes, self.written_bytes, self.missing_bytes, self.uncertain_bytes].map(format_bytes);
+        let (volume, image) = (&self.volume, self.image.display());
+        text + &format!(
+            "volume {volume} ({bytes}): wrote {written} to {image}; {missing} missing, {uncertain} uncertain\n"
+        )
+    }
+}
+
+/// Runs `ashlar device salvage`.
+pub(crate) fn run(args: &SalvageArgs, format: Format) -> Outcome {
+    let claim = |path: &PathBuf| {
+        FileDevice::claim(path).map_err(|error| lock_failure(&format!("reading {}", path.display()), &error))
+    };
+    let devices = args.paths.iter().map(claim).collect::<Outcome<Vec<_>>>()?;
+    let (cores, owned) = (DataCores::for_devices()?, args.clone());
+    let summary = cores.run(move || salvage(owned, devices));
+    cores.stop();
+    let summary = summary?;
+    match format {
+        Format::Table => output::print(&summary.render())?,
+        Format::Structured => output::print_document(&summary)?,
+    }
+    match summary.ranges.len() {
+        0 => Ok(()),
+        ranges => {
+            let reason = format!("the image was written, but {ranges} ranges are missing or uncertain");
+            Err(Failure::new(Exit::Failed, format!("salvaging volume {}", args.volume), reason).hint(
+                "add any other devices that have had a replica of the volume, and check its file system",
+            ))
+        }
+    }
+}
+
+async fn salvage(args: SalvageArgs, devices: Vec<FileDevice>) -> Outcome<SalvageSummary> {
+    let (mut salvage, mut backups, mut warnings) =
+        (Salvage::new(ReactorWorld), Backups::default(), Vec::new());
+    let devices = Vec::from_iter(devices.into_iter().map(AnyDevice::File));
+    for (path, device) in args.paths.iter().zip(&devices) {
+        let (path, action) = (path.display(), format!("reading {}", path.display()));
+        let disk = device.open().map_err(|error| Failure::file(&action, &error))?;
+        let superblock =
+            open(&ReactorWorld, &disk).await.map_err(|error| open_failure(&action, &error))?.superblock;
+        let catalog = read_catalog(&ReactorWorld, &disk, &superblock).await;
+        if let Err(cause) =
+            backups.add(&superblock, &catalog.map(|catalog| catalog.bytes).unwrap_or_default())
+        {
+            warnings.push(format!("{path}: {cause}"));
+        }
+        for (lane, error) in salvage.add_device(disk, &superblock).await {
+            warnings.push(format!("{path}: failed to open lane {lane}: {error}"));
+        }
+    }
+    let selection = Selection { volume: &args.volume, snapshot: args.snapshot.as_deref(), bytes: args.size };
+    let plan = backups.plan(&selection, &salvage.volumes())?;
+    if plan.segments.is_empty() {
+        warnings.push(
+            "the devices have no record of the volume; if it is a clone, inherited blocks read as zeroes"
+                .to_owned(),
+        );
+    }
+    let failure = |error| Failure::file(format!("writing {}", args.image.display()), &error);
+    let (bytes, mut written_bytes) = (plan.blocks * BLOCK_BYTES, 0);
+    let image = create_image(&args.image, bytes).map_err(failure)?;
+    let write = |first: u64, data: &[u8]| {
+        written_bytes += data.len() as u64;
+        image.write_all_at(data, first * BLOCK_BYTES)
+    };
+    let defects = salvage.read(&plan, write).await.map_err(failure)?;
+    image.sync_all().map_err(failure)?;
+    let (missing, uncertain): (Vec<&DefectRange>, _) =
+        defects.iter().partition(|range| range.defect == Defect::Missing);
+    let [missing_bytes, uncertain_bytes] =
+        [missing, uncertain].map(|ranges| ranges.iter().map(|range| range.blocks * BLOCK_BYTES).sum());
+    Ok(SalvageSummary {
+        volume: plan.volume.to_string(),
+        image: args.image.clone(),
+        bytes,
+        written_bytes,
+        missing_bytes,
+        uncertain_bytes,
+        ranges: defects.iter().map(RangeRecord::from).collect(),
+        warnings,
+    })
+}
+
+/// Creates a sparse file that only its owner can read. Never overwrites anything, least of all a device.
+fn create_image(path: &Path, bytes: u64) -> std::io::Result<File> {
+    let image = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    image.set_len(bytes).map(|()| image)
+}

@@ -1,0 +1,260 @@
+//! Finds a volume's geometry, snapshots and ancestors in the backups of the node state on its devices.
+//!
+//! Only the fields that `ashlar device salvage` needs are decoded, so backups of any version are accepted.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read as _;
+
+use ashlar_store::device::{SalvagePlan, SegmentPlan};
+use ashlar_store::format::Superblock;
+use ashlar_store::{EXTENT_BLOCKS, Layer};
+use flate2::bufread::GzDecoder;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use uuid::Uuid;
+
+use super::BLOCK_BYTES;
+use crate::exit::{Exit, Failure, Outcome};
+
+/// The geometry of a volume without a record, which is that of every volume that the API creates.
+const SEGMENT_BYTES: u64 = 32 << 30;
+const SHARDS: u32 = 32;
+
+/// Maximum size of a backup after decompression: 64 times the largest catalog.
+const DECOMPRESSED_BYTES_MAX: u64 = 1 << 30;
+
+/// Length of the mark, starting with `!`, that precedes an outdated backup (SNAPSHOTS F8).
+const MARK_BYTES: usize = 9;
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct NodeState {
+    revision: u64,
+    replicas: BTreeMap<Uuid, Vec<Vec<LocalReplica>>>,
+    volume_records: BTreeMap<Uuid, Record>,
+}
+
+#[derive(Deserialize)]
+struct LocalReplica {
+    pool: Uuid,
+    devices: BTreeSet<Uuid>,
+}
+
+#[derive(Deserialize)]
+struct Record {
+    as_of: (u64, u64),
+    spec: String,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct Volume {
+    name: String,
+    bytes: u64,
+    segment_bytes: u64,
+    shards: u32,
+    history: History,
+    segments: Vec<Segment>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct History {
+    access: String,
+    snapshots: BTreeMap<u32, Snapshot>,
+}
+
+#[derive(Deserialize)]
+struct Snapshot {
+    name: String,
+    bytes: u64,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct Segment {
+    replicas: BTreeMap<Uuid, Replica>,
+    history: SegmentHistory,
+}
+
+#[derive(Deserialize)]
+struct Replica {
+    pool: Uuid,
+    in_sync: Option<IgnoredAny>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct SegmentHistory {
+    ancestors: Vec<Ancestor>,
+}
+
+#[derive(Deserialize)]
+struct Ancestor {
+    volume: Uuid,
+    layer: u32,
+}
+
+/// What the operator asks for.
+pub(super) struct Selection<'a> {
+    /// Name or ID.
+    pub(super) volume: &'a str,
+    pub(super) snapshot: Option<&'a str>,
+    /// Overrides the recorded size.
+    pub(super) bytes: Option<u64>,
+}
+
+/// The newest backup of each node, and the devices that have been given.
+#[derive(Default)]
+pub(super) struct Backups {
+    nodes: BTreeMap<Uuid, NodeState>,
+    devices: BTreeSet<Uuid>,
+}
+
+impl Backups {
+    /// Adds a device and its catalog. Returns a warning if the backup is unusable or outdated.
+    pub(super) fn add(&mut self, superblock: &Superblock, catalog: &[u8]) -> Result<(), &'static str> {
+        self.devices.insert(superblock.device.0);
+        let is_marked = catalog.starts_with(b"!");
+        let (backup, mut json) =
+            (catalog.get(if is_marked { MARK_BYTES } else { 0 }..).unwrap_or_default(), Vec::new());
+        let is_compressed =
+            GzDecoder::new(backup).take(DECOMPRESSED_BYTES_MAX).read_to_end(&mut json).is_ok();
+        let state: NodeState = serde_json::from_slice(if is_compressed { &json } else { backup })
+            .map_err(|_| "the device has no readable backup of its node's state")?;
+        let newest = self.nodes.entry(superblock.node).or_default();
+        if state.revision >= newest.revision {
+            *newest = state;
+        }
+        if is_marked { Err("the backup of the node's state is outdated") } else { Ok(()) }
+    }
+
+    /// Returns the newest record of each volume.
+    fn volumes(&self) -> BTreeMap<Uuid, Volume> {
+        let mut records = Vec::from_iter(self.nodes.values().flat_map(|state| &state.volume_records));
+        records.sort_by_key(|(_, record)| record.as_of);
+        records
+            .into_iter()
+            .filter_map(|(id, record)| Some((*id, serde_json::from_str(&record.spec).ok()?)))
+            .collect()
+    }
+
+    /// Describes the selected volume. `stored` are the volumes that have shards on the devices.
+    pub(super) fn plan(&self, selection: &Selection<'_>, stored: &BTreeSet<Uuid>) -> Outcome<SalvagePlan> {
+        let (action, volumes) = (format!("salvaging volume {}", selection.volume), self.volumes());
+        let snapshot_of = |volume: &Volume| {
+            let mut snapshots = volume.history.snapshots.iter();
+            let (layer, snapshot) = snapshots.find(|(_, found)| Some(&*found.name) == selection.snapshot)?;
+            Some((Layer(*layer), snapshot.bytes))
+        };
+        let wanted = Uuid::parse_str(selection.volume).ok();
+        // A deleted or reverted volume stays hidden while it has snapshots (CONTROL C35).
+        let found = Vec::from_iter(volumes.iter().filter(|(id, volume)| {
+            let has_name = volume.name == selection.volume;
+            match selection.snapshot {
+                Some(_) => (has_name || wanted == Some(**id)) && snapshot_of(volume).is_some(),
+                None => wanted == Some(**id) || has_name && volume.history.access != "hidden",
+            }
+        }));
+        let unrecorded = Volume { segment_bytes: SEGMENT_BYTES, shards: SHARDS, ..Volume::default() };
+        let (id, volume) =
+            match (&found[..], wanted.filter(|id| stored.contains(id) && selection.snapshot.is_none())) {
+                ([(id, volume)], _) => (**id, *volume),
+                ([], Some(id)) if selection.bytes.is_some() => (id, &unrecorded),
+                ([], Some(_)) => {
+                    return Err(
+                        Failure::usage(action, "the devices have no record of its size").hint("add --size")
+                    );
+                }
+                (found, _) => {
+                    let reason =
+                        if found.is_empty() { "no such volume or snapshot" } else { "the name is ambiguous" };
+                    return Err(Failure::new(Exit::NotFound, action, reason).hint(describe(&volumes, stored)));
+                }
+            };
+        let snapshot = snapshot_of(volume);
+        let bytes = selection.bytes.or(snapshot.map(|(_, bytes)| bytes)).unwrap_or(volume.bytes);
+        Ok(SalvagePlan {
+            volume: id,
+            snapshot: snapshot.map(|(layer, _)| layer),
+            blocks: bytes.min(i64::MAX as u64).div_ceil(BLOCK_BYTES),
+            segment_extents: (volume.segment_bytes / BLOCK_BYTES / u64::from(EXTENT_BLOCKS)) as u32,
+            shards: volume.shards,
+            segments: volume
+                .segments
+                .iter()
+                .enumerate()
+                .map(|(index, item)| self.segment((id, index), item))
+                .collect(),
+        })
+    }
+
+    fn segment(&self, (volume, index): (Uuid, usize), segment: &Segment) -> SegmentPlan {
+        let in_sync = segment.replicas.values().filter(|replica| replica.in_sync.is_some());
+        let pools = BTreeSet::from_iter(in_sync.map(|replica| replica.pool));
+        let mut local =
+            self.nodes.values().filter_map(|state| state.replicas.get(&volume)?.get(index)).flatten();
+        let has_all_devices = local.any(|LocalReplica { pool, devices }| {
+            pools.contains(pool) && !devices.is_empty() && devices.is_subset(&self.devices)
+        });
+        let ancestors =
+            segment.history.ancestors.iter().map(|ancestor| (ancestor.volume, Layer(ancestor.layer)));
+        SegmentPlan { ancestors: ancestors.collect(), in_sync_pools: Some(pools), has_all_devices }
+    }
+}
+
+/// Lists the volumes that can be selected.
+fn describe(volumes: &BTreeMap<Uuid, Volume>, stored: &BTreeSet<Uuid>) -> String {
+    let describe = |id: &Uuid| {
+        let Some(Volume { name, history, .. }) = volumes.get(id) else { return format!("\n  {id}") };
+        let snapshots = history.snapshots.values().map(|snapshot| format!(", snapshot {}", snapshot.name));
+        format!("\n  {id} ({name}{})", String::from_iter(snapshots))
+    };
+    match stored.is_empty() {
+        true => "the devices store no volumes".to_owned(),
+        false => format!(
+            "select one of these volumes by its ID:{}",
+            String::from_iter(stored.iter().map(describe))
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn name_selects_the_visible_volume_or_the_one_with_the_snapshot() {
+        let [old, new, pool, device] = [1, 2, 3, 4].map(Uuid::from_u128);
+        let record = |history, ancestors| {
+            let replicas = json!({ pool.to_string(): { "pool": pool, "in_sync": {} } });
+            let segments = json!([{ "replicas": replicas, "history": { "ancestors": ancestors } }]);
+            let spec = json!({ "name": "db", "bytes": 8192, "history": history, "segments": segments });
+            json!({ "as_of": [1, 1], "spec": spec.to_string() })
+        };
+        let hidden = json!({ "access": "hidden", "snapshots": { "7": { "name": "s", "bytes": 4096 } } });
+        let state = json!({
+            "replicas": { new.to_string(): [[{ "pool": pool, "devices": [device] }]] },
+            "volume_records": {
+                old.to_string(): record(hidden, json!([])),
+                new.to_string(): record(json!({}), json!([{ "volume": old, "layer": 7 }])),
+            },
+        });
+        let state = serde_json::from_value(state).expect("decode state");
+        let backups = Backups { nodes: [(pool, state)].into(), devices: [device].into() };
+        let plan =
+            |volume, snapshot| backups.plan(&Selection { volume, snapshot, bytes: None }, &[old, new].into());
+        let head = plan("db", None).expect("find volume");
+        assert_eq!((head.volume, head.snapshot, head.blocks), (new, None, 2));
+        let in_sync_pools = Some([pool].into());
+        assert_eq!(
+            head.segments,
+            [SegmentPlan { ancestors: vec![(old, Layer(7))], in_sync_pools, has_all_devices: true }]
+        );
+        let snapshot = plan("db", Some("s")).expect("find snapshot");
+        assert_eq!((snapshot.volume, snapshot.snapshot, snapshot.blocks), (old, Some(Layer(7)), 1));
+        assert!(plan("other", None).is_err() && plan("db", Some("other")).is_err());
+    }
+}

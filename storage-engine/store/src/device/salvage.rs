@@ -1,0 +1,325 @@
+//! Reads what is left of a volume from its devices, offline and without modifying them (PROTOCOL S24).
+//!
+//! The lanes are opened by ordinary recovery, whose writes stay in memory. Salvage therefore sees exactly what a node
+//! would. Unlike a node, it also returns blocks that cannot be verified, and says which those are.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use ashlar_io::{BLOCK_BYTES, World};
+use uuid::Uuid;
+
+use super::read_only::{ReadOnlyDisk, ReadOnlyWorld};
+use crate::format::Superblock;
+use crate::ids::{Blocks, Delta, EXTENT_BLOCKS, Layer, SegmentId, ShardId, Version};
+use crate::lane::{
+    Ancestor, Lane, LaneConfig, LaneError, LaneLocation, OpenError, ShardStage, SlabMap, View,
+};
+
+/// The volume or snapshot to read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SalvagePlan {
+    /// The volume.
+    pub volume: Uuid,
+    /// The layer that the snapshot ended, or `None` for the newest data.
+    pub snapshot: Option<Layer>,
+    /// Size in blocks.
+    pub blocks: u64,
+    /// Number of extents in a full segment.
+    pub segment_extents: u32,
+    /// Number of shards per segment.
+    pub shards: u32,
+    /// The segments in order. Those beyond the end have the default.
+    pub segments: Vec<SegmentPlan>,
+}
+
+/// What is known about one segment.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SegmentPlan {
+    /// The volume and layer of each snapshot from which the segment inherits, nearest first.
+    pub ancestors: Vec<(Uuid, Layer)>,
+    /// The pools of the in-sync replicas, or `None` if they are unknown.
+    pub in_sync_pools: Option<BTreeSet<Uuid>>,
+    /// Whether all devices of an in-sync replica are given, so that a shard that none of them has was never written.
+    pub has_all_devices: bool,
+}
+
+/// Why blocks of the image cannot be trusted, from bad to worse.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Defect {
+    /// The blocks are valid, but come from a replica or copy that may have missed writes.
+    Outdated,
+    /// The blocks fail their checksum, or lost metadata may have described newer ones.
+    Unverified,
+    /// Nothing could be read.
+    Missing,
+}
+
+/// Consecutive blocks with the same defect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DefectRange {
+    /// First block, from the start of the volume.
+    pub first: u64,
+    /// Number of blocks.
+    pub blocks: u64,
+    /// The defect.
+    pub defect: Defect,
+}
+
+/// The open lanes of the devices to salvage.
+#[derive(Debug)]
+pub struct Salvage<W: World> {
+    world: ReadOnlyWorld<W>,
+    /// Each with its pool.
+    lanes: Vec<(Uuid, Lane<ReadOnlyWorld<W>>)>,
+    has_failed_lanes: bool,
+}
+
+/// A lane's copy of a shard.
+struct Source<'a, W: World> {
+    lane: &'a Lane<ReadOnlyWorld<W>>,
+    is_outdated: bool,
+    /// The extents in which it or an ancestor has anything, or `None` if an ancestor is missing.
+    extents: Option<BTreeSet<u32>>,
+}
+
+/// A shard of the view, and its copies from best to worst.
+struct ShardSources<'a, W: World> {
+    id: ShardId,
+    delta: Delta,
+    ancestors: Vec<Ancestor>,
+    sources: Vec<Source<'a, W>>,
+}
+
+impl<W: World> Salvage<W> {
+    /// Starts without any device.
+    pub fn new(world: W) -> Self {
+        Self { world: ReadOnlyWorld(world), lanes: Vec::new(), has_failed_lanes: false }
+    }
+
+    /// Opens the lanes of a device. Returns those that cannot be opened, whose shards will be missing.
+    pub async fn add_device(&mut self, disk: W::Disk, superblock: &Superblock) -> Vec<(u32, OpenError)> {
+        let (disk, &Superblock { device, layout, pool, .. }) = (ReadOnlyDisk::new(disk), superblock);
+        let slabs = SlabMap::read(&self.world, &disk, device, &layout).await.map(Arc::new);
+        let (config, mut failed) = (LaneConfig::default(), Vec::new());
+        for number in 0..layout.lanes() {
+            let site = LaneLocation { device, layout, lane: number };
+            let open =
+                async { Lane::open(self.world.clone(), disk.clone(), site, slabs.clone()?, config).await };
+            match Box::pin(open).await {
+                Ok(lane) => {
+                    // Checkpoints would only fill the memory.
+                    lane.stop_background_tasks();
+                    self.lanes.push((pool, lane));
+                }
+                Err(error) => failed.push((number, error)),
+            }
+        }
+        self.has_failed_lanes |= !failed.is_empty();
+        failed
+    }
+
+    /// Returns the volumes of which any shard was found.
+    pub fn volumes(&self) -> BTreeSet<Uuid> {
+        self.lanes
+            .iter()
+            .flat_map(|(_, lane)| lane.shards().into_values())
+            .map(|id| id.segment.volume)
+            .collect()
+    }
+
+    /// Calls `write` with the first block and the data of each range that is not all zeroes, in ascending order.
+    /// Returns the ranges that cannot be trusted.
+    ///
+    /// # Errors
+    /// Returns the first error of `write`.
+    pub async fn read<E>(
+        &self,
+        plan: &SalvagePlan,
+        mut write: impl FnMut(u64, &[u8]) -> Result<(), E>,
+    ) -> Result<Vec<DefectRange>, E> {
+        let (mut defects, unknown) = (Vec::new(), SegmentPlan::default());
+        let segment_blocks = u64::from(plan.segment_extents.max(1)) * u64::from(EXTENT_BLOCKS);
+        for (index, first) in (0..).zip((0..plan.blocks).step_by(segment_blocks as usize)) {
+            let (id, end) =
+                (SegmentId { volume: plan.volume, index }, plan.blocks.min(first + segment_blocks));
+            let segment = plan.segments.get(index as usize).unwrap_or(&unknown);
+            let ids =
+                (0..plan.shards.min(plan.segment_extents).max(1)).map(|index| ShardId { segment: id, index });
+            let shards = Vec::from_iter(ids.map(|id| self.sources(plan, segment, id)));
+            let is_complete =
+                segment.has_all_devices && segment.ancestors.is_empty() && !self.may_lack_shards(id);
+            for ((extent, first), shard) in
+                (0..).zip((first..end).step_by(EXTENT_BLOCKS as usize)).zip(shards.iter().cycle())
+            {
+                let count = (end - first).min(EXTENT_BLOCKS.into()) as u32;
+                let is_empty = |source: &Source<'_, W>| {
+                    source.extents.as_ref().is_some_and(|all| !all.contains(&extent))
+                };
+                match shard.sources.first() {
+                    None if is_complete => {}
+                    None => push(&mut defects, first, count.into(), Defect::Missing),
+                    Some(best) if is_empty(best) && !best.is_outdated => {}
+                    Some(_) => shard.read_extent((extent, first, count), &mut write, &mut defects).await?,
+                }
+            }
+            self.world.yield_now().await;
+        }
+        Ok(defects)
+    }
+
+    fn may_lack_shards(&self, segment: SegmentId) -> bool {
+        let mut lanes = self.lanes.iter().map(|(_, lane)| lane.damage());
+        self.has_failed_lanes
+            || lanes.any(|lane| lane.may_lack_shards || lane.incomplete_segments.contains(&segment))
+    }
+
+    fn sources(&self, plan: &SalvagePlan, segment: &SegmentPlan, id: ShardId) -> ShardSources<'_, W> {
+        // A backup of the volume's record may predate its newest snapshot, so the head is not taken from it.
+        let delta = Delta::through(plan.snapshot.unwrap_or(Layer(u32::MAX)));
+        let ancestor = |&(volume, layer)| Ancestor {
+            shard: ShardId { segment: SegmentId { volume, ..id.segment }, ..id },
+            layer,
+        };
+        let ancestors = Vec::from_iter(segment.ancestors.iter().map(ancestor));
+        let mut sources = Vec::new();
+        for (pool, lane) in &self.lanes {
+            let (Some(marks), Some(stage)) =
+                (lane.slot(id).and_then(|slot| lane.marks(slot)), lane.stage(id))
+            else {
+                continue;
+            };
+            let levels = ancestors.iter().map(|ancestor| (ancestor.shard, Delta::through(ancestor.layer)));
+            let extents = levels.chain([(id, delta)]).map(|(shard, delta)| {
+                let indices = (id.index..plan.segment_extents).step_by(plan.shards.max(1) as usize);
+                lane.limit_damaged_extents(shard, indices);
+                lane.delta_extents(shard, delta).ok()
+            });
+            let extents = extents
+                .collect::<Option<Vec<_>>>()
+                .map(|all| all.iter().flatten().map(|extent| extent.index).collect());
+            // A base is set during a resync (PROTOCOL R5).
+            let is_outdated = stage != ShardStage::Live
+                || marks.base != Version::ZERO
+                || segment.in_sync_pools.as_ref().is_some_and(|pools| !pools.contains(pool));
+            let newest =
+                lane.slot(id).and_then(|slot| lane.uncommitted(slot).pop()).map(|record| record.version);
+            sources.push((
+                newest.unwrap_or(marks.committed),
+                marks.committed,
+                Source { lane, is_outdated, extents },
+            ));
+        }
+        // The list of in-sync replicas may itself be outdated (PROTOCOL S5).
+        let committed = sources.iter().map(|(_, committed, _)| committed.sequence).max().unwrap_or(0);
+        sources.iter_mut().for_each(|(newest, _, source)| source.is_outdated |= newest.sequence < committed);
+        sources.sort_by_key(|(newest, _, source)| (source.is_outdated, std::cmp::Reverse(*newest)));
+        ShardSources {
+            id,
+            delta,
+            ancestors,
+            sources: sources.into_iter().map(|(.., source)| source).collect(),
+        }
+    }
+}
+
+impl<W: World> ShardSources<'_, W> {
+    /// Reads the first `count` blocks of an extent that starts at block `first` of the volume.
+    async fn read_extent<E>(
+        &self,
+        (index, first, count): (u32, u64, u32),
+        write: &mut impl FnMut(u64, &[u8]) -> Result<(), E>,
+        defects: &mut Vec<DefectRange>,
+    ) -> Result<(), E> {
+        for start in (0..count).step_by(W::MAX_BUFFER_BLOCKS) {
+            let Some(blocks) = Blocks::new(start, (count - start).min(W::MAX_BUFFER_BLOCKS as u32)) else {
+                break;
+            };
+            let mut chunk = Chunk::new(blocks);
+            for source in &self.sources {
+                if chunk.defects.iter().any(Option::is_some)
+                    && let Err(LaneError::Disk(_) | LaneError::MissingShard { .. }) =
+                        self.improve(&mut chunk, source, index, blocks).await
+                {
+                    for block in blocks.singles() {
+                        // The block keeps its defect.
+                        let _ = self.improve(&mut chunk, source, index, block).await;
+                    }
+                }
+            }
+            let (first, mut offset) = (first + u64::from(start), 0);
+            let has_data = Vec::from_iter(chunk.bytes.chunks_exact(BLOCK_BYTES).map(has_data));
+            for run in has_data.chunk_by(PartialEq::eq) {
+                if run[0] {
+                    write(
+                        first + offset as u64,
+                        &chunk.bytes[offset * BLOCK_BYTES..][..run.len() * BLOCK_BYTES],
+                    )?;
+                }
+                offset += run.len();
+            }
+            for (block, defect) in (first..).zip(chunk.defects) {
+                defect.into_iter().for_each(|defect| push(defects, block, 1, defect));
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces those of `blocks` of which `source` has a better version.
+    async fn improve(
+        &self,
+        chunk: &mut Chunk,
+        source: &Source<'_, W>,
+        index: u32,
+        blocks: Blocks,
+    ) -> Result<(), LaneError> {
+        let view = View { shard: self.id, delta: self.delta, ancestors: &self.ancestors };
+        let read = source.lane.read_view_unverified(view, index, blocks).await?;
+        for (position, block) in (blocks.first()..blocks.end()).enumerate() {
+            let found = read
+                .buffer
+                .as_ref()
+                .map_or(&[0; BLOCK_BYTES][..], |data| &data[position * BLOCK_BYTES..][..BLOCK_BYTES]);
+            let defect = match read.corrupt.contains(&block) {
+                false => source.is_outdated.then_some(Defect::Outdated),
+                true if has_data(found) => Some(Defect::Unverified),
+                true => Some(Defect::Missing),
+            };
+            let offset = (block - chunk.first) as usize;
+            if defect < chunk.defects[offset] {
+                chunk.defects[offset] = defect;
+                chunk.bytes[offset * BLOCK_BYTES..][..BLOCK_BYTES].copy_from_slice(found);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The best version so far of consecutive blocks of an extent.
+struct Chunk {
+    first: u32,
+    bytes: Vec<u8>,
+    defects: Vec<Option<Defect>>,
+}
+
+impl Chunk {
+    fn new(blocks: Blocks) -> Self {
+        let count = blocks.count() as usize;
+        Self {
+            first: blocks.first(),
+            bytes: vec![0; count * BLOCK_BYTES],
+            defects: vec![Some(Defect::Missing); count],
+        }
+    }
+}
+
+fn has_data(block: &[u8]) -> bool {
+    block != [0; BLOCK_BYTES]
+}
+
+fn push(defects: &mut Vec<DefectRange>, first: u64, blocks: u64, defect: Defect) {
+    match defects.last_mut() {
+        Some(last) if (last.first + last.blocks, last.defect) == (first, defect) => last.blocks += blocks,
+        _ => defects.push(DefectRange { first, blocks, defect }),
+    }
+}

@@ -1,0 +1,96 @@
+//! Offline reads of damaged volumes, snapshots and clones (PROTOCOL S24).
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+
+use ashlar_io::BLOCK_BYTES;
+use ashlar_store::Layer;
+use ashlar_store::device::{self, Defect, Salvage, SalvagePlan, SegmentPlan};
+use ashlar_store::format::{Extent, Slab, Slot};
+
+use super::volume::{Volume, decode};
+use crate::blocks;
+use crate::fixture::{Fixture, run};
+
+/// Returns a plan for two extents, which are in one shard.
+fn plan(volume: &Volume, snapshot: Option<Layer>, segment: SegmentPlan) -> SalvagePlan {
+    let volume = volume.shard.segment.volume;
+    SalvagePlan { volume, snapshot, blocks: 2048, segment_extents: 2, shards: 1, segments: vec![segment] }
+}
+
+/// Returns the values in the image by block, and the first block, length and defect of each range.
+async fn salvage(fixture: &Fixture, plan: &SalvagePlan) -> (Vec<(u64, u64)>, Vec<(u64, u64, Defect)>) {
+    let writes = || fixture.device.counts().values().map(|count| count.writes).sum::<u64>();
+    let (world, disk, mut image) = (fixture.world(), fixture.open_disk().await, BTreeMap::new());
+    let (superblock, before) = (device::open(&world, &disk).await.expect("open device").superblock, writes());
+    let mut salvage = Salvage::new(world);
+    assert!(salvage.add_device(disk, &superblock).await.is_empty());
+    let write = |first: u64, bytes: &[u8]| {
+        image.extend((first..).zip(bytes.chunks_exact(BLOCK_BYTES).map(decode)));
+        Ok::<_, Infallible>(())
+    };
+    let Ok(defects) = salvage.read(plan, write).await;
+    assert_eq!(writes(), before, "the device is not modified");
+    fixture.kill(salvage).await;
+    (
+        image.into_iter().collect(),
+        defects.iter().map(|range| (range.first, range.blocks, range.defect)).collect(),
+    )
+}
+
+#[test]
+fn views_are_read_from_a_crashed_device() {
+    run(async |fixture: Fixture| {
+        let (lane, mut volume) = (fixture.layered_lane().await, Volume::new(0));
+        volume.write(&fixture, &lane, 0, blocks(0, 2), 1).await.expect("write blocks");
+        let snapshot = volume.snapshot();
+        let clone = volume.clone_at(snapshot, 1);
+        volume.write(&fixture, &lane, 0, blocks(1, 1), 2).await.expect("write block");
+        clone.write(&fixture, &lane, 1, blocks(0, 1), 3).await.expect("write block");
+        fixture.kill(lane).await;
+        let inherits =
+            SegmentPlan { ancestors: vec![(volume.shard.segment.volume, snapshot)], ..Default::default() };
+        for (plan, expected) in [
+            (plan(&volume, None, SegmentPlan::default()), vec![(0, 1), (1, 2)]),
+            (plan(&volume, Some(snapshot), SegmentPlan::default()), vec![(0, 1), (1, 1)]),
+            (plan(&clone, None, inherits), vec![(0, 1), (1, 1), (1024, 3)]),
+        ] {
+            assert_eq!(salvage(&fixture, &plan).await, (expected, Vec::new()));
+        }
+        let absent = |has_all_devices| {
+            plan(&Volume::new(2), None, SegmentPlan { has_all_devices, ..Default::default() })
+        };
+        assert_eq!(salvage(&fixture, &absent(true)).await.1, []);
+        assert_eq!(salvage(&fixture, &absent(false)).await.1, [(0, 2048, Defect::Missing)]);
+    });
+}
+
+#[test]
+fn damaged_and_outdated_ranges_are_listed() {
+    run(async |fixture: Fixture| {
+        let (lane, volume) = (fixture.layered_lane().await, Volume::new(0));
+        for index in 0..2 {
+            volume.write(&fixture, &lane, index, blocks(0, 3), 1).await.expect("write blocks");
+        }
+        lane.close().await.expect("close lane");
+        fixture.kill(lane).await;
+        let stale = SegmentPlan { in_sync_pools: Some([].into()), ..Default::default() };
+        let (image, defects) = salvage(&fixture, &plan(&volume, None, stale)).await;
+        assert_eq!((image.len(), defects), (6, vec![(0, 2048, Defect::Outdated)]));
+        let block = |block| fixture.layout.extent_block(Extent(0), block);
+        fixture.device.make_unreadable(block(1));
+        fixture.device.overwrite(block(2), fixture.device.peek(block(0)));
+        fixture.device.corrupt(fixture.layout.checksum_page(Extent(1), Slot::Odd));
+        let plan = plan(&volume, None, SegmentPlan::default());
+        let (image, defects) = salvage(&fixture, &plan).await;
+        assert_eq!(image, [(0, 1), (2, 1), (1024, 1), (1025, 1), (1026, 1)]);
+        let (missing, unverified) = (Defect::Missing, Defect::Unverified);
+        assert_eq!(
+            defects,
+            [(1, 1, missing), (2, 1, unverified), (1024, 3, unverified), (1027, 1021, missing)]
+        );
+        fixture.device.corrupt(fixture.layout.slab(Slab(0)).table_page(0, Slot::Odd));
+        let (image, defects) = salvage(&fixture, &plan).await;
+        assert_eq!((image.len(), defects[0]), (3, (0, 1024, Defect::Missing)));
+    });
+}
