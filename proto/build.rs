@@ -13,6 +13,7 @@ const FILES: &[&str] = &[
     "ashlar/v1/event.proto",
     "ashlar/v1/health.proto",
     "ashlar/v1/host.proto",
+    "ashlar/v1/integrity.proto",
     "ashlar/v1/node.proto",
     "ashlar/v1/operation.proto",
     "ashlar/v1/snapshot.proto",

@@ -83,7 +83,7 @@ groups:
           runbook_url: docs/runbooks/AshlarFailover.md
 
       - alert: AshlarDataLost
-        expr: sum by (cluster) (max_over_time(cluster:ashlar_conditions:count{kind="VolumeDataLost"}[1h])) > 0
+        expr: sum by (cluster) (max_over_time(cluster:ashlar_conditions:count{kind="VolumeDataLost"}[5m])) > 0
         labels: { severity: page }
         annotations:
           summary: '{{ $value }} volume(s) have blocks without an intact replica'

@@ -208,8 +208,9 @@ tests:
     interval: 1m
     input_series:
       - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="VolumeDataLost"}'
-        values: '0x10 1x10'
+        values: '0x10 1x10 0x20'
     alert_rule_test:
+      - { alertname: AshlarDataLost, eval_time: 35m }
       - { alertname: AshlarDataLost, eval_time: 10m }
       - alertname: AshlarDataLost
         eval_time: 13m

@@ -358,7 +358,7 @@ test('runbook commands work', () => {
   const isLast = ({ command }) => command.includes('remove');
   for (const { command, isBlock } of commands(repoPath('docs/runbooks')).sort((a, b) => isLast(a) - isLast(b))) {
     const [program, ...args] = command.split(' ');
-    const [verbs] = /^([a-z]+( |$))*/.exec(args.join(' '));
+    const [verbs] = /^([a-z][a-z-]*( |$))*/.exec(args.join(' '));
     const help = run(program, ...verbs.split(' ').filter(Boolean), '--help');
     for (const option of args.filter((word) => program !== 'curl' && word.startsWith('-')))
       assert.match(help, new RegExp(`^ +(-\\w, )?${option}\\b`, 'm'), command);

@@ -10,7 +10,7 @@ use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::command::{PrimaryChange, PrimaryChangeCause};
 use ashlar_control::ids::{NodeId, PoolId, VolumeId};
 use ashlar_control::report::NodeReport;
-use ashlar_control::state::{Primary, State, Volume};
+use ashlar_control::state::{BLOCK_BYTES, Primary, State, Volume};
 use ashlar_io::sync::Notify;
 use ashlar_io::{Bug, Instant};
 use ashlar_replication::{Layout, LayoutError};
@@ -166,6 +166,7 @@ impl<E: Environment> Agent<E> {
                 layout: layout(volume).ok(),
                 primary_epoch: volume.primary_epoch,
                 replica_count: volume.replica_count.into(),
+                lost_bytes: volume.integrity.lost_blocks().saturating_mul(BLOCK_BYTES),
                 replicas: replicas.collect(),
             }
         };

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ashlar_control::ids::VolumeId;
-use ashlar_io::{BLOCK_BYTES, Instant};
-use ashlar_replication::Layout;
+use ashlar_io::Instant;
 use ashlar_replication::status::Counts;
 
 /// Minimum interval between messages about one volume.
@@ -20,11 +19,11 @@ impl CorruptionLog {
         self.0.retain(|id, _| is_open(id));
     }
 
-    /// Logs the increase of a volume's counters since the last message.
+    /// Logs the increase of a volume's counters since the last message. `offset` is that of a lost block, in bytes.
     pub(crate) fn record(
         &mut self,
         id: VolumeId,
-        (volume, layout): (&str, Option<Layout>),
+        (volume, offset): (&str, Option<u64>),
         counts: Counts,
         now: Instant,
     ) {
@@ -38,9 +37,6 @@ impl CorruptionLog {
         let (corrupted, repaired) = (increase(|counts| counts.corrupted), increase(|counts| counts.repaired));
         let (lost, arbitrated) = (increase(|counts| counts.lost), increase(|counts| counts.arbitrated));
         if lost > 0 {
-            let offset = layout.zip(counts.lost_at).map(|(layout, address)| {
-                layout.offset(address.segment, address.extent) + u64::from(address.block) * BLOCK_BYTES as u64
-            });
             tracing::error!(volume, blocks = lost, offset, "unrecoverable read: no replica has valid data");
         }
         if arbitrated > 0 {

@@ -87,6 +87,10 @@ pub(crate) async fn watch_cores<E: Environment>(agent: &Rc<Agent<E>>) {
                 continue;
             }
             let symptoms = merge_symptoms(&state, *id, &cores);
+            task.history
+                .borrow()
+                .iter()
+                .for_each(|history| history.set_has_lost_blocks(symptoms.has_lost_blocks));
             if symptoms.is_suspended {
                 task.wake.notify_one();
             }

@@ -6,7 +6,7 @@ use ashlar_control::apply::Rejection;
 use ashlar_control::ids::NodeId;
 use ashlar_control::operator::PlanError;
 use ashlar_control::takeover::TakeoverBlocked;
-use ashlar_replication::{LayoutError, SnapshotError};
+use ashlar_replication::{LayoutError, SnapshotError, VolumeError};
 use ashlar_volume::data_core::CoreError;
 use ashlar_volume::state::StateError;
 use ashlar_volume::{CoreStopped, EngineError, MoveError};
@@ -59,6 +59,9 @@ pub enum AgentError {
     /// An operation on a snapshot or clone failed on a data core.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
+    /// Blocks could not be verified or accepted on a data core.
+    #[error(transparent)]
+    Volume(#[from] VolumeError),
     /// A request to another node's agent failed.
     #[error("request to node {node} failed: {cause}")]
     Remote {

@@ -31,6 +31,8 @@ pub(crate) enum Task {
     Snapshot(VolumeId),
     Reclamation(VolumeId),
     Flatten(VolumeId),
+    LostBlocks(VolumeId),
+    Scrub(VolumeId),
     Devices,
     ShardMoves,
     GarbageCollection,
@@ -48,6 +50,8 @@ impl Task {
             Task::Snapshot(_) => "take snapshot",
             Task::Reclamation(_) => "reclaim snapshot space",
             Task::Flatten(_) => "flatten volume",
+            Task::LostBlocks(_) => "verify or accept lost blocks",
+            Task::Scrub(_) => "scrub volume",
             Task::Devices => "drain or rebuild device",
             Task::ShardMoves => "move shards",
             Task::GarbageCollection => "free obsolete replicas",
@@ -61,7 +65,9 @@ impl Task {
             | Task::History(id)
             | Task::Snapshot(id)
             | Task::Reclamation(id)
-            | Task::Flatten(id) => Some(id),
+            | Task::Flatten(id)
+            | Task::LostBlocks(id)
+            | Task::Scrub(id) => Some(id),
             _ => None,
         }
     }

@@ -17,6 +17,7 @@
 //! | `resync` | starting resyncs and evicting removed replicas |
 //! | `resize` | growing a volume |
 //! | `history` | taking and reclaiming snapshots; flattening clones |
+//! | `integrity` | recording and accepting lost blocks; requested scrubs |
 //! | `reservations`, `reservation_client` | NVMe reservation commands, and their way from the data cores |
 //! | `gray_monitor`, `slow_replicas` | measuring this node; avoiding slow replicas |
 //! | `isolation` | withdrawing the paths of a primary that is cut off from the cluster |
@@ -47,6 +48,7 @@ mod history;
 mod host_paths;
 mod import_plan;
 mod in_sync_set;
+mod integrity;
 mod isolation;
 mod lifecycle;
 mod missing_devices;

@@ -16,7 +16,7 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::Semaphore;
 
-use crate::agent::{Agent, Phase, layout};
+use crate::agent::{Agent, Phase};
 use crate::environment::Environment;
 use crate::error::AgentError;
 use crate::failures::Task;
@@ -129,18 +129,19 @@ impl<E: Environment> Agent<E> {
     }
 
     async fn log_corruption(&self) {
-        let cores =
-            self.engine.on_all_cores(|core| async move { core.map_volumes(|volume| volume.counts()).await });
-        let mut totals = BTreeMap::<_, Counts>::new();
-        for (id, counts) in cores.await.into_iter().flatten().flatten() {
+        let cores = self.engine.on_all_cores(|core| async move {
+            core.map_volumes(|volume| (volume.counts(), volume.first_lost_byte())).await
+        });
+        let mut totals = BTreeMap::<_, (Counts, Option<u64>)>::new();
+        for (id, (counts, offset)) in cores.await.into_iter().flatten().flatten() {
             let total = totals.entry(VolumeId(id)).or_default();
-            *total = *total + counts;
+            *total = (total.0 + counts, total.1.or(offset));
         }
         let mut log = self.corruption_log.borrow_mut();
         log.retain(|id| totals.contains_key(id));
-        for (id, counts) in totals {
+        for (id, (counts, offset)) in totals {
             if let Some(volume) = self.dispatched.borrow().as_ref().and_then(|state| state.volumes.get(&id)) {
-                log.record(id, (&volume.name, layout(volume).ok()), counts, self.platform().now());
+                log.record(id, (&volume.name, offset), counts, self.platform().now());
             }
         }
     }

@@ -43,6 +43,8 @@ const FIELDS: &[&str] = &[
     "volumes",
     "snapshot",
     "source",
+    "offset_bytes",
+    "length_bytes",
 ];
 
 /// Fields that are recorded in redacted form, because a full host NQN can give access to a volume.

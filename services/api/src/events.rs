@@ -6,8 +6,8 @@ use std::time::Duration;
 use ashlar_control::command::PrimaryChangeCause;
 use ashlar_control::health::Object;
 use ashlar_control::state::{
-    self, ClusterChange, DeviceChange, EventKind, HostKeyChange, NodeChange, ReplicaChange, State,
-    VolumeChange,
+    self, ClusterChange, DeviceChange, EventKind, HostKeyChange, IntegrityEvent, NodeChange, ReplicaChange,
+    State, VolumeChange,
 };
 use ashlar_control_server::plane::ControlPlane;
 use ashlar_proto::reason::Reason;
@@ -165,6 +165,7 @@ fn to_proto(event: &state::Event) -> Event {
     let volume = match &event.kind {
         EventKind::Volume { volume, .. }
         | EventKind::Snapshot { volume, .. }
+        | EventKind::Integrity { volume, .. }
         | EventKind::Primary { volume, .. }
         | EventKind::Replica { volume, .. } => Some(volume.clone()),
         EventKind::Reconcile { volume, .. } | EventKind::Condition { volume, .. } => volume.clone(),
@@ -197,6 +198,16 @@ fn volume_event_type(change: VolumeChange) -> EventType {
     }
 }
 
+fn integrity_event_type(change: IntegrityEvent) -> EventType {
+    match change {
+        IntegrityEvent::ScrubStarted => EventType::ScrubStarted,
+        IntegrityEvent::ScrubCanceled => EventType::ScrubCanceled,
+        IntegrityEvent::ScrubFinished(_) => EventType::ScrubFinished,
+        IntegrityEvent::AcceptanceRequested { .. } => EventType::LostBlocksAcceptRequested,
+        IntegrityEvent::LostBlocksAccepted(_) => EventType::LostBlocksAccepted,
+    }
+}
+
 /// Sets the fields that depend on the kind of event, and returns its type.
 fn add_details(kind: &EventKind, proto: &mut Event) -> EventType {
     match kind {
@@ -206,6 +217,7 @@ fn add_details(kind: &EventKind, proto: &mut Event) -> EventType {
             state::SnapshotEvent::Aborted(_) => EventType::SnapshotAborted,
             state::SnapshotEvent::Deleted => EventType::SnapshotDeleted,
         },
+        EventKind::Integrity { change, .. } => integrity_event_type(*change),
         EventKind::Primary { from, to, cause, .. } => {
             proto.node = to.clone().unwrap_or_default();
             proto.previous_node = from.clone().unwrap_or_default();

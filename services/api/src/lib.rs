@@ -42,6 +42,7 @@ mod health;
 mod host_paths;
 mod host_registry;
 mod hosts;
+mod integrity;
 mod layers;
 mod member;
 mod names;

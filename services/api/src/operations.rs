@@ -1,5 +1,5 @@
-//! `OperationService`: long-running operations, namely node and device drains, resyncs, rebuilds, flattening,
-//! rebalancing and CA rotation.
+//! `OperationService`: long-running operations, namely node and device drains, resyncs, rebuilds, flattening, requested
+//! scrubs, the acceptance of lost blocks, rebalancing and CA rotation.
 
 use std::time::Duration;
 
@@ -10,8 +10,9 @@ use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::operation_service_server::OperationService;
 use ashlar_proto::v1::{
     GetOperationRequest, GetOperationResponse, GetRebalanceSettingsRequest, GetRebalanceSettingsResponse,
-    ListOperationsRequest, ListOperationsResponse, Operation, OperationType, UpdateRebalanceSettingsRequest,
-    UpdateRebalanceSettingsResponse, Volume, WatchOperationsRequest, WatchOperationsResponse,
+    ListOperationsRequest, ListOperationsResponse, Operation, OperationType, RequestedScrubState, ScrubStage,
+    UpdateRebalanceSettingsRequest, UpdateRebalanceSettingsResponse, Volume, WatchOperationsRequest,
+    WatchOperationsResponse,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -33,7 +34,10 @@ const IDLE_POLLS_MAX: u32 = 5;
 
 fn has_operation(volume: &state::Volume) -> bool {
     let mut replicas = volume.segments.iter().flat_map(|segment| segment.replicas.values());
-    volume.history.flatten.is_some() || replicas.any(|replica| replica.in_sync.is_none())
+    volume.history.flatten.is_some()
+        || volume.integrity.running_scrub().is_some()
+        || volume.integrity.acceptance.is_some()
+        || replicas.any(|replica| replica.in_sync.is_none())
 }
 
 /// Returns the part of an operation's name that identifies its volume. A hidden one shares its UID with others.
@@ -45,6 +49,24 @@ pub(crate) fn flatten_operation_name(volume: &str) -> String {
     format!("operations/flatten-{volume}")
 }
 
+/// Returns the name of the scrub of the volume with the resource name `volume`.
+pub(crate) fn scrub_operation_name(volume: &str) -> String {
+    format!("operations/scrub-{}", volume.trim_start_matches("volumes/"))
+}
+
+/// Like [`scrub_operation_name`], for the acceptance of lost blocks.
+pub(crate) fn accept_operation_name(volume: &str) -> String {
+    format!("operations/accept-{}", volume.trim_start_matches("volumes/"))
+}
+
+/// Returns what keeps the primary of a volume from doing background work, or nothing.
+fn blocked_reason(volume: &Volume) -> String {
+    let kinds =
+        [Kind::ReconcileFailing, Kind::VolumeUnavailable, Kind::VolumeStatusUnknown, Kind::VolumeStalled];
+    let find = |kind: Kind| volume.conditions.iter().find(|condition| condition.kind == kind.name());
+    kinds.into_iter().find_map(find).map(|condition| condition.cause.clone()).unwrap_or_default()
+}
+
 /// Returns the operation of a volume that is being flattened. Its size is unknown.
 fn flatten_operation(volume: &Volume) -> Option<Operation> {
     let failure = volume.conditions.iter().find(|condition| condition.kind == Kind::ReconcileFailing.name());
@@ -54,6 +76,36 @@ fn flatten_operation(volume: &Volume) -> Option<Operation> {
         message: format!("flattening volume {}", volume.display_name),
         volume: volume.display_name.clone(),
         blocked_reason: failure.map_or(&volume.reason, |failure| &failure.cause).clone(),
+        ..Operation::default()
+    })
+}
+
+/// Returns the operation of a volume's requested scrub. The primary knows its progress better than the last checkpoint.
+fn scrub_operation(volume: &Volume) -> Option<Operation> {
+    let requested = volume.requested_scrub.filter(|scrub| scrub.state() == RequestedScrubState::Running)?;
+    let live = volume.scrub.filter(|scrub| scrub.stage() == ScrubStage::Running);
+    let action = if live.is_some() { "scrubbing" } else { "waiting to scrub" };
+    Some(Operation {
+        name: scrub_operation_name(&volume.name),
+        r#type: OperationType::ScrubVolume.into(),
+        message: format!("{action} volume {}", volume.display_name),
+        volume: volume.display_name.clone(),
+        remaining_bytes: volume
+            .size_bytes
+            .saturating_sub(live.map_or(requested.done_bytes, |live| live.done_bytes)),
+        total_bytes: Some(volume.size_bytes),
+        blocked_reason: blocked_reason(volume),
+        ..Operation::default()
+    })
+}
+
+fn accept_operation(volume: &Volume) -> Option<Operation> {
+    volume.accepting_lost_blocks.then(|| Operation {
+        name: accept_operation_name(&volume.name),
+        r#type: OperationType::AcceptLostBlocks.into(),
+        message: format!("accepting the lost blocks of volume {}", volume.display_name),
+        volume: volume.display_name.clone(),
+        blocked_reason: blocked_reason(volume),
         ..Operation::default()
     })
 }
@@ -142,8 +194,9 @@ impl Api {
         self.add_live_status(&mut volumes).await;
         let resyncs = resyncs(&volumes);
         let mut all = self.plane.drain_operations(&resyncs).await?;
-        all.extend(volumes.iter().filter_map(sync_operation));
-        all.extend(volumes.iter().filter_map(flatten_operation));
+        for operation in [sync_operation, flatten_operation, scrub_operation, accept_operation] {
+            all.extend(volumes.iter().filter_map(operation));
+        }
         let rebalance = self
             .plane
             .query(|view| [rebalance::operation(view, &resyncs), rebalance::primary_operation(view)])

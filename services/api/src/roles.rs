@@ -65,6 +65,8 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("SnapshotService/ListChangedRanges", &[Admin, Viewer, CsiController]),
     ("SnapshotService/ListSnapshots", &[Admin, Viewer, CsiController]),
     ("SnapshotService/SetSnapshotSchedule", &[Admin]),
+    ("VolumeService/AcceptLostBlocks", &[Admin]),
+    ("VolumeService/CancelScrub", &[Admin]),
     ("VolumeService/CheckHost", &[Admin, Viewer, CsiController]),
     ("VolumeService/CheckVolume", &[Admin, Viewer]),
     ("VolumeService/ClearReservation", &[Admin]),
@@ -82,6 +84,7 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("VolumeService/RegisterHost", &[Admin, CsiNode]),
     ("VolumeService/RevertVolume", &[Admin]),
     ("VolumeService/RevokeHost", &[Admin, CsiController]),
+    ("VolumeService/ScrubVolume", &[Admin]),
     ("VolumeService/UpdateVolume", &[Admin, CsiController]),
     ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", &[Admin, Viewer]),
 ];

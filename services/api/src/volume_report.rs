@@ -82,6 +82,7 @@ fn scrub(scrub: ScrubProgress) -> Scrub {
         done_bytes: scrub.done_bytes,
         verified_bytes: scrub.verified_bytes,
         bad_blocks: scrub.bad_blocks,
+        divergent_blocks: scrub.divergent_blocks,
         lost_blocks: scrub.lost_blocks,
         unread_blocks: scrub.unread_blocks,
         start_time: scrub.started_s.map(timestamp),

@@ -17,7 +17,7 @@ use tonic::Status;
 
 use crate::context::Api;
 use crate::names::{LABEL_VALUE_BYTES_MAX, Name, check_label, check_topology};
-use crate::snapshot_catalog;
+use crate::{integrity, snapshot_catalog};
 use ashlar_replication::layout::{SEGMENT_BYTES, SHARDS_PER_SEGMENT};
 
 /// Lowest bandwidth limit in bytes per second. The largest command then takes 4 s, well within a host's timeout.
@@ -363,6 +363,9 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
         read_only: volume.history.access == Access::ReadOnly,
         origin: snapshot_catalog::origin(state, volume),
         snapshot_schedules: snapshot_catalog::schedules(volume),
+        lost_ranges: integrity::lost_ranges(state, id, volume),
+        accepting_lost_blocks: volume.integrity.acceptance.is_some(),
+        requested_scrub: volume.integrity.scrub.map(integrity::requested_scrub),
         ..Volume::default()
     }
 }

@@ -1,6 +1,6 @@
 //! `VolumeService` handlers and pagination.
 
-use ashlar_control::command::SnapshotChange;
+use ashlar_control::command::{IntegrityChange, SnapshotChange};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{CredentialRole, Format, HostChange, PathPolicy};
 use ashlar_control::{Command, operator};
@@ -8,6 +8,7 @@ use ashlar_nvme::{Nqn, redact_host_nqn};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::volume_service_server::VolumeService;
 use ashlar_proto::v1::{
+    AcceptLostBlocksRequest, AcceptLostBlocksResponse, CancelScrubRequest, CancelScrubResponse,
     CheckHostRequest, CheckHostResponse, CheckVolumeRequest, CheckVolumeResponse, ClearReservationRequest,
     ClearReservationResponse, CloneVolumeRequest, CloneVolumeResponse, CreateVolumeRequest,
     CreateVolumeResponse, DeleteVolumeRequest, DeleteVolumeResponse, FlattenVolumeRequest,
@@ -15,8 +16,8 @@ use ashlar_proto::v1::{
     GrantHostRequest, GrantHostResponse, ListVolumesRequest, ListVolumesResponse, MoveVolumeRequest,
     MoveVolumeResponse, RecordFormatRequest, RecordFormatResponse, RecoverVolumeRequest,
     RecoverVolumeResponse, RegisterHostRequest, RegisterHostResponse, RevertVolumeRequest,
-    RevertVolumeResponse, RevokeHostRequest, RevokeHostResponse, UpdateVolumeRequest, UpdateVolumeResponse,
-    Volume,
+    RevertVolumeResponse, RevokeHostRequest, RevokeHostResponse, ScrubVolumeRequest, ScrubVolumeResponse,
+    UpdateVolumeRequest, UpdateVolumeResponse, Volume,
 };
 use prost::Message as _;
 use tonic::{Request, Response, Status};
@@ -25,7 +26,7 @@ use uuid::Uuid;
 use crate::context::Api;
 use crate::convert::{page_size, resource_id};
 use crate::hosts::{DEFAULT_KEY_TYPES, generate_keys};
-use crate::operations::flatten_operation_name;
+use crate::operations::{accept_operation_name, flatten_operation_name, scrub_operation_name};
 use crate::volume_requests::{find, validate_create, volume_not_found};
 
 /// Page limits in volumes and bytes. They keep a response below the 4 MiB gRPC message limit even after live status is
@@ -298,6 +299,34 @@ impl VolumeService for Api {
         self.plane.execute(operator::Request::RecoverVolume { volume, from }).await?;
         tracing::warn!(%volume, node = %from, "recovered volume with accepted data loss");
         Ok(Response::new(RecoverVolumeResponse {}))
+    }
+
+    async fn scrub_volume(
+        &self,
+        request: Request<ScrubVolumeRequest>,
+    ) -> Result<Response<ScrubVolumeResponse>, Status> {
+        let volumes = self
+            .change_scrub(&request.get_ref().name, |volume| IntegrityChange::StartScrub { volume })
+            .await?;
+        let operations = volumes.iter().map(|volume| scrub_operation_name(volume)).collect();
+        Ok(Response::new(ScrubVolumeResponse { volumes, operations }))
+    }
+
+    async fn cancel_scrub(
+        &self,
+        request: Request<CancelScrubRequest>,
+    ) -> Result<Response<CancelScrubResponse>, Status> {
+        self.change_scrub(&request.get_ref().name, |volume| IntegrityChange::CancelScrub { volume }).await?;
+        Ok(Response::new(CancelScrubResponse {}))
+    }
+
+    async fn accept_lost_blocks(
+        &self,
+        request: Request<AcceptLostBlocksRequest>,
+    ) -> Result<Response<AcceptLostBlocksResponse>, Status> {
+        let volumes = self.accept_lost(request.get_ref()).await?;
+        let operations = volumes.iter().map(|volume| accept_operation_name(volume)).collect();
+        Ok(Response::new(AcceptLostBlocksResponse { operations }))
     }
 
     async fn clear_reservation(

@@ -103,8 +103,8 @@ pub struct Config {
     pub pools: BTreeMap<Name, Vec<DeviceSource>>,
     /// Device class by pool name, for pools that set one.
     pub classes: BTreeMap<Name, Name>,
-    /// Scrub settings, or `None` if disabled.
-    pub scrub: Option<ScrubSettings>,
+    /// Scrub rate and frequency.
+    pub scrub: ScrubSettings,
     /// Delay before a missing device's data is rebuilt elsewhere, or `None` if disabled.
     pub rebuild_after: Option<Duration>,
 }

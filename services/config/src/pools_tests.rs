@@ -91,12 +91,16 @@ fn device_path_must_be_absolute_or_memory() {
 #[test]
 fn scrub_defaults_to_weekly() {
     let scrub = |text: &str| parse(text).expect("valid").scrub;
-    let settings = |bytes_per_s, hours: u64| {
-        Some(ScrubSettings { bytes_per_s, interval: Duration::from_secs(hours * 3600) })
+    let settings = |bytes_per_s, hours: u64| ScrubSettings {
+        bytes_per_s,
+        interval: Some(Duration::from_secs(hours * 3600)),
     };
     assert_eq!(scrub(""), settings(64 << 20, 168));
     assert_eq!(scrub("[scrub]\nrate = \"1 GiB\"\ninterval_h = 0\n"), settings(1 << 30, 0));
-    assert_eq!(scrub("[scrub]\nenabled = false\nrate = \"1 GiB\"\n"), None);
+    assert_eq!(
+        scrub("[scrub]\nenabled = false\nrate = \"1 GiB\"\n"),
+        ScrubSettings { bytes_per_s: 1 << 30, interval: None }
+    );
 }
 
 #[test]

@@ -8,10 +8,6 @@ use super::ScrubSettings;
 use super::document::ScrubTable;
 use super::validation::Validator;
 
-/// Default scrub rate per node in bytes per second. A small fraction of device bandwidth that still covers 36 TiB per
-/// week.
-const DEFAULT_RATE: u64 = 64 << 20;
-
 /// Minimum rate in bytes per second. Slower passes would take impractically long.
 const RATE_MIN: u64 = 1 << 20;
 
@@ -21,9 +17,9 @@ const DEFAULT_INTERVAL_H: u32 = 7 * 24;
 /// Maximum interval in hours (one year).
 const INTERVAL_H_MAX: u32 = 365 * 24;
 
-pub(super) fn settings(validator: &mut Validator<'_>, table: &ScrubTable) -> Option<ScrubSettings> {
+pub(super) fn settings(validator: &mut Validator<'_>, table: &ScrubTable) -> ScrubSettings {
     let enabled = table.enabled.as_ref().is_none_or(|enabled| *enabled.get_ref());
-    let mut bytes_per_s = DEFAULT_RATE;
+    let mut bytes_per_s = ScrubSettings::default().bytes_per_s;
     if let Some(rate) = &table.rate
         && let Some(bytes) = validator.accept(rate.span(), parse_size(rate.get_ref()))
     {
@@ -35,5 +31,5 @@ pub(super) fn settings(validator: &mut Validator<'_>, table: &ScrubTable) -> Opt
     }
     let hours = validator.integer(table.interval_h.as_ref(), 0..=INTERVAL_H_MAX, DEFAULT_INTERVAL_H);
     let interval = Duration::from_secs(u64::from(hours) * 3600);
-    enabled.then_some(ScrubSettings { bytes_per_s, interval })
+    ScrubSettings { bytes_per_s, interval: enabled.then_some(interval) }
 }

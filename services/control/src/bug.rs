@@ -63,6 +63,10 @@ pub enum Bug {
     KeepMissedSnapshots,
     /// A pending snapshot counts toward those that a schedule keeps (CONTROL C38).
     ExpireBeforeSuccessorIsReady,
+    /// The record of lost blocks is cleared when the primary changes (CONTROL C43).
+    ForgetLostBlocks,
+    /// A requested scrub of a clone omits what it inherits (CONTROL C46).
+    ScrubWithoutAncestors,
     /// A primary's report is used regardless of its age (CONTROL C16).
     TrustStaleReport,
     /// Stalled I/O raises no condition (CONTROL C16).

@@ -1,6 +1,7 @@
 //! State machine commands. Each carries its preconditions and all nondeterministic inputs, such as IDs, placements and
 //! the time (CONTROL C8).
 
+mod integrity;
 mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +21,7 @@ use crate::state::{
     ReplicaMove, ReservationRecord, SchedulingState, VolumeRecord,
 };
 
+pub use self::integrity::IntegrityChange;
 pub use self::snapshots::{CloneLayout, Proposer, SnapshotChange};
 
 /// The payload of a Raft log entry. An unknown command or field halts the member; it is never skipped (CONTROL C8).
@@ -511,6 +513,11 @@ pub enum Command {
         /// The change.
         change: SnapshotChange,
     },
+    /// Records or accepts lost blocks, or controls a scrub (CONTROL C43–C46).
+    ChangeIntegrity {
+        /// The change.
+        change: IntegrityChange,
+    },
     /// Deletes a volume. Its snapshots remain.
     DeleteVolume {
         /// The volume.
@@ -683,6 +690,7 @@ impl Command {
             | Self::ClearTombstones { .. } => true,
             Self::ChangeHost { change, .. } => matches!(change, HostChange::Attach { .. }),
             Self::ChangeSnapshots { change } => change.is_idempotent(),
+            Self::ChangeIntegrity { change } => change.is_idempotent(),
             Self::AddToken { .. }
             | Self::UseToken { .. }
             | Self::Batch { .. }

@@ -82,7 +82,7 @@ impl Command {
             Self::ChangeHost { .. } | Self::RequireSecurity { .. } => FeatureLevel::SECURITY,
             Self::ChangeSnapshots { change: SnapshotChange::RecordSeal { .. } } => FeatureLevel::INTEGRITY,
             Self::ChangeSnapshots { .. } => FeatureLevel::SNAPSHOTS,
-            Self::ReportCache { .. } => FeatureLevel::INTEGRITY,
+            Self::ReportCache { .. } | Self::ChangeIntegrity { .. } => FeatureLevel::INTEGRITY,
             Self::AcceptDataLoss { failed_pools, .. } if !failed_pools.is_empty() => FeatureLevel::INTEGRITY,
             Self::SetClass { .. }
             | Self::SetFailure { .. }

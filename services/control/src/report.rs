@@ -119,7 +119,7 @@ pub struct VolumeSymptoms {
     pub resyncing: BTreeSet<PoolId>,
     /// The segment and the cause of a recently failed request.
     pub error: Option<(u32, String)>,
-    /// Blocks without a valid replica were found recently.
+    /// Some blocks have no valid replica. Their ranges are in the volume's record (CONTROL C43).
     pub has_lost_blocks: bool,
 }
 

@@ -41,19 +41,6 @@ pub struct Counters {
     pub equalized: Counter,
     /// Blocks copied by resync or rebuild. Excludes blocks that were skipped as identical.
     pub copied: Counter,
-    /// Address of one of the lost blocks.
-    pub(crate) lost_at: Cell<Option<BlockAddress>>,
-}
-
-/// Address of a block in a volume.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BlockAddress {
-    /// Index of the segment in the volume.
-    pub segment: u32,
-    /// Index of the extent in the segment.
-    pub extent: u32,
-    /// Index of the block in the extent.
-    pub block: u32,
 }
 
 /// Consecutive blocks within one extent for which no replica has data that is known to be current (PROTOCOL R27).
@@ -82,8 +69,6 @@ pub struct Counts {
     pub equalized: u64,
     /// See [`Counters::copied`].
     pub copied: u64,
-    /// Address of one of the lost blocks.
-    pub lost_at: Option<BlockAddress>,
 }
 
 impl std::ops::Add for Counts {
@@ -97,7 +82,6 @@ impl std::ops::Add for Counts {
             arbitrated: self.arbitrated + other.arbitrated,
             equalized: self.equalized + other.equalized,
             copied: self.copied + other.copied,
-            lost_at: self.lost_at.or(other.lost_at),
         }
     }
 }
@@ -111,7 +95,6 @@ impl Counters {
             arbitrated: self.arbitrated.get(),
             equalized: self.equalized.get(),
             copied: self.copied.get(),
-            lost_at: self.lost_at.get(),
         }
     }
 }

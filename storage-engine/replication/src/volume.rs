@@ -342,15 +342,19 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
 
     /// Verifies and repairs all in-sync replicas of this core's shards, starting at `from`. Reads at most
     /// `limit`, and less if host latency suffers. If the future is dropped, [`ScrubStatus::position`] is the
-    /// resume point. Must not be called concurrently.
+    /// resume point. Must not be called concurrently. Returns the resume point if [`Self::stop_scrub`] ended the pass.
     ///
     /// [`ScrubStatus::position`]: crate::scrub::ScrubStatus::position
-    pub async fn scrub(&self, from: Position, limit: impl Into<TokenBucket>) {
+    pub async fn scrub(&self, from: Position, limit: impl Into<TokenBucket>) -> Option<Position> {
         let (pass, limit) = (self.scrub.begin(from), limit.into());
         for (index, segment) in self.open_segments().skip_while(|(index, _)| *index < from.segment) {
             let first = if index == from.segment { from.extent } else { 0 };
             for extent in first..self.layout.extents(index) {
                 pass.advance(Position { segment: index, extent }).await;
+                if self.scrub.is_stopping.get() {
+                    pass.end();
+                    return Some(Position { segment: index, extent });
+                }
                 if let Some(shard) = segment.shards.get(&(extent % self.layout.shards())) {
                     self.scrub.extent(shard, extent, &limit).await;
                 }
@@ -360,6 +364,12 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
             }
         }
         pass.end();
+        None
+    }
+
+    /// Makes the running scrub pass return after its current extent, so that no repair is cut short.
+    pub fn stop_scrub(&self) {
+        self.scrub.is_stopping.set(true);
     }
 
     /// Returns the blocks of this core's shards that reads, scrubs and resyncs have found to be lost since the volume
@@ -375,6 +385,12 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
             }
         }
         ranges
+    }
+
+    /// Returns whether [`Self::lost_ranges`] has any entry, at a cost that does not depend on their number.
+    pub fn has_lost_blocks(&self) -> bool {
+        self.open_segments()
+            .any(|(_, segment)| segment.shards.values().any(|shard| shard.0.has_lost_blocks()))
     }
 
     /// Returns the shard, extent and blocks of each part of `range` that is on this core.
@@ -398,7 +414,8 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// are still lost.
     ///
     /// # Errors
-    /// Fails if the last replica has failed or this node is no longer the primary.
+    /// Fails if the last replica has failed, this node is no longer the primary, or a block cannot be judged until
+    /// another replica has returned.
     pub async fn recheck(&self, range: LostRange) -> Result<(), VolumeError> {
         for (shard, extent, blocks) in self.parts(range) {
             shard.0.recheck((range.layer, extent), blocks).await?;

@@ -19,6 +19,7 @@ use crate::data_core::DataCore;
 use crate::moves::Mover;
 use crate::placement::PlacementMap;
 use crate::platform::{CoreStopped, DeviceOf, Platform};
+use crate::scrub_scheduler::Scrubber;
 use crate::settings::EngineSettings;
 use crate::state::{MetadataStore, State, StateError};
 use crate::state_backup::BackupProgress;
@@ -55,6 +56,7 @@ pub struct Engine<P: Platform> {
     /// while waiting for the control plane.
     pub(crate) placement: Mutex<PlacementMap>,
     pub(crate) mover: Mover,
+    pub(crate) scrubber: Scrubber,
     /// All working lanes allow layers (SNAPSHOTS F1).
     pub(crate) has_layers: Cell<bool>,
     pub(crate) devices_changed: Notify,

@@ -64,6 +64,7 @@ pub use pool_import::ImportedPool;
 pub use probes::{PROBE_OPERATION_TIMEOUT, ProbeResult};
 pub use qos::RateLimit;
 pub use replicas::{Assignment, OpenedReplicas, ShardCores};
+pub use scrub_scheduler::{PassEnd, ScrubPermit};
 pub use settings::{EngineSettings, MissingDevices, PoolSettings, RestoreSettings, ScrubSettings};
 pub use space::{HeadSpace, LayeredSpace};
 pub use state_backup::{BackupCoverage, DeviceBackup};

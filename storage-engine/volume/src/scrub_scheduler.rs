@@ -1,5 +1,7 @@
-//! Schedules scrubs. Volumes are scrubbed one at a time, so that one rate limit covers the node. An interrupted pass
-//! resumes after a restart.
+//! Schedules scrubs, which share one rate limit for the node.
+//!
+//! Periodic passes run one at a time, and an interrupted one resumes after a restart. Passes that an operator requests
+//! take precedence: the periodic pass stops at its next extent, and resumes when none of them is left (CONTROL C46).
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -7,16 +9,17 @@ use std::time::Duration;
 
 use ashlar_replication::scrub::Position;
 use ashlar_store::qos::TokenBucket;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use uuid::Uuid;
 
 use crate::engine::Engine;
 use crate::error::EngineError;
-use crate::platform::Platform;
+use crate::platform::{CoreStopped, Platform};
 use crate::settings::ScrubSettings;
 use crate::state::{ScrubState, StateError};
 use crate::task::until;
 
-/// Interval for checking whether a pass is due.
+/// Interval for checking whether a pass is due, or must stop.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval for persisting the scrub position. Work since the last checkpoint is repeated after a restart.
@@ -24,6 +27,44 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Start position of a pass.
 const START: Position = Position { segment: 0, extent: 0 };
+
+/// Maximum number of requested passes that run concurrently, so that a large volume does not hold up a small one. More
+/// would only slow each other down.
+const REQUESTED_PASSES_MAX: u32 = 4;
+
+/// The resources that a node's passes share.
+#[derive(Debug)]
+pub(crate) struct Scrubber {
+    limit: TokenBucket,
+    /// A requested pass takes one permit, and a periodic pass takes all.
+    permits: Semaphore,
+    /// Every requested pass holds a clone while it waits for its permit.
+    waiters: Rc<()>,
+}
+
+impl Scrubber {
+    pub(crate) fn new(settings: ScrubSettings) -> Self {
+        let permits = Semaphore::new(REQUESTED_PASSES_MAX as usize);
+        Self { limit: settings.bytes_per_s.into(), permits, waiters: Rc::default() }
+    }
+}
+
+/// The right to run a pass. Its holder must not run two on the same volume at once.
+#[derive(Debug)]
+pub struct ScrubPermit<'a> {
+    _permit: SemaphorePermit<'a>,
+}
+
+/// How a pass ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PassEnd {
+    /// All cores have reached the end of the volume.
+    Completed,
+    /// The pass was told to stop, and can resume at this position.
+    Stopped(Position),
+    /// The volume was closed or has failed.
+    Interrupted,
+}
 
 /// Returns the state of a volume that is new on this node. It counts as just scrubbed.
 fn initial_state(now_s: u64) -> ScrubState {
@@ -40,17 +81,17 @@ fn due(scrub: &ScrubState, now_s: u64, interval: Duration) -> Option<Position> {
     age_s.is_none_or(|age_s| age_s >= interval.as_secs()).then_some(START)
 }
 
-pub(crate) async fn run<P: Platform>(engine: Rc<Engine<P>>, settings: ScrubSettings) {
+pub(crate) async fn run<P: Platform>(engine: Rc<Engine<P>>, interval: Duration) {
     loop {
         engine.platform.sleep(POLL_INTERVAL).await;
         // Fails only at shutdown or if the metadata store cannot write, which it logs.
-        let _ = engine.scrub_next(settings).await;
+        let _ = engine.scrub_next(interval).await;
     }
 }
 
 impl<P: Platform> Engine<P> {
     /// Scrubs the least recently scrubbed open volume, if a pass is due.
-    async fn scrub_next(&self, settings: ScrubSettings) -> Result<(), EngineError> {
+    async fn scrub_next(&self, interval: Duration) -> Result<(), EngineError> {
         let open = self.platform.run_on(0, |core| async move { core.map_volumes(|_| ()).await }).await?;
         let (state, now_s) = (self.state()?, self.platform.unix_time_s());
         // Include volumes with another primary, so that a failover to this node does not restart the interval.
@@ -60,15 +101,17 @@ impl<P: Platform> Engine<P> {
             self.metadata.update(|state| state.scrubs.extend(new)).await?;
         }
         let candidates = state.scrubs.iter().filter(|(id, _)| open.contains_key(id));
-        let passes = candidates
-            .filter_map(|(id, scrub)| Some((scrub.started_s, *id, due(scrub, now_s, settings.interval)?)));
-        match passes.min() {
-            Some((_, volume, from)) => self.scrub(volume, from, settings).await,
-            None => Ok(()),
+        let passes =
+            candidates.filter_map(|(id, scrub)| Some((scrub.started_s, *id, due(scrub, now_s, interval)?)));
+        match (passes.min(), self.scrubber.permits.try_acquire_many(REQUESTED_PASSES_MAX)) {
+            (Some((_, volume, from)), Ok(permit)) => {
+                self.scrub_periodically(&ScrubPermit { _permit: permit }, volume, from).await
+            }
+            _ => Ok(()),
         }
     }
 
-    /// Makes a volume's next pass due, if scrubbing is enabled.
+    /// Makes a volume's next periodic pass due, if those are enabled.
     ///
     /// # Errors
     /// Fails if the node state cannot be written.
@@ -84,38 +127,95 @@ impl<P: Platform> Engine<P> {
         self.metadata.update(move |state| state.scrubs.get_mut(&volume).map_or((), change)).await
     }
 
-    /// Runs a pass until it completes or the volume is closed.
-    async fn scrub(&self, id: Uuid, from: Position, settings: ScrubSettings) -> Result<(), EngineError> {
+    async fn scrub_periodically(
+        &self,
+        permit: &ScrubPermit<'_>,
+        id: Uuid,
+        from: Position,
+    ) -> Result<(), EngineError> {
         if from == START {
             let now_s = Some(self.platform.unix_time_s());
             self.update_scrub(id, move |scrub| (scrub.position, scrub.started_s) = (Some((0, 0)), now_s))
                 .await?;
         }
+        let save = async |Position { segment, extent }| {
+            // The metadata store logs write errors, which only cause work to be repeated.
+            let _ = self.update_scrub(id, move |scrub| scrub.position = Some((segment, extent))).await;
+        };
+        let is_preempted = || Rc::strong_count(&self.scrubber.waiters) > 1;
+        if let PassEnd::Stopped(position) = self.scrub(permit, id, from, is_preempted, &save).await? {
+            save(position).await;
+        }
+        Ok(())
+    }
+
+    /// Stops the periodic pass, and waits until a requested one may run.
+    pub async fn scrub_permit(&self) -> ScrubPermit<'_> {
+        let _waiter = Rc::clone(&self.scrubber.waiters);
+        ScrubPermit { _permit: self.scrubber.permits.acquire().await.expect("the semaphore is never closed") }
+    }
+
+    /// Runs a pass over an open volume until it ends or `must_stop` returns true, and periodically calls `checkpoint`
+    /// with the position at which it could resume. If the future is dropped, the pass runs until the volume closes.
+    ///
+    /// # Errors
+    /// Fails if the node is shutting down.
+    pub async fn scrub(
+        &self,
+        _: &ScrubPermit<'_>,
+        id: Uuid,
+        from: Position,
+        must_stop: impl Fn() -> bool,
+        checkpoint: impl AsyncFn(Position),
+    ) -> Result<PassEnd, CoreStopped> {
         tracing::info!(volume = %id, segment = from.segment, extent = from.extent, "scrub started");
-        let limit = TokenBucket::from(settings.bytes_per_s);
+        let limit = self.scrubber.limit.clone();
         let mut pass = pin!(self.on_all_cores(move |core| async move {
             let volume = core.volume(id)?;
-            volume.closed.run(volume.shards.scrub(from, limit)).await
+            let stopped_at = volume.closed.run(volume.shards.scrub(from, limit)).await;
+            // A pass skips over whatever a failed volume cannot read.
+            stopped_at.filter(|_| !volume.needs_takeover())
         }));
-        let completed = loop {
-            if let Some(completed) = until(self.platform.sleep(CHECKPOINT_INTERVAL), &mut pass).await {
-                break completed?;
+        let mut saved_at = self.platform.now();
+        let cores = loop {
+            if let Some(cores) = until(self.platform.sleep(POLL_INTERVAL), &mut pass).await {
+                break cores?;
             }
-            let positions =
-                self.on_all_cores(move |core| async move { core.volume(id)?.shards.status().scrub.position });
-            if let Some(Position { segment, extent }) = positions.await?.into_iter().flatten().min() {
-                // The pass keeps running on the cores, so a failed checkpoint must not end this task.
-                let _ = self.update_scrub(id, move |scrub| scrub.position = Some((segment, extent))).await;
+            if must_stop() {
+                self.on_all_cores(
+                    move |core| async move { core.volume(id).map(|open| open.shards.stop_scrub()) },
+                )
+                .await?;
+            } else if self.platform.now().since(saved_at) >= CHECKPOINT_INTERVAL {
+                if let Some(position) = self.scrub_position(id).await? {
+                    checkpoint(position).await;
+                }
+                saved_at = self.platform.now();
             }
         };
-        if completed.contains(&None) {
+        let Some(positions) = Option::<Vec<_>>::from_iter(cores) else {
             tracing::info!(volume = %id, "scrub interrupted; it resumes when the volume is reopened");
-            return Ok(());
+            return Ok(PassEnd::Interrupted);
+        };
+        if let Some(position) = positions.into_iter().flatten().min() {
+            tracing::info!(volume = %id, "scrub stopped");
+            return Ok(PassEnd::Stopped(position));
         }
         let now_s = Some(self.platform.unix_time_s());
-        self.update_scrub(id, move |scrub| (scrub.position, scrub.ended_s) = (None, now_s)).await?;
+        // The metadata store logs write errors, which only cause work to be repeated.
+        let _ = self.update_scrub(id, move |scrub| (scrub.position, scrub.ended_s) = (None, now_s)).await;
         tracing::info!(volume = %id, "scrub completed");
-        Ok(())
+        Ok(PassEnd::Completed)
+    }
+
+    /// Returns the position of the slowest core, or `None` unless the volume is working and a pass is running.
+    async fn scrub_position(&self, id: Uuid) -> Result<Option<Position>, CoreStopped> {
+        let cores = self.on_all_cores(move |core| async move {
+            core.volume(id)
+                .filter(|open| !open.needs_takeover())
+                .map(|open| open.shards.status().scrub.position)
+        });
+        Ok(Option::<Vec<_>>::from_iter(cores.await?).into_iter().flatten().flatten().min())
     }
 }
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 pub struct EngineSettings {
     /// Configured pools by name. More pools and devices can be added at runtime.
     pub pools: BTreeMap<String, PoolSettings>,
-    /// Scrub settings, or `None` to disable scrubbing.
-    pub scrub: Option<ScrubSettings>,
+    /// Scrub rate and frequency.
+    pub scrub: ScrubSettings,
     /// Delay before a missing device is rebuilt, or `None` to wait indefinitely.
     pub rebuild_after: Option<Duration>,
     /// How long replicas that may have lost their write cache wait for absent ones, or `None` to wait indefinitely
@@ -43,8 +43,16 @@ pub struct PoolSettings {
 pub struct ScrubSettings {
     /// Maximum read rate in bytes per second, across all of the node's volumes.
     pub bytes_per_s: u64,
-    /// Time between the starts of consecutive passes over a volume. Zero scrubs continuously.
-    pub interval: Duration,
+    /// Time between the starts of consecutive passes over a volume. Zero scrubs continuously. With `None`, volumes are
+    /// scrubbed only on request.
+    pub interval: Option<Duration>,
+}
+
+impl Default for ScrubSettings {
+    /// No periodic passes, and a small fraction of device bandwidth that still covers 36 TiB per week.
+    fn default() -> Self {
+        Self { bytes_per_s: 64 << 20, interval: None }
+    }
 }
 
 /// Policy for restoring the node state when devices are missing, or their backups are marked as outdated.

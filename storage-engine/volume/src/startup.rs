@@ -73,6 +73,7 @@ impl<P: Platform> Engine<P> {
             placement: Mutex::new(PlacementMap::default()),
             has_layers: Default::default(),
             mover: Default::default(),
+            scrubber: scrub_scheduler::Scrubber::new(settings.scrub),
             devices_changed: Default::default(),
             backups: Default::default(),
             started: platform.now(),
@@ -84,8 +85,8 @@ impl<P: Platform> Engine<P> {
             engine.pool_id(name).await?;
         }
         engine.attach_devices(engine.discover().await?).await?;
-        if let Some(settings) = engine.settings.scrub {
-            engine.spawn(scrub_scheduler::run(Rc::clone(&engine), settings));
+        if let Some(interval) = engine.settings.scrub.interval {
+            engine.spawn(scrub_scheduler::run(Rc::clone(&engine), interval));
         }
         engine.spawn(state_backup::run(Rc::clone(&engine)));
         engine.spawn(moves::run(Rc::clone(&engine)));

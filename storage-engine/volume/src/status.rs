@@ -66,6 +66,8 @@ pub struct VolumeStatus {
     pub repaired_blocks: u64,
     /// Block reads for which no replica had valid data.
     pub lost_blocks: u64,
+    /// Size of the blocks that are recorded as lost, including those in snapshots.
+    pub lost_bytes: u64,
     /// Blocks reconstructed from the evidence of several replicas after a crash (PROTOCOL R26).
     pub arbitrated_blocks: u64,
     /// Blocks copied by resyncs and rebuilds.
@@ -96,6 +98,8 @@ pub struct ScrubProgress {
     pub verified_bytes: u64,
     /// Blocks that failed verification, counted per replica.
     pub bad_blocks: u64,
+    /// Blocks that were valid on several replicas, but differed between them.
+    pub divergent_blocks: u64,
     /// Blocks for which no replica had valid data.
     pub lost_blocks: u64,
     /// Blocks that could not be read because the last replica failed.
@@ -165,6 +169,8 @@ pub struct VolumeSpec {
     pub primary_epoch: u32,
     /// Desired number of replicas.
     pub replica_count: u64,
+    /// Size of the blocks that are recorded as lost.
+    pub lost_bytes: u64,
     /// The replicas of all segments.
     pub replicas: Vec<ReplicaSpec>,
 }
@@ -334,6 +340,7 @@ impl VolumeSpec {
             corrupted_blocks: counts.corrupted,
             repaired_blocks: counts.repaired,
             lost_blocks: counts.lost,
+            lost_bytes: self.lost_bytes,
             arbitrated_blocks: counts.arbitrated,
             copied_blocks: counts.copied,
             scrub: scrub(self, saved_scrub, &statuses),
@@ -361,6 +368,7 @@ fn scrub(volume: &VolumeSpec, saved: ScrubState, statuses: &[&CoreStatus]) -> Sc
         done_bytes: offset.unwrap_or(0),
         verified_bytes: sum(|scrub| scrub.verified_bytes),
         bad_blocks: sum(|scrub| scrub.bad_blocks),
+        divergent_blocks: sum(|scrub| scrub.divergent_blocks),
         lost_blocks: sum(|scrub| scrub.lost_blocks),
         unread_blocks: sum(|scrub| scrub.unread_blocks),
         started_s,

@@ -229,6 +229,8 @@ fn every_control_plane_bug_is_detected() {
         (ControlBug::KeepImpairedLeader, "starved_leader", "waiting for another leader"),
         (ControlBug::DecideUnderOldEpoch, "late_addition", "(R15)"),
         (ControlBug::AcceptStaleReservation, "late_reservation_change", "(C30)"),
+        (ControlBug::ForgetLostBlocks, "lost_blocks_outlive_primaries", "(C43)"),
+        (ControlBug::ScrubWithoutAncestors, "clone_inherits_lost_block", "(C46)"),
         (ControlBug::IgnoreStall, "blocked_eviction_is_explained", "(C16)"),
         (ControlBug::OmitCause, "lost_last_drive_is_explained", "(C16)"),
         (ControlBug::TrustStaleReport, "stuck_agent_is_explained", "(C16)"),

@@ -1,6 +1,8 @@
 //! Administration of a mirror on one node whose devices were added through the API.
 
 use std::fs;
+use std::io::Write as _;
+use std::os::unix::fs::FileExt as _;
 use std::process::Stdio;
 
 use ashlar_tests::cluster::{Cluster, configuration_with};
@@ -123,4 +125,51 @@ fn decimal_sizes_are_rounded_up() {
     for (size, bytes) in [("10MB", 10_002_432), ("20MB", 20_000_768)] {
         assert_eq!(query(&cluster, &["volume", "resize", "new", size])["size_bytes"], bytes);
     }
+}
+
+/// Damages every block of a device that is filled with `byte`, and returns their number.
+fn corrupt(device: &str, byte: u8) -> usize {
+    let file = fs::File::options().read(true).write(true).open(device).expect("open device");
+    let (mut piece, content, mut found) = (vec![0; 1 << 20], [byte; 4096], 0);
+    for start in (0..file.metadata().expect("get device size").len()).step_by(piece.len()) {
+        file.read_exact_at(&mut piece, start).expect("read device");
+        for (at, _) in (start..).step_by(4096).zip(piece.chunks(4096)).filter(|(_, block)| *block == content)
+        {
+            file.write_all_at(device.as_bytes(), at).expect("write device");
+            found += 1;
+        }
+    }
+    file.sync_all().expect("flush device");
+    found
+}
+
+#[test]
+fn scrub_lists_lost_blocks_until_they_are_accepted() {
+    let (mut cluster, [first, second]) = mirror([1, 1]);
+    let mut write = cluster.command(&["io", "write", "--volume", "db"]);
+    let mut host = write.stdin(Stdio::piped()).spawn().expect("start host");
+    host.stdin
+        .take()
+        .expect("stdin is piped")
+        .write_all(&[[b'a'; 4096], [b'b'; 4096]].concat())
+        .expect("write");
+    assert!(host.wait().expect("wait for host").success());
+    assert_eq!([corrupt(&first, b'a'), corrupt(&first, b'b'), corrupt(&second, b'b')], [1, 1, 1]);
+    let error = cluster.expect_failure(&["volume", "scrub", "db"], 1);
+    assert!(error.contains("lost blocks"), "{error}");
+    cluster.nodes[0].stop().and_then(|()| cluster.nodes[0].restart()).expect("restart node");
+    cluster.run(&["volume", "wait", "db", "--for", "available"]);
+    let text = cluster.run(&["volume", "show", "db"]).split_whitespace().collect::<Vec<_>>().join(" ");
+    for expected in ["VolumeDataLost", "bytes 4096-8191", "accept-lost-blocks db", "1 repaired", "1 lost"] {
+        assert!(text.contains(expected), "{expected}: {text}");
+    }
+    let accept = ["volume", "accept-lost-blocks", "db", "--accept-data-loss"];
+    cluster.expect_failure(&accept[..3], 2);
+    cluster.expect_failure(&[&accept[..], &["--offset", "8k"]].concat(), 3);
+    cluster.run(&[&accept[..], &["--from", "a/pool-2"]].concat());
+    cluster.run(&["volume", "wait", "db"]);
+    let data = cluster.read("db");
+    assert!(data[..4096] == [b'a'; 4096] && data[4096..].starts_with(second.as_bytes()));
+    assert!(cluster.run(&["volume", "scrub", "db"]).contains("0 bad"));
+    assert!(query(&cluster, &["events"]).to_string().contains("LOST_BLOCKS_ACCEPTED"));
 }

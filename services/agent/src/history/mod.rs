@@ -33,7 +33,7 @@ use ashlar_volume::Platform;
 use ashlar_volume::data_core::Shards;
 use ashlar_volume::task::CancelSignal;
 use futures_util::FutureExt as _;
-use futures_util::future::join5;
+use futures_util::future::{join, join5};
 pub use listings::{ChangeQuery, ChangedRanges, ViewSpace};
 pub use requests::AgentRequest;
 pub(crate) use revisions::{CommittedHistory, initial_history};
@@ -63,11 +63,13 @@ pub(crate) struct OpenHistory {
     applied: RefCell<Option<Rc<Volume>>>,
     /// The last snapshot for which all cores have switched to the next layer.
     switched: Cell<Option<Layer>>,
+    /// Whether any core listed lost blocks at the last check.
+    has_lost_blocks: Cell<bool>,
     /// Notified when any of the above changes.
     changed: Notify,
     /// Limits concurrent calls of [`Agent::view_usage`].
     measurements: Semaphore,
-    closed: CancelSignal,
+    pub(crate) closed: CancelSignal,
 }
 
 impl OpenHistory {
@@ -79,12 +81,22 @@ impl OpenHistory {
         }
     }
 
+    pub(crate) fn set_has_lost_blocks(&self, has_lost_blocks: bool) {
+        if self.has_lost_blocks.replace(has_lost_blocks) != has_lost_blocks {
+            self.changed.notify_all();
+        }
+    }
+
+    pub(crate) fn has_lost_blocks(&self) -> bool {
+        self.has_lost_blocks.get()
+    }
+
     /// Cancels all activities.
     pub(crate) fn close(&self) {
         self.closed.cancel();
     }
 
-    fn committed(&self) -> Rc<Volume> {
+    pub(crate) fn committed(&self) -> Rc<Volume> {
         Rc::clone(&self.committed.borrow())
     }
 
@@ -93,7 +105,7 @@ impl OpenHistory {
     }
 
     /// Waits until `probe` finds something in this history.
-    async fn wait_for<T>(&self, probe: impl Fn(&Self) -> Option<T>) -> T {
+    pub(crate) async fn wait_for<T>(&self, probe: impl Fn(&Self) -> Option<T>) -> T {
         loop {
             if let Some(found) = probe(self) {
                 return found;
@@ -102,16 +114,16 @@ impl OpenHistory {
         }
     }
 
-    async fn wait_until(&self, condition: impl Fn(&Self) -> bool) {
+    pub(crate) async fn wait_until(&self, condition: impl Fn(&Self) -> bool) {
         self.wait_for(|history| condition(history).then_some(())).await;
     }
 }
 
 /// Access to a volume that is open on this node. Its operations fail once the volume has been closed.
-struct Session<'a, E: Environment> {
-    agent: &'a Agent<E>,
-    id: VolumeId,
-    history: Rc<OpenHistory>,
+pub(crate) struct Session<'a, E: Environment> {
+    pub(crate) agent: &'a Agent<E>,
+    pub(crate) id: VolumeId,
+    pub(crate) history: Rc<OpenHistory>,
 }
 
 /// Starts the activities for a volume that has just been opened with the record `volume`.
@@ -128,6 +140,7 @@ pub(crate) fn start<E: Environment>(
         committed: RefCell::new(Rc::clone(volume)),
         applied: RefCell::new(is_applied.then(|| Rc::clone(volume))),
         switched: Cell::default(),
+        has_lost_blocks: Cell::default(),
         changed: Notify::new(),
         measurements: Semaphore::new(listings::MEASUREMENTS_MAX),
         closed: CancelSignal::default(),
@@ -135,11 +148,15 @@ pub(crate) fn start<E: Environment>(
     task.desired.borrow().iter().for_each(|newest| history.update(newest));
     task.history.replace(Some(Rc::clone(&history)));
     agent.spawn(async move |agent| {
-        let has_history = history.wait_until(|history| !history.committed().history.is_plain());
-        if history.closed.run(has_history).await.is_some() {
-            // Boxed, so that plain volumes need no memory for the activities.
-            Box::pin(Session { agent, id, history }.run()).await;
-        }
+        let session = Session { agent, id, history };
+        let snapshots = async {
+            let has_history = session.history.wait_until(|history| !history.committed().history.is_plain());
+            if session.history.closed.run(has_history).await.is_some() {
+                // Boxed, so that plain volumes need no memory for the activities.
+                Box::pin(session.run()).await;
+            }
+        };
+        join(snapshots, session.maintain_integrity()).await;
     });
 }
 
@@ -166,7 +183,7 @@ impl<'a, E: Environment> Session<'a, E> {
     }
 
     /// Calls `act` with each result of `due`, and backs off after failures, until the volume is closed.
-    async fn repeat<T>(
+    pub(crate) async fn repeat<T>(
         &self,
         task: Task,
         due: impl AsyncFn(&Self) -> T,
@@ -192,19 +209,27 @@ impl<'a, E: Environment> Session<'a, E> {
     }
 
     /// Runs an operation on the shards of every core. It continues there even if the returned future is dropped.
-    async fn on_cores<T: Send + 'static>(
+    pub(crate) async fn on_shards<T: Send + 'static>(
         &self,
-        operation: impl AsyncFnOnce(&ShardsOf<E>) -> Result<T, SnapshotError> + Clone + Send + 'static,
+        operation: impl AsyncFnOnce(&ShardsOf<E>) -> T + Clone + Send + 'static,
     ) -> Result<Vec<T>, AgentError> {
         let (id, epoch) = (self.id.0, self.history.epoch);
         let results = self
             .agent
             .engine
             .on_all_cores(move |core| async move { core.volume(id)?.run_in_epoch(epoch, operation).await });
-        results.await?.into_iter().map(|result| Ok(result.ok_or(AgentError::NotPrimary)??)).collect()
+        results.await?.into_iter().map(|result| result.ok_or(AgentError::NotPrimary)).collect()
     }
 
-    fn proposer(&self) -> Proposer {
+    /// Like [`Self::on_shards`], for an operation on snapshots.
+    async fn on_cores<T: Send + 'static>(
+        &self,
+        operation: impl AsyncFnOnce(&ShardsOf<E>) -> Result<T, SnapshotError> + Clone + Send + 'static,
+    ) -> Result<Vec<T>, AgentError> {
+        self.on_shards(operation).await?.into_iter().map(|result| Ok(result?)).collect()
+    }
+
+    pub(crate) fn proposer(&self) -> Proposer {
         Proposer { volume: self.id, primary: self.agent.local, epoch: self.history.epoch }
     }
 
@@ -213,7 +238,7 @@ impl<'a, E: Environment> Session<'a, E> {
     }
 
     /// Waits until the record shows the effect of a commit. A restore of the control plane can undo that first.
-    async fn wait_for_effect(&self, condition: impl Fn(&OpenHistory) -> bool) {
+    pub(crate) async fn wait_for_effect(&self, condition: impl Fn(&OpenHistory) -> bool) {
         self.agent.timeout(EFFECT_TIMEOUT, self.history.wait_until(condition)).await;
     }
 }

@@ -2,6 +2,7 @@
 
 mod clone;
 mod create;
+mod integrity;
 mod limits;
 pub(crate) mod list;
 mod reservation;
@@ -63,6 +64,10 @@ pub(crate) enum VolumeCommand {
     Move(update::MoveArgs),
     /// Recover a volume from a stale replica after losing all in-sync replicas. Loses data
     Recover(update::RecoverArgs),
+    /// Verify and repair all replicas of a volume, its snapshots and the data that it inherits
+    Scrub(integrity::ScrubArgs),
+    /// Make blocks without a valid replica readable as they are. Reads may return wrong data
+    AcceptLostBlocks(integrity::AcceptArgs),
     /// Remove a volume's NVMe reservation and all its registrants. Fenced hosts can write again
     ClearReservation(reservation::ClearArgs),
     /// Permanently delete a volume and its data, but not its snapshots and clones
@@ -112,6 +117,8 @@ pub(crate) fn run(command: &VolumeCommand, format: Format) -> Outcome {
         VolumeCommand::Revoke(args) => update::revoke(args),
         VolumeCommand::Move(args) => update::move_primary(args),
         VolumeCommand::Recover(args) => update::recover(args),
+        VolumeCommand::Scrub(args) => integrity::scrub(args),
+        VolumeCommand::AcceptLostBlocks(args) => integrity::accept(args),
         VolumeCommand::ClearReservation(args) => reservation::clear(args),
         VolumeCommand::Delete(args) => delete(args),
     }
@@ -192,6 +199,7 @@ fn tables(all: &[Volume], devices: &[Device]) -> String {
         Column::Number("done"),
         Column::Number("verified"),
         Column::Number("bad"),
+        Column::Number("divergent"),
         Column::Number("lost"),
         Column::Number("unread"),
         Column::Number("last scrub"),
@@ -229,15 +237,23 @@ fn tables(all: &[Volume], devices: &[Device]) -> String {
         Some(format!("{}: requires {}\n", volume.display_name, security::describe(volume.required_security)?))
     });
     let origins = all.iter().filter_map(clone::describe_origin);
-    let primary_status: String =
-        all.iter().map(status).chain(origins).chain(security).chain(limits).chain(labels).collect();
+    let requested = all.iter().filter_map(integrity::describe_scrub);
+    let primary_status: String = all
+        .iter()
+        .map(status)
+        .chain(origins)
+        .chain(requested)
+        .chain(security)
+        .chain(limits)
+        .chain(labels)
+        .collect();
     let all_replicas =
         all.iter().flat_map(|volume| volume.replicas.iter().map(move |replica| (volume, replica)));
     let (volumes, replicas, scrubs) =
         (render_table(&volumes), replica_table(all_replicas), render_table(&scrubs));
-    let registrants = reservation::render(all);
+    let (registrants, lost) = (reservation::render(all), integrity::render_lost_ranges(all));
     format!(
-        "{volumes}{primary_status}{registrants}\n{replicas}\n{scrubs}\ndevices of the contacted node:\n{}",
+        "{volumes}{primary_status}{lost}{registrants}\n{replicas}\n{scrubs}\ndevices of the contacted node:\n{}",
         render_table(&device_table(devices))
     )
 }
@@ -272,7 +288,7 @@ fn percent(done: u64, total: u64) -> String {
     format!("{:.1} %", done as f64 * 100.0 / total.max(1) as f64)
 }
 
-fn scrub_row(volume: &Volume) -> [String; 8] {
+fn scrub_row(volume: &Volume) -> [String; 9] {
     let scrub = volume.scrub.unwrap_or_default();
     let (stage, done) = match scrub.stage() {
         ScrubStage::Unspecified => ("?", String::new()),
@@ -280,23 +296,24 @@ fn scrub_row(volume: &Volume) -> [String; 8] {
         ScrubStage::Interrupted => ("interrupted", percent(scrub.done_bytes, volume.size_bytes)),
         ScrubStage::Waiting => ("waiting", String::new()),
     };
-    let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let ended = match scrub.end_time {
-        Some(ended) => {
-            format!("{} ago", format_age(now_s.saturating_sub(u64::try_from(ended.seconds).unwrap_or(0))))
-        }
-        None => "never".to_owned(),
-    };
     [
         volume.display_name.clone(),
         stage.to_owned(),
         done,
         format_bytes(scrub.verified_bytes),
         scrub.bad_blocks.to_string(),
+        scrub.divergent_blocks.to_string(),
         scrub.lost_blocks.to_string(),
         scrub.unread_blocks.to_string(),
-        ended,
+        age(scrub.end_time),
     ]
+}
+
+/// Formats the time since an event, such as `3 min ago`.
+fn age(time: Option<prost_types::Timestamp>) -> String {
+    let Some(time) = time else { return "never".to_owned() };
+    let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    format!("{} ago", format_age(now_s.saturating_sub(u64::try_from(time.seconds).unwrap_or(0))))
 }
 
 /// Formats an age in the largest whole unit.

@@ -10,8 +10,8 @@ use crate::command::{CloneLayout, Placement, Proposer};
 use crate::ids::{Layer, SegmentId, VolumeId};
 use crate::scheduler::Size;
 use crate::state::{
-    AbortCause, Access, FlattenStage, History, KeyVersion, List, Replica, Revert, SEGMENTS_MAX, Segment,
-    SegmentHistory, SnapshotRef, SnapshotState, State, Volume, VolumeChange, round_up_to_extents,
+    AbortCause, Access, BLOCK_BYTES, FlattenStage, History, KeyVersion, List, Replica, Revert, SEGMENTS_MAX,
+    Segment, SegmentHistory, SnapshotRef, SnapshotState, State, Volume, VolumeChange, round_up_to_extents,
 };
 
 /// Returns the record of a clone of `source`, with default settings. Its segments have ancestors, but no replicas.
@@ -52,12 +52,10 @@ pub(crate) fn draft(
             snapshot.bytes
         )));
     }
-    if bytes > max || !bytes.is_multiple_of(volumes::BLOCK_BYTES) {
+    if bytes > max || !bytes.is_multiple_of(BLOCK_BYTES) {
         return Err(Rejection::Invalid(format!(
             "invalid size {bytes} for a clone of snapshot {}: must be a multiple of {} from {} to {max} bytes",
-            snapshot.name,
-            volumes::BLOCK_BYTES,
-            snapshot.bytes
+            snapshot.name, BLOCK_BYTES, snapshot.bytes
         )));
     }
     let mut segments = List::default();
@@ -89,6 +87,7 @@ pub(crate) fn draft(
         blocked_nodes: BTreeSet::new(),
         format: snapshot.format.clone(),
         reservations: Default::default(),
+        integrity: Default::default(),
         history: History { access, origin: Some(source), ..History::default() },
         segments,
     })

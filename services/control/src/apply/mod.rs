@@ -14,6 +14,7 @@ mod filesystems;
 mod host_keys;
 mod host_registry;
 mod hosts;
+mod integrity;
 mod join_tokens;
 mod nodes;
 mod paths;
@@ -197,6 +198,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::CompleteRevocation { volume, host } => hosts::complete_revocation(state, *volume, host)?,
         Command::RecordFormat { volume, host, format } => filesystems::record(state, *volume, host, format)?,
         Command::ChangeSnapshots { change } => atomically(state, |next| snapshots::change(next, change))?,
+        Command::ChangeIntegrity { change } => atomically(state, |next| integrity::change(next, change))?,
         Command::DeleteVolume { volume } => volumes::delete(state, *volume)?,
         Command::ClearTombstones { pool, replicas } => volumes::clear_tombstones(state, *pool, replicas)?,
         Command::ReplaceUnwrittenSets { volume, primary, primary_epoch, sets } => {

@@ -36,10 +36,12 @@ pub(super) fn change_primary(state: &mut State, request: &PrimaryChange) -> Resu
     if let Some(Primary { node, instance }) = request.primary {
         check_instance(state, node, instance)?;
     }
+    let forgets_lost_blocks = state.bug == Some(Bug::ForgetLostBlocks);
     let volume = volumes::find(state, request.volume)?;
     if volume.primary_epoch != request.epoch {
         return Err(Rejection::StaleEpoch { epoch: volume.primary_epoch.into() });
     }
+    volume.integrity.lost.retain(|_| !forgets_lost_blocks);
     let before = std::mem::replace(&mut volume.primary, request.primary);
     volume.primary_epoch += 1;
     let epoch = volume.primary_epoch;

@@ -8,12 +8,9 @@ use crate::Bug;
 use crate::command::{Command, Placement};
 use crate::ids::{PoolId, ReplicaId, VolumeId};
 use crate::state::{
-    Access, EXTENT_BYTES, FailureDomain, IoLimitsUpdate, List, Replica, SEGMENTS_MAX, Segment, State,
-    Tombstone, Volume, VolumeChange,
+    Access, BLOCK_BYTES, EXTENT_BYTES, FailureDomain, IoLimitsUpdate, List, Replica, SEGMENTS_MAX, Segment,
+    State, Tombstone, Volume, VolumeChange,
 };
-
-/// The store's block size. Volume sizes must be a multiple of it.
-pub(super) const BLOCK_BYTES: u64 = 4096;
 
 /// Maximum replica count (design §7).
 pub const REPLICAS_MAX: u32 = 3;
@@ -145,6 +142,7 @@ pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Resu
         primary: None,
         blocked_nodes: BTreeSet::new(),
         reservations: Default::default(),
+        integrity: Default::default(),
         history: Default::default(),
         segments: List::default(),
     };

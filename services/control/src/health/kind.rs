@@ -83,7 +83,8 @@ kinds! {
     /// In the last 15 s, a request failed because a pool is full or the last in-sync replica returned an error, or a
     /// write waited 5 s for space or for its segment to be created.
     VolumeIoErrors: Critical,
-    /// A read or a scrub found blocks without an intact replica. Clears after 24 hours, or when the primary changes.
+    /// Blocks of a volume, of its snapshots or of those that it inherits from have no valid data on any in-sync
+    /// replica. Clears when they are repaired, overwritten or accepted.
     VolumeDataLost: Critical,
     /// A replicated volume is down to one in-sync replica, and no resync is about to restore all the others.
     VolumeNoRedundancy: Warning,

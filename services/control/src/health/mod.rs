@@ -9,6 +9,7 @@ mod control_plane;
 mod hosts;
 mod impairments;
 mod kind;
+mod lost_blocks;
 mod nodes;
 pub(crate) mod pki;
 pub(crate) mod snapshots;

@@ -165,6 +165,22 @@ fn failing_and_stalled_io_is_not_healthy() {
 }
 
 #[test]
+fn lost_blocks_are_named_until_the_record_is_cleared() {
+    let mut seen = healthy();
+    let ranges = (0..6).map(|index| (crate::ids::Layer(0), index * 4, index * 4 + 2, 2).into());
+    volume(&mut seen).integrity.lost = ranges.collect();
+    let cause = "12 blocks have no valid data on any in-sync replica and cannot be read: bytes 0-8191, \
+                 16384-24575, 32768-40959, 49152-57343, and 2 more ranges";
+    expect(&seen, VolumeHealth::Degraded, &[cause]);
+    assert!(seen.conditions()[0].remedy.starts_with("overwrite"));
+    let replicas = volume(&mut seen).segments.get_mut(0).expect("segment exists").replicas.values_mut();
+    replicas.skip(1).for_each(|replica| replica.in_sync = None);
+    volume(&mut seen).primary = None;
+    expect(&seen, VolumeHealth::Unavailable, &["VolumeUnavailable", cause]);
+    assert!(seen.conditions()[1].remedy.starts_with("bring back the replica in n2/p2"));
+}
+
+#[test]
 fn io_error_names_a_replica_that_was_evicted_since() {
     let (mut seen, pool) = (healthy(), PoolId(id(2)));
     let replicas = volume(&mut seen).segments.get_mut(0).expect("segment exists").replicas.values_mut();

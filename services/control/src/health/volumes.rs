@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Condition, Kind, Object, Observation, Severity};
+use super::{Condition, Kind, Object, Observation, Severity, lost_blocks};
 use crate::ids::{PoolId, VolumeId};
 use crate::reconcile::failover::NO_CANDIDATE;
 use crate::report::{STALE_AFTER, VolumeSymptoms};
@@ -73,7 +73,9 @@ pub(super) fn check(
     let view = observation.view();
     let check = VolumeCheck { view, id, volume, has_leader: observation.has_leader };
     let mut failures = view.state.volume_failures(id);
-    match check.availability() {
+    let availability = check.availability();
+    found.extend(lost_blocks::check(view.state, (id, volume), availability.as_ref().ok().copied()));
+    match availability {
         Ok(symptoms) => {
             check.io(symptoms, found);
             found.extend(check.redundancy(symptoms));
@@ -279,14 +281,6 @@ impl<'a> VolumeCheck<'a> {
                 "check the free space and the devices of these pools, and their links to the primary",
             );
             found.push(condition.caused_by(others.into_iter().map(Object::Pool)));
-        }
-        if symptoms.has_lost_blocks {
-            found.push(Kind::VolumeDataLost.on(
-                Object::Volume(self.id),
-                "a recent read or scrub found blocks with no intact replica",
-                "bring all replicas online and read the offsets in the primary's log again; restore the data from a \
-                 backup if that still fails",
-            ));
         }
     }
 

@@ -59,6 +59,7 @@ mod tests {
             primary: None,
             blocked_nodes: BTreeSet::new(),
             reservations: Default::default(),
+            integrity: Default::default(),
             history: Default::default(),
             segments: List::default(),
         };

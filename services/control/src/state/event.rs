@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Device, SchedulingState, State, Volume};
+use super::{Device, IntegrityEvent, SchedulingState, State, Volume};
 use crate::command::PrimaryChangeCause;
 use crate::health::ConditionKey;
 use crate::ids::{DeviceId, NodeId, PoolId, VolumeId};
@@ -59,6 +59,13 @@ pub enum EventKind {
         snapshot: String,
         /// The type of change.
         change: SnapshotEvent,
+    },
+    /// A volume was scrubbed on request, or its lost blocks were accepted.
+    Integrity {
+        /// The volume.
+        volume: VolumeRef,
+        /// The type of change.
+        change: IntegrityEvent,
     },
     /// A volume's primary changed.
     Primary {
@@ -390,6 +397,7 @@ impl fmt::Display for EventKind {
             Self::Snapshot { volume, snapshot, change } => {
                 write!(f, "snapshot {snapshot} of volume {} {change}", volume.name)
             }
+            Self::Integrity { volume, change } => change.describe(&volume.name, f),
             Self::Primary { volume, from, to, cause } => {
                 let name = &volume.name;
                 match (from, to) {

@@ -10,6 +10,7 @@ mod family;
 mod family_size;
 mod host;
 mod impairment;
+mod integrity;
 mod io_limits;
 mod latest_data;
 mod list;
@@ -40,6 +41,10 @@ pub use failure::{FailureKey, VOLUME_TASK};
 pub(crate) use family_size::{DeviceLimits, FamilySize};
 pub use host::{Admission, Host, HostChange, KeySet, KeyType, KeyVersion, Keys, Mechanism, Registration};
 pub use impairment::Impairment;
+pub use integrity::{
+    Acceptance, Integrity, IntegrityEvent, LOST_RANGES_MAX, LostData, LostRange, Scrub, ScrubCounts,
+    ScrubStage, merge_lost_ranges,
+};
 pub use io_limits::{IoLimits, IoLimitsUpdate};
 pub use latest_data::{LatestData, Standing};
 pub use list::List;
@@ -60,8 +65,8 @@ pub use snapshot::{
 };
 pub use table::Table;
 pub use volume::{
-    ANY_HOST, BlockSize, EXTENT_BYTES, FailureDomain, Format, Primary, Replica, SEGMENTS_MAX, Segment,
-    Tombstone, Volume, round_up_to_extents, subsystem,
+    ANY_HOST, BLOCK_BYTES, BlockSize, EXTENT_BYTES, FailureDomain, Format, Primary, Replica, SEGMENTS_MAX,
+    Segment, Tombstone, Volume, round_up_to_extents, subsystem,
 };
 
 use crate::Bug;

@@ -7,11 +7,14 @@ use std::num::NonZeroU64;
 use serde::{Deserialize, Serialize};
 
 use super::snapshot::is_default;
-use super::{History, IoLimits, KeyVersion, List, Mechanism, ReservationRecord, SegmentHistory};
+use super::{History, Integrity, IoLimits, KeyVersion, List, Mechanism, ReservationRecord, SegmentHistory};
 use crate::ids::{Instance, NodeId, PoolId, ReplicaId, VolumeId};
 
 /// Maximum number of segments per volume: 512 TiB with 32 GiB segments.
 pub const SEGMENTS_MAX: u64 = 16_384;
+
+/// The store's block size, which is the unit of checksums. Volume sizes must be a multiple of it.
+pub const BLOCK_BYTES: u64 = 4096;
 
 /// The store's extent size, which is the unit of allocation in a pool.
 pub const EXTENT_BYTES: u64 = 4 << 20;
@@ -148,6 +151,9 @@ pub struct Volume {
     /// The snapshots and the origin.
     #[serde(default, skip_serializing_if = "is_default")]
     pub history: History,
+    /// The lost blocks, and the requests to accept them or to scrub the volume.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub integrity: Integrity,
     /// The segments, in order.
     pub segments: List<Segment>,
 }
@@ -236,6 +242,7 @@ impl Volume {
             format: self.format.clone(),
             reservations: self.reservations.clone(),
             history: self.history.clone(),
+            integrity: self.integrity.clone(),
             segments: List::default(),
         }
     }

@@ -37,6 +37,8 @@ const BLOCKS: Descriptor = Descriptor::count(
     "volume_blocks",
     "Blocks found corrupted, blocks repaired, and reads of unrecoverable blocks.",
 );
+const LOST: Descriptor =
+    Descriptor::bytes("volume_lost", "Size of the blocks that are known to have no valid replica.");
 const SCRUB_VERIFIED: Descriptor =
     Descriptor::bytes("volume_scrub_verified", "Replica data verified by scrubs.");
 const LAST_SCRUB: Descriptor = Descriptor::seconds(
@@ -180,6 +182,8 @@ fn encode_blocks(encoder: &mut DescriptorEncoder<'_>, volumes: &[VolumeStatus]) 
         ]
     });
     counters(encoder, &BLOCKS, blocks)?;
+    let damaged = volumes.iter().filter(|volume| volume.lost_bytes > 0);
+    gauges(encoder, &LOST, damaged.map(|volume| (volume_label(volume), volume.lost_bytes)))?;
     let verified = volumes.iter().map(|volume| (volume_label(volume), volume.scrub.verified_bytes));
     counters(encoder, &SCRUB_VERIFIED, verified)?;
     let ended = volumes.iter().map(|volume| (volume_label(volume), volume.scrub.ended_s.unwrap_or(0)));

@@ -113,6 +113,7 @@ fn volume_metrics_are_exported_only_by_the_primary() {
         ("ashlar_volume_resync_remaining_bytes", vec![], 30.0),
         ("ashlar_volume_resync_bytes_per_second", vec![], 5.0),
         ("ashlar_volume_blocks_total", vec![("event", "repaired")], 6.0),
+        ("ashlar_volume_lost_bytes", vec![], 8192.0),
         ("ashlar_volume_scrub_verified_bytes_total", vec![], 2_097_152.0),
         ("ashlar_volume_operations_total", vec![("operation", "write")], 22.0),
         ("ashlar_volume_operations_total", vec![("operation", "other")], 242.0),
@@ -158,7 +159,10 @@ fn thousand_volumes_stay_within_series_and_size_limits() {
     for number in 0..VOLUMES {
         let id = Uuid::from_u128(u128::MAX - u128::from(number));
         // Use Kubernetes-style names.
-        volumes.push(VolumeStatus { id: id.to_string(), name: format!("pvc-{id}"), ..volume() });
+        let name = format!("pvc-{id}");
+        // Only volumes with lost blocks have a series for them.
+        let lost_bytes = if number % 10 == 0 { 4096 } else { 0 };
+        volumes.push(VolumeStatus { id: id.to_string(), name, lost_bytes, ..volume() });
         let counts = busy();
         namespaces.push(NamespaceMetrics { counts, ..namespace(number + 1, Some(id)) });
     }

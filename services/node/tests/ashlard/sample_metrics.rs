@@ -91,6 +91,7 @@ pub(crate) fn volume() -> VolumeStatus {
         corrupted_blocks: 7,
         repaired_blocks: 6,
         lost_blocks: 1,
+        lost_bytes: 8192,
         arbitrated_blocks: 0,
         copied_blocks: 0,
         scrub: ScrubProgress {
@@ -98,6 +99,7 @@ pub(crate) fn volume() -> VolumeStatus {
             done_bytes: 1 << 20,
             verified_bytes: 1 << 21,
             bad_blocks: 3,
+            divergent_blocks: 0,
             lost_blocks: 2,
             unread_blocks: 0,
             started_s: Some(1000),

@@ -50,6 +50,7 @@ pub struct ScrubStatus {
 pub(crate) struct Scrub<W> {
     world: W,
     position: Cell<Option<Position>>,
+    pub(crate) is_stopping: Cell<bool>,
     verified: Counter,
     bad: Counter,
     divergent: Counter,
@@ -68,6 +69,7 @@ impl<W: World> Scrub<W> {
         Self {
             world,
             position: Cell::default(),
+            is_stopping: Cell::default(),
             verified: Counter::default(),
             bad: Counter::default(),
             divergent: Counter::default(),
@@ -89,6 +91,7 @@ impl<W: World> Scrub<W> {
 
     pub(crate) fn begin(&self, from: Position) -> Pass<'_, W> {
         self.position.set(Some(from));
+        self.is_stopping.set(false);
         Pass { scrub: self, visited: Cell::new(0) }
     }
 

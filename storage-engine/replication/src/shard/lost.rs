@@ -19,7 +19,6 @@ use crate::member::Member;
 use crate::membership::ReplicaId;
 use crate::peer::{DataOf, Peer, PeerError, Update, UpdateKind};
 use crate::range_lock::{LockMode, RangeLock};
-use crate::status::BlockAddress;
 
 /// Maximum number of extents with lost blocks that a shard lists: all of a default shard. With snapshots there can be
 /// more, which are listed once these have been dealt with and a scrub finds them again.
@@ -117,8 +116,6 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     pub(super) fn unrecovered(&self, extent: u32, blocks: Vec<u32>, loss: Loss) -> ShardError {
         if loss == Loss::Damage {
             self.group.counters.lost.add(blocks.len() as u64);
-            let address = |&block| BlockAddress { segment: self.id.segment.index, extent, block };
-            self.group.counters.lost_at.set(blocks.first().map(address));
         }
         tracing::debug!(shard = %self.id, extent, ?blocks, ?loss, "blocks are corrupt on all replicas");
         ShardError::Unrecovered {
@@ -152,6 +149,11 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         self.lost.runs(|loss| loss == Loss::Damage)
     }
 
+    /// Returns whether [`Self::lost_runs`] has any entry.
+    pub(crate) fn has_lost_blocks(&self) -> bool {
+        self.lost.extents.borrow().values().any(|lost| lost.loss == Loss::Damage)
+    }
+
     /// Returns everything but overwrites that can change whether a block is lost.
     fn healing_state(&self) -> (Vec<ReplicaId>, Vec<Delta>, bool) {
         let in_sync = self.in_sync().iter().map(|member| member.replica).collect();
@@ -181,12 +183,13 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
     }
 
-    /// Verifies and repairs blocks of the delta of `layer`, and lists those that are lost. They are not an error.
+    /// Verifies and repairs blocks of the delta of `layer`, and lists those that are lost. They are an error only
+    /// while the verdict waits for a replica, because they are then neither listed nor readable.
     pub(crate) async fn recheck(self: &Rc<Self>, at: (Layer, u32), blocks: Blocks) -> Result<(), ShardError> {
         for chunk in chunks(blocks, max_read_blocks::<W>()) {
             self.pace_in_sync(chunk.count()).await;
             match self.verify_blocks(at, chunk).await {
-                Ok(()) | Err(ShardError::Unrecovered { .. }) => {}
+                Ok(()) | Err(ShardError::Unrecovered { is_temporary: false, .. }) => {}
                 Err(error) => return Err(error),
             }
         }

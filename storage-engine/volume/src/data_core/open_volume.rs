@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use ashlar_io::World;
+use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_replication::remote::{FencedPeer, NodePeer};
 use ashlar_replication::status::Counts;
 use ashlar_replication::{InSyncSet, MembershipError, ReplicaId, ResyncError, Volume};
@@ -98,6 +98,11 @@ impl<C: CorePlatform> OpenVolume<C> {
     /// Returns the block error counters since the volume was opened.
     pub fn counts(&self) -> Counts {
         self.shards.counts()
+    }
+
+    /// Returns the offset of a block that is known to be lost.
+    pub fn first_lost_byte(&self) -> Option<u64> {
+        Some(self.shards.lost_ranges().first()?.first_block * BLOCK_BYTES as u64)
     }
 
     /// Removes replicas from their in-sync sets, concurrently because host writes wait for all of them.

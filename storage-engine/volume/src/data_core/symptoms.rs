@@ -1,6 +1,6 @@
 //! What one core observes to be wrong with an open volume. Successful requests do no work for this.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::time::Duration;
 
 use ashlar_io::{Instant, World};
@@ -17,9 +17,6 @@ const STALLED_AFTER: Duration = Duration::from_secs(5);
 /// How long a failed request is reported. Covers the time for which the gate holds it for a retry.
 const ERROR_RETENTION: Duration = Duration::from_secs(15);
 
-/// How long lost blocks are reported after a read or a scrub last found one.
-const LOSS_RETENTION: Duration = Duration::from_hours(24);
-
 /// See the [module documentation](self).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Symptoms {
@@ -29,7 +26,7 @@ pub struct Symptoms {
     pub replicas: ReplicaSymptoms,
     /// The segment and the cause of a recently failed request.
     pub error: Option<(u32, String)>,
-    /// Blocks without a valid replica were found recently.
+    /// Some blocks are known to have no valid replica.
     pub has_lost_blocks: bool,
 }
 
@@ -38,8 +35,6 @@ pub struct Symptoms {
 pub(super) struct RecentErrors {
     /// The time, segment and cause of the last failed request.
     request: RefCell<Option<(Instant, u32, String)>>,
-    /// The lost block counter, and when it was seen to change.
-    lost: Cell<(u64, Instant)>,
 }
 
 impl<C: CorePlatform> OpenVolume<C> {
@@ -69,8 +64,7 @@ impl<C: CorePlatform> OpenVolume<C> {
 
     /// Returns the volume's symptoms on this core, if it has any. Must be called periodically.
     pub fn symptoms(&self) -> Option<Box<Symptoms>> {
-        let (now, lost) = (self.world.now(), self.shards.counts().lost);
-        self.errors.lost.update(|seen| if seen.0 == lost { seen } else { (lost, now) });
+        let now = self.world.now();
         self.errors.request.borrow_mut().take_if(|(failed_at, ..)| now.since(*failed_at) >= ERROR_RETENTION);
         let unopened =
             self.first_writes.oldest_request().filter(|(since, _)| now.since(*since) >= STALLED_AFTER);
@@ -86,7 +80,7 @@ impl<C: CorePlatform> OpenVolume<C> {
                 .clone()
                 .map(|(_, segment, cause)| (segment, cause))
                 .or(unopened),
-            has_lost_blocks: lost > 0 && now.since(self.errors.lost.get().1) < LOSS_RETENTION,
+            has_lost_blocks: self.shards.has_lost_blocks(),
         };
         (symptoms != Symptoms::default()).then(|| Box::new(symptoms))
     }

@@ -16,7 +16,7 @@ use crate::harness::Harness;
 
 /// Frequent enough to repair all blocks before the final audit.
 pub(super) const SCRUB: ScrubSettings =
-    ScrubSettings { bytes_per_s: 1 << 30, interval: Duration::from_secs(3) };
+    ScrubSettings { bytes_per_s: 1 << 30, interval: Some(Duration::from_secs(3)) };
 
 async fn wait_until_missing(h: &Harness, drive: &Drive) {
     h.wait("the drive to be reported missing", || h.cluster.state().devices[&DeviceId(drive.id)].is_missing)

@@ -11,6 +11,7 @@ mod flush;
 mod gray;
 mod health;
 mod import;
+mod integrity;
 mod moves;
 mod operations;
 mod outage;
@@ -218,6 +219,12 @@ scripts! {
     import::pool_moves_away_and_back: BUSY_PAIR,
     import::drive_is_added_before_pool_is_released: DURABLE_PAIR,
     import::restore_after_import: Setup { replicas: 1, ..DURABLE_PAIR },
+    integrity::lost_blocks_outlive_primaries: DURABLE_PAIR,
+    integrity::clone_inherits_lost_block: Setup { cache: Cache::Durable, ..FAMILY },
+    integrity::scrub_resumes_on_new_primary:
+        Setup { extents: 6, cores: Some(1), scrub: Some(integrity::SLOW_SCRUB), ..DURABLE_PAIR },
+    integrity::requested_scrub_goes_first:
+        Setup { extents: 8, cores: Some(1), scrub: Some(integrity::ENDLESS_SCRUB), ..MIRROR },
     health::load_raises_no_condition: BUSY_PAIR,
     health::blocked_eviction_is_explained: BUSY_PAIR,
     health::lost_last_drive_is_explained: Setup { replicas: 1, ..DURABLE_PAIR },

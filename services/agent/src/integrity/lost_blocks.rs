@@ -1,0 +1,187 @@
+//! Keeps the record of a volume's lost blocks current, and accepts them on request (CONTROL C43, C45).
+//!
+//! The data cores list the lost blocks that they have come across since the volume was opened. Right after a takeover,
+//! their empty list therefore says nothing. The new primary keeps each recorded range until it has verified it:
+//!
+//! ```text
+//!   record = ranges that the cores list  +  recorded ranges that this primary has not verified yet
+//! ```
+//!
+//! The cores remove a block from their list when it is overwritten, repaired or accepted.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use ashlar_control::command::IntegrityChange;
+use ashlar_control::ids::Layer;
+use ashlar_control::state::{Acceptance, BLOCK_BYTES, LostRange, Volume, merge_lost_ranges};
+use ashlar_control::{Command, FeatureLevel};
+use ashlar_replication::{LostRange as ExtentRange, ReplicaId, ShardError, VolumeError};
+use ashlar_volume::Platform as _;
+
+use crate::agent::layout;
+use crate::environment::Environment;
+use crate::error::AgentError;
+use crate::history::{OpenHistory, Session};
+
+/// Interval for comparing the cores' list with the record, while either has entries.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maximum number of extents per call to the data cores, which do not yield while they skip unallocated ones.
+const EXTENTS_PER_CALL: usize = 256;
+
+/// The ranges that earlier primaries have recorded, and that this one has yet to verify.
+pub(super) struct Unverified(RefCell<VecDeque<LostRange>>);
+
+impl Unverified {
+    pub(super) fn new(volume: &Volume) -> Self {
+        Self(RefCell::new(volume.integrity.lost.iter().copied().collect()))
+    }
+
+    fn ranges(&self) -> Vec<LostRange> {
+        self.0.borrow().iter().copied().collect()
+    }
+
+    /// Removes a range, or moves it to the end of the queue, so that it does not hold up the others.
+    fn update(&self, range: LostRange, is_verified: bool) {
+        let mut queue = self.0.borrow_mut();
+        queue.retain(|other| *other != range);
+        queue.extend((!is_verified).then_some(range));
+    }
+}
+
+/// Returns whether the record or the cores have lost blocks, or a request is pending.
+pub(super) fn is_due(history: &OpenHistory) -> bool {
+    let integrity = &history.committed().integrity;
+    history.has_lost_blocks() || !integrity.lost.is_empty() || integrity.acceptance.is_some()
+}
+
+/// Splits a range at extent boundaries. Returns each part with the index of its segment.
+fn split(
+    volume: &Volume,
+    range: LostRange,
+) -> Result<impl Iterator<Item = (u32, ExtentRange)> + use<>, AgentError> {
+    let (bytes, layer) = (range.bytes(), ashlar_store::Layer(range.layer.0));
+    Ok(layout(volume)?.pieces(bytes.start, bytes.end.saturating_sub(bytes.start)).map(move |piece| {
+        let first_block = range.start + piece.request_offset / BLOCK_BYTES;
+        (piece.segment, ExtentRange { layer, first_block, blocks: piece.range.blocks.count() })
+    }))
+}
+
+fn batches<T>(mut items: impl Iterator<Item = T>) -> impl Iterator<Item = Vec<T>> {
+    std::iter::from_fn(move || {
+        Some(Vec::from_iter(items.by_ref().take(EXTENTS_PER_CALL))).filter(|batch| !batch.is_empty())
+    })
+}
+
+impl<E: Environment> Session<'_, E> {
+    /// Performs about [`POLL_INTERVAL`] of work, so that a long list delays neither a request nor the record.
+    pub(super) async fn track_lost_blocks(&self, unverified: &Unverified) -> Result<(), AgentError> {
+        if let Some(acceptance) = &self.history.committed().integrity.acceptance {
+            return self.accept(acceptance, unverified).await;
+        }
+        let (platform, mut verified) = (self.agent.platform(), Ok(()));
+        let deadline = platform.now() + POLL_INTERVAL;
+        for range in unverified.ranges().into_iter().take_while(|_| platform.now() < deadline) {
+            verified = verified.and(self.recheck(range, unverified).await);
+        }
+        self.record_lost_blocks(unverified).await?;
+        platform.sleep(deadline.since(platform.now())).await;
+        verified
+    }
+
+    /// Verifies a recorded range, so that the cores list whatever is still lost in it.
+    async fn recheck(&self, range: LostRange, unverified: &Unverified) -> Result<(), AgentError> {
+        let verify = async {
+            for batch in batches(split(&self.history.committed(), range)?) {
+                let verified = self.on_shards(async move |shards| {
+                    for (_, part) in batch {
+                        shards.recheck(part).await?;
+                    }
+                    Ok(())
+                });
+                verified.await?.into_iter().collect::<Result<(), VolumeError>>()?;
+            }
+            Ok(())
+        };
+        let result = verify.await;
+        unverified.update(range, result.is_ok());
+        match result {
+            // The verdict has to wait for a replica that may still be booting.
+            Err(AgentError::Volume(VolumeError::Shard(ShardError::Unrecovered { .. }))) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Brings the record up to date.
+    pub(super) async fn record_lost_blocks(&self, unverified: &Unverified) -> Result<(), AgentError> {
+        // Taken first, because a range that is verified meanwhile may be missing from the list.
+        let kept = unverified.ranges();
+        let cores = self.on_shards(async |shards| shards.lost_ranges()).await?;
+        let listed = cores.into_iter().flatten().map(|range| LostRange {
+            layer: Layer(range.layer.0),
+            start: range.first_block,
+            end: range.first_block + u64::from(range.blocks),
+            lost_blocks: range.blocks.into(),
+        });
+        let new = listed.filter(|range| !kept.iter().any(|outer| outer.contains(range)));
+        let ranges = new.chain(kept.iter().copied()).collect();
+        let (ranges, before) = (merge_lost_ranges(ranges), self.history.committed());
+        let level = self.agent.dispatched.borrow().as_ref().map(|state| state.feature_level);
+        if ranges != before.integrity.lost && level >= Some(FeatureLevel::INTEGRITY) {
+            self.commit_integrity(IntegrityChange::RecordLost { proposer: self.proposer(), ranges }).await?;
+            self.wait_for_effect(|history| history.committed().integrity.lost != before.integrity.lost).await;
+        }
+        Ok(())
+    }
+
+    /// Carries out a request. A repetition, for example by the next primary, finds fewer lost blocks and does no harm.
+    async fn accept(&self, acceptance: &Acceptance, unverified: &Unverified) -> Result<(), AgentError> {
+        let (Acceptance { id, ranges, sources }, mut blocks) = (acceptance, 0);
+        for &range in ranges {
+            let volume = self.history.committed();
+            let parts = split(&volume, range)?.filter_map(|(index, part)| {
+                if sources.is_empty() {
+                    return Some((part, None));
+                }
+                // If the source has left the in-sync set since the request, the blocks stay lost.
+                let mut replicas = volume.segments.get(index as usize)?.replicas.iter();
+                let (source, _) =
+                    replicas.find(|(_, item)| item.in_sync.is_some() && sources.contains(&item.pool))?;
+                Some((part, Some(ReplicaId(source.0))))
+            });
+            for batch in batches(parts) {
+                let accepted = self.on_shards(async move |shards| {
+                    let mut blocks = 0;
+                    for (part, source) in batch {
+                        blocks += shards.accept(part, source).await?;
+                    }
+                    Ok(blocks)
+                });
+                blocks += accepted.await?.into_iter().sum::<Result<u64, VolumeError>>()?;
+            }
+        }
+        // The operator reads the record as soon as the request is complete.
+        for range in
+            unverified.ranges().into_iter().filter(|outer| ranges.iter().any(|range| outer.contains(range)))
+        {
+            self.recheck(range, unverified).await?;
+        }
+        self.record_lost_blocks(unverified).await?;
+        tracing::warn!(volume = %self.history.committed().name, blocks, "accepted lost blocks as they are");
+        self.commit_integrity(IntegrityChange::FinishAcceptance {
+            proposer: self.proposer(),
+            id: *id,
+            blocks,
+        })
+        .await?;
+        self.wait_for_effect(|history| history.committed().integrity.acceptance.as_ref() != Some(acceptance))
+            .await;
+        Ok(())
+    }
+
+    pub(super) async fn commit_integrity(&self, change: IntegrityChange) -> Result<(), AgentError> {
+        self.agent.commit(Command::ChangeIntegrity { change }).await
+    }
+}

@@ -1,0 +1,95 @@
+//! Runs the scrub that an operator has requested, and records its progress for the next primary (CONTROL C46).
+
+use std::time::Duration;
+
+use ashlar_control::command::IntegrityChange;
+use ashlar_control::state::{Scrub, ScrubCounts};
+use ashlar_replication::scrub::Position;
+use ashlar_volume::task::until;
+use ashlar_volume::{PassEnd, Platform as _};
+
+use super::lost_blocks::Unverified;
+use crate::agent::layout;
+use crate::environment::Environment;
+use crate::error::AgentError;
+use crate::history::Session;
+
+/// Delay between attempts to report a finished pass while the control plane is unavailable.
+const REPORT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+impl<E: Environment> Session<'_, E> {
+    /// Returns the scrub `id`, unless it has ended.
+    fn running_scrub(&self, id: u64) -> Option<Scrub> {
+        self.history.committed().integrity.running_scrub().filter(|scrub| scrub.id == id)
+    }
+
+    /// Continues the scrub `id` from its last checkpoint until it finishes or is canceled.
+    pub(super) async fn scrub(&self, id: u64, unverified: &Unverified) -> Result<(), AgentError> {
+        let (engine, has_ended) = (&self.agent.engine, || self.running_scrub(id).is_none());
+        let permit = until(self.history.wait_until(|_| has_ended()), engine.scrub_permit()).await;
+        let Some((permit, scrub)) = permit.zip(self.running_scrub(id)) else { return Ok(()) };
+        let layout = layout(&self.history.committed())?;
+        let first = layout.pieces(scrub.offset, 1).next();
+        let from = first.map_or_else(Position::default, |piece| Position {
+            segment: piece.segment,
+            extent: piece.extent,
+        });
+        let baseline = self.scrub_counters().await?;
+        let report = async |offset| {
+            let found = self.scrub_counters().await?.combine(baseline, u64::saturating_sub);
+            let counts = scrub.counts.combine(found, u64::saturating_add);
+            self.commit_integrity(IntegrityChange::ReportScrub {
+                proposer: self.proposer(),
+                id,
+                offset,
+                counts,
+            })
+            .await
+        };
+        let checkpoint = async |Position { segment, extent }| {
+            // Without the checkpoint, a new primary merely repeats more work.
+            if let Err(error) = report(Some(layout.offset(segment, extent))).await {
+                tracing::debug!(volume = %self.id, %error, "failed to record scrub progress");
+            }
+        };
+        match engine.scrub(&permit, self.id.0, from, has_ended, checkpoint).await? {
+            PassEnd::Completed => drop(permit),
+            PassEnd::Stopped(_) => return Ok(()),
+            PassEnd::Interrupted => return Err(AgentError::NotPrimary),
+        }
+        // The operator reads the lost blocks as soon as the scrub has finished.
+        let finish = async || {
+            self.record_lost_blocks(unverified).await?;
+            report(None).await
+        };
+        loop {
+            match finish().await {
+                Ok(()) => break,
+                // An error would repeat the pass from its last checkpoint.
+                Err(AgentError::Control(_)) => self.agent.platform().sleep(REPORT_RETRY_INTERVAL).await,
+                Err(error) => return Err(error),
+            }
+        }
+        self.wait_for_effect(|_| has_ended()).await;
+        Ok(())
+    }
+
+    /// Returns the counters of all cores, which have accumulated since the volume was opened.
+    async fn scrub_counters(&self) -> Result<ScrubCounts, AgentError> {
+        let cores = self.on_shards(async |shards| {
+            let status = shards.status();
+            ScrubCounts {
+                verified_bytes: status.scrub.verified_bytes,
+                bad_blocks: status.scrub.bad_blocks,
+                repaired_blocks: status.counts.repaired,
+                divergent_blocks: status.scrub.divergent_blocks,
+                lost_blocks: status.scrub.lost_blocks,
+                unread_blocks: status.scrub.unread_blocks,
+            }
+        });
+        Ok(cores
+            .await?
+            .into_iter()
+            .fold(ScrubCounts::default(), |sum, core| sum.combine(core, u64::saturating_add)))
+    }
+}

@@ -1,0 +1,216 @@
+//! Records lost blocks, and the requests to accept them and to scrub a volume (CONTROL C43–C46).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use super::snapshots::served_by;
+use super::{Rejection, volumes};
+use crate::Bug;
+use crate::command::IntegrityChange;
+use crate::ids::{PoolId, VolumeId};
+use crate::state::{
+    Acceptance, EventKind, IntegrityEvent, LostRange, Scrub, ScrubCounts, ScrubStage, State, Volume,
+    merge_lost_ranges,
+};
+
+pub(super) fn change(state: &mut State, change: &IntegrityChange) -> Result<(), Rejection> {
+    match change {
+        IntegrityChange::RecordLost { proposer, ranges } => {
+            served_by(state, *proposer)?;
+            volumes::find(state, proposer.volume)?.integrity.lost = merge_lost_ranges(ranges.clone());
+        }
+        IntegrityChange::AcceptLost { volume, blocks, sources } => accept(state, *volume, blocks, sources)?,
+        IntegrityChange::FinishAcceptance { proposer, id, blocks } => {
+            served_by(state, *proposer)?;
+            let pending = &mut volumes::find(state, proposer.volume)?.integrity.acceptance;
+            if pending.take_if(|acceptance| acceptance.id == *id).is_some() {
+                record_event(state, proposer.volume, IntegrityEvent::LostBlocksAccepted(*blocks));
+            }
+        }
+        IntegrityChange::StartScrub { volume } => start_scrubs(state, *volume)?,
+        IntegrityChange::CancelScrub { volume } => {
+            existing(state, *volume)?;
+            for holder in state.data_holders(*volume) {
+                if let Some(scrub) = existing(state, holder)?.integrity.running_scrub() {
+                    let scrub = Scrub { stage: ScrubStage::Canceled, ..scrub };
+                    set_scrub(state, holder, scrub, Some(IntegrityEvent::ScrubCanceled))?;
+                }
+            }
+        }
+        &IntegrityChange::ReportScrub { proposer, id, offset, counts } => {
+            let volume = served_by(state, proposer)?;
+            let Some(scrub) = volume.integrity.running_scrub().filter(|scrub| scrub.id == id) else {
+                return Ok(());
+            };
+            let (stage, offset, event) = match offset {
+                // A proposal that timed out can be committed after a later one.
+                Some(offset) if offset < scrub.offset => return Ok(()),
+                Some(offset) => (ScrubStage::Running, offset, None),
+                None => (ScrubStage::Finished, volume.bytes, Some(IntegrityEvent::ScrubFinished(counts))),
+            };
+            set_scrub(state, proposer.volume, Scrub { stage, offset, counts, ..scrub }, event)?;
+        }
+    }
+    Ok(())
+}
+
+fn existing(state: &State, id: VolumeId) -> Result<&Volume, Rejection> {
+    state.volumes.get(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")))
+}
+
+fn record_event(state: &mut State, id: VolumeId, change: IntegrityEvent) {
+    if let Some(volume) = state.volume_ref(id) {
+        state.record_event(EventKind::Integrity { volume, change });
+    }
+}
+
+fn set_scrub(
+    state: &mut State,
+    id: VolumeId,
+    scrub: Scrub,
+    event: Option<IntegrityEvent>,
+) -> Result<(), Rejection> {
+    let scrub = Scrub { updated_ms: state.now_ms, ..scrub };
+    volumes::find(state, id)?.integrity.scrub = Some(scrub);
+    event.into_iter().for_each(|event| record_event(state, id, event));
+    Ok(())
+}
+
+fn start_scrubs(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
+    existing(state, id)?;
+    let scrub = Scrub {
+        id: state.revision,
+        stage: ScrubStage::Running,
+        started_ms: state.now_ms,
+        updated_ms: state.now_ms,
+        offset: 0,
+        counts: ScrubCounts::default(),
+    };
+    let omits_ancestors = state.bug == Some(Bug::ScrubWithoutAncestors);
+    for holder in state.data_holders(id).into_iter().filter(|holder| !omits_ancestors || *holder == id) {
+        if existing(state, holder)?.integrity.running_scrub().is_none() {
+            set_scrub(state, holder, scrub, Some(IntegrityEvent::ScrubStarted))?;
+        }
+    }
+    Ok(())
+}
+
+fn accept(
+    state: &mut State,
+    id: VolumeId,
+    blocks: &Range<u64>,
+    sources: &BTreeSet<PoolId>,
+) -> Result<(), Rejection> {
+    let (volume, mut by_owner) = (existing(state, id)?, BTreeMap::<VolumeId, Vec<LostRange>>::new());
+    for lost in state.lost_data(id, volume) {
+        let Some(range) = lost.range.clip(blocks) else { continue };
+        check_sources(state, lost.owner, range, sources)?;
+        by_owner.entry(lost.owner).or_default().push(range);
+    }
+    if by_owner.is_empty() {
+        let name = volume.display_name(id);
+        return Err(Rejection::NotFound(format!("lost blocks in the requested range of volume {name}")));
+    }
+    for (owner, ranges) in by_owner {
+        let start = ranges.iter().map(|range| range.bytes().start).min().unwrap_or(0);
+        let end = ranges.iter().map(|range| range.bytes().end).max().unwrap_or(0);
+        let acceptance = Acceptance { id: state.revision, ranges, sources: sources.clone() };
+        volumes::find(state, owner)?.integrity.acceptance = Some(acceptance);
+        record_event(state, owner, IntegrityEvent::AcceptanceRequested { start, end });
+    }
+    Ok(())
+}
+
+/// Checks that each segment of a range has an in-sync replica in one of the pools, if any are given.
+fn check_sources(
+    state: &State,
+    id: VolumeId,
+    range: LostRange,
+    sources: &BTreeSet<PoolId>,
+) -> Result<(), Rejection> {
+    let (volume, bytes) = (existing(state, id)?, range.bytes());
+    let segment_bytes = volume.segment_bytes.max(1);
+    let indexes = bytes.start / segment_bytes..bytes.end.div_ceil(segment_bytes);
+    let mut segments = (0..).zip(&volume.segments).filter(|(index, _)| indexes.contains(index));
+    if sources.is_empty()
+        || segments.all(|(_, segment)| sources.iter().any(|pool| segment.is_in_sync_in(*pool)))
+    {
+        return Ok(());
+    }
+    let pools = Vec::from_iter(sources.iter().map(|pool| state.pool_name(*pool))).join(", ");
+    Err(Rejection::Invalid(format!(
+        "volume {} has no in-sync replica of bytes {}-{} in {pools}; wait for its resync, or choose another source",
+        volume.display_name(id),
+        bytes.start,
+        bytes.end.saturating_sub(1)
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Command;
+    use crate::command::{PrimaryChange, PrimaryChangeCause, Proposer};
+    use crate::fixture::{apply_ok, cluster, id};
+    use crate::ids::{Instance, Layer, NodeId};
+    use crate::state::{Integrity, Primary};
+
+    const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
+
+    fn promote(state: &mut State) -> Proposer {
+        let primary = Primary { node: NodeId(id(1)), instance: Instance(id(1)) };
+        let (epoch, cause) = (state.volumes[&VOLUME].primary_epoch, PrimaryChangeCause::Requested);
+        let moves = vec![PrimaryChange { volume: VOLUME, epoch, primary: Some(primary), cause }];
+        apply_ok(state, Command::ChangePrimaries { moves });
+        Proposer { volume: VOLUME, primary, epoch: epoch + 1 }
+    }
+
+    fn run(state: &mut State, change: IntegrityChange) -> Integrity {
+        apply_ok(state, Command::ChangeIntegrity { change });
+        state.volumes[&VOLUME].integrity.clone()
+    }
+
+    fn range(start: u64, end: u64) -> LostRange {
+        (Layer(0), start, end, end - start).into()
+    }
+
+    #[test]
+    fn acceptance_covers_only_recorded_blocks_in_the_requested_range() {
+        let mut state = cluster(1);
+        let (old, proposer) = (promote(&mut state), promote(&mut state));
+        run(&mut state, IntegrityChange::RecordLost { proposer, ranges: vec![range(2, 6), range(9, 10)] });
+        let stale = IntegrityChange::RecordLost { proposer: old, ranges: Vec::new() };
+        assert_eq!(change(&mut state, &stale), Err(Rejection::NotPrimary(VOLUME)));
+        let request = |blocks, pool| IntegrityChange::AcceptLost {
+            volume: VOLUME,
+            blocks,
+            sources: [PoolId(id(pool))].into(),
+        };
+        assert!(matches!(change(&mut state, &request(6..9, 1)), Err(Rejection::NotFound(_))));
+        assert!(matches!(change(&mut state, &request(0..9, 3)), Err(Rejection::Invalid(_))));
+        let first = run(&mut state, request(0..3, 1)).acceptance.expect("request is pending");
+        let second = run(&mut state, request(4..9, 2)).acceptance.expect("request is pending");
+        assert_eq!((first.ranges, second.ranges), (vec![range(2, 3)], vec![range(4, 6)]));
+        let finish = |id| IntegrityChange::FinishAcceptance { proposer, id, blocks: 1 };
+        assert!(run(&mut state, finish(first.id)).acceptance.is_some());
+        assert!(run(&mut state, finish(second.id)).acceptance.is_none());
+    }
+
+    #[test]
+    fn scrub_ignores_repeated_requests_and_late_reports() {
+        let mut state = cluster(1);
+        let (proposer, counts) = (promote(&mut state), ScrubCounts::default());
+        let mut step = |change| run(&mut state, change).scrub.expect("scrub is recorded");
+        let report = |id, offset| IntegrityChange::ReportScrub { proposer, id, offset, counts };
+        let start = || IntegrityChange::StartScrub { volume: VOLUME };
+        let first = step(start()).id;
+        for change in [report(first, Some(8)), report(first, Some(4)), start()] {
+            assert_eq!(step(change).offset, 8);
+        }
+        step(IntegrityChange::CancelScrub { volume: VOLUME });
+        assert_eq!(step(report(first, None)).stage, ScrubStage::Canceled);
+        let second = step(start());
+        assert_eq!((second.offset, step(report(first, None))), (0, second));
+        assert_eq!(step(report(second.id, None)).stage, ScrubStage::Finished);
+    }
+}

@@ -1,0 +1,85 @@
+//! The condition of a volume with lost blocks (CONTROL C44).
+
+use std::collections::BTreeSet;
+
+use super::{Condition, Kind, Object};
+use crate::ids::VolumeId;
+use crate::report::VolumeSymptoms;
+use crate::state::{LostData, Volume};
+use crate::{FeatureLevel, State};
+
+/// Number of ranges that a condition names. It is also recorded as an event, and the API has the full list.
+const NAMED_RANGES_MAX: usize = 4;
+
+/// Returns the condition if the volume has or inherits lost blocks. `symptoms` is `None` unless it is being served.
+pub(super) fn check(
+    state: &State,
+    (id, volume): (VolumeId, &Volume),
+    symptoms: Option<&VolumeSymptoms>,
+) -> Option<Condition> {
+    let lost = state.lost_data(id, volume);
+    if lost.is_empty() {
+        // The ranges cannot be recorded without a quorum, or during an upgrade.
+        let step = match state.feature_level < FeatureLevel::INTEGRITY {
+            true => "run `ashlar cluster finalize-upgrade` to list or accept them",
+            false => "they are listed once the primary has reached the control plane leader",
+        };
+        return symptoms.filter(|symptoms| symptoms.has_lost_blocks).map(|_| {
+            Kind::VolumeDataLost.on(
+                Object::Volume(id),
+                "some blocks have no valid data on any in-sync replica, so reads of them fail",
+                format!("bring back any absent replica, or overwrite the blocks; {step}"),
+            )
+        });
+    }
+    let blocks = lost.iter().map(|lost| lost.range.lost_blocks).fold(0, u64::saturating_add);
+    let mut ranges = Vec::from_iter(lost.iter().take(NAMED_RANGES_MAX).map(|lost| describe(state, id, lost)));
+    if lost.len() > ranges.len() {
+        ranges.push(format!("and {} more ranges", lost.len() - ranges.len()));
+    }
+    let subject = if blocks == 1 { "1 block has".to_owned() } else { format!("{blocks} blocks have") };
+    let cause = format!(
+        "{subject} no valid data on any in-sync replica and cannot be read: bytes {}",
+        ranges.join(", ")
+    );
+    let ancestors = BTreeSet::from_iter(lost.iter().map(|lost| lost.owner).filter(|owner| *owner != id));
+    let condition = Kind::VolumeDataLost.on(Object::Volume(id), cause, remedy(state, (id, volume), &lost));
+    Some(condition.caused_by(ancestors.into_iter().map(Object::Volume)))
+}
+
+fn describe(state: &State, id: VolumeId, LostData { owner, snapshot, range }: &LostData<'_>) -> String {
+    let bytes = format!("{}-{}", range.bytes().start, range.bytes().end.saturating_sub(1));
+    match snapshot {
+        None => bytes,
+        Some(snapshot) if *owner == id => format!("{bytes} in snapshot {}", snapshot.name),
+        Some(snapshot) => {
+            format!("{bytes} inherited from snapshot {}@{}", state.volume_name(*owner), snapshot.name)
+        }
+    }
+}
+
+/// Lists the remedies that apply, starting with the one that loses nothing.
+fn remedy(state: &State, (id, volume): (VolumeId, &Volume), lost: &[LostData<'_>]) -> String {
+    let owners = BTreeSet::from_iter(lost.iter().map(|lost| lost.owner));
+    let segments =
+        owners.iter().filter_map(|owner| state.volumes.get(owner)).flat_map(|owner| &owner.segments);
+    let replicas = segments.flat_map(|segment| segment.replicas.values());
+    let absent = replicas.filter(|replica| replica.in_sync.is_none() && !replica.is_blank);
+    let pools = BTreeSet::from_iter(absent.map(|replica| replica.pool));
+    let (name, mut steps) = (volume.display_name(id), Vec::new());
+    if !pools.is_empty() {
+        let pools = Vec::from_iter(pools.into_iter().map(|pool| state.pool_name(pool))).join(", ");
+        steps.push(format!("bring back the replica in {pools}, which may have valid data"));
+    }
+    if !volume.is_hidden() {
+        steps.push("overwrite the blocks, for example from a backup".to_owned());
+    }
+    if lost.iter().any(|lost| lost.snapshot.is_some()) {
+        steps.push("a snapshot keeps its lost blocks until it is deleted and has no clones".to_owned());
+    }
+    format!(
+        "{}; or accept them as they are with `ashlar volume accept-lost-blocks {name} --accept-data-loss`; `ashlar \
+         volume show {name}` lists all ranges",
+        steps.join("; ")
+    )
+}
