@@ -217,6 +217,16 @@ impl Model {
         }
     }
 
+    /// Records that a write with FUA was acknowledged, which makes it durable.
+    pub fn acknowledge_durable(&mut self, id: WriteId) {
+        let blocks = self.writes.get(&id).cloned().unwrap_or_default();
+        self.acknowledge(id);
+        for block in blocks {
+            let register = self.blocks.entry(block).or_default();
+            register.after_power_loss.retain(|other| other.since > id.0);
+        }
+    }
+
     /// Records that a write failed with an unknown outcome.
     pub fn mark_in_doubt(&mut self, id: WriteId) {
         let now = self.tick();
@@ -274,6 +284,19 @@ impl Model {
     /// Returns the values that a read of `block` may currently return.
     pub fn possible(&self, block: u64) -> Vec<Value> {
         self.blocks.get(&block).map_or_else(|| vec![Value::Zero], |register| register.possible().collect())
+    }
+
+    /// Returns whether `block` has one durable value, and no write that is in flight, in doubt or unflushed.
+    pub fn is_settled(&self, block: u64) -> bool {
+        self.blocks.get(&block).is_none_or(|register| {
+            register.pending.is_empty() && register.current.len() == 1 && register.after_power_loss.len() == 1
+        })
+    }
+
+    /// Returns the values that a read of `block` may return now or after a power loss.
+    pub fn possible_after_power_loss(&self, block: u64) -> Vec<Value> {
+        let older = self.blocks.get(&block).into_iter().flat_map(|register| &register.after_power_loss);
+        older.map(|candidate| candidate.value).chain(self.possible(block)).collect()
     }
 
     /// Checks the result of a read. `bytes` holds the blocks in address order.
@@ -552,6 +575,18 @@ mod tests {
             assert!(read(&mut model, Value::Write(0)).is_err());
             assert_eq!(read(&mut model, Value::Write(survivor)), Ok(()));
         }
+    }
+
+    #[test]
+    fn write_with_fua_survives_power_loss() {
+        let mut model = Model::new(Durability::Flushed);
+        acknowledged(&mut model, 1);
+        assert!(!model.is_settled(BLOCK));
+        let durable = write(&mut model, 2);
+        model.acknowledge_durable(durable);
+        assert!(model.is_settled(BLOCK));
+        model.power_loss();
+        assert_eq!(model.possible(BLOCK), [Value::Write(2)]);
     }
 
     #[test]

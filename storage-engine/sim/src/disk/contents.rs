@@ -59,7 +59,7 @@ impl Content {
     }
 
     /// Returns a copy with random bits flipped.
-    pub(crate) fn corrupted(&self, random: &mut Random) -> Self {
+    pub fn corrupted(&self, random: &mut Random) -> Self {
         let mut bytes = self.to_vec();
         for _ in 0..random.between(1, 16) {
             let bit = random.index(BLOCK_BYTES * 8);
@@ -104,6 +104,10 @@ impl PartialEq for Content {
     }
 }
 
+/// The durable blocks of a device at one time.
+#[derive(Debug, Clone)]
+pub struct Image(HashMap<u64, Content>);
+
 /// All blocks of a device.
 #[derive(Debug)]
 pub(crate) struct Contents {
@@ -141,6 +145,18 @@ impl Contents {
         } else {
             self.stable.remove(&block);
         }
+    }
+
+    pub(crate) fn is_cached(&self, block: u64) -> bool {
+        self.cached.contains_key(&block)
+    }
+
+    pub(crate) fn image(&self) -> Image {
+        Image(self.stable.clone())
+    }
+
+    pub(crate) fn roll_back(&mut self, image: Image) {
+        (self.stable, self.cached) = (image.0, BTreeMap::new());
     }
 
     /// Returns the sequence number of the latest write.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use ashlar_io::DiskFull;
 
-use super::contents::{Content, Contents};
+use super::contents::{Content, Contents, Image};
 use super::fault::Faults;
 use super::handle::SimDisk;
 use super::operation::{Completion, CompletionFuture, Operation, Request};
@@ -23,6 +23,9 @@ use crate::world::SimWorld;
 
 /// Maps a block address to its zone.
 pub type Zones = Rc<dyn Fn(u64) -> Zone>;
+
+/// Called for each block of a submitted write, with its address, its previous content and the new one.
+pub type WriteObserver = Box<dyn FnMut(u64, Content, &Content)>;
 
 /// The device is open in another process or still has I/O in flight from a dead one (PROTOCOL S18).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -61,6 +64,7 @@ impl Device {
             contents: Contents::new(settings.geometry.volatile_cache),
             health: Health::Healthy,
             owner: Weak::new(),
+            last_owner: None,
             in_flight: BTreeMap::new(),
             next_id: 0,
             channels: vec![0; settings.channels.max(1)],
@@ -69,6 +73,9 @@ impl Device {
             counts: BTreeMap::new(),
             flushes: 0,
             power_losses: 0,
+            opens: 0,
+            disruptions: 0,
+            observer: None,
             full: false,
             slowdown_ns: (0, 0),
             random: simulation.random(),
@@ -116,7 +123,9 @@ impl Device {
 
     fn force_lock(&self, world: &SimWorld) -> DeviceLock {
         let owner = Arc::new(world.process());
-        self.inner.state.borrow_mut().owner = Arc::downgrade(&owner);
+        let mut state = self.inner.state.borrow_mut();
+        (state.owner, state.opens) = (Arc::downgrade(&owner), state.opens + 1);
+        state.last_owner = Some(world.process());
         DeviceLock(owner)
     }
 
@@ -143,6 +152,43 @@ impl Device {
     /// Returns the number of flushes submitted.
     pub fn flushes(&self) -> u64 {
         self.inner.state.borrow().flushes
+    }
+
+    /// Returns how often the device has been locked.
+    pub fn opens(&self) -> u64 {
+        self.inner.state.borrow().opens
+    }
+
+    /// Returns the number of events that may have failed or interrupted I/O: injected errors, the start and end of
+    /// hangs and failures, power losses, and the death of the process that had the device open.
+    pub fn disruptions(&self) -> u64 {
+        self.inner.state.borrow().disruptions
+    }
+
+    fn disrupt(&self, message: &str) {
+        self.trace_fault(message);
+        self.inner.state.borrow_mut().disruptions += 1;
+    }
+
+    /// Reports all future writes to `observer`, which must not access the device.
+    pub fn observe_writes(&self, observer: WriteObserver) {
+        self.inner.state.borrow_mut().observer = Some(observer);
+    }
+
+    /// Returns whether a block has a write in the volatile cache.
+    pub fn is_cached(&self, block: u64) -> bool {
+        self.inner.state.borrow().contents.is_cached(block)
+    }
+
+    /// Returns a copy of the durable blocks.
+    pub fn image(&self) -> Image {
+        self.inner.state.borrow().contents.image()
+    }
+
+    /// Replaces all blocks with an earlier image. No I/O may be in flight.
+    pub fn roll_back(&self, image: Image) {
+        self.trace_fault("returns with older contents");
+        self.inner.state.borrow_mut().contents.roll_back(image);
     }
 
     /// Returns the number of operations in flight.
@@ -195,13 +241,13 @@ impl Device {
 
     /// Stops completing operations, which stay in flight.
     pub fn hang(&self) {
-        self.trace_fault("hangs");
+        self.disrupt("hangs");
         self.inner.state.borrow_mut().health = Health::Hung;
     }
 
     /// Fails all in-flight and future operations. In-flight writes may be partially stored.
     pub fn fail(&self) {
-        self.trace_fault("dies");
+        self.disrupt("dies");
         let mut state = self.inner.state.borrow_mut();
         state.health = Health::Dead;
         let failed = state.interrupt(|_| true);
@@ -213,7 +259,7 @@ impl Device {
 
     /// Recovers from a hang or failure with contents intact.
     pub fn recover(&self) {
-        self.trace_fault("recovers");
+        self.disrupt("recovers");
         let previous = std::mem::replace(&mut self.inner.state.borrow_mut().health, Health::Healthy);
         if previous == Health::Hung {
             let now = self.inner.simulation.now_ns();
@@ -253,7 +299,7 @@ impl Device {
 
     /// Cuts power to the device only. See [`Simulation::power_loss`] to include processes.
     pub fn lose_power(&self) {
-        self.trace_fault("loses power");
+        self.disrupt("loses power");
         let mut state = self.inner.state.borrow_mut();
         let dropped = state.interrupt(|_| true);
         state.power_losses += 1;
@@ -273,6 +319,7 @@ impl Device {
         let mut state = self.inner.state.borrow_mut();
         let now = self.inner.simulation.now_ns();
         let late_max = nanos(self.inner.settings.late_max);
+        state.disruptions += u64::from(state.last_owner == Some(process));
         let ids: Vec<_> = state
             .in_flight
             .iter()
@@ -315,6 +362,11 @@ impl Device {
             blocks: blocks.end - blocks.start,
         });
         state.count(&request, &self.inner.zones);
+        if let (State { observer: Some(observer), contents, .. }, Request::Write { pieces, .. }) =
+            (&mut *state, &request)
+        {
+            pieces.iter().for_each(|(block, content)| observer(*block, contents.get(*block), content));
+        }
         let rejection = if blocks.end > state.geometry.blocks {
             Some("beyond the end of the device".to_owned())
         } else if state.health == Health::Dead {

@@ -12,8 +12,8 @@ mod operation;
 mod settings;
 mod state;
 
-pub use contents::Content;
-pub use device::{Busy, Device, DeviceLock, Zones};
+pub use contents::{Content, Image};
+pub use device::{Busy, Device, DeviceLock, WriteObserver, Zones};
 pub use fault::{Faults, Injector};
 pub use handle::SimDisk;
 pub use settings::{DeviceSettings, IoCounts, Latency};

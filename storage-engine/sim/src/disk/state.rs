@@ -7,7 +7,7 @@ use std::sync::Weak;
 use ashlar_io::{DiskError, DiskGeometry, DiskOperation};
 
 use super::contents::{Content, Contents, interrupted_write};
-use super::device::Zones;
+use super::device::{WriteObserver, Zones};
 use super::fault::Faults;
 use super::operation::{IoResult, Operation, Request};
 use super::settings::{DeviceSettings, IoCounts, Latency};
@@ -32,6 +32,8 @@ pub(super) struct State {
     pub(super) health: Health,
     /// The process that has the device open.
     pub(super) owner: Weak<ProcessId>,
+    /// Like `owner`, but kept after the lock is released.
+    pub(super) last_owner: Option<ProcessId>,
     pub(super) in_flight: BTreeMap<u64, Operation>,
     pub(super) next_id: u64,
     /// The time at which each channel becomes free.
@@ -42,6 +44,9 @@ pub(super) struct State {
     pub(super) counts: BTreeMap<Zone, IoCounts>,
     pub(super) flushes: u64,
     pub(super) power_losses: u64,
+    pub(super) opens: u64,
+    pub(super) disruptions: u64,
+    pub(super) observer: Option<WriteObserver>,
     /// Whether space reservations on a sparse device fail.
     pub(super) full: bool,
     /// Additional latency of reads and of writes, in nanoseconds.
@@ -105,6 +110,7 @@ impl State {
             _ => {}
         }
         if let Some(fault) = fault {
+            self.disruptions += 1;
             messages.push(format!("{fault} at block {victim} in the {zone}"));
         }
         if operation == DiskOperation::Read && self.unreadable.range(blocks).next().is_some() {
