@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use ashlar_control::ids::{DeviceId, PoolId, VolumeId};
 use ashlar_control::state::{EXTENT_BYTES, Volume};
-use ashlar_io::BLOCK_BYTES;
+use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_sim::SimWorld;
 use ashlar_sim::buffer::SimBuffer;
 use ashlar_sim::value::Value;
@@ -14,11 +14,13 @@ use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, ReadData, ShardSlot, Sl
 use ashlar_store::{Blocks, EXTENT_BLOCKS, ExtentId, SegmentId, ShardId};
 
 use crate::cluster::Cluster;
-use crate::history::BLOCKS;
 use crate::snapshot_audit::LayeredShard;
 
-/// The blocks of each extent that the workload and the final checks write.
-pub(crate) const USED_BLOCKS: Blocks = Blocks::new(0, BLOCKS as u32 + 1).expect("valid range");
+/// Divides the blocks of an extent that the workload and the final checks write into reads.
+pub(crate) fn used_blocks(cluster: &Cluster) -> impl Iterator<Item = Blocks> {
+    let (end, step) = (cluster.settings.blocks as u32 + 1, SimWorld::MAX_BUFFER_BLOCKS);
+    (0..end).step_by(step).filter_map(move |first| Blocks::new(first, (end - first).min(step as u32)))
+}
 
 /// The location of each shard.
 type Shards = BTreeMap<(PoolId, ShardId), (Lane<SimWorld>, ShardSlot)>;
@@ -66,13 +68,22 @@ async fn check_replica(
         let stored = shards.get(&(pool, id));
         if volume.history.is_plain() {
             let (lane, _) = stored.ok_or_else(|| format!("extent {index} is missing (D3)"))?;
-            compare(cluster, VolumeId(segment.volume), first, &lane.read(extent, USED_BLOCKS).await?)?;
+            for blocks in used_blocks(cluster) {
+                compare(
+                    cluster,
+                    VolumeId(segment.volume),
+                    (first, blocks),
+                    &lane.read(extent, blocks).await?,
+                )?;
+            }
             check_sequence(cluster, lane, extent, first)
                 .map_err(|error| format!("extent {index}: {error} (R15)"))?;
         } else {
             let shard = LayeredShard { cluster, volume, id, stored };
-            shard.check_views(index, first).await?;
-            shard.check_space(index).await.map_err(|error| format!("extent {index}: {error}"))?;
+            for blocks in used_blocks(cluster) {
+                shard.check_views(index, (first, blocks)).await?;
+                shard.check_space(index, blocks).await.map_err(|error| format!("extent {index}: {error}"))?;
+            }
         }
     }
     let stored = (0..volume.shards).filter_map(|index| shards.remove(&(pool, ShardId { segment, index })));
@@ -103,26 +114,38 @@ fn check_sequence(
     }
 }
 
-/// Returns the address and value of the used blocks of the extent that starts at block `first`.
-pub(crate) fn decode(first: u64, data: &ReadData<SimBuffer>) -> Result<Vec<(u64, Value)>, String> {
+/// Returns the address and value of `blocks` of the extent that starts at block `first`. Omits a block if the
+/// operator has accepted the loss of one of its `possible` values.
+pub(crate) fn decode(
+    cluster: &Cluster,
+    volume: VolumeId,
+    (first, blocks): (u64, Blocks),
+    data: &ReadData<SimBuffer>,
+    possible: impl Fn(u64) -> Vec<Value>,
+) -> Result<Vec<(u64, Value)>, String> {
     let decode = |(address, index): (u64, usize)| match data {
         ReadData::Zeroes => Ok((address, Value::Zero)),
         ReadData::Buffer(bytes) => Value::decode(address, &bytes[index * BLOCK_BYTES..][..BLOCK_BYTES])
             .map(|value| (address, value))
             .ok_or_else(|| format!("block {address} is garbage (D3)")),
     };
-    (first..).zip(USED_BLOCKS.indices()).map(decode).collect()
+    let blocks = (first + u64::from(blocks.first())..).zip(0..blocks.count() as usize);
+    blocks
+        .filter(|(block, _)| !cluster.is_accepted(volume, *block, || possible(*block)))
+        .map(decode)
+        .collect()
 }
 
-/// Compares an extent of a volume's head with the model.
+/// Compares blocks of a volume's head with the model.
 pub(crate) fn compare(
     cluster: &Cluster,
     volume: VolumeId,
-    first: u64,
+    range: (u64, Blocks),
     data: &ReadData<SimBuffer>,
 ) -> Result<(), Box<dyn Error>> {
-    for (address, value) in decode(first, data)? {
-        let possible = cluster.history(volume).model.possible(address);
+    let possible = |address| cluster.history(volume).model.possible(address);
+    for (address, value) in decode(cluster, volume, range, data, possible)? {
+        let possible = possible(address);
         if possible.iter().any(|expected| *expected != value) {
             return Err(format!("block {address} is {value:?} instead of {possible:?} (D3)").into());
         }

@@ -34,9 +34,11 @@ use ashlar_volume::{Engine, EngineError, EngineSettings, PoolSettings, RecoverEr
 
 use crate::database::{MetadataDatabase, RaftDatabase, Rows, StateDisk};
 use crate::drive::Drive;
+use crate::fault_classes::FaultClasses;
 use crate::health::HostLog;
 use crate::history::{Ending, History};
 use crate::multipath::{Associations, Host};
+use crate::oracle::Oracle;
 use crate::platform::{Drives, SimNode, SimPlatform};
 use crate::raft::RaftDriver;
 use crate::reservations::Fences;
@@ -75,6 +77,9 @@ pub(crate) struct ClusterSettings {
     /// Lanes per drive, or `None` to vary them by machine.
     pub(crate) lanes: Cell<Option<u32>>,
     pub(crate) scrub: Option<ScrubSettings>,
+    pub(crate) faults: FaultClasses,
+    /// Number of blocks at the start of each extent that the workload writes.
+    pub(crate) blocks: u64,
 }
 
 /// Selects commands.
@@ -146,6 +151,8 @@ pub(crate) struct Cluster {
     pub(crate) wait_checker: WaitChecker,
     pub(crate) histories: RefCell<BTreeMap<VolumeId, History>>,
     pub(crate) snapshots: RefCell<SnapshotModel>,
+    /// `None` in scripts, which check failed reads themselves.
+    pub(crate) oracle: RefCell<Option<Oracle>>,
     /// Notified when a volume's configuration changes.
     pub(crate) changed: Notify,
     /// Proposals that match time out, and are kept in `delayed`.
@@ -179,6 +186,7 @@ impl Cluster {
             wait_checker: WaitChecker::default(),
             histories: RefCell::default(),
             snapshots: RefCell::new(SnapshotModel::new(simulation)),
+            oracle: RefCell::default(),
             changed: Notify::new(),
             delay_filter: Cell::new(None),
             delayed: RefCell::default(),
@@ -199,6 +207,11 @@ impl Cluster {
 
     pub(crate) fn machine(&self, index: usize) -> Rc<Machine> {
         Rc::clone(&self.machines.borrow()[index])
+    }
+
+    /// Returns the drives of all machines, including retired ones.
+    pub(crate) fn drives(&self) -> Vec<Rc<Drive>> {
+        self.machines.borrow().iter().flat_map(|machine| machine.drives.borrow().clone()).collect()
     }
 
     pub(crate) fn processes(&self) -> Vec<Rc<Process>> {
@@ -277,6 +290,9 @@ impl Cluster {
             (lanes, self.settings.slabs, self.settings.journal_blocks),
             self.settings.drive.clone(),
         ));
+        if self.settings.faults.damages_drives() {
+            drive.track_writes();
+        }
         self.simulation.note(format!("drive {name} for pool {pool} is {}", drive.id));
         machine.drives.borrow_mut().push(Rc::clone(&drive));
         drive
@@ -496,11 +512,13 @@ impl Cluster {
     }
 
     fn update_histories(&self) {
-        for (id, volume) in &self.state().volumes {
+        let state = self.state();
+        for (id, volume) in &state.volumes {
             let mut history = self.history(*id);
             history.observe(volume, &self.ended.borrow());
             self.snapshots.borrow_mut().observe_record(*id, volume, &mut history.model);
         }
+        self.with_oracle(|oracle, histories| oracle.observe(&state, histories));
     }
 
     fn is_open(&self, from: usize, to: usize) -> bool {

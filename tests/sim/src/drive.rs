@@ -1,6 +1,6 @@
 //! A formatted drive. Its journals and slab tables are tiny, so that opening it is cheap and checkpoints are frequent.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::path::PathBuf;
 use std::rc::Rc;
 
@@ -13,6 +13,7 @@ use ashlar_store::format::layout::{AreaArray, Geometry, MIN_DEVICE_BLOCKS};
 use ashlar_store::format::{CatalogImage, DeviceId, Layout, Root, Superblock};
 use uuid::Uuid;
 
+use crate::inventory::Inventory;
 use crate::rpc::new_id;
 
 #[derive(Clone)]
@@ -22,6 +23,8 @@ pub(crate) struct Drive {
     pub(crate) pool: String,
     pub(crate) device: Device,
     pub(crate) layout: Layout,
+    /// Empty unless [`Self::track_writes`] was called.
+    pub(crate) inventory: Rc<RefCell<Inventory>>,
     /// Set if the drive stays failed when faults are cleared.
     pub(crate) is_broken: Cell<bool>,
     /// Whether a node can tell if the drive has kept its write cache. True for half of all drives.
@@ -77,9 +80,18 @@ impl Drive {
             pool: pool.to_owned(),
             device,
             layout,
+            inventory: Rc::new(RefCell::new(Inventory::new(layout, id))),
             is_broken: Cell::new(false),
             has_cache_id: Cell::new(id.0.as_u128().is_multiple_of(2)),
         }
+    }
+
+    /// Records all future writes in the inventory.
+    pub(crate) fn track_writes(&self) {
+        let inventory = Rc::clone(&self.inventory);
+        self.device.observe_writes(Box::new(move |address, previous, content| {
+            inventory.borrow_mut().record_write(address, previous, content)
+        }));
     }
 
     /// Returns whether the drive's block at `address` has `value` as it was written to `block` of a volume.

@@ -11,6 +11,7 @@ use ashlar_sim::fault_matrix::{Fault, Guarantee, Replicas, Zone};
 
 use crate::cluster::{Cluster, Machine};
 use crate::gray_faults::GrayFault;
+use crate::media_faults::Media;
 use crate::multipath;
 use crate::rpc::{run_in, timeout};
 
@@ -67,12 +68,13 @@ pub(crate) async fn shut_down(cluster: &Cluster, machine: &Machine) {
 
 pub(crate) struct Faults {
     cluster: Rc<Cluster>,
+    media: Rc<Media>,
     active: Cell<u32>,
 }
 
 impl Faults {
-    pub(crate) fn new(cluster: &Rc<Cluster>) -> Rc<Self> {
-        Rc::new(Self { cluster: Rc::clone(cluster), active: Cell::new(0) })
+    pub(crate) fn new(cluster: &Rc<Cluster>, media: &Rc<Media>) -> Rc<Self> {
+        Rc::new(Self { cluster: Rc::clone(cluster), media: Rc::clone(media), active: Cell::new(0) })
     }
 
     pub(crate) fn are_cleared(&self) -> bool {
@@ -104,6 +106,14 @@ impl Faults {
         // Shorter than a lease, about as long as a failover, or longer than the rebuild delay.
         let max_ms = *random.pick(&[300, 3_000, 5_000, 12_000]);
         let duration = Duration::from_millis(random.below(max_ms));
+        if !cluster.settings.faults.media().is_empty() && random.one_in(3) {
+            self.media.strike(random);
+            return match random.below(4) {
+                0 => self.crash(&[machine], duration, random).await,
+                1 => self.crash_twice(duration, random).await,
+                _ => {}
+            };
+        }
         if !cluster.hosts.borrow().is_empty() && random.one_in(5) {
             multipath::cut_links(cluster, machine.index, random);
             cluster.world.sleep(2 * duration).await;
@@ -173,7 +183,15 @@ impl Faults {
         }
     }
 
-    /// Crashes machines simultaneously and restarts them one by one, in random order.
+    /// Crashes all machines, and then one of them again, often before the first takeover has ended.
+    async fn crash_twice(&self, duration: Duration, random: &mut Random) {
+        self.crash(&self.cluster.machines(), duration, random).await;
+        timeout(&self.cluster.world, duration, self.cluster.changed.notified()).await;
+        self.crash(&[self.victim(random)], duration, random).await;
+    }
+
+    /// Crashes machines simultaneously and restarts them one by one, in random order. Media faults are most dangerous
+    /// meanwhile, because they strike either a drive that must recover or the source of a resync.
     async fn crash(&self, machines: &[Rc<Machine>], duration: Duration, random: &mut Random) {
         for machine in machines {
             if random.coin() { self.cluster.kill(machine) } else { self.cluster.cut_power(machine) }
@@ -181,6 +199,9 @@ impl Faults {
         let mut down = machines.to_vec();
         while !down.is_empty() {
             self.cluster.world.sleep(duration / machines.len() as u32).await;
+            if random.one_in(2 * machines.len() as u64) {
+                self.media.strike(random);
+            }
             self.cluster.start(&down.swap_remove(random.index(down.len())));
         }
     }

@@ -15,6 +15,8 @@ use ashlar_store::format::layout::MIN_DEVICE_BLOCKS;
 
 use crate::cluster::{Cluster, ClusterSettings};
 use crate::drive::Drive;
+use crate::fault_classes::FaultClasses;
+use crate::history::BLOCKS;
 use crate::operator::Operator;
 use crate::rpc::{timeout, wait_until};
 use crate::{audit, health, host, liveness, multipath};
@@ -60,6 +62,8 @@ pub(crate) fn settings(
         cores: Cell::new(None),
         lanes: Cell::new(None),
         scrub: None,
+        faults: FaultClasses::default(),
+        blocks: BLOCKS,
     }
 }
 
@@ -127,7 +131,8 @@ impl Harness {
     pub(crate) async fn converge(&self, stable_time: Duration) -> Result<(), String> {
         let (world, mut last_problem) = (&self.cluster.world, String::new());
         let wait = async {
-            let mut since = world.now();
+            let start = world.now();
+            let mut since = start;
             loop {
                 let pending = self.operator.pending.borrow().first().cloned();
                 let result = match (pending, liveness::check(&self.cluster)) {
@@ -142,6 +147,7 @@ impl Harness {
                     Err(problem) => {
                         last_problem = problem;
                         self.operator.withdraw_unsatisfiable().await;
+                        self.operator.follow_remedies(world.now().since(start)).await;
                         since = world.now();
                     }
                 }

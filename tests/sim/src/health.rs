@@ -62,7 +62,8 @@ impl<'a> PendingRequest<'a> {
         let (now, mut failures) = (self.cluster.world.now(), self.cluster.host_log.failures.borrow_mut());
         match &result {
             Ok(_) => _ = failures.remove(&self.volume),
-            Err(IoError::Canceled) => {}
+            // A lost block is no outage. `remedies` checks that a condition names it.
+            Err(IoError::Canceled | IoError::Unrecovered) => {}
             Err(_) => failures.entry(self.volume).or_insert((now, now)).1 = now,
         }
         result

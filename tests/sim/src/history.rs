@@ -6,7 +6,7 @@ use ashlar_control::ids::Instance;
 use ashlar_control::state::Volume;
 use ashlar_sim::model::{Durability, Model};
 
-/// Blocks used at the start of each extent. Kept small so that requests often overlap.
+/// Blocks used at the start of each extent, unless the run is dense. Kept small so that requests often overlap.
 pub(crate) const BLOCKS: u64 = 4;
 
 /// What happened to the writes of a process that is no longer running.

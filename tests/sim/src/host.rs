@@ -9,17 +9,20 @@ use std::time::Duration;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::EXTENT_BYTES;
 use ashlar_io::{BLOCK_BYTES, Buffer, World};
-use ashlar_sim::Random;
 use ashlar_sim::buffer::{SimBuffer, SimData};
+use ashlar_sim::model::{Model, ReadId};
 use ashlar_sim::value::Value;
+use ashlar_sim::{Random, SimWorld};
 use ashlar_store::EXTENT_BLOCKS;
 use ashlar_volume::data_core::{Durability, IoError, IoGate, ShardRequest, ShardResponse};
 use futures_util::future::{Either, select};
 
 use crate::cluster::{Cluster, Process};
 use crate::controller::Controller;
+use crate::fault_classes::FaultClass;
 use crate::health::PendingRequest;
 use crate::history::BLOCKS;
+use crate::oracle::Oracle;
 use crate::platform::SimCore;
 use crate::rpc::{run_in, timeout, wait_until};
 
@@ -32,6 +35,9 @@ const QUEUES: u64 = 3;
 /// How long a host waits for a path on which to retry.
 const PATH_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Length of the longest request in blocks.
+const REQUEST_BLOCKS_MAX: u64 = SimWorld::MAX_BUFFER_BLOCKS as u64;
+
 /// A host's path to a volume through one node.
 #[derive(Clone)]
 pub(crate) struct HostPath {
@@ -39,7 +45,7 @@ pub(crate) struct HostPath {
     process: Rc<Process>,
     pub(crate) volume: VolumeId,
     extents: u64,
-    is_read_only: bool,
+    pub(crate) is_read_only: bool,
 }
 
 /// Returns all paths that are ANA optimized.
@@ -120,16 +126,22 @@ impl HostPath {
     }
 
     async fn random_request(&self, mut random: Random) -> Result<(), IoError> {
-        let extent = random.below(self.extents) * u64::from(EXTENT_BLOCKS);
+        let (extent, used) =
+            (random.below(self.extents) * u64::from(EXTENT_BLOCKS), self.cluster.settings.blocks);
         if self.is_superseded() && random.coin() {
             // No stalled write locks this block, so only the lease can stop the read (PROTOCOL R12).
-            return self.read(extent + BLOCKS + 1..extent + BLOCKS + 2).await;
+            return self.read(extent + used + 1..extent + used + 2).await;
         }
-        let first = extent + random.below(BLOCKS);
-        let blocks = first..random.between(first + 1, extent + BLOCKS);
+        // Half of the requests of a dense run still overlap often.
+        let span = if used > BLOCKS && random.coin() { used } else { BLOCKS };
+        let first = extent + random.below(span);
+        let blocks = first..random.between(first + 1, (extent + span).min(first + REQUEST_BLOCKS_MAX));
+        let has_fua = self.cluster.settings.faults.has(FaultClass::Fua);
         match random.below(100) {
             _ if self.is_read_only => self.read(blocks).await,
             0..14 => self.write_with_retry(blocks, &mut random).await,
+            14..24 if has_fua => self.write_as(blocks, Value::new(&mut random), Durability::Durable).await,
+            42..44 if has_fua => self.write_as(blocks, Value::Zero, Durability::Durable).await,
             14..42 => self.write(blocks, Value::new(&mut random)).await,
             42..46 => self.write(blocks, Value::Zero).await,
             46..47 => self.write(extent..extent + u64::from(EXTENT_BLOCKS), Value::Zero).await,
@@ -139,12 +151,49 @@ impl HostPath {
         }
     }
 
+    /// Divides the first `count` blocks of an extent into requests.
+    fn requests(extent: u64, count: u64) -> impl Iterator<Item = Range<u64>> {
+        let first = extent * u64::from(EXTENT_BLOCKS);
+        let starts = (first..first + count).step_by(REQUEST_BLOCKS_MAX as usize);
+        starts.map(move |start| start..(first + count).min(start + REQUEST_BLOCKS_MAX))
+    }
+
+    fn used_blocks(&self) -> impl Iterator<Item = Range<u64>> {
+        (0..self.extents).flat_map(|extent| Self::requests(extent, self.cluster.settings.blocks + 1))
+    }
+
+    /// Writes the used blocks of most extents, and flushes them.
+    pub(crate) async fn fill(&self, random: &mut Random) -> Result<(), IoError> {
+        for extent in 0..self.extents {
+            let count = if random.one_in(4) { 0 } else { self.cluster.settings.blocks };
+            for blocks in Self::requests(extent, count) {
+                self.write(blocks, Value::new(random)).await?;
+            }
+        }
+        self.flush().await
+    }
+
     /// Reads and checks all used blocks.
     pub(crate) async fn read_all(&self) -> Result<(), IoError> {
-        for extent in (0..self.extents).map(|extent| extent * u64::from(EXTENT_BLOCKS)) {
-            self.read(extent..extent + BLOCKS + 1).await?;
+        for blocks in self.used_blocks() {
+            self.read(blocks).await?;
         }
         Ok(())
+    }
+
+    /// Reads and checks all used blocks, and returns those that fail with a media error.
+    pub(crate) async fn find_lost_blocks(&self) -> Result<Vec<u64>, IoError> {
+        let (mut lost, mut unread) = (Vec::new(), Vec::from_iter(self.used_blocks()));
+        while let Some(Range { start, end }) = unread.pop() {
+            match self.read(start..end).await {
+                Err(IoError::Unrecovered) if end - start == 1 => lost.push(start),
+                Err(IoError::Unrecovered) => {
+                    unread.extend([start..start.midpoint(end), start.midpoint(end)..end])
+                }
+                result => result?,
+            }
+        }
+        Ok(lost)
     }
 
     /// Reads and checks all used blocks. If the volume is writable, also writes to every extent and flushes.
@@ -152,9 +201,13 @@ impl HostPath {
         if self.is_read_only {
             return self.read_all().await;
         }
-        for extent in (0..self.extents).map(|extent| extent * u64::from(EXTENT_BLOCKS)) {
-            self.read(extent..extent + BLOCKS).await?;
-            self.write(extent + BLOCKS..extent + BLOCKS + 1, Value::new(random)).await?;
+        let used = self.cluster.settings.blocks;
+        for extent in 0..self.extents {
+            for blocks in Self::requests(extent, used) {
+                self.read(blocks).await?;
+            }
+            let last = extent * u64::from(EXTENT_BLOCKS) + used;
+            self.write(last..last + 1, Value::new(random)).await?;
         }
         self.flush().await
     }
@@ -167,24 +220,34 @@ impl HostPath {
     }
 
     fn payload(&self, blocks: &Range<u64>, value: Value) -> ShardRequest<SimData> {
+        self.payload_as(blocks, value, Durability::Cached)
+    }
+
+    fn payload_as(&self, blocks: &Range<u64>, value: Value, durability: Durability) -> ShardRequest<SimData> {
         if value == Value::Zero {
-            return ShardRequest::Clear(Durability::Cached);
+            return ShardRequest::Clear(durability);
         }
         let mut buffer = self.process.world.spare_buffer(blocks.clone().count());
         blocks
             .clone()
             .zip(buffer.chunks_exact_mut(BLOCK_BYTES))
             .for_each(|(address, bytes)| value.fill(address, bytes));
-        ShardRequest::Write(buffer.freeze(), Durability::Cached)
+        ShardRequest::Write(buffer.freeze(), durability)
     }
 
     pub(crate) async fn write(&self, blocks: Range<u64>, value: Value) -> Result<(), IoError> {
-        self.record_write(
-            &blocks,
-            value,
-            self.execute(&blocks, self.payload(&blocks, value), Controller::default()),
-        )
-        .await
+        self.write_as(blocks, value, Durability::Cached).await
+    }
+
+    async fn write_as(
+        &self,
+        blocks: Range<u64>,
+        value: Value,
+        durability: Durability,
+    ) -> Result<(), IoError> {
+        let attempt =
+            self.execute(&blocks, self.payload_as(&blocks, value, durability), Controller::default());
+        self.record_write(&blocks, (value, durability), attempt).await
     }
 
     /// Sends a write that must have no effect. The model never learns of it, so no read may return it.
@@ -230,7 +293,7 @@ impl HostPath {
             }
             Err(IoError::Canceled)
         };
-        match (self.record_write(&blocks, value, attempt).await, retried) {
+        match (self.record_write(&blocks, (value, Durability::Cached), attempt).await, retried) {
             (result @ (Ok(()) | Err(IoError::NoSpace)), _) | (_, Some(result)) => result,
             (Err(_), None) => retry.await,
         }
@@ -240,59 +303,93 @@ impl HostPath {
     async fn record_write<T>(
         &self,
         blocks: &Range<u64>,
-        value: Value,
+        (value, durability): (Value, Durability),
         attempt: impl Future<Output = Result<T, IoError>>,
     ) -> Result<(), IoError> {
-        let used = blocks.start..blocks.end.min(blocks.start + BLOCKS + 1);
+        let used = blocks.start..blocks.end.min(blocks.start + self.cluster.settings.blocks + 1);
         let logged = self.cluster.snapshots.borrow_mut().start_write(self.volume, used.clone(), value);
-        let values = used.map(|address| (address, value));
-        let write = self.cluster.history(self.volume).model.write(values);
-        self.note(format!("write {blocks:?} {value:?}"));
+        let write = self.update_model(|model| model.write(used.clone().map(|address| (address, value))));
+        self.with_oracle(|oracle, model| oracle.start_write(self.volume, used.clone(), value, model));
+        self.note(format!("write {blocks:?} {value:?} {durability:?}"));
         let result = attempt.await.map(drop);
         self.note(format!("wrote {blocks:?} {value:?}: {result:?}"));
         self.cluster.snapshots.borrow_mut().end_write(self.volume, logged, &result);
-        let mut history = self.cluster.history(self.volume);
-        if result.is_ok() {
-            let extent = blocks.start - blocks.start % u64::from(EXTENT_BLOCKS);
-            *history.writes.entry(extent).or_default() += u64::from(value != Value::Zero);
-            history.model.acknowledge(write)
-        } else {
-            history.model.mark_in_doubt(write)
-        }
-        result
-    }
-
-    pub(crate) async fn read(&self, blocks: Range<u64>) -> Result<(), IoError> {
-        let read = self.cluster.history(self.volume).model.read(blocks.clone());
-        let result = self.execute(&blocks, ShardRequest::Read, Controller::default()).await;
-        self.note(format!("read {blocks:?}: {result:?}"));
-        let model = &mut self.cluster.history(self.volume).model;
-        let response = result.inspect_err(|_| model.read_failed(read))?;
-        let checked = match &response {
-            ShardResponse::Blocks(bytes) => model.check_read(read, bytes),
-            _ => model.check_zero_read(read),
-        };
-        let checked = checked.map_err(|violation| violation.to_string());
-        if let Err(violation) = checked.and_then(|()| self.check_inherited(blocks, &response)) {
-            self.cluster.simulation.fail(format!("volume {}: {violation}", self.volume));
-        }
+        self.update_model(|model| match (&result, durability) {
+            (Ok(()), Durability::Cached) => model.acknowledge(write),
+            (Ok(()), Durability::Durable) => model.acknowledge_durable(write),
+            (Err(_), _) => model.mark_in_doubt(write),
+        });
+        result?;
+        let extent = blocks.start - blocks.start % u64::from(EXTENT_BLOCKS);
+        *self.cluster.history(self.volume).writes.entry(extent).or_default() +=
+            u64::from(value != Value::Zero);
+        self.with_oracle(|oracle, model| oracle.settle(self.volume, used, model));
         Ok(())
     }
 
-    /// Checks what a clone has read from its origin against that snapshot.
-    fn check_inherited(&self, blocks: Range<u64>, response: &ShardResponse<SimBuffer>) -> Result<(), String> {
+    fn with_oracle<T>(&self, call: impl FnOnce(&mut Oracle, &Model) -> T) -> Option<T> {
+        self.cluster.with_oracle(|oracle, histories| call(oracle, &histories[&self.volume].model))
+    }
+
+    fn update_model<T>(&self, update: impl FnOnce(&mut Model) -> T) -> T {
+        // The oracle must judge earlier disruptions by the model as it was.
+        self.cluster.with_oracle(|_, _| ());
+        update(&mut self.cluster.history(self.volume).model)
+    }
+
+    pub(crate) async fn read(&self, blocks: Range<u64>) -> Result<(), IoError> {
+        let (cluster, volume) = (&self.cluster, self.volume);
+        let is_defined = |block: &u64| {
+            !cluster.is_accepted(volume, *block, || cluster.history(volume).model.possible(*block))
+        };
+        let defined = Vec::from_iter(blocks.clone().filter(is_defined));
+        let read = self.update_model(|model| model.read(defined.iter().copied()));
+        let ticket = self.with_oracle(|oracle, model| oracle.start_read(volume, blocks.clone(), model));
+        let result = self.execute(&blocks, ShardRequest::Read, Controller::default()).await;
+        self.note(format!("read {blocks:?}: {result:?}"));
+        let checked = match (&result, ticket) {
+            // The operator may have accepted a loss during the read.
+            (Ok(response), _) if defined.iter().all(is_defined) => {
+                self.check_read(read, (blocks.start, &defined), response)
+            }
+            (Err(IoError::Unrecovered), Some(ticket)) => {
+                cluster.simulation.cover("reads of lost blocks");
+                self.with_oracle(|oracle, model| oracle.check_failed_read(&ticket, (volume, blocks), model))
+                    .unwrap_or(Ok(()))
+            }
+            _ => Ok(()),
+        };
+        cluster.history(volume).model.read_failed(read);
+        if let Err(violation) = checked {
+            cluster.simulation.fail(format!("volume {volume}: {violation}"));
+        }
+        result.map(drop)
+    }
+
+    /// Checks `blocks` of a response that starts at block `first`, and what a clone has inherited against its origin.
+    fn check_read(
+        &self,
+        read: ReadId,
+        (first, blocks): (u64, &[u64]),
+        response: &ShardResponse<SimBuffer>,
+    ) -> Result<(), String> {
+        let bytes = |block: &u64| match response {
+            ShardResponse::Blocks(bytes) => &bytes[(block - first) as usize * BLOCK_BYTES..][..BLOCK_BYTES],
+            _ => &[0; BLOCK_BYTES][..],
+        };
+        let joined = Vec::from_iter(blocks.iter().map(bytes)).concat();
+        self.update_model(|model| model.check_read(read, &joined))
+            .map_err(|violation| violation.to_string())?;
+        self.with_oracle(|oracle, model| {
+            oracle.settle(self.volume, first..blocks.last().map_or(first, |last| last + 1), model)
+        });
         let mut snapshots = self.cluster.snapshots.borrow_mut();
         if !snapshots.is_clone(self.volume) {
             return Ok(());
         }
-        blocks.enumerate().try_for_each(|(index, block)| {
-            let value = match response {
-                ShardResponse::Blocks(bytes) => {
-                    Value::decode(block, &bytes[index * BLOCK_BYTES..][..BLOCK_BYTES])
-                }
-                _ => Some(Value::Zero),
-            };
-            value.map_or(Ok(()), |value| snapshots.check_inherited(self.volume, block, value))
+        blocks.iter().try_for_each(|block| {
+            let value = Value::decode(*block, bytes(block));
+            value.map_or(Ok(()), |value| snapshots.check_inherited(self.volume, *block, value))
         })
     }
 
@@ -301,7 +398,8 @@ impl HostPath {
         let gate = self.random_gate()?;
         self.on_node(async move { gate.flush().await }).await?;
         self.note("flushed".to_owned());
-        self.cluster.history(self.volume).model.flushed(flush);
+        self.update_model(|model| model.flushed(flush));
+        self.with_oracle(|oracle, model| oracle.settle(self.volume, 0..u64::MAX, model));
         Ok(())
     }
 

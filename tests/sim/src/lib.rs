@@ -13,6 +13,10 @@
 //! | `scripts` | runs that follow a script |
 //! | `harness` | the start and the final checks of a run |
 //! | `faults` | crashes, stalls, partitions and drive failures |
+//! | `fault_classes` | the optional faults, of which each seed enables a subset |
+//! | `media_faults`, `inventory` | faults that destroy stored data, and the blocks at which they aim |
+//! | `oracle` | which reads may fail after these faults |
+//! | `remedies` | the operator's response to lost blocks and lost hardware |
 //! | `operator` | random changes to volumes, drives, nodes and the control plane |
 //! | `snapshot_operations` | random operations on snapshots and clones |
 //! | `liveness` | the definition of a converged cluster |
@@ -38,17 +42,22 @@ mod controller;
 mod database;
 mod drive;
 mod drive_move;
+mod fault_classes;
 mod faults;
 mod gray_faults;
 mod harness;
 mod health;
 mod history;
 mod host;
+mod inventory;
 mod liveness;
+mod media_faults;
 mod multipath;
 mod operator;
+mod oracle;
 mod platform;
 mod raft;
+mod remedies;
 mod reservations;
 mod rpc;
 mod scenario;
@@ -60,6 +69,7 @@ mod trace;
 mod wait_checker;
 
 use ashlar_sim::scenario::Scenario;
+pub use fault_classes::{FaultClass, FaultClasses, FaultSelection};
 pub use scenario::{ClusterScenario, Profile};
 pub use scripts::{SCRIPTS, Script};
 

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 use std::num::NonZeroUsize;
 use std::process::ExitCode;
 
-use ashlar_cluster_sim::{SCRIPTS, find, scenarios};
+use ashlar_cluster_sim::{ClusterScenario, FaultClass, FaultSelection, Profile, SCRIPTS, find, scenarios};
 use ashlar_io::Bug;
 use ashlar_sim::runner::{Plan, Summary, run_seeds};
 use ashlar_sim::scenario::{EVENTS_SHOWN, Scenario, capture_panics};
@@ -26,6 +26,12 @@ struct Arguments {
     /// Inject a protocol bug to check that the simulator detects it.
     #[arg(long)]
     bug: Vec<Bug>,
+    /// Fault classes of which each seed of a random cluster scenario enables a subset.
+    #[arg(long, value_delimiter = ',', num_args = 0..)]
+    faults: Option<Vec<FaultClass>>,
+    /// Enable all classes of --faults in every seed.
+    #[arg(long, requires = "faults")]
+    no_swarm: bool,
     /// Number of threads (default: one per CPU).
     #[arg(long)]
     threads: Option<NonZeroUsize>,
@@ -38,6 +44,26 @@ struct Arguments {
     /// List scenarios and injectable bugs, then exit.
     #[arg(long)]
     list: bool,
+}
+
+impl Arguments {
+    fn fault_selection(&self) -> FaultSelection {
+        match self.faults.as_ref().map(|classes| classes.iter().copied().collect()) {
+            None => FaultSelection::Any,
+            Some(classes) if self.no_swarm => FaultSelection::Exactly(classes),
+            Some(classes) => FaultSelection::Subset(classes),
+        }
+    }
+
+    /// Returns the options besides the scenario and the seed that determine a run.
+    fn run_options(&self) -> String {
+        let mut options: String = self.bug.iter().map(|bug| format!(" --bug {bug}")).collect();
+        if let Some(classes) = &self.faults {
+            options +=
+                &format!(" --faults {}", Vec::from_iter(classes.iter().map(FaultClass::to_string)).join(","));
+        }
+        options + if self.no_swarm { " --no-swarm" } else { "" }
+    }
 }
 
 fn main() -> ExitCode {
@@ -70,7 +96,11 @@ fn run(out: &mut impl Write, arguments: &Arguments) -> io::Result<ExitCode> {
     plan.events = arguments.events;
     plan.failures_max = arguments.failures;
     let mut all_passed = true;
+    let clusters = [Profile::Operations, Profile::Failover, Profile::Restore]
+        .map(|profile| ClusterScenario { profile, faults: arguments.fault_selection() });
     for scenario in selected {
+        let configured = clusters.iter().find(|cluster| cluster.name() == scenario.name());
+        let scenario = configured.map_or(scenario, |cluster| cluster as &dyn Scenario);
         let summary = run_seeds(scenario, &plan);
         report(out, scenario, arguments, &summary)?;
         all_passed &= summary.failures.is_empty();
@@ -109,10 +139,10 @@ fn report(
             failure.seed,
             failure.failure.as_deref().unwrap_or_default()
         )?;
-        let bugs: String = arguments.bug.iter().map(|bug| format!(" --bug {bug}")).collect();
+        let options = arguments.run_options();
         writeln!(
             out,
-            "to reproduce: cargo run --profile sim -p ashlar-cluster-sim -- --scenario {} --seed {} --seeds 1{bugs}",
+            "to reproduce: cargo run --profile sim -p ashlar-cluster-sim -- --scenario {} --seed {} --seeds 1{options}",
             scenario.name(),
             failure.seed
         )?;

@@ -1,7 +1,7 @@
 //! A random operator. Each operation runs as a task until it has finished or was refused with a typed error.
 //!
-//! Hardware that the operator breaks stays broken, unless it turns out to hold the only current data. The operator then
-//! repairs it, so that no run ever has to accept data loss.
+//! Hardware that breaks stays broken. If it holds the only current data, the operator gives that up (see `remedies`).
+//! In runs without the fault class for dead hardware, it is repaired instead.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,6 +24,7 @@ use ashlar_volume::OnOtherPool;
 
 use crate::cluster::{Cluster, Machine, SimEnvironment};
 use crate::drive::Drive;
+use crate::fault_classes::FaultClass;
 use crate::rpc::{new_id, now_ms, run_in};
 
 pub(crate) const NODES_MAX: usize = 5;
@@ -159,6 +160,41 @@ impl Operator {
             }
             _ => self.change_volumes(random),
         }
+    }
+
+    /// Breaks a machine or a drive for good, if the run has such faults.
+    pub(crate) fn lose_hardware(self: &Rc<Self>, random: &mut Random) {
+        let machine = Rc::clone(random.pick(&self.cluster.machines()));
+        let drive = Rc::clone(random.pick(&machine.drives.borrow()));
+        let faults = self.cluster.settings.faults;
+        if faults.has(FaultClass::DeadMachine) && (!faults.has(FaultClass::DeadDrive) || random.coin()) {
+            self.spawn_removal(format!("lose {}", machine.name), async move |operator| {
+                operator.break_node(&machine).await
+            });
+        } else if faults.has(FaultClass::DeadDrive) {
+            self.spawn_removal(format!("lose {}", drive.path.display()), async move |operator| {
+                operator.replace_drive(&machine, &drive).await
+            });
+        }
+    }
+
+    /// Returns whether the hardware that has just failed is beyond repair. Half of such failures come with a power cut
+    /// of the whole cluster.
+    async fn is_dead(&self, class: FaultClass) -> bool {
+        let cluster = &self.cluster;
+        if !cluster.settings.faults.has(class) {
+            return false;
+        }
+        cluster.simulation.cover("dead drives and machines");
+        let mut random = cluster.simulation.random();
+        if random.coin() {
+            cluster.machines().iter().for_each(|machine| cluster.cut_power(machine));
+            for machine in cluster.machines() {
+                cluster.world.sleep(Duration::from_millis(random.below(1_000))).await;
+                cluster.start(&machine);
+            }
+        }
+        true
     }
 
     /// Returns a request for a volume with two extents and two shards per segment.
@@ -327,11 +363,12 @@ impl Operator {
         }
         machine.is_retired.set(true);
         self.cluster.cut_power(machine);
+        let is_dead = self.is_dead(FaultClass::DeadMachine).await;
         loop {
             self.pause().await;
             let state = self.cluster.state();
             let is_on_node = |pool| state.node_of(pool) == Some(node);
-            if is_indispensable(&state, is_on_node) {
+            if !is_dead && is_indispensable(&state, is_on_node) {
                 self.note(format!("repair {}", machine.name));
                 machine.is_retired.set(false);
                 return self.cluster.start(machine);
@@ -437,11 +474,12 @@ impl Operator {
         };
         drive.is_broken.set(true);
         drive.device.fail();
+        let is_dead = self.is_dead(FaultClass::DeadDrive).await;
         self.add_drive(machine, &drive.pool).await;
         while self.has_drive(drive) {
             self.pause().await;
             self.on_agent(machine, async move |agent| agent.remove_device(id).await).await;
-            if is_indispensable(&self.cluster.state(), |other| other == pool) {
+            if !is_dead && is_indispensable(&self.cluster.state(), |other| other == pool) {
                 drive.is_broken.set(false);
                 return drive.device.recover();
             }

@@ -7,18 +7,25 @@ use ashlar_control::Command;
 use ashlar_io::World;
 use ashlar_sim::scenario::Scenario;
 use ashlar_sim::{Random, RunError, Simulation};
+use ashlar_volume::ScrubSettings;
 use ashlar_volume::task::until;
 
 use crate::drive::Drive;
+use crate::fault_classes::{FaultClass, FaultSelection};
 use crate::faults::Faults;
 use crate::harness::{self, Cache, Harness};
 use crate::host;
+use crate::media_faults::Media;
 use crate::multipath::{self, Host};
 use crate::operator::{DRIVE_SETS, EAGER_REBALANCE, NODES_MAX};
+use crate::oracle::Oracle;
 use crate::rpc::{timeout, wait_until};
 
 /// Time for a host to resume I/O after losing links. It includes the hold-down time of an earlier switchover.
 const REROUTE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Blocks per extent in dense runs. The larger number nearly fills an extent, which is too slow with snapshots.
+const DENSE_BLOCKS: [u64; 2] = [130, 1_000];
 
 /// The mix of events in a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,6 +43,8 @@ pub enum Profile {
 pub struct ClusterScenario {
     /// The mix of events.
     pub profile: Profile,
+    /// How each seed gets its fault classes.
+    pub faults: FaultSelection,
 }
 
 impl Scenario for ClusterScenario {
@@ -70,8 +79,24 @@ impl Scenario for ClusterScenario {
         if has_snapshots {
             settings.slabs = Drive::SNAPSHOT_SLABS;
         }
-        let run =
-            Run { harness: Harness::new(simulation, settings), profile: self.profile, has_snapshots, random };
+        settings.faults = self.faults.draw(&mut random);
+        if settings.faults.has(FaultClass::Dense) {
+            settings.blocks = DENSE_BLOCKS[usize::from(!has_snapshots && random.one_in(4))];
+        }
+        // Most runs are scrubbed only at the end, so that damage accumulates.
+        let interval = random.one_in(4).then_some(Duration::from_secs(20));
+        settings.scrub = Some(ScrubSettings { bytes_per_s: 1 << 30, interval });
+        // Two more blocks serve the final checks and the reads through superseded primaries.
+        let oracle = Oracle::new(settings.blocks + 2);
+        let harness = Harness::new(simulation, settings);
+        harness.cluster.oracle.replace(Some(oracle));
+        let run = Run {
+            media: Media::new(&harness.cluster),
+            harness,
+            profile: self.profile,
+            has_snapshots,
+            random,
+        };
         simulation.run(run.run())?.map_err(RunError::Failed)
     }
 }
@@ -79,12 +104,13 @@ impl Scenario for ClusterScenario {
 impl ClusterScenario {
     /// Returns the scenario with this mix of events.
     pub const fn new(profile: Profile) -> Self {
-        Self { profile }
+        Self { profile, faults: FaultSelection::Any }
     }
 }
 
 struct Run {
     harness: Harness,
+    media: Rc<Media>,
     profile: Profile,
     has_snapshots: bool,
     random: Random,
@@ -97,7 +123,13 @@ impl Run {
         // Some runs have almost no I/O, so that failures must be detected without it.
         let interval_ms =
             if self.profile == Profile::Failover { 60 } else { *random.pick(&[100, 300, 5_000]) };
-        until(host::run_workload(&cluster, interval_ms, random), self.disturb()).await;
+        let faults = async {
+            self.strike_last_writes().await?;
+            self.disturb().await;
+            self.strike_last_writes().await
+        };
+        until(host::run_workload(&cluster, interval_ms, random), faults).await.unwrap_or(Ok(()))?;
+        self.harness.repair(&mut self.random).await?;
         if !cluster.hosts.borrow().is_empty() {
             multipath::heal(&cluster);
             self.harness.converge(Duration::ZERO).await?;
@@ -140,13 +172,34 @@ impl Run {
             operator.propose(Command::UpdateRebalance { update: EAGER_REBALANCE }).await;
         }
         operator.back_up_or_restore(random);
-        harness.converge(Duration::ZERO).await
+        harness.converge(Duration::ZERO).await?;
+        if cluster.settings.faults.damages_drives() || cluster.settings.faults.has(FaultClass::Dense) {
+            self.media.take_images();
+            for path in host::optimized_paths(cluster) {
+                // A switchover may interrupt this.
+                _ = path.fill(random).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Injects the faults that only another replica can reveal, while no other fault can remove that replica.
+    async fn strike_last_writes(&mut self) -> Result<(), String> {
+        if !self.media.strikes_last_writes() {
+            return Ok(());
+        }
+        multipath::heal(&self.harness.cluster);
+        self.harness.converge(Duration::ZERO).await?;
+        self.media.strike_last_writes(&mut self.random).await;
+        self.harness.converge(Duration::ZERO).await?;
+        self.media.take_images();
+        Ok(())
     }
 
     /// Starts random faults and operations, and waits until the faults have cleared.
     async fn disturb(&mut self) {
-        let Self { harness: Harness { cluster, operator, .. }, random, profile, has_snapshots } = self;
-        let faults = Faults::new(cluster);
+        let Self { harness: Harness { cluster, operator, .. }, media, random, profile, has_snapshots } = self;
+        let faults = Faults::new(cluster, media);
         for _ in 0..random.between(5, 25) {
             let max_ms = *random.pick(&[20, 1_500, 5_000]);
             let delay = Duration::from_millis(random.below(max_ms));
@@ -171,6 +224,11 @@ impl Run {
                 cluster.world.sleep(Duration::from_micros(random.below(head_start_us))).await;
             }
             timeout(&cluster.world, delay, cluster.simulation.after_steps(random.below(400))).await;
+            match random.below(12) {
+                0 => operator.lose_hardware(random),
+                1 => media.take_images(),
+                _ => {}
+            }
             match (*profile, random.below(20)) {
                 (Profile::Operations, 0..2) if *has_snapshots => operator.back_up_or_restore(random),
                 (Profile::Operations, 0..10) | (Profile::Restore, 8..12) => operator.act(random),

@@ -9,9 +9,9 @@ use ashlar_sim::SimWorld;
 use ashlar_store::lane::{
     Ancestor, BufferSource, Head, Lane, LaneError, Lineage, ReadData, Retention, ShardSlot, View,
 };
-use ashlar_store::{Checksum, Delta, Layer, SegmentId, ShardId};
+use ashlar_store::{Blocks, Checksum, Delta, Layer, SegmentId, ShardId};
 
-use crate::audit::{self, USED_BLOCKS};
+use crate::audit;
 use crate::cluster::Cluster;
 
 /// One replica of a shard.
@@ -32,24 +32,28 @@ impl LayeredShard<'_> {
         }))
     }
 
-    /// Checks one extent, which starts at block `first` of the volume, in every snapshot and in the head.
-    pub(crate) async fn check_views(&self, extent: u32, first: u64) -> Result<(), Box<dyn Error>> {
+    /// Checks blocks of one extent, which starts at block `first` of the volume, in every snapshot and in the head.
+    pub(crate) async fn check_views(
+        &self,
+        extent: u32,
+        (first, blocks): (u64, Blocks),
+    ) -> Result<(), Box<dyn Error>> {
         let (volume, history, ancestors) =
             (VolumeId(self.id.segment.volume), &self.volume.history, self.ancestors());
         let snapshots = history.snapshots.iter().map(|(layer, snapshot)| (*layer, Some(snapshot.id)));
         for (layer, snapshot) in snapshots.chain((!self.volume.is_hidden()).then_some((history.head, None))) {
             let view = View { shard: self.id, delta: Delta::through(Layer(layer.0)), ancestors: &ancestors };
             let data = match self.stored {
-                Some((lane, _)) => lane.read_view(view, extent, USED_BLOCKS, BufferSource::Spare).await?,
+                Some((lane, _)) => lane.read_view(view, extent, blocks, BufferSource::Spare).await?,
                 None => ReadData::Zeroes,
             };
-            let Some(snapshot) = snapshot else { return audit::compare(self.cluster, volume, first, &data) };
-            for (block, value) in audit::decode(first, &data)? {
-                self.cluster.snapshots.borrow_mut().check_block(
-                    SnapshotRef { volume, snapshot },
-                    block,
-                    value,
-                )?;
+            let Some(snapshot) = snapshot else {
+                return audit::compare(self.cluster, volume, (first, blocks), &data);
+            };
+            let (snapshot, model) = (SnapshotRef { volume, snapshot }, &self.cluster.snapshots);
+            let possible = |block| Vec::from_iter(model.borrow().possible(snapshot, block));
+            for (block, value) in audit::decode(self.cluster, volume, (first, blocks), &data, possible)? {
+                model.borrow_mut().check_block(snapshot, block, value)?;
             }
             self.cluster.simulation.cover(match self.volume.is_hidden() {
                 true => "snapshot extents audited in hidden volumes",
@@ -78,8 +82,8 @@ impl LayeredShard<'_> {
         Ok(!extents.is_empty() && data_cells < cells)
     }
 
-    /// Checks that some view sees each data block of an extent, and that the shard has no needless pack.
-    pub(crate) async fn check_space(&self, extent: u32) -> Result<(), Box<dyn Error>> {
+    /// Checks that some view sees each of `blocks` that has data, and that the shard has no needless pack.
+    pub(crate) async fn check_space(&self, extent: u32, blocks: Blocks) -> Result<(), Box<dyn Error>> {
         let (Some((lane, slot)), history) = (self.stored, &self.volume.history) else { return Ok(()) };
         let retention = Retention {
             snapshots: history.snapshots.keys().map(|layer| Layer(layer.0)).collect(),
@@ -89,8 +93,9 @@ impl LayeredShard<'_> {
         let mut covered = BTreeSet::new();
         for layer in (0..=history.head.0).rev().map(Layer) {
             let delta = retention.delta_of(layer);
-            let stored = lane.read_delta(self.id, Delta::single(layer), extent, USED_BLOCKS).await?.checksums;
-            for (block, checksum) in stored.iter().enumerate().filter(|(_, sum)| **sum != Checksum::UNWRITTEN)
+            let stored = lane.read_delta(self.id, Delta::single(layer), extent, blocks).await?.checksums;
+            for (block, checksum) in
+                blocks.indices().zip(&stored).filter(|(_, sum)| **sum != Checksum::UNWRITTEN)
             {
                 let is_visible = delta.is_some() && covered.insert((delta, block));
                 if checksum.has_data() && !is_visible {

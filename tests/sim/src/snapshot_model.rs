@@ -146,7 +146,7 @@ impl SnapshotModel {
         written.chain(self.images[&snapshot].initial.keys().copied()).collect()
     }
 
-    fn possible(&self, snapshot: SnapshotRef, block: u64) -> BTreeSet<Value> {
+    pub(crate) fn possible(&self, snapshot: SnapshotRef, block: u64) -> BTreeSet<Value> {
         let image = &self.images[&snapshot];
         if let Some(value) = image.observed.get(&block) {
             return [*value].into();

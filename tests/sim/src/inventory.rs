@@ -1,0 +1,261 @@
+//! What each block of a drive holds, learned by decoding the writes that the drive receives. The injector uses this to
+//! aim at blocks that matter, and to tell the oracle what a damaged block described.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ashlar_sim::disk::{Content, Device};
+use ashlar_sim::fault_matrix::Zone;
+use ashlar_sim::scenarios::zone;
+use ashlar_store::format::pack::PACK_CELLS;
+use ashlar_store::format::{
+    DeviceId, Extent, JournalBlock, JournalHeader, Layout, PackMap, Record, Slab, Slot,
+};
+use ashlar_store::{ExtentId, ShardId};
+
+/// Position of the shard index within the extent index of a pack.
+const PACK_SHARD_SHIFT: u32 = 24;
+
+/// The kind of a stored block.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Structure {
+    Zone(Zone),
+    /// These lie in the data zone.
+    PackMap,
+}
+
+impl Structure {
+    /// Returns the name under which a run counts the faults in this structure.
+    pub(crate) fn coverage(self) -> &'static str {
+        match self {
+            Self::Zone(Zone::Superblock) => "damaged superblocks",
+            Self::Zone(Zone::Catalog) => "damaged catalog blocks",
+            Self::Zone(Zone::Root) => "damaged root blocks",
+            Self::Zone(Zone::Journal) => "damaged journal blocks",
+            Self::Zone(Zone::SlabHeader) => "damaged slab headers",
+            Self::Zone(Zone::TablePage) => "damaged table pages",
+            Self::Zone(Zone::ChecksumPage) => "damaged checksum pages",
+            Self::Zone(Zone::Data) => "damaged data blocks",
+            Self::PackMap => "damaged pack maps",
+        }
+    }
+}
+
+pub(crate) const DATA: Structure = Structure::Zone(Zone::Data);
+
+/// The data that a damaged metadata block may have described.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Scope {
+    Extent(ExtentId),
+    Shard(ShardId),
+    Lane(u32),
+}
+
+/// The last write to an address.
+#[derive(Clone)]
+pub(crate) struct Write {
+    pub(crate) structure: Structure,
+    pub(crate) previous: Content,
+    pub(crate) content: Content,
+    /// Position among all writes to the drive.
+    order: u64,
+    is_damaged: bool,
+}
+
+#[derive(Clone)]
+pub(crate) struct Inventory {
+    layout: Layout,
+    id: DeviceId,
+    count: u64,
+    writes: BTreeMap<u64, Write>,
+    /// The lane and header of each journal block.
+    headers: BTreeMap<u64, (u32, JournalHeader)>,
+    /// The lane and number of the last record about each data block.
+    records: BTreeMap<u64, (u32, u64)>,
+    /// Every shard that each lane has had.
+    shards: BTreeSet<(u32, ShardId)>,
+    /// The lane that last acquired each slab.
+    slabs: BTreeMap<Slab, u32>,
+    /// The last allocation of each extent.
+    extents: BTreeMap<Extent, ExtentId>,
+}
+
+impl Inventory {
+    pub(crate) fn new(layout: Layout, id: DeviceId) -> Self {
+        let (count, writes, headers, records, shards, slabs, extents) = Default::default();
+        Self { layout, id, count, writes, headers, records, shards, slabs, extents }
+    }
+
+    pub(crate) fn record_write(&mut self, address: u64, previous: Content, content: &Content) {
+        let structure = match zone(&self.layout, address) {
+            Zone::Catalog if address == self.layout.scratch_block() => return,
+            // The workload never writes this far into an extent.
+            Zone::Data if self.extent_at(address).is_some_and(|(_, block)| block >= PACK_CELLS) => {
+                Structure::PackMap
+            }
+            zone => Structure::Zone(zone),
+        };
+        self.count += 1;
+        let (content, order) = (content.clone(), self.count);
+        if structure == Structure::Zone(Zone::Journal) {
+            self.record_journal_block(address, &content);
+        }
+        self.writes.insert(address, Write { structure, previous, content, order, is_damaged: false });
+    }
+
+    fn record_journal_block(&mut self, address: u64, content: &Content) -> Option<()> {
+        let (layout, lane) = (self.layout, self.lane_at(address)?);
+        self.headers.remove(&address);
+        let block = JournalBlock::open(content.bytes()?, &layout, self.id, lane, address).ok()?;
+        self.headers.insert(address, (lane, block.header));
+        for (number, record) in block.records() {
+            let mut describe = |extent, blocks: std::ops::Range<u32>| {
+                self.records.extend(blocks.map(|block| (layout.extent_block(extent, block), (lane, number))));
+            };
+            match record {
+                Record::Write { subject, blocks, .. } | Record::Placed { subject, blocks, .. } => {
+                    describe(subject.extent, blocks.first()..blocks.end())
+                }
+                Record::Resolved { extent, block, .. } => {
+                    describe(extent, block.into()..u32::from(block) + 1)
+                }
+                Record::Allocate { subject, extent_id } => _ = self.extents.insert(subject.extent, extent_id),
+                Record::Shard(entry) => _ = self.shards.insert((lane, entry.shard)),
+                Record::SlabAcquired { slab, .. } => _ = self.slabs.insert(slab, lane),
+                _ => {}
+            }
+        }
+        Some(())
+    }
+
+    /// Returns the lane of a root or journal block.
+    fn lane_at(&self, address: u64) -> Option<u32> {
+        (0..self.layout.lanes()).find(|lane| {
+            let roots = Slot::BOTH.map(|slot| self.layout.root(*lane, slot));
+            roots.iter().chain([&self.layout.journal(*lane)]).any(|area| area.range().contains(&address))
+        })
+    }
+
+    fn slab_at(&self, address: u64) -> Option<Slab> {
+        let offset = address.checked_sub(self.layout.geometry().slabs_first)?;
+        Some(Slab((offset / self.layout.slab_blocks()) as u32)).filter(|slab| self.layout.has_slab(*slab))
+    }
+
+    /// Returns the extent that contains `address`, and the block's index in it.
+    fn extent_at(&self, address: u64) -> Option<(Extent, u32)> {
+        let offset =
+            |extent| Some((extent, address.checked_sub(self.layout.extent_block(extent, 0))? as u32));
+        self.layout.extents_of(self.slab_at(address)?).filter_map(offset).last()
+    }
+
+    pub(crate) fn get(&self, address: u64) -> &Write {
+        &self.writes[&address]
+    }
+
+    pub(crate) fn mark_damaged(&mut self, address: u64) {
+        self.writes.entry(address).and_modify(|write| write.is_damaged = true);
+    }
+
+    pub(crate) fn is_damaged(&self, address: u64) -> bool {
+        self.writes.get(&address).is_some_and(|write| write.is_damaged)
+    }
+
+    /// Returns whether the last write to `address` has reached the drive and was not damaged.
+    fn is_stored(&self, device: &Device, address: u64) -> bool {
+        self.writes
+            .get(&address)
+            .is_some_and(|write| !write.is_damaged && device.peek(address) == write.content)
+    }
+
+    fn is_durable(&self, device: &Device, address: u64) -> bool {
+        !device.is_cached(address) && self.is_stored(device, address)
+    }
+
+    /// Returns the header and the order of the newest journal block of a lane that replay is certain to reach.
+    fn newest_durable(&self, device: &Device, lane: u32) -> Option<(JournalHeader, u64)> {
+        let is_reachable = |newest: &JournalHeader| {
+            (newest.acked_through + 1..=newest.sequence).all(|sequence| {
+                let address = self.layout.journal_block(lane, sequence);
+                let found = self.headers.get(&address).map(|(_, found)| (found.sequence, found.incarnation));
+                found == Some((sequence, newest.incarnation)) && self.is_durable(device, address)
+            })
+        };
+        let headers =
+            self.headers.iter().filter(|(_, (other, header))| *other == lane && is_reachable(header));
+        headers
+            .map(|(address, (_, header))| (*header, self.writes[address].order))
+            .max_by_key(|found| found.1)
+    }
+
+    /// Returns the undamaged blocks, newest first.
+    pub(crate) fn stored(&self, device: &Device) -> Vec<u64> {
+        let mut stored = Vec::from_iter(self.writes.keys().copied().filter(|at| self.is_stored(device, *at)));
+        stored.retain(|address| self.may_damage(*address));
+        stored.sort_by_key(|address| std::cmp::Reverse(self.writes[address].order));
+        stored
+    }
+
+    /// Like [`Self::stored`], but without the drive's *last writes*: the data and journal blocks that no durable journal
+    /// block confirms yet. After a crash, damage to those looks exactly like a write that was interrupted.
+    pub(crate) fn confirmed(&self, device: &Device) -> Vec<u64> {
+        let newest = Vec::from_iter((0..self.layout.lanes()).map(|lane| self.newest_durable(device, lane)));
+        let is_confirmed = |address: &u64| {
+            let write = &self.writes[address];
+            match write.structure {
+                DATA => self.records.get(address).is_some_and(|(lane, number)| {
+                    newest[*lane as usize]
+                        .is_some_and(|(header, order)| header.landed > *number && order > write.order)
+                }),
+                Structure::Zone(Zone::Journal) => self.headers.get(address).is_some_and(|(lane, own)| {
+                    newest[*lane as usize].is_some_and(|(header, _)| header.acked_through >= own.sequence)
+                }),
+                _ => true,
+            }
+        };
+        let durable = self.stored(device).into_iter().filter(|address| !device.is_cached(*address));
+        durable.filter(is_confirmed).collect()
+    }
+
+    /// Returns `false` for a block that is damaged already, and for the last copy of a superblock. A drive without that
+    /// cannot be identified, so it would simply be dead.
+    pub(crate) fn may_damage(&self, address: u64) -> bool {
+        let copies = self.layout.superblocks();
+        !self.is_damaged(address)
+            && !(0..copies.len()).any(|copy| copies[copy] == address && self.is_damaged(copies[copy ^ 2]))
+    }
+
+    /// Returns what may be lost with the metadata block at `address`, or `None` if it is redundant.
+    pub(crate) fn scope(&self, address: u64) -> Option<Scope> {
+        let contents_of = |extent| {
+            let id: ExtentId = *self.extents.get(&extent)?;
+            let shard = ShardId { segment: id.segment, index: id.index << 1 >> 1 >> PACK_SHARD_SHIFT };
+            Some(if id.is_pack() { Scope::Shard(shard) } else { Scope::Extent(id) })
+        };
+        match self.writes[&address].structure {
+            Structure::Zone(Zone::Superblock | Zone::Catalog | Zone::SlabHeader | Zone::Data) => None,
+            Structure::Zone(Zone::Root | Zone::Journal) => self.lane_at(address).map(Scope::Lane),
+            Structure::Zone(Zone::TablePage) => {
+                self.slabs.get(&self.slab_at(address)?).copied().map(Scope::Lane)
+            }
+            Structure::Zone(Zone::ChecksumPage) => {
+                let pages = |extent| Slot::BOTH.map(|slot| self.layout.checksum_page(extent, slot));
+                let mut extents = self.layout.extents_of(self.slab_at(address)?);
+                contents_of(extents.find(|extent| pages(*extent).contains(&address))?)
+            }
+            Structure::PackMap => {
+                let (pack, _) = self.extent_at(address)?;
+                let is_damaged =
+                    |first| (first..first + PackMap::BLOCKS as u64).any(|at| self.is_damaged(at));
+                let is_lost = |slot| PackMap::addresses(&self.layout, pack, slot).into_iter().all(is_damaged);
+                contents_of(pack).filter(|_| Slot::BOTH.into_iter().any(is_lost))
+            }
+        }
+    }
+
+    pub(crate) fn has_data(&self) -> bool {
+        !self.records.is_empty()
+    }
+
+    pub(crate) fn has_shard(&self, lane: u32, shard: ShardId) -> bool {
+        self.shards.contains(&(lane, shard))
+    }
+}

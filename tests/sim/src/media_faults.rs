@@ -1,0 +1,255 @@
+//! Faults that destroy stored data, aimed at blocks that matter and reported to the oracle.
+//!
+//! Faults are applied to blocks at rest. A lost write puts the previous content back, and a misdirected write also
+//! copies the block over another one. The injector avoids only the faults that cannot be detected
+//! (docs/reference/guarantees.md):
+//!
+//! - No two replicas lose the same write.
+//! - A drive loses its last writes or returns with older contents only in [`Media::strike_last_writes`], where another
+//!   replica of everything on it takes part in the next takeover.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_io::{BLOCK_BYTES, World};
+use ashlar_sim::Random;
+use ashlar_sim::disk::{Content, Image};
+use ashlar_sim::fault_matrix::Zone;
+use ashlar_sim::value::Value;
+use uuid::Uuid;
+
+use crate::cluster::Cluster;
+use crate::drive::Drive;
+use crate::fault_classes::FaultClass;
+use crate::host;
+use crate::inventory::{DATA, Inventory, Scope, Structure};
+use crate::rpc::wait_until;
+
+/// Number of attempts to find a data block that a host can still read.
+const AIM_ATTEMPTS: usize = 8;
+
+/// Time for a started node to accept connections.
+const HEAD_START: Duration = Duration::from_secs(1);
+
+pub(crate) struct Media {
+    cluster: Rc<Cluster>,
+    /// The versions that some replica has lost.
+    lost_writes: RefCell<BTreeSet<(u64, Value)>>,
+    images: RefCell<BTreeMap<Uuid, (Image, Inventory)>>,
+}
+
+/// Returns an element, most likely an early one.
+fn pick_early(choices: &[u64], random: &mut Random) -> Option<u64> {
+    let limit = *random.pick(&[2, 8, 32, usize::MAX]);
+    choices.get(random.index(choices.len().min(limit))).copied()
+}
+
+impl Media {
+    pub(crate) fn new(cluster: &Rc<Cluster>) -> Rc<Self> {
+        Rc::new(Self {
+            cluster: Rc::clone(cluster),
+            lost_writes: RefCell::default(),
+            images: RefCell::default(),
+        })
+    }
+
+    fn has(&self, class: FaultClass) -> bool {
+        self.cluster.settings.faults.has(class)
+    }
+
+    /// Returns the drives that have data.
+    fn used_drives(&self) -> Vec<Rc<Drive>> {
+        let mut drives = self.cluster.drives();
+        drives.retain(|drive| !drive.is_broken.get() && drive.inventory.borrow().has_data());
+        drives
+    }
+
+    /// Damages a few blocks of one drive. Often, the other replicas of a data block are damaged too.
+    pub(crate) fn strike(&self, random: &mut Random) {
+        let (kinds, drives) = (self.cluster.settings.faults.media(), self.used_drives());
+        if kinds.is_empty() || drives.is_empty() {
+            return;
+        }
+        let drive = random.pick(&drives);
+        for _ in 0..*random.pick(&[1, 1, 2, 6]) {
+            let candidates = drive.inventory.borrow().confirmed(&drive.device);
+            let Some(address) = self.aim(drive, &candidates, random) else { return };
+            let content = drive.device.peek(address);
+            self.damage(drive, (address, &candidates), *random.pick(&kinds), random);
+            if drive.inventory.borrow().get(address).structure != DATA || !random.one_in(3) {
+                continue;
+            }
+            for other in drives.iter().filter(|other| other.id != drive.id) {
+                let candidates = other.inventory.borrow().confirmed(&other.device);
+                if let Some(&address) = candidates.iter().find(|at| other.device.peek(**at) == content) {
+                    self.damage(other, (address, &candidates), *random.pick(&kinds), random);
+                }
+            }
+        }
+    }
+
+    /// Picks a kind of structure, and then one of `candidates`, which are ordered from newest to oldest.
+    fn aim(&self, drive: &Drive, candidates: &[u64], random: &mut Random) -> Option<u64> {
+        let inventory = drive.inventory.borrow();
+        let mut by_structure = BTreeMap::<_, Vec<_>>::new();
+        candidates
+            .iter()
+            .for_each(|at| by_structure.entry(inventory.get(*at).structure).or_default().push(*at));
+        let data = by_structure.remove(&DATA).unwrap_or_default();
+        if self.has(FaultClass::Metadata) && !by_structure.is_empty() && random.coin() {
+            let journal = by_structure.get(&Structure::Zone(Zone::Journal)).filter(|_| random.one_in(3));
+            return pick_early(
+                journal.unwrap_or(random.pick(&Vec::from_iter(by_structure.values()))),
+                random,
+            );
+        }
+        let is_current = |(block, value): (u64, Value)| {
+            self.cluster
+                .histories
+                .borrow()
+                .values()
+                .any(|history| history.model.possible(block).contains(&value))
+        };
+        let picks = Vec::from_iter((0..AIM_ATTEMPTS).filter_map(|_| pick_early(&data, random)));
+        // The others belong to snapshots or are unused.
+        let current = picks.iter().find(|at| self.version_at(drive, **at).is_some_and(is_current));
+        current.filter(|_| !random.one_in(4)).or(picks.first()).copied()
+    }
+
+    fn version_at(&self, drive: &Drive, address: u64) -> Option<(u64, Value)> {
+        let content = drive.device.peek(address);
+        self.cluster.with_oracle(|oracle, _| oracle.identify(content.bytes()?))?
+    }
+
+    /// Applies a fault to `address`. A misdirected write lands on one of `candidates`.
+    fn damage(
+        &self,
+        drive: &Drive,
+        (address, candidates): (u64, &[u64]),
+        kind: FaultClass,
+        random: &mut Random,
+    ) {
+        let write = drive.inventory.borrow().get(address).clone();
+        let content = match kind {
+            FaultClass::BadSector => None,
+            FaultClass::BitRot => Some(match random.below(8) {
+                0 => Content::ZERO,
+                1 => Content::new(vec![0xff; BLOCK_BYTES]),
+                _ => write.content.corrupted(random),
+            }),
+            _ => {
+                let version = self.version_at(drive, address).filter(|_| write.structure == DATA);
+                if version.is_some_and(|version| !self.lost_writes.borrow_mut().insert(version)) {
+                    return;
+                }
+                Some(write.previous)
+            }
+        };
+        self.replace(drive, address, kind, content);
+        if kind == FaultClass::MisdirectedWrite {
+            let candidates = Vec::from_iter(
+                candidates.iter().copied().filter(|at| drive.inventory.borrow().may_damage(*at)),
+            );
+            if let Some(victim) = self.aim(drive, &candidates, random) {
+                self.replace(drive, victim, kind, Some(write.content));
+            }
+        }
+    }
+
+    /// Replaces the content of a block, or makes it unreadable.
+    fn replace(&self, drive: &Drive, address: u64, kind: FaultClass, content: Option<Content>) {
+        let (device, simulation) = (&drive.device, &self.cluster.simulation);
+        if content.as_ref() == Some(&device.peek(address)) {
+            return;
+        }
+        let structure = drive.inventory.borrow().get(address).structure;
+        let version = self.version_at(drive, address).filter(|_| structure == DATA);
+        simulation.note(format!(
+            "media: {kind} at block {address} of {}: {structure:?} {version:?}",
+            device.name()
+        ));
+        simulation.cover(structure.coverage());
+        drive.inventory.borrow_mut().mark_damaged(address);
+        self.cluster.with_oracle(|oracle, histories| match version {
+            Some(version) => oracle.corrupt(drive, version, histories),
+            None => oracle.corrupt_metadata(drive, address, histories),
+        });
+        match content {
+            None => device.make_unreadable(address),
+            Some(content) if device.is_cached(address) => device.overwrite(address, content),
+            Some(content) => device.poke(address, content),
+        }
+    }
+
+    /// Remembers the contents to which each drive may later be rolled back.
+    pub(crate) fn take_images(&self) {
+        let drives = self.cluster.drives().into_iter().filter(|_| self.has(FaultClass::Rollback));
+        let images = drives.map(|drive| (drive.id, (drive.device.image(), drive.inventory.borrow().clone())));
+        self.images.replace(images.collect());
+    }
+
+    /// Returns whether [`Self::strike_last_writes`] has anything to inject.
+    pub(crate) fn strikes_last_writes(&self) -> bool {
+        self.has(FaultClass::Rollback)
+            || self.has(FaultClass::LastWrites) && !self.cluster.settings.faults.media().is_empty()
+    }
+
+    /// Crashes one or all machines under load, and destroys the last writes of one drive or rolls it back. Only another
+    /// replica can reveal that. The cluster must therefore have converged, and no other fault may strike until it has
+    /// again.
+    pub(crate) async fn strike_last_writes(&self, random: &mut Random) {
+        let cluster = &self.cluster;
+        host::submit(cluster, 12, random);
+        cluster.world.sleep(Duration::from_micros(random.below(5_000))).await;
+        let mut drives = self.used_drives();
+        let state = cluster.state();
+        drives.retain(|drive| {
+            cluster.with_oracle(|oracle, histories| oracle.is_redundant(drive, &state, histories))
+                == Some(true)
+        });
+        let Some(drive) = drives.get(random.index(drives.len())) else { return };
+        let (mut own, mut others): (Vec<_>, Vec<_>) = (cluster.machines().into_iter())
+            .partition(|machine| machine.drives.borrow().iter().any(|other| other.id == drive.id));
+        let machine = own.pop().expect("the drive is in a machine");
+        if random.coin() {
+            others.clear();
+        }
+        for machine in &others {
+            if random.coin() { cluster.kill(machine) } else { cluster.cut_power(machine) }
+        }
+        cluster.cut_power(&machine);
+        let image = self.images.borrow_mut().remove(&drive.id);
+        match image.filter(|_| !self.has(FaultClass::LastWrites) || random.coin()) {
+            Some((image, inventory)) => {
+                cluster.simulation.cover("drives rolled back");
+                for lane in 0..drive.layout.lanes() {
+                    cluster.with_oracle(|oracle, all| oracle.lose_metadata(drive, &Scope::Lane(lane), all));
+                }
+                drive.device.roll_back(image);
+                drive.inventory.replace(inventory);
+            }
+            None => self.damage_last_writes(drive, random),
+        }
+        others.iter().for_each(|machine| cluster.start(machine));
+        let has_started = |machine: &Rc<crate::cluster::Machine>| {
+            machine.process().is_some_and(|process| process.agent.get().is_some())
+        };
+        wait_until(&cluster.world, || others.iter().all(has_started)).await;
+        cluster.world.sleep(HEAD_START).await;
+        cluster.start(&machine);
+    }
+
+    fn damage_last_writes(&self, drive: &Drive, random: &mut Random) {
+        let kinds = self.cluster.settings.faults.media();
+        for _ in (0..random.between(1, 4)).filter(|_| self.has(FaultClass::LastWrites) && !kinds.is_empty()) {
+            let mut candidates = drive.inventory.borrow().stored(&drive.device);
+            let confirmed = BTreeSet::from_iter(drive.inventory.borrow().confirmed(&drive.device));
+            candidates.retain(|address| !confirmed.contains(address));
+            let Some(address) = self.aim(drive, &candidates, random) else { return };
+            self.cluster.simulation.cover("last writes damaged");
+            self.damage(drive, (address, &candidates), *random.pick(&kinds), random);
+        }
+    }
+}

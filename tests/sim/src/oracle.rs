@@ -1,0 +1,551 @@
+//! Decides which reads may fail, from the injected faults and the committed in-sync sets. It never consults what the
+//! product reports as lost. It only ever permits an *error*: a read that succeeds is checked by the model as usual.
+//!
+//! A *version* is one value of one block. For each version, the oracle tracks the state of each replica's copy:
+//!
+//! | state | cause |
+//! |---|---|
+//! | absent | The replica was out of sync during a write to the block, or is new. |
+//! | intact | It was in sync during the write, or joined later while the block was recoverable. |
+//! | torn | Its drive or process was disrupted while the block had a write in flight, in doubt or unflushed. |
+//! | corrupt | A media fault hit the copy itself. Its checksum survives. |
+//! | unverifiable | A fault hit metadata that could describe it: its extent, shard or lane (see `inventory`). |
+//!
+//! Each replica counts with its worst state among the values that the block may have. The block is *recoverable* if
+//! one in-sync replica is intact, or two are torn: a torn copy may lack its journal record, but undamaged replicas
+//! always have enough evidence between them (PROTOCOL S2). A segment that never had a second replica journals before it
+//! writes, and is never torn. A read may fail only if one of its blocks is not recoverable when it starts or ends, not
+//! counting the replicas whose drives are disrupted during the read.
+//!
+//! While a block is not recoverable, a resync has no source for it, so absent copies become corrupt. Intact and torn
+//! copies on returning replicas keep their state, and must heal the block when they join. The exception is a source
+//! that is unverifiable, because without its checksum nothing proves that the returning copy is current. A clone's copy
+//! of an inherited version is no better than its ancestor's in the same pool.
+//!
+//! A damaged copy stays damaged until the block is overwritten. The product usually repairs it sooner, but promises that
+//! only for a scrub. The end of each run therefore scrubs, and then demands that every replica has every block.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::rc::Rc;
+
+use ashlar_control::ids::{DeviceId, PoolId, ReplicaId, VolumeId};
+use ashlar_control::state::{EXTENT_BYTES, Segment, State, Volume};
+use ashlar_sim::model::Model;
+use ashlar_sim::value::Value;
+use ashlar_store::{EXTENT_BLOCKS, ExtentId, SegmentId, ShardId};
+use uuid::Uuid;
+
+use crate::cluster::Cluster;
+use crate::drive::Drive;
+use crate::history::History;
+use crate::inventory::Scope;
+
+const EXTENT: u64 = EXTENT_BLOCKS as u64;
+
+pub(crate) type Histories = BTreeMap<VolumeId, History>;
+
+/// The state of one replica's copy of a version, from best to worst. An absent copy has none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum CopyState {
+    Intact,
+    Torn,
+    Corrupt,
+    Unverifiable,
+}
+
+use CopyState::{Corrupt, Intact, Torn, Unverifiable};
+
+type Copies = BTreeMap<ReplicaId, CopyState>;
+
+/// The replicas of a segment.
+#[derive(Default)]
+struct Members {
+    /// Includes removed replicas, which a restore of the control plane can bring back.
+    pools: BTreeMap<ReplicaId, PoolId>,
+    in_sync: BTreeSet<ReplicaId>,
+    out_of_sync: BTreeSet<ReplicaId>,
+    blank: BTreeSet<ReplicaId>,
+    parent: Option<VolumeId>,
+}
+
+impl Members {
+    fn in_pool(&self, pool: PoolId) -> impl Iterator<Item = ReplicaId> {
+        self.pools.iter().filter(move |(_, other)| **other == pool).map(|(id, _)| *id)
+    }
+}
+
+/// The versions of one volume record.
+struct Versions {
+    id: VolumeId,
+    segment_extents: u64,
+    shards: u32,
+    extents: u64,
+    is_plain: bool,
+    segments: Vec<Members>,
+    copies: BTreeMap<(u64, Value), Copies>,
+    /// The blocks that have had a copy which was not intact.
+    marked: BTreeSet<u64>,
+    /// The versions whose loss the operator has accepted. They may read as anything.
+    accepted: BTreeSet<(u64, Value)>,
+}
+
+fn all_values(block: u64) -> std::ops::RangeInclusive<(u64, Value)> {
+    (block, Value::Zero)..=(block, Value::Write(u64::MAX))
+}
+
+impl Versions {
+    fn segment_of(&self, block: u64) -> usize {
+        (block / EXTENT / self.segment_extents) as usize
+    }
+
+    fn members(&self, block: u64) -> &Members {
+        &self.segments[self.segment_of(block)]
+    }
+
+    fn values(&self, block: u64) -> Vec<Value> {
+        self.copies.range(all_values(block)).map(|((_, value), _)| *value).collect()
+    }
+
+    /// Returns the worst state of a replica's copies of `values`.
+    fn state(&self, block: u64, values: &[Value], replica: ReplicaId) -> CopyState {
+        let states = values.iter().filter_map(|value| self.copies.get(&(block, *value))?.get(&replica));
+        states.copied().max().unwrap_or(Intact)
+    }
+
+    fn is_recoverable(&self, block: u64, values: &[Value], is_usable: impl Fn(PoolId) -> bool) -> bool {
+        let members = self.members(block);
+        let usable = members.in_sync.iter().filter(|id| is_usable(members.pools[id]));
+        let states = usable.map(|id| self.state(block, values, *id));
+        states.clone().any(|state| state == Intact) || states.filter(|state| *state == Torn).count() >= 2
+    }
+
+    /// Worsens the state of the copies in `pool`. An absent copy cannot be torn.
+    fn mark(&mut self, (block, value): (u64, Value), pool: PoolId, state: CopyState) {
+        let Some(members) = self.segments.get(self.segment_of(block)) else { return };
+        let Some(copies) = self.copies.get_mut(&(block, value)) else { return };
+        for id in members.in_pool(pool) {
+            if state != Torn || copies.contains_key(&id) && members.pools.len() > 1 {
+                copies.entry(id).and_modify(|old| *old = state.max(*old)).or_insert(state);
+                self.marked.insert(block);
+            }
+        }
+    }
+
+    /// Makes the undamaged copies of `values` absent on the replicas that are out of sync.
+    fn outdate(&mut self, block: u64, values: &[Value]) {
+        let members = &self.segments[self.segment_of(block)];
+        for value in values {
+            let Some(copies) = self.copies.get_mut(&(block, *value)) else { continue };
+            copies.retain(|id, state| *state > Torn || members.in_sync.contains(id));
+        }
+    }
+
+    fn add(&mut self, block: u64, value: Value) {
+        let intact = self.members(block).in_sync.iter().map(|id| (*id, Intact)).collect();
+        self.copies.entry((block, value)).or_insert(intact);
+    }
+
+    /// Applies a committed configuration of a segment. Returns whether its replicas have changed.
+    fn observe(&mut self, index: usize, segment: &Segment, model: &Model) -> bool {
+        let select = |test: fn(bool, bool) -> bool| -> BTreeSet<_> {
+            let replicas = segment.replicas.iter();
+            replicas.filter(|(_, it)| test(it.in_sync.is_some(), it.is_blank)).map(|(id, _)| *id).collect()
+        };
+        let (in_sync, out_of_sync) = (select(|in_sync, _| in_sync), select(|in_sync, _| !in_sync));
+        let (blank, old) = (select(|in_sync, is_blank| !in_sync && is_blank), &mut self.segments[index]);
+        old.parent = segment.history.ancestors.first().map(|ancestor| ancestor.volume);
+        if (&in_sync, &out_of_sync, &blank) == (&old.in_sync, &old.out_of_sync, &old.blank) {
+            return false;
+        }
+        let (joined, left, wiped) = (&in_sync - &old.in_sync, &old.in_sync - &in_sync, &blank - &old.blank);
+        let blocks =
+            [index, index + 1].map(|index| (index as u64 * self.segment_extents * EXTENT, Value::Zero));
+        let is_lost = |block: &u64| !self.is_recoverable(*block, &model.possible(*block), |_| true);
+        let lost = BTreeSet::from_iter(self.marked.range(blocks[0].0..blocks[1].0).copied().filter(is_lost));
+        for ((block, _), copies) in self.copies.range_mut(blocks[0]..blocks[1]) {
+            // A replica that leaves during a write may have either value.
+            copies.retain(|id, state| match *state {
+                Intact if left.contains(id) && !model.is_settled(*block) => false,
+                state => state > Torn || !wiped.contains(id),
+            });
+            for id in &joined {
+                let state = copies.entry(*id).or_insert(Intact);
+                if *state == Torn && !lost.contains(block) {
+                    *state = Intact;
+                }
+            }
+        }
+        let members = &mut self.segments[index];
+        members.pools.extend(segment.replicas.iter().map(|(id, replica)| (*id, replica.pool)));
+        (members.in_sync, members.out_of_sync, members.blank) = (in_sync, out_of_sync, blank);
+        true
+    }
+
+    /// Passes the damage of unrecoverable blocks on to the replicas that may be resyncing.
+    fn spread(&mut self, model: &Model) {
+        for block in self.marked.clone() {
+            let older = if self.is_plain { Vec::new() } else { self.values(block) };
+            let durable = model.possible_after_power_loss(block);
+            for values in
+                older.iter().chain(&durable).map(|value| vec![*value]).chain([model.possible(block)])
+            {
+                if self.is_recoverable(block, &values, |_| true) {
+                    continue;
+                }
+                let members = &self.segments[self.segment_of(block)];
+                let worst = members.in_sync.iter().map(|id| self.state(block, &values, *id)).max();
+                for (value, id) in
+                    values.iter().flat_map(|at| members.out_of_sync.iter().map(move |id| (at, id)))
+                {
+                    let Some(copies) = self.copies.get_mut(&(block, *value)) else { continue };
+                    let state = copies.entry(*id).or_insert(Corrupt);
+                    if worst == Some(Unverifiable) {
+                        *state = Unverifiable;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns the extent and the shard that hold a block.
+    fn locate(&self, block: u64) -> (ExtentId, ShardId) {
+        let segment = SegmentId { volume: self.id.0, index: self.segment_of(block) as u32 };
+        let index = (block / EXTENT % self.segment_extents) as u32;
+        (ExtentId { segment, index }, ShardId { segment, index: index % self.shards })
+    }
+}
+
+/// What the oracle has seen of a drive.
+#[derive(Default)]
+struct DriveLog {
+    pool: Option<PoolId>,
+    disruptions: u64,
+    opens: u64,
+    /// Damaged metadata that the store reads when it next opens the drive. Until then, it endangers new writes too.
+    latent: Vec<(u64, Scope)>,
+}
+
+/// A read in flight.
+pub(crate) struct ReadTicket {
+    started: u64,
+    was_recoverable: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct Oracle {
+    /// Number of blocks at the start of each extent that hosts access.
+    used_blocks: u64,
+    clock: u64,
+    volumes: BTreeMap<VolumeId, Versions>,
+    drives: BTreeMap<Uuid, DriveLog>,
+    /// When a drive of each pool was last disrupted.
+    disrupted: BTreeMap<PoolId, u64>,
+    /// The blocks to which each value was written.
+    written: BTreeMap<Value, Range<u64>>,
+}
+
+impl Cluster {
+    /// Calls the oracle, if the run has one, after it has accounted for what has happened to the drives. Each change to a
+    /// model must be preceded by such a call.
+    pub(crate) fn with_oracle<T>(&self, call: impl FnOnce(&mut Oracle, &Histories) -> T) -> Option<T> {
+        let (mut oracle, histories) = (self.oracle.borrow_mut(), self.histories.borrow());
+        let oracle = oracle.as_mut()?;
+        oracle.poll(&self.drives(), &histories);
+        Some(call(oracle, &histories))
+    }
+
+    /// Returns whether a block may read as anything, because the operator has accepted the loss of one of `values`.
+    pub(crate) fn is_accepted(
+        &self,
+        volume: VolumeId,
+        block: u64,
+        values: impl FnOnce() -> Vec<Value>,
+    ) -> bool {
+        let oracle = self.oracle.borrow();
+        oracle.as_ref().and_then(|oracle| oracle.volumes.get(&volume)).is_some_and(|versions| {
+            versions.accepted.range(all_values(block)).next().is_some()
+                && values().into_iter().any(|value| versions.accepted.contains(&(block, value)))
+        })
+    }
+}
+
+impl Oracle {
+    pub(crate) fn new(used_blocks: u64) -> Self {
+        Self { used_blocks, ..Self::default() }
+    }
+
+    fn poll(&mut self, drives: &[Rc<Drive>], histories: &Histories) {
+        self.clock += 1;
+        for drive in drives {
+            let (log, device) = (self.drives.entry(drive.id).or_default(), &drive.device);
+            let is_disrupted =
+                std::mem::replace(&mut log.disruptions, device.disruptions()) != log.disruptions;
+            let is_reopened = std::mem::replace(&mut log.opens, device.opens()) != log.opens;
+            let Some(pool) = log.pool else { continue };
+            for (address, scope) in if is_reopened { std::mem::take(&mut log.latent) } else { Vec::new() } {
+                if drive.inventory.borrow().is_damaged(address) {
+                    self.lose_metadata(drive, &scope, histories);
+                }
+            }
+            if is_disrupted || !device.is_healthy() {
+                self.disrupted.insert(pool, self.clock);
+            }
+            if is_disrupted {
+                self.tear(pool, histories);
+            }
+        }
+    }
+
+    fn tear(&mut self, pool: PoolId, histories: &Histories) {
+        for (id, versions) in &mut self.volumes {
+            let model = &histories[id].model;
+            for block in model.addresses().into_iter().filter(|block| !model.is_settled(*block)) {
+                for value in model.possible_after_power_loss(block) {
+                    versions.mark((block, value), pool, Torn);
+                }
+            }
+        }
+        self.spread(histories);
+    }
+
+    /// Records a committed cluster state.
+    pub(crate) fn observe(&mut self, state: &State, histories: &Histories) {
+        for (id, device) in &state.devices {
+            let DeviceId(id) = id;
+            self.drives.entry(*id).or_default().pool = Some(device.pool);
+        }
+        let mut has_changed = false;
+        for (id, volume) in &state.volumes {
+            has_changed |= self.observe_volume(*id, volume, &histories[id].model);
+        }
+        if has_changed {
+            self.spread(histories);
+        }
+    }
+
+    fn observe_volume(&mut self, id: VolumeId, volume: &Volume, model: &Model) -> bool {
+        let versions = self.volumes.entry(id).or_insert_with(|| Versions {
+            id,
+            segment_extents: volume.segment_bytes / EXTENT_BYTES,
+            shards: volume.shards,
+            extents: 0,
+            is_plain: true,
+            segments: Vec::new(),
+            copies: BTreeMap::new(),
+            marked: BTreeSet::new(),
+            accepted: BTreeSet::new(),
+        });
+        versions.is_plain &= volume.history.is_plain();
+        versions.segments.resize_with(volume.segments.len().max(versions.segments.len()), Members::default);
+        let mut has_changed = false;
+        for (index, segment) in volume.segments.iter().enumerate() {
+            has_changed |= versions.observe(index, segment, model);
+        }
+        for extent in versions.extents..volume.bytes / EXTENT_BYTES {
+            let first = extent * EXTENT;
+            for block in first..first + self.used_blocks {
+                model.possible(block).into_iter().for_each(|value| versions.add(block, value));
+                // The lost metadata may have described any extent of the shard, even one beyond the volume's end.
+                let siblings = (0..extent).map(|other| other * EXTENT + self.used_blocks - 1);
+                let sibling =
+                    siblings.into_iter().find(|at| versions.locate(*at).1 == versions.locate(block).1);
+                let copies = sibling.and_then(|at| versions.copies.get(&(at, Value::Zero))).cloned();
+                for (replica, _) in copies.into_iter().flatten().filter(|(_, state)| *state == Unverifiable) {
+                    versions.mark(
+                        (block, Value::Zero),
+                        versions.members(block).pools[&replica],
+                        Unverifiable,
+                    );
+                }
+            }
+            (versions.extents, has_changed) = (extent + 1, true);
+        }
+        has_changed
+    }
+
+    /// Passes damage on from ancestors to clones, and from in-sync replicas to the others.
+    fn spread(&mut self, histories: &Histories) {
+        let depth = |id: VolumeId| {
+            let parent =
+                |id: &VolumeId| self.volumes.get(id)?.segments.iter().find_map(|members| members.parent);
+            std::iter::successors(Some(id), parent).count()
+        };
+        let mut order = Vec::from_iter(self.volumes.keys().copied());
+        order.sort_by_key(|id| depth(*id));
+        for id in order {
+            let mut versions = self.volumes.remove(&id).expect("the volume is known");
+            for index in 0..versions.segments.len() {
+                let ancestor = |id: &VolumeId| self.volumes.get(id)?.segments.get(index)?.parent;
+                for parent in std::iter::successors(versions.segments[index].parent, ancestor) {
+                    self.volumes.get(&parent).inspect(|parent| inherit(&mut versions, index, parent));
+                }
+            }
+            versions.spread(&histories[&id].model);
+            self.volumes.insert(id, versions);
+        }
+    }
+
+    /// Records the start of a write, after the model has.
+    pub(crate) fn start_write(&mut self, volume: VolumeId, blocks: Range<u64>, value: Value, model: &Model) {
+        let Some(versions) = self.volumes.get_mut(&volume) else { return };
+        for block in blocks.clone() {
+            versions.add(block, value);
+            versions.outdate(block, &model.possible_after_power_loss(block));
+        }
+        self.written.insert(value, blocks);
+    }
+
+    /// Records that a request has succeeded. Every in-sync replica has a record for each block that it has settled.
+    pub(crate) fn settle(&mut self, volume: VolumeId, blocks: Range<u64>, model: &Model) {
+        let Some(versions) = self.volumes.get_mut(&volume) else { return };
+        for block in Vec::from_iter(versions.marked.range(blocks).copied()) {
+            let members = &versions.segments[versions.segment_of(block)];
+            let copies = versions.copies.get_mut(&(block, model.possible(block)[0]));
+            let Some(copies) = copies.filter(|_| model.is_settled(block)) else { continue };
+            copies.retain(|id, state| *state != Torn || members.in_sync.contains(id));
+            copies.values_mut().filter(|state| **state == Torn).for_each(|state| *state = Intact);
+        }
+    }
+
+    /// Returns whether all `blocks` can be read without the drives that were disrupted after time `since`.
+    fn is_readable(&self, volume: VolumeId, mut blocks: Range<u64>, model: &Model, since: u64) -> bool {
+        let is_usable = |pool| self.disrupted.get(&pool).is_none_or(|time| *time <= since);
+        let Some(versions) = self.volumes.get(&volume) else { return true };
+        blocks.all(|block| versions.is_recoverable(block, &model.possible(block), is_usable))
+    }
+
+    pub(crate) fn start_read(&self, volume: VolumeId, blocks: Range<u64>, model: &Model) -> ReadTicket {
+        ReadTicket {
+            started: self.clock,
+            was_recoverable: self.is_readable(volume, blocks, model, self.clock),
+        }
+    }
+
+    /// Checks a read that has failed with a media error.
+    pub(crate) fn check_failed_read(
+        &self,
+        ticket: &ReadTicket,
+        (volume, blocks): (VolumeId, Range<u64>),
+        model: &Model,
+    ) -> Result<(), String> {
+        if !ticket.was_recoverable || !self.is_readable(volume, blocks.clone(), model, ticket.started) {
+            return Ok(());
+        }
+        let versions = &self.volumes[&volume];
+        let marked = versions.marked.range(blocks.clone()).flat_map(|block| {
+            model
+                .possible(*block)
+                .into_iter()
+                .map(|value| (*block, value, versions.copies.get(&(*block, value))))
+        });
+        Err(format!("failed to read the recoverable blocks {blocks:?} (D1): {:?}", Vec::from_iter(marked)))
+    }
+
+    /// Returns the version that a stored block holds.
+    pub(crate) fn identify(&self, bytes: &[u8]) -> Option<(u64, Value)> {
+        let value = Value::named_in(bytes)?;
+        let mut blocks = self.written.get(&value)?.clone();
+        Some((blocks.find(|block| Value::decode(*block, bytes).is_some())?, value))
+    }
+
+    /// Records that a copy of a version was destroyed.
+    pub(crate) fn corrupt(&mut self, drive: &Drive, version: (u64, Value), histories: &Histories) {
+        let Some(pool) = self.pool_of(drive) else { return };
+        self.volumes.values_mut().for_each(|versions| versions.mark(version, pool, Corrupt));
+        self.spread(histories);
+    }
+
+    /// Records that the metadata block at `address` was destroyed.
+    pub(crate) fn corrupt_metadata(&mut self, drive: &Drive, address: u64, histories: &Histories) {
+        let Some(scope) = drive.inventory.borrow().scope(address) else { return };
+        self.lose_metadata(drive, &scope, histories);
+        // The checksums of later writes to an extent replace the lost ones.
+        if !matches!(scope, Scope::Extent(_)) {
+            self.drives.entry(drive.id).or_default().latent.push((address, scope));
+        }
+    }
+
+    pub(crate) fn lose_metadata(&mut self, drive: &Drive, scope: &Scope, histories: &Histories) {
+        let (Some(pool), inventory) = (self.pool_of(drive), drive.inventory.borrow()) else { return };
+        for versions in self.volumes.values_mut() {
+            let is_in_scope = |(block, _): &(u64, Value)| match (scope, versions.locate(*block)) {
+                (Scope::Extent(lost), (extent, _)) => extent == *lost,
+                (Scope::Shard(lost), (_, shard)) => shard == *lost,
+                (Scope::Lane(lane), (_, shard)) => inventory.has_shard(*lane, shard),
+            };
+            for version in Vec::from_iter(versions.copies.keys().copied().filter(is_in_scope)) {
+                versions.mark(version, pool, Unverifiable);
+            }
+        }
+        self.spread(histories);
+    }
+
+    pub(crate) fn pool_of(&self, drive: &Drive) -> Option<PoolId> {
+        self.drives.get(&drive.id)?.pool
+    }
+
+    /// Returns whether everything in the pool of `drive` has an undamaged copy on an in-sync replica in another pool.
+    pub(crate) fn is_redundant(&self, drive: &Drive, state: &State, histories: &Histories) -> bool {
+        let Some(pool) = self.pool_of(drive) else { return false };
+        let is_covered = |id: &VolumeId| {
+            let (versions, model) = (&self.volumes[id], &histories[id].model);
+            let blocks = (0..versions.extents).map(|extent| extent * EXTENT).chain(versions.marked.clone());
+            blocks.into_iter().all(|block| {
+                let members = versions.members(block);
+                let values = match versions.is_plain {
+                    true => model.possible_after_power_loss(block),
+                    false => versions.values(block),
+                };
+                let mut others = members.in_sync.iter().filter(|id| members.pools[id] != pool);
+                others.any(|id| versions.state(block, &values, *id) <= Torn)
+            })
+        };
+        self.drives.iter().all(|(id, log)| *id == drive.id || log.latent.is_empty())
+            && state.volumes.keys().all(is_covered)
+    }
+
+    /// Records that a volume falls back to a stale replica. That may hold any earlier value, or a partial resync.
+    pub(crate) fn abandon_latest_data(&mut self, volume: VolumeId, model: &mut Model) {
+        let Some(versions) = self.volumes.get_mut(&volume) else { return };
+        for (block, value) in Vec::from_iter(versions.copies.keys().copied()) {
+            let write = model.write([(block, value)]);
+            model.mark_in_doubt(write);
+            let members = versions.members(block);
+            for pool in Vec::from_iter(members.out_of_sync.iter().map(|id| members.pools[id])) {
+                versions.mark((block, value), pool, Unverifiable);
+            }
+        }
+    }
+
+    /// Records that the operator accepts a block as it is. Its recoverable versions must not change.
+    pub(crate) fn accept(&mut self, volume: VolumeId, blocks: Range<u64>, histories: &Histories) {
+        let Some(versions) = self.volumes.get_mut(&volume) else { return };
+        for block in Vec::from_iter(versions.marked.range(blocks).copied()) {
+            let each = versions.values(block).into_iter().map(|value| vec![value]);
+            for values in each.chain([histories[&volume].model.possible(block)]) {
+                if !versions.is_recoverable(block, &values, |_| true) {
+                    versions.accepted.extend(values.into_iter().map(|value| (block, value)));
+                }
+            }
+        }
+        self.spread(histories);
+    }
+}
+
+/// Gives a segment of a clone the damage that the same versions have in an ancestor.
+fn inherit(clone: &mut Versions, segment: usize, ancestor: &Versions) {
+    for &block in ancestor.marked.iter().filter(|block| ancestor.segment_of(**block) == segment) {
+        for (version, copies) in ancestor.copies.range(all_values(block)) {
+            // A snapshot has no torn blocks unless they are lost (SNAPSHOTS H3).
+            let is_lost = !ancestor.is_recoverable(block, &[version.1], |_| true);
+            for (id, state) in copies.iter().filter(|(_, state)| **state > Torn || is_lost && **state == Torn)
+            {
+                clone.mark(*version, ancestor.members(block).pools[id], Corrupt.max(*state));
+            }
+            if ancestor.accepted.contains(version) {
+                clone.accepted.insert(*version);
+            }
+        }
+    }
+}

@@ -1,0 +1,263 @@
+//! The operator's response to lost data. The health conditions must say what is wrong, and their remedies must work.
+//!
+//! | condition | remedy |
+//! |---|---|
+//! | `VolumeDataLost` | once all replicas are back, overwrite the blocks or accept them as they are |
+//! | any critical one, with the latest data on dead hardware | recover from a stale replica, or else delete the volume |
+//!
+//! The operator gives up a volume's latest data only if the injected faults have destroyed it. Any other outage must
+//! end by itself. `operator` replaces and removes the dead hardware.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use ashlar_control::Command;
+use ashlar_control::command::IntegrityChange;
+use ashlar_control::health::{Condition, Kind, Object, Severity};
+use ashlar_control::ids::{DeviceId, NodeId, PoolId, VolumeId};
+use ashlar_control::operator::Request;
+use ashlar_control::state::{Segment, State, Volume};
+use ashlar_sim::Random;
+use ashlar_sim::value::Value;
+
+use crate::fault_classes::FaultClass;
+use crate::harness::Harness;
+use crate::host::{self, HostPath};
+use crate::operator::Operator;
+use crate::rpc::{timeout, wait_until};
+use crate::trace::describe;
+use crate::{health, multipath};
+
+/// How long the cluster must fail to converge before the operator gives up data.
+const PATIENCE: Duration = Duration::from_secs(15);
+
+/// Time within which a scrub, a report of lost blocks or a remedy must have finished.
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Rounds of scrubs and remedies: one to find the losses, one to confirm the result, and spares for takeovers.
+const ROUNDS_MAX: usize = 5;
+
+impl Operator {
+    /// Returns the leader's conditions of a volume.
+    fn conditions_of(&self, id: VolumeId) -> Vec<Condition> {
+        let mut found =
+            self.cluster.leader().and_then(|leader| health::conditions(&leader)).unwrap_or_default();
+        found.retain(|condition| condition.object == Object::Volume(id));
+        found
+    }
+
+    fn reports_lost_blocks(&self, id: VolumeId) -> bool {
+        self.conditions_of(id).iter().any(|condition| condition.kind == Kind::VolumeDataLost)
+    }
+
+    /// Applies the remedies that lose data, after the cluster has not converged for `stuck_for`.
+    pub(crate) async fn follow_remedies(&self, stuck_for: Duration) {
+        if stuck_for < PATIENCE || self.cluster.oracle.borrow().is_none() {
+            return;
+        }
+        let state = self.cluster.state();
+        let dead = self.dead_pools(&state);
+        for (&id, volume) in &state.volumes {
+            let is_stranded = |segment: &&Segment| {
+                segment
+                    .replicas
+                    .values()
+                    .all(|replica| replica.in_sync.is_none() || dead.contains(&replica.pool))
+            };
+            let stranded = Vec::from_iter(volume.segments.iter().filter(is_stranded));
+            let is_outage = |condition: &Condition| {
+                condition.kind.severity() == Severity::Critical && condition.kind != Kind::VolumeDataLost
+            };
+            let mut replicas = volume.segments.iter().flat_map(|segment| segment.replicas.values());
+            if !stranded.is_empty() && self.conditions_of(id).iter().any(is_outage) {
+                match find_stale_source(&state, volume, &stranded, &dead) {
+                    Some(from) => self.recover_volume(id, from).await,
+                    None => self.delete_family(&state, id).await,
+                }
+            } else if self.reports_lost_blocks(id) && replicas.all(|replica| replica.in_sync.is_some()) {
+                self.accept_lost_blocks(id).await;
+            }
+        }
+    }
+
+    /// Returns the pools on dead machines and those with a dead drive.
+    fn dead_pools(&self, state: &State) -> BTreeSet<PoolId> {
+        let (faults, machines) = (self.cluster.settings.faults, self.cluster.machines());
+        let is_on_dead_machine = |pool: &PoolId| {
+            faults.has(FaultClass::DeadMachine)
+                && machines.iter().all(|machine| machine.node(state) != state.node_of(*pool))
+        };
+        let drives = self.cluster.drives().into_iter().filter(|_| faults.has(FaultClass::DeadDrive));
+        let dead = drives.filter(|drive| drive.is_broken.get());
+        let damaged = dead.filter_map(|drive| Some(state.devices.get(&DeviceId(drive.id))?.pool));
+        damaged.chain(state.pools.keys().copied().filter(is_on_dead_machine)).collect()
+    }
+
+    async fn recover_volume(&self, volume: VolumeId, from: NodeId) {
+        self.note(format!("recover {volume} from {}", self.cluster.state().node_name(from)));
+        if let Some(oracle) = &mut *self.cluster.oracle.borrow_mut() {
+            let mut history = self.cluster.history(volume);
+            history.cache_losses += 1;
+            oracle.abandon_latest_data(volume, &mut history.model);
+        }
+        if self.execute(&Request::RecoverVolume { volume, from }).await {
+            self.cluster.simulation.cover("volumes recovered from stale replicas");
+        }
+    }
+
+    /// Deletes a volume with its snapshots and the clones that inherit from it.
+    async fn delete_family(&self, state: &State, root: VolumeId) {
+        self.cluster.simulation.cover("volumes lost with their hardware");
+        for (&id, volume) in &state.volumes {
+            if id != root && volume.ancestors().iter().all(|ancestor| ancestor.volume != root) {
+                continue;
+            }
+            self.note(format!("give up {id}"));
+            for snapshot in volume.history.snapshots.values() {
+                self.delete_snapshot(snapshot.id, Some(id)).await;
+            }
+            if !volume.is_hidden() {
+                self.delete_volume(id).await;
+            }
+        }
+    }
+
+    async fn accept_lost_blocks(&self, volume: VolumeId) {
+        let state = self.cluster.state();
+        let Some(record) = state.volumes.get(&volume) else { return };
+        let lost = state.lost_data(volume, record);
+        if lost.iter().any(|lost| state.volumes[&lost.owner].integrity.acceptance.is_some()) {
+            return;
+        }
+        for lost in lost {
+            self.note(format!("accept {:?} of {}", lost.range, lost.owner));
+            let blocks = lost.range.start..lost.range.end;
+            self.cluster.with_oracle(|oracle, histories| oracle.accept(lost.owner, blocks, histories));
+        }
+        let change = IntegrityChange::AcceptLost { volume, blocks: 0..u64::MAX, sources: BTreeSet::new() };
+        if self.propose(Command::ChangeIntegrity { change }).await {
+            self.cluster.simulation.cover("acceptances of lost blocks");
+        }
+    }
+}
+
+/// Returns a node with a complete stale replica of each stranded segment. The snapshot model cannot follow a recovery,
+/// so a volume with snapshots or ancestors has none.
+fn find_stale_source(
+    state: &State,
+    volume: &Volume,
+    stranded: &[&Segment],
+    dead: &BTreeSet<PoolId>,
+) -> Option<NodeId> {
+    let has_replica = |node: &NodeId, segment: &Segment| {
+        let mut complete = segment.replicas.values().filter(|replica| !replica.is_blank);
+        complete.any(|replica| !dead.contains(&replica.pool) && state.node_of(replica.pool) == Some(*node))
+    };
+    let mut nodes = state.nodes.keys().copied().filter(|_| volume.history.is_plain());
+    nodes.find(|node| stranded.iter().all(|segment| has_replica(node, segment)))
+}
+
+impl Harness {
+    /// Uncovers all damage and applies the remedies, after which every block must be readable on every replica.
+    pub(crate) async fn repair(&self, random: &mut Random) -> Result<(), String> {
+        let cluster = &self.cluster;
+        multipath::heal(cluster);
+        self.converge(Duration::ZERO).await?;
+        // The store reads most metadata only when it opens a drive.
+        if cluster.settings.faults.has(FaultClass::Metadata) {
+            cluster.machines().iter().for_each(|machine| cluster.cut_power(machine));
+            cluster.machines().iter().for_each(|machine| cluster.start(machine));
+        }
+        let mut problem = String::new();
+        for _ in 0..ROUNDS_MAX {
+            self.converge(Duration::ZERO).await?;
+            match self.repair_once(random).await? {
+                Some(remaining) => problem = remaining,
+                None => return Ok(()),
+            }
+            self.operator.note(&problem);
+        }
+        Err(format!("the remedies do not work: {problem}"))
+    }
+
+    async fn wait_for(&self, what: &str, condition: impl Fn(&State) -> bool) -> Result<(), String> {
+        let (world, state) = (&self.cluster.world, || self.cluster.state());
+        timeout(world, STEP_TIMEOUT, wait_until(world, || condition(&state()))).await.ok_or_else(|| {
+            let state = state();
+            let volumes = state.volumes.iter().map(|(id, volume)| (describe(&state, *id), &volume.integrity));
+            format!("timed out waiting for {what}: {:?}", Vec::from_iter(volumes))
+        })
+    }
+
+    /// Scrubs and reads all volumes, and applies the remedies. Returns the reason if another round is needed.
+    async fn repair_once(&self, random: &mut Random) -> Result<Option<String>, String> {
+        let (cluster, operator, mut problem) = (&self.cluster, &self.operator, None);
+        let epochs = |state: State| {
+            let segments =
+                |volume: &Volume| Vec::from_iter(volume.segments.iter().map(|it| it.membership_epoch));
+            Vec::from_iter(state.volumes.values().map(|volume| segments(volume)))
+        };
+        let before = epochs(cluster.state());
+        for &volume in cluster.state().volumes.keys() {
+            if !operator
+                .propose(Command::ChangeIntegrity { change: IntegrityChange::StartScrub { volume } })
+                .await
+            {
+                problem = Some(format!("failed to start a scrub of {volume}"));
+            }
+        }
+        let are_scrubbed =
+            |state: &State| state.volumes.values().all(|it| it.integrity.running_scrub().is_none());
+        self.wait_for("the scrubs (C46)", are_scrubbed).await?;
+        // Only I/O reveals a brief outage of an idle drive, and the scrub has then missed its replicas.
+        if epochs(cluster.state()) != before {
+            return Ok(Some("the replicas have changed during the scrub".to_owned()));
+        }
+        for path in host::optimized_paths(cluster) {
+            match timeout(&cluster.world, STEP_TIMEOUT, path.find_lost_blocks())
+                .await
+                .ok_or("a read hangs")?
+            {
+                Ok(lost) if lost.is_empty() => {}
+                Ok(lost) => {
+                    self.check_and_overwrite(&path, &lost, random).await?;
+                    problem = Some(format!("failed to read blocks {lost:?} of {}", path.volume));
+                }
+                Err(error) => problem = Some(format!("failed to read {}: {error}", path.volume)),
+            }
+        }
+        for (&id, volume) in &cluster.state().volumes {
+            if !volume.integrity.lost.is_empty() {
+                problem = Some(format!("{id} has lost {:?}", volume.integrity.lost));
+                operator.accept_lost_blocks(id).await;
+            }
+        }
+        let are_accepted = |state: &State| state.volumes.values().all(|it| it.integrity.acceptance.is_none());
+        self.wait_for("the acceptance of lost blocks (C45)", are_accepted).await.map(|()| problem)
+    }
+
+    /// Checks that a condition names the unreadable blocks, and overwrites them in half of the runs.
+    async fn check_and_overwrite(
+        &self,
+        path: &HostPath,
+        lost: &[u64],
+        random: &mut Random,
+    ) -> Result<(), String> {
+        let id = path.volume;
+        let are_listed = |state: &State| {
+            let listed = state.lost_data(id, &state.volumes[&id]);
+            lost.iter().all(|block| listed.iter().any(|it| (it.range.start..it.range.end).contains(block)))
+                && self.operator.reports_lost_blocks(id)
+        };
+        self.wait_for(&format!("a condition that names blocks {lost:?} of {id} (C44)"), are_listed).await?;
+        if !path.is_read_only && random.coin() {
+            self.cluster.simulation.cover("overwrites of lost blocks");
+            for &block in lost {
+                let write = path.write(block..block + 1, Value::new(random));
+                // The next round finds the block again if this fails.
+                _ = timeout(&self.cluster.world, STEP_TIMEOUT, write).await.ok_or("an overwrite hangs")?;
+            }
+        }
+        Ok(())
+    }
+}
