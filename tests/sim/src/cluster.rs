@@ -369,7 +369,8 @@ impl Cluster {
             disk: Rc::clone(&machine.state_disk),
         };
         let (pools, rebuild_after) = (machine.pools.borrow().clone(), self.settings.rebuild_after);
-        let (scrub, replica_wait) = (self.settings.scrub.unwrap_or_default(), self.settings.replica_wait.get());
+        let (scrub, replica_wait) =
+            (self.settings.scrub.unwrap_or_default(), self.settings.replica_wait.get());
         let settings =
             EngineSettings { pools, rebuild_after, replica_wait, scrub, ..EngineSettings::default() };
         let engine =

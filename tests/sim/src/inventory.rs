@@ -251,6 +251,12 @@ impl Inventory {
         }
     }
 
+    /// Returns whether both roots of a lane are damaged, which makes the drive unusable (PROTOCOL S22).
+    pub(crate) fn has_lost_roots(&self) -> bool {
+        let is_lost = |lane, slot| self.layout.root(lane, slot).range().any(|at| self.is_damaged(at));
+        (0..self.layout.lanes()).any(|lane| Slot::BOTH.into_iter().all(|slot| is_lost(lane, slot)))
+    }
+
     pub(crate) fn has_data(&self) -> bool {
         !self.records.is_empty()
     }

@@ -100,10 +100,8 @@ impl Media {
         let data = by_structure.remove(&DATA).unwrap_or_default();
         if self.has(FaultClass::Metadata) && !by_structure.is_empty() && random.coin() {
             let journal = by_structure.get(&Structure::Zone(Zone::Journal)).filter(|_| random.one_in(3));
-            return pick_early(
-                journal.unwrap_or(random.pick(&Vec::from_iter(by_structure.values()))),
-                random,
-            );
+            let any = by_structure.values().nth(random.index(by_structure.len()));
+            return pick_early(journal.or(any)?, random);
         }
         let is_current = |(block, value): (u64, Value)| {
             self.cluster

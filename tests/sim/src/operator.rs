@@ -467,14 +467,14 @@ impl Operator {
         .await
     }
 
-    async fn replace_drive(&self, machine: &Machine, drive: &Drive) {
+    pub(crate) async fn replace_drive(&self, machine: &Machine, drive: &Drive) {
         let id = drive.id;
         let Some(pool) = self.cluster.state().devices.get(&DeviceId(id)).map(|device| device.pool) else {
             return;
         };
         drive.is_broken.set(true);
         drive.device.fail();
-        let is_dead = self.is_dead(FaultClass::DeadDrive).await;
+        let is_dead = self.is_dead(FaultClass::DeadDrive).await || drive.inventory.borrow().has_lost_roots();
         self.add_drive(machine, &drive.pool).await;
         while self.has_drive(drive) {
             self.pause().await;

@@ -22,6 +22,9 @@
 //! that is unverifiable, because without its checksum nothing proves that the returning copy is current. A clone's copy
 //! of an inherited version is no better than its ancestor's in the same pool.
 //!
+//! If the only in-sync copy is torn and is disrupted again, it counts as corrupt, because its next recovery forgets which
+//! updates a returning replica must have (docs/reference/guarantees.md).
+//!
 //! A damaged copy stays damaged until the block is overwritten. The product usually repairs it sooner, but promises that
 //! only for a scrub. The end of each run therefore scrubs, and then demands that every replica has every block.
 
@@ -301,8 +304,15 @@ impl Oracle {
         for (id, versions) in &mut self.volumes {
             let model = &histories[id].model;
             for block in model.addresses().into_iter().filter(|block| !model.is_settled(*block)) {
+                let is_lost = versions.marked.contains(&block)
+                    && versions
+                        .members(block)
+                        .in_sync
+                        .iter()
+                        .any(|id| versions.members(block).pools[id] == pool)
+                    && !versions.is_recoverable(block, &model.possible(block), |_| true);
                 for value in model.possible_after_power_loss(block) {
-                    versions.mark((block, value), pool, Torn);
+                    versions.mark((block, value), pool, if is_lost { Corrupt } else { Torn });
                 }
             }
         }

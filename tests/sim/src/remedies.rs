@@ -3,12 +3,15 @@
 //! | condition | remedy |
 //! |---|---|
 //! | `VolumeDataLost` | once all replicas are back, overwrite the blocks or accept them as they are |
+//! | `DeviceMissing`, after both roots of a lane were destroyed | replace the drive, which now counts as dead |
+//! | `VolumeUnavailable`, waiting forever for dead replicas | the `volume recover` command that it suggests |
 //! | any critical one, with the latest data on dead hardware | recover from a stale replica, or else delete the volume |
 //!
 //! The operator gives up a volume's latest data only if the injected faults have destroyed it. Any other outage must
 //! end by itself. `operator` replaces and removes the dead hardware.
 
 use std::collections::BTreeSet;
+use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
@@ -51,11 +54,12 @@ impl Operator {
     }
 
     /// Applies the remedies that lose data, after the cluster has not converged for `stuck_for`.
-    pub(crate) async fn follow_remedies(&self, stuck_for: Duration) {
+    pub(crate) async fn follow_remedies(self: &Rc<Self>, stuck_for: Duration) {
         if stuck_for < PATIENCE || self.cluster.oracle.borrow().is_none() {
             return;
         }
         let state = self.cluster.state();
+        self.replace_unusable_drives(&state);
         let dead = self.dead_pools(&state);
         for (&id, volume) in &state.volumes {
             let is_stranded = |segment: &&Segment| {
@@ -74,9 +78,42 @@ impl Operator {
                     Some(from) => self.recover_volume(id, from).await,
                     None => self.delete_family(&state, id).await,
                 }
+            } else if replicas
+                .clone()
+                .any(|replica| replica.in_sync.is_some() && dead.contains(&replica.pool))
+            {
+                self.end_unlimited_wait(&state, id).await;
             } else if self.reports_lost_blocks(id) && replicas.all(|replica| replica.in_sync.is_some()) {
                 self.accept_lost_blocks(id).await;
             }
+        }
+    }
+
+    fn replace_unusable_drives(self: &Rc<Self>, state: &State) {
+        for machine in self.cluster.machines() {
+            for drive in machine.drives.borrow().clone() {
+                let is_missing =
+                    state.devices.get(&DeviceId(drive.id)).is_some_and(|device| device.is_missing);
+                if is_missing && drive.inventory.borrow().has_lost_roots() && !drive.is_broken.replace(true) {
+                    let machine = Rc::clone(&machine);
+                    self.spawn(format!("replace {}", drive.path.display()), async move |operator| {
+                        operator.replace_drive(&machine, &drive).await
+                    });
+                }
+            }
+        }
+    }
+
+    /// Runs the command that a condition suggests, if the volume is configured to wait forever for dead replicas. It
+    /// may cost unflushed writes only.
+    async fn end_unlimited_wait(&self, state: &State, volume: VolumeId) {
+        let source = self.conditions_of(volume).into_iter().find_map(|condition| {
+            state.find_node(condition.remedy.split_once(" --from ")?.1.split(' ').next()?)
+        });
+        if let Some(from) = source.filter(|_| self.cluster.settings.replica_wait.get().is_none())
+            && self.execute(&Request::RecoverVolume { volume, from }).await
+        {
+            self.cluster.simulation.cover("waits for dead replicas ended by the operator");
         }
     }
 
@@ -87,8 +124,9 @@ impl Operator {
             faults.has(FaultClass::DeadMachine)
                 && machines.iter().all(|machine| machine.node(state) != state.node_of(*pool))
         };
-        let drives = self.cluster.drives().into_iter().filter(|_| faults.has(FaultClass::DeadDrive));
-        let dead = drives.filter(|drive| drive.is_broken.get());
+        let drives = self.cluster.drives().into_iter().filter(|drive| drive.is_broken.get());
+        let dead = drives
+            .filter(|drive| faults.has(FaultClass::DeadDrive) || drive.inventory.borrow().has_lost_roots());
         let damaged = dead.filter_map(|drive| Some(state.devices.get(&DeviceId(drive.id))?.pool));
         damaged.chain(state.pools.keys().copied().filter(is_on_dead_machine)).collect()
     }
@@ -195,7 +233,7 @@ impl Harness {
         let epochs = |state: State| {
             let segments =
                 |volume: &Volume| Vec::from_iter(volume.segments.iter().map(|it| it.membership_epoch));
-            Vec::from_iter(state.volumes.values().map(|volume| segments(volume)))
+            Vec::from_iter(state.volumes.values().map(segments))
         };
         let before = epochs(cluster.state());
         for &volume in cluster.state().volumes.keys() {
