@@ -111,7 +111,7 @@ fn assert_up_to_date(name: &str, text: &str) {
     assert!(committed == text, "docs/reference/{name} is out of date; run: {REGENERATE}");
 }
 
-const REGENERATE: &str = "ASHLAR_WRITE=1 cargo test --workspace --test documents";
+const REGENERATE: &str = "ASHLAR_WRITE=1 cargo test --workspace --test integration documents::";
 
 /// Appends the `-h` output of a command and all its subcommands. `words[0]` is the name of the binary at `path`.
 fn add_help(path: &Path, words: &[&str], text: &mut String) {

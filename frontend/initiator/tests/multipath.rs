@@ -1,7 +1,5 @@
 //! Multipath tests with two targets that export the same backend, one of which is optimized at a time.
 
-mod proxy;
-
 use std::cell::Cell;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::rc::Rc;
@@ -246,7 +244,7 @@ fn target_failure_during_writes_loses_no_data() {
 #[test]
 fn unresponsive_path_fails_over() {
     with_two_targets(1, |[first, second]| async move {
-        let proxy = proxy::Proxy::start(first.address);
+        let proxy = crate::proxy::Proxy::start(first.address);
         // Disable the I/O timeout so that only Keep Alive can detect the failure.
         let config =
             HostConfig { keep_alive: Duration::from_secs(1), io_timeout: Duration::ZERO, ..config() };

@@ -1,6 +1,5 @@
 //! Tests of the host against the real target: all commands, each framing option, and dropped connections.
 
-mod proxy;
 mod tls;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -369,7 +368,7 @@ fn queues_of_one_controller_work_on_several_cores() {
 #[test]
 fn session_preserves_data_across_disconnects() {
     let fixture = TargetFixture::start();
-    let proxy = proxy::Proxy::start(fixture.address);
+    let proxy = crate::proxy::Proxy::start(fixture.address);
     let (address, faults) = (proxy.address(), proxy.fault_injector());
     fixture.with_host(move |_, _| async move {
         let reconnect = ReconnectPolicy { initial_backoff: Duration::from_millis(5), ..Default::default() };

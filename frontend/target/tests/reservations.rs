@@ -1,10 +1,11 @@
 //! Reservations as a host sees them, and the fencing of commands that are in progress (NVME N25 to N27).
 
-mod fixture;
-
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use crate::fixture::backend::{Disk, DiskOpener};
+use crate::fixture::wire::{Pdu, Sgl, Wire, flush, read, rw};
+use crate::fixture::{BYTES, Digests, HOST, SUBSYSTEM, TIMEOUT, eventually, limits, nqn, start_target};
 use ashlar_nvme::reservation::{Change, Reservations};
 use ashlar_nvme::{HostId, Nsid, Status};
 use ashlar_reactor::{CoreId, Cores, CoresConfig};
@@ -14,9 +15,6 @@ use ashlar_target::backend::{
     WriteData,
 };
 use ashlar_target::inventory::{HostAccess, Permission};
-use fixture::backend::{Disk, DiskOpener};
-use fixture::wire::{Pdu, Sgl, Wire, flush, read, rw};
-use fixture::{BYTES, Digests, HOST, SUBSYSTEM, TIMEOUT, eventually, limits, nqn, start_target};
 use parking_lot::Mutex;
 
 const WRITE: u8 = 0x01;

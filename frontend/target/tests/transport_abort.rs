@@ -1,9 +1,7 @@
 //! Abort stops waiting commands but not executing ones, and reports which case applied (NVMe Base 2.0 §5.1).
 
-mod fixture;
-
-use fixture::wire::{Pdu, Sgl, Wire, flush, read, rw};
-use fixture::{Fixture, Host, eventually};
+use crate::fixture::wire::{Pdu, Sgl, Wire, flush, read, rw};
+use crate::fixture::{Fixture, Host, eventually};
 
 const ABORT_REQUESTED: u16 = 0x007;
 const FAILED_FUSED: u16 = 0x009;

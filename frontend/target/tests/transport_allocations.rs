@@ -1,12 +1,10 @@
 //! Reads and writes do not allocate in steady state.
 
-mod fixture;
-
+use crate::fixture::wire::{Sgl, read, rw};
+use crate::fixture::{Digests, Host, TIMEOUT};
 use ashlar_reactor::allocations::{self, CountingAllocator};
 use ashlar_reactor::{CoreId, Cores, CoresConfig};
 use ashlar_target::backends::memory::MemoryOpener;
-use fixture::wire::{Sgl, read, rw};
-use fixture::{Digests, Host, TIMEOUT};
 
 #[global_allocator]
 static ALLOCATOR: CountingAllocator = CountingAllocator;
@@ -16,7 +14,7 @@ fn local_and_cross_core_commands_do_not_allocate() {
     const LARGE: usize = 128 * 1024;
     let cores = Cores::start(&CoresConfig::unpinned(2)).expect("start cores");
     let (target, address) =
-        fixture::start_target(&cores, fixture::limits(), MemoryOpener::new(2 << 20, None, 2));
+        crate::fixture::start_target(&cores, crate::fixture::limits(), MemoryOpener::new(2 << 20, None, 2));
     let host = Host::new(address, Digests::OFF);
     let mut io = host.io(1, 31, 0);
     let handle = cores.handle();
@@ -40,7 +38,7 @@ fn local_and_cross_core_commands_do_not_allocate() {
     };
     assert!(allocations_in_round() > 0, "the first round fills the pools");
     // Periodic tasks allocate in some rounds, but an allocation per command would appear in all of them.
-    fixture::eventually("a round without allocations", || allocations_in_round() == 0);
+    crate::fixture::eventually("a round without allocations", || allocations_in_round() == 0);
     drop((io, host));
     handle
         .run_on(CoreId(0), || async move { target.stop().await })

@@ -1,16 +1,14 @@
 //! DH-HMAC-CHAP on the wire: what a host can do before, during and after authentication (NVME N19 to N21).
 
-mod fixture;
-
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::fixture::wire::{Pdu, Sgl, Wire, read, rw};
+use crate::fixture::{Digests, Fixture, HOST, SUBSYSTEM, eventually, limits, nqn};
 use ashlar_auth::dhchap::{Algorithms, DhGroup, Explanation, Failure, HostFailure, HostTransaction, Parties};
 use ashlar_auth::{DhchapKey, DhchapKeys, HostKeys, Requirement, SecurityPolicy};
 use ashlar_nvme::Nqn;
 use ashlar_target::limits::{Limits, UNAUTHENTICATED_COMMANDS_MAX};
-use fixture::wire::{Pdu, Sgl, Wire, read, rw};
-use fixture::{Digests, Fixture, HOST, SUBSYSTEM, eventually, limits, nqn};
 
 const DYNAMIC: u16 = 0xFFFF;
 /// ATR in the response to Connect.

@@ -1,10 +1,8 @@
 //! A command that is still waiting must not modify data after its host has disconnected (PROTOCOL R9).
 
-mod fixture;
-
-use fixture::backend::Disk;
-use fixture::wire::{Sgl, rw};
-use fixture::{Fixture, eventually};
+use crate::fixture::backend::Disk;
+use crate::fixture::wire::{Sgl, rw};
+use crate::fixture::{Fixture, eventually};
 
 const WRITE: u8 = 0x01;
 const WRITE_ZEROES: u8 = 0x08;

@@ -1,15 +1,13 @@
 //! Buffer exhaustion: commands wait and eventually complete, without data loss or leaks.
 
-mod fixture;
-
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::thread;
 use std::time::Duration;
 
+use crate::fixture::wire::{Sgl, Wire, flush, read, rw};
+use crate::fixture::{Fixture, eventually, limits};
 use ashlar_reactor::{BufferCounts, CoresConfig};
-use fixture::wire::{Sgl, Wire, flush, read, rw};
-use fixture::{Fixture, eventually, limits};
 
 /// Receive buffers that the connections of a core share.
 const RECEIVE_BUFFERS: u16 = 256;

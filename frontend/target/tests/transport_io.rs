@@ -1,12 +1,10 @@
 //! Reads and writes over real sockets: in-capsule and by R2T, arbitrarily fragmented, with and without digests.
 
-mod fixture;
-
 use std::collections::BTreeMap;
 
-use fixture::backend::pattern;
-use fixture::wire::{Sgl, Wire, flush, read, rw};
-use fixture::{Digests, Fixture, Host, eventually};
+use crate::fixture::backend::pattern;
+use crate::fixture::wire::{Sgl, Wire, flush, read, rw};
+use crate::fixture::{Digests, Fixture, Host, eventually};
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
@@ -202,7 +200,7 @@ fn c2h_data_honors_hpda() {
     let mut io = fixture.connect();
     // HPDA 31: data starts at multiples of 128 bytes.
     io.initialize(Digests { header: true, data: false }, 31, 0);
-    let response = io.fabrics_connect(1, 31, 0, host.cntlid, fixture::SUBSYSTEM, fixture::HOST);
+    let response = io.fabrics_connect(1, 31, 0, host.cntlid, crate::fixture::SUBSYSTEM, crate::fixture::HOST);
     assert_eq!(response.status(), 0);
     let capsule = io.capsule(&read(9, 0, 8), &[]);
     io.send(&capsule);

@@ -1,17 +1,15 @@
 //! Lifecycle of connections, controllers and namespaces with commands in flight.
 
-mod fixture;
-
 use std::time::Duration;
 
+use crate::fixture::backend::{Disk, DiskOpener};
+use crate::fixture::wire::{Sgl, Wire, flush, read, rw};
+use crate::fixture::{BYTES, Digests, Fixture, HOST, Host, SUBSYSTEM, eventually, limits, namespace, nqn};
 use ashlar_nvme::ids::{DISCOVERY_NQN, Nguid, Nsid};
 use ashlar_reactor::CoreId;
 use ashlar_target::inventory::{AnaState, HostAccess, Permission};
 use ashlar_target::limits::Limits;
 use ashlar_target::target::{ChangeError, NewNamespace, NewSubsystem};
-use fixture::backend::{Disk, DiskOpener};
-use fixture::wire::{Sgl, Wire, flush, read, rw};
-use fixture::{BYTES, Digests, Fixture, HOST, Host, SUBSYSTEM, eventually, limits, namespace, nqn};
 
 /// CC with the queue entry sizes, disabled.
 const DISABLED: u32 = 0x0046_0000;
@@ -246,7 +244,7 @@ fn disabling_closes_the_io_queues_and_keeps_the_admin_queue() {
     assert_eq!(host.admin.property_get(CSTS, false).dw0() & 1, 1, "RDY stays set while a command is running");
     fixture.disk.hold(false);
     let mut ready = 1;
-    let deadline = std::time::Instant::now() + fixture::TIMEOUT;
+    let deadline = std::time::Instant::now() + crate::fixture::TIMEOUT;
     while ready == 1 && std::time::Instant::now() < deadline {
         ready = host.admin.property_get(CSTS, false).dw0() & 1;
     }

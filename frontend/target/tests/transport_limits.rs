@@ -1,13 +1,11 @@
 //! Timeouts and connection limits that protect the target from stalled, dead or too many hosts.
 
-mod fixture;
-
 use std::io::Write as _;
 use std::time::Duration;
 
+use crate::fixture::wire::{Pdu, Sgl, Wire, flush, read, rw};
+use crate::fixture::{Digests, Fixture, HOST, Host, SUBSYSTEM, eventually, limits};
 use ashlar_target::limits::Limits;
-use fixture::wire::{Pdu, Sgl, Wire, flush, read, rw};
-use fixture::{Digests, Fixture, HOST, Host, SUBSYSTEM, eventually, limits};
 
 /// Short enough for a test, long enough for a busy machine to make progress in.
 const SHORT: Duration = Duration::from_millis(500);
@@ -206,7 +204,7 @@ fn controllers_are_limited_per_host() {
     eventually("all connections close", || fixture.target.metrics().connections == 0);
     fixture.block_on(|target| async move {
         target
-            .set_hosts(&fixture::nqn(), ashlar_target::inventory::HostAccess::default())
+            .set_hosts(&crate::fixture::nqn(), ashlar_target::inventory::HostAccess::default())
             .await
             .expect("update target");
     });
@@ -215,7 +213,7 @@ fn controllers_are_limited_per_host() {
     }
     fixture.block_on(|target| async move {
         target
-            .set_hosts(&fixture::nqn(), ashlar_target::inventory::HostAccess::any_read_write())
+            .set_hosts(&crate::fixture::nqn(), ashlar_target::inventory::HostAccess::any_read_write())
             .await
             .expect("update target");
     });

@@ -1,9 +1,7 @@
 //! R2T transfers: multiple outstanding R2Ts, reordered data, and commands that fail mid-transfer.
 
-mod fixture;
-
-use fixture::wire::{Pdu, Sgl, Wire, flush, rw};
-use fixture::{Digests, Fixture, Host, eventually};
+use crate::fixture::wire::{Pdu, Sgl, Wire, flush, rw};
+use crate::fixture::{Digests, Fixture, Host, eventually};
 
 const SLICE: usize = 128 * 1024;
 const WRITE_FAULT: u16 = 0x280;

@@ -1,10 +1,8 @@
 //! Transport protocol violations: the host receives a termination request with the correct FES and FEI, and only its
 //! connection is closed.
 
-mod fixture;
-
-use fixture::wire::{Sgl, Wire, flush, read, rw};
-use fixture::{Digests, Fixture, HOST, Host, SUBSYSTEM};
+use crate::fixture::wire::{Sgl, Wire, flush, read, rw};
+use crate::fixture::{Digests, Fixture, HOST, Host, SUBSYSTEM};
 
 const INVALID_FIELD: u16 = 1;
 const SEQUENCE: u16 = 2;
@@ -75,7 +73,9 @@ fn termination_identifies_invalid_capsule_field() {
         let bytes = changed(&make(&io), offset, value);
         expect_fatal(&mut io, &bytes, fatal, case);
         drop(io);
-        fixture::eventually("the queue id is free again", || fixture.target.metrics().connections == 2);
+        crate::fixture::eventually("the queue id is free again", || {
+            fixture.target.metrics().connections == 2
+        });
     }
     assert_eq!(other_queue.command(&flush(1), &[]).status(), 0, "other queues are unaffected");
     drop((other_queue, host));
@@ -113,7 +113,9 @@ fn termination_identifies_invalid_h2c_data_field() {
         let bytes = make(&io, r2t.ttag());
         expect_fatal(&mut io, &bytes, fatal, case);
         drop(io);
-        fixture::eventually("the queue id is free again", || fixture.target.metrics().connections == 1);
+        crate::fixture::eventually("the queue id is free again", || {
+            fixture.target.metrics().connections == 1
+        });
     }
     assert_eq!(fixture.disk.writes(), 0, "nothing was written");
     drop(host);
@@ -180,7 +182,9 @@ fn a_termination_request_from_the_host_ends_its_connection() {
         io.send(&bytes);
         io.expect_closed();
         drop(io);
-        fixture::eventually("the queue id is free again", || fixture.target.metrics().connections == 1);
+        crate::fixture::eventually("the queue id is free again", || {
+            fixture.target.metrics().connections == 1
+        });
     }
     drop(host);
     fixture.stop();
@@ -221,7 +225,7 @@ fn host_can_shut_down_with_the_command_ids_of_outstanding_event_requests() {
     let configuration = host.admin.property_get(CC, false);
     assert_eq!((configuration.response_cid(), configuration.status()), (next, 0));
     assert_eq!(host.admin.property_set(CC, configuration.dw0() | 1 << 14).status(), 0);
-    fixture::eventually("shutdown is complete", || {
+    crate::fixture::eventually("shutdown is complete", || {
         let response = host.admin.property_get(CSTS, false);
         assert_eq!(response.status(), 0);
         response.dw0() >> 2 & 3 == 2
@@ -263,7 +267,9 @@ fn out_of_range_queue_size_is_rejected() {
         let mut io = host.io(1, sqsize, 0);
         assert_eq!(io.command(&flush(1), &[]).status(), 0);
         drop(io);
-        fixture::eventually("the queue id is free again", || fixture.target.metrics().connections == 1);
+        crate::fixture::eventually("the queue id is free again", || {
+            fixture.target.metrics().connections == 1
+        });
     }
     drop(host);
     fixture.stop();

@@ -1,13 +1,11 @@
 //! Tests of `ashlar context`. Contexts with a live cluster are tested in `tests/tests/cluster`.
 
-mod fixture;
-
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixListener;
 use std::process::Command;
 
-use fixture::{ashlar, fail, succeed};
+use crate::fixture::{ashlar, fail, succeed};
 
 #[test]
 fn contexts_are_added_used_and_removed() {

@@ -1,12 +1,10 @@
 //! Tests of the offline `ashlar device` commands, and of an unreachable API.
 
-mod fixture;
-
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use fixture::{ashlar, fail, succeed};
+use crate::fixture::{ashlar, fail, succeed};
 use serde_json::Value;
 
 /// Creates a temporary directory on a file system that supports direct I/O.

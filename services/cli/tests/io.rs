@@ -1,15 +1,13 @@
 //! Tests of `ashlar io` against an in-process target, including target restarts.
 
-mod fixture;
-
 use std::fs;
 use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Stdio;
 
+use crate::fixture::{BYTES, Fixture, file, memory};
 use ashlar_target::inventory::LbaSize;
-use fixture::{BYTES, Fixture, file, memory};
 use serde_json::Value;
 
 /// Returns deterministic pseudorandom bytes.

@@ -1,26 +1,26 @@
 //! Tests of `ashlar nvme` against an in-process target.
 
-mod fixture;
-
+use crate::fixture::{ALLOWED_HOST, BYTES, Fixture, PRIVATE, SUBSYSTEM, memory};
 use ashlar_target::inventory::LbaSize;
-use fixture::{ALLOWED_HOST, BYTES, Fixture, PRIVATE, SUBSYSTEM, memory};
 
 #[test]
 fn discover_lists_allowed_subsystems_with_connect_commands() {
     let fixture = Fixture::start(memory(), LbaSize::B4096);
     let text = fixture.ok("nvme discover");
     let port = fixture.address.port();
-    let line =
-        format!("nvme connect -t tcp -a 127.0.0.1 -s {port} -n {SUBSYSTEM} --hostnqn={}", fixture::HOST);
+    let line = format!(
+        "nvme connect -t tcp -a 127.0.0.1 -s {port} -n {SUBSYSTEM} --hostnqn={}",
+        crate::fixture::HOST
+    );
     assert!(text.contains(&line), "{text}");
     assert!(!text.contains(PRIVATE), "{text}");
 
     let allowed_host = fixture.command("nvme discover -o json").args(["--host-nqn", ALLOWED_HOST]).output();
     // The fixture already passes --host-nqn, and repeating it is a usage error.
     assert_eq!(allowed_host.expect("run ashlar").status.code(), Some(2));
-    let mut allowed_host = fixture::ashlar();
+    let mut allowed_host = crate::fixture::ashlar();
     allowed_host.args(["nvme", "discover", "-o", "json", "--address", &fixture.address.to_string()]);
-    let text = fixture::succeed(allowed_host.args(["--host-nqn", ALLOWED_HOST]));
+    let text = crate::fixture::succeed(allowed_host.args(["--host-nqn", ALLOWED_HOST]));
     assert!(text.contains(PRIVATE), "{text}");
     fixture.stop();
 }
@@ -35,10 +35,17 @@ fn namespaces_are_listed_with_size_and_uuid() {
     assert_eq!(list[0]["uuid"], "11112222-3333-4444-5555-666677778888");
     assert_eq!(list[0]["nguid"], "42".repeat(16));
 
-    let mut all = fixture::ashlar();
+    let mut all = crate::fixture::ashlar();
     // A discovery-only portal: the subsystems must be reached at the addresses in its log.
-    all.args(["nvme", "list", "--address", &fixture.discovery().to_string(), "--host-nqn", fixture::HOST]);
-    let text = fixture::succeed(&mut all);
+    all.args([
+        "nvme",
+        "list",
+        "--address",
+        &fixture.discovery().to_string(),
+        "--host-nqn",
+        crate::fixture::HOST,
+    ]);
+    let text = crate::fixture::succeed(&mut all);
     assert!(text.starts_with(SUBSYSTEM) && text.contains("16 MiB"), "{text}");
     fixture.stop();
 }
@@ -80,6 +87,6 @@ fn stopped_target_is_unavailable() {
     let fixture = Fixture::start(memory(), LbaSize::B4096);
     let mut command = fixture.command("nvme discover");
     fixture.stop();
-    let error = fixture::fail(&mut command, 6);
+    let error = crate::fixture::fail(&mut command, 6);
     assert!(error.contains("127.0.0.1") && error.contains("running"), "{error}");
 }

@@ -1,10 +1,8 @@
 //! Tests of `ashlar perf` against an in-process target.
 
-mod fixture;
-
+use crate::fixture::{BYTES, Fixture, memory};
 use ashlar_target::backends::BackendSource;
 use ashlar_target::inventory::LbaSize;
-use fixture::{BYTES, Fixture, memory};
 use serde_json::Value;
 
 fn null() -> BackendSource {
@@ -83,6 +81,8 @@ fn invalid_workloads_fail_with_matching_exit_codes() {
     assert!(fixture.fails("perf --nsid 7", 3).contains("nvme list"));
     fixture.fails("perf --subsystem nqn.2026-01.io.ashlar:missing", 3);
     assert!(fixture.fails("perf --volume db", 2).contains("mutually exclusive"));
-    assert!(fixture.fails(&format!("perf --subsystem {}", fixture::PRIVATE), 5).contains("--host-nqn"));
+    assert!(
+        fixture.fails(&format!("perf --subsystem {}", crate::fixture::PRIVATE), 5).contains("--host-nqn")
+    );
     fixture.stop();
 }

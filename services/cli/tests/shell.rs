@@ -1,8 +1,6 @@
 //! Tests of help, version, completion, man pages and usage errors.
 
-mod fixture;
-
-use fixture::{ashlar, succeed};
+use crate::fixture::{ashlar, succeed};
 
 #[test]
 fn version_matches_package() {
@@ -39,7 +37,7 @@ fn invalid_arguments_are_usage_errors() {
 
 #[test]
 fn invalid_nqn_is_usage_error() {
-    let error = fixture::fail(ashlar().args(["perf", "--subsystem", "my-volume"]), 2);
+    let error = crate::fixture::fail(ashlar().args(["perf", "--subsystem", "my-volume"]), 2);
     assert!(error.contains("nqn."), "{error}");
 }
 

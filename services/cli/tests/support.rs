@@ -1,13 +1,11 @@
 //! Tests of `ashlar support-bundle` with a stopped node. Running nodes are tested in `tests/tests/cluster`.
 
-mod fixture;
-
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Read as _;
 use std::path::Path;
 
-use fixture::{ashlar, fail, succeed};
+use crate::fixture::{ashlar, fail, succeed};
 use flate2::read::GzDecoder;
 use serde_json::Value;
 

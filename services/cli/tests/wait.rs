@@ -1,10 +1,8 @@
 //! Tests of waiting commands without a daemon. Live clusters are tested in `tests/tests/cluster`.
 
-mod fixture;
-
 use std::time::{Duration, Instant};
 
-use fixture::{ashlar, fail};
+use crate::fixture::{ashlar, fail};
 
 #[test]
 fn unreachable_api_is_retried_until_the_timeout() {

@@ -17,7 +17,7 @@ fn core_panic_aborts_process_with_message() {
             std::thread::park();
         }
     }
-    let test = "core_panic_aborts_process_with_message";
+    let test = "panic::core_panic_aborts_process_with_message";
     let output = Command::new(std::env::current_exe().expect("locate test binary"))
         .args(["--exact", test, "--nocapture"])
         .env(CHILD, "1")

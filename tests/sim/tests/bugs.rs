@@ -25,7 +25,7 @@ use Detection::{ByScenario, ByScript, InTestFile};
 const RESYNC: Detection = InTestFile("replication/src/resync/tests.rs");
 const RULES: Detection = InTestFile("replication/src/rule_tests.rs");
 const IO_COST: Detection = InTestFile("store/tests/lane/metadata_cost.rs");
-const LANE_TESTS: Detection = InTestFile("store/tests/lane/main.rs");
+const LANE_TESTS: Detection = InTestFile("store/tests/lane/mod.rs");
 const LANE: Detection = ByScenario("lane");
 const MIRROR: Detection = ByScenario("mirror");
 const REMOTE: Detection = InTestFile("replication/src/remote/tests.rs");

@@ -52,7 +52,8 @@ fn is_crate_root(path: &str, manifests: &[&Source]) -> bool {
     if ["src/lib.rs", "src/main.rs", "build.rs"].contains(&inside) {
         return true;
     }
-    let by_convention = ["src/bin/", "tests/", "benches/", "examples/"].iter().any(|prefix| {
+    let tests = (!manifest.text().contains("autotests = false")).then_some("tests/");
+    let by_convention = ["src/bin/", "benches/", "examples/"].into_iter().chain(tests).any(|prefix| {
         inside.strip_prefix(prefix).is_some_and(|rest| !rest.contains('/') || rest.ends_with("/main.rs"))
     });
     // Fuzz targets and the like are named in the manifest.

@@ -3,8 +3,8 @@
 use ashlar_tests::command::{ashlar, succeed, wait_until};
 use serde_json::Value;
 
-use crate::cli_checks;
-use crate::fixture::{Fixture, NAMES};
+use crate::cluster::cli_checks;
+use crate::cluster::fixture::{Fixture, NAMES};
 
 const HOST: &str = "nqn.2014-08.org.example:host";
 

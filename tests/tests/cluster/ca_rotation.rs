@@ -26,7 +26,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
-use crate::fixture::wait_for_writes;
+use crate::cluster::fixture::wait_for_writes;
 
 fn text(value: &Value) -> &str {
     value.as_str().expect("value is a string")

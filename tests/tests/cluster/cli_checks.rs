@@ -5,7 +5,7 @@ use std::process::{Child, Stdio};
 use ashlar_tests::command::{ashlar, succeed, wait_until};
 use serde_json::Value;
 
-use crate::fixture::Fixture;
+use crate::cluster::fixture::Fixture;
 
 /// Runs a command and parses its JSON output.
 fn run_json(fixture: &Fixture, args: &[&str]) -> Value {
@@ -61,7 +61,7 @@ pub(crate) fn check_host_activity(fixture: &Fixture, host: &str) {
         reader.keep_running(fixture, host);
         hosts() == expected(true)
     });
-    for (subject, name) in [("volumes", "db"), ("nodes", crate::fixture::NAMES[fixture.primary()])] {
+    for (subject, name) in [("volumes", "db"), ("nodes", crate::cluster::fixture::NAMES[fixture.primary()])] {
         wait_until("top shows the reads", || {
             reader.keep_running(fixture, host);
             let top = run_json(fixture, &["top", subject, "--once"]);

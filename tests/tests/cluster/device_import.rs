@@ -3,7 +3,7 @@
 use ashlar_tests::cluster::device;
 use ashlar_tests::command::wait_until;
 
-use crate::fixture::Fixture;
+use crate::cluster::fixture::Fixture;
 
 #[test]
 fn only_replica_is_served_from_another_node_and_its_old_node_can_return() {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use ashlar_tests::guest::{Guest, Kernel};
 use ashlar_tests::node::NodeError;
 
-use crate::fixture::{Fixture, NAMES};
+use crate::cluster::fixture::{Fixture, NAMES};
 
 /// A run takes about two minutes, and several times longer on a loaded machine.
 const GUEST_TIMEOUT: Duration = Duration::from_mins(12);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use ashlar_tests::command::wait_until;
 use ashlar_tests::guest::{Guest, Kernel};
 
-use crate::fixture::{Fixture, NAMES};
+use crate::cluster::fixture::{Fixture, NAMES};
 
 /// Measured from the start of a guest.
 const GUEST_TIMEOUT: Duration = Duration::from_mins(8);

@@ -6,7 +6,7 @@ use std::process::Stdio;
 use ashlar_tests::command::{ashlar, succeed, wait_until};
 use serde_json::Value;
 
-use crate::fixture::{Fixture, wait_for_writes};
+use crate::cluster::fixture::{Fixture, wait_for_writes};
 
 const HOST: &str = "nqn.2014-08.org.example:host";
 

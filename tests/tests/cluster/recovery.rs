@@ -10,9 +10,9 @@ use ashlar_tests::command::wait_until;
 use ashlar_tests::ports::free_ports;
 use serde_json::Value;
 
-use crate::administration::devices;
-use crate::cli_checks::assert_bundle_contains;
-use crate::fixture::{Fixture, NAMES, wait_for_writes};
+use crate::cluster::administration::devices;
+use crate::cluster::cli_checks::assert_bundle_contains;
+use crate::cluster::fixture::{Fixture, NAMES, wait_for_writes};
 
 /// Runs `ashlard control recover` on a node. Returns whether it succeeded, and its output.
 fn recover(fixture: &mut Fixture, index: usize, args: &[&str]) -> (bool, String) {

@@ -1,6 +1,6 @@
 //! Resync of a returning node transfers only the blocks that changed.
 
-use crate::fixture::Fixture;
+use crate::cluster::fixture::Fixture;
 
 const BLOCK_BYTES: u64 = 4096;
 

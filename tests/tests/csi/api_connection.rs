@@ -11,7 +11,7 @@ use ashlar_tests::ports::free_ports;
 use ashlar_tests::relay::Relay;
 use tonic::Code;
 
-use crate::fixture::{Plugin, create_request};
+use crate::csi::fixture::{Plugin, create_request};
 
 /// Creates a credential and atomically replaces `file` with it.
 fn rotate_credential(cluster: &Cluster, name: &str, file: &Path) {

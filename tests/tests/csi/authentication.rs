@@ -5,9 +5,9 @@ use ashlar_tests::command::wait_until;
 use ashlar_tests::guest::{Builder, Guest, Kernel};
 use serde_json::Value;
 
-use crate::api;
-use crate::fixture::{Plugin, create_request, mounted};
-use crate::worker::{Claim, IPV4, NAME, Step, Worker, attach, cluster, detach};
+use crate::csi::api;
+use crate::csi::fixture::{Plugin, create_request, mounted};
+use crate::csi::worker::{Claim, IPV4, NAME, Step, Worker, attach, cluster, detach};
 
 /// Creates a volume whose StorageClass requires `mechanism`.
 fn claim(plugin: &Plugin, mechanism: &str) -> Claim {

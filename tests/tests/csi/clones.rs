@@ -7,10 +7,10 @@ use ashlar_tests::guest::{Guest, Kernel};
 use tonic::Code;
 use uuid::Uuid;
 
-use crate::fixture::{Plugin, create_request, read_block, write_block};
-use crate::pods::{claim, mount_capability};
-use crate::snapshots::list;
-use crate::worker::{Claim, IPV4, Worker, cluster, settle};
+use crate::csi::fixture::{Plugin, create_request, read_block, write_block};
+use crate::csi::pods::{claim, mount_capability};
+use crate::csi::snapshots::list;
+use crate::csi::worker::{Claim, IPV4, Worker, cluster, settle};
 
 const MIB: i64 = 1 << 20;
 

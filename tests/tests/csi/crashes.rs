@@ -3,10 +3,10 @@
 use ashlar_tests::guest::{Guest, Kernel};
 use tonic::Code;
 
-use crate::api;
-use crate::fixture::Plugin;
-use crate::pods::{claim, expand_volume, mount_capability};
-use crate::worker::{Claim, IPV6, Step, Worker, attach, cluster, detach, wait_for};
+use crate::csi::api;
+use crate::csi::fixture::Plugin;
+use crate::csi::pods::{claim, expand_volume, mount_capability};
+use crate::csi::worker::{Claim, IPV6, Step, Worker, attach, cluster, detach, wait_for};
 
 /// Retries a step until it succeeds, restarting the plugin after each kill. Returns the number of kills.
 fn retry_across_kills(worker: &mut Worker, step: Step, claim: &Claim) -> usize {

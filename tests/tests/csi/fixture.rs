@@ -26,7 +26,7 @@ use ashlar_tests::command::wait_until;
 use tokio::runtime::Runtime;
 use tonic::{Code, Status};
 
-use crate::worker::{retry, settle};
+use crate::csi::worker::{retry, settle};
 
 /// Longer than the plugin's own timeout for cluster calls.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);

@@ -11,9 +11,11 @@ use ashlar_tests::command::{ashlar, wait_until};
 use ashlar_tests::guest::{Guest, HOST_ADDRESS, Kernel};
 use tonic::Code;
 
-use crate::api;
-use crate::fixture::{Plugin, capability, publish_request};
-use crate::worker::{Claim, GROWN_BYTES, IPV4, NAME, Step, Worker, attach, cluster, detach, retry, wait_for};
+use crate::csi::api;
+use crate::csi::fixture::{Plugin, capability, publish_request};
+use crate::csi::worker::{
+    Claim, GROWN_BYTES, IPV4, NAME, Step, Worker, attach, cluster, detach, retry, wait_for,
+};
 
 const MIB: i64 = 1 << 20;
 

@@ -14,8 +14,8 @@ use futures_util::TryStreamExt;
 use tonic::{Code, Status};
 use uuid::Uuid;
 
-use crate::fixture::{Plugin, write_block};
-use crate::worker::settle;
+use crate::csi::fixture::{Plugin, write_block};
+use crate::csi::worker::settle;
 
 /// Lists snapshots in pages of two.
 pub(crate) fn list(plugin: &Plugin, volume: &str, snapshot: &str) -> Vec<Snapshot> {

@@ -13,9 +13,9 @@ use ashlar_tests::cluster::Cluster;
 use tonic::{Code, Status};
 use uuid::Uuid;
 
-use crate::api;
-use crate::fixture::{Plugin, create_request, mounted, publish_request, unpublish_request};
-use crate::worker::settle;
+use crate::csi::api;
+use crate::csi::fixture::{Plugin, create_request, mounted, publish_request, unpublish_request};
+use crate::csi::worker::settle;
 
 const TEXT: &str = include_str!("../../../docs/reference/csi.md");
 

@@ -6,8 +6,8 @@ use ashlar_tests::command::wait_until;
 use ashlar_tests::node::Node;
 use ashlar_tests::ports::free_ports;
 
-use crate::api;
-use crate::fixture::{Plugin, create_request};
+use crate::csi::api;
+use crate::csi::fixture::{Plugin, create_request};
 
 /// Starts three nodes, each in a zone named after the node.
 fn zones() -> Cluster {

@@ -24,7 +24,7 @@ use tokio::runtime::Runtime;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use crate::fixture::{Plugin, publish_request, reports_ready, unpublish_request};
+use crate::csi::fixture::{Plugin, publish_request, reports_ready, unpublish_request};
 
 /// The worker's CSI node ID.
 pub(crate) const NAME: &str = "worker-1";
@@ -148,7 +148,8 @@ impl Worker {
         wait_until("the plugin authenticates with its credential", || {
             reports_ready(worker.runtime.block_on(identity.probe(ProbeRequest {})))
         });
-        let api = worker.runtime.block_on(connect(&crate::api(cluster), GUEST_TIMEOUT)).expect("connect");
+        let api =
+            worker.runtime.block_on(connect(&crate::csi::api(cluster), GUEST_TIMEOUT)).expect("connect");
         let mut volumes = VolumeServiceClient::new(api);
         wait_until("the plugin has registered its node", || {
             worker.runtime.block_on(volumes.check_host(CheckHostRequest { host: NAME.to_owned() })).is_ok()

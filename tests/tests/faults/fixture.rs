@@ -8,9 +8,9 @@ use ashlar_tests::cluster::{Cluster, NAMES, configuration, device};
 use ashlar_tests::node::Node;
 use ashlar_tests::replicas::assert_intact_and_identical;
 
-use crate::hosts::EXTENTS;
-use crate::network::Network;
-use crate::schedule::{Fault, Injection, Victim};
+use crate::faults::hosts::EXTENTS;
+use crate::faults::network::Network;
+use crate::faults::schedule::{Fault, Injection, Victim};
 
 pub(crate) const NODES: usize = 3;
 pub(crate) const HOSTS: usize = 3;

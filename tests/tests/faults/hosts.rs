@@ -16,7 +16,7 @@ use ashlar_sim::value::Value;
 use ashlar_tests::replicas::EXTENT_BYTES;
 use futures_util::future::join_all;
 
-use crate::linearizability::{Action, NEVER, Operation};
+use crate::faults::linearizability::{Action, NEVER, Operation};
 
 /// Size of a volume, in extents.
 pub(crate) const EXTENTS: u64 = 16;

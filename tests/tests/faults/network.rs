@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn a_cut_works_one_way_until_it_is_healed() {
-        run_isolated("network::tests::a_cut_works_one_way_until_it_is_healed", cut_and_heal);
+        run_isolated("faults::network::tests::a_cut_works_one_way_until_it_is_healed", cut_and_heal);
     }
 
     fn cut_and_heal() {

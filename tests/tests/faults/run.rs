@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use crate::fixture::{Fixture, HOSTS, NODES, VOLUMES};
-use crate::hosts::{Host, Workload};
-use crate::linearizability::{NEVER, Operation, check};
-use crate::network::run_isolated;
-use crate::schedule::{Rest, Schedule};
+use crate::faults::fixture::{Fixture, HOSTS, NODES, VOLUMES};
+use crate::faults::hosts::{Host, Workload};
+use crate::faults::linearizability::{NEVER, Operation, check};
+use crate::faults::network::run_isolated;
+use crate::faults::schedule::{Rest, Schedule};
 
 /// Environment variable that sets the seed. Every run prints the seed it used.
 const SEED_VARIABLE: &str = "ASHLAR_FAULT_SEED";
@@ -48,13 +48,13 @@ fn pauses<'a>(operations: &[Operation], rounds: &'a [RoundRecord]) -> BTreeMap<&
 
 #[test]
 fn blocks_are_linearizable_under_node_faults() {
-    run_isolated("run::blocks_are_linearizable_under_node_faults", || run(80));
+    run_isolated("faults::run::blocks_are_linearizable_under_node_faults", || run(80));
 }
 
 #[test]
 #[ignore = "make test-long: make test runs a shorter schedule"]
 fn blocks_stay_linearizable_for_fifteen_minutes() {
-    run_isolated("run::blocks_stay_linearizable_for_fifteen_minutes", || run(900));
+    run_isolated("faults::run::blocks_stay_linearizable_for_fifteen_minutes", || run(900));
 }
 
 fn run(default_seconds: u64) {

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
-use crate::fixture::{Mirror, succeed, wait_until};
+use crate::volumes::fixture::{Mirror, succeed, wait_until};
 
 /// Default number of rounds; see [`ROUNDS_VARIABLE`].
 const ROUNDS: usize = 3;

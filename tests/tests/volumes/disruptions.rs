@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ashlar_proto::v1::EventType;
 
-use crate::fixture::{Mirror, POOLS, succeed, wait_until};
+use crate::volumes::fixture::{Mirror, POOLS, succeed, wait_until};
 
 /// Longer than the device I/O timeout.
 const STALL: Duration = Duration::from_secs(6);

@@ -6,7 +6,7 @@ use std::thread;
 use ashlar_tests::cluster::{Cluster, node};
 use ashlar_tests::ports::free_ports;
 
-use crate::fixture::{Mirror, succeed, wait_until};
+use crate::volumes::fixture::{Mirror, succeed, wait_until};
 
 /// Waits until the volume is healthy and has exactly `count` replicas, all on different nodes.
 fn wait_until_spread(cluster: &Cluster, count: usize) {

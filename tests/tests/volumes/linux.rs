@@ -9,7 +9,7 @@ use ashlar_tests::cluster::NO_GRAY_FAILURE_DETECTION;
 use ashlar_tests::guest::{Guest, Kernel};
 use ashlar_tests::replicas::EXTENT_BYTES;
 
-use crate::fixture::{EXTENTS, Mirror, POOLS, assert_intact_and_identical, wait_until};
+use crate::volumes::fixture::{EXTENTS, Mirror, POOLS, assert_intact_and_identical, wait_until};
 
 /// A run takes about a minute, and several times longer on a loaded machine.
 const GUEST_TIMEOUT: Duration = Duration::from_mins(12);

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use ashlar_tests::built;
 
-use crate::fixture::{Mirror, POOLS, succeed, wait_until};
+use crate::volumes::fixture::{Mirror, POOLS, succeed, wait_until};
 
 /// Starts a mirror whose state directory is full while the returned file exists.
 fn start() -> (Mirror, PathBuf) {

@@ -15,7 +15,7 @@ use ashlar_target::backends::memory::{Memory, MemoryOpener};
 use ashlar_target::inventory::LbaSize;
 use ashlar_target::io::{NamespaceCore, SharedNamespace};
 
-use crate::fixture::{Fixture, memory, pair, perform, perform_fused, ranged};
+use crate::io_commands::fixture::{Fixture, memory, pair, perform, perform_fused, ranged};
 
 const BLOCK: u32 = 4096;
 

@@ -8,7 +8,7 @@ use ashlar_target::inventory::LbaSize;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 
-use crate::fixture::{Fixture, discard, memory, pair, perform_fused, ranged, with_control};
+use crate::io_commands::fixture::{Fixture, discard, memory, pair, perform_fused, ranged, with_control};
 
 /// Four stripes of the memory backend, so that ranges straddle two cores.
 const BYTES: u64 = 4 << 20;
@@ -180,7 +180,8 @@ impl ModelRun {
                     self.compare_and_write(core, *slba, *seed, *mismatch)?;
                 }
                 Step::Flush => {
-                    let sqe = ashlar_nvme::nvm::flush(ashlar_nvme::CommandId(1), crate::fixture::NSID);
+                    let sqe =
+                        ashlar_nvme::nvm::flush(ashlar_nvme::CommandId(1), crate::io_commands::fixture::NSID);
                     prop_assert_eq!(self.fixture.status(core, sqe, Vec::new()), Status::SUCCESS);
                 }
                 ranged => self.ranged(core, ranged)?,

@@ -15,7 +15,7 @@ use ashlar_target::inventory::LbaSize;
 use ashlar_target::io::SharedNamespace;
 use ashlar_target::limits::{CONCURRENT_SLICES, MAX_TRANSFER_BYTES, SLICE_BYTES};
 
-use crate::fixture::{Fixture, memory, perform, ranged};
+use crate::io_commands::fixture::{Fixture, memory, perform, ranged};
 
 thread_local! {
     /// Number of backend operations that have started and that have finished their delay.

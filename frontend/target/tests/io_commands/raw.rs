@@ -9,7 +9,7 @@ use ashlar_target::WriteCache;
 use ashlar_target::backends::{BackendSource, PageCache, PrepareError};
 use ashlar_target::inventory::LbaSize;
 
-use crate::fixture::{Fixture, perform, prepare_error, ranged, with_control};
+use crate::io_commands::fixture::{Fixture, perform, prepare_error, ranged, with_control};
 
 fn raw(path: &std::path::Path, create_bytes: Option<u64>) -> BackendSource {
     BackendSource::Raw { path: path.to_owned(), create_bytes, page_cache: PageCache::Bypassed }

@@ -14,7 +14,9 @@ use ashlar_target::backends::{BackendSource, PageCache};
 use ashlar_target::inventory::LbaSize;
 use ashlar_target::io::{check, execute, execute_fused};
 
-use crate::fixture::{FakePort, Fixture, NSID, discard, memory, pair, perform, perform_fused, ranged};
+use crate::io_commands::fixture::{
+    FakePort, Fixture, NSID, discard, memory, pair, perform, perform_fused, ranged,
+};
 
 const BLOCK: u32 = 4096;
 

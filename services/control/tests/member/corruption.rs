@@ -4,7 +4,7 @@ use ashlar_control::raft::{Body, Envelope};
 use protobuf::Message as _;
 use raft::eraftpb::Message;
 
-use crate::rng::Rng;
+use crate::member::rng::Rng;
 
 /// Boundary values.
 const BOUNDARY_VALUES: [u64; 8] = [0, 1, 2, 7, 60, 1 << 40, u64::MAX - 1, u64::MAX];

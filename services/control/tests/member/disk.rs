@@ -8,7 +8,7 @@ use ashlar_control::raft::storage::{LogEntry, LogWrite, StorageContents};
 use ashlar_control::raft::{Storage, StorageFailure};
 use ashlar_control::state::{Changes, Row};
 
-use crate::rng::Rng;
+use crate::member::rng::Rng;
 
 /// Injected violations of CONTROL C3 and C4 that the simulation must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

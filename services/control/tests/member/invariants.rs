@@ -6,7 +6,7 @@ use ashlar_control::State;
 use ashlar_control::ids::MemberId;
 use ashlar_control::raft::{Member, Role};
 
-use crate::disk::Disk;
+use crate::member::disk::Disk;
 
 /// The observed history against which the invariants are checked.
 #[derive(Debug, Default)]

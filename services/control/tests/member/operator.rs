@@ -6,7 +6,7 @@ use ashlar_control::ids::{DiskId, MemberId};
 use ashlar_control::raft::MemberChange;
 use ashlar_control::state::ControlMember;
 
-use crate::world::{PendingRequest, World, control_member, disk_id};
+use crate::member::world::{PendingRequest, World, control_member, disk_id};
 
 impl World {
     /// Takes one step toward making the given disks the voters. Returns true once they are.

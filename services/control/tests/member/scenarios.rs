@@ -11,8 +11,8 @@ use ashlar_control::state::ControlMember;
 use ashlar_control::{Command, Entry};
 use uuid::Uuid;
 
-use crate::disk::{Bug, Disk};
-use crate::rng::Rng;
+use crate::member::disk::{Bug, Disk};
+use crate::member::rng::Rng;
 
 fn identity(id: u64, disk: u128) -> Identity {
     let disk = DiskId(Uuid::from_u128(disk));

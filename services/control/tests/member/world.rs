@@ -14,10 +14,10 @@ use ashlar_control::raft::{
 use ashlar_control::state::{ControlMember, Credential, CredentialRole};
 use uuid::Uuid;
 
-use crate::corruption::corrupt;
-use crate::disk::{Bug, Disk};
-use crate::invariants::{Invariants, ReadFloor, name};
-use crate::rng::Rng;
+use crate::member::corruption::corrupt;
+use crate::member::disk::{Bug, Disk};
+use crate::member::invariants::{Invariants, ReadFloor, name};
+use crate::member::rng::Rng;
 
 /// Simulation steps per Raft tick. Messages can arrive on any step.
 const TICK: u64 = 10;

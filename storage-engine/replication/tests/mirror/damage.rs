@@ -4,8 +4,8 @@ use ashlar_io::{Buffer, World};
 use ashlar_replication::{LostRange, ShardError};
 use ashlar_store::{Blocks, Layer};
 
-use crate::devices;
-use crate::fixture::{EXTENTS, Fixture, OpenVolume, fill_byte, replica, run};
+use crate::mirror::devices;
+use crate::mirror::fixture::{EXTENTS, Fixture, OpenVolume, fill_byte, replica, run};
 
 const FIRST: Blocks = Blocks::new(0, 1).expect("valid range");
 

@@ -10,8 +10,8 @@ use ashlar_sim::disk::DeviceSettings;
 use ashlar_sim::random::Random;
 use ashlar_store::Blocks;
 
-use crate::fixture::{Fixture, OpenVolume, fill_byte, try_run};
-use crate::{DEVICE_BLOCKS, sleep_random};
+use crate::mirror::fixture::{Fixture, OpenVolume, fill_byte, try_run};
+use crate::mirror::{DEVICE_BLOCKS, sleep_random};
 
 const SEEDS: std::ops::RangeInclusive<u64> = 1..=12;
 const BLOCKS: u32 = 24;

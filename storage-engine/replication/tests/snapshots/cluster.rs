@@ -17,7 +17,7 @@ use ashlar_store::lane::Head;
 use ashlar_store::{Layer, SegmentId};
 use uuid::Uuid;
 
-use crate::Outcome;
+use crate::snapshots::Outcome;
 
 /// Extents of each volume.
 pub(crate) const EXTENTS: u32 = 4;

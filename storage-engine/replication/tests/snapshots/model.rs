@@ -16,9 +16,9 @@ use ashlar_store::lane::Head;
 use ashlar_store::{Blocks, Delta, Layer};
 use futures_util::future::{Either, join_all, select};
 
-use crate::cluster::{AMPLE, Cluster, EXTENTS, Image, SHARDS, Setup, WINDOW, simulate, volume_id};
-use crate::node::{Node, blocks, shard_id};
-use crate::{Outcome, ensure};
+use crate::snapshots::cluster::{AMPLE, Cluster, EXTENTS, Image, SHARDS, Setup, WINDOW, simulate, volume_id};
+use crate::snapshots::node::{Node, blocks, shard_id};
+use crate::snapshots::{Outcome, ensure};
 
 const VOLUMES_MAX: usize = 3;
 const SNAPSHOTS_MAX: usize = 3;

@@ -23,8 +23,10 @@ use ashlar_store::lane::{self, BufferSource, Head, Lane, LaneConfig, LaneLocatio
 use ashlar_store::{Blocks, Delta, EXTENT_BLOCKS, Layer, SegmentId, ShardId};
 use uuid::Uuid;
 
-use crate::cluster::{Cluster, EXTENTS, Image, Record, SHARDS, WINDOW, device_id, replica, volume_id};
-use crate::{Outcome, ensure};
+use crate::snapshots::cluster::{
+    Cluster, EXTENTS, Image, Record, SHARDS, WINDOW, device_id, replica, volume_id,
+};
+use crate::snapshots::{Outcome, ensure};
 
 type Server = ReplicaServer<SimWorld, Core>;
 pub(crate) type TestPeer = NodePeer<SimWorld, SimDial, Core>;

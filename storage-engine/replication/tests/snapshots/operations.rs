@@ -11,10 +11,10 @@ use ashlar_sim::Bugs;
 use ashlar_store::lane::{Footprint, Head, ViewUsage};
 use ashlar_store::{ExtentId, Layer};
 
-use crate::Outcome;
-use crate::cluster::{AMPLE, Cluster, Setup, WINDOW, simulate, volume_id};
-use crate::node::{Node, blocks};
-use crate::rules::with_snapshot;
+use crate::snapshots::Outcome;
+use crate::snapshots::cluster::{AMPLE, Cluster, Setup, WINDOW, simulate, volume_id};
+use crate::snapshots::node::{Node, blocks};
+use crate::snapshots::rules::with_snapshot;
 
 fn run(setup: Setup, test: impl AsyncFnOnce(Rc<Cluster>) -> Outcome + 'static) {
     if let Err(failure) = simulate((1, Bugs::NONE), setup, test) {

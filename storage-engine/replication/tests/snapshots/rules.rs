@@ -11,9 +11,9 @@ use ashlar_sim::Bugs;
 use ashlar_store::lane::Head;
 use futures_util::future::{Either, join, select};
 
-use crate::cluster::{AMPLE, Cluster, Setup, WINDOW, simulate};
-use crate::node::{Node, blocks};
-use crate::{Outcome, ensure};
+use crate::snapshots::cluster::{AMPLE, Cluster, Setup, WINDOW, simulate};
+use crate::snapshots::node::{Node, blocks};
+use crate::snapshots::{Outcome, ensure};
 
 /// Asserts that `test` fails with `message` if `bug` is injected, and passes otherwise.
 fn assert_detects(

@@ -3,8 +3,8 @@
 use ashlar_store::device::{CatalogError, read_catalog, write_catalog};
 use ashlar_store::format::Slot;
 
-use crate::format::formatted;
-use crate::memory_disk::{MemoryWorld, SeededCoin, run};
+use crate::device::format::formatted;
+use crate::device::memory_disk::{MemoryWorld, SeededCoin, run};
 
 fn bytes(length: usize, first: u8) -> Vec<u8> {
     (0..length).map(|index| (index as u8).wrapping_mul(31).wrapping_add(first)).collect()

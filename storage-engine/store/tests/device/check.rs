@@ -7,9 +7,9 @@ use ashlar_store::device::{self, CheckReport, Component, Depth, Finding, Severit
 use ashlar_store::format::{Extent, Slot};
 use proptest::prelude::*;
 
-use crate::fixture::{Fixture, JOURNAL, LANE, SLAB, id};
-use crate::format::formatted;
-use crate::memory_disk::{MemoryDisk, MemoryWorld, run};
+use crate::device::fixture::{Fixture, JOURNAL, LANE, SLAB, id};
+use crate::device::format::formatted;
+use crate::device::memory_disk::{MemoryDisk, MemoryWorld, run};
 
 fn check(disk: &MemoryDisk, depth: Depth) -> CheckReport {
     run(device::check(&MemoryWorld, disk, depth, |_| ())).expect("the device opens")

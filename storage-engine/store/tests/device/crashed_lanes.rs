@@ -21,8 +21,8 @@ use ashlar_store::lane::{
 use ashlar_store::{Blocks, Checksum, Checksummer, EXTENT_BLOCKS, ExtentId, SegmentId, ShardId, Version};
 use uuid::Uuid;
 
-use crate::format::{BLOCKS, options};
-use crate::memory_disk::SeededCoin;
+use crate::device::format::{BLOCKS, options};
+use crate::device::memory_disk::SeededCoin;
 
 const SEGMENT: SegmentId = SegmentId { volume: Uuid::from_u128(5), index: 0 };
 /// Lanes that are used, each by its own shard.

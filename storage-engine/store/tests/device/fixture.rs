@@ -13,8 +13,8 @@ use ashlar_store::lane::{Origin, ShardSlot, ShardStage};
 use ashlar_store::{Blocks, Checksum, Checksummer, ExtentId, SegmentId, ShardId, Version};
 use uuid::Uuid;
 
-use crate::format::{format, options};
-use crate::memory_disk::MemoryDisk;
+use crate::device::format::{format, options};
+use crate::device::memory_disk::MemoryDisk;
 
 /// 64 GiB, so that a slab has 64 extents.
 const BLOCKS: u64 = 1 << 24;

@@ -7,7 +7,7 @@ use ashlar_store::device::{
 use ashlar_store::format::{DeviceId, Label, Layout, LayoutError, Root, RootHeader, Slot, Superblock};
 use uuid::Uuid;
 
-use crate::memory_disk::{MemoryDisk, MemoryWorld, SeededCoin, run};
+use crate::device::memory_disk::{MemoryDisk, MemoryWorld, SeededCoin, run};
 
 /// Default test disk size in blocks (1 GiB).
 pub(crate) const BLOCKS: u64 = 1 << 18;

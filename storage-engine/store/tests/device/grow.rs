@@ -4,8 +4,8 @@ use ashlar_io::{BLOCK_BYTES, Bug};
 use ashlar_store::device;
 use ashlar_store::format::{BlockKind, Superblock};
 
-use crate::format::{BLOCKS, formatted};
-use crate::memory_disk::{BuggyWorld, MemoryDisk, MemoryWorld, SeededCoin, run};
+use crate::device::format::{BLOCKS, formatted};
+use crate::device::memory_disk::{BuggyWorld, MemoryDisk, MemoryWorld, SeededCoin, run};
 
 /// Returns the addresses of all blocks with the superblock magic number.
 fn superblocks(disk: &MemoryDisk) -> Vec<u64> {

@@ -4,8 +4,8 @@ use ashlar_store::device;
 use ashlar_store::device::inspect::{JournalSummary, RootReport, SlabReport};
 use ashlar_store::format::Slot;
 
-use crate::fixture::{Fixture, LANE, SLAB, checksum, events, id, version};
-use crate::memory_disk::{MemoryWorld, run};
+use crate::device::fixture::{Fixture, LANE, SLAB, checksum, events, id, version};
+use crate::device::memory_disk::{MemoryWorld, run};
 
 #[test]
 fn inspect_reports_state_after_crash() {

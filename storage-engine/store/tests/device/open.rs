@@ -5,8 +5,8 @@ use ashlar_store::device::{self, OpenDevice, OpenError};
 use ashlar_store::format::{BadSuperblock, DeviceId, Superblock};
 use uuid::Uuid;
 
-use crate::format::{BLOCKS, format, formatted, overwriting};
-use crate::memory_disk::{MemoryDisk, MemoryWorld, run};
+use crate::device::format::{BLOCKS, format, formatted, overwriting};
+use crate::device::memory_disk::{MemoryDisk, MemoryWorld, run};
 
 fn open(disk: &MemoryDisk) -> Result<OpenDevice, OpenError> {
     run(device::open(&MemoryWorld, disk))

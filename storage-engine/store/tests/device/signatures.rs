@@ -3,8 +3,8 @@
 use ashlar_io::BLOCK_BYTES;
 use ashlar_store::device::{FormatError, Signature, signature};
 
-use crate::format::{BLOCKS, format, options, overwriting};
-use crate::memory_disk::{MemoryDisk, MemoryWorld, run};
+use crate::device::format::{BLOCKS, format, options, overwriting};
+use crate::device::memory_disk::{MemoryDisk, MemoryWorld, run};
 
 const BYTES: u64 = BLOCKS * BLOCK_BYTES as u64;
 

@@ -5,7 +5,7 @@ use ashlar_store::format::{BadBlock, BlockKind, BlockLocation, DeviceId, block};
 use proptest::prelude::*;
 use uuid::Uuid;
 
-use crate::samples::{self, Decoded};
+use crate::format::samples::{self, Decoded};
 
 /// Byte range of the CRC in a metadata block.
 const CRC: std::ops::Range<usize> = 4..8;

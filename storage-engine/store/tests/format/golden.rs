@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::PathBuf;
 
-use crate::samples::{self, Decoded};
+use crate::format::samples::{self, Decoded};
 
 /// Bytes per line in a golden file.
 const LINE_BYTES: usize = 32;

@@ -8,7 +8,7 @@ use ashlar_store::{Blocks, Checksum, ExtentId, Layer, SegmentId, Version};
 use proptest::prelude::*;
 use uuid::Uuid;
 
-use crate::{golden, samples};
+use crate::format::{golden, samples};
 
 const PACK: ExtentId = ExtentId {
     segment: SegmentId { volume: Uuid::from_u128(0x1112_1314), index: 7 },

@@ -11,7 +11,7 @@ use ashlar_store::{Blocks, COUNTER_MAX, Checksum, EXTENT_BLOCKS, ExtentId, Segme
 use proptest::prelude::*;
 use uuid::Uuid;
 
-use crate::samples;
+use crate::format::samples;
 
 /// A record that owns its checksums.
 #[derive(Debug, Clone)]

@@ -10,8 +10,8 @@ use ashlar_store::lane::{Lane, LaneConfig, LaneError, ReadData, ShardCondition, 
 use ashlar_store::{Blocks, Checksum, ExtentId, SegmentId, ShardId};
 use futures_util::future::join_all;
 
-use crate::blocks;
-use crate::fixture::{DEVICE, Fixture, extent, run, run_with_bug};
+use crate::lane::blocks;
+use crate::lane::fixture::{DEVICE, Fixture, extent, run, run_with_bug};
 
 /// Extents of each shard. Extent 0 holds ones, and extent 1 held twos until it was zeroed. Extent 2 is unwritten.
 const EXTENTS: std::ops::Range<u32> = 0..3;

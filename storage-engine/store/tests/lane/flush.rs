@@ -11,8 +11,8 @@ use ashlar_sim::{Bugs, SimWorld, Simulation};
 use ashlar_store::lane::{Lane, LaneConfig, ReadData};
 use futures_util::future::{join_all, poll_immediate};
 
-use crate::blocks;
-use crate::fixture::{DEVICE_BLOCKS, Fixture, extent, run_in};
+use crate::lane::blocks;
+use crate::lane::fixture::{DEVICE_BLOCKS, Fixture, extent, run_in};
 
 fn run_volatile<T: 'static>(
     bugs: Bugs,

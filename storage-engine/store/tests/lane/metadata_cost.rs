@@ -9,8 +9,8 @@ use ashlar_sim::disk::DeviceSettings;
 use ashlar_sim::{Bugs, SimWorld, Simulation};
 use ashlar_store::lane::{Lane, LaneConfig, ReadData};
 
-use crate::blocks;
-use crate::fixture::{Fixture, extent, run, run_in, run_with_bug};
+use crate::lane::blocks;
+use crate::lane::fixture::{Fixture, extent, run, run_in, run_with_bug};
 
 /// More extents than the smallest cache has pages for.
 const EXTENTS: u32 = 64;

@@ -10,8 +10,8 @@ use ashlar_store::format::JournalAnchor;
 use ashlar_store::lane::ReadData;
 use futures_util::future::join;
 
-use crate::blocks;
-use crate::fixture::{DEVICE_BLOCKS, Fixture, extent, filled, run, run_in, run_with_bug};
+use crate::lane::blocks;
+use crate::lane::fixture::{DEVICE_BLOCKS, Fixture, extent, filled, run, run_in, run_with_bug};
 
 #[test]
 fn recovery_result_survives_a_second_crash_before_any_checkpoint() {

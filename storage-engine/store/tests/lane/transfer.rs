@@ -7,8 +7,8 @@ use ashlar_sim::{Bugs, Simulation};
 use ashlar_store::lane::{BadSectors, Lane, LaneConfig, LaneError, ReadData, ShardStage, TransferError};
 use ashlar_store::{Checksum, ShardId};
 
-use crate::blocks;
-use crate::fixture::{DEVICE_BLOCKS, Fixture, extent, filled, run, run_in};
+use crate::lane::blocks;
+use crate::lane::fixture::{DEVICE_BLOCKS, Fixture, extent, filled, run, run_in};
 
 type Lanes = [Lane<SimWorld>; 2];
 

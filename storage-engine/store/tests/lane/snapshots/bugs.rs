@@ -10,8 +10,8 @@ use ashlar_store::lane::{Head, LaneConfig, LaneError};
 use super::replica::copy_shard;
 use super::simulation::run_seed;
 use super::volume::Volume;
-use crate::blocks;
-use crate::fixture::{DEVICE_BLOCKS, Fixture, extent, run, run_in, run_with_bug};
+use crate::lane::blocks;
+use crate::lane::fixture::{DEVICE_BLOCKS, Fixture, extent, run, run_in, run_with_bug};
 
 /// Seeds that are tried for each bug, several times the most that has been needed.
 const SEEDS: u64 = 100;

@@ -11,8 +11,8 @@ use ashlar_store::{EXTENT_BLOCKS, ExtentId, Layer, Version};
 
 use super::replica::resync;
 use super::volume::{SimLane, Volume};
-use crate::blocks;
-use crate::fixture::{DEVICE_BLOCKS, Fixture, extent, run, run_in};
+use crate::lane::blocks;
+use crate::lane::fixture::{DEVICE_BLOCKS, Fixture, extent, run, run_in};
 
 /// Device reads, device writes and simulated nanoseconds.
 async fn measure(fixture: &Fixture, work: impl Future<Output = ()>) -> [u64; 3] {

@@ -14,8 +14,8 @@ use futures_util::future::join_all;
 
 use super::replica::resync;
 use super::volume::{SimLane, Volume, chunks, write_values};
-use crate::blocks;
-use crate::fixture::{DEVICE_BLOCKS, Fixture, extent, run, run_in};
+use crate::lane::blocks;
+use crate::lane::fixture::{DEVICE_BLOCKS, Fixture, extent, run, run_in};
 
 /// The physical extents of [`one_snapshot`].
 const HOME: Extent = Extent(0);

@@ -10,8 +10,8 @@ use ashlar_store::{Checksum, Delta, ShardId, Version};
 use super::model::{Expected, Model};
 use super::volume::{CHUNK, SimLane, Volume, chunks, decode, write_values};
 use super::{Outcome, ensure};
-use crate::blocks;
-use crate::fixture::Fixture;
+use crate::lane::blocks;
+use crate::lane::fixture::Fixture;
 
 /// Makes each delta of `volume` in `destination` equal to that in `source`, given that they were equal at `base`.
 /// Returns the number of blocks copied.

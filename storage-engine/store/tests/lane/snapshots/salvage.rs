@@ -9,8 +9,8 @@ use ashlar_store::device::{self, Defect, Salvage, SalvagePlan, SegmentPlan};
 use ashlar_store::format::{Extent, Slab, Slot};
 
 use super::volume::{Volume, decode};
-use crate::blocks;
-use crate::fixture::{Fixture, run};
+use crate::lane::blocks;
+use crate::lane::fixture::{Fixture, run};
 
 /// Returns a plan for two extents, which are in one shard.
 fn plan(volume: &Volume, snapshot: Option<Layer>, segment: SegmentPlan) -> SalvagePlan {

@@ -21,7 +21,7 @@ use super::replica::{copy_shard, resync, scrub};
 use super::volume::{SimLane, chunks};
 use super::workload::Workload;
 use super::{Outcome, ensure};
-use crate::fixture::{DEVICE_BLOCKS, Fixture, extent, run_in};
+use crate::lane::fixture::{DEVICE_BLOCKS, Fixture, extent, run_in};
 
 /// The lane of the second replica. The first moves between lanes 0 and 1.
 const REPLICA_LANE: usize = 2;
@@ -189,7 +189,7 @@ impl Run {
             }
             for (position, mut allowed) in std::mem::take(&mut model.get(number).unflushed) {
                 let (index, block) =
-                    (position as u32 / model.window, crate::blocks(position as u32 % model.window, 1));
+                    (position as u32 / model.window, crate::lane::blocks(position as u32 % model.window, 1));
                 allowed.push(model.get(number).views[&volume.head()][position]);
                 let is_damaged = allowed.iter().any(|value| model.corrupted.contains(value));
                 // PROTOCOL S2: only a parallel write can leave data without its record.

@@ -15,7 +15,7 @@ use ashlar_store::{Blocks, Checksummer, Delta, EXTENT_BLOCKS, ExtentId, Layer, S
 use uuid::Uuid;
 
 use super::Outcome;
-use crate::fixture::{DEVICE, Fixture};
+use crate::lane::fixture::{DEVICE, Fixture};
 
 pub(super) type SimLane = Lane<SimWorld>;
 
@@ -24,7 +24,7 @@ pub(super) const CHUNK: u32 = 32;
 
 /// Splits the first `count` blocks of an extent into requests.
 pub(super) fn chunks(count: u32) -> impl Iterator<Item = Blocks> {
-    (0..count).step_by(CHUNK as usize).map(move |first| crate::blocks(first, CHUNK.min(count - first)))
+    (0..count).step_by(CHUNK as usize).map(move |first| crate::lane::blocks(first, CHUNK.min(count - first)))
 }
 
 fn encode(value: u64, block: &mut [u8]) {

@@ -12,8 +12,8 @@ use futures_util::future::join_all;
 use super::Outcome;
 use super::model::{EXTENTS, Model};
 use super::volume::{CHUNK, SimLane, Volume, write_values};
-use crate::blocks;
-use crate::fixture::Fixture;
+use crate::lane::blocks;
+use crate::lane::fixture::Fixture;
 
 /// What the tasks of a round share.
 #[derive(Clone)]

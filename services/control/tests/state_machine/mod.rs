@@ -143,7 +143,9 @@ fn command() -> impl Strategy<Value = Command> {
         1 => (node(), any::<bool>()).prop_map(|(node, is_down)| Command::SetNodeDown { node, is_down }),
         1 => (node(), scheduling()).prop_map(|(node, scheduling)| Command::SetScheduling { node, scheduling }),
         1 => (volume(), 0..4u32, node(), prop::collection::btree_set(node(), 0..4))
-            .prop_map(|(volume, epoch, from, lost)| Command::AcceptDataLoss { volume, epoch, from, lost, failed_pools: [].into() }),
+            .prop_map(|(volume, epoch, from, lost)| {
+                Command::AcceptDataLoss { volume, epoch, from, lost, failed_pools: [].into() }
+            }),
         2 => (pool(), prop::collection::btree_set(replica(), 0..20))
             .prop_map(|(pool, replicas)| Command::ClearTombstones { pool, replicas }),
     ]

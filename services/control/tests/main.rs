@@ -1,0 +1,5 @@
+//! Integration tests of the control plane.
+
+mod member;
+mod size;
+mod state_machine;

@@ -1,0 +1,8 @@
+//! Integration tests of the reactor.
+
+mod calls;
+mod cores;
+mod disks;
+mod files;
+mod links;
+mod panic;

@@ -1,0 +1,4 @@
+//! Integration tests of replication.
+
+mod mirror;
+mod snapshots;

@@ -1,0 +1,5 @@
+//! Integration tests of the store.
+
+mod device;
+mod format;
+mod lane;

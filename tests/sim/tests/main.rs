@@ -1,0 +1,4 @@
+//! Integration tests of the whole-cluster simulator.
+
+mod bugs;
+mod seeds;

@@ -1,0 +1,19 @@
+//! Tests of the whole system, and checks of the source tree.
+
+mod cluster;
+mod csi;
+mod documents;
+mod faults;
+mod linux_authentication;
+mod linux_guest;
+mod linux_host;
+mod linux_nvmet;
+mod linux_nvmet_commands;
+mod linux_reactor;
+mod linux_tls;
+mod monitoring;
+mod packaging;
+mod tidy;
+mod traces;
+mod upgrade;
+mod volumes;
