@@ -77,6 +77,12 @@ pub(crate) fn group_runs<T: PartialEq + Copy>(
     runs
 }
 
+/// Returns the runs of consecutive `blocks` that are selected.
+pub(crate) fn selected_runs(blocks: Blocks, is_selected: impl Fn(u32) -> bool) -> Vec<Blocks> {
+    let runs = group_runs(blocks, blocks.count(), is_selected).into_iter();
+    runs.filter_map(|(run, is_selected)| is_selected.then_some(run)).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

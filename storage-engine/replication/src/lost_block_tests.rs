@@ -69,7 +69,7 @@ fn rot_on_the_only_replica_after_a_crash_fails_until_the_other_returns() {
             return false;
         }
         assert_eq!(volume.lost_ranges(), [], "the other replica may still be booting");
-        world.sleep(Limits::default().replica_wait + Duration::from_secs(2)).await;
+        world.sleep(Limits::default().evidence_wait + Duration::from_secs(2)).await;
         assert_eq!((volume.lost_ranges(), read(&volume).await), (vec![LOST], Err(false)));
         shard(&volume).read(0, blocks(0, BLOCK)).await.expect("read the other blocks");
         mirror.resync(&volume, 1).await;

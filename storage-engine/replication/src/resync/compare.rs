@@ -14,12 +14,12 @@ use futures_util::future::{Either, join, select};
 
 use super::progress::Progress;
 use super::{EXTENT_BYTES, ResyncError, check_attached};
-use crate::digest::{Digest, RUN_BLOCKS, chunks, group_runs, max_read_blocks};
+use crate::digest::{Digest, RUN_BLOCKS, chunks, group_runs, max_read_blocks, selected_runs};
 use crate::history::DeltaExtent;
 use crate::member::Member;
 use crate::peer::{DataOf, Peer, PeerError, UpdateKind};
 use crate::range_lock::{LockMode, RangeLock};
-use crate::shard::{Content, ExtentChecksums, ShardError, ShardState, selected_runs};
+use crate::shard::{Content, ExtentChecksums, ShardError, ShardState};
 
 /// Length of the race window opened by the injected bugs.
 const RACE_WINDOW: Duration = Duration::from_millis(10);

@@ -12,9 +12,9 @@ use ashlar_store::{Blocks, Layer};
 
 use super::evidence::{BlockState, StoredBlock, is_filled_with};
 use super::inspection::Inspection;
-use super::lost::{Loss, mark, selected_runs};
+use super::lost::{Loss, mark};
 use super::{Content, ShardError, ShardState};
-use crate::digest::{chunks, max_read_blocks};
+use crate::digest::{chunks, max_read_blocks, selected_runs};
 use crate::history::DeltaExtent;
 use crate::member::Member;
 use crate::peer::Peer;

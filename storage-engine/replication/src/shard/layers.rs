@@ -10,7 +10,7 @@ use ashlar_io::{BLOCK_BYTES, Bug, World};
 use ashlar_store::lane::ReadData;
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Layer};
 
-use crate::digest::{chunks, group_runs, max_read_blocks};
+use crate::digest::{chunks, group_runs, max_read_blocks, selected_runs};
 use crate::history::{Cut, DeltaExtent};
 use crate::member::Member;
 use crate::peer::{DataOf, Inventory, Peer, PeerError, Scope, UpdateKind};
@@ -233,8 +233,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 own[block].ok_or(ShardError::Failed { shard: self.id, cause: PeerError::Detached })?;
             missing.push(content == Content::Inherited && bytes.iter().any(|byte| *byte != 0));
         }
-        let runs = group_runs(blocks, EXTENT_BLOCKS, |block| missing[(block - blocks.first()) as usize]);
-        for (run, _) in runs.into_iter().filter(|(_, is_missing)| *is_missing) {
+        for run in selected_runs(blocks, |block| missing[(block - blocks.first()) as usize]) {
             let kind = self.write_update(index, run, self.copy_range(blocks, &buffer, run));
             lock = self.replicate(lock, extent, kind).await?.lock;
         }

@@ -13,7 +13,7 @@ use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Layer};
 
 use super::evidence::{BlockState, StoredBlock, is_filled_with, looks_erased};
 use super::{Content, ShardError, ShardState};
-use crate::digest::{chunks, group_runs, max_read_blocks};
+use crate::digest::{chunks, group_runs, max_read_blocks, selected_runs};
 use crate::history::DeltaExtent;
 use crate::member::Member;
 use crate::membership::ReplicaId;
@@ -87,8 +87,8 @@ impl LostBlocks {
         for (&(extent, layer), lost) in
             self.extents.borrow().iter().filter(|(_, lost)| is_selected(lost.loss))
         {
-            let all = group_runs(Blocks::ALL, EXTENT_BLOCKS, |block| lost.blocks[block as usize]);
-            runs.extend(all.into_iter().filter(|(_, is_lost)| *is_lost).map(|(run, _)| (layer, extent, run)));
+            let selected = selected_runs(Blocks::ALL, |block| lost.blocks[block as usize]);
+            runs.extend(selected.into_iter().map(|run| (layer, extent, run)));
         }
         runs
     }
@@ -109,7 +109,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Returns whether the only in-sync replica may soon be joined by one that has crashed together with it.
     pub(super) fn awaits_replica(&self) -> bool {
         let waited = self.world.now().since(self.group.opened_at);
-        self.readers(None).len() == 1 && waited < self.group.limits.replica_wait
+        self.readers(None).len() == 1 && waited < self.group.limits.evidence_wait
     }
 
     /// Counts the blocks that a read could not provide, and returns its error.
@@ -278,12 +278,6 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
         self.flush().await.map(|()| accepted)
     }
-}
-
-/// Returns the runs of consecutive blocks of `range` that are selected.
-pub(crate) fn selected_runs(range: Blocks, is_selected: impl Fn(u32) -> bool) -> Vec<Blocks> {
-    let runs = group_runs(range, EXTENT_BLOCKS, is_selected).into_iter();
-    runs.filter_map(|(run, is_selected)| is_selected.then_some(run)).collect()
 }
 
 /// Returns the most plausible version of a lost block: the one in place, even if damaged, or else an intact older one.

@@ -45,7 +45,6 @@ pub use group::CoreResources;
 pub(crate) use group::ShardGroup;
 pub(crate) use layers::{Content, ExtentChecksums};
 pub use lost::LOST_EXTENTS_MAX;
-pub(crate) use lost::selected_runs;
 pub(crate) use request::Job;
 pub(crate) use suspects::Coverage;
 pub(crate) use undo::WhenFull;
@@ -76,7 +75,7 @@ pub struct Limits {
     pub replica_timeout: Duration,
     /// For this long after the volume has opened, [`ShardError::Unrecovered`] is temporary if the blocks may only need
     /// the evidence of a replica that has not returned yet (PROTOCOL R26).
-    pub replica_wait: Duration,
+    pub evidence_wait: Duration,
     /// The requests that may be sent to other nodes.
     pub protocol: PeerProtocol,
 }
@@ -86,7 +85,7 @@ impl Default for Limits {
     fn default() -> Self {
         Self {
             replica_timeout: Duration::from_secs(4),
-            replica_wait: Duration::from_secs(60),
+            evidence_wait: Duration::from_secs(60),
             protocol: PeerProtocol::Provenance,
         }
     }
@@ -115,7 +114,7 @@ pub enum ShardError {
         extent: u32,
         /// Indices of the lost blocks in the extent.
         blocks: Vec<u32>,
-        /// Whether a replica that is expected to return may still provide them. See [`Limits::replica_wait`].
+        /// Whether a replica that is expected to return may still provide them. See [`Limits::evidence_wait`].
         is_temporary: bool,
     },
     /// The last in-sync replica failed the request.
