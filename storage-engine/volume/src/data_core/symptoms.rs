@@ -46,6 +46,9 @@ impl<C: CorePlatform> OpenVolume<C> {
             ShardError::Failed { cause: PeerError::Fenced { .. }, .. } => return,
             ShardError::Failed { shard, cause } => (shard, cause.to_string()),
             ShardError::NoSpace { shard, is_temporary: false, .. } => (shard, "no space left".to_owned()),
+            ShardError::Unrecovered { shard, is_temporary: true, .. } => {
+                (shard, IoError::AwaitingReplica.to_string())
+            }
             _ => return,
         };
         self.errors.request.replace(Some((self.world.now(), shard.segment.index, cause)));
