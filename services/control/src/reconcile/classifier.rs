@@ -8,7 +8,7 @@ use super::family::{Dependent, Dependents, Destination, Target};
 use crate::ClusterView;
 use crate::ids::{NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::scheduler::{CapacityTracker, InsufficientCapacity, ReplicaRequest, Size, is_separate};
-use crate::state::{FamilySize, MoveStage, Pool, Replica, Segment, State, Volume};
+use crate::state::{BLOCK_BYTES, FamilySize, MoveStage, Pool, Replica, Segment, State, Volume};
 
 /// No pool can take an additional replica.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -302,6 +302,24 @@ impl<'a> Classifier<'a> {
                     .state
                     .node_of(replica.pool)
                     .is_some_and(|node| self.expired.nodes.contains(&node)))
+    }
+
+    /// Returns whether an absent replica may have the only valid copy of a block that the in-sync replicas have lost.
+    /// It then stays beside its replacement, unless an operator has given up its node or device (CONTROL C11).
+    pub(super) fn may_have_lost_blocks(&self, segment: &ClassifiedSegment<'_>, id: ReplicaId) -> bool {
+        let (volume, index) = (segment.volume, u64::from(segment.id.index));
+        let blocks = volume.segment_bytes / BLOCK_BYTES;
+        let is_absent = |replica: &Replica| {
+            replica.in_sync.is_none()
+                && !replica.is_blank
+                && !self.draining.contains(self.view.state, id, replica)
+        };
+        volume
+            .integrity
+            .lost
+            .iter()
+            .any(|range| range.clip(&(index * blocks..(index + 1) * blocks)).is_some())
+            && segment.all.replicas.get(&id).is_some_and(is_absent)
     }
 
     fn classify(&self, id: SegmentId, volume: &'a Volume, all: &'a Segment) -> ClassifiedSegment<'a> {

@@ -89,7 +89,10 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
             switchover.is_some_and(|(_, nodes)| !nodes.is_empty())
         });
         // A switchover keeps I/O local. A primary that cannot move continues without its replica (CONTROL C18).
-        let must_wait = |id| can_switch_over && state.is_needed_by_primary(segment.volume, segment.all, id);
+        let must_wait = |id| {
+            can_switch_over && state.is_needed_by_primary(segment.volume, segment.all, id)
+                || classifier.may_have_lost_blocks(&segment, id)
+        };
         let removable = match surplus {
             Some(surplus) => surplus.into_iter().find(|id| !must_wait(*id)),
             None => removable_replica(state, &segment, must_wait),
@@ -125,6 +128,9 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
                 let replica = ReplicaId(ids.generate());
                 // A pool cannot hold two replicas of a segment, so a lost one in the chosen pool goes first.
                 let lost = segment.lost.iter().filter(|(_, lost)| !segment.is_pinned(lost.pool));
+                let lost = lost.filter(|(id, lost)| {
+                    lost.pool == pool || !classifier.may_have_lost_blocks(&segment, *id)
+                });
                 let old = lost.min_by_key(|(_, lost)| lost.pool != pool).map(|(id, _)| *id);
                 tracing::info!(segment = %segment.id, %replica, pool = state.pool_name(pool), "placing new replica");
                 let (epoch, new) = (segment.all.membership_epoch, Placement { replica, pool });

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::*;
 use crate::command::{InSyncChange, PrimaryChange, PrimaryChangeCause};
 use crate::fixture::{add_pool, apply_ok, cluster, id, nodes, set_scheduling, start, view};
-use crate::ids::{DeviceId, Instance, SegmentId, VolumeId};
+use crate::ids::{DeviceId, Instance, Layer, SegmentId, VolumeId};
 use crate::operator::{self, PlanError, Request, VolumeUpdate};
 use crate::reconcile::drain::{self, DrainSet};
 use crate::reconcile::failover::tests::reconcile_at;
@@ -95,6 +95,27 @@ fn replicas_of_lost_node_are_rebuilt_with_limited_concurrency() {
     }
     assert_eq!(plan_pass(&state, &live_nodes, &expired), [], "no rebuild starts while at the limit");
     assert_eq!(state.check_invariants(), Ok(()));
+}
+
+#[test]
+fn absent_replica_stays_until_lost_blocks_are_gone() {
+    let mut state = cluster(1);
+    set_primary(&mut state, 1, 1);
+    change(&mut state, 1, ReplicaId(id(12)), None);
+    let set_lost = |state: &mut State, lost| {
+        state.volumes.get_mut(&VolumeId(id(1))).expect("volume exists").integrity.lost = lost;
+    };
+    let expired = ExpiredOutages { nodes: nodes([2]), ..ExpiredOutages::default() };
+    let run_pass = |state: &mut State| {
+        plan_pass(state, &nodes([1, 3]), &expired).into_iter().for_each(|command| apply_ok(state, command));
+        pools(state)
+    };
+    set_lost(&mut state, vec![(Layer(0), 7, 8, 1).into()]);
+    for _ in 0..2 {
+        assert_eq!(run_pass(&mut state), [1, 2, 3].into());
+    }
+    set_lost(&mut state, Vec::new());
+    assert_eq!(run_pass(&mut state), [1, 3].into());
 }
 
 #[test]
