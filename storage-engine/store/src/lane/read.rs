@@ -163,12 +163,12 @@ impl<W: World> Inner<W> {
             BufferSource::Provided(buffer) => buffer,
         };
         let address = self.site.layout.extent_block(extent, blocks.first());
-        let (result, buffer) = match has_data {
+        let (result, mut buffer) = match has_data {
             Some(_) => self.disk.read(address, buffer).await,
             None => Box::pin(self.read_cold(extent, address, buffer)).await?,
         };
         if let Err(error) = result {
-            return Err(Box::pin(self.read_failed(error)).await);
+            Box::pin(self.read_around_holes((extent, blocks), &mut buffer, error)).await?;
         }
         let read = loop {
             // The extent may have been freed during the read. The shard detects the concurrent change.
@@ -183,6 +183,33 @@ impl<W: World> Inner<W> {
             }
         };
         finish(self, blocks, read)
+    }
+
+    /// Repeats a failed read without the blocks that hold no data. Zeroing a block does not write its sector, so a bad
+    /// one would otherwise fail every read across it, and no repair could change that.
+    async fn read_around_holes(
+        &self,
+        (extent, blocks): (Extent, Blocks),
+        buffer: &mut [u8],
+        error: DiskError,
+    ) -> Result<(), LaneError> {
+        let error = self.read_failed(error).await;
+        let has_data =
+            Vec::from_iter(blocks.singles().map(|block| self.has_data(extent, block) != Some(false)));
+        if !matches!(error, LaneError::Disk(_)) || !has_data.contains(&false) {
+            return Err(error);
+        }
+        let mut offset = 0;
+        for run in has_data.chunk_by(bool::eq) {
+            if run[0] {
+                let address = self.site.layout.extent_block(extent, blocks.first() + offset as u32);
+                let (result, part) = self.disk.read(address, self.world.spare_buffer(run.len())).await;
+                result.map_err(LaneError::Disk)?;
+                buffer[offset * BLOCK_BYTES..][..part.len()].copy_from_slice(&part);
+            }
+            offset += run.len();
+        }
+        Ok(())
     }
 
     /// Reads the checksum page and the data in parallel (PROTOCOL S11).

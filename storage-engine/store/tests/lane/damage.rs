@@ -5,13 +5,13 @@ use std::time::Duration;
 use ashlar_io::{Bug, World};
 use ashlar_sim::disk::Content;
 use ashlar_sim::world::SimWorld;
-use ashlar_store::format::{JournalBlock, Record, Root, RootHeader, Slab, Slot};
+use ashlar_store::format::{Extent, JournalBlock, Record, Root, RootHeader, Slab, Slot};
 use ashlar_store::lane::{Lane, LaneConfig, LaneError, ReadData, ShardCondition, ShardSlot, TransferError};
 use ashlar_store::{Blocks, Checksum, ExtentId, SegmentId, ShardId};
 use futures_util::future::join_all;
 
 use crate::lane::blocks;
-use crate::lane::fixture::{DEVICE, Fixture, extent, run, run_with_bug};
+use crate::lane::fixture::{DEVICE, Fixture, extent, filled, run, run_with_bug};
 
 /// Extents of each shard. Extent 0 holds ones, and extent 1 held twos until it was zeroed. Extent 2 is unwritten.
 const EXTENTS: std::ops::Range<u32> = 0..3;
@@ -257,5 +257,19 @@ fn root_whose_journal_was_overwritten_exposes_no_older_data() {
         old.into_iter().for_each(|(address, content)| fixture.device.overwrite(address, content));
         let lane = fixture.reopen(()).await;
         assert_eq!(contents(&lane, 0).await, [None; 3]);
+    });
+}
+
+#[test]
+fn bad_sector_of_a_zeroed_block_fails_no_read() {
+    run(async |fixture: Fixture| {
+        let lane = fixture.open().await;
+        let slot = fixture.shard(&lane).await;
+        fixture.write(&lane, slot, extent(0), blocks(0, 3), 7).await.expect("write blocks");
+        fixture.device.make_unreadable(fixture.layout.extent_block(Extent(0), 1));
+        assert!(matches!(lane.read(extent(0), blocks(0, 3)).await, Err(LaneError::Disk(_))));
+        fixture.zero(&lane, slot, extent(0), blocks(1, 1)).await.expect("zero block");
+        let Ok(ReadData::Buffer(data)) = lane.read(extent(0), blocks(0, 3)).await else { panic!("no data") };
+        assert!(*data == [filled(1, 7), filled(1, 0), filled(1, 7)].concat());
     });
 }
