@@ -66,7 +66,7 @@ impl<W: World> LocalPeer<W> {
         condition: Condition,
     ) -> Result<Self, PeerError> {
         let slot = lane.shard(id).await.map_err(error)?;
-        let recovered = lane.reports().iter().find(|report| report.shard == id).cloned();
+        let recovered = lane.report(id).cloned();
         Ok(Self { condition, recovered: RefCell::new(recovered), ..Self::new(world, lane, id, slot) })
     }
 

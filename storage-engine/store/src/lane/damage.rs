@@ -216,7 +216,7 @@ impl Damage {
 }
 
 impl<W: World> Inner<W> {
-    fn shard_id(&self, slot: ShardSlot) -> Option<ShardId> {
+    pub(super) fn shard_id(&self, slot: ShardSlot) -> Option<ShardId> {
         Some(self.tables.borrow().shards.get(&slot)?.id)
     }
 

@@ -183,7 +183,7 @@ impl<W: World> Lane<W> {
         }
         let committed = self.marks(slot).ok_or(TransferError::Canceled)?.committed;
         // The destination would report these records as valid.
-        let tail = self.reports().iter().filter(|report| report.shard == id).flat_map(|report| &report.tail);
+        let tail = self.report(id).into_iter().flat_map(|report| &report.tail);
         for record in tail.filter(|record| record.version > committed) {
             if let TailKind::Write { checksums, .. } = &record.kind
                 && checksums.iter().any(|(_, verdict)| *verdict != Verdict::Valid)

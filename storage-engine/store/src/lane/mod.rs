@@ -145,6 +145,8 @@ struct Inner<W: World> {
     stage_writes: bool,
     staging: Staging,
     reports: Vec<ShardReport>,
+    /// The shards in `reports` that have since been removed, and may have been added again.
+    removed_shards: RefCell<std::collections::BTreeSet<ShardId>>,
     /// Serializes slab acquisition and release, and space reservation on sparse devices.
     allocation_lock: FifoMutex,
     exports: RefCell<BTreeMap<ShardSlot, export::Export>>,
@@ -337,6 +339,12 @@ impl<W: World> Lane<W> {
         &self.0.reports
     }
 
+    /// Returns the entry of [`Lane::reports`] for a shard, unless it describes a predecessor with the same ID.
+    pub fn report(&self, shard: ShardId) -> Option<&ShardReport> {
+        let report = self.0.reports.iter().find(|report| report.shard == shard);
+        report.filter(|_| !self.0.removed_shards.borrow().contains(&shard))
+    }
+
     /// Returns a shard's current watermarks. [`Lane::reports`] only has their values at recovery.
     pub fn marks(&self, shard: ShardSlot) -> Option<ShardMarks> {
         let tables = self.0.tables.borrow();
@@ -425,6 +433,8 @@ impl<W: World> Lane<W> {
         let inner = &self.0;
         inner.journal.wait_for_space(SpaceClass::Reserve).await?;
         inner.forget_damage(shard);
+        let report = inner.shard_id(shard).and_then(|id| self.report(id));
+        inner.removed_shards.borrow_mut().extend(report.map(|report| report.shard));
         inner.tables.borrow_mut().remove_shard(shard);
         inner.layers.deleted.borrow_mut().remove(&shard);
         let ticket = inner.journal.append(&Record::ShardRemoved { shard });

@@ -125,3 +125,21 @@ fn blocks_behind_a_lost_one_do_not_reappear_after_a_second_crash() {
     assert_eq!(recovered_records(&[Bug::IgnoreBrokenChain]), 1);
     assert!(recovered_records(&[Bug::KeepOldIncarnation, Bug::IgnoreBrokenChain]) > 1);
 }
+
+/// A blank replica would otherwise claim the updates of its predecessor, and count as current (PROTOCOL R27).
+#[test]
+fn recreated_shard_has_no_recovery_report() {
+    run(async |fixture: Fixture| {
+        let lane = fixture.open().await;
+        let slot = fixture.shard(&lane).await;
+        fixture.write(&lane, slot, extent(0), blocks(0, 1), 7).await.expect("write block");
+        fixture.kill(lane).await;
+        let lane = fixture.open().await;
+        let (slot, id) = lane.shards().pop_first().expect("the shard exists");
+        assert!(lane.report(id).is_some_and(|report| !report.tail.is_empty()));
+        fixture.free(&lane, slot, extent(0)).await.expect("free extent");
+        lane.remove_shard(slot).await.expect("remove shard");
+        fixture.shard(&lane).await;
+        assert!(lane.report(id).is_none());
+    });
+}

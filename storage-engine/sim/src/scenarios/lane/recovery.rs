@@ -19,7 +19,7 @@ impl Engine {
                 let shard = &state.shards[index];
                 (shard.id, &lanes[shard.lane], shard.choose_order(&mut random))
             };
-            let report = lane.reports().iter().find(|report| report.shard == id);
+            let report = lane.report(id);
             let checked = check(&self.state.borrow().shards[index], report, self.medium);
             if let (Err(violation), false) = (checked, self.state.borrow().has_lost_records) {
                 self.simulation.fail(format!("shard {}: {violation}", id.index));

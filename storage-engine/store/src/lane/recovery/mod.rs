@@ -140,6 +140,7 @@ impl<W: World> Lane<W> {
             stage_writes,
             staging: Staging::default(),
             reports: Vec::new(),
+            removed_shards: RefCell::default(),
             allocation_lock: FifoMutex::new(),
             exports: RefCell::default(),
             imports: RefCell::default(),
