@@ -14,6 +14,9 @@ use crate::member::{Member, Role};
 use crate::peer::{Location, Peer, PeerError};
 use crate::range_lock::RangeLock;
 
+/// Number of times that a single block is read before it counts as unreadable. A resync makes that verdict permanent.
+const READ_ATTEMPTS: usize = 3;
+
 /// One replica's blocks in an inspected range.
 pub(super) struct Inspection<P> {
     pub(super) member: Rc<Member<P>>,
@@ -56,7 +59,13 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                         bytes: vec![0; BLOCK_BYTES].into(),
                         actual: Checksum::LOST,
                     };
-                    let found = self.classify(member, lock, (extent, block)).await?;
+                    let mut found = None;
+                    for _ in 0..READ_ATTEMPTS {
+                        found = self.classify(member, lock, (extent, block)).await?;
+                        if found.is_some() {
+                            break;
+                        }
+                    }
                     blocks.push(found.and_then(|mut one| one.pop()).unwrap_or_else(unreadable));
                 }
             }
