@@ -5,7 +5,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use ashlar_reactor::world::{AnyDevice, FileDevice, ReactorWorld};
-use ashlar_store::device::{Defect, DefectRange, Salvage, open, read_catalog};
+use ashlar_store::device::{Defect, DefectRange, OpenError, Salvage, open, read_catalog};
 use clap::Args;
 use serde::Serialize;
 
@@ -113,6 +113,21 @@ pub(crate) fn run(args: &SalvageArgs, format: Format) -> Outcome {
     }
 }
 
+/// Omits the usual advice to format the device, which may hold the last replica.
+fn describe_open_error(action: &str, error: &OpenError) -> Failure {
+    let (reason, remedy) = match error {
+        OpenError::NotFormatted { .. } | OpenError::AllBad { .. } => {
+            ("the device has no valid Ashlar superblock".to_owned(), "check the path, or omit the device")
+        }
+        OpenError::Shrunk { expected, found } => (
+            format!("the device has {found} blocks but was formatted with {expected}"),
+            "extend a copy of the device to its formatted size, and salvage the copy",
+        ),
+        _ => return open_failure(action, error),
+    };
+    Failure::new(Exit::Failed, action, reason).hint(remedy)
+}
+
 async fn salvage(args: SalvageArgs, devices: Vec<FileDevice>) -> Outcome<SalvageSummary> {
     let (mut salvage, mut backups, mut warnings) =
         (Salvage::new(ReactorWorld), Backups::default(), Vec::new());
@@ -120,8 +135,10 @@ async fn salvage(args: SalvageArgs, devices: Vec<FileDevice>) -> Outcome<Salvage
     for (path, device) in args.paths.iter().zip(&devices) {
         let (path, action) = (path.display(), format!("reading {}", path.display()));
         let disk = device.open().map_err(|error| Failure::file(&action, &error))?;
-        let superblock =
-            open(&ReactorWorld, &disk).await.map_err(|error| open_failure(&action, &error))?.superblock;
+        let superblock = open(&ReactorWorld, &disk)
+            .await
+            .map_err(|error| describe_open_error(&action, &error))?
+            .superblock;
         let catalog = read_catalog(&ReactorWorld, &disk, &superblock).await;
         if let Err(cause) =
             backups.add(&superblock, &catalog.map(|catalog| catalog.bytes).unwrap_or_default())

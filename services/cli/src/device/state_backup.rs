@@ -173,7 +173,12 @@ impl Backups {
                 }
             };
         let snapshot = snapshot_of(volume);
-        let bytes = selection.bytes.or(snapshot.map(|(_, bytes)| bytes)).unwrap_or(volume.bytes);
+        let recorded = snapshot.map_or(volume.bytes, |(_, bytes)| bytes);
+        let bytes = selection.bytes.unwrap_or(recorded);
+        if bytes < recorded.max(1) {
+            let reason = format!("--size {bytes} is zero or less than the recorded {recorded} bytes");
+            return Err(Failure::usage(action, reason).hint("omit --size, or pass the volume's latest size"));
+        }
         Ok(SalvagePlan {
             volume: id,
             snapshot: snapshot.map(|(layer, _)| layer),

@@ -12,6 +12,12 @@ use super::volume::{Volume, decode};
 use crate::lane::blocks;
 use crate::lane::fixture::{Fixture, run};
 
+/// Makes a volume use shard 0, which has all extents of a segment with one shard.
+fn unsharded(mut volume: Volume) -> Volume {
+    volume.shard.index = 0;
+    volume
+}
+
 /// Returns a plan for two extents, which are in one shard.
 fn plan(volume: &Volume, snapshot: Option<Layer>, segment: SegmentPlan) -> SalvagePlan {
     let volume = volume.shard.segment.volume;
@@ -41,10 +47,10 @@ async fn salvage(fixture: &Fixture, plan: &SalvagePlan) -> (Vec<(u64, u64)>, Vec
 #[test]
 fn views_are_read_from_a_crashed_device() {
     run(async |fixture: Fixture| {
-        let (lane, mut volume) = (fixture.layered_lane().await, Volume::new(0));
+        let (lane, mut volume) = (fixture.layered_lane().await, unsharded(Volume::new(0)));
         volume.write(&fixture, &lane, 0, blocks(0, 2), 1).await.expect("write blocks");
         let snapshot = volume.snapshot();
-        let clone = volume.clone_at(snapshot, 1);
+        let clone = unsharded(volume.clone_at(snapshot, 1));
         volume.write(&fixture, &lane, 0, blocks(1, 1), 2).await.expect("write block");
         clone.write(&fixture, &lane, 1, blocks(0, 1), 3).await.expect("write block");
         fixture.kill(lane).await;
@@ -68,9 +74,12 @@ fn views_are_read_from_a_crashed_device() {
 #[test]
 fn damaged_and_outdated_ranges_are_listed() {
     run(async |fixture: Fixture| {
-        let (lane, volume) = (fixture.layered_lane().await, Volume::new(0));
+        let (lane, volume) = (fixture.layered_lane().await, unsharded(Volume::new(0)));
         for index in 0..2 {
-            volume.write(&fixture, &lane, index, blocks(0, 3), 1).await.expect("write blocks");
+            volume
+                .write(&fixture, &lane, index, blocks(0, 3), u64::from(index) + 1)
+                .await
+                .expect("write blocks");
         }
         lane.close().await.expect("close lane");
         fixture.kill(lane).await;
@@ -79,17 +88,21 @@ fn damaged_and_outdated_ranges_are_listed() {
         assert_eq!((image.len(), defects), (6, vec![(0, 2048, Defect::Outdated)]));
         let block = |block| fixture.layout.extent_block(Extent(0), block);
         fixture.device.make_unreadable(block(1));
-        fixture.device.overwrite(block(2), fixture.device.peek(block(0)));
-        fixture.device.corrupt(fixture.layout.checksum_page(Extent(1), Slot::Odd));
+        fixture.device.overwrite(block(2), fixture.device.peek(fixture.layout.extent_block(Extent(1), 0)));
         let plan = plan(&volume, None, SegmentPlan::default());
         let (image, defects) = salvage(&fixture, &plan).await;
-        assert_eq!(image, [(0, 1), (2, 1), (1024, 1), (1025, 1), (1026, 1)]);
+        assert_eq!(image, [(0, 1), (2, 2), (1024, 2), (1025, 2), (1026, 2)]);
         let (missing, unverified) = (Defect::Missing, Defect::Unverified);
-        assert_eq!(
-            defects,
-            [(1, 1, missing), (2, 1, unverified), (1024, 3, unverified), (1027, 1021, missing)]
-        );
-        fixture.device.corrupt(fixture.layout.slab(Slab(0)).table_page(0, Slot::Odd));
+        assert_eq!(defects, [(1, 1, missing), (2, 1, unverified)]);
+        // The journal still has all records of extent 1, which therefore needs neither page.
+        for slot in Slot::BOTH {
+            fixture.device.corrupt(fixture.layout.checksum_page(Extent(0), slot));
+        }
+        let (_, defects) = salvage(&fixture, &plan).await;
+        assert_eq!(defects, [(0, 1, unverified), (1, 1, missing), (2, 1, unverified), (3, 1021, missing)]);
+        for slot in Slot::BOTH {
+            fixture.device.corrupt(fixture.layout.slab(Slab(0)).table_page(0, slot));
+        }
         let (image, defects) = salvage(&fixture, &plan).await;
         assert_eq!((image.len(), defects[0]), (3, (0, 1024, Defect::Missing)));
     });
