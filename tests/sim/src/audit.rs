@@ -43,9 +43,15 @@ pub(crate) async fn check(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
             }
         }
     }
+    // A node never frees a shard that it does not know, because its own state may be the outdated one (PROTOCOL R22).
+    for drive in cluster.drives().iter().filter(|drive| drive.may_revive_shards.get()) {
+        let pool = state.devices.get(&DeviceId(drive.id)).map(|device| device.pool);
+        shards.retain(|(other, _), _| Some(*other) != pool);
+    }
+    let is_accepted = |volume, block, values: Vec<Value>| cluster.is_accepted(volume, block, || values);
     match shards.iter().find(|(_, stored)| allocated_extents(stored) > 0) {
         Some(((pool, shard), _)) => Err(format!("leaked {shard} on {}", state.pool_name(*pool)).into()),
-        None => Ok(cluster.snapshots.borrow().check_changes()?),
+        None => Ok(cluster.snapshots.borrow().check_changes(is_accepted)?),
     }
 }
 

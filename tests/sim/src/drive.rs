@@ -27,6 +27,8 @@ pub(crate) struct Drive {
     pub(crate) inventory: Rc<RefCell<Inventory>>,
     /// Set if the drive stays failed when faults are cleared.
     pub(crate) is_broken: Cell<bool>,
+    /// Set if a fault may have undone the removal of a shard.
+    pub(crate) may_revive_shards: Cell<bool>,
     /// Whether a node can tell if the drive has kept its write cache. True for half of all drives.
     pub(crate) has_cache_id: Cell<bool>,
 }
@@ -82,6 +84,7 @@ impl Drive {
             layout,
             inventory: Rc::new(RefCell::new(Inventory::new(layout, id))),
             is_broken: Cell::new(false),
+            may_revive_shards: Cell::new(false),
             has_cache_id: Cell::new(id.0.as_u128().is_multiple_of(2)),
         }
     }
@@ -101,10 +104,13 @@ impl Drive {
 
     /// Returns the address at which the drive stores a write of `value` to `block` of a volume.
     pub(crate) fn locate(&self, block: u64, value: Value) -> u64 {
+        self.find(block, value).expect("the drive has the block")
+    }
+
+    /// Like [`Self::locate`], if the drive has the block.
+    pub(crate) fn find(&self, block: u64, value: Value) -> Option<u64> {
         let [front, back] = self.layout.fixed_areas();
-        (front.end..back.start)
-            .find(|address| self.holds(*address, block, value))
-            .expect("the drive has the block")
+        (front.end..back.start).find(|address| self.holds(*address, block, value))
     }
 
     /// Returns the newest superblock, or `None` if the drive is hung or has failed.

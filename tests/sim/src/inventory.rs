@@ -194,8 +194,8 @@ impl Inventory {
         stored
     }
 
-    /// Like [`Self::stored`], but without the drive's *last writes*: the data and journal blocks that no durable journal
-    /// block confirms yet. After a crash, damage to those looks exactly like a write that was interrupted.
+    /// Like [`Self::stored`], but without the drive's *last writes*: the data and journal blocks that no durable
+    /// journal block confirms yet. After a crash, damage to those looks exactly like a write that was interrupted.
     pub(crate) fn confirmed(&self, device: &Device) -> Vec<u64> {
         let newest = Vec::from_iter((0..self.layout.lanes()).map(|lane| self.newest_durable(device, lane)));
         let is_confirmed = |address: &u64| {

@@ -20,7 +20,7 @@ use ashlar_sim::fault_matrix::Zone;
 use ashlar_sim::value::Value;
 use uuid::Uuid;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Machine};
 use crate::drive::Drive;
 use crate::fault_classes::FaultClass;
 use crate::host;
@@ -61,7 +61,8 @@ impl Media {
 
     /// Returns the drives that have data.
     fn used_drives(&self) -> Vec<Rc<Drive>> {
-        let mut drives = self.cluster.drives();
+        let machines = self.cluster.machines();
+        let mut drives = Vec::from_iter(machines.iter().flat_map(|machine| machine.drives.borrow().clone()));
         drives.retain(|drive| !drive.is_broken.get() && drive.inventory.borrow().has_data());
         drives
     }
@@ -174,6 +175,9 @@ impl Media {
             Some(version) => oracle.corrupt(drive, version, histories),
             None => oracle.corrupt_metadata(drive, address, histories),
         });
+        if matches!(drive.inventory.borrow().scope(address), Some(Scope::Lane(_))) {
+            drive.may_revive_shards.set(true);
+        }
         match content {
             None => device.make_unreadable(address),
             Some(content) if device.is_cached(address) => device.overwrite(address, content),
@@ -226,14 +230,14 @@ impl Media {
                     cluster.with_oracle(|oracle, all| oracle.lose_metadata(drive, &Scope::Lane(lane), all));
                 }
                 drive.device.roll_back(image);
+                drive.may_revive_shards.set(true);
                 drive.inventory.replace(inventory);
             }
             None => self.damage_last_writes(drive, random),
         }
         others.iter().for_each(|machine| cluster.start(machine));
-        let has_started = |machine: &Rc<crate::cluster::Machine>| {
-            machine.process().is_some_and(|process| process.agent.get().is_some())
-        };
+        let has_started =
+            |machine: &Rc<Machine>| machine.process().is_some_and(|process| process.agent.get().is_some());
         wait_until(&cluster.world, || others.iter().all(has_started)).await;
         cluster.world.sleep(HEAD_START).await;
         cluster.start(&machine);

@@ -22,11 +22,11 @@
 //! that is unverifiable, because without its checksum nothing proves that the returning copy is current. A clone's copy
 //! of an inherited version is no better than its ancestor's in the same pool.
 //!
-//! If the only in-sync copy is torn and is disrupted again, it counts as corrupt, because its next recovery forgets which
-//! updates a returning replica must have (docs/reference/guarantees.md).
+//! If the only in-sync copy is torn and is disrupted again, it counts as corrupt, because its next recovery forgets
+//! which updates a returning replica must have (docs/reference/guarantees.md).
 //!
-//! A damaged copy stays damaged until the block is overwritten. The product usually repairs it sooner, but promises that
-//! only for a scrub. The end of each run therefore scrubs, and then demands that every replica has every block.
+//! A damaged copy stays damaged until the block is overwritten. The product usually repairs it sooner, but promises
+//! that only for a scrub. The end of each run therefore scrubs, and then demands that every replica has every block.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -249,8 +249,8 @@ pub(crate) struct Oracle {
 }
 
 impl Cluster {
-    /// Calls the oracle, if the run has one, after it has accounted for what has happened to the drives. Each change to a
-    /// model must be preceded by such a call.
+    /// Calls the oracle, if the run has one, after it has accounted for what has happened to the drives. Each change to
+    /// a model must be preceded by such a call.
     pub(crate) fn with_oracle<T>(&self, call: impl FnOnce(&mut Oracle, &Histories) -> T) -> Option<T> {
         let (mut oracle, histories) = (self.oracle.borrow_mut(), self.histories.borrow());
         let oracle = oracle.as_mut()?;

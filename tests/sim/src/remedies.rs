@@ -5,7 +5,7 @@
 //! | `VolumeDataLost` | once all replicas are back, overwrite the blocks or accept them as they are |
 //! | `DeviceMissing`, after both roots of a lane were destroyed | replace the drive, which now counts as dead |
 //! | `VolumeUnavailable`, waiting forever for dead replicas | the `volume recover` command that it suggests |
-//! | any critical one, with the latest data on dead hardware | recover from a stale replica, or else delete the volume |
+//! | any critical one, with the latest data on dead hardware | recover from a stale replica, or delete the volume |
 //!
 //! The operator gives up a volume's latest data only if the injected faults have destroyed it. Any other outage must
 //! end by itself. `operator` replaces and removes the dead hardware.

@@ -229,12 +229,19 @@ impl SnapshotModel {
     }
 
     /// Checks that the reported ranges cover every block that is known to differ.
-    pub(crate) fn check_changes(&self) -> Result<(), String> {
+    pub(crate) fn check_changes(
+        &self,
+        is_accepted: impl Fn(VolumeId, u64, Vec<Value>) -> bool,
+    ) -> Result<(), String> {
         for Changes { from, to, ranges } in &self.changes {
             for block in self.blocks(*to) {
                 let old = from.map_or_else(|| [Value::Zero].into(), |from| self.possible(from, block));
                 let is_listed = ranges.iter().any(|range| range.contains(&(block * BLOCK_BYTES as u64)));
-                match (old.is_disjoint(&self.possible(*to, block)), is_listed) {
+                let new = self.possible(*to, block);
+                if is_accepted(to.volume, block, Vec::from_iter(&old | &new)) {
+                    continue;
+                }
+                match (old.is_disjoint(&new), is_listed) {
                     (true, true) => self.simulation.cover("changed blocks listed"),
                     (false, false) => self.simulation.cover("unchanged blocks omitted"),
                     (false, true) => {}

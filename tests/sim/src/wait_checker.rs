@@ -1,9 +1,9 @@
 //! Checks when a takeover may give up unflushed writes (PROTOCOL R31).
 //!
 //! The model of a volume permits their loss as soon as all members of an in-sync set have lost their caches. A product
-//! that removed the other members too early would thus excuse itself. This check closes that gap: once the control plane
-//! knows that the remaining members have restarted, it may remove the last member that has kept its cache only after
-//! the configured wait, and must record an event.
+//! that removed the other members too early would thus excuse itself. This check closes that gap: once the control
+//! plane knows that the remaining members have restarted, it may remove the last member that has kept its cache only
+//! after the configured wait, and must record an event.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,8 +63,11 @@ impl WaitChecker {
         };
         for id in after.changed_volumes(before) {
             let Some((old, new)) = before.volumes.get(&id).zip(after.volumes.get(&id)) else { continue };
-            let has_event = after.events.values().rev().take_while(|event| event.revision > before.revision).any(|event| {
-                matches!(&event.kind, EventKind::Volume { volume, change: VolumeChange::PossibleWriteLoss | VolumeChange::Recovered } if volume.id == new.identity(id))
+            let mut events = after.events.values().rev().take_while(|event| event.revision > before.revision);
+            let has_event = events.any(|event| {
+                let EventKind::Volume { volume, change } = &event.kind else { return false };
+                volume.id == new.identity(id)
+                    && matches!(change, VolumeChange::PossibleWriteLoss | VolumeChange::Recovered)
             });
             for (old, new) in old.segments.iter().zip(&new.segments) {
                 let (old, new) = (members(before, old), members(after, new));

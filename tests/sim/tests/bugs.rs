@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use ashlar_cluster_sim::{SCRIPTS, find};
+use ashlar_cluster_sim::{ClusterScenario, FaultClass, FaultSelection, Profile, SCRIPTS, find};
 use ashlar_control::Bug as ControlBug;
 use ashlar_io::Bug;
 use ashlar_sim::Bugs;
@@ -35,6 +35,9 @@ const SEEDS: u64 = 3000;
 
 /// Seed budget of a script, which exposes its bugs with most seeds.
 const SCRIPT_SEEDS: u64 = 10;
+
+/// Seed budget of a random cluster scenario in which only the relevant fault classes are enabled.
+const CLUSTER_SEEDS: u64 = 100;
 
 const NO_CONVERGENCE: &str = "no convergence";
 const NO_REMOVAL: &str = "waiting for the drive's removal";
@@ -244,6 +247,28 @@ fn every_control_plane_bug_is_detected() {
     };
     let undetected: Vec<_> = cases.into_iter().filter(|case| !is_detected(case)).collect();
     assert!(undetected.is_empty(), "undetected bugs: {undetected:?}");
+}
+
+/// No script leads these runs to the combination of faults that exposes the bug.
+#[test]
+fn random_destructive_faults_expose_bugs() {
+    use FaultClass::{BadSector, BitRot, DeadDrive, DeadMachine, Metadata};
+    for (bug, classes, message) in [
+        (Bug::AcceptWithoutEvidence, &[BitRot][..], "(D1, D2)"),
+        (Bug::WaitForAllReplicas, &[DeadMachine], NO_CONVERGENCE),
+        (Bug::StopResyncAtBadSector, &[BadSector, DeadDrive], NO_CONVERGENCE),
+        (Bug::FailDeviceOnBadMetadata, &[BitRot, Metadata], NO_CONVERGENCE),
+    ] {
+        let faults = FaultSelection::Exactly(classes.iter().copied().collect());
+        let scenario = ClusterScenario { profile: Profile::Failover, faults };
+        let exposes = |seed| {
+            let failure = run(&scenario, seed, Bugs::NONE.with(bug), 0).failure;
+            println!("{bug:?}: seed {seed}: {failure:?}");
+            failure.is_some_and(|failure| failure.contains(message))
+                && run(&scenario, seed, Bugs::NONE, 0).failure.is_none()
+        };
+        assert!((1..=CLUSTER_SEEDS).any(exposes), "{bug:?} is undetected");
+    }
 }
 
 #[test]

@@ -7,7 +7,7 @@ use ashlar_control::Command;
 use ashlar_control::ids::DeviceId;
 use ashlar_sim::disk::{Content, Faults, Injector};
 use ashlar_sim::fault_matrix::{Fault, Guarantee, Replicas, Zone};
-use ashlar_store::format::Slot;
+use ashlar_store::format::{Root, Slot};
 use ashlar_volume::ScrubSettings;
 
 use super::resync::is_addition;
@@ -23,17 +23,18 @@ async fn wait_until_missing(h: &Harness, drive: &Drive) {
         .await;
 }
 
-/// Restarts a node with both roots of one lane corrupt. Returns their addresses and original contents.
-async fn corrupt_lane(h: &Harness, node: usize) -> [(u64, Content); 2] {
-    let drive = h.drive(node, 0);
+/// Restarts a node with both roots of one lane corrupt, and also the first journal block, from which the lane could
+/// be replayed (PROTOCOL S22). Returns their addresses and original contents.
+async fn corrupt_lane(h: &Harness, node: usize) -> [(u64, Content); 3] {
+    let (drive, lane) = (h.drive(node, 0), 1);
     h.cut_power(node);
-    let roots = Slot::BOTH
-        .map(|slot| drive.layout.root(1, slot).first)
-        .map(|block| (block, drive.device.peek(block)));
-    roots.iter().for_each(|(block, _)| drive.device.corrupt(*block));
+    let [even, odd] = Slot::BOTH.map(|slot| drive.layout.root(lane, slot).first);
+    let first = drive.layout.journal_block(lane, Root::empty(lane).tail);
+    let originals = [even, odd, first].map(|block| (block, drive.device.peek(block)));
+    originals.iter().for_each(|(block, _)| drive.device.corrupt(*block));
     h.start(node);
     wait_until_missing(h, &drive).await;
-    roots
+    originals
 }
 
 /// One lane fails to open for a while, and the other opens.

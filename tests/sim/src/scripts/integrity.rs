@@ -134,9 +134,10 @@ pub(super) async fn scrub_resumes_on_new_primary(h: &Harness) {
     h.overwrite().await;
     let bytes = h.volume().bytes;
     let block = (bytes / EXTENT_BYTES - 1) * u64::from(EXTENT_BLOCKS);
-    let (value, drive) = (h.write_block(block).await, h.drive(second, 0));
+    let value = h.write_block(block).await;
     h.settle().await;
-    let address = drive.locate(block, value);
+    let stored = h.cluster.drives().into_iter().find_map(|drive| Some((drive.find(block, value)?, drive)));
+    let (address, drive) = stored.expect("some drive has the block");
     drive.device.corrupt(address);
     request(h, IntegrityChange::StartScrub { volume: h.volume_id() }).await;
     // The canceled pass must end before its successor starts, or both would be counted.

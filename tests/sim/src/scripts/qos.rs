@@ -4,9 +4,10 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_control::Command;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::{Request, VolumeUpdate};
-use ashlar_control::state::{EXTENT_BYTES, IoLimits};
+use ashlar_control::state::{EXTENT_BYTES, IoLimits, RebalanceUpdate};
 use ashlar_io::{BLOCK_BYTES, Buffer, World};
 use ashlar_sim::disk::{DeviceSettings, Latency};
 use ashlar_volume::data_core::{Durability, ShardRequest};
@@ -198,6 +199,10 @@ pub(super) async fn io_limits(h: &Harness) {
 
 /// An idle volume is rebuilt on the drives of a busy one.
 pub(super) async fn rebuild_beside_busy_volume(h: &Harness) {
+    // The reader does not follow a switchover.
+    let update = RebalanceUpdate { is_paused: Some(true), ..RebalanceUpdate::default() };
+    let is_paused = h.operator.propose(Command::UpdateRebalance { update }).await;
+    h.ensure(is_paused, "failed to pause rebalancing").await;
     let busy = h.volume_id();
     fill(h, busy).await;
     let volume = create_volume(h, 1, 16).await;
