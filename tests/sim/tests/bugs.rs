@@ -86,7 +86,8 @@ fn detection(bug: Bug) -> Detection {
         Bug::LowerEpochAtRestore => ByScript("restore_after_replica_failure", "(R10)"),
         Bug::ForgetDeletedVolumeEarly => ByScript("restore_after_deletion", "(R10)"),
         Bug::RestartSequence => ByScript("switchover_and_resize", "(R15)"),
-        Bug::RejoinSilently => ByScript("unflushed_writes", "(R3)"),
+        // The control plane rejects the resulting removal, so the takeover never ends.
+        Bug::RejoinSilently => ByScript("unflushed_writes", NO_CONVERGENCE),
         Bug::TrustLostCache | Bug::SkipReplicaWait => ByScript("node_stays_down", "(R31)"),
         Bug::WaitForAllReplicas => ByScript("wait_survives_leader_changes", "(R31)"),
         Bug::AgentKeepsFailedEpoch => ByScript("source_fails_before_addition", "waiting for the resignation"),
@@ -187,6 +188,15 @@ fn first_seed(bug: Bug) -> u64 {
     }
 }
 
+/// Returns `bug` together with any rule that must be disabled for it to have an effect.
+fn unmasked(bug: Bug) -> Bugs {
+    match bug {
+        // Persisting the record of the seal flushes the drives too.
+        Bug::AgentSkipsSeal => Bugs::NONE.with(bug).with(Bug::ReadyBeforeSealIsPersisted),
+        _ => Bugs::NONE.with(bug),
+    }
+}
+
 fn fails(name: &str, bug: Bug, bugs: Bugs) -> bool {
     let plan = Plan { bugs, events: 0, ..Plan::new(first_seed(bug), SEEDS) };
     exposes(bug, scenario(name), &plan)
@@ -284,7 +294,7 @@ fn every_storage_engine_bug_is_detected() {
 fn assert_detected(is_selected: fn(Detection) -> bool) {
     let is_detected = |bug: &Bug| match detection(*bug) {
         ByScenario(name) => fails(name, *bug, Bugs::NONE.with(*bug)),
-        ByScript(name, message) => script_exposes(bug, scenario(name), Bugs::NONE.with(*bug), message),
+        ByScript(name, message) => script_exposes(bug, scenario(name), unmasked(*bug), message),
         InTestFile(file) => {
             let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../storage-engine").join(file);
             fs::read_to_string(path).expect("read test file").contains(&format!("Bug::{bug:?}"))
