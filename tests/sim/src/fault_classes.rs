@@ -23,9 +23,9 @@ pub enum FaultClass {
     LastWrites,
     /// A drive returns with older contents.
     Rollback,
-    /// A drive fails for good, often during a power cut.
+    /// A drive fails permanently, often during a power cut.
     DeadDrive,
-    /// A machine fails for good, often during a power cut.
+    /// A machine fails permanently, often during a power cut.
     DeadMachine,
     /// Some host writes have the FUA flag.
     Fua,

@@ -162,7 +162,7 @@ impl Operator {
         }
     }
 
-    /// Breaks a machine or a drive for good, if the run has such faults.
+    /// Fails a machine or a drive permanently, if the run has such faults.
     pub(crate) fn lose_hardware(self: &Rc<Self>, random: &mut Random) {
         let machine = Rc::clone(random.pick(&self.cluster.machines()));
         let drive = Rc::clone(random.pick(&machine.drives.borrow()));
