@@ -94,7 +94,7 @@ fn scrub_failure(action: &str, name: &str, volumes: &[Volume]) -> Option<Failure
     } else if scrubs.clone().any(|scrub| scrub.state() != RequestedScrubState::Finished) {
         Some(Failure::new(Exit::Conflict, action, "the scrub was canceled"))
     } else if scrubs.any(|scrub| scrub.unread_blocks > 0) {
-        let hint = "check the volume's replicas with `ashlar health`, and scrub again";
+        let hint = "check the volume's replicas with `ashlar cluster check`, and scrub again";
         Some(Failure::new(Exit::Failed, action, "some blocks could not be verified").hint(hint))
     } else {
         None
