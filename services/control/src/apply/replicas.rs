@@ -75,6 +75,20 @@ fn needs_all_replicas(state: &State, id: SegmentId) -> bool {
     segment.is_some_and(|segment| state.latest_data(segment).needs_all)
 }
 
+/// Returns whether all members but `replica` may have lost unflushed writes in a restart (PROTOCOL R3).
+fn may_have_only_copy(state: &State, id: SegmentId, replica: ReplicaId) -> bool {
+    // Older members must reach the same decision.
+    state.feature_level >= FeatureLevel::INTEGRITY
+        && best_standing_without(state, id, replica) < Some(Standing::Intact)
+}
+
+/// Returns the best standing among the other members of an in-sync set.
+fn best_standing_without(state: &State, id: SegmentId, replica: ReplicaId) -> Option<Standing> {
+    let segment = state.segment(id)?;
+    let others = segment.replicas.iter().filter(|(other, _)| **other != replica);
+    others.filter_map(|(_, other)| state.standing(segment, other)).max()
+}
+
 /// The effect of removing a member from an in-sync set.
 #[derive(PartialEq, Eq)]
 enum Removal {
@@ -89,9 +103,8 @@ fn check_removal(state: &State, request: &InSyncChange) -> Result<Removal, Rejec
         return if is_needed { Err(Rejection::LastInSyncReplica) } else { Ok(Removal::Lossless) };
     }
     let segment = state.segment(request.segment).ok_or(Rejection::LastInSyncReplica)?;
-    let others = segment.replicas.iter().filter(|(id, _)| **id != request.replica);
     let leaving = segment.replicas.get(&request.replica).and_then(|replica| state.standing(segment, replica));
-    match others.filter_map(|(_, replica)| state.standing(segment, replica)).max() {
+    match best_standing_without(state, request.segment, request.replica) {
         Some(Standing::Running | Standing::Intact) => Ok(Removal::Lossless),
         Some(Standing::Expired) => Ok(Removal::MayLoseUnflushedWrites),
         // Waiting cannot repair a member that has returned damaged. A running one may only lack a device for a while.
@@ -212,7 +225,7 @@ pub(super) fn remove(
     let (desired, bytes) = (volume.replica_count as usize, volume.segment_space(id.index.into()));
     let known = segment_at_epoch(state, id, epoch)?.replicas.get(&replica).copied();
     let Some(known) = known else { return Err(Rejection::NotFound(format!("replica {replica}"))) };
-    if known.in_sync.is_some() && needs_all_replicas(state, id) {
+    if known.in_sync.is_some() && (needs_all_replicas(state, id) || may_have_only_copy(state, id, replica)) {
         return Err(Rejection::LastInSyncReplica);
     }
     let segment = segment_at_epoch(state, id, epoch)?;

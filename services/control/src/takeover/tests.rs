@@ -78,6 +78,20 @@ fn leader_primary_and_state_machine_agree_on_when_one_replica_suffices() {
 }
 
 #[test]
+fn surplus_replica_stays_while_it_may_have_the_only_cache() {
+    for (cache, is_removed) in [("new", false), ("old", true)] {
+        let mut state = after_outage();
+        report(&mut state, cache, WaitStage::Expired);
+        apply_ok(&mut state, Command::SetReplicaCount { volume: VOLUME, replica_count: 1 });
+        let epoch = state.volumes[&VOLUME].segments[0].membership_epoch;
+        let (segment, replica) = (SegmentId { volume: VOLUME, index: 0 }, ReplicaId(id(12)));
+        let command = Command::RemoveReplica { segment, epoch, replica };
+        let outcome = apply(&mut state, &Entry { now_ms: 0, request: None, command });
+        assert_eq!(outcome.err(), (!is_removed).then_some(Rejection::LastInSyncReplica), "{cache}");
+    }
+}
+
+#[test]
 fn damaged_member_is_not_awaited_once_it_has_restarted() {
     let mut state = after_outage();
     assert!(!remove(&mut state, true), "its device may return with the cache");
