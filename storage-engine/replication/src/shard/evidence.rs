@@ -105,7 +105,10 @@ pub(super) fn select<'a>(
         let confirms = |(index, (standing, block)): (usize, &&(Standing, &'a StoredBlock))| {
             let is_eligible = mutability == Mutability::Writable || *standing != Standing::InSync;
             let mut others = suspects.iter().enumerate().filter(|(other, _)| *other != index);
-            let is_confirmed = others.any(|(_, (_, other))| other.bytes == block.bytes);
+            // Returning replicas alone could agree on a write that the in-sync ones never had.
+            let is_confirmed = others.any(|(_, (other_standing, other))| {
+                other.bytes == block.bytes && [standing, other_standing].contains(&&Standing::InSync)
+            });
             (is_eligible && is_confirmed && !looks_erased(&block.bytes)).then_some(*block)
         };
         suspects.iter().enumerate().find_map(confirms)
@@ -140,7 +143,7 @@ mod tests {
 
     #[test]
     fn data_is_accepted_only_with_independent_evidence() {
-        let cases: [(&[Replica], Option<u8>); 13] = [
+        let cases: [(&[Replica], Option<u8>); 14] = [
             (&[(InSync, Suspect, 2, 1)], None),
             (&[(InSync, Suspect, 2, 1), (InSync, Suspect, 3, 1)], None),
             (&[(InSync, Suspect, 2, 1), (InSync, Suspect, 2, 1)], Some(2)),
@@ -154,6 +157,7 @@ mod tests {
             (&[(InSync, Suspect, 2, 3), (Unknown, Suspect, 2, 1)], None),
             (&[(InSync, Suspect, 2, 1), (Unknown, Suspect, 2, 1)], Some(2)),
             (&[(InSync, Suspect, 9, 1), (Current, VALID, 2, 2)], Some(2)),
+            (&[(InSync, Corrupt, 9, 1), (Unknown, Suspect, 2, 1), (Unknown, Suspect, 2, 1)], None),
         ];
         for (replicas, expected) in cases {
             assert_eq!(selected(replicas, Mutability::Writable), expected, "{replicas:?}");
