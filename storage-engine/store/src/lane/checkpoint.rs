@@ -326,6 +326,10 @@ impl<W: World> Inner<W> {
         let acked_through = self.journal.written_through();
         let image = self.encode_root(generation, (tail, first_record), acked_through)?;
         // The root makes the newest block indispensable, so another block must hold a copy of it (PROTOCOL S21).
+        // Recovery trusts the copy only if that block declares its predecessor durable, which takes a flush.
+        if !self.world.bug(Bug::CloseBeforeDataDurable) {
+            self.flush().await?;
+        }
         if self.journal.has_space(SpaceClass::Reserve) {
             self.journal.wait_durable(&self.journal.barrier()).await?;
         }
