@@ -47,34 +47,44 @@ pub(super) async fn retry_write<W: World>(
 }
 
 /// Reads metadata blocks, tolerating bad sectors. Unreadable blocks are zero-filled, which never decodes as valid
-/// metadata. The returned flag is true if all blocks were read.
+/// metadata, and their addresses are returned.
 ///
 /// # Errors
-/// Fails if every block of a multi-block read is unreadable, which indicates a device failure.
+/// Fails if neither any of the blocks nor a superblock can be read, which indicates a device failure.
 pub(super) async fn read_lossy<W: World>(
     world: &W,
     disk: &W::Disk,
     first: u64,
     buffer: W::Buffer,
-) -> Result<(W::Buffer, bool), DiskError> {
+) -> Result<(W::Buffer, Vec<u64>), DiskError> {
     let (result, mut buffer) = read(world, disk, first, buffer).await;
-    let Err(error) = result else { return Ok((buffer, true)) };
-    let count = buffer.len() / BLOCK_BYTES;
-    let single_reads = (first..).take(count).map(|block| read(world, disk, block, world.spare_buffer(1)));
-    let mut readable = 0;
-    for (bytes, (result, single)) in buffer.chunks_exact_mut(BLOCK_BYTES).zip(join_all(single_reads).await) {
-        match result {
-            Ok(()) => {
-                bytes.copy_from_slice(&single);
-                readable += 1;
-            }
-            Err(error) => {
-                tracing::warn!(%error, "skipping unreadable metadata block");
-                bytes.fill(0);
-            }
+    let Err(error) = result else { return Ok((buffer, Vec::new())) };
+    let read_one = |block| read(world, disk, block, world.spare_buffer(1));
+    let addresses = first..first + (buffer.len() / BLOCK_BYTES) as u64;
+    let mut singles = join_all(addresses.clone().map(read_one)).await;
+    if singles.iter().all(|(result, _)| result.is_err()) {
+        let superblocks = join_all([0, disk.geometry().blocks.saturating_sub(1)].map(read_one)).await;
+        if superblocks.iter().all(|(result, _)| result.is_err()) {
+            return Err(error);
+        }
+        // Giving up a block is final, so the error must outlast a read that shows that the device works.
+        singles = join_all(addresses.clone().map(read_one)).await;
+    }
+    let mut unreadable = Vec::new();
+    for ((address, bytes), (result, single)) in
+        addresses.zip(buffer.chunks_exact_mut(BLOCK_BYTES)).zip(singles)
+    {
+        if result.is_ok() {
+            bytes.copy_from_slice(&single);
+        } else {
+            bytes.fill(0);
+            unreadable.push(address);
         }
     }
-    if readable == 0 && count > 1 { Err(error) } else { Ok((buffer, readable == count)) }
+    if let Some(first) = unreadable.first() {
+        tracing::warn!(%error, first, blocks = unreadable.len(), "skipping unreadable metadata blocks");
+    }
+    Ok((buffer, unreadable))
 }
 
 /// Reads into `buffer`, retrying on error.

@@ -91,16 +91,14 @@ impl SlabMap {
     async fn read_one<W: World>(&self, world: &W, disk: &W::Disk, slab: Slab) -> Result<(), LaneError> {
         let slab_layout = self.layout.slab(slab);
         let first = slab_layout.header(Slot::Even);
-        let (buffer, all_read) = retry::read_lossy(world, disk, first, world.spare_buffer(2)).await?;
-        if !all_read {
+        let (buffer, unreadable) = retry::read_lossy(world, disk, first, world.spare_buffer(2)).await?;
+        if !unreadable.is_empty() {
             // Zero unreadable headers. If one became readable later, it could override an owner assigned from the other
             // slot.
-            for (block, bytes) in (first..).zip(buffer.chunks_exact(BLOCK_BYTES)) {
-                if bytes.iter().all(|byte| *byte == 0) {
-                    let mut zeroes = world.spare_buffer(1);
-                    zeroes.fill(0);
-                    retry::write(world, disk, block, &zeroes.freeze()).await?;
-                }
+            for block in unreadable {
+                let mut zeroes = world.spare_buffer(1);
+                zeroes.fill(0);
+                retry::write(world, disk, block, &zeroes.freeze()).await?;
             }
             disk.flush().await?;
         }

@@ -135,6 +135,29 @@ fn adjacent_journal_blocks_are_restored() {
 }
 
 #[test]
+fn runs_of_bad_sectors_do_not_fail_the_device() {
+    run(async |fixture: Fixture| {
+        let lane = fixture.populate(1).await;
+        let headers = Slot::BOTH.map(|slot| fixture.layout.slab(Slab(0)).header(slot));
+        let unused = (100..200).map(|sequence| fixture.layout.journal_block(0, sequence));
+        unused.chain(headers).for_each(|address| fixture.device.make_unreadable(address));
+        let lane = fixture.reopen(lane).await;
+        assert_eq!([contents(&lane, 0).await, contents(&lane, 1).await], [EXPECTED; 2]);
+    });
+}
+
+#[test]
+fn long_run_of_bad_sectors_is_not_the_end_of_the_journal() {
+    run(async |fixture: Fixture| {
+        let lane = fixture.populate(1).await;
+        let addresses = (fixture.zeroing_block()..200).map(|at| fixture.layout.journal_block(0, at));
+        addresses.for_each(|address| fixture.device.make_unreadable(address));
+        let lane = fixture.reopen(lane).await;
+        assert_eq!(contents(&lane, 0).await, [None; 3]);
+    });
+}
+
+#[test]
 fn full_journal_block_costs_only_its_shards() {
     let expect = |expected: [Option<u8>; 3]| {
         async move |fixture: Fixture| {

@@ -4,8 +4,9 @@
 //! 2. Search the rest of the ring, or as far as the anchor allows, for blocks that declare later ones durable.
 //! 3. If there are any, the chain ended at damage. Follow it again from there, and replace each missing block with the
 //!    copy in the next valid one. A missing block without a copy is a gap.
+//! 4. If the journal seems to have been longer, it ends with a gap that may have described anything.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::{ControlFlow, Range};
 
 use ashlar_io::{BLOCK_BYTES, Bug, DiskError, World};
@@ -24,6 +25,10 @@ const READS_IN_FLIGHT: usize = 8;
 /// Blocks that are searched after the anchor and the last valid block (16 MiB). One interval would suffice unless the
 /// device has lost a write of the anchor.
 const SEARCHED_BLOCKS: u64 = 4 * ANCHOR_INTERVAL;
+
+/// Length of a run of bad sectors that is not taken for the end of the journal. A shorter one is usually followed by
+/// blocks that have copies of it, if it was in use (PROTOCOL S21).
+const UNREADABLE_RUN_BLOCKS: u64 = 32;
 
 /// Upper bound of the number of records in a block, whose smallest record has 8 bytes.
 const RECORDS_PER_BLOCK_MAX: u64 = RECORD_BYTES as u64 / 8;
@@ -144,7 +149,7 @@ pub(crate) async fn journal<W: World>(
     let acked_through = root.acked_through.max(if root.incarnation > 0 { root.tail } else { 0 });
     let mut evidence =
         Evidence { acked_through, witness: u32::MAX, newest: 0, incarnation: root.incarnation };
-    read_blocks(world, disk, site, root.tail..root.tail + ring, |position, block| {
+    let unreadable = read_blocks(world, disk, site, root.tail..root.tail + ring, |position, block| {
         if let Some(block) = block {
             evidence.add(block);
             if position == end.sequence && end.is_continued_by(world, block) {
@@ -164,6 +169,15 @@ pub(crate) async fn journal<W: World>(
     let is_ignored = world.bug(Bug::IgnoreGapBelowAcked) && !end.first_records.is_empty();
     if evidence.acked_through >= end.sequence && !is_ignored {
         Box::pin(pass_gaps(world, disk, site, (&mut end, evidence), visit)).await?;
+    }
+    let is_unreadable = |sequence| unreadable.contains(&site.layout.journal_block(site.lane, sequence));
+    if (end.sequence..end.sequence + UNREADABLE_RUN_BLOCKS).all(is_unreadable) {
+        end.skip(ShardMask::ALL);
+    }
+    if !end.is_linked && !end.gaps.is_empty() {
+        // Record numbers and incarnations must not repeat those of the missing blocks.
+        end.next_record += (end.sequence - end.tail) * RECORDS_PER_BLOCK_MAX;
+        end.incarnation = end.incarnation.max(evidence.incarnation);
     }
     end.recent.finish_recovery(&site.layout);
     Ok(end)
@@ -223,11 +237,6 @@ async fn pass_gaps<W: World>(
     while end.sequence <= evidence.acked_through {
         end.skip(ShardMask::ALL);
     }
-    if !end.is_linked {
-        // Record numbers and incarnations must not repeat those of the missing blocks.
-        end.next_record += (end.sequence - end.tail) * RECORDS_PER_BLOCK_MAX;
-        end.incarnation = end.incarnation.max(evidence.incarnation);
-    }
     Ok(())
 }
 
@@ -243,14 +252,14 @@ async fn read_anchor<W: World>(
 }
 
 /// Reads the ring at the positions of `sequences`. Calls `visit` with each, and with the block there if it is valid and
-/// not from an earlier pass through the ring.
+/// not from an earlier pass through the ring. Returns the addresses of the unreadable blocks.
 async fn read_blocks<W: World>(
     world: &W,
     disk: &W::Disk,
     site: &LaneLocation,
     sequences: Range<u64>,
     mut visit: impl FnMut(u64, Option<&JournalBlock<'_>>) -> ControlFlow<()>,
-) -> Result<(), DiskError> {
+) -> Result<BTreeSet<u64>, DiskError> {
     let LaneLocation { device, layout, lane } = site;
     let ring = layout.journal(*lane).blocks;
     let mut next = sequences.start;
@@ -265,19 +274,20 @@ async fn read_blocks<W: World>(
         let buffer = world.spare_buffer(blocks as usize);
         (first, retry::read_lossy(world, disk, layout.journal_block(*lane, first), buffer).await)
     });
-    let mut reads = stream::iter(reads).buffered(READS_IN_FLIGHT);
+    let (mut reads, mut unreadable) = (stream::iter(reads).buffered(READS_IN_FLIGHT), BTreeSet::new());
     while let Some((first, read)) = reads.next().await {
-        let (buffer, _) = read?;
+        let (buffer, bad_sectors) = read?;
+        unreadable.extend(bad_sectors);
         for (position, bytes) in (first..).zip(buffer.chunks_exact(BLOCK_BYTES)) {
             let open =
                 || JournalBlock::open(bytes, layout, *device, *lane, layout.journal_block(*lane, position));
             // Most of the ring is outdated, and not worth a CRC.
             let block = (unverified_generation(bytes) >= position).then(open).and_then(Result::ok);
             if visit(position, block.as_ref()).is_break() {
-                return Ok(());
+                return Ok(unreadable);
             }
         }
         world.yield_now().await;
     }
-    Ok(())
+    Ok(unreadable)
 }
