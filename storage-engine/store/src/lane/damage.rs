@@ -22,7 +22,8 @@ use ashlar_io::World;
 
 use super::journal::SpaceClass;
 use super::types::{ExtentReport, LaneError, ShardSlot};
-use super::{Inner, Lane};
+use super::{Head, Inner, Lane, Retention};
+use crate::checksum::Checksum;
 use crate::format::damage::Repair;
 use crate::format::{LaneDamage, Record, Repaired, ShardDamage};
 use crate::ids::{Blocks, Delta, ExtentId, Layer, SegmentId, ShardId, Version};
@@ -387,6 +388,38 @@ impl<W: World> Lane<W> {
         inner.damage.apply_repaired(ticket.record, &repaired);
         ticket.done();
         inner.journal.wait_durable(&ticket).await
+    }
+
+    /// Forgets the uncertainty that no view in `retention` can see any more. A deleted snapshot may have been the only
+    /// view of an uncertain block, which no read would then ever repair.
+    pub(super) async fn forget_hidden_damage(
+        &self,
+        shard: ShardId,
+        retention: &Retention,
+    ) -> Result<(), LaneError> {
+        if let (Head::Deleted, Some(&last)) = (retention.head, retention.snapshots.last()) {
+            self.limit_damaged_layers(shard, last);
+        }
+        let extents = self.0.damage.update(shard, |damage| Vec::from_iter(damage.extents.keys().copied()));
+        for index in extents.into_iter().flatten() {
+            for delta in retention.deltas() {
+                let is_affected = |damage: &mut ShardDamage| damage.is_uncertain(index, Blocks::ALL, delta);
+                if self.0.damage.update(shard, is_affected) != Some(true) {
+                    continue;
+                }
+                let checksums = self.delta_checksums(shard, delta, index).await?;
+                let blocks =
+                    Vec::from_iter(Blocks::ALL.singles().zip(checksums.map(|sum| sum != Checksum::LOST)));
+                for run in blocks.chunk_by(|a, b| a.1 == b.1) {
+                    if let [(first, true), ..] = run
+                        && let Some(certain) = Blocks::new(first.first(), run.len() as u32)
+                    {
+                        self.mark_repaired(shard, Some(delta), (index, certain)).await?;
+                    }
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Names the segments that may have had shards in a lane that may lack some, before any shard is added. Their

@@ -105,6 +105,9 @@ impl<W: World> Lane<W> {
         };
         let slot = inner.require_shard(shard)?;
         inner.record_retention(slot, retention);
+        if self.condition(shard) == ShardCondition::Damaged {
+            Box::pin(self.forget_hidden_damage(shard, retention)).await?;
+        }
         let extents = inner.layers.index.borrow().extents(slot);
         reclaimer.pass(extents, None, &mut pace).await?;
         let mut drained = BTreeSet::new();
