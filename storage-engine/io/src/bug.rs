@@ -94,6 +94,8 @@ bugs! {
     FailDeviceOnBadMetadata = "S22",
     /// The blocks that lost metadata may have described are served as if nothing had been lost.
     ServeUncertainBlocks = "S22",
+    /// A lane is served although its journal ends before the position that its node has recorded.
+    IgnoreJournalPosition = "S25",
     /// FUA does not flush a volatile cache.
     FuaWithoutFlush = "S6",
     /// An extent is closed, or the tail moves, before the data is flushed.

@@ -125,7 +125,9 @@ fn detection(bug: Bug) -> Detection {
             InTestFile("store/tests/lane/recovery.rs")
         }
         Bug::SkipHashProof | Bug::FreeRacingWrite | Bug::HoleInBase => RESYNC,
-        Bug::FailDeviceOnBadMetadata | Bug::ServeUncertainBlocks => InTestFile("store/tests/lane/damage.rs"),
+        Bug::FailDeviceOnBadMetadata | Bug::ServeUncertainBlocks | Bug::IgnoreJournalPosition => {
+            InTestFile("store/tests/lane/damage.rs")
+        }
         Bug::CommitBeforeEqual | Bug::ReconcileWritesOnly => InTestFile("replication/src/recovery/tests.rs"),
         Bug::AdoptWithoutVersion
         | Bug::CommitWithoutLastReplica

@@ -113,6 +113,7 @@ impl ReplicaDevice {
             close_after: Duration::from_millis(*random.pick(&[0, 0, 500, 60_000])),
             early_bytes: random.between(1, 200) as usize,
             non_atomic_writes: false,
+            ..LaneConfig::default()
         };
         let replica = ReplicaId(Uuid::from_u128(u128::from(number) + 1));
         simulation.note(format!("{name}: {:?}, {config:?}, faulty {faulty}", layout.geometry()));

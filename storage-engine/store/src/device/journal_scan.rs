@@ -4,8 +4,8 @@ use ashlar_io::{DiskError, World};
 
 use super::block_io::BlockIo;
 use crate::format::{JournalBlock, Root, Superblock};
-use crate::lane::LaneLocation;
 use crate::lane::recovery::scan;
+use crate::lane::{JournalPosition, LaneLocation};
 
 /// Bounds and watermarks of the live part of a journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub(super) async fn scan<W: World>(
 ) -> Result<JournalSummary, DiskError> {
     let site = LaneLocation { device: superblock.device, layout: superblock.layout, lane: root.lane };
     let mut landed = 0;
-    let end = scan::journal(blocks.world, blocks.disk, &site, root, |block| {
+    let end = scan::journal(blocks.world, blocks.disk, &site, (root, JournalPosition::default()), |block| {
         landed = block.header.landed.max(landed);
         visit(block);
     })

@@ -73,8 +73,9 @@ pub use self::recovery::OpenError;
 pub use self::slabs::SlabMap;
 pub use self::staging::STAGING_EXTENTS;
 pub use self::types::{
-    BufferSource, Change, ExtentReport, LaneConfig, LaneError, LaneLocation, Occupancy, Order, Origin,
-    ReadData, ShardMarks, ShardReport, ShardSlot, ShardStage, Space, TailKind, TailRecord, Verdict, Write,
+    BufferSource, Change, ExtentReport, JournalPosition, LaneConfig, LaneError, LaneLocation, Occupancy,
+    Order, Origin, ReadData, ShardMarks, ShardReport, ShardSlot, ShardStage, Space, TailKind, TailRecord,
+    Verdict, Write,
 };
 
 /// Immutable data type of a [`World`].
@@ -536,6 +537,11 @@ impl<W: World> Lane<W> {
             }
             self.0.journal.on_stop.notified().await;
         }
+    }
+
+    /// Returns the position that the journal has durably reached.
+    pub fn position(&self) -> JournalPosition {
+        self.0.journal.position()
     }
 
     /// Returns the lane's statistics.

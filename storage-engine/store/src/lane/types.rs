@@ -269,7 +269,16 @@ pub struct Occupancy {
     pub slabs: u64,
 }
 
-/// Lane tuning parameters.
+/// A point in a lane's history. Later points compare as greater (PROTOCOL S25).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub struct JournalPosition {
+    /// Incremented each time the lane is opened.
+    pub incarnation: u32,
+    /// Sequence number of the newest durable block of that incarnation that changes a shard, or 0 if there is none.
+    pub sequence: u64,
+}
+
+/// Parameters for opening a lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LaneConfig {
     /// Checksum pages kept in memory, 4 KiB each (S11).
@@ -281,6 +290,9 @@ pub struct LaneConfig {
     pub early_bytes: usize,
     /// Stage writes even if the disk does not report that it tears blocks (S9).
     pub non_atomic_writes: bool,
+    /// An earlier result of [`super::Lane::position`]. A lane that falls short of it has lost changes, and opens with
+    /// all its shards damaged (S25).
+    pub reached: JournalPosition,
 }
 
 impl Default for LaneConfig {
@@ -291,6 +303,7 @@ impl Default for LaneConfig {
             close_after: Duration::from_secs(60),
             early_bytes: 2048,
             non_atomic_writes: false,
+            reached: JournalPosition::default(),
         }
     }
 }

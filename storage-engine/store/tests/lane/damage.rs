@@ -6,7 +6,9 @@ use ashlar_io::{Bug, World};
 use ashlar_sim::disk::Content;
 use ashlar_sim::world::SimWorld;
 use ashlar_store::format::{Extent, JournalBlock, Record, Root, RootHeader, Slab, Slot};
-use ashlar_store::lane::{Lane, LaneConfig, LaneError, ReadData, ShardCondition, ShardSlot, TransferError};
+use ashlar_store::lane::{
+    JournalPosition, Lane, LaneConfig, LaneError, ReadData, ShardCondition, ShardSlot, TransferError,
+};
 use ashlar_store::{Blocks, Checksum, ExtentId, SegmentId, ShardId};
 use futures_util::future::join_all;
 
@@ -54,8 +56,13 @@ impl Fixture {
 
     /// Opens lane 0 and lists the extents of its shards.
     async fn reopen(&self, lane: impl Sized) -> Lane<SimWorld> {
+        self.reopen_at(lane, JournalPosition::default()).await
+    }
+
+    /// Like [`Self::reopen`], for a lane that is known to have reached a position.
+    async fn reopen_at(&self, lane: impl Sized, reached: JournalPosition) -> Lane<SimWorld> {
         self.kill(lane).await;
-        let lane = self.open().await;
+        let lane = self.open_with(LaneConfig { reached, ..LaneConfig::default() }).await;
         lane.shards().into_values().for_each(|shard| lane.limit_damaged_extents(shard, EXTENTS));
         lane
     }
@@ -117,7 +124,8 @@ fn any_journal_block_is_restored_from_its_copy() {
             }
             let mut lane = lane;
             for _ in 0..2 {
-                lane = fixture.reopen(lane).await;
+                let reached = lane.position();
+                lane = fixture.reopen_at(lane, reached).await;
                 assert_eq!([contents(&lane, 0).await, contents(&lane, 1).await], [EXPECTED; 2], "{sequence}");
             }
         });
@@ -281,6 +289,33 @@ fn root_whose_journal_was_overwritten_exposes_no_older_data() {
         let lane = fixture.reopen(()).await;
         assert_eq!(contents(&lane, 0).await, [None; 3]);
     });
+}
+
+#[test]
+fn lane_with_older_contents_exposes_no_older_data() {
+    let expect = |restarts: bool, expected: [Option<u8>; 3]| {
+        async move |fixture: Fixture| {
+            let mut lane = fixture.populate(1).await;
+            let image = fixture.device.image();
+            if restarts {
+                lane = fixture.reopen(lane).await;
+            }
+            let (before, slot) = (lane.position(), lane.slot(shard(0)).expect("shard exists"));
+            fixture.write(&lane, slot, id(0, 0), blocks(0, 1), 9).await.expect("overwrite block");
+            let reached = if restarts { before } else { lane.position() };
+            fixture.kill(lane).await;
+            drop(fixture.open_disk().await);
+            fixture.device.roll_back(image);
+            let lane = fixture.reopen_at((), reached).await;
+            assert_eq!(contents(&lane, 0).await, expected);
+            lane.mark_repaired(shard(0), None, (0, Blocks::ALL)).await.expect("repair extent");
+            let lane = fixture.reopen_at(lane, reached).await;
+            assert_eq!(contents(&lane, 0).await, [Some(1), expected[1], expected[2]]);
+        }
+    };
+    run(expect(false, [None; 3]));
+    run(expect(true, [None; 3]));
+    run_with_bug(Bug::IgnoreJournalPosition, expect(false, EXPECTED));
 }
 
 #[test]

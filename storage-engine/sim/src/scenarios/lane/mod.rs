@@ -150,6 +150,7 @@ impl Engine {
             // Use the default, or a small value that keeps several journal blocks in flight at any load.
             early_bytes: if random.coin() { 2048 } else { random.between(1, 200) as usize },
             non_atomic_writes: false,
+            ..LaneConfig::default()
         };
         let blocks =
             (0..EXTENTS).flat_map(|extent| (0..BLOCKS).map(move |block| shard::address(extent, block)));

@@ -25,7 +25,7 @@ use ashlar_io::{Buffer, Bug, Disk, DiskError, World};
 use self::progress::{BlockState, Progress};
 use super::DataOf;
 use super::flush::DeviceFlushes;
-use super::types::{LaneError, LaneLocation};
+use super::types::{JournalPosition, LaneError, LaneLocation};
 use crate::format::journal::RECORD_BYTES;
 use crate::format::journal_anchor::ANCHOR_INTERVAL;
 use crate::format::{JournalAnchor, JournalBuilder, JournalHeader, RecentBlocks, Record};
@@ -105,6 +105,16 @@ struct InFlightBlock {
     written: bool,
     /// Landed watermark in the block's header.
     landed: u64,
+    changes_shards: bool,
+}
+
+/// What a flush covers.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct FlushCoverage {
+    written: u64,
+    change_written: u64,
+    landed_written: u64,
+    completed: u64,
 }
 
 struct JournalState<B> {
@@ -126,6 +136,9 @@ struct JournalState<B> {
     written: u64,
     /// With a volatile cache: all blocks below are flushed (S5, S6).
     flushed: u64,
+    /// The newest written and the newest durable block of this incarnation that change a shard, or 0 (S25).
+    change_written: u64,
+    change_durable: u64,
     progress: Progress,
     /// All records below have landed: completed and, on a volatile device, flushed.
     landed: u64,
@@ -209,6 +222,8 @@ impl<W: World> Journal<W> {
             in_flight: VecDeque::new(),
             written: resume.sequence,
             flushed: resume.sequence,
+            change_written: 0,
+            change_durable: 0,
             progress: Progress::new(resume.record),
             landed: resume.landed,
             landed_sent: resume.landed,
@@ -559,9 +574,15 @@ impl<W: World> Journal<W> {
             landed,
         };
         state.landed_sent = landed;
-        state.needs_successor = block.builder.changes_shards();
+        let changes_shards = block.builder.changes_shards();
+        state.needs_successor = changes_shards;
         state.first_records.push_back(block.state.first_record);
-        state.in_flight.push_back(InFlightBlock { state: block.state, written: false, landed });
+        state.in_flight.push_back(InFlightBlock {
+            state: block.state,
+            written: false,
+            landed,
+            changes_shards,
+        });
         let LaneLocation { device, layout, lane } = &self.site;
         let (buffer, crc) =
             block.builder.seal_with_copies(&header, &mut state.recent, (layout, *device, *lane));
@@ -591,31 +612,35 @@ impl<W: World> Journal<W> {
         while state.in_flight.front().is_some_and(|sent| sent.written) {
             let Some(sent) = state.in_flight.pop_front() else { break };
             sent.state.mark_durable();
+            if sent.changes_shards {
+                state.change_written = state.written;
+            }
             state.written += 1;
             state.landed_written = sent.landed;
         }
         if !self.volatile {
-            state.landed_durable = state.landed_written;
+            (state.landed_durable, state.change_durable) = (state.landed_written, state.change_written);
         }
         drop(state);
         self.schedule_write();
     }
 
-    /// Returns the positions that a flush starting now covers: written blocks, their landed watermark and completed
-    /// records.
-    pub(super) fn before_flush(&self) -> (u64, u64, u64) {
+    /// Returns what a flush covers that starts now.
+    pub(super) fn before_flush(&self) -> FlushCoverage {
         let mut state = self.state.borrow_mut();
         self.update_watermarks(&mut state);
-        (state.written, state.landed_written, state.progress.completed)
+        let JournalState { written, change_written, landed_written, .. } = *state;
+        FlushCoverage { written, change_written, landed_written, completed: state.progress.completed }
     }
 
-    /// Records a successful flush, given the positions from [`Journal::before_flush`].
-    pub(super) fn after_flush(&self, (written, landed, completed): (u64, u64, u64)) {
+    /// Records a successful flush.
+    pub(super) fn after_flush(&self, covered: FlushCoverage) {
         let mut state = self.state.borrow_mut();
-        state.flushed = state.flushed.max(written);
-        state.landed_durable = state.landed_durable.max(landed);
+        state.flushed = state.flushed.max(covered.written);
+        state.change_durable = state.change_durable.max(covered.change_written);
+        state.landed_durable = state.landed_durable.max(covered.landed_written);
         if self.volatile && !state.in_doubt {
-            state.landed = state.landed.max(completed);
+            state.landed = state.landed.max(covered.completed);
         }
     }
 
@@ -683,6 +708,11 @@ impl<W: World> Journal<W> {
     /// Returns the sequence number up to which all blocks are written.
     pub(super) fn written_through(&self) -> u64 {
         self.state.borrow().written - 1
+    }
+
+    pub(super) fn position(&self) -> JournalPosition {
+        let state = self.state.borrow();
+        JournalPosition { incarnation: state.incarnation, sequence: state.change_durable }
     }
 
     /// Returns the number of the next record.

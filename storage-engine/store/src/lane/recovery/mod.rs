@@ -322,7 +322,8 @@ async fn replay<W: World>(
     }
     let (cache, damage) = (ChecksumCache::new(config.cache_pages), root.damage.clone().unwrap_or_default());
     let mut replay = Replay::new(tables, cache, site.lane, Arc::clone(slabs), lost_headers, damage);
-    let mut end = scan::journal(world, disk, site, root, |block| replay.block(block)).await?;
+    let mut end =
+        scan::journal(world, disk, site, (root, config.reached), |block| replay.block(block)).await?;
     replay.finish(world).await;
     if end.sequence - end.tail >= site.layout.journal(site.lane).blocks {
         return Err(OpenError::JournalFull { lane: site.lane });

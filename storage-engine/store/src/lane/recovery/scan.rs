@@ -1,4 +1,4 @@
-//! Scans the journal ring from its tail (PROTOCOL S5, S21).
+//! Scans the journal ring from its tail (PROTOCOL S5, S21, S25).
 //!
 //! 1. Follow the chain of valid blocks. After a crash it simply ends.
 //! 2. Search the rest of the ring, or as far as the anchor allows, for blocks that declare later ones durable.
@@ -13,7 +13,7 @@ use ashlar_io::{BLOCK_BYTES, Bug, DiskError, World};
 use futures_util::stream::{self, StreamExt};
 
 use super::super::retry;
-use super::super::types::LaneLocation;
+use super::super::types::{JournalPosition, LaneLocation};
 use crate::format::block::unverified_generation;
 use crate::format::journal::RECORD_BYTES;
 use crate::format::journal_anchor::ANCHOR_INTERVAL;
@@ -118,6 +118,20 @@ impl Evidence {
         self.incarnation = self.incarnation.max(header.incarnation);
     }
 
+    /// Adds the position that the lane is known to have reached. Returns whether all blocks that were found are older.
+    fn add_position(&mut self, reached: JournalPosition, tail: u64) -> bool {
+        let found = JournalPosition {
+            incarnation: self.incarnation,
+            sequence: self.newest.max(tail.saturating_sub(1)),
+        };
+        if found < reached {
+            self.incarnation = reached.incarnation;
+        } else if found.incarnation == reached.incarnation && reached.sequence > self.acked_through {
+            (self.acked_through, self.witness) = (reached.sequence, reached.incarnation);
+        }
+        found < reached
+    }
+
     /// Returns whether a block is known not to be left over from beyond the end that an earlier recovery found.
     fn vouches_for(&self, block: &JournalBlock<'_>) -> bool {
         block.header.sequence <= self.acked_through || block.header.incarnation >= self.witness
@@ -129,7 +143,7 @@ pub(crate) async fn journal<W: World>(
     world: &W,
     disk: &W::Disk,
     site: &LaneLocation,
-    root: &Root,
+    (root, reached): (&Root, JournalPosition),
     mut visit: impl FnMut(&JournalBlock<'_>),
 ) -> Result<JournalEnd, DiskError> {
     let (ring, anchor) = (site.layout.journal(site.lane).blocks, read_anchor(world, disk, site).await?);
@@ -166,12 +180,19 @@ pub(crate) async fn journal<W: World>(
         }
     })
     .await?;
+    let is_rolled_back = !world.bug(Bug::IgnoreJournalPosition) && evidence.add_position(reached, root.tail);
+    if is_rolled_back {
+        tracing::error!(
+            device = %site.device, lane = site.lane,
+            "journal is older than at its last use: the device was restored from an image or has lost writes"
+        );
+    }
     let is_ignored = world.bug(Bug::IgnoreGapBelowAcked) && !end.first_records.is_empty();
     if evidence.acked_through >= end.sequence && !is_ignored {
         Box::pin(pass_gaps(world, disk, site, (&mut end, evidence), visit)).await?;
     }
     let is_unreadable = |sequence| unreadable.contains(&site.layout.journal_block(site.lane, sequence));
-    if (end.sequence..end.sequence + UNREADABLE_RUN_BLOCKS).all(is_unreadable) {
+    if is_rolled_back || (end.sequence..end.sequence + UNREADABLE_RUN_BLOCKS).all(is_unreadable) {
         end.skip(ShardMask::ALL);
     }
     if !end.is_linked && !end.gaps.is_empty() {
