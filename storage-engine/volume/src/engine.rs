@@ -16,6 +16,7 @@ use tokio::sync::Mutex;
 use uuid::Uuid;
 
 use crate::data_core::DataCore;
+use crate::journal_positions::JournalPositions;
 use crate::moves::Mover;
 use crate::placement::PlacementMap;
 use crate::platform::{CoreStopped, DeviceOf, Platform};
@@ -55,6 +56,7 @@ pub struct Engine<P: Platform> {
     /// The lock also serializes opening and freeing replicas with attaching and detaching devices. It is never held
     /// while waiting for the control plane.
     pub(crate) placement: Mutex<PlacementMap>,
+    pub(crate) journal_positions: JournalPositions,
     pub(crate) mover: Mover,
     pub(crate) scrubber: Scrubber,
     /// All working lanes allow layers (SNAPSHOTS F1).

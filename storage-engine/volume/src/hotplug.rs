@@ -129,6 +129,7 @@ impl<P: Platform> Engine<P> {
     pub(crate) async fn detach_device(&self, device: Uuid, reason: String) -> Result<(), CoreStopped> {
         // Stop the lanes before locking, because the lock holder may be blocked on this device.
         self.stop_lanes(device, reason.clone()).await?;
+        self.update_journal_positions().await?;
         let mut map = self.placement.lock().await;
         map.devices.remove(&device);
         self.platform.core_allocator().release_lanes(device);
@@ -252,6 +253,7 @@ impl<P: Platform> Engine<P> {
         };
         let opening = (0..).zip(cores).map(|(lane, core)| {
             let (handle, slabs) = (device.handle.clone(), Arc::clone(&slabs));
+            let config = LaneConfig { reached: self.journal_positions.get(id.0, lane), ..config };
             self.platform.run_on(*core, move |core| async move {
                 let opened =
                     core.open_lane(handle, LaneLocation { device: id, layout, lane }, slabs, config).await;

@@ -10,6 +10,7 @@
 //! | `engine` | the engine's state and access to the data cores |
 //! | `device_discovery` | finding, locking and claiming devices |
 //! | `hotplug` | device failure and return |
+//! | `journal_positions` | detection of devices that return with older contents |
 //! | `device_admin` | adding, retiring and replacing devices |
 //! | `pool_import` | taking over the pool of another node, and giving one up |
 //! | `layers` | enabling snapshots and clones in the on-disk format |
@@ -36,6 +37,7 @@ mod device_discovery;
 mod engine;
 mod error;
 mod hotplug;
+mod journal_positions;
 mod layers;
 mod moves;
 mod placement;
@@ -57,6 +59,7 @@ pub use core_allocator::{ConnectionKey, CoreAllocator, NumaNode};
 pub use device_admin::OnOtherPool;
 pub use engine::Engine;
 pub use error::{DeviceError, EngineError, MoveError, RecoverError};
+pub use journal_positions::JournalPositions;
 pub use moves::{MovePolicy, MoveProgress, MoveReason};
 pub use placement::Clones;
 pub use platform::{CoreStopped, DeviceOf, Platform};

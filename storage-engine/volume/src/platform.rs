@@ -80,6 +80,12 @@ pub trait Platform: Clone + 'static {
     /// process. Returns `None` if such a loss cannot be detected (PROTOCOL R30).
     fn cache_id(&self, device: &DeviceOf<Self>) -> impl Future<Output = Option<String>>;
 
+    /// Returns what [`Self::save_journal_positions`] has last stored, or fails with [`io::ErrorKind::NotFound`].
+    fn load_journal_positions(&self) -> impl Future<Output = io::Result<Vec<u8>>>;
+
+    /// Atomically and durably replaces a small record that is kept apart from the devices (PROTOCOL S25).
+    fn save_journal_positions(&self, bytes: Vec<u8>) -> impl Future<Output = io::Result<()>>;
+
     /// Returns the memory that the checksum caches of all lanes may use together, in bytes.
     fn cache_bytes(&self) -> u64;
 

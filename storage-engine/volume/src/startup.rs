@@ -7,6 +7,7 @@ use tokio::sync::Mutex;
 
 use crate::engine::Engine;
 use crate::error::{EngineError, RecoverError};
+use crate::journal_positions::{self, JournalPositions};
 use crate::placement::PlacementMap;
 use crate::platform::Platform;
 use crate::settings::EngineSettings;
@@ -72,6 +73,7 @@ impl<P: Platform> Engine<P> {
             faults: Default::default(),
             placement: Mutex::new(PlacementMap::default()),
             has_layers: Default::default(),
+            journal_positions: JournalPositions::load(&platform).await,
             mover: Default::default(),
             scrubber: scrub_scheduler::Scrubber::new(settings.scrub),
             devices_changed: Default::default(),
@@ -89,6 +91,7 @@ impl<P: Platform> Engine<P> {
             engine.spawn(scrub_scheduler::run(Rc::clone(&engine), interval));
         }
         engine.spawn(state_backup::run(Rc::clone(&engine)));
+        engine.spawn(journal_positions::run(Rc::clone(&engine)));
         engine.spawn(moves::run(Rc::clone(&engine)));
         engine.spawn(hotplug::run(Rc::clone(&engine)));
         Ok(engine)

@@ -102,6 +102,7 @@ pub(crate) struct Machine {
     /// The pools in the configuration file.
     pools: RefCell<BTreeMap<String, PoolSettings>>,
     pub(crate) metadata: Rc<RefCell<Rows>>,
+    pub(crate) journal_positions: Rc<RefCell<Option<Vec<u8>>>>,
     raft: RefCell<RaftDatabase>,
     disk: Cell<DiskId>,
     instances: RefCell<Vec<Instance>>,
@@ -260,6 +261,7 @@ impl Cluster {
             state_disk: Rc::default(),
             is_starved: Cell::new(false),
             metadata: Rc::default(),
+            journal_positions: Rc::default(),
             raft: RefCell::default(),
             disk: Cell::new(DiskId(new_id(&self.world))),
             instances: RefCell::default(),
@@ -336,7 +338,9 @@ impl Cluster {
         let world =
             self.simulation.start(ProcessSettings { drift_ppm, ..ProcessSettings::named(&machine.name) });
         let (network, drives) = (self.network.clone(), Rc::clone(&machine.drives));
-        let node = SimNode { world: world.clone(), machine: machine.index, network, drives };
+        let journal_positions = Rc::clone(&machine.journal_positions);
+        let node =
+            SimNode { world: world.clone(), machine: machine.index, network, drives, journal_positions };
         let process = Rc::new(Process {
             world: world.clone(),
             platform: SimPlatform::start(
@@ -467,7 +471,12 @@ impl Cluster {
     /// Powers a machine off and erases everything but its drives and its configuration file.
     pub(crate) fn reinstall(&self, machine: &Machine) {
         self.cut_power(machine);
-        drop((machine.identity.take(), machine.raft.take(), machine.metadata.take()));
+        drop((
+            machine.identity.take(),
+            machine.raft.take(),
+            machine.metadata.take(),
+            machine.journal_positions.take(),
+        ));
     }
 
     /// Kills a machine's process.

@@ -35,6 +35,7 @@ pub(crate) struct SimNode {
     pub(crate) machine: usize,
     pub(crate) network: Network,
     pub(crate) drives: Drives,
+    pub(crate) journal_positions: Rc<RefCell<Option<Vec<u8>>>>,
 }
 
 pub(crate) struct SimCore {
@@ -217,6 +218,15 @@ impl Platform for SimPlatform {
     async fn cache_id(&self, (index, _): &LockedDrive) -> Option<String> {
         let drive = &self.node.drives.borrow()[*index];
         drive.has_cache_id.get().then(|| drive.device.power_losses().to_string())
+    }
+
+    async fn load_journal_positions(&self) -> io::Result<Vec<u8>> {
+        self.node.journal_positions.borrow().clone().ok_or(io::ErrorKind::NotFound.into())
+    }
+
+    async fn save_journal_positions(&self, bytes: Vec<u8>) -> io::Result<()> {
+        self.node.journal_positions.replace(Some(bytes));
+        Ok(())
     }
 
     fn cache_bytes(&self) -> u64 {

@@ -144,8 +144,8 @@ async fn start_engine(
         }
         pools.insert(name.to_string(), pool);
     }
-    let platform =
-        NodePlatform::start(cores.clone(), config.cores.buffers, connector, memory_devices).await?;
+    let (buffers, directory) = (config.cores.buffers, &config.state_directory);
+    let platform = NodePlatform::start(cores.clone(), buffers, connector, directory, memory_devices).await?;
     let replica_wait = config.cluster.as_ref().and_then(|cluster| cluster.replica_wait);
     let settings = EngineSettings {
         pools,

@@ -6,9 +6,11 @@ mod peer_links;
 mod reactor_core;
 
 use std::collections::BTreeMap;
-use std::io;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use ashlar_io::Instant;
@@ -24,12 +26,16 @@ use uuid::Uuid;
 pub(crate) use peer_links::{PeerConnector, accept_link};
 pub(crate) use reactor_core::{ReactorCore, current_core};
 
+/// The file in the state directory that holds the journal positions.
+const POSITIONS_FILE: &str = "journal-positions.json";
+
 /// See the [module documentation](self).
 #[derive(Debug, Clone)]
 pub(crate) struct NodePlatform {
     cores: CoresHandle,
     allocator: CoreAllocator,
     cache_bytes: u64,
+    state_directory: Arc<Path>,
     /// In-memory devices by their synthetic paths.
     memory_devices: Rc<BTreeMap<PathBuf, AnyDevice>>,
 }
@@ -40,6 +46,7 @@ impl NodePlatform {
         cores: CoresHandle,
         buffers: BufferCounts,
         connector: &PeerConnector,
+        state_directory: &Path,
         memory_devices: BTreeMap<PathBuf, AnyDevice>,
     ) -> Result<Self, ReactorError> {
         for core in cores.ids() {
@@ -49,7 +56,8 @@ impl NodePlatform {
         let allocator = CoreAllocator::new(cores.ids().map(|core| Some(cores.numa_node(core)?.0)), |_| false);
         let cache_bytes =
             memory::cache_bytes(memory::limit_bytes(), (buffers.bytes() * cores.count()) as u64);
-        Ok(Self { cores, allocator, cache_bytes, memory_devices: Rc::new(memory_devices) })
+        let (state_directory, memory_devices) = (state_directory.into(), Rc::new(memory_devices));
+        Ok(Self { cores, allocator, cache_bytes, state_directory, memory_devices })
     }
 }
 
@@ -106,7 +114,7 @@ impl Platform for NodePlatform {
     }
 
     fn block_devices(&self) -> Vec<PathBuf> {
-        let entries = std::fs::read_dir("/sys/class/block").into_iter().flatten().flatten();
+        let entries = fs::read_dir("/sys/class/block").into_iter().flatten().flatten();
         entries.map(|entry| Path::new("/dev").join(entry.file_name())).collect()
     }
 
@@ -131,6 +139,25 @@ impl Platform for NodePlatform {
     async fn cache_id(&self, device: &AnyDevice) -> Option<String> {
         let AnyDevice::File(file) = device.clone() else { return None };
         spawn_blocking(move || devices::cache_id(file.path()).filter(|_| file.is_at_path())).await.ok()?
+    }
+
+    async fn load_journal_positions(&self) -> io::Result<Vec<u8>> {
+        let path = self.state_directory.join(POSITIONS_FILE);
+        spawn_blocking(move || fs::read(path)).await?
+    }
+
+    async fn save_journal_positions(&self, bytes: Vec<u8>) -> io::Result<()> {
+        let directory = Arc::clone(&self.state_directory);
+        let replace = move || {
+            let path = directory.join(POSITIONS_FILE);
+            let new = path.with_extension("new");
+            let mut file = File::create(&new)?;
+            file.write_all(&bytes)?;
+            file.sync_data()?;
+            fs::rename(new, path)?;
+            File::open(directory)?.sync_all()
+        };
+        spawn_blocking(replace).await?
     }
 
     fn cache_bytes(&self) -> u64 {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use ashlar_io::{DiskError, DiskOperation, World};
 use ashlar_replication::{Layout, LocalPeer, MembershipError, PeerError, ReplicaId};
 use ashlar_store::lane::{
-    DamageReport, Lane, LaneConfig, LaneLocation, Occupancy, OpenError, ShardStage, SlabMap,
+    DamageReport, JournalPosition, Lane, LaneConfig, LaneLocation, Occupancy, OpenError, ShardStage, SlabMap,
 };
 use ashlar_store::{SegmentId, ShardId};
 use futures_util::future::join_all;
@@ -69,6 +69,10 @@ impl<C: CorePlatform> DataCore<C> {
 
     pub(crate) fn occupancy(&self) -> Vec<(LaneId, Occupancy)> {
         self.lanes.borrow().iter().map(|(id, lane)| (*id, lane.occupancy())).collect()
+    }
+
+    pub(crate) fn journal_positions(&self) -> Vec<(LaneId, JournalPosition)> {
+        self.lanes.borrow().iter().map(|(id, lane)| (*id, lane.position())).collect()
     }
 
     /// Returns the damage of each lane. One that may have lost whole shards first gets the `segments` of its device.
