@@ -175,6 +175,7 @@ impl<E: Environment> Agent<E> {
                 || takeover::may_lose_writes(&state, volume, removal.segment.index, &all_reached)
         });
         let changes_unwritten = removals.iter().any(is_unwritten);
+        let absent = Vec::from_iter(removals.iter().map(|removal| ReplicaId(removal.replica.0)));
         self.commit_members(removals).await?;
         if changes_unwritten {
             state = self.env.read().await?.state;
@@ -200,7 +201,8 @@ impl<E: Environment> Agent<E> {
         }
         self.apply_io_limits(primary).await?;
         let route = primary.route.clone();
-        let admitted = self.engine.on_all_cores(move |core| async move { core.admit_io(id, route, &sets) });
+        let admitted =
+            self.engine.on_all_cores(move |core| async move { core.admit_io(id, route, &sets, absent) });
         admitted.await?.into_iter().collect::<Result<(), _>>()?;
         self.apply_resync_limit(primary).await
     }

@@ -52,9 +52,17 @@ pub(crate) struct ReplicaHistory {
     pub(crate) later: BTreeSet<Version>,
     /// The extents that had changed on neither side when the running resync listed them.
     pub(crate) unchanged: BTreeSet<(Delta, u32)>,
+    /// The damaged extents that had not been written since the takeover, if the replica was in sync until then.
+    pub(crate) unwritten_since_open: BTreeSet<(Delta, u32)>,
 }
 
 impl ReplicaHistory {
+    /// Forgets what holds only while the replica receives every write of the running resync.
+    pub(crate) fn forget_extents(&mut self) {
+        self.unchanged.clear();
+        self.unwritten_since_open.clear();
+    }
+
     /// Returns whether the replica had all updates that another replica's block reflects.
     pub(crate) fn covers(&self, provenance: &Provenance) -> bool {
         self.end.is_some_and(|end| {

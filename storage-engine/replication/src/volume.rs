@@ -334,6 +334,12 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         }
     }
 
+    /// Names the replicas that were in sync until this takeover removed them for being absent. They have every write
+    /// of earlier epochs, so they can heal blocks whose metadata the others have lost (PROTOCOL R27).
+    pub fn set_absent_at_open(&self, replicas: impl IntoIterator<Item = ReplicaId>) {
+        self.group.absent_at_open.replace(replicas.into_iter().collect());
+    }
+
     /// Limits the resync rate, in bytes per second. With `None`, only the throttles of the devices apply.
     pub fn set_resync_limit(&self, limit: Option<TokenBucket>) {
         self.group.resync_limit.replace(limit);

@@ -17,7 +17,7 @@ use std::rc::Rc;
 
 use ashlar_io::{Buffer, Bug, World};
 use ashlar_store::lane::{LayerUpdate, ReadData};
-use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, ShardId, Version};
+use ashlar_store::{Blocks, COUNTER_MAX, Checksum, EXTENT_BLOCKS, ShardId, Version};
 use uuid::Uuid;
 
 use crate::digest::{chunks, group_runs, max_read_blocks};
@@ -34,6 +34,10 @@ use crate::shard::{
     WhenFull,
 };
 use in_doubt::{BlockVersions, InDoubtBlocks, Scope};
+
+/// Sequence numbers that are skipped if every replica may have lost its newest records: more than a shard uses in a
+/// month, and few enough for millions of such takeovers.
+const LOST_SEQUENCES_MAX: u64 = 1 << 38;
 
 /// Failure to open a shard.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -183,9 +187,12 @@ pub(crate) async fn open<W: World, P: Peer<W>, M: Membership>(
     if seen.epoch >= epoch {
         return Err(OpenError::StaleEpoch { shard: id, epoch, seen: seen.epoch });
     }
-    let last = if shard.world.bug(Bug::RestartSequence) { 0 } else { seen.sequence };
+    let are_damaged = reports.iter().all(|entry| entry.report.condition == Condition::Damaged);
+    let used =
+        seen.sequence + if are_damaged && seen.sequence < COUNTER_MAX / 2 { LOST_SEQUENCES_MAX } else { 0 };
+    let last = if shard.world.bug(Bug::RestartSequence) { 0 } else { used };
     *shard.sequence.borrow_mut() = Sequence::new(epoch, last);
-    shard.sequence_at_open.set(seen.sequence);
+    shard.sequence_at_open.set(used);
     for extent in reports.iter().flat_map(|entry| &entry.report.extents) {
         shard.set_present(extent.index, true);
     }

@@ -172,7 +172,7 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
         }
         member.is_compared.set(false);
         member.is_ahead.set(false);
-        member.history.borrow_mut().unchanged.clear();
+        member.history.borrow_mut().forget_extents();
         member.role.set(Role::Returning);
     }
     let was_full = matches!(member.failure.take(), Some(PeerError::NoSpace { .. }));
@@ -265,6 +265,18 @@ async fn find_changes<W: World, P: Peer<W>>(
         unchanged.extend(holes.map(|extent| extent.index));
         uncommitted.clone().for_each(|extent| _ = unchanged.remove(&extent));
         member.history.borrow_mut().unchanged.extend(unchanged.into_iter().map(|extent| (delta, extent)));
+        // A shard that was re-created since then has no base.
+        if base.epoch > 0 && shard.group.absent_at_open.borrow().contains(&member.replica) {
+            let unwritten = source.iter().filter(|extent| {
+                shard.damaged.borrow().contains(&extent.index)
+                    && Some(extent.last) <= shard.recovery_end.get()
+            });
+            member
+                .history
+                .borrow_mut()
+                .unwritten_since_open
+                .extend(unwritten.map(|extent| (delta, extent.index)));
+        }
         let on_source = BTreeSet::from_iter(source.iter().map(|extent| extent.index));
         let mut changed = changed_extents(&shard.world, base, [&source, &found], uncommitted);
         // The replica may have what the source has lost (PROTOCOL S23).
@@ -286,7 +298,7 @@ async fn join<W: World, P: Peer<W>>(
 ) -> Result<(), ResyncError> {
     check_attached(member)?;
     member.is_compared.set(true);
-    member.history.borrow_mut().unchanged.clear();
+    member.history.borrow_mut().forget_extents();
     member.role.set(Role::Joining);
     // Make all updates so far durable, so that a crash after the addition leaves no gap in the replica's history.
     shard.wait_complete().await;

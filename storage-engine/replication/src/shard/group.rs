@@ -2,6 +2,7 @@
 //! size of the volume.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::rc::{Rc, Weak};
 
 use ashlar_io::sync::Notify;
@@ -15,6 +16,7 @@ use super::{Limits, ShardState};
 use crate::allocation::AllocationCounter;
 use crate::dirty::DirtySet;
 use crate::history::HistoryState;
+use crate::membership::ReplicaId;
 use crate::range_lock::RangeLockTable;
 use crate::read_balance::ReadQueues;
 use crate::status::Counters;
@@ -43,6 +45,8 @@ pub(crate) struct ShardGroup<W: World, P> {
     /// The configured resync rate in bytes per second.
     pub(crate) resync_limit: RefCell<Option<TokenBucket>>,
     pub(crate) resync_limit_changed: Notify,
+    /// The replicas that were in sync until this takeover found them absent.
+    pub(crate) absent_at_open: RefCell<BTreeSet<ReplicaId>>,
     pub(crate) counters: Counters,
     pub(crate) dirty: RefCell<DirtySet>,
     pub(crate) allocation: RefCell<AllocationCounter>,
@@ -71,6 +75,7 @@ impl<W: World, P> ShardGroup<W, P> {
             history,
             resync_limit: RefCell::default(),
             resync_limit_changed: Notify::new(),
+            absent_at_open: RefCell::default(),
             counters: Counters::default(),
             dirty: RefCell::default(),
             allocation: RefCell::default(),

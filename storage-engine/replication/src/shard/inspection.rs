@@ -1,6 +1,7 @@
 //! Finds out what each replica has for blocks that ordinary reads cannot serve, and how far a returning replica can be
 //! trusted for them (PROTOCOL R26, R27).
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use ashlar_io::{BLOCK_BYTES, Bug, World};
@@ -133,7 +134,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     ///
     /// A returning replica is current if the extent has not changed since it left. It is also current if an
     /// in-sync replica has not touched the block since its own crash, and had nothing then that the returning replica
-    /// does not have. That is the case after a power cut from which one node boots later than the other.
+    /// does not have. That is the case after a power cut from which one node boots later than the other. Finally,
+    /// if the in-sync replicas have lost all record of the block, one that was in sync until the takeover is current
+    /// unless a host has since written the extent or seen the block.
     pub(super) async fn standings(
         self: &Rc<Self>,
         inspections: &[Inspection<P>],
@@ -154,9 +157,15 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             }
         }
         let delta = extent.delta.or_else(|| self.group.history.delta_of(Layer::BASE));
+        let mut in_sync = inspections.iter().filter(|inspection| inspection.role.is_required());
+        let is_unknown = in_sync.all(|inspection| inspection.block(block).stored == Checksum::LOST)
+            && Blocks::new(block, 1).is_some_and(|block| self.suspects.contains(extent.index, block));
         let standing = |Inspection { member, role, .. }: &Inspection<P>| {
             let history = member.history.borrow();
-            let is_current = delta.is_some_and(|delta| history.unchanged.contains(&(delta, extent.index)))
+            let is_in =
+                |extents: &BTreeSet<_>| delta.is_some_and(|delta| extents.contains(&(delta, extent.index)));
+            let is_current = is_in(&history.unchanged)
+                || is_unknown && is_in(&history.unwritten_since_open)
                 || provenances.iter().any(|provenance| history.covers(provenance))
                 || self.world.bug(Bug::TrustOutdatedReplica);
             match role.is_required() {

@@ -241,11 +241,18 @@ impl<C: CorePlatform> DataCore<C> {
         self.advance_takeover(id, Takeover::Opened(Rc::new(volume)))
     }
 
-    /// Applies the final in-sync sets and admits host I/O.
+    /// Applies the final in-sync sets and admits host I/O. `absent` are the members that the takeover has removed
+    /// because it did not reach them, or they had restarted.
     ///
     /// # Errors
     /// Fails if a local device has failed since the fence, because detaching it did not see this volume.
-    pub fn admit_io(&self, id: Uuid, route: ShardRoute, sets: &InSyncSets) -> Result<(), CoreError> {
+    pub fn admit_io(
+        &self,
+        id: Uuid,
+        route: ShardRoute,
+        sets: &InSyncSets,
+        absent: Vec<ReplicaId>,
+    ) -> Result<(), CoreError> {
         let takeover = self.takeovers.borrow_mut().remove(&id);
         let (Some(Takeover::Opened(volume)), Some(gate)) = (takeover, self.gate(id)) else {
             return Err(CoreError::NotRunning);
@@ -256,6 +263,7 @@ impl<C: CorePlatform> DataCore<C> {
             return Err(CoreError::DeviceFailed);
         }
         sets.iter().for_each(|(segment, set)| volume.apply_set(*segment, set.clone()));
+        volume.shards.set_absent_at_open(absent);
         volume.spawn(async |volume| volume.shards.verify_suspects().await);
         if let Some(flag) = route.dirty_flag(self.id) {
             volume.shards.publish_dirty(flag.clone());
