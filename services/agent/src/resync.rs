@@ -3,12 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use ashlar_control::state::Volume;
+use ashlar_control::command::{IntegrityChange, Proposer};
+use ashlar_control::ids::PoolId;
+use ashlar_control::state::{Replica, Volume};
+use ashlar_control::{Command, FeatureLevel};
 use ashlar_io::Bug;
-use ashlar_replication::{InSyncSet, ReplicaId};
+use ashlar_replication::{InSyncSet, ReplicaId, ResyncError};
 use ashlar_store::SegmentId;
 use ashlar_store::qos::TokenBucket;
-use ashlar_volume::data_core::{CoreId, Eviction, ReplicaLocation, ShardRoute};
+use ashlar_volume::data_core::{CoreError, CoreId, Eviction, ReplicaLocation, ShardRoute};
 use ashlar_volume::{Platform, RateLimit};
 use futures_util::future::join_all;
 
@@ -116,9 +119,9 @@ impl<E: Environment> Agent<E> {
                 assign_shards((primary.id, route.layout), written, &locations, self.platform().core_count());
             set_owners(&mut route, &plans);
         }
-        let mut outcome = Ok(());
+        let (mut outcome, mut newer_pools) = (Ok(()), BTreeSet::new());
         for (index, segment) in primary.unwritten.others(&primary.spec) {
-            for (replica, _) in segment
+            for (replica, Replica { pool, .. }) in segment
                 .replicas
                 .iter()
                 .filter(|(id, replica)| replica.in_sync.is_none() && !avoided.contains(&ReplicaId(id.0)))
@@ -132,10 +135,33 @@ impl<E: Environment> Agent<E> {
                     })
                 });
                 for started in join_all(starts).await {
-                    outcome = outcome.and(started?);
+                    let started = started?;
+                    if let Err(CoreError::Resync(_, ResyncError::SourceRolledBack { .. })) = started {
+                        newer_pools.insert(*pool);
+                    }
+                    outcome = outcome.and(started);
                 }
             }
         }
+        self.report_rollback(primary, newer_pools).await?;
         Ok(outcome?)
+    }
+
+    /// Stops the volume if any pool has committed writes that the in-sync replicas lack (PROTOCOL R33).
+    async fn report_rollback(
+        &self,
+        primary: &PrimaryVolume,
+        newer_pools: BTreeSet<PoolId>,
+    ) -> Result<(), AgentError> {
+        let level = self.dispatched.borrow().as_ref().map(|state| state.feature_level);
+        if newer_pools.is_empty() || level < Some(FeatureLevel::INTEGRITY) {
+            return Ok(());
+        }
+        tracing::error!(volume = %primary.spec.name, "stopping volume: its in-sync replicas were rolled back");
+        let proposer = Proposer { volume: primary.id, primary: self.local, epoch: primary.epoch };
+        self.commit(Command::ChangeIntegrity {
+            change: IntegrityChange::ReportRollback { proposer, newer_pools },
+        })
+        .await
     }
 }

@@ -7,6 +7,8 @@
 //!   can be lost.
 //! - Otherwise a stale replica becomes authoritative. All others are discarded, because their history diverges from the
 //!   new one (R5). So are the snapshots that the stale replica has missed (CONTROL C37).
+//!
+//! After a rollback (R33), the last case applies to every segment with a newer replica, whichever side is chosen.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,7 +65,13 @@ pub(super) fn accept(
     for index in 0..volume.segments.len() {
         let bytes = volume.segment_space(index as u64);
         let Some(segment) = volume.segments.get_mut(index) else { continue };
-        match select_recovery(state, segment, lost, is_usable) {
+        let is_rolled_back = segment.replicas.values().any(|replica| volume.integrity.is_newer(replica));
+        let recovery = if is_rolled_back {
+            Recovery::UseStaleReplica
+        } else {
+            select_recovery(state, segment, lost, is_usable)
+        };
+        match recovery {
             Recovery::Unneeded => continue,
             Recovery::StopWaiting => {
                 for replica in segment.replicas.values_mut().filter(|replica| !is_usable(replica)) {
@@ -74,11 +82,12 @@ pub(super) fn accept(
                 }
             }
             Recovery::UseStaleReplica => {
-                let kept = segment.replicas.iter().find(|(_, replica)| {
+                let kept = segment.replicas.iter().filter(|(_, replica)| {
                     (!replica.is_blank || replica.in_sync.is_some())
                         && state.node_of(replica.pool) == Some(from)
                         && is_usable(replica)
                 });
+                let kept = kept.min_by_key(|(_, replica)| !volume.integrity.is_newer(replica));
                 let Some((&kept, &replica)) = kept else {
                     return Err(Rejection::Invalid(format!(
                         "node {name} has no complete replica of segment {index}"
@@ -97,7 +106,8 @@ pub(super) fn accept(
         }
         segment.membership_epoch += 1;
     }
-    if evicted.is_empty() && discarded.is_empty() {
+    let newer_pools = std::mem::take(&mut volume.integrity.newer_pools);
+    if evicted.is_empty() && discarded.is_empty() && newer_pools.is_empty() {
         return Err(Rejection::InUse("the latest data is still available on reachable nodes".to_owned()));
     }
     (volume.primary, volume.primary_epoch) = (None, volume.primary_epoch + 1);

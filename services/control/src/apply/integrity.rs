@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use super::snapshots::served_by;
-use super::{Rejection, volumes};
+use super::{Rejection, replicas, volumes};
 use crate::Bug;
-use crate::command::IntegrityChange;
+use crate::command::{IntegrityChange, PrimaryChange, PrimaryChangeCause};
 use crate::ids::{PoolId, VolumeId};
 use crate::state::{
     Acceptance, EventKind, IntegrityEvent, LostRange, Scrub, ScrubCounts, ScrubStage, State, Volume,
@@ -26,6 +26,12 @@ pub(super) fn change(state: &mut State, change: &IntegrityChange) -> Result<(), 
             if pending.take_if(|acceptance| acceptance.id == *id).is_some() {
                 record_event(state, proposer.volume, IntegrityEvent::LostBlocksAccepted(*blocks));
             }
+        }
+        IntegrityChange::ReportRollback { proposer, newer_pools } => {
+            served_by(state, *proposer)?;
+            let (volume, epoch, cause) = (proposer.volume, proposer.epoch, PrimaryChangeCause::Failed);
+            replicas::change_primary(state, &PrimaryChange { volume, epoch, primary: None, cause })?;
+            volumes::find(state, volume)?.integrity.newer_pools.clone_from(newer_pools);
         }
         IntegrityChange::StartScrub { volume } => start_scrubs(state, *volume)?,
         IntegrityChange::CancelScrub { volume } => {
@@ -150,9 +156,9 @@ fn check_sources(
 mod tests {
     use super::*;
     use crate::Command;
-    use crate::command::{PrimaryChange, PrimaryChangeCause, Proposer};
+    use crate::command::Proposer;
     use crate::fixture::{apply_ok, cluster, id};
-    use crate::ids::{Instance, Layer, NodeId};
+    use crate::ids::{Instance, Layer, NodeId, ReplicaId};
     use crate::state::{Integrity, Primary};
 
     const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
@@ -194,6 +200,33 @@ mod tests {
         let finish = |id| IntegrityChange::FinishAcceptance { proposer, id, blocks: 1 };
         assert!(run(&mut state, finish(first.id)).acceptance.is_some());
         assert!(run(&mut state, finish(second.id)).acceptance.is_none());
+    }
+
+    #[test]
+    fn rollback_stops_the_volume_until_either_side_is_chosen() {
+        for chosen in [1, 2] {
+            let mut state = cluster(1);
+            let (proposer, newer) = (promote(&mut state), ReplicaId(id(12)));
+            let segment = state.volumes.get_mut(&VOLUME).and_then(|volume| volume.segments.get_mut(0));
+            let replica =
+                segment.and_then(|segment| segment.replicas.get_mut(&newer)).expect("replica exists");
+            (replica.in_sync, replica.is_blank) = (None, false);
+            run(
+                &mut state,
+                IntegrityChange::ReportRollback { proposer, newer_pools: [PoolId(id(2))].into() },
+            );
+            let (epoch, cause) = (proposer.epoch + 1, PrimaryChangeCause::Requested);
+            let promotion = PrimaryChange { volume: VOLUME, epoch, primary: Some(proposer.primary), cause };
+            assert!(matches!(replicas::change_primary(&mut state, &promotion), Err(Rejection::InUse(_))));
+            let (from, lost, failed_pools) = (NodeId(id(chosen)), BTreeSet::new(), BTreeSet::new());
+            apply_ok(&mut state, Command::AcceptDataLoss { volume: VOLUME, epoch, from, lost, failed_pools });
+            promote(&mut state);
+            let volume = &state.volumes[&VOLUME];
+            assert!(
+                volume.primary.is_some() && volume.segments[0].in_sync().eq([ReplicaId(id(10 + chosen))])
+            );
+            assert_eq!(volume.segments[0].replicas.len(), 1);
+        }
     }
 
     #[test]

@@ -7,8 +7,8 @@ use super::{Rejection, family, paths, snapshots};
 use crate::Bug;
 use crate::command::{InSyncChange, Placement, PrimaryChange, PrimaryChangeCause};
 use crate::feature_level::FeatureLevel;
-use crate::ids::{Instance, NodeId, ReplicaId, SegmentId};
-use crate::state::{EventKind, Primary, Replica, ReplicaChange, Segment, Standing, State};
+use crate::ids::{Instance, NodeId, ReplicaId, SegmentId, VolumeId};
+use crate::state::{EventKind, Primary, Replica, ReplicaChange, Segment, Standing, State, Volume};
 
 /// Checks that `instance` is the node's current instance.
 pub(super) fn check_instance(state: &State, node: NodeId, instance: Instance) -> Result<(), Rejection> {
@@ -31,6 +31,17 @@ fn segment_at_epoch(state: &mut State, id: SegmentId, epoch: u64) -> Result<&mut
     }
 }
 
+/// Checks that a volume is not waiting for an operator to choose between its replicas (PROTOCOL R33).
+fn check_no_rollback(id: VolumeId, volume: &Volume) -> Result<(), Rejection> {
+    if volume.integrity.newer_pools.is_empty() {
+        return Ok(());
+    }
+    let name = volume.display_name(id);
+    Err(Rejection::InUse(format!(
+        "the in-sync replicas of volume {name} were rolled back; see `ashlar cluster check`"
+    )))
+}
+
 /// Sets or clears a volume's primary. Always raises the epoch, even if the primary stays the same.
 pub(super) fn change_primary(state: &mut State, request: &PrimaryChange) -> Result<u32, Rejection> {
     if let Some(Primary { node, instance }) = request.primary {
@@ -40,6 +51,9 @@ pub(super) fn change_primary(state: &mut State, request: &PrimaryChange) -> Resu
     let volume = volumes::find(state, request.volume)?;
     if volume.primary_epoch != request.epoch {
         return Err(Rejection::StaleEpoch { epoch: volume.primary_epoch.into() });
+    }
+    if request.primary.is_some() {
+        check_no_rollback(request.volume, volume)?;
     }
     volume.integrity.lost.retain(|_| !forgets_lost_blocks);
     let before = std::mem::replace(&mut volume.primary, request.primary);
@@ -179,7 +193,9 @@ pub(super) fn place(
     new: Placement,
     old: Option<ReplicaId>,
 ) -> Result<(), Rejection> {
-    let bytes = volumes::find(state, id.volume)?.segment_space(id.index.into());
+    let volume = volumes::find(state, id.volume)?;
+    check_no_rollback(id.volume, volume)?;
+    let bytes = volume.segment_space(id.index.into());
     let segment = segment_at_epoch(state, id, epoch)?;
     let replaced = match old {
         None => None,
@@ -222,6 +238,7 @@ pub(super) fn remove(
     replica: ReplicaId,
 ) -> Result<(), Rejection> {
     let volume = volumes::find(state, id.volume)?;
+    check_no_rollback(id.volume, volume)?;
     let (desired, bytes) = (volume.replica_count as usize, volume.segment_space(id.index.into()));
     let known = segment_at_epoch(state, id, epoch)?.replicas.get(&replica).copied();
     let Some(known) = known else { return Err(Rejection::NotFound(format!("replica {replica}"))) };

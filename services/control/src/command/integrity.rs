@@ -40,6 +40,13 @@ pub enum IntegrityChange {
         /// Number of blocks that this primary has made readable.
         blocks: u64,
     },
+    /// Stops serving a volume whose in-sync replicas have turned out to be rolled back (PROTOCOL R33).
+    ReportRollback {
+        /// The primary.
+        proposer: Proposer,
+        /// The pools of the replicas that have the missing writes.
+        newer_pools: BTreeSet<PoolId>,
+    },
     /// Starts a scrub of each record that holds data of a volume, unless it has a running one.
     StartScrub {
         /// The volume.

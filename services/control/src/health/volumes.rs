@@ -141,7 +141,9 @@ impl<'a> VolumeCheck<'a> {
     /// Returns the symptoms of a volume that is being served, or else the reason that it is not.
     fn availability(&self) -> Result<&'a VolumeSymptoms, Condition> {
         let Self { view, id, volume, .. } = *self;
-        let primary = volume.primary.ok_or_else(|| self.unavailable(NO_CANDIDATE))?;
+        let primary = volume
+            .primary
+            .ok_or_else(|| self.rollback().unwrap_or_else(|| self.unavailable(NO_CANDIDATE)))?;
         let about_primary =
             |problem| format!("primary node {} {problem}", view.state.node_name(primary.node));
         let unavailable =
@@ -168,6 +170,36 @@ impl<'a> VolumeCheck<'a> {
             Some(report) if volume.segments.iter().all(is_reachable) => Ok(&report.symptoms),
             Some(_) => Err(self.unavailable("a segment has no reachable in-sync replica")),
         }
+    }
+
+    /// Describes the choice that an operator has to make after a rollback (PROTOCOL R33).
+    fn rollback(&self) -> Option<Condition> {
+        let (state, newer) = (self.view.state, &self.volume.integrity.newer_pools);
+        let older = BTreeSet::from_iter(self.volume.segments.iter().flat_map(in_sync_pools));
+        let older = &older - newer;
+        let command = |pool: Option<&PoolId>| {
+            let node = pool.and_then(|pool| state.node_of(*pool));
+            let node = node.map_or_else(|| "NODE".to_owned(), |node| state.node_name(node));
+            format!("`ashlar volume recover {} --from {node} --accept-data-loss`", state.volume_name(self.id))
+        };
+        let remedy = format!(
+            "stop the hosts, then either return to the data from before the rollback with {}, or keep what was served \
+             since with {}",
+            command(Some(newer.first()?)),
+            command(older.first())
+        );
+        let describe = |pools: &BTreeSet<PoolId>, fault: &str| {
+            Vec::from_iter(pools.iter().map(|pool| (Object::Pool(*pool), fault.to_owned())))
+        };
+        let faults = [describe(&older, "has older contents"), describe(newer, "has the missing writes")];
+        let summary =
+            "stopped because the in-sync replicas were rolled back, so hosts may have read outdated data";
+        Some(self.condition(
+            Kind::VolumeUnavailable,
+            summary,
+            faults.into_iter().flatten().collect(),
+            &remedy,
+        ))
     }
 
     fn unavailable(&self, summary: &str) -> Condition {

@@ -116,7 +116,9 @@ impl Failover {
         };
         let mut load = state.primary_counts();
         let (mut moves, mut plan, mut switchovers) = (Vec::new(), Plan::default(), 0);
-        for (&id, volume) in state.volumes.iter().filter(|(_, volume)| is_selected(volume)) {
+        // A volume that was rolled back waits for an operator (PROTOCOL R33).
+        let is_eligible = |volume: &Volume| is_selected(volume) && volume.integrity.newer_pools.is_empty();
+        for (&id, volume) in state.volumes.iter().filter(|(_, volume)| is_eligible(volume)) {
             let candidates = Candidates::new(&classifier, id, volume);
             let (cause, mut nodes) = match volume.primary {
                 None => (PrimaryChangeCause::Unassigned, candidates.failover_targets()),

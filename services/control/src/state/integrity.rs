@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::{BLOCK_BYTES, Snapshot, State, Volume};
+use super::{BLOCK_BYTES, Replica, Snapshot, State, Volume};
 use crate::ids::{Layer, PoolId, VolumeId};
 
 /// Number of lost ranges in a record beyond which neighbors are merged. They take about 6 KB.
@@ -28,6 +28,17 @@ pub struct Integrity {
     /// The latest scrub that an operator requested.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scrub: Option<Scrub>,
+    /// The pools whose out-of-sync replicas have writes that the in-sync ones lost in a rollback. The volume has no
+    /// primary until an operator chooses a side (PROTOCOL R33).
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub newer_pools: BTreeSet<PoolId>,
+}
+
+impl Integrity {
+    /// Returns whether a replica may have the writes that the in-sync ones have lost.
+    pub(crate) fn is_newer(&self, replica: &Replica) -> bool {
+        replica.in_sync.is_none() && !replica.is_blank && self.newer_pools.contains(&replica.pool)
+    }
 }
 
 /// A range of blocks in one layer, some or all of which have no valid data on any in-sync replica.
