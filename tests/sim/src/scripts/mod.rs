@@ -20,6 +20,7 @@ mod qos;
 mod recovery;
 mod reservations;
 mod resync;
+mod rollback;
 mod snapshot_space;
 mod snapshot_steps;
 mod snapshots;
@@ -148,6 +149,8 @@ scripts! {
     outage::wait_survives_leader_changes: Setup { nodes: FIVE_NODES.nodes, ..VOLATILE_TRIPLE },
     outage::operator_ends_unlimited_wait: VOLATILE_TRIPLE,
     outage::stale_replica_replaces_dead_drive: PAIR,
+    rollback::older_drive_heals_when_replica_returns: PAIR,
+    rollback::late_rollback_stops_the_volume: PAIR,
     gray::slow_drive: BUSY_TRIPLE,
     gray::all_drives_slow: BUSY_PAIR,
     gray::last_good_drive_slows_down: PAIR,

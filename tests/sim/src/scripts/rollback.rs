@@ -1,0 +1,86 @@
+//! Drives that return with older contents while the other replica is down (PROTOCOL S25, R33).
+
+use std::time::Duration;
+
+use ashlar_control::health::{Kind, Object};
+use ashlar_control::operator::Request;
+use ashlar_store::EXTENT_BLOCKS;
+
+use crate::harness::Harness;
+use crate::health;
+
+/// One block in each shard.
+const BLOCKS: [u64; 2] = [0, EXTENT_BLOCKS as u64];
+
+/// What is restored together with a drive.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Restored {
+    DriveOnly,
+    WithPositions,
+}
+
+async fn write_durably(h: &Harness, primary: usize) {
+    for block in BLOCKS {
+        h.write(primary, block).await;
+    }
+    h.ensure(h.path(primary).flush().await.is_ok(), "the flush failed").await;
+    // Covers the commit watermarks and the journal positions.
+    h.sleep_ms(3_000).await;
+}
+
+/// Crashes both replicas, and has the volume served from an older image of one. Returns that node and the other.
+async fn roll_back(h: &Harness, restored: Restored) -> [usize; 2] {
+    let [primary, secondary] = h.roles().await;
+    let [older, newer] = *h.random().pick(&[[primary, secondary], [secondary, primary]]);
+    h.cluster.settings.replica_wait.set(Some(Duration::from_secs(5)));
+    write_durably(h, primary).await;
+    let (drive, machine) = (h.drive(older, 0), h.cluster.machine(older));
+    let (image, positions) = (drive.device.image(), machine.journal_positions.borrow().clone());
+    write_durably(h, primary).await;
+    h.crash(newer);
+    h.cut_power(older);
+    drive.device.roll_back(image);
+    if restored == Restored::WithPositions {
+        machine.journal_positions.replace(positions);
+    }
+    h.start(older);
+    h.wait("a takeover without the newer replica", || h.serving().is_some() && !h.is_in_sync(newer)).await;
+    [older, newer]
+}
+
+/// Reads fail until the other replica returns, which needs no operator.
+pub(super) async fn older_drive_heals_when_replica_returns(h: &Harness) {
+    let [_, newer] = roll_back(h, Restored::DriveOnly).await;
+    for block in BLOCKS {
+        let result = h.path(h.primary().await).read(block..block + 1).await;
+        h.ensure(result.is_err(), "a drive with older contents is served (S25)").await;
+    }
+    h.start(newer);
+    h.wait("the resync", || h.is_in_sync(newer)).await;
+    let result = h.path(h.primary().await).read_all().await;
+    h.ensure(result.is_ok(), &format!("the returning replica did not heal the volume (R27): {result:?}"))
+        .await;
+}
+
+/// Only the returning replica reveals the rollback. The operator follows the first remedy.
+pub(super) async fn late_rollback_stops_the_volume(h: &Harness) {
+    let [older, newer] = roll_back(h, Restored::WithPositions).await;
+    h.start(newer);
+    h.wait("the volume to stop", || h.assigned().is_none()).await;
+    h.kill(older);
+    h.start(older);
+    h.ensure_unavailable("a volume is served despite a known rollback (R33)").await;
+    let remedy = || {
+        let mut found = health::conditions(&*h.cluster.leader()?)?.into_iter();
+        let key = (Kind::VolumeUnavailable, Object::Volume(h.volume_id()));
+        Some(found.find(|found| (found.kind, found.object.clone()) == key)?.remedy)
+    };
+    let source = format!("n{newer} ");
+    let names_newer =
+        |remedy: String| remedy.split("--from ").nth(1).is_some_and(|rest| rest.starts_with(&source));
+    h.wait("the remedy", || remedy().is_some_and(names_newer)).await;
+    h.execute(Request::RecoverVolume { volume: h.volume_id(), from: h.node_id(newer) }).await;
+    for block in BLOCKS {
+        h.read(h.primary().await, block).await;
+    }
+}
