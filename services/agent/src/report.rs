@@ -1,11 +1,11 @@
 //! Maintains this node's report and submits it to the control plane (CONTROL C15).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::State;
-use ashlar_control::ids::{DeviceId, VolumeId};
+use ashlar_control::ids::{DeviceId, PoolId, VolumeId};
 use ashlar_control::report::{DeviceReport, MoveReport, NodeReport, REPORT_INTERVAL, VolumeSymptoms};
 use ashlar_replication::ReplicaId;
 use ashlar_volume::Platform;
@@ -100,6 +100,12 @@ impl<E: Environment> Agent<E> {
     async fn collect(&self) -> Result<(), AgentError> {
         let devices = self.engine.device_statuses().await?;
         let mut black_holes = self.env.black_holes();
+        let mut damaged = BTreeMap::<VolumeId, BTreeSet<PoolId>>::new();
+        for device in &devices {
+            for volume in &device.damaged_volumes {
+                damaged.entry(VolumeId(*volume)).or_default().insert(PoolId(device.pool_id));
+            }
+        }
         self.update_report(|report| {
             report.summary.devices = devices.iter().filter_map(device_report).collect();
             for (id, _) in report.volumes.iter().filter(|(_, volume)| !volume.black_holes.is_empty()) {
@@ -107,6 +113,12 @@ impl<E: Environment> Agent<E> {
             }
             for (id, hosts) in black_holes {
                 report.update_volume(id, |volume| volume.black_holes = hosts);
+            }
+            for (id, _) in report.volumes.iter().filter(|(_, volume)| !volume.damaged_pools.is_empty()) {
+                damaged.entry(*id).or_default();
+            }
+            for (id, pools) in damaged {
+                report.update_volume(id, |volume| volume.damaged_pools = pools);
             }
         });
         Ok(())

@@ -93,6 +93,9 @@ pub struct VolumeReport {
     /// The hosts whose path to this node drops data (NVME N18), by NQN.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub black_holes: BTreeMap<String, BlackHole>,
+    /// This node's pools in which the volume has damaged shards (PROTOCOL S22).
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub damaged_pools: BTreeSet<PoolId>,
 }
 
 /// The direction in which a host path drops large packets.

@@ -1,6 +1,6 @@
 //! Volume and device status, aggregated across cores for the API and metrics.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_io::Instant;
 use ashlar_replication::scrub::{Position, ScrubStatus};
@@ -141,6 +141,8 @@ pub struct DeviceStatus {
     pub missing_since_s: Option<u64>,
     /// Shards with blocks that are uncertain after a loss of metadata (PROTOCOL S22).
     pub damaged_shards: u64,
+    /// The volumes of these shards.
+    pub damaged_volumes: BTreeSet<Uuid>,
     /// Reason the device or one of its lanes is unusable, if any.
     pub failure: Option<String>,
 }
@@ -271,6 +273,7 @@ impl<P: Platform> Engine<P> {
             status.used_bytes += space.used * EXTENT_BYTES;
             status.lanes += 1;
             status.damaged_shards += damage.shards.len() as u64;
+            status.damaged_volumes.extend(damage.shards.iter().map(|shard| shard.segment.volume));
             status.journal_writes += counters.journal_writes;
             status.metadata_writes += counters.metadata_writes;
             status.failure = failure.or(status.failure.take());

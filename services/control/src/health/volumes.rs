@@ -78,7 +78,7 @@ pub(super) fn check(
     match availability {
         Ok(symptoms) => {
             check.io(symptoms, found);
-            found.extend(check.redundancy(symptoms));
+            found.extend(check.redundancy(symptoms).or_else(|| check.damaged_replicas()));
             found.extend(check.slow_replicas(slow_pools));
         }
         Err(condition) => {
@@ -322,6 +322,21 @@ impl<'a> VolumeCheck<'a> {
         let remedy = "repair the slow device or node, or add a replica with `ashlar volume set --replicas`";
         (!faults.is_empty())
             .then(|| self.condition(Kind::VolumeSlow, "writes wait for a slow replica", faults, remedy))
+    }
+
+    /// A replica that has lost metadata stays in sync, but provides no redundancy until it is repaired (PROTOCOL S23).
+    fn damaged_replicas(&self) -> Option<Condition> {
+        let is_damaged = |pool: &PoolId| {
+            let report =
+                self.view.state.node_of(*pool).and_then(|node| self.view.report(node)?.volumes.get(&self.id));
+            report.is_some_and(|report| report.damaged_pools.contains(pool))
+        };
+        let pools = self.volume.segments.iter().flat_map(in_sync_pools).filter(is_damaged);
+        let faults: Faults = pools.map(|pool| (Object::Pool(pool), "has lost metadata".to_owned())).collect();
+        let remedy =
+            "wait for the repair from other replicas, and follow the remedy of any VolumeDataLost condition";
+        (!faults.is_empty())
+            .then(|| self.condition(Kind::VolumeDegraded, "a replica is damaged", faults, remedy))
     }
 
     /// Counts replicas per segment. One that is being built in addition to the requested number is no problem.

@@ -125,6 +125,7 @@ fn device() -> DeviceStatus {
         journal_writes: 11,
         metadata_writes: 12,
         damaged_shards: 0,
+        damaged_volumes: Default::default(),
         operations: vec![OperationCounts {
             operation: DiskOperation::Write,
             latency,

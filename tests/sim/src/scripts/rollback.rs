@@ -62,6 +62,27 @@ pub(super) async fn older_drive_heals_when_replica_returns(h: &Harness) {
         .await;
 }
 
+/// The only replica is rolled back, so nothing repairs it.
+pub(super) async fn damaged_replica_degrades_the_volume(h: &Harness) {
+    let primary = h.primary().await;
+    write_durably(h, primary).await;
+    let drive = h.drive(primary, 0);
+    let image = drive.device.image();
+    write_durably(h, primary).await;
+    h.cut_power(primary);
+    drive.device.roll_back(image);
+    h.start(primary);
+    let is_degraded = || {
+        let conditions =
+            h.cluster.leader().and_then(|leader| health::conditions(&leader)).unwrap_or_default();
+        conditions
+            .iter()
+            .any(|found| found.kind == Kind::VolumeDegraded && found.cause.contains("lost metadata"))
+    };
+    h.wait("the condition", is_degraded).await;
+    h.delete_volume().await;
+}
+
 /// Only the returning replica reveals the rollback. The operator follows the first remedy.
 pub(super) async fn late_rollback_stops_the_volume(h: &Harness) {
     let [older, newer] = roll_back(h, Restored::WithPositions).await;
