@@ -407,6 +407,12 @@ impl Model {
         self.blocks.values_mut().filter(is_overwritten).for_each(|register| register.lose_cache(now));
     }
 
+    /// Like [`Self::lose_cache`], but only for `blocks`.
+    pub fn lose_cache_of(&mut self, blocks: &[u64]) {
+        let now = self.tick();
+        blocks.iter().for_each(|block| self.blocks.entry(*block).or_default().lose_cache(now));
+    }
+
     /// Marks all registers of the blocks that contain `registers` as interrupted by a crash.
     fn mark_interrupted(&mut self, registers: Vec<u64>) {
         let count = self.registers_per_block;

@@ -521,11 +521,11 @@ impl Cluster {
         self.update_histories();
     }
 
-    fn update_histories(&self) {
+    pub(crate) fn update_histories(&self) {
         let state = self.state();
         for (id, volume) in &state.volumes {
             let mut history = self.history(*id);
-            history.observe(volume, &self.ended.borrow());
+            history.observe((*id, volume), &self.ended.borrow(), self.oracle.borrow().as_ref());
             self.snapshots.borrow_mut().observe_record(*id, volume, &mut history.model);
         }
         self.with_oracle(|oracle, histories| oracle.observe(&state, histories));

@@ -113,6 +113,11 @@ impl Drive {
         (front.end..back.start).find(|address| self.holds(*address, block, value))
     }
 
+    /// See [`Inventory::has_lost_roots`].
+    pub(crate) fn has_lost_roots(&self) -> bool {
+        self.inventory.borrow().has_lost_roots(&self.device)
+    }
+
     /// Returns the newest superblock, or `None` if the drive is hung or has failed.
     pub(crate) fn superblock(&self) -> Option<Superblock> {
         let decode = |address| Superblock::decode(self.device.peek(address).bytes()?, address).ok();

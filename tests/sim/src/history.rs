@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use ashlar_control::ids::Instance;
+use ashlar_control::ids::{Instance, VolumeId};
 use ashlar_control::state::Volume;
 use ashlar_sim::model::{Durability, Model};
+
+use crate::oracle::Oracle;
 
 /// Blocks used at the start of each extent, unless the run is dense. Kept small so that requests often overlap.
 pub(crate) const BLOCKS: u64 = 4;
@@ -46,10 +48,16 @@ impl History {
     }
 
     /// Records a committed configuration. Unflushed writes may be lost only if every in-sync replica of a segment has
-    /// lost its cache, or if some have and the others were killed while overwriting them (PROTOCOL R19).
-    pub(crate) fn observe(&mut self, volume: &Volume, ended: &BTreeMap<Instance, Ending>) {
+    /// lost its cache, or if some have and the others have crashed and their copies were being overwritten or are
+    /// damaged (PROTOCOL R19).
+    pub(crate) fn observe(
+        &mut self,
+        (id, volume): (VolumeId, &Volume),
+        ended: &BTreeMap<Instance, Ending>,
+        oracle: Option<&Oracle>,
+    ) {
         self.epochs.extend(volume.primary.map(|primary| (primary.instance, volume.primary_epoch)));
-        for segment in &volume.segments {
+        for (index, segment) in volume.segments.iter().enumerate() {
             let members = || segment.replicas.values().filter_map(|replica| replica.in_sync);
             let has_lost_cache = |instance| ended.get(&instance) == Some(&Ending::LostCache);
             if members().all(has_lost_cache) {
@@ -58,6 +66,14 @@ impl History {
             } else if members().any(has_lost_cache) && members().all(|instance| ended.contains_key(&instance))
             {
                 self.model.lose_overwritten_cache();
+                let kept = segment
+                    .replicas
+                    .iter()
+                    .filter(|(_, it)| it.in_sync.is_some_and(|it| !has_lost_cache(it)));
+                let kept = Vec::from_iter(kept.map(|(replica, _)| *replica));
+                let damaged =
+                    oracle.map(|oracle| oracle.damaged_unflushed_blocks((id, index), &kept, &self.model));
+                self.model.lose_cache_of(&damaged.unwrap_or_default());
             }
         }
     }

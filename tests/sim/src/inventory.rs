@@ -3,12 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::disk::{Content, Device};
 use ashlar_sim::fault_matrix::Zone;
 use ashlar_sim::scenarios::zone;
 use ashlar_store::format::pack::PACK_CELLS;
 use ashlar_store::format::{
-    DeviceId, Extent, JournalBlock, JournalHeader, Layout, PackMap, Record, Slab, Slot,
+    DeviceId, Extent, JournalBlock, JournalHeader, Layout, PackMap, Record, RootHeader, Slab, Slot,
 };
 use ashlar_store::{ExtentId, ShardId};
 
@@ -251,9 +252,22 @@ impl Inventory {
         }
     }
 
-    /// Returns whether both roots of a lane are damaged, which makes the drive unusable (PROTOCOL S22).
-    pub(crate) fn has_lost_roots(&self) -> bool {
-        let is_lost = |lane, slot| self.layout.root(lane, slot).range().any(|at| self.is_damaged(at));
+    /// Returns whether a lane has no valid root, which makes the drive unusable (PROTOCOL S22). One may be damaged
+    /// while a crash has interrupted the write of the other.
+    pub(crate) fn has_lost_roots(&self, device: &Device) -> bool {
+        let decode = |lane, slot| {
+            let area = self.layout.root(lane, slot);
+            let blocks = area.range().map(|at| device.peek(at).bytes().unwrap_or(&[0; BLOCK_BYTES]).to_vec());
+            let bytes = Vec::from_iter(blocks.flatten());
+            let (first, body) = bytes.split_at(BLOCK_BYTES);
+            let header = RootHeader::decode(first, &self.layout, self.id, lane, slot)?;
+            header.decode_body(&body[..header.body_blocks() as usize * BLOCK_BYTES], &self.layout)
+        };
+        let is_damaged = |lane, slot| self.layout.root(lane, slot).range().any(|at| self.is_damaged(at));
+        let is_lost = |lane, slot: Slot| {
+            let has_damage = Slot::BOTH.into_iter().any(|slot| is_damaged(lane, slot));
+            is_damaged(lane, slot) || has_damage && decode(lane, slot).is_err()
+        };
         (0..self.layout.lanes()).any(|lane| Slot::BOTH.into_iter().all(|slot| is_lost(lane, slot)))
     }
 

@@ -175,6 +175,7 @@ impl Media {
             Some(version) => oracle.corrupt(drive, version, histories),
             None => oracle.corrupt_metadata(drive, address, histories),
         });
+        self.cluster.update_histories();
         if matches!(drive.inventory.borrow().scope(address), Some(Scope::Lane(_))) {
             drive.may_revive_shards.set(true);
         }

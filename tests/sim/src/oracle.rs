@@ -9,18 +9,19 @@
 //! | intact | It was in sync during the write, or joined later while the block was recoverable. |
 //! | torn | Its drive or process was disrupted while the block had a write in flight, in doubt or unflushed. |
 //! | corrupt | A media fault hit the copy itself. Its checksum survives. |
+//! | marked | A resync found no source for it, and may have replaced its checksum with a mark. |
 //! | unverifiable | A fault hit metadata that could describe it: its extent, shard or lane (see `inventory`). |
 //!
 //! Each replica counts with its worst state among the values that the block may have. The block is *recoverable* if
 //! one in-sync replica is intact, or two are torn: a torn copy may lack its journal record, but undamaged replicas
 //! always have enough evidence between them (PROTOCOL S2). A segment that never had a second replica journals before it
-//! writes, and is never torn. A read may fail only if one of its blocks is not recoverable when it starts or ends, not
+//! writes, and is never torn. A read may fail only if one of its blocks is not recoverable at some time during it, not
 //! counting the replicas whose drives are disrupted during the read.
 //!
-//! While a block is not recoverable, a resync has no source for it, so absent copies become corrupt. Intact and torn
-//! copies on returning replicas keep their state, and must heal the block when they join. The exception is a source
-//! that is unverifiable, because without its checksum nothing proves that the returning copy is current. A clone's copy
-//! of an inherited version is no better than its ancestor's in the same pool.
+//! While a block is not recoverable, a resync has no source for it, so absent and corrupt copies become marked. Intact
+//! and torn copies on returning replicas keep their state, and must heal the block when they join. The exceptions are a
+//! source that is unverifiable and sources that are all marked, because without a checksum nothing need prove that the
+//! returning copy is current. A clone's copy of an inherited version is no better than its ancestor's in the same pool.
 //!
 //! If the only in-sync copy is torn and is disrupted again, it counts as corrupt, because its next recovery forgets
 //! which updates a returning replica must have (docs/reference/guarantees.md).
@@ -54,10 +55,11 @@ enum CopyState {
     Intact,
     Torn,
     Corrupt,
+    Marked,
     Unverifiable,
 }
 
-use CopyState::{Corrupt, Intact, Torn, Unverifiable};
+use CopyState::{Corrupt, Intact, Marked, Torn, Unverifiable};
 
 type Copies = BTreeMap<ReplicaId, CopyState>;
 
@@ -91,6 +93,8 @@ struct Versions {
     marked: BTreeSet<u64>,
     /// The versions whose loss the operator has accepted. They may read as anything.
     accepted: BTreeSet<(u64, Value)>,
+    /// When each block was last seen to be unrecoverable.
+    last_lost: BTreeMap<u64, u64>,
 }
 
 fn all_values(block: u64) -> std::ops::RangeInclusive<(u64, Value)> {
@@ -186,8 +190,11 @@ impl Versions {
     }
 
     /// Passes the damage of unrecoverable blocks on to the replicas that may be resyncing.
-    fn spread(&mut self, model: &Model) {
+    fn spread(&mut self, model: &Model, now: u64) {
         for block in self.marked.clone() {
+            if !self.is_recoverable(block, &model.possible(block), |_| true) {
+                self.last_lost.insert(block, now);
+            }
             let older = if self.is_plain { Vec::new() } else { self.values(block) };
             let durable = model.possible_after_power_loss(block);
             for values in
@@ -197,14 +204,17 @@ impl Versions {
                     continue;
                 }
                 let members = &self.segments[self.segment_of(block)];
-                let worst = members.in_sync.iter().map(|id| self.state(block, &values, *id)).max();
+                let sources = members.in_sync.iter().map(|id| self.state(block, &values, *id));
+                let (best, worst) = (sources.clone().min(), sources.max());
                 for (value, id) in
                     values.iter().flat_map(|at| members.out_of_sync.iter().map(move |id| (at, id)))
                 {
                     let Some(copies) = self.copies.get_mut(&(block, *value)) else { continue };
-                    let state = copies.entry(*id).or_insert(Corrupt);
+                    let state = copies.entry(*id).or_insert(Marked);
                     if worst == Some(Unverifiable) {
                         *state = Unverifiable;
+                    } else if *state == Corrupt || best >= Some(Marked) {
+                        *state = Marked.max(*state);
                     }
                 }
             }
@@ -345,6 +355,7 @@ impl Oracle {
             copies: BTreeMap::new(),
             marked: BTreeSet::new(),
             accepted: BTreeSet::new(),
+            last_lost: BTreeMap::new(),
         });
         versions.is_plain &= volume.history.is_plain();
         versions.segments.resize_with(volume.segments.len().max(versions.segments.len()), Members::default);
@@ -391,7 +402,7 @@ impl Oracle {
                     self.volumes.get(&parent).inspect(|parent| inherit(&mut versions, index, parent));
                 }
             }
-            versions.spread(&histories[&id].model);
+            versions.spread(&histories[&id].model, self.clock);
             self.volumes.insert(id, versions);
         }
     }
@@ -443,6 +454,9 @@ impl Oracle {
             return Ok(());
         }
         let versions = &self.volumes[&volume];
+        if versions.last_lost.range(blocks.clone()).any(|(_, time)| *time >= ticket.started) {
+            return Ok(());
+        }
         let marked = versions.marked.range(blocks.clone()).flat_map(|block| {
             model
                 .possible(*block)
@@ -450,6 +464,22 @@ impl Oracle {
                 .map(|value| (*block, value, versions.copies.get(&(*block, value))))
         });
         Err(format!("failed to read the recoverable blocks {blocks:?} (D1): {:?}", Vec::from_iter(marked)))
+    }
+
+    /// Returns the unflushed blocks of a segment whose copies are damaged on all of `replicas`.
+    pub(crate) fn damaged_unflushed_blocks(
+        &self,
+        (volume, segment): (VolumeId, usize),
+        replicas: &[ReplicaId],
+        model: &Model,
+    ) -> Vec<u64> {
+        let Some(versions) = self.volumes.get(&volume) else { return Vec::new() };
+        let is_affected = |block: &u64| {
+            versions.segment_of(*block) == segment
+                && !model.is_settled(*block)
+                && replicas.iter().all(|id| versions.state(*block, &model.possible(*block), *id) > Torn)
+        };
+        versions.marked.iter().copied().filter(is_affected).collect()
     }
 
     /// Returns the version that a stored block holds.

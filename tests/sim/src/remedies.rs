@@ -94,7 +94,7 @@ impl Operator {
             for drive in machine.drives.borrow().clone() {
                 let is_missing =
                     state.devices.get(&DeviceId(drive.id)).is_some_and(|device| device.is_missing);
-                if is_missing && drive.inventory.borrow().has_lost_roots() && !drive.is_broken.replace(true) {
+                if is_missing && drive.has_lost_roots() && !drive.is_broken.replace(true) {
                     let machine = Rc::clone(&machine);
                     self.spawn(format!("replace {}", drive.path.display()), async move |operator| {
                         operator.replace_drive(&machine, &drive).await
@@ -125,8 +125,7 @@ impl Operator {
                 && machines.iter().all(|machine| machine.node(state) != state.node_of(*pool))
         };
         let drives = self.cluster.drives().into_iter().filter(|drive| drive.is_broken.get());
-        let dead = drives
-            .filter(|drive| faults.has(FaultClass::DeadDrive) || drive.inventory.borrow().has_lost_roots());
+        let dead = drives.filter(|drive| faults.has(FaultClass::DeadDrive) || drive.has_lost_roots());
         let damaged = dead.filter_map(|drive| Some(state.devices.get(&DeviceId(drive.id))?.pool));
         damaged.chain(state.pools.keys().copied().filter(is_on_dead_machine)).collect()
     }
