@@ -11,6 +11,7 @@ use ashlar_store::format::pack::PACK_CELLS;
 use ashlar_store::format::{
     DeviceId, Extent, JournalBlock, JournalHeader, Layout, PackMap, Record, RootHeader, Slab, Slot,
 };
+use ashlar_store::lane::JournalPosition;
 use ashlar_store::{ExtentId, ShardId};
 
 /// Position of the shard index within the extent index of a pack.
@@ -185,6 +186,14 @@ impl Inventory {
         headers
             .map(|(address, (_, header))| (*header, self.writes[address].order))
             .max_by_key(|found| found.1)
+    }
+
+    /// Returns the position of the last journal block that was written to a lane.
+    pub(crate) fn newest_written(&self, lane: u32) -> JournalPosition {
+        let headers = self.headers.values().filter(|(other, _)| *other == lane);
+        let positions =
+            headers.map(|(_, it)| JournalPosition { incarnation: it.incarnation, sequence: it.sequence });
+        positions.max().unwrap_or_default()
     }
 
     /// Returns the undamaged blocks, newest first.

@@ -5,8 +5,8 @@
 //! (docs/reference/guarantees.md):
 //!
 //! - No two replicas lose the same write.
-//! - A drive loses its last writes or returns with older contents only in [`Media::strike_last_writes`], where another
-//!   replica of everything on it takes part in the next takeover.
+//! - A drive loses its last writes only in [`Media::strike_last_writes`], where another replica of everything on it
+//!   takes part in the next takeover. So does a rollback of writes that are too recent for its node to have recorded.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +18,7 @@ use ashlar_sim::Random;
 use ashlar_sim::disk::{Content, Image};
 use ashlar_sim::fault_matrix::Zone;
 use ashlar_sim::value::Value;
+use ashlar_volume::JournalPositions;
 use uuid::Uuid;
 
 use crate::cluster::{Cluster, Machine};
@@ -33,6 +34,9 @@ const AIM_ATTEMPTS: usize = 8;
 /// Time for a started node to accept connections.
 const HEAD_START: Duration = Duration::from_secs(1);
 
+/// Long enough for a takeover without the node, unless the wait for replicas is long too.
+const STRAGGLER_DELAY: Duration = Duration::from_secs(15);
+
 pub(crate) struct Media {
     cluster: Rc<Cluster>,
     /// The versions that some replica has lost.
@@ -44,6 +48,17 @@ pub(crate) struct Media {
 fn pick_early(choices: &[u64], random: &mut Random) -> Option<u64> {
     let limit = *random.pick(&[2, 8, 32, usize::MAX]);
     choices.get(random.index(choices.len().min(limit))).copied()
+}
+
+/// Returns whether a machine has saved a position beyond `image` for each lane that was written since (PROTOCOL S25).
+fn is_rollback_recorded(machine: &Machine, drive: &Drive, image: &Inventory) -> bool {
+    let saved =
+        machine.journal_positions.borrow().as_deref().and_then(|bytes| JournalPositions::decode(bytes).ok());
+    let saved = saved.unwrap_or_default();
+    (0..drive.layout.lanes()).all(|lane| {
+        let (old, new) = (image.newest_written(lane), drive.inventory.borrow().newest_written(lane));
+        saved.get(drive.id, lane) > old || new == old
+    })
 }
 
 impl Media {
@@ -223,13 +238,18 @@ impl Media {
             if random.coin() { cluster.kill(machine) } else { cluster.cut_power(machine) }
         }
         cluster.cut_power(&machine);
-        let image = self.images.borrow_mut().remove(&drive.id);
+        let (image, mut straggler) = (self.images.borrow_mut().remove(&drive.id), None);
         match image.filter(|_| !self.has(FaultClass::LastWrites) || random.coin()) {
             Some((image, inventory)) => {
                 cluster.simulation.cover("drives rolled back");
                 for lane in 0..drive.layout.lanes() {
                     cluster.with_oracle(|oracle, all| oracle.lose_metadata(drive, &Scope::Lane(lane), all));
                 }
+                if is_rollback_recorded(&machine, drive, &inventory) && !others.is_empty() && random.coin() {
+                    cluster.simulation.cover("drives rolled back while another node stays down");
+                    straggler = Some(others.swap_remove(random.index(others.len())));
+                }
+                cluster.update_histories();
                 drive.device.roll_back(image);
                 drive.may_revive_shards.set(true);
                 drive.inventory.replace(inventory);
@@ -242,6 +262,10 @@ impl Media {
         wait_until(&cluster.world, || others.iter().all(has_started)).await;
         cluster.world.sleep(HEAD_START).await;
         cluster.start(&machine);
+        if let Some(straggler) = straggler {
+            cluster.world.sleep(STRAGGLER_DELAY).await;
+            cluster.start(&straggler);
+        }
     }
 
     fn damage_last_writes(&self, drive: &Drive, random: &mut Random) {
