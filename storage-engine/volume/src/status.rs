@@ -7,6 +7,7 @@ use ashlar_replication::scrub::{Position, ScrubStatus};
 use ashlar_replication::status::{Counts, ReplicaState};
 use ashlar_replication::{Layout, ReplicaId};
 
+use ashlar_store::ShardId;
 use uuid::Uuid;
 
 use crate::data_core::{CorePlatform as _, OperationCounts};
@@ -269,7 +270,13 @@ impl<P: Platform> Engine<P> {
                 )
             }))
         });
-        for (space, counters, operations, failure, damage) in lanes.await?.into_iter().flatten() {
+        let (lanes, state, pool) = (lanes.await?, self.state()?, status.pool_id);
+        // A device that returns with older contents also has shards that were freed since, which nothing reads.
+        let is_in_use = |shard: &ShardId| {
+            state.segment_replicas(shard.segment).iter().any(|replica| replica.pool == pool)
+        };
+        for (space, counters, operations, failure, mut damage) in lanes.into_iter().flatten() {
+            damage.shards.retain(is_in_use);
             status.used_bytes += space.used * EXTENT_BYTES;
             status.lanes += 1;
             status.damaged_shards += damage.shards.len() as u64;
