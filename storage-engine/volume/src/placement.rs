@@ -236,12 +236,11 @@ impl PlacementMap {
         }
         for replica @ LinkedReplica { record, ancestors, .. } in new {
             let cores: Vec<_> = placed.iter().filter_map(|(_, lane)| self.core_of(*lane)).collect();
-            // Only a lane that may have lost the shard creates it as damaged. Anywhere else it would read as zeroes.
-            let lane =
-                match self.incomplete_lanes(shard.segment).find(|lane| record.devices.contains(&lane.0)) {
-                    None => self.family_lane(shard, replica)?,
-                    lane => lane,
-                };
+            // Only a lane that may have lost the shard creates it as damaged. Anywhere else it would read as zeroes. If
+            // relatives have survived, the shard can only have been in their lane.
+            let incomplete =
+                || self.incomplete_lanes(shard.segment).find(|lane| record.devices.contains(&lane.0));
+            let lane = self.family_lane(shard, replica)?.or_else(incomplete);
             let lane = lane.or_else(|| self.select_lane(self.quota(shard), record, volume, &cores));
             if let Some(lane) = lane.filter(|lane| self.has_ancestors(shard, ancestors, *lane)) {
                 self.record(shard, lane);
@@ -492,6 +491,15 @@ mod tests {
             replicas[0].clones = Clones { volumes: vec![id(7)], in_sync };
             assert_eq!(place(&mut map, &replicas, 1), [expected]);
         }
+    }
+
+    #[test]
+    fn lost_clone_is_recreated_beside_its_ancestor_if_several_lanes_are_damaged() {
+        let ((mut map, mut replicas), lane) = (node(&[(1, &[0, 1], 1000)]), (id(0), 1));
+        map.record(shard_in(id(7), shard(0)), lane);
+        map.incomplete.extend([(id(0), 0), lane].map(|lane| (shard(0).segment, lane)));
+        replicas[0].ancestors = vec![id(7)];
+        assert_eq!(place(&mut map, &replicas, 1), [[lane]]);
     }
 
     #[test]
