@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use ashlar_control::command::IntegrityChange;
 use ashlar_control::ids::{PoolId, VolumeId};
 use ashlar_control::state::{Access, EXTENT_BYTES, FlattenStage, State, Volume};
+use ashlar_control::{Command, FeatureLevel};
 use ashlar_store::SegmentId;
 use ashlar_volume::{HeadSpace, LayeredSpace, MovePolicy};
 use uuid::Uuid;
@@ -75,6 +77,20 @@ impl<E: Environment> Agent<E> {
             }
         }
         policy.is_rebalance_paused = state.rebalance.is_paused;
-        Ok(self.engine.reconcile_moves(policy).await?)
+        let moves = self.engine.reconcile_moves(policy).await;
+        self.start_due_scrubs(&state).await?;
+        Ok(moves?)
+    }
+
+    /// Has the volumes scrubbed whose damage stops a move (PROTOCOL V1).
+    async fn start_due_scrubs(&self, state: &State) -> Result<(), AgentError> {
+        for volume in self.engine.due_scrubs().into_iter().map(VolumeId) {
+            if state.feature_level >= FeatureLevel::INTEGRITY && state.volumes.contains_key(&volume) {
+                self.commit(Command::ChangeIntegrity { change: IntegrityChange::StartScrub { volume } })
+                    .await?;
+            }
+            self.engine.forget_due_scrub(volume.0);
+        }
+        Ok(())
     }
 }

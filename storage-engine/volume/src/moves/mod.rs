@@ -15,9 +15,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{Bug, Instant};
+use ashlar_io::{Bug, DiskOperation, Instant};
 use ashlar_replication::Layout;
-use ashlar_store::lane::TransferError;
+use ashlar_store::lane::{LaneError, TransferError};
 use ashlar_store::{SegmentId, ShardId};
 use uuid::Uuid;
 
@@ -122,6 +122,8 @@ pub(crate) struct Mover {
     failures: RefCell<BTreeMap<(Uuid, ShardId), Failure>>,
     /// The devices whose lanes report a lack of space as permanent.
     pub(crate) exhausted: RefCell<BTreeSet<Uuid>>,
+    /// The volumes in which a move has come across damage, until their scrub has been requested.
+    due_scrubs: RefCell<BTreeSet<Uuid>>,
 }
 
 impl Mover {
@@ -131,6 +133,21 @@ impl Mover {
 
     fn record_copied(&self, device: Uuid, bytes: u64) {
         *self.copied_bytes.borrow_mut().entry(device).or_default() += bytes;
+    }
+
+    /// Returns whether a move has failed because of damage that its last attempt did not come across.
+    fn is_new_damage(&self, shard: &Candidate, error: &MoveError) -> bool {
+        let is_damage = match error {
+            MoveError::Transfer(TransferError::Lane(LaneError::Disk(error))) => {
+                error.operation == DiskOperation::Read
+            }
+            error => matches!(error, MoveError::Transfer(TransferError::Damaged)),
+        };
+        let failures = self.failures.borrow();
+        is_damage
+            && failures
+                .get(&(shard.lane.0, shard.id))
+                .is_none_or(|last| !last.message.ends_with(&error.to_string()))
     }
 
     fn record_result(&self, shard: &Candidate, result: Result<(), MoveError>, at: Instant) {
@@ -185,6 +202,16 @@ impl<P: Platform> Engine<P> {
         self.mover.progress.borrow().clone()
     }
 
+    /// Returns the volumes with damage that stops a move. A scrub repairs it, or lists the blocks as lost.
+    pub fn due_scrubs(&self) -> BTreeSet<Uuid> {
+        self.mover.due_scrubs.borrow().clone()
+    }
+
+    /// Removes a volume from [`Self::due_scrubs`].
+    pub fn forget_due_scrub(&self, volume: Uuid) {
+        self.mover.due_scrubs.borrow_mut().remove(&volume);
+    }
+
     /// Applies a policy and starts any moves that are due. Must be called every few seconds.
     ///
     /// # Errors
@@ -235,6 +262,12 @@ impl<P: Platform> Engine<P> {
         let deadline = self.platform.now() + PLAN_LIFETIME;
         for planned in moves.iter().take_while(|_| self.platform.now() < deadline) {
             let result = self.move_shard(planned).await;
+            if result.as_ref().is_err_and(|error| self.mover.is_new_damage(&planned.shard, error)) {
+                let (state, Candidate { id, lane, .. }) = (self.state()?, planned.shard);
+                let family =
+                    state.devices.get(&lane.0).into_iter().flat_map(|device| state.family(id, device.pool));
+                self.mover.due_scrubs.borrow_mut().extend(family.map(|(_, shard)| shard.segment.volume));
+            }
             self.mover.record_result(&planned.shard, result, self.platform.now());
             self.delete_remnants().await?;
         }
