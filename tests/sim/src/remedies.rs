@@ -2,7 +2,7 @@
 //!
 //! | condition | remedy |
 //! |---|---|
-//! | `VolumeDataLost` | once all replicas are back, overwrite the blocks or accept them as they are |
+//! | `VolumeDataLost` | once all replicas are back, overwrite or accept the blocks, and scrub to find more |
 //! | `DeviceMissing`, after both roots of a lane were destroyed | replace the drive, which now counts as dead |
 //! | `VolumeUnavailable`, waiting forever for dead replicas | the `volume recover` command that it suggests |
 //! | any critical one, with the latest data on dead hardware | recover from a stale replica, or delete the volume |
@@ -85,6 +85,8 @@ impl Operator {
                 self.end_unlimited_wait(&state, id).await;
             } else if self.reports_lost_blocks(id) && replicas.all(|replica| replica.in_sync.is_some()) {
                 self.accept_lost_blocks(id).await;
+                self.propose(Command::ChangeIntegrity { change: IntegrityChange::StartScrub { volume: id } })
+                    .await;
             }
         }
     }

@@ -79,7 +79,7 @@ fn remedy(state: &State, (id, volume): (VolumeId, &Volume), lost: &[LostData<'_>
     }
     format!(
         "{}; or accept them as they are with `ashlar volume accept-lost-blocks {name} --accept-data-loss`; `ashlar \
-         volume show {name}` lists all ranges",
+         volume show {name}` lists all ranges, and `ashlar volume scrub {name}` finds those that nothing has read",
         steps.join("; ")
     )
 }
