@@ -20,6 +20,19 @@ use futures_util::task::AtomicWaker;
 use super::types::LaneError;
 use crate::format::layout::MAX_LANES;
 
+/// A value of a device's counter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub(super) struct FlushSequence(pub(super) u64);
+
+impl FlushSequence {
+    /// Returns the value at which all writes that have completed so far are durable. A flush that is already running
+    /// may not cover them.
+    #[inline]
+    pub(super) fn after_next_flush(self) -> Self {
+        Self(self.0.next_multiple_of(2) + 2)
+    }
+}
+
 /// Flush state shared by all lanes of a device.
 #[derive(Debug, Default)]
 pub(super) struct DeviceFlushes {
@@ -97,16 +110,19 @@ impl<W: World> FlushCoalescer<W> {
         Rc::new(Self { world, disk, lane, device, required, task_running, progressed })
     }
 
+    #[inline]
+    pub(super) fn sequence(&self) -> FlushSequence {
+        FlushSequence(self.device.sequence.load(SeqCst))
+    }
+
     /// Makes all writes durable that completed before the first poll. Performs no I/O without a volatile cache.
     pub(super) async fn flush(self: &Rc<Self>) -> Result<(), LaneError> {
         if !self.disk.geometry().volatile_cache {
             return Ok(());
         }
-        let sequence = self.device.sequence.load(SeqCst);
         let required = match self.world.bug(Bug::JoinRunningFlush) {
-            true => (sequence + 1).next_multiple_of(2),
-            // A flush that is already running may not cover the caller's writes.
-            false => sequence.next_multiple_of(2) + 2,
+            true => (self.sequence().0 + 1).next_multiple_of(2),
+            false => self.sequence().after_next_flush().0,
         };
         self.required.set(required);
         if !self.task_running.replace(true) {

@@ -208,12 +208,10 @@ impl<W: World> Inner<W> {
     async fn flush(&self) -> Result<(), LaneError> {
         self.journal.check()?;
         let before = self.journal.before_flush();
-        let epoch = self.unflushed.borrow_mut().begin_flush();
         let flushed = self.flushes.flush().await;
         self.journal.check()?;
         flushed?;
         self.journal.after_flush(before);
-        self.unflushed.borrow_mut().end_flush(epoch);
         Ok(())
     }
 

@@ -275,8 +275,9 @@ impl<W: World> Inner<W> {
     ) -> JournaledWrite {
         // Call unconditionally: this also prunes first writes that have landed.
         let overlaps_first_write = self.overlaps_first_write(target.extent, write.blocks);
-        let needs_flush = self.unflushed.borrow().needs_flush(target.extent, write.blocks)
-            && !self.world.bug(Bug::OverwriteUnflushedRecord);
+        let needs_flush =
+            self.unflushed.borrow_mut().needs_flush(target.extent, write.blocks, self.flushes.sequence())
+                && !self.world.bug(Bug::OverwriteUnflushedRecord);
         let order = if overlaps_first_write || needs_flush || target.is_opening {
             Order::RecordFirst
         } else if self.world.bug(Bug::RecordAfterDataWhenSingle) {
@@ -320,7 +321,7 @@ impl<W: World> Inner<W> {
     fn finish_write(&self, write: &Write<'_, DataOf<W>>, journaled: &JournaledWrite) {
         self.publish_write(write, journaled.target.extent, &journaled.ticket);
         if journaled.order == Order::Parallel && self.journal.volatile {
-            self.unflushed.borrow_mut().add(journaled.target.extent, write.blocks);
+            self.unflushed.borrow_mut().add(journaled.target.extent, write.blocks, self.flushes.sequence());
         }
         journaled.ticket.mark_applied();
         if let Some(staged) = &journaled.staged {
