@@ -426,12 +426,17 @@ impl Oracle {
     /// Records that a request has succeeded. Every in-sync replica has a record for each block that it has settled.
     pub(crate) fn settle(&mut self, volume: VolumeId, blocks: Range<u64>, model: &Model) {
         let Some(versions) = self.volumes.get_mut(&volume) else { return };
+        let mut has_new_absence = false;
         for block in Vec::from_iter(versions.marked.range(blocks).copied()) {
             let members = &versions.segments[versions.segment_of(block)];
             let copies = versions.copies.get_mut(&(block, model.possible(block)[0]));
             let Some(copies) = copies.filter(|_| model.is_settled(block)) else { continue };
-            copies.retain(|id, state| *state != Torn || members.in_sync.contains(id));
+            let absent = copies.extract_if(.., |id, state| *state == Torn && !members.in_sync.contains(id));
+            has_new_absence |= absent.count() > 0;
             copies.values_mut().filter(|state| **state == Torn).for_each(|state| *state = Intact);
+        }
+        if has_new_absence {
+            versions.spread(model, self.clock);
         }
     }
 
