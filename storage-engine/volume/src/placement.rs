@@ -227,8 +227,8 @@ impl PlacementMap {
                 }
                 Some(_) => {}
                 None if self.has_remnants(shard, record.pool) => {}
-                // The clone would inherit zeroes from an empty shard (SNAPSHOTS F3).
-                None if clones.in_sync.is_some() => {}
+                // The clone would inherit zeroes from an empty shard, unless that is damaged (SNAPSHOTS F3).
+                None if clones.in_sync.is_some() && !self.is_created_as_damaged(shard, replica) => {}
                 // A missing device might already hold the shard, so place it only if all are usable (PROTOCOL R4).
                 None if record.devices.iter().all(|device| self.is_usable(device)) => new.push(replica),
                 None => {}
@@ -236,11 +236,7 @@ impl PlacementMap {
         }
         for replica @ LinkedReplica { record, ancestors, .. } in new {
             let cores: Vec<_> = placed.iter().filter_map(|(_, lane)| self.core_of(*lane)).collect();
-            // Only a lane that may have lost the shard creates it as damaged. Anywhere else it would read as zeroes. If
-            // relatives have survived, the shard can only have been in their lane.
-            let incomplete =
-                || self.incomplete_lanes(shard.segment).find(|lane| record.devices.contains(&lane.0));
-            let lane = self.family_lane(shard, replica)?.or_else(incomplete);
+            let lane = self.required_lane(shard, replica)?;
             let lane = lane.or_else(|| self.select_lane(self.quota(shard), record, volume, &cores));
             if let Some(lane) = lane.filter(|lane| self.has_ancestors(shard, ancestors, *lane)) {
                 self.record(shard, lane);
@@ -256,6 +252,19 @@ impl PlacementMap {
         ancestors
             .iter()
             .all(|id| self.lanes.get(&shard_in(*id, shard)).is_some_and(|lanes| lanes.contains(&lane)))
+    }
+
+    /// Returns the lane in which a missing shard must be created, if there is no choice.
+    fn required_lane(&self, shard: ShardId, replica: &LinkedReplica) -> Result<Option<LaneId>, EngineError> {
+        // Only a lane that may have lost the shard creates it as damaged. Anywhere else it would read as zeroes. If
+        // relatives have survived, the shard can only have been in their lane.
+        let incomplete =
+            || self.incomplete_lanes(shard.segment).find(|lane| replica.record.devices.contains(&lane.0));
+        Ok(self.family_lane(shard, replica)?.or_else(incomplete))
+    }
+
+    fn is_created_as_damaged(&self, shard: ShardId, replica: &LinkedReplica) -> bool {
+        matches!(self.required_lane(shard, replica), Ok(Some(lane)) if self.incomplete.contains(&(shard.segment, lane)))
     }
 
     /// Returns the lane of a new shard's ancestors or, if the shard is being rebuilt, of its surviving clones.
@@ -500,6 +509,17 @@ mod tests {
         map.incomplete.extend([(id(0), 0), lane].map(|lane| (shard(0).segment, lane)));
         replicas[0].ancestors = vec![id(7)];
         assert_eq!(place(&mut map, &replicas, 1), [[lane]]);
+    }
+
+    #[test]
+    fn ancestor_of_an_in_sync_clone_is_recreated_only_as_damaged() {
+        let ((mut map, mut replicas), lane) = (node(&[(1, &[0, 1], 1000)]), (id(0), 1));
+        map.record(shard_in(id(7), shard(0)), lane);
+        replicas[0].clones = Clones { volumes: vec![id(7)], in_sync: Some(id(7)) };
+        for (incomplete, expected) in [((id(0), 0), vec![]), (lane, vec![lane])] {
+            map.incomplete.insert((shard(0).segment, incomplete));
+            assert_eq!(place(&mut map, &replicas, 1), [expected]);
+        }
     }
 
     #[test]
