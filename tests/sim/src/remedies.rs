@@ -252,6 +252,16 @@ impl Harness {
         if epochs(cluster.state()) != before {
             return Ok(Some("the replicas have changed during the scrub".to_owned()));
         }
+        // Blocks that a returning replica may still confirm are counted by the scrub, but listed only after that wait.
+        let is_unlisted = |volume: &Volume| {
+            volume.integrity.lost.is_empty()
+                && volume.integrity.scrub.is_some_and(|it| it.counts.lost_blocks > 0)
+        };
+        if let Err(error) =
+            self.wait_for("a list of lost blocks", |state| !state.volumes.values().any(is_unlisted)).await
+        {
+            return Ok(Some(error));
+        }
         for path in host::optimized_paths(cluster) {
             match timeout(&cluster.world, STEP_TIMEOUT, path.find_lost_blocks())
                 .await
