@@ -269,26 +269,43 @@ fn journal_replaces_the_only_root() {
     });
 }
 
+/// Zeroes a block with as many records as `count` returns for the size of the journal, and loses the roots since then.
+async fn reopen_with_old_roots(fixture: &Fixture, count: impl Fn(u64) -> u64) -> Lane<SimWorld> {
+    let lane = fixture.populate(1).await;
+    fixture.checkpoint(&lane).await;
+    let roots = Slot::BOTH.map(|slot| fixture.layout.root(0, slot).first);
+    let old = Vec::from_iter(
+        roots.iter().flat_map(|first| [*first, first + 1]).map(|at| (at, fixture.device.peek(at))),
+    );
+    let slot = lane.slot(shard(0)).expect("shard exists");
+    for _ in 0..count(fixture.layout.journal(0).blocks) {
+        let change = fixture.change(slot, id(0, 0));
+        lane.zero(change, blocks(0, 1)).await.expect("zero block");
+        lane.shards().into_keys().for_each(|slot| lane.mark_committed(slot, change.version));
+    }
+    fixture.kill(lane).await;
+    old.into_iter().for_each(|(address, content)| fixture.device.overwrite(address, content));
+    fixture.reopen(()).await
+}
+
 #[test]
 fn root_whose_journal_was_overwritten_exposes_no_older_data() {
     run(async |fixture: Fixture| {
-        let lane = fixture.populate(1).await;
-        fixture.checkpoint(&lane).await;
-        let roots = Slot::BOTH.map(|slot| fixture.layout.root(0, slot).first);
-        let old = Vec::from_iter(
-            roots.iter().flat_map(|first| [*first, first + 1]).map(|at| (at, fixture.device.peek(at))),
-        );
-        let slot = lane.slot(shard(0)).expect("shard exists");
-        for _ in 0..fixture.layout.journal(0).blocks + 50 {
-            let change = fixture.change(slot, id(0, 0));
-            lane.zero(change, blocks(0, 1)).await.expect("zero block");
-            lane.mark_committed(slot, change.version);
-        }
-        fixture.kill(lane).await;
-        old.into_iter().for_each(|(address, content)| fixture.device.overwrite(address, content));
-        let lane = fixture.reopen(()).await;
+        let lane = reopen_with_old_roots(&fixture, |ring| ring + 50).await;
         assert_eq!(contents(&lane, 0).await, [None; 3]);
     });
+}
+
+#[test]
+fn root_that_needs_the_whole_journal_opens() {
+    for spare in 0..12 {
+        run(async move |fixture: Fixture| {
+            let lane = reopen_with_old_roots(&fixture, |ring| ring - spare).await;
+            let before = contents(&lane, 0).await;
+            assert!(before == [Some(0); 3] || before == [None; 3], "{spare}: {before:?}");
+            assert_eq!(contents(&fixture.reopen(lane).await, 0).await, before, "{spare}");
+        });
+    }
 }
 
 #[test]

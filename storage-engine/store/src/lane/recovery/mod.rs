@@ -326,7 +326,18 @@ async fn replay<W: World>(
         scan::journal(world, disk, site, (root, config.reached), |block| replay.block(block)).await?;
     replay.finish(world).await;
     if end.sequence - end.tail >= site.layout.journal(site.lane).blocks {
-        return Err(OpenError::JournalFull { lane: site.lane });
+        // A newer root was lost, and this one needs the whole ring. The new incarnation overwrites the older half,
+        // which has been replayed. A crash before the next checkpoint loses that half like any overwritten one.
+        let half = end.first_records.len() / 2;
+        let uncommitted = replay.tables.shards.values().flat_map(|shard| &shard.uncommitted);
+        let mut needed =
+            uncommitted.map(|old| old.record).chain(replay.window.front().map(|(number, _)| *number));
+        if needed.any(|record| end.first_records.get(half).is_none_or(|first| record < *first)) {
+            return Err(OpenError::JournalFull { lane: site.lane });
+        }
+        end.first_records.drain(..half);
+        end.tail += half as u64;
+        losses.has_lost_roots = true;
     }
     losses.gaps = std::mem::take(&mut end.gaps);
     if let Some((slab, other)) = replay.conflict {
