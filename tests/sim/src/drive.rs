@@ -29,6 +29,8 @@ pub(crate) struct Drive {
     pub(crate) is_broken: Cell<bool>,
     /// Set if a fault may have undone the removal of a shard.
     pub(crate) may_revive_shards: Cell<bool>,
+    /// Set if the drive was rolled back to before its import, and so names another node as its owner.
+    pub(crate) is_disowned: Cell<bool>,
     /// Whether a node can tell if the drive has kept its write cache. True for half of all drives.
     pub(crate) has_cache_id: Cell<bool>,
 }
@@ -85,6 +87,7 @@ impl Drive {
             inventory: Rc::new(RefCell::new(Inventory::new(layout, id))),
             is_broken: Cell::new(false),
             may_revive_shards: Cell::new(false),
+            is_disowned: Cell::new(false),
             has_cache_id: Cell::new(id.0.as_u128().is_multiple_of(2)),
         }
     }
@@ -113,9 +116,9 @@ impl Drive {
         (front.end..back.start).find(|address| self.holds(*address, block, value))
     }
 
-    /// See [`Inventory::has_lost_roots`].
-    pub(crate) fn has_lost_roots(&self) -> bool {
-        self.inventory.borrow().has_lost_roots(&self.device)
+    /// Returns whether the node cannot open the drive again. See also [`Inventory::has_lost_roots`].
+    pub(crate) fn is_unusable(&self) -> bool {
+        self.is_disowned.get() || self.inventory.borrow().has_lost_roots(&self.device)
     }
 
     /// Returns the newest superblock, or `None` if the drive is hung or has failed.

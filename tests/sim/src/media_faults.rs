@@ -10,6 +10,7 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -41,7 +42,7 @@ pub(crate) struct Media {
     cluster: Rc<Cluster>,
     /// The versions that some replica has lost.
     lost_writes: RefCell<BTreeSet<(u64, Value)>>,
-    images: RefCell<BTreeMap<Uuid, (Image, Inventory)>>,
+    images: RefCell<BTreeMap<Uuid, (Image, Inventory, PathBuf)>>,
 }
 
 /// Returns an element, most likely an early one.
@@ -204,7 +205,9 @@ impl Media {
     /// Remembers the contents to which each drive may later be rolled back.
     pub(crate) fn take_images(&self) {
         let drives = self.cluster.drives().into_iter().filter(|_| self.has(FaultClass::Rollback));
-        let images = drives.map(|drive| (drive.id, (drive.device.image(), drive.inventory.borrow().clone())));
+        let images = drives.map(|drive| {
+            (drive.id, (drive.device.image(), drive.inventory.borrow().clone(), drive.path.clone()))
+        });
         self.images.replace(images.collect());
     }
 
@@ -240,7 +243,7 @@ impl Media {
         cluster.cut_power(&machine);
         let (image, mut straggler) = (self.images.borrow_mut().remove(&drive.id), None);
         match image.filter(|_| !self.has(FaultClass::LastWrites) || random.coin()) {
-            Some((image, inventory)) => {
+            Some((image, inventory, path)) => {
                 cluster.simulation.cover("drives rolled back");
                 for lane in 0..drive.layout.lanes() {
                     cluster.with_oracle(|oracle, all| oracle.lose_metadata(drive, &Scope::Lane(lane), all));
@@ -252,6 +255,7 @@ impl Media {
                 cluster.update_histories();
                 drive.device.roll_back(image);
                 drive.may_revive_shards.set(true);
+                drive.is_disowned.set(path != drive.path);
                 drive.inventory.replace(inventory);
             }
             None => self.damage_last_writes(drive, random),

@@ -474,7 +474,7 @@ impl Operator {
         };
         drive.is_broken.set(true);
         drive.device.fail();
-        let is_dead = self.is_dead(FaultClass::DeadDrive).await || drive.has_lost_roots();
+        let is_dead = self.is_dead(FaultClass::DeadDrive).await || drive.is_unusable();
         self.add_drive(machine, &drive.pool).await;
         while self.has_drive(drive) {
             self.pause().await;

@@ -3,7 +3,7 @@
 //! | condition | remedy |
 //! |---|---|
 //! | `VolumeDataLost` | once all replicas are back, overwrite or accept the blocks, and scrub to find more |
-//! | `DeviceMissing`, after both roots of a lane were destroyed | replace the drive, which now counts as dead |
+//! | `DeviceMissing`, after a lane has lost both roots or an import was undone | replace the drive as if it were dead |
 //! | `VolumeUnavailable`, waiting forever for dead replicas | the `volume recover` command that it suggests |
 //! | any critical one, with the latest data on dead hardware | recover from a stale replica, or delete the volume |
 //!
@@ -96,7 +96,7 @@ impl Operator {
             for drive in machine.drives.borrow().clone() {
                 let is_missing =
                     state.devices.get(&DeviceId(drive.id)).is_some_and(|device| device.is_missing);
-                if is_missing && drive.has_lost_roots() && !drive.is_broken.replace(true) {
+                if is_missing && drive.is_unusable() && !drive.is_broken.replace(true) {
                     let machine = Rc::clone(&machine);
                     self.spawn(format!("replace {}", drive.path.display()), async move |operator| {
                         operator.replace_drive(&machine, &drive).await
@@ -127,7 +127,7 @@ impl Operator {
                 && machines.iter().all(|machine| machine.node(state) != state.node_of(*pool))
         };
         let drives = self.cluster.drives().into_iter().filter(|drive| drive.is_broken.get());
-        let dead = drives.filter(|drive| faults.has(FaultClass::DeadDrive) || drive.has_lost_roots());
+        let dead = drives.filter(|drive| faults.has(FaultClass::DeadDrive) || drive.is_unusable());
         let damaged = dead.filter_map(|drive| Some(state.devices.get(&DeviceId(drive.id))?.pool));
         damaged.chain(state.pools.keys().copied().filter(is_on_dead_machine)).collect()
     }
