@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{Condition, Kind, Object};
-use crate::ids::VolumeId;
+use crate::ids::{PoolId, VolumeId};
 use crate::report::VolumeSymptoms;
 use crate::state::{LostData, Volume};
 use crate::{FeatureLevel, State};
@@ -16,6 +16,7 @@ pub(super) fn check(
     state: &State,
     (id, volume): (VolumeId, &Volume),
     symptoms: Option<&VolumeSymptoms>,
+    damaged_pools: impl FnOnce() -> BTreeSet<PoolId>,
 ) -> Option<Condition> {
     let lost = state.lost_data(id, volume);
     if lost.is_empty() {
@@ -43,7 +44,8 @@ pub(super) fn check(
         ranges.join(", ")
     );
     let ancestors = BTreeSet::from_iter(lost.iter().map(|lost| lost.owner).filter(|owner| *owner != id));
-    let condition = Kind::VolumeDataLost.on(Object::Volume(id), cause, remedy(state, (id, volume), &lost));
+    let remedy = remedy(state, (id, volume), &lost, &damaged_pools());
+    let condition = Kind::VolumeDataLost.on(Object::Volume(id), cause, remedy);
     Some(condition.caused_by(ancestors.into_iter().map(Object::Volume)))
 }
 
@@ -59,11 +61,18 @@ fn describe(state: &State, id: VolumeId, LostData { owner, snapshot, range }: &L
 }
 
 /// Lists the remedies that apply, starting with the one that loses nothing.
-fn remedy(state: &State, (id, volume): (VolumeId, &Volume), lost: &[LostData<'_>]) -> String {
+fn remedy(
+    state: &State,
+    (id, volume): (VolumeId, &Volume),
+    lost: &[LostData<'_>],
+    damaged: &BTreeSet<PoolId>,
+) -> String {
     let owners = BTreeSet::from_iter(lost.iter().map(|lost| lost.owner));
     let segments =
         owners.iter().filter_map(|owner| state.volumes.get(owner)).flat_map(|owner| &owner.segments);
     let replicas = segments.flat_map(|segment| segment.replicas.values());
+    let undamaged =
+        replicas.clone().find(|replica| replica.in_sync.is_some() && !damaged.contains(&replica.pool));
     let absent = replicas.filter(|replica| replica.in_sync.is_none() && !replica.is_blank);
     let pools = BTreeSet::from_iter(absent.map(|replica| replica.pool));
     let (name, mut steps) = (volume.display_name(id), Vec::new());
@@ -77,9 +86,17 @@ fn remedy(state: &State, (id, volume): (VolumeId, &Volume), lost: &[LostData<'_>
     if lost.iter().any(|lost| lost.snapshot.is_some()) {
         steps.push("a snapshot keeps its lost blocks until it is deleted and has no clones".to_owned());
     }
+    // By default the bytes in place win, which on a rolled-back device are older than those that a resync has withheld.
+    let source = damaged.first().zip(undamaged).map_or_else(String::new, |(damaged, other)| {
+        format!(
+            ", but if a device in {} has returned with older contents, add `--from {}` to keep that replica's data",
+            state.pool_name(*damaged),
+            state.pool_name(other.pool)
+        )
+    });
     format!(
-        "{}; or accept them as they are with `ashlar volume accept-lost-blocks {name} --accept-data-loss`; `ashlar \
-         volume show {name}` lists all ranges, and `ashlar volume scrub {name}` finds those that nothing has read",
+        "{}; or accept them as they are with `ashlar volume accept-lost-blocks {name} --accept-data-loss`{source}; \
+         `ashlar volume show {name}` lists all ranges, and `ashlar volume scrub {name}` finds any others",
         steps.join("; ")
     )
 }

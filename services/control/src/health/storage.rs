@@ -37,9 +37,12 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
         {
             found.push(Kind::DeviceMetadataLost.on(
                 Object::Device(*id),
-                format!("{shards} shards have uncertain blocks because metadata was unreadable or corrupt"),
-                "wait for the repair from other replicas, follow the remedy of any VolumeDataLost condition, and \
-                 then consider replacing the device",
+                format!(
+                    "{shards} shards have uncertain blocks because metadata was unreadable or corrupt, or the device \
+                     has returned with older contents"
+                ),
+                "blocks with another replica are repaired automatically; scrub the other volumes, follow the remedy of \
+                 any VolumeDataLost condition, and then consider replacing the device",
             ));
         }
     }

@@ -173,6 +173,11 @@ fn lost_blocks_are_named_until_the_record_is_cleared() {
                  16384-24575, 32768-40959, 49152-57343, and 2 more ranges";
     expect(&seen, VolumeHealth::Degraded, &[cause]);
     assert!(seen.conditions()[0].remedy.starts_with("overwrite"));
+    assert!(!seen.conditions()[0].remedy.contains("--from"));
+    report(&mut seen, 1, |report| {
+        report.update_volume(VOLUME, |volume| volume.damaged_pools = [PoolId(id(1))].into());
+    });
+    assert!(find(&seen, Kind::VolumeDataLost).remedy.contains("add `--from n2/p2`"));
     let replicas = volume(&mut seen).segments.get_mut(0).expect("segment exists").replicas.values_mut();
     replicas.skip(1).for_each(|replica| replica.in_sync = None);
     volume(&mut seen).primary = None;

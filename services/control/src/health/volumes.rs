@@ -74,7 +74,8 @@ pub(super) fn check(
     let check = VolumeCheck { view, id, volume, has_leader: observation.has_leader };
     let mut failures = view.state.volume_failures(id);
     let availability = check.availability();
-    found.extend(lost_blocks::check(view.state, (id, volume), availability.as_ref().ok().copied()));
+    let symptoms = availability.as_ref().ok().copied();
+    found.extend(lost_blocks::check(view.state, (id, volume), symptoms, || check.damaged_pools().collect()));
     match availability {
         Ok(symptoms) => {
             check.io(symptoms, found);
@@ -324,15 +325,20 @@ impl<'a> VolumeCheck<'a> {
             .then(|| self.condition(Kind::VolumeSlow, "writes wait for a slow replica", faults, remedy))
     }
 
-    /// A replica that has lost metadata stays in sync, but provides no redundancy until it is repaired (PROTOCOL S23).
-    fn damaged_replicas(&self) -> Option<Condition> {
+    /// Returns the pools of the in-sync replicas that have lost metadata.
+    fn damaged_pools(&self) -> impl Iterator<Item = PoolId> {
         let is_damaged = |pool: &PoolId| {
             let report =
                 self.view.state.node_of(*pool).and_then(|node| self.view.report(node)?.volumes.get(&self.id));
             report.is_some_and(|report| report.damaged_pools.contains(pool))
         };
-        let pools = self.volume.segments.iter().flat_map(in_sync_pools).filter(is_damaged);
-        let faults: Faults = pools.map(|pool| (Object::Pool(pool), "has lost metadata".to_owned())).collect();
+        self.volume.segments.iter().flat_map(in_sync_pools).filter(is_damaged)
+    }
+
+    /// A replica that has lost metadata stays in sync, but provides no redundancy until it is repaired (PROTOCOL S23).
+    fn damaged_replicas(&self) -> Option<Condition> {
+        let faults: Faults =
+            self.damaged_pools().map(|pool| (Object::Pool(pool), "has lost metadata".to_owned())).collect();
         let remedy =
             "wait for the repair from other replicas, and follow the remedy of any VolumeDataLost condition";
         (!faults.is_empty())
