@@ -147,7 +147,8 @@ pub(super) fn add(args: &AddArgs, format: Format) -> Outcome {
 }
 
 fn added_message(device: &Device) -> String {
-    format!("device {} added to pool {}", device.uid, device.pool)
+    let place = if device.node.is_empty() { String::new() } else { format!(" on node {}", device.node) };
+    format!("device {} added to pool {}{place}", device.uid, device.pool)
 }
 
 async fn add_device(channel: Channel, request: AddDeviceRequest) -> Result<Device, Status> {
