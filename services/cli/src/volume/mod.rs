@@ -190,7 +190,7 @@ fn tables(all: &[Volume], devices: &[Device]) -> String {
         Column::Number("size"),
         Column::Number("corrupted"),
         Column::Number("repaired"),
-        Column::Number("lost"),
+        Column::Number("failed reads"),
         Column::Text("failure domain"),
     ]);
     let mut scrubs = table(&[
