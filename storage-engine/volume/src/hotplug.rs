@@ -217,12 +217,13 @@ impl<P: Platform> Engine<P> {
                 shards.into_iter().for_each(|(shard, stage)| map.record_stage(shard, (id, lane), stage));
             }
             self.devices.borrow_mut().insert(id, device);
-            self.record_damage(map).await?;
             if let Err(error) = self.delete_stale_segments(map, id).await {
                 // New replicas must not mistake the stale data for their own. The next poll detaches the device.
                 map.devices.remove(&id);
                 self.stop_lanes(id, format!("failed to delete stale segments: {error}")).await?;
             }
+            // Only now, or a damaged shard would be retired in favor of its stale predecessor.
+            self.record_damage(map).await?;
         }
         self.propagate_layers(map).await?;
         self.recover_moves(map).await?;
