@@ -29,9 +29,7 @@ pub(super) fn change(state: &mut State, change: &IntegrityChange) -> Result<(), 
         }
         IntegrityChange::ReportRollback { proposer, newer_pools } => {
             served_by(state, *proposer)?;
-            let (volume, epoch, cause) = (proposer.volume, proposer.epoch, PrimaryChangeCause::Failed);
-            replicas::change_primary(state, &PrimaryChange { volume, epoch, primary: None, cause })?;
-            volumes::find(state, volume)?.integrity.newer_pools.clone_from(newer_pools);
+            stop_rolled_back(state, proposer.volume, newer_pools)?;
         }
         IntegrityChange::StartScrub { volume } => start_scrubs(state, *volume)?,
         IntegrityChange::CancelScrub { volume } => {
@@ -56,6 +54,27 @@ pub(super) fn change(state: &mut State, change: &IntegrityChange) -> Result<(), 
             };
             set_scrub(state, proposer.volume, Scrub { stage, offset, counts, ..scrub }, event)?;
         }
+    }
+    Ok(())
+}
+
+/// Stops a volume, and those of its clones that have an out-of-sync replica in one of `newer_pools`. No resync would
+/// compare that replica, because it cannot join before its parent (SNAPSHOTS F3).
+fn stop_rolled_back(
+    state: &mut State,
+    id: VolumeId,
+    newer_pools: &BTreeSet<PoolId>,
+) -> Result<(), Rejection> {
+    let is_affected = |clone: &Volume| {
+        let mut replicas = clone.segments.iter().flat_map(|segment| segment.replicas.values());
+        clone.ancestors().iter().any(|ancestor| ancestor.volume == id)
+            && replicas.any(|it| it.in_sync.is_none() && !it.is_blank && newer_pools.contains(&it.pool))
+    };
+    let clones = state.volumes.iter().filter(|(_, volume)| is_affected(volume)).map(|(id, _)| *id);
+    for volume in Vec::from_iter(clones.chain([id])) {
+        let (epoch, cause) = (existing(state, volume)?.primary_epoch, PrimaryChangeCause::Failed);
+        replicas::change_primary(state, &PrimaryChange { volume, epoch, primary: None, cause })?;
+        volumes::find(state, volume)?.integrity.newer_pools.extend(newer_pools);
     }
     Ok(())
 }

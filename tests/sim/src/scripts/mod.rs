@@ -152,6 +152,7 @@ scripts! {
     rollback::older_drive_heals_when_replica_returns: PAIR,
     rollback::damaged_replica_degrades_the_volume: Setup { replicas: 1, ..PAIR },
     rollback::late_rollback_stops_the_volume: PAIR,
+    rollback::late_rollback_stops_clones: Setup { cache: Cache::Durable, ..FAMILY },
     gray::slow_drive: BUSY_TRIPLE,
     gray::all_drives_slow: BUSY_PAIR,
     gray::last_good_drive_slows_down: PAIR,

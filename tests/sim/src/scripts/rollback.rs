@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use ashlar_control::health::{Kind, Object};
 use ashlar_control::operator::Request;
+use ashlar_control::state::Access;
 use ashlar_store::EXTENT_BLOCKS;
 
 use crate::harness::Harness;
@@ -19,11 +20,18 @@ enum Restored {
     WithPositions,
 }
 
-async fn write_durably(h: &Harness, primary: usize) {
-    for block in BLOCKS {
-        h.write(primary, block).await;
+/// Writes to the volume and to all its clones.
+async fn write_durably(h: &Harness) {
+    let selected = h.volume_id();
+    for &volume in h.cluster.state().volumes.keys() {
+        h.select(volume);
+        let primary = h.primary().await;
+        for block in BLOCKS {
+            h.write(primary, block).await;
+        }
+        h.ensure(h.path(primary).flush().await.is_ok(), "the flush failed").await;
     }
-    h.ensure(h.path(primary).flush().await.is_ok(), "the flush failed").await;
+    h.select(selected);
     // Covers the commit watermarks and the journal positions.
     h.sleep_ms(3_000).await;
 }
@@ -33,10 +41,10 @@ async fn roll_back(h: &Harness, restored: Restored) -> [usize; 2] {
     let [primary, secondary] = h.roles().await;
     let [older, newer] = *h.random().pick(&[[primary, secondary], [secondary, primary]]);
     h.cluster.settings.replica_wait.set(Some(Duration::from_secs(5)));
-    write_durably(h, primary).await;
+    write_durably(h).await;
     let (drive, machine) = (h.drive(older, 0), h.cluster.machine(older));
     let (image, positions) = (drive.device.image(), machine.journal_positions.borrow().clone());
-    write_durably(h, primary).await;
+    write_durably(h).await;
     h.crash(newer);
     h.cut_power(older);
     drive.device.roll_back(image);
@@ -65,10 +73,10 @@ pub(super) async fn older_drive_heals_when_replica_returns(h: &Harness) {
 /// The only replica is rolled back, so nothing repairs it.
 pub(super) async fn damaged_replica_degrades_the_volume(h: &Harness) {
     let primary = h.primary().await;
-    write_durably(h, primary).await;
+    write_durably(h).await;
     let drive = h.drive(primary, 0);
     let image = drive.device.image();
-    write_durably(h, primary).await;
+    write_durably(h).await;
     h.cut_power(primary);
     drive.device.roll_back(image);
     h.start(primary);
@@ -103,5 +111,22 @@ pub(super) async fn late_rollback_stops_the_volume(h: &Harness) {
     h.execute(Request::RecoverVolume { volume: h.volume_id(), from: h.node_id(newer) }).await;
     for block in BLOCKS {
         h.read(h.primary().await, block).await;
+    }
+}
+
+/// The clone's newer replica is never compared, because it waits for that of its source.
+pub(super) async fn late_rollback_stops_clones(h: &Harness) {
+    let (source, snapshot) = (h.volume_id(), h.snapshot().await);
+    let clone = h.clone_snapshot(snapshot, Access::ReadWrite).await;
+    h.select(clone);
+    let [_, newer] = roll_back(h, Restored::WithPositions).await;
+    h.start(newer);
+    h.wait("the clone to stop", || !h.volume().integrity.newer_pools.is_empty()).await;
+    for volume in [clone, source] {
+        h.select(volume);
+        h.execute(Request::RecoverVolume { volume, from: h.node_id(newer) }).await;
+        for block in BLOCKS {
+            h.read(h.primary().await, block).await;
+        }
     }
 }
