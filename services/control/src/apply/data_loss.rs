@@ -65,7 +65,12 @@ pub(super) fn accept(
     for index in 0..volume.segments.len() {
         let bytes = volume.segment_space(index as u64);
         let Some(segment) = volume.segments.get_mut(index) else { continue };
-        let is_rolled_back = segment.replicas.values().any(|replica| volume.integrity.is_newer(replica));
+        // A blank replica cannot be chosen, but can be discarded.
+        let is_rolled_back = segment.replicas.values().any(|replica| {
+            let is_rejected = replica.in_sync.is_none() && state.node_of(replica.pool) != Some(from);
+            volume.integrity.is_newer(replica)
+                || is_rejected && volume.integrity.newer_pools.contains(&replica.pool)
+        });
         let recovery = if is_rolled_back {
             Recovery::UseStaleReplica
         } else {
@@ -109,6 +114,15 @@ pub(super) fn accept(
     let newer_pools = std::mem::take(&mut volume.integrity.newer_pools);
     if evicted.is_empty() && discarded.is_empty() && newer_pools.is_empty() {
         return Err(Rejection::InUse("the latest data is still available on reachable nodes".to_owned()));
+    }
+    // The next resync would stop the volume again.
+    let is_incomplete = |replica: &Replica| {
+        newer_pools.contains(&replica.pool) && state.node_of(replica.pool) == Some(from) && replica.is_blank
+    };
+    if discarded.is_empty() && volume.segments.iter().flat_map(|it| it.replicas.values()).any(is_incomplete) {
+        return Err(Rejection::Invalid(format!(
+            "the newer replica on node {name} is incomplete; use `ashlar device salvage` there, or choose another node"
+        )));
     }
     (volume.primary, volume.primary_epoch) = (None, volume.primary_epoch + 1);
     if state.feature_level >= FeatureLevel::INTEGRITY {

@@ -249,6 +249,28 @@ mod tests {
     }
 
     #[test]
+    fn incomplete_newer_replica_can_only_be_discarded() {
+        let mut state = cluster(1);
+        let proposer = promote(&mut state);
+        let segment = state.volumes.get_mut(&VOLUME).and_then(|volume| volume.segments.get_mut(0));
+        let replica = segment.and_then(|it| it.replicas.get_mut(&ReplicaId(id(12)))).expect("replica exists");
+        (replica.in_sync, replica.is_blank) = (None, true);
+        run(&mut state, IntegrityChange::ReportRollback { proposer, newer_pools: [PoolId(id(2))].into() });
+        let mut recover = |node| {
+            let failed = (&BTreeSet::new(), &BTreeSet::new());
+            crate::apply::data_loss::accept(
+                &mut state,
+                VOLUME,
+                (proposer.epoch + 1, NodeId(id(node))),
+                failed,
+            )
+        };
+        assert!(matches!(recover(2), Err(Rejection::Invalid(_))));
+        assert!(recover(1).is_ok());
+        assert_eq!(state.volumes[&VOLUME].segments[0].replicas.len(), 1);
+    }
+
+    #[test]
     fn scrub_ignores_repeated_requests_and_late_reports() {
         let mut state = cluster(1);
         let (proposer, counts) = (promote(&mut state), ScrubCounts::default());
