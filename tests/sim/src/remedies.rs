@@ -5,6 +5,7 @@
 //! | `VolumeDataLost` | once all replicas are back, overwrite or accept the blocks, and scrub to find more |
 //! | `DeviceMissing`, after a lane has lost both roots or an import was undone | replace the drive as if it were dead |
 //! | `VolumeUnavailable`, waiting forever for dead replicas | the `volume recover` command that it suggests |
+//! | `RecoveryPending`, for the pools of a removed node | mark them as lost |
 //! | any critical one, with the latest data on dead hardware | recover from a stale replica, or delete the volume |
 //!
 //! The operator gives up a volume's latest data only if the injected faults have destroyed it. Any other outage must
@@ -22,7 +23,9 @@ use ashlar_control::operator::Request;
 use ashlar_control::state::{Segment, State, Volume};
 use ashlar_sim::Random;
 use ashlar_sim::value::Value;
+use uuid::Uuid;
 
+use crate::drive::Drive;
 use crate::fault_classes::FaultClass;
 use crate::harness::Harness;
 use crate::host::{self, HostPath};
@@ -60,6 +63,7 @@ impl Operator {
         }
         let state = self.cluster.state();
         self.replace_unusable_drives(&state);
+        self.give_up_removed_pools(&state).await;
         let dead = self.dead_pools(&state);
         for (&id, volume) in &state.volumes {
             let is_stranded = |segment: &&Segment| {
@@ -87,6 +91,16 @@ impl Operator {
                 self.accept_lost_blocks(id).await;
                 self.propose(Command::ChangeIntegrity { change: IntegrityChange::StartScrub { volume: id } })
                     .await;
+            }
+        }
+    }
+
+    /// A restore can revive the record of a volume whose node was removed before the backup. Its pools are named by ID.
+    async fn give_up_removed_pools(&self, state: &State) {
+        for pool in state.pending_nodes().iter().filter_map(|name| Uuid::parse_str(name).ok()) {
+            let is_elsewhere = |drive: &Rc<Drive>| drive.superblock().is_some_and(|found| found.pool != pool);
+            if self.cluster.drives().iter().all(is_elsewhere) {
+                self.propose(Command::MarkNodeLost { node: NodeId(pool) }).await;
             }
         }
     }
