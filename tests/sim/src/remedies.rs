@@ -259,8 +259,10 @@ impl Harness {
                 problem = Some(format!("failed to start a scrub of {volume}"));
             }
         }
-        let are_scrubbed =
-            |state: &State| state.volumes.values().all(|it| it.integrity.running_scrub().is_none());
+        // An earlier acceptance would change the blocks between their reads and the check of their condition.
+        let is_idle =
+            |it: &Volume| it.integrity.running_scrub().is_none() && it.integrity.acceptance.is_none();
+        let are_scrubbed = |state: &State| state.volumes.values().all(is_idle);
         self.wait_for("the scrubs (C46)", are_scrubbed).await?;
         // Only I/O reveals a brief outage of an idle drive, and the scrub has then missed its replicas.
         if epochs(cluster.state()) != before {
