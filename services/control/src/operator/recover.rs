@@ -29,11 +29,15 @@ pub(super) fn plan(view: ClusterView<'_>, (id, volume): (VolumeId, &Volume), fro
 fn failed_pools(view: ClusterView<'_>, (id, volume): (VolumeId, &Volume), from: NodeId) -> BTreeSet<PoolId> {
     let (state, mut failed) = (view.state, volume.pools());
     let is_chosen = |pool: &PoolId| state.node_of(*pool) == Some(from);
-    // The state does not show which replicas use a missing device. The operator vouches for those on `from`.
+    let devices = |pool: PoolId| state.devices.values().filter(move |device| device.pool == pool);
+    let is_degraded = |pool: &PoolId| devices(*pool).any(|device| device.is_missing);
+    // The state does not show which replicas use a missing device. The operator vouches for those on `from`, unless
+    // that node has found shards to be missing and has another replica.
+    let is_vouched_for = !volume.blocked_nodes.contains(&from)
+        || failed.iter().filter(|pool| is_chosen(pool)).all(is_degraded);
     failed.retain(|pool| {
-        let devices = || state.devices.values().filter(|device| device.pool == *pool);
-        devices().any(|device| device.is_missing)
-            && (!is_chosen(pool) || devices().all(|device| device.is_missing))
+        is_degraded(pool)
+            && !(is_chosen(pool) && is_vouched_for && devices(*pool).any(|device| !device.is_missing))
     });
     let replicas = volume.segments.iter().flat_map(|segment| segment.replicas.values());
     let members: BTreeSet<PoolId> =

@@ -126,3 +126,23 @@ fn recovery_gives_up_a_running_node_only_if_takeovers_keep_failing() {
     assert!(segment.in_sync().eq([ReplicaId(id(11))]) && segment.replicas.len() == 2, "{segment:?}");
     assert_eq!(loss_events(&state), 1);
 }
+
+#[test]
+fn mirror_is_recovered_although_its_failed_pool_has_another_device() {
+    let (mut state, live, node) = (cluster(1), nodes([1, 2, 3]), NodeId(id(1)));
+    state.pools.get_mut(&PoolId(id(2))).expect("pool exists").node = node;
+    for (device, is_missing) in [(21, true), (22, false)] {
+        let row =
+            serde_json::json!({ "pool": id(1), "path": "/x", "is_missing": is_missing, "capacity_bytes": 0 });
+        state.devices.insert(DeviceId(id(device)), serde_json::from_value(row).expect("valid device"));
+    }
+    let volume = state.volumes.get_mut(&VOLUME).expect("volume exists");
+    let stale = volume.segments.get_mut(0).and_then(|it| it.replicas.get_mut(&ReplicaId(id(12))));
+    stale.into_iter().for_each(|replica| (replica.in_sync, replica.is_blank) = (None, false));
+    volume.blocked_nodes.insert(node);
+    let request = Request::RecoverVolume { volume: VOLUME, from: node };
+    let command =
+        operator::plan(view(&state, &live), &request, &mut IdGenerator::new(1)).expect("plan recovery");
+    assert_eq!(apply(&mut state, &Entry { now_ms: 0, request: None, command }), Ok(Outcome::Done));
+    assert!(state.volumes[&VOLUME].segments[0].in_sync().eq([ReplicaId(id(12))]));
+}
