@@ -124,7 +124,12 @@ impl<'a> VolumeCheck<'a> {
         if !view.is_live(node) {
             return Some((Object::Node(node), "is unreachable".to_owned()));
         }
-        let (device, _) = view.report(node)?.summary.devices.iter().find(|(id, report)| {
+        let Some(report) = view.report(node) else {
+            let (device, _) =
+                view.state.devices.iter().find(|(_, device)| device.pool == pool && device.is_missing)?;
+            return Some((Object::Device(*device), "was last reported as missing".to_owned()));
+        };
+        let (device, _) = report.summary.devices.iter().find(|(id, report)| {
             report.failure.is_some() && view.state.devices.get(*id).is_some_and(|device| device.pool == pool)
         })?;
         Some((Object::Device(*device), "is missing or has failed".to_owned()))
