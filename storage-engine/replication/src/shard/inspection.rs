@@ -158,8 +158,12 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
         let delta = extent.delta.or_else(|| self.group.history.delta_of(Layer::BASE));
         let mut in_sync = inspections.iter().filter(|inspection| inspection.role.is_required());
-        let is_unknown = in_sync.all(|inspection| inspection.block(block).stored == Checksum::LOST)
-            && Blocks::new(block, 1).is_some_and(|block| self.suspects.contains(extent.index, block));
+        // The verification of the head says nothing about older snapshots, which are equal on all replicas anyway.
+        let is_unexposed = delta
+            .is_some_and(|it| it.last() < self.group.history.opened_in && !self.may_be_suspect(it.last()))
+            || Blocks::new(block, 1).is_some_and(|block| self.suspects.contains(extent.index, block));
+        let is_unknown =
+            is_unexposed && in_sync.all(|inspection| inspection.block(block).stored == Checksum::LOST);
         let standing = |Inspection { member, role, .. }: &Inspection<P>| {
             let history = member.history.borrow();
             let is_in =

@@ -75,7 +75,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     }
 
     /// Returns whether `layer` is in the delta that may have suspect blocks.
-    fn may_be_suspect(&self, layer: Layer) -> bool {
+    pub(super) fn may_be_suspect(&self, layer: Layer) -> bool {
         let history = &self.group.history;
         history.delta_of(layer) == history.delta_of(history.opened_in)
     }
