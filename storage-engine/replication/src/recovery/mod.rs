@@ -154,6 +154,7 @@ pub(crate) fn open_empty<W: World, P: Peer<W>, M: Membership>(
     shard.init_marker(false);
     shard.update_mode();
     shard.recovery_end.set(Some(Version { epoch, sequence: 0 }));
+    commit_if_unwritten(&shard);
     Shard(shard)
 }
 
@@ -210,7 +211,19 @@ pub(crate) async fn open<W: World, P: Peer<W>, M: Membership>(
     let newest = shard.sequence.borrow().newest();
     shard.recovery_end.set(Some(newest));
     commit_recovery(&shard, &reports).await?;
+    if seen == Version::ZERO {
+        commit_if_unwritten(&shard);
+    }
     Ok(Shard(shard))
+}
+
+/// Gives a shard that was never written a commit watermark. Its replicas can then prove that they are empty, and were
+/// not re-created after the loss of a device (PROTOCOL R27).
+fn commit_if_unwritten<W: World, P: Peer<W>>(shard: &ShardState<W, P>) {
+    let newest = shard.sequence.borrow().newest();
+    if newest.sequence == 0 {
+        shard.commit(newest);
+    }
 }
 
 impl<W: World, P: Peer<W>> ShardState<W, P> {

@@ -150,6 +150,7 @@ scripts! {
     outage::operator_ends_unlimited_wait: VOLATILE_TRIPLE,
     outage::stale_replica_replaces_dead_drive: PAIR,
     rollback::older_drive_heals_when_replica_returns: PAIR,
+    rollback::older_drive_heals_snapshots_and_clones: Setup { cache: Cache::Durable, ..FAMILY },
     rollback::damaged_replica_degrades_the_volume: Setup { replicas: 1, ..PAIR },
     rollback::late_rollback_stops_the_volume: PAIR,
     rollback::late_rollback_stops_clones: Setup { cache: Cache::Durable, ..FAMILY },

@@ -20,10 +20,12 @@ enum Restored {
     WithPositions,
 }
 
-/// Writes to the volume and to all its clones.
+/// Writes to the volume and to its writable clones.
 async fn write_durably(h: &Harness) {
     let selected = h.volume_id();
-    for &volume in h.cluster.state().volumes.keys() {
+    for (&volume, _) in
+        h.cluster.state().volumes.iter().filter(|(_, it)| it.history.access == Access::ReadWrite)
+    {
         h.select(volume);
         let primary = h.primary().await;
         for block in BLOCKS {
@@ -68,6 +70,24 @@ pub(super) async fn older_drive_heals_when_replica_returns(h: &Harness) {
     let result = h.path(h.primary().await).read_all().await;
     h.ensure(result.is_ok(), &format!("the returning replica did not heal the volume (R27): {result:?}"))
         .await;
+}
+
+/// The returning replica also heals a snapshot, and a clone that was never written.
+pub(super) async fn older_drive_heals_snapshots_and_clones(h: &Harness) {
+    write_durably(h).await;
+    let (source, snapshot) = (h.volume_id(), h.snapshot().await);
+    let clone = h.clone_snapshot(snapshot, Access::ReadOnly).await;
+    let [_, newer] = roll_back(h, Restored::DriveOnly).await;
+    h.select(clone);
+    h.wait("the clone's takeover", || h.serving().is_some() && !h.is_in_sync(newer)).await;
+    h.start(newer);
+    for volume in [source, clone] {
+        h.select(volume);
+        h.wait("the resync", || h.is_in_sync(newer)).await;
+        let result = h.path(h.primary().await).read_all().await;
+        h.ensure(result.is_ok(), &format!("the returning replica did not heal {volume} (R27): {result:?}"))
+            .await;
+    }
 }
 
 /// The only replica is rolled back, so nothing repairs it.
