@@ -57,7 +57,7 @@ pub enum TransferError {
 pub enum BadSectors {
     /// Fail, because the device may have the only copy.
     Fail,
-    /// Copy them as lost (PROTOCOL S4), so that they are repaired from another replica.
+    /// Copy them as corrupt blocks, so that they are repaired from another replica.
     MarkLost,
 }
 
@@ -283,7 +283,8 @@ impl<W: World> Lane<W> {
         }
     }
 
-    /// Reads block by block, and marks the unreadable ones as lost.
+    /// Reads block by block, and replaces the unreadable ones with zeroes that fail their checksums. Those can still
+    /// prove that a returning replica has the current data (PROTOCOL R27).
     async fn salvage(&self, id: ExtentId, blocks: Blocks) -> Result<Vec<Run<DataOf<W>>>, LaneError> {
         let mut runs = Vec::new();
         for block in (blocks.first()..blocks.end()).filter_map(|block| Blocks::new(block, 1)) {
@@ -292,7 +293,8 @@ impl<W: World> Lane<W> {
                     tracing::warn!(extent = %id, %error, "moved unreadable block; a read or scrub will repair it");
                     let mut zeroes = self.0.world.spare_buffer(1);
                     zeroes.fill(0);
-                    self.split(id, block, &[Checksum::LOST], Some(&zeroes.freeze()))
+                    let stored = self.checksums(id).await.map_or(Checksum::LOST, |all| all[block.first() as usize]);
+                    self.split(id, block, &[stored], Some(&zeroes.freeze()))
                 }
                 result => result?,
             });

@@ -4,8 +4,8 @@ use ashlar_io::Bug;
 use ashlar_sim::disk::DeviceSettings;
 use ashlar_sim::world::SimWorld;
 use ashlar_sim::{Bugs, Simulation};
+use ashlar_store::ShardId;
 use ashlar_store::lane::{BadSectors, Lane, LaneConfig, LaneError, ReadData, ShardStage, TransferError};
-use ashlar_store::{Checksum, ShardId};
 
 use crate::lane::blocks;
 use crate::lane::fixture::{DEVICE_BLOCKS, Fixture, extent, filled, run, run_in};
@@ -114,7 +114,9 @@ fn unreadable_block_is_given_up_only_on_request() {
         lanes[1].delete_shard(id()).await.expect("abort");
         begin(&lanes).await;
         copy(&lanes, BadSectors::MarkLost).await.expect("copy");
-        assert_eq!(lanes[1].checksums(extent(0)).await.expect("read checksums")[0], Checksum::LOST);
+        let checksum = async |lane: usize| lanes[lane].checksums(extent(0)).await.expect("read checksums")[0];
+        assert_eq!(checksum(1).await, checksum(0).await);
+        assert!(matches!(lanes[1].read(extent(0), blocks(0, 1)).await, Err(LaneError::Mismatch { .. })));
         assert!(
             matches!(lanes[1].read(extent(0), blocks(1, 1)).await, Ok(ReadData::Buffer(data)) if data[0] == 1)
         );
