@@ -16,7 +16,7 @@ use super::volumes::{self, add_tombstone};
 use super::{Rejection, family, snapshots};
 use crate::feature_level::FeatureLevel;
 use crate::ids::{NodeId, PoolId, SegmentId, VolumeId};
-use crate::state::{Replica, ReplicaChange, Segment, Standing, State, VolumeChange};
+use crate::state::{Integrity, Replica, ReplicaChange, Segment, Standing, State, VolumeChange};
 
 enum Recovery {
     Unneeded,
@@ -44,6 +44,15 @@ fn select_recovery(
     }
 }
 
+/// Returns whether choosing node `from` decides between a segment's in-sync replicas and a newer one.
+fn is_rolled_back(state: &State, segment: &Segment, integrity: &Integrity, from: NodeId) -> bool {
+    segment.replicas.values().any(|replica| {
+        // A blank replica cannot be chosen, but can be discarded.
+        let is_rejected = replica.in_sync.is_none() && state.node_of(replica.pool) != Some(from);
+        integrity.is_newer(replica) || is_rejected && integrity.newer_pools.contains(&replica.pool)
+    })
+}
+
 /// Recovers a volume without the `lost` nodes and the `failed` pools. Stale replicas are taken from node `from`.
 pub(super) fn accept(
     state: &mut State,
@@ -65,13 +74,7 @@ pub(super) fn accept(
     for index in 0..volume.segments.len() {
         let bytes = volume.segment_space(index as u64);
         let Some(segment) = volume.segments.get_mut(index) else { continue };
-        // A blank replica cannot be chosen, but can be discarded.
-        let is_rolled_back = segment.replicas.values().any(|replica| {
-            let is_rejected = replica.in_sync.is_none() && state.node_of(replica.pool) != Some(from);
-            volume.integrity.is_newer(replica)
-                || is_rejected && volume.integrity.newer_pools.contains(&replica.pool)
-        });
-        let recovery = if is_rolled_back {
+        let recovery = if is_rolled_back(state, segment, &volume.integrity, from) {
             Recovery::UseStaleReplica
         } else {
             select_recovery(state, segment, lost, is_usable)
