@@ -405,7 +405,10 @@ impl Peer<TestWorld> for MemoryPeer {
     }
 
     fn set_committed(&self, version: Version) {
-        self.committed.set(version.max(self.committed.get()));
+        // Shards share this peer, so the first watermark of one would look like a used epoch to the next.
+        if version.sequence > 0 {
+            self.committed.set(version.max(self.committed.get()));
+        }
     }
 
     async fn set_base(&self, base: Option<Version>) -> Result<(), PeerError> {
