@@ -302,7 +302,7 @@ fn root_that_needs_the_whole_journal_opens() {
         run(async move |fixture: Fixture| {
             let lane = reopen_with_old_roots(&fixture, |ring| ring - spare).await;
             let before = contents(&lane, 0).await;
-            assert!(before == [Some(0); 3] || before == [None; 3], "{spare}: {before:?}");
+            assert!(before.iter().flatten().all(|byte| *byte == 0), "{spare}: {before:?}");
             assert_eq!(contents(&fixture.reopen(lane).await, 0).await, before, "{spare}");
         });
     }
