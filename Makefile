@@ -14,7 +14,9 @@ SIM ?=
 DEVICES =
 CORES =
 
-.PHONY: help setup toolchain build deb image dist check test test-long lint clippy demo demo-full bench sim fuzz clean
+BINARIES = -p ashlar-node -p ashlar-cli -p ashlar-csi --bins
+
+.PHONY: help setup toolchain build build-lto deb image dist check test test-long lint clippy demo demo-full bench sim fuzz clean
 # Prerequisites install packages and share one target directory.
 .NOTPARALLEL:
 
@@ -28,16 +30,19 @@ demo-full: ## also attach a Linux guest in QEMU, and corrupt, remove and replace
 	@ops/scripts/setup test
 	@ops/scripts/demo node mirror cluster
 
-build: toolchain ## build the release binaries
-	$(CARGO) build --locked --release --workspace --bins
+build: toolchain ## build ashlard, ashlar and ashlar-csi in target/release
+	$(CARGO) build --locked --release $(BINARIES)
 
-deb: build ## build a Debian package
+build-lto: toolchain
+	$(CARGO) build --locked --profile release-lto $(BINARIES)
+
+deb: build-lto ## build a Debian package
 	@ops/deb/build
 
-image: build ## build the container image with buildah, podman or docker, and name it IMAGE
+image: build-lto ## build the container image with buildah, podman or docker, and name it IMAGE
 	@ops/container/build
 
-dist: build ## build the image archive, Helm chart, Debian package and their checksums
+dist: build-lto ## build the image archive, Helm chart, Debian package and their checksums
 	@ops/scripts/setup dist
 	@ops/scripts/dist
 
@@ -52,11 +57,11 @@ lint: clippy ## check formatting, clippy, and Protobuf style and compatibility
 
 test: toolchain ## run the test suite, including Linux hosts in QEMU
 	@ops/scripts/setup test
-	$(CARGO) test --locked --workspace --doc --quiet
 	@ops/scripts/run-tests
 
 test-long: toolchain ## run the slow tests: a second kernel, packaging, Kubernetes and long fault injection
 	@ops/scripts/setup test long
+	$(CARGO) test --locked --workspace --doc --quiet
 	@ops/scripts/run-tests --profile long --run-ignored only
 
 bench: toolchain ## run the benchmarks of docs/performance.md, or compare with fio on blank DEVICES="..."
