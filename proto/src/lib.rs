@@ -3,6 +3,7 @@
 
 pub mod credential;
 mod json;
+pub mod names;
 pub mod readiness;
 pub mod reason;
 pub mod size;

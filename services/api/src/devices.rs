@@ -10,6 +10,7 @@ use ashlar_control::state::State;
 use ashlar_control_server::ControlPlane;
 use ashlar_control_server::devices::removal;
 use ashlar_proto::DEFAULT_POOL_PREFIX;
+use ashlar_proto::names::Name;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
 use ashlar_proto::v1::device_service_server::DeviceService;
@@ -29,7 +30,6 @@ use uuid::Uuid;
 use crate::context::{Api, RequestOrigin};
 use crate::convert::{resource_id, timestamp, to_status};
 use crate::device_format::{check_lanes, prepare_device};
-use crate::names::Name;
 
 /// Timeout for listing another node's devices.
 const REMOTE_LIST_TIMEOUT: Duration = Duration::from_secs(1);

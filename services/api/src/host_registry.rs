@@ -4,11 +4,11 @@ use ashlar_control::apply::HOST_RENEWAL_MS;
 use ashlar_control::state::Registration;
 use ashlar_control::{Command, FeatureLevel};
 use ashlar_control_server::clock::now_ms;
+use ashlar_proto::names::{LABEL_VALUE_BYTES_MAX, check_label};
 use ashlar_proto::reason::Reason;
 use tonic::Status;
 
 use crate::context::Api;
-use crate::names::{LABEL_VALUE_BYTES_MAX, check_label};
 
 impl Api {
     /// Registers a host. Plugins call this often, so it commits only if the registration is missing or old.

@@ -24,7 +24,7 @@
 //! | `stored_clusters` | the clusters recorded on this node's devices |
 //! | `device_format` | formatting of devices that are being added |
 //! | `request_metrics` | request counts and latency |
-//! | `context`, `target_view`, `convert`, `names` | handler state, conversions and validation |
+//! | `context`, `target_view`, `convert` | handler state and conversions |
 
 mod audit;
 mod authorization;
@@ -45,7 +45,6 @@ mod hosts;
 mod integrity;
 mod layers;
 mod member;
-mod names;
 mod nodes;
 mod operations;
 mod rebalance;
@@ -69,7 +68,6 @@ mod volumes;
 pub use audit::AUDIT_TARGET;
 pub use context::Api;
 pub use device_format::{PrepareError, format_unowned};
-pub use names::{Name, NameError, check_topology};
 pub use request_metrics::{RequestCounts, RequestMetrics};
 pub use server::{Listeners, listen, serve};
 pub use target_view::TargetView;

@@ -6,6 +6,7 @@ use ashlar_control::apply::SnapshotError;
 use ashlar_control::command::SnapshotChange;
 use ashlar_control::ids::{SnapshotId, VolumeId};
 use ashlar_control::state::{GROUP_VOLUMES_MAX, SchedulePolicy, State};
+use ashlar_proto::names::check_snapshot_name;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::snapshot_service_server::SnapshotService;
 use ashlar_proto::v1::{
@@ -18,7 +19,6 @@ use tonic::{Request, Response, Status};
 
 use crate::context::Api;
 use crate::convert::{page_size, resource_id};
-use crate::names::check_snapshot_name;
 use crate::snapshot_catalog::{Entry, Selector, to_proto};
 use crate::volume_requests::{check_adopted, check_all_reported, resolve_in};
 
@@ -26,7 +26,7 @@ use crate::volume_requests::{check_adopted, check_all_reported, resolve_in};
 const PAGE_MAX: usize = 1000;
 
 fn check_name(name: &str) -> Result<(), Status> {
-    check_snapshot_name(name).map_err(|reason| Reason::InvalidField.status(reason))
+    check_snapshot_name(name).map_err(|error| Reason::InvalidField.status(error.to_string()))
 }
 
 fn parse_token(token: &str) -> Option<(u64, SnapshotId, VolumeId)> {

@@ -11,14 +11,14 @@ use ashlar_control::operator::{NewVolume, Request, VolumeUpdate};
 use ashlar_control::scheduler::{FailureDomain, pending_segments};
 use ashlar_control::state::{self, ANY_HOST, Access, BlockSize, Mechanism, State, subsystem};
 use ashlar_nvme::ids::Nqn;
+use ashlar_proto::names::{LABEL_VALUE_BYTES_MAX, Name, check_label, check_topology};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{CreateVolumeRequest, IoLimits, Replica, RequiredSecurity, Volume, VolumeHealth};
+use ashlar_replication::layout::{SEGMENT_BYTES, SHARDS_PER_SEGMENT};
 use tonic::Status;
 
 use crate::context::Api;
-use crate::names::{LABEL_VALUE_BYTES_MAX, Name, check_label, check_topology};
 use crate::{integrity, snapshot_catalog};
-use ashlar_replication::layout::{SEGMENT_BYTES, SHARDS_PER_SEGMENT};
 
 /// Lowest bandwidth limit in bytes per second. The largest command then takes 4 s, well within a host's timeout.
 const BANDWIDTH_LIMIT_MIN: u64 = 256 << 10;

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use ashlar_api::check_topology;
-use ashlar_control_server::data_links::LinkSecurity;
+use ashlar_io::LinkSecurity;
+use ashlar_proto::names::check_topology;
 use toml::{Spanned, Value};
 
-use super::document::{ClusterTable, Document};
-use super::portals::address;
-use super::validation::Validator;
-use super::{CLUSTER_PORT, ClusterSettings, DEFAULT_IP, Name};
+use crate::document::{ClusterTable, Document};
+use crate::portals::address;
+use crate::validation::Validator;
+use crate::{CLUSTER_PORT, ClusterSettings, DEFAULT_IP, Name};
 
 /// Maximum address length: a DNS name plus a port.
 const ADDRESS_BYTES_MAX: usize = 253 + 6;

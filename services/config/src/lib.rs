@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use ashlar_auth::SecurityPolicy;
 use ashlar_auth::dhchap::Algorithms;
-use ashlar_control_server::data_links::LinkSecurity;
+use ashlar_io::LinkSecurity;
 use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_reactor::BufferCounts;
 use ashlar_target::inventory::{HostAccess, LbaSize};
@@ -48,7 +48,7 @@ mod tests;
 mod traces;
 mod validation;
 
-pub use ashlar_api::Name;
+pub use ashlar_proto::names::Name;
 pub use ashlar_volume::ScrubSettings;
 pub use document::{LogFormat, LogLevel};
 pub use error::{ConfigError, Problem};

@@ -28,15 +28,6 @@ use crate::listener::Connection;
 use crate::pki::{ALPN_LINK_LEGACY, Closing, PeerGuard};
 use crate::plane::ControlPlane;
 
-/// The encryption policy for replication traffic.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LinkSecurity {
-    /// Encrypted and authenticated. Unencrypted connections are rejected.
-    Encrypted,
-    /// Traffic is plaintext unless the peer requires encryption.
-    Plaintext,
-}
-
 /// The start of a data link's preamble. The connection key follows.
 const PREAMBLE_PREFIX: &[u8] = b"ashlar link, core ";
 

@@ -7,13 +7,14 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use ashlar_io::LinkSecurity;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
 use crate::connection_limits::{ConnectionClass, ConnectionLimits, ConnectionSlot};
-use crate::data_links::{self, Link, LinkSecurity, PREAMBLE_BYTES};
+use crate::data_links::{self, Link, PREAMBLE_BYTES};
 use crate::pki::PeerGuard;
 
 /// Maximum time for a client to send the bytes that identify its protocol.

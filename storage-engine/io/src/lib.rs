@@ -21,7 +21,7 @@ pub use buffer::{BLOCK_BYTES, Buffer, Data};
 pub use bug::{Bug, UnknownBug};
 pub use clock::Instant;
 pub use disk::{Disk, DiskError, DiskFull, DiskGeometry, DiskOperation, Tearing};
-pub use link::{Dial, KEY_BYTES, Link, LinkError, LinkKeys};
+pub use link::{Dial, KEY_BYTES, Link, LinkError, LinkKeys, LinkSecurity};
 
 /// Per-core runtime environment of the storage engine.
 pub trait World: Clone + 'static {

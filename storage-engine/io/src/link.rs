@@ -60,3 +60,12 @@ pub trait Dial: 'static {
     /// Connects to the node. There is no timeout, so this may never complete if the peer is unreachable.
     fn dial(&self) -> impl Future<Output = Result<Self::Link, LinkError>>;
 }
+
+/// The encryption policy for replication traffic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LinkSecurity {
+    /// Encrypted and authenticated. Unencrypted connections are rejected.
+    Encrypted,
+    /// Traffic is plaintext unless the peer requires encryption.
+    Plaintext,
+}

@@ -70,9 +70,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "ashlar-config",
         &[
-            "ashlar-api",
             "ashlar-auth",
-            "ashlar-control-server",
+            "ashlar-io",
             "ashlar-nvme",
             "ashlar-proto",
             "ashlar-reactor",

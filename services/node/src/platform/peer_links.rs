@@ -9,9 +9,9 @@ use std::rc::Rc;
 use std::sync::{Arc, OnceLock, Weak};
 
 use ashlar_control_server::ControlPlane;
-use ashlar_control_server::data_links::{self, LinkEncryption, LinkSecurity};
+use ashlar_control_server::data_links::{self, LinkEncryption};
 use ashlar_control_server::pki::PeerGuard;
-use ashlar_io::{Dial, LinkError};
+use ashlar_io::{Dial, LinkError, LinkSecurity};
 use ashlar_reactor::IoBuf;
 use ashlar_reactor::net::{Stream, StreamOptions};
 use ashlar_reactor::world::TcpLink;

@@ -119,7 +119,7 @@ pub(super) fn start(id: CoreId, connector: PeerConnector) {
 mod tests {
     use std::sync::Arc;
 
-    use ashlar_control_server::data_links::LinkSecurity;
+    use ashlar_io::LinkSecurity;
     use ashlar_reactor::world::MemoryDisk;
     use ashlar_reactor::{Cores, CoresConfig};
     use ashlar_replication::ReplicaId;

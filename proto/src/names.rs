@@ -9,19 +9,10 @@ const NAME_BYTES_MAX: usize = 63;
 const TOPOLOGY_MAX: usize = 64;
 
 /// Validates one topology label out of `count`.
-///
-/// # Errors
-/// Returns a message that describes the limits.
-pub fn check_topology(count: usize, pair: [&String; 2]) -> Result<(), String> {
+pub fn check_topology(count: usize, pair: [&String; 2]) -> Result<(), LabelError> {
     let is_valid =
         |text: &String| (1..=TOPOLOGY_MAX).contains(&text.len()) && !text.chars().any(char::is_control);
-    match count <= TOPOLOGY_MAX && pair.into_iter().all(is_valid) {
-        true => Ok(()),
-        false => Err(format!(
-            "expected at most {TOPOLOGY_MAX} labels, with keys and values of 1 to {TOPOLOGY_MAX} bytes \
-             and no control characters"
-        )),
-    }
+    (count <= TOPOLOGY_MAX && pair.into_iter().all(is_valid)).then_some(()).ok_or(LabelError::Topology)
 }
 
 /// A name of 1 to 63 lowercase letters, digits, `-`, `_` and `.`, starting with a letter or digit. Safe to use
@@ -67,33 +58,47 @@ impl fmt::Display for Name {
 }
 
 /// Maximum length of a label value: that of a Kubernetes object name.
-pub(crate) const LABEL_VALUE_BYTES_MAX: usize = 253;
+pub const LABEL_VALUE_BYTES_MAX: usize = 253;
 
 /// Checks a label key or value, or a host name. No allowed character needs escaping in a metric or a terminal.
-pub(crate) fn check_label(text: &str, bytes_max: usize) -> Result<(), String> {
+pub fn check_label(text: &str, bytes_max: usize) -> Result<(), LabelError> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte);
     if (1..=bytes_max).contains(&text.len()) && text.bytes().all(is_allowed) {
         return Ok(());
     }
-    Err(format!(
-        "invalid text {text:?}: expected 1 to {bytes_max} ASCII letters, digits, '-', '_', '.' and '/'"
-    ))
+    Err(LabelError::Text(text.to_owned(), bytes_max))
 }
 
 /// Checks the characters of a snapshot or schedule name, and that it cannot be mistaken for a UID. The state machine
 /// limits the length.
-pub(crate) fn check_snapshot_name(text: &str) -> Result<(), String> {
+pub fn check_snapshot_name(text: &str) -> Result<(), SnapshotNameError> {
     let is_valid = text.starts_with(|first: char| first.is_ascii_alphanumeric())
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
         && uuid::Uuid::try_parse(text).is_err();
-    if is_valid {
-        return Ok(());
-    }
-    Err(format!(
-        "{text:?} is not a valid name; expected ASCII letters, digits, '-', '_' and '.', beginning with a letter or \
-         digit, and not a UUID"
-    ))
+    is_valid.then_some(()).ok_or_else(|| SnapshotNameError(text.to_owned()))
 }
+
+/// A label, or a set of labels, exceeds its limits.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum LabelError {
+    /// There are too many topology labels, or one is malformed.
+    #[error(
+        "expected at most {TOPOLOGY_MAX} labels, with keys and values of 1 to {TOPOLOGY_MAX} bytes and no control \
+         characters"
+    )]
+    Topology,
+    /// The text is empty, is longer than this many bytes, or has a character that would need escaping.
+    #[error("invalid text {0:?}: expected 1 to {1} ASCII letters, digits, '-', '_', '.' and '/'")]
+    Text(String, usize),
+}
+
+/// The text cannot name a snapshot or a schedule.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{0:?} is not a valid name; expected ASCII letters, digits, '-', '_' and '.', beginning with a letter or digit, \
+     and not a UUID"
+)]
+pub struct SnapshotNameError(String);
 
 #[cfg(test)]
 mod tests {
@@ -112,9 +117,7 @@ mod tests {
     #[test]
     fn snapshot_name_is_neither_a_uid_nor_temporary() {
         assert!(check_snapshot_name("Before-v1.2_a").is_ok());
-        for bad in
-            ["", "-", "a/b", "a@b", ashlar_control::state::TEMPORARY_PREFIX, &uuid::Uuid::nil().to_string()]
-        {
+        for bad in ["", "-", "a/b", "a@b", "clone:", &uuid::Uuid::nil().to_string()] {
             assert!(check_snapshot_name(bad).is_err(), "{bad}");
         }
     }
