@@ -1,4 +1,7 @@
 //! Node startup, configuration reload and shutdown.
+//!
+//! The public futures are boxed. An `async fn` is compiled in each crate that polls it, and these contain the whole
+//! generic engine.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -12,6 +15,7 @@ use ashlar_target::Target;
 use ashlar_target::inventory::Portal;
 use ashlar_target::target::ChangeError;
 use ashlar_volume::RestoreSettings;
+use futures_util::future::LocalBoxFuture;
 
 use crate::cluster::discovery::PORT_IDS;
 use crate::cluster::{Cluster, ClusterError};
@@ -82,7 +86,16 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the cores or the storage engine cannot start, or an address cannot be bound.
-    pub async fn start(
+    pub fn start<'a>(
+        source: &'a ConfigSource,
+        config: &'a Config,
+        level: LevelHandle,
+        restore: RestoreSettings,
+    ) -> LocalBoxFuture<'a, Result<(Self, Addresses), NodeError>> {
+        Box::pin(Self::start_components(source, config, level, restore))
+    }
+
+    async fn start_components(
         source: &ConfigSource,
         config: &Config,
         level: LevelHandle,
@@ -162,7 +175,11 @@ impl Node {
     }
 
     /// Reloads and applies the configuration file. An invalid file changes nothing.
-    pub async fn reload(&mut self) {
+    pub fn reload(&mut self) -> LocalBoxFuture<'_, ()> {
+        Box::pin(self.apply_config_file())
+    }
+
+    async fn apply_config_file(&mut self) {
         let config = match self.source.load() {
             Ok(config) => config,
             Err(error) => return self.reject_config(&error),
@@ -186,7 +203,11 @@ impl Node {
     ///
     /// # Errors
     /// Fails if commands or core tasks do not finish within the timeout.
-    pub async fn stop(self) -> Result<(), NodeError> {
+    pub fn stop(self) -> LocalBoxFuture<'static, Result<(), NodeError>> {
+        Box::pin(self.stop_components())
+    }
+
+    async fn stop_components(self) -> Result<(), NodeError> {
         self.observer.set_stopping();
         if let Some(cluster) = &self.cluster {
             cluster.stop().await;
