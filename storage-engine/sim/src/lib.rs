@@ -14,7 +14,8 @@
 //! | [`model`] | the consistency checker (D1–D4) |
 //! | [`value`], [`forge`] | self-identifying block contents and checksum collisions |
 //! | [`trace`] | the event trace |
-//! | [`scenario`], [`scenarios`] | workloads and fault schedules |
+//! | [`scenario`] | the interface of a workload with a fault schedule |
+//! | [`tiny_layout`] | devices whose journal and space run out quickly |
 //! | [`runner`] | parallel execution of many seeds |
 //! | [`write_cost`] | device I/Os per random write on large devices |
 
@@ -32,7 +33,7 @@ pub mod process;
 pub mod random;
 pub mod runner;
 pub mod scenario;
-pub mod scenarios;
+pub mod tiny_layout;
 pub mod trace;
 pub mod value;
 pub mod world;

@@ -20,7 +20,7 @@ use uuid::Uuid;
 use crate::buffer::SimData;
 use crate::disk::{Device, DeviceSettings, IoCounts, Latency};
 use crate::fault_matrix::Zone;
-use crate::scenarios::tiny_layout;
+use crate::tiny_layout;
 use crate::{Bugs, RunError, SimWorld, Simulation};
 
 /// Size of the device: 8 TiB.

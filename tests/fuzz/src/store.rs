@@ -13,7 +13,7 @@ use ashlar_replication::peer::UpdateKind;
 use ashlar_replication::{Peer, Scope};
 use ashlar_sim::disk::{Content, Device};
 use ashlar_sim::fault_matrix::Zone;
-use ashlar_sim::scenarios::zone;
+use ashlar_sim::tiny_layout::zone;
 use ashlar_sim::{ProcessSettings, SimWorld, Simulation};
 use ashlar_store::device::{self as store_device, Depth};
 use ashlar_store::{ExtentId, Version};

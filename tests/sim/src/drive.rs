@@ -7,7 +7,7 @@ use std::rc::Rc;
 use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::SimWorld;
 use ashlar_sim::disk::{Content, Device, DeviceSettings};
-use ashlar_sim::scenarios::zone;
+use ashlar_sim::tiny_layout::zone;
 use ashlar_sim::value::Value;
 use ashlar_store::format::layout::{AreaArray, Geometry, MIN_DEVICE_BLOCKS};
 use ashlar_store::format::{CatalogImage, DeviceId, Layout, Root, Superblock};

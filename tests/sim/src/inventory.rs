@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::disk::{Content, Device};
 use ashlar_sim::fault_matrix::Zone;
-use ashlar_sim::scenarios::zone;
+use ashlar_sim::tiny_layout::zone;
 use ashlar_store::format::pack::PACK_CELLS;
 use ashlar_store::format::{
     DeviceId, Extent, JournalBlock, JournalHeader, Layout, PackMap, Record, RootHeader, Slab, Slot,

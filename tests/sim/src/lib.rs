@@ -10,6 +10,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `scenario` | runs with random faults and operations |
+//! | `engine` | runs of a device or a mirror alone, which reach many more crash points per second |
 //! | `scripts` | runs that follow a script |
 //! | `harness` | the start and the final checks of a run |
 //! | `faults` | crashes, stalls, partitions and drive failures |
@@ -42,6 +43,7 @@ mod controller;
 mod database;
 mod drive;
 mod drive_move;
+mod engine;
 mod fault_classes;
 mod faults;
 mod gray_faults;
@@ -82,11 +84,13 @@ pub fn find(name: &str) -> Option<&'static dyn Scenario> {
 
 /// Returns every scenario, including those of the storage engine.
 pub fn scenarios() -> impl Iterator<Item = &'static dyn Scenario> {
-    const CLUSTERS: [&dyn Scenario; 4] = [
+    const ALL: &[&dyn Scenario] = &[
+        &engine::Lanes,
+        &engine::Mirror,
         &ClusterScenario::new(Profile::Operations),
         &ClusterScenario::new(Profile::Failover),
         &ClusterScenario::new(Profile::Restore),
         &scripts::AllScripts,
     ];
-    ashlar_sim::scenarios::ALL.iter().copied().chain(CLUSTERS)
+    ALL.iter().copied()
 }

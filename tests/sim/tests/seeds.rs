@@ -1,6 +1,6 @@
-//! Runs the cluster scenarios with a few fixed seeds. `make sim` runs more.
+//! Runs the scenarios with a few fixed seeds. `make sim` runs more.
 
-use ashlar_cluster_sim::{ClusterScenario, Profile, SCRIPTS};
+use ashlar_cluster_sim::{ClusterScenario, Profile, SCRIPTS, find, scenarios};
 use ashlar_sim::Bugs;
 use ashlar_sim::runner::{Plan, Summary, run_seeds};
 use ashlar_sim::scenario::{Scenario, run};
@@ -53,10 +53,24 @@ fn reservation_scripts_pass_with_many_seeds() {
     scripts.for_each(|script| _ = assert_passes(script, 25));
 }
 
+fn named(name: &str) -> &'static dyn Scenario {
+    find(name).expect("scenario exists")
+}
+
 #[test]
-fn cluster_runs_are_deterministic() {
-    for seed in 1..=3 {
-        let hash = || run(&ClusterScenario::new(Profile::Operations), seed, Bugs::NONE, 0).trace_hash;
-        assert_eq!(hash(), hash(), "seed {seed}");
+fn lanes_survive_crashes_and_power_losses() {
+    assert_passes(named("lane"), 60);
+}
+
+#[test]
+fn mirror_keeps_acknowledged_writes_and_equal_replicas() {
+    assert_passes(named("mirror"), 8);
+}
+
+#[test]
+fn runs_are_deterministic() {
+    for scenario in scenarios() {
+        let hash = |seed| run(scenario, seed, Bugs::NONE, 0).trace_hash;
+        assert_eq!(hash(1), hash(1), "{}", scenario.name());
     }
 }

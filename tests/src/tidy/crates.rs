@@ -26,13 +26,13 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "ashlar-nvme",
         ],
     ),
-    // The simulator's scenarios run the engine.
-    ("ashlar-sim", &["ashlar-io", "ashlar-store", "ashlar-replication"]),
+    ("ashlar-sim", &["ashlar-io", "ashlar-store"]),
     (
         "ashlar-cluster-sim",
         &[
             "ashlar-io",
             "ashlar-store",
+            "ashlar-replication",
             "ashlar-volume",
             "ashlar-agent",
             "ashlar-control",

@@ -8,7 +8,7 @@ use ashlar_control::Command;
 use ashlar_control::operator::Request;
 use ashlar_control::state::SchedulingState;
 use ashlar_sim::fault_matrix::Zone;
-use ashlar_sim::scenarios::zone;
+use ashlar_sim::tiny_layout::zone;
 use ashlar_store::EXTENT_BLOCKS;
 use futures_util::future::join;
 

@@ -9,15 +9,15 @@ use std::time::Duration;
 use ashlar_io::World;
 use ashlar_io::sync::Notify;
 use ashlar_replication::{Limits, LocalPeer, OpenSegment, ReplicaId, Volume};
+use ashlar_sim::random::Random;
+use ashlar_sim::world::SimWorld;
 use ashlar_store::lane::Lane;
 use futures_util::future::{Either, select};
 
 use super::MirrorState;
 use super::membership::SimMembership;
 use super::worker::Worker;
-use crate::random::Random;
-use crate::scenarios::replica_device::{self, Health, OpenDevice, SEGMENT, SHARDS, volume_layout};
-use crate::world::SimWorld;
+use crate::engine::replica_device::{self, Health, OpenDevice, SEGMENT, SHARDS, volume_layout};
 
 type Peer = LocalPeer<SimWorld>;
 pub(super) type MirrorVolume = Volume<SimWorld, Peer, SimMembership>;

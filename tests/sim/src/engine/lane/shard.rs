@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use ashlar_io::sync::Notify;
+use ashlar_sim::random::Random;
 use ashlar_store::ids::{Blocks, EXTENT_BLOCKS, ExtentId, SegmentId, ShardId, Version};
 use ashlar_store::lane::{Order, ShardSlot};
 use uuid::Uuid;
 
 use super::SHARDS;
 use super::media_faults::Medium;
-use crate::random::Random;
 
 /// The only segment.
 pub(super) const SEGMENT: SegmentId = SegmentId { volume: Uuid::from_u128(0x5e9), index: 7 };

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_replication::status::ReplicaState;
+use ashlar_sim::random::Random;
+use ashlar_sim::value::Value;
 use ashlar_store::ids::{Blocks, EXTENT_BLOCKS, ExtentId};
 use ashlar_store::lane::{LaneError, ReadData};
 use ashlar_store::{Checksum, Checksummer};
@@ -12,8 +14,6 @@ use ashlar_store::{Checksum, Checksummer};
 use super::node::{MirrorVolume, Node, OpenReplica};
 use super::worker::{RANGE_MAX, Worker, is_excused};
 use super::{BLOCKS, EXTENTS, HALF_BLOCK, SEGMENT, SHARDS, halves};
-use crate::random::Random;
-use crate::value::Value;
 
 /// The state that blocks are expected to be in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

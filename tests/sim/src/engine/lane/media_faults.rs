@@ -1,14 +1,14 @@
 //! Media faults of the lane scenario, and the errors that they may cause with one replica (see
-//! [`crate::fault_matrix`]).
+//! [`ashlar_sim::fault_matrix`]).
 
 use ashlar_io::BLOCK_BYTES;
+use ashlar_sim::disk::{Content, Device, Faults, Injector};
+use ashlar_sim::fault_matrix::{Fault, Guarantee, Replicas, Zone};
+use ashlar_sim::random::Random;
 use ashlar_store::format::{BlockCopy, Extent, JournalBlock, RootHeader, Slab, Slot};
 use ashlar_store::lane::{LaneError, LaneLocation};
 
 use super::{BLOCKS, State};
-use crate::disk::{Content, Device, Faults, Injector};
-use crate::fault_matrix::{Fault, Guarantee, Replicas, Zone};
-use crate::random::Random;
 
 /// The media fault mode of a run. Half of all runs are healthy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -14,14 +14,15 @@ const SLOT_BLOCKS: u64 = 3;
 
 /// Device capacity relative to the workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Capacity {
+pub enum Capacity {
+    /// Enough extents for the workload.
     Sufficient,
     /// One or two extents too few, so that allocations depend on frees.
     Insufficient,
 }
 
 /// Returns a random layout with one or two lanes, a small journal, and about `used` extents.
-pub(super) fn generate(used: u32, capacity: Capacity, random: &mut Random) -> Layout {
+pub fn generate(used: u32, capacity: Capacity, random: &mut Random) -> Layout {
     let lanes = random.between(1, 2);
     let extents_per_slab = random.between(1, 3) as u32;
     let extents = match capacity {
@@ -50,12 +51,12 @@ pub(super) fn generate(used: u32, capacity: Capacity, random: &mut Random) -> La
 }
 
 /// Returns a random device ID.
-pub(crate) fn device_id(random: &mut Random) -> DeviceId {
+pub fn device_id(random: &mut Random) -> DeviceId {
     DeviceId(Uuid::from_u64_pair(random.bits(), random.bits()))
 }
 
 /// Formats a device by writing an empty root for each lane.
-pub(crate) fn write_roots(device: &Device, layout: &Layout, id: DeviceId) {
+pub fn write_roots(device: &Device, layout: &Layout, id: DeviceId) {
     for lane in 0..layout.lanes() {
         let image = Root::empty(lane).encode(layout, id).expect("encode empty root");
         device.poke(image.slot.first, Content::new(image.first));

@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use ashlar_io::World;
 use ashlar_replication::{InSyncSet, Membership, MembershipEpoch, MembershipError, RemovalReason, ReplicaId};
+use ashlar_sim::executor::Simulation;
+use ashlar_sim::random::Random;
 use ashlar_store::ids::SegmentId;
-
-use crate::executor::Simulation;
-use crate::random::Random;
 
 /// An in-sync set that survives simulated crashes.
 #[derive(Clone)]

@@ -17,20 +17,20 @@ use std::time::Duration;
 
 use ashlar_io::sync::Notify;
 use ashlar_io::{Bug, Tearing, World};
+use ashlar_sim::disk::{Device, DeviceSettings, Latency, SimDisk};
+use ashlar_sim::executor::{RunError, Simulation};
+use ashlar_sim::model::{Durability, Model};
+use ashlar_sim::process::ProcessSettings;
+use ashlar_sim::random::Random;
+use ashlar_sim::scenario::Scenario;
+use ashlar_sim::tiny_layout::{self, Capacity};
+use ashlar_sim::world::SimWorld;
 use ashlar_store::ExtentId;
 use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, OpenError, SlabMap};
 
-use self::media_faults::{Damage, Medium};
-use self::shard::Shard;
-use self::worker::Worker;
-use crate::disk::{Device, DeviceSettings, Latency, SimDisk};
-use crate::executor::{RunError, Simulation};
-use crate::model::{Durability, Model};
-use crate::process::ProcessSettings;
-use crate::random::Random;
-use crate::scenario::Scenario;
-use crate::scenarios::tiny_layout::{self, Capacity};
-use crate::world::SimWorld;
+use crate::engine::lane::media_faults::{Damage, Medium};
+use crate::engine::lane::shard::Shard;
+use crate::engine::lane::worker::Worker;
 
 /// Extents that the workload writes.
 const EXTENTS: u32 = 6;
@@ -45,7 +45,7 @@ const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The `lane` scenario.
 #[derive(Debug)]
-pub(super) struct Lanes;
+pub(crate) struct Lanes;
 
 impl Scenario for Lanes {
     fn name(&self) -> &'static str {
@@ -363,29 +363,6 @@ impl Engine {
             if used != known as u64 {
                 self.simulation.fail(format!("{used} extents are allocated, but shards own {known} (S7)"));
             }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::bugs::Bugs;
-    use crate::runner::{Plan, run_seeds};
-    use crate::scenario::run;
-
-    #[test]
-    fn acknowledged_writes_survive_crashes_and_power_losses() {
-        if let Some(failure) = run_seeds(&Lanes, &Plan::new(1, 60)).failures.first() {
-            panic!("{}seed {}: {:?}", failure.trace, failure.seed, failure.failure);
-        }
-    }
-
-    #[test]
-    fn runs_are_deterministic() {
-        for seed in 0..5 {
-            let (first, second) = (run(&Lanes, seed, Bugs::NONE, 0), run(&Lanes, seed, Bugs::NONE, 0));
-            assert_eq!((first.trace_hash, first.steps), (second.trace_hash, second.steps));
         }
     }
 }

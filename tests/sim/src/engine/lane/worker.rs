@@ -5,6 +5,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
+use ashlar_sim::forge::forge;
+use ashlar_sim::model::Violation;
+use ashlar_sim::random::Random;
+use ashlar_sim::value::Value;
+use ashlar_sim::world::SimWorld;
 use ashlar_store::Checksummer;
 use ashlar_store::checksum::Checksum;
 use ashlar_store::ids::{Blocks, Version};
@@ -13,11 +18,6 @@ use ashlar_store::lane::{Change, Lane, LaneError, Order, Origin, ReadData, Write
 use super::media_faults::{Damage, Medium};
 use super::shard::{Acknowledged, Shard, address, addresses};
 use super::{BLOCKS, EXTENTS, Engine, ProcessState, State};
-use crate::forge::forge;
-use crate::model::Violation;
-use crate::random::Random;
-use crate::value::Value;
-use crate::world::SimWorld;
 
 /// Maximum request size in blocks.
 const RANGE_MAX: u64 = 6;

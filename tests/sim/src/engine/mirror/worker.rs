@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Buffer, World};
 use ashlar_replication::{ByteRange, LocalPeer, Shard, ShardError};
+use ashlar_sim::model::{Violation, WriteId};
+use ashlar_sim::random::Random;
+use ashlar_sim::value::Value;
+use ashlar_sim::world::SimWorld;
 use ashlar_store::ids::Blocks;
 use ashlar_store::lane::ReadData;
 
 use super::node::{MirrorVolume, Node};
 use super::{BLOCKS, EXTENTS, HALF_BLOCK, SHARDS, SUB_BLOCK_WRITE_BLOCKS, halves};
-use crate::model::{Violation, WriteId};
-use crate::random::Random;
-use crate::value::Value;
-use crate::world::SimWorld;
 
 /// Maximum request size in blocks.
 pub(super) const RANGE_MAX: u32 = 6;

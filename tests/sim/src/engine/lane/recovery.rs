@@ -1,12 +1,12 @@
 //! Checks lane recovery reports and resumes the shards, as replication would (PROTOCOL S1).
 
+use ashlar_sim::world::SimWorld;
 use ashlar_store::ids::{Blocks, Version};
 use ashlar_store::lane::{Lane, Order, ShardReport, TailKind, TailRecord, Verdict};
 
 use super::Engine;
 use super::media_faults::{Damage, Medium};
 use super::shard::Shard;
-use crate::world::SimWorld;
 
 impl Engine {
     /// Checks the reports of newly opened lanes and starts a new epoch for each shard.

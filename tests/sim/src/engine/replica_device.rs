@@ -6,17 +6,16 @@ use std::time::Duration;
 
 use ashlar_io::World;
 use ashlar_replication::{LocalPeer, ReplicaId};
+use ashlar_sim::disk::{Device, DeviceSettings, Faults, Injector};
+use ashlar_sim::executor::Simulation;
+use ashlar_sim::fault_matrix::{Fault, Guarantee, Replicas, Zone};
+use ashlar_sim::random::Random;
+use ashlar_sim::tiny_layout::{self, Capacity};
+use ashlar_sim::world::SimWorld;
 use ashlar_store::format::{DeviceId, Layout};
 use ashlar_store::ids::{EXTENT_BLOCKS, SegmentId, ShardId};
 use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, SlabMap};
 use uuid::Uuid;
-
-use crate::disk::{Device, DeviceSettings, Faults, Injector};
-use crate::executor::Simulation;
-use crate::fault_matrix::{Fault, Guarantee, Replicas, Zone};
-use crate::random::Random;
-use crate::scenarios::tiny_layout::{self, Capacity};
-use crate::world::SimWorld;
 
 /// The only segment.
 pub(super) const SEGMENT: SegmentId = SegmentId { volume: Uuid::from_u128(0x3177), index: 0 };

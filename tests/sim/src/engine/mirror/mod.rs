@@ -16,19 +16,17 @@ use std::time::Duration;
 
 use ashlar_io::World;
 use ashlar_io::sync::Notify;
+use ashlar_sim::disk::{Device, Faults};
+use ashlar_sim::executor::{RunError, Simulation};
+use ashlar_sim::model::{Durability, Model};
+use ashlar_sim::process::ProcessSettings;
+use ashlar_sim::random::Random;
+use ashlar_sim::scenario::Scenario;
 use ashlar_store::ids::{Blocks, EXTENT_BLOCKS};
 
-use self::membership::SimMembership;
-use self::node::Node;
-use crate::disk::{Device, Faults};
-use crate::executor::{RunError, Simulation};
-use crate::model::{Durability, Model};
-use crate::process::ProcessSettings;
-use crate::random::Random;
-use crate::scenario::Scenario;
-use crate::scenarios::replica_device::{
-    BLOCKS, DeviceProfile, EXTENTS, Health, ReplicaDevice, SEGMENT, SHARDS,
-};
+use crate::engine::mirror::membership::SimMembership;
+use crate::engine::mirror::node::Node;
+use crate::engine::replica_device::{BLOCKS, DeviceProfile, EXTENTS, Health, ReplicaDevice, SEGMENT, SHARDS};
 
 /// Number of blocks at the start of each extent that also receive sub-block writes.
 const SUB_BLOCK_WRITE_BLOCKS: u32 = 6;
@@ -47,7 +45,7 @@ fn halves(extent: u32, blocks: Blocks) -> impl Iterator<Item = u64> {
 
 /// The `mirror` scenario.
 #[derive(Debug)]
-pub(super) struct Mirror;
+pub(crate) struct Mirror;
 
 impl Scenario for Mirror {
     fn name(&self) -> &'static str {
@@ -364,6 +362,3 @@ impl MirrorState {
         self.slots.borrow().iter().all(|disk| self.membership.contains(disk.replica))
     }
 }
-
-#[cfg(test)]
-mod tests;
