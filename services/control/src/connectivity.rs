@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use ashlar_io::Bug;
 use ashlar_nvme::{connect_command, redact_host_nqn};
 
+use crate::ClusterView;
 use crate::ids::{NodeId, VolumeId};
 use crate::report::BlackHole;
 use crate::state::{HostPath, PathState, SchedulingState, Volume, VolumePaths, subsystem};
-use crate::{Bug, ClusterView};
 
 /// How long a path to the primary must be down before the primary moves. A host that disconnects or crashes loses its
 /// other paths within this time. With 2 s of keep-alive timeout (NVME N7), it leaves 2 s of the 5 s goal for the rest.
@@ -118,7 +119,7 @@ impl<'a> Connectivity<'a> {
         let state = view.state;
         let hosts = state.host_paths(id, volume).map(|(nqn, paths)| {
             let mut paths = paths.clone();
-            paths.retain(|node, _| is_included(*node) && state.bug != Some(Bug::IgnoreHostPaths));
+            paths.retain(|node, _| is_included(*node) && !state.has_bug(Bug::IgnoreHostPaths));
             let mut host = Host { nqn, paths, now_ms: view.now_ms };
             host.avoid(|node| view.black_hole(id, nqn, node).is_some());
             host

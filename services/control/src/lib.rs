@@ -40,14 +40,12 @@ pub mod scheduler;
 pub mod state;
 pub mod takeover;
 
-mod bug;
 mod connectivity;
 #[cfg(test)]
 mod fixture;
 mod view;
 
 pub use apply::{Outcome, Rejection, apply};
-pub use bug::Bug;
 pub use command::{Command, Entry};
 pub use connectivity::MissingPath;
 pub use feature_level::FeatureLevel;

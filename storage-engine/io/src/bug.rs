@@ -1,12 +1,13 @@
-//! Injectable bugs. Each violates one rule of `docs/design/protocol.md` or `docs/design/snapshots.md`, to prove that
-//! the simulator detects the violation.
+//! Injectable bugs. Each violates one rule in `docs/design`, to prove that the tests detect the violation.
+//!
+//! `tests/injected-bugs.txt` names the test that detects each.
 
 use std::fmt;
 use std::str::FromStr;
 
 macro_rules! bugs {
     ($($(#[$doc:meta])+ $name:ident = $rule:literal,)+) => {
-        /// A rule violation that is enabled through [`crate::World::bug`]. Only the simulator enables one.
+        /// A rule violation that only tests can enable. In a release build, the code for it is unreachable.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Bug {
             $($(#[$doc])+ $name,)+
@@ -370,6 +371,82 @@ bugs! {
     AgentSkipsFlattenCopy = "A5",
     /// A reverted volume is exported while its previous record still is.
     AgentExportsIdentityTwice = "A6",
+    /// Failover does not notice that a primary's node has restarted.
+    KeepRestartedPrimary = "R1",
+    /// Missing replicas are never placed.
+    SkipRebuild = "C11",
+    /// A drained replica is kept after its replacement is in sync.
+    KeepDrainedReplica = "C11",
+    /// Primary selection and drains disregard host paths.
+    IgnoreHostPaths = "C18",
+    /// The primary moves to a stranded host even if that strands another.
+    RerouteForAnyHost = "C18",
+    /// Adoption does not wait for a primary that has no replica.
+    AdoptWithoutPrimary = "C13",
+    /// Replica moves start and continue while rebalancing is paused.
+    IgnoreRebalancePause = "C22",
+    /// A replica moves to an emptier pool even if that makes the difference larger.
+    OvershootRebalance = "C22",
+    /// A replica moves into the failure domain of another one.
+    RebalanceIntoUsedDomain = "C22",
+    /// Learners never become voters.
+    SkipLearnerPromotion = "C7",
+    /// The only voter keeps its vote when it shuts down.
+    KeepOnlyVote = "C7",
+    /// Members do not look for peers that have moved.
+    IgnoreSeeds = "C7",
+    /// A poor probe result counts as slow even if the peers are no faster.
+    IgnoreSlowPeers = "C19",
+    /// A slow device stays on record after it has recovered.
+    KeepRecoveredDeviceSlow = "C19",
+    /// An impaired node stays the leader.
+    KeepImpairedLeader = "C19",
+    /// Segment changes skip the membership epoch check.
+    DecideUnderOldEpoch = "R15",
+    /// A superseded primary can change reservations.
+    AcceptStaleReservation = "C30",
+    /// Replicas on a node that is down get no tombstone.
+    ForgetTombstone = "R10",
+    /// The layer of an aborted snapshot is allocated again.
+    ReuseAbortedLayer = "C31",
+    /// A pending snapshot survives a new primary epoch.
+    KeepCutInNewEpoch = "C32",
+    /// The first seal of a group makes all its snapshots ready.
+    ReadyBeforeGroupIsSealed = "C32",
+    /// A snapshot is taken although a pool is too full.
+    SnapshotWithoutSpace = "C33",
+    /// A replica of a clone joins the in-sync set before that of its parent.
+    JoinBeforeParent = "C34",
+    /// A replica is discarded although a clone is in sync in its pool.
+    RemoveParentFirst = "C34",
+    /// A deleted snapshot is removed although it has a clone.
+    DropClonedSnapshot = "C35",
+    /// A volume is reverted although a host can still use it.
+    RevertAttachedVolume = "C36",
+    /// A replica that has missed a flatten is not marked as blank.
+    KeepUnflattenedReplica = "C36",
+    /// Adoption keeps a pending snapshot.
+    AdoptPendingSnapshot = "C37",
+    /// Accepting data loss keeps the snapshots that the stale replica has missed.
+    KeepMissedSnapshots = "C37",
+    /// A pending snapshot counts toward those that a schedule keeps.
+    ExpireBeforeSuccessorIsReady = "C38",
+    /// The record of lost blocks is cleared when the primary changes.
+    ForgetLostBlocks = "C43",
+    /// A requested scrub of a clone omits what it inherits.
+    ScrubWithoutAncestors = "C46",
+    /// A primary's report is used regardless of its age.
+    TrustStaleReport = "C16",
+    /// Stalled I/O raises no condition.
+    IgnoreStall = "C16",
+    /// The condition of an unavailable volume does not name the failed node or device.
+    OmitCause = "C16",
+    /// The log is compacted without syncing the state first.
+    StateIsNotSynced = "C4",
+    /// The applied index is not written atomically with the state.
+    IndexIsWrittenSeparately = "C4",
+    /// Messages are sent before the log entries and votes that they depend on are durable.
+    LogIsNotSynced = "C3",
 }
 
 impl fmt::Display for Bug {
@@ -389,6 +466,42 @@ impl FromStr for Bug {
     fn from_str(name: &str) -> Result<Self, Self::Err> {
         let found = Self::ALL.iter().find(|bug| bug.name() == name);
         found.copied().ok_or_else(|| UnknownBug(name.to_owned()))
+    }
+}
+
+/// A bit set of injected bugs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Bugs([u64; Bug::ALL.len().div_ceil(64)]);
+
+impl Bugs {
+    /// The empty set.
+    pub const NONE: Self = Self([0; _]);
+
+    /// Returns the set with `bug` added.
+    #[must_use]
+    pub const fn with(mut self, bug: Bug) -> Self {
+        self.0[bug as usize / 64] |= 1 << (bug as usize % 64);
+        self
+    }
+
+    /// Returns whether `bug` is in the set.
+    pub const fn contains(self, bug: Bug) -> bool {
+        self.0[bug as usize / 64] >> (bug as usize % 64) & 1 == 1
+    }
+}
+
+impl FromIterator<Bug> for Bugs {
+    fn from_iter<I: IntoIterator<Item = Bug>>(bugs: I) -> Self {
+        bugs.into_iter().fold(Self::NONE, Self::with)
+    }
+}
+
+/// Parses names that are separated by commas.
+impl FromStr for Bugs {
+    type Err = UnknownBug;
+
+    fn from_str(names: &str) -> Result<Self, Self::Err> {
+        names.split_terminator(',').map(str::parse::<Bug>).collect()
     }
 }
 

@@ -18,7 +18,7 @@ use std::future::Future;
 use std::time::Duration;
 
 pub use buffer::{BLOCK_BYTES, Buffer, Data};
-pub use bug::{Bug, UnknownBug};
+pub use bug::{Bug, Bugs, UnknownBug};
 pub use clock::Instant;
 pub use disk::{Disk, DiskError, DiskFull, DiskGeometry, DiskOperation, Tearing};
 pub use link::{Dial, KEY_BYTES, Link, LinkError, LinkKeys, LinkSecurity};

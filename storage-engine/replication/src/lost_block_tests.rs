@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, World};
 use ashlar_store::{Layer, Version};
 use futures_util::future::{Either, select};
 
 use crate::fake::{
-    Behavior, Mirror, TestVolume, TestWorld, assert_detects, blocks, first_byte, replica, shard, write,
+    Behavior, Mirror, TestVolume, TestWorld, assert_holds, blocks, first_byte, replica, shard, write,
 };
 use crate::peer::Provenance;
 use crate::scrub::Position;
@@ -61,7 +61,7 @@ async fn scrub(volume: &TestVolume) {
 
 #[test]
 fn rot_on_the_only_replica_after_a_crash_fails_until_the_other_returns() {
-    assert_detects(Bug::AcceptWithoutEvidence, async |world| {
+    assert_holds(async |world| {
         let (mirror, _) = written(world, 2).await;
         mirror.peers[0].write_unjournaled(0, BLOCK, 9);
         let volume = crash(&mirror).await;
@@ -94,7 +94,7 @@ fn replica_that_boots_later_confirms_an_unrecorded_write() {
 
 #[test]
 fn outdated_replica_does_not_heal_a_block() {
-    assert_detects(Bug::TrustOutdatedReplica, async |world| {
+    assert_holds(async |world| {
         let (mirror, _) = degraded(world, BLOCK).await;
         // The device has lost the write, so both replicas have the same bytes, and the second has their checksum.
         mirror.peers[0].write_unjournaled(0, BLOCK, 1);
@@ -145,7 +145,7 @@ fn bad_sector_is_replaced_from_the_returning_replica() {
 
 #[test]
 fn bad_sector_costs_one_block_and_keeps_its_older_version() {
-    assert_detects(Bug::StopResyncAtBadSector, async |world| {
+    assert_holds(async |world| {
         let (mirror, volume) = degraded(world, BLOCK).await;
         write(world, &shard(&volume), 0, blocks(BLOCK + 1, 1), 3).await;
         mirror.peers[0].bad_sectors.borrow_mut().insert((0, BLOCK));
@@ -202,7 +202,7 @@ async fn diverged(world: &TestWorld, replicas: usize) -> (Mirror, TestVolume) {
 
 #[test]
 fn scrub_repairs_a_divergent_block_from_the_majority() {
-    assert_detects(Bug::ScrubSkipsComparison, async |world| {
+    assert_holds(async |world| {
         let (mirror, volume) = diverged(world, 3).await;
         scrub(&volume).await;
         let status = volume.status().scrub;

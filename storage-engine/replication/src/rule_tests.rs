@@ -1,14 +1,13 @@
 //! Targeted tests for rules of docs/design/protocol.md that the randomized simulator scenarios rarely exercise.
 
-use ashlar_io::Bug;
 use ashlar_store::Version;
 
-use crate::fake::{Behavior, Mirror, TestWorld, assert_detects, blocks, data, first_byte, shard, write};
+use crate::fake::{Behavior, Mirror, TestWorld, assert_holds, blocks, data, first_byte, shard, write};
 use crate::peer::{Condition, Peer};
 
 #[test]
 fn resync_writes_carry_shard_version() {
-    assert_detects(Bug::AdoptWithoutVersion, async |world| {
+    assert_holds(async |world| {
         let mirror = Mirror::new(world, 2);
         let volume = mirror.open().await;
         mirror.peers[1].set_behavior(Behavior::Stopped);
@@ -23,7 +22,7 @@ fn resync_writes_carry_shard_version() {
 
 #[test]
 fn unused_sequence_numbers_are_filled() {
-    assert_detects(Bug::LeaveSequenceUnfilled, async |world| {
+    assert_holds(async |world| {
         let mirror = Mirror::new(world, 2);
         let volume = mirror.open().await;
         mirror.peers[1].capacity.set(0);
@@ -36,7 +35,7 @@ fn unused_sequence_numbers_are_filled() {
 
 #[test]
 fn commit_watermark_stays_below_a_write_that_the_last_replica_missed() {
-    assert_detects(Bug::CommitWithoutLastReplica, async |world| {
+    assert_holds(async |world| {
         let mirror = Mirror::new(world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
@@ -51,7 +50,7 @@ fn commit_watermark_stays_below_a_write_that_the_last_replica_missed() {
 
 #[test]
 fn incomplete_replica_is_removed_on_open() {
-    assert_detects(Bug::ServeIncomplete, async |world| {
+    assert_holds(async |world| {
         let mirror = Mirror::new(world, 2);
         mirror.peers[0].condition.set(Condition::Incomplete);
         let _volume = mirror.open().await;
@@ -61,7 +60,7 @@ fn incomplete_replica_is_removed_on_open() {
 
 #[test]
 fn transient_mismatch_is_not_repaired() {
-    assert_detects(Bug::RepairWithoutReread, async |world| {
+    assert_holds(async |world| {
         let mirror = Mirror::new(world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
@@ -92,7 +91,7 @@ fn arbitration_prefers_data_matching_another_replicas_checksum() {
 
 #[test]
 fn suspect_block_is_stable_after_first_read() {
-    assert_detects(Bug::ReadSuspectFromOneReplica, async |world| {
+    assert_holds(async |world| {
         let mirror = Mirror::new(world, 2);
         let volume = mirror.open().await;
         write(world, &shard(&volume), 0, blocks(0, 1), 7).await;
@@ -113,7 +112,7 @@ fn suspect_block_is_stable_after_first_read() {
 
 #[test]
 fn second_flush_does_not_overtake_the_first() {
-    assert_detects(Bug::CleanBeforeFlushed, async |world| {
+    assert_holds(async |world| {
         let mirror = Mirror::new(world, 2);
         let peer = &mirror.peers[1];
         peer.is_volatile.set(true);
@@ -127,7 +126,7 @@ fn second_flush_does_not_overtake_the_first() {
 
 #[test]
 fn clean_flush_needs_a_lease_but_no_request() {
-    assert_detects(Bug::FlushWithoutLease, async |world| {
+    assert_holds(async |world| {
         let mirror = Mirror::new(world, 1);
         let volume = mirror.open().await;
         mirror.peers[0].set_behavior(Behavior::Stopped);

@@ -16,9 +16,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
+use ashlar_io::Bugs;
 use parking_lot::Mutex;
 
-use crate::bugs::Bugs;
 use crate::disk::Device;
 use crate::log;
 use crate::process::{Process, ProcessId, ProcessSettings};
@@ -135,8 +135,13 @@ impl Simulation {
     /// Default step limit of a run.
     pub const STEPS_MAX: u64 = 2_000_000;
 
-    /// Creates a run for `seed` with `bugs` injected.
-    pub fn new(seed: u64, bugs: Bugs) -> Self {
+    /// Creates a run for a test, with the bugs in `ASHLAR_BUGS` injected. That is how `ops/scripts/check-bugs` shows
+    /// that the test detects them.
+    ///
+    /// # Panics
+    /// Panics if the variable names an unknown bug.
+    pub fn new(seed: u64) -> Self {
+        let bugs = std::env::var("ASHLAR_BUGS").unwrap_or_default().parse().expect("ASHLAR_BUGS names bugs");
         Self::with_limit(seed, bugs, Self::STEPS_MAX)
     }
 

@@ -20,7 +20,6 @@
 //! | [`write_cost`] | device I/Os per random write on large devices |
 
 pub mod buffer;
-pub mod bugs;
 pub mod cores;
 pub mod disk;
 pub mod executor;
@@ -39,7 +38,6 @@ pub mod value;
 pub mod world;
 pub mod write_cost;
 
-pub use bugs::Bugs;
 pub use executor::{RunError, Simulation};
 pub use process::{ProcessId, ProcessSettings};
 pub use random::Random;

@@ -4,9 +4,9 @@ use std::num::NonZeroUsize;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
+use ashlar_io::Bugs;
 use parking_lot::Mutex;
 
-use crate::bugs::Bugs;
 use crate::executor::Coverage;
 use crate::scenario::{EVENTS_SHOWN, Outcome, Scenario, run};
 

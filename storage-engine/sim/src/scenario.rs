@@ -4,7 +4,8 @@ use std::any::Any;
 use std::cell::RefCell;
 use std::panic::{self, AssertUnwindSafe};
 
-use crate::bugs::Bugs;
+use ashlar_io::Bugs;
+
 use crate::executor::{Coverage, RunError, Simulation};
 use crate::trace::Trace;
 
@@ -61,7 +62,7 @@ fn payload(payload: &dyn Any) -> &str {
 
 /// Runs a scenario under a seed.
 pub fn run(scenario: &dyn Scenario, seed: u64, bugs: Bugs, events_shown: usize) -> Outcome {
-    let simulation = Simulation::new(seed, bugs);
+    let simulation = Simulation::with_limit(seed, bugs, Simulation::STEPS_MAX);
     simulation.keep_events(events_shown);
     let result = panic::catch_unwind(AssertUnwindSafe(|| scenario.run(&simulation)));
     let failure = match result {

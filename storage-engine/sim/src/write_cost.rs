@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::{Buffer, World};
+use ashlar_io::{Buffer, Bugs, World};
 use ashlar_store::format::Layout;
 use ashlar_store::format::layout::{AreaArray, Geometry};
 use ashlar_store::lane::{Change, Lane, LaneConfig, LaneLocation, Order, Origin, ShardSlot, SlabMap, Write};
@@ -20,8 +20,7 @@ use uuid::Uuid;
 use crate::buffer::SimData;
 use crate::disk::{Device, DeviceSettings, IoCounts, Latency};
 use crate::fault_matrix::Zone;
-use crate::tiny_layout;
-use crate::{Bugs, RunError, SimWorld, Simulation};
+use crate::{RunError, SimWorld, Simulation, tiny_layout};
 
 /// Size of the device: 8 TiB.
 const DEVICE_BLOCKS: u64 = 1 << 31;

@@ -6,10 +6,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{BLOCK_BYTES, Buffer, Data, Disk, Tearing, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, Bugs, Data, Disk, Tearing, World};
 use ashlar_sim::disk::{Content, Device, DeviceSettings, Faults, SimDisk};
 use ashlar_sim::fault_matrix::{Fault, Zone};
-use ashlar_sim::{Bugs, ProcessSettings, RunError, SimWorld, Simulation};
+use ashlar_sim::{ProcessSettings, RunError, SimWorld, Simulation};
 
 fn device(simulation: &Simulation, settings: DeviceSettings) -> Device {
     let zones = Rc::new(|block| if block < 8 { Zone::Journal } else { Zone::Data });
@@ -35,7 +35,7 @@ fn byte_of(content: &Content) -> u8 {
 
 #[test]
 fn deadlock_lists_blocked_tasks() {
-    let simulation = Simulation::new(1, Bugs::NONE);
+    let simulation = Simulation::new(1);
     let world = simulation.start(ProcessSettings::named("stuck"));
     world.spawn(pending());
     let stop = simulation.run(pending::<()>()).expect_err("run deadlocks");
@@ -58,7 +58,7 @@ fn busy_loop_hits_step_limit() {
 #[test]
 fn seed_determines_task_order() {
     let order = |seed| {
-        let simulation = Simulation::new(seed, Bugs::NONE);
+        let simulation = Simulation::new(seed);
         let world = simulation.world();
         let seen = Rc::new(RefCell::new(Vec::new()));
         let all = Rc::clone(&seen);
@@ -78,7 +78,7 @@ fn seed_determines_task_order() {
 
 #[test]
 fn time_jumps_to_the_next_timer() {
-    let simulation = Simulation::new(1, Bugs::NONE);
+    let simulation = Simulation::new(1);
     let world = simulation.world();
     let slept = simulation.run(async move {
         let before = world.now();
@@ -92,7 +92,7 @@ fn time_jumps_to_the_next_timer() {
 
 #[test]
 fn clocks_drift_apart() {
-    let simulation = Simulation::new(1, Bugs::NONE);
+    let simulation = Simulation::new(1);
     let fast = simulation.start(ProcessSettings { drift_ppm: 5000, ..ProcessSettings::named("fast") });
     let slow = simulation.start(ProcessSettings { drift_ppm: -5000, ..ProcessSettings::named("slow") });
     let slept = Rc::new(RefCell::new(Vec::new()));
@@ -117,7 +117,7 @@ fn clocks_drift_apart() {
 
 #[test]
 fn clock_advances_while_process_is_suspended() {
-    let simulation = Simulation::new(1, Bugs::NONE);
+    let simulation = Simulation::new(1);
     let world = simulation.start(ProcessSettings::named("sleeper"));
     let notify = Rc::new(Notify::new());
     let woke = Rc::new(Cell::new(Duration::ZERO));
@@ -140,7 +140,7 @@ fn clock_advances_while_process_is_suspended() {
 
 #[test]
 fn killed_process_never_runs_again_and_its_memory_is_dropped() {
-    let simulation = Simulation::new(1, Bugs::NONE);
+    let simulation = Simulation::new(1);
     let world = simulation.start(ProcessSettings::named("victim"));
     let held = Rc::new(());
     let (task, kept) = (world.clone(), Rc::clone(&held));
@@ -164,7 +164,7 @@ fn killed_process_never_runs_again_and_its_memory_is_dropped() {
 fn process_can_be_killed_between_any_two_polls() {
     let mut progress = Vec::new();
     for steps in 1..40 {
-        let simulation = Simulation::new(7, Bugs::NONE);
+        let simulation = Simulation::new(7);
         let world = simulation.start(ProcessSettings::named("victim"));
         let done = Rc::new(Cell::new(0));
         let (task, count) = (world.clone(), Rc::clone(&done));
@@ -187,7 +187,7 @@ fn process_can_be_killed_between_any_two_polls() {
 
 #[test]
 fn buffer_pool_is_bounded_and_reused() {
-    let simulation = Simulation::new(1, Bugs::NONE);
+    let simulation = Simulation::new(1);
     let world = simulation.start(ProcessSettings { buffer_blocks: 40, ..ProcessSettings::named("small") });
     let (finished, done) = (Rc::new(Cell::new(0)), Rc::new(Notify::new()));
     for _ in 0..10 {
@@ -218,7 +218,7 @@ fn with_disk<F: Future<Output = ()> + 'static>(
     settings: DeviceSettings,
     work: impl FnOnce(SimWorld, SimDisk) -> F,
 ) -> (Simulation, Device) {
-    let simulation = Simulation::new(seed, Bugs::NONE);
+    let simulation = Simulation::new(seed);
     let device = device(&simulation, settings);
     let world = simulation.world();
     let disk = device.open(&world).expect("open device");
@@ -288,7 +288,7 @@ fn interrupted_write_is_partial_and_tears_only_non_atomic_devices() {
 fn device_is_busy_while_operations_of_a_dead_process_are_in_flight() {
     let (mut late, mut immediate) = (0, 0);
     for seed in 0..60 {
-        let simulation = Simulation::new(seed, Bugs::NONE);
+        let simulation = Simulation::new(seed);
         let device = device(&simulation, DeviceSettings::durable(64));
         let world = simulation.start(ProcessSettings::named("victim"));
         let disk = device.open(&world).expect("open device");

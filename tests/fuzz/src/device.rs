@@ -5,12 +5,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Buffer, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, Bugs, World};
 use ashlar_replication::peer::{DataOf, UpdateKind};
 use ashlar_replication::{LocalPeer, Peer, PeerError, Update};
 use ashlar_sim::disk::{Content, Device, DeviceSettings, SimDisk};
 use ashlar_sim::tiny_layout::zone;
-use ashlar_sim::{Bugs, SimWorld, Simulation};
+use ashlar_sim::{SimWorld, Simulation};
 use ashlar_store::format::layout::{AreaArray, Geometry, MIN_DEVICE_BLOCKS};
 use ashlar_store::format::{DeviceId, Label, Layout, Root, Superblock};
 use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, Order, Origin, SlabMap};

@@ -8,7 +8,7 @@ use ashlar_control::Command;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::raft::Settings;
 use ashlar_control::state::RebalanceUpdate;
-use ashlar_io::World;
+use ashlar_io::{Bugs, World};
 use ashlar_sim::disk::DeviceSettings;
 use ashlar_sim::{Random, Simulation};
 use ashlar_store::format::layout::MIN_DEVICE_BLOCKS;
@@ -38,11 +38,7 @@ pub(crate) enum Cache {
 }
 
 /// Returns the default settings of a run.
-pub(crate) fn settings(
-    cache: Cache,
-    bug: Option<ashlar_control::Bug>,
-    random: &mut Random,
-) -> ClusterSettings {
+pub(crate) fn settings(cache: Cache, bugs: Bugs, random: &mut Random) -> ClusterSettings {
     let is_volatile = cache == Cache::Volatile || cache == Cache::Random && random.one_in(3);
     let drive = if is_volatile { DeviceSettings::volatile } else { DeviceSettings::durable };
     ClusterSettings {
@@ -54,7 +50,7 @@ pub(crate) fn settings(
             seed: random.bits(),
             log_bytes_max: 20_000,
             chunk_bytes: 8_000,
-            bug,
+            bugs,
             ..Settings::default()
         },
         journal_blocks: 64,

@@ -68,7 +68,7 @@ impl Scenario for ClusterScenario {
 
     fn run(&self, simulation: &Simulation) -> Result<(), RunError> {
         let mut random = simulation.random();
-        let mut settings = harness::settings(Cache::Random, None, &mut random);
+        let mut settings = harness::settings(Cache::Random, simulation.bugs(), &mut random);
         settings.rebuild_after = random.pick(&[Some(3), Some(8), None]).map(Duration::from_secs);
         settings.replica_wait.set(random.pick(&[Some(0), Some(4), Some(60), None]).map(Duration::from_secs));
         let has_snapshots = match self.profile {

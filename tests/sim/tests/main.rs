@@ -1,4 +1,3 @@
 //! Integration tests of the whole-cluster simulator.
 
-mod bugs;
 mod seeds;

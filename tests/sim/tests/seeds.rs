@@ -1,7 +1,7 @@
 //! Runs the scenarios with a few fixed seeds. `make sim` runs more.
 
 use ashlar_cluster_sim::{ClusterScenario, Profile, SCRIPTS, find, scenarios};
-use ashlar_sim::Bugs;
+use ashlar_io::Bugs;
 use ashlar_sim::runner::{Plan, Summary, run_seeds};
 use ashlar_sim::scenario::{Scenario, run};
 

@@ -43,7 +43,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("ashlar-target", &["ashlar-auth", "ashlar-nvme", "ashlar-reactor"]),
     ("ashlar-initiator", &["ashlar-auth", "ashlar-nvme", "ashlar-reactor"]),
     ("ashlar-telemetry", &["ashlar-proto"]),
-    ("ashlar-control", &["ashlar-nvme", "ashlar-proto"]),
+    ("ashlar-control", &["ashlar-io", "ashlar-nvme"]),
     ("ashlar-control-store", &["ashlar-control"]),
     (
         "ashlar-control-server",

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::snapshot_space::{self as space, update};
+use ashlar_io::Bug;
+
+use super::snapshot_space::update;
 use super::volumes::{self, CapacityDemand};
-use super::{Rejection, SnapshotError, family_limits, host_keys, snapshots};
-use crate::Bug;
+use super::{Rejection, SnapshotError, family_limits, host_keys, snapshot_space as space, snapshots};
 use crate::command::{CloneLayout, Placement, Proposer};
 use crate::ids::{Layer, SegmentId, VolumeId};
 use crate::scheduler::Size;
@@ -153,7 +154,7 @@ pub(super) fn create(
 pub(crate) fn draft_revert(state: &State, id: VolumeId, source: SnapshotRef) -> Result<Volume, Rejection> {
     let old = volumes::writable(state, id)?;
     if let Some(host) = old.hosts.iter().chain(&old.revoking_hosts).next()
-        && state.bug != Some(Bug::RevertAttachedVolume)
+        && !state.has_bug(Bug::RevertAttachedVolume)
     {
         return Err(SnapshotError::Attached { volume: old.name.clone(), host: host.clone() }.into());
     }
@@ -240,7 +241,7 @@ pub(super) fn report_copied(state: &mut State, proposer: Proposer) -> Result<(),
         Some(FlattenStage::Copied) => return Ok(()),
         None => return Err(Rejection::Invalid(format!("volume {} is not being flattened", volume.name))),
     }
-    let keeps_stale = state.bug == Some(Bug::KeepUnflattenedReplica);
+    let keeps_stale = state.has_bug(Bug::KeepUnflattenedReplica);
     update(state, proposer.volume, |volume| {
         space::hold(volume, |volume, index| {
             let inherits = volume.segments.get(index as usize).and_then(Segment::parent).is_some();

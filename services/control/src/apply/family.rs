@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_io::Bug;
+
 use super::volumes::{self, add_tombstone};
 use super::{Rejection, SnapshotError, snapshots};
-use crate::Bug;
 use crate::ids::{Layer, PoolId, SegmentId, VolumeId};
 use crate::state::{FailureDomain, ReplicaChange, Segment, State, Volume, VolumeChange};
 
@@ -29,7 +30,7 @@ pub(super) fn check_placement(state: &State, id: SegmentId, pool: PoolId) -> Res
 
 /// Checks that an out-of-sync replica of a segment may join the in-sync set.
 pub(super) fn check_join(state: &State, id: SegmentId, pool: PoolId) -> Result<(), Rejection> {
-    if state.may_join(id, pool) || state.bug == Some(Bug::JoinBeforeParent) {
+    if state.may_join(id, pool) || state.has_bug(Bug::JoinBeforeParent) {
         return Ok(());
     }
     Err(not_in_sync(state, id, pool))
@@ -38,9 +39,7 @@ pub(super) fn check_join(state: &State, id: SegmentId, pool: PoolId) -> Result<(
 /// Checks that no clone is in sync in the pool of a replica that is about to lose its data.
 pub(super) fn check_unused(state: &State, id: SegmentId, pool: PoolId) -> Result<(), Rejection> {
     match state.dependents(id).into_iter().find(|(.., segment)| segment.is_in_sync_in(pool)) {
-        Some((clone, ..)) if state.bug != Some(Bug::RemoveParentFirst) => {
-            Err(has_clone(state, id, pool, clone))
-        }
+        Some((clone, ..)) if !state.has_bug(Bug::RemoveParentFirst) => Err(has_clone(state, id, pool, clone)),
         _ => Ok(()),
     }
 }
@@ -101,7 +100,7 @@ pub(super) fn check_recovery(state: &State, id: SegmentId, kept: PoolId) -> Resu
 
 /// Deletes the snapshots from `first` on, which a replica that has become authoritative does not have.
 pub(super) fn delete_missed(state: &mut State, id: VolumeId, first: Layer) {
-    let Some(volume) = state.volumes.get(&id).filter(|_| state.bug != Some(Bug::KeepMissedSnapshots)) else {
+    let Some(volume) = state.volumes.get(&id).filter(|_| !state.has_bug(Bug::KeepMissedSnapshots)) else {
         return;
     };
     for layer in

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use ashlar_io::Bug;
+
 use super::snapshots::served_by;
 use super::{Rejection, replicas, volumes};
-use crate::Bug;
 use crate::command::{IntegrityChange, PrimaryChange, PrimaryChangeCause};
 use crate::ids::{PoolId, VolumeId};
 use crate::state::{
@@ -111,7 +112,7 @@ fn start_scrubs(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
         offset: 0,
         counts: ScrubCounts::default(),
     };
-    let omits_ancestors = state.bug == Some(Bug::ScrubWithoutAncestors);
+    let omits_ancestors = state.has_bug(Bug::ScrubWithoutAncestors);
     for holder in state.data_holders(id).into_iter().filter(|holder| !omits_ancestors || *holder == id) {
         if existing(state, holder)?.integrity.running_scrub().is_none() {
             set_scrub(state, holder, scrub, Some(IntegrityEvent::ScrubStarted))?;

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use ashlar_io::Bug;
+
 use super::volumes::{self, CapacityDemand, add_tombstone};
 use super::{Rejection, family, paths, snapshots};
-use crate::Bug;
 use crate::command::{InSyncChange, Placement, PrimaryChange, PrimaryChangeCause};
 use crate::feature_level::FeatureLevel;
 use crate::ids::{Instance, NodeId, ReplicaId, SegmentId, VolumeId};
@@ -21,7 +22,7 @@ pub(super) fn check_instance(state: &State, node: NodeId, instance: Instance) ->
 
 /// Returns the segment if its membership epoch is still `epoch`.
 fn segment_at_epoch(state: &mut State, id: SegmentId, epoch: u64) -> Result<&mut Segment, Rejection> {
-    let skips_check = state.bug == Some(Bug::DecideUnderOldEpoch);
+    let skips_check = state.has_bug(Bug::DecideUnderOldEpoch);
     let volume = volumes::find(state, id.volume)?;
     let segment = volume.segments.get_mut(id.index as usize);
     let segment = segment.ok_or_else(|| Rejection::NotFound(format!("segment {id}")))?;
@@ -47,7 +48,7 @@ pub(super) fn change_primary(state: &mut State, request: &PrimaryChange) -> Resu
     if let Some(Primary { node, instance }) = request.primary {
         check_instance(state, node, instance)?;
     }
-    let forgets_lost_blocks = state.bug == Some(Bug::ForgetLostBlocks);
+    let forgets_lost_blocks = state.has_bug(Bug::ForgetLostBlocks);
     let volume = volumes::find(state, request.volume)?;
     if volume.primary_epoch != request.epoch {
         return Err(Rejection::StaleEpoch { epoch: volume.primary_epoch.into() });

@@ -1,7 +1,8 @@
 //! Stores the NVMe reservations of volumes (CONTROL C30).
 
+use ashlar_io::Bug;
+
 use super::{Rejection, volumes};
-use crate::Bug;
 use crate::ids::VolumeId;
 use crate::state::{Primary, ReservationRecord, State};
 
@@ -12,7 +13,7 @@ pub(super) fn set(
     (primary, epoch): (Primary, u32),
     record: &ReservationRecord,
 ) -> Result<(), Rejection> {
-    let checks_primary = state.bug != Some(Bug::AcceptStaleReservation);
+    let checks_primary = !state.has_bug(Bug::AcceptStaleReservation);
     let volume = volumes::find(state, id)?;
     if checks_primary && (volume.primary, volume.primary_epoch) != (Some(primary), epoch) {
         return Err(Rejection::NotPrimary(id));

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use ashlar_io::Bug;
+
 use super::{clones, snapshots};
-use crate::Bug;
 use crate::ids::{PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::state::{AbortCause, FlattenStage, Replica, Segment, State, Volume};
 
@@ -74,7 +75,7 @@ pub(super) fn finish(state: &mut State, id: VolumeId) {
     // The other members of the group may be older or newer, or already taking another snapshot.
     if volume.history.cut.as_ref().is_some_and(|cut| cut.is_recorded) {
         snapshots::make_ready(state, id);
-    } else if state.bug != Some(Bug::AdoptPendingSnapshot) {
+    } else if !state.has_bug(Bug::AdoptPendingSnapshot) {
         snapshots::abort_member(state, id, AbortCause::Recovery);
     }
     // The record that a revert has replaced may predate the revert.

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use ashlar_io::Bug;
+
 use super::{Rejection, SnapshotError, family_limits};
-use crate::Bug;
 use crate::ids::{PoolId, VolumeId};
 use crate::state::{NODE_CELLS_MAX, SNAPSHOTS_MAX, SnapshotUsage, State, Volume};
 
@@ -37,7 +38,7 @@ pub(super) fn try_update(
     for ((pool, before), after) in before.into_iter().zip(footprint(&volume).into_values()) {
         let free_bytes = offline.get(&pool).copied().or(state.pools.get(&pool).map(|pool| pool.free_bytes()));
         let (needed_bytes, free_bytes) = (after.saturating_sub(before), free_bytes.unwrap_or(0));
-        if needed_bytes > free_bytes && state.bug != Some(Bug::SnapshotWithoutSpace) {
+        if needed_bytes > free_bytes && !state.has_bug(Bug::SnapshotWithoutSpace) {
             let (volume, pool) = (volume.name, state.pool_name(pool));
             return Err(SnapshotError::NoSpace { volume, pool, needed_bytes, free_bytes }.into());
         }

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::snapshot_space::{self as space, update};
-use super::{Rejection, SnapshotError, clones, volumes};
-use crate::Bug;
+use ashlar_io::Bug;
+
+use super::snapshot_space::update;
+use super::{Rejection, SnapshotError, clones, snapshot_space as space, volumes};
 use crate::command::{Proposer, SnapshotChange};
 use crate::ids::{Layer, SnapshotId, VolumeId};
 use crate::state::{
@@ -197,7 +198,7 @@ fn seal(
         volume.history.revision += 1;
     });
     let is_sealed = |member: &VolumeId| cut_of(state, *member).is_some_and(|cut| cut.is_sealed);
-    if cut.group.iter().all(is_sealed) || state.bug == Some(Bug::ReadyBeforeGroupIsSealed) {
+    if cut.group.iter().all(is_sealed) || state.has_bug(Bug::ReadyBeforeGroupIsSealed) {
         cut.group.into_iter().for_each(|member| make_ready(state, member));
     }
     Ok(())
@@ -217,7 +218,7 @@ pub(super) fn make_ready(state: &mut State, id: VolumeId) {
 
 /// Call whenever a volume's primary epoch is raised: the new primary knows nothing about the cut (CONTROL C32).
 pub(super) fn on_new_epoch(state: &mut State, id: VolumeId) {
-    if state.bug != Some(Bug::KeepCutInNewEpoch) {
+    if !state.has_bug(Bug::KeepCutInNewEpoch) {
         abort(state, id, AbortCause::PrimaryChanged);
     }
 }
@@ -236,7 +237,7 @@ pub(super) fn abort_member(state: &mut State, id: VolumeId, cause: AbortCause) {
     record_event(state, id, layer, SnapshotEvent::Aborted(cause));
     hide(state, id, layer);
     collect(state, [id]);
-    if state.bug == Some(Bug::ReuseAbortedLayer) {
+    if state.has_bug(Bug::ReuseAbortedLayer) {
         update(state, id, |volume| volume.history.head = layer);
     }
 }
@@ -283,7 +284,7 @@ pub(super) fn collect(state: &mut State, volumes: impl IntoIterator<Item = Volum
         let Some(volume) = state.volumes.get(&id) else { continue };
         let hidden = volume.history.snapshots.iter().filter(|(_, item)| item.state == SnapshotState::Hidden);
         let mut unused = BTreeSet::from_iter(hidden.map(|(layer, _)| *layer));
-        if !unused.is_empty() && state.bug != Some(Bug::DropClonedSnapshot) {
+        if !unused.is_empty() && !state.has_bug(Bug::DropClonedSnapshot) {
             let cloned = state.cloned_layers(id);
             unused.retain(|layer| !cloned.contains_key(layer));
         }

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
+use ashlar_io::Bug;
+
 use super::{Rejection, SnapshotError, adoption, clones, family, family_limits, host_keys, hosts};
-use crate::Bug;
 use crate::command::{Command, Placement};
 use crate::ids::{PoolId, ReplicaId, VolumeId};
 use crate::state::{
@@ -319,8 +320,7 @@ pub(super) fn add_tombstone(
     replica: ReplicaId,
     bytes: u64,
 ) {
-    if state.bug == Some(Bug::ForgetTombstone) && state.node_of(pool).is_some_and(|node| state.is_down(node))
-    {
+    if state.has_bug(Bug::ForgetTombstone) && state.node_of(pool).is_some_and(|node| state.is_down(node)) {
         return;
     }
     state.tombstones.get_or_default(pool).insert(replica, Tombstone { volume, bytes });

@@ -4,10 +4,12 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use ashlar_io::Bug;
+
 use super::{BUSY_NODE_RATE, Measurements, Probe};
+use crate::ClusterView;
 use crate::ids::{DeviceId, NodeId};
 use crate::state::{Impairment, State};
-use crate::{Bug, ClusterView};
 
 /// How many times faster the peers must be.
 const SLOW_FACTOR: u64 = 8;
@@ -95,7 +97,7 @@ impl<'a> Diagnosis<'a> {
 
     fn is_far_below(&self, value: u64, reference: u64, is_on_record: bool) -> bool {
         value.max(1).saturating_mul(with_hysteresis(SLOW_FACTOR, is_on_record)) <= reference
-            || self.state.bug == Some(Bug::IgnoreSlowPeers)
+            || self.state.has_bug(Bug::IgnoreSlowPeers)
     }
 
     /// Compares a device of `node` with the others of its class.

@@ -2,12 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_io::Bug;
+
 use super::{Condition, Kind, Object, Observation, Severity, lost_blocks};
 use crate::ids::{PoolId, VolumeId};
 use crate::reconcile::failover::NO_CANDIDATE;
 use crate::report::{STALE_AFTER, VolumeSymptoms};
 use crate::state::{Replica, Segment, Standing, Volume};
-use crate::{Bug, ClusterView, FeatureLevel, State};
+use crate::{ClusterView, FeatureLevel, State};
 
 /// A one-word summary of a volume's conditions, ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -157,7 +159,7 @@ impl<'a> VolumeCheck<'a> {
         if !view.is_live(primary.node) {
             return Err(unavailable("is unreachable"));
         }
-        let is_fresh = |age| age < STALE_AFTER || view.state.bug == Some(Bug::TrustStaleReport);
+        let is_fresh = |age| age < STALE_AFTER || view.state.has_bug(Bug::TrustStaleReport);
         let Some((report, _)) = view.reports.latest(primary.node).filter(|(_, age)| is_fresh(*age)) else {
             let (cause, remedy) =
                 (about_primary("is not reporting"), "run `ashlar cluster check` on that node");
@@ -216,7 +218,7 @@ impl<'a> VolumeCheck<'a> {
         faults.retain(|object, _| {
             self.volume.primary.is_none_or(|primary| *object != Object::Node(primary.node))
         });
-        if state.bug == Some(Bug::OmitCause) {
+        if state.has_bug(Bug::OmitCause) {
             faults.clear();
         }
         let remedy = if self.has_leader {
@@ -289,7 +291,7 @@ impl<'a> VolumeCheck<'a> {
     }
 
     fn io(&self, symptoms: &VolumeSymptoms, found: &mut Vec<Condition>) {
-        if !symptoms.blocking.is_empty() && self.view.state.bug != Some(Bug::IgnoreStall) {
+        if !symptoms.blocking.is_empty() && !self.view.state.has_bug(Bug::IgnoreStall) {
             found.push(self.condition(
                 Kind::VolumeStalled,
                 "I/O is waiting for a replica",

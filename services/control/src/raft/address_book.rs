@@ -7,9 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use ashlar_io::Bug;
+
 use super::member::Member;
 use super::storage::Storage;
-use crate::Bug;
 use crate::ids::MemberId;
 use crate::state::NODES_MAX;
 
@@ -60,7 +61,7 @@ impl AddressBook {
     /// Returns the addresses to contact in this round. `seeds` are the resolved seed addresses.
     pub fn next_round<S: Storage>(&mut self, local: &Member<S>, seeds: Vec<String>) -> BTreeSet<String> {
         let mut addresses = std::mem::take(&mut self.referrals);
-        if local.settings.bug == Some(Bug::IgnoreSeeds) {
+        if local.state.has_bug(Bug::IgnoreSeeds) {
             return BTreeSet::new();
         }
         addresses.extend(self.known(local).into_iter().chain(seeds));

@@ -140,7 +140,7 @@ impl<S: Storage> Member<S> {
             reported_status: RaftStatus::default(),
             is_halted: false,
         };
-        member.state.bug = member.settings.bug;
+        member.state.bugs = member.settings.bugs;
         member.pin_timeout();
         member
     }

@@ -1,5 +1,6 @@
 //! The Raft Ready loop: persists entries, applies committed ones and completes requests (CONTROL C4).
 
+use ashlar_io::Bug;
 use raft::eraftpb::{self, EntryType, Snapshot};
 
 use super::digest::Digest;
@@ -9,7 +10,6 @@ use super::member::{Member, RaftStatus, Role};
 use super::pending::{Completion, Ticket};
 use super::startup::FatalError;
 use super::storage::{LogWrite, Storage};
-use crate::Bug;
 use crate::command::Entry;
 
 /// The result of [`Member::process`], for the driver to act on.
@@ -171,7 +171,7 @@ impl<S: Storage> Member<S> {
         }
         let mut changes = self.state.take_changes()?;
         self.digest.update(&changes, self.applied.position);
-        if self.settings.bug == Some(Bug::IndexIsWrittenSeparately) {
+        if self.state.has_bug(Bug::IndexIsWrittenSeparately) {
             self.storage.write_state(&std::mem::take(&mut changes))?;
         }
         changes.put.push(self.applied.row()?);
@@ -192,7 +192,7 @@ impl<S: Storage> Member<S> {
         rows.push(self.applied.row()?);
         self.storage.replace_state(&rows)?;
         self.state = received.state;
-        self.state.bug = self.settings.bug;
+        self.state.bugs = self.settings.bugs;
         self.snapshots.counts.received += 1;
         self.node.mut_store().reset(position);
         let write = LogWrite { header: self.header()?, drop_from: Some(0), ..LogWrite::default() };
@@ -214,7 +214,7 @@ impl<S: Storage> Member<S> {
         if cut == log.compacted() {
             return Ok(());
         }
-        if self.settings.bug != Some(Bug::StateIsNotSynced) {
+        if !self.state.has_bug(Bug::StateIsNotSynced) {
             self.storage.sync_state()?;
         }
         self.node.mut_store().compact(cut);

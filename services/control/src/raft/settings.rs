@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use ashlar_io::Bugs;
 use raft::{Config, ReadOnlyOption};
 use rand::{RngCore, SeedableRng};
 use rand_xoshiro::SplitMix64;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::Bug;
 use crate::ids::{DiskId, MemberId};
 
 /// Tick interval. By default, heartbeats are sent every 2 ticks, and the election timeout is 10 to 19 ticks.
@@ -43,8 +43,8 @@ pub struct Settings {
     pub request_timeout_ticks: u32,
     /// Approximate snapshot chunk size in bytes. Rows are never split.
     pub chunk_bytes: usize,
-    /// The bug to inject, in simulations.
-    pub bug: Option<Bug>,
+    /// The bugs to inject. Ignored in builds without debug assertions.
+    pub bugs: Bugs,
 }
 
 impl Default for Settings {
@@ -57,7 +57,7 @@ impl Default for Settings {
             log_bytes_max: 64 << 20,
             request_timeout_ticks: 100,
             chunk_bytes: 1 << 20,
-            bug: None,
+            bugs: Bugs::NONE,
         }
     }
 }

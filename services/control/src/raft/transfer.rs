@@ -3,10 +3,11 @@
 //! The vote moves from A to B in three ordinary Raft steps: A promotes B, A transfers the leadership, and B demotes A.
 //! In between, the quorum needs both members. After an interruption, whichever of them leads demotes the other.
 
+use ashlar_io::Bug;
+
 use super::member::Member;
 use super::membership::MemberChange;
 use super::storage::Storage;
-use crate::Bug;
 use crate::ids::MemberId;
 
 /// Ticks after which a vote transfer is abandoned. It normally takes five.
@@ -24,7 +25,7 @@ impl<S: Storage> Member<S> {
     /// voter.
     pub fn transfer_candidate(&self) -> Option<MemberId> {
         let voters = self.voters();
-        let may_promote = voters.len() == 1 && self.settings.bug != Some(Bug::KeepOnlyVote);
+        let may_promote = voters.len() == 1 && !self.state.has_bug(Bug::KeepOnlyVote);
         let followers = self.followers().into_iter();
         let eligible =
             followers.filter(|(id, follower)| follower.is_reachable && (may_promote || voters.contains(id)));

@@ -12,12 +12,14 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_io::Bug;
+
 use super::classifier::Classifier;
+use crate::ClusterView;
 use crate::command::PrimaryChangeCause;
 use crate::connectivity::Connectivity;
 use crate::ids::{NodeId, VolumeId};
 use crate::state::{SchedulingState, Volume};
-use crate::{Bug, ClusterView};
 
 /// Minimum time between two switchovers for host paths, if they pause the I/O of other hosts.
 const HOLD_DOWN_MS: u64 = 10_000;
@@ -170,7 +172,7 @@ impl<'a> Candidates<'a> {
         if self.hosts.was_rerouted_within(HOLD_DOWN_MS) && self.hosts.nodes().any(|node| node == primary) {
             return Vec::new();
         }
-        let ignores_others = self.view.state.bug == Some(Bug::RerouteForAnyHost);
+        let ignores_others = self.view.state.has_bug(Bug::RerouteForAnyHost);
         self.select(|node, _| {
             self.hosts.gains_host(primary, node) && (ignores_others || !self.hosts.loses_host(primary, node))
         })

@@ -7,13 +7,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use ashlar_io::Bug;
+
 use super::candidates::Candidates;
 use super::classifier::Classifier;
 use super::runner::{Plan, Reconciler, backoff};
 use crate::command::{ITEMS_MAX, InSyncChange, PrimaryChange, PrimaryChangeCause};
 use crate::ids::{IdGenerator, NodeId, ReplicaId, SegmentId, VolumeId};
 use crate::state::{Primary, State, Volume};
-use crate::{Bug, ClusterView, Command};
+use crate::{ClusterView, Command};
 
 /// Time after the last attempt at which the backoff resets.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(30);
@@ -111,8 +113,7 @@ impl Failover {
         let instance_on = |node| Some(Primary { node, instance: state.nodes.get(&node)?.instance });
         let is_serving = |primary: &Primary| {
             view.is_live(primary.node)
-                && (instance_on(primary.node) == Some(*primary)
-                    || state.bug == Some(Bug::KeepRestartedPrimary))
+                && (instance_on(primary.node) == Some(*primary) || state.has_bug(Bug::KeepRestartedPrimary))
         };
         let mut load = state.primary_counts();
         let (mut moves, mut plan, mut switchovers) = (Vec::new(), Plan::default(), 0);

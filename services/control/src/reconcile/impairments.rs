@@ -5,12 +5,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use ashlar_io::Bug;
+
 use super::runner::{Plan, Reconciler};
 use crate::gray_failure::diagnosis::{Diagnosis, Verdict};
 use crate::ids::{DeviceId, IdGenerator, NodeId};
 use crate::raft::{Member, Storage};
 use crate::state::Impairment;
-use crate::{Bug, ClusterView, Command};
+use crate::{ClusterView, Command};
 
 /// The score at which a failure is recorded. A slow round adds two and any other subtracts one, so this takes 10 s, or
 /// longer if the failure is intermittent.
@@ -120,7 +122,7 @@ impl Reconciler for Impairments {
             let history = self.devices.entry(device).or_default();
             let is_slow =
                 history.update(known.is_slow.then_some(()), diagnosis.device(device, measured)).is_some();
-            if is_slow != known.is_slow && (is_slow || state.bug != Some(Bug::KeepRecoveredDeviceSlow)) {
+            if is_slow != known.is_slow && (is_slow || !state.has_bug(Bug::KeepRecoveredDeviceSlow)) {
                 tracing::info!(%device, is_slow, probe = ?measured.devices.get(&device), "device speed changed");
                 commands.push(Command::SetDeviceSlow { device, is_slow });
             }
@@ -133,7 +135,7 @@ impl Reconciler for Impairments {
 pub(super) fn relieve_leader<S: Storage>(member: &mut Member<S>, elapsed: Duration) {
     if elapsed.as_millis().is_multiple_of(TRANSFER_INTERVAL.as_millis())
         && member.is_impaired(member.identity().id)
-        && member.state().bug != Some(Bug::KeepImpairedLeader)
+        && !member.state().has_bug(Bug::KeepImpairedLeader)
         && let Some(next) = member.transfer_candidate().filter(|next| !member.is_impaired(*next))
         // A member that exits during the transfer of the only vote would take the quorum with it.
         && member.state().node_of_member(next).is_none_or(|(_, node)| !node.is_stopping)

@@ -3,7 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::Bug;
+use ashlar_io::Bug;
+
 use crate::ids::MemberId;
 use crate::raft::{FollowerStatus, Member, MemberChange, Storage};
 
@@ -29,7 +30,7 @@ pub(super) fn tick<S: Storage>(member: &mut Member<S>) {
     }
     // A refusal means that a learner is still catching up or that another change is in progress.
     if !ready.is_empty()
-        && member.state().bug != Some(Bug::SkipLearnerPromotion)
+        && !member.state().has_bug(Bug::SkipLearnerPromotion)
         && member.change_members(&MemberChange::Promote(ready.clone())).is_ok()
     {
         tracing::info!(members = ?ready, "promoting learners to voters");

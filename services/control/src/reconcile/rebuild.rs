@@ -7,13 +7,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use ashlar_io::Bug;
+
 use super::candidates::Candidates;
 use super::classifier::{ClassifiedSegment, Classifier, ExpiredOutages};
 use super::runner::{Plan, Reconciler, Timers};
 use crate::command::Placement;
 use crate::ids::{IdGenerator, NodeId, PoolId, ReplicaId};
 use crate::state::{Replica, Segment, State};
-use crate::{Bug, ClusterView, Command};
+use crate::{ClusterView, Command};
 
 /// Maximum number of replicas that a primary writes to (docs/design/replication.md).
 const ACTIVE_REPLICAS_MAX: usize = 4;
@@ -108,7 +110,7 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
             });
         }
     }
-    if incomplete.is_empty() || state.bug == Some(Bug::SkipRebuild) {
+    if incomplete.is_empty() || state.has_bug(Bug::SkipRebuild) {
         return plan;
     }
     incomplete.sort_by_cached_key(|segment| {
@@ -194,7 +196,7 @@ fn removable_replica(
     if segment.needs_replica() {
         return pick(&segment.evict, kept + usable(&segment.evict) > desired);
     }
-    let is_replaced = kept >= desired && state.bug != Some(Bug::KeepDrainedReplica);
+    let is_replaced = kept >= desired && !state.has_bug(Bug::KeepDrainedReplica);
     pick(&segment.lost, false)
         .or_else(|| pick(&segment.evict, true).filter(|_| is_replaced))
         .or_else(|| pick(&segment.keep, kept > desired).filter(|_| segment.keep.len() > desired))

@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use ashlar_io::Bug;
+
 use super::runner::{Plan, Reconciler, Timers};
 use crate::apply::{SnapshotError, execute};
 use crate::command::SnapshotChange;
 use crate::ids::{IdGenerator, Layer, SnapshotId, VolumeId};
 use crate::state::{AbortCause, Schedule, SnapshotState, State};
-use crate::{Bug, ClusterView, Command, Rejection};
+use crate::{ClusterView, Command, Rejection};
 
 /// How long a snapshot may be pending. Sealing it can include verifying suspect extents (PROTOCOL S2).
 const PENDING_TIMEOUT: Duration = Duration::from_secs(300);
@@ -137,7 +139,7 @@ fn due_since_s(schedule: &Schedule, now_ms: u64) -> Option<u64> {
 
 /// Returns the deletions that leave each schedule with its newest ready snapshots, also across reverts.
 fn expired(state: &State) -> Vec<SnapshotChange> {
-    let counts_pending = state.bug == Some(Bug::ExpireBeforeSuccessorIsReady);
+    let counts_pending = state.has_bug(Bug::ExpireBeforeSuccessorIsReady);
     let (mut policies, mut taken) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
     for (&id, volume) in &state.volumes {
         let identity = volume.identity(id);

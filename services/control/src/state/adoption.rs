@@ -7,11 +7,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_io::Bug;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{ClusterChange, ControlMember, EventKind, Node, State, Volume};
-use crate::Bug;
 use crate::feature_level::FeatureLevel;
 use crate::ids::{Instance, MemberId, NodeId, PoolId, ReplicaId, VolumeId};
 
@@ -182,7 +182,7 @@ impl State {
         // A node that joined after the backup and has a replica is already awaited under the ID of its pool.
         let has_unknown_pool = pools.iter().any(|pool| !self.pools.contains_key(pool));
         let primary = adoption.primary().filter(|node| self.nodes.contains_key(node) || !has_unknown_pool);
-        let primary = primary.filter(|_| self.bug != Some(Bug::AdoptWithoutPrimary));
+        let primary = primary.filter(|_| !self.has_bug(Bug::AdoptWithoutPrimary));
         let status = |node| self.node_reports.as_ref()?.get(&node);
         let mut nodes = pools.into_iter().map(|pool| self.reporter_of(pool)).chain(primary);
         let mut pending = match nodes.any(|node| status(node) == Some(&ReportStatus::Lost)) {

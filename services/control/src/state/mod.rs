@@ -28,7 +28,12 @@ mod volume;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_io::{Bug, Bugs};
 use uuid::Uuid;
+
+use crate::feature_level::FeatureLevel;
+use crate::health::ConditionKey;
+use crate::ids::{DeviceId, DiskId, MemberId, NodeId, PoolId, ReplicaId, SegmentId, StartToken, VolumeId};
 
 pub use adoption::{Adoption, Fence, ReportStatus, Revision, VolumeRecord};
 pub use cache::{CacheRecord, CacheReport, WaitStage};
@@ -68,11 +73,6 @@ pub use volume::{
     ANY_HOST, BLOCK_BYTES, BlockSize, EXTENT_BYTES, FailureDomain, Format, Primary, Replica, SEGMENTS_MAX,
     Segment, Tombstone, Volume, round_up_to_extents, subsystem,
 };
-
-use crate::Bug;
-use crate::feature_level::FeatureLevel;
-use crate::health::ConditionKey;
-use crate::ids::{DeviceId, DiskId, MemberId, NodeId, PoolId, ReplicaId, SegmentId, StartToken, VolumeId};
 
 /// The state of the control plane's state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -134,11 +134,17 @@ pub struct State {
     pub events: Table<u64, Event>,
     /// Cached results for deduplicating retried requests (CONTROL C9).
     pub requests: RequestCache,
-    /// The injected bug, copied from the member's settings. Never stored or replicated.
-    pub bug: Option<Bug>,
+    /// The injected bugs, copied from the member's settings. Never stored or replicated.
+    pub bugs: Bugs,
 }
 
 impl State {
+    /// See [`is_injected`].
+    #[inline(always)]
+    pub(crate) fn has_bug(&self, bug: Bug) -> bool {
+        is_injected(self.bugs, bug)
+    }
+
     /// Creates the state of a new cluster at the newest feature level.
     pub fn new(cluster: Uuid) -> Self {
         Self {
@@ -170,7 +176,7 @@ impl State {
             conditions: Table::default(),
             events: Table::default(),
             requests: RequestCache::default(),
-            bug: None,
+            bugs: Bugs::NONE,
         }
     }
 
@@ -450,4 +456,11 @@ impl State {
         }
         self.check_histories()
     }
+}
+
+/// Returns whether a test has injected `bug`. Without debug assertions this is the constant `false`, so that the
+/// shipped binaries contain none of the faulty branches.
+#[inline(always)]
+pub(crate) fn is_injected(bugs: Bugs, bug: Bug) -> bool {
+    cfg!(debug_assertions) && bugs.contains(bug)
 }

@@ -19,7 +19,7 @@ pub(crate) enum Bug {
     /// Log writes are not synced, so messages are sent before the state they depend on is durable.
     LogIsNotSynced,
     /// A bug in the member instead of the disk.
-    Member(ashlar_control::Bug),
+    Member(ashlar_io::Bug),
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -169,7 +169,7 @@ fn simulated_disk_satisfies_storage_contract() {
 
 #[test]
 fn injected_bugs_are_detected() {
-    use ashlar_control::Bug::{IndexIsWrittenSeparately, StateIsNotSynced};
+    use ashlar_io::Bug::{IndexIsWrittenSeparately, StateIsNotSynced};
     for bug in [Bug::LogIsNotSynced, Bug::Member(StateIsNotSynced), Bug::Member(IndexIsWrittenSeparately)] {
         let violation = (0..SEEDS)
             .find_map(|seed| run(|| simulate_faults(seed, bug)).err().map(|violation| (seed, violation)));

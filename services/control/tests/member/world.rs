@@ -141,7 +141,7 @@ impl World {
         let Some(machine) = self.machines.get_mut(&id) else { return Ok(()) };
         let settings = Settings {
             seed: 7,
-            bug: if let Bug::Member(bug) = self.bug { Some(bug) } else { None },
+            bugs: if let Bug::Member(bug) = self.bug { Some(bug) } else { None }.into_iter().collect(),
             // Small enough to force multi-chunk snapshots.
             log_bytes_max: 5_000,
             chunk_bytes: 8_000,

@@ -7,19 +7,19 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, World};
 use ashlar_store::lane::ReadData;
 use ashlar_store::{Blocks, SegmentId};
 use uuid::Uuid;
-
-pub(crate) use peer::{Behavior, MemoryPeer};
-pub(crate) use world::{Bytes, SharedBytes, TestWorld};
 
 use crate::layout::Layout;
 use crate::membership::{InSyncSet, Membership, MembershipEpoch, MembershipError, RemovalReason, ReplicaId};
 use crate::recovery::OpenError;
 use crate::shard::{Limits, Shard};
 use crate::volume::{OpenSegment, Volume};
+
+pub(crate) use peer::{Behavior, MemoryPeer};
+pub(crate) use world::{Bytes, SharedBytes, TestWorld};
 
 pub(crate) struct MemoryMembership {
     world: TestWorld,
@@ -209,10 +209,8 @@ pub(crate) fn first_byte(data: ReadData<Bytes>) -> u8 {
     }
 }
 
-/// Asserts that a property holds normally and is violated when `bug` is injected.
-pub(crate) fn assert_detects(bug: Bug, property: impl AsyncFn(&TestWorld) -> bool) {
+#[track_caller]
+pub(crate) fn assert_holds(property: impl AsyncFn(&TestWorld) -> bool) {
     let world = TestWorld::default();
-    assert!(world.run(property(&world)), "property is violated without an injected bug");
-    let world = TestWorld::with_bug(bug);
-    assert!(!world.run(property(&world)), "injected bug {bug} was not detected");
+    assert!(world.run(property(&world)));
 }

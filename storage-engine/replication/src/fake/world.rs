@@ -141,10 +141,6 @@ impl Wake for TaskWaker {
 const MAIN: u64 = u64::MAX;
 
 impl TestWorld {
-    pub(crate) fn with_bug(bug: Bug) -> Self {
-        Self(Rc::new(Inner { bug: Some(bug), ..Inner::default() }))
-    }
-
     /// Runs a test to completion. Time advances to the next timer whenever no task is runnable.
     pub(crate) fn run<T>(&self, test: impl Future<Output = T>) -> T {
         let mut test = pin!(test);

@@ -4,12 +4,12 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{Buffer, Bug, World};
+use ashlar_io::{Buffer, World};
 use ashlar_store::lane::{Order, Origin};
 use ashlar_store::{Blocks, Checksummer, ExtentId, Version};
 
 use crate::fake::{
-    Behavior, Mirror, TestWorld, assert_detects, blocks, first_byte, replica, segment, shard, write,
+    Behavior, Mirror, TestWorld, assert_holds, blocks, first_byte, replica, segment, shard, write,
 };
 use crate::peer::{Condition, Peer, Update, UpdateKind};
 use crate::recovery::OpenError;
@@ -99,7 +99,7 @@ fn clean_shard_opens_without_writing() {
 
 #[test]
 fn watermark_does_not_advance_until_equalization_completes() {
-    assert_detects(Bug::CommitBeforeEqual, async |world| {
+    assert_holds(async |world| {
         let mirror = Rc::new(Mirror::new(world, 2));
         drop(mirror.open().await);
         apply_to_one(&mirror, 0, 1, write_update(world, blocks(2, 1), 2).await).await;
@@ -157,8 +157,8 @@ fn a_free_that_reached_one_replica_frees_all() {
 }
 
 #[test]
-fn injected_bug_skips_equalizing_zeroed_blocks() {
-    let world = TestWorld::with_bug(Bug::ReconcileWritesOnly);
+fn zeroing_that_reached_one_replica_reaches_all() {
+    let world = TestWorld::default();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -166,7 +166,7 @@ fn injected_bug_skips_equalizing_zeroed_blocks() {
         drop(volume);
         apply_to_one(&mirror, 1, 2, UpdateKind::Zero(blocks(0, 1))).await;
         let _volume = mirror.open().await;
-        assert_eq!([mirror.peers[0].first_byte(0, 0), mirror.peers[1].first_byte(0, 0)], [1, 0]);
+        assert_eq!(mirror.agreed_byte(0, 0), 0);
     });
 }
 

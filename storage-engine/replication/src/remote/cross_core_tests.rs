@@ -6,18 +6,18 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::{Bug, World};
+use ashlar_io::World;
+use ashlar_sim::SimWorld;
 use ashlar_sim::cores::CoreQueues;
 use ashlar_sim::disk::{Content, Device, DeviceSettings};
 use ashlar_sim::fault_matrix::Zone;
-use ashlar_sim::{Bugs, SimWorld};
 use ashlar_store::format::{DeviceId, Layout, Root};
 use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, SlabMap};
 use ashlar_store::{Blocks, SegmentId, ShardId, Version};
 use futures_util::future::{Either, FutureExt as _, join_all, select};
 use uuid::Uuid;
 
-use super::tests::{MemoryLedger, VOLUME, assert_detects, identity, simulate};
+use super::tests::{MemoryLedger, VOLUME, assert_holds, identity, simulate};
 use super::{
     FencedPeer, Identity, LEASE, ReplicaServer, ServerNode, ShardLocation, TakeoverLedger, TakeoverRecord,
 };
@@ -126,7 +126,7 @@ async fn is_blocked(world: &SimWorld, future: impl Future) -> bool {
 
 #[test]
 fn watermark_is_applied_before_the_next_call() {
-    assert_detects(Bug::CallOvertakesWatermark, async |world: SimWorld| {
+    assert_holds(async |world: SimWorld| {
         let Fixture { node, lane, peer, servers: _servers } = fixture(&world).await;
         let calls = node.queues.calls();
         peer.set_committed(VERSION);
@@ -138,7 +138,7 @@ fn watermark_is_applied_before_the_next_call() {
 
 #[test]
 fn removed_replica_rejects_requests_on_every_core() {
-    simulate(Bugs::NONE, async |world: SimWorld| {
+    simulate(async |world: SimWorld| {
         let Fixture { lane, peer: cross_core, servers, .. } = fixture(&world).await;
         let same_core = servers[2].open_routes((VOLUME, 1), &[LOCATION]).await.remove(0).expect("open route");
         servers.iter().for_each(|server| server.remove_replica(VOLUME, LOCATION.replica));
@@ -153,7 +153,7 @@ fn removed_replica_rejects_requests_on_every_core() {
 
 #[test]
 fn read_fails_if_its_replica_is_removed_before_it_completes() {
-    simulate(Bugs::NONE, async |world: SimWorld| {
+    simulate(async |world: SimWorld| {
         let Fixture { node, peer, servers, .. } = fixture(&world).await;
         node.queues.pause((0, 2));
         let mut read = pin!(peer.read_internal(Scope::Plain, 0, Blocks::new(0, 1).expect("valid range")));
@@ -167,7 +167,7 @@ fn read_fails_if_its_replica_is_removed_before_it_completes() {
 
 #[test]
 fn watermark_of_an_idle_shard_reaches_the_lane() {
-    simulate(Bugs::NONE, async |world: SimWorld| {
+    simulate(async |world: SimWorld| {
         let Fixture { lane, peer, servers, .. } = fixture(&world).await;
         peer.set_committed(VERSION);
         world.sleep(Duration::from_secs(1)).await;
@@ -180,7 +180,7 @@ fn watermark_of_an_idle_shard_reaches_the_lane() {
 
 #[test]
 fn report_through_a_new_peer_waits_for_abandoned_calls() {
-    assert_detects(Bug::ForgetAbandonedCall, async |world: SimWorld| {
+    assert_holds(async |world: SimWorld| {
         let Fixture { servers, peer, .. } = fixture(&world).await;
         let new = servers[0].open_routes((VOLUME, 1), &[LOCATION]).await.remove(0).expect("open route");
         assert_eq!(peer.set_single(true).now_or_never(), None);
@@ -190,25 +190,23 @@ fn report_through_a_new_peer_waits_for_abandoned_calls() {
 
 #[test]
 fn takeover_waits_for_a_call_that_entered_on_another_core() {
-    for bug in [Bug::FenceEntryCoreOnly, Bug::ForgetAbandonedCall] {
-        assert_detects(bug, async |world: SimWorld| {
-            let Fixture { node, servers, peer, lane } = fixture(&world).await;
-            node.queues.pause((0, 2));
-            assert_eq!(peer.set_single(true).now_or_never(), None);
-            if !is_blocked(&world, servers[1].take_over(VOLUME, 2)).await {
-                return false;
-            }
-            assert_eq!(peer.flush().await, Err(PeerError::Fenced { epoch: 2 }));
-            node.queues.resume();
-            servers[1].take_over(VOLUME, 2).await.expect("take over");
-            lane.report().await.expect("report").single
-        });
-    }
+    assert_holds(async |world: SimWorld| {
+        let Fixture { node, servers, peer, lane } = fixture(&world).await;
+        node.queues.pause((0, 2));
+        assert_eq!(peer.set_single(true).now_or_never(), None);
+        if !is_blocked(&world, servers[1].take_over(VOLUME, 2)).await {
+            return false;
+        }
+        assert_eq!(peer.flush().await, Err(PeerError::Fenced { epoch: 2 }));
+        node.queues.resume();
+        servers[1].take_over(VOLUME, 2).await.expect("take over");
+        lane.report().await.expect("report").single
+    });
 }
 
 #[test]
 fn takeover_waits_for_a_lease_that_another_core_granted() {
-    assert_detects(Bug::FenceEntryCoreOnly, async |world: SimWorld| {
+    assert_holds(async |world: SimWorld| {
         let (_, servers) = TestNode::start(&world, MemoryLedger::default(), identity(1), 3);
         // Outlast the lease that every core assumes after a start.
         world.sleep(2 * LEASE).await;
@@ -222,7 +220,7 @@ fn takeover_waits_for_a_lease_that_another_core_granted() {
 
 #[test]
 fn restart_during_a_takeover_does_not_cut_the_previous_lease_short() {
-    simulate(Bugs::NONE, async |world: SimWorld| {
+    simulate(async |world: SimWorld| {
         let (ledger, Identity { node, instance, .. }) = (MemoryLedger::default(), identity(2));
         let (_, servers) = TestNode::start(&world, ledger.clone(), identity(1), 1);
         servers[0].take_over_for((node, instance), VOLUME, 1).await.expect("take over");
@@ -237,7 +235,7 @@ fn restart_during_a_takeover_does_not_cut_the_previous_lease_short() {
 
 #[test]
 fn takeover_from_all_cores_is_performed_once() {
-    simulate(Bugs::NONE, async |world: SimWorld| {
+    simulate(async |world: SimWorld| {
         let (node, servers) = TestNode::start(&world, MemoryLedger::default(), identity(1), 32);
         assert!(
             join_all(servers.iter().map(|server| server.take_over(VOLUME, 1)))
@@ -251,7 +249,7 @@ fn takeover_from_all_cores_is_performed_once() {
 
 #[test]
 fn delayed_call_neither_holds_a_failed_device_nor_reaches_it_after_reopening() {
-    simulate(Bugs::NONE, async |world: SimWorld| {
+    simulate(async |world: SimWorld| {
         let Fixture { node, servers, peer, lane } = fixture(&world).await;
         node.queues.pause((0, 2));
         let mut call = pin!(peer.set_single(true));
@@ -266,7 +264,7 @@ fn delayed_call_neither_holds_a_failed_device_nor_reaches_it_after_reopening() {
 
 #[test]
 fn shard_is_found_despite_an_outdated_location_but_not_an_invalid_one() {
-    simulate(Bugs::NONE, async |world: SimWorld| {
+    simulate(async |world: SimWorld| {
         let Fixture { servers, .. } = fixture(&world).await;
         let peers = servers[0]
             .open_routes((VOLUME, 1), &[1, 2, 3].map(|core| ShardLocation { core, ..LOCATION }))

@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::{Link, LinkError, World};
+use ashlar_sim::SimWorld;
 use ashlar_sim::network::{Listener, Network, SimDial, SimLink};
-use ashlar_sim::{Bugs, SimWorld};
 use ashlar_store::Version;
 use ashlar_store::lane::{Order, Origin};
 use futures_util::future::join;
@@ -74,7 +74,7 @@ struct Fixture {
 }
 
 fn run(test: impl AsyncFnOnce(&Fixture) + 'static) {
-    simulate(Bugs::NONE, async |world: SimWorld| {
+    simulate(async |world: SimWorld| {
         let network = Network::new(world.simulation());
         let listener = network.listen(1, &world);
         let session = Session::new(world.clone(), network.dialer(0, &world, 1), (identity(1), 0));
@@ -227,7 +227,7 @@ impl Link for FloodingClient {
 
 #[test]
 fn server_stops_receiving_from_a_client_that_does_not_read() {
-    simulate(Bugs::NONE, async |world: SimWorld| {
+    simulate(async |world: SimWorld| {
         let received = Rc::new(Cell::new(0));
         let server = TestNode::start(&world, MemoryLedger::default(), identity(1), 1).1.remove(0);
         world.spawn(server.serve(FloodingClient(Rc::clone(&received))));

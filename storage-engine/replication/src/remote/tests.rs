@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ashlar_io::{Bug, World};
 use ashlar_sim::network::Network;
-use ashlar_sim::{Bugs, ProcessSettings, SimWorld, Simulation};
+use ashlar_sim::{ProcessSettings, SimWorld, Simulation};
 use uuid::Uuid;
 
 use super::cross_core_tests::TestNode;
@@ -40,8 +40,8 @@ pub(super) fn identity(node: u128) -> Identity {
 }
 
 /// Runs `test` in a simulated process and returns its result.
-pub(super) fn simulate<T: 'static>(bugs: Bugs, test: impl AsyncFnOnce(SimWorld) -> T + 'static) -> T {
-    let simulation = Simulation::new(1, bugs);
+pub(super) fn simulate<T: 'static>(test: impl AsyncFnOnce(SimWorld) -> T + 'static) -> T {
+    let simulation = Simulation::new(1);
     let world = simulation.start(ProcessSettings::named("here"));
     let result = Rc::new(RefCell::new(None));
     let (output, task_world) = (Rc::clone(&result), world.clone());
@@ -62,10 +62,9 @@ pub(super) fn simulate<T: 'static>(bugs: Bugs, test: impl AsyncFnOnce(SimWorld) 
     value.expect("simulation completes")
 }
 
-/// Asserts that a property holds normally and is violated when `bug` is injected.
-pub(super) fn assert_detects(bug: Bug, property: impl AsyncFnOnce(SimWorld) -> bool + Copy + 'static) {
-    assert!(simulate(Bugs::NONE, property), "property is violated without an injected bug");
-    assert!(!simulate(Bugs::NONE.with(bug), property), "injected bug {bug} was not detected");
+#[track_caller]
+pub(super) fn assert_holds(property: impl AsyncFnOnce(SimWorld) -> bool + 'static) {
+    assert!(simulate(property));
 }
 
 /// Starts a replica server in another process. Returns a counter of accepted connections.
@@ -87,7 +86,7 @@ fn start_server(local: &SimWorld, network: &Network) -> Rc<Cell<u32>> {
 
 #[test]
 fn lease_starts_when_request_is_sent() {
-    assert_detects(Bug::CountLeaseFromResponse, async |local: SimWorld| {
+    assert_holds(async |local: SimWorld| {
         let network = Network::new(local.simulation());
         start_server(&local, &network);
         let session = Session::new(local.clone(), network.dialer(0, &local, 1), (identity(1), 0));
@@ -108,7 +107,7 @@ fn lease_starts_when_request_is_sent() {
 
 #[test]
 fn mtu_check_tells_dropped_payloads_from_a_partition_and_spares_other_sessions() {
-    simulate(Bugs::NONE, async |local: SimWorld| {
+    simulate(async |local: SimWorld| {
         let network = Network::new(local.simulation());
         let accepted = start_server(&local, &network);
         let session = Session::new(local.clone(), network.dialer(0, &local, 1), (identity(1), 0));
@@ -127,7 +126,7 @@ fn mtu_check_tells_dropped_payloads_from_a_partition_and_spares_other_sessions()
 /// Nodes can have different core counts, so several cores may connect to the same remote core.
 #[test]
 fn sessions_from_different_cores_coexist() {
-    let connections = simulate(Bugs::NONE, async |local: SimWorld| {
+    let connections = simulate(async |local: SimWorld| {
         let network = Network::new(local.simulation());
         let accepted = start_server(&local, &network);
         let session = |core| Session::new(local.clone(), network.dialer(0, &local, 1), (identity(1), core));
@@ -145,7 +144,7 @@ fn sessions_from_different_cores_coexist() {
 
 #[test]
 fn drain_waits_for_outstanding_calls_to_same_shard() {
-    simulate(Bugs::NONE, async |local: SimWorld| {
+    simulate(async |local: SimWorld| {
         let network = Network::new(local.simulation());
         start_server(&local, &network);
         let session = Session::new(local.clone(), network.dialer(0, &local, 1), (identity(1), 0));
@@ -176,7 +175,7 @@ fn drain_waits_for_outstanding_calls_to_same_shard() {
 
 #[test]
 fn takeover_waits_for_in_flight_requests() {
-    assert_detects(Bug::FenceWithRequestsInFlight, async |world: SimWorld| {
+    assert_holds(async |world: SimWorld| {
         let fence = Fence::new(VOLUME, None, world.now(), false);
         let [old_primary, new_primary] =
             [1, 2].map(|node| LeaseHolder::new(identity(node).node, identity(node).instance));
@@ -201,7 +200,7 @@ fn takeover_waits_for_in_flight_requests() {
 #[test]
 fn lease_is_honored_after_replica_restart() {
     let waited = |node: u128| {
-        simulate(Bugs::NONE, async move |world: SimWorld| {
+        simulate(async move |world: SimWorld| {
             let ledger = MemoryLedger::default();
             ledger
                 .record(VOLUME, TakeoverRecord { epoch: 3, node: identity(1).node })
@@ -221,7 +220,7 @@ fn lease_is_honored_after_replica_restart() {
 #[test]
 fn takeover_waits_for_lease_regranted_after_restart() {
     // The previous primary may still be serving reads.
-    assert_detects(Bug::FenceBeforeLeaseEnds, async |world: SimWorld| {
+    assert_holds(async |world: SimWorld| {
         let ledger = MemoryLedger::default();
         let [old_primary, new_primary] =
             [1, 2].map(|node| LeaseHolder::new(identity(node).node, identity(node).instance));
@@ -243,7 +242,7 @@ fn takeover_waits_for_lease_regranted_after_restart() {
 
 #[test]
 fn takeover_does_not_wait_for_released_lease() {
-    let waited = simulate(Bugs::NONE, async |world: SimWorld| {
+    let waited = simulate(async |world: SimWorld| {
         let fence = Fence::new(VOLUME, None, world.now(), false);
         let [old_primary, new_primary] =
             [1, 2].map(|node| LeaseHolder::new(identity(node).node, identity(node).instance));
@@ -260,7 +259,7 @@ fn takeover_does_not_wait_for_released_lease() {
 
 #[test]
 fn release_ends_the_exclusion_even_if_the_node_missed_the_last_epoch() {
-    let excluded = simulate(Bugs::NONE, async |world: SimWorld| {
+    let excluded = simulate(async |world: SimWorld| {
         let fence = Fence::new(VOLUME, None, world.now(), false);
         let [old, new] = [1, 2].map(|node| LeaseHolder::new(identity(node).node, identity(node).instance));
         fence.take_over(&world, 2, &old).await.expect("initial takeover");
@@ -275,7 +274,7 @@ fn release_ends_the_exclusion_even_if_the_node_missed_the_last_epoch() {
 
 #[test]
 fn lease_is_held_until_switchover_is_committed() {
-    assert_detects(Bug::ReleaseBeforePromotion, async |world: SimWorld| {
+    assert_holds(async |world: SimWorld| {
         let fence = Fence::new(VOLUME, None, world.now(), false);
         let [old_primary, new_primary] =
             [1, 2].map(|node| LeaseHolder::new(identity(node).node, identity(node).instance));
@@ -293,7 +292,7 @@ fn lease_is_held_until_switchover_is_committed() {
 
 #[test]
 fn removing_volume_clears_its_fence() {
-    let is_removed = simulate(Bugs::NONE, async |world: SimWorld| {
+    let is_removed = simulate(async |world: SimWorld| {
         let ledger = MemoryLedger::default();
         let server = TestNode::start(&world, ledger.clone(), identity(1), 1).1.remove(0);
         server.take_over(VOLUME, 5).await.expect("initial takeover");
@@ -309,7 +308,7 @@ fn removing_volume_clears_its_fence() {
 /// The handshake of a process that has exited may arrive late.
 #[test]
 fn late_handshakes_do_not_evict_active_lease() {
-    simulate(Bugs::NONE, async |world: SimWorld| {
+    simulate(async |world: SimWorld| {
         let server = TestNode::start(&world, MemoryLedger::default(), identity(1), 1).1.remove(0);
         let lease_holder = |process| server.lease_holder(identity(2).node, Uuid::from_u128(process));
         let running = lease_holder(100);
@@ -328,7 +327,7 @@ fn late_handshakes_do_not_evict_active_lease() {
 /// A takeover reaches every core, including those that the primary connects to only later.
 #[test]
 fn late_handshakes_do_not_evict_primary_that_has_no_lease_yet() {
-    simulate(Bugs::NONE, async |world: SimWorld| {
+    simulate(async |world: SimWorld| {
         let server = TestNode::start(&world, MemoryLedger::default(), identity(1), 1).1.remove(0);
         let lease_holder = |process| server.lease_holder(identity(2).node, Uuid::from_u128(process));
         server.take_over_for((identity(2).node, Uuid::nil()), VOLUME, 1).await.expect("initial takeover");
@@ -343,7 +342,7 @@ fn late_handshakes_do_not_evict_primary_that_has_no_lease_yet() {
 /// Only the control plane decides who is primary (PROTOCOL R14).
 #[test]
 fn takeover_succeeds_while_previous_primary_holds_a_lease() {
-    assert_detects(Bug::ObjectToTakeover, async |local: SimWorld| {
+    assert_holds(async |local: SimWorld| {
         let network = Network::new(local.simulation());
         start_server(&local, &network);
         let [old, new] =

@@ -3,11 +3,11 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{Bug, World};
+use ashlar_io::World;
 use ashlar_store::Blocks;
 
 use crate::fake::{
-    Behavior, MemoryPeer, Mirror, TestVolume, TestWorld, assert_detects, blocks, data, first_byte, replica,
+    Behavior, MemoryPeer, Mirror, TestVolume, TestWorld, assert_holds, blocks, data, first_byte, replica,
     segment, shard, write,
 };
 use crate::member::Role;
@@ -329,7 +329,7 @@ fn copies_never_overtake_writes() {
 
 #[test]
 fn frees_never_overtake_writes() {
-    assert_detects(Bug::FreeRacingWrite, async |world| {
+    assert_holds(async |world| {
         let (mirror, volume) = degraded(world).await;
         let shard = shard(&volume);
         shard.clear(0, Blocks::ALL).await.expect("free extent");
@@ -346,19 +346,17 @@ fn frees_never_overtake_writes() {
 
 #[test]
 fn digest_detects_checksum_collision() {
-    for (bug, detected) in [(None, true), (Some(Bug::SkipHashProof), false)] {
-        let world = bug.map_or_else(TestWorld::default, TestWorld::with_bug);
-        world.run(async {
-            let (mirror, volume) = degraded(&world).await;
-            mirror.peers[1].set_behavior(Behavior::Healthy);
-            // Simulate different data with the same CRC.
-            mirror.peers[1].corrupt(0, 5);
-            mirror.resync(&volume, 1).await;
-            let shard = shard(&volume);
-            shard.verify(0).await.expect("one replica is intact");
-            assert_eq!(shard.counters().corrupted.get() == 0, detected);
-        });
-    }
+    let world = TestWorld::default();
+    world.run(async {
+        let (mirror, volume) = degraded(&world).await;
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        // Simulate different data with the same CRC.
+        mirror.peers[1].corrupt(0, 5);
+        mirror.resync(&volume, 1).await;
+        let shard = shard(&volume);
+        shard.verify(0).await.expect("one replica is intact");
+        assert_eq!(shard.counters().corrupted.get(), 0);
+    });
 }
 
 #[test]
@@ -649,34 +647,27 @@ fn removing_the_rate_limit_ends_a_wait_for_it() {
 }
 
 #[test]
-fn injected_resync_bugs_cause_divergence() {
-    let bugs = [Bug::KeepFreedExtents, Bug::ForgetDeallocations, Bug::TrustReturnedInstance, Bug::HoleInBase];
-    for bug in bugs {
-        let world = TestWorld::with_bug(bug);
-        let equal = world.run(async {
-            let (mirror, volume) = degraded(&world).await;
-            let shard = shard(&volume);
-            shard.clear(1, Blocks::ALL).await.expect("free extent");
-            shard.clear(2, blocks(2, 3)).await.expect("zero blocks");
-            mirror.peers[1].set_behavior(Behavior::Healthy);
-            if bug == Bug::HoleInBase {
-                // Apply a later sequence number without the earlier ones.
-                let version = shard.committed();
-                let update = crate::peer::Update {
-                    delta: None,
-                    extent: 5,
-                    version,
-                    origin: ashlar_store::lane::Origin::Shard,
-                    order: ashlar_store::lane::Order::Parallel,
-                    kind: crate::peer::UpdateKind::Empty,
-                };
-                crate::peer::Peer::apply(&*mirror.peers[1], &update).await.expect("apply update");
-            }
-            mirror.resync(&volume, 1).await;
-            content(&mirror.peers[0]) == content(&mirror.peers[1])
-        });
-        assert!(!equal, "injected bug {bug} was not detected");
-    }
+fn missed_discards_are_resynced_despite_a_later_update() {
+    assert_holds(async |world| {
+        let (mirror, volume) = degraded(world).await;
+        let shard = shard(&volume);
+        shard.clear(1, Blocks::ALL).await.expect("free extent");
+        shard.clear(2, blocks(2, 3)).await.expect("zero blocks");
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        // Apply a later sequence number without the earlier ones.
+        let version = shard.committed();
+        let update = crate::peer::Update {
+            delta: None,
+            extent: 5,
+            version,
+            origin: ashlar_store::lane::Origin::Shard,
+            order: ashlar_store::lane::Order::Parallel,
+            kind: crate::peer::UpdateKind::Empty,
+        };
+        crate::peer::Peer::apply(&*mirror.peers[1], &update).await.expect("apply update");
+        mirror.resync(&volume, 1).await;
+        content(&mirror.peers[0]) == content(&mirror.peers[1])
+    });
 }
 
 #[test]

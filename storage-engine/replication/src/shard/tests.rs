@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{Bug, World};
+use ashlar_io::World;
 use ashlar_store::Blocks;
 use ashlar_store::lane::Order;
 use uuid::Uuid;
@@ -45,18 +45,6 @@ fn write_completes_after_all_replicas_accept() {
         assert_eq!(mirror.agreed_byte(0, 4), 7);
         assert_eq!(shard.committed().sequence, 1);
         assert!(mirror.peers.iter().all(|peer| peer.committed.get().sequence == 1));
-    });
-}
-
-#[test]
-fn injected_bug_acknowledges_early() {
-    let world = TestWorld::with_bug(Bug::AcknowledgeBeforeAll);
-    world.run(async {
-        let mirror = Mirror::new(&world, 2);
-        let volume = mirror.open().await;
-        mirror.peers[1].delay.set(50 * MS);
-        write(&world, &shard(&volume), 0, blocks(3, 1), 7).await;
-        assert_eq!(mirror.peers[1].first_byte(0, 3), 0, "write completed before reaching the slow replica");
     });
 }
 

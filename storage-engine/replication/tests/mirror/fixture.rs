@@ -11,7 +11,6 @@ use ashlar_replication::{
     InSyncSet, Layout, Limits, LocalPeer, Membership, MembershipEpoch, MembershipError, OpenSegment,
     RemovalReason, ReplicaId, Volume,
 };
-use ashlar_sim::bugs::Bugs;
 use ashlar_sim::disk::{Content, Device, DeviceSettings};
 use ashlar_sim::executor::Simulation;
 use ashlar_sim::fault_matrix::Zone;
@@ -115,7 +114,7 @@ pub(crate) fn replica(index: usize) -> ReplicaId {
 
 /// Runs a test on two formatted devices.
 pub(crate) fn run(seed: u64, settings: DeviceSettings, test: impl AsyncFnOnce(Fixture) + 'static) {
-    if let Err(failure) = try_run(seed, Bugs::NONE, settings, test) {
+    if let Err(failure) = try_run(seed, settings, test) {
         panic!("seed {seed}: {failure}");
     }
 }
@@ -123,11 +122,10 @@ pub(crate) fn run(seed: u64, settings: DeviceSettings, test: impl AsyncFnOnce(Fi
 /// Like [`run`], with injected bugs. Returns the failure of the simulation, if any.
 pub(crate) fn try_run(
     seed: u64,
-    bugs: Bugs,
     settings: DeviceSettings,
     test: impl AsyncFnOnce(Fixture) + 'static,
 ) -> Result<(), String> {
-    let simulation = Simulation::new(seed, bugs);
+    let simulation = Simulation::new(seed);
     let layout = DeviceLayout::plan(DEVICE_BLOCKS, 1).expect("plan device layout");
     let devices: Vec<Device> = (0..2)
         .map(|index| {

@@ -4,8 +4,7 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-use ashlar_io::{Buffer, Bug, World};
-use ashlar_sim::bugs::Bugs;
+use ashlar_io::{Buffer, World};
 use ashlar_sim::disk::DeviceSettings;
 use ashlar_sim::random::Random;
 use ashlar_store::Blocks;
@@ -91,43 +90,34 @@ async fn cut_power(fixture: &Fixture, boot: Boot, fills: &'static [u8]) -> u64 {
     reconstructed
 }
 
-/// Asserts that all seeds pass and some needed evidence, and that some seed fails with `bug`.
-fn check(settings: &DeviceSettings, (boot, fills): (Boot, &'static [u8]), bug: Option<Bug>) {
+/// Asserts that all seeds pass and some needed evidence.
+fn check(settings: &DeviceSettings, (boot, fills): (Boot, &'static [u8])) {
     let reconstructed = Rc::new(Cell::new(0));
-    let run = |seed, bugs| {
+    let run = |seed| {
         let total = Rc::clone(&reconstructed);
-        try_run(seed, bugs, settings.clone(), async move |fixture: Fixture| {
+        try_run(seed, settings.clone(), async move |fixture: Fixture| {
             let count = cut_power(&fixture, boot, fills).await;
             total.update(|total| total + count);
         })
     };
-    SEEDS.for_each(|seed| assert_eq!(run(seed, Bugs::NONE), Ok(()), "seed {seed}"));
+    SEEDS.for_each(|seed| assert_eq!(run(seed), Ok(()), "seed {seed}"));
     assert!(reconstructed.get() > 0, "no power cut left a block without a valid replica");
-    if let Some(bug) = bug {
-        let fails =
-            |seed| run(seed, Bugs::NONE.with(bug)).is_err_and(|failure| failure.contains("Unrecovered"));
-        assert!(SEEDS.into_iter().any(fails), "{bug} was not detected");
-    }
 }
 
 const DATA: &[u8] = &[1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16];
 
 #[test]
 fn hot_blocks_survive_the_loss_of_all_caches() {
-    check(
-        &DeviceSettings::volatile(DEVICE_BLOCKS),
-        (Boot::Together, DATA),
-        Some(Bug::OverwriteUnflushedRecord),
-    );
+    check(&DeviceSettings::volatile(DEVICE_BLOCKS), (Boot::Together, DATA));
 }
 
 #[test]
 fn data_that_looks_erased_survives() {
     let fills = &[0, u8::MAX, 1, 2];
-    check(&DeviceSettings::durable(DEVICE_BLOCKS), (Boot::Together, fills), Some(Bug::WriteErasedInParallel));
+    check(&DeviceSettings::durable(DEVICE_BLOCKS), (Boot::Together, fills));
 }
 
 #[test]
 fn blocks_heal_when_the_second_replica_boots_later() {
-    check(&DeviceSettings::durable(DEVICE_BLOCKS), (Boot::Later, DATA), None);
+    check(&DeviceSettings::durable(DEVICE_BLOCKS), (Boot::Later, DATA));
 }

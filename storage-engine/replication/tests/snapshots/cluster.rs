@@ -8,9 +8,9 @@ use ashlar_io::BLOCK_BYTES;
 use ashlar_replication::{
     Ancestor, History, InSyncSet, Membership, MembershipEpoch, MembershipError, RemovalReason, ReplicaId,
 };
+use ashlar_sim::Simulation;
 use ashlar_sim::disk::{Content, Device, DeviceSettings};
 use ashlar_sim::fault_matrix::Zone;
-use ashlar_sim::{Bugs, Simulation};
 use ashlar_store::format::layout::{AreaArray, Geometry, MIN_DEVICE_BLOCKS};
 use ashlar_store::format::{DeviceId, Layout, Root, Slab};
 use ashlar_store::lane::Head;
@@ -97,11 +97,11 @@ fn format(simulation: &Simulation, setup: Setup, index: usize) -> (Device, Layou
 
 /// Runs `test` on a cluster that has the record of an empty volume 0. Returns the failure and the end of the trace.
 pub(crate) fn simulate(
-    (seed, bugs): (u64, Bugs),
+    seed: u64,
     setup: Setup,
     test: impl AsyncFnOnce(Rc<Cluster>) -> Outcome + 'static,
 ) -> Result<(), String> {
-    let simulation = Simulation::new(seed, bugs);
+    let simulation = Simulation::new(seed);
     let set = InSyncSet { epoch: MembershipEpoch(1), members: vec![replica(0), replica(1)] };
     let record = Record { history: History::default(), ancestors: Vec::new(), ready: BTreeMap::new(), set };
     let cluster = Rc::new(Cluster {
@@ -216,5 +216,11 @@ impl Membership for Cluster {
             members.push(replica);
             Ok(())
         })
+    }
+}
+
+pub(crate) fn run(setup: Setup, test: impl AsyncFnOnce(Rc<Cluster>) -> Outcome + 'static) {
+    if let Err(failure) = simulate(1, setup, test) {
+        panic!("{failure}");
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_replication::{ByteRange, ShardError, SnapshotError};
-use ashlar_sim::{Bugs, Random};
+use ashlar_sim::Random;
 use ashlar_store::lane::Head;
 use ashlar_store::{Blocks, Delta, Layer};
 use futures_util::future::{Either, join_all, select};
@@ -445,7 +445,7 @@ fn run_seeds(seeds: std::ops::Range<u64>) {
         let extents = [AMPLE, if seed % 4 == 3 { 2 + seed / 8 % 5 } else { AMPLE }];
         let (setup, events) = (Setup { is_volatile: seed % 3 == 0, extents }, Rc::clone(&events));
         let test = async |cluster| run_processes(cluster, events).await;
-        if let Err(failure) = simulate((seed, Bugs::NONE), setup, test) {
+        if let Err(failure) = simulate(seed, setup, test) {
             panic!("{failure}");
         }
     }

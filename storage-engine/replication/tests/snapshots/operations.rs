@@ -7,20 +7,12 @@ use ashlar_io::World;
 use ashlar_replication::history::CorruptAncestor;
 use ashlar_replication::snapshots::ChangedRange;
 use ashlar_replication::{Peer as _, PeerError, ResyncError, Scope, SnapshotError};
-use ashlar_sim::Bugs;
 use ashlar_store::lane::{Footprint, Head, ViewUsage};
 use ashlar_store::{ExtentId, Layer};
 
-use crate::snapshots::Outcome;
-use crate::snapshots::cluster::{AMPLE, Cluster, Setup, WINDOW, simulate, volume_id};
+use crate::snapshots::cluster::{AMPLE, Setup, WINDOW, run, volume_id};
 use crate::snapshots::node::{Node, blocks};
 use crate::snapshots::rules::with_snapshot;
-
-fn run(setup: Setup, test: impl AsyncFnOnce(Rc<Cluster>) -> Outcome + 'static) {
-    if let Err(failure) = simulate((1, Bugs::NONE), setup, test) {
-        panic!("{failure}");
-    }
-}
 
 #[test]
 fn read_repairs_each_block_within_its_delta() {

@@ -1,33 +1,18 @@
-//! Each test passes, and fails with the bug that violates its rule (SNAPSHOTS H1-H9).
+//! One test for each of the rules SNAPSHOTS H1-H9.
 
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{Bug, World};
+use ashlar_io::World;
 use ashlar_replication::ShardError;
 use ashlar_replication::snapshots::HOLD_TIMEOUT;
-use ashlar_sim::Bugs;
 use ashlar_store::lane::Head;
 use futures_util::future::{Either, join, select};
 
-use crate::snapshots::cluster::{AMPLE, Cluster, Setup, WINDOW, simulate};
+use crate::snapshots::cluster::{AMPLE, Cluster, Setup, WINDOW, run};
 use crate::snapshots::node::{Node, blocks};
 use crate::snapshots::{Outcome, ensure};
-
-/// Asserts that `test` fails with `message` if `bug` is injected, and passes otherwise.
-fn assert_detects(
-    bug: Bug,
-    message: &str,
-    setup: Setup,
-    test: impl AsyncFnOnce(Rc<Cluster>) -> Outcome + Copy + 'static,
-) {
-    if let Err(failure) = simulate((1, Bugs::NONE), setup, test) {
-        panic!("{failure}");
-    }
-    let failure = simulate((1, Bugs::NONE.with(bug)), setup, test).expect_err("bug is detected");
-    assert!(failure.lines().last().is_some_and(|line| line.contains(message)), "{failure}");
-}
 
 /// Starts a node whose volume 0 has a snapshot in layer 0, with ones in the window of extent 0.
 pub(crate) async fn with_snapshot(cluster: &Rc<Cluster>) -> Outcome<Rc<Node>> {
@@ -39,7 +24,7 @@ pub(crate) async fn with_snapshot(cluster: &Rc<Cluster>) -> Outcome<Rc<Node>> {
 
 #[test]
 fn write_during_a_hold_goes_to_the_next_layer() {
-    assert_detects(Bug::WriteDuringHold, "after the hold", Setup::DURABLE, async |cluster: Rc<Cluster>| {
+    run(Setup::DURABLE, async |cluster: Rc<Cluster>| {
         let node = Node::start(&cluster).await?;
         let (layer, volume) = (node.begin_snapshot(0), node.volume(0));
         volume.hold(layer)?;
@@ -59,7 +44,7 @@ fn write_during_a_hold_goes_to_the_next_layer() {
 
 #[test]
 fn expired_hold_resumes_writes_and_refuses_the_cut() {
-    assert_detects(Bug::SwitchAfterTimeout, "switched", Setup::DURABLE, async |cluster: Rc<Cluster>| {
+    run(Setup::DURABLE, async |cluster: Rc<Cluster>| {
         let node = Node::start(&cluster).await?;
         let (layer, volume, started) = (node.begin_snapshot(0), node.volume(0), cluster.simulation.now_ns());
         volume.hold(layer)?;
@@ -83,7 +68,7 @@ fn expired_hold_resumes_writes_and_refuses_the_cut() {
 #[test]
 fn sealed_snapshot_survives_power_loss() {
     let setup = Setup { is_volatile: true, ..Setup::DURABLE };
-    assert_detects(Bug::SealIncomplete, "layer 1", setup, async |cluster: Rc<Cluster>| {
+    run(setup, async |cluster: Rc<Cluster>| {
         let node = with_snapshot(&cluster).await?;
         for block in 0..WINDOW {
             node.write(0, 0, blocks(block, 1), 2).await?;
@@ -98,7 +83,7 @@ fn sealed_snapshot_survives_power_loss() {
 
 #[test]
 fn clone_discards_inherited_extent() {
-    assert_detects(Bug::DropInheritedDiscard, "dropped", Setup::DURABLE, async |cluster: Rc<Cluster>| {
+    run(Setup::DURABLE, async |cluster: Rc<Cluster>| {
         let node = with_snapshot(&cluster).await?;
         let clone = node.add_clone(0, ashlar_store::Layer::BASE);
         node.open_volume(clone).await?;
@@ -110,7 +95,7 @@ fn clone_discards_inherited_extent() {
 
 #[test]
 fn recovery_equalizes_a_write_that_reached_one_replica() {
-    assert_detects(Bug::SkipLayerRecovery, "differ", Setup::DURABLE, async |cluster: Rc<Cluster>| {
+    run(Setup::DURABLE, async |cluster: Rc<Cluster>| {
         let node = with_snapshot(&cluster).await?;
         node.network.partition(0, 1);
         let writer = Rc::clone(&node);
@@ -126,7 +111,7 @@ fn recovery_equalizes_a_write_that_reached_one_replica() {
 #[test]
 fn refused_write_leaves_inherited_data_visible() {
     let setup = Setup { extents: [AMPLE, 1], ..Setup::DURABLE };
-    assert_detects(Bug::UndoByZeroing, "differ", setup, async |cluster: Rc<Cluster>| {
+    run(setup, async |cluster: Rc<Cluster>| {
         let node = with_snapshot(&cluster).await?;
         // Zeroing needs a cell too, and would be retried forever.
         let (written, timeout) = (pin!(node.write(0, 0, blocks(0, 2), 2)), pin!(node.sleep_ms(5_000)));
@@ -141,7 +126,7 @@ fn refused_write_leaves_inherited_data_visible() {
 
 #[test]
 fn resync_copies_each_block_of_missed_snapshots_once() {
-    assert_detects(Bug::ResyncHeadOnly, "differ", Setup::DURABLE, async |cluster: Rc<Cluster>| {
+    run(Setup::DURABLE, async |cluster: Rc<Cluster>| {
         let node = Node::start(&cluster).await?;
         node.suspend(0, 1).await?;
         node.write(0, 0, blocks(0, WINDOW), 1).await?;
@@ -160,7 +145,7 @@ fn resync_copies_each_block_of_missed_snapshots_once() {
 
 #[test]
 fn reclamation_waits_for_a_read_of_the_deleted_head() {
-    assert_detects(Bug::ReclaimBeforeDrain, "stale", Setup::DURABLE, async |cluster: Rc<Cluster>| {
+    run(Setup::DURABLE, async |cluster: Rc<Cluster>| {
         let node = with_snapshot(&cluster).await?;
         node.write(0, 0, blocks(0, 1), 2).await?;
         let slow = Duration::from_secs(2);
@@ -184,7 +169,7 @@ fn reclamation_waits_for_a_read_of_the_deleted_head() {
 
 #[test]
 fn corrupt_snapshot_block_is_lost_even_after_a_crash() {
-    assert_detects(Bug::ArbitrateSnapshot, "returned Ok", Setup::DURABLE, async |cluster: Rc<Cluster>| {
+    run(Setup::DURABLE, async |cluster: Rc<Cluster>| {
         let node = Node::start(&cluster).await?;
         for value in [1, 2] {
             node.write(0, 0, blocks(0, 1), value).await?;

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_io::{Buffer, World};
-use ashlar_sim::bugs::Bugs;
 use ashlar_sim::disk::{Device, DeviceSettings, SimDisk};
 use ashlar_sim::executor::Simulation;
 use ashlar_sim::fault_matrix::Zone;
@@ -127,7 +126,7 @@ async fn check(simulation: &Simulation, device: &Device) -> CheckReport {
 
 /// Crashes the lanes repeatedly. Returns the check report after each crash and after a final clean shutdown.
 fn run_with_crashes(seed: u64, settings: DeviceSettings) -> (Vec<CheckReport>, CheckReport) {
-    let simulation = Simulation::new(seed, Bugs::default());
+    let simulation = Simulation::new(seed);
     let device = Device::new(&simulation, "disk", settings, Rc::new(|_| Zone::Data));
     let sequences = Sequences::default();
     let mut coin = SeededCoin(seed);

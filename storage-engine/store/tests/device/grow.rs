@@ -1,11 +1,11 @@
 //! Tests that growing a device is atomic across power loss.
 
-use ashlar_io::{BLOCK_BYTES, Bug};
+use ashlar_io::BLOCK_BYTES;
 use ashlar_store::device;
 use ashlar_store::format::{BlockKind, Superblock};
 
 use crate::device::format::{BLOCKS, formatted};
-use crate::device::memory_disk::{BuggyWorld, MemoryDisk, MemoryWorld, SeededCoin, run};
+use crate::device::memory_disk::{MemoryDisk, MemoryWorld, SeededCoin, run};
 
 /// Returns the addresses of all blocks with the superblock magic number.
 fn superblocks(disk: &MemoryDisk) -> Vec<u64> {
@@ -60,19 +60,15 @@ fn back_copies_are_current(disk: &MemoryDisk, size: u64) -> bool {
 
 #[test]
 fn front_superblocks_are_updated_last() {
-    let invariant_holds = |world: &BuggyWorld| {
-        (0..10).all(|operations| {
-            let (disk, before) = formatted();
-            disk.power_loss(|| true);
-            disk.resize(BLOCKS + 5000);
-            disk.fail_after(operations);
-            let _interrupted = run(device::grow(world, &disk, &before));
-            disk.power_loss(|| true);
-            back_copies_are_current(&disk, BLOCKS + 5000)
-        })
-    };
-    assert!(invariant_holds(&BuggyWorld(Bug::OpenBusyDevice)), "an unrelated bug has no effect");
-    assert!(!invariant_holds(&BuggyWorld(Bug::GrowFrontFirst)));
+    for operations in 0..10 {
+        let (disk, before) = formatted();
+        disk.power_loss(|| true);
+        disk.resize(BLOCKS + 5000);
+        disk.fail_after(operations);
+        let _interrupted = run(device::grow(&MemoryWorld, &disk, &before));
+        disk.power_loss(|| true);
+        assert!(back_copies_are_current(&disk, BLOCKS + 5000), "after {operations} operations");
+    }
 }
 
 #[test]

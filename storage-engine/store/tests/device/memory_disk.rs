@@ -11,7 +11,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use ashlar_io::{
-    BLOCK_BYTES, Buffer, Bug, Data, Disk, DiskError, DiskFull, DiskGeometry, DiskOperation, Instant, Tearing,
+    BLOCK_BYTES, Buffer, Data, Disk, DiskError, DiskFull, DiskGeometry, DiskOperation, Instant, Tearing,
     World,
 };
 use rand::{RngCore, SeedableRng};
@@ -28,46 +28,6 @@ pub(crate) fn run<T>(future: impl Future<Output = T>) -> T {
 /// A minimal synchronous [`World`].
 #[derive(Debug, Clone)]
 pub(crate) struct MemoryWorld;
-
-/// A [`MemoryWorld`] with one bug injected.
-#[derive(Debug, Clone)]
-pub(crate) struct BuggyWorld(pub(crate) Bug);
-
-impl World for BuggyWorld {
-    type Disk = MemoryDisk;
-    type Buffer = MemoryBuffer;
-    const MAX_BUFFER_BLOCKS: usize = MemoryWorld::MAX_BUFFER_BLOCKS;
-
-    fn now(&self) -> Instant {
-        MemoryWorld.now()
-    }
-
-    async fn sleep(&self, time: Duration) {
-        MemoryWorld.sleep(time).await;
-    }
-
-    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        MemoryWorld.spawn(task);
-    }
-
-    async fn yield_now(&self) {}
-
-    fn random(&self) -> u64 {
-        MemoryWorld.random()
-    }
-
-    async fn buffer(&self, blocks: usize) -> MemoryBuffer {
-        MemoryWorld.buffer(blocks).await
-    }
-
-    fn spare_buffer(&self, blocks: usize) -> MemoryBuffer {
-        MemoryWorld.spare_buffer(blocks)
-    }
-
-    fn bug(&self, bug: Bug) -> bool {
-        bug == self.0
-    }
-}
 
 impl World for MemoryWorld {
     type Disk = MemoryDisk;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ashlar_io::{Bug, World};
+use ashlar_io::World;
 use ashlar_sim::disk::Content;
 use ashlar_sim::world::SimWorld;
 use ashlar_store::format::{Extent, JournalBlock, Record, Root, RootHeader, Slab, Slot};
@@ -13,7 +13,7 @@ use ashlar_store::{Blocks, Checksum, ExtentId, SegmentId, ShardId};
 use futures_util::future::join_all;
 
 use crate::lane::blocks;
-use crate::lane::fixture::{DEVICE, Fixture, extent, filled, run, run_with_bug};
+use crate::lane::fixture::{DEVICE, Fixture, extent, filled, run};
 
 /// Extents of each shard. Extent 0 holds ones, and extent 1 held twos until it was zeroed. Extent 2 is unwritten.
 const EXTENTS: std::ops::Range<u32> = 0..3;
@@ -167,17 +167,13 @@ fn long_run_of_bad_sectors_is_not_the_end_of_the_journal() {
 
 #[test]
 fn full_journal_block_costs_only_its_shards() {
-    let expect = |expected: [Option<u8>; 3]| {
-        async move |fixture: Fixture| {
-            let lane = fixture.populate(300).await;
-            fixture.device.corrupt(fixture.layout.journal_block(0, fixture.zeroing_block()));
-            let lane = fixture.reopen(lane).await;
-            assert_eq!([contents(&lane, 0).await, contents(&lane, 1).await], [expected, EXPECTED]);
-            assert!(!lane.damage().may_lack_shards);
-        }
-    };
-    run(expect([None; 3]));
-    run_with_bug(Bug::ServeUncertainBlocks, expect([Some(1), Some(2), Some(0)]));
+    run(async |fixture: Fixture| {
+        let lane = fixture.populate(300).await;
+        fixture.device.corrupt(fixture.layout.journal_block(0, fixture.zeroing_block()));
+        let lane = fixture.reopen(lane).await;
+        assert_eq!([contents(&lane, 0).await, contents(&lane, 1).await], [[None; 3], EXPECTED]);
+        assert!(!lane.damage().may_lack_shards);
+    });
 }
 
 #[test]
@@ -223,10 +219,6 @@ fn table_page_costs_only_the_missing_extents_of_its_shards() {
             fixture.checkpoint(&lane).await;
             lane = fixture.reopen(lane).await;
         }
-    });
-    run_with_bug(Bug::FailDeviceOnBadMetadata, async |fixture: Fixture| {
-        fixture.lose_table_page(fixture.populate(1).await).await;
-        assert!(fixture.try_open(&[0], LaneConfig::default()).await.is_err());
     });
 }
 
@@ -310,8 +302,8 @@ fn root_that_needs_the_whole_journal_opens() {
 
 #[test]
 fn lane_with_older_contents_exposes_no_older_data() {
-    let expect = |restarts: bool, expected: [Option<u8>; 3]| {
-        async move |fixture: Fixture| {
+    for restarts in [false, true] {
+        run(async move |fixture: Fixture| {
             let mut lane = fixture.populate(1).await;
             let image = fixture.device.image();
             if restarts {
@@ -324,15 +316,12 @@ fn lane_with_older_contents_exposes_no_older_data() {
             drop(fixture.open_disk().await);
             fixture.device.roll_back(image);
             let lane = fixture.reopen_at((), reached).await;
-            assert_eq!(contents(&lane, 0).await, expected);
+            assert_eq!(contents(&lane, 0).await, [None; 3]);
             lane.mark_repaired(shard(0), None, (0, Blocks::ALL)).await.expect("repair extent");
             let lane = fixture.reopen_at(lane, reached).await;
-            assert_eq!(contents(&lane, 0).await, [Some(1), expected[1], expected[2]]);
-        }
-    };
-    run(expect(false, [None; 3]));
-    run(expect(true, [None; 3]));
-    run_with_bug(Bug::IgnoreJournalPosition, expect(false, EXPECTED));
+            assert_eq!(contents(&lane, 0).await, [Some(1), None, None]);
+        });
+    }
 }
 
 #[test]

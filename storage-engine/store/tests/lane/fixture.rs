@@ -5,8 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
-use ashlar_sim::bugs::Bugs;
+use ashlar_io::{BLOCK_BYTES, Buffer, World};
 use ashlar_sim::disk::{Content, Device, DeviceSettings, Faults, SimDisk};
 use ashlar_sim::executor::Simulation;
 use ashlar_sim::fault_matrix::{Fault, Zone};
@@ -48,21 +47,12 @@ pub(crate) struct Fixture {
 
 /// Runs a test on a formatted device.
 pub(crate) fn run(test: impl AsyncFnOnce(Fixture) + 'static) {
-    run_on(DeviceSettings::durable(DEVICE_BLOCKS), Bugs::NONE, test);
-}
-
-/// Like [`run`], with `bug` injected.
-pub(crate) fn run_with_bug(bug: Bug, test: impl AsyncFnOnce(Fixture) + 'static) {
-    run_on(DeviceSettings::durable(DEVICE_BLOCKS), Bugs::NONE.with(bug), test);
+    run_in(&Simulation::new(1), DeviceSettings::durable(DEVICE_BLOCKS), 2, test);
 }
 
 /// Like [`run`], on a sparse device.
 pub(crate) fn run_sparse(test: impl AsyncFnOnce(Fixture) + 'static) {
-    run_on(DeviceSettings::sparse(DEVICE_BLOCKS), Bugs::NONE, test);
-}
-
-fn run_on(settings: DeviceSettings, bugs: Bugs, test: impl AsyncFnOnce(Fixture) + 'static) {
-    run_in(&Simulation::new(1, bugs), settings, 2, test);
+    run_in(&Simulation::new(1), DeviceSettings::sparse(DEVICE_BLOCKS), 2, test);
 }
 
 /// Runs a test on a formatted device with `lanes` lanes.

@@ -5,9 +5,9 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{Bug, World};
+use ashlar_io::World;
 use ashlar_sim::disk::DeviceSettings;
-use ashlar_sim::{Bugs, SimWorld, Simulation};
+use ashlar_sim::{SimWorld, Simulation};
 use ashlar_store::lane::{Lane, LaneConfig, ReadData};
 use futures_util::future::{join_all, poll_immediate};
 
@@ -15,12 +15,11 @@ use crate::lane::blocks;
 use crate::lane::fixture::{DEVICE_BLOCKS, Fixture, extent, run_in};
 
 fn run_volatile<T: 'static>(
-    bugs: Bugs,
     count: u32,
     test: impl AsyncFnOnce(Fixture, Vec<Lane<SimWorld>>) -> T + 'static,
 ) -> T {
     let settings = DeviceSettings::volatile(DEVICE_BLOCKS);
-    run_in(&Simulation::new(1, bugs), settings, count, async move |fixture: Fixture| {
+    run_in(&Simulation::new(1), settings, count, async move |fixture: Fixture| {
         let lanes = fixture.open_lanes(&Vec::from_iter(0..count), LaneConfig::default()).await;
         test(fixture, lanes).await
     })
@@ -37,7 +36,7 @@ async fn start_flush(fixture: &Fixture, lane: &Lane<SimWorld>) {
 
 #[test]
 fn requests_of_16_lanes_during_a_flush_cause_one_more() {
-    run_volatile(Bugs::NONE, 16, async |fixture, lanes| {
+    run_volatile(16, async |fixture, lanes| {
         let before = fixture.device.flushes();
         start_flush(&fixture, &lanes[0]).await;
         let mut flushes = pin!(join_all(lanes.iter().map(async |lane| lane.flush().await.expect("flush"))));
@@ -51,7 +50,7 @@ fn requests_of_16_lanes_during_a_flush_cause_one_more() {
 
 #[test]
 fn failed_flush_stops_waiting_and_idle_lanes() {
-    run_volatile(Bugs::NONE, 3, async |fixture, lanes| {
+    run_volatile(3, async |fixture, lanes| {
         start_flush(&fixture, &lanes[0]).await;
         let mut waiting = pin!(lanes[1].flush());
         assert_eq!(poll_immediate(waiting.as_mut()).await, None);
@@ -67,8 +66,8 @@ fn failed_flush_stops_waiting_and_idle_lanes() {
 
 /// Writes and flushes on each lane during another flush, and cuts the power after `steps`. Returns the number of
 /// flushes that had completed, and whether their writes survived.
-fn cut_power_after(steps: u64, bugs: Bugs) -> (usize, bool) {
-    run_volatile(bugs, 2, async move |fixture, lanes| {
+fn cut_power_after(steps: u64) -> (usize, bool) {
+    run_volatile(2, async move |fixture, lanes| {
         let mut shards = Vec::new();
         for (index, lane) in (0..).zip(&lanes) {
             let shard = fixture.shard(lane).await;
@@ -100,12 +99,6 @@ fn cut_power_after(steps: u64, bugs: Bugs) -> (usize, bool) {
 
 #[test]
 fn flushed_writes_survive_power_loss_at_every_step() {
-    let survives = |bugs| {
-        let last = (1..)
-            .map(|steps| cut_power_after(steps, bugs))
-            .find(|(flushed, survived)| *flushed == 2 || !survived);
-        last == Some((2, true))
-    };
-    assert!(survives(Bugs::NONE));
-    assert!(!survives(Bugs::NONE.with(Bug::JoinRunningFlush)));
+    let last = (1..).map(cut_power_after).find(|(flushed, survived)| *flushed == 2 || !survived);
+    assert_eq!(last, Some((2, true)));
 }

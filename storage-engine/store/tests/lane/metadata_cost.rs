@@ -4,13 +4,13 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{Bug, World};
+use ashlar_io::World;
 use ashlar_sim::disk::DeviceSettings;
-use ashlar_sim::{Bugs, SimWorld, Simulation};
+use ashlar_sim::{SimWorld, Simulation};
 use ashlar_store::lane::{Lane, LaneConfig, ReadData};
 
 use crate::lane::blocks;
-use crate::lane::fixture::{Fixture, extent, run, run_in, run_with_bug};
+use crate::lane::fixture::{Fixture, extent, run, run_in};
 
 /// More extents than the smallest cache has pages for.
 const EXTENTS: u32 = 64;
@@ -34,40 +34,32 @@ async fn cold_lane(fixture: &Fixture) -> Lane<SimWorld> {
 
 #[test]
 fn overwrite_does_not_read_checksum_page() {
-    let expect = |reads| {
-        async move |fixture: Fixture| {
-            let lane = cold_lane(&fixture).await;
-            let shard = fixture.shard(&lane).await;
-            let before = fixture.reads();
-            fixture.write(&lane, shard, extent(0), blocks(2, 1), 8).await.expect("overwrite block");
-            assert_eq!(fixture.reads() - before, reads);
-        }
-    };
-    run(expect(0));
-    run_with_bug(Bug::ReadPageOnOverwrite, expect(1));
+    run(async |fixture: Fixture| {
+        let lane = cold_lane(&fixture).await;
+        let shard = fixture.shard(&lane).await;
+        let before = fixture.reads();
+        fixture.write(&lane, shard, extent(0), blocks(2, 1), 8).await.expect("overwrite block");
+        assert_eq!(fixture.reads(), before);
+    });
 }
 
 #[test]
 fn cold_read_fetches_page_and_data_in_parallel() {
-    let expect = |expected_concurrency| {
-        async move |fixture: Fixture| {
-            let lane = cold_lane(&fixture).await;
-            let done = Rc::new(Cell::new(false));
-            let (task, ended) = (lane.clone(), Rc::clone(&done));
-            fixture.world().spawn(async move {
-                task.read(extent(0), blocks(0, 8)).await.expect("read blocks");
-                ended.set(true);
-            });
-            let mut max_in_flight = 0;
-            while !done.get() {
-                fixture.world().sleep(Duration::from_micros(1)).await;
-                max_in_flight = max_in_flight.max(fixture.device.in_flight());
-            }
-            assert_eq!(max_in_flight, expected_concurrency, "concurrent reads of checksum page and data");
+    run(async |fixture: Fixture| {
+        let lane = cold_lane(&fixture).await;
+        let done = Rc::new(Cell::new(false));
+        let (task, ended) = (lane.clone(), Rc::clone(&done));
+        fixture.world().spawn(async move {
+            task.read(extent(0), blocks(0, 8)).await.expect("read blocks");
+            ended.set(true);
+        });
+        let mut max_in_flight = 0;
+        while !done.get() {
+            fixture.world().sleep(Duration::from_micros(1)).await;
+            max_in_flight = max_in_flight.max(fixture.device.in_flight());
         }
-    };
-    run(expect(2));
-    run_with_bug(Bug::SerializeColdRead, expect(1));
+        assert_eq!(max_in_flight, 2, "concurrent reads of checksum page and data");
+    });
 }
 
 #[test]
@@ -93,28 +85,23 @@ fn cache_limit_changes_at_run_time_without_losing_checksums() {
 #[test]
 fn checkpoints_realign_checksum_pages_so_that_they_share_an_io() {
     // A 32 GiB device has 32 extents per slab.
-    run_in(
-        &Simulation::new(1, Bugs::NONE),
-        DeviceSettings::durable(1 << 23),
-        16,
-        async |fixture: Fixture| {
-            let lane = fixture.open().await;
-            let shard = fixture.shard(&lane).await;
-            let checkpoint_cost = async |step| {
-                let before = lane.counters().metadata_writes;
-                for index in (0..32).step_by(step) {
-                    fixture.write(&lane, shard, extent(index), blocks(0, 1), 7).await.expect("write block");
-                }
-                lane.request_checkpoint();
-                fixture.world().sleep(Duration::from_secs(1)).await;
-                lane.counters().metadata_writes - before
-            };
-            let aligned = checkpoint_cost(1).await;
-            checkpoint_cost(2).await;
-            assert!(checkpoint_cost(1).await > 32);
-            assert_eq!(checkpoint_cost(1).await, aligned);
-        },
-    );
+    run_in(&Simulation::new(1), DeviceSettings::durable(1 << 23), 16, async |fixture: Fixture| {
+        let lane = fixture.open().await;
+        let shard = fixture.shard(&lane).await;
+        let checkpoint_cost = async |step| {
+            let before = lane.counters().metadata_writes;
+            for index in (0..32).step_by(step) {
+                fixture.write(&lane, shard, extent(index), blocks(0, 1), 7).await.expect("write block");
+            }
+            lane.request_checkpoint();
+            fixture.world().sleep(Duration::from_secs(1)).await;
+            lane.counters().metadata_writes - before
+        };
+        let aligned = checkpoint_cost(1).await;
+        checkpoint_cost(2).await;
+        assert!(checkpoint_cost(1).await > 32);
+        assert_eq!(checkpoint_cost(1).await, aligned);
+    });
 }
 
 #[test]

@@ -13,13 +13,12 @@ use std::rc::Rc;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Bug, World};
+use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_store::lane::{ExtentReport, LaneConfig, LaneError, Order, ReadData, TailKind, Verdict};
 use ashlar_store::{Blocks, Checksum, Checksummer, SegmentId, ShardId, Version};
+use fixture::{Fixture, extent, filled, run, run_sparse};
 use futures_util::future::{Either, join_all, select};
 use uuid::Uuid;
-
-use fixture::{Fixture, extent, filled, run, run_sparse, run_with_bug};
 
 fn blocks(first: u32, count: u32) -> Blocks {
     Blocks::new(first, count).expect("valid block range")
@@ -510,26 +509,22 @@ fn concurrent_allocations_use_all_free_space() {
 
 #[test]
 fn empty_slabs_move_to_lane_that_needs_them() {
-    let expect = |succeeds| {
-        async move |fixture: Fixture| {
-            let lanes = fixture.open_lanes(&[0, 1], LaneConfig::default()).await;
-            let shards = [fixture.shard(&lanes[0]).await, fixture.shard(&lanes[1]).await];
-            let capacity = lanes[0].space().free as u32;
-            for index in 0..capacity {
-                fixture
-                    .write(&lanes[0], shards[0], extent(index), blocks(0, 1), 1)
-                    .await
-                    .expect("write to new extent");
-            }
-            for index in 0..capacity {
-                fixture.free(&lanes[0], shards[0], extent(index)).await.expect("free extent");
-            }
-            let written = fixture.write(&lanes[1], shards[1], extent(capacity), blocks(0, 1), 2).await;
-            assert_eq!(written.is_ok(), succeeds, "{written:?}");
+    run(async |fixture: Fixture| {
+        let lanes = fixture.open_lanes(&[0, 1], LaneConfig::default()).await;
+        let shards = [fixture.shard(&lanes[0]).await, fixture.shard(&lanes[1]).await];
+        let capacity = lanes[0].space().free as u32;
+        for index in 0..capacity {
+            fixture
+                .write(&lanes[0], shards[0], extent(index), blocks(0, 1), 1)
+                .await
+                .expect("write to new extent");
         }
-    };
-    run(expect(true));
-    run_with_bug(Bug::CapacityBeforeHandover, expect(false));
+        for index in 0..capacity {
+            fixture.free(&lanes[0], shards[0], extent(index)).await.expect("free extent");
+        }
+        let written = fixture.write(&lanes[1], shards[1], extent(capacity), blocks(0, 1), 2).await;
+        assert!(written.is_ok(), "{written:?}");
+    });
 }
 
 /// A lane whose shards do not fit in its root could never be opened again.
@@ -557,22 +552,18 @@ fn shards_beyond_root_capacity_are_rejected() {
 
 #[test]
 fn checksums_become_visible_at_write_completion() {
-    let expect = |early| {
-        async move |fixture: Fixture| {
-            let lane = fixture.open().await;
-            let shard = fixture.shard(&lane).await;
-            fixture.write(&lane, shard, extent(0), blocks(0, 1), 1).await.expect("write to new extent");
-            let before = lane.checksums(extent(0)).await.expect("read checksums")[0];
-            let mut writing = pin!(fixture.write(&lane, shard, extent(0), blocks(0, 1), 2));
-            let mut visible_early = false;
-            while futures_util::future::poll_immediate(writing.as_mut()).await.is_none() {
-                visible_early |= lane.checksums(extent(0)).await.expect("read checksums")[0] != before;
-                fixture.world().sleep(Duration::from_micros(1)).await;
-            }
-            assert_eq!(visible_early, early);
-            assert_ne!(lane.checksums(extent(0)).await.expect("read checksums")[0], before);
+    run(async |fixture: Fixture| {
+        let lane = fixture.open().await;
+        let shard = fixture.shard(&lane).await;
+        fixture.write(&lane, shard, extent(0), blocks(0, 1), 1).await.expect("write to new extent");
+        let before = lane.checksums(extent(0)).await.expect("read checksums")[0];
+        let mut writing = pin!(fixture.write(&lane, shard, extent(0), blocks(0, 1), 2));
+        let mut visible_early = false;
+        while futures_util::future::poll_immediate(writing.as_mut()).await.is_none() {
+            visible_early |= lane.checksums(extent(0)).await.expect("read checksums")[0] != before;
+            fixture.world().sleep(Duration::from_micros(1)).await;
         }
-    };
-    run(expect(false));
-    run_with_bug(Bug::ShowChecksumEarly, expect(true));
+        assert!(!visible_early);
+        assert_ne!(lane.checksums(extent(0)).await.expect("read checksums")[0], before);
+    });
 }

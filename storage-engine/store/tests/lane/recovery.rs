@@ -2,49 +2,45 @@
 
 use std::time::Duration;
 
-use ashlar_io::{Bug, World};
+use ashlar_io::World;
+use ashlar_sim::Simulation;
 use ashlar_sim::disk::{Content, DeviceSettings};
 use ashlar_sim::fault_matrix::Zone;
-use ashlar_sim::{Bugs, Simulation};
 use ashlar_store::format::JournalAnchor;
 use ashlar_store::lane::ReadData;
 use futures_util::future::join;
 
 use crate::lane::blocks;
-use crate::lane::fixture::{DEVICE_BLOCKS, Fixture, extent, filled, run, run_in, run_with_bug};
+use crate::lane::fixture::{DEVICE_BLOCKS, Fixture, extent, filled, run, run_in};
 
 #[test]
 fn recovery_result_survives_a_second_crash_before_any_checkpoint() {
-    let expect = |is_readable| {
-        async move |fixture: Fixture| {
-            let lane = fixture.open().await;
-            let shard = fixture.shard(&lane).await;
-            for byte in [1, 2] {
-                fixture.write(&lane, shard, extent(0), blocks(0, 1), byte).await.expect("write block");
-            }
-            fixture.kill(lane).await;
-            // The overwrite's record is on the device, but its data is not.
-            fixture.device.overwrite(fixture.find(&filled(1, 2))[0], Content::new(filled(1, 1)));
-            let lane = fixture.open().await;
-            // In this mode, the next recovery does not mark the extent by itself.
-            lane.set_single(shard, true).await.expect("enter single-replica mode");
-            assert_eq!(lane.counters().metadata_writes, 0);
-            fixture.kill(lane).await;
-            let lane = fixture.open().await;
-            assert_eq!(lane.suspects(), [extent(0)]);
-            let read = lane.read(extent(0), blocks(0, 1)).await;
-            assert_eq!(matches!(read, Ok(ReadData::Buffer(data)) if data[0] == 1), is_readable);
+    run(async |fixture: Fixture| {
+        let lane = fixture.open().await;
+        let shard = fixture.shard(&lane).await;
+        for byte in [1, 2] {
+            fixture.write(&lane, shard, extent(0), blocks(0, 1), byte).await.expect("write block");
         }
-    };
-    run(expect(true));
-    run_with_bug(Bug::ForgetRecoveryResult, expect(false));
+        fixture.kill(lane).await;
+        // The overwrite's record is on the device, but its data is not.
+        fixture.device.overwrite(fixture.find(&filled(1, 2))[0], Content::new(filled(1, 1)));
+        let lane = fixture.open().await;
+        // In this mode, the next recovery does not mark the extent by itself.
+        lane.set_single(shard, true).await.expect("enter single-replica mode");
+        assert_eq!(lane.counters().metadata_writes, 0);
+        fixture.kill(lane).await;
+        let lane = fixture.open().await;
+        assert_eq!(lane.suspects(), [extent(0)]);
+        let read = lane.read(extent(0), blocks(0, 1)).await;
+        assert!(matches!(read, Ok(ReadData::Buffer(data)) if data[0] == 1));
+    });
 }
 
 #[test]
 fn large_journal_is_not_read_in_full_but_one_block_after_a_long_gap_is_found() {
     for has_anchor in [true, false] {
         let settings = DeviceSettings::durable(1 << 25);
-        run_in(&Simulation::new(1, Bugs::NONE), settings, 4, async move |fixture: Fixture| {
+        run_in(&Simulation::new(1), settings, 4, async move |fixture: Fixture| {
             let blocks_read = || fixture.device.counts()[&Zone::Journal].blocks_read;
             fixture.kill(fixture.open().await).await;
             let before = blocks_read();
@@ -94,36 +90,29 @@ fn extent_is_not_reused_before_its_free_record_is_durable() {
         fixture.kill(()).await;
         fixture.open().await.read(extent(0), blocks(0, 1)).await.is_ok()
     };
-    let always_readable = |bugs| {
-        (0..32).all(|seed| {
-            run_in(&Simulation::new(seed, bugs), DeviceSettings::durable(DEVICE_BLOCKS), 2, is_readable)
-        })
-    };
-    assert!(always_readable(Bugs::NONE));
-    assert!(!always_readable(Bugs::NONE.with(Bug::ReuseBeforeFreeDurable)));
+    for seed in 0..32 {
+        assert!(
+            run_in(&Simulation::new(seed), DeviceSettings::durable(DEVICE_BLOCKS), 2, is_readable),
+            "seed {seed}"
+        );
+    }
 }
 
 /// The incarnation and the predecessor CRC each suffice to reject the leftover blocks.
 #[test]
 fn blocks_behind_a_lost_one_do_not_reappear_after_a_second_crash() {
-    let recovered_records = |bugs: &[Bug]| {
-        let simulation = Simulation::new(1, bugs.iter().copied().collect());
-        run_in(&simulation, DeviceSettings::volatile(DEVICE_BLOCKS), 2, async |fixture: Fixture| {
-            let lane = fixture.open().await;
-            let shard = fixture.shard(&lane).await;
-            let second = lane.counters().journal_writes + 2;
-            for _ in 0..10 {
-                fixture.zero(&lane, shard, extent(0), blocks(0, 1)).await.expect("append a record");
-            }
-            fixture.kill(lane).await;
-            fixture.device.overwrite(fixture.layout.journal_block(0, second), Content::ZERO);
-            fixture.kill(fixture.open().await).await;
-            fixture.open().await.reports()[0].tail.len()
-        })
-    };
-    assert_eq!(recovered_records(&[Bug::KeepOldIncarnation]), 1);
-    assert_eq!(recovered_records(&[Bug::IgnoreBrokenChain]), 1);
-    assert!(recovered_records(&[Bug::KeepOldIncarnation, Bug::IgnoreBrokenChain]) > 1);
+    run_in(&Simulation::new(1), DeviceSettings::volatile(DEVICE_BLOCKS), 2, async |fixture: Fixture| {
+        let lane = fixture.open().await;
+        let shard = fixture.shard(&lane).await;
+        let second = lane.counters().journal_writes + 2;
+        for _ in 0..10 {
+            fixture.zero(&lane, shard, extent(0), blocks(0, 1)).await.expect("append a record");
+        }
+        fixture.kill(lane).await;
+        fixture.device.overwrite(fixture.layout.journal_block(0, second), Content::ZERO);
+        fixture.kill(fixture.open().await).await;
+        assert_eq!(fixture.open().await.reports()[0].tail.len(), 1);
+    });
 }
 
 /// A blank replica would otherwise claim the updates of its predecessor, and count as current (PROTOCOL R27).

@@ -1,9 +1,8 @@
 //! Copying a shard between lanes (PROTOCOL V1, V2).
 
-use ashlar_io::Bug;
+use ashlar_sim::Simulation;
 use ashlar_sim::disk::DeviceSettings;
 use ashlar_sim::world::SimWorld;
-use ashlar_sim::{Bugs, Simulation};
 use ashlar_store::ShardId;
 use ashlar_store::lane::{BadSectors, Lane, LaneConfig, LaneError, ReadData, ShardStage, TransferError};
 
@@ -57,8 +56,8 @@ fn deletion_frees_the_extent_of_a_write_that_waits_for_a_slab() {
 }
 
 /// Copies a changing shard and cuts the power. Returns what the source had and what the destination recovers.
-fn copy_and_crash(bugs: Bugs) -> [String; 2] {
-    run_in(&Simulation::new(1, bugs), DeviceSettings::volatile(DEVICE_BLOCKS), 2, async |fixture: Fixture| {
+fn copy_and_crash() -> [String; 2] {
+    run_in(&Simulation::new(1), DeviceSettings::volatile(DEVICE_BLOCKS), 2, async |fixture: Fixture| {
         let lanes = open(&fixture).await;
         let shard = fixture.shard(&lanes[0]).await;
         for (index, byte) in [(0, 1), (1, 2), (2, 3), (2, 4)] {
@@ -93,13 +92,9 @@ fn copy_and_crash(bugs: Bugs) -> [String; 2] {
 
 #[test]
 fn copy_is_exact_and_durable() {
-    let [source, copy] = copy_and_crash(Bugs::NONE);
+    let [source, copy] = copy_and_crash();
     assert!(source.contains("Mismatch"), "{source}");
     assert_eq!(source, copy);
-    for bug in [Bug::MoveMissesWrites, Bug::MoveDropsUncommitted] {
-        let [source, copy] = copy_and_crash(Bugs::NONE.with(bug));
-        assert_ne!(source, copy, "{bug}");
-    }
 }
 
 #[test]

@@ -121,7 +121,6 @@ macro_rules! scripts {
             name: stringify!($name),
             setup: $setup,
             body: |harness| Box::pin($module::$name(harness)),
-            control_bug: None,
         }),+];
     };
 }
@@ -299,8 +298,6 @@ pub struct Script {
     name: &'static str,
     setup: Setup,
     body: fn(&Harness) -> LocalBoxFuture<'_, ()>,
-    /// A bug to inject into the control plane.
-    pub control_bug: Option<ashlar_control::Bug>,
 }
 
 impl Script {
@@ -333,7 +330,7 @@ impl Scenario for Script {
 
     fn run(&self, simulation: &Simulation) -> Result<(), RunError> {
         let Setup { cores, lanes, cache, scrub, .. } = self.setup;
-        let mut settings = harness::settings(cache, self.control_bug, &mut simulation.random());
+        let mut settings = harness::settings(cache, simulation.bugs(), &mut simulation.random());
         (settings.cores, settings.lanes, settings.scrub) = (cores.into(), lanes.into(), scrub);
         settings.slabs = self.setup.slabs;
         if self.setup.is_timed {

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use ashlar_io::Bug;
+
+use crate::ClusterView;
 use crate::ids::{PoolId, VolumeId};
 use crate::state::{FailureDomain, MoveStage, Node, Pool, Replica, SchedulingState, Segment, State, Volume};
-use crate::{Bug, ClusterView};
 
 /// A pool and its node.
 #[derive(Debug, Clone, Copy)]
@@ -98,7 +100,7 @@ impl<'a> Constraints<'a> {
             from,
             affinity_min: closest.as_ref().map_or(0, affinity),
             is_pinned: state.paths.get(&id).and_then(|paths| paths.requested_primary) == Some(from.pool.node),
-            ignores_domain: state.bug == Some(Bug::RebalanceIntoUsedDomain),
+            ignores_domain: state.has_bug(Bug::RebalanceIntoUsedDomain),
         })
     }
 

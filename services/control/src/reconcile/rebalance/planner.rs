@@ -13,11 +13,13 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use ashlar_io::{Bug, Bugs};
+
 use super::constraints::{Constraints, Location, headroom, is_healthy};
+use crate::ClusterView;
 use crate::ids::{PoolId, ReplicaId, SegmentId};
 use crate::reconcile::family::Dependents;
-use crate::state::{DeviceLimits, FamilySize, ReplicaMove};
-use crate::{Bug, ClusterView};
+use crate::state::{DeviceLimits, FamilySize, ReplicaMove, is_injected};
 
 /// Number of valid replicas from which a step chooses.
 const CHOICES_MAX: usize = 64;
@@ -79,7 +81,7 @@ struct Planner<'a> {
     moves: usize,
     moves_max: usize,
     work: Cell<u64>,
-    bug: Option<Bug>,
+    bugs: Bugs,
 }
 
 /// Plans up to `moves_max` moves among the pools in `loads`, which holds the bytes that each will have provisioned once
@@ -152,7 +154,7 @@ impl<'a> Planner<'a> {
             pools[replica.pool].replicas.push(index);
         }
         let device_limits = state.device_limits();
-        Self { pools, replicas, device_limits, moves: 0, moves_max, work: Cell::new(0), bug: state.bug }
+        Self { pools, replicas, device_limits, moves: 0, moves_max, work: Cell::new(0), bugs: state.bugs }
     }
 
     /// Takes steps between pools that differ by more than `gap_min`, until each pool has failed to offer one. Returns
@@ -188,7 +190,7 @@ impl<'a> Planner<'a> {
             // The sum of squares falls if the gap changes by less than twice its size. The margin rules out moves that
             // do little more than reverse it.
             let change = source.share(replica.bytes) + destination.share(replica.bytes);
-            let overshoots = self.bug == Some(Bug::OvershootRebalance) && self.moves == 0;
+            let overshoots = is_injected(self.bugs, Bug::OvershootRebalance) && self.moves == 0;
             if change + change / 8 >= 2 * gap && !overshoots {
                 return None;
             }

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use ashlar_io::Bug;
+
 use super::constraints::{Constraints, Location, eligible_pools, headroom, is_filling, is_healthy};
 use super::planner;
 use crate::command::{ITEMS_MAX, Placement};
@@ -12,7 +14,7 @@ use crate::reconcile::family::Dependents;
 use crate::reconcile::rebuild::has_source;
 use crate::reconcile::runner::{Plan, Reconciler};
 use crate::state::{MoveStage, MoveStatus, ReplicaMove, State};
-use crate::{Bug, ClusterView, Command};
+use crate::{ClusterView, Command};
 
 /// A byte count for each pool that takes part.
 type PoolBytes = BTreeMap<PoolId, u64>;
@@ -158,7 +160,7 @@ impl Reconciler for ReplicaBalancer {
         if !is_due && !is_running {
             return plan;
         }
-        let is_paused = state.rebalance.is_paused && state.bug != Some(Bug::IgnoreRebalancePause);
+        let is_paused = state.rebalance.is_paused && !state.has_bug(Bug::IgnoreRebalancePause);
         let (observed, headroom) = (Observation::new(view, &self.pools), headroom(view));
         let dependents = Dependents::new(state);
         let with_clones = state.pending_moves().map(|status| MoveStatus {

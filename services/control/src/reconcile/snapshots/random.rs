@@ -1,7 +1,10 @@
 //! Random operations and faults, followed by the loss or drain of nodes and the deletion of everything.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
+use std::str::FromStr;
 
+use ashlar_io::Bugs;
 use rand::{RngCore, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
@@ -12,7 +15,7 @@ use crate::ids::{NodeId, PoolId, SegmentId, VolumeId};
 use crate::operator::{Request, VolumeUpdate};
 use crate::scheduler::pending_segments;
 use crate::state::{AbortCause, Access, PathPolicy, Row, SchedulePolicy, SchedulingState, SnapshotRef};
-use crate::{Bug, Command, State};
+use crate::{Command, State};
 
 const NODES: u64 = 7;
 const OPERATIONS: u32 = 160;
@@ -300,21 +303,23 @@ impl Run {
     }
 }
 
-fn start(seed: u64, bug: Option<Bug>) -> Run {
+fn variable<T: FromStr<Err: Debug>>(name: &str) -> Option<T> {
+    std::env::var(name).ok().map(|text| text.parse().expect(name))
+}
+
+fn start(seed: u64) -> Run {
     let mut model = Model::new(&[[8, 16, 60][seed as usize % 3]; NODES as usize]);
-    model.state.bug = bug;
+    model.state.bugs = variable("ASHLAR_BUGS").unwrap_or(Bugs::NONE);
     let (rng, backup) = (Xoshiro256PlusPlus::seed_from_u64(seed), model.state.clone());
     Run { model, rng, replicas_min: 1 + (seed % 2) as u32, backup, rows: BTreeMap::new() }
 }
 
-/// `ASHLAR_SNAPSHOT_SEEDS` sets a higher number of runs.
+/// `ASHLAR_SEEDS` sets a higher number of runs, and `ASHLAR_SEED` selects one.
 #[test]
 fn random_operations_keep_the_rules_and_converge() {
-    let seeds =
-        std::env::var("ASHLAR_SNAPSHOT_SEEDS").map_or(30, |text| text.parse().expect("parse seed count"));
-    let mut seen = BTreeSet::new();
-    for seed in 0..seeds {
-        let mut run = start(seed, None);
+    let (only, mut seen) = (variable("ASHLAR_SEED"), BTreeSet::new());
+    for seed in only.map_or(0..variable("ASHLAR_SEEDS").unwrap_or(30), |seed| seed..seed + 1) {
+        let mut run = start(seed);
         assert_eq!(run.operate_with_faults(), Ok(()), "seed {seed}");
         for volume in run.model.state.volumes.values() {
             let depth = volume.segments.iter().map(|segment| segment.history.ancestors.len()).max();
@@ -326,28 +331,5 @@ fn random_operations_keep_the_rules_and_converge() {
         let result = run.wind_down();
         assert_eq!((run.model.violation.take(), result), (None, Ok(())), "seed {seed}");
     }
-    assert_eq!(seen, ["flattened", "hidden", "nested", "reverted"].into(), "the runs are too simple");
-}
-
-#[test]
-fn injected_bugs_are_detected() {
-    for (bug, rule) in [
-        (Bug::ReuseAbortedLayer, "(C31)"),
-        (Bug::KeepCutInNewEpoch, "(C32)"),
-        (Bug::ReadyBeforeGroupIsSealed, "(C32)"),
-        (Bug::SnapshotWithoutSpace, "(C33)"),
-        (Bug::JoinBeforeParent, "(C34)"),
-        (Bug::RemoveParentFirst, "(C34)"),
-        (Bug::DropClonedSnapshot, "(C35)"),
-        (Bug::RevertAttachedVolume, "(C36)"),
-        (Bug::KeepUnflattenedReplica, "(C36)"),
-        (Bug::AdoptPendingSnapshot, "(C32)"),
-        (Bug::KeepMissedSnapshots, "(C37)"),
-        (Bug::ExpireBeforeSuccessorIsReady, "(C38)"),
-    ] {
-        let is_detected =
-            |seed: &u64| start(*seed, Some(bug)).operate_with_faults().is_err_and(|text| text.contains(rule));
-        let seed = (0..200).find(is_detected).unwrap_or_else(|| panic!("{bug:?} was not detected"));
-        println!("{bug:?} was detected with seed {seed}");
-    }
+    assert!(only.is_some() || seen.len() == 4, "the runs are too simple: {seen:?}");
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_sim::bugs::Bugs;
 use ashlar_sim::disk::{DeviceSettings, Latency};
 use ashlar_sim::executor::Simulation;
 use ashlar_sim::random::Random;
@@ -34,7 +33,7 @@ async fn commit(fixture: &Fixture, lane: &SimLane, volume: &Volume) {
 #[test]
 fn first_write_after_a_snapshot_costs_as_much_as_a_plain_write() {
     const WRITES: u32 = 1000;
-    let simulation = Simulation::new(1, Bugs::NONE);
+    let simulation = Simulation::new(1);
     simulation.disable_latency_spikes();
     // The journal is large enough to need no checkpoint.
     let settings =
@@ -100,40 +99,33 @@ fn reads_do_not_depend_on_the_number_of_snapshots() {
 fn snapshots_take_space_in_proportion_to_the_changes() {
     const EXTENTS: u32 = 256;
     const WRITES: u32 = EXTENTS * EXTENT_BLOCKS * 13 / 10_000;
-    run_in(
-        &Simulation::new(1, Bugs::NONE),
-        DeviceSettings::durable(4 * DEVICE_BLOCKS),
-        2,
-        async |fixture: Fixture| {
-            let lanes = fixture.open_layered(LaneConfig::default()).await.expect("open lanes");
-            let (lane, mut volume, mut random) = (&lanes[0], Volume::new(0), Random::new(1));
-            for index in 0..EXTENTS {
-                volume.write(&fixture, lane, index, blocks(0, 1), 1).await.expect("write block");
+    run_in(&Simulation::new(1), DeviceSettings::durable(4 * DEVICE_BLOCKS), 2, async |fixture: Fixture| {
+        let lanes = fixture.open_layered(LaneConfig::default()).await.expect("open lanes");
+        let (lane, mut volume, mut random) = (&lanes[0], Volume::new(0), Random::new(1));
+        for index in 0..EXTENTS {
+            volume.write(&fixture, lane, index, blocks(0, 1), 1).await.expect("write block");
+        }
+        let full = lane.occupancy().extents;
+        for _ in 0..24 {
+            volume.snapshot();
+            let mut written = BTreeSet::new();
+            while written.len() < WRITES as usize {
+                written
+                    .insert((random.below(EXTENTS.into()) as u32, random.below(EXTENT_BLOCKS.into()) as u32));
             }
-            let full = lane.occupancy().extents;
-            for _ in 0..24 {
-                volume.snapshot();
-                let mut written = BTreeSet::new();
-                while written.len() < WRITES as usize {
-                    written.insert((
-                        random.below(EXTENTS.into()) as u32,
-                        random.below(EXTENT_BLOCKS.into()) as u32,
-                    ));
-                }
-                for (index, block) in written {
-                    volume.write(&fixture, lane, index, blocks(block, 1), 2).await.expect("write block");
-                }
-                commit(&fixture, lane, &volume).await;
+            for (index, block) in written {
+                volume.write(&fixture, lane, index, blocks(block, 1), 2).await.expect("write block");
             }
-            let (used, changed) =
-                ((lane.occupancy().extents - full) * u64::from(EXTENT_BLOCKS), u64::from(24 * WRITES));
-            println!("{used} blocks for {changed} changed blocks");
-            assert!(used * 100 <= changed * 115);
-            volume.retention.snapshots.clear();
-            volume.reclaim(lane).await.expect("reclaim space");
-            assert_eq!(lane.occupancy().extents, full);
-        },
-    );
+            commit(&fixture, lane, &volume).await;
+        }
+        let (used, changed) =
+            ((lane.occupancy().extents - full) * u64::from(EXTENT_BLOCKS), u64::from(24 * WRITES));
+        println!("{used} blocks for {changed} changed blocks");
+        assert!(used * 100 <= changed * 115);
+        volume.retention.snapshots.clear();
+        volume.reclaim(lane).await.expect("reclaim space");
+        assert_eq!(lane.occupancy().extents, full);
+    });
 }
 
 #[test]

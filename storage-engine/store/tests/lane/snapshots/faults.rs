@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use ashlar_io::World;
-use ashlar_sim::bugs::Bugs;
 use ashlar_sim::disk::{Content, DeviceSettings};
 use ashlar_sim::executor::Simulation;
 use ashlar_store::device::Severity;
@@ -141,7 +140,7 @@ fn draining_survives_repeated_power_loss() {
     for (settings, micros_max) in
         [(DeviceSettings::durable(DEVICE_BLOCKS), 600), (DeviceSettings::volatile(DEVICE_BLOCKS), 20_000)]
     {
-        run_in(&Simulation::new(1, Bugs::NONE), settings, 1, async move |fixture: Fixture| {
+        run_in(&Simulation::new(1), settings, 1, async move |fixture: Fixture| {
             let (mut lane, mut volume) = interleaved_snapshots(&fixture).await;
             volume.retention.snapshots.remove(&Layer(1));
             volume.reclaim(&lane).await.expect("reclaim space");

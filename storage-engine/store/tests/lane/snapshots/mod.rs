@@ -1,10 +1,10 @@
 //! Tests of snapshots and clones (`docs/design/snapshots.md`).
 
-mod bugs;
 mod cost;
 mod faults;
 mod model;
 mod replica;
+mod rules;
 mod salvage;
 mod simulation;
 mod volume;

@@ -8,7 +8,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::{Tearing, World};
-use ashlar_sim::bugs::Bugs;
 use ashlar_sim::disk::DeviceSettings;
 use ashlar_sim::executor::Simulation;
 use ashlar_sim::random::Random;
@@ -28,7 +27,8 @@ const REPLICA_LANE: usize = 2;
 
 #[test]
 fn views_match_the_model_under_faults() {
-    run_seeds(0..32);
+    let only = std::env::var("ASHLAR_SEED").ok().map(|seed| seed.parse().expect("ASHLAR_SEED is a number"));
+    run_seeds(only.map_or(0..32, |seed| seed..seed + 1));
 }
 
 #[test]
@@ -38,13 +38,12 @@ fn views_match_the_model_for_many_seeds() {
 }
 
 fn run_seeds(seeds: Range<u64>) {
-    let failures =
-        seeds.filter_map(|seed| Some(format!("seed {seed}: {}", run_seed(seed, Bugs::NONE).err()?)));
+    let failures = seeds.filter_map(|seed| Some(format!("seed {seed}: {}", run_seed(seed).err()?)));
     let failures = Vec::from_iter(failures.take(5));
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
-pub(super) fn run_seed(seed: u64, bugs: Bugs) -> Outcome {
+fn run_seed(seed: u64) -> Outcome {
     let mut random = Random::new(seed);
     let mut settings = *random.pick(&[DeviceSettings::durable as fn(u64) -> _, DeviceSettings::volatile]);
     if random.one_in(8) {
@@ -61,7 +60,7 @@ pub(super) fn run_seed(seed: u64, bugs: Bugs) -> Outcome {
     };
     // Only whole extents fill several packs, but they are slow to check.
     let (window, rounds) = if seed % 16 == 15 { (EXTENT_BLOCKS, 12) } else { (48, 24) };
-    run_in(&Simulation::new(seed, bugs), settings, 3, async move |fixture: Fixture| {
+    run_in(&Simulation::new(seed), settings, 3, async move |fixture: Fixture| {
         if random.one_in(4) {
             fixture.order.set(Order::RecordFirst);
         }

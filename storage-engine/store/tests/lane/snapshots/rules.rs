@@ -1,51 +1,14 @@
-//! Checks that a violation of each rule in `docs/design/snapshots.md` is detected.
+//! Rules of `docs/design/snapshots.md` that the random test rarely reaches.
 
-use ashlar_io::Bug;
-use ashlar_sim::bugs::Bugs;
 use ashlar_sim::disk::DeviceSettings;
 use ashlar_sim::executor::Simulation;
 use ashlar_store::ExtentId;
 use ashlar_store::lane::{Head, LaneConfig, LaneError};
 
 use super::replica::copy_shard;
-use super::simulation::run_seed;
 use super::volume::Volume;
 use crate::lane::blocks;
-use crate::lane::fixture::{DEVICE_BLOCKS, Fixture, extent, run, run_in, run_with_bug};
-
-/// Seeds that are tried for each bug, several times the most that has been needed.
-const SEEDS: u64 = 100;
-
-#[test]
-fn simulation_detects_each_bug() {
-    // The search starts at a seed that is known to expose the bug.
-    let cases = [
-        (Bug::OverwriteSnapshotBlock, 0),
-        (Bug::DiscardExposesInherited, 0),
-        (Bug::KeepUnlandedCell, 3),
-        (Bug::RemoveNewestVersionOnly, 1),
-        (Bug::OneSlotPackMaps, 0),
-        (Bug::ReadMovedCell, 1),
-        (Bug::ReclaimUnknownLayers, 0),
-        (Bug::ReclaimBeforeLanded, 9),
-        (Bug::ReclaimWithoutLock, 0),
-        (Bug::ReclaimCorruptBlock, 19),
-    ];
-    let is_detected = |&(bug, first): &(Bug, u64)| {
-        // The flushes of PROTOCOL S20 make the window of this bug too rare in a workload that rewrites few blocks.
-        let base = match bug {
-            Bug::ReclaimBeforeLanded => Bugs::NONE.with(Bug::OverwriteUnflushedRecord),
-            _ => Bugs::NONE,
-        };
-        (first..first + SEEDS).any(|seed| {
-            let Err(failure) = run_seed(seed, base.with(bug)) else { return false };
-            println!("{bug}: seed {seed}: {failure}");
-            run_seed(seed, base).is_ok()
-        })
-    };
-    let undetected = Vec::from_iter(cases.into_iter().filter(|case| !is_detected(case)));
-    assert!(undetected.is_empty(), "undetected bugs: {undetected:?}");
-}
+use crate::lane::fixture::{DEVICE_BLOCKS, Fixture, extent, run, run_in};
 
 #[test]
 fn layers_need_the_device_feature() {
@@ -57,9 +20,6 @@ fn layers_need_the_device_feature() {
     }
     run(async |fixture: Fixture| {
         assert!(matches!(write(&fixture).await, Err(LaneError::LayersDisabled { .. })))
-    });
-    run_with_bug(Bug::LayersWithoutFeature, async |fixture: Fixture| {
-        assert_eq!(write(&fixture).await, Ok(()))
     });
 }
 
@@ -75,9 +35,9 @@ fn plain_write_allocates_no_pack_without_the_feature() {
 
 #[test]
 fn cell_is_reused_only_after_its_release_is_flushed() {
-    let survives = |seed, bugs| {
+    let survives = |seed| {
         run_in(
-            &Simulation::new(seed, bugs),
+            &Simulation::new(seed),
             DeviceSettings::volatile(DEVICE_BLOCKS),
             1,
             async |fixture: Fixture| {
@@ -93,8 +53,7 @@ fn cell_is_reused_only_after_its_release_is_flushed() {
             },
         )
     };
-    assert!((0..32).all(|seed| survives(seed, Bugs::NONE)));
-    assert!(!(0..32).all(|seed| survives(seed, Bugs::NONE.with(Bug::ReuseCellBeforeFlush))));
+    assert!((0..32).all(survives));
 }
 
 #[test]
@@ -143,11 +102,6 @@ fn clone_does_not_read_a_snapshot_whose_blocks_were_reused() {
         run(async move |fixture: Fixture| {
             for read in read_after(&fixture, reuse).await {
                 assert!(matches!(read, Err(LaneError::DeletedAncestor { .. })), "{reuse:?}: {read:?}");
-            }
-        });
-        run_with_bug(Bug::ReadDeletedAncestor, async move |fixture: Fixture| {
-            for read in read_after(&fixture, reuse).await {
-                assert_ne!(read.expect("read block"), [1], "{reuse:?}");
             }
         });
     }
