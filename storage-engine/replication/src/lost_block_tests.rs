@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Buffer, World};
+use ashlar_sim::SimWorld;
 use ashlar_store::{Layer, Version};
 use futures_util::future::{Either, select};
 
 use crate::fake::{
-    Behavior, Mirror, TestVolume, TestWorld, assert_holds, blocks, first_byte, replica, shard, write,
+    Behavior, Mirror, TestVolume, assert_holds, blocks, first_byte, ordered_world, replica, shard, write,
 };
 use crate::peer::Provenance;
 use crate::scrub::Position;
@@ -17,12 +18,12 @@ use crate::{Limits, LostRange, ShardError};
 const BLOCK: u32 = 5;
 const LOST: LostRange = LostRange { layer: Layer::BASE, first_block: BLOCK as u64, blocks: 1 };
 
-fn run(test: impl AsyncFn(&TestWorld)) {
-    let world = TestWorld::default();
+fn run(test: impl AsyncFn(&SimWorld)) {
+    let world = ordered_world();
     world.run(test(&world));
 }
 
-async fn written(world: &TestWorld, replicas: usize) -> (Mirror, TestVolume) {
+async fn written(world: &SimWorld, replicas: usize) -> (Mirror, TestVolume) {
     let mirror = Mirror::new(world, replicas);
     let volume = mirror.open().await;
     write(world, &shard(&volume), 0, blocks(0, 8), 1).await;
@@ -30,7 +31,7 @@ async fn written(world: &TestWorld, replicas: usize) -> (Mirror, TestVolume) {
 }
 
 /// Returns a mirror whose second replica has missed a write of 2 to `block`, and is ready to return.
-async fn degraded(world: &TestWorld, block: u32) -> (Mirror, TestVolume) {
+async fn degraded(world: &SimWorld, block: u32) -> (Mirror, TestVolume) {
     let (mirror, volume) = written(world, 2).await;
     mirror.peers[1].set_behavior(Behavior::Stopped);
     write(world, &shard(&volume), 0, blocks(block, 1), 2).await;
@@ -193,7 +194,7 @@ fn lost_block_is_listed_again_after_a_takeover_and_healed_by_a_write() {
 }
 
 /// Makes the last replica miss a write of 2 to [`BLOCK`] without any trace.
-async fn diverged(world: &TestWorld, replicas: usize) -> (Mirror, TestVolume) {
+async fn diverged(world: &SimWorld, replicas: usize) -> (Mirror, TestVolume) {
     let (mirror, volume) = written(world, replicas).await;
     write(world, &shard(&volume), 0, blocks(BLOCK, 1), 2).await;
     mirror.peers[replicas - 1].roll_back(0, BLOCK, 1);

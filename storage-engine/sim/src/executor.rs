@@ -7,9 +7,9 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fmt;
-use std::future::{Future, poll_fn};
+use std::future::{Future, pending, poll_fn};
 use std::panic::Location;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -86,6 +86,12 @@ struct Task {
     future: Option<Pin<Box<dyn Future<Output = ()>>>>,
 }
 
+/// The future that ends a run. It may borrow from the caller, so its task holds only a placeholder.
+struct Main<'a> {
+    task: Option<TaskId>,
+    future: Pin<&'a mut dyn Future<Output = ()>>,
+}
+
 /// A scheduled action.
 pub(crate) enum TimerAction {
     Wake(Waker),
@@ -108,6 +114,7 @@ struct Inner {
     now_ns: Cell<u64>,
     steps: Cell<u64>,
     has_latency_spikes: Cell<bool>,
+    is_ordered: Cell<bool>,
     next_id: Cell<u64>,
     current: Cell<ProcessId>,
     random: RefCell<Random>,
@@ -135,19 +142,28 @@ impl Simulation {
     /// Default step limit of a run.
     pub const STEPS_MAX: u64 = 2_000_000;
 
-    /// Creates a run for a test, with the bugs in `ASHLAR_BUGS` injected. That is how `ops/scripts/check-bugs` shows
-    /// that the test detects them.
+    /// Creates a run for a test, with [`Self::bugs_from_environment`] injected.
+    pub fn new(seed: u64) -> Self {
+        Self::with_limit(seed, Self::bugs_from_environment(), Self::STEPS_MAX)
+    }
+
+    /// Returns the bugs in `ASHLAR_BUGS`, with which `ops/scripts/check-bugs` shows that a test detects them.
     ///
     /// # Panics
     /// Panics if the variable names an unknown bug.
-    pub fn new(seed: u64) -> Self {
-        let bugs = std::env::var("ASHLAR_BUGS").unwrap_or_default().parse().expect("ASHLAR_BUGS names bugs");
-        Self::with_limit(seed, bugs, Self::STEPS_MAX)
+    pub fn bugs_from_environment() -> Bugs {
+        std::env::var("ASHLAR_BUGS").unwrap_or_default().parse().expect("ASHLAR_BUGS names bugs")
     }
 
     /// Stops the rare long delays between cores and on the network, which would dominate a latency measurement.
     pub fn disable_latency_spikes(&self) {
         self.inner.has_latency_spikes.set(false);
+    }
+
+    /// Polls tasks in the order in which they were woken, and lets no time pass while any is ready. For tests that
+    /// arrange one interleaving.
+    pub fn schedule_in_order(&self) {
+        self.inner.is_ordered.set(true);
     }
 
     /// Counts one occurrence of a situation or check, to show that the runs reach it.
@@ -173,6 +189,7 @@ impl Simulation {
             now_ns: Cell::new(1_000_000_000),
             steps: Cell::new(0),
             has_latency_spikes: Cell::new(true),
+            is_ordered: Cell::new(false),
             next_id: Cell::new(0),
             current: Cell::new(ProcessId::SCENARIO),
             random: RefCell::new(Random::new(seed)),
@@ -323,9 +340,9 @@ impl Simulation {
         process: ProcessId,
         spawned_at: &'static Location<'static>,
         future: impl Future<Output = ()> + 'static,
-    ) {
+    ) -> Option<TaskId> {
         if !self.process(process).is_alive() {
-            return;
+            return None;
         }
         let task = self.fresh_id();
         let signal = Arc::new(TaskWaker {
@@ -342,6 +359,7 @@ impl Simulation {
         };
         self.inner.tasks.borrow_mut().insert(task, entry);
         signal.wake();
+        Some(task)
     }
 
     fn fresh_id(&self) -> u64 {
@@ -405,17 +423,14 @@ impl Simulation {
 
     /// Runs the simulation until `main` returns. `main` runs in the scenario's process.
     #[track_caller]
-    pub fn run<T: 'static>(&self, main: impl Future<Output = T> + 'static) -> Result<T, RunError> {
-        let result = Rc::new(RefCell::new(None));
-        let store = Rc::clone(&result);
-        self.spawn(ProcessId::SCENARIO, Location::caller(), async move {
-            let value = main.await;
-            *store.borrow_mut() = Some(value);
-        });
-        log::traced(self, || self.run_until(&result))
+    pub fn run<T>(&self, main: impl Future<Output = T>) -> Result<T, RunError> {
+        let result = RefCell::new(None);
+        let future = pin!(async { drop(result.replace(Some(main.await))) });
+        let mut main = Main { task: self.spawn(ProcessId::SCENARIO, Location::caller(), pending()), future };
+        log::traced(self, || self.run_until(&mut main, &result))
     }
 
-    fn run_until<T>(&self, result: &RefCell<Option<T>>) -> Result<T, RunError> {
+    fn run_until<T>(&self, main: &mut Main<'_>, result: &RefCell<Option<T>>) -> Result<T, RunError> {
         loop {
             if let Some(message) = self.inner.failed.borrow_mut().take() {
                 return Err(RunError::Failed(message));
@@ -426,7 +441,7 @@ impl Simulation {
             if self.steps() >= self.inner.steps_max {
                 return Err(RunError::StepLimit { steps: self.steps(), tasks: self.task_names() });
             }
-            if !self.step() {
+            if !self.step(main) {
                 return Err(RunError::Deadlock { waiting: self.task_names() });
             }
         }
@@ -441,7 +456,7 @@ impl Simulation {
     }
 
     /// Advances the simulation by one step. Returns `false` if nothing can run.
-    fn step(&self) -> bool {
+    fn step(&self, main: &mut Main<'_>) -> bool {
         self.fire_due();
         let steps = self.steps();
         for queue in [&self.inner.by_step, &self.inner.yielded] {
@@ -450,7 +465,7 @@ impl Simulation {
             }
         }
         if let Some(task) = self.choose() {
-            self.poll(task);
+            self.poll(task, main);
             return true;
         }
         if let Some(waker) = pop_until(&self.inner.yielded, u64::MAX) {
@@ -475,11 +490,14 @@ impl Simulation {
         if ready.is_empty() {
             return None;
         }
+        if self.inner.is_ordered.get() {
+            return Some(ready.remove(0));
+        }
         let index = self.inner.random.borrow_mut().index(ready.len());
         Some(ready.swap_remove(index))
     }
 
-    fn poll(&self, id: TaskId) {
+    fn poll(&self, id: TaskId, main: &mut Main<'_>) {
         let taken = self.inner.tasks.borrow_mut().get_mut(&id).and_then(|task| {
             task.signal.queued.store(false, Ordering::Relaxed);
             let future = task.future.take()?;
@@ -499,9 +517,14 @@ impl Simulation {
         self.inner.trace.borrow_mut().hash_value(id);
         self.inner.current.set(process.id());
         process.read_clock(self.now_ns());
-        let ended = future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();
-        let elapsed = self.inner.random.borrow_mut().below(POLL_NS_MAX);
-        self.inner.now_ns.set(self.now_ns() + elapsed);
+        let context = &mut Context::from_waker(&waker);
+        let ended = match main.task == Some(id) {
+            true => main.future.as_mut().poll(context).is_ready(),
+            false => future.as_mut().poll(context).is_ready(),
+        };
+        if !self.inner.is_ordered.get() {
+            self.inner.now_ns.set(self.now_ns() + self.inner.random.borrow_mut().below(POLL_NS_MAX));
+        }
         if ended {
             let task = self.inner.tasks.borrow_mut().remove(&id);
             drop(task);

@@ -38,6 +38,15 @@ impl SimWorld {
         &self.simulation
     }
 
+    /// Runs the simulation until `test` returns.
+    ///
+    /// # Panics
+    /// Panics if the run fails.
+    #[track_caller]
+    pub fn run<T>(&self, test: impl Future<Output = T>) -> T {
+        self.simulation.run(test).unwrap_or_else(|error| panic!("{}{error}", self.simulation.trace_tail(20)))
+    }
+
     /// Returns the ID of this world's process.
     pub fn process(&self) -> ProcessId {
         self.process.id()

@@ -366,7 +366,7 @@ fn hung_device_resumes_and_failed_device_returns_errors() {
         assert!(read(&world, &disk, 9).await.is_err());
         device.recover();
         assert_eq!(read(&world, &disk, 9).await, Ok(1));
-        device.shrink(9);
+        device.resize(9);
         assert!(read(&world, &disk, 9).await.is_err());
     });
 }

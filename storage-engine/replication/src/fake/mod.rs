@@ -1,13 +1,14 @@
-//! Fakes for unit tests: a virtual-time world, in-memory replicas and an in-memory membership service.
+//! Fakes for unit tests: in-memory replicas and an in-memory membership service.
 
 pub(crate) mod peer;
-pub(crate) mod world;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Buffer, World};
+use ashlar_sim::buffer::{SimBuffer, SimData};
+use ashlar_sim::{SimWorld, Simulation};
 use ashlar_store::lane::ReadData;
 use ashlar_store::{Blocks, SegmentId};
 use uuid::Uuid;
@@ -19,10 +20,16 @@ use crate::shard::{Limits, Shard};
 use crate::volume::{OpenSegment, Volume};
 
 pub(crate) use peer::{Behavior, MemoryPeer};
-pub(crate) use world::{Bytes, SharedBytes, TestWorld};
+
+/// Returns a world that runs tasks in a fixed order.
+pub(crate) fn ordered_world() -> SimWorld {
+    let simulation = Simulation::with_limit(1, Simulation::bugs_from_environment(), 10_000_000);
+    simulation.schedule_in_order();
+    simulation.world()
+}
 
 pub(crate) struct MemoryMembership {
-    world: TestWorld,
+    world: SimWorld,
     pub(crate) set: RefCell<InSyncSet>,
     /// Latency of each request.
     pub(crate) delay: Cell<Duration>,
@@ -91,11 +98,11 @@ impl Membership for MemoryMembership {
     }
 }
 
-pub(crate) type TestVolume = Volume<TestWorld, MemoryPeer, MemoryMembership>;
+pub(crate) type TestVolume = Volume<SimWorld, MemoryPeer, MemoryMembership>;
 
 /// A volume of one segment with one shard, and its replicas.
 pub(crate) struct Mirror {
-    pub(crate) world: TestWorld,
+    pub(crate) world: SimWorld,
     pub(crate) membership: Rc<MemoryMembership>,
     pub(crate) peers: Vec<Rc<MemoryPeer>>,
     pub(crate) epoch: Cell<u32>,
@@ -114,7 +121,7 @@ pub(crate) fn blocks(first: u32, count: u32) -> Blocks {
 }
 
 impl Mirror {
-    pub(crate) fn new(world: &TestWorld, replicas: usize) -> Self {
+    pub(crate) fn new(world: &SimWorld, replicas: usize) -> Self {
         let members = (0..replicas).map(replica).collect();
         Self {
             world: world.clone(),
@@ -182,24 +189,24 @@ impl Mirror {
     }
 }
 
-pub(crate) type TestShard = Shard<TestWorld, MemoryPeer>;
+pub(crate) type TestShard = Shard<SimWorld, MemoryPeer>;
 
 pub(crate) fn shard(volume: &TestVolume) -> TestShard {
     volume.shard(0, 0).expect("shard is open").clone()
 }
 
-pub(crate) async fn data(world: &TestWorld, count: u32, fill: u8) -> SharedBytes {
+pub(crate) async fn data(world: &SimWorld, count: u32, fill: u8) -> SimData {
     let mut buffer = world.buffer(count as usize).await;
     buffer.fill(fill);
     buffer.freeze()
 }
 
-pub(crate) async fn write(world: &TestWorld, shard: &TestShard, extent: u32, range: Blocks, fill: u8) {
+pub(crate) async fn write(world: &SimWorld, shard: &TestShard, extent: u32, range: Blocks, fill: u8) {
     let data = data(world, range.count(), fill).await;
     shard.write(extent, range, data).await.expect("write blocks");
 }
 
-pub(crate) fn first_byte(data: ReadData<Bytes>) -> u8 {
+pub(crate) fn first_byte(data: ReadData<SimBuffer>) -> u8 {
     match data {
         ReadData::Zeroes => 0,
         ReadData::Buffer(buffer) => {
@@ -210,7 +217,7 @@ pub(crate) fn first_byte(data: ReadData<Bytes>) -> u8 {
 }
 
 #[track_caller]
-pub(crate) fn assert_holds(property: impl AsyncFn(&TestWorld) -> bool) {
-    let world = TestWorld::default();
+pub(crate) fn assert_holds(property: impl AsyncFn(&SimWorld) -> bool) {
+    let world = ordered_world();
     assert!(world.run(property(&world)));
 }

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use ashlar_io::sync::Notify;
 use ashlar_io::{BLOCK_BYTES, Instant, World};
+use ashlar_sim::SimWorld;
+use ashlar_sim::buffer::{SimBuffer, SimData};
 use ashlar_store::lane::{
     BufferSource, ExtentReport, Footprint, Order, Origin, ReadData, Retention, TailKind, TailRecord, Verdict,
     ViewUsage,
@@ -14,7 +16,6 @@ use ashlar_store::lane::{
 use ashlar_store::{Blocks, Checksum, Checksummer, Delta, EXTENT_BLOCKS, ExtentId, SegmentId, Version};
 use uuid::Uuid;
 
-use super::world::{Bytes, SharedBytes, TestWorld};
 use crate::digest::{self, Digest};
 use crate::peer::{
     Condition, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom, ReclaimStep, ReplicaReport,
@@ -40,7 +41,7 @@ struct Extent {
 }
 
 pub(crate) struct MemoryPeer {
-    world: TestWorld,
+    world: SimWorld,
     segment: SegmentId,
     extents: RefCell<BTreeMap<u32, Extent>>,
     tail: RefCell<Vec<TailRecord>>,
@@ -75,7 +76,7 @@ pub(crate) struct MemoryPeer {
 }
 
 impl MemoryPeer {
-    pub(crate) fn new(world: &TestWorld, segment: SegmentId) -> Rc<Self> {
+    pub(crate) fn new(world: &SimWorld, segment: SegmentId) -> Rc<Self> {
         Rc::new(Self {
             world: world.clone(),
             segment,
@@ -195,7 +196,7 @@ impl MemoryPeer {
         ExtentId { segment: self.segment, index: extent }
     }
 
-    fn apply_now(&self, update: &Update<SharedBytes>) -> Result<(), PeerError> {
+    fn apply_now(&self, update: &Update<SimData>) -> Result<(), PeerError> {
         let mut extents = self.extents.borrow_mut();
         let full = extents.len() >= self.capacity.get();
         let kind = match &update.kind {
@@ -254,7 +255,7 @@ impl MemoryPeer {
     }
 }
 
-impl Peer<TestWorld> for MemoryPeer {
+impl Peer<SimWorld> for MemoryPeer {
     async fn report(&self) -> Result<ReplicaReport, PeerError> {
         let committed = self.committed.get();
         let extents = self.extents.borrow();
@@ -274,7 +275,7 @@ impl Peer<TestWorld> for MemoryPeer {
         })
     }
 
-    async fn apply(&self, update: &Update<SharedBytes>) -> Result<(), PeerError> {
+    async fn apply(&self, update: &Update<SimData>) -> Result<(), PeerError> {
         assert_eq!(update.delta, None, "{PLAIN_ONLY}");
         let blocks = match &update.kind {
             UpdateKind::Write { blocks, .. } | UpdateKind::Zero(blocks) | UpdateKind::Erase(blocks) => {
@@ -305,8 +306,8 @@ impl Peer<TestWorld> for MemoryPeer {
         scope: Scope,
         extent: u32,
         blocks: Blocks,
-        memory: BufferSource<Bytes>,
-    ) -> Result<ReadData<Bytes>, PeerError> {
+        memory: BufferSource<SimBuffer>,
+    ) -> Result<ReadData<SimBuffer>, PeerError> {
         self.reads.set(self.reads.get() + 1);
         if let BufferSource::Pool = memory {
             drop(self.world.buffer(1).await);
@@ -343,7 +344,7 @@ impl Peer<TestWorld> for MemoryPeer {
         scope: Scope,
         extent: u32,
         blocks: Blocks,
-    ) -> Result<(Bytes, Vec<Checksum>), PeerError> {
+    ) -> Result<(SimBuffer, Vec<Checksum>), PeerError> {
         assert_eq!(scope, Scope::Plain, "{PLAIN_ONLY}");
         if self.bad_sectors.borrow().range((extent, blocks.first())..(extent, blocks.end())).next().is_some()
         {

@@ -5,11 +5,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::{Buffer, World};
+use ashlar_sim::SimWorld;
+use ashlar_sim::buffer::SimData;
 use ashlar_store::lane::{Order, Origin};
 use ashlar_store::{Blocks, Checksummer, ExtentId, Version};
 
 use crate::fake::{
-    Behavior, Mirror, TestWorld, assert_holds, blocks, first_byte, replica, segment, shard, write,
+    Behavior, Mirror, assert_holds, blocks, first_byte, ordered_world, replica, segment, shard, write,
 };
 use crate::peer::{Condition, Peer, Update, UpdateKind};
 use crate::recovery::OpenError;
@@ -17,19 +19,14 @@ use crate::recovery::OpenError;
 const MS: Duration = Duration::from_millis(1);
 
 /// Simulates an update that reached only one replica before a crash.
-async fn apply_to_one(
-    mirror: &Mirror,
-    index: usize,
-    sequence: u64,
-    kind: UpdateKind<crate::fake::SharedBytes>,
-) {
+async fn apply_to_one(mirror: &Mirror, index: usize, sequence: u64, kind: UpdateKind<SimData>) {
     let version = Version { epoch: mirror.epoch.get(), sequence };
     let update =
         Update { extent: 0, delta: None, version, origin: Origin::Shard, order: Order::Parallel, kind };
     mirror.peers[index].apply(&update).await.expect("apply update");
 }
 
-async fn write_update(world: &TestWorld, range: Blocks, fill: u8) -> UpdateKind<crate::fake::SharedBytes> {
+async fn write_update(world: &SimWorld, range: Blocks, fill: u8) -> UpdateKind<SimData> {
     let mut buffer = world.buffer(range.count() as usize).await;
     buffer.fill(fill);
     let checksummer = Checksummer::new(ExtentId { segment: segment(), index: 0 });
@@ -39,7 +36,7 @@ async fn write_update(world: &TestWorld, range: Blocks, fill: u8) -> UpdateKind<
 
 #[test]
 fn partially_replicated_writes_are_equalized_on_open() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 3);
         let volume = mirror.open().await;
@@ -58,7 +55,7 @@ fn partially_replicated_writes_are_equalized_on_open() {
 
 #[test]
 fn older_data_does_not_replace_that_of_a_failed_replica_that_must_stay() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         write(&world, &shard(&mirror.open().await), 0, blocks(0, 1), 1).await;
@@ -81,7 +78,7 @@ fn older_data_does_not_replace_that_of_a_failed_replica_that_must_stay() {
 
 #[test]
 fn clean_shard_opens_without_writing() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -125,7 +122,7 @@ fn watermark_does_not_advance_until_equalization_completes() {
 
 #[test]
 fn open_tolerates_hang_during_checksum_request() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         drop(mirror.open().await);
@@ -144,7 +141,7 @@ fn open_tolerates_hang_during_checksum_request() {
 
 #[test]
 fn a_free_that_reached_one_replica_frees_all() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -158,7 +155,7 @@ fn a_free_that_reached_one_replica_frees_all() {
 
 #[test]
 fn zeroing_that_reached_one_replica_reaches_all() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -172,7 +169,7 @@ fn zeroing_that_reached_one_replica_reaches_all() {
 
 #[test]
 fn corrupt_newest_version_falls_back_to_older_one() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -188,7 +185,7 @@ fn corrupt_newest_version_falls_back_to_older_one() {
 
 #[test]
 fn replica_with_truncated_journal_is_removed() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -204,7 +201,7 @@ fn replica_with_truncated_journal_is_removed() {
 
 #[test]
 fn incomplete_replica_is_removed_unless_last() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         mirror.peers[0].condition.set(Condition::Incomplete);
@@ -219,7 +216,7 @@ fn incomplete_replica_is_removed_unless_last() {
 
 #[test]
 fn missing_replica_is_removed_unless_last() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let _volume = mirror.open_with(&[1]).await.expect("open with one replica");
@@ -232,7 +229,7 @@ fn missing_replica_is_removed_unless_last() {
 
 #[test]
 fn no_replica_is_removed_when_all_are_unusable() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         write(&world, &shard(&mirror.open().await), 0, blocks(0, 2), 1).await;
@@ -251,7 +248,7 @@ fn no_replica_is_removed_when_all_are_unusable() {
 
 #[test]
 fn epoch_cannot_be_reused() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -265,7 +262,7 @@ fn epoch_cannot_be_reused() {
 
 #[test]
 fn replica_failing_during_open_is_removed() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -282,7 +279,7 @@ fn replica_failing_during_open_is_removed() {
 
 #[test]
 fn abandoned_sequence_numbers_are_not_gaps() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;

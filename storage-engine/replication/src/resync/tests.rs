@@ -4,10 +4,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::World;
+use ashlar_sim::SimWorld;
 use ashlar_store::Blocks;
 
 use crate::fake::{
-    Behavior, MemoryPeer, Mirror, TestVolume, TestWorld, assert_holds, blocks, data, first_byte, replica,
+    Behavior, MemoryPeer, Mirror, TestVolume, assert_holds, blocks, data, first_byte, ordered_world, replica,
     segment, shard, write,
 };
 use crate::member::Role;
@@ -18,7 +19,7 @@ use crate::status::ReplicaState;
 const MS: Duration = Duration::from_millis(1);
 
 /// Returns a mirror with three written extents whose second replica is out of sync.
-async fn degraded(world: &TestWorld) -> (Mirror, TestVolume) {
+async fn degraded(world: &SimWorld) -> (Mirror, TestVolume) {
     let mirror = Mirror::new(world, 2);
     let volume = mirror.open().await;
     let shard = shard(&volume);
@@ -31,7 +32,7 @@ async fn degraded(world: &TestWorld) -> (Mirror, TestVolume) {
     (mirror, volume)
 }
 
-async fn wait_until_joining(world: &TestWorld, volume: &TestVolume) {
+async fn wait_until_joining(world: &SimWorld, volume: &TestVolume) {
     while shard(volume).0.member(replica(1)).is_none_or(|member| member.role.get() != Role::Joining) {
         world.sleep(MS / 10).await;
     }
@@ -54,7 +55,7 @@ fn content(peer: &MemoryPeer) -> Vec<u8> {
 
 #[test]
 fn resync_applies_missed_writes_zeroes_and_frees() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let (mirror, volume) = degraded(&world).await;
         let shard = shard(&volume);
@@ -74,7 +75,7 @@ fn resync_applies_missed_writes_zeroes_and_frees() {
 
 #[test]
 fn full_replica_reports_failure_until_space_is_available() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let (mirror, volume) = degraded(&world).await;
         write(&world, &shard(&volume), 3, blocks(0, 1), 3).await;
@@ -99,7 +100,7 @@ fn full_replica_reports_failure_until_space_is_available() {
 
 #[test]
 fn the_base_is_frozen_until_the_replica_is_in_sync() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
@@ -125,7 +126,7 @@ fn the_base_is_frozen_until_the_replica_is_in_sync() {
 
 #[test]
 fn extents_are_freed_before_copying() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -147,7 +148,7 @@ fn extents_are_freed_before_copying() {
 
 #[test]
 fn addition_survives_lost_response() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
@@ -160,7 +161,7 @@ fn addition_survives_lost_response() {
 
 #[test]
 fn new_replica_is_fully_rebuilt() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let (mirror, volume) = degraded(&world).await;
         let fresh = MemoryPeer::new(&world, segment());
@@ -173,7 +174,7 @@ fn new_replica_is_fully_rebuilt() {
 
 #[test]
 fn detached_replica_is_released_and_can_be_replaced() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -196,7 +197,7 @@ fn detached_replica_is_released_and_can_be_replaced() {
 
 #[test]
 fn detaching_a_replica_ends_its_resync() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
@@ -213,7 +214,7 @@ fn detaching_a_replica_ends_its_resync() {
 #[test]
 fn replica_that_is_detached_while_its_updates_drain_stays_detached() {
     for is_reopened in [false, true] {
-        let world = TestWorld::default();
+        let world = ordered_world();
         world.run(async {
             let mirror = Mirror::new(&world, 2);
             let volume = mirror.open().await;
@@ -237,7 +238,7 @@ fn replica_that_is_detached_while_its_updates_drain_stays_detached() {
 
 #[test]
 fn failure_on_one_shard_releases_the_slots_on_the_others() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 1);
         let volume = mirror.open_shards(2).await;
@@ -254,7 +255,7 @@ fn failure_on_one_shard_releases_the_slots_on_the_others() {
 
 #[test]
 fn resync_racing_with_removal_does_not_diverge() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -282,7 +283,7 @@ fn resync_racing_with_removal_does_not_diverge() {
 
 #[test]
 fn reverted_write_is_resynced_from_source_that_missed_it() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 3);
         let volume = mirror.open().await;
@@ -306,7 +307,7 @@ fn reverted_write_is_resynced_from_source_that_missed_it() {
 
 #[test]
 fn copies_never_overtake_writes() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let (mirror, volume) = degraded(&world).await;
         let shard = shard(&volume);
@@ -346,7 +347,7 @@ fn frees_never_overtake_writes() {
 
 #[test]
 fn digest_detects_checksum_collision() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
@@ -361,7 +362,7 @@ fn digest_detects_checksum_collision() {
 
 #[test]
 fn resync_retries_after_replica_failure() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
@@ -380,7 +381,7 @@ fn resync_retries_after_replica_failure() {
 
 #[test]
 fn hang_during_resync_delays_writes_without_failing_them() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
@@ -401,7 +402,7 @@ fn hang_during_resync_delays_writes_without_failing_them() {
 
 #[test]
 fn addition_is_retried_during_membership_outage() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
@@ -414,7 +415,7 @@ fn addition_is_retried_during_membership_outage() {
 
 #[test]
 fn corrupt_source_block_is_repaired_from_returning_replica() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
@@ -427,7 +428,7 @@ fn corrupt_source_block_is_repaired_from_returning_replica() {
 
 #[test]
 fn write_rejected_by_last_replica_is_rolled_back_on_resyncing_replica() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
@@ -448,7 +449,7 @@ fn write_rejected_by_last_replica_is_rolled_back_on_resyncing_replica() {
 
 #[test]
 fn copies_from_a_single_replica_do_not_wait_for_their_records() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
@@ -460,7 +461,7 @@ fn copies_from_a_single_replica_do_not_wait_for_their_records() {
 
 #[test]
 fn destination_stays_out_of_single_replica_mode_when_a_source_fails() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 3);
         let volume = mirror.open().await;
@@ -489,7 +490,7 @@ fn destination_stays_out_of_single_replica_mode_when_a_source_fails() {
 
 #[test]
 fn write_that_only_a_joining_replica_accepted_is_hidden_until_the_other_is_removed() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let (mirror, volume) = degraded(&world).await;
         let shard = shard(&volume);
@@ -517,7 +518,7 @@ fn write_that_only_a_joining_replica_accepted_is_hidden_until_the_other_is_remov
 
 #[test]
 fn write_that_only_a_joining_replica_accepted_is_undone_if_the_other_recovers() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
@@ -537,7 +538,7 @@ fn write_that_only_a_joining_replica_accepted_is_undone_if_the_other_recovers() 
 
 #[test]
 fn lost_block_does_not_revert_to_stale_data() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
@@ -553,7 +554,7 @@ fn lost_block_does_not_revert_to_stale_data() {
 
 #[test]
 fn resync_overwrites_unjournaled_data() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -569,7 +570,7 @@ fn resync_overwrites_unjournaled_data() {
 
 #[test]
 fn rolled_back_source_does_not_overwrite_newer_replica() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mut mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -590,7 +591,7 @@ fn rolled_back_source_does_not_overwrite_newer_replica() {
 
 #[test]
 fn status_reports_out_of_sync_and_resyncing_replicas() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let (mirror, volume) = degraded(&world).await;
         let state = |volume: &TestVolume| volume.status().segments[0].replicas[&replica(1)].clone();
@@ -618,7 +619,7 @@ fn status_reports_out_of_sync_and_resyncing_replicas() {
 
 #[test]
 fn resync_respects_rate_limit() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
@@ -631,7 +632,7 @@ fn resync_respects_rate_limit() {
 
 #[test]
 fn removing_the_rate_limit_ends_a_wait_for_it() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
@@ -673,7 +674,7 @@ fn missed_discards_are_resynced_despite_a_later_update() {
 #[test]
 fn losing_the_race_to_join_does_not_repeat_the_resync() {
     let reads_and_epoch = |is_concurrent: bool| {
-        let world = TestWorld::default();
+        let world = ordered_world();
         world.run(async {
             let mirror = Mirror::new(&world, 3);
             let volume = mirror.open_with(&[0]).await.expect("open with one replica");
@@ -696,7 +697,7 @@ fn losing_the_race_to_join_does_not_repeat_the_resync() {
 
 #[test]
 fn replica_that_misses_a_write_after_the_comparison_is_compared_again() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);

@@ -4,11 +4,12 @@ use std::pin::pin;
 use std::time::Duration;
 
 use ashlar_io::World;
+use ashlar_sim::SimWorld;
 use ashlar_store::Blocks;
 use futures_util::future::{Either, join, select};
 
 use super::Position;
-use crate::fake::{Behavior, Mirror, TestVolume, TestWorld, blocks, shard, write};
+use crate::fake::{Behavior, Mirror, TestVolume, blocks, ordered_world, shard, write};
 
 const MS: Duration = Duration::from_millis(1);
 const FAST: u64 = 1 << 40;
@@ -17,7 +18,7 @@ const BEGIN: Position = Position { segment: 0, extent: 0 };
 const MIRRORED_EXTENT_BYTES: u64 = 2 * (4 << 20);
 
 /// Returns a two-replica mirror with the first 8 blocks of `extents` extents written.
-async fn filled(world: &TestWorld, extents: u32) -> (Mirror, TestVolume) {
+async fn filled(world: &SimWorld, extents: u32) -> (Mirror, TestVolume) {
     let mirror = Mirror::new(world, 2);
     let volume = mirror.open().await;
     for extent in 0..extents {
@@ -28,7 +29,7 @@ async fn filled(world: &TestWorld, extents: u32) -> (Mirror, TestVolume) {
 
 #[test]
 fn scrub_verifies_and_repairs_all_replicas() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let (mirror, volume) = filled(&world, 3).await;
         mirror.peers[0].corrupt(0, 3);
@@ -45,7 +46,7 @@ fn scrub_verifies_and_repairs_all_replicas() {
 
 #[test]
 fn unallocated_extents_are_skipped() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let (mirror, volume) = filled(&world, 2).await;
         shard(&volume).clear(0, Blocks::ALL).await.expect("free extent");
@@ -58,7 +59,7 @@ fn unallocated_extents_are_skipped() {
 
 #[test]
 fn lost_blocks_are_counted_and_the_rest_is_verified() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let (mirror, volume) = filled(&world, 2).await;
         mirror.peers[0].corrupt(0, 3);
@@ -74,7 +75,7 @@ fn lost_blocks_are_counted_and_the_rest_is_verified() {
 
 #[test]
 fn interrupted_pass_resumes() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let (mirror, volume) = filled(&world, 6).await;
         // An extent takes 64 ms.
@@ -97,7 +98,7 @@ fn interrupted_pass_resumes() {
 
 #[test]
 fn scrub_respects_rate_limit() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let (_mirror, volume) = filled(&world, 4).await;
         let started = world.now();
@@ -110,7 +111,7 @@ fn scrub_respects_rate_limit() {
 
 #[test]
 fn concurrent_writes_are_not_reported_as_corruption() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let (mirror, volume) = filled(&world, 2).await;
         mirror.peers[0].delay.set(MS);
@@ -130,7 +131,7 @@ fn concurrent_writes_are_not_reported_as_corruption() {
 
 #[test]
 fn scrub_continues_after_replica_failure() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let (mirror, volume) = filled(&world, 2).await;
         mirror.peers[1].set_behavior(Behavior::Stopped);

@@ -5,23 +5,19 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::World;
+use ashlar_sim::{ProcessSettings, SimWorld};
 use ashlar_store::Blocks;
 use ashlar_store::lane::Order;
 use uuid::Uuid;
 
-use crate::fake::{Behavior, Mirror, TestWorld, blocks, data, first_byte, replica, shard, write};
+use crate::fake::{Behavior, Mirror, blocks, data, first_byte, ordered_world, replica, shard, write};
 use crate::peer::{Location, PeerError};
 use crate::shard::{ByteRange, ShardError};
 
 const MS: Duration = Duration::from_millis(1);
 
 /// Spawns a write. The returned cell receives its completion time in virtual nanoseconds.
-fn start(
-    world: &TestWorld,
-    shard: &crate::fake::TestShard,
-    range: Blocks,
-    fill: u8,
-) -> Rc<Cell<Option<u64>>> {
+fn start(world: &SimWorld, shard: &crate::fake::TestShard, range: Blocks, fill: u8) -> Rc<Cell<Option<u64>>> {
     let done = Rc::new(Cell::new(None));
     let (world2, shard, completed_at) = (world.clone(), shard.clone(), Rc::clone(&done));
     world.spawn(async move {
@@ -34,7 +30,7 @@ fn start(
 
 #[test]
 fn write_completes_after_all_replicas_accept() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 3);
         let volume = mirror.open().await;
@@ -50,7 +46,7 @@ fn write_completes_after_all_replicas_accept() {
 
 #[test]
 fn overlapping_writes_apply_in_order_on_all_replicas() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -70,7 +66,7 @@ fn overlapping_writes_apply_in_order_on_all_replicas() {
 
 #[test]
 fn slow_write_does_not_block_other_ranges() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -91,7 +87,7 @@ fn slow_write_does_not_block_other_ranges() {
 
 #[test]
 fn dropped_write_runs_to_completion() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -114,7 +110,7 @@ fn dropped_write_runs_to_completion() {
 
 #[test]
 fn transient_errors_do_not_remove_replica() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -127,7 +123,7 @@ fn transient_errors_do_not_remove_replica() {
 
 #[test]
 fn writes_wait_for_the_removal_of_a_failed_member_and_do_not_fail() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -147,7 +143,7 @@ fn writes_wait_for_the_removal_of_a_failed_member_and_do_not_fail() {
 
 #[test]
 fn hung_replica_is_removed_within_five_seconds() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -163,7 +159,7 @@ fn hung_replica_is_removed_within_five_seconds() {
 
 #[test]
 fn process_stall_does_not_time_out_replicas() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -173,7 +169,7 @@ fn process_stall_does_not_time_out_replicas() {
         }
         let done = start(&world, &shard, blocks(0, 1), 5);
         world.sleep(500 * MS).await;
-        world.stall(60_000 * MS);
+        world.simulation().suspend(world.process(), 60_000 * MS);
         while done.get().is_none() {
             assert!(volume.symptoms(Duration::from_secs(5)).blocking.is_empty());
             world.sleep(100 * MS).await;
@@ -188,7 +184,7 @@ fn process_stall_does_not_time_out_replicas() {
 
 #[test]
 fn read_fails_over_from_hung_replica() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -204,7 +200,7 @@ fn read_fails_over_from_hung_replica() {
 
 #[test]
 fn last_replica_is_never_removed() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -222,7 +218,7 @@ fn last_replica_is_never_removed() {
 /// Even a read of unwritten blocks needs a lease, because another primary could have written them.
 #[test]
 fn read_fails_if_last_replica_cannot_renew_lease() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 1);
         let volume = mirror.open().await;
@@ -241,7 +237,7 @@ fn read_fails_if_last_replica_cannot_renew_lease() {
 
 #[test]
 fn out_of_space_write_is_rolled_back() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -265,7 +261,7 @@ fn out_of_space_write_is_rolled_back() {
 
 #[test]
 fn rollback_completes_if_full_replica_is_removed() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -290,7 +286,7 @@ fn rollback_completes_if_full_replica_is_removed() {
 
 #[test]
 fn full_file_system_removes_replica_or_fails_allocating_writes() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -317,7 +313,7 @@ fn full_file_system_removes_replica_or_fails_allocating_writes() {
 
 #[test]
 fn a_read_waits_for_the_write_that_it_overlaps() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -334,7 +330,7 @@ fn a_read_waits_for_the_write_that_it_overlaps() {
 
 #[test]
 fn concurrent_read_does_not_expose_incomplete_write() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -364,7 +360,7 @@ fn concurrent_read_does_not_expose_incomplete_write() {
 
 #[test]
 fn reads_are_balanced_across_replicas() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -381,7 +377,7 @@ fn reads_are_balanced_across_replicas() {
 
 #[test]
 fn reads_use_the_nearest_replica_until_it_is_overloaded() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 3);
         mirror.peers[0].location.set(Location::Remote { instance: Uuid::nil() });
@@ -406,7 +402,7 @@ fn reads_use_the_nearest_replica_until_it_is_overloaded() {
 #[test]
 fn flush_visits_only_dirty_shards_with_volatile_caches() {
     for (is_volatile, expected) in [(true, 1), (false, 0)] {
-        let world = TestWorld::default();
+        let world = ordered_world();
         world.run(async {
             let mirror = Mirror::new(&world, 2);
             mirror.peers[0].is_volatile.set(is_volatile);
@@ -424,7 +420,7 @@ fn flush_visits_only_dirty_shards_with_volatile_caches() {
 
 #[test]
 fn shard_stays_dirty_after_a_concurrent_write_or_a_failed_flush() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 1);
         let peer = &mirror.peers[0];
@@ -446,7 +442,7 @@ fn shard_stays_dirty_after_a_concurrent_write_or_a_failed_flush() {
 
 #[test]
 fn read_repairs_corrupt_blocks() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -465,7 +461,7 @@ fn read_repairs_corrupt_blocks() {
 
 #[test]
 fn read_error_lists_exactly_the_lost_blocks() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -484,7 +480,7 @@ fn read_error_lists_exactly_the_lost_blocks() {
 
 #[test]
 fn sub_block_writes_are_atomic() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -509,7 +505,7 @@ fn sub_block_writes_are_atomic() {
 
 #[test]
 fn compare_and_write_has_no_effect_on_miscompare() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -526,7 +522,7 @@ fn compare_and_write_has_no_effect_on_miscompare() {
 
 #[test]
 fn clearing_a_whole_extent_frees_it_everywhere() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -549,7 +545,7 @@ fn clearing_a_whole_extent_frees_it_everywhere() {
 
 #[test]
 fn demoted_primary_fails_no_op_requests() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         mirror.peers[1].is_volatile.set(true);
@@ -566,7 +562,7 @@ fn demoted_primary_fails_no_op_requests() {
 
 #[test]
 fn single_replica_mode_tracks_in_sync_set_size() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -588,7 +584,7 @@ fn single_replica_mode_tracks_in_sync_set_size() {
 
 #[test]
 fn volatile_replicas_commit_on_flush() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         mirror.peers[1].is_volatile.set(true);
@@ -609,7 +605,7 @@ fn volatile_replicas_commit_on_flush() {
 
 #[test]
 fn buffer_wait_does_not_count_toward_replica_timeout() {
-    let world = TestWorld::default();
+    let world = ordered_world();
     world.run(async {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
@@ -618,10 +614,11 @@ fn buffer_wait_does_not_count_toward_replica_timeout() {
         mirror.peers[1].set_behavior(Behavior::Hangs);
         let bytes = data(&world, 1, 2).await;
         // Simulate all buffers being held by requests that wait for the hung replica.
-        world.set_buffers_exhausted(true);
+        let held =
+            Vec::from_iter((0..ProcessSettings::named("").buffer_blocks).map(|_| world.spare_buffer(1)));
         let writing = async {
             shard.write(0, blocks(0, 1), bytes).await.expect("one replica is left");
-            world.set_buffers_exhausted(false);
+            drop(held);
         };
         let reads = (0..4).map(|_| async {
             assert_eq!(first_byte(shard.read(0, blocks(8, 1)).await.expect("one replica is left")), 1);

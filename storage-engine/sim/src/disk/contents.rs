@@ -108,6 +108,13 @@ impl PartialEq for Content {
 #[derive(Debug, Clone)]
 pub struct Image(HashMap<u64, Content>);
 
+impl Image {
+    /// Returns the addresses of the blocks that are not zero, in no particular order.
+    pub fn addresses(&self) -> impl Iterator<Item = u64> {
+        self.0.iter().filter(|(_, content)| content.bytes().is_some()).map(|(block, _)| *block)
+    }
+}
+
 /// All blocks of a device.
 #[derive(Debug)]
 pub(crate) struct Contents {

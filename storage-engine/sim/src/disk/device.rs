@@ -77,6 +77,7 @@ impl Device {
             disruptions: 0,
             observer: None,
             full: false,
+            changes_left: u64::MAX,
             slowdown_ns: (0, 0),
             random: simulation.random(),
         };
@@ -284,9 +285,14 @@ impl Device {
         if fails { Err(DiskFull("backing file system is full".to_owned())) } else { Ok(()) }
     }
 
-    /// Shrinks the device to `blocks`, discarding the rest.
-    pub fn shrink(&self, blocks: u64) {
-        self.trace_fault(format!("shrinks to {blocks} blocks"));
+    /// Fails all writes and flushes after the next `operations`, as if the power were going out.
+    pub fn fail_after(&self, operations: u64) {
+        self.inner.state.borrow_mut().changes_left = operations;
+    }
+
+    /// Changes the size to `blocks`, discarding what lies beyond. Open disks keep reporting the old size.
+    pub fn resize(&self, blocks: u64) {
+        self.trace_fault(format!("is resized to {blocks} blocks"));
         let mut state = self.inner.state.borrow_mut();
         state.geometry.blocks = blocks;
         state.contents.truncate(blocks);
@@ -367,11 +373,13 @@ impl Device {
         {
             pieces.iter().for_each(|(block, content)| observer(*block, contents.get(*block), content));
         }
+        let is_change = matches!(request, Request::Write { .. } | Request::Flush { .. });
         let rejection = if blocks.end > state.geometry.blocks {
             Some("beyond the end of the device".to_owned())
-        } else if state.health == Health::Dead {
+        } else if state.health == Health::Dead || is_change && state.changes_left == 0 {
             Some("device has failed".to_owned())
         } else {
+            state.changes_left -= u64::from(is_change);
             None
         };
         let (error, faults) = match rejection {

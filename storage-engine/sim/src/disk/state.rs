@@ -49,6 +49,8 @@ pub(super) struct State {
     pub(super) observer: Option<WriteObserver>,
     /// Whether space reservations on a sparse device fail.
     pub(super) full: bool,
+    /// Writes and flushes until they start to fail.
+    pub(super) changes_left: u64,
     /// Additional latency of reads and of writes, in nanoseconds.
     pub(super) slowdown_ns: (u64, u64),
     pub(super) random: Random,

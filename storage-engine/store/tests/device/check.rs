@@ -2,17 +2,18 @@
 //! positives.
 
 use ashlar_io::BLOCK_BYTES;
+use ashlar_sim::disk::SimDisk;
 use ashlar_store::device::check::{Counts, Progress};
 use ashlar_store::device::{self, CheckReport, Component, Depth, Finding, Severity};
 use ashlar_store::format::{Extent, Slot};
 use proptest::prelude::*;
 
+use crate::device::disk::{TestDisk, run, world};
 use crate::device::fixture::{Fixture, JOURNAL, LANE, SLAB, id};
 use crate::device::format::formatted;
-use crate::device::memory_disk::{MemoryDisk, MemoryWorld, run};
 
-fn check(disk: &MemoryDisk, depth: Depth) -> CheckReport {
-    run(device::check(&MemoryWorld, disk, depth, |_| ())).expect("the device opens")
+fn check(disk: &SimDisk, depth: Depth) -> CheckReport {
+    run(device::check(&world(), disk, depth, |_| ())).expect("the device opens")
 }
 
 /// Returns the findings of a full check.
@@ -41,7 +42,7 @@ fn crashed_device_has_no_findings() {
     let fixture = Fixture::new();
     let writes = fixture.disk.writes();
     let mut progress = Vec::new();
-    let report = run(device::check(&MemoryWorld, &fixture.disk, Depth::Data, |update| progress.push(update)));
+    let report = run(device::check(&world(), &fixture.disk, Depth::Data, |update| progress.push(update)));
     let report = report.expect("open device");
     assert_eq!(report.findings, []);
     assert_eq!(report.worst(), None);
@@ -263,8 +264,8 @@ proptest! {
             fixture.disk.poke(block * BLOCK_BYTES as u64, &bytes);
         }
         // Errors are acceptable; only panics fail the test.
-        let _ = run(device::check(&MemoryWorld, &fixture.disk, Depth::Data, |_| ()));
-        let _ = run(device::inspect(&MemoryWorld, &fixture.disk));
-        let _ = run(device::history(&MemoryWorld, &fixture.disk, id(32), 5));
+        let _ = run(device::check(&world(), &fixture.disk, Depth::Data, |_| ()));
+        let _ = run(device::inspect(&world(), &fixture.disk));
+        let _ = run(device::history(&world(), &fixture.disk, id(32), 5));
     }
 }

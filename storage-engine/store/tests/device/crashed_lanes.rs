@@ -21,7 +21,7 @@ use ashlar_store::{Blocks, Checksum, Checksummer, EXTENT_BLOCKS, ExtentId, Segme
 use uuid::Uuid;
 
 use crate::device::format::{BLOCKS, options};
-use crate::device::memory_disk::SeededCoin;
+use ashlar_sim::Random;
 
 const SEGMENT: SegmentId = SegmentId { volume: Uuid::from_u128(5), index: 0 };
 /// Lanes that are used, each by its own shard.
@@ -129,7 +129,7 @@ fn run_with_crashes(seed: u64, settings: DeviceSettings) -> (Vec<CheckReport>, C
     let simulation = Simulation::new(seed);
     let device = Device::new(&simulation, "disk", settings, Rc::new(|_| Zone::Data));
     let sequences = Sequences::default();
-    let mut coin = SeededCoin(seed);
+    let mut coin = Random::new(seed);
     let outer = simulation.clone();
     let run = async move {
         let world = simulation.start(ProcessSettings::named("format"));
@@ -149,7 +149,7 @@ fn run_with_crashes(seed: u64, settings: DeviceSettings) -> (Vec<CheckReport>, C
             }
             let delay_ms = 3 + simulation.world().random() % 60;
             simulation.world().sleep(Duration::from_millis(delay_ms)).await;
-            match coin.toss() {
+            match coin.coin() {
                 true => simulation.kill(world.process()),
                 false => simulation.power_loss(&[world.process()], std::slice::from_ref(&device)),
             }

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 
 use ashlar_io::BLOCK_BYTES;
+use ashlar_sim::disk::SimDisk;
 use ashlar_store::device::inspect::EventKind;
 use ashlar_store::format::{
     Allocation, BlockLocation, ChangeSubject, DeviceId, Entry, Extent, JournalBuilder, JournalHeader,
@@ -13,8 +14,8 @@ use ashlar_store::lane::{Origin, ShardSlot, ShardStage};
 use ashlar_store::{Blocks, Checksum, Checksummer, ExtentId, SegmentId, ShardId, Version};
 use uuid::Uuid;
 
+use crate::device::disk::{TestDisk, blank_disk};
 use crate::device::format::{format, options};
-use crate::device::memory_disk::MemoryDisk;
 
 /// 64 GiB, so that a slab has 64 extents.
 const BLOCKS: u64 = 1 << 24;
@@ -27,7 +28,7 @@ pub(crate) const JOURNAL: std::ops::RangeInclusive<u64> = 10..=13;
 
 /// The device image and the extents used in it.
 pub(crate) struct Fixture {
-    pub(crate) disk: MemoryDisk,
+    pub(crate) disk: SimDisk,
     pub(crate) superblock: Superblock,
     /// Closed, with eight blocks.
     pub(crate) closed: Extent,
@@ -97,7 +98,7 @@ pub(crate) fn events() -> Vec<(u64, bool, EventKind)> {
 
 impl Fixture {
     pub(crate) fn new() -> Self {
-        let disk = MemoryDisk::new(BLOCKS);
+        let disk = blank_disk(BLOCKS);
         let superblock = format(&disk, &options(7)).expect("format empty disk");
         let extent = |index| superblock.layout.extent(SLAB, index);
         let [closed, open, fresh, freed] = [0, 1, 2, 63].map(extent);

@@ -1,13 +1,14 @@
 //! Tests that formatting is atomic and does not overwrite existing data unless forced.
 
 use ashlar_io::{BLOCK_BYTES, Disk};
+use ashlar_sim::disk::SimDisk;
 use ashlar_store::device::{
     self, ExistingData, FormatError, FormatOptions, OpenError, Signature, TornBlocks, read_catalog,
 };
 use ashlar_store::format::{DeviceId, Label, Layout, LayoutError, Root, RootHeader, Slot, Superblock};
 use uuid::Uuid;
 
-use crate::device::memory_disk::{MemoryDisk, MemoryWorld, SeededCoin, run};
+use crate::device::disk::{Survivors, TestDisk, blank_disk, run, world};
 
 /// Default test disk size in blocks (1 GiB).
 pub(crate) const BLOCKS: u64 = 1 << 18;
@@ -30,18 +31,18 @@ pub(crate) fn overwriting(id: u128) -> FormatOptions {
     FormatOptions { existing: ExistingData::Overwrite, ..options(id) }
 }
 
-pub(crate) fn format(disk: &MemoryDisk, options: &FormatOptions) -> Result<Superblock, FormatError> {
-    run(device::format(&MemoryWorld, disk, options))
+pub(crate) fn format(disk: &SimDisk, options: &FormatOptions) -> Result<Superblock, FormatError> {
+    run(device::format(&world(), disk, options))
 }
 
-pub(crate) fn formatted() -> (MemoryDisk, Superblock) {
-    let disk = MemoryDisk::new(BLOCKS);
+pub(crate) fn formatted() -> (SimDisk, Superblock) {
+    let disk = blank_disk(BLOCKS);
     let superblock = format(&disk, &options(7)).expect("format empty disk");
     (disk, superblock)
 }
 
 /// Reads the initial root of a lane.
-fn root(disk: &MemoryDisk, superblock: &Superblock, lane: u32) -> Root {
+fn root(disk: &SimDisk, superblock: &Superblock, lane: u32) -> Root {
     let layout = &superblock.layout;
     let first = disk.block(layout.root(lane, Slot::Odd).first);
     let header =
@@ -49,19 +50,19 @@ fn root(disk: &MemoryDisk, superblock: &Superblock, lane: u32) -> Root {
     header.decode_body(&[], layout).expect("decode empty root body")
 }
 
-fn assert_complete(disk: &MemoryDisk, superblock: &Superblock) {
+fn assert_complete(disk: &SimDisk, superblock: &Superblock) {
     for lane in 0..superblock.layout.lanes() {
         assert_eq!(root(disk, superblock, lane), Root::empty(lane));
     }
-    let catalog = run(read_catalog(&MemoryWorld, disk, superblock)).expect("read back metadata");
+    let catalog = run(read_catalog(&world(), disk, superblock)).expect("read back metadata");
     assert_eq!((catalog.generation, catalog.bytes), (1, Vec::new()));
 }
 
 #[test]
 fn formatted_disk_opens_with_same_superblock() {
     let (disk, superblock) = formatted();
-    disk.power_loss(|| false);
-    let opened = run(device::open(&MemoryWorld, &disk)).expect("open formatted device");
+    disk.power_loss(Survivors::None);
+    let opened = run(device::open(&world(), &disk)).expect("open formatted device");
     assert_eq!(opened.superblock, superblock);
     assert!(!opened.needs_restoring(), "all copies are good: {:?}", opened.copies);
     assert_eq!(opened.grown_by, 0);
@@ -82,14 +83,14 @@ fn a_device_is_not_formatted_again_unless_forced() {
     assert_eq!(disk.content(), before, "nothing was written");
 
     let again = format(&disk, &overwriting(8)).expect("format with overwrite");
-    let opened = run(device::open(&MemoryWorld, &disk)).expect("open formatted device");
+    let opened = run(device::open(&world(), &disk)).expect("open formatted device");
     assert_eq!(opened.superblock, again);
     assert!(!opened.needs_restoring(), "nothing of the old device is left: {:?}", opened.copies);
 }
 
 #[test]
 fn non_atomic_disk_is_rejected_unless_writes_are_staged() {
-    let disk = MemoryDisk::new(BLOCKS).tearing();
+    let disk = blank_disk(BLOCKS).tearing();
     assert!(matches!(format(&disk, &options(1)), Err(FormatError::NonAtomicWrites)));
     assert_eq!(disk.writes(), 0);
     let staged = FormatOptions { torn: TornBlocks::Stage, ..options(1) };
@@ -98,7 +99,7 @@ fn non_atomic_disk_is_rejected_unless_writes_are_staged() {
 
 #[test]
 fn undersized_disk_is_not_modified() {
-    let disk = MemoryDisk::new(1000);
+    let disk = blank_disk(1000);
     let rejected = format(&disk, &options(1));
     assert!(
         matches!(rejected, Err(FormatError::Layout(LayoutError::TooSmall { blocks: 1000 }))),
@@ -108,15 +109,14 @@ fn undersized_disk_is_not_modified() {
 }
 
 /// Simulates a power loss after each possible number of format operations and passes the resulting disk to `verify`.
-fn crash_at_every_write(disk: &MemoryDisk, options: &FormatOptions, mut verify: impl FnMut(&MemoryDisk)) {
+fn crash_at_every_write(disk: &SimDisk, options: &FormatOptions, mut verify: impl FnMut(&SimDisk)) {
     for seed in 0..4 {
         let mut operations = 0;
         loop {
             let disk = disk.duplicate();
-            disk.fail_after(operations);
+            disk.device().fail_after(operations);
             let done = format(&disk, options).is_ok();
-            let mut coin = SeededCoin(seed * 1000 + operations as u64);
-            disk.power_loss(|| seed != 0 && coin.toss());
+            disk.power_loss(if seed == 0 { Survivors::None } else { Survivors::Random });
             verify(&disk);
             if done {
                 break;
@@ -129,10 +129,10 @@ fn crash_at_every_write(disk: &MemoryDisk, options: &FormatOptions, mut verify: 
 
 #[test]
 fn crash_leaves_unformatted_or_complete_device() {
-    for disk in [MemoryDisk::new(BLOCKS), MemoryDisk::new(BLOCKS).tearing()] {
+    for disk in [blank_disk(BLOCKS), blank_disk(BLOCKS).tearing()] {
         let options = FormatOptions { torn: TornBlocks::Stage, ..options(1) };
         let (mut unformatted, mut complete) = (0, 0);
-        crash_at_every_write(&disk, &options, |disk| match run(device::open(&MemoryWorld, disk)) {
+        crash_at_every_write(&disk, &options, |disk| match run(device::open(&world(), disk)) {
             Ok(opened) => {
                 complete += 1;
                 assert_eq!(opened.superblock.device, options.device);
@@ -152,11 +152,11 @@ fn crash_leaves_unformatted_or_complete_device() {
 #[test]
 fn crash_during_reformat_leaves_old_new_or_no_device() {
     let (disk, _) = formatted();
-    disk.power_loss(|| true);
+    disk.power_loss(Survivors::All);
     let new = overwriting(8);
     let mut seen = [0; 3];
     crash_at_every_write(&disk, &new, |disk| {
-        let state = match run(device::open(&MemoryWorld, disk)) {
+        let state = match run(device::open(&world(), disk)) {
             Ok(opened) if opened.superblock.device == new.device => {
                 assert_complete(disk, &opened.superblock);
                 0
@@ -188,8 +188,8 @@ fn blocks_of_an_earlier_format_do_not_verify() {
 
 #[test]
 fn format_write_count_is_independent_of_disk_size() {
-    let disk = MemoryDisk::new(BLOCKS);
-    let large = MemoryDisk::new(1 << 34);
+    let disk = blank_disk(BLOCKS);
+    let large = blank_disk(1 << 34);
     format(&disk, &options(1)).expect("format empty disk");
     format(&large, &options(1)).expect("64 TiB can be formatted");
     assert_eq!(disk.writes(), large.writes(), "write count is independent of disk size");

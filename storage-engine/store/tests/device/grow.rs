@@ -1,14 +1,15 @@
 //! Tests that growing a device is atomic across power loss.
 
 use ashlar_io::BLOCK_BYTES;
+use ashlar_sim::disk::SimDisk;
 use ashlar_store::device;
 use ashlar_store::format::{BlockKind, Superblock};
 
+use crate::device::disk::{Survivors, TestDisk, run, world};
 use crate::device::format::{BLOCKS, formatted};
-use crate::device::memory_disk::{MemoryDisk, MemoryWorld, SeededCoin, run};
 
 /// Returns the addresses of all blocks with the superblock magic number.
-fn superblocks(disk: &MemoryDisk) -> Vec<u64> {
+fn superblocks(disk: &SimDisk) -> Vec<u64> {
     let magic = BlockKind::Superblock.magic();
     disk.content()
         .into_iter()
@@ -17,19 +18,19 @@ fn superblocks(disk: &MemoryDisk) -> Vec<u64> {
         .collect()
 }
 
-fn grow(disk: &MemoryDisk, superblock: &Superblock) -> Superblock {
-    run(device::grow(&MemoryWorld, disk, superblock)).expect("disk I/O succeeds")
+fn grow(disk: &SimDisk, superblock: &Superblock) -> Superblock {
+    run(device::grow(&world(), disk, superblock)).expect("disk I/O succeeds")
 }
 
 #[test]
 fn device_grows_to_fill_disk() {
     for added in [1, 2, 5000, BLOCKS] {
         let (disk, before) = formatted();
-        disk.resize(BLOCKS + added);
+        let disk = disk.resized(BLOCKS + added);
         let after = grow(&disk, &before);
-        disk.power_loss(|| false);
+        disk.power_loss(Survivors::None);
         assert_eq!(after.layout.device_blocks(), BLOCKS + added);
-        let opened = run(device::open(&MemoryWorld, &disk)).expect("open grown device");
+        let opened = run(device::open(&world(), &disk)).expect("open grown device");
         assert_eq!(opened.superblock, after);
         assert_eq!(opened.grown_by, 0);
         assert!(!opened.needs_restoring(), "{:?}", opened.copies);
@@ -47,26 +48,25 @@ fn grow_is_noop_when_size_is_unchanged() {
 }
 
 /// Checks that if a front copy has the new size, the device also opens at that size from the back copies alone.
-fn back_copies_are_current(disk: &MemoryDisk, size: u64) -> bool {
+fn back_copies_are_current(disk: &SimDisk, size: u64) -> bool {
     let front = [0, 1].map(|block| Superblock::decode(&disk.block(block), block));
     if !front.iter().flatten().any(|copy| copy.layout.device_blocks() == size) {
         return true;
     }
     let disk = disk.duplicate();
     [0, BLOCK_BYTES as u64].into_iter().for_each(|offset| disk.poke(offset, &[0; BLOCK_BYTES]));
-    run(device::open(&MemoryWorld, &disk))
-        .is_ok_and(|opened| opened.superblock.layout.device_blocks() == size)
+    run(device::open(&world(), &disk)).is_ok_and(|opened| opened.superblock.layout.device_blocks() == size)
 }
 
 #[test]
 fn front_superblocks_are_updated_last() {
     for operations in 0..10 {
         let (disk, before) = formatted();
-        disk.power_loss(|| true);
-        disk.resize(BLOCKS + 5000);
-        disk.fail_after(operations);
-        let _interrupted = run(device::grow(&MemoryWorld, &disk, &before));
-        disk.power_loss(|| true);
+        disk.power_loss(Survivors::All);
+        let disk = disk.resized(BLOCKS + 5000);
+        disk.device().fail_after(operations);
+        let _interrupted = run(device::grow(&world(), &disk, &before));
+        disk.power_loss(Survivors::All);
         assert!(back_copies_are_current(&disk, BLOCKS + 5000), "after {operations} operations");
     }
 }
@@ -78,13 +78,12 @@ fn crash_leaves_old_or_new_size() {
             let (mut old, mut new) = (0, 0);
             for operations in 0.. {
                 let (disk, before) = formatted();
-                disk.power_loss(|| true);
-                disk.resize(BLOCKS + added);
-                disk.fail_after(operations);
-                let done = run(device::grow(&MemoryWorld, &disk, &before)).is_ok();
-                let mut coin = SeededCoin(seed << 32 | operations as u64);
-                disk.power_loss(|| seed != 0 && coin.toss());
-                let opened = run(device::open(&MemoryWorld, &disk)).expect("open device");
+                disk.power_loss(Survivors::All);
+                let disk = disk.resized(BLOCKS + added);
+                disk.device().fail_after(operations);
+                let done = run(device::grow(&world(), &disk, &before)).is_ok();
+                disk.power_loss(if seed == 0 { Survivors::None } else { Survivors::Random });
+                let opened = run(device::open(&world(), &disk)).expect("open device");
                 match opened.superblock.layout.device_blocks() {
                     BLOCKS => old += 1,
                     blocks => {
@@ -94,8 +93,8 @@ fn crash_leaves_old_or_new_size() {
                 }
                 assert!(back_copies_are_current(&disk, BLOCKS + added));
                 let restored =
-                    run(device::restore(&MemoryWorld, &disk, &opened.superblock)).expect("disk I/O succeeds");
-                let again = run(device::open(&MemoryWorld, &disk)).expect("open device");
+                    run(device::restore(&world(), &disk, &opened.superblock)).expect("disk I/O succeeds");
+                let again = run(device::open(&world(), &disk)).expect("open device");
                 assert_eq!(again.superblock, restored, "the restored superblock is current");
                 let grown = grow(&disk, &restored);
                 assert_eq!(grown.layout.device_blocks(), BLOCKS + added);
@@ -111,10 +110,10 @@ fn crash_leaves_old_or_new_size() {
 #[test]
 fn grown_device_opens_from_back_superblocks() {
     let (disk, before) = formatted();
-    disk.resize(2 * BLOCKS);
+    let disk = disk.resized(2 * BLOCKS);
     let after = grow(&disk, &before);
     disk.poke(0, &[0; BLOCK_BYTES]);
     disk.poke(BLOCK_BYTES as u64, &[0; BLOCK_BYTES]);
-    let opened = run(device::open(&MemoryWorld, &disk)).expect("the back copies are good");
+    let opened = run(device::open(&world(), &disk)).expect("the back copies are good");
     assert_eq!(opened.superblock, after);
 }

@@ -4,13 +4,13 @@ use ashlar_store::device;
 use ashlar_store::device::inspect::{JournalSummary, RootReport, SlabReport};
 use ashlar_store::format::Slot;
 
+use crate::device::disk::{run, world};
 use crate::device::fixture::{Fixture, LANE, SLAB, checksum, events, id, version};
-use crate::device::memory_disk::{MemoryWorld, run};
 
 #[test]
 fn inspect_reports_state_after_crash() {
     let fixture = Fixture::new();
-    let report = run(device::inspect(&MemoryWorld, &fixture.disk)).expect("open device");
+    let report = run(device::inspect(&world(), &fixture.disk)).expect("open device");
     assert_eq!(report.device.superblock, fixture.superblock);
     assert_eq!(report.catalog, Some((1, 0)));
     assert_eq!(report.slabs_unowned, fixture.superblock.layout.slabs() - 1);
@@ -44,7 +44,7 @@ fn inspect_reports_state_after_crash() {
 #[test]
 fn block_history_reports_page_records_and_data() {
     let fixture = Fixture::new();
-    let histories = run(device::history(&MemoryWorld, &fixture.disk, id(32), 5)).expect("open device");
+    let histories = run(device::history(&world(), &fixture.disk, id(32), 5)).expect("open device");
     let [history] = histories.as_slice() else { panic!("expected exactly one lane: {histories:?}") };
     assert_eq!((history.lane, history.extent), (LANE, fixture.open));
     assert_eq!(history.address, fixture.superblock.layout.extent_block(fixture.open, 5));
@@ -53,22 +53,22 @@ fn block_history_reports_page_records_and_data() {
     assert_eq!(shown, events());
     assert_eq!(history.found, checksum(32, 5, 1), "the old bytes are still there");
     fixture.data(fixture.open, 32, 5, 2);
-    let histories = run(device::history(&MemoryWorld, &fixture.disk, id(32), 5)).expect("open device");
+    let histories = run(device::history(&world(), &fixture.disk, id(32), 5)).expect("open device");
     assert_eq!(histories[0].found, checksum(32, 5, 2));
 }
 
 #[test]
 fn unallocated_block_has_no_history() {
     let fixture = Fixture::new();
-    assert_eq!(run(device::history(&MemoryWorld, &fixture.disk, id(96), 0)).expect("open device"), []);
-    assert_eq!(run(device::history(&MemoryWorld, &fixture.disk, id(32), 1024)).expect("open device"), []);
+    assert_eq!(run(device::history(&world(), &fixture.disk, id(96), 0)).expect("open device"), []);
+    assert_eq!(run(device::history(&world(), &fixture.disk, id(32), 1024)).expect("open device"), []);
 }
 
 #[test]
 fn history_reports_corrupt_checksum_page() {
     let fixture = Fixture::new();
     fixture.corrupt(fixture.superblock.layout.checksum_page(fixture.open, Slot::Even));
-    let histories = run(device::history(&MemoryWorld, &fixture.disk, id(32), 5)).expect("open device");
+    let histories = run(device::history(&world(), &fixture.disk, id(32), 5)).expect("open device");
     assert!(histories[0].page.is_err());
 }
 
@@ -77,8 +77,8 @@ fn superblocks_are_listed_when_open_fails() {
     let fixture = Fixture::new();
     let addresses = fixture.superblock.layout.superblocks();
     addresses.into_iter().for_each(|address| fixture.corrupt(address));
-    assert!(run(device::inspect(&MemoryWorld, &fixture.disk)).is_err());
-    let found = run(device::inspect::superblocks(&MemoryWorld, &fixture.disk)).expect("disk I/O succeeds");
+    assert!(run(device::inspect(&world(), &fixture.disk)).is_err());
+    let found = run(device::inspect::superblocks(&world(), &fixture.disk)).expect("disk I/O succeeds");
     let found: Vec<_> = found.into_iter().map(|(address, copy)| (address, copy.is_err())).collect();
     assert_eq!(found, addresses.map(|address| (address, true)));
 }

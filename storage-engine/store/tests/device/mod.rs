@@ -3,10 +3,10 @@
 mod catalog;
 mod check;
 mod crashed_lanes;
+mod disk;
 mod fixture;
 mod format;
 mod grow;
 mod inspect;
-mod memory_disk;
 mod open;
 mod signatures;

@@ -1,25 +1,26 @@
 //! Tests for opening devices with damaged, conflicting or unsupported superblocks.
 
 use ashlar_io::BLOCK_BYTES;
+use ashlar_sim::disk::SimDisk;
 use ashlar_store::device::{self, OpenDevice, OpenError};
 use ashlar_store::format::{BadSuperblock, DeviceId, Superblock};
 use uuid::Uuid;
 
+use crate::device::disk::{TestDisk, blank_disk, run, world};
 use crate::device::format::{BLOCKS, format, formatted, overwriting};
-use crate::device::memory_disk::{MemoryDisk, MemoryWorld, run};
 
-fn open(disk: &MemoryDisk) -> Result<OpenDevice, OpenError> {
-    run(device::open(&MemoryWorld, disk))
+fn open(disk: &SimDisk) -> Result<OpenDevice, OpenError> {
+    run(device::open(&world(), disk))
 }
 
 /// Corrupts one byte of a superblock copy.
-fn corrupt(disk: &MemoryDisk, address: u64) {
+fn corrupt(disk: &SimDisk, address: u64) {
     let byte = disk.block(address)[100];
     disk.poke(address * BLOCK_BYTES as u64 + 100, &[byte ^ 1]);
 }
 
 /// Writes a superblock copy modified by `change`, with a valid CRC.
-fn put(disk: &MemoryDisk, superblock: &Superblock, address: u64, change: impl FnOnce(&mut [u8])) {
+fn put(disk: &SimDisk, superblock: &Superblock, address: u64, change: impl FnOnce(&mut [u8])) {
     let mut block = vec![0; BLOCK_BYTES];
     superblock.encode(&mut block, address);
     change(&mut block);
@@ -32,7 +33,7 @@ fn put(disk: &MemoryDisk, superblock: &Superblock, address: u64, change: impl Fn
 #[test]
 fn tiny_file_is_not_a_device() {
     for blocks in 0..2 {
-        let error = open(&MemoryDisk::new(blocks)).expect_err("disk is too small");
+        let error = open(&blank_disk(blocks)).expect_err("disk is too small");
         assert!(matches!(error, OpenError::NotFormatted { .. }), "{error:?}");
     }
 }
@@ -41,7 +42,7 @@ fn tiny_file_is_not_a_device() {
 fn any_single_good_copy_is_enough() {
     let (disk, superblock) = formatted();
     let copies = superblock.layout.superblocks();
-    let faults: [fn(&MemoryDisk, u64); 2] = [corrupt, MemoryDisk::add_bad_sector];
+    let faults: [fn(&SimDisk, u64); 2] = [corrupt, |disk, block| disk.device().make_unreadable(block)];
     for (good, corrupt) in copies.into_iter().flat_map(|good| faults.map(|corrupt| (good, corrupt))) {
         let disk = disk.duplicate();
         copies.into_iter().filter(|copy| *copy != good).for_each(|copy| corrupt(&disk, copy));
@@ -50,8 +51,7 @@ fn any_single_good_copy_is_enough() {
         // The previous generation differs only in its number.
         let expected = Superblock { generation: opened.superblock.generation, ..superblock.clone() };
         assert_eq!(opened.superblock, expected);
-        let restored =
-            run(device::restore(&MemoryWorld, &disk, &opened.superblock)).expect("disk I/O succeeds");
+        let restored = run(device::restore(&world(), &disk, &opened.superblock)).expect("disk I/O succeeds");
         let again = open(&disk).expect("open restored device");
         assert_eq!(again.superblock, restored);
         assert!(!again.needs_restoring(), "{:?}", again.copies);
@@ -70,14 +70,14 @@ fn all_superblocks_corrupt_reports_cause_and_remedy() {
 #[test]
 fn unreadable_superblocks_report_io_error() {
     let (disk, superblock) = formatted();
-    superblock.layout.superblocks().into_iter().for_each(|copy| disk.add_bad_sector(copy));
+    superblock.layout.superblocks().into_iter().for_each(|copy| disk.device().make_unreadable(copy));
     let error = open(&disk).expect_err("no copy is good");
     assert!(matches!(error, OpenError::Disk(_)), "{error:?}");
 }
 
 #[test]
 fn empty_disk_is_not_a_device() {
-    let error = open(&MemoryDisk::new(BLOCKS)).expect_err("disk is empty");
+    let error = open(&blank_disk(BLOCKS)).expect_err("disk is empty");
     assert!(matches!(&error, OpenError::NotFormatted { found } if found.is_empty()), "{error:?}");
     assert!(error.to_string().contains("ashlar device format"), "{error}");
 }
@@ -85,7 +85,7 @@ fn empty_disk_is_not_a_device() {
 #[test]
 fn shrunk_disk_is_rejected() {
     let (disk, _) = formatted();
-    disk.resize(BLOCKS - 10);
+    let disk = disk.resized(BLOCKS - 10);
     let error = open(&disk).expect_err("disk is truncated");
     assert!(
         matches!(error, OpenError::Shrunk { expected: BLOCKS, found } if found == BLOCKS - 10),
@@ -96,7 +96,7 @@ fn shrunk_disk_is_rejected() {
 #[test]
 fn a_disk_that_became_larger_opens_with_its_old_size() {
     let (disk, superblock) = formatted();
-    disk.resize(BLOCKS + 5000);
+    let disk = disk.resized(BLOCKS + 5000);
     let opened = open(&disk).expect("open enlarged disk");
     assert_eq!(opened.superblock, superblock);
     assert_eq!(opened.grown_by, 5000);
@@ -137,10 +137,10 @@ fn back_copy_of_another_device_is_ignored() {
     let (other, _) = formatted();
     for _ in 0..3 {
         let opened = open(&other).expect("open formatted device");
-        run(device::restore(&MemoryWorld, &other, &opened.superblock)).expect("disk I/O succeeds");
+        run(device::restore(&world(), &other, &opened.superblock)).expect("disk I/O succeeds");
     }
     let foreign = format(&other, &overwriting(9)).expect("format with overwrite");
-    let foreign = run(device::restore(&MemoryWorld, &other, &foreign)).expect("disk I/O succeeds");
+    let foreign = run(device::restore(&world(), &other, &foreign)).expect("disk I/O succeeds");
     assert!(foreign.generation > superblock.generation);
     let last = BLOCKS - 1;
     disk.poke(last * BLOCK_BYTES as u64, &other.block(last));

@@ -3,8 +3,8 @@
 use ashlar_io::BLOCK_BYTES;
 use ashlar_store::device::{FormatError, Signature, signature};
 
+use crate::device::disk::{TestDisk, blank_disk, run, world};
 use crate::device::format::{BLOCKS, format, options, overwriting};
-use crate::device::memory_disk::{MemoryDisk, MemoryWorld, run};
 
 const BYTES: u64 = BLOCKS * BLOCK_BYTES as u64;
 
@@ -47,7 +47,7 @@ const CASES: &[Case] = &[
 #[test]
 fn foreign_signatures_are_reported_and_overwritten_only_by_force() {
     for (expected, bytes) in CASES {
-        let disk = MemoryDisk::new(BLOCKS);
+        let disk = blank_disk(BLOCKS);
         bytes.iter().for_each(|(offset, bytes)| disk.poke(*offset, bytes));
         let before = disk.content();
         let error = format(&disk, &options(1)).expect_err("disk is not empty");
@@ -59,7 +59,7 @@ fn foreign_signatures_are_reported_and_overwritten_only_by_force() {
         assert_eq!(disk.content(), before, "{expected}: nothing was written");
 
         let superblock = format(&disk, &overwriting(1)).expect("format with overwrite");
-        let found = run(signature::find(&MemoryWorld, &disk)).expect("disk I/O succeeds");
+        let found = run(signature::find(&world(), &disk)).expect("disk I/O succeeds");
         let ours = Signature::Ashlar(superblock.device);
         assert!(found.iter().all(|found| found.signature == ours), "{expected} is gone: {found:?}");
     }
@@ -67,23 +67,23 @@ fn foreign_signatures_are_reported_and_overwritten_only_by_force() {
 
 #[test]
 fn multiple_signatures_are_all_reported() {
-    let disk = MemoryDisk::new(BLOCKS);
+    let disk = blank_disk(BLOCKS);
     disk.poke(1080, &[0x53, 0xef]);
     disk.poke(510, &[0x55, 0xaa]);
     disk.poke(450, &[0xee]);
     disk.poke(512, b"EFI PART");
-    let found = run(signature::find(&MemoryWorld, &disk)).expect("disk I/O succeeds");
+    let found = run(signature::find(&world(), &disk)).expect("disk I/O succeeds");
     let found: Vec<_> = found.iter().map(|found| found.signature).collect();
     assert_eq!(found, [Signature::Gpt, Signature::Mbr, Signature::Ext2]);
 }
 
 #[test]
 fn arbitrary_data_has_no_signature() {
-    let disk = MemoryDisk::new(BLOCKS);
+    let disk = blank_disk(BLOCKS);
     for block in (0..1100).chain(BLOCKS - 300..BLOCKS) {
         let bytes: Vec<u8> =
             (0..4096_u64).map(|offset| (block * 7 + offset * 13 + offset / 256) as u8).collect();
         disk.poke(block * 4096, &bytes);
     }
-    assert_eq!(run(signature::find(&MemoryWorld, &disk)).expect("disk I/O succeeds"), []);
+    assert_eq!(run(signature::find(&world(), &disk)).expect("disk I/O succeeds"), []);
 }
