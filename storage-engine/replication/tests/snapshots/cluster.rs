@@ -54,7 +54,6 @@ pub(crate) struct Record {
 
 pub(crate) struct Cluster {
     pub(crate) simulation: Simulation,
-    pub(crate) setup: Setup,
     pub(crate) devices: [(Device, Layout); 2],
     pub(crate) records: RefCell<Vec<Record>>,
     pub(crate) epoch: Cell<u32>,
@@ -106,7 +105,6 @@ pub(crate) fn simulate(
     let record = Record { history: History::default(), ancestors: Vec::new(), ready: BTreeMap::new(), set };
     let cluster = Rc::new(Cluster {
         simulation: simulation.clone(),
-        setup,
         devices: [0, 1].map(|index| format(&simulation, setup, index)),
         records: RefCell::new(vec![record]),
         epoch: Cell::new(0),
@@ -131,10 +129,6 @@ impl Cluster {
 
     pub(crate) fn volumes(&self) -> std::ops::Range<usize> {
         0..self.records.borrow().len()
-    }
-
-    pub(crate) fn has_head(&self, volume: usize) -> bool {
-        self.records.borrow()[volume].history.head != Head::Deleted
     }
 
     pub(crate) fn is_in_sync(&self, volume: usize, device: usize) -> bool {

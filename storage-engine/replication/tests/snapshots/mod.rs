@@ -2,7 +2,6 @@
 //! or another core, and the other behind the wire protocol.
 
 mod cluster;
-mod model;
 mod node;
 mod operations;
 mod rules;

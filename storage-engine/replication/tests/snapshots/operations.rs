@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use ashlar_io::World;
+use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_replication::history::CorruptAncestor;
 use ashlar_replication::snapshots::ChangedRange;
-use ashlar_replication::{Peer as _, PeerError, ResyncError, Scope, SnapshotError};
+use ashlar_replication::{ByteRange, Peer as _, PeerError, ResyncError, Scope, SnapshotError};
 use ashlar_store::lane::{Footprint, Head, ViewUsage};
 use ashlar_store::{ExtentId, Layer};
 
@@ -24,6 +24,23 @@ fn read_repairs_each_block_within_its_delta() {
         assert_eq!(node.read(0, 0).await?, expected);
         assert_eq!(node.volume(0).counts().repaired, WINDOW as u64 + 1);
         assert_eq!(node.stored_head(0).await?[0], expected);
+        node.check_snapshots().await
+    });
+}
+
+#[test]
+fn partial_and_conditional_writes_of_a_clone_start_from_inherited_data() {
+    run(Setup::DURABLE, async |cluster| {
+        let node = with_snapshot(&cluster).await?;
+        let (clone, half) = (node.add_clone(0, Layer::BASE), BLOCK_BYTES / 2);
+        node.open_volume(clone).await?;
+        for volume in [0, clone] {
+            let (shard, range) =
+                (node.shard(volume, 0), ByteRange { blocks: blocks(0, 1), skip: half, len: half });
+            shard.write_unaligned(0, range, &vec![2; half]).await?;
+            shard.compare_and_write(0, blocks(1, 1), &[1; BLOCK_BYTES], node.filled(blocks(1, 1), 3)).await?;
+            assert_eq!(node.read(volume, 0).await?[..3], [[1, 2], [3; 2], [1; 2]]);
+        }
         node.check_snapshots().await
     });
 }
