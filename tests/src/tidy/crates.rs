@@ -10,6 +10,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("ashlar-auth", &["ashlar-nvme", "ashlar-tls"]),
     ("ashlar-proto", &[]),
     ("ashlar-io", &[]),
+    ("ashlar-features", &[]),
     ("ashlar-tls", &[]),
     ("ashlar-reactor", &["ashlar-io", "ashlar-tls"]),
     ("ashlar-store", &["ashlar-io"]),
@@ -130,12 +131,33 @@ const ALLOWED_DEV_DEPENDENCIES: &[(&str, &[&str])] = &[
 /// The end-to-end tests and the fuzz targets, which may depend on any other crate.
 const TESTS: [&str; 2] = ["ashlar-tests", "ashlar-fuzz"];
 
+/// The crate that unifies the features of external dependencies.
+const FEATURES: &str = "ashlar-features";
+
 pub(super) fn findings(sources: &[Source]) -> Vec<Finding> {
-    sources
-        .iter()
-        .filter(|source| source.path().ends_with("/Cargo.toml"))
-        .flat_map(|source| manifest(source.path(), source.text()))
-        .collect()
+    let manifests = sources.iter().filter(|source| source.path().ends_with("/Cargo.toml"));
+    let is_features = |source: &&Source| package_name(source.text()).as_deref() == Some(FEATURES);
+    let unified = manifests.clone().find(is_features).map_or("", Source::text);
+    let check = |source: &Source| {
+        let mut findings = manifest(source.path(), source.text());
+        findings.extend(missing_from_features(source.text(), unified).map(|message| Finding {
+            rule: Rule::Layering,
+            path: source.path().to_owned(),
+            line: 0,
+            message,
+        }));
+        findings
+    };
+    manifests.flat_map(check).collect()
+}
+
+/// Returns why testing this package alone would compile dependencies again, given the manifest of [`FEATURES`].
+fn missing_from_features(text: &str, unified: &str) -> Option<String> {
+    let is_external = |line: &&str| line.ends_with(".workspace = true") && !line.starts_with("ashlar-");
+    match text.lines().filter(is_external).find(|line| !unified.lines().any(|other| other == *line)) {
+        Some(line) => Some(format!("add `{line}` to tests/features/Cargo.toml")),
+        None => (!text.contains(FEATURES)).then(|| format!("add {FEATURES} to the dev-dependencies")),
+    }
 }
 
 fn manifest(path: &str, text: &str) -> Vec<Finding> {
@@ -162,7 +184,9 @@ fn manifest(path: &str, text: &str) -> Vec<Finding> {
         if !dependency.starts_with("ashlar-") || allowed.contains(&dependency.as_str()) {
             continue;
         }
-        if section.contains("dev-dependencies") && allowed_dev.contains(&dependency.as_str()) {
+        if section.contains("dev-dependencies")
+            && (dependency == FEATURES || allowed_dev.contains(&dependency.as_str()))
+        {
             continue;
         }
         report(
@@ -254,6 +278,14 @@ mod tests {
     #[test]
     fn unlisted_crate_is_reported() {
         assert_eq!(violations(&format!("[package]\nname = \"ashlar-new\"\n{LINTS}")), [(Rule::Layering, 0)]);
+    }
+
+    #[test]
+    fn dependency_with_features_of_its_own_is_reported() {
+        let (line, features) = ("tar.workspace = true\n", "ashlar-features.workspace = true\n");
+        assert_eq!(missing_from_features(&[line, features].concat(), line), None);
+        assert!(missing_from_features(&[line, features].concat(), "").is_some());
+        assert!(missing_from_features(line, line).is_some());
     }
 
     #[test]
