@@ -1,5 +1,4 @@
 //! Integration tests of the control plane.
 
-mod member;
 mod size;
 mod state_machine;

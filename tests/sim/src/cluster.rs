@@ -40,7 +40,7 @@ use crate::history::{Ending, History};
 use crate::multipath::{Associations, Host};
 use crate::oracle::Oracle;
 use crate::platform::{Drives, SimNode, SimPlatform};
-use crate::raft::RaftDriver;
+use crate::raft::{RaftDriver, SimMember, revision};
 use crate::reservations::Fences;
 use crate::rpc::{address, new_id, now_ms, run_in, timeout, wait_until};
 use crate::snapshot_model::SnapshotModel;
@@ -409,7 +409,9 @@ impl Cluster {
             let member = Member::start(identity, machine.raft.borrow().clone(), self.settings.raft.clone());
             let member = (member.expect("start member"), Reconcilers::new(rebuild_after, world.random()));
             let send = |envelope| self.send(machine.index, envelope);
-            process.environment.raft.run(world, member, send, |snapshot| self.observe(snapshot)).await;
+            let ended =
+                process.environment.raft.run(world, member, send, |member| self.observe(member)).await;
+            ended.expect("Raft member has no fatal error");
             // A member that was removed stays stopped.
             wait_until(world, || {
                 process.environment.raft.has_failed.take() || machine.identity.get() != Some(identity)
@@ -503,12 +505,12 @@ impl Cluster {
         }
     }
 
-    fn observe(&self, snapshot: Snapshot) {
-        let previous = self.snapshot();
-        if snapshot.revision <= previous.revision {
+    fn observe(&self, member: &SimMember) {
+        let (revision, state) = (revision(member), member.state());
+        if revision <= self.latest.borrow().revision || !state.members.contains_key(&member.identity().id) {
             return;
         }
-        let state = &snapshot.state;
+        let previous = self.snapshot();
         if let Err(violation) = state.check_invariants() {
             self.simulation.fail(violation);
         }
@@ -517,7 +519,7 @@ impl Cluster {
             self.simulation.note(format!("committed: {}", describe(state, id)));
             self.changed.notify_all();
         }
-        self.latest.replace(snapshot);
+        self.latest.replace(Snapshot { revision, state: state.clone() });
         self.update_histories();
     }
 

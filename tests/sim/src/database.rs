@@ -12,6 +12,7 @@ use ashlar_io::World;
 use ashlar_sim::{Random, SimWorld};
 use ashlar_volume::state::{KeyValueStore, StateError};
 
+type Log = BTreeMap<u64, Vec<u8>>;
 pub(crate) type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// The free space in a machine's state directory.
@@ -63,16 +64,20 @@ impl KeyValueStore for MetadataDatabase {
     }
 }
 
-/// The log and state of a Raft member.
+/// The log and state of a Raft member, which survive its process.
 #[derive(Clone, Default)]
-pub(crate) struct RaftDatabase(Rc<RefCell<RaftContents>>);
+pub struct RaftDatabase(Rc<RefCell<RaftContents>>);
 
 #[derive(Default)]
 struct RaftContents {
     header: Option<Vec<u8>>,
-    log: BTreeMap<u64, Vec<u8>>,
+    log: Log,
     rows: Rows,
     unsynced: Vec<Changes>,
+    /// The number of writes until the power fails, and whether the interrupted write takes effect.
+    power_failure: Option<(usize, bool)>,
+    /// With `Bug::LogIsNotSynced`, the header and log that a power loss leaves.
+    synced: Option<(Option<Vec<u8>>, Log)>,
     disk: Rc<Cell<StateDisk>>,
 }
 
@@ -82,16 +87,68 @@ impl RaftDatabase {
         self.0.borrow_mut().disk = Rc::clone(disk);
     }
 
+    /// Fails all writes after the next `writes`, until [`Self::lose_power`].
+    pub fn fail_power_after(&self, writes: usize, last_write_lands: bool) {
+        self.0.borrow_mut().power_failure = Some((writes, last_write_lands));
+    }
+
     /// Discards a random suffix of the unsynced state updates.
-    pub(crate) fn lose_power(&self, random: &mut Random) {
-        let unsynced = &mut self.0.borrow_mut().unsynced;
-        unsynced.truncate(random.index(unsynced.len() + 1));
+    pub fn lose_power(&self, random: &mut Random) {
+        let contents = &mut *self.0.borrow_mut();
+        contents.unsynced.truncate(random.index(contents.unsynced.len() + 1));
+        contents.power_failure = None;
+        if let Some(synced) = contents.synced.take() {
+            (contents.header, contents.log) = synced;
+        }
+    }
+
+    /// Leaves the following writes to the log unsynced.
+    pub(crate) fn stop_syncing_log(&self) {
+        let contents = &mut *self.0.borrow_mut();
+        contents.synced = Some((contents.header.clone(), contents.log.clone()));
+    }
+
+    /// Corrupts the state by replacing `written` with `read` in every row.
+    pub fn corrupt(&self, written: &str, read: &str) {
+        let contents = &mut *self.0.borrow_mut();
+        contents.sync();
+        for value in contents.rows.values_mut() {
+            *value = String::from_utf8_lossy(value).replace(written, read).into_bytes();
+        }
+    }
+
+    fn write(&self, write: impl FnOnce(&mut RaftContents)) -> Result<(), StorageFailure> {
+        let contents = &mut *self.0.borrow_mut();
+        let (lands, result) = match &mut contents.power_failure {
+            Some((0, lands)) => (std::mem::take(lands), Err(failure("the power has failed"))),
+            pending => {
+                pending.iter_mut().for_each(|(writes, _)| *writes -= 1);
+                (true, Ok(()))
+            }
+        };
+        lands.then(|| write(contents));
+        result
+    }
+}
+
+fn failure(cause: &str) -> StorageFailure {
+    StorageFailure { operation: "write".to_owned(), source: cause.into() }
+}
+
+impl RaftContents {
+    fn sync(&mut self) {
+        let Self { rows, unsynced, .. } = self;
+        for Changes { delete_prefixes, delete, put } in unsynced.drain(..) {
+            delete_prefixes.iter().for_each(|prefix| rows.retain(|key, _| !key.starts_with(prefix)));
+            delete.iter().for_each(|key| drop(rows.remove(key)));
+            rows.extend(put.into_iter().map(|row| (row.key, row.value)));
+        }
     }
 }
 
 impl Storage for RaftDatabase {
     fn load(&mut self) -> Result<StorageContents, StorageFailure> {
-        self.sync_state()?;
+        self.0.borrow_mut().sync();
         let RaftContents { header, log, rows, .. } = &*self.0.borrow();
         Ok(StorageContents {
             header: header.clone(),
@@ -101,43 +158,33 @@ impl Storage for RaftDatabase {
     }
 
     fn write_log(&mut self, write: &LogWrite) -> Result<(), StorageFailure> {
-        let RaftContents { header, log, disk, .. } = &mut *self.0.borrow_mut();
-        if disk.get() == StateDisk::Exhausted {
-            return Err(StorageFailure {
-                operation: "write the log".to_owned(),
-                source: "no space left".into(),
-            });
+        if self.0.borrow().disk.get() == StateDisk::Exhausted {
+            return Err(failure("no space left"));
         }
-        *header = Some(write.header.clone());
-        if let Some(before) = write.drop_before {
-            *log = log.split_off(&before);
-        }
-        if let Some(from) = write.drop_from {
-            log.split_off(&from);
-        }
-        log.extend(write.entries.iter().map(|entry| (entry.index, entry.bytes.clone())));
-        Ok(())
+        self.write(|RaftContents { header, log, .. }| {
+            *header = Some(write.header.clone());
+            if let Some(before) = write.drop_before {
+                *log = log.split_off(&before);
+            }
+            if let Some(from) = write.drop_from {
+                log.split_off(&from);
+            }
+            log.extend(write.entries.iter().map(|entry| (entry.index, entry.bytes.clone())));
+        })
     }
 
     fn write_state(&mut self, changes: &Changes) -> Result<(), StorageFailure> {
-        self.0.borrow_mut().unsynced.push(changes.clone());
-        Ok(())
+        self.write(|contents| contents.unsynced.push(changes.clone()))
     }
 
     fn sync_state(&mut self) -> Result<(), StorageFailure> {
-        let RaftContents { rows, unsynced, .. } = &mut *self.0.borrow_mut();
-        for Changes { delete_prefixes, delete, put } in unsynced.drain(..) {
-            delete_prefixes.iter().for_each(|prefix| rows.retain(|key, _| !key.starts_with(prefix)));
-            delete.iter().for_each(|key| drop(rows.remove(key)));
-            rows.extend(put.into_iter().map(|row| (row.key, row.value)));
-        }
-        Ok(())
+        self.write(RaftContents::sync)
     }
 
     fn replace_state(&mut self, new: &[Row]) -> Result<(), StorageFailure> {
-        let RaftContents { rows, unsynced, .. } = &mut *self.0.borrow_mut();
-        unsynced.clear();
-        *rows = new.iter().map(|row| (row.key.clone(), row.value.clone())).collect();
-        Ok(())
+        self.write(|RaftContents { rows, unsynced, .. }| {
+            unsynced.clear();
+            *rows = new.iter().map(|row| (row.key.clone(), row.value.clone())).collect();
+        })
     }
 }

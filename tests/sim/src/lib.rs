@@ -30,7 +30,7 @@
 //! | `history` | the consistency model of one volume |
 //! | `wait_checker` | unflushed writes are given up only after the configured wait, and with an event |
 //! | `snapshot_model` | the consistency model of snapshots |
-//! | `raft` | drives one Raft member and its reconcilers |
+//! | `raft` | drives one Raft member and its reconcilers; runs of a Raft group alone |
 //! | `platform` | the volume runtime's platform |
 //! | `drive`, `database` | storage that survives a process |
 //! | `rpc` | calls into a process and across the network |
@@ -71,6 +71,7 @@ mod trace;
 mod wait_checker;
 
 use ashlar_sim::scenario::Scenario;
+pub use database::RaftDatabase;
 pub use fault_classes::{FaultClass, FaultClasses, FaultSelection};
 pub use scenario::{ClusterScenario, Profile};
 pub use scripts::{SCRIPTS, Script};
@@ -87,6 +88,7 @@ pub fn scenarios() -> impl Iterator<Item = &'static dyn Scenario> {
     const ALL: &[&dyn Scenario] = &[
         &engine::Lanes,
         &engine::Mirror,
+        &raft::RaftScenario,
         &ClusterScenario::new(Profile::Operations),
         &ClusterScenario::new(Profile::Failover),
         &ClusterScenario::new(Profile::Restore),

@@ -401,13 +401,7 @@ impl Operator {
             let raft = &leader.environment.raft;
             let Some(step) = raft.member().map(|leader| next_removal_step(&leader, id)) else { continue };
             match step {
-                Ok(Some(RemovalStep::TransferLeadership(next))) => {
-                    let transfer = raft.submit(|leader| {
-                        leader.transfer_leadership(next);
-                        None
-                    });
-                    transfer.await;
-                }
+                Ok(Some(RemovalStep::TransferLeadership(next))) => raft.transfer_leadership(next),
                 Ok(Some(RemovalStep::RemoveMember)) => {
                     has_started = true;
                     raft.submit(|leader| leader.change_members(&MemberChange::Remove([id].into())).ok())

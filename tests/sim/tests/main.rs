@@ -1,3 +1,6 @@
 //! Integration tests of the whole-cluster simulator.
 
+#[path = "../../../services/control-store/tests/contract/contract.rs"]
+mod contract;
+mod raft;
 mod seeds;

@@ -68,6 +68,12 @@ fn mirror_keeps_acknowledged_writes_and_equal_replicas() {
 }
 
 #[test]
+fn raft_group_keeps_acknowledged_commands() {
+    let Summary { coverage, .. } = assert_passes(named("raft"), 200);
+    assert!(coverage.len() == 6 && coverage.values().all(|count| *count >= 10), "{coverage:?}");
+}
+
+#[test]
 fn runs_are_deterministic() {
     for scenario in scenarios() {
         let hash = |seed| run(scenario, seed, Bugs::NONE, 0).trace_hash;

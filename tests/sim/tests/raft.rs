@@ -1,7 +1,8 @@
-//! Scripted scenarios that random simulation rarely produces.
+//! Situations in a Raft group that the `raft` scenario rarely produces.
 
 use std::collections::BTreeMap;
 
+use ashlar_cluster_sim::RaftDatabase;
 use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId};
 use ashlar_control::raft::{
     Completion, Envelope, Identity, Member, MemberChange, MessageError, Role, Settings, Ticket, bootstrap,
@@ -9,10 +10,8 @@ use ashlar_control::raft::{
 use ashlar_control::reconcile::Reconcilers;
 use ashlar_control::state::ControlMember;
 use ashlar_control::{Command, Entry};
+use ashlar_sim::Random;
 use uuid::Uuid;
-
-use crate::member::disk::{Bug, Disk};
-use crate::member::rng::Rng;
 
 fn identity(id: u64, disk: u128) -> Identity {
     let disk = DiskId(Uuid::from_u128(disk));
@@ -21,8 +20,8 @@ fn identity(id: u64, disk: u128) -> Identity {
 
 /// Three members whose message delivery is controlled by the test.
 struct Fixture {
-    members: BTreeMap<MemberId, Member<Disk>>,
-    disks: BTreeMap<MemberId, Disk>,
+    members: BTreeMap<MemberId, Member<RaftDatabase>>,
+    disks: BTreeMap<MemberId, RaftDatabase>,
 }
 
 impl Fixture {
@@ -34,7 +33,7 @@ impl Fixture {
         let initial_members = (1..=3).map(initial_member).collect();
         let mut fixture = Self { members: BTreeMap::new(), disks: BTreeMap::new() };
         for id in 1..=3 {
-            let mut disk = Disk::new(Bug::None);
+            let mut disk = RaftDatabase::default();
             bootstrap(&mut disk, identity(id, id.into()), &initial_members).expect("bootstrap cluster");
             fixture.disks.insert(MemberId(id), disk);
             fixture.start(id);
@@ -50,7 +49,7 @@ impl Fixture {
         self.members.insert(MemberId(id), member.expect("start member"));
     }
 
-    fn member(&mut self, id: u64) -> &mut Member<Disk> {
+    fn member(&mut self, id: u64) -> &mut Member<RaftDatabase> {
         self.members.get_mut(&MemberId(id)).expect("member exists")
     }
 
@@ -58,7 +57,7 @@ impl Fixture {
     fn process(&mut self, id: u64) -> (Vec<Envelope>, Vec<(Ticket, Completion)>) {
         let Ok(output) = self.member(id).process() else {
             // The power has failed.
-            self.disks[&MemberId(id)].crash(&mut Rng::new(1));
+            self.disks[&MemberId(id)].lose_power(&mut Random::new(1));
             self.start(id);
             return (Vec::new(), Vec::new());
         };
@@ -207,7 +206,7 @@ fn member_with_wiped_disk_is_rejected() {
     let mut fixture = Fixture::new();
     fixture.elect(1, &[1, 2, 3]);
     // Start member 3 on a blank disk, without its votes and log.
-    let blank = Member::start(identity(3, 99), Disk::new(Bug::None), Settings::default());
+    let blank = Member::start(identity(3, 99), RaftDatabase::default(), Settings::default());
     fixture.members.insert(MemberId(3), blank.expect("start member on blank disk"));
     fixture.member(1).tick();
     let mut sent = Vec::new();
@@ -223,7 +222,7 @@ fn member_with_wiped_disk_is_rejected() {
         assert_eq!(fixture.member(1).receive(envelope), Err(MessageError::DiskMismatch(MemberId(3))));
     }
     // With its old identity but no log, the member detects the loss itself.
-    let wiped = Member::start(identity(3, 3), Disk::new(Bug::None), Settings::default());
+    let wiped = Member::start(identity(3, 3), RaftDatabase::default(), Settings::default());
     fixture.members.insert(MemberId(3), wiped.expect("start member on blank disk"));
     let mut detected = false;
     for _ in 0..4 {
@@ -333,7 +332,7 @@ fn a_snapshot_survives_a_power_loss_at_every_write() {
 
 #[test]
 fn sole_voter_leads_and_answers_earlier_reads_after_one_tick() {
-    let (identity, mut disk) = (identity(1, 1), Disk::new(Bug::None));
+    let (identity, mut disk) = (identity(1, 1), RaftDatabase::default());
     let members = [(identity.id, ControlMember { disk: identity.disk, address: "m1:1".to_owned() })].into();
     bootstrap(&mut disk, identity, &members).expect("bootstrap cluster");
     let mut member = Member::start(identity, disk, Settings::default()).expect("start member");
@@ -342,4 +341,15 @@ fn sole_voter_leads_and_answers_earlier_reads_after_one_tick() {
     member.tick();
     assert_eq!(member.process().expect("process tick").completions, [(read, Completion::ReadReady)]);
     assert_eq!(member.status().role, Role::Leader);
+}
+
+#[test]
+fn simulated_database_satisfies_storage_contract() {
+    crate::contract::check(|| {
+        let (database, mut random) = (RaftDatabase::default(), Random::new(1));
+        move || {
+            database.lose_power(&mut random);
+            database.clone()
+        }
+    });
 }

@@ -4,7 +4,7 @@ use std::cell::{Cell, Ref, RefCell};
 use std::collections::BTreeMap;
 
 use ashlar_agent::Snapshot;
-use ashlar_control::ids::NodeId;
+use ashlar_control::ids::{MemberId, NodeId};
 use ashlar_control::raft::{AddressBook, Completion, Envelope, FatalError, Member, TICK, Ticket};
 use ashlar_control::reconcile::Reconcilers;
 use ashlar_control::report::NodeReport;
@@ -79,14 +79,16 @@ impl RaftDriver {
         receiver.await.ok()
     }
 
+    pub(crate) fn transfer_leadership(&self, to: MemberId) {
+        self.wakeup.notify_one();
+        self.member.borrow_mut().iter_mut().for_each(|member| member.transfer_leadership(to));
+    }
+
     /// Transfers the leadership and the only vote before a shutdown.
     pub(crate) async fn step_down(&self, world: &SimWorld) {
         while self.member().is_some_and(|member| !member.can_stop()) {
-            self.submit(|member| {
-                member.transfer_leadership(member.transfer_candidate()?);
-                None
-            })
-            .await;
+            let candidate = self.member().and_then(|member| member.transfer_candidate());
+            candidate.inspect(|next| self.transfer_leadership(*next));
             world.sleep(TICK).await;
         }
     }
@@ -95,14 +97,15 @@ impl RaftDriver {
         drop((self.member.take(), self.waiters.take(), self.revision.take()));
     }
 
-    /// Runs `member` until it is stopped or removed from the cluster.
+    /// Runs `member` until it is stopped or removed from the cluster, or its storage fails. Calls `observe` after each
+    /// step.
     pub(crate) async fn run(
         &self,
         world: &SimWorld,
         (member, mut reconcilers): (SimMember, Reconcilers),
         send: impl Fn(Envelope),
-        on_change: impl Fn(Snapshot),
-    ) {
+        observe: impl Fn(&SimMember),
+    ) -> Result<(), FatalError> {
         self.member.replace(Some(member));
         let mut next_tick = world.now();
         loop {
@@ -122,7 +125,7 @@ impl RaftDriver {
                     self.has_failed.set(true);
                     break;
                 }
-                result => result.expect("Raft member has no fatal error"),
+                result => result?,
             };
             if member.is_removed() {
                 break;
@@ -141,13 +144,14 @@ impl RaftDriver {
                 && self.revision.replace(Some(revision)) != Some(revision)
             {
                 self.revision_changed.notify_all();
-                on_change(Snapshot { revision, state: state.clone() });
             }
+            observe(member);
         }
         self.stop();
+        Ok(())
     }
 }
 
-fn revision(member: &SimMember) -> Revision {
+pub(crate) fn revision(member: &SimMember) -> Revision {
     Revision { incarnation: member.identity().incarnation, revision: member.state().revision }
 }

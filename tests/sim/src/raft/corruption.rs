@@ -1,33 +1,32 @@
 //! Corrupts Raft messages, both at the byte level and with well-formed but wrong fields.
 
 use ashlar_control::raft::{Body, Envelope};
+use ashlar_sim::Random;
 use protobuf::Message as _;
 use raft::eraftpb::Message;
-
-use crate::member::rng::Rng;
 
 /// Boundary values.
 const BOUNDARY_VALUES: [u64; 8] = [0, 1, 2, 7, 60, 1 << 40, u64::MAX - 1, u64::MAX];
 
-pub(crate) fn corrupt(envelope: &mut Envelope, rng: &mut Rng) {
+pub(crate) fn corrupt(envelope: &mut Envelope, random: &mut Random) {
     let Body::Raft(bytes) = &mut envelope.body else { return };
-    match rng.below(4) {
-        0 => bytes.truncate(rng.below(bytes.len() + 1)),
+    match random.below(4) {
+        0 => bytes.truncate(random.index(bytes.len() + 1)),
         1 => {
-            let offset = rng.below(bytes.len());
-            bytes[offset] ^= 1 << rng.below(8);
+            let offset = random.index(bytes.len());
+            bytes[offset] ^= 1 << random.below(8);
         }
         _ => {
             let mut message = Message::default();
             message.merge_from_bytes(bytes).expect("decode original message");
-            (0..=rng.below(3)).for_each(|_| mutate_field(&mut message, rng));
+            (0..=random.below(3)).for_each(|_| mutate_field(&mut message, random));
             *bytes = message.write_to_bytes().expect("serialize value");
         }
     }
 }
 
 /// Changes one field of a message.
-fn mutate_field(message: &mut Message, rng: &mut Rng) {
+fn mutate_field(message: &mut Message, random: &mut Random) {
     let near = [
         message.index,
         message.commit,
@@ -35,10 +34,10 @@ fn mutate_field(message: &mut Message, rng: &mut Rng) {
         message.index.wrapping_add(1),
         message.term.wrapping_add(1),
     ];
-    let number = if rng.one_in(2) { rng.pick(&BOUNDARY_VALUES) } else { rng.pick(&near) };
+    let number = if random.one_in(2) { *random.pick(&BOUNDARY_VALUES) } else { *random.pick(&near) };
     let small = i32::try_from(number % 25).expect("value fits in i32");
     let last = message.entries.last_mut();
-    match (rng.below(16), last) {
+    match (random.below(16), last) {
         (0, _) => message.term = number,
         (1, _) => message.log_term = number,
         (2, _) => message.index = number,
@@ -57,7 +56,7 @@ fn mutate_field(message: &mut Message, rng: &mut Rng) {
         _ => {
             let mut snapshot = message.take_snapshot();
             let metadata = snapshot.mut_metadata();
-            match rng.below(4) {
+            match random.below(4) {
                 0 => metadata.index = number,
                 1 => metadata.term = number,
                 2 => metadata.mut_conf_state().voters.push(number),

@@ -1,7 +1,6 @@
 //! Runs the storage contract tests against RocksDB (CONTROL C5).
 
 // Shared with the simulated disk.
-#[path = "../../control/tests/member/contract.rs"]
 mod contract;
 
 use std::path::PathBuf;

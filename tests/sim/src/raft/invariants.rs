@@ -1,19 +1,20 @@
-//! Safety invariants, checked after every simulation step.
+//! Safety invariants, checked after each step of a member.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use ashlar_control::State;
 use ashlar_control::ids::MemberId;
-use ashlar_control::raft::{Member, Role};
+use ashlar_control::raft::Role;
 
-use crate::member::disk::Disk;
+use super::driver::SimMember;
 
 /// The observed history against which the invariants are checked.
 #[derive(Debug, Default)]
 pub(crate) struct Invariants {
     leaders: BTreeMap<u64, MemberId>,
     /// The state checksum at each index, and the first member that reached it.
-    states: BTreeMap<u64, (u32, MemberId)>,
+    states: BTreeMap<u64, (u64, MemberId)>,
     /// The last checked index of each member.
     checked: BTreeMap<MemberId, u64>,
     /// Numbers of the acknowledged commands.
@@ -43,8 +44,8 @@ fn check_contains(state: &State, numbers: &BTreeSet<usize>) -> Result<(), String
 }
 
 impl Invariants {
-    pub(crate) fn check(&mut self, id: MemberId, member: &Member<Disk>) -> Result<(), String> {
-        let status = member.status();
+    pub(crate) fn check(&mut self, member: &SimMember) -> Result<(), String> {
+        let (id, status) = (member.identity().id, member.status());
         if status.role == Role::Leader {
             let leader = *self.leaders.entry(status.term).or_insert(id);
             if leader != id {
@@ -55,12 +56,10 @@ impl Invariants {
         if self.checked.insert(id, index) == Some(index) {
             return Ok(());
         }
-        member.state().check_invariants()?;
+        member.state().check_invariants().map_err(|violation| violation.to_string())?;
         let rows = member.state().rows().expect("serialize rows");
-        let hash = rows
-            .iter()
-            .flat_map(|row| [&row.key, &row.value])
-            .fold(0, |crc, bytes| crc32c::crc32c_append(crc, bytes));
+        let hash = BuildHasherDefault::<DefaultHasher>::new()
+            .hash_one(Vec::from_iter(rows.iter().map(|row| (&row.key, &row.value))));
         let (first, first_member) = *self.states.entry(index).or_insert((hash, id));
         if first != hash {
             return Err(format!("members {first_member} and {id} diverged at index {index}"));
@@ -68,17 +67,12 @@ impl Invariants {
         Ok(())
     }
 
-    /// Returns the number of terms that had a leader.
-    pub(crate) fn elections(&self) -> u64 {
-        self.leaders.len() as u64
-    }
-
     pub(crate) fn floor(&self) -> ReadFloor {
         ReadFloor { acknowledged: self.acknowledged.clone(), revision: self.revision }
     }
 
     /// Checks that a completed read is linearizable.
-    pub(crate) fn check_read(&mut self, member: &Member<Disk>, floor: &ReadFloor) -> Result<(), String> {
+    pub(crate) fn check_read(&mut self, member: &SimMember, floor: &ReadFloor) -> Result<(), String> {
         let revision = member.state().revision;
         if revision < floor.revision {
             return Err(format!("read saw revision {revision}, but an earlier read saw {}", floor.revision));
