@@ -1,5 +1,9 @@
 //! Shard recovery: resolves in-doubt writes before a new primary serves I/O (PROTOCOL R1, R8).
 //!
+//! A write above the commit watermark may have reached only some replicas. Each of them then has a valid block, and
+//! reads would return old or new data depending on the replica. Nobody knows whether the write was acknowledged, so
+//! recovery keeps the newest valid data, which is correct either way.
+//!
 //! 1. Collect a report from every in-sync replica. Remove replicas that are incomplete or missing committed writes.
 //!    A damaged replica stays, because it may have blocks that the others have lost (PROTOCOL S23).
 //! 2. For each block with an uncommitted record on any replica, select the newest version that has valid data
@@ -7,6 +11,18 @@
 //! 3. *Equalize* the block: write it to all replicas as a new write of the new epoch, even if it is zeroed, freed or
 //!    apparently identical everywhere. A crash during this step just leaves the block in doubt again.
 //! 4. Persist the commit watermark and open the shard.
+//!
+//! For example, in epoch 4 with both watermarks at 3.1041:
+//!
+//! ```text
+//! block   replica a            replica b       source   rewritten as
+//! 7       3.1042, valid        no record       a        4.1044
+//! 8       3.1043, not landed   3.1043, valid   b        4.1045
+//! ```
+//!
+//! The watermark stays at 3.1041 until 4.1045 is durable. At 4.1044 it would be above 3.1043, and after another crash
+//! nothing would show that block 8 differs. Data that has no record on any replica is not found here, but on its first
+//! read (`shard::suspects`).
 //!
 //! With snapshots, steps 2 and 3 apply to each delta separately (SNAPSHOTS H5).
 

@@ -1,13 +1,25 @@
-//! Resyncs a returning replica of a shard, or rebuilds a new one (PROTOCOL R5, R7, S13).
+//! Resyncs a returning replica of a shard, or rebuilds a new one, while hosts keep writing (PROTOCOL R5, R7, S13).
 //!
-//! 1. Drain earlier requests to the replica (R6) and fetch its report. Its *base* is the version up to which it is
-//!    known to have every update. Durably freeze the base before modifying the replica.
+//! 1. Drain earlier requests to the replica, which could otherwise land on top of a copy (R6), and fetch its report.
+//!    Its *base* is the version up to which it is known to have every update. Durably freeze the base: new writes
+//!    advance the commit watermark, and after an interruption that would hide what is still missing.
 //! 2. Attach the replica so that it receives all new writes. Wait for earlier writes to complete, so that the source
 //!    contains everything the replica missed.
-//! 3. Compare every extent modified above the base on either side (`compare`). Copy blocks that differ, free extents
-//!    that the source no longer has, and confirm matching checksums with a digest.
+//! 3. Compare every extent that may differ (`compare`). Copy blocks that differ, and confirm matching checksums with a
+//!    digest, because CRCs can collide.
 //! 4. Mark the replica as joining, after which only a membership change can drop it. Once all shards of the segment are
 //!    done, add it to the in-sync set and durably unfreeze the base.
+//!
+//! Each extent has the version of its last change, which takes the place of a dirty bitmap. With a base of 3.1041:
+//!
+//! ```text
+//! extent   source   returning replica   action
+//! 5        3.900    3.900               skip
+//! 37       4.1050   3.1000              compare: the replica has missed a write
+//! 69       3.800    3.1044              compare: it has a write that the failed primary never completed
+//! 101      3.700    3.700, suspect      compare: it may have data without a record (S2)
+//! 133      freed    3.600               free, or deallocated data would reappear
+//! ```
 //!
 //! Each run of blocks is locked exclusively while it is compared and copied, so a copy never overwrites a newer write
 //! (R7). Host writes wait for the attached replica like for any other, which bounds its backlog.

@@ -2,6 +2,24 @@
 //!
 //! Their reads fail, and everything else is served. On the devices, a lost block is simply one that fails verification
 //! on every in-sync replica. The list in memory exists only to report them, and is rebuilt by reads and scrubs.
+//!
+//! The difficulty is to keep a lost block from reverting to older data, without destroying what could still be saved.
+//! Suppose that b was offline while a host replaced `A` with `B`, and that the only copy of `B` then went bad:
+//!
+//! ```text
+//!                       replica a: data, checksum   replica b: data, checksum   a read
+//! b returns             damaged B, of B             A, of A (out of sync)       fails
+//! b has been resynced   damaged B, of B             A, complement of A's        fails
+//! operator accepts b    A, of A                     A, of A                     returns A
+//! ```
+//!
+//! The resync cannot copy the block. Skipping it would let b serve `A` as if it were current, and giving up would leave
+//! the whole segment with one replica. So it *marks* the block on b by changing only the checksum. The complement fails
+//! verification, but still shows that `A` is intact. Replica a is never marked, so the block heals if its sector
+//! becomes readable again. It also heals when a host overwrites it, or from a returning replica that provably has
+//! missed no update of it.
+//!
+//! Only an operator can *accept* a lost block, which gives the remaining bytes a new checksum on all replicas.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

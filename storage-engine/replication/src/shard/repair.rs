@@ -1,8 +1,25 @@
 //! Read repair: reads each block from a replica where it is valid, and rewrites it where it is corrupt (design D4).
 //!
-//! Repair runs under an exclusive lock and only after a confirming reread (PROTOCOL S8), so an in-flight write is never
-//! mistaken for corruption. A block that is valid on no in-sync replica is reconstructed if there is `evidence` of its
-//! content, and is otherwise `lost`.
+//! Ordinary reads do not block writes, so a mismatch may only mean that the data changed during the read. Repair
+//! therefore takes an exclusive lock and reads again (PROTOCOL S8). It holds the lock until the rewrite completes, or
+//! its copy could overwrite a newer host write (R7).
+//!
+//! It first tries the whole range on each replica in turn, which almost always succeeds on the second. If none can
+//! read all of it, it fetches the unverified bytes and stored checksums of all replicas and decides block by block:
+//!
+//! ```text
+//! block   replica a              replica b              outcome
+//! 7       corrupt                valid                  valid: copied to a
+//! 8       valid                  unreadable             valid: copied to b
+//! 9       mismatch after crash   the same bytes as a    reconstructed: written to both with a new checksum
+//! 10      corrupt                corrupt, other bytes   lost: the read fails, but 7 to 9 are still repaired
+//! ```
+//!
+//! A copy only restores what the shard already contains, so it needs no new version. A reconstruction (see `evidence`)
+//! decides what the block contains, so it is a replicated update, and is flushed before any host sees it. Otherwise
+//! another crash could lead to a different decision about a block that has already been read (R26).
+//!
+//! A lost block is left as it is, because a returning replica may still heal it (see `lost`).
 
 use std::rc::Rc;
 

@@ -1,4 +1,31 @@
-//! The write path, including zeroing, deallocation and rollback (PROTOCOL S3).
+//! Orders the updates of a shard (writes, zeroing and deallocation) and applies each to all replicas.
+//!
+//! 1. Lock the blocks exclusively. Devices reorder concurrent writes, so overlapping ones could otherwise end in a
+//!    different order on each replica. Reads wait too, because a failover can still undo the update (design D2).
+//! 2. Assign the next version, by which recovery finds the newest data.
+//! 3. Send the update to all replicas, and wait until each has accepted it or has left the in-sync set (`fanout`). Any
+//!    in-sync replica can then serve the blocks alone.
+//!
+//! An update that has a version cannot simply be abandoned, because some replicas may have applied it. Suppose that a
+//! write is the first to its extent, and replica b is full:
+//!
+//! ```text
+//! version   update          replica a   replica b
+//! 3.1042    write block 7   applied     no space
+//! 3.1042    no-op                       applied     a gap in b's sequence would look like a truncated journal
+//! 3.1043    zero block 7    applied     applied     both read as zeroes again, as before the write
+//! 3.1044    free extent     applied     applied     only if the extent has no other data
+//! ```
+//!
+//! This rollback runs in its own task and keeps the lock until the blocks are restored, so no read sees the failed
+//! write, and the host gets the error only afterward. With snapshots, zeroes would hide inherited data, so the blocks
+//! are copied from the full replica instead (`undo`). A demoted primary rolls nothing back: its successor resolves the
+//! update like one that a crash has interrupted.
+//!
+//! Repairs and resync copies go to a single replica. They reuse the newest version, because a new sequence number would
+//! be a gap on all the others (PROTOCOL S3).
+//!
+//! `docs/design/walkthroughs/write.md` follows a write from the host to the devices.
 
 use std::rc::Rc;
 
