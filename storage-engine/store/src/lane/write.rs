@@ -1,4 +1,27 @@
-//! Write path of a lane: writing, zeroing and freeing blocks, and allocating extents and slabs.
+//! Changes the blocks of a lane in place and journals their checksums, allocating extents and slabs as needed.
+//!
+//! An overwrite is two parallel device writes and no read: the data, and a journal record with its checksum. The new
+//! checksum becomes visible when both are done, and reaches its checksum page with a later checkpoint. A crash while
+//! `B` replaces `A` therefore leaves one of four states:
+//!
+//! ```text
+//! record    data   recovery
+//! lost      A      sees nothing
+//! written   A      finds the previous checksum: the write has not landed
+//! written   B      finds the new checksum: the write is valid
+//! lost      B      sees nothing, but the block no longer matches its checksum
+//! ```
+//!
+//! The last state looks like corruption. It is acceptable only where recovery expects it and another replica can
+//! settle it. In all other cases the write uses [`Order::RecordFirst`], and its data waits until the record is durable:
+//!
+//! - The extent is not open yet. Recovery treats only open extents as suspect (PROTOCOL S2, S12).
+//! - The block's first write is not durably marked as landed. Recovery would take the mismatch for a first write that
+//!   did not land, and revert the block to zeroes (S12).
+//! - The record of the block's previous write may still be in a volatile cache. Two replicas could each keep a
+//!   different unrecorded write, and neither would confirm the other (S20).
+//! - The caller requests it, because there is no second replica (S2) or the data looks like an erased block (R26).
+//! - The device can tear a block. The data is then also staged, so that recovery has a whole copy (S9).
 //!
 //! The future of [`Lane::write`] is part of every write command, so it contains only the waits of an overwrite. The
 //! bookkeeping before and after them is synchronous, and allocation, staging and retries are boxed.

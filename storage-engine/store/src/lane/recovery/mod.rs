@@ -1,11 +1,30 @@
 //! Crash recovery, which runs each time a lane is opened (design §6; PROTOCOL S1, S2, S5, S7).
 //!
-//! Recovery loads the tables from the newest root and replays the journal from its tail. Records below the landed
-//! watermark are trusted; the rest are verified against the data on disk. It then starts a new journal incarnation and
-//! journals the result. A checkpoint would have to read and write a page for every recently written extent, so it runs
-//! later, while the lane serves I/O.
+//! Data and journal are written in parallel, so a crash can leave either without the other. Recovery finds out what
+//! the device holds while reading as little data as possible. It leaves the choice between replicas to replication.
 //!
-//! Lost metadata does not prevent the lane from opening. `losses` determines what it may have described (S22).
+//! 1. Load the tables from the newest root, and replay the journal from its tail (`scan`, `replay`).
+//! 2. Trust the records below the landed watermark, and check the others against their data (`verify`).
+//! 3. Mark open extents as suspect. They may have data without a record, and are too large to read now.
+//! 4. Start a new incarnation, so that blocks beyond the journal's old end can never continue it. Journal the results,
+//!    and only then advance the landed watermark, or the next recovery would trust a write that did not land.
+//!
+//! For example, with the landed watermark at record 200 and the commit watermark at 3.1040:
+//!
+//! ```text
+//! record   write             data on the device       checksum after recovery   reported to replication as
+//! 198      3.1040, block 5   not read                 new                       (committed)
+//! 199      3.1041, block 6   not read                 new                       valid
+//! 200      3.1042, block 7   matches the record       new                       valid
+//! 201      3.1043, block 8   matches the old CRC      old                       not landed
+//! 202      3.1044, block 9   matches neither          new, so that reads fail   corrupt
+//! ```
+//!
+//! A checkpoint would have to read and write a page for every recently written extent, so it runs later, while the
+//! lane serves I/O. Lost metadata does not prevent the lane from opening. `losses` determines what it may have
+//! described (S22).
+//!
+//! `docs/design/walkthroughs/crash-recovery.md` follows a crash through both the store and replication.
 
 mod landed_writes;
 mod losses;
