@@ -1,7 +1,21 @@
 //! One core's steps in opening and closing a volume as primary (PROTOCOL R1, R6, R13).
 //!
-//! A takeover calls [`DataCore::fence`], [`DataCore::open`] and [`DataCore::admit_io`]. Closing calls
-//! [`DataCore::close`] and [`DataCore::release_leases`]. Each step must finish on all cores before the next starts.
+//! Each core handles the shards that it owns. The agent runs every step on all cores before it starts the next,
+//! because each step needs the results of the whole volume:
+//!
+//! 1. [`DataCore::fence`] makes this node and the shards' replicas reject older epochs, and waits for the old primary's
+//!    requests and leases. Until then, a replica could still change after it has reported its state. The agent counts
+//!    a replica as reached only if all its shards were fenced, and removes the others from the in-sync sets.
+//! 2. [`DataCore::open`] recovers the shards with the replicas that remain, which makes them identical.
+//! 3. [`DataCore::admit_io`] opens the gate. It applies the in-sync sets again, because the agent may have recorded
+//!    restarted replicas since step 2, which changes the membership epochs.
+//!
+//! For example, if core 1 fences shard 5 of a replica but core 2 times out on shard 6, the replica leaves its segment's
+//! set, and core 1 drops it in step 2 although its own fence succeeded.
+//!
+//! Closing has two steps. [`DataCore::close`] drains host I/O, and [`DataCore::release_leases`] lets the next primary
+//! start without waiting. A release applies to the whole node, so a core that was still serving reads could otherwise
+//! return data that the next primary has overwritten (R16).
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
