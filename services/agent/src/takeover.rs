@@ -1,15 +1,33 @@
 //! Opens and closes a volume as its primary (PROTOCOL R1, R3, R13).
 //!
+//! The previous primary may still be running, and its last writes may have reached only some replicas. A takeover
+//! stops it at the replicas and makes those agree, before any host sees their data:
+//!
 //! 1. Locate the replicas and assign each shard to a core.
-//! 2. Fence the in-sync replicas with the new epoch, which waits for the old primary's leases. Enforce the
-//!    volume's reservations (R24), and have its snapshot list persisted (SNAPSHOTS A1).
-//! 3. Remove the replicas that are unreachable or have restarted from the in-sync sets.
+//! 2. Fence the in-sync replicas with the new epoch. That fails the old primary's writes, and waits for the leases
+//!    under which it serves reads. Enforce the volume's reservations, so that a preempted host stays locked out (R24),
+//!    and have its snapshot list persisted (SNAPSHOTS A1).
+//! 3. Remove replicas from the in-sync sets: unreachable ones are about to miss writes, and restarted ones may have
+//!    lost a volatile cache. Either could otherwise be promoted later without an acknowledged write.
 //! 4. Open the shards, which makes the remaining replicas identical.
-//! 5. If all of them had restarted, record their new instances.
+//! 5. If all of them had restarted, step 3 has kept them; record their new instances. Doing that before step 4 would
+//!    allow the removal of a replica that has the only copy of a write.
 //! 6. Admit host I/O.
 //!
+//! For example, with an in-sync set of a, b and c, where b' is b after a restart:
+//!
+//! ```text
+//! fenced       step 3 removes   step 4 uses   step 5 records
+//! b, c         a                b, c
+//! b', c        a, b             c
+//! a', b', c'                    a', b', c'    a', b', c'
+//! b', c'       a                b', c'        b', c'           with volatile caches, only after a wait for a (R31)
+//! ```
+//!
+//! A failed takeover is never repeated in its epoch, because only a new one can fence its requests (R1).
+//!
 //! `ashlar_control::takeover` computes the changes of steps 3 and 5. Unwritten segments only have their in-sync sets
-//! updated; see `unwritten`.
+//! updated; see `unwritten`. `docs/design/walkthroughs/failover.md` follows a whole failover.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
