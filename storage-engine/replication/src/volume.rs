@@ -564,7 +564,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
             };
             let member = match shard.0.member(replica) {
                 Some(member) if Rc::ptr_eq(&member.peer, peer) => member,
-                // The replica was reopened. Drain updates sent through the old peer first (PROTOCOL R6).
+                // The replica was reopened. An update through the old peer could still overwrite a copy (PROTOCOL R6).
                 Some(previous) if previous.role.get() == Role::Out => {
                     previous.drained().await;
                     attach()?

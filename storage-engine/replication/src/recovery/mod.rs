@@ -163,7 +163,7 @@ pub(crate) fn open_empty<W: World, P: Peer<W>, M: Membership>(
 ) -> Shard<W, P> {
     let shard = attach(group, segment, (id, layout), epoch, peers);
     if group.history.has_ancestors(id.segment.index) {
-        // It is not known which extents are inherited (SNAPSHOTS H4).
+        // Any extent may be inherited, so no discard may be skipped (SNAPSHOTS H4).
         let extents = (id.index..layout.extents(id.segment.index)).step_by(layout.shards() as usize);
         extents.for_each(|extent| shard.set_present(extent, true));
     }
@@ -317,7 +317,7 @@ fn unusable_reason<W: World, P: Peer<W>>(
 ) -> Option<&'static str> {
     match report.condition {
         Condition::Intact | Condition::Damaged => None,
-        // PROTOCOL R4
+        // The shards on a missing device would be mistaken for unwritten ones (PROTOCOL R4).
         Condition::Incomplete if shard.world.bug(Bug::ServeIncomplete) => None,
         Condition::Incomplete => Some("a device is missing"),
     }

@@ -50,7 +50,7 @@ pub(crate) struct Address {
 /// A request from a primary, sent after the handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Request {
-    /// Renews the lease (PROTOCOL R12).
+    /// Renews the lease, without which the primary cannot complete reads (PROTOCOL R12).
     Renew,
     /// Does nothing, and ignores its payload. Measures the link (CONTROL C19).
     Ping,

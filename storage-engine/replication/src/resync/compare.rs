@@ -44,7 +44,7 @@ fn action_for(source: Checksum, destination: Checksum) -> Action {
         (true, _) if source == destination => Action::CompareDigest,
         (true, _) => Action::Copy,
         (false, true) => Action::Zero,
-        // Preserve the difference between zeroed and never written (PROTOCOL S14).
+        // Both read as zeroes, but only the marker shows that the block was deallocated (PROTOCOL S14).
         (false, false) if source == Checksum::ZERO && destination == Checksum::UNWRITTEN => Action::Zero,
         (false, false) => Action::Skip,
     }

@@ -109,7 +109,7 @@ fn base<W: World>(world: &W, report: &ReplicaReport) -> Version {
     match report.condition {
         // There are no gaps below the watermark, because it is sent only to replicas that received those updates.
         Condition::Intact => report.base.unwrap_or(report.committed).min(report.committed),
-        // Compare all extents (PROTOCOL R4).
+        // The replica may have lost updates below its watermark, so compare all extents (PROTOCOL R4).
         Condition::Incomplete | Condition::Damaged => FULL_RESYNC_BASE,
     }
 }

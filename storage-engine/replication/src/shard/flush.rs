@@ -15,7 +15,7 @@ use crate::peer::Peer;
 use crate::range_lock::LockMode;
 use crate::shard::{Fanout, Job, Recipients, Shard, ShardError, ShardGroup, ShardState};
 
-/// Interval between background flushes while there are unflushed updates (PROTOCOL S1).
+/// Interval between background flushes of unflushed updates, which bounds what a crash leaves in doubt (PROTOCOL S1).
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of shards that one host flush has in flight on a core. Large, because shards that are flushed

@@ -112,7 +112,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 Err(cause) => return (lock, Err((Rc::clone(member), cause))),
             }
         }
-        // Data is copied even if its checksum matches (PROTOCOL S13).
+        // Data is copied even if its checksum matches, because CRCs can collide (PROTOCOL S13).
         let difference = |block: u32| {
             let [wanted, found] = [0, 1].map(|side| self.content(extent, checksums[side][block as usize]));
             (wanted != found || checksums[0][block as usize].has_data()).then_some(wanted)

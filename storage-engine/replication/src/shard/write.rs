@@ -316,7 +316,7 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
             is_filled_with(&data[(block - blocks.first()) as usize * BLOCK_BYTES..][..BLOCK_BYTES], 0)
         };
         let updates = group_runs(blocks, EXTENT_BLOCKS, is_zero).into_iter().map(|(run, is_zero)| {
-            // All locks are requested before the first await, like that of an undivided write (PROTOCOL R9).
+            // Request all locks before the first await, or a newer write could get ahead of a run (PROTOCOL R9).
             let lock = shard.enqueue(extent, run, LockMode::Exclusive);
             async move {
                 lock.granted().await;
