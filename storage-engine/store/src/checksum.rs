@@ -72,7 +72,7 @@ impl Checksummer {
         let position = u64::from(block) << 32 | u64::from(self.extent);
         let crc = (self.append)(self.segment, &position.to_le_bytes());
         match (self.append)(crc, bytes) {
-            // Values 0 to 2 are reserved (S4).
+            // Values 0 to 2 would mark the block as unwritten, zeroed or lost (S4).
             crc @ 0..=2 => Checksum(crc + 3),
             crc => Checksum(crc),
         }

@@ -198,7 +198,7 @@ impl<W: World> Salvage<W> {
             let extents = extents
                 .collect::<Option<Vec<_>>>()
                 .map(|all| all.iter().flatten().map(|extent| extent.index).collect());
-            // A base is set during a resync (PROTOCOL R5).
+            // A base is set only during a resync, so such a replica may be missing updates (PROTOCOL R5).
             let is_outdated = stage != ShardStage::Live
                 || marks.base != Version::ZERO
                 || segment.in_sync_pools.as_ref().is_some_and(|pools| !pools.contains(pool));

@@ -22,9 +22,9 @@ pub const MAX_JOURNAL_BLOCKS: u64 = 1 << 18;
 /// Copies of the superblock: two at the front, two at the back.
 pub const SUPERBLOCK_COPIES: u32 = 4;
 
-/// A slab is at most 1/256 of the device (PROTOCOL S16).
+/// A slab is at most 1/256 of the device, because only its lane can use its free extents (PROTOCOL S16).
 const SLAB_DIVISOR: u64 = 256;
-/// The journals together use 1/500 of the device (PROTOCOL S10).
+/// The journals together use 1/500 of the device, so that many writes share each checkpoint (PROTOCOL S10).
 const JOURNAL_DIVISOR: u64 = 500;
 
 /// Minimum size of all journals together on a device with a volatile cache, in blocks (32 MiB). Each checkpoint flushes
@@ -61,7 +61,7 @@ impl fmt::Display for Extent {
     }
 }
 
-/// One of two locations that are written alternately (PROTOCOL S4).
+/// One of two locations that are written alternately, so that a crash leaves the previous version (PROTOCOL S4).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Slot {
     /// For even generations.

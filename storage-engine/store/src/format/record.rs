@@ -130,7 +130,7 @@ pub enum Record<'a> {
         /// Owner generation before the release.
         generation: u64,
     },
-    /// Placeholder for an assigned but unused sequence number (PROTOCOL S3).
+    /// Fills an assigned but unused sequence number, because a gap would look like a lost record (PROTOCOL S3).
     Empty {
         /// The shard.
         shard: ShardSlot,

@@ -13,7 +13,7 @@ use super::layout::{Area, Layout, Slab, Slot};
 use crate::ids::{SegmentId, ShardId, Version};
 use crate::lane::{ShardSlot, ShardStage};
 
-/// Shard flag: single-replica mode (PROTOCOL S2).
+/// Shard flag: single-replica mode, in which records are durable before their data (PROTOCOL S2).
 const FLAG_SINGLE: u32 = 1 << 0;
 
 /// Shard flags: the stages of a move, which exclude each other (PROTOCOL V4).
@@ -61,7 +61,7 @@ pub struct ExtentCounts {
 pub struct SlabEntry {
     /// The slab.
     pub slab: Slab,
-    /// Owner generation (PROTOCOL S7).
+    /// Owner generation. The entry is outdated if the slab header has a higher one (PROTOCOL S7).
     pub owner_generation: u64,
     /// One reference per table page. `None` means the page was never written and all its extents are free.
     pub pages: Vec<Option<PageRef>>,
@@ -74,11 +74,11 @@ pub struct ShardEntry {
     pub slot: ShardSlot,
     /// The shard.
     pub shard: ShardId,
-    /// Single-replica mode is on (PROTOCOL S2).
+    /// Single-replica mode is on, so a crash leaves no data without its record (PROTOCOL S2).
     pub single: bool,
     /// Commit watermark: the version up to which changes are durable on every in-sync replica (PROTOCOL S1).
     pub committed: Version,
-    /// Base version for resync (PROTOCOL R5).
+    /// The version above which an unfinished resync must compare extents, or zero (PROTOCOL R5).
     pub base: Version,
     /// Whether this copy is live or part of a move.
     pub stage: ShardStage,

@@ -137,7 +137,7 @@ impl ExtentInfo {
 /// A slab that the lane owns.
 #[derive(Debug)]
 pub(super) struct SlabState {
-    /// Owner generation (PROTOCOL S7).
+    /// Owner generation, which tells this ownership of the slab from earlier ones (PROTOCOL S7).
     pub(super) generation: u64,
     pub(super) extents: Vec<ExtentInfo>,
     /// Table page references for the root.

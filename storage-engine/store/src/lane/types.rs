@@ -23,7 +23,7 @@ pub enum ShardStage {
     Retired,
 }
 
-/// Origin of a change (PROTOCOL S3).
+/// Origin of a change, which determines whether it has a sequence number of its own (PROTOCOL S3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
     /// A replicated change, sent to all in-sync replicas with its own sequence number.
@@ -217,11 +217,11 @@ pub struct ShardReport {
     pub shard: ShardId,
     /// Slot of the shard in the lane.
     pub slot: ShardSlot,
-    /// Journaled commit watermark (S1).
+    /// Journaled commit watermark, above which changes may differ between replicas (S1).
     pub committed: Version,
-    /// Base version (R5). Advances only when a resync completes.
+    /// The version above which an unfinished resync must compare extents, or zero (R5).
     pub base: Version,
-    /// Single-replica mode was on (S2).
+    /// Single-replica mode was on, so no data was written without its record (S2).
     pub single: bool,
     /// Records above `committed`, in journal order.
     pub tail: Vec<TailRecord>,
@@ -232,11 +232,11 @@ pub struct ShardReport {
 /// Current watermarks and mode of a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShardMarks {
-    /// Commit watermark (S1).
+    /// The version up to which all changes are durable on every in-sync replica (S1).
     pub committed: Version,
-    /// Base version (R5).
+    /// The version above which an unfinished resync must compare extents, or zero (R5).
     pub base: Version,
-    /// Single-replica mode is on (S2).
+    /// Single-replica mode is on, so records are durable before their data (S2).
     pub single: bool,
 }
 

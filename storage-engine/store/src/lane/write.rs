@@ -389,7 +389,7 @@ impl<W: World> Inner<W> {
         self.after_publish(extent, write.change.version, write.blocks);
     }
 
-    /// Makes new checksums visible (PROTOCOL S8: at completion).
+    /// Makes new checksums visible. Before the change completes, they would fail reads of the old data (PROTOCOL S8).
     pub(super) fn publish(&self, extent: Extent, version: Version, blocks: Blocks, checksums: &[Checksum]) {
         self.cache.borrow_mut().set_all(extent, blocks.first(), checksums, |_, _| {});
         self.after_publish(extent, version, blocks);
@@ -504,7 +504,7 @@ impl<W: World> Inner<W> {
                 }
                 let record = Record::Allocate { subject: subject(change, extent), extent_id: change.extent };
                 let ticket = self.journal.append(&record);
-                // Shared with the first write's journal block (S12).
+                // No wait is needed, because the first write's record follows it in the journal (S12).
                 ticket.mark_completed();
                 let mut cache = self.cache.borrow_mut();
                 if !self.world.bug(Bug::KeepChecksumsAtAllocation) {

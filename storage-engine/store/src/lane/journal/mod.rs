@@ -53,10 +53,10 @@ const COLLECT_TIME: Duration = Duration::from_micros(200);
 /// Bytes per block reserved for commit watermark records and the summary of the previous block (S21).
 const MARK_BYTES: usize = 512;
 
-/// Journal usage that triggers a checkpoint (S15).
+/// Journal usage that triggers a checkpoint, early enough that writes can continue while it runs (S15).
 const CHECKPOINT_PERCENT: u64 = 50;
 
-/// Share of the journal that ordinary records leave free (S15).
+/// Share of the journal that ordinary records leave free for the records that let the tail advance (S15).
 const RESERVE_PERCENT: u64 = 10;
 
 /// Share of the journal reserved for checkpoints, which would deadlock if they had to wait for space.

@@ -148,7 +148,7 @@ impl<W: World> Lane<W> {
         let reservation = space.reserve_cells(splits).await?;
         let mut spare = reservation.cells.iter();
         let update = inner.journal_update(change, tag(TagKind::Absent, delta, change, blocks), &[]).await?;
-        // SNAPSHOTS L5: oldest first, starting with the home.
+        // Oldest first, starting with the home, so that a crash cannot expose an older version (SNAPSHOTS L5).
         let mut marks = Vec::new();
         match inner.home(change, delta) {
             Some(_) if blocks == Blocks::ALL => self.free_unreported(change).await?,

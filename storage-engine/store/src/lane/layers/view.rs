@@ -338,7 +338,7 @@ impl<W: World> Inner<W> {
                 }
                 result => result?,
             };
-            // SNAPSHOTS L7: reclamation does not wait for reads.
+            // Reclamation does not wait for reads, so it may have moved these blocks meanwhile (SNAPSHOTS L7).
             let current = self.locate(search, LastHome::Assumed).await?;
             if current == sources || self.world.bug(Bug::ReadMovedCell) {
                 let mut corrupt = self.verify_fetched(search, &sources, &mut fetched);

@@ -439,7 +439,7 @@ async fn read_tables<W: World>(
                 entries.push(entry);
                 lost_headers.push((entry.slab, entry.owner_generation));
             }
-            // PROTOCOL S7: entries from an older owner generation must be ignored.
+            // The slab was released after this root, so its extents may belong to another lane (PROTOCOL S7).
             _ if world.bug(Bug::ReplayOldOwner) => entries.push(entry),
             Claim::Outdated => {}
             Claim::Conflict(other) => {
