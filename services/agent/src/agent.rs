@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use ashlar_control::Command;
 use ashlar_control::apply::{Outcome, Rejection};
-use ashlar_control::command::{PrimaryChange, PrimaryChangeCause};
+use ashlar_control::command::PrimaryChange;
 use ashlar_control::ids::{NodeId, PoolId, VolumeId};
 use ashlar_control::report::NodeReport;
-use ashlar_control::state::{BLOCK_BYTES, Primary, State, Volume};
+use ashlar_control::state::{BLOCK_BYTES, Primary, PrimaryChangeCause, State, Volume};
 use ashlar_io::sync::Notify;
 use ashlar_io::{Bug, Instant};
 use ashlar_replication::{Layout, LayoutError};

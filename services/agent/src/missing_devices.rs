@@ -6,9 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_control::command::PrimaryChangeCause;
 use ashlar_control::ids::{DeviceId, NodeId, PoolId, VolumeId};
-use ashlar_control::state::{Segment, State, Volume};
+use ashlar_control::state::{PrimaryChangeCause, Segment, State, Volume};
 use ashlar_replication::ReplicaId;
 use ashlar_volume::ShardCores;
 use ashlar_volume::data_core::Eviction;

@@ -34,10 +34,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ashlar_control::apply::Rejection;
-use ashlar_control::command::{Command, ITEMS_MAX, InSyncChange, PrimaryChangeCause};
+use ashlar_control::command::{Command, ITEMS_MAX, InSyncChange};
 use ashlar_control::feature_level::FeatureLevel;
 use ashlar_control::ids::{self, DeviceId, Instance, VolumeId};
-use ashlar_control::state::{Segment, State, Volume};
+use ashlar_control::state::{PrimaryChangeCause, Segment, State, Volume};
 use ashlar_control::takeover::{self, ReachedReplicas};
 use ashlar_io::Bug;
 use ashlar_replication::{Layout, Limits, PeerProtocol, ReplicaId};

@@ -20,9 +20,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::FeatureLevel;
-use ashlar_control::command::PrimaryChangeCause;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{Access, Volume};
+use ashlar_control::state::{Access, PrimaryChangeCause, Volume};
 use ashlar_io::Bug;
 use ashlar_volume::task::until;
 

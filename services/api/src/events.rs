@@ -3,11 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_control::command::PrimaryChangeCause;
 use ashlar_control::health::Object;
 use ashlar_control::state::{
-    self, ClusterChange, DeviceChange, EventKind, HostKeyChange, IntegrityEvent, NodeChange, ReplicaChange,
-    State, VolumeChange,
+    self, ClusterChange, DeviceChange, EventKind, HostKeyChange, IntegrityEvent, NodeChange,
+    PrimaryChangeCause, ReplicaChange, State, VolumeChange,
 };
 use ashlar_control_server::plane::ControlPlane;
 use ashlar_proto::reason::Reason;

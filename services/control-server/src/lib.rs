@@ -65,4 +65,4 @@ pub use raft_driver::RaftError;
 pub use rollback_guard::mark_rolled_back;
 
 // Clients predict the number of voters when they wait for a cluster to become ready.
-const _: () = assert!(ashlar_proto::VOTERS_MAX == ashlar_control::reconcile::VOTERS_MAX);
+const _: () = assert!(ashlar_proto::VOTERS_MAX == ashlar_control::leader::VOTERS_MAX);

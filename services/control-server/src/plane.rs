@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use ashlar_control::FeatureLevel;
 use ashlar_control::ids::{DiskId, MemberId};
+use ashlar_control::leader::Reconcilers;
 use ashlar_control::raft::{FatalError, Identity, Member, Storage, StorageFailure, bootstrap};
-use ashlar_control::reconcile::Reconcilers;
 use ashlar_control::state::{CaGeneration, CertificateAuthority, ControlMember, Secret};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::root_cause;
@@ -23,11 +23,11 @@ use crate::channels::ChannelCache;
 use crate::dialer::{Dialer, connect_to_join};
 use crate::member_record::{ClusterMembership, MemberRecord, RecordError};
 use crate::metrics::{RaftCounters, TimedStorage};
-use crate::pki::{Keyring, Pki, PkiError, PublicKey};
+use crate::pki::{self, Keyring, Pki, PkiError, PublicKey};
 use crate::raft_driver::{ExitReason, LocalMember, RaftHandle, rollback_error};
-use crate::recovery::OpenStorage;
+use crate::recovery::{self, OpenStorage};
 use crate::rollback_guard::RollbackGuard;
-use crate::{address, clock, peer_discovery, pki, recovery};
+use crate::{address, clock, peer_discovery};
 
 /// Initial and maximum delay before restarting a member whose storage failed. The delay doubles with each attempt.
 const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(8));

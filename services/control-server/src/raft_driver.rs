@@ -10,11 +10,11 @@ use std::time::Instant;
 use ashlar_control::Entry;
 use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::ids::{MemberId, NodeId};
+use ashlar_control::leader::Reconcilers;
 use ashlar_control::raft::{
     AddressBook, Completion, Envelope, FatalError, Member, MemberChange, MemberChangeError, MessageError,
     Output, ProposeError, RaftStatus, TICK, Ticket,
 };
-use ashlar_control::reconcile::Reconcilers;
 use ashlar_control::report::NodeReport;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};

@@ -2,6 +2,7 @@
 //! the time (CONTROL C8).
 
 mod integrity;
+mod levels;
 mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,15 +11,14 @@ use std::num::NonZeroU64;
 use serde::{Deserialize, Serialize};
 
 use crate::feature_level::{FeatureLevel, UnsupportedFeatureLevel};
-use crate::health::ConditionKey;
 use crate::ids::{
     DeviceId, DiskId, Instance, MemberId, NodeId, PoolId, ReplicaId, SegmentId, StartToken, VolumeId,
 };
 use crate::pki::PkiChange;
 use crate::state::{
-    BlockSize, CacheReport, CertificateAuthority, Credential, FailureDomain, FailureKey, Fence, Format,
-    HostChange, Impairment, IoLimitsUpdate, Mechanism, PathPolicy, PathState, Primary, RebalanceUpdate,
-    ReplicaMove, ReservationRecord, SchedulingState, VolumeRecord,
+    BlockSize, CacheReport, CertificateAuthority, ConditionKey, Credential, FailureDomain, FailureKey, Fence,
+    Format, HostChange, Impairment, IoLimitsUpdate, Mechanism, PathPolicy, PathState, Primary,
+    PrimaryChangeCause, RebalanceUpdate, ReplicaMove, ReservationRecord, SchedulingState, VolumeRecord,
 };
 
 pub use self::integrity::IntegrityChange;
@@ -44,34 +44,6 @@ pub struct Placement {
     pub replica: ReplicaId,
     /// The pool that will hold the replica.
     pub pool: PoolId,
-}
-
-/// The reason for a primary change, reported in events.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum PrimaryChangeCause {
-    /// An API call or a node requested the change.
-    Requested,
-    /// The volume had no primary.
-    Unassigned,
-    /// Replicas or primaries are being rebalanced.
-    Rebalance,
-    /// The previous primary is unreachable or has restarted.
-    NodeDown,
-    /// The previous primary's node or replicas are being drained.
-    Drain,
-    /// A connected host had no path to the previous primary.
-    HostPath,
-    /// The previous primary's node is impaired (CONTROL C19).
-    Impaired,
-    /// The previous primary has no replica of the volume.
-    Locality,
-    /// The previous primary is shutting down.
-    Shutdown,
-    /// The previous primary failed to serve the volume.
-    Failed,
-    /// A device that holds the volume's data is missing.
-    DeviceMissing,
 }
 
 /// Assigns or clears a volume's primary (PROTOCOL R1, R14).

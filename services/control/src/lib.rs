@@ -14,6 +14,7 @@
 //! | [`feature_level`] | feature gating for rolling upgrades |
 //! | [`raft`] | the Raft member that replicates commands |
 //! | [`reconcile`] | the leader's reconcilers: failover, rebuild, drain |
+//! | [`leader`] | runs the reconcilers and records health events |
 //! | [`report`] | volatile observations of nodes |
 //! | [`health`] | health conditions |
 //! | [`gray_failure`] | comparison of devices, nodes and links with their peers |
@@ -30,6 +31,7 @@ pub mod feature_level;
 pub mod gray_failure;
 pub mod health;
 pub mod ids;
+pub mod leader;
 pub mod membership;
 pub mod operator;
 pub mod pki;
@@ -43,11 +45,13 @@ pub mod takeover;
 mod connectivity;
 #[cfg(test)]
 mod fixture;
+mod size;
 mod view;
 
 pub use apply::{Outcome, Rejection, apply};
 pub use command::{Command, Entry};
 pub use connectivity::MissingPath;
 pub use feature_level::FeatureLevel;
+pub use size::Size;
 pub use state::State;
 pub use view::ClusterView;

@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::gray_failure::Measurements;
 use crate::ids::{DeviceId, Instance, MemberId, NodeId, PoolId, VolumeId};
-use crate::raft::FollowerStatus;
 
 /// Maximum time between two reports of a node.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -221,4 +220,15 @@ fn add_age(age: &mut Duration, elapsed: Duration) -> bool {
     let was_fresh = *age < STALE_AFTER;
     *age += elapsed;
     was_fresh && *age >= STALE_AFTER
+}
+
+/// The leader's view of another member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FollowerStatus {
+    /// Number of log entries that the member is behind.
+    pub lag_entries: u64,
+    /// Whether there was two-way contact within the election timeout.
+    pub is_reachable: bool,
+    /// Whether the member's last compared state checksum differed from the leader's.
+    pub diverged: bool,
 }

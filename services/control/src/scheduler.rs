@@ -4,14 +4,15 @@
 //! The proposer runs the scheduler. Applying the command only checks that the capacity is still available.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use crate::ClusterView;
 use crate::ids::{NodeId, PoolId, SegmentId};
-pub use crate::state::FailureDomain;
+use crate::size::Size;
 use crate::state::{
     DeviceLimits, EXTENT_BYTES, FamilySize, Node, Pool, SchedulingState, Segment, State, Volume,
 };
+
+pub use crate::state::FailureDomain;
 
 /// Physical usage at which a pool accepts nothing more beyond its capacity. The rest is left to existing volumes.
 const OVERCOMMIT_USAGE_PERCENT_MAX: u64 = 80;
@@ -116,25 +117,6 @@ fn obstacles(
     };
     let all: BTreeSet<String> = view.state.pools.iter().filter_map(explain).collect();
     all.into_iter().take(OBSTACLES_MAX).collect()
-}
-
-/// Displays a byte count in binary units.
-#[derive(Debug, Clone, Copy)]
-pub struct Size(pub u64);
-
-impl fmt::Display for Size {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (shift, unit) = match self.0 {
-            0..0x4000_0000 => (20, "MiB"),
-            0x4000_0000..0x100_0000_0000 => (30, "GiB"),
-            _ => (40, "TiB"),
-        };
-        let tenths = (u128::from(self.0) * 10) >> shift;
-        match tenths % 10 {
-            0 => write!(f, "{} {unit}", tenths / 10),
-            rest => write!(f, "{}.{rest} {unit}", tenths / 10),
-        }
-    }
 }
 
 /// Placement requirements for an additional replica of an existing segment.

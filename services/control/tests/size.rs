@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use ashlar_control::apply;
 use ashlar_control::apply::Outcome;
-use ashlar_control::command::{InSyncChange, Placement, PrimaryChange, PrimaryChangeCause};
+use ashlar_control::command::{InSyncChange, Placement, PrimaryChange};
 use ashlar_control::ids::{Instance, MemberId, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
-use ashlar_control::state::{BlockSize, FailureDomain, Primary, Row};
-use ashlar_control::{Command, Entry, State, apply};
+use ashlar_control::state::{BlockSize, FailureDomain, Primary, PrimaryChangeCause, Row};
+use ashlar_control::{Command, Entry, State};
 use uuid::Uuid;
 
 /// Segment size, which makes the largest volume 64 TiB.

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use ashlar_control::scheduler::Size;
+use ashlar_control::Size;
 use ashlar_proto::credential::{Channel, connect};
 use ashlar_proto::readiness::{Readiness, node_readiness};
 use ashlar_proto::reason::Reason;

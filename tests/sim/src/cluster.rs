@@ -14,11 +14,11 @@ use ashlar_agent::{
 };
 use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId, StartToken, VolumeId};
+use ashlar_control::leader::Reconcilers;
 use ashlar_control::membership::{JoinRequest, plan_join};
 use ashlar_control::raft::{
     Completion, Envelope, Identity, Member, MemberChange, Role, Settings, bootstrap_from_state,
 };
-use ashlar_control::reconcile::Reconcilers;
 use ashlar_control::report::{BlackHole, NodeReport, Reports};
 use ashlar_control::state::{ClusterChange, ControlMember, Revision, State};
 use ashlar_control::{Command, Entry};

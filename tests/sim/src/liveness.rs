@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use ashlar_control::ids::VolumeId;
-use ashlar_control::reconcile::VOTERS_MAX;
+use ashlar_control::leader::VOTERS_MAX;
 use ashlar_control::state::{Access, FailureDomain, History, SchedulingState, State, Volume};
 
 use crate::cluster::{Cluster, Machine};

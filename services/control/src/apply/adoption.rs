@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::volumes::add_tombstone;
+use super::records::add_tombstone;
 use super::{Rejection, clones, host_keys, snapshot_adoption};
 use crate::command::VolumeReport;
 use crate::feature_level::FeatureLevel;

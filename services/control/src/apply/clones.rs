@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_io::Bug;
 
+use super::records::{self, CapacityDemand};
 use super::snapshot_space::update;
-use super::volumes::{self, CapacityDemand};
-use super::{Rejection, SnapshotError, family_limits, host_keys, snapshot_space as space, snapshots};
+use super::{Rejection, SnapshotError, family_limits, hosts, snapshot_space as space, snapshots};
 use crate::command::{CloneLayout, Placement, Proposer};
 use crate::ids::{Layer, SegmentId, VolumeId};
-use crate::scheduler::Size;
+use crate::size::Size;
 use crate::state::{
     AbortCause, Access, BLOCK_BYTES, FlattenStage, History, KeyVersion, List, Replica, Revert, SEGMENTS_MAX,
     Segment, SegmentHistory, SnapshotRef, SnapshotState, State, Volume, VolumeChange, round_up_to_extents,
@@ -36,7 +36,7 @@ pub(crate) fn draft(
     if parent.history.flatten.is_some() {
         return Err(SnapshotError::Flattening(parent.name.clone()).into());
     }
-    volumes::check_replica_count(replica_count)?;
+    records::check_replica_count(replica_count)?;
     if replica_count > parent.replica_count {
         let (volume, clone) = (parent.name.clone(), name.to_owned());
         return Err(SnapshotError::SharedPlacement { volume, clone, access }.into());
@@ -128,7 +128,7 @@ fn insert(state: &mut State, layout: &CloneLayout, mut volume: Volume) -> Result
             demand.add(pool, bytes);
         }
     }
-    volumes::check_new(state, &ids)?;
+    records::check_new(state, &ids)?;
     demand.provision(state)?;
     family_limits::check_shard_count(state, &volume)?;
     family_limits::check_size(state, id, &volume)?;
@@ -142,7 +142,7 @@ pub(super) fn create(
     (name, access): (&str, Access),
     preferred_topology: &BTreeMap<String, String>,
 ) -> Result<(), Rejection> {
-    volumes::check_name(state, name)?;
+    records::check_name(state, name)?;
     let volume =
         draft(state, layout.source, (name, access), (Some(layout.bytes), Some(layout.replica_count)))?;
     insert(state, layout, Volume { preferred_topology: preferred_topology.clone(), ..volume })?;
@@ -152,7 +152,7 @@ pub(super) fn create(
 
 /// Returns the record that replaces volume `id` in a revert to `source`. Its segments have no replicas.
 pub(crate) fn draft_revert(state: &State, id: VolumeId, source: SnapshotRef) -> Result<Volume, Rejection> {
-    let old = volumes::writable(state, id)?;
+    let old = records::writable(state, id)?;
     if let Some(host) = old.hosts.iter().chain(&old.revoking_hosts).next()
         && !state.has_bug(Bug::RevertAttachedVolume)
     {
@@ -181,7 +181,7 @@ pub(crate) fn draft_revert(state: &State, id: VolumeId, source: SnapshotRef) -> 
 pub(super) fn revert(state: &mut State, id: VolumeId, layout: &CloneLayout) -> Result<(), Rejection> {
     let volume = draft_revert(state, id, layout.source)?;
     if (volume.bytes, volume.replica_count) != (layout.bytes, layout.replica_count) {
-        return Err(Rejection::StaleEpoch { epoch: volumes::visible(state, id)?.primary_epoch.into() });
+        return Err(Rejection::StaleEpoch { epoch: records::visible(state, id)?.primary_epoch.into() });
     }
     insert(state, layout, volume)?;
     hide(state, id);
@@ -213,12 +213,12 @@ pub(super) fn hide(state: &mut State, id: VolumeId) {
         });
         keyed_hosts = drop_head(volume);
     });
-    host_keys::release(state, keyed_hosts.keys());
+    hosts::release(state, keyed_hosts.keys());
     snapshots::collect(state, [id]);
 }
 
 pub(super) fn flatten(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
-    let volume = volumes::writable(state, id)?;
+    let volume = records::writable(state, id)?;
     if volume.history.flatten.is_some() || volume.ancestors().is_empty() {
         return Ok(());
     }

@@ -1,7 +1,6 @@
 //! The command that records raised and cleared health conditions.
 
-use crate::health::{ConditionKey, Object};
-use crate::state::{EventKind, State};
+use crate::state::{ConditionKey, EventKind, Object, State};
 
 pub(super) fn record(state: &mut State, raised: &[(ConditionKey, String)], cleared: &[ConditionKey]) {
     for key in cleared {

@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::volumes::{self, add_tombstone};
+use super::records::{self, add_tombstone};
 use super::{Rejection, family, snapshots};
 use crate::feature_level::FeatureLevel;
 use crate::ids::{NodeId, PoolId, SegmentId, VolumeId};
@@ -60,7 +60,7 @@ pub(super) fn accept(
     (epoch, from): (u32, NodeId),
     (lost, failed): (&BTreeSet<NodeId>, &BTreeSet<PoolId>),
 ) -> Result<(), Rejection> {
-    let mut volume = volumes::find(state, id)?.clone();
+    let mut volume = records::find(state, id)?.clone();
     if volume.primary_epoch != epoch {
         return Err(Rejection::StaleEpoch { epoch: volume.primary_epoch.into() });
     }

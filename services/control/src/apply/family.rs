@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_io::Bug;
 
-use super::volumes::{self, add_tombstone};
+use super::records::{self, add_tombstone};
 use super::{Rejection, SnapshotError, snapshots};
 use crate::ids::{Layer, PoolId, SegmentId, VolumeId};
 use crate::state::{FailureDomain, ReplicaChange, Segment, State, Volume, VolumeChange};
@@ -158,7 +158,7 @@ pub(super) fn set_placement(
         check_links(state, &changed)?;
     }
     for (id, PlacementSettings { replica_count, domain, class }) in changed {
-        let volume = volumes::find(state, id)?;
+        let volume = records::find(state, id)?;
         (volume.replica_count, volume.domain, volume.class) = (replica_count, domain, class);
     }
     state.record_volume_event(id, event);

@@ -1,6 +1,6 @@
 //! Tracks file system creation so that a volume is never formatted twice.
 
-use super::{Rejection, volumes};
+use super::{Rejection, records};
 use crate::ids::VolumeId;
 use crate::state::{Format, State};
 
@@ -11,7 +11,7 @@ pub(super) fn record(state: &mut State, id: VolumeId, host: &str, format: &Forma
     if format.filesystem.is_empty() || format.filesystem.len() > NAME_MAX {
         return Err(Rejection::Invalid(format!("file system type must be 1 to {NAME_MAX} characters long")));
     }
-    let volume = volumes::find(state, id)?;
+    let volume = records::find(state, id)?;
     // A host whose access was revoked must not format the volume.
     if !volume.hosts.contains(host) {
         return Err(Rejection::NotFound(format!("host {host} of volume {}", volume.name)));

@@ -1,14 +1,13 @@
 //! The lifecycle of host keys, and the copies of their versions in volumes (CONTROL C24, C25).
 
-use std::collections::BTreeMap;
-
 use ashlar_nvme::redact_host_nqn;
 
-use super::{Rejection, host_registry, hosts};
+use super::hosts::{self, update_volume};
+use super::{Rejection, host_registry};
 use crate::ids::VolumeId;
 use crate::state::{
-    ANY_HOST, EventKind, Host, HostChange, HostKeyChange, KeySet, KeyType, KeyVersion, Keys, Registration,
-    Secret, State,
+    EventKind, Host, HostChange, HostKeyChange, KeySet, KeyType, KeyVersion, Keys, Registration, Secret,
+    State,
 };
 
 /// Number of revoked keys that are remembered (about 400 kB). The oldest are forgotten first.
@@ -184,31 +183,6 @@ fn update_volumes_of(state: &mut State, nqn: &str) {
     }
 }
 
-/// Recomputes a volume's `keyed_hosts` after a change to its allow list or to a host.
-pub(super) fn update_volume(state: &mut State, id: VolumeId) {
-    let Some(volume) = state.volumes.get(&id) else { return };
-    let listed = volume.hosts.iter().filter(|_| !volume.hosts.contains(ANY_HOST));
-    let keyed = BTreeMap::from_iter(listed.filter_map(|nqn| Some((nqn.clone(), state.host(nqn)?.version))));
-    if keyed != volume.keyed_hosts
-        && let Some(volume) = state.volumes.get_mut(&id)
-    {
-        let before = std::mem::replace(&mut volume.keyed_hosts, keyed);
-        let dropped = Vec::from_iter(before.keys().filter(|nqn| !volume.hosts.contains(*nqn)));
-        release(state, dropped);
-    }
-}
-
-/// Deletes those of the hosts that are ephemeral and that no volume lists.
-pub(super) fn release<'a>(state: &mut State, nqns: impl IntoIterator<Item = &'a String>) {
-    for nqn in nqns {
-        if state.host(nqn).is_some_and(|host| host.version.is_ephemeral)
-            && state.volume_listing(nqn).is_none()
-        {
-            state.registered_hosts.remove(nqn);
-        }
-    }
-}
-
 /// Marks keys as lost if a newly adopted volume shows that they have changed since this state was current.
 pub(super) fn adopt(state: &mut State, id: VolumeId) {
     let keyed = state.volumes.get(&id).map(|volume| volume.keyed_hosts.clone()).unwrap_or_default();
@@ -225,6 +199,7 @@ mod tests {
     use super::*;
     use crate::backup::Backup;
     use crate::fixture::{cluster, id};
+    use crate::state::ANY_HOST;
     use crate::state::{Admission, Mechanism};
 
     const NQN: &str = "nqn.2014-08.org.example:host";

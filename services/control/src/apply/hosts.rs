@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Rejection, host_keys, volumes};
+use super::{Rejection, records};
 use crate::ids::VolumeId;
 use crate::state::{ANY_HOST, Mechanism, State, VolumeChange};
 
@@ -23,8 +23,8 @@ fn change(
     id: VolumeId,
     change: impl FnOnce(&mut BTreeSet<String>, &mut BTreeSet<String>),
 ) -> Result<(), Rejection> {
-    volumes::visible(state, id)?;
-    let volume = volumes::find(state, id)?;
+    records::visible(state, id)?;
+    let volume = records::find(state, id)?;
     let (mut hosts, mut revoking) = (volume.hosts.clone(), volume.revoking_hosts.clone());
     change(&mut hosts, &mut revoking);
     check_count(hosts.len().max(revoking.len()))?;
@@ -36,7 +36,7 @@ fn change(
         volume.read_only_hosts.retain(|host| hosts.contains(host) && !hosts.contains(ANY_HOST));
         volume.hosts = hosts;
         state.record_volume_event(id, VolumeChange::HostsChanged);
-        host_keys::update_volume(state, id);
+        update_volume(state, id);
     }
     Ok(())
 }
@@ -60,7 +60,7 @@ pub(super) fn require(
     id: VolumeId,
     changes: &BTreeMap<Mechanism, bool>,
 ) -> Result<(), Rejection> {
-    let volume = volumes::find(state, id)?;
+    let volume = records::find(state, id)?;
     let mut required = volume.required_security.clone();
     required.retain(|mechanism| !changes.contains_key(mechanism));
     required.extend(changes.iter().filter_map(|(mechanism, is_required)| is_required.then_some(mechanism)));
@@ -77,7 +77,7 @@ pub(super) fn set(state: &mut State, id: VolumeId, hosts: &BTreeSet<String>) -> 
 }
 
 pub(super) fn grant(state: &mut State, id: VolumeId, host: &str, exclusive: bool) -> Result<(), Rejection> {
-    let volume = volumes::find(state, id)?;
+    let volume = records::find(state, id)?;
     if volume.read_only_hosts.contains(host) {
         return Err(different_access(host, &volume.name));
     }
@@ -102,7 +102,7 @@ pub(super) fn grant_read_only(
     host: &str,
     exclusive: bool,
 ) -> Result<(), Rejection> {
-    let volume = volumes::find(state, id)?;
+    let volume = records::find(state, id)?;
     if volume.read_only_hosts.contains(host) {
         return Ok(());
     }
@@ -110,7 +110,7 @@ pub(super) fn grant_read_only(
         return Err(different_access(host, &volume.name));
     }
     grant(state, id, host, exclusive)?;
-    volumes::find(state, id)?.read_only_hosts.insert(host.to_owned());
+    records::find(state, id)?.read_only_hosts.insert(host.to_owned());
     Ok(())
 }
 
@@ -126,6 +126,31 @@ pub(super) fn complete_revocation(state: &mut State, id: VolumeId, host: &str) -
     change(state, id, |_, revoking| {
         revoking.remove(host);
     })
+}
+
+/// Recomputes a volume's `keyed_hosts` after a change to its allow list or to a host.
+pub(super) fn update_volume(state: &mut State, id: VolumeId) {
+    let Some(volume) = state.volumes.get(&id) else { return };
+    let listed = volume.hosts.iter().filter(|_| !volume.hosts.contains(ANY_HOST));
+    let keyed = BTreeMap::from_iter(listed.filter_map(|nqn| Some((nqn.clone(), state.host(nqn)?.version))));
+    if keyed != volume.keyed_hosts
+        && let Some(volume) = state.volumes.get_mut(&id)
+    {
+        let before = std::mem::replace(&mut volume.keyed_hosts, keyed);
+        let dropped = Vec::from_iter(before.keys().filter(|nqn| !volume.hosts.contains(*nqn)));
+        release(state, dropped);
+    }
+}
+
+/// Deletes those of the hosts that are ephemeral and that no volume lists.
+pub(super) fn release<'a>(state: &mut State, nqns: impl IntoIterator<Item = &'a String>) {
+    for nqn in nqns {
+        if state.host(nqn).is_some_and(|host| host.version.is_ephemeral)
+            && state.volume_listing(nqn).is_none()
+        {
+            state.registered_hosts.remove(nqn);
+        }
+    }
 }
 
 #[cfg(test)]

@@ -6,24 +6,24 @@ use std::ops::Range;
 use ashlar_io::Bug;
 
 use super::snapshots::served_by;
-use super::{Rejection, replicas, volumes};
-use crate::command::{IntegrityChange, PrimaryChange, PrimaryChangeCause};
+use super::{Rejection, records, replicas};
+use crate::command::{IntegrityChange, PrimaryChange};
 use crate::ids::{PoolId, VolumeId};
 use crate::state::{
-    Acceptance, EventKind, IntegrityEvent, LostRange, Scrub, ScrubCounts, ScrubStage, State, Volume,
-    merge_lost_ranges,
+    Acceptance, EventKind, IntegrityEvent, LostRange, PrimaryChangeCause, Scrub, ScrubCounts, ScrubStage,
+    State, Volume, merge_lost_ranges,
 };
 
 pub(super) fn change(state: &mut State, change: &IntegrityChange) -> Result<(), Rejection> {
     match change {
         IntegrityChange::RecordLost { proposer, ranges } => {
             served_by(state, *proposer)?;
-            volumes::find(state, proposer.volume)?.integrity.lost = merge_lost_ranges(ranges.clone());
+            records::find(state, proposer.volume)?.integrity.lost = merge_lost_ranges(ranges.clone());
         }
         IntegrityChange::AcceptLost { volume, blocks, sources } => accept(state, *volume, blocks, sources)?,
         IntegrityChange::FinishAcceptance { proposer, id, blocks } => {
             served_by(state, *proposer)?;
-            let pending = &mut volumes::find(state, proposer.volume)?.integrity.acceptance;
+            let pending = &mut records::find(state, proposer.volume)?.integrity.acceptance;
             if pending.take_if(|acceptance| acceptance.id == *id).is_some() {
                 record_event(state, proposer.volume, IntegrityEvent::LostBlocksAccepted(*blocks));
             }
@@ -75,7 +75,7 @@ fn stop_rolled_back(
     for volume in Vec::from_iter(clones.chain([id])) {
         let (epoch, cause) = (existing(state, volume)?.primary_epoch, PrimaryChangeCause::Failed);
         replicas::change_primary(state, &PrimaryChange { volume, epoch, primary: None, cause })?;
-        volumes::find(state, volume)?.integrity.newer_pools.extend(newer_pools);
+        records::find(state, volume)?.integrity.newer_pools.extend(newer_pools);
     }
     Ok(())
 }
@@ -97,7 +97,7 @@ fn set_scrub(
     event: Option<IntegrityEvent>,
 ) -> Result<(), Rejection> {
     let scrub = Scrub { updated_ms: state.now_ms, ..scrub };
-    volumes::find(state, id)?.integrity.scrub = Some(scrub);
+    records::find(state, id)?.integrity.scrub = Some(scrub);
     event.into_iter().for_each(|event| record_event(state, id, event));
     Ok(())
 }
@@ -141,7 +141,7 @@ fn accept(
         let start = ranges.iter().map(|range| range.bytes().start).min().unwrap_or(0);
         let end = ranges.iter().map(|range| range.bytes().end).max().unwrap_or(0);
         let acceptance = Acceptance { id: state.revision, ranges, sources: sources.clone() };
-        volumes::find(state, owner)?.integrity.acceptance = Some(acceptance);
+        records::find(state, owner)?.integrity.acceptance = Some(acceptance);
         record_event(state, owner, IntegrityEvent::AcceptanceRequested { start, end });
     }
     Ok(())

@@ -21,10 +21,11 @@ mod paths;
 mod pki;
 mod pool_move;
 mod rebalance;
+mod records;
 mod replicas;
 mod reservations;
 mod snapshot_adoption;
-mod snapshot_error;
+mod snapshot_changes;
 mod snapshot_space;
 mod snapshots;
 mod unwritten;
@@ -32,79 +33,12 @@ mod volumes;
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
-
 use crate::command::{Command, Entry, InSyncChange};
-use crate::ids::{PoolId, VolumeId};
 use crate::state::{Primary, State};
 
 pub use self::host_registry::HOST_RENEWAL_MS;
-pub use self::snapshot_error::SnapshotError;
-pub use self::volumes::REPLICAS_MAX;
-
-/// The result of an accepted command.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum Outcome {
-    /// The command was applied.
-    Done,
-    /// Per-item results of a batch, in order: the new epoch or the rejection.
-    Items(Vec<Result<u64, Rejection>>),
-}
-
-/// The reason a command or batch item was rejected.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[serde(rename_all = "snake_case", deny_unknown_fields)]
-#[non_exhaustive]
-pub enum Rejection {
-    /// The named resource does not exist.
-    #[error("{0} not found")]
-    NotFound(String),
-    /// The name is taken.
-    #[error("{0} already exists")]
-    AlreadyExists(String),
-    /// An argument is invalid.
-    #[error("{0}")]
-    Invalid(String),
-    /// The compare-and-set on an epoch failed.
-    #[error("stale epoch; the current epoch is {epoch}")]
-    StaleEpoch {
-        /// The current epoch.
-        epoch: u64,
-    },
-    /// The instance is not the node's current one.
-    #[error("stale instance; the node has restarted")]
-    StaleInstance,
-    /// Only a volume's primary may change its in-sync sets and reservations (PROTOCOL R15, R23).
-    #[error("caller is not the primary of volume {0}")]
-    NotPrimary(VolumeId),
-    /// The replica is the last one in sync, or may hold the only copy of a write (PROTOCOL R3).
-    #[error("cannot remove a replica that may hold the only up-to-date data")]
-    LastInSyncReplica,
-    /// The pool has too little unprovisioned capacity.
-    #[error("pool {pool} has only {free_bytes} bytes of unprovisioned capacity")]
-    NoSpace {
-        /// The pool.
-        pool: PoolId,
-        /// The pool's unprovisioned bytes.
-        free_bytes: u64,
-    },
-    /// The resource is still in use.
-    #[error("{0}")]
-    InUse(String),
-    /// Formatting would destroy an existing file system.
-    #[error("volume {0} already has a file system of type {1}")]
-    AlreadyFormatted(String, String),
-    /// The join token is unknown, expired or already used.
-    #[error("join token is unknown, has expired, was used by another node, or predates a member's removal")]
-    InvalidToken,
-    /// The request cache is full (CONTROL C9).
-    #[error("too many requests in the last 24 hours; try again later")]
-    TooManyRequests,
-    /// The command conflicts with a rule for snapshots or clones.
-    #[error(transparent)]
-    Snapshot(#[from] SnapshotError),
-}
+pub use crate::state::{Outcome, Rejection, SnapshotError};
+pub use records::REPLICAS_MAX;
 
 /// Applies a committed log entry.
 ///
@@ -193,11 +127,13 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::RegisterHost { name } => host_registry::register(state, name)?,
         Command::ChangeHost { nqn, change } => host_keys::change(state, nqn, change)?,
         Command::RequireSecurity { volume, mechanisms } => hosts::require(state, *volume, mechanisms)?,
-        Command::SetLabels { volume, labels } => volumes::find(state, *volume)?.labels.clone_from(labels),
+        Command::SetLabels { volume, labels } => records::find(state, *volume)?.labels.clone_from(labels),
         Command::RevokeHost { volume, host } => hosts::revoke(state, *volume, host)?,
         Command::CompleteRevocation { volume, host } => hosts::complete_revocation(state, *volume, host)?,
         Command::RecordFormat { volume, host, format } => filesystems::record(state, *volume, host, format)?,
-        Command::ChangeSnapshots { change } => atomically(state, |next| snapshots::change(next, change))?,
+        Command::ChangeSnapshots { change } => {
+            atomically(state, |next| snapshot_changes::apply(next, change))?
+        }
         Command::ChangeIntegrity { change } => atomically(state, |next| integrity::change(next, change))?,
         Command::DeleteVolume { volume } => volumes::delete(state, *volume)?,
         Command::ClearTombstones { pool, replicas } => volumes::clear_tombstones(state, *pool, replicas)?,

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::replicas::check_instance;
-use super::{Rejection, adoption, paths, volumes};
+use super::{Rejection, adoption, paths, records};
 use crate::ids::{Instance, MemberId, NodeId, PoolId};
-use crate::scheduler::Size;
+use crate::size::Size;
 use crate::state::{
     CacheRecord, CacheReport, EventKind, Impairment, NODES_MAX, Node, NodeChange, Pool, Replica,
     SchedulingState, State,
@@ -193,7 +193,7 @@ fn discard_replicas(state: &mut State, id: NodeId) -> Result<(), Rejection> {
         let removed: Vec<_> = segment.replicas.extract_if(.., |_, replica| is_on_node(replica)).collect();
         segment.membership_epoch += 1;
         for (replica, info) in removed {
-            volumes::add_tombstone(state, volume, info.pool, replica, bytes);
+            records::add_tombstone(state, volume, info.pool, replica, bytes);
         }
     }
     Ok(())

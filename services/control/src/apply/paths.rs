@@ -1,9 +1,9 @@
 //! Commands that record host paths and the operator's choice of a primary (CONTROL C17, C18).
 
-use super::{Rejection, check_count, volumes};
-use crate::command::{PathChange, PrimaryChangeCause};
+use super::{Rejection, check_count, records};
+use crate::command::PathChange;
 use crate::ids::{NodeId, VolumeId};
-use crate::state::{HostPath, PathPolicy, PathState, State, VolumePaths};
+use crate::state::{HostPath, PathPolicy, PathState, PrimaryChangeCause, State, VolumePaths};
 
 /// Number of hosts per volume above which those without any connection are dropped. Controller IDs limit the others.
 const TRACKED_HOSTS_MAX: usize = 1024;
@@ -51,7 +51,7 @@ pub(super) fn request_primary(
     policy: PathPolicy,
 ) -> Result<(), Rejection> {
     check_node(state, node)?;
-    volumes::find(state, volume)?;
+    records::find(state, volume)?;
     let forced_ms = (policy == PathPolicy::Force).then_some(state.now_ms);
     update(state, volume, |paths| (paths.requested_primary, paths.forced_ms) = (Some(node), forced_ms));
     Ok(())

@@ -3,9 +3,9 @@
 use uuid::Uuid;
 
 use super::{Rejection, replicas};
-use crate::command::{PrimaryChange, PrimaryChangeCause};
+use crate::command::PrimaryChange;
 use crate::ids::{Instance, NodeId, PoolId};
-use crate::state::{State, Volume};
+use crate::state::{PrimaryChangeCause, State, Volume};
 
 /// Changes no in-sync set. The pool's members count as restarted, so a takeover decides whether to trust them (R3).
 pub(super) fn apply(

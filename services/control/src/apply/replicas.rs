@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 
 use ashlar_io::Bug;
 
-use super::volumes::{self, CapacityDemand, add_tombstone};
+use super::records::{self, CapacityDemand, add_tombstone};
 use super::{Rejection, family, paths, snapshots};
-use crate::command::{InSyncChange, Placement, PrimaryChange, PrimaryChangeCause};
+use crate::command::{InSyncChange, Placement, PrimaryChange};
 use crate::feature_level::FeatureLevel;
 use crate::ids::{Instance, NodeId, ReplicaId, SegmentId, VolumeId};
-use crate::state::{EventKind, Primary, Replica, ReplicaChange, Segment, Standing, State, Volume};
+use crate::state::{
+    EventKind, Primary, PrimaryChangeCause, Replica, ReplicaChange, Segment, Standing, State, Volume,
+};
 
 /// Checks that `instance` is the node's current instance.
 pub(super) fn check_instance(state: &State, node: NodeId, instance: Instance) -> Result<(), Rejection> {
@@ -23,7 +25,7 @@ pub(super) fn check_instance(state: &State, node: NodeId, instance: Instance) ->
 /// Returns the segment if its membership epoch is still `epoch`.
 fn segment_at_epoch(state: &mut State, id: SegmentId, epoch: u64) -> Result<&mut Segment, Rejection> {
     let skips_check = state.has_bug(Bug::DecideUnderOldEpoch);
-    let volume = volumes::find(state, id.volume)?;
+    let volume = records::find(state, id.volume)?;
     let segment = volume.segments.get_mut(id.index as usize);
     let segment = segment.ok_or_else(|| Rejection::NotFound(format!("segment {id}")))?;
     match segment.membership_epoch {
@@ -49,7 +51,7 @@ pub(super) fn change_primary(state: &mut State, request: &PrimaryChange) -> Resu
         check_instance(state, node, instance)?;
     }
     let forgets_lost_blocks = state.has_bug(Bug::ForgetLostBlocks);
-    let volume = volumes::find(state, request.volume)?;
+    let volume = records::find(state, request.volume)?;
     if volume.primary_epoch != request.epoch {
         return Err(Rejection::StaleEpoch { epoch: volume.primary_epoch.into() });
     }
@@ -70,7 +72,7 @@ pub(super) fn change_primary(state: &mut State, request: &PrimaryChange) -> Resu
         (request.cause, from, state.volumes.get(&request.volume))
         && state.is_blocked_by_missing_device(volume)
     {
-        volumes::find(state, request.volume)?.blocked_nodes.insert(node);
+        records::find(state, request.volume)?.blocked_nodes.insert(node);
     }
     // Clearing the primary on request is the first step of deletion and needs no event.
     if from != to
@@ -138,7 +140,7 @@ pub(super) fn change_in_sync(
     request: &InSyncChange,
 ) -> Result<u64, Rejection> {
     let id = request.segment;
-    let volume = volumes::find(state, id.volume)?;
+    let volume = records::find(state, id.volume)?;
     if volume.primary != Some(primary) || volume.primary_epoch != request.primary_epoch {
         return Err(Rejection::NotPrimary(id.volume));
     }
@@ -194,7 +196,7 @@ pub(super) fn place(
     new: Placement,
     old: Option<ReplicaId>,
 ) -> Result<(), Rejection> {
-    let volume = volumes::find(state, id.volume)?;
+    let volume = records::find(state, id.volume)?;
     check_no_rollback(id.volume, volume)?;
     let bytes = volume.segment_space(id.index.into());
     let segment = segment_at_epoch(state, id, epoch)?;
@@ -212,7 +214,7 @@ pub(super) fn place(
     if retained.into_iter().any(|(_, existing)| existing.pool == new.pool) {
         return Err(Rejection::AlreadyExists(format!("a replica of segment {id} in pool {}", new.pool)));
     }
-    volumes::check_new(state, &BTreeSet::from([new.replica]))?;
+    records::check_new(state, &BTreeSet::from([new.replica]))?;
     family::check_placement(state, id, new.pool)?;
     replaced.map_or(Ok(()), |(_, pool)| family::check_unused(state, id, pool))?;
     let mut demand = CapacityDemand::default();
@@ -238,7 +240,7 @@ pub(super) fn remove(
     epoch: u64,
     replica: ReplicaId,
 ) -> Result<(), Rejection> {
-    let volume = volumes::find(state, id.volume)?;
+    let volume = records::find(state, id.volume)?;
     check_no_rollback(id.volume, volume)?;
     let (desired, bytes) = (volume.replica_count as usize, volume.segment_space(id.index.into()));
     let known = segment_at_epoch(state, id, epoch)?.replicas.get(&replica).copied();
@@ -266,7 +268,7 @@ pub(super) fn remove(
     state.record_replica_event(id.volume, known.pool, ReplicaChange::Removed);
     if state.volumes.get(&id.volume).is_some_and(|volume| state.is_on_primary(volume, &known)) {
         // The primary uses its local replicas until it closes the volume.
-        volumes::find(state, id.volume)?.primary_epoch += 1;
+        records::find(state, id.volume)?.primary_epoch += 1;
         snapshots::on_new_epoch(state, id.volume);
     }
     family::remove_dependents(state, id, known.pool);

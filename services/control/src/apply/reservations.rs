@@ -2,7 +2,7 @@
 
 use ashlar_io::Bug;
 
-use super::{Rejection, volumes};
+use super::{Rejection, records};
 use crate::ids::VolumeId;
 use crate::state::{Primary, ReservationRecord, State};
 
@@ -14,7 +14,7 @@ pub(super) fn set(
     record: &ReservationRecord,
 ) -> Result<(), Rejection> {
     let checks_primary = !state.has_bug(Bug::AcceptStaleReservation);
-    let volume = volumes::find(state, id)?;
+    let volume = records::find(state, id)?;
     if checks_primary && (volume.primary, volume.primary_epoch) != (Some(primary), epoch) {
         return Err(Rejection::NotPrimary(id));
     }
@@ -28,7 +28,7 @@ pub(super) fn set(
 
 /// Removes all registrants and the reservation on behalf of an operator.
 pub(super) fn clear(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
-    let record = &mut volumes::find(state, id)?.reservations;
+    let record = &mut records::find(state, id)?.reservations;
     *record = record.next(record.state.cleared());
     Ok(())
 }
@@ -40,9 +40,10 @@ mod tests {
 
     use super::*;
     use crate::Command;
-    use crate::command::{PrimaryChange, PrimaryChangeCause};
+    use crate::command::PrimaryChange;
     use crate::fixture::{apply_ok, cluster, id};
     use crate::ids::{Instance, NodeId};
+    use crate::state::PrimaryChangeCause;
 
     #[test]
     fn only_the_current_primary_stores_only_the_next_version() {

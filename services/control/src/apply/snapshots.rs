@@ -6,8 +6,8 @@ use std::sync::Arc;
 use ashlar_io::Bug;
 
 use super::snapshot_space::update;
-use super::{Rejection, SnapshotError, clones, snapshot_space as space, volumes};
-use crate::command::{Proposer, SnapshotChange};
+use super::{Rejection, SnapshotError, records, snapshot_space as space};
+use crate::command::Proposer;
 use crate::ids::{Layer, SnapshotId, VolumeId};
 use crate::state::{
     ANCESTORS_MAX, AbortCause, Cut, EventKind, GROUP_VOLUMES_MAX, SNAPSHOTS_MAX, Schedule, SchedulePolicy,
@@ -26,39 +26,6 @@ const SCHEDULES_MAX: usize = 8;
 /// Minimum interval of a schedule. Each snapshot pauses writes and rewrites the volume's record on its nodes.
 const INTERVAL_S_MIN: u32 = 60;
 
-/// Applies a change. A rejected one may leave partial effects, so the caller passes a copy of the state.
-pub(super) fn change(state: &mut State, change: &SnapshotChange) -> Result<(), Rejection> {
-    match change {
-        SnapshotChange::Create { snapshot, name, volumes, schedule } => {
-            create(state, (*snapshot, name), volumes, schedule.as_ref())
-        }
-        SnapshotChange::RecordSeal { proposer, layer, segments } => {
-            seal(state, (*proposer, *layer), segments, |cut| cut.is_recorded = true)
-        }
-        SnapshotChange::Seal { proposer, layer, segments } => {
-            seal(state, (*proposer, *layer), segments, |cut| cut.is_sealed = true)
-        }
-        SnapshotChange::Abort { volume, layer, cause } => {
-            if cut_of(state, *volume).is_some_and(|cut| cut.layer == *layer) {
-                abort(state, *volume, *cause);
-            }
-            Ok(())
-        }
-        SnapshotChange::Delete { snapshot, volume } => delete(state, *snapshot, *volume),
-        SnapshotChange::ReportUsage { proposer, revision, segments } => {
-            report_usage(state, *proposer, *revision, segments)
-        }
-        SnapshotChange::Clone { layout, name, access, preferred_topology } => {
-            clones::create(state, layout, (name, *access), preferred_topology)
-        }
-        SnapshotChange::Revert { volume, layout } => clones::revert(state, *volume, layout),
-        SnapshotChange::Flatten { volume } => clones::flatten(state, *volume),
-        SnapshotChange::ReportCopied { proposer } => clones::report_copied(state, *proposer),
-        SnapshotChange::DropAncestors { proposer } => clones::drop_ancestors(state, *proposer),
-        SnapshotChange::SetSchedule { volume, name, policy } => set_schedule(state, *volume, name, *policy),
-    }
-}
-
 /// Returns the proposer's volume if it is still the primary.
 pub(super) fn served_by(state: &State, proposer: Proposer) -> Result<&Volume, Rejection> {
     let Proposer { volume: id, primary, epoch } = proposer;
@@ -69,7 +36,7 @@ pub(super) fn served_by(state: &State, proposer: Proposer) -> Result<&Volume, Re
     Ok(volume)
 }
 
-fn cut_of(state: &State, id: VolumeId) -> Option<&Cut> {
+pub(super) fn cut_of(state: &State, id: VolumeId) -> Option<&Cut> {
     state.volumes.get(&id)?.history.cut.as_ref()
 }
 
@@ -111,7 +78,7 @@ fn check_idle(volume: &Volume) -> Result<(), Rejection> {
     })
 }
 
-fn create(
+pub(super) fn create(
     state: &mut State,
     (snapshot, name): (SnapshotId, &str),
     group: &BTreeSet<VolumeId>,
@@ -130,7 +97,7 @@ fn create(
     }
     space::check_index(state, group.iter().filter_map(|id| state.volumes.get(id)))?;
     for &id in group {
-        let volume = volumes::writable(state, id)?;
+        let volume = records::writable(state, id)?;
         check_idle(volume)?;
         let layer = volume.history.head;
         let head = layer.0.checked_add(1).filter(|_| volume.history.snapshots.len() < SNAPSHOTS_MAX);
@@ -165,7 +132,7 @@ fn create(
 }
 
 /// Records what a pending snapshot contains, and lets `advance` mark the step that its primary has completed.
-fn seal(
+pub(super) fn seal(
     state: &mut State,
     (proposer, layer): (Proposer, Layer),
     segments: &BTreeMap<u32, SnapshotUsage>,
@@ -248,7 +215,11 @@ fn hide(state: &mut State, id: VolumeId, layer: Layer) {
     }
 }
 
-fn delete(state: &mut State, snapshot: SnapshotId, only: Option<VolumeId>) -> Result<(), Rejection> {
+pub(super) fn delete(
+    state: &mut State,
+    snapshot: SnapshotId,
+    only: Option<VolumeId>,
+) -> Result<(), Rejection> {
     let is_selected = |id: VolumeId| only.is_none_or(|only| only == id);
     // Adoption would bring the snapshot back.
     let mut adopting = state.adoptions.iter().map(|(id, adoption)| (*id, &adoption.newest.volume));
@@ -290,7 +261,7 @@ pub(super) fn collect(state: &mut State, volumes: impl IntoIterator<Item = Volum
         }
         if volume.is_hidden() && unused.len() == volume.history.snapshots.len() {
             queue.extend(volume.ancestors().into_iter().map(|ancestor| ancestor.volume));
-            volumes::remove(state, id);
+            records::remove(state, id);
         } else if !unused.is_empty() {
             update(state, id, |volume| {
                 Arc::make_mut(&mut volume.history.snapshots).retain(|layer, _| !unused.contains(layer));
@@ -300,7 +271,7 @@ pub(super) fn collect(state: &mut State, volumes: impl IntoIterator<Item = Volum
     }
 }
 
-fn report_usage(
+pub(super) fn report_usage(
     state: &mut State,
     proposer: Proposer,
     revision: u64,
@@ -323,14 +294,14 @@ fn report_usage(
     Ok(())
 }
 
-fn set_schedule(
+pub(super) fn set_schedule(
     state: &mut State,
     id: VolumeId,
     name: &str,
     policy: Option<SchedulePolicy>,
 ) -> Result<(), Rejection> {
     check_name("schedule", name, SCHEDULE_NAME_MAX)?;
-    let mut schedules = volumes::writable(state, id)?.history.schedules.clone();
+    let mut schedules = records::writable(state, id)?.history.schedules.clone();
     let last_ms = schedules.remove(name).map_or(state.now_ms, |schedule| schedule.last_ms);
     if let Some(policy) = policy {
         schedules.insert(name.to_owned(), Schedule { policy, last_ms });
@@ -351,6 +322,6 @@ fn set_schedule(
             return Err(Rejection::Invalid(format!("invalid schedule {name}: {problem}")));
         }
     }
-    volumes::find(state, id)?.history.schedules = schedules;
+    records::find(state, id)?.history.schedules = schedules;
     Ok(())
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::replicas::check_instance;
-use super::{Rejection, family, volumes};
+use super::{Rejection, family, records};
 use crate::command::UnwrittenSet;
 use crate::ids::{PoolId, SegmentId, VolumeId};
 use crate::state::{EventKind, Primary, ReplicaChange, State, Volume};
@@ -45,7 +45,7 @@ pub(super) fn replace_sets(
         return Err(Rejection::NotPrimary(id));
     }
     sets.iter().try_for_each(|set| check_set(state, (id, volume), set))?;
-    let (volume, mut counts) = (volumes::find(state, id)?, BTreeMap::new());
+    let (volume, mut counts) = (records::find(state, id)?, BTreeMap::new());
     for set in sets {
         for index in set.segments.keys() {
             let Some(segment) = volume.segments.get_mut(*index as usize) else { continue };

@@ -1,87 +1,18 @@
-//! Volume lifecycle commands and capacity accounting.
+//! Commands that create, change and delete volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
-use ashlar_io::Bug;
-
-use super::{Rejection, SnapshotError, adoption, clones, family, family_limits, host_keys, hosts};
+use super::records::{
+    CapacityDemand, check_name, check_new, check_replica_count, find, invalid, visible, writable,
+};
+use super::{Rejection, adoption, clones, family, family_limits, hosts};
 use crate::command::{Command, Placement};
 use crate::ids::{PoolId, ReplicaId, VolumeId};
 use crate::state::{
-    Access, BLOCK_BYTES, EXTENT_BYTES, FailureDomain, IoLimitsUpdate, List, Replica, SEGMENTS_MAX, Segment,
-    State, Tombstone, Volume, VolumeChange,
+    BLOCK_BYTES, EXTENT_BYTES, FailureDomain, IoLimitsUpdate, List, Replica, SEGMENTS_MAX, Segment, State,
+    Volume, VolumeChange,
 };
-
-/// Maximum replica count (design §7).
-pub const REPLICAS_MAX: u32 = 3;
-
-pub(super) fn find(state: &mut State, id: VolumeId) -> Result<&mut Volume, Rejection> {
-    state.volumes.get_mut(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")))
-}
-
-/// Returns a volume unless it is hidden.
-pub(super) fn visible(state: &State, id: VolumeId) -> Result<&Volume, Rejection> {
-    let volume = state.volumes.get(&id).filter(|volume| !volume.is_hidden());
-    volume.ok_or_else(|| Rejection::NotFound(format!("volume {id}")))
-}
-
-/// Returns a volume unless it is hidden or read-only.
-pub(super) fn writable(state: &State, id: VolumeId) -> Result<&Volume, Rejection> {
-    let volume = visible(state, id)?;
-    if volume.history.access == Access::ReadOnly {
-        return Err(SnapshotError::ReadOnly(volume.name.clone()).into());
-    }
-    Ok(volume)
-}
-
-/// Checks the name of a new volume.
-pub(super) fn check_name(state: &State, name: &str) -> Result<(), Rejection> {
-    if state.volume(name).is_some() {
-        return Err(Rejection::AlreadyExists(format!("volume {name}")));
-    }
-    if name.is_empty() {
-        return invalid("volume name must not be empty".to_owned());
-    }
-    Ok(())
-}
-
-fn invalid<T>(message: String) -> Result<T, Rejection> {
-    Err(Rejection::Invalid(message))
-}
-
-/// Capacity that a command needs.
-#[derive(Debug, Default)]
-pub(super) struct CapacityDemand {
-    /// Additional bytes to provision, by pool.
-    bytes: BTreeMap<PoolId, u64>,
-    /// Offline pools that may be used; see [`State::offline_pools`].
-    offline_pools: BTreeMap<PoolId, u64>,
-}
-
-impl CapacityDemand {
-    pub(super) fn add(&mut self, pool: PoolId, bytes: u64) {
-        let sum = self.bytes.entry(pool).or_default();
-        *sum = sum.saturating_add(bytes);
-    }
-
-    /// Provisions the bytes in all pools, or in none if any pool is too full.
-    pub(super) fn provision(&self, state: &mut State) -> Result<(), Rejection> {
-        for (&id, &bytes) in &self.bytes {
-            let pool = state.pools.get(&id).ok_or_else(|| Rejection::NotFound(format!("pool {id}")))?;
-            let free_bytes = self.offline_pools.get(&id).copied().unwrap_or(pool.free_bytes());
-            if bytes > free_bytes {
-                return Err(Rejection::NoSpace { pool: id, free_bytes });
-            }
-        }
-        for (id, bytes) in &self.bytes {
-            if let Some(pool) = state.pools.get_mut(id) {
-                pool.provisioned_bytes += bytes;
-            }
-        }
-        Ok(())
-    }
-}
 
 pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Result<(), Rejection> {
     let Command::CreateVolume {
@@ -151,16 +82,9 @@ pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Resu
     add_segments(state, &mut volume, segments, &mut demand)?;
     demand.provision(state)?;
     state.volumes.insert(id, volume);
-    host_keys::update_volume(state, id);
+    hosts::update_volume(state, id);
     state.record_volume_event(id, VolumeChange::Created);
     Ok(())
-}
-
-pub(super) fn check_replica_count(replica_count: u32) -> Result<(), Rejection> {
-    match replica_count {
-        1..=REPLICAS_MAX => Ok(()),
-        _ => invalid(format!("invalid replica count {replica_count}: must be between 1 and {REPLICAS_MAX}")),
-    }
 }
 
 /// Sets the desired replica count. The leader adds or removes replicas to match.
@@ -255,11 +179,6 @@ fn add_segments(
     check_new(state, &ids)
 }
 
-/// Checks that none of the replica IDs is in use.
-pub(super) fn check_new(state: &State, ids: &BTreeSet<ReplicaId>) -> Result<(), Rejection> {
-    state.known_replica(ids).map_or(Ok(()), |known| Err(Rejection::AlreadyExists(format!("replica {known}"))))
-}
-
 pub(super) fn grow(
     state: &mut State,
     id: VolumeId,
@@ -298,32 +217,6 @@ pub(super) fn delete(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
     state.record_volume_event(id, VolumeChange::Deleted);
     clones::hide(state, id);
     Ok(())
-}
-
-/// Removes a hidden volume that has no snapshot left.
-pub(super) fn remove(state: &mut State, id: VolumeId) {
-    state.failures.retain(|key, _| key.volume != Some(id));
-    state.paths.remove(&id);
-    let Some(volume) = state.volumes.remove(&id) else { return };
-    for (index, segment) in (0..).zip(&volume.segments) {
-        for (replica, info) in &segment.replicas {
-            add_tombstone(state, id, info.pool, *replica, volume.segment_space(index));
-        }
-    }
-}
-
-/// Marks a replica for garbage collection. Its space stays provisioned until the node frees it (PROTOCOL R10).
-pub(super) fn add_tombstone(
-    state: &mut State,
-    volume: VolumeId,
-    pool: PoolId,
-    replica: ReplicaId,
-    bytes: u64,
-) {
-    if state.has_bug(Bug::ForgetTombstone) && state.node_of(pool).is_some_and(|node| state.is_down(node)) {
-        return;
-    }
-    state.tombstones.get_or_default(pool).insert(replica, Tombstone { volume, bytes });
 }
 
 pub(super) fn clear_tombstones(

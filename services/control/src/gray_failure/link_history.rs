@@ -5,8 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::diagnosis::latency_limit_us;
-use super::{BUSY_DEVICE_RATE, Measurements, Probe};
+use super::{BUSY_DEVICE_RATE, Measurements, Probe, latency_limit_us};
 use crate::ids::NodeId;
 
 /// Multiple of the usual latency limit from which a round is poor: by default 50 ms, well below a TCP retransmission.

@@ -8,12 +8,11 @@
 //! |---|---|
 //! | sample counters, run probes, report [`Measurements`] | the agent's `gray_monitor` |
 //! | find links that stay poor, whatever their peers do | [`LinkHistory`] |
-//! | compare one round of measurements | `diagnosis` |
+//! | compare one round of measurements | `reconcile::diagnosis` |
 //! | apply hysteresis and commit the result | `reconcile::impairments` |
 //! | move primaries and the leadership | `reconcile::failover`, `reconcile::impairments` |
 //! | take replicas out of the I/O path | the agent's `slow_replicas` |
 
-pub(crate) mod diagnosis;
 mod link_history;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -99,3 +98,11 @@ impl Measurements {
         self.scheduling_delay_us / 2 >= threshold_us && self.cpu_percent < BUSY_CPU_PERCENT
     }
 }
+
+/// Returns the latency from which a probe that involves `node` is poor.
+pub(crate) fn latency_limit_us(node: &Measurements) -> u64 {
+    node.threshold_us.max(node.scheduling_delay_us.saturating_mul(SCHEDULING_FACTOR))
+}
+
+/// Latency of up to this multiple of a node's scheduling delay is attributed to its CPU.
+pub(crate) const SCHEDULING_FACTOR: u64 = 4;

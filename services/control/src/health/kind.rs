@@ -1,7 +1,5 @@
 //! The table of condition kinds. Their names are part of the API and of the metrics, and never change.
 
-use super::Severity;
-
 macro_rules! kinds {
     ($($(#[doc = $doc:literal])+ $name:ident: $severity:ident,)+) => {
         /// The type of a health condition.
@@ -172,6 +170,25 @@ impl Kind {
             | Self::SnapshotSpaceLow
             | Self::SnapshotIndexLarge
             | Self::CloneCountHigh => false,
+        }
+    }
+}
+
+/// How urgently a condition needs attention.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Severity {
+    /// Redundancy, performance or headroom is reduced.
+    Warning,
+    /// Data or the control plane is unavailable, or cannot be shown to be available.
+    Critical,
+}
+
+impl Severity {
+    /// Returns the name used in metrics and documents.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Warning => "warning",
+            Self::Critical => "critical",
         }
     }
 }

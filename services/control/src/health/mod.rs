@@ -19,8 +19,9 @@ mod volumes;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use condition::{Condition, ConditionKey, Object, Severity};
-pub use kind::Kind;
+pub use crate::state::{ConditionKey, Object};
+pub use condition::Condition;
+pub use kind::{Kind, Severity};
 pub use volumes::{VolumeHealth, adoption_condition};
 
 use crate::ids::{MemberId, NodeId, VolumeId};

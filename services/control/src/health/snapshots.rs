@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{Condition, Kind, Object};
 use crate::ClusterView;
 use crate::ids::PoolId;
-use crate::scheduler::Size;
+use crate::size::Size;
 use crate::state::{Access, FamilySize, NODE_CELLS_MAX, State, Volume, clone_shards_max};
 
 /// Share of a limit at which a warning is raised. Leaves time to delete snapshots or add a device.

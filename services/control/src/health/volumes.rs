@@ -6,7 +6,8 @@ use ashlar_io::Bug;
 
 use super::{Condition, Kind, Object, Observation, Severity, lost_blocks};
 use crate::ids::{PoolId, VolumeId};
-use crate::reconcile::failover::NO_CANDIDATE;
+use crate::reconcile::failover::{Failover, NO_CANDIDATE};
+use crate::reconcile::runner::Reconciler as _;
 use crate::report::{STALE_AFTER, VolumeSymptoms};
 use crate::state::{Replica, Segment, Standing, Volume};
 use crate::{ClusterView, FeatureLevel, State};
@@ -74,8 +75,11 @@ pub(super) fn check(
 ) {
     let view = observation.view();
     let check = VolumeCheck { view, id, volume, has_leader: observation.has_leader };
-    let mut failures = view.state.volume_failures(id);
     let availability = check.availability();
+    // A blocked failover is the cause of VolumeUnavailable, which also has a remedy.
+    let is_unavailable =
+        availability.as_ref().is_err_and(|condition| condition.kind == Kind::VolumeUnavailable);
+    let failures = view.state.volume_failures(id, |key| !is_unavailable || key.task != Failover::TASK);
     let symptoms = availability.as_ref().ok().copied();
     found.extend(lost_blocks::check(view.state, (id, volume), symptoms, || check.damaged_pools().collect()));
     match availability {
@@ -84,13 +88,7 @@ pub(super) fn check(
             found.extend(check.redundancy(symptoms).or_else(|| check.damaged_replicas()));
             found.extend(check.slow_replicas(slow_pools));
         }
-        Err(condition) => {
-            // VolumeUnavailable says the same, with a remedy.
-            failures.retain(|failure| {
-                condition.kind != Kind::VolumeUnavailable || !failure.contains(NO_CANDIDATE)
-            });
-            found.push(condition);
-        }
+        Err(condition) => found.push(condition),
     }
     if !failures.is_empty() {
         let remedy = "fix the cause; the task is retried automatically";

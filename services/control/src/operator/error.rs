@@ -1,7 +1,8 @@
 //! Reasons for refusing an operator request.
 
 use crate::reconcile::PlacementError;
-use crate::scheduler::{InsufficientCapacity, Size};
+use crate::scheduler::InsufficientCapacity;
+use crate::size::Size;
 use crate::{MissingPath, Rejection};
 
 /// An operator request cannot be carried out.

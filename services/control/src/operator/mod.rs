@@ -11,17 +11,17 @@ mod update;
 
 use std::collections::BTreeSet;
 
+use crate::command::PrimaryChange;
+use crate::connectivity::Connectivity;
+use crate::ids::{DeviceId, IdGenerator, NodeId, ReplicaId, VolumeId};
+use crate::reconcile::drain::{self, DrainSet};
+use crate::state::{PathPolicy, Primary, PrimaryChangeCause, SchedulingState, SnapshotRef, Volume};
+use crate::{ClusterView, Command, Rejection};
+
 pub use clone::NewClone;
 pub use create::{NewVolume, capacity};
 pub use error::PlanError;
 pub use update::VolumeUpdate;
-
-use crate::command::{PrimaryChange, PrimaryChangeCause};
-use crate::connectivity::Connectivity;
-use crate::ids::{DeviceId, IdGenerator, NodeId, ReplicaId, VolumeId};
-use crate::reconcile::drain::{self, DrainSet};
-use crate::state::{PathPolicy, Primary, SchedulingState, SnapshotRef, Volume};
-use crate::{ClusterView, Command, Rejection};
 
 /// An operator request that needs planning. Simpler ones map directly to a [`Command`].
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -3,7 +3,8 @@
 use super::create::{place, segment_sizes};
 use super::error::PlanError;
 use crate::ids::{IdGenerator, SegmentId, VolumeId};
-use crate::scheduler::{PlacementRequest, Size};
+use crate::scheduler::PlacementRequest;
+use crate::size::Size;
 use crate::state::Volume;
 use crate::{ClusterView, Command};
 

@@ -5,11 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::envelope::{Body, Envelope, Priority};
 use super::log::Position;
-use super::member::{Member, Role};
-use super::settings::Identity;
-use super::storage::Storage;
 use crate::ids::MemberId;
 use crate::state::{Changes, Row};
 
@@ -21,10 +17,10 @@ const HISTORY_LEN: usize = 64;
 pub(super) struct Digest {
     /// CRC-32C of each row by key, so that an update can subtract the old value without reading the row.
     rows: BTreeMap<Vec<u8>, u32>,
-    checksum: u64,
-    history: VecDeque<(Position, u64)>,
+    pub(super) checksum: u64,
+    pub(super) history: VecDeque<(Position, u64)>,
     /// The leader and log position of the last report.
-    last_report: Option<(MemberId, Position)>,
+    pub(super) last_report: Option<(MemberId, Position)>,
     /// Members whose most recently compared checksum did not match.
     pub(super) diverged: BTreeSet<MemberId>,
 }
@@ -66,36 +62,5 @@ impl Digest {
         changes.delete.iter().for_each(|key| self.remove(key));
         self.put(&changes.put);
         self.record(position);
-    }
-}
-
-impl<S: Storage> Member<S> {
-    /// Returns a message that counts as contact with this member but does not affect Raft. The caller sets the
-    /// recipient.
-    pub fn keepalive(&self) -> Envelope {
-        let Identity { cluster, incarnation, id, disk } = self.identity;
-        let body = Body::Digest { position: self.applied.position, checksum: self.digest.checksum };
-        Envelope { cluster, incarnation, from: id, disk, to: id, body }
-    }
-
-    /// Sends the checksum to the leader if the leader or the applied position has changed.
-    pub(super) fn send_digest(&mut self) {
-        let status = self.status();
-        let (Role::Follower, Some(leader)) = (status.role, status.leader) else { return };
-        let report = Some((leader, self.applied.position));
-        if report != std::mem::replace(&mut self.digest.last_report, report) {
-            let (position, checksum) = (self.applied.position, self.digest.checksum);
-            self.send(leader, Priority::Urgent, Body::Digest { position, checksum });
-        }
-    }
-
-    pub(super) fn compare_digest(&mut self, from: MemberId, position: Position, checksum: u64) {
-        if let Some((_, local)) = self.digest.history.iter().find(|(past, _)| *past == position) {
-            if *local == checksum {
-                self.digest.diverged.remove(&from);
-            } else {
-                self.digest.diverged.insert(from);
-            }
-        }
     }
 }

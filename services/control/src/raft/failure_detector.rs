@@ -4,25 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raft::eraftpb::{Message, MessageType};
-use serde::{Deserialize, Serialize};
 
 use super::member::{Member, Role};
 use super::storage::Storage;
 use crate::ids::{MemberId, NodeId};
+use crate::report::FollowerStatus;
 
 /// Multiplies the failure timeout of a leader that is itself slow.
 const SLOW_LEADER_FACTOR: usize = 3;
-
-/// The leader's view of another member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FollowerStatus {
-    /// Number of log entries that the member is behind.
-    pub lag_entries: u64,
-    /// Whether there was two-way contact within the election timeout.
-    pub is_reachable: bool,
-    /// Whether the member's last compared state checksum differed from the leader's.
-    pub diverged: bool,
-}
 
 impl<S: Storage> Member<S> {
     /// Advances every member's time since last contact by one tick.

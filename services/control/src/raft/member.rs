@@ -6,16 +6,15 @@ use protobuf::Message as _;
 use raft::eraftpb::Message;
 use raft::{RawNode, StateRole};
 
+use super::applied_state::AppliedState;
 use super::digest::Digest;
 use super::envelope::{Body, Envelope, Outgoing, Priority};
 use super::log::{Log, Position};
 use super::pending::{Completions, PendingRequests, Ticket};
 use super::report_exchange::ReportExchange;
 use super::settings::{COMMAND_BYTES_MAX, Identity, Settings};
-use super::snapshot::{SnapshotCounts, SnapshotTransfers};
-use super::startup::AppliedState;
+use super::snapshot_transfers::{SnapshotCounts, SnapshotTransfers};
 use super::storage::Storage;
-use super::transfer::VoteTransfer;
 use super::validation::{self, MessageError};
 use crate::command::Entry;
 use crate::ids::MemberId;
@@ -293,4 +292,11 @@ impl<S: Storage> Member<S> {
         }
         Ok(())
     }
+}
+
+/// A transfer of the only vote that this member has started as leader.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct VoteTransfer {
+    pub(super) to: MemberId,
+    pub(super) ticks: usize,
 }

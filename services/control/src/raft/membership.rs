@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry};
 
+use super::error::FatalError;
 use super::member::{Member, leader_name};
 use super::pending::{Completion, Ticket};
-use super::startup::FatalError;
 use super::storage::Storage;
 use crate::feature_level::FeatureLevel;
 use crate::ids::MemberId;

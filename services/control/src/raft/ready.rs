@@ -5,10 +5,10 @@ use raft::eraftpb::{self, EntryType, Snapshot};
 
 use super::digest::Digest;
 use super::envelope::Outgoing;
+use super::error::FatalError;
 use super::log::{self, LogHeader, Position};
 use super::member::{Member, RaftStatus, Role};
 use super::pending::{Completion, Ticket};
-use super::startup::FatalError;
 use super::storage::{LogWrite, Storage};
 use crate::command::Entry;
 

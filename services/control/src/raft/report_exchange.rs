@@ -9,11 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 
-use super::envelope::{Body, Priority};
-use super::member::Member;
-use super::settings::TICK;
-use super::storage::Storage;
-use super::validation::MessageError;
 use crate::ids::{MemberId, NodeId, VolumeId};
 use crate::report::{NodeReport, NodeSummary, Reports, VolumeReport};
 
@@ -22,13 +17,13 @@ type Sequence = (u64, u64);
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Message {
+pub(super) enum Message {
     Update(Box<Update>),
     FullUpdateRequest,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Update {
+pub(super) struct Update {
     node: NodeId,
     sequence: Sequence,
     /// The last update that changed a volume, or `None` if `volumes` is complete.
@@ -40,23 +35,23 @@ struct Update {
 
 #[derive(Debug, Default)]
 pub(super) struct ReportExchange {
-    reports: Reports,
+    pub(super) reports: Reports,
     /// The local report to send on the next tick.
-    submitted: Option<(NodeId, NodeReport)>,
+    pub(super) submitted: Option<(NodeId, NodeReport)>,
     /// The last local report that was sent, and the number of reports sent.
     sent: NodeReport,
     sent_count: u64,
     /// The base of the next update.
     base: Option<Sequence>,
     /// Members whose next update must be a full one.
-    requesters: BTreeSet<MemberId>,
+    pub(super) requesters: BTreeSet<MemberId>,
     /// The last update applied from each member.
-    applied: BTreeMap<MemberId, Sequence>,
+    pub(super) applied: BTreeMap<MemberId, Sequence>,
 }
 
 impl ReportExchange {
     /// Returns the update for the submitted report, if there is one.
-    fn next_update(&mut self, starts: u64) -> Option<Update> {
+    pub(super) fn next_update(&mut self, starts: u64) -> Option<Update> {
         let (node, report) = self.submitted.take()?;
         let changes = self.sent.volumes.diff(&report.volumes).map(|change| match change {
             DiffItem::Add(id, volume) | DiffItem::Update { new: (id, volume), .. } => {
@@ -75,13 +70,13 @@ impl ReportExchange {
     }
 
     /// Converts the latest update to a full one.
-    fn full_update(&self, latest: &Update) -> Update {
+    pub(super) fn full_update(&self, latest: &Update) -> Update {
         let volumes = self.sent.volumes.iter().map(|(id, volume)| (*id, Some(volume.clone()))).collect();
         Update { base: None, volumes, summary: latest.summary.clone(), ..*latest }
     }
 
     /// Applies an update. Returns false if a full update is needed.
-    fn apply(&mut self, from: MemberId, update: Update) -> bool {
+    pub(super) fn apply(&mut self, from: MemberId, update: Update) -> bool {
         let applied = self.applied.get(&from).copied();
         if applied >= Some(update.sequence) {
             return true;
@@ -102,64 +97,13 @@ impl ReportExchange {
     }
 }
 
-impl<S: Storage> Member<S> {
-    /// Replaces the local node's report. It is sent to all members on the next tick.
-    pub fn submit_report(&mut self, node: NodeId, mut report: NodeReport) {
-        report.summary.followers = self.followers();
-        report
-            .summary
-            .followers
-            .retain(|_, status| !status.is_reachable || status.diverged || status.lag_entries > 0);
-        self.exchange.reports.insert(node, report.clone());
-        self.exchange.submitted = Some((node, report));
-    }
-
-    /// Returns the latest report of each node.
-    pub fn reports(&self) -> &Reports {
-        &self.exchange.reports
-    }
-
-    pub(super) fn tick_reports(&mut self) {
-        self.exchange.reports.advance(TICK, |node| self.state.nodes.contains_key(&node));
-        let Some(update) = self.exchange.next_update(self.starts) else { return };
-        self.exchange.applied.retain(|member, _| self.state.members.contains_key(member));
-        let requesters = std::mem::take(&mut self.exchange.requesters);
-        let peers = self.state.members.keys().copied().filter(|id| *id != self.identity.id);
-        let (full, partial): (Vec<_>, Vec<_>) = peers.partition(|id| requesters.contains(id));
-        if !full.is_empty() {
-            self.send_report(&full, &Message::Update(Box::new(self.exchange.full_update(&update))));
-        }
-        self.send_report(&partial, &Message::Update(Box::new(update)));
-    }
-
-    pub(super) fn receive_report(&mut self, from: MemberId, bytes: &[u8]) -> Result<(), MessageError> {
-        match serde_json::from_slice(bytes).map_err(|_| MessageError::Invalid("malformed node report"))? {
-            Message::FullUpdateRequest => _ = self.exchange.requesters.insert(from),
-            Message::Update(update) => {
-                if !self.exchange.apply(from, *update) {
-                    self.send_report(&[from], &Message::FullUpdateRequest);
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn send_report(&mut self, recipients: &[MemberId], message: &Message) {
-        match serde_json::to_vec(message) {
-            Ok(bytes) => {
-                recipients.iter().for_each(|to| self.send(*to, Priority::Bulk, Body::Report(bytes.clone())))
-            }
-            Err(error) => tracing::error!(%error, "failed to encode node report"),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use uuid::Uuid;
 
     use super::*;
     use crate::fixture::id;
+    use crate::raft::TICK;
     use crate::report::REPORT_INTERVAL;
 
     const NODE: NodeId = NodeId(Uuid::nil());

@@ -6,9 +6,10 @@
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeV2, EntryType};
 
+use super::error::FatalError;
 use super::log::{LogHeader, Position};
 use super::settings::Identity;
-use super::startup::{FatalError, LoadedMember, restore};
+use super::startup::{LoadedMember, restore};
 use super::storage::Storage;
 use crate::command::Entry;
 use crate::ids::MemberId;

@@ -3,86 +3,20 @@
 //! The Raft snapshot message carries only a manifest. The receiver fetches the chunks one at a time and passes the
 //! message to Raft once all have arrived.
 
-use std::collections::BTreeMap;
-
 use raft::eraftpb::{Message, MessageType, Snapshot, SnapshotMetadata};
 use raft::{ProgressState, SnapshotStatus};
-use serde::{Deserialize, Serialize};
 
 use super::envelope::{Body, Priority};
+use super::error::FatalError;
 use super::log::Position;
 use super::member::Member;
-use super::startup::FatalError;
+use super::snapshot_transfers::{IncomingSnapshot, Manifest, OutgoingSnapshot, ReceivedSnapshot};
 use super::storage::Storage;
 use super::validation::MessageError;
 use crate::ids::MemberId;
 use crate::state::{Row, State};
 
-/// The payload of a Raft snapshot message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Manifest {
-    chunks: u32,
-    /// CRC-32C of all keys and values, in order.
-    checksum: u32,
-}
-
-/// A snapshot that peers can fetch.
-#[derive(Debug)]
-struct OutgoingSnapshot {
-    position: Position,
-    chunks: Vec<Vec<Row>>,
-    idle_ticks: usize,
-}
-
-/// A snapshot that is being fetched.
-#[derive(Debug)]
-struct IncomingSnapshot {
-    message: Message,
-    position: Position,
-    manifest: Manifest,
-    rows: Vec<Row>,
-    /// Index of the next expected chunk.
-    chunk: u32,
-    idle_ticks: usize,
-}
-
-/// A fully received and verified snapshot.
-#[derive(Debug)]
-pub(super) struct ReceivedSnapshot {
-    pub(super) position: Position,
-    pub(super) rows: Vec<Row>,
-    pub(super) state: State,
-}
-
-/// Snapshot transfer counters.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct SnapshotCounts {
-    /// Snapshots sent by this member.
-    pub sent: u64,
-    /// Snapshots installed by this member.
-    pub received: u64,
-}
-
-/// The state of incoming and outgoing snapshot transfers.
-#[derive(Debug, Default)]
-pub(super) struct SnapshotTransfers {
-    pub(super) counts: SnapshotCounts,
-    outgoing: Option<OutgoingSnapshot>,
-    /// Ticks since the last chunk request, for each member that needs a snapshot.
-    idle_ticks: BTreeMap<u64, usize>,
-    incoming: Option<IncomingSnapshot>,
-    pub(super) received: Option<ReceivedSnapshot>,
-}
-
-impl SnapshotTransfers {
-    /// Returns the index of the snapshot being sent, if any. The receiver will need the entries after it.
-    pub(super) fn in_flight_index(&self) -> Option<u64> {
-        self.outgoing.as_ref().filter(|_| !self.idle_ticks.is_empty()).map(|outgoing| outgoing.position.index)
-    }
-}
-
-fn checksum(rows: &[Row]) -> u32 {
+pub(super) fn checksum(rows: &[Row]) -> u32 {
     rows.iter().fold(0, |crc, row| crc32c::crc32c_append(crc32c::crc32c_append(crc, &row.key), &row.value))
 }
 

@@ -4,96 +4,16 @@ use std::collections::BTreeMap;
 
 use raft::RawNode;
 use raft::eraftpb::ConfState;
-use serde::{Deserialize, Serialize};
 
+use super::applied_state::{APPLIED_KEY, AppliedState};
 use super::digest::Digest;
+use super::error::FatalError;
 use super::log::{self, Log, LogHeader, Position};
 use super::member::Member;
 use super::settings::{Identity, Settings};
-use super::storage::{LogWrite, Storage, StorageContents, StorageFailure};
-use crate::command::UnknownCommand;
+use super::storage::{LogWrite, Storage, StorageContents};
 use crate::ids::MemberId;
-use crate::state::{ControlMember, Row, RowError, State};
-
-/// An error that halts the member. It must not be retried without a process restart (CONTROL C4).
-#[derive(Debug, thiserror::Error)]
-pub enum FatalError {
-    /// The disk failed.
-    #[error(transparent)]
-    Storage(#[from] StorageFailure),
-    /// The stored state cannot be read.
-    #[error("failed to load stored state: {0}")]
-    State(#[from] RowError),
-    /// The cluster runs a later version than this member.
-    #[error(transparent)]
-    Command(#[from] UnknownCommand),
-    /// The member's own metadata cannot be encoded or decoded.
-    #[error("failed to encode or decode Raft metadata: {0}")]
-    Metadata(#[from] serde_json::Error),
-    /// raft-rs returned an error, which indicates disk corruption or a bug.
-    #[error("fatal Raft error: {0}")]
-    Raft(#[from] raft::Error),
-    /// The disk belongs to another member.
-    #[error("storage belongs to a different member (member {} of cluster {})", .0.id, .0.cluster)]
-    IdentityMismatch(Identity),
-    /// The log and state are inconsistent or incomplete. Votes or acknowledged entries may be missing, so the node must
-    /// rejoin as a new member (CONTROL C7).
-    #[error(
-        "member storage has lost data: {0}; remove the member and rejoin with an empty control directory"
-    )]
-    DataLoss(&'static str),
-    /// An earlier fatal error halted the member.
-    #[error("member is halted after an earlier fatal error")]
-    Halted,
-}
-
-/// The applied position and the Raft configuration at that position, written atomically with the state (CONTROL C4).
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct AppliedState {
-    pub(super) position: Position,
-    voters: Vec<u64>,
-    learners: Vec<u64>,
-    voters_outgoing: Vec<u64>,
-    learners_next: Vec<u64>,
-    auto_leave: bool,
-}
-
-/// Row key of the [`AppliedState`].
-const APPLIED_KEY: &[u8] = b"applied";
-
-impl AppliedState {
-    /// Stores a configuration. The lists are sorted because raft-rs returns them in hash order.
-    pub(super) fn set_conf(&mut self, conf: ConfState) {
-        let sorted = |mut ids: Vec<u64>| {
-            ids.sort_unstable();
-            ids
-        };
-        self.voters = sorted(conf.voters);
-        self.learners = sorted(conf.learners);
-        self.voters_outgoing = sorted(conf.voters_outgoing);
-        self.learners_next = sorted(conf.learners_next);
-        self.auto_leave = conf.auto_leave;
-    }
-
-    pub(super) fn is_sole_voter(&self, member: MemberId) -> bool {
-        self.voters == [member.0] && self.voters_outgoing.is_empty()
-    }
-
-    pub(super) fn conf(&self) -> ConfState {
-        ConfState {
-            voters: self.voters.clone(),
-            learners: self.learners.clone(),
-            voters_outgoing: self.voters_outgoing.clone(),
-            learners_next: self.learners_next.clone(),
-            auto_leave: self.auto_leave,
-        }
-    }
-
-    pub(super) fn row(&self) -> Result<Row, serde_json::Error> {
-        Ok(Row { key: APPLIED_KEY.to_vec(), value: serde_json::to_vec(self)? })
-    }
-}
+use crate::state::{ControlMember, Row, State};
 
 /// The initial log position of a new cluster. A blank member is behind it and therefore receives a snapshot, which
 /// includes the membership.

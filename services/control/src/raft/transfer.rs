@@ -5,20 +5,13 @@
 
 use ashlar_io::Bug;
 
-use super::member::Member;
+use super::member::{Member, VoteTransfer};
 use super::membership::MemberChange;
 use super::storage::Storage;
 use crate::ids::MemberId;
 
 /// Ticks after which a vote transfer is abandoned. It normally takes five.
 const VOTE_TRANSFER_TICKS_MAX: usize = 30;
-
-/// A transfer of the only vote that this member has started as leader.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct VoteTransfer {
-    to: MemberId,
-    ticks: usize,
-}
 
 impl<S: Storage> Member<S> {
     /// Returns the best reachable member to take over the leadership. It is a learner only if this member is the only

@@ -16,10 +16,9 @@ use ashlar_io::Bug;
 
 use super::classifier::Classifier;
 use crate::ClusterView;
-use crate::command::PrimaryChangeCause;
 use crate::connectivity::Connectivity;
 use crate::ids::{NodeId, VolumeId};
-use crate::state::{SchedulingState, Volume};
+use crate::state::{PrimaryChangeCause, SchedulingState, Volume};
 
 /// Minimum time between two switchovers for host paths, if they pause the I/O of other hosts.
 const HOLD_DOWN_MS: u64 = 10_000;

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use uuid::Uuid;
 
-use super::family::{Dependent, Dependents, Destination, Target};
+use super::dependents::{Dependent, Dependents, Destination, Target};
 use crate::ClusterView;
 use crate::ids::{NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
-use crate::scheduler::{CapacityTracker, InsufficientCapacity, ReplicaRequest, Size, is_separate};
+use crate::scheduler::{CapacityTracker, InsufficientCapacity, ReplicaRequest, is_separate};
+use crate::size::Size;
 use crate::state::{BLOCK_BYTES, FamilySize, MoveStage, Pool, Replica, Segment, State, Volume};
 
 /// No pool can take an additional replica.

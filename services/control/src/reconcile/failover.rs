@@ -12,9 +12,9 @@ use ashlar_io::Bug;
 use super::candidates::Candidates;
 use super::classifier::Classifier;
 use super::runner::{Plan, Reconciler, backoff};
-use crate::command::{ITEMS_MAX, InSyncChange, PrimaryChange, PrimaryChangeCause};
+use crate::command::{ITEMS_MAX, InSyncChange, PrimaryChange};
 use crate::ids::{IdGenerator, NodeId, ReplicaId, SegmentId, VolumeId};
-use crate::state::{Primary, State, Volume};
+use crate::state::{Primary, PrimaryChangeCause, State, Volume};
 use crate::{ClusterView, Command};
 
 /// Time after the last attempt at which the backoff resets.
@@ -63,7 +63,7 @@ pub(crate) const NO_CANDIDATE: &str = "no node can serve the volume";
 
 /// The reconciler for node liveness and primaries.
 #[derive(Debug, Default)]
-pub(super) struct Failover {
+pub(crate) struct Failover {
     attempts: BTreeMap<VolumeId, Attempts>,
 }
 

@@ -11,73 +11,11 @@
 //! dependents then agree on the pool to leave, because it is the one that is not a target. They can always leave it:
 //! they have at most as many replicas as there are targets, and may use a target that is itself being drained.
 
-use std::collections::BTreeMap;
-
 use super::classifier::ClassifiedSegment;
+use super::dependents::{Destination, Target};
 use crate::ClusterView;
-use crate::ids::{PoolId, ReplicaId, SegmentId};
-use crate::state::{FamilySize, Replica, Segment, State, Volume};
-
-/// A segment of a clone.
-pub(super) type Dependent<'a> = (&'a Volume, &'a Segment);
-
-/// The segments that have an ancestor in each segment, directly or not.
-pub(super) struct Dependents<'a>(BTreeMap<SegmentId, Vec<Dependent<'a>>>);
-
-impl<'a> Dependents<'a> {
-    pub(super) fn new(state: &'a State) -> Self {
-        let mut all = BTreeMap::<_, Vec<_>>::new();
-        for (_, clone) in state.clones() {
-            for (index, segment) in (0..).zip(&clone.segments) {
-                for ancestor in &segment.history.ancestors {
-                    all.entry(SegmentId { volume: ancestor.volume, index })
-                        .or_default()
-                        .push((clone, segment));
-                }
-            }
-        }
-        Self(all)
-    }
-
-    pub(super) fn of(&self, id: SegmentId) -> &[Dependent<'a>] {
-        self.0.get(&id).map_or(&[], Vec::as_slice)
-    }
-
-    /// Returns the clones that follow a segment's replica when it leaves `pool`.
-    fn in_pool(&self, id: SegmentId, pool: PoolId) -> impl Iterator<Item = &'a Volume> {
-        let local = self.of(id).iter().filter(move |(_, segment)| segment.replica_in(pool).is_some());
-        local.map(|(volume, _)| *volume)
-    }
-
-    /// Returns the bytes that follow a segment's replica when it leaves `pool`.
-    pub(super) fn bytes_in(&self, id: SegmentId, pool: PoolId) -> u64 {
-        self.in_pool(id, pool).map(|volume| volume.segment_space(id.index.into())).sum()
-    }
-
-    /// Returns the size of the families in `pool` whose root is the segment `id` of `root`.
-    pub(super) fn family_in(&self, id: SegmentId, root: &'a Volume, pool: PoolId) -> FamilySize {
-        FamilySize::of(self.in_pool(id, pool).chain([root]), id.index.into())
-    }
-}
-
-/// A pool that a parent offers to its clones.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Target {
-    pub(super) pool: PoolId,
-    /// The parent's replica stays. Otherwise it has yet to be replaced.
-    pub(super) is_kept: bool,
-    is_in_sync: bool,
-}
-
-/// Where a clone can add a replica.
-pub(super) enum Destination {
-    /// In any of these pools that the scheduler accepts.
-    Among(Vec<PoolId>),
-    /// In a pool that the parent will leave later, in order to release another one now.
-    Interim(PoolId),
-    /// Nowhere, until the parent has made progress.
-    Wait,
-}
+use crate::ids::{PoolId, ReplicaId};
+use crate::state::{Replica, Volume};
 
 impl ClassifiedSegment<'_> {
     fn is_displaced(&self, replica: &Replica) -> bool {

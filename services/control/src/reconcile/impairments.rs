@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use ashlar_io::Bug;
 
+use super::diagnosis::{Diagnosis, Verdict};
 use super::runner::{Plan, Reconciler};
-use crate::gray_failure::diagnosis::{Diagnosis, Verdict};
 use crate::ids::{DeviceId, IdGenerator, NodeId};
 use crate::raft::{Member, Storage};
 use crate::state::Impairment;
@@ -76,7 +76,7 @@ impl History {
 
 /// The reconciler for impaired nodes and slow devices.
 #[derive(Debug, Default)]
-pub(super) struct Impairments {
+pub(crate) struct Impairments {
     /// The last round that was counted for each node, and the node's history.
     nodes: BTreeMap<NodeId, (u64, History)>,
     devices: BTreeMap<DeviceId, History>,
@@ -132,7 +132,7 @@ impl Reconciler for Impairments {
 }
 
 /// Transfers the leadership away from an impaired node. `elapsed` is the time as leader, in whole ticks.
-pub(super) fn relieve_leader<S: Storage>(member: &mut Member<S>, elapsed: Duration) {
+pub(crate) fn relieve_leader<S: Storage>(member: &mut Member<S>, elapsed: Duration) {
     if elapsed.as_millis().is_multiple_of(TRANSFER_INTERVAL.as_millis())
         && member.is_impaired(member.identity().id)
         && !member.state().has_bug(Bug::KeepImpairedLeader)

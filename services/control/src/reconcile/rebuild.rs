@@ -31,14 +31,14 @@ const UNWRITTEN_CHANGES_MAX: usize = 256;
 
 /// The rebuild delay and the outages that it applies to.
 #[derive(Debug)]
-pub(super) struct Rebuild {
+pub(crate) struct Rebuild {
     delay: Duration,
     down_nodes: Timers<NodeId>,
     unusable_pools: Timers<PoolId>,
 }
 
 impl Rebuild {
-    pub(super) fn new(delay: Option<Duration>) -> Self {
+    pub(crate) fn new(delay: Option<Duration>) -> Self {
         Self {
             delay: delay.unwrap_or(Duration::MAX),
             down_nodes: Timers::new(),

@@ -18,21 +18,21 @@ const REPORT_AFTER: Duration = Duration::from_secs(5);
 const REPORTS_MAX: usize = 64;
 
 /// Returns `interval`, doubled for each failed attempt.
-pub(super) fn backoff(interval: Duration, failures: u32) -> Duration {
+pub(crate) fn backoff(interval: Duration, failures: u32) -> Duration {
     interval.saturating_mul(2_u32.saturating_pow(failures)).min(BACKOFF_MAX)
 }
 
 /// Tracks how long each key has been continuously present.
 #[derive(Debug)]
-pub(super) struct Timers<K>(BTreeMap<K, Duration>);
+pub(crate) struct Timers<K>(BTreeMap<K, Duration>);
 
 impl<K: Ord + Copy> Timers<K> {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(BTreeMap::new())
     }
 
     /// Records the keys that are present at `now`, and returns those that have been for at least `after`.
-    pub(super) fn update(
+    pub(crate) fn update(
         &mut self,
         present: impl IntoIterator<Item = K>,
         now: Duration,
@@ -45,17 +45,17 @@ impl<K: Ord + Copy> Timers<K> {
 
 /// The result of one reconciliation pass.
 #[derive(Debug, Default)]
-pub(super) struct Plan {
+pub(crate) struct Plan {
     /// Commands to propose, in order.
-    pub(super) commands: Vec<Command>,
+    pub(crate) commands: Vec<Command>,
     /// Volumes that cannot be reconciled, with the reason.
-    pub(super) blocked: BTreeMap<VolumeId, String>,
+    pub(crate) blocked: BTreeMap<VolumeId, String>,
     /// Whether elapsed time or a node summary alone can change the plan.
-    pub(super) is_waiting: bool,
+    pub(crate) is_waiting: bool,
 }
 
 /// Plans the next steps toward one aspect of the desired state.
-pub(super) trait Reconciler {
+pub(crate) trait Reconciler {
     /// The name under which failures are reported.
     const TASK: &str;
 
@@ -81,7 +81,7 @@ enum PassOutcome {
 
 /// A reconciler and its schedule.
 #[derive(Debug)]
-pub(super) struct Runner<R> {
+pub(crate) struct Runner<R> {
     reconciler: R,
     last_pass: Duration,
     /// The nodes that were live in the last pass.
@@ -96,7 +96,7 @@ pub(super) struct Runner<R> {
 }
 
 impl<R: Reconciler> Runner<R> {
-    pub(super) fn new(reconciler: R) -> Self {
+    pub(crate) fn new(reconciler: R) -> Self {
         Self {
             reconciler,
             last_pass: Duration::ZERO,
@@ -109,7 +109,7 @@ impl<R: Reconciler> Runner<R> {
     }
 
     /// Runs a pass if one is due. A change in node liveness overrides the interval and the backoff.
-    pub(super) fn tick<S: Storage>(
+    pub(crate) fn tick<S: Storage>(
         &mut self,
         member: &mut Member<S>,
         live_nodes: &BTreeSet<NodeId>,
@@ -172,7 +172,7 @@ impl<R: Reconciler> Runner<R> {
         cleared.chain(new).take(REPORTS_MAX).collect()
     }
 
-    pub(super) fn on_completion(&mut self, ticket: Ticket, completion: &Completion) {
+    pub(crate) fn on_completion(&mut self, ticket: Ticket, completion: &Completion) {
         if !self.pending.remove(&ticket) || self.outcome == PassOutcome::Progress {
             return;
         }

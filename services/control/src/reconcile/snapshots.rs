@@ -36,7 +36,7 @@ struct Attempt {
 
 /// The reconciler for snapshots.
 #[derive(Debug)]
-pub(super) struct Snapshots {
+pub(crate) struct Snapshots {
     pending: Timers<(VolumeId, Layer)>,
     temporary: Timers<SnapshotId>,
     attempts: BTreeMap<(VolumeId, String), Attempt>,

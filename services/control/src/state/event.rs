@@ -4,9 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Device, IntegrityEvent, SchedulingState, State, Volume};
-use crate::command::PrimaryChangeCause;
-use crate::health::ConditionKey;
+use super::{ConditionKey, Device, IntegrityEvent, SchedulingState, State, Volume};
 use crate::ids::{DeviceId, NodeId, PoolId, VolumeId};
 
 /// Number of events retained (about 2 MB). The oldest are dropped first.
@@ -564,6 +562,34 @@ impl State {
     pub(crate) fn volume_ref(&self, id: VolumeId) -> Option<VolumeRef> {
         self.volumes.get(&id).map(|volume| VolumeRef::new(id, volume))
     }
+}
+
+/// The reason for a primary change, reported in events.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PrimaryChangeCause {
+    /// An API call or a node requested the change.
+    Requested,
+    /// The volume had no primary.
+    Unassigned,
+    /// Replicas or primaries are being rebalanced.
+    Rebalance,
+    /// The previous primary is unreachable or has restarted.
+    NodeDown,
+    /// The previous primary's node or replicas are being drained.
+    Drain,
+    /// A connected host had no path to the previous primary.
+    HostPath,
+    /// The previous primary's node is impaired (CONTROL C19).
+    Impaired,
+    /// The previous primary has no replica of the volume.
+    Locality,
+    /// The previous primary is shutting down.
+    Shutdown,
+    /// The previous primary failed to serve the volume.
+    Failed,
+    /// A device that holds the volume's data is missing.
+    DeviceMissing,
 }
 
 #[cfg(test)]

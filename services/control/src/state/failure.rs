@@ -22,12 +22,16 @@ pub struct FailureKey {
 
 impl State {
     /// Describes the failing reconciliations of a volume.
-    pub fn volume_failures(&self, volume: VolumeId) -> Vec<String> {
+    pub fn volume_failures(
+        &self,
+        volume: VolumeId,
+        is_relevant: impl Fn(&FailureKey) -> bool,
+    ) -> Vec<String> {
         let describe = |(key, message): (&FailureKey, &String)| match key.node {
             Some(node) => format!("{} on node {}: {message}", key.task, self.node_name(node)),
             None => format!("{}: {message}", key.task),
         };
-        self.failures_of(Some(volume)).map(describe).collect()
+        self.failures_of(Some(volume)).filter(|(key, _)| is_relevant(key)).map(describe).collect()
     }
 
     /// Describes the failing reconciliations of a node that concern no particular volume.

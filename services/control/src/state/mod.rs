@@ -1,21 +1,26 @@
 //! The replicated cluster state. Usage and progress are not stored here; nodes report them (CONTROL C10, C17).
 
+mod admission;
 mod adoption;
 mod cache;
+mod condition;
 mod credential;
 mod diff;
 mod event;
 mod failure;
 mod family;
 mod family_size;
+mod filesystem;
 mod host;
 mod impairment;
 mod integrity;
 mod io_limits;
 mod latest_data;
 mod list;
+mod lost_data;
 mod member;
 mod node;
+mod outcome;
 mod paths;
 mod pki;
 mod rebalance;
@@ -23,7 +28,10 @@ mod request_cache;
 mod reservations;
 mod rows;
 mod snapshot;
+mod snapshot_error;
+mod snapshot_queries;
 mod table;
+mod units;
 mod volume;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,29 +40,33 @@ use ashlar_io::{Bug, Bugs};
 use uuid::Uuid;
 
 use crate::feature_level::FeatureLevel;
-use crate::health::ConditionKey;
 use crate::ids::{DeviceId, DiskId, MemberId, NodeId, PoolId, ReplicaId, SegmentId, StartToken, VolumeId};
 
+pub use admission::Admission;
 pub use adoption::{Adoption, Fence, ReportStatus, Revision, VolumeRecord};
 pub use cache::{CacheRecord, CacheReport, WaitStage};
+pub use condition::{ConditionKey, Object};
 pub use credential::{Credential, CredentialRole, Secret};
 pub use event::{
     AbortCause, ClusterChange, DeviceChange, EVENTS_MAX, Event, EventKind, HostKeyChange, NodeChange,
-    ReplicaChange, SnapshotEvent, VolumeChange, VolumeRef,
+    PrimaryChangeCause, ReplicaChange, SnapshotEvent, VolumeChange, VolumeRef,
 };
 pub use failure::{FailureKey, VOLUME_TASK};
 pub(crate) use family_size::{DeviceLimits, FamilySize};
-pub use host::{Admission, Host, HostChange, KeySet, KeyType, KeyVersion, Keys, Mechanism, Registration};
+pub use filesystem::Format;
+pub use host::{Host, HostChange, KeySet, KeyType, KeyVersion, Keys, Mechanism, Registration};
 pub use impairment::Impairment;
 pub use integrity::{
-    Acceptance, Integrity, IntegrityEvent, LOST_RANGES_MAX, LostData, LostRange, Scrub, ScrubCounts,
-    ScrubStage, merge_lost_ranges,
+    Acceptance, Integrity, IntegrityEvent, LOST_RANGES_MAX, LostRange, Scrub, ScrubCounts, ScrubStage,
+    merge_lost_ranges,
 };
 pub use io_limits::{IoLimits, IoLimitsUpdate};
 pub use latest_data::{LatestData, Standing};
 pub use list::List;
+pub use lost_data::LostData;
 pub use member::{ControlMember, JoinToken};
 pub use node::{Device, NODES_MAX, Node, Pool, SchedulingState};
+pub use outcome::{Outcome, Rejection};
 pub use paths::{HostPath, PathPolicy, PathState, VolumePaths};
 pub use pki::{CaGeneration, CertificateAuthority, Holdings, MemberKey};
 pub use rebalance::{
@@ -68,10 +80,11 @@ pub use snapshot::{
     SNAPSHOTS_MAX, Schedule, SchedulePolicy, SegmentHistory, Snapshot, SnapshotRef, SnapshotState,
     SnapshotUsage, TEMPORARY_PREFIX, clone_shards_max,
 };
+pub use snapshot_error::SnapshotError;
 pub use table::Table;
+pub use units::{BLOCK_BYTES, EXTENT_BYTES, round_up_to_extents};
 pub use volume::{
-    ANY_HOST, BLOCK_BYTES, BlockSize, EXTENT_BYTES, FailureDomain, Format, Primary, Replica, SEGMENTS_MAX,
-    Segment, Tombstone, Volume, round_up_to_extents, subsystem,
+    ANY_HOST, BlockSize, FailureDomain, Primary, Replica, SEGMENTS_MAX, Segment, Tombstone, Volume, subsystem,
 };
 
 /// The state of the control plane's state machine.

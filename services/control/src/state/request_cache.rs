@@ -3,8 +3,7 @@
 use imbl::OrdSet;
 use serde::{Deserialize, Serialize};
 
-use super::Table;
-use crate::apply::{Outcome, Rejection};
+use super::{Outcome, Rejection, Table};
 
 /// Retention time of a result: 24 hours.
 const RETENTION_MS: u64 = 24 * 3600 * 1000;

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{EXTENT_BYTES, Format, Segment, State, Volume, round_up_to_extents};
-use crate::ids::{Layer, NodeId, PoolId, ReplicaId, SnapshotId, VolumeId};
+use super::Format;
+use crate::ids::{Layer, ReplicaId, SnapshotId, VolumeId};
 
 /// Maximum number of snapshots per volume record, including hidden ones. Bounds the size of the record.
 pub const SNAPSHOTS_MAX: usize = 1024;
@@ -246,134 +246,5 @@ impl History {
     /// Looks up a snapshot that is pending or ready.
     pub fn find(&self, id: SnapshotId) -> Option<(Layer, &Snapshot)> {
         self.listed().find(|(_, snapshot)| snapshot.id == id)
-    }
-}
-
-impl Segment {
-    /// Returns the volume in whose pools the replicas must be.
-    pub fn parent(&self) -> Option<VolumeId> {
-        self.history.ancestors.first().map(|ancestor| ancestor.volume)
-    }
-}
-
-impl Volume {
-    /// Returns whether the volume was deleted or reverted, and remains only for its snapshots.
-    pub fn is_hidden(&self) -> bool {
-        self.history.access == Access::Hidden
-    }
-
-    /// Returns the ID by which hosts and clients know the record `id`. Its NQN, NGUID and UID derive from it.
-    pub fn identity(&self, id: VolumeId) -> VolumeId {
-        self.history.revert.map_or(id, |revert| revert.identity)
-    }
-
-    /// Returns the name under which operators see the record `id`. That of a hidden one ends with the start of its ID,
-    /// because its name and its ID may both refer to another record.
-    pub fn display_name(&self, id: VolumeId) -> String {
-        if self.is_hidden() { format!("{}~{:08x}", self.name, id.0.as_fields().0) } else { self.name.clone() }
-    }
-
-    /// Returns the number of reverts that led to this record.
-    pub fn generation(&self) -> u64 {
-        self.history.revert.map_or(0, |revert| revert.generation)
-    }
-
-    /// Returns the ancestors of all segments.
-    pub fn ancestors(&self) -> BTreeSet<Ancestor> {
-        let segments = self.segments.iter().filter(|_| self.history.origin.is_some());
-        segments.flat_map(|segment| &segment.history.ancestors).copied().collect()
-    }
-
-    /// Returns the number of shards that can have data in a segment that is `bytes` long.
-    pub(crate) fn used_shards(&self, bytes: u64) -> u64 {
-        bytes.div_ceil(EXTENT_BYTES).min(self.shards.into())
-    }
-
-    /// Returns the space for `bytes` in packs: 12 of a pack's 1,024 blocks are metadata, and each shard has one that is
-    /// partly filled.
-    pub(crate) fn packed_space(&self, bytes: u64) -> u64 {
-        let bytes = round_up_to_extents(bytes);
-        round_up_to_extents(bytes.saturating_add(bytes / 64))
-            .saturating_add(self.used_shards(bytes) * EXTENT_BYTES)
-    }
-
-    /// Returns the pool capacity for one replica of `segment`, or of a new one, if it is `bytes` long (CONTROL C33).
-    pub(crate) fn space_for(&self, bytes: u64, segment: Option<&Segment>) -> u64 {
-        let (history, whole) = (&self.history, round_up_to_extents(bytes));
-        if history.is_plain() {
-            return whole;
-        }
-        let inherits = segment.is_some_and(|segment| segment.parent().is_some());
-        let has_snapshots = !history.snapshots.is_empty();
-        let head = match history.access {
-            // Even without snapshots, a discarded extent is rewritten in packs until the next reclamation.
-            Access::ReadWrite => self.packed_space(bytes),
-            Access::ReadOnly | Access::Hidden => 0,
-        };
-        // A flatten copies to the base delta, which the head does not own.
-        let is_copying = inherits && has_snapshots && history.flatten == Some(FlattenStage::Copying);
-        let held = segment.map_or(0, |segment| round_up_to_extents(segment.history.usage.held_bytes));
-        // Every replica counts, so that a pool with nothing provisioned is empty.
-        head.saturating_add(held).saturating_add(if is_copying { whole } else { 0 }).max(EXTENT_BYTES)
-    }
-
-    /// Sums a figure of each segment over the pools of its replicas.
-    pub(crate) fn sum_by_pool(&self, figure: impl Fn(u64, &Segment) -> u64) -> BTreeMap<PoolId, u64> {
-        let mut sums = BTreeMap::<PoolId, u64>::new();
-        for (index, segment) in (0..).zip(&self.segments) {
-            for replica in segment.replicas.values() {
-                let sum = sums.entry(replica.pool).or_default();
-                *sum = sum.saturating_add(figure(index, segment));
-            }
-        }
-        sums
-    }
-}
-
-impl State {
-    /// Returns all snapshots that are pending or ready, with their volume records.
-    pub fn snapshots(&self) -> impl Iterator<Item = (VolumeId, Layer, &Snapshot)> {
-        self.volumes.iter().flat_map(|(id, volume)| {
-            volume.history.listed().map(move |(layer, snapshot)| (*id, layer, snapshot))
-        })
-    }
-
-    /// Returns the records of the volume known as `identity`: the current one, and hidden ones from before its reverts.
-    pub fn records_of(&self, identity: VolumeId) -> impl Iterator<Item = (VolumeId, &Volume)> {
-        let all = self.volumes.iter().map(|(id, volume)| (*id, volume));
-        all.filter(move |(id, volume)| volume.identity(*id) == identity)
-    }
-
-    /// Returns the [`Volume::identity`] of a record, or `id` if it is unknown.
-    pub fn identity_of(&self, id: VolumeId) -> VolumeId {
-        self.known_record(id).map_or(id, |volume| volume.identity(id))
-    }
-
-    /// Looks up a hidden record by its [`Volume::display_name`].
-    pub fn find_hidden(&self, name: &str) -> Option<VolumeId> {
-        let mut hidden = self.known_records().filter(|(_, volume)| volume.is_hidden());
-        hidden.find(|(id, volume)| volume.display_name(*id) == name).map(|(id, _)| id)
-    }
-
-    /// Returns whether a pending snapshot has reserved space in one of the volume's pools, which its seal may release.
-    pub fn awaits_seal(&self, volume: &Volume) -> bool {
-        let (pools, mut others) = (volume.pools(), self.volumes.values());
-        others.any(|other| {
-            other.history.cut.as_ref().is_some_and(|cut| !cut.is_sealed) && !other.pools().is_disjoint(&pools)
-        })
-    }
-
-    /// Returns the reported number of cells on each node that may have any.
-    pub fn cells_by_node(&self) -> BTreeMap<NodeId, u64> {
-        let mut sums = BTreeMap::<NodeId, u64>::new();
-        for volume in self.volumes.values().filter(|volume| !volume.history.is_plain()) {
-            for (pool, cells) in volume.sum_by_pool(|_, segment| segment.history.usage.cells) {
-                if let Some(node) = self.node_of(pool) {
-                    let sum = sums.entry(node).or_default();
-                    *sum = sum.saturating_add(cells);
-                }
-            }
-        }
-        sums
     }
 }

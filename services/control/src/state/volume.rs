@@ -6,6 +6,7 @@ use std::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
 
+use super::filesystem::Format;
 use super::snapshot::is_default;
 use super::{History, Integrity, IoLimits, KeyVersion, List, Mechanism, ReservationRecord, SegmentHistory};
 use crate::ids::{Instance, NodeId, PoolId, ReplicaId, VolumeId};
@@ -13,23 +14,12 @@ use crate::ids::{Instance, NodeId, PoolId, ReplicaId, VolumeId};
 /// Maximum number of segments per volume: 512 TiB with 32 GiB segments.
 pub const SEGMENTS_MAX: u64 = 16_384;
 
-/// The store's block size, which is the unit of checksums. Volume sizes must be a multiple of it.
-pub const BLOCK_BYTES: u64 = 4096;
-
-/// The store's extent size, which is the unit of allocation in a pool.
-pub const EXTENT_BYTES: u64 = 4 << 20;
-
 /// The wildcard that allows any host to connect.
 pub const ANY_HOST: &str = "*";
 
 /// Returns a volume's subsystem NQN, which is the same on every node. Pass its [`Volume::identity`].
 pub fn subsystem(volume: VolumeId) -> String {
     format!("nqn.2026-01.io.ashlar:volume.{volume}")
-}
-
-/// Rounds a size in bytes up to whole extents.
-pub fn round_up_to_extents(bytes: u64) -> u64 {
-    bytes.checked_next_multiple_of(EXTENT_BYTES).unwrap_or(u64::MAX)
 }
 
 /// Failure domain for replica placement.
@@ -156,16 +146,6 @@ pub struct Volume {
     pub integrity: Integrity,
     /// The segments, in order.
     pub segments: List<Segment>,
-}
-
-/// A started or completed file system creation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Format {
-    /// The file system type, such as `ext4`.
-    pub filesystem: String,
-    /// Formatting has completed, so the volume may contain user data.
-    pub is_done: bool,
 }
 
 /// A volume's primary: a specific process instance on a node (PROTOCOL R1).

@@ -1,11 +1,13 @@
 //! Takeovers and forced recoveries after an outage on volatile write caches (PROTOCOL R30–R32).
 
 use super::*;
-use crate::command::{PrimaryChange, PrimaryChangeCause};
+use crate::command::PrimaryChange;
 use crate::fixture::{apply_ok, cluster, id, nodes, start, view};
 use crate::ids::{DeviceId, IdGenerator, NodeId, PoolId};
 use crate::operator::{self, Request};
-use crate::state::{CacheReport, EventKind, FailureKey, Primary, VOLUME_TASK, VolumeChange, WaitStage};
+use crate::state::{
+    CacheReport, EventKind, FailureKey, Primary, PrimaryChangeCause, VOLUME_TASK, VolumeChange, WaitStage,
+};
 use crate::{Command, Entry, FeatureLevel, Outcome, Rejection, apply};
 
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use ashlar_control::command::PrimaryChangeCause;
 use ashlar_control::health::{Observation, VolumeHealth};
 use ashlar_control::ids::{NodeId, PoolId, VolumeId};
 use ashlar_control::state::{
-    AbortCause, EventKind, Pool, SchedulingState, SnapshotEvent, SnapshotState, State, Volume,
+    AbortCause, EventKind, Pool, PrimaryChangeCause, SchedulingState, SnapshotEvent, SnapshotState, State,
+    Volume,
 };
 use ashlar_proto::volume_claim;
 use uuid::Uuid;

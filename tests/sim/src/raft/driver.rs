@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use ashlar_agent::Snapshot;
 use ashlar_control::ids::{MemberId, NodeId};
+use ashlar_control::leader::Reconcilers;
 use ashlar_control::raft::{AddressBook, Completion, Envelope, FatalError, Member, TICK, Ticket};
-use ashlar_control::reconcile::Reconcilers;
 use ashlar_control::report::NodeReport;
 use ashlar_control::state::Revision;
 use ashlar_io::World;

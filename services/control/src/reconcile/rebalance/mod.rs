@@ -18,9 +18,9 @@ mod planner;
 mod primaries;
 mod replicas;
 
-pub(super) use primaries::PrimaryBalancer;
+pub(crate) use primaries::PrimaryBalancer;
 pub use primaries::{PrimaryProgress, primary_progress};
-pub(super) use replicas::ReplicaBalancer;
+pub(crate) use replicas::ReplicaBalancer;
 pub use replicas::{Blocker, Progress, progress};
 
 #[cfg(test)]

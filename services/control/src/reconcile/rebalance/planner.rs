@@ -18,7 +18,7 @@ use ashlar_io::{Bug, Bugs};
 use super::constraints::{Constraints, Location, headroom, is_healthy};
 use crate::ClusterView;
 use crate::ids::{PoolId, ReplicaId, SegmentId};
-use crate::reconcile::family::Dependents;
+use crate::reconcile::dependents::Dependents;
 use crate::state::{DeviceLimits, FamilySize, ReplicaMove, is_injected};
 
 /// Number of valid replicas from which a step chooses.

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use super::Blocker;
 use super::constraints::is_healthy;
-use crate::command::{PrimaryChange, PrimaryChangeCause};
+use crate::command::PrimaryChange;
 use crate::ids::{IdGenerator, NodeId, VolumeId};
 use crate::reconcile::candidates::Candidates;
 use crate::reconcile::classifier::Classifier;
 use crate::reconcile::runner::{Plan, Reconciler};
-use crate::state::{EventKind, Primary, SchedulingState};
+use crate::state::{EventKind, Primary, PrimaryChangeCause, SchedulingState};
 use crate::{ClusterView, Command};
 
 /// Maximum number of switchovers per pass. Each pauses a volume's I/O briefly, and none is urgent.

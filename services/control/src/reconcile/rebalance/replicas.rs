@@ -10,7 +10,7 @@ use super::planner;
 use crate::command::{ITEMS_MAX, Placement};
 use crate::ids::{IdGenerator, PoolId, ReplicaId};
 use crate::reconcile::classifier::{ClassifiedSegment, Classifier};
-use crate::reconcile::family::Dependents;
+use crate::reconcile::dependents::Dependents;
 use crate::reconcile::rebuild::has_source;
 use crate::reconcile::runner::{Plan, Reconciler};
 use crate::state::{MoveStage, MoveStatus, ReplicaMove, State};

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::command::{InSyncChange, PrimaryChange, PrimaryChangeCause};
+use crate::command::{InSyncChange, PrimaryChange};
 use crate::fixture::{add_pool, apply_ok, cluster, id, nodes, set_scheduling, start, view};
 use crate::ids::{DeviceId, Instance, Layer, SegmentId, VolumeId};
 use crate::operator::{self, PlanError, Request, VolumeUpdate};
 use crate::reconcile::drain::{self, DrainSet};
 use crate::reconcile::failover::tests::reconcile_at;
-use crate::state::{FailureDomain, Impairment, Primary, SchedulingState};
+use crate::state::{FailureDomain, Impairment, Primary, PrimaryChangeCause, SchedulingState};
 use crate::{Entry, apply};
 
 fn set_primary(state: &mut State, volume: u128, node: u128) {

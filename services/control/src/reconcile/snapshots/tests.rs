@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 
 use super::model::{HELD_BYTES, Model};
 use super::*;
-use crate::command::{PrimaryChange, PrimaryChangeCause, UnwrittenSet};
+use crate::command::{PrimaryChange, UnwrittenSet};
 use crate::fixture::{SEGMENT_BYTES, apply_ok, id, new_volume, set_scheduling, view};
 use crate::health::{self, Kind, adoption_condition};
 use crate::ids::{DeviceId, DiskId, MemberId, NodeId, PoolId, SegmentId};
 use crate::operator::{NewVolume, PlanError, Request, VolumeUpdate};
 use crate::state::{
     ANCESTORS_MAX, Access, Adoption, ClusterChange, ControlMember, FailureDomain, NODE_CELLS_MAX, PathPolicy,
-    SNAPSHOTS_MAX, SchedulePolicy, SchedulingState, SnapshotRef, SnapshotUsage, TEMPORARY_PREFIX,
-    VolumeRecord,
+    PrimaryChangeCause, SNAPSHOTS_MAX, SchedulePolicy, SchedulingState, SnapshotRef, SnapshotUsage,
+    TEMPORARY_PREFIX, VolumeRecord,
 };
 use crate::{Entry, apply};
 

@@ -1,11 +1,11 @@
 //! Tests of the reconcilers on a running single-voter member. Nodes 2 and 3 have no member, so they are down.
 
-use super::runner::{Plan, Reconciler};
 use super::*;
 use crate::fixture::{add_pool, apply_ok, cluster, id, nodes, start};
 use crate::ids::{DiskId, MemberId, NodeId, VolumeId};
 use crate::raft::storage::{LogWrite, StorageContents};
 use crate::raft::{Identity, Settings, StorageFailure, bootstrap_from_state};
+use crate::reconcile::runner::{Plan, Reconciler};
 use crate::state::{Changes, ControlMember, FailureDomain, FailureKey, Row};
 use crate::{ClusterView, Command, Entry, State};
 
@@ -70,7 +70,7 @@ fn blocked_rebuild_is_reported_once_and_cleared() {
     assert!(member.state().volumes[&volume].primary.is_some() && member.state().is_down(NodeId(id(2))));
     assert!(member.state().failures.is_empty(), "short failures are not reported");
     run(&mut member, &mut reconcilers, 150);
-    let failures = member.state().volume_failures(volume);
+    let failures = member.state().volume_failures(volume, |_| true);
     assert!(matches!(&failures[..], [text] if text.starts_with("rebuild: cannot place")), "{failures:?}");
     let index = member.last_index();
     run(&mut member, &mut reconcilers, 300);
@@ -129,7 +129,7 @@ fn agent_failures_are_cleared_by_restart_and_deletion() {
         let key = FailureKey { volume, node: Some(node), task: "task".to_owned() };
         apply_ok(&mut state, Command::SetFailure { key, message: Some("error".to_owned()) });
     }
-    assert_eq!(state.volume_failures(volume), ["task on node n1: error"]);
+    assert_eq!(state.volume_failures(volume, |_| true), ["task on node n1: error"]);
     apply_ok(&mut state, Command::DeleteVolume { volume });
     assert_eq!((state.failures.len(), state.node_failures(node)), (1, vec!["task: error".to_owned()]));
     start(&mut state, 1, 11);

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::scheduler::Size;
+use crate::size::Size;
 use crate::state::{ANCESTORS_MAX, ANY_HOST, Access, GROUP_VOLUMES_MAX, SNAPSHOTS_MAX};
 
 /// Returns how to end the dependency of a clone on its source.

@@ -6,16 +6,13 @@ use std::collections::BTreeMap;
 
 use ashlar_io::Bug;
 
-use super::{BUSY_NODE_RATE, Measurements, Probe};
 use crate::ClusterView;
+use crate::gray_failure::{BUSY_NODE_RATE, Measurements, Probe, latency_limit_us};
 use crate::ids::{DeviceId, NodeId};
 use crate::state::{Impairment, State};
 
 /// How many times faster the peers must be.
 const SLOW_FACTOR: u64 = 8;
-
-/// Latency of up to this multiple of a node's scheduling delay is attributed to its CPU.
-const SCHEDULING_FACTOR: u64 = 4;
 
 /// The result of one comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,11 +45,6 @@ fn median<T: Ord + Copy>(values: impl Iterator<Item = T>) -> Option<T> {
 /// Halves a limit for something that is already on record, so that a borderline case does not flap.
 fn with_hysteresis(limit: u64, is_on_record: bool) -> u64 {
     limit >> u8::from(is_on_record)
-}
-
-/// Returns the latency from which a probe that involves `node` is poor.
-pub(super) fn latency_limit_us(node: &Measurements) -> u64 {
-    node.threshold_us.max(node.scheduling_delay_us.saturating_mul(SCHEDULING_FACTOR))
 }
 
 impl<'a> Diagnosis<'a> {

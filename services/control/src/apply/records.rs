@@ -1,0 +1,117 @@
+//! Lookups, checks and capacity accounting that all commands on volume records share.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ashlar_io::Bug;
+
+use super::{Rejection, SnapshotError};
+use crate::ids::{PoolId, ReplicaId, VolumeId};
+use crate::state::{Access, State, Tombstone, Volume};
+
+/// Maximum replica count (design §7).
+pub const REPLICAS_MAX: u32 = 3;
+
+pub(super) fn find(state: &mut State, id: VolumeId) -> Result<&mut Volume, Rejection> {
+    state.volumes.get_mut(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")))
+}
+
+/// Returns a volume unless it is hidden.
+pub(super) fn visible(state: &State, id: VolumeId) -> Result<&Volume, Rejection> {
+    let volume = state.volumes.get(&id).filter(|volume| !volume.is_hidden());
+    volume.ok_or_else(|| Rejection::NotFound(format!("volume {id}")))
+}
+
+/// Returns a volume unless it is hidden or read-only.
+pub(super) fn writable(state: &State, id: VolumeId) -> Result<&Volume, Rejection> {
+    let volume = visible(state, id)?;
+    if volume.history.access == Access::ReadOnly {
+        return Err(SnapshotError::ReadOnly(volume.name.clone()).into());
+    }
+    Ok(volume)
+}
+
+/// Checks the name of a new volume.
+pub(super) fn check_name(state: &State, name: &str) -> Result<(), Rejection> {
+    if state.volume(name).is_some() {
+        return Err(Rejection::AlreadyExists(format!("volume {name}")));
+    }
+    if name.is_empty() {
+        return invalid("volume name must not be empty".to_owned());
+    }
+    Ok(())
+}
+
+pub(super) fn invalid<T>(message: String) -> Result<T, Rejection> {
+    Err(Rejection::Invalid(message))
+}
+
+pub(super) fn check_replica_count(replica_count: u32) -> Result<(), Rejection> {
+    match replica_count {
+        1..=REPLICAS_MAX => Ok(()),
+        _ => invalid(format!("invalid replica count {replica_count}: must be between 1 and {REPLICAS_MAX}")),
+    }
+}
+
+/// Checks that none of the replica IDs is in use.
+pub(super) fn check_new(state: &State, ids: &BTreeSet<ReplicaId>) -> Result<(), Rejection> {
+    state.known_replica(ids).map_or(Ok(()), |known| Err(Rejection::AlreadyExists(format!("replica {known}"))))
+}
+
+/// Capacity that a command needs.
+#[derive(Debug, Default)]
+pub(super) struct CapacityDemand {
+    /// Additional bytes to provision, by pool.
+    pub(super) bytes: BTreeMap<PoolId, u64>,
+    /// Offline pools that may be used; see [`State::offline_pools`].
+    pub(super) offline_pools: BTreeMap<PoolId, u64>,
+}
+
+impl CapacityDemand {
+    pub(super) fn add(&mut self, pool: PoolId, bytes: u64) {
+        let sum = self.bytes.entry(pool).or_default();
+        *sum = sum.saturating_add(bytes);
+    }
+
+    /// Provisions the bytes in all pools, or in none if any pool is too full.
+    pub(super) fn provision(&self, state: &mut State) -> Result<(), Rejection> {
+        for (&id, &bytes) in &self.bytes {
+            let pool = state.pools.get(&id).ok_or_else(|| Rejection::NotFound(format!("pool {id}")))?;
+            let free_bytes = self.offline_pools.get(&id).copied().unwrap_or(pool.free_bytes());
+            if bytes > free_bytes {
+                return Err(Rejection::NoSpace { pool: id, free_bytes });
+            }
+        }
+        for (id, bytes) in &self.bytes {
+            if let Some(pool) = state.pools.get_mut(id) {
+                pool.provisioned_bytes += bytes;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Removes a hidden volume that has no snapshot left.
+pub(super) fn remove(state: &mut State, id: VolumeId) {
+    state.failures.retain(|key, _| key.volume != Some(id));
+    state.paths.remove(&id);
+    let Some(volume) = state.volumes.remove(&id) else { return };
+    for (index, segment) in (0..).zip(&volume.segments) {
+        for (replica, info) in &segment.replicas {
+            add_tombstone(state, id, info.pool, *replica, volume.segment_space(index));
+        }
+    }
+}
+
+/// Marks a replica for garbage collection. Its space stays provisioned until the node frees it (PROTOCOL R10).
+pub(super) fn add_tombstone(
+    state: &mut State,
+    volume: VolumeId,
+    pool: PoolId,
+    replica: ReplicaId,
+    bytes: u64,
+) {
+    if state.has_bug(Bug::ForgetTombstone) && state.node_of(pool).is_some_and(|node| state.is_down(node)) {
+        return;
+    }
+    state.tombstones.get_or_default(pool).insert(replica, Tombstone { volume, bytes });
+}

@@ -1,0 +1,39 @@
+//! Dispatches the commands on snapshots and clones.
+
+use super::snapshots::{abort, create, cut_of, delete, report_usage, seal, set_schedule};
+use super::{Rejection, clones};
+use crate::command::SnapshotChange;
+use crate::state::State;
+
+/// Applies a change. A rejected one may leave partial effects, so the caller passes a copy of the state.
+pub(super) fn apply(state: &mut State, change: &SnapshotChange) -> Result<(), Rejection> {
+    match change {
+        SnapshotChange::Create { snapshot, name, volumes, schedule } => {
+            create(state, (*snapshot, name), volumes, schedule.as_ref())
+        }
+        SnapshotChange::RecordSeal { proposer, layer, segments } => {
+            seal(state, (*proposer, *layer), segments, |cut| cut.is_recorded = true)
+        }
+        SnapshotChange::Seal { proposer, layer, segments } => {
+            seal(state, (*proposer, *layer), segments, |cut| cut.is_sealed = true)
+        }
+        SnapshotChange::Abort { volume, layer, cause } => {
+            if cut_of(state, *volume).is_some_and(|cut| cut.layer == *layer) {
+                abort(state, *volume, *cause);
+            }
+            Ok(())
+        }
+        SnapshotChange::Delete { snapshot, volume } => delete(state, *snapshot, *volume),
+        SnapshotChange::ReportUsage { proposer, revision, segments } => {
+            report_usage(state, *proposer, *revision, segments)
+        }
+        SnapshotChange::Clone { layout, name, access, preferred_topology } => {
+            clones::create(state, layout, (name, *access), preferred_topology)
+        }
+        SnapshotChange::Revert { volume, layout } => clones::revert(state, *volume, layout),
+        SnapshotChange::Flatten { volume } => clones::flatten(state, *volume),
+        SnapshotChange::ReportCopied { proposer } => clones::report_copied(state, *proposer),
+        SnapshotChange::DropAncestors { proposer } => clones::drop_ancestors(state, *proposer),
+        SnapshotChange::SetSchedule { volume, name, policy } => set_schedule(state, *volume, name, *policy),
+    }
+}

@@ -1,0 +1,118 @@
+//! The work of the leader on each tick: the [reconcilers](crate::reconcile), events for health conditions, and the
+//! promotion of Raft learners to voters.
+
+mod health_events;
+mod learner_promotion;
+
+use std::time::Duration;
+
+pub use learner_promotion::VOTERS_MAX;
+
+use self::health_events::HealthEvents;
+use crate::ids::IdGenerator;
+use crate::raft::{Completion, Member, Storage, TICK, Ticket};
+use crate::reconcile::failover::Failover;
+use crate::reconcile::impairments::{Impairments, relieve_leader};
+use crate::reconcile::rebalance::{PrimaryBalancer, ReplicaBalancer};
+use crate::reconcile::rebuild::Rebuild;
+use crate::reconcile::runner::Runner;
+use crate::reconcile::snapshots::Snapshots;
+
+/// All reconcilers of one member. They are active only while it is the leader.
+#[derive(Debug)]
+pub struct Reconcilers {
+    rebuild_after: Option<Duration>,
+    ids: IdGenerator,
+    leadership: Option<Leadership>,
+}
+
+/// Reconciler state that lasts for one term as leader.
+#[derive(Debug)]
+struct Leadership {
+    term: u64,
+    elapsed: Duration,
+    health_events: HealthEvents,
+    failover: Runner<Failover>,
+    impairments: Runner<Impairments>,
+    rebuild: Runner<Rebuild>,
+    replica_balancer: Runner<ReplicaBalancer>,
+    primary_balancer: Runner<PrimaryBalancer>,
+    snapshots: Runner<Snapshots>,
+}
+
+impl Reconcilers {
+    /// Creates the reconcilers. `rebuild_after` is how long a node or device may be down before its replicas are
+    /// rebuilt elsewhere, or `None` for no limit. `seed` generates replica IDs and must differ on every start.
+    pub fn new(rebuild_after: Option<Duration>, seed: u64) -> Self {
+        Self { rebuild_after, ids: IdGenerator::new(seed), leadership: None }
+    }
+
+    /// Runs the passes that are due and proposes their commands. Call it after every [`Member::tick`].
+    pub fn tick<S: Storage>(&mut self, member: &mut Member<S>, now_ms: u64) {
+        let Some(live_nodes) = member.live_nodes() else {
+            self.leadership = None;
+            return;
+        };
+        // A plan could commit only after a node that it takes for down has returned, which would make it wrong.
+        if !member.reaches_quorum() {
+            return;
+        }
+        let term = member.status().term;
+        self.leadership.take_if(|leadership| leadership.term != term);
+        let Leadership {
+            elapsed,
+            health_events,
+            failover,
+            impairments,
+            rebuild,
+            replica_balancer,
+            primary_balancer,
+            snapshots,
+            ..
+        } = self.leadership.get_or_insert_with(|| Leadership {
+            term,
+            elapsed: Duration::ZERO,
+            health_events: HealthEvents::default(),
+            failover: Runner::new(Failover::default()),
+            impairments: Runner::new(Impairments::default()),
+            rebuild: Runner::new(Rebuild::new(self.rebuild_after)),
+            replica_balancer: Runner::new(ReplicaBalancer::default()),
+            primary_balancer: Runner::new(PrimaryBalancer::default()),
+            snapshots: Runner::new(Snapshots::default()),
+        });
+        *elapsed += TICK;
+        failover.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
+        impairments.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
+        rebuild.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
+        relieve_leader(member, *elapsed);
+        replica_balancer.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
+        primary_balancer.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
+        snapshots.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
+        health_events.tick(member, now_ms, *elapsed);
+        learner_promotion::tick(member);
+    }
+
+    /// Records the result of a proposal. Tickets of other callers are ignored.
+    pub fn on_completion(&mut self, ticket: Ticket, completion: &Completion) {
+        if let Some(Leadership {
+            failover,
+            impairments,
+            rebuild,
+            replica_balancer,
+            primary_balancer,
+            snapshots,
+            ..
+        }) = &mut self.leadership
+        {
+            failover.on_completion(ticket, completion);
+            impairments.on_completion(ticket, completion);
+            rebuild.on_completion(ticket, completion);
+            replica_balancer.on_completion(ticket, completion);
+            primary_balancer.on_completion(ticket, completion);
+            snapshots.on_completion(ticket, completion);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

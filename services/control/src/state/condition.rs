@@ -1,0 +1,95 @@
+//! The key of a recorded health condition, and the objects that conditions concern.
+
+use serde::{Deserialize, Serialize};
+
+use crate::State;
+use crate::ids::{DeviceId, MemberId, NodeId, PoolId, VolumeId};
+
+/// What a condition is about.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Object {
+    /// The cluster as a whole.
+    Cluster,
+    /// A Raft member without a registered node.
+    Member(MemberId),
+    /// A node.
+    Node(NodeId),
+    /// A pool.
+    Pool(PoolId),
+    /// A device.
+    Device(DeviceId),
+    /// A volume.
+    Volume(VolumeId),
+    /// An API credential, by name.
+    Credential(String),
+}
+
+impl Object {
+    /// Returns the object's type, such as `node`.
+    pub fn type_name(&self) -> &'static str {
+        match self {
+            Self::Cluster => "cluster",
+            Self::Member(_) => "member",
+            Self::Node(_) => "node",
+            Self::Pool(_) => "pool",
+            Self::Device(_) => "device",
+            Self::Volume(_) => "volume",
+            Self::Credential(_) => "credential",
+        }
+    }
+
+    /// Returns the object's ID, which is empty for the cluster.
+    pub fn id(&self) -> String {
+        match self {
+            Self::Cluster => String::new(),
+            Self::Member(id) => id.to_string(),
+            Self::Node(NodeId(id))
+            | Self::Pool(PoolId(id))
+            | Self::Device(DeviceId(id))
+            | Self::Volume(VolumeId(id)) => id.to_string(),
+            Self::Credential(name) => name.clone(),
+        }
+    }
+
+    /// Returns the object's display name, or its ID if it has none. A device is named `NODE:PATH`.
+    pub fn name(&self, state: &State) -> String {
+        let name = match self {
+            Self::Node(id) => Some(state.node_name(*id)),
+            Self::Pool(id) => Some(state.pool_name(*id)),
+            Self::Device(id) => state
+                .devices
+                .get(id)
+                .zip(self.node(state))
+                .map(|(device, node)| format!("{}:{}", state.node_name(node), device.path)),
+            Self::Volume(id) => Some(state.volume_name(*id)),
+            Self::Cluster | Self::Member(_) | Self::Credential(_) => None,
+        };
+        name.unwrap_or_else(|| self.id())
+    }
+
+    /// Returns the type and the name, such as `node a`.
+    pub fn describe(&self, state: &State) -> String {
+        format!("{} {}", self.type_name(), self.name(state)).trim_end().to_owned()
+    }
+
+    /// Returns the node that is or contains the object.
+    pub fn node(&self, state: &State) -> Option<NodeId> {
+        match self {
+            Self::Node(id) => Some(*id),
+            Self::Pool(id) => state.node_of(*id),
+            Self::Device(id) => state.node_of(state.devices.get(id)?.pool),
+            Self::Cluster | Self::Member(_) | Self::Volume(_) | Self::Credential(_) => None,
+        }
+    }
+}
+
+/// Identifies a recorded condition.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ConditionKey {
+    /// The name of the kind. A string, so that a new kind needs no feature level.
+    pub kind: String,
+    /// The affected object.
+    pub object: Object,
+}

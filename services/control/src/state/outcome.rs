@@ -1,0 +1,70 @@
+//! The results of commands, which the state caches for retries.
+
+use serde::{Deserialize, Serialize};
+
+use super::SnapshotError;
+use crate::ids::{PoolId, VolumeId};
+
+/// The result of an accepted command.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum Outcome {
+    /// The command was applied.
+    Done,
+    /// Per-item results of a batch, in order: the new epoch or the rejection.
+    Items(Vec<Result<u64, Rejection>>),
+}
+
+/// The reason a command or batch item was rejected.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+#[non_exhaustive]
+pub enum Rejection {
+    /// The named resource does not exist.
+    #[error("{0} not found")]
+    NotFound(String),
+    /// The name is taken.
+    #[error("{0} already exists")]
+    AlreadyExists(String),
+    /// An argument is invalid.
+    #[error("{0}")]
+    Invalid(String),
+    /// The compare-and-set on an epoch failed.
+    #[error("stale epoch; the current epoch is {epoch}")]
+    StaleEpoch {
+        /// The current epoch.
+        epoch: u64,
+    },
+    /// The instance is not the node's current one.
+    #[error("stale instance; the node has restarted")]
+    StaleInstance,
+    /// Only a volume's primary may change its in-sync sets and reservations (PROTOCOL R15, R23).
+    #[error("caller is not the primary of volume {0}")]
+    NotPrimary(VolumeId),
+    /// The replica is the last one in sync, or may hold the only copy of a write (PROTOCOL R3).
+    #[error("cannot remove a replica that may hold the only up-to-date data")]
+    LastInSyncReplica,
+    /// The pool has too little unprovisioned capacity.
+    #[error("pool {pool} has only {free_bytes} bytes of unprovisioned capacity")]
+    NoSpace {
+        /// The pool.
+        pool: PoolId,
+        /// The pool's unprovisioned bytes.
+        free_bytes: u64,
+    },
+    /// The resource is still in use.
+    #[error("{0}")]
+    InUse(String),
+    /// Formatting would destroy an existing file system.
+    #[error("volume {0} already has a file system of type {1}")]
+    AlreadyFormatted(String, String),
+    /// The join token is unknown, expired or already used.
+    #[error("join token is unknown, has expired, was used by another node, or predates a member's removal")]
+    InvalidToken,
+    /// The request cache is full (CONTROL C9).
+    #[error("too many requests in the last 24 hours; try again later")]
+    TooManyRequests,
+    /// The command conflicts with a rule for snapshots or clones.
+    #[error(transparent)]
+    Snapshot(#[from] SnapshotError),
+}
