@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use ashlar_io::BLOCK_BYTES;
 
-use crate::data_core::LaneId;
 use crate::engine::Engine;
+use crate::ids::LaneId;
 use crate::placement::PlacementMap;
 use crate::platform::{CoreStopped, Platform};
 

@@ -9,7 +9,7 @@ use ashlar_io::Bug;
 use parking_lot::Mutex;
 use uuid::Uuid;
 
-use crate::data_core::CoreId;
+use crate::ids::CoreId;
 
 /// Index of a NUMA node, or `None` if it is unknown.
 pub type NumaNode = Option<u16>;

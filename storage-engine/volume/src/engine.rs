@@ -15,15 +15,15 @@ use futures_util::future::join_all;
 use tokio::sync::Mutex;
 use uuid::Uuid;
 
+use crate::backup_progress::BackupProgress;
 use crate::data_core::DataCore;
 use crate::journal_positions::JournalPositions;
-use crate::moves::Mover;
+use crate::mover::Mover;
 use crate::placement::PlacementMap;
 use crate::platform::{CoreStopped, DeviceOf, Platform};
-use crate::scrub_scheduler::Scrubber;
+use crate::scrubber::Scrubber;
 use crate::settings::EngineSettings;
 use crate::state::{MetadataStore, State, StateError};
-use crate::state_backup::BackupProgress;
 use crate::task::CancelSignal;
 
 /// A locked device of this node.

@@ -16,10 +16,11 @@ use ashlar_store::{SegmentId, ShardId};
 use futures_util::future::join_all;
 use uuid::Uuid;
 
-use crate::data_core::{CoreId, CorePlatform as _};
+use crate::data_core::CorePlatform as _;
 use crate::device_discovery::{ClaimRules, ScanScope};
 use crate::engine::{Device, Engine};
 use crate::error::EngineError;
+use crate::ids::CoreId;
 use crate::placement::{DeviceCapacity, PlacementMap};
 use crate::platform::{CoreStopped, Platform};
 use crate::space::DeviceSpace;

@@ -10,7 +10,7 @@
 //! | `engine` | the engine's state and access to the data cores |
 //! | `device_discovery` | finding, locking and claiming devices |
 //! | `hotplug` | device failure and return |
-//! | `journal_positions` | detection of devices that return with older contents |
+//! | `journal_positions`, `position_recorder` | detection of devices that return with older contents |
 //! | `device_admin` | adding, retiring and replacing devices |
 //! | `pool_import` | taking over the pool of another node, and giving one up |
 //! | `layers` | enabling snapshots and clones in the on-disk format |
@@ -18,16 +18,17 @@
 //! | `budgets` | dividing cache memory among lanes |
 //! | `placement` | assigning shards to lanes |
 //! | `space` | quotas, and the capacity of devices and pools |
-//! | `moves` | moving shards between lanes |
+//! | `moves`, `mover` | moving shards between lanes |
 //! | `replicas` | opening and freeing local replicas |
 //! | `probes` | measuring devices and links |
-//! | `scrub_scheduler` | scheduling and resuming scrubs |
+//! | `scrub_scheduler`, `scrubber` | scheduling and resuming scrubs |
 //! | [`state`] | persistent node metadata |
-//! | `state_backup` | backups of that metadata on the devices |
+//! | `state_backup`, `backup_progress` | backups of that metadata on the devices |
 //! | [`status`] | volume and device status |
 //! | [`data_core`] | lanes, takeover, leases, resync and host I/O on one core |
 //! | [`task`] | timeouts and cancellation for any executor |
 
+mod backup_progress;
 mod budgets;
 mod core_allocator;
 mod damage;
@@ -37,16 +38,21 @@ mod device_discovery;
 mod engine;
 mod error;
 mod hotplug;
+mod ids;
 mod journal_positions;
 mod layers;
+mod mover;
 mod moves;
 mod placement;
 mod platform;
 mod pool_import;
+mod position_recorder;
 mod probes;
 mod qos;
+mod rate_limiter;
 mod replicas;
 mod scrub_scheduler;
+mod scrubber;
 mod settings;
 mod space;
 mod startup;
@@ -55,19 +61,20 @@ mod state_backup;
 pub mod status;
 pub mod task;
 
+pub use backup_progress::BackupCoverage;
 pub use core_allocator::{ConnectionKey, CoreAllocator, NumaNode};
 pub use device_admin::OnOtherPool;
 pub use engine::Engine;
 pub use error::{DeviceError, EngineError, MoveError, RecoverError};
 pub use journal_positions::JournalPositions;
-pub use moves::{MovePolicy, MoveProgress, MoveReason};
+pub use mover::{MovePolicy, MoveProgress, MoveReason};
 pub use placement::Clones;
 pub use platform::{CoreStopped, DeviceOf, Platform};
 pub use pool_import::ImportedPool;
 pub use probes::{PROBE_OPERATION_TIMEOUT, ProbeResult};
-pub use qos::RateLimit;
+pub use rate_limiter::RateLimit;
 pub use replicas::{Assignment, OpenedReplicas, ShardCores};
 pub use scrub_scheduler::{PassEnd, ScrubPermit};
 pub use settings::{EngineSettings, MissingDevices, PoolSettings, RestoreSettings, ScrubSettings};
 pub use space::{HeadSpace, LayeredSpace};
-pub use state_backup::{BackupCoverage, DeviceBackup};
+pub use state_backup::DeviceBackup;

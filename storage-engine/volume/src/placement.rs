@@ -12,8 +12,8 @@ use ashlar_store::lane::ShardStage;
 use ashlar_store::{EXTENT_BLOCKS, SegmentId, ShardId};
 use uuid::Uuid;
 
-use crate::data_core::{CoreId, LaneId};
 use crate::error::EngineError;
+use crate::ids::{CoreId, LaneId};
 use crate::space::{self, DeviceSpace, LaneSpace};
 use crate::state::{ReplicaState, UsableDevices, shard_in};
 

@@ -12,7 +12,8 @@ use ashlar_store::format::Superblock;
 use uuid::Uuid;
 
 use crate::core_allocator::{CoreAllocator, NumaNode};
-use crate::data_core::{CoreId, CorePlatform, DataCore};
+use crate::data_core::{CorePlatform, DataCore};
+use crate::ids::CoreId;
 
 /// The locked device type of a platform.
 pub type DeviceOf<P> = <<P as Platform>::Core as CorePlatform>::Device;

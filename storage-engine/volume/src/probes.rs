@@ -10,8 +10,9 @@ use ashlar_replication::remote::drops_large_messages;
 use uuid::Uuid;
 
 use crate::core_allocator::ConnectionKey;
-use crate::data_core::{CoreId, CorePlatform};
+use crate::data_core::CorePlatform;
 use crate::engine::{Device, Engine};
+use crate::ids::CoreId;
 use crate::platform::Platform;
 use crate::task::until;
 

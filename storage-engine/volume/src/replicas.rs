@@ -8,9 +8,9 @@ use ashlar_store::{SegmentId, ShardId};
 use futures_util::future::join_all;
 use uuid::Uuid;
 
-use crate::data_core::CoreId;
 use crate::engine::Engine;
 use crate::error::EngineError;
+use crate::ids::CoreId;
 use crate::placement::{Clones, LinkedReplica, PlacementMap};
 use crate::platform::Platform;
 use crate::state::ReplicaState;

@@ -8,14 +8,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_replication::scrub::Position;
-use ashlar_store::qos::TokenBucket;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::SemaphorePermit;
 use uuid::Uuid;
 
 use crate::engine::Engine;
 use crate::error::EngineError;
 use crate::platform::{CoreStopped, Platform};
-use crate::settings::ScrubSettings;
+use crate::scrubber::REQUESTED_PASSES_MAX;
 use crate::state::{ScrubState, StateError};
 use crate::task::until;
 
@@ -27,27 +26,6 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Start position of a pass.
 const START: Position = Position { segment: 0, extent: 0 };
-
-/// Maximum number of requested passes that run concurrently, so that a large volume does not hold up a small one. More
-/// would only slow each other down.
-const REQUESTED_PASSES_MAX: u32 = 4;
-
-/// The resources that a node's passes share.
-#[derive(Debug)]
-pub(crate) struct Scrubber {
-    limit: TokenBucket,
-    /// A requested pass takes one permit, and a periodic pass takes all.
-    permits: Semaphore,
-    /// Every requested pass holds a clone while it waits for its permit.
-    waiters: Rc<()>,
-}
-
-impl Scrubber {
-    pub(crate) fn new(settings: ScrubSettings) -> Self {
-        let permits = Semaphore::new(REQUESTED_PASSES_MAX as usize);
-        Self { limit: settings.bytes_per_s.into(), permits, waiters: Rc::default() }
-    }
-}
 
 /// The right to run a pass. Its holder must not run two on the same volume at once.
 #[derive(Debug)]

@@ -12,8 +12,6 @@ use ashlar_store::format::Superblock;
 use ashlar_store::lane::{Occupancy, STAGING_EXTENTS};
 use ashlar_store::{SegmentId, ShardId};
 
-use crate::status::EXTENT_BYTES;
-
 /// The largest quota of a plain volume (1 GiB).
 const QUOTA_MAX: u64 = SEGMENT_BYTES / EXTENT_BYTES / SHARDS_PER_SEGMENT as u64;
 
@@ -170,6 +168,9 @@ pub(crate) fn pool_capacity(devices: &[u64]) -> u64 {
     };
     (1..=QUOTA_MAX).map(capacity).max().unwrap_or(0)
 }
+
+/// Extent size in bytes.
+pub(crate) const EXTENT_BYTES: u64 = ashlar_store::EXTENT_BLOCKS as u64 * ashlar_io::BLOCK_BYTES as u64;
 
 #[cfg(test)]
 mod tests {

@@ -7,12 +7,13 @@ use tokio::sync::Mutex;
 
 use crate::engine::Engine;
 use crate::error::{EngineError, RecoverError};
-use crate::journal_positions::{self, JournalPositions};
+use crate::journal_positions::JournalPositions;
 use crate::placement::PlacementMap;
 use crate::platform::Platform;
+use crate::scrubber::Scrubber;
 use crate::settings::EngineSettings;
 use crate::state::{self, KeyValueStore, MetadataStore, State};
-use crate::{hotplug, moves, scrub_scheduler, state_backup};
+use crate::{hotplug, moves, position_recorder, scrub_scheduler, state_backup};
 
 impl<P: Platform> Engine<P> {
     /// Loads the node state, attaches the devices and starts the background tasks. Unusable devices are logged and
@@ -75,7 +76,7 @@ impl<P: Platform> Engine<P> {
             has_layers: Default::default(),
             journal_positions: JournalPositions::load(&platform).await,
             mover: Default::default(),
-            scrubber: scrub_scheduler::Scrubber::new(settings.scrub),
+            scrubber: Scrubber::new(settings.scrub),
             devices_changed: Default::default(),
             backups: Default::default(),
             started: platform.now(),
@@ -91,7 +92,7 @@ impl<P: Platform> Engine<P> {
             engine.spawn(scrub_scheduler::run(Rc::clone(&engine), interval));
         }
         engine.spawn(state_backup::run(Rc::clone(&engine)));
-        engine.spawn(journal_positions::run(Rc::clone(&engine)));
+        engine.spawn(position_recorder::run(Rc::clone(&engine)));
         engine.spawn(moves::run(Rc::clone(&engine)));
         engine.spawn(hotplug::run(Rc::clone(&engine)));
         Ok(engine)

@@ -7,7 +7,7 @@
 //! A backup that lacks a snapshot would hide all later writes. If the state does not fit, the previous backup is
 //! therefore marked as outdated, which a restore also accepts only with the operator's consent (SNAPSHOTS F8).
 
-use std::cell::{Cell, LazyCell, RefCell};
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::io::Read as _;
@@ -16,7 +16,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::Bug;
-use ashlar_io::sync::Notify;
 use ashlar_store::device::{CatalogError, open, read_catalog, write_catalog};
 use ashlar_store::format::catalog::{CatalogTooLarge, capacity_bytes};
 use ashlar_store::format::{Slot, Superblock};
@@ -26,6 +25,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
 use uuid::Uuid;
 
+use crate::backup_progress::{BackupCoverage, LastWrite};
 use crate::data_core::CorePlatform as _;
 use crate::device_discovery::{BUSY_TIMEOUT, lock};
 use crate::engine::{Device, Engine};
@@ -222,47 +222,6 @@ pub(crate) async fn recover<P: Platform>(
         "node state not found; restored it from the backup on the devices"
     );
     Ok(Some(state))
-}
-
-/// The result of the last write to a device's catalog.
-#[derive(Debug, Clone, Copy)]
-enum LastWrite {
-    Succeeded { revision: u64, generation: u64 },
-    Failed,
-}
-
-/// What the devices have of a revision of the node state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BackupCoverage {
-    /// A restore would include the revision, or the node has no attached device.
-    Complete,
-    /// The state is too large. A restore would be refused as outdated.
-    MarkOnly,
-}
-
-/// The progress of backups, in revisions of the node state.
-#[derive(Debug, Default)]
-pub(crate) struct BackupProgress {
-    /// The last revision whose writes have all succeeded, failed or timed out.
-    attempted: Cell<u64>,
-    /// The last revision that any device has stored.
-    stored: Cell<u64>,
-    /// The last revision for which any device has stored a mark.
-    marked: Cell<u64>,
-    finished: Notify,
-    /// Notified by tasks that wait for a backup.
-    wanted: Notify,
-    /// The devices whose catalog was too small for the last backup.
-    overflows: RefCell<BTreeMap<Uuid, CatalogTooLarge>>,
-}
-
-impl BackupProgress {
-    async fn wait_for_attempt(&self, revision: u64) {
-        while self.attempted.get() < revision {
-            self.wanted.notify_one();
-            self.finished.notified().await;
-        }
-    }
 }
 
 impl<P: Platform> Engine<P> {

@@ -6,15 +6,15 @@ use ashlar_io::Instant;
 use ashlar_replication::scrub::{Position, ScrubStatus};
 use ashlar_replication::status::{Counts, ReplicaState};
 use ashlar_replication::{Layout, ReplicaId};
-
 use ashlar_store::ShardId;
 use uuid::Uuid;
 
 use crate::data_core::{CorePlatform as _, OperationCounts};
 use crate::engine::Engine;
 use crate::error::EngineError;
-use crate::moves::MoveProgress;
+use crate::mover::MoveProgress;
 use crate::platform::Platform;
+use crate::space::EXTENT_BYTES;
 use crate::state::{Presence, ScrubState};
 
 /// Status of a volume's replicas in one pool, aggregated over all segments.
@@ -147,9 +147,6 @@ pub struct DeviceStatus {
     /// Reason the device or one of its lanes is unusable, if any.
     pub failure: Option<String>,
 }
-
-/// Extent size in bytes.
-pub(crate) const EXTENT_BYTES: u64 = ashlar_store::EXTENT_BLOCKS as u64 * ashlar_io::BLOCK_BYTES as u64;
 
 /// One core's status of a volume.
 type CoreStatus = ashlar_replication::status::VolumeStatus;

@@ -1,6 +1,5 @@
 //! Samples a core's counters to find signs of gray failures (CONTROL C19).
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, DiskOperation, World};
@@ -8,7 +7,7 @@ use ashlar_replication::remote::SessionActivity;
 use uuid::Uuid;
 
 use super::platform::{CorePlatform, OperationCounts};
-use super::state::{DataCore, LaneId};
+use super::state::{Baseline, DataCore};
 
 /// A flush may take this many times as long as a write before it is suspicious.
 const FLUSH_WEIGHT: u64 = 10;
@@ -33,15 +32,6 @@ pub struct CoreActivity {
     pub lanes: Vec<(Uuid, LaneActivity)>,
     /// The sessions, with the instance IDs of their remote processes.
     pub sessions: Vec<(Uuid, SessionActivity)>,
-}
-
-/// The counters at the previous sample, and the timers measured since.
-#[derive(Debug, Default)]
-pub(super) struct Baseline {
-    cpu_time: Duration,
-    lanes: BTreeMap<LaneId, Vec<OperationCounts>>,
-    timers: u32,
-    lateness: Duration,
 }
 
 /// Saturates, because the counters restart when a device is reattached.

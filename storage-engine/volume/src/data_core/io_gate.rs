@@ -21,9 +21,10 @@ use smallvec::SmallVec;
 use uuid::Uuid;
 
 use super::open_volume::OpenVolume;
-use super::platform::{BufferOf, CoreId, CorePlatform, RequestStage};
+use super::platform::{BufferOf, CorePlatform, RequestStage};
 use super::state::DataCore;
-use crate::qos::RateLimiter;
+use crate::ids::CoreId;
+use crate::rate_limiter::RateLimiter;
 use crate::task::until;
 
 /// How long a request waits for a suspended volume. Shorter than the host's 30 s command timeout, so that the host gets

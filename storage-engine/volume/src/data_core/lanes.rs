@@ -18,7 +18,8 @@ use uuid::Uuid;
 use super::io_gate::GateState;
 use super::open_volume::Eviction;
 use super::platform::CorePlatform;
-use super::state::{CoreError, DataCore, LaneId};
+use super::state::{CoreError, DataCore};
+use crate::ids::LaneId;
 use crate::task::until;
 
 /// Timeout of a device health probe.

@@ -8,7 +8,7 @@ use ashlar_store::SegmentId;
 use tokio::sync::{mpsc, oneshot};
 use uuid::Uuid;
 
-use super::platform::CoreId;
+use crate::ids::CoreId;
 
 /// A requested change to a replica's membership.
 #[derive(Debug, Clone)]
@@ -81,3 +81,6 @@ impl Membership for CoreMembership {
         self.request(segment.index, expected_epoch, replica, change).await
     }
 }
+
+/// The in-sync set of each segment.
+pub type InSyncSets = BTreeMap<u32, InSyncSet>;

@@ -8,7 +8,7 @@
 //! | `state` | [`DataCore`]: lanes, gates, sessions and the replica server |
 //! | `lanes` | attaching, probing and detaching devices; local replicas |
 //! | `takeover` | opening and closing a volume as primary |
-//! | `unwritten` | I/O on segments that are not open yet |
+//! | `unwritten`, `first_writes` | I/O on segments that are not open yet |
 //! | `lease_expiry` | evicting replicas whose lease has expired |
 //! | `activity` | samples of latency, load and scheduling delay |
 //! | `resync` | starting resyncs |
@@ -20,6 +20,7 @@
 //! | `server_node` | the replica server's access to other cores and persisted primary epochs |
 
 mod activity;
+mod first_writes;
 mod io_gate;
 mod lanes;
 mod lease_expiry;
@@ -34,14 +35,14 @@ mod symptoms;
 mod takeover;
 mod unwritten;
 
+pub use crate::ids::CoreId;
 pub use activity::{CoreActivity, LaneActivity};
 pub use io_gate::{Durability, IoError, IoGate, RequestOf, ShardRequest, ShardResponse, ShardRoute};
-pub use membership::{CoreMembership, MemberChange, MembershipRequest};
+pub use membership::{CoreMembership, InSyncSets, MemberChange, MembershipRequest};
 pub use open_volume::{Eviction, OpenVolume, Peer, Shards};
-pub use platform::{BufferOf, CoreAddress, CoreId, CorePlatform, DiskOf, OperationCounts, RequestStage};
+pub use platform::{BufferOf, CoreAddress, CorePlatform, DiskOf, OperationCounts, RequestStage};
 pub use server_node::CoreNode;
 pub(crate) use shard_move::{Cutover, ShardMove};
-pub(crate) use state::LaneId;
 pub use state::{CoreError, DataCore};
 pub use symptoms::Symptoms;
-pub use takeover::{InSyncSets, ReplicaLocation, ShardPlan};
+pub use takeover::{ReplicaLocation, ShardPlan};

@@ -5,18 +5,17 @@ use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, World};
+use ashlar_io::{BLOCK_BYTES, Instant, World};
 use ashlar_replication::remote::{FencedPeer, NodePeer};
 use ashlar_replication::status::Counts;
 use ashlar_replication::{InSyncSet, MembershipError, ReplicaId, ResyncError, Volume};
 use ashlar_store::qos::TokenBucket;
 use futures_util::{StreamExt as _, stream};
 
+use super::first_writes::FirstWrites;
 use super::membership::CoreMembership;
 use super::platform::CorePlatform;
 use super::server_node::CoreNode;
-use super::symptoms::RecentErrors;
-use super::unwritten::FirstWrites;
 use crate::task::CancelSignal;
 
 /// Maximum number of concurrent evictions per volume. Each is a separate Raft proposal.
@@ -171,4 +170,11 @@ impl<C: CorePlatform> OpenVolume<C> {
         };
         self.shards.drained(failure).await;
     }
+}
+
+/// The latest errors of an open volume on one core.
+#[derive(Debug, Default)]
+pub(super) struct RecentErrors {
+    /// The time, segment and cause of the last failed request.
+    pub(super) request: RefCell<Option<(Instant, u32, String)>>,
 }

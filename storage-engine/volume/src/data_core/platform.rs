@@ -12,9 +12,7 @@ use ashlar_io::{Dial, DiskOperation, World};
 use super::io_gate::RequestOf;
 use super::state::DataCore;
 use crate::core_allocator::ConnectionKey;
-
-/// Index of a data core on its node.
-pub type CoreId = u16;
+use crate::ids::CoreId;
 
 /// A data core of another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

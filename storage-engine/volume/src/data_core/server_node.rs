@@ -8,7 +8,8 @@ use ashlar_replication::remote::{ReplicaServer, ServerNode, TakeoverLedger, Take
 use futures_util::future::{FutureExt as _, OptionFuture};
 use uuid::Uuid;
 
-use super::platform::{CoreId, CorePlatform};
+use super::platform::CorePlatform;
+use crate::ids::CoreId;
 use crate::state::{MetadataStore, TakeoverState};
 
 /// The node as one core's replica server sees it.

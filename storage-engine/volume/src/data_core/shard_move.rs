@@ -13,8 +13,9 @@ use ashlar_store::lane::{BadSectors, ExportProgress, Lane, LaneError, ShardStage
 use futures_util::future::{Either, join_all, select};
 use uuid::Uuid;
 
-use super::platform::{CoreId, CorePlatform};
-use super::state::{DataCore, LaneId};
+use super::platform::CorePlatform;
+use super::state::DataCore;
+use crate::ids::{CoreId, LaneId};
 use crate::task::until;
 
 /// Seconds after which a lane that has not completed a step is stopped. They are slept one by one, so that a stall of

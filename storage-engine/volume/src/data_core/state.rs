@@ -14,11 +14,11 @@ use ashlar_store::lane::Lane;
 use futures_util::future::join_all;
 use uuid::Uuid;
 
-use super::activity::Baseline;
 use super::io_gate::{GateState, IoGate, ShardRoute};
 use super::open_volume::{OpenVolume, Peer};
-use super::platform::{BufferOf, CoreId, CorePlatform};
+use super::platform::{BufferOf, CorePlatform, OperationCounts};
 use super::server_node::CoreNode;
+use crate::ids::{CoreId, LaneId};
 use crate::state::MetadataStore;
 use crate::task::{CancelSignal, until};
 
@@ -27,9 +27,6 @@ const VOLUMES_PER_YIELD: usize = 16;
 
 /// How long shutdown waits for the commit watermarks of other cores. Without them, the next open has more to recover.
 const SHUTDOWN_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// Device ID and lane number.
-pub(crate) type LaneId = (Uuid, u32);
 
 /// The reachable replicas of each shard, by segment and shard index.
 pub(super) type ShardPeers<C> = BTreeMap<(u32, u32), Vec<(ReplicaId, Rc<Peer<C>>)>>;
@@ -203,4 +200,13 @@ impl<C: CorePlatform> DataCore<C> {
         }
         results
     }
+}
+
+/// The counters at the previous sample, and the timers measured since.
+#[derive(Debug, Default)]
+pub(super) struct Baseline {
+    pub(super) cpu_time: Duration,
+    pub(super) lanes: BTreeMap<LaneId, Vec<OperationCounts>>,
+    pub(super) timers: u32,
+    pub(super) lateness: Duration,
 }

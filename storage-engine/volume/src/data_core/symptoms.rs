@@ -1,9 +1,8 @@
 //! What one core observes to be wrong with an open volume. Successful requests do no work for this.
 
-use std::cell::RefCell;
 use std::time::Duration;
 
-use ashlar_io::{Instant, World};
+use ashlar_io::World;
 use ashlar_replication::status::ReplicaSymptoms;
 use ashlar_replication::{PeerError, ShardError, VolumeError};
 
@@ -28,13 +27,6 @@ pub struct Symptoms {
     pub error: Option<(u32, String)>,
     /// Some blocks are known to have no valid replica.
     pub has_lost_blocks: bool,
-}
-
-/// The latest errors of an open volume on one core.
-#[derive(Debug, Default)]
-pub(super) struct RecentErrors {
-    /// The time, segment and cause of the last failed request.
-    request: RefCell<Option<(Instant, u32, String)>>,
 }
 
 impl<C: CorePlatform> OpenVolume<C> {

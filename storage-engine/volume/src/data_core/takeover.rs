@@ -25,27 +25,23 @@ use std::time::Duration;
 
 use ashlar_io::World;
 use ashlar_replication::remote::{self, Identity, NodePeer, RemotePeer, Session, ShardLocation};
-use ashlar_replication::{
-    Ancestry, History, InSyncSet, Layout, Limits, OpenSegment, PeerError, ReplicaId, Volume,
-};
+use ashlar_replication::{Ancestry, History, Layout, Limits, OpenSegment, PeerError, ReplicaId, Volume};
 use futures_util::future::join_all;
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
+use super::first_writes::FirstWrites;
 use super::io_gate::{GateState, ShardRoute};
-use super::membership::{CoreMembership, MembershipRequest};
+use super::membership::{CoreMembership, InSyncSets, MembershipRequest};
 use super::open_volume::{OpenVolume, Peer, TrackedPeers};
-use super::platform::{CoreAddress, CoreId, CorePlatform};
+use super::platform::{CoreAddress, CorePlatform};
 use super::state::{CoreError, DataCore, ShardPeers, Takeover};
-use super::unwritten::FirstWrites;
 use crate::core_allocator::ConnectionKey;
+use crate::ids::CoreId;
 use crate::task::until;
 
 /// Timeout for fencing a replica, after which it counts as unreachable. Longer than any lease (PROTOCOL R13).
 const FENCE_TIMEOUT: Duration = Duration::from_millis(1_500);
-
-/// The in-sync set of each segment.
-pub type InSyncSets = BTreeMap<u32, InSyncSet>;
 
 /// Replica ID and shard index.
 type ReplicaShard = (ReplicaId, u32);

@@ -4,40 +4,15 @@
 //! [`DataCore::fence`], [`DataCore::open_unwritten`] and [`super::IoGate::update_route`]. Each step must finish on all
 //! cores before the next starts, so that no core returns zeroes after another has accepted a write.
 
-use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
-
-use ashlar_io::{Bug, Instant, World as _};
-use tokio::sync::mpsc;
+use ashlar_io::{Bug, World as _};
 use uuid::Uuid;
 
+use super::first_writes::FirstWrites;
 use super::io_gate::{IoError, RequestOf, ShardRequest, ShardResponse, request_failed};
+use super::membership::InSyncSets;
 use super::open_volume::{Eviction, OpenVolume};
 use super::platform::{BufferOf, CorePlatform};
 use super::state::DataCore;
-use super::takeover::InSyncSets;
-
-/// One core's record of which segments are open, and which it has asked the agent to open.
-pub(super) struct FirstWrites {
-    /// The segments that are open on any core.
-    open: RefCell<BTreeSet<u32>>,
-    /// When each segment was requested. It is sent only once, which bounds the channel.
-    requested: RefCell<BTreeMap<u32, Instant>>,
-    requests: mpsc::UnboundedSender<u32>,
-}
-
-impl FirstWrites {
-    pub(super) fn new(open: &InSyncSets, requests: mpsc::UnboundedSender<u32>) -> Self {
-        Self { open: RefCell::new(open.keys().copied().collect()), requested: RefCell::default(), requests }
-    }
-
-    /// Returns the time and the segment of the oldest request that has not been fulfilled.
-    pub(super) fn oldest_request(&self) -> Option<(Instant, u32)> {
-        let mut requested = self.requested.borrow_mut();
-        requested.retain(|segment, _| !self.open.borrow().contains(segment));
-        requested.iter().map(|(segment, since)| (*since, *segment)).min()
-    }
-}
 
 impl<C: CorePlatform> OpenVolume<C> {
     /// Executes a request whose shard is not open on this core. [`IoError::NotReady`] makes it wait for a new route.

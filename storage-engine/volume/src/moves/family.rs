@@ -8,12 +8,12 @@ use ashlar_store::lane::BadSectors;
 use ashlar_store::{SegmentId, ShardId};
 use uuid::Uuid;
 
-use super::MoveReason;
-use super::planner::{Candidate, PlannedMove};
 use super::transfer::complete_replica;
-use crate::data_core::{LaneId, ShardMove};
+use crate::data_core::ShardMove;
 use crate::engine::Engine;
 use crate::error::MoveError;
+use crate::ids::LaneId;
+use crate::mover::{Candidate, MoveReason, PlannedMove};
 use crate::placement::PlacementMap;
 use crate::platform::{CoreStopped, Platform};
 use crate::space::HeadSpace;

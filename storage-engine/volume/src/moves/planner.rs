@@ -5,11 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_store::ShardId;
 use uuid::Uuid;
 
-use super::MoveReason;
-use crate::data_core::LaneId;
+use crate::ids::LaneId;
+use crate::mover::{Candidate, MoveReason, PlannedMove};
 use crate::space::{DeviceSpace, pool_capacity};
 
 /// Maximum number of moves per plan, which bounds the planning time.
@@ -26,22 +25,6 @@ const DEVIATION_MAX: f64 = 0.10;
 
 /// In an overcommitted pool, a device with at most this percentage of empty slabs is relieved even during a pause.
 pub(super) const LOW_SPACE_PERCENT: u64 = 10;
-
-/// A shard that may be moved. Sizes are in extents, and include the shards of its clones.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Candidate {
-    pub(super) id: ShardId,
-    pub(super) lane: LaneId,
-    pub(super) used: u64,
-    pub(super) quota: u64,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct PlannedMove {
-    pub(super) shard: Candidate,
-    pub(super) to: LaneId,
-    pub(super) reason: MoveReason,
-}
 
 /// State of a pool's rebalancing. Once running, it continues below the threshold at which it starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -266,6 +249,7 @@ impl Planner {
 #[cfg(test)]
 mod tests {
     use ashlar_store::SegmentId;
+    use ashlar_store::ShardId;
 
     use super::*;
     use crate::space::LaneSpace;

@@ -23,10 +23,11 @@ use ashlar_store::ShardId;
 use ashlar_store::lane::{BadSectors, ShardStage, TransferError};
 use uuid::Uuid;
 
-use super::planner::PlannedMove;
-use crate::data_core::{Cutover, LaneId, ShardMove};
+use crate::data_core::{Cutover, ShardMove};
 use crate::engine::Engine;
 use crate::error::{EngineError, MoveError};
+use crate::ids::LaneId;
+use crate::mover::PlannedMove;
 use crate::placement::PlacementMap;
 use crate::platform::Platform;
 use crate::state::{ReplicaState, State};
