@@ -20,14 +20,14 @@ use ashlar_volume::task::until;
 use ashlar_volume::{Engine, Platform};
 use tokio::sync::{Mutex, RwLock, Semaphore};
 
-use crate::cache_reports::PoolWait;
 use crate::corruption_log::CorruptionLog;
 use crate::environment::{ConnectedHosts, ControlError, Environment};
 use crate::error::AgentError;
 use crate::failures::{Failures, Task};
-use crate::history::{CommittedHistory, OpenHistory};
-use crate::reservations::VolumeReservations;
-use crate::slow_replicas::SlowPools;
+use crate::open_history::{CommittedHistory, OpenHistory};
+use crate::pool_wait::PoolWait;
+use crate::reservation_state::VolumeReservations;
+use crate::slow_pools::SlowPools;
 
 /// How long a status request waits for the local member before it uses the last dispatched state.
 const STATE_TIMEOUT: Duration = Duration::from_millis(500);

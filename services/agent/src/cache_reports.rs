@@ -3,45 +3,17 @@
 //! A pool's wait starts when the control plane has its first report, because no other node can rejoin without a quorum.
 //! It starts again when another of its devices appears, because the devices of other nodes may be returning too.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ashlar_control::ids::{DeviceId, PoolId};
-use ashlar_control::state::{CacheReport, WaitStage};
+use ashlar_control::state::CacheReport;
 use ashlar_control::{Command, FeatureLevel};
-use ashlar_io::{Bug, Instant};
+use ashlar_io::Bug;
 use ashlar_volume::Platform;
 
 use crate::agent::Agent;
 use crate::environment::Environment;
 use crate::error::AgentError;
-
-/// How long even a pool that has kept its cache waits. Nodes that restart together then all take part in the takeover,
-/// which saves their resync and lets it detect a device that has returned with older contents.
-const GRACE_PERIOD: Duration = Duration::from_secs(3);
-
-/// The wait of one pool.
-#[derive(Debug, Default)]
-pub(crate) struct PoolWait {
-    /// The devices that this process has had attached. One that keeps failing must not prolong the wait.
-    seen: BTreeSet<DeviceId>,
-    /// `None` until the control plane has a report with all of them.
-    since: Option<Instant>,
-}
-
-impl PoolWait {
-    fn stage(&mut self, attached: BTreeSet<DeviceId>, limit: Option<Duration>, now: Instant) -> WaitStage {
-        if attached.is_empty() || !attached.is_subset(&self.seen) {
-            self.since = None;
-        }
-        self.seen.extend(attached);
-        match self.since.map(|since| now.since(since)) {
-            Some(elapsed) if limit.is_some_and(|limit| elapsed >= limit) => WaitStage::Expired,
-            Some(elapsed) if elapsed >= GRACE_PERIOD => WaitStage::Waiting,
-            _ => WaitStage::Returned,
-        }
-    }
-}
 
 impl<E: Environment> Agent<E> {
     /// Brings the cache records of this node's volatile pools up to date. The node must be registered.

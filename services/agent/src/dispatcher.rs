@@ -18,7 +18,7 @@ use crate::failures::Task;
 use crate::isolation::is_blocked_by_peer;
 use crate::missing_devices::MissingStorage;
 use crate::report::merge_symptoms;
-use crate::slow_replicas::SlowPools;
+use crate::slow_pools::SlowPools;
 use crate::volume_reconciler;
 
 /// Interval for detecting suspended and fenced volumes.

@@ -13,10 +13,10 @@ use ashlar_control::raft::Identity;
 use ashlar_control::report::{BlackHole, NodeReport, Reports};
 use ashlar_control::state::{Admission, BlockSize, Revision, State};
 use ashlar_nvme::reservation::{Effects, Reservations};
+use ashlar_replication::ReplicaId;
 use ashlar_volume::{OpenedReplicas, Platform};
 
-use crate::history::AgentRequest;
-use crate::replicas::OpenScope;
+use crate::agent_request::AgentRequest;
 
 /// A control plane request failed. A failed proposal may still be committed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -159,4 +159,13 @@ pub trait Environment: 'static {
 
     /// Returns the hosts whose path to this node drops data (NVME N18), for each volume that has any.
     fn black_holes(&self) -> BTreeMap<VolumeId, BTreeMap<String, BlackHole>>;
+}
+
+/// The replicas that [`Environment::open_replicas`] opens.
+#[derive(Debug, Clone)]
+pub enum OpenScope {
+    /// All that are assigned to the node. Unwritten ones are only listed.
+    Assigned,
+    /// These, given with their segment indices, even if they are unwritten. Needs no control plane.
+    Listed(BTreeMap<ReplicaId, u32>),
 }

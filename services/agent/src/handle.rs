@@ -13,11 +13,11 @@ use tokio::sync::{mpsc, oneshot};
 use uuid::Uuid;
 
 use crate::agent::Agent;
-use crate::environment::Environment;
+use crate::agent_request::AgentRequest;
+use crate::environment::{Environment, OpenScope};
 use crate::error::AgentError;
-use crate::history::{AgentRequest, ChangeQuery, ChangedRanges, ViewSpace};
+use crate::history::{ChangeQuery, ChangedRanges, ViewSpace};
 use crate::import_plan::ImportOptions;
-use crate::replicas::OpenScope;
 use crate::roster::StoredCluster;
 
 /// Maximum number of queued requests, and of requests in progress.

@@ -4,7 +4,6 @@
 //! decides which replicas the pool has, and a replica is assumed to have shards on every device that it may have used.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 
 use ashlar_control::ids::{DeviceId, NodeId, PoolId, VolumeId};
 use ashlar_control::state::{ReportStatus, State};
@@ -14,6 +13,7 @@ use ashlar_volume::state::{Presence, ReplicaState, State as NodeState};
 use ashlar_volume::{DeviceBackup, ImportedPool};
 use uuid::Uuid;
 
+use crate::error::ImportError;
 use crate::garbage_collection::exists;
 
 /// The consequences of an import that the operator accepts.
@@ -23,51 +23,6 @@ pub struct ImportOptions {
     pub accept_missing_devices: bool,
     /// Replicas that their volumes no longer use are freed.
     pub discard_obsolete: bool,
-}
-
-/// The reason why devices were not imported.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ImportError {
-    /// The device at this path cannot be read.
-    #[error("cannot import {}: it is in use, is unreadable, or has never belonged to a node", .0.display())]
-    Unreadable(PathBuf),
-    /// No device of the pool has a state backup from this cluster.
-    #[error(
-        "cannot import {}: it has no metadata of this cluster; to recover another cluster, start ashlard with an \
-         empty state directory and --restore-from", .0.display()
-    )]
-    OtherCluster(PathBuf),
-    /// The device's contents must not be used.
-    #[error(
-        "cannot import {}: its data is stale, because it was removed from its pool or is a copy of a device that is \
-         used elsewhere; to erase and reuse it, run `ashlar device add --force`", .0.display()
-    )]
-    Stale(PathBuf),
-    /// The named pool is in use on its node.
-    #[error("cannot import pool {0}: its node still has devices of it; move all of them, or stop the node")]
-    InUse(String),
-    /// The named previous owner is running but did not respond.
-    #[error(
-        "failed to fence node {0}, the previous owner of the devices; repeat the import, or stop that node"
-    )]
-    NotFenced(String),
-    /// A control plane recovery still needs reports about the named pool.
-    #[error(
-        "cannot import pool {0} during a control plane recovery; run `ashlar node mark-lost` for its node first"
-    )]
-    Recovering(String),
-    /// These devices of the named pool were not given.
-    #[error(
-        "cannot import pool {0} without its devices {1:?}; import them together, or pass --accept-missing-devices \
-         with at least one device that was working when its node failed"
-    )]
-    Incomplete(String, BTreeSet<Uuid>),
-    /// The named pool has replicas that these volumes no longer use.
-    #[error(
-        "importing pool {0} would erase its replicas of volumes {1:?}, which were rebuilt elsewhere or abandoned by \
-         a forced recovery; pass --discard-obsolete to confirm"
-    )]
-    Obsolete(String, BTreeSet<String>),
 }
 
 /// Returns the name that a pool has after an import.

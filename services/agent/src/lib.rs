@@ -11,15 +11,16 @@
 //! | `dispatcher` | watching the cluster state and waking per-volume tasks |
 //! | `volume_reconciler` | the state machine of one volume |
 //! | `replicas` | opening local replicas and locating remote ones |
-//! | `takeover` | opening and closing a volume as primary |
-//! | `unwritten` | segments that open on their first write |
+//! | `takeover`, `primary_volume`, `shard_owners` | opening and closing a volume as primary |
+//! | `unwritten`, `unwritten_segments` | segments that open on their first write |
 //! | `in_sync_set` | in-sync set changes while a volume is open |
 //! | `resync` | starting resyncs and evicting removed replicas |
 //! | `resize` | growing a volume |
-//! | `history` | taking and reclaiming snapshots; flattening clones |
+//! | `history`, `open_history`, `agent_request` | taking and reclaiming snapshots; flattening clones |
 //! | `integrity` | recording and accepting lost blocks; requested scrubs |
-//! | `reservations`, `reservation_client` | NVMe reservation commands, and their way from the data cores |
-//! | `gray_monitor`, `slow_replicas` | measuring this node; avoiding slow replicas |
+//! | `reservations`, `reservation_state`, `reservation_client` | NVMe reservation commands, and their way from the data cores |
+//! | `gray_monitor`, `slow_pools`, `slow_replicas` | measuring this node; avoiding slow replicas |
+//! | `cache_reports`, `pool_wait` | reporting volatile caches; the wait for absent replicas |
 //! | `isolation` | withdrawing the paths of a primary that is cut off from the cluster |
 //! | `missing_devices` | the effect of missing devices on volumes |
 //! | `device_drain` | draining and rebuilding local devices |
@@ -34,6 +35,7 @@
 //! | `handle` | requests from other threads |
 
 mod agent;
+mod agent_request;
 mod cache_reports;
 mod corruption_log;
 mod device_drain;
@@ -52,31 +54,38 @@ mod integrity;
 mod isolation;
 mod lifecycle;
 mod missing_devices;
+mod open_history;
 mod pool_import;
+mod pool_wait;
+mod primary_volume;
 mod registration;
 mod replicas;
 mod report;
 mod reservation_client;
+mod reservation_state;
 mod reservations;
 mod resize;
 mod resync;
 mod roster;
 mod shard_moves;
+mod shard_owners;
+mod slow_pools;
 mod slow_replicas;
 mod takeover;
 mod unwritten;
+mod unwritten_segments;
 mod volume_reconciler;
 mod volume_records;
 
 pub use agent::{Agent, NodeInfo};
+pub use agent_request::AgentRequest;
 pub use ashlar_replication::ReplicaId;
 pub use environment::{
-    ConnectedHosts, ControlError, Environment, Export, ExportError, RemoteReplicas, Snapshot,
+    ConnectedHosts, ControlError, Environment, Export, ExportError, OpenScope, RemoteReplicas, Snapshot,
 };
-pub use error::{AgentError, RebuildBlocker};
+pub use error::{AgentError, ImportError, RebuildBlocker};
 pub use handle::AgentHandle;
-pub use history::{AgentRequest, ChangeQuery, ChangedRanges, ViewSpace};
-pub use import_plan::{ImportError, ImportOptions};
-pub use replicas::OpenScope;
+pub use history::{ChangeQuery, ChangedRanges, ViewSpace};
+pub use import_plan::ImportOptions;
 pub use reservation_client::{ReservationClient, ReservationServer};
 pub use roster::StoredCluster;

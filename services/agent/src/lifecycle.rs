@@ -17,13 +17,11 @@ use futures_util::{StreamExt as _, stream};
 use tokio::sync::Semaphore;
 
 use crate::agent::{Agent, Phase};
-use crate::environment::Environment;
+use crate::environment::{Environment, OpenScope};
 use crate::error::AgentError;
 use crate::failures::Task;
-use crate::replicas::OpenScope;
-use crate::report;
 use crate::slow_replicas::awaits_removal;
-use crate::{dispatcher, host_paths, isolation};
+use crate::{dispatcher, host_paths, isolation, report};
 
 /// Maximum number of volumes without connected hosts that are opened concurrently during failover.
 const CONCURRENT_OPENS_MAX: usize = 32;

@@ -13,10 +13,10 @@ use ashlar_volume::ShardCores;
 use ashlar_volume::data_core::Eviction;
 
 use crate::agent::Agent;
-use crate::environment::{Environment, RemoteReplicas};
+use crate::environment::{Environment, OpenScope, RemoteReplicas};
 use crate::error::AgentError;
-use crate::replicas::{Locations, OpenScope};
-use crate::takeover::PrimaryVolume;
+use crate::primary_volume::PrimaryVolume;
+use crate::replicas::Locations;
 
 /// Unavailable devices and pools on other nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -23,10 +23,9 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use uuid::Uuid;
 
 use crate::agent::Agent;
-use crate::environment::{Environment, RemoteReplicas};
-use crate::error::AgentError;
-use crate::import_plan::{ImportError, ImportOptions, ImportRequest, imported_name};
-use crate::replicas::OpenScope;
+use crate::environment::{Environment, OpenScope, RemoteReplicas};
+use crate::error::{AgentError, ImportError};
+use crate::import_plan::{ImportOptions, ImportRequest, imported_name};
 
 /// How long an import waits for its devices to replay their journals.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(60);

@@ -15,7 +15,7 @@ use futures_util::future::join_all;
 use uuid::Uuid;
 
 use crate::agent::{Agent, layout};
-use crate::environment::{Environment, RemoteReplicas};
+use crate::environment::{Environment, OpenScope, RemoteReplicas};
 use crate::error::AgentError;
 
 /// Timeout of a call to open another node's replicas.
@@ -26,15 +26,6 @@ const DOWN_NODE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// How long to wait for a new volume to appear in the local cluster state, which can lag behind the primary's.
 const STATE_LAG_MAX: Duration = Duration::from_millis(500);
-
-/// The replicas that [`Agent::open_replicas`] opens.
-#[derive(Debug, Clone)]
-pub enum OpenScope {
-    /// All that are assigned to the node. Unwritten ones are only listed.
-    Assigned,
-    /// These, given with their segment indices, even if they are unwritten. Needs no control plane.
-    Listed(BTreeMap<ReplicaId, u32>),
-}
 
 /// The available shard replicas of a volume.
 #[derive(Debug, Default)]

@@ -10,7 +10,6 @@
 //! A takeover enforces the committed version before it admits I/O. A version that no command has enforced, because an
 //! operator made it or its proposal timed out, is enforced in the background.
 
-use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,49 +22,14 @@ use ashlar_io::Bug;
 use ashlar_nvme::reservation::{Change, Effects, Reservations};
 use ashlar_nvme::{HostId, Status};
 use ashlar_volume::data_core::IoError;
-use tokio::sync::{Mutex, Semaphore};
 
 use crate::agent::{Agent, Phase, VolumeTask};
 use crate::environment::{Environment, Snapshot};
 use crate::error::AgentError;
+use crate::reservation_state::Enforced;
 
 /// Time limit of a command. Shorter than the host's 30 s timeout, so that the host gets a retryable status first.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// Maximum number of commands in progress per volume: one for each possible registrant.
-const COMMANDS_MAX: usize = ashlar_nvme::reservation::REGISTRANTS_MAX;
-
-/// The reservation state of a volume on this node.
-#[derive(Debug)]
-pub(crate) struct VolumeReservations {
-    permits: Semaphore,
-    /// Held from reading a version until its successor is enforced. A takeover does not wait for this lock.
-    changes: Mutex<()>,
-    enforced: Mutex<Enforced>,
-    is_catching_up: Cell<bool>,
-}
-
-impl Default for VolumeReservations {
-    fn default() -> Self {
-        let (changes, enforced, is_catching_up) = Default::default();
-        Self { permits: Semaphore::new(COMMANDS_MAX), changes, enforced, is_catching_up }
-    }
-}
-
-/// What was last passed to the target.
-#[derive(Debug, Default)]
-struct Enforced {
-    record: ReservationRecord,
-    as_of: Revision,
-    /// The primary epoch in which the target finished enforcing `record`, unless that was interrupted.
-    epoch: Option<u32>,
-}
-
-impl Enforced {
-    fn is(&self, record: &ReservationRecord, epoch: u32) -> bool {
-        self.record == *record && (self.epoch == Some(epoch) || record.is_unused())
-    }
-}
 
 /// A volume in one of this node's primary epochs.
 struct Session {

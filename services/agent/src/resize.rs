@@ -10,7 +10,7 @@ use ashlar_io::Bug;
 use crate::agent::{Agent, layout};
 use crate::environment::Environment;
 use crate::error::AgentError;
-use crate::takeover::PrimaryVolume;
+use crate::primary_volume::PrimaryVolume;
 
 impl<E: Environment> Agent<E> {
     /// Requests a reopen if the volume has grown since it was opened. Returns whether it has.

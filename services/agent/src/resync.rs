@@ -19,8 +19,9 @@ use crate::agent::Agent;
 use crate::environment::Environment;
 use crate::error::AgentError;
 use crate::in_sync_set::in_sync_set_of;
+use crate::primary_volume::PrimaryVolume;
 use crate::replicas::Locations;
-use crate::takeover::{PrimaryVolume, assign_shards, set_owners};
+use crate::shard_owners::{assign_shards, set_owners};
 
 /// Each owner core's shards of a replica, with their locations.
 type ResyncPlan = BTreeMap<CoreId, Vec<(u32, ReplicaLocation)>>;

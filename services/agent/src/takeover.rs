@@ -36,85 +36,23 @@ use std::sync::Arc;
 use ashlar_control::apply::Rejection;
 use ashlar_control::command::{Command, ITEMS_MAX, InSyncChange};
 use ashlar_control::feature_level::FeatureLevel;
-use ashlar_control::ids::{self, DeviceId, Instance, VolumeId};
-use ashlar_control::state::{PrimaryChangeCause, Segment, State, Volume};
+use ashlar_control::ids::{self, Instance, VolumeId};
+use ashlar_control::state::{PrimaryChangeCause, Volume};
 use ashlar_control::takeover::{self, ReachedReplicas};
 use ashlar_io::Bug;
-use ashlar_replication::{Layout, Limits, PeerProtocol, ReplicaId};
+use ashlar_replication::{Limits, PeerProtocol, ReplicaId};
 use ashlar_volume::Platform;
-use ashlar_volume::data_core::{CoreId, InSyncSets, ReplicaLocation, ShardPlan, ShardRoute};
+use ashlar_volume::data_core::{CoreId, InSyncSets, ShardPlan};
 use futures_util::future::join_all;
 
 use crate::agent::{Agent, layout};
 use crate::environment::Environment;
 use crate::error::AgentError;
 use crate::history::initial_history;
-use crate::in_sync_set::{self, ProposerHandle, in_sync_set_of};
+use crate::in_sync_set::{self, in_sync_set_of};
+use crate::primary_volume::{PrimaryVolume, volume_at_epoch};
 use crate::replicas::Locations;
-use crate::unwritten::UnwrittenSegments;
-
-/// A volume that is open on this node.
-pub(crate) struct PrimaryVolume {
-    pub(crate) id: VolumeId,
-    pub(crate) epoch: u32,
-    pub(crate) route: ShardRoute,
-    /// The description that was last applied to the open volume.
-    pub(crate) spec: Rc<Volume>,
-    /// Missing remote devices whose effect on this volume has been handled.
-    pub(crate) handled_devices: BTreeSet<DeviceId>,
-    pub(crate) unwritten: UnwrittenSegments,
-    pub(crate) proposer: ProposerHandle,
-}
-
-/// Returns each owner core's shards of `segments` (PROTOCOL M3).
-///
-/// Of the cores that run a shard's local replicas, or of all cores if it has none, the one that owns the fewest shards
-/// so far is chosen. Ties start at a core that depends on the volume, so that small volumes use different cores.
-pub(crate) fn assign_shards<'a>(
-    (id, layout): (VolumeId, Layout),
-    segments: impl Iterator<Item = (u32, &'a Segment)>,
-    locations: &Locations,
-    cores: CoreId,
-) -> BTreeMap<CoreId, Vec<ShardPlan>> {
-    let mut plans = BTreeMap::<_, Vec<_>>::new();
-    let first = (id.0.as_u128() % u128::from(cores)) as CoreId;
-    for (index, segment) in segments {
-        for shard in 0..layout.shards() {
-            let locate = |id: ids::ReplicaId| {
-                Some((ReplicaId(id.0), *locations.shards.get(&(index, ReplicaId(id.0), shard))?))
-            };
-            let local = segment.replicas.keys().filter_map(|id| match locate(*id)? {
-                (_, ReplicaLocation::Local(core)) => Some(core),
-                (_, ReplicaLocation::Remote(_)) => None,
-            });
-            let rank = |core: &CoreId| (plans.get(core).map_or(0, Vec::len), core.wrapping_sub(first));
-            let core = local.min_by_key(rank).or_else(|| (0..cores).min_by_key(rank)).unwrap_or(first);
-            let replicas = segment.in_sync().filter_map(locate).collect();
-            plans.entry(core).or_default().push(ShardPlan { segment: index, shard, replicas });
-        }
-    }
-    plans
-}
-
-/// Routes the shards in `plans` to their owners.
-pub(crate) fn set_owners(route: &mut ShardRoute, plans: &BTreeMap<CoreId, Vec<ShardPlan>>) {
-    let owners = Arc::make_mut(&mut route.cores);
-    for (core, plans) in plans {
-        plans.iter().for_each(|plan| owners[route.layout.shard_position(plan.segment, plan.shard)] = *core);
-    }
-}
-
-/// Routes the shards in `plans` to their owners, and those of unwritten segments like the shards of segment 0.
-fn initial_route(layout: Layout, plans: &BTreeMap<CoreId, Vec<ShardPlan>>) -> ShardRoute {
-    let mut first = vec![0; layout.shards() as usize];
-    for (core, plans) in plans {
-        plans.iter().filter(|plan| plan.segment == 0).for_each(|plan| first[plan.shard as usize] = *core);
-    }
-    let mut route = ShardRoute::new(layout, first.clone());
-    route.cores = first.repeat(layout.segments() as usize).into();
-    set_owners(&mut route, plans);
-    route
-}
+use crate::shard_owners::{assign_shards, initial_route};
 
 /// Returns the replicas for which one instance accepted the fence on all `shards` shards (PROTOCOL R4).
 fn fully_fenced(fenced: impl Iterator<Item = (u32, ReplicaId, uuid::Uuid)>, shards: u32) -> ReachedReplicas {
@@ -125,14 +63,6 @@ fn fully_fenced(fenced: impl Iterator<Item = (u32, ReplicaId, uuid::Uuid)>, shar
         .into_keys()
         .map(|(segment, id, instance)| ((segment, ids::ReplicaId(id.0)), Instance(instance)))
         .collect()
-}
-
-pub(crate) fn volume_at_epoch<'a>(
-    state: &'a State,
-    primary: &PrimaryVolume,
-) -> Result<&'a Volume, AgentError> {
-    let volume = state.volumes.get(&primary.id).ok_or(AgentError::VolumeNotFound)?;
-    if volume.primary_epoch == primary.epoch { Ok(volume) } else { Err(AgentError::Superseded) }
 }
 
 impl<E: Environment> Agent<E> {

@@ -31,7 +31,7 @@ use crate::error::AgentError;
 use crate::failures::Task;
 use crate::history;
 use crate::missing_devices::MissingStorage;
-use crate::takeover::PrimaryVolume;
+use crate::primary_volume::PrimaryVolume;
 
 /// Reconcile interval of a volume that is waiting for something outside the cluster state.
 const PENDING_INTERVAL: Duration = Duration::from_secs(1);

@@ -9,10 +9,11 @@ use ashlar_io::Bug;
 use ashlar_replication::history::CorruptAncestor;
 use ashlar_volume::Platform as _;
 
-use super::requests::Operation;
-use super::{OpenHistory, Session};
+use super::Session;
+use crate::agent_request::Operation;
 use crate::environment::Environment;
 use crate::error::AgentError;
+use crate::open_history::OpenHistory;
 
 /// Interval for collecting the inherited extents in which reads have found corruption.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(10);

@@ -10,7 +10,6 @@
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::time::Duration;
 
 use ashlar_control::FeatureLevel;
 use ashlar_control::command::SnapshotChange;
@@ -20,29 +19,13 @@ use ashlar_io::Bug;
 use ashlar_volume::Platform as _;
 use ashlar_volume::task::until;
 use futures_util::future::{join_all, try_join_all};
-use serde::{Deserialize, Serialize};
 
-use super::requests::Operation;
-use super::{OpenHistory, Session, store_layer};
+use super::{Session, store_layer};
 use crate::agent::Agent;
+use crate::agent_request::{CutStep, Operation};
 use crate::environment::Environment;
 use crate::error::AgentError;
-
-/// How long a cut waits for a volume to open and for its history to be persisted. Covers the removal of a dead replica.
-pub(super) const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum CutStep {
-    /// Wait until the data cores know of the snapshot.
-    Prepare,
-    /// Pause writes.
-    Hold,
-    /// Resume writes in the next layer.
-    Switch,
-    /// Resume writes after a failure, without waiting for the timeout of the hold.
-    Release,
-}
+use crate::open_history::OpenHistory;
 
 /// Returns the pending snapshot, unless this volume's seal has been recorded.
 fn unsealed(history: &OpenHistory) -> Option<(SnapshotId, Cut)> {

@@ -18,7 +18,7 @@ mod cut;
 mod listings;
 mod reclamation;
 mod requests;
-mod revisions;
+pub(crate) mod revisions;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -34,15 +34,16 @@ use ashlar_volume::data_core::Shards;
 use ashlar_volume::task::CancelSignal;
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join5};
-pub use listings::{ChangeQuery, ChangedRanges, ViewSpace};
-pub use requests::AgentRequest;
-pub(crate) use revisions::{CommittedHistory, initial_history};
 use tokio::sync::Semaphore;
 
 use crate::agent::{Agent, VolumeTask};
 use crate::environment::Environment;
 use crate::error::AgentError;
 use crate::failures::Task;
+use crate::open_history::OpenHistory;
+
+pub use listings::{ChangeQuery, ChangedRanges, ViewSpace};
+pub(crate) use revisions::initial_history;
 
 /// How long a committed change may take to appear in the volume's record before the work is repeated.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,72 +52,6 @@ type ShardsOf<E> = Shards<<<E as Environment>::Platform as Platform>::Core>;
 
 fn store_layer(Layer(layer): Layer) -> ashlar_store::Layer {
     ashlar_store::Layer(layer)
-}
-
-/// The history of a volume in one of this node's primary epochs.
-#[derive(Debug)]
-pub(crate) struct OpenHistory {
-    epoch: u32,
-    /// The newest record of the epoch.
-    committed: RefCell<Rc<Volume>>,
-    /// The newest record whose history is in effect on the data cores.
-    applied: RefCell<Option<Rc<Volume>>>,
-    /// The last snapshot for which all cores have switched to the next layer.
-    switched: Cell<Option<Layer>>,
-    /// Whether any core listed lost blocks at the last check.
-    has_lost_blocks: Cell<bool>,
-    /// Notified when any of the above changes.
-    changed: Notify,
-    /// Limits concurrent calls of [`Agent::view_usage`].
-    measurements: Semaphore,
-    pub(crate) closed: CancelSignal,
-}
-
-impl OpenHistory {
-    /// Takes note of a committed record. One from a later epoch is for the next primary to act on.
-    pub(crate) fn update(&self, volume: &Rc<Volume>) {
-        if volume.primary_epoch == self.epoch {
-            self.committed.replace(Rc::clone(volume));
-            self.changed.notify_all();
-        }
-    }
-
-    pub(crate) fn set_has_lost_blocks(&self, has_lost_blocks: bool) {
-        if self.has_lost_blocks.replace(has_lost_blocks) != has_lost_blocks {
-            self.changed.notify_all();
-        }
-    }
-
-    pub(crate) fn has_lost_blocks(&self) -> bool {
-        self.has_lost_blocks.get()
-    }
-
-    /// Cancels all activities.
-    pub(crate) fn close(&self) {
-        self.closed.cancel();
-    }
-
-    pub(crate) fn committed(&self) -> Rc<Volume> {
-        Rc::clone(&self.committed.borrow())
-    }
-
-    fn applied(&self) -> Option<Rc<Volume>> {
-        self.applied.borrow().clone()
-    }
-
-    /// Waits until `probe` finds something in this history.
-    pub(crate) async fn wait_for<T>(&self, probe: impl Fn(&Self) -> Option<T>) -> T {
-        loop {
-            if let Some(found) = probe(self) {
-                return found;
-            }
-            self.changed.notified().await;
-        }
-    }
-
-    pub(crate) async fn wait_until(&self, condition: impl Fn(&Self) -> bool) {
-        self.wait_for(|history| condition(history).then_some(())).await;
-    }
 }
 
 /// Access to a volume that is open on this node. Its operations fail once the volume has been closed.

@@ -12,9 +12,10 @@ use ashlar_io::{BLOCK_BYTES, Bug, Instant};
 use ashlar_store::lane::Footprint;
 use ashlar_volume::Platform as _;
 
-use super::{OpenHistory, Session};
+use super::Session;
 use crate::environment::Environment;
 use crate::error::AgentError;
+use crate::open_history::OpenHistory;
 
 /// Time between runs while the record is unchanged. Discards leave free cells, and writes change the reported usage.
 const IDLE_INTERVAL: Duration = Duration::from_secs(600);

@@ -13,14 +13,15 @@ use ashlar_store::lane::Head;
 use ashlar_volume::{BackupCoverage, EngineError};
 use futures_util::future::join_all;
 
-use super::requests::Operation;
 use super::{Session, store_layer};
 use crate::agent::Agent;
+use crate::agent_request::Operation;
 use crate::environment::{Environment, Snapshot};
 use crate::error::AgentError;
+use crate::open_history::CommittedHistory;
 
 /// Returns the views of a volume whose newest layer is `head`.
-fn views(volume: &Volume, head: Layer) -> History {
+pub(crate) fn views(volume: &Volume, head: Layer) -> History {
     History {
         snapshots: volume.history.snapshots.range(..head).map(|(layer, _)| store_layer(*layer)).collect(),
         head: if volume.is_hidden() { Head::Deleted } else { Head::Live(store_layer(head)) },
@@ -28,7 +29,7 @@ fn views(volume: &Volume, head: Layer) -> History {
 }
 
 /// Returns the ancestors that the primary must read from.
-fn ancestry(volume: &Volume) -> Ancestry {
+pub(crate) fn ancestry(volume: &Volume) -> Ancestry {
     let is_copied = volume.history.flatten == Some(FlattenStage::Copied);
     let inheriting =
         (0..).zip(&volume.segments).filter(|(_, segment)| segment.parent().is_some() && !is_copied);
@@ -48,15 +49,6 @@ fn ancestry(volume: &Volume) -> Ancestry {
 pub(crate) fn initial_history(volume: &Volume) -> (History, Ancestry) {
     let head = volume.history.cut.as_ref().map_or(volume.history.head, |cut| cut.layer);
     (views(volume, head), ancestry(volume))
-}
-
-/// The part of a record that must be persisted before it takes effect.
-#[derive(Debug, PartialEq)]
-pub(crate) struct CommittedHistory {
-    views: History,
-    ancestry: Ancestry,
-    /// A restored control plane would abort the newest snapshot (CONTROL C39).
-    is_unsealed: bool,
 }
 
 fn committed_history(volume: &Volume) -> CommittedHistory {

@@ -23,7 +23,8 @@ use ashlar_volume::Platform as _;
 use crate::agent::layout;
 use crate::environment::Environment;
 use crate::error::AgentError;
-use crate::history::{OpenHistory, Session};
+use crate::history::Session;
+use crate::open_history::OpenHistory;
 
 /// Interval for comparing the cores' list with the record, while either has entries.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,0 +1,77 @@
+//! The requests that the agents of a cluster send to each other.
+
+use std::time::Duration;
+
+use ashlar_control::ids::{NodeId, SnapshotId, VolumeId};
+use serde::{Deserialize, Serialize};
+
+/// How long a cut waits for a volume to open and for its history to be persisted. Covers the removal of a dead replica.
+pub(crate) const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum CutStep {
+    /// Wait until the data cores know of the snapshot.
+    Prepare,
+    /// Pause writes.
+    Hold,
+    /// Resume writes in the next layer.
+    Switch,
+    /// Resume writes after a failure, without waiting for the timeout of the hold.
+    Release,
+}
+
+/// Timeout of the operations that wait for at most a few device writes.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Timeout for verifying an extent, which is throttled and reads every delta.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A request from one agent to another. The [`Environment`] transports it without interpreting it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AgentRequest {
+    /// The recipient. Another node may have taken over its address (CONTROL C7).
+    node: NodeId,
+    operation: Operation,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub(crate) enum Operation {
+    /// Allow layers, and persist a record with at least this revision of the history.
+    PersistHistory { volume: VolumeId, incarnation: u64, revision: u64 },
+    /// Perform a step of the cut on these volumes, whose primary the recipient is.
+    Cut { snapshot: SnapshotId, volumes: Vec<VolumeId>, step: CutStep },
+    /// Verify and repair an extent of a volume whose primary the recipient is.
+    Verify { volume: VolumeId, segment: u32, extent: u32 },
+}
+
+impl Operation {
+    pub(crate) fn timeout(&self) -> Duration {
+        match self {
+            Self::Cut { step: CutStep::Prepare, .. } => PREPARE_TIMEOUT,
+            Self::PersistHistory { .. } | Self::Cut { .. } => SHORT_TIMEOUT,
+            Self::Verify { .. } => VERIFY_TIMEOUT,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encoding_is_stable() {
+        let id = "\"00000000-0000-0000-0000-000000000001\"";
+        for operation in [
+            r#"{"persist_history":{"volume":ID,"incarnation":2,"revision":3}}"#,
+            r#"{"cut":{"snapshot":ID,"volumes":[ID],"step":"hold"}}"#,
+            r#"{"verify":{"volume":ID,"segment":2,"extent":3}}"#,
+        ] {
+            let text = format!(r#"{{"node":ID,"operation":{operation}}}"#).replace("ID", id);
+            let request: AgentRequest = serde_json::from_str(&text).expect("decode request");
+            assert_eq!(serde_json::to_string(&request).expect("encode request"), text);
+        }
+    }
+}
