@@ -145,7 +145,7 @@ impl<E: Environment> Agent<E> {
     /// Fails if the node is not in a cluster.
     pub async fn volume_statuses(&self) -> Result<Vec<VolumeStatus>, AgentError> {
         let state = match self.timeout(STATE_TIMEOUT, self.env.read_local()).await {
-            Some(Ok(snapshot)) => Rc::new(snapshot.state),
+            Some(Ok(versioned)) => Rc::new(versioned.state),
             // Volumes stay open while the member is down or waiting for its disk (design D6).
             _ => self.dispatched.borrow().clone().ok_or(ControlError::NotInCluster)?,
         };

@@ -77,7 +77,7 @@ impl<E: Environment> Agent<E> {
         let device = DeviceId(self.engine.add_device(path, pool, on_other_pool).await?);
         let state = match self.env.read().await {
             Err(ControlError::NotInCluster) => return Ok(device.0),
-            snapshot => snapshot?.state,
+            versioned => versioned?.state,
         };
         if state.devices.get(&device).is_some_and(|device| device.draining.is_some()) {
             self.commit(Command::DrainDevice { device, replicas: None }).await?;
@@ -136,7 +136,7 @@ impl<E: Environment> Agent<E> {
     async fn is_capacity_needed(&self, device: Uuid) -> Result<bool, AgentError> {
         let state = match self.env.read().await {
             Err(ControlError::NotInCluster) => return Ok(false),
-            snapshot => snapshot?.state,
+            versioned => versioned?.state,
         };
         let fits = self.fits_without(&state, device).await?;
         Ok(fits.is_some_and(|(pool, fits)| !fits && !has_missing_device(&state, pool)))
@@ -156,7 +156,7 @@ impl<E: Environment> Agent<E> {
         let Some(pool) = self.dependent_pool(device)? else { return Ok(true) };
         let mut state = match self.env.read().await {
             Err(ControlError::NotInCluster) => return Ok(true),
-            snapshot => snapshot?.state,
+            versioned => versioned?.state,
         };
         let is_empty = |state: &State| replicas_in(state, pool).next().is_none();
         let has_capacity = |state: &State| state.pools.get(&pool).is_some_and(|pool| pool.capacity_bytes > 0);

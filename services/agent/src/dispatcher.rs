@@ -12,7 +12,7 @@ use ashlar_io::Bug;
 use ashlar_volume::Platform;
 
 use crate::agent::{Agent, Phase, VolumeTask};
-use crate::environment::{Environment, Snapshot};
+use crate::environment::{Environment, VersionedState};
 use crate::error::AgentError;
 use crate::failures::Task;
 use crate::isolation::is_blocked_by_peer;
@@ -41,9 +41,9 @@ struct Dispatcher {
 pub(crate) async fn watch_cluster<E: Environment>(agent: &Rc<Agent<E>>) {
     let (mut dispatcher, mut seen) = (Dispatcher::default(), None);
     loop {
-        let snapshot = agent.env.wait_for_change(seen).await;
-        seen = Some(snapshot.revision);
-        let backoff = agent.record(Task::VolumeRecords, dispatcher.process(agent, snapshot).await);
+        let versioned = agent.env.wait_for_change(seen).await;
+        seen = Some(versioned.revision);
+        let backoff = agent.record(Task::VolumeRecords, dispatcher.process(agent, versioned).await);
         if let Some(delay) = backoff.or((!dispatcher.unreported.is_empty()).then_some(CORE_CHECK_INTERVAL)) {
             agent.timeout(delay, agent.env.wait_for_change(seen.take())).await;
         }
@@ -144,9 +144,9 @@ impl Dispatcher {
     async fn process<E: Environment>(
         &mut self,
         agent: &Rc<Agent<E>>,
-        snapshot: Snapshot,
+        versioned: VersionedState,
     ) -> Result<(), AgentError> {
-        let (state, node) = (Rc::new(snapshot.state.clone()), agent.local.node);
+        let (state, node) = (Rc::new(versioned.state.clone()), agent.local.node);
         let draining = state.devices.values().filter(|device| device.draining.is_some()).count();
         let member = agent.env.identity().map(|identity| identity.id);
         let registration = (member, state.nodes.get(&node).map(|node| node.instance), draining);
@@ -174,7 +174,7 @@ impl Dispatcher {
         let records =
             records.filter(|(id, volume)| is_relevant(volume) || local.replicas.contains_key(&id.0));
         // Dispatch even if this fails: closing a volume or revoking a host must not depend on the state directory.
-        let saved = agent.save_records(&snapshot, records.map(|(id, _)| id)).await;
+        let saved = agent.save_records(&versioned, records.map(|(id, _)| id)).await;
         agent.dispatched.replace(Some(Rc::clone(&state)));
         let slow = Rc::new(SlowPools::new(&state, node));
         agent.slow_pools.replace(Rc::clone(&slow));
@@ -191,7 +191,7 @@ impl Dispatcher {
             agent.volumes.borrow().values().for_each(|task| task.wake.notify_one());
         }
         agent.progress.notify_all();
-        agent.save_roster(snapshot.revision.incarnation, &state, previous.as_deref()).await?;
+        agent.save_roster(versioned.revision.incarnation, &state, previous.as_deref()).await?;
         saved.map(|()| self.baseline = Some((state, pools)))
     }
 }

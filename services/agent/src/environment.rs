@@ -36,7 +36,7 @@ pub struct ExportError(pub String);
 
 /// The cluster state at one revision. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Snapshot {
+pub struct VersionedState {
     /// The revision, qualified by the control plane's incarnation.
     pub revision: Revision,
     /// The state.
@@ -91,13 +91,13 @@ pub trait Environment: 'static {
     fn identity(&self) -> Option<Identity>;
 
     /// Returns the local member's state, which may be stale.
-    fn read_local(&self) -> impl Future<Output = Result<Snapshot, ControlError>>;
+    fn read_local(&self) -> impl Future<Output = Result<VersionedState, ControlError>>;
 
     /// Waits until a member is running and its revision differs from `seen`, and returns its state.
-    fn wait_for_change(&self, seen: Option<Revision>) -> impl Future<Output = Snapshot>;
+    fn wait_for_change(&self, seen: Option<Revision>) -> impl Future<Output = VersionedState>;
 
     /// Returns a state that includes every command committed before the call.
-    fn read(&self) -> impl Future<Output = Result<Snapshot, ControlError>>;
+    fn read(&self) -> impl Future<Output = Result<VersionedState, ControlError>>;
 
     /// Proposes a command and returns the state machine's verdict.
     fn propose(

@@ -93,12 +93,12 @@ impl<E: Environment> Agent<E> {
         if !has_garbage(&known) {
             return Ok(());
         }
-        let snapshot = self.env.read().await?;
+        let versioned = self.env.read().await?;
         // Wait for `open_replicas` calls that saw an older state. Later calls see the deletion.
         drop(self.open_barrier.write().await);
         let (state, incarnation) =
-            (&snapshot.state, self.env.identity().map(|identity| identity.incarnation));
-        if !has_garbage(state) || incarnation != Some(snapshot.revision.incarnation) {
+            (&versioned.state, self.env.identity().map(|identity| identity.incarnation));
+        if !has_garbage(state) || incarnation != Some(versioned.revision.incarnation) {
             return Ok(());
         }
         let (local, orphans) = (self.engine.state()?, orphans(state, &before));

@@ -180,9 +180,9 @@ impl<E: Environment> Proposer<'_, E> {
             Err(AgentError::Rejected(rejection)) => Some(rejection),
             Err(error) => return Err(unavailable(error)),
         };
-        let snapshot = agent.env.read().await.map_err(unavailable)?;
-        let Some(volume) = snapshot.state.volumes.get(&self.volume) else {
-            return Err(match snapshot.state.may_be_stale(self.volume, agent.local.node) {
+        let versioned = agent.env.read().await.map_err(unavailable)?;
+        let Some(volume) = versioned.state.volumes.get(&self.volume) else {
+            return Err(match versioned.state.may_be_stale(self.volume, agent.local.node) {
                 true => unavailable("control plane recovery is waiting for node reports"),
                 // The volume was deleted.
                 false => MembershipError::NotPrimary { epoch: self.epoch + 1 },
@@ -193,7 +193,7 @@ impl<E: Environment> Proposer<'_, E> {
         );
         // Persist the new set before any write completes without a removed replica. Otherwise a later recovery report
         // could list that replica as in sync (PROTOCOL R10).
-        agent.save_records(&snapshot, [self.volume]).await.map_err(unavailable)?;
+        agent.save_records(&versioned, [self.volume]).await.map_err(unavailable)?;
         match rejection {
             // The read may already show a successor's sets, which this primary must not adopt.
             _ if volume.primary_epoch > self.epoch => {

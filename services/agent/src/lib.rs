@@ -81,7 +81,7 @@ pub use agent::{Agent, NodeInfo};
 pub use agent_request::AgentRequest;
 pub use ashlar_replication::ReplicaId;
 pub use environment::{
-    ConnectedHosts, ControlError, Environment, Export, ExportError, OpenScope, RemoteReplicas, Snapshot,
+    ConnectedHosts, ControlError, Environment, Export, ExportError, OpenScope, RemoteReplicas, VersionedState,
 };
 pub use error::{AgentError, ImportError, RebuildBlocker};
 pub use handle::AgentHandle;

@@ -113,7 +113,7 @@ impl<E: Environment> Agent<E> {
     }
 
     async fn report_failures(&self) {
-        let state = self.env.read_local().await.map(|snapshot| snapshot.state);
+        let state = self.env.read_local().await.map(|versioned| versioned.state);
         let Some(state) = state.ok().filter(|state| state.nodes.contains_key(&self.local.node)) else {
             return;
         };
@@ -177,9 +177,9 @@ impl<E: Environment> Agent<E> {
             return Ok(());
         }
         self.commit(Command::AnnounceShutdown { node, instance }).await?;
-        let mut snapshot = self.env.read().await?;
-        while awaits_removal(&snapshot.state, node) {
-            snapshot = self.env.wait_for_change(Some(snapshot.revision)).await;
+        let mut versioned = self.env.read().await?;
+        while awaits_removal(&versioned.state, node) {
+            versioned = self.env.wait_for_change(Some(versioned.revision)).await;
         }
         Ok(())
     }

@@ -64,8 +64,8 @@ impl<E: Environment> Agent<E> {
             ids.push(found.device);
             pools.entry(PoolId(found.pool)).or_default().push(found);
         }
-        let (live_nodes, snapshot) = (&self.env.live_nodes().await?, self.env.read().await?);
-        let (state, incarnation) = (&snapshot.state, snapshot.revision.incarnation);
+        let (live_nodes, versioned) = (&self.env.live_nodes().await?, self.env.read().await?);
+        let (state, incarnation) = (&versioned.state, versioned.revision.incarnation);
         let (mut plans, local, bug) = (Vec::new(), self.local.node, |bug| self.bug(bug));
         for (&pool, found) in &pools {
             let request =

@@ -94,8 +94,12 @@ impl<E: Environment> Agent<E> {
     pub async fn open_replicas(&self, id: VolumeId, scope: OpenScope) -> Result<OpenedReplicas, AgentError> {
         let OpenScope::Listed(replicas) = scope else { return self.open_assigned(id).await };
         // During a control plane recovery, only the volume's task has its description.
-        let current =
-            self.env.read_local().await.ok().and_then(|snapshot| snapshot.state.volumes.get(&id).map(layout));
+        let current = self
+            .env
+            .read_local()
+            .await
+            .ok()
+            .and_then(|versioned| versioned.state.volumes.get(&id).map(layout));
         let known =
             current.or_else(|| self.volumes.borrow().get(&id)?.desired.borrow().as_deref().map(layout));
         let shards =
@@ -106,14 +110,14 @@ impl<E: Environment> Agent<E> {
     async fn open_assigned(&self, id: VolumeId) -> Result<OpenedReplicas, AgentError> {
         // Lock before reading the assignment, so that garbage collection cannot miss this open.
         let _barrier = self.open_barrier.read().await;
-        let mut snapshot = self.env.read_local().await?;
+        let mut versioned = self.env.read_local().await?;
         let appeared = async {
-            while !snapshot.state.volumes.contains_key(&id) {
-                snapshot = self.env.wait_for_change(Some(snapshot.revision)).await;
+            while !versioned.state.volumes.contains_key(&id) {
+                versioned = self.env.wait_for_change(Some(versioned.revision)).await;
             }
         };
         self.timeout(STATE_LAG_MAX, appeared).await;
-        let state = snapshot.state;
+        let state = versioned.state;
         let volume = state.volumes.get(&id).ok_or(AgentError::VolumeNotFound)?;
         self.enter_cluster(state.cluster).await?;
         if !volume.history.is_plain() {

@@ -24,7 +24,7 @@ use ashlar_nvme::{HostId, Status};
 use ashlar_volume::data_core::IoError;
 
 use crate::agent::{Agent, Phase, VolumeTask};
-use crate::environment::{Environment, Snapshot};
+use crate::environment::{Environment, VersionedState};
 use crate::error::AgentError;
 use crate::reservation_state::Enforced;
 
@@ -39,8 +39,8 @@ struct Session {
 }
 
 impl Session {
-    fn volume<'a>(&self, snapshot: &'a Snapshot) -> Result<&'a Volume, AgentError> {
-        let volume = snapshot.state.volumes.get(&self.id).ok_or(AgentError::VolumeNotFound)?;
+    fn volume<'a>(&self, versioned: &'a VersionedState) -> Result<&'a Volume, AgentError> {
+        let volume = versioned.state.volumes.get(&self.id).ok_or(AgentError::VolumeNotFound)?;
         if volume.primary_epoch == self.epoch { Ok(volume) } else { Err(AgentError::Superseded) }
     }
 
@@ -81,22 +81,22 @@ impl<E: Environment> Agent<E> {
     ) -> Result<(), Status> {
         self.run_command(id, async |session| {
             let _turn = session.task.reservations.changes.lock().await;
-            let snapshot = self.env.read().await?;
+            let versioned = self.env.read().await?;
             // Even a failure can tell the host that an earlier preempt has taken effect.
-            self.enforce(session, &snapshot, None).await?;
-            let before = &session.volume(&snapshot)?.reservations;
+            self.enforce(session, &versioned, None).await?;
+            let before = &session.volume(&versioned)?.reservations;
             let (state, effects) = match before.state.apply(host, change) {
                 Ok(outcome) => outcome,
                 Err(status) => return Ok(Err(status)),
             };
             let (primary, primary_epoch, record) = (self.local, session.epoch, before.next(state));
             self.commit(Command::SetReservations { volume: id, primary, primary_epoch, record }).await?;
-            let snapshot = self.env.read().await?;
+            let versioned = self.env.read().await?;
             if !self.bug(Bug::AcknowledgeReservationEarly) {
-                self.enforce(session, &snapshot, Some(effects)).await?;
+                self.enforce(session, &versioned, Some(effects)).await?;
             }
-            session.volume(&snapshot)?;
-            self.save_records(&snapshot, [id]).await.map(Ok)
+            session.volume(&versioned)?;
+            self.save_records(&versioned, [id]).await.map(Ok)
         })
         .await
     }
@@ -144,18 +144,18 @@ impl<E: Environment> Agent<E> {
     async fn enforce(
         &self,
         session: &Session,
-        snapshot: &Snapshot,
+        versioned: &VersionedState,
         effects: Option<Effects>,
     ) -> Result<(), AgentError> {
-        let record = &session.volume(snapshot)?.reservations;
+        let record = &session.volume(versioned)?.reservations;
         let mut enforced = session.task.reservations.enforced.lock().await;
         session.check_current()?;
         // A member that restarts can briefly show an older state.
-        if enforced.is(record, session.epoch) || snapshot.revision < enforced.as_of {
+        if enforced.is(record, session.epoch) || versioned.revision < enforced.as_of {
             return Ok(());
         }
         let effects = effects.unwrap_or_else(|| record.state.effects_since(&enforced.record.state));
-        *enforced = Enforced { record: record.clone(), as_of: snapshot.revision, epoch: None };
+        *enforced = Enforced { record: record.clone(), as_of: versioned.revision, epoch: None };
         self.env.enforce_reservations(session.id, &record.state, &effects).await?;
         enforced.epoch = Some(session.epoch);
         Ok(())
@@ -165,17 +165,18 @@ impl<E: Environment> Agent<E> {
     pub(crate) async fn load_reservations(
         &self,
         (id, epoch): (VolumeId, u32),
-        snapshot: &Snapshot,
+        versioned: &VersionedState,
     ) -> Result<(), AgentError> {
         let session = self.session(id, epoch).ok_or(AgentError::Superseded)?;
         let mut enforced = session.task.reservations.enforced.lock().await;
         enforced.as_of = Revision::default();
         if self.bug(Bug::TakeoverIgnoresReservations) {
-            (enforced.record, enforced.epoch) = (session.volume(snapshot)?.reservations.clone(), Some(epoch));
+            (enforced.record, enforced.epoch) =
+                (session.volume(versioned)?.reservations.clone(), Some(epoch));
         }
         drop(enforced);
         // The primary that made a change has sent its notifications.
-        self.enforce(&session, snapshot, Some(Effects::default())).await
+        self.enforce(&session, versioned, Some(Effects::default())).await
     }
 
     /// Returns whether `desired` is enforced on an open volume, and otherwise starts to catch up. The caller must not

@@ -105,13 +105,13 @@ impl<E: Environment> Agent<E> {
     ) -> Result<(), AgentError> {
         let (id, epoch, layout) = (primary.id.0, primary.epoch, primary.route.layout);
         let mut reached = self.fence(primary, plans).await?;
-        let snapshot = self.env.read().await?;
-        volume_at_epoch(&snapshot.state, primary)?;
-        self.distribute_initial_history(&snapshot, (primary.id, &primary.spec), &mut reached).await?;
+        let versioned = self.env.read().await?;
+        volume_at_epoch(&versioned.state, primary)?;
+        self.distribute_initial_history(&versioned, (primary.id, &primary.spec), &mut reached).await?;
         if !primary.spec.is_hidden() {
-            self.load_reservations((primary.id, epoch), &snapshot).await?;
+            self.load_reservations((primary.id, epoch), &versioned).await?;
         }
-        let mut state = snapshot.state;
+        let mut state = versioned.state;
         // An empty replica proves that a segment is unwritten only if it would suffice to open the segment.
         let (volume, mut all_reached) = (volume_at_epoch(&state, primary)?, reached.clone());
         all_reached.extend(primary.unwritten.reached(&state, volume, locations));
@@ -189,9 +189,9 @@ impl<E: Environment> Agent<E> {
         primary: &PrimaryVolume,
         reached: &ReachedReplicas,
     ) -> Result<(Vec<InSyncChange>, Arc<InSyncSets>), AgentError> {
-        let snapshot = self.env.read().await?;
-        let volume = volume_at_epoch(&snapshot.state, primary)?;
-        self.save_records(&snapshot, [primary.id]).await?;
+        let versioned = self.env.read().await?;
+        let volume = volume_at_epoch(&versioned.state, primary)?;
+        self.save_records(&versioned, [primary.id]).await?;
         let sets = primary
             .unwritten
             .others(volume)

@@ -137,10 +137,10 @@ impl<E: Environment> Agent<E> {
         let primary_epoch = primary.epoch;
         self.commit(Command::ReplaceUnwrittenSets { volume: id, primary: self.local, primary_epoch, sets })
             .await?;
-        let snapshot = self.env.read().await?;
-        let volume = volume_at_epoch(&snapshot.state, primary)?;
+        let versioned = self.env.read().await?;
+        let volume = volume_at_epoch(&versioned.state, primary)?;
         // As for any in-sync set, persist it before a write depends on it (PROTOCOL R10).
-        self.save_records(&snapshot, [id]).await?;
+        self.save_records(&versioned, [id]).await?;
         primary.unwritten.refresh(volume);
         primary.unwritten.in_doubt.retain(|index| !changed.contains(index));
         Ok(())

@@ -12,7 +12,7 @@ use ashlar_volume::state::{State as NodeState, VolumeRecord};
 use uuid::Uuid;
 
 use crate::agent::Agent;
-use crate::environment::{ControlError, Environment, Snapshot};
+use crate::environment::{ControlError, Environment, VersionedState};
 use crate::error::AgentError;
 
 /// Approximate number of segments and snapshots per report command. Each takes a few hundred bytes.
@@ -57,7 +57,7 @@ impl<E: Environment> Agent<E> {
     /// ones.
     pub(crate) async fn save_records(
         &self,
-        Snapshot { revision, state }: &Snapshot,
+        VersionedState { revision, state }: &VersionedState,
         volumes: impl IntoIterator<Item = VolumeId>,
     ) -> Result<(), AgentError> {
         let (local, as_of) = (self.engine.state()?, (revision.incarnation, revision.revision));
@@ -93,8 +93,8 @@ impl<E: Environment> Agent<E> {
 
     /// Persists the current revision, so that a rollback of the state directory is detected even if no volume changed.
     pub(crate) async fn save_revision(&self) {
-        let Ok(snapshot) = self.env.read_local().await else { return };
-        let observed = Some((snapshot.revision.incarnation, snapshot.revision.revision));
+        let Ok(versioned) = self.env.read_local().await else { return };
+        let observed = Some((versioned.revision.incarnation, versioned.revision.revision));
         if self.engine.state().is_ok_and(|local| local.observed_revision != observed) {
             // The metadata store logs write errors, and the next round tries again.
             let _ = self.engine.metadata().update(move |local| local.observed_revision = observed).await;

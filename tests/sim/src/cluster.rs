@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use ashlar_agent::{
     Agent, AgentRequest, ConnectedHosts, ControlError, Environment, Export, ExportError, NodeInfo, OpenScope,
-    RemoteReplicas, Snapshot,
+    RemoteReplicas, VersionedState,
 };
 use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId, StartToken, VolumeId};
@@ -168,7 +168,7 @@ pub(crate) struct Cluster {
     pub(crate) settings: ClusterSettings,
     machines: RefCell<Vec<Rc<Machine>>>,
     /// The newest state that any member has applied.
-    latest: RefCell<Snapshot>,
+    latest: RefCell<VersionedState>,
     /// The instances that are no longer running.
     ended: RefCell<BTreeMap<Instance, Ending>>,
 }
@@ -176,7 +176,7 @@ pub(crate) struct Cluster {
 impl Cluster {
     pub(crate) fn new(simulation: &Simulation, settings: ClusterSettings) -> Rc<Self> {
         let world = simulation.world();
-        let latest = Snapshot { revision: Revision::default(), state: State::new(new_id(&world)) };
+        let latest = VersionedState { revision: Revision::default(), state: State::new(new_id(&world)) };
         Rc::new(Self {
             simulation: simulation.clone(),
             world,
@@ -228,12 +228,12 @@ impl Cluster {
         self.processes().into_iter().filter(|process| term(process).is_some()).max_by_key(term)
     }
 
-    pub(crate) fn snapshot(&self) -> Snapshot {
+    pub(crate) fn versioned_state(&self) -> VersionedState {
         self.latest.borrow().clone()
     }
 
     pub(crate) fn state(&self) -> State {
-        self.snapshot().state
+        self.versioned_state().state
     }
 
     pub(crate) fn is_volatile(&self) -> bool {
@@ -302,7 +302,7 @@ impl Cluster {
 
     /// Discards every member and makes `founder` the only member of a new or restored control plane. All other machines
     /// join it by themselves.
-    pub(crate) fn bootstrap(&self, founder: &Machine, backup: Option<Snapshot>) {
+    pub(crate) fn bootstrap(&self, founder: &Machine, backup: Option<VersionedState>) {
         self.processes().iter().for_each(|process| process.environment.raft.stop());
         for machine in self.machines.borrow().iter() {
             drop((machine.identity.take(), machine.raft.take()));
@@ -321,11 +321,12 @@ impl Cluster {
             state.last_member = id;
             state.members.insert(id, founder.as_member(&self.network));
         }
-        let incarnation = self.snapshot().revision.incarnation + 1;
+        let incarnation = self.versioned_state().revision.incarnation + 1;
         let identity = Identity { cluster: state.cluster, incarnation, id, disk: founder.disk.get() };
         bootstrap_from_state(&mut *founder.raft.borrow_mut(), identity, &state).expect("bootstrap member");
         founder.identity.set(Some(identity));
-        self.latest.replace(Snapshot { revision: Revision { incarnation, revision: state.revision }, state });
+        self.latest
+            .replace(VersionedState { revision: Revision { incarnation, revision: state.revision }, state });
     }
 
     /// Starts a machine's process unless it is running. The number of cores can change with every start.
@@ -441,7 +442,7 @@ impl Cluster {
                 return None;
             }
             environment.raft.submit(|member| member.change_members(&MemberChange::Add(vec![new])).ok()).await;
-            let state = environment.raft.snapshot()?.state;
+            let state = environment.raft.versioned_state()?.state;
             let (&id, _) = state.members.iter().find(|(_, member)| member.disk == disk)?;
             Some(Identity { id, disk, ..identity })
         };
@@ -455,7 +456,7 @@ impl Cluster {
     async fn announce_address(self: Rc<Self>, machine: Rc<Machine>, environment: SimEnvironment) {
         let mut seen = None;
         loop {
-            let Snapshot { revision, state } = environment.wait_for_change(seen.take()).await;
+            let VersionedState { revision, state } = environment.wait_for_change(seen.take()).await;
             let ControlMember { disk, address } = machine.as_member(&self.network);
             match state.members.iter().find(|(_, known)| known.disk == disk && known.address != address) {
                 Some((&member, _)) => {
@@ -510,7 +511,7 @@ impl Cluster {
         if revision <= self.latest.borrow().revision || !state.members.contains_key(&member.identity().id) {
             return;
         }
-        let previous = self.snapshot();
+        let previous = self.versioned_state();
         if let Err(violation) = state.check_invariants() {
             self.simulation.fail(violation);
         }
@@ -519,7 +520,7 @@ impl Cluster {
             self.simulation.note(format!("committed: {}", describe(state, id)));
             self.changed.notify_all();
         }
-        self.latest.replace(Snapshot { revision, state: state.clone() });
+        self.latest.replace(VersionedState { revision, state: state.clone() });
         self.update_histories();
     }
 
@@ -640,19 +641,19 @@ impl Environment for SimEnvironment {
         self.raft.member().map(|member| member.identity())
     }
 
-    async fn read_local(&self) -> Result<Snapshot, ControlError> {
-        let snapshot = self.raft.snapshot().ok_or(ControlError::NotInCluster);
+    async fn read_local(&self) -> Result<VersionedState, ControlError> {
+        let versioned = self.raft.versioned_state().ok_or(ControlError::NotInCluster);
         self.world.yield_now().await;
-        snapshot
+        versioned
     }
 
-    async fn wait_for_change(&self, seen: Option<Revision>) -> Snapshot {
-        let snapshot = self.raft.wait_for_change(seen).await;
+    async fn wait_for_change(&self, seen: Option<Revision>) -> VersionedState {
+        let versioned = self.raft.wait_for_change(seen).await;
         wait_until(&self.world, || self.cluster().frozen_machine.get() != Some(self.machine)).await;
-        snapshot
+        versioned
     }
 
-    async fn read(&self) -> Result<Snapshot, ControlError> {
+    async fn read(&self) -> Result<VersionedState, ControlError> {
         match self.raft.submit(|member| Some(member.read())).await {
             Some(Completion::ReadReady) => self.read_local().await,
             Some(_) => Err(ControlError::Unavailable("no quorum".to_owned())),

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_agent::{Agent, Environment, Snapshot};
+use ashlar_agent::{Agent, Environment, VersionedState};
 use ashlar_control::ids::{DeviceId, IdGenerator, NodeId, PoolId, VolumeId};
 use ashlar_control::membership::{RemovalStep, check_removal, next_removal_step};
 use ashlar_control::operator::{self, NewVolume, Request, VolumeUpdate};
@@ -51,7 +51,7 @@ pub(crate) struct Operator {
     is_removing: Cell<bool>,
     /// The machine whose pool is being moved. A drive added to that pool would block its import.
     pub(crate) moving_from: Cell<Option<usize>>,
-    backup: RefCell<Option<Snapshot>>,
+    backup: RefCell<Option<VersionedState>>,
 }
 
 impl Operator {
@@ -284,7 +284,7 @@ impl Operator {
                 .for_each(|history| history.may_be_deleted |= history.served_epoch == 0);
             self.cluster.bootstrap(&founder, Some(backup));
         } else if !self.is_removing.get() && !self.is_recovering() {
-            self.backup.replace(Some(self.cluster.snapshot()));
+            self.backup.replace(Some(self.cluster.versioned_state()));
         }
     }
 
@@ -292,7 +292,7 @@ impl Operator {
     pub(crate) async fn view<T>(&self, query: impl Fn(ClusterView<'_>) -> T) -> T {
         loop {
             if let Some(leader) = self.cluster.leader()
-                && let Ok(Snapshot { state, .. }) = leader.environment.read().await
+                && let Ok(VersionedState { state, .. }) = leader.environment.read().await
                 && let Some(live_nodes) =
                     leader.environment.raft.member().and_then(|member| member.live_nodes())
             {

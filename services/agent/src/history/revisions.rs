@@ -16,7 +16,7 @@ use futures_util::future::join_all;
 use super::{Session, store_layer};
 use crate::agent::Agent;
 use crate::agent_request::Operation;
-use crate::environment::{Environment, Snapshot};
+use crate::environment::{Environment, VersionedState};
 use crate::error::AgentError;
 use crate::open_history::CommittedHistory;
 
@@ -74,7 +74,7 @@ impl<E: Environment> Agent<E> {
         id: VolumeId,
         incarnation: u64,
         revision: u64,
-    ) -> Result<Snapshot, AgentError> {
+    ) -> Result<VersionedState, AgentError> {
         let mut current = self.env.read_local().await?;
         while current.revision.incarnation != incarnation
             || current.state.volumes.get(&id).is_none_or(|volume| volume.history.revision < revision)
@@ -86,7 +86,11 @@ impl<E: Environment> Agent<E> {
 
     /// Allows layers on this node, and persists a volume's record in the state directory and on the devices.
     /// Aborts a pending snapshot if the backup does not fit (SNAPSHOTS F8).
-    pub(super) async fn persist_history(&self, current: &Snapshot, id: VolumeId) -> Result<(), AgentError> {
+    pub(super) async fn persist_history(
+        &self,
+        current: &VersionedState,
+        id: VolumeId,
+    ) -> Result<(), AgentError> {
         self.enter_cluster(current.state.cluster).await?;
         self.engine.enable_layers().await?;
         if self.bug(Bug::AgentSkipsHistoryRecord) {
@@ -115,7 +119,7 @@ impl<E: Environment> Agent<E> {
     /// Has this node and `nodes` persist the history of `volume`. Returns the errors of those that failed.
     async fn distribute_history(
         &self,
-        current: &Snapshot,
+        current: &VersionedState,
         (id, volume): (VolumeId, &Volume),
         mut nodes: BTreeSet<NodeId>,
     ) -> BTreeMap<NodeId, AgentError> {
@@ -132,7 +136,7 @@ impl<E: Environment> Agent<E> {
     /// longer count as reached.
     pub(crate) async fn distribute_initial_history(
         &self,
-        current: &Snapshot,
+        current: &VersionedState,
         (id, volume): (VolumeId, &Volume),
         reached: &mut ReachedReplicas,
     ) -> Result<(), AgentError> {

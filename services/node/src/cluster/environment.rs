@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use ashlar_agent::{
     AgentRequest, ConnectedHosts, ControlError, Environment, Export, ExportError, OpenScope, RemoteReplicas,
-    Snapshot,
+    VersionedState,
 };
 use ashlar_control::Command;
 use ashlar_control::apply::{Outcome, Rejection};
@@ -56,10 +56,10 @@ impl NodeEnvironment {
     async fn snapshot(
         &self,
         read: impl Future<Output = Result<State, Status>>,
-    ) -> Result<Snapshot, ControlError> {
+    ) -> Result<VersionedState, ControlError> {
         let incarnation = self.identity().ok_or(ControlError::NotInCluster)?.incarnation;
         let state = read.await.map_err(control_error)?;
-        Ok(Snapshot { revision: Revision { incarnation, revision: state.revision }, state })
+        Ok(VersionedState { revision: Revision { incarnation, revision: state.revision }, state })
     }
 }
 
@@ -70,23 +70,23 @@ impl Environment for NodeEnvironment {
         self.plane.identity()
     }
 
-    async fn read_local(&self) -> Result<Snapshot, ControlError> {
+    async fn read_local(&self) -> Result<VersionedState, ControlError> {
         self.snapshot(self.plane.read_local(State::clone)).await
     }
 
-    async fn wait_for_change(&self, seen: Option<Revision>) -> Snapshot {
+    async fn wait_for_change(&self, seen: Option<Revision>) -> VersionedState {
         loop {
             // Sleeping first batches the changes of a busy cluster.
             tokio::time::sleep(POLL_INTERVAL).await;
             if let Some((revision, state)) = self.plane.state_if_changed(seen).await {
                 // The agent exports volumes only from these snapshots.
                 self.discovery_keys.update(revision, &state).await;
-                return Snapshot { revision, state };
+                return VersionedState { revision, state };
             }
         }
     }
 
-    async fn read(&self) -> Result<Snapshot, ControlError> {
+    async fn read(&self) -> Result<VersionedState, ControlError> {
         self.snapshot(self.plane.read(State::clone)).await
     }
 

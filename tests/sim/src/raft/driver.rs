@@ -3,7 +3,7 @@
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::BTreeMap;
 
-use ashlar_agent::Snapshot;
+use ashlar_agent::VersionedState;
 use ashlar_control::ids::{MemberId, NodeId};
 use ashlar_control::leader::Reconcilers;
 use ashlar_control::raft::{AddressBook, Completion, Envelope, FatalError, Member, TICK, Ticket};
@@ -40,17 +40,18 @@ impl RaftDriver {
         Ref::filter_map(self.member.borrow(), Option::as_ref).ok()
     }
 
-    pub(crate) fn snapshot(&self) -> Option<Snapshot> {
-        self.member().map(|member| Snapshot { revision: revision(&member), state: member.state().clone() })
+    pub(crate) fn versioned_state(&self) -> Option<VersionedState> {
+        self.member()
+            .map(|member| VersionedState { revision: revision(&member), state: member.state().clone() })
     }
 
     /// Waits until the member has received the state and its revision differs from `seen`.
-    pub(crate) async fn wait_for_change(&self, seen: Option<Revision>) -> Snapshot {
+    pub(crate) async fn wait_for_change(&self, seen: Option<Revision>) -> VersionedState {
         loop {
             if self.revision.get().is_some_and(|revision| Some(revision) != seen)
-                && let Some(snapshot) = self.snapshot()
+                && let Some(versioned) = self.versioned_state()
             {
-                return snapshot;
+                return versioned;
             }
             self.revision_changed.notified().await;
         }

@@ -108,7 +108,7 @@ pub(super) async fn deleted_volume_is_freed_after_restore(h: &Harness) {
     let [primary, from, to] = h.roles().await;
     h.write(primary, 0).await;
     h.sleep_ms(1_000).await;
-    let (backup, drives) = (h.cluster.snapshot(), move_drives(h, from, to).await);
+    let (backup, drives) = (h.cluster.versioned_state(), move_drives(h, from, to).await);
     h.start(from);
     h.cluster.bootstrap(&h.cluster.machine(primary), Some(backup));
     h.wait("the adoption", || {
@@ -159,7 +159,7 @@ pub(super) async fn drive_is_added_before_pool_is_released(h: &Harness) {
 /// A control plane that is restored from before an import learns the pool's new owner.
 pub(super) async fn restore_after_import(h: &Harness) {
     let [from, to] = h.roles().await;
-    let backup = h.cluster.snapshot();
+    let backup = h.cluster.versioned_state();
     import(h, to, &move_drives(h, from, to).await).await;
     h.write(h.primary().await, 0).await;
     h.settle().await;

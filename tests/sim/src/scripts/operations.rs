@@ -75,7 +75,7 @@ pub(super) async fn all_addresses_change(h: &Harness) {
 pub(super) async fn seed_leads_to_new_member(h: &Harness) {
     let voters = || Some(h.cluster.leader()?.environment.raft.member()?.voters().len());
     h.kill(0);
-    h.cluster.bootstrap(&h.cluster.machine(1), Some(h.cluster.snapshot()));
+    h.cluster.bootstrap(&h.cluster.machine(1), Some(h.cluster.versioned_state()));
     h.wait("three voters", || voters() == Some(3)).await;
     h.start(0);
     h.wait("the join", || h.cluster.machine(0).identity.get().is_some()).await;

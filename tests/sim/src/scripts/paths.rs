@@ -165,7 +165,7 @@ pub(super) async fn move_without_replica(h: &Harness) {
 
 /// Only a primary without a replica knows that a replica is stale, and it reports last after a restore.
 pub(super) async fn restore_waits_for_primary(h: &Harness) {
-    let (backup, [current, stale, primary]) = (h.cluster.snapshot(), h.roles().await);
+    let (backup, [current, stale, primary]) = (h.cluster.versioned_state(), h.roles().await);
     h.switch_over(primary).await;
     h.cluster.control_blocked.borrow_mut().insert(current);
     h.make_stale(stale).await;
@@ -183,7 +183,7 @@ pub(super) async fn restore_waits_for_primary(h: &Harness) {
 /// A node with a path but no record reports first to a control plane whose backup predates the volume (CONTROL C13).
 pub(super) async fn path_survives_restore(h: &Harness) {
     let (mut backup, volume, [primary, drained, spare]) =
-        (h.cluster.snapshot(), h.volume_id(), h.roles().await);
+        (h.cluster.versioned_state(), h.volume_id(), h.roles().await);
     backup.state.volumes.remove(&volume);
     for pool in h.volume().pools() {
         backup.state.pools.get_mut(&pool).expect("pool exists").provisioned_bytes = 0;

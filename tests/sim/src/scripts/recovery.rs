@@ -1,6 +1,6 @@
 //! Disaster recovery (PROTOCOL R10, CONTROL C13).
 
-use ashlar_agent::Snapshot;
+use ashlar_agent::VersionedState;
 use ashlar_control::Command;
 use ashlar_control::backup::Backup;
 use ashlar_control::operator::{Request, VolumeUpdate};
@@ -10,7 +10,7 @@ use crate::harness::Harness;
 
 /// The control plane is restored after a resize, before any node has created the new segment.
 pub(super) async fn restore_after_resize(h: &Harness) {
-    let backup = h.cluster.snapshot();
+    let backup = h.cluster.versioned_state();
     h.delay(|command| matches!(command, Command::ChangePrimaries { .. }));
     h.grow().await;
     h.wait_for_delayed().await;
@@ -24,7 +24,7 @@ pub(super) async fn restore_after_resize(h: &Harness) {
 
 /// The backup lists a replica as in sync that has missed writes since.
 pub(super) async fn restore_after_replica_failure(h: &Harness) {
-    let (backup, [primary, stale]) = (h.cluster.snapshot(), h.roles().await);
+    let (backup, [primary, stale]) = (h.cluster.versioned_state(), h.roles().await);
     h.make_stale(stale).await;
     h.drive(primary, 0).device.fail();
     h.cluster.bootstrap(&h.cluster.machine(primary), Some(backup));
@@ -35,7 +35,7 @@ pub(super) async fn restore_after_replica_failure(h: &Harness) {
 
 /// The backup lists a volume that has been deleted since, and of which only a stale replica is left.
 pub(super) async fn restore_after_deletion(h: &Harness) {
-    let (backup, volume, [primary, stale]) = (h.cluster.snapshot(), h.volume_id(), h.roles().await);
+    let (backup, volume, [primary, stale]) = (h.cluster.versioned_state(), h.volume_id(), h.roles().await);
     h.make_stale(stale).await;
     h.cluster.history(volume).may_be_deleted = true;
     h.execute(Request::DeleteVolume { volume }).await;
@@ -54,7 +54,7 @@ pub(super) async fn restore_after_deletion(h: &Harness) {
 /// A restore undoes a deletion after the primary has closed the volume, but before the replicas are freed.
 pub(super) async fn restore_revives_closed_volume(h: &Harness) {
     let (primary, volume) = (h.primary().await, h.volume_id());
-    let (backup, epoch) = (h.cluster.snapshot(), h.volume().primary_epoch);
+    let (backup, epoch) = (h.cluster.versioned_state(), h.volume().primary_epoch);
     let process = h.cluster.machine(primary).process().expect("primary is running");
     let open_epoch = || process.agent.get().and_then(|agent| agent.open_epoch(volume));
     h.cluster.history(volume).may_be_deleted = true;
@@ -74,7 +74,7 @@ pub(super) async fn restore_revives_closed_volume(h: &Harness) {
 
 /// A volume is adopted and deleted before a node reports a replica that was removed after the backup.
 pub(super) async fn deletion_before_last_report(h: &Harness) {
-    let (backup, volume, [primary, stale]) = (h.cluster.snapshot(), h.volume_id(), h.roles().await);
+    let (backup, volume, [primary, stale]) = (h.cluster.versioned_state(), h.volume_id(), h.roles().await);
     h.make_stale(stale).await;
     let update = VolumeUpdate { replica_count: Some(1), ..VolumeUpdate::default() };
     h.execute(Request::UpdateVolume { volume, update }).await;
@@ -95,7 +95,7 @@ pub(super) async fn deletion_before_last_report(h: &Harness) {
 
 /// A replica node is destroyed along with the control plane. The volume is adopted once the node is marked lost.
 pub(super) async fn mark_node_lost(h: &Harness) {
-    let (backup, [first, second, spare]) = (h.cluster.snapshot(), h.roles().await);
+    let (backup, [first, second, spare]) = (h.cluster.versioned_state(), h.roles().await);
     h.switch_over(second).await;
     h.burst(300).await;
     let lost = *h.random().pick(&[first, second]);
@@ -148,5 +148,5 @@ pub(super) async fn reinstall_and_recover(h: &Harness, founder: usize) {
     let Backup { incarnation, state } =
         Backup::decode(roster().unwrap_or_default().as_bytes()).expect("decode roster");
     let revision = Revision { incarnation, revision: state.revision };
-    h.cluster.bootstrap(&founder, Some(Snapshot { revision, state }));
+    h.cluster.bootstrap(&founder, Some(VersionedState { revision, state }));
 }

@@ -247,7 +247,7 @@ pub(super) async fn reservation_without_quorum(h: &Harness) {
 
 /// A reservation outlasts the loss of all power and of the control plane, until an operator clears it.
 pub(super) async fn reservation_survives_outages(h: &Harness) {
-    let backup = h.cluster.snapshot();
+    let backup = h.cluster.versioned_state();
     acquire(h, A).await;
     for restored in [None, Some(backup)] {
         h.cluster.machines().iter().for_each(|machine| h.cluster.cut_power(machine));

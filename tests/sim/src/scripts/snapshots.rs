@@ -255,7 +255,7 @@ pub(super) async fn reclamation_retries_after_bad_read(h: &Harness) {
 
 /// A volume is reverted back and forth, and the control plane is restored to before its first snapshot (CONTROL C37).
 pub(super) async fn restore_after_reverts(h: &Harness) {
-    let backup = h.cluster.snapshot();
+    let backup = h.cluster.versioned_state();
     h.overwrite().await;
     let older = h.snapshot().await;
     h.overwrite().await;
@@ -272,7 +272,7 @@ pub(super) async fn restore_lists_replaced_record(h: &Harness) {
     h.overwrite().await;
     let first = h.snapshot().await;
     h.revert(first).await;
-    let (backup, replaced) = (h.cluster.snapshot(), h.volume_id());
+    let (backup, replaced) = (h.cluster.versioned_state(), h.volume_id());
     for _ in 0..2 {
         h.overwrite().await;
         h.revert(first).await;
@@ -290,7 +290,7 @@ pub(super) async fn restore_lists_replaced_record(h: &Harness) {
 
 /// The control plane and all state directories are lost at the moment when a snapshot becomes ready (CONTROL C39).
 pub(super) async fn restore_keeps_ready_snapshot(h: &Harness) {
-    let backup = h.cluster.snapshot();
+    let backup = h.cluster.versioned_state();
     h.overwrite().await;
     let snapshot = h.snapshot().await;
     if h.random().coin() {
@@ -315,7 +315,7 @@ pub(super) async fn restore_after_snapshot_deletion(h: &Harness) {
     let snapshot = h.snapshot().await;
     h.overwrite().await;
     h.settle().await;
-    let (backup, node) = (h.cluster.snapshot(), h.node_id(primary));
+    let (backup, node) = (h.cluster.versioned_state(), h.node_id(primary));
     h.cluster.frozen_machine.set(Some(lagging));
     h.delete_snapshot(snapshot).await;
     // Long enough to reclaim, which a correct primary need not do while the node lags.
