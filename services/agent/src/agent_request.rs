@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ashlar_control::ids::{NodeId, SnapshotId, VolumeId};
+use ashlar_control::state::AbortCause;
 use serde::{Deserialize, Serialize};
 
 /// How long a cut waits for a volume to open and for its history to be persisted. Covers the removal of a dead replica.
@@ -54,6 +55,23 @@ impl Operation {
             Self::PersistHistory { .. } | Self::Cut { .. } => SHORT_TIMEOUT,
             Self::Verify { .. } => VERIFY_TIMEOUT,
         }
+    }
+}
+
+/// An [`AgentRequest`] has failed on its recipient or on the way.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct CallError {
+    /// What the failure means for a snapshot that is being taken.
+    pub cause: AbortCause,
+    /// The error of the transport or of the recipient.
+    pub message: String,
+}
+
+impl CallError {
+    /// Returns the error for a request that got no response.
+    pub fn unreachable(message: impl ToString) -> Self {
+        Self { cause: AbortCause::Unreachable, message: message.to_string() }
     }
 }
 

@@ -16,7 +16,7 @@ use ashlar_nvme::reservation::{Effects, Reservations};
 use ashlar_replication::ReplicaId;
 use ashlar_volume::{OpenedReplicas, Platform};
 
-use crate::agent_request::AgentRequest;
+use crate::agent_request::{AgentRequest, CallError};
 
 /// A control plane request failed. A failed proposal may still be committed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -123,9 +123,9 @@ pub trait Environment: 'static {
         scope: OpenScope,
     ) -> impl Future<Output = Option<RemoteReplicas>>;
 
-    /// Calls `Agent::serve_agent` on the node at `address`. Returns a description of any failure. The agent applies the
-    /// timeout.
-    fn call_agent(&self, address: &str, request: AgentRequest) -> impl Future<Output = Result<(), String>>;
+    /// Calls `Agent::serve_agent` on the node at `address`. The agent applies the timeout.
+    fn call_agent(&self, address: &str, request: AgentRequest)
+    -> impl Future<Output = Result<(), CallError>>;
 
     /// Resolves a peer address.
     fn resolve(&self, address: &str) -> impl Future<Output = Option<SocketAddr>>;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use ashlar_control::apply::Rejection;
 use ashlar_control::ids::NodeId;
 use ashlar_control::operator::PlanError;
+use ashlar_control::state::AbortCause;
 use ashlar_control::takeover::TakeoverBlocked;
 use ashlar_replication::{LayoutError, SnapshotError, VolumeError};
 use ashlar_volume::data_core::CoreError;
@@ -14,6 +15,7 @@ use ashlar_volume::state::StateError;
 use ashlar_volume::{CoreStopped, EngineError, MoveError};
 use uuid::Uuid;
 
+use crate::agent_request::CallError;
 use crate::environment::{ControlError, ExportError};
 
 /// A failed reconciliation or request.
@@ -70,7 +72,7 @@ pub enum AgentError {
         /// The node's name.
         node: String,
         /// The error of the transport or of that node.
-        cause: String,
+        cause: CallError,
     },
     /// A request was addressed to a node whose address this one has taken over.
     #[error("node {0} is no longer at this address")]
@@ -111,6 +113,21 @@ pub enum AgentError {
     /// The node is shutting down.
     #[error("the node is stopping")]
     Stopped,
+}
+
+impl AgentError {
+    /// Returns why a snapshot is aborted if taking it fails with this error.
+    pub fn abort_cause(&self) -> AbortCause {
+        match self {
+            Self::Remote { cause, .. } => cause.cause,
+            Self::WrongRecipient(_) => AbortCause::Unreachable,
+            Self::TimedOut(_) => AbortCause::TimedOut,
+            Self::NotPrimary | Self::Superseded | Self::Stopped => AbortCause::PrimaryChanged,
+            Self::Snapshot(SnapshotError::Refused { .. }) => AbortCause::PauseExpired,
+            Self::Snapshot(SnapshotError::Shard(_)) | Self::Volume(_) => AbortCause::IoError,
+            _ => AbortCause::Failed,
+        }
+    }
 }
 
 impl From<CoreStopped> for AgentError {

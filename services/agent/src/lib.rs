@@ -78,7 +78,7 @@ mod volume_reconciler;
 mod volume_records;
 
 pub use agent::{Agent, NodeInfo};
-pub use agent_request::AgentRequest;
+pub use agent_request::{AgentRequest, CallError};
 pub use ashlar_replication::ReplicaId;
 pub use environment::{
     ConnectedHosts, ControlError, Environment, Export, ExportError, OpenScope, RemoteReplicas, VersionedState,

@@ -1,7 +1,8 @@
 //! Conversions between internal values and their gRPC form.
 
-use ashlar_agent::{AgentError, ControlError, ImportError, RebuildBlocker};
+use ashlar_agent::{AgentError, CallError, ControlError, ImportError, RebuildBlocker};
 use ashlar_control::ids::VolumeId;
+use ashlar_control::state::AbortCause;
 use ashlar_proto::reason::Reason;
 use ashlar_volume::EngineError;
 use prost_types::Timestamp;
@@ -54,4 +55,38 @@ pub(crate) fn page_size(requested: u32, max: usize) -> usize {
 
 pub(crate) fn timestamp(seconds: u64) -> Timestamp {
     Timestamp { seconds: i64::try_from(seconds).unwrap_or(i64::MAX), nanos: 0 }
+}
+
+/// The metadata key for [`CallError::cause`].
+const ABORT_CAUSE_KEY: &str = "ashlar-abort-cause";
+
+/// Converts the failure of another agent's request for its way back.
+pub(crate) fn call_status(error: &AgentError) -> Status {
+    let mut status = Reason::NotReady.status(error.to_string());
+    if let Some(cause) = serde_json::to_string(&error.abort_cause()).ok().and_then(|text| text.parse().ok()) {
+        status.metadata_mut().insert(ABORT_CAUSE_KEY, cause);
+    }
+    status
+}
+
+/// Converts the status of a failed call to another agent. An older version sends no cause.
+pub fn call_error(status: &Status) -> CallError {
+    let sent = status
+        .metadata()
+        .get(ABORT_CAUSE_KEY)
+        .and_then(|cause| serde_json::from_slice(cause.as_bytes()).ok());
+    let default = Reason::from_status(status).map_or(AbortCause::Unreachable, |_| AbortCause::Failed);
+    CallError { cause: sent.unwrap_or(default), message: status.message().to_owned() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn abort_cause_survives_a_call_between_agents() {
+        assert_eq!(call_error(&call_status(&AgentError::NotPrimary)).cause, AbortCause::PrimaryChanged);
+        assert_eq!(call_error(&Reason::NotReady.status("old")).cause, AbortCause::Failed);
+        assert_eq!(call_error(&Status::unavailable("refused")).cause, AbortCause::Unreachable);
+    }
 }

@@ -67,6 +67,7 @@ mod volumes;
 
 pub use audit::AUDIT_TARGET;
 pub use context::Api;
+pub use convert::call_error;
 pub use device_format::{PrepareError, format_unowned};
 pub use request_metrics::{RequestCounts, RequestMetrics};
 pub use server::{Listeners, listen, serve};

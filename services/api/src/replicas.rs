@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
 use crate::context::Api;
-use crate::convert::{to_status, volume_id};
+use crate::convert::{call_status, to_status, volume_id};
 
 impl Api {
     /// Returns why a revoked host might still write to the volume, or `None` if it cannot.
@@ -82,7 +82,7 @@ impl ReplicaService for Api {
         self.check_caller(request.metadata()).await?;
         let request = serde_json::from_slice(&request.get_ref().request)
             .map_err(|error| Reason::InvalidField.status(format!("invalid request: {error}")))?;
-        self.agent.serve_agent(request).await.map_err(|error| Reason::NotReady.status(error.to_string()))?;
+        self.agent.serve_agent(request).await.map_err(|error| call_status(&error))?;
         Ok(Response::new(CallAgentResponse {}))
     }
 

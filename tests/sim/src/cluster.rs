@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_agent::{
-    Agent, AgentRequest, ConnectedHosts, ControlError, Environment, Export, ExportError, NodeInfo, OpenScope,
-    RemoteReplicas, VersionedState,
+    Agent, AgentRequest, CallError, ConnectedHosts, ControlError, Environment, Export, ExportError, NodeInfo,
+    OpenScope, RemoteReplicas, VersionedState,
 };
 use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId, StartToken, VolumeId};
@@ -730,15 +730,16 @@ impl Environment for SimEnvironment {
         response
     }
 
-    async fn call_agent(&self, address: &str, request: AgentRequest) -> Result<(), String> {
+    async fn call_agent(&self, address: &str, request: AgentRequest) -> Result<(), CallError> {
         let handler = async move |process: Rc<Process>| {
-            Some(process.agent.get()?.serve_agent(request).await.map_err(|error| error.to_string()))
+            let result = process.agent.get()?.serve_agent(request).await;
+            Some(result.map_err(|error| CallError { cause: error.abort_cause(), message: error.to_string() }))
         };
         let call = async {
             let to = self.cluster().network.resolve(self.resolve(address).await?.port().into())?;
             self.cluster().call((self.machine, to), handler).await
         };
-        call.await.unwrap_or_else(|| Err("connection failed".to_owned()))
+        call.await.unwrap_or_else(|| Err(CallError::unreachable("connection failed")))
     }
 
     async fn resolve(&self, address: &str) -> Option<SocketAddr> {

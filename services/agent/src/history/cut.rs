@@ -97,7 +97,9 @@ impl<E: Environment> Session<'_, E> {
             }
             Err(error) => {
                 tracing::warn!(volume = %self.history.committed().name, %error, "failed to take snapshot; aborting it");
-                SnapshotChange::Abort { volume: self.id, layer, cause: AbortCause::Failed }
+                let level = self.agent.env.read_local().await?.state.feature_level;
+                let cause = Some(error.abort_cause()).filter(|cause| cause.required_level() <= level);
+                SnapshotChange::Abort { volume: self.id, layer, cause: cause.unwrap_or(AbortCause::Failed) }
             }
         };
         if !is_over(&self.history) {

@@ -5,7 +5,7 @@ use ashlar_control::state::State;
 
 use super::Session;
 use crate::agent::Agent;
-use crate::agent_request::{AgentRequest, Operation};
+use crate::agent_request::{AgentRequest, CallError, Operation};
 use crate::environment::Environment;
 use crate::error::AgentError;
 
@@ -49,8 +49,9 @@ impl<E: Environment> Agent<E> {
             return self.serve_agent(request).await;
         }
         let failed = |cause| AgentError::Remote { node: state.node_name(node), cause };
-        let address = state.address(node).ok_or_else(|| failed("it has no address".to_owned()))?;
+        let address =
+            state.address(node).ok_or_else(|| failed(CallError::unreachable("it has no address")))?;
         let response = self.timeout(limit, self.env.call_agent(&address, request)).await;
-        response.unwrap_or_else(|| Err(AgentError::TimedOut(limit).to_string())).map_err(failed)
+        response.unwrap_or_else(|| Err(CallError::unreachable(AgentError::TimedOut(limit)))).map_err(failed)
     }
 }

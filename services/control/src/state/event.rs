@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::{ConditionKey, Device, IntegrityEvent, SchedulingState, State, Volume};
+use crate::feature_level::FeatureLevel;
 use crate::ids::{DeviceId, NodeId, PoolId, VolumeId};
 
 /// Number of events retained (about 2 MB). The oldest are dropped first.
@@ -234,6 +235,22 @@ pub enum AbortCause {
     Recovery,
     /// The state of a node no longer fits the backup on any of its devices (SNAPSHOTS F8).
     BackupTooLarge,
+    /// The primaries could not all switch layers before writes had to resume (SNAPSHOTS H2).
+    PauseExpired,
+    /// The primary of another volume of the group did not respond.
+    Unreachable,
+    /// The replicas could not be flushed or verified.
+    IoError,
+}
+
+impl AbortCause {
+    /// Returns the lowest feature level at which the cause may be proposed.
+    pub fn required_level(self) -> FeatureLevel {
+        match self {
+            Self::PauseExpired | Self::Unreachable | Self::IoError => FeatureLevel::INTEGRITY,
+            _ => FeatureLevel::SNAPSHOTS,
+        }
+    }
 }
 
 impl fmt::Display for SnapshotEvent {
@@ -246,6 +263,9 @@ impl fmt::Display for SnapshotEvent {
             Self::Aborted(AbortCause::Deleted) => "was aborted by a deletion or a revert",
             Self::Aborted(AbortCause::TimedOut) => "was aborted: it did not become ready in time",
             Self::Aborted(AbortCause::Recovery) => "was aborted: the control plane was restored or recovered",
+            Self::Aborted(AbortCause::PauseExpired) => "was aborted: writes could not be paused for long enough",
+            Self::Aborted(AbortCause::Unreachable) => "was aborted: the primary of another volume did not respond",
+            Self::Aborted(AbortCause::IoError) => "was aborted: its replicas could not be flushed or verified",
             Self::Aborted(AbortCause::BackupTooLarge) => {
                 "was aborted: a node's metadata is too large to back up on its devices; delete snapshots or volumes"
             }

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_agent::{
-    AgentRequest, ConnectedHosts, ControlError, Environment, Export, ExportError, OpenScope, RemoteReplicas,
-    VersionedState,
+    AgentRequest, CallError, ConnectedHosts, ControlError, Environment, Export, ExportError, OpenScope,
+    RemoteReplicas, VersionedState,
 };
 use ashlar_control::Command;
 use ashlar_control::apply::{Outcome, Rejection};
@@ -136,12 +136,14 @@ impl Environment for NodeEnvironment {
         })
     }
 
-    async fn call_agent(&self, address: &str, request: AgentRequest) -> Result<(), String> {
-        let channel = self.plane.channel(address).ok_or_else(|| format!("failed to connect to {address}"))?;
-        let request = serde_json::to_vec(&request).map_err(|error| error.to_string())?;
+    async fn call_agent(&self, address: &str, request: AgentRequest) -> Result<(), CallError> {
+        let channel = self.plane.channel(address);
+        let channel =
+            channel.ok_or_else(|| CallError::unreachable(format!("failed to connect to {address}")))?;
+        let request = serde_json::to_vec(&request).map_err(CallError::unreachable)?;
         let request = self.plane.peer_request(CallAgentRequest { request });
         let response = ReplicaServiceClient::new(channel).call_agent(request).await;
-        response.map(drop).map_err(|status| status.message().to_owned())
+        response.map(drop).map_err(|status| ashlar_api::call_error(&status))
     }
 
     async fn resolve(&self, address: &str) -> Option<SocketAddr> {
