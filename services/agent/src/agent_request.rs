@@ -33,8 +33,8 @@ const VERIFY_TIMEOUT: Duration = Duration::from_secs(30);
 #[serde(deny_unknown_fields)]
 pub struct AgentRequest {
     /// The recipient. Another node may have taken over its address (CONTROL C7).
-    node: NodeId,
-    operation: Operation,
+    pub(crate) node: NodeId,
+    pub(crate) operation: Operation,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

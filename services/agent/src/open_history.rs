@@ -15,13 +15,13 @@ use tokio::sync::Semaphore;
 pub(crate) struct OpenHistory {
     pub(crate) epoch: u32,
     /// The newest record of the epoch.
-    committed: RefCell<Rc<Volume>>,
+    pub(crate) committed: RefCell<Rc<Volume>>,
     /// The newest record whose history is in effect on the data cores.
     pub(crate) applied: RefCell<Option<Rc<Volume>>>,
     /// The last snapshot for which all cores have switched to the next layer.
     pub(crate) switched: Cell<Option<Layer>>,
     /// Whether any core listed lost blocks at the last check.
-    has_lost_blocks: Cell<bool>,
+    pub(crate) has_lost_blocks: Cell<bool>,
     /// Notified when any of the above changes.
     pub(crate) changed: Notify,
     /// Limits concurrent calls of `Agent::view_usage`.
@@ -79,8 +79,8 @@ impl OpenHistory {
 /// The part of a record that must be persisted before it takes effect.
 #[derive(Debug, PartialEq)]
 pub(crate) struct CommittedHistory {
-    views: History,
-    ancestry: Ancestry,
+    pub(crate) views: History,
+    pub(crate) ancestry: Ancestry,
     /// A restored control plane would abort the newest snapshot (CONTROL C39).
-    is_unsealed: bool,
+    pub(crate) is_unsealed: bool,
 }

@@ -22,7 +22,7 @@ pub(crate) struct UnwrittenSegments {
     pub(crate) wanted: BTreeSet<u32>,
     /// The instances that have accepted this primary's epoch and have not failed to open a segment since.
     pub(crate) fenced: BTreeSet<Instance>,
-    first_writes: (mpsc::UnboundedSender<u32>, mpsc::UnboundedReceiver<u32>),
+    pub(crate) first_writes: (mpsc::UnboundedSender<u32>, mpsc::UnboundedReceiver<u32>),
 }
 
 pub(crate) fn has_shards(locations: &Locations, index: u32, segment: &Segment) -> bool {

@@ -8,6 +8,7 @@ use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control_server::ControlPlane;
 use ashlar_proto::reason::Reason;
 use ashlar_reactor::CoresHandle;
+use ashlar_workflows::Workflows;
 use tokio::sync::Mutex;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
@@ -45,6 +46,10 @@ impl Api {
     ) -> Self {
         let (target, origin) = (Arc::new(target), RequestOrigin::Local);
         Self { plane, agent, target, cores, origin, add_device_lock: Arc::default() }
+    }
+
+    pub(crate) fn workflows(&self) -> Workflows<'_, Self> {
+        Workflows(self)
     }
 
     /// Checks the caller and returns whether the request was forwarded by another member.

@@ -35,22 +35,9 @@ pub(crate) fn to_status(error: &AgentError) -> Status {
     reason.status(error.to_string())
 }
 
-/// Extracts the ID from a resource name of the form `collection/ID`.
-pub(crate) fn resource_id<'a>(collection: &str, name: &'a str) -> Result<&'a str, Status> {
-    let rest = name.strip_prefix(collection).and_then(|rest| rest.strip_prefix('/'));
-    rest.filter(|rest| !rest.is_empty()).ok_or_else(|| {
-        Reason::InvalidField.status(format!("invalid name {name:?}: expected {collection}/ID"))
-    })
-}
-
 /// Parses the ID of a volume record in a request from another member.
 pub(crate) fn volume_id(text: &str) -> Result<VolumeId, Status> {
     text.parse().map(VolumeId).map_err(|_| Reason::InvalidField.status("invalid volume: expected a UUID"))
-}
-
-/// Returns the requested page size, for which `max` is both the default and the limit.
-pub(crate) fn page_size(requested: u32, max: usize) -> usize {
-    if requested == 0 { max } else { max.min(requested as usize) }
 }
 
 pub(crate) fn timestamp(seconds: u64) -> Timestamp {

@@ -10,12 +10,13 @@ use ashlar_proto::v1::{
     CreateCredentialRequest, CreateCredentialResponse, Credential, CredentialRole as ProtoRole,
     DeleteCredentialRequest, DeleteCredentialResponse, ListCredentialsRequest, ListCredentialsResponse,
 };
+use ashlar_workflows::lookup::resource_id;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tonic::{Request, Response, Status};
 
 use crate::context::Api;
-use crate::convert::{resource_id, timestamp};
+use crate::convert::timestamp;
 
 /// Default and maximum lifetime of a credential.
 const TTL_S: i64 = 365 * 24 * 3600;
@@ -93,7 +94,7 @@ impl CredentialService for Api {
         let credential = parse_request(&request).map_err(|text| Reason::InvalidField.status(text))?;
         self.plane.wait_for_certificate().await?;
         let (name, created) = (request.display_name.clone(), to_proto(&request.display_name, &credential));
-        self.plane.submit(Command::AddCredential { name, credential }).await?;
+        self.workflows().submit(Command::AddCredential { name, credential }).await?;
         let read = self.plane.read(|state| {
             (state.ca_bundle(), state.members.values().map(|member| member.address.clone()).collect())
         });

@@ -23,12 +23,13 @@ use ashlar_store::format::layout::MAX_LANES;
 use ashlar_telemetry::grpc::run_to_completion;
 use ashlar_volume::OnOtherPool;
 use ashlar_volume::status::DeviceStatus;
+use ashlar_workflows::lookup::resource_id;
 use futures_util::future::join_all;
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
 use crate::context::{Api, RequestOrigin};
-use crate::convert::{resource_id, timestamp, to_status};
+use crate::convert::{timestamp, to_status};
 use crate::device_format::{check_lanes, prepare_device};
 
 /// Timeout for listing another node's devices.

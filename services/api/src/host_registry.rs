@@ -23,7 +23,7 @@ impl Api {
         if age_ms.await?.is_some_and(|age_ms| age_ms < HOST_RENEWAL_MS) {
             return Ok(());
         }
-        self.plane.submit(Command::RegisterHost { name }).await
+        self.workflows().submit(Command::RegisterHost { name }).await
     }
 
     pub(crate) async fn check_host_is_registered(&self, name: String) -> Result<(), Status> {

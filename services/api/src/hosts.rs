@@ -131,7 +131,7 @@ impl Api {
 
     async fn commit_host_change(&self, nqn: &str, change: HostChange) -> Result<(), Status> {
         Nqn::parse(nqn).map_err(|error| Reason::InvalidField.status(format!("host_nqn: {error}")))?;
-        let committed = self.plane.submit(Command::ChangeHost { nqn: nqn.to_owned(), change }).await;
+        let committed = self.workflows().submit(Command::ChangeHost { nqn: nqn.to_owned(), change }).await;
         committed.map_err(|status| match Reason::from_status(&status) {
             Some(Reason::VolumeInUse) => Reason::HostInUse.status(status.message()),
             _ => status,

@@ -8,10 +8,11 @@ use ashlar_control::ids::{PoolId, VolumeId};
 use ashlar_control::state::{self, BLOCK_BYTES, LostData, State};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{AcceptLostBlocksRequest, LostRange, RequestedScrub, RequestedScrubState};
+use ashlar_workflows::lookup::resource_id;
 use tonic::Status;
 
 use crate::context::Api;
-use crate::convert::{resource_id, timestamp};
+use crate::convert::timestamp;
 use crate::volume_requests::resource_name;
 
 pub(crate) fn lost_ranges(state: &State, id: VolumeId, volume: &state::Volume) -> Vec<LostRange> {
@@ -69,7 +70,7 @@ impl Api {
         change: fn(VolumeId) -> IntegrityChange,
     ) -> Result<Vec<String>, Status> {
         let volume = self.resolve_mutable(resource_id("volumes", name)?).await?;
-        self.plane.submit(Command::ChangeIntegrity { change: change(volume) }).await?;
+        self.workflows().submit(Command::ChangeIntegrity { change: change(volume) }).await?;
         // Operations are listed from local state, which this read brings up to date.
         let state = self.plane.read(State::clone).await?;
         let others = state.data_holders(volume).into_iter().filter(|other| *other != volume);
@@ -91,7 +92,7 @@ impl Api {
         let blocks = offset_bytes / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES);
         let sources = source_pools(&self.plane.read_local(State::clone).await?, source)?;
         let change = IntegrityChange::AcceptLost { volume, blocks, sources };
-        self.plane.submit(Command::ChangeIntegrity { change }).await?;
+        self.workflows().submit(Command::ChangeIntegrity { change }).await?;
         let state = self.plane.read(State::clone).await?;
         let is_pending =
             |id: &VolumeId| state.volumes.get(id).is_some_and(|item| item.integrity.acceptance.is_some());

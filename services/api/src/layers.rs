@@ -1,10 +1,9 @@
 //! `LayerService`: the space and the changes of a volume record's layers, which only its primary can determine.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 use std::time::Duration;
 
-use ashlar_agent::{ChangeQuery, ChangedRanges, ViewSpace};
+use ashlar_agent::{ChangeQuery, ViewSpace};
 use ashlar_control::ids::{Layer, VolumeId};
 use ashlar_control::state::{SnapshotState, State};
 use ashlar_proto::control::v1::layer_service_client::LayerServiceClient;
@@ -13,17 +12,15 @@ use ashlar_proto::control::v1::{
     ListLayerChangesRequest, ListLayerChangesResponse, MeasureLayersRequest, MeasureLayersResponse,
 };
 use ashlar_proto::reason::Reason;
-use ashlar_proto::v1::{ByteRange, Snapshot, SnapshotSpace};
+use ashlar_proto::v1::{Snapshot, SnapshotSpace};
+use ashlar_workflows::changed_ranges::{RANGES_MAX, first_ranges};
+use ashlar_workflows::snapshot_catalog::Entry;
 use futures_util::{StreamExt as _, stream};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use crate::context::Api;
 use crate::convert::volume_id;
-use crate::snapshot_catalog::Entry;
-
-/// Maximum number of ranges in a response, which keeps it below the 4 MiB gRPC message limit.
-pub(crate) const RANGES_MAX: usize = 1 << 16;
 
 /// Time for measuring one page of snapshots, after which the rest is unknown. Shorter than the timeout of the CLI.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,15 +28,12 @@ const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of volumes that one request measures at a time. Measuring scans their indexes on the data cores.
 const MEASUREMENTS_MAX: usize = 8;
 
-/// Returns at most `limit` ranges in API form, and the offset up to which they are complete.
-pub(crate) fn first_ranges(changes: &ChangedRanges, limit: usize) -> (Vec<ByteRange>, u64) {
-    let convert = |range: &Range<u64>| ByteRange { offset: range.start, length: range.end - range.start };
-    let end = changes.ranges.get(limit).map_or(changes.end, |omitted| omitted.start);
-    (changes.ranges.iter().take(limit).map(convert).collect(), end)
-}
-
 impl Api {
-    fn primary_client(&self, state: &State, record: VolumeId) -> Option<LayerServiceClient<Channel>> {
+    pub(crate) fn primary_client(
+        &self,
+        state: &State,
+        record: VolumeId,
+    ) -> Option<LayerServiceClient<Channel>> {
         let primary = state.known_record(record)?.primary.filter(|primary| !state.is_down(primary.node))?;
         Some(LayerServiceClient::new(self.plane.channel(&state.address(primary.node)?)?))
     }
@@ -59,33 +53,6 @@ impl Api {
             let views = measured.get(&entry.record).filter(|_| entry.snapshot.state == SnapshotState::Ready);
             snapshot.space = views.and_then(|views| views.get(&entry.layer.0)).copied();
         }
-    }
-
-    /// Runs a query on the primary of `record`. All failures are `NotReady`.
-    pub(crate) async fn layer_changes(
-        &self,
-        state: &State,
-        record: VolumeId,
-        query: ChangeQuery,
-    ) -> Result<ChangedRanges, Status> {
-        let failed = |cause: &str| {
-            let name = state.volume_name(record);
-            Reason::NotReady
-                .status(format!("failed to list the changes of volume {name}: {cause}; try again"))
-        };
-        let mut client =
-            self.primary_client(state, record).ok_or_else(|| failed("it has no reachable primary"))?;
-        let request = self.plane.peer_request(ListLayerChangesRequest {
-            volume: record.to_string(),
-            after_layer: query.from.map(|layer| layer.0),
-            last_layer: query.to.0,
-            start_offset: query.window.start,
-            end_offset: query.window.end,
-        });
-        let response = client.list_layer_changes(request).await.map_err(|status| failed(status.message()))?;
-        let ListLayerChangesResponse { ranges, end_offset: end } = response.into_inner();
-        let ranges = ranges.iter().map(|range| range.offset..range.offset.saturating_add(range.length));
-        Ok(ChangedRanges { ranges: ranges.collect(), end })
     }
 }
 

@@ -1,7 +1,7 @@
 //! All gRPC handlers of a node, and their authorization: the management API (`ashlar.v1`) and the services that members
 //! call on each other (`ashlar.control.v1`).
 //!
-//! Handlers validate a request, call the control plane or the agent, and convert the result.
+//! Handlers validate a request, call a workflow, the control plane or the agent, and convert the result.
 //!
 //! | module | contents |
 //! |---|---|
@@ -12,8 +12,7 @@
 //! | `member`, `replicas`, `layers` | the services for other members |
 //! | `volume_requests` | volume lookups and changes through the control plane |
 //! | `volume_status`, `volume_report` | live volume status: fetching it, and producing it on the primary |
-//! | `snapshots`, `snapshot_catalog`, `snapshot_creation` | the snapshot service, its lookups, and waiting for a cut |
-//! | `clones`, `changed_ranges` | clones and reverts; the difference between two snapshots |
+//! | `snapshots` | the snapshot service |
 //! | `rebalance` | the settings and progress of rebalancing |
 //! | `health` | health conditions in API form |
 //! | `reservations` | NVMe reservations in API form |
@@ -24,12 +23,10 @@
 //! | `stored_clusters` | the clusters recorded on this node's devices |
 //! | `device_format` | formatting of devices that are being added |
 //! | `request_metrics` | request counts and latency |
-//! | `context`, `target_view`, `convert` | handler state and conversions |
+//! | `context`, `workflow_client`, `target_view`, `convert` | handler state and conversions |
 
 mod audit;
 mod authorization;
-mod changed_ranges;
-mod clones;
 mod cluster;
 mod connections;
 mod context;
@@ -54,16 +51,14 @@ mod reservations;
 mod revocation;
 pub mod roles;
 mod server;
-mod snapshot_catalog;
-mod snapshot_creation;
 mod snapshots;
 mod stored_clusters;
-mod switchover;
 mod target_view;
 mod volume_report;
 mod volume_requests;
 mod volume_status;
 mod volumes;
+mod workflow_client;
 
 pub use audit::AUDIT_TARGET;
 pub use context::Api;

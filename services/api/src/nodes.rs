@@ -11,11 +11,11 @@ use ashlar_proto::v1::{
     ListNodesResponse, MarkNodeLostRequest, MarkNodeLostResponse, RemoveNodeRequest, RemoveNodeResponse,
     UncordonNodeRequest, UncordonNodeResponse, UpdatePoolRequest, UpdatePoolResponse,
 };
+use ashlar_workflows::lookup::resource_id;
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
 use crate::context::Api;
-use crate::convert::resource_id;
 
 impl Api {
     /// Resolves a resource name to a node ID.
@@ -64,7 +64,7 @@ impl NodeService for Api {
         if paths == PathPolicy::Preserve {
             self.refresh_host_paths(node).await?;
         }
-        self.plane.execute(operator::Request::DrainNode { node, paths }).await?;
+        self.workflows().execute(operator::Request::DrainNode { node, paths }).await?;
         Ok(Response::new(DrainNodeResponse {}))
     }
 

@@ -14,13 +14,13 @@ use ashlar_proto::v1::{
     UpdateRebalanceSettingsRequest, UpdateRebalanceSettingsResponse, Volume, WatchOperationsRequest,
     WatchOperationsResponse,
 };
+use ashlar_workflows::lookup::{page_size, resource_id};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::authorization::WatchPermit;
 use crate::context::Api;
-use crate::convert::{page_size, resource_id};
 use crate::rebalance;
 
 /// Maximum page size, which keeps a response below the 4 MiB gRPC message limit.

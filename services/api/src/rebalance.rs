@@ -78,6 +78,6 @@ impl Api {
                 }
             }
         }
-        self.plane.submit(Command::UpdateRebalance { update }).await
+        self.workflows().submit(Command::UpdateRebalance { update }).await
     }
 }

@@ -29,7 +29,7 @@ impl Api {
     /// Waits until a revoked host is fenced, and records that.
     pub(crate) async fn complete_revocation(&self, volume: VolumeId, host: String) -> Result<(), Status> {
         self.wait_for_revocation(volume, &host).await?;
-        self.plane.submit(Command::CompleteRevocation { volume, host }).await
+        self.workflows().submit(Command::CompleteRevocation { volume, host }).await
     }
 
     /// Waits until the volume's primary confirms that `host` is disconnected and has no writes in flight.

@@ -1,11 +1,8 @@
 //! `SnapshotService` handlers and pagination.
 
-use std::collections::BTreeSet;
-
-use ashlar_control::apply::SnapshotError;
 use ashlar_control::command::SnapshotChange;
 use ashlar_control::ids::{SnapshotId, VolumeId};
-use ashlar_control::state::{GROUP_VOLUMES_MAX, SchedulePolicy, State};
+use ashlar_control::state::{SchedulePolicy, State};
 use ashlar_proto::names::check_snapshot_name;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::snapshot_service_server::SnapshotService;
@@ -15,12 +12,11 @@ use ashlar_proto::v1::{
     ListChangedRangesRequest, ListChangedRangesResponse, ListSnapshotsRequest, ListSnapshotsResponse,
     SetSnapshotScheduleRequest, SetSnapshotScheduleResponse, SnapshotSchedule,
 };
+use ashlar_workflows::lookup::{check_adopted, check_all_reported, page_size, resolve_in, resource_id};
+use ashlar_workflows::snapshot_catalog::{Entry, Selector, to_proto};
 use tonic::{Request, Response, Status};
 
 use crate::context::Api;
-use crate::convert::{page_size, resource_id};
-use crate::snapshot_catalog::{Entry, Selector, to_proto};
-use crate::volume_requests::{check_adopted, check_all_reported, resolve_in};
 
 /// Maximum page size, which keeps a response below the 4 MiB gRPC message limit.
 const PAGE_MAX: usize = 1000;
@@ -49,15 +45,6 @@ fn page(entries: &mut Vec<Entry<'_>>, request: &ListSnapshotsRequest) -> Result<
     Ok(last.map(|(time, snapshot, volume)| format!("{time}/{snapshot}/{volume}")).unwrap_or_default())
 }
 
-/// Returns the identities of the volumes of a new snapshot.
-fn resolve_group(state: &State, names: &[String]) -> Result<BTreeSet<VolumeId>, Status> {
-    if !(1..=GROUP_VOLUMES_MAX).contains(&names.len()) {
-        return Err(Reason::InvalidField.status(SnapshotError::GroupSize(names.len()).to_string()));
-    }
-    let identity = |name: &String| Ok(state.identity_of(resolve_in(state, resource_id("volumes", name)?)?));
-    names.iter().map(identity).collect()
-}
-
 #[tonic::async_trait]
 impl SnapshotService for Api {
     async fn create_snapshot(
@@ -66,12 +53,7 @@ impl SnapshotService for Api {
     ) -> Result<Response<CreateSnapshotResponse>, Status> {
         let CreateSnapshotRequest { display_name, volumes } = request.get_ref();
         check_name(display_name)?;
-        let (before, group) = (self.plane.read(State::clone).await?, Selector::group(display_name));
-        let state = self.take_snapshot(display_name, &resolve_group(&before, volumes)?).await?;
-        let entries = group.all(&state);
-        let already_existed =
-            group.all(&before).first().map(Entry::reference) == entries.first().map(Entry::reference);
-        Ok(Response::new(CreateSnapshotResponse { snapshots: to_proto(&state, &entries), already_existed }))
+        self.workflows().create_snapshot(display_name, volumes).await.map(Response::new)
     }
 
     async fn list_snapshots(
@@ -115,7 +97,7 @@ impl SnapshotService for Api {
         &self,
         request: Request<DeleteSnapshotRequest>,
     ) -> Result<Response<DeleteSnapshotResponse>, Status> {
-        self.delete_selected(Selector::parse(&request.get_ref().name)?).await?;
+        self.workflows().delete_selected(Selector::parse(&request.get_ref().name)?).await?;
         Ok(Response::new(DeleteSnapshotResponse {}))
     }
 
@@ -123,7 +105,7 @@ impl SnapshotService for Api {
         &self,
         request: Request<ListChangedRangesRequest>,
     ) -> Result<Response<ListChangedRangesResponse>, Status> {
-        self.changed_ranges(request.get_ref()).await.map(Response::new)
+        self.workflows().changed_ranges(request.get_ref()).await.map(Response::new)
     }
 
     async fn set_snapshot_schedule(
@@ -135,7 +117,7 @@ impl SnapshotService for Api {
         check_name(&name)?;
         let volume = self.resolve_mutable(resource_id("volumes", &volume)?).await?;
         let policy = Some(SchedulePolicy { interval_s: interval_seconds, keep });
-        self.change_snapshots(SnapshotChange::SetSchedule { volume, name, policy }).await?;
+        self.workflows().change_snapshots(SnapshotChange::SetSchedule { volume, name, policy }).await?;
         Ok(Response::new(SetSnapshotScheduleResponse {}))
     }
 
@@ -152,19 +134,7 @@ impl SnapshotService for Api {
                 Reason::NoSuchResource.status(format!("schedule {name} of volume {} not found", record.name))
             );
         }
-        self.change_snapshots(SnapshotChange::SetSchedule { volume, name, policy: None }).await?;
+        self.workflows().change_snapshots(SnapshotChange::SetSchedule { volume, name, policy: None }).await?;
         Ok(Response::new(DeleteSnapshotScheduleResponse {}))
-    }
-}
-
-impl Api {
-    /// Deletes one volume's snapshot, or a whole group.
-    pub(crate) async fn delete_selected(&self, selector: Selector<'_>) -> Result<(), Status> {
-        let state = self.plane.read(State::clone).await?;
-        let entries = selector.all(&state);
-        entries.iter().try_for_each(|entry| check_adopted(&state, entry.record).map(drop))?;
-        let first = entries.first().ok_or_else(|| selector.not_found(&state))?;
-        let volume = selector.volume.map(|_| first.record);
-        self.change_snapshots(SnapshotChange::Delete { snapshot: first.snapshot.id, volume }).await
     }
 }

@@ -19,15 +19,16 @@ use ashlar_proto::v1::{
     RevertVolumeResponse, RevokeHostRequest, RevokeHostResponse, ScrubVolumeRequest, ScrubVolumeResponse,
     UpdateVolumeRequest, UpdateVolumeResponse, Volume,
 };
+use ashlar_workflows::lookup::{page_size, resource_id, volume_not_found};
+use ashlar_workflows::volume_spec::validate_create;
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
 use crate::context::Api;
-use crate::convert::{page_size, resource_id};
 use crate::hosts::{DEFAULT_KEY_TYPES, generate_keys};
 use crate::operations::{accept_operation_name, flatten_operation_name, scrub_operation_name};
-use crate::volume_requests::{find, validate_create, volume_not_found};
+use crate::volume_requests::find;
 
 /// Page limits in volumes and bytes. They keep a response below the 4 MiB gRPC message limit even after live status is
 /// added.
@@ -122,7 +123,7 @@ impl VolumeService for Api {
         request: Request<CreateVolumeRequest>,
     ) -> Result<Response<CreateVolumeResponse>, Status> {
         let (volume, spec) = (VolumeId(Uuid::new_v4()), validate_create(request.into_inner())?);
-        self.plane.execute(operator::Request::CreateVolume { volume, spec }).await?;
+        self.workflows().execute(operator::Request::CreateVolume { volume, spec }).await?;
         Ok(Response::new(CreateVolumeResponse { volume: Some(self.get(volume).await?) }))
     }
 
@@ -133,8 +134,11 @@ impl VolumeService for Api {
         let (api, request) = (self.clone(), request.into_inner());
         // Continue if the client times out, so that its retry finds the clone even if snapshots are slow.
         let created =
-            ashlar_telemetry::grpc::run_to_completion(async move { api.create_clone(&request).await });
-        created.await?.map(Response::new)
+            ashlar_telemetry::grpc::run_to_completion(
+                async move { api.workflows().create_clone(&request).await },
+            );
+        let (id, already_existed) = created.await??;
+        Ok(Response::new(CloneVolumeResponse { volume: Some(self.get(id).await?), already_existed }))
     }
 
     async fn flatten_volume(
@@ -142,7 +146,7 @@ impl VolumeService for Api {
         request: Request<FlattenVolumeRequest>,
     ) -> Result<Response<FlattenVolumeResponse>, Status> {
         let volume = self.resolve_mutable(resource_id("volumes", &request.get_ref().name)?).await?;
-        self.change_snapshots(SnapshotChange::Flatten { volume }).await?;
+        self.workflows().change_snapshots(SnapshotChange::Flatten { volume }).await?;
         // Operations are listed from local state, which this read brings up to date.
         let identity = self.plane.read(move |state| state.identity_of(volume)).await?;
         Ok(Response::new(FlattenVolumeResponse { operation: flatten_operation_name(&identity.to_string()) }))
@@ -153,7 +157,7 @@ impl VolumeService for Api {
         request: Request<RevertVolumeRequest>,
     ) -> Result<Response<RevertVolumeResponse>, Status> {
         let RevertVolumeRequest { name, snapshot } = request.get_ref();
-        let record = self.revert(resource_id("volumes", name)?, snapshot).await?;
+        let record = self.workflows().revert(resource_id("volumes", name)?, snapshot).await?;
         Ok(Response::new(RevertVolumeResponse { volume: Some(self.get(record).await?) }))
     }
 
@@ -163,7 +167,7 @@ impl VolumeService for Api {
     ) -> Result<Response<CheckVolumeResponse>, Status> {
         let spec = validate_create(request.into_inner().request.unwrap_or_default())?;
         let volume = VolumeId(Uuid::new_v4());
-        let state = self.plane.dry_run(operator::Request::CreateVolume { volume, spec }).await?;
+        let state = self.workflows().dry_run(operator::Request::CreateVolume { volume, spec }).await?;
         let (name, uid, subsystem_nqn) = Default::default();
         let volume = find(&state, volume).map(|volume| Volume { name, uid, subsystem_nqn, ..volume });
         Ok(Response::new(CheckVolumeResponse { volume }))
@@ -227,7 +231,7 @@ impl VolumeService for Api {
             true => Command::GrantReadOnlyHost { volume, host, exclusive },
             false => Command::GrantHost { volume, host, exclusive },
         };
-        self.plane.submit(command).await?;
+        self.workflows().submit(command).await?;
         Ok(Response::new(GrantHostResponse { volume: Some(self.get(volume).await?) }))
     }
 
@@ -239,7 +243,7 @@ impl VolumeService for Api {
         let (api, volume) = (self.clone(), self.resolve_for_host(&name, &host).await?);
         // Continue if the client disconnects, because nothing else would complete the revocation.
         let revoked = ashlar_telemetry::grpc::run_to_completion(async move {
-            api.plane.submit(Command::RevokeHost { volume, host: host.clone() }).await?;
+            api.workflows().submit(Command::RevokeHost { volume, host: host.clone() }).await?;
             api.complete_revocation(volume, host).await
         });
         revoked.await??;
@@ -270,7 +274,7 @@ impl VolumeService for Api {
         let RecordFormatRequest { name, host_nqn: host, filesystem, done } = request.into_inner();
         let volume = self.resolve_mutable(resource_id("volumes", &name)?).await?;
         let format = Format { filesystem, is_done: done };
-        self.plane.submit(Command::RecordFormat { volume, host, format }).await?;
+        self.workflows().submit(Command::RecordFormat { volume, host, format }).await?;
         Ok(Response::new(RecordFormatResponse {}))
     }
 
@@ -281,7 +285,14 @@ impl VolumeService for Api {
         let MoveVolumeRequest { name, node, force } = request.get_ref();
         let volume = self.resolve_mutable(resource_id("volumes", name)?).await?;
         let to = self.resolve_node(node).await?;
-        self.switch_over(volume, to, if *force { PathPolicy::Force } else { PathPolicy::Preserve }).await?;
+        let paths = if *force { PathPolicy::Force } else { PathPolicy::Preserve };
+        if paths == PathPolicy::Preserve
+            && let Some(primary) =
+                self.plane.read_local(move |state| state.volumes.get(&volume)?.primary).await?
+        {
+            self.refresh_host_paths(primary.node).await?;
+        }
+        self.workflows().switch_over(volume, to, paths).await?;
         Ok(Response::new(MoveVolumeResponse {}))
     }
 
@@ -296,7 +307,7 @@ impl VolumeService for Api {
         }
         let volume = self.resolve(resource_id("volumes", name)?).await?;
         let from = self.resolve_node(node).await?;
-        self.plane.execute(operator::Request::RecoverVolume { volume, from }).await?;
+        self.workflows().execute(operator::Request::RecoverVolume { volume, from }).await?;
         tracing::warn!(%volume, node = %from, "recovered volume with accepted data loss");
         Ok(Response::new(RecoverVolumeResponse {}))
     }
@@ -334,7 +345,7 @@ impl VolumeService for Api {
         request: Request<ClearReservationRequest>,
     ) -> Result<Response<ClearReservationResponse>, Status> {
         let volume = self.resolve_mutable(resource_id("volumes", &request.get_ref().name)?).await?;
-        self.plane.submit(Command::ClearReservations { volume }).await?;
+        self.workflows().submit(Command::ClearReservations { volume }).await?;
         Ok(Response::new(ClearReservationResponse {}))
     }
 
@@ -356,7 +367,7 @@ impl VolumeService for Api {
         if !request.get_ref().force {
             self.check_no_connected_hosts(volume).await?;
         }
-        self.plane.execute(operator::Request::DeleteVolume { volume }).await?;
+        self.workflows().execute(operator::Request::DeleteVolume { volume }).await?;
         Ok(Response::new(DeleteVolumeResponse {}))
     }
 }

@@ -12,7 +12,6 @@
 //! | `rollback_guard` | detection of a rolled-back control directory |
 //! | [`recovery`], `split_brain` | backup, restore and recovery from quorum loss |
 //! | `clock` | cluster time |
-//! | `operator` | execution of operator requests |
 //! | [`devices`], `operations` | device drain and drain progress |
 //! | `nodes`, `probe` | status of nodes and members |
 //! | `health` | observations for the health model |
@@ -49,7 +48,6 @@ mod health;
 mod member_record;
 mod nodes;
 mod operations;
-mod operator;
 mod peer_discovery;
 mod peers;
 mod probe;

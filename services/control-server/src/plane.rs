@@ -516,7 +516,7 @@ fn failure(reason: &str, remedy: &str) -> Lifecycle {
 }
 
 /// Returns a seed for generating IDs.
-pub(crate) fn random_seed() -> u64 {
+fn random_seed() -> u64 {
     let (high, low) = Uuid::new_v4().as_u64_pair();
     high ^ low
 }

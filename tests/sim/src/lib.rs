@@ -1,6 +1,8 @@
 //! Deterministic simulation of a whole cluster (design §10).
 //!
-//! Every node runs the production Raft member, reconcilers, scheduler, agent, volume runtime, replication and store.
+//! Every node runs the production Raft member, reconcilers, scheduler, agent, volume runtime, replication and store,
+//! and the operator runs the workflows of the API.
+//!
 //! This crate replaces only their surroundings: disks, databases, the network, gRPC, the NVMe-oF target and time.
 //!
 //! A run has three phases. First, hosts issue I/O while an operator changes the cluster and faults strike; every read
@@ -20,6 +22,7 @@
 //! | `remedies` | the operator's response to lost blocks and lost hardware |
 //! | `operator` | random changes to volumes, drives, nodes and the control plane |
 //! | `snapshot_operations` | random operations on snapshots and clones |
+//! | `workflow_client` | the operator's access to the workflows of the API |
 //! | `liveness` | the definition of a converged cluster |
 //! | `health` | outages have a condition that names their cause, and a healthy cluster has none |
 //! | `audit`, `snapshot_audit` | offline checks of the drives |
@@ -69,6 +72,7 @@ mod snapshot_model;
 mod snapshot_operations;
 mod trace;
 mod wait_checker;
+mod workflow_client;
 
 use ashlar_sim::scenario::Scenario;
 pub use database::RaftDatabase;

@@ -9,9 +9,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_agent::{Agent, Environment, VersionedState};
-use ashlar_control::ids::{DeviceId, IdGenerator, NodeId, PoolId, VolumeId};
+use ashlar_control::ids::{DeviceId, NodeId, PoolId, VolumeId};
 use ashlar_control::membership::{RemovalStep, check_removal, next_removal_step};
-use ashlar_control::operator::{self, NewVolume, Request, VolumeUpdate};
+use ashlar_control::operator::{NewVolume, Request, VolumeUpdate};
 use ashlar_control::raft::MemberChange;
 use ashlar_control::reconcile::drain::{self, DrainSet};
 use ashlar_control::state::{
@@ -21,6 +21,9 @@ use ashlar_control::{ClusterView, Command};
 use ashlar_io::World;
 use ashlar_sim::Random;
 use ashlar_volume::OnOtherPool;
+use ashlar_volume::task::until;
+use ashlar_workflows::Workflows;
+use tonic::Status;
 
 use crate::cluster::{Cluster, Machine, SimEnvironment};
 use crate::drive::Drive;
@@ -258,15 +261,8 @@ impl Operator {
         if let Some(&volume) = state.volumes.keys().nth(random.index(state.volumes.len())) {
             let (to, paths) =
                 (*random.pick(&Vec::from_iter(state.nodes.keys().copied())), PathPolicy::Preserve);
-            let request = Request::MoveVolume { volume, to, paths };
-            self.spawn(format!("{request:?}"), async move |operator| {
-                // Like the API, let hosts connect to the node and try again.
-                if !operator.execute(&request).await
-                    && operator.propose(Command::RequestPrimary { volume, node: to, paths }).await
-                {
-                    operator.pause().await;
-                    operator.execute(&request).await;
-                }
+            self.spawn(format!("move volume {volume} to {to}"), async move |operator| {
+                operator.outcome(Workflows(operator).switch_over(volume, to, paths).await);
             });
         }
     }
@@ -307,22 +303,22 @@ impl Operator {
         }
     }
 
+    pub(crate) async fn wait_for_volume_change(&self) {
+        until(self.pause(), self.cluster.changed.notified()).await;
+    }
+
+    /// Returns the result of a workflow if it is known to have succeeded.
+    pub(crate) fn outcome<T>(&self, result: Result<T, Status>) -> Option<T> {
+        result.inspect_err(|status| self.note(format!("refused: {}", status.message()))).ok()
+    }
+
     /// Plans and proposes a request. Returns whether it is known to have succeeded.
     pub(crate) async fn execute(&self, request: &Request) -> bool {
-        let planned = self
-            .view(|view| operator::plan(view, request, &mut IdGenerator::new(self.cluster.world.random())));
-        match planned.await.inspect_err(|error| self.note(format!("refused: {error}"))) {
-            Ok(command) => self.propose(command).await,
-            Err(_) => false,
-        }
+        self.outcome(Workflows(self).execute(request.clone()).await).is_some()
     }
 
     pub(crate) async fn propose(&self, command: Command) -> bool {
-        let Some(leader) = self.cluster.leader() else { return false };
-        let environment = leader.environment.clone();
-        let result = run_in(&leader.world, async move { environment.propose(command).await }).await;
-        self.note(format!("proposal: {result:?}"));
-        matches!(result, Some(Ok(Ok(_))))
+        Workflows(self).submit(command).await.is_ok()
     }
 
     /// Calls a node's agent. Returns whether the call is known to have succeeded.

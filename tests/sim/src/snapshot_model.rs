@@ -111,7 +111,7 @@ impl SnapshotModel {
                             .map(|block| (block, head.possible(block)))
                             .collect(),
                         observed: BTreeMap::new(),
-                        may_be_deleted: false,
+                        may_be_deleted: snapshot.is_temporary(),
                     }
                 });
             if snapshot.state == SnapshotState::Pending {

@@ -1,24 +1,26 @@
 //! The operator takes, reads, clones, reverts and deletes snapshots (CONTROL C31–C36).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_agent::{AgentError, ChangeQuery};
 use ashlar_control::Command;
 use ashlar_control::command::SnapshotChange;
 use ashlar_control::ids::{SnapshotId, VolumeId};
-use ashlar_control::operator::{NewClone, Request};
+use ashlar_control::operator::Request;
 use ashlar_control::state::{ANY_HOST, Access, EXTENT_BYTES, SnapshotRef, SnapshotState, State};
 use ashlar_io::World;
+use ashlar_proto::v1::{CloneVolumeRequest, CreateVolumeRequest, ListChangedRangesRequest};
 use ashlar_sim::Random;
 use ashlar_volume::task::until;
+use ashlar_workflows::Workflows;
+use ashlar_workflows::snapshot_catalog::Selector;
 use futures_util::future::{join, join_all};
 
 use crate::host;
 use crate::operator::{Operator, VOLUME_EXTENTS_MAX};
-use crate::rpc::{new_id, run_in, timeout, wait_until};
-use crate::snapshot_model::{Changes, state_of};
+use crate::rpc::{timeout, wait_until};
+use crate::snapshot_model::Changes;
 
 /// Number of volume records from which no clones are added, so that any one drive can hold them all.
 const RECORDS_MAX: usize = 5;
@@ -55,13 +57,17 @@ impl Operator {
                 self.spawn(format!("{change:?}"), async move |operator| _ = operator.change(change).await);
             }
             0..5 if may_clone => {
-                let parent = &state.volumes[&source.volume];
-                let mut spec = self.clone_spec(source, Access::ReadWrite);
+                let (parent, mut request) = (&state.volumes[&source.volume], self.clone_request(source));
                 let larger = (parent.bytes + EXTENT_BYTES).min(VOLUME_EXTENTS_MAX * EXTENT_BYTES);
-                spec.bytes = random.one_in(3).then_some(larger);
-                spec.replica_count = random.one_in(4).then(|| parent.replica_count.div_ceil(2));
-                let volume = VolumeId(new_id(&self.cluster.world));
-                self.spawn_request(Request::CloneSnapshot { volume, spec });
+                let spec = request.volume.get_or_insert_default();
+                spec.size_bytes = if random.one_in(3) { larger } else { 0 };
+                spec.replica_count = if random.one_in(4) { parent.replica_count.div_ceil(2) } else { 0 };
+                if random.one_in(4) {
+                    request.source = format!("volumes/{}", state.identity_of(source.volume));
+                }
+                self.spawn(format!("clone {}", request.source), async move |operator| {
+                    operator.outcome(Workflows(operator).create_clone(&request).await);
+                });
             }
             5..7 if may_clone => {
                 let is_kept = random.one_in(4);
@@ -146,25 +152,28 @@ impl Operator {
 
     /// Takes a snapshot while a host issues up to `writes` dependent writes. Returns its ID if it has become ready.
     pub(crate) async fn snapshot(&self, group: &[VolumeId], writes: u64) -> Option<SnapshotId> {
-        let (cluster, snapshot) = (&self.cluster, SnapshotId(new_id(&self.cluster.world)));
-        let state = move |state: State| state_of(&state, SnapshotRef { volume: group[0], snapshot });
-        let is_pending = || state(cluster.state()) == Some(SnapshotState::Pending);
-        let (name, volumes) = (snapshot.to_string(), group.iter().copied().collect());
-        let request = self.change(SnapshotChange::Create { snapshot, name, volumes, schedule: None });
+        let (cluster, name) = (&self.cluster, format!("s{}", self.cluster.world.random()));
+        let listed = || Some(Selector::group(&name).all(&cluster.state()).first()?.snapshot.clone());
+        let is_pending = || listed().is_some_and(|snapshot| snapshot.state == SnapshotState::Pending);
+        let state = cluster.state();
+        let volumes = Vec::from_iter(group.iter().map(|id| format!("volumes/{}", state.identity_of(*id))));
         let race = async {
             self.wait_for_primaries().await;
             host::write_in_order(cluster, group, (0..writes).take_while(|_| is_pending())).await;
         };
-        join(request, race).await;
+        self.outcome(join(Workflows(self).create_snapshot(&name, &volumes), race).await.0);
         while is_pending() {
-            until(self.pause(), cluster.changed.notified()).await;
+            self.wait_for_volume_change().await;
         }
-        state(cluster.state()).map(|_| snapshot)
+        listed().map(|snapshot| snapshot.id)
     }
 
     pub(crate) async fn delete_snapshot(&self, snapshot: SnapshotId, only: Option<VolumeId>) -> bool {
         self.cluster.snapshots.borrow_mut().allow_deletion(snapshot, only);
-        self.change(SnapshotChange::Delete { snapshot, volume: only }).await
+        let (volume, snapshot) =
+            (only.map(|id| self.cluster.state().identity_of(id).to_string()), snapshot.to_string());
+        let selector = Selector { volume: volume.as_deref(), snapshot: Some(&snapshot) };
+        self.outcome(Workflows(self).delete_selected(selector).await).is_some()
     }
 
     pub(crate) async fn delete_volume(&self, volume: VolumeId) -> bool {
@@ -172,24 +181,20 @@ impl Operator {
         self.execute(&Request::DeleteVolume { volume }).await
     }
 
-    fn clone_spec(&self, source: SnapshotRef, access: Access) -> NewClone {
-        NewClone {
-            name: format!("c{}", self.cluster.world.random() as u32),
-            source,
-            access,
-            bytes: None,
-            replica_count: None,
-            labels: BTreeMap::new(),
-            preferred_topology: BTreeMap::new(),
-            io_limits: Default::default(),
-            hosts: [ANY_HOST.to_owned()].into(),
-            required_security: BTreeSet::new(),
-        }
+    fn resource_name(&self, SnapshotRef { volume, snapshot }: SnapshotRef) -> String {
+        format!("volumes/{}/snapshots/{snapshot}", self.cluster.state().identity_of(volume))
+    }
+
+    fn clone_request(&self, source: SnapshotRef) -> CloneVolumeRequest {
+        let display_name = format!("c{}", self.cluster.world.random() as u32);
+        let volume = Some(CreateVolumeRequest { display_name, allow_any_host: true, ..Default::default() });
+        CloneVolumeRequest { source: self.resource_name(source), volume, read_only: false }
     }
 
     pub(crate) async fn clone_snapshot(&self, source: SnapshotRef, access: Access) -> Option<VolumeId> {
-        let (volume, spec) = (VolumeId(new_id(&self.cluster.world)), self.clone_spec(source, access));
-        self.execute(&Request::CloneSnapshot { volume, spec }).await.then_some(volume)
+        let request =
+            CloneVolumeRequest { read_only: access == Access::ReadOnly, ..self.clone_request(source) };
+        Some(self.outcome(Workflows(self).create_clone(&request).await)?.0)
     }
 
     /// Reads and checks all used blocks of a volume, retrying until that succeeds.
@@ -207,50 +212,30 @@ impl Operator {
 
     /// Detaches the snapshot's volume, reverts it and attaches it again. Returns its new record.
     pub(crate) async fn revert(&self, source: SnapshotRef) -> Option<VolumeId> {
-        let (state, replacement) = (self.cluster.state(), VolumeId(new_id(&self.cluster.world)));
+        let state = self.cluster.state();
         let identity = state.volumes.get(&source.volume)?.identity(source.volume);
         let (volume, _) = state.records_of(identity).find(|(_, record)| !record.is_hidden())?;
         self.cluster.history(volume).may_be_deleted = true;
         self.propose(Command::SetHosts { volume, hosts: BTreeSet::new() }).await;
-        let is_reverted = self.execute(&Request::RevertVolume { volume, replacement, source }).await;
-        let volume = if is_reverted { replacement } else { volume };
+        let replacement =
+            self.outcome(Workflows(self).revert(&identity.to_string(), &source.snapshot.to_string()).await);
+        let volume = replacement.unwrap_or(volume);
         self.propose(Command::SetHosts { volume, hosts: [ANY_HOST.to_owned()].into() }).await;
-        is_reverted.then_some(replacement)
+        replacement
     }
 
-    /// Queries a node that has the record open for the changed ranges, and passes them to the model.
+    /// Lists the changed ranges, and passes them to the model.
     pub(crate) async fn list_changes(&self, from: Option<SnapshotRef>, to: SnapshotRef) -> Option<()> {
-        let (state, id) = (self.cluster.state(), to.volume);
-        let record = state.volumes.get(&id)?;
-        let (layer, snapshot) =
-            record.history.find(to.snapshot).filter(|(_, found)| found.state == SnapshotState::Ready)?;
-        let (base, end) = (from.and_then(|from| Some(record.history.find(from.snapshot)?.0)), snapshot.bytes);
-        let (world, agent) = self.cluster.processes().into_iter().find_map(|process| {
-            let agent = process.agent.get().filter(|agent| agent.open_epoch(id).is_some())?;
-            Some((process.world.clone(), Rc::clone(agent)))
-        })?;
-        let query = run_in(&world, async move {
-            let (mut ranges, mut start) = (Vec::new(), 0);
-            while start < end {
-                let page = agent
-                    .changed_ranges(id, ChangeQuery { from: base, to: layer, window: start..end })
-                    .await?;
-                ranges.extend(page.ranges);
-                start = page.end;
-            }
-            Ok::<_, AgentError>(ranges)
-        });
-        let ranges = query.await?.inspect_err(|error| self.note(format!("refused: {error}"))).ok()?;
-        let from = match base {
-            Some(_) => from,
-            None if record.ancestors().is_empty() => None,
-            // The changes are relative to the origin, unless a flatten has ended meanwhile.
-            None => {
-                let state = self.cluster.state();
-                let current = state.volumes.get(&id).filter(|current| current.history.flatten.is_none());
-                current.filter(|current| !current.ancestors().is_empty())?.history.origin
-            }
-        };
+        let (name, base) =
+            (self.resource_name(to), from.map(|from| self.resource_name(from)).unwrap_or_default());
+        let (mut request, mut ranges) =
+            (ListChangedRangesRequest { name, base, ..Default::default() }, Vec::new());
+        loop {
+            let page = self.outcome(Workflows(self).changed_ranges(&request).await)?;
+            ranges.extend(page.ranges.iter().map(|range| range.offset..range.offset + range.length));
+            let Some(offset) = page.next_offset else { break };
+            request.start_offset = offset;
+        }
         self.cluster.snapshots.borrow_mut().changes.push(Changes { from, to, ranges });
         Some(())
     }

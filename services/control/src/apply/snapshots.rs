@@ -8,6 +8,7 @@ use ashlar_io::Bug;
 use super::snapshot_space::update;
 use super::{Rejection, SnapshotError, records, snapshot_space as space};
 use crate::command::Proposer;
+use crate::feature_level::FeatureLevel;
 use crate::ids::{Layer, SnapshotId, VolumeId};
 use crate::state::{
     ANCESTORS_MAX, AbortCause, Cut, EventKind, GROUP_VOLUMES_MAX, SNAPSHOTS_MAX, Schedule, SchedulePolicy,
@@ -202,17 +203,19 @@ pub(super) fn abort_member(state: &mut State, id: VolumeId, cause: AbortCause) {
     let Some(&Cut { layer, .. }) = cut_of(state, id) else { return };
     update(state, id, |volume| volume.history.cut = None);
     record_event(state, id, layer, SnapshotEvent::Aborted(cause));
-    hide(state, id, layer);
+    hide(state, id, layer, cause);
     collect(state, [id]);
     if state.has_bug(Bug::ReuseAbortedLayer) {
         update(state, id, |volume| volume.history.head = layer);
     }
 }
 
-fn hide(state: &mut State, id: VolumeId, layer: Layer) {
-    if let Some(snapshot) = state.volumes.get_mut(&id).and_then(|volume| snapshot_mut(volume, layer)) {
-        snapshot.state = SnapshotState::Hidden;
-    }
+fn hide(state: &mut State, id: VolumeId, layer: Layer, cause: AbortCause) {
+    let Some(volume) = state.volumes.get_mut(&id) else { return };
+    let Some(snapshot) = snapshot_mut(volume, layer) else { return };
+    snapshot.state = SnapshotState::Hidden;
+    volume.history.last_removal =
+        (state.feature_level >= FeatureLevel::INTEGRITY).then_some((snapshot.id, cause));
 }
 
 pub(super) fn delete(
@@ -243,7 +246,7 @@ pub(super) fn delete(
 
 pub(super) fn delete_ready(state: &mut State, id: VolumeId, layer: Layer) {
     record_event(state, id, layer, SnapshotEvent::Deleted);
-    hide(state, id, layer);
+    hide(state, id, layer, AbortCause::Deleted);
     collect(state, [id]);
 }
 

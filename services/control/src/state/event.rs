@@ -4,8 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::snapshot::AbortCause;
 use super::{ConditionKey, Device, IntegrityEvent, SchedulingState, State, Volume};
-use crate::feature_level::FeatureLevel;
 use crate::ids::{DeviceId, NodeId, PoolId, VolumeId};
 
 /// Number of events retained (about 2 MB). The oldest are dropped first.
@@ -217,40 +217,6 @@ pub enum SnapshotEvent {
     Aborted(AbortCause),
     /// The snapshot was deleted.
     Deleted,
-}
-
-/// The reason that a pending snapshot was aborted (CONTROL C32).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum AbortCause {
-    /// A primary could not make the cut or seal the snapshot.
-    Failed,
-    /// A volume of the group has a new primary epoch.
-    PrimaryChanged,
-    /// The snapshot was deleted, or a volume of the group was deleted or reverted.
-    Deleted,
-    /// The snapshot was pending for too long.
-    TimedOut,
-    /// The control plane was restored or recovered.
-    Recovery,
-    /// The state of a node no longer fits the backup on any of its devices (SNAPSHOTS F8).
-    BackupTooLarge,
-    /// The primaries could not all switch layers before writes had to resume (SNAPSHOTS H2).
-    PauseExpired,
-    /// The primary of another volume of the group did not respond.
-    Unreachable,
-    /// The replicas could not be flushed or verified.
-    IoError,
-}
-
-impl AbortCause {
-    /// Returns the lowest feature level at which the cause may be proposed.
-    pub fn required_level(self) -> FeatureLevel {
-        match self {
-            Self::PauseExpired | Self::Unreachable | Self::IoError => FeatureLevel::INTEGRITY,
-            _ => FeatureLevel::SNAPSHOTS,
-        }
-    }
 }
 
 impl fmt::Display for SnapshotEvent {

@@ -48,8 +48,8 @@ pub use cache::{CacheRecord, CacheReport, WaitStage};
 pub use condition::{ConditionKey, Object};
 pub use credential::{Credential, CredentialRole, Secret};
 pub use event::{
-    AbortCause, ClusterChange, DeviceChange, EVENTS_MAX, Event, EventKind, HostKeyChange, NodeChange,
-    PrimaryChangeCause, ReplicaChange, SnapshotEvent, VolumeChange, VolumeRef,
+    ClusterChange, DeviceChange, EVENTS_MAX, Event, EventKind, HostKeyChange, NodeChange, PrimaryChangeCause,
+    ReplicaChange, SnapshotEvent, VolumeChange, VolumeRef,
 };
 pub use failure::{FailureKey, VOLUME_TASK};
 pub(crate) use family_size::{DeviceLimits, FamilySize};
@@ -76,9 +76,9 @@ pub use request_cache::{CachedResult, RequestCache};
 pub use reservations::ReservationRecord;
 pub use rows::{Changes, Row, RowError};
 pub use snapshot::{
-    ANCESTORS_MAX, Access, Ancestor, Cut, FlattenStage, GROUP_VOLUMES_MAX, History, NODE_CELLS_MAX, Revert,
-    SNAPSHOTS_MAX, Schedule, SchedulePolicy, SegmentHistory, Snapshot, SnapshotRef, SnapshotState,
-    SnapshotUsage, TEMPORARY_PREFIX, clone_shards_max,
+    ANCESTORS_MAX, AbortCause, Access, Ancestor, Cut, FlattenStage, GROUP_VOLUMES_MAX, History,
+    NODE_CELLS_MAX, Revert, SNAPSHOTS_MAX, Schedule, SchedulePolicy, SegmentHistory, Snapshot, SnapshotRef,
+    SnapshotState, SnapshotUsage, TEMPORARY_PREFIX, clone_shards_max,
 };
 pub use snapshot_error::SnapshotError;
 pub use table::Table;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::Format;
+use crate::feature_level::FeatureLevel;
 use crate::ids::{Layer, ReplicaId, SnapshotId, VolumeId};
 
 /// Maximum number of snapshots per volume record, including hidden ones. Bounds the size of the record.
@@ -53,6 +54,9 @@ pub struct History {
     /// The progress of the pending snapshot.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cut: Option<Cut>,
+    /// The snapshot that was last aborted or deleted, for those who were waiting for it. Since feature level 7.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_removal: Option<(SnapshotId, AbortCause)>,
     /// Incremented by every change that can affect the set of views or the space that they hold.
     pub revision: u64,
     /// The revision of the last usage report. While it differs, the primary must reclaim and report (CONTROL C33).
@@ -246,5 +250,39 @@ impl History {
     /// Looks up a snapshot that is pending or ready.
     pub fn find(&self, id: SnapshotId) -> Option<(Layer, &Snapshot)> {
         self.listed().find(|(_, snapshot)| snapshot.id == id)
+    }
+}
+
+/// The reason that a pending snapshot was aborted (CONTROL C32).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AbortCause {
+    /// A primary could not make the cut or seal the snapshot.
+    Failed,
+    /// A volume of the group has a new primary epoch.
+    PrimaryChanged,
+    /// The snapshot was deleted, or a volume of the group was deleted or reverted.
+    Deleted,
+    /// The snapshot was pending for too long.
+    TimedOut,
+    /// The control plane was restored or recovered.
+    Recovery,
+    /// The state of a node no longer fits the backup on any of its devices (SNAPSHOTS F8).
+    BackupTooLarge,
+    /// The primaries could not all switch layers before writes had to resume (SNAPSHOTS H2).
+    PauseExpired,
+    /// The primary of another volume of the group did not respond.
+    Unreachable,
+    /// The replicas could not be flushed or verified.
+    IoError,
+}
+
+impl AbortCause {
+    /// Returns the lowest feature level at which the cause may be proposed.
+    pub fn required_level(self) -> FeatureLevel {
+        match self {
+            Self::PauseExpired | Self::Unreachable | Self::IoError => FeatureLevel::INTEGRITY,
+            _ => FeatureLevel::SNAPSHOTS,
+        }
     }
 }

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::snapshot::{Access, Ancestor, FlattenStage, Snapshot};
-use super::{EXTENT_BYTES, Segment, State, Volume, round_up_to_extents};
-use crate::ids::{Layer, NodeId, PoolId, VolumeId};
+use super::{AbortCause, EXTENT_BYTES, Segment, State, Volume, round_up_to_extents};
+use crate::ids::{Layer, NodeId, PoolId, SnapshotId, VolumeId};
 
 impl Segment {
     /// Returns the volume in whose pools the replicas must be.
@@ -88,6 +88,12 @@ impl Volume {
 }
 
 impl State {
+    /// Returns why a snapshot is gone, unless its volumes are gone too or have lost another since.
+    pub fn removal_cause(&self, snapshot: SnapshotId) -> Option<AbortCause> {
+        let mut removals = self.volumes.values().filter_map(|volume| volume.history.last_removal);
+        removals.find(|(id, _)| *id == snapshot).map(|(_, cause)| cause)
+    }
+
     /// Returns all snapshots that are pending or ready, with their volume records.
     pub fn snapshots(&self) -> impl Iterator<Item = (VolumeId, Layer, &Snapshot)> {
         self.volumes.iter().flat_map(|(id, volume)| {

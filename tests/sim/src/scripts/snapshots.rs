@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use ashlar_control::Command;
 use ashlar_control::command::SnapshotChange;
+use ashlar_control::ids::SnapshotId;
 use ashlar_control::state::Access;
 use ashlar_store::EXTENT_BLOCKS;
 use ashlar_volume::task::until;
@@ -11,6 +12,7 @@ use futures_util::future::join;
 
 use super::recovery::reinstall_and_recover;
 use crate::harness::Harness;
+use crate::rpc::new_id;
 
 /// Each snapshot of a group with two primaries respects the order of dependent writes (SNAPSHOTS H1).
 pub(super) async fn group_snapshot_orders_writes(h: &Harness) {
@@ -56,12 +58,16 @@ pub(super) async fn failover_aborts_snapshot(h: &Harness) {
         h.burst(300).await;
         h.crash(primary);
     };
-    let (ready, ()) = join(h.operator.snapshot(&[h.volume_id()], 0), crash).await;
+    // The API would try again.
+    let (snapshot, volumes) = (SnapshotId(new_id(&h.cluster.world)), [h.volume_id()].into());
+    let create = SnapshotChange::Create { snapshot, name: "aborted".to_owned(), volumes, schedule: None };
+    join(h.operator.change(create), crash).await;
+    h.wait("the abort", || h.volume().history.cut.is_none()).await;
     h.settle().await;
     for command in h.cluster.delayed.take() {
         h.operator.propose(command).await;
     }
-    let is_aborted = ready.is_none() && h.volume().history.snapshots.is_empty();
+    let is_aborted = h.volume().history.snapshots.is_empty();
     h.ensure(is_aborted, "a snapshot survived its primary (C32)").await;
     h.read_snapshot(h.snapshot().await).await;
 }

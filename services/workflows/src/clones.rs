@@ -4,14 +4,13 @@ use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::{NewClone, NewVolume, Request};
 use ashlar_control::state::{Access, SnapshotRef, State, TEMPORARY_PREFIX, Volume};
 use ashlar_proto::reason::Reason;
-use ashlar_proto::v1::{CloneVolumeRequest, CloneVolumeResponse};
+use ashlar_proto::v1::CloneVolumeRequest;
 use tonic::Status;
-use uuid::Uuid;
 
-use crate::context::Api;
-use crate::convert::resource_id;
+use crate::client::{Client, Workflows};
+use crate::lookup::{check_adopted, resolve_in, resource_id};
 use crate::snapshot_catalog::{Selector, origin};
-use crate::volume_requests::{check_adopted, resolve_in, validate_create};
+use crate::volume_spec::validate_create;
 
 /// What a clone is created from.
 #[derive(Debug, Clone, Copy)]
@@ -107,24 +106,22 @@ impl<'a> CloneSpec<'a> {
     }
 }
 
-impl Api {
-    pub(crate) async fn create_clone(
-        &self,
-        request: &CloneVolumeRequest,
-    ) -> Result<CloneVolumeResponse, Status> {
-        let (spec, new) = (CloneSpec::parse(request)?, VolumeId(Uuid::new_v4()));
-        let state = self.plane.read(State::clone).await?;
+impl<C: Client> Workflows<'_, C> {
+    /// Creates a clone, unless an earlier call has. Returns its ID, and whether it already existed.
+    pub async fn create_clone(&self, request: &CloneVolumeRequest) -> Result<(VolumeId, bool), Status> {
+        let (spec, new) = (CloneSpec::parse(request)?, VolumeId(self.0.new_id()));
+        let state = self.0.read().await?;
         let id = match spec.existing(&state)? {
             Some(id) => id,
             None => match self.clone_source(&state, &spec, new).await {
                 // A concurrent call may have created the same clone.
                 Err(status) if Reason::from_status(&status) == Some(Reason::NameTaken) => {
-                    spec.existing(&self.plane.read(State::clone).await?)?.ok_or(status)?
+                    spec.existing(&self.0.read().await?)?.ok_or(status)?
                 }
                 result => result.map(|()| new)?,
             },
         };
-        Ok(CloneVolumeResponse { volume: Some(self.get(id).await?), already_existed: id != new })
+        Ok((id, id != new))
     }
 
     async fn clone_source(&self, state: &State, spec: &CloneSpec<'_>, new: VolumeId) -> Result<(), Status> {
@@ -132,7 +129,7 @@ impl Api {
             Source::Snapshot(selector) => {
                 let entry = selector.one(state)?;
                 spec.check_inherited(check_adopted(state, entry.record)?)?;
-                self.plane.execute(spec.to_request(new, entry.reference())).await
+                self.execute(spec.to_request(new, entry.reference())).await
             }
             Source::Volume(name) => {
                 let id = resolve_in(state, name)?;
@@ -149,7 +146,7 @@ impl Api {
         let temporary = Selector::group(&name);
         let create = async {
             let state = self.take_snapshot(&name, &[source].into()).await?;
-            self.plane.execute(spec.to_request(new, temporary.one(&state)?.reference())).await
+            self.execute(spec.to_request(new, temporary.one(&state)?.reference())).await
         };
         let result = create.await;
         if let Err(status) = self.delete_selected(temporary).await
@@ -161,8 +158,8 @@ impl Api {
     }
 
     /// Reverts a volume, and returns its new record.
-    pub(crate) async fn revert(&self, name_or_id: &str, snapshot: &str) -> Result<VolumeId, Status> {
-        let state = self.plane.read(State::clone).await?;
+    pub async fn revert(&self, name_or_id: &str, snapshot: &str) -> Result<VolumeId, Status> {
+        let state = self.0.read().await?;
         let volume = resolve_in(&state, name_or_id)?;
         let identity = check_adopted(&state, volume)?.identity(volume);
         // A deleted volume may have had the same name.
@@ -180,8 +177,8 @@ impl Api {
             }
         };
         check_adopted(&state, source.volume)?;
-        let replacement = VolumeId(Uuid::new_v4());
-        self.plane.execute(Request::RevertVolume { volume, replacement, source }).await?;
+        let replacement = VolumeId(self.0.new_id());
+        self.execute(Request::RevertVolume { volume, replacement, source }).await?;
         Ok(replacement)
     }
 }

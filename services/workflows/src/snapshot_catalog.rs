@@ -13,40 +13,48 @@ use ashlar_proto::v1;
 use tonic::Status;
 use uuid::Uuid;
 
-use crate::volume_requests::check_all_reported;
+use crate::lookup::check_all_reported;
 
 /// Maximum number of clones listed per snapshot. Keeps a page below the 4 MiB gRPC message limit.
 const CLONES_MAX: usize = 32;
 
 /// One volume's part of a snapshot, and the record that holds it.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Entry<'a> {
-    pub(crate) record: VolumeId,
-    pub(crate) volume: &'a Volume,
-    pub(crate) layer: Layer,
-    pub(crate) snapshot: &'a Snapshot,
+pub struct Entry<'a> {
+    /// The ID of the record.
+    pub record: VolumeId,
+    /// The record.
+    pub volume: &'a Volume,
+    /// The layer that the snapshot ended.
+    pub layer: Layer,
+    /// The snapshot.
+    pub snapshot: &'a Snapshot,
 }
 
 impl Entry<'_> {
-    pub(crate) fn identity(&self) -> VolumeId {
+    /// Returns the ID by which clients know the volume.
+    pub fn identity(&self) -> VolumeId {
         self.volume.identity(self.record)
     }
 
-    pub(crate) fn reference(&self) -> SnapshotRef {
+    /// Returns the form in which commands name the snapshot.
+    pub fn reference(&self) -> SnapshotRef {
         SnapshotRef { volume: self.record, snapshot: self.snapshot.id }
     }
 
     /// Returns the position in listings, which never changes.
-    pub(crate) fn sort_key(&self) -> (u64, SnapshotId, VolumeId) {
+    pub fn sort_key(&self) -> (u64, SnapshotId, VolumeId) {
         (self.snapshot.created_ms, self.snapshot.id, self.identity())
     }
 }
 
 /// Selects snapshots by UIDs or display names. `None` matches any.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Selector<'a> {
-    pub(crate) volume: Option<&'a str>,
-    pub(crate) snapshot: Option<&'a str>,
+pub struct Selector<'a> {
+    /// The volume.
+    pub volume: Option<&'a str>,
+    /// The snapshot, or its group.
+    pub snapshot: Option<&'a str>,
 }
 
 impl fmt::Display for Selector<'_> {
@@ -65,12 +73,12 @@ fn matcher(key: Option<&str>) -> impl Fn(Uuid, &str) -> bool {
 
 impl<'a> Selector<'a> {
     /// Selects all members of a group.
-    pub(crate) fn group(name: &'a str) -> Self {
+    pub fn group(name: &'a str) -> Self {
         Self { volume: None, snapshot: Some(name) }
     }
 
     /// Parses the resource name of a snapshot.
-    pub(crate) fn parse(name: &'a str) -> Result<Self, Status> {
+    pub fn parse(name: &'a str) -> Result<Self, Status> {
         match Vec::from_iter(name.splitn(5, '/'))[..] {
             ["volumes", volume, "snapshots", snapshot] if !volume.is_empty() && !snapshot.is_empty() => {
                 Ok(Self { volume: (volume != "-").then_some(volume), snapshot: Some(snapshot) })
@@ -81,7 +89,7 @@ impl<'a> Selector<'a> {
     }
 
     /// Returns the matches in listing order, including those that await adoption.
-    pub(crate) fn all(self, state: &State) -> Vec<Entry<'_>> {
+    pub fn all(self, state: &State) -> Vec<Entry<'_>> {
         let (is_volume, is_snapshot) = (matcher(self.volume), matcher(self.snapshot));
         let records =
             state.known_records().filter(|(id, volume)| is_volume(volume.identity(*id).0, &volume.name));
@@ -95,7 +103,7 @@ impl<'a> Selector<'a> {
     }
 
     /// Returns the only match.
-    pub(crate) fn one(self, state: &State) -> Result<Entry<'_>, Status> {
+    pub fn one(self, state: &State) -> Result<Entry<'_>, Status> {
         match &self.all(state)[..] {
             [] => Err(self.not_found(state)),
             [only] => Ok(*only),
@@ -108,14 +116,15 @@ impl<'a> Selector<'a> {
         }
     }
 
-    pub(crate) fn not_found(self, state: &State) -> Status {
+    /// Returns the error for a selector without a match.
+    pub fn not_found(self, state: &State) -> Status {
         let not_found = || Reason::NoSuchResource.status(format!("{self} not found"));
         check_all_reported(state, &self.to_string()).err().unwrap_or_else(not_found)
     }
 }
 
 /// Converts snapshots to their API form, without their space.
-pub(crate) fn to_proto(state: &State, entries: &[Entry<'_>]) -> Vec<v1::Snapshot> {
+pub fn to_proto(state: &State, entries: &[Entry<'_>]) -> Vec<v1::Snapshot> {
     let (mut current_names, mut clones) = (BTreeMap::new(), BTreeMap::<Ancestor, Vec<String>>::new());
     for (id, volume) in state.known_records().filter(|(_, volume)| !volume.history.is_plain()) {
         current_names.extend((!volume.is_hidden()).then_some((volume.identity(id), &volume.name)));
@@ -153,7 +162,7 @@ pub(crate) fn to_proto(state: &State, entries: &[Entry<'_>]) -> Vec<v1::Snapshot
 }
 
 /// Describes the source of a clone or revert.
-pub(crate) fn origin(state: &State, volume: &Volume) -> Option<v1::VolumeOrigin> {
+pub fn origin(state: &State, volume: &Volume) -> Option<v1::VolumeOrigin> {
     let source = volume.history.origin?;
     let record = state.known_record(source.volume);
     let snapshot = record.and_then(|record| record.history.find(source.snapshot));
@@ -168,7 +177,8 @@ pub(crate) fn origin(state: &State, volume: &Volume) -> Option<v1::VolumeOrigin>
     })
 }
 
-pub(crate) fn schedules(volume: &Volume) -> Vec<v1::SnapshotSchedule> {
+/// Returns the schedules of a volume in API form.
+pub fn schedules(volume: &Volume) -> Vec<v1::SnapshotSchedule> {
     let schedules = volume.history.schedules.iter().map(|(name, schedule)| v1::SnapshotSchedule {
         display_name: name.clone(),
         interval_seconds: schedule.policy.interval_s,

@@ -1,4 +1,4 @@
-//! Requests a snapshot and waits until it is ready.
+//! Requests a snapshot and waits until it is ready, and deletes snapshots.
 //!
 //! The primaries act on the committed request, and any of them can abort it (CONTROL C32). The next step is derived
 //! from the state alone, so concurrent and repeated calls with the same name wait for the same snapshot.
@@ -10,15 +10,15 @@ use ashlar_control::Command;
 use ashlar_control::apply::SnapshotError;
 use ashlar_control::command::SnapshotChange;
 use ashlar_control::ids::{SnapshotId, VolumeId};
-use ashlar_control::state::{AbortCause, EventKind, SnapshotEvent, SnapshotState, State};
+use ashlar_control::state::{AbortCause, GROUP_VOLUMES_MAX, SnapshotEvent, SnapshotState, State};
 use ashlar_proto::reason::Reason;
-use tokio::time::Instant;
+use ashlar_proto::v1::CreateSnapshotResponse;
+use ashlar_volume::task::until;
 use tonic::Status;
-use uuid::Uuid;
 
-use crate::context::Api;
-use crate::snapshot_catalog::{Entry, Selector};
-use crate::volume_requests::{check_adopted, resolve_in};
+use crate::client::{Client, Workflows};
+use crate::lookup::{check_adopted, resolve_in, resource_id};
+use crate::snapshot_catalog::{Entry, Selector, to_proto};
 
 /// How long a call waits. Shorter than the timeout of the CLI, which can then show the cause.
 const READY_TIMEOUT: Duration = Duration::from_secs(50);
@@ -69,23 +69,12 @@ fn next_step(state: &State, name: &str, identities: &BTreeSet<VolumeId>) -> Resu
     Ok(Step::Request(records))
 }
 
-/// Returns the last thing that happened to a snapshot after `revision`.
-fn last_event(state: &State, name: &str, revision: u64) -> Option<SnapshotEvent> {
-    let mut recent = state.events.iter().rev().take_while(|(_, event)| event.revision > revision);
-    recent.find_map(|(_, event)| match &event.kind {
-        EventKind::Snapshot { snapshot, change, .. } if snapshot == name => Some(*change),
-        _ => None,
-    })
-}
-
-/// Returns the delay before the next attempt, after `event` has ended attempt number `attempts`.
-fn backoff(name: &str, event: SnapshotEvent, attempts: u32) -> Result<Duration, Status> {
-    let text = match event {
-        // Another attempt would undo what an operator has asked for.
-        SnapshotEvent::Deleted | SnapshotEvent::Aborted(AbortCause::Deleted) => {
-            format!("snapshot {name} {event}")
-        }
-        SnapshotEvent::Aborted(AbortCause::BackupTooLarge) => format!("snapshot {name} {event}"),
+/// Returns the delay before the next attempt, after attempt number `attempts` has ended for `cause`.
+fn backoff(name: &str, cause: AbortCause, attempts: u32) -> Result<Duration, Status> {
+    let event = SnapshotEvent::Aborted(cause);
+    let text = match cause {
+        // Another attempt would undo what an operator has asked for, or fail in the same way.
+        AbortCause::Deleted | AbortCause::BackupTooLarge => format!("snapshot {name} {event}"),
         _ if attempts < ATTEMPTS_MAX => return Ok(BACKOFF_MIN * (1 << attempts.saturating_sub(1))),
         _ => format!(
             "snapshot {name} {event} ({attempts} attempts); check the volumes with `ashlar volume show`, and try again"
@@ -94,9 +83,34 @@ fn backoff(name: &str, event: SnapshotEvent, attempts: u32) -> Result<Duration, 
     Err(Reason::SnapshotAborted.status(text))
 }
 
-impl Api {
-    pub(crate) async fn change_snapshots(&self, change: SnapshotChange) -> Result<(), Status> {
-        self.plane.submit(Command::ChangeSnapshots { change }).await
+impl<C: Client> Workflows<'_, C> {
+    /// Commits a change that needs no planning.
+    pub async fn change_snapshots(&self, change: SnapshotChange) -> Result<(), Status> {
+        self.submit(Command::ChangeSnapshots { change }).await
+    }
+
+    /// Takes a snapshot of the volumes with these resource names, unless it exists.
+    pub async fn create_snapshot(
+        &self,
+        name: &str,
+        volumes: &[String],
+    ) -> Result<CreateSnapshotResponse, Status> {
+        let (before, group) = (self.0.read().await?, Selector::group(name));
+        let state = self.take_snapshot(name, &resolve_group(&before, volumes)?).await?;
+        let entries = group.all(&state);
+        let already_existed =
+            group.all(&before).first().map(Entry::reference) == entries.first().map(Entry::reference);
+        Ok(CreateSnapshotResponse { snapshots: to_proto(&state, &entries), already_existed })
+    }
+
+    /// Deletes one volume's snapshot, or a whole group.
+    pub async fn delete_selected(&self, selector: Selector<'_>) -> Result<(), Status> {
+        let state = self.0.read().await?;
+        let entries = selector.all(&state);
+        entries.iter().try_for_each(|entry| check_adopted(&state, entry.record).map(drop))?;
+        let first = entries.first().ok_or_else(|| selector.not_found(&state))?;
+        let volume = selector.volume.map(|_| first.record);
+        self.change_snapshots(SnapshotChange::Delete { snapshot: first.snapshot.id, volume }).await
     }
 
     /// Takes a snapshot of the volumes with these identities, unless it exists. Returns a state in which it is ready.
@@ -105,27 +119,31 @@ impl Api {
         name: &str,
         identities: &BTreeSet<VolumeId>,
     ) -> Result<State, Status> {
-        let (deadline, mut revisions) = (Instant::now() + READY_TIMEOUT, self.plane.revisions()?);
-        let (mut attempts, mut seen) = (0, None);
+        let (deadline, mut attempts, mut awaited) = (self.0.now() + READY_TIMEOUT, 0, None);
         loop {
-            revisions.mark_unchanged();
-            let state = self.plane.read(State::clone).await?;
-            let event = seen.replace(state.revision).and_then(|seen| last_event(&state, name, seen));
-            if let Some(event) = event.filter(|event| *event != SnapshotEvent::Created) {
+            let state = self.0.read().await?;
+            let listed = Selector::group(name).all(&state).first().map(|entry| entry.snapshot.id);
+            if let Some(ended) = std::mem::replace(&mut awaited, listed).filter(|id| listed != Some(*id)) {
                 attempts += 1;
-                tokio::time::sleep(backoff(name, event, attempts)?).await;
+                self.0
+                    .sleep(backoff(name, state.removal_cause(ended).unwrap_or(AbortCause::Failed), attempts)?)
+                    .await;
                 continue;
             }
             let blocker = match next_step(&state, name, identities)? {
                 Step::Done => return Ok(state),
                 Step::Wait(blocker) => blocker,
-                Step::Request(records) => match self.request_snapshot(&state, name, records).await? {
-                    Some(blocker) => blocker,
-                    None => continue,
-                },
+                Step::Request(records) => {
+                    let id = SnapshotId(self.0.new_id());
+                    let Some(blocker) = self.request_snapshot(&state, (id, name), records).await? else {
+                        awaited = Some(id);
+                        continue;
+                    };
+                    blocker
+                }
             };
-            let changed = tokio::time::timeout_at(deadline, revisions.changed()).await;
-            if !matches!(changed, Ok(Ok(()))) || Instant::now() >= deadline {
+            until(self.0.sleep(deadline.since(self.0.now())), self.0.wait_for_change(state.revision)).await;
+            if self.0.now() >= deadline {
                 return Err(blocker);
             }
         }
@@ -135,10 +153,10 @@ impl Api {
     async fn request_snapshot(
         &self,
         before: &State,
-        name: &str,
+        (snapshot, name): (SnapshotId, &str),
         records: BTreeSet<VolumeId>,
     ) -> Result<Option<Status>, Status> {
-        let (snapshot, name) = (SnapshotId(Uuid::new_v4()), name.to_owned());
+        let name = name.to_owned();
         let create = SnapshotChange::Create { snapshot, name, volumes: records.clone(), schedule: None };
         let Err(refusal) = self.change_snapshots(create).await else { return Ok(None) };
         let awaits_seal = |state: &State| {
@@ -146,13 +164,20 @@ impl Api {
         };
         let is_temporary = match Reason::from_status(&refusal) {
             Some(Reason::SnapshotBusy | Reason::NotInSync) => true,
-            Some(Reason::NoSpace) => {
-                awaits_seal(before) || awaits_seal(&self.plane.read(State::clone).await?)
-            }
+            Some(Reason::NoSpace) => awaits_seal(before) || awaits_seal(&self.0.read().await?),
             _ => false,
         };
         if is_temporary { Ok(Some(refusal)) } else { Err(refusal) }
     }
+}
+
+/// Returns the identities of the volumes of a new snapshot.
+fn resolve_group(state: &State, names: &[String]) -> Result<BTreeSet<VolumeId>, Status> {
+    if !(1..=GROUP_VOLUMES_MAX).contains(&names.len()) {
+        return Err(Reason::InvalidField.status(SnapshotError::GroupSize(names.len()).to_string()));
+    }
+    let identity = |name: &String| Ok(state.identity_of(resolve_in(state, resource_id("volumes", name)?)?));
+    names.iter().map(identity).collect()
 }
 
 #[cfg(test)]
@@ -161,13 +186,12 @@ mod tests {
 
     #[test]
     fn aborts_are_retried_within_the_timeout_but_deletions_are_not() {
-        let failed = SnapshotEvent::Aborted(AbortCause::PrimaryChanged);
+        let failed = AbortCause::PrimaryChanged;
         let delays =
             (1..ATTEMPTS_MAX).map(|attempts| backoff("s", failed, attempts).expect("attempts remain"));
         assert!(delays.sum::<Duration>() < READY_TIMEOUT);
-        let deleted = SnapshotEvent::Aborted(AbortCause::Deleted);
-        for (event, attempts) in [(failed, ATTEMPTS_MAX), (deleted, 1), (SnapshotEvent::Deleted, 1)] {
-            let status = backoff("s", event, attempts).expect_err("no further attempt");
+        for (cause, attempts) in [(failed, ATTEMPTS_MAX), (AbortCause::Deleted, 1)] {
+            let status = backoff("s", cause, attempts).expect_err("no further attempt");
             assert_eq!(Reason::from_status(&status), Some(Reason::SnapshotAborted));
         }
     }

@@ -1,19 +1,17 @@
 //! Plans and commits operator requests, on any member (CONTROL C8, C9, C11).
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ashlar_control::apply::{Rejection, SnapshotError, apply};
 use ashlar_control::ids::{IdGenerator, NodeId};
 use ashlar_control::operator::{self, PlanError, Request};
-use ashlar_control::report::Reports;
 use ashlar_control::state::State;
 use ashlar_control::{ClusterView, Command, Entry};
 use ashlar_proto::reason::Reason;
 use tonic::Status;
 
-use crate::clock::now_ms;
-use crate::plane::{ControlPlane, random_seed};
+use crate::client::{Client, Workflows};
 
 /// Maximum number of attempts when a proposal loses a race.
 const ATTEMPTS_MAX: u32 = 10;
@@ -22,16 +20,6 @@ const ATTEMPTS_MAX: u32 = 10;
 const SPACE_TIMEOUT: Duration = Duration::from_secs(8);
 
 const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-fn plan(
-    state: &State,
-    live_nodes: &BTreeSet<NodeId>,
-    reports: &Reports,
-    request: &Request,
-) -> Result<Command, PlanError> {
-    let view = ClusterView { state, live_nodes, reports, now_ms: now_ms() };
-    operator::plan(view, request, &mut IdGenerator::new(random_seed()))
-}
 
 fn plan_status(error: PlanError) -> Status {
     let reason = match &error {
@@ -80,26 +68,37 @@ fn rejection_status(rejection: &Rejection) -> Status {
     reason.status(rejection.to_string())
 }
 
-impl ControlPlane {
+impl<C: Client> Workflows<'_, C> {
+    async fn plan(
+        &self,
+        state: &State,
+        live_nodes: &BTreeSet<NodeId>,
+        request: &Request,
+    ) -> Result<Command, PlanError> {
+        let view =
+            ClusterView { state, live_nodes, reports: &self.0.reports().await, now_ms: self.0.now_ms() };
+        let (high, low) = self.0.new_id().as_u64_pair();
+        operator::plan(view, request, &mut IdGenerator::new(high ^ low))
+    }
+
     /// Plans and commits an operator request. A plan that loses a race for capacity or an epoch is made again.
     ///
     /// # Errors
     /// Fails if the request is refused or there is no quorum.
     pub async fn execute(&self, request: Request) -> Result<(), Status> {
-        let (mut attempt, deadline) = (0, Instant::now() + SPACE_TIMEOUT);
+        let (mut attempt, deadline) = (0, self.0.now() + SPACE_TIMEOUT);
         loop {
             let live_nodes =
-                if request.needs_liveness() { self.live_nodes().await? } else { BTreeSet::new() };
-            let command =
-                match plan(&self.read(State::clone).await?, &live_nodes, &self.reports().await, &request) {
-                    Err(PlanError::PoolFull { is_temporary: true, .. }) if Instant::now() < deadline => {
-                        tokio::time::sleep(SPACE_POLL_INTERVAL).await;
-                        continue;
-                    }
-                    planned => planned.map_err(plan_status)?,
-                };
+                if request.needs_liveness() { self.0.live_nodes().await? } else { BTreeSet::new() };
+            let command = match self.plan(&self.0.read().await?, &live_nodes, &request).await {
+                Err(PlanError::PoolFull { is_temporary: true, .. }) if self.0.now() < deadline => {
+                    self.0.sleep(SPACE_POLL_INTERVAL).await;
+                    continue;
+                }
+                planned => planned.map_err(plan_status)?,
+            };
             attempt += 1;
-            match self.propose(command).await? {
+            match self.0.propose(command).await? {
                 Ok(_) => return Ok(()),
                 Err(Rejection::NoSpace { .. } | Rejection::StaleEpoch { .. }) if attempt < ATTEMPTS_MAX => {}
                 Err(rejection) => return Err(rejection_status(&rejection)),
@@ -112,7 +111,7 @@ impl ControlPlane {
     /// # Errors
     /// Fails if the command is rejected or there is no quorum.
     pub async fn submit(&self, command: Command) -> Result<(), Status> {
-        self.propose(command).await?.map(drop).map_err(|rejection| rejection_status(&rejection))
+        self.0.propose(command).await?.map(drop).map_err(|rejection| rejection_status(&rejection))
     }
 
     /// Returns the state that would result from a request that does not depend on node liveness.
@@ -120,9 +119,9 @@ impl ControlPlane {
     /// # Errors
     /// Same as [`Self::execute`].
     pub async fn dry_run(&self, request: Request) -> Result<State, Status> {
-        let mut state = self.read(State::clone).await?;
-        let command = plan(&state, &BTreeSet::new(), &self.reports().await, &request).map_err(plan_status)?;
-        let entry = Entry { now_ms: now_ms(), request: None, command };
+        let mut state = self.0.read().await?;
+        let command = self.plan(&state, &BTreeSet::new(), &request).await.map_err(plan_status)?;
+        let entry = Entry { now_ms: self.0.now_ms(), request: None, command };
         apply(&mut state, &entry).map_err(|rejection| rejection_status(&rejection))?;
         Ok(state)
     }

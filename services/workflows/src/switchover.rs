@@ -1,6 +1,6 @@
 //! Moves a volume's primary once its hosts have a path to the destination (CONTROL C18).
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ashlar_control::Command;
 use ashlar_control::ids::{NodeId, VolumeId};
@@ -9,7 +9,7 @@ use ashlar_control::state::PathPolicy;
 use ashlar_proto::reason::Reason;
 use tonic::Status;
 
-use crate::context::Api;
+use crate::client::{Client, Workflows};
 
 /// Time for hosts to connect. Longer than the CSI plugin's polling interval, and shorter than the CLI's timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(7);
@@ -17,28 +17,18 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(7);
 /// Delay between attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-impl Api {
-    pub(crate) async fn switch_over(
-        &self,
-        volume: VolumeId,
-        to: NodeId,
-        paths: PathPolicy,
-    ) -> Result<(), Status> {
-        if paths == PathPolicy::Preserve
-            && let Some(primary) =
-                self.plane.read_local(move |state| state.volumes.get(&volume)?.primary).await?
-        {
-            self.refresh_host_paths(primary.node).await?;
-        }
-        let attempt = || self.plane.execute(Request::MoveVolume { volume, to, paths });
+impl<C: Client> Workflows<'_, C> {
+    /// Makes `to` the primary of a volume.
+    pub async fn switch_over(&self, volume: VolumeId, to: NodeId, paths: PathPolicy) -> Result<(), Status> {
+        let attempt = || self.execute(Request::MoveVolume { volume, to, paths });
         let lacks_path = |status: &Status| Reason::from_status(status) == Some(Reason::HostPathMissing);
-        let (start, mut result) = (Instant::now(), attempt().await);
+        let (start, mut result) = (self.0.now(), attempt().await);
         if result.as_ref().is_err_and(lacks_path) {
             // Hosts can connect only to a node that exports the volume.
-            self.plane.submit(Command::RequestPrimary { volume, node: to, paths }).await?;
+            self.submit(Command::RequestPrimary { volume, node: to, paths }).await?;
         }
-        while result.as_ref().is_err_and(lacks_path) && start.elapsed() < CONNECT_TIMEOUT {
-            tokio::time::sleep(RETRY_INTERVAL).await;
+        while result.as_ref().is_err_and(lacks_path) && self.0.now().since(start) < CONNECT_TIMEOUT {
+            self.0.sleep(RETRY_INTERVAL).await;
             result = attempt().await;
         }
         result

@@ -15,14 +15,15 @@ use ashlar_control::apply::SnapshotError;
 use ashlar_control::ids::{Layer, VolumeId};
 use ashlar_control::state::{SnapshotState, State};
 use ashlar_proto::reason::Reason;
-use ashlar_proto::v1::{ListChangedRangesRequest, ListChangedRangesResponse};
-use tokio::time::Instant;
+use ashlar_proto::v1::{ByteRange, ListChangedRangesRequest, ListChangedRangesResponse};
 use tonic::Status;
 
-use crate::context::Api;
-use crate::convert::page_size;
-use crate::layers::{RANGES_MAX, first_ranges};
+use crate::client::{Client, Workflows};
+use crate::lookup::page_size;
 use crate::snapshot_catalog::{Entry, Selector};
+
+/// Maximum number of ranges in a response, which keeps it below the 4 MiB gRPC message limit.
+pub const RANGES_MAX: usize = 1 << 16;
 
 /// How long a page is retried. A record has no primary for a moment after a failover, a revert or a deletion.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -60,21 +61,20 @@ fn find_ready<'a>(state: &'a State, name: &str) -> Result<Entry<'a>, Status> {
     Err(Reason::SnapshotBusy.status(error.to_string()))
 }
 
-impl Api {
+impl<C: Client> Workflows<'_, C> {
     /// Returns one page. A primary refuses a query about a snapshot that is gone, so a concurrent deletion or flatten
     /// leads to another attempt and not to a wrong result.
-    pub(crate) async fn changed_ranges(
+    pub async fn changed_ranges(
         &self,
         request: &ListChangedRangesRequest,
     ) -> Result<ListChangedRangesResponse, Status> {
-        let deadline = Instant::now() + RETRY_TIMEOUT;
+        let deadline = self.0.now() + RETRY_TIMEOUT;
         loop {
             match self.try_changed_ranges(request).await {
                 Err(status)
-                    if Reason::from_status(&status) == Some(Reason::NotReady)
-                        && Instant::now() < deadline =>
+                    if Reason::from_status(&status) == Some(Reason::NotReady) && self.0.now() < deadline =>
                 {
-                    tokio::time::sleep(RETRY_INTERVAL).await;
+                    self.0.sleep(RETRY_INTERVAL).await;
                 }
                 result => return result,
             }
@@ -85,7 +85,7 @@ impl Api {
         &self,
         request: &ListChangedRangesRequest,
     ) -> Result<ListChangedRangesResponse, Status> {
-        let state = self.plane.read(State::clone).await?;
+        let state = self.0.read().await?;
         let snapshot = find_ready(&state, &request.name)?;
         let base = (!request.base.is_empty()).then(|| find_ready(&state, &request.base)).transpose()?;
         let (start, size_bytes) = (request.start_offset, snapshot.snapshot.bytes);
@@ -101,7 +101,7 @@ impl Api {
             let end = state.known_record(record).map_or(window.end, |volume| volume.bytes.min(window.end));
             if window.start < end {
                 let query = ChangeQuery { from, to, window: window.start..end };
-                let changes = self.layer_changes(&state, record, query).await?;
+                let changes = self.0.layer_changes(&state, record, query).await?;
                 if changes.end < end {
                     window.end = changes.end;
                 }
@@ -112,6 +112,13 @@ impl Api {
             first_ranges(&ChangedRanges::new(ranges, window), page_size(request.page_size, RANGES_MAX));
         Ok(ListChangedRangesResponse { ranges, next_offset: (end < size_bytes).then_some(end), size_bytes })
     }
+}
+
+/// Returns at most `limit` ranges in API form, and the offset up to which they are complete.
+pub fn first_ranges(changes: &ChangedRanges, limit: usize) -> (Vec<ByteRange>, u64) {
+    let convert = |range: &Range<u64>| ByteRange { offset: range.start, length: range.end - range.start };
+    let end = changes.ranges.get(limit).map_or(changes.end, |omitted| omitted.start);
+    (changes.ranges.iter().take(limit).map(convert).collect(), end)
 }
 
 #[cfg(test)]

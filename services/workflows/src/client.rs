@@ -1,0 +1,53 @@
+//! The access of workflows to the cluster, the clock and random numbers.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use ashlar_agent::{ChangeQuery, ChangedRanges};
+use ashlar_control::ids::{NodeId, VolumeId};
+use ashlar_control::report::Reports;
+use ashlar_control::{Command, Outcome, Rejection, State};
+use ashlar_io::Instant;
+use tonic::Status;
+use uuid::Uuid;
+
+/// A node's view of the cluster. A request fails if the node is not in a cluster or finds no quorum.
+pub trait Client {
+    /// Returns a state that includes every command committed before the call.
+    fn read(&self) -> impl Future<Output = Result<State, Status>>;
+
+    /// Waits until the local state's revision exceeds `revision`. May return earlier.
+    fn wait_for_change(&self, revision: u64) -> impl Future<Output = ()>;
+
+    /// Proposes a command and returns the state machine's verdict. After an error, it may still be committed.
+    fn propose(&self, command: Command) -> impl Future<Output = Result<Result<Outcome, Rejection>, Status>>;
+
+    /// Returns the nodes that the leader can reach.
+    fn live_nodes(&self) -> impl Future<Output = Result<BTreeSet<NodeId>, Status>>;
+
+    /// Returns the latest report of each node.
+    fn reports(&self) -> impl Future<Output = Reports>;
+
+    /// Runs a query on the primary of `record`. All failures are `NotReady`.
+    fn layer_changes(
+        &self,
+        state: &State,
+        record: VolumeId,
+        query: ChangeQuery,
+    ) -> impl Future<Output = Result<ChangedRanges, Status>>;
+
+    /// Returns the cluster time in milliseconds since the Unix epoch.
+    fn now_ms(&self) -> u64;
+
+    /// Returns the monotonic time.
+    fn now(&self) -> Instant;
+
+    /// Sleeps for at least `duration`.
+    fn sleep(&self, duration: Duration) -> impl Future<Output = ()>;
+
+    /// Returns a random ID.
+    fn new_id(&self) -> Uuid;
+}
+
+/// The workflows, as run by one client.
+pub struct Workflows<'a, C>(pub &'a C);

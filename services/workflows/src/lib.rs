@@ -1,0 +1,27 @@
+//! The requests of the management API that take several steps, without I/O of their own.
+//!
+//! A workflow reads the cluster state, proposes commands, waits and retries, all through a [`Client`]. The gRPC
+//! handlers and the simulator's operator therefore run the same code. Errors are gRPC statuses with a
+//! [reason](ashlar_proto::reason::Reason).
+//!
+//! | module | contents |
+//! |---|---|
+//! | `execution` | planning and committing one operator request |
+//! | `snapshot_creation` | taking and deleting snapshots |
+//! | `clones` | clones and reverts |
+//! | [`changed_ranges`] | the difference between two snapshots |
+//! | `switchover` | moving a primary once its hosts can follow |
+//! | [`lookup`], [`snapshot_catalog`] | finding volumes and snapshots by name |
+//! | [`volume_spec`] | validation and defaults of the settings of a volume |
+
+pub mod changed_ranges;
+mod client;
+mod clones;
+mod execution;
+pub mod lookup;
+pub mod snapshot_catalog;
+mod snapshot_creation;
+mod switchover;
+pub mod volume_spec;
+
+pub use client::{Client, Workflows};

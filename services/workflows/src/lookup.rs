@@ -1,0 +1,59 @@
+//! Finds volumes by the names in requests.
+
+use ashlar_control::health::{Condition, adoption_condition};
+use ashlar_control::ids::VolumeId;
+use ashlar_control::state::{self, State};
+use ashlar_proto::reason::Reason;
+use tonic::Status;
+
+/// Returns the current record of the volume with this name or UID.
+pub fn resolve_in(state: &State, name_or_id: &str) -> Result<VolumeId, Status> {
+    if let Some(id) = state.find_volume(name_or_id) {
+        return Ok(id);
+    }
+    check_all_reported(state, &format!("volume {name_or_id}"))?;
+    Err(volume_not_found(name_or_id))
+}
+
+/// Fails while control plane recovery could still find `object`. Callers treat "not found" as proof that it is deleted,
+/// and that no host can write to it.
+pub fn check_all_reported(state: &State, object: &str) -> Result<(), Status> {
+    let pending_nodes = state.unreported_nodes();
+    if pending_nodes.is_empty() {
+        return Ok(());
+    }
+    let names = Vec::from_iter(pending_nodes).join(", ");
+    Err(Reason::NotReady.status(format!(
+        "cannot look up {object} yet: control plane recovery is waiting for nodes {names}. \
+         Run `ashlar node mark-lost` for any that are permanently lost"
+    )))
+}
+
+/// Returns a record, unless it is pending control plane recovery.
+pub fn check_adopted(state: &State, id: VolumeId) -> Result<&state::Volume, Status> {
+    if let Some(Condition { cause, remedy, .. }) = adoption_condition(state, id) {
+        let name = state.volume_name(id);
+        return Err(
+            Reason::NotReady.status(format!("volume {name} cannot be changed yet: {cause}; {remedy}"))
+        );
+    }
+    state.volumes.get(&id).ok_or_else(|| volume_not_found(&id.to_string()))
+}
+
+/// Returns the error for an unknown volume.
+pub fn volume_not_found(name_or_id: &str) -> Status {
+    Reason::NoSuchResource.status(format!("volume {name_or_id} not found"))
+}
+
+/// Extracts the ID from a resource name of the form `collection/ID`.
+pub fn resource_id<'a>(collection: &str, name: &'a str) -> Result<&'a str, Status> {
+    let rest = name.strip_prefix(collection).and_then(|rest| rest.strip_prefix('/'));
+    rest.filter(|rest| !rest.is_empty()).ok_or_else(|| {
+        Reason::InvalidField.status(format!("invalid name {name:?}: expected {collection}/ID"))
+    })
+}
+
+/// Returns the requested page size, for which `max` is both the default and the limit.
+pub fn page_size(requested: u32, max: usize) -> usize {
+    if requested == 0 { max } else { max.min(requested as usize) }
+}

@@ -1,0 +1,172 @@
+//! Validates the settings of a volume in a request, and applies the defaults.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::num::NonZeroU64;
+
+use ashlar_control::apply::REPLICAS_MAX;
+use ashlar_control::operator::{NewVolume, VolumeUpdate};
+use ashlar_control::scheduler::FailureDomain;
+use ashlar_control::state::{self, ANY_HOST, BlockSize, Mechanism};
+use ashlar_nvme::ids::Nqn;
+use ashlar_proto::names::{LABEL_VALUE_BYTES_MAX, Name, check_label, check_topology};
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::{CreateVolumeRequest, IoLimits, RequiredSecurity, Volume};
+use ashlar_replication::layout::{SEGMENT_BYTES, SHARDS_PER_SEGMENT};
+use tonic::Status;
+
+/// Lowest bandwidth limit in bytes per second. The largest command then takes 4 s, well within a host's timeout.
+const BANDWIDTH_LIMIT_MIN: u64 = 256 << 10;
+
+/// Limits on a volume's labels, which every node stores.
+const LABELS_MAX: usize = 16;
+
+const LABEL_KEY_BYTES_MAX: usize = 63;
+
+/// Replica count used when the request specifies none.
+const DEFAULT_REPLICA_COUNT: u32 = 2;
+
+/// Validates a create request and applies defaults.
+pub fn validate_create(request: CreateVolumeRequest) -> Result<NewVolume, Status> {
+    let name =
+        Name::parse(&request.display_name).map_err(|error| invalid(format!("display_name: {error}")))?;
+    if request.replica_count > REPLICAS_MAX {
+        return Err(invalid(format!(
+            "invalid replica_count {}: expected 1 to {REPLICAS_MAX}",
+            request.replica_count
+        )));
+    }
+    Ok(NewVolume {
+        name: name.to_string(),
+        labels: parse_labels(request.labels)?,
+        bytes: round_size(request.size_bytes),
+        segment_bytes: SEGMENT_BYTES,
+        shards: SHARDS_PER_SEGMENT,
+        replica_count: if request.replica_count == 0 { DEFAULT_REPLICA_COUNT } else { request.replica_count },
+        domain: parse_failure_domain(&request.failure_domain),
+        class: parse_class(&request.class)?,
+        block_size: parse_block_size(request.block_size)?,
+        preferred_topology: parse_topology(request.preferred_topology)?,
+        io_limits: parse_io_limits(request.io_limits)?,
+        hosts: parse_hosts(&request.host_nqns, request.allow_any_host)?,
+        required_security: parse_security(request.required_security.unwrap_or_default()),
+    })
+}
+
+/// Returns the changes that give the fields in `mask` the values of `desired`.
+pub fn validate_update(before: &Volume, desired: &Volume, mask: &[String]) -> Result<VolumeUpdate, Status> {
+    let (mut nqns, mut any, mut changes) =
+        (&before.host_nqns, before.allow_any_host, VolumeUpdate::default());
+    let limits = || parse_io_limits(desired.io_limits);
+    let required = desired.required_security.unwrap_or_default();
+    for path in mask {
+        match path.as_str() {
+            "size_bytes" if round_size(desired.size_bytes) == before.size_bytes => {}
+            "size_bytes" => changes.bytes = Some(round_size(desired.size_bytes)),
+            "replica_count" => changes.replica_count = Some(desired.replica_count),
+            "failure_domain" => {
+                let missing = || invalid("failure_domain: must not be empty".to_owned());
+                changes.domain = Some(parse_failure_domain(&desired.failure_domain).ok_or_else(missing)?);
+            }
+            "class" => changes.class = Some(parse_class(&desired.class)?),
+            "resync_limit" => changes.resync_limit = Some(NonZeroU64::new(desired.resync_limit)),
+            "io_limits" => changes.io_limits = limits()?.into(),
+            "io_limits.iops" => changes.io_limits.iops = Some(limits()?.iops),
+            "io_limits.burst_ios" => changes.io_limits.burst_ios = Some(limits()?.burst_ios),
+            "io_limits.bytes_per_second" => changes.io_limits.bytes_per_s = Some(limits()?.bytes_per_s),
+            "io_limits.burst_bytes" => changes.io_limits.burst_bytes = Some(limits()?.burst_bytes),
+            "required_security.authentication" => {
+                changes.security.insert(Mechanism::Authentication, required.authentication);
+            }
+            "required_security.tls" => {
+                changes.security.insert(Mechanism::Tls, required.tls);
+            }
+            "host_nqns" => nqns = &desired.host_nqns,
+            "allow_any_host" => any = desired.allow_any_host,
+            other => return Err(invalid(format!("update_mask: {other} cannot be changed"))),
+        }
+    }
+    if (nqns, any) != (&before.host_nqns, before.allow_any_host) {
+        changes.hosts = Some(parse_hosts(nqns, any)?);
+    }
+    Ok(changes)
+}
+
+/// Rounds a volume size up to whole blocks. A size that would overflow is rejected later, as too large.
+fn round_size(bytes: u64) -> u64 {
+    bytes.checked_next_multiple_of(ashlar_io::BLOCK_BYTES as u64).unwrap_or(bytes)
+}
+
+/// Parses a pool class. An empty string means any class.
+fn parse_class(text: &str) -> Result<Option<String>, Status> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    let name = Name::parse(text).map_err(|error| invalid(format!("class: {error}")))?;
+    Ok(Some(name.to_string()))
+}
+
+fn parse_io_limits(limits: Option<IoLimits>) -> Result<state::IoLimits, Status> {
+    let IoLimits { iops, burst_ios, bytes_per_second, burst_bytes } = limits.unwrap_or_default();
+    if (1..BANDWIDTH_LIMIT_MIN).contains(&bytes_per_second) {
+        return Err(invalid(format!(
+            "invalid io_limits.bytes_per_second {bytes_per_second}: expected 0 or at least {BANDWIDTH_LIMIT_MIN}"
+        )));
+    }
+    Ok(state::IoLimits { iops, burst_ios, bytes_per_s: bytes_per_second, burst_bytes })
+}
+
+fn parse_security(required: RequiredSecurity) -> BTreeSet<Mechanism> {
+    let RequiredSecurity { authentication, tls } = required;
+    [authentication.then_some(Mechanism::Authentication), tls.then_some(Mechanism::Tls)]
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+fn parse_block_size(bytes: u32) -> Result<BlockSize, Status> {
+    let size = if bytes == 0 { Some(BlockSize::default()) } else { BlockSize::from_bytes(bytes) };
+    size.ok_or_else(|| invalid(format!("invalid block_size {bytes}: expected 4096 or 512")))
+}
+
+/// Validates preferred topology labels by the same rules as `cluster.topology`.
+fn parse_topology(labels: HashMap<String, String>) -> Result<BTreeMap<String, String>, Status> {
+    for (key, value) in &labels {
+        check_topology(labels.len(), [key, value])
+            .map_err(|reason| invalid(format!("preferred_topology: {reason}")))?;
+    }
+    Ok(labels.into_iter().collect())
+}
+
+fn parse_labels(labels: HashMap<String, String>) -> Result<BTreeMap<String, String>, Status> {
+    if labels.len() > LABELS_MAX {
+        return Err(invalid(format!("labels: {} labels exceed the limit of {LABELS_MAX}", labels.len())));
+    }
+    for (key, value) in &labels {
+        check_label(key, LABEL_KEY_BYTES_MAX)
+            .and_then(|()| check_label(value, LABEL_VALUE_BYTES_MAX))
+            .map_err(|reason| invalid(format!("labels: {reason}")))?;
+    }
+    Ok(labels.into_iter().collect())
+}
+
+fn invalid(text: String) -> Status {
+    Reason::InvalidField.status(text)
+}
+
+/// Validates host NQNs and builds the volume's allow list.
+fn parse_hosts(nqns: &[String], any: bool) -> Result<BTreeSet<String>, Status> {
+    for nqn in nqns {
+        Nqn::parse(nqn).map_err(|error| invalid(format!("host_nqns: {nqn:?}: {error}")))?;
+    }
+    Ok(nqns.iter().cloned().chain(any.then(|| ANY_HOST.to_owned())).collect())
+}
+
+/// Parses a failure domain. An empty one selects the default.
+fn parse_failure_domain(text: &str) -> Option<FailureDomain> {
+    match text {
+        "" => None,
+        "node" => Some(FailureDomain::Node),
+        "device" => Some(FailureDomain::Device),
+        key => Some(FailureDomain::Topology(key.to_owned())),
+    }
+}
