@@ -12,7 +12,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `scenario` | runs with random faults and operations |
-//! | `engine` | runs of a device or a mirror alone, which reach many more crash points per second |
+//! | `lane` | runs of one device, which reach many more crash points per second |
 //! | `scripts` | runs that follow a script |
 //! | `harness` | the start and the final checks of a run |
 //! | `faults` | crashes, stalls, partitions and drive failures |
@@ -46,7 +46,6 @@ mod controller;
 mod database;
 mod drive;
 mod drive_move;
-mod engine;
 mod fault_classes;
 mod faults;
 mod gray_faults;
@@ -55,6 +54,7 @@ mod health;
 mod history;
 mod host;
 mod inventory;
+mod lane;
 mod liveness;
 mod media_faults;
 mod multipath;
@@ -90,8 +90,7 @@ pub fn find(name: &str) -> Option<&'static dyn Scenario> {
 /// Returns every scenario, including those of the storage engine.
 pub fn scenarios() -> impl Iterator<Item = &'static dyn Scenario> {
     const ALL: &[&dyn Scenario] = &[
-        &engine::Lanes,
-        &engine::Mirror,
+        &lane::Lanes,
         &raft::RaftScenario,
         &ClusterScenario::new(Profile::Operations),
         &ClusterScenario::new(Profile::Failover),

@@ -63,11 +63,6 @@ fn lanes_survive_crashes_and_power_losses() {
 }
 
 #[test]
-fn mirror_keeps_acknowledged_writes_and_equal_replicas() {
-    assert_passes(named("mirror"), 8);
-}
-
-#[test]
 fn raft_group_keeps_acknowledged_commands() {
     let Summary { coverage, .. } = assert_passes(named("raft"), 200);
     assert!(coverage.len() == 6 && coverage.values().all(|count| *count >= 10), "{coverage:?}");

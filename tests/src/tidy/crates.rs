@@ -33,7 +33,6 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         &[
             "ashlar-io",
             "ashlar-store",
-            "ashlar-replication",
             "ashlar-volume",
             "ashlar-agent",
             "ashlar-control",

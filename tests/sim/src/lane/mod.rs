@@ -28,9 +28,9 @@ use ashlar_sim::world::SimWorld;
 use ashlar_store::ExtentId;
 use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, OpenError, SlabMap};
 
-use crate::engine::lane::media_faults::{Damage, Medium};
-use crate::engine::lane::shard::Shard;
-use crate::engine::lane::worker::Worker;
+use crate::lane::media_faults::{Damage, Medium};
+use crate::lane::shard::Shard;
+use crate::lane::worker::Worker;
 
 /// Extents that the workload writes.
 const EXTENTS: u32 = 6;
