@@ -4,10 +4,12 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use ashlar_proto::reason::Reason;
 use ashlar_reactor::world::{AnyDevice, ClaimError, FileDevice, ReactorWorld, is_blank};
 use ashlar_reactor::{CoreId, CoresHandle};
 use ashlar_store::device::{
-    ExistingData, FormatError, FormatOptions, OpenError, Signature, TornBlocks, format, open, signature,
+    ExistingData, FormatError, FormatOptions, OpenError, Signature, SignatureMatch, TornBlocks, format, open,
+    signature,
 };
 use ashlar_store::format::{DeviceId, Label, Superblock};
 use uuid::Uuid;
@@ -57,6 +59,23 @@ pub enum PrepareError {
     /// The data cores have stopped.
     #[error("failed to reach data core: {0}")]
     Core(#[from] ashlar_reactor::Error),
+}
+
+impl PrepareError {
+    pub(crate) fn reason(&self) -> Reason {
+        use Signature::{Ashlar, AshlarObsolete, AshlarUnreadable};
+        let is_foreign = |found: &SignatureMatch| {
+            !matches!(found.signature, Ashlar(_) | AshlarObsolete | AshlarUnreadable)
+        };
+        match self {
+            Self::NotBlank => Reason::DeviceNotEmpty,
+            Self::Format(FormatError::NotEmpty { found }) if found.iter().all(is_foreign) => {
+                Reason::DeviceNotEmpty
+            }
+            Self::Format(FormatError::NonAtomicWrites) => Reason::NonAtomicWrites,
+            _ => Reason::DeviceUnusable,
+        }
+    }
 }
 
 /// Checks that a formatted device has the requested number of lanes, if any.
@@ -147,4 +166,17 @@ fn wait_until_released(path: &Path) {
     while matches!(FileDevice::claim(path), Err(ClaimError::InUse { .. })) && Instant::now() < deadline {
         std::thread::sleep(RELEASE_POLL_INTERVAL);
     }
+}
+
+#[cfg(test)]
+#[test]
+fn damaged_ashlar_device_is_not_reported_as_foreign_data() {
+    let reason = |signature| {
+        PrepareError::Format(FormatError::NotEmpty { found: vec![SignatureMatch { signature, offset: 0 }] })
+            .reason()
+    };
+    assert_eq!(
+        [Signature::Xfs, Signature::AshlarUnreadable].map(reason),
+        [Reason::DeviceNotEmpty, Reason::DeviceUnusable]
+    );
 }

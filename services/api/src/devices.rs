@@ -105,7 +105,7 @@ impl Api {
                     prepare_device(&self.cores, Path::new(&path), existing, torn, lanes).await
                 }
             };
-        prepared.map_err(|error| Reason::DeviceUnusable.status(error.to_string()))?;
+        prepared.map_err(|error| error.reason().status(error.to_string()))?;
         self.agent.add_device(path.into(), pool, on_other_pool).await.map_err(|error| to_status(&error))
     }
 

@@ -264,12 +264,8 @@ impl BootstrapArgs {
             lanes: 0,
         };
         let action = format!("adding device {path}");
-        let added = self
-            .api
-            .call(&action, async |channel| DeviceServiceClient::new(channel).add_device(request).await);
-        added.map_err(|failure| match failure.exit() {
-            Exit::Precondition => Failure::new(Exit::Precondition, &action, device_error(failure.reason())),
-            _ => failure,
+        self.api.call(&action, async |channel| {
+            DeviceServiceClient::new(channel).add_device(request).await.map_err(device_error)
         })?;
         log(&format!("added device {path}"));
         Ok(())
@@ -277,19 +273,19 @@ impl BootstrapArgs {
 }
 
 /// Replaces the remedy for a refused device with one that applies to the chart.
-fn device_error(reason: &str) -> String {
+fn device_error(status: Status) -> Status {
+    let cause = status.message().trim_end_matches("; use --force to overwrite it");
     let check_path = "check the path in the chart's `storage` values";
-    match reason.strip_suffix("; use --force to overwrite it") {
-        Some(cause) if cause.contains("Ashlar") => {
-            format!("{cause}; it may hold volume data, so {check_path}")
-        }
-        Some(cause) => format!(
+    match Reason::from_status(&status) {
+        Some(reason @ Reason::DeviceNotEmpty) => reason.status(format!(
             "{cause}; {check_path} or, if the contents are not needed, erase them with `blkdiscard --zeroout`"
-        ),
-        None if reason.contains("--non-atomic-writes") => {
-            reason.replace("use --non-atomic-writes", "set `storage.nonAtomicWrites`")
+        )),
+        Some(reason @ Reason::NonAtomicWrites) => {
+            reason.status(cause.replace("use --non-atomic-writes", "set `storage.nonAtomicWrites`"))
         }
-        None => format!("{reason}; {check_path}"),
+        // The device may hold volume data.
+        Some(reason @ Reason::DeviceUnusable) => reason.status(format!("{cause}; {check_path}")),
+        _ => status,
     }
 }
 
@@ -344,24 +340,20 @@ fn former_members(cluster: &Cluster) -> Vec<u64> {
 #[cfg(test)]
 mod tests {
     use ashlar_proto::v1::Member;
-    use ashlar_store::device::signature::SignatureMatch;
-    use ashlar_store::device::{FormatError, Signature};
+    use ashlar_store::device::FormatError;
 
     use super::*;
 
     #[test]
     fn only_devices_with_foreign_data_are_suggested_for_erasure() {
-        let found = |signature| {
-            let found = vec![SignatureMatch { signature, offset: 0 }];
-            device_error(&FormatError::NotEmpty { found }.to_string())
+        let text = |reason: Reason, error: FormatError| {
+            device_error(reason.status(error.to_string())).message().to_owned()
         };
-        assert!(found(Signature::Xfs).contains("blkdiscard --zeroout"));
-        let non_atomic = device_error(&FormatError::NonAtomicWrites.to_string());
+        let not_empty = || FormatError::NotEmpty { found: Vec::new() };
+        assert!(text(Reason::DeviceNotEmpty, not_empty()).contains("blkdiscard --zeroout"));
+        let non_atomic = text(Reason::NonAtomicWrites, FormatError::NonAtomicWrites);
         assert!(non_atomic.contains("storage.nonAtomicWrites"), "{non_atomic}");
-        let missing = device_error("No such file or directory");
-        for text in
-            [found(Signature::AshlarUnreadable), found(Signature::AshlarObsolete), non_atomic, missing]
-        {
+        for text in [text(Reason::DeviceUnusable, not_empty()), non_atomic] {
             assert!(!text.contains("erase") && !text.contains("--"), "{text}");
         }
     }
