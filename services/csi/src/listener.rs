@@ -1,6 +1,7 @@
 //! The socket on which the plugin listens.
 
 use std::fs;
+use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
 
@@ -8,29 +9,33 @@ use tokio::net::UnixListener;
 use tokio_stream::wrappers::UnixListenerStream;
 
 /// Extracts the socket path from `unix:///PATH`, `unix:/PATH` or a bare path.
-fn path(endpoint: &str) -> Result<&Path, String> {
+fn path(endpoint: &str) -> io::Result<&Path> {
     let path = endpoint.strip_prefix("unix:").unwrap_or(endpoint);
     let path = path.strip_prefix("//").unwrap_or(path);
     if path.is_empty() || path.contains("://") {
-        return Err(format!(
+        return Err(io::Error::other(format!(
             "invalid endpoint {endpoint}: expected a Unix socket such as unix:///csi/csi.sock"
-        ));
+        )));
     }
     Ok(Path::new(path))
 }
 
 /// Listens on `endpoint`. The socket is restricted to its owner because its clients can delete volumes.
-pub(crate) fn listen(endpoint: &str) -> Result<UnixListenerStream, String> {
+pub(crate) fn listen(endpoint: &str) -> io::Result<UnixListenerStream> {
     let path = path(endpoint)?;
-    let failed =
-        |operation, error: std::io::Error| format!("failed to {operation} {}: {error}", path.display());
+    let failed = |operation, error: io::Error| {
+        io::Error::other(format!("failed to {operation} {}: {error}", path.display()))
+    };
     match fs::symlink_metadata(path) {
         // A stale socket from a previous process.
         Ok(metadata) if metadata.file_type().is_socket() => {
             fs::remove_file(path).map_err(|error| failed("remove stale socket", error))?;
         }
         Ok(_) => {
-            return Err(format!("{} exists and is not a socket; refusing to replace it", path.display()));
+            return Err(io::Error::other(format!(
+                "{} exists and is not a socket; refusing to replace it",
+                path.display()
+            )));
         }
         Err(_) => {}
     }
@@ -47,7 +52,7 @@ mod tests {
     #[test]
     fn parses_unix_endpoints_and_rejects_others() {
         for endpoint in ["unix:///csi/csi.sock", "unix:/csi/csi.sock", "/csi/csi.sock"] {
-            assert_eq!(path(endpoint), Ok(Path::new("/csi/csi.sock")));
+            assert_eq!(path(endpoint).ok(), Some(Path::new("/csi/csi.sock")));
         }
         for endpoint in ["", "unix://", "tcp://127.0.0.1:1"] {
             assert!(path(endpoint).is_err(), "{endpoint}");

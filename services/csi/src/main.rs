@@ -20,6 +20,7 @@ mod parameters;
 mod snapshot_id;
 mod topology;
 
+use std::io;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -83,7 +84,7 @@ async fn shutdown_signal() {
     }
 }
 
-async fn serve(arguments: Arguments) -> Result<(), String> {
+async fn serve(arguments: Arguments) -> io::Result<()> {
     let cluster = Arc::new(Cluster::new(arguments.api));
     let services = match arguments.node {
         None => {
@@ -99,7 +100,8 @@ async fn serve(arguments: Arguments) -> Result<(), String> {
             services
         }
         Some(name) => {
-            attachment::validate_node_id(&name).map_err(|status| format!("--node: {}", status.message()))?;
+            attachment::validate_node_id(&name)
+                .map_err(|status| io::Error::other(format!("--node: {}", status.message())))?;
             let multipath_policy = if arguments.allow_single_path {
                 MultipathPolicy::Optional
             } else {
@@ -122,7 +124,7 @@ async fn serve(arguments: Arguments) -> Result<(), String> {
     let services = services.layer(from_fn(ashlar_telemetry::grpc::trace));
     let served = Server::builder().add_routes(Routes::from(services));
     let served = served.serve_with_incoming_shutdown(incoming, shutdown_signal()).await;
-    served.map_err(|error| ashlar_proto::root_cause(&error))
+    served.map_err(|error| io::Error::other(ashlar_proto::root_cause(&error)))
 }
 
 /// Truncates error messages, which may quote arbitrarily long input, so that they fit in gRPC headers.
@@ -144,7 +146,7 @@ fn start_telemetry(arguments: &Arguments) -> Result<Option<Exporter>, StartError
     let exporter = arguments.traces.clone().map(start).transpose()?;
     tracing_subscriber::registry()
         .with(LevelFilter::INFO)
-        .with(tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false))
+        .with(tracing_subscriber::fmt::layer().with_writer(io::stderr).with_ansi(false))
         .with(exporter.as_ref().map(Exporter::layer))
         .init();
     Ok(exporter)
@@ -160,15 +162,12 @@ fn main() -> ExitCode {
         }
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let outcome = match runtime {
-        Ok(runtime) => {
-            let outcome = runtime.block_on(serve(arguments));
-            // Do not wait for threads blocked on an unreachable volume; they may never finish.
-            runtime.shutdown_background();
-            outcome
-        }
-        Err(error) => Err(error.to_string()),
-    };
+    let outcome = runtime.and_then(|runtime| {
+        let outcome = runtime.block_on(serve(arguments));
+        // Do not wait for threads blocked on an unreachable volume; they may never finish.
+        runtime.shutdown_background();
+        outcome
+    });
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(reason) => {

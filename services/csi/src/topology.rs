@@ -5,14 +5,20 @@ use std::collections::HashMap;
 
 use ashlar_csi::v1::{Topology, TopologyRequirement};
 
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum LabelError {
+    #[error("{0} has no value; check that the node has this label and that Kubernetes is 1.35 or newer")]
+    NoValue(String),
+    #[error("expected KEY=VALUE")]
+    Syntax,
+}
+
 /// Parses a `KEY=VALUE` label from the command line.
-pub(crate) fn parse(text: &str) -> Result<(String, String), String> {
+pub(crate) fn parse(text: &str) -> Result<(String, String), LabelError> {
     match text.split_once('=') {
-        Some((key, value)) if !key.is_empty() && !value.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        Some((key, "")) if !key.is_empty() => Err(format!(
-            "{key} has no value; check that the node has this label and that Kubernetes is 1.35 or newer"
-        )),
-        _ => Err("expected KEY=VALUE".to_owned()),
+        None | Some(("", _)) => Err(LabelError::Syntax),
+        Some((key, "")) => Err(LabelError::NoValue(key.to_owned())),
+        Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
     }
 }
 
@@ -37,7 +43,7 @@ mod tests {
     fn label_requires_key_and_value() {
         let label = parse("topology.kubernetes.io/zone=a").expect("parse label");
         assert_eq!(label, ("topology.kubernetes.io/zone".to_owned(), "a".to_owned()));
-        assert!(parse("zone=").is_err_and(|reason| reason.contains("zone has no value")));
+        assert_eq!(parse("zone="), Err(LabelError::NoValue("zone".to_owned())));
         assert!(parse("zone").is_err() && parse("=a").is_err());
     }
 }

@@ -139,9 +139,9 @@ fn is_blank(disk: &File, bytes: u64) -> io::Result<bool> {
 
 impl Linux {
     /// Checks the host's prerequisites. The error lists any that are missing.
-    pub(crate) fn new() -> Result<Self, String> {
+    pub(crate) fn new() -> io::Result<Self> {
         missing_prerequisites(has_binary, Path::new(FABRICS).exists())
-            .map_or_else(|| Ok(Self::default()), Err)
+            .map_or_else(|| Ok(Self::default()), |missing| Err(io::Error::other(missing)))
     }
 }
 
