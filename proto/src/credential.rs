@@ -65,13 +65,12 @@ pub fn root_cause(error: &dyn std::error::Error) -> String {
 async fn connect_endpoint(
     endpoint: Result<Endpoint, tonic::transport::Error>,
     timeout: Duration,
-) -> Result<Channel, String> {
-    let endpoint = endpoint.map_err(|error| root_cause(&error))?.connect_timeout(timeout);
+) -> Result<Channel, ConnectError> {
+    let unreachable = |error| ConnectError::Unreachable(root_cause(&error));
+    let endpoint = endpoint.map_err(unreachable)?.connect_timeout(timeout);
     match tokio::time::timeout(timeout, endpoint.connect()).await {
-        Ok(connected) => connected
-            .map(|channel| InterceptedService::new(channel, TraceInterceptor))
-            .map_err(|error| root_cause(&error)),
-        Err(_) => Err(format!("timed out after {timeout:?}")),
+        Ok(connected) => Ok(InterceptedService::new(connected.map_err(unreachable)?, TraceInterceptor)),
+        Err(_) => Err(ConnectError::Unreachable(format!("timed out after {timeout:?}"))),
     }
 }
 
@@ -93,7 +92,7 @@ pub async fn connect(path: &Path, timeout: Duration) -> Result<Channel, ConnectE
 pub async fn connect_from(path: &Path, timeout: Duration, first: usize) -> Result<Channel, ConnectError> {
     if fs::metadata(path)?.file_type().is_socket() {
         let endpoint = Endpoint::from_shared(format!("unix:{}", path.display()));
-        return connect_endpoint(endpoint, timeout).await.map_err(ConnectError::Unreachable);
+        return connect_endpoint(endpoint, timeout).await;
     }
     let credential: Credential = serde_json::from_slice(&fs::read(path)?)?;
     let tls = ClientTlsConfig::new()

@@ -4,18 +4,18 @@ use std::sync::LazyLock;
 
 use prost::Name;
 use prost_reflect::{DescriptorPool, DynamicMessage, SerializeOptions};
+use serde::ser::Error as _;
 use serde_json::Value;
 
 use crate::DESCRIPTORS;
 
-static POOL: LazyLock<Result<DescriptorPool, String>> =
-    LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).map_err(|error| error.to_string()));
+static POOL: LazyLock<Option<DescriptorPool>> = LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).ok());
 
 /// Converts the encoded request of `method` (`Service/Method`) to JSON, without default values. Returns `None` if the
 /// method is unknown or the request is malformed.
 pub fn request_json(method: &str, request: &[u8]) -> Option<Value> {
     let (service, method) = method.split_once('/')?;
-    let service = POOL.as_ref().ok()?.get_service_by_name(&format!("ashlar.v1.{service}"))?;
+    let service = POOL.as_ref()?.get_service_by_name(&format!("ashlar.v1.{service}"))?;
     let input = service.methods().find(|candidate| candidate.name() == method)?.input();
     let options = SerializeOptions::new().use_proto_field_name(true).stringify_64_bit_integers(false);
     let request = DynamicMessage::decode(input, request).ok()?;
@@ -26,17 +26,19 @@ pub fn request_json(method: &str, request: &[u8]) -> Option<Value> {
 ///
 /// # Errors
 /// Fails if the type is not part of the API.
-pub fn json<M: Name>(message: &M) -> Result<Value, String> {
+pub fn json<M: Name>(message: &M) -> serde_json::Result<Value> {
     let name = &M::full_name();
-    let pool = POOL.as_ref()?;
-    let descriptor = pool.get_message_by_name(name).ok_or_else(|| format!("unknown message type {name}"))?;
+    let descriptor = POOL.as_ref().and_then(|pool| pool.get_message_by_name(name));
+    let descriptor =
+        descriptor.ok_or_else(|| serde_json::Error::custom(format!("unknown message type {name}")))?;
     let dynamic = DynamicMessage::decode(descriptor, message.encode_to_vec().as_slice());
     let options = SerializeOptions::new()
         .use_proto_field_name(true)
         .stringify_64_bit_integers(false)
         .skip_default_fields(false);
-    let dynamic = dynamic.map_err(|error| error.to_string())?;
-    dynamic.serialize_with_options(serde_json::value::Serializer, &options).map_err(|error| error.to_string())
+    dynamic
+        .map_err(serde_json::Error::custom)?
+        .serialize_with_options(serde_json::value::Serializer, &options)
 }
 
 #[cfg(test)]

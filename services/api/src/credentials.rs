@@ -44,29 +44,32 @@ fn to_proto(name: &str, credential: &state::Credential) -> Credential {
 }
 
 /// Validates a request and builds the credential to store.
-fn parse_request(request: &CreateCredentialRequest) -> Result<state::Credential, String> {
+fn parse_request(request: &CreateCredentialRequest) -> Result<state::Credential, Status> {
+    let invalid = |text: String| Reason::InvalidField.status(text);
     let name = &request.display_name;
     let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     if name.is_empty() || name.len() > NAME_MAX || !name.chars().all(is_allowed) {
-        return Err(format!(
+        return Err(invalid(format!(
             "display_name: invalid name {name:?}; use 1 to {NAME_MAX} lowercase letters, digits and dashes"
-        ));
+        )));
     }
     let role = match request.role() {
         ProtoRole::Admin => CredentialRole::Admin,
         ProtoRole::Viewer => CredentialRole::Viewer,
         ProtoRole::CsiController => CredentialRole::CsiController,
         ProtoRole::CsiNode => CredentialRole::CsiNode,
-        ProtoRole::Unspecified => return Err("role: field is required".to_owned()),
+        ProtoRole::Unspecified => return Err(invalid("role: field is required".to_owned())),
     };
     if !(1..=CERTIFICATE_BYTES_MAX).contains(&request.certificate.len()) {
-        return Err(format!("certificate: size must be between 1 and {CERTIFICATE_BYTES_MAX} bytes"));
+        return Err(invalid(format!(
+            "certificate: size must be between 1 and {CERTIFICATE_BYTES_MAX} bytes"
+        )));
     }
     ParsedCertificate::try_from(&CertificateDer::from(&*request.certificate))
-        .map_err(|error| format!("certificate: invalid DER encoding: {error}"))?;
+        .map_err(|error| invalid(format!("certificate: invalid DER encoding: {error}")))?;
     let seconds = request.ttl.map_or(TTL_S, |ttl| ttl.seconds);
     if !(1..=TTL_S_MAX).contains(&seconds) {
-        return Err(format!("ttl: must be between 1 and {TTL_S_MAX} s, got {seconds} s"));
+        return Err(invalid(format!("ttl: must be between 1 and {TTL_S_MAX} s, got {seconds} s")));
     }
     let expires_at_ms = now_ms().saturating_add(seconds.unsigned_abs() * 1000);
     Ok(state::Credential { certificate: fingerprint(&request.certificate), role, expires_at_ms })
@@ -91,7 +94,7 @@ impl CredentialService for Api {
     ) -> Result<Response<CreateCredentialResponse>, Status> {
         self.check_caller(request.metadata()).await?;
         let request = request.into_inner();
-        let credential = parse_request(&request).map_err(|text| Reason::InvalidField.status(text))?;
+        let credential = parse_request(&request)?;
         self.plane.wait_for_certificate().await?;
         let (name, created) = (request.display_name.clone(), to_proto(&request.display_name, &credential));
         self.workflows().submit(Command::AddCredential { name, credential }).await?;

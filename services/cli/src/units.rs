@@ -4,30 +4,42 @@ use std::time::Duration;
 
 pub(crate) use ashlar_proto::size::parse_size;
 
+/// A command line value that cannot be used.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid {name} {value:?}; expected {expected}")]
+pub(crate) struct InvalidValue {
+    name: String,
+    value: String,
+    expected: String,
+}
+
+impl InvalidValue {
+    pub(crate) fn new(name: &str, value: impl ToString, expected: &str) -> Self {
+        Self { name: name.to_owned(), value: value.to_string(), expected: expected.to_owned() }
+    }
+}
+
 /// Parses a count such as `1000`, `10k` or `1m`. Suffixes are powers of 1000.
-pub(crate) fn parse_count(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_count(text: &str) -> Result<u64, InvalidValue> {
     let (digits, suffix) = split(text);
     let factor = match suffix.to_ascii_lowercase().as_str() {
         "" => 1,
         "k" => 1_000,
         "m" => 1_000_000,
-        _ => return Err(format!("invalid count {text:?}; expected a number with an optional k or m suffix")),
+        _ => return Err(InvalidValue::new("count", text, "a number with an optional k or m suffix")),
     };
-    scaled(digits, factor)
-        .ok_or_else(|| format!("invalid count {text:?}; expected a number that fits in 64 bits"))
+    scaled(digits, factor).ok_or_else(|| InvalidValue::new("count", text, "a number that fits in 64 bits"))
 }
 
 /// Parses a duration such as `500ms`, `2m`, `1h30m` or `7d`, ignoring case. A bare number is seconds.
-pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, InvalidValue> {
     let normalized = text.trim().to_ascii_lowercase();
     let seconds = normalized.parse().map(Duration::from_secs);
     match seconds.or_else(|_| humantime::parse_duration(&normalized)) {
         // The bound keeps deadline arithmetic from overflowing.
         Ok(duration) if u64::try_from(duration.as_millis()).is_ok() => Ok(duration),
-        Ok(_) => Err(format!("duration {text:?} is too long")),
-        Err(_) => {
-            Err(format!("invalid duration {text:?}: expected seconds, or a number with ms, s, m, h or d"))
-        }
+        Ok(_) => Err(InvalidValue::new("duration", text, "a shorter one")),
+        Err(_) => Err(InvalidValue::new("duration", text, "seconds, or a number with ms, s, m, h or d")),
     }
 }
 

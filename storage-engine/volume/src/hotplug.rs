@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Instant};
 use ashlar_store::format::Root;
-use ashlar_store::lane::{LaneConfig, LaneLocation, ShardStage, SlabMap};
+use ashlar_store::lane::{LaneConfig, LaneError, LaneLocation, OpenError, ShardStage, SlabMap};
 use ashlar_store::{SegmentId, ShardId};
 use futures_util::future::join_all;
 use uuid::Uuid;
@@ -32,6 +32,16 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Timeout for deleting a stale segment from a returning device.
 const FREE_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Debug, thiserror::Error)]
+enum AttachError {
+    #[error(transparent)]
+    Open(#[from] std::io::Error),
+    #[error(transparent)]
+    Slabs(#[from] LaneError),
+    #[error("failed to open lane {0}: {1}")]
+    Lane(u32, OpenError),
+}
 
 /// Number of polls between scans of all block devices.
 const POLLS_PER_FULL_SCAN: u64 = 10;
@@ -199,7 +209,8 @@ impl<P: Platform> Engine<P> {
             let (id, pool) = (device.id(), device.superblock.pool);
             let lanes = match opened? {
                 Ok(lanes) => lanes,
-                Err(reason) => {
+                Err(error) => {
+                    let reason = error.to_string();
                     // The device's contents are unknown. A later poll retries, because the cause may be transient.
                     tracing::error!(device = %id, path = %device.path.display(), reason, "failed to open device");
                     self.faults.borrow_mut().insert(id, reason.clone());
@@ -237,12 +248,12 @@ impl<P: Platform> Engine<P> {
         device: &Device<P>,
         cores: &[CoreId],
         cache_pages: usize,
-    ) -> Result<Result<Vec<Vec<(ShardId, ShardStage)>>, String>, CoreStopped> {
+    ) -> Result<Result<Vec<Vec<(ShardId, ShardStage)>>, AttachError>, CoreStopped> {
         let (superblock, handle) = (&device.superblock, device.handle.clone());
         let (id, layout) = (superblock.device, superblock.layout);
         let slabs = self.platform.run_on(cores.first().copied().unwrap_or(0), move |core| async move {
-            let disk = core.platform.open_disk(&handle).map_err(|error| error.to_string())?;
-            SlabMap::read(core.world(), &disk, id, &layout).await.map_err(|error| error.to_string())
+            let disk = core.platform.open_disk(&handle)?;
+            Ok(SlabMap::read(core.world(), &disk, id, &layout).await?)
         });
         let slabs = match slabs.await? {
             Ok(slabs) => Arc::new(slabs),
@@ -259,7 +270,7 @@ impl<P: Platform> Engine<P> {
             self.platform.run_on(*core, move |core| async move {
                 let opened =
                     core.open_lane(handle, LaneLocation { device: id, layout, lane }, slabs, config).await;
-                opened.map_err(|error| format!("failed to open lane {lane}: {error}"))
+                opened.map_err(|error| AttachError::Lane(lane, error))
             })
         });
         join_all(opening).await.into_iter().collect()

@@ -20,7 +20,7 @@ use crate::api::ApiArgs;
 use crate::exit::{Exit, Failure, Outcome};
 use crate::health;
 use crate::output::{self, Column, Format, render_table, table};
-use crate::units::parse_duration;
+use crate::units::{InvalidValue, parse_duration};
 use crate::wait::WaitArgs;
 use crate::watch::ListArgs;
 
@@ -113,8 +113,9 @@ pub(crate) struct RemoveArgs {
 }
 
 /// Parses a member ID.
-fn parse_member_id(text: &str) -> Result<u64, String> {
-    text.parse().map_err(|_| "expected a numeric member ID; see `ashlar cluster status`".to_owned())
+fn parse_member_id(text: &str) -> Result<u64, InvalidValue> {
+    text.parse()
+        .map_err(|_| InvalidValue::new("member", text, "a numeric member ID; see `ashlar cluster status`"))
 }
 
 /// Runs `ashlar cluster`.

@@ -1,11 +1,12 @@
 //! Workload definition: groups of queues and their assignment to cores.
 
+use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use clap::ValueEnum;
 use serde::Serialize;
 
-use crate::units::{parse_count, parse_size};
+use crate::units::{InvalidValue, parse_count, parse_size};
 
 /// Maximum number of queues in one run.
 pub(crate) const QUEUES_MAX: usize = 1024;
@@ -69,26 +70,21 @@ impl Workload {
         }
     }
 
-    fn validate(&self) -> Result<(), String> {
-        if self.size == 0 || !self.size.is_multiple_of(512) || self.size > SIZE_MAX {
-            return Err(format!(
-                "size must be a multiple of 512 between 512 and {SIZE_MAX}, got {}",
-                self.size
-            ));
-        }
-        if self.depth == 0 || self.depth > DEPTH_MAX {
-            return Err(format!("depth must be between 1 and {DEPTH_MAX}, got {}", self.depth));
-        }
-        if self.queues == 0 {
-            return Err("queues must be at least 1".to_owned());
-        }
-        if self.read_percent > 100 {
-            return Err(format!("read-percent must be at most 100, got {}", self.read_percent));
+    fn validate(&self) -> Result<(), InvalidValue> {
+        let check = |name, value: u64, range: RangeInclusive<u64>| match range.contains(&value) {
+            true => Ok(()),
+            false => Err(InvalidValue::new(name, value, &format!("{} to {}", range.start(), range.end()))),
+        };
+        if !self.size.is_multiple_of(512) {
+            return Err(InvalidValue::new("size", self.size, "a multiple of 512"));
         }
         if self.rate == Some(0) {
-            return Err("rate must be at least 1; omit it for no limit".to_owned());
+            return Err(InvalidValue::new("rate", 0, "at least 1; omit it for no limit"));
         }
-        Ok(())
+        check("size", self.size.into(), 512..=SIZE_MAX.into())?;
+        check("depth", self.depth.into(), 1..=DEPTH_MAX.into())?;
+        check("queues", self.queues.into(), 1..=QUEUES_MAX as u64)?;
+        check("read-percent", self.read_percent.into(), 0..=100)
     }
 }
 
@@ -100,22 +96,23 @@ pub(crate) struct GroupSpec {
 }
 
 impl FromStr for GroupSpec {
-    type Err = String;
+    type Err = InvalidValue;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidValue> {
         let (name, rest) = text.split_once(':').unwrap_or((text, ""));
         if name.is_empty() {
-            return Err("missing group name; expected a value such as NAME:queues=6,depth=4".to_owned());
+            return Err(InvalidValue::new("group", text, "a name first, as in NAME:queues=6,depth=4"));
         }
         let settings = rest
             .split(',')
             .filter(|part| !part.is_empty())
             .map(|part| {
-                let (key, value) =
-                    part.split_once('=').ok_or_else(|| format!("expected key=value, got {part:?}"))?;
+                let (key, value) = part
+                    .split_once('=')
+                    .ok_or_else(|| InvalidValue::new("group setting", part, "key=value"))?;
                 Ok((key.trim().to_owned(), value.trim().to_owned()))
             })
-            .collect::<Result<_, String>>()?;
+            .collect::<Result<_, InvalidValue>>()?;
         let spec = Self { name: name.to_owned(), settings };
         // Validate against placeholder defaults, so that clap reports unknown keys and invalid values.
         let defaults = Workload {
@@ -134,29 +131,28 @@ impl FromStr for GroupSpec {
 
 impl GroupSpec {
     /// Returns `base` with this group's settings applied.
-    fn apply_to(&self, base: &Workload) -> Result<Workload, String> {
+    fn apply_to(&self, base: &Workload) -> Result<Workload, InvalidValue> {
         let mut load = base.clone();
         for (key, value) in &self.settings {
-            let invalid = || format!("invalid value {value:?} for {key}");
+            let invalid = || InvalidValue::new(key, value, &format!("a value that --{key} accepts"));
             match key.as_str() {
                 "rw" => load.rw = Rw::from_str(value, true).map_err(|_| invalid())?,
                 "read-percent" => load.read_percent = value.parse().map_err(|_| invalid())?,
                 "pattern" => load.pattern = Pattern::from_str(value, true).map_err(|_| invalid())?,
                 "size" => {
-                    load.size = u32::try_from(parse_size(value).map_err(|error| error.to_string())?)
-                        .map_err(|_| invalid())?
+                    load.size =
+                        parse_size(value).ok().and_then(|size| size.try_into().ok()).ok_or_else(invalid)?
                 }
                 "depth" => load.depth = value.parse().map_err(|_| invalid())?,
                 "queues" => load.queues = value.parse().map_err(|_| invalid())?,
                 "rate" => load.rate = Some(parse_count(value)?),
                 _ => {
-                    return Err(format!(
-                        "unknown group setting {key:?}; expected rw, read-percent, pattern, size, depth, queues or rate"
-                    ));
+                    let expected = "rw, read-percent, pattern, size, depth, queues or rate";
+                    return Err(InvalidValue::new("group setting", key, expected));
                 }
             }
         }
-        load.validate().map_err(|reason| format!("group {:?}: {reason}", self.name))?;
+        load.validate()?;
         Ok(load)
     }
 }
@@ -209,7 +205,7 @@ pub(crate) struct Plan {
 impl Plan {
     /// Applies each group's settings to `base` and assigns the queues to `cores` cores. Without groups, `base` becomes
     /// a single group named `all`.
-    pub(crate) fn new(base: &Workload, specs: &[GroupSpec], cores: usize) -> Result<Self, String> {
+    pub(crate) fn new(base: &Workload, specs: &[GroupSpec], cores: usize) -> Result<Self, InvalidValue> {
         let groups = if specs.is_empty() {
             base.validate()?;
             vec![Group { name: "all".to_owned(), load: base.clone() }]
@@ -217,16 +213,16 @@ impl Plan {
             specs
                 .iter()
                 .map(|spec| Ok(Group { name: spec.name.clone(), load: spec.apply_to(base)? }))
-                .collect::<Result<Vec<_>, String>>()?
+                .collect::<Result<Vec<_>, InvalidValue>>()?
         };
         for (index, group) in groups.iter().enumerate() {
             if groups.iter().take(index).any(|earlier| earlier.name == group.name) {
-                return Err(format!("duplicate group name {:?}", group.name));
+                return Err(InvalidValue::new("group name", &group.name, "no duplicate"));
             }
         }
         let count: usize = groups.iter().map(|group| usize::from(group.load.queues)).sum();
         if count > QUEUES_MAX {
-            return Err(format!("{count} queues exceed the maximum of {QUEUES_MAX}"));
+            return Err(InvalidValue::new("number of queues", count, &format!("at most {QUEUES_MAX}")));
         }
         let mut queues = Vec::with_capacity(count);
         for (group_index, group) in groups.iter().enumerate() {
@@ -249,12 +245,12 @@ impl Plan {
 }
 
 /// Parses a CPU list such as `0,2-3`.
-pub(crate) fn parse_cpus(text: &str) -> Result<Vec<usize>, String> {
+pub(crate) fn parse_cpus(text: &str) -> Result<Vec<usize>, InvalidValue> {
     /// Highest accepted CPU number. Prevents a huge allocation for `0-99999999`.
     const CPU_MAX: usize = 8191;
     let number = |part: &str| {
         let cpu = part.trim().parse::<usize>().ok().filter(|cpu| *cpu <= CPU_MAX);
-        cpu.ok_or_else(|| format!("invalid CPU number {part:?}"))
+        cpu.ok_or_else(|| InvalidValue::new("CPU number", part, "a list such as 0,2-3"))
     };
     let mut cpus = Vec::new();
     for part in text.split(',') {
@@ -263,7 +259,7 @@ pub(crate) fn parse_cpus(text: &str) -> Result<Vec<usize>, String> {
             None => (number(part)?, number(part)?),
         };
         if first > last {
-            return Err(format!("invalid CPU range {part:?}: start is greater than end"));
+            return Err(InvalidValue::new("CPU range", part, "the lower number first"));
         }
         cpus.extend(first..=last);
     }
@@ -271,7 +267,7 @@ pub(crate) fn parse_cpus(text: &str) -> Result<Vec<usize>, String> {
     seen.sort_unstable();
     seen.dedup();
     if seen.len() != cpus.len() {
-        return Err(format!("duplicate CPU in {text:?}"));
+        return Err(InvalidValue::new("CPU list", text, "no duplicate"));
     }
     Ok(cpus)
 }
@@ -338,7 +334,7 @@ mod tests {
             assert!(text.parse::<GroupSpec>().is_err(), "{text}");
         }
         let error = Plan::new(&base(), &[spec("a"), spec("a")], 1).expect_err("duplicate group name");
-        assert!(error.contains("\"a\""), "{error}");
+        assert!(error.to_string().contains("\"a\""), "{error}");
     }
 
     #[test]

@@ -10,7 +10,7 @@ use serde_json::json;
 use crate::api::ApiArgs;
 use crate::exit::Outcome;
 use crate::output::{self, Column, Format, render_table, table};
-use crate::units::parse_duration;
+use crate::units::{InvalidValue, parse_duration};
 use crate::volume;
 use crate::watch::WatchArgs;
 
@@ -60,8 +60,9 @@ pub(crate) struct NamedArgs {
     node: ApiArgs,
 }
 
-fn parse_interval(text: &str) -> Result<u32, String> {
-    u32::try_from(parse_duration(text)?.as_secs()).map_err(|_| format!("interval {text:?} is too long"))
+fn parse_interval(text: &str) -> Result<u32, InvalidValue> {
+    u32::try_from(parse_duration(text)?.as_secs())
+        .map_err(|_| InvalidValue::new("interval", text, "a shorter one"))
 }
 
 fn format_interval(seconds: u32) -> String {

@@ -1,7 +1,7 @@
 //! Collectors for the files of a support bundle. Each runs independently and reports its own failure.
 
 use std::fs::{self, File};
-use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
+use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::net::{TcpStream, ToSocketAddrs as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -49,11 +49,8 @@ const SYSTEM_FILES: &[&str] = &[
     "/proc/cpuinfo",
 ];
 
-/// File contents, or the reason that collection failed.
-type CollectResult = Result<String, String>;
-
 /// Produces the contents of one file.
-pub(super) type Collector = Box<dyn FnOnce() -> CollectResult + Send>;
+pub(super) type Collector = Box<dyn FnOnce() -> io::Result<String> + Send>;
 
 /// Returns all collectors with their file names.
 pub(super) fn all(args: &SupportArgs) -> Vec<(String, Collector)> {
@@ -127,7 +124,7 @@ fn api_collector<M: prost::Name>(
     let (node, action) = (node.clone(), format!("getting {name}"));
     let collect = move || match node.call(&action, call).and_then(|response| message(&response)) {
         Ok(value) => Ok(format!("{value:#}")),
-        Err(failure) => Err(failure.reason().to_owned()),
+        Err(failure) => Err(io::Error::other(failure.reason())),
     };
     (format!("{name}.json"), Box::new(collect))
 }
@@ -141,7 +138,7 @@ fn system_info() -> String {
 }
 
 /// Reads up to [`READ_MAX`] bytes from the end of a file.
-fn tail(path: &Path) -> CollectResult {
+fn tail(path: &Path) -> io::Result<String> {
     let read = || {
         let mut file = File::open(path)?;
         let length = file.metadata()?.len();
@@ -150,11 +147,11 @@ fn tail(path: &Path) -> CollectResult {
         file.take(READ_MAX).read_to_end(&mut bytes)?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     };
-    read().map_err(|error: std::io::Error| format!("failed to read {}: {error}", path.display()))
+    read().map_err(|error: io::Error| io::Error::other(format!("failed to read {}: {error}", path.display())))
 }
 
 /// Runs a command and returns its stdout. Closing the pipe at the read limit terminates the command.
-fn run(program: &str, args: &[&str]) -> CollectResult {
+fn run(program: &str, args: &[&str]) -> io::Result<String> {
     let read = || {
         let mut command = Command::new(program);
         command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
@@ -166,9 +163,10 @@ fn run(program: &str, args: &[&str]) -> CollectResult {
         child.wait()?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     };
-    let text = read().map_err(|error: std::io::Error| format!("failed to run {program}: {error}"))?;
+    let text =
+        read().map_err(|error: io::Error| io::Error::other(format!("failed to run {program}: {error}")))?;
     if text.is_empty() {
-        Err(format!("{program} produced no output; specify log files with --log FILE"))
+        Err(io::Error::other(format!("{program} produced no output; specify log files with --log FILE")))
     } else {
         Ok(text)
     }
@@ -182,9 +180,9 @@ fn metrics_address(config: &Path) -> String {
 }
 
 /// Fetches `/metrics`. HTTP/1.0 avoids the need for an HTTP client library.
-fn scrape(address: &str, timeout: Duration) -> CollectResult {
+fn scrape(address: &str, timeout: Duration) -> io::Result<String> {
     let read = || {
-        let socket_address = address.to_socket_addrs()?.next().ok_or(std::io::ErrorKind::AddrNotAvailable)?;
+        let socket_address = address.to_socket_addrs()?.next().ok_or(io::ErrorKind::AddrNotAvailable)?;
         let mut stream = TcpStream::connect_timeout(&socket_address, timeout)?;
         stream.set_read_timeout(Some(timeout))?;
         stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
@@ -192,9 +190,14 @@ fn scrape(address: &str, timeout: Duration) -> CollectResult {
         stream.take(READ_MAX).read_to_end(&mut bytes)?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     };
-    let response = read()
-        .map_err(|error: std::io::Error| format!("failed to scrape metrics from {address}: {error}"))?;
+    let response = read().map_err(|error: io::Error| {
+        io::Error::other(format!("failed to scrape metrics from {address}: {error}"))
+    })?;
     let (head, body) = response.split_once("\r\n\r\n").unwrap_or((&response, ""));
     let status = head.lines().next().unwrap_or_default();
-    if status.contains(" 200") { Ok(body.to_owned()) } else { Err(format!("{address} returned {status:?}")) }
+    if status.contains(" 200") {
+        Ok(body.to_owned())
+    } else {
+        Err(io::Error::other(format!("{address} returned {status:?}")))
+    }
 }

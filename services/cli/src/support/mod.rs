@@ -51,7 +51,7 @@ pub(crate) struct SupportArgs {
 /// One file of the bundle, or the reason that it could not be collected.
 struct BundleFile {
     file: String,
-    text: Result<String, String>,
+    text: io::Result<String>,
     /// Number of bytes over the size limit.
     truncated_bytes: usize,
 }
@@ -96,12 +96,13 @@ fn collect_all(
         (file, receiver)
     };
     let pending: Vec<_> = collectors.into_iter().map(spawn).collect();
-    let finish = |(file, receiver): (String, mpsc::Receiver<Result<String, String>>)| {
-        let timed_out = |_| Err(format!("timed out after {timeout:?}; increase --timeout"));
+    let finish = |(file, receiver): (String, mpsc::Receiver<io::Result<String>>)| {
+        let timed_out = |_| Err(io::Error::other(format!("timed out after {timeout:?}; increase --timeout")));
         let text = receiver
             .recv_timeout(deadline.saturating_duration_since(Instant::now()))
             .unwrap_or_else(timed_out);
-        let text = text.map(|text| redactor.redact(&text)).map_err(|reason| redactor.redact(&reason));
+        let text = text.map(|text| redactor.redact(&text));
+        let text = text.map_err(|error| io::Error::other(redactor.redact(&error.to_string())));
         // Keep the end of logs and the start of everything else.
         let is_log = file.starts_with("log");
         let truncated_bytes = text.as_ref().map_or(0, |text| text.len().saturating_sub(FILE_BYTES_MAX));
@@ -138,7 +139,7 @@ fn manifest_entry(part: &BundleFile) -> Value {
         Ok(text) => {
             json!({ "file": part.file, "bytes": text.len(), "truncated_bytes": part.truncated_bytes })
         }
-        Err(reason) => json!({ "file": part.file, "missing": reason }),
+        Err(reason) => json!({ "file": part.file, "missing": reason.to_string() }),
     }
 }
 
@@ -165,10 +166,10 @@ fn write(file: File, directory: &str, mtime: i64, manifest: &Value, parts: &[Bun
 
 /// Returns a summary with the archive size and the missing files, grouped by reason.
 fn summary(path: &Path, bytes: u64, parts: &[BundleFile]) -> String {
-    let mut missing: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    let mut missing: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for part in parts {
         if let Err(reason) = &part.text {
-            missing.entry(reason).or_default().push(&part.file);
+            missing.entry(reason.to_string()).or_default().push(&part.file);
         }
     }
     let mut text = format!("support bundle saved to {} ({})", path.display(), format_bytes(bytes));

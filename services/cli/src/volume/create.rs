@@ -15,7 +15,7 @@ use crate::api::{ApiArgs, EndpointArgs};
 use crate::exit::{Exit, Failure, Outcome};
 use crate::host::keys::fetch_keys;
 use crate::output::{self, Format};
-use crate::units::{format_bytes, parse_size};
+use crate::units::{InvalidValue, format_bytes, parse_size};
 
 /// Introduces the `nvme connect` commands of a new volume.
 const ATTACH_COMMENT: &str = "# To attach the volume, run as root on the host:";
@@ -108,8 +108,8 @@ pub(crate) struct ConnectArgs {
     node: ApiArgs,
 }
 
-fn parse_key_value(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
+fn parse_key_value(text: &str) -> Result<(String, String), InvalidValue> {
+    let (key, value) = text.split_once('=').ok_or_else(|| InvalidValue::new("label", text, "KEY=VALUE"))?;
     Ok((key.to_owned(), value.to_owned()))
 }
 

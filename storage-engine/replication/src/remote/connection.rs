@@ -95,9 +95,9 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         }
         let (lease_holder, core) = match self.handshake(&header) {
             Ok(client) => client,
-            Err(reason) => {
-                tracing::warn!(reason, "rejected replication connection");
-                let _sent = link.send(&to_bytes(&HelloResponse::Rejected { reason }), None).await;
+            Err(rejection) => {
+                tracing::warn!(?rejection, "rejected replication connection");
+                let _sent = link.send(&to_bytes(&rejection), None).await;
                 // Sending is asynchronous. Wait for the client to close the connection, so that the rejection is
                 // delivered.
                 select(pin!(link.receive(&mut header)), pin!(self.world.sleep(HANDSHAKE_TIMEOUT))).await;
@@ -143,17 +143,19 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         link.close();
     }
 
-    /// Validates the handshake. Returns the client's lease state and core, or the reason for rejection.
-    fn handshake(&self, head: &[u8]) -> Result<(Rc<LeaseHolder>, u16), String> {
-        let Hello { protocol, cluster, node, instance, core } =
-            codec::decode_exact(head).ok_or("invalid handshake")?;
+    /// Validates the handshake. Returns the client's lease state and core, or the response that rejects it.
+    fn handshake(&self, head: &[u8]) -> Result<(Rc<LeaseHolder>, u16), HelloResponse> {
+        let reject = |reason| Err(HelloResponse::Rejected { reason });
+        let Some(Hello { protocol, cluster, node, instance, core }) = codec::decode_exact(head) else {
+            return reject("invalid handshake".to_owned());
+        };
         if protocol != PROTOCOL {
-            return Err(format!(
+            return reject(format!(
                 "node {node} uses replication protocol version {protocol}, expected {PROTOCOL}"
             ));
         }
         if cluster != self.identity.cluster {
-            return Err(format!(
+            return reject(format!(
                 "node {node} belongs to cluster {cluster}, expected {}",
                 self.identity.cluster
             ));

@@ -9,12 +9,13 @@
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{Bug, Disk, World};
+use ashlar_io::{Bug, Disk, DiskError, World};
 use futures_util::task::AtomicWaker;
 
 use super::types::LaneError;
@@ -69,16 +70,17 @@ impl DeviceFlushes {
 /// The flush in flight. Dropping it publishes the result, even if the core shuts down first.
 struct RunningFlush<'a> {
     device: &'a DeviceFlushes,
-    result: Option<Result<(), String>>,
+    result: Option<Result<(), DiskError>>,
 }
 
 impl Drop for RunningFlush<'_> {
     fn drop(&mut self) {
-        match self.result.take().unwrap_or_else(|| Err("the data core has stopped".to_owned())) {
-            Ok(()) => {
-                self.device.sequence.fetch_add(1, SeqCst);
-            }
-            Err(cause) => {
+        match self.result.take() {
+            Some(Ok(())) => _ = self.device.sequence.fetch_add(1, SeqCst),
+            failed => {
+                let cause = failed
+                    .and_then(Result::err)
+                    .map_or("the data core has stopped".to_owned(), |error| error.to_string());
                 self.device.failure.get_or_init(|| format!("failed to flush device cache: {cause}"));
             }
         }
@@ -151,7 +153,7 @@ impl<W: World> FlushCoalescer<W> {
                 device.wait(self.lane, sequence).await;
             } else if device.sequence.compare_exchange(sequence, sequence + 1, SeqCst, SeqCst).is_ok() {
                 let mut flush = RunningFlush { device, result: None };
-                flush.result = Some(self.disk.flush().await.map_err(|error| error.to_string()));
+                flush.result = Some(self.disk.flush().await);
                 drop(flush);
             }
         }

@@ -85,8 +85,7 @@ impl State {
         };
         let mut header = Vec::new();
         file.read_to_end(&mut header).map_err(|error| Failure::file(action(), &error))?;
-        let header = parse_header(&header).map_err(|reason| Failure::new(Exit::Failed, action(), reason))?;
-        Ok(Some(header.identity))
+        Ok(Some(parse_header(&header, &action())?.identity))
     }
 
     /// Opens a state file that matches `identity`, or creates one if the path does not exist.
@@ -113,7 +112,7 @@ impl State {
         let mut file = file.map_err(|error| Failure::file(&*action, &error))?;
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes).map_err(|error| Failure::file(&*action, &error))?;
-        let header = parse_header(&bytes).map_err(|reason| Failure::new(Exit::Failed, &*action, reason))?;
+        let header = parse_header(&bytes, &action)?;
         if header.identity != *identity {
             return Err(Failure::new(Exit::Conflict, action, describe_mismatch(&header.identity, identity))
                 .hint("use the options that the file was created with, or a different file"));
@@ -177,11 +176,14 @@ fn blocks(identity: &Identity) -> usize {
     (identity.length / BLOCK_BYTES as u64) as usize
 }
 
-fn parse_header(bytes: &[u8]) -> Result<Header, String> {
-    let header = bytes.get(..HEADER_BYTES).ok_or("header is truncated")?;
-    let header: Header =
-        serde_json::from_slice(header).map_err(|error| format!("invalid header: {error}"))?;
-    if header.format == FORMAT { Ok(header) } else { Err(format!("unsupported format {:?}", header.format)) }
+fn parse_header(bytes: &[u8], action: &str) -> Outcome<Header> {
+    let failed = |reason: &str| Failure::new(Exit::Failed, action, reason);
+    let header = bytes.get(..HEADER_BYTES).ok_or_else(|| failed("header is truncated"))?;
+    match serde_json::from_slice::<Header>(header) {
+        Ok(header) if header.format == FORMAT => Ok(header),
+        Ok(header) => Err(failed(&format!("unsupported format {:?}", header.format))),
+        Err(error) => Err(failed(&format!("invalid header: {error}"))),
+    }
 }
 
 fn describe_mismatch(file: &Identity, requested: &Identity) -> String {
