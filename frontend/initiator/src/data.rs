@@ -1,31 +1,20 @@
 //! Data buffers of commands.
 
-use std::ops::Range;
 use std::rc::Rc;
 
 use ashlar_reactor::IoBuf;
 
-/// A byte range of a shared buffer, sent without copying.
+/// A shared buffer, sent without copying.
 #[derive(Debug, Clone)]
 pub struct Payload {
     pub(crate) buffer: Rc<IoBuf>,
-    pub(crate) start: u32,
-    pub(crate) len: u32,
 }
 
 impl Payload {
-    /// Creates a payload from an entire buffer.
+    /// Creates a payload from a buffer.
     #[must_use]
     pub fn new(buffer: Rc<IoBuf>) -> Self {
-        let len = buffer.len() as u32;
-        Self { buffer, start: 0, len }
-    }
-
-    /// Creates a payload from a range of a buffer. Returns `None` if the range is out of bounds.
-    #[must_use]
-    pub fn from_range(buffer: Rc<IoBuf>, range: Range<usize>) -> Option<Self> {
-        let within = range.start <= range.end && range.end <= buffer.len();
-        within.then(|| Self { start: range.start as u32, len: range.len() as u32, buffer })
+        Self { buffer }
     }
 
     /// Creates a payload by copying `bytes` into a new buffer.
@@ -39,25 +28,19 @@ impl Payload {
     /// Returns the length in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.len as usize
+        self.buffer.len()
     }
 
     /// Returns whether the payload is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.len == 0
+        self.buffer.is_empty()
     }
 
     /// Returns the payload's bytes.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
-        let start = self.start as usize;
-        self.buffer.get(start..start + self.len as usize).unwrap_or_default()
-    }
-
-    pub(crate) fn range(&self, offset: u32, len: u32) -> Range<usize> {
-        let start = self.start as usize + offset as usize;
-        start..start + len as usize
+        &self.buffer
     }
 }
 
@@ -108,7 +91,7 @@ impl Data {
     pub fn len(&self) -> u32 {
         match self {
             Self::None => 0,
-            Self::Out(payload) => payload.len,
+            Self::Out(payload) => payload.len() as u32,
             Self::In { len, .. } => *len,
         }
     }

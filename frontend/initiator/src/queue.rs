@@ -182,8 +182,8 @@ impl IoQueue {
         expected: Payload,
         new: Payload,
     ) -> Result<(), HostError> {
-        self.check_length(expected.len)?;
-        self.check_length(new.len)?;
+        self.check_length(expected.len() as u32)?;
+        self.check_length(new.len() as u32)?;
         let mut compare = blocks_command(NvmOpcode::Compare, nsid, slba, blocks);
         compare.set_fused(FusedOperation::First);
         let mut write = blocks_command(NvmOpcode::Write, nsid, slba, blocks);

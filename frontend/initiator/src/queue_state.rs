@@ -187,7 +187,7 @@ impl QueueState {
             DataPhase::Absent => slot.payload.take(),
             DataPhase::Out | DataPhase::In => None,
         };
-        let len = payload.as_ref().map_or(0, |payload| payload.len);
+        let len = payload.as_ref().map_or(0, |payload| payload.len() as u32);
         let capsule = CapsuleCmd::new(self.negotiated.framing, *sqe, len);
         put_pdu(&mut self.filling, self.negotiated.framing, capsule.bytes(), payload.map(|p| (p, 0, len)))
     }
@@ -541,7 +541,7 @@ fn put_pdu(gather: &mut Gather, framing: Framing, header: &[u8], data: Option<(P
     // Padding is sent as zeroes.
     space[digest_end..].fill(0);
     let Some((payload, offset, len)) = data else { return true };
-    let range = payload.range(offset, len);
+    let range = offset as usize..offset as usize + len as usize;
     let crc =
         framing.data_digest.is_on().then(|| digest(payload.buffer.get(range.clone()).unwrap_or_default()));
     // Cannot fail: the caller checked `has_send_capacity`, and the range is within the payload.

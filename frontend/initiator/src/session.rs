@@ -313,7 +313,7 @@ impl Session {
     /// # Errors
     /// See [`Session::read`].
     pub async fn write(&self, slba: Lba, payload: Payload, fua: Fua) -> Result<(), HostError> {
-        let (blocks, nsid) = (self.blocks(payload.len)?, self.namespace().nsid);
+        let (blocks, nsid) = (self.blocks(payload.len() as u32)?, self.namespace().nsid);
         self.retry(async |queue| queue.write(nsid, slba, blocks, payload.clone(), fua).await).await
     }
 

@@ -157,9 +157,6 @@ pub enum ChangeError {
     /// A portal with this address already exists.
     #[error("portal {0} already exists")]
     PortalExists(SocketAddr),
-    /// No portal has this address.
-    #[error("portal {0} not found")]
-    NoPortal(SocketAddr),
     /// The key exchange threads could not be created.
     #[error("failed to start the key exchange threads: {0}")]
     Workers(#[source] std::io::Error),

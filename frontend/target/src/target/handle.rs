@@ -429,18 +429,6 @@ impl<F: OpenBackend> Target<F> {
         Ok(listen)
     }
 
-    /// Stops listening on a portal. Existing connections stay open.
-    pub async fn remove_portal(&self, listen: SocketAddr) -> Result<(), ChangeError> {
-        let replies = self.publish(|inventory, _| {
-            let before = inventory.portals.len();
-            inventory.portals.retain(|portal| portal.listen != listen);
-            if inventory.portals.len() == before { Err(ChangeError::NoPortal(listen)) } else { Ok(()) }
-        })?;
-        await_all(replies).await?;
-        let close = move |state: Rc<CoreState<F>>| async move { state.acceptors.remove(&listen) };
-        self.shared.run_on(ACCEPT_CORE, close).await?.ok_or(ChangeError::Stopped)
-    }
-
     /// Returns a number that changes after the result of [`Self::connected`] has changed. Wakes no core.
     pub fn connection_generation(&self) -> u64 {
         self.shared.connection_generation()

@@ -25,7 +25,7 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Active listeners, and per-peer counts of connections that have not completed Connect.
 #[derive(Default)]
 pub(crate) struct Acceptors {
-    portals: RefCell<BTreeMap<SocketAddr, Rc<Notify>>>,
+    portals: RefCell<Vec<Rc<Notify>>>,
     /// NUMA nodes of the local addresses, as of the last time a portal was added.
     nic_nodes: RefCell<BTreeMap<IpAddr, NumaNode>>,
     unbound: RefCell<HashMap<IpAddr, usize>>,
@@ -44,18 +44,9 @@ impl Acceptors {
         self.nic_nodes.borrow().get(&local.ip()).copied()
     }
 
-    /// Stops listening on the portal that is bound to `address`.
-    pub(crate) fn remove(&self, address: &SocketAddr) {
-        if let Some(stop) = self.portals.borrow_mut().remove(address) {
-            stop.notify_one();
-        }
-    }
-
     /// Stops listening on all portals.
     pub(crate) fn remove_all(&self) {
-        for (_, stop) in std::mem::take(&mut *self.portals.borrow_mut()) {
-            stop.notify_one();
-        }
+        self.portals.take().iter().for_each(|stop| stop.notify_one());
     }
 }
 
@@ -69,10 +60,10 @@ pub(crate) fn listen<F: OpenBackend>(
     let listener = Listener::bind(&portal.listen)?;
     let address = listener.local_address();
     let stop = Rc::new(Notify::new());
-    state.acceptors.portals.borrow_mut().insert(address, Rc::clone(&stop));
+    state.acceptors.portals.borrow_mut().push(Rc::clone(&stop));
     let state = Rc::clone(state);
     ashlar_reactor::spawn(async move {
-        // Either the portal was removed or the core stops.
+        // Either the target or the core stops.
         let ended = first(stop.notified(), ashlar_reactor::stop_requested());
         let _ = first(accept_all(&state, listener, Portal { listen: address, ..portal }), ended).await;
     });

@@ -160,34 +160,22 @@ pub(crate) struct QueueParts<F: OpenBackend> {
 
 impl<F: OpenBackend> Queue<F> {
     pub(crate) fn new(parts: QueueParts<F>) -> Rc<Self> {
-        let QueueParts {
-            core,
-            controller,
-            subsystem,
-            role,
-            qid,
-            entries,
-            flow_control,
-            params,
-            stream,
-            peer,
-            credentials,
-        } = parts;
+        let QueueParts { core, controller, params, .. } = parts;
         let host = core.buffers.host(&controller.host_nqn, &controller.subsystem);
         let outbox = Outbox::new(params.framing, &host, core.gathers.clone(), Rc::clone(&core.batch_limit));
         Rc::new(Self {
             cancel: controller.new_queue_token(),
             core,
             controller,
-            subsystem,
-            role,
-            qid,
-            entries,
-            flow_control,
+            subsystem: parts.subsystem,
+            role: parts.role,
+            qid: parts.qid,
+            entries: parts.entries,
+            flow_control: parts.flow_control,
             params,
-            stream,
-            peer,
-            credentials: RefCell::new(credentials),
+            stream: parts.stream,
+            peer: parts.peer,
+            credentials: RefCell::new(parts.credentials),
             reauthentication: Cell::default(),
             outbox,
             transfers: Transfers::new(&host),
