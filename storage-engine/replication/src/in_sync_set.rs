@@ -217,13 +217,12 @@ mod tests {
     use futures_util::future::join;
 
     use super::*;
-    use crate::fake::{Mirror, ordered_world, segment};
+    use crate::fake::{Mirror, run, segment};
     use crate::membership::MembershipEpoch;
 
     #[test]
     fn late_response_to_a_removal_leaves_no_failure_on_a_returned_replica() {
-        let world = ordered_world();
-        world.run(async {
+        run(async |world| {
             let membership = Mirror::new(&world, 2).membership;
             let set = membership.set.borrow().clone();
             membership.delay.set(RETRY_DELAY);

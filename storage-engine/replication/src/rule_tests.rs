@@ -2,7 +2,7 @@
 
 use ashlar_store::Version;
 
-use crate::fake::{Behavior, Mirror, assert_holds, blocks, data, first_byte, ordered_world, shard, write};
+use crate::fake::{Behavior, Mirror, assert_holds, blocks, data, first_byte, run, shard, write};
 use crate::peer::{Condition, Peer};
 
 #[test]
@@ -74,8 +74,7 @@ fn transient_mismatch_is_not_repaired() {
 
 #[test]
 fn arbitration_prefers_data_matching_another_replicas_checksum() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);

@@ -28,6 +28,13 @@ pub(crate) fn ordered_world() -> SimWorld {
     simulation.world()
 }
 
+/// Runs a test in an [`ordered_world`].
+#[track_caller]
+pub(crate) fn run<T>(test: impl AsyncFnOnce(SimWorld) -> T) -> T {
+    let world = ordered_world();
+    world.run(test(world.clone()))
+}
+
 pub(crate) struct MemoryMembership {
     world: SimWorld,
     pub(crate) set: RefCell<InSyncSet>,

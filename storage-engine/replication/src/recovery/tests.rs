@@ -10,9 +10,7 @@ use ashlar_sim::buffer::SimData;
 use ashlar_store::lane::{Order, Origin};
 use ashlar_store::{Blocks, Checksummer, ExtentId, Version};
 
-use crate::fake::{
-    Behavior, Mirror, assert_holds, blocks, first_byte, ordered_world, replica, segment, shard, write,
-};
+use crate::fake::{Behavior, Mirror, assert_holds, blocks, first_byte, replica, run, segment, shard, write};
 use crate::peer::{Condition, Peer, Update, UpdateKind};
 use crate::recovery::OpenError;
 
@@ -36,8 +34,7 @@ async fn write_update(world: &SimWorld, range: Blocks, fill: u8) -> UpdateKind<S
 
 #[test]
 fn partially_replicated_writes_are_equalized_on_open() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 3);
         let volume = mirror.open().await;
         write(&world, &shard(&volume), 0, blocks(0, 8), 1).await;
@@ -55,8 +52,7 @@ fn partially_replicated_writes_are_equalized_on_open() {
 
 #[test]
 fn older_data_does_not_replace_that_of_a_failed_replica_that_must_stay() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         write(&world, &shard(&mirror.open().await), 0, blocks(0, 1), 1).await;
         // Replica 0 has lost this write in a power failure.
@@ -78,8 +74,7 @@ fn older_data_does_not_replace_that_of_a_failed_replica_that_must_stay() {
 
 #[test]
 fn clean_shard_opens_without_writing() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         write(&world, &shard(&volume), 0, blocks(0, 1), 1).await;
@@ -122,8 +117,7 @@ fn watermark_does_not_advance_until_equalization_completes() {
 
 #[test]
 fn open_tolerates_hang_during_checksum_request() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         drop(mirror.open().await);
         apply_to_one(&mirror, 0, 1, write_update(&world, blocks(2, 1), 2).await).await;
@@ -141,8 +135,7 @@ fn open_tolerates_hang_during_checksum_request() {
 
 #[test]
 fn a_free_that_reached_one_replica_frees_all() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         write(&world, &shard(&volume), 0, blocks(0, 8), 1).await;
@@ -155,8 +148,7 @@ fn a_free_that_reached_one_replica_frees_all() {
 
 #[test]
 fn zeroing_that_reached_one_replica_reaches_all() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         write(&world, &shard(&volume), 0, blocks(0, 1), 1).await;
@@ -169,8 +161,7 @@ fn zeroing_that_reached_one_replica_reaches_all() {
 
 #[test]
 fn corrupt_newest_version_falls_back_to_older_one() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         write(&world, &shard(&volume), 0, blocks(0, 2), 1).await;
@@ -185,8 +176,7 @@ fn corrupt_newest_version_falls_back_to_older_one() {
 
 #[test]
 fn replica_with_truncated_journal_is_removed() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         write(&world, &shard(&volume), 0, blocks(0, 2), 1).await;
@@ -201,8 +191,7 @@ fn replica_with_truncated_journal_is_removed() {
 
 #[test]
 fn incomplete_replica_is_removed_unless_last() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         mirror.peers[0].condition.set(Condition::Incomplete);
         let _volume = mirror.open().await;
@@ -216,8 +205,7 @@ fn incomplete_replica_is_removed_unless_last() {
 
 #[test]
 fn missing_replica_is_removed_unless_last() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let _volume = mirror.open_with(&[1]).await.expect("open with one replica");
         assert_eq!(mirror.members(), [replica(1)]);
@@ -229,8 +217,7 @@ fn missing_replica_is_removed_unless_last() {
 
 #[test]
 fn no_replica_is_removed_when_all_are_unusable() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         write(&world, &shard(&mirror.open().await), 0, blocks(0, 2), 1).await;
         for available in [&[][..], &[0, 1]] {
@@ -248,8 +235,7 @@ fn no_replica_is_removed_when_all_are_unusable() {
 
 #[test]
 fn epoch_cannot_be_reused() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         write(&world, &shard(&volume), 0, blocks(0, 2), 1).await;
@@ -262,8 +248,7 @@ fn epoch_cannot_be_reused() {
 
 #[test]
 fn replica_failing_during_open_is_removed() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         write(&world, &shard(&volume), 0, blocks(0, 2), 1).await;
@@ -279,8 +264,7 @@ fn replica_failing_during_open_is_removed() {
 
 #[test]
 fn abandoned_sequence_numbers_are_not_gaps() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         write(&world, &shard(&volume), 0, blocks(0, 8), 1).await;

@@ -8,8 +8,8 @@ use ashlar_sim::SimWorld;
 use ashlar_store::Blocks;
 
 use crate::fake::{
-    Behavior, MemoryPeer, Mirror, TestVolume, assert_holds, blocks, data, first_byte, ordered_world, replica,
-    segment, shard, write,
+    Behavior, MemoryPeer, Mirror, TestVolume, assert_holds, blocks, data, first_byte, replica, run, segment,
+    shard, write,
 };
 use crate::member::Role;
 use crate::membership::{InSyncSet, MembershipEpoch, MembershipError};
@@ -55,8 +55,7 @@ fn content(peer: &MemoryPeer) -> Vec<u8> {
 
 #[test]
 fn resync_applies_missed_writes_zeroes_and_frees() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let (mirror, volume) = degraded(&world).await;
         let shard = shard(&volume);
         write(&world, &shard, 0, blocks(4, 2), 3).await;
@@ -75,8 +74,7 @@ fn resync_applies_missed_writes_zeroes_and_frees() {
 
 #[test]
 fn full_replica_reports_failure_until_space_is_available() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let (mirror, volume) = degraded(&world).await;
         write(&world, &shard(&volume), 3, blocks(0, 1), 3).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
@@ -100,8 +98,7 @@ fn full_replica_reports_failure_until_space_is_available() {
 
 #[test]
 fn the_base_is_frozen_until_the_replica_is_in_sync() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
         mirror.peers[1].delay.set(5 * MS);
@@ -126,8 +123,7 @@ fn the_base_is_frozen_until_the_replica_is_in_sync() {
 
 #[test]
 fn extents_are_freed_before_copying() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
@@ -148,8 +144,7 @@ fn extents_are_freed_before_copying() {
 
 #[test]
 fn addition_survives_lost_response() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
         mirror.membership.lost_replies.set(1);
@@ -161,8 +156,7 @@ fn addition_survives_lost_response() {
 
 #[test]
 fn new_replica_is_fully_rebuilt() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let (mirror, volume) = degraded(&world).await;
         let fresh = MemoryPeer::new(&world, segment());
         let mirror = Mirror { peers: vec![Rc::clone(&mirror.peers[0]), fresh], ..mirror };
@@ -174,8 +168,7 @@ fn new_replica_is_fully_rebuilt() {
 
 #[test]
 fn detached_replica_is_released_and_can_be_replaced() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         write(&world, &shard(&volume), 0, blocks(0, 8), 1).await;
@@ -197,8 +190,7 @@ fn detached_replica_is_released_and_can_be_replaced() {
 
 #[test]
 fn detaching_a_replica_ends_its_resync() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
         mirror.peers[1].delay.set(5 * MS);
@@ -214,8 +206,7 @@ fn detaching_a_replica_ends_its_resync() {
 #[test]
 fn replica_that_is_detached_while_its_updates_drain_stays_detached() {
     for is_reopened in [false, true] {
-        let world = ordered_world();
-        world.run(async {
+        run(async |world| {
             let mirror = Mirror::new(&world, 2);
             let volume = mirror.open().await;
             mirror.peers[1].set_behavior(Behavior::Hangs);
@@ -238,8 +229,7 @@ fn replica_that_is_detached_while_its_updates_drain_stays_detached() {
 
 #[test]
 fn failure_on_one_shard_releases_the_slots_on_the_others() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 1);
         let volume = mirror.open_shards(2).await;
         let peers = [Behavior::Hangs, Behavior::Stopped].map(|behavior| {
@@ -255,8 +245,7 @@ fn failure_on_one_shard_releases_the_slots_on_the_others() {
 
 #[test]
 fn resync_racing_with_removal_does_not_diverge() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         write(&world, &shard(&volume), 0, blocks(0, 8), 1).await;
@@ -283,8 +272,7 @@ fn resync_racing_with_removal_does_not_diverge() {
 
 #[test]
 fn reverted_write_is_resynced_from_source_that_missed_it() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 3);
         let volume = mirror.open().await;
         let shard = shard(&volume);
@@ -307,8 +295,7 @@ fn reverted_write_is_resynced_from_source_that_missed_it() {
 
 #[test]
 fn copies_never_overtake_writes() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let (mirror, volume) = degraded(&world).await;
         let shard = shard(&volume);
         mirror.peers[1].set_behavior(Behavior::Healthy);
@@ -347,8 +334,7 @@ fn frees_never_overtake_writes() {
 
 #[test]
 fn digest_detects_checksum_collision() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
         // Simulate different data with the same CRC.
@@ -362,8 +348,7 @@ fn digest_detects_checksum_collision() {
 
 #[test]
 fn resync_retries_after_replica_failure() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
         mirror.peers[1].delay.set(2 * MS);
@@ -381,8 +366,7 @@ fn resync_retries_after_replica_failure() {
 
 #[test]
 fn hang_during_resync_delays_writes_without_failing_them() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
         mirror.peers[1].delay.set(MS);
@@ -402,8 +386,7 @@ fn hang_during_resync_delays_writes_without_failing_them() {
 
 #[test]
 fn addition_is_retried_during_membership_outage() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
         mirror.membership.outages.set(3);
@@ -415,8 +398,7 @@ fn addition_is_retried_during_membership_outage() {
 
 #[test]
 fn corrupt_source_block_is_repaired_from_returning_replica() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
         mirror.peers[0].corrupt(0, 5);
@@ -428,8 +410,7 @@ fn corrupt_source_block_is_repaired_from_returning_replica() {
 
 #[test]
 fn write_rejected_by_last_replica_is_rolled_back_on_resyncing_replica() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
         mirror.peers[1].delay.set(5 * MS);
@@ -449,8 +430,7 @@ fn write_rejected_by_last_replica_is_rolled_back_on_resyncing_replica() {
 
 #[test]
 fn copies_from_a_single_replica_do_not_wait_for_their_records() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
         mirror.peers[1].record_first_writes.set(0);
@@ -461,8 +441,7 @@ fn copies_from_a_single_replica_do_not_wait_for_their_records() {
 
 #[test]
 fn destination_stays_out_of_single_replica_mode_when_a_source_fails() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 3);
         let volume = mirror.open().await;
         let shard = shard(&volume);
@@ -490,8 +469,7 @@ fn destination_stays_out_of_single_replica_mode_when_a_source_fails() {
 
 #[test]
 fn write_that_only_a_joining_replica_accepted_is_hidden_until_the_other_is_removed() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let (mirror, volume) = degraded(&world).await;
         let shard = shard(&volume);
         mirror.peers[1].set_behavior(Behavior::Healthy);
@@ -518,8 +496,7 @@ fn write_that_only_a_joining_replica_accepted_is_hidden_until_the_other_is_remov
 
 #[test]
 fn write_that_only_a_joining_replica_accepted_is_undone_if_the_other_recovers() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
         let host = async {
@@ -538,8 +515,7 @@ fn write_that_only_a_joining_replica_accepted_is_undone_if_the_other_recovers() 
 
 #[test]
 fn lost_block_does_not_revert_to_stale_data() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
         // This block was written while replica 1 was offline, so replica 1 has an older version.
@@ -554,8 +530,7 @@ fn lost_block_does_not_revert_to_stale_data() {
 
 #[test]
 fn resync_overwrites_unjournaled_data() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         write(&world, &shard(&volume), 0, blocks(0, 1), 7).await;
@@ -570,8 +545,7 @@ fn resync_overwrites_unjournaled_data() {
 
 #[test]
 fn rolled_back_source_does_not_overwrite_newer_replica() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mut mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         for fill in 1..4 {
@@ -591,8 +565,7 @@ fn rolled_back_source_does_not_overwrite_newer_replica() {
 
 #[test]
 fn status_reports_out_of_sync_and_resyncing_replicas() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let (mirror, volume) = degraded(&world).await;
         let state = |volume: &TestVolume| volume.status().segments[0].replicas[&replica(1)].clone();
         assert!(matches!(
@@ -619,8 +592,7 @@ fn status_reports_out_of_sync_and_resyncing_replicas() {
 
 #[test]
 fn resync_respects_rate_limit() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
         volume.set_resync_limit(Some((1 << 20).into()));
@@ -632,8 +604,7 @@ fn resync_respects_rate_limit() {
 
 #[test]
 fn removing_the_rate_limit_ends_a_wait_for_it() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
         volume.set_resync_limit(Some(4096.into()));
@@ -674,8 +645,7 @@ fn missed_discards_are_resynced_despite_a_later_update() {
 #[test]
 fn losing_the_race_to_join_does_not_repeat_the_resync() {
     let reads_and_epoch = |is_concurrent: bool| {
-        let world = ordered_world();
-        world.run(async {
+        run(async |world| {
             let mirror = Mirror::new(&world, 3);
             let volume = mirror.open_with(&[0]).await.expect("open with one replica");
             write(&world, &shard(&volume), 0, blocks(0, 8), 1).await;
@@ -697,8 +667,7 @@ fn losing_the_race_to_join_does_not_repeat_the_resync() {
 
 #[test]
 fn replica_that_misses_a_write_after_the_comparison_is_compared_again() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
         mirror.membership.delay.set(1000 * MS);

@@ -9,7 +9,7 @@ use ashlar_store::Blocks;
 use futures_util::future::{Either, join, select};
 
 use super::Position;
-use crate::fake::{Behavior, Mirror, TestVolume, blocks, ordered_world, shard, write};
+use crate::fake::{Behavior, Mirror, TestVolume, blocks, run, shard, write};
 
 const MS: Duration = Duration::from_millis(1);
 const FAST: u64 = 1 << 40;
@@ -29,8 +29,7 @@ async fn filled(world: &SimWorld, extents: u32) -> (Mirror, TestVolume) {
 
 #[test]
 fn scrub_verifies_and_repairs_all_replicas() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let (mirror, volume) = filled(&world, 3).await;
         mirror.peers[0].corrupt(0, 3);
         mirror.peers[1].corrupt(2, 7);
@@ -46,8 +45,7 @@ fn scrub_verifies_and_repairs_all_replicas() {
 
 #[test]
 fn unallocated_extents_are_skipped() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let (mirror, volume) = filled(&world, 2).await;
         shard(&volume).clear(0, Blocks::ALL).await.expect("free extent");
         volume.scrub(BEGIN, FAST).await;
@@ -59,8 +57,7 @@ fn unallocated_extents_are_skipped() {
 
 #[test]
 fn lost_blocks_are_counted_and_the_rest_is_verified() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let (mirror, volume) = filled(&world, 2).await;
         mirror.peers[0].corrupt(0, 3);
         mirror.peers[1].corrupt(0, 3);
@@ -75,8 +72,7 @@ fn lost_blocks_are_counted_and_the_rest_is_verified() {
 
 #[test]
 fn interrupted_pass_resumes() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let (mirror, volume) = filled(&world, 6).await;
         // An extent takes 64 ms.
         {
@@ -98,8 +94,7 @@ fn interrupted_pass_resumes() {
 
 #[test]
 fn scrub_respects_rate_limit() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let (_mirror, volume) = filled(&world, 4).await;
         let started = world.now();
         volume.scrub(BEGIN, MIRRORED_EXTENT_BYTES).await;
@@ -111,8 +106,7 @@ fn scrub_respects_rate_limit() {
 
 #[test]
 fn concurrent_writes_are_not_reported_as_corruption() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let (mirror, volume) = filled(&world, 2).await;
         mirror.peers[0].delay.set(MS);
         mirror.peers[1].delay.set(2 * MS);
@@ -131,8 +125,7 @@ fn concurrent_writes_are_not_reported_as_corruption() {
 
 #[test]
 fn scrub_continues_after_replica_failure() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let (mirror, volume) = filled(&world, 2).await;
         mirror.peers[1].set_behavior(Behavior::Stopped);
         mirror.peers[0].corrupt(1, 2);

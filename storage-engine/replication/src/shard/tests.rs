@@ -10,7 +10,7 @@ use ashlar_store::Blocks;
 use ashlar_store::lane::Order;
 use uuid::Uuid;
 
-use crate::fake::{Behavior, Mirror, blocks, data, first_byte, ordered_world, replica, shard, write};
+use crate::fake::{Behavior, Mirror, blocks, data, first_byte, replica, run, shard, write};
 use crate::peer::{Location, PeerError};
 use crate::shard::{ByteRange, ShardError};
 
@@ -30,8 +30,7 @@ fn start(world: &SimWorld, shard: &crate::fake::TestShard, range: Blocks, fill: 
 
 #[test]
 fn write_completes_after_all_replicas_accept() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 3);
         let volume = mirror.open().await;
         let shard = shard(&volume);
@@ -46,8 +45,7 @@ fn write_completes_after_all_replicas_accept() {
 
 #[test]
 fn overlapping_writes_apply_in_order_on_all_replicas() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
@@ -66,8 +64,7 @@ fn overlapping_writes_apply_in_order_on_all_replicas() {
 
 #[test]
 fn slow_write_does_not_block_other_ranges() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
@@ -87,8 +84,7 @@ fn slow_write_does_not_block_other_ranges() {
 
 #[test]
 fn dropped_write_runs_to_completion() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
@@ -110,8 +106,7 @@ fn dropped_write_runs_to_completion() {
 
 #[test]
 fn transient_errors_do_not_remove_replica() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         mirror.peers[1].set_behavior(Behavior::TransientErrors(2));
@@ -123,8 +118,7 @@ fn transient_errors_do_not_remove_replica() {
 
 #[test]
 fn writes_wait_for_the_removal_of_a_failed_member_and_do_not_fail() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
@@ -143,8 +137,7 @@ fn writes_wait_for_the_removal_of_a_failed_member_and_do_not_fail() {
 
 #[test]
 fn hung_replica_is_removed_within_five_seconds() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
@@ -159,8 +152,7 @@ fn hung_replica_is_removed_within_five_seconds() {
 
 #[test]
 fn process_stall_does_not_time_out_replicas() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
@@ -184,8 +176,7 @@ fn process_stall_does_not_time_out_replicas() {
 
 #[test]
 fn read_fails_over_from_hung_replica() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
@@ -200,8 +191,7 @@ fn read_fails_over_from_hung_replica() {
 
 #[test]
 fn last_replica_is_never_removed() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
@@ -218,8 +208,7 @@ fn last_replica_is_never_removed() {
 /// Even a read of unwritten blocks needs a lease, because another primary could have written them.
 #[test]
 fn read_fails_if_last_replica_cannot_renew_lease() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 1);
         let volume = mirror.open().await;
         let peer = &mirror.peers[0];
@@ -237,8 +226,7 @@ fn read_fails_if_last_replica_cannot_renew_lease() {
 
 #[test]
 fn out_of_space_write_is_rolled_back() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
@@ -261,8 +249,7 @@ fn out_of_space_write_is_rolled_back() {
 
 #[test]
 fn rollback_completes_if_full_replica_is_removed() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
@@ -286,8 +273,7 @@ fn rollback_completes_if_full_replica_is_removed() {
 
 #[test]
 fn full_file_system_removes_replica_or_fails_allocating_writes() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
@@ -313,8 +299,7 @@ fn full_file_system_removes_replica_or_fails_allocating_writes() {
 
 #[test]
 fn a_read_waits_for_the_write_that_it_overlaps() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
@@ -330,8 +315,7 @@ fn a_read_waits_for_the_write_that_it_overlaps() {
 
 #[test]
 fn concurrent_read_does_not_expose_incomplete_write() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
@@ -360,8 +344,7 @@ fn concurrent_read_does_not_expose_incomplete_write() {
 
 #[test]
 fn reads_are_balanced_across_replicas() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
@@ -377,8 +360,7 @@ fn reads_are_balanced_across_replicas() {
 
 #[test]
 fn reads_use_the_nearest_replica_until_it_is_overloaded() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 3);
         mirror.peers[0].location.set(Location::Remote { instance: Uuid::nil() });
         mirror.peers[1].location.set(Location::Node { device: Uuid::nil() });
@@ -402,8 +384,7 @@ fn reads_use_the_nearest_replica_until_it_is_overloaded() {
 #[test]
 fn flush_visits_only_dirty_shards_with_volatile_caches() {
     for (is_volatile, expected) in [(true, 1), (false, 0)] {
-        let world = ordered_world();
-        world.run(async {
+        run(async |world| {
             let mirror = Mirror::new(&world, 2);
             mirror.peers[0].is_volatile.set(is_volatile);
             let (volume, flag) = (mirror.open_shards(96).await, crate::DirtyFlag::default());
@@ -420,8 +401,7 @@ fn flush_visits_only_dirty_shards_with_volatile_caches() {
 
 #[test]
 fn shard_stays_dirty_after_a_concurrent_write_or_a_failed_flush() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 1);
         let peer = &mirror.peers[0];
         peer.is_volatile.set(true);
@@ -442,8 +422,7 @@ fn shard_stays_dirty_after_a_concurrent_write_or_a_failed_flush() {
 
 #[test]
 fn read_repairs_corrupt_blocks() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
@@ -461,8 +440,7 @@ fn read_repairs_corrupt_blocks() {
 
 #[test]
 fn read_error_lists_exactly_the_lost_blocks() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
@@ -480,8 +458,7 @@ fn read_error_lists_exactly_the_lost_blocks() {
 
 #[test]
 fn sub_block_writes_are_atomic() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
@@ -505,8 +482,7 @@ fn sub_block_writes_are_atomic() {
 
 #[test]
 fn compare_and_write_has_no_effect_on_miscompare() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
@@ -522,8 +498,7 @@ fn compare_and_write_has_no_effect_on_miscompare() {
 
 #[test]
 fn clearing_a_whole_extent_frees_it_everywhere() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
@@ -545,8 +520,7 @@ fn clearing_a_whole_extent_frees_it_everywhere() {
 
 #[test]
 fn demoted_primary_fails_no_op_requests() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         mirror.peers[1].is_volatile.set(true);
         let volume = mirror.open().await;
@@ -562,8 +536,7 @@ fn demoted_primary_fails_no_op_requests() {
 
 #[test]
 fn single_replica_mode_tracks_in_sync_set_size() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
@@ -584,8 +557,7 @@ fn single_replica_mode_tracks_in_sync_set_size() {
 
 #[test]
 fn volatile_replicas_commit_on_flush() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         mirror.peers[1].is_volatile.set(true);
         let volume = mirror.open().await;
@@ -605,8 +577,7 @@ fn volatile_replicas_commit_on_flush() {
 
 #[test]
 fn buffer_wait_does_not_count_toward_replica_timeout() {
-    let world = ordered_world();
-    world.run(async {
+    run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
