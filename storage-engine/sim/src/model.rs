@@ -93,14 +93,12 @@ struct Register {
     /// Possible values after a power loss, excluding in-flight writes: the newest durable value and all later ones.
     after_power_loss: Vec<Candidate>,
     pending: BTreeMap<WriteId, PendingWrite>,
-    /// Whether a crash interrupted a write and the block has not been read or written since.
-    interrupted: bool,
 }
 
 impl Default for Register {
     fn default() -> Self {
         let zero = vec![Candidate { value: Value::Zero, invoked: 0, since: 0, certain: true }];
-        Self { current: zero.clone(), after_power_loss: zero, pending: BTreeMap::new(), interrupted: false }
+        Self { current: zero.clone(), after_power_loss: zero, pending: BTreeMap::new() }
     }
 }
 
@@ -140,7 +138,6 @@ pub enum Durability {
 #[derive(Debug, Clone)]
 pub struct Model {
     durability: Durability,
-    registers_per_block: u64,
     clock: u64,
     blocks: BTreeMap<u64, Register>,
     writes: BTreeMap<WriteId, Vec<u64>>,
@@ -152,24 +149,11 @@ impl Model {
     pub fn new(durability: Durability) -> Self {
         Self {
             durability,
-            registers_per_block: 1,
             clock: 0,
             blocks: BTreeMap::new(),
             writes: BTreeMap::new(),
             reads: BTreeMap::new(),
         }
-    }
-
-    /// Declares that each block consists of `registers` registers, which a crash interrupts together.
-    #[must_use]
-    pub fn with_registers_per_block(self, registers: u64) -> Self {
-        Self { registers_per_block: registers, ..self }
-    }
-
-    /// Returns whether a crash has interrupted a write to the register's block, which has not been read or written
-    /// since. Until then, a replica may hold data without its record, and the block has no redundancy (PROTOCOL R26).
-    pub fn is_interrupted(&self, register: u64) -> bool {
-        self.blocks.get(&register).is_some_and(|register| register.interrupted)
     }
 
     fn tick(&mut self) -> u64 {
@@ -206,7 +190,6 @@ impl Model {
             let Some(register) = self.blocks.get_mut(&block) else { continue };
             let Some(pending) = register.pending.remove(&id) else { continue };
             let candidate = pending.candidate(now, true);
-            register.interrupted = false;
             register.current.retain(|other| other.since > pending.invoked);
             register.current.push(candidate);
             if self.durability == Durability::Acknowledged {
@@ -333,7 +316,6 @@ impl Model {
         }
         let now = self.tick();
         let register = self.blocks.entry(block).or_default();
-        register.interrupted = false;
         if !register.current.iter().any(|candidate| candidate.value == read) {
             let pending =
                 register.pending.values_mut().find(|pending| !pending.seen && pending.value == read);
@@ -377,8 +359,6 @@ impl Model {
     pub fn crash(&mut self) {
         self.reads.clear();
         let ids: Vec<_> = self.writes.keys().copied().collect();
-        let interrupted: Vec<u64> = self.writes.values().flatten().copied().collect();
-        self.mark_interrupted(interrupted);
         ids.into_iter().for_each(|id| self.mark_in_doubt(id));
     }
 
@@ -391,9 +371,6 @@ impl Model {
     /// Records that unflushed writes may have been discarded. Requests that are in flight must not be acknowledged.
     pub fn lose_cache(&mut self) {
         let now = self.tick();
-        let unflushed = self.blocks.iter().filter(|(_, register)| register.after_power_loss.len() > 1);
-        let unflushed: Vec<u64> = unflushed.map(|(block, _)| *block).collect();
-        self.mark_interrupted(unflushed);
         self.blocks.values_mut().for_each(|register| register.lose_cache(now));
     }
 
@@ -411,17 +388,6 @@ impl Model {
     pub fn lose_cache_of(&mut self, blocks: &[u64]) {
         let now = self.tick();
         blocks.iter().for_each(|block| self.blocks.entry(*block).or_default().lose_cache(now));
-    }
-
-    /// Marks all registers of the blocks that contain `registers` as interrupted by a crash.
-    fn mark_interrupted(&mut self, registers: Vec<u64>) {
-        let count = self.registers_per_block;
-        for register in registers {
-            let first = register / count * count;
-            for part in first..first + count {
-                self.blocks.entry(part).or_default().interrupted = true;
-            }
-        }
     }
 
     /// Returns the address of every block that the model tracks.
@@ -629,25 +595,6 @@ mod tests {
         acknowledged(&mut model, 2);
         model.crash();
         assert!(read(&mut model, Value::Write(1)).is_err());
-    }
-
-    #[test]
-    fn block_is_interrupted_until_it_is_read_or_written() {
-        let crashed = || {
-            let mut model = Model::new(Durability::Acknowledged);
-            acknowledged(&mut model, 1);
-            acknowledged(&mut model, 2);
-            let _interrupted = write(&mut model, 3);
-            assert!(!model.is_interrupted(BLOCK));
-            model.crash();
-            assert!(model.is_interrupted(BLOCK));
-            model
-        };
-        assert!(read(&mut crashed(), Value::Write(1)).is_err(), "an interruption excuses no wrong data");
-        let (mut rewritten, mut was_read) = (crashed(), crashed());
-        acknowledged(&mut rewritten, 4);
-        assert_eq!(read(&mut was_read, Value::Write(3)), Ok(()));
-        assert!(!rewritten.is_interrupted(BLOCK) && !was_read.is_interrupted(BLOCK));
     }
 
     #[test]
