@@ -1,4 +1,4 @@
-//! Tests of the whole system, and checks of the source tree.
+//! Tests of the whole system.
 
 mod cluster;
 mod csi;
@@ -13,7 +13,6 @@ mod linux_reactor;
 mod linux_tls;
 mod monitoring;
 mod packaging;
-mod tidy;
 mod traces;
 mod upgrade;
 mod volumes;

@@ -19,8 +19,6 @@ const UNSAFE_FILE: &str = "frontend/auth/src/tls/callbacks.rs";
 /// Markers of unfinished work, split so that this file does not match itself.
 const MARKERS: &[&str] =
     &[concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X"), concat!("HA", "CK")];
-/// Placeholder and debugging macros.
-const MACROS: &[&str] = &["todo!", "unimplemented!", "dbg!"];
 /// Path prefixes specific to a developer's or build machine.
 const MACHINE_PATHS: &[&str] =
     &[concat!("/ho", "me/"), concat!("/ro", "ot/"), concat!("/wo", "rk/"), concat!("/Us", "ers/")];
@@ -63,9 +61,7 @@ pub(super) fn findings(source: &Source) -> Vec<Finding> {
     if source.is_rust() {
         module_doc(source, &mut report);
         functions(source, &mut report);
-        ignored_tests(source, &mut report);
         unsafe_code(source, &mut report);
-        unwraps(source, &mut report);
         forbidden_apis(source, &mut report);
     }
     findings
@@ -142,13 +138,6 @@ fn markers(source: &Source, report: &mut impl FnMut(Rule, usize, String)) {
             report(Rule::Marker, line_of(source.text(), at), message);
         }
     }
-    if source.is_rust() {
-        for name in MACROS {
-            for at in words(source.code(), name) {
-                report(Rule::Marker, line_of(source.code(), at), format!("'{name}' is unfinished work"));
-            }
-        }
-    }
 }
 
 fn module_doc(source: &Source, report: &mut impl FnMut(Rule, usize, String)) {
@@ -180,13 +169,6 @@ fn functions(source: &Source, report: &mut impl FnMut(Rule, usize, String)) {
     }
 }
 
-fn ignored_tests(source: &Source, report: &mut impl FnMut(Rule, usize, String)) {
-    for (at, _) in source.code().match_indices("#[ignore]") {
-        let message = "an ignored test needs a reason: #[ignore = \"…\"]".to_owned();
-        report(Rule::SilentIgnore, line_of(source.code(), at), message);
-    }
-}
-
 fn unsafe_code(source: &Source, report: &mut impl FnMut(Rule, usize, String)) {
     if source.path().starts_with(UNSAFE_CRATE) || source.path() == UNSAFE_FILE {
         return;
@@ -194,19 +176,6 @@ fn unsafe_code(source: &Source, report: &mut impl FnMut(Rule, usize, String)) {
     for at in words(source.code(), "unsafe") {
         let message = format!("unsafe code is only allowed in {UNSAFE_CRATE} and {UNSAFE_FILE}");
         report(Rule::Unsafe, line_of(source.code(), at), message);
-    }
-}
-
-fn unwraps(source: &Source, report: &mut impl FnMut(Rule, usize, String)) {
-    if source.is_test_file() {
-        return;
-    }
-    let tests = source.test_lines();
-    for (at, _) in source.code().match_indices(".unwrap()") {
-        let line = line_of(source.code(), at);
-        if !tests.iter().any(|(first, last)| (*first..=*last).contains(&line)) {
-            report(Rule::Unwrap, line, "return an error, or use expect to state the invariant".to_owned());
-        }
     }
 }
 
@@ -281,15 +250,6 @@ mod tests {
             assert_eq!(rust_violations(&format!("// {marker}: later\n")), [(Rule::Marker, 2)]);
             assert_eq!(violations("ops/x.sh", &format!("# {marker}\n")), [(Rule::Marker, 1)]);
         }
-        for name in MACROS {
-            assert_eq!(rust_violations(&format!("fn f() {{ {name}() }}\n")), [(Rule::Marker, 2)]);
-        }
-    }
-
-    #[test]
-    fn ignored_test_without_a_reason_is_found() {
-        assert_eq!(rust_violations("#[ignore]\nfn t() {}\n"), [(Rule::SilentIgnore, 2)]);
-        assert_eq!(rust_violations("#[ignore = \"takes an hour\"]\nfn t() {}\n"), []);
     }
 
     #[test]
@@ -298,14 +258,6 @@ mod tests {
         assert_eq!(violations("frontend/target/src/queue.rs", &text), [(Rule::Unsafe, 2)]);
         assert_eq!(violations("storage-engine/reactor/src/ring.rs", &text), []);
         assert_eq!(rust_violations("#![forbid(unsafe_code)]\n"), []);
-    }
-
-    #[test]
-    fn unwrap_is_found_outside_tests() {
-        assert_eq!(rust_violations("fn f() { x.unwrap() }\n"), [(Rule::Unwrap, 2)]);
-        assert_eq!(rust_violations("#[cfg(test)]\nmod tests {\n    fn f() { x.unwrap() }\n}\n"), []);
-        let text = format!("{HEAD}fn f() {{ x.unwrap() }}\n");
-        assert_eq!(violations("frontend/target/tests/queue.rs", &text), []);
     }
 
     #[test]

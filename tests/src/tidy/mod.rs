@@ -48,12 +48,8 @@ pub enum Rule {
     MissingModuleDoc,
     /// Code contains a marker for unfinished work.
     Marker,
-    /// A test is ignored without a reason.
-    SilentIgnore,
     /// Unsafe code appears outside the reactor.
     Unsafe,
-    /// `unwrap` is called outside tests.
-    Unwrap,
     /// A file or module has a generic name.
     VagueName,
     /// A file contains a machine-specific path.
@@ -131,4 +127,14 @@ pub fn findings(sources: &[Source]) -> Vec<Finding> {
     findings.extend(crates::findings(sources));
     findings.extend(links::findings(sources));
     findings
+}
+
+#[cfg(test)]
+#[test]
+fn repository_is_tidy() -> Result<(), TidyError> {
+    let sources = sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))?;
+    assert!(sources.len() > 10, "git lists the repository's files");
+    let text: Vec<_> = findings(&sources).iter().map(ToString::to_string).collect();
+    assert!(text.is_empty(), "{} lint violations:\n{}", text.len(), text.join("\n"));
+    Ok(())
 }

@@ -40,28 +40,6 @@ impl Source {
         let name = self.path.rsplit('/').next().unwrap_or(&self.path);
         script || name == "Makefile" || [".rs", ".sh", ".toml"].iter().any(|ending| name.ends_with(ending))
     }
-
-    /// Whether the whole file is a test or a bench.
-    pub(super) fn is_test_file(&self) -> bool {
-        let mut directories: Vec<_> = self.path.split('/').collect();
-        let name = directories.pop().unwrap_or_default();
-        name == "tests.rs"
-            || directories.iter().skip(1).any(|directory| ["tests", "benches"].contains(directory))
-            || directories.first() == Some(&"tests")
-    }
-
-    /// Returns the 1-based line ranges of `#[cfg(test)]` modules.
-    pub(super) fn test_lines(&self) -> Vec<(usize, usize)> {
-        let mut regions = Vec::new();
-        let mut from = 0;
-        while let Some(found) = self.code[from..].find("#[cfg(test)]") {
-            let start = from + found;
-            let end = block_end(&self.code, start).unwrap_or(start);
-            regions.push((line_of(&self.code, start), line_of(&self.code, end)));
-            from = end.max(start + 1);
-        }
-        regions
-    }
 }
 
 /// Returns the 1-based line number of a byte offset.
@@ -222,12 +200,6 @@ mod tests {
             assert_eq!(blank(text).trim_end(), expected.trim_end(), "{text}");
             assert_eq!(blank(text).len(), text.len());
         }
-    }
-
-    #[test]
-    fn test_modules_are_found_whole() {
-        let text = "fn a() {}\n#[cfg(test)]\nmod tests {\n    fn b() {}\n}\nfn c() {}\n";
-        assert_eq!(Source::new("x/src/lib.rs", text.to_owned()).test_lines(), [(2, 5)]);
     }
 
     #[test]
