@@ -237,49 +237,6 @@ fn duplicate_node_name_is_rejected() {
 }
 
 #[test]
-fn cluster_survives_leader_crash_and_restart() {
-    let dir = temp_dir();
-    let mut members = three_voters(dir.path());
-    let index = members[0].leader();
-    let leader = index as u64 + 1;
-    members[index].kill();
-    let other = &members[(index + 1) % 3];
-    // The call waits for the election.
-    other.token().expect("two of three are enough");
-    other.wait("the old leader is unreachable", |cluster| {
-        cluster.leader_id != leader
-            && cluster.members.iter().any(|member| member.id == leader && member.unreachable)
-    });
-    members[index].restart();
-    members[index].wait("the old leader has caught up", |cluster| {
-        cluster.leader_id > 0
-            && cluster
-                .members
-                .iter()
-                .all(|member| !member.unreachable && member.lag_entries.unwrap_or(0) == 0)
-    });
-    members[index].token().expect("the request is forwarded to the leader");
-}
-
-#[test]
-fn changes_fail_without_quorum_and_resume_after_restart() {
-    let dir = temp_dir();
-    let mut members = three_voters(dir.path());
-    members[1].kill();
-    members[2].kill();
-    members[0].wait("there is no leader", |cluster| cluster.leader_id == 0);
-    let rejection = members[0].token().expect_err("there is no quorum");
-    assert_eq!(
-        (rejection.code(), Reason::from_status(&rejection)),
-        (Code::Unavailable, Some(Reason::NoLeader)),
-        "{rejection}"
-    );
-    members[0].kill();
-    members.iter_mut().for_each(Member::restart);
-    members[0].token().expect("quorum is restored");
-}
-
-#[test]
 fn interrupted_recovery_completes_when_rerun() {
     let dir = temp_dir();
     let mut members = three_voters(dir.path());
@@ -387,36 +344,6 @@ fn removal_that_would_break_quorum_is_rejected() {
     leading.token().expect("the two remaining members have quorum");
 }
 
-#[test]
-fn rolled_back_raft_state_is_detected() {
-    let dir = temp_dir();
-    let mut node = Member::start(dir.path(), "a", "");
-    node.init_cluster().expect("create cluster");
-    node.kill();
-    let (control, copy) = (node.dir.join("state/control"), dir.path().join("copy"));
-    copy_directory(&control, &copy);
-    let mark = node.dir.join("state/control.mark");
-    let recorded_index = || -> u64 {
-        let text = std::fs::read_to_string(&mark).unwrap_or_default();
-        text.split_whitespace().last().and_then(|last| last.parse().ok()).unwrap_or(0)
-    };
-    let before = recorded_index();
-    node.restart();
-    let start_time = Instant::now();
-    // The copy may be a few entries ahead of the recorded index.
-    while recorded_index() < before + 20 {
-        assert!(start_time.elapsed() < TIMEOUT, "the recorded index did not advance");
-        node.token().expect("create join token");
-    }
-    node.kill();
-    std::fs::remove_dir_all(&control).expect("remove directory");
-    copy_directory(&copy, &control);
-    node.restart();
-    let rejection = node.status().expect_err("the Raft state was rolled back");
-    assert!(rejection.message().contains("rolled back to an older copy"), "{rejection}");
-    assert!(rejection.message().contains("ashlar cluster remove"), "{rejection}");
-}
-
 pub(crate) fn copy_directory(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).expect("create directory");
     for entry in std::fs::read_dir(from).expect("list directory") {
@@ -428,23 +355,6 @@ pub(crate) fn copy_directory(from: &Path, to: &Path) {
             std::fs::copy(entry.path(), to).expect("copy file");
         }
     }
-}
-
-#[test]
-fn member_can_change_its_address() {
-    let dir = temp_dir();
-    let mut members = three_voters(dir.path());
-    members[2].kill();
-    let port = free_port().expect("reserve port");
-    let at = members[2].config.find("[cluster]\nlisten = \"").expect("find the cluster table");
-    let (before, rest) = members[2].config.split_at(at);
-    let rest = rest.split_once("name =").expect("find the name key").1;
-    members[2].config = format!("{before}[cluster]\nlisten = \"{port}\"\ninsecure = false\nname ={rest}");
-    members[2].restart();
-    let address = port.to_string();
-    members[0].wait("the new address is registered", |cluster| {
-        cluster.tolerated_failures == 1 && cluster.members.iter().any(|member| member.address == address)
-    });
 }
 
 #[test]

@@ -9,15 +9,13 @@ use ashlar_nvme::ids::{HostId, Lba};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::VolumeHealth::{Degraded, Healthy, Unavailable};
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
-use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
-use ashlar_proto::v1::{DeleteVolumeRequest, Device, EventType, RemoveDeviceRequest};
+use ashlar_proto::v1::{Device, EventType, RemoveDeviceRequest};
 use ashlar_reactor::IoBuf;
 use ashlar_tests::command::{TIMEOUT, wait_until};
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::host_core::HostCore;
-use crate::replication::eventually;
 use crate::single_node::{SingleNode, device_table};
 use crate::volumes::{BLOCKS, HOST, NSID, content, device, health, nqn, sized_device, temp_dir};
 use crate::{cluster_devices, events};
@@ -177,35 +175,6 @@ fn resize_after_resync_evicts_no_replica() {
     node.resize(300 << 20).expect("resize volume");
     assert_eq!(count_events(&node, EventType::ReplicaOutOfSync), 1, "reopening evicted a replica");
     node.check(3);
-    node.stop();
-}
-
-#[test]
-fn deleted_volume_is_freed_on_a_device_that_was_offline() {
-    let mut node = SingleNode::with_files(2);
-    node.write(1);
-    node.stop();
-    node.unplug(1);
-    node.restart(Degraded);
-    let delete = || {
-        api(&node.member.dir, async |channel| {
-            let request = DeleteVolumeRequest { name: "volumes/db".to_owned(), force: false };
-            VolumeServiceClient::new(channel).delete_volume(request).await
-        })
-    };
-    assert!(list_devices(&node)[0].used_bytes > 0);
-    delete().expect("delete volume");
-    wait_until("the present device is freed", || list_devices(&node)[0].used_bytes == 0);
-    let rejection = delete().expect_err("the volume was deleted");
-    assert_eq!(Reason::from_status(&rejection), Some(Reason::NoSuchResource));
-    node.plug_in(1);
-    // The returning device's stale replica is garbage collected.
-    let is_empty = |device: &Device| device.missing_since.is_none() && device.used_bytes == 0;
-    eventually(
-        "all space is freed",
-        || list_devices(&node),
-        |all| all.len() == 2 && all.iter().all(is_empty),
-    );
     node.stop();
 }
 

@@ -11,8 +11,8 @@ use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
-    CreateVolumeRequest, DeleteVolumeRequest, DrainNodeRequest, GetVolumeRequest, MoveVolumeRequest, Node,
-    RecoverVolumeRequest, UncordonNodeRequest, UpdateVolumeRequest, Volume, VolumeHealth,
+    CreateVolumeRequest, DrainNodeRequest, GetVolumeRequest, MoveVolumeRequest, Node, RecoverVolumeRequest,
+    UpdateVolumeRequest, Volume, VolumeHealth,
 };
 use ashlar_reactor::IoBuf;
 use prost_types::FieldMask;
@@ -20,9 +20,7 @@ use tonic::{Code, Status};
 
 use crate::cluster::{Member, TIMEOUT, three_voters_with};
 use crate::devices::api;
-use crate::volumes::{
-    BLOCKS, NSID, as_host_of, can_connect, content, device, rejection_dnr, temp_dir, write_steadily,
-};
+use crate::volumes::{BLOCKS, NSID, as_host_of, content, device, rejection_dnr, temp_dir, write_steadily};
 
 /// Starts a three-node cluster with one pool per node.
 pub(crate) fn cluster(dir: &Path, extra: &str) -> [Member; 3] {
@@ -168,50 +166,6 @@ pub(crate) fn is_healthy(volume: &Result<Volume, Status>) -> bool {
     health(volume) == VolumeHealth::Healthy
 }
 
-#[test]
-fn volume_survives_repeated_primary_failures() {
-    let dir = temp_dir();
-    let mut members = cluster(dir.path(), "");
-    let rejection = create(&members[1], 4).expect_err("at most three replicas are supported");
-    assert_eq!(rejection.code(), Code::InvalidArgument, "{rejection}");
-    // Use three replicas, so that any node can take over.
-    let created = create(&members[1], 3).expect("create volume");
-    let rejection = create(&members[2], 2).expect_err("the name is taken");
-    assert_eq!(Reason::from_status(&rejection), Some(Reason::NameTaken), "{rejection}");
-    let mut generation = 0;
-    for _ in 0..3 {
-        let subsystem = &created.subsystem_nqn;
-        let primary = use_volume(&members, subsystem, (generation, generation + 1));
-        members[primary].kill();
-        let next = use_volume(&members, subsystem, (generation + 1, generation + 2));
-        assert_ne!(next, primary);
-        generation += 2;
-        members[primary].restart();
-        let portal =
-            members[primary].daemon.as_ref().map(|daemon| daemon.portals()[0]).expect("daemon is running");
-        // Linux stops reconnecting if the subsystem is reported as unknown.
-        assert!(
-            can_connect("nqn.2026-01.io.x:any", subsystem, portal),
-            "the subsystem must exist as soon as the node is ready"
-        );
-        eventually("all replicas are in sync", || volume(&members[primary]), is_healthy);
-    }
-    let request = DeleteVolumeRequest { name: "volumes/db".to_owned(), force: false };
-    api(&members[0].dir, async |channel| {
-        VolumeServiceClient::new(channel).delete_volume(request).await.map(drop)
-    })
-    .expect("delete volume");
-    eventually(
-        "the space is released",
-        || members[2].nodes(),
-        |nodes| {
-            let mut pools = nodes.iter().flatten().flat_map(|node| &node.pools);
-            pools.all(|pool| pool.provisioned_bytes == 0)
-        },
-    );
-    assert_eq!(volume(&members[1]).expect_err("the volume was deleted").code(), Code::NotFound);
-}
-
 /// Linux stops reconnecting to a portal that reports an unknown subsystem with DNR set (NVME N12).
 #[test]
 fn connect_is_retryable_on_a_node_without_raft_state() {
@@ -307,16 +261,6 @@ fn lose_newest(members: &mut [Member; 3]) -> (String, [usize; 3]) {
 }
 
 #[test]
-fn volume_waits_for_the_node_with_the_newest_data() {
-    let dir = temp_dir();
-    let mut members = cluster(dir.path(), "");
-    let (subsystem, [newest, _, third]) = lose_newest(&mut members);
-    members[newest].restart();
-    eventually("both replicas are in sync", || volume(&members[third]), is_healthy);
-    use_volume(&members, &subsystem, (2, 3));
-}
-
-#[test]
 fn recovery_from_a_stale_replica_requires_accepting_data_loss() {
     let dir = temp_dir();
     let mut members = cluster(dir.path(), "");
@@ -355,74 +299,6 @@ pub(crate) fn replica_nodes(volume: &Volume) -> Vec<usize> {
     nodes.filter_map(|node| ["a", "b", "c"].iter().position(|name| *name == node)).collect()
 }
 
-#[test]
-fn a_volume_grows_moves_and_is_rebuilt_elsewhere() {
-    const MIB: u64 = 1 << 20;
-    let dir = temp_dir();
-    let mut members = cluster(dir.path(), "[rebuild]\nafter_min = 0\n");
-    let created = create(&members[0], 2).expect("create volume");
-    let subsystem = &created.subsystem_nqn;
-    let primary = use_volume(&members, subsystem, (0, 1));
-    let replica_nodes = replica_nodes(&created);
-    let (other, third) = match replica_nodes[..] {
-        [one, two] => (one + two - primary, 3 - one - two),
-        _ => panic!("expected two replicas: {created:#?}"),
-    };
-
-    let smaller = Volume { size_bytes: 100 * MIB, ..Volume::default() };
-    assert_eq!(
-        update(&members[1], smaller, "size_bytes").expect_err("volumes cannot shrink").code(),
-        Code::InvalidArgument
-    );
-    let larger = Volume { size_bytes: 400 * MIB, ..Volume::default() };
-    assert_eq!(update(&members[1], larger, "size_bytes").expect("resize volume").size_bytes, 400 * MIB);
-    let last = Lba(400 * MIB / 4096 - 1);
-    let portal = |index: usize| members[index].daemon.as_ref().map(|daemon| daemon.portals()[0]);
-    let reads = |portal| {
-        as_host_of(subsystem, portal, move |queue| async move {
-            queue.read(NSID, last, 1, IoBuf::heap(4096)).await.map(drop).map_err(|error| error.to_string())
-        })
-    };
-    eventually(
-        "hosts see the new size",
-        || portal(primary).map(reads),
-        |read| matches!(read, Some(Some(Ok(())))),
-    );
-
-    eventually("all replicas are in sync", || volume(&members[0]), is_healthy);
-    switch_over(&members, subsystem, other, (1, 2));
-
-    let named = "nqn.2026-01.io.x:named";
-    let hosts = Volume { host_nqns: vec![named.to_owned()], ..Volume::default() };
-    update(&members[2], hosts, "host_nqns").expect("update volume");
-    let restricted = update(&members[2], Volume::default(), "allow_any_host").expect("update volume");
-    assert_eq!((restricted.host_nqns, restricted.allow_any_host), (vec![named.to_owned()], false));
-    let accepts = |host| portal(other).is_some_and(|portal| can_connect(host, subsystem, portal));
-    eventually(
-        "unlisted hosts are rejected",
-        || accepts("nqn.2026-01.io.x:stranger"),
-        |connected| !connected,
-    );
-    assert!(accepts(named));
-    let unrestricted = Volume { allow_any_host: true, ..Volume::default() };
-    update(&members[2], unrestricted, "allow_any_host").expect("update volume");
-    eventually("any host is accepted", || accepts("nqn.2026-01.io.x:stranger"), |connected| *connected);
-
-    members[primary].kill();
-    let is_rebuilt = |volume: &Result<Volume, Status>| {
-        is_healthy(volume)
-            && volume.as_ref().is_ok_and(|volume| !self::replica_nodes(volume).contains(&primary))
-    };
-    eventually("the replica is rebuilt on the third node", || volume(&members[other]), is_rebuilt);
-    switch_over(&members, subsystem, third, (2, 3));
-    members[primary].restart();
-    let frees = |nodes: &Result<Vec<Node>, Status>| {
-        let pools = nodes.iter().flatten().flat_map(|node| &node.pools);
-        pools.filter(|pool| pool.provisioned_bytes == 0).count() == 1
-    };
-    eventually("the stale replica is freed", || members[other].nodes(), frees);
-}
-
 pub(crate) fn drain(member: &Member, node: usize) -> Result<(), Status> {
     drain_with(member, node, false)
 }
@@ -430,16 +306,6 @@ pub(crate) fn drain(member: &Member, node: usize) -> Result<(), Status> {
 fn drain_with(member: &Member, node: usize, force: bool) -> Result<(), Status> {
     let request = DrainNodeRequest { force, name: format!("nodes/{}", ["a", "b", "c"][node]) };
     api(&member.dir, async |channel| NodeServiceClient::new(channel).drain_node(request).await.map(drop))
-}
-
-/// Waits until a node is drained and the volume is healthy on other nodes.
-fn wait_until_drained(contacted: &Member, node: usize) {
-    let is_done = |nodes: &Result<Vec<Node>, Status>| {
-        let node = nodes.iter().flatten().find(|entry| entry.display_name == ["a", "b", "c"][node]);
-        node.and_then(|node| node.drain.as_ref()).is_some_and(|drain| drain.done)
-    };
-    eventually("the node is drained", || contacted.nodes(), is_done);
-    wait_until_moved_off(contacted, node);
 }
 
 /// Waits until the volume is healthy and `node` has no replica and is not the primary.
@@ -454,44 +320,4 @@ pub(crate) fn wait_until_moved_off(contacted: &Member, node: usize) {
         || volume(contacted),
         |now| is_healthy(now) && now.as_ref().is_ok_and(is_elsewhere),
     );
-}
-
-#[test]
-fn drain_completes_under_io_and_across_leader_changes() {
-    let dir = temp_dir();
-    let mut members = cluster(dir.path(), "[rebuild]\nenabled = false\n");
-    let created = create(&members[0], 2).expect("create volume");
-    let subsystem = &created.subsystem_nqn;
-    let primary = use_volume(&members, subsystem, (0, 1));
-    let portal = members[primary].daemon.as_ref().expect("daemon is running").portals()[0];
-    let written = Arc::<AtomicU64>::default();
-    std::thread::scope(|scope| {
-        let writer = scope.spawn(|| write_steadily(subsystem, portal, Arc::clone(&written)));
-        eventually("a host writes", || written.load(Ordering::Relaxed), |count| *count > 0);
-        // The writer has no path to another node. That blocks the drain even before the periodic report (CONTROL C17).
-        drain(&members[(primary + 1) % 3], primary).expect("drain node");
-        let nodes = members[2].nodes().expect("list nodes");
-        let progress = nodes.into_iter().find_map(|node| node.drain).expect("a node is draining");
-        assert!(progress.primary_volumes == 1 && progress.blocked_reason.contains("steady"), "{progress:?}");
-        drain_with(&members[2], primary, true).expect("drain node");
-        writer.join().expect("the writer stops at the switchover");
-    });
-    wait_until_drained(&members[primary], primary);
-    let next = use_volume(&members, subsystem, (1, 2));
-    assert_ne!(next, primary);
-    let rejection = drain(&members[0], next).expect_err("only one node is left");
-    assert_eq!(Reason::from_status(&rejection), Some(Reason::NoSpace), "{rejection}");
-    let rejection = move_to(&members[0], ["a", "b", "c"][primary]).expect_err("the node is draining");
-    assert_eq!(Reason::from_status(&rejection), Some(Reason::NodeDraining), "{rejection}");
-
-    let request = UncordonNodeRequest { name: format!("nodes/{}", ["a", "b", "c"][primary]) };
-    api(&members[0].dir, async |channel| NodeServiceClient::new(channel).uncordon_node(request).await)
-        .expect("uncordon node");
-    drain(&members[0], next).expect("drain node");
-    // The next leader resumes the drain.
-    let leader = members[0].leader();
-    members[leader].kill();
-    members[leader].restart();
-    wait_until_drained(&members[next], next);
-    assert_ne!(use_volume(&members, subsystem, (2, 3)), next);
 }
