@@ -48,7 +48,7 @@ dist: build-lto ## build the image archive, Helm chart, Debian package and their
 
 check: clippy ## before each commit: format, clippy, unit tests and a few simulator seeds
 	@ops/scripts/setup check
-	@ops/scripts/run-tests --profile check
+	PROPTEST_RNG_SEED=1 $(CARGO) nextest run --locked --workspace --lib --bins --test simulation --profile check
 
 lint: clippy ## check formatting, clippy, and Protobuf style and compatibility
 	@ops/scripts/setup lint

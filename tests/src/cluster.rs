@@ -88,6 +88,24 @@ pub fn node(index: usize, portal: SocketAddr, peers: SocketAddr) -> Node {
     node.expect("start process")
 }
 
+/// Like [`node`], but configures only addresses and paths.
+///
+/// # Panics
+/// If the node fails to start.
+#[must_use]
+pub fn node_with_defaults(index: usize, portal: SocketAddr, peers: SocketAddr) -> Node {
+    let node = Node::start(&[portal], |directory| {
+        let (state, device, name) = (directory.join("state"), device(directory), NAMES[index]);
+        succeed(ashlar().args(["device", "format", "--create", "1g"]).arg(&device));
+        format!(
+            "[state]\ndirectory = {state:?}\n[metrics]\nenabled = false\n[[portal]]\nlisten = \"{portal}\"\n\
+             [cluster]\nlisten = \"{peers}\"\nname = \"{name}\"\n\
+             [[pool]]\nname = \"fast\"\n[[device]]\npath = {device:?}\npool = \"fast\"\n"
+        )
+    });
+    node.expect("start process")
+}
+
 /// Creates a one-node cluster on `node`, with a volume `db` that is mirrored on two of its devices. Returns the
 /// volume's subsystem NQN once it is healthy.
 ///

@@ -61,6 +61,7 @@ fn tutorial_builds_a_cluster_that_survives_node_failure() {
 }
 
 #[test]
+#[ignore = "make test-long: takes a minute"]
 fn operations_guide_runs_on_the_tutorial_cluster() {
     let setup = shell_blocks("tutorial.md").into_iter().take_while(|block| !block.starts_with("primary="));
     let (stdout, _) =

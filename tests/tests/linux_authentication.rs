@@ -126,6 +126,7 @@ fn run(name: &str, algorithms: &[(&str, &str)]) -> Outcome<()> {
 }
 
 #[test]
+#[ignore = "make test-long: boots a guest"]
 fn authentication_interoperates_with_linux() -> Outcome<()> {
     let algorithms =
         [("sha512", "ffdhe3072"), ("sha384", "null"), ("sha512", "null"), ("sha256", "ffdhe2048")];

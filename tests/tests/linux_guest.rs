@@ -49,7 +49,7 @@ fn check_loopback(kernel: Kernel) -> Result<(), GuestError> {
 }
 
 #[test]
-#[ignore = "make test-long: make test covers the other kernel"]
+#[ignore = "make test-long: boots a guest"]
 fn linux_6_1_guest_has_a_working_nvme_tcp_host_and_target() -> Result<(), GuestError> {
     check_loopback(Kernel::V6_1)
 }
@@ -61,6 +61,7 @@ fn linux_6_12_guest_has_a_working_nvme_tcp_host_and_target() -> Result<(), Guest
 }
 
 #[test]
+#[ignore = "make test-long: boots a guest"]
 fn script_failure_reports_its_output() -> Result<(), GuestError> {
     let guest = Guest::builder(Kernel::V6_1, "failing").script("echo before; check 'truth' false").start()?;
     let error = guest.finish(TIMEOUT, |_| String::new()).expect_err("the check fails");
@@ -70,6 +71,7 @@ fn script_failure_reports_its_output() -> Result<(), GuestError> {
 }
 
 #[test]
+#[ignore = "make test-long: boots a guest"]
 fn kernel_panic_reports_the_kernel_log() -> Result<(), GuestError> {
     let guest = Guest::builder(Kernel::V6_1, "panic").script("echo c > /proc/sysrq-trigger").start()?;
     let error = guest.finish(TIMEOUT, |_| String::new()).expect_err("nothing runs after a panic");

@@ -184,6 +184,7 @@ fn run_all_scripts(kernel: Kernel) -> Result<(), Box<dyn Error>> {
 const PDU_TYPES: [u8; 7] = [0, 1, 4, 5, 6, 7, 9];
 
 #[test]
+#[ignore = "make test-long: boots a guest"]
 fn wireshark_dissects_all_traffic_without_errors() -> Result<(), Box<dyn Error>> {
     let fixture = Fixture::start()?;
     let port = fixture.exports.portals[0].port();
@@ -205,12 +206,13 @@ fn wireshark_dissects_all_traffic_without_errors() -> Result<(), Box<dyn Error>>
 }
 
 #[test]
-#[ignore = "make test-long: make test covers the other kernel"]
+#[ignore = "make test-long: boots a guest"]
 fn linux_6_1_host_interoperates() -> Result<(), Box<dyn Error>> {
     run_all_scripts(Kernel::V6_1)
 }
 
 #[test]
+#[ignore = "make test-long: boots a guest"]
 fn linux_6_12_host_interoperates() -> Result<(), Box<dyn Error>> {
     run_all_scripts(Kernel::V6_12)
 }

@@ -76,12 +76,13 @@ fn run_cli_against_nvmet(kernel: Kernel) -> Result<(), Box<dyn Error>> {
 }
 
 #[test]
-#[ignore = "make test-long: make test covers the other kernel"]
+#[ignore = "make test-long: boots a guest"]
 fn cli_interoperates_with_linux_6_1_nvmet() -> Result<(), Box<dyn Error>> {
     run_cli_against_nvmet(Kernel::V6_1)
 }
 
 #[test]
+#[ignore = "make test-long: boots a guest"]
 fn cli_interoperates_with_linux_6_12_nvmet() -> Result<(), Box<dyn Error>> {
     run_cli_against_nvmet(Kernel::V6_12)
 }

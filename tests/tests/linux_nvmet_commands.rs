@@ -268,12 +268,13 @@ fn every_command_works_against(kernel: Kernel) -> Result<(), Box<dyn Error>> {
 }
 
 #[test]
-#[ignore = "make test-long: make test covers the other kernel"]
+#[ignore = "make test-long: boots a guest"]
 fn every_command_works_against_the_target_of_linux_6_1() -> Result<(), Box<dyn Error>> {
     every_command_works_against(Kernel::V6_1)
 }
 
 #[test]
+#[ignore = "make test-long: boots a guest"]
 fn every_command_works_against_the_target_of_linux_6_12() -> Result<(), Box<dyn Error>> {
     every_command_works_against(Kernel::V6_12)
 }

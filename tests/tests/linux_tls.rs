@@ -115,6 +115,7 @@ impl Fixture {
 }
 
 #[test]
+#[ignore = "make test-long: boots a guest"]
 fn tls_interoperates_with_linux() -> Outcome<()> {
     let generate = || TlsKey::generate().map(|key| key.expose_text());
     let keys = [("KEY", generate()?), ("NEW_KEY", generate()?), ("KEY_384", KEY_384.to_owned())];

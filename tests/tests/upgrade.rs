@@ -100,6 +100,7 @@ impl Drop for StopOnDrop<'_> {
 }
 
 #[test]
+#[ignore = "make test-long: make test has graceful_shutdown_switches_volumes_over"]
 fn rolling_restart_does_not_interrupt_io() {
     upgrade_from(&built::binary("ashlard").expect("build ashlard"));
 }

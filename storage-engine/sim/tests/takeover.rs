@@ -508,6 +508,7 @@ fn finds_stale_read(without: Without) -> bool {
 }
 
 #[test]
+#[ignore = "make test-long: checks a model, which does not change with the code"]
 fn reads_are_linearizable_in_all_interleavings() {
     assert!(!finds_stale_read(Without::Nothing));
 }

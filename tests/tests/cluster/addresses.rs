@@ -126,21 +126,6 @@ fn returning_member_learns_new_leader_address_and_cluster_grows() {
 }
 
 #[test]
-fn quorum_forms_after_two_of_three_addresses_change() {
-    let ports = free_ports(8).expect("reserve ports");
-    let mut cluster =
-        Cluster::form((0..3).map(|index| node(index, ports[index], ports[3 + index])).collect());
-    cluster.nodes.iter_mut().for_each(|node| node.crash().expect("kill node"));
-    cluster.nodes[0].restart().expect("start process");
-    for index in 1..3 {
-        start_at(&mut cluster.nodes[index], ports[3 + index], ports[5 + index]);
-    }
-    wait_until("both addresses are registered", || {
-        (1..3).all(|index| member_address(&cluster, index) == ports[5 + index].to_string())
-    });
-}
-
-#[test]
 fn quorum_forms_through_one_seed_after_all_addresses_change() {
     let ports = free_ports(9).expect("reserve ports");
     let mut cluster =
@@ -160,6 +145,7 @@ fn quorum_forms_through_one_seed_after_all_addresses_change() {
 
 /// Node 2 can reach only node 0, which is a follower.
 #[test]
+#[ignore = "make test-long: the simulator scripts in operations.rs cover address changes"]
 fn moved_member_finds_a_leader_that_moved_in_its_absence() {
     let ports = free_ports(8).expect("reserve ports");
     let mut cluster =

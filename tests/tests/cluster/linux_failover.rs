@@ -1,8 +1,9 @@
-//! A Linux multipath host verifies its data while nodes fail one after another.
+//! A Linux multipath host verifies its data while nodes with default settings fail one after another.
 
 use std::error::Error;
 use std::time::Duration;
 
+use ashlar_tests::cluster::node_with_defaults;
 use ashlar_tests::guest::{Guest, Kernel};
 use ashlar_tests::node::NodeError;
 
@@ -36,7 +37,7 @@ fn inject_fault(fixture: &mut Fixture, args: &[&str]) -> Result<(), NodeError> {
 
 #[test]
 fn linux_host_verifies_data_across_node_failures() -> Result<(), Box<dyn Error>> {
-    let mut fixture = Fixture::start("3", &["--allow-any-host"]);
+    let mut fixture = Fixture::start_with("3", &["--allow-any-host"], node_with_defaults);
     // XFS requires at least 300 MB.
     fixture.run(&["volume", "resize", "db", "384m"]);
     let [ports @ .., new_port] = fixture.portals.map(|portal| portal.port().to_string());

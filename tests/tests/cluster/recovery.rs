@@ -84,6 +84,7 @@ fn node_with_rolled_back_state_stops_participating() {
 }
 
 #[test]
+#[ignore = "make test-long: make test has interrupted_recovery_completes_when_rerun"]
 fn cluster_recovers_from_one_of_three_members() {
     let mut fixture = Fixture::start("3", &["--allow-any-host"]);
     let state = fixture.node(0).directory().join("written");
@@ -150,6 +151,7 @@ fn cluster_recovers_from_one_of_three_members() {
 }
 
 #[test]
+#[ignore = "make test-long: make test has cluster_is_restored_after_losing_all_state"]
 fn a_backup_is_restored_under_live_io() {
     let fixture = Fixture::start("2", &["--allow-any-host"]);
     let directory = tempfile::tempdir().expect("create temp directory");

@@ -250,6 +250,7 @@ fn check_partitioned_worker_is_fenced(cluster: &Cluster, plugin: &Plugin, worker
 }
 
 #[test]
+#[ignore = "make test-long: boots a guest"]
 fn pod_data_survives_node_plugin_and_network_failures() {
     let mut cluster = cluster(4, IPV4);
     let plugin = Plugin::start(&api(&cluster));

@@ -47,12 +47,13 @@ fn pauses<'a>(operations: &[Operation], rounds: &'a [RoundRecord]) -> BTreeMap<&
 }
 
 #[test]
+#[ignore = "make test-long: make test runs the failover scenario of the simulator"]
 fn blocks_are_linearizable_under_node_faults() {
     run_isolated("faults::run::blocks_are_linearizable_under_node_faults", || run(80));
 }
 
 #[test]
-#[ignore = "make test-long: make test runs a shorter schedule"]
+#[ignore = "make test-long: takes 15 minutes"]
 fn blocks_stay_linearizable_for_fifteen_minutes() {
     run_isolated("faults::run::blocks_stay_linearizable_for_fifteen_minutes", || run(900));
 }

@@ -69,6 +69,7 @@ fn kill(mirror: &mut Mirror, writer: &mut Child, rng: &mut KillRng) -> String {
 }
 
 #[test]
+#[ignore = "make test-long: make test has acknowledged_writes_survive_kills"]
 fn acknowledged_writes_survive_kills_under_load() {
     let mut mirror = Mirror::start();
     // Initialize every block, so that the replicas can be compared.

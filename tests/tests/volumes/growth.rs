@@ -18,6 +18,7 @@ fn wait_until_spread(cluster: &Cluster, count: usize) {
 }
 
 #[test]
+#[ignore = "make test-long: takes half a minute"]
 fn single_node_grows_into_three_under_verified_io() {
     let mut cluster = Cluster { nodes: vec![Mirror::start().node] };
     let state = cluster.nodes[0].directory().join("verify.state").display().to_string();

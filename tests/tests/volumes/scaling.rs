@@ -15,11 +15,13 @@ fn assert_even(spread: &Spread) {
 }
 
 #[test]
+#[ignore = "make test-long: the simulator script cores::eight_drives_use_32_cores covers the assignment"]
 fn mirror_on_eight_devices_uses_most_of_32_cores() {
     assert_even(&Spread::of_mirror(&Build::current(), NO_GRAY_FAILURE_DETECTION, submissions));
 }
 
 #[test]
+#[ignore = "make test-long: the simulator script cores::remote_replica_uses_32_cores covers the assignment"]
 fn secondary_with_eight_devices_uses_most_of_32_cores() {
     assert_even(&Spread::of_secondary(&Build::current(), NO_GRAY_FAILURE_DETECTION, submissions));
 }
