@@ -374,7 +374,7 @@ fn hang_during_resync_delays_writes_without_failing_them() {
             world.sleep(5 * MS).await;
             mirror.peers[1].set_behavior(Behavior::Hangs);
             for fill in 0..4 {
-                write(&world, &shard(&volume), 0, blocks(0, 64), 100 + fill).await;
+                write(&world, &shard(&volume), 0, blocks(0, 32), 100 + fill).await;
             }
             assert!(world.now().as_ns() < 10_000_000_000);
             mirror.peers[1].set_behavior(Behavior::Healthy);

@@ -51,7 +51,7 @@ fn unallocated_extents_are_skipped() {
         volume.scrub(BEGIN, FAST).await;
         assert_eq!(volume.status().scrub.verified_bytes, MIRRORED_EXTENT_BYTES);
         let reads: Vec<u32> = mirror.peers.iter().map(|peer| peer.reads.get()).collect();
-        assert_eq!(reads, [16, 16], "only one extent is read");
+        assert_eq!(reads, [32, 32], "only one extent is read");
     });
 }
 

@@ -35,8 +35,9 @@ fn write_completes_after_all_replicas_accept() {
         let volume = mirror.open().await;
         let shard = shard(&volume);
         mirror.peers[2].delay.set(50 * MS);
+        let start = world.now();
         write(&world, &shard, 0, blocks(3, 2), 7).await;
-        assert!(world.now().as_ns() >= 50_000_000);
+        assert!(world.now().since(start) >= 50 * MS);
         assert_eq!(mirror.agreed_byte(0, 4), 7);
         assert_eq!(shard.committed().sequence, 1);
         assert!(mirror.peers.iter().all(|peer| peer.committed.get().sequence == 1));
@@ -142,8 +143,9 @@ fn hung_replica_is_removed_within_five_seconds() {
         let volume = mirror.open().await;
         let shard = shard(&volume);
         mirror.peers[0].set_behavior(Behavior::Hangs);
+        let start = world.now();
         write(&world, &shard, 0, blocks(0, 1), 5).await;
-        assert!(world.now().as_ns() < 5_000_000_000);
+        assert!(world.now().since(start) < 5000 * MS);
         assert_eq!(mirror.members(), [replica(1)]);
         let read = shard.read(0, blocks(0, 1)).await.expect("read from the remaining replica");
         assert_eq!(first_byte(read), 5);
