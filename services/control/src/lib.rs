@@ -46,6 +46,8 @@ mod connectivity;
 #[cfg(test)]
 mod fixture;
 mod size;
+#[cfg(test)]
+mod tests;
 mod view;
 
 pub use apply::{Outcome, Rejection, apply};

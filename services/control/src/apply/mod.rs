@@ -115,7 +115,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::SetFailureDomain { volume, domain } => volumes::set_domain(state, *volume, domain)?,
         Command::SetClass { volume, class } => volumes::set_class(state, *volume, class.as_ref())?,
         Command::SetResyncLimit { volume, bytes_per_s } => {
-            volumes::set_resync_limit(state, *volume, *bytes_per_s)?;
+            volumes::set_resync_limit(state, *volume, *bytes_per_s)?
         }
         Command::SetIoLimits { volume, update } => volumes::set_io_limits(state, *volume, update)?,
         Command::SetFeatureLevel { level } => feature_level::set(state, *level)?,
@@ -131,9 +131,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::RevokeHost { volume, host } => hosts::revoke(state, *volume, host)?,
         Command::CompleteRevocation { volume, host } => hosts::complete_revocation(state, *volume, host)?,
         Command::RecordFormat { volume, host, format } => filesystems::record(state, *volume, host, format)?,
-        Command::ChangeSnapshots { change } => {
-            atomically(state, |next| snapshot_changes::apply(next, change))?
-        }
+        Command::ChangeSnapshots { change } => atomically(state, |new| snapshot_changes::apply(new, change))?,
         Command::ChangeIntegrity { change } => atomically(state, |next| integrity::change(next, change))?,
         Command::DeleteVolume { volume } => volumes::delete(state, *volume)?,
         Command::ClearTombstones { pool, replicas } => volumes::clear_tombstones(state, *pool, replicas)?,

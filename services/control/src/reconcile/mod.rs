@@ -1,9 +1,9 @@
 //! The leader's reconcilers, which move the cluster toward its desired state (CONTROL C2, C5).
 //!
-//! Every reconciler has the same shape. It observes a [`crate::ClusterView`], plans commands without side effects, and leaves
-//! it to a `Runner` to propose them, back off and report failures. Commands are compare-and-set, so a plan made from a
-//! stale view is rejected and replaced in the next pass. Apart from timers, all progress is in the replicated state,
-//! and a new leader resumes the work.
+//! Every reconciler has the same shape. It observes a [`crate::ClusterView`], plans commands without side effects, and
+//! leaves it to a `Runner` to propose them, back off and report failures. Commands are compare-and-set, so a plan made
+//! from a stale view is rejected and replaced in the next pass. Apart from timers, all progress is in the replicated
+//! state, and a new leader resumes the work.
 //!
 //! Timers count Raft ticks, so time in which the leader was stalled does not count (CONTROL C1).
 //!

@@ -1,4 +1,4 @@
-//! Integration tests of the control plane.
+//! Tests of the state machine as a whole.
 
 mod size;
 mod state_machine;

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use ashlar_control::apply;
-use ashlar_control::apply::Outcome;
-use ashlar_control::command::{InSyncChange, Placement, PrimaryChange};
-use ashlar_control::ids::{Instance, MemberId, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
-use ashlar_control::state::{BlockSize, FailureDomain, Primary, PrimaryChangeCause, Row};
-use ashlar_control::{Command, Entry, State};
+use crate::apply;
+use crate::apply::Outcome;
+use crate::command::{InSyncChange, Placement, PrimaryChange};
+use crate::ids::{Instance, MemberId, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
+use crate::state::{BlockSize, FailureDomain, Primary, PrimaryChangeCause, Row};
+use crate::{Command, Entry, State};
 use uuid::Uuid;
 
 /// Segment size, which makes the largest volume 64 TiB.

@@ -10,14 +10,14 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::PathBuf;
 
-use ashlar_control::command::{Entry, UnknownCommand};
-use ashlar_control::ids::{DiskId, MemberId};
-use ashlar_control::state::{ControlMember, Row};
-use ashlar_control::{Command, FeatureLevel, State, apply};
+use crate::command::{Entry, UnknownCommand};
+use crate::ids::{DiskId, MemberId};
+use crate::state::{ControlMember, Row};
+use crate::{Command, FeatureLevel, State, apply};
 use uuid::Uuid;
 
 fn path(name: &str) -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/state_machine/golden").join(name)
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src/tests/state_machine/golden").join(name)
 }
 
 /// Returns the entries of all levels up to `last`, each with the level of its file.

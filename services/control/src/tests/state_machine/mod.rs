@@ -6,12 +6,12 @@ mod recovery;
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
-use ashlar_control::apply;
-use ashlar_control::apply::{Outcome, Rejection};
-use ashlar_control::command::{InSyncChange, Placement, PrimaryChange};
-use ashlar_control::ids::{DeviceId, Instance, MemberId, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
-use ashlar_control::state::{BlockSize, FailureDomain, Format, Primary, PrimaryChangeCause, SchedulingState};
-use ashlar_control::{Command, Entry, State, takeover};
+use crate::apply;
+use crate::apply::{Outcome, Rejection};
+use crate::command::{InSyncChange, Placement, PrimaryChange};
+use crate::ids::{DeviceId, Instance, MemberId, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
+use crate::state::{BlockSize, FailureDomain, Format, Primary, PrimaryChangeCause, SchedulingState};
+use crate::{Command, Entry, State, takeover};
 use proptest::prelude::*;
 use uuid::Uuid;
 

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_control::backup::{Backup, BackupError};
-use ashlar_control::command::VolumeReport;
-use ashlar_control::feature_level::FeatureLevel;
-use ashlar_control::ids::DiskId;
-use ashlar_control::state::{
+use crate::backup::{Backup, BackupError};
+use crate::command::VolumeReport;
+use crate::feature_level::FeatureLevel;
+use crate::ids::DiskId;
+use crate::state::{
     ClusterChange, ControlMember, List, Node, Pool, Replica, Revision, Segment, Volume, VolumeRecord,
 };
 
