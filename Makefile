@@ -16,7 +16,8 @@ CORES =
 
 BINARIES = -p ashlar-node -p ashlar-cli -p ashlar-csi --bins
 
-.PHONY: help setup toolchain build build-lto deb image dist check test test-long lint clippy demo demo-full bench sim fuzz clean
+.PHONY: help setup toolchain build build-lto deb image dist
+.PHONY: check test test-long lint clippy demo demo-full bench sim fuzz clean
 # Prerequisites install packages and share one target directory.
 .NOTPARALLEL:
 

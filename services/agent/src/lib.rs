@@ -18,7 +18,7 @@
 //! | `resize` | growing a volume |
 //! | `history`, `open_history`, `agent_request` | taking and reclaiming snapshots; flattening clones |
 //! | `integrity` | recording and accepting lost blocks; requested scrubs |
-//! | `reservations`, `reservation_state`, `reservation_client` | NVMe reservation commands, and their way from the data cores |
+//! | `reservations`, `reservation_state`, `reservation_client` | NVMe reservation commands |
 //! | `gray_monitor`, `slow_pools`, `slow_replicas` | measuring this node; avoiding slow replicas |
 //! | `cache_reports`, `pool_wait` | reporting volatile caches; the wait for absent replicas |
 //! | `isolation` | withdrawing the paths of a primary that is cut off from the cluster |
