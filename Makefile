@@ -71,13 +71,14 @@ bench: toolchain ## run the benchmarks of docs/performance.md, or compare with f
 	@ops/scripts/bench $(if $(DEVICES),--devices $(abspath $(DEVICES)) $(if $(CORES),--cores $(CORES)))
 
 sim: ## run SEEDS seeds of each simulator scenario, starting at SEED
+	@ops/scripts/setup build
 	$(CARGO) run --locked --profile sim -p ashlar-cluster-sim -- --seeds $(SEEDS) --seed $(SEED) $(SIM)
 
 fuzz: ## run each fuzz target for FUZZ_SECONDS
 	@ops/scripts/setup build fuzz
 	@FUZZ_SECONDS=$(FUZZ_SECONDS) ops/scripts/fuzz $(FUZZ)
 
-setup: ## install the dependencies of all targets (each target also installs its own)
+setup: toolchain ## install the dependencies of all targets (each target also installs its own)
 	@ops/scripts/setup
 
 clean: ## remove build output; downloads and RocksDB stay in the cache
