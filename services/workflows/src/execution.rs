@@ -86,11 +86,29 @@ impl<C: Client> Workflows<'_, C> {
     /// # Errors
     /// Fails if the request is refused or there is no quorum.
     pub async fn execute(&self, request: Request) -> Result<(), Status> {
+        let result = self.plan_and_propose(&request).await;
+        if result.as_ref().is_err_and(|status| Reason::from_status(status) == Some(Reason::NoSuchResource))
+            && let Some(record) = request.volume()
+        {
+            // A revert has replaced the record since the caller looked it up. "Not found" would tell a caller that
+            // deletes the volume that it is gone.
+            let state = self.0.read().await?;
+            if state
+                .find_volume(&state.identity_of(record).to_string())
+                .is_some_and(|current| current != record)
+            {
+                return Err(Reason::Changed.status("the volume was reverted concurrently; try again"));
+            }
+        }
+        result
+    }
+
+    async fn plan_and_propose(&self, request: &Request) -> Result<(), Status> {
         let (mut attempt, deadline) = (0, self.0.now() + SPACE_TIMEOUT);
         loop {
             let live_nodes =
                 if request.needs_liveness() { self.0.live_nodes().await? } else { BTreeSet::new() };
-            let command = match self.plan(&self.0.read().await?, &live_nodes, &request).await {
+            let command = match self.plan(&self.0.read().await?, &live_nodes, request).await {
                 Err(PlanError::PoolFull { is_temporary: true, .. }) if self.0.now() < deadline => {
                     self.0.sleep(SPACE_POLL_INTERVAL).await;
                     continue;

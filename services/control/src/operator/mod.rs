@@ -94,6 +94,18 @@ pub enum Request {
 }
 
 impl Request {
+    /// Returns the existing volume that the request changes.
+    pub fn volume(&self) -> Option<VolumeId> {
+        match self {
+            Self::RevertVolume { volume, .. }
+            | Self::UpdateVolume { volume, .. }
+            | Self::MoveVolume { volume, .. }
+            | Self::RecoverVolume { volume, .. }
+            | Self::DeleteVolume { volume } => Some(*volume),
+            _ => None,
+        }
+    }
+
     /// Returns whether [`plan`] reads the view's live nodes, which only the leader knows.
     pub fn needs_liveness(&self) -> bool {
         match self {

@@ -5,9 +5,12 @@ use std::time::Duration;
 use ashlar_control::Command;
 use ashlar_control::command::SnapshotChange;
 use ashlar_control::ids::SnapshotId;
+use ashlar_control::operator::Request;
 use ashlar_control::state::Access;
+use ashlar_proto::reason::Reason;
 use ashlar_store::EXTENT_BLOCKS;
 use ashlar_volume::task::until;
+use ashlar_workflows::Workflows;
 use futures_util::future::join;
 
 use super::recovery::reinstall_and_recover;
@@ -196,6 +199,10 @@ pub(super) async fn revert_waits_for_old_export(h: &Harness) {
         h.cluster.is_unexport_delayed.take();
     };
     join(h.revert(source), release).await;
+    let late = Workflows(&*h.operator).execute(Request::DeleteVolume { volume: source.volume }).await;
+    let reason = late.err().as_ref().and_then(Reason::from_status);
+    h.ensure(reason == Some(Reason::Changed), "a deletion that raced with the revert reports no conflict")
+        .await;
 }
 
 /// The last clone of a deleted snapshot is deleted, and the source reuses the snapshot's blocks. The clone's primary
