@@ -18,6 +18,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use rcgen::{CertificateParams, DnType, KeyPair};
 use serde_json::json;
 use tempfile::NamedTempFile;
+use tonic::Status;
 
 use crate::api::ApiArgs;
 use crate::exit::{Exit, Failure, Outcome};
@@ -186,7 +187,19 @@ pub(crate) fn register(
         ttl: Some(prost_types::Duration { seconds, nanos: 0 }),
     };
     let response = node.call(action, async |channel| {
-        Ok(CredentialServiceClient::new(channel).create_credential(request).await?.into_inner())
+        // A request that timed out may have been committed, and its key is gone.
+        let explain = |status: Status| match Reason::from_status(&status) {
+            Some(reason @ Reason::NameTaken) => reason.status(format!(
+                "{}; if an earlier attempt left no file, first run `ashlar credential delete {name}`",
+                status.message()
+            )),
+            _ => status,
+        };
+        Ok(CredentialServiceClient::new(channel)
+            .create_credential(request)
+            .await
+            .map_err(explain)?
+            .into_inner())
     })?;
     let contents = CredentialFile {
         addresses: response.addresses,

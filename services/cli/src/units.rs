@@ -38,7 +38,7 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, InvalidValue> {
     match seconds.or_else(|_| humantime::parse_duration(&normalized)) {
         // The bound keeps deadline arithmetic from overflowing.
         Ok(duration) if u64::try_from(duration.as_millis()).is_ok() => Ok(duration),
-        Ok(_) => Err(InvalidValue::new("duration", text, "a shorter one")),
+        Ok(_) => Err(InvalidValue::new("duration", text, "less than 500 million years")),
         Err(_) => Err(InvalidValue::new("duration", text, "seconds, or a number with ms, s, m, h or d")),
     }
 }

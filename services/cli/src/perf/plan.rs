@@ -81,7 +81,7 @@ impl Workload {
         if self.rate == Some(0) {
             return Err(InvalidValue::new("rate", 0, "at least 1; omit it for no limit"));
         }
-        check("size", self.size.into(), 512..=SIZE_MAX.into())?;
+        check("size in bytes", self.size.into(), 512..=SIZE_MAX.into())?;
         check("depth", self.depth.into(), 1..=DEPTH_MAX.into())?;
         check("queues", self.queues.into(), 1..=QUEUES_MAX as u64)?;
         check("read-percent", self.read_percent.into(), 0..=100)
@@ -140,8 +140,10 @@ impl GroupSpec {
                 "read-percent" => load.read_percent = value.parse().map_err(|_| invalid())?,
                 "pattern" => load.pattern = Pattern::from_str(value, true).map_err(|_| invalid())?,
                 "size" => {
-                    load.size =
-                        parse_size(value).ok().and_then(|size| size.try_into().ok()).ok_or_else(invalid)?
+                    load.size = parse_size(value)
+                        .ok()
+                        .and_then(|size| size.try_into().ok())
+                        .ok_or_else(|| InvalidValue::new(key, value, "a size such as 4k or 1MiB"))?
                 }
                 "depth" => load.depth = value.parse().map_err(|_| invalid())?,
                 "queues" => load.queues = value.parse().map_err(|_| invalid())?,
@@ -217,7 +219,7 @@ impl Plan {
         };
         for (index, group) in groups.iter().enumerate() {
             if groups.iter().take(index).any(|earlier| earlier.name == group.name) {
-                return Err(InvalidValue::new("group name", &group.name, "no duplicate"));
+                return Err(InvalidValue::new("group name", &group.name, "a different name for each group"));
             }
         }
         let count: usize = groups.iter().map(|group| usize::from(group.load.queues)).sum();
@@ -267,7 +269,7 @@ pub(crate) fn parse_cpus(text: &str) -> Result<Vec<usize>, InvalidValue> {
     seen.sort_unstable();
     seen.dedup();
     if seen.len() != cpus.len() {
-        return Err(InvalidValue::new("CPU list", text, "no duplicate"));
+        return Err(InvalidValue::new("CPU list", text, "each CPU only once"));
     }
     Ok(cpus)
 }

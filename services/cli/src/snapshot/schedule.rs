@@ -62,7 +62,7 @@ pub(crate) struct NamedArgs {
 
 fn parse_interval(text: &str) -> Result<u32, InvalidValue> {
     u32::try_from(parse_duration(text)?.as_secs())
-        .map_err(|_| InvalidValue::new("interval", text, "a shorter one"))
+        .map_err(|_| InvalidValue::new("interval", text, "less than 136 years"))
 }
 
 fn format_interval(seconds: u32) -> String {
