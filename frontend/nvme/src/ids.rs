@@ -181,12 +181,6 @@ impl Nqn {
         &*self.0 == DISCOVERY_NQN
     }
 
-    /// Returns whether the NQN is UUID based.
-    #[must_use]
-    pub fn is_uuid_form(&self) -> bool {
-        self.0.starts_with(UUID_PREFIX)
-    }
-
     /// Returns the NQN as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {

@@ -343,7 +343,7 @@ proptest! {
     #[test]
     fn uuid_names_are_valid(uuid: [u8; 16]) {
         let nqn = Nqn::from_uuid(uuid);
-        prop_assert!(nqn.is_uuid_form());
+        prop_assert!(nqn.as_str().starts_with("nqn.2014-08.org.nvmexpress:uuid:"));
         prop_assert_eq!(Nqn::parse(nqn.as_str()), Ok(nqn));
     }
 }
