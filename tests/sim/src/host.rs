@@ -181,19 +181,20 @@ impl HostPath {
         Ok(())
     }
 
-    /// Reads and checks all used blocks, and returns those that fail with a media error.
-    pub(crate) async fn find_lost_blocks(&self) -> Result<Vec<u64>, IoError> {
+    /// Reads and checks all used blocks, and returns those that fail with a media error, or `None` if one hangs.
+    pub(crate) async fn find_lost_blocks(&self, read_timeout: Duration) -> Option<Result<Vec<u64>, IoError>> {
         let (mut lost, mut unread) = (Vec::new(), Vec::from_iter(self.used_blocks()));
         while let Some(Range { start, end }) = unread.pop() {
-            match self.read(start..end).await {
+            match timeout(&self.cluster.world, read_timeout, self.read(start..end)).await? {
                 Err(IoError::Unrecovered) if end - start == 1 => lost.push(start),
                 Err(IoError::Unrecovered) => {
                     unread.extend([start..start.midpoint(end), start.midpoint(end)..end])
                 }
-                result => result?,
+                Err(error) => return Some(Err(error)),
+                Ok(()) => {}
             }
         }
-        Ok(lost)
+        Some(Ok(lost))
     }
 
     /// Reads and checks all used blocks. If the volume is writable, also writes to every extent and flushes.
@@ -399,7 +400,7 @@ impl HostPath {
         self.on_node(async move { gate.flush().await }).await?;
         self.note("flushed".to_owned());
         self.update_model(|model| model.flushed(flush));
-        self.with_oracle(|oracle, model| oracle.settle(self.volume, 0..u64::MAX, model));
+        self.with_oracle(|oracle, model| oracle.flushed(self.volume, model));
         Ok(())
     }
 

@@ -440,6 +440,15 @@ impl Oracle {
         }
     }
 
+    /// Records that a flush has succeeded. It adds no evidence for a block that is already lost.
+    pub(crate) fn flushed(&mut self, volume: VolumeId, model: &Model) {
+        for block in self.volumes.get(&volume).map(|versions| versions.marked.clone()).unwrap_or_default() {
+            if self.is_readable(volume, block..block + 1, model, u64::MAX) {
+                self.settle(volume, block..block + 1, model);
+            }
+        }
+    }
+
     /// Returns whether all `blocks` can be read without the drives that were disrupted after time `since`.
     fn is_readable(&self, volume: VolumeId, mut blocks: Range<u64>, model: &Model, since: u64) -> bool {
         let is_usable = |pool| self.disrupted.get(&pool).is_none_or(|time| *time <= since);

@@ -279,10 +279,7 @@ impl Harness {
             return Ok(Some(error));
         }
         for path in host::optimized_paths(cluster) {
-            match timeout(&cluster.world, STEP_TIMEOUT, path.find_lost_blocks())
-                .await
-                .ok_or("a read hangs")?
-            {
+            match path.find_lost_blocks(STEP_TIMEOUT).await.ok_or("a read hangs")? {
                 Ok(lost) if lost.is_empty() => {}
                 Ok(lost) => {
                     self.check_and_overwrite(&path, &lost, random).await?;
