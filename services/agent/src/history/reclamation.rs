@@ -38,14 +38,15 @@ pub(super) struct LastRun {
 
 impl LastRun {
     /// Returns whether a snapshot or the ancestors are gone, or the replicas or the lost blocks have changed. An
-    /// accepted block hides the damaged version, and a scrub repairs blocks that could not be moved. New snapshots free
-    /// nothing.
+    /// accepted block hides the damaged version, and a scrub repairs blocks that could not be moved. It cannot reach
+    /// lost metadata that no view sees, which the next run forgets. New snapshots free nothing.
     fn is_outdated(&self, volume: &Volume) -> bool {
         let deleted = |history: &History| u64::from(history.head.0).abs_diff(history.snapshots.len() as u64);
         let basis = |segment: &Segment| (segment.membership_epoch, segment.parent());
         deleted(&self.volume.history) != deleted(&volume.history)
             || self.volume.integrity.lost != volume.integrity.lost
-            || self.corrupt_blocks > 0 && self.volume.integrity.scrub != volume.integrity.scrub
+            || self.volume.integrity.scrub != volume.integrity.scrub
+                && (self.corrupt_blocks > 0 || volume.integrity.running_scrub().is_none())
             || self.volume.segments.iter().map(basis).ne(volume.segments.iter().map(basis))
     }
 }
