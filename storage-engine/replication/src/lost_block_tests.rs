@@ -120,6 +120,22 @@ fn uncommitted_update_that_the_returning_replica_missed_makes_it_outdated() {
 }
 
 #[test]
+fn record_without_its_data_does_not_make_the_returning_replica_current() {
+    run(async |world| {
+        let (mirror, volume) = written(world, 2).await;
+        let committed = mirror.peers[1].committed.get();
+        write(world, &shard(&volume), 0, blocks(BLOCK, 1), 2).await;
+        // The second replica loses the data of the write and the watermark, and the data rots on the first.
+        mirror.peers[1].roll_back(0, BLOCK, 1);
+        mirror.peers[1].committed.set(committed);
+        mirror.peers[0].write_unjournaled(0, BLOCK, 9);
+        let volume = crash(&mirror).await;
+        mirror.resync(&volume, 1).await;
+        assert_eq!(read(&volume).await, Err(false));
+    });
+}
+
+#[test]
 fn copies_of_corrupt_data_are_no_evidence() {
     run(async |world| {
         let (mirror, volume) = degraded(world, 100).await;

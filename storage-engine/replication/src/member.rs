@@ -5,8 +5,10 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use ashlar_io::sync::Notify;
-use ashlar_store::{Delta, Version};
+use ashlar_store::lane::LayerUpdate;
+use ashlar_store::{Checksum, Delta, Version};
 
+use crate::history::DeltaExtent;
 use crate::membership::ReplicaId;
 use crate::peer::{Location, PeerError, Provenance};
 use crate::range_lock::MemberBits;
@@ -50,6 +52,8 @@ pub(crate) struct ReplicaHistory {
     pub(crate) end: Option<Version>,
     /// The updates that it had beyond `end`.
     pub(crate) later: BTreeSet<Version>,
+    /// Its uncommitted updates. A power loss may have kept their records but not their data.
+    pub(crate) uncommitted: Vec<LayerUpdate>,
     /// The extents that had changed on neither side when the running resync listed them.
     pub(crate) unchanged: BTreeSet<(Delta, u32)>,
     /// The damaged extents that had not been written since the takeover, if the replica was in sync until then.
@@ -69,6 +73,29 @@ impl ReplicaHistory {
             provenance.committed <= end
                 && provenance.update.is_none_or(|update| update <= end || self.later.contains(&update))
         })
+    }
+
+    /// Returns whether the replica has the record of an update that another replica's block reflects, but has neither
+    /// its data nor that of a later one. `stored` is the replica's checksum of the block.
+    pub(crate) fn lacks_data(
+        &self,
+        provenance: &Provenance,
+        (extent, block): (DeltaExtent, u32),
+        stored: Checksum,
+    ) -> bool {
+        let updates = self.uncommitted.iter().filter(|LayerUpdate { tag, .. }| {
+            tag.index == extent.index
+                && tag.blocks.indices().contains(&(block as usize))
+                && extent.delta.is_none_or(|delta| delta.contains(tag.layer))
+        });
+        let newest = provenance.update.unwrap_or(provenance.committed).max(provenance.committed);
+        let reflected =
+            updates.clone().map(|update| update.version).filter(|version| *version <= newest).max();
+        let has_landed = |update: &LayerUpdate| {
+            let written = update.checksums.get((block - update.tag.blocks.first()) as usize);
+            written.map_or(!stored.has_data(), |checksum| *checksum == stored)
+        };
+        reflected.is_some_and(|first| !updates.filter(|update| update.version >= first).any(has_landed))
     }
 }
 

@@ -40,14 +40,14 @@ use std::rc::Rc;
 use ashlar_io::{BLOCK_BYTES, Bug, World};
 use ashlar_store::lane::{ExtentReport, Origin, TailKind};
 use ashlar_store::{Blocks, EXTENT_BLOCKS, Layer, Version};
+use progress::Progress;
 
 use crate::member::{Member, ReplicaHistory, Role};
 use crate::membership::MembershipError;
-use crate::peer::{Condition, Peer, PeerError, ReplicaReport, Scope};
+use crate::peer::{Condition, Inventory, Peer, PeerError, ReplicaReport, Scope};
 use crate::range_lock::LockMode;
-use crate::recovery::in_doubt::contiguous_end;
+use crate::recovery::in_doubt::{as_layer_update, contiguous_end};
 use crate::shard::{ShardError, ShardState};
-use progress::Progress;
 
 /// Extent size in bytes.
 pub(crate) const EXTENT_BYTES: u64 = EXTENT_BLOCKS as u64 * BLOCK_BYTES as u64;
@@ -115,12 +115,19 @@ fn base<W: World>(world: &W, report: &ReplicaReport) -> Version {
 }
 
 /// Remembers which updates a returning replica has, before it receives the commit watermark and forgets its tail.
-fn record_history<P>(member: &Member<P>, report: &ReplicaReport, base: Version) {
+fn record_history<P>(
+    member: &Member<P>,
+    report: &ReplicaReport,
+    inventory: Option<&Inventory>,
+    base: Version,
+) {
     let mut history = member.history.borrow_mut();
     if report.condition != Condition::Intact {
         *history = ReplicaHistory::default();
     } else if report.base.is_none() {
         let updates = report.tail.iter().filter(|record| record.origin == Origin::Shard);
+        let layered = inventory.iter().flat_map(|inventory| inventory.updates.iter().cloned());
+        history.uncommitted = updates.clone().filter_map(as_layer_update).chain(layered).collect();
         (history.end, history.later) =
             (Some(contiguous_end(report)), updates.map(|record| record.version).collect());
     } else {
@@ -196,7 +203,7 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
         return Err(ResyncError::SourceRolledBack { replica_version: committed, source_sequence });
     }
     let base = base(&shard.world, &destination);
-    record_history(member, &destination, base);
+    record_history(member, &destination, inventory.as_ref(), base);
     if !shard.world.bug(Bug::BaseDuringResync) {
         shard.call(member, &lock, member.peer.set_base(Some(base))).await.map_err(replica_error)?;
     }

@@ -164,13 +164,19 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             || Blocks::new(block, 1).is_some_and(|block| self.suspects.contains(extent.index, block));
         let is_unknown =
             is_unexposed && in_sync.all(|inspection| inspection.block(block).stored == Checksum::LOST);
-        let standing = |Inspection { member, role, .. }: &Inspection<P>| {
+        let standing = |inspection @ Inspection { member, role, .. }: &Inspection<P>| {
             let history = member.history.borrow();
             let is_in =
                 |extents: &BTreeSet<_>| delta.is_some_and(|delta| extents.contains(&(delta, extent.index)));
+            // An unrecorded write of older contents also looks like missing data, but does so on both replicas.
+            let stored = inspection.block(block).stored;
+            let is_confirmed =
+                inspections.iter().any(|it| it.role.is_required() && it.block(block).actual == stored);
+            let has_data =
+                |provenance| is_confirmed || !history.lacks_data(provenance, (extent, block), stored);
             let is_current = is_in(&history.unchanged)
                 || is_unknown && is_in(&history.unwritten_since_open)
-                || provenances.iter().any(|provenance| history.covers(provenance))
+                || provenances.iter().any(|provenance| history.covers(provenance) && has_data(provenance))
                 || self.world.bug(Bug::TrustOutdatedReplica);
             match role.is_required() {
                 true => Standing::InSync,
