@@ -8,7 +8,7 @@ use ashlar_store::{Layer, Version};
 use futures_util::future::{Either, select};
 
 use crate::fake::{
-    Behavior, Mirror, TestVolume, assert_holds, blocks, first_byte, ordered_world, replica, shard, write,
+    Behavior, Mirror, TestVolume, assert_holds, blocks, first_byte, replica, run, shard, write,
 };
 use crate::peer::Provenance;
 use crate::scrub::Position;
@@ -17,11 +17,6 @@ use crate::{Limits, LostRange, ShardError};
 /// The block of extent 0 that the tests damage. All of the first 8 are written.
 const BLOCK: u32 = 5;
 const LOST: LostRange = LostRange { layer: Layer::BASE, first_block: BLOCK as u64, blocks: 1 };
-
-fn run(test: impl AsyncFn(&SimWorld)) {
-    let world = ordered_world();
-    world.run(test(&world));
-}
 
 async fn written(world: &SimWorld, replicas: usize) -> (Mirror, TestVolume) {
     let mirror = Mirror::new(world, replicas);
@@ -81,12 +76,12 @@ fn rot_on_the_only_replica_after_a_crash_fails_until_the_other_returns() {
 #[test]
 fn replica_that_boots_later_confirms_an_unrecorded_write() {
     run(async |world| {
-        let (mirror, _) = written(world, 2).await;
+        let (mirror, _) = written(&world, 2).await;
         mirror.peers.iter().for_each(|peer| peer.write_unjournaled(0, BLOCK, 9));
         let volume = crash(&mirror).await;
         assert_eq!(read(&volume).await, Err(true));
         // The equal checksums show that the second replica is current, even if the first has restarted again.
-        write(world, &shard(&volume), 0, blocks(0, 1), 2).await;
+        write(&world, &shard(&volume), 0, blocks(0, 1), 2).await;
         mirror.peers[0].provenance.set(None);
         mirror.resync(&volume, 1).await;
         assert_eq!((read(&volume).await, volume.counts().arbitrated, volume.counts().lost), (Ok(9), 1, 0));
@@ -108,12 +103,12 @@ fn outdated_replica_does_not_heal_a_block() {
 #[test]
 fn uncommitted_update_that_the_returning_replica_missed_makes_it_outdated() {
     run(async |world| {
-        let (mirror, _) = written(world, 2).await;
+        let (mirror, _) = written(&world, 2).await;
         mirror.peers[0].lose_record(0, BLOCK);
         let (volume, committed) = (crash(&mirror).await, mirror.peers[1].committed.get());
         let update = Some(Version { sequence: committed.sequence + 1, ..committed });
         mirror.peers[0].provenance.set(Some(Provenance { committed, update }));
-        write(world, &shard(&volume), 0, blocks(0, 1), 2).await;
+        write(&world, &shard(&volume), 0, blocks(0, 1), 2).await;
         mirror.resync(&volume, 1).await;
         assert_eq!(read(&volume).await, Err(false));
     });
@@ -122,9 +117,9 @@ fn uncommitted_update_that_the_returning_replica_missed_makes_it_outdated() {
 #[test]
 fn record_without_its_data_does_not_make_the_returning_replica_current() {
     run(async |world| {
-        let (mirror, volume) = written(world, 2).await;
+        let (mirror, volume) = written(&world, 2).await;
         let committed = mirror.peers[1].committed.get();
-        write(world, &shard(&volume), 0, blocks(BLOCK, 1), 2).await;
+        write(&world, &shard(&volume), 0, blocks(BLOCK, 1), 2).await;
         // The second replica loses the data of the write and the watermark, and the data rots on the first.
         mirror.peers[1].roll_back(0, BLOCK, 1);
         mirror.peers[1].committed.set(committed);
@@ -138,7 +133,7 @@ fn record_without_its_data_does_not_make_the_returning_replica_current() {
 #[test]
 fn copies_of_corrupt_data_are_no_evidence() {
     run(async |world| {
-        let (mirror, volume) = degraded(world, 100).await;
+        let (mirror, volume) = degraded(&world, 100).await;
         mirror.peers[0].write_unjournaled(0, 100, 9);
         mirror.resync(&volume, 1).await;
         assert_eq!(mirror.agreed_byte(0, 100), 9, "the block can still be accepted from either replica");
@@ -151,7 +146,7 @@ fn copies_of_corrupt_data_are_no_evidence() {
 #[test]
 fn bad_sector_is_replaced_from_the_returning_replica() {
     run(async |world| {
-        let (mirror, volume) = degraded(world, 0).await;
+        let (mirror, volume) = degraded(&world, 0).await;
         mirror.peers[0].bad_sectors.borrow_mut().insert((0, BLOCK));
         assert_eq!((read(&volume).await, volume.lost_ranges()), (Err(false), vec![LOST]));
         mirror.resync(&volume, 1).await;
@@ -182,8 +177,8 @@ fn bad_sector_costs_one_block_and_keeps_its_older_version() {
 #[test]
 fn lost_checksum_is_restored_only_if_the_extent_has_not_changed() {
     run(async |world| {
-        let (mirror, volume) = written(world, 2).await;
-        write(world, &shard(&volume), 1, blocks(0, 8), 1).await;
+        let (mirror, volume) = written(&world, 2).await;
+        write(&world, &shard(&volume), 1, blocks(0, 8), 1).await;
         mirror.peers[1].set_behavior(Behavior::Stopped);
         // The bytes stay on the device, and equal those of the other replica.
         shard(&volume).clear(1, blocks(BLOCK, 1)).await.expect("discard");
@@ -199,12 +194,12 @@ fn lost_checksum_is_restored_only_if_the_extent_has_not_changed() {
 #[test]
 fn lost_block_is_listed_again_after_a_takeover_and_healed_by_a_write() {
     run(async |world| {
-        let (mirror, _) = written(world, 2).await;
+        let (mirror, _) = written(&world, 2).await;
         mirror.peers.iter().for_each(|peer| peer.corrupt(0, BLOCK));
         let volume = mirror.open().await;
         volume.recheck(LostRange { first_block: 0, blocks: 8, ..LOST }).await.expect("recheck");
         assert_eq!(volume.lost_ranges(), [LOST]);
-        write(world, &shard(&volume), 0, blocks(BLOCK, 1), 4).await;
+        write(&world, &shard(&volume), 0, blocks(BLOCK, 1), 4).await;
         assert_eq!((volume.lost_ranges(), read(&volume).await), (vec![], Ok(4)));
     });
 }
@@ -230,7 +225,7 @@ fn scrub_repairs_a_divergent_block_from_the_majority() {
 #[test]
 fn divergent_block_without_a_majority_is_lost_until_one_version_is_accepted() {
     run(async |world| {
-        let (mirror, volume) = diverged(world, 2).await;
+        let (mirror, volume) = diverged(&world, 2).await;
         scrub(&volume).await;
         assert_eq!((volume.lost_ranges(), read(&volume).await), (vec![LOST], Err(false)));
         assert_eq!(volume.accept(LOST, Some(replica(1))).await, Ok(1));
@@ -241,7 +236,7 @@ fn divergent_block_without_a_majority_is_lost_until_one_version_is_accepted() {
 #[test]
 fn zeroes_within_a_write_need_no_record_first_order() {
     run(async |world| {
-        let (mirror, volume) = written(world, 2).await;
+        let (mirror, volume) = written(&world, 2).await;
         let (mut buffer, before) = (world.buffer(4).await, mirror.peers[0].record_first_writes.get());
         buffer.chunks_exact_mut(BLOCK_BYTES).zip([0, 7, 0, 8]).for_each(|(block, fill)| block.fill(fill));
         shard(&volume).write(0, blocks(1, 4), buffer.freeze()).await.expect("write blocks");

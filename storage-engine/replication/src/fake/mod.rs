@@ -21,17 +21,12 @@ use crate::volume::{OpenSegment, Volume};
 
 pub(crate) use peer::{Behavior, MemoryPeer};
 
-/// Returns a world that runs tasks in a fixed order.
-pub(crate) fn ordered_world() -> SimWorld {
-    let simulation = Simulation::with_limit(1, Simulation::bugs_from_environment(), 10_000_000);
-    simulation.schedule_in_order();
-    simulation.world()
-}
-
-/// Runs a test in an [`ordered_world`].
+/// Runs a test in a world that schedules tasks in a fixed order.
 #[track_caller]
 pub(crate) fn run<T>(test: impl AsyncFnOnce(SimWorld) -> T) -> T {
-    let world = ordered_world();
+    let simulation = Simulation::with_limit(1, Simulation::bugs_from_environment(), 10_000_000);
+    simulation.schedule_in_order();
+    let world = simulation.world();
     world.run(test(world.clone()))
 }
 
@@ -225,6 +220,5 @@ pub(crate) fn first_byte(data: ReadData<SimBuffer>) -> u8 {
 
 #[track_caller]
 pub(crate) fn assert_holds(property: impl AsyncFn(&SimWorld) -> bool) {
-    let world = ordered_world();
-    assert!(world.run(property(&world)));
+    assert!(run(async |world| property(&world).await));
 }
