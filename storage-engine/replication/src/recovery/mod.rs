@@ -1,7 +1,7 @@
 //! Shard recovery: resolves in-doubt writes before a new primary serves I/O (PROTOCOL R1, R8).
 //!
 //! A write above the commit watermark may have reached only some replicas. Each of them then has a valid block, and
-//! reads would return old or new data depending on the replica. Nobody knows whether the write was acknowledged, so
+//! reads would return old or new data depending on the replica. It is unknown if the write was acknowledged, so
 //! recovery keeps the newest valid data, which is correct either way.
 //!
 //! 1. Collect a report from every in-sync replica. Remove replicas that are incomplete or missing committed writes.
