@@ -132,8 +132,11 @@ impl<E: Environment> Agent<E> {
         let (first_writes, history) = (primary.unwritten.sender(), initial_history(&primary.spec));
         let (mut restarted, mut sets) = self.read_members(primary, &reached).await?;
         let (initial, requests) = (Arc::clone(&sets), primary.proposer.requests.clone());
-        let has_provenance = state.feature_level >= FeatureLevel::INTEGRITY;
-        let protocol = if has_provenance { PeerProtocol::Provenance } else { PeerProtocol::Layers };
+        let protocol = match state.feature_level {
+            level if level >= FeatureLevel::RESYNC => PeerProtocol::Resync,
+            FeatureLevel::INTEGRITY => PeerProtocol::Provenance,
+            _ => PeerProtocol::Layers,
+        };
         let limits = Limits { protocol, ..Limits::default() };
         let opened = self.engine.on_all_cores(move |core| async move {
             core.open((id, layout), (epoch, limits), history, &initial, requests, first_writes).await

@@ -11,6 +11,7 @@
 //! | 5 | 0.4 | host keys, CA rotation and persistent reservations |
 //! | 6 | 0.4 | snapshots and clones |
 //! | 7 | 0.4 | lost blocks, damaged metadata and replicas that never return |
+//! | 8 | 0.4 | change tracking for resyncs, and priorities of background I/O |
 
 use serde::{Deserialize, Serialize};
 
@@ -35,8 +36,11 @@ impl FeatureLevel {
     /// The level that adds the handling of lost blocks, damaged metadata and replicas that never return.
     pub const INTEGRITY: Self = Self(7);
 
+    /// The level that adds change tracking for resyncs, and priorities of background I/O.
+    pub const RESYNC: Self = Self(8);
+
     /// The highest level that this version supports.
-    pub const NEWEST: Self = Self::INTEGRITY;
+    pub const NEWEST: Self = Self::RESYNC;
 }
 
 impl std::fmt::Display for FeatureLevel {

@@ -11,9 +11,8 @@ use ashlar_store::lane::{
     BufferSource, ExtentReport, Footprint, LayerUpdate, Order, Origin, ReadData, Reclaimed, Retention,
     TailKind, TailRecord, ViewUsage,
 };
-use ashlar_store::qos::Reservation;
+use ashlar_store::qos::{Reservation, Urgency};
 use ashlar_store::{Blocks, COUNTER_MAX, Checksum, Delta, EXTENT_BLOCKS, Layer, Version};
-
 use smallvec::SmallVec;
 use uuid::Uuid;
 
@@ -384,7 +383,11 @@ pub trait Peer<W: World>: 'static {
     }
 
     /// Requests time for `bytes` of background I/O on the replica's device (PROTOCOL Q3). Responds immediately.
-    fn reserve_background(&self, _bytes: u32) -> impl Future<Output = Result<Reservation, PeerError>> {
+    fn reserve_background(
+        &self,
+        _bytes: u32,
+        _urgency: Urgency,
+    ) -> impl Future<Output = Result<Reservation, PeerError>> {
         async { Ok(Reservation::IMMEDIATE) }
     }
 

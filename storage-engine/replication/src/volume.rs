@@ -33,8 +33,11 @@ use crate::shard::{ByteRange, CoreResources, Limits, Shard, ShardError, ShardGro
 use crate::status::{Counts, LostRange, ReplicaState, ReplicaSymptoms, SegmentStatus, VolumeStatus};
 use crate::trace::Traced;
 
-/// Number of shards that open or resync concurrently: enough to keep devices busy without exhausting buffers.
+/// Number of shards that open concurrently: enough to keep devices busy without exhausting buffers.
 pub(crate) const CONCURRENT_SHARDS: usize = 8;
+/// Number of a segment's shards that resync concurrently. Each has one request in flight, and a busy device is shared in
+/// proportion to those.
+const CONCURRENT_RESYNCS: usize = 32;
 /// Number of segments that open concurrently. Most have nothing to recover and only wait for round trips.
 const CONCURRENT_SEGMENTS: usize = 8;
 /// Initial and maximum backoff between resync attempts.
@@ -598,7 +601,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
                 resync::resync(shard, member, progress).await
             }
         });
-        let mut steps = stream::iter(steps).buffer_unordered(CONCURRENT_SHARDS);
+        let mut steps = stream::iter(steps).buffer_unordered(CONCURRENT_RESYNCS);
         while let Some(outcome) = steps.next().await {
             outcome?;
         }

@@ -7,16 +7,16 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 
 use ashlar_io::trace::Stage;
-use ashlar_io::{Bug, World};
+use ashlar_io::{Bug, Instant, World};
 use ashlar_store::lane::{
     BufferSource, Change, Footprint, Lane, LaneError, Origin, ReadData, Retention, ShardCondition,
     ShardReport, ShardSlot, ViewUsage, Write,
 };
-use ashlar_store::qos::{Cost, FlowId, Permit, Reservation};
+use ashlar_store::qos::{Cost, FlowId, Permit, Reservation, Urgency};
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ExtentId, ShardId, Version};
 
-use self::reclamation::Reclamation;
 use crate::digest::{self, Digest};
+use crate::local::reclamation::Reclamation;
 use crate::peer::{
     Condition, DataOf, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom, ReclaimStep,
     ReplicaReport, Scope, Update, UpdateKind,
@@ -29,10 +29,6 @@ const BASE_UNSET: Version = Version::ZERO;
 /// Stored value for a frozen base below every real version: the smallest value other than [`BASE_UNSET`]. Real epochs
 /// start at 1.
 const BASE_MIN: Version = Version { epoch: 0, sequence: 1 };
-
-/// Smallest internal request that counts as background I/O. Smaller ones, such as the reads of unaligned host writes,
-/// disturb other requests no more than host I/O does.
-const BACKGROUND_BLOCKS_MIN: u32 = 8;
 
 /// A replica of a shard, stored in a lane that this core owns.
 #[derive(Debug)]
@@ -114,17 +110,8 @@ impl<W: World> LocalPeer<W> {
         self.lane.queue().enter(flow, cost, self.world.now())
     }
 
-    #[inline]
-    fn complete(&self, permit: &mut Permit<'_>) {
-        let now = self.world.now();
-        permit.complete(now);
-        self.lane.throttle().record_host(permit.started(), now);
-    }
-
-    fn record_internal(&self, blocks: u32) {
-        if blocks >= BACKGROUND_BLOCKS_MIN {
-            self.lane.throttle().record_background(self.world.now());
-        }
+    fn record_background(&self, started: Instant) {
+        self.lane.throttle().record_background(self.world.now().since(started));
     }
 
     fn condition(&self) -> Condition {
@@ -220,9 +207,9 @@ impl<W: World> Peer<W> for LocalPeer<W> {
         let traced = Traced::begin(&self.world, self.id, update);
         let blocks = if let UpdateKind::Write { blocks, .. } = &update.kind { blocks.count() } else { 0 };
         let mut permit = (update.origin == Origin::Shard).then(|| self.enqueue(Cost::write(blocks)));
-        match &mut permit {
-            Some(permit) => permit.await,
-            None => self.record_internal(blocks),
+        let started = self.world.now();
+        if let Some(permit) = &mut permit {
+            permit.await;
         }
         let applied = match (&update.kind, update.delta) {
             (UpdateKind::Empty, _) => self.lane.empty(self.slot, update.version).await,
@@ -256,8 +243,8 @@ impl<W: World> Peer<W> for LocalPeer<W> {
             _ => Box::pin(self.finish_damaged(update, applied)).await,
         };
         match &mut permit {
-            Some(permit) => self.complete(permit),
-            None => self.record_internal(blocks),
+            Some(permit) => permit.complete(self.world.now()),
+            None => self.record_background(started),
         }
         if let Some(traced) = traced {
             traced.end(&self.world, Stage::Store);
@@ -279,7 +266,7 @@ impl<W: World> Peer<W> for LocalPeer<W> {
             Scope::Plain => self.lane.read_into(self.extent(extent), blocks, memory).await.map_err(error),
             _ => Box::pin(self.read_scope(&scope, extent, blocks, memory)).await,
         };
-        self.complete(&mut permit);
+        permit.complete(self.world.now());
         read
     }
 
@@ -289,22 +276,22 @@ impl<W: World> Peer<W> for LocalPeer<W> {
         extent: u32,
         blocks: Blocks,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
-        self.record_internal(blocks.count());
+        let started = self.world.now();
         let read = match scope {
             Scope::Plain => {
                 self.lane.read_into(self.extent(extent), blocks, BufferSource::Spare).await.map_err(error)
             }
             _ => Box::pin(self.read_scope(&scope, extent, blocks, BufferSource::Spare)).await,
         };
-        self.record_internal(blocks.count());
+        self.record_background(started);
         read
     }
 
-    async fn reserve_background(&self, bytes: u32) -> Result<Reservation, PeerError> {
+    async fn reserve_background(&self, bytes: u32, urgency: Urgency) -> Result<Reservation, PeerError> {
         if self.world.bug(Bug::UnthrottledBackground) {
             return Ok(Reservation::IMMEDIATE);
         }
-        Ok(self.lane.throttle().reserve(bytes, self.world.now()))
+        Ok(self.lane.throttle().reserve(bytes, urgency, self.world.now()))
     }
 
     async fn read_unverified(
@@ -372,9 +359,9 @@ impl<W: World> Peer<W> for LocalPeer<W> {
         let paused =
             self.reclamation.take().filter(|run| from == ReclaimFrom::LastStep && run.is_for(&retention));
         let mut run = paused.unwrap_or_else(|| Box::new(Reclamation::new(&self.lane, self.id, retention)));
-        self.lane.throttle().record_background(self.world.now());
+        let started = self.world.now();
         let step = run.step().await.map_err(error)?;
-        self.lane.throttle().record_background(self.world.now());
+        self.record_background(started);
         if let ReclaimStep::Paused { .. } = step {
             self.reclamation.replace(Some(run));
         }

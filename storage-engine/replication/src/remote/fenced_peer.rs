@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use ashlar_io::{Instant, World};
 use ashlar_store::lane::{BufferSource, Footprint, ReadData, Retention, ViewUsage};
-use ashlar_store::qos::Reservation;
+use ashlar_store::qos::{Reservation, Urgency};
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Version};
 use uuid::Uuid;
 
@@ -136,8 +136,8 @@ impl<W: World, N: ServerNode<W>> Peer<W> for FencedPeer<W, N> {
         query!(self, peer => peer.read_internal(scope, extent, blocks))
     }
 
-    async fn reserve_background(&self, bytes: u32) -> Result<Reservation, PeerError> {
-        query!(self, peer => peer.reserve_background(bytes))
+    async fn reserve_background(&self, bytes: u32, urgency: Urgency) -> Result<Reservation, PeerError> {
+        query!(self, peer => peer.reserve_background(bytes, urgency))
     }
 
     async fn read_unverified(

@@ -1,7 +1,7 @@
 //! Messages of the replication protocol.
 
 use ashlar_store::lane::{Footprint, Order, Origin, Retention, ViewUsage};
-use ashlar_store::qos::Reservation;
+use ashlar_store::qos::{Reservation, Urgency};
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Version};
 use uuid::Uuid;
 
@@ -84,6 +84,7 @@ pub(crate) enum ShardRequest {
     Usage { retention: Retention },
     Footprint { head: Option<Delta> },
     Provenance { extent: u32, block: u32 },
+    ReserveUrgent { bytes: u32, urgency: Urgency },
 }
 
 impl ShardRequest {
@@ -103,6 +104,7 @@ impl ShardRequest {
             | Self::Flush
             | Self::Delete
             | Self::ReserveBackground { .. }
+            | Self::ReserveUrgent { .. }
             | Self::Inventory
             | Self::Settle
             | Self::Reclaim { .. }
@@ -238,6 +240,7 @@ impl_codec!(enum ShardRequest {
     26 => Usage { retention },
     27 => Footprint { head },
     28 => Provenance { extent, block },
+    29 => ReserveUrgent { bytes, urgency },
 });
 impl_codec!(enum Change {
     0 => Write { blocks, checksums },
@@ -246,6 +249,7 @@ impl_codec!(enum Change {
     3 => Empty,
     4 => Erase { blocks },
 });
+impl_codec!(enum Urgency { 0 => LastReplica, 1 => Resync, 2 => Maintenance });
 impl_codec!(enum Reservation { 0 => Granted { delay_us }, 1 => Denied });
 impl_codec!(enum Response {
     0 => Done,

@@ -2,7 +2,7 @@
 
 use ashlar_io::{Dial, Instant, World};
 use ashlar_store::lane::{BufferSource, Footprint, ReadData, Retention, ViewUsage};
-use ashlar_store::qos::Reservation;
+use ashlar_store::qos::{Reservation, Urgency};
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Version};
 
 use super::fenced_peer::FencedPeer;
@@ -71,8 +71,8 @@ impl<W: World, D: Dial<Buffer = W::Buffer>, N: ServerNode<W>> Peer<W> for NodePe
         either!(self, peer => peer.read_internal(scope, extent, blocks).await)
     }
 
-    async fn reserve_background(&self, bytes: u32) -> Result<Reservation, PeerError> {
-        either!(self, peer => peer.reserve_background(bytes).await)
+    async fn reserve_background(&self, bytes: u32, urgency: Urgency) -> Result<Reservation, PeerError> {
+        either!(self, peer => peer.reserve_background(bytes, urgency).await)
     }
 
     async fn read_unverified(

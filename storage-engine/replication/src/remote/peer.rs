@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use ashlar_io::{BLOCK_BYTES, Dial, Instant, World};
 use ashlar_store::lane::{BufferSource, Footprint, ReadData, Retention, ViewUsage};
-use ashlar_store::qos::Reservation;
+use ashlar_store::qos::{Reservation, Urgency};
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Version};
 use uuid::Uuid;
 
@@ -170,8 +170,12 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
         read_data::<W>(self.call_in(scope, ShardRequest::ReadInternal { extent, blocks }, None).await, blocks)
     }
 
-    async fn reserve_background(&self, bytes: u32) -> Result<Reservation, PeerError> {
-        match self.call(ShardRequest::ReserveBackground { bytes }).await? {
+    async fn reserve_background(&self, bytes: u32, urgency: Urgency) -> Result<Reservation, PeerError> {
+        let request = match urgency {
+            Urgency::Maintenance => ShardRequest::ReserveBackground { bytes },
+            _ => ShardRequest::ReserveUrgent { bytes, urgency },
+        };
+        match self.call(request).await? {
             (Response::Reserved { reservation }, _) => Ok(reservation),
             _ => Err(unexpected_response()),
         }

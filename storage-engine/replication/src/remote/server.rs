@@ -15,6 +15,7 @@ use std::rc::Rc;
 use ashlar_io::sync::{FifoMutex, Notify};
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Instant, World};
 use ashlar_store::lane::{BufferSource, ReadData};
+use ashlar_store::qos::Urgency;
 use ashlar_store::{ExtentId, ShardId, Version};
 use futures_util::future::{join_all, try_join_all};
 use uuid::Uuid;
@@ -544,8 +545,11 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
                     ReadData::Buffer(buffer) => return Ok((Response::Bytes, Some(buffer.freeze()))),
                 }
             }
-            ShardRequest::ReserveBackground { bytes } => {
-                Response::Reserved { reservation: peer.reserve_background(bytes).await? }
+            ShardRequest::ReserveBackground { bytes } => Response::Reserved {
+                reservation: peer.reserve_background(bytes, Urgency::Maintenance).await?,
+            },
+            ShardRequest::ReserveUrgent { bytes, urgency } => {
+                Response::Reserved { reservation: peer.reserve_background(bytes, urgency).await? }
             }
             ShardRequest::ReadUnverified { extent, blocks } => {
                 let (buffer, sums) = peer.read_unverified(scope, extent, blocks).await?;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
 use ashlar_store::lane::ReadData;
+use ashlar_store::qos::Urgency;
 use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Layer};
 use futures_util::future::{Either, join, select};
 
@@ -103,6 +104,7 @@ pub(super) async fn resync_extent<W: World, P: Peer<W>>(
         if !is_empty(&found) || !is_empty(&checksums) {
             extent.apply_limit(bytes).await;
             extent.pace(blocks, checksums.as_deref()).await;
+            let _slot = shard.group.core.resync_slots.acquire().await;
             check_attached(member)?;
             let Some(lock) = extent.lock(blocks, LockMode::Exclusive).await else { return Ok(()) };
             extent.resync_run(lock, blocks).await?;
@@ -173,10 +175,12 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
         let has_data = |block: &usize| checksums.is_none_or(|checksums| checksums[*block].has_data());
         // One block stands for the checksum page.
         let blocks = run.indices().filter(has_data).count() as u32 + 1;
-        if let Some(source) = self.shard.in_sync().first() {
-            self.shard.pace(source, blocks).await;
+        let sources = self.shard.in_sync();
+        let urgency = if sources.len() == 1 { Urgency::LastReplica } else { Urgency::Resync };
+        if let Some(source) = sources.first() {
+            self.shard.pace(source, blocks, urgency).await;
         }
-        self.shard.pace(self.member, blocks).await;
+        self.shard.pace(self.member, blocks, urgency).await;
     }
 
     /// Frees an extent that the source does not have. Returns `false` after a concurrent write or snapshot.

@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use ashlar_io::{BLOCK_BYTES, World};
-use ashlar_store::qos::TokenBucket;
+use ashlar_store::qos::{TokenBucket, Urgency};
 use ashlar_store::{Blocks, Layer};
 
 use crate::peer::Peer;
@@ -99,7 +99,7 @@ impl<W: World> Scrub<W> {
     pub(crate) async fn maps<P: Peer<W>>(&self, shard: &Shard<W, P>) {
         let shard = &shard.0;
         for member in shard.in_sync().into_iter().filter(|_| !shard.is_plain()) {
-            shard.pace(&member, 1).await;
+            shard.pace(&member, 1, Urgency::Maintenance).await;
             let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
             match shard.call(&member, &lock, member.peer.scrub_maps()).await {
                 Ok(corrupt) => self.bad.add(corrupt.min(u32::MAX.into())),
@@ -135,7 +135,7 @@ impl<W: World> Scrub<W> {
                     return;
                 }
                 limit.acquire(&self.world, bytes).await;
-                shard.pace(&member, chunk.count()).await;
+                shard.pace(&member, chunk.count(), Urgency::Maintenance).await;
                 self.verified.add(bytes);
             }
             if holes.contains(&chunk) || !shard.is_identical((layer, extent), chunk).await {

@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::{Rc, Weak};
 
-use ashlar_io::sync::Notify;
+use ashlar_io::sync::{FifoMutex, Notify};
 use ashlar_io::{Instant, World};
 use ashlar_store::qos::TokenBucket;
 
@@ -21,22 +21,61 @@ use crate::range_lock::RangeLockTable;
 use crate::read_balance::ReadQueues;
 use crate::status::Counters;
 
+/// Maximum number of runs that the resyncs of one core compare or copy at a time. Each holds a 128 KiB buffer.
+const RESYNC_RUNS_MAX: u32 = 64;
+
+/// Counts the runs that resyncs have in flight.
+#[derive(Default)]
+pub(crate) struct ResyncSlots {
+    used: Cell<u32>,
+    queue: FifoMutex,
+    released: Notify,
+}
+
+/// Releases its slot on drop.
+pub(crate) struct ResyncSlot<'a>(&'a ResyncSlots);
+
+impl ResyncSlots {
+    /// Waits for a slot. The caller must hold no range lock.
+    pub(crate) async fn acquire(&self) -> ResyncSlot<'_> {
+        // The task that releases a slot wants the next at once, and must not overtake those that wait.
+        let _turn = self.queue.lock().await;
+        while self.used.get() >= RESYNC_RUNS_MAX {
+            self.released.notified().await;
+        }
+        self.used.update(|used| used + 1);
+        ResyncSlot(self)
+    }
+}
+
+impl Drop for ResyncSlot<'_> {
+    fn drop(&mut self) {
+        self.0.used.update(|used| used - 1);
+        self.0.released.notify_all();
+    }
+}
+
 /// Request memory and read queue lengths, shared by all volumes on one core.
 pub struct CoreResources<W: World, P> {
     pub(super) requests: RequestPool<W, P>,
     pub(super) read_queues: ReadQueues,
+    pub(crate) resync_slots: ResyncSlots,
 }
 
 impl<W: World, P> Default for CoreResources<W, P> {
     fn default() -> Self {
-        Self { requests: RequestPool::new(), read_queues: ReadQueues::default() }
+        Self {
+            requests: RequestPool::new(),
+            read_queues: ReadQueues::default(),
+            resync_slots: ResyncSlots::default(),
+        }
     }
 }
 
 /// The state shared by the shards that one core owns in a volume. Each shard has a *slot* in the group.
 pub(crate) struct ShardGroup<W: World, P> {
     pub(crate) world: W,
-    pub(super) core: Rc<CoreResources<W, P>>,
+    pub(crate) core: Rc<CoreResources<W, P>>,
     pub(super) limits: Limits,
     pub(super) opened_at: Instant,
     pub(super) shards: RefCell<Vec<Weak<ShardState<W, P>>>>,

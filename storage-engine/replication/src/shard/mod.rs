@@ -62,10 +62,12 @@ use crate::status::Counters;
 /// The requests that the replica servers of all nodes understand.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PeerProtocol {
-    /// All but [`Peer::provenance`].
+    /// Those for snapshots and clones.
     Layers,
-    /// All.
+    /// Also [`Peer::provenance`].
     Provenance,
+    /// Also change tracking, and the urgency of [`Peer::reserve_background`].
+    Resync,
 }
 
 /// Shard timeouts, and the limits of other nodes.
@@ -86,7 +88,7 @@ impl Default for Limits {
         Self {
             replica_timeout: Duration::from_secs(4),
             evidence_wait: Duration::from_secs(60),
-            protocol: PeerProtocol::Provenance,
+            protocol: PeerProtocol::Resync,
         }
     }
 }

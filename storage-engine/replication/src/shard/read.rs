@@ -8,12 +8,12 @@ use std::task::{Context, Poll};
 use ashlar_io::{BLOCK_BYTES, Bug, World};
 use ashlar_store::Blocks;
 use ashlar_store::lane::{BufferSource, ReadData};
-use ashlar_store::qos::Reservation;
+use ashlar_store::qos::{Reservation, Urgency};
 
 use crate::member::{Member, Role};
 use crate::peer::{Peer, PeerError, ReplicaReport, Scope};
 use crate::range_lock::{LockMode, LockRange, RangeLock};
-use crate::shard::{Shard, ShardError, ShardState};
+use crate::shard::{PeerProtocol, Shard, ShardError, ShardState};
 
 /// The outcome of an optimistic read that cannot complete immediately.
 enum Attempt<B, P> {
@@ -96,11 +96,13 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
     /// Waits until `member`'s device has time for background I/O on `blocks` blocks (PROTOCOL Q3). The caller must hold
     /// no lock. A failure is left for the I/O to report.
-    pub(crate) async fn pace(self: &Rc<Self>, member: &Member<P>, blocks: u32) {
+    pub(crate) async fn pace(self: &Rc<Self>, member: &Member<P>, blocks: u32, urgency: Urgency) {
+        let is_understood = self.group.limits.protocol >= PeerProtocol::Resync;
+        let (bytes, urgency) =
+            (blocks * BLOCK_BYTES as u32, if is_understood { urgency } else { Urgency::Maintenance });
         loop {
             let lock = self.lock(0, Blocks::ALL, LockMode::Optimistic).await;
-            let reservation =
-                self.call(member, &lock, member.peer.reserve_background(blocks * BLOCK_BYTES as u32)).await;
+            let reservation = self.call(member, &lock, member.peer.reserve_background(bytes, urgency)).await;
             drop(lock);
             if reservation.unwrap_or(Reservation::IMMEDIATE).wait(&self.world).await {
                 return;
@@ -108,10 +110,10 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
     }
 
-    /// Like [`Self::pace`], for all in-sync replicas.
+    /// Like [`Self::pace`], for maintenance on all in-sync replicas.
     pub(crate) async fn pace_in_sync(self: &Rc<Self>, blocks: u32) {
         for member in self.in_sync() {
-            self.pace(&member, blocks).await;
+            self.pace(&member, blocks, Urgency::Maintenance).await;
         }
     }
 

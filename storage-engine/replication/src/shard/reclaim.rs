@@ -6,6 +6,7 @@ use std::rc::Rc;
 use ashlar_io::sync::Event;
 use ashlar_io::{Bug, World};
 use ashlar_store::lane::{Reclaimed, Retention};
+use ashlar_store::qos::Urgency;
 use ashlar_store::{Blocks, EXTENT_BLOCKS};
 
 use crate::member::Member;
@@ -30,7 +31,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let (mut from, mut copied) = (ReclaimFrom::Start, 0);
         let cause = loop {
             // One block stands for the step's records.
-            self.pace(member, copied + 1).await;
+            self.pace(member, copied + 1, Urgency::Maintenance).await;
             match self.reclaim_step(member, retention.clone(), from).await {
                 Ok(ReclaimStep::Paused { blocks }) => {
                     (from, copied) = (ReclaimFrom::LastStep, blocks.min(EXTENT_BLOCKS))

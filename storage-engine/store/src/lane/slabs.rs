@@ -26,7 +26,7 @@ pub struct SlabMap {
     waiting_lanes: AtomicU32,
     pub(super) flushes: Arc<DeviceFlushes>,
     pub(super) contention: Arc<Contention>,
-    pub(super) throttle: BackgroundThrottle,
+    pub(super) throttle: Arc<BackgroundThrottle>,
 }
 
 /// Owning lane and owner generation of a slab.
@@ -80,7 +80,7 @@ impl SlabMap {
             waiting_lanes: AtomicU32::new(0),
             flushes: Arc::default(),
             contention: Arc::default(),
-            throttle: BackgroundThrottle::default(),
+            throttle: Arc::default(),
         };
         let slabs: Vec<_> = (0..count).map(Slab).collect();
         super::try_for_each_concurrent(&slabs, async |slab: &Slab| map.read_one(world, disk, *slab).await)
@@ -217,7 +217,7 @@ mod tests {
             waiting_lanes: AtomicU32::new(0),
             flushes: Arc::default(),
             contention: Arc::default(),
-            throttle: BackgroundThrottle::default(),
+            throttle: Arc::default(),
         };
         assert_eq!(map.acquire(0), None);
         for _ in 0..2 {

@@ -14,10 +14,11 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use ashlar_io::Instant;
+use ashlar_io::{BLOCK_BYTES, Instant};
 use slab::Slab;
 
 use super::contention::{Contention, FlowId};
+use super::throttle::{BackgroundThrottle, Traffic};
 use super::window::{Measurement, Window};
 use super::{MILLISECOND_NS, SECOND_NS};
 
@@ -26,6 +27,9 @@ const SMALL: u32 = Cost::read(1).units;
 
 /// Maximum cost in flight in a lane: 1,024 small requests or 8 MiB, several times what any device needs.
 const LANE_COST_MAX: u32 = 1024 * SMALL;
+
+/// The same while background I/O competes for the device. Four such lanes still saturate an NVMe drive.
+const SHORT_QUEUE_COST_MAX: u32 = 64 * SMALL;
 
 /// Maximum cost in flight that has bypassed the window, so that many light flows do not add up to a heavy one.
 const BYPASS_COST_MAX: u32 = 32 * SMALL;
@@ -80,6 +84,8 @@ pub enum Scope {
     Lane {
         /// Shared by the lanes of the device.
         device: Arc<Contention>,
+        /// The device's throttle, to which the queue reports its traffic.
+        throttle: Arc<BackgroundThrottle>,
     },
     /// A volume, on a core where host requests arrive. The flows are host queues.
     Volume {
@@ -167,6 +173,8 @@ struct State {
     next_tick_ns: u64,
     next_period_ns: u64,
     measurement: Measurement,
+    /// The requests that have completed since the last tick.
+    traffic: Traffic,
     /// Indexed by [`Mode`].
     windows: [Window; 2],
     limit_max: u32,
@@ -200,6 +208,7 @@ impl FairQueue {
             next_tick_ns: 0,
             next_period_ns: 0,
             measurement: Measurement::default(),
+            traffic: Traffic::default(),
             windows: [Window::new(batching_floor, GAIN), Window::new(SMALL, reader_gain)],
             limit_max,
             light_demand_max,
@@ -225,7 +234,7 @@ impl FairQueue {
         } else {
             state.enter_contended(id, cost.units)
         };
-        Permit { queue: self, flow: id, cost, stage, started_ns: now.as_ns() }
+        Permit { queue: self, flow: id, cost, stage, entered_ns: now.as_ns(), started_ns: now.as_ns() }
     }
 }
 
@@ -322,6 +331,13 @@ impl State {
             window.update(&mut self.measurement, now_ns);
             window.size().min(self.limit_max)
         });
+        let traffic = std::mem::take(&mut self.traffic);
+        if let Scope::Lane { throttle, .. } = &self.scope {
+            throttle.record_hosts(traffic, now_ns);
+            if throttle.needs_short_queue(now_ns) {
+                self.limit = self.limit.min(SHORT_QUEUE_COST_MAX);
+            }
+        }
         if now_ns >= self.next_period_ns {
             self.next_period_ns = now_ns + PERIOD_NS;
             self.flows.retain_mut(|flow| {
@@ -334,7 +350,7 @@ impl State {
 
     /// Reports the active flows to the other cores, and returns the mode that the contention calls for.
     fn publish(&mut self, until_ns: u64) -> Option<Mode> {
-        let (Scope::Lane { device: flows } | Scope::Volume { volume: flows, .. }) = &self.scope;
+        let (Scope::Lane { device: flows, .. } | Scope::Volume { volume: flows, .. }) = &self.scope;
         let (now_ns, mut heaviest) = (self.now_ns, 0);
         for flow in self.flows.iter_mut().filter(|flow| flow.has_completed || flow.outstanding > 0) {
             flow.has_completed = false;
@@ -372,16 +388,11 @@ pub struct Permit<'a> {
     flow: FlowId,
     cost: Cost,
     stage: Stage,
+    entered_ns: u64,
     started_ns: u64,
 }
 
 impl Permit<'_> {
-    /// Returns when the request was granted.
-    #[inline]
-    pub fn started(&self) -> Instant {
-        Instant::from_ns(self.started_ns)
-    }
-
     /// Releases a granted permit and records the request's latency.
     #[inline]
     pub fn complete(&mut self, now: Instant) {
@@ -404,6 +415,9 @@ impl Permit<'_> {
         flow.outstanding -= units;
         flow.has_completed = true;
         *(if self.cost.is_read { &mut flow.read_ns } else { &mut flow.write_ns }) += latency_ns;
+        state.traffic.requests += 1;
+        state.traffic.bytes += u64::from(units - 1) * BLOCK_BYTES as u64;
+        state.traffic.latency_ns += now.as_ns().saturating_sub(self.entered_ns);
         state.now_ns = now.as_ns();
         if state.now_ns >= state.next_tick_ns {
             state.tick(latency_ns);

@@ -16,12 +16,14 @@ mod fair_queue;
 #[cfg(test)]
 mod tests;
 mod throttle;
+#[cfg(test)]
+mod throttle_tests;
 mod token_bucket;
 mod window;
 
 pub use contention::{Contention, FlowId};
 pub use fair_queue::{Cost, FairQueue, Permit, Scope};
-pub use throttle::{BackgroundThrottle, Reservation};
+pub use throttle::{BackgroundShare, BackgroundThrottle, Reservation, Urgency};
 pub use token_bucket::TokenBucket;
 
 /// Times are in nanoseconds, because `Duration` arithmetic is too slow for the request path.

@@ -44,7 +44,7 @@ const LIGHT: Load = Load { core: 0, depth: 4, blocks: 1 };
 const DEEP: Load = Load { depth: 1023, ..LIGHT };
 
 fn lane() -> Scope {
-    Scope::Lane { device: Arc::default() }
+    Scope::Lane { device: Arc::default(), throttle: Arc::default() }
 }
 
 fn volume() -> Scope {
@@ -139,60 +139,4 @@ fn busy_cores_share_the_rate_and_one_burst() {
             assert_eq!((starts[50], starts[450]), (now, now + Duration::from_secs(4)));
         }
     }
-}
-
-/// Runs one host request per millisecond for 40 s beside `tasks` that copy 128 KiB at a time. Returns the hosts' p99
-/// latency and the background rate in MiB/s.
-fn run_background(model: (usize, u64), tasks: u64) -> (f64, f64) {
-    #[derive(PartialEq, Eq, PartialOrd, Ord)]
-    enum Step {
-        Arrive,
-        Complete(Instant),
-        Reserve,
-        Copy,
-        Copied,
-    }
-    let (throttle, mut device) = (BackgroundThrottle::default(), Device::new(model));
-    let mut events: BinaryHeap<_> =
-        (0..tasks).map(|_| Reverse((100 * MILLISECOND_NS, Step::Reserve))).collect();
-    events.extend((0..40_000).map(|ms| Reverse((ms * MILLISECOND_NS, Step::Arrive))));
-    let (mut latencies, mut copies) = (Vec::new(), 0.0);
-    while let Some(Reverse((now_ns, step))) = events.pop().filter(|event| event.0.0 < 40 * SECOND_NS) {
-        let now = Instant::from_ns(now_ns);
-        events.push(Reverse(match step {
-            Step::Arrive => (device.submit(1, now_ns).0, Step::Complete(now)),
-            Step::Complete(started) => {
-                throttle.record_host(started, now);
-                latencies.push(now.since(started));
-                continue;
-            }
-            Step::Reserve => match throttle.reserve(128 << 10, now) {
-                Reservation::Granted { delay_us } => (now_ns + u64::from(delay_us) * 1000, Step::Copy),
-                Reservation::Denied => (now_ns + 50 * MILLISECOND_NS, Step::Reserve),
-            },
-            Step::Copy => (device.submit(32, now_ns).0, Step::Copied),
-            Step::Copied => {
-                throttle.record_background(now);
-                copies += 1.0;
-                (now_ns, Step::Reserve)
-            }
-        }));
-    }
-    latencies.sort_unstable();
-    (latencies[latencies.len() * 99 / 100].as_secs_f64(), copies / 8.0 / 40.0)
-}
-
-#[test]
-fn background_io_uses_spare_capacity_without_raising_the_p99() {
-    // The device can copy 300 MiB/s.
-    let ((alone, _), (p99, rate)) = (run_background((4, 100), 0), run_background((4, 100), 16));
-    assert!(p99 <= 1.2 * alone && rate >= 75.0, "p99 {p99} s, {alone} s alone, {rate} MiB/s");
-}
-
-#[test]
-fn background_io_keeps_its_minimum_rate_and_is_not_delayed_on_an_idle_device() {
-    let (_, rate) = run_background((1, 100), 16);
-    assert!((3.9..4.5).contains(&rate), "{rate} MiB/s");
-    let throttle = BackgroundThrottle::default();
-    assert!((0..100).all(|_| throttle.reserve(1 << 20, Instant::from_ns(1)) == Reservation::IMMEDIATE));
 }

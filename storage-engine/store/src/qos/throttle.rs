@@ -1,93 +1,114 @@
-//! Paces all background I/O on one device, so that it does not raise the p99 latency of hosts (PROTOCOL Q3).
+//! Shares one device between hosts and background I/O (PROTOCOL Q3).
 //!
-//! While no host uses the device, nothing is delayed. Otherwise the throttle compares two latency histograms: the
-//! *recent* host requests, and a *baseline* of those that ran without background I/O. Background I/O pauses twice a
-//! second, so the baseline follows the workload. The rate falls if more recent requests than baseline requests are
-//! slow, and rises otherwise.
+//! Background I/O runs unrestricted while it has the device to itself. Otherwise it is paced at the rate that slows the
+//! device down by a set factor. That needs no model of the device, and covers both kinds of load:
+//!
+//! - Beside a light load, latency rises only as the device approaches saturation, so background I/O gets most of the
+//!   idle capacity.
+//! - Hosts that saturate the device keep a fixed number of requests outstanding. A slowdown of 4/3 therefore means that
+//!   background I/O has a quarter of the device, whether its limit is IOPS, bandwidth or CPU time.
+//!
+//! Time is divided into slots. Every few seconds, a *probe* runs at a very low rate and measures the *baseline*.
+//! After each other slot, the rate is scaled by the allowed slowdown divided by the measured one. To allow 1.3:
+//!
+//! ```text
+//! slot    MiB/s   host IOPS   slowdown   next rate
+//! probe   60      640k
+//! 1       1,000   460k        1.39       935
+//! 2       935     475k        1.35       900
+//! ```
+//!
+//! A change of workload can make the baseline wrong until the next probe. The rate therefore has a floor, which is a
+//! fraction of the bytes that hosts transfer.
 
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU32, AtomicU64};
+use std::sync::atomic::{AtomicU8, AtomicU64};
 use std::time::Duration;
 
 use ashlar_io::{Instant, World};
 
 use super::{MILLISECOND_NS, SECOND_NS};
 
-/// Lowest rate in bytes per second, which guarantees that redundancy is eventually restored.
-const RATE_MIN: u64 = 4 << 20;
+/// Lowest rate in bytes per second.
+const RATE_MIN: f64 = (4 << 20) as f64;
 
-/// Hosts use the device if a request follows another within this time.
-const HOST_GAP_MAX_NS: u64 = 50 * MILLISECOND_NS;
-/// How long the device then counts as busy.
-const BUSY_NS: u64 = 250 * MILLISECOND_NS;
-/// Interval at which host activity is written to the shared state.
-const HOST_UPDATE_NS: u64 = 10 * MILLISECOND_NS;
+/// Long enough to average out a device that serves requests in bursts, as cloud disks and cgroups do.
+const SLOT_NS: u64 = 200 * MILLISECOND_NS;
 
-/// Background I/O pauses at the end of each cycle.
-const CYCLE_NS: u64 = 500 * MILLISECOND_NS;
-const PAUSE_NS: u64 = 60 * MILLISECOND_NS;
-/// Time after background I/O until its effect on hosts has ended.
-const SETTLE_NS: u64 = 5 * MILLISECOND_NS;
+/// Probes end at multiples of this, so that those of a node's devices coincide. A volume is spread over all of them.
+const CYCLE_NS: u64 = 16 * SLOT_NS;
 
-/// Interval between rate adjustments, and how far ahead time is reserved at the current rate.
-const ADJUST_NS: u64 = 100 * MILLISECOND_NS;
-/// Latencies are recorded until this long after the last reservation.
-const RECORD_NS: u64 = 2 * SECOND_NS;
+/// The queues drain during the first slot of a probe, and fill during the slot after it. Neither is evaluated.
+const PROBE_NS: u64 = 2 * SLOT_NS;
 
-/// Minimum number of requests in each histogram for an adjustment.
-const SAMPLES_MIN: u64 = 100;
-/// A baseline with more requests than this is halved once per cycle.
-const BASELINE_SAMPLES: u64 = 2000;
-/// The fraction of requests that background I/O may make slow. Well below the 1% that would move the p99.
-const SLOW_FRACTION_MAX: f64 = 0.0025;
-/// Factor by which the rate rises if no request was made slow. Small, because latency rises steeply at saturation.
-const GROWTH: f64 = 1.1;
-/// Beyond this multiple of [`SLOW_FRACTION_MAX`], the rate is halved and held until the average has recovered.
-const OVERLOAD: f64 = 4.0;
-const HOLD_MAX_NS: u64 = 10 * SECOND_NS;
+/// The rate during a probe, as a fraction of the rate before it.
+const PROBE_FRACTION: f64 = 1.0 / 16.0;
 
-/// A histogram has 16 buckets per power of two, each 3–6% wide, from 1 µs to 16 s.
-const SUB_BUCKET_BITS: u32 = 4;
-const BUCKETS: usize = 21 << SUB_BUCKET_BITS;
+/// Limits of the factor by which one slot changes the rate.
+const STEP_RANGE: (f64, f64) = (0.75, 1.5);
 
-#[derive(Debug)]
-struct Histogram([AtomicU32; BUCKETS]);
+/// How long a host or an [`Urgency`] counts as a user of the device after its last request.
+const ACTIVE_NS: u64 = SECOND_NS;
 
-impl Default for Histogram {
-    fn default() -> Self {
-        Self([const { AtomicU32::new(0) }; BUCKETS])
-    }
+/// After this long without paced I/O, the rate and the baseline are measured anew.
+const STALE_NS: u64 = 5 * SECOND_NS;
+
+/// How far ahead time can be reserved.
+const HORIZON_NS: u64 = 100 * MILLISECOND_NS;
+
+/// A caller that is scheduled this late loses no time.
+const SLACK_NS: u64 = MILLISECOND_NS;
+
+/// While more urgent work is waiting, other work is paced at the rate divided by this.
+const YIELD_DIVISOR: u64 = 8;
+
+/// Mean number of outstanding host requests from which hosts count as limited by the device.
+const DEEP_QUEUE: f64 = 16.0;
+
+/// Below this multiple of the baseline, the latency of a deep queue counts as unchanged.
+const CONSTANT_LATENCY: f64 = 1.1;
+
+/// Mean number of background requests in flight from which hosts must keep the device's queue short.
+const DEVICE_BOUND: f64 = 0.5;
+
+/// How a device is divided between hosts and background I/O.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum BackgroundShare {
+    /// About a quarter of a saturated device.
+    #[default]
+    Balanced,
+    /// About a tenth.
+    Low,
+    /// About 60%.
+    High,
 }
 
-impl Histogram {
-    fn record(&self, latency_ns: u64) {
-        let micros = latency_ns / 1000;
-        let shift = micros.max(1).ilog2().saturating_sub(SUB_BUCKET_BITS);
-        let bucket = (shift << SUB_BUCKET_BITS) as usize + (micros >> shift) as usize;
-        self.0[bucket.min(BUCKETS - 1)].fetch_add(1, Relaxed);
-    }
+/// The parameters of a [`BackgroundShare`].
+struct Allowance {
+    /// The slowdown beside hosts with deep queues.
+    saturated: f64,
+    /// The slowdown beside hosts that rarely have a request outstanding.
+    light: f64,
+    /// The lowest rate, as a fraction of the hosts' bytes per second.
+    floor: f64,
+}
 
-    /// Returns the number of requests in `bucket` and above.
-    fn count_from(&self, bucket: usize) -> u64 {
-        self.0.iter().skip(bucket).map(|count| u64::from(count.load(Relaxed))).sum()
-    }
+/// Indexed by [`BackgroundShare`].
+const ALLOWANCES: [Allowance; 3] = [
+    Allowance { saturated: 1.33, light: 2.0, floor: 1.0 / 8.0 },
+    Allowance { saturated: 1.12, light: 1.2, floor: 1.0 / 32.0 },
+    Allowance { saturated: 3.0, light: 4.0, floor: 1.0 / 2.0 },
+];
 
-    fn fraction_from(&self, bucket: usize) -> f64 {
-        self.count_from(bucket) as f64 / self.count_from(0).max(1) as f64
-    }
-
-    fn p99_bucket(&self) -> usize {
-        let (tail, mut seen) = (self.count_from(0) / 100, 0);
-        let reaches_tail = |count: &AtomicU32| {
-            seen += u64::from(count.load(Relaxed));
-            seen > tail
-        };
-        self.0.iter().rposition(reaches_tail).unwrap_or(0)
-    }
-
-    fn update(&self, change: impl Fn(u32) -> u32) {
-        self.0.iter().for_each(|count| count.store(change(count.load(Relaxed)), Relaxed));
-    }
+/// The purpose of background I/O, most urgent first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Urgency {
+    /// A resync or rebuild of a segment that has only one in-sync replica.
+    LastReplica,
+    /// Any other resync or rebuild.
+    Resync,
+    /// Scrub, verification, reclamation, flattening and shard moves.
+    Maintenance,
 }
 
 /// The response to a request for background I/O.
@@ -112,129 +133,246 @@ impl Reservation {
             Self::IMMEDIATE => world.yield_now().await,
             Self::Granted { delay_us } => world.sleep(Duration::from_micros(delay_us.into())).await,
             // Random, so that no caller loses every time.
-            Self::Denied => world.sleep(Duration::from_nanos(world.random() % (2 * ADJUST_NS))).await,
+            Self::Denied => world.sleep(Duration::from_nanos(world.random() % (2 * HORIZON_NS))).await,
         }
         self != Self::Denied
     }
 }
 
+/// Totals of completed requests.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Traffic {
+    pub(super) requests: u64,
+    pub(super) bytes: u64,
+    pub(super) latency_ns: u64,
+}
+
+impl Traffic {
+    /// Returns the mean latency, or NaN without requests. `f64::max` and `f64::min` ignore that.
+    fn mean_ns(self) -> f64 {
+        self.latency_ns as f64 / self.requests as f64
+    }
+}
+
+#[derive(Debug, Default)]
+struct SharedTraffic([AtomicU64; 3]);
+
+impl SharedTraffic {
+    fn add(&self, Traffic { requests, bytes, latency_ns }: Traffic) {
+        for (total, value) in self.0.iter().zip([requests, bytes, latency_ns]) {
+            total.fetch_add(value, Relaxed);
+        }
+    }
+
+    fn take(&self) -> Traffic {
+        let [requests, bytes, latency_ns] = self.0.each_ref().map(|total| total.swap(0, Relaxed));
+        Traffic { requests, bytes, latency_ns }
+    }
+}
+
+/// A measured value, which is NaN while it is unknown.
+#[derive(Debug)]
+struct Estimate(AtomicU64);
+
+impl Default for Estimate {
+    fn default() -> Self {
+        Self(f64::NAN.to_bits().into())
+    }
+}
+
+impl Estimate {
+    fn get(&self) -> f64 {
+        f64::from_bits(self.0.load(Relaxed))
+    }
+
+    fn set(&self, value: f64) {
+        self.0.store(value.to_bits(), Relaxed);
+    }
+
+    /// Averages `sample` with the estimate, unless they are too far apart to be of the same workload.
+    fn update(&self, sample: f64) {
+        let is_similar = (0.5..2.0).contains(&(sample / self.get()));
+        self.set(if is_similar { self.get().midpoint(sample) } else { sample });
+    }
+}
+
+/// What the probes have measured.
+#[derive(Debug, Default)]
+struct Baseline {
+    host_iops: Estimate,
+    host_latency_ns: Estimate,
+    background_latency_ns: Estimate,
+}
+
+/// The reservations of one [`Urgency`].
+#[derive(Debug, Default)]
+struct Class {
+    active_until_ns: AtomicU64,
+    /// Less urgent work yields until this time.
+    waiting_until_ns: AtomicU64,
+    /// End of the last reservation that was made while yielding.
+    reserved_until_ns: AtomicU64,
+}
+
 /// See the module documentation. All lanes of a device share one throttle.
 #[derive(Debug, Default)]
 pub struct BackgroundThrottle {
-    last_host_ns: AtomicU64,
-    busy_until_ns: AtomicU64,
-    record_until_ns: AtomicU64,
-    last_background_ns: AtomicU64,
-    /// Bytes per second while the device is busy.
-    rate: AtomicU64,
-    /// End of the last reservation, on a clock that skips the pauses.
+    share: AtomicU8,
+    hosts_active_until_ns: AtomicU64,
+    short_queue_until_ns: AtomicU64,
+    hosts: SharedTraffic,
+    /// Its bytes are those that were granted.
+    background: SharedTraffic,
+    baseline: Baseline,
+    /// Bytes per second. Unknown, and so unlimited, in the first slot.
+    rate: Estimate,
+    probe_rate: Estimate,
+    slot_start_ns: AtomicU64,
+    slot_end_ns: AtomicU64,
+    /// End of the running or next probe.
+    probe_end_ns: AtomicU64,
     reserved_until_ns: AtomicU64,
-    /// Bytes granted since the last adjustment.
-    granted_bytes: AtomicU64,
-    adjusted_ns: AtomicU64,
-    held_until_ns: AtomicU64,
-    recent: Histogram,
-    baseline: Histogram,
+    /// Indexed by [`Urgency`].
+    classes: [Class; 3],
 }
 
 impl BackgroundThrottle {
-    /// Records a completed host request.
-    #[inline]
-    pub fn record_host(&self, started: Instant, now: Instant) {
-        let now_ns = now.as_ns();
-        if now_ns >= self.last_host_ns.load(Relaxed) + HOST_UPDATE_NS
-            || now_ns < self.record_until_ns.load(Relaxed)
-        {
-            self.record(started.as_ns(), now_ns);
-        }
+    /// Changes the share. It takes effect within a few seconds.
+    pub fn set_share(&self, share: BackgroundShare) {
+        self.share.store(share as u8, Relaxed);
     }
 
-    fn record(&self, started_ns: u64, now_ns: u64) {
-        let last_host_ns = self.last_host_ns.load(Relaxed);
-        if now_ns >= last_host_ns + HOST_UPDATE_NS {
-            self.last_host_ns.store(now_ns, Relaxed);
-            if started_ns < last_host_ns + HOST_GAP_MAX_NS {
-                self.busy_until_ns.store(now_ns + BUSY_NS, Relaxed);
-            }
-        }
-        if now_ns < self.record_until_ns.load(Relaxed) {
-            self.recent.record(now_ns.saturating_sub(started_ns));
-            if started_ns > self.last_background_ns.load(Relaxed) + SETTLE_NS {
-                self.baseline.record(now_ns.saturating_sub(started_ns));
-            }
-        }
+    /// Records the host requests that a lane has completed since its last call. Their latency includes its queue.
+    pub(super) fn record_hosts(&self, traffic: Traffic, now_ns: u64) {
+        self.hosts.add(traffic);
+        self.hosts_active_until_ns.store(now_ns + ACTIVE_NS, Relaxed);
     }
 
-    /// Records that background I/O has just started or ended, which excludes concurrent requests from the baseline.
-    pub fn record_background(&self, now: Instant) {
-        self.last_background_ns.fetch_max(now.as_ns(), Relaxed);
+    /// Returns whether background I/O is waiting for the device. It would get little of one whose queue hosts fill.
+    pub(super) fn needs_short_queue(&self, now_ns: u64) -> bool {
+        now_ns < self.short_queue_until_ns.load(Relaxed)
+    }
+
+    /// Records a background request that has completed.
+    pub fn record_background(&self, latency: Duration) {
+        self.background.add(Traffic { requests: 1, bytes: 0, latency_ns: latency.as_nanos() as u64 });
     }
 
     /// Waits until the device has time for `bytes` of background I/O. The caller must hold no lock that hosts need.
-    pub async fn acquire(&self, world: &impl World, bytes: u32) {
-        while !self.reserve(bytes, world.now()).wait(world).await {}
+    pub async fn acquire(&self, world: &impl World, bytes: u32, urgency: Urgency) {
+        while !self.reserve(bytes, urgency, world.now()).wait(world).await {}
     }
 
     /// Requests time for `bytes` of background I/O.
-    pub fn reserve(&self, bytes: u32, now: Instant) -> Reservation {
-        const RUN_NS: u64 = CYCLE_NS - PAUSE_NS;
-        let now_ns = now.as_ns();
-        if now_ns >= self.busy_until_ns.load(Relaxed) {
+    pub fn reserve(&self, bytes: u32, urgency: Urgency, now: Instant) -> Reservation {
+        let (now_ns, class) = (now.as_ns(), &self.classes[urgency as usize]);
+        let is_ahead = |time_ns: &AtomicU64| now_ns < time_ns.load(Relaxed);
+        class.active_until_ns.store(now_ns + ACTIVE_NS, Relaxed);
+        let active_classes = self.classes.iter().filter(|class| is_ahead(&class.active_until_ns)).count();
+        if active_classes == 1 && !is_ahead(&self.hosts_active_until_ns) {
             return Reservation::IMMEDIATE;
         }
-        if self.record_until_ns.swap(now_ns + RECORD_NS, Relaxed) < now_ns {
-            // The last measurements are of another workload.
-            self.recent.update(|_| 0);
-            self.baseline.update(|_| 0);
-            self.rate.store(RATE_MIN, Relaxed);
-        }
-        self.adjust(now_ns);
-        let duration_ns =
-            u64::from(bytes) * (SECOND_NS / CYCLE_NS * RUN_NS) / self.rate.load(Relaxed).max(RATE_MIN);
-        let earliest_ns = now_ns / CYCLE_NS * RUN_NS + (now_ns % CYCLE_NS).min(RUN_NS);
-        let extend =
-            |end_ns: u64| (end_ns <= earliest_ns + ADJUST_NS).then(|| end_ns.max(earliest_ns) + duration_ns);
-        let Ok(end_ns) = self.reserved_until_ns.fetch_update(Relaxed, Relaxed, extend) else {
-            return Reservation::Denied;
+        self.advance(now_ns);
+        let yields = self.classes[..urgency as usize].iter().any(|class| is_ahead(&class.waiting_until_ns));
+        let start_ns = if yields {
+            self.reserve_on(&class.reserved_until_ns, u64::from(bytes) * YIELD_DIVISOR, now_ns)
+                .inspect(|_| _ = self.reserve_on(&self.reserved_until_ns, bytes.into(), now_ns))
+        } else {
+            self.reserve_on(&self.reserved_until_ns, bytes.into(), now_ns)
         };
-        self.granted_bytes.fetch_add(bytes.into(), Relaxed);
-        let slot_ns = end_ns.max(earliest_ns);
-        let start_ns = slot_ns / RUN_NS * CYCLE_NS + slot_ns % RUN_NS;
+        if start_ns != Some(now_ns) {
+            let waiting_until_ns = start_ns.unwrap_or(now_ns + HORIZON_NS) + SLACK_NS;
+            class.waiting_until_ns.fetch_max(waiting_until_ns, Relaxed);
+        }
+        let Some(start_ns) = start_ns else { return Reservation::Denied };
+        self.background.add(Traffic { bytes: bytes.into(), ..Traffic::default() });
         Reservation::Granted { delay_us: ((start_ns - now_ns) / 1000) as u32 }
     }
 
-    fn adjust(&self, now_ns: u64) {
-        let adjusted_ns = self.adjusted_ns.load(Relaxed);
-        if now_ns < adjusted_ns + ADJUST_NS
-            || self.recent.count_from(0).min(self.baseline.count_from(0)) < SAMPLES_MIN
-            || self.adjusted_ns.compare_exchange(adjusted_ns, now_ns, Relaxed, Relaxed).is_err()
-        {
+    /// Extends a schedule by the time for `bytes`, and returns the start of that time.
+    fn reserve_on(&self, reserved_until_ns: &AtomicU64, bytes: u64, now_ns: u64) -> Option<u64> {
+        let extend = |end_ns: u64| {
+            let start_ns = end_ns.max(now_ns.saturating_sub(SLACK_NS));
+            let rate = if self.is_probe(start_ns) { &self.probe_rate } else { &self.rate };
+            // An unknown rate converts to no time.
+            let duration_ns = (bytes as f64 * SECOND_NS as f64 / rate.get()) as u64;
+            (start_ns <= now_ns + HORIZON_NS).then_some(start_ns + duration_ns)
+        };
+        reserved_until_ns.fetch_update(Relaxed, Relaxed, extend).ok().map(|end_ns| end_ns.max(now_ns))
+    }
+
+    fn is_probe(&self, time_ns: u64) -> bool {
+        let end_ns = self.probe_end_ns.load(Relaxed);
+        (end_ns.saturating_sub(PROBE_NS)..end_ns).contains(&time_ns)
+    }
+
+    /// Evaluates the current slot if it has ended.
+    fn advance(&self, now_ns: u64) {
+        let next_end_ns = (now_ns + SLOT_NS / 2).next_multiple_of(SLOT_NS);
+        let next = |end_ns| (now_ns >= end_ns).then_some(next_end_ns);
+        let Ok(end_ns) = self.slot_end_ns.fetch_update(Relaxed, Relaxed, next) else { return };
+        let elapsed_ns = now_ns.saturating_sub(self.slot_start_ns.swap(now_ns, Relaxed)).max(1);
+        let (hosts, background) = (self.hosts.take(), self.background.take());
+        let per_second = |count: u64| count as f64 * SECOND_NS as f64 / elapsed_ns as f64;
+        if end_ns == 0 || elapsed_ns > STALE_NS {
+            self.rate.set(f64::NAN);
+            return self.probe_end_ns.store(0, Relaxed);
+        }
+        if background.latency_ns as f64 >= DEVICE_BOUND * elapsed_ns as f64 {
+            self.short_queue_until_ns.store(now_ns + 2 * CYCLE_NS, Relaxed);
+        }
+        let (used, probe_end_ns) = (per_second(background.bytes), self.probe_end_ns.load(Relaxed));
+        if end_ns == probe_end_ns {
+            self.baseline.host_iops.update(per_second(hosts.requests));
+            self.baseline.host_latency_ns.update(hosts.mean_ns());
+            self.baseline.background_latency_ns.update(background.mean_ns());
+        }
+        if self.is_probe(end_ns - 1) {
             return;
         }
-        // A request is slow if it exceeds the baseline's p99 by more than a whole bucket.
-        let slow = self.baseline.p99_bucket() + 2;
-        let excess =
-            (self.recent.fraction_from(slow) - self.baseline.fraction_from(slow)) / SLOW_FRACTION_MAX;
-        // Take smaller steps if there are too few requests for even one to be allowed to be slow.
-        let weight = (self.recent.count_from(0) as f64 * SLOW_FRACTION_MAX).min(1.0);
-        let factor = if weight * excess > OVERLOAD {
-            let hold_ns = ((excess - OVERLOAD) * ADJUST_NS as f64) as u64;
-            self.held_until_ns.store(now_ns + hold_ns.min(HOLD_MAX_NS), Relaxed);
-            0.5
-        } else if now_ns < self.held_until_ns.load(Relaxed) {
-            1.0
+        self.probe_rate.set((used * PROBE_FRACTION).max(RATE_MIN));
+        let depth = hosts.latency_ns as f64 / elapsed_ns as f64;
+        if self.rate.get().is_nan() {
+            self.rate.set((used * STEP_RANGE.0).max(RATE_MIN));
+            self.probe_end_ns.store(next_end_ns - SLOT_NS + PROBE_NS, Relaxed);
+        } else if probe_end_ns < end_ns {
+            // Beside a light load, nothing else uses the time that a probe leaves.
+            let delay_ns = CYCLE_NS / 2 + if depth < DEEP_QUEUE { CYCLE_NS } else { 0 };
+            self.probe_end_ns.store((now_ns + delay_ns).next_multiple_of(CYCLE_NS), Relaxed);
         } else {
-            GROWTH.powf(weight - (weight * excess).max(-1.0))
-        };
-        let rate = self.rate.load(Relaxed) as f64 * factor;
-        // A rate that was not used has not been shown to be harmless.
-        let used =
-            self.granted_bytes.swap(0, Relaxed) as f64 * SECOND_NS as f64 / (now_ns - adjusted_ns) as f64;
-        self.rate.store((rate.min(3.0 * used) as u64).max(RATE_MIN), Relaxed);
-        self.recent.update(|_| 0);
-        if now_ns / CYCLE_NS != adjusted_ns / CYCLE_NS && self.baseline.count_from(0) > BASELINE_SAMPLES {
-            // Alternate the rounding, so that the sparse buckets of the tail neither vanish early nor stay forever.
-            self.baseline.update(|count| (count + (now_ns / CYCLE_NS % 2) as u32) / 2);
+            let allowance = &ALLOWANCES[usize::from(self.share.load(Relaxed))];
+            let allowed = allowance.saturated + (allowance.light - allowance.saturated) / (1.0 + depth);
+            let slowdown = self.slowdown((hosts, per_second(hosts.requests), depth), background);
+            // Without a deep queue, latency rises abruptly at saturation, and full steps would oscillate.
+            let factor = if depth < DEEP_QUEUE { (allowed / slowdown).sqrt() } else { allowed / slowdown };
+            let rate = scale(self.rate.get(), used, factor);
+            self.rate.set(rate.max(allowance.floor * per_second(hosts.bytes)).max(RATE_MIN));
         }
+    }
+
+    /// Returns how much slower than in the probes the device has been. `depth` is the mean number of host requests that
+    /// were outstanding.
+    fn slowdown(&self, (hosts, iops, depth): (Traffic, f64, f64), background: Traffic) -> f64 {
+        let by_throughput = self.baseline.host_iops.get() / iops;
+        let by_latency = (hosts.mean_ns() / self.baseline.host_latency_ns.get()).max(1.0);
+        let of_hosts = if depth < DEEP_QUEUE {
+            // A change of only one of them is a change of the workload.
+            by_latency.min(by_throughput)
+        } else if by_latency < CONSTANT_LATENCY {
+            // Fair queues may be holding requests back to keep the latency constant.
+            by_throughput
+        } else {
+            by_latency
+        };
+        (background.mean_ns() / self.baseline.background_latency_ns.get()).max(of_hosts).max(1.0)
+    }
+}
+
+/// Returns the next rate, given the part of `rate` that was `used`.
+fn scale(rate: f64, used: f64, factor: f64) -> f64 {
+    match factor.clamp(STEP_RANGE.0, STEP_RANGE.1) {
+        factor if factor < 1.0 => rate.min(used) * factor,
+        // A rate that was not used has not been shown to be harmless.
+        factor => (rate * factor).min(2.0 * used).max(rate),
     }
 }

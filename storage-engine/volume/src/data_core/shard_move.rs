@@ -10,6 +10,7 @@ use ashlar_io::{Bug, World};
 use ashlar_replication::{LocalPeer, ReplicaId};
 use ashlar_store::ShardId;
 use ashlar_store::lane::{BadSectors, ExportProgress, Lane, LaneError, ShardStage, TransferError};
+use ashlar_store::qos::Urgency;
 use futures_util::future::{Either, join_all, select};
 use uuid::Uuid;
 
@@ -112,11 +113,23 @@ impl<C: CorePlatform> DataCore<C> {
     /// Copies one batch. Returns its size in bytes and the progress afterwards.
     pub(crate) async fn copy_batch(&self, plan: ShardMove) -> Result<(u64, ExportProgress), TransferError> {
         let ShardMove { shard, from, to, bad_sectors, .. } = plan;
-        let batch =
-            self.on_lane(from, move |_, lane| async move { lane.export(shard, bad_sectors).await }).await?;
+        let export = self.on_lane(from, move |core, lane| async move {
+            core.measure_background(&lane, lane.export(shard, bad_sectors)).await
+        });
+        let batch = export.await?;
         let bytes = batch.bytes();
-        self.on_lane(to, move |_, lane| async move { lane.import(shard, &batch).await }).await?;
+        let import = self.on_lane(to, move |core, lane| async move {
+            core.measure_background(&lane, lane.import(shard, &batch)).await
+        });
+        import.await?;
         Ok((bytes, self.source_lane(plan)?.export_progress(shard)?))
+    }
+
+    /// Reports the latency of `io` to the device's throttle.
+    async fn measure_background<T>(&self, lane: &Lane<C::World>, io: impl Future<Output = T>) -> T {
+        let (started, result) = (self.world().now(), io.await);
+        lane.throttle().record_background(self.world().now().since(started));
+        result
     }
 
     /// Charges a batch to the background throttles of both devices, and waits until they allow the next.
@@ -124,8 +137,7 @@ impl<C: CorePlatform> DataCore<C> {
         let pace = |(core, id): LaneAddress| {
             self.call(core, move |core| async move {
                 let Some(lane) = core.lanes.borrow().get(&id).cloned() else { return };
-                lane.throttle().record_background(core.world().now());
-                lane.throttle().acquire(core.world(), bytes as u32).await;
+                lane.throttle().acquire(core.world(), bytes as u32, Urgency::Maintenance).await;
             })
         };
         join_all([plan.from, plan.to].map(pace)).await;

@@ -197,7 +197,7 @@ pub(super) async fn io_limits(h: &Harness) {
     expect(&loads, 100.0).await;
 }
 
-/// An idle volume is rebuilt on the drives of a busy one.
+/// An idle volume is rebuilt on the drives of a busy one. Its 120 MiB take about 2 s on idle drives.
 pub(super) async fn rebuild_beside_busy_volume(h: &Harness) {
     // The reader does not follow a switchover.
     let update = RebalanceUpdate { is_paused: Some(true), ..RebalanceUpdate::default() };
@@ -205,21 +205,22 @@ pub(super) async fn rebuild_beside_busy_volume(h: &Harness) {
     h.ensure(is_paused, "failed to pause rebalancing").await;
     let busy = h.volume_id();
     fill(h, busy).await;
-    let volume = create_volume(h, 1, 16).await;
-    let reader = start(h, busy, Load { depth: 2, ..READER });
+    let volume = create_volume(h, 1, 32).await;
+    let reader = start(h, busy, Load { depth: 1, ..READER });
     h.sleep_ms(1000).await;
-    let (alone, started) = (percentile(&reader, 99), h.cluster.world.now());
+    let alone = percentile(&reader, 50);
     let update = VolumeUpdate { replica_count: Some(2), ..VolumeUpdate::default() };
     h.execute(Request::UpdateVolume { volume, update }).await;
     let segment = || h.cluster.state().volumes[&volume].segments[0].clone();
     h.wait("the new replica", || segment().replicas.len() == 2).await;
     reader.take();
+    let started = h.cluster.world.now();
     h.wait("the rebuild", || segment().replicas.values().all(|replica| replica.in_sync.is_some())).await;
-    let (during, elapsed) = (percentile(&reader, 99), h.cluster.world.now().since(started));
+    let (during, elapsed) = (percentile(&reader, 50), h.cluster.world.now().since(started));
     check(
         h,
-        during <= alone.mul_f64(1.2),
-        format!("p99 {alone:?} alone, {during:?} in a {elapsed:?} rebuild (Q3)"),
+        during <= 2 * alone && elapsed <= Duration::from_secs(6),
+        format!("median {alone:?} alone, {during:?} in a {elapsed:?} rebuild (Q3)"),
     )
     .await;
 }

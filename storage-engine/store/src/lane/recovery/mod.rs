@@ -141,7 +141,10 @@ impl<W: World> Lane<W> {
         let Replay { tables, cache, window, tails, released, lost_headers, damage, .. } = replay;
         let stage_writes = config.non_atomic_writes || disk.geometry().tearing == Tearing::Torn;
         let mut inner = Inner {
-            queue: FairQueue::new(Scope::Lane { device: Arc::clone(&slabs.contention) }),
+            queue: FairQueue::new(Scope::Lane {
+                device: Arc::clone(&slabs.contention),
+                throttle: Arc::clone(&slabs.throttle),
+            }),
             world: world.clone(),
             disk,
             site,
