@@ -1,12 +1,13 @@
-//! Derives the engine's policy for shard moves from the cluster state (PROTOCOL V5–V7).
+//! Derives the engine's policy for shard moves and other background I/O from the cluster state (PROTOCOL V5–V7, Q3).
 
 use std::collections::BTreeSet;
 
 use ashlar_control::command::IntegrityChange;
 use ashlar_control::ids::{PoolId, VolumeId};
-use ashlar_control::state::{Access, EXTENT_BYTES, FlattenStage, State, Volume};
+use ashlar_control::state::{Access, BackgroundPriority, EXTENT_BYTES, FlattenStage, State, Volume};
 use ashlar_control::{Command, FeatureLevel};
 use ashlar_store::SegmentId;
+use ashlar_store::qos::BackgroundShare;
 use ashlar_volume::{HeadSpace, LayeredSpace, MovePolicy};
 use uuid::Uuid;
 
@@ -55,6 +56,12 @@ impl<E: Environment> Agent<E> {
         if !self.is_registered(&state) {
             return Ok(());
         }
+        let share = match state.background_priority {
+            BackgroundPriority::Hosts => BackgroundShare::Low,
+            BackgroundPriority::Balanced => BackgroundShare::Balanced,
+            BackgroundPriority::Recovery => BackgroundShare::High,
+        };
+        self.engine.set_background_share(share).await?;
         let (mut policy, excluded) = (MovePolicy::default(), self.excluded_devices(&state)?);
         for (id, device) in state.devices.iter().filter(|(id, _)| self.engine.is_attached(id.0)) {
             match &device.draining {

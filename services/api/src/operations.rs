@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use ashlar_control::health::Kind;
 use ashlar_control::reconcile::copy_estimate::{CopyProgress, Resyncs};
-use ashlar_control::state;
+use ashlar_control::{Command, state};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::operation_service_server::OperationService;
 use ashlar_proto::v1::{
-    GetOperationRequest, GetOperationResponse, GetRebalanceSettingsRequest, GetRebalanceSettingsResponse,
-    ListOperationsRequest, ListOperationsResponse, Operation, OperationType, RequestedScrubState, ScrubStage,
-    UpdateRebalanceSettingsRequest, UpdateRebalanceSettingsResponse, Volume, WatchOperationsRequest,
-    WatchOperationsResponse,
+    BackgroundPriority, GetBackgroundPriorityRequest, GetBackgroundPriorityResponse, GetOperationRequest,
+    GetOperationResponse, GetRebalanceSettingsRequest, GetRebalanceSettingsResponse, ListOperationsRequest,
+    ListOperationsResponse, Operation, OperationType, RequestedScrubState, ScrubStage,
+    SetBackgroundPriorityRequest, SetBackgroundPriorityResponse, UpdateRebalanceSettingsRequest,
+    UpdateRebalanceSettingsResponse, Volume, WatchOperationsRequest, WatchOperationsResponse,
 };
 use ashlar_workflows::lookup::{page_size, resource_id};
 use tokio::sync::mpsc;
@@ -273,6 +274,36 @@ impl OperationService for Api {
         Ok(Response::new(UpdateRebalanceSettingsResponse {
             settings: Some(self.rebalance_settings().await?),
         }))
+    }
+
+    async fn get_background_priority(
+        &self,
+        _: Request<GetBackgroundPriorityRequest>,
+    ) -> Result<Response<GetBackgroundPriorityResponse>, Status> {
+        let priority = match self.plane.read(|state| state.background_priority).await? {
+            state::BackgroundPriority::Hosts => BackgroundPriority::Hosts,
+            state::BackgroundPriority::Balanced => BackgroundPriority::Balanced,
+            state::BackgroundPriority::Recovery => BackgroundPriority::Recovery,
+        };
+        Ok(Response::new(GetBackgroundPriorityResponse { priority: priority.into() }))
+    }
+
+    async fn set_background_priority(
+        &self,
+        request: Request<SetBackgroundPriorityRequest>,
+    ) -> Result<Response<SetBackgroundPriorityResponse>, Status> {
+        let priority = match request.get_ref().priority() {
+            BackgroundPriority::Hosts => state::BackgroundPriority::Hosts,
+            BackgroundPriority::Balanced => state::BackgroundPriority::Balanced,
+            BackgroundPriority::Recovery => state::BackgroundPriority::Recovery,
+            BackgroundPriority::Unspecified => {
+                return Err(
+                    Reason::InvalidField.status("invalid priority: expected hosts, balanced or recovery")
+                );
+            }
+        };
+        self.workflows().submit(Command::SetBackgroundPriority { priority }).await?;
+        Ok(Response::new(SetBackgroundPriorityResponse { priority: request.get_ref().priority }))
     }
 
     type WatchOperationsStream = ReceiverStream<Result<WatchOperationsResponse, Status>>;

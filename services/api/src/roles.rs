@@ -57,6 +57,8 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("OperationService/GetRebalanceSettings", &[Admin, Viewer]),
     ("OperationService/ListOperations", &[Admin, Viewer]),
     ("OperationService/UpdateRebalanceSettings", &[Admin]),
+    ("OperationService/GetBackgroundPriority", &[Admin, Viewer]),
+    ("OperationService/SetBackgroundPriority", &[Admin]),
     ("OperationService/WatchOperations", &[Admin, Viewer]),
     ("SnapshotService/CreateSnapshot", &[Admin, CsiController]),
     ("SnapshotService/DeleteSnapshot", &[Admin, CsiController]),

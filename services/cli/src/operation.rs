@@ -3,8 +3,11 @@
 use std::time::Duration;
 
 use ashlar_proto::v1::operation_service_client::OperationServiceClient;
-use ashlar_proto::v1::{GetOperationRequest, ListOperationsRequest, ListOperationsResponse, Operation};
-use clap::{Args, Subcommand};
+use ashlar_proto::v1::{
+    BackgroundPriority, GetBackgroundPriorityRequest, GetOperationRequest, ListOperationsRequest,
+    ListOperationsResponse, Operation, SetBackgroundPriorityRequest,
+};
+use clap::{Args, Subcommand, ValueEnum};
 
 use crate::api::ApiArgs;
 use crate::exit::Outcome;
@@ -28,6 +31,27 @@ pub(crate) enum OperationCommand {
     Show(ShowArgs),
     /// Show an operation's progress until it completes
     Watch(NamedArgs),
+    /// Show or change how busy devices are divided between hosts and rebuilds, moves and scrubs
+    Priority(PriorityArgs),
+}
+
+/// Options of `ashlar operation priority`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct PriorityArgs {
+    /// New priority for the whole cluster. Without it, the current one is shown
+    priority: Option<Priority>,
+    #[command(flatten)]
+    node: ApiArgs,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Priority {
+    /// Hosts keep about 90% of a saturated device
+    Hosts,
+    /// Hosts keep about 75% (the default)
+    Balanced,
+    /// Hosts keep about 40%
+    Recovery,
 }
 
 /// Options of `ashlar operation show`.
@@ -67,6 +91,41 @@ pub(crate) fn run(command: &OperationCommand, format: Format) -> Outcome {
             wait(&args.node, &action, "moving", |operation| operation.name == name)?;
             output::print_success(&format!("completed: {message}"))
         }
+        OperationCommand::Priority(PriorityArgs { priority: None, node }) => {
+            let response = node.call("getting the priority of background I/O", async |channel| {
+                OperationServiceClient::new(channel)
+                    .get_background_priority(GetBackgroundPriorityRequest {})
+                    .await
+            })?;
+            output::print(
+                &format.render(response.get_ref(), |it| format!("{}\n", priority_name(it.priority())))?,
+            )
+        }
+        OperationCommand::Priority(PriorityArgs { priority: Some(priority), node }) => {
+            set_priority(*priority, node)
+        }
+    }
+}
+
+fn set_priority(priority: Priority, node: &ApiArgs) -> Outcome {
+    let priority = match priority {
+        Priority::Hosts => BackgroundPriority::Hosts,
+        Priority::Balanced => BackgroundPriority::Balanced,
+        Priority::Recovery => BackgroundPriority::Recovery,
+    };
+    let request = SetBackgroundPriorityRequest { priority: priority.into() };
+    let response = node.call("setting the priority of background I/O", async |channel| {
+        OperationServiceClient::new(channel).set_background_priority(request).await
+    })?;
+    output::print_updated(response.get_ref(), &format!("priority set to {}", priority_name(priority)))
+}
+
+fn priority_name(priority: BackgroundPriority) -> &'static str {
+    match priority {
+        BackgroundPriority::Unspecified => "unknown",
+        BackgroundPriority::Hosts => "hosts",
+        BackgroundPriority::Balanced => "balanced",
+        BackgroundPriority::Recovery => "recovery",
     }
 }
 

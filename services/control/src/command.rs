@@ -16,9 +16,10 @@ use crate::ids::{
 };
 use crate::pki::PkiChange;
 use crate::state::{
-    BlockSize, CacheReport, CertificateAuthority, ConditionKey, Credential, FailureDomain, FailureKey, Fence,
-    Format, HostChange, Impairment, IoLimitsUpdate, Mechanism, PathPolicy, PathState, Primary,
-    PrimaryChangeCause, RebalanceUpdate, ReplicaMove, ReservationRecord, SchedulingState, VolumeRecord,
+    BackgroundPriority, BlockSize, CacheReport, CertificateAuthority, ConditionKey, Credential,
+    FailureDomain, FailureKey, Fence, Format, HostChange, Impairment, IoLimitsUpdate, Mechanism, PathPolicy,
+    PathState, Primary, PrimaryChangeCause, RebalanceUpdate, ReplicaMove, ReservationRecord, SchedulingState,
+    VolumeRecord,
 };
 
 pub use self::integrity::IntegrityChange;
@@ -212,6 +213,11 @@ pub enum Command {
         pool: PoolId,
         /// The limit as a percentage of the pool's capacity. 100 disables overcommit.
         percent: u32,
+    },
+    /// Sets how busy devices are divided between hosts and background I/O (PROTOCOL Q3).
+    SetBackgroundPriority {
+        /// The new setting.
+        priority: BackgroundPriority,
     },
     /// Pauses, resumes or configures rebalancing (CONTROL C22).
     UpdateRebalance {
@@ -659,6 +665,7 @@ impl Command {
             | Self::SetFailure { .. }
             | Self::RecordConditions { .. }
             | Self::SetFailureDomain { .. }
+            | Self::SetBackgroundPriority { .. }
             | Self::ClearTombstones { .. } => true,
             Self::ChangeHost { change, .. } => matches!(change, HostChange::Attach { .. }),
             Self::ChangeSnapshots { change } => change.is_idempotent(),

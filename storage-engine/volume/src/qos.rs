@@ -1,9 +1,9 @@
-//! The rate limits and scheduling state that a volume's gates share across cores (PROTOCOL Q1, Q2).
+//! Applies the rate limits and scheduling settings that cores share (PROTOCOL Q1–Q3).
 
 use std::sync::Arc;
 
 use ashlar_io::{Bug, World};
-use ashlar_store::qos::Scope;
+use ashlar_store::qos::{BackgroundShare, Scope};
 use uuid::Uuid;
 
 use crate::engine::Engine;
@@ -30,5 +30,13 @@ impl<P: Platform> Engine<P> {
             core.gate(volume).map(|gate| gate.configure_qos(scope, limiter))
         });
         configured.await.map(drop)
+    }
+
+    /// Sets the share of background I/O on the devices that are attached now.
+    ///
+    /// # Errors
+    /// Fails if the node is shutting down.
+    pub async fn set_background_share(&self, share: BackgroundShare) -> Result<(), CoreStopped> {
+        self.on_all_cores(move |core| async move { core.set_background_share(share) }).await.map(drop)
     }
 }

@@ -92,6 +92,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         }
         Command::ReportCache { pool, report } => nodes::report_cache(state, *pool, report)?,
         Command::SetOvercommit { pool, percent } => nodes::set_overcommit(state, *pool, *percent)?,
+        Command::SetBackgroundPriority { priority } => state.background_priority = *priority,
         Command::UpdateRebalance { update } => rebalance::update(state, update)?,
         Command::SetReplicaMoves { moves } => rebalance::set_moves(state, moves)?,
         Command::MovePool { pool, from, to, name } => pool_move::apply(state, *pool, (*from, *to), name)?,

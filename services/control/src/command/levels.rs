@@ -22,6 +22,7 @@ impl Command {
             Self::ChangeSnapshots { .. } => FeatureLevel::SNAPSHOTS,
             Self::ReportCache { .. } | Self::ChangeIntegrity { .. } => FeatureLevel::INTEGRITY,
             Self::AcceptDataLoss { failed_pools, .. } if !failed_pools.is_empty() => FeatureLevel::INTEGRITY,
+            Self::SetBackgroundPriority { .. } => FeatureLevel::RESYNC,
             Self::SetClass { .. }
             | Self::SetFailure { .. }
             | Self::RecordConditions { .. }

@@ -2,6 +2,7 @@
 
 mod admission;
 mod adoption;
+mod background;
 mod cache;
 mod condition;
 mod credential;
@@ -44,6 +45,7 @@ use crate::ids::{DeviceId, DiskId, MemberId, NodeId, PoolId, ReplicaId, SegmentI
 
 pub use admission::Admission;
 pub use adoption::{Adoption, Fence, ReportStatus, Revision, VolumeRecord};
+pub use background::BackgroundPriority;
 pub use cache::{CacheRecord, CacheReport, WaitStage};
 pub use condition::{ConditionKey, Object};
 pub use credential::{Credential, CredentialRole, Secret};
@@ -122,6 +124,8 @@ pub struct State {
     pub pools: Table<PoolId, Pool>,
     /// Devices of all pools.
     pub devices: Table<DeviceId, Device>,
+    /// How busy devices are divided between hosts and background I/O.
+    pub background_priority: BackgroundPriority,
     /// The rebalancing settings.
     pub rebalance: RebalanceSettings,
     /// The completed part of the current or last rebalance.
@@ -177,6 +181,7 @@ impl State {
             nodes: Table::default(),
             pools: Table::default(),
             devices: Table::default(),
+            background_priority: BackgroundPriority::default(),
             rebalance: RebalanceSettings::default(),
             rebalance_progress: RebalanceProgress::default(),
             replica_moves: Table::default(),

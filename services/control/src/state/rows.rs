@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{RebalanceProgress, RebalanceSettings, ReportStatus, Segment, State, Table};
+use super::{BackgroundPriority, RebalanceProgress, RebalanceSettings, ReportStatus, Segment, State, Table};
 use crate::feature_level::{FeatureLevel, UnsupportedFeatureLevel};
 use crate::ids::{MemberId, NodeId, SegmentId, VolumeId};
 
@@ -71,6 +71,8 @@ struct Header {
     revision: u64,
     now_ms: u64,
     last_member: MemberId,
+    #[serde(default, skip_serializing_if = "BackgroundPriority::is_default")]
+    background_priority: BackgroundPriority,
     rebalance: RebalanceSettings,
     rebalance_progress: RebalanceProgress,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -101,6 +103,7 @@ impl State {
             revision,
             now_ms,
             last_member,
+            background_priority: self.background_priority,
             rebalance: self.rebalance,
             rebalance_progress: self.rebalance_progress,
             node_reports,
@@ -217,6 +220,7 @@ impl State {
                     now_ms,
                     last_member,
                     node_reports,
+                    background_priority: header.background_priority,
                     rebalance: header.rebalance,
                     rebalance_progress: header.rebalance_progress,
                     ..state

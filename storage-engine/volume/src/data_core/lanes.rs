@@ -11,6 +11,7 @@ use ashlar_replication::{Layout, LocalPeer, MembershipError, PeerError, ReplicaI
 use ashlar_store::lane::{
     DamageReport, JournalPosition, Lane, LaneConfig, LaneLocation, Occupancy, OpenError, ShardStage, SlabMap,
 };
+use ashlar_store::qos::BackgroundShare;
 use ashlar_store::{SegmentId, ShardId};
 use futures_util::future::join_all;
 use uuid::Uuid;
@@ -109,6 +110,10 @@ impl<C: CorePlatform> DataCore<C> {
     /// Sets the devices on which no move will free space (PROTOCOL V6).
     pub(crate) fn set_exhausted(&self, devices: &BTreeSet<Uuid>) {
         self.lanes.borrow().iter().for_each(|((id, _), lane)| lane.set_expects_space(!devices.contains(id)));
+    }
+
+    pub(crate) fn set_background_share(&self, share: BackgroundShare) {
+        self.lanes.borrow().values().for_each(|lane| lane.throttle().set_share(share));
     }
 
     pub(crate) fn resize_caches(&self, pages: &BTreeMap<LaneId, usize>) {
