@@ -17,7 +17,7 @@ use crate::error::AgentError;
 use crate::failures::Task;
 use crate::isolation::is_blocked_by_peer;
 use crate::missing_devices::MissingStorage;
-use crate::report::merge_symptoms;
+use crate::report::{merge_resyncs, merge_symptoms};
 use crate::slow_pools::SlowPools;
 use crate::volume_reconciler;
 
@@ -75,6 +75,8 @@ pub(crate) async fn watch_cores<E: Environment>(agent: &Rc<Agent<E>>) {
         });
         let Ok(cores) = cores.await else { return };
         let Some(state) = agent.dispatched.borrow().clone() else { continue };
+        // The next periodic report carries it.
+        agent.report.borrow_mut().summary.resyncs = merge_resyncs(&state, &cores);
         for (id, task) in agent.volumes.borrow().iter() {
             // The cores were inspected too early for a volume that has been opened since.
             let epoch = open.volumes.get(id).and_then(|volume| volume.open_epoch);

@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use ashlar_control::State;
 use ashlar_control::ids::{DeviceId, PoolId, VolumeId};
-use ashlar_control::report::{DeviceReport, MoveReport, NodeReport, REPORT_INTERVAL, VolumeSymptoms};
+use ashlar_control::report::{
+    DeviceReport, MoveReport, NodeReport, REPORT_INTERVAL, ResyncReport, VolumeSymptoms,
+};
+use ashlar_control::state::Volume;
 use ashlar_replication::ReplicaId;
 use ashlar_volume::Platform;
 use ashlar_volume::data_core::Symptoms;
@@ -72,6 +75,24 @@ pub(crate) fn merge_symptoms(
         }
     }
     merged
+}
+
+/// Sums the resyncs of all cores, except in volumes that have all their replicas and are only being moved.
+pub(crate) fn merge_resyncs(state: &State, cores: &[BTreeMap<Uuid, Option<Box<Symptoms>>>]) -> ResyncReport {
+    let is_degraded = |volume: &Volume| {
+        volume.segments.iter().any(|segment| segment.in_sync().count() < volume.replica_count as usize)
+    };
+    let resyncs = cores.iter().flatten().filter_map(|(id, symptoms)| {
+        let replicas = &symptoms.as_ref()?.replicas;
+        let counts =
+            !replicas.resyncing.is_empty() && state.volumes.get(&VolumeId(*id)).is_some_and(is_degraded);
+        counts.then_some(ResyncReport {
+            remaining_bytes: replicas.resync_remaining_bytes,
+            bytes_per_s: replicas.resync_bytes_per_s,
+            age_s: replicas.resync_age.as_secs(),
+        })
+    });
+    resyncs.sum()
 }
 
 fn device_report(status: &DeviceStatus) -> Option<(DeviceId, DeviceReport)> {

@@ -45,6 +45,30 @@ pub struct NodeSummary {
     pub followers: BTreeMap<MemberId, FollowerStatus>,
     /// The attached and the missing devices.
     pub devices: BTreeMap<DeviceId, DeviceReport>,
+    /// The resyncs and rebuilds of the degraded volumes whose primary is this node.
+    pub resyncs: ResyncReport,
+}
+
+/// The combined progress of resyncs and rebuilds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ResyncReport {
+    /// Bytes that have yet to be compared or copied.
+    pub remaining_bytes: u64,
+    /// The sum of the average rates.
+    pub bytes_per_s: u64,
+    /// Seconds for which the oldest has been running.
+    pub age_s: u64,
+}
+
+impl std::iter::Sum for ResyncReport {
+    fn sum<I: Iterator<Item = Self>>(reports: I) -> Self {
+        reports.fold(Self::default(), |sum, next| Self {
+            remaining_bytes: sum.remaining_bytes.saturating_add(next.remaining_bytes),
+            bytes_per_s: sum.bytes_per_s.saturating_add(next.bytes_per_s),
+            age_s: sum.age_s.max(next.age_s),
+        })
+    }
 }
 
 /// Observations about a device.

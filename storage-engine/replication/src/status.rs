@@ -184,4 +184,10 @@ pub struct ReplicaSymptoms {
     pub failures: BTreeMap<ReplicaId, String>,
     /// Replicas that are being resynced or rebuilt.
     pub resyncing: BTreeSet<ReplicaId>,
+    /// The bytes that those resyncs have yet to compare.
+    pub resync_remaining_bytes: u64,
+    /// The sum of their average rates.
+    pub resync_bytes_per_s: u64,
+    /// How long the oldest has been running.
+    pub resync_age: Duration,
 }

@@ -500,7 +500,13 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
                 }
                 symptoms.failures.insert(replica, failure.reason);
             }
-            symptoms.resyncing.extend(segment.resyncing.borrow().keys());
+            for (replica, progress) in segment.resyncing.borrow().iter() {
+                let status = progress.status(self.world.now());
+                symptoms.resyncing.insert(*replica);
+                symptoms.resync_remaining_bytes += status.total_bytes.saturating_sub(status.done_bytes);
+                symptoms.resync_bytes_per_s += status.bytes_per_s as u64;
+                symptoms.resync_age = symptoms.resync_age.max(self.world.now().since(progress.started));
+            }
         }
         symptoms
     }

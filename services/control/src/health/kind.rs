@@ -90,6 +90,8 @@ kinds! {
     VolumeDegraded: Warning,
     /// A volume has fewer in-sync replicas than requested, and all the others are being resynced or rebuilt.
     VolumeResyncing: Warning,
+    /// At the current rate, the resyncs and rebuilds of degraded volumes will take more than 12 hours.
+    RebuildSlow: Warning,
     /// An in-sync replica is on a slow device or node, so writes are slow. It stays until a good replica is in sync.
     VolumeSlow: Warning,
     /// In the last 5 minutes, a host's path to a node other than the primary dropped large packets. It is avoided.
@@ -157,6 +159,7 @@ impl Kind {
             | Self::HostKeysMissing
             | Self::VolumeIoErrors
             | Self::VolumeDataLost
+            | Self::RebuildSlow
             | Self::VolumeSlow
             | Self::DeviceMissing
             | Self::DeviceDamaged

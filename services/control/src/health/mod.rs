@@ -12,6 +12,7 @@ mod kind;
 mod lost_blocks;
 mod nodes;
 pub(crate) mod pki;
+mod rebuilds;
 pub(crate) mod snapshots;
 mod storage;
 mod volumes;
@@ -36,7 +37,7 @@ pub const LISTED_PER_KIND_MAX: usize = 100;
 /// Appends the conditions that hold in a view, except those of volumes.
 type Rule = fn(ClusterView<'_>, &mut Vec<Condition>);
 
-const RULES: &[Rule] = &[impairments::check, snapshots::check, storage::check];
+const RULES: &[Rule] = &[impairments::check, rebuilds::check, snapshots::check, storage::check];
 
 /// What one member knows about the cluster at one moment. Cheap to take, so it can be evaluated on another thread.
 #[derive(Debug, Clone)]

@@ -10,7 +10,7 @@ use crate::status::ResyncStatus;
 /// Progress of one replica's resync, shared by the segment's shards on one core.
 #[derive(Debug)]
 pub(crate) struct Progress {
-    started: Instant,
+    pub(crate) started: Instant,
     /// Number of shards that have yet to report their size, and the bytes that are allocated to them.
     pending: Cell<(u64, u64)>,
     /// Bytes that are allocated to the shards whose size is in `total`. `None` before the first.

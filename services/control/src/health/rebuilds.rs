@@ -1,0 +1,91 @@
+//! The condition for redundancy that takes too long to restore.
+
+use std::collections::BTreeMap;
+
+use super::{Condition, Kind, Object};
+use crate::ClusterView;
+use crate::report::ResyncReport;
+use crate::size::Size;
+use crate::state::{BackgroundPriority, Replica};
+
+const HOUR_S: u64 = 3600;
+
+/// The longest acceptable time to restore redundancy.
+const ETA_MAX_S: u64 = 12 * HOUR_S;
+
+/// Rates are not judged until a resync has been running for this long.
+const AGE_MIN_S: u64 = 30;
+
+pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
+    let reports = view.state.nodes.keys().filter_map(|node| view.report(*node));
+    let ResyncReport { remaining_bytes, bytes_per_s, age_s } =
+        reports.map(|report| report.summary.resyncs).sum();
+    if age_s < AGE_MIN_S {
+        return;
+    }
+    let remaining_bytes = remaining_bytes.saturating_add(waiting_bytes(view));
+    if remaining_bytes <= bytes_per_s.saturating_mul(ETA_MAX_S) {
+        return;
+    }
+    let pace = match remaining_bytes.checked_div(bytes_per_s) {
+        Some(eta_s) => format!("which takes {} hours at {}/s", eta_s / HOUR_S, Size(bytes_per_s)),
+        None => "and nothing has been copied yet".to_owned(),
+    };
+    let first_step = match view.state.background_priority {
+        BackgroundPriority::Recovery => "limit the I/O of busy volumes",
+        _ => "run `ashlar operation priority recovery`",
+    };
+    found.push(Kind::RebuildSlow.on(
+        Object::Cluster,
+        format!("restoring redundancy needs about {} more, {pace}", Size(remaining_bytes)),
+        format!(
+            "{first_step}, raise any `--resync-limit`, and check the network and `ashlar operation list`"
+        ),
+    ));
+}
+
+/// Estimates the rebuilds that have not started. A segment is assumed to be as full as the pool of its source.
+fn waiting_bytes(view: ClusterView<'_>) -> u64 {
+    let fill = |replica: &Replica| {
+        let provisioned_bytes = view.state.pools.get(&replica.pool)?.provisioned_bytes.max(1);
+        Some((view.pool_usage(replica.pool)?.used_bytes as f64 / provisioned_bytes as f64).min(1.0))
+    };
+    let (mut fills, mut bytes) = (BTreeMap::new(), 0.0);
+    for volume in view.state.volumes.values() {
+        for (index, segment) in (0..).zip(&volume.segments) {
+            let live = || segment.replicas.values().filter(|replica| view.is_pool_live(replica.pool));
+            let missing = (volume.replica_count as usize).saturating_sub(live().count());
+            let Some(source) = live().find(|replica| missing > 0 && replica.in_sync.is_some()) else {
+                continue;
+            };
+            let fill = *fills.entry(source.pool).or_insert_with(|| fill(source));
+            bytes += missing as f64 * volume.segment_space(index) as f64 * fill.unwrap_or(1.0);
+        }
+    }
+    bytes as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::{cluster, id, nodes, report_usage, view};
+    use crate::ids::NodeId;
+
+    #[test]
+    fn eta_includes_the_rebuilds_that_have_not_started() {
+        let mut state = cluster(2);
+        let mut reports = report_usage(&mut state, 1, 32 << 20);
+        let mut causes = |live_nodes, remaining_bytes, age_s| {
+            let mut report = reports.latest(NodeId(id(1))).expect("node has reported").0.clone();
+            report.summary.resyncs = ResyncReport { remaining_bytes, bytes_per_s: 512, age_s };
+            reports.insert(NodeId(id(1)), report);
+            let mut found = Vec::new();
+            check(ClusterView { reports: &reports, ..view(&state, live_nodes) }, &mut found);
+            Vec::from_iter(found.into_iter().map(|condition| condition.cause))
+        };
+        let (all, one) = (nodes([1, 2]), nodes([1]));
+        assert!(causes(&all, 4 << 20, 60).is_empty() && causes(&all, 1 << 30, 5).is_empty());
+        assert!(causes(&all, 1 << 30, 60)[0].contains("582 hours"));
+        assert!(causes(&one, 4 << 20, 60)[0].contains("36 MiB"));
+    }
+}
