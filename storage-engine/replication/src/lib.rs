@@ -20,6 +20,7 @@
 //! All state is local to one core, and all I/O goes through [`ashlar_io::World`].
 
 mod allocation;
+mod block_set;
 mod digest;
 mod dirty;
 #[cfg(test)]

@@ -12,29 +12,8 @@ use ashlar_store::format::{Tag, TagKind};
 use ashlar_store::lane::{LayerUpdate, Origin, TailKind, TailRecord, Verdict};
 use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Layer, Version};
 
+use crate::block_set::BlockSet;
 use crate::peer::ReplicaReport;
-
-/// The blocks of an extent that are in doubt.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct InDoubtBlocks(Box<[bool; EXTENT_BLOCKS as usize]>);
-
-impl InDoubtBlocks {
-    pub(crate) fn new() -> Self {
-        Self(Box::new([false; EXTENT_BLOCKS as usize]))
-    }
-
-    pub(crate) fn add(&mut self, blocks: Blocks) {
-        self.0[blocks.indices()].fill(true);
-    }
-
-    pub(crate) fn contains(&self, block: u32) -> bool {
-        self.0.get(block as usize).copied().unwrap_or(false)
-    }
-
-    pub(crate) fn is_all(&self) -> bool {
-        self.0.iter().all(|&in_doubt| in_doubt)
-    }
-}
 
 /// The kinds of records that put a block in doubt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,8 +28,8 @@ pub(crate) enum Scope {
 pub(crate) fn find_blocks<'a>(
     reports: impl IntoIterator<Item = &'a ReplicaReport>,
     scope: Scope,
-) -> BTreeMap<u32, InDoubtBlocks> {
-    let mut extents = BTreeMap::new();
+) -> BTreeMap<u32, BlockSet> {
+    let mut extents = BTreeMap::<_, BlockSet>::new();
     for record in reports.into_iter().flat_map(|report| &report.tail) {
         let blocks = match &record.kind {
             TailKind::Write { blocks, .. } => *blocks,
@@ -58,7 +37,7 @@ pub(crate) fn find_blocks<'a>(
             TailKind::Free if scope == Scope::All => Blocks::ALL,
             _ => continue,
         };
-        extents.entry(record.extent).or_insert_with(InDoubtBlocks::new).add(blocks);
+        extents.entry(record.extent).or_default().add(blocks);
     }
     extents
 }

@@ -36,6 +36,7 @@ use ashlar_store::lane::{LayerUpdate, ReadData};
 use ashlar_store::{Blocks, COUNTER_MAX, Checksum, EXTENT_BLOCKS, ShardId, Version};
 use uuid::Uuid;
 
+use crate::block_set::BlockSet;
 use crate::digest::{chunks, group_runs, max_read_blocks};
 use crate::history::{ANCESTORS_MAX, DeltaExtent};
 use crate::in_sync_set::{FailureSink, InSyncTracker, SetListener};
@@ -49,7 +50,7 @@ use crate::shard::{
     Content, ExtentChecksums, Fanout, Job, Listener, Recipients, Shard, ShardError, ShardGroup, ShardState,
     WhenFull,
 };
-use in_doubt::{BlockVersions, InDoubtBlocks, Scope};
+use in_doubt::{BlockVersions, Scope};
 
 /// Sequence numbers that are skipped if every replica may have lost its newest records: more than a shard uses in a
 /// month, and few enough for millions of such takeovers.
@@ -128,7 +129,7 @@ impl<P> MemberReport<P> {
 /// The in-doubt blocks of an extent in one delta, and what each replica has for them. Indexed like the reports.
 struct InDoubtExtent<'a> {
     extent: DeltaExtent,
-    blocks: &'a InDoubtBlocks,
+    blocks: &'a BlockSet,
     versions: Vec<BlockVersions>,
     /// The checksums from which the versions were derived. Empty without a delta.
     checksums: Vec<Option<ExtentChecksums>>,
@@ -373,7 +374,7 @@ async fn equalize_deltas<W: World, P: Peer<W>>(
     }
     for ((delta, index), mut updates) in extents {
         updates.sort_by_key(|(_, update)| update.version);
-        let (extent, mut blocks) = (DeltaExtent { delta: Some(delta), index }, InDoubtBlocks::new());
+        let (extent, mut blocks) = (DeltaExtent { delta: Some(delta), index }, BlockSet::default());
         updates.iter().for_each(|(_, update)| blocks.add(update.tag.blocks));
         let unwritten = if shard.inherits(extent) { Checksum::UNWRITTEN } else { Checksum::ZERO };
         let (mut versions, mut checksums) = (Vec::new(), Vec::new());

@@ -11,16 +11,17 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use ashlar_io::{Bug, World};
-use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Layer};
+use ashlar_store::{Blocks, Checksum, Delta, Layer};
 
+use crate::block_set::BlockSet;
 use crate::digest::{chunks, max_read_blocks};
 use crate::peer::{Peer, ReplicaReport};
 use crate::range_lock::LockMode;
 use crate::shard::{Shard, ShardError, ShardState};
 
-/// One bit for each verified block of an extent. `None` until the first is verified, because a crash can leave millions
+/// The verified blocks of an extent. `None` until the first is verified, because a crash can leave millions
 /// of extents suspect.
-type Verified = Option<Box<[u64; EXTENT_BLOCKS as usize / 64]>>;
+type Verified = Option<BlockSet>;
 
 /// The blocks of a delta that a verification reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,16 +51,14 @@ impl Suspects {
     pub(super) fn contains(&self, extent: u32, blocks: Blocks) -> bool {
         let suspects = self.0.borrow();
         let Some(verified) = suspects.get(&extent) else { return false };
-        verified
-            .as_ref()
-            .is_none_or(|bits| blocks.indices().any(|block| bits[block / 64] & 1 << (block % 64) == 0))
+        verified.as_ref().is_none_or(|bits| blocks.indices().any(|block| !bits.contains(block as u32)))
     }
 
     fn mark_verified(&self, extent: u32, blocks: Blocks) {
         let mut suspects = self.0.borrow_mut();
         let Some(bits) = suspects.get_mut(&extent).map(Option::get_or_insert_default) else { return };
-        blocks.indices().for_each(|block| bits[block / 64] |= 1 << (block % 64));
-        if bits.iter().all(|word| *word == u64::MAX) {
+        bits.add(blocks);
+        if bits.is_all() {
             suspects.remove(&extent);
         }
     }
