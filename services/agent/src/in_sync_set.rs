@@ -31,7 +31,8 @@ type Reply = oneshot::Sender<ChangeResult>;
 
 pub(crate) fn in_sync_set_of(segment: &Segment) -> InSyncSet {
     let members = segment.in_sync().map(|replica| ReplicaId(replica.0)).collect();
-    InSyncSet { epoch: MembershipEpoch(segment.membership_epoch), members }
+    let has_out_of_sync = segment.replicas.values().any(|replica| replica.in_sync.is_none());
+    InSyncSet { epoch: MembershipEpoch(segment.membership_epoch), members, has_out_of_sync }
 }
 
 fn unavailable(error: impl ToString) -> MembershipError {
@@ -240,7 +241,8 @@ mod tests {
     fn newer_set_invalidates_pending_votes() {
         let mut ballots = Ballots::default();
         let (_, mut response) = vote(&mut ballots, 0, 1, 5);
-        let set = InSyncSet { epoch: MembershipEpoch(6), members: Default::default() };
+        let set =
+            InSyncSet { epoch: MembershipEpoch(6), members: Default::default(), has_out_of_sync: false };
         ballots.invalidate(0, &set);
         assert_eq!(response.try_recv(), Ok(Err(MembershipError::Stale(set))));
         assert!(!vote(&mut ballots, 1, 1, 5).0);

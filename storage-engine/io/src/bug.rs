@@ -131,6 +131,8 @@ bugs! {
     OverwriteFreshUnrecorded = "S12",
     /// Blocks that resync skipped because their CRCs match are not verified by hash.
     SkipHashProof = "S13",
+    /// Resync relies on change tracking that began after the returning replica had missed updates.
+    TrustLateTracking = "R34",
     /// Resync does not zero blocks that were deallocated while the replica was offline.
     ForgetDeallocations = "S14",
     /// Ordinary records use the journal's reserve.

@@ -19,3 +19,12 @@ impl BlockSet {
         self.0.iter().all(|word| *word == u64::MAX)
     }
 }
+
+impl std::ops::BitOr<&Self> for BlockSet {
+    type Output = Self;
+
+    fn bitor(mut self, other: &Self) -> Self {
+        self.0.iter_mut().zip(other.0.iter()).for_each(|(word, other)| *word |= other);
+        self
+    }
+}

@@ -21,6 +21,7 @@
 
 mod allocation;
 mod block_set;
+mod changes;
 mod digest;
 mod dirty;
 #[cfg(test)]
@@ -50,6 +51,8 @@ mod trace;
 pub mod volume;
 
 pub use allocation::AllocationCounter;
+pub use block_set::BlockSet;
+pub use changes::ChangedBlocks;
 pub use digest::Digest;
 pub use dirty::DirtyFlag;
 pub use history::{Ancestor, Ancestry, History};

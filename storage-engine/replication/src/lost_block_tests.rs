@@ -30,6 +30,7 @@ async fn degraded(world: &SimWorld, block: u32) -> (Mirror, TestVolume) {
     let (mirror, volume) = written(world, 2).await;
     mirror.peers[1].set_behavior(Behavior::Stopped);
     write(world, &shard(&volume), 0, blocks(block, 1), 2).await;
+    shard(&volume).0.wait_for_tracking().await;
     mirror.peers[1].set_behavior(Behavior::Healthy);
     (mirror, volume)
 }

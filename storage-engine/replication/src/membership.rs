@@ -27,6 +27,8 @@ pub struct InSyncSet {
     pub epoch: MembershipEpoch,
     /// The replicas that hold every acknowledged write. Never empty.
     pub members: Vec<ReplicaId>,
+    /// Whether the segment has other replicas too, for which the members track their changes (PROTOCOL R34).
+    pub has_out_of_sync: bool,
 }
 
 impl InSyncSet {

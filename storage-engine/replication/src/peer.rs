@@ -16,6 +16,7 @@ use ashlar_store::{Blocks, COUNTER_MAX, Checksum, Delta, EXTENT_BLOCKS, Layer, V
 use smallvec::SmallVec;
 use uuid::Uuid;
 
+use crate::changes::ChangedBlocks;
 use crate::digest::Digest;
 use crate::history::Ancestor;
 
@@ -84,6 +85,17 @@ pub enum UpdateKind<D> {
     Erase(Blocks),
     /// A no-op that fills an assigned but unused sequence number (PROTOCOL S3).
     Empty,
+}
+
+impl<D> UpdateKind<D> {
+    /// Returns the blocks that the update changes.
+    pub(crate) fn blocks(&self) -> Option<Blocks> {
+        match self {
+            Self::Write { blocks, .. } | Self::Zero(blocks) | Self::Erase(blocks) => Some(*blocks),
+            Self::Free => Some(Blocks::ALL),
+            Self::Empty => None,
+        }
+    }
 }
 
 /// A modification of a shard's data, as sent to its replicas.
@@ -421,6 +433,12 @@ pub trait Peer<W: World>: 'static {
         extent: u32,
         block: u32,
     ) -> impl Future<Output = Result<Option<Provenance>, PeerError>>;
+
+    /// Starts or stops tracking which blocks change (PROTOCOL R34). Starting again keeps what has been tracked.
+    fn track_changes(&self, is_enabled: bool) -> impl Future<Output = Result<(), PeerError>>;
+
+    /// Returns the tracked changes of an extent, or `None` if they are not known. Performs no device I/O.
+    fn changed_blocks(&self, extent: u32) -> impl Future<Output = Result<Option<ChangedBlocks>, PeerError>>;
 
     /// Lists what the replica has in `scope`. Fails if an ancestor is missing.
     fn inventory(&self, scope: Scope) -> impl Future<Output = Result<Inventory, PeerError>>;

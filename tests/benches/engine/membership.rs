@@ -13,7 +13,7 @@ pub(crate) struct FakeMembership(RefCell<BTreeMap<SegmentId, InSyncSet>>);
 impl FakeMembership {
     /// Registers a segment with its initial in-sync set.
     pub(crate) fn register(&self, segment: SegmentId, members: &[ReplicaId]) -> InSyncSet {
-        let set = InSyncSet { epoch: MembershipEpoch(1), members: members.to_vec() };
+        let set = InSyncSet { epoch: MembershipEpoch(1), members: members.to_vec(), has_out_of_sync: false };
         self.0.borrow_mut().insert(segment, set.clone());
         set
     }

@@ -94,7 +94,11 @@ impl ControlPlane {
         if members.is_empty() {
             return Err(MembershipError::LastMember(removed));
         }
-        *set = InSyncSet { epoch: MembershipEpoch(set.epoch.0 + 1), members };
+        *set = InSyncSet {
+            epoch: MembershipEpoch(set.epoch.0 + 1),
+            has_out_of_sync: members.len() < REPLICAS.len(),
+            members,
+        };
         Ok(set.clone())
     }
 }
@@ -127,7 +131,7 @@ async fn run_primary(world: &SimWorld, dial: Patched<SimDial>) -> Result<(), Box
     for peer in RemotePeer::take_over(&session, (SEGMENT.volume, epoch), &locations).await? {
         peers.push((REPLICAS[peers.len()], Rc::new(peer?)));
     }
-    let set = InSyncSet { epoch: MembershipEpoch(1), members: REPLICAS.to_vec() };
+    let set = InSyncSet { epoch: MembershipEpoch(1), members: REPLICAS.to_vec(), has_out_of_sync: false };
     let control_plane = Rc::new(ControlPlane(RefCell::new(set.clone())));
     let (layout, second) = (Layout::new(16 << 20, 16 << 20, 1)?, Rc::clone(&peers[1].1));
     let segments = vec![OpenSegment { index: 0, set, shards: vec![(0, peers)] }];

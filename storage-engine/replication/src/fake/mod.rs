@@ -24,7 +24,13 @@ pub(crate) use peer::{Behavior, MemoryPeer};
 /// Runs a test in a world that schedules tasks in a fixed order.
 #[track_caller]
 pub(crate) fn run<T>(test: impl AsyncFnOnce(SimWorld) -> T) -> T {
-    let simulation = Simulation::with_limit(1, Simulation::bugs_from_environment(), 10_000_000);
+    run_seed(1, test)
+}
+
+/// Like [`run`], with other random numbers.
+#[track_caller]
+pub(crate) fn run_seed<T>(seed: u64, test: impl AsyncFnOnce(SimWorld) -> T) -> T {
+    let simulation = Simulation::with_limit(seed, Simulation::bugs_from_environment(), 10_000_000);
     simulation.schedule_in_order();
     let world = simulation.world();
     world.run(test(world.clone()))
@@ -32,6 +38,8 @@ pub(crate) fn run<T>(test: impl AsyncFnOnce(SimWorld) -> T) -> T {
 
 pub(crate) struct MemoryMembership {
     world: SimWorld,
+    /// Number of replicas, in sync or not.
+    replicas: usize,
     pub(crate) set: RefCell<InSyncSet>,
     /// Latency of each request.
     pub(crate) delay: Cell<Duration>,
@@ -57,6 +65,7 @@ impl MemoryMembership {
             return Err(MembershipError::Stale(set.clone()));
         }
         change(&mut set.members)?;
+        set.has_out_of_sync = set.members.len() < self.replicas;
         set.epoch.0 += 1;
         if self.lost_replies.get() > 0 {
             self.lost_replies.set(self.lost_replies.get() - 1);
@@ -129,7 +138,8 @@ impl Mirror {
             world: world.clone(),
             membership: Rc::new(MemoryMembership {
                 world: world.clone(),
-                set: RefCell::new(InSyncSet { epoch: MembershipEpoch(1), members }),
+                replicas,
+                set: RefCell::new(InSyncSet { epoch: MembershipEpoch(1), members, has_out_of_sync: false }),
                 delay: Cell::new(Duration::from_millis(1)),
                 outages: Cell::new(0),
                 lost_replies: Cell::new(0),

@@ -16,6 +16,7 @@ use ashlar_store::lane::{
 use ashlar_store::{Blocks, Checksum, Checksummer, Delta, EXTENT_BLOCKS, ExtentId, SegmentId, Version};
 use uuid::Uuid;
 
+use crate::changes::{ChangeTracker, ChangedBlocks};
 use crate::digest::{self, Digest};
 use crate::peer::{
     Condition, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom, ReclaimStep, ReplicaReport,
@@ -45,6 +46,7 @@ pub(crate) struct MemoryPeer {
     segment: SegmentId,
     extents: RefCell<BTreeMap<u32, Extent>>,
     tail: RefCell<Vec<TailRecord>>,
+    pub(crate) changes: RefCell<Option<ChangeTracker>>,
     pub(crate) committed: Cell<Version>,
     pub(crate) base: Cell<Option<Version>>,
     pub(crate) single: Cell<bool>,
@@ -64,6 +66,7 @@ pub(crate) struct MemoryPeer {
     pub(crate) lease_expired: Cell<bool>,
     pub(crate) flushes: Cell<u32>,
     pub(crate) reads: Cell<u32>,
+    pub(crate) blocks_read: Cell<u32>,
     /// Number of writes that had to wait for their record.
     pub(crate) record_first_writes: Cell<u32>,
     /// Number of upcoming reads that report a spurious checksum mismatch.
@@ -82,6 +85,7 @@ impl MemoryPeer {
             segment,
             extents: RefCell::default(),
             tail: RefCell::default(),
+            changes: RefCell::default(),
             committed: Cell::default(),
             base: Cell::default(),
             single: Cell::default(),
@@ -99,6 +103,7 @@ impl MemoryPeer {
             lease_expired: Cell::default(),
             flushes: Cell::default(),
             reads: Cell::default(),
+            blocks_read: Cell::default(),
             misreads: Cell::default(),
             changed: Notify::new(),
             in_flight: RefCell::default(),
@@ -109,6 +114,11 @@ impl MemoryPeer {
     pub(crate) fn set_behavior(&self, behavior: Behavior) {
         self.behavior.set(behavior);
         self.changed.notify_all();
+    }
+
+    /// Gives all blocks of an extent a checksum but no bytes, which saves memory. They cannot be read.
+    pub(crate) fn fill(&self, extent: u32) {
+        self.extents.borrow_mut().get_mut(&extent).expect("extent is allocated").sums.fill(Checksum(77));
     }
 
     /// Silently flips one bit in a block.
@@ -277,13 +287,7 @@ impl Peer<SimWorld> for MemoryPeer {
 
     async fn apply(&self, update: &Update<SimData>) -> Result<(), PeerError> {
         assert_eq!(update.delta, None, "{PLAIN_ONLY}");
-        let blocks = match &update.kind {
-            UpdateKind::Write { blocks, .. } | UpdateKind::Zero(blocks) | UpdateKind::Erase(blocks) => {
-                Some(*blocks)
-            }
-            UpdateKind::Free => Some(Blocks::ALL),
-            UpdateKind::Empty => None,
-        };
+        let blocks = update.kind.blocks();
         if let Some(blocks) = blocks {
             let mut in_flight = self.in_flight.borrow_mut();
             let overlaps =
@@ -298,6 +302,7 @@ impl Peer<SimWorld> for MemoryPeer {
             in_flight.swap_remove(index.expect("update is in flight"));
         }
         ready?;
+        self.changes.borrow_mut().iter_mut().for_each(|changes| changes.record(update));
         self.apply_now(update)
     }
 
@@ -309,6 +314,7 @@ impl Peer<SimWorld> for MemoryPeer {
         memory: BufferSource<SimBuffer>,
     ) -> Result<ReadData<SimBuffer>, PeerError> {
         self.reads.set(self.reads.get() + 1);
+        self.blocks_read.update(|count| count + blocks.count());
         if let BufferSource::Pool = memory {
             drop(self.world.buffer(1).await);
         }
@@ -379,6 +385,19 @@ impl Peer<SimWorld> for MemoryPeer {
 
     async fn provenance(&self, _extent: u32, _block: u32) -> Result<Option<Provenance>, PeerError> {
         Ok(self.provenance.get())
+    }
+
+    async fn track_changes(&self, is_enabled: bool) -> Result<(), PeerError> {
+        self.inject_faults().await?;
+        let tail = self.report().await?.tail;
+        let start = || ChangeTracker::new(self.committed.get(), &tail, Vec::new());
+        let mut changes = self.changes.borrow_mut();
+        *changes = is_enabled.then(|| changes.take().unwrap_or_else(start));
+        Ok(())
+    }
+
+    async fn changed_blocks(&self, extent: u32) -> Result<Option<ChangedBlocks>, PeerError> {
+        Ok(self.changes.borrow().as_ref().and_then(|changes| changes.changed_blocks(extent)))
     }
 
     async fn inventory(&self, _scope: Scope) -> Result<Inventory, PeerError> {

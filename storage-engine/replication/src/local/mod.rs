@@ -15,6 +15,7 @@ use ashlar_store::lane::{
 use ashlar_store::qos::{Cost, FlowId, Permit, Reservation, Urgency};
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ExtentId, ShardId, Version};
 
+use crate::changes::{ChangeTracker, ChangedBlocks};
 use crate::digest::{self, Digest};
 use crate::local::reclamation::Reclamation;
 use crate::peer::{
@@ -43,6 +44,7 @@ pub struct LocalPeer<W: World> {
     committed: Cell<Version>,
     base: Cell<Option<Version>>,
     single: Cell<bool>,
+    changes: RefCell<Option<ChangeTracker>>,
     /// A run of reclamation that is waiting for its next step.
     reclamation: RefCell<Option<Box<Reclamation>>>,
 }
@@ -88,6 +90,7 @@ impl<W: World> LocalPeer<W> {
             committed: Cell::new(committed),
             base: Cell::new(base),
             single: Cell::new(single),
+            changes: RefCell::default(),
             reclamation: RefCell::default(),
         }
     }
@@ -136,13 +139,7 @@ impl<W: World> LocalPeer<W> {
             }
             cause => error(cause),
         })?;
-        let blocks = match &update.kind {
-            UpdateKind::Empty => return Ok(()),
-            UpdateKind::Write { blocks, .. } | UpdateKind::Zero(blocks) | UpdateKind::Erase(blocks) => {
-                *blocks
-            }
-            UpdateKind::Free => Blocks::ALL,
-        };
+        let Some(blocks) = update.kind.blocks() else { return Ok(()) };
         self.lane.mark_repaired(self.id, update.delta, (update.extent, blocks)).await.map_err(error)
     }
 
@@ -238,6 +235,10 @@ impl<W: World> Peer<W> for LocalPeer<W> {
             }
             (UpdateKind::Free, None) => self.lane.free(change).await,
         };
+        // At the end, so that an update is included if tracking has started while it was waiting.
+        if let Some(changes) = &mut *self.changes.borrow_mut() {
+            changes.record(update);
+        }
         let applied = match self.lane.condition(self.id) {
             ShardCondition::Intact => applied.map_err(error),
             _ => Box::pin(self.finish_damaged(update, applied)).await,
@@ -347,6 +348,20 @@ impl<W: World> Peer<W> for LocalPeer<W> {
         Ok(self.recovered.borrow().as_ref().map(provenance))
     }
 
+    async fn track_changes(&self, is_enabled: bool) -> Result<(), PeerError> {
+        let start = || {
+            let (tail, layered) = (self.lane.uncommitted(self.slot), self.lane.uncommitted_layers(self.slot));
+            ChangeTracker::new(self.committed.get(), &tail, layered)
+        };
+        let mut changes = self.changes.borrow_mut();
+        *changes = is_enabled.then(|| changes.take().unwrap_or_else(start));
+        Ok(())
+    }
+
+    async fn changed_blocks(&self, extent: u32) -> Result<Option<ChangedBlocks>, PeerError> {
+        Ok(self.changes.borrow().as_ref().and_then(|changes| changes.changed_blocks(extent)))
+    }
+
     async fn inventory(&self, scope: Scope) -> Result<Inventory, PeerError> {
         self.list(&scope).map_err(|cause| self.layer_error(cause))
     }
@@ -406,6 +421,7 @@ impl<W: World> Peer<W> for LocalPeer<W> {
     async fn delete(&self) -> Result<(), PeerError> {
         self.lane.delete_shard(self.id).await.map_err(error)?;
         *self.recovered.borrow_mut() = None;
+        self.changes.take();
         self.reclamation.take();
         Ok(())
     }

@@ -151,6 +151,7 @@ fn attach<W: World, P: Peer<W>, M: Membership>(
         }
     }
     shard.subscribe(segment);
+    shard.update_tracking();
     shard
 }
 

@@ -5,6 +5,7 @@ use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
 use smallvec::SmallVec;
 use uuid::Uuid;
 
+use crate::block_set::BlockSet;
 use crate::digest::Digest;
 use crate::membership::ReplicaId;
 use crate::peer::{Checksums, Condition, PeerError, ReplicaReport};
@@ -176,6 +177,20 @@ impl Codec for Blocks {
     fn decode(from: &mut &[u8]) -> Option<Self> {
         let (first, count) = (u16::decode(from)?, u16::decode(from)?);
         Self::new(first.into(), count.into())
+    }
+}
+
+impl Codec for BlockSet {
+    fn encode(&self, to: &mut Vec<u8>) {
+        self.0.iter().for_each(|word| word.encode(to));
+    }
+
+    fn decode(from: &mut &[u8]) -> Option<Self> {
+        let mut set = Self::default();
+        for word in set.0.iter_mut() {
+            *word = u64::decode(from)?;
+        }
+        Some(set)
     }
 }
 

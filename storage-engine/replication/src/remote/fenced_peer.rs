@@ -14,6 +14,7 @@ use super::cross_core::lane_closed;
 use super::fencing::Fence;
 use super::route::{LaneRoute, Route};
 use super::server::ServerNode;
+use crate::changes::ChangedBlocks;
 use crate::digest::Digest;
 use crate::peer::{
     DataOf, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom, ReclaimStep, ReplicaReport, Scope,
@@ -163,6 +164,14 @@ impl<W: World, N: ServerNode<W>> Peer<W> for FencedPeer<W, N> {
 
     async fn provenance(&self, extent: u32, block: u32) -> Result<Option<Provenance>, PeerError> {
         query!(self, peer => peer.provenance(extent, block))
+    }
+
+    async fn track_changes(&self, is_enabled: bool) -> Result<(), PeerError> {
+        modify!(self, peer => peer.track_changes(is_enabled))
+    }
+
+    async fn changed_blocks(&self, extent: u32) -> Result<Option<ChangedBlocks>, PeerError> {
+        query!(self, peer => peer.changed_blocks(extent))
     }
 
     async fn inventory(&self, scope: Scope) -> Result<Inventory, PeerError> {

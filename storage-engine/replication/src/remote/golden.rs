@@ -11,7 +11,7 @@ use ashlar_store::lane::{
     ExtentReport, Footprint, Head, LayerUpdate, Lineage, Order, Origin, Reclaimed, Retention, TailKind,
     TailRecord, Verdict, ViewUsage,
 };
-use ashlar_store::qos::Reservation;
+use ashlar_store::qos::{Reservation, Urgency};
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Layer, Version};
 use smallvec::smallvec;
 use uuid::Uuid;
@@ -25,6 +25,7 @@ use crate::digest::Digest;
 use crate::history::Ancestor;
 use crate::membership::ReplicaId;
 use crate::peer::{Condition, Inventory, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport, Scope, View};
+use crate::{BlockSet, ChangedBlocks};
 
 const VERSION: Version = Version { epoch: 3, sequence: 0x0102_0304_0506_0708 };
 const CALL: CallId = CallId { sequence: 1 << 40, slot: 2 };
@@ -135,6 +136,9 @@ fn layer_requests() -> Vec<(&'static str, Scope, ShardRequest)> {
         ),
         ("footprint", Scope::Plain, ShardRequest::Footprint { head: None }),
         ("provenance", Scope::Plain, ShardRequest::Provenance { extent: 3, block: 4 }),
+        ("reserve-urgent", Scope::Plain, ShardRequest::ReserveUrgent { bytes: 9, urgency: Urgency::Resync }),
+        ("track-changes", Scope::Plain, ShardRequest::TrackChanges { is_enabled: true }),
+        ("changed-blocks", Scope::Plain, ShardRequest::ChangedBlocks { extent: 3 }),
     ]
 }
 
@@ -153,6 +157,8 @@ fn layer_responses() -> Vec<(&'static str, Response)> {
         corrupt_blocks: 4,
         is_deferred: true,
     };
+    let mut changes = ChangedBlocks { since: VERSION, blocks: BlockSet::default() };
+    changes.blocks.add(blocks());
     let usage = vec![ViewUsage { layer, exclusive: 5, shared: 6 }];
     vec![
         ("inherited-mismatch", failed(PeerError::InheritedMismatch { volume, layer, extent: 7 })),
@@ -170,6 +176,7 @@ fn layer_responses() -> Vec<(&'static str, Response)> {
                 provenance: Some(crate::peer::Provenance { committed: VERSION, update: None }),
             },
         ),
+        ("changed-blocks", Response::ChangedBlocks { changes: Some(changes) }),
     ]
 }
 

@@ -7,6 +7,7 @@ use uuid::Uuid;
 
 use super::codec::{Codec, decode_exact, impl_codec};
 use super::server::ShardLocation;
+use crate::changes::ChangedBlocks;
 use crate::digest::Digest;
 use crate::membership::ReplicaId;
 use crate::peer::{
@@ -85,6 +86,8 @@ pub(crate) enum ShardRequest {
     Footprint { head: Option<Delta> },
     Provenance { extent: u32, block: u32 },
     ReserveUrgent { bytes: u32, urgency: Urgency },
+    TrackChanges { is_enabled: bool },
+    ChangedBlocks { extent: u32 },
 }
 
 impl ShardRequest {
@@ -96,6 +99,7 @@ impl ShardRequest {
             | Self::ReadUnverified { extent, .. }
             | Self::Checksums { extent }
             | Self::Provenance { extent, .. }
+            | Self::ChangedBlocks { extent }
             | Self::Digest { extent, .. }
             | Self::ReadInternal { extent, .. } => Some(extent),
             Self::Report
@@ -105,6 +109,7 @@ impl ShardRequest {
             | Self::Delete
             | Self::ReserveBackground { .. }
             | Self::ReserveUrgent { .. }
+            | Self::TrackChanges { .. }
             | Self::Inventory
             | Self::Settle
             | Self::Reclaim { .. }
@@ -180,6 +185,9 @@ pub(crate) enum Response {
     Provenance {
         provenance: Option<Provenance>,
     },
+    ChangedBlocks {
+        changes: Option<ChangedBlocks>,
+    },
 }
 
 /// The commit watermark of a replica shard (PROTOCOL S1). It has no response.
@@ -210,6 +218,7 @@ impl_codec!(enum HelloResponse { 0 => Accepted { instance }, 1 => Rejected { rea
 impl_codec!(struct Address { volume, replica, shard, epoch });
 impl_codec!(struct Watermark { address, version });
 impl_codec!(struct Provenance { committed, update });
+impl_codec!(struct ChangedBlocks { since, blocks });
 impl_codec!(struct CallId { sequence, slot });
 impl_codec!(struct ShardLocation { replica, shard, core });
 impl_codec!(enum Request {
@@ -241,6 +250,8 @@ impl_codec!(enum ShardRequest {
     27 => Footprint { head },
     28 => Provenance { extent, block },
     29 => ReserveUrgent { bytes, urgency },
+    30 => TrackChanges { is_enabled },
+    31 => ChangedBlocks { extent },
 });
 impl_codec!(enum Change {
     0 => Write { blocks, checksums },
@@ -269,6 +280,7 @@ impl_codec!(enum Response {
     24 => Usage { usage },
     25 => Footprint { footprint },
     26 => Provenance { provenance },
+    27 => ChangedBlocks { changes },
 });
 
 impl<T: Codec> Codec for Envelope<T> {

@@ -8,6 +8,7 @@ use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Version};
 use super::fenced_peer::FencedPeer;
 use super::peer::RemotePeer;
 use super::server::ServerNode;
+use crate::changes::ChangedBlocks;
 use crate::digest::Digest;
 use crate::peer::{
     DataOf, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom, ReclaimStep, ReplicaReport, Scope,
@@ -98,6 +99,14 @@ impl<W: World, D: Dial<Buffer = W::Buffer>, N: ServerNode<W>> Peer<W> for NodePe
 
     async fn provenance(&self, extent: u32, block: u32) -> Result<Option<Provenance>, PeerError> {
         either!(self, peer => peer.provenance(extent, block).await)
+    }
+
+    async fn track_changes(&self, is_enabled: bool) -> Result<(), PeerError> {
+        either!(self, peer => peer.track_changes(is_enabled).await)
+    }
+
+    async fn changed_blocks(&self, extent: u32) -> Result<Option<ChangedBlocks>, PeerError> {
+        either!(self, peer => peer.changed_blocks(extent).await)
     }
 
     async fn inventory(&self, scope: Scope) -> Result<Inventory, PeerError> {

@@ -12,6 +12,7 @@ use super::calls::{CallResult, PendingCall, ShardWatermark};
 use super::message::{Address, Change, Request, Response, ShardRequest};
 use super::server::{ShardLocation, shard_not_found};
 use super::session::{Session, unexpected_response};
+use crate::changes::ChangedBlocks;
 use crate::digest::Digest;
 use crate::peer::{
     DataOf, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom, ReclaimStep, ReplicaReport, Scope,
@@ -216,6 +217,17 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
     async fn provenance(&self, extent: u32, block: u32) -> Result<Option<Provenance>, PeerError> {
         match self.call(ShardRequest::Provenance { extent, block }).await? {
             (Response::Provenance { provenance }, _) => Ok(provenance),
+            _ => Err(unexpected_response()),
+        }
+    }
+
+    async fn track_changes(&self, is_enabled: bool) -> Result<(), PeerError> {
+        check_done::<W>(self.call(ShardRequest::TrackChanges { is_enabled }).await)
+    }
+
+    async fn changed_blocks(&self, extent: u32) -> Result<Option<ChangedBlocks>, PeerError> {
+        match self.call(ShardRequest::ChangedBlocks { extent }).await? {
+            (Response::ChangedBlocks { changes }, _) => Ok(changes),
             _ => Err(unexpected_response()),
         }
     }

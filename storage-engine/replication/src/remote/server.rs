@@ -561,32 +561,23 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             ShardRequest::Digest { extent, blocks } => {
                 Response::Digest { digest: peer.digest(scope, extent, blocks).await? }
             }
-            ShardRequest::SetBase { base } => {
-                peer.set_base(base).await?;
-                Response::Done
-            }
-            ShardRequest::SetSingle { single } => {
-                peer.set_single(single).await?;
-                Response::Done
-            }
-            ShardRequest::Flush => {
-                peer.flush().await?;
-                Response::Done
-            }
-            ShardRequest::Delete => {
-                peer.delete().await?;
-                Response::Done
-            }
+            ShardRequest::SetBase { base } => peer.set_base(base).await.map(|()| Response::Done)?,
+            ShardRequest::SetSingle { single } => peer.set_single(single).await.map(|()| Response::Done)?,
+            ShardRequest::Flush => peer.flush().await.map(|()| Response::Done)?,
+            ShardRequest::Delete => peer.delete().await.map(|()| Response::Done)?,
             ShardRequest::Inventory => Response::Inventory { inventory: peer.inventory(scope).await? },
-            ShardRequest::Settle => {
-                peer.settle().await?;
-                Response::Done
-            }
+            ShardRequest::Settle => peer.settle().await.map(|()| Response::Done)?,
             ShardRequest::Reclaim { retention, from } => {
                 Response::Reclaimed { step: peer.reclaim(retention, from).await? }
             }
             ShardRequest::Provenance { extent, block } => {
                 Response::Provenance { provenance: peer.provenance(extent, block).await? }
+            }
+            ShardRequest::TrackChanges { is_enabled } => {
+                peer.track_changes(is_enabled).await.map(|()| Response::Done)?
+            }
+            ShardRequest::ChangedBlocks { extent } => {
+                Response::ChangedBlocks { changes: peer.changed_blocks(extent).await? }
             }
             ShardRequest::ScrubMaps => Response::MapsScrubbed { corrupt: peer.scrub_maps().await? },
             ShardRequest::Footprint { head } => {

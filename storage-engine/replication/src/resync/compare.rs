@@ -10,11 +10,13 @@ use std::time::Duration;
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
 use ashlar_store::lane::ReadData;
 use ashlar_store::qos::Urgency;
-use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Layer};
+use ashlar_store::{Blocks, Checksum, Layer};
 use futures_util::future::{Either, join, select};
 
 use super::progress::Progress;
 use super::{EXTENT_BYTES, ResyncError, check_attached};
+use crate::block_set::BlockSet;
+use crate::changes::ChangedBlocks;
 use crate::digest::{Digest, RUN_BLOCKS, chunks, group_runs, max_read_blocks, selected_runs};
 use crate::history::DeltaExtent;
 use crate::member::Member;
@@ -28,7 +30,7 @@ const RACE_WINDOW: Duration = Duration::from_millis(10);
 /// Resync action for one block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Action {
-    /// The block reads as zeroes on both sides.
+    /// The block reads as zeroes on both sides, or has changed on neither.
     Skip,
     /// The checksums match. Confirm with a digest that the data does too (PROTOCOL S13).
     CompareDigest,
@@ -59,21 +61,33 @@ struct ExtentResync<'a, W: World, P> {
     /// The extent in the delta that contained `layer` when the last lock was granted.
     extent: Cell<DeltaExtent>,
     index: u32,
+    /// The blocks that either side has changed since they were identical, if that is known (PROTOCOL R34).
+    changed: Option<BlockSet>,
     progress: &'a Progress,
     /// Whether an update that advances the extent's version was sent to the destination.
     is_modified: Cell<bool>,
 }
 
-/// Makes one extent of `member` identical to the source in the delta of `layer`.
+/// Makes one extent of `member` identical to the source in the delta of `layer`. If known, `own` has the blocks of the
+/// member's uncommitted updates, and the version up to which it has all updates.
 pub(super) async fn resync_extent<W: World, P: Peer<W>>(
     shard: &Rc<ShardState<W, P>>,
     member: &Rc<Member<P>>,
     (layer, index): (Layer, u32),
+    own: Option<ChangedBlocks>,
     progress: &Progress,
 ) -> Result<(), ResyncError> {
     let Some(extent) = shard.in_layer(layer, index).map(Cell::new) else { return Ok(()) };
-    let extent =
-        ExtentResync { shard, member, layer, extent, index, progress, is_modified: Cell::new(false) };
+    let mut extent = ExtentResync {
+        shard,
+        member,
+        layer,
+        extent,
+        index,
+        changed: None,
+        progress,
+        is_modified: Cell::new(false),
+    };
     if shard.is_plain() && !shard.is_present(index) {
         extent.apply_limit(BLOCK_BYTES as u64).await;
         if extent.free().await? {
@@ -83,10 +97,15 @@ pub(super) async fn resync_extent<W: World, P: Peer<W>>(
     }
     let Some(lock) = extent.lock(Blocks::ALL, LockMode::Optimistic).await else { return Ok(()) };
     let checksums = extent.source_checksums(&lock).await;
-    // Most deltas are sparse. New updates reach both sides, so a run that is empty on both needs no lock.
-    let found = match extent.extent.get().delta {
-        Some(_) => shard.checksums(member, &lock, extent.extent.get()).await.ok(),
-        None => None,
+    if let Some(own) = own {
+        extent.changed =
+            shard.changed_since(&lock, index, own.since).await.map(|missed| missed | &own.blocks);
+    }
+    // Most deltas are sparse, and so are tracked changes. New updates reach both sides, so a run that has nothing to do
+    // now needs no lock.
+    let found = match extent.extent.get().delta.is_some() || extent.changed.is_some() {
+        true => shard.checksums(member, &lock, extent.extent.get()).await.ok(),
+        false => None,
     };
     drop(lock);
     if checksums.as_ref().is_some_and(|checksums| extent.whole_update(checksums).is_some())
@@ -97,13 +116,14 @@ pub(super) async fn resync_extent<W: World, P: Peer<W>>(
     }
     for blocks in chunks(Blocks::ALL, RUN_BLOCKS) {
         let bytes = u64::from(blocks.count()) * BLOCK_BYTES as u64;
-        let is_empty = |side: &Option<ExtentChecksums>| {
-            side.as_ref()
-                .is_some_and(|all| all[blocks.indices()].iter().all(|sum| *sum == Checksum::UNWRITTEN))
-        };
-        if !is_empty(&found) || !is_empty(&checksums) {
-            extent.apply_limit(bytes).await;
-            extent.pace(blocks, checksums.as_deref()).await;
+        let action = |block| extent.action(block, checksums.as_ref(), found.as_ref());
+        let due =
+            Vec::from_iter((blocks.first()..blocks.end()).filter(|block| action(*block) != Action::Skip));
+        if !due.is_empty() {
+            let is_read = |block: &&u32| matches!(action(**block), Action::Copy | Action::CompareDigest);
+            extent.apply_limit(due.len() as u64 * BLOCK_BYTES as u64).await;
+            // One block stands for the checksum page.
+            extent.pace(due.iter().filter(is_read).count() as u32 + 1).await;
             let _slot = shard.group.core.resync_slots.acquire().await;
             check_attached(member)?;
             let Some(lock) = extent.lock(blocks, LockMode::Exclusive).await else { return Ok(()) };
@@ -170,11 +190,8 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
         }
     }
 
-    /// Reserves time for a run on both devices (PROTOCOL Q3). The source's `checksums` show how sparse it is.
-    async fn pace(&self, run: Blocks, checksums: Option<&[Checksum; EXTENT_BLOCKS as usize]>) {
-        let has_data = |block: &usize| checksums.is_none_or(|checksums| checksums[*block].has_data());
-        // One block stands for the checksum page.
-        let blocks = run.indices().filter(has_data).count() as u32 + 1;
+    /// Reserves time for `blocks` on both devices (PROTOCOL Q3).
+    async fn pace(&self, blocks: u32) {
         let sources = self.shard.in_sync();
         let urgency = if sources.len() == 1 { Urgency::LastReplica } else { Urgency::Resync };
         if let Some(source) = sources.first() {
@@ -216,6 +233,28 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
         }
     }
 
+    /// Returns what to do for a block, given the checksums of the sides that have them.
+    fn action(
+        &self,
+        block: u32,
+        source: Option<&ExtentChecksums>,
+        destination: Option<&ExtentChecksums>,
+    ) -> Action {
+        let checksum_in = |sums: &ExtentChecksums| sums.get(block as usize).copied();
+        let action = match (source.and_then(checksum_in), destination.and_then(checksum_in)) {
+            (Some(Checksum::UNWRITTEN), found)
+                if found != Some(Checksum::UNWRITTEN) && self.shard.inherits(self.extent.get()) =>
+            {
+                Action::Erase
+            }
+            (Some(source), Some(destination)) => action_for(source, destination),
+            (Some(source), None) if !source.has_data() => Action::Zero,
+            _ => Action::Copy,
+        };
+        let is_unchanged = self.changed.as_ref().is_some_and(|changed| !changed.contains(block));
+        if action == Action::CompareDigest && is_unchanged { Action::Skip } else { action }
+    }
+
     async fn resync_run(&self, mut lock: RangeLock, blocks: Blocks) -> Result<(), ResyncError> {
         let destination = match self.shard.checksums(self.member, &lock, self.extent.get()).await {
             Ok(sums) => Some(sums),
@@ -223,18 +262,8 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
             Err(PeerError::BadPage { .. }) => None,
             Err(error) => return Err(ResyncError::Replica(error)),
         };
-        let (source, inherits) = (self.source_checksums(&lock).await, self.shard.inherits(self.extent.get()));
-        let block_action = |block: u32| {
-            let checksum_in = |sums: &[Checksum; EXTENT_BLOCKS as usize]| sums.get(block as usize).copied();
-            match (source.as_deref().and_then(checksum_in), destination.as_deref().and_then(checksum_in)) {
-                (Some(Checksum::UNWRITTEN), found) if inherits && found != Some(Checksum::UNWRITTEN) => {
-                    Action::Erase
-                }
-                (Some(source), Some(destination)) => action_for(source, destination),
-                (Some(source), None) if !source.has_data() => Action::Zero,
-                _ => Action::Copy,
-            }
-        };
+        let source = self.source_checksums(&lock).await;
+        let block_action = |block| self.action(block, source.as_ref(), destination.as_ref());
         for (range, action) in group_runs(blocks, max_read_blocks::<W>(), block_action) {
             lock = match action {
                 Action::Skip => lock,

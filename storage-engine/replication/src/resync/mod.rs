@@ -6,7 +6,8 @@
 //! 2. Attach the replica so that it receives all new writes. Wait for earlier writes to complete, so that the source
 //!    contains everything the replica missed.
 //! 3. Compare every extent that may differ (`compare`). Copy blocks that differ, and confirm matching checksums with a
-//!    digest, because CRCs can collide.
+//!    digest, because CRCs can collide. That reads the whole extent on both sides, unless the source has tracked which
+//!    blocks it has changed (`changes`, R34).
 //! 4. Mark the replica as joining, after which only a membership change can drop it. Once all shards of the segment are
 //!    done, add it to the in-sync set and durably unfreeze the base.
 //!
@@ -42,6 +43,7 @@ use ashlar_store::lane::{ExtentReport, Origin, TailKind};
 use ashlar_store::{Blocks, EXTENT_BLOCKS, Layer, Version};
 use progress::Progress;
 
+use crate::changes::ChangeTracker;
 use crate::member::{Member, ReplicaHistory, Role};
 use crate::membership::MembershipError;
 use crate::peer::{Condition, Inventory, Peer, PeerError, ReplicaReport, Scope};
@@ -194,6 +196,7 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
         member.history.borrow_mut().forget_extents();
         member.role.set(Role::Returning);
     }
+    shard.wait_for_tracking().await;
     let was_full = matches!(member.failure.take(), Some(PeerError::NoSpace { .. }));
     let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
     let destination = shard.initial_report(member, &lock).await.map_err(replica_error)?;
@@ -235,22 +238,38 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
         tracing::debug!(
             shard = %shard.id, replica = %member.replica, %base, extents = changed.len(), "starting resync"
         );
-        for extent in changed {
-            compare::resync_extent(shard, member, extent, progress).await?;
+        // The tail has all of the replica's own changes only if its base is the commit watermark.
+        let is_known = destination.condition == Condition::Intact && destination.base.is_none();
+        let layered = inventory.map(|inventory| inventory.updates).unwrap_or_default();
+        let own =
+            is_known.then(|| ChangeTracker::new(contiguous_end(&destination), &destination.tail, layered));
+        for ChangedExtent { layer, index, is_suspect } in changed {
+            let own = own.as_ref().filter(|_| !is_suspect).and_then(|own| own.changed_blocks(index));
+            compare::resync_extent(shard, member, (layer, index), own, progress).await?;
         }
     }
     join(shard, member, base).await
 }
 
-/// Returns the extents to compare, each with a layer of its delta. Those that the source does not have come first,
-/// because the copies may need their space.
+/// An extent to compare.
+#[derive(Clone)]
+struct ChangedExtent {
+    /// A layer of its delta.
+    layer: Layer,
+    index: u32,
+    /// Whether either side may have data that no record describes (PROTOCOL S2).
+    is_suspect: bool,
+}
+
+/// Returns the extents to compare. Those that the source does not have come first, because the copies may need their
+/// space.
 async fn find_changes<W: World, P: Peer<W>>(
     shard: &Rc<ShardState<W, P>>,
     member: &Member<P>,
     base: Version,
     destination: &ReplicaReport,
     uncommitted: &[(Layer, u32)],
-) -> Result<Vec<(Layer, u32)>, ResyncError> {
+) -> Result<Vec<ChangedExtent>, ResyncError> {
     // One lock for all listings, so that reclamation moves no block from one listed delta to another (SNAPSHOTS H8).
     let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
     let (is_plain, mut deltas) = (shard.is_plain(), shard.group.history.deltas());
@@ -301,9 +320,12 @@ async fn find_changes<W: World, P: Peer<W>>(
         // The replica may have what the source has lost (PROTOCOL S23).
         let uncertain = source.iter().filter(|extent| extent.suspect).map(|extent| extent.index);
         changed.extend(uncertain.filter(|extent| shard.damaged.borrow().contains(extent)));
-        for extent in changed {
-            let is_kept = if is_plain { shard.is_present(extent) } else { on_source.contains(&extent) };
-            if is_kept { &mut kept } else { &mut freed }.push((delta.last(), extent));
+        let suspects = source.iter().chain(&found).filter(|extent| extent.suspect);
+        let suspects = BTreeSet::from_iter(suspects.map(|extent| extent.index));
+        for index in changed {
+            let is_kept = if is_plain { shard.is_present(index) } else { on_source.contains(&index) };
+            let extent = ChangedExtent { layer: delta.last(), index, is_suspect: suspects.contains(&index) };
+            if is_kept { &mut kept } else { &mut freed }.push(extent);
         }
     }
     Ok([freed, kept].concat())
@@ -353,3 +375,5 @@ fn check_attached<P>(member: &Member<P>) -> Result<(), ResyncError> {
 
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod tracking_tests;

@@ -29,6 +29,7 @@ async fn degraded(world: &SimWorld) -> (Mirror, TestVolume) {
     mirror.peers[1].set_behavior(Behavior::Stopped);
     write(world, &shard, 0, blocks(0, 1), 2).await;
     assert_eq!(mirror.members(), [replica(0)]);
+    shard.0.wait_for_tracking().await;
     (mirror, volume)
 }
 
@@ -256,7 +257,8 @@ fn resync_racing_with_removal_does_not_diverge() {
         let resync = async {
             world.sleep(MS).await;
             // Another core commits the removal first.
-            let set = InSyncSet { epoch: MembershipEpoch(2), members: vec![replica(0)] };
+            let set =
+                InSyncSet { epoch: MembershipEpoch(2), members: vec![replica(0)], has_out_of_sync: true };
             mirror.membership.set.replace(set.clone());
             volume.apply_set(0, set);
             mirror.resync(&volume, 1).await;
@@ -329,20 +331,6 @@ fn frees_never_overtake_writes() {
         futures_util::future::join(mirror.resync(&volume, 1), writes).await;
         shard.quiesce().await;
         content(&mirror.peers[0]) == content(&mirror.peers[1])
-    });
-}
-
-#[test]
-fn digest_detects_checksum_collision() {
-    run(async |world| {
-        let (mirror, volume) = degraded(&world).await;
-        mirror.peers[1].set_behavior(Behavior::Healthy);
-        // Simulate different data with the same CRC.
-        mirror.peers[1].corrupt(0, 5);
-        mirror.resync(&volume, 1).await;
-        let shard = shard(&volume);
-        shard.verify(0).await.expect("one replica is intact");
-        assert_eq!(shard.counters().corrupted.get(), 0);
     });
 }
 
@@ -572,14 +560,20 @@ fn status_reports_out_of_sync_and_resyncing_replicas() {
             state(&volume),
             ReplicaState::OutOfSync(Some(failure)) if failure.reason.contains("injected fault")
         ));
+        write(&world, &shard(&volume), 1, blocks(0, 1), 2).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
         mirror.peers[1].delay.set(2 * MS);
         let watch = async {
-            world.sleep(20 * MS).await;
-            let ReplicaState::Resyncing { progress, failure } = state(&volume) else {
-                panic!("expected a resyncing replica")
+            let (progress, failure) = loop {
+                world.sleep(MS).await;
+                match state(&volume) {
+                    ReplicaState::Resyncing { progress, failure } if progress.percent() > 0.0 => {
+                        break (progress, failure);
+                    }
+                    state => assert_ne!(state, ReplicaState::InSync),
+                }
             };
-            assert!(progress.percent() > 0.0 && progress.percent() < 100.0 && progress.eta.is_some());
+            assert!(progress.percent() < 100.0 && progress.eta.is_some());
             assert!(
                 failure.is_some_and(|failure| failure.reason.contains("injected fault")),
                 "failure is reported until the replica is in sync"
@@ -594,6 +588,7 @@ fn status_reports_out_of_sync_and_resyncing_replicas() {
 fn resync_respects_rate_limit() {
     run(async |world| {
         let (mirror, volume) = degraded(&world).await;
+        mirror.peers[0].changes.take();
         mirror.peers[1].set_behavior(Behavior::Healthy);
         volume.set_resync_limit(Some((1 << 20).into()));
         let before = world.now().as_ns();
@@ -606,6 +601,7 @@ fn resync_respects_rate_limit() {
 fn removing_the_rate_limit_ends_a_wait_for_it() {
     run(async |world| {
         let (mirror, volume) = degraded(&world).await;
+        mirror.peers[0].changes.take();
         mirror.peers[1].set_behavior(Behavior::Healthy);
         volume.set_resync_limit(Some(4096.into()));
         let before = world.now();

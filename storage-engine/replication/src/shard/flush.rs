@@ -133,7 +133,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     }
 
     /// Records that everything was flushed when the shard had this watermark and update count.
-    fn mark_durable(&self, complete: Version, updates: u64) {
+    async fn mark_durable(&self, complete: Version, updates: u64) {
+        // Callers rely on the watermark having advanced.
+        self.wait_for_tracking().await;
         self.commit(complete);
         self.flush.durable.update(|durable| durable.max(updates));
         if updates == self.flush.updates.get() {
@@ -159,7 +161,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     pub(crate) async fn flush(self: &Rc<Self>) -> Result<(), ShardError> {
         let (complete, updates) = (self.sequence.borrow().complete(), self.flush.updates.get());
         if !self.volatile() {
-            self.mark_durable(complete, updates);
+            self.mark_durable(complete, updates).await;
             return Ok(());
         }
         // The count also covers updates that completed out of order, above the watermark.
@@ -181,7 +183,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let lock = self.lock(0, Blocks::ALL, LockMode::Optimistic).await;
         let (_lock, outcome) = Fanout::start(self, lock, Job::Flush, Recipients::All).await;
         match outcome {
-            Ok(()) => self.mark_durable(complete, updates),
+            Ok(()) => self.mark_durable(complete, updates).await,
             Err(_) => self.flush.failed.set(self.check_primary().is_ok()),
         }
         outcome

@@ -26,6 +26,7 @@ mod repair;
 mod request;
 mod single_replica;
 mod suspects;
+mod tracking;
 mod undo;
 mod view_repair;
 mod watchdog;
@@ -194,6 +195,7 @@ pub(crate) struct ShardState<W: World, P> {
     pub(crate) recovery_end: Cell<Option<Version>>,
     pub(crate) order: Cell<Order>,
     mode: single_replica::ModeState,
+    tracking: tracking::TrackingState,
     flush: flush::FlushState,
     /// What hosts read and write, or `None` if the volume has no head. Derived from the group's history.
     head: RefCell<Option<Scope>>,
@@ -254,6 +256,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             // Use the safe order until every replica's single-replica marker is known.
             order: Cell::new(Order::RecordFirst),
             mode: single_replica::ModeState::default(),
+            tracking: tracking::TrackingState::default(),
             flush: flush::FlushState::default(),
             head: RefCell::new(group.history.head_scope(id.segment.index)),
             sealed: Cell::new(None),
@@ -437,6 +440,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         if self.members.borrow().iter().any(has_diverged) && !self.world.bug(Bug::CommitWithoutLastReplica) {
             return;
         }
+        if self.tracking.is_changing.get() {
+            return self.tracking.held_back.update(|held_back| held_back.max(version));
+        }
         self.committed.set(version);
         for member in self.members.borrow().iter().filter(|member| member.role.get().receives_writes()) {
             member.peer.set_committed(version);
@@ -511,6 +517,7 @@ impl<W: World, P: Peer<W>> SetListener for Listener<W, P> {
         shard.remove_replicas_behind();
         shard.wake_requests();
         shard.update_mode();
+        shard.update_tracking();
     }
 
     fn demote(&self, epoch: u32) {

@@ -34,6 +34,8 @@ pub(crate) enum Job<D> {
     Single(bool),
     /// See [`Peer::set_base`].
     Base(Option<Version>),
+    /// See [`Peer::track_changes`].
+    TrackChanges(bool),
     /// See [`Peer::settle`].
     Settle,
 }
@@ -76,6 +78,7 @@ impl<W: World, P: Peer<W>> Request<W, P> {
             Job::Flush => member.peer.flush().await,
             Job::Single(single) => Box::pin(member.peer.set_single(*single)).await,
             Job::Base(base) => Box::pin(member.peer.set_base(*base)).await,
+            Job::TrackChanges(is_enabled) => Box::pin(member.peer.track_changes(*is_enabled)).await,
             Job::Settle => Box::pin(member.peer.settle()).await,
         };
         if let Some(traced) = &self.traced {

@@ -49,6 +49,7 @@ impl FakeMembership {
             return Err(MembershipError::Stale(set.clone()));
         }
         change(&mut set.members)?;
+        set.has_out_of_sync = set.members.len() < 2;
         set.epoch.0 += 1;
         Ok(set.clone())
     }
@@ -143,7 +144,11 @@ pub(crate) fn try_run(
         devices,
         layout,
         world,
-        membership: FakeMembership(Rc::new(RefCell::new(InSyncSet { epoch: MembershipEpoch(1), members }))),
+        membership: FakeMembership(Rc::new(RefCell::new(InSyncSet {
+            epoch: MembershipEpoch(1),
+            members,
+            has_out_of_sync: false,
+        }))),
         epoch: Rc::default(),
         model: Rc::default(),
         may_lose_blocks: Rc::default(),

@@ -101,7 +101,11 @@ pub(crate) fn simulate(
     test: impl AsyncFnOnce(Rc<Cluster>) -> Outcome + 'static,
 ) -> Result<(), String> {
     let simulation = Simulation::new(seed);
-    let set = InSyncSet { epoch: MembershipEpoch(1), members: vec![replica(0), replica(1)] };
+    let set = InSyncSet {
+        epoch: MembershipEpoch(1),
+        members: vec![replica(0), replica(1)],
+        has_out_of_sync: false,
+    };
     let record = Record { history: History::default(), ancestors: Vec::new(), ready: BTreeMap::new(), set };
     let cluster = Rc::new(Cluster {
         simulation: simulation.clone(),
