@@ -5,11 +5,17 @@
 //!
 //! The devices of another node are not known. Its reads are counted separately for each local device that they relieve,
 //! so that a node with eight devices is not given the share of one.
+//!
+//! A remote read costs about three times the CPU time of a local one, so a long local queue is no reason by itself: if
+//! the CPU is the limit, it would only grow. The *network penalty*, by which the local queue must be longer, therefore
+//! follows the latencies. It falls while local reads take more than twice as long as remote ones, and rises otherwise.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
+use std::time::Duration;
 
+use ashlar_io::Instant;
 use uuid::Uuid;
 
 use crate::member::Member;
@@ -18,21 +24,99 @@ use crate::peer::Location;
 /// Number of additional queued reads that are preferred to a call to another core.
 const CROSS_CORE_PENALTY: u32 = 1;
 
-/// Number of additional queued reads that are preferred to a network round trip. The concurrent slices of one large
-/// command stay local.
-const NETWORK_PENALTY: u32 = 4;
+/// Lowest network penalty. The concurrent slices of one large command stay local.
+const NETWORK_PENALTY_MIN: u32 = 4;
+
+/// Highest network penalty, which is more reads than the hosts of one core can have outstanding.
+const NETWORK_PENALTY_MAX: u32 = 1 << 16;
+
+/// Interval at which the network penalty is adjusted.
+const WINDOW: Duration = Duration::from_millis(100);
+
+/// The latency that is assumed for remote reads until they are measured.
+const REMOTE_LATENCY: Duration = Duration::from_micros(500);
+
+/// In a window without remote reads, their last latency is reduced by this fraction, so that they are tried again.
+const AGING: f64 = 0.02;
+
+/// The total latency and the number of some reads.
+#[derive(Debug, Clone, Copy, Default)]
+struct Latencies {
+    total_ns: u64,
+    count: u64,
+}
+
+impl Latencies {
+    fn mean(self) -> Option<Duration> {
+        self.total_ns.checked_div(self.count).map(Duration::from_nanos)
+    }
+}
+
+/// Decides how many of a local device's reads go to other nodes.
+#[derive(Debug)]
+struct Offload {
+    penalty: u32,
+    remote_latency: Duration,
+    window_end: Instant,
+    /// The longest local queue in this window.
+    peak: u32,
+    local: Latencies,
+    remote: Latencies,
+}
+
+impl Default for Offload {
+    fn default() -> Self {
+        let (window_end, peak, local, remote) = Default::default();
+        Self { penalty: NETWORK_PENALTY_MAX, remote_latency: REMOTE_LATENCY, window_end, peak, local, remote }
+    }
+}
+
+impl Offload {
+    #[cold]
+    fn end_window(&mut self, now: Instant) {
+        let aged = || self.remote_latency.mul_f64(1.0 - AGING).max(REMOTE_LATENCY);
+        let remote_latency = self.remote.mean().unwrap_or_else(aged);
+        // A device that has completed nothing is slower than any other.
+        let is_slower = self.local.mean().is_none_or(|local| local > 2 * remote_latency);
+        let penalty = if is_slower { self.penalty.min(self.peak) / 2 } else { self.penalty * 2 };
+        let penalty = penalty.clamp(NETWORK_PENALTY_MIN, NETWORK_PENALTY_MAX);
+        *self = Self { penalty, remote_latency, window_end: now + WINDOW, ..Self::default() };
+    }
+}
 
 /// The reads that one core has in flight on a device or node.
 #[derive(Debug, Default)]
-pub(crate) struct ReadQueue(Cell<u32>);
+pub(crate) struct ReadQueue {
+    reads: Cell<u32>,
+    /// Used only in the queue of a local device.
+    offload: RefCell<Offload>,
+    /// For another node, the queue of the local device that it relieves, if there is one.
+    relieved: Option<Rc<ReadQueue>>,
+}
 
 /// Counts a read as in flight until dropped.
 pub(crate) struct ReadGuard(Rc<ReadQueue>);
 
+impl ReadGuard {
+    /// Records the latency of a host's read.
+    #[inline]
+    pub(crate) fn record(&self, started: Instant, now: Instant) {
+        let local = self.0.relieved.as_ref().unwrap_or(&self.0);
+        let offload = &mut *local.offload.borrow_mut();
+        let latencies = if self.0.relieved.is_some() { &mut offload.remote } else { &mut offload.local };
+        latencies.total_ns += now.as_ns().saturating_sub(started.as_ns());
+        latencies.count += 1;
+        offload.peak = offload.peak.max(local.reads.get());
+        if now >= offload.window_end {
+            offload.end_window(now);
+        }
+    }
+}
+
 impl Drop for ReadGuard {
     #[inline]
     fn drop(&mut self) {
-        self.0.0.update(|reads| reads - 1);
+        self.0.reads.update(|reads| reads - 1);
     }
 }
 
@@ -58,10 +142,11 @@ impl ReadQueues {
     }
 
     fn queue(&self, key: QueueKey) -> Rc<ReadQueue> {
+        let local = key.0.filter(|_| key.1.is_some()).map(|device| self.queue((Some(device), None)));
         let mut queues = self.0.borrow_mut();
         queues.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
             queues.retain(|_, queue| queue.strong_count() > 0);
-            let queue = Rc::default();
+            let queue = Rc::new(ReadQueue { relieved: local, ..ReadQueue::default() });
             queues.insert(key, Rc::downgrade(&queue));
             queue
         })
@@ -71,18 +156,21 @@ impl ReadQueues {
 impl<P> Member<P> {
     /// Returns the cost of another read. The member with the lowest cost is selected.
     pub(crate) fn read_cost(&self) -> (u32, u32) {
+        let queue = self.read_queue.borrow();
         let penalty = match self.location {
             Location::Core { .. } => 0,
             Location::Node { .. } => CROSS_CORE_PENALTY,
-            Location::Remote { .. } => CROSS_CORE_PENALTY + NETWORK_PENALTY,
+            Location::Remote { .. } => {
+                CROSS_CORE_PENALTY + queue.relieved.as_ref().map_or(0, |local| local.offload.borrow().penalty)
+            }
         };
-        (self.read_queue.borrow().0.get() + penalty, penalty)
+        (queue.reads.get() + penalty, penalty)
     }
 
     /// Counts a read as in flight until the guard is dropped.
     pub(crate) fn track_read(&self) -> ReadGuard {
         let queue = Rc::clone(&self.read_queue.borrow());
-        queue.0.update(|reads| reads + 1);
+        queue.reads.update(|reads| reads + 1);
         ReadGuard(queue)
     }
 }

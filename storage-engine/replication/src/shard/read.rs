@@ -191,9 +191,12 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
             let buffer = shard.world.buffer(blocks.count() as usize).await;
             let Some(member) = shard.select_reader() else { break 'attempt Attempt::Skipped };
             let Some(scope) = shard.head_scope() else { break 'attempt Attempt::Skipped };
-            let (_guard, role) = (member.track_read(), member.role.get());
+            let (guard, role, started) = (member.track_read(), member.role.get(), shard.world.now());
             let mut read = pin!(member.peer.read(scope, extent, blocks, BufferSource::Provided(buffer)));
-            match poll_fn(|context| shard.poll_call((&member, role), &lock, read.as_mut(), context)).await {
+            let read =
+                poll_fn(|context| shard.poll_call((&member, role), &lock, read.as_mut(), context)).await;
+            guard.record(started, shard.world.now());
+            match read {
                 Ok(data) if lock.is_invalidated() && !ignores_writes() => {
                     Attempt::Overtaken { data, rollbacks }
                 }

@@ -361,25 +361,31 @@ fn reads_are_balanced_across_replicas() {
 }
 
 #[test]
-fn reads_use_the_nearest_replica_until_it_is_overloaded() {
+fn reads_use_the_nearest_replica_until_it_is_overloaded_and_another_node_only_if_that_is_faster() {
     run(async |world| {
         let mirror = Mirror::new(&world, 3);
         mirror.peers[0].location.set(Location::Remote { instance: Uuid::nil() });
         mirror.peers[1].location.set(Location::Node { device: Uuid::nil() });
         // No shard has more than one read in flight, as on a large volume.
         let volume = mirror.open_shards(96).await;
-        mirror.peers.iter().for_each(|peer| peer.delay.set(MS));
-        let reads_at_depth = async |depth| {
+        mirror.peers.iter().for_each(|peer| peer.delay.set(MS / 2));
+        let reads_at_depth = async |depth, rounds| {
             let read =
                 async |index| volume.shard(0, index).expect("shard is open").read(index, blocks(0, 1)).await;
-            for _ in 0..3 {
+            for _ in 0..rounds {
                 futures_util::future::try_join_all((0..depth).map(read)).await.expect("read blocks");
             }
             [0, 1, 2].map(|index| mirror.peers[index].reads.take())
         };
-        assert_eq!(reads_at_depth(1).await, [0, 0, 3]);
-        assert_eq!(reads_at_depth(5).await, [0, 6, 9]);
-        assert_eq!(reads_at_depth(96).await, [87, 99, 102]);
+        assert_eq!(reads_at_depth(1, 3).await, [0, 0, 3]);
+        assert_eq!(reads_at_depth(5, 3).await, [0, 6, 9]);
+        assert_eq!(reads_at_depth(96, 600).await[0], 0, "the queues are long, but nothing is slow");
+        mirror.peers[1..].iter().for_each(|peer| peer.delay.set(20 * MS));
+        reads_at_depth(96, 50).await;
+        assert_eq!(reads_at_depth(96, 3).await, [87, 99, 102]);
+        mirror.peers[0].delay.set(20 * MS);
+        reads_at_depth(96, 50).await;
+        assert_eq!(reads_at_depth(96, 50).await[0], 0, "the other node is as slow");
     });
 }
 
