@@ -1,14 +1,32 @@
 //! Connections between nodes (design §7).
 
-use std::fmt;
 use std::future::Future;
+use std::{fmt, io};
 
 use crate::buffer::Buffer;
 
 /// A connection failed or could not be established. Unacknowledged messages may or may not have been delivered.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct LinkError(pub String);
+pub enum LinkError {
+    /// The peer's machine has answered that nothing listens at the address.
+    #[error("{0}")]
+    Refused(String),
+    /// Any other failure.
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl LinkError {
+    /// Converts the failure to connect to `address`.
+    pub fn from_connect(address: impl fmt::Display, error: &io::Error) -> Self {
+        let text = format!("{address}: {error}");
+        if error.kind() == io::ErrorKind::ConnectionRefused {
+            Self::Refused(text)
+        } else {
+            Self::Failed(text)
+        }
+    }
+}
 
 /// Key length in bytes.
 pub const KEY_BYTES: usize = 32;

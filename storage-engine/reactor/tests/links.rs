@@ -123,7 +123,7 @@ fn receive_error(bytes: &[u8]) -> String {
         });
         let link = TcpLink::new(listener.accept().await.expect("accept"));
         sender
-            .send(link.receive(&mut Vec::new()).await.expect_err("input should be rejected").0)
+            .send(link.receive(&mut Vec::new()).await.expect_err("input should be rejected").to_string())
             .expect("send result");
     });
     receiver.recv().expect("receive result")
@@ -199,7 +199,7 @@ fn decrypt_header(bytes: Vec<u8>) -> Result<Vec<u8>, String> {
         let stream = listener.accept().await.expect("accept");
         let link = TcpLink::encrypted(stream, session(Role::Server)).expect("derive keys");
         let mut header = Vec::new();
-        let first = link.receive(&mut header).await.map(|_| header).map_err(|error| error.0);
+        let first = link.receive(&mut header).await.map(|_| header).map_err(|error| error.to_string());
         // A replayed message must be rejected.
         assert!(link.receive(&mut Vec::new()).await.is_err());
         sender.send(first).expect("send result");
@@ -259,6 +259,6 @@ fn dial_error_includes_address() {
     run(async move |_| {
         let dial = TcpDialer { address: unused_address, options: StreamOptions::default() };
         let error = dial.dial().await.expect_err("connection should be refused");
-        assert!(error.0.contains(&unused_address.to_string()), "{error}");
+        assert!(error.to_string().contains(&unused_address.to_string()), "{error}");
     });
 }

@@ -285,7 +285,7 @@ impl Dial for SimDial {
         let to = self
             .network
             .resolve(self.to)
-            .ok_or_else(|| LinkError(format!("no route to address {}", self.to)))?;
+            .ok_or_else(|| LinkError::Failed(format!("no route to address {}", self.to)))?;
         let (network, routes) = (&self.network.0, [(self.from, to), (to, self.from)]);
         while !routes.iter().all(|(from, to)| network.is_open(*from, *to)) {
             network.changed.notified().await;
@@ -293,8 +293,8 @@ impl Dial for SimDial {
         self.world.sleep(Duration::from_nanos(network.latency_ns())).await;
         let incoming =
             network.listening.borrow().get(&to).filter(|_| self.network.address(to) == self.to).cloned();
-        let incoming =
-            incoming.ok_or_else(|| LinkError(format!("connection refused by machine {}", self.to)))?;
+        let incoming = incoming
+            .ok_or_else(|| LinkError::Refused(format!("connection refused by machine {}", self.to)))?;
         let end = |machine, world: &SimWorld| Endpoint {
             machine,
             world: world.clone(),
@@ -340,7 +340,7 @@ impl SimLink {
         let (local, remote) = (self.local(), self.remote());
         let Some(network) = self.connection.network.upgrade() else { return Poll::Pending };
         if local.closed.get() {
-            return Poll::Ready(Err(LinkError("the connection is closed".to_owned())));
+            return Poll::Ready(Err(LinkError::Failed("the connection is closed".to_owned())));
         }
         let is_too_large = network.payload_loss.borrow().contains(&(remote.machine, local.machine))
             && local.inbox.borrow().front().is_some_and(|message| message.data.is_some());
@@ -363,7 +363,7 @@ impl SimLink {
                     network.simulation.schedule(at, TimerAction::Wake(context.waker().clone()));
                 }
                 None if remote.closed.get() => {
-                    return Poll::Ready(Err(LinkError("connection closed by peer".to_owned())));
+                    return Poll::Ready(Err(LinkError::Failed("connection closed by peer".to_owned())));
                 }
                 None => {}
             }
@@ -380,7 +380,7 @@ impl Link for SimLink {
         let (local, remote) = (self.local(), self.remote());
         let Some(network) = self.connection.network.upgrade() else { return Ok(()) };
         if local.closed.get() || remote.closed.get() && network.is_open(remote.machine, local.machine) {
-            return Err(LinkError("the connection is closed".to_owned()));
+            return Err(LinkError::Failed("the connection is closed".to_owned()));
         }
         let mut inbox = remote.inbox.borrow_mut();
         let earliest = inbox.back().map_or(0, |message| message.at_ns);

@@ -125,6 +125,6 @@ impl Dial for CoreDialer {
             Ok(link) => link.has_received(),
             Err(_) => Rc::new(Cell::new(true)),
         };
-        result.map_err(|error| LinkError(format!("{}: {error}", self.address)))
+        result.map_err(|error| LinkError::from_connect(self.address, &error))
     }
 }

@@ -17,7 +17,7 @@ const CONTENT_BYTES_MAX: usize = 64 << 10;
 const CHECKSUM_BYTES: usize = 4;
 
 pub(super) fn tls_error(error: TlsError) -> LinkError {
-    LinkError(error.to_string())
+    LinkError::Failed(error.to_string())
 }
 
 /// The record format of one direction of a connection. `T` is that direction's half of a TLS session.
@@ -89,13 +89,13 @@ impl Framing<Decryptor> {
         let Some((len, rest)) = bytes.split_first_chunk_mut::<LENGTH_BYTES>() else { return Ok(None) };
         let len = u32::from_le_bytes(*len) as usize;
         if !(1..=content_max).contains(&len) {
-            return Err(LinkError(format!("invalid record length: {len} bytes")));
+            return Err(LinkError::Failed(format!("invalid record length: {len} bytes")));
         }
         let Some(body) = rest.get_mut(..len + trailer) else { return Ok(None) };
         if let Self::Legacy(cipher) = self {
             cipher.decrypt(body)?;
         } else if body[len..] != crc32c::crc32c(&body[..len]).to_le_bytes() {
-            return Err(LinkError("record checksum mismatch".to_owned()));
+            return Err(LinkError::Failed("record checksum mismatch".to_owned()));
         }
         Ok(Some(Record { content: header..header + len, len: header + len + trailer }))
     }

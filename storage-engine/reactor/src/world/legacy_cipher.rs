@@ -21,7 +21,7 @@ pub(super) struct LegacyCipher {
 impl LegacyCipher {
     pub(super) fn new(key: &[u8; KEY_BYTES]) -> Result<Box<Self>, LinkError> {
         let key = UnboundKey::new(&AES_256_GCM, key)
-            .map_err(|_| LinkError("failed to initialize AES-256-GCM".to_owned()))?;
+            .map_err(|_| LinkError::Failed("failed to initialize AES-256-GCM".to_owned()))?;
         Ok(Box::new(Self { key: LessSafeKey::new(key), records: 0, bytes: 0 }))
     }
 
@@ -29,7 +29,7 @@ impl LegacyCipher {
     fn next_nonce(&mut self, bytes: usize) -> Result<Nonce, LinkError> {
         self.bytes += bytes.next_multiple_of(TAG_BYTES) as u64;
         if self.bytes > BYTES_PER_KEY_MAX {
-            return Err(LinkError("connection key reached its usage limit".to_owned()));
+            return Err(LinkError::Failed("connection key reached its usage limit".to_owned()));
         }
         let mut nonce = [0; NONCE_LEN];
         nonce[..8].copy_from_slice(&self.records.to_le_bytes());
@@ -41,7 +41,7 @@ impl LegacyCipher {
         let nonce = self.next_nonce(content.len() + TAG_BYTES)?;
         let computed = self.key.seal_in_place_separate_tag(nonce, Aad::empty(), content);
         tag.copy_from_slice(
-            computed.map_err(|_| LinkError("failed to encrypt a record".to_owned()))?.as_ref(),
+            computed.map_err(|_| LinkError::Failed("failed to encrypt a record".to_owned()))?.as_ref(),
         );
         Ok(())
     }
@@ -50,7 +50,7 @@ impl LegacyCipher {
         let nonce = self.next_nonce(content_and_tag.len())?;
         let opened = self.key.open_in_place(nonce, Aad::empty(), content_and_tag);
         opened.map(drop).map_err(|_| {
-            LinkError("record authentication failed: modified in transit or wrong key".to_owned())
+            LinkError::Failed("record authentication failed: modified in transit or wrong key".to_owned())
         })
     }
 }
@@ -65,7 +65,9 @@ mod tests {
         cipher.bytes = BYTES_PER_KEY_MAX - 64;
         cipher.encrypt(&mut [0; 48], &mut [0; TAG_BYTES]).expect("encrypt the last record");
         assert!(
-            cipher.encrypt(&mut [0], &mut [0; TAG_BYTES]).is_err_and(|error| error.0.contains("usage limit"))
+            cipher
+                .encrypt(&mut [0], &mut [0; TAG_BYTES])
+                .is_err_and(|error| error.to_string().contains("usage limit"))
         );
     }
 }

@@ -84,7 +84,7 @@ async fn read_message(reader: &mut RecordReader, header: &mut Vec<u8>) -> Result
     let [header_bytes, data_bytes] = lengths.map(|len| u32::from_le_bytes(len) as usize);
     let data_bytes_max = ReactorWorld::MAX_BUFFER_BLOCKS * BLOCK_BYTES;
     if header_bytes > HEADER_BYTES_MAX || data_bytes > data_bytes_max || data_bytes % BLOCK_BYTES != 0 {
-        return Err(LinkError(format!(
+        return Err(LinkError::Failed(format!(
             "invalid message length: header {header_bytes} bytes, data {data_bytes} bytes"
         )));
     }
@@ -146,6 +146,6 @@ impl Dial for TcpDialer {
 
     async fn dial(&self) -> Result<TcpLink, LinkError> {
         let stream = Stream::connect(&self.address, self.options).await;
-        stream.map(TcpLink::new).map_err(|error| LinkError(format!("{}: {error}", self.address)))
+        stream.map(TcpLink::new).map_err(|error| LinkError::from_connect(self.address, &error))
     }
 }

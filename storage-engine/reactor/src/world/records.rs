@@ -29,7 +29,7 @@ const BATCH_BYTES_MAX: usize = 512 << 10;
 const SHRINK_AFTER: Duration = Duration::from_secs(5);
 
 pub(super) fn broken() -> LinkError {
-    LinkError("the connection is broken".to_owned())
+    LinkError::Failed("the connection is broken".to_owned())
 }
 
 /// A growable buffer of wire bytes.
@@ -189,7 +189,7 @@ impl RecordWriter {
             self.progress.notify_all();
             let (result, bytes) = self.stream.send_all(buffer.bytes, buffer.filled).await;
             buffer.bytes = bytes;
-            result.map_err(|error| LinkError(error.to_string()))?;
+            result.map_err(|error| LinkError::Failed(error.to_string()))?;
             buffer.discard(buffer.filled, crate::now());
         }
         self.spare.set(Some(buffer));
@@ -268,8 +268,8 @@ impl RecordReader {
         }
         let (result, bytes) = self.stream.receive_into(buffer.bytes, buffer.filled).await;
         buffer.bytes = bytes;
-        match result.map_err(|error| LinkError(error.to_string()))? {
-            0 => return Err(LinkError("connection closed by peer".to_owned())),
+        match result.map_err(|error| LinkError::Failed(error.to_string()))? {
+            0 => return Err(LinkError::Failed("connection closed by peer".to_owned())),
             received => buffer.filled += received,
         }
         self.buffer = Some(buffer);

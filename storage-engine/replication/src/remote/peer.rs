@@ -67,6 +67,11 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
         self.instance
     }
 
+    /// Returns whether the replica's node has closed the connection and refuses a new one.
+    pub fn is_refused(&self) -> bool {
+        self.session.is_refused()
+    }
+
     fn call(&self, request: ShardRequest) -> PendingCall<'_, W> {
         self.call_in(Scope::Plain, request, None)
     }

@@ -8,11 +8,13 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::rc::Rc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use ashlar_io::sync::Notify;
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Dial, Instant, Link, LinkError, World};
 use futures_util::future::{Either, join_all, select};
+use futures_util::task::AtomicWaker;
 use uuid::Uuid;
 
 use super::calls::{Calls, PendingCall, restarted};
@@ -69,6 +71,11 @@ pub struct Session<W: World, D: Dial<Buffer = W::Buffer>> {
     pings: Cell<usize>,
     stalls: Cell<u32>,
     has_timed_out: Cell<bool>,
+    /// Whether a reconnect was refused, and none has succeeded since.
+    is_refused: Cell<bool>,
+    /// Set by each refusal that follows a connection, until [`Self::poll_refusal`] reports it.
+    is_refusal_new: Cell<bool>,
+    refusal_waker: AtomicWaker,
     is_closed: Cell<bool>,
     closed: Notify,
 }
@@ -92,6 +99,9 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
             pings: Cell::default(),
             stalls: Cell::default(),
             has_timed_out: Cell::default(),
+            is_refused: Cell::default(),
+            is_refusal_new: Cell::default(),
+            refusal_waker: AtomicWaker::new(),
             is_closed: Cell::default(),
             closed: Notify::new(),
         });
@@ -170,6 +180,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
             match self.handshake().await {
                 Ok(link) => {
                     backoff = RECONNECT_BACKOFF.0;
+                    self.is_refused.set(false);
                     select(pin!(self.receive_responses(&link)), pin!(self.send_requests(&link))).await;
                     self.calls.disconnect();
                     self.link.take();
@@ -177,6 +188,14 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
                 }
                 Err(error) => {
                     tracing::debug!(%error, "failed to connect to replica server");
+                    let was_connected = self.remote_instance.get().is_some();
+                    if matches!(error, LinkError::Refused(_))
+                        && was_connected
+                        && !self.is_refused.replace(true)
+                    {
+                        self.is_refusal_new.set(true);
+                        self.refusal_waker.wake();
+                    }
                     backoff = (backoff * 2).min(RECONNECT_BACKOFF.1);
                 }
             }
@@ -193,8 +212,8 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         link.receive(&mut response).await?;
         let instance = match codec::decode_exact(&response) {
             Some(HelloResponse::Accepted { instance }) => instance,
-            Some(HelloResponse::Rejected { reason }) => return Err(LinkError(reason)),
-            None => return Err(LinkError("invalid handshake response".to_owned())),
+            Some(HelloResponse::Rejected { reason }) => return Err(LinkError::Failed(reason)),
+            None => return Err(LinkError::Failed("invalid handshake response".to_owned())),
         };
         if self.remote_instance.replace(Some(instance)) != Some(instance) {
             self.lease_expiry.set(Instant::default());
@@ -337,9 +356,20 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         (is_held || self.world.bug(Bug::ReadWithoutLease)) && self.fenced_by(volume, epoch).is_none()
     }
 
-    /// Returns whether the session is in use and its lease has expired.
+    /// Returns whether the connection has ended and a new one was refused, as after the remote process has died.
+    pub(super) fn is_refused(&self) -> bool {
+        self.is_refused.get()
+    }
+
+    /// Is ready once each time that the session starts to be refused. Only one task may poll it.
+    pub fn poll_refusal(&self, context: &Context<'_>) -> Poll<()> {
+        self.refusal_waker.register(context.waker());
+        if self.is_refusal_new.take() { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Returns whether the session is in use, and is refused or its lease has expired.
     pub fn is_unreachable(&self, now: Instant) -> bool {
-        self.peers.get() > 0 && now >= self.lease_expiry.get()
+        self.peers.get() > 0 && (self.is_refused.get() || now >= self.lease_expiry.get())
     }
 
     /// Returns the newer epoch that fenced `epoch` of `volume`, if one is known.

@@ -1,14 +1,21 @@
-//! Evicts remote replicas whose lease has expired. Host I/O stalls until that happens (design D7, PROTOCOL R12).
+//! Evicts remote replicas whose lease has expired, or whose node refuses connections. Host I/O stalls until that
+//! happens (design D7, PROTOCOL R12).
+//!
+//! A refusal only starts the removal sooner. It proves nothing, because a firewall can cause it, so writes still wait
+//! for the commit (R2) and no lease ends early.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
+use std::task::Poll;
 use std::time::Duration;
 
 use ashlar_io::World;
+use ashlar_replication::remote::NodePeer;
 use ashlar_replication::{Peer as _, PeerError};
 use futures_util::future::join_all;
 use uuid::Uuid;
 
-use super::open_volume::{Eviction, OpenVolume};
+use super::open_volume::{Eviction, OpenVolume, Peer};
 use super::platform::CorePlatform;
 use super::state::DataCore;
 use crate::task::until;
@@ -37,7 +44,12 @@ impl<C: CorePlatform> DataCore<C> {
     pub(super) async fn monitor_leases(&self) {
         let (mut instances, mut probed_instances) = (Vec::new(), Vec::new());
         loop {
-            self.sleep_and_measure(CHECK_INTERVAL).await;
+            let refusal = poll_fn(|context| {
+                let is_refused =
+                    self.sessions.borrow().values().any(|session| session.poll_refusal(context).is_ready());
+                if is_refused { Poll::Ready(()) } else { Poll::Pending }
+            });
+            until(refusal, self.sleep_and_measure(CHECK_INTERVAL)).await;
             let now = self.world().now();
             // A node can restart so quickly that its session never becomes unreachable.
             instances.clear();
@@ -63,23 +75,31 @@ impl<C: CorePlatform> DataCore<C> {
     }
 }
 
+fn is_refused<C: CorePlatform>(peer: &Peer<C>) -> bool {
+    matches!(peer, NodePeer::Remote(remote) if remote.is_refused())
+}
+
 async fn evict_expired<C: CorePlatform>(volume: &OpenVolume<C>) {
     let now = volume.world.now();
     // One shard represents each replica.
     let mut expired = BTreeMap::new();
     volume.peers.borrow_mut().retain(|&((segment, replica, _), ref peer)| {
         let Some(peer) = peer.upgrade() else { return false };
-        if peer.local().is_none() && !peer.has_lease(now) {
+        if peer.local().is_none() && (is_refused::<C>(&peer) || !peer.has_lease(now)) {
             expired.entry((segment, replica)).or_insert(peer);
         }
         true
     });
     let probes = expired.into_iter().map(|((segment, replica), peer)| async move {
+        let shards = (0..volume.shards.layout().shards()).collect();
+        if is_refused::<C>(&peer) {
+            let reason = "the replica's node refuses connections".to_owned();
+            return Some((Eviction { segment, replica, shards, reason }, PeerError::TimedOut));
+        }
         let renewed = until(volume.world.sleep(RENEW_TIMEOUT), peer.renew_lease()).await;
         // Fencing is not a replica failure. The agent notices the demotion.
         let error = renewed.unwrap_or(Err(PeerError::TimedOut)).err();
         let error = error.filter(|error| !matches!(error, PeerError::Fenced { .. }))?;
-        let shards = (0..volume.shards.layout().shards()).collect();
         Some((Eviction { segment, replica, shards, reason: error.to_string() }, error))
     });
     let (mut unreachable, mut restarted) = (Vec::new(), Vec::new());

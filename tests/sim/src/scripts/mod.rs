@@ -169,6 +169,7 @@ scripts! {
     resync::source_dies_after_addition: TWO_CORES,
     resync::source_fails_before_addition: DURABLE_PAIR,
     resync::restart_with_fewer_cores: TWO_CORES,
+    resync::killed_secondary: Setup { replicas: 3, nodes: PAIR.nodes, ..TIMED },
     devices::one_lane_fails_to_open: TWO_CORES,
     devices::drive_fails_during_startup: TWO_CORES,
     devices::drive_fails_during_resync: Setup { nodes: &[&["a", "b"]], ..PAIR },

@@ -1,9 +1,12 @@
 //! Failures while a replica returns (design §7).
 
 use std::num::NonZeroU64;
+use std::rc::Rc;
+use std::time::Duration;
 
 use ashlar_control::Command;
 use ashlar_control::state::EXTENT_BYTES;
+use ashlar_io::World;
 use ashlar_store::EXTENT_BLOCKS;
 use futures_util::future::join;
 
@@ -112,4 +115,17 @@ pub(super) async fn restart_with_fewer_cores(h: &Harness) {
     h.burst(20).await;
     h.kill(node);
     h.cluster.settings.cores.set(Some(1));
+}
+
+/// A process that is killed closes its connections, so writes need not wait for its lease to expire.
+pub(super) async fn killed_secondary(h: &Harness) {
+    let [primary, second, third] = h.roles().await;
+    let leader = h.cluster.leader().expect("the cluster has a leader");
+    let is_leader = h.cluster.machine(second).process().is_some_and(|process| Rc::ptr_eq(&process, &leader));
+    h.write(primary, 0).await;
+    h.kill(if is_leader { third } else { second });
+    let killed_at = h.cluster.world.now();
+    h.write(primary, 0).await;
+    let pause = h.cluster.world.now().since(killed_at);
+    h.ensure(pause <= Duration::from_millis(200), &format!("writes paused for {pause:?}")).await;
 }
