@@ -64,6 +64,3 @@ pub const ROTATE_CA_OPERATION: &str = "operations/rotate-ca";
 
 /// File name of the API socket in a node's state directory.
 pub const SOCKET: &str = "api.sock";
-
-/// Prefix of the names of pools that are created for devices added without a pool. A number follows.
-pub const DEFAULT_POOL_PREFIX: &str = "pool-";

@@ -87,7 +87,9 @@ fn single_node_guide_builds_a_mirror_in_four_commands() {
     let setup = blocks.iter().find(|block| block.contains("volume create")).expect("find setup block");
     assert!(setup.starts_with("ashlard ") && setup.lines().count() == 4, "{setup}");
     let (stdout, _) = run_script(&blocks.join("\n"));
-    for expected in ["/pool-1", "/pool-2", "2 of 2 replicas in sync", "\nverified", "resized", " removed ("] {
+    for expected in
+        ["/auto-file-1", "/auto-file-2", "2 of 2 replicas in sync", "\nverified", "resized", " removed ("]
+    {
         assert!(stdout.contains(expected), "{expected}:\n{stdout}");
     }
 }

@@ -156,7 +156,7 @@ pub async fn format_unowned(
 }
 
 /// Runs system calls off the runtime, because they can hang on a failing device.
-async fn blocking<T: Send + 'static>(path: &Path, work: fn(&Path) -> T) -> io::Result<T> {
+pub(crate) async fn blocking<T: Send + 'static>(path: &Path, work: fn(&Path) -> T) -> io::Result<T> {
     let path = path.to_owned();
     Ok(tokio::task::spawn_blocking(move || work(&path)).await?)
 }

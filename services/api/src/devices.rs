@@ -9,7 +9,6 @@ use ashlar_control::ids::{DeviceId, NodeId};
 use ashlar_control::state::State;
 use ashlar_control_server::ControlPlane;
 use ashlar_control_server::devices::removal;
-use ashlar_proto::DEFAULT_POOL_PREFIX;
 use ashlar_proto::names::Name;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
@@ -18,6 +17,7 @@ use ashlar_proto::v1::{
     AddDeviceRequest, AddDeviceResponse, Device, DeviceHealth, ImportDevicesRequest, ImportDevicesResponse,
     ListDevicesRequest, ListDevicesResponse, RemoveDeviceRequest, RemoveDeviceResponse,
 };
+use ashlar_reactor::world::medium;
 use ashlar_store::device::{ExistingData, TornBlocks};
 use ashlar_store::format::layout::MAX_LANES;
 use ashlar_telemetry::grpc::run_to_completion;
@@ -30,7 +30,8 @@ use uuid::Uuid;
 
 use crate::context::{Api, RequestOrigin};
 use crate::convert::{timestamp, to_status};
-use crate::device_format::{check_lanes, prepare_device};
+use crate::default_pools::{Deployment, default_pool};
+use crate::device_format::{blocking, check_lanes, prepare_device};
 
 /// Timeout for listing another node's devices.
 const REMOTE_LIST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -68,16 +69,6 @@ fn remote_owner(state: &State, device: DeviceId, local: NodeId) -> Option<(Strin
     Some((state.node_name(node), state.address(node)))
 }
 
-/// Returns the pool for a device that was added without one: that of its predecessor at the same path, or else the
-/// first `pool-N` without devices. The `device` failure domain keeps replicas in distinct pools.
-fn default_pool(devices: &[DeviceStatus], path: &str) -> String {
-    let previous = devices.iter().find(|device| device.path == path).map(|device| device.pool.clone());
-    let mut names = (1..=devices.len() + 1).map(|number| format!("{DEFAULT_POOL_PREFIX}{number}"));
-    previous
-        .or_else(|| names.find(|name| devices.iter().all(|device| device.pool != *name)))
-        .unwrap_or_default()
-}
-
 impl Api {
     async fn format_and_add(&self, request: AddDeviceRequest) -> Result<Uuid, Status> {
         let AddDeviceRequest { path, pool, force, non_atomic_writes, lanes } = request;
@@ -93,7 +84,7 @@ impl Api {
         let _lock = self.add_device_lock.lock().await;
         let devices = self.agent.device_statuses().await.map_err(|error| to_status(&error))?;
         let on_other_pool = if pool.is_empty() { OnOtherPool::Keep } else { OnOtherPool::Refuse };
-        let pool = if pool.is_empty() { default_pool(&devices, &path) } else { pool };
+        let pool = if pool.is_empty() { self.select_pool(&devices, &path).await? } else { pool };
         Name::parse(&pool).map_err(|error| Reason::InvalidField.status(format!("pool: {error}")))?;
         let lanes = (lanes > 0).then_some(lanes);
         let prepared =
@@ -107,6 +98,15 @@ impl Api {
             };
         prepared.map_err(|error| error.reason().status(error.to_string()))?;
         self.agent.add_device(path.into(), pool, on_other_pool).await.map_err(|error| to_status(&error))
+    }
+
+    async fn select_pool(&self, devices: &[DeviceStatus], path: &str) -> Result<String, Status> {
+        let has_peers =
+            self.plane.identity().is_some() && self.plane.read_local(|state| !state.is_single_node()).await?;
+        let deployment = if has_peers { Deployment::Cluster } else { Deployment::SingleNode };
+        // Opening the device reports a bad path.
+        let medium = blocking(Path::new(path), medium).await.flatten().unwrap_or("file");
+        Ok(default_pool(devices, (path, medium), deployment))
     }
 
     /// Waits until the control plane lists a device. The node registers the pool's capacity before the device.

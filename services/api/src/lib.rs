@@ -21,6 +21,7 @@
 //! | `host_registry` | registration of the hosts that run a CSI node plugin |
 //! | `connections` | the NVMe controllers of all nodes |
 //! | `stored_clusters` | the clusters recorded on this node's devices |
+//! | `default_pools` | the pool of a device that is added without one |
 //! | `device_format` | formatting of devices that are being added |
 //! | `request_metrics` | request counts and latency |
 //! | `context`, `workflow_client`, `target_view`, `convert` | handler state and conversions |
@@ -32,6 +33,7 @@ mod connections;
 mod context;
 mod convert;
 mod credentials;
+mod default_pools;
 mod device_format;
 mod devices;
 mod events;

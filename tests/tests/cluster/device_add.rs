@@ -40,11 +40,11 @@ fn device_with_data_is_formatted_only_if_forced() {
 }
 
 #[test]
-fn blank_devices_get_their_own_pools_and_are_never_reformatted_while_in_use() {
+fn blank_devices_can_mirror_each_other_and_are_never_reformatted_while_in_use() {
     let mut cluster = Cluster::start(1);
     let [one, two] = ["one", "two"].map(|name| disk(&cluster, name, 0, &[]).1);
     let added = cluster.run(&["device", "add", &one, &two]);
-    assert!(added.contains("pool pool-1\n") && added.contains("pool pool-2\n"), "{added}");
+    assert!(added.contains("pool auto-file-1\n") && added.contains("pool auto-file-2\n"), "{added}");
     cluster.run(&["volume", "create", "db", "--size", "16m", "--replicas", "3", "--allow-any-host"]);
     let verify = |phase| ["io", "verify", "--volume", "db", "--seed", "1", "--phase", phase];
     cluster.run(&verify("write"));

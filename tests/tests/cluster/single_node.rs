@@ -96,7 +96,7 @@ fn working_device_is_replaced() {
     cluster.run(&["device", "replace", old, &disk(&cluster, "third", 1)]);
     cluster.run(&["volume", "wait", "db"]);
     verify(&cluster, "0", "check");
-    assert!(cluster.run(&["replica", "list"]).contains("pool-1"));
+    assert!(cluster.run(&["replica", "list"]).contains("auto-file-1"));
     let devices = cluster.run(&["device", "list"]);
     assert!(devices.contains("third") && !devices.contains(old) && !devices.contains("pool-3"), "{devices}");
 }
@@ -166,7 +166,7 @@ fn scrub_lists_lost_blocks_until_they_are_accepted() {
     let accept = ["volume", "accept-lost-blocks", "db", "--accept-data-loss"];
     cluster.expect_failure(&accept[..3], 2);
     cluster.expect_failure(&[&accept[..], &["--offset", "8k"]].concat(), 3);
-    cluster.run(&[&accept[..], &["--from", "a/pool-2"]].concat());
+    cluster.run(&[&accept[..], &["--from", "a/auto-file-2"]].concat());
     cluster.run(&["volume", "wait", "db"]);
     let data = cluster.read("db");
     assert!(data[..4096] == [b'a'; 4096] && data[4096..].starts_with(second.as_bytes()));

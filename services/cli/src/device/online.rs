@@ -36,7 +36,8 @@ pub(crate) struct AddArgs {
     /// Block devices or files on the node. Blank ones are formatted
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<PathBuf>,
-    /// Pool to add the devices to, created if needed. By default each device gets its own, so that they can mirror
+    /// Pool to add the devices to, created if needed. By default, devices of one medium share a pool, or two pools
+    /// that can mirror each other if this is the only node
     #[arg(long)]
     pool: Option<String>,
     #[command(flatten)]

@@ -11,7 +11,7 @@ const NEAR_FULL_FREE_PERCENT: u64 = 10;
 /// Free space below which writes are about to fail.
 const FULL_FREE_PERCENT: u64 = 3;
 
-/// Describes how to extend a pool. Without `--pool`, the device would form a pool of its own.
+/// Describes how to extend a pool. Without `--pool`, the device may go to another.
 fn add_device(state: &State, pool: PoolId) -> String {
     let Some(pool) = state.pools.get(&pool) else { return "add a device".to_owned() };
     let node = state.node_name(pool.node);

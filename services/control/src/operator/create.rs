@@ -69,9 +69,7 @@ pub(super) fn place(
 }
 
 fn placement_request(state: &State, spec: &NewVolume, bytes: u64) -> Result<PlacementRequest, PlanError> {
-    // A member that has joined counts even if its node has not registered yet.
-    let is_single_node = state.nodes.len().max(state.members.len()) == 1;
-    let default = if is_single_node { FailureDomain::Device } else { FailureDomain::Node };
+    let default = if state.is_single_node() { FailureDomain::Device } else { FailureDomain::Node };
     let request = PlacementRequest {
         replica_count: spec.replica_count,
         segments: segment_sizes(bytes, spec.segment_bytes)?.collect(),

@@ -20,7 +20,7 @@ pub enum PlanError {
     /// There are enough devices for the replicas, but too few pools.
     #[error(
         "each replica needs its own pool, but the devices of {0} form one; remove one of them with `ashlar device \
-         remove` and add it to a new pool with `ashlar device add`, or use fewer replicas"
+         remove` and add it to a new pool with `ashlar device add --force --pool NAME`, or use fewer replicas"
     )]
     SharedPool(String),
     /// A replica of an existing segment cannot be placed.

@@ -259,6 +259,11 @@ impl State {
         placed.chain(unfreed).find(|id| ids.contains(id)).copied()
     }
 
+    /// Returns whether the cluster has only one node. A member that has joined counts even before its node registers.
+    pub fn is_single_node(&self) -> bool {
+        self.nodes.len().max(self.members.len()) == 1
+    }
+
     /// Returns the node that owns a pool.
     pub fn node_of(&self, pool: PoolId) -> Option<NodeId> {
         self.pools.get(&pool).map(|pool| pool.node)

@@ -26,6 +26,7 @@ mod disk;
 mod framing;
 mod legacy_cipher;
 mod link;
+mod medium;
 mod memory;
 mod memory_chunk;
 mod metrics;
@@ -44,6 +45,7 @@ pub use blank::is_blank;
 pub use device::{ClaimError, FileDevice};
 pub use disk::FileDisk;
 pub use link::{TcpDialer, TcpLink};
+pub use medium::medium;
 pub use memory::MemoryDisk;
 pub use metrics::DiskCounts;
 
