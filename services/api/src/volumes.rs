@@ -189,6 +189,7 @@ impl VolumeService for Api {
             Ok((capacity, domain)) => GetCapacityResponse {
                 max_volume_bytes: capacity.largest_bytes,
                 available_bytes: capacity.total_bytes,
+                unusable_bytes: capacity.unusable_bytes,
                 failure_domain: domain.to_string(),
                 reason: String::new(),
             },

@@ -10,7 +10,7 @@ use ashlar_proto::v1::{
 use clap::{Args, Subcommand};
 use prost_types::FieldMask;
 use serde_json::json;
-use tonic::Status;
+use tonic::{Response, Status};
 
 use crate::api::ApiArgs;
 use crate::exit::{Exit, Failure, Outcome};
@@ -18,6 +18,9 @@ use crate::output::{self, Column, Format, render_table, table};
 use crate::units::format_bytes;
 use crate::volume::list::all_volumes;
 use crate::watch::{ListArgs, WatchArgs};
+
+/// Unusable capacity is mentioned if it exceeds this fraction of the usable capacity.
+const NOTED_CAPACITY_DIVISOR: u64 = 20;
 
 /// Manage storage pools and show their capacity
 #[derive(Debug, Clone, Subcommand)]
@@ -134,7 +137,29 @@ fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
             pool.used_bytes.map_or_else(|| "-".to_owned(), format_bytes),
         ]);
     }
-    Ok(render_table(&rows))
+    Ok(render_table(&rows) + &unusable_capacity_note(node))
+}
+
+/// Returns a line about the capacity that volumes with the default settings cannot use, if it is worth mentioning.
+pub(crate) fn unusable_capacity_note(node: &ApiArgs) -> String {
+    let response = node.call("querying the capacity", async |channel| {
+        let request = GetCapacityRequest { replica_count: 2, ..GetCapacityRequest::default() };
+        VolumeServiceClient::new(channel).get_capacity(request).await
+    });
+    // A node that is not in a cluster, or has no quorum, cannot tell.
+    let Ok(GetCapacityResponse { unusable_bytes, available_bytes, failure_domain, .. }) =
+        response.map(Response::into_inner)
+    else {
+        return String::new();
+    };
+    if unusable_bytes <= available_bytes / NOTED_CAPACITY_DIVISOR {
+        return String::new();
+    }
+    let place = if failure_domain == "device" { "pool" } else { &failure_domain };
+    format!(
+        "{} cannot hold mirrored volumes until another {place} has as much space\n",
+        format_bytes(unusable_bytes)
+    )
 }
 
 fn set(args: &SetArgs) -> Outcome {
@@ -206,7 +231,7 @@ fn query_size(args: &QueryArgs, format: Format) -> Outcome {
         failure_domain: failure_domain.clone().unwrap_or_default(),
         class: class.clone().unwrap_or_default(),
     };
-    let GetCapacityResponse { max_volume_bytes: bytes, failure_domain, .. } =
+    let GetCapacityResponse { max_volume_bytes: bytes, failure_domain, unusable_bytes, .. } =
         node.call("querying the maximum volume size", async |channel| {
             let response = VolumeServiceClient::new(channel).get_capacity(request).await?.into_inner();
             if response.max_volume_bytes == 0 {
@@ -219,6 +244,7 @@ fn query_size(args: &QueryArgs, format: Format) -> Outcome {
         Format::Table => output::print(&format!("{}: --size {}m\n", format_bytes(bytes), bytes >> 20)),
         Format::Structured => output::print_document(&json!({
             "size_bytes": bytes,
+            "unusable_bytes": unusable_bytes,
             "replica_count": replicas,
             "failure_domain": failure_domain,
             "class": class,

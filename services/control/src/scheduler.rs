@@ -320,6 +320,8 @@ pub struct Capacity {
     pub largest_bytes: u64,
     /// An upper bound on the total size of new volumes. It can be larger, because segments are placed whole.
     pub total_bytes: u64,
+    /// Unprovisioned pool capacity that would remain, because other failure domains have none for the other replicas.
+    pub unusable_bytes: u64,
 }
 
 /// Returns the capacity for volumes that consist of a prefix of the request's segments, the last one shortened.
@@ -352,7 +354,9 @@ pub fn capacity(view: ClusterView<'_>, request: &PlacementRequest) -> Capacity {
             break;
         }
     }
-    Capacity { largest_bytes, total_bytes }
+    let free_bytes = sums.iter().copied().fold(0, u64::saturating_add);
+    let unusable_bytes = free_bytes.saturating_sub(total_bytes.saturating_mul(replicas as u64));
+    Capacity { largest_bytes, total_bytes, unusable_bytes }
 }
 
 fn candidates_for<'a>(view: ClusterView<'a>, request: &PlacementRequest) -> Vec<Candidate<'a>> {
@@ -668,10 +672,10 @@ mod tests {
     fn total_capacity_can_exceed_the_largest_volume() {
         let gib = |nodes: &[(&str, u64)]| {
             let found = capacity(view(&cluster(nodes), &NO_NODES), &request(2, 100, FailureDomain::Node));
-            (found.largest_bytes / GIB, found.total_bytes / GIB)
+            (found.largest_bytes / GIB, found.total_bytes / GIB, found.unusable_bytes / GIB)
         };
-        assert_eq!(gib(&[("a", 8); 3]), (8, 12));
-        assert_eq!(gib(&[("a", 100), ("b", 40), ("c", 30)]), (70, 70));
+        assert_eq!(gib(&[("a", 8); 3]), (8, 12, 0));
+        assert_eq!(gib(&[("a", 100), ("b", 40), ("c", 30)]), (70, 70, 30));
     }
 
     proptest::proptest! {
@@ -682,7 +686,7 @@ mod tests {
         ) {
             let state = cluster(&Vec::from_iter(["a", "b", "c", "d"].into_iter().cycle().zip(sizes)));
             let request = request(replicas, 100, FailureDomain::Topology("zone".to_owned()));
-            let Capacity { largest_bytes, total_bytes } = capacity(view(&state, &NO_NODES), &request);
+            let Capacity { largest_bytes, total_bytes, .. } = capacity(view(&state, &NO_NODES), &request);
             let fits = |bytes: u64| {
                 let segments = (0..bytes).step_by(10 << 30).map(|start| (bytes - start).min(10 * GIB)).collect();
                 place(&state, &PlacementRequest { segments, ..request.clone() }).is_ok()
