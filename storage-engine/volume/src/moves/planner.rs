@@ -20,6 +20,13 @@ const LANE_SAMPLE_MAX: usize = 128;
 /// Rebalancing starts when the utilization of two devices differs by more than this.
 const START_SPREAD: f64 = 0.05;
 
+/// It also starts when a device has less than this fraction of another's utilization, so that a new device takes its
+/// part of the I/O even in a nearly empty pool.
+const START_RATIO: f64 = 0.25;
+
+/// The number of extents that the fuller device must have for that. A few extents are always spread unevenly.
+const START_EXTENTS_MIN: u64 = 16;
+
 /// A move may fill its destination above the mean utilization only if one of its devices is this far from the mean.
 const DEVIATION_MAX: f64 = 0.10;
 
@@ -114,7 +121,10 @@ impl Planner {
         }
         let is_due = match self.rebalancing {
             Rebalancing::Paused => false,
-            Rebalancing::Idle => highest - lowest > START_SPREAD,
+            Rebalancing::Idle => {
+                highest - lowest > START_SPREAD
+                    || lowest < START_RATIO * highest && fullest.used() >= START_EXTENTS_MIN
+            }
             Rebalancing::Running => true,
         };
         (is_due && self.evacuating.is_empty()).then_some(MoveReason::Rebalance)
@@ -349,6 +359,14 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn small_volume_spreads_to_new_devices_of_a_nearly_empty_pool() {
+        let mut pool = Pool { sizes_gib: vec![7000; 4], ..Pool::default() };
+        pool.provision(1024, 1, |quota| quota);
+        pool.settle(&[], Rebalancing::Idle);
+        assert_eq!(Vec::from_iter(pool.devices().values().map(DeviceSpace::used)), [256; 4]);
     }
 
     #[test]
