@@ -26,6 +26,8 @@ pub struct DiskGeometry {
     pub blocks: u64,
     /// Whether completed but unflushed writes can be lost on power failure (PROTOCOL S6).
     pub volatile_cache: bool,
+    /// Whether [`Disk::write_fua`] is cheaper than a write and a flush.
+    pub fua: bool,
     /// Power-fail atomicity of block writes.
     pub tearing: Tearing,
     /// Whether the disk supports discard.
@@ -107,6 +109,18 @@ pub trait Disk: Clone + Debug + 'static {
         block: u64,
         data: <Self::Buffer as Buffer>::Data,
     ) -> impl Future<Output = Result<(), DiskError>>;
+
+    /// Writes with Force Unit Access: `data` is durable on completion, and other writes need not be.
+    fn write_fua(
+        &self,
+        block: u64,
+        data: <Self::Buffer as Buffer>::Data,
+    ) -> impl Future<Output = Result<(), DiskError>> {
+        async move {
+            self.write(block, data).await?;
+            self.flush().await
+        }
+    }
 
     /// Makes every write that completed before this was called durable.
     fn flush(&self) -> impl Future<Output = Result<(), DiskError>>;

@@ -56,6 +56,8 @@ pub struct Geometry {
     /// The device has a volatile write cache. Always true for regular files, because of the page cache and the file
     /// system journal.
     pub volatile_cache: bool,
+    /// The device itself implements Force Unit Access, so [`Durability::Through`] needs no cache flush.
+    pub fua: bool,
     /// The device supports discard.
     pub discard: bool,
 }
@@ -306,6 +308,7 @@ pub(crate) fn geometry(fd: BorrowedFd<'_>) -> io::Result<Geometry> {
             logical_block_bytes: 4096,
             physical_block_bytes: 4096,
             volatile_cache: true,
+            fua: false,
             discard: true,
         });
     };
@@ -317,6 +320,7 @@ pub(crate) fn geometry(fd: BorrowedFd<'_>) -> io::Result<Geometry> {
         logical_block_bytes,
         physical_block_bytes,
         volatile_cache: attribute("write_cache").is_none_or(|mode| mode != "write through"),
+        fua: attribute("fua").is_some_and(|fua| fua == "1"),
         discard: attribute("discard_max_bytes").is_some_and(|max_bytes| max_bytes != "0"),
     })
 }

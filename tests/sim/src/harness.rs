@@ -41,8 +41,10 @@ pub(crate) enum Cache {
 pub(crate) fn settings(cache: Cache, bugs: Bugs, random: &mut Random) -> ClusterSettings {
     let is_volatile = cache == Cache::Volatile || cache == Cache::Random && random.one_in(3);
     let drive = if is_volatile { DeviceSettings::volatile } else { DeviceSettings::durable };
+    let mut drive = DeviceSettings { late_max: Duration::from_secs(2), ..drive(MIN_DEVICE_BLOCKS) };
+    drive.geometry.fua = is_volatile && random.coin();
     ClusterSettings {
-        drive: DeviceSettings { late_max: Duration::from_secs(2), ..drive(MIN_DEVICE_BLOCKS) },
+        drive,
         rebuild_after: None,
         replica_wait: Cell::new(Some(Duration::from_secs(60))),
         // A short log makes returning members need snapshots.

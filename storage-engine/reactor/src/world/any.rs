@@ -138,6 +138,16 @@ impl Disk for AnyDisk {
         })
     }
 
+    async fn write_fua(&self, block: u64, data: FrozenBuf) -> Result<(), DiskError> {
+        let timer = self.counters.begin(DiskOperation::Write, data.len());
+        let result = match &self.backend {
+            Backend::File(disk) => disk.write_fua(block, data).await,
+            Backend::Memory(disk) => disk.write_fua(block, data).await,
+        };
+        timer.end(&result);
+        result
+    }
+
     async fn flush(&self) -> Result<(), DiskError> {
         if !self.geometry().volatile_cache {
             return Ok(());

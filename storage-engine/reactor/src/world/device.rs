@@ -120,6 +120,7 @@ impl FileDevice {
         let geometry = DiskGeometry {
             blocks: file_geometry.bytes / BLOCK_BYTES as u64,
             volatile_cache: file_geometry.volatile_cache,
+            fua: file_geometry.volatile_cache && file_geometry.fua,
             tearing,
             // Never punch holes in a fully allocated file: other files could take the freed space.
             discard: file_geometry.discard && (sparse || kind.is_block_device()),

@@ -70,6 +70,28 @@ impl FileDisk {
         Ok(block * BLOCK)
     }
 
+    #[inline]
+    fn submit_write(
+        &self,
+        block: u64,
+        data: FrozenBuf,
+        durability: Durability,
+    ) -> impl Future<Output = Result<(), DiskError>> {
+        let len = data.len();
+        let offset = self.offset(DiskOperation::Write, block, len);
+        let checked = offset.and_then(|offset| {
+            self.check_no_failed_flush(DiskOperation::Write, block)?;
+            Ok(offset)
+        });
+        let mut writing = match checked {
+            Ok(offset) => TransferState::Submitted(self.inner.file.write_frozen_at(data, offset, durability)),
+            Err(error) => TransferState::Rejected(Some((error, data))),
+        };
+        poll_fn(move |context| {
+            writing.poll((DiskOperation::Write, block, len), context).map(|(result, _)| result)
+        })
+    }
+
     fn check_no_failed_flush(&self, operation: DiskOperation, block: u64) -> Result<(), DiskError> {
         match self.inner.device.state.flush_failed.load(Ordering::Relaxed) {
             false => Ok(()),
@@ -162,21 +184,11 @@ impl Disk for FileDisk {
     }
 
     fn write(&self, block: u64, data: FrozenBuf) -> impl Future<Output = Result<(), DiskError>> {
-        let len = data.len();
-        let offset = self.offset(DiskOperation::Write, block, len);
-        let checked = offset.and_then(|offset| {
-            self.check_no_failed_flush(DiskOperation::Write, block)?;
-            Ok(offset)
-        });
-        let mut writing = match checked {
-            Ok(offset) => {
-                TransferState::Submitted(self.inner.file.write_frozen_at(data, offset, Durability::Cached))
-            }
-            Err(error) => TransferState::Rejected(Some((error, data))),
-        };
-        poll_fn(move |context| {
-            writing.poll((DiskOperation::Write, block, len), context).map(|(result, _)| result)
-        })
+        self.submit_write(block, data, Durability::Cached)
+    }
+
+    fn write_fua(&self, block: u64, data: FrozenBuf) -> impl Future<Output = Result<(), DiskError>> {
+        self.submit_write(block, data, Durability::Through)
     }
 
     async fn flush(&self) -> Result<(), DiskError> {

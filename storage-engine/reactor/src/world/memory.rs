@@ -89,7 +89,14 @@ impl Disk for MemoryDisk {
     fn geometry(&self) -> DiskGeometry {
         // Report no volatile cache: a flush could not make the data durable anyway.
         let (volatile_cache, tearing) = (false, Tearing::Atomic);
-        DiskGeometry { blocks: self.shared.blocks, volatile_cache, tearing, discard: true, sparse: false }
+        DiskGeometry {
+            blocks: self.shared.blocks,
+            volatile_cache,
+            fua: false,
+            tearing,
+            discard: true,
+            sparse: false,
+        }
     }
 
     fn read(&self, block: u64, mut buffer: IoBuf) -> impl Future<Output = (Result<(), DiskError>, IoBuf)> {

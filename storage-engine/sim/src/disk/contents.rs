@@ -185,6 +185,13 @@ impl Contents {
         }
     }
 
+    /// Makes the writes to one block durable.
+    pub(crate) fn flush_block(&mut self, block: u64) {
+        if let Some((_, content)) = self.cached.remove(&block).and_then(|mut versions| versions.pop()) {
+            self.set_stable(block, content);
+        }
+    }
+
     /// Drops the cache, keeping a random version of each unflushed block.
     pub(crate) fn lose_power(&mut self, tearing: Tearing, random: &mut Random) {
         for (block, versions) in std::mem::take(&mut self.cached) {

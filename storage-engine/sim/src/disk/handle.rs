@@ -52,6 +52,18 @@ impl SimDisk {
         result
     }
 
+    async fn submit_write(&self, block: u64, data: SimData, is_fua: bool) -> Result<(), DiskError> {
+        let (bytes, start) = data.shared();
+        let count = data.len() / BLOCK_BYTES;
+        let piece = |index: usize| {
+            let content = Content::shared(bytes.clone(), start + index * BLOCK_BYTES);
+            (block + index as u64, content)
+        };
+        let pieces = (0..count).map(piece).collect();
+        let request = Request::Write { blocks: block..block + count as u64, pieces, is_fua };
+        self.transfer(request, data.len()).await.map(drop)
+    }
+
     /// Returns the underlying device.
     pub fn device(&self) -> &Device {
         &self.device
@@ -84,15 +96,11 @@ impl Disk for SimDisk {
     }
 
     async fn write(&self, block: u64, data: SimData) -> Result<(), DiskError> {
-        let (bytes, start) = data.shared();
-        let count = data.len() / BLOCK_BYTES;
-        let piece = |index: usize| {
-            let content = Content::shared(bytes.clone(), start + index * BLOCK_BYTES);
-            (block + index as u64, content)
-        };
-        let pieces = (0..count).map(piece).collect();
-        let request = Request::Write { blocks: block..block + count as u64, pieces };
-        self.transfer(request, data.len()).await.map(drop)
+        self.submit_write(block, data, false).await
+    }
+
+    async fn write_fua(&self, block: u64, data: SimData) -> Result<(), DiskError> {
+        self.submit_write(block, data, true).await
     }
 
     async fn flush(&self) -> Result<(), DiskError> {

@@ -24,6 +24,7 @@ pub(crate) enum Request {
     Write {
         blocks: Range<u64>,
         pieces: Vec<(u64, Content)>,
+        is_fua: bool,
     },
     /// A flush of all writes up to sequence number `through`.
     Flush {

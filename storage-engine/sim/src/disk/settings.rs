@@ -60,6 +60,7 @@ impl DeviceSettings {
             geometry: DiskGeometry {
                 blocks,
                 volatile_cache: false,
+                fua: false,
                 tearing: Tearing::Atomic,
                 discard: true,
                 sparse: false,

@@ -212,7 +212,12 @@ impl State {
                 };
                 data = blocks.zip(early).map(content).collect();
             }
-            Request::Write { pieces, .. } => self.land(pieces),
+            Request::Write { blocks, pieces, is_fua } => {
+                self.land(pieces);
+                blocks
+                    .filter(|_| is_fua && failed.is_none())
+                    .for_each(|block| self.contents.flush_block(block));
+            }
             Request::Flush { through } if failed.is_none() => self.contents.flush(through),
             Request::Flush { .. } => {}
             Request::Discard { blocks } => {

@@ -74,7 +74,7 @@ impl<D: Disk> Disk for ReadOnlyDisk<D> {
     type Buffer = D::Buffer;
 
     fn geometry(&self) -> DiskGeometry {
-        DiskGeometry { discard: false, sparse: false, ..self.disk.geometry() }
+        DiskGeometry { fua: false, discard: false, sparse: false, ..self.disk.geometry() }
     }
 
     async fn read(&self, first: u64, buffer: Self::Buffer) -> (Result<(), DiskError>, Self::Buffer) {

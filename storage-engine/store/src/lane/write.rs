@@ -234,7 +234,9 @@ impl<W: World> Inner<W> {
         // Any error from here on has stopped the lane, so nothing needs to be undone.
         if journaled.order == Order::RecordFirst {
             self.journal.wait_durable(&journaled.ticket).await?;
-            if !(journaled.target.is_opening && self.world.bug(Bug::OpenNotFlushed)) {
+            // A staged copy of the data must be durable too.
+            let is_flushed = journaled.staged.is_none() && self.journal.is_flushed_by_fua(&journaled.ticket);
+            if !(is_flushed || journaled.target.is_opening && self.world.bug(Bug::OpenNotFlushed)) {
                 self.flush().await?;
             }
         }
@@ -309,6 +311,9 @@ impl<W: World> Inner<W> {
             write.order
         };
         let ticket = recorder.append(self, subject(write.change, target.extent), write);
+        if order == Order::RecordFirst {
+            self.journal.request_fua(&ticket);
+        }
         JournaledWrite { target, ticket, order, staged: None }
     }
 

@@ -130,6 +130,7 @@ impl Engine {
         let volatile = random.one_in(3);
         let settings = if volatile { DeviceSettings::volatile } else { DeviceSettings::durable };
         let mut settings = settings(layout.device_blocks());
+        settings.geometry.fua = volatile && random.coin();
         if torn {
             settings.geometry.tearing = Tearing::Torn;
         }

@@ -8,6 +8,10 @@
 //! - While another block is in flight, the block waits for that one, or until it is about half full.
 //! - On a saturated device, where each journal write displaces a data write, the block waits until it is full or half
 //!   of its data writes have completed.
+//!
+//! With a volatile cache, a record that must precede its data normally needs a flush. If the device has Force Unit
+//! Access, the block is written with that instead. It then counts as flushed, provided that all earlier blocks are
+//! (S6).
 
 mod progress;
 
@@ -103,6 +107,7 @@ struct PendingBlock<B> {
 struct InFlightBlock {
     state: Rc<BlockState>,
     written: bool,
+    is_fua: bool,
     /// Landed watermark in the block's header.
     landed: u64,
     changes_shards: bool,
@@ -136,6 +141,8 @@ struct JournalState<B> {
     written: u64,
     /// With a volatile cache: all blocks below are flushed (S5, S6).
     flushed: u64,
+    /// The written blocks from this one on have used Force Unit Access.
+    fua_from: u64,
     /// The newest written and the newest durable block of this incarnation that change a shard, or 0 (S25).
     change_written: u64,
     change_durable: u64,
@@ -158,6 +165,14 @@ impl<B: Buffer> JournalState<B> {
     fn start_block(&mut self, buffer: B) {
         let state = self.progress.begin_block();
         self.queue.push_back(PendingBlock { builder: JournalBuilder::new(buffer), state });
+    }
+
+    /// Counts all written blocks as flushed if those that no flush has covered have used Force Unit Access.
+    fn flush_fua_blocks(&mut self) {
+        if (self.fua_from..self.written).contains(&self.flushed) {
+            self.flushed = self.written;
+            (self.landed_durable, self.change_durable) = (self.landed_written, self.change_written);
+        }
     }
 }
 
@@ -222,6 +237,7 @@ impl<W: World> Journal<W> {
             in_flight: VecDeque::new(),
             written: resume.sequence,
             flushed: resume.sequence,
+            fua_from: resume.sequence,
             change_written: 0,
             change_durable: 0,
             progress: Progress::new(resume.record),
@@ -386,6 +402,16 @@ impl<W: World> Journal<W> {
         ticket
     }
 
+    /// Has the block of a record that was just appended written with Force Unit Access, if the device has that.
+    pub(super) fn request_fua(&self, ticket: &Ticket) {
+        ticket.block.wants_fua.set(self.disk.geometry().fua);
+    }
+
+    /// Returns whether a written record and all before it are past the volatile cache without another flush.
+    pub(super) fn is_flushed_by_fua(&self, ticket: &Ticket) -> bool {
+        ticket.block.wants_fua.get() && ticket.block.sequence.get() < self.state.borrow().flushed
+    }
+
     /// Records that the data of `ticket` is being written without waiting for the record.
     pub(super) fn begin_parallel_write(&self, ticket: &Ticket) {
         ticket.block.parallel_writes.update(|count| count + 1);
@@ -482,7 +508,7 @@ impl<W: World> Journal<W> {
         self.world.spawn(async move {
             journal.collect_writes().await;
             journal.write_scheduled.set(false);
-            let Some((sequence, data)) = journal.seal() else { return };
+            let Some((sequence, data, is_fua)) = journal.seal() else { return };
             // The next block may be due as well.
             journal.schedule_write();
             let address = journal.site.layout.journal_block(journal.site.lane, sequence);
@@ -492,8 +518,14 @@ impl<W: World> Journal<W> {
                 return journal.stop(&format!("failed to write journal anchor: {error}"));
             }
             let started = journal.world.now();
-            match super::retry::write(&journal.world, &journal.disk, address, &data).await {
-                Ok(()) => journal.block_written(sequence, journal.world.now().since(started)),
+            // A failed write is retried without Force Unit Access, so that its waiters flush.
+            let is_fua = is_fua && journal.disk.write_fua(address, data.clone()).await.is_ok();
+            let written = match is_fua {
+                true => Ok(()),
+                false => super::retry::write(&journal.world, &journal.disk, address, &data).await,
+            };
+            match written {
+                Ok(()) => journal.block_written((sequence, is_fua), journal.world.now().since(started)),
                 Err(error) => journal.stop(&format!("failed to write journal: {error}")),
             }
         });
@@ -549,8 +581,9 @@ impl<W: World> Journal<W> {
         }
     }
 
-    /// Seals the oldest pending block if a write is still due.
-    fn seal(&self) -> Option<(u64, DataOf<W>)> {
+    /// Seals the oldest pending block if a write is still due. Returns its sequence number, its contents, and whether
+    /// it needs Force Unit Access.
+    fn seal(&self) -> Option<(u64, DataOf<W>, bool)> {
         if !self.should_write() {
             return None;
         }
@@ -562,6 +595,11 @@ impl<W: World> Journal<W> {
         let block = state.queue.pop_front()?;
         let sequence = state.next_sequence;
         state.next_sequence += 1;
+        block.state.sequence.set(sequence);
+        // Only a flush also covers an anchor.
+        let is_fua = block.state.wants_fua.get()
+            && !sequence.is_multiple_of(ANCHOR_INTERVAL)
+            && sequence != state.incarnation_start.0;
         // On a volatile device a block is durable once it was flushed (S5, S6).
         let durable = if self.volatile { state.flushed } else { state.written };
         let landed = state.landed;
@@ -580,6 +618,7 @@ impl<W: World> Journal<W> {
         state.in_flight.push_back(InFlightBlock {
             state: block.state,
             written: false,
+            is_fua: false,
             landed,
             changes_shards,
         });
@@ -592,11 +631,11 @@ impl<W: World> Journal<W> {
         if self.is_checkpoint_due() {
             self.checkpoint_due.notify_one();
         }
-        Some((sequence, buffer.freeze()))
+        Some((sequence, buffer.freeze(), is_fua))
     }
 
     /// Handles a completed block write. Blocks are acknowledged in sequence order (S5).
-    fn block_written(self: &Rc<Self>, sequence: u64, latency: Duration) {
+    fn block_written(self: &Rc<Self>, (sequence, is_fua): (u64, bool), latency: Duration) {
         self.min_latency.update(|min| min.min(latency));
         self.mean_latency.update(|mean| mean - mean / LATENCY_SAMPLES + latency / LATENCY_SAMPLES);
         self.saturated
@@ -604,7 +643,7 @@ impl<W: World> Journal<W> {
         let mut state = self.state.borrow_mut();
         let index = (sequence - state.written) as usize;
         if let Some(sent) = state.in_flight.get_mut(index) {
-            sent.written = true;
+            (sent.written, sent.is_fua) = (true, is_fua);
             if self.world.bug(Bug::AcknowledgeOutOfOrder) {
                 sent.state.mark_durable();
             }
@@ -617,6 +656,7 @@ impl<W: World> Journal<W> {
             }
             state.written += 1;
             state.landed_written = sent.landed;
+            if sent.is_fua { state.flush_fua_blocks() } else { state.fua_from = state.written }
         }
         if !self.volatile {
             (state.landed_durable, state.change_durable) = (state.landed_written, state.change_written);
@@ -639,6 +679,7 @@ impl<W: World> Journal<W> {
         state.flushed = state.flushed.max(covered.written);
         state.change_durable = state.change_durable.max(covered.change_written);
         state.landed_durable = state.landed_durable.max(covered.landed_written);
+        state.flush_fua_blocks();
         if self.volatile && !state.in_doubt {
             state.landed = state.landed.max(covered.completed);
         }

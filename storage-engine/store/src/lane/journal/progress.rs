@@ -24,6 +24,10 @@ pub(super) struct BlockState {
     pub(super) parallel_writes: Cell<u32>,
     pub(super) parallel_writes_done: Cell<u32>,
     pub(super) durable: Cell<bool>,
+    /// Whether a write waits until the block is past the volatile cache.
+    pub(super) wants_fua: Cell<bool>,
+    /// The block's sequence number, once it has been sealed.
+    pub(super) sequence: Cell<u64>,
     /// Tasks to wake when the block is durable or the lane stops.
     waiters: RefCell<Vec<Waker>>,
 }
