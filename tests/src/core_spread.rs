@@ -10,9 +10,9 @@ const CORES: &str =
 const DEVICES: usize = 8;
 const DEVICE_OPTIONS: &str = "--create 4g --sparse";
 /// Enough extents for every shard to have the same number.
-const VOLUME_SIZE: &str = "1g";
+const VOLUME_SIZE: &str = "4g";
 /// Writes before the measurement, which allocate nearly all extents.
-const WARMUP_WRITES: f64 = 1000.0;
+const WARMUP_WRITES: f64 = 4000.0;
 /// Writes per measurement: enough for random offsets to load all shards about equally.
 const WRITES: f64 = 6000.0;
 
@@ -24,18 +24,22 @@ pub type WorkCounter = fn(&Server) -> Vec<f64>;
 pub struct Spread {
     /// One value per core, in the unit of the [`WorkCounter`].
     pub work: Vec<f64>,
+    /// Number of devices that hold data.
+    pub devices: usize,
     /// Number of leading cores that also serve a host queue, and are excluded from the mean.
     host_cores: usize,
 }
 
 impl Spread {
-    /// Measures one node that mirrors a volume on two pools of four devices. `cluster_keys` is added to its
-    /// `[cluster]` table.
+    /// Measures one node that mirrors a volume on devices that were added with the default options. `cluster_keys` is
+    /// added to its `[cluster]` table.
     #[must_use]
     pub fn of_mirror(build: &Build, cluster_keys: &str, counter: WorkCounter) -> Self {
         let (_directory, files) = build.create_files(DEVICES, DEVICE_OPTIONS);
-        let server = Server::start_cluster(build, CORES, &(cluster_keys.to_owned() + &pools(2, &files)));
-        Self { work: measure(&server, &server.create_mirror("db", VOLUME_SIZE), counter), host_cores: 1 }
+        let server = Server::start_cluster(build, CORES, cluster_keys);
+        server.add_devices(&files);
+        let work = measure(&server, &server.create_mirror("db", VOLUME_SIZE), counter);
+        Self { work, devices: used_devices(&server), host_cores: 1 }
     }
 
     /// Measures a node that only stores a replica for a primary on another node.
@@ -45,7 +49,8 @@ impl Spread {
         let tables =
             [&files[..DEVICES], &files[DEVICES..]].map(|files| cluster_keys.to_owned() + &pools(1, files));
         let pair = Pair::start(build, CORES, tables, VOLUME_SIZE);
-        Self { work: measure(&pair.secondary, &pair.volume, counter), host_cores: 0 }
+        let work = measure(&pair.secondary, &pair.volume, counter);
+        Self { work, devices: used_devices(&pair.secondary), host_cores: 0 }
     }
 
     /// Returns the number of cores with at least a quarter of the work of the busiest storage core.
@@ -60,6 +65,10 @@ impl Spread {
         let storage = &self.work[self.host_cores..];
         storage[0] * storage.len() as f64 / storage.iter().sum::<f64>()
     }
+}
+
+fn used_devices(server: &Server) -> usize {
+    server.series("ashlar_device_space_bytes", "\"used\"").iter().filter(|bytes| **bytes > 0.0).count()
 }
 
 fn measure(server: &Server, volume: &Endpoint, counter: WorkCounter) -> Vec<f64> {

@@ -1,6 +1,7 @@
 //! Memory-backed loop devices, optionally throttled. Throttled devices emulate independent drives even on a machine
 //! with few cores.
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -73,8 +74,26 @@ impl LoopDevice {
         fs::write(self.attribute("queue/nr_requests"), "2048")
     }
 
+    /// Returns the bytes that have been read and written.
+    ///
+    /// # Panics
+    /// If the device's statistics cannot be read.
+    #[must_use]
+    pub fn transferred_bytes(&self) -> [f64; 2] {
+        const SECTOR_BYTES: f64 = 512.0;
+        let text = fs::read_to_string(self.attribute("stat")).expect("read device statistics");
+        let sectors = |field| text.split_whitespace().nth(field)?.parse::<f64>().ok();
+        [2, 6].map(|field| SECTOR_BYTES * sectors(field).expect("parse device statistics"))
+    }
+
     fn attribute(&self, name: &str) -> PathBuf {
         Path::new("/sys/block").join(self.path.file_name().unwrap_or_default()).join(name)
+    }
+}
+
+impl AsRef<OsStr> for LoopDevice {
+    fn as_ref(&self) -> &OsStr {
+        self.path.as_os_str()
     }
 }
 

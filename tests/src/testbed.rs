@@ -1,7 +1,7 @@
 //! Daemons under load, for benchmarks and for tests that count work.
 //!
-//! Everything here also works with version 0.2, which benchmarks use as their baseline. The load generator always comes
-//! from the current build. All functions panic if a process fails.
+//! Everything here also works with the older build that benchmarks use as their baseline. The load generator always
+//! comes from the current build. All functions panic if a process fails.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -87,7 +87,6 @@ pub struct Server {
     /// The process.
     pub node: Node,
     build: Build,
-    name: String,
     portal: SocketAddr,
     metrics: SocketAddr,
 }
@@ -108,7 +107,7 @@ impl Server {
                 directory.join("state")
             )
         });
-        Self { node: node.expect("start ashlard"), build: build.clone(), name, portal, metrics }
+        Self { node: node.expect("start ashlard"), build: build.clone(), portal, metrics }
     }
 
     /// Like [`Server::start`], and creates a one-node cluster.
@@ -133,18 +132,29 @@ impl Server {
         Endpoint { portal: self.portal, subsystem: STATIC_SUBSYSTEM.to_owned(), options: String::new() }
     }
 
+    /// Adds devices with the default options.
+    pub fn add_devices(&self, paths: &[impl AsRef<OsStr>]) {
+        succeed(self.cli("device add --timeout 120s").args(paths));
+    }
+
     /// Creates a volume that is mirrored on two of this server's pools.
     #[must_use]
     pub fn create_mirror(&self, name: &str, size: &str) -> Endpoint {
-        self.endpoint(&self.create_volume(name, size, "device"))
+        self.create_volume(name, &format!("--size {size} --failure-domain device"))
     }
 
-    /// Returns the volume's description once it is healthy.
-    fn create_volume(&self, name: &str, size: &str, domain: &str) -> Value {
-        let create = format!("volume create {name} --size {size} --failure-domain {domain} --allow-any-host");
+    /// Creates a volume with the given options, and waits until this server serves it.
+    #[must_use]
+    pub fn create_volume(&self, name: &str, options: &str) -> Endpoint {
+        let create = format!("volume create {name} {options} --allow-any-host");
         wait_until("the pools have capacity for the volume", || {
             self.cli(&create).output().is_ok_and(|output| output.status.success())
         });
+        self.endpoint(&self.wait_until_healthy(name))
+    }
+
+    /// Waits until all replicas of a volume are in sync, and returns its description.
+    pub fn wait_until_healthy(&self, name: &str) -> Value {
         let mut volume = Value::Null;
         wait_until("the volume is healthy", || {
             volume = json(&mut self.cli(&format!("volume show {name} -o json")))["volumes"][0].take();
@@ -187,7 +197,7 @@ impl Server {
 /// A volume replicated on two nodes over encrypted connections.
 #[derive(Debug)]
 pub struct Pair {
-    /// The node that serves hosts.
+    /// The node that serves hosts, which is also the only voter of the control plane.
     pub primary: Server,
     /// The node that only stores a replica.
     pub secondary: Server,
@@ -199,16 +209,17 @@ impl Pair {
     /// Starts one node for each element of `tables` and creates the volume. See [`Server::start`].
     #[must_use]
     pub fn start(build: &Build, cores: &str, tables: [String; 2], size: &str) -> Self {
-        let first = Server::start_cluster(build, cores, &tables[0]);
-        let second = Server::start(build, cores, &tables[1]);
-        let token = succeed(&mut first.cli("cluster token"));
-        succeed(second.cli("cluster join").arg(token.trim()));
-        let volume = first.create_volume("db", size, "node");
-        // Version 0.2 uses the second name.
-        let first_is_primary =
-            ["primary_node", "target_node"].iter().any(|field| volume[field] == *first.name);
-        let (primary, secondary) = if first_is_primary { (first, second) } else { (second, first) };
-        Self { volume: primary.endpoint(&volume), primary, secondary }
+        let primary = Server::start_cluster(build, cores, &tables[0]);
+        let volume =
+            primary.create_volume("db", &format!("--size {size} --replicas 1 --failure-domain node"));
+        let secondary = Server::start(build, cores, &tables[1]);
+        let token = succeed(&mut primary.cli("cluster token"));
+        succeed(secondary.cli("cluster join").arg(token.trim()));
+        wait_until("the secondary has capacity for the volume", || {
+            primary.cli("volume set db --replicas 2").output().is_ok_and(|output| output.status.success())
+        });
+        primary.wait_until_healthy("db");
+        Self { primary, secondary, volume }
     }
 }
 

@@ -1,7 +1,8 @@
 //! End-to-end benchmarks: `ashlard` under `ashlar perf` over loopback NVMe/TCP. Run them with `ops/scripts/bench`.
 //!
-//! Prints the table of `docs/performance.md` and writes its plots to `target/bench`.
+//! Prints the figures of `docs/performance.md`.
 
+mod background;
 mod capped;
 mod cpu_cost;
 mod devices;
@@ -11,6 +12,7 @@ mod isolation;
 mod large;
 mod measure;
 mod plot;
+mod replication;
 mod report;
 mod security;
 mod sharing;
@@ -28,14 +30,16 @@ use clap::{Parser, ValueEnum, value_parser};
 enum Suite {
     /// Distribution of work over 32 data cores
     Spread,
-    /// A mirror of memory devices against a plain memory namespace
+    /// A mirror of memory devices
     Mirror,
-    /// The NVMe/TCP target alone
-    Null,
-    /// A mirror of two files
+    /// A mirror of two files, against the baseline
     Files,
-    /// Replication between two nodes
+    /// CPU time of a write to two nodes, against the baseline
     Remote,
+    /// Reads, resyncs and the death of a secondary, on two nodes (needs root)
+    Replication,
+    /// Rebuilds, moves, scrubs and reclamation beside hosts (needs root and the cgroup v1 blkio controller)
+    Background,
     /// A mirror with authentication and with TLS, against one with neither
     Security,
     /// Flush and crash recovery with 4 TiB devices (needs root)
@@ -46,7 +50,7 @@ enum Suite {
     Capped,
     /// Light readers beside a deep queue
     Fairness,
-    /// A volume beside a deep queue, a heavy writer and a rebuild, and the accuracy of limits
+    /// A volume beside a deep queue and a heavy writer, and the accuracy of limits
     Isolation,
     /// CPU usage of an idle node
     Idle,
@@ -66,12 +70,9 @@ struct Settings {
     /// Duration of each measurement
     #[arg(long, default_value_t = 1, value_parser = value_parser!(u64).range(1..))]
     seconds: u64,
-    /// Directory with the binaries of version 0.2
-    #[arg(long, env = "ASHLAR_BASELINE_DIR", required_unless_present_any = ["devices", "before_snapshots"])]
+    /// Directory with the binaries of the baseline
+    #[arg(long, env = "ASHLAR_BASELINE_DIR", required_unless_present = "devices")]
     baseline: Option<PathBuf>,
-    /// Directory with the binaries of the last commit without snapshots
-    #[arg(long, env = "ASHLAR_BEFORE_SNAPSHOTS_DIR")]
-    before_snapshots: Option<PathBuf>,
     /// Instead of the suites, compare a mirror on these blank devices with fio
     #[arg(long, num_args = 1..)]
     devices: Vec<PathBuf>,
@@ -84,13 +85,11 @@ struct Settings {
 }
 
 impl Settings {
-    /// Returns the baseline and the current build, in the order of [`BUILD_NAMES`].
+    /// Returns the baseline and the current build.
     fn builds(&self) -> [Build; 2] {
         [Build(self.baseline.clone().expect("this suite needs --baseline")), Build::current()]
     }
 }
-
-const BUILD_NAMES: [&str; 2] = ["0.2", "current"];
 
 fn main() -> ExitCode {
     let settings = Settings::parse();
@@ -103,11 +102,12 @@ fn main() -> ExitCode {
     let mut status = ExitCode::SUCCESS;
     for suite in if settings.suites.is_empty() { Suite::value_variants() } else { &settings.suites } {
         let run = || match suite {
-            Suite::Spread => spread::run(&settings),
+            Suite::Spread => spread::run(),
             Suite::Mirror => cpu_cost::mirror(&settings),
-            Suite::Null => cpu_cost::null(&settings),
             Suite::Files => files::run(&settings),
             Suite::Remote => cpu_cost::remote(&settings),
+            Suite::Replication => report::or_skipped("two nodes", replication::run(&settings)),
+            Suite::Background => report::or_skipped("background I/O", background::run(&settings)),
             Suite::Security => security::run(&settings),
             Suite::Large => report::or_skipped("4 TiB devices", large::run(&settings)),
             Suite::Amplification => large::amplification(),

@@ -8,7 +8,7 @@ use ashlar_tests::testbed::{Build, Server, static_namespace};
 
 use crate::Settings;
 use crate::cpu_cost::memory_mirror;
-use crate::isolation::{Bottleneck, deep_queue};
+use crate::isolation::deep_queue;
 use crate::measure::ONE_CORE;
 use crate::report::{Goal, row};
 
@@ -20,7 +20,7 @@ pub(crate) fn fairness(settings: &Settings) {
     let [fairness] = settings.interleave(|_| settings.perf(&volume, load).number("/groups/0/fairness"));
     let details = "depth 4, beside one queue of depth 1023";
     row("slowest ÷ fastest of six readers", fairness.median(), Goal::AtLeast(0.95), details);
-    deep_queue(settings, "memory", Bottleneck::Cpu, &volume);
+    deep_queue(settings, "memory", &volume);
 }
 
 pub(crate) fn idle() {

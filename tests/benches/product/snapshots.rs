@@ -1,11 +1,10 @@
 //! The cost of snapshots in I/O performance, space, time and rebuild traffic.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::iter::repeat_with;
 use std::path::Path;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::Random;
@@ -19,7 +18,7 @@ use rustix::thread::{CpuSet, Pid, sched_getaffinity, sched_setaffinity};
 use serde_json::Value;
 
 use crate::Settings;
-use crate::cpu_cost::{VOLUME_MIB, memory_mirror, warm_up};
+use crate::cpu_cost::{VOLUME_MIB, warm_up};
 use crate::measure::{ONE_CORE, Samples, interleave};
 use crate::report::{Goal, iops_ratio, row, time_ratio};
 use crate::writer::{HOST, Writer};
@@ -28,7 +27,6 @@ const MIB_BLOCKS: u64 = (1 << 20) / BLOCK_BYTES as u64;
 const EXTENT_BLOCKS: u64 = EXTENT_BYTES / BLOCK_BYTES as u64;
 
 pub(crate) fn run(settings: &Settings) {
-    without_snapshots(settings);
     first_writes();
     reads_and_rebuild(settings);
     space();
@@ -58,20 +56,6 @@ fn snapshot(server: &Server, volume: &str, number: u64) {
 fn random_blocks(seed: u64, end: u64, count: u64) -> Vec<u64> {
     let (mut random, mut seen) = (Random::new(seed), BTreeSet::new());
     repeat_with(|| random.below(end)).filter(|block| seen.insert(*block)).take(count as usize).collect()
-}
-
-fn without_snapshots(settings: &Settings) {
-    const FIGURE: &str = "volume without snapshots ÷ the build before snapshots";
-    let Some(previous) = &settings.before_snapshots else {
-        return println!("| {FIGURE} | | | **not measured** | run `ops/scripts/bench snapshots` |");
-    };
-    let mirrors = [Build(previous.clone()), Build::current()].map(|build| memory_mirror(&build));
-    let volumes = mirrors.each_ref().map(|(_, volume)| volume);
-    volumes.into_iter().for_each(warm_up);
-    for rw in ["write", "read"] {
-        let [old, new] = settings.iops(volumes, &format!("--rw {rw} --depth 128"));
-        iops_ratio(&format!("{FIGURE}: {rw}s"), &new, &old, Goal::AtLeast(0.98));
-    }
 }
 
 fn first_writes() {

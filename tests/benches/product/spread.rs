@@ -3,13 +3,11 @@
 use std::fs;
 
 use ashlar_tests::core_spread::Spread;
-use ashlar_tests::testbed::Server;
+use ashlar_tests::testbed::{Build, Server};
 use procfs_core::FromRead;
 use procfs_core::process::Schedstat;
 
-use crate::plot::Plot;
 use crate::report::{Goal, row};
-use crate::{BUILD_NAMES, Settings};
 
 /// Returns the CPU time of each data core's thread, in microseconds.
 fn cpu_us(server: &Server) -> Vec<f64> {
@@ -24,32 +22,17 @@ fn cpu_us(server: &Server) -> Vec<f64> {
         .collect()
 }
 
-pub(crate) fn run(settings: &Settings) {
-    let mut plot =
-        Plot::new("Writes to 8 devices on 32 data cores", "core, busiest first", "share of CPU time (%)");
-    let mirror = settings.builds().map(|build| Spread::of_mirror(&build, "", cpu_us));
-    let secondary = settings.builds().map(|build| Spread::of_secondary(&build, "", cpu_us));
-    for (node, spreads) in [("local mirror", mirror), ("secondary", secondary)] {
-        let [old, new] = spreads.each_ref().map(Spread::working_cores);
+pub(crate) fn run() {
+    let build = Build::current();
+    let spreads = [Spread::of_mirror(&build, "", cpu_us), Spread::of_secondary(&build, "", cpu_us)];
+    for (node, spread) in ["4 GiB mirror", "its secondary"].into_iter().zip(spreads) {
+        row(&format!("{node}: devices used, of 8"), spread.devices as f64, Goal::AtLeast(8.0), "");
+        let details = format!("the busiest has {:.1} times the mean", spread.peak_to_mean());
         row(
-            &format!("{node}: working cores, of 32"),
-            new as f64,
+            &format!("{node}: cores used, of 32"),
+            spread.working_cores() as f64,
             Goal::AtLeast(24.0),
-            &format!("0.2: {old}"),
+            &details,
         );
-        let [old, new] = spreads.each_ref().map(Spread::peak_to_mean);
-        row(
-            &format!("{node}: busiest storage core ÷ mean"),
-            new,
-            Goal::AtMost(2.5),
-            &format!("0.2: {old:.1}"),
-        );
-        for (build, spread) in BUILD_NAMES.iter().zip(spreads) {
-            let total: f64 = spread.work.iter().sum();
-            for (rank, work) in spread.work.iter().enumerate() {
-                plot.add(format!("{node}, {build}"), rank + 1, 100.0 * work / total);
-            }
-        }
     }
-    plot.save("core-spread");
 }

@@ -10,7 +10,7 @@ fn submissions(server: &Server) -> Vec<f64> {
 }
 
 fn assert_even(spread: &Spread) {
-    assert!(spread.working_cores() >= 24, "{spread:?}");
+    assert!(spread.devices == 8 && spread.working_cores() >= 24, "{spread:?}");
     assert!(spread.peak_to_mean() <= 2.5, "{spread:?}");
 }
 

@@ -1,0 +1,151 @@
+//! Background I/O beside hosts, on loop devices whose bandwidth is throttled.
+
+use std::io;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use ashlar_tests::command::{succeed, wait_until};
+use ashlar_tests::loop_device::{LoopDevice, RateLimit, Throttle};
+use ashlar_tests::statistics::median;
+use ashlar_tests::testbed::{Build, Endpoint, PerfReport, Server, json};
+
+use crate::Settings;
+use crate::capped::{TIME_FACTOR, create_devices};
+use crate::measure::{Samples, interleave};
+use crate::report::{Goal, row};
+
+/// Bandwidth limit of each device, which is 12,288 small requests per second.
+const CAP: u64 = 48 << 20;
+/// Written size of the volume for each second of a measurement, so that no job ends early.
+const MIB_PER_SECOND: u64 = 80;
+
+/// Uses a tenth of the device.
+const LIGHT: &str = "--rw read --depth 4 --rate 1200";
+const SATURATING: &str = "--rw read --depth 128";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Job {
+    Rebuild,
+    Move,
+    Scrub,
+    Reclamation,
+}
+
+/// A node with a filled volume of one replica, and a blank second device.
+struct Fixture {
+    volume: Endpoint,
+    server: Server,
+    devices: Vec<LoopDevice>,
+}
+
+impl Fixture {
+    fn new(job: Job, mib: u64, throttle: &Throttle) -> io::Result<Self> {
+        let (devices, server) = (create_devices(2)?, Server::start_cluster(&Build::current(), "", ""));
+        server.add_devices(&devices[..1]);
+        let volume = server.create_volume("db", &format!("--size {mib}m --replicas 1"));
+        volume.fill(mib);
+        if job == Job::Reclamation {
+            succeed(&mut server.cli("snapshot create old db"));
+            volume.fill(mib);
+        }
+        if job == Job::Rebuild {
+            server.add_devices(&devices[1..]);
+        }
+        throttle.set(&devices, RateLimit::Bytes(CAP))?;
+        Ok(Self { volume, server, devices })
+    }
+
+    /// Starts a job, and returns once it makes progress.
+    fn start(&self, job: Job) {
+        let command = match job {
+            Job::Rebuild => "volume set db --replicas 2".to_owned(),
+            Job::Scrub => "volume scrub db --no-wait".to_owned(),
+            Job::Reclamation => "snapshot delete old --yes".to_owned(),
+            Job::Move => {
+                let old = json(&mut self.server.cli("device list -o json"))["devices"][0]["uid"].take();
+                let old = old.as_str().expect("the device has an ID");
+                format!("device replace --no-wait {old} {}", self.devices[1].path().display())
+            }
+        };
+        succeed(&mut self.server.cli(&command));
+        let before = self.progress(job);
+        wait_until("the job is running", || self.progress(job) > before + f64::from(4 << 20));
+    }
+
+    /// Returns a count of bytes that only the job increases, because hosts only read.
+    fn progress(&self, job: Job) -> f64 {
+        match job {
+            Job::Scrub => self.server.series("ashlar_volume_scrub_verified_bytes_total", "").iter().sum(),
+            // The source's writes only zero what has moved.
+            Job::Move => self.devices[1].transferred_bytes()[1],
+            _ => self.devices.iter().map(|device| device.transferred_bytes()[1]).sum(),
+        }
+    }
+
+    /// Returns the MiB/s of a job while `load` runs, and its result.
+    fn measure<T>(&self, job: Job, load: impl FnOnce() -> T) -> (f64, T) {
+        self.start(job);
+        let (before, started, result) = (self.progress(job), Instant::now(), load());
+        ((self.progress(job) - before) / started.elapsed().as_secs_f64() / f64::from(1 << 20), result)
+    }
+}
+
+/// A job's rate beside a load, and that load before and during the job.
+struct Outcome {
+    mib_per_s: f64,
+    hosts: [PerfReport; 2],
+}
+
+fn compare(settings: &Settings, throttle: &Throttle, job: Job, load: &str) -> (Samples, Vec<Outcome>) {
+    let (seconds, mut outcomes) = (TIME_FACTOR * settings.seconds, Vec::new());
+    let [idle, _] = interleave(settings.rounds.div_ceil(2), |index| {
+        let fixture = Fixture::new(job, seconds * MIB_PER_SECOND, throttle).expect("set up devices");
+        if index == 0 {
+            return fixture.measure(job, || thread::sleep(Duration::from_secs(seconds / 2))).0;
+        }
+        let before = fixture.volume.perf(&format!("{load} --warmup 500ms --time 2s"));
+        let (mib_per_s, during) =
+            fixture.measure(job, || fixture.volume.perf(&format!("{load} --warmup 0s --time {seconds}s")));
+        outcomes.push(Outcome { mib_per_s, hosts: [before, during] });
+        mib_per_s
+    });
+    (idle, outcomes)
+}
+
+/// Returns the median of a number in the hosts' reports, before and during the job.
+fn medians(outcomes: &[Outcome], pointer: &str) -> [f64; 2] {
+    [0, 1].map(|index| median(outcomes, |outcome| outcome.hosts[index].number(pointer)))
+}
+
+fn rate_row(figure: &str, idle: &Samples, outcomes: &[Outcome], goal: f64) {
+    let rate = median(outcomes, |outcome| outcome.mib_per_s);
+    row(
+        figure,
+        rate / idle.median(),
+        Goal::AtLeast(goal),
+        &format!("{rate:.0} ÷ {:.0} MiB/s", idle.median()),
+    );
+}
+
+pub(crate) fn run(settings: &Settings) -> io::Result<()> {
+    let throttle = Throttle::new()?;
+    for job in [Job::Rebuild, Job::Move, Job::Scrub, Job::Reclamation] {
+        let (name, (idle, outcomes)) =
+            (format!("{job:?}").to_lowercase(), compare(settings, &throttle, job, LIGHT));
+        rate_row(&format!("{name} beside a 10% load ÷ idle"), &idle, &outcomes, 0.6);
+        let [p50, p99] = ["p50", "p99"]
+            .map(|name| medians(&outcomes, &format!("/total/all/latency_ns/{name}")).map(|ns| ns / 1e3));
+        let details = format!("{:.0} ÷ {:.0} µs; p99 {:.0} ÷ {:.0} µs", p50[1], p50[0], p99[1], p99[0]);
+        row("that load's median latency ÷ before", p50[1] / p50[0], Goal::AtMost(2.0), &details);
+    }
+    let (idle, outcomes) = compare(settings, &throttle, Job::Rebuild, SATURATING);
+    rate_row("rebuild beside a saturating load ÷ idle", &idle, &outcomes, 0.2);
+    let [before, during] = medians(&outcomes, "/total/all/iops");
+    row(
+        "that load's IOPS ÷ before",
+        during / before,
+        Goal::AtLeast(0.7),
+        &format!("{during:.0} ÷ {before:.0}"),
+    );
+    Ok(())
+}
