@@ -42,7 +42,13 @@ fn snapshots_and_clones_survive_restores() {
 
 #[test]
 fn every_script_passes() {
-    SCRIPTS.iter().for_each(|script| _ = assert_passes(script, 2));
+    SCRIPTS.iter().for_each(|script| _ = assert_passes(script, 1));
+}
+
+#[test]
+#[ignore = "make test-long: takes several minutes"]
+fn every_script_passes_with_more_seeds() {
+    SCRIPTS.iter().for_each(|script| _ = assert_passes(script, 4));
 }
 
 #[test]

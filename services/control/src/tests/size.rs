@@ -86,6 +86,7 @@ fn timed<T>(label: &str, work: impl FnOnce() -> T) -> T {
 }
 
 #[test]
+#[ignore = "make test-long: takes two minutes"]
 fn state_scales_to_ten_thousand_volumes() {
     let mut state = cluster();
     timed("create 10,000 volumes", || {
