@@ -10,8 +10,8 @@ use std::time::Duration;
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
 use ashlar_store::lane::ReadData;
 use ashlar_store::qos::Urgency;
-use ashlar_store::{Blocks, Checksum, Layer};
-use futures_util::future::{Either, join, select};
+use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Layer};
+use futures_util::future::{Either, join, join_all, select};
 
 use super::progress::Progress;
 use super::{EXTENT_BYTES, ResyncError, check_attached};
@@ -26,6 +26,10 @@ use crate::shard::{Content, ExtentChecksums, ShardError, ShardState};
 
 /// Length of the race window opened by the injected bugs.
 const RACE_WINDOW: Duration = Duration::from_millis(10);
+
+/// Number of runs that a shard resyncs at once. With one, deep host queues crowd a rebuild out of a device that limits
+/// IOPS in bursts, and the few shards of a lost device do not keep a drive busy.
+const PARALLEL_RUNS: u32 = 2;
 
 /// Resync action for one block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,6 +70,14 @@ struct ExtentResync<'a, W: World, P> {
     progress: &'a Progress,
     /// Whether an update that advances the extent's version was sent to the destination.
     is_modified: Cell<bool>,
+}
+
+impl<W: World, P> Clone for ExtentResync<'_, W, P> {
+    fn clone(&self) -> Self {
+        let (extent, changed, is_modified) =
+            (self.extent.clone(), self.changed.clone(), self.is_modified.clone());
+        Self { extent, changed, is_modified, ..*self }
+    }
 }
 
 /// Makes one extent of `member` identical to the source in the delta of `layer`. If known, `own` has the blocks of the
@@ -114,22 +126,13 @@ pub(super) async fn resync_extent<W: World, P: Peer<W>>(
         progress.compared(EXTENT_BYTES);
         return Ok(());
     }
-    for blocks in chunks(Blocks::ALL, RUN_BLOCKS) {
-        let bytes = u64::from(blocks.count()) * BLOCK_BYTES as u64;
-        let action = |block| extent.action(block, checksums.as_ref(), found.as_ref());
-        let due =
-            Vec::from_iter((blocks.first()..blocks.end()).filter(|block| action(*block) != Action::Skip));
-        if !due.is_empty() {
-            let is_read = |block: &&u32| matches!(action(**block), Action::Copy | Action::CompareDigest);
-            extent.apply_limit(due.len() as u64 * BLOCK_BYTES as u64).await;
-            // One block stands for the checksum page.
-            extent.pace(due.iter().filter(is_read).count() as u32 + 1).await;
-            let _slot = shard.group.core.resync_slots.acquire().await;
-            check_attached(member)?;
-            let Some(lock) = extent.lock(blocks, LockMode::Exclusive).await else { return Ok(()) };
-            extent.resync_run(lock, blocks).await?;
-        }
-        progress.compared(bytes);
+    let parts = chunks(Blocks::ALL, EXTENT_BLOCKS / PARALLEL_RUNS).map(|blocks| {
+        let (part, checksums, found) = (extent.clone(), checksums.as_ref(), found.as_ref());
+        async move { part.resync_part(blocks, checksums, found).await.map(|()| part.is_modified.get()) }
+    });
+    // No part is cancelled, because its requests must complete under its lock.
+    for is_modified in join_all(parts).await {
+        extent.is_modified.set(is_modified? || extent.is_modified.get());
     }
     // The replica may have missed writes that later writes reverted. Copy one block to advance the extent's version.
     // Otherwise, as a future resync source, it would skip the extent for a replica that missed only the revert
@@ -148,6 +151,33 @@ pub(super) async fn resync_extent<W: World, P: Peer<W>>(
 }
 
 impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
+    /// Resyncs the runs of `part` that need it according to the checksums, which were read without an exclusive lock.
+    async fn resync_part(
+        &self,
+        part: Blocks,
+        source: Option<&ExtentChecksums>,
+        found: Option<&ExtentChecksums>,
+    ) -> Result<(), ResyncError> {
+        for blocks in chunks(part, RUN_BLOCKS) {
+            let bytes = u64::from(blocks.count()) * BLOCK_BYTES as u64;
+            let action = |block| self.action(block, source, found);
+            let due =
+                Vec::from_iter((blocks.first()..blocks.end()).filter(|block| action(*block) != Action::Skip));
+            if !due.is_empty() {
+                let is_read = |block: &&u32| matches!(action(**block), Action::Copy | Action::CompareDigest);
+                self.apply_limit(due.len() as u64 * BLOCK_BYTES as u64).await;
+                // One block stands for the checksum page.
+                self.pace(due.iter().filter(is_read).count() as u32 + 1).await;
+                let _slot = self.shard.group.core.resync_slots.acquire().await;
+                check_attached(self.member)?;
+                let Some(lock) = self.lock(blocks, LockMode::Exclusive).await else { return Ok(()) };
+                self.resync_run(lock, blocks).await?;
+            }
+            self.progress.compared(bytes);
+        }
+        Ok(())
+    }
+
     /// Takes a lock and looks up the delta, which deletions may have extended. Returns `None` if no view needs it.
     async fn lock(&self, blocks: Blocks, mode: LockMode) -> Option<RangeLock> {
         let lock = self.shard.lock(self.index, blocks, mode).await;
