@@ -41,6 +41,9 @@ const CYCLE_NS: u64 = 16 * SLOT_NS;
 /// The queues drain during the first slot of a probe, and fill during the slot after it. Neither is evaluated.
 const PROBE_NS: u64 = 2 * SLOT_NS;
 
+/// Beside deep host queues, the first probe must outlast the backlog that unpaced I/O has left in the device's queue.
+const FIRST_PROBE_NS: u64 = 5 * SLOT_NS;
+
 /// The rate during a probe, as a fraction of the rate before it.
 const PROBE_FRACTION: f64 = 1.0 / 16.0;
 
@@ -229,7 +232,8 @@ pub struct BackgroundThrottle {
     probe_rate: Estimate,
     slot_start_ns: AtomicU64,
     slot_end_ns: AtomicU64,
-    /// End of the running or next probe.
+    /// Start and end of the running or next probe.
+    probe_start_ns: AtomicU64,
     probe_end_ns: AtomicU64,
     reserved_until_ns: AtomicU64,
     /// Indexed by [`Urgency`].
@@ -244,6 +248,10 @@ impl BackgroundThrottle {
 
     /// Records the host requests that a lane has completed since its last call. Their latency includes its queue.
     pub(super) fn record_hosts(&self, traffic: Traffic, now_ns: u64) {
+        // Reservations can be far apart. A slot that ended late would count one burst of the device too many.
+        if self.classes.iter().any(|class| now_ns < class.active_until_ns.load(Relaxed)) {
+            self.advance(now_ns);
+        }
         self.hosts.add(traffic);
         self.hosts_active_until_ns.store(now_ns + ACTIVE_NS, Relaxed);
     }
@@ -302,8 +310,12 @@ impl BackgroundThrottle {
     }
 
     fn is_probe(&self, time_ns: u64) -> bool {
-        let end_ns = self.probe_end_ns.load(Relaxed);
-        (end_ns.saturating_sub(PROBE_NS)..end_ns).contains(&time_ns)
+        (self.probe_start_ns.load(Relaxed)..self.probe_end_ns.load(Relaxed)).contains(&time_ns)
+    }
+
+    fn schedule_probe(&self, start_ns: u64, duration_ns: u64) {
+        self.probe_start_ns.store(start_ns, Relaxed);
+        self.probe_end_ns.store(start_ns + duration_ns, Relaxed);
     }
 
     /// Evaluates the current slot if it has ended.
@@ -311,34 +323,40 @@ impl BackgroundThrottle {
         let next_end_ns = (now_ns + SLOT_NS / 2).next_multiple_of(SLOT_NS);
         let next = |end_ns| (now_ns >= end_ns).then_some(next_end_ns);
         let Ok(end_ns) = self.slot_end_ns.fetch_update(Relaxed, Relaxed, next) else { return };
-        let elapsed_ns = now_ns.saturating_sub(self.slot_start_ns.swap(now_ns, Relaxed)).max(1);
+        let elapsed_ns = end_ns.saturating_sub(self.slot_start_ns.swap(end_ns, Relaxed)).max(1);
         let (hosts, background) = (self.hosts.take(), self.background.take());
         let per_second = |count: u64| count as f64 * SECOND_NS as f64 / elapsed_ns as f64;
-        if end_ns == 0 || elapsed_ns > STALE_NS {
+        if end_ns == 0 || now_ns - end_ns > STALE_NS {
+            self.slot_start_ns.store(now_ns, Relaxed);
             self.rate.set(f64::NAN);
-            return self.probe_end_ns.store(0, Relaxed);
+            return self.schedule_probe(0, 0);
         }
         if background.latency_ns as f64 >= DEVICE_BOUND * elapsed_ns as f64 {
             self.short_queue_until_ns.store(now_ns + 2 * CYCLE_NS, Relaxed);
         }
         let (used, probe_end_ns) = (per_second(background.bytes), self.probe_end_ns.load(Relaxed));
+        let depth = hosts.latency_ns as f64 / elapsed_ns as f64;
         if end_ns == probe_end_ns {
             self.baseline.host_iops.update(per_second(hosts.requests));
             self.baseline.host_latency_ns.update(hosts.mean_ns());
             self.baseline.background_latency_ns.update(background.mean_ns());
+            if depth >= DEEP_QUEUE && self.probe_start_ns.load(Relaxed) + FIRST_PROBE_NS == end_ns {
+                // The hosts' queues are deep by themselves, so the unpaced rate was far too high.
+                self.rate.set(2.0 * self.probe_rate.get());
+            }
         }
         if self.is_probe(end_ns - 1) {
             return;
         }
         self.probe_rate.set((used * PROBE_FRACTION).max(RATE_MIN));
-        let depth = hosts.latency_ns as f64 / elapsed_ns as f64;
         if self.rate.get().is_nan() {
             self.rate.set((used * STEP_RANGE.0).max(RATE_MIN));
-            self.probe_end_ns.store(next_end_ns - SLOT_NS + PROBE_NS, Relaxed);
+            let duration_ns = if depth < DEEP_QUEUE { PROBE_NS } else { FIRST_PROBE_NS };
+            self.schedule_probe(next_end_ns - SLOT_NS, duration_ns);
         } else if probe_end_ns < end_ns {
             // Beside a light load, nothing else uses the time that a probe leaves.
             let delay_ns = CYCLE_NS / 2 + if depth < DEEP_QUEUE { CYCLE_NS } else { 0 };
-            self.probe_end_ns.store((now_ns + delay_ns).next_multiple_of(CYCLE_NS), Relaxed);
+            self.schedule_probe((now_ns + delay_ns).next_multiple_of(CYCLE_NS) - PROBE_NS, PROBE_NS);
         } else {
             let allowance = &ALLOWANCES[usize::from(self.share.load(Relaxed))];
             let allowed = allowance.saturated + (allowance.light - allowance.saturated) / (1.0 + depth);

@@ -136,7 +136,7 @@ fn run(model: Model, hosts: Hosts, share: BackgroundShare, tasks: &[Urgency]) ->
     Outcome { median: median_ns as f64 / model.latency_ns as f64, ..outcome }
 }
 
-const REBUILD: &[Urgency] = &[Urgency::LastReplica; 32];
+const REBUILD: &[Urgency] = &[Urgency::LastReplica; 64];
 
 #[test]
 fn background_io_uses_what_a_light_load_leaves_idle() {
@@ -163,6 +163,20 @@ fn background_io_gets_a_quarter_of_a_saturated_device() {
         let outcome = run(model, Hosts::Depth(depth), BackgroundShare::Balanced, REBUILD);
         assert!(outcome.background[0] >= 0.2 && outcome.hosts >= 0.7, "{model:?} at {depth}: {outcome:?}");
     }
+}
+
+#[test]
+fn backlog_of_the_unpaced_start_does_not_distort_the_baseline() {
+    let slow = Model { block_ns: 80_000, ..BANDWIDTH_CAP };
+    let outcome = run(slow, Hosts::Depth(128), BackgroundShare::Balanced, &[Urgency::LastReplica; 128]);
+    assert!(outcome.background[0] >= 0.2 && outcome.hosts >= 0.6, "{outcome:?}");
+}
+
+#[test]
+fn bursts_of_an_iops_limit_do_not_distort_the_baseline() {
+    // The number of tasks limits the share, because each request waits for the next burst.
+    let outcome = run(IOPS_CAP, Hosts::Depth(128), BackgroundShare::Balanced, REBUILD);
+    assert!(outcome.background[0] >= 0.05, "{outcome:?}");
 }
 
 #[test]
