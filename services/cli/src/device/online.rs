@@ -1,5 +1,9 @@
 //! `ashlar device list|show|add|remove|replace`: manages the devices of running nodes through the API.
 
+use std::cmp::Reverse;
+use std::fs::File;
+use std::io::{Seek as _, SeekFrom};
+use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
 use ashlar_proto::credential::Channel;
@@ -135,7 +139,12 @@ pub(super) fn show(args: &ShowArgs, format: Format) -> Outcome {
 /// Runs `ashlar device add`. Stops at the first failure; devices that were added stay in their pools.
 pub(super) fn add(args: &AddArgs, format: Format) -> Outcome {
     let mut added = ListDevicesResponse::default();
-    for path in &args.paths {
+    let mut paths = Vec::from_iter(&args.paths);
+    if args.pool.is_none() {
+        // Each device goes to the smaller default pool, so this order leaves them most nearly equal.
+        paths.sort_by_cached_key(|path| Reverse(device_bytes(path)));
+    }
+    for path in paths {
         let action = format!("adding device {}", path.display());
         let request = args.formatting.request(&action, path, args.pool.as_deref().unwrap_or_default())?;
         let device = args.wait.start().call(&action, async |channel| add_device(channel, request).await)?;
@@ -145,6 +154,13 @@ pub(super) fn add(args: &AddArgs, format: Format) -> Outcome {
         added.devices.push(device);
     }
     output::print(&format.render(&added, |_| String::new())?)
+}
+
+/// Returns the size of a file or block device. The node reports what is wrong with any other path.
+fn device_bytes(path: &Path) -> Option<u64> {
+    let kind = path.metadata().ok()?.file_type();
+    let file = (kind.is_file() || kind.is_block_device()).then(|| File::open(path))?;
+    file.ok()?.seek(SeekFrom::End(0)).ok()
 }
 
 fn added_message(device: &Device) -> String {
