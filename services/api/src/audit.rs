@@ -39,6 +39,7 @@ const FIELDS: &[&str] = &[
     "role",
     "update_mask",
     "force",
+    "priority",
     "volume",
     "volumes",
     "snapshot",
