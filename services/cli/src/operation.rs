@@ -31,7 +31,7 @@ pub(crate) enum OperationCommand {
     Show(ShowArgs),
     /// Show an operation's progress until it completes
     Watch(NamedArgs),
-    /// Show or change how busy devices are divided between hosts and rebuilds, moves and scrubs
+    /// Show or set the priority of rebuilds, moves and scrubs relative to host I/O
     Priority(PriorityArgs),
 }
 

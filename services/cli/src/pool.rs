@@ -157,7 +157,7 @@ pub(crate) fn unusable_capacity_note(node: &ApiArgs) -> String {
     }
     let place = if failure_domain == "device" { "pool" } else { &failure_domain };
     format!(
-        "{} cannot hold mirrored volumes until another {place} has as much space\n",
+        "{} in the largest {place} cannot hold mirrored volumes; add devices to another {place}\n",
         format_bytes(unusable_bytes)
     )
 }
