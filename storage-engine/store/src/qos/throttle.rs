@@ -41,8 +41,11 @@ const CYCLE_NS: u64 = 16 * SLOT_NS;
 /// The queues drain during the first slot of a probe, and fill during the slot after it. Neither is evaluated.
 const PROBE_NS: u64 = 2 * SLOT_NS;
 
-/// Beside deep host queues, the first probe must outlast the backlog that unpaced I/O has left in the device's queue.
-const FIRST_PROBE_NS: u64 = 5 * SLOT_NS;
+/// The duration of a probe that must wait for a backlog of background I/O in front of deep host queues.
+const LONG_PROBE_NS: u64 = 5 * SLOT_NS;
+
+/// Mean number of background requests in flight that counts as a backlog during a probe.
+const BACKLOG: f64 = 8.0;
 
 /// The rate during a probe, as a fraction of the rate before it.
 const PROBE_FRACTION: f64 = 1.0 / 16.0;
@@ -98,7 +101,7 @@ struct Allowance {
 
 /// Indexed by [`BackgroundShare`].
 const ALLOWANCES: [Allowance; 3] = [
-    Allowance { saturated: 1.33, light: 2.0, floor: 1.0 / 8.0 },
+    Allowance { saturated: 1.28, light: 2.0, floor: 1.0 / 8.0 },
     Allowance { saturated: 1.12, light: 1.2, floor: 1.0 / 32.0 },
     Allowance { saturated: 3.0, light: 4.0, floor: 1.0 / 2.0 },
 ];
@@ -235,6 +238,8 @@ pub struct BackgroundThrottle {
     /// Start and end of the running or next probe.
     probe_start_ns: AtomicU64,
     probe_end_ns: AtomicU64,
+    /// Before this time, a change of workload does not start a probe.
+    next_early_probe_ns: AtomicU64,
     reserved_until_ns: AtomicU64,
     /// Indexed by [`Urgency`].
     classes: [Class; 3],
@@ -337,13 +342,17 @@ impl BackgroundThrottle {
         let (used, probe_end_ns) = (per_second(background.bytes), self.probe_end_ns.load(Relaxed));
         let depth = hosts.latency_ns as f64 / elapsed_ns as f64;
         if end_ns == probe_end_ns {
+            let start_ns = self.probe_start_ns.load(Relaxed);
+            let is_long = start_ns + LONG_PROBE_NS == end_ns;
+            if depth >= DEEP_QUEUE && is_long {
+                // The rate was far too high for these hosts.
+                self.rate.set(2.0 * self.probe_rate.get());
+            } else if depth >= DEEP_QUEUE && background.latency_ns as f64 >= BACKLOG * elapsed_ns as f64 {
+                return self.schedule_probe(start_ns, LONG_PROBE_NS);
+            }
             self.baseline.host_iops.update(per_second(hosts.requests));
             self.baseline.host_latency_ns.update(hosts.mean_ns());
             self.baseline.background_latency_ns.update(background.mean_ns());
-            if depth >= DEEP_QUEUE && self.probe_start_ns.load(Relaxed) + FIRST_PROBE_NS == end_ns {
-                // The hosts' queues are deep by themselves, so the unpaced rate was far too high.
-                self.rate.set(2.0 * self.probe_rate.get());
-            }
         }
         if self.is_probe(end_ns - 1) {
             return;
@@ -351,8 +360,14 @@ impl BackgroundThrottle {
         self.probe_rate.set((used * PROBE_FRACTION).max(RATE_MIN));
         if self.rate.get().is_nan() {
             self.rate.set((used * STEP_RANGE.0).max(RATE_MIN));
-            let duration_ns = if depth < DEEP_QUEUE { PROBE_NS } else { FIRST_PROBE_NS };
-            self.schedule_probe(next_end_ns - SLOT_NS, duration_ns);
+            self.schedule_probe(next_end_ns - SLOT_NS, PROBE_NS);
+        } else if depth >= DEEP_QUEUE
+            && per_second(hosts.requests) > 2.0 * self.baseline.host_iops.get()
+            && now_ns >= self.next_early_probe_ns.load(Relaxed)
+        {
+            // The baseline is that of a much lighter workload.
+            self.next_early_probe_ns.store(now_ns + 2 * CYCLE_NS, Relaxed);
+            self.schedule_probe(next_end_ns - SLOT_NS, LONG_PROBE_NS);
         } else if probe_end_ns < end_ns {
             // Beside a light load, nothing else uses the time that a probe leaves.
             let delay_ns = CYCLE_NS / 2 + if depth < DEEP_QUEUE { CYCLE_NS } else { 0 };

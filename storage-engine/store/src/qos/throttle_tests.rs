@@ -53,6 +53,8 @@ enum Hosts {
     Rate(f64),
     /// Requests that are always outstanding.
     Depth(usize),
+    /// A request just before the background I/O starts, and 128 that are always outstanding from this time.
+    Returning(u64),
 }
 
 enum Event<'a> {
@@ -82,8 +84,12 @@ fn run(model: Model, hosts: Hosts, share: BackgroundShare, tasks: &[Urgency]) ->
     let (mut events, mut ids) = (BTreeMap::new(), 0_u64..);
     let mut schedule =
         |events: &mut BTreeMap<_, _>, at_ns, event| _ = events.insert((at_ns, ids.next()), event);
-    (0..if let Hosts::Depth(depth) = hosts { depth } else { 1 })
-        .for_each(|_| schedule(&mut events, 0, Event::Arrival));
+    let arrivals = match hosts {
+        Hosts::Rate(_) => vec![0],
+        Hosts::Depth(depth) => vec![0; depth],
+        Hosts::Returning(at_ns) => [vec![SECOND_NS * 8 / 10, SECOND_NS * 9 / 10], vec![at_ns; 128]].concat(),
+    };
+    arrivals.into_iter().for_each(|at_ns| schedule(&mut events, at_ns, Event::Arrival));
     tasks.iter().for_each(|urgency| schedule(&mut events, SECOND_NS, Event::Reserve(*urgency)));
     let (mut outcome, mut latencies) = (Outcome::default(), Vec::new());
     let (mut served_ns, mut random) = (0, 1_u64);
@@ -105,7 +111,9 @@ fn run(model: Model, hosts: Hosts, share: BackgroundShare, tasks: &[Urgency]) ->
                 permit.complete(now);
                 (lane, outcome.hosts) = (from, outcome.hosts + weight(1));
                 latencies.push(now_ns - entered_ns);
-                if let Hosts::Depth(_) = hosts {
+                if matches!(hosts, Hosts::Depth(_))
+                    || matches!(hosts, Hosts::Returning(at_ns) if now_ns >= at_ns)
+                {
                     schedule(&mut events, now_ns, Event::Arrival);
                 }
             }
@@ -168,8 +176,11 @@ fn background_io_gets_a_quarter_of_a_saturated_device() {
 #[test]
 fn backlog_of_the_unpaced_start_does_not_distort_the_baseline() {
     let slow = Model { block_ns: 80_000, ..BANDWIDTH_CAP };
-    let outcome = run(slow, Hosts::Depth(128), BackgroundShare::Balanced, &[Urgency::LastReplica; 128]);
-    assert!(outcome.background[0] >= 0.2 && outcome.hosts >= 0.6, "{outcome:?}");
+    let returning = (11..20).map(|tenths| Hosts::Returning(tenths * SECOND_NS / 10));
+    for hosts in returning.chain([Hosts::Depth(128)]) {
+        let outcome = run(slow, hosts, BackgroundShare::Balanced, &[Urgency::LastReplica; 128]);
+        assert!(outcome.background[0] >= 0.2 && outcome.hosts >= 0.6, "{hosts:?}: {outcome:?}");
+    }
 }
 
 #[test]
