@@ -82,9 +82,8 @@ impl Fixture {
         }
     }
 
-    /// Returns the MiB/s of a job while `load` runs, and its result.
+    /// Returns the MiB/s of a running job while `load` runs, and its result.
     fn measure<T>(&self, job: Job, load: impl FnOnce() -> T) -> (f64, T) {
-        self.start(job);
         let (before, started, result) = (self.progress(job), Instant::now(), load());
         ((self.progress(job) - before) / started.elapsed().as_secs_f64() / f64::from(1 << 20), result)
     }
@@ -101,9 +100,15 @@ fn compare(settings: &Settings, throttle: &Throttle, job: Job, load: &str) -> (S
     let [idle, _] = interleave(settings.rounds.div_ceil(2), |index| {
         let fixture = Fixture::new(job, seconds * MIB_PER_SECOND, throttle).expect("set up devices");
         if index == 0 {
+            fixture.start(job);
             return fixture.measure(job, || thread::sleep(Duration::from_secs(seconds / 2))).0;
         }
         let before = fixture.volume.perf(&format!("{load} --warmup 500ms --time 2s"));
+        fixture.start(job);
+        if load == SATURATING {
+            // The throttle takes this long to find the hosts' baseline.
+            fixture.volume.perf(&format!("{load} --warmup 0s --time 3s"));
+        }
         let (mib_per_s, during) =
             fixture.measure(job, || fixture.volume.perf(&format!("{load} --warmup 0s --time {seconds}s")));
         outcomes.push(Outcome { mib_per_s, hosts: [before, during] });
@@ -139,7 +144,7 @@ pub(crate) fn run(settings: &Settings) -> io::Result<()> {
         row("that load's median latency ÷ before", p50[1] / p50[0], Goal::AtMost(2.0), &details);
     }
     let (idle, outcomes) = compare(settings, &throttle, Job::Rebuild, SATURATING);
-    rate_row("rebuild beside a saturating load ÷ idle", &idle, &outcomes, 0.2);
+    rate_row("rebuild beside a saturating load, after 3 s ÷ idle", &idle, &outcomes, 0.2);
     let [before, during] = medians(&outcomes, "/total/all/iops");
     row(
         "that load's IOPS ÷ before",
