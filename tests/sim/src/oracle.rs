@@ -16,7 +16,7 @@
 //! one in-sync replica is intact, or two are torn: a torn copy may lack its journal record, but undamaged replicas
 //! always have enough evidence between them (PROTOCOL S2). A segment that never had a second replica journals before it
 //! writes, and is never torn. A read may fail only if one of its blocks is not recoverable at some time during it, not
-//! counting the replicas whose drives are disrupted during the read.
+//! counting the replicas whose drives are disrupted or reported missing during the read.
 //!
 //! While a block is not recoverable, a resync has no source for it, so absent and corrupt copies become marked. Intact
 //! and torn copies on returning replicas keep their state, and must heal the block when they join. The exceptions are a
@@ -235,6 +235,8 @@ struct DriveLog {
     pool: Option<PoolId>,
     disruptions: u64,
     opens: u64,
+    /// Whether its node has reported it missing. A drive that has recovered is of no use until it is attached again.
+    is_missing: bool,
     /// Damaged metadata that the store reads when it next opens the drive. Until then, it endangers new writes too.
     latent: Vec<(u64, Scope)>,
 }
@@ -295,13 +297,13 @@ impl Oracle {
             let is_disrupted =
                 std::mem::replace(&mut log.disruptions, device.disruptions()) != log.disruptions;
             let is_reopened = std::mem::replace(&mut log.opens, device.opens()) != log.opens;
-            let Some(pool) = log.pool else { continue };
+            let (Some(pool), is_missing) = (log.pool, log.is_missing) else { continue };
             for (address, scope) in if is_reopened { std::mem::take(&mut log.latent) } else { Vec::new() } {
                 if drive.inventory.borrow().is_damaged(address) {
                     self.lose_metadata(drive, &scope, histories);
                 }
             }
-            if is_disrupted || !device.is_healthy() {
+            if is_disrupted || is_missing || !device.is_healthy() {
                 self.disrupted.insert(pool, self.clock);
             }
             if is_disrupted {
@@ -333,7 +335,8 @@ impl Oracle {
     pub(crate) fn observe(&mut self, state: &State, histories: &Histories) {
         for (id, device) in &state.devices {
             let DeviceId(id) = id;
-            self.drives.entry(*id).or_default().pool = Some(device.pool);
+            let log = self.drives.entry(*id).or_default();
+            (log.pool, log.is_missing) = (Some(device.pool), device.is_missing);
         }
         let mut has_changed = false;
         for (id, volume) in &state.volumes {
