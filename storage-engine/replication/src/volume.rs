@@ -35,8 +35,8 @@ use crate::trace::Traced;
 
 /// Number of shards that open concurrently: enough to keep devices busy without exhausting buffers.
 pub(crate) const CONCURRENT_SHARDS: usize = 8;
-/// Number of a segment's shards that resync concurrently. Each has one request in flight, and a busy device is shared
-/// in proportion to those.
+/// Number of a segment's shards that resync concurrently. A busy device is shared in proportion to the requests that
+/// they have in flight.
 const CONCURRENT_RESYNCS: usize = 32;
 /// Number of segments that open concurrently. Most have nothing to recover and only wait for round trips.
 const CONCURRENT_SEGMENTS: usize = 8;

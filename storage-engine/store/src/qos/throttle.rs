@@ -56,7 +56,7 @@ const STEP_RANGE: (f64, f64) = (0.75, 1.5);
 /// How long a host or an [`Urgency`] counts as a user of the device after its last request.
 const ACTIVE_NS: u64 = SECOND_NS;
 
-/// After this long without paced I/O, the rate and the baseline are measured anew.
+/// After this long without paced I/O, the rate and the baseline are measured again.
 const STALE_NS: u64 = 5 * SECOND_NS;
 
 /// How far ahead time can be reserved.
