@@ -104,13 +104,13 @@ fn compare(settings: &Settings, throttle: &Throttle, job: Job, load: &str) -> (S
             return fixture.measure(job, || thread::sleep(Duration::from_secs(seconds / 2))).0;
         }
         let before = fixture.volume.perf(&format!("{load} --warmup 500ms --time 2s"));
-        fixture.start(job);
-        if load == SATURATING {
-            // The throttle takes this long to find the hosts' baseline.
-            fixture.volume.perf(&format!("{load} --warmup 0s --time 3s"));
-        }
-        let (mib_per_s, during) =
-            fixture.measure(job, || fixture.volume.perf(&format!("{load} --warmup 0s --time {seconds}s")));
+        let (mib_per_s, during) = thread::scope(|scope| {
+            let hosts = scope.spawn(|| fixture.volume.perf(&format!("{load} --warmup 1s --time {seconds}s")));
+            // The job starts when the load has warmed up.
+            thread::sleep(Duration::from_secs(1));
+            fixture.start(job);
+            fixture.measure(job, || hosts.join().expect("run the load"))
+        });
         outcomes.push(Outcome { mib_per_s, hosts: [before, during] });
         mib_per_s
     });
@@ -144,7 +144,7 @@ pub(crate) fn run(settings: &Settings) -> io::Result<()> {
         row("that load's median latency ÷ before", p50[1] / p50[0], Goal::AtMost(2.0), &details);
     }
     let (idle, outcomes) = compare(settings, &throttle, Job::Rebuild, SATURATING);
-    rate_row("rebuild beside a saturating load, after 3 s ÷ idle", &idle, &outcomes, 0.2);
+    rate_row("rebuild beside a saturating load ÷ idle", &idle, &outcomes, 0.2);
     let [before, during] = medians(&outcomes, "/total/all/iops");
     row(
         "that load's IOPS ÷ before",
