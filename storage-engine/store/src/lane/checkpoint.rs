@@ -134,6 +134,9 @@ impl<W: World> Inner<W> {
         self.checkpoints.set(self.checkpoints.get() + 1);
         self.checkpoint_ticks.update(|[_, last]| [last, self.ticks.get()]);
         self.journal.move_tail(tail);
+        if self.damage.is_replayed_from(first_record) {
+            self.request_checkpoint();
+        }
         let strays = self.stray_pages(&dirty);
         if !strays.is_empty() && !self.closing.get() {
             self.write_checksum_pages(&strays).await?;

@@ -133,11 +133,13 @@ pub(super) struct Damage {
     pub(super) state: RefCell<LaneDamage>,
     /// Number of the newest journal record that only a root with a damage section may precede.
     newest_record: Cell<Option<u64>>,
+    /// Number of the newest [`Record::Damaged`].
+    newest_damaged_record: Cell<Option<u64>>,
 }
 
 impl Damage {
     pub(super) fn new(state: LaneDamage) -> Self {
-        Self { state: RefCell::new(state), newest_record: Cell::new(None) }
+        Self { state: RefCell::new(state), ..Self::default() }
     }
 
     /// Returns whether no shard is damaged.
@@ -160,6 +162,12 @@ impl Damage {
     pub(super) fn section(&self, first_record: u64) -> Option<LaneDamage> {
         (!self.is_empty() || self.newest_record.get() >= Some(first_record))
             .then(|| self.state.borrow().clone())
+    }
+
+    /// Returns whether a replay from `first_record` would damage a shard again. That forgets the list of its extents,
+    /// which has no record, so that extents which the volume has gained since would become uncertain.
+    pub(super) fn is_replayed_from(&self, first_record: u64) -> bool {
+        self.newest_damaged_record.get() >= Some(first_record)
     }
 
     pub(super) fn uncertain_layer(
@@ -190,6 +198,7 @@ impl Damage {
     /// Applies a [`Record::Damaged`], unless the root already reflects it.
     pub(super) fn apply_damaged(&self, number: u64, shard: ShardId) {
         self.note_record(number);
+        self.newest_damaged_record.update(|newest| newest.max(Some(number)));
         let mut state = self.state.borrow_mut();
         if state.shards.get(&shard).is_none_or(|damage| damage.since < number) {
             state.shards.insert(shard, ShardDamage { since: number, ..ShardDamage::default() });

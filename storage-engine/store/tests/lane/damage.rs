@@ -199,6 +199,13 @@ fn shard_that_is_lost_with_its_records_is_recreated_as_damaged() {
         let lane = fixture.reopen(lane).await;
         assert_eq!([contents(&lane, 0).await, contents(&lane, 1).await], [[None; 3]; 2]);
         assert_eq!(contents(&lane, 2).await, [Some(0); 3]);
+
+        // A shard without extents has lost nothing, even if it has gained some by the next restart.
+        let empty = ShardId { index: 1, ..shard(1) };
+        lane.shard(empty).await.expect("add shard");
+        lane.limit_damaged_extents(empty, []);
+        fixture.world().sleep(Duration::from_secs(1)).await;
+        assert_eq!(fixture.reopen(lane).await.condition(empty), ShardCondition::Intact);
     });
 }
 
