@@ -8,8 +8,9 @@
 //! - Hosts that saturate the device keep a fixed number of requests outstanding. A slowdown of 4/3 therefore means that
 //!   background I/O has a quarter of the device, whether its limit is IOPS, bandwidth or CPU time.
 //!
-//! Time is divided into slots. Every few seconds, a *probe* runs at a very low rate and measures the *baseline*.
-//! After each other slot, the rate is scaled by the allowed slowdown divided by the measured one. To allow 1.3:
+//! Time is divided into slots. Those without background I/O measure the *baseline*, and so does a *probe* that runs at
+//! a very low rate every few seconds. After each other slot, the rate is scaled by the allowed slowdown divided by
+//! the measured one. To allow 1.3:
 //!
 //! ```text
 //! slot    MiB/s   host IOPS   slowdown   next rate
@@ -41,8 +42,8 @@ const CYCLE_NS: u64 = 16 * SLOT_NS;
 /// The queues drain during the first slot of a probe, and fill during the slot after it. Neither is evaluated.
 const PROBE_NS: u64 = 2 * SLOT_NS;
 
-/// The duration of a probe that must wait for a backlog of background I/O in front of deep host queues.
-const LONG_PROBE_NS: u64 = 5 * SLOT_NS;
+/// A probe starts over while the device has a backlog of background I/O, but lasts no longer than this.
+const PROBE_MAX_NS: u64 = 6 * SLOT_NS;
 
 /// Mean number of background requests in flight that counts as a backlog during a probe.
 const BACKLOG: f64 = 8.0;
@@ -51,12 +52,12 @@ const BACKLOG: f64 = 8.0;
 const PROBE_FRACTION: f64 = 1.0 / 16.0;
 
 /// Limits of the factor by which one slot changes the rate.
-const STEP_RANGE: (f64, f64) = (0.75, 1.5);
+const STEP_RANGE: (f64, f64) = (0.75, 2.0);
 
 /// How long a host or an [`Urgency`] counts as a user of the device after its last request.
 const ACTIVE_NS: u64 = SECOND_NS;
 
-/// After this long without paced I/O, the rate and the baseline are measured again.
+/// After this long without hosts or paced I/O, the rate and the baseline are measured again.
 const STALE_NS: u64 = 5 * SECOND_NS;
 
 /// How far ahead time can be reserved.
@@ -101,7 +102,7 @@ struct Allowance {
 
 /// Indexed by [`BackgroundShare`].
 const ALLOWANCES: [Allowance; 3] = [
-    Allowance { saturated: 1.28, light: 2.0, floor: 1.0 / 8.0 },
+    Allowance { saturated: 1.33, light: 2.0, floor: 1.0 / 8.0 },
     Allowance { saturated: 1.12, light: 1.2, floor: 1.0 / 32.0 },
     Allowance { saturated: 3.0, light: 4.0, floor: 1.0 / 2.0 },
 ];
@@ -202,12 +203,25 @@ impl Estimate {
     }
 }
 
-/// What the probes have measured.
+/// The device's behavior with little or no background I/O.
 #[derive(Debug, Default)]
 struct Baseline {
     host_iops: Estimate,
     host_latency_ns: Estimate,
     background_latency_ns: Estimate,
+}
+
+impl Baseline {
+    fn update(&self, hosts: Traffic, host_iops: f64, background: Traffic) {
+        self.host_iops.update(host_iops);
+        self.host_latency_ns.update(hosts.mean_ns());
+        self.background_latency_ns.update(background.mean_ns());
+    }
+
+    /// Returns false if the baseline is unknown, or is that of a workload with far fewer requests.
+    fn describes(&self, host_iops: f64) -> bool {
+        host_iops <= 2.0 * self.host_iops.get()
+    }
 }
 
 /// The reservations of one [`Urgency`].
@@ -230,7 +244,7 @@ pub struct BackgroundThrottle {
     /// Its bytes are those that were granted.
     background: SharedTraffic,
     baseline: Baseline,
-    /// Bytes per second. Unknown, and so unlimited, in the first slot.
+    /// Bytes per second. Unknown, and so unlimited, in the first slot beside a light load.
     rate: Estimate,
     probe_rate: Estimate,
     slot_start_ns: AtomicU64,
@@ -253,10 +267,7 @@ impl BackgroundThrottle {
 
     /// Records the host requests that a lane has completed since its last call. Their latency includes its queue.
     pub(super) fn record_hosts(&self, traffic: Traffic, now_ns: u64) {
-        // Reservations can be far apart. A slot that ended late would count one burst of the device too many.
-        if self.classes.iter().any(|class| now_ns < class.active_until_ns.load(Relaxed)) {
-            self.advance(now_ns);
-        }
+        self.advance(now_ns);
         self.hosts.add(traffic);
         self.hosts_active_until_ns.store(now_ns + ACTIVE_NS, Relaxed);
     }
@@ -280,6 +291,11 @@ impl BackgroundThrottle {
     pub fn reserve(&self, bytes: u32, urgency: Urgency, now: Instant) -> Reservation {
         let (now_ns, class) = (now.as_ns(), &self.classes[urgency as usize]);
         let is_ahead = |time_ns: &AtomicU64| now_ns < time_ns.load(Relaxed);
+        let was_idle = !self.classes.iter().any(|class| is_ahead(&class.active_until_ns));
+        if was_idle && self.rate.get().is_nan() {
+            // The unpaced slot measures the rate, so it must not start before the background I/O.
+            self.slot_end_ns.store(0, Relaxed);
+        }
         class.active_until_ns.store(now_ns + ACTIVE_NS, Relaxed);
         let active_classes = self.classes.iter().filter(|class| is_ahead(&class.active_until_ns)).count();
         if active_classes == 1 && !is_ahead(&self.hosts_active_until_ns) {
@@ -306,7 +322,9 @@ impl BackgroundThrottle {
     fn reserve_on(&self, reserved_until_ns: &AtomicU64, bytes: u64, now_ns: u64) -> Option<u64> {
         let extend = |end_ns: u64| {
             let start_ns = end_ns.max(now_ns.saturating_sub(SLACK_NS));
-            let rate = if self.is_probe(start_ns) { &self.probe_rate } else { &self.rate };
+            // A running probe may be extended, so its rate also applies beyond its end.
+            let rate =
+                if self.is_probe(start_ns) || self.is_probe(now_ns) { &self.probe_rate } else { &self.rate };
             // An unknown rate converts to no time.
             let duration_ns = (bytes as f64 * SECOND_NS as f64 / rate.get()) as u64;
             (start_ns <= now_ns + HORIZON_NS).then_some(start_ns + duration_ns)
@@ -339,45 +357,62 @@ impl BackgroundThrottle {
         if background.latency_ns as f64 >= DEVICE_BOUND * elapsed_ns as f64 {
             self.short_queue_until_ns.store(now_ns + 2 * CYCLE_NS, Relaxed);
         }
-        let (used, probe_end_ns) = (per_second(background.bytes), self.probe_end_ns.load(Relaxed));
+        let (used, host_iops) = (per_second(background.bytes), per_second(hosts.requests));
+        let (probe_start_ns, probe_end_ns) =
+            (self.probe_start_ns.load(Relaxed), self.probe_end_ns.load(Relaxed));
+        let allowance = &ALLOWANCES[usize::from(self.share.load(Relaxed))];
         let depth = hosts.latency_ns as f64 / elapsed_ns as f64;
-        if end_ns == probe_end_ns {
-            let start_ns = self.probe_start_ns.load(Relaxed);
-            let is_long = start_ns + LONG_PROBE_NS == end_ns;
-            if depth >= DEEP_QUEUE && is_long {
-                // The rate was far too high for these hosts.
-                self.rate.set(2.0 * self.probe_rate.get());
-            } else if depth >= DEEP_QUEUE && background.latency_ns as f64 >= BACKLOG * elapsed_ns as f64 {
-                return self.schedule_probe(start_ns, LONG_PROBE_NS);
-            }
-            self.baseline.host_iops.update(per_second(hosts.requests));
-            self.baseline.host_latency_ns.update(hosts.mean_ns());
-            self.baseline.background_latency_ns.update(background.mean_ns());
+        let is_deep = depth >= DEEP_QUEUE;
+        // Exact if bandwidth is the limit, and too low otherwise, because background requests are larger.
+        let initial_rate = (per_second(hosts.bytes) * (1.0 - 1.0 / allowance.saturated)).max(RATE_MIN);
+        if self.classes.iter().all(|class| class.active_until_ns.load(Relaxed) <= end_ns) {
+            self.baseline.update(hosts, host_iops, background);
+            self.rate.set(if is_deep { initial_rate } else { f64::NAN });
+            return self.schedule_probe(0, 0);
         }
         if self.is_probe(end_ns - 1) {
+            let duration_ns = end_ns + PROBE_NS - probe_start_ns;
+            if background.latency_ns as f64 >= BACKLOG * elapsed_ns as f64 && duration_ns <= PROBE_MAX_NS {
+                return self.schedule_probe(probe_start_ns, duration_ns);
+            }
+            if end_ns < probe_end_ns {
+                return;
+            }
+            if is_deep && !self.baseline.describes(host_iops) {
+                // The rate was chosen for a much lighter workload.
+                self.rate.set(initial_rate);
+            }
+            self.baseline.update(hosts, host_iops, background);
+            self.reserved_until_ns.fetch_min(now_ns, Relaxed);
             return;
         }
-        self.probe_rate.set((used * PROBE_FRACTION).max(RATE_MIN));
+        // Without a baseline, `used` may be several times what the device can serve.
+        let probe_rate = if self.baseline.describes(host_iops) { used * PROBE_FRACTION } else { 0.0 };
+        self.probe_rate.set(probe_rate.max(RATE_MIN));
         if self.rate.get().is_nan() {
             self.rate.set((used * STEP_RANGE.0).max(RATE_MIN));
             self.schedule_probe(next_end_ns - SLOT_NS, PROBE_NS);
-        } else if depth >= DEEP_QUEUE
-            && per_second(hosts.requests) > 2.0 * self.baseline.host_iops.get()
+        } else if is_deep
+            && !self.baseline.describes(host_iops)
             && now_ns >= self.next_early_probe_ns.load(Relaxed)
         {
-            // The baseline is that of a much lighter workload.
             self.next_early_probe_ns.store(now_ns + 2 * CYCLE_NS, Relaxed);
-            self.schedule_probe(next_end_ns - SLOT_NS, LONG_PROBE_NS);
+            self.schedule_probe(next_end_ns - SLOT_NS, PROBE_NS);
         } else if probe_end_ns < end_ns {
             // Beside a light load, nothing else uses the time that a probe leaves.
-            let delay_ns = CYCLE_NS / 2 + if depth < DEEP_QUEUE { CYCLE_NS } else { 0 };
+            let delay_ns = CYCLE_NS / 2 + if is_deep { 0 } else { CYCLE_NS };
             self.schedule_probe((now_ns + delay_ns).next_multiple_of(CYCLE_NS) - PROBE_NS, PROBE_NS);
         } else {
-            let allowance = &ALLOWANCES[usize::from(self.share.load(Relaxed))];
             let allowed = allowance.saturated + (allowance.light - allowance.saturated) / (1.0 + depth);
-            let slowdown = self.slowdown((hosts, per_second(hosts.requests), depth), background);
-            // Without a deep queue, latency rises abruptly at saturation, and full steps would oscillate.
-            let factor = if depth < DEEP_QUEUE { (allowed / slowdown).sqrt() } else { allowed / slowdown };
+            let slowdown = self.slowdown((hosts, host_iops, depth), background);
+            let factor = if !is_deep {
+                // Without a deep queue, latency rises abruptly at saturation, and full steps would oscillate.
+                (allowed / slowdown).sqrt()
+            } else if slowdown - 1.0 < (allowed - 1.0) / 8.0 {
+                STEP_RANGE.1
+            } else {
+                allowed / slowdown
+            };
             let rate = scale(self.rate.get(), used, factor);
             self.rate.set(rate.max(allowance.floor * per_second(hosts.bytes)).max(RATE_MIN));
         }

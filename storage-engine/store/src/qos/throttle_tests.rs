@@ -69,6 +69,8 @@ enum Event<'a> {
 #[derive(Debug, Default)]
 struct Outcome {
     hosts: f64,
+    /// The hosts' fraction during the first second of background I/O, which the other fields exclude.
+    hosts_at_start: f64,
     /// Indexed by [`Urgency`].
     background: [f64; 3],
     median: f64,
@@ -110,6 +112,9 @@ fn run(model: Model, hosts: Hosts, share: BackgroundShare, tasks: &[Urgency]) ->
             Event::Completion(from, entered_ns, mut permit) => {
                 permit.complete(now);
                 (lane, outcome.hosts) = (from, outcome.hosts + weight(1));
+                if now_ns / SECOND_NS == 1 {
+                    outcome.hosts_at_start += model.service_ns(1) as f64 / SECOND_NS as f64;
+                }
                 latencies.push(now_ns - entered_ns);
                 if matches!(hosts, Hosts::Depth(_))
                     || matches!(hosts, Hosts::Returning(at_ns) if now_ns >= at_ns)
@@ -169,7 +174,8 @@ fn background_io_gets_a_quarter_of_a_saturated_device() {
         (BANDWIDTH_CAP, 256),
     ] {
         let outcome = run(model, Hosts::Depth(depth), BackgroundShare::Balanced, REBUILD);
-        assert!(outcome.background[0] >= 0.2 && outcome.hosts >= 0.7, "{model:?} at {depth}: {outcome:?}");
+        let hosts = outcome.hosts.min(outcome.hosts_at_start);
+        assert!(outcome.background[0] >= 0.2 && hosts >= 0.7, "{model:?} at {depth}: {outcome:?}");
     }
 }
 
@@ -179,7 +185,8 @@ fn backlog_of_the_unpaced_start_does_not_distort_the_baseline() {
     let returning = (11..20).map(|tenths| Hosts::Returning(tenths * SECOND_NS / 10));
     for hosts in returning.chain([Hosts::Depth(128)]) {
         let outcome = run(slow, hosts, BackgroundShare::Balanced, &[Urgency::LastReplica; 128]);
-        assert!(outcome.background[0] >= 0.2 && outcome.hosts >= 0.6, "{hosts:?}: {outcome:?}");
+        // Up to a tenth of the run is spent in the probe that waits for the backlog.
+        assert!(outcome.background[0] >= 0.17 && outcome.hosts >= 0.7, "{hosts:?}: {outcome:?}");
     }
 }
 
