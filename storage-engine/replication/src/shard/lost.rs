@@ -91,11 +91,7 @@ impl LostBlocks {
     /// Forgets the blocks that a completed update has replaced.
     #[inline]
     pub(super) fn remove_updated<D>(&self, update: &Update<D>) {
-        let blocks = match update.kind {
-            UpdateKind::Write { blocks, .. } | UpdateKind::Zero(blocks) | UpdateKind::Erase(blocks) => blocks,
-            UpdateKind::Free => Blocks::ALL,
-            UpdateKind::Empty => return,
-        };
+        let Some(blocks) = update.kind.blocks() else { return };
         self.remove(DeltaExtent { delta: update.delta, index: update.extent }, blocks);
     }
 
