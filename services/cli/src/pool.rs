@@ -107,9 +107,11 @@ fn qualified_name(node: &Node, pool: &Pool) -> String {
 fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
     let action = "listing pools";
     let nodes = crate::node::fetch_all(node, action)?.nodes;
-    let pools = || nodes.iter().flat_map(|node| node.pools.iter().map(move |pool| (node, pool)));
+    let mut pools =
+        Vec::from_iter(nodes.iter().flat_map(|node| node.pools.iter().map(move |pool| (node, pool))));
+    pools.sort_by_key(|(node, pool)| (&node.display_name, &pool.display_name));
     if format == Format::Structured {
-        let rendered = pools().map(|(node, pool)| {
+        let rendered = pools.into_iter().map(|(node, pool)| {
             let (name, pool) = (&node.display_name, output::message(pool)?);
             Ok(json!({ "node": name, "unreachable": node.unreachable, "pool": pool }))
         });
@@ -123,7 +125,7 @@ fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
         Column::Number("available"),
         Column::Number("used"),
     ]);
-    for (node, pool) in pools() {
+    for (node, pool) in pools {
         rows.add_row([
             qualified_name(node, pool),
             pool.class.clone(),
@@ -141,7 +143,7 @@ fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
 }
 
 /// Returns a line about the capacity that volumes with the default settings cannot use, if it is worth mentioning.
-pub(crate) fn unusable_capacity_note(node: &ApiArgs) -> String {
+fn unusable_capacity_note(node: &ApiArgs) -> String {
     let response = node.call("querying the capacity", async |channel| {
         let request = GetCapacityRequest { replica_count: 2, ..GetCapacityRequest::default() };
         VolumeServiceClient::new(channel).get_capacity(request).await
