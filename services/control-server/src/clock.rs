@@ -1,7 +1,7 @@
 //! Cluster time: the median of the members' clocks.
 //!
-//! State machine time never goes backward (CONTROL C8). One command from a clock that is a year ahead would make new
-//! tokens expire immediately and stall request cache expiry for a year.
+//! The state's time is that of its latest command (CONTROL C8). A single clock that is a year ahead would otherwise make
+//! all tokens and cached results expire.
 
 use std::sync::Weak;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};

@@ -219,6 +219,11 @@ pub enum Command {
         /// The new setting.
         priority: BackgroundPriority,
     },
+    /// Moves the state's time back after the members' clocks were corrected (CONTROL C8).
+    RewindTime {
+        /// The leader's time, in milliseconds since the Unix epoch.
+        to_ms: u64,
+    },
     /// Pauses, resumes or configures rebalancing (CONTROL C22).
     UpdateRebalance {
         /// The settings to change.
@@ -666,6 +671,7 @@ impl Command {
             | Self::RecordConditions { .. }
             | Self::SetFailureDomain { .. }
             | Self::SetBackgroundPriority { .. }
+            | Self::RewindTime { .. }
             | Self::ClearTombstones { .. } => true,
             Self::ChangeHost { change, .. } => matches!(change, HostChange::Attach { .. }),
             Self::ChangeSnapshots { change } => change.is_idempotent(),

@@ -12,6 +12,7 @@
 //! | 6 | 0.4 | snapshots and clones |
 //! | 7 | 0.4 | lost blocks, damaged metadata and replicas that never return |
 //! | 8 | 0.4 | change tracking for resyncs, and priorities of background I/O |
+//! | 9 | 0.4 | clock corrections, request cache eviction, duplicate nodes, and reservations that are bound to NQNs |
 
 use serde::{Deserialize, Serialize};
 
@@ -39,8 +40,12 @@ impl FeatureLevel {
     /// The level that adds change tracking for resyncs, and priorities of background I/O.
     pub const RESYNC: Self = Self(8);
 
+    /// The level that adds clock corrections, request cache eviction, the refusal of duplicate nodes, and reservations
+    /// that are bound to host NQNs.
+    pub const HARDENING: Self = Self(9);
+
     /// The highest level that this version supports.
-    pub const NEWEST: Self = Self::RESYNC;
+    pub const NEWEST: Self = Self::HARDENING;
 }
 
 impl std::fmt::Display for FeatureLevel {

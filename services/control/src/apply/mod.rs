@@ -28,6 +28,7 @@ mod snapshot_adoption;
 mod snapshot_changes;
 mod snapshot_space;
 mod snapshots;
+mod time;
 mod unwritten;
 mod volumes;
 
@@ -93,6 +94,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::ReportCache { pool, report } => nodes::report_cache(state, *pool, report)?,
         Command::SetOvercommit { pool, percent } => nodes::set_overcommit(state, *pool, *percent)?,
         Command::SetBackgroundPriority { priority } => state.background_priority = *priority,
+        Command::RewindTime { to_ms } => time::rewind(state, *to_ms),
         Command::UpdateRebalance { update } => rebalance::update(state, update)?,
         Command::SetReplicaMoves { moves } => rebalance::set_moves(state, moves)?,
         Command::MovePool { pool, from, to, name } => pool_move::apply(state, *pool, (*from, *to), name)?,
@@ -164,20 +166,14 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::ChangePrimaries { moves } => {
             return apply_batch(moves, |item| replicas::change_primary(state, item).map(u64::from));
         }
-        Command::ChangeInSyncSets { primary, changes } => {
-            return change_in_sync_sets(state, *primary, changes);
-        }
+        Command::ChangeInSyncSets { primary, changes } => return change_sets(state, *primary, changes),
     }
     Ok(Outcome::Done)
 }
 
 /// A segment's changes build on each other. After a rejection, the epoch that the next one expects may be the result of
 /// an unrelated change (PROTOCOL R15).
-fn change_in_sync_sets(
-    state: &mut State,
-    primary: Primary,
-    changes: &[InSyncChange],
-) -> Result<Outcome, Rejection> {
+fn change_sets(state: &mut State, primary: Primary, changes: &[InSyncChange]) -> Result<Outcome, Rejection> {
     let mut rejected = BTreeMap::<_, Rejection>::new();
     apply_batch(changes, |item| match rejected.get(&item.segment) {
         Some(rejection) => Err(rejection.clone()),

@@ -19,6 +19,14 @@ pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
     check_quorum(observation, found);
     check_members(observation, found);
     check_versions(view, found);
+    if view.state.is_ahead_of(view.now_ms) {
+        let ahead_s = (view.state.now_ms - view.now_ms) / 1000;
+        found.push(Kind::ClockSkew.on(
+            Object::Cluster,
+            format!("the last change is dated {ahead_s} s in the future, which blocks schedules and joins"),
+            "synchronize the clocks with NTP, and finalize any upgrade; the leader then corrects the date",
+        ));
+    }
     let pending = Vec::from_iter(view.state.pending_nodes()).join(", ");
     if !pending.is_empty() {
         found.push(Kind::RecoveryPending.on(

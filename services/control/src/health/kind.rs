@@ -66,7 +66,7 @@ kinds! {
     NodeStatusUnknown: Warning,
     /// A node is cordoned, draining or drained.
     NodeCordoned: Warning,
-    /// A node's clock differs from the cluster time by a second or more.
+    /// A node's clock differs from the cluster time by a second or more, or the cluster time has moved back.
     ClockSkew: Warning,
     /// A background task, such as a rebuild, drain or takeover, keeps failing or is blocked.
     ReconcileFailing: Warning,

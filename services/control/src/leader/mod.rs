@@ -17,6 +17,7 @@ use crate::reconcile::rebalance::{PrimaryBalancer, ReplicaBalancer};
 use crate::reconcile::rebuild::Rebuild;
 use crate::reconcile::runner::Runner;
 use crate::reconcile::snapshots::Snapshots;
+use crate::{Command, Entry};
 
 /// All reconcilers of one member. They are active only while it is the leader.
 #[derive(Debug)]
@@ -81,6 +82,7 @@ impl Reconcilers {
             snapshots: Runner::new(Snapshots::default()),
         });
         *elapsed += TICK;
+        rewind_time(member, now_ms);
         failover.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
         impairments.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
         rebuild.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
@@ -111,6 +113,15 @@ impl Reconcilers {
             primary_balancer.on_completion(ticket, completion);
             snapshots.on_completion(ticket, completion);
         }
+    }
+}
+
+/// Makes the state follow clocks that were ahead and have been corrected (CONTROL C8).
+fn rewind_time<S: Storage>(member: &mut Member<S>, now_ms: u64) {
+    let command = Command::RewindTime { to_ms: now_ms };
+    if member.state().is_ahead_of(now_ms) && member.state().feature_level >= command.required_level() {
+        // The next tick repeats a proposal that has not been applied.
+        drop(member.propose(&Entry { now_ms, request: None, command }));
     }
 }
 

@@ -7,7 +7,7 @@ use crate::raft::storage::{LogWrite, StorageContents};
 use crate::raft::{Identity, Settings, StorageFailure, bootstrap_from_state};
 use crate::reconcile::runner::{Plan, Reconciler};
 use crate::state::{Changes, ControlMember, FailureDomain, FailureKey, Row};
-use crate::{ClusterView, Command, Entry, State};
+use crate::{ClusterView, State};
 
 /// Stores only what the first start reads.
 #[derive(Default)]
@@ -134,4 +134,23 @@ fn agent_failures_are_cleared_by_restart_and_deletion() {
     assert_eq!((state.failures.len(), state.node_failures(node)), (1, vec!["task: error".to_owned()]));
     start(&mut state, 1, 11);
     assert!(state.failures.is_empty());
+}
+
+#[test]
+fn schedules_and_tokens_recover_from_a_clock_that_was_ahead() {
+    let (mut state, volume, year_ms) = (cluster(1), VolumeId(id(1)), 365 * 86_400_000);
+    let schedule = serde_json::json!({ "policy": { "interval_s": 60, "keep": 1 }, "last_ms": year_ms });
+    let schedules = &mut state.volumes.get_mut(&volume).expect("volume exists").history.schedules;
+    schedules.insert("often".to_owned(), serde_json::from_value(schedule).expect("valid schedule"));
+    let command = Command::AddToken { hash: "old".to_owned(), expires_at_ms: year_ms + 1 };
+    crate::apply(&mut state, &Entry { now_ms: year_ms, request: None, command }).expect("add token");
+    let mut member = leader(state);
+    run(&mut member, &mut Reconcilers::new(None, 1), 2);
+    let state = member.state();
+    assert_eq!((state.now_ms, state.volumes[&volume].history.schedules["often"].last_ms), (0, 0));
+    assert!(state.tokens.is_empty());
+    assert_eq!(
+        state.events.values().filter(|event| event.kind.to_string().contains("moved back")).count(),
+        1
+    );
 }

@@ -173,6 +173,8 @@ pub enum ClusterChange {
     RebalancePaused,
     /// An operator resumed rebalancing.
     RebalanceResumed,
+    /// The cluster time moved back, because the clocks were corrected.
+    TimeRewound,
     /// A new CA was added.
     CaRotationStarted,
     /// The previous CAs were retired.
@@ -332,6 +334,7 @@ impl ClusterChange {
             Self::RebalanceFinished => "rebalancing finished",
             Self::RebalancePaused => "rebalancing was paused",
             Self::RebalanceResumed => "rebalancing was resumed",
+            Self::TimeRewound => "cluster time moved back; all join tokens were revoked",
             Self::CaRotationStarted => "a new cluster CA was created",
             Self::CaRotationFinished => "the previous cluster CA was retired",
             Self::Upgraded => "the upgrade was finalized; older versions can no longer join",

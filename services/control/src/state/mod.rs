@@ -89,6 +89,9 @@ pub use volume::{
     ANY_HOST, BlockSize, FailureDomain, Primary, Replica, SEGMENTS_MAX, Segment, Tombstone, Volume, subsystem,
 };
 
+/// How far the state's time may be ahead of the cluster time. Successive leaders differ by much less.
+const TIME_AHEAD_MS_MAX: u64 = 10_000;
+
 /// The state of the control plane's state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct State {
@@ -98,7 +101,8 @@ pub struct State {
     pub feature_level: FeatureLevel,
     /// Incremented by every accepted command. Watches resume from a revision (CONTROL C12).
     pub revision: u64,
-    /// The latest command timestamp, in milliseconds since the Unix epoch. Monotonic (CONTROL C8).
+    /// The latest command timestamp, in milliseconds since the Unix epoch. Only [`crate::Command::RewindTime`] moves it
+    /// back (CONTROL C8).
     pub now_ms: u64,
     /// Raft members, both voters and learners.
     pub members: Table<MemberId, ControlMember>,
@@ -196,6 +200,11 @@ impl State {
             requests: RequestCache::default(),
             bugs: Bugs::NONE,
         }
+    }
+
+    /// Returns whether commands were applied at a time that is clearly later than `now_ms`.
+    pub(crate) fn is_ahead_of(&self, now_ms: u64) -> bool {
+        self.now_ms.saturating_sub(now_ms) > TIME_AHEAD_MS_MAX
     }
 
     /// Looks up a volume by name. Hidden volumes have given up theirs.

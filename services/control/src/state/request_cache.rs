@@ -58,6 +58,15 @@ impl RequestCache {
         }
     }
 
+    /// Dates the results from after `now_ms` back to it, so that they neither outlast nor displace newer ones.
+    pub(crate) fn rewind(&mut self, now_ms: u64) {
+        let future = self.order.range((now_ms.saturating_add(1), String::new())..);
+        for (_, request) in Vec::from_iter(future.cloned()) {
+            self.results.get_mut(&request).into_iter().for_each(|cached| cached.timestamp_ms = now_ms);
+        }
+        self.restore_order();
+    }
+
     /// Rebuilds the age index, which is not persisted.
     pub(super) fn restore_order(&mut self) {
         self.order = self.results.iter().map(|(key, cached)| (cached.timestamp_ms, key.clone())).collect();
