@@ -623,7 +623,7 @@ pub enum Command {
 impl Command {
     /// Returns whether a second application has no effect or is rejected, so the command needs no deduplication
     /// (CONTROL C9). All commands that nodes issue automatically are idempotent; otherwise a burst of failures could
-    /// fill the request cache and block operators.
+    /// displace the results of operators' requests.
     pub fn is_idempotent(&self) -> bool {
         match self {
             Self::SetAddress { .. }

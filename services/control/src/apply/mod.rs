@@ -35,6 +35,7 @@ mod volumes;
 use std::collections::BTreeMap;
 
 use crate::command::{Command, Entry, InSyncChange};
+use crate::feature_level::FeatureLevel;
 use crate::state::{Primary, State};
 
 pub use self::host_registry::HOST_RENEWAL_MS;
@@ -54,7 +55,10 @@ pub fn apply(state: &mut State, entry: &Entry) -> Result<Outcome, Rejection> {
             return result;
         }
         if state.requests.is_full() {
-            return Err(Rejection::TooManyRequests);
+            if state.feature_level < FeatureLevel::HARDENING {
+                return Err(Rejection::TooManyRequests);
+            }
+            state.requests.evict_oldest();
         }
     }
     let result = execute(state, &entry.command);

@@ -62,7 +62,9 @@ pub enum Rejection {
     #[error("join token is unknown, has expired, was used by another node, or predates a member's removal")]
     InvalidToken,
     /// The request cache is full (CONTROL C9).
-    #[error("too many requests in the last 24 hours; try again later")]
+    #[error(
+        "too many requests in the last 24 hours; run `ashlar cluster finalize-upgrade` to lift this limit"
+    )]
     TooManyRequests,
     /// The command conflicts with a rule for snapshots or clones.
     #[error(transparent)]

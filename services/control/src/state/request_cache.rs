@@ -8,8 +8,8 @@ use super::{Outcome, Rejection, Table};
 /// Retention time of a result: 24 hours.
 const RETENTION_MS: u64 = 24 * 3600 * 1000;
 
-/// Maximum number of cached results (about 50 MB). At the limit, new requests are rejected; unexpired results are never
-/// evicted.
+/// Maximum number of cached results (about 50 MB). A request is retried for only a few seconds, in which a cluster
+/// commits far fewer.
 const RESULTS_MAX: usize = 100_000;
 
 /// The cached result of a request.
@@ -49,12 +49,15 @@ impl RequestCache {
 
     /// Evicts results older than the retention time.
     pub(crate) fn expire(&mut self, now_ms: u64) {
-        while let Some(oldest) = self.order.get_min()
-            && oldest.0.saturating_add(RETENTION_MS) < now_ms
-        {
-            let oldest = oldest.clone();
-            self.results.remove(&oldest.1);
-            self.order.remove(&oldest);
+        while self.order.get_min().is_some_and(|(time_ms, _)| time_ms.saturating_add(RETENTION_MS) < now_ms) {
+            self.evict_oldest();
+        }
+    }
+
+    /// Evicts one result.
+    pub(crate) fn evict_oldest(&mut self) {
+        if let Some((_, request)) = self.order.remove_min() {
+            self.results.remove(&request);
         }
     }
 
@@ -71,4 +74,24 @@ impl RequestCache {
     pub(super) fn restore_order(&mut self) {
         self.order = self.results.iter().map(|(key, cached)| (cached.timestamp_ms, key.clone())).collect();
     }
+}
+
+#[cfg(test)]
+#[test]
+fn full_cache_evicts_its_oldest_result_instead_of_refusing_requests() {
+    use crate::ids::VolumeId;
+    use crate::{Command, Entry, FeatureLevel, apply, fixture};
+
+    let mut state = fixture::cluster(1);
+    (0..RESULTS_MAX)
+        .for_each(|number| state.requests.insert(&number.to_string(), number as u64, Ok(Outcome::Done)));
+    let command = Command::DeleteVolume { volume: VolumeId(fixture::id(1)) };
+    let entry = Entry { now_ms: RESULTS_MAX as u64, request: Some("new".to_owned()), command };
+    let mut old = crate::State { feature_level: FeatureLevel::RESYNC, ..state.clone() };
+    assert_eq!(apply(&mut old, &entry), Err(Rejection::TooManyRequests), "older members must agree");
+    assert_eq!(
+        [apply(&mut state, &entry), apply(&mut state, &entry)],
+        [Ok(Outcome::Done), Ok(Outcome::Done)]
+    );
+    assert_eq!(["0", "1"].map(|request| state.requests.find(request).is_some()), [false, true]);
 }
