@@ -50,6 +50,8 @@ kinds! {
     MemberOrphaned: Warning,
     /// A voter is unreachable, and losing one more would block all changes.
     QuorumAtRisk: Warning,
+    /// The nodes are in several zones or other failure domains, but the loss of one would block all changes.
+    QuorumInOneDomain: Warning,
     /// A restored or recovered control plane is waiting for nodes to report their volumes.
     RecoveryPending: Warning,
     /// Nodes run different versions, or an upgrade has not been finalized.
@@ -146,6 +148,7 @@ impl Kind {
             | Self::VolumeResyncing => true,
             Self::MemberDiverged
             | Self::MemberOrphaned
+            | Self::QuorumInOneDomain
             | Self::UpgradePending
             | Self::CredentialExpiring
             | Self::CaRotationStalled

@@ -401,3 +401,17 @@ fn reference_lists_every_kind() {
         None => assert_eq!(table, rows, "run this test with ASHLAR_WRITE=1"),
     }
 }
+
+#[test]
+fn zone_with_most_voters_is_reported_only_if_there_is_another() {
+    for (zones, expected) in
+        [("aaa", &[][..]), ("abc", &[]), ("abb", &["QuorumInOneDomain cluster: losing zone b"])]
+    {
+        let mut seen = healthy();
+        for (number, zone) in (1..).zip(zones.chars()) {
+            let node = seen.state.nodes.get_mut(&NodeId(id(number))).expect("node exists");
+            node.topology = [("zone".to_owned(), zone.to_string())].into();
+        }
+        expect(&seen, VolumeHealth::Healthy, expected);
+    }
+}

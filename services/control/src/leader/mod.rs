@@ -1,14 +1,15 @@
 //! The work of the leader on each tick: the [reconcilers](crate::reconcile), events for health conditions, and the
-//! promotion of Raft learners to voters.
+//! choice of Raft voters.
 
 mod health_events;
-mod learner_promotion;
+mod voters;
 
 use std::time::Duration;
 
-pub use learner_promotion::VOTERS_MAX;
+pub use voters::VOTERS_MAX;
 
 use self::health_events::HealthEvents;
+use self::voters::VoterSelection;
 use crate::ids::IdGenerator;
 use crate::raft::{Completion, Member, Storage, TICK, Ticket};
 use crate::reconcile::failover::Failover;
@@ -33,6 +34,7 @@ struct Leadership {
     term: u64,
     elapsed: Duration,
     health_events: HealthEvents,
+    voters: VoterSelection,
     failover: Runner<Failover>,
     impairments: Runner<Impairments>,
     rebuild: Runner<Rebuild>,
@@ -63,6 +65,7 @@ impl Reconcilers {
         let Leadership {
             elapsed,
             health_events,
+            voters,
             failover,
             impairments,
             rebuild,
@@ -74,6 +77,7 @@ impl Reconcilers {
             term,
             elapsed: Duration::ZERO,
             health_events: HealthEvents::default(),
+            voters: VoterSelection::new(),
             failover: Runner::new(Failover::default()),
             impairments: Runner::new(Impairments::default()),
             rebuild: Runner::new(Rebuild::new(self.rebuild_after)),
@@ -91,7 +95,7 @@ impl Reconcilers {
         primary_balancer.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
         snapshots.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
         health_events.tick(member, now_ms, *elapsed);
-        learner_promotion::tick(member);
+        voters.tick(member, *elapsed);
     }
 
     /// Records the result of a proposal. Tickets of other callers are ignored.

@@ -23,6 +23,8 @@ pub enum MemberChange {
     Promote(BTreeSet<MemberId>),
     /// Makes a voter a learner.
     Demote(MemberId),
+    /// Promotes and demotes members in one step, so that exactly these are the voters.
+    SetVoters(BTreeSet<MemberId>),
     /// Removes members permanently.
     Remove(BTreeSet<MemberId>),
 }
@@ -86,7 +88,7 @@ impl<S: Storage> Member<S> {
         if self.is_joint() || self.node.raft.has_pending_conf() {
             return Err(MemberChangeError::Busy);
         }
-        let mut joining = BTreeMap::new();
+        let (mut joining, mut demoted) = (BTreeMap::new(), BTreeSet::new());
         let (kind, ids) = match change {
             MemberChange::Add(members) => {
                 for (member, id) in members.iter().zip(self.state.last_member.0 + 1..) {
@@ -102,18 +104,29 @@ impl<S: Storage> Member<S> {
             MemberChange::Demote(id) => {
                 let ids = BTreeSet::from([*id]);
                 self.check_removable(*id)?;
-                self.check_quorum_without(&ids)?;
+                self.check_quorum(&(&self.voters() - &ids))?;
                 (ConfChangeType::AddLearnerNode, ids)
+            }
+            MemberChange::SetVoters(ids) => {
+                let promoted = ids - &self.voters();
+                demoted = &self.voters() - ids;
+                promoted.iter().try_for_each(|id| self.check_caught_up(*id))?;
+                demoted.iter().try_for_each(|id| self.check_removable(*id))?;
+                self.check_quorum(ids)?;
+                (ConfChangeType::AddNode, promoted)
             }
             MemberChange::Remove(ids) => {
                 ids.iter().try_for_each(|id| self.check_removable(*id))?;
-                self.check_quorum_without(ids)?;
+                self.check_quorum(&(&self.voters() - ids))?;
                 (ConfChangeType::RemoveNode, ids.clone())
             }
         };
-        let single = |id: MemberId| ConfChangeSingle { change_type: kind as i32, node_id: id.0 };
+        let single = |kind: ConfChangeType| {
+            move |id: MemberId| ConfChangeSingle { change_type: kind as i32, node_id: id.0 }
+        };
+        let demotions = demoted.into_iter().map(single(ConfChangeType::AddLearnerNode));
         let change = ConfChangeV2 {
-            changes: ids.into_iter().map(single).collect(),
+            changes: ids.into_iter().map(single(kind)).chain(demotions).collect(),
             context: if joining.is_empty() { Vec::new() } else { serde_json::to_vec(&joining)? },
             ..ConfChangeV2::default()
         };
@@ -158,11 +171,11 @@ impl<S: Storage> Member<S> {
         Ok(())
     }
 
-    fn check_quorum_without(&self, ids: &BTreeSet<MemberId>) -> Result<(), MemberChangeError> {
-        let (voters, followers) = (self.voters(), self.followers());
-        let remaining: Vec<_> = voters.difference(ids).collect();
-        let is_reachable = |id: &&&MemberId| {
-            **id == &self.identity.id || followers.get(id).is_some_and(|follower| follower.is_reachable)
+    /// Checks that a majority of the voters that would remain is reachable.
+    fn check_quorum(&self, remaining: &BTreeSet<MemberId>) -> Result<(), MemberChangeError> {
+        let followers = self.followers();
+        let is_reachable = |id: &&MemberId| {
+            **id == self.identity.id || followers.get(id).is_some_and(|follower| follower.is_reachable)
         };
         let reachable = remaining.iter().filter(is_reachable).count();
         if reachable * 2 <= remaining.len() {

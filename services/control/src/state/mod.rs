@@ -34,6 +34,7 @@ mod snapshot_queries;
 mod table;
 mod units;
 mod volume;
+mod voter_spread;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -88,6 +89,7 @@ pub use units::{BLOCK_BYTES, EXTENT_BYTES, round_up_to_extents};
 pub use volume::{
     ANY_HOST, BlockSize, FailureDomain, Primary, Replica, SEGMENTS_MAX, Segment, Tombstone, Volume, subsystem,
 };
+pub(crate) use voter_spread::VoterSpread;
 
 /// How far the state's time may be ahead of the cluster time. Successive leaders differ by much less.
 const TIME_AHEAD_MS_MAX: u64 = 10_000;

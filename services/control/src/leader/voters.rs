@@ -1,0 +1,149 @@
+//! Chooses the Raft voters: an odd number, on live nodes, and spread over failure domains (CONTROL C7). All other
+//! members are learners.
+//!
+//! An even number would tolerate no more failures. Five are not always better than three either: of nodes in the zones
+//! a, a, a, b and c, five voters lose their quorum with zone a, and three survive the loss of any zone.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use ashlar_io::Bug;
+
+use crate::ids::MemberId;
+use crate::raft::{FollowerStatus, Member, MemberChange, Storage};
+use crate::reconcile::runner::Timers;
+use crate::state::{State, VoterSpread};
+
+/// Maximum number of voters. More would slow every commit, and three simultaneous failures are rare.
+pub const VOTERS_MAX: usize = 5;
+
+/// Maximum lag for promotion. Nonzero because new entries are proposed continuously.
+const LAG_ENTRIES_MAX: u64 = 100;
+
+/// How long a voter may be unreachable before a learner takes its place. Longer than a restart of `ashlard`.
+const REPLACE_AFTER: Duration = Duration::from_secs(30);
+
+/// Proposes changes to the voters while this member leads.
+#[derive(Debug)]
+pub(super) struct VoterSelection {
+    unreachable: Timers<MemberId>,
+}
+
+/// The members that can be chosen.
+struct Candidates {
+    leader: MemberId,
+    voters: BTreeSet<MemberId>,
+    /// The voters that have been unreachable for [`REPLACE_AFTER`].
+    lost: BTreeSet<MemberId>,
+    /// The learners that have caught up.
+    learners: BTreeSet<MemberId>,
+}
+
+impl VoterSelection {
+    pub(super) fn new() -> Self {
+        Self { unreachable: Timers::new() }
+    }
+
+    pub(super) fn tick<S: Storage>(&mut self, member: &mut Member<S>, elapsed: Duration) {
+        let (voters, followers) = (member.voters(), member.followers());
+        let unreachable = followers.iter().filter(|(id, status)| !status.is_reachable && voters.contains(id));
+        let lost = self.unreachable.update(unreachable.map(|(id, _)| *id), elapsed, REPLACE_AFTER);
+        if member.is_transferring_vote() || member.state().has_bug(Bug::SkipLearnerPromotion) {
+            return;
+        }
+        let is_ready = |status: &FollowerStatus| status.is_reachable && status.lag_entries < LAG_ENTRIES_MAX;
+        let learners = followers.iter().filter(|(id, status)| is_ready(status) && !voters.contains(id));
+        let learners = learners.map(|(id, _)| *id).collect();
+        let candidates = Candidates { leader: member.identity().id, voters, lost, learners };
+        // A refusal means that a learner is still catching up or that another change is in progress.
+        if let Some(voters) = choose(member.state(), candidates)
+            && member.change_members(&MemberChange::SetVoters(voters.clone())).is_ok()
+        {
+            tracing::info!(?voters, "changing the control plane voters");
+        }
+    }
+}
+
+/// Returns better voters than the current ones, if there are any.
+fn choose(
+    state: &State,
+    Candidates { leader, voters, lost, mut learners }: Candidates,
+) -> Option<BTreeSet<MemberId>> {
+    let spread = VoterSpread::new(state);
+    // The domain of a member is unknown until its node has registered.
+    learners.retain(|id| spread.is_uniform() || state.node_of_member(*id).is_some());
+    let select = |members: &BTreeSet<MemberId>, lost: &BTreeSet<MemberId>, count: usize| {
+        let mut chosen = BTreeSet::from([leader]);
+        for _ in 1..count {
+            let cost =
+                |id: &&MemberId| (lost.contains(id), spread.neighbors(**id, &chosen), !voters.contains(id));
+            let next = members.difference(&chosen).min_by_key(cost).copied();
+            chosen.extend(next);
+        }
+        chosen
+    };
+    // An outage must not change the number of voters, so this considers all members.
+    let (all, available) = (state.members.keys().copied().collect(), &voters | &learners);
+    let risk = |count| spread.critical_domains(&select(&all, &BTreeSet::new(), count)).len();
+    let count_max = if risk(3) < risk(VOTERS_MAX) { 3 } else { VOTERS_MAX };
+    let count = match available.len().min(count_max) {
+        // With two voters, neither could be stopped.
+        2 => 1,
+        4 if voters.len() < 4 => 3,
+        count => count,
+    };
+    let chosen = select(&available, &lost, count);
+    let cost = |ids: &BTreeSet<MemberId>| (ids.intersection(&lost).count(), spread.concentration(ids));
+    (chosen.len() != voters.len() || cost(&chosen) < cost(&voters)).then_some(chosen)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::{id, start};
+    use crate::ids::{DiskId, NodeId};
+    use crate::state::ControlMember;
+
+    /// Returns the voters that member 1 arrives at. Member N is in the zone that character N names.
+    fn settle(zones: &str, voters: &[u64], lost: &[u64]) -> Vec<u64> {
+        let mut state = State::new(id(0));
+        for (number, zone) in (1..).zip(zones.chars()) {
+            start(&mut state, number, number);
+            let (member, node) =
+                (MemberId(number as u64), state.nodes.get_mut(&NodeId(id(number))).expect("node"));
+            (node.member, node.topology) = (member, [("zone".to_owned(), zone.to_string())].into());
+            state.members.insert(member, ControlMember { disk: DiskId(id(number)), address: String::new() });
+        }
+        let [voters, lost] = [voters, lost].map(|ids| BTreeSet::from_iter(ids.iter().copied().map(MemberId)));
+        let step = |voters: &BTreeSet<MemberId>| {
+            let learners =
+                state.members.keys().copied().filter(|id| !voters.contains(id) && !lost.contains(id));
+            let (lost, learners) = (&lost & voters, learners.collect());
+            choose(&state, Candidates { leader: MemberId(1), voters: voters.clone(), lost, learners })
+        };
+        let chosen = step(&voters).unwrap_or(voters);
+        assert_eq!(step(&chosen), None, "the choice is stable");
+        chosen.into_iter().map(|id| id.0).collect()
+    }
+
+    #[test]
+    fn number_of_voters_is_odd_unless_one_of_five_was_removed() {
+        let counts = [1, 2, 3, 4, 5, 7].map(|nodes| settle(&"a".repeat(nodes), &[1], &[]).len());
+        assert_eq!(counts, [1, 1, 3, 3, 5, 5]);
+        assert_eq!([settle("aa", &[1, 2], &[]).len(), settle("aaaa", &[1, 2, 3, 4], &[]).len()], [1, 4]);
+    }
+
+    #[test]
+    fn no_zone_keeps_the_majority() {
+        assert_eq!(settle("aabc", &[1, 2, 3], &[]), [1, 3, 4]);
+        assert_eq!(settle("aaabc", &[1, 2, 3, 4, 5], &[]), [1, 4, 5]);
+        assert_eq!(settle("aaabbcc", &[1, 2, 3, 4, 5], &[]), [1, 2, 4, 5, 6]);
+    }
+
+    #[test]
+    fn lost_voter_is_replaced_but_never_dropped() {
+        assert_eq!(settle("abcc", &[1, 2, 3], &[3]), [1, 2, 4]);
+        assert_eq!(settle("abcb", &[1, 2, 3], &[3]), [1, 2, 4]);
+        assert_eq!(settle("abc", &[1, 2, 3], &[3]), [1, 2, 3]);
+    }
+}
