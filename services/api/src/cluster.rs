@@ -176,6 +176,7 @@ impl ClusterService for Api {
                 disk,
                 node: Uuid::parse_str(&request.node_uid).ok().map(NodeId),
                 name: request.node_name.clone(),
+                address: request.address.clone(),
             };
             let key = key.as_ref().map(PublicKey::fingerprint).unwrap_or_default();
             let planned = self.plane.read(move |state| {
@@ -279,7 +280,7 @@ fn membership_status(error: MembershipError) -> Status {
     let reason = match error {
         MembershipError::InvalidToken => Reason::BadToken,
         MembershipError::Removed => Reason::MemberRemoved,
-        MembershipError::NameTaken { .. } => Reason::NameTaken,
+        MembershipError::NameTaken { .. } | MembershipError::Duplicate { .. } => Reason::NameTaken,
         MembershipError::HoldsReplicas { .. } | MembershipError::ServesVolume { .. } => Reason::NodeInUse,
         MembershipError::LastVoter => Reason::LastMember,
         MembershipError::NotFound(_) => Reason::NoSuchResource,

@@ -297,7 +297,10 @@ impl ControlPlane {
         );
         let remedy = match is_permanent {
             true => {
-                format!("if {directory} was copied from another node, delete it here; otherwise {rejoin}")
+                format!(
+                    "if {directory} was copied from another node, delete the state directory here and format the \
+                     copied devices; otherwise {rejoin}"
+                )
             }
             false => format!(
                 "check that the disk is healthy and has free space, then restart ashlard; if that does \
@@ -492,7 +495,7 @@ impl ControlPlane {
         let counters = Arc::clone(&self.counters);
         let reconcilers = Reconcilers::new(self.settings.rebuild_after, random_seed());
         let raft = Arc::new(RaftHandle::start(
-            (member, reconcilers),
+            (member, reconcilers, self.address()),
             runtime,
             (seed_peers, rollback_guard, counters),
             on_exit,

@@ -136,6 +136,9 @@ struct RaftDriver {
     peers: Arc<Mutex<Peers>>,
     /// Peer addresses at join time, used until the state arrives.
     seed_peers: BTreeMap<MemberId, String>,
+    /// The member is not at its registered address, and may be a copy of one that still is. Its reports would outrank
+    /// those of the original, so it sends nothing until it has been cleared to advertise its address.
+    is_muted: bool,
     rollback_guard: RollbackGuard,
     counters: Arc<RaftCounters>,
     /// Pending proposals and their start times.
@@ -150,7 +153,7 @@ struct RaftDriver {
 impl RaftHandle {
     /// Spawns the driver thread. `on_exit` is called if the member fails or is removed.
     pub(crate) fn start(
-        (member, reconcilers): (LocalMember, Reconcilers),
+        (member, reconcilers, address): (LocalMember, Reconcilers, &str),
         (runtime, dialer): (tokio::runtime::Handle, Dialer),
         (seed_peers, rollback_guard, counters): (
             BTreeMap<MemberId, String>,
@@ -173,7 +176,9 @@ impl RaftHandle {
         runtime.spawn(peers::keep_alive(Arc::downgrade(&peers)));
         let (proposals, reads) = (BTreeMap::new(), BTreeMap::new());
         let stop_flag = Arc::clone(&is_stopping);
+        let registered = member.state().members.get(&member.identity().id);
         let driver = RaftDriver {
+            is_muted: registered.is_some_and(|registered| registered.address != address),
             member,
             reconcilers,
             requests: receiver,
@@ -370,7 +375,10 @@ impl RaftDriver {
             DriverRequest::Peer(PeerEvent::Unreachable(member)) => self.member.report_unreachable(member),
             DriverRequest::Peer(PeerEvent::Removed) => return Err(ExitReason::Removed),
             DriverRequest::Report(node, report) => self.member.submit_report(node, *report),
-            DriverRequest::Advertise(address) => self.peers.lock().advertise(&address),
+            DriverRequest::Advertise(address) => {
+                self.is_muted = false;
+                self.peers.lock().advertise(&address);
+            }
             DriverRequest::TransferLeadership(member) => self.member.transfer_leadership(member),
             DriverRequest::Propose(entry, reply) => match self.member.propose(&entry) {
                 Ok(ticket) => self.track_proposal(ticket, reply),
@@ -398,7 +406,9 @@ impl RaftDriver {
         let members = &self.member.state().members;
         let local = self.member.identity().id;
         let mut peers = self.peers.lock();
-        peers.record_progress(self.member.keepalive());
+        if !self.is_muted {
+            peers.record_progress(self.member.keepalive());
+        }
         peers.set_addresses(match members.is_empty() {
             true => self.seed_peers.clone(),
             false => {
@@ -408,7 +418,7 @@ impl RaftDriver {
         });
         for message in output.messages {
             let to = message.envelope.to;
-            if !peers.send(message) {
+            if self.is_muted || !peers.send(message) {
                 self.member.report_unreachable(to);
             }
         }

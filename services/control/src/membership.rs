@@ -16,6 +16,8 @@ pub struct JoinRequest {
     pub node: Option<NodeId>,
     /// The node's configured name.
     pub name: String,
+    /// The node's peer address.
+    pub address: String,
 }
 
 /// A refused request to join or leave.
@@ -40,6 +42,18 @@ pub enum MembershipError {
         name: String,
         /// The member of the node that has the name, unless it was removed.
         member: Option<MemberId>,
+    },
+    /// The joining node has the ID of one that is running elsewhere.
+    #[error(
+        "this node is a copy of node {name}, which is running at {address}; if this machine was cloned, stop \
+         ashlard, delete its state directory and run `ashlar device format --force` on its devices; if the node has \
+         moved here, stop the original first"
+    )]
+    Duplicate {
+        /// The name of the original.
+        name: String,
+        /// Its peer address.
+        address: String,
     },
     /// Removing the node would leave hosts with dead paths.
     #[error(
@@ -74,13 +88,18 @@ pub enum MembershipError {
 /// Returns the command to commit before the node is added as a learner.
 ///
 /// # Errors
-/// Fails if the name is taken or the token is invalid, so that unauthenticated callers cannot fill the log.
+/// Fails if the node is a duplicate, the name is taken or the token is invalid, so that unauthenticated callers cannot fill the log.
 pub fn plan_join(state: &State, request: JoinRequest, now_ms: u64) -> Result<Command, MembershipError> {
-    let JoinRequest { token_hash: hash, disk, node, name } = request;
+    let JoinRequest { token_hash: hash, disk, node, name, address } = request;
     let token = state.tokens.get(&hash).filter(|token| token.expires_at_ms > now_ms.max(state.now_ms));
     token
         .filter(|token| token.disk.is_none_or(|used_by| used_by == disk))
         .ok_or(MembershipError::InvalidToken)?;
+    if let Some(node) = node.filter(|node| !state.is_down(*node))
+        && let Some(address) = state.address(node).filter(|registered| *registered != address)
+    {
+        return Err(MembershipError::Duplicate { name: state.node_name(node), address });
+    }
     if let Some((_, other)) = state.nodes.iter().find(|(id, other)| other.name == name && Some(**id) != node)
     {
         let member = state.members.contains_key(&other.member).then_some(other.member);
@@ -176,6 +195,38 @@ mod tests {
     use crate::fixture::{apply_ok, id};
     use crate::pki::PkiChange;
     use crate::state::ControlMember;
+
+    #[test]
+    fn copy_of_a_running_node_cannot_join_or_register() {
+        let (mut state, node) = (crate::fixture::cluster(0), NodeId(id(2)));
+        for (member, address) in [(2, "original"), (4, "copy")] {
+            let (disk, address) = (DiskId(id(member.into())), address.to_owned());
+            state.members.insert(MemberId(member), ControlMember { disk, address });
+        }
+        apply_ok(&mut state, Command::AddToken { hash: String::new(), expires_at_ms: 1 });
+        let join = |state: &State, address: &str| {
+            let (name, address) = ("other".to_owned(), address.to_owned());
+            let request = JoinRequest {
+                token_hash: String::new(),
+                disk: DiskId(id(4)),
+                node: Some(node),
+                name,
+                address,
+            };
+            plan_join(state, request, 0)
+        };
+        assert!(matches!(join(&state, "copy"), Err(MembershipError::Duplicate { .. })));
+        assert!(join(&state, "original").is_ok(), "the node itself can join again");
+        apply_ok(&mut state, Command::SetNodeDown { node, is_down: true });
+        assert!(join(&state, "copy").is_ok(), "the node may have moved");
+        let mut register = |member| {
+            let (name, instance, member) = ("n2".to_owned(), crate::ids::Instance(id(9)), MemberId(member));
+            let (addresses, topology) = Default::default();
+            let command = Command::RegisterNode { node, name, instance, member, addresses, topology };
+            crate::apply::execute(&mut state, &command).is_ok()
+        };
+        assert_eq!([register(4), register(2)], [true, false], "the original must not take the node back");
+    }
 
     #[test]
     fn redeemed_token_admits_only_the_same_key_and_only_until_removal() {

@@ -425,8 +425,8 @@ impl Cluster {
     async fn join(self: &Rc<Self>, machine: &Machine, node: NodeId) -> Option<()> {
         let (new, hash) = (machine.as_member(&self.network), self.world.random().to_string());
         let (disk, cluster, index) = (new.disk, Rc::clone(self), machine.index);
-        let request =
-            JoinRequest { token_hash: hash.clone(), disk, node: Some(node), name: machine.name.clone() };
+        let (name, address) = (machine.name.clone(), new.address.clone());
+        let request = JoinRequest { token_hash: hash.clone(), disk, node: Some(node), name, address };
         let handler = async move |leader: Rc<Process>| {
             let (environment, now_ms) = (&leader.environment, now_ms(&leader.world));
             let identity = environment.identity()?;

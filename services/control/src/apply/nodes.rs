@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::replicas::check_instance;
 use super::{Rejection, adoption, paths, records};
+use crate::feature_level::FeatureLevel;
 use crate::ids::{Instance, MemberId, NodeId, PoolId};
 use crate::size::Size;
 use crate::state::{
@@ -25,6 +26,15 @@ pub(super) fn register(
         return Err(Rejection::AlreadyExists(format!("node {name}")));
     }
     let before = state.nodes.get(&id);
+    if state.feature_level >= FeatureLevel::HARDENING
+        && let Some(newer) = before.filter(|node| node.member > member)
+        && let Some(other) = state.members.get(&newer.member)
+    {
+        return Err(Rejection::InUse(format!(
+            "a copy of this node has joined at {} as node {}; stop this one, and run `ashlar cluster remove {member}`",
+            other.address, newer.name
+        )));
+    }
     let is_free = |slot: &u16| state.nodes.values().all(|node| node.controller_slot != *slot);
     let Some(controller_slot) =
         before.map(|node| node.controller_slot).or_else(|| (0..NODES_MAX).find(is_free))
