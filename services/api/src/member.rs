@@ -30,6 +30,7 @@ impl MemberService for Api {
         let peer = extensions.get::<Peer>().ok_or(PeerError::Untrusted)?;
         let mut is_checked = false;
         while let Some(message) = messages.message().await? {
+            let bytes = prost::Message::encoded_len(&message);
             let Some(envelope) = wire::decode(message) else {
                 return Err(Reason::InvalidField.status("Raft message has a missing or malformed field"));
             };
@@ -53,14 +54,14 @@ impl MemberService for Api {
                 }
                 self.plane.accept_stream(&metadata, &envelope)?;
             }
-            raft.receive(envelope);
+            raft.receive(envelope, bytes).await;
         }
         Ok(Response::new(DeliverResponse {}))
     }
 
     async fn probe(&self, request: Request<ProbeRequest>) -> Result<Response<ProbeResponse>, Status> {
         self.check_caller(request.metadata()).await?;
-        Ok(Response::new(self.plane.probe_response()))
+        Ok(Response::new(self.plane.probe_response(request.get_ref())))
     }
 
     async fn exchange_addresses(

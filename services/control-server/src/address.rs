@@ -98,7 +98,11 @@ async fn has_duplicate(plane: &ControlPlane, identity: Identity, previous_addres
 async fn probe_duplicate(plane: &ControlPlane, identity: Identity, previous_address: &str) -> bool {
     let Some(channel) = plane.channel(previous_address) else { return false };
     let mut client = MemberServiceClient::new(channel);
-    let result = tokio::time::timeout(PROBE_TIMEOUT, client.probe(plane.peer_request(ProbeRequest {}))).await;
+    let result = tokio::time::timeout(
+        PROBE_TIMEOUT,
+        client.probe(plane.peer_request(ProbeRequest { omit_keys: true })),
+    )
+    .await;
     let Ok(Ok(response)) = result else { return false };
     let response = response.into_inner();
     response.disk == identity.disk.0.as_bytes() && response.process != plane.process.as_bytes()

@@ -1,4 +1,4 @@
-//! Cluster time: the median of the members' clocks.
+//! Cluster time: the median of the local clock and those of up to five members, voters first.
 //!
 //! The state's time is that of its latest command (CONTROL C8). A single clock that is a year ahead would otherwise make
 //! all tokens and cached results expire.
@@ -6,6 +6,7 @@
 use std::sync::Weak;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use ashlar_control::leader::VOTERS_MAX;
 use ashlar_control::raft::Identity;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -64,8 +65,9 @@ fn offset_ms(others: impl IntoIterator<Item = i64>) -> i64 {
 /// Samples the members' clocks for as long as the node has this identity.
 pub(crate) async fn run(plane: Weak<ControlPlane>, raft: Weak<RaftHandle>, local: Identity) {
     while let Some(plane) = plane.upgrade().filter(|_| raft.strong_count() > 0) {
-        let members = plane.probe_members().await.unwrap_or_default();
-        let member_count = plane.read_local(|state| state.members.len()).await.unwrap_or_default();
+        let members = plane.probe_some(VOTERS_MAX).await.unwrap_or_default();
+        let member_count =
+            plane.read_local(|state| state.members.len().min(VOTERS_MAX)).await.unwrap_or_default();
         drop(plane);
         let others = members.iter().filter(|member| member.id != local.id.0);
         let offset = offset_ms(others.map(|member| member.clock_offset_ms));

@@ -36,10 +36,10 @@ fn millis(time: &Timestamp) -> i64 {
 
 impl ControlPlane {
     /// Answers another member's probe.
-    pub fn probe_response(&self) -> ProbeResponse {
+    pub fn probe_response(&self, request: &ProbeRequest) -> ProbeResponse {
         let disk = self.identity().map(|identity| identity.disk.0.as_bytes().to_vec());
         let process = self.process.as_bytes().to_vec();
-        let trust = self.pki.trust_report();
+        let trust = if request.omit_keys { Default::default() } else { self.pki.trust_report() };
         ProbeResponse {
             disk: disk.unwrap_or_default(),
             process,
@@ -55,16 +55,23 @@ impl ControlPlane {
     /// # Errors
     /// Fails if the node is not in a cluster.
     pub async fn probe_members(&self) -> Result<Vec<MemberCheck>, Status> {
+        self.probe_some(usize::MAX).await
+    }
+
+    /// Like [`Self::probe_members`], but probes at most `count` members: the voters, then those with the lowest IDs.
+    pub(crate) async fn probe_some(&self, count: usize) -> Result<Vec<MemberCheck>, Status> {
         let raft = self.member()?;
-        let known = raft.read_local(|member| {
-            let members = member.state().members.iter();
+        let known = raft.read_local(move |member| {
+            let (voters, mut members) = (member.voters(), Vec::from_iter(&member.state().members));
+            members.sort_by_key(|(id, _)| !voters.contains(id));
+            let members = members.into_iter().take(count);
             let members = members.map(|(id, member)| (*id, member.address.clone()));
             (member.identity().id, members.collect::<Vec<(MemberId, String)>>())
         });
         let (local, members) = known.await.map_err(raft_error_status)?;
         let mut probes = JoinSet::new();
         for (id, address) in members {
-            let request = self.peer_request(ProbeRequest {});
+            let request = self.peer_request(ProbeRequest { omit_keys: true });
             let channel = self.channel(&address).filter(|_| id != local);
             probes.spawn(async move {
                 let start_ms = system_time_ms();

@@ -17,7 +17,7 @@ use ashlar_control::raft::{
 };
 use ashlar_control::report::NodeReport;
 use parking_lot::Mutex;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
 use crate::clock::{now_ms, skew_ms};
 use crate::dialer::Dialer;
@@ -26,8 +26,14 @@ use crate::peers::{self, PeerEvent, Peers};
 use crate::plane::DynStorage;
 use crate::rollback_guard::RollbackGuard;
 
-/// Capacity of the driver's request queue: about 256 MiB if filled with full-size messages.
-const QUEUE_MAX: usize = 256;
+/// Capacity of the driver's request queue.
+const QUEUE_MAX: usize = 8192;
+
+/// Memory for queued peer messages.
+const INBOX_BYTES: usize = 256 << 20;
+
+/// Each message counts as at least this large, so that half of the queue is left for other requests.
+const MESSAGE_BYTES_MIN: usize = 2 * INBOX_BYTES / QUEUE_MAX;
 
 /// A member with type-erased storage.
 pub type LocalMember = Member<DynStorage>;
@@ -38,7 +44,7 @@ type ReadCallback = Box<dyn FnOnce(Option<&LocalMember>) + Send>;
 type Reply<T> = oneshot::Sender<Result<T, RaftError>>;
 
 enum DriverRequest {
-    Message(Envelope),
+    Message(Envelope, OwnedSemaphorePermit),
     Peer(PeerEvent),
     Report(NodeId, Box<NodeReport>),
     Advertise(String),
@@ -102,6 +108,8 @@ pub(crate) enum ExitReason {
 pub struct RaftHandle {
     pub(crate) address_book: Arc<Mutex<AddressBook>>,
     requests: SyncSender<DriverRequest>,
+    /// The free part of [`INBOX_BYTES`].
+    inbox: Arc<Semaphore>,
     raft_status: watch::Receiver<RaftStatus>,
     revision: watch::Receiver<u64>,
     is_stopping: Arc<AtomicBool>,
@@ -200,6 +208,7 @@ impl RaftHandle {
         Ok(Self {
             address_book,
             requests,
+            inbox: Arc::new(Semaphore::new(INBOX_BYTES)),
             raft_status: status_receiver,
             revision: revisions,
             is_stopping,
@@ -216,9 +225,13 @@ impl RaftHandle {
         })
     }
 
-    /// Queues a peer message. If the queue is full, the message is dropped and the peer retransmits.
-    pub fn receive(&self, envelope: Envelope) {
-        let _ = self.submit(DriverRequest::Message(envelope));
+    /// Queues a peer message whose encoding has `bytes`. Waits while the driver is far behind, which slows the peer down.
+    pub async fn receive(&self, envelope: Envelope, bytes: usize) {
+        let bytes = bytes.clamp(MESSAGE_BYTES_MIN, INBOX_BYTES) as u32;
+        if let Ok(permit) = Arc::clone(&self.inbox).acquire_many_owned(bytes).await {
+            // If other requests have filled the queue, the peer retransmits.
+            let _ = self.submit(DriverRequest::Message(envelope, permit));
+        }
     }
 
     /// Replaces the local node's report. Best effort: the caller repeats it.
@@ -364,7 +377,7 @@ impl RaftDriver {
 
     fn handle(&mut self, request: DriverRequest) -> Result<(), ExitReason> {
         match request {
-            DriverRequest::Message(envelope) => {
+            DriverRequest::Message(envelope, _permit) => {
                 let from = envelope.from;
                 match self.member.receive(envelope) {
                     Ok(()) => {}

@@ -226,7 +226,7 @@ impl ControlPlane {
         let sender = Arc::new(OnceLock::new());
         let dialer = Dialer::Probe(Arc::clone(&self.pki), Arc::clone(&sender));
         let mut client = MemberServiceClient::new(dialer.connect(&address).await.ok()?);
-        let response = client.probe(self.peer_request(ProbeRequest {})).await.ok()?;
+        let response = client.probe(self.peer_request(ProbeRequest { omit_keys: false })).await.ok()?;
         Some((sender.get()?.clone(), response.into_inner().into()))
     }
 }
