@@ -19,6 +19,7 @@ use ashlar_proto::v1::{
     RevertVolumeResponse, RevokeHostRequest, RevokeHostResponse, ScrubVolumeRequest, ScrubVolumeResponse,
     UpdateVolumeRequest, UpdateVolumeResponse, Volume,
 };
+use ashlar_workflows::SourcePolicy;
 use ashlar_workflows::lookup::{page_size, resource_id, volume_not_found};
 use ashlar_workflows::volume_spec::validate_create;
 use prost::Message as _;
@@ -131,12 +132,16 @@ impl VolumeService for Api {
         &self,
         request: Request<CloneVolumeRequest>,
     ) -> Result<Response<CloneVolumeResponse>, Status> {
+        // Callers on the local socket have no role.
+        let policy = match request.extensions().get::<CredentialRole>() {
+            None | Some(CredentialRole::Admin) => SourcePolicy::Replace,
+            Some(_) => SourcePolicy::Keep,
+        };
         let (api, request) = (self.clone(), request.into_inner());
         // Continue if the client times out, so that its retry finds the clone even if snapshots are slow.
-        let created =
-            ashlar_telemetry::grpc::run_to_completion(
-                async move { api.workflows().create_clone(&request).await },
-            );
+        let created = ashlar_telemetry::grpc::run_to_completion(async move {
+            api.workflows().create_clone(&request, policy).await
+        });
         let (id, already_existed) = created.await??;
         Ok(Response::new(CloneVolumeResponse { volume: Some(self.get(id).await?), already_existed }))
     }

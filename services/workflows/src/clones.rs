@@ -2,7 +2,7 @@
 
 use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::{NewClone, NewVolume, Request};
-use ashlar_control::state::{Access, SnapshotRef, State, TEMPORARY_PREFIX, Volume};
+use ashlar_control::state::{ANY_HOST, Access, SnapshotRef, State, TEMPORARY_PREFIX, Volume};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::CloneVolumeRequest;
 use tonic::Status;
@@ -19,18 +19,28 @@ enum Source<'a> {
     Volume(&'a str),
 }
 
+/// Whether a clone may admit hosts more freely than its source.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SourcePolicy {
+    /// The clone requires all mechanisms that the source does, and admits any host only if the source does.
+    Keep,
+    /// The request alone decides. Only for administrators.
+    Replace,
+}
+
 /// A validated request. Settings that it omits are those of the source.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct CloneSpec<'a> {
     source: Source<'a>,
     access: Access,
+    policy: SourcePolicy,
     volume: NewVolume,
     replica_count: Option<u32>,
     block_size: Option<u32>,
 }
 
 impl<'a> CloneSpec<'a> {
-    fn parse(request: &'a CloneVolumeRequest) -> Result<Self, Status> {
+    fn parse(request: &'a CloneVolumeRequest, policy: SourcePolicy) -> Result<Self, Status> {
         let volume = request.volume.clone().unwrap_or_default();
         Ok(Self {
             source: match resource_id("volumes", &request.source)? {
@@ -38,6 +48,7 @@ impl<'a> CloneSpec<'a> {
                 name => Source::Volume(name),
             },
             access: if request.read_only { Access::ReadOnly } else { Access::ReadWrite },
+            policy,
             replica_count: Some(volume.replica_count).filter(|count| *count > 0),
             block_size: Some(volume.block_size).filter(|bytes| *bytes > 0),
             volume: validate_create(volume)?,
@@ -65,8 +76,8 @@ impl<'a> CloneSpec<'a> {
         Err(Reason::NameTaken.status(format!("volume {} already exists", clone.name)))
     }
 
-    /// Checks the settings that a clone must share with its source.
-    fn check_inherited(&self, source: &Volume) -> Result<(), Status> {
+    /// Checks the settings that a clone must share with its source, and adds those that it inherits.
+    fn inherit(&self, source: &Volume) -> Result<Self, Status> {
         let (NewVolume { domain, class, .. }, expected) = (&self.volume, source.block_size.bytes());
         if let Some(bytes) = self.block_size.filter(|bytes| *bytes != expected) {
             let text =
@@ -83,7 +94,17 @@ impl<'a> CloneSpec<'a> {
                 source.name, source.replica_count
             )));
         }
-        Ok(())
+        let mut spec = self.clone();
+        if self.policy == SourcePolicy::Keep {
+            if self.volume.hosts.contains(ANY_HOST) && !source.hosts.contains(ANY_HOST) {
+                return Err(Reason::NotAllowed.status(format!(
+                    "only an administrator may admit any host to a clone of volume {}, which does not",
+                    source.name
+                )));
+            }
+            spec.volume.required_security.extend(source.required_security.iter().copied());
+        }
+        Ok(spec)
     }
 
     fn to_request(&self, volume: VolumeId, source: SnapshotRef) -> Request {
@@ -108,8 +129,12 @@ impl<'a> CloneSpec<'a> {
 
 impl<C: Client> Workflows<'_, C> {
     /// Creates a clone, unless an earlier call has. Returns its ID, and whether it already existed.
-    pub async fn create_clone(&self, request: &CloneVolumeRequest) -> Result<(VolumeId, bool), Status> {
-        let (spec, new) = (CloneSpec::parse(request)?, VolumeId(self.0.new_id()));
+    pub async fn create_clone(
+        &self,
+        request: &CloneVolumeRequest,
+        policy: SourcePolicy,
+    ) -> Result<(VolumeId, bool), Status> {
+        let (spec, new) = (CloneSpec::parse(request, policy)?, VolumeId(self.0.new_id()));
         let state = self.0.read().await?;
         let id = match spec.existing(&state)? {
             Some(id) => id,
@@ -128,13 +153,13 @@ impl<C: Client> Workflows<'_, C> {
         match spec.source {
             Source::Snapshot(selector) => {
                 let entry = selector.one(state)?;
-                spec.check_inherited(check_adopted(state, entry.record)?)?;
+                let spec = spec.inherit(check_adopted(state, entry.record)?)?;
                 self.execute(spec.to_request(new, entry.reference())).await
             }
             Source::Volume(name) => {
                 let id = resolve_in(state, name)?;
-                spec.check_inherited(check_adopted(state, id)?)?;
-                self.clone_head(state.identity_of(id), spec, new).await
+                let spec = spec.inherit(check_adopted(state, id)?)?;
+                self.clone_head(state.identity_of(id), &spec, new).await
             }
         }
     }

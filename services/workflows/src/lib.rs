@@ -25,3 +25,4 @@ mod switchover;
 pub mod volume_spec;
 
 pub use client::{Client, Workflows};
+pub use clones::SourcePolicy;

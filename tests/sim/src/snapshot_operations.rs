@@ -13,8 +13,8 @@ use ashlar_io::World;
 use ashlar_proto::v1::{CloneVolumeRequest, CreateVolumeRequest, ListChangedRangesRequest};
 use ashlar_sim::Random;
 use ashlar_volume::task::until;
-use ashlar_workflows::Workflows;
 use ashlar_workflows::snapshot_catalog::Selector;
+use ashlar_workflows::{SourcePolicy, Workflows};
 use futures_util::future::{join, join_all};
 
 use crate::host;
@@ -66,7 +66,7 @@ impl Operator {
                     request.source = format!("volumes/{}", state.identity_of(source.volume));
                 }
                 self.spawn(format!("clone {}", request.source), async move |operator| {
-                    operator.outcome(Workflows(operator).create_clone(&request).await);
+                    operator.outcome(Workflows(operator).create_clone(&request, SourcePolicy::Replace).await);
                 });
             }
             5..7 if may_clone => {
@@ -194,7 +194,7 @@ impl Operator {
     pub(crate) async fn clone_snapshot(&self, source: SnapshotRef, access: Access) -> Option<VolumeId> {
         let request =
             CloneVolumeRequest { read_only: access == Access::ReadOnly, ..self.clone_request(source) };
-        Some(self.outcome(Workflows(self).create_clone(&request).await)?.0)
+        Some(self.outcome(Workflows(self).create_clone(&request, SourcePolicy::Replace).await)?.0)
     }
 
     /// Reads and checks all used blocks of a volume, retrying until that succeeds.
