@@ -7,8 +7,8 @@ use std::future::Future;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use ashlar_nvme::reservation::{Change, Reservations};
-use ashlar_nvme::{HostId, Status};
+use ashlar_nvme::Status;
+use ashlar_nvme::reservation::{Change, Issuer, Reservations};
 use ashlar_reactor::net::ReceivedBuf;
 use ashlar_reactor::{CoreId, IoBuf};
 use uuid::Uuid;
@@ -250,7 +250,7 @@ pub trait Backend: 'static {
     /// [`crate::Target::enforce_reservations`] has returned for it (NVME N26).
     fn change_reservations(
         &self,
-        _host: HostId,
+        _host: Issuer,
         _change: Change,
     ) -> impl Future<Output = Result<(), Status>> {
         async { Err(Status::INVALID_OPCODE) }

@@ -3,11 +3,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use crate::fixture::backend::{Disk, DiskOpener};
-use crate::fixture::wire::{Pdu, Sgl, Wire, flush, read, rw};
-use crate::fixture::{BYTES, Digests, HOST, SUBSYSTEM, TIMEOUT, eventually, limits, nqn, start_target};
-use ashlar_nvme::reservation::{Change, Reservations};
-use ashlar_nvme::{HostId, Nsid, Status};
+use ashlar_nvme::reservation::{Change, Issuer, Reservations};
+use ashlar_nvme::{Nsid, Status};
 use ashlar_reactor::{CoreId, Cores, CoresConfig};
 use ashlar_target::Target;
 use ashlar_target::backend::{
@@ -16,6 +13,10 @@ use ashlar_target::backend::{
 };
 use ashlar_target::inventory::{HostAccess, Permission};
 use parking_lot::Mutex;
+
+use crate::fixture::backend::{Disk, DiskOpener};
+use crate::fixture::wire::{Pdu, Sgl, Wire, flush, read, rw};
+use crate::fixture::{BYTES, Digests, HOST, SUBSYSTEM, TIMEOUT, eventually, limits, nqn, start_target};
 
 const WRITE: u8 = 0x01;
 const COMPARE: u8 = 0x05;
@@ -110,7 +111,11 @@ impl Backend for Reservable {
         Ok(Arc::clone(&self.shared.lock().state))
     }
 
-    async fn change_reservations(&self, host: HostId, change: Change) -> Result<(), Status> {
+    async fn change_reservations(
+        &self,
+        Issuer { id: host, .. }: Issuer,
+        change: Change,
+    ) -> Result<(), Status> {
         let (state, effects) = self.reservations().await?.apply(host, change)?;
         let (state, target) =
             (Arc::new(state), self.shared.lock().target.clone().expect("target has started"));

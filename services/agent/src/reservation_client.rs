@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ashlar_control::ids::VolumeId;
-use ashlar_nvme::reservation::{Change, Reservations};
-use ashlar_nvme::{HostId, Status};
+use ashlar_nvme::Status;
+use ashlar_nvme::reservation::{Change, Issuer, Reservations};
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::{mpsc, oneshot};
 
@@ -22,7 +22,7 @@ type Reply<T> = oneshot::Sender<Result<T, Status>>;
 #[derive(Debug)]
 enum Request {
     Get(VolumeId, Reply<Arc<Reservations>>),
-    Change(VolumeId, HostId, Change, Reply<()>),
+    Change(VolumeId, Issuer, Change, Reply<()>),
 }
 
 /// Calls the [`Agent`] methods of the same names from any thread. In addition to their errors, a call fails with
@@ -56,7 +56,7 @@ impl ReservationClient {
     pub async fn change_reservations(
         &self,
         volume: VolumeId,
-        host: HostId,
+        host: Issuer,
         change: Change,
     ) -> Result<(), Status> {
         self.call(|reply| Request::Change(volume, host, change, reply)).await

@@ -14,13 +14,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_control::Command;
 use ashlar_control::apply::Rejection;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{ReservationRecord, Revision, Volume};
+use ashlar_control::{Command, FeatureLevel};
 use ashlar_io::Bug;
-use ashlar_nvme::reservation::{Change, Effects, Reservations};
-use ashlar_nvme::{HostId, Status};
+use ashlar_nvme::Status;
+use ashlar_nvme::reservation::{Change, Effects, Issuer, Reservations};
 use ashlar_volume::data_core::IoError;
 
 use crate::agent::{Agent, Phase, VolumeTask};
@@ -76,7 +76,7 @@ impl<E: Environment> Agent<E> {
     pub async fn change_reservations(
         &self,
         id: VolumeId,
-        host: HostId,
+        host: Issuer,
         change: Change,
     ) -> Result<(), Status> {
         self.run_command(id, async |session| {
@@ -85,10 +85,16 @@ impl<E: Environment> Agent<E> {
             // Even a failure can tell the host that an earlier preempt has taken effect.
             self.enforce(session, &versioned, None).await?;
             let before = &session.volume(&versioned)?.reservations;
-            let (state, effects) = match before.state.apply(host, change) {
+            if before.state.is_impostor(&host) {
+                return Ok(Err(Status::RESERVATION_CONFLICT));
+            }
+            let (mut state, effects) = match before.state.apply(host.id, change) {
                 Ok(outcome) => outcome,
                 Err(status) => return Ok(Err(status)),
             };
+            if versioned.state.feature_level >= FeatureLevel::HARDENING {
+                state.bind(&host);
+            }
             let (primary, primary_epoch, record) = (self.local, session.epoch, before.next(state));
             self.commit(Command::SetReservations { volume: id, primary, primary_epoch, record }).await?;
             let versioned = self.env.read().await?;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use ashlar_agent::ReservationClient;
-use ashlar_nvme::reservation::{Change, Reservations};
-use ashlar_nvme::{HostId, Status};
+use ashlar_nvme::Status;
+use ashlar_nvme::reservation::{Change, Issuer, Reservations};
 use ashlar_reactor::{CoreId, CoresHandle, Error as ReactorError};
 use ashlar_target::backend::{
     Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Durability, OpenBackend, Provisioning,
@@ -218,7 +218,7 @@ impl Backend for NodeBackend {
         }
     }
 
-    async fn change_reservations(&self, host: HostId, change: Change) -> Result<(), Status> {
+    async fn change_reservations(&self, host: Issuer, change: Change) -> Result<(), Status> {
         match self {
             NodeBackend::Plain(backend) => backend.change_reservations(host, change).await,
             NodeBackend::Volume(backend) => backend.change_reservations(host, change).await,

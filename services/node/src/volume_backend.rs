@@ -11,8 +11,8 @@ use std::sync::Arc;
 use ashlar_agent::ReservationClient;
 use ashlar_control::ids::VolumeId;
 use ashlar_io::{BLOCK_BYTES, Instant, World as _};
-use ashlar_nvme::reservation::{Change, Reservations};
-use ashlar_nvme::{HostId, Status};
+use ashlar_nvme::Status;
+use ashlar_nvme::reservation::{Change, Issuer, Reservations};
 use ashlar_reactor::world::ReactorWorld;
 use ashlar_reactor::{FrozenBuf, IoBuf, next_iteration};
 use ashlar_replication::layout::{Layout, Piece};
@@ -258,7 +258,7 @@ impl Backend for VolumeBackend {
         self.reservations.reservations(VolumeId(self.id)).await
     }
 
-    async fn change_reservations(&self, host: HostId, change: Change) -> Result<(), Status> {
+    async fn change_reservations(&self, host: Issuer, change: Change) -> Result<(), Status> {
         self.reservations.change_reservations(VolumeId(self.id), host, change).await
     }
 }

@@ -13,7 +13,7 @@ mod status;
 mod tests;
 
 pub use command::{Change, ChangeOpcode, Key, OutstandingCommands, Registration, report_bytes};
-pub use state::{CommandGroup, Effects, REGISTRANTS_MAX, Reservations};
+pub use state::{CommandGroup, Effects, Issuer, REGISTRANTS_MAX, Reservations};
 pub use status::{NotificationLog, NotificationMask, NotificationType, RESCAP_ALL};
 
 use serde::{Deserialize, Serialize};

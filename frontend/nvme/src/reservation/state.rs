@@ -3,12 +3,31 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
 use super::{Change, Key, NotificationType, OutstandingCommands, Registration, ReservationType};
-use crate::{HostId, Status};
+use crate::{HostId, Nqn, Status};
 
-/// Maximum number of registrants of a namespace. Every change stores all of them, at about 60 bytes each.
+/// Maximum number of registrants of a namespace. Every change stores all of them, at about 140 bytes each.
 pub const REGISTRANTS_MAX: usize = 128;
+
+/// The host that issues a command. Access control and authentication cover only its NQN. It can claim any host ID, and
+/// Reservation Report shows it those of the registrants.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Issuer {
+    /// The host ID of its controller.
+    pub id: HostId,
+    /// A hash of its NQN, which would itself be enough to gain access to volumes without keys.
+    nqn: Uuid,
+}
+
+impl Issuer {
+    /// Identifies the host that has connected with this ID and NQN.
+    #[must_use]
+    pub fn new(id: HostId, nqn: &Nqn) -> Self {
+        Self { id, nqn: Uuid::new_v5(&Uuid::NAMESPACE_URL, nqn.as_str().as_bytes()) }
+    }
+}
 
 /// The classes of commands that a reservation restricts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,6 +60,9 @@ pub struct Reservations {
     ptpl: bool,
     registrants: BTreeMap<HostId, Key>,
     reservation: Option<Reservation>,
+    /// The hash of each registrant's NQN, unless it registered with an earlier version and has changed nothing since.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    nqns: BTreeMap<HostId, Uuid>,
 }
 
 /// What a change means for hosts other than the one that requested it.
@@ -96,6 +118,28 @@ impl Reservations {
         })
     }
 
+    /// Returns whether `issuer` presents the ID of a registrant that has another NQN. It then counts as unregistered,
+    /// and must not change anything.
+    #[must_use]
+    pub fn is_impostor(&self, issuer: &Issuer) -> bool {
+        self.nqns.get(&issuer.id).is_some_and(|nqn| *nqn != issuer.nqn)
+    }
+
+    /// Binds the registration of `issuer`, if it has one, to its NQN.
+    pub fn bind(&mut self, issuer: &Issuer) {
+        if self.registrants.contains_key(&issuer.id) {
+            self.nqns.entry(issuer.id).or_insert(issuer.nqn);
+        }
+    }
+
+    /// Like [`Self::permits`], but also checks the NQN.
+    #[must_use]
+    pub fn admits(&self, issuer: &Issuer, group: CommandGroup) -> bool {
+        let is_open =
+            self.rtype().is_none_or(|rtype| group == CommandGroup::Read && !rtype.restricts_reads());
+        is_open || (self.permits(issuer.id, group) && !self.is_impostor(issuer))
+    }
+
     /// Returns the state after `host` has made a change, and the effects on other hosts.
     ///
     /// # Errors
@@ -114,6 +158,7 @@ impl Reservations {
             Change::Clear { key } => next = self.check_key(host, Some(key)).map(|()| self.cleared())?,
             Change::SetPersistence { ptpl } => next.ptpl = ptpl,
         }
+        next.nqns.retain(|host, _| next.registrants.contains_key(host));
         let mut effects = next.effects_since(self);
         effects.notifications.remove(&host);
         if let Change::Preempt { commands, .. } = change {

@@ -257,3 +257,21 @@ fn status_has_the_layout_of_the_specification() {
     assert_eq!(bytes[80..96], [b'a'; 16]);
     assert_eq!(bytes[128..137], [0xFF, 0xFF, 0, 0, 0, 0, 0, 0, 2]);
 }
+
+#[test]
+fn registration_is_bound_to_an_nqn_until_it_ends() {
+    let (id, rtype) = (HostId([1; 16]), ReservationType::ExclusiveAccess);
+    let [owner, other] = ["owner", "other"].map(|name| {
+        Issuer::new(id, &crate::Nqn::parse(&format!("nqn.2014-08.org.example:{name}")).expect("parse NQN"))
+    });
+    let register = Change::decode(ChangeOpcode::Register, 0, &[[0; 8], 7_u64.to_le_bytes()].concat());
+    let (mut state, _) = Reservations::default().apply(id, register.expect("decode")).expect("register");
+    state.bind(&owner);
+    state.bind(&other);
+    let (state, _) = state.apply(id, Change::Acquire { key: 7, rtype }).expect("acquire");
+    for group in [CommandGroup::Read, CommandGroup::Write] {
+        assert_eq!([&owner, &other].map(|issuer| state.admits(issuer, group)), [true, false]);
+    }
+    let unregister = Change::decode(ChangeOpcode::Register, 1, &[7_u64.to_le_bytes(), [0; 8]].concat());
+    assert!(!state.apply(id, unregister.expect("decode")).expect("unregister").0.is_impostor(&other));
+}

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
 use ashlar_nvme::ids::{Cntlid, HostId, Nqn};
+use ashlar_nvme::reservation::Issuer;
 use ashlar_reactor::{CoreId, Instant};
 
 use crate::WriteCache;
@@ -62,6 +63,8 @@ pub struct ControllerShared {
     pub host_nqn: Nqn,
     /// Host identifier given at Connect.
     pub host_id: HostId,
+    /// Both of them, for reservations.
+    pub issuer: Issuer,
     /// The host's permission at Connect. The association ends if it changes.
     pub permission: Permission,
     /// Subsystem NQN given at Connect.
@@ -92,6 +95,7 @@ impl ControllerShared {
         Self {
             cntlid,
             kind,
+            issuer: Issuer::new(host_id, &host_nqn),
             host_nqn,
             host_id,
             permission,

@@ -19,7 +19,8 @@
 
 use std::future::Future;
 
-use ashlar_nvme::{HostId, Status};
+use ashlar_nvme::Status;
+use ashlar_nvme::reservation::Issuer;
 
 use crate::backend::{CancelToken, ReadData, WriteData};
 
@@ -50,7 +51,7 @@ pub trait DataPort {
     fn cancel_token(&self) -> &CancelToken;
 
     /// Returns the host that issued the command, and the ticket with which the reservations admitted it.
-    fn issuer(&self) -> (&HostId, Ticket);
+    fn issuer(&self) -> (&Issuer, Ticket);
 
     /// Receives `len` bytes of host data at `offset`.
     fn fetch(&self, offset: u32, len: u32) -> impl Future<Output = Result<WriteData, Status>>;

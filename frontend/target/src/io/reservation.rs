@@ -9,7 +9,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use ashlar_nvme::reservation::{Change, ChangeOpcode, CommandGroup, Reservations};
+use ashlar_nvme::reservation::{Change, ChangeOpcode, CommandGroup, Issuer, Reservations};
 use ashlar_nvme::{HostId, Status};
 use ashlar_reactor::IoBuf;
 
@@ -35,22 +35,22 @@ pub(crate) struct Fence {
 impl Fence {
     /// Fails with Reservation Conflict unless `host` may issue the commands of `group`.
     #[inline]
-    pub(crate) fn admit(&self, host: &HostId, group: Option<CommandGroup>) -> Result<Ticket, Status> {
+    pub(crate) fn admit(&self, host: &Issuer, group: Option<CommandGroup>) -> Result<Ticket, Status> {
         match (&*self.held.borrow(), group) {
-            (Some(held), Some(group)) if !held.permits(*host, group) => Err(Status::RESERVATION_CONFLICT),
+            (Some(held), Some(group)) if !held.admits(host, group) => Err(Status::RESERVATION_CONFLICT),
             _ => Ok(self.version.get()),
         }
     }
 
     /// Fails if a change since the command was admitted has aborted it, or makes it conflict.
     #[inline]
-    pub(super) fn check(&self, (host, ticket): (&HostId, Ticket), group: CommandGroup) -> Result<(), Status> {
+    pub(super) fn check(&self, (host, ticket): (&Issuer, Ticket), group: CommandGroup) -> Result<(), Status> {
         if ticket == self.version.get() { Ok(()) } else { self.check_again(host, ticket, group) }
     }
 
     #[cold]
-    fn check_again(&self, host: &HostId, ticket: Ticket, group: CommandGroup) -> Result<(), Status> {
-        if self.aborted.borrow().get(host).is_some_and(|aborted| ticket < *aborted) {
+    fn check_again(&self, host: &Issuer, ticket: Ticket, group: CommandGroup) -> Result<(), Status> {
+        if self.aborted.borrow().get(&host.id).is_some_and(|aborted| ticket < *aborted) {
             return Err(Status::ABORTED_PREEMPT);
         }
         self.admit(host, Some(group)).map(drop)

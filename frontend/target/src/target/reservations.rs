@@ -3,7 +3,7 @@
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
-use ashlar_nvme::reservation::{Change, Effects, Reservations};
+use ashlar_nvme::reservation::{Change, Effects, Issuer, Reservations};
 use ashlar_nvme::{HostId, Nqn, Nsid, Status};
 use futures_util::future::LocalBoxFuture;
 
@@ -67,7 +67,7 @@ impl<F: OpenBackend> CoreState<F> {
 pub(crate) struct BackendPersistence<F: OpenBackend> {
     pub(crate) state: Weak<CoreState<F>>,
     pub(crate) subsystem: Nqn,
-    pub(crate) host: HostId,
+    pub(crate) host: Issuer,
 }
 
 impl<F: OpenBackend> BackendPersistence<F> {

@@ -67,7 +67,7 @@ impl<F: OpenBackend> Queue<F> {
 
     #[inline]
     fn check_reservation(&self, fence: &Fence, request: &Request) -> Result<Ticket, Status> {
-        fence.admit(&self.controller.host_id, request.command_group())
+        fence.admit(&self.controller.issuer, request.command_group())
     }
 
     fn find_namespace(&self, nsid: Nsid) -> Result<Rc<ServedNamespace<F::Backend>>, Status> {

@@ -6,8 +6,9 @@ use std::time::Duration;
 use ashlar_nvme::command::Psdt;
 use ashlar_nvme::opcode::DataDirection;
 use ashlar_nvme::pdu::data::Last;
+use ashlar_nvme::reservation::Issuer;
 use ashlar_nvme::sgl::DataPointer;
-use ashlar_nvme::{CommandId, HostId, Sqe, Status};
+use ashlar_nvme::{CommandId, Sqe, Status};
 use ashlar_reactor::IoBuf;
 use ashlar_reactor::net::ReceivedBuf;
 
@@ -310,8 +311,8 @@ impl<F: OpenBackend> DataPort for HostData<'_, F> {
         &self.queue.cancel
     }
 
-    fn issuer(&self) -> (&HostId, Ticket) {
-        (&self.queue.controller.host_id, self.ticket)
+    fn issuer(&self) -> (&Issuer, Ticket) {
+        (&self.queue.controller.issuer, self.ticket)
     }
 
     async fn fetch(&self, offset: u32, len: u32) -> Result<WriteData, Status> {

@@ -276,7 +276,7 @@ fn open_admin<F: OpenBackend>(
     let persistence = BackendPersistence {
         state: Rc::downgrade(state),
         subsystem: shared.subsystem.clone(),
-        host: host_id,
+        host: shared.issuer,
     };
     let queue_cores = Rc::new(IoQueueCores::default());
     let queues = RemoteQueues::<F> {

@@ -8,6 +8,7 @@ use ashlar_nvme::command::Sqe;
 use ashlar_nvme::ids::Nguid;
 use ashlar_nvme::nvm::{DsmAttributes, DsmCommand, DsmRange, RwCommand, RwControl};
 use ashlar_nvme::opcode::NvmOpcode;
+use ashlar_nvme::reservation::Issuer;
 use ashlar_nvme::sgl::DataPointer;
 use ashlar_nvme::{CommandId, Lba, Nsid, Status, Wire};
 use ashlar_reactor::{BufferCounts, CoreId, Cores, CoresConfig, IoBuf, yield_now};
@@ -69,8 +70,14 @@ impl FakePort {
 }
 
 impl DataPort for FakePort {
-    fn issuer(&self) -> (&ashlar_nvme::HostId, ashlar_target::io::Ticket) {
-        (&ashlar_nvme::HostId([7; 16]), Default::default())
+    fn issuer(&self) -> (&Issuer, ashlar_target::io::Ticket) {
+        static HOST: std::sync::LazyLock<Issuer> = std::sync::LazyLock::new(|| {
+            Issuer::new(
+                ashlar_nvme::HostId([7; 16]),
+                &ashlar_nvme::Nqn::parse("nqn.2014-08.org.example:host").expect("parse NQN"),
+            )
+        });
+        (&HOST, Default::default())
     }
 
     fn cancel_token(&self) -> &CancelToken {

@@ -9,9 +9,11 @@ use ashlar_control::Command;
 use ashlar_control::operator::Request;
 use ashlar_control::state::PathPolicy;
 use ashlar_io::{BLOCK_BYTES, Buffer, World};
-use ashlar_nvme::reservation::{Change, OutstandingCommands, Registration, ReservationType, Reservations};
+use ashlar_nvme::reservation::{
+    Change, Issuer, OutstandingCommands, Registration, ReservationType, Reservations,
+};
 use ashlar_nvme::status::Retry;
-use ashlar_nvme::{HostId, Status};
+use ashlar_nvme::{HostId, Nqn, Status};
 use ashlar_volume::data_core::{Durability, ShardRequest, ShardResponse};
 use ashlar_volume::task::until;
 use futures_util::future::{join, join_all};
@@ -64,8 +66,9 @@ async fn call<T: 'static>(
 }
 
 async fn send(h: &Harness, node: usize, host: HostId, change: Change) -> Result<(), Status> {
-    let id = h.volume_id();
-    let result = call(h, node, async move |agent| agent.change_reservations(id, host, change).await).await;
+    let (id, issuer) =
+        (h.volume_id(), Issuer::new(host, &Nqn::parse("nqn.2014-08.org.example:host").expect("parse NQN")));
+    let result = call(h, node, async move |agent| agent.change_reservations(id, issuer, change).await).await;
     h.cluster.simulation.note(format!("host {:x} on n{node}: {change:?}: {result:?}", key(host)));
     result
 }
