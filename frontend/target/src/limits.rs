@@ -96,8 +96,7 @@ pub const BUFFER_OVERDRAFT_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Replaces [`RECEIVE_PROGRESS`] and [`SEND_PROGRESS`] on a core that is short of memory (NVME N14).
 pub const OVERDRAFT_PROGRESS: Duration = Duration::from_millis(500);
 
-/// A core that stalls for longer than this closes its host connections and discards commands that have not started
-/// (PROTOCOL R9).
+/// A core that stalls for longer than this closes the connections that hosts may have abandoned (PROTOCOL R9).
 pub const STALL_MAX: Duration = Duration::from_millis(250);
 
 /// Maximum connections to the target.

@@ -479,28 +479,71 @@ fn invalid_changes_are_rejected() {
     fixture.stop();
 }
 
-#[test]
-fn stalled_core_discards_delayed_commands() {
-    let fixture = Fixture::limited(Limits::default());
-    let mut host = fixture.host();
-    let mut io = host.io(1, 31, 0);
-    assert_eq!(io.command(&flush(1), &[]).status(), 0);
+/// Blocks a core's thread, and returns once it is blocked. The returned function lets it continue.
+fn stall(fixture: &Fixture, core: u16) -> impl FnOnce() + use<> {
+    let ((blocked, is_blocked), (resume, resumed)) =
+        (std::sync::mpsc::channel(), std::sync::mpsc::channel::<()>());
     let cores = fixture.cores.as_ref().expect("cores are running").handle();
-    // Block the core's thread to simulate a stall.
-    let stalled = cores.run_on(CoreId(0), || async { std::thread::sleep(Duration::from_millis(600)) });
-    std::thread::sleep(Duration::from_millis(50));
-    let capsule = io.capsule(&rw(1, 2, 0, 1, Sgl::Capsule(512)), &[1; 512]);
-    io.send(&capsule);
-    stalled.wait().expect("run task on core");
-    io.expect_closed();
-    host.admin.drain();
-    assert_eq!(fixture.disk.writes(), 0, "a write delayed by the stall must not execute");
-    drop((host, io));
-    let host = fixture.host();
-    let mut io = host.io(1, 31, 0);
-    assert_eq!(io.command(&flush(1), &[]).status(), 0, "hosts can reconnect");
-    drop((host, io));
+    let done =
+        cores.run_on(CoreId(core), move || async move { _ = blocked.send(()).map(|()| resumed.recv()) });
+    is_blocked.recv().expect("block the core");
+    move || {
+        drop(resume);
+        done.wait().expect("run task on core");
+    }
+}
+
+/// A stall that the target notices.
+const LONG_STALL: Duration = Duration::from_millis(400);
+
+#[test]
+fn stall_drops_only_a_host_that_could_have_retried_on_another_controller() {
+    for has_second_path in [false, true] {
+        let fixture = Fixture::limited(Limits::default());
+        let mut host = fixture.host();
+        let mut io = host.io(1, 31, 0);
+        let second = has_second_path.then(|| fixture.host()).map(|host| (host.io(1, 31, 0), host));
+        assert_eq!(io.command(&flush(1), &[]).status(), 0);
+        let resume = stall(&fixture, 0);
+        let capsule = io.capsule(&rw(1, 2, 0, 1, Sgl::Capsule(512)), &[1; 512]);
+        io.send(&capsule);
+        std::thread::sleep(LONG_STALL);
+        resume();
+        if has_second_path {
+            io.expect_closed();
+            host.admin.drain();
+            assert_eq!(fixture.disk.writes(), 0, "a write delayed by the stall must not execute");
+        } else {
+            assert_eq!((io.pdu().status(), fixture.disk.writes()), (0, 1));
+        }
+        drop((host, io, second));
+        fixture.stop();
+    }
+}
+
+/// The stall is too short to be noticed, and keep-alive is off.
+#[test]
+fn abandoned_write_does_not_follow_its_retry_on_another_core() {
+    let fixture =
+        Fixture::start_with(&ashlar_reactor::CoresConfig::unpinned(2), Limits { stall_max: Duration::from_secs(3600), ..Limits::default() });
+    // These keep core 0 ahead, so that both queues of the next host go to core 1.
+    let idle = fixture.host();
+    let (idle_io, old) = (idle.io(1, 31, 0), fixture.host());
+    let mut old_io = old.io(1, 31, 0);
+    assert_eq!(old_io.command(&flush(1), &[]).status(), 0);
+    let resume = stall(&fixture, 1);
+    let capsule = old_io.capsule(&rw(1, 2, 0, 1, Sgl::Capsule(512)), &[1; 512]);
+    old_io.send(&capsule);
+    drop((old_io, old));
+    let new = fixture.host();
+    let mut io = new.io(1, 31, 0);
+    assert_eq!(io.command(&rw(1, 2, 0, 1, Sgl::Capsule(512)), &[2; 512]).status(), 0);
+    resume();
+    let disk = fixture.disk.clone();
+    drop((new, io, idle, idle_io));
+    eventually("all connections close", || fixture.target.metrics().connections == 0);
     fixture.stop();
+    assert_eq!(disk.read(0, 512), [2; 512]);
 }
 
 /// The core stalls after it has checked its timers.
@@ -508,7 +551,8 @@ fn stalled_core_discards_delayed_commands() {
 fn stall_within_iteration_discards_delayed_commands() {
     let fixture = Fixture::limited(Limits::default());
     let host = fixture.host();
-    let mut io = host.io(1, 31, 0);
+    let (mut io, second) = (host.io(1, 31, 0), fixture.host());
+    let _second_io = second.io(1, 31, 0);
     assert_eq!(io.command(&flush(1), &[]).status(), 0);
     let cores = fixture.cores.as_ref().expect("cores are running").handle();
     let stalled = cores.run_on(CoreId(0), || async {

@@ -29,7 +29,7 @@ pub const CACHED_ALLOCATION_BYTES_MAX: usize = 32 * 1024;
 /// Unused task and call allocations that a core keeps per size class: two for each command of 32 queues of depth 128.
 pub const CACHED_ALLOCATIONS_MAX: usize = 8192;
 
-/// Nice value requested for core threads. A stalled core closes its host connections (PROTOCOL R9), so cores take
+/// Nice value requested for core threads. A stalled core delays all its hosts and replicas, so cores take
 /// priority over other work. An idle core sleeps.
 pub const CORE_NICE: i32 = -10;
 

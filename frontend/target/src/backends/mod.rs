@@ -77,7 +77,7 @@ pub enum ClaimedStorage {
 
 impl BackendSource {
     /// Claims the storage: opens, locks and, if necessary, grows the file or device. May block indefinitely, so call it
-    /// only on a control thread (PROTOCOL R9: a stalled core closes its host connections).
+    /// only on a control thread (a stalled core delays all its hosts).
     pub fn claim(&self) -> Result<ClaimedStorage, PrepareError> {
         let check_size = |description: &str, bytes: u64| {
             let is_large_enough = bytes >= u64::from(LbaSize::B4096.bytes());

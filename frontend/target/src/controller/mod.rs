@@ -49,6 +49,7 @@ mod health;
 mod identify;
 mod keep_alive;
 mod logs;
+mod paths;
 mod property;
 mod queues;
 mod reservations;

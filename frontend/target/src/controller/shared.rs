@@ -6,6 +6,7 @@ use ashlar_nvme::ids::{Cntlid, HostId, Nqn};
 use ashlar_nvme::reservation::Issuer;
 use ashlar_reactor::{CoreId, Instant};
 
+use super::paths::HostPath;
 use crate::WriteCache;
 use crate::cancel::CancelToken;
 use crate::inventory::Permission;
@@ -71,6 +72,8 @@ pub struct ControllerShared {
     pub subsystem: Nqn,
     /// The core that runs the admin queue and the controller state machine.
     pub owner: CoreId,
+    pub(crate) path: HostPath,
+    is_abandoned: AtomicBool,
     state: AtomicU8,
     cancel: CancelToken,
     write_cache: AtomicBool,
@@ -101,6 +104,8 @@ impl ControllerShared {
             permission,
             subsystem,
             owner,
+            path: HostPath::default(),
+            is_abandoned: AtomicBool::new(false),
             state,
             cancel,
             write_cache,
@@ -127,14 +132,25 @@ impl ControllerShared {
         }
     }
 
-    /// Sets the state, unless the association has ended. Called only by the owner core.
+    /// Sets the state, unless the association has ended.
     pub fn set_state(&self, state: ControllerState) {
         if state == ControllerState::Ended {
             self.cancel.cancel();
         }
-        if self.state() != ControllerState::Ended {
-            self.state.store(state as u8, Ordering::Release);
-        }
+        let next = |before| (before != ControllerState::Ended as u8).then_some(state as u8);
+        // The update fails if the association has ended.
+        let _ = self.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, next);
+    }
+
+    /// Cancels all commands, because the host may have retried them. The owner core closes the connections later.
+    pub(crate) fn abandon(&self) {
+        self.set_state(ControllerState::Ended);
+        self.is_abandoned.store(true, Ordering::Release);
+    }
+
+    /// Returns whether [`Self::abandon`] was called.
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.is_abandoned.load(Ordering::Acquire)
     }
 
     /// Returns the write cache setting, which is checked before each write and matters only for backends with a

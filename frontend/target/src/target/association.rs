@@ -6,6 +6,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::collections::hash_map::Entry;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use ashlar_auth::Credentials;
 use ashlar_nvme::Qid;
 use ashlar_nvme::fabrics::{ConnectCommand, ConnectData};
 use ashlar_nvme::ids::{CommandId, Nqn, Nsid};
-use ashlar_reactor::{CoreId, Notify};
+use ashlar_reactor::{CoreId, FifoMutex, Notify};
 
 use crate::backend::{Backend, OpenBackend, Provisioning};
 use crate::controller::connect::{ConnectRejection, IoQueueAdmission};
@@ -51,6 +52,8 @@ pub(crate) struct Association<F: OpenBackend> {
     /// Number of I/O queues that are admitted but not yet running on their core.
     pending_placements: Cell<u32>,
     placement_finished: Notify,
+    /// Held while a reset closes the I/O queues.
+    resetting: FifoMutex,
 }
 
 /// The account against which a controller is counted. Anyone can claim a host's NQN for discovery, which must not use
@@ -84,6 +87,7 @@ impl<F: OpenBackend> Association<F> {
             queue_cores,
             pending_placements: Cell::new(0),
             placement_finished: Notify::new(),
+            resetting: FifoMutex::new(),
         })
     }
 
@@ -107,12 +111,13 @@ impl<F: OpenBackend> Association<F> {
     }
 
     /// Validates an I/O Connect. On success the caller must later call [`Association::finish_placement`].
-    pub(crate) fn admit(
+    /// Waits for the queues from before a reset, whose delayed writes must not follow their retries (PROTOCOL R9).
+    pub(crate) async fn admit(
         &self,
         command: &ConnectCommand,
         data: &ConnectData,
     ) -> Result<(Arc<ControllerShared>, IoQueueAdmission), ConnectRejection> {
-        let shared = self.controller.shared();
+        let (shared, _after_reset) = (self.controller.shared(), self.resetting.lock().await);
         if self.admin.is_closed() || shared.state() == ControllerState::Ended {
             return Err(ConnectRejection::UNKNOWN_CONTROLLER);
         }
@@ -145,8 +150,14 @@ impl<F: OpenBackend> Association<F> {
         self.admin.close(reason);
     }
 
+    /// Closes the I/O queues of a controller that was disabled.
+    pub(crate) async fn reset(&self, state: &Rc<CoreState<F>>) {
+        let _resetting = self.resetting.lock().await;
+        self.drain_io_queues(state).await;
+    }
+
     /// Closes the I/O queues on all cores and waits for their commands to finish.
-    pub(crate) async fn drain_io_queues(&self, state: &Rc<CoreState<F>>) {
+    async fn drain_io_queues(&self, state: &Rc<CoreState<F>>) {
         while self.pending_placements.get() > 0 {
             self.placement_finished.notified().await;
         }
@@ -173,8 +184,11 @@ impl<F: OpenBackend> Association<F> {
         drop(removed);
         state.shared.record_connection_change();
         let host = HostSlot::new(&shared.host_nqn, &self.admin.credentials.borrow());
-        let release =
-            move |remote_state: Rc<CoreState<F>>| async move { remote_state.release_host_slot(&host) };
+        let controller = Arc::clone(shared);
+        let release = move |remote_state: Rc<CoreState<F>>| async move {
+            remote_state.release_host_slot(&host);
+            remote_state.remove_host_path(&controller);
+        };
         let _stopped = state.shared.run_on(ACCEPT_CORE, release).await;
     }
 }
@@ -196,6 +210,26 @@ impl<F: OpenBackend> CoreState<F> {
             }),
         };
         queues.filter(|admin| !admin.is_closed()).map(describe).collect()
+    }
+
+    /// Ends the controllers whose writes a new one may be about to retry (PROTOCOL R9). Runs on the accepting core.
+    pub(crate) fn add_host_path(&self, controller: &Arc<ControllerShared>) {
+        let mut all = self.host_paths.borrow_mut();
+        let siblings = all.entry((controller.host_nqn.clone(), controller.subsystem.clone())).or_default();
+        if controller.path.join(siblings.first().map(|sibling| &sibling.path)) {
+            siblings.iter().filter(|sibling| sibling.path.must_yield()).for_each(|sibling| sibling.abandon());
+            siblings.push(Arc::clone(controller));
+        }
+    }
+
+    fn remove_host_path(&self, controller: &Arc<ControllerShared>) {
+        let key = (controller.host_nqn.clone(), controller.subsystem.clone());
+        if let Entry::Occupied(mut siblings) = self.host_paths.borrow_mut().entry(key) {
+            siblings.get_mut().retain(|sibling| !Arc::ptr_eq(sibling, controller));
+            if siblings.get().is_empty() {
+                siblings.remove();
+            }
+        }
     }
 
     /// Increments a host's controller count, or returns false if it has reached `limit`. Runs on the accepting core.

@@ -149,6 +149,9 @@ impl<B: Backend> SubsystemCore<B> {
 /// Namespaces that have been opened but are not in the inventory yet.
 type OpenedNamespaces<B> = BTreeMap<(Nqn, Nsid), Rc<ServedNamespace<B>>>;
 
+/// The controllers that have had I/O queues, by host and subsystem.
+type HostPaths = HashMap<(Nqn, Nqn), Vec<Arc<ControllerShared>>>;
+
 /// The state of one target on one data core.
 pub(crate) struct CoreState<F: OpenBackend> {
     pub(crate) id: CoreId,
@@ -162,6 +165,10 @@ pub(crate) struct CoreState<F: OpenBackend> {
     pub(crate) associations: RefCell<BTreeMap<ControllerKey, Rc<Association<F>>>>,
     /// Controllers per host; kept on the accepting core.
     pub(crate) hosts: RefCell<HashMap<HostSlot, usize>>,
+    /// Kept on the accepting core.
+    pub(crate) host_paths: RefCell<HostPaths>,
+    /// When the last stall was handled.
+    pub(crate) stall_handled: Cell<Instant>,
     pub(crate) acceptors: Acceptors,
     pub(crate) lifecycle: Cell<Lifecycle>,
     /// Notified when a queue or association is added or removed.
@@ -191,6 +198,8 @@ impl<F: OpenBackend> CoreState<F> {
             queues: RefCell::default(),
             associations: RefCell::default(),
             hosts: RefCell::default(),
+            host_paths: RefCell::default(),
+            stall_handled: Cell::default(),
             acceptors: Acceptors::default(),
             discovery: SubsystemCore::empty(),
             lifecycle: Cell::new(Lifecycle::Running),
@@ -399,7 +408,7 @@ impl<F: OpenBackend> CoreState<F> {
     pub(crate) fn close_io_queues(self: &Rc<Self>, controller: &Arc<ControllerShared>) {
         if let Some(association) = self.association_of(controller) {
             let state = Rc::clone(self);
-            ashlar_reactor::spawn(async move { association.drain_io_queues(&state).await });
+            ashlar_reactor::spawn(async move { association.reset(&state).await });
         }
     }
 
@@ -433,20 +442,7 @@ impl<F: OpenBackend> CoreState<F> {
 
     /// Closes every queue on this core, discarding commands that have not started.
     pub(crate) fn close_all(&self, reason: CloseReason) {
-        self.close_matching(reason, |_| true);
-    }
-
-    /// Closes every queue except the admin queues of controllers without I/O queues. Those cannot have stale I/O
-    /// pending (PROTOCOL R9), and Linux waits for a minute if a connection closes during setup.
-    pub(crate) fn close_queues_with_io(&self, reason: CloseReason) {
-        self.close_matching(reason, |queue| {
-            let association = self.association_of(&queue.controller).filter(|_| queue.qid.is_admin());
-            association.is_none_or(|association| association.has_io())
-        });
-    }
-
-    fn close_matching(&self, reason: CloseReason, predicate: impl Fn(&Queue<F>) -> bool) {
-        let queues: Vec<_> = self.queues.borrow().iter().filter(|queue| predicate(queue)).cloned().collect();
+        let queues = self.queues.borrow().clone();
         for queue in queues {
             if queue.qid.is_admin() {
                 queue.controller.set_state(ControllerState::Ended);

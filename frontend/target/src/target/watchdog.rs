@@ -14,7 +14,7 @@ use crate::target::black_hole::Sample;
 use crate::target::core_state::CoreState;
 use crate::transport::queue::{CloseReason, Queue};
 
-/// Interval between stall checks. Commands delayed by more than [`Limits::stall_max`] plus this are never executed. 40
+/// Interval between stall checks. A stall of [`Limits::stall_max`] plus this is always noticed. 40
 /// wake-ups per second cost an idle core about 0.1%.
 const PERIOD: Duration = Duration::from_millis(25);
 
@@ -59,13 +59,26 @@ impl<F: OpenBackend> CoreState<F> {
         self.check_stall(due);
     }
 
-    /// Closes the connections of hosts with I/O queues if more than [`Limits::stall_max`] has passed since `due`.
+    /// If more than [`Limits::stall_max`] has passed since `due`, closes the I/O queues whose hosts may have retried
+    /// their commands elsewhere. Their admin queues follow.
     pub(crate) fn check_stall(&self, due: Instant) {
-        let late = ashlar_reactor::clock::read().since(due);
-        if late > self.shared.limits.stall_max {
-            let late_ms = late.as_millis();
-            tracing::warn!(core = %self.id, late_ms, "core stalled; closing its host connections");
-            self.close_queues_with_io(CloseReason::CoreStalled);
+        let (due, now) = (due.max(self.stall_handled.get()), ashlar_reactor::clock::read());
+        if now.since(due) <= self.shared.limits.stall_max {
+            return;
+        }
+        self.stall_handled.set(now);
+        let since = Instant::from_ns(due.as_ns().saturating_sub(PERIOD.as_nanos() as u64));
+        let mut closed_queues = 0;
+        for queue in self.queues.borrow().iter().filter(|queue| !queue.qid.is_admin() && !queue.is_closed()) {
+            if !queue.controller.path.survives_stall(since) || !queue.stream.is_established() {
+                queue.controller.abandon();
+                queue.close(CloseReason::CoreStalled);
+                closed_queues += 1;
+            }
+        }
+        if closed_queues > 0 {
+            let late_ms = now.since(due).as_millis();
+            tracing::warn!(core = %self.id, late_ms, closed_queues, "core stalled; closed connections that may be abandoned");
         }
     }
 
@@ -111,12 +124,20 @@ impl<F: OpenBackend> CoreState<F> {
     }
 
     fn check_keep_alive(&self, now: Instant) {
-        let is_expired = |association: &&Rc<Association<F>>| {
-            association.controller.expires_at().is_some_and(|expiry| expiry <= now)
+        let due = |association: &Rc<Association<F>>| {
+            let reason = match association.controller.shared().is_abandoned() {
+                true => CloseReason::CoreStalled,
+                false => association
+                    .controller
+                    .expires_at()
+                    .filter(|expiry| *expiry <= now)
+                    .map(|_| CloseReason::KeepAlive)?,
+            };
+            Some((Rc::clone(association), reason))
         };
-        let expired: Vec<_> = self.associations.borrow().values().filter(is_expired).cloned().collect();
-        for association in expired {
-            association.end(CloseReason::KeepAlive);
+        let ending: Vec<_> = self.associations.borrow().values().filter_map(due).collect();
+        for (association, reason) in ending {
+            association.end(reason);
         }
     }
 }

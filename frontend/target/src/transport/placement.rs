@@ -15,7 +15,9 @@ use ashlar_reactor::net::{DetachedStream, MaybeTlsStream};
 
 use crate::backend::OpenBackend;
 use crate::controller::connect::{self, AdminAdmission, ConnectRejection, IoQueueAdmission};
-use crate::controller::{Access, Controller, ControllerSettings, ControllerShared, ControllerState};
+use crate::controller::{
+    Access, Controller, ControllerKind, ControllerSettings, ControllerShared, ControllerState,
+};
 use crate::inventory::Portal;
 use crate::limits::CONNECT_GRACE_PERIOD;
 use crate::target::association::{Association, HostSlot, IoQueueCores, RemoteQueues, SubsystemHealth};
@@ -315,6 +317,12 @@ fn open_admin<F: OpenBackend>(
         peer,
         credentials,
     });
+    // Without a descriptor to spare, the connection counts as closed, and does not survive a stall.
+    if kind == ControllerKind::Io
+        && let Ok(admin) = queue.stream.watch()
+    {
+        shared.path.watch(admin);
+    }
     let (host, subsystem) = (redact_host_nqn(shared.host_nqn.as_str()), &shared.subsystem);
     tracing::info!(controller = %cntlid, host, %subsystem, authenticated = answered.is_some(), "host connected");
     let association = Association::new(controller, Rc::clone(&queue), queue_cores);
@@ -332,7 +340,7 @@ async fn place_io<F: OpenBackend>(state: &Rc<CoreState<F>>, handoff: Handoff) ->
     let owner = state.shared.owner_of(cntlid);
     let admit = move |remote_state: Rc<CoreState<F>>| async move {
         match remote_state.association(&(subsystem, cntlid)) {
-            Some(association) => association.admit(&command, &data),
+            Some(association) => association.admit(&command, &data).await,
             None => Err(ConnectRejection::UNKNOWN_CONTROLLER),
         }
     };
@@ -344,6 +352,7 @@ async fn place_io<F: OpenBackend>(state: &Rc<CoreState<F>>, handoff: Handoff) ->
         Ok(admitted) => admitted,
         Err(rejection) => return Err((Some(handoff.socket), rejection)),
     };
+    state.add_host_path(&controller);
     let counts = &state.shared.connection_counts;
     let core = state.shared.assign_core(QueueKind::Io, state.acceptors.nic_node(handoff.local));
     let key = controller.key();

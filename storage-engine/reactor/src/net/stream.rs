@@ -13,6 +13,7 @@ use socket2::{SockAddr, SockRef, TcpKeepalive};
 use crate::buffer::IoBuf;
 use crate::limits::PROVIDED_BUFFER_BYTES;
 use crate::net::provided::{BUFFER_GROUP, ReceivedBuf};
+use crate::net::tcp_status::TcpWatch;
 use crate::net::{Gather, TcpStatus};
 use crate::ops::{Cleanup, Op, no_cleanup};
 use crate::sys;
@@ -99,6 +100,16 @@ impl Stream {
     /// Samples the connection's state, in two or three system calls.
     pub fn tcp_status(&self) -> io::Result<TcpStatus> {
         TcpStatus::read(self.fd.as_fd())
+    }
+
+    /// See [`TcpWatch::is_established`].
+    pub fn is_established(&self) -> bool {
+        super::tcp_status::is_established(self.fd.as_fd())
+    }
+
+    /// Returns a handle for other threads, which takes a file descriptor.
+    pub fn watch(&self) -> io::Result<TcpWatch> {
+        self.fd.try_clone().map(TcpWatch)
     }
 
     /// Shuts down both directions, which completes pending receives and sends.

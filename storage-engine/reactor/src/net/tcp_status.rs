@@ -1,11 +1,12 @@
 //! The kernel's view of a TCP connection's progress.
 
 use std::io;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 
 use crate::sys;
 
 // Offsets in `struct tcp_info` (linux/tcp.h), which the C libraries declare only in part.
+const TCPI_STATE: usize = 0;
 const TCPI_RETRANSMITS: usize = 2;
 const TCPI_UNACKED: usize = 24;
 const TCPI_BYTES_ACKED: usize = 120;
@@ -13,6 +14,25 @@ const TCPI_BYTES_RECEIVED: usize = 128;
 const TCPI_NOTSENT_BYTES: usize = 144;
 const TCPI_SND_WND: usize = 228;
 const TCP_INFO_BYTES: usize = 232;
+
+/// `TCP_ESTABLISHED`
+const ESTABLISHED: u8 = 1;
+
+/// Lets any thread see whether a connection has ended, even if its core has not read that far. Keeps the socket open.
+#[derive(Debug)]
+pub struct TcpWatch(pub(super) OwnedFd);
+
+impl TcpWatch {
+    /// Returns whether neither side has closed or reset the connection.
+    pub fn is_established(&self) -> bool {
+        is_established(self.0.as_fd())
+    }
+}
+
+pub(super) fn is_established(fd: BorrowedFd<'_>) -> bool {
+    let info = sys::socket_option::<{ TCPI_STATE + 1 }>(fd, libc::IPPROTO_TCP, libc::TCP_INFO);
+    info.is_ok_and(|info| info[TCPI_STATE] == ESTABLISHED)
+}
 
 /// A sample of a connection's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -60,7 +80,6 @@ impl TcpStatus {
 mod tests {
     use std::io::Write;
     use std::net::{TcpListener, TcpStream};
-    use std::os::fd::AsFd;
 
     use super::*;
 

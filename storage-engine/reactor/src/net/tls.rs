@@ -14,6 +14,7 @@ use ashlar_tls::{
 
 use crate::buffer::{CLASS_BYTES, IoBuf};
 use crate::limits::PROVIDED_BUFFER_BYTES;
+use crate::net::tcp_status::TcpWatch;
 use crate::net::{Gather, ReceivedBuf, Stream, TcpStatus};
 
 /// Maximum bytes of records in one send: the largest buffer of the core's pool.
@@ -111,6 +112,16 @@ impl MaybeTlsStream {
     /// See [`Stream::tcp_status`].
     pub fn tcp_status(&self) -> io::Result<TcpStatus> {
         self.stream.tcp_status()
+    }
+
+    /// See [`Stream::is_established`].
+    pub fn is_established(&self) -> bool {
+        self.stream.is_established()
+    }
+
+    /// See [`Stream::watch`].
+    pub fn watch(&self) -> io::Result<TcpWatch> {
+        self.stream.watch()
     }
 
     /// Like [`Stream::shut_down`], after sending the closing alert if that is possible without waiting.
