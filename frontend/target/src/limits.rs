@@ -58,6 +58,9 @@ pub const RESERVATION_NOTIFICATIONS_MAX: usize = 64;
 /// Keep-alive granularity (KAS × 100 ms): a smaller KATO is rounded up to this (NVME N7).
 pub const KEEP_ALIVE_GRANULARITY: Duration = Duration::from_secs(1);
 
+/// Idle timeout of a discovery association with a longer keep-alive timeout. Anyone may request one of 49 days.
+pub const DISCOVERY_IDLE_MAX: Duration = Duration::from_mins(10);
+
 /// Idle timeout of a discovery association without keep-alive (NVME N7).
 pub const DISCOVERY_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -99,8 +102,12 @@ pub const OVERDRAFT_PROGRESS: Duration = Duration::from_millis(500);
 /// A core that stalls for longer than this closes the connections that hosts may have abandoned (PROTOCOL R9).
 pub const STALL_MAX: Duration = Duration::from_millis(250);
 
-/// Maximum connections to the target.
-pub const CONNECTIONS_MAX: usize = 16_384;
+/// Maximum connections to the target: 2,000 paths with 64 queues each. Connections that have not completed Connect may
+/// take a sixteenth of them, and so may anonymous discovery controllers.
+pub const CONNECTIONS_MAX: usize = 131_072;
+
+/// Maximum anonymous discovery controllers per peer address. A host needs one per portal.
+pub const DISCOVERY_CONTROLLERS_PER_PEER: usize = 256;
 
 /// Maximum PSKs from secure channel concatenation that can start new connections; the oldest is dropped first.
 pub const GENERATED_KEYS_MAX: usize = 1024;
@@ -158,5 +165,12 @@ impl Default for Limits {
             unbound_connections_per_peer: UNBOUND_CONNECTIONS_PER_PEER,
             controllers_per_host: CONTROLLERS_PER_HOST,
         }
+    }
+}
+
+impl Limits {
+    /// Returns how many connections peers may hold for one purpose that needs no access to a subsystem.
+    pub(crate) fn anonymous_connections(&self) -> usize {
+        (self.connections / 16).max(self.unbound_connections_per_peer)
     }
 }

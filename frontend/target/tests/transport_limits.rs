@@ -257,3 +257,23 @@ fn total_connections_are_limited() {
     drop((host, io, another));
     fixture.stop();
 }
+
+#[test]
+fn anonymous_discovery_is_limited_per_address_whatever_the_nqn() {
+    let fixture = Fixture::limited(limits());
+    let discover = |number: usize| {
+        let (mut admin, host) = (fixture.connect(), format!("nqn.2026-01.io.ashlar:{number}"));
+        admin.initialize(Digests::OFF, 0, 0);
+        (
+            admin.fabrics_connect(0, 31, 0, 0xFFFF, ashlar_nvme::Nqn::discovery().as_str(), &host).status(),
+            admin,
+        )
+    };
+    let mut held = Vec::from_iter((0..ashlar_target::limits::DISCOVERY_CONTROLLERS_PER_PEER).map(discover));
+    assert!(held.iter().all(|(status, _)| *status == 0));
+    assert_eq!((discover(held.len()).0, admin_connect(&fixture, HOST).1), (CONTROLLER_BUSY, 0));
+    held.pop();
+    eventually("slot is released", || discover(0).0 == 0);
+    drop(held);
+    fixture.stop();
+}

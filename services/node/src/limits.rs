@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ashlar_reactor::limits::CORE_NICE;
+use ashlar_target::limits::Limits;
 use rustix::process::{Resource, Rlimit, getrlimit, setpriority_process, setrlimit};
 use rustix::thread::{CapabilitySet, capabilities};
 
@@ -13,7 +14,7 @@ use crate::config::CoreSettings;
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Recommended file descriptor limit, covering connections, files and rings.
-const DESCRIPTORS: u64 = 65_536;
+const DESCRIPTORS: u64 = 262_144;
 
 /// Raises the file descriptor limit, and warns if it or the locked-memory limit is too low.
 pub fn raise(cores: &CoreSettings) {
@@ -22,7 +23,7 @@ pub fn raise(cores: &CoreSettings) {
     if unlimited(before.current) < DESCRIPTORS {
         let new_limit = unlimited(before.maximum).min(DESCRIPTORS);
         match setrlimit(Resource::Nofile, Rlimit { current: Some(new_limit), maximum: before.maximum }) {
-            Ok(()) if new_limit < DESCRIPTORS => tracing::warn!(
+            Ok(()) if new_limit < DESCRIPTORS / 4 => tracing::warn!(
                 limit = new_limit,
                 recommended = DESCRIPTORS,
                 "low file descriptor limit restricts the number of host connections; raise LimitNOFILE"
@@ -40,6 +41,12 @@ pub fn raise(cores: &CoreSettings) {
             "locked-memory limit is too low to register I/O buffers, which may reduce performance; raise LimitMEMLOCK"
         );
     }
+}
+
+/// Returns the target's limits. Hosts get half of the file descriptors, so that devices and peers never lack one.
+pub(crate) fn for_target() -> Limits {
+    let (limits, descriptors) = (Limits::default(), getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX));
+    Limits { connections: limits.connections.min((descriptors / 2) as usize), ..limits }
 }
 
 /// Gives the calling thread, and the threads that it starts, the priority of the data cores. Otherwise busy cores could

@@ -107,7 +107,7 @@ impl Node {
             buffers: config.cores.buffers,
             spin: config.cores.spin,
         })?;
-        let target = Target::start(cores.handle()).await?;
+        let target = Target::start_with(cores.handle(), crate::limits::for_target()).await?;
         let request_metrics = RequestMetrics::default();
         let cluster = match &config.cluster {
             None => None,

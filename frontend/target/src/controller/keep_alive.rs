@@ -36,7 +36,10 @@ impl Controller {
         let idle_deadline = match (self.kato_ms.get(), self.shared.kind) {
             (0, ControllerKind::Io) => None,
             (0, ControllerKind::Discovery) => Some(last_activity + limits::DISCOVERY_IDLE_TIMEOUT),
-            (kato_ms, _) => Some(last_activity + 2 * Duration::from_millis(u64::from(kato_ms))),
+            (kato_ms, ControllerKind::Discovery) => Some(
+                last_activity + limits::DISCOVERY_IDLE_MAX.min(2 * Duration::from_millis(kato_ms.into())),
+            ),
+            (kato_ms, ControllerKind::Io) => Some(last_activity + 2 * Duration::from_millis(kato_ms.into())),
         };
         let disabled_deadline =
             self.registers.get().disabled_since().map(|since| since + limits::DISABLED_ASSOCIATION_TIMEOUT);

@@ -7,7 +7,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::collections::hash_map::Entry;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -20,8 +20,10 @@ use ashlar_reactor::{CoreId, FifoMutex, Notify};
 use crate::backend::{Backend, OpenBackend, Provisioning};
 use crate::controller::connect::{ConnectRejection, IoQueueAdmission};
 use crate::controller::{
-    AbortFuture, Aborted, Controller, ControllerShared, ControllerState, HealthCounters, HealthSource, Queues,
+    AbortFuture, Aborted, Controller, ControllerKind, ControllerShared, ControllerState, HealthCounters,
+    HealthSource, Queues,
 };
+use crate::limits::DISCOVERY_CONTROLLERS_PER_PEER;
 use crate::target::core_state::CoreState;
 use crate::target::metrics::Operation;
 use crate::target::shared::{ACCEPT_CORE, TargetShared};
@@ -59,15 +61,26 @@ pub(crate) struct Association<F: OpenBackend> {
 /// The account against which a controller is counted. Anyone can claim a host's NQN for discovery, which must not use
 /// up the controllers of the real host (NVME N20).
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct HostSlot {
-    host: Nqn,
-    is_anonymous: bool,
+pub(crate) enum HostSlot {
+    Host {
+        nqn: Nqn,
+        is_anonymous: bool,
+    },
+    /// Discovery without credentials, from this address.
+    Discovery(IpAddr),
 }
 
 impl HostSlot {
     /// The result is constant for a queue, because an anonymous queue cannot authenticate later.
-    pub(crate) fn new(host: &Nqn, credentials: &Credentials) -> Self {
-        Self { host: host.clone(), is_anonymous: credentials.is_anonymous() }
+    pub(crate) fn new(
+        kind: ControllerKind,
+        (host, peer): (&Nqn, SocketAddr),
+        credentials: &Credentials,
+    ) -> Self {
+        match (kind, credentials.is_anonymous()) {
+            (ControllerKind::Discovery, true) => Self::Discovery(peer.ip()),
+            (_, is_anonymous) => Self::Host { nqn: host.clone(), is_anonymous },
+        }
     }
 }
 
@@ -183,7 +196,8 @@ impl<F: OpenBackend> Association<F> {
         let removed = state.associations.borrow_mut().remove(&shared.key());
         drop(removed);
         state.shared.record_connection_change();
-        let host = HostSlot::new(&shared.host_nqn, &self.admin.credentials.borrow());
+        let host =
+            HostSlot::new(shared.kind, (&shared.host_nqn, self.admin.peer), &self.admin.credentials.borrow());
         let controller = Arc::clone(shared);
         let release = move |remote_state: Rc<CoreState<F>>| async move {
             remote_state.release_host_slot(&host);
@@ -232,14 +246,22 @@ impl<F: OpenBackend> CoreState<F> {
         }
     }
 
-    /// Increments a host's controller count, or returns false if it has reached `limit`. Runs on the accepting core.
-    pub(crate) fn acquire_host_slot(&self, host: &HostSlot, limit: usize) -> bool {
-        let mut hosts = self.hosts.borrow_mut();
-        let count = hosts.entry(host.clone()).or_default();
-        if *count >= limit {
-            return false;
+    /// Increments a host's controller count, or returns false if it has reached its limit. Runs on the accepting core.
+    pub(crate) fn acquire_host_slot(&self, host: &HostSlot) -> bool {
+        let (mut hosts, limits, discovery) =
+            (self.hosts.borrow_mut(), self.shared.limits, &self.acceptors.discovery_total);
+        let count = hosts.get(host).copied().unwrap_or(0);
+        match host {
+            HostSlot::Host { .. } if count < limits.controllers_per_host => {}
+            HostSlot::Discovery(_)
+                if count < DISCOVERY_CONTROLLERS_PER_PEER
+                    && discovery.get() < limits.anonymous_connections() =>
+            {
+                discovery.update(|total| total + 1);
+            }
+            _ => return false,
         }
-        *count += 1;
+        hosts.insert(host.clone(), count + 1);
         true
     }
 
@@ -247,6 +269,9 @@ impl<F: OpenBackend> CoreState<F> {
     pub(crate) fn release_host_slot(&self, host: &HostSlot) {
         let mut hosts = self.hosts.borrow_mut();
         if let Some(count) = hosts.get_mut(host) {
+            self.acceptors
+                .discovery_total
+                .update(|total| total - usize::from(matches!(host, HostSlot::Discovery(_))));
             *count -= 1;
             if *count == 0 {
                 hosts.remove(host);

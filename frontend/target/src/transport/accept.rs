@@ -1,6 +1,6 @@
 //! Accepts connections on one core, enforces connection limits and spawns a handshake task for each.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
@@ -29,6 +29,9 @@ pub(crate) struct Acceptors {
     /// NUMA nodes of the local addresses, as of the last time a portal was added.
     nic_nodes: RefCell<BTreeMap<IpAddr, NumaNode>>,
     unbound: RefCell<HashMap<IpAddr, usize>>,
+    unbound_total: Cell<usize>,
+    /// Number of anonymous discovery controllers.
+    pub(crate) discovery_total: Cell<usize>,
     pub(super) generated_keys: RefCell<GeneratedKeys>,
     /// Rate-limits log messages about failed accepts.
     failure_log: LogLimiter,
@@ -101,7 +104,10 @@ fn handle_connection<F: OpenBackend>(state: &Rc<CoreState<F>>, stream: Stream, p
         *count += 1;
         *count
     };
-    if unbound > limits.unbound_connections_per_peer {
+    state.acceptors.unbound_total.update(|total| total + 1);
+    // A peer's first handshake is always allowed, so that a flood from other addresses does not lock it out.
+    let is_flooded = unbound > 1 && state.acceptors.unbound_total.get() > limits.anonymous_connections();
+    if unbound > limits.unbound_connections_per_peer || is_flooded {
         state.shared.connection_counts.refused.fetch_add(1, Ordering::Relaxed);
         if let Some(suppressed) = state.acceptors.rejection_log.allow(now()) {
             tracing::warn!(%peer, suppressed, "connection refused: too many pending handshakes from this peer");
@@ -169,6 +175,7 @@ impl<F: OpenBackend> ConnectionSlot<F> {
 impl<F: OpenBackend> Drop for ConnectionSlot<F> {
     fn drop(&mut self) {
         self.state.shared.connection_counts.connections.fetch_sub(1, Ordering::AcqRel);
+        self.state.acceptors.unbound_total.update(|total| total - 1);
         let mut peers = self.state.acceptors.unbound.borrow_mut();
         if let Some(count) = peers.get_mut(&self.peer) {
             *count -= 1;

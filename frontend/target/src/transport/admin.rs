@@ -116,7 +116,7 @@ async fn execute<F: OpenBackend>(controller: Rc<Controller>, incoming: IncomingC
     drop(port);
     let data = reply.data.take().filter(|data| !data.is_empty() && reply.status.is_success());
     if let Some(data) = data {
-        match deliver_all(&running.queue, running.cid, pointer, &data, reply.dw0).await {
+        match deliver_all(&running.queue, running.cid, pointer, data, reply.dw0).await {
             Ok(Completion::ByData) => return running.completed_by_data(),
             Ok(Completion::NeedsResponse) => {}
             Err(status) => reply = AdminReply::status(status),
@@ -148,7 +148,7 @@ pub(super) async fn deliver_all<F: OpenBackend>(
     queue: &Queue<F>,
     cid: ashlar_nvme::CommandId,
     pointer: DataPointer,
-    data: &[u8],
+    mut data: Vec<u8>,
     dw0: u32,
 ) -> Result<Completion, Status> {
     let DataPointer::Transport { len } = pointer else { return Err(Status::SGL_DESCRIPTOR_TYPE_INVALID) };
@@ -160,12 +160,22 @@ pub(super) async fn deliver_all<F: OpenBackend>(
     if dw0 != 0 {
         port.require_response();
     }
-    for (index, slice) in data.chunks(SLICE_BYTES as usize).enumerate() {
-        // Use the heap so as not to compete with I/O commands for pool buffers.
-        let mut buffer = IoBuf::heap(slice.len());
-        buffer.copy_from_slice(slice);
-        let offset = index as u32 * SLICE_BYTES;
-        port.deliver(offset, slice.len() as u32, ReadData::Buffer(buffer)).await?;
+    // Log pages are padded with zeroes to the requested length. Those need no memory while the host is not reading.
+    let (len, slice_bytes) = (data.len(), SLICE_BYTES as usize);
+    let is_zero = |slice: &[u8]| slice.first() == Some(&0) && slice[1..] == slice[..slice.len() - 1];
+    let used = data.chunks(slice_bytes).rposition(|slice| !is_zero(slice)).map_or(0, |last| last + 1);
+    data.truncate(used * slice_bytes);
+    data.shrink_to_fit();
+    let _held = queue.admission.large.charge(data.len().saturating_sub(slice_bytes));
+    for offset in (0..len).step_by(slice_bytes) {
+        let bytes = slice_bytes.min(len - offset);
+        let slice = data.get(offset..offset + bytes).map_or(ReadData::Zeroes, |slice| {
+            // Use the heap so as not to compete with I/O commands for pool buffers.
+            let mut buffer = IoBuf::heap(bytes);
+            buffer.copy_from_slice(slice);
+            ReadData::Buffer(buffer)
+        });
+        port.deliver(offset as u32, bytes as u32, slice).await?;
     }
     Ok(port.completion())
 }

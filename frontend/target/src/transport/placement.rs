@@ -219,8 +219,8 @@ async fn place_admin<F: OpenBackend>(
     handoff: Handoff,
     admission: AdminAdmission,
 ) -> PlacementResult {
-    let host = HostSlot::new(&admission.host_nqn, &handoff.credentials);
-    if !state.acquire_host_slot(&host, state.shared.limits.controllers_per_host) {
+    let host = HostSlot::new(admission.kind, (&admission.host_nqn, handoff.peer), &handoff.credentials);
+    if !state.acquire_host_slot(&host) {
         return Err((Some(handoff.socket), ConnectRejection::BUSY));
     }
     let counts = &state.shared.connection_counts;

@@ -81,7 +81,7 @@ impl<F: OpenBackend> Queue<F> {
         if fabrics::fctype(sqe) == Ok(FabricsType::AuthenticationReceive) {
             let (message, event) = next_message(slot.as_mut().ok_or(Status::INTERNAL_ERROR)?, length);
             self.record_event(event);
-            return deliver_all(self, cid, pointer, &message, 0).await;
+            return deliver_all(self, cid, pointer, message, 0).await;
         }
         let port = HostData::new(self, cid, pointer, capsule.bytes, 0);
         let message = port.fetch(0, length).await.map(|data| data.to_vec());
