@@ -24,6 +24,9 @@ pub const SUPERBLOCK_COPIES: u32 = 4;
 
 /// A slab is at most 1/256 of the device, because only its lane can use its free extents (PROTOCOL S16).
 const SLAB_DIVISOR: u64 = 256;
+/// Alignment of the extents of large devices, in blocks (1 MiB). A drive must read and rewrite every indirection unit
+/// that a write or discard covers only in part.
+const ALIGNMENT_BLOCKS: u64 = 256;
 /// The journals together use 1/500 of the device, so that many writes share each checkpoint (PROTOCOL S10).
 const JOURNAL_DIVISOR: u64 = 500;
 
@@ -217,8 +220,13 @@ impl Layout {
         journal_blocks: u64,
     ) -> Result<Layout, LayoutError> {
         check_size(device_blocks, lanes)?;
-        let extents_per_slab = (device_blocks / SLAB_DIVISOR / u64::from(EXTENT_BLOCKS))
+        let extents_max = (device_blocks / SLAB_DIVISOR / u64::from(EXTENT_BLOCKS))
             .clamp(1, u64::from(MAX_EXTENTS_PER_SLAB)) as u32;
+        // The metadata of 125 extents takes exactly 1 MiB, and that of 251 takes 2 MiB. They need no padding.
+        let aligned =
+            (1..=extents_max).rfind(|extents| slab_blocks(*extents).is_multiple_of(ALIGNMENT_BLOCKS));
+        let (extents_per_slab, alignment) =
+            aligned.map_or((extents_max, 1), |extents| (extents, ALIGNMENT_BLOCKS));
         let slab_blocks = slab_blocks(extents_per_slab);
         let catalog = AreaArray {
             first: END_COPIES,
@@ -234,7 +242,7 @@ impl Layout {
             first: roots.first + 2 * u64::from(lanes) * roots.blocks,
             blocks: (journal_blocks / u64::from(lanes)).clamp(MIN_JOURNAL_BLOCKS, MAX_JOURNAL_BLOCKS),
         };
-        let slabs_first = journals.first + u64::from(lanes) * journals.blocks;
+        let slabs_first = (journals.first + u64::from(lanes) * journals.blocks).next_multiple_of(alignment);
         let slabs = (device_blocks - END_COPIES).saturating_sub(slabs_first) / slab_blocks;
         let geometry =
             Geometry { device_blocks, extents_per_slab, lanes, catalog, roots, journals, slabs_first, slabs };
@@ -530,5 +538,18 @@ impl SlabLayout {
         assert!(index < self.extents && block < EXTENT_BLOCKS, "extent index or block out of range");
         let offset = 2 + 2 * self.table_pages() as u64 + 2 * self.extents as u64;
         self.first + offset + index as u64 * EXTENT_BLOCKS as u64 + block as u64
+    }
+}
+
+#[cfg(test)]
+#[test]
+fn extents_of_devices_from_125_gib_are_aligned_to_1_mib() {
+    for gib in [125, 250, 251, 447, 3577, 7153, 65_536] {
+        let layout = Layout::plan((gib << 18) - u64::from(gib > 125), 4).expect("plan layout");
+        let is_aligned = |extent| layout.extent_block(Extent(extent), 0).is_multiple_of(256);
+        assert!(
+            [0, 1, layout.extents_per_slab(), layout.extents() - 1].into_iter().all(is_aligned),
+            "{gib} GiB"
+        );
     }
 }
