@@ -163,6 +163,18 @@ pub(crate) fn block_device_geometry(fd: BorrowedFd<'_>) -> io::Result<(u64, u32,
     Ok((bytes, rustix::fs::ioctl_blksszget(fd)?, rustix::fs::ioctl_blkpbszget(fd)?))
 }
 
+const BLKDISCARD: libc::c_ulong = 0x1277;
+
+/// Discards a range of a block device, and waits for the drive.
+pub(crate) fn discard(fd: BorrowedFd<'_>, bytes: std::ops::Range<u64>) -> io::Result<()> {
+    let range = [bytes.start, bytes.end - bytes.start];
+    // SAFETY: BLKDISCARD reads exactly two u64 through the pointer.
+    match unsafe { libc::ioctl(fd.as_raw_fd(), BLKDISCARD as _, range.as_ptr()) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
 /// Returns the major and minor device number if `fd` is a block device.
 pub(crate) fn block_device_number(fd: BorrowedFd<'_>) -> io::Result<Option<(u32, u32)>> {
     let stat = rustix::fs::fstat(fd)?;

@@ -15,6 +15,7 @@ use std::sync::atomic::AtomicBool;
 use ashlar_io::{BLOCK_BYTES, DiskGeometry};
 
 use super::atomicity;
+use super::discard::Discarder;
 use super::disk::FileDisk;
 use crate::file::{File, FileKind, Geometry, geometry};
 use crate::numa::{NumaNode, Topology};
@@ -68,7 +69,9 @@ pub struct FileDevice {
 #[derive(Debug)]
 pub(super) struct DeviceState {
     pub(super) path: PathBuf,
-    file: fs::File,
+    pub(super) file: fs::File,
+    /// Set for a block device that supports discard.
+    pub(super) discarder: Option<Discarder>,
     file_geometry: Geometry,
     pub(super) geometry: DiskGeometry,
     /// A flush failed on some core: see [`FileDisk`].
@@ -126,10 +129,12 @@ impl FileDevice {
             discard: file_geometry.discard && (sparse || kind.is_block_device()),
             sparse,
         };
+        let discarder = (geometry.discard && kind.is_block_device()).then(Discarder::start);
         Ok(Self {
             state: Arc::new(DeviceState {
                 path: path.to_owned(),
                 file,
+                discarder: discarder.transpose().map_err(system_error("start the discard thread for"))?,
                 file_geometry,
                 geometry,
                 flush_failed: AtomicBool::new(false),

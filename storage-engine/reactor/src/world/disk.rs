@@ -7,8 +7,7 @@
 //! Space in a sparse file is reserved before it is written, so a full file system fails only new allocations, before
 //! any data has changed.
 //!
-//! Discard uses `fallocate`, which on a block device issues Write Zeroes with deallocation. It is a hint and is ignored
-//! where unsupported.
+//! Discard punches a hole in a file, and sends Deallocate to a drive. It is a hint and is ignored where unsupported.
 
 use std::fmt;
 use std::future::{Future, poll_fn};
@@ -244,7 +243,12 @@ impl Disk for FileDisk {
         if !self.inner.geometry.discard {
             return Ok(());
         }
-        match self.inner.file.clear(blocks.start * BLOCK, count * BLOCK, ClearMode::Deallocate).await {
+        let FileDiskInner { file, device, .. } = &*self.inner;
+        let result = match &device.state.discarder {
+            Some(discarder) => discarder.discard(device, blocks.start * BLOCK..blocks.end * BLOCK).await,
+            None => file.clear(blocks.start * BLOCK, count * BLOCK, ClearMode::Deallocate).await,
+        };
+        match result {
             // If unsupported, devices return EOPNOTSUPP and file systems ENOSYS or EINVAL.
             Err(error)
                 if !matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOSYS | libc::EINVAL)) =>

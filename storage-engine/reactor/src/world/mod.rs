@@ -22,6 +22,7 @@ mod blank;
 #[cfg(target_arch = "x86_64")]
 mod crc;
 mod device;
+mod discard;
 mod disk;
 mod framing;
 mod legacy_cipher;

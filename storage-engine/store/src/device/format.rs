@@ -16,6 +16,9 @@ use crate::format::catalog::CatalogTooLarge;
 use crate::format::root::RootTooLarge;
 use crate::format::{CatalogImage, DeviceId, Label, Layout, LayoutError, Root, Superblock};
 
+/// Size of each discard (16 GiB).
+const DISCARD_BLOCKS: u64 = 1 << 22;
+
 /// Policy for a disk that already contains data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExistingData {
@@ -143,6 +146,7 @@ pub async fn format<W: World>(
         ashlar_io::Disk::reserve(disk, area).await?;
     }
     wipe(&blocks, &layout, &found).await.map_err(disk_error("wipe existing signatures"))?;
+    discard_slabs(disk, &layout).await;
     write_contents(&blocks, &superblock).await?;
     let operation = "write superblock";
     write_copies(&blocks, &superblock).await.map_err(disk_error(operation))?;
@@ -164,6 +168,18 @@ async fn wipe<W: World>(
         blocks.write(block, &[0; BLOCK_BYTES]).await?;
     }
     blocks.flush().await
+}
+
+/// Tells the drive that the earlier contents of the slabs are not needed. That is only a hint, so errors are ignored.
+async fn discard_slabs(disk: &impl ashlar_io::Disk, layout: &Layout) {
+    let [front, back] = layout.fixed_areas();
+    for first in (front.end..back.start).step_by(DISCARD_BLOCKS as usize) {
+        if !disk.geometry().discard
+            || disk.discard(first..back.start.min(first + DISCARD_BLOCKS)).await.is_err()
+        {
+            return;
+        }
+    }
 }
 
 /// Writes the metadata that must exist before the superblock: empty lane roots and an empty catalog. Other areas need

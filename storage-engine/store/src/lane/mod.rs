@@ -172,6 +172,8 @@ struct Inner<W: World> {
     task_finished: Notify,
     tasks: Cell<u32>,
     metadata_writes: Cell<u64>,
+    /// Freed extents that are not reusable yet.
+    pending_frees: Cell<usize>,
     lost_pages: Cell<u64>,
 }
 

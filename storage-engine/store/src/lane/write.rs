@@ -41,6 +41,11 @@ use crate::format::checksum_page::PAGE_CHECKSUMS;
 use crate::format::{ChangeSubject, Extent, Record, Slab};
 use crate::ids::{Blocks, EXTENT_BLOCKS, ExtentId, Version};
 
+/// Number of freed extents that may wait for their discard. Each pins the journal, so the drive must set the pace.
+const PENDING_FREES_MAX: usize = 256;
+
+const PENDING_FREES_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(1);
+
 /// Number of times a full lane waits for another lane to release a slab before reporting no space (S16).
 const SLAB_CLAIM_ATTEMPTS: u32 = 4;
 
@@ -177,6 +182,7 @@ impl<W: World> Lane<W> {
         }
         inner.journal.wait_durable(&ticket).await?;
         let freeing = Rc::clone(inner);
+        inner.pending_frees.update(|count| count + 1);
         inner.spawn_background(async move {
             // The free record must be durable before the extent is reused. If the flush fails, the lane stops and it
             // never is.
@@ -191,7 +197,11 @@ impl<W: World> Lane<W> {
                 freeing.tables.borrow_mut().finish_free(extent);
                 ticket.mark_applied();
             }
+            freeing.pending_frees.update(|count| count - 1);
         });
+        while inner.pending_frees.get() > PENDING_FREES_MAX && inner.journal.check().is_ok() {
+            inner.world.sleep(PENDING_FREES_POLL_INTERVAL).await;
+        }
         Ok(())
     }
 

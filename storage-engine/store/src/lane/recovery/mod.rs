@@ -179,6 +179,7 @@ impl<W: World> Lane<W> {
             task_finished: Notify::new(),
             tasks: Cell::new(0),
             metadata_writes: Cell::new(0),
+            pending_frees: Cell::new(0),
             lost_pages: Cell::new(0),
         };
         let (bad, mut result) = inner.resolve_in_doubt(window, &mut losses).await?;
