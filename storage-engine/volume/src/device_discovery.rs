@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_io::{Disk as _, Instant, World};
-use ashlar_store::device::{GrowError, grow, open, restore};
+use ashlar_store::device::{GrowError, OpenError, grow, open, restore};
 use ashlar_store::format::Superblock;
 use uuid::Uuid;
 
@@ -45,9 +45,16 @@ pub(crate) struct ClaimRules {
     pub(crate) removed: BTreeSet<Uuid>,
 }
 
-fn log_skipped(path: &Path, error: &DeviceError) {
-    match error {
-        DeviceError::Removed(_) => tracing::info!(path = %path.display(), %error, "skipping device"),
+fn log_skipped(state: &State, path: &Path, error: &DeviceError) {
+    let previous =
+        state.devices.iter().find(|(_, device)| device.path == path && !device.presence.is_removed());
+    match (error, previous) {
+        // The advice to format would destroy an unrelated disk.
+        (DeviceError::Open(OpenError::NotFormatted { .. }), Some((id, _))) => tracing::warn!(
+            path = %path.display(), device = %id,
+            "another disk is at the last known path of a device, which may have been renamed; leaving it alone"
+        ),
+        (DeviceError::Removed(_), _) => tracing::info!(path = %path.display(), %error, "skipping device"),
         _ => tracing::error!(path = %path.display(), %error, "skipping device"),
     }
 }
@@ -91,7 +98,7 @@ impl<P: Platform> Engine<P> {
         let open = async |path: &Path, pool| {
             self.open_device(path, pool, &rules, deadline)
                 .await
-                .inspect_err(|error| log_skipped(path, error))
+                .inspect_err(|error| log_skipped(&rules.state, path, error))
                 .ok()
         };
         let mut found = Vec::new();
@@ -152,7 +159,7 @@ impl<P: Platform> Engine<P> {
                 }
                 Err(error) if logged.get(&path) == Some(&error.to_string()) => {}
                 Err(error) => {
-                    log_skipped(&path, &error);
+                    log_skipped(&rules.state, &path, &error);
                     logged.insert(path, error.to_string());
                 }
             }

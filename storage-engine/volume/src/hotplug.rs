@@ -120,6 +120,7 @@ impl<P: Platform> Engine<P> {
     async fn check_device(&self, device: &Device<P>) -> Option<String> {
         let (id, expected) = (device.id(), device.superblock.layout.device_blocks() * BLOCK_BYTES as u64);
         match self.platform.device_bytes(&device.handle).await {
+            Ok(0) => Some("device was unplugged or truncated".to_owned()),
             Ok(bytes) if bytes < expected => Some(format!("device shrank from {expected} to {bytes} bytes")),
             Ok(_) => {
                 let probes = self.on_all_cores(move |core| async move { core.probe(id).await }).await;

@@ -53,7 +53,8 @@ fn failed_device_resyncs_on_return_without_interrupting_io() {
     fail(&node.devices[1]);
     // The failure is detected even without I/O.
     let line = node.daemon().log_line("device failed").to_string();
-    assert!(line.contains("device shrank"), "{line}");
+    // A late write can extend the empty file.
+    assert!(line.contains("unplugged or truncated") || line.contains("device shrank"), "{line}");
     node.check(2);
     node.write(3);
     wait_until("the volume is degraded", || health(node.daemon(), "degraded") == Some(1.0));

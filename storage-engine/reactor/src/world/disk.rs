@@ -22,7 +22,7 @@ use ashlar_io::{BLOCK_BYTES, Disk, DiskError, DiskFull, DiskGeometry, DiskOperat
 
 use super::device::FileDevice;
 use crate::buffer::IoBuf;
-use crate::file::{ClearMode, Durability, File, Transfer};
+use crate::file::{ClearMode, Durability, File, FileKind, Transfer};
 use crate::frozen::FrozenBuf;
 
 /// The block size as `u64`, for offset arithmetic.
@@ -87,7 +87,9 @@ impl FileDisk {
             Err(error) => TransferState::Rejected(Some((error, data))),
         };
         poll_fn(move |context| {
-            writing.poll((DiskOperation::Write, block, len), context).map(|(result, _)| result)
+            writing
+                .poll((DiskOperation::Write, block, len, self.inner.device.kind()), context)
+                .map(|(result, _)| result)
         })
     }
 
@@ -126,17 +128,22 @@ pub(super) fn check_bounds(
     }
 }
 
+/// The operation, first block, length in bytes and target of a transfer.
+type Request = (DiskOperation, u64, usize, FileKind);
+
 /// Converts an I/O result, treating a short transfer as an error.
 fn check_complete(
-    operation: DiskOperation,
-    block: u64,
-    len: usize,
+    (operation, block, len, kind): Request,
     result: io::Result<usize>,
 ) -> Result<(), DiskError> {
     match result {
         Ok(done) if done == len => Ok(()),
         Ok(done) => {
             Err(disk_error(operation, block, format_args!("only {done} of {len} bytes were transferred")))
+        }
+        // The kernel's response to a write beyond the end. A device that is gone has a size of zero.
+        Err(error) if error.raw_os_error() == Some(libc::ENOSPC) && kind == FileKind::BlockDevice => {
+            Err(disk_error(operation, block, "the device was unplugged or has shrunk"))
         }
         Err(error) => Err(disk_error(operation, block, error)),
     }
@@ -149,15 +156,11 @@ enum TransferState<B: 'static> {
 }
 
 impl<B> TransferState<B> {
-    fn poll(
-        &mut self,
-        (operation, block, len): (DiskOperation, u64, usize),
-        context: &mut Context<'_>,
-    ) -> Poll<(Result<(), DiskError>, B)> {
+    fn poll(&mut self, request: Request, context: &mut Context<'_>) -> Poll<(Result<(), DiskError>, B)> {
         match self {
             TransferState::Submitted(transfer) => Pin::new(transfer)
                 .poll(context)
-                .map(|(result, buffer)| (check_complete(operation, block, len, result), buffer)),
+                .map(|(result, buffer)| (check_complete(request, result), buffer)),
             TransferState::Rejected(rejected) => match rejected.take() {
                 Some((error, buffer)) => Poll::Ready((Err(error), buffer)),
                 None => unreachable!("transfer polled after completion"),
@@ -179,7 +182,9 @@ impl Disk for FileDisk {
             Ok(offset) => TransferState::Submitted(self.inner.file.read_at(buffer, offset)),
             Err(error) => TransferState::Rejected(Some((error, buffer))),
         };
-        poll_fn(move |context| reading.poll((DiskOperation::Read, block, len), context))
+        poll_fn(move |context| {
+            reading.poll((DiskOperation::Read, block, len, self.inner.device.kind()), context)
+        })
     }
 
     fn write(&self, block: u64, data: FrozenBuf) -> impl Future<Output = Result<(), DiskError>> {
