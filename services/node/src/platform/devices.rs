@@ -21,7 +21,31 @@ const UNIQUE_MOUNT_ID: StatxFlags = StatxFlags::from_bits_retain(0x4000);
 /// The magic numbers of ext4, XFS, Btrfs and tmpfs. Other file systems may have a server that restarts unnoticed.
 const LOCAL_FILE_SYSTEMS: [u32; 4] = [0xef53, 0x5846_5342, 0x9123_683e, 0x0102_1994];
 
+/// Maximum depth of stacked block devices that is searched for a volume.
+const STACK_DEPTH_MAX: u32 = 8;
+
+/// Returns whether `path` is an attached Ashlar volume, or a partition, logical volume or array on one. Reading it may
+/// wait for this very process.
+fn is_on_volume(path: &Path) -> bool {
+    let number =
+        fs::metadata(path).ok().filter(|found| found.file_type().is_block_device()).map(|found| found.rdev());
+    let link = |number| format!("/sys/dev/block/{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
+    number.is_some_and(|number| has_volume_below(Path::new(&link(number)), STACK_DEPTH_MAX))
+}
+
+fn has_volume_below(sysfs: &Path, depth: u32) -> bool {
+    let disk = if sysfs.join("partition").exists() { sysfs.join("..") } else { sysfs.to_owned() };
+    let mut below = fs::read_dir(disk.join("slaves")).into_iter().flatten().flatten();
+    fs::read(disk.join("device/model")).is_ok_and(|model| model.starts_with(b"Ashlar"))
+        || (depth > 0 && below.any(|entry| has_volume_below(&entry.path(), depth - 1)))
+}
+
 pub(crate) fn lock(path: &Path) -> io::Result<AnyDevice> {
+    if is_on_volume(path) {
+        return Err(io::Error::other(
+            "it is an attached Ashlar volume; if disks were renamed, use /dev/disk/by-id",
+        ));
+    }
     FileDevice::claim(path).map(AnyDevice::File).map_err(|error| match error {
         ClaimError::InUse { .. } => io::Error::new(io::ErrorKind::ResourceBusy, error),
         error => io::Error::other(error),
@@ -69,6 +93,9 @@ pub fn check_devices(sources: &BTreeMap<Name, Vec<DeviceSource>>) -> Vec<String>
     });
     let problem = |path: &PathBuf| match fs::File::open(path) {
         Err(error) => Some(format!("device {}: {error}", path.display())),
+        Ok(_) if is_on_volume(path) => {
+            Some(format!("device {} is an attached Ashlar volume", path.display()))
+        }
         Ok(file) if is_obsolete(&file) => Some(format!("device {}: {}", path.display(), OpenError::Obsolete)),
         Ok(_) if front_superblock(path).is_none() => Some(format!(
             "device {} is not formatted for Ashlar or is corrupt; if disks were renamed, use /dev/disk/by-id; otherwise \
@@ -101,7 +128,28 @@ fn is_obsolete(mut file: &fs::File) -> bool {
 
 /// Reads the first valid superblock copy at the start of a device, without locking it.
 pub(super) fn front_superblock(path: &Path) -> Option<Superblock> {
+    if is_on_volume(path) {
+        return None;
+    }
     let mut bytes = vec![0; 2 * BLOCK_BYTES];
     fs::File::open(path).and_then(|mut file| file.read_exact(&mut bytes)).ok()?;
     (0..2).find_map(|copy| Superblock::decode(&bytes[copy * BLOCK_BYTES..][..BLOCK_BYTES], copy as u64).ok())
+}
+
+#[cfg(test)]
+#[test]
+fn volumes_are_recognized_below_partitions_and_logical_volumes() {
+    let root = tempfile::tempdir().expect("create directory");
+    for (disk, model) in [("volume", "Ashlar volume   \n"), ("drive", "QEMU NVMe Ctrl\n")] {
+        let [disk, mapped] = [disk, &format!("dm-{disk}")].map(|name| root.path().join(name));
+        for directory in [disk.join("device"), disk.join("p1"), mapped.join("slaves")] {
+            fs::create_dir_all(directory).expect("create directory");
+        }
+        fs::write(disk.join("device/model"), model)
+            .and(fs::write(disk.join("p1/partition"), "1"))
+            .expect("write");
+        std::os::unix::fs::symlink(disk.join("p1"), mapped.join("slaves/p1")).expect("create link");
+        let found = [disk.join("p1"), disk, mapped].map(|path| has_volume_below(&path, STACK_DEPTH_MAX));
+        assert_eq!(found, [model.starts_with("Ashlar"); 3]);
+    }
 }

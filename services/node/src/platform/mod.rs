@@ -3,6 +3,7 @@
 pub mod devices;
 pub(crate) mod memory;
 mod peer_links;
+mod probes;
 mod reactor_core;
 
 use std::collections::BTreeMap;
@@ -26,6 +27,14 @@ use uuid::Uuid;
 pub(crate) use peer_links::{PeerConnector, accept_link};
 pub(crate) use reactor_core::{ReactorCore, current_core};
 
+use self::probes::DeviceProbes;
+
+/// Timeout for reading the superblock of a device that may belong to something else.
+const PEEK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Timeout for opening a device. A hard disk may have to spin up.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// The file in the state directory that holds the journal positions.
 const POSITIONS_FILE: &str = "journal-positions.json";
 
@@ -36,6 +45,7 @@ pub(crate) struct NodePlatform {
     allocator: CoreAllocator,
     cache_bytes: u64,
     state_directory: Arc<Path>,
+    probes: DeviceProbes,
     /// In-memory devices by their synthetic paths.
     memory_devices: Rc<BTreeMap<PathBuf, AnyDevice>>,
 }
@@ -57,7 +67,14 @@ impl NodePlatform {
         let cache_bytes =
             memory::cache_bytes(memory::limit_bytes(), (buffers.bytes() * cores.count()) as u64);
         let (state_directory, memory_devices) = (state_directory.into(), Rc::new(memory_devices));
-        Ok(Self { cores, allocator, cache_bytes, state_directory, memory_devices })
+        Ok(Self {
+            cores,
+            allocator,
+            cache_bytes,
+            state_directory,
+            probes: DeviceProbes::default(),
+            memory_devices,
+        })
     }
 }
 
@@ -119,15 +136,18 @@ impl Platform for NodePlatform {
     }
 
     async fn peek_superblock(&self, path: &Path) -> Option<Superblock> {
-        let path = path.to_owned();
-        spawn_blocking(move || devices::front_superblock(&path)).await.ok()?
+        self.probes.run(path, PEEK_TIMEOUT, devices::front_superblock).await.ok()?
     }
 
     async fn lock_device(&self, path: &Path) -> io::Result<AnyDevice> {
-        let path = path.to_owned();
-        match self.memory_devices.get(&path) {
+        let lock = |path: &Path| {
+            // A device that hangs must do so here, because the reads that follow have no timeout.
+            devices::front_superblock(path);
+            devices::lock(path)
+        };
+        match self.memory_devices.get(path) {
             Some(device) => Ok(device.clone()),
-            None => spawn_blocking(move || devices::lock(&path)).await?,
+            None => self.probes.run(path, LOCK_TIMEOUT, lock).await?,
         }
     }
 

@@ -1,0 +1,60 @@
+//! Runs system calls on devices that may never respond, such as a volume whose target is this very process.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use std::{io, thread};
+
+use tokio::sync::oneshot;
+
+/// The paths on which a call has timed out and not yet returned. A hung device thus costs one timeout and one thread.
+#[derive(Debug, Clone, Default)]
+pub(super) struct DeviceProbes(Rc<RefCell<BTreeMap<PathBuf, Weak<()>>>>);
+
+impl DeviceProbes {
+    /// Runs `work` on a thread of its own, for which not even a shutdown waits.
+    ///
+    /// # Errors
+    /// Fails if it takes longer than `timeout`, or if an earlier call on `path` still does.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        path: &Path,
+        timeout: Duration,
+        work: impl FnOnce(&Path) -> T + Send + 'static,
+    ) -> io::Result<T> {
+        let hung = || io::Error::new(io::ErrorKind::TimedOut, "the device does not respond");
+        self.0.borrow_mut().retain(|_, thread| thread.strong_count() > 0);
+        if self.0.borrow().contains_key(path) {
+            return Err(hung());
+        }
+        let ((reply, response), running, owned) = (oneshot::channel(), Arc::new(()), path.to_owned());
+        let thread = Arc::downgrade(&running);
+        thread::Builder::new().name("probe".to_owned()).spawn(move || {
+            let result = work(&owned);
+            drop((running, reply.send(result)));
+        })?;
+        let Ok(result) = tokio::time::timeout(timeout, response).await else {
+            tracing::warn!(path = %path.display(), ?timeout, "device does not respond; skipping it until it does");
+            self.0.borrow_mut().insert(path.to_owned(), thread);
+            return Err(hung());
+        };
+        result.map_err(io::Error::other)
+    }
+}
+
+#[cfg(test)]
+#[tokio::test]
+async fn hung_device_is_skipped_until_it_responds_and_blocks_no_other() {
+    let (probes, hung, forever) = (DeviceProbes::default(), Path::new("hung"), Duration::from_secs(3600));
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    assert!(probes.run(hung, Duration::from_millis(1), move |_| released.recv()).await.is_err());
+    assert!(probes.run(hung, forever, |_| ()).await.is_err());
+    assert!(probes.run(Path::new("other"), forever, |_| ()).await.is_ok());
+    drop(release);
+    while probes.run(hung, forever, |_| ()).await.is_err() {
+        tokio::task::yield_now().await;
+    }
+}
