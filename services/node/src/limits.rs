@@ -43,6 +43,17 @@ pub fn raise(cores: &CoreSettings) {
     }
 }
 
+/// Keeps the process working when memory is short. The kernel may then be waiting for writeback to a local volume, so
+/// the calling thread and those that it starts must not wait for writeback themselves.
+pub fn resist_memory_pressure() {
+    if let Err(error) = ashlar_reactor::lock_code() {
+        tracing::warn!(%error, "failed to lock the program in memory, so a memory shortage can stall I/O; raise LimitMEMLOCK");
+    }
+    if let Err(error) = rustix::process::configure_io_flusher_behavior(true) {
+        tracing::warn!(%error, "failed to set PR_SET_IO_FLUSHER, so volumes mounted on this node can deadlock when memory is short; grant CAP_SYS_RESOURCE");
+    }
+}
+
 /// Returns the target's limits. Hosts get half of the file descriptors, so that devices and peers never lack one.
 pub(crate) fn for_target() -> Limits {
     let (limits, descriptors) = (Limits::default(), getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX));

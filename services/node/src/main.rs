@@ -152,6 +152,7 @@ fn serve(
 ) -> ExitCode {
     limits::raise(&config.cores);
     limits::raise_priority();
+    limits::resist_memory_pressure();
     // One worker is enough for the control path and leaves the CPUs to the data cores.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = match runtime {

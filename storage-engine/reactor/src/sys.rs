@@ -72,6 +72,27 @@ pub(crate) fn map_huge_pages(bytes: usize) -> io::Result<NonNull<u8>> {
     Ok(address)
 }
 
+/// Reads in the code and constants of the process and its libraries, and keeps them in memory.
+///
+/// # Errors
+/// Fails if that exceeds `RLIMIT_MEMLOCK`.
+pub fn lock_code() -> io::Result<()> {
+    for line in fs::read_to_string("/proc/self/maps")?.lines() {
+        let fields = Vec::from_iter(line.split_ascii_whitespace());
+        let [range, "r--p" | "r-xp", _, _, _, path, ..] = fields[..] else { continue };
+        let addresses = range.split_once('-').filter(|_| path.starts_with('/'));
+        let parse = |text| usize::from_str_radix(text, 16).ok();
+        let Some((start, end)) = addresses.and_then(|(start, end)| parse(start).zip(parse(end))) else {
+            continue;
+        };
+        // SAFETY: locking does not access the memory or change its contents, and the kernel validates the range.
+        if unsafe { libc::mlock(std::ptr::without_provenance(start), end - start) } != 0 {
+            return Err(io::Error::last_os_error());
+        }
+    }
+    Ok(())
+}
+
 /// # Safety
 /// `address` and `bytes` must describe a mapping returned by [`map_memory`] that is no longer in use.
 pub(crate) unsafe fn unmap_memory(address: NonNull<u8>, bytes: usize) {
