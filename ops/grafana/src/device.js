@@ -27,6 +27,32 @@ export default board('device', 'Devices and pools', 'Device failures, capacity a
       span: 12,
     }),
   ],
+  SMART: [
+    graphPanel({
+      title: 'Wear',
+      description: 'Top 20 drives by the used part of their rated endurance.',
+      unit: 'percentunit',
+      queries: { [LEGEND]: withPath(top(20, 'ashlar_drive_wear_ratio')) },
+    }),
+    graphPanel({
+      title: 'Spare capacity',
+      description: 'The 20 drives with the least spare capacity left. A drive that runs out is drained.',
+      unit: 'percentunit',
+      queries: { [LEGEND]: withPath(bottom(20, 'ashlar_drive_spare_ratio')) },
+    }),
+    graphPanel({
+      title: 'Temperature',
+      description: 'The 20 hottest drives. Drives slow down near their limit.',
+      unit: 'celsius',
+      queries: { [LEGEND]: withPath(top(20, 'ashlar_drive_temperature_celsius')) },
+    }),
+    graphPanel({
+      title: 'Media errors',
+      description: 'Top 20 drives by unrecovered errors in the last day.',
+      unit: 'short',
+      queries: { [LEGEND]: withPath(top(20, 'increase(ashlar_drive_media_errors_total[1d])')) },
+    }),
+  ],
   Capacity: [
     graphPanel({
       title: 'Space used',

@@ -302,6 +302,9 @@ impl<E: Environment> Agent<E> {
         for device in self.engine.overdue_devices()? {
             outcome = outcome.and(self.rebuild_missing(device).await);
         }
+        for device in self.engine.failing_devices() {
+            self.evacuate_failing(device).await;
+        }
         let (state, pools) = (self.env.read_local().await?.state, self.pools()?);
         for (id, device) in state.devices.iter().filter(|(_, device)| pools.contains(&device.pool)) {
             if let Some(reported) = &device.draining {
@@ -309,6 +312,21 @@ impl<E: Environment> Agent<E> {
             }
         }
         outcome
+    }
+
+    /// Starts to drain a failing drive if its data fits elsewhere. Does not repeat a drain that an operator has canceled.
+    async fn evacuate_failing(&self, device: Uuid) {
+        if self.evacuated.borrow().contains(&device) {
+            return;
+        }
+        match self.start_drain(device).await {
+            Ok(()) => {
+                tracing::warn!(%device, "draining a failing drive");
+                self.evacuated.borrow_mut().insert(device);
+            }
+            // The health condition asks for a replacement.
+            Err(error) => tracing::debug!(%device, %error, "cannot drain a failing drive"),
+        }
     }
 
     /// Rebuilds as much of a missing device within its pool as is possible now.

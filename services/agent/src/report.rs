@@ -96,7 +96,10 @@ pub(crate) fn merge_resyncs(state: &State, cores: &[BTreeMap<Uuid, Option<Box<Sy
 }
 
 fn device_report(status: &DeviceStatus) -> Option<(DeviceId, DeviceReport)> {
+    let smart = status.drive.as_ref().and_then(|drive| drive.smart).unwrap_or_default();
     let report = DeviceReport {
+        warnings: smart.warnings().into_iter().map(str::to_owned).collect(),
+        is_failing: smart.is_failing(),
         used_bytes: status.used_bytes,
         free_bytes: status.free_bytes,
         failure: status.failure.clone(),

@@ -9,13 +9,15 @@ use ashlar_control::ids::{DeviceId, NodeId};
 use ashlar_control::state::State;
 use ashlar_control_server::ControlPlane;
 use ashlar_control_server::devices::removal;
+use ashlar_io::DriveInfo;
 use ashlar_proto::names::Name;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
 use ashlar_proto::v1::device_service_server::DeviceService;
 use ashlar_proto::v1::{
-    AddDeviceRequest, AddDeviceResponse, Device, DeviceHealth, ImportDevicesRequest, ImportDevicesResponse,
-    ListDevicesRequest, ListDevicesResponse, RemoveDeviceRequest, RemoveDeviceResponse,
+    AddDeviceRequest, AddDeviceResponse, Device, DeviceHealth, Drive, ImportDevicesRequest,
+    ImportDevicesResponse, ListDevicesRequest, ListDevicesResponse, RemoveDeviceRequest,
+    RemoveDeviceResponse, Smart,
 };
 use ashlar_reactor::world::medium;
 use ashlar_store::device::{ExistingData, TornBlocks};
@@ -245,9 +247,17 @@ fn device_id(name: &str) -> Result<Uuid, Status> {
 }
 
 fn to_proto(device: DeviceStatus) -> Device {
+    let drive = device.drive.map(describe_drive);
+    let warnings = drive
+        .iter()
+        .flat_map(|drive| &drive.smart)
+        .map(|smart| smart.warnings.join("; "))
+        .next()
+        .unwrap_or_default();
     let health = match (device.missing_since_s, &device.failure) {
         (Some(_), _) => DeviceHealth::Missing,
         (None, Some(_)) => DeviceHealth::Damaged,
+        (None, None) if !warnings.is_empty() => DeviceHealth::AtRisk,
         (None, None) => DeviceHealth::Healthy,
     };
     Device {
@@ -256,11 +266,24 @@ fn to_proto(device: DeviceStatus) -> Device {
         pool: device.pool,
         path: device.path,
         health: health.into(),
-        reason: device.failure.unwrap_or_default(),
+        reason: device.failure.unwrap_or(warnings),
         missing_since: device.missing_since_s.map(timestamp),
         used_bytes: device.used_bytes,
         free_bytes: device.free_bytes,
         lanes: device.lanes,
+        drive,
+        non_atomic_writes: device.non_atomic_writes,
         ..Device::default()
     }
+}
+
+fn describe_drive(DriveInfo { model, serial, smart, format_4k }: DriveInfo) -> Drive {
+    let smart = smart.map(|smart| Smart {
+        warnings: smart.warnings().into_iter().map(str::to_owned).collect(),
+        temperature_celsius: smart.temperature_celsius,
+        spare_percent: smart.spare_percent.into(),
+        wear_percent: smart.wear_percent.into(),
+        media_errors: smart.media_errors,
+    });
+    Drive { model, serial, smart, lba_format: format_4k.map(u32::from) }
 }

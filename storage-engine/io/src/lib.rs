@@ -9,6 +9,7 @@ mod buffer;
 mod bug;
 mod clock;
 mod disk;
+mod drive;
 pub mod latency;
 mod link;
 pub mod sync;
@@ -21,6 +22,7 @@ pub use buffer::{BLOCK_BYTES, Buffer, Data};
 pub use bug::{Bug, Bugs, UnknownBug};
 pub use clock::Instant;
 pub use disk::{Disk, DiskError, DiskFull, DiskGeometry, DiskOperation, Tearing};
+pub use drive::{DriveInfo, Smart};
 pub use link::{Dial, KEY_BYTES, Link, LinkError, LinkKeys, LinkSecurity};
 
 /// Per-core runtime environment of the storage engine.

@@ -7,7 +7,7 @@ use ashlar_store::SegmentId;
 use uuid::Uuid;
 
 use crate::device_discovery::{BUSY_TIMEOUT, lock};
-use crate::engine::Engine;
+use crate::engine::{Device, Engine};
 use crate::error::{DeviceError, EngineError};
 use crate::platform::Platform;
 use crate::state::{DeviceState, LostReplicas, Presence, State, StateError};
@@ -30,6 +30,17 @@ impl<P: Platform> Engine<P> {
     pub(crate) async fn pool_id(&self, name: &str) -> Result<Uuid, StateError> {
         let (name, new) = (name.to_owned(), self.platform.new_id());
         self.metadata.update(move |state| *state.pools.entry(name).or_insert(new)).await
+    }
+
+    /// Returns the attached devices whose drives report a defect.
+    pub fn failing_devices(&self) -> Vec<Uuid> {
+        let is_failing = |device: &Device<P>| Some(device.drive.as_ref()?.smart?.is_failing());
+        self.devices
+            .borrow()
+            .values()
+            .filter(|device| is_failing(device) == Some(true))
+            .map(Device::id)
+            .collect()
     }
 
     /// Fails if the device at `path` belongs to a pool of this node other than `requested`.

@@ -203,7 +203,11 @@ impl<P: Platform> Engine<P> {
         let (superblock, is_volatile) = claimed.await??;
         let cache_id =
             if is_volatile { self.platform.cache_id(&handle).await } else { Some("durable".to_owned()) };
-        Ok(Device { superblock, path: path.to_owned(), is_volatile, cache_id, handle })
+        let drive = self.platform.drive_info(&handle).await;
+        let mut device =
+            Device { superblock, path: path.to_owned(), is_volatile, cache_id, drive: None, handle };
+        drive.into_iter().for_each(|drive| device.record_drive(drive));
+        Ok(device)
     }
 }
 

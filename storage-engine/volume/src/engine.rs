@@ -7,8 +7,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::Instant;
 use ashlar_io::sync::Notify;
+use ashlar_io::{DriveInfo, Instant};
 use ashlar_store::format::Superblock;
 use ashlar_store::qos::Contention;
 use futures_util::future::join_all;
@@ -34,12 +34,27 @@ pub(crate) struct Device<P: Platform> {
     pub(crate) is_volatile: bool,
     /// See [`Engine::cache_id`].
     pub(crate) cache_id: Option<String>,
+    /// The latest report of the drive, if it gives any.
+    pub(crate) drive: Option<DriveInfo>,
     pub(crate) handle: DeviceOf<P>,
 }
 
 impl<P: Platform> Device<P> {
     pub(crate) fn id(&self) -> Uuid {
         self.superblock.device.0
+    }
+
+    /// Records a report of the drive. With failed power-loss protection, its cache counts as volatile from then on.
+    pub(crate) fn record_drive(&mut self, drive: DriveInfo) {
+        let warnings = |drive: &DriveInfo| drive.smart.map(|smart| smart.warnings()).unwrap_or_default();
+        let new = warnings(&drive);
+        if !new.is_empty() && self.drive.as_ref().is_none_or(|before| warnings(before) != new) {
+            tracing::warn!(device = %self.id(), serial = drive.serial, warnings = new.join("; "), "drive reports a problem");
+        }
+        if drive.smart.is_some_and(|smart| smart.has_failed_backup()) {
+            (self.is_volatile, self.cache_id) = (true, None);
+        }
+        self.drive = Some(drive);
     }
 }
 

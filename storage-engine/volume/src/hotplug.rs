@@ -43,7 +43,7 @@ enum AttachError {
     Lane(u32, OpenError),
 }
 
-/// Number of polls between scans of all block devices.
+/// Number of polls between scans of all block devices, and between queries of the drives' health.
 const POLLS_PER_FULL_SCAN: u64 = 10;
 
 /// Maximum backoff before reattaching a device that keeps failing.
@@ -99,6 +99,7 @@ impl Poller {
         engine.attach_devices(found).await?;
         ids.into_iter().filter(|id| !engine.is_attached(*id)).for_each(|id| self.back_off(id, now));
         if scope == ScanScope::AllBlockDevices {
+            engine.query_drives().await;
             if let Ok(mut map) = engine.placement.try_lock() {
                 engine.update_budgets(&mut map).await?;
             }
@@ -127,6 +128,16 @@ impl<P: Platform> Engine<P> {
                 probes.ok()?.into_iter().flatten().next().filter(|_| self.is_attached(id))
             }
             Err(error) => Some(error.to_string()),
+        }
+    }
+
+    async fn query_drives(&self) {
+        let devices = Vec::from_iter(self.devices.borrow().values().cloned());
+        let queries = devices.iter().map(|device| self.platform.drive_info(&device.handle));
+        for (device, drive) in devices.iter().zip(join_all(queries).await) {
+            if let Some((device, drive)) = self.devices.borrow_mut().get_mut(&device.id()).zip(drive) {
+                device.record_drive(drive);
+            }
         }
     }
 

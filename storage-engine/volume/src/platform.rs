@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{Bug, Instant};
+use ashlar_io::{Bug, DriveInfo, Instant};
 use ashlar_store::format::Superblock;
 use uuid::Uuid;
 
@@ -80,6 +80,11 @@ pub trait Platform: Clone + 'static {
     /// Returns a value that never recurs once the device may have lost its volatile write cache, not even in another
     /// process. Returns `None` if such a loss cannot be detected (PROTOCOL R30).
     fn cache_id(&self, device: &DeviceOf<Self>) -> impl Future<Output = Option<String>>;
+
+    /// Queries a drive within a few seconds. Returns `None` if the device is not one, or does not respond.
+    fn drive_info(&self, _device: &DeviceOf<Self>) -> impl Future<Output = Option<DriveInfo>> {
+        async { None }
+    }
 
     /// Returns what [`Self::save_journal_positions`] has last stored, or fails with [`io::ErrorKind::NotFound`].
     fn load_journal_positions(&self) -> impl Future<Output = io::Result<Vec<u8>>>;

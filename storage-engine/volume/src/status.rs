@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_io::Instant;
+use ashlar_io::{DriveInfo, Instant};
 use ashlar_replication::scrub::{Position, ScrubStatus};
 use ashlar_replication::status::{Counts, ReplicaState};
 use ashlar_replication::{Layout, ReplicaId};
@@ -144,6 +144,10 @@ pub struct DeviceStatus {
     pub damaged_shards: u64,
     /// The volumes of these shards.
     pub damaged_volumes: BTreeSet<Uuid>,
+    /// The latest report of the drive, if it is attached and gives any.
+    pub drive: Option<DriveInfo>,
+    /// Whether each block is written twice, because the device could tear it (PROTOCOL S9).
+    pub non_atomic_writes: bool,
     /// Reason the device or one of its lanes is unusable, if any.
     pub failure: Option<String>,
 }
@@ -233,6 +237,10 @@ impl<P: Platform> Engine<P> {
                 failure: self.faults.borrow().get(&id).cloned(),
                 ..DeviceStatus::default()
             };
+            if let Some(attached) = self.devices.borrow().get(&id) {
+                (status.drive, status.non_atomic_writes) =
+                    (attached.drive.clone(), attached.superblock.non_atomic_writes);
+            }
             if let Some(capacity) = self.device_capacity(id) {
                 self.add_lane_counters(id, &mut status).await?;
                 status.free_bytes = capacity.saturating_sub(status.used_bytes);

@@ -222,7 +222,9 @@ fn wait_for_removal(device: &str, before: Option<&Device>, no_wait: bool, node: 
     if fetch_all(node, &action, false)?.devices.iter().any(|other| other.uid == device) {
         return Err(Failure::new(Exit::Conflict, &action, "the removal was canceled"));
     }
-    let data = match before.filter(|before| before.health() == DeviceHealth::Healthy) {
+    let data = match before
+        .filter(|before| matches!(before.health(), DeviceHealth::Healthy | DeviceHealth::AtRisk))
+    {
         Some(Device { used_bytes: 0, .. }) => "it held no data".to_owned(),
         Some(before) => format!("{} moved", format_bytes(before.used_bytes)),
         None => "its data is rebuilt from other replicas; see `ashlar operation list`".to_owned(),
@@ -245,6 +247,7 @@ fn details(device: &Device) -> Table {
         DeviceHealth::Healthy => "healthy",
         DeviceHealth::Damaged => "damaged",
         DeviceHealth::Missing => "missing",
+        DeviceHealth::AtRisk => "at risk",
     };
     details.add_row(["health", health]);
     if !device.reason.is_empty() {
@@ -260,6 +263,17 @@ fn details(device: &Device) -> Table {
     details.add_row(["lanes", &format_lanes(device)]);
     details.add_row(["used", &format_usage(device, device.used_bytes)]);
     details.add_row(["free", &format_usage(device, device.free_bytes)]);
+    if let Some(drive) = &device.drive {
+        details.add_row(["model", &drive.model]).add_row(["serial", &drive.serial]);
+        match &drive.smart {
+            Some(smart) => details
+                .add_row(["wear", &format!("{}%", smart.wear_percent)])
+                .add_row(["spare", &format!("{}%", smart.spare_percent)])
+                .add_row(["temperature", &format!("{} °C", smart.temperature_celsius)])
+                .add_row(["media errors", &smart.media_errors.to_string()]),
+            None => details.add_row(["SMART", "unknown (needs an NVMe drive and CAP_SYS_ADMIN)"]),
+        };
+    }
     details
 }
 

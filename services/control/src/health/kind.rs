@@ -105,6 +105,10 @@ kinds! {
     DeviceMissing: Warning,
     /// Part of an attached device is unusable.
     DeviceDamaged: Warning,
+    /// A drive reports a defect in its SMART log. It is drained and removed if its data fits elsewhere.
+    DeviceFailing: Warning,
+    /// A drive is too hot or too cold, or has used up its rated endurance.
+    DeviceAtRisk: Warning,
     /// A device has lost metadata. The blocks that it may have described are being repaired from other replicas, or
     /// are lost if there are none.
     DeviceMetadataLost: Warning,
@@ -166,6 +170,8 @@ impl Kind {
             | Self::VolumeSlow
             | Self::DeviceMissing
             | Self::DeviceDamaged
+            | Self::DeviceFailing
+            | Self::DeviceAtRisk
             | Self::DeviceMetadataLost
             | Self::DeviceSlow
             | Self::NodeSlow

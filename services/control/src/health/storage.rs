@@ -32,6 +32,19 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             let remedy = format!("reattach the device, or {add} and run `ashlar device remove {id}`");
             found.push(kind.on(Object::Device(*id), failure.unwrap_or("missing"), remedy));
         }
+        if let Some(report) = report.and_then(|report| report.summary.devices.get(id))
+            && !report.warnings.is_empty()
+        {
+            let replace = format!("run `ashlar device replace {id} PATH` on its node");
+            let (kind, remedy) = match (report.is_failing, device.draining.is_some()) {
+                (true, true) => {
+                    (Kind::DeviceFailing, "it is being drained; replace the drive afterwards".to_owned())
+                }
+                (true, false) => (Kind::DeviceFailing, replace),
+                (false, _) => (Kind::DeviceAtRisk, format!("check its cooling or, if it is worn, {replace}")),
+            };
+            found.push(kind.on(Object::Device(*id), report.warnings.join("; "), remedy));
+        }
         if let Some(shards @ 1..) =
             report.and_then(|report| Some(report.summary.devices.get(id)?.damaged_shards))
         {

@@ -226,6 +226,15 @@ fn device_with_damaged_shards_is_reported() {
     seen.state.devices.insert(device, serde_json::from_value(row).expect("valid device"));
     report(&mut seen, 1, |report| report.summary.devices.entry(device).or_default().damaged_shards = 3);
     expect(&seen, VolumeHealth::Healthy, &["DeviceMetadataLost device n1:/x: 3 shards"]);
+    for (is_failing, expected) in [(true, "DeviceFailing device n1:/x: text"), (false, "DeviceAtRisk")] {
+        let warned = crate::report::DeviceReport {
+            warnings: vec!["text".to_owned()],
+            is_failing,
+            ..Default::default()
+        };
+        report(&mut seen, 1, |report| drop(report.summary.devices.insert(device, warned)));
+        expect(&seen, VolumeHealth::Healthy, &[expected]);
+    }
 }
 
 #[test]

@@ -18,6 +18,17 @@ const MOVED: Descriptor =
     Descriptor::bytes("device_moved", "Data that shard moves have copied off a device.");
 const FAILED: Descriptor =
     Descriptor::count("device_failed", "1 if the device is missing or one of its lanes has stopped.");
+const DRIVE: Descriptor = Descriptor::count("drive", "Model and serial number of the drive behind a device.");
+const WARNING: Descriptor =
+    Descriptor::count("drive_critical_warning", "Critical Warning bits of a drive's SMART log.");
+const WEAR: Descriptor =
+    Descriptor::count("drive_wear_ratio", "Used part of a drive's rated endurance. Can exceed 1.");
+const SPARE: Descriptor =
+    Descriptor::count("drive_spare_ratio", "Remaining part of a drive's spare capacity.");
+const TEMPERATURE: Descriptor =
+    Descriptor::count("drive_temperature_celsius", "Composite temperature of a drive.");
+const MEDIA_ERRORS: Descriptor =
+    Descriptor::count("drive_media_errors", "Unrecovered errors in a drive's lifetime.");
 const ERRORS: Descriptor = Descriptor::count("device_errors", "Failed device operations.");
 const LATENCY: Descriptor = Descriptor::seconds("device_latency", "Latency of device operations.");
 
@@ -68,6 +79,7 @@ pub(super) fn encode(
     let failed =
         labeled.iter().map(|(labels, device)| (Labels(*labels), u64::from(device.failure.is_some())));
     gauges(encoder, &FAILED, failed)?;
+    encode_drives(encoder, &labeled)?;
     let errors = by_label(&labeled, "operation", |device| {
         device.operations.iter().map(|counts| (counts.operation.name(), counts.failed))
     });
@@ -76,4 +88,22 @@ pub(super) fn encode(
         device.operations.iter().map(|counts| (counts.operation.name(), counts.latency))
     });
     latency::encode(encoder, &LATENCY, latencies)
+}
+
+fn encode_drives(
+    encoder: &mut DescriptorEncoder<'_>,
+    devices: &[LabeledDevice<'_>],
+) -> Result<(), fmt::Error> {
+    let drives =
+        || devices.iter().filter_map(|(labels, device)| Some((*labels, *device, device.drive.as_ref()?)));
+    let identities = drives().map(|(_, device, drive)| {
+        [("device", device.id.clone()), ("model", drive.model.clone()), ("serial", drive.serial.clone())]
+    });
+    infos(encoder, &DRIVE, identities)?;
+    let logs = || drives().filter_map(|(labels, _, drive)| Some((Labels(labels), drive.smart?)));
+    gauges(encoder, &WARNING, logs().map(|(labels, log)| (labels, u64::from(log.critical_warning))))?;
+    gauges(encoder, &WEAR, logs().map(|(labels, log)| (labels, f64::from(log.wear_percent) / 100.0)))?;
+    gauges(encoder, &SPARE, logs().map(|(labels, log)| (labels, f64::from(log.spare_percent) / 100.0)))?;
+    gauges(encoder, &TEMPERATURE, logs().map(|(labels, log)| (labels, i64::from(log.temperature_celsius))))?;
+    counters(encoder, &MEDIA_ERRORS, logs().map(|(labels, log)| (labels, log.media_errors)))
 }

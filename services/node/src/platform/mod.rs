@@ -14,7 +14,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use ashlar_io::Instant;
+use ashlar_io::{DriveInfo, Instant};
 use ashlar_reactor::allocations::as_management;
 use ashlar_reactor::world::AnyDevice;
 use ashlar_reactor::{BufferCounts, CoreId, CoresHandle, Error as ReactorError};
@@ -159,6 +159,13 @@ impl Platform for NodePlatform {
     async fn cache_id(&self, device: &AnyDevice) -> Option<String> {
         let AnyDevice::File(file) = device.clone() else { return None };
         spawn_blocking(move || devices::cache_id(file.path()).filter(|_| file.is_at_path())).await.ok()?
+    }
+
+    async fn drive_info(&self, device: &AnyDevice) -> Option<DriveInfo> {
+        let AnyDevice::File(file) = device.clone() else { return None };
+        // A path of its own, because a slow log page does not mean that the drive cannot be opened.
+        let key = file.path().join("log");
+        self.probes.run(&key, PEEK_TIMEOUT, move |_| file.drive_info()).await.ok()?
     }
 
     async fn load_journal_positions(&self) -> io::Result<Vec<u8>> {

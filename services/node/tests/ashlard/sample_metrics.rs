@@ -112,6 +112,8 @@ fn device() -> DeviceStatus {
     let mut latency = Histogram::default();
     latency.buckets[0] = 5;
     DeviceStatus {
+        drive: Some(ashlar_io::DriveInfo { smart: Some(Default::default()), ..Default::default() }),
+        non_atomic_writes: false,
         lanes: 4,
         moves: None,
         moved_bytes: 0,

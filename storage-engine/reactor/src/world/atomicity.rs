@@ -2,7 +2,7 @@
 //!
 //! Sector writes are atomic, so 4 KiB sectors never tear. With smaller sectors the device must report a guarantee,
 //! either through sysfs on newer kernels (`atomic_write_unit_*_bytes`) or through NVMe Identify. Without one, writes
-//! are assumed to tear. On Linux 6.1, Identify requires `CAP_SYS_ADMIN`, which the daemon lacks; it then uses the
+//! are assumed to tear. On Linux 6.1, Identify requires `CAP_SYS_ADMIN`, without which the daemon uses the
 //! result recorded when the device was formatted. Regular files are assumed to be atomic because the underlying storage
 //! cannot be inspected (see `docs/reference/configuration.md`).
 //!

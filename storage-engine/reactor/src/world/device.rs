@@ -12,13 +12,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use ashlar_io::{BLOCK_BYTES, DiskGeometry};
+use ashlar_io::{BLOCK_BYTES, DiskGeometry, DriveInfo};
 
-use super::atomicity;
 use super::discard::Discarder;
 use super::disk::FileDisk;
+use super::{atomicity, nvme};
 use crate::file::{File, FileKind, Geometry, geometry};
 use crate::numa::{NumaNode, Topology};
+use crate::sys;
 
 /// The unit of `st_blocks`.
 const STAT_BLOCK_BYTES: u64 = 512;
@@ -168,6 +169,25 @@ impl FileDevice {
         let metadata = self.state.file.metadata().ok()?;
         let number = if self.kind() == FileKind::BlockDevice { metadata.rdev() } else { metadata.dev() };
         Topology::system().block_device_node((libc::major(number), libc::minor(number)))
+    }
+
+    /// Queries the drive, which can block for a minute. Returns `None` for files and for devices without a model.
+    pub fn drive_info(&self) -> Option<DriveInfo> {
+        let fd = self.state.file.as_fd();
+        let number = sys::block_device_number(fd).ok()??;
+        // A partition has the attributes of its parent.
+        let attribute = |name| {
+            ["device", "../device"]
+                .iter()
+                .find_map(|at| sys::device_attribute(number, &format!("{at}/{name}")))
+        };
+        let has_small_sectors = (self.logical_block_bytes() as usize) < BLOCK_BYTES;
+        Some(DriveInfo {
+            model: attribute("model")?,
+            serial: attribute("serial").unwrap_or_default(),
+            smart: nvme::query_smart(fd),
+            format_4k: has_small_sectors.then(|| nvme::query_format_4k(fd)).flatten(),
+        })
     }
 
     /// Queries the current size in bytes, which changes if the file is truncated or the device is removed. Blocks

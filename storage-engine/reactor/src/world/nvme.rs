@@ -1,8 +1,10 @@
-//! Queries a local NVMe device for its atomic write units (NVMe NVM Command Set 1.0 §2.1.4): AWUPF of the controller,
-//! and NAWUPF, NABSPF and NABO of the namespace.
+//! Queries a local NVMe device for its health, its formats, and its atomic write units (NVMe NVM Command Set 1.0
+//! §2.1.4): AWUPF of the controller, and NAWUPF, NABSPF and NABO of the namespace.
 
 use std::mem;
 use std::os::fd::{AsRawFd, BorrowedFd};
+
+use ashlar_io::Smart;
 
 /// `struct nvme_passthru_cmd` (linux/nvme_ioctl.h).
 #[repr(C)]
@@ -40,8 +42,12 @@ const OPCODE_IDENTIFY: u8 = 0x06;
 const CNS_NAMESPACE: u32 = 0x00;
 /// Identify Controller data structure.
 const CNS_CONTROLLER: u32 = 0x01;
-/// Timeout for the Identify command.
-const TIMEOUT_MS: u32 = 5000;
+/// Get Log Page.
+const OPCODE_GET_LOG_PAGE: u8 = 0x02;
+/// Dword 10 for the 128 dwords of the SMART log. Retain Asynchronous Event leaves its events to other programs.
+const SMART_LOG: u32 = 127 << 16 | 1 << 15 | 0x02;
+
+const SMART_BYTES: usize = 512;
 
 const IDENTIFY_BYTES: usize = 4096;
 
@@ -110,17 +116,17 @@ impl AtomicUnits {
     }
 }
 
-fn identify(fd: BorrowedFd<'_>, cns: u32, nsid: u32) -> Result<Box<[u8; IDENTIFY_BYTES]>, AtomicityReport> {
-    let mut data = Box::new([0u8; IDENTIFY_BYTES]);
-    let mut command = PassthroughCommand {
-        opcode: OPCODE_IDENTIFY,
-        nsid,
-        address: data.as_mut_ptr() as u64,
-        data_len: IDENTIFY_BYTES as u32,
-        cdw10: cns,
-        timeout_ms: TIMEOUT_MS,
-        ..PassthroughCommand::default()
-    };
+/// Executes an admin command that returns `N` bytes, with the driver's timeout. A shorter one would risk a reset.
+fn read<const N: usize>(
+    fd: BorrowedFd<'_>,
+    opcode: u8,
+    cdw10: u32,
+    nsid: u32,
+) -> Result<Box<[u8; N]>, AtomicityReport> {
+    let mut data = Box::new([0u8; N]);
+    let (address, data_len) = (data.as_mut_ptr() as u64, N as u32);
+    let mut command =
+        PassthroughCommand { opcode, nsid, address, data_len, cdw10, ..PassthroughCommand::default() };
     // SAFETY: `command` has the layout that this ioctl expects. The device writes at most `data_len` bytes, the size of
     // `data`, and the call is synchronous.
     let status = unsafe { libc::ioctl(fd.as_raw_fd(), IOCTL_ADMIN as _, &raw mut command) };
@@ -142,13 +148,46 @@ pub(super) fn query_atomicity(fd: BorrowedFd<'_>) -> AtomicityReport {
     atomic_units(fd).map_or_else(|report| report, AtomicityReport::Units)
 }
 
-fn atomic_units(fd: BorrowedFd<'_>) -> Result<AtomicUnits, AtomicityReport> {
+fn namespace_id(fd: BorrowedFd<'_>) -> Option<u32> {
     // SAFETY: this ioctl takes no argument and accesses no memory. Non-NVMe devices reject it.
     let nsid = unsafe { libc::ioctl(fd.as_raw_fd(), IOCTL_ID as _) };
-    let nsid = u32::try_from(nsid).ok().filter(|&nsid| nsid > 0).ok_or(AtomicityReport::None)?;
-    let controller = identify(fd, CNS_CONTROLLER, 0)?;
-    let namespace = identify(fd, CNS_NAMESPACE, nsid)?;
+    u32::try_from(nsid).ok().filter(|&nsid| nsid > 0)
+}
+
+fn atomic_units(fd: BorrowedFd<'_>) -> Result<AtomicUnits, AtomicityReport> {
+    let nsid = namespace_id(fd).ok_or(AtomicityReport::None)?;
+    let controller = read(fd, OPCODE_IDENTIFY, CNS_CONTROLLER, 0)?;
+    let namespace = read(fd, OPCODE_IDENTIFY, CNS_NAMESPACE, nsid)?;
     Ok(AtomicUnits::parse(&controller, &namespace))
+}
+
+/// Reads the SMART log of the controller.
+pub(super) fn query_smart(fd: BorrowedFd<'_>) -> Option<Smart> {
+    namespace_id(fd)?;
+    Some(parse_smart(&*read(fd, OPCODE_GET_LOG_PAGE, SMART_LOG, u32::MAX).ok()?))
+}
+
+fn parse_smart(log: &[u8; SMART_BYTES]) -> Smart {
+    Smart {
+        critical_warning: log[0],
+        temperature_celsius: i32::from(u16::from_le_bytes([log[1], log[2]])) - 273,
+        spare_percent: log[3],
+        wear_percent: log[5],
+        media_errors: u64::from_le_bytes(std::array::from_fn(|index| log[160 + index])),
+    }
+}
+
+/// Returns the index of the namespace's first format with 4 KiB sectors and no metadata.
+pub(super) fn query_format_4k(fd: BorrowedFd<'_>) -> Option<u8> {
+    parse_format_4k(&*read(fd, OPCODE_IDENTIFY, CNS_NAMESPACE, namespace_id(fd)?).ok()?)
+}
+
+fn parse_format_4k(namespace: &[u8; IDENTIFY_BYTES]) -> Option<u8> {
+    /// Number of LBA Formats (0's based).
+    const NLBAF: usize = 25;
+    /// The formats: two bytes of metadata size, the sector size as a power of two, and one more byte.
+    const LBAF: usize = 128;
+    (0..=namespace[NLBAF]).find(|index| namespace[LBAF + 4 * usize::from(*index)..].starts_with(&[0, 0, 12]))
 }
 
 #[cfg(test)]
@@ -162,6 +201,21 @@ mod tests {
             data[*offset..offset + 2].copy_from_slice(&value.to_le_bytes());
         }
         data
+    }
+
+    #[test]
+    fn smart_log_is_parsed() {
+        let log = data(&[(0, 0x15), (1, 323), (3, 7), (5, 101), (160, 9)]);
+        let smart = parse_smart(log.first_chunk().expect("the log fits"));
+        assert_eq!((smart.temperature_celsius, smart.spare_percent, smart.media_errors), (50, 7, 9));
+        assert!(smart.is_failing() && smart.has_failed_backup() && smart.warnings().len() == 4, "{smart:?}");
+        assert!(!Smart { critical_warning: 0b10, ..smart }.is_failing(), "heat is no reason to evacuate");
+    }
+
+    #[test]
+    fn formats_with_metadata_or_beyond_the_count_are_not_suggested() {
+        let formats = |last| data(&[(25, last), (130, 9), (132, 8), (134, 12), (138, 12)]);
+        assert_eq!([1, 2].map(|last| parse_format_4k(&formats(last))), [None, Some(2)]);
     }
 
     #[test]
