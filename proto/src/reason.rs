@@ -52,8 +52,6 @@ reasons! {
     DeviceUnusable = "DEVICE_UNUSABLE", FailedPrecondition;
     /// The device holds data of another program.
     DeviceNotEmpty = "DEVICE_NOT_EMPTY", FailedPrecondition;
-    /// The device may tear a block when the power fails.
-    NonAtomicWrites = "NON_ATOMIC_WRITES", FailedPrecondition;
     /// The device holds the last in-sync replica of a segment.
     LastCopy = "LAST_COPY", FailedPrecondition;
     /// The node is not in a cluster.

@@ -12,7 +12,7 @@ storage:
   nodeDevices: {}
   # Labels of the storage nodes. Taints are ignored.
   nodeSelector: { ashlar.io/storage: 'true' }
-  # Accept devices without power-fail atomic 4 KiB writes. Every block is then written twice.
+  # Write every block twice even if a device reports power-fail atomic 4 KiB writes.
   nonAtomicWrites: false
   # Number of data cores. They are not pinned to CPUs.
   cores: 2

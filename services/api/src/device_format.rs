@@ -72,7 +72,6 @@ impl PrepareError {
             Self::Format(FormatError::NotEmpty { found }) if found.iter().all(is_foreign) => {
                 Reason::DeviceNotEmpty
             }
-            Self::Format(FormatError::NonAtomicWrites) => Reason::NonAtomicWrites,
             _ => Reason::DeviceUnusable,
         }
     }

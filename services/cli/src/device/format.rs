@@ -1,12 +1,11 @@
 //! `ashlar device format`: formats a block device or file.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
+use std::{fs, io};
 
-use ashlar_reactor::world::ReactorWorld;
+use ashlar_reactor::world::{FileDevice, ReactorWorld};
 use ashlar_store::device::{ExistingData, FormatError, FormatOptions, TornBlocks, format};
 use ashlar_store::format::{DeviceId, Label};
 use clap::Args;
@@ -14,7 +13,7 @@ use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
 use rustix::io::Errno;
 use uuid::Uuid;
 
-use super::{DeviceSummary, with_disk};
+use super::{DeviceSummary, staging_note, with_disk};
 use crate::exit::{Exit, Failure, Outcome};
 use crate::output::{self, Format};
 use crate::units::{format_bytes, parse_size};
@@ -39,7 +38,7 @@ pub(crate) struct FormatArgs {
     /// Overwrite an existing file system, partition table or Ashlar device
     #[arg(long)]
     force: bool,
-    /// Accept a device without power-fail atomic 4 KiB writes. Every block is then written twice
+    /// Write every block twice even if the device reports power-fail atomic 4 KiB writes
     #[arg(long)]
     non_atomic_writes: bool,
 }
@@ -99,14 +98,14 @@ pub(crate) fn run(args: &FormatArgs, output: Format) -> Outcome {
         lanes: args.lanes,
         label,
         formatted_at: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
-        torn: if args.non_atomic_writes { TornBlocks::Stage } else { TornBlocks::Refuse },
+        torn: if args.non_atomic_writes { TornBlocks::Stage } else { TornBlocks::Detect },
         existing: if args.force { ExistingData::Overwrite } else { ExistingData::Refuse },
     };
     let superblock = with_disk(&args.path, "formatting", move |disk| async move {
         format(&ReactorWorld, &disk, &options).await.map_err(|error| {
             let exit = match error {
                 FormatError::NotEmpty { .. } => Exit::Conflict,
-                FormatError::NonAtomicWrites | FormatError::Layout(_) => Exit::Precondition,
+                FormatError::Layout(_) => Exit::Precondition,
                 _ => Exit::Failed,
             };
             Failure::new(exit, action, error)
@@ -120,8 +119,17 @@ pub(crate) fn run(args: &FormatArgs, output: Format) -> Outcome {
         Exit::NotFound => failure.hint("use --create SIZE to create a file"),
         _ => failure,
     });
-    let summary = DeviceSummary::from_superblock(&superblock?);
+    let superblock = superblock?;
+    let summary = DeviceSummary::from_superblock(&superblock);
     match output {
+        Format::Table if superblock.non_atomic_writes && !args.non_atomic_writes => {
+            let format_4k =
+                FileDevice::claim(&args.path).ok().and_then(|device| device.drive_info()?.format_4k);
+            output::print(
+                &(summary.render()
+                    + &staging_note(&args.path.display().to_string(), format_4k.map(u32::from))),
+            )
+        }
         Format::Table => output::print(&summary.render()),
         Format::Structured => output::print_document(&summary),
     }

@@ -71,6 +71,20 @@ pub(crate) fn run(command: &DeviceCommand, format: Format) -> Outcome {
     }
 }
 
+/// Explains what it costs that a device cannot write blocks atomically, and how to avoid that.
+fn staging_note(path: &str, format_4k: Option<u32>) -> String {
+    let remedy = format_4k.map_or_else(String::new, |index| {
+        format!(
+            "To avoid that, remove the device from its pool and switch the drive to 4 KiB sectors, which erases all its \
+             partitions:\n  nvme format --lbaf={index} {path}\n"
+        )
+    });
+    format!(
+        "{path} does not guarantee atomic 4 KiB writes, so every block is written twice. That halves its write \
+         throughput and doubles its wear.\n{remedy}"
+    )
+}
+
 /// Opens a device exclusively and runs `work` on a data core.
 fn with_disk<T, F, Fut>(path: &Path, action: &str, work: F) -> Outcome<T>
 where

@@ -56,7 +56,7 @@ struct FormattingArgs {
     /// Format a new device even if it is not blank, destroying its contents
     #[arg(long)]
     force: bool,
-    /// Accept a device without power-fail atomic 4 KiB writes. Every block is then written twice
+    /// Write every block twice even if the device reports power-fail atomic 4 KiB writes
     #[arg(long)]
     non_atomic_writes: bool,
     /// Number of lanes, each with its own journal and served by one core. Defaults to 4 for a blank device. A device
@@ -165,7 +165,13 @@ fn device_bytes(path: &Path) -> Option<u64> {
 
 fn added_message(device: &Device) -> String {
     let place = if device.node.is_empty() { String::new() } else { format!(" on node {}", device.node) };
-    format!("device {} added to pool {}{place}", device.uid, device.pool)
+    let mut message = format!("device {} added to pool {}{place}", device.uid, device.pool);
+    if device.non_atomic_writes {
+        let note =
+            super::staging_note(&device.path, device.drive.as_ref().and_then(|drive| drive.lba_format));
+        message = format!("{message}\n{}", note.trim_end());
+    }
+    message
 }
 
 async fn add_device(channel: Channel, request: AddDeviceRequest) -> Result<Device, Status> {
@@ -263,6 +269,9 @@ fn details(device: &Device) -> Table {
     details.add_row(["lanes", &format_lanes(device)]);
     details.add_row(["used", &format_usage(device, device.used_bytes)]);
     details.add_row(["free", &format_usage(device, device.free_bytes)]);
+    if device.non_atomic_writes {
+        details.add_row(["writes", "double-written (device lacks atomic 4 KiB writes)"]);
+    }
     if let Some(drive) = &device.drive {
         details.add_row(["model", &drive.model]).add_row(["serial", &drive.serial]);
         match &drive.smart {

@@ -68,7 +68,7 @@ pub(crate) struct BootstrapArgs {
     /// Pool to add the devices to
     #[arg(long)]
     pool: String,
-    /// Accept devices without power-fail atomic 4 KiB writes
+    /// Write every block twice even if a device reports power-fail atomic 4 KiB writes
     #[arg(long)]
     non_atomic_writes: bool,
     /// Secret for the credential with which nodes join
@@ -280,9 +280,6 @@ fn device_error(status: Status) -> Status {
         Some(reason @ Reason::DeviceNotEmpty) => reason.status(format!(
             "{cause}; {check_path} or, if the contents are not needed, erase them with `blkdiscard --zeroout`"
         )),
-        Some(reason @ Reason::NonAtomicWrites) => {
-            reason.status(cause.replace("use --non-atomic-writes", "set `storage.nonAtomicWrites`"))
-        }
         // The device may hold volume data.
         Some(reason @ Reason::DeviceUnusable) => reason.status(format!("{cause}; {check_path}")),
         _ => status,
@@ -351,11 +348,8 @@ mod tests {
         };
         let not_empty = || FormatError::NotEmpty { found: Vec::new() };
         assert!(text(Reason::DeviceNotEmpty, not_empty()).contains("blkdiscard --zeroout"));
-        let non_atomic = text(Reason::NonAtomicWrites, FormatError::NonAtomicWrites);
-        assert!(non_atomic.contains("storage.nonAtomicWrites"), "{non_atomic}");
-        for text in [text(Reason::DeviceUnusable, not_empty()), non_atomic] {
-            assert!(!text.contains("erase") && !text.contains("--"), "{text}");
-        }
+        let unusable = text(Reason::DeviceUnusable, not_empty());
+        assert!(!unusable.contains("erase") && !unusable.contains("--"), "{unusable}");
     }
 
     #[test]

@@ -80,7 +80,7 @@ pub(super) fn cache_id(path: &Path) -> Option<String> {
 
 /// Formats a blank device. The first node that opens it claims it.
 pub async fn format_unowned(cores: &CoresHandle, device: AnyDevice) -> io::Result<Superblock> {
-    ashlar_api::format_unowned(cores, device, ExistingData::Refuse, TornBlocks::Refuse, None)
+    ashlar_api::format_unowned(cores, device, ExistingData::Refuse, TornBlocks::Detect, None)
         .await
         .map_err(io::Error::other)
 }

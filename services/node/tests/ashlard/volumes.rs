@@ -125,7 +125,7 @@ pub(crate) fn sized_device(directory: &Path, name: &str, bytes: u64) -> PathBuf 
             lanes: 4,
             label: Label::default(),
             formatted_at: SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs(),
-            torn: TornBlocks::Refuse,
+            torn: TornBlocks::Detect,
             existing: ExistingData::Refuse,
         };
         format(&ReactorWorld, &locked.open().expect("open"), &options).await.expect("format");

@@ -31,9 +31,9 @@ pub enum ExistingData {
 /// Policy for a disk without atomic 4 KiB writes (PROTOCOL S9).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TornBlocks {
-    /// Reject the disk unless its writes are known to be atomic.
-    Refuse,
-    /// Stage a copy of each write so that recovery can repair torn blocks.
+    /// Stage writes unless they are known to be atomic.
+    Detect,
+    /// Stage a copy of each write in any case, so that recovery can repair torn blocks.
     Stage,
 }
 
@@ -73,12 +73,6 @@ pub enum FormatError {
         /// The detected signatures.
         found: Vec<SignatureMatch>,
     },
-    /// The disk may tear blocks.
-    #[error(
-        "disk does not guarantee atomic 4 KiB writes on power failure; switch it to 4 KiB sectors (nvme \
-         format) or use --non-atomic-writes, which writes each block twice"
-    )]
-    NonAtomicWrites,
     /// The disk size or lane count is unsupported.
     #[error(transparent)]
     Layout(#[from] LayoutError),
@@ -109,7 +103,7 @@ fn disk_error(operation: &'static str) -> impl Fn(DiskError) -> FormatError {
 /// Formats a disk and returns its superblock.
 ///
 /// # Errors
-/// The disk is unmodified if it is rejected for existing data, non-atomic writes or an unsupported layout. After any
+/// The disk is unmodified if it is rejected for existing data or an unsupported layout. After any
 /// other error it may have no superblock.
 pub async fn format<W: World>(
     world: &W,
@@ -118,12 +112,7 @@ pub async fn format<W: World>(
 ) -> Result<Superblock, FormatError> {
     let blocks = BlockIo::new(world, disk);
     let geometry = ashlar_io::Disk::geometry(disk);
-    if geometry.tearing != Tearing::Atomic
-        && options.torn == TornBlocks::Refuse
-        && !world.bug(Bug::SkipStaging)
-    {
-        return Err(FormatError::NonAtomicWrites);
-    }
+    let may_tear = geometry.tearing != Tearing::Atomic && !world.bug(Bug::SkipStaging);
     let layout = Layout::plan_for(geometry, options.lanes)?;
     let found = signature::find(world, disk).await.map_err(disk_error("scan for existing signatures"))?;
     if !found.is_empty() && options.existing == ExistingData::Refuse {
@@ -137,7 +126,7 @@ pub async fn format<W: World>(
         pool: options.pool,
         layout,
         formatted_at: options.formatted_at,
-        non_atomic_writes: options.torn == TornBlocks::Stage,
+        non_atomic_writes: may_tear || options.torn == TornBlocks::Stage,
         layers: false,
         label: options.label.clone(),
     };

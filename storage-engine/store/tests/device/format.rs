@@ -22,7 +22,7 @@ pub(crate) fn options(id: u128) -> FormatOptions {
         lanes: 4,
         label: Label::new("bay 7").expect("valid label"),
         formatted_at: 1_800_000_000,
-        torn: TornBlocks::Refuse,
+        torn: TornBlocks::Detect,
         existing: ExistingData::Refuse,
     }
 }
@@ -89,12 +89,12 @@ fn a_device_is_not_formatted_again_unless_forced() {
 }
 
 #[test]
-fn non_atomic_disk_is_rejected_unless_writes_are_staged() {
-    let disk = blank_disk(BLOCKS).tearing();
-    assert!(matches!(format(&disk, &options(1)), Err(FormatError::NonAtomicWrites)));
-    assert_eq!(disk.writes(), 0);
-    let staged = FormatOptions { torn: TornBlocks::Stage, ..options(1) };
-    assert!(format(&disk, &staged).expect("format with staged writes").non_atomic_writes);
+fn writes_are_staged_if_the_disk_can_tear_them_or_on_request() {
+    let is_staged =
+        |disk, torn| format(&disk, &FormatOptions { torn, ..options(1) }).expect("format").non_atomic_writes;
+    assert!(is_staged(blank_disk(BLOCKS).tearing(), TornBlocks::Detect));
+    assert!(is_staged(blank_disk(BLOCKS), TornBlocks::Stage));
+    assert!(!is_staged(blank_disk(BLOCKS), TornBlocks::Detect));
 }
 
 #[test]
