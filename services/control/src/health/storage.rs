@@ -29,7 +29,14 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             let kind =
                 if device.is_missing || is_detached { Kind::DeviceMissing } else { Kind::DeviceDamaged };
             let add = add_device(view.state, device.pool);
-            let remedy = format!("reattach the device, or {add} and run `ashlar device remove {id}`");
+            let mut remedy = format!("reattach the device, or {add} and run `ashlar device remove {id}`");
+            let mut in_pool =
+                view.state.devices.iter().filter(|(other, it)| *other != id && it.pool == device.pool);
+            if let Some((old, _)) = in_pool.find(|(_, other)| other.draining.is_some() && !other.is_missing) {
+                remedy += &format!(
+                    "; to go back to the old device instead of adding one, run `ashlar device remove --cancel {old}`"
+                );
+            }
             found.push(kind.on(Object::Device(*id), failure.unwrap_or("missing"), remedy));
         }
         if let Some(report) = report.and_then(|report| report.summary.devices.get(id))
