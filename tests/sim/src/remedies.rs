@@ -98,7 +98,9 @@ impl Operator {
     /// A restore can revive the record of a volume whose node was removed before the backup. Its pools are named by ID.
     async fn give_up_removed_pools(&self, state: &State) {
         for pool in state.pending_nodes().iter().filter_map(|name| Uuid::parse_str(name).ok()) {
-            let is_elsewhere = |drive: &Rc<Drive>| drive.superblock().is_some_and(|found| found.pool != pool);
+            let is_elsewhere = |drive: &Rc<Drive>| {
+                drive.is_broken.get() || drive.superblock().is_some_and(|found| found.pool != pool)
+            };
             if self.cluster.machines().iter().all(|machine| machine.drives.borrow().iter().all(is_elsewhere))
             {
                 self.propose(Command::MarkNodeLost { node: NodeId(pool) }).await;
