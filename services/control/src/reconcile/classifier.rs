@@ -1,5 +1,6 @@
 //! Classifies replicas as kept, evicted or lost. Rebuild, switchover and the capacity checks share this one definition.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use uuid::Uuid;
@@ -329,8 +330,17 @@ impl<'a> Classifier<'a> {
         let is_moving = |id| state.move_status(id).is_some_and(|status| status.stage != MoveStage::Planned);
         // Of two replicas in one failure domain, the first in this order stays. A replica that is being rebalanced
         // stays only if the segment needs it after all.
-        replicas.sort_by_key(|(id, replica)| {
-            (is_moving(*id), replica.in_sync.is_none(), !state.is_on_primary(volume, replica))
+        // Clones outrank the primary, which can change faster than they follow.
+        let dependents =
+            if replicas.len() > volume.replica_count as usize { self.dependents.of(id) } else { &[] };
+        let users = |pool| dependents.iter().filter(|(_, segment)| segment.is_in_sync_in(pool)).count();
+        replicas.sort_by_cached_key(|(id, replica)| {
+            (
+                is_moving(*id),
+                replica.in_sync.is_none(),
+                Reverse(users(replica.pool)),
+                !state.is_on_primary(volume, replica),
+            )
         });
         let parent = all.parent().and_then(|volume| {
             let id = SegmentId { volume, ..id };
