@@ -149,7 +149,8 @@ impl<P: Platform> Engine<P> {
                 return false;
             };
             // Also require enough uptime: during boot, the wall clock can jump and devices can appear late.
-            let has_expired = self.platform.unix_time_s().saturating_sub(since_s) >= delay.as_secs()
+            // A time in the future was taken from a wrong clock, and would otherwise delay the rebuild until then.
+            let has_expired = self.platform.unix_time_s().abs_diff(since_s) >= delay.as_secs()
                 && self.platform.now().since(self.started) >= delay;
             has_expired || self.devices.borrow().values().any(|attached| attached.path == device.path)
         };
