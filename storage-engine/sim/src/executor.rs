@@ -112,6 +112,7 @@ struct Inner {
     bugs: Bugs,
     steps_max: u64,
     now_ns: Cell<u64>,
+    wall_clock_offset_ms: Cell<u64>,
     steps: Cell<u64>,
     has_latency_spikes: Cell<bool>,
     is_ordered: Cell<bool>,
@@ -187,6 +188,7 @@ impl Simulation {
             steps_max,
             // Start above zero, as a real monotonic clock would.
             now_ns: Cell::new(1_000_000_000),
+            wall_clock_offset_ms: Cell::new(0),
             steps: Cell::new(0),
             has_latency_spikes: Cell::new(true),
             is_ordered: Cell::new(false),
@@ -218,6 +220,11 @@ impl Simulation {
     /// Returns the injected bugs.
     pub fn bugs(&self) -> Bugs {
         self.inner.bugs
+    }
+
+    /// Returns how far the wall clocks of all machines are ahead, in milliseconds. Monotonic clocks are not affected.
+    pub fn wall_clock_offset_ms(&self) -> &Cell<u64> {
+        &self.inner.wall_clock_offset_ms
     }
 
     /// Returns the virtual time in nanoseconds, without clock drift.

@@ -34,7 +34,7 @@ use ashlar_volume::{Engine, EngineError, EngineSettings, PoolSettings, RecoverEr
 
 use crate::database::{MetadataDatabase, RaftDatabase, Rows, StateDisk};
 use crate::drive::Drive;
-use crate::fault_classes::FaultClasses;
+use crate::fault_classes::{FaultClass, FaultClasses};
 use crate::health::HostLog;
 use crate::history::{Ending, History};
 use crate::multipath::{Associations, Host};
@@ -386,10 +386,11 @@ impl Cluster {
             }
             engine => Agent::start(engine.expect("start engine"), process.environment.clone()),
         };
+        let zone = ("zone".to_owned(), (machine.index.saturating_sub(1) % 3).to_string());
         agent.start_registration(NodeInfo {
             name: machine.name.clone(),
             addresses: Vec::new(),
-            topology: BTreeMap::new(),
+            topology: self.settings.faults.has(FaultClass::Zones).then_some(zone).into_iter().collect(),
             slow_threshold: Duration::from_millis(10),
         });
         machine.instances.borrow_mut().push(agent.local().instance);

@@ -31,6 +31,10 @@ pub enum FaultClass {
     Fua,
     /// Hosts use long runs of blocks in each extent.
     Dense,
+    /// Nodes are in three zones, the first two nodes in the same one.
+    Zones,
+    /// All wall clocks are a year ahead during some faults.
+    ClockJump,
 }
 
 impl fmt::Display for FaultClass {
@@ -91,7 +95,13 @@ impl FaultSelection {
     pub(crate) fn draw(self, random: &mut Random) -> FaultClasses {
         let one_in = *random.pick(&[2, 2, 4]);
         let all = FaultClass::value_variants().iter().copied();
-        let FaultClasses(drawn) = all.filter(|_| random.one_in(one_in)).collect();
+        let (media, others): (Vec<_>, Vec<_>) =
+            all.partition(|class| (*class as u16) < FaultClass::Zones as u16);
+        let mut classes = Vec::from_iter(media.into_iter().filter(|_| random.one_in(one_in)));
+        // A copy of the generator, so that further classes do not change what existing seeds do otherwise.
+        let mut copy = random.clone();
+        classes.extend(others.into_iter().filter(|_| copy.one_in(one_in)));
+        let FaultClasses(drawn) = classes.into_iter().collect();
         match self {
             Self::Any => FaultClasses(drawn),
             Self::Subset(allowed) => FaultClasses(drawn & allowed.0),

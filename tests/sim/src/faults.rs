@@ -10,6 +10,7 @@ use ashlar_sim::disk::{self, Injector};
 use ashlar_sim::fault_matrix::{Fault, Guarantee, Replicas, Zone};
 
 use crate::cluster::{Cluster, Machine};
+use crate::fault_classes::FaultClass;
 use crate::gray_faults::GrayFault;
 use crate::media_faults::Media;
 use crate::multipath;
@@ -30,6 +31,9 @@ const TRANSIENT_ERRORS: Injector = Injector {
     per_million: 100_000,
     min_gap: 10,
 };
+
+/// One year.
+const CLOCK_JUMP_MS: u64 = 365 * 24 * 3600 * 1000;
 
 /// Larger than any machine index, so that adding it to an address gives an unused one.
 const ADDRESS_STEP: usize = 100;
@@ -86,7 +90,11 @@ impl Faults {
         self.active.update(|active| active + 1);
         let faults = Rc::clone(self);
         self.cluster.world.spawn(async move {
+            let offset_ms = faults.cluster.simulation.wall_clock_offset_ms();
+            let jumps = faults.cluster.settings.faults.has(FaultClass::ClockJump) && random.clone().one_in(5);
+            offset_ms.update(|ms| ms + u64::from(jumps) * CLOCK_JUMP_MS);
             faults.run(&mut random).await;
+            offset_ms.update(|ms| ms - u64::from(jumps) * CLOCK_JUMP_MS);
             faults.active.update(|active| active - 1);
         });
     }

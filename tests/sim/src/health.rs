@@ -158,8 +158,11 @@ pub(crate) fn false_alarm(cluster: &Cluster) -> Option<String> {
         let Object::Pool(id) = object else { return false };
         state.pools.get(id).is_some_and(|pool| pool.provisioned_bytes > pool.capacity_bytes / 2)
     };
+    let members = state.nodes.values().filter(|node| state.members.contains_key(&node.member));
+    let has_two_zones = BTreeSet::from_iter(members.map(|node| &node.topology)).len() == 2;
     let (key, cause) = all.find(|(key, _)| {
         key.kind != Kind::PoolNearFull.name()
+            && !(key.kind == Kind::QuorumInOneDomain.name() && has_two_zones)
             && !(key.kind == Kind::SnapshotSpaceLow.name() && is_half_provisioned(&key.object))
     })?;
     Some(format!("{} on {} in a healthy cluster (C16): {cause}", key.kind, key.object.describe(&state)))

@@ -24,8 +24,10 @@ pub(crate) fn check(cluster: &Cluster) -> Result<(), String> {
     let state = cluster.state();
     let voters = cluster.leader().and_then(|leader| Some(leader.environment.raft.member()?.voters().len()));
     let (voters, members) = (voters.ok_or("there is no leader")?, state.members.len());
-    // Learners are promoted up to the largest odd number of voters.
-    ensure!(voters >= ((members.min(VOTERS_MAX) - 1) | 1), "only {voters} of {members} members vote");
+    // Learners are promoted up to the largest odd number of voters. Three zones may be better served by three.
+    let has_zones = state.nodes.values().any(|node| !node.topology.is_empty());
+    let expected = (members.min(if has_zones { 3 } else { VOTERS_MAX }) - 1) | 1;
+    ensure!(voters >= expected, "only {voters} of {members} members vote");
     ensure!(voters != 2, "neither of two voters can be stopped");
     ensure!(state.slow_pools().is_empty(), "pools are slow: {:?}", state.slow_pools());
     ensure!(state.adoptions.is_empty(), "volumes await reports of {:?}", state.pending_nodes());

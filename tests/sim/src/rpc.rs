@@ -49,5 +49,7 @@ pub(crate) fn new_id(world: &SimWorld) -> Uuid {
 
 /// Returns the wall-clock time in milliseconds, which is the same on all machines.
 pub(crate) fn now_ms(world: &SimWorld) -> u64 {
-    1_800_000_000_000 + world.simulation().now_ns() / 1_000_000
+    1_800_000_000_000
+        + world.simulation().wall_clock_offset_ms().get()
+        + world.simulation().now_ns() / 1_000_000
 }
