@@ -524,8 +524,10 @@ fn stall_drops_only_a_host_that_could_have_retried_on_another_controller() {
 /// The stall is too short to be noticed, and keep-alive is off.
 #[test]
 fn abandoned_write_does_not_follow_its_retry_on_another_core() {
-    let fixture =
-        Fixture::start_with(&ashlar_reactor::CoresConfig::unpinned(2), Limits { stall_max: Duration::from_secs(3600), ..Limits::default() });
+    let fixture = Fixture::start_with(
+        &ashlar_reactor::CoresConfig::unpinned(2),
+        Limits { stall_max: Duration::from_secs(3600), ..Limits::default() },
+    );
     // These keep core 0 ahead, so that both queues of the next host go to core 1.
     let idle = fixture.host();
     let (idle_io, old) = (idle.io(1, 31, 0), fixture.host());

@@ -532,10 +532,15 @@ impl Oracle {
     pub(crate) fn lose_metadata(&mut self, drive: &Drive, scope: &Scope, histories: &Histories) {
         let (Some(pool), inventory) = (self.pool_of(drive), drive.inventory.borrow()) else { return };
         for versions in self.volumes.values_mut() {
+            let written = versions.copies.keys().filter(|(_, value)| *value != Value::Zero);
+            let written = BTreeSet::from_iter(written.map(|(block, _)| versions.segment_of(*block)));
             let is_in_scope = |(block, _): &(u64, Value)| match (scope, versions.locate(*block)) {
                 (Scope::Extent(lost), (extent, _)) => extent == *lost,
                 (Scope::Shard(lost), (_, shard)) => shard == *lost,
-                (Scope::Lane(lane), (_, shard)) => inventory.has_shard(*lane, shard),
+                (Scope::Lane(lane), (_, shard)) => {
+                    // An unwritten segment has no shards. Nothing tells that apart from their loss with the lane.
+                    inventory.has_shard(*lane, shard) || !written.contains(&versions.segment_of(*block))
+                }
             };
             for version in Vec::from_iter(versions.copies.keys().copied().filter(is_in_scope)) {
                 versions.mark(version, pool, Unverifiable);
