@@ -31,6 +31,7 @@ pub(crate) struct Drive {
     pub(crate) may_revive_shards: Cell<bool>,
     /// Set if the drive was rolled back to before its import, and so names another node as its owner.
     pub(crate) is_disowned: Cell<bool>,
+    pub(crate) smart: Cell<Option<ashlar_io::Smart>>,
     /// Whether a node can tell if the drive has kept its write cache. True for half of all drives.
     pub(crate) has_cache_id: Cell<bool>,
 }
@@ -88,6 +89,7 @@ impl Drive {
             is_broken: Cell::new(false),
             may_revive_shards: Cell::new(false),
             is_disowned: Cell::new(false),
+            smart: Cell::new(None),
             has_cache_id: Cell::new(id.0.as_u128().is_multiple_of(2)),
         }
     }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Bug, Dial, Instant, Link, LinkError, World};
+use ashlar_io::{BLOCK_BYTES, Bug, Dial, DriveInfo, Instant, Link, LinkError, World};
 use ashlar_sim::SimWorld;
 use ashlar_sim::buffer::SimBuffer;
 use ashlar_sim::cores::CoreQueues;
@@ -218,6 +218,13 @@ impl Platform for SimPlatform {
     async fn cache_id(&self, (index, _): &LockedDrive) -> Option<String> {
         let drive = &self.node.drives.borrow()[*index];
         drive.has_cache_id.get().then(|| drive.device.power_losses().to_string())
+    }
+
+    async fn drive_info(&self, (index, _): &LockedDrive) -> Option<DriveInfo> {
+        Some(DriveInfo {
+            smart: Some(self.node.drives.borrow()[*index].smart.get()?),
+            ..DriveInfo::default()
+        })
     }
 
     async fn load_journal_positions(&self) -> io::Result<Vec<u8>> {

@@ -56,6 +56,19 @@ pub(super) async fn corrupt_drive_is_replaced(h: &Harness) {
     h.operator.remove_drive(&h.cluster.machine(node), &h.drive(node, 0)).await;
 }
 
+/// A drive reports a defect. Its data stays until there is room for it, and then moves without an operator.
+pub(super) async fn failing_drive_is_evacuated(h: &Harness) {
+    let [primary, node] = h.roles().await;
+    h.write(primary, 0).await;
+    let (drive, device) =
+        (h.drive(node, 0), || h.cluster.state().devices.get(&DeviceId(h.drive(node, 0).id)).cloned());
+    drive.smart.set(Some(ashlar_io::Smart { critical_warning: 0x15, ..Default::default() }));
+    let is_reported = || h.cluster.state().conditions.keys().any(|key| key.kind == "DeviceFailing");
+    h.wait("the condition", is_reported).await;
+    h.wait("the drive's removal", || device().is_none()).await;
+    h.read(primary, 0).await;
+}
+
 /// A drive fails while its lanes replay their journals, and recovers.
 pub(super) async fn drive_fails_during_startup(h: &Harness) {
     let [_, node] = h.roles().await;

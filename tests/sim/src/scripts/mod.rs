@@ -174,6 +174,7 @@ scripts! {
     devices::drive_fails_during_startup: TWO_CORES,
     devices::drive_fails_during_resync: Setup { nodes: &[&["a", "b"]], ..PAIR },
     devices::corrupt_drive_is_replaced: TWO_CORES,
+    devices::failing_drive_is_evacuated: PAIR,
     devices::resize_races_drive_removal: SPARE_POOL,
     devices::resize_races_failed_drive_removal: SPARE_POOL,
     devices::media_faults: Setup { scrub: Some(devices::SCRUB), ..BUSY_TRIPLE },
