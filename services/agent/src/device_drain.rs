@@ -314,7 +314,8 @@ impl<E: Environment> Agent<E> {
         outcome
     }
 
-    /// Starts to drain a failing drive if its data fits elsewhere. Does not repeat a drain that an operator has canceled.
+    /// Starts to drain a failing drive if its data fits elsewhere. Does not repeat a drain that an operator has
+    /// canceled.
     async fn evacuate_failing(&self, device: Uuid) {
         if self.evacuated.borrow().contains(&device) {
             return;

@@ -8,8 +8,8 @@ const PACKAGE: &str = "/ashlar.v1.";
 
 /// Every API method and the roles that may call it. Calls of methods that `Viewer` may not call are audited.
 ///
-/// The handlers add restrictions: `CsiController` may update only a volume's size, replica count and I/O limits, and its
-/// clones keep their source's host policy. `CsiNode` must name a host that the volume is attached to.
+/// The handlers add restrictions: `CsiController` may update only a volume's size, replica count and I/O limits, and
+/// its clones keep their source's host policy. `CsiNode` must name a host that the volume is attached to.
 pub const METHODS: &[(&str, &[CredentialRole])] = &[
     // Authorized by a join token instead.
     ("ClusterService/AddMember", &[]),

@@ -1,7 +1,7 @@
 //! Cluster time: the median of the local clock and those of up to five members, voters first.
 //!
-//! The state's time is that of its latest command (CONTROL C8). A single clock that is a year ahead would otherwise make
-//! all tokens and cached results expire.
+//! The state's time is that of its latest command (CONTROL C8). A single clock that is a year ahead would otherwise
+//! make all tokens and cached results expire.
 
 use std::sync::Weak;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};

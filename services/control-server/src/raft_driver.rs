@@ -225,7 +225,8 @@ impl RaftHandle {
         })
     }
 
-    /// Queues a peer message whose encoding has `bytes`. Waits while the driver is far behind, which slows the peer down.
+    /// Queues a peer message whose encoding has `bytes`. Waits while the driver is far behind, which slows the peer
+    /// down.
     pub async fn receive(&self, envelope: Envelope, bytes: usize) {
         let bytes = bytes.clamp(MESSAGE_BYTES_MIN, INBOX_BYTES) as u32;
         if let Ok(permit) = Arc::clone(&self.inbox).acquire_many_owned(bytes).await {

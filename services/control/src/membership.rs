@@ -88,7 +88,8 @@ pub enum MembershipError {
 /// Returns the command to commit before the node is added as a learner.
 ///
 /// # Errors
-/// Fails if the node is a duplicate, the name is taken or the token is invalid, so that unauthenticated callers cannot fill the log.
+/// Fails if the node is a duplicate, the name is taken or the token is invalid, so that unauthenticated callers cannot
+/// fill the log.
 pub fn plan_join(state: &State, request: JoinRequest, now_ms: u64) -> Result<Command, MembershipError> {
     let JoinRequest { token_hash: hash, disk, node, name, address } = request;
     let token = state.tokens.get(&hash).filter(|token| token.expires_at_ms > now_ms.max(state.now_ms));
