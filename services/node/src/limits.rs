@@ -47,10 +47,17 @@ pub fn raise(cores: &CoreSettings) {
 /// the calling thread and those that it starts must not wait for writeback themselves.
 pub fn resist_memory_pressure() {
     if let Err(error) = ashlar_reactor::lock_code() {
-        tracing::warn!(%error, "failed to lock the program in memory, so a memory shortage can stall I/O; raise LimitMEMLOCK");
+        tracing::warn!(
+            %error,
+            "failed to lock the program in memory, so a memory shortage can stall I/O; raise LimitMEMLOCK"
+        );
     }
     if let Err(error) = rustix::process::configure_io_flusher_behavior(true) {
-        tracing::warn!(%error, "failed to set PR_SET_IO_FLUSHER, so volumes mounted on this node can deadlock when memory is short; grant CAP_SYS_RESOURCE");
+        tracing::warn!(
+            %error,
+            "failed to set PR_SET_IO_FLUSHER, so volumes mounted on this node can deadlock when memory is short; \
+             grant CAP_SYS_RESOURCE"
+        );
     }
 }
 

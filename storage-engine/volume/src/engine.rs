@@ -49,7 +49,10 @@ impl<P: Platform> Device<P> {
         let warnings = |drive: &DriveInfo| drive.smart.map(|smart| smart.warnings()).unwrap_or_default();
         let new = warnings(&drive);
         if !new.is_empty() && self.drive.as_ref().is_none_or(|before| warnings(before) != new) {
-            tracing::warn!(device = %self.id(), serial = drive.serial, warnings = new.join("; "), "drive reports a problem");
+            tracing::warn!(
+                device = %self.id(), serial = drive.serial, warnings = new.join("; "),
+                "drive reports a problem"
+            );
         }
         if drive.smart.is_some_and(|smart| smart.has_failed_backup()) {
             (self.is_volatile, self.cache_id) = (true, None);

@@ -78,7 +78,10 @@ impl<F: OpenBackend> CoreState<F> {
         }
         if closed_queues > 0 {
             let late_ms = now.since(due).as_millis();
-            tracing::warn!(core = %self.id, late_ms, closed_queues, "core stalled; closed connections that may be abandoned");
+            tracing::warn!(
+                core = %self.id, late_ms, closed_queues,
+                "core stalled; closed connections that may be abandoned"
+            );
         }
     }
 

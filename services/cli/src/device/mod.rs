@@ -75,8 +75,8 @@ pub(crate) fn run(command: &DeviceCommand, format: Format) -> Outcome {
 fn staging_note(path: &str, format_4k: Option<u32>) -> String {
     let remedy = format_4k.map_or_else(String::new, |index| {
         format!(
-            "To avoid that, remove the device from its pool and switch the drive to 4 KiB sectors, which erases all its \
-             partitions:\n  nvme format --lbaf={index} {path}\n"
+            "To avoid that, remove the device from its pool and switch the drive to 4 KiB sectors, which erases all \
+             its partitions:\n  nvme format --lbaf={index} {path}\n"
         )
     });
     format!(

@@ -98,8 +98,8 @@ pub fn check_devices(sources: &BTreeMap<Name, Vec<DeviceSource>>) -> Vec<String>
         }
         Ok(file) if is_obsolete(&file) => Some(format!("device {}: {}", path.display(), OpenError::Obsolete)),
         Ok(_) if front_superblock(path).is_none() => Some(format!(
-            "device {} is not formatted for Ashlar or is corrupt; if disks were renamed, use /dev/disk/by-id; otherwise \
-             see `ashlar device format` and `ashlar device check`",
+            "device {} is not formatted for Ashlar or is corrupt; if disks were renamed, use /dev/disk/by-id; \
+             otherwise see `ashlar device format` and `ashlar device check`",
             path.display()
         )),
         Ok(_) => None,

@@ -56,7 +56,7 @@ pub(super) async fn corrupt_drive_is_replaced(h: &Harness) {
     h.operator.remove_drive(&h.cluster.machine(node), &h.drive(node, 0)).await;
 }
 
-/// A drive reports a defect. Its data stays until there is room for it, and then moves without an operator.
+/// A drive reports a defect. Its data moves without an operator.
 pub(super) async fn failing_drive_is_evacuated(h: &Harness) {
     let [primary, node] = h.roles().await;
     h.write(primary, 0).await;
