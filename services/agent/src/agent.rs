@@ -108,7 +108,7 @@ pub struct Agent<E: Environment> {
     pub(crate) open_permits: Semaphore,
     /// Nodes that are marked down and also failed to respond to this node.
     pub(crate) unreachable: RefCell<BTreeSet<NodeId>>,
-    /// Read-locked while replicas are being opened. Garbage collection takes the write lock to wait for those opens.
+    /// Read-locked while replicas are being opened. Taking the write lock waits for those opens.
     pub(crate) open_barrier: RwLock<()>,
     /// Serializes adding and retiring devices, so that a pool's last device is recognized as such.
     pub(crate) device_changes: Mutex<()>,

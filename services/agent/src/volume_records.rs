@@ -140,6 +140,9 @@ impl<E: Environment> Agent<E> {
 
     /// Sends this node's records of the current cluster to a recovering control plane.
     pub(crate) async fn send_recovery_report(&self) -> Result<(), AgentError> {
+        // An open that saw the state before the restore may still be recording replicas. If they were not reported,
+        // deleting their volume would leave no tombstones for them.
+        drop(self.open_barrier.write().await);
         let (node, local) = (self.local.node, self.engine.state()?);
         // The node may have just joined a different cluster.
         if local.cluster != self.env.identity().map(|identity| identity.cluster) {
