@@ -4,7 +4,7 @@
 //! copies the block over another one. The injector avoids only the faults that cannot be detected
 //! (docs/reference/guarantees.md):
 //!
-//! - No two replicas lose the same write.
+//! - No two replicas lose the same write, or get the same other block in its place.
 //! - A drive loses its last writes only in [`Media::strike_last_writes`], where another replica of everything on it
 //!   takes part in the next takeover. So does a rollback of writes that are too recent for its node to have recorded.
 
@@ -42,6 +42,8 @@ pub(crate) struct Media {
     cluster: Rc<Cluster>,
     /// The versions that some replica has lost.
     lost_writes: RefCell<BTreeSet<(u64, Value)>>,
+    /// The blocks that have taken the place of each version on some replica.
+    substitutes: RefCell<Vec<((u64, Value), Content)>>,
     images: RefCell<BTreeMap<Uuid, (Image, Inventory, PathBuf)>>,
 }
 
@@ -67,6 +69,7 @@ impl Media {
         Rc::new(Self {
             cluster: Rc::clone(cluster),
             lost_writes: RefCell::default(),
+            substitutes: RefCell::default(),
             images: RefCell::default(),
         })
     }
@@ -181,6 +184,12 @@ impl Media {
         }
         let structure = drive.inventory.borrow().get(address).structure;
         let version = self.version_at(drive, address).filter(|_| structure == DATA);
+        if let Some(substitute) = version.zip(content.clone()).filter(|_| kind != FaultClass::BitRot) {
+            if self.substitutes.borrow().contains(&substitute) {
+                return;
+            }
+            self.substitutes.borrow_mut().push(substitute);
+        }
         simulation.note(format!(
             "media: {kind} at block {address} of {}: {structure:?} {version:?}",
             device.name()
