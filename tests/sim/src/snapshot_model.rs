@@ -40,6 +40,20 @@ impl Image {
     fn initial(&self, block: u64) -> &[Value] {
         self.initial.get(&block).map_or(&[Value::Zero], Vec::as_slice)
     }
+
+    /// Allows the older values that `head` may have returned to since the window started.
+    fn follow_cache_loss(&mut self, head: &Model, writes: &[Write]) {
+        let racing = writes.iter().filter(|write| write.time.start >= self.window.start);
+        for (block, values) in &mut self.initial {
+            for value in head.possible(*block) {
+                let is_racing =
+                    racing.clone().any(|write| write.value == value && write.blocks.contains(block));
+                if !is_racing && !values.contains(&value) {
+                    values.push(value);
+                }
+            }
+        }
+    }
 }
 
 /// A response to a query for changed ranges.
@@ -115,6 +129,7 @@ impl SnapshotModel {
                     }
                 });
             if snapshot.state == SnapshotState::Pending {
+                image.follow_cache_loss(head, self.writes.get(&id).map_or(&[], Vec::as_slice));
                 continue;
             }
             if image.window.end == NEVER {
