@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::State;
-use ashlar_control::ids::{DeviceId, PoolId, VolumeId};
+use ashlar_control::ids::{self, DeviceId, PoolId, VolumeId};
 use ashlar_control::report::{
     DeviceReport, MoveReport, NodeReport, REPORT_INTERVAL, ResyncReport, VolumeSymptoms,
 };
@@ -130,6 +130,12 @@ impl<E: Environment> Agent<E> {
                 damaged.entry(VolumeId(*volume)).or_default().insert(PoolId(device.pool_id));
             }
         }
+        let (local, mut missing) = (self.engine.state()?, BTreeMap::<VolumeId, BTreeSet<_>>::new());
+        for device in local.devices.keys().filter(|device| !self.engine.is_attached(**device)) {
+            for (segment, replica) in local.replicas_on(*device) {
+                missing.entry(VolumeId(segment.volume)).or_default().insert(ids::ReplicaId(replica));
+            }
+        }
         self.update_report(|report| {
             report.summary.devices = devices.iter().filter_map(device_report).collect();
             for (id, _) in report.volumes.iter().filter(|(_, volume)| !volume.black_holes.is_empty()) {
@@ -143,6 +149,12 @@ impl<E: Environment> Agent<E> {
             }
             for (id, pools) in damaged {
                 report.update_volume(id, |volume| volume.damaged_pools = pools);
+            }
+            for (id, _) in report.volumes.iter().filter(|(_, volume)| !volume.missing_replicas.is_empty()) {
+                missing.entry(*id).or_default();
+            }
+            for (id, replicas) in missing {
+                report.update_volume(id, |volume| volume.missing_replicas = replicas);
             }
         });
         Ok(())

@@ -12,7 +12,7 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use crate::gray_failure::Measurements;
-use crate::ids::{DeviceId, Instance, MemberId, NodeId, PoolId, VolumeId};
+use crate::ids::{DeviceId, Instance, MemberId, NodeId, PoolId, ReplicaId, VolumeId};
 
 /// Maximum time between two reports of a node.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -125,6 +125,9 @@ pub struct VolumeReport {
     /// This node's pools in which the volume has damaged shards (PROTOCOL S22).
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub damaged_pools: BTreeSet<PoolId>,
+    /// This node's replicas of the volume that are stored on a missing device, wholly or in part.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub missing_replicas: BTreeSet<ReplicaId>,
 }
 
 /// The direction in which a host path drops large packets.

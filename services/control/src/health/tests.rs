@@ -186,6 +186,24 @@ fn lost_blocks_are_named_until_the_record_is_cleared() {
 }
 
 #[test]
+fn idle_volume_is_not_healthy_without_the_device_of_its_only_replica() {
+    let (mut seen, device) = (healthy(), DeviceId(id(7)));
+    let row = serde_json::json!({ "pool": id(1), "path": "/x", "is_missing": true, "capacity_bytes": 0 });
+    seen.state.devices.insert(device, serde_json::from_value(row).expect("valid device"));
+    let record = volume(&mut seen);
+    record.replica_count = 1;
+    let replicas = &mut record.segments.get_mut(0).expect("segment exists").replicas;
+    replicas.retain(|_, replica| replica.pool == PoolId(id(1)));
+    let missing = replicas.keys().copied().collect();
+    report(&mut seen, 1, |report| {
+        report.summary.devices.entry(device).or_default().failure = Some("unplugged".to_owned());
+    });
+    expect(&seen, VolumeHealth::Healthy, &["DeviceMissing"]);
+    report(&mut seen, 1, |report| report.update_volume(VOLUME, |volume| volume.missing_replicas = missing));
+    assert!(find(&seen, Kind::VolumeIoErrors).cause.contains("n1:/x is missing or has failed"));
+}
+
+#[test]
 fn io_error_names_a_replica_that_was_evicted_since() {
     let (mut seen, pool) = (healthy(), PoolId(id(2)));
     let replicas = volume(&mut seen).segments.get_mut(0).expect("segment exists").replicas.values_mut();

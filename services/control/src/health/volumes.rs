@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::Bug;
 
 use super::{Condition, Kind, Object, Observation, Severity, lost_blocks};
-use crate::ids::{PoolId, VolumeId};
+use crate::ids::{PoolId, ReplicaId, VolumeId};
 use crate::reconcile::failover::{Failover, NO_CANDIDATE};
 use crate::reconcile::runner::Reconciler as _;
 use crate::report::{STALE_AFTER, VolumeSymptoms};
@@ -319,7 +319,23 @@ impl<'a> VolumeCheck<'a> {
                 "check the free space and the devices of these pools, and their links to the primary",
             );
             found.push(condition.caused_by(others.into_iter().map(Object::Pool)));
+        } else {
+            found.extend(self.missing_data());
         }
+    }
+
+    /// The last in-sync replica is never evicted, so nothing else reveals the loss of its device while it is idle.
+    fn missing_data(&self) -> Option<Condition> {
+        let is_usable = |(id, replica): (&ReplicaId, &Replica)| {
+            let node = self.view.state.node_of(replica.pool);
+            let report = node.and_then(|node| self.view.report(node)?.volumes.get(&self.id));
+            replica.in_sync.is_some() && report.is_none_or(|report| !report.missing_replicas.contains(id))
+        };
+        let affected = self.volume.segments.iter().filter(|segment| !segment.replicas.iter().any(is_usable));
+        let faults: Faults = affected.flat_map(in_sync_pools).filter_map(|pool| self.fault(pool)).collect();
+        let summary = "a segment has no complete in-sync replica, so requests for its data can fail";
+        let remedy = "reattach the device; if it is lost, see `ashlar volume recover --help`";
+        (!faults.is_empty()).then(|| self.condition(Kind::VolumeIoErrors, summary, faults, remedy))
     }
 
     fn slow_replicas(&self, slow: &BTreeSet<PoolId>) -> Option<Condition> {
