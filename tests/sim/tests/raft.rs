@@ -166,6 +166,30 @@ fn leader_without_a_quorum_marks_no_node_down() {
     assert!(leaders_without_quorum > 0);
 }
 
+/// CONTROL C7. Otherwise, a new member with an outdated registered address would never look for a leader that has moved.
+#[test]
+fn member_without_state_notices_a_silent_leader() {
+    let mut fixture = Fixture::new();
+    fixture.elect(1, &[1, 2, 3]);
+    let new = ControlMember { disk: identity(4, 4).disk, address: "m4:1".to_owned() };
+    fixture.member(1).change_members(&MemberChange::Add(vec![new])).expect("propose membership change");
+    fixture.exchange(&[1, 2, 3]);
+    fixture.disks.insert(MemberId(4), RaftDatabase::default());
+    fixture.start(4);
+    while fixture.member(4).status().leader.is_none() {
+        fixture.member(1).tick();
+        for envelope in fixture.process(1).0.into_iter().filter(|envelope| envelope.to == MemberId(4)) {
+            fixture.member(4).receive(envelope).expect("deliver message");
+        }
+    }
+    assert!(fixture.member(4).state().members.is_empty() && !fixture.member(4).is_missing_peers());
+    for _ in 0..5 * Settings::default().election_ticks {
+        fixture.member(4).tick();
+        fixture.process(4);
+    }
+    assert!(fixture.member(4).is_missing_peers());
+}
+
 /// CONTROL C8.
 #[test]
 fn diverged_member_is_detected() {

@@ -17,9 +17,11 @@ impl<S: Storage> Member<S> {
     /// Advances every member's time since last contact by one tick.
     pub(super) fn tick_failure_detector(&mut self) {
         let previous_ticks = std::mem::take(&mut self.ticks_since_contact);
-        let members = self.state.members.keys();
+        // A new member has no state yet, but must notice when its leader falls silent.
+        let leader = Some(MemberId(self.node.raft.leader_id)).filter(|leader| leader.0 != raft::INVALID_ID);
+        let members = self.state.members.keys().copied().chain(leader);
         self.ticks_since_contact =
-            members.map(|id| (*id, previous_ticks.get(id).map_or(0, |ticks| ticks + 1))).collect();
+            members.map(|id| (id, previous_ticks.get(&id).map_or(0, |ticks| ticks + 1))).collect();
     }
 
     /// Resets the timers after winning an election, since followers do not monitor each other. Timers of the previous
