@@ -196,6 +196,11 @@ impl Inventory {
         positions.max().unwrap_or_default()
     }
 
+    /// Returns the addresses that were ever written.
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = u64> {
+        self.writes.keys().copied()
+    }
+
     /// Returns the undamaged blocks, newest first.
     pub(crate) fn stored(&self, device: &Device) -> Vec<u64> {
         let mut stored = Vec::from_iter(self.writes.keys().copied().filter(|at| self.is_stored(device, *at)));

@@ -21,7 +21,9 @@
 //! While a block is not recoverable, a resync has no source for it, so absent and corrupt copies become marked. Intact
 //! and torn copies on returning replicas keep their state, and must heal the block when they join. The exceptions are a
 //! source that is unverifiable and sources that are all marked, because without a checksum nothing need prove that the
-//! returning copy is current. A clone's copy of an inherited version is no better than its ancestor's in the same pool.
+//! returning copy is current. Nor can a torn copy replace damaged ones if a power loss has dropped the write that they
+//! had, which the oracle looks up on the drive. A clone's copy of an inherited version is no better than its ancestor's
+//! in the same pool.
 //!
 //! If the only in-sync copy is torn and is disrupted again, it counts as corrupt, because its next recovery forgets
 //! which updates a returning replica must have (docs/reference/guarantees.md).
@@ -189,6 +191,20 @@ impl Versions {
         true
     }
 
+    /// Makes a torn copy absent if its drive lacks the only value that the block may have, and no in-sync replica is
+    /// undamaged. Together with an undamaged one, even its older data is evidence.
+    fn forget_dropped_writes(&mut self, model: &Model, holds: impl Fn(PoolId, u64, Value) -> bool) {
+        for &block in &self.marked {
+            let [value @ Value::Write(_)] = model.possible(block)[..] else { continue };
+            let members = &self.segments[self.segment_of(block)];
+            if members.in_sync.iter().all(|id| self.state(block, &[value], *id) > Torn)
+                && let Some(copies) = self.copies.get_mut(&(block, value))
+            {
+                copies.retain(|id, state| *state != Torn || holds(members.pools[id], block, value));
+            }
+        }
+    }
+
     /// Passes the damage of unrecoverable blocks on to the replicas that may be resyncing.
     fn spread(&mut self, model: &Model, now: u64) {
         for block in self.marked.clone() {
@@ -232,6 +248,7 @@ impl Versions {
 /// What the oracle has seen of a drive.
 #[derive(Default)]
 struct DriveLog {
+    drive: Option<Rc<Drive>>,
     pool: Option<PoolId>,
     disruptions: u64,
     opens: u64,
@@ -294,6 +311,7 @@ impl Oracle {
         self.clock += 1;
         for drive in drives {
             let (log, device) = (self.drives.entry(drive.id).or_default(), &drive.device);
+            log.drive.get_or_insert_with(|| Rc::clone(drive));
             let is_disrupted =
                 std::mem::replace(&mut log.disruptions, device.disruptions()) != log.disruptions;
             let is_reopened = std::mem::replace(&mut log.opens, device.opens()) != log.opens;
@@ -411,9 +429,19 @@ impl Oracle {
                     self.volumes.get(&parent).inspect(|parent| inherit(&mut versions, index, parent));
                 }
             }
-            versions.spread(&histories[&id].model, self.clock);
+            let model = &histories[&id].model;
+            versions.forget_dropped_writes(model, |pool, block, value| self.holds(pool, block, value));
+            versions.spread(model, self.clock);
             self.volumes.insert(id, versions);
         }
+    }
+
+    /// Returns whether any drive of a pool has the bytes of a version.
+    fn holds(&self, pool: PoolId, block: u64, value: Value) -> bool {
+        let logs = self.drives.values().filter(|log| log.pool == Some(pool));
+        logs.filter_map(|log| log.drive.as_ref()).any(|drive| {
+            drive.inventory.borrow().addresses().any(|address| drive.holds(address, block, value))
+        })
     }
 
     /// Records the start of a write, after the model has.

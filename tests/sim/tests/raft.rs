@@ -166,7 +166,8 @@ fn leader_without_a_quorum_marks_no_node_down() {
     assert!(leaders_without_quorum > 0);
 }
 
-/// CONTROL C7. Otherwise, a new member with an outdated registered address would never look for a leader that has moved.
+/// CONTROL C7. Otherwise, a new member with an outdated registered address would never look for a leader that has
+/// moved.
 #[test]
 fn member_without_state_notices_a_silent_leader() {
     let mut fixture = Fixture::new();
