@@ -521,6 +521,20 @@ fn source_is_rebuilt_while_a_clone_has_its_only_data_on_the_lost_node() {
     assert!(model.state.volumes[&clone].primary.is_some());
 }
 
+/// Otherwise the clones follow the primary's replica, and a rebalance that moves the primary never ends.
+#[test]
+fn surplus_replica_is_the_one_that_clones_do_not_use() {
+    let (mut model, root) = cluster(&[20, 20], 2);
+    let source = model.snapshot(root);
+    set_scheduling(&mut model.state, 1, SchedulingState::Cordoned);
+    let clone = model.clone_snapshot(source, |spec| spec.replica_count = Some(1)).expect("clone snapshot");
+    set_scheduling(&mut model.state, 1, SchedulingState::Ready);
+    assert_eq!(model.proposer(root).map(|proposer| proposer.primary.node), Some(NodeId(id(1))));
+    update(&mut model, root, |update| update.replica_count = Some(1)).expect("reduce replica count");
+    assert!(model.settle());
+    assert_eq!([root, clone].map(|volume| model.pools(volume)), [[2].into(), [2].into()]);
+}
+
 #[test]
 fn rebalancing_moves_families_together() {
     let mut model = Model::new(&[20, 20]);
