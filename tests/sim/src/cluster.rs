@@ -749,7 +749,7 @@ impl Environment for SimEnvironment {
 
     async fn check_state_disk(&self) -> Option<String> {
         let state_disk = self.cluster().machine(self.machine).state_disk.get();
-        (state_disk != StateDisk::Healthy).then(|| "no space left".to_owned())
+        (state_disk >= StateDisk::Low).then(|| "no space left".to_owned())
     }
 
     fn set_controller_ids(&self, _ids: Range<u16>) {}

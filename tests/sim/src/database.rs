@@ -12,14 +12,18 @@ use ashlar_io::World;
 use ashlar_sim::{Random, SimWorld};
 use ashlar_volume::state::{KeyValueStore, StateError};
 
+use crate::rpc::wait_until;
+
 type Log = BTreeMap<u64, Vec<u8>>;
 pub(crate) type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// The free space in a machine's state directory.
+/// The condition of a machine's state directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) enum StateDisk {
     #[default]
     Healthy,
+    /// Metadata writes wait, as on a stalled file system.
+    Stalled,
     /// Only the space of the ballast file is left.
     Low,
     /// Metadata writes fail, but the Raft log still has preallocated space.
@@ -50,6 +54,7 @@ impl KeyValueStore for MetadataDatabase {
     async fn write(&self, batch: Vec<(Vec<u8>, Option<Vec<u8>>)>) -> Result<(), StateError> {
         // A crash can strike before or after the batch becomes durable.
         self.delay().await;
+        wait_until(&self.world, || self.disk.get() != StateDisk::Stalled).await;
         if self.disk.get() >= StateDisk::Full {
             return Err(StateError::Storage("no space left".to_owned()));
         }

@@ -265,6 +265,7 @@ scripts! {
     recovery::restore_after_deletion: PAIR,
     recovery::restore_revives_closed_volume: PAIR,
     recovery::deletion_before_last_report: PAIR,
+    recovery::restore_during_replica_creation: PAIR,
     recovery::mark_node_lost: BUSY_PAIR,
     recovery::forced_promotion: PAIR,
     recovery::recover_from_drives: BUSY_PAIR,

@@ -6,6 +6,7 @@ use ashlar_control::backup::Backup;
 use ashlar_control::operator::{Request, VolumeUpdate};
 use ashlar_control::state::Revision;
 
+use crate::database::StateDisk;
 use crate::harness::Harness;
 
 /// The control plane is restored after a resize, before any node has created the new segment.
@@ -91,6 +92,31 @@ pub(super) async fn deletion_before_last_report(h: &Harness) {
     h.start(stale);
     h.wait("the last report", || h.cluster.state().unreported_nodes().is_empty()).await;
     h.ensure(h.cluster.state().known_records().next().is_none(), "a deleted volume was revived (R10)").await;
+}
+
+/// A node is still recording a new replica when the control plane is restored. Unless its report waits for that, no
+/// tombstone is ever created for the replica.
+pub(super) async fn restore_during_replica_creation(h: &Harness) {
+    let (backup, volume, [_, second, new]) = (h.cluster.versioned_state(), h.volume_id(), h.roles().await);
+    if h.cluster.leader().map(|leader| leader.environment.machine) == h.serving() {
+        h.switch_over(second).await;
+    }
+    let (primary, machine) = (h.primary().await, h.cluster.machine(new));
+    // The node learns of the replica from the leader, and its disk stalls before the primary's request arrives.
+    h.cluster.network.partition(primary, new);
+    let update = VolumeUpdate { replica_count: Some(3), ..VolumeUpdate::default() };
+    h.execute(Request::UpdateVolume { volume, update }).await;
+    h.wait("the new replica", || h.volume().segments[0].replicas.len() == 3).await;
+    h.sleep_ms(500).await;
+    machine.state_disk.set(StateDisk::Stalled);
+    h.cluster.network.heal();
+    h.sleep_ms(3_000).await;
+    h.cluster.bootstrap(&h.cluster.machine(primary), Some(backup));
+    h.wait("the other reports", || h.cluster.state().unreported_nodes().len() <= 1).await;
+    h.sleep_ms(3_000).await;
+    let is_awaited = h.cluster.state().unreported_nodes().contains(&machine.name);
+    h.ensure(is_awaited, "a node has reported without the replica that it was creating (R10)").await;
+    machine.state_disk.set(StateDisk::Healthy);
 }
 
 /// A replica node is destroyed along with the control plane. The volume is adopted once the node is marked lost.
