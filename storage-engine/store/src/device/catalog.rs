@@ -34,6 +34,9 @@ pub enum CatalogError {
     /// The catalog exceeds the slot size.
     #[error(transparent)]
     TooLarge(#[from] CatalogTooLarge),
+    /// The slot to extend does not have the expected contents.
+    #[error("catalog generation {0} is no longer on the device")]
+    Replaced(u64),
     /// Disk I/O failed.
     #[error("catalog I/O error: {0}")]
     Disk(#[from] DiskError),
@@ -85,15 +88,41 @@ pub async fn write_catalog<W: World>(
     superblock: &Superblock,
     generation: u64,
     bytes: &[u8],
-) -> Result<Catalog, CatalogError> {
-    let blocks = BlockIo::new(world, disk);
-    let generation = generation.saturating_add(1);
-    let image = CatalogImage::new(&superblock.layout, superblock.device, generation, bytes)?;
+) -> Result<CatalogHeader, CatalogError> {
+    let image =
+        CatalogImage::new(&superblock.layout, superblock.device, generation.saturating_add(1), bytes)?;
+    write_image(&BlockIo::new(world, disk), &image).await
+}
+
+/// Atomically and durably replaces the newest catalog with `older`, its predecessor, followed by `bytes`. Writes only
+/// those and the header. See [`CatalogImage::extended`].
+///
+/// # Errors
+/// Fails if the device does not have the header `older`, if the result exceeds the slot size, or on an I/O error.
+pub async fn extend_catalog<W: World>(
+    world: &W,
+    disk: &W::Disk,
+    Superblock { layout, device, .. }: &Superblock,
+    older: CatalogHeader,
+    bytes: &[u8],
+) -> Result<CatalogHeader, CatalogError> {
+    let (blocks, image) = (BlockIo::new(world, disk), CatalogImage::extended(layout, *device, older, bytes)?);
+    let first = blocks.read_one(image.slot.first).await?;
+    if CatalogHeader::decode(&first, layout, *device, Slot::of(older.generation)) != Ok(older) {
+        return Err(CatalogError::Replaced(older.generation));
+    }
+    write_image(&blocks, &image).await
+}
+
+async fn write_image<W: World>(
+    blocks: &BlockIo<'_, W>,
+    image: &CatalogImage,
+) -> Result<CatalogHeader, CatalogError> {
     if !image.body.is_empty() {
-        blocks.write(image.slot.first + 1, &image.body).await?;
+        blocks.write(image.body_address(), &image.body).await?;
         blocks.flush().await?;
     }
     blocks.write(image.slot.first, &image.first).await?;
     blocks.flush().await?;
-    Ok(Catalog { generation, bytes: bytes.to_vec() })
+    Ok(image.header)
 }

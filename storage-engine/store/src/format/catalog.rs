@@ -21,7 +21,9 @@ pub struct CatalogImage {
     pub slot: Area,
     /// The slot's first block.
     pub first: Vec<u8>,
-    /// The remaining blocks, zero-padded; may be empty.
+    /// The contents of the first block.
+    pub header: CatalogHeader,
+    /// The last blocks of the body, which are all unless the catalog was extended. Zero-padded; may be empty.
     pub body: Vec<u8>,
 }
 
@@ -61,12 +63,41 @@ impl CatalogImage {
         generation: u64,
         bytes: &[u8],
     ) -> Result<Self, CatalogTooLarge> {
+        Self::encode(layout, device, CatalogHeader { generation, bytes: 0, crc: 0 }, bytes)
+    }
+
+    /// Encodes the next generation in the slot of `older`. Its body is that of `older`, zeroes up to the next block
+    /// boundary, and `bytes`.
+    ///
+    /// # Errors
+    /// Fails if that exceeds the slot capacity.
+    pub fn extended(
+        layout: &Layout,
+        device: DeviceId,
+        older: CatalogHeader,
+        bytes: &[u8],
+    ) -> Result<Self, CatalogTooLarge> {
+        let padded = older.body_blocks() * BLOCK_BYTES as u64;
+        let crc = crc32c::crc32c_append(older.crc, &[0; BLOCK_BYTES][..(padded - older.bytes) as usize]);
+        let kept = CatalogHeader { generation: older.generation.saturating_add(2), bytes: padded, crc };
+        Self::encode(layout, device, kept, bytes)
+    }
+
+    /// Encodes a catalog whose body consists of the whole blocks that `kept` describes, and `bytes`.
+    fn encode(
+        layout: &Layout,
+        device: DeviceId,
+        kept: CatalogHeader,
+        bytes: &[u8],
+    ) -> Result<Self, CatalogTooLarge> {
+        let (generation, total) = (kept.generation, kept.bytes + bytes.len() as u64);
         let slot = layout.catalog(Slot::of(generation));
         let capacity = capacity_bytes(slot);
-        if bytes.len() as u64 > capacity {
-            return Err(CatalogTooLarge { bytes: bytes.len() as u64, capacity });
+        if total > capacity {
+            return Err(CatalogTooLarge { bytes: total, capacity });
         }
-        let raw = Raw { bytes: (bytes.len() as u64).into(), crc: crc32c::crc32c(bytes).into() };
+        let header = CatalogHeader { generation, bytes: total, crc: crc32c::crc32c_append(kept.crc, bytes) };
+        let raw = Raw { bytes: total.into(), crc: header.crc.into() };
         let mut first = vec![0; BLOCK_BYTES];
         first[HEADER_BYTES..HEADER_BYTES + size_of::<Raw>()].copy_from_slice(raw.as_bytes());
         block::seal(
@@ -77,7 +108,12 @@ impl CatalogImage {
         );
         let mut body = bytes.to_vec();
         body.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
-        Ok(Self { slot, first, body })
+        Ok(Self { slot, first, header, body })
+    }
+
+    /// Returns the block address of [`Self::body`].
+    pub fn body_address(&self) -> u64 {
+        self.slot.first + 1 + self.header.body_blocks() - (self.body.len() / BLOCK_BYTES) as u64
     }
 }
 

@@ -1,6 +1,6 @@
 //! Tests that catalog updates are atomic.
 
-use ashlar_store::device::{CatalogError, read_catalog, write_catalog};
+use ashlar_store::device::{CatalogError, extend_catalog, read_catalog, write_catalog};
 use ashlar_store::format::Slot;
 
 use crate::device::disk::{Survivors, TestDisk, run, world};
@@ -22,7 +22,7 @@ fn catalog_round_trips() {
         disk.power_loss(Survivors::None);
         disk.poke(superblock.layout.scratch_block() * 4096, b"probe");
         let read = run(read_catalog(&world(), &disk, &superblock)).expect("read back metadata");
-        assert_eq!(read, written);
+        assert_eq!(read.generation, written.generation);
         assert_eq!(read.bytes, content);
         generation = read.generation;
     }
@@ -43,7 +43,11 @@ fn crash_leaves_old_or_new_catalog() {
             let done = run(write_catalog(&world(), &disk, &superblock, old.generation, &new)).is_ok();
             disk.power_loss(if seed == 0 { Survivors::None } else { Survivors::Random });
             let read = run(read_catalog(&world(), &disk, &superblock)).expect("one slot is valid");
-            assert!(read == old && !done || read.bytes == new, "generation {}", read.generation);
+            assert!(
+                read.bytes == bytes(200_000, 1) && !done || read.bytes == new,
+                "generation {}",
+                read.generation
+            );
             if done {
                 break;
             }
@@ -52,14 +56,37 @@ fn crash_leaves_old_or_new_catalog() {
 }
 
 #[test]
+fn extension_is_atomic_and_requires_its_base() {
+    let (disk, superblock) = formatted();
+    let write = |generation, bytes: &[u8]| {
+        run(write_catalog(&world(), &disk, &superblock, generation, bytes)).expect("write catalog")
+    };
+    let (older, _) = (write(1, &bytes(5000, 1)), write(2, b"newest"));
+    let extend = |disk: &_| run(extend_catalog(&world(), disk, &superblock, older, &bytes(9000, 2)));
+    let extended = [bytes(5000, 1), vec![0; 8192 - 5000], bytes(9000, 2)].concat();
+    for operations in 0.. {
+        let disk = disk.duplicate();
+        disk.device().fail_after(operations);
+        let done = extend(&disk).is_ok();
+        disk.power_loss(Survivors::Random);
+        let read = run(read_catalog(&world(), &disk, &superblock)).expect("one slot is valid");
+        assert!(read.bytes == b"newest" && !done || read.bytes == extended, "generation {}", read.generation);
+        if done {
+            break;
+        }
+    }
+    write(3, b"other");
+    assert!(matches!(extend(&disk), Err(CatalogError::Replaced(2))));
+}
+
+#[test]
 fn corrupt_catalog_falls_back_to_older_slot_or_fails() {
     let (disk, superblock) = formatted();
-    let old =
-        run(write_catalog(&world(), &disk, &superblock, 1, b"old")).expect("data fits in the slot or block");
+    run(write_catalog(&world(), &disk, &superblock, 1, b"old")).expect("data fits in the slot or block");
     run(write_catalog(&world(), &disk, &superblock, 2, b"new")).expect("data fits in the slot or block");
     let body = |slot| (superblock.layout.catalog(slot).first + 1) * 4096;
     disk.poke(body(Slot::Odd), b"x");
-    assert_eq!(run(read_catalog(&world(), &disk, &superblock)).expect("older slot is valid"), old);
+    assert_eq!(run(read_catalog(&world(), &disk, &superblock)).expect("older slot is valid").bytes, b"old");
     disk.poke(body(Slot::Even), b"x");
     let error = run(read_catalog(&world(), &disk, &superblock)).expect_err("both slots are corrupt");
     assert!(matches!(error, CatalogError::BothBad { .. }), "{error:?}");
