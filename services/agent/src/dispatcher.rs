@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_control::feature_level::FeatureLevel;
 use ashlar_control::ids::{DeviceId, Instance, MemberId, PoolId, VolumeId};
 use ashlar_control::state::{State, Volume};
 use ashlar_io::Bug;
@@ -159,6 +160,9 @@ impl Dispatcher {
         if state.awaits_report(node) {
             // Recovery evaluates the report against the node's instance and pools, so these must be registered first.
             return if agent.is_registered(&state) { agent.send_recovery_report().await } else { Ok(()) };
+        }
+        if state.feature_level >= FeatureLevel::HARDENING {
+            agent.engine.enable_incremental_backups();
         }
         if let Some(registered) = state.nodes.get(&node) {
             agent.env.set_controller_ids(registered.controller_ids());

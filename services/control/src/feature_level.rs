@@ -12,7 +12,7 @@
 //! | 6 | 0.4 | snapshots and clones |
 //! | 7 | 0.4 | lost blocks, damaged metadata and replicas that never return |
 //! | 8 | 0.4 | change tracking for resyncs, and priorities of background I/O |
-//! | 9 | 0.4 | clock corrections, request cache eviction, duplicate nodes, and reservations that are bound to NQNs |
+//! | 9 | 0.4 | clock corrections, request cache eviction, duplicate nodes, reservations by NQN, incremental backups |
 
 use serde::{Deserialize, Serialize};
 
@@ -40,8 +40,8 @@ impl FeatureLevel {
     /// The level that adds change tracking for resyncs, and priorities of background I/O.
     pub const RESYNC: Self = Self(8);
 
-    /// The level that adds clock corrections, request cache eviction, the refusal of duplicate nodes, and reservations
-    /// that are bound to host NQNs.
+    /// The level that adds clock corrections, request cache eviction, the refusal of duplicate nodes, reservations
+    /// that are bound to host NQNs, the evacuation of failing drives and incremental state backups.
     pub const HARDENING: Self = Self(9);
 
     /// The highest level that this version supports.

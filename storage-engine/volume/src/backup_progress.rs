@@ -7,13 +7,6 @@ use ashlar_io::sync::Notify;
 use ashlar_store::format::catalog::CatalogTooLarge;
 use uuid::Uuid;
 
-/// The result of the last write to a device's catalog.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum LastWrite {
-    Succeeded { revision: u64, generation: u64 },
-    Failed,
-}
-
 /// What the devices have of a revision of the node state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BackupCoverage {
@@ -32,6 +25,8 @@ pub(crate) struct BackupProgress {
     pub(crate) stored: Cell<u64>,
     /// The last revision for which any device has stored a mark.
     pub(crate) marked: Cell<u64>,
+    /// Whether the feature level allows extending a backup.
+    pub(crate) is_incremental: Cell<bool>,
     pub(crate) finished: Notify,
     /// Notified by tasks that wait for a backup.
     pub(crate) wanted: Notify,

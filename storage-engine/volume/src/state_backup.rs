@@ -4,34 +4,37 @@
 //! missed the latest writes. This is harmless when all devices are present, because opening a volume compares its
 //! replicas. A restore therefore requires all expected devices, unless the operator declares the missing ones lost.
 //!
+//! The two slots of a catalog are written in turn. Each write appends the rows that have changed since the slot was
+//! last written, until the slot has doubled in size and starts over with the whole state. The cost of a change thus
+//! does not depend on the number of volumes.
+//!
 //! A backup that lacks a snapshot would hide all later writes. If the state does not fit, the previous backup is
 //! therefore marked as outdated, which a restore also accepts only with the operator's consent (SNAPSHOTS F8).
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
-use std::io::Read as _;
 use std::path::PathBuf;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::Bug;
-use ashlar_store::device::{CatalogError, open, read_catalog, write_catalog};
-use ashlar_store::format::catalog::{CatalogTooLarge, capacity_bytes};
-use ashlar_store::format::{Slot, Superblock};
-use flate2::Compression;
-use flate2::bufread::{GzDecoder, GzEncoder};
+use ashlar_io::{BLOCK_BYTES, Bug, Instant};
+use ashlar_store::device::{CatalogError, extend_catalog, open, read_catalog, write_catalog};
+use ashlar_store::format::CatalogHeader;
+use ashlar_store::format::catalog::CatalogTooLarge;
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
 use uuid::Uuid;
 
-use crate::backup_progress::{BackupCoverage, LastWrite};
+use crate::backup_progress::BackupCoverage;
 use crate::data_core::CorePlatform as _;
 use crate::device_discovery::{BUSY_TIMEOUT, lock};
 use crate::engine::{Device, Engine};
 use crate::error::{EngineError, RecoverError};
 use crate::platform::Platform;
 use crate::settings::{EngineSettings, MissingDevices};
+use crate::state::backup_format::{capacity, compress, decode, encode_changes, split_mark, with_mark};
 use crate::state::{Presence, State};
 use crate::task::until;
 
@@ -44,53 +47,11 @@ const IDLE_FACTOR: u32 = 9;
 /// Timeout for writing a backup. A slower device will also fail its health probe.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Age at which a slot is rewritten instead of extended, which repairs any damage to it.
+const EXTEND_FOR: Duration = Duration::from_mins(10);
+
 /// A revision increment larger than any revision reached in normal operation.
 const REVISION_JUMP: u64 = 1 << 40;
-
-/// Maximum size of a backup after decompression: 64 times the largest catalog.
-const DECOMPRESSED_BYTES_MAX: u64 = 1 << 30;
-
-/// First byte of the mark that precedes an outdated backup. The rest is the revision that did not fit.
-const MARK_TAG: u8 = b'!';
-
-const MARK_BYTES: usize = 1 + size_of::<u64>();
-
-/// Returns the maximum size of a backup, which leaves space for a mark.
-fn capacity(superblock: &Superblock) -> u64 {
-    capacity_bytes(superblock.layout.catalog(Slot::Even)).saturating_sub(MARK_BYTES as u64)
-}
-
-/// Splits a catalog into the revision in its mark, if it has one, and the backup.
-fn split_mark(catalog: &[u8]) -> (Option<u64>, &[u8]) {
-    match catalog.split_first_chunk::<MARK_BYTES>() {
-        Some(([MARK_TAG, revision @ ..], backup)) => (Some(u64::from_le_bytes(*revision)), backup),
-        _ => (None, catalog),
-    }
-}
-
-/// Returns `catalog` with a mark for `revision`.
-fn with_mark(catalog: &[u8], revision: u64, capacity: u64) -> Vec<u8> {
-    let (_, backup) = split_mark(catalog);
-    // Version 0.3 left no space for the mark, but did not compress.
-    let backup = if backup.len() as u64 > capacity { &compress(backup) } else { backup };
-    [&[MARK_TAG][..], &revision.to_le_bytes(), backup].concat()
-}
-
-fn compress(json: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    GzEncoder::new(json, Compression::fast()).read_to_end(&mut bytes).expect("reading memory cannot fail");
-    bytes
-}
-
-/// Decodes a backup, which is compressed if it would not have fit otherwise (SNAPSHOTS F8).
-fn decode(bytes: &[u8]) -> Option<State> {
-    if bytes.starts_with(b"{") {
-        return serde_json::from_slice(bytes).ok();
-    }
-    let mut json = Vec::new();
-    GzDecoder::new(bytes).take(DECOMPRESSED_BYTES_MAX).read_to_end(&mut json).ok()?;
-    serde_json::from_slice(&json).ok()
-}
 
 /// A device's owner and the state backup found on it.
 #[derive(Debug)]
@@ -235,6 +196,11 @@ impl<P: Platform> Engine<P> {
         first.map_or(Ok(()), |(id, cause)| Err(EngineError::BackupTooLarge(*id, *cause)))
     }
 
+    /// Allows backups to be extended, which older versions cannot read.
+    pub fn enable_incremental_backups(&self) {
+        self.backups.is_incremental.set(true);
+    }
+
     /// Waits until the current state has been written to the devices, or the attempt has failed.
     pub async fn wait_for_backup(&self) {
         self.backups.wait_for_attempt(self.state().map_or(0, |state| state.revision)).await;
@@ -264,43 +230,72 @@ impl<P: Platform> Engine<P> {
     }
 }
 
+/// What this process has written to one slot of a catalog.
+#[derive(Clone)]
+struct SlotContents {
+    state: Arc<State>,
+    header: CatalogHeader,
+    /// When the whole state was written, and its size in bytes.
+    rewritten: (Instant, u64),
+}
+
+/// The result of the last write to a device's catalog.
+#[derive(Clone)]
+enum LastWrite {
+    /// A slot is `None` if it has a mark or is unknown.
+    Succeeded {
+        revision: u64,
+        newer: Option<SlotContents>,
+        older: Option<SlotContents>,
+    },
+    Failed,
+}
+
+/// A write to a catalog.
+enum Update {
+    /// Appends changes to the older slot.
+    Extend(CatalogHeader, Vec<u8>),
+    /// Writes the whole state.
+    Rewrite(Vec<u8>),
+    /// Marks the previous backup as lacking this revision.
+    Mark(u64),
+}
+
+impl SlotContents {
+    /// Returns the update that appends the changes up to `state`, unless it is time for a rewrite.
+    fn extension(&self, state: &State, capacity: u64, now: Instant) -> Option<Update> {
+        let (changes, (time, bytes)) = (encode_changes(&self.state, state).ok()?, self.rewritten);
+        let total = self.header.body_blocks() * BLOCK_BYTES as u64 + changes.len() as u64;
+        (total <= capacity.min(2 * bytes) && now.since(time) < EXTEND_FOR)
+            .then_some(Update::Extend(self.header, changes))
+    }
+}
+
 /// Keeps the backup on every attached device up to date.
 pub(crate) async fn run<P: Platform>(engine: Rc<Engine<P>>) {
     let (platform, progress) = (&engine.platform, &engine.backups);
     let mut written: BTreeMap<Uuid, LastWrite> = BTreeMap::new();
     while let Ok(state) = engine.state() {
-        let (start, revision) = (platform.now(), state.revision);
+        let start = platform.now();
         written.retain(|id, _| engine.is_attached(*id));
         let is_outdated = |device: &&Device<P>| match written.get(&device.id()) {
-            Some(LastWrite::Succeeded { revision: last, .. }) => *last != revision,
+            Some(LastWrite::Succeeded { revision, .. }) => *revision != state.revision,
             Some(LastWrite::Failed) | None => true,
         };
         let outdated: Vec<_> = engine.devices.borrow().values().filter(is_outdated).cloned().collect();
-        if !outdated.is_empty()
-            && let Ok(json) = serde_json::to_vec(&state)
-        {
-            let compressed = LazyCell::new(|| compress(&json));
-            let writes = outdated.into_iter().map(async |device| {
-                let (id, capacity) = (device.id(), capacity(&device.superblock));
-                let backup = if json.len() as u64 > capacity { &*compressed } else { &json };
-                let bytes = backup.len() as u64;
-                let (backup, reached) = if bytes > capacity {
-                    progress.overflows.borrow_mut().insert(id, CatalogTooLarge { bytes, capacity });
-                    (None, &progress.marked)
-                } else {
-                    progress.overflows.borrow_mut().remove(&id);
-                    (Some(backup.clone()), &progress.stored)
-                };
-                let result = write(platform, device, written.get(&id).copied(), revision, backup).await;
-                if let LastWrite::Succeeded { .. } = result {
-                    reached.set(revision);
-                }
-                (id, result)
-            });
-            let results = join_all(writes).await;
-            written.extend(results);
-        }
-        progress.attempted.set(revision);
+        let json = LazyCell::new(|| serde_json::to_vec(&state).ok());
+        let compressed = LazyCell::new(|| json.as_deref().map(compress));
+        let encode = |capacity| match json.as_ref()? {
+            json if json.len() as u64 <= capacity => Some(json.clone()),
+            _ => compressed.clone(),
+        };
+        let writes = outdated.into_iter().map(async |device| {
+            let (id, last) = (device.id(), written.get(&device.id()).cloned());
+            (id, back_up(&engine, device, last, (&state, &encode)).await.unwrap_or(LastWrite::Failed))
+        });
+        let results = join_all(writes).await;
+        written.extend(results);
+        progress.attempted.set(state.revision);
         progress.finished.notify_all();
         let elapsed = platform.now().since(start);
         // A snapshot or takeover that waits (SNAPSHOTS A1) shortens the pause, but leaves time for other work.
@@ -310,80 +305,81 @@ pub(crate) async fn run<P: Platform>(engine: Rc<Engine<P>>) {
     }
 }
 
-/// Writes the backup of `revision`. Without one, marks the device's previous backup as outdated.
-async fn write<P: Platform>(
-    platform: &P,
-    Device { superblock, handle, .. }: Device<P>,
+/// Writes `state` to one device. `encode` returns the whole state, compressed if it exceeds the given capacity.
+async fn back_up<P: Platform>(
+    engine: &Engine<P>,
+    device: Device<P>,
     last: Option<LastWrite>,
-    revision: u64,
-    backup: Option<Vec<u8>>,
-) -> LastWrite {
-    let id = superblock.device.0;
-    let write = platform.run_on(0, move |core| async move {
-        let disk = core.platform.open_disk(&handle)?;
-        let (generation, previous) = match last {
-            Some(LastWrite::Succeeded { generation, .. }) if backup.is_some() => (generation, Vec::new()),
-            _ => match read_catalog(core.world(), &disk, &superblock).await {
-                Err(CatalogError::BothBad { .. }) => (0, Vec::new()),
-                catalog => catalog.map(|catalog| (catalog.generation, catalog.bytes))?,
-            },
-        };
-        let bytes = backup.unwrap_or_else(|| with_mark(&previous, revision, capacity(&superblock)));
-        let catalog = write_catalog(core.world(), &disk, &superblock, generation, &bytes).await?;
-        Ok::<_, Box<dyn Error + Send + Sync>>(catalog.generation)
-    });
-    match until(platform.sleep(WRITE_TIMEOUT), write).await.and_then(Result::ok) {
-        Some(Ok(generation)) => LastWrite::Succeeded { revision, generation },
-        Some(Err(error)) if !matches!(last, Some(LastWrite::Failed)) => {
-            tracing::warn!(device = %id, %error, "failed to back up node state to device");
-            LastWrite::Failed
+    (state, encode): (&Arc<State>, impl Fn(u64) -> Option<Vec<u8>>),
+) -> Option<LastWrite> {
+    let (id, capacity, revision) = (device.id(), capacity(&device.superblock), state.revision);
+    let (progress, now) = (&engine.backups, engine.platform.now());
+    let has_failed = matches!(last, Some(LastWrite::Failed));
+    let (newer, older) = match last {
+        Some(LastWrite::Succeeded { newer, older, .. }) => (newer, older),
+        Some(LastWrite::Failed) | None => (None, None),
+    };
+    let older = older.filter(|_| progress.is_incremental.get());
+    let (update, rewritten) = match older
+        .and_then(|older| Some((older.extension(state, capacity, now)?, older.rewritten)))
+    {
+        Some(extension) => extension,
+        None => {
+            let backup = encode(capacity)?;
+            let bytes = backup.len() as u64;
+            (if bytes > capacity { Update::Mark(revision) } else { Update::Rewrite(backup) }, (now, bytes))
         }
-        Some(Err(_)) | None => LastWrite::Failed,
+    };
+    let is_mark = matches!(update, Update::Mark(_));
+    match is_mark {
+        true => progress.overflows.borrow_mut().insert(id, CatalogTooLarge { bytes: rewritten.1, capacity }),
+        false => progress.overflows.borrow_mut().remove(&id),
+    };
+    let generation = newer.as_ref().map(|newer| newer.header.generation);
+    match write(&engine.platform, device, generation, update).await? {
+        Ok(_) if is_mark => {
+            progress.marked.set(revision);
+            Some(LastWrite::Succeeded { revision, newer: None, older: None })
+        }
+        Ok(header) => {
+            progress.stored.set(revision);
+            let contents = SlotContents { state: Arc::clone(state), header, rewritten };
+            Some(LastWrite::Succeeded { revision, newer: Some(contents), older: newer })
+        }
+        Err(error) => {
+            if !has_failed {
+                tracing::warn!(device = %id, %error, "failed to back up node state to device");
+            }
+            None
+        }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use ashlar_store::format::Layout;
-
-    use super::*;
-    use crate::state::VolumeRecord;
-
-    #[test]
-    fn mark_keeps_the_backup_and_always_fits() {
-        let state = State::new(Uuid::nil());
-        let json = serde_json::to_vec(&state).expect("encode state");
-        assert_eq!(split_mark(&json), (None, &json[..]));
-        for capacity in [json.len(), json.len() - MARK_BYTES] {
-            let catalog = with_mark(&with_mark(&json, 7, capacity as u64), 8, capacity as u64);
-            assert!(catalog.starts_with(b"!\x08\0") && catalog.len() <= capacity + MARK_BYTES);
-            let (revision, backup) = split_mark(&catalog);
-            assert_eq!((revision, decode(backup).as_ref()), (Some(8), Some(&state)));
-        }
-    }
-
-    #[test]
-    fn compression_fits_three_records_with_1024_snapshots_on_a_device_of_1_gib() {
-        let snapshot = |number: u128| {
-            let id = Uuid::from_u128(number.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835));
-            let created_ms = 1_800_000_000_000 + number as u64 * 3_600_017;
-            serde_json::json!({
-                "id": id, "name": format!("db-hourly-{created_ms}"), "state": "ready", "created_ms": created_ms,
-                "bytes": 1 << 30, "group_size": 1, "schedule": "hourly",
-            })
+/// Writes to a catalog whose newest generation is `generation`, if that is known. Returns `None` after a timeout.
+async fn write<P: Platform>(
+    platform: &P,
+    Device { superblock, handle, .. }: Device<P>,
+    generation: Option<u64>,
+    update: Update,
+) -> Option<Result<CatalogHeader, Box<dyn Error + Send + Sync>>> {
+    let write = platform.run_on(0, move |core| async move {
+        let (world, disk) = (core.world(), core.platform.open_disk(&handle)?);
+        let read = async || match read_catalog(world, &disk, &superblock).await {
+            Err(CatalogError::BothBad { .. }) => Ok((0, Vec::new())),
+            catalog => catalog.map(|catalog| (catalog.generation, catalog.bytes)),
         };
-        let mut state = State::new(Uuid::nil());
-        for volume in 0..3 {
-            let spec = serde_json::Value::from_iter((volume * 1024..).take(1024).map(snapshot)).to_string();
-            state
-                .volume_records
-                .insert(Uuid::from_u128(volume), VolumeRecord { as_of: (1, 1), spec: spec.into() });
-        }
-        let capacity = capacity_bytes(Layout::plan(1 << 18, 4).expect("plan layout").catalog(Slot::Even));
-        let json = serde_json::to_vec(&state).expect("encode state");
-        let compressed = compress(&json);
-        assert!((compressed.len()..json.len()).contains(&(capacity as usize)), "{} bytes", compressed.len());
-        assert_eq!(decode(&compressed[..compressed.len() - 1]), None);
-        assert_eq!([decode(&json), decode(&compressed)], [Some(state.clone()), Some(state)]);
-    }
+        let (generation, bytes) = match (update, generation) {
+            (Update::Extend(older, changes), _) => {
+                return Ok(extend_catalog(world, &disk, &superblock, older, &changes).await?);
+            }
+            (Update::Rewrite(backup), Some(generation)) => (generation, backup),
+            (Update::Rewrite(backup), None) => (read().await?.0, backup),
+            (Update::Mark(revision), _) => {
+                let (generation, previous) = read().await?;
+                (generation, with_mark(&previous, revision, capacity(&superblock)))
+            }
+        };
+        Ok(write_catalog(world, &disk, &superblock, generation, &bytes).await?)
+    });
+    until(platform.sleep(WRITE_TIMEOUT), write).await?.ok()
 }

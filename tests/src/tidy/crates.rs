@@ -116,10 +116,11 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     ("ashlar-csi", &["ashlar-proto", "ashlar-telemetry"]),
-    // The CLI inspects offline devices through the store.
+    // The CLI inspects offline devices through the store, and decodes their backups of the node state.
     (
         "ashlar-cli",
         &[
+            "ashlar-volume",
             "ashlar-auth",
             "ashlar-nvme",
             "ashlar-proto",

@@ -3,12 +3,11 @@
 //! Only the fields that `ashlar device salvage` needs are decoded, so backups of any version are accepted.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Read as _;
 
 use ashlar_store::device::{SalvagePlan, SegmentPlan};
 use ashlar_store::format::Superblock;
 use ashlar_store::{EXTENT_BLOCKS, Layer};
-use flate2::bufread::GzDecoder;
+use ashlar_volume::state::backup_format::{decode, split_mark};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use uuid::Uuid;
@@ -19,12 +18,6 @@ use crate::exit::{Exit, Failure, Outcome};
 /// The geometry of a volume without a record, which is that of every volume that the API creates.
 const SEGMENT_BYTES: u64 = 32 << 30;
 const SHARDS: u32 = 32;
-
-/// Maximum size of a backup after decompression: 64 times the largest catalog.
-const DECOMPRESSED_BYTES_MAX: u64 = 1 << 30;
-
-/// Length of the mark, starting with `!`, that precedes an outdated backup (SNAPSHOTS F8).
-const MARK_BYTES: usize = 9;
 
 #[derive(Deserialize, Default)]
 #[serde(default)]
@@ -115,18 +108,14 @@ impl Backups {
     /// Adds a device and its catalog. Returns a warning if the backup is unusable or outdated.
     pub(super) fn add(&mut self, superblock: &Superblock, catalog: &[u8]) -> Result<(), &'static str> {
         self.devices.insert(superblock.device.0);
-        let is_marked = catalog.starts_with(b"!");
-        let (backup, mut json) =
-            (catalog.get(if is_marked { MARK_BYTES } else { 0 }..).unwrap_or_default(), Vec::new());
-        let is_compressed =
-            GzDecoder::new(backup).take(DECOMPRESSED_BYTES_MAX).read_to_end(&mut json).is_ok();
-        let state: NodeState = serde_json::from_slice(if is_compressed { &json } else { backup })
-            .map_err(|_| "the device has no readable backup of its node's state")?;
+        let (mark, backup) = split_mark(catalog);
+        let state: NodeState =
+            decode(backup).ok_or("the device has no readable backup of its node's state")?;
         let newest = self.nodes.entry(superblock.node).or_default();
         if state.revision >= newest.revision {
             *newest = state;
         }
-        if is_marked { Err("the backup of the node's state is outdated") } else { Ok(()) }
+        if mark.is_some() { Err("the backup of the node's state is outdated") } else { Ok(()) }
     }
 
     /// Returns the newest record of each volume.

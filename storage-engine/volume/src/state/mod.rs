@@ -7,8 +7,10 @@
 //! | `family` | the links from clones to their parents |
 //! | `key_value` | the interface to durable storage |
 //! | `rows` | encoding of the state as key-value rows |
+//! | `backup_format` | encoding of the state on the devices |
 //! | `metadata_store` | batching and publication of updates |
 
+pub mod backup_format;
 mod family;
 mod key_value;
 mod metadata_store;

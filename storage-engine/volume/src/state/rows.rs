@@ -54,6 +54,15 @@ impl ChangedRows {
         store.write(self.0.into_iter().collect()).await
     }
 
+    /// Returns one JSON object with the value of each key, which is `null` for a deleted row.
+    pub(super) fn into_json(self) -> serde_json::Result<Vec<u8>> {
+        let parse = |(key, value): (Vec<u8>, Option<Vec<u8>>)| {
+            let value = value.map_or(Ok(Value::Null), |value| serde_json::from_slice(&value))?;
+            Ok((String::from_utf8_lossy(&key).into_owned(), value))
+        };
+        serde_json::to_vec(&self.0.into_iter().map(parse).collect::<serde_json::Result<Map<_, _>>>()?)
+    }
+
     /// Scalars are small and always written, so that the first batch is complete.
     fn scalar<T: Serialize>(&mut self, field: &str, _old: &T, new: &T) -> serde_json::Result<()> {
         self.0.insert(field.into(), Some(serde_json::to_vec(new)?));
@@ -96,21 +105,26 @@ impl ChangedRows {
     }
 }
 
+/// Applies a row to the JSON form of a state. `null` deletes a map entry.
+pub(super) fn set_row(fields: &mut Map<String, Value>, key: &str, value: Value) {
+    let Some((field, key)) = key.split_once('/') else { return drop(fields.insert(key.to_owned(), value)) };
+    match fields.entry(field).or_insert_with(|| Map::new().into()) {
+        Value::Object(map) if value.is_null() => drop(map.remove(key)),
+        Value::Object(map) => drop(map.insert(key.to_owned(), value)),
+        // The schema rejects the field.
+        _ => {}
+    }
+}
+
 /// Loads the state, or returns `None` if the store is empty.
 ///
 /// # Errors
 /// Fails if the store cannot be read or has rows of an unknown schema.
 pub fn load(store: &impl KeyValueStore) -> Result<Option<State>, StateError> {
     let mut fields = Map::new();
-    let mut maps: BTreeMap<String, Map<String, Value>> = BTreeMap::new();
     for (key, value) in store.load()? {
-        let (key, value) = (String::from_utf8_lossy(&key), serde_json::from_slice(&value)?);
-        match key.split_once('/') {
-            Some((field, key)) => maps.entry(field.to_owned()).or_default().insert(key.to_owned(), value),
-            None => fields.insert(key.to_string(), value),
-        };
+        set_row(&mut fields, &String::from_utf8_lossy(&key), serde_json::from_slice(&value)?);
     }
-    fields.extend(maps.into_iter().map(|(field, map)| (field, Value::Object(map))));
     if fields.is_empty() { Ok(None) } else { Ok(Some(serde_json::from_value(Value::Object(fields))?)) }
 }
 
