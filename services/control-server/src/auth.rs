@@ -9,16 +9,21 @@ use std::time::Duration;
 
 use tokio::io::AsyncBufReadExt as _;
 use tokio::sync::mpsc;
+use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::server::TlsStream;
 
+use crate::clock::now_ms;
 use crate::connection_limits::ConnectionClass;
 use crate::data_links::{self, Link, SecretLog};
 use crate::listener::Connection;
-use crate::pki::{ALPN_LINK, ALPN_LINK_LEGACY, ALPN_MEMBER, Closing};
+use crate::pki::{ALPN_LINK, ALPN_LINK_LEGACY, ALPN_MEMBER, Closing, fingerprint};
 use crate::plane::ControlPlane;
 
 /// Timeout for each step of the connection handshake.
 pub(crate) const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
+
+/// How long a peer without a valid certificate may stay connected. Longer than a join.
+const ANONYMOUS_LIFETIME: Duration = Duration::from_secs(120);
 
 /// An accepted TLS connection.
 pub type TlsConnection = io::Result<TlsStream<Connection>>;
@@ -32,6 +37,14 @@ pub struct TlsRoutes {
     pub clients: mpsc::Sender<TlsConnection>,
     /// Connections from other members' data cores.
     pub links: mpsc::Sender<Link>,
+}
+
+/// Returns whether a client's certificate belongs to a current credential.
+async fn has_credential(plane: &ControlPlane, chain: Option<&[CertificateDer<'_>]>) -> bool {
+    let Some(hash) = chain.and_then(<[_]>::first).map(|certificate| fingerprint(certificate)) else {
+        return false;
+    };
+    plane.read_local(move |state| state.credential(&hash, now_ms()).is_some()).await.unwrap_or(false)
 }
 
 /// Performs TLS handshakes and routes each connection to its handler.
@@ -67,8 +80,15 @@ pub async fn accept_tls(
                 Some(Ok(guard)) => (ConnectionClass::Member, Some(guard)),
                 Some(Err(error)) if is_data_link => return tracing::debug!(%error, "rejected data link"),
                 // Each call is authorized by itself. That lets a node join, and tells a removed one why it is refused.
-                Some(Err(_)) | None => (ConnectionClass::Client, None),
+                Some(Err(_)) => (ConnectionClass::Anonymous, None),
+                None if has_credential(&plane, session.peer_certificates()).await => {
+                    (ConnectionClass::Client, None)
+                }
+                None => (ConnectionClass::Anonymous, None),
             };
+            if class == ConnectionClass::Anonymous {
+                stream.get_mut().0.expire_after(ANONYMOUS_LIFETIME);
+            }
             if stream.get_mut().0.classify(class, guard).is_err() {
                 return;
             }

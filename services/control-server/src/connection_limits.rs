@@ -18,12 +18,17 @@ use crate::pki::PeerGuard;
 /// Maximum number of connections per class and source address, so that one client cannot exhaust a class.
 pub(crate) const CONNECTIONS_PER_ADDRESS: usize = 1024;
 
+/// The same for anonymous connections. Enough for all nodes to join at once from behind one address.
+const ANONYMOUS_PER_ADDRESS: usize = 128;
+
 /// What a connection is used for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum ConnectionClass {
     /// Not identified yet.
     Handshake,
-    /// An API client, or a joining node that has no certificate yet.
+    /// A peer without a valid certificate, such as a joining node.
+    Anonymous,
+    /// An API client with a valid credential.
     Client,
     /// Raft and other calls from an authenticated member.
     Member,
@@ -36,11 +41,17 @@ impl ConnectionClass {
     fn limit(self) -> usize {
         match self {
             Self::Handshake | Self::Client => 4096,
+            Self::Anonymous => 1024,
             // A member uses four. The rest covers dead connections that have not timed out yet.
             Self::Member => usize::from(NODES_MAX) * 16,
             // A node uses one for each of its at most 128 data cores. The rest covers dead connections.
             Self::DataLink => usize::from(NODES_MAX) * 160,
         }
+    }
+
+    /// Returns the maximum number of open connections from one address.
+    fn limit_per_address(self) -> usize {
+        if self == Self::Anonymous { ANONYMOUS_PER_ADDRESS } else { CONNECTIONS_PER_ADDRESS }
     }
 }
 
@@ -75,7 +86,7 @@ impl ConnectionLimits {
         let mut open = self.open.lock();
         let open = open.entry(class).or_default();
         let from_address = open.by_address.get(&from).copied().unwrap_or(0);
-        if open.total >= class.limit() || from_address >= CONNECTIONS_PER_ADDRESS {
+        if open.total >= class.limit() || from_address >= class.limit_per_address() {
             tracing::debug!(%from, ?class, from_address, total = open.total, "rejected connection: limit reached");
             return Err(io::ErrorKind::QuotaExceeded.into());
         }
@@ -120,7 +131,7 @@ mod tests {
     use std::pin::pin;
     use std::task::{Context, Waker};
 
-    use super::ConnectionClass::{Client, DataLink, Handshake, Member};
+    use super::ConnectionClass::{Anonymous, Client, DataLink, Handshake, Member};
     use super::*;
 
     fn address(node: u16) -> IpAddr {
@@ -152,6 +163,14 @@ mod tests {
         let others = [DataLink, Client].map(|class| connect(&limits, class, 21, CONNECTIONS_PER_ADDRESS));
         assert_eq!(others.each_ref().map(Vec::len), [DataLink.limit(), Client.limit()]);
         assert_eq!(connect(&limits, Member, NODES_MAX, 4).len(), usize::from(NODES_MAX) * 4);
+    }
+
+    #[test]
+    fn anonymous_peers_do_not_lock_out_clients_or_other_addresses() {
+        let limits = Arc::default();
+        let anonymous = connect(&limits, Anonymous, 2, CONNECTIONS_PER_ADDRESS);
+        assert_eq!(anonymous.len(), 2 * ANONYMOUS_PER_ADDRESS);
+        assert_eq!(connect(&limits, Client, 1, CONNECTIONS_PER_ADDRESS).len(), CONNECTIONS_PER_ADDRESS);
     }
 
     #[test]

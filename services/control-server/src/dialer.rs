@@ -97,7 +97,7 @@ impl Dialer {
         let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
         let stream = TcpStream::connect(&address).await?;
         stream.set_nodelay(true)?;
-        let handshake = TlsConnector::from(config).connect(name, Connection { stream, slot: None }).await;
+        let handshake = TlsConnector::from(config).connect(name, Connection::new(stream, None)).await;
         let mut stream =
             handshake.map_err(|error| io::Error::other(format!("TLS handshake failed: {error}")))?;
         match self {

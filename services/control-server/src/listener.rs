@@ -11,6 +11,7 @@ use ashlar_io::LinkSecurity;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
+use tokio::time::Sleep;
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
 use crate::connection_limits::{ConnectionClass, ConnectionLimits, ConnectionSlot};
@@ -31,6 +32,19 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 pub struct Connection<Slot = ConnectionSlot> {
     pub(crate) stream: TcpStream,
     pub(crate) slot: Slot,
+    /// Once this has elapsed, reads fail.
+    lifetime: Option<Pin<Box<Sleep>>>,
+}
+
+impl<Slot> Connection<Slot> {
+    pub(crate) fn new(stream: TcpStream, slot: Slot) -> Self {
+        Self { stream, slot, lifetime: None }
+    }
+
+    /// Ends the connection after `lifetime`, however active it is.
+    pub(crate) fn expire_after(&mut self, lifetime: Duration) {
+        self.lifetime = Some(Box::pin(tokio::time::sleep(lifetime)));
+    }
 }
 
 impl AsFd for Connection {
@@ -83,7 +97,7 @@ pub async fn accept_loop(listener: TcpListener, acceptor: Acceptor) {
             // Sending fails only if the handler has shut down.
             match tokio::time::timeout(DETECTION_TIMEOUT, detect_protocol(&stream)).await {
                 Ok(Some(Protocol::Tls)) => {
-                    drop(tls.send(Connection { stream, slot }).await);
+                    drop(tls.send(Connection::new(stream, slot)).await);
                 }
                 Ok(Some(Protocol::DataLink(key))) if link_security == LinkSecurity::Plaintext => {
                     if let Ok(link) = data_links::accept_plaintext(stream, key, slot).await {
@@ -133,6 +147,9 @@ impl<Slot: Unpin> AsyncRead for Connection<Slot> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if self.lifetime.as_mut().is_some_and(|lifetime| lifetime.as_mut().poll(context).is_ready()) {
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        }
         Pin::new(&mut self.stream).poll_read(context, buffer)
     }
 }
@@ -177,10 +194,19 @@ impl Connected for Connection {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncWriteExt as _;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
     use crate::connection_limits::CONNECTIONS_PER_ADDRESS;
+
+    #[tokio::test]
+    async fn expired_connection_ends_although_its_peer_keeps_it_open() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind listener");
+        let stream = TcpStream::connect(listener.local_addr().expect("get listen address")).await;
+        let mut connection = Connection::new(stream.expect("connect"), ());
+        connection.expire_after(Duration::from_millis(1));
+        assert_eq!(connection.read_u8().await.map_err(|error| error.kind()), Err(io::ErrorKind::TimedOut));
+    }
 
     #[tokio::test]
     async fn address_with_the_maximum_of_data_links_can_still_start_a_handshake() {
