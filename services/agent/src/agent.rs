@@ -19,7 +19,6 @@ use ashlar_volume::status::{ReplicaSpec, VolumeSpec, VolumeStatus};
 use ashlar_volume::task::until;
 use ashlar_volume::{Engine, Platform};
 use tokio::sync::{Mutex, RwLock, Semaphore};
-use uuid::Uuid;
 
 use crate::corruption_log::CorruptionLog;
 use crate::environment::{ConnectedHosts, ControlError, Environment};

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use ashlar_agent::ImportOptions;
+use ashlar_control::Command;
 use ashlar_control::ids::{DeviceId, NodeId};
 use ashlar_control::state::State;
 use ashlar_control_server::ControlPlane;
@@ -15,9 +16,9 @@ use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
 use ashlar_proto::v1::device_service_server::DeviceService;
 use ashlar_proto::v1::{
-    AddDeviceRequest, AddDeviceResponse, Device, DeviceHealth, Drive, ImportDevicesRequest,
-    ImportDevicesResponse, ListDevicesRequest, ListDevicesResponse, RemoveDeviceRequest,
-    RemoveDeviceResponse, Smart,
+    AddDeviceRequest, AddDeviceResponse, CancelDeviceRemovalRequest, CancelDeviceRemovalResponse, Device,
+    DeviceHealth, Drive, ImportDevicesRequest, ImportDevicesResponse, ListDevicesRequest,
+    ListDevicesResponse, RemoveDeviceRequest, RemoveDeviceResponse, Smart,
 };
 use ashlar_reactor::world::medium;
 use ashlar_store::device::{ExistingData, TornBlocks};
@@ -237,6 +238,22 @@ impl DeviceService for Api {
         }
         self.agent.remove_device(device).await.map_err(|error| to_status(&error))?;
         Ok(Response::new(RemoveDeviceResponse {}))
+    }
+
+    async fn cancel_device_removal(
+        &self,
+        request: Request<CancelDeviceRemovalRequest>,
+    ) -> Result<Response<CancelDeviceRemovalResponse>, Status> {
+        self.check_caller(request.metadata()).await?;
+        let device = DeviceId(device_id(&request.get_ref().name)?);
+        let refusal = |cause| Err(Reason::DeviceUnusable.status(format!("device {device} {cause}")));
+        match self.plane.read(move |state| state.devices.get(&device).cloned()).await? {
+            None => Err(Reason::NoSuchResource.status(format!("device {device} not found"))),
+            Some(found) if found.draining.is_none() => refusal("is not being removed"),
+            Some(found) if found.is_missing => refusal("is missing; reattach it first"),
+            Some(_) => self.commit(Command::DrainDevice { device, replicas: None }).await.map(drop),
+        }?;
+        Ok(Response::new(CancelDeviceRemovalResponse {}))
     }
 }
 

@@ -29,6 +29,7 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("DeviceService/ImportDevices", &[Admin]),
     ("DeviceService/ListDevices", &[Admin, Viewer]),
     ("DeviceService/RemoveDevice", &[Admin]),
+    ("DeviceService/CancelDeviceRemoval", &[Admin]),
     ("EventService/ListEvents", &[Admin, Viewer]),
     ("EventService/WatchEvents", &[Admin, Viewer]),
     ("HostService/CreateHost", &[Admin]),

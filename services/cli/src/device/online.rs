@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
 use ashlar_proto::v1::{
-    AddDeviceRequest, Device, DeviceHealth, ListDevicesRequest, ListDevicesResponse, RemoveDeviceRequest,
+    AddDeviceRequest, CancelDeviceRemovalRequest, Device, DeviceHealth, ListDevicesRequest,
+    ListDevicesResponse, RemoveDeviceRequest,
 };
 use clap::Args;
 use comfy_table::Table;
@@ -100,7 +101,7 @@ pub(crate) struct ReplaceArgs {
 pub(crate) struct RemoveArgs {
     /// Device UUID
     device: String,
-    /// Cancel the removal or replacement of this device, and keep using it. Run it on the device's node
+    /// Cancel the removal or replacement of this device, and keep using it
     #[arg(long, conflicts_with = "no_wait")]
     cancel: bool,
     /// Return without waiting for the device to drain
@@ -183,31 +184,22 @@ async fn add_device(channel: Channel, request: AddDeviceRequest) -> Result<Devic
 
 /// Runs `ashlar device remove`.
 pub(super) fn remove(args: &RemoveArgs) -> Outcome {
+    if args.cancel {
+        return cancel_removal(&args.device, &args.node);
+    }
     let all = fetch_all(&args.node, &format!("removing device {}", args.device), false)?.devices;
     let before = all.iter().find(|device| device.uid == args.device);
-    if args.cancel {
-        return cancel_removal(args, before);
-    }
     begin_removal(&args.device, &args.node)?;
     output::print_success(&wait_for_removal(&args.device, before, args.no_wait, &args.node)?)
 }
 
-/// Adds a draining device again, which ends its drain.
-fn cancel_removal(RemoveArgs { device: uid, node, .. }: &RemoveArgs, device: Option<&Device>) -> Outcome {
-    let action = format!("canceling the removal of device {uid}");
-    let Some(device) = device.filter(|device| device.removal.is_some()) else {
-        return Err(Failure::new(Exit::Precondition, &action, "it is not being removed")
-            .hint("see `ashlar device list`"));
-    };
-    // Otherwise the path may lead to another disk, which would be formatted if it is blank.
-    let is_attached = |local: &Device| local.uid == *uid && local.health() != DeviceHealth::Missing;
-    if !fetch_all(node, &action, true)?.devices.iter().any(is_attached) {
-        return Err(Failure::new(Exit::Precondition, &action, "it is not attached to this node")
-            .hint(format!("run the command on node {}, while the device is present", device.node)));
-    }
-    let request = AddDeviceRequest { path: device.path.clone(), ..AddDeviceRequest::default() };
-    node.call(&action, async |channel| add_device(channel, request).await)?;
-    output::print_success(&format!("removal of device {uid} canceled"))
+fn cancel_removal(device: &str, node: &ApiArgs) -> Outcome {
+    let action = format!("canceling the removal of device {device}");
+    let request = CancelDeviceRemovalRequest { name: format!("devices/{device}") };
+    node.call(&action, async |channel| {
+        DeviceServiceClient::new(channel).cancel_device_removal(request).await
+    })?;
+    output::print_success(&format!("removal of device {device} canceled"))
 }
 
 /// Runs `ashlar device replace`.
