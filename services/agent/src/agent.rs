@@ -111,8 +111,6 @@ pub struct Agent<E: Environment> {
     pub(crate) open_barrier: RwLock<()>,
     /// Serializes adding and retiring devices, so that a pool's last device is recognized as such.
     pub(crate) device_changes: Mutex<()>,
-    /// The failing drives whose drain this process has started.
-    pub(crate) evacuated: RefCell<BTreeSet<Uuid>>,
     pub(crate) report: RefCell<NodeReport>,
     pub(crate) report_due: Notify,
     /// When the polled part of the report was last refreshed.

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use ashlar_control::command::ITEMS_MAX;
+use ashlar_control::feature_level::FeatureLevel;
 use ashlar_control::ids::{DeviceId, IdGenerator, PoolId, ReplicaId, SegmentId, VolumeId};
 use ashlar_control::operator::{self, Request};
 use ashlar_control::state::State;
@@ -302,10 +303,12 @@ impl<E: Environment> Agent<E> {
         for device in self.engine.overdue_devices()? {
             outcome = outcome.and(self.rebuild_missing(device).await);
         }
-        for device in self.engine.failing_devices() {
-            self.evacuate_failing(device).await;
-        }
         let (state, pools) = (self.env.read_local().await?.state, self.pools()?);
+        if state.feature_level >= FeatureLevel::HARDENING {
+            for device in self.engine.failing_devices() {
+                outcome = outcome.and(self.evacuate_failing(device).await);
+            }
+        }
         for (id, device) in state.devices.iter().filter(|(_, device)| pools.contains(&device.pool)) {
             if let Some(reported) = &device.draining {
                 outcome = outcome.and(self.advance_drain(*id, reported).await);
@@ -316,18 +319,19 @@ impl<E: Environment> Agent<E> {
 
     /// Starts to drain a failing drive if its data fits elsewhere. Does not repeat a drain that an operator has
     /// canceled.
-    async fn evacuate_failing(&self, device: Uuid) {
-        if self.evacuated.borrow().contains(&device) {
-            return;
+    async fn evacuate_failing(&self, device: Uuid) -> Result<(), AgentError> {
+        if self.engine.state()?.evacuated_devices.contains(&device) {
+            return Ok(());
         }
         match self.start_drain(device).await {
             Ok(()) => {
                 tracing::warn!(%device, "draining a failing drive");
-                self.evacuated.borrow_mut().insert(device);
+                self.engine.metadata().update(move |state| state.evacuated_devices.insert(device)).await?;
             }
             // The health condition asks for a replacement.
             Err(error) => tracing::debug!(%device, %error, "cannot drain a failing drive"),
         }
+        Ok(())
     }
 
     /// Rebuilds as much of a missing device within its pool as is possible now.

@@ -72,7 +72,6 @@ impl<E: Environment> Agent<E> {
             unreachable: Default::default(),
             open_barrier: Default::default(),
             device_changes: Default::default(),
-            evacuated: Default::default(),
             report: Default::default(),
             report_due: Default::default(),
             polled_at: Default::default(),

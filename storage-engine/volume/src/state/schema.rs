@@ -66,6 +66,9 @@ pub struct State {
     /// Devices that the operator declared lost at the restore, until a control plane has seen the restored state.
     #[serde(default)]
     pub abandoned_devices: BTreeSet<Uuid>,
+    /// The failing drives whose drain was started automatically, which happens only once.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub evacuated_devices: BTreeSet<Uuid>,
     /// Scrub progress of the volumes that this node has served or may serve as primary.
     #[serde(default)]
     pub scrubs: OrdMap<Uuid, ScrubState>,
@@ -177,6 +180,7 @@ impl State {
             rosters: OrdMap::new(),
             is_restored: false,
             abandoned_devices: BTreeSet::new(),
+            evacuated_devices: BTreeSet::new(),
             scrubs: OrdMap::new(),
         }
     }
