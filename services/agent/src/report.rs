@@ -123,7 +123,7 @@ impl<E: Environment> Agent<E> {
 
     async fn collect(&self) -> Result<(), AgentError> {
         let devices = self.engine.device_statuses().await?;
-        let mut black_holes = self.env.black_holes();
+        let black_holes = self.env.black_holes();
         let mut damaged = BTreeMap::<VolumeId, BTreeSet<PoolId>>::new();
         for device in &devices {
             for volume in &device.damaged_volumes {
@@ -138,24 +138,21 @@ impl<E: Environment> Agent<E> {
         }
         self.update_report(|report| {
             report.summary.devices = devices.iter().filter_map(device_report).collect();
-            for (id, _) in report.volumes.iter().filter(|(_, volume)| !volume.black_holes.is_empty()) {
-                black_holes.entry(*id).or_default();
-            }
-            for (id, hosts) in black_holes {
-                report.update_volume(id, |volume| volume.black_holes = hosts);
-            }
-            for (id, _) in report.volumes.iter().filter(|(_, volume)| !volume.damaged_pools.is_empty()) {
-                damaged.entry(*id).or_default();
-            }
-            for (id, pools) in damaged {
-                report.update_volume(id, |volume| volume.damaged_pools = pools);
-            }
-            for (id, _) in report.volumes.iter().filter(|(_, volume)| !volume.missing_replicas.is_empty()) {
-                missing.entry(*id).or_default();
-            }
-            for (id, replicas) in missing {
-                report.update_volume(id, |volume| volume.missing_replicas = replicas);
-            }
+            report.replace_field(
+                black_holes,
+                |volume| &volume.black_holes,
+                |volume, new| volume.black_holes = new,
+            );
+            report.replace_field(
+                damaged,
+                |volume| &volume.damaged_pools,
+                |volume, new| volume.damaged_pools = new,
+            );
+            report.replace_field(
+                missing,
+                |volume| &volume.missing_replicas,
+                |volume, new| volume.missing_replicas = new,
+            );
         });
         Ok(())
     }

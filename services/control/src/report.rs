@@ -184,6 +184,19 @@ impl NodeReport {
         }
     }
 
+    /// Sets one field of the volumes in `values`, and resets it for all others.
+    pub fn replace_field<T: Default + PartialEq>(
+        &mut self,
+        mut values: BTreeMap<VolumeId, T>,
+        get: impl Fn(&VolumeReport) -> &T,
+        set: impl Fn(&mut VolumeReport, T),
+    ) {
+        for (id, _) in self.volumes.iter().filter(|(_, volume)| *get(volume) != T::default()) {
+            values.entry(*id).or_default();
+        }
+        values.into_iter().for_each(|(id, value)| self.update_volume(id, |volume| set(volume, value)));
+    }
+
     pub(crate) fn set_volume(&mut self, id: VolumeId, volume: Option<VolumeReport>) {
         match volume {
             Some(volume) => self.volumes.insert(id, volume),
