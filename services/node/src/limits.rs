@@ -16,6 +16,9 @@ pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Recommended file descriptor limit, covering connections, files and rings.
 const DESCRIPTORS: u64 = 262_144;
 
+/// The limit below which a few hundred hosts with 64 queues each can run out of connections.
+const DESCRIPTORS_LOW: u64 = 65_536;
+
 /// Raises the file descriptor limit, and warns if it or the locked-memory limit is too low.
 pub fn raise(cores: &CoreSettings) {
     let before = getrlimit(Resource::Nofile);
@@ -23,7 +26,7 @@ pub fn raise(cores: &CoreSettings) {
     if unlimited(before.current) < DESCRIPTORS {
         let new_limit = unlimited(before.maximum).min(DESCRIPTORS);
         match setrlimit(Resource::Nofile, Rlimit { current: Some(new_limit), maximum: before.maximum }) {
-            Ok(()) if new_limit < DESCRIPTORS / 4 => tracing::warn!(
+            Ok(()) if new_limit < DESCRIPTORS_LOW => tracing::warn!(
                 limit = new_limit,
                 recommended = DESCRIPTORS,
                 "low file descriptor limit restricts the number of host connections; raise LimitNOFILE"
