@@ -32,11 +32,9 @@ mod time;
 mod unwritten;
 mod volumes;
 
-use std::collections::BTreeMap;
-
-use crate::command::{Command, Entry, InSyncChange};
+use crate::command::{Command, Entry};
 use crate::feature_level::FeatureLevel;
-use crate::state::{Primary, State};
+use crate::state::State;
 
 pub use self::host_registry::HOST_RENEWAL_MS;
 pub use crate::state::{Outcome, Rejection, SnapshotError};
@@ -167,23 +165,12 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         }
         Command::ClearReservations { volume } => reservations::clear(state, *volume)?,
         Command::MarkNodeLost { node } => adoption::mark_lost(state, *node)?,
-        Command::ChangePrimaries { moves } => {
-            return apply_batch(moves, |item| replicas::change_primary(state, item).map(u64::from));
+        Command::ChangePrimaries { moves } => return replicas::change_primaries(state, moves),
+        Command::ChangeInSyncSets { primary, changes } => {
+            return replicas::change_in_sync_sets(state, *primary, changes);
         }
-        Command::ChangeInSyncSets { primary, changes } => return change_sets(state, *primary, changes),
     }
     Ok(Outcome::Done)
-}
-
-/// A segment's changes build on each other. After a rejection, the epoch that the next one expects may be the result of
-/// an unrelated change (PROTOCOL R15).
-fn change_sets(state: &mut State, primary: Primary, changes: &[InSyncChange]) -> Result<Outcome, Rejection> {
-    let mut rejected = BTreeMap::<_, Rejection>::new();
-    apply_batch(changes, |item| match rejected.get(&item.segment) {
-        Some(rejection) => Err(rejection.clone()),
-        None => replicas::change_in_sync(state, primary, item)
-            .inspect_err(|rejection| _ = rejected.insert(item.segment, rejection.clone())),
-    })
 }
 
 fn execute_atomically(state: &mut State, commands: &[Command]) -> Result<(), Rejection> {

@@ -1,11 +1,11 @@
 //! Commands that change primaries, replicas and in-sync sets (PROTOCOL R1–R3, R15).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_io::Bug;
 
 use super::records::{self, CapacityDemand, add_tombstone};
-use super::{Rejection, family, paths, snapshots};
+use super::{Outcome, Rejection, apply_batch, family, paths, snapshots};
 use crate::command::{InSyncChange, Placement, PrimaryChange};
 use crate::feature_level::FeatureLevel;
 use crate::ids::{Instance, NodeId, ReplicaId, SegmentId, VolumeId};
@@ -134,11 +134,7 @@ fn check_removal(state: &State, request: &InSyncChange) -> Result<Removal, Rejec
 
 /// Adds a replica to the in-sync set or removes it. Removal raises the epoch even if the replica is not in the set,
 /// which cancels an addition whose outcome is unknown (PROTOCOL R2).
-pub(super) fn change_in_sync(
-    state: &mut State,
-    primary: Primary,
-    request: &InSyncChange,
-) -> Result<u64, Rejection> {
+fn change_in_sync(state: &mut State, primary: Primary, request: &InSyncChange) -> Result<u64, Rejection> {
     let id = request.segment;
     let volume = records::find(state, id.volume)?;
     if volume.primary != Some(primary) || volume.primary_epoch != request.primary_epoch {
@@ -273,4 +269,23 @@ pub(super) fn remove(
     }
     family::remove_dependents(state, id, known.pool);
     Ok(())
+}
+
+pub(super) fn change_primaries(state: &mut State, moves: &[PrimaryChange]) -> Result<Outcome, Rejection> {
+    apply_batch(moves, |item| change_primary(state, item).map(u64::from))
+}
+
+/// A segment's changes build on each other. After a rejection, the epoch that the next one expects may be the result of
+/// an unrelated change (PROTOCOL R15).
+pub(super) fn change_in_sync_sets(
+    state: &mut State,
+    primary: Primary,
+    changes: &[InSyncChange],
+) -> Result<Outcome, Rejection> {
+    let mut rejected = BTreeMap::<_, Rejection>::new();
+    apply_batch(changes, |item| match rejected.get(&item.segment) {
+        Some(rejection) => Err(rejection.clone()),
+        None => change_in_sync(state, primary, item)
+            .inspect_err(|rejection| _ = rejected.insert(item.segment, rejection.clone())),
+    })
 }
