@@ -23,6 +23,9 @@ const ACTIVE_REPLICAS_MAX: usize = 4;
 /// Maximum number of concurrent rebuilds, so that the least redundant segments get enough bandwidth.
 const REBUILDS_MAX: usize = 16;
 
+/// Raises that limit in large clusters, which can lose many nodes at once and have many sources to rebuild from.
+const REBUILDS_PER_NODE: usize = 2;
+
 /// Maximum number of removals per pass, so that other proposals are not delayed.
 const REMOVALS_MAX: usize = 64;
 
@@ -119,7 +122,8 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
     // Rebuilds in slow pools are suspended (CONTROL C19), so they hold up only further ones in such pools.
     let (slow, rebuilds) = (state.slow_pools(), active_rebuilds(&classifier));
     let suspended = rebuilds.iter().filter(|pool| slow.contains(*pool)).count();
-    let limit = |pool: PoolId| REBUILDS_MAX.saturating_sub(if slow.contains(&pool) { suspended } else { 0 });
+    let max = REBUILDS_MAX.max(REBUILDS_PER_NODE * view.live_nodes.len());
+    let limit = |pool: PoolId| max.saturating_sub(if slow.contains(&pool) { suspended } else { 0 });
     let (mut capacity, mut active) = (classifier.capacity(), rebuilds.len() - suspended);
     for segment in incomplete {
         match segment.reserve(view, &mut capacity) {
