@@ -3,39 +3,11 @@
 use super::*;
 use crate::fixture::{add_pool, apply_ok, cluster, id, nodes, start};
 use crate::ids::{DiskId, MemberId, NodeId, VolumeId};
-use crate::raft::storage::{LogWrite, StorageContents};
-use crate::raft::{Identity, Settings, StorageFailure, bootstrap_from_state};
+use crate::raft::fake_storage::FakeStorage;
+use crate::raft::{Identity, Settings, bootstrap_from_state};
 use crate::reconcile::runner::{Plan, Reconciler};
-use crate::state::{Changes, ControlMember, FailureDomain, FailureKey, Row};
+use crate::state::{ControlMember, FailureDomain, FailureKey};
 use crate::{ClusterView, State};
-
-/// Stores only what the first start reads.
-#[derive(Default)]
-struct FakeStorage(StorageContents);
-
-impl Storage for FakeStorage {
-    fn load(&mut self) -> Result<StorageContents, StorageFailure> {
-        Ok(self.0.clone())
-    }
-
-    fn write_log(&mut self, write: &LogWrite) -> Result<(), StorageFailure> {
-        self.0.header = Some(write.header.clone());
-        Ok(())
-    }
-
-    fn write_state(&mut self, _: &Changes) -> Result<(), StorageFailure> {
-        Ok(())
-    }
-
-    fn sync_state(&mut self) -> Result<(), StorageFailure> {
-        Ok(())
-    }
-
-    fn replace_state(&mut self, rows: &[Row]) -> Result<(), StorageFailure> {
-        self.0.rows = rows.to_vec();
-        Ok(())
-    }
-}
 
 fn leader(mut state: State) -> Member<FakeStorage> {
     let identity = Identity { cluster: state.cluster, incarnation: 1, id: MemberId(1), disk: DiskId(id(1)) };

@@ -34,6 +34,8 @@ mod digest;
 mod divergence;
 mod error;
 mod failure_detector;
+#[cfg(test)]
+pub(crate) mod fake_storage;
 mod log;
 mod member;
 mod membership;
@@ -63,3 +65,6 @@ pub use snapshot_transfers::SnapshotCounts;
 pub use startup::{bootstrap, bootstrap_from_state};
 pub use storage::{Storage, StorageFailure};
 pub use validation::MessageError;
+
+#[cfg(test)]
+mod scale_tests;

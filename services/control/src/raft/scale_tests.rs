@@ -1,0 +1,256 @@
+//! Simulates a large cluster through the loss of a zone (CONTROL C10).
+//!
+//! Every node has a real member, with the real reconcilers. Messages arrive within the tick, and primaries finish each
+//! step within a second. Assertions are about simulated time and counts. CPU times are only printed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use super::fake_storage::FakeStorage;
+use super::{Identity, Member, Role, Settings, TICK, bootstrap_from_state};
+use crate::command::{InSyncChange, Placement, PrimaryChange, Proposer, SnapshotChange};
+use crate::fixture::{SEGMENT_BYTES, apply_ok, id, start};
+use crate::health::Observation;
+use crate::ids::{
+    DiskId, Instance, Layer, MemberId, NodeId, PoolId, ReplicaId, SegmentId, SnapshotId, VolumeId,
+};
+use crate::leader::Reconcilers;
+use crate::report::NodeReport;
+use crate::state::{ControlMember, FailureDomain, Primary, PrimaryChangeCause, Volume};
+use crate::{Command, Entry, State};
+
+const ZONES: u128 = 5;
+const SNAPSHOTS_PER_VOLUME: u128 = 10;
+const TICKS_PER_SECOND: u32 = 10;
+const REBUILD_AFTER: Duration = Duration::from_secs(10);
+
+/// A node's member, instance and pool have its number too.
+fn zone(node: u128) -> u128 {
+    node % ZONES
+}
+
+fn add_nodes(count: u128) -> State {
+    let mut state = State::new(id(0));
+    for number in 1..=count {
+        start(&mut state, number, number);
+        let (node, pool, member) = (NodeId(id(number)), PoolId(id(number)), MemberId(number as u64));
+        state.nodes.get_mut(&node).expect("node exists").topology =
+            [("zone".to_owned(), zone(number).to_string())].into();
+        state.members.insert(member, ControlMember { disk: DiskId(id(number)), address: String::new() });
+        state.last_member = member;
+        let (name, class, capacity_bytes) = ("p".to_owned(), "nvme".to_owned(), 2_000 * SEGMENT_BYTES);
+        apply_ok(
+            &mut state,
+            Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false },
+        );
+    }
+    state
+}
+
+/// Creates a mirrored volume with snapshots, and takes it out of the state.
+fn new_volume(state: &mut State, number: u128) -> (VolumeId, Volume) {
+    let (volume, nodes) = (VolumeId(id(number)), state.nodes.len() as u128);
+    let [first, second] = [0, 1 + number / nodes % (ZONES - 1)].map(|step| (number + step) % nodes + 1);
+    let placement =
+        |node: u128| Placement { replica: ReplicaId(id(number << 8 | node)), pool: PoolId(id(node)) };
+    let create = Command::CreateVolume {
+        volume,
+        name: format!("v{number}"),
+        bytes: SEGMENT_BYTES,
+        segment_bytes: SEGMENT_BYTES,
+        shards: 1,
+        replica_count: 2,
+        domain: FailureDomain::Topology("zone".to_owned()),
+        class: None,
+        block_size: Default::default(),
+        preferred_topology: BTreeMap::new(),
+        hosts: BTreeSet::new(),
+        segments: vec![vec![placement(first), placement(second)]],
+    };
+    apply_ok(state, create);
+    let primary = Primary { node: NodeId(id(first)), instance: Instance(id(first)) };
+    let assign =
+        PrimaryChange { volume, epoch: 0, primary: Some(primary), cause: PrimaryChangeCause::Requested };
+    apply_ok(state, Command::ChangePrimaries { moves: vec![assign] });
+    for index in 0..SNAPSHOTS_PER_VOLUME {
+        let (snapshot, layer): (_, Layer) =
+            (SnapshotId(id(number << 8 | index)), state.volumes[&volume].history.head);
+        let (name, proposer) = (format!("s{number}-{index}"), Proposer { volume, primary, epoch: 1 });
+        let create = SnapshotChange::Create { snapshot, name, volumes: [volume].into(), schedule: None };
+        for change in [create, SnapshotChange::Seal { proposer, layer, segments: BTreeMap::new() }] {
+            apply_ok(state, Command::ChangeSnapshots { change });
+        }
+    }
+    let record = state.volumes.remove(&volume).expect("volume exists");
+    state.take_changes().expect("serialize rows");
+    (volume, record)
+}
+
+struct Node {
+    member: Member<FakeStorage>,
+    reconcilers: Reconcilers,
+    report: NodeReport,
+}
+
+struct Cluster {
+    /// The running nodes.
+    nodes: BTreeMap<u128, Node>,
+    ticks: u32,
+    messages: usize,
+    /// The most CPU time that the reconcilers have taken in one tick.
+    longest_tick: Duration,
+}
+
+impl Cluster {
+    fn new(nodes: u128, volumes: u128) -> Self {
+        let roster = add_nodes(nodes);
+        let mut state = roster.clone();
+        for (id, volume) in Vec::from_iter((0..volumes).map(|number| new_volume(&mut state, number))) {
+            state.volumes.insert(id, volume);
+        }
+        state.take_changes().expect("serialize rows");
+        let start = |number: u128| {
+            let (disk, mut storage) = (DiskId(id(number)), FakeStorage::default());
+            let identity =
+                Identity { cluster: state.cluster, incarnation: 1, id: MemberId(number as u64), disk };
+            bootstrap_from_state(&mut storage, identity, &roster).expect("bootstrap cluster");
+            let mut member = Member::start(identity, storage, Settings::default()).expect("start member");
+            // Members share what has not changed, which lets all of them fit in memory.
+            member.state = state.clone();
+            let mut report = NodeReport::default();
+            report.summary.instance = Some(Instance(id(number)));
+            (
+                number,
+                Node { member, reconcilers: Reconcilers::new(Some(REBUILD_AFTER), number as u64), report },
+            )
+        };
+        Self { nodes: (1..=nodes).map(start).collect(), ticks: 0, messages: 0, longest_tick: Duration::ZERO }
+    }
+
+    fn leader(&self) -> Option<&Member<FakeStorage>> {
+        self.nodes.values().map(|node| &node.member).find(|member| member.status().role == Role::Leader)
+    }
+
+    fn now_ms(&self) -> u64 {
+        (TICK * self.ticks).as_millis() as u64
+    }
+
+    fn tick(&mut self) {
+        self.ticks += 1;
+        if self.ticks.is_multiple_of(TICKS_PER_SECOND) {
+            self.run_primaries();
+        }
+        let now_ms = self.now_ms();
+        for node in self.nodes.values_mut() {
+            node.member.tick();
+            let started = Instant::now();
+            node.reconcilers.tick(&mut node.member, now_ms);
+            self.longest_tick = self.longest_tick.max(started.elapsed());
+        }
+        let mut busy = BTreeSet::from_iter(self.nodes.keys().copied());
+        while let Some(number) = busy.pop_last() {
+            let node = self.nodes.get_mut(&number).expect("node is running");
+            let output = node.member.process().expect("process pending work");
+            output
+                .completions
+                .iter()
+                .for_each(|(ticket, result)| node.reconcilers.on_completion(*ticket, result));
+            for envelope in output.messages.into_iter().map(|message| message.envelope) {
+                let Some(to) = self.nodes.get_mut(&envelope.to.0.into()) else { continue };
+                busy.insert(envelope.to.0.into());
+                to.member.receive(envelope).expect("deliver message");
+                self.messages += 1;
+            }
+        }
+    }
+
+    /// Reports open volumes, evicts the replicas of stopped nodes and adds new ones.
+    fn run_primaries(&mut self) {
+        let Some(leader) = self.leader() else { return };
+        let (state, leader, now_ms) = (leader.state().clone(), leader.identity().id, self.now_ms());
+        let running = BTreeSet::from_iter(self.nodes.keys().map(|number| id(*number)));
+        let mut batches = BTreeMap::<u128, Vec<_>>::new();
+        for (&volume, record) in &state.volumes {
+            let Some(primary) = record.primary.map(|primary| primary.node.0.as_u128()) else { continue };
+            let Some(node) = self.nodes.get_mut(&primary) else { continue };
+            node.report.update_volume(volume, |report| report.open_epoch = Some(record.primary_epoch));
+            let mut replicas = record.segments[0].replicas.iter();
+            let wrong =
+                replicas.find(|(_, replica)| replica.in_sync.is_some() != running.contains(&replica.pool.0));
+            batches.entry(primary).or_default().extend(wrong.map(|(id, replica)| InSyncChange {
+                segment: SegmentId { volume, index: 0 },
+                epoch: record.segments[0].membership_epoch,
+                primary_epoch: record.primary_epoch,
+                replica: *id,
+                joins: replica.in_sync.is_none().then_some(Instance(replica.pool.0)),
+                is_incomplete: false,
+            }));
+        }
+        for (number, node) in &mut self.nodes {
+            node.member.submit_report(NodeId(id(*number)), node.report.clone());
+        }
+        let leader = &mut self.nodes.get_mut(&leader.0.into()).expect("leader is running").member;
+        for (number, changes) in batches.into_iter().filter(|(_, changes)| !changes.is_empty()) {
+            let primary = Primary { node: NodeId(id(number)), instance: Instance(id(number)) };
+            let command = Command::ChangeInSyncSets { primary, changes };
+            leader.propose(&Entry { now_ms, request: None, command }).expect("propose changes");
+        }
+    }
+
+    /// Runs until a condition holds on the leader, which must take no more than `seconds`.
+    fn run_until(&mut self, what: &str, seconds: u32, condition: impl Fn(&Member<FakeStorage>) -> bool) {
+        let (first, messages, started) = (self.ticks, self.messages, Instant::now());
+        self.longest_tick = Duration::ZERO;
+        while !self.leader().is_some_and(&condition) {
+            assert!(self.ticks < first + seconds * TICKS_PER_SECOND, "{what} takes more than {seconds} s");
+            self.tick();
+        }
+        let (simulated, messages) = (TICK * (self.ticks - first), self.messages - messages);
+        let (longest, total) = (self.longest_tick, started.elapsed());
+        println!("{what}: {simulated:.1?}, {messages} messages; CPU {total:.1?}, longest tick {longest:.0?}");
+    }
+}
+
+fn survives_loss_of_leaders_zone(nodes: u128, volumes: u128) {
+    let mut cluster = Cluster::new(nodes, volumes);
+    let zones = |members: BTreeSet<MemberId>| Vec::from_iter(members.iter().map(|id| zone(id.0.into())));
+    cluster.run_until("choosing voters", 10, |leader| {
+        let zones = zones(leader.voters());
+        zones.len() == ZONES as usize && BTreeSet::from_iter(zones).len() == ZONES as usize
+    });
+    let has_no_condition = |leader: &Member<_>| Observation::new(leader, 0).conditions().is_empty();
+    cluster.run_until("reporting", 10, |leader| {
+        leader.state().nodes.keys().all(|node| leader.reports().latest(*node).is_some())
+            && has_no_condition(leader)
+    });
+    let lost = zone(cluster.leader().expect("there is a leader").identity().id.0.into());
+    cluster.nodes.retain(|number, _| zone(*number) != lost);
+    cluster.run_until("failover", 4, |leader| {
+        let is_served = |volume: &Volume| volume.primary.is_some_and(|it| zone(it.node.0.as_u128()) != lost);
+        leader.state().volumes.values().all(is_served)
+    });
+    let term = cluster.leader().map(|leader| leader.status().term);
+    cluster.run_until("rebuild", 90, |leader| {
+        leader.state().volumes.values().all(|volume| {
+            let in_sync = volume.segments[0].replicas.values().filter(|replica| replica.in_sync.is_some());
+            let zones = BTreeSet::from_iter(in_sync.map(|replica| zone(replica.pool.0.as_u128())));
+            zones.len() == 2 && !zones.contains(&lost)
+        })
+    });
+    cluster.run_until("replacing the voter", 30, |leader| !zones(leader.voters()).contains(&lost));
+    let leader = cluster.leader().expect("there is a leader");
+    assert_eq!(Some(leader.status().term), term);
+    assert_eq!(leader.state().snapshots().count() as u128, volumes * SNAPSHOTS_PER_VOLUME);
+    assert!(cluster.nodes.values().all(|node| node.member.digest.checksum == leader.digest.checksum));
+}
+
+#[test]
+fn ten_nodes_survive_the_loss_of_a_zone() {
+    survives_loss_of_leaders_zone(10, 100);
+}
+
+#[test]
+#[ignore = "make test-long: takes several minutes"]
+fn hundred_nodes_with_100_000_snapshots_survive_the_loss_of_a_zone() {
+    survives_loss_of_leaders_zone(100, 10_000);
+}
