@@ -16,6 +16,7 @@ mod linux_reservations;
 mod linux_snapshots;
 mod metrics;
 mod multipath;
+mod overload;
 mod quorum_loss;
 mod readiness;
 mod recovery;
