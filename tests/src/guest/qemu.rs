@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::SocketAddr;
+use std::net::{Shutdown, SocketAddr};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
@@ -57,8 +58,8 @@ pub struct Guest {
     show: bool,
     started: Instant,
     report: Report,
-    /// Keeps the temporary initramfs file until QEMU has exited.
-    _root: tempfile::NamedTempFile,
+    /// The initramfs, which is kept until QEMU has exited.
+    root: tempfile::NamedTempFile,
 }
 
 impl Guest {
@@ -109,6 +110,21 @@ impl Guest {
         writeln!(self.stdin, "{reply}")
             .and_then(|()| self.stdin.flush())
             .map_err(|error| self.failed(&format!("replying '{reply}': {error}")))
+    }
+
+    /// Sets the critical warning in the SMART log of a [disk](Builder::disk), counted from 0.
+    ///
+    /// # Errors
+    /// If QEMU has exited.
+    pub fn set_critical_warning(&self, disk: usize, warning: u8) -> Result<(), GuestError> {
+        let send = || {
+            let mut monitor = UnixStream::connect(monitor_path(self.root.path()))?;
+            writeln!(monitor, "qom-set /machine/peripheral/nvme{disk} smart_critical_warning {warning}")?;
+            // QEMU closes the connection after it has run the command.
+            monitor.shutdown(Shutdown::Write)?;
+            io::copy(&mut monitor, &mut io::sink()).map(drop)
+        };
+        send().map_err(GuestError::io("sending a command to the QEMU monitor"))
     }
 
     /// Runs the script to completion, calling `respond` for each `request`.
@@ -221,6 +237,7 @@ impl Drop for Guest {
         // The process may already have exited, but must still be reaped.
         let _ = self.process.kill();
         let _ = self.process.wait();
+        let _ = fs::remove_file(monitor_path(self.root.path()));
     }
 }
 
@@ -358,7 +375,7 @@ impl Builder {
             // Timeouts are measured from this point.
             started: Instant::now(),
             report: Report { release: String::new(), checks: Vec::new(), lines: Vec::new() },
-            _root: root,
+            root,
         })
     }
 
@@ -376,15 +393,8 @@ impl Builder {
         // setpriv makes the kernel kill QEMU when the spawning thread exits.
         let mut command = Command::new(initramfs::find_program("setpriv")?);
         command.args(["--pdeathsig", "KILL"]).arg(initramfs::find_program("qemu-system-x86_64")?);
-        command.args([
-            "-nodefaults",
-            "-no-user-config",
-            "-display",
-            "none",
-            "-no-reboot",
-            "-monitor",
-            "none",
-        ]);
+        command.args(["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot"]);
+        command.args(["-monitor", &format!("unix:{},server,nowait", monitor_path(root).display())]);
         // Emulation, not KVM: nested virtualization does not boot stock kernels everywhere. QEMU 7.2's cx16
         // breaks 6.12 kernels.
         command.args(["-machine", "q35", "-accel", "tcg,thread=multi", "-cpu", "max,-cx16"]);
@@ -403,7 +413,7 @@ impl Builder {
             // cache=unsafe is enough: writes must survive QEMU, but not a crash of the test machine.
             let file = format!("file={},format=raw,cache=unsafe,discard=unmap", disk.display());
             command.args(["-drive", &format!("if=none,id=disk{number},{file}")]);
-            let device = format!("nvme,drive=disk{number},serial=disk{number}");
+            let device = format!("nvme,id=nvme{number},drive=disk{number},serial=disk{number}");
             command.args(["-device", &format!("{device},logical_block_size=4096,physical_block_size=4096")]);
         }
         if self.capture {
@@ -462,6 +472,11 @@ fn host_tsc_khz() -> Option<f64> {
 /// Returns the path of the kernel console log.
 fn kernel_log_path(log_path: &Path) -> PathBuf {
     log_path.with_extension("kernel.log")
+}
+
+/// Returns the path of the monitor's socket, which must be short.
+fn monitor_path(initramfs: &Path) -> PathBuf {
+    initramfs.with_extension("monitor")
 }
 
 fn capture_path(log_path: &Path) -> PathBuf {

@@ -1,8 +1,9 @@
 //! Tests the Helm chart and its guide (`ops/scripts/check-helm`), the release files on Kubernetes, and the Debian
 //! package's lifecycle and systemd unit (`ops/deb/check`).
 
+use std::error::Error;
 use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -51,16 +52,28 @@ fn package_is_installed_upgraded_removed_and_purged() {
     println!("{}", succeed(&mut package("check")));
 }
 
-/// Runs the daemon under systemd in a guest, to check that the unit's sandboxing allows everything it needs.
+/// Runs the packaged daemon under systemd, on emulated NVMe drives, in a guest that mounts a mirror from it.
 #[test]
-#[ignore = "make test-long: bootstraps a Debian system"]
-fn service_runs_with_all_restrictions_of_its_unit() {
-    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("create temp directory");
-    let [system, device]: [PathBuf; 2] = ["system", "device"].map(|name| directory.path().join(name));
-    succeed(package("disk").arg(&system));
-    File::create(&device).and_then(|file| file.set_len(1 << 30)).expect("create file");
-    let guest = Guest::builder(Kernel::V6_1, "systemd").disk(&system).disk(&device);
-    let guest = guest.script(include_str!("systemd.sh")).memory_mib(2048).start();
-    let limit = Duration::from_mins(15);
-    guest.expect("boot guest").finish(limit, |_| String::new()).expect("the service runs");
+#[ignore = "make test-long: boots a Debian system three times"]
+fn storage_node_keeps_its_own_volume_mounted() -> Result<(), Box<dyn Error>> {
+    const TIMEOUT: Duration = Duration::from_mins(20);
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
+    let disks = ["system", "a", "b", "c"].map(|name| directory.path().join(name));
+    succeed(package("disk").arg(&disks[0]));
+    disks[1..].iter().try_for_each(|path| File::create(path)?.set_len(1 << 30))?;
+    let boot = |name: &str, script: &str| {
+        let guest = disks.iter().fold(Guest::builder(Kernel::V6_12, name), |guest, disk| guest.disk(disk));
+        guest.memory_mib(1024).script(include_str!("systemd.sh")).script(script).start()
+    };
+    let mut guest = boot("systemd-install", include_str!("install.sh"))?;
+    assert_eq!(guest.next_request(TIMEOUT)?.words(), ["wear-out"]);
+    guest.set_critical_warning(1, 0x15)?;
+    guest.reply("done")?;
+    guest.finish(TIMEOUT, |words| panic!("unexpected {words:?}"))?;
+    let mut guest = boot("systemd-reboot", include_str!("reboot.sh"))?;
+    assert_eq!(guest.next_request(TIMEOUT)?.words(), ["cut-power"]);
+    drop(guest);
+    boot("systemd-power-cut", include_str!("power_cut.sh"))?
+        .finish(TIMEOUT, |words| panic!("unexpected {words:?}"))?;
+    Ok(())
 }

@@ -1,83 +1,75 @@
-# Boots the Debian image on the first disk in new namespaces, and runs the ashlard service on the second disk.
-modprobe -a nvme ext4
+# Boots the Debian image on disk 0 in new namespaces, and defines functions for the scripts that follow.
+modprobe -a nvme nvme-tcp ext4
+
+# disk NUMBER: prints the name of the block device of a disk. Disks are probed in parallel, so the names vary.
+disk() {
+    serial=$(grep -l "^disk$1 " /sys/block/nvme*/device/serial) && echo "$serial" | cut -d / -f 4
+}
+eventually "the system disk appears" disk 0
 mkdir /debian
-mount /dev/nvme0n1 /debian
+mount "/dev/$(disk 0)" /debian
+mkdir -p /debian/lib/modules
+mount --bind /lib/modules /debian/lib/modules
 mount --rbind /dev /debian/dev
 mount -t sysfs sys /debian/sys
 mount -t cgroup2 cgroup /debian/sys/fs/cgroup
 mount -t tmpfs run /debian/run
-# Set the permissions that udev would set.
-chgrp 6 /dev/nvme1n1
-chmod 660 /dev/nvme1n1
 cat > /debian/boot.sh << 'END'
 mount -t proc proc /proc
+# As systemd does outside a container. Otherwise a volume would stay mounted in the namespace of ashlard.
+mount --make-rshared /
 exec env -i container=test PATH=/usr/sbin:/usr/bin:/sbin:/bin /lib/systemd/systemd --log-target=console
 END
 unshare --mount --pid --fork chroot /debian sh /boot.sh > /systemd.log 2>&1 &
+system=$!
 
 # inside COMMAND...: runs a command in the booted system.
 inside() {
-    systemd=$(pidof systemd | tr ' ' '\n' | tail -n 1)
-    TERM=dumb PATH=/usr/sbin:/usr/bin:/sbin:/bin nsenter -t "$systemd" -m -p -r "$@"
+    systemd=$(pidof systemd | tr ' ' '\n' | sort -n | head -n 1)
+    TERM=dumb PATH=/usr/sbin:/usr/bin:/sbin:/bin nsenter -t "$systemd" -m -p -r -w /usr/bin/env "$@"
 }
-tries=0
-until inside systemctl is-system-running | grep -E 'running|degraded'; do
-    tries=$((tries + 1))
-    [ $tries -lt 120 ] || { cat /systemd.log; exit 1; }
-    sleep 1
-done
-inside ashlar device format /dev/nvme1n1
-cat > /debian/etc/ashlar/ashlard.toml << 'END'
-[[portal]]
-listen = "127.0.0.1:4420"
-[[pool]]
-name = "main"
-[[device]]
-path = "/dev/nvme1n1"
-pool = "main"
-[cluster]
-listen = "127.0.0.1"
-name = "guest"
-END
-# verify PHASE: an emulated core can stall for long enough to close its connections (PROTOCOL R9). The initiator then
-# reconnects, except during its first connect, which fails with status 6.
-verify() {
-    for _ in 1 2 3 4 5; do
-        inside ashlar io verify --volume db --length 16m --state /tmp/state --phase "$1" && return
-        [ $? = 6 ] || break
-    done
-    return 1
-}
-check "service starts" inside systemctl start ashlard
-check "cluster is created" inside ashlar cluster init --timeout 2m
-check "volume is created" inside ashlar volume create db --size 512M --replicas 1 --allow-any-host
-check "volume is healthy" inside ashlar volume wait db
-check "service serves I/O" verify both
-pid=$(inside systemctl show --property MainPID --value ashlard)
-# Field 19 is the nice value (proc(5)).
-nice='^[0-9]* (core-0) \([^ ]* \)\{16\}-10 '
-check "data cores run at nice -10" inside sh -c "grep -q '$nice' /proc/$pid/task/*/stat"
-check "service reloads" inside systemctl reload ashlard
-check "package upgrade succeeds" inside /usr/bin/dpkg --install /package.deb
-check "upgrade restarts the service" [ "$(inside systemctl show --property MainPID --value ashlard)" != "$pid" ]
-check "volume is healthy again" inside ashlar volume wait db
-check "data survives the upgrade" verify check
-check "service stops" inside systemctl stop ashlard
-check "service is not marked failed" [ "$(inside systemctl is-failed ashlard)" = inactive ]
-inside journalctl --no-pager -u ashlard
 
-# The host's units. The image has no nvme-cli, so its unit and the connect script only record that they ran.
-mkdir -p /debian/etc/nvme
-echo 127.0.0.1 > /debian/etc/nvme/ashlar-portals
-cat > /debian/etc/systemd/system/nvmf-connect@.service << 'END'
-[Service]
-Type=oneshot
-Environment="CONNECT_ARGS=%i"
-ExecStart=/bin/sh -c 'echo ${CONNECT_ARGS} >> /connects'
-END
-check "host files are installed" inside /usr/share/ashlar/host/install
-printf '#!/bin/sh\nsleep 1\necho ashlar-connect >> /connects\n' > /debian/usr/local/sbin/ashlar-connect
-inside systemctl daemon-reload
-check "discovery event is handled" inside systemctl start nvmf-connect@event.service
-check "paths with keys are connected first" [ "$(head -n 1 /debian/connects)" = ashlar-connect ]
-check "other paths get the timeouts" grep -q '^event --keep-alive-tmo=1 ' /debian/connects
+# prints PATTERN COMMAND...: a command in the booted system prints a line that matches.
+prints() {
+    pattern=$1
+    shift
+    inside "$@" 2>&1 | tee /tmp/printed | grep -E "$pattern" || { cat /tmp/printed; return 1; }
+}
+
+is_mounted() {
+    prints ' /data ext4 rw' cat /proc/1/mounts
+}
+
+# store NAME MIB: writes a file to the volume, and then its checksum to the system disk.
+store() {
+    inside sh -c "dd if=/dev/urandom bs=1M count=$2 iflag=fullblock | tee /data/$1 | md5sum > /tmp/$1.sum &&
+        sync /data/$1 && sed 's|-|/data/$1|' /tmp/$1.sum >> /sums && sync /sums"
+}
+
+verify() {
+    echo 1 > /proc/sys/vm/drop_caches
+    inside md5sum --check /sums
+}
+
+# start_writer: keeps the mount busy with synchronous writes, until one fails or the system shuts down.
+start_writer() {
+    check "the writer starts" inside systemd-run --unit writer --property After=data.mount --working-directory /data \
+        sh -c 'while dd if=/dev/urandom of=busy bs=4k count=16 oflag=sync status=none; do sleep 0.1; done; exit 1'
+}
+
+main_pid() {
+    inside systemctl show --property MainPID --value ashlard
+}
+
+# power_off: the volume must be unmounted cleanly, while its node is still running.
+power_off() {
+    check "there was no I/O error" sh -c '! dmesg | grep -E "I/O error, dev nvme[0-9]+n|EXT4-fs error"'
+    inside journalctl --no-pager --boot -u ashlard -u ashlar-connect
+    inside systemctl start --no-block --job-mode replace-irreversibly poweroff.target
+    # Linux reports the power-off of a PID namespace as a signal.
+    wait $system || true
+    check "the system has unmounted everything" sync
+    check "there was no I/O error at shutdown" sh -c '! dmesg | grep -E "I/O error, dev nvme[0-9]+n|EXT4-fs error"'
+}
+
+eventually "systemd starts" prints 'starting|running|degraded' systemctl is-system-running
