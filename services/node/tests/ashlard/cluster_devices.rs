@@ -5,10 +5,12 @@ use std::path::Path;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
 use ashlar_proto::v1::operation_service_client::OperationServiceClient;
+use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
-    AddDeviceRequest, Device, ListDevicesRequest, ListOperationsRequest, Operation, RemoveDeviceRequest,
-    Volume,
+    AddDeviceRequest, CancelDeviceRemovalRequest, Device, ListDevicesRequest, ListOperationsRequest,
+    Operation, RemoveDeviceRequest, UpdateVolumeRequest, Volume,
 };
+use prost_types::FieldMask;
 use tonic::Status;
 
 use crate::cluster::Member;
@@ -134,6 +136,37 @@ fn wait_until_gone(contacted: &Member, node: usize) {
         || operations(contacted),
         |all| all.as_ref().is_ok_and(Vec::is_empty),
     );
+}
+
+#[test]
+fn removal_is_canceled_through_another_node() {
+    let dir = temp_dir();
+    let members = cluster(dir.path(), "[rebuild]\nenabled = false\n");
+    let created = create(&members[0], 2).expect("create volume");
+    let primary = use_volume(&members, &created.subsystem_nqn, (0, 1));
+    let other =
+        replica_nodes(&created).into_iter().find(|node| *node != primary).expect("find other replica");
+    let device = device_of(&members[primary], other);
+    // At one byte per second, the drain cannot finish.
+    let volume = Some(Volume { name: created.name.clone(), resync_limit: 1, ..Volume::default() });
+    let request = UpdateVolumeRequest {
+        volume,
+        update_mask: Some(FieldMask { paths: vec!["resync_limit".to_owned()] }),
+    };
+    api(&members[primary].dir, async |channel| {
+        VolumeServiceClient::new(channel).update_volume(request).await
+    })
+    .expect("limit resyncs");
+    remove(&members[other], &device).expect("start removal");
+    let cancel = || {
+        let request = CancelDeviceRemovalRequest { name: device.name.clone() };
+        api(&members[primary].dir, async |channel| {
+            DeviceServiceClient::new(channel).cancel_device_removal(request).await.map(drop)
+        })
+    };
+    cancel().expect("cancel removal");
+    eventually("the removal has ended", || device_of(&members[primary], other).removal, Option::is_none);
+    assert_eq!(cancel().map_err(|status| Reason::from_status(&status)), Err(Some(Reason::DeviceUnusable)));
 }
 
 #[test]
