@@ -2,12 +2,12 @@
 //!
 //! Clients know a volume by its identity, while its snapshots may be in several records (CONTROL C36).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::{Duration, UNIX_EPOCH};
 
 use ashlar_control::ids::{Layer, SnapshotId, VolumeId};
-use ashlar_control::state::{Ancestor, Snapshot, SnapshotRef, SnapshotState, State, Volume};
+use ashlar_control::state::{Ancestor, Snapshot, SnapshotKey, SnapshotRef, SnapshotState, State, Volume};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1;
 use tonic::Status;
@@ -88,11 +88,19 @@ impl<'a> Selector<'a> {
         }
     }
 
+    /// Returns the records that may have a match.
+    fn candidates(self, state: &State) -> BTreeSet<VolumeId> {
+        let Some(name) = self.snapshot else { return state.known_records().map(|(id, _)| id).collect() };
+        let id = Uuid::parse_str(name).ok().map(|id| SnapshotKey::Id(SnapshotId(id)));
+        let found = id.into_iter().chain([SnapshotKey::Name(name)]).flat_map(|key| state.find_snapshots(key));
+        found.map(|(record, ..)| record).chain(state.adoptions.keys().copied()).collect()
+    }
+
     /// Returns the matches in listing order, including those that await adoption.
     pub fn all(self, state: &State) -> Vec<Entry<'_>> {
         let (is_volume, is_snapshot) = (matcher(self.volume), matcher(self.snapshot));
-        let records =
-            state.known_records().filter(|(id, volume)| is_volume(volume.identity(*id).0, &volume.name));
+        let records = self.candidates(state).into_iter().filter_map(|id| Some((id, state.known_record(id)?)));
+        let records = records.filter(|(id, volume)| is_volume(volume.identity(*id).0, &volume.name));
         let entries = records.flat_map(|(record, volume)| {
             volume.history.listed().map(move |(layer, snapshot)| Entry { record, volume, layer, snapshot })
         });

@@ -12,7 +12,7 @@ use crate::feature_level::FeatureLevel;
 use crate::ids::{Layer, SnapshotId, VolumeId};
 use crate::state::{
     ANCESTORS_MAX, AbortCause, Cut, EventKind, GROUP_VOLUMES_MAX, SNAPSHOTS_MAX, Schedule, SchedulePolicy,
-    Snapshot, SnapshotEvent, SnapshotState, SnapshotUsage, State, Volume,
+    Snapshot, SnapshotEvent, SnapshotKey, SnapshotState, SnapshotUsage, State, Volume,
 };
 
 /// Maximum length of a snapshot name in bytes, as in CSI.
@@ -63,7 +63,7 @@ fn check_name(kind: &str, name: &str, max: usize) -> Result<(), Rejection> {
 fn exists(state: &State, name: &str, group: &BTreeSet<VolumeId>) -> Result<bool, Rejection> {
     // A revert does not make it the snapshot of another volume.
     let identity = |id: VolumeId| state.identity_of(id);
-    let named = state.snapshots().filter(|(.., snapshot)| snapshot.name == name);
+    let named = state.find_snapshots(SnapshotKey::Name(name));
     let owners: BTreeSet<_> = named.map(|(id, ..)| identity(id)).collect();
     if owners.is_empty() || owners == group.iter().copied().map(identity).collect() {
         return Ok(!owners.is_empty());
@@ -93,7 +93,7 @@ pub(super) fn create(
     if exists(state, name, group)? {
         return Ok(());
     }
-    if state.snapshots().any(|(.., other)| other.id == snapshot) {
+    if state.find_snapshots(SnapshotKey::Id(snapshot)).next().is_some() {
         return Err(Rejection::AlreadyExists(format!("snapshot {snapshot}")));
     }
     space::check_index(state, group.iter().filter_map(|id| state.volumes.get(id)))?;
@@ -234,7 +234,7 @@ pub(super) fn delete(
             volume.name
         )));
     }
-    let members = state.snapshots().filter(|(id, _, other)| other.id == snapshot && is_selected(*id));
+    let members = state.find_snapshots(SnapshotKey::Id(snapshot)).filter(|(id, ..)| is_selected(*id));
     let members = Vec::from_iter(members.map(|(id, layer, member)| (id, layer, member.state)));
     match members.first() {
         None => return Err(Rejection::NotFound(format!("snapshot {snapshot}"))),

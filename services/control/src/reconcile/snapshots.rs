@@ -1,6 +1,6 @@
 //! Takes scheduled snapshots, deletes expired ones, and aborts those that stay pending (CONTROL C32, C35, C38).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ashlar_io::Bug;
@@ -9,7 +9,7 @@ use super::runner::{Plan, Reconciler, Timers};
 use crate::apply::{SnapshotError, execute};
 use crate::command::SnapshotChange;
 use crate::ids::{IdGenerator, Layer, SnapshotId, VolumeId};
-use crate::state::{AbortCause, Schedule, SnapshotState, State};
+use crate::state::{AbortCause, Schedule, SnapshotKey, SnapshotState, State};
 use crate::{ClusterView, Command, Rejection};
 
 /// How long a snapshot may be pending. Sealing it can include verifying suspect extents (PROTOCOL S2).
@@ -40,11 +40,13 @@ pub(crate) struct Snapshots {
     pending: Timers<(VolumeId, Layer)>,
     temporary: Timers<SnapshotId>,
     attempts: BTreeMap<(VolumeId, String), Attempt>,
+    /// The last state in which no snapshot had expired.
+    settled: Option<State>,
 }
 
 impl Default for Snapshots {
     fn default() -> Self {
-        Self { pending: Timers::new(), temporary: Timers::new(), attempts: BTreeMap::new() }
+        Self { pending: Timers::new(), temporary: Timers::new(), attempts: BTreeMap::new(), settled: None }
     }
 }
 
@@ -66,13 +68,18 @@ impl Reconciler for Snapshots {
             layer,
             cause: AbortCause::TimedOut,
         });
-        let temporary =
-            state.snapshots().filter(|(.., item)| item.is_temporary() && item.state == SnapshotState::Ready);
+        let temporary = state
+            .find_snapshots(SnapshotKey::Temporary)
+            .filter(|(.., item)| item.state == SnapshotState::Ready);
         let temporary = Vec::from_iter(temporary.map(|(.., snapshot)| snapshot.id));
         plan.is_waiting |= !temporary.is_empty();
         let abandoned = self.temporary.update(temporary, elapsed, TEMPORARY_TIMEOUT).into_iter();
         let abandoned = abandoned.map(|snapshot| SnapshotChange::Delete { snapshot, volume: None });
-        let changes = aborts.chain(abandoned).chain(expired(state)).take(DELETIONS_MAX);
+        let expired = expired(state, self.settled.as_ref());
+        if expired.is_empty() {
+            self.settled = Some(state.clone());
+        }
+        let changes = aborts.chain(abandoned).chain(expired).take(DELETIONS_MAX);
         plan.commands.extend(changes.map(|change| Command::ChangeSnapshots { change }));
         self.plan_due(view, elapsed, ids, &mut plan);
         plan
@@ -137,12 +144,18 @@ fn due_since_s(schedule: &Schedule, now_ms: u64) -> Option<u64> {
     (schedule.last_ms / 1000 < start_s).then_some(start_s)
 }
 
-/// Returns the deletions that leave each schedule with its newest ready snapshots, also across reverts.
-fn expired(state: &State) -> Vec<SnapshotChange> {
+/// Returns the deletions that leave each schedule with its newest ready snapshots, also across reverts. Skips the
+/// volumes that have not changed since `settled`.
+fn expired(state: &State, settled: Option<&State>) -> Vec<SnapshotChange> {
+    let changed = settled.map(|settled| state.changed_volumes(settled));
+    let changed = changed.map(|ids| BTreeSet::from_iter(ids.into_iter().map(|id| state.identity_of(id))));
     let counts_pending = state.has_bug(Bug::ExpireBeforeSuccessorIsReady);
     let (mut policies, mut taken) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
     for (&id, volume) in &state.volumes {
         let identity = volume.identity(id);
+        if changed.as_ref().is_some_and(|changed| !changed.contains(&identity)) {
+            continue;
+        }
         policies.extend(volume.history.schedules.iter().map(|(name, item)| ((identity, name), item.policy)));
         for (layer, snapshot) in
             volume.history.listed().filter(|(_, item)| item.state == SnapshotState::Ready || counts_pending)

@@ -30,6 +30,7 @@ mod reservations;
 mod rows;
 mod snapshot;
 mod snapshot_error;
+mod snapshot_index;
 mod snapshot_queries;
 mod table;
 mod units;
@@ -84,6 +85,7 @@ pub use snapshot::{
     SnapshotState, SnapshotUsage, TEMPORARY_PREFIX, clone_shards_max,
 };
 pub use snapshot_error::SnapshotError;
+pub use snapshot_index::{SnapshotIndex, SnapshotKey};
 pub use table::Table;
 pub use units::{BLOCK_BYTES, EXTENT_BYTES, round_up_to_extents};
 pub use volume::{
@@ -140,6 +142,8 @@ pub struct State {
     pub replica_moves: Table<ReplicaId, ReplicaMove>,
     /// Volumes, including hidden ones (CONTROL C35), except those awaiting adoption.
     pub volumes: Table<VolumeId, Volume>,
+    /// Finds the snapshots of `volumes`. Never stored or replicated.
+    pub snapshot_index: SnapshotIndex,
     /// The host paths of the volumes that have any (CONTROL C17).
     pub paths: Table<VolumeId, VolumePaths>,
     /// Deleted or replaced replicas that have not been freed yet, by pool. Nodes need a tombstone to
@@ -192,6 +196,7 @@ impl State {
             rebalance_progress: RebalanceProgress::default(),
             replica_moves: Table::default(),
             volumes: Table::default(),
+            snapshot_index: SnapshotIndex::default(),
             paths: Table::default(),
             tombstones: Table::default(),
             adoptions: Table::default(),

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::snapshot::{Access, Ancestor, FlattenStage, Snapshot};
-use super::{AbortCause, EXTENT_BYTES, Segment, State, Volume, round_up_to_extents};
+use super::{AbortCause, EXTENT_BYTES, Segment, SnapshotKey, State, Volume, round_up_to_extents};
 use crate::ids::{Layer, NodeId, PoolId, SnapshotId, VolumeId};
 
 impl Segment {
@@ -98,6 +98,16 @@ impl State {
     pub fn snapshots(&self) -> impl Iterator<Item = (VolumeId, Layer, &Snapshot)> {
         self.volumes.iter().flat_map(|(id, volume)| {
             volume.history.listed().map(move |(layer, snapshot)| (*id, layer, snapshot))
+        })
+    }
+
+    /// Returns those of [`Self::snapshots`] that have `key`. The cost does not depend on the others.
+    pub fn find_snapshots(&self, key: SnapshotKey<'_>) -> impl Iterator<Item = (VolumeId, Layer, &Snapshot)> {
+        self.snapshot_index.candidates(&self.volumes, key).into_iter().flat_map(move |id| {
+            let listed = self.volumes.get(&id).into_iter().flat_map(|volume| volume.history.listed());
+            listed
+                .filter(move |(_, snapshot)| key.matches(snapshot))
+                .map(move |(layer, item)| (id, layer, item))
         })
     }
 
