@@ -312,6 +312,23 @@ mod tests {
     }
 
     #[test]
+    fn controller_key_is_replaced_without_the_host_key() {
+        let controller = |text: &str| KeySet::from([(KeyType::Controller, Secret(text.to_owned()))]);
+        let mut state = keyed_cluster();
+        for step in [HostChange::Rotate(controller("old")), HostChange::FinishRotation] {
+            change(&mut state, NQN, &step).expect("add controller key");
+        }
+        let (mut older, rotate) = (state.clone(), HostChange::Rotate(controller("new")));
+        older.feature_level = FeatureLevel::RESYNC;
+        assert!(change(&mut older, NQN, &rotate).is_err());
+        for step in [rotate, HostChange::FinishRotation] {
+            change(&mut state, NQN, &step).expect("replace controller key");
+        }
+        let expected = keys("first-secret").into_iter().chain(controller("new")).collect();
+        assert_eq!(admission(&state, None).keys[NQN].keys, Keys::Active(expected));
+    }
+
+    #[test]
     fn revoked_keys_cannot_be_imported_again() {
         let mut state = keyed_cluster();
         change(&mut state, NQN, &HostChange::Rotate(keys("DHHC-1:01:second:"))).expect("rotate keys");
