@@ -10,8 +10,8 @@ use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::credential_service_client::CredentialServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
-    CreateCredentialRequest, CreateVolumeRequest, CredentialRole, DeleteCredentialRequest, GetVolumeRequest,
-    ListVolumesRequest, UpdateVolumeRequest, Volume,
+    CloneVolumeRequest, CreateCredentialRequest, CreateVolumeRequest, CredentialRole,
+    DeleteCredentialRequest, GetVolumeRequest, ListVolumesRequest, UpdateVolumeRequest, Volume,
 };
 use prost::Message as _;
 use prost_types::{FieldMask, FileDescriptorSet};
@@ -190,7 +190,7 @@ fn host_nqns_are_hidden_from_read_only_roles() {
 }
 
 #[test]
-fn csi_controller_cannot_update_access() {
+fn csi_controller_cannot_widen_access() {
     let dir = temp_dir();
     let member = single_node(dir.path());
     create_db(&member, Vec::new());
@@ -212,6 +212,18 @@ fn csi_controller_cannot_update_access() {
             update(path).await.expect(path);
         }
         let rejection = update("allow_any_host").await.expect_err("the role may not change access");
+        assert_eq!(Reason::from_status(&rejection), Some(Reason::NotAllowed), "{rejection}");
+        let volume = CreateVolumeRequest {
+            display_name: "copy".to_owned(),
+            allow_any_host: true,
+            ..Default::default()
+        };
+        let clone = CloneVolumeRequest {
+            source: "volumes/db".to_owned(),
+            volume: Some(volume),
+            ..Default::default()
+        };
+        let rejection = volumes.clone_volume(clone).await.expect_err("the source admits no host");
         assert_eq!(Reason::from_status(&rejection), Some(Reason::NotAllowed), "{rejection}");
     });
 }
