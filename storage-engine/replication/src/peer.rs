@@ -209,13 +209,16 @@ impl ReplicaReport {
 pub struct Inventory {
     /// The extents in which the delta holds anything, without duplicates.
     pub extents: Vec<ExtentReport>,
-    /// The extents in which an ancestor holds anything.
+    /// The extents in which an ancestor holds anything, or only [`Self::ANY_EXTENT`].
     pub inherited: Vec<u32>,
     /// The delta's updates above the commit watermark, in version order.
     pub updates: Vec<LayerUpdate>,
 }
 
 impl Inventory {
+    /// Stands for all extents of the shard, if an ancestor has lost metadata and cannot tell which ones it had.
+    pub(crate) const ANY_EXTENT: u32 = u32::MAX;
+
     /// See [`ReplicaReport::validate`].
     pub(crate) fn validate(&self, extents_per_segment: u32) -> Result<(), PeerError> {
         let own = self.extents.iter().map(|extent| (extent.index, extent.last));

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use ashlar_io::World;
-use ashlar_store::lane::{self, BufferSource, LaneError, ReadData};
+use ashlar_store::lane::{self, BufferSource, LaneError, ReadData, ShardCondition};
 use ashlar_store::{Blocks, Delta, Layer, SegmentId, ShardId};
 
 use super::{LocalPeer, error};
@@ -42,6 +42,10 @@ impl<W: World> LocalPeer<W> {
             self.lane.limit_damaged_layers(self.id, delta.last());
         }
         for lane::Ancestor { shard, layer } in self.ancestors(scope) {
+            if self.lane.condition(shard) == ShardCondition::Unlisted {
+                inherited = [Inventory::ANY_EXTENT].into();
+                break;
+            }
             inherited.extend(
                 self.lane.delta_extents(shard, Delta::through(layer))?.iter().map(|extent| extent.index),
             );

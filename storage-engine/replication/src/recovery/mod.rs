@@ -166,8 +166,7 @@ pub(crate) fn open_empty<W: World, P: Peer<W>, M: Membership>(
     let shard = attach(group, segment, (id, layout), epoch, peers);
     if group.history.has_ancestors(id.segment.index) {
         // Any extent may be inherited, so no discard may be skipped (SNAPSHOTS H4).
-        let extents = (id.index..layout.extents(id.segment.index)).step_by(layout.shards() as usize);
-        extents.for_each(|extent| shard.set_present(extent, true));
+        shard.all_extents().for_each(|extent| shard.set_present(extent, true));
     }
     shard.init_marker(false);
     shard.update_mode();

@@ -91,6 +91,11 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         Some(DeltaExtent { delta: (!self.is_plain()).then_some(delta), index })
     }
 
+    /// Returns the indices of the extents that belong to the shard.
+    pub(crate) fn all_extents(&self) -> impl Iterator<Item = u32> {
+        (self.id.index..self.layout.extents(self.id.segment.index)).step_by(self.stride as usize)
+    }
+
     /// Returns the layer of each view, oldest first.
     pub(crate) fn views(&self) -> Vec<Layer> {
         self.group.history.deltas().into_iter().map(Delta::last).collect()
@@ -134,8 +139,12 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         lock: &RangeLock,
         scope: Scope,
     ) -> Result<Inventory, PeerError> {
-        let inventory = self.call(member, lock, member.peer.inventory(scope)).await?;
-        inventory.validate(self.extents_per_segment).map(|()| inventory)
+        let mut inventory = self.call(member, lock, member.peer.inventory(scope)).await?;
+        // An extent that is missing here would be left out of discards and of a flatten (SNAPSHOTS H4).
+        if inventory.inherited == [Inventory::ANY_EXTENT] {
+            inventory.inherited = self.all_extents().collect();
+        }
+        inventory.validate(self.layout.extents_per_segment()).map(|()| inventory)
     }
 
     /// Lists all layers and the ancestors. Returns `None`, without a request, if the shard is plain.

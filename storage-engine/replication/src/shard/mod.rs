@@ -176,7 +176,7 @@ pub(crate) struct ShardState<W: World, P> {
     pub(crate) checksummer: Checksummer,
     /// The segment's shard count, which is the index distance between consecutive extents of this shard.
     pub(crate) stride: u32,
-    extents_per_segment: u32,
+    layout: Layout,
     pub(crate) group: Rc<ShardGroup<W, P>>,
     /// The shard's slot in its group.
     slot: u32,
@@ -242,7 +242,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             id,
             checksummer: Checksummer::accelerated::<W>(ExtentId { segment: id.segment, index: 0 }),
             stride: layout.shards(),
-            extents_per_segment: layout.extents_per_segment(),
+            layout,
             group: Rc::clone(group),
             slot: shards.len() as u32,
             members: RefCell::default(),

@@ -64,7 +64,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         lock: &RangeLock,
     ) -> Result<ReplicaReport, PeerError> {
         let report = self.call(member, lock, member.peer.report()).await?;
-        report.validate(self.extents_per_segment).map(|()| report)
+        report.validate(self.layout.extents_per_segment()).map(|()| report)
     }
 
     /// Polls the request of a [`Self::call`] that started while `member` had `role`.

@@ -7,6 +7,8 @@ use std::time::Duration;
 use ashlar_io::World;
 use ashlar_replication::ShardError;
 use ashlar_replication::snapshots::HOLD_TIMEOUT;
+use ashlar_sim::fault_matrix::Zone;
+use ashlar_sim::tiny_layout::zone;
 use ashlar_store::lane::Head;
 use futures_util::future::{Either, join, select};
 
@@ -77,6 +79,31 @@ fn sealed_snapshot_survives_power_loss() {
         node.lose_power();
         let found = Node::start(&cluster).await?.stored(0, layer).await?;
         ensure!(found[0] == [[2; 2]; WINDOW], "layer {layer} has {found:?}");
+        Ok(())
+    });
+}
+
+/// The source has not been opened since it lost its extent table, so nothing lists the extent. It may yet be repaired.
+#[test]
+fn clone_discards_extent_that_its_damaged_source_cannot_list() {
+    run(Setup::DURABLE, async |cluster: Rc<Cluster>| {
+        let node = with_snapshot(&cluster).await?;
+        for device in 0..2 {
+            node.lane(device).ok_or("device is not open")?.close().await?;
+        }
+        node.lose_power();
+        let node = Node::new(&cluster, 0, 2);
+        for (index, (device, layout)) in cluster.devices.iter().enumerate() {
+            let pages = (0..layout.device_blocks()).filter(|block| zone(layout, *block) == Zone::TablePage);
+            pages.for_each(|block| device.corrupt(block));
+            node.open_device(index).await?;
+            node.allow_layers(index)?;
+        }
+        let clone = node.add_clone(0, ashlar_store::Layer::BASE);
+        node.open_volume(clone).await?;
+        ensure!(node.read(clone, 0).await.is_err(), "the source is not damaged");
+        node.shard(clone, 0).clear(0, blocks(0, WINDOW)).await?;
+        ensure!(node.read(clone, 0).await?[0] == [0; 2], "the discard was dropped");
         Ok(())
     });
 }
