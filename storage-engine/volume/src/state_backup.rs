@@ -373,7 +373,13 @@ async fn write<P: Platform>(
                 return Ok(extend_catalog(world, &disk, &superblock, older, &changes).await?);
             }
             (Update::Rewrite(backup), Some(generation)) => (generation, backup),
-            (Update::Rewrite(backup), None) => (read().await?.0, backup),
+            (Update::Rewrite(backup), None) => match read().await {
+                // Only a write heals unreadable slots. Both are written, since either may have a higher generation.
+                Err(CatalogError::Disk(_)) => {
+                    (write_catalog(world, &disk, &superblock, 0, &backup).await?.generation, backup)
+                }
+                found => (found?.0, backup),
+            },
             (Update::Mark(revision), _) => {
                 let (generation, previous) = read().await?;
                 (generation, with_mark(&previous, revision, capacity(&superblock)))

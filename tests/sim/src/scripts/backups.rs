@@ -6,6 +6,7 @@ use ashlar_control::state::{AbortCause, EventKind, SnapshotEvent};
 use ashlar_io::World;
 use ashlar_sim::disk::Faults;
 use ashlar_sim::fault_matrix::{Fault, Zone};
+use ashlar_store::format::Slot;
 use uuid::Uuid;
 
 use super::moves::on_agent;
@@ -60,6 +61,20 @@ pub(super) async fn backup_writes_fail(h: &Harness) {
     h.overwrite().await;
     h.cut_power(0);
     (0..2).for_each(|drive| h.drive(0, drive).device.set_faults(Faults::default()));
+    verify_recovery(h).await;
+}
+
+/// A catalog of which neither slot can be read is rewritten.
+pub(super) async fn unreadable_catalog_is_rewritten(h: &Harness) {
+    h.overwrite().await;
+    h.kill(0);
+    for drive in (0..2).map(|index| h.drive(0, index)) {
+        Slot::BOTH.iter().for_each(|slot| drive.device.make_unreadable(drive.layout.catalog(*slot).first));
+    }
+    h.start(0);
+    h.primary().await;
+    h.snapshot().await;
+    h.overwrite().await;
     verify_recovery(h).await;
 }
 

@@ -270,6 +270,7 @@ scripts! {
     recovery::forced_promotion: PAIR,
     recovery::recover_from_drives: BUSY_PAIR,
     backups::backup_writes_fail: Setup { slabs: FAMILY.slabs, ..MIRROR },
+    backups::unreadable_catalog_is_rewritten: Setup { slabs: FAMILY.slabs, ..MIRROR },
     backups::state_outgrows_backup: Setup { slabs: FAMILY.slabs, ..MIRROR },
     backups::awaited_backup_starts_early: ONE_SHARD,
     reservations::preempt_fences_writes: Setup { replicas: 3, ..PAIR },
