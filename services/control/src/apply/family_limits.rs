@@ -1,11 +1,11 @@
 //! Refuses what a pool has capacity for, but its devices cannot store because a family stays in one lane (CONTROL C33).
 
 use std::cell::LazyCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Rejection, SnapshotError};
 use crate::ids::VolumeId;
-use crate::state::{FamilySize, State, Volume, clone_shards_max};
+use crate::state::{FamilySize, State, Volume, VolumeKey, clone_shards_max};
 
 /// Checks that the pools of a new clone can take its shards. Capacity alone does not bound the number of read-only or
 /// overcommitted clones.
@@ -25,7 +25,11 @@ pub(super) fn check_shard_count(state: &State, clone: &Volume) -> Result<(), Rej
 /// Returns the other volumes that may be in a family with volume `id`.
 fn relatives<'a>(state: &'a State, id: VolumeId, volume: &Volume) -> Vec<(VolumeId, &'a Volume)> {
     let roots = BTreeSet::from_iter(volume.segments.iter().map(|segment| segment.root(id)));
-    let others = state.known_records().filter(|(other, record)| *other != id && !record.history.is_plain());
+    let descendants = state.records_with(roots.iter().copied().map(VolumeKey::Ancestor));
+    let members = BTreeMap::from_iter(
+        descendants.chain(roots.iter().filter_map(|id| Some((*id, state.known_record(*id)?)))),
+    );
+    let others = members.into_iter().filter(|(other, record)| *other != id && !record.history.is_plain());
     others
         .filter(|(other, record)| record.segments.iter().any(|segment| roots.contains(&segment.root(*other))))
         .collect()

@@ -60,6 +60,7 @@ pub fn apply(state: &mut State, entry: &Entry) -> Result<Outcome, Rejection> {
         }
     }
     let result = execute(state, &entry.command);
+    state.update_index();
     let changed = match &result {
         Ok(Outcome::Done) => true,
         Ok(Outcome::Items(items)) => items.iter().any(Result::is_ok),

@@ -109,6 +109,7 @@ impl Cluster {
             state.volumes.insert(id, volume);
         }
         state.take_changes().expect("serialize rows");
+        state.update_index();
         let start = |number: u128| {
             let (disk, mut storage) = (DiskId(id(number)), FakeStorage::default());
             let identity =

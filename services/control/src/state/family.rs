@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Ancestor, Replica, Segment, SnapshotState, State, Volume};
+use super::{Ancestor, Replica, Segment, SnapshotState, State, Volume, VolumeKey};
 use crate::ids::{Layer, PoolId, ReplicaId, SegmentId, VolumeId};
 
 impl Segment {
@@ -43,7 +43,7 @@ impl State {
 
     /// Returns all clones, including those awaiting adoption.
     pub fn clones(&self) -> impl Iterator<Item = (VolumeId, &Volume)> {
-        self.known_records().filter(|(_, volume)| volume.history.origin.is_some())
+        self.records_with([VolumeKey::Clone]).filter(|(_, volume)| volume.history.origin.is_some())
     }
 
     /// Returns the segments that have an ancestor in the segment `id`, including those awaiting adoption.
@@ -52,7 +52,8 @@ impl State {
             return Vec::new();
         }
         let segments = self
-            .clones()
+            .records_with([VolumeKey::Ancestor(id.volume)])
+            .filter(|(_, volume)| volume.history.origin.is_some())
             .filter_map(|(clone, volume)| Some((clone, volume, volume.segments.get(id.index as usize)?)));
         let is_ancestor = |ancestor: &Ancestor| ancestor.volume == id.volume;
         segments.filter(|(.., segment)| segment.history.ancestors.iter().any(is_ancestor)).collect()
@@ -60,7 +61,7 @@ impl State {
 
     /// Returns the layers of a volume's snapshots that are ancestors, each with one of its clones.
     pub(crate) fn cloned_layers(&self, id: VolumeId) -> BTreeMap<Layer, VolumeId> {
-        let links = self.clones().flat_map(|(clone, volume)| {
+        let links = self.records_with([VolumeKey::Ancestor(id)]).flat_map(|(clone, volume)| {
             volume
                 .ancestors()
                 .into_iter()

@@ -30,11 +30,11 @@ mod reservations;
 mod rows;
 mod snapshot;
 mod snapshot_error;
-mod snapshot_index;
 mod snapshot_queries;
 mod table;
 mod units;
 mod volume;
+mod volume_index;
 mod voter_spread;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -85,12 +85,13 @@ pub use snapshot::{
     SnapshotState, SnapshotUsage, TEMPORARY_PREFIX, clone_shards_max,
 };
 pub use snapshot_error::SnapshotError;
-pub use snapshot_index::{SnapshotIndex, SnapshotKey};
 pub use table::Table;
 pub use units::{BLOCK_BYTES, EXTENT_BYTES, round_up_to_extents};
 pub use volume::{
     ANY_HOST, BlockSize, FailureDomain, Primary, Replica, SEGMENTS_MAX, Segment, Tombstone, Volume, subsystem,
 };
+pub(crate) use volume_index::VolumeKey;
+pub use volume_index::{SnapshotKey, VolumeIndex};
 pub(crate) use voter_spread::VoterSpread;
 
 /// How far the state's time may be ahead of the cluster time. Successive leaders differ by much less.
@@ -142,8 +143,8 @@ pub struct State {
     pub replica_moves: Table<ReplicaId, ReplicaMove>,
     /// Volumes, including hidden ones (CONTROL C35), except those awaiting adoption.
     pub volumes: Table<VolumeId, Volume>,
-    /// Finds the snapshots of `volumes`. Never stored or replicated.
-    pub snapshot_index: SnapshotIndex,
+    /// An index of `volumes`. Never stored or replicated.
+    pub volume_index: VolumeIndex,
     /// The host paths of the volumes that have any (CONTROL C17).
     pub paths: Table<VolumeId, VolumePaths>,
     /// Deleted or replaced replicas that have not been freed yet, by pool. Nodes need a tombstone to
@@ -196,7 +197,7 @@ impl State {
             rebalance_progress: RebalanceProgress::default(),
             replica_moves: Table::default(),
             volumes: Table::default(),
-            snapshot_index: SnapshotIndex::default(),
+            volume_index: VolumeIndex::default(),
             paths: Table::default(),
             tombstones: Table::default(),
             adoptions: Table::default(),
@@ -216,21 +217,27 @@ impl State {
 
     /// Looks up a volume by name. Hidden volumes have given up theirs.
     pub fn volume(&self, name: &str) -> Option<(VolumeId, &Volume)> {
-        let mut all = self.volumes.iter().map(|(id, volume)| (*id, volume));
-        all.find(|(_, volume)| volume.name == name && !volume.is_hidden())
+        self.volumes_with([VolumeKey::Name(name)])
+            .find(|(_, volume)| volume.name == name && !volume.is_hidden())
     }
 
     /// Looks up a volume by name or ID, including volumes awaiting adoption, but not hidden ones. The ID that a volume
     /// had before a revert yields its current record (CONTROL C36).
     pub fn find_volume(&self, name_or_id: &str) -> Option<VolumeId> {
-        let visible = || self.known_records().filter(|(_, volume)| !volume.is_hidden());
+        let visible = |key| self.records_with([key]).filter(|(_, volume)| !volume.is_hidden());
         let by_id = Uuid::parse_str(name_or_id).ok().map(VolumeId).and_then(|wanted| {
             if self.volumes.get(&wanted).is_some_and(|volume| !volume.is_hidden()) {
                 return Some(wanted);
             }
-            visible().find(|(id, volume)| *id == wanted || volume.identity(*id) == wanted).map(|(id, _)| id)
+            visible(VolumeKey::Identity(wanted))
+                .find(|(id, volume)| *id == wanted || volume.identity(*id) == wanted)
+                .map(|(id, _)| id)
         });
-        by_id.or_else(|| visible().find(|(_, volume)| volume.name == name_or_id).map(|(id, _)| id))
+        by_id.or_else(|| {
+            visible(VolumeKey::Name(name_or_id))
+                .find(|(_, volume)| volume.name == name_or_id)
+                .map(|(id, _)| id)
+        })
     }
 
     /// Looks up a node by name or ID.
@@ -269,8 +276,9 @@ impl State {
 
     /// Returns the first of `ids` that a segment or tombstone already uses. Replica IDs must be unique (PROTOCOL R15).
     pub(crate) fn known_replica(&self, ids: &BTreeSet<ReplicaId>) -> Option<ReplicaId> {
-        let segments = self.known_volumes().flat_map(|volume| &volume.segments);
-        let placed = segments.flat_map(|segment| segment.replicas.keys());
+        let records = self.records_with(ids.iter().copied().map(VolumeKey::Replica));
+        let placed =
+            records.flat_map(|(_, volume)| &volume.segments).flat_map(|segment| segment.replicas.keys());
         let unfreed = self.tombstones.values().flat_map(BTreeMap::keys);
         placed.chain(unfreed).find(|id| ids.contains(id)).copied()
     }
@@ -493,7 +501,7 @@ impl State {
         {
             return Err(format!("device {id} refers to unknown pool {}", device.pool));
         }
-        self.check_histories()
+        self.check_volume_index().and_then(|()| self.check_histories())
     }
 }
 

@@ -118,7 +118,6 @@ impl State {
     /// Propagates JSON serialization errors; none is expected.
     pub fn take_changes(&mut self) -> Result<Changes, serde_json::Error> {
         let mut changes = Changes::default();
-        self.snapshot_index.update(&self.volumes);
         changes.put.push(self.header()?);
         changes.take("member", &mut self.members)?;
         changes.take("start", &mut self.start_tokens)?;
@@ -263,7 +262,7 @@ impl State {
             volume.ok_or(RowError::Segment(id))?.segments.restore(segment);
         }
         state.requests.restore_order();
-        state.snapshot_index.update(&state.volumes);
+        state.update_index();
         Ok(state)
     }
 }

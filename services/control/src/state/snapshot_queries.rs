@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::snapshot::{Access, Ancestor, FlattenStage, Snapshot};
-use super::{AbortCause, EXTENT_BYTES, Segment, SnapshotKey, State, Volume, round_up_to_extents};
+use super::{AbortCause, EXTENT_BYTES, Segment, SnapshotKey, State, Volume, VolumeKey, round_up_to_extents};
 use crate::ids::{Layer, NodeId, PoolId, SnapshotId, VolumeId};
 
 impl Segment {
@@ -103,17 +103,16 @@ impl State {
 
     /// Returns those of [`Self::snapshots`] that have `key`. The cost does not depend on the others.
     pub fn find_snapshots(&self, key: SnapshotKey<'_>) -> impl Iterator<Item = (VolumeId, Layer, &Snapshot)> {
-        self.snapshot_index.candidates(&self.volumes, key).into_iter().flat_map(move |id| {
-            let listed = self.volumes.get(&id).into_iter().flat_map(|volume| volume.history.listed());
-            listed
-                .filter(move |(_, snapshot)| key.matches(snapshot))
-                .map(move |(layer, item)| (id, layer, item))
+        self.volumes_with([VolumeKey::Snapshot(key)]).flat_map(move |(id, volume)| {
+            let listed =
+                volume.history.listed().filter(move |(_, item)| SnapshotKey::of(item).any(|own| own == key));
+            listed.map(move |(layer, snapshot)| (id, layer, snapshot))
         })
     }
 
     /// Returns the records of the volume known as `identity`: the current one, and hidden ones from before its reverts.
     pub fn records_of(&self, identity: VolumeId) -> impl Iterator<Item = (VolumeId, &Volume)> {
-        let all = self.volumes.iter().map(|(id, volume)| (*id, volume));
+        let all = self.volumes_with([VolumeKey::Identity(identity)]);
         all.filter(move |(id, volume)| volume.identity(*id) == identity)
     }
 
@@ -136,16 +135,14 @@ impl State {
         })
     }
 
-    /// Returns the reported number of cells on each node that may have any.
+    /// Returns the reported number of cells on each node that has any.
     pub fn cells_by_node(&self) -> BTreeMap<NodeId, u64> {
         let mut sums = BTreeMap::<NodeId, u64>::new();
-        for volume in self.volumes.values().filter(|volume| !volume.history.is_plain()) {
-            for (pool, cells) in volume.sum_by_pool(|_, segment| segment.history.usage.cells) {
-                if let Some(node) = self.node_of(pool) {
-                    let sum = sums.entry(node).or_default();
-                    *sum = sum.saturating_add(cells);
-                }
-            }
+        for (node, cells) in
+            self.cells_by_pool().filter_map(|(pool, cells)| Some((self.node_of(pool)?, cells)))
+        {
+            let sum = sums.entry(node).or_default();
+            *sum = sum.saturating_add(cells);
         }
         sums
     }

@@ -1,0 +1,210 @@
+//! Finds volumes by what they contain, so that the cost of a command does not depend on all the others (CONTROL C10).
+//!
+//! The index is derived from the volumes and never stored. It remembers the version of the table that it describes, and
+//! a lookup also considers whatever has changed since. It is therefore correct however the table is modified.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+use uuid::Uuid;
+
+use super::{Snapshot, State, Volume};
+use crate::ids::{PoolId, ReplicaId, SnapshotId, VolumeId};
+
+type Volumes = OrdMap<VolumeId, Volume>;
+
+/// What a snapshot is looked up by.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SnapshotKey<'a> {
+    /// Its ID, which the members of a group share.
+    Id(SnapshotId),
+    /// Its name, likewise.
+    Name(&'a str),
+    /// Whether it is [temporary](Snapshot::is_temporary).
+    Temporary,
+}
+
+impl<'a> SnapshotKey<'a> {
+    pub(super) fn of(snapshot: &'a Snapshot) -> impl Iterator<Item = Self> {
+        let temporary = snapshot.is_temporary().then_some(Self::Temporary);
+        [Self::Id(snapshot.id), Self::Name(&snapshot.name)].into_iter().chain(temporary)
+    }
+}
+
+/// What a volume is looked up by.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum VolumeKey<'a> {
+    Name(&'a str),
+    /// See [`Volume::identity`].
+    Identity(VolumeId),
+    /// The volume is a clone.
+    Clone,
+    /// A segment inherits from this volume.
+    Ancestor(VolumeId),
+    Replica(ReplicaId),
+    Snapshot(SnapshotKey<'a>),
+}
+
+impl VolumeKey<'_> {
+    fn hash(self) -> u32 {
+        let (kind, bytes): (u32, &[u8]) = match &self {
+            Self::Name(name) => (0, name.as_bytes()),
+            Self::Identity(id) => (1, id.0.as_bytes()),
+            Self::Clone => (2, &[]),
+            Self::Ancestor(id) => (3, id.0.as_bytes()),
+            Self::Replica(id) => (4, id.0.as_bytes()),
+            Self::Snapshot(SnapshotKey::Id(id)) => (5, id.0.as_bytes()),
+            Self::Snapshot(SnapshotKey::Name(name)) => (6, name.as_bytes()),
+            Self::Snapshot(SnapshotKey::Temporary) => (7, &[]),
+        };
+        crc32c::crc32c_append(kind, bytes)
+    }
+}
+
+/// Returns the keys of a volume, except those of the parts that are the same in `other`.
+fn keys<'a>(
+    id: VolumeId,
+    volume: &'a Volume,
+    other: Option<&'a Volume>,
+) -> impl Iterator<Item = VolumeKey<'a>> {
+    let own = [VolumeKey::Name(&volume.name), VolumeKey::Identity(volume.identity(id))];
+    let snapshots = Some(&volume.history.snapshots)
+        .filter(|own| other.is_none_or(|other| !Arc::ptr_eq(own, &other.history.snapshots)));
+    let snapshots = snapshots.into_iter().flat_map(|all| all.values()).flat_map(SnapshotKey::of);
+    let segments = volume.segments.iter().enumerate();
+    let segments =
+        segments.filter(move |(index, own)| other.and_then(|it| it.segments.get(*index)) != Some(own));
+    let segments = segments.flat_map(|(_, segment)| {
+        let ancestors = segment.history.ancestors.iter().map(|item| VolumeKey::Ancestor(item.volume));
+        ancestors.chain(segment.replicas.keys().copied().map(VolumeKey::Replica))
+    });
+    let clone = volume.history.origin.is_some().then_some(VolumeKey::Clone);
+    own.into_iter().chain(clone).chain(segments).chain(snapshots.map(VolumeKey::Snapshot))
+}
+
+/// Returns the old and the new record of each volume that differs.
+fn changes<'a>(
+    old: &'a Volumes,
+    new: &'a Volumes,
+) -> impl Iterator<Item = (VolumeId, [Option<&'a Volume>; 2])> {
+    old.diff(new).map(|item| match item {
+        DiffItem::Add(id, new) => (*id, [None, Some(new)]),
+        DiffItem::Remove(id, old) => (*id, [Some(old), None]),
+        DiffItem::Update { old: (_, old), new: (id, new) } => (*id, [Some(old), Some(new)]),
+    })
+}
+
+/// Changes `cells` from those of the first record to those of the second.
+fn add_cells(cells: &mut OrdMap<PoolId, i128>, records: [Option<&Volume>; 2]) {
+    for (sign, volume) in [-1, 1].into_iter().zip(records).filter_map(|(sign, volume)| Some((sign, volume?)))
+    {
+        let segments = volume.segments.iter().filter(|segment| segment.history.usage.cells > 0);
+        for (segment, replica) in
+            segments.flat_map(|segment| segment.replicas.values().map(move |it| (segment, it)))
+        {
+            *cells.entry(replica.pool).or_default() += sign * i128::from(segment.history.usage.cells);
+        }
+    }
+}
+
+/// See the [module documentation](self).
+#[derive(Debug, Clone, Default)]
+pub struct VolumeIndex {
+    volumes: Volumes,
+    /// The number of keys with each hash in each volume.
+    counts: OrdMap<(u32, VolumeId), i32>,
+    /// The reported number of cells in each pool.
+    cells: OrdMap<PoolId, i128>,
+}
+
+/// Derived data does not distinguish states.
+impl PartialEq for VolumeIndex {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for VolumeIndex {}
+
+impl State {
+    /// Makes the index catch up with the volumes, which keeps lookups cheap.
+    pub(crate) fn update_index(&mut self) {
+        let VolumeIndex { volumes, counts, cells } = &mut self.volume_index;
+        for (id, [old, new]) in changes(volumes, &self.volumes) {
+            let mut differences = BTreeMap::<u32, i32>::new();
+            for (sign, volume, other) in [(-1, old, new), (1, new, old)] {
+                let keys = volume.into_iter().flat_map(|volume| keys(id, volume, other));
+                keys.for_each(|key| *differences.entry(key.hash()).or_default() += sign);
+            }
+            for (hash, difference) in differences.into_iter().filter(|(_, difference)| *difference != 0) {
+                match counts.get(&(hash, id)).unwrap_or(&0) + difference {
+                    0 => counts.remove(&(hash, id)),
+                    count => counts.insert((hash, id), count),
+                };
+            }
+            add_cells(cells, [old, new]);
+        }
+        volumes.clone_from(&self.volumes);
+    }
+
+    /// Returns a superset of the volumes that have one of `keys`, in the order of their IDs.
+    pub(crate) fn volumes_with<'k, K: IntoIterator<Item = VolumeKey<'k>>>(
+        &self,
+        keys: K,
+    ) -> impl Iterator<Item = (VolumeId, &Volume)> + use<'_, K> {
+        let VolumeIndex { volumes, counts, .. } = &self.volume_index;
+        let mut ids = BTreeSet::from_iter(changes(volumes, &self.volumes).map(|(id, _)| id));
+        for hash in keys.into_iter().map(VolumeKey::hash) {
+            let [first, last] = [Uuid::nil(), Uuid::max()].map(|id| (hash, VolumeId(id)));
+            ids.extend(counts.range(first..=last).map(|((_, id), _)| *id));
+        }
+        ids.into_iter().filter_map(|id| Some((id, self.volumes.get(&id)?)))
+    }
+
+    /// Like [`Self::volumes_with`], followed by all volumes that await adoption.
+    pub(crate) fn records_with<'k, K: IntoIterator<Item = VolumeKey<'k>>>(
+        &self,
+        keys: K,
+    ) -> impl Iterator<Item = (VolumeId, &Volume)> + use<'_, K> {
+        self.volumes_with(keys).chain(self.adoptions.iter().map(|(id, item)| (*id, &item.newest.volume)))
+    }
+
+    /// Returns the reported number of cells in each pool that has any.
+    pub(super) fn cells_by_pool(&self) -> impl Iterator<Item = (PoolId, u64)> {
+        let mut cells = self.volume_index.cells.clone();
+        changes(&self.volume_index.volumes, &self.volumes)
+            .for_each(|(_, records)| add_cells(&mut cells, records));
+        let used = cells.into_iter().filter(|(_, cells)| *cells > 0);
+        used.map(|(pool, cells)| (pool, u64::try_from(cells).unwrap_or(u64::MAX)))
+    }
+
+    /// Checks that the index has what a new one would.
+    pub(super) fn check_volume_index(&self) -> Result<(), String> {
+        let [updated, rebuilt] = [self.volume_index.clone(), VolumeIndex::default()].map(|volume_index| {
+            let mut state = Self { volume_index, ..self.clone() };
+            state.update_index();
+            (Vec::from_iter(state.cells_by_pool()), state.volume_index.counts)
+        });
+        if updated == rebuilt { Ok(()) } else { Err("the index does not match the volumes (C10)".to_owned()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::{cluster, id};
+
+    #[test]
+    fn lookup_visits_only_the_matching_and_the_changed_volumes() {
+        let mut state = cluster(100);
+        let visited =
+            |state: &State, key| Vec::from_iter(state.volumes_with([key]).map(|(id, _)| id.0.as_u128()));
+        assert_eq!(visited(&state, VolumeKey::Replica(ReplicaId(id(71)))), [7]);
+        state.volumes.get_mut(&VolumeId(id(9))).expect("volume exists").name = "new".to_owned();
+        assert_eq!(["v7", "new"].map(|name| visited(&state, VolumeKey::Name(name))), [vec![7, 9], vec![9]]);
+        state.update_index();
+        assert_eq!(["v9", "new"].map(|name| visited(&state, VolumeKey::Name(name))), [vec![], vec![9]]);
+    }
+}
