@@ -282,20 +282,24 @@ impl ShardState {
         self.commit_with(version, drop)
     }
 
-    /// Like [`ShardState::commit`], and passes the checksums of the committed writes to `release`.
+    /// Like [`ShardState::commit`], and passes the heap-allocated checksums of committed writes to `release`.
     #[inline]
     fn commit_with(&mut self, version: Version, mut release: impl FnMut(WriteChecksums)) -> bool {
         if version <= self.committed {
             return false;
         }
         self.committed = version;
-        while self.uncommitted.front().is_some_and(|record| record.subject.version <= version) {
-            if let Some(
-                UncommittedKind::Write { checksums, .. } | UncommittedKind::Layered { checksums, .. },
-            ) = self.uncommitted.pop_front().map(|record| record.kind)
+        while let Some(record) =
+            self.uncommitted.front_mut().filter(|record| record.subject.version <= version)
+        {
+            // Moving the whole record out can compile to a copy byte by byte, which costs a tenth of a write.
+            if let UncommittedKind::Write { checksums, .. } | UncommittedKind::Layered { checksums, .. } =
+                &mut record.kind
+                && checksums.spilled()
             {
-                release(checksums);
+                release(std::mem::take(checksums));
             }
+            self.uncommitted.pop_front();
         }
         if self.uncommitted.is_empty() {
             // Rewinds the ring, so that the next records reuse memory that is in the CPU cache.
@@ -662,7 +666,7 @@ impl Tables {
     pub(super) fn mark_committed(&mut self, slot: ShardSlot, version: Version) {
         let Some(shard) = self.shards.get_mut(&slot) else { return };
         let release = |checksums: WriteChecksums| {
-            if checksums.spilled() && self.spare_checksums.len() < SPARE_CHECKSUM_VECTORS {
+            if self.spare_checksums.len() < SPARE_CHECKSUM_VECTORS {
                 self.spare_checksums.push(checksums);
             }
         };
