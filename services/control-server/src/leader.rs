@@ -38,6 +38,9 @@ pub const LEADER_WAIT_MAX: Duration = Duration::from_secs(8);
 /// Delay before retrying a request to the leader.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// Interval at which an unchanged state is read again, in case the member was too busy to answer.
+const STATE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// A handle to the local or remote leader.
 pub enum Leader {
     /// This member is the leader.
@@ -271,7 +274,7 @@ impl ControlPlane {
     ///
     /// Also returns `None` until a new member has received the state, so that an empty state is never mistaken for
     /// deletions (CONTROL C12).
-    pub async fn state_if_changed(&self, seen: Option<Revision>) -> Option<(Revision, State)> {
+    async fn state_if_changed(&self, seen: Option<Revision>) -> Option<(Revision, State)> {
         let member = self.identity()?;
         let to_revision = |revision| Revision { incarnation: member.incarnation, revision };
         let revision = *self.revisions().ok()?.borrow();
@@ -280,6 +283,23 @@ impl ControlPlane {
         }
         let state = self.read_local(State::clone).await.ok()?;
         state.members.contains_key(&member.id).then(|| (to_revision(state.revision), state))
+    }
+
+    /// Waits for a state whose revision is not `seen`. Pauses for `delay` before each attempt, which batches the
+    /// changes of a busy cluster.
+    pub async fn next_state(&self, seen: Option<Revision>, delay: Duration) -> (Revision, State) {
+        loop {
+            tokio::time::sleep(delay).await;
+            // Subscribe first, so that no change is missed. A member that stops or is replaced ends the wait too.
+            let mut revisions = self.revisions().ok();
+            revisions.iter_mut().for_each(watch::Receiver::mark_unchanged);
+            if let Some(changed) = self.state_if_changed(seen).await {
+                return changed;
+            }
+            if let Some(revisions) = &mut revisions {
+                let _ = tokio::time::timeout(STATE_CHECK_INTERVAL, revisions.changed()).await;
+            }
+        }
     }
 
     /// Returns a gRPC channel to another node.

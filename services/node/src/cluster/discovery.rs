@@ -19,8 +19,8 @@ use imbl::OrdMap;
 use super::security::{DiscoveryKeys, host_access, requirement};
 use crate::storage::Storage;
 
-/// Interval for checking the cluster state for changes.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Minimum time between two updates of the discovery log.
+const BATCH_DELAY: Duration = Duration::from_millis(250);
 
 /// Number of PORTIDs reserved per node, covering both advertised and unadvertised portals.
 pub(crate) const PORT_IDS: u16 = 128;
@@ -37,11 +37,10 @@ fn port_id_base(member: MemberId) -> u16 {
 pub(super) async fn run(plane: Arc<ControlPlane>, target: Target<Storage>, keys: Rc<DiscoveryKeys>) {
     let mut published: Option<DiscoveryView> = None;
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        // Keep the last entries if the member has stopped.
-        let Some(local) = plane.identity() else { continue };
+        // Keeps the last entries if the member has stopped.
         let last_revision = published.as_ref().map(|published| published.revision);
-        let Some((revision, state)) = plane.state_if_changed(last_revision).await else { continue };
+        let (revision, state) = plane.next_state(last_revision, BATCH_DELAY).await;
+        let Some(local) = plane.identity() else { continue };
         keys.update(revision, &state).await;
         let current = DiscoveryView::new(revision, state, local.id, published.as_ref());
         if published

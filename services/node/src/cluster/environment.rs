@@ -35,8 +35,8 @@ use crate::platform::NodePlatform;
 /// Size limit of an `OpenReplicas` response: 50 bytes for each shard of four replicas of the largest volume.
 const LOCATIONS_BYTES_MAX: usize = 128 << 20;
 
-/// Interval for polling the cluster state. Small compared with the duration of a takeover.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Minimum time between two versions of the cluster state. Small compared with the duration of a takeover.
+const BATCH_DELAY: Duration = Duration::from_millis(50);
 
 pub(super) struct NodeEnvironment {
     pub(super) plane: Arc<ControlPlane>,
@@ -75,15 +75,10 @@ impl Environment for NodeEnvironment {
     }
 
     async fn wait_for_change(&self, seen: Option<Revision>) -> VersionedState {
-        loop {
-            // Sleeping first batches the changes of a busy cluster.
-            tokio::time::sleep(POLL_INTERVAL).await;
-            if let Some((revision, state)) = self.plane.state_if_changed(seen).await {
-                // The agent exports volumes only from these snapshots.
-                self.discovery_keys.update(revision, &state).await;
-                return VersionedState { revision, state };
-            }
-        }
+        let (revision, state) = self.plane.next_state(seen, BATCH_DELAY).await;
+        // The agent exports volumes only from these snapshots.
+        self.discovery_keys.update(revision, &state).await;
+        VersionedState { revision, state }
     }
 
     async fn read(&self) -> Result<VersionedState, ControlError> {
