@@ -126,9 +126,13 @@ pub(crate) async fn run<E: Environment>(agent: &Agent<E>, threshold: Duration) {
         let Some(state) = agent.dispatched.borrow().clone() else { continue };
         let measured = monitor.measure(agent, &state, Sample::new(&state, &cores, elapsed, threshold)).await;
         let state_disk_error = state_disk_error.filter(|_| !agent.bug(Bug::AgentHidesFullStateDisk));
-        agent.update_report(|report| {
-            report.summary.measurements = Measurements { round, state_disk_error, ..measured }
-        });
+        let measurements = Measurements { round, state_disk_error, ..measured };
+        // The next periodic report carries a round in which nothing was probed.
+        let is_urgent = !measurements.devices.is_empty() || !measurements.links.is_empty();
+        agent.report.borrow_mut().summary.measurements = measurements;
+        if is_urgent {
+            agent.report_due.notify_one();
+        }
     }
 }
 
