@@ -13,6 +13,9 @@ use crate::report::FollowerStatus;
 /// Multiplies the failure timeout of a leader that is itself slow.
 const SLOW_LEADER_FACTOR: usize = 3;
 
+/// Up to this many members, all get every heartbeat.
+const SMALL_CLUSTER_MEMBERS: usize = 5;
+
 impl<S: Storage> Member<S> {
     /// Advances every member's time since last contact by one tick.
     pub(super) fn tick_failure_detector(&mut self) {
@@ -55,6 +58,26 @@ impl<S: Storage> Member<S> {
         member == self.identity.id || self.idle_ticks(member) < self.settings.election_ticks * 4
     }
 
+    /// Returns whether `member` gets only every other heartbeat, which halves the idle load of a large cluster's
+    /// leader.
+    fn has_sparse_heartbeats(&self, member: MemberId) -> bool {
+        self.state.members.len() > SMALL_CLUSTER_MEMBERS
+            && self.node.raft.prs().conf().learners().contains(&member.0)
+    }
+
+    /// Returns whether a message is a heartbeat that would tell neither side anything new. That includes those for a
+    /// linearizable read, which only voters confirm.
+    pub(super) fn is_redundant_heartbeat(&self, message: &Message) -> bool {
+        let (raft, to) = (&self.node.raft, MemberId(message.to));
+        message.get_msg_type() == MessageType::MsgHeartbeat
+            && self.has_sparse_heartbeats(to)
+            && self.idle_ticks(to) <= self.settings.heartbeat_ticks
+            && raft
+                .prs()
+                .get(to.0)
+                .is_some_and(|progress| progress.committed_index >= raft.raft_log.last_index())
+    }
+
     /// Returns whether this node's own measurements suggest that it delays or loses the messages of healthy peers.
     fn is_locally_slow(&self) -> bool {
         let local =
@@ -90,7 +113,9 @@ impl<S: Storage> Member<S> {
             // A longer timeout must not bring back a node that is already down.
             let is_extended = is_locally_slow
                 && self.state.node_of_member(id).is_some_and(|(node, _)| !self.state.is_down(node));
-            self.settings.election_ticks * if is_extended { SLOW_LEADER_FACTOR } else { 1 }
+            // Every member may be unresponsive for equally long.
+            let skipped = if self.has_sparse_heartbeats(id) { self.settings.heartbeat_ticks } else { 0 };
+            skipped + self.settings.election_ticks * if is_extended { SLOW_LEADER_FACTOR } else { 1 }
         };
         let others = self.node.raft.prs().iter().filter(|(id, _)| **id != self.identity.id.0);
         let follower = |(id, progress): (&u64, &raft::Progress)| {

@@ -287,6 +287,9 @@ impl<S: Storage> Member<S> {
 
     pub(super) fn send_raft(&mut self, messages: Vec<Message>) -> Result<(), raft::Error> {
         for message in messages {
+            if self.is_redundant_heartbeat(&message) {
+                continue;
+            }
             let priority = Priority::for_message(message.get_msg_type());
             self.send(MemberId(message.to), priority, Body::Raft(message.write_to_bytes()?));
         }
