@@ -379,7 +379,7 @@ impl Core {
             (a, b) => a.or(b),
         };
         let before = crate::clock::read();
-        let found = spin.poll(before, deadline, || {
+        spin.poll(before, deadline, || {
             self.needs_enter() || self.has_completions() || self.remote.has_work()
         });
         let after = crate::clock::read();
@@ -387,7 +387,8 @@ impl Core {
         if self.needs_enter() {
             self.enter_kernel(0, None);
         }
-        if found || self.has_completions() {
+        // The task work flag alone must not keep the core awake: the kernel can leave it set until the next event.
+        if self.has_completions() || self.remote.has_work() {
             return;
         }
         if deadline.is_some_and(|deadline| deadline <= after) {
