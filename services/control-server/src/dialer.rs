@@ -1,20 +1,21 @@
 //! Outgoing TLS connections to other members.
 
-use std::fmt;
-use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
+use std::{fmt, io};
 
 use ashlar_proto::SERVER_NAME;
 use hyper_util::rt::TokioIo;
+use socket2::SockRef;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{ClientConfig, Error as TlsError};
-use tonic::codegen::{Service, http::Uri};
+use tonic::codegen::Service;
+use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint, Error};
 
 use crate::listener::Connection;
@@ -22,6 +23,9 @@ use crate::pki::{self, Closing, Peer, PeerGuard, Pki};
 
 /// Timeout for connecting and for HTTP/2 keepalive pings.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long sent data may stay unacknowledged before a connection fails. As long as a ping takes to fail.
+const UNACKNOWLEDGED_MAX: Duration = PEER_TIMEOUT.saturating_mul(2);
 
 type Stream = TokioIo<TlsStream<Connection<Option<PeerGuard>>>>;
 
@@ -42,11 +46,13 @@ impl fmt::Debug for Dialer {
     }
 }
 
+fn endpoint_without_pings(address: &str) -> Result<Endpoint, Error> {
+    Ok(Endpoint::from_shared(format!("http://{address}"))?.connect_timeout(PEER_TIMEOUT))
+}
+
 /// Builds a gRPC endpoint for a member's address.
 pub fn endpoint(address: &str) -> Result<Endpoint, Error> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
-    Ok(endpoint
-        .connect_timeout(PEER_TIMEOUT)
+    Ok(endpoint_without_pings(address)?
         .http2_keep_alive_interval(PEER_TIMEOUT)
         .keep_alive_timeout(PEER_TIMEOUT)
         .keep_alive_while_idle(true))
@@ -87,6 +93,11 @@ impl Dialer {
         endpoint(address)?.connect_with_connector(self.clone()).await
     }
 
+    /// Connects for a stream of messages, which needs no pings: [`UNACKNOWLEDGED_MAX`] detects a dead peer.
+    pub(crate) async fn connect_for_stream(&self, address: &str) -> Result<Channel, Error> {
+        endpoint_without_pings(address)?.connect_with_connector(self.clone()).await
+    }
+
     async fn dial(self, address: String) -> io::Result<Stream> {
         let config = match &self {
             Self::Member(pki) | Self::Probe(pki, _) => {
@@ -97,6 +108,7 @@ impl Dialer {
         let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
         let stream = TcpStream::connect(&address).await?;
         stream.set_nodelay(true)?;
+        SockRef::from(&stream).set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX))?;
         let handshake = TlsConnector::from(config).connect(name, Connection::new(stream, None)).await;
         let mut stream =
             handshake.map_err(|error| io::Error::other(format!("TLS handshake failed: {error}")))?;

@@ -179,7 +179,7 @@ async fn send_loop(
     let mut last_warning: Option<Instant> = None;
     while let Some(first) = receiver.recv().await {
         let mut is_unjoined = false;
-        let reason = match dialer.connect(&address).await {
+        let reason = match dialer.connect_for_stream(&address).await {
             Ok(channel) => match stream(channel, local_address.as_deref(), first, &mut receiver).await {
                 Some(status) => {
                     if Reason::from_status(&status) == Some(Reason::MemberRemoved) {
