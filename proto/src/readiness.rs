@@ -56,7 +56,8 @@ fn membership_blocker(cluster: &Cluster) -> Option<String> {
     let voters = members().filter(|member| member.role() == MemberRole::Voter).count();
     let learners = members().filter(|member| member.role() == MemberRole::Learner && !member.unreachable);
     // The leader promotes learners up to the largest odd number of voters (CONTROL C7).
-    let expected = (voters + learners.count()).min(VOTERS_MAX).saturating_sub(1) | 1;
+    let limit = if cluster.voter_limit == 0 { VOTERS_MAX } else { cluster.voter_limit as usize };
+    let expected = (voters + learners.count()).min(limit).saturating_sub(1) | 1;
     (voters < expected).then(|| format!("{voters} of {expected} members have been promoted to voters"))
 }
 
@@ -92,6 +93,12 @@ mod tests {
         for (voters, learners) in [(1, 2), (2, 1), (3, 2), (4, 3)] {
             assert!(membership_blocker(&cluster(voters, learners)).is_some(), "{voters} + {learners}");
         }
+    }
+
+    #[test]
+    fn learners_do_not_block_a_cluster_whose_zones_call_for_three_voters() {
+        assert_eq!(membership_blocker(&Cluster { voter_limit: 3, ..cluster(3, 2) }), None);
+        assert!(membership_blocker(&Cluster { voter_limit: 3, ..cluster(1, 4) }).is_some());
     }
 
     #[test]

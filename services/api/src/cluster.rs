@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use ashlar_control::backup::Backup;
 use ashlar_control::health::{Condition, adoption_condition};
-use ashlar_control::ids::VolumeId;
-use ashlar_control::ids::{DiskId, MemberId, NodeId};
+use ashlar_control::ids::{DiskId, MemberId, NodeId, VolumeId};
+use ashlar_control::leader::voter_limit;
 use ashlar_control::membership::{self, JoinRequest, MembershipError, RemovalStep};
 use ashlar_control::raft::{MemberChange, MemberChangeError, RaftStatus};
 use ashlar_control::state::ControlMember;
@@ -346,6 +346,7 @@ fn cluster_status(member: &LocalMember) -> Cluster {
         term,
         revision: state.revision,
         tolerated_failures: tolerated_failures(member),
+        voter_limit: voter_limit(member.state(), member.identity().id, &member.voters()) as u32,
         members: state.members.iter().map(to_proto).collect(),
         responder_id: identity.id.0,
         pending_nodes: state.pending_nodes().into_iter().collect(),

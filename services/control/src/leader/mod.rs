@@ -6,7 +6,7 @@ mod voters;
 
 use std::time::Duration;
 
-pub use voters::VOTERS_MAX;
+pub use voters::{VOTERS_MAX, voter_limit};
 
 use self::health_events::HealthEvents;
 use self::voters::VoterSelection;

@@ -64,6 +64,35 @@ impl VoterSelection {
     }
 }
 
+/// Picks the leader and further `members`, up to `count`. Prefers those that are not `lost`, then those in other
+/// domains, then the current voters.
+fn select(
+    spread: &VoterSpread<'_>,
+    (leader, voters): (MemberId, &BTreeSet<MemberId>),
+    (members, lost): (&BTreeSet<MemberId>, &BTreeSet<MemberId>),
+    count: usize,
+) -> BTreeSet<MemberId> {
+    let mut chosen = BTreeSet::from([leader]);
+    for _ in 1..count {
+        let cost =
+            |id: &&MemberId| (lost.contains(id), spread.neighbors(**id, &chosen), !voters.contains(id));
+        let next = members.difference(&chosen).min_by_key(cost).copied();
+        chosen.extend(next);
+    }
+    chosen
+}
+
+/// Returns the number of voters up to which `leader` promotes learners: three if that spreads the quorum better over
+/// the failure domains, and otherwise [`VOTERS_MAX`].
+pub fn voter_limit(state: &State, leader: MemberId, voters: &BTreeSet<MemberId>) -> usize {
+    // An outage must not change the number of voters, so this considers all members.
+    let (spread, all, lost) =
+        (VoterSpread::new(state), state.members.keys().copied().collect(), BTreeSet::new());
+    let risk =
+        |count| spread.critical_domains(&select(&spread, (leader, voters), (&all, &lost), count)).len();
+    if risk(3) < risk(VOTERS_MAX) { 3 } else { VOTERS_MAX }
+}
+
 /// Returns better voters than the current ones, if there are any.
 fn choose(
     state: &State,
@@ -72,27 +101,14 @@ fn choose(
     let spread = VoterSpread::new(state);
     // The domain of a member is unknown until its node has registered.
     learners.retain(|id| spread.is_uniform() || state.node_of_member(*id).is_some());
-    let select = |members: &BTreeSet<MemberId>, lost: &BTreeSet<MemberId>, count: usize| {
-        let mut chosen = BTreeSet::from([leader]);
-        for _ in 1..count {
-            let cost =
-                |id: &&MemberId| (lost.contains(id), spread.neighbors(**id, &chosen), !voters.contains(id));
-            let next = members.difference(&chosen).min_by_key(cost).copied();
-            chosen.extend(next);
-        }
-        chosen
-    };
-    // An outage must not change the number of voters, so this considers all members.
-    let (all, available) = (state.members.keys().copied().collect(), &voters | &learners);
-    let risk = |count| spread.critical_domains(&select(&all, &BTreeSet::new(), count)).len();
-    let count_max = if risk(3) < risk(VOTERS_MAX) { 3 } else { VOTERS_MAX };
+    let (available, count_max) = (&voters | &learners, voter_limit(state, leader, &voters));
     let count = match available.len().min(count_max) {
         // With two voters, neither could be stopped.
         2 => 1,
         4 if voters.len() < 4 => 3,
         count => count,
     };
-    let chosen = select(&available, &lost, count);
+    let chosen = select(&spread, (leader, &voters), (&available, &lost), count);
     let cost = |ids: &BTreeSet<MemberId>| (ids.intersection(&lost).count(), spread.concentration(ids));
     (chosen.len() != voters.len() || cost(&chosen) < cost(&voters)).then_some(chosen)
 }
