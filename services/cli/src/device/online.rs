@@ -199,7 +199,9 @@ fn cancel_removal(device: &str, node: &ApiArgs) -> Outcome {
     node.call(&action, async |channel| {
         DeviceServiceClient::new(channel).cancel_device_removal(request).await
     })?;
-    output::print_success(&format!("removal of device {device} canceled"))
+    output::print_success(&format!(
+        "removal of device {device} canceled\nany replacement stays in the pool until you remove it"
+    ))
 }
 
 /// Runs `ashlar device replace`.

@@ -23,7 +23,7 @@ pub(crate) enum HostCommand {
     Show(keys::NqnArgs),
     /// Print a host's secret keys
     Keys(keys::NqnArgs),
-    /// Replace a host's keys. The previous keys stay valid until --finish
+    /// Replace a host's keys. The previous keys stay valid until --finish, except a controller key replaced alone
     Rotate(keys::RotateArgs),
     /// Invalidate all keys of a host and disconnect it
     Revoke(keys::NqnArgs),

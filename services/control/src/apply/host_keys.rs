@@ -145,7 +145,7 @@ fn rotated((name, host): (&str, Host), new: &KeySet, level: FeatureLevel) -> Res
             "{name} belongs to one attachment; detach and attach the volume to replace its keys"
         ))),
         Keys::Rotating { .. } => Err(Rejection::InUse(format!(
-            "the keys of {name} are already being rotated; run `ashlar host rotate --finish` first"
+            "the keys of {name} are already being rotated; run `ashlar host rotate NQN --finish` first"
         ))),
         Keys::Active(previous) => {
             let current: KeySet = previous.clone().into_iter().chain(new.clone()).collect();
