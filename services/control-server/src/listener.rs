@@ -10,8 +10,8 @@ use std::time::Duration;
 use ashlar_io::LinkSecurity;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::mpsc;
-use tokio::time::Sleep;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::Timeout;
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
 use crate::connection_limits::{ConnectionClass, ConnectionLimits, ConnectionSlot};
@@ -32,18 +32,40 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 pub struct Connection<Slot = ConnectionSlot> {
     pub(crate) stream: TcpStream,
     pub(crate) slot: Slot,
-    /// Once this has elapsed, reads fail.
-    lifetime: Option<Pin<Box<Sleep>>>,
+    lifetime: Lifetime,
+}
+
+/// When a connection ends, whatever its peer does.
+#[derive(Debug)]
+enum Lifetime {
+    Unlimited,
+    Until(Pin<Box<Timeout<oneshot::Receiver<()>>>>),
+    Over,
 }
 
 impl<Slot> Connection<Slot> {
     pub(crate) fn new(stream: TcpStream, slot: Slot) -> Self {
-        Self { stream, slot, lifetime: None }
+        Self { stream, slot, lifetime: Lifetime::Unlimited }
     }
 
-    /// Ends the connection after `lifetime`, however active it is.
-    pub(crate) fn expire_after(&mut self, lifetime: Duration) {
-        self.lifetime = Some(Box::pin(tokio::time::sleep(lifetime)));
+    /// Makes all I/O fail after `lifetime`, or as soon as the result is dropped.
+    pub(crate) fn expire_after(&mut self, lifetime: Duration) -> oneshot::Sender<()> {
+        let (sender, evicted) = oneshot::channel();
+        self.lifetime = Lifetime::Until(Box::pin(tokio::time::timeout(lifetime, evicted)));
+        sender
+    }
+
+    /// Returns the socket, unless the connection has expired.
+    fn live_stream(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut TcpStream>> {
+        if let Lifetime::Until(end) = &mut self.lifetime
+            && end.as_mut().poll(context).is_ready()
+        {
+            self.lifetime = Lifetime::Over;
+        }
+        match self.lifetime {
+            Lifetime::Over => Err(io::ErrorKind::TimedOut.into()),
+            _ => Ok(Pin::new(&mut self.stream)),
+        }
     }
 }
 
@@ -147,10 +169,7 @@ impl<Slot: Unpin> AsyncRead for Connection<Slot> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.lifetime.as_mut().is_some_and(|lifetime| lifetime.as_mut().poll(context).is_ready()) {
-            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
-        }
-        Pin::new(&mut self.stream).poll_read(context, buffer)
+        self.live_stream(context)?.poll_read(context, buffer)
     }
 }
 
@@ -160,7 +179,7 @@ impl<Slot: Unpin> AsyncWrite for Connection<Slot> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
+        self.live_stream(context)?.poll_write(context, bytes)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -176,7 +195,7 @@ impl<Slot: Unpin> AsyncWrite for Connection<Slot> {
         context: &mut Context<'_>,
         buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, buffers)
+        self.live_stream(context)?.poll_write_vectored(context, buffers)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -202,10 +221,16 @@ mod tests {
     #[tokio::test]
     async fn expired_connection_ends_although_its_peer_keeps_it_open() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind listener");
-        let stream = TcpStream::connect(listener.local_addr().expect("get listen address")).await;
-        let mut connection = Connection::new(stream.expect("connect"), ());
-        connection.expire_after(Duration::from_millis(1));
-        assert_eq!(connection.read_u8().await.map_err(|error| error.kind()), Err(io::ErrorKind::TimedOut));
+        let address = listener.local_addr().expect("get listen address");
+        let connect = async || Connection::new(TcpStream::connect(address).await.expect("connect"), ());
+        let (mut idle, mut evicted) = (connect().await, connect().await);
+        let _kept = idle.expire_after(Duration::from_millis(1));
+        assert_eq!(idle.read_u8().await.map_err(|error| error.kind()), Err(io::ErrorKind::TimedOut));
+        // The peer never reads, so the write blocks.
+        let (eviction, mut endless) = (evicted.expire_after(Duration::MAX), tokio::io::repeat(0));
+        let (written, ()) =
+            tokio::join!(biased; tokio::io::copy(&mut endless, &mut evicted), async { drop(eviction) });
+        assert_eq!(written.map_err(|error| error.kind()), Err(io::ErrorKind::TimedOut));
     }
 
     #[tokio::test]
