@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_agent::{ChangeQuery, ChangedRanges, Environment};
+use ashlar_control::command::SnapshotChange;
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::report::Reports;
 use ashlar_control::{Command, Outcome, Rejection, State};
@@ -29,6 +30,10 @@ impl Client for Operator {
     }
 
     async fn propose(&self, command: Command) -> Result<Result<Outcome, Rejection>, Status> {
+        // A concurrent revert may have replaced the record that the operator looked up.
+        if let Command::ChangeSnapshots { change: SnapshotChange::Revert { volume, .. } } = &command {
+            self.cluster.history(*volume).may_be_deleted = true;
+        }
         let no_leader = || Reason::NoLeader.status("no leader");
         let leader = self.cluster.leader().ok_or_else(no_leader)?;
         let environment = leader.environment.clone();
