@@ -257,7 +257,7 @@ enum Update {
     Extend(CatalogHeader, Vec<u8>),
     /// Writes the whole state.
     Rewrite(Vec<u8>),
-    /// Marks the previous backup as lacking this revision.
+    /// Marks the previous backup as outdated by this revision.
     Mark(u64),
 }
 
