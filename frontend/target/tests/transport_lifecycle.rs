@@ -496,29 +496,85 @@ fn stall(fixture: &Fixture, core: u16) -> impl FnOnce() + use<> {
 /// A stall that the target notices.
 const LONG_STALL: Duration = Duration::from_millis(400);
 
-#[test]
-fn stall_drops_only_a_host_that_could_have_retried_on_another_controller() {
-    for has_second_path in [false, true] {
-        let fixture = Fixture::limited(Limits::default());
-        let mut host = fixture.host();
-        let mut io = host.io(1, 31, 0);
-        let second = has_second_path.then(|| fixture.host()).map(|host| (host.io(1, 31, 0), host));
-        assert_eq!(io.command(&flush(1), &[]).status(), 0);
-        let resume = stall(&fixture, 0);
+/// A controller with one I/O queue.
+struct Path {
+    io: Wire,
+    host: Host,
+}
+
+/// Connects one host twice, and lets it use only the first path until it has settled on that.
+fn two_paths(fixture: &Fixture) -> [Path; 2] {
+    let mut paths = [fixture.host(), fixture.host()].map(|host| Path { io: host.io(1, 31, 0), host });
+    for _ in 0..2 {
+        std::thread::sleep(Duration::from_millis(200));
+        assert_eq!(paths[0].io.command(&flush(1), &[]).status(), 0);
+    }
+    paths
+}
+
+/// Stalls the only core while each of `queues` sends a write.
+fn write_during_stall(fixture: &Fixture, queues: &mut [&mut Wire]) {
+    let resume = stall(fixture, 0);
+    for io in queues {
         let capsule = io.capsule(&rw(1, 2, 0, 1, Sgl::Capsule(512)), &[1; 512]);
         io.send(&capsule);
-        std::thread::sleep(LONG_STALL);
-        resume();
-        if has_second_path {
-            io.expect_closed();
-            host.admin.drain();
-            assert_eq!(fixture.disk.writes(), 0, "a write delayed by the stall must not execute");
-        } else {
-            assert_eq!((io.pdu().status(), fixture.disk.writes()), (0, 1));
-        }
-        drop((host, io, second));
-        fixture.stop();
     }
+    std::thread::sleep(LONG_STALL);
+    resume();
+}
+
+#[test]
+fn stall_keeps_a_host_with_one_controller() {
+    let fixture = Fixture::limited(Limits::default());
+    let host = fixture.host();
+    let mut io = host.io(1, 31, 0);
+    write_during_stall(&fixture, &mut [&mut io]);
+    assert_eq!((io.pdu().status(), fixture.disk.writes()), (0, 1));
+    drop((host, io));
+    fixture.stop();
+}
+
+#[test]
+fn stall_keeps_the_active_and_the_standby_path_of_a_host() {
+    let fixture = Fixture::limited(Limits::default());
+    let [mut active, mut standby] = two_paths(&fixture);
+    write_during_stall(&fixture, &mut [&mut active.io]);
+    assert_eq!((active.io.pdu().status(), fixture.disk.writes()), (0, 1));
+    // Outlasts the hold.
+    std::thread::sleep(Duration::from_secs(1));
+    assert_eq!(standby.io.command(&flush(1), &[]).status(), 0);
+    drop((active, standby));
+    fixture.stop();
+}
+
+/// Either write could be an old one that the host has retried on the other path.
+#[test]
+fn stall_keeps_only_one_of_two_paths_with_commands() {
+    let fixture = Fixture::limited(Limits::default());
+    let [mut active, mut standby] = two_paths(&fixture);
+    write_during_stall(&fixture, &mut [&mut active.io, &mut standby.io]);
+    standby.io.expect_closed();
+    standby.host.admin.drain();
+    assert_eq!((active.io.pdu().status(), fixture.disk.writes()), (0, 1));
+    drop((active, standby));
+    fixture.stop();
+}
+
+/// The target never learns that the host has abandoned the first path, as if its link were down.
+#[test]
+fn stalled_write_does_not_follow_its_retry_on_a_standby_path() {
+    let fixture = Fixture::start_with(&ashlar_reactor::CoresConfig::unpinned(2), Limits::default());
+    let [mut old, mut new] = two_paths(&fixture);
+    let resume = stall(&fixture, 0);
+    let capsule = old.io.capsule(&rw(1, 2, 0, 1, Sgl::Capsule(512)), &[1; 512]);
+    old.io.send(&capsule);
+    assert_eq!(new.io.command(&rw(1, 2, 0, 1, Sgl::Capsule(512)), &[2; 512]).status(), 0);
+    std::thread::sleep(LONG_STALL);
+    resume();
+    old.io.expect_closed();
+    assert_eq!(fixture.disk.read(0, 512), [2; 512]);
+    drop((old, new));
+    fixture.stop();
 }
 
 /// The stall is too short to be noticed, and keep-alive is off.
@@ -554,8 +610,8 @@ fn stall_within_iteration_discards_delayed_commands() {
     let fixture = Fixture::limited(Limits::default());
     let host = fixture.host();
     let (mut io, second) = (host.io(1, 31, 0), fixture.host());
-    let _second_io = second.io(1, 31, 0);
     assert_eq!(io.command(&flush(1), &[]).status(), 0);
+    let _second_io = second.io(1, 31, 0);
     let cores = fixture.cores.as_ref().expect("cores are running").handle();
     let stalled = cores.run_on(CoreId(0), || async {
         let due = ashlar_reactor::now() + Duration::from_millis(50);

@@ -2,16 +2,20 @@
 //!
 //! A stalled core finds writes in its sockets that may be old. They are dangerous only if the host has since retried
 //! them and then written newer data. On this target, that takes another controller of the same host and subsystem: a
-//! *sibling*. Retries on other nodes are fenced by the primary epoch. Two checks cover all orders of events:
+//! *sibling*. Retries on other nodes are fenced by the primary epoch.
 //!
-//! - After a stall, a core keeps a controller only if its connections are open and it had no sibling meanwhile.
-//! - Before a controller gets its first I/O queue, it ends the siblings whose admin connection the host has closed,
-//!   and those that were just kept after a stall, because their old writes may still be on the way to a shard.
+//! Siblings share a record of which one the host used last, and of when it switched to that one:
+//!
+//! - After a stall, a core keeps a busy controller only if its connections are open and the host has used no sibling
+//!   meanwhile. The controller then has a *hold* for a while, because its old writes may still be on the way to a
+//!   shard.
+//! - A sibling that receives a command during the hold ends itself. The host retries that command on the holder.
+//! - A new sibling ends the holder instead, and all siblings whose admin connection the host has closed.
 //!
 //! Each side first publishes itself and then looks for the other, so at least one of them notices a race.
 
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -19,23 +23,62 @@ use ashlar_reactor::Instant;
 use ashlar_reactor::clock;
 use ashlar_reactor::net::TcpWatch;
 
-/// How long a controller that was kept after a stall must yield to a new sibling.
+/// Duration of a hold.
 const STALL_HOLD: Duration = Duration::from_secs(1);
+
+/// Switches are recorded at most this often, so that a host that alternates between paths causes no contention.
+const SWITCH_INTERVAL: Duration = Duration::from_millis(25);
+
+/// Identifies a path among its siblings, starting at 1.
+type PathId = u64;
+
+const NO_PATH: PathId = 0;
 
 /// What the controllers of one host and subsystem share.
 #[derive(Debug, Default)]
 struct Siblings {
-    count: AtomicUsize,
-    /// When one of them was last removed.
-    removed_ns: AtomicU64,
+    last_id: AtomicU64,
+    /// The path that the host has switched to.
+    active: AtomicU64,
+    /// The host may have used other paths than `active` until this time.
+    switching_until_ns: AtomicU64,
+    holder: AtomicU64,
+    held_until_ns: AtomicU64,
+}
+
+impl Siblings {
+    fn record_switch(&self, to: PathId, now: Instant) {
+        self.switching_until_ns.fetch_max((now + SWITCH_INTERVAL).as_ns(), SeqCst);
+        self.active.store(to, SeqCst);
+    }
+
+    /// Returns whether the host has used only `path` from `since` on.
+    fn has_used_only(&self, path: PathId, since: Instant) -> bool {
+        self.active.load(SeqCst) == path && self.switching_until_ns.load(SeqCst) <= since.as_ns()
+    }
+
+    /// Starts or extends a hold of `path`, unless another path has one.
+    fn try_hold(&self, path: PathId, now: Instant) -> bool {
+        let previous = self.holder.load(SeqCst);
+        if self.holder(now).is_some_and(|holder| holder != path) {
+            return false;
+        }
+        self.held_until_ns.fetch_max((now + STALL_HOLD).as_ns(), SeqCst);
+        let is_unchanged = |holder| holder == previous || holder == path;
+        self.holder.fetch_update(SeqCst, SeqCst, |holder| is_unchanged(holder).then_some(path)).is_ok()
+    }
+
+    fn holder(&self, now: Instant) -> Option<PathId> {
+        let holder = self.holder.load(SeqCst);
+        (holder != NO_PATH && now.as_ns() < self.held_until_ns.load(SeqCst)).then_some(holder)
+    }
 }
 
 /// A controller's state as one of its host's paths to this target.
 #[derive(Debug, Default)]
 pub(crate) struct HostPath {
     admin: OnceLock<TcpWatch>,
-    siblings: OnceLock<Arc<Siblings>>,
-    held_until_ns: AtomicU64,
+    siblings: OnceLock<(PathId, Arc<Siblings>)>,
 }
 
 impl HostPath {
@@ -46,35 +89,56 @@ impl HostPath {
 
     /// Makes this path a sibling of `other` and of its siblings. Returns false if it has joined before.
     pub(crate) fn join(&self, other: Option<&Self>) -> bool {
-        let siblings = other.and_then(|other| other.siblings.get().cloned()).unwrap_or_default();
-        let is_new = self.siblings.set(Arc::clone(&siblings)).is_ok();
-        siblings.count.fetch_add(is_new.into(), SeqCst);
-        is_new
+        if self.siblings.get().is_some() {
+            return false;
+        }
+        let existing = other.and_then(|other| other.siblings.get()).map(|(_, siblings)| siblings);
+        let siblings = existing.cloned().unwrap_or_default();
+        let id = siblings.last_id.fetch_add(1, SeqCst) + 1;
+        match existing {
+            Some(_) => siblings.record_switch(id, clock::read()),
+            None => siblings.active.store(id, SeqCst),
+        }
+        self.siblings.set((id, siblings)).is_ok()
     }
 
     /// Returns whether this path must end because a sibling has joined.
     pub(crate) fn must_yield(&self) -> bool {
-        clock::read().as_ns() < self.held_until_ns.load(SeqCst) || self.is_closed()
+        let is_holder = self.siblings.get().is_some_and(|(id, all)| all.holder(clock::read()) == Some(*id));
+        is_holder || self.is_closed()
     }
 
-    /// Returns whether commands that a stall has delayed `since` then may still start.
+    /// Records that I/O commands are about to start. Returns false if they must not, because a sibling has a hold.
+    pub(crate) fn record_use(&self) -> bool {
+        let Some((id, siblings)) = self.siblings.get() else { return true };
+        if siblings.active.load(SeqCst) == *id {
+            return siblings.holder(ashlar_reactor::now()).is_none_or(|holder| holder == *id);
+        }
+        let now = clock::read();
+        if siblings.switching_until_ns.load(SeqCst) <= now.as_ns() {
+            siblings.record_switch(*id, now);
+        }
+        siblings.holder(now).is_none_or(|holder| holder == *id)
+    }
+
+    /// Returns whether commands that a stall has delayed `since` then may still start. If so, this path has a hold.
     pub(crate) fn survives_stall(&self, since: Instant) -> bool {
-        self.held_until_ns.store((clock::read() + STALL_HOLD).as_ns(), SeqCst);
-        let is_alone =
-            |all: &Arc<Siblings>| all.count.load(SeqCst) == 1 && all.removed_ns.load(SeqCst) < since.as_ns();
-        self.siblings.get().is_some_and(is_alone) && !self.is_closed()
+        let Some((id, siblings)) = self.siblings.get().filter(|(id, all)| all.has_used_only(*id, since))
+        else {
+            return false;
+        };
+        siblings.try_hold(*id, clock::read()) && siblings.has_used_only(*id, since) && !self.is_closed()
+    }
+
+    /// Gives up a hold, after all commands of the controller have been canceled.
+    pub(crate) fn release(&self) {
+        if let Some((id, siblings)) = self.siblings.get() {
+            // Fails if this path is not the holder.
+            let _ = siblings.holder.compare_exchange(*id, NO_PATH, SeqCst, SeqCst);
+        }
     }
 
     fn is_closed(&self) -> bool {
         self.admin.get().is_none_or(|admin| !admin.is_established())
-    }
-}
-
-impl Drop for HostPath {
-    fn drop(&mut self) {
-        if let Some(siblings) = self.siblings.get() {
-            siblings.removed_ns.fetch_max(clock::read().as_ns(), SeqCst);
-            siblings.count.fetch_sub(1, SeqCst);
-        }
     }
 }

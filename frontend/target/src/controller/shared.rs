@@ -136,6 +136,7 @@ impl ControllerShared {
     pub fn set_state(&self, state: ControllerState) {
         if state == ControllerState::Ended {
             self.cancel.cancel();
+            self.path.release();
         }
         let next = |before| (before != ControllerState::Ended as u8).then_some(state as u8);
         // The update fails if the association has ended.

@@ -70,6 +70,10 @@ impl<F: OpenBackend> CoreState<F> {
         let since = Instant::from_ns(due.as_ns().saturating_sub(PERIOD.as_nanos() as u64));
         let mut closed_queues = 0;
         for queue in self.queues.borrow().iter().filter(|queue| !queue.qid.is_admin() && !queue.is_closed()) {
+            // Input can wait for up to `stall_max` before a stall is noticed.
+            if queue.is_idle_for(now.since(since) + self.shared.limits.stall_max) {
+                continue;
+            }
             if !queue.controller.path.survives_stall(since) || !queue.stream.is_established() {
                 queue.controller.abandon();
                 queue.close(CloseReason::CoreStalled);

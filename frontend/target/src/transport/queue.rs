@@ -9,6 +9,7 @@ use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ashlar_auth::Credentials;
 use ashlar_nvme::command::FusedOperation;
@@ -16,7 +17,7 @@ use ashlar_nvme::opcode::{AdminOpcode, DataDirection, FABRICS};
 use ashlar_nvme::pdu::header::Framing;
 use ashlar_nvme::pdu::{HeaderError, HeaderRules};
 use ashlar_nvme::{CommandId, Cqe, Qid, Sqe, Status};
-use ashlar_reactor::net::MaybeTlsStream;
+use ashlar_reactor::net::{MaybeTlsStream, TcpStatus};
 use ashlar_reactor::{Instant, Notify};
 
 use crate::backend::{CancelToken, OpenBackend};
@@ -118,6 +119,8 @@ pub(crate) struct Queue<F: OpenBackend> {
     cids: LiveCids,
     sqhd: Cell<u16>,
     pub(super) running: Cell<u32>,
+    /// Whether the parser has consumed all its input and waits for the next PDU.
+    pub(super) awaits_pdu: Cell<bool>,
     closed: Cell<Option<CloseReason>>,
     sender: Cell<SenderState>,
     presence: Cell<Presence>,
@@ -189,6 +192,7 @@ impl<F: OpenBackend> Queue<F> {
             cids: LiveCids::new(),
             sqhd: Cell::new(0),
             running: Cell::new(0),
+            awaits_pdu: Cell::new(false),
             closed: Cell::new(None),
             sender: Cell::new(SenderState::Running),
             presence: Cell::new(Presence::OnCore),
@@ -219,6 +223,12 @@ impl<F: OpenBackend> Queue<F> {
         if let Some(traffic) = self.controller.traffic(self.core.id) {
             traffic.record(ashlar_reactor::now());
         }
+    }
+
+    /// Returns whether the queue has no command, and the kernel has received no data for it during the last `time`.
+    pub(crate) fn is_idle_for(&self, time: Duration) -> bool {
+        let is_silent = |tcp: TcpStatus| tcp.readable_bytes == 0 && tcp.since_last_data > time;
+        self.running.get() == 0 && self.awaits_pdu.get() && self.stream.tcp_status().is_ok_and(is_silent)
     }
 
     /// Starts a received command. An error is fatal to the connection.

@@ -154,7 +154,9 @@ pub(crate) async fn run<F: OpenBackend>(queue: &Rc<Queue<F>>, surplus: Vec<u8>) 
         let partial = !matches!(&parser.state, ParseState::Header(head) if head.len == 0);
         queue.partial_since.set(partial.then(ashlar_reactor::now));
         let limit = if queue.transfers.is_in_use() { R2T_RECEIVE_BYTES_MAX } else { usize::MAX };
+        queue.awaits_pdu.set(!partial);
         let received = queue.stream.receive_at_most(limit).await;
+        queue.awaits_pdu.set(false);
         queue.partial_since.set(None);
         match received {
             Ok(Some(received)) => source = Source::Shared(received),
@@ -187,6 +189,11 @@ impl<F: OpenBackend> Parser<'_, F> {
             // Discard remaining input if the queue is closed, including input delayed by a core stall.
             if let Some(reason) = self.close_reason() {
                 return Err(ReceiveExit::Close(reason));
+            }
+            let has_commands = offset < source.bytes().len() && !self.queue.qid.is_admin();
+            if has_commands && !self.queue.controller.path.record_use() {
+                self.queue.controller.abandon();
+                return Err(ReceiveExit::Close(CloseReason::CoreStalled));
             }
             match self.parse(&source, &mut offset)? {
                 ParsePause::Empty => return Ok(()),

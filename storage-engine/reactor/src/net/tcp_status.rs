@@ -2,6 +2,7 @@
 
 use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
+use std::time::Duration;
 
 use crate::sys;
 
@@ -9,6 +10,7 @@ use crate::sys;
 const TCPI_STATE: usize = 0;
 const TCPI_RETRANSMITS: usize = 2;
 const TCPI_UNACKED: usize = 24;
+const TCPI_LAST_DATA_RECV: usize = 52;
 const TCPI_BYTES_ACKED: usize = 120;
 const TCPI_BYTES_RECEIVED: usize = 128;
 const TCPI_NOTSENT_BYTES: usize = 144;
@@ -39,6 +41,8 @@ pub(super) fn is_established(fd: BorrowedFd<'_>) -> bool {
 pub struct TcpStatus {
     /// Bytes received in order.
     pub bytes_received: u64,
+    /// Time since data last arrived, with the resolution of the kernel's tick (at most 10 ms).
+    pub since_last_data: Duration,
     /// Bytes that the peer has acknowledged.
     pub bytes_acked: u64,
     /// Bytes that can be read now.
@@ -66,6 +70,7 @@ impl TcpStatus {
             u32::from_ne_bytes(sys::socket_option(fd, libc::SOL_SOCKET, libc::SO_MEMINFO)?);
         Ok(Self {
             bytes_received: u64::from_ne_bytes(field(&info, TCPI_BYTES_RECEIVED)),
+            since_last_data: Duration::from_millis(word(TCPI_LAST_DATA_RECV).into()),
             bytes_acked: u64::from_ne_bytes(field(&info, TCPI_BYTES_ACKED)),
             readable_bytes: if receive_memory_bytes == 0 { 0 } else { rustix::io::ioctl_fionread(fd)? },
             receive_memory_bytes,
