@@ -367,7 +367,14 @@ impl<E: Environment> Agent<E> {
         device: DeviceId,
         reported: &BTreeSet<ReplicaId>,
     ) -> Result<(), AgentError> {
-        // A device that fails during its evacuation is rebuilt in its pool, since no other may be able to take over.
+        // An evacuation continues, or can still be canceled, if the device returns in time.
+        if reported.is_empty()
+            && self.engine.is_awaited(device.0)?
+            && !self.assigned_on(device.0).await?.1.is_empty()
+        {
+            return Ok(());
+        }
+        // Otherwise it is rebuilt in its pool, since no other may be able to take over.
         if !self.engine.is_attached(device.0) && !self.stored_on(device.0)?.is_empty() {
             let state = self.env.read().await?.state;
             if state.devices.get(&device).is_some_and(|device| device.draining.is_some()) {

@@ -157,6 +157,15 @@ impl<P: Platform> Engine<P> {
         Ok(self.state()?.devices.iter().filter(|(_, device)| is_overdue(device)).map(|(id, _)| *id).collect())
     }
 
+    /// Returns whether a device is missing, and will be rebuilt unless it returns within the rebuild delay.
+    ///
+    /// # Errors
+    /// Fails if the node is shutting down.
+    pub fn is_awaited(&self, device: Uuid) -> Result<bool, StateError> {
+        let has_delay = self.settings.rebuild_after.is_some();
+        Ok(has_delay && !self.is_attached(device) && !self.overdue_devices()?.contains(&device))
+    }
+
     /// Returns whether a pool has a device that can take new shards.
     pub async fn has_usable_device(&self, pool: Uuid) -> bool {
         self.placement.lock().await.usable_devices().contains_key(&pool)

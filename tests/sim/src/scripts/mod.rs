@@ -66,6 +66,8 @@ struct Setup {
     slabs: u64,
     cache: Cache,
     scrub: Option<ScrubSettings>,
+    /// The rebuild delay, or `None` for no automatic rebuilds.
+    rebuild_after_s: Option<u64>,
     /// Whether hosts issue random requests in the background.
     is_busy: bool,
     /// Whether the script measures performance, which needs slow drives with steady latencies.
@@ -86,6 +88,7 @@ const PAIR: Setup = Setup {
     slabs: Drive::SLABS,
     cache: Cache::Random,
     scrub: None,
+    rebuild_after_s: None,
     is_busy: false,
     is_timed: false,
 };
@@ -186,6 +189,7 @@ scripts! {
     moves::move_crashes_and_loses_destination: Setup { is_busy: true, ..ONE_SHARD },
     moves::drive_fails_during_move: Setup { nodes: &[ONE_DRIVE; 2], ..BUSY_PAIR },
     moves::evacuated_drive_is_lost: Setup { nodes: &[ONE_DRIVE; 2], ..BUSY_PAIR },
+    moves::evacuated_drive_returns: Setup { nodes: &[ONE_DRIVE; 2], rebuild_after_s: Some(600), ..PAIR },
     moves::replace_working_drives: BUSY_TRIPLE,
     moves::move_to_volatile_cache: Setup { cache: Cache::Durable, ..ONE_SHARD },
     moves::grow_after_adding_a_drive:
@@ -333,9 +337,10 @@ impl Scenario for Script {
     }
 
     fn run(&self, simulation: &Simulation) -> Result<(), RunError> {
-        let Setup { cores, lanes, cache, scrub, .. } = self.setup;
+        let Setup { cores, lanes, cache, scrub, rebuild_after_s, .. } = self.setup;
         let mut settings = harness::settings(cache, simulation.bugs(), &mut simulation.random());
         (settings.cores, settings.lanes, settings.scrub) = (cores.into(), lanes.into(), scrub);
+        settings.rebuild_after = rebuild_after_s.map(Duration::from_secs);
         settings.slabs = self.setup.slabs;
         if self.setup.is_timed {
             simulation.disable_latency_spikes();

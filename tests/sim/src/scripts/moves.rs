@@ -179,6 +179,19 @@ pub(super) async fn evacuated_drive_is_lost(h: &Harness) {
     wait_for_removal(h, &source).await;
 }
 
+/// A drive is unplugged during its evacuation, and plugged in again. It is not given up.
+pub(super) async fn evacuated_drive_returns(h: &Harness) {
+    let [_, node] = h.roles().await;
+    let [source, _] = move_until(h, node, STEPS[0]).await;
+    source.device.fail();
+    let device = || h.cluster.state().devices.get(&DeviceId(source.id)).cloned();
+    h.wait("the drive to be reported missing", || device().is_none_or(|device| device.is_missing)).await;
+    h.sleep_ms(10_000).await;
+    h.ensure(device().is_some(), "the drive was marked lost before the rebuild delay").await;
+    h.heal();
+    wait_for_removal(h, &source).await;
+}
+
 /// The drives of the primary and of a secondary are replaced under load. No replica leaves the in-sync set.
 pub(super) async fn replace_working_drives(h: &Harness) {
     let before = h.volume();
