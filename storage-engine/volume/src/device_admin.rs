@@ -2,6 +2,7 @@
 
 use std::io::ErrorKind;
 use std::path::Path;
+use std::rc::Rc;
 
 use ashlar_store::SegmentId;
 use uuid::Uuid;
@@ -83,6 +84,8 @@ impl<P: Platform> Engine<P> {
         if let Some(device) = self.devices.borrow().values().find(|device| device.path == path) {
             return Ok(device.id());
         }
+        let adding = Rc::new(path.to_owned());
+        self.adding.replace(Rc::downgrade(&adding));
         let pool = self.pool_id(pool).await?;
         let (mut rules, state) = (self.claim_rules()?, self.state()?);
         rules.pools.insert(pool);

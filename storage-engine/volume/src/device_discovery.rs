@@ -129,7 +129,9 @@ impl<P: Platform> Engine<P> {
         let attached: BTreeMap<Uuid, PathBuf> =
             self.devices.borrow().iter().map(|(id, device)| (*id, device.path.clone())).collect();
         let (rules, mut paths) = (self.claim_rules()?, self.known_paths()?);
-        paths.retain(|path, _| attached.values().all(|used| used != path));
+        let adding = self.adding.borrow().upgrade();
+        paths.retain(|path, _| attached.values().chain(adding.as_deref()).all(|used| used != path));
+        drop(adding);
         let mut candidates = Vec::new();
         for path in paths.keys() {
             let superblock = self.platform.peek_superblock(path).await;

@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -71,6 +71,8 @@ pub struct Engine<P: Platform> {
     pub(crate) devices: RefCell<BTreeMap<Uuid, Device<P>>>,
     /// Errors of devices that are present but failed to open.
     pub(crate) faults: RefCell<BTreeMap<Uuid, String>>,
+    /// The path of the device that is being added, which hotplug would find locked.
+    pub(crate) adding: RefCell<Weak<PathBuf>>,
     /// The lock also serializes opening and freeing replicas with attaching and detaching devices. It is never held
     /// while waiting for the control plane.
     pub(crate) placement: Mutex<PlacementMap>,

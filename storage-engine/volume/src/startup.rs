@@ -72,6 +72,7 @@ impl<P: Platform> Engine<P> {
             devices: Default::default(),
             contention: Default::default(),
             faults: Default::default(),
+            adding: Default::default(),
             placement: Mutex::new(PlacementMap::default()),
             has_layers: Default::default(),
             journal_positions: JournalPositions::load(&platform).await,
