@@ -110,7 +110,9 @@ impl<E: Environment> Agent<E> {
         if self.is_capacity_needed(device).await? || !self.withdraw_capacity(device).await? {
             return Err(EngineError::DeviceInUse(device).into());
         }
-        Ok(self.engine.retire_device(device).await?)
+        self.engine.retire_device(device).await?;
+        self.registration_due.notify_one();
+        Ok(())
     }
 
     /// Returns a device's pool, and whether its other attached devices can hold what is provisioned and stored in it.

@@ -142,7 +142,10 @@ impl<E: Environment> Agent<E> {
             .filter(|(id, known)| state.node_of(known.pool) == Some(node) && !devices.contains_key(id));
         // A pool that is being imported has no local record yet.
         let removed = removed.filter(|(_, known)| local.pools.values().any(|pool| *pool == known.pool.0));
-        commands.extend(removed.map(|(device, _)| Command::RemoveDevice { device: *device }));
+        // Clients take the removal to mean that the device is closed, which a retirement waits for under this lock.
+        if self.device_changes.try_lock().is_ok() {
+            commands.extend(removed.map(|(device, _)| Command::RemoveDevice { device: *device }));
+        }
         Ok(commands)
     }
 }
