@@ -96,12 +96,13 @@ struct LaneSummary {
 
 impl LaneSummary {
     fn from_report(lane: &LaneReport) -> Self {
-        let roots = || lane.roots.iter().filter_map(|root| root.as_ref().ok());
+        let root = lane.roots.iter().flatten().map(|root| root.generation).max();
         let journal = lane.journal.as_ref();
         let errors = lane.roots.iter().filter_map(|root| root.as_ref().err());
+        let errors = errors.filter(|bad| root.is_none_or(|generation| !bad.is_unused_slot(generation)));
         Self {
             lane: lane.lane,
-            root: roots().map(|root| root.generation).max(),
+            root,
             errors: errors.map(|bad| format!("invalid root slot: {bad}")).collect(),
             incarnation: journal.map(|journal| journal.incarnation),
             journal_tail: journal.map(|journal| journal.tail),

@@ -14,8 +14,8 @@ use super::lane_view::{self, LaneView, Slots, newest};
 use super::open::{OpenDevice, OpenError, open};
 use crate::checksum::{Checksum, Checksummer};
 use crate::format::{
-    Allocation, BadBlock, BlockLocation, Entry, Extent, PackMap, PageRef, Slab, SlabHeader, Slot, Superblock,
-    Tag, checksum_page,
+    Allocation, BlockLocation, Entry, Extent, PackMap, PageRef, Slab, SlabHeader, Slot, Superblock, Tag,
+    checksum_page,
 };
 use crate::ids::{EXTENT_BLOCKS, ExtentId};
 
@@ -296,8 +296,7 @@ impl<W: World> Checker<'_, W> {
         for ((_, slot), address) in slots.iter().zip(addresses) {
             let Err(bad) = slot else { continue };
             match good {
-                // At generation 1 the other slot has not been written yet.
-                Some(1) if matches!(bad, BadBlock::Magic { .. } | BadBlock::Device { .. }) => {}
+                Some(generation) if bad.is_unused_slot(generation) => {}
                 Some(generation) => {
                     let message = format!("{bad}; using generation {generation} from the other slot");
                     self.add_finding(Severity::Warning, component.clone(), Some(address), message);

@@ -147,6 +147,13 @@ pub enum BadBlock {
     },
 }
 
+impl BadBlock {
+    /// Returns whether a slot with this fault has never been written, given the `generation` in the other slot.
+    pub fn is_unused_slot(self, generation: u64) -> bool {
+        generation == 1 && matches!(self, Self::Magic { .. } | Self::Device { .. })
+    }
+}
+
 /// Creates a [`BadBlock::Field`] error.
 pub(crate) fn bad_field(field: &'static str, value: impl Into<u64>) -> BadBlock {
     BadBlock::Field { field, value: value.into() }
