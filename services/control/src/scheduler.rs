@@ -57,11 +57,17 @@ pub struct PlacementRequest {
 /// Too few failure domains have enough free capacity.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "need {needed} {domain}{}, but {} {} a pool{} with {} of unprovisioned capacity for a segment{}: {}{}; \
-     add capacity, use fewer replicas, or see `ashlar pool set --help` for overcommit",
+    "need {needed} {}{}, but {} {} a pool{} with {} of unprovisioned capacity for a segment{}: {}{}; \
+     add nodes or devices, use fewer replicas, or see `ashlar pool set --help` for overcommit",
+    if *domain == FailureDomain::Device { "separate pool".to_owned() } else { domain.to_string() },
     if *needed == 1 { "" } else { "s" },
     eligible.len(),
-    if eligible.len() == 1 { "has" } else { "have" },
+    match (*domain == FailureDomain::Device, eligible.len() == 1) {
+        (true, true) => "is",
+        (true, false) => "are",
+        (false, true) => "has",
+        (false, false) => "have",
+    },
     class.as_ref().map_or_else(String::new, |class| format!(" of class {class}")),
     Size(*bytes),
     if *placed == 0 { String::new() } else { format!(" after placing the first {}", Size(*placed)) },
@@ -522,8 +528,8 @@ mod tests {
         assert_eq!(
             rejected.to_string(),
             "need 2 nodes, but 0 have a pool of class nvme with 10 GiB of unprovisioned capacity for a segment after \
-             placing the first 80 GiB: none; add capacity, use fewer replicas, or see `ashlar pool set --help` for \
-             overcommit"
+             placing the first 80 GiB: none; add nodes or devices, use fewer replicas, or see \
+             `ashlar pool set --help` for overcommit"
         );
     }
 
