@@ -110,12 +110,15 @@ fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
     let mut pools =
         Vec::from_iter(nodes.iter().flat_map(|node| node.pools.iter().map(move |pool| (node, pool))));
     pools.sort_by_key(|(node, pool)| (&node.display_name, &pool.display_name));
+    let capacity = mirror_capacity(node);
     if format == Format::Structured {
         let rendered = pools.into_iter().map(|(node, pool)| {
             let (name, pool) = (&node.display_name, output::message(pool)?);
             Ok(json!({ "node": name, "unreachable": node.unreachable, "pool": pool }))
         });
-        return output::document(&json!({ "pools": rendered.collect::<Outcome<Vec<_>>>()? }));
+        let (pools, unusable) =
+            (rendered.collect::<Outcome<Vec<_>>>()?, capacity.map(|all| all.unusable_bytes));
+        return output::document(&json!({ "pools": pools, "unusable_bytes": unusable }));
     }
     let mut rows = table(&[
         Column::Id("pool"),
@@ -139,21 +142,22 @@ fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
             pool.used_bytes.map_or_else(|| "-".to_owned(), format_bytes),
         ]);
     }
-    Ok(render_table(&rows) + &unusable_capacity_note(node))
+    Ok(render_table(&rows) + &capacity.map(unusable_capacity_note).unwrap_or_default())
 }
 
-/// Returns a line about the capacity that volumes with the default settings cannot use, if it is worth mentioning.
-fn unusable_capacity_note(node: &ApiArgs) -> String {
+/// Returns the capacity for volumes with the default settings. A node outside a cluster or without a quorum cannot
+/// tell.
+fn mirror_capacity(node: &ApiArgs) -> Option<GetCapacityResponse> {
     let response = node.call("querying the capacity", async |channel| {
         let request = GetCapacityRequest { replica_count: 2, ..GetCapacityRequest::default() };
         VolumeServiceClient::new(channel).get_capacity(request).await
     });
-    // A node that is not in a cluster, or has no quorum, cannot tell.
-    let Ok(GetCapacityResponse { unusable_bytes, available_bytes, failure_domain, .. }) =
-        response.map(Response::into_inner)
-    else {
-        return String::new();
-    };
+    response.ok().map(Response::into_inner)
+}
+
+/// Returns a line about the capacity that mirrors cannot use, if it is worth mentioning.
+fn unusable_capacity_note(capacity: GetCapacityResponse) -> String {
+    let GetCapacityResponse { unusable_bytes, available_bytes, failure_domain, .. } = capacity;
     if unusable_bytes <= available_bytes / NOTED_CAPACITY_DIVISOR {
         return String::new();
     }
