@@ -254,6 +254,7 @@ fn add_details(kind: &EventKind, proto: &mut Event) -> EventType {
             ClusterChange::RebalanceFinished => EventType::RebalanceFinished,
             ClusterChange::RebalancePaused => EventType::RebalancePaused,
             ClusterChange::RebalanceResumed => EventType::RebalanceResumed,
+            ClusterChange::BackgroundPriorityChanged => EventType::BackgroundPriorityChanged,
             ClusterChange::TimeRewound => EventType::ClusterTimeRewound,
             ClusterChange::CaRotationStarted => EventType::CaRotationStarted,
             ClusterChange::CaRotationFinished => EventType::CaRotationFinished,

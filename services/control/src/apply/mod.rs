@@ -96,7 +96,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         }
         Command::ReportCache { pool, report } => nodes::report_cache(state, *pool, report)?,
         Command::SetOvercommit { pool, percent } => nodes::set_overcommit(state, *pool, *percent)?,
-        Command::SetBackgroundPriority { priority } => state.background_priority = *priority,
+        Command::SetBackgroundPriority { priority } => rebalance::set_priority(state, *priority),
         Command::RewindTime { to_ms } => time::rewind(state, *to_ms),
         Command::UpdateRebalance { update } => rebalance::update(state, update)?,
         Command::SetReplicaMoves { moves } => rebalance::set_moves(state, moves)?,

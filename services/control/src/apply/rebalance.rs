@@ -1,11 +1,12 @@
-//! Commands that configure rebalancing and record its plan (CONTROL C22).
+//! Commands that configure background I/O and rebalancing, and record its plan (CONTROL C22).
 
 use std::collections::BTreeMap;
 
 use super::{Rejection, check_count};
 use crate::ids::ReplicaId;
 use crate::state::{
-    ClusterChange, EventKind, RebalanceProgress, RebalanceSettings, RebalanceUpdate, ReplicaMove, State,
+    BackgroundPriority, ClusterChange, EventKind, RebalanceProgress, RebalanceSettings, RebalanceUpdate,
+    ReplicaMove, State,
 };
 
 /// Moves count toward the limit of concurrent rebuilds, and must leave half of it for lost replicas.
@@ -72,6 +73,12 @@ pub(super) fn complete_move(state: &mut State, replica: ReplicaId) {
     }
     if state.replica_moves.is_empty() {
         record(state, ClusterChange::RebalanceFinished);
+    }
+}
+
+pub(super) fn set_priority(state: &mut State, priority: BackgroundPriority) {
+    if std::mem::replace(&mut state.background_priority, priority) != priority {
+        record(state, ClusterChange::BackgroundPriorityChanged);
     }
 }
 

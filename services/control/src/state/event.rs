@@ -173,6 +173,8 @@ pub enum ClusterChange {
     RebalancePaused,
     /// An operator resumed rebalancing.
     RebalanceResumed,
+    /// An operator changed the priority of background I/O.
+    BackgroundPriorityChanged,
     /// The cluster time moved back, because the clocks were corrected.
     TimeRewound,
     /// A new CA was added.
@@ -334,6 +336,7 @@ impl ClusterChange {
             Self::RebalanceFinished => "rebalancing finished",
             Self::RebalancePaused => "rebalancing was paused",
             Self::RebalanceResumed => "rebalancing was resumed",
+            Self::BackgroundPriorityChanged => "the priority of background I/O was changed",
             Self::TimeRewound => "cluster time moved back; all join tokens were revoked",
             Self::CaRotationStarted => "a new cluster CA was created",
             Self::CaRotationFinished => "the previous cluster CA was retired",
