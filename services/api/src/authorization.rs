@@ -6,8 +6,6 @@ use std::time::Duration;
 
 use ashlar_control::ids::DiskId;
 use ashlar_control::state::CredentialRole;
-use ashlar_control_server::clock::now_ms;
-use ashlar_control_server::pki::fingerprint;
 use ashlar_control_server::{ControlPlane, MEMBER_HEADER};
 use ashlar_proto::reason::Reason;
 use ashlar_telemetry::grpc::trace;
@@ -74,8 +72,7 @@ impl WatchPermit {
 /// # Errors
 /// Fails if the credential is unknown or has expired.
 async fn authenticate(plane: &ControlPlane, certificate: &[u8]) -> Result<(String, CredentialRole), Status> {
-    let hash = fingerprint(certificate);
-    plane.read_local(move |state| state.credential(&hash, now_ms())).await?.ok_or_else(|| {
+    plane.credential(certificate).await?.ok_or_else(|| {
         Reason::BadCredential.status(
             "unknown credential: it has expired or was deleted; create a new one with `ashlar credential create`",
         )

@@ -8,11 +8,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_control::state::CredentialRole;
 use parking_lot::Mutex;
 use tokio::io::AsyncBufReadExt as _;
 use tokio::sync::{mpsc, oneshot};
-use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::server::TlsStream;
+use tonic::Status;
 
 use crate::clock::now_ms;
 use crate::connection_limits::ConnectionClass;
@@ -44,12 +45,15 @@ pub struct TlsRoutes {
     pub links: mpsc::Sender<Link>,
 }
 
-/// Returns whether a client's certificate belongs to a current credential.
-async fn has_credential(plane: &ControlPlane, chain: Option<&[CertificateDer<'_>]>) -> bool {
-    let Some(hash) = chain.and_then(<[_]>::first).map(|certificate| fingerprint(certificate)) else {
-        return false;
-    };
-    plane.read_local(move |state| state.credential(&hash, now_ms()).is_some()).await.unwrap_or(false)
+impl ControlPlane {
+    /// Returns the name and role of the current credential that has this certificate, if there is one.
+    ///
+    /// # Errors
+    /// Fails if the node is not in a cluster.
+    pub async fn credential(&self, certificate: &[u8]) -> Result<Option<(String, CredentialRole)>, Status> {
+        let hash = fingerprint(certificate);
+        self.read_local(move |state| state.credential(&hash, now_ms())).await
+    }
 }
 
 /// Performs TLS handshakes and routes each connection to its handler.
@@ -87,10 +91,12 @@ pub async fn accept_tls(
                 Some(Err(error)) if is_data_link => return tracing::debug!(%error, "rejected data link"),
                 // Each call is authorized by itself. That lets a node join, and tells a removed one why it is refused.
                 Some(Err(_)) => (ConnectionClass::Anonymous, None),
-                None if has_credential(&plane, session.peer_certificates()).await => {
-                    (ConnectionClass::Client, None)
-                }
-                None => (ConnectionClass::Anonymous, None),
+                None => match session.peer_certificates().and_then(<[_]>::first) {
+                    Some(certificate) if matches!(plane.credential(certificate).await, Ok(Some(_))) => {
+                        (ConnectionClass::Client, None)
+                    }
+                    _ => (ConnectionClass::Anonymous, None),
+                },
             };
             if stream.get_mut().0.classify(class, guard).is_err() {
                 return;
