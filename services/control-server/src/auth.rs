@@ -3,15 +3,13 @@
 //! Members are authenticated by the [PKI](crate::pki). API clients present self-signed certificates that are registered
 //! by fingerprint, so deleting a credential revokes it immediately on every member.
 
-use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_control::state::CredentialRole;
-use parking_lot::Mutex;
 use tokio::io::AsyncBufReadExt as _;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio_rustls::server::TlsStream;
 use tonic::Status;
 
@@ -24,12 +22,6 @@ use crate::plane::ControlPlane;
 
 /// Timeout for each step of the connection handshake.
 pub(crate) const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
-
-/// How long a peer without a valid certificate may stay connected. Longer than a join.
-const ANONYMOUS_LIFETIME: Duration = Duration::from_secs(120);
-
-/// Number of such connections beyond which the oldest is closed, so that idle ones cannot keep a node from joining.
-const ANONYMOUS_KEPT_MAX: usize = 512;
 
 /// An accepted TLS connection.
 pub type TlsConnection = io::Result<TlsStream<Connection>>;
@@ -62,9 +54,8 @@ pub async fn accept_tls(
     mut connections: mpsc::Receiver<Connection>,
     routes: TlsRoutes,
 ) {
-    let anonymous = Arc::new(Mutex::new(VecDeque::<oneshot::Sender<()>>::new()));
     while let Some(connection) = connections.recv().await {
-        let (plane, routes, anonymous) = (Arc::clone(&plane), routes.clone(), Arc::clone(&anonymous));
+        let (plane, routes) = (Arc::clone(&plane), routes.clone());
         tokio::spawn(async move {
             // A node outside a cluster has no certificate.
             let Some(config) = plane.pki.server() else { return };
@@ -100,14 +91,6 @@ pub async fn accept_tls(
             };
             if stream.get_mut().0.classify(class, guard).is_err() {
                 return;
-            }
-            if class == ConnectionClass::Anonymous {
-                let mut open = anonymous.lock();
-                open.retain(|connection| !connection.is_closed());
-                if open.len() >= ANONYMOUS_KEPT_MAX {
-                    open.pop_front();
-                }
-                open.push_back(stream.get_mut().0.expire_after(ANONYMOUS_LIFETIME));
             }
             // Drop connections that send nothing, so that they do not hold a slot.
             if !matches!(tokio::time::timeout(HANDSHAKE_MAX, stream.fill_buf()).await, Ok(Ok([_, ..]))) {

@@ -4,14 +4,14 @@
 //! Raft needs. A connection counts as a handshake until its class is known, which takes a bounded time. A connection
 //! between nodes uses two file descriptors, because the PKI keeps one with which to close it.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use ashlar_control::state::NODES_MAX;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 
 use crate::pki::PeerGuard;
 
@@ -59,6 +59,8 @@ impl ConnectionClass {
 struct OpenConnections {
     total: usize,
     by_address: HashMap<IpAddr, usize>,
+    /// Oldest first. Dropping a sender closes its connection.
+    evictable: VecDeque<oneshot::Sender<()>>,
 }
 
 /// The open connections of one listener.
@@ -112,6 +114,18 @@ impl ConnectionSlot {
         *self = self.limits.acquire(class, self.from)?;
         Ok(())
     }
+
+    /// Lets newer connections close this one by dropping `eviction`. That starts at half of the limit of its class, so
+    /// that idle connections cannot keep a node from joining.
+    pub(crate) fn allow_eviction(&self, eviction: oneshot::Sender<()>) {
+        let mut open = self.limits.open.lock();
+        let evictable = &mut open.entry(self.class).or_default().evictable;
+        evictable.retain(|connection| !connection.is_closed());
+        if evictable.len() >= self.class.limit() / 2 {
+            evictable.pop_front();
+        }
+        evictable.push_back(eviction);
+    }
 }
 
 impl Drop for ConnectionSlot {
@@ -130,6 +144,8 @@ impl Drop for ConnectionSlot {
 mod tests {
     use std::pin::pin;
     use std::task::{Context, Waker};
+
+    use tokio::sync::oneshot::error::TryRecvError;
 
     use super::ConnectionClass::{Anonymous, Client, DataLink, Handshake, Member};
     use super::*;
@@ -171,6 +187,19 @@ mod tests {
         let anonymous = connect(&limits, Anonymous, 2, CONNECTIONS_PER_ADDRESS);
         assert_eq!(anonymous.len(), 2 * ANONYMOUS_PER_ADDRESS);
         assert_eq!(connect(&limits, Client, 1, CONNECTIONS_PER_ADDRESS).len(), CONNECTIONS_PER_ADDRESS);
+    }
+
+    #[test]
+    fn oldest_anonymous_connections_are_evicted_before_the_limit_is_reached() {
+        let (open, kept) = (connect(&Arc::default(), Anonymous, 600, 1), Anonymous.limit() / 2);
+        let allow = |slot: &ConnectionSlot| {
+            let (eviction, evicted) = oneshot::channel();
+            slot.allow_eviction(eviction);
+            evicted
+        };
+        let mut connections = Vec::from_iter(open.iter().map(allow));
+        let is_open = |evicted: &mut oneshot::Receiver<()>| evicted.try_recv() == Err(TryRecvError::Empty);
+        assert_eq!(connections.iter_mut().position(is_open), Some(open.len() - kept));
     }
 
     #[test]

@@ -27,6 +27,9 @@ const TLS_PREFIX: &[u8] = &[0x16, 0x03];
 /// Delay after a failed accept, and between peeks at an incomplete preamble.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
+/// How long a peer without a valid certificate may stay connected. Longer than a join.
+const ANONYMOUS_LIFETIME: Duration = Duration::from_secs(120);
+
 /// A connection, and what must be held until it closes: by default, the listener slot of an accepted one.
 #[derive(Debug)]
 pub struct Connection<Slot = ConnectionSlot> {
@@ -49,7 +52,7 @@ impl<Slot> Connection<Slot> {
     }
 
     /// Makes all I/O fail after `lifetime`, or as soon as the result is dropped.
-    pub(crate) fn expire_after(&mut self, lifetime: Duration) -> oneshot::Sender<()> {
+    fn expire_after(&mut self, lifetime: Duration) -> oneshot::Sender<()> {
         let (sender, evicted) = oneshot::channel();
         self.lifetime = Lifetime::Until(Box::pin(tokio::time::timeout(lifetime, evicted)));
         sender
@@ -78,7 +81,13 @@ impl AsFd for Connection {
 impl Connection {
     /// See [`ConnectionSlot::classify`]. The slot keeps `guard`.
     pub(crate) fn classify(&mut self, class: ConnectionClass, guard: Option<PeerGuard>) -> io::Result<()> {
-        self.slot.classify(class).map(|()| self.slot.guard = guard)
+        self.slot.classify(class)?;
+        self.slot.guard = guard;
+        if class == ConnectionClass::Anonymous {
+            let eviction = self.expire_after(ANONYMOUS_LIFETIME);
+            self.slot.allow_eviction(eviction);
+        }
+        Ok(())
     }
 
     /// Splits the connection into its socket and slot.
