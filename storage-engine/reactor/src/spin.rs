@@ -22,25 +22,24 @@ impl Spin {
         Self { budget: max_budget, max_budget }
     }
 
-    /// Polls `found` until it returns true, the budget is spent, or `deadline` passes. Returns whether work was found.
+    /// Polls `found` until it returns true, the budget is spent, or `deadline` passes.
     pub(crate) fn poll(
         &mut self,
         start: Instant,
         deadline: Option<Instant>,
         mut found: impl FnMut() -> bool,
-    ) -> bool {
+    ) {
         let end = start + self.budget;
         let end = deadline.map_or(end, |deadline| deadline.min(end));
         loop {
             for _ in 0..POLLS_PER_CLOCK_READ {
                 if found() {
-                    self.grow_budget();
-                    return true;
+                    return self.grow_budget();
                 }
                 std::hint::spin_loop();
             }
             if crate::clock::read() >= end {
-                return false;
+                return;
             }
         }
     }
@@ -68,12 +67,12 @@ mod tests {
         let mut spin = Spin::new(SPIN_MAX);
         let past = Instant::from_ns(0);
         for _ in 0..10 {
-            assert!(!spin.poll(past, Some(past), || false));
+            spin.poll(past, Some(past), || false);
             spin.record_sleep(Duration::from_millis(1));
         }
         assert_eq!(spin.budget, SPIN_MIN);
         for _ in 0..10 {
-            assert!(spin.poll(past, None, || true));
+            spin.poll(past, None, || true);
         }
         assert_eq!(spin.budget, SPIN_MAX);
     }
