@@ -1,7 +1,7 @@
 //! Address mapping: volume → segment → extent → shard (design §2).
 
 use ashlar_io::BLOCK_BYTES;
-use ashlar_store::{Blocks, EXTENT_BLOCKS};
+use ashlar_store::{Blocks, EXTENT_BLOCKS, ShardId};
 
 use crate::shard::ByteRange;
 
@@ -114,6 +114,11 @@ impl Layout {
         let begin = u64::from(segment).saturating_mul(self.segment_bytes);
         let bytes = self.bytes.saturating_sub(begin).min(self.segment_bytes);
         u32::try_from(bytes.div_ceil(EXTENT_BYTES)).unwrap_or(u32::MAX)
+    }
+
+    /// Returns the indices of the extents that belong to a shard.
+    pub fn shard_extents(&self, shard: ShardId) -> impl Iterator<Item = u32> + Clone + use<> {
+        (shard.index..self.extents(shard.segment.index)).step_by(self.shards() as usize)
     }
 
     /// Returns the byte offset of an extent in the volume, capped at the volume size.

@@ -93,7 +93,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
     /// Returns the indices of the extents that belong to the shard.
     pub(crate) fn all_extents(&self) -> impl Iterator<Item = u32> {
-        (self.id.index..self.layout.extents(self.id.segment.index)).step_by(self.stride as usize)
+        self.layout.shard_extents(self.id)
     }
 
     /// Returns the layer of each view, oldest first.

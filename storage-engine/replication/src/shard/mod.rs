@@ -174,8 +174,6 @@ pub(crate) struct ShardState<W: World, P> {
     pub(crate) id: ShardId,
     /// Computes checksums in the segment.
     pub(crate) checksummer: Checksummer,
-    /// The segment's shard count, which is the index distance between consecutive extents of this shard.
-    pub(crate) stride: u32,
     layout: Layout,
     pub(crate) group: Rc<ShardGroup<W, P>>,
     /// The shard's slot in its group.
@@ -241,7 +239,6 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             world: group.world.clone(),
             id,
             checksummer: Checksummer::accelerated::<W>(ExtentId { segment: id.segment, index: 0 }),
-            stride: layout.shards(),
             layout,
             group: Rc::clone(group),
             slot: shards.len() as u32,
@@ -298,7 +295,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
     /// Returns the position of an extent within the shard.
     pub(crate) fn extent_slot(&self, extent: u32) -> usize {
-        (extent / self.stride) as usize
+        (extent / self.layout.shards()) as usize
     }
 
     /// Adds `replica` as a member, reusing its previous slot if it has one. Returns `None` if all slots are in use.

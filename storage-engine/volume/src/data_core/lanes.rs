@@ -178,8 +178,7 @@ impl<C: CorePlatform> DataCore<C> {
             let Some(lane) = lane.filter(|_| !server.contains(replica, shard)) else { continue };
             match LocalPeer::open(self.world().clone(), lane.clone(), shard).await {
                 Ok(peer) => {
-                    let extents = shard.index..layout.extents(shard.segment.index);
-                    lane.limit_damaged_extents(shard, extents.step_by(layout.shards() as usize));
+                    lane.limit_damaged_extents(shard, layout.shard_extents(shard));
                     server.register(replica, shard, Rc::new(peer));
                 }
                 // One failed device must not make the node's other replicas unavailable.
