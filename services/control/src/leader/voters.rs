@@ -85,11 +85,13 @@ fn select(
 /// Returns the number of voters up to which `leader` promotes learners: three if that spreads the quorum better over
 /// the failure domains, and otherwise [`VOTERS_MAX`].
 pub fn voter_limit(state: &State, leader: MemberId, voters: &BTreeSet<MemberId>) -> usize {
+    limit_for(&VoterSpread::new(state), state, (leader, voters))
+}
+
+fn limit_for(spread: &VoterSpread<'_>, state: &State, current: (MemberId, &BTreeSet<MemberId>)) -> usize {
     // An outage must not change the number of voters, so this considers all members.
-    let (spread, all, lost) =
-        (VoterSpread::new(state), state.members.keys().copied().collect(), BTreeSet::new());
-    let risk =
-        |count| spread.critical_domains(&select(&spread, (leader, voters), (&all, &lost), count)).len();
+    let (all, lost) = (state.members.keys().copied().collect(), BTreeSet::new());
+    let risk = |count| spread.critical_domains(&select(spread, current, (&all, &lost), count)).len();
     if risk(3) < risk(VOTERS_MAX) { 3 } else { VOTERS_MAX }
 }
 
@@ -101,7 +103,7 @@ fn choose(
     let spread = VoterSpread::new(state);
     // The domain of a member is unknown until its node has registered.
     learners.retain(|id| spread.is_uniform() || state.node_of_member(*id).is_some());
-    let (available, count_max) = (&voters | &learners, voter_limit(state, leader, &voters));
+    let (available, count_max) = (&voters | &learners, limit_for(&spread, state, (leader, &voters)));
     let count = match available.len().min(count_max) {
         // With two voters, neither could be stopped.
         2 => 1,
