@@ -1,4 +1,4 @@
-//! Background I/O beside hosts, on loop devices whose bandwidth is throttled.
+//! Background I/O beside hosts, on throttled loop devices.
 
 use std::io;
 use std::thread;
@@ -15,7 +15,9 @@ use crate::measure::{Samples, interleave};
 use crate::report::{Goal, row};
 
 /// Bandwidth limit of each device, which is 12,288 small requests per second.
-const CAP: u64 = 48 << 20;
+const BANDWIDTH_CAP: RateLimit = RateLimit::Bytes(48 << 20);
+/// Low enough that the device also limits a rebuild, whose requests are large.
+const IOPS_CAP: RateLimit = RateLimit::Iops(1000);
 /// Written size of the volume for each second of a measurement, so that no job ends early.
 const MIB_PER_SECOND: u64 = 80;
 
@@ -39,7 +41,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new(job: Job, mib: u64, throttle: &Throttle) -> io::Result<Self> {
+    fn new(job: Job, mib: u64, (throttle, cap): (&Throttle, RateLimit)) -> io::Result<Self> {
         let (devices, server) = (create_devices(2)?, Server::start_cluster(&Build::current(), "", ""));
         server.add_devices(&devices[..1]);
         let volume = server.create_volume("db", &format!("--size {mib}m --replicas 1"));
@@ -51,7 +53,7 @@ impl Fixture {
         if job == Job::Rebuild {
             server.add_devices(&devices[1..]);
         }
-        throttle.set(&devices, RateLimit::Bytes(CAP))?;
+        throttle.set(&devices, cap)?;
         Ok(Self { volume, server, devices })
     }
 
@@ -95,7 +97,12 @@ struct Outcome {
     hosts: [PerfReport; 2],
 }
 
-fn compare(settings: &Settings, throttle: &Throttle, job: Job, load: &str) -> (Samples, Vec<Outcome>) {
+fn compare(
+    settings: &Settings,
+    throttle: (&Throttle, RateLimit),
+    job: Job,
+    load: &str,
+) -> (Samples, Vec<Outcome>) {
     let (seconds, mut outcomes) = (TIME_FACTOR * settings.seconds, Vec::new());
     let [idle, _] = interleave(settings.rounds.div_ceil(2), |index| {
         let fixture = Fixture::new(job, seconds * MIB_PER_SECOND, throttle).expect("set up devices");
@@ -136,21 +143,19 @@ pub(crate) fn run(settings: &Settings) -> io::Result<()> {
     let throttle = Throttle::new()?;
     for job in [Job::Rebuild, Job::Move, Job::Scrub, Job::Reclamation] {
         let (name, (idle, outcomes)) =
-            (format!("{job:?}").to_lowercase(), compare(settings, &throttle, job, LIGHT));
+            (format!("{job:?}").to_lowercase(), compare(settings, (&throttle, BANDWIDTH_CAP), job, LIGHT));
         rate_row(&format!("{name} beside a 10% load ÷ idle"), &idle, &outcomes, 0.6);
         let [p50, p99] = ["p50", "p99"]
             .map(|name| medians(&outcomes, &format!("/total/all/latency_ns/{name}")).map(|ns| ns / 1e3));
         let details = format!("{:.0} ÷ {:.0} µs; p99 {:.0} ÷ {:.0} µs", p50[1], p50[0], p99[1], p99[0]);
         row("that load's median latency ÷ before", p50[1] / p50[0], Goal::AtMost(2.0), &details);
     }
-    let (idle, outcomes) = compare(settings, &throttle, Job::Rebuild, SATURATING);
-    rate_row("rebuild beside a saturating load ÷ idle", &idle, &outcomes, 0.2);
-    let [before, during] = medians(&outcomes, "/total/all/iops");
-    row(
-        "that load's IOPS ÷ before",
-        during / before,
-        Goal::AtLeast(0.7),
-        &format!("{during:.0} ÷ {before:.0}"),
-    );
+    for (limit, cap) in [("bandwidth", BANDWIDTH_CAP), ("IOPS", IOPS_CAP)] {
+        let (idle, outcomes) = compare(settings, (&throttle, cap), Job::Rebuild, SATURATING);
+        rate_row(&format!("rebuild beside a load at the {limit} limit ÷ idle"), &idle, &outcomes, 0.2);
+        let [before, during] = medians(&outcomes, "/total/all/iops");
+        let details = format!("{during:.0} ÷ {before:.0}");
+        row("that load's IOPS ÷ before", during / before, Goal::AtLeast(0.7), &details);
+    }
     Ok(())
 }
