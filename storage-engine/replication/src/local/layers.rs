@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use ashlar_io::World;
-use ashlar_store::lane::{self, BufferSource, LaneError, ReadData, ShardCondition};
+use ashlar_store::lane::{self, BufferSource, LaneError, Lineage, ReadData, ShardCondition};
 use ashlar_store::{Blocks, Delta, Layer, SegmentId, ShardId};
 
 use super::{LocalPeer, error};
@@ -42,6 +42,8 @@ impl<W: World> LocalPeer<W> {
             self.lane.limit_damaged_layers(self.id, delta.last());
         }
         for lane::Ancestor { shard, layer } in self.ancestors(scope) {
+            // Every takeover and resync lists the view before it writes.
+            self.lane.set_lineage(self.slot, Lineage::Clone);
             if self.lane.condition(shard) == ShardCondition::Unlisted {
                 inherited = [Inventory::ANY_EXTENT].into();
                 break;

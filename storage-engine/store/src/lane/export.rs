@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Data, World};
 use futures_util::future::try_join_all;
 
-use super::layers::DeletedSnapshots;
+use super::layers::{DeletedSnapshots, Lineage};
 use super::read::Unverified;
 use super::tables::{ExtentInfo, Uncommitted};
 use super::types::{ExtentReport, LaneError, ShardMarks, ShardSlot, TailKind, Verdict};
@@ -102,6 +102,7 @@ pub struct ShardMetadata {
     pub(super) extents: Vec<ExtentReport>,
     pub(super) uncommitted: Vec<Uncommitted>,
     pub(super) deleted: Option<DeletedSnapshots>,
+    pub(super) lineage: Lineage,
 }
 
 /// The changes that have not been exported yet.
@@ -252,7 +253,8 @@ impl<W: World> Lane<W> {
         let marks = self.marks(slot).ok_or(TransferError::Canceled)?;
         let uncommitted = self.0.tables.borrow().shards[&slot].uncommitted.iter().cloned().collect();
         let deleted = self.0.layers.deleted.borrow().get(&slot).cloned();
-        Ok(ShardMetadata { marks, extents: self.extents_and_packs(slot), uncommitted, deleted })
+        let (extents, lineage) = (self.extents_and_packs(slot), self.0.lineage(slot));
+        Ok(ShardMetadata { marks, extents, uncommitted, deleted, lineage })
     }
 
     /// Reads blocks with their stored checksums. Corrupt blocks are copied as they are, so they stay detectable.

@@ -108,10 +108,11 @@ impl<W: World> Lane<W> {
     /// # Errors
     /// See [`Lane::import`].
     pub async fn finish_import(&self, id: ShardId, metadata: ShardMetadata) -> Result<(), TransferError> {
-        let (inner, ShardMetadata { marks, extents, uncommitted, deleted }) = (&self.0, metadata);
+        let (inner, ShardMetadata { marks, extents, uncommitted, deleted, lineage }) = (&self.0, metadata);
         let guard = inner.import_lock.lock().await;
         let slot = self.incoming(id)?;
         inner.layers.deleted.borrow_mut().extend(deleted.map(|deleted| (slot, deleted)));
+        self.set_lineage(slot, lineage);
         for extent in extents {
             self.import_extent(change(id, slot, extent.index), extent).await?;
         }

@@ -438,6 +438,7 @@ impl<W: World> Lane<W> {
         inner.removed_shards.borrow_mut().extend(report.map(|report| report.shard));
         inner.tables.borrow_mut().remove_shard(shard);
         inner.layers.deleted.borrow_mut().remove(&shard);
+        inner.layers.clones.borrow_mut().remove(&shard);
         let ticket = inner.journal.append(&Record::ShardRemoved { shard });
         ticket.done();
         inner.journal.wait_durable(&ticket).await?;

@@ -4,16 +4,19 @@ use std::rc::Rc;
 
 use ashlar_control::ids::{DeviceId, VolumeId};
 use ashlar_control::operator::{Request, VolumeUpdate};
-use ashlar_control::state::{Access, SnapshotRef};
+use ashlar_control::state::{Access, EXTENT_BYTES, SnapshotRef};
+use ashlar_store::EXTENT_BLOCKS;
 use ashlar_store::lane::ShardStage;
 use ashlar_volume::Platform;
+use futures_util::future::join_all;
 
 use super::import::{import, move_drives};
 use super::moves::{
-    DESTINATION, SOURCE, add_drive, copies, fill, on_agent, set_paused, start_removal, wait_for_removal,
+    DESTINATION, SOURCE, add_drive, copies, on_agent, set_paused, start_removal, wait_for_removal,
 };
 use crate::drive::Drive;
 use crate::harness::Harness;
+use crate::history::BLOCKS;
 
 /// Indices into a family.
 const ROOT: usize = 0;
@@ -216,6 +219,11 @@ pub(super) async fn family_outgrows_its_drive(h: &Harness) {
     let snapshot = h.snapshot().await;
     for _ in 0..capacity.div_ceil(h.volume().bytes) {
         h.select(h.clone_snapshot(snapshot, Access::ReadWrite).await);
-        fill(h).await;
+        let path = h.path(h.primary().await);
+        // Smaller writes would allocate no homes (L14).
+        let firsts = (0..h.volume().bytes / EXTENT_BYTES).map(|extent| extent * u64::from(EXTENT_BLOCKS));
+        for result in join_all(firsts.map(|first| path.write(first..first + BLOCKS, h.value()))).await {
+            h.ensure(result.is_ok(), &format!("a write failed: {result:?}")).await;
+        }
     }
 }

@@ -304,6 +304,11 @@ impl Index {
         indices
     }
 
+    /// Returns whether a logical extent has any entry.
+    pub(super) fn contains(&self, shard: ShardSlot, index: u32) -> bool {
+        self.get(shard).is_some_and(|shard| shard.extents.contains_key(&index))
+    }
+
     /// Iterates over all entries of a logical extent.
     pub(super) fn entries(&self, shard: ShardSlot, index: u32) -> impl Iterator<Item = Entry> {
         let versions = self.get(shard).and_then(|shard| shard.extents.get(&index)).into_iter();

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use ashlar_io::World;
 
 use super::index::ShardIndex;
-use super::types::{Footprint, LayerUpdate, PackUsage};
+use super::types::{Footprint, LayerUpdate, Lineage, PackUsage};
 use super::view::{LastHome, Search, Source};
 use crate::checksum::Checksum;
 use crate::format::Tag;
@@ -133,14 +133,15 @@ impl<W: World> Lane<W> {
     pub fn footprint(&self, shard: ShardId, head: Option<Delta>) -> Result<Footprint, LaneError> {
         let (slot, extent_blocks) = (self.0.require_shard(shard)?, u64::from(Blocks::ALL.count()));
         let PackUsage { packs, used_cells: cells, .. } = self.pack_usage(slot);
-        if head.is_some_and(|head| head.is_base()) {
-            // The head owns the homes, and reclamation folds its cells into them.
+        let has_homes = head.is_some_and(|head| head.is_base());
+        if has_homes && self.0.lineage(slot) == Lineage::Original {
+            // Reclamation folds the head's cells into its homes.
             return Ok(Footprint { held_blocks: packs * extent_blocks, cells });
         }
         let layers = self.0.layers.index.borrow();
         // Until they are reclaimed, the versions of a deleted snapshot are in the head's delta too.
         let own_cells = layers.get(slot).zip(head).map_or(0, |(index, head)| index.newest_blocks(head));
-        let extents = self.0.tables.borrow().extent_count(slot);
+        let extents = if has_homes { packs } else { self.0.tables.borrow().extent_count(slot) };
         Ok(Footprint { held_blocks: (extents * extent_blocks).saturating_sub(own_cells), cells })
     }
 }

@@ -33,7 +33,7 @@ mod usage;
 mod view;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_io::{Bug, World};
 
@@ -61,6 +61,8 @@ pub(super) struct Layers {
     index: RefCell<Index>,
     locks: RangeLocks,
     pub(super) deleted: RefCell<BTreeMap<ShardSlot, DeletedSnapshots>>,
+    /// See [`Lane::set_lineage`].
+    pub(super) clones: RefCell<BTreeSet<ShardSlot>>,
     /// The number of allocations that have failed for lack of space, and whether the last failure was temporary.
     refusals: Cell<(u64, bool)>,
     /// The shard for which a step of reclamation is running.
@@ -81,6 +83,16 @@ impl<W: World> Lane<W> {
         Err(LaneError::LayersDisabled { device: self.device() })
     }
 
+    /// Tells the lane whether a shard has ancestors, in which case scattered writes allocate no homes (SNAPSHOTS L14).
+    /// This affects only placement. It moves with the shard, but is not persisted.
+    pub fn set_lineage(&self, shard: ShardSlot, lineage: Lineage) {
+        let mut clones = self.0.layers.clones.borrow_mut();
+        match lineage {
+            Lineage::Clone => clones.insert(shard),
+            Lineage::Original => clones.remove(&shard),
+        };
+    }
+
     /// Makes all completed changes durable, and ensures that recovery will not treat them as in doubt (PROTOCOL S1).
     /// From then on, damage to their data is reported as a mismatch and never exposes an older version.
     ///
@@ -98,6 +110,10 @@ impl<W: World> Lane<W> {
 }
 
 impl<W: World> Inner<W> {
+    pub(super) fn lineage(&self, shard: ShardSlot) -> Lineage {
+        if self.layers.clones.borrow().contains(&shard) { Lineage::Clone } else { Lineage::Original }
+    }
+
     pub(super) fn check_layers_allowed(&self) -> Result<(), LaneError> {
         if self.layers.is_allowed.get() || self.world.bug(Bug::LayersWithoutFeature) {
             return Ok(());

@@ -21,7 +21,7 @@ use super::types::{Head, Lineage, Reclaimed, Retention};
 use crate::checksum::{Checksum, Checksummer};
 use crate::format::pack::PACK_CELLS;
 use crate::format::{Tag, TagKind};
-use crate::ids::{Blocks, Delta, ExtentId, Layer, ShardId, Version};
+use crate::ids::{Blocks, Delta, EXTENT_BLOCKS, ExtentId, Layer, ShardId, Version};
 use crate::lane::import::POLL_INTERVAL;
 use crate::lane::journal::SpaceClass;
 use crate::lane::tables::ExtentState;
@@ -35,6 +35,9 @@ const MOVES_PER_STEP: usize = 32;
 /// Packs are drained while the free cells exceed one pack plus this share of all cells. Emptying a pack then copies at
 /// most nine cells for each cell that it returns.
 const FREE_PERCENT_MAX: u64 = 10;
+
+/// Cells of an extent from which a clone gets a home for them, which thus takes at most twice their space.
+const CLONE_HOME_CELLS_MIN: usize = EXTENT_BLOCKS as usize / 2;
 
 /// One run of [`Lane::reclaim`].
 struct Reclaimer<'a, W: World> {
@@ -105,6 +108,7 @@ impl<W: World> Lane<W> {
         };
         let slot = inner.require_shard(shard)?;
         inner.record_retention(slot, retention);
+        self.set_lineage(slot, retention.lineage);
         if self.condition(shard) == ShardCondition::Damaged {
             Box::pin(self.forget_hidden_damage(shard, retention)).await?;
         }
@@ -320,9 +324,10 @@ impl<W: World> Reclaimer<'_, W> {
         Ok(!home.iter().any(|checksum| checksum.has_data()))
     }
 
-    /// Allocates the home if there is data to fold. Returns whether it exists.
+    /// Allocates the home if there is enough data to fold. Returns whether it exists.
     async fn ensure_home(&mut self, change: Change, plan: &Plan) -> Result<bool, LaneError> {
-        if self.lane.contains(change.extent) || plan.base_data.is_empty() {
+        let cells_min = if self.retention.lineage == Lineage::Clone { CLONE_HOME_CELLS_MIN } else { 1 };
+        if self.lane.contains(change.extent) || plan.base_data.len() < cells_min {
             return Ok(self.lane.contains(change.extent));
         }
         if self.lane.0.has_free_extent() {

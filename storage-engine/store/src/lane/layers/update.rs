@@ -8,6 +8,7 @@ use super::index::{Entry, Location, PerBlock, Run};
 use super::locks::RangeGuard;
 use super::logical_extent;
 use super::placement::{Mark, Reservation, redirect};
+use super::types::Lineage;
 use crate::checksum::Checksum;
 use crate::format::{Extent, Record, Tag, TagKind};
 use crate::ids::{Blocks, Delta, ExtentId, Layer, ShardId, Version};
@@ -15,6 +16,10 @@ use crate::lane::journal::{SpaceClass, Ticket};
 use crate::lane::tables::UncommittedKind;
 use crate::lane::write::{PreparingGuard, subject};
 use crate::lane::{Change, DataOf, Inner, Lane, LaneError, Origin, Write};
+
+/// A write of at least this many blocks to the start of a clone's untouched extent is taken for part of a stream. Few
+/// random writes hit that place, so they at most double the space that the clone needs.
+const STREAM_BLOCKS_MIN: u32 = 4;
 
 /// Keeps reclamation away from an update's blocks, and its shard from being deleted.
 struct UpdateGuard<'a> {
@@ -228,11 +233,12 @@ impl<W: World> Inner<W> {
         let (_, extent) = self.check_update(change).ok()?;
         let range = self.layers.locks.try_lock(extent, blocks)?;
         self.record_delta(change.shard, delta);
-        let mut index = self.layers.index.borrow_mut();
         let overwritten = self.overwritable(delta);
+        let uses_home = self.uses_home(change, overwritten, blocks);
+        let mut index = self.layers.index.borrow_mut();
         let (first, layer) = match index.run(change.shard, extent.index, overwritten, blocks)? {
             Run::Cells(first, layer) => (first, layer),
-            Run::Absent if overwritten.is_base() => {
+            Run::Absent if uses_home => {
                 self.home(change, overwritten)?;
                 (Location { index: extent.index, block: blocks.first() }, Layer::BASE)
             }
@@ -260,6 +266,19 @@ impl<W: World> Inner<W> {
         delta.is_base().then(|| self.tables.borrow().find(change.extent))?
     }
 
+    /// Returns whether the blocks of a write that have no cell in `delta` go to the home (SNAPSHOTS L1, L14).
+    fn uses_home(&self, change: Change, delta: Delta, blocks: Blocks) -> bool {
+        let starts_stream = || {
+            blocks.first() == 0
+                && blocks.count() >= STREAM_BLOCKS_MIN
+                && !self.layers.index.borrow().contains(change.shard, change.extent.index)
+        };
+        delta.is_base()
+            && (self.lineage(change.shard) == Lineage::Original
+                || self.home(change, delta).is_some()
+                || starts_stream())
+    }
+
     /// Returns for each block where the delta can overwrite it, or `None` if it needs a new cell.
     fn existing_targets(
         &self,
@@ -269,9 +288,10 @@ impl<W: World> Inner<W> {
     ) -> PerBlock<Option<(Location, Layer)>> {
         let (delta, index) = (self.overwritable(delta), change.extent.index);
         let newest = self.layers.index.borrow().newest(change.shard, index, delta, blocks);
+        let uses_home = self.uses_home(change, delta, blocks);
         let target = |(block, newest): (u32, Option<Entry>)| match newest {
             Some(entry) => (entry.kind == TagKind::Data).then_some((entry.cell, entry.layer)),
-            None => delta.is_base().then_some((Location { index, block }, Layer::BASE)),
+            None => uses_home.then_some((Location { index, block }, Layer::BASE)),
         };
         (blocks.first()..).zip(newest).map(target).collect()
     }

@@ -9,7 +9,7 @@ use ashlar_store::lane::LaneConfig;
 use ashlar_store::{EXTENT_BLOCKS, ExtentId, Layer, Version};
 
 use super::replica::resync;
-use super::volume::{SimLane, Volume};
+use super::volume::{SimLane, Volume, chunks};
 use crate::lane::blocks;
 use crate::lane::fixture::{DEVICE_BLOCKS, Fixture, extent, run, run_in};
 
@@ -125,6 +125,32 @@ fn snapshots_take_space_in_proportion_to_the_changes() {
         volume.retention.snapshots.clear();
         volume.reclaim(lane).await.expect("reclaim space");
         assert_eq!(lane.occupancy().extents, full);
+    });
+}
+
+#[test]
+fn clone_gets_homes_only_for_streams_and_for_extents_that_are_half_written() {
+    run(async |fixture: Fixture| {
+        let (lane, mut source) = (fixture.layered_lane().await, Volume::new(0));
+        source.fill(&fixture, &lane, 0, 1).await;
+        let layer = source.snapshot();
+        let clone = source.clone_at(layer, 1);
+        let slot = lane.shard(clone.shard).await.expect("add shard");
+        let homes = || Vec::from_iter(lane.extents(slot).iter().map(|home| home.index));
+        for index in 0..40 {
+            clone.write(&fixture, &lane, index, blocks(index * 25, 1), 2).await.expect("write block");
+        }
+        assert_eq!((homes(), lane.extent_count(slot)), (vec![], 1));
+        clone.write(&fixture, &lane, 40, blocks(0, 32), 3).await.expect("write blocks");
+        for range in chunks(EXTENT_BLOCKS / 2) {
+            clone.write(&fixture, &lane, 0, range, 4).await.expect("write blocks");
+        }
+        assert_eq!(homes(), [40]);
+        commit(&fixture, &lane, &clone).await;
+        clone.reclaim(&lane).await.expect("reclaim space");
+        assert_eq!((homes(), lane.pack_usage(slot).used_cells), (vec![0, 40], 39));
+        let read = clone.read(&lane, clone.head(), 0, blocks(511, 2)).await.expect("read blocks");
+        assert_eq!(read, [4, 1]);
     });
 }
 

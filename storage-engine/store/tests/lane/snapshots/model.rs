@@ -270,7 +270,16 @@ impl Model {
             self.add_holes(lane, number, &mut usage).await?;
             let found = lane.view_usage(volume.shard, &volume.retention).await?;
             ensure!(found == usage, "volume {number} has usage {found:?}, expected {usage:?}");
-            let cells = lane.pack_usage(lane.slot(volume.shard).ok_or("missing shard")?);
+            let slot = lane.slot(volume.shard).ok_or("missing shard")?;
+            if let Some(oldest) = views.values().next().filter(|_| !volume.ancestors.is_empty()) {
+                // A clone keeps the blocks of sparse extents in cells (L14).
+                let sparse =
+                    (0..EXTENTS).filter(|index| lane.extents(slot).iter().all(|home| home.index != *index));
+                let positions = sparse.flat_map(|index| self.positions(index, Blocks::ALL));
+                redirected +=
+                    positions.filter(|position| is_written_by(oldest[*position], number)).count() as u64;
+            }
+            let cells = lane.pack_usage(slot);
             let range = redirected..=redirected + discards;
             ensure!(
                 range.contains(&cells.used_cells),

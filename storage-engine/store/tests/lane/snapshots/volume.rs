@@ -167,6 +167,7 @@ impl Volume {
 
     pub(super) async fn change(&self, fixture: &Fixture, lane: &SimLane, index: u32) -> Change {
         let slot = lane.shard(self.shard).await.expect("add shard");
+        lane.set_lineage(slot, self.retention.lineage);
         fixture.change(slot, ExtentId { segment: self.shard.segment, index })
     }
 
