@@ -13,6 +13,7 @@
 //! | 7 | 0.4 | lost blocks, damaged metadata and replicas that never return |
 //! | 8 | 0.4 | change tracking for resyncs, and priorities of background I/O |
 //! | 9 | 0.4 | clock corrections, request cache eviction, duplicate nodes, reservations by NQN, incremental backups |
+//! | 10 | 0.4 | snapshot names per volume, thin snapshots and automatic flattening |
 
 use serde::{Deserialize, Serialize};
 
@@ -44,8 +45,11 @@ impl FeatureLevel {
     /// that are bound to host NQNs, the evacuation of failing drives and incremental state backups.
     pub const HARDENING: Self = Self(9);
 
+    /// The level that adds snapshot names per volume, thin snapshots and automatic flattening.
+    pub const THIN_SNAPSHOTS: Self = Self(10);
+
     /// The highest level that this version supports.
-    pub const NEWEST: Self = Self::HARDENING;
+    pub const NEWEST: Self = Self::THIN_SNAPSHOTS;
 }
 
 impl std::fmt::Display for FeatureLevel {

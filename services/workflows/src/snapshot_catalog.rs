@@ -18,6 +18,9 @@ use crate::lookup::check_all_reported;
 /// Maximum number of clones listed per snapshot. Keeps a page below the 4 MiB gRPC message limit.
 const CLONES_MAX: usize = 32;
 
+/// Maximum number of snapshots that an error lists.
+const LISTED_MAX: usize = 8;
+
 /// One volume's part of a snapshot, and the record that holds it.
 #[derive(Debug, Clone, Copy)]
 pub struct Entry<'a> {
@@ -40,6 +43,10 @@ impl Entry<'_> {
     /// Returns the form in which commands name the snapshot.
     pub fn reference(&self) -> SnapshotRef {
         SnapshotRef { volume: self.record, snapshot: self.snapshot.id }
+    }
+
+    fn qualified_name(&self) -> String {
+        format!("{}@{}", self.volume.name, self.snapshot.name)
     }
 
     /// Returns the position in listings, which never changes.
@@ -65,6 +72,12 @@ impl fmt::Display for Selector<'_> {
     }
 }
 
+/// Describes the first few `entries` for an error message.
+fn list<'a>(entries: &[Entry<'a>], describe: impl Fn(&Entry<'a>) -> String) -> String {
+    let rest = (entries.len() > LISTED_MAX).then(|| format!("and {} more", entries.len() - LISTED_MAX));
+    Vec::from_iter(entries.iter().take(LISTED_MAX).map(describe).chain(rest)).join(", ")
+}
+
 /// Returns a function that tells whether `key` is an object's UID or display name.
 fn matcher(key: Option<&str>) -> impl Fn(Uuid, &str) -> bool {
     let wanted = key.and_then(|key| Uuid::parse_str(key).ok());
@@ -72,7 +85,7 @@ fn matcher(key: Option<&str>) -> impl Fn(Uuid, &str) -> bool {
 }
 
 impl<'a> Selector<'a> {
-    /// Selects all members of a group.
+    /// Selects the snapshots of all volumes that have this name or UID.
     pub fn group(name: &'a str) -> Self {
         Self { volume: None, snapshot: Some(name) }
     }
@@ -110,14 +123,24 @@ impl<'a> Selector<'a> {
         found
     }
 
+    /// Returns the matching members of one snapshot or group. Fails if there are none, or if several have the name.
+    pub fn members(self, state: &State) -> Result<Vec<Entry<'_>>, Status> {
+        let entries = self.all(state);
+        let first = entries.first().ok_or_else(|| self.not_found(state))?;
+        if entries.iter().all(|entry| entry.snapshot.id == first.snapshot.id) {
+            return Ok(entries);
+        }
+        let matches =
+            list(&entries, |entry| format!("{} (ID {})", entry.qualified_name(), entry.snapshot.id));
+        Err(Reason::InvalidField.status(format!("{self} is ambiguous; specify one of {matches}")))
+    }
+
     /// Returns the only match.
     pub fn one(self, state: &State) -> Result<Entry<'_>, Status> {
-        match &self.all(state)[..] {
-            [] => Err(self.not_found(state)),
+        match &self.members(state)?[..] {
             [only] => Ok(*only),
             group => {
-                let member = |entry: &Entry<'_>| format!("{}@{}", entry.volume.name, entry.snapshot.name);
-                let names = Vec::from_iter(group.iter().map(member)).join(", ");
+                let names = list(group, Entry::qualified_name);
                 Err(Reason::InvalidField
                     .status(format!("{self} is a group; specify one of its members: {names}")))
             }

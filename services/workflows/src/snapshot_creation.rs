@@ -38,8 +38,18 @@ enum Step {
     Request(BTreeSet<VolumeId>),
 }
 
+/// Returns the members of a snapshot that has taken `name` for these volumes, if there is one.
+fn find<'a>(state: &'a State, name: &str, identities: &BTreeSet<VolumeId>) -> Vec<Entry<'a>> {
+    let named = Selector::group(name).all(state);
+    let mut groups = named.chunk_by(|a, b| a.snapshot.id == b.snapshot.id);
+    let conflicts = |group: &&[Entry<'_>]| {
+        state.shares_snapshot_names(&group.iter().map(Entry::identity).collect(), identities)
+    };
+    groups.find(conflicts).unwrap_or_default().to_vec()
+}
+
 fn next_step(state: &State, name: &str, identities: &BTreeSet<VolumeId>) -> Result<Step, Status> {
-    let existing = Selector::group(name).all(state);
+    let existing = find(state, name, identities);
     if let Some(first) = existing.first() {
         if !existing.iter().map(Entry::identity).eq(identities.iter().copied()) {
             return Err(Reason::NameTaken.status(format!(
@@ -95,18 +105,19 @@ impl<C: Client> Workflows<'_, C> {
         name: &str,
         volumes: &[String],
     ) -> Result<CreateSnapshotResponse, Status> {
-        let (before, group) = (self.0.read().await?, Selector::group(name));
-        let state = self.take_snapshot(name, &resolve_group(&before, volumes)?).await?;
-        let entries = group.all(&state);
-        let already_existed =
-            group.all(&before).first().map(Entry::reference) == entries.first().map(Entry::reference);
+        let before = self.0.read().await?;
+        let identities = resolve_group(&before, volumes)?;
+        let state = self.take_snapshot(name, &identities).await?;
+        let entries = find(&state, name, &identities);
+        let already_existed = find(&before, name, &identities).first().map(Entry::reference)
+            == entries.first().map(Entry::reference);
         Ok(CreateSnapshotResponse { snapshots: to_proto(&state, &entries), already_existed })
     }
 
     /// Deletes one volume's snapshot, or a whole group.
     pub async fn delete_selected(&self, selector: Selector<'_>) -> Result<(), Status> {
         let state = self.0.read().await?;
-        let entries = selector.all(&state);
+        let entries = selector.members(&state)?;
         entries.iter().try_for_each(|entry| check_adopted(&state, entry.record).map(drop))?;
         let first = entries.first().ok_or_else(|| selector.not_found(&state))?;
         let volume = selector.volume.map(|_| first.record);
@@ -122,7 +133,7 @@ impl<C: Client> Workflows<'_, C> {
         let (deadline, mut attempts, mut awaited) = (self.0.now() + READY_TIMEOUT, 0, None);
         loop {
             let state = self.0.read().await?;
-            let listed = Selector::group(name).all(&state).first().map(|entry| entry.snapshot.id);
+            let listed = find(&state, name, identities).first().map(|entry| entry.snapshot.id);
             if let Some(ended) = std::mem::replace(&mut awaited, listed).filter(|id| listed != Some(*id)) {
                 attempts += 1;
                 self.0

@@ -36,7 +36,7 @@ pub(crate) enum SnapshotCommand {
 /// Options of `ashlar snapshot create`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct CreateArgs {
-    /// Snapshot name, unique in the cluster
+    /// Snapshot name, unique for each of the volumes
     name: String,
     /// Volume names or IDs
     #[arg(required = true)]
@@ -48,7 +48,7 @@ pub(crate) struct CreateArgs {
 /// Options of `ashlar snapshot delete`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DeleteArgs {
-    /// Name or ID of a snapshot or a whole group, or VOLUME@NAME for one member of a group
+    /// VOLUME@NAME, or the name or ID of a snapshot or a whole group
     name: String,
     /// Confirm that the snapshot's data will be destroyed
     #[arg(long)]
@@ -75,7 +75,7 @@ pub(crate) fn resource_name(text: &str) -> String {
     format!("volumes/{volume}/snapshots/{snapshot}")
 }
 
-/// Returns the members of the group with this name or ID. `VOLUME@SNAPSHOT` names no group.
+/// Returns the snapshots of all volumes that have this name or ID, and none for `VOLUME@SNAPSHOT`.
 async fn members(channel: Channel, name: &str) -> Result<Vec<Snapshot>, Status> {
     if name.is_empty() || name.contains('@') {
         return Ok(Vec::new());
@@ -111,7 +111,7 @@ fn delete(args: &DeleteArgs) -> Outcome {
     let action = format!("deleting snapshot {}", args.name);
     if !args.yes {
         let group = args.node.call(&action, async |channel| members(channel, &args.name).await)?;
-        if group.len() > 1 {
+        if group.len() > 1 && group.iter().all(|member| member.uid == group[0].uid) {
             let reason = format!("the snapshots of volumes {} will be lost", volume_names(&group));
             let hint = format!("use --yes to confirm, or name one member as VOLUME@{}", args.name);
             return Err(Failure::usage(action, reason).hint(hint));

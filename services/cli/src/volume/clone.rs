@@ -39,7 +39,7 @@ pub(crate) struct CloneArgs {
 #[derive(Debug, Clone, Args)]
 #[group(required = true, multiple = false)]
 struct SourceArgs {
-    /// Snapshot to clone: its name or ID, or VOLUME@NAME for a member of a group
+    /// Snapshot to clone: VOLUME@NAME, or its name or ID
     #[arg(long)]
     snapshot: Option<String>,
     /// Volume whose current contents to clone

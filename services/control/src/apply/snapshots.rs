@@ -59,13 +59,16 @@ fn check_name(kind: &str, name: &str, max: usize) -> Result<(), Rejection> {
     Err(Rejection::Invalid(format!("{kind} name must be 1 to {max} bytes long")))
 }
 
-/// Returns whether the volumes already have a snapshot of this name, and fails if others do.
+/// Returns whether the volumes already have a snapshot of this name, and fails if another snapshot has taken it.
 fn exists(state: &State, name: &str, group: &BTreeSet<VolumeId>) -> Result<bool, Rejection> {
     // A revert does not make it the snapshot of another volume.
-    let identity = |id: VolumeId| state.identity_of(id);
-    let named = state.find_snapshots(SnapshotKey::Name(name));
-    let owners: BTreeSet<_> = named.map(|(id, ..)| identity(id)).collect();
-    if owners.is_empty() || owners == group.iter().copied().map(identity).collect() {
+    let group = BTreeSet::from_iter(group.iter().map(|id| state.identity_of(*id)));
+    let mut owners = BTreeMap::<SnapshotId, BTreeSet<_>>::new();
+    for (id, _, snapshot) in state.find_snapshots(SnapshotKey::Name(name)) {
+        owners.entry(snapshot.id).or_default().insert(state.identity_of(id));
+    }
+    owners.retain(|_, owners| state.shares_snapshot_names(owners, &group));
+    if owners.is_empty() || owners.values().any(|owners| *owners == group) {
         return Ok(!owners.is_empty());
     }
     Err(Rejection::AlreadyExists(format!("snapshot {name}")))

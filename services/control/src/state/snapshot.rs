@@ -94,7 +94,8 @@ pub enum Access {
 pub struct Snapshot {
     /// The snapshot or group.
     pub id: SnapshotId,
-    /// The name, unique among the cluster's snapshots and groups that are not hidden.
+    /// The name, unique among the volume's snapshots that are not hidden. Below feature level 10, unique in the
+    /// cluster.
     pub name: String,
     /// Whether the snapshot can be used.
     pub state: SnapshotState,

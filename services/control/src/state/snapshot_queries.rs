@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::snapshot::{Access, Ancestor, FlattenStage, Snapshot};
 use super::{AbortCause, EXTENT_BYTES, Segment, SnapshotKey, State, Volume, VolumeKey, round_up_to_extents};
+use crate::feature_level::FeatureLevel;
 use crate::ids::{Layer, NodeId, PoolId, SnapshotId, VolumeId};
 
 impl Segment {
@@ -108,6 +109,11 @@ impl State {
                 volume.history.listed().filter(move |(_, item)| SnapshotKey::of(item).any(|own| own == key));
             listed.map(move |(layer, snapshot)| (id, layer, snapshot))
         })
+    }
+
+    /// Returns whether snapshots of these two groups of identities need different names (CONTROL C31).
+    pub fn shares_snapshot_names(&self, one: &BTreeSet<VolumeId>, other: &BTreeSet<VolumeId>) -> bool {
+        self.feature_level < FeatureLevel::THIN_SNAPSHOTS || !one.is_disjoint(other)
     }
 
     /// Returns the records of the volume known as `identity`: the current one, and hidden ones from before its reverts.

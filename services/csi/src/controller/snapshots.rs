@@ -54,6 +54,13 @@ impl Controller {
             return Ok(existing);
         }
         let sources = try_join_all(volumes.into_iter().map(|id| self.cluster.volume(id))).await?;
+        // CSI names are unique in the cluster, although the API allows each volume to reuse them.
+        if let Some(other) =
+            existing.iter().find(|member| sources.iter().all(|own| own.uid != member.volume_uid))
+        {
+            let reason = format!("snapshot {name} already exists for volume {}", other.volume_uid);
+            return Err(Status::already_exists(reason));
+        }
         let volumes = sources.iter().map(|volume| format!("volumes/{}", volume.uid)).collect();
         self.cluster.create_snapshot(v1::CreateSnapshotRequest { display_name, volumes }).await
     }

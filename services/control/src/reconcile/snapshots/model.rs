@@ -16,7 +16,7 @@ use crate::reconcile::runner::Reconciler;
 use crate::state::{
     Access, ClusterChange, ControlMember, FlattenStage, Revision, SnapshotRef, SnapshotUsage, VolumeRecord,
 };
-use crate::{ClusterView, Command, Entry, Outcome, Rejection, State, apply};
+use crate::{ClusterView, Command, Entry, FeatureLevel, Outcome, Rejection, State, apply};
 
 /// What a primary reports for each segment that has shards, while the volume has snapshots.
 pub(super) const HELD_BYTES: u64 = 8 << 20;
@@ -46,11 +46,12 @@ impl Drop for Model {
 }
 
 impl Model {
-    /// Takes the capacity of each pool, in segments.
+    /// Takes the capacity of each pool, in segments. The feature level is the last before thin snapshots.
     pub(super) fn new(capacities: &[u64]) -> Self {
         let (live_nodes, elapsed, unwritten, violation, blocked, checker, balancer, snapshots) =
             Default::default();
-        let (state, ids) = (State::new(id(0)), IdGenerator::new(1));
+        let state = State { feature_level: FeatureLevel::HARDENING, ..State::new(id(0)) };
+        let ids = IdGenerator::new(1);
         let rebuild = Rebuild::new(Some(Duration::from_secs(30)));
         let mut model = Self {
             state,
@@ -67,6 +68,11 @@ impl Model {
         };
         (1..).zip(capacities).for_each(|(node, segments)| model.set_capacity(node, *segments));
         model
+    }
+
+    /// Raises the feature level to the newest.
+    pub(super) fn upgrade(&mut self) {
+        self.apply(Command::SetFeatureLevel { level: FeatureLevel::NEWEST }).expect("raise feature level");
     }
 
     /// Resizes a node's pool, or adds the node.

@@ -107,6 +107,12 @@ fn creation_is_idempotent_by_name() {
     assert!(matches!(again(&mut model, other), Err(Rejection::AlreadyExists(_))));
     let reverted = model.revert(volume, source).expect("revert volume");
     assert_eq!((again(&mut model, reverted), states(&model, reverted).len()), (Ok(()), 0));
+    model.upgrade();
+    assert_eq!((again(&mut model, other), states(&model, other).len()), (Ok(()), 1));
+    let (snapshot, name, volumes) =
+        (SnapshotId(id(10)), source.snapshot.to_string(), [reverted, other].into());
+    let group = model.change(SnapshotChange::Create { snapshot, name, volumes, schedule: None });
+    assert!(matches!(group, Err(Rejection::AlreadyExists(_))), "two snapshots do not make a group");
 }
 
 #[test]
