@@ -35,6 +35,7 @@ pub(crate) enum Task {
     Scrub(VolumeId),
     Devices,
     ShardMoves,
+    SharedSpace,
     GarbageCollection,
     StateBackup,
 }
@@ -54,6 +55,7 @@ impl Task {
             Task::Scrub(_) => "scrub volume",
             Task::Devices => "drain or rebuild device",
             Task::ShardMoves => "move shards",
+            Task::SharedSpace => "limit the space of snapshots",
             Task::GarbageCollection => "free obsolete replicas",
             Task::StateBackup => "back up node state",
         }

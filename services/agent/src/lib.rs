@@ -69,6 +69,7 @@ mod resync;
 mod roster;
 mod shard_moves;
 mod shard_owners;
+mod shared_space;
 mod slow_pools;
 mod slow_replicas;
 mod takeover;

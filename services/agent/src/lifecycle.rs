@@ -86,6 +86,7 @@ impl<E: Environment> Agent<E> {
         agent.spawn(report::poll);
         agent.spawn(async |agent| agent.repeat(Task::Devices, Self::reconcile_devices).await);
         agent.spawn(async |agent| agent.repeat(Task::ShardMoves, Self::reconcile_moves).await);
+        agent.spawn(async |agent| agent.repeat(Task::SharedSpace, Self::limit_shared_space).await);
         agent.spawn(async |agent| agent.repeat(Task::GarbageCollection, Self::collect_garbage).await);
         agent.spawn(async |agent| {
             loop {

@@ -23,9 +23,11 @@ fn layered_space(volume: &Volume, index: u32) -> Option<LayeredSpace> {
         Access::ReadOnly | Access::Hidden => HeadSpace::None,
         Access::ReadWrite if history.is_plain() => return None,
         Access::ReadWrite if is_copying && !history.snapshots.is_empty() => HeadSpace::Flattening,
+        Access::ReadWrite if history.is_thin() && !history.snapshots.is_empty() => HeadSpace::Thin,
         Access::ReadWrite => HeadSpace::Packed,
     };
-    Some(LayeredSpace { head, held_extents: segment.history.usage.held_bytes.div_ceil(EXTENT_BYTES) })
+    let held_bytes = if history.is_thin() { 0 } else { segment.history.usage.held_bytes };
+    Some(LayeredSpace { head, held_extents: held_bytes.div_ceil(EXTENT_BYTES) })
 }
 
 impl<E: Environment> Agent<E> {

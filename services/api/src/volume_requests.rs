@@ -175,6 +175,7 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
         read_only: volume.history.access == Access::ReadOnly,
         origin: snapshot_catalog::origin(state, volume),
         snapshot_schedules: snapshot_catalog::schedules(volume),
+        thick_snapshots: state.provisioning(id, volume) != Some(state::Provisioning::Thin),
         lost_ranges: integrity::lost_ranges(state, id, volume),
         accepting_lost_blocks: volume.integrity.acceptance.is_some(),
         requested_scrub: volume.integrity.scrub.map(integrity::requested_scrub),

@@ -67,6 +67,7 @@ pub(crate) fn cluster(volumes: u128) -> State {
 pub(crate) fn new_volume(number: u128, bytes: u64) -> NewVolume {
     NewVolume {
         required_security: Default::default(),
+        has_thick_snapshots: false,
         name: format!("v{number}"),
         bytes,
         segment_bytes: SEGMENT_BYTES,

@@ -45,6 +45,7 @@ pub mod takeover;
 mod connectivity;
 #[cfg(test)]
 mod fixture;
+mod shared_space;
 mod size;
 #[cfg(test)]
 mod tests;

@@ -45,8 +45,23 @@ pub struct NodeSummary {
     pub followers: BTreeMap<MemberId, FollowerStatus>,
     /// The attached and the missing devices.
     pub devices: BTreeMap<DeviceId, DeviceReport>,
+    /// The pools that have volumes with thin snapshots.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub shared_space: BTreeMap<PoolId, SharedSpace>,
     /// The resyncs and rebuilds of the degraded volumes whose primary is this node.
     pub resyncs: ResyncReport,
+}
+
+/// The space that a pool's volumes with thin snapshots share (CONTROL C47).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SharedSpace {
+    /// Bytes that are not guaranteed to other volumes.
+    pub limit_bytes: u64,
+    /// Bytes of them that are allocated.
+    pub used_bytes: u64,
+    /// The part of `used_bytes` that is not provisioned yet, because primaries report their usage only now and then.
+    pub unprovisioned_bytes: u64,
 }
 
 /// The combined progress of resyncs and rebuilds.

@@ -24,7 +24,10 @@ impl ClusterView<'_> {
             Some(pool) if pool.overcommit_percent.is_some() && self.usage_headroom(id) > 0 => {
                 pool.free_bytes()
             }
-            Some(pool) => pool.capacity_bytes.saturating_sub(pool.provisioned_bytes),
+            Some(pool) => {
+                let unprovisioned_bytes = self.shared_space(id).map_or(0, |space| space.unprovisioned_bytes);
+                pool.capacity_bytes.saturating_sub(pool.provisioned_bytes).saturating_sub(unprovisioned_bytes)
+            }
             None => 0,
         }
     }

@@ -47,13 +47,14 @@ const IO_QUEUES: &str = "nr-io-queues";
 const READ_AHEAD: &str = "read_ahead_kb";
 
 /// All supported parameter names.
-const PARAMETERS: [&str; 12] = [
+const PARAMETERS: [&str; 13] = [
     "replicas",
     "failureDomain",
     "class",
     "blockSize",
     "authentication",
     "tls",
+    "snapshotProvisioning",
     "iopsLimit",
     "iopsBurst",
     "bandwidthLimit",
@@ -116,6 +117,8 @@ pub(crate) struct VolumeParameters {
     pub(crate) block_size: u32,
     /// `authentication` and `tls`: `required` or `none`.
     pub(crate) security: RequiredSecurity,
+    /// `snapshotProvisioning`: `thin` or `thick`.
+    pub(crate) thick_snapshots: bool,
     /// `iopsLimit`, `iopsBurst`, `bandwidthLimit` and `bandwidthBurst`.
     pub(crate) io_limits: IoLimits,
     /// Host-side connection settings.
@@ -133,6 +136,7 @@ impl Default for VolumeParameters {
             class: String::new(),
             block_size: DEFAULT_BLOCK_SIZE,
             security: RequiredSecurity::default(),
+            thick_snapshots: false,
             io_limits: IoLimits::default(),
             connection: ConnectionParameters::default(),
         }
@@ -153,6 +157,7 @@ impl VolumeParameters {
             class: volume.class.clone(),
             block_size: volume.block_size,
             security: volume.required_security.unwrap_or_default(),
+            thick_snapshots: volume.thick_snapshots,
             io_limits: volume.io_limits.unwrap_or_default(),
             connection: ConnectionParameters::default(),
         }
@@ -207,6 +212,13 @@ impl VolumeParameters {
                 }
                 "authentication" => settings.security.authentication = is_required()?,
                 "tls" => settings.security.tls = is_required()?,
+                "snapshotProvisioning" => {
+                    settings.thick_snapshots = match value.as_str() {
+                        "thin" => false,
+                        "thick" => true,
+                        _ => return Err(invalid("thin and thick")),
+                    }
+                }
                 "iopsLimit" => settings.io_limits.iops = count()?,
                 "iopsBurst" => settings.io_limits.burst_ios = count()?,
                 "bandwidthLimit" => settings.io_limits.bytes_per_second = size()?,
@@ -225,11 +237,22 @@ impl VolumeParameters {
 
     /// Returns whether a volume has these parameters. Connection settings are not stored, so they are not compared.
     pub(crate) fn matches(&self, volume: &Volume) -> bool {
-        let Self { replicas, failure_domain, class, block_size, security, io_limits, connection: _ } = self;
+        let Self {
+            replicas,
+            failure_domain,
+            class,
+            block_size,
+            security,
+            thick_snapshots,
+            io_limits,
+            connection: _,
+        } = self;
         // The default depends on the size of the cluster when the volume was created.
         let is_default = failure_domain.is_empty() && ["node", "device"].contains(&&*volume.failure_domain);
         (is_default || *failure_domain == volume.failure_domain)
             && *security == volume.required_security.unwrap_or_default()
+            // Before an upgrade, all snapshots are thick.
+            && (volume.thick_snapshots || !thick_snapshots)
             && *io_limits == volume.io_limits.unwrap_or_default()
             && (replicas, class, *block_size) == (&volume.replica_count, &volume.class, volume.block_size)
     }

@@ -109,7 +109,15 @@ impl<'a> CloneSpec<'a> {
 
     fn to_request(&self, volume: VolumeId, source: SnapshotRef) -> Request {
         let NewVolume {
-            name, bytes, labels, preferred_topology, io_limits, hosts, required_security, ..
+            name,
+            bytes,
+            labels,
+            preferred_topology,
+            io_limits,
+            hosts,
+            required_security,
+            has_thick_snapshots,
+            ..
         } = self.volume.clone();
         let spec = NewClone {
             name,
@@ -122,6 +130,7 @@ impl<'a> CloneSpec<'a> {
             io_limits,
             hosts,
             required_security,
+            has_thick_snapshots,
         };
         Request::CloneSnapshot { volume, spec }
     }

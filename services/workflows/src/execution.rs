@@ -50,7 +50,9 @@ fn rejection_status(rejection: &Rejection) -> Status {
             | SnapshotError::TooManyAncestors(_)
             | SnapshotError::TooManyClones { .. }
             | SnapshotError::IndexFull { .. } => Reason::SnapshotLimit,
-            SnapshotError::NoSpace { .. } | SnapshotError::FamilyTooLarge { .. } => Reason::NoSpace,
+            SnapshotError::NoSpace { .. }
+            | SnapshotError::NoHeadroom { .. }
+            | SnapshotError::FamilyTooLarge { .. } => Reason::NoSpace,
             SnapshotError::NoPrimary(_) | SnapshotError::SourceNotInSync { .. } => Reason::NotInSync,
             SnapshotError::Pending { .. } | SnapshotError::Flattening(_) => Reason::SnapshotBusy,
             SnapshotError::ReadOnly(_) => Reason::VolumeReadOnly,

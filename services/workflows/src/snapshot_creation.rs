@@ -6,11 +6,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use ashlar_control::Command;
 use ashlar_control::apply::SnapshotError;
 use ashlar_control::command::SnapshotChange;
 use ashlar_control::ids::{SnapshotId, VolumeId};
 use ashlar_control::state::{AbortCause, GROUP_VOLUMES_MAX, SnapshotEvent, SnapshotState, State};
+use ashlar_control::{ClusterView, Command};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::CreateSnapshotResponse;
 use ashlar_volume::task::until;
@@ -167,7 +167,15 @@ impl<C: Client> Workflows<'_, C> {
         (snapshot, name): (SnapshotId, &str),
         records: BTreeSet<VolumeId>,
     ) -> Result<Option<Status>, Status> {
-        let name = name.to_owned();
+        let (name, reports) = (name.to_owned(), self.0.reports().await);
+        let view = ClusterView {
+            state: before,
+            live_nodes: &BTreeSet::new(),
+            reports: &reports,
+            now_ms: self.0.now_ms(),
+        };
+        let admitted = records.iter().try_for_each(|id| view.check_headroom(*id));
+        admitted.map_err(|error| Reason::NoSpace.status(error.to_string()))?;
         let create = SnapshotChange::Create { snapshot, name, volumes: records.clone(), schedule: None };
         let Err(refusal) = self.change_snapshots(create).await else { return Ok(None) };
         let awaits_seal = |state: &State| {

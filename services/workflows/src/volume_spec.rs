@@ -6,7 +6,7 @@ use std::num::NonZeroU64;
 use ashlar_control::apply::REPLICAS_MAX;
 use ashlar_control::operator::{NewVolume, VolumeUpdate};
 use ashlar_control::scheduler::FailureDomain;
-use ashlar_control::state::{self, ANY_HOST, BlockSize, Mechanism};
+use ashlar_control::state::{self, ANY_HOST, BlockSize, Mechanism, Provisioning};
 use ashlar_nvme::ids::Nqn;
 use ashlar_proto::names::{LABEL_VALUE_BYTES_MAX, Name, check_label, check_topology};
 use ashlar_proto::reason::Reason;
@@ -49,6 +49,7 @@ pub fn validate_create(request: CreateVolumeRequest) -> Result<NewVolume, Status
         io_limits: parse_io_limits(request.io_limits)?,
         hosts: parse_hosts(&request.host_nqns, request.allow_any_host)?,
         required_security: parse_security(request.required_security.unwrap_or_default()),
+        has_thick_snapshots: request.thick_snapshots,
     })
 }
 
@@ -80,6 +81,8 @@ pub fn validate_update(before: &Volume, desired: &Volume, mask: &[String]) -> Re
             "required_security.tls" => {
                 changes.security.insert(Mechanism::Tls, required.tls);
             }
+            "thick_snapshots" if desired.thick_snapshots => changes.provisioning = Some(Provisioning::Thick),
+            "thick_snapshots" => changes.provisioning = Some(Provisioning::Thin),
             "host_nqns" => nqns = &desired.host_nqns,
             "allow_any_host" => any = desired.allow_any_host,
             other => return Err(invalid(format!("update_mask: {other} cannot be changed"))),

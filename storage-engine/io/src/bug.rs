@@ -283,6 +283,8 @@ bugs! {
     RecoverySplitsFamily = "F5",
     /// The quota of a shard with snapshots or ancestors covers only what it already stores.
     QuotaOmitsRewrite = "F6",
+    /// Volumes with thin snapshots allocate the space that is guaranteed to other volumes.
+    IgnoreSpaceLimit = "F9",
     /// A deleted ancestor is freed while its deleted clone can still be read.
     FreeAncestorBeforeClone = "F7",
     /// A snapshot is taken although the state backup does not record it.

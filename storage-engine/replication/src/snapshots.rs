@@ -15,7 +15,7 @@ use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Layer};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
 use crate::digest::group_runs;
-use crate::history::{CorruptAncestor, Cut, DeltaExtent, History};
+use crate::history::{CorruptAncestor, Cut, DeltaExtent, History, HistoryState};
 use crate::membership::Membership;
 use crate::peer::{Peer, PeerError, Scope};
 use crate::range_lock::LockMode;
@@ -28,6 +28,9 @@ pub const HOLD_TIMEOUT: Duration = Duration::from_millis(100);
 /// Number of shards that are sealed or measured concurrently. Large, because shards that settle together share a device
 /// flush.
 const CONCURRENT_SEALS: usize = 256;
+
+/// Selects the delta whose blocks a footprint does not count.
+type ExcludedDelta = fn(&HistoryState) -> Option<Delta>;
 
 /// Failure of an operation on a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -251,8 +254,24 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// # Errors
     /// Fails if no in-sync replica of a shard responds.
     pub async fn footprint(&self) -> Result<BTreeMap<u32, Footprint>, ShardError> {
-        let queries = stream::iter(self.shards())
-            .map(async |shard| shard.footprint().await.map(|found| (shard.id().segment.index, found)));
+        self.measure(
+            |history| if let Head::Live(layer) = history.head() { history.delta_of(layer) } else { None },
+        )
+        .await
+    }
+
+    /// Like [`Self::footprint`], but counts the head's blocks as held too.
+    ///
+    /// # Errors
+    /// Fails if no in-sync replica of a shard responds.
+    pub async fn allocation(&self) -> Result<BTreeMap<u32, Footprint>, ShardError> {
+        self.measure(|_| None).await
+    }
+
+    async fn measure(&self, excluded: ExcludedDelta) -> Result<BTreeMap<u32, Footprint>, ShardError> {
+        let queries = stream::iter(self.shards()).map(async |shard| {
+            shard.footprint(excluded).await.map(|found| (shard.id().segment.index, found))
+        });
         let (mut queries, mut segments) = (queries.buffer_unordered(CONCURRENT_SEALS), BTreeMap::new());
         while let Some((index, found)) = queries.try_next().await? {
             *segments.entry(index).or_default() += found;
@@ -262,10 +281,10 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
 }
 
 impl<W: World, P: Peer<W>> Shard<W, P> {
-    async fn footprint(&self) -> Result<Footprint, ShardError> {
+    async fn footprint(&self, excluded: ExcludedDelta) -> Result<Footprint, ShardError> {
         let (shard, history) = (&self.0, &self.0.group.history);
         let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
-        let head = if let Head::Live(layer) = history.head() { history.delta_of(layer) } else { None };
+        let head = excluded(history);
         let (mut largest, mut cause) = (None, PeerError::Detached);
         for member in shard.in_sync() {
             match shard.call(&member, &lock, member.peer.footprint(head)).await {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use ashlar_io::sync::Notify;
 use ashlar_io::{DriveInfo, Instant};
 use ashlar_store::format::Superblock;
+use ashlar_store::lane::SpaceLimit;
 use ashlar_store::qos::Contention;
 use futures_util::future::join_all;
 use tokio::sync::Mutex;
@@ -78,6 +79,8 @@ pub struct Engine<P: Platform> {
     pub(crate) placement: Mutex<PlacementMap>,
     pub(crate) journal_positions: JournalPositions,
     pub(crate) mover: Mover,
+    /// The limits that are in effect, by pool.
+    pub(crate) space_limits: RefCell<BTreeMap<Uuid, SpaceLimit>>,
     pub(crate) scrubber: Scrubber,
     /// All working lanes allow layers (SNAPSHOTS F1).
     pub(crate) has_layers: Cell<bool>,

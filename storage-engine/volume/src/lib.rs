@@ -18,6 +18,7 @@
 //! | `budgets` | dividing cache memory among lanes |
 //! | `placement` | assigning shards to lanes |
 //! | `space` | quotas, and the capacity of devices and pools |
+//! | `shared_space` | the limit on volumes with thin snapshots |
 //! | `moves`, `mover` | moving shards between lanes |
 //! | `replicas` | opening and freeing local replicas |
 //! | `probes` | measuring devices and links |
@@ -54,6 +55,7 @@ mod replicas;
 mod scrub_scheduler;
 mod scrubber;
 mod settings;
+mod shared_space;
 mod space;
 mod startup;
 pub mod state;
@@ -76,5 +78,6 @@ pub use rate_limiter::RateLimit;
 pub use replicas::{Assignment, OpenedReplicas, ShardCores};
 pub use scrub_scheduler::{PassEnd, ScrubPermit};
 pub use settings::{EngineSettings, MissingDevices, PoolSettings, RestoreSettings, ScrubSettings};
+pub use shared_space::{SharedUsage, SharingPolicy, VolumeSet};
 pub use space::{HeadSpace, LayeredSpace};
 pub use state_backup::DeviceBackup;

@@ -31,6 +31,8 @@ pub(crate) fn quota(layout: &Layout, shard: ShardId) -> u64 {
 pub enum HeadSpace {
     /// Nowhere, because the volume is read-only or hidden.
     None,
+    /// To shared space, because the volume has thin snapshots. The quota is that of a plain volume.
+    Thin,
     /// To packs.
     Packed,
     /// To packs, while a flatten also fills the homes.
@@ -42,7 +44,7 @@ pub enum HeadSpace {
 pub struct LayeredSpace {
     /// The space for the head.
     pub head: HeadSpace,
-    /// The extents that snapshots hold.
+    /// The extents that thick snapshots hold.
     pub held_extents: u64,
 }
 
@@ -63,6 +65,7 @@ impl LayeredSpace {
             let packs = homes + homes / PACK_OVERHEAD_DIVISOR + 1;
             // The share of `held` is an estimate, so a shard that has used it up may still need another pack.
             let quota = match self.head {
+                HeadSpace::Thin if homes > 0 => homes.max(used + 1),
                 HeadSpace::Packed if homes > 0 => (held + packs).max(used + 1),
                 HeadSpace::Flattening if homes > 0 => (held + homes + packs).max(used + 1),
                 _ => used,
@@ -190,6 +193,7 @@ mod tests {
         assert_eq!(quotas(HeadSpace::Packed, 522, [3, 0]), [3 + 261, 261], "a pending snapshot");
         assert_eq!(quotas(HeadSpace::Packed, 0, [300, 0]), [301, 261], "an outdated report");
         assert_eq!(quotas(HeadSpace::Flattening, 0, [0, 0]), [256 + 261; 2]);
+        assert_eq!(quotas(HeadSpace::Thin, 0, [300, 100]), [301, 256]);
         assert_eq!(quotas(HeadSpace::None, 400, [300, 100]), [300, 100]);
     }
 

@@ -73,6 +73,7 @@ impl<P: Platform> Engine<P> {
             contention: Default::default(),
             faults: Default::default(),
             adding: Default::default(),
+            space_limits: Default::default(),
             placement: Mutex::new(PlacementMap::default()),
             has_layers: Default::default(),
             journal_positions: JournalPositions::load(&platform).await,

@@ -95,7 +95,9 @@ async fn check_replica(
     let stored = (0..volume.shards).filter_map(|index| shards.remove(&(pool, ShardId { segment, index })));
     let allocated: u64 = stored.map(|stored| allocated_extents(&stored)).sum();
     let provisioned = volume.segment_space(position) / EXTENT_BYTES;
-    if allocated > provisioned {
+    // Thin snapshots are provisioned only after they have grown (C47).
+    let is_guaranteed = !volume.history.is_thin() || volume.history.snapshots.is_empty();
+    if is_guaranteed && allocated > provisioned {
         return Err(
             format!("{allocated} extents are allocated, but only {provisioned} provisioned (C33)").into()
         );

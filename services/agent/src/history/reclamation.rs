@@ -133,14 +133,25 @@ impl<E: Environment> Session<'_, E> {
 
     /// Returns the usage of each segment that has shards.
     pub(super) async fn measure(&self) -> Result<BTreeMap<u32, SnapshotUsage>, AgentError> {
-        let cores = self.on_cores(async |shards| Ok(shards.footprint().await?)).await?;
-        let mut segments = BTreeMap::<u32, Footprint>::new();
-        for (index, footprint) in cores.into_iter().flatten() {
-            *segments.entry(index).or_default() += footprint;
+        let is_thin = self.history.committed().history.is_thin();
+        let cores = self.on_cores(async move |shards| {
+            Ok((
+                shards.footprint().await?,
+                if is_thin { shards.allocation().await? } else { BTreeMap::new() },
+            ))
+        });
+        let mut segments = BTreeMap::<u32, (Footprint, Footprint)>::new();
+        for (held, allocated) in cores.await? {
+            held.into_iter().for_each(|(index, found)| segments.entry(index).or_default().0 += found);
+            allocated
+                .into_iter()
+                .for_each(|(index, found)| _ = segments.entry(index).and_modify(|sum| sum.1 += found));
         }
-        let usage = |Footprint { held_blocks, cells }| SnapshotUsage {
-            held_bytes: held_blocks.saturating_mul(BLOCK_BYTES as u64),
-            cells,
+        let bytes = |footprint: Footprint| footprint.held_blocks.saturating_mul(BLOCK_BYTES as u64);
+        let usage = |(held, allocated): (Footprint, Footprint)| SnapshotUsage {
+            held_bytes: bytes(held),
+            cells: held.cells,
+            allocated_bytes: bytes(allocated),
         };
         Ok(segments.into_iter().map(|(index, footprint)| (index, usage(footprint))).collect())
     }

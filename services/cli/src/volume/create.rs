@@ -70,6 +70,18 @@ pub(super) struct NewVolumeArgs {
     /// Security mechanisms that every host must use; see `ashlar host create`
     #[arg(long, value_name = "MECHANISMS", value_delimiter = ',', conflicts_with = "allow_any_host")]
     require: Vec<Mechanism>,
+    /// Space to provision while the volume has snapshots
+    #[arg(long, value_name = "MODE", default_value = "thin")]
+    snapshot_provisioning: Provisioning,
+}
+
+/// Value of `--snapshot-provisioning`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum Provisioning {
+    /// Only what is allocated, but at least the volume's size. Writes fail if the pool fills up
+    Thin,
+    /// The volume's size in addition to what its snapshots hold
+    Thick,
 }
 
 impl NewVolumeArgs {
@@ -88,6 +100,7 @@ impl NewVolumeArgs {
             host_nqns: self.hosts.clone(),
             allow_any_host: self.allow_any_host,
             required_security: security::required(&self.require)?,
+            thick_snapshots: self.snapshot_provisioning == Provisioning::Thick,
             io_limits: Some(self.limits.limits()),
             labels: self.labels.iter().cloned().collect(),
             preferred_topology: self.preferred_topology.iter().cloned().collect(),

@@ -236,12 +236,15 @@ fn tables(all: &[Volume], devices: &[Device]) -> String {
     let security = all.iter().filter_map(|volume| {
         Some(format!("{}: requires {}\n", volume.display_name, security::describe(volume.required_security)?))
     });
+    let thick = all.iter().filter(|volume| volume.thick_snapshots);
+    let thick = thick.map(|volume| format!("{}: snapshots are thick\n", volume.display_name));
     let origins = all.iter().filter_map(clone::describe_origin);
     let requested = all.iter().filter_map(integrity::describe_scrub);
     let primary_status: String = all
         .iter()
         .map(status)
         .chain(origins)
+        .chain(thick)
         .chain(requested)
         .chain(security)
         .chain(limits)

@@ -7,6 +7,7 @@ use ashlar_proto::v1::{
 use clap::Args;
 use prost_types::FieldMask;
 
+use super::create::Provisioning;
 use super::fetch;
 use super::limits::{self, LimitArgs};
 use super::security::{self, Mechanism};
@@ -59,6 +60,9 @@ struct VolumeSettings {
     /// Security mechanisms that every host must use. Disconnects the hosts that do not
     #[arg(long, value_name = "MECHANISMS", value_delimiter = ',')]
     require: Vec<Mechanism>,
+    /// Space to provision while the volume has snapshots
+    #[arg(long, value_name = "MODE")]
+    snapshot_provisioning: Option<Provisioning>,
 }
 
 /// Options of `ashlar volume grant`.
@@ -152,7 +156,8 @@ const ANY_CLASS: &str = "any";
 /// Runs `ashlar volume set`.
 pub(super) fn set(args: &SetArgs) -> Outcome {
     let SetArgs { name, settings, limits, node } = args;
-    let VolumeSettings { replicas, failure_domain, class, resync_limit, require } = settings;
+    let VolumeSettings { replicas, failure_domain, class, resync_limit, require, snapshot_provisioning } =
+        settings;
     let action = format!("updating volume {name}");
     let desired = Volume {
         name: format!("volumes/{name}"),
@@ -162,6 +167,7 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
         resync_limit: resync_limit.unwrap_or_default(),
         io_limits: Some(limits.limits()),
         required_security: security::required(require)?,
+        thick_snapshots: *snapshot_provisioning == Some(Provisioning::Thick),
         ..Volume::default()
     };
     let fields = [
@@ -169,6 +175,7 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
         failure_domain.as_ref().map(|_| "failure_domain"),
         class.as_ref().map(|_| "class"),
         resync_limit.map(|_| "resync_limit"),
+        snapshot_provisioning.map(|_| "thick_snapshots"),
     ];
     let mut fields: Vec<&str> = fields.into_iter().chain(limits.fields()).flatten().collect();
     fields.extend(security::FIELDS.iter().filter(|_| !require.is_empty()));
@@ -190,6 +197,8 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
     };
     limit.extend(limits::describe(volume.io_limits).map(|limits| format!(", I/O limit {limits}")));
     limit.extend(security::describe(volume.required_security).map(|names| format!(", requires {names}")));
+    let mode = if volume.thick_snapshots { "thick" } else { "thin" };
+    limit.extend(snapshot_provisioning.map(|_| format!(", {mode} snapshots")));
     let summary = format!(
         "volume {name} updated: {replicas}, class {class}, {limit}, failure domain {}{progress}",
         volume.failure_domain

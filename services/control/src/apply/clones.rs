@@ -8,11 +8,13 @@ use super::records::{self, CapacityDemand};
 use super::snapshot_space::update;
 use super::{Rejection, SnapshotError, family_limits, hosts, snapshot_space as space, snapshots};
 use crate::command::{CloneLayout, Placement, Proposer};
+use crate::feature_level::FeatureLevel;
 use crate::ids::{Layer, SegmentId, VolumeId};
 use crate::size::Size;
 use crate::state::{
-    AbortCause, Access, BLOCK_BYTES, FlattenStage, History, KeyVersion, List, Replica, Revert, SEGMENTS_MAX,
-    Segment, SegmentHistory, SnapshotRef, SnapshotState, State, Volume, VolumeChange, round_up_to_extents,
+    AbortCause, Access, BLOCK_BYTES, FlattenStage, History, KeyVersion, List, Provisioning, Replica, Revert,
+    SEGMENTS_MAX, Segment, SegmentHistory, SnapshotRef, SnapshotState, State, Volume, VolumeChange,
+    round_up_to_extents,
 };
 
 /// Returns the record of a clone of `source`, with default settings. Its segments have ancestors, but no replicas.
@@ -59,6 +61,7 @@ pub(crate) fn draft(
             snapshot.name, BLOCK_BYTES, snapshot.bytes
         )));
     }
+    let provisioning = (state.feature_level >= FeatureLevel::THIN_SNAPSHOTS).then_some(Provisioning::Thin);
     let mut segments = List::default();
     for index in 0..Volume::segment_count(bytes, parent.segment_bytes) {
         let ancestors = parent.ancestors_for_clone(source.volume, layer, index as usize);
@@ -89,7 +92,7 @@ pub(crate) fn draft(
         format: snapshot.format.clone(),
         reservations: Default::default(),
         integrity: Default::default(),
-        history: History { access, origin: Some(source), ..History::default() },
+        history: History { access, origin: Some(source), provisioning, ..History::default() },
         segments,
     })
 }
@@ -173,7 +176,12 @@ pub(crate) fn draft_revert(state: &State, id: VolumeId, source: SnapshotRef) -> 
         io_limits: old.io_limits,
         required_security: old.required_security.clone(),
         reservations: old.reservations.clone(),
-        history: History { revert, schedules: old.history.schedules.clone(), ..new.history },
+        history: History {
+            revert,
+            schedules: old.history.schedules.clone(),
+            provisioning: state.provisioning(id, old),
+            ..new.history
+        },
         ..new
     })
 }

@@ -1,6 +1,6 @@
 //! Dispatches the commands on snapshots and clones.
 
-use super::snapshots::{abort, create, cut_of, delete, report_usage, seal, set_schedule};
+use super::snapshots::{abort, create, cut_of, delete, report_usage, seal, set_provisioning, set_schedule};
 use super::{Rejection, clones};
 use crate::command::SnapshotChange;
 use crate::state::State;
@@ -34,6 +34,9 @@ pub(super) fn apply(state: &mut State, change: &SnapshotChange) -> Result<(), Re
         SnapshotChange::Flatten { volume } => clones::flatten(state, *volume),
         SnapshotChange::ReportCopied { proposer } => clones::report_copied(state, *proposer),
         SnapshotChange::DropAncestors { proposer } => clones::drop_ancestors(state, *proposer),
+        SnapshotChange::SetProvisioning { volume, provisioning } => {
+            set_provisioning(state, *volume, *provisioning)
+        }
         SnapshotChange::SetSchedule { volume, name, policy } => set_schedule(state, *volume, name, *policy),
     }
 }

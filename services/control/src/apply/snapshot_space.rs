@@ -5,19 +5,15 @@ use std::collections::BTreeMap;
 use ashlar_io::Bug;
 
 use super::{Rejection, SnapshotError, family_limits};
-use crate::ids::{PoolId, VolumeId};
+use crate::ids::VolumeId;
 use crate::state::{NODE_CELLS_MAX, SNAPSHOTS_MAX, SnapshotUsage, State, Volume};
-
-fn footprint(volume: &Volume) -> BTreeMap<PoolId, u64> {
-    volume.sum_by_pool(|index, _| volume.segment_space(index))
-}
 
 /// Changes a volume, but not its replicas, and provisions or releases the difference even if a pool is too full.
 pub(super) fn update(state: &mut State, id: VolumeId, change: impl FnOnce(&mut Volume)) {
     let Some(volume) = state.volumes.get_mut(&id) else { return };
-    let before = footprint(volume);
+    let before = volume.space_by_pool();
     change(volume);
-    for ((pool, before), after) in before.into_iter().zip(footprint(volume).into_values()) {
+    for ((pool, before), after) in before.into_iter().zip(volume.space_by_pool().into_values()) {
         if before != after
             && let Some(pool) = state.pools.get_mut(&pool)
         {
@@ -33,9 +29,9 @@ pub(super) fn try_update(
     change: impl FnOnce(&mut Volume),
 ) -> Result<(), Rejection> {
     let Some(mut volume) = state.volumes.get(&id).cloned() else { return Ok(()) };
-    let (before, offline) = (footprint(&volume), state.offline_pools(&volume));
+    let (before, offline) = (volume.space_by_pool(), state.offline_pools(&volume));
     change(&mut volume);
-    for ((pool, before), after) in before.into_iter().zip(footprint(&volume).into_values()) {
+    for ((pool, before), after) in before.into_iter().zip(volume.space_by_pool().into_values()) {
         let free_bytes = offline.get(&pool).copied().or(state.pools.get(&pool).map(|pool| pool.free_bytes()));
         let (needed_bytes, free_bytes) = (after.saturating_sub(before), free_bytes.unwrap_or(0));
         if needed_bytes > free_bytes && !state.has_bug(Bug::SnapshotWithoutSpace) {
@@ -67,7 +63,7 @@ pub(super) fn check_usage(volume: &Volume, segments: &BTreeMap<u32, SnapshotUsag
     // Deleted snapshots hold space until they are reclaimed.
     let max = volume.packed_space(volume.segment_bytes).saturating_mul(4 * SNAPSHOTS_MAX as u64);
     let is_invalid = |(index, usage): &(&u32, &SnapshotUsage)| {
-        **index as usize >= volume.segments.len() || usage.held_bytes > max
+        **index as usize >= volume.segments.len() || usage.held_bytes.max(usage.allocated_bytes) > max
     };
     segments.iter().find(is_invalid).map_or(Ok(()), |(index, _)| {
         Err(Rejection::Invalid(format!("invalid usage of segment {index} of volume {}", volume.name)))

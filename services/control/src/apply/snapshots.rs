@@ -11,8 +11,8 @@ use crate::command::Proposer;
 use crate::feature_level::FeatureLevel;
 use crate::ids::{Layer, SnapshotId, VolumeId};
 use crate::state::{
-    ANCESTORS_MAX, AbortCause, Cut, EventKind, GROUP_VOLUMES_MAX, SNAPSHOTS_MAX, Schedule, SchedulePolicy,
-    Snapshot, SnapshotEvent, SnapshotKey, SnapshotState, SnapshotUsage, State, Volume,
+    ANCESTORS_MAX, AbortCause, Cut, EventKind, GROUP_VOLUMES_MAX, Provisioning, SNAPSHOTS_MAX, Schedule,
+    SchedulePolicy, Snapshot, SnapshotEvent, SnapshotKey, SnapshotState, SnapshotUsage, State, Volume,
 };
 
 /// Maximum length of a snapshot name in bytes, as in CSI.
@@ -107,7 +107,7 @@ pub(super) fn create(
         let head = layer.0.checked_add(1).filter(|_| volume.history.snapshots.len() < SNAPSHOTS_MAX);
         let head = head.ok_or_else(|| SnapshotError::TooManySnapshots(volume.name.clone()))?;
         // A snapshot can be read only through a clone, and its volume can be flattened only until it is hidden.
-        if volume.segments.iter().any(|segment| segment.history.ancestors.len() >= ANCESTORS_MAX) {
+        if volume.depth() >= ANCESTORS_MAX {
             return Err(SnapshotError::TooManyAncestors(volume.name.clone()).into());
         }
         if volume.primary.is_none() {
@@ -123,9 +123,14 @@ pub(super) fn create(
             format: volume.format.clone(),
             schedule: schedule.cloned(),
         };
+        let provisioning = state.provisioning(id, volume);
         space::try_update(state, id, |volume| {
+            volume.history.provisioning = provisioning;
             // The head may have been written in full since the last snapshot.
-            space::hold(volume, |volume, index| volume.packed_space(volume.segment_len(index)));
+            space::hold(volume, |volume, index| match volume.history.is_thin() {
+                true => 0,
+                false => volume.packed_space(volume.segment_len(index)),
+            });
             volume.history.head = Layer(head);
             volume.history.cut =
                 Some(Cut { layer, group: group.clone(), is_sealed: false, is_recorded: false });
@@ -298,6 +303,19 @@ pub(super) fn report_usage(
         volume.history.reported_revision = revision;
     });
     Ok(())
+}
+
+pub(super) fn set_provisioning(
+    state: &mut State,
+    id: VolumeId,
+    provisioning: Provisioning,
+) -> Result<(), Rejection> {
+    // The seal of a pending snapshot reports the usage for the current setting.
+    check_idle(records::visible(state, id)?)?;
+    space::try_update(state, id, |volume| {
+        let has_changed = volume.history.provisioning.replace(provisioning) != Some(provisioning);
+        volume.history.revision += u64::from(has_changed && !volume.history.is_plain());
+    })
 }
 
 pub(super) fn set_schedule(

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Placement;
 use crate::ids::{Layer, SnapshotId, VolumeId};
-use crate::state::{AbortCause, Access, Primary, SchedulePolicy, SnapshotRef, SnapshotUsage};
+use crate::state::{AbortCause, Access, Primary, Provisioning, SchedulePolicy, SnapshotRef, SnapshotUsage};
 
 /// The primary that proposes a command. The command is rejected unless it is the volume's current one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -132,6 +132,13 @@ pub enum SnapshotChange {
     DropAncestors {
         /// The clone's primary.
         proposer: Proposer,
+    },
+    /// Changes how a volume's snapshots are provisioned. Refused if its pools lack the capacity.
+    SetProvisioning {
+        /// The volume.
+        volume: VolumeId,
+        /// The new setting.
+        provisioning: Provisioning,
     },
     /// Creates, changes or removes a schedule. Removing it keeps its snapshots.
     SetSchedule {

@@ -123,9 +123,11 @@ kinds! {
     StateDiskFull: Warning,
     /// Less than 10% of a pool is physically free.
     PoolNearFull: Warning,
-    /// Less than 3% of a pool is physically free, and its volumes can still write more than that.
+    /// Less than 3% of a pool is physically free, and its volumes can still write more than that. Or less than 3% is
+    /// left of the space that its volumes with thin snapshots share.
     PoolFull: Critical,
-    /// A pool or its devices cannot reserve the next snapshot, or snapshots hold 80% of the space up to that point.
+    /// Less than 10% is left of the space that a pool's volumes with thin snapshots share. Or the pool cannot reserve
+    /// the next thick snapshot, or thick snapshots hold 80% of the space up to that point.
     SnapshotSpaceLow: Warning,
     /// The snapshot index on a node uses at least 80% of the memory at which new snapshots are refused.
     SnapshotIndexLarge: Warning,

@@ -1,12 +1,16 @@
-//! Warnings that snapshots or clones are about to be refused (CONTROL C33).
+//! Warnings that snapshots or clones are about to be refused, or to make writes fail (CONTROL C33, C47).
 
 use std::collections::BTreeMap;
 
+use super::storage::{FULL_FREE_PERCENT, NEAR_FULL_FREE_PERCENT};
 use super::{Condition, Kind, Object};
 use crate::ClusterView;
-use crate::ids::PoolId;
+use crate::ids::{PoolId, VolumeId};
+use crate::report::SharedSpace;
 use crate::size::Size;
-use crate::state::{Access, FamilySize, NODE_CELLS_MAX, State, Volume, clone_shards_max};
+use crate::state::{
+    Access, EXTENT_BYTES, FamilySize, NODE_CELLS_MAX, Provisioning, State, Volume, clone_shards_max,
+};
 
 /// Share of a limit at which a warning is raised. Leaves time to delete snapshots or add a device.
 const WARNING_PERCENT: u64 = 80;
@@ -22,11 +26,34 @@ struct PoolSnapshots {
 }
 
 fn has_unsealed_snapshot(volume: &Volume) -> bool {
-    volume.history.cut.as_ref().is_some_and(|cut| !cut.is_sealed)
+    !volume.history.is_thin() && volume.history.cut.as_ref().is_some_and(|cut| !cut.is_sealed)
 }
 
-fn uses_snapshots(volume: &Volume) -> bool {
-    !volume.history.snapshots.is_empty() || !volume.history.schedules.is_empty()
+fn uses_thick_snapshots(state: &State, id: VolumeId, volume: &Volume) -> bool {
+    (!volume.history.snapshots.is_empty() || !volume.history.schedules.is_empty())
+        && state.provisioning(id, volume) != Some(Provisioning::Thin)
+}
+
+/// Reports the pools whose volumes with thin snapshots are running out of space.
+fn check_shared_space(view: ClusterView<'_>, found: &mut Vec<Condition>) {
+    for &id in view.state.pools.keys() {
+        let Some(SharedSpace { limit_bytes, used_bytes, .. }) = view.shared_space(id) else { continue };
+        let free_bytes = limit_bytes.saturating_sub(used_bytes);
+        let is_below = |percent: u64| free_bytes < (limit_bytes / 100 * percent).max(EXTENT_BYTES);
+        if is_below(NEAR_FULL_FREE_PERCENT) {
+            found.push(
+                (if is_below(FULL_FREE_PERCENT) { Kind::PoolFull } else { Kind::SnapshotSpaceLow }).on(
+                    Object::Pool(id),
+                    format!(
+                        "writes to volumes with snapshots fail once they have used {}, of which {} is left",
+                        Size(limit_bytes),
+                        Size(free_bytes)
+                    ),
+                    "delete snapshots or volumes, keep fewer scheduled snapshots, or add a device",
+                ),
+            );
+        }
+    }
 }
 
 /// Returns for each pool a volume whose family is close to outgrowing the devices with its next snapshot, if any.
@@ -43,7 +70,7 @@ fn large_families(state: &State) -> BTreeMap<PoolId, &Volume> {
             for replica in segment.replicas.values() {
                 let key = (replica.pool, segment.root(*id), index);
                 sizes.entry(key).or_default().add(volume, index, bytes);
-                if volume.history.access == Access::ReadWrite && uses_snapshots(volume) {
+                if volume.history.access == Access::ReadWrite && uses_thick_snapshots(state, *id, volume) {
                     growing.push((key, volume, next));
                 }
             }
@@ -59,7 +86,8 @@ fn large_families(state: &State) -> BTreeMap<PoolId, &Volume> {
 
 pub(crate) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     let (state, mut pools) = (view.state, BTreeMap::<PoolId, PoolSnapshots>::new());
-    for volume in state.volumes.values().filter(|volume| uses_snapshots(volume)) {
+    check_shared_space(view, found);
+    for (_, volume) in state.volumes.iter().filter(|(id, volume)| uses_thick_snapshots(state, **id, volume)) {
         let held = volume.sum_by_pool(|_, segment| segment.history.usage.held_bytes);
         let next = volume.sum_by_pool(|index, _| volume.packed_space(volume.segment_len(index)));
         for ((pool, held_bytes), next_bytes) in held.into_iter().zip(next.into_values()) {

@@ -280,17 +280,18 @@ fn pool_is_critical_only_if_writes_can_fail() {
 }
 
 #[test]
-fn snapshots_warn_before_they_are_refused() {
+fn thick_snapshots_warn_before_they_are_refused() {
     use crate::command::{Command, Proposer, SnapshotChange};
     use crate::fixture::{SEGMENT_BYTES, apply_ok};
     use crate::ids::{Layer, SnapshotId};
-    use crate::state::{NODE_CELLS_MAX, SnapshotUsage};
+    use crate::state::{NODE_CELLS_MAX, Provisioning, SnapshotUsage};
 
     let mut seen = healthy();
     let primary = volume(&mut seen).primary.expect("volume has a primary");
     let proposer = Proposer { volume: VOLUME, primary, epoch: 0 };
     let change =
         |seen: &mut Observation, change| apply_ok(&mut seen.state, Command::ChangeSnapshots { change });
+    change(&mut seen, SnapshotChange::SetProvisioning { volume: VOLUME, provisioning: Provisioning::Thick });
     let (snapshot, name) = (SnapshotId(id(1)), "s".to_owned());
     change(&mut seen, SnapshotChange::Create { snapshot, name, volumes: [VOLUME].into(), schedule: None });
     expect(&seen, VolumeHealth::Healthy, &[]);
@@ -301,13 +302,14 @@ fn snapshots_warn_before_they_are_refused() {
         (79, 0, &["SnapshotSpaceLow pool n1/p1: snapshots hold 4.9 GiB", "SnapshotSpaceLow pool n2/p2"]),
         (1, NODE_CELLS_MAX / 8 * 7, &["SnapshotIndexLarge node n1: the snapshot index uses 87%", "node n2"]),
     ] {
-        let segments = [(0, SnapshotUsage { held_bytes: segments * SEGMENT_BYTES, cells })].into();
+        let segments =
+            [(0, SnapshotUsage { held_bytes: segments * SEGMENT_BYTES, cells, allocated_bytes: 0 })].into();
         let revision = volume(&mut seen).history.revision;
         change(&mut seen, SnapshotChange::ReportUsage { proposer, revision, segments });
         expect(&seen, VolumeHealth::Healthy, expected);
     }
     // The only shard needs 12.25 segments on one device for its snapshots to grow by a quarter.
-    let segments = [(0, SnapshotUsage { held_bytes: 8 * SEGMENT_BYTES, cells: 0 })].into();
+    let segments = [(0, SnapshotUsage { held_bytes: 8 * SEGMENT_BYTES, ..Default::default() })].into();
     let revision = volume(&mut seen).history.revision;
     change(&mut seen, SnapshotChange::ReportUsage { proposer, revision, segments });
     for (segments, expected) in [(13, &[][..]), (12, &["is outgrowing the devices"])] {

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::create::{place, with_settings};
+use super::create::{place, thick_snapshots, with_settings};
 use super::error::PlanError;
 use crate::apply::{SnapshotError, clones};
 use crate::command::{CloneLayout, Placement, SnapshotChange};
@@ -35,6 +35,8 @@ pub struct NewClone {
     pub hosts: BTreeSet<String>,
     /// The mechanisms that every host must use.
     pub required_security: BTreeSet<Mechanism>,
+    /// Whether the clone's snapshots reserve a full rewrite.
+    pub has_thick_snapshots: bool,
 }
 
 pub(super) fn plan(
@@ -53,7 +55,8 @@ pub(super) fn plan(
     let layout = layout(view, (volume, &draft), source, ids)?;
     let change = SnapshotChange::Clone { layout, name, access, preferred_topology };
     let hosts = (!spec.hosts.is_empty()).then(|| Command::SetHosts { volume, hosts: spec.hosts.clone() });
-    let commands = [Command::ChangeSnapshots { change }].into_iter().chain(hosts).collect();
+    let thick = thick_snapshots(volume, spec.has_thick_snapshots);
+    let commands = [Command::ChangeSnapshots { change }].into_iter().chain(hosts).chain(thick).collect();
     Ok(with_settings(commands, volume, spec.io_limits, &spec.labels, &spec.required_security))
 }
 

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::error::PlanError;
-use crate::command::Placement;
+use crate::command::{Placement, SnapshotChange};
 use crate::ids::{IdGenerator, ReplicaId, VolumeId};
 use crate::scheduler::{self, Capacity, PlacementRequest};
 use crate::state::{
-    BlockSize, EXTENT_BYTES, FailureDomain, IoLimits, Mechanism, SEGMENTS_MAX, State, Volume,
+    BlockSize, EXTENT_BYTES, FailureDomain, IoLimits, Mechanism, Provisioning, SEGMENTS_MAX, State, Volume,
     round_up_to_extents,
 };
 use crate::{ClusterView, Command, Rejection};
@@ -41,6 +41,8 @@ pub struct NewVolume {
     pub hosts: BTreeSet<String>,
     /// The mechanisms that every host must use.
     pub required_security: BTreeSet<Mechanism>,
+    /// Whether snapshots reserve a full rewrite.
+    pub has_thick_snapshots: bool,
 }
 
 /// Returns the pool capacity needed for each segment. Rejects oversized volumes before the scheduler spends time on
@@ -131,7 +133,14 @@ pub(super) fn plan(
         preferred_topology: request.preferred_topology,
         hosts: spec.hosts.clone(),
     };
-    Ok(with_settings(vec![create], volume, spec.io_limits, &spec.labels, &spec.required_security))
+    let commands = [create].into_iter().chain(thick_snapshots(volume, spec.has_thick_snapshots)).collect();
+    Ok(with_settings(commands, volume, spec.io_limits, &spec.labels, &spec.required_security))
+}
+
+/// Returns the command that makes the snapshots of a new volume thick, if they are to be.
+pub(super) fn thick_snapshots(volume: VolumeId, is_requested: bool) -> Option<Command> {
+    let change = SnapshotChange::SetProvisioning { volume, provisioning: Provisioning::Thick };
+    is_requested.then_some(Command::ChangeSnapshots { change })
 }
 
 /// Combines the commands that create a volume with those for the settings that differ from their defaults.

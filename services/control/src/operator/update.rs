@@ -6,9 +6,10 @@ use std::num::NonZeroU64;
 use super::error::PlanError;
 use super::{create, resize};
 use crate::apply::execute;
+use crate::command::SnapshotChange;
 use crate::ids::{IdGenerator, VolumeId};
 use crate::reconcile::classifier::{Classifier, parents_first};
-use crate::state::{ANY_HOST, FailureDomain, IoLimitsUpdate, Mechanism, Volume};
+use crate::state::{ANY_HOST, FailureDomain, IoLimitsUpdate, Mechanism, Provisioning, Volume};
 use crate::{ClusterView, Command};
 
 /// The fields to update. `None` leaves a field unchanged.
@@ -30,6 +31,8 @@ pub struct VolumeUpdate {
     pub hosts: Option<BTreeSet<String>>,
     /// Whether each of these mechanisms is required.
     pub security: BTreeMap<Mechanism, bool>,
+    /// How snapshots are provisioned.
+    pub provisioning: Option<Provisioning>,
 }
 
 impl VolumeUpdate {
@@ -39,13 +42,25 @@ impl VolumeUpdate {
 
     /// Returns the commands for every change except the size.
     fn commands(&self, volume: VolumeId, before: &BTreeSet<String>) -> Vec<Command> {
-        let Self { bytes: _, replica_count, domain, class, resync_limit, io_limits, hosts, security } =
-            self.clone();
+        let Self {
+            bytes: _,
+            replica_count,
+            domain,
+            class,
+            resync_limit,
+            io_limits,
+            hosts,
+            security,
+            provisioning,
+        } = self.clone();
         let replica_count =
             replica_count.map(|replica_count| Command::SetReplicaCount { volume, replica_count });
         let domain = domain.map(|domain| Command::SetFailureDomain { volume, domain });
         let class = class.map(|class| Command::SetClass { volume, class });
         let limit = resync_limit.map(|bytes_per_s| Command::SetResyncLimit { volume, bytes_per_s });
+        let provisioning = provisioning.map(|provisioning| Command::ChangeSnapshots {
+            change: SnapshotChange::SetProvisioning { volume, provisioning },
+        });
         let io_limits = (io_limits != IoLimitsUpdate::default())
             .then_some(Command::SetIoLimits { volume, update: io_limits });
         // Removed hosts may still have I/O in flight, so they go through revocation, unless the new list allows any
@@ -60,7 +75,7 @@ impl VolumeUpdate {
         let require = |mechanisms: BTreeMap<_, _>| {
             (!mechanisms.is_empty()).then_some(Command::RequireSecurity { volume, mechanisms })
         };
-        [replica_count, domain, class, limit, io_limits, require(dropped)]
+        [replica_count, domain, class, limit, io_limits, provisioning, require(dropped)]
             .into_iter()
             .flatten()
             .chain(revoked)

@@ -21,7 +21,7 @@ const TEMPORARY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time between two attempts of one schedule. A failed attempt may have paused writes.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
-/// Maximum number of snapshots that schedules start per pass. Each reserves its worst case until it is sealed.
+/// Maximum number of snapshots that schedules start per pass. A thick one reserves its worst case until its seal.
 const ATTEMPTS_MAX: usize = 16;
 
 /// Maximum number of deletions per pass, so that other proposals are not delayed.
@@ -110,7 +110,8 @@ impl Snapshots {
                         schedule: Some(name.clone()),
                     };
                     let command = Command::ChangeSnapshots { change };
-                    match execute(&mut next, &command) {
+                    let admitted = view.check_headroom(id).map_err(Rejection::from);
+                    match admitted.and_then(|()| execute(&mut next, &command)) {
                         Ok(_) => {
                             plan.commands.push(command);
                             attempt = Some(Attempt { at: elapsed, refusal: None });
@@ -189,3 +190,5 @@ mod model;
 mod random;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod thin_tests;

@@ -81,8 +81,8 @@ pub use reservations::ReservationRecord;
 pub use rows::{Changes, Row, RowError};
 pub use snapshot::{
     ANCESTORS_MAX, AbortCause, Access, Ancestor, Cut, FlattenStage, GROUP_VOLUMES_MAX, History,
-    NODE_CELLS_MAX, Revert, SNAPSHOTS_MAX, Schedule, SchedulePolicy, SegmentHistory, Snapshot, SnapshotRef,
-    SnapshotState, SnapshotUsage, TEMPORARY_PREFIX, clone_shards_max,
+    NODE_CELLS_MAX, Provisioning, Revert, SNAPSHOTS_MAX, Schedule, SchedulePolicy, SegmentHistory, Snapshot,
+    SnapshotRef, SnapshotState, SnapshotUsage, TEMPORARY_PREFIX, clone_shards_max,
 };
 pub use snapshot_error::SnapshotError;
 pub use table::Table;

@@ -73,6 +73,19 @@ pub struct History {
     /// The snapshot schedules by name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub schedules: BTreeMap<String, Schedule>,
+    /// How snapshots are provisioned. Until it is set, which needs feature level 10, they are thick.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub provisioning: Option<Provisioning>,
+}
+
+/// The space that is provisioned for a volume with snapshots (CONTROL C33).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Provisioning {
+    /// Its size, or what it has allocated if that is more. Writes can fail for lack of space.
+    Thin,
+    /// Its size in addition to what its snapshots hold, so that it stays fully writable.
+    Thick,
 }
 
 /// What hosts can do with a volume.
@@ -209,6 +222,9 @@ pub struct SnapshotUsage {
     pub held_bytes: u64,
     /// Number of cells in use, including those of the head.
     pub cells: u64,
+    /// Bytes of all allocated extents. Reported only with thin provisioning.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub allocated_bytes: u64,
 }
 
 /// What a segment knows about snapshots and ancestors.
@@ -240,6 +256,11 @@ impl History {
     /// Returns whether the volume is not a clone and never had a snapshot, so that its shards have only homes.
     pub fn is_plain(&self) -> bool {
         self.head == Layer::default() && self.origin.is_none()
+    }
+
+    /// Returns whether snapshots are charged only for what they hold.
+    pub fn is_thin(&self) -> bool {
+        self.provisioning == Some(Provisioning::Thin)
     }
 
     /// Returns the snapshots that are pending or ready, oldest first.

@@ -52,6 +52,23 @@ pub enum SnapshotError {
         /// The pool's unprovisioned bytes.
         free_bytes: u64,
     },
+    /// With a thin snapshot, the volume's writes could fail almost at once. Only found when planning.
+    #[error(
+        "cannot snapshot volume {volume}: its later writes need space in pool {pool}, but only {} is certain to be \
+         free, and at least {} is required; delete snapshots or volumes, or add a device",
+        Size(*free_bytes),
+        Size(*needed_bytes)
+    )]
+    NoHeadroom {
+        /// The volume.
+        volume: String,
+        /// The pool.
+        pool: String,
+        /// The required headroom in bytes.
+        needed_bytes: u64,
+        /// The bytes that the volume could certainly allocate.
+        free_bytes: u64,
+    },
     /// The families of a segment could not be divided among the devices of a pool.
     #[error(
         "volume {volume} would not stay fully writable in pool {pool}: with its snapshots, sources and clones it needs \

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::snapshot::{Access, Ancestor, FlattenStage, Snapshot};
+use super::snapshot::{Access, Ancestor, FlattenStage, Provisioning, Snapshot};
 use super::{AbortCause, EXTENT_BYTES, Segment, SnapshotKey, State, Volume, VolumeKey, round_up_to_extents};
 use crate::feature_level::FeatureLevel;
 use crate::ids::{Layer, NodeId, PoolId, SnapshotId, VolumeId};
@@ -42,6 +42,11 @@ impl Volume {
         segments.flat_map(|segment| &segment.history.ancestors).copied().collect()
     }
 
+    /// Returns the largest number of ancestors that a segment has.
+    pub fn depth(&self) -> usize {
+        self.segments.iter().map(|segment| segment.history.ancestors.len()).max().unwrap_or(0)
+    }
+
     /// Returns the number of shards that can have data in a segment that is `bytes` long.
     pub(crate) fn used_shards(&self, bytes: u64) -> u64 {
         bytes.div_ceil(EXTENT_BYTES).min(self.shards.into())
@@ -64,15 +69,26 @@ impl Volume {
         let inherits = segment.is_some_and(|segment| segment.parent().is_some());
         let has_snapshots = !history.snapshots.is_empty();
         let head = match history.access {
+            Access::ReadWrite if history.is_thin() && has_snapshots && !inherits => whole,
             // Even without snapshots, a discarded extent is rewritten in packs until the next reclamation.
             Access::ReadWrite => self.packed_space(bytes),
             Access::ReadOnly | Access::Hidden => 0,
         };
         // A flatten copies to the base delta, which the head does not own.
         let is_copying = inherits && has_snapshots && history.flatten == Some(FlattenStage::Copying);
-        let held = segment.map_or(0, |segment| round_up_to_extents(segment.history.usage.held_bytes));
+        let usage = segment.map(|segment| segment.history.usage).unwrap_or_default();
+        let held = round_up_to_extents(usage.held_bytes);
+        let stored = match history.is_thin() {
+            true => head.max(held).max(round_up_to_extents(usage.allocated_bytes)),
+            false => head.saturating_add(held),
+        };
         // Every replica counts, so that a pool with nothing provisioned is empty.
-        head.saturating_add(held).saturating_add(if is_copying { whole } else { 0 }).max(EXTENT_BYTES)
+        stored.saturating_add(if is_copying { whole } else { 0 }).max(EXTENT_BYTES)
+    }
+
+    /// Returns the pool capacity that the volume's replicas use in each of their pools.
+    pub fn space_by_pool(&self) -> BTreeMap<PoolId, u64> {
+        self.sum_by_pool(|index, _| self.segment_space(index))
     }
 
     /// Sums a figure of each segment over the pools of its replicas.
@@ -122,6 +138,20 @@ impl State {
         all.filter(move |(id, volume)| volume.identity(*id) == identity)
     }
 
+    /// Returns how the next snapshot of the record `id` is provisioned, or `None` below feature level 10. The default
+    /// is thin, except for a volume that has had snapshots since before the upgrade.
+    pub fn provisioning(&self, id: VolumeId, volume: &Volume) -> Option<Provisioning> {
+        let default = || {
+            let mut records = self.records_of(volume.identity(id));
+            match records.any(|(_, record)| !record.history.snapshots.is_empty()) {
+                true => Provisioning::Thick,
+                false => Provisioning::Thin,
+            }
+        };
+        (self.feature_level >= FeatureLevel::THIN_SNAPSHOTS)
+            .then(|| volume.history.provisioning.unwrap_or_else(default))
+    }
+
     /// Returns the [`Volume::identity`] of a record, or `id` if it is unknown.
     pub fn identity_of(&self, id: VolumeId) -> VolumeId {
         self.known_record(id).map_or(id, |volume| volume.identity(id))
@@ -137,7 +167,9 @@ impl State {
     pub fn awaits_seal(&self, volume: &Volume) -> bool {
         let (pools, mut others) = (volume.pools(), self.volumes.values());
         others.any(|other| {
-            other.history.cut.as_ref().is_some_and(|cut| !cut.is_sealed) && !other.pools().is_disjoint(&pools)
+            !other.history.is_thin()
+                && other.history.cut.as_ref().is_some_and(|cut| !cut.is_sealed)
+                && !other.pools().is_disjoint(&pools)
         })
     }
 

@@ -61,6 +61,7 @@ impl Controller {
             class: settings.class.clone(),
             block_size: settings.block_size,
             required_security: Some(settings.security),
+            thick_snapshots: settings.thick_snapshots,
             io_limits: Some(settings.io_limits),
             labels: parameters::labels(&request.parameters),
             preferred_topology: topology::preferred(request.accessibility_requirements),

@@ -17,6 +17,7 @@
 //! | `staging` | double writes for devices that tear blocks |
 //! | `export`, `import` | copying a shard to another lane |
 //! | `slabs` | slab ownership shared by a device's lanes |
+//! | `space_limit` | space that some volumes share across the lanes of a pool |
 
 mod census;
 mod checkpoint;
@@ -34,6 +35,7 @@ pub(crate) mod recovery;
 pub(crate) mod retry;
 mod scratch;
 mod slabs;
+mod space_limit;
 mod staging;
 mod suspects;
 mod tables;
@@ -71,6 +73,7 @@ pub use self::layers::{
 };
 pub use self::recovery::OpenError;
 pub use self::slabs::SlabMap;
+pub use self::space_limit::SpaceLimit;
 pub use self::staging::STAGING_EXTENTS;
 pub use self::types::{
     BufferSource, Change, ExtentReport, JournalPosition, LaneConfig, LaneError, LaneLocation, Occupancy,
@@ -159,6 +162,7 @@ struct Inner<W: World> {
     preparing: RefCell<Vec<ShardSlot>>,
     /// See [`Lane::set_expects_space`].
     expects_space: Cell<bool>,
+    space_limit: RefCell<Option<SpaceLimit>>,
     /// Number of [`TICK`] intervals since the lane was opened. Each extent records its value at the last write.
     ticks: Cell<u64>,
     checkpoints: Cell<u64>,

@@ -506,6 +506,9 @@ impl<W: World> Inner<W> {
             if self.tables.borrow().find(change.extent).is_some() {
                 return Ok(None);
             }
+            if self.tables.borrow().next_free().is_some() {
+                self.charge_extent(change)?;
+            }
             let allocated = self.tables.borrow_mut().allocate(change.extent, change.shard);
             if let Some(extent) = allocated {
                 let mut tables = self.tables.borrow_mut();

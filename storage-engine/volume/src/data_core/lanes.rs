@@ -10,6 +10,7 @@ use ashlar_io::{DiskError, DiskOperation, World};
 use ashlar_replication::{Layout, LocalPeer, MembershipError, PeerError, ReplicaId};
 use ashlar_store::lane::{
     DamageReport, JournalPosition, Lane, LaneConfig, LaneLocation, Occupancy, OpenError, ShardStage, SlabMap,
+    SpaceLimit,
 };
 use ashlar_store::qos::BackgroundShare;
 use ashlar_store::{SegmentId, ShardId};
@@ -110,6 +111,11 @@ impl<C: CorePlatform> DataCore<C> {
     /// Sets the devices on which no move will free space (PROTOCOL V6).
     pub(crate) fn set_exhausted(&self, devices: &BTreeSet<Uuid>) {
         self.lanes.borrow().iter().for_each(|((id, _), lane)| lane.set_expects_space(!devices.contains(id)));
+    }
+
+    /// Sets the limit of each device's pool (SNAPSHOTS F9).
+    pub(crate) fn set_space_limits(&self, limits: &BTreeMap<Uuid, SpaceLimit>) {
+        self.lanes.borrow().iter().for_each(|((id, _), lane)| lane.set_space_limit(limits.get(id).cloned()));
     }
 
     pub(crate) fn set_background_share(&self, share: BackgroundShare) {

@@ -21,7 +21,7 @@ use crate::state::State;
 
 impl<P: Platform> Engine<P> {
     /// Returns the lane and the number of extents of each stored shard.
-    async fn shard_sizes(&self) -> Result<Vec<(ShardId, LaneId, u64)>, CoreStopped> {
+    pub(crate) async fn shard_sizes(&self) -> Result<Vec<(ShardId, LaneId, u64)>, CoreStopped> {
         Ok(self.on_all_cores(|core| async move { core.shard_sizes().await }).await?.concat())
     }
 

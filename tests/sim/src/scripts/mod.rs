@@ -282,6 +282,8 @@ scripts! {
     reservations::reservation_without_quorum: PAIR,
     reservations::reservation_survives_outages: Setup { nodes: &[ONE_DRIVE; 2], ..PAIR },
     snapshot_space::space_measurements_are_limited: MIRROR,
+    snapshot_space::snapshots_fill_the_pool: Setup { nodes: &[ONE_DRIVE; 2], lanes: Some(1), ..PAIR },
+    snapshot_space::snapshots_grow_during_a_drain: PAIR,
     snapshots::group_snapshot_orders_writes: FAMILY,
     snapshots::power_loss_after_snapshot: Setup { cache: Cache::Volatile, ..FAMILY },
     snapshots::failover_aborts_snapshot: BUSY_FAMILY,

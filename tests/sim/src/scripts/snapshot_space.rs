@@ -1,10 +1,18 @@
-//! The exclusive and shared space of snapshots.
+//! The space that snapshots use, and its limit.
+
+use std::num::NonZeroU64;
 
 use ashlar_agent::{AgentError, ViewSpace};
+use ashlar_control::Command;
+use ashlar_control::command::SnapshotChange;
+use ashlar_control::state::{EXTENT_BYTES, Provisioning};
 use ashlar_io::BLOCK_BYTES;
+use ashlar_store::EXTENT_BLOCKS;
+use ashlar_volume::data_core::IoError;
 use futures_util::future::join3;
 
-use super::moves::on_agent;
+use super::moves::{fill, on_agent, start_removal, wait_for_removal};
+use super::{PAIR, Setup};
 use crate::harness::Harness;
 
 /// A primary runs two measurements of a volume at a time, and accepts more once they have ended.
@@ -25,4 +33,58 @@ pub(super) async fn space_measurements_are_limited(h: &Harness) {
         let is_correct = views.as_ref().is_ok_and(|views| views.values().eq(&[expected; 2]));
         h.ensure(is_correct, &format!("measured {views:?}, expected {expected:?} for both views")).await;
     }
+}
+
+async fn make_thin(h: &Harness) {
+    let change = SnapshotChange::SetProvisioning { volume: h.volume_id(), provisioning: Provisioning::Thin };
+    h.ensure(h.operator.change(change).await, "failed to make the snapshots thin").await;
+}
+
+/// Thin snapshots use up their pools. Only writes to their own volume fail, until they are deleted (SNAPSHOTS F9).
+pub(super) async fn snapshots_fill_the_pool(h: &Harness) {
+    let (thin, mut snapshots) = (h.volume_id(), Vec::new());
+    make_thin(h).await;
+    let capacity = h.cluster.state().pools.values().map(|pool| pool.capacity_bytes).min().unwrap_or(0);
+    // One extent is spare. After a snapshot, each shard needs another for its first pack.
+    let extents = (capacity - h.volume().bytes) / EXTENT_BYTES - 1;
+    let neighbor = h.create_volume(Setup { extents, shard_extents: extents, ..PAIR }).await;
+    h.settle().await;
+    h.select(thin);
+    h.overwrite().await;
+    snapshots.push(h.snapshot().await);
+    h.sleep_ms(3000).await;
+    h.write_block(0).await;
+    let second = u64::from(EXTENT_BLOCKS);
+    let result = h.path(h.primary().await).write(second..second + 1, h.value()).await;
+    h.ensure(matches!(result, Err(IoError::NoSpace)), &format!("the write returned {result:?} (F9)")).await;
+    h.wait("the condition", || h.cluster.state().conditions.keys().any(|key| key.kind == "PoolFull")).await;
+    snapshots.push(h.snapshot().await);
+    h.verify().await;
+    h.select(neighbor);
+    fill(h).await;
+    h.select(thin);
+    for snapshot in snapshots {
+        h.delete_snapshot(snapshot).await;
+    }
+    h.sleep_ms(3000).await;
+    h.write_block(second).await;
+    h.select(neighbor);
+    h.delete_volume().await;
+}
+
+/// A pool's only drive is drained. A volume with thin snapshots stays writable there meanwhile (SNAPSHOTS F9).
+pub(super) async fn snapshots_grow_during_a_drain(h: &Harness) {
+    make_thin(h).await;
+    let [primary, node] = h.roles().await;
+    h.overwrite().await;
+    h.snapshot().await;
+    let limit = |bytes_per_s| Command::SetResyncLimit { volume: h.volume_id(), bytes_per_s };
+    h.operator.propose(limit(NonZeroU64::new(1024))).await;
+    let drive = h.drive(node, 0);
+    start_removal(h, node, &drive).await;
+    h.sleep_ms(3000).await;
+    h.ensure(h.is_in_sync(node), "the drain ended too early").await;
+    h.write(primary, 0).await;
+    h.operator.propose(limit(None)).await;
+    wait_for_removal(h, &drive).await;
 }

@@ -143,6 +143,7 @@ impl Model {
             io_limits: Default::default(),
             hosts: BTreeSet::new(),
             required_security: BTreeSet::new(),
+            has_thick_snapshots: false,
         };
         edit(&mut spec);
         self.execute(&Request::CloneSnapshot { volume, spec }).map(|()| volume)
@@ -182,9 +183,10 @@ impl Model {
     fn usage(&self, volume: VolumeId) -> BTreeMap<u32, SnapshotUsage> {
         let record = &self.state.volumes[&volume];
         let held_bytes = if record.history.snapshots.is_empty() { 0 } else { HELD_BYTES };
+        let allocated_bytes = if record.history.is_thin() { SEGMENT_BYTES + held_bytes } else { 0 };
         let all = (0..).take(record.segments.len());
         let written = all.filter(|index| !self.unwritten.contains(&SegmentId { volume, index: *index }));
-        written.map(|index| (index, SnapshotUsage { held_bytes, cells: 0 })).collect()
+        written.map(|index| (index, SnapshotUsage { held_bytes, cells: 0, allocated_bytes })).collect()
     }
 
     /// Seals the volume's pending snapshot, if it has one.

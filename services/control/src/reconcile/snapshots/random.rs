@@ -14,7 +14,9 @@ use crate::fixture::{SEGMENT_BYTES, id};
 use crate::ids::{NodeId, PoolId, SegmentId, VolumeId};
 use crate::operator::{Request, VolumeUpdate};
 use crate::scheduler::pending_segments;
-use crate::state::{AbortCause, Access, PathPolicy, Row, SchedulePolicy, SchedulingState, SnapshotRef};
+use crate::state::{
+    AbortCause, Access, PathPolicy, Provisioning, Row, SchedulePolicy, SchedulingState, SnapshotRef,
+};
 use crate::{Command, State};
 
 const NODES: u64 = 7;
@@ -72,7 +74,7 @@ impl Run {
             return self.model.create(segments, count).ok().map(|volume| self.add(volume));
         }
         let volume = self.volume()?;
-        match self.below(18) {
+        match self.below(19) {
             0..4 => {
                 let group = [volume, self.volume()?];
                 self.model.request(&group[..1 + segments as usize % 2]).ok().map(drop)
@@ -110,6 +112,11 @@ impl Run {
             }
             15 => self.set_schedule(volume, Some(SchedulePolicy { interval_s: 60, keep: 1 + count % 2 })),
             16 => self.advance_host(volume),
+            17 => {
+                self.model.upgrade();
+                let provisioning = if segments == 1 { Provisioning::Thin } else { Provisioning::Thick };
+                self.model.change(SnapshotChange::SetProvisioning { volume, provisioning }).ok()
+            }
             _ => {
                 self.model.unwritten.retain(|segment| segment.volume != volume);
                 None
@@ -322,11 +329,11 @@ fn random_operations_keep_the_rules_and_converge() {
         let mut run = start(seed);
         assert_eq!(run.operate_with_faults(), Ok(()), "seed {seed}");
         for volume in run.model.state.volumes.values() {
-            let depth = volume.segments.iter().map(|segment| segment.history.ancestors.len()).max();
-            seen.extend((depth > Some(1)).then_some("nested"));
+            let depth = volume.depth();
+            seen.extend((depth > 1).then_some("nested"));
             seen.extend(volume.is_hidden().then_some("hidden"));
             seen.extend(volume.history.revert.map(|_| "reverted"));
-            seen.extend(volume.history.origin.filter(|_| depth == Some(0)).map(|_| "flattened"));
+            seen.extend(volume.history.origin.filter(|_| depth == 0).map(|_| "flattened"));
         }
         let result = run.wind_down();
         assert_eq!((run.model.violation.take(), result), (None, Ok(())), "seed {seed}");

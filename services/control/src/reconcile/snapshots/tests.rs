@@ -127,7 +127,7 @@ fn snapshot_reserves_the_worst_case_until_the_primary_reports() {
     let report = |revision, held_bytes, cells| SnapshotChange::ReportUsage {
         proposer,
         revision,
-        segments: [(0, SnapshotUsage { held_bytes, cells })].into(),
+        segments: [(0, SnapshotUsage { held_bytes, cells, allocated_bytes: 0 })].into(),
     };
     assert!(matches!(model.change(report(revision - 1, 0, 0)), Err(Rejection::StaleEpoch { .. })));
     assert!(matches!(model.change(report(revision, u64::MAX, 0)), Err(Rejection::Invalid(_))));

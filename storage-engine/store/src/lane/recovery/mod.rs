@@ -169,6 +169,7 @@ impl<W: World> Lane<W> {
             import_lock: FifoMutex::new(),
             preparing: RefCell::default(),
             expects_space: Cell::new(false),
+            space_limit: RefCell::default(),
             ticks: Cell::new(0),
             checkpoints: Cell::new(0),
             checkpoint_ticks: Cell::default(),

@@ -1,0 +1,95 @@
+//! Tests of thin snapshots (CONTROL C47).
+
+use super::model::{HELD_BYTES, Model};
+use crate::ClusterView;
+use crate::apply::SnapshotError;
+use crate::command::SnapshotChange;
+use crate::fixture::{SEGMENT_BYTES, id, report_usage, view};
+use crate::health::{self, Kind};
+use crate::ids::{NodeId, PoolId, VolumeId};
+use crate::report::{Reports, SharedSpace};
+use crate::state::Provisioning;
+
+fn pool() -> PoolId {
+    PoolId(id(1))
+}
+
+/// Returns an upgraded cluster with one pool and one volume. Sizes are in segments.
+fn cluster(capacity: u64, size: u64) -> (Model, VolumeId) {
+    let mut model = Model::new(&[capacity]);
+    model.upgrade();
+    let volume = model.create(size, 1).expect("create volume");
+    model.fail_over();
+    (model, volume)
+}
+
+fn provisioned(model: &Model) -> u64 {
+    model.state.pools[&pool()].provisioned_bytes
+}
+
+/// Returns the reports of a node whose pool has `used` segments allocated.
+fn reports(model: &mut Model, used: u64, shared: Option<SharedSpace>) -> Reports {
+    let (mut reports, node) = (report_usage(&mut model.state, 1, used * SEGMENT_BYTES), NodeId(id(1)));
+    let mut report = reports.latest(node).expect("the node has reported").0.clone();
+    report.summary.shared_space.extend(shared.map(|shared| (pool(), shared)));
+    for (_, device) in &mut report.summary.devices {
+        device.free_bytes = model.state.pools[&pool()].capacity_bytes - device.used_bytes;
+    }
+    reports.insert(node, report);
+    reports
+}
+
+#[test]
+fn thin_snapshot_is_charged_for_what_it_holds_until_it_becomes_thick() {
+    let (mut model, volume) = cluster(4, 3);
+    model.request(&[volume]).expect("request snapshot");
+    assert_eq!(provisioned(&model), 3 * SEGMENT_BYTES);
+    model.seal(volume);
+    assert_eq!(provisioned(&model), 3 * (SEGMENT_BYTES + HELD_BYTES));
+    let thick = SnapshotChange::SetProvisioning { volume, provisioning: Provisioning::Thick };
+    model.change(thick).expect("reserve a rewrite");
+    assert!(model.request(&[volume]).is_err(), "a thick snapshot needs the size once more");
+}
+
+#[test]
+fn snapshots_from_before_the_upgrade_stay_thick_across_a_revert() {
+    let mut model = Model::new(&[20]);
+    let [old, new] = [(); 2].map(|()| model.create(1, 1).expect("create volume"));
+    let source = model.snapshot(old);
+    model.upgrade();
+    let old = model.revert(old, source).expect("revert volume");
+    let provisioning = [old, new].map(|volume| {
+        model.snapshot(volume);
+        model.state.volumes[&volume].history.provisioning
+    });
+    assert_eq!(provisioning, [Some(Provisioning::Thick), Some(Provisioning::Thin)]);
+}
+
+#[test]
+fn only_the_first_snapshot_needs_headroom() {
+    let (mut model, volume) = cluster(40, 40);
+    let check = |model: &mut Model, used| {
+        let reports = reports(model, used, None);
+        ClusterView { reports: &reports, ..view(&model.state, &model.live_nodes) }.check_headroom(volume)
+    };
+    assert_eq!(check(&mut model, 38), Ok(()));
+    assert!(matches!(check(&mut model, 39), Err(SnapshotError::NoHeadroom { .. })));
+    model.snapshot(volume);
+    assert_eq!(check(&mut model, 40), Ok(()));
+}
+
+#[test]
+fn filling_shared_space_is_reported_and_not_provisioned_again() {
+    let (mut model, _) = cluster(100, 50);
+    for (used, expected) in [(89, None), (91, Some(Kind::SnapshotSpaceLow)), (98, Some(Kind::PoolFull))] {
+        let [limit_bytes, used_bytes, unprovisioned_bytes] =
+            [100, used, used - 50].map(|size| size * SEGMENT_BYTES);
+        let reports =
+            reports(&mut model, 0, Some(SharedSpace { limit_bytes, used_bytes, unprovisioned_bytes }));
+        let view = ClusterView { reports: &reports, ..view(&model.state, &model.live_nodes) };
+        let mut found = Vec::new();
+        health::snapshots::check(view, &mut found);
+        assert_eq!(found.first().map(|condition| condition.kind), expected);
+        assert_eq!(view.available_bytes(pool()), limit_bytes - used_bytes);
+    }
+}

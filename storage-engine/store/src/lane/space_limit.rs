@@ -1,0 +1,50 @@
+//! Keeps volumes with thin snapshots from using the space that is guaranteed to others (SNAPSHOTS F9).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::AtomicI64;
+use std::sync::atomic::Ordering::Relaxed;
+
+use ashlar_io::{Bug, World};
+use uuid::Uuid;
+
+use super::{Change, Inner, Lane, LaneError, ShardStage};
+
+/// The extents that some volumes may still allocate, in all lanes of a pool together.
+#[derive(Debug, Clone, Default)]
+pub struct SpaceLimit {
+    /// The volumes.
+    pub volumes: Arc<BTreeSet<Uuid>>,
+    /// Lanes only take from this. Its owner adds what they have freed.
+    pub remaining_extents: Arc<AtomicI64>,
+}
+
+impl<W: World> Lane<W> {
+    /// Makes the allocations of some volumes fail with a permanent [`LaneError::NoSpace`] once they exceed `limit`.
+    pub fn set_space_limit(&self, limit: Option<SpaceLimit>) {
+        self.0.space_limit.replace(limit);
+    }
+}
+
+impl<W: World> Inner<W> {
+    /// Takes one extent from the limit, if that applies to the change. The copy of a moving shard replaces its source,
+    /// and so is exempt.
+    pub(super) fn charge_extent(&self, change: Change) -> Result<(), LaneError> {
+        let (limit, tables) = (self.space_limit.borrow(), self.tables.borrow());
+        let Some(limit) =
+            limit.as_ref().filter(|limit| limit.volumes.contains(&change.extent.segment.volume))
+        else {
+            return Ok(());
+        };
+        if tables.shards.get(&change.shard).is_some_and(|shard| shard.stage == ShardStage::Incoming)
+            || limit
+                .remaining_extents
+                .fetch_update(Relaxed, Relaxed, |left| (left > 0).then(|| left - 1))
+                .is_ok()
+            || self.world.bug(Bug::IgnoreSpaceLimit)
+        {
+            return Ok(());
+        }
+        Err(LaneError::NoSpace { extent: change.extent, is_temporary: false })
+    }
+}

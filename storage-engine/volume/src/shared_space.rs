@@ -1,0 +1,126 @@
+//! Limits the volumes with thin snapshots to the space that no other volume is guaranteed (SNAPSHOTS F9).
+//!
+//! Lanes count their allocations against one counter per pool, so the limit holds between two measurements. Each
+//! measurement returns what has been freed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use ashlar_store::lane::SpaceLimit;
+use uuid::Uuid;
+
+use crate::engine::Engine;
+use crate::error::EngineError;
+use crate::platform::Platform;
+use crate::space::EXTENT_BYTES;
+
+/// Volumes, and the bytes that are provisioned for them in one pool.
+#[derive(Debug, Clone, Default)]
+pub struct VolumeSet {
+    /// The volumes.
+    pub volumes: BTreeSet<Uuid>,
+    /// The sum over their replicas in the pool.
+    pub provisioned_bytes: u64,
+}
+
+/// How the space of a pool is divided.
+#[derive(Debug, Clone, Default)]
+pub struct SharingPolicy {
+    /// The bytes that are not guaranteed to the pool's other volumes.
+    pub limit_bytes: u64,
+    /// The volumes that have thin snapshots.
+    pub thin: VolumeSet,
+    /// The volumes that had some. They have their guarantee again, unless the others have used that space meanwhile.
+    pub formerly_thin: VolumeSet,
+}
+
+/// The use of the space that a pool's volumes without a guarantee share.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SharedUsage {
+    /// The bytes that they may allocate in total.
+    pub limit_bytes: u64,
+    /// The bytes that they have allocated.
+    pub used_bytes: u64,
+    /// The bytes that are provisioned for them.
+    pub provisioned_bytes: u64,
+}
+
+impl SharingPolicy {
+    /// Returns the volumes without a guarantee and their usage, given the bytes that each volume has allocated.
+    fn resolve(self, allocated: &BTreeMap<Uuid, u64>) -> (BTreeSet<Uuid>, SharedUsage) {
+        let Self { mut limit_bytes, mut thin, formerly_thin } = self;
+        let used = |set: &VolumeSet| set.volumes.iter().filter_map(|id| allocated.get(id)).sum::<u64>();
+        if used(&thin) + formerly_thin.provisioned_bytes <= limit_bytes {
+            limit_bytes -= formerly_thin.provisioned_bytes;
+        } else {
+            thin.volumes.extend(formerly_thin.volumes);
+            thin.provisioned_bytes += formerly_thin.provisioned_bytes;
+        }
+        let usage =
+            SharedUsage { limit_bytes, used_bytes: used(&thin), provisioned_bytes: thin.provisioned_bytes };
+        (thin.volumes, usage)
+    }
+}
+
+impl<P: Platform> Engine<P> {
+    /// Applies the policy of each pool, and lifts the limits of all others. Returns the usage of the pools that have
+    /// volumes without a guarantee. Must be called every few seconds, and not concurrently.
+    ///
+    /// # Errors
+    /// Fails if the node is shutting down.
+    pub async fn limit_shared_space(
+        &self,
+        policies: BTreeMap<Uuid, SharingPolicy>,
+    ) -> Result<BTreeMap<Uuid, SharedUsage>, EngineError> {
+        let mut previous = self.space_limits.borrow().clone();
+        if policies.is_empty() && previous.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let map = self.placement.lock().await;
+        // An allocation during the measurement counts twice until the next one, but is never missed.
+        let before = BTreeMap::from_iter(
+            previous.iter().map(|(pool, limit)| (*pool, limit.remaining_extents.load(Relaxed))),
+        );
+        let mut allocated = BTreeMap::<Uuid, BTreeMap<Uuid, u64>>::new();
+        for (shard, lane, extents) in self.shard_sizes().await? {
+            let pool = map.devices.get(&lane.0).map(|device| device.pool);
+            if let Some(pool) = pool.filter(|pool| map.lane_in(shard, *pool) == Some(lane)) {
+                *allocated.entry(pool).or_default().entry(shard.segment.volume).or_default() +=
+                    extents * EXTENT_BYTES;
+            }
+        }
+        let (mut limits, mut usages) = (BTreeMap::new(), BTreeMap::new());
+        for (pool, policy) in policies {
+            let (volumes, usage) = policy.resolve(&allocated.remove(&pool).unwrap_or_default());
+            if volumes.is_empty() {
+                continue;
+            }
+            let remaining_extents = previous.remove(&pool).unwrap_or_default().remaining_extents;
+            let measured =
+                (usage.limit_bytes / EXTENT_BYTES) as i64 - (usage.used_bytes / EXTENT_BYTES) as i64;
+            remaining_extents.fetch_add(measured - before.get(&pool).unwrap_or(&0), Relaxed);
+            limits.insert(pool, SpaceLimit { volumes: Arc::new(volumes), remaining_extents });
+            usages.insert(pool, usage);
+        }
+        let by_device =
+            map.devices.iter().filter_map(|(id, device)| Some((*id, limits.get(&device.pool)?.clone())));
+        let by_device = Arc::new(BTreeMap::from_iter(by_device));
+        self.space_limits.replace(limits);
+        self.on_all_cores(|core| async move { core.set_space_limits(&by_device) }).await?;
+        Ok(usages)
+    }
+}
+
+#[cfg(test)]
+#[test]
+fn volume_regains_its_guarantee_only_if_the_space_is_still_there() {
+    let [thin, former] = [1, 2].map(Uuid::from_u128);
+    let set = |volume| VolumeSet { volumes: [volume].into(), provisioned_bytes: 40 };
+    let policy = SharingPolicy { limit_bytes: 100, thin: set(thin), formerly_thin: set(former) };
+    let resolve = |bytes| {
+        let (volumes, usage) = policy.clone().resolve(&[(thin, bytes), (former, 5)].into());
+        (volumes.len(), usage.used_bytes, usage.limit_bytes)
+    };
+    assert_eq!([resolve(60), resolve(61)], [(1, 60, 60), (2, 66, 100)]);
+}
