@@ -19,7 +19,19 @@ const ATTEMPTS_MAX: u32 = 10;
 /// How long a resize waits for space that is being freed. Shorter than the default timeout of the CLI.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(8);
 
-const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a clone or revert waits for the flatten of its source, which the leader may have started.
+const FLATTEN_TIMEOUT: Duration = Duration::from_secs(30);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Returns how long to wait for the cause of an error to pass.
+fn patience(error: &PlanError) -> Duration {
+    match error {
+        PlanError::PoolFull { is_temporary: true, .. } => SPACE_TIMEOUT,
+        PlanError::Rejected(Rejection::Snapshot(SnapshotError::Flattening(_))) => FLATTEN_TIMEOUT,
+        _ => Duration::ZERO,
+    }
+}
 
 fn plan_status(error: PlanError) -> Status {
     let reason = match &error {
@@ -106,13 +118,13 @@ impl<C: Client> Workflows<'_, C> {
     }
 
     async fn plan_and_propose(&self, request: &Request) -> Result<(), Status> {
-        let (mut attempt, deadline) = (0, self.0.now() + SPACE_TIMEOUT);
+        let (mut attempt, started) = (0, self.0.now());
         loop {
             let live_nodes =
                 if request.needs_liveness() { self.0.live_nodes().await? } else { BTreeSet::new() };
             let command = match self.plan(&self.0.read().await?, &live_nodes, request).await {
-                Err(PlanError::PoolFull { is_temporary: true, .. }) if self.0.now() < deadline => {
-                    self.0.sleep(SPACE_POLL_INTERVAL).await;
+                Err(error) if self.0.now().since(started) < patience(&error) => {
+                    self.0.sleep(POLL_INTERVAL).await;
                     continue;
                 }
                 planned => planned.map_err(plan_status)?,
@@ -120,7 +132,11 @@ impl<C: Client> Workflows<'_, C> {
             attempt += 1;
             match self.0.propose(command).await? {
                 Ok(_) => return Ok(()),
-                Err(Rejection::NoSpace { .. } | Rejection::StaleEpoch { .. }) if attempt < ATTEMPTS_MAX => {}
+                Err(
+                    Rejection::NoSpace { .. }
+                    | Rejection::StaleEpoch { .. }
+                    | Rejection::Snapshot(SnapshotError::Flattening(_)),
+                ) if attempt < ATTEMPTS_MAX => {}
                 Err(rejection) => return Err(rejection_status(&rejection)),
             }
         }

@@ -9,8 +9,10 @@ use std::time::Duration;
 use ashlar_control::apply::SnapshotError;
 use ashlar_control::command::SnapshotChange;
 use ashlar_control::ids::{SnapshotId, VolumeId};
-use ashlar_control::state::{AbortCause, GROUP_VOLUMES_MAX, SnapshotEvent, SnapshotState, State};
-use ashlar_control::{ClusterView, Command};
+use ashlar_control::state::{
+    ANCESTORS_MAX, AbortCause, GROUP_VOLUMES_MAX, SnapshotEvent, SnapshotState, State,
+};
+use ashlar_control::{ClusterView, Command, FeatureLevel};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::CreateSnapshotResponse;
 use ashlar_volume::task::until;
@@ -69,6 +71,11 @@ fn next_step(state: &State, name: &str, identities: &BTreeSet<VolumeId>) -> Resu
             let error =
                 SnapshotError::Pending { volume: volume.name.clone(), snapshot: pending.name.clone() };
             return Ok(Step::Wait(Reason::SnapshotBusy.status(error.to_string())));
+        }
+        // The leader starts a flatten (CONTROL C48).
+        if volume.depth() >= ANCESTORS_MAX && state.feature_level >= FeatureLevel::THIN_SNAPSHOTS {
+            let error = SnapshotError::TooManyAncestors(volume.name.clone());
+            return Ok(Step::Wait(Reason::SnapshotLimit.status(error.to_string())));
         }
         if volume.primary.is_none() {
             let error = SnapshotError::NoPrimary(volume.name.clone());

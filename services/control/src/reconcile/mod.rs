@@ -31,6 +31,7 @@ pub(crate) mod classifier;
 mod dependents;
 mod diagnosis;
 mod family;
+mod flatten;
 pub(crate) mod impairments;
 pub(crate) mod rebuild;
 pub(crate) mod runner;

@@ -1,10 +1,12 @@
-//! Takes scheduled snapshots, deletes expired ones, and aborts those that stay pending (CONTROL C32, C35, C38).
+//! Takes scheduled snapshots, deletes expired ones, aborts those that stay pending, and starts flattens (CONTROL C32,
+//! C35, C38, C48).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ashlar_io::Bug;
 
+use super::flatten;
 use super::runner::{Plan, Reconciler, Timers};
 use crate::apply::{SnapshotError, execute};
 use crate::command::SnapshotChange;
@@ -81,6 +83,7 @@ impl Reconciler for Snapshots {
         }
         let changes = aborts.chain(abandoned).chain(expired).take(DELETIONS_MAX);
         plan.commands.extend(changes.map(|change| Command::ChangeSnapshots { change }));
+        plan.commands.extend(flatten::plan(state));
         self.plan_due(view, elapsed, ids, &mut plan);
         plan
     }

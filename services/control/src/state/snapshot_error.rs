@@ -32,7 +32,7 @@ pub enum SnapshotError {
     /// A clone of the snapshot would exceed [`ANCESTORS_MAX`].
     #[error(
         "cannot snapshot volume {0}: it is the result of {ANCESTORS_MAX} nested clones or reverts, which is the limit; \
-         run `ashlar volume flatten {0}` first"
+         run `ashlar volume flatten {0}`, which waits until that is resolved"
     )]
     TooManyAncestors(String),
     /// A pool has too little unprovisioned capacity.
@@ -130,7 +130,8 @@ pub enum SnapshotError {
     },
     /// The source of a clone is being flattened.
     #[error(
-        "cannot clone or revert to a snapshot of volume {0} while it is being flattened; try again afterward"
+        "cannot clone or revert to a snapshot of volume {0} while it is being flattened; try again after \
+         `ashlar volume flatten {0}` has returned"
     )]
     Flattening(String),
     /// The volume is a read-only clone.

@@ -1,4 +1,4 @@
-//! Tests of thin snapshots (CONTROL C47).
+//! Tests of thin snapshots and automatic flattening (CONTROL C47, C48).
 
 use super::model::{HELD_BYTES, Model};
 use crate::ClusterView;
@@ -7,8 +7,9 @@ use crate::command::SnapshotChange;
 use crate::fixture::{SEGMENT_BYTES, id, report_usage, view};
 use crate::health::{self, Kind};
 use crate::ids::{NodeId, PoolId, VolumeId};
+use crate::operator::Request;
 use crate::report::{Reports, SharedSpace};
-use crate::state::Provisioning;
+use crate::state::{Provisioning, SnapshotRef};
 
 fn pool() -> PoolId {
     PoolId(id(1))
@@ -32,7 +33,7 @@ fn reports(model: &mut Model, used: u64, shared: Option<SharedSpace>) -> Reports
     let (mut reports, node) = (report_usage(&mut model.state, 1, used * SEGMENT_BYTES), NodeId(id(1)));
     let mut report = reports.latest(node).expect("the node has reported").0.clone();
     report.summary.shared_space.extend(shared.map(|shared| (pool(), shared)));
-    for (_, device) in &mut report.summary.devices {
+    for device in report.summary.devices.values_mut() {
         device.free_bytes = model.state.pools[&pool()].capacity_bytes - device.used_bytes;
     }
     reports.insert(node, report);
@@ -92,4 +93,33 @@ fn filling_shared_space_is_reported_and_not_provisioned_again() {
         assert_eq!(found.first().map(|condition| condition.kind), expected);
         assert_eq!(view.available_bytes(pool()), limit_bytes - used_bytes);
     }
+}
+
+fn delete(model: &mut Model, SnapshotRef { snapshot, .. }: SnapshotRef) {
+    model.change(SnapshotChange::Delete { snapshot, volume: None }).expect("delete snapshot");
+}
+
+#[test]
+fn clone_is_flattened_once_it_is_the_last_reader_of_its_source() {
+    let (mut model, root) = cluster(20, 1);
+    let source = model.snapshot(root);
+    let [clone, sibling] = [(); 2].map(|()| model.clone_snapshot(source, |_| {}).expect("clone snapshot"));
+    delete(&mut model, source);
+    for volume in [root, sibling] {
+        assert!(model.settle() && model.state.volumes[&clone].depth() == 1);
+        model.execute(&Request::DeleteVolume { volume }).expect("delete volume");
+    }
+    assert!(model.settle());
+    assert_eq!(Vec::from_iter(model.state.volumes.keys()), [&clone]);
+}
+
+#[test]
+fn reverts_are_not_limited_by_depth_although_their_snapshots_are_kept() {
+    let (mut model, mut volume) = cluster(100, 1);
+    for _ in 0..40 {
+        let source = model.snapshot(volume);
+        volume = model.revert(volume, source).expect("revert volume");
+        (0..3).for_each(|_| model.step());
+    }
+    assert!(model.state.volumes.values().all(|volume| volume.depth() <= 8));
 }
