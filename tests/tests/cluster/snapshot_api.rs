@@ -3,12 +3,10 @@
 use std::collections::BTreeSet;
 
 use ashlar_proto::credential::connect;
-use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
-    CloneVolumeRequest, CreateSnapshotRequest, CreateVolumeRequest, ListChangedRangesRequest,
-    ListSnapshotsRequest,
+    CloneVolumeRequest, CreateVolumeRequest, ListChangedRangesRequest, ListSnapshotsRequest,
 };
 use ashlar_tests::cluster::Cluster;
 use ashlar_tests::command::{TIMEOUT, wait_until};
@@ -130,48 +128,30 @@ fn schedule_replaces_its_own_snapshots_within_minutes() {
 }
 
 #[test]
-fn snapshot_without_space_is_refused_unless_the_pool_allows_overcommit() {
+fn only_a_thick_snapshot_needs_room_for_a_rewrite() {
     let cli = Cli(Cluster::start(1));
-    cli.run("volume create db --size 512m --replicas 1 --allow-any-host");
+    cli.run("volume create db --size 512m --replicas 1 --allow-any-host --snapshot-provisioning thick");
     cli.0.wait_until_healthy("db");
     cli.refuses("snapshot create one db", 5, "overcommit");
     assert!(cli.names("snapshot list db", "snapshots").is_empty());
-    cli.run("pool set a/fast --overcommit 300");
+    assert_eq!(cli.query("volume set db --snapshot-provisioning thin")["thick_snapshots"], false);
     cli.0.snapshot("one", &["db"]);
 }
 
 #[test]
-#[ignore = "make test-long: creates 16 clones in sequence"]
-fn deepest_clone_reads_all_its_ancestors_and_must_be_flattened_for_a_snapshot() {
+#[ignore = "make test-long: creates 20 clones in sequence"]
+fn long_chain_of_clones_needs_no_manual_flatten() {
     let cli = Cli(Cluster::start(1));
-    cli.run("volume create v0 --size 16m --replicas 1 --allow-any-host");
+    cli.run("volume create v0 --size 24m --replicas 1 --allow-any-host");
     cli.run("pool set a/fast --overcommit 500");
-    for depth in 0..16 {
+    for depth in 0..20 {
         cli.change(&format!("v{depth}"), depth, &format!("s{depth}"));
         cli.run(&format!("volume clone v{} --snapshot s{depth} --allow-any-host", depth + 1));
     }
-    let verify = || {
-        cli.0.wait_until_healthy("v16");
-        for offset in 0..16 {
-            cli.run(&format!("io verify --volume v16 --offset {offset}m --length 1m --seed 1 --phase check"));
-        }
-    };
-    verify();
-    let refusal = tokio::runtime::Runtime::new().expect("start runtime").block_on(async {
-        let socket = cli.0.nodes[0].directory().join("state").join(ashlar_proto::SOCKET);
-        let mut client =
-            SnapshotServiceClient::new(connect(&socket, TIMEOUT).await.expect("connect to node"));
-        let request = CreateSnapshotRequest {
-            display_name: "last".to_owned(),
-            volumes: vec!["volumes/v16".to_owned()],
-        };
-        client.create_snapshot(request).await.expect_err("the limit is reached")
-    });
-    assert_eq!(Reason::from_status(&refusal), Some(Reason::SnapshotLimit));
-    cli.refuses("snapshot create last v16", 5, "ashlar volume flatten v16");
-    cli.run("volume flatten v16");
-    cli.0.snapshot("last", &["v16"]);
-    verify();
+    cli.0.wait_until_healthy("v20");
+    for offset in 0..20 {
+        cli.run(&format!("io verify --volume v20 --offset {offset}m --length 1m --seed 1 --phase check"));
+    }
 }
 
 fn check_revert(cli: &Cli) {
@@ -223,6 +203,9 @@ fn check_clones(cli: &Cli) {
 
 fn check_groups_and_schedules(cli: &Cli) {
     cli.refuses("snapshot create one db large", 4, "choose another name");
+    cli.0.snapshot("one", &["large"]);
+    cli.refuses("snapshot delete one --yes", 2, "is ambiguous; specify one of db@one");
+    cli.run("snapshot delete large@one --yes");
     cli.0.snapshot("both", &["db", "large"]);
     cli.refuses("snapshot show both", 2, "db@both");
     cli.refuses("snapshot delete both", 2, "volumes db, large");
