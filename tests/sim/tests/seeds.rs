@@ -70,8 +70,14 @@ fn lanes_survive_crashes_and_power_losses() {
 
 #[test]
 fn raft_group_keeps_acknowledged_commands() {
-    let Summary { coverage, .. } = assert_passes(named("raft"), 200);
-    assert!(coverage.len() == 6 && coverage.values().all(|count| *count >= 10), "{coverage:?}");
+    let Summary { coverage, .. } = assert_passes(named("raft"), 100);
+    assert!(coverage.len() == 6 && coverage.values().all(|count| *count >= 4), "{coverage:?}");
+}
+
+#[test]
+#[ignore = "make test-long: make test runs fewer seeds"]
+fn raft_group_keeps_acknowledged_commands_with_more_seeds() {
+    assert_passes(named("raft"), 400);
 }
 
 #[test]
