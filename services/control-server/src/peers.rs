@@ -120,10 +120,16 @@ impl Peers {
     }
 
     /// Updates the peer addresses and drops the queues of removed or moved peers.
-    pub(crate) fn set_addresses(&mut self, addresses: BTreeMap<MemberId, String>) {
-        if self.addresses == addresses {
+    pub(crate) fn set_addresses<'a>(
+        &mut self,
+        addresses: impl Iterator<Item = (&'a MemberId, &'a String)> + Clone,
+    ) {
+        // This runs for every batch of messages, so the common case must not allocate.
+        let mut known = self.addresses.iter();
+        if addresses.clone().all(|peer| known.next() == Some(peer)) && known.next().is_none() {
             return;
         }
+        let addresses = addresses.map(|(member, address)| (*member, address.clone())).collect();
         let old = std::mem::replace(&mut self.addresses, addresses);
         self.queues.retain(|(member, _), _| old.get(member) == self.addresses.get(member));
     }

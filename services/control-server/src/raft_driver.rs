@@ -423,13 +423,12 @@ impl RaftDriver {
         if !self.is_muted {
             peers.record_progress(self.member.keepalive());
         }
-        peers.set_addresses(match members.is_empty() {
-            true => self.seed_peers.clone(),
-            false => {
-                let others = members.iter().filter(|(id, _)| **id != local);
-                others.map(|(id, member)| (*id, member.address.clone())).collect()
-            }
-        });
+        if members.is_empty() {
+            peers.set_addresses(self.seed_peers.iter());
+        } else {
+            let others = members.iter().filter(|(id, _)| **id != local);
+            peers.set_addresses(others.map(|(id, member)| (id, &member.address)));
+        }
         for message in output.messages {
             let to = message.envelope.to;
             if self.is_muted || !peers.send(message) {
