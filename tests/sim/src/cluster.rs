@@ -503,6 +503,7 @@ impl Cluster {
         machine.drives.borrow().iter().for_each(|drive| drive.device.lose_power());
         machine.raft.borrow().lose_power(&mut self.simulation.random());
         if self.is_volatile() {
+            self.wait_checker.note_power_loss(machine.instances.borrow().clone());
             self.record_ending(machine.instances.take(), Ending::LostCache);
         }
     }

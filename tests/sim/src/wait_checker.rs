@@ -2,8 +2,8 @@
 //!
 //! The model of a volume permits their loss as soon as all members of an in-sync set have lost their caches. A product
 //! that removed the other members too early would thus excuse itself. This check closes that gap: once the control
-//! plane knows that the remaining members have restarted, it may remove the last member that has kept its cache only
-//! after the configured wait, and must record an event.
+//! plane knows that the remaining members have restarted since they lost their caches, it may remove the last member
+//! that has kept its cache only after the configured wait, and must record an event.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +20,8 @@ use crate::history::Ending;
 pub(crate) struct WaitChecker {
     /// When each instance was first seen registered.
     registered: RefCell<BTreeMap<Instance, Instant>>,
+    /// For each power loss, the instances whose cached writes it has dropped.
+    power_losses: RefCell<Vec<Vec<Instance>>>,
     /// Volumes that need not wait, because an operator has recovered them or a primary has found a damaged replica.
     excused: RefCell<BTreeSet<VolumeId>>,
 }
@@ -41,6 +43,10 @@ impl WaitChecker {
         }
     }
 
+    pub(crate) fn note_power_loss(&self, instances: Vec<Instance>) {
+        self.power_losses.borrow_mut().push(instances);
+    }
+
     /// Checks the commits between two states.
     pub(crate) fn observe(
         &self,
@@ -52,8 +58,11 @@ impl WaitChecker {
         let (now, mut registered) = (cluster.world.now(), self.registered.borrow_mut());
         after.nodes.values().for_each(|node| _ = registered.entry(node.instance).or_insert(now));
         let has_lost_cache = |(node, instance): &(NodeId, Instance)| {
-            ended.get(instance) == Some(&Ending::LostCache)
-                && before.nodes.get(node).is_some_and(|node| node.instance != *instance)
+            let power_losses = self.power_losses.borrow();
+            let affected = power_losses.iter().find(|affected| affected.contains(instance));
+            affected
+                .zip(before.nodes.get(node))
+                .is_some_and(|(affected, node)| !affected.contains(&node.instance))
         };
         // A node's clock may run up to 1% fast.
         let has_waited = |(node, _): &(NodeId, Instance)| {
