@@ -20,7 +20,7 @@ use tokio::sync::{mpsc, oneshot};
 use uuid::Uuid;
 
 use crate::agent::Agent;
-use crate::environment::Environment;
+use crate::environment::{ControlError, Environment};
 use crate::error::AgentError;
 
 /// Maximum number of queued requests, and of concurrent proposals, per volume.
@@ -173,6 +173,7 @@ impl<E: Environment> Proposer<'_, E> {
 
     async fn propose(&self, change: InSyncChange) -> ChangeResult {
         let (agent, index, replica) = (self.agent, change.segment.index, ReplicaId(change.replica.0));
+        let identity = agent.env.identity().ok_or_else(|| unavailable(ControlError::NotInCluster))?;
         let rejection = match agent
             .commit(Command::ChangeInSyncSets { primary: agent.local, changes: vec![change] })
             .await
@@ -195,6 +196,8 @@ impl<E: Environment> Proposer<'_, E> {
         // Persist the new set before any write completes without a removed replica. Otherwise a later recovery report
         // could list that replica as in sync (PROTOCOL R10).
         agent.save_records(&versioned, [self.volume]).await.map_err(unavailable)?;
+        // A restore between the commit and the read has undone the change.
+        agent.check_incarnation(identity.incarnation).map_err(unavailable)?;
         match rejection {
             // The read may already show a successor's sets, which this primary must not adopt.
             _ if volume.primary_epoch > self.epoch => {

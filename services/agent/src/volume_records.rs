@@ -54,7 +54,8 @@ fn report(local: &NodeState, id: Uuid) -> Result<VolumeReport, AgentError> {
 
 impl<E: Environment> Agent<E> {
     /// Durably stores the records of `volumes` and of their ancestors (CONTROL C37), if they are newer than the local
-    /// ones.
+    /// ones. Fails if the control plane has been restored since the state was read: the node's recovery report may lack
+    /// the records, so the caller must not act on them (PROTOCOL R10).
     pub(crate) async fn save_records(
         &self,
         VersionedState { revision, state }: &VersionedState,
@@ -76,6 +77,15 @@ impl<E: Environment> Agent<E> {
                 local.volume_records.extend(records);
             };
             self.engine.metadata().update(store).await?;
+        }
+        Ok(self.check_incarnation(revision.incarnation)?)
+    }
+
+    /// Fails if the local control plane member belongs to another incarnation than `incarnation`.
+    pub(crate) fn check_incarnation(&self, incarnation: u64) -> Result<(), ControlError> {
+        let is_restored = self.env.identity().is_some_and(|identity| identity.incarnation != incarnation);
+        if is_restored && !self.bug(Bug::IgnoreRestoreDuringChange) {
+            return Err(ControlError::Unavailable("the control plane has just been restored".to_owned()));
         }
         Ok(())
     }

@@ -189,6 +189,8 @@ bugs! {
     StartLateCommand = "R9",
     /// A control plane restored from a backup does not query replicas for newer configurations.
     LowerEpochAtRestore = "R10",
+    /// A node acts on a change that a restore of the control plane has undone.
+    IgnoreRestoreDuringChange = "R10",
     /// A node drops its record of a deleted volume while another node still has a replica.
     ForgetDeletedVolumeEarly = "R10",
     /// A read does not wait for an overlapping write in flight.

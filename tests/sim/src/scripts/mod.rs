@@ -270,6 +270,7 @@ scripts! {
     recovery::restore_revives_closed_volume: PAIR,
     recovery::deletion_before_last_report: PAIR,
     recovery::restore_during_replica_creation: PAIR,
+    recovery::restore_during_replica_removal: PAIR,
     recovery::mark_node_lost: BUSY_PAIR,
     recovery::forced_promotion: PAIR,
     recovery::recover_from_drives: BUSY_PAIR,

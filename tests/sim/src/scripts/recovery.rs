@@ -5,7 +5,9 @@ use ashlar_control::Command;
 use ashlar_control::backup::Backup;
 use ashlar_control::operator::{Request, VolumeUpdate};
 use ashlar_control::state::Revision;
+use futures_util::future::join;
 
+use super::moves::set_paused;
 use crate::database::StateDisk;
 use crate::harness::Harness;
 
@@ -117,6 +119,36 @@ pub(super) async fn restore_during_replica_creation(h: &Harness) {
     let is_awaited = h.cluster.state().unreported_nodes().contains(&machine.name);
     h.ensure(is_awaited, "a node has reported without the replica that it was creating (R10)").await;
     machine.state_disk.set(StateDisk::Healthy);
+}
+
+/// The control plane is restored while a primary is persisting the removal of a replica. Its report still lists that
+/// replica as in sync, so it must not write without it.
+pub(super) async fn restore_during_replica_removal(h: &Harness) {
+    let (backup, [primary, stale]) = (h.cluster.versioned_state(), h.roles().await);
+    let (machine, path) = (h.cluster.machine(primary), h.path(primary));
+    // An unrelated commit keeps the dispatcher from seeing the removal, whose record would delay its report.
+    h.cluster.frozen_machine.set(Some(primary));
+    set_paused(h, true).await;
+    h.sleep_ms(500).await;
+    machine.state_disk.set(StateDisk::Stalled);
+    h.kill(stale);
+    h.wait("the replica's removal", || !h.is_in_sync(stale)).await;
+    h.sleep_ms(500).await;
+    h.cluster.bootstrap(&machine, Some(backup));
+    h.cluster.frozen_machine.take();
+    h.wait("the primary's report", || !h.cluster.state().unreported_nodes().contains(&machine.name)).await;
+    machine.state_disk.set(StateDisk::Healthy);
+    let write = async {
+        let is_written = path.write(0..1, h.value()).await.is_ok();
+        let is_adopted = !h.cluster.state().volumes.is_empty();
+        h.ensure(is_adopted || !is_written, "a write skipped a replica that was reported in sync (R10)")
+            .await;
+    };
+    let restart = async {
+        h.sleep_ms(3_000).await;
+        h.start(stale);
+    };
+    join(write, restart).await;
 }
 
 /// A replica node is destroyed along with the control plane. The volume is adopted once the node is marked lost.
