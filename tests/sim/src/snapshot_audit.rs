@@ -69,11 +69,11 @@ impl LayeredShard<'_> {
     async fn stem_from_discards(&self, lane: &Lane<SimWorld>, cells: u64) -> Result<bool, LaneError> {
         let head = Delta::single(Layer(self.volume.history.head.0));
         if let Some(older) = head.previous().and_then(|last| Delta::new(Some(Layer::BASE), last))
-            && !lane.delta_extents(self.id, older)?.is_empty()
+            && !lane.delta_extents(self.id, older).await?.is_empty()
         {
             return Ok(false);
         }
-        let (extents, mut data_cells) = (lane.delta_extents(self.id, head)?, 0);
+        let (extents, mut data_cells) = (lane.delta_extents(self.id, head).await?, 0);
         for extent in &extents {
             let checksums = lane.delta_checksums(self.id, head, extent.index).await?;
             data_cells += checksums.iter().filter(|checksum| checksum.has_data()).count() as u64;

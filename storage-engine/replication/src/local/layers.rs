@@ -35,7 +35,7 @@ impl<W: World> LocalPeer<W> {
         Ok(read.buffer.map_or(ReadData::Zeroes, ReadData::Buffer))
     }
 
-    pub(super) fn list(&self, scope: &Scope) -> Result<Inventory, LaneError> {
+    pub(super) async fn list(&self, scope: &Scope) -> Result<Inventory, LaneError> {
         let (delta, mut inherited) = (own_delta(scope), BTreeSet::new());
         // A primary lists a view only to see all layers, or to name the highest one (PROTOCOL S23).
         if matches!(scope, Scope::View(_)) && delta.last() < Layer(u32::MAX) {
@@ -48,13 +48,15 @@ impl<W: World> LocalPeer<W> {
                 inherited = [Inventory::ANY_EXTENT].into();
                 break;
             }
-            inherited.extend(
-                self.lane.delta_extents(shard, Delta::through(layer))?.iter().map(|extent| extent.index),
-            );
+            inherited.extend(self.lane.view_extents(shard, layer)?.iter().map(|extent| extent.index));
         }
+        let extents = match scope {
+            // A takeover must not wait for the index.
+            Scope::View(_) => self.lane.view_extents(self.id, delta.last())?,
+            _ => self.lane.delta_extents(self.id, delta).await?,
+        };
         let mut updates = self.lane.uncommitted_layers(self.slot);
         updates.retain(|update| delta.contains(update.tag.layer) && update.version > self.committed.get());
-        let extents = self.lane.delta_extents(self.id, delta)?;
         Ok(Inventory { extents, inherited: inherited.into_iter().collect(), updates })
     }
 

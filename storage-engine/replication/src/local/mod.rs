@@ -363,7 +363,7 @@ impl<W: World> Peer<W> for LocalPeer<W> {
     }
 
     async fn inventory(&self, scope: Scope) -> Result<Inventory, PeerError> {
-        self.list(&scope).map_err(|cause| self.layer_error(cause))
+        Box::pin(self.list(&scope)).await.map_err(|cause| self.layer_error(cause))
     }
 
     async fn settle(&self) -> Result<(), PeerError> {

@@ -489,7 +489,7 @@ impl<W: World> Checker<'_, W> {
             map = valid;
         }
         for (cell, tag) in view.tags.get(&extent).into_iter().flatten() {
-            map.set(*cell, *tag);
+            map.fill(*cell..*cell + 1, *tag);
         }
         Ok(Some(map))
     }

@@ -189,11 +189,11 @@ impl<W: World> Salvage<W> {
             else {
                 continue;
             };
-            let levels = ancestors.iter().map(|ancestor| (ancestor.shard, Delta::through(ancestor.layer)));
-            let extents = levels.chain([(id, delta)]).map(|(shard, delta)| {
+            let levels = ancestors.iter().map(|ancestor| (ancestor.shard, ancestor.layer));
+            let extents = levels.chain([(id, delta.last())]).map(|(shard, last)| {
                 let indices = (id.index..plan.segment_extents).step_by(plan.shards.max(1) as usize);
                 lane.limit_damaged_extents(shard, indices);
-                lane.delta_extents(shard, delta).ok()
+                lane.view_extents(shard, last).ok()
             });
             let extents = extents
                 .collect::<Option<Vec<_>>>()

@@ -2,8 +2,10 @@
 //! shard. Its map has a tag for each cell and is stored behind the cells (`docs/design/snapshots.md`).
 
 use std::fmt;
+use std::ops::Range;
 
 use ashlar_io::BLOCK_BYTES;
+use smallvec::SmallVec;
 use zerocopy::little_endian::{U16, U32};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -126,16 +128,66 @@ pub struct MapRef {
     pub crc: u32,
 }
 
+/// Consecutive cells of a pack that one tag describes: the blocks of a data tag in order, or one zero range.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CellRun {
+    /// The first cell.
+    pub first: u32,
+    /// What the cells hold. Never [`TagKind::Absent`].
+    pub tag: Tag,
+}
+
+impl CellRun {
+    /// Returns the cells.
+    pub const fn cells(self) -> Range<u32> {
+        let count = if matches!(self.tag.kind, TagKind::Data) { self.tag.blocks.count() } else { 1 };
+        self.first..self.first + count
+    }
+
+    /// Returns the part of the run that lies within `cells`.
+    pub fn within(self, cells: Range<u32>) -> Option<Self> {
+        let part = self.first.max(cells.start)..self.cells().end.min(cells.end);
+        if self.tag.kind != TagKind::Data {
+            return (!part.is_empty()).then_some(self);
+        }
+        let blocks = Blocks::new(self.tag.blocks.first() + part.start - self.first, part.len() as u32)?;
+        Some(Self { first: part.start, tag: Tag { blocks, ..self.tag } })
+    }
+
+    /// Extends the run by `next` if that continues it, and returns whether it does.
+    fn absorb(&mut self, next: Self) -> bool {
+        let is_adjacent = self.tag.kind == TagKind::Data && self.cells().end == next.first;
+        let joined = is_adjacent.then(|| self.tag.join(next.tag)).flatten();
+        joined.inspect(|tag| self.tag = *tag).is_some()
+    }
+}
+
+/// A [`CellRun`] in 14 bytes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct StoredRun(u16, RawTag);
+
+impl From<CellRun> for StoredRun {
+    fn from(run: CellRun) -> Self {
+        Self(run.first as u16, run.tag.into())
+    }
+}
+
+impl StoredRun {
+    fn decode(&self) -> Option<CellRun> {
+        Some(CellRun { first: self.0.into(), tag: self.1.decode()? })
+    }
+}
+
 /// The tags of a pack's cells. The default has only free cells.
+///
+/// The device has one tag per cell. Memory has the longest possible runs, in order, so a pack that was filled
+/// sequentially takes a few dozen bytes.
 #[derive(Clone, PartialEq, Eq, Default)]
-pub struct PackMap(
-    /// Encoded, which takes less memory. Cells beyond the end are free.
-    Vec<RawTag>,
-);
+pub struct PackMap(Vec<StoredRun>);
 
 impl fmt::Debug for PackMap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_map().entries(self.used()).finish()
+        f.debug_list().entries(self.runs(0..PACK_CELLS)).finish()
     }
 }
 
@@ -153,20 +205,55 @@ impl PackMap {
 
     /// Returns the tag of a cell, or `None` if a pack has no such cell.
     pub fn get(&self, cell: u32) -> Option<Tag> {
-        (cell < PACK_CELLS).then(|| self.0.get(cell as usize).and_then(RawTag::decode).unwrap_or(Tag::FREE))
+        let run = || self.runs(cell..cell + 1).next()?.within(cell..cell + 1);
+        (cell < PACK_CELLS).then(|| run().map_or(Tag::FREE, |run| run.tag))
     }
 
-    /// Sets the tag of a cell. Does nothing if a pack has no such cell.
-    pub fn set(&mut self, cell: u32, tag: Tag) {
-        self.0.resize(PACK_CELLS as usize, RawTag::new_zeroed());
-        if let Some(raw) = self.0.get_mut(cell as usize) {
-            *raw = if tag.kind == TagKind::Absent { RawTag::new_zeroed() } else { tag.into() };
+    /// Gives `cells` the tags of [`Tag::per_cell`]. Cells that a pack does not have are ignored.
+    pub fn fill(&mut self, cells: Range<u32>, tag: Tag) {
+        let cells = cells.start..cells.end.min(PACK_CELLS);
+        if cells.is_empty() {
+            return;
         }
+        // The neighbors may be split or joined.
+        let near = self.positions(cells.start.saturating_sub(1)..cells.end + 1);
+        let old = || self.0[near.clone()].iter().filter_map(StoredRun::decode);
+        let count = match tag.kind {
+            TagKind::Absent => 0,
+            TagKind::Zero => cells.len(),
+            TagKind::Data => 1,
+        };
+        let new = cells.clone().take(count).filter_map(|first| CellRun { first, tag }.within(cells.clone()));
+        let before = old().filter_map(|run| run.within(0..cells.start));
+        let after = old().filter_map(|run| run.within(cells.end..PACK_CELLS));
+        let mut runs = SmallVec::<[CellRun; 4]>::new();
+        for run in before.chain(new).chain(after) {
+            if !runs.last_mut().is_some_and(|last| last.absorb(run)) {
+                runs.push(run);
+            }
+        }
+        self.0.splice(near, runs.into_iter().map(StoredRun::from));
     }
 
-    /// Iterates over the cells that are not free, with their tags.
-    pub fn used(&self) -> impl Iterator<Item = (u32, Tag)> {
-        (0..).zip(&self.0).filter_map(|(cell, raw)| Some((cell, raw.decode()?)))
+    /// Iterates over the runs that overlap `cells`, in order.
+    pub fn runs(&self, cells: Range<u32>) -> impl Iterator<Item = CellRun> {
+        let candidates = self.0[self.positions(cells.clone())].iter().filter_map(StoredRun::decode);
+        candidates.filter(move |run| run.cells().end > cells.start)
+    }
+
+    /// Returns the positions of the runs that start within `cells`, and of the one before them.
+    fn positions(&self, cells: Range<u32>) -> Range<usize> {
+        let starting_before = |cell: u32| match self.0.last() {
+            // Packs are mostly filled in order.
+            Some(last) if u32::from(last.0) < cell => self.0.len(),
+            _ => self.0.partition_point(|run| u32::from(run.0) < cell),
+        };
+        starting_before(cells.start + 1).saturating_sub(1)..starting_before(cells.end.max(cells.start + 1))
+    }
+
+    /// Returns the allocated memory in bytes.
+    pub fn heap_bytes(&self) -> usize {
+        self.0.capacity() * size_of::<StoredRun>()
     }
 
     /// Encodes the map of `pack` and returns its CRC.
@@ -174,9 +261,13 @@ impl PackMap {
     /// # Panics
     /// If `out` is shorter than [`PackMap::BLOCKS`] blocks.
     pub fn encode(&self, out: &mut [u8], pack: ExtentId) -> u32 {
-        let tags = self.0.as_bytes();
-        out[..tags.len()].copy_from_slice(tags);
-        out[tags.len()..].fill(0);
+        out.fill(0);
+        for run in self.runs(0..PACK_CELLS) {
+            for (cell, tag) in run.cells().zip(run.tag.per_cell()) {
+                out[cell as usize * size_of::<RawTag>()..][..size_of::<RawTag>()]
+                    .copy_from_slice(RawTag::from(tag).as_bytes());
+            }
+        }
         crc(&out[..TAGS_BYTES], pack)
     }
 
@@ -191,14 +282,21 @@ impl PackMap {
         if computed != expected.crc {
             return Err(BadBlock::Crc { stored: expected.crc, computed });
         }
-        let is_valid = |raw: &RawTag| match raw.decode() {
-            Some(tag) => tag.kind == TagKind::Zero || tag.kind == TagKind::Data && tag.blocks.count() == 1,
-            None => *raw == RawTag::new_zeroed(),
-        };
-        match tags.iter().position(|raw| !is_valid(raw)) {
-            Some(cell) => Err(bad_field("tag of cell", cell as u32)),
-            None => Ok(Self(tags.to_vec())),
+        let (mut runs, mut last) = (Vec::with_capacity(tags.len()), None::<CellRun>);
+        for (first, raw) in (0..).zip(tags).filter(|(_, raw)| **raw != RawTag::new_zeroed()) {
+            let fits_cell =
+                |tag: &Tag| tag.kind == TagKind::Zero || tag.kind == TagKind::Data && tag.blocks.count() == 1;
+            let Some(tag) = raw.decode().filter(fits_cell) else {
+                return Err(bad_field("tag of cell", first));
+            };
+            let run = CellRun { first, tag };
+            if !last.as_mut().is_some_and(|last| last.absorb(run)) {
+                runs.extend(last.replace(run).map(StoredRun::from));
+            }
         }
+        runs.extend(last.map(StoredRun::from));
+        runs.shrink_to_fit();
+        Ok(Self(runs))
     }
 }
 

@@ -320,6 +320,35 @@ impl<W: World> Inner<W> {
         }
     }
 
+    /// Marks `extents` of an open lane's shard as uncertain up to the layer `top`. The journal must have space.
+    pub(super) fn damage_cells(&self, slot: ShardSlot, extents: BTreeSet<u32>, top: Layer) {
+        let state = self.tables.borrow().shards.get(&slot).map(|state| (state.id, state.newest_version()));
+        let Some((shard, version)) = state else { return };
+        let known =
+            ShardDamage { version: Some(version), top: Some(top), is_listed: true, ..Default::default() };
+        let earlier = self.damage.state.borrow().shards.get(&shard).cloned().unwrap_or(known);
+        // The freed cells will be reused, so the next recovery must not trust the map even if it can read it.
+        let ticket = self.journal.append(&Record::Damaged { shard });
+        self.damage.apply_damaged(ticket.record, shard);
+        ticket.done();
+        self.damage.update(shard, |damage| {
+            *damage = ShardDamage {
+                since: ticket.record,
+                version: earlier.version.map(|earlier| earlier.max(version)),
+                top: earlier.top.map(|earlier| earlier.max(top)),
+                is_listed: earlier.is_listed,
+                extents: earlier
+                    .extents
+                    .into_keys()
+                    .chain(extents)
+                    .map(|index| (index, Vec::new()))
+                    .collect(),
+                homes: BTreeSet::new(),
+            };
+        });
+        self.request_checkpoint();
+    }
+
     pub(super) fn forget_damage(&self, slot: ShardSlot) {
         self.shard_id(slot).into_iter().for_each(|shard| self.damage.apply_removal(u64::MAX, shard));
     }

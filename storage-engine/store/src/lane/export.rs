@@ -225,6 +225,10 @@ impl<W: World> Lane<W> {
         bad_sectors: BadSectors,
     ) -> Result<Batch<DataOf<W>>, TransferError> {
         self.0.wait_for_reclaim_step(id).await?;
+        let _pin = self.0.pin_index(self.0.with_export(id, |export| export.slot)?).await?;
+        if self.condition(id) != ShardCondition::Intact {
+            return Err(TransferError::Damaged);
+        }
         let may_have_data = |index, blocks| {
             let extent = self.0.tables.borrow().find(ExtentId { segment: id.segment, index });
             extent.is_some_and(|extent| self.0.has_data(extent, blocks) != Some(false))

@@ -16,7 +16,8 @@ use super::journal::SpaceClass;
 use super::layers::Mark;
 use super::tables::{OpenState, Uncommitted, UncommittedKind};
 use super::types::{Change, ExtentReport, LaneError, Order, Origin, ShardSlot, ShardStage, Write};
-use super::{DataOf, Lane};
+use super::write::ShardGuard;
+use super::{DataOf, Lane, ShardCondition};
 use crate::format::{ChangeSubject, Extent, Record};
 use crate::ids::{Blocks, ExtentId, ShardId, Version};
 use crate::qos::Cost;
@@ -54,6 +55,12 @@ impl<W: World> Lane<W> {
             .ok_or(TransferError::Canceled)
     }
 
+    /// Pins the index of an incoming shard. A copy that has lost a map must not replace its source.
+    async fn pin_incoming(&self, id: ShardId, slot: ShardSlot) -> Result<ShardGuard<'_>, TransferError> {
+        let pin = self.0.pin_index(slot).await?;
+        if self.condition(id) == ShardCondition::Intact { Ok(pin) } else { Err(TransferError::Damaged) }
+    }
+
     /// Applies a batch from [`Lane::export`]. Batches must be imported in order.
     ///
     /// # Errors
@@ -61,6 +68,7 @@ impl<W: World> Lane<W> {
     pub async fn import(&self, id: ShardId, batch: &Batch<DataOf<W>>) -> Result<(), TransferError> {
         let _guard = self.0.import_lock.lock().await;
         let slot = self.incoming(id)?;
+        let _pin = self.pin_incoming(id, slot).await?;
         for &extent in &batch.freed {
             self.free(change(id, slot, extent)).await?;
         }
@@ -111,6 +119,7 @@ impl<W: World> Lane<W> {
         let (inner, ShardMetadata { marks, extents, uncommitted, deleted, lineage }) = (&self.0, metadata);
         let guard = inner.import_lock.lock().await;
         let slot = self.incoming(id)?;
+        let _pin = self.pin_incoming(id, slot).await?;
         inner.layers.deleted.borrow_mut().extend(deleted.map(|deleted| (slot, deleted)));
         self.set_lineage(slot, lineage);
         for extent in extents {
@@ -155,6 +164,7 @@ impl<W: World> Lane<W> {
             inner.tables.borrow_mut().modify(extent).suspect = true;
             inner.journal.append(&Record::Open { extent }).done();
             inner.journal.append(&Record::Suspect { extent }).done();
+            inner.list_suspect_cells(extent);
             inner.verify_unused_cells(extent);
         }
         Ok(())

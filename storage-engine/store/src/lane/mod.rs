@@ -68,7 +68,7 @@ use crate::qos::{BackgroundThrottle, FairQueue};
 pub use self::damage::{DamageReport, ShardCondition};
 pub use self::export::{BadSectors, Batch, ExportProgress, ShardMetadata, TransferError};
 pub use self::layers::{
-    Ancestor, DeltaData, Footprint, Head, LayerUpdate, Lineage, PackUsage, Reclaimed, Retention, View,
+    Ancestor, DeltaData, Footprint, Head, IndexUsage, LayerUpdate, Lineage, PackUsage, Reclaimed, Retention, View,
     ViewUsage,
 };
 pub use self::recovery::OpenError;
@@ -244,7 +244,7 @@ impl<W: World> Inner<W> {
         }
     }
 
-    /// Periodically flushes, journals pending watermarks, closes idle extents, trims the cache and releases slabs.
+    /// Periodically flushes, journals pending watermarks, closes idle extents, trims the caches and releases slabs.
     async fn tick(self: Rc<Self>) {
         while !self.closing.get() && self.journal.check().is_ok() {
             self.world.sleep(TICK).await;
@@ -264,7 +264,7 @@ impl<W: World> Inner<W> {
             {
                 self.close_extents(checkpoint::CloseExtents::Idle).await;
             }
-            while self.cache.borrow_mut().evict() {
+            while self.cache.borrow_mut().evict() || self.evict_index() {
                 self.world.yield_now().await;
             }
             if self.slabs.has_other_waiters(self.site.lane) && self.release_slab().await.is_err() {

@@ -8,7 +8,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use smallvec::SmallVec;
 
 use super::census::{Census, Listing};
-use super::layers::MapState;
+use super::layers::PackMaps;
 use super::types::{Occupancy, ShardSlot, ShardStage, TailKind, TailRecord, Verdict};
 use crate::checksum::Checksum;
 use crate::format::{
@@ -277,6 +277,11 @@ impl ShardState {
         }
     }
 
+    /// Returns the version of the newest replicated change.
+    pub(super) fn newest_version(&self) -> Version {
+        self.uncommitted.back().map_or(self.committed, |record| record.subject.version)
+    }
+
     /// Advances the commit watermark to `version`. Returns whether it moved.
     pub(super) fn commit(&mut self, version: Version) -> bool {
         self.commit_with(version, drop)
@@ -372,8 +377,7 @@ pub(super) struct Tables {
     spare_checksums: Vec<WriteChecksums>,
     /// Number of extents reserved for staging.
     staging_extents: u64,
-    /// The maps of the packs. A map stays until the free record of its pack is durable.
-    pub(super) maps: FxHashMap<Extent, MapState>,
+    pub(super) maps: PackMaps,
     pub(super) census: Census,
 }
 
@@ -390,7 +394,7 @@ impl Tables {
             open_extents: 0,
             spare_checksums: Vec::new(),
             staging_extents: 0,
-            maps: FxHashMap::default(),
+            maps: PackMaps::default(),
             census: Census::default(),
         }
     }
@@ -416,7 +420,7 @@ impl Tables {
                 _ => {
                     self.index.insert(info.id, info.shard, extent);
                     if info.id.is_pack() {
-                        self.maps.insert(extent, MapState::default());
+                        self.maps.insert(extent);
                     }
                     self.open_extents += usize::from(info.open != OpenState::Closed);
                 }
@@ -517,9 +521,9 @@ impl Tables {
         info.shard = shard;
         self.index.insert(id, shard, extent);
         if id.is_pack() {
-            self.maps.insert(extent, MapState::default());
+            self.maps.insert(extent);
         } else if old.is_pack() {
-            self.maps.remove(&extent);
+            self.maps.remove(extent);
         }
     }
 
@@ -544,7 +548,7 @@ impl Tables {
         let &ExtentInfo { id, shard, .. } = self.info(extent);
         self.index.remove(id, shard, extent);
         if id.is_pack() {
-            self.maps.remove(&extent);
+            self.maps.remove(extent);
         }
         self.set_open(extent, OpenState::Closed);
         let info = self.modify(extent);

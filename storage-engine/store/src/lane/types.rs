@@ -283,6 +283,8 @@ pub struct JournalPosition {
 pub struct LaneConfig {
     /// Checksum pages kept in memory, 4 KiB each (S11).
     pub cache_pages: usize,
+    /// Memory for the snapshot index, in bytes. Only shards that are in use can exceed it (SNAPSHOTS L15).
+    pub index_bytes: usize,
     /// Minimum time without writes before an extent closes. Open extents must be verified after a crash (S2), and the
     /// first overwrite of a closed one waits for its record (S12).
     pub close_after: Duration,
@@ -296,10 +298,11 @@ pub struct LaneConfig {
 }
 
 impl Default for LaneConfig {
-    /// Caches 16 MiB of checksums, covering 16 GiB of data, and closes extents after a minute.
+    /// Caches 16 MiB of checksums, covering 16 GiB of data, and 64 MiB of the index. Closes extents after a minute.
     fn default() -> Self {
         Self {
             cache_pages: 4096,
+            index_bytes: 64 << 20,
             close_after: Duration::from_secs(60),
             early_bytes: 2048,
             non_atomic_writes: false,

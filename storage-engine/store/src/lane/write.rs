@@ -104,17 +104,17 @@ impl Recorder for InPlace {
     }
 }
 
-/// Lists a write in [`Inner::preparing`] until dropped.
-pub(super) struct PreparingGuard<'a>(&'a RefCell<Vec<ShardSlot>>, ShardSlot);
+/// Keeps a shard in a list, such as [`Inner::preparing`], until dropped.
+pub(super) struct ShardGuard<'a>(&'a RefCell<Vec<ShardSlot>>, ShardSlot);
 
-impl<'a> PreparingGuard<'a> {
-    pub(super) fn new(preparing: &'a RefCell<Vec<ShardSlot>>, shard: ShardSlot) -> Self {
-        preparing.borrow_mut().push(shard);
-        Self(preparing, shard)
+impl<'a> ShardGuard<'a> {
+    pub(super) fn new(shards: &'a RefCell<Vec<ShardSlot>>, shard: ShardSlot) -> Self {
+        shards.borrow_mut().push(shard);
+        Self(shards, shard)
     }
 }
 
-impl Drop for PreparingGuard<'_> {
+impl Drop for ShardGuard<'_> {
     fn drop(&mut self) {
         let mut shards = self.0.borrow_mut();
         if let Some(index) = shards.iter().position(|shard| *shard == self.1) {
@@ -283,7 +283,7 @@ impl<W: World> Inner<W> {
         write: &Write<'_, DataOf<W>>,
         recorder: impl Recorder,
     ) -> Result<JournaledWrite, LaneError> {
-        let _guard = PreparingGuard::new(&self.preparing, write.change.shard);
+        let _guard = ShardGuard::new(&self.preparing, write.change.shard);
         if self.stage_writes && !self.staging.is_reserved.get() {
             self.reserve_staging_extents().await?;
         }

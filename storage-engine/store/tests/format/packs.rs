@@ -2,7 +2,7 @@
 
 use ashlar_store::format::pack::PACK_CELLS;
 use ashlar_store::format::record::BadRecord;
-use ashlar_store::format::{ChangeSubject, Extent, MapRef, PackMap, Record, Slot, Tag, TagKind};
+use ashlar_store::format::{BadBlock, ChangeSubject, Extent, MapRef, PackMap, Record, Slot, Tag, TagKind};
 use ashlar_store::lane::{Origin, ShardSlot};
 use ashlar_store::{Blocks, Checksum, ExtentId, Layer, SegmentId, Version};
 use proptest::prelude::*;
@@ -67,8 +67,8 @@ fn golden_layer_records_round_trip() {
 #[test]
 fn golden_map_round_trips_and_detects_damage() {
     let mut map = PackMap::default();
-    map.set(0, tag(TagKind::Data, blocks(1023, 1)));
-    map.set(PACK_CELLS - 1, tag(TagKind::Zero, Blocks::ALL));
+    map.fill(0..1, tag(TagKind::Data, blocks(1023, 1)));
+    map.fill(PACK_CELLS - 1..PACK_CELLS, tag(TagKind::Zero, Blocks::ALL));
     let (mut bytes, expected) = encoded_map(&map);
     bytes.extend(expected.crc.to_le_bytes());
     let mut golden = golden::check("pack-map", &bytes);
@@ -83,9 +83,14 @@ fn golden_map_round_trips_and_detects_damage() {
 fn data_tag_must_match_its_cells() {
     let data = tag(TagKind::Data, blocks(0, 3));
     let mut map = PackMap::default();
-    map.set(5, data);
-    let (bytes, expected) = encoded_map(&map);
-    assert!(PackMap::decode(&bytes, PACK, expected).is_err());
+    map.fill(5..8, data);
+    let (mut bytes, expected) = encoded_map(&map);
+    // The block count of the first cell.
+    bytes[5 * 12 + 10] = 3;
+    let Err(BadBlock::Crc { computed: crc, .. }) = PackMap::decode(&bytes, PACK, expected) else {
+        panic!("the CRC covers all tags")
+    };
+    assert!(PackMap::decode(&bytes, PACK, MapRef { crc, ..expected }).is_err());
     let Record::Placed { subject, blocks, checksums, .. } = records()[0] else {
         panic!("the first is a placement")
     };
@@ -94,6 +99,21 @@ fn data_tag_must_match_its_cells() {
 }
 
 proptest! {
+    #[test]
+    fn map_of_runs_agrees_with_a_tag_per_cell(
+        fills in prop::collection::vec((PACK_CELLS - 24..PACK_CELLS, 1..10_u32, 0..3_usize, 0..2_u32), 1..12),
+    ) {
+        let (mut map, mut cells) = (PackMap::default(), vec![Tag::FREE; PACK_CELLS as usize]);
+        for (first, count, kind, shift) in fills {
+            let tag = tag([TagKind::Absent, TagKind::Zero, TagKind::Data][kind], blocks(first + shift, count));
+            map.fill(first..first + count, tag);
+            cells[first as usize..].iter_mut().take(count as usize).zip(tag.per_cell()).for_each(|(old, new)| *old = new);
+        }
+        prop_assert_eq!(Vec::from_iter((0..=PACK_CELLS).filter_map(|cell| map.get(cell))), cells);
+        let (bytes, expected) = encoded_map(&map);
+        prop_assert_eq!(PackMap::decode(&bytes, PACK, expected), Ok(map));
+    }
+
     #[test]
     fn mutated_layer_records_never_panic(offset in 0_usize..44, value: u8) {
         for record in records() {

@@ -1,9 +1,9 @@
-//! The data entries of one logical extent, in a form whose cost per write does not grow with the number of snapshots.
+//! The single data cells of one logical extent, in a form whose cost per write does not grow with the number of snapshots.
 
 use ashlar_io::World;
 use smallvec::SmallVec;
 
-use super::index::{Entry, Location};
+use super::entry::{Entry, Location};
 use crate::format::TagKind;
 use crate::ids::{Blocks, Delta, EXTENT_BLOCKS, Layer};
 
@@ -83,18 +83,24 @@ pub(super) struct DataEntries {
     /// Their number is a power of two, and at most one per block.
     buckets: Box<[Bucket]>,
     len: usize,
+    /// The memory of the buckets that have outgrown their inline entries.
+    spilled_bytes: usize,
     top: TopLayer,
 }
 
 impl Default for DataEntries {
     fn default() -> Self {
-        Self { buckets: Box::new([Bucket::new()]), len: 0, top: TopLayer::new(Layer::BASE) }
+        Self { buckets: Box::new([Bucket::new()]), len: 0, spilled_bytes: 0, top: TopLayer::new(Layer::BASE) }
     }
 }
 
 #[inline]
 fn bucket_of(block: u16, buckets: usize) -> usize {
     usize::from(block) * buckets / EXTENT_BLOCKS as usize
+}
+
+fn spilled_bytes(bucket: &Bucket) -> usize {
+    if bucket.spilled() { bucket.capacity() * size_of::<DataEntry>() } else { 0 }
 }
 
 /// Returns the number of entries up to those of `block` in `layer`.
@@ -141,13 +147,12 @@ impl DataEntries {
         W::prefetch(self.bucket(block as u16));
     }
 
-    /// Returns the highest layer in which `block` has an entry.
-    pub(super) fn highest_layer(&self, block: u32) -> Option<Layer> {
-        self.newest(block, Delta::through(Layer(u32::MAX))).map(|entry| entry.layer)
+    /// Returns the allocated memory in bytes.
+    pub(super) fn heap_bytes(&self) -> usize {
+        size_of_val(&*self.buckets) + self.spilled_bytes
     }
 
-    /// Inserts an entry, and returns the previous result of [`Self::highest_layer`] for its block.
-    pub(super) fn insert(&mut self, entry: Entry) -> Option<Layer> {
+    pub(super) fn insert(&mut self, entry: Entry) {
         let buckets = self.buckets.len();
         if self.len >= MEAN_BUCKET_ENTRIES_MAX * buckets && buckets < EXTENT_BLOCKS as usize {
             self.split();
@@ -156,13 +161,14 @@ impl DataEntries {
         self.top.insert(entry.blocks.first(), entry.layer);
         let entry = DataEntry::new(entry);
         let bucket = self.bucket_mut(entry);
-        let mut position = position_after(bucket, entry.block, Layer(u32::MAX));
-        let newest = bucket[..position].last().copied().filter(|newest| newest.block == entry.block);
-        if newest > Some(entry) {
+        let mut position = position_after(bucket, entry.block, entry.layer);
+        if bucket[..position].last().is_some_and(|last| *last > entry) {
             position = bucket.partition_point(|other| *other < entry);
         }
+        let before = spilled_bytes(bucket);
         bucket.insert(position, entry);
-        newest.map(|newest| newest.layer)
+        let growth = spilled_bytes(bucket) - before;
+        self.spilled_bytes += growth;
     }
 
     pub(super) fn remove(&mut self, entry: Entry) {
@@ -191,6 +197,7 @@ impl DataEntries {
         for entry in std::mem::replace(&mut self.buckets, new).into_iter().flatten() {
             self.bucket_mut(entry).push(entry);
         }
+        self.spilled_bytes = self.buckets.iter().map(spilled_bytes).sum();
     }
 }
 
@@ -227,7 +234,7 @@ mod tests {
         // The factors shuffle the layers and blocks.
         for layer in (0..LAYERS).map(|number| number * 7 % LAYERS) {
             for block in (0..EXTENT_BLOCKS).map(|number| number * 37 % EXTENT_BLOCKS) {
-                assert_eq!(entries.highest_layer(block), entries.insert(entry(block, layer)));
+                entries.insert(entry(block, layer));
             }
         }
         let all = (0..EXTENT_BLOCKS).flat_map(|block| (0..LAYERS).map(move |layer| entry(block, layer)));

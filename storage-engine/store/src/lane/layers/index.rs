@@ -1,346 +1,332 @@
 //! The inverse of the pack maps: the versions of each logical block, and the free cells of each shard.
+//!
+//! The entries are a cache, which `loading` fills and evicts a shard at a time (SNAPSHOTS L15). A missing entry means
+//! that a block is inherited, so lookups require a loaded shard. The rest is small and always in memory: the free
+//! cells, and a summary from which a volume can be opened and measured.
 
-use std::collections::{BTreeMap, BTreeSet, hash_map};
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::ops::Range;
 
 use ashlar_io::World;
 use rustc_hash::FxHashMap;
-use smallvec::{SmallVec, smallvec};
+use smallvec::smallvec;
 
-use super::data_entries::DataEntries;
-use super::types::PackUsage;
+use super::entry::{Entry, PerBlock, Run};
+use super::packs::Packs;
+use super::types::Retention;
+use super::versions::{Versions, entry_count};
 use crate::format::pack::PACK_CELLS;
-use crate::format::{Tag, TagKind};
-use crate::ids::{Blocks, Delta, ExtentId, Layer, ShardId};
+use crate::format::{CellRun, PackMap, TagKind};
+use crate::ids::{Blocks, Delta, Layer};
 use crate::lane::ShardSlot;
 
-/// The low bits of a pack's extent index number the packs of a shard. The bits above hold the shard index, so that a
-/// pack keeps its ID when it moves to a lane with other shards of the segment.
-const PACK_NUMBER_BITS: u32 = 24;
+/// Typical memory of an entry and its part of a map, and of an extent that has any, in bytes.
+const ENTRY_BYTES: usize = 40;
+const EXTENT_BYTES: usize = 400;
 
-/// Shard indices that fit in a pack's extent index. Segments have 32 shards.
-pub(super) const SHARDS_MAX: u32 = ExtentId::FIRST_PACK >> PACK_NUMBER_BITS;
-
-/// Iterates over the IDs that the packs of a shard may have, in ascending order.
-pub(super) fn pack_ids(shard: ShardId) -> impl Iterator<Item = ExtentId> {
-    let first = ExtentId::FIRST_PACK | shard.index << PACK_NUMBER_BITS;
-    (0..1 << PACK_NUMBER_BITS).map(move |number| ExtentId { segment: shard.segment, index: first | number })
-}
-
-/// One value for each block of a request. Requests of up to 32 KiB need no allocation.
-pub(super) type PerBlock<T> = SmallVec<[T; 8]>;
-
-/// A cell of a pack or a block of a home, within a segment.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Location {
-    /// Extent index of the pack or home.
-    pub(super) index: u32,
-    pub(super) block: u32,
-}
-
-impl Location {
-    /// Returns the range of `count` blocks that starts here.
-    pub(super) fn blocks(self, count: usize) -> Blocks {
-        Blocks::new(self.block, count as u32).expect("locations lie within their extent")
-    }
-
-    pub(super) fn is_followed_by(self, next: Self) -> bool {
-        self.index == next.index && self.block + 1 == next.block
-    }
-}
-
-/// A cell in use. Of two entries for a block, the greater hides the lesser. Data entries with the same layer exist only
-/// after an interrupted move; their locations then decide, in the same way after every restart.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Entry {
-    pub(super) layer: Layer,
-    pub(super) kind: TagKind,
-    pub(super) cell: Location,
-    pub(super) blocks: Blocks,
-}
-
-impl Entry {
-    /// Returns the cell's tag, given the index of the logical extent.
-    pub(super) fn tag(self, index: u32) -> Tag {
-        Tag { kind: self.kind, layer: self.layer, index, blocks: self.blocks }
-    }
-}
-
-/// Blocks that one device I/O can serve.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Run {
-    /// None has an entry.
-    Absent,
-    /// Their newest entries are the consecutive cells from this one on, all in this layer.
-    Cells(Location, Layer),
-}
-
-/// The entries of one logical extent.
+/// What is known about the cells of a shard without its entries. After the loss of a map, the counts stay too high.
 #[derive(Debug, Default)]
-struct Versions {
-    data: DataEntries,
-    /// Sorted.
-    zeroes: Vec<Entry>,
+pub(super) struct Summary {
+    /// The number of data cells in each layer that has any.
+    data_cells: FxHashMap<Layer, u64>,
+    entries: u64,
+    /// No cell has a higher layer.
+    pub(super) newest_layer: Option<Layer>,
+    /// The logical extents that had cells in a pack when that became suspect (PROTOCOL S2).
+    pub(super) suspects: BTreeSet<u32>,
 }
 
-/// Iterates over sorted entries from the layer `last` down.
-#[inline]
-fn newest_first(entries: &[Entry], last: Layer) -> impl Iterator<Item = &Entry> {
-    entries[..entries.partition_point(|entry| entry.layer <= last)].iter().rev()
-}
-
-/// For each layer, the number of blocks whose newest data entry is in it.
-#[derive(Debug, Default)]
-struct NewestCounts(FxHashMap<Layer, u64>);
-
-impl NewestCounts {
-    /// Counts a block in the layer `new` instead of `old`.
-    fn transfer(&mut self, old: Option<Layer>, new: Option<Layer>) {
-        if let Some(new) = new {
-            *self.0.entry(new).or_default() += 1;
+impl Summary {
+    #[inline]
+    fn add(&mut self, run: Entry) {
+        self.entries += entry_count(run);
+        self.newest_layer = self.newest_layer.max(Some(run.layer));
+        if run.kind == TagKind::Data {
+            *self.data_cells.entry(run.layer).or_default() += u64::from(run.blocks.count());
         }
-        if let Some(hash_map::Entry::Occupied(mut count)) = old.map(|old| self.0.entry(old)) {
-            *count.get_mut() -= 1;
-            if *count.get() == 0 {
-                count.remove();
+    }
+
+    fn remove(&mut self, run: Entry) {
+        self.entries -= entry_count(run);
+        if let Some(cells) = self.data_cells.get_mut(&run.layer).filter(|_| run.kind == TagKind::Data) {
+            *cells -= u64::from(run.blocks.count());
+            if *cells == 0 {
+                self.data_cells.remove(&run.layer);
             }
         }
     }
-}
 
-impl Versions {
-    fn insert(&mut self, entry: Entry, counts: &mut NewestCounts) {
-        if entry.kind == TagKind::Data {
-            let before = self.data.insert(entry);
-            counts.transfer(before, before.max(Some(entry.layer)));
-        } else {
-            self.zeroes.insert(self.zeroes.partition_point(|other| *other < entry), entry);
-        }
-    }
-
-    fn remove(&mut self, entry: Entry, counts: &mut NewestCounts) {
-        if entry.kind == TagKind::Data {
-            let before = self.data.highest_layer(entry.blocks.first());
-            self.data.remove(entry);
-            counts.transfer(before, self.data.highest_layer(entry.blocks.first()));
-        } else if let Ok(position) = self.zeroes.binary_search(&entry) {
-            self.zeroes.remove(position);
-        }
+    /// Iterates over the numbers of data cells in the layers of `delta`.
+    pub(super) fn data_cells(&self, delta: Delta) -> impl Iterator<Item = u64> {
+        self.data_cells.iter().filter(move |(layer, _)| delta.contains(**layer)).map(|(_, cells)| *cells)
     }
 }
 
-/// The cells of a pack that are neither in use nor reserved.
+/// What the last complete run of reclamation has established.
 #[derive(Debug, Default)]
-struct FreeCells([u64; PACK_CELLS.div_ceil(64) as usize]);
-
-impl FreeCells {
-    fn all() -> Self {
-        Self(std::array::from_fn(|word| u64::MAX >> (64 * (word as u32 + 1)).saturating_sub(PACK_CELLS)))
-    }
-
-    fn count(&self) -> u32 {
-        self.0.iter().map(|word| word.count_ones()).sum()
-    }
-
-    fn iter(&self) -> impl Iterator<Item = u32> {
-        (0..).step_by(64).zip(self.0.iter().copied()).flat_map(|(first, mut word)| {
-            std::iter::from_fn(move || {
-                let bit = (word != 0).then(|| word.trailing_zeros())?;
-                word &= word - 1;
-                Some(first + bit)
-            })
-        })
-    }
-
-    /// Returns the first of `count` consecutive free cells.
-    fn find_run(&self, count: u32) -> Option<u32> {
-        let mut run = 0..0;
-        self.iter().find_map(|cell| {
-            run = if cell == run.end { run.start } else { cell }..cell + 1;
-            (run.end - run.start == count).then_some(run.start)
-        })
-    }
+pub(super) struct LastReclaim {
+    /// The head's delta. Hosts overwrite in place, so it still has no hidden data.
+    pub(super) head: Option<Delta>,
+    /// The views for which the run found nothing to do.
+    pub(super) idle_for: Option<Retention>,
+    /// Whether cells or zeroes have changed since the run began.
+    pub(super) is_outdated: bool,
 }
 
 /// The index of one shard.
 #[derive(Debug, Default)]
 pub(super) struct ShardIndex {
+    pub(super) packs: Packs,
+    pub(super) summary: Summary,
+    pub(super) last_reclaim: LastReclaim,
+    /// The number of maps that turned out to be lost when they were loaded.
+    pub(super) lost_maps: u64,
+    /// The entries of the loaded packs, by logical extent.
     extents: FxHashMap<u32, Versions>,
-    newest_counts: NewestCounts,
-    packs: BTreeSet<u32>,
-    /// The packs that have free cells.
-    with_space: BTreeMap<u32, FreeCells>,
-    /// A pack that is being emptied, whose cells are not handed out.
-    pub(super) draining: Option<u32>,
+    /// The sum of [`Versions::heap_bytes`].
+    heap_bytes: usize,
+    unloaded_packs: BTreeSet<u32>,
+    /// The logical extents in which the unloaded packs may have cells, and the oldest layer of those.
+    unloaded_extents: FxHashMap<u32, Layer>,
+    /// The value of [`Index::lookups`] at the last lookup.
+    last_used: Cell<u64>,
 }
 
 impl ShardIndex {
-    pub(super) fn add_pack(&mut self, pack: u32) {
-        self.packs.insert(pack);
-        self.with_space.insert(pack, FreeCells::all());
+    fn bytes(&self) -> usize {
+        // A hash table is at most seven eighths full.
+        self.heap_bytes + self.extents.capacity() * (size_of::<(u32, Versions)>() + 1) * 8 / 7
     }
 
-    /// Changes the tag of a cell from `old` to `new`.
-    pub(super) fn retag(&mut self, cell: Location, old: Tag, new: Tag) {
-        let entry = |tag: Tag| Entry { layer: tag.layer, kind: tag.kind, cell, blocks: tag.blocks };
-        if old.kind != TagKind::Absent
-            && let Some(versions) = self.extents.get_mut(&old.index)
-        {
-            versions.remove(entry(old), &mut self.newest_counts);
-            if versions.data.is_empty() && versions.zeroes.is_empty() {
-                self.extents.remove(&old.index);
-            }
+    #[inline]
+    fn insert(&mut self, pack: u32, run: CellRun) {
+        let mut before = 0;
+        let versions =
+            self.extents.entry(run.tag.index).and_modify(|old| before = old.heap_bytes()).or_default();
+        versions.insert(Entry::of_run(pack, run));
+        self.heap_bytes += versions.heap_bytes();
+        self.heap_bytes -= before;
+    }
+
+    fn remove(&mut self, pack: u32, run: CellRun) {
+        let Some(versions) = self.extents.get_mut(&run.tag.index) else { return };
+        versions.remove(Entry::of_run(pack, run));
+        if versions.is_empty() {
+            self.heap_bytes -= versions.heap_bytes();
+            self.extents.remove(&run.tag.index);
         }
-        if new.kind == TagKind::Absent {
-            return self.release(cell);
+    }
+
+    fn list_unloaded(&mut self, index: u32, layer: Layer) {
+        self.unloaded_extents.entry(index).and_modify(|oldest| *oldest = layer.min(*oldest)).or_insert(layer);
+    }
+
+    fn mark_loaded(&mut self, pack: u32) -> bool {
+        let was_unloaded = self.unloaded_packs.remove(&pack);
+        if self.unloaded_packs.is_empty() {
+            self.unloaded_extents = FxHashMap::default();
         }
-        self.take(cell);
-        self.extents.entry(new.index).or_default().insert(entry(new), &mut self.newest_counts);
+        was_unloaded
+    }
+
+    /// Returns the logical extents that may have a cell in a layer up to `last`. Needs no entries.
+    pub(super) fn extents_through(&self, last: Layer) -> BTreeSet<u32> {
+        let loaded = self.extents.iter().map(|(index, versions)| (index, &versions.oldest));
+        loaded
+            .chain(&self.unloaded_extents)
+            .filter(|(_, oldest)| **oldest <= last)
+            .map(|(index, _)| *index)
+            .collect()
     }
 
     /// Prefetches the memory that tagging a cell with a block of the logical extent `index` will touch.
     pub(super) fn prefetch<W: World>(&self, index: u32, block: u32) {
         if let Some(versions) = self.extents.get(&index) {
-            versions.data.prefetch::<W>(block);
+            versions.prefetch::<W>(block);
         }
-    }
-
-    /// Returns the number of blocks whose newest data entry is in `delta`.
-    pub(super) fn newest_blocks(&self, delta: Delta) -> u64 {
-        self.newest_counts.0.iter().filter(|(layer, _)| delta.contains(**layer)).map(|(_, count)| count).sum()
-    }
-
-    fn take(&mut self, cell: Location) {
-        let Some(free) = self.with_space.get_mut(&cell.index) else { return };
-        let word = &mut free.0[cell.block as usize / 64];
-        *word &= !(1 << (cell.block % 64));
-        if *word == 0 && free.count() == 0 {
-            self.with_space.remove(&cell.index);
-        }
-    }
-
-    /// Makes a cell available again.
-    pub(super) fn release(&mut self, cell: Location) {
-        if self.packs.contains(&cell.index) {
-            self.with_space.entry(cell.index).or_default().0[cell.block as usize / 64] |=
-                1 << (cell.block % 64);
-        }
-    }
-
-    fn available_packs(&self) -> impl Iterator<Item = (u32, &FreeCells)> {
-        self.with_space
-            .iter()
-            .map(|(pack, free)| (*pack, free))
-            .filter(|(pack, _)| Some(*pack) != self.draining)
-    }
-
-    /// Reserves `count` consecutive cells, and returns the first.
-    pub(super) fn reserve_run(&mut self, count: u32) -> Option<Location> {
-        let (index, first) =
-            self.available_packs().find_map(|(pack, free)| Some((pack, free.find_run(count)?)))?;
-        (first..first + count).for_each(|block| self.take(Location { index, block }));
-        Some(Location { index, block: first })
-    }
-
-    /// Reserves `count` cells, consecutive ones if possible. Reserves none if there are too few.
-    pub(super) fn reserve(&mut self, count: usize) -> Option<PerBlock<Location>> {
-        if let Some(first) = self.reserve_run(count as u32) {
-            return Some((first.block..).take(count).map(|block| Location { block, ..first }).collect());
-        }
-        let all = self
-            .available_packs()
-            .flat_map(|(index, free)| free.iter().map(move |block| Location { index, block }));
-        let cells: PerBlock<_> = all.take(count).collect();
-        if cells.len() < count {
-            return None;
-        }
-        cells.iter().for_each(|cell| self.take(*cell));
-        Some(cells)
-    }
-
-    /// Iterates over the packs and their numbers of free cells.
-    pub(super) fn packs(&self) -> impl Iterator<Item = (u32, u32)> {
-        self.packs.iter().map(|pack| (*pack, self.with_space.get(pack).map_or(0, FreeCells::count)))
-    }
-
-    pub(super) fn usage(&self) -> PackUsage {
-        let (packs, free_cells) =
-            (self.packs.len() as u64, self.packs().map(|(_, free)| u64::from(free)).sum());
-        PackUsage { packs, used_cells: packs * u64::from(PACK_CELLS) - free_cells, free_cells }
     }
 }
 
 /// The indexes of the shards that have packs.
 #[derive(Debug, Default)]
-pub(super) struct Index(FxHashMap<ShardSlot, ShardIndex>);
+pub(super) struct Index {
+    shards: FxHashMap<ShardSlot, ShardIndex>,
+    /// The sum of [`ShardIndex::bytes`].
+    bytes: usize,
+    lookups: Cell<u64>,
+}
 
 impl Index {
     pub(super) fn get(&self, shard: ShardSlot) -> Option<&ShardIndex> {
-        self.0.get(&shard)
+        self.shards.get(&shard)
     }
 
     pub(super) fn get_mut(&mut self, shard: ShardSlot) -> Option<&mut ShardIndex> {
-        self.0.get_mut(&shard)
+        self.shards.get_mut(&shard)
     }
 
-    pub(super) fn get_or_insert(&mut self, shard: ShardSlot) -> &mut ShardIndex {
-        self.0.entry(shard).or_default()
+    /// Returns the memory of the entries in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
     }
 
-    /// Removes a pack that has no entries.
-    pub(super) fn remove_pack(&mut self, shard: ShardSlot, pack: u32) {
-        let Some(index) = self.0.get_mut(&shard) else { return };
-        index.packs.remove(&pack);
-        index.with_space.remove(&pack);
-        if index.packs.is_empty() {
-            self.0.remove(&shard);
+    /// Estimates the memory that the entries and maps of all shards would take together, in bytes.
+    pub(super) fn full_bytes(&self) -> usize {
+        let bytes = |index: &ShardIndex| {
+            let extents = index.extents.len().max(index.unloaded_extents.len());
+            index.summary.entries as usize * ENTRY_BYTES + extents * EXTENT_BYTES
+        };
+        self.shards.values().map(bytes).sum()
+    }
+
+    /// Changes the entries of a shard.
+    #[inline]
+    fn update(&mut self, shard: ShardSlot, change: impl FnOnce(&mut ShardIndex)) {
+        let Some(index) = self.shards.get_mut(&shard) else { return };
+        self.bytes -= index.bytes();
+        change(index);
+        self.bytes += index.bytes();
+    }
+
+    /// Adds a pack whose cells are all free.
+    pub(super) fn add_empty_pack(&mut self, shard: ShardSlot, pack: u32) {
+        self.shards.entry(shard).or_default().packs.insert(pack);
+    }
+
+    /// Adds a pack without loading its entries.
+    pub(super) fn add_unloaded_pack(&mut self, shard: ShardSlot, pack: u32, map: &PackMap) {
+        let index = self.shards.entry(shard).or_default();
+        index.packs.insert(pack);
+        index.packs.take(pack, map.runs(0..PACK_CELLS).flat_map(CellRun::cells));
+        index.unloaded_packs.insert(pack);
+        for run in map.runs(0..PACK_CELLS) {
+            index.summary.add(Entry::of_run(pack, run));
+            index.list_unloaded(run.tag.index, run.tag.layer);
         }
     }
 
-    /// Returns the indices of the logical extents that have entries, in ascending order.
+    /// Removes a pack. Without its map, the pack must be empty or the shard about to be deleted.
+    pub(super) fn remove_pack(&mut self, shard: ShardSlot, pack: u32, map: Option<&PackMap>) {
+        self.update(shard, |index| {
+            let is_loaded = !index.mark_loaded(pack);
+            for run in map.into_iter().flat_map(|map| map.runs(0..PACK_CELLS)) {
+                index.summary.remove(Entry::of_run(pack, run));
+                if is_loaded {
+                    index.remove(pack, run);
+                }
+            }
+            index.packs.remove(pack);
+        });
+        if self.get(shard).is_some_and(|index| index.packs.len() == 0) {
+            self.bytes -= self.shards.remove(&shard).map_or(0, |index| index.bytes());
+        }
+    }
+
+    /// Follows a change to `cells` of a loaded pack, given the runs in and next to them before and after it.
+    pub(super) fn retag(
+        &mut self,
+        shard: ShardSlot,
+        (pack, cells): (u32, Range<u32>),
+        [old, new]: [&[CellRun]; 2],
+    ) {
+        self.update(shard, |index| {
+            // Adding first keeps an extent's memory when one of its runs grows.
+            for &run in new.iter().filter(|run| !old.contains(run)) {
+                index.summary.add(Entry::of_run(pack, run));
+                index.insert(pack, run);
+            }
+            for &run in old.iter().filter(|run| !new.contains(run)) {
+                index.summary.remove(Entry::of_run(pack, run));
+                index.remove(pack, run);
+            }
+            let changed = |run: &CellRun| Some(run.within(cells.clone())?.cells());
+            old.iter().filter_map(changed).for_each(|cells| index.packs.release(pack, cells));
+            index.packs.take(pack, new.iter().filter_map(changed).flatten());
+            index.last_reclaim.is_outdated = true;
+        });
+    }
+
+    /// Returns the packs that must be loaded before the entries of a shard can be looked up.
+    pub(super) fn unloaded_packs(&self, shard: ShardSlot) -> Vec<u32> {
+        Vec::from_iter(self.get(shard).into_iter().flat_map(|index| index.unloaded_packs.iter().copied()))
+    }
+
+    pub(super) fn is_unloaded(&self, shard: ShardSlot, pack: u32) -> bool {
+        self.get(shard).is_some_and(|index| index.unloaded_packs.contains(&pack))
+    }
+
+    /// Adds the entries of a pack, unless it is loaded.
+    pub(super) fn load_pack(&mut self, shard: ShardSlot, pack: u32, map: &PackMap) {
+        self.update(shard, |index| {
+            if index.mark_loaded(pack) {
+                map.runs(0..PACK_CELLS).for_each(|run| index.insert(pack, run));
+            }
+        });
+    }
+
+    /// Drops the entries of the least recently used shard that has any loaded pack and is not pinned. Returns that
+    /// shard.
+    pub(super) fn evict(&mut self, is_pinned: impl Fn(ShardSlot) -> bool) -> Option<ShardSlot> {
+        let loaded = self.shards.iter().filter(|(_, index)| index.unloaded_packs.len() < index.packs.len());
+        let (&shard, _) =
+            loaded.filter(|(shard, _)| !is_pinned(**shard)).min_by_key(|(_, index)| index.last_used.get())?;
+        self.update(shard, |index| {
+            for (extent, versions) in std::mem::take(&mut index.extents) {
+                index.list_unloaded(extent, versions.oldest);
+            }
+            index.heap_bytes = 0;
+            index.unloaded_packs = index.packs.iter().map(|(pack, _)| pack).collect();
+        });
+        Some(shard)
+    }
+
+    /// Returns whether the entries of a shard can be looked up, and counts that as a use.
+    #[inline]
+    pub(super) fn is_loaded(&self, shard: ShardSlot) -> bool {
+        self.get(shard).is_none_or(|index| self.touch(index))
+    }
+
+    #[inline]
+    fn touch(&self, index: &ShardIndex) -> bool {
+        self.lookups.update(|count| count + 1);
+        index.last_used.set(self.lookups.get());
+        index.unloaded_packs.is_empty()
+    }
+
+    /// Returns how `delta` holds `blocks`, or `None` if [`Versions::run`] does or the shard is not loaded.
+    #[inline]
+    pub(super) fn run(&self, shard: ShardSlot, extent: u32, delta: Delta, blocks: Blocks) -> Option<Run> {
+        let Some(index) = self.get(shard) else { return Some(Run::Absent) };
+        let versions = self.touch(index).then(|| index.extents.get(&extent))?;
+        versions.map_or(Some(Run::Absent), |versions| versions.run(delta, blocks))
+    }
+
+    /// Returns the entries of a loaded shard by logical extent, if it has packs.
+    fn loaded(&self, shard: ShardSlot) -> Option<&FxHashMap<u32, Versions>> {
+        let index = self.get(shard)?;
+        debug_assert!(index.unloaded_packs.is_empty(), "the shard is loaded before lookups");
+        Some(&index.extents)
+    }
+
+    /// Returns the logical extents of a loaded shard that have entries, in ascending order.
     pub(super) fn extents(&self, shard: ShardSlot) -> Vec<u32> {
-        let mut indices =
-            Vec::from_iter(self.get(shard).into_iter().flat_map(|index| index.extents.keys().copied()));
+        let mut indices = Vec::from_iter(self.loaded(shard).into_iter().flat_map(|all| all.keys().copied()));
         indices.sort_unstable();
         indices
     }
 
-    /// Returns whether a logical extent has any entry.
+    /// Returns whether a logical extent of a loaded shard has any entry.
     pub(super) fn contains(&self, shard: ShardSlot, index: u32) -> bool {
-        self.get(shard).is_some_and(|shard| shard.extents.contains_key(&index))
+        self.loaded(shard).is_some_and(|extents| extents.contains_key(&index))
     }
 
-    /// Iterates over all entries of a logical extent.
+    /// Iterates over the entries of all cells of a logical extent of a loaded shard.
     pub(super) fn entries(&self, shard: ShardSlot, index: u32) -> impl Iterator<Item = Entry> {
-        let versions = self.get(shard).and_then(|shard| shard.extents.get(&index)).into_iter();
-        versions.flat_map(|all| all.data.iter().chain(all.zeroes.iter().copied()))
+        self.loaded(shard).and_then(|extents| extents.get(&index)).into_iter().flat_map(Versions::iter)
     }
 
-    /// Returns how `delta` holds `blocks`, or `None` if they differ in that or a zero range is their newest entry.
-    #[inline]
-    pub(super) fn run(&self, shard: ShardSlot, index: u32, delta: Delta, blocks: Blocks) -> Option<Run> {
-        let Some(Versions { data, zeroes }) = self.get(shard).and_then(|shard| shard.extents.get(&index))
-        else {
-            return Some(Run::Absent);
-        };
-        // The run that a block would be part of.
-        let run_at = |offset| match data.newest(blocks.first() + offset, delta) {
-            Some(Entry { layer, cell, .. }) => {
-                Some(Run::Cells(Location { block: cell.block.checked_sub(offset)?, ..cell }, layer))
-            }
-            None => Some(Run::Absent),
-        };
-        let run = run_at(0).filter(|run| (1..blocks.count()).all(|offset| run_at(offset) == Some(*run)))?;
-        let is_newer = |zero: &&Entry| match run {
-            Run::Cells(_, layer) => zero.layer > layer,
-            Run::Absent => zero.layer >= delta.first(),
-        };
-        let is_hidden =
-            newest_first(zeroes, delta.last()).take_while(is_newer).any(|zero| zero.blocks.overlaps(blocks));
-        (!is_hidden).then_some(run)
-    }
-
-    /// Returns the newest entry within `delta` for each of `blocks`. Data takes one search per block, whatever
-    /// the number of layers.
+    /// Returns the newest entry within `delta` for each of `blocks` of a loaded shard.
     pub(super) fn newest(
         &self,
         shard: ShardSlot,
@@ -348,53 +334,9 @@ impl Index {
         delta: Delta,
         blocks: Blocks,
     ) -> PerBlock<Option<Entry>> {
-        let mut newest: PerBlock<_> = smallvec![None; blocks.count() as usize];
-        let Some(Versions { data, zeroes }) = self.get(shard).and_then(|shard| shard.extents.get(&index))
-        else {
-            return newest;
-        };
-        for (block, newest) in (blocks.first()..).zip(&mut newest) {
-            *newest = data.newest(block, delta);
+        match self.loaded(shard).and_then(|extents| extents.get(&index)) {
+            Some(versions) => versions.newest(delta, blocks),
+            None => smallvec![None; blocks.count() as usize],
         }
-        for zero in newest_first(zeroes, delta.last()).take_while(|zero| delta.contains(zero.layer)) {
-            for block in zero.blocks.first().max(blocks.first())..zero.blocks.end().min(blocks.end()) {
-                let newest = &mut newest[(block - blocks.first()) as usize];
-                *newest = (*newest).max(Some(*zero));
-            }
-            if zero.blocks.contains(blocks) {
-                break;
-            }
-        }
-        newest
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_newer_zero_range_interrupts_a_run() {
-        let (mut index, shard, blocks) =
-            (Index::default(), ShardSlot(0), Blocks::new(7, 1).expect("valid range"));
-        let cell = |block| Location { index: ExtentId::FIRST_PACK, block };
-        for (number, (kind, layer)) in
-            (0..).zip([(TagKind::Zero, 1), (TagKind::Zero, 2), (TagKind::Data, 2), (TagKind::Zero, 4)])
-        {
-            index.get_or_insert(shard).retag(
-                cell(number),
-                Tag::FREE,
-                Tag { kind, layer: Layer(layer), index: 0, blocks },
-            );
-        }
-        let (absent, data) = (Some(Run::Absent), Some(Run::Cells(cell(2), Layer(2))));
-        let views = [0, 1, 2, 3, 4].map(|last| index.run(shard, 0, Delta::through(Layer(last)), blocks));
-        assert_eq!(views, [absent, None, data, data, None]);
-        let deltas = [1, 2, 3, 4, 5]
-            .map(|layer| Delta::new(Some(Layer(layer - 1)), Layer(layer)).expect("valid delta"));
-        assert_eq!(
-            deltas.map(|delta| index.run(shard, 0, delta, blocks)),
-            [None, data, absent, None, absent]
-        );
     }
 }

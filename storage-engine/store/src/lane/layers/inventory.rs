@@ -4,13 +4,12 @@ use std::collections::BTreeMap;
 
 use ashlar_io::World;
 
-use super::index::ShardIndex;
 use super::types::{Footprint, LayerUpdate, Lineage, PackUsage};
 use super::view::{LastHome, Search, Source};
 use crate::checksum::Checksum;
 use crate::format::Tag;
 use crate::format::checksum_page::PAGE_CHECKSUMS;
-use crate::ids::{Blocks, Delta, ExtentId, ShardId, Version};
+use crate::ids::{Blocks, Delta, ExtentId, Layer, ShardId, Version};
 use crate::lane::checksum_cache::PageChecksums;
 use crate::lane::tables::{Uncommitted, UncommittedKind};
 use crate::lane::{ExtentReport, Lane, LaneError, ShardSlot};
@@ -30,7 +29,8 @@ impl<W: World> Lane<W> {
     ///
     /// # Errors
     /// Fails if the shard is missing or the lane has stopped.
-    pub fn delta_extents(&self, shard: ShardId, delta: Delta) -> Result<Vec<ExtentReport>, LaneError> {
+    pub async fn delta_extents(&self, shard: ShardId, delta: Delta) -> Result<Vec<ExtentReport>, LaneError> {
+        self.0.load_index(self.0.require_shard(shard)?).await?;
         let slot = self.0.require_shard(shard)?;
         let physical: BTreeMap<_, _> =
             self.extents_and_packs(slot).into_iter().map(|all| (all.index, all)).collect();
@@ -51,6 +51,31 @@ impl<W: World> Lane<W> {
         }
         let mut reports = reports.into_values().collect();
         self.0.add_uncertain_extents(slot, delta, &mut reports);
+        Ok(reports)
+    }
+
+    /// Like [`Lane::delta_extents`] for all layers up to `last`, but performs no I/O and is less exact: an extent whose
+    /// older cells are gone may be listed, and an extent with cells has the newest version of any pack.
+    ///
+    /// # Errors
+    /// Fails if the shard is missing or the lane has stopped.
+    pub fn view_extents(&self, shard: ShardId, last: Layer) -> Result<Vec<ExtentReport>, LaneError> {
+        let slot = self.0.require_shard(shard)?;
+        let (homes, packs): (Vec<_>, Vec<_>) =
+            self.extents_and_packs(slot).into_iter().partition(|extent| extent.index < ExtentId::FIRST_PACK);
+        let newest = packs.iter().map(|pack| pack.last).max().unwrap_or_default();
+        let has_suspect_pack = packs.iter().any(|pack| pack.suspect);
+        let mut reports: BTreeMap<_, _> = homes.into_iter().map(|home| (home.index, home)).collect();
+        if let Some(layers) = self.0.layers.index.borrow().get(slot) {
+            for index in layers.extents_through(last) {
+                let report =
+                    reports.entry(index).or_insert(ExtentReport { index, last: newest, suspect: false });
+                report.last = report.last.max(newest);
+                report.suspect |= has_suspect_pack && layers.summary.suspects.contains(&index);
+            }
+        }
+        let mut reports = reports.into_values().collect();
+        self.0.add_uncertain_extents(slot, Delta::through(last), &mut reports);
         Ok(reports)
     }
 
@@ -123,7 +148,7 @@ impl<W: World> Lane<W> {
 
     /// Returns the space in a shard's packs.
     pub fn pack_usage(&self, shard: ShardSlot) -> PackUsage {
-        self.0.layers.index.borrow().get(shard).map(ShardIndex::usage).unwrap_or_default()
+        self.0.layers.index.borrow().get(shard).map(|index| index.packs.usage()).unwrap_or_default()
     }
 
     /// Returns what snapshots cost in a shard whose head, if it has one, has the delta `head`. Performs no I/O.
@@ -139,8 +164,11 @@ impl<W: World> Lane<W> {
             return Ok(Footprint { held_blocks: packs * extent_blocks, cells });
         }
         let layers = self.0.layers.index.borrow();
-        // Until they are reclaimed, the versions of a deleted snapshot are in the head's delta too.
-        let own_cells = layers.get(slot).zip(head).map_or(0, |(index, head)| index.newest_blocks(head));
+        let own_cells = layers.get(slot).zip(head).map_or(0, |(index, head)| {
+            let layers = index.summary.data_cells(head);
+            // Until they are reclaimed, the hidden versions of a deleted snapshot are in the head's delta too.
+            if index.last_reclaim.head == Some(head) { layers.sum() } else { layers.max().unwrap_or(0) }
+        });
         let extents = if has_homes { packs } else { self.0.tables.borrow().extent_count(slot) };
         Ok(Footprint { held_blocks: (extents * extent_blocks).saturating_sub(own_cells), cells })
     }

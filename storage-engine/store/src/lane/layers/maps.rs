@@ -7,122 +7,219 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use ashlar_io::{Buffer, Bug, World};
+use rustc_hash::FxHashMap;
+use smallvec::SmallVec;
 
-use super::index::Location;
 use crate::checksum::Checksum;
+use crate::format::pack::PACK_CELLS;
 use crate::format::{BadBlock, Extent, MapRef, PackMap, Slot, Tag, TagKind};
 use crate::ids::{Blocks, ExtentId, ShardId};
 use crate::lane::checksum_io::has_page;
-use crate::lane::tables::{ExtentInfo, Tables};
+use crate::lane::tables::{ExtentInfo, OpenState, Tables};
 use crate::lane::{Inner, Lane, LaneError, ShardSlot, retry, try_for_each_concurrent};
 
-/// The map of a pack in memory.
+/// Reads of each copy before a map counts as lost. A probe after each error shows that the device works.
+const READ_ATTEMPTS: usize = 2;
+
+/// The state of one pack's map.
 #[derive(Debug, Default)]
-pub(in crate::lane) struct MapState {
-    tags: PackMap,
+struct MapState {
+    /// `None` if the map is only on the device.
+    tags: Option<PackMap>,
     /// Tags from the journal, until recovery has read the checkpointed map.
     replayed: BTreeMap<u32, Tag>,
     is_dirty: bool,
+    /// A checkpoint is writing the map, and the table entry still refers to the previous one.
+    is_writing: bool,
+}
+
+impl MapState {
+    fn bytes(&self) -> usize {
+        self.tags.as_ref().map_or(0, PackMap::heap_bytes)
+    }
+}
+
+/// The maps of a lane's packs. A pack stays until its free record is durable.
+#[derive(Debug, Default)]
+pub(in crate::lane) struct PackMaps {
+    states: FxHashMap<Extent, MapState>,
+    bytes: usize,
+}
+
+impl PackMaps {
+    /// Adds a pack whose map is not in memory.
+    pub(in crate::lane) fn insert(&mut self, pack: Extent) {
+        self.remove(pack);
+        self.states.insert(pack, MapState::default());
+    }
+
+    pub(in crate::lane) fn remove(&mut self, pack: Extent) {
+        self.bytes -= self.states.remove(&pack).map_or(0, |state| state.bytes());
+    }
+
+    /// Returns a map if it is in memory.
+    pub(super) fn get(&self, pack: Extent) -> Option<&PackMap> {
+        self.states.get(&pack)?.tags.as_ref()
+    }
+
+    /// Returns the memory of all maps in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    #[inline]
+    fn update<T>(&mut self, pack: Extent, change: impl FnOnce(&mut MapState) -> T) -> Option<T> {
+        let state = self.states.get_mut(&pack)?;
+        self.bytes -= state.bytes();
+        let result = change(state);
+        self.bytes += state.bytes();
+        Some(result)
+    }
+
+    /// Drops a map from memory if the device has it. Returns the bytes that it still takes.
+    pub(super) fn evict(&mut self, pack: Extent) -> usize {
+        let evict = |state: &mut MapState| {
+            state.tags.take_if(|_| !state.is_dirty && !state.is_writing);
+            state.bytes()
+        };
+        self.update(pack, evict).unwrap_or(0)
+    }
 }
 
 impl Tables {
     /// Notes tags from the journal, if `extent` is a pack.
     pub(in crate::lane) fn replay_tags(&mut self, extent: Extent, cells: Blocks, tag: Tag) {
-        if let Some(map) = self.maps.get_mut(&extent) {
-            map.replayed.extend((cells.first()..cells.end()).zip(tag.per_cell()));
-        }
+        self.maps.update(extent, |map| map.replayed.extend((cells.first()..cells.end()).zip(tag.per_cell())));
     }
 
     /// Frees a cell if recovery has resolved it to `checksum` because its first write did not land. The block then has
     /// its previous version again (SNAPSHOTS L3).
     pub(in crate::lane) fn free_unlanded_cell(&mut self, extent: Extent, cell: u32, checksum: Checksum) {
-        if checksum == Checksum::UNWRITTEN
-            && let Some(map) = self.maps.get_mut(&extent)
-        {
-            map.replayed.insert(cell, Tag::FREE);
+        if checksum == Checksum::UNWRITTEN {
+            self.maps.update(extent, |map| map.replayed.insert(cell, Tag::FREE));
         }
     }
 
     /// Returns the logical extent and block with which the checksum of a physical block is seeded.
     pub(in crate::lane) fn logical_address(&self, extent: Extent, block: u32) -> (ExtentId, u32) {
         let id = self.info(extent).id;
-        let map = self.maps.get(&extent);
-        let tag = map.and_then(|map| map.replayed.get(&block).copied().or_else(|| map.tags.get(block)));
+        let map = self.maps.states.get(&extent);
+        let tag =
+            map.and_then(|map| map.replayed.get(&block).copied().or_else(|| map.tags.as_ref()?.get(block)));
         let (index, block) = tag.map_or((id.index, block), Tag::address);
         (ExtentId { index, ..id }, block)
     }
 }
 
 impl<W: World> Inner<W> {
-    /// Returns the tag of a cell, or `None` if `pack` is not an allocated pack or has no such cell.
+    /// Returns the tag of a cell of a loaded shard, or `None` if `pack` is not an allocated pack or has no such cell.
     pub(in crate::lane) fn tag(&self, pack: ExtentId, cell: u32) -> Option<Tag> {
         let tables = self.tables.borrow();
-        tables.maps.get(&pack.is_pack().then(|| tables.find(pack))??)?.tags.get(cell)
+        tables.maps.get(pack.is_pack().then(|| tables.find(pack))??)?.get(cell)
     }
 
-    /// Returns the cells of a pack that are in use, with their tags.
-    pub(super) fn used_cells(&self, pack: ExtentId) -> Vec<(u32, Tag)> {
+    /// Returns the logical extents that have cells in a pack whose map is in memory, with duplicates.
+    pub(super) fn extents_in(&self, pack: Extent) -> Vec<u32> {
         let tables = self.tables.borrow();
-        let map = tables.find(pack).and_then(|extent| tables.maps.get(&extent));
-        map.map(|map| map.tags.used().collect()).unwrap_or_default()
+        tables
+            .maps
+            .get(pack)
+            .into_iter()
+            .flat_map(|map| map.runs(0..PACK_CELLS))
+            .map(|run| run.tag.index)
+            .collect()
     }
 
-    /// Makes the tags of a written record visible, if `id` is a pack.
+    /// Makes the tags of a written record visible, if `id` is a pack. Its shard must be pinned.
     pub(super) fn publish_tags(&self, id: ExtentId, cells: Blocks, tag: Tag) {
         let mut tables = self.tables.borrow_mut();
         let Some(extent) = id.is_pack().then(|| tables.find(id)).flatten() else { return };
-        let mut index = self.layers.index.borrow_mut();
-        let (Some(index), Some(map)) =
-            (index.get_mut(tables.info(extent).shard), tables.maps.get_mut(&extent))
-        else {
-            return;
-        };
-        for (block, new) in (cells.first()..cells.end()).zip(tag.per_cell()) {
-            if let Some(old) = map.tags.get(block).filter(|old| *old != new) {
-                map.tags.set(block, new);
-                map.is_dirty = true;
-                index.retag(Location { index: id.index, block }, old, new);
+        let (shard, cells) = (tables.info(extent).shard, cells.first()..cells.end());
+        debug_assert!(!self.layers.index.borrow().is_unloaded(shard, id.index), "the shard is pinned");
+        tables.maps.update(extent, |state| {
+            let Some(map) = &mut state.tags else { return };
+            let near = |map: &PackMap| -> SmallVec<[_; 4]> {
+                map.runs(cells.start.saturating_sub(1)..cells.end + 1).collect()
+            };
+            let old = near(map);
+            map.fill(cells.clone(), tag);
+            let new = near(map);
+            if old != new {
+                state.is_dirty = true;
+                self.layers.index.borrow_mut().retag(shard, (id.index, cells.clone()), [&old, &new]);
             }
-        }
+        });
+        drop(tables);
+        self.trim_index();
     }
 
-    /// Applies the replayed tags and builds the index. This is the last step of recovery.
-    pub(in crate::lane) fn index_packs(&self) {
-        let packs: Vec<_> = self.tables.borrow().maps.keys().copied().collect();
-        for map in self.tables.borrow_mut().maps.values_mut() {
-            for (cell, tag) in std::mem::take(&mut map.replayed) {
-                map.tags.set(cell, tag);
-                map.is_dirty = true;
+    /// Reads the maps of those `extents` that are packs, and adds the shard of each one that is lost to `lost` (PROTOCOL
+    /// S22). The journal must have been replayed: a pack that it frees may be overwritten.
+    pub(in crate::lane) async fn recover_maps(
+        &self,
+        extents: impl IntoIterator<Item = Extent>,
+        lost: &mut Vec<ShardSlot>,
+        then: impl Fn(Extent),
+    ) -> Result<(), LaneError> {
+        let (packs, lost) = (extents.into_iter(), RefCell::new(lost));
+        let packs = packs.filter(|extent| self.tables.borrow().maps.states.contains_key(extent));
+        try_for_each_concurrent(packs, async |pack: Extent| {
+            if !self.load_map(pack).await? {
+                lost.borrow_mut().push(self.tables.borrow().info(pack).shard);
+                self.give_up_map(pack);
             }
-        }
-        for extent in packs {
-            self.index_pack(extent);
-            self.verify_unused_cells(extent);
-        }
+            then(pack);
+            Ok(())
+        })
+        .await
     }
 
-    /// Adds a pack to the index.
+    /// Verifies all maps, applies the replayed tags and summarizes the packs. Only changed maps stay in memory.
+    pub(in crate::lane) async fn index_packs(&self, lost: &mut Vec<ShardSlot>) -> Result<(), LaneError> {
+        let packs = Vec::from_iter(self.tables.borrow().maps.states.keys().copied());
+        self.recover_maps(packs, lost, |extent| {
+            let &ExtentInfo { id, shard, suspect, open, .. } = self.tables.borrow().info(extent);
+            self.tables.borrow_mut().maps.update(extent, |state| {
+                let map = state.tags.get_or_insert_default();
+                for (cell, tag) in std::mem::take(&mut state.replayed) {
+                    map.fill(cell..cell + 1, tag);
+                    state.is_dirty = true;
+                }
+                self.layers.index.borrow_mut().add_unloaded_pack(shard, id.index, map);
+            });
+            if suspect || open != OpenState::Closed {
+                self.list_suspect_cells(extent);
+            }
+            let kept_bytes = self.tables.borrow_mut().maps.evict(extent);
+            self.layers.loading.unwritten_bytes.update(|bytes| bytes + kept_bytes);
+        })
+        .await
+    }
+
+    /// Adds a newly allocated pack to the index.
     pub(in crate::lane) fn index_pack(&self, extent: Extent) {
-        let (tables, mut index) = (self.tables.borrow(), self.layers.index.borrow_mut());
-        let &ExtentInfo { id, shard, .. } = tables.info(extent);
-        let index = index.get_or_insert(shard);
-        index.add_pack(id.index);
-        for (block, tag) in tables.maps.get(&extent).into_iter().flat_map(|map| map.tags.used()) {
-            index.retag(Location { index: id.index, block }, Tag::FREE, tag);
-        }
+        let &ExtentInfo { id, shard, .. } = self.tables.borrow().info(extent);
+        self.tables.borrow_mut().maps.update(extent, |state| state.tags = Some(PackMap::default()));
+        self.layers.index.borrow_mut().add_empty_pack(shard, id.index);
     }
 
     /// Removes a pack that is being freed from the index.
     pub(in crate::lane) fn unindex_pack(&self, extent: Extent) {
-        let &ExtentInfo { id, shard, .. } = self.tables.borrow().info(extent);
-        let mut index = self.layers.index.borrow_mut();
-        for (block, tag) in self.used_cells(id) {
-            index.get_or_insert(shard).retag(Location { index: id.index, block }, tag, Tag::FREE);
-        }
-        index.remove_pack(shard, id.index);
+        let tables = self.tables.borrow();
+        let &ExtentInfo { id, shard, .. } = tables.info(extent);
+        self.layers.index.borrow_mut().remove_pack(shard, id.index, tables.maps.get(extent));
     }
 
-    /// Marks the blocks of a suspect pack that hold no data as verified, because no read will (PROTOCOL S2).
+    /// Notes the logical extents that have cells in a suspect pack, whose map must be in memory.
+    pub(in crate::lane) fn list_suspect_cells(&self, pack: Extent) {
+        let (shard, extents) = (self.tables.borrow().info(pack).shard, self.extents_in(pack));
+        if let Some(index) = self.layers.index.borrow_mut().get_mut(shard) {
+            index.summary.suspects.extend(extents);
+        }
+    }
+
+    /// Marks the blocks of a suspect pack that hold no data as verified, because no read will (PROTOCOL S2). Its shard
+    /// must be loaded.
     pub(in crate::lane) fn verify_unused_cells(&self, extent: Extent) {
         let &ExtentInfo { id, suspect, .. } = self.tables.borrow().info(extent);
         for cell in Blocks::ALL.singles().take_while(|_| suspect && id.is_pack()) {
@@ -132,32 +229,38 @@ impl<W: World> Inner<W> {
         }
     }
 
-    /// Reads the checkpointed maps, and returns the shard of each one that is lost (PROTOCOL S22). The journal must
-    /// have been replayed: a pack that it frees may be overwritten.
-    pub(in crate::lane) async fn load_maps(&self) -> Result<Vec<ShardSlot>, LaneError> {
-        let (packs, lost) =
-            (Vec::from_iter(self.tables.borrow().maps.keys().copied()), RefCell::new(Vec::new()));
-        try_for_each_concurrent(packs, async |extent: Extent| {
-            let &ExtentInfo { id: pack, shard, map: Some(expected), .. } = self.tables.borrow().info(extent) else {
-                return Ok::<_, LaneError>(());
-            };
-            let [first, second] = PackMap::addresses(&self.site.layout, extent, expected.slot);
-            let (tags, is_dirty) = match self.read_map(first, pack, expected).await? {
-                Ok(tags) => (Ok(tags), false),
-                Err(_) => (self.read_map(second, pack, expected).await?, true),
-            };
-            let tags = tags.unwrap_or_else(|error| {
-                tracing::error!(device = %self.site.device, %pack, %error, "failed to read both copies of a pack map");
-                lost.borrow_mut().push(shard);
-                PackMap::default()
-            });
-            if let Some(map) = self.tables.borrow_mut().maps.get_mut(&extent) {
-                (map.tags, map.is_dirty) = (tags, is_dirty);
+    /// Reads the map of a pack unless it is in memory. Returns false if both copies are damaged.
+    pub(super) async fn load_map(&self, extent: Extent) -> Result<bool, LaneError> {
+        if self.tables.borrow().maps.get(extent).is_some() {
+            return Ok(true);
+        }
+        let set = |tags, is_dirty| {
+            let set = |state: &mut MapState| (state.tags, state.is_dirty) = (Some(tags), is_dirty);
+            self.tables.borrow_mut().maps.update(extent, set);
+        };
+        let &ExtentInfo { id: pack, map: Some(expected), .. } = self.tables.borrow().info(extent) else {
+            set(PackMap::default(), false);
+            return Ok(true);
+        };
+        let copies = [PackMap::addresses(&self.site.layout, extent, expected.slot); READ_ATTEMPTS];
+        for (attempt, address) in copies.into_iter().flatten().enumerate() {
+            match self.read_map(address, pack, expected).await? {
+                Ok(tags) => {
+                    set(tags, attempt > 0);
+                    return Ok(true);
+                }
+                Err(error) => tracing::debug!(%pack, address, %error, "failed to read a copy of a pack map"),
             }
-            Ok(())
-        })
-        .await?;
-        Ok(lost.into_inner())
+        }
+        Ok(false)
+    }
+
+    /// Replaces a lost map with an empty one. The caller must mark its shard as damaged.
+    pub(super) fn give_up_map(&self, extent: Extent) {
+        let mut tables = self.tables.borrow_mut();
+        let pack = tables.info(extent).id;
+        tracing::error!(device = %self.site.device, %pack, "failed to read both copies of a pack map");
+        tables.maps.update(extent, |state| (state.tags, state.is_dirty) = (Some(PackMap::default()), true));
     }
 
     /// Reads one copy of a map. The outer error means that the device has failed.
@@ -179,14 +282,11 @@ impl<W: World> Inner<W> {
 
     /// Writes the dirty maps. A checkpoint calls this once, so the slot that the current root refers to stays intact.
     pub(in crate::lane) async fn write_maps(&self) -> Result<(), LaneError> {
-        let dirty: Vec<_> = self
-            .tables
-            .borrow()
-            .maps
-            .iter()
-            .filter(|(_, map)| map.is_dirty)
-            .map(|(extent, _)| *extent)
-            .collect();
+        self.layers.loading.unwritten_bytes.set(0);
+        let dirty = {
+            let states = &self.tables.borrow().maps.states;
+            Vec::from_iter(states.iter().filter(|(_, map)| map.is_dirty).map(|(extent, _)| *extent))
+        };
         try_for_each_concurrent(dirty, async |extent: Extent| self.write_map(extent).await).await
     }
 
@@ -199,13 +299,17 @@ impl<W: World> Inner<W> {
             else {
                 return Ok(());
             };
-            let Some(map) = tables.maps.get_mut(&extent) else { return Ok(()) };
-            map.is_dirty = false;
+            let Some(MapState { tags: Some(tags), is_dirty, is_writing, .. }) =
+                tables.maps.states.get_mut(&extent)
+            else {
+                return Ok(());
+            };
+            (*is_dirty, *is_writing) = (false, true);
             let slot = match old {
                 Some(MapRef { slot: Slot::Even, .. }) if !self.world.bug(Bug::OneSlotPackMaps) => Slot::Odd,
                 _ => Slot::Even,
             };
-            MapRef { slot, crc: map.tags.encode(&mut buffer, id) }
+            MapRef { slot, crc: tags.encode(&mut buffer, id) }
         };
         let (_guard, data) = (self.io_guard(extent), buffer.freeze());
         for address in PackMap::addresses(&self.site.layout, extent, written.slot) {
@@ -216,13 +320,18 @@ impl<W: World> Inner<W> {
         if has_page(tables.info(extent).state) {
             tables.modify(extent).map = Some(written);
         }
+        tables.maps.update(extent, |state| state.is_writing = false);
+        let &ExtentInfo { id, shard, .. } = tables.info(extent);
+        if self.layers.index.borrow().is_unloaded(shard, id.index) {
+            tables.maps.evict(extent);
+        }
         Ok(())
     }
 }
 
 impl<W: World> Lane<W> {
-    /// Verifies both copies of the maps of a shard's packs, which are otherwise read only when the lane opens. Returns
-    /// the number of damaged copies, and starts a checkpoint that rewrites them from memory.
+    /// Verifies both copies of the maps of a shard's packs, of which a load reads only one. Returns the number of
+    /// damaged copies, and starts a checkpoint that rewrites them.
     ///
     /// # Errors
     /// Fails if the shard does not exist or the lane has stopped.
@@ -237,11 +346,12 @@ impl<W: World> Lane<W> {
             let pack = ExtentId { segment: shard.segment, index: report.index };
             let Some((extent, expected)) = current(pack) else { continue };
             for address in PackMap::addresses(&inner.site.layout, extent, expected.slot) {
-                if inner.read_map(address, pack, expected).await?.is_err()
-                    && current(pack) == Some((extent, expected))
-                    && let Some(map) = inner.tables.borrow_mut().maps.get_mut(&extent)
-                {
-                    map.is_dirty = true;
+                if inner.read_map(address, pack, expected).await?.is_ok() {
+                    continue;
+                }
+                inner.load_index(slot).await?;
+                if current(pack) == Some((extent, expected)) {
+                    inner.tables.borrow_mut().maps.update(extent, |state| state.is_dirty = true);
                     damaged += 1;
                     inner.request_checkpoint();
                 }

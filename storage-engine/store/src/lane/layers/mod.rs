@@ -8,8 +8,10 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `index`, `data_entries` | find the versions of a block, and free cells |
-//! | `maps` | loads, checkpoints and scrubs pack maps |
+//! | `index`, `versions`, `data_entries`, `entry` | find the versions of a block |
+//! | `loading` | keeps the index within its memory limit |
+//! | `packs` | finds free cells |
+//! | `maps` | reads, checkpoints and scrubs pack maps |
 //! | `placement` | allocates cells, and journals what cells and homes hold |
 //! | `update` | writes, discards and erasures |
 //! | `view` | reads |
@@ -21,15 +23,19 @@
 
 mod data_entries;
 mod deletions;
+mod entry;
 mod index;
 mod inventory;
+mod loading;
 mod locks;
 mod maps;
+mod packs;
 mod placement;
 mod reclaim;
 mod types;
 mod update;
 mod usage;
+mod versions;
 mod view;
 
 use std::cell::{Cell, RefCell};
@@ -38,6 +44,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::{Bug, World};
 
 use self::index::Index;
+use self::loading::Loading;
 use self::locks::RangeLocks;
 use super::import::POLL_INTERVAL;
 use super::journal::SpaceClass;
@@ -47,7 +54,8 @@ use crate::format::Superblock;
 use crate::ids::{ExtentId, ShardId};
 
 pub(super) use self::deletions::DeletedSnapshots;
-pub(super) use self::maps::MapState;
+pub use self::loading::IndexUsage;
+pub(super) use self::maps::PackMaps;
 pub(super) use self::placement::Mark;
 pub use self::types::{
     Ancestor, DeltaData, Footprint, Head, LayerUpdate, Lineage, PackUsage, Reclaimed, Retention, View,
@@ -59,6 +67,7 @@ pub use self::types::{
 pub(super) struct Layers {
     is_allowed: Cell<bool>,
     index: RefCell<Index>,
+    loading: Loading,
     locks: RangeLocks,
     pub(super) deleted: RefCell<BTreeMap<ShardSlot, DeletedSnapshots>>,
     /// See [`Lane::set_lineage`].
@@ -67,6 +76,15 @@ pub(super) struct Layers {
     refusals: Cell<(u64, bool)>,
     /// The shard for which a step of reclamation is running.
     reclaiming: Cell<Option<ShardId>>,
+}
+
+impl Layers {
+    /// Returns the state of a lane whose index may take `index_bytes`.
+    pub(super) fn new(index_bytes: usize) -> Self {
+        let layers = Self::default();
+        layers.loading.limit_bytes.set(index_bytes);
+        layers
+    }
 }
 
 impl<W: World> Lane<W> {
@@ -142,7 +160,7 @@ impl<W: World> Inner<W> {
 /// Returns the ID of a logical extent of `shard`.
 fn logical_extent(shard: ShardId, index: u32) -> Result<ExtentId, LaneError> {
     let extent = ExtentId { segment: shard.segment, index };
-    match extent.is_pack() || shard.index >= index::SHARDS_MAX {
+    match extent.is_pack() || shard.index >= packs::SHARDS_MAX {
         true => Err(LaneError::OutOfRange { extent }),
         false => Ok(extent),
     }

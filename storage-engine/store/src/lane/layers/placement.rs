@@ -8,7 +8,8 @@ use std::rc::Rc;
 use ashlar_io::{BLOCK_BYTES, Bug, Data, World};
 use futures_util::future::join_all;
 
-use super::index::{Entry, Location, PerBlock, pack_ids};
+use super::entry::{Entry, Location, PerBlock};
+use super::packs::pack_ids;
 use crate::checksum::Checksum;
 use crate::format::checksum_page::PAGE_CHECKSUMS;
 use crate::format::{ChangeSubject, Record, Tag, TagKind};
@@ -69,7 +70,7 @@ impl<W: World> Drop for Reservation<'_, W> {
             if self.inner.tag(pack, cell.block) == Some(Tag::FREE)
                 && let Some(index) = self.inner.layers.index.borrow_mut().get_mut(self.change.shard)
             {
-                index.release(*cell);
+                index.packs.release(cell.index, cell.block..cell.block + 1);
             }
         }
     }
@@ -101,7 +102,7 @@ impl<W: World> Inner<W> {
     pub(super) fn try_reserve_cells(&self, change: Change, count: usize) -> Option<Reservation<'_, W>> {
         let cells = match count {
             0 => PerBlock::new(),
-            _ => self.layers.index.borrow_mut().get_mut(change.shard)?.reserve(count)?,
+            _ => self.layers.index.borrow_mut().get_mut(change.shard)?.packs.reserve(count)?,
         };
         Some(Reservation { inner: self, change, cells })
     }
@@ -241,6 +242,9 @@ impl<W: World> Inner<W> {
                     self.track_export(extent, Some(Blocks::ALL));
                 }
                 ticket.mark_applied();
+            }
+            if let Some(index) = self.layers.index.borrow_mut().get_mut(change.shard) {
+                index.last_reclaim.is_outdated = true;
             }
         }
         Ok(())

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::{Buffer, Bug, World};
 use futures_util::future::join_all;
 
-use super::index::{Entry, Location, PerBlock};
+use super::entry::{Entry, Location, PerBlock};
 use super::logical_extent;
 use super::placement::{Mark, redirect};
 use super::types::{Head, Lineage, Reclaimed, Retention};
@@ -46,6 +46,8 @@ struct Reclaimer<'a, W: World> {
     retention: &'a Retention,
     /// Cells that could not be read or verified.
     corrupt: BTreeSet<Location>,
+    /// Whether a step was skipped because the shard was not available.
+    has_waited: bool,
     result: Reclaimed,
 }
 
@@ -69,7 +71,13 @@ struct StepGuard<'a, W: World>(&'a Inner<W>, ShardSlot);
 impl<'a, W: World> StepGuard<'a, W> {
     fn new(inner: &'a Inner<W>, shard: ShardId, slot: ShardSlot, draining: Option<u32>) -> Self {
         inner.layers.reclaiming.set(Some(shard));
-        inner.layers.index.borrow_mut().get_mut(slot).into_iter().for_each(|index| index.draining = draining);
+        inner
+            .layers
+            .index
+            .borrow_mut()
+            .get_mut(slot)
+            .into_iter()
+            .for_each(|index| index.packs.draining = draining);
         Self(inner, slot)
     }
 }
@@ -77,7 +85,13 @@ impl<'a, W: World> StepGuard<'a, W> {
 impl<W: World> Drop for StepGuard<'_, W> {
     fn drop(&mut self) {
         self.0.layers.reclaiming.set(None);
-        self.0.layers.index.borrow_mut().get_mut(self.1).into_iter().for_each(|index| index.draining = None);
+        self.0
+            .layers
+            .index
+            .borrow_mut()
+            .get_mut(self.1)
+            .into_iter()
+            .for_each(|index| index.packs.draining = None);
     }
 }
 
@@ -104,6 +118,7 @@ impl<W: World> Lane<W> {
             shard,
             retention,
             corrupt: BTreeSet::new(),
+            has_waited: false,
             result: Reclaimed::default(),
         };
         let slot = inner.require_shard(shard)?;
@@ -112,16 +127,21 @@ impl<W: World> Lane<W> {
         if self.condition(shard) == ShardCondition::Damaged {
             Box::pin(self.forget_hidden_damage(shard, retention)).await?;
         }
-        let extents = inner.layers.index.borrow().extents(slot);
+        if !reclaimer.begin()? {
+            return Ok(reclaimer.result);
+        }
+        inner.load_index(inner.require_shard(shard)?).await?;
+        let extents = inner.layers.index.borrow().extents(inner.require_shard(shard)?);
         reclaimer.pass(extents, None, &mut pace).await?;
         let mut drained = BTreeSet::new();
         while let Some(pack) = reclaimer.pack_to_drain(&drained)? {
             drained.insert(pack);
-            let cells = inner.used_cells(ExtentId { segment: shard.segment, index: pack });
-            let extents: BTreeSet<_> = cells.iter().map(|(_, tag)| tag.index).collect();
+            inner.load_index(inner.require_shard(shard)?).await?;
+            let extent = inner.tables.borrow().find(ExtentId { segment: shard.segment, index: pack });
+            let extents = BTreeSet::from_iter(extent.into_iter().flat_map(|extent| inner.extents_in(extent)));
             reclaimer.pass(extents, Some(pack), &mut pace).await?;
         }
-        Ok(Reclaimed { corrupt_blocks: reclaimer.corrupt.len() as u64, ..reclaimer.result })
+        reclaimer.finish()
     }
 }
 
@@ -137,6 +157,35 @@ impl<W: World> Inner<W> {
 }
 
 impl<W: World> Reclaimer<'_, W> {
+    /// Returns false if the previous run has shown that this one would do nothing. That keeps idle shards unloaded.
+    fn begin(&self) -> Result<bool, LaneError> {
+        let slot = self.lane.0.require_shard(self.shard)?;
+        let mut index = self.lane.0.layers.index.borrow_mut();
+        let Some(last) = index.get_mut(slot).map(|index| &mut index.last_reclaim) else { return Ok(true) };
+        let is_due = std::mem::take(&mut last.is_outdated)
+            || last.idle_for.as_ref() != Some(self.retention)
+            || self.lane.condition(self.shard) != ShardCondition::Intact;
+        last.idle_for.take_if(|_| is_due);
+        Ok(is_due)
+    }
+
+    /// Records what the run has established, and returns its result.
+    fn finish(self) -> Result<Reclaimed, LaneError> {
+        let slot = self.lane.0.require_shard(self.shard)?;
+        let mut result = Reclaimed { corrupt_blocks: self.corrupt.len() as u64, ..self.result };
+        if let Some(index) = self.lane.0.layers.index.borrow_mut().get_mut(slot) {
+            // No takeover has seen this damage, so only a scrub will repair it.
+            if self.lane.condition(self.shard) != ShardCondition::Intact {
+                result.corrupt_blocks += index.lost_maps;
+            }
+            if let (Head::Live(head), false) = (self.retention.head, self.has_waited) {
+                index.last_reclaim.head = self.retention.delta_of(head);
+            }
+            index.last_reclaim.idle_for = (result == Reclaimed::default()).then(|| self.retention.clone());
+        }
+        Ok(result)
+    }
+
     /// Processes logical extents, then frees the packs that are empty.
     async fn pass(
         &mut self,
@@ -167,6 +216,7 @@ impl<W: World> Reclaimer<'_, W> {
         let is_moving =
             self.lane.0.is_exporting(slot) || self.lane.stage(self.shard) != Some(ShardStage::Live);
         let must_wait = is_moving || self.lane.condition(self.shard) != ShardCondition::Intact;
+        self.has_waited |= must_wait;
         self.result.is_deferred |= must_wait;
         Ok((!must_wait).then_some(slot))
     }
@@ -184,7 +234,7 @@ impl<W: World> Reclaimer<'_, W> {
         let Some(slot) = self.available_slot()? else { return Ok(false) };
         let empty = inner.layers.index.borrow().get(slot).and_then(|index| {
             let tables = inner.tables.borrow();
-            let empty = index.packs().filter(|(_, free)| *free == PACK_CELLS);
+            let empty = index.packs.iter().filter(|(_, free)| *free == PACK_CELLS);
             empty.map(|(pack, _)| self.change(slot, pack)).find(|pack| {
                 tables
                     .find(pack.extent)
@@ -203,8 +253,11 @@ impl<W: World> Reclaimer<'_, W> {
         let tolerated =
             u64::from(PACK_CELLS) + (usage.used_cells + usage.free_cells) * FREE_PERCENT_MAX / 100;
         let index = self.lane.0.layers.index.borrow();
-        let packs =
-            index.get(slot).filter(|_| usage.free_cells > tolerated).into_iter().flat_map(|all| all.packs());
+        let packs = index
+            .get(slot)
+            .filter(|_| usage.free_cells > tolerated)
+            .into_iter()
+            .flat_map(|all| all.packs.iter());
         let emptiest = packs.max_by_key(|(pack, free)| (*free, *pack));
         Ok(emptiest.map(|(pack, _)| pack).filter(|pack| !drained.contains(pack)))
     }
@@ -250,6 +303,7 @@ impl<W: World> Reclaimer<'_, W> {
                 plan.base_zeroes = zeroes.map(|(block, _)| block).collect();
             }
         }
+        plan.base_data.sort_by_key(|entry| entry.blocks.first());
         plan
     }
 
@@ -258,6 +312,7 @@ impl<W: World> Reclaimer<'_, W> {
         let _serial = inner.import_lock.lock().await;
         let lock = inner.layers.locks.lock(logical_extent(self.shard, index)?, Blocks::ALL).await;
         let _lock = (!inner.world.bug(Bug::ReclaimWithoutLock)).then_some(lock);
+        let _pin = inner.pin_index(inner.require_shard(self.shard)?).await?;
         let Some(slot) = self.available_slot()? else { return Ok(()) };
         let _step = StepGuard::new(inner, self.shard, slot, draining);
         let mut plan = self.plan(slot, index);

@@ -119,7 +119,7 @@ pub struct ViewUsage {
 pub struct PackUsage {
     /// Number of packs. Each takes one extent.
     pub packs: u64,
-    /// Cells that are in use. Each takes about 30 bytes of memory.
+    /// Cells that are in use.
     pub used_cells: u64,
     /// Cells that the shard can fill without allocating.
     pub free_cells: u64,

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use ashlar_io::{Bug, World};
 
-use super::index::{Entry, Location, PerBlock, Run};
+use super::entry::{Entry, Location, PerBlock, Run};
 use super::locks::RangeGuard;
 use super::logical_extent;
 use super::placement::{Mark, Reservation, redirect};
@@ -14,17 +14,17 @@ use crate::format::{Extent, Record, Tag, TagKind};
 use crate::ids::{Blocks, Delta, ExtentId, Layer, ShardId, Version};
 use crate::lane::journal::{SpaceClass, Ticket};
 use crate::lane::tables::UncommittedKind;
-use crate::lane::write::{PreparingGuard, subject};
+use crate::lane::write::{ShardGuard, subject};
 use crate::lane::{Change, DataOf, Inner, Lane, LaneError, Origin, Write};
 
 /// A write of at least this many blocks to the start of a clone's untouched extent is taken for part of a stream. Few
 /// random writes hit that place, so they at most double the space that the clone needs.
 const STREAM_BLOCKS_MIN: u32 = 4;
 
-/// Keeps reclamation away from an update's blocks, and its shard from being deleted.
+/// Keeps reclamation away from an update's blocks, and its shard from being deleted or evicted.
 struct UpdateGuard<'a> {
     _range: RangeGuard<'a>,
-    _preparing: PreparingGuard<'a>,
+    _preparing: ShardGuard<'a>,
 }
 
 /// Finds space for one update. A full lane waits for a slab before it refuses an allocation (PROTOCOL S16). Updates
@@ -211,9 +211,10 @@ impl<W: World> Inner<W> {
     ) -> Result<(UpdateSpace<'a, W>, UpdateGuard<'a>), LaneError> {
         let (shard, extent) = self.check_update(change)?;
         let space = UpdateSpace { inner: self, shard, change, refusals: self.layers.refusals.get().0 };
-        let preparing = PreparingGuard::new(&self.preparing, change.shard);
+        let preparing = ShardGuard::new(&self.preparing, change.shard);
         let range = self.layers.locks.lock(extent, blocks).await;
         self.wait_for_recovery_result().await?;
+        self.load_index(change.shard).await?;
         Ok((space, UpdateGuard { _range: range, _preparing: preparing }))
     }
 
@@ -234,24 +235,23 @@ impl<W: World> Inner<W> {
         let range = self.layers.locks.try_lock(extent, blocks)?;
         self.record_delta(change.shard, delta);
         let overwritten = self.overwritable(delta);
-        let uses_home = self.uses_home(change, overwritten, blocks);
-        let mut index = self.layers.index.borrow_mut();
-        let (first, layer) = match index.run(change.shard, extent.index, overwritten, blocks)? {
+        let run = self.layers.index.borrow().run(change.shard, extent.index, overwritten, blocks)?;
+        let (first, layer) = match run {
             Run::Cells(first, layer) => (first, layer),
-            Run::Absent if uses_home => {
+            Run::Absent if self.uses_home(change, overwritten, blocks) => {
                 self.home(change, overwritten)?;
                 (Location { index: extent.index, block: blocks.first() }, Layer::BASE)
             }
             Run::Absent => {
+                let mut index = self.layers.index.borrow_mut();
                 let index = index.get_mut(change.shard)?;
                 index.prefetch::<W>(extent.index, blocks.first());
-                (index.reserve_run(blocks.count())?, delta.last())
+                (index.packs.reserve_run(blocks.count())?, delta.last())
             }
         };
         let tag = tag(TagKind::Data, delta, change, blocks);
         self.append_update(change, tag, write.checksums);
-        let guard =
-            UpdateGuard { _range: range, _preparing: PreparingGuard::new(&self.preparing, change.shard) };
+        let guard = UpdateGuard { _range: range, _preparing: ShardGuard::new(&self.preparing, change.shard) };
         let (change, blocks) = (redirect(change, first.index), first.blocks(blocks.count() as usize));
         Some((guard, Write { change, blocks, ..*write }, Tag { layer, ..tag }))
     }

@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use ashlar_io::World;
 
-use super::index::Entry;
+use super::entry::Entry;
 use super::types::{Retention, ViewUsage};
 use crate::EXTENT_BLOCKS;
 use crate::format::TagKind;
@@ -55,8 +55,10 @@ impl UsageCounter {
 
     /// Counts the entries of one logical extent, given in the order of the index. Returns the number of block versions.
     fn add_extent(&mut self, mut entries: Vec<Entry>, has_home: bool) -> u64 {
-        // The data entries of each block are already in order, and zero ranges come last.
-        if entries.last().is_some_and(|entry| entry.kind != TagKind::Data) {
+        // Without runs and zero ranges, the entries of each block are already in order.
+        if entries.iter().any(|entry| entry.kind != TagKind::Data)
+            || !entries.is_sorted_by_key(|entry| (entry.blocks.first(), entry.layer))
+        {
             entries.sort_unstable_by_key(|entry| (entry.layer, entry.kind));
         }
         let (mut ends, mut versions) = ([self.deltas.len(); EXTENT_BLOCKS as usize], 0);
@@ -91,7 +93,7 @@ impl UsageCounter {
 }
 
 impl<W: World> Lane<W> {
-    /// Returns the exclusive and shared space of each view, oldest first. Performs no I/O.
+    /// Returns the exclusive and shared space of each view, oldest first. Reads no data or checksums.
     ///
     /// # Errors
     /// Fails if the shard is missing or the lane has stopped.
@@ -101,6 +103,7 @@ impl<W: World> Lane<W> {
         retention: &Retention,
     ) -> Result<Vec<ViewUsage>, LaneError> {
         let mut slot = self.0.require_shard(shard)?;
+        let _pin = self.0.pin_index(slot).await?;
         let (homes, redirected) = (self.extents(slot), self.0.layers.index.borrow().extents(slot));
         let (mut counter, mut versions) = (UsageCounter::new(retention.deltas(), homes.len()), 0);
         for index in redirected {
@@ -110,6 +113,7 @@ impl<W: World> Lane<W> {
             if versions >= VERSIONS_PER_YIELD {
                 self.0.world.yield_now().await;
                 (slot, versions) = (self.0.require_shard(shard)?, 0);
+                self.0.load_index(slot).await?;
             }
         }
         Ok(counter.finish())

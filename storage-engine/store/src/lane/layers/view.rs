@@ -4,7 +4,7 @@ use ashlar_io::{BLOCK_BYTES, Bug, World};
 use futures_util::future::join_all;
 use smallvec::{SmallVec, smallvec};
 
-use super::index::{Location, PerBlock, Run};
+use super::entry::{Location, PerBlock, Run};
 use super::logical_extent;
 use super::types::{Ancestor, DeltaData, View};
 use crate::checksum::{Checksum, Checksummer};
@@ -212,6 +212,10 @@ impl<W: World> Inner<W> {
         while depth <= search.ancestors.len() && sources.contains(&Source::Absent) {
             let (shard, delta) = search.level(depth);
             let (slot, id) = (self.require_shard(shard)?, logical_extent(shard, index)?);
+            if !self.layers.index.borrow().is_loaded(slot) {
+                self.load_index(slot).await?;
+                continue;
+            }
             let home = delta.is_base().then(|| self.tables.borrow().find(id)).flatten();
             let is_checked = last_home == LastHome::Checked || depth < search.ancestors.len();
             let mut stored = None;

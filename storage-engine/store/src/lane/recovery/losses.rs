@@ -14,11 +14,11 @@ use ashlar_io::{Bug, World};
 
 use super::super::Inner;
 use super::super::census::Census;
-use super::super::tables::{ExtentState, ShardState};
+use super::super::tables::ExtentState;
 use super::super::types::{LaneLocation, ShardSlot};
 use super::scan::Gap;
 use crate::format::{Root, ShardDamage, ShardMask};
-use crate::ids::{ShardId, Version};
+use crate::ids::ShardId;
 
 /// What a shard may have lost, in increasing order of uncertainty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -130,7 +130,7 @@ impl<W: World> Inner<W> {
             let mut damage = ShardDamage {
                 since: self.journal.next_record(),
                 version: (loss != Loss::Records)
-                    .then(|| newest_version(shard).max(earlier.unwrap_or_default())),
+                    .then(|| shard.newest_version().max(earlier.unwrap_or_default())),
                 ..ShardDamage::default()
             };
             if loss <= Loss::Extents {
@@ -150,8 +150,4 @@ impl<W: World> Inner<W> {
             );
         }
     }
-}
-
-fn newest_version(shard: &ShardState) -> Version {
-    shard.uncommitted.back().map_or(shard.committed, |record| record.subject.version)
 }

@@ -46,6 +46,7 @@ use super::checkpoint::CloseExtents;
 use super::checksum_cache::ChecksumCache;
 use super::flush::FlushCoalescer;
 use super::journal::{Journal, ResumePoint, SpaceClass};
+use super::layers::Layers;
 use super::slabs::{Claim, Owner, SlabMap};
 use super::staging::Staging;
 use super::suspects::Suspects;
@@ -157,7 +158,7 @@ impl<W: World> Lane<W> {
             suspects: RefCell::new(Suspects::default()),
             first_writes: RefCell::default(),
             unflushed: RefCell::default(),
-            layers: Default::default(),
+            layers: Layers::new(config.index_bytes),
             damage,
             stage_writes,
             staging: Staging::default(),
@@ -184,15 +185,15 @@ impl<W: World> Lane<W> {
             lost_pages: Cell::new(0),
         };
         let (bad, mut result) = inner.resolve_in_doubt(window, &mut losses).await?;
+        inner.free_orphans(&losses);
+        inner.index_packs(&mut losses.maps).await?;
         if losses.any() && world.bug(Bug::FailDeviceOnBadMetadata) {
             return Err(OpenError::Damaged { lane: site.lane });
         }
-        inner.free_orphans(&losses);
         inner.reports = inner.report(tails, &bad).await?;
         inner.mark_damage(&losses);
         inner.mark_open_extents_suspect(&mut result);
         inner.list_new_slabs(&root, &mut result);
-        inner.index_packs();
         let inner = Rc::new(inner);
         let marks: Rc<dyn super::journal::MarkSource<W::Buffer>> = Rc::clone(&inner) as _;
         inner.journal.set_marks(&marks);

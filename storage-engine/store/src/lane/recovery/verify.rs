@@ -95,7 +95,8 @@ impl<W: World> Inner<W> {
             }
         }
         // Only now is it known which of the checkpointed packs still exist.
-        losses.maps = self.load_maps().await?;
+        let extents = BTreeSet::from_iter(chains.keys().map(|(extent, _)| *extent));
+        self.recover_maps(extents, &mut losses.maps, drop).await?;
         let (corrupt, resolved) = (RefCell::new(CorruptBlocks::new()), RefCell::new(Vec::new()));
         let chains: Vec<(BlockKey, Chain)> = chains.into_iter().collect();
         try_for_each_concurrent(&chains, async |(key, chain): &(BlockKey, Chain)| {

@@ -26,7 +26,7 @@ pub(super) async fn resync(
     for delta in volume.retention.deltas() {
         let mut extents: BTreeMap<u32, Vec<Version>> = BTreeMap::new();
         for lane in [source, destination] {
-            for report in lane.delta_extents(volume.shard, delta)? {
+            for report in lane.delta_extents(volume.shard, delta).await? {
                 extents.entry(report.index).or_default().push(report.last);
             }
         }
@@ -87,7 +87,7 @@ async fn resync_extent(
 pub(super) async fn scrub(fixture: &Fixture, lane: &SimLane, model: &Model) -> Outcome {
     for Expected { volume, views, .. } in model.volumes.values() {
         for delta in volume.retention.deltas() {
-            for report in lane.delta_extents(volume.shard, delta)? {
+            for report in lane.delta_extents(volume.shard, delta).await? {
                 for range in chunks(model.window) {
                     for block in lane.read_delta(volume.shard, delta, report.index, range).await?.corrupt {
                         let values = &views[&delta.last()][model.positions(report.index, blocks(block, 1))];

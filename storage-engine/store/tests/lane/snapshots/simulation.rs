@@ -55,6 +55,7 @@ fn run_seed(seed: u64) -> Outcome {
     }
     let config = LaneConfig {
         cache_pages: *random.pick(&[1, 4, 4096]),
+        index_bytes: [0, 4096, usize::MAX][seed as usize % 3],
         close_after: *random.pick(&[Duration::ZERO, Duration::from_secs(60)]),
         ..LaneConfig::default()
     };
@@ -292,7 +293,7 @@ impl Run {
             }
             for delta in volume.retention.deltas() {
                 ensure!(
-                    lane.delta_extents(volume.shard, delta)?.iter().all(|all| !all.suspect),
+                    lane.delta_extents(volume.shard, delta).await?.iter().all(|all| !all.suspect),
                     "{delta:?} is suspect"
                 );
             }

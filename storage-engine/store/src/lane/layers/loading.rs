@@ -1,0 +1,174 @@
+//! Keeps the index and the pack maps within their memory limit (SNAPSHOTS L15).
+//!
+//! Any map of a shard can have a cell of any block, so a shard is loaded and evicted as a whole. A request loads the
+//! shard before its first lookup. Reads need nothing else, because they locate their blocks again anyway (L7). Anything
+//! that changes tags *pins* the shard until it has published them.
+//!
+//! Eviction does no I/O: a changed map stays in memory until a checkpoint has written it. Nothing waits for a pin
+//! either. Instead, only one shard is loaded at a time, so few are pinned at once.
+
+use std::cell::{Cell, RefCell};
+
+use ashlar_io::World;
+use ashlar_io::sync::Notify;
+
+use crate::ids::{ExtentId, Layer};
+use crate::lane::journal::SpaceClass;
+use crate::lane::write::ShardGuard;
+use crate::lane::{Inner, Lane, LaneError, ShardSlot, try_for_each_concurrent};
+
+/// A checkpoint starts when the changed maps of evicted shards take the limit divided by this value.
+const UNWRITTEN_MAPS_DIVISOR: usize = 8;
+
+/// The state of a lane's index cache.
+#[derive(Default)]
+pub(super) struct Loading {
+    pub(super) limit_bytes: Cell<usize>,
+    /// Shards that must not be evicted, besides those in [`Inner::preparing`].
+    pinned: RefCell<Vec<ShardSlot>>,
+    is_busy: Cell<bool>,
+    finished: Notify,
+    /// The memory of the maps that evictions have left behind since the last checkpoint.
+    pub(super) unwritten_bytes: Cell<usize>,
+    loads: Cell<u64>,
+}
+
+/// Keeps other requests from loading until dropped.
+struct LoadGuard<'a>(&'a Loading);
+
+impl Drop for LoadGuard<'_> {
+    fn drop(&mut self) {
+        self.0.is_busy.set(false);
+        self.0.finished.notify_all();
+    }
+}
+
+/// The memory of a lane's snapshot index, including the pack maps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct IndexUsage {
+    /// Bytes in use.
+    pub cached_bytes: u64,
+    /// An estimate of the bytes with which nothing would be evicted.
+    pub full_bytes: u64,
+    /// Number of times that a shard was loaded since the lane was opened.
+    pub loads: u64,
+}
+
+impl<W: World> Lane<W> {
+    /// Changes [`crate::lane::LaneConfig::index_bytes`]. An index above the new limit shrinks in the background.
+    pub fn set_index_bytes(&self, bytes: usize) {
+        self.0.layers.loading.limit_bytes.set(bytes);
+    }
+
+    /// Returns the memory of the snapshot index.
+    pub fn index_usage(&self) -> IndexUsage {
+        IndexUsage {
+            cached_bytes: self.0.index_bytes() as u64,
+            full_bytes: self.0.layers.index.borrow().full_bytes() as u64,
+            loads: self.0.layers.loading.loads.get(),
+        }
+    }
+}
+
+impl<W: World> Inner<W> {
+    /// Loads the entries and maps of a shard. They stay until the caller's next await, or while the shard is pinned.
+    #[inline]
+    pub(in crate::lane) async fn load_index(&self, shard: ShardSlot) -> Result<(), LaneError> {
+        if self.layers.index.borrow().is_loaded(shard) {
+            return Ok(());
+        }
+        Box::pin(self.load_packs(shard)).await
+    }
+
+    /// Loads a shard, and keeps it loaded until the guard is dropped.
+    pub(in crate::lane) async fn pin_index(&self, shard: ShardSlot) -> Result<ShardGuard<'_>, LaneError> {
+        let pin = ShardGuard::new(&self.layers.loading.pinned, shard);
+        self.load_index(shard).await.map(|()| pin)
+    }
+
+    async fn load_packs(&self, shard: ShardSlot) -> Result<(), LaneError> {
+        let loading = &self.layers.loading;
+        let _pin = ShardGuard::new(&loading.pinned, shard);
+        while !self.layers.index.borrow().is_loaded(shard) {
+            if loading.is_busy.replace(true) {
+                loading.finished.notified().await;
+                continue;
+            }
+            let _guard = LoadGuard(loading);
+            self.journal.check()?;
+            loading.loads.update(|count| count + 1);
+            let Some(segment) = self.shard_id(shard).map(|id| id.segment) else { break };
+            let packs = self.layers.index.borrow().unloaded_packs(shard);
+            try_for_each_concurrent(packs, async |index| {
+                self.load_pack(shard, ExtentId { segment, index }).await
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    async fn load_pack(&self, shard: ShardSlot, pack: ExtentId) -> Result<(), LaneError> {
+        let find = || self.tables.borrow().find(pack);
+        let Some(extent) = find() else { return Ok(()) };
+        let _guard = self.io_guard(extent);
+        let is_lost = !self.load_map(extent).await?;
+        if is_lost {
+            self.journal.wait_for_space(SpaceClass::Ordinary).await?;
+        }
+        // A pack that was freed meanwhile may have been discarded.
+        if find() != Some(extent) {
+            return Ok(());
+        }
+        let mut index = self.layers.index.borrow_mut();
+        if let Some(index) = index.get_mut(shard).filter(|_| is_lost) {
+            let newest = index.summary.newest_layer.unwrap_or(Layer::BASE);
+            self.damage_cells(shard, index.extents_through(newest), newest);
+            self.give_up_map(extent);
+            index.packs.insert(pack.index);
+            index.lost_maps += 1;
+        }
+        if let Some(map) = self.tables.borrow().maps.get(extent) {
+            index.load_pack(shard, pack.index, map);
+        }
+        drop(index);
+        self.verify_unused_cells(extent);
+        self.trim_index();
+        Ok(())
+    }
+
+    #[inline]
+    fn index_bytes(&self) -> usize {
+        self.layers.index.borrow().bytes() + self.tables.borrow().maps.bytes()
+    }
+
+    /// Evicts shards until the limit holds or all that are left are pinned.
+    #[inline]
+    pub(super) fn trim_index(&self) {
+        while self.evict_index() {}
+    }
+
+    /// Evicts one shard if the index exceeds its limit. Returns whether it has.
+    #[inline]
+    pub(in crate::lane) fn evict_index(&self) -> bool {
+        self.index_bytes() > self.layers.loading.limit_bytes.get() && self.evict_oldest()
+    }
+
+    #[cold]
+    fn evict_oldest(&self) -> bool {
+        let loading = &self.layers.loading;
+        let is_pinned =
+            |shard| loading.pinned.borrow().contains(&shard) || self.preparing.borrow().contains(&shard);
+        let Some(shard) = self.layers.index.borrow_mut().evict(is_pinned) else { return false };
+        let Some(segment) = self.shard_id(shard).map(|id| id.segment) else { return true };
+        let mut tables = self.tables.borrow_mut();
+        for index in self.layers.index.borrow().unloaded_packs(shard) {
+            let Some(extent) = tables.find(ExtentId { segment, index }) else { continue };
+            let kept_bytes = tables.maps.evict(extent);
+            loading.unwritten_bytes.update(|bytes| bytes + kept_bytes);
+        }
+        if loading.unwritten_bytes.get() > loading.limit_bytes.get() / UNWRITTEN_MAPS_DIVISOR {
+            self.request_checkpoint();
+        }
+        true
+    }
+}

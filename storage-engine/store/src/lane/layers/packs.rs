@@ -1,0 +1,141 @@
+//! The packs of a shard, and the allocation of their cells.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use super::entry::{Location, PerBlock};
+use super::types::PackUsage;
+use crate::format::pack::PACK_CELLS;
+use crate::ids::{ExtentId, ShardId};
+
+/// The low bits of a pack's extent index number the packs of a shard. The bits above hold the shard index, so that a
+/// pack keeps its ID when it moves to a lane with other shards of the segment.
+const PACK_NUMBER_BITS: u32 = 24;
+
+/// Shard indices that fit in a pack's extent index. Segments have 32 shards.
+pub(super) const SHARDS_MAX: u32 = ExtentId::FIRST_PACK >> PACK_NUMBER_BITS;
+
+/// Iterates over the IDs that the packs of a shard may have, in ascending order.
+pub(super) fn pack_ids(shard: ShardId) -> impl Iterator<Item = ExtentId> {
+    let first = ExtentId::FIRST_PACK | shard.index << PACK_NUMBER_BITS;
+    (0..1 << PACK_NUMBER_BITS).map(move |number| ExtentId { segment: shard.segment, index: first | number })
+}
+
+/// The cells of a pack that are neither in use nor reserved.
+#[derive(Debug, Default)]
+struct FreeCells([u64; PACK_CELLS.div_ceil(64) as usize]);
+
+impl FreeCells {
+    fn all() -> Self {
+        Self(std::array::from_fn(|word| u64::MAX >> (64 * (word as u32 + 1)).saturating_sub(PACK_CELLS)))
+    }
+
+    fn count(&self) -> u32 {
+        self.0.iter().map(|word| word.count_ones()).sum()
+    }
+
+    fn iter(&self) -> impl Iterator<Item = u32> {
+        (0..).step_by(64).zip(self.0.iter().copied()).flat_map(|(first, mut word)| {
+            std::iter::from_fn(move || {
+                let bit = (word != 0).then(|| word.trailing_zeros())?;
+                word &= word - 1;
+                Some(first + bit)
+            })
+        })
+    }
+
+    /// Returns the first of `count` consecutive free cells.
+    fn find_run(&self, count: u32) -> Option<u32> {
+        let mut run = 0..0;
+        self.iter().find_map(|cell| {
+            run = if cell == run.end { run.start } else { cell }..cell + 1;
+            (run.end - run.start == count).then_some(run.start)
+        })
+    }
+}
+
+/// The packs of one shard, by extent index.
+#[derive(Debug, Default)]
+pub(super) struct Packs {
+    packs: BTreeSet<u32>,
+    /// The packs that have free cells.
+    with_space: BTreeMap<u32, FreeCells>,
+    /// A pack that is being emptied, whose cells are not handed out.
+    pub(super) draining: Option<u32>,
+}
+
+impl Packs {
+    /// Adds a pack, or frees all its cells.
+    pub(super) fn insert(&mut self, pack: u32) {
+        self.packs.insert(pack);
+        self.with_space.insert(pack, FreeCells::all());
+    }
+
+    pub(super) fn remove(&mut self, pack: u32) {
+        self.packs.remove(&pack);
+        self.with_space.remove(&pack);
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.packs.len()
+    }
+
+    /// Marks cells as in use.
+    pub(super) fn take(&mut self, pack: u32, cells: impl IntoIterator<Item = u32>) {
+        let Some(free) = self.with_space.get_mut(&pack) else { return };
+        cells.into_iter().for_each(|cell| free.0[cell as usize / 64] &= !(1 << (cell % 64)));
+        if free.0.iter().all(|word| *word == 0) {
+            self.with_space.remove(&pack);
+        }
+    }
+
+    /// Makes cells available again.
+    pub(super) fn release(&mut self, pack: u32, cells: Range<u32>) {
+        if self.packs.contains(&pack) {
+            let free = self.with_space.entry(pack).or_default();
+            cells.for_each(|cell| free.0[cell as usize / 64] |= 1 << (cell % 64));
+        }
+    }
+
+    fn available_packs(&self) -> impl Iterator<Item = (u32, &FreeCells)> {
+        self.with_space
+            .iter()
+            .map(|(pack, free)| (*pack, free))
+            .filter(|(pack, _)| Some(*pack) != self.draining)
+    }
+
+    /// Reserves `count` consecutive cells, and returns the first.
+    pub(super) fn reserve_run(&mut self, count: u32) -> Option<Location> {
+        let (index, first) =
+            self.available_packs().find_map(|(pack, free)| Some((pack, free.find_run(count)?)))?;
+        self.take(index, first..first + count);
+        Some(Location { index, block: first })
+    }
+
+    /// Reserves `count` cells, consecutive ones if possible. Reserves none if there are too few.
+    pub(super) fn reserve(&mut self, count: usize) -> Option<PerBlock<Location>> {
+        if let Some(first) = self.reserve_run(count as u32) {
+            return Some((first.block..).take(count).map(|block| Location { block, ..first }).collect());
+        }
+        let all = self
+            .available_packs()
+            .flat_map(|(index, free)| free.iter().map(move |block| Location { index, block }));
+        let cells: PerBlock<_> = all.take(count).collect();
+        if cells.len() < count {
+            return None;
+        }
+        cells.iter().for_each(|cell| self.take(cell.index, [cell.block]));
+        Some(cells)
+    }
+
+    /// Iterates over the packs and their numbers of free cells.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (u32, u32)> {
+        self.packs.iter().map(|pack| (*pack, self.with_space.get(pack).map_or(0, FreeCells::count)))
+    }
+
+    pub(super) fn usage(&self) -> PackUsage {
+        let (packs, free_cells) =
+            (self.packs.len() as u64, self.iter().map(|(_, free)| u64::from(free)).sum());
+        PackUsage { packs, used_cells: packs * u64::from(PACK_CELLS) - free_cells, free_cells }
+    }
+}
