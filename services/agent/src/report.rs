@@ -136,7 +136,10 @@ impl<E: Environment> Agent<E> {
                 missing.entry(VolumeId(segment.volume)).or_default().insert(ids::ReplicaId(replica));
             }
         }
+        let index_bytes: u64 = devices.iter().map(|device| device.index.full_bytes).sum();
+        let index_percent = index_bytes.saturating_mul(100) / self.engine.index_limit_bytes().max(1);
         self.update_report(|report| {
+            report.summary.index_percent = index_percent;
             report.summary.devices = devices.iter().filter_map(device_report).collect();
             report.replace_field(
                 black_holes,

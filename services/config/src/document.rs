@@ -26,6 +26,8 @@ pub(super) struct Document {
     #[serde(default)]
     pub(super) rebuild: RebuildTable,
     #[serde(default)]
+    pub(super) snapshots: SnapshotsTable,
+    #[serde(default)]
     pub(super) dhchap: DhchapTable,
     pub(super) discovery: Option<Spanned<DiscoveryTable>>,
     pub(super) cluster: Option<Spanned<ClusterTable>>,
@@ -209,6 +211,12 @@ pub(super) struct ScrubTable {
 pub(super) struct RebuildTable {
     pub(super) enabled: Option<Spanned<bool>>,
     pub(super) after_min: Option<Spanned<i64>>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+pub(super) struct SnapshotsTable {
+    pub(super) index_memory: Option<Spanned<String>>,
 }
 
 #[derive(Deserialize, Default)]

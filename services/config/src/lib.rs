@@ -107,6 +107,8 @@ pub struct Config {
     pub scrub: ScrubSettings,
     /// Delay before a missing device's data is rebuilt elsewhere, or `None` if disabled.
     pub rebuild_after: Option<Duration>,
+    /// Memory for the snapshot index in bytes, or `None` for the default.
+    pub index_bytes: Option<u64>,
 }
 
 /// `[traces]`.

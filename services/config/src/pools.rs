@@ -1,4 +1,4 @@
-//! Validates the `[[pool]]`, `[[device]]`, `[rebuild]` and `[state]` tables.
+//! Validates the `[[pool]]`, `[[device]]`, `[rebuild]`, `[snapshots]` and `[state]` tables.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use ashlar_proto::size::parse_size;
 use toml::Spanned;
 
-use super::document::{DeviceTable, PoolTable, RebuildTable, StateTable};
+use super::document::{DeviceTable, PoolTable, RebuildTable, SnapshotsTable, StateTable};
 use super::validation::Validator;
 use super::{DeviceSource, Name, STATE_DIRECTORY};
 
@@ -112,6 +112,18 @@ pub(super) fn rebuild_after(validator: &mut Validator<'_>, table: &RebuildTable)
     let enabled = table.enabled.as_ref().is_none_or(|enabled| *enabled.get_ref());
     let minutes = validator.integer(table.after_min.as_ref(), 0..=REBUILD_AFTER_MIN_MAX, REBUILD_AFTER_MIN);
     enabled.then_some(Duration::from_secs(u64::from(minutes) * 60))
+}
+
+/// Smallest limit for the snapshot index. Anything less is probably a number that lacks its unit.
+const INDEX_BYTES_MIN: u64 = 1 << 20;
+
+pub(super) fn index_bytes(validator: &mut Validator<'_>, table: &SnapshotsTable) -> Option<u64> {
+    let text = table.index_memory.as_ref()?;
+    let bytes = validator.accept(text.span(), parse_size(text.get_ref()))?;
+    if bytes < INDEX_BYTES_MIN {
+        validator.reject(text.span(), format!("{:?} is invalid; expected at least 1 MiB", text.get_ref()));
+    }
+    Some(bytes)
 }
 
 pub(super) fn state_directory(validator: &mut Validator<'_>, table: &StateTable) -> PathBuf {

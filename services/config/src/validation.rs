@@ -48,6 +48,7 @@ pub(super) fn validate(text: &str, machine: &Machine) -> Result<Config, Vec<Prob
         classes: pools::classes(&mut validator, &document.pool),
         scrub: scrub::settings(&mut validator, &document.scrub),
         rebuild_after: pools::rebuild_after(&mut validator, &document.rebuild),
+        index_bytes: pools::index_bytes(&mut validator, &document.snapshots),
     };
     let mut problems = validator.problems;
     if problems.is_empty() {

@@ -48,6 +48,8 @@ pub struct NodeSummary {
     /// The pools that have volumes with thin snapshots.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub shared_space: BTreeMap<PoolId, SharedSpace>,
+    /// The memory that the whole snapshot index would take, in percent of its limit.
+    pub index_percent: u64,
     /// The resyncs and rebuilds of the degraded volumes whose primary is this node.
     pub resyncs: ResyncReport,
 }

@@ -101,6 +101,7 @@ fn keys_requiring_restart(old: &Config, new: &Config) -> Vec<String> {
         ("pools and devices", (&old.pools, &old.classes) != (&new.pools, &new.classes)),
         ("scrub", old.scrub != new.scrub),
         ("rebuild", old.rebuild_after != new.rebuild_after),
+        ("snapshots", old.index_bytes != new.index_bytes),
     ];
     keys.into_iter().filter(|(_, differs)| *differs).map(|(key, _)| key.to_owned()).collect()
 }

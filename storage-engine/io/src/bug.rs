@@ -341,6 +341,8 @@ bugs! {
     LayersWithoutFeature = "L12",
     /// A clone reads from a deleted snapshot whose blocks have been reused.
     ReadDeletedAncestor = "L13",
+    /// The index of a shard is evicted while an update needs it.
+    EvictPinnedShard = "L15",
     /// Host writes are assigned versions while their core holds for a cut.
     WriteDuringHold = "H1",
     /// A core switches to the next layer although its hold has ended.

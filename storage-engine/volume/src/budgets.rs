@@ -1,9 +1,11 @@
-//! Divides the node's checksum cache memory among its lanes (PROTOCOL S11), and measures free space for placement.
+//! Divides the node's memory for checksums and snapshot indexes among its lanes (PROTOCOL S11, SNAPSHOTS L15), and
+//! measures free space for placement.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use ashlar_io::BLOCK_BYTES;
+use ashlar_store::lane::LaneConfig;
 
 use crate::engine::Engine;
 use crate::ids::LaneId;
@@ -17,20 +19,39 @@ const CACHE_PAGES_MIN: u64 = 16;
 /// division.
 const HEADROOM_EXTENTS: u64 = 4096;
 
+/// Added to what each lane's index needs, so that it can grow before the next division.
+const HEADROOM_INDEX_BYTES: u64 = 4 << 20;
+
+/// Divides `total` in proportion to each lane's `demand` plus `headroom`.
+fn divide(total: u64, demand: &BTreeMap<LaneId, u64>, headroom: u64) -> BTreeMap<LaneId, usize> {
+    let weight = |demand: &u64| u128::from(demand + headroom);
+    let sum: u128 = demand.values().map(weight).sum();
+    demand.iter().map(|(lane, demand)| (*lane, (u128::from(total) * weight(demand) / sum) as usize)).collect()
+}
+
 /// Divides `bytes` in proportion to the extents that each lane uses. Returns each lane's pages.
 fn divide_cache(bytes: u64, used: &BTreeMap<LaneId, u64>) -> BTreeMap<LaneId, usize> {
     let spare = (bytes / BLOCK_BYTES as u64).saturating_sub(CACHE_PAGES_MIN * used.len() as u64);
-    let weight = |used: &u64| u128::from(used + HEADROOM_EXTENTS);
-    let total: u128 = used.values().map(weight).sum();
-    let pages = |used| CACHE_PAGES_MIN as usize + (u128::from(spare) * weight(used) / total) as usize;
-    used.iter().map(|(lane, used)| (*lane, pages(used))).collect()
+    let mut pages = divide(spare, used, HEADROOM_EXTENTS);
+    pages.values_mut().for_each(|pages| *pages += CACHE_PAGES_MIN as usize);
+    pages
 }
 
 impl<P: Platform> Engine<P> {
-    /// Returns an equal share, for a lane whose usage is not known yet.
-    pub(crate) fn initial_cache_pages(&self) -> usize {
+    /// Returns the memory that the snapshot indexes of all lanes may use together, in bytes.
+    pub fn index_limit_bytes(&self) -> u64 {
+        self.settings.index_bytes.unwrap_or(self.platform.cache_bytes() / 2)
+    }
+
+    /// Returns the default configuration with equal shares of memory, for a lane whose usage is not known yet.
+    pub(crate) fn initial_lane_config(&self) -> LaneConfig {
         let lanes = self.platform.core_allocator().lane_counts().into_iter().sum::<usize>().max(1);
-        (self.platform.cache_bytes() / (BLOCK_BYTES * lanes) as u64).max(CACHE_PAGES_MIN) as usize
+        LaneConfig {
+            cache_pages: (self.platform.cache_bytes() / (BLOCK_BYTES * lanes) as u64).max(CACHE_PAGES_MIN)
+                as usize,
+            index_bytes: self.index_limit_bytes() as usize / lanes,
+            ..LaneConfig::default()
+        }
     }
 
     /// Updates the usage of all lanes in `map`, and returns their allocated extents.
@@ -51,8 +72,13 @@ impl<P: Platform> Engine<P> {
     pub(crate) async fn update_budgets(&self, map: &mut PlacementMap) -> Result<(), CoreStopped> {
         self.platform.lanes_changed();
         let used = self.measure_space(map).await?;
-        let pages = Arc::new(divide_cache(self.platform.cache_bytes(), &used));
-        self.on_all_cores(|core| async move { core.resize_caches(&pages) }).await.map(drop)
+        let indexes =
+            self.on_all_cores(|core| async move { core.index_sizes() }).await?.into_iter().flatten();
+        let budgets = Arc::new([
+            divide_cache(self.platform.cache_bytes(), &used),
+            divide(self.index_limit_bytes(), &indexes.collect(), HEADROOM_INDEX_BYTES),
+        ]);
+        self.on_all_cores(|core| async move { core.resize_caches(&budgets) }).await.map(drop)
     }
 }
 

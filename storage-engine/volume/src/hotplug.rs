@@ -213,9 +213,9 @@ impl<P: Platform> Engine<P> {
                 .collect()
         };
         let cores: Vec<Vec<CoreId>> = devices.iter().map(assign).collect();
-        let cache_pages = self.initial_cache_pages();
+        let config = self.initial_lane_config();
         let opening =
-            devices.iter().zip(&cores).map(|(device, cores)| self.open_lanes(device, cores, cache_pages));
+            devices.iter().zip(&cores).map(|(device, cores)| self.open_lanes(device, cores, config));
         let opened = join_all(opening).await;
         for ((device, lane_cores), opened) in devices.into_iter().zip(cores).zip(opened) {
             let (id, pool) = (device.id(), device.superblock.pool);
@@ -259,7 +259,7 @@ impl<P: Platform> Engine<P> {
         &self,
         device: &Device<P>,
         cores: &[CoreId],
-        cache_pages: usize,
+        config: LaneConfig,
     ) -> Result<Result<Vec<Vec<(ShardId, ShardStage)>>, AttachError>, CoreStopped> {
         let (superblock, handle) = (&device.superblock, device.handle.clone());
         let (id, layout) = (superblock.device, superblock.layout);
@@ -271,11 +271,7 @@ impl<P: Platform> Engine<P> {
             Ok(slabs) => Arc::new(slabs),
             Err(reason) => return Ok(Err(reason)),
         };
-        let config = LaneConfig {
-            non_atomic_writes: superblock.non_atomic_writes,
-            cache_pages,
-            ..LaneConfig::default()
-        };
+        let config = LaneConfig { non_atomic_writes: superblock.non_atomic_writes, ..config };
         let opening = (0..).zip(cores).map(|(lane, core)| {
             let (handle, slabs) = (device.handle.clone(), Arc::clone(&slabs));
             let config = LaneConfig { reached: self.journal_positions.get(id.0, lane), ..config };

@@ -16,6 +16,9 @@ pub struct EngineSettings {
     /// How long replicas that may have lost their write cache wait for absent ones, or `None` to wait indefinitely
     /// (PROTOCOL R31).
     pub replica_wait: Option<Duration>,
+    /// Memory for the snapshot indexes of all lanes in bytes, or `None` for half as much as the checksum caches have
+    /// (SNAPSHOTS L15).
+    pub index_bytes: Option<u64>,
     /// Applies only if the node state must be restored from the devices.
     pub restore: RestoreSettings,
 }

@@ -7,6 +7,7 @@ use ashlar_replication::scrub::{Position, ScrubStatus};
 use ashlar_replication::status::{Counts, ReplicaState};
 use ashlar_replication::{Layout, ReplicaId};
 use ashlar_store::ShardId;
+use ashlar_store::lane::IndexUsage;
 use uuid::Uuid;
 
 use crate::data_core::{CorePlatform as _, OperationCounts};
@@ -136,6 +137,8 @@ pub struct DeviceStatus {
     pub journal_writes: u64,
     /// Reads and writes of other metadata since start.
     pub metadata_writes: u64,
+    /// The memory of the snapshot indexes of its lanes.
+    pub index: IndexUsage,
     /// Latency and error counts by operation type, summed over all cores.
     pub operations: Vec<OperationCounts>,
     /// Unix time at which the device went missing, in seconds.
@@ -288,6 +291,7 @@ impl<P: Platform> Engine<P> {
             status.damaged_volumes.extend(damage.shards.iter().map(|shard| shard.segment.volume));
             status.journal_writes += counters.journal_writes;
             status.metadata_writes += counters.metadata_writes;
+            status.index += counters.index;
             status.failure = failure.or(status.failure.take());
             for counts in operations {
                 match status.operations.iter_mut().find(|sum| sum.operation == counts.operation) {

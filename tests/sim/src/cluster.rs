@@ -77,6 +77,8 @@ pub(crate) struct ClusterSettings {
     /// Lanes per drive, or `None` to vary them by machine.
     pub(crate) lanes: Cell<Option<u32>>,
     pub(crate) scrub: Option<ScrubSettings>,
+    /// Memory for the snapshot index of each node.
+    pub(crate) index_bytes: Option<u64>,
     pub(crate) faults: FaultClasses,
     /// Number of blocks at the start of each extent that the workload writes.
     pub(crate) blocks: u64,
@@ -376,8 +378,15 @@ impl Cluster {
         let (pools, rebuild_after) = (machine.pools.borrow().clone(), self.settings.rebuild_after);
         let (scrub, replica_wait) =
             (self.settings.scrub.unwrap_or_default(), self.settings.replica_wait.get());
-        let settings =
-            EngineSettings { pools, rebuild_after, replica_wait, scrub, ..EngineSettings::default() };
+        let index_bytes = self.settings.index_bytes;
+        let settings = EngineSettings {
+            pools,
+            rebuild_after,
+            replica_wait,
+            scrub,
+            index_bytes,
+            ..EngineSettings::default()
+        };
         let engine =
             Engine::start(process.platform.clone(), store, settings, || panic!("metadata was rolled back"));
         let agent = match engine.await {

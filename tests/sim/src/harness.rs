@@ -43,23 +43,20 @@ pub(crate) fn settings(cache: Cache, bugs: Bugs, random: &mut Random) -> Cluster
     let drive = if is_volatile { DeviceSettings::volatile } else { DeviceSettings::durable };
     let mut drive = DeviceSettings { late_max: Duration::from_secs(2), ..drive(MIN_DEVICE_BLOCKS) };
     drive.geometry.fua = is_volatile && random.coin();
+    let seed = random.bits();
     ClusterSettings {
         drive,
         rebuild_after: None,
         replica_wait: Cell::new(Some(Duration::from_secs(60))),
         // A short log makes returning members need snapshots.
-        raft: Settings {
-            seed: random.bits(),
-            log_bytes_max: 20_000,
-            chunk_bytes: 8_000,
-            bugs,
-            ..Settings::default()
-        },
+        raft: Settings { seed, log_bytes_max: 20_000, chunk_bytes: 8_000, bugs, ..Settings::default() },
         journal_blocks: 64,
         slabs: Drive::SLABS,
         cores: Cell::new(None),
         lanes: Cell::new(None),
         scrub: None,
+        // Without memory, an index is evicted whenever it is not in use.
+        index_bytes: seed.is_multiple_of(2).then_some(0),
         faults: FaultClasses::default(),
         blocks: BLOCKS,
     }

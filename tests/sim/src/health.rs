@@ -162,6 +162,7 @@ pub(crate) fn false_alarm(cluster: &Cluster) -> Option<String> {
     let has_two_zones = BTreeSet::from_iter(members.map(|node| &node.topology)).len() == 2;
     let (key, cause) = all.find(|(key, _)| {
         key.kind != Kind::PoolNearFull.name()
+            && !(key.kind == Kind::SnapshotIndexLarge.name() && cluster.settings.index_bytes == Some(0))
             && !(key.kind == Kind::QuorumInOneDomain.name() && has_two_zones)
             && !(key.kind == Kind::SnapshotSpaceLow.name() && is_half_provisioned(&key.object))
     })?;

@@ -89,7 +89,7 @@ pub(super) fn check_index<'a>(
     state: &State,
     volumes: impl Iterator<Item = &'a Volume>,
 ) -> Result<(), Rejection> {
-    let cells = state.cells_by_node();
+    let cells = state.limited_cells();
     for volume in volumes {
         let mut nodes = volume.pools().into_iter().filter_map(|pool| state.node_of(pool));
         if let Some(node) = nodes.find(|node| cells.get(node).is_some_and(|cells| *cells >= NODE_CELLS_MAX)) {

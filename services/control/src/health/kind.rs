@@ -129,7 +129,7 @@ kinds! {
     /// Less than 10% is left of the space that a pool's volumes with thin snapshots share. Or the pool cannot reserve
     /// the next thick snapshot, or thick snapshots hold 80% of the space up to that point.
     SnapshotSpaceLow: Warning,
-    /// The snapshot index on a node uses at least 80% of the memory at which new snapshots are refused.
+    /// The snapshot index on a node needs at least 80% of its memory limit.
     SnapshotIndexLarge: Warning,
     /// The clones in a pool have at least 80% of the shards at which new clones and reverts are refused.
     CloneCountHigh: Warning,

@@ -25,10 +25,6 @@ struct PoolSnapshots {
     pending_bytes: u64,
 }
 
-fn has_unsealed_snapshot(volume: &Volume) -> bool {
-    !volume.history.is_thin() && volume.history.cut.as_ref().is_some_and(|cut| !cut.is_sealed)
-}
-
 fn uses_thick_snapshots(state: &State, id: VolumeId, volume: &Volume) -> bool {
     (!volume.history.snapshots.is_empty() || !volume.history.schedules.is_empty())
         && state.provisioning(id, volume) != Some(Provisioning::Thin)
@@ -63,7 +59,7 @@ fn large_families(state: &State) -> BTreeMap<PoolId, &Volume> {
     for (id, volume) in state.volumes.iter().filter(|(_, volume)| !volume.history.is_plain()) {
         for (index, segment) in (0..).zip(&volume.segments) {
             let next = volume.packed_space(volume.segment_len(index));
-            let pending = if has_unsealed_snapshot(volume) { next } else { 0 };
+            let pending = if volume.history.reserves_for_seal() { next } else { 0 };
             let margin = segment.history.usage.held_bytes.saturating_sub(pending) / WARNING_PERCENT
                 * (100 - WARNING_PERCENT);
             let bytes = volume.segment_space(index).saturating_sub(pending).saturating_add(margin);
@@ -96,7 +92,7 @@ pub(crate) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             if volume.history.access == Access::ReadWrite {
                 pool.next_bytes = pool.next_bytes.max(next_bytes);
             }
-            if has_unsealed_snapshot(volume) {
+            if volume.history.reserves_for_seal() {
                 pool.pending_bytes = pool.pending_bytes.saturating_add(next_bytes);
             }
         }
@@ -142,13 +138,29 @@ pub(crate) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             ));
         }
     }
-    for (node, cells) in state.cells_by_node() {
-        let percent = cells.saturating_mul(100) / NODE_CELLS_MAX;
-        if percent >= WARNING_PERCENT {
+    check_index(view, found);
+}
+
+/// Reports the nodes whose snapshot index is outgrowing its memory.
+fn check_index(view: ClusterView<'_>, found: &mut Vec<Condition>) {
+    let cells = view.state.limited_cells();
+    for &node in view.state.nodes.keys() {
+        let refusal_percent = cells.get(&node).map_or(0, |cells| cells.saturating_mul(100) / NODE_CELLS_MAX);
+        let percent = view.reports.latest(node).map_or(0, |(report, _)| report.summary.index_percent);
+        if refusal_percent >= WARNING_PERCENT {
             found.push(Kind::SnapshotIndexLarge.on(
                 Object::Node(node),
-                format!("the snapshot index uses {percent}% of its memory limit"),
-                "delete the oldest snapshots of the volumes on this node",
+                format!("the snapshot index uses {refusal_percent}% of the size at which snapshots are refused"),
+                "run `ashlar cluster finalize-upgrade`, or delete the oldest snapshots of the volumes on this node",
+            ));
+        } else if percent >= WARNING_PERCENT {
+            found.push(Kind::SnapshotIndexLarge.on(
+                Object::Node(node),
+                format!(
+                    "the snapshot index needs {percent}% of its memory limit; beyond that, random I/O to volumes \
+                     with snapshots becomes much slower"
+                ),
+                "raise snapshots.index_memory on this node, or delete the oldest snapshots of its volumes",
             ));
         }
     }

@@ -300,7 +300,7 @@ fn thick_snapshots_warn_before_they_are_refused() {
     for (segments, cells, expected) in [
         (78, NODE_CELLS_MAX / 4 * 3, &[][..]),
         (79, 0, &["SnapshotSpaceLow pool n1/p1: snapshots hold 4.9 GiB", "SnapshotSpaceLow pool n2/p2"]),
-        (1, NODE_CELLS_MAX / 8 * 7, &["SnapshotIndexLarge node n1: the snapshot index uses 87%", "node n2"]),
+        (1, NODE_CELLS_MAX, &[]),
     ] {
         let segments =
             [(0, SnapshotUsage { held_bytes: segments * SEGMENT_BYTES, cells, allocated_bytes: 0 })].into();
@@ -308,6 +308,9 @@ fn thick_snapshots_warn_before_they_are_refused() {
         change(&mut seen, SnapshotChange::ReportUsage { proposer, revision, segments });
         expect(&seen, VolumeHealth::Healthy, expected);
     }
+    report(&mut seen, 1, |report| report.summary.index_percent = 400);
+    expect(&seen, VolumeHealth::Healthy, &["SnapshotIndexLarge node n1: the snapshot index needs 400%"]);
+    report(&mut seen, 1, |report| report.summary.index_percent = 79);
     // The only shard needs 12.25 segments on one device for its snapshots to grow by a quarter.
     let segments = [(0, SnapshotUsage { held_bytes: 8 * SEGMENT_BYTES, ..Default::default() })].into();
     let revision = volume(&mut seen).history.revision;

@@ -263,6 +263,11 @@ impl History {
         self.provisioning == Some(Provisioning::Thin)
     }
 
+    /// Returns whether a pending thick snapshot has reserved space that its seal may release.
+    pub fn reserves_for_seal(&self) -> bool {
+        !self.is_thin() && self.cut.as_ref().is_some_and(|cut| !cut.is_sealed)
+    }
+
     /// Returns the snapshots that are pending or ready, oldest first.
     pub fn listed(&self) -> impl Iterator<Item = (Layer, &Snapshot)> {
         let all = self.snapshots.iter().map(|(layer, snapshot)| (*layer, snapshot));

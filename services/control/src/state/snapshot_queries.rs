@@ -166,16 +166,16 @@ impl State {
     /// Returns whether a pending snapshot has reserved space in one of the volume's pools, which its seal may release.
     pub fn awaits_seal(&self, volume: &Volume) -> bool {
         let (pools, mut others) = (volume.pools(), self.volumes.values());
-        others.any(|other| {
-            !other.history.is_thin()
-                && other.history.cut.as_ref().is_some_and(|cut| !cut.is_sealed)
-                && !other.pools().is_disjoint(&pools)
-        })
+        others.any(|other| other.history.reserves_for_seal() && !other.pools().is_disjoint(&pools))
     }
 
-    /// Returns the reported number of cells on each node that has any.
-    pub fn cells_by_node(&self) -> BTreeMap<NodeId, u64> {
+    /// Returns the reported cells of each node that count toward [`super::NODE_CELLS_MAX`]. From feature level 10 none
+    /// do, because all nodes limit the memory of their index.
+    pub fn limited_cells(&self) -> BTreeMap<NodeId, u64> {
         let mut sums = BTreeMap::<NodeId, u64>::new();
+        if self.feature_level >= FeatureLevel::THIN_SNAPSHOTS {
+            return sums;
+        }
         for (node, cells) in
             self.cells_by_pool().filter_map(|(pool, cells)| Some((self.node_of(pool)?, cells)))
         {

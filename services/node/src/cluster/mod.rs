@@ -152,6 +152,7 @@ async fn start_engine(
         scrub: config.scrub,
         rebuild_after: config.rebuild_after,
         replica_wait,
+        index_bytes: config.index_bytes,
         restore,
     };
     let on_rollback =

@@ -14,6 +14,12 @@ const DEVICE: Descriptor = Descriptor::count("device", "Current or last known pa
 const SPACE: Descriptor = Descriptor::bytes("device_space", "Used and free space on a device.");
 const METADATA: Descriptor =
     Descriptor::count("device_metadata_io", "Journal writes and other metadata I/O operations.");
+const INDEX: Descriptor =
+    Descriptor::bytes("snapshot_index", "Memory of the snapshot index: in use, and needed for all of it.");
+const INDEX_LOADS: Descriptor = Descriptor::count(
+    "snapshot_index_loads",
+    "Number of times that the index of a shard was read from its device.",
+);
 const MOVED: Descriptor =
     Descriptor::bytes("device_moved", "Data that shard moves have copied off a device.");
 const FAILED: Descriptor =
@@ -75,6 +81,15 @@ pub(super) fn encode(
         [("journal", device.journal_writes), ("other", device.metadata_writes)]
     });
     counters(encoder, &METADATA, metadata)?;
+    let index = by_label(&present, "state", |device| {
+        [("cached", device.index.cached_bytes), ("full", device.index.full_bytes)]
+    });
+    gauges(encoder, &INDEX, index)?;
+    counters(
+        encoder,
+        &INDEX_LOADS,
+        labeled.iter().map(|(labels, device)| (Labels(*labels), device.index.loads)),
+    )?;
     counters(encoder, &MOVED, labeled.iter().map(|(labels, device)| (Labels(*labels), device.moved_bytes)))?;
     let failed =
         labeled.iter().map(|(labels, device)| (Labels(*labels), u64::from(device.failure.is_some())));

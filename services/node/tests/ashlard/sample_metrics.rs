@@ -126,6 +126,7 @@ fn device() -> DeviceStatus {
         free_bytes: 8192,
         journal_writes: 11,
         metadata_writes: 12,
+        index: Default::default(),
         damaged_shards: 0,
         damaged_volumes: Default::default(),
         operations: vec![OperationCounts {

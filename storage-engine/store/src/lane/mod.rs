@@ -196,6 +196,8 @@ pub struct LaneCounters {
     pub lost_pages: u64,
     /// Blocks whose first write was not yet durably marked as landed, as of the latest write.
     pub fresh_blocks: u64,
+    /// The memory of the snapshot index.
+    pub index: IndexUsage,
 }
 
 impl<W: World> Inner<W> {
@@ -558,6 +560,7 @@ impl<W: World> Lane<W> {
             cached_pages: self.0.cache.borrow().len() as u64,
             lost_pages: self.0.lost_pages.get(),
             fresh_blocks: self.0.first_writes.borrow().len() as u64,
+            index: self.index_usage(),
         }
     }
 

@@ -122,9 +122,15 @@ impl<C: CorePlatform> DataCore<C> {
         self.lanes.borrow().values().for_each(|lane| lane.throttle().set_share(share));
     }
 
-    pub(crate) fn resize_caches(&self, pages: &BTreeMap<LaneId, usize>) {
+    /// Returns the bytes that each lane's snapshot index would take without a limit.
+    pub(crate) fn index_sizes(&self) -> Vec<(LaneId, u64)> {
+        self.lanes.borrow().iter().map(|(id, lane)| (*id, lane.index_usage().full_bytes)).collect()
+    }
+
+    pub(crate) fn resize_caches(&self, [pages, index_bytes]: &[BTreeMap<LaneId, usize>; 2]) {
         for (id, lane) in self.lanes.borrow().iter() {
             pages.get(id).inspect(|pages| lane.set_cache_pages(**pages));
+            index_bytes.get(id).inspect(|bytes| lane.set_index_bytes(**bytes));
         }
     }
 

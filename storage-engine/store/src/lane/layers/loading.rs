@@ -9,8 +9,8 @@
 
 use std::cell::{Cell, RefCell};
 
-use ashlar_io::World;
 use ashlar_io::sync::Notify;
+use ashlar_io::{Bug, World};
 
 use crate::ids::{ExtentId, Layer};
 use crate::lane::journal::SpaceClass;
@@ -52,6 +52,14 @@ pub struct IndexUsage {
     pub full_bytes: u64,
     /// Number of times that a shard was loaded since the lane was opened.
     pub loads: u64,
+}
+
+impl std::ops::AddAssign for IndexUsage {
+    fn add_assign(&mut self, other: Self) {
+        self.cached_bytes += other.cached_bytes;
+        self.full_bytes += other.full_bytes;
+        self.loads += other.loads;
+    }
 }
 
 impl<W: World> Lane<W> {
@@ -156,8 +164,10 @@ impl<W: World> Inner<W> {
     #[cold]
     fn evict_oldest(&self) -> bool {
         let loading = &self.layers.loading;
-        let is_pinned =
-            |shard| loading.pinned.borrow().contains(&shard) || self.preparing.borrow().contains(&shard);
+        let is_pinned = |shard| {
+            loading.pinned.borrow().contains(&shard)
+                || self.preparing.borrow().contains(&shard) && !self.world.bug(Bug::EvictPinnedShard)
+        };
         let Some(shard) = self.layers.index.borrow_mut().evict(is_pinned) else { return false };
         let Some(segment) = self.shard_id(shard).map(|id| id.segment) else { return true };
         let mut tables = self.tables.borrow_mut();

@@ -46,7 +46,7 @@ struct Reclaimer<'a, W: World> {
     retention: &'a Retention,
     /// Cells that could not be read or verified.
     corrupt: BTreeSet<Location>,
-    /// Whether a step was skipped because the shard was not available.
+    /// Whether a step left work because the shard was unavailable or could not be written.
     has_waited: bool,
     result: Reclaimed,
 }
@@ -181,7 +181,8 @@ impl<W: World> Reclaimer<'_, W> {
             if let (Head::Live(head), false) = (self.retention.head, self.has_waited) {
                 index.last_reclaim.head = self.retention.delta_of(head);
             }
-            index.last_reclaim.idle_for = (result == Reclaimed::default()).then(|| self.retention.clone());
+            index.last_reclaim.idle_for =
+                (result == Reclaimed::default() && !self.has_waited).then(|| self.retention.clone());
         }
         Ok(result)
     }
@@ -322,6 +323,7 @@ impl<W: World> Reclaimer<'_, W> {
         let mut marks = Vec::new();
         let mut moves: Vec<(Entry, Location)> = Vec::new();
         let can_write = inner.check_staging(change).await.is_ok();
+        self.has_waited |= !can_write;
         if self.is_base_empty(change, &plan).await? {
             if lane.contains(change.extent) {
                 lane.free_unreported(change).await?;
