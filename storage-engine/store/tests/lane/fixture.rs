@@ -197,7 +197,11 @@ impl Fixture {
     pub(crate) async fn checkpoint(&self, lane: &Lane<SimWorld>) {
         let before = lane.counters().checkpoints;
         lane.request_checkpoint();
-        while lane.counters().checkpoints == before {
+        self.sleep_until(|| lane.counters().checkpoints > before).await;
+    }
+
+    pub(crate) async fn sleep_until(&self, condition: impl Fn() -> bool) {
+        while !condition() {
             self.world().sleep(Duration::from_millis(1)).await;
         }
     }

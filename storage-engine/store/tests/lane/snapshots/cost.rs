@@ -155,7 +155,7 @@ fn clone_gets_homes_only_for_streams_and_for_extents_that_are_half_written() {
 }
 
 #[test]
-fn usage_needs_no_device_io_with_a_cold_cache() {
+fn usage_reads_no_checksums() {
     const EXTENTS: u32 = 16;
     run(async |fixture: Fixture| {
         let (lane, mut volume) = (fixture.layered_lane().await, Volume::new(0));

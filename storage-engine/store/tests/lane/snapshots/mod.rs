@@ -2,6 +2,7 @@
 
 mod cost;
 mod faults;
+mod index_cache;
 mod model;
 mod replica;
 mod rules;
