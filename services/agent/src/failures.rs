@@ -31,6 +31,7 @@ pub(crate) enum Task {
     Snapshot(VolumeId),
     Reclamation(VolumeId),
     Flatten(VolumeId),
+    Revert(VolumeId),
     LostBlocks(VolumeId),
     Scrub(VolumeId),
     Devices,
@@ -51,6 +52,7 @@ impl Task {
             Task::Snapshot(_) => "take snapshot",
             Task::Reclamation(_) => "reclaim snapshot space",
             Task::Flatten(_) => "flatten volume",
+            Task::Revert(_) => "revert volume",
             Task::LostBlocks(_) => "verify or accept lost blocks",
             Task::Scrub(_) => "scrub volume",
             Task::Devices => "drain or rebuild device",
@@ -68,6 +70,7 @@ impl Task {
             | Task::Snapshot(id)
             | Task::Reclamation(id)
             | Task::Flatten(id)
+            | Task::Revert(id)
             | Task::LostBlocks(id)
             | Task::Scrub(id) => Some(id),
             _ => None,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use ashlar_control::command::IntegrityChange;
 use ashlar_control::ids::{PoolId, VolumeId};
-use ashlar_control::state::{Access, BackgroundPriority, EXTENT_BYTES, FlattenStage, State, Volume};
+use ashlar_control::state::{Access, BackgroundPriority, CopyStage, EXTENT_BYTES, State, Volume};
 use ashlar_control::{Command, FeatureLevel};
 use ashlar_store::SegmentId;
 use ashlar_store::qos::BackgroundShare;
@@ -18,7 +18,7 @@ use crate::error::AgentError;
 /// Returns the space of a segment, unless it is provisioned like that of a plain volume (CONTROL C33).
 fn layered_space(volume: &Volume, index: u32) -> Option<LayeredSpace> {
     let (history, segment) = (&volume.history, volume.segments.get(index as usize)?);
-    let is_copying = history.flatten == Some(FlattenStage::Copying) && segment.parent().is_some();
+    let is_copying = history.flatten == Some(CopyStage::Copying) && segment.parent().is_some();
     let head = match history.access {
         Access::ReadOnly | Access::Hidden => HeadSpace::None,
         Access::ReadWrite if history.is_plain() => return None,

@@ -1,5 +1,5 @@
-//! `OperationService`: long-running operations, namely node and device drains, resyncs, rebuilds, flattening, requested
-//! scrubs, the acceptance of lost blocks, rebalancing and CA rotation.
+//! `OperationService`: long-running operations, namely node and device drains, resyncs, rebuilds, flattening, reverts,
+//! requested scrubs, the acceptance of lost blocks, rebalancing and CA rotation.
 
 use std::time::Duration;
 
@@ -36,6 +36,7 @@ const IDLE_POLLS_MAX: u32 = 5;
 fn has_operation(volume: &state::Volume) -> bool {
     let mut replicas = volume.segments.iter().flat_map(|segment| segment.replicas.values());
     volume.history.flatten.is_some()
+        || volume.history.reverting.is_some()
         || volume.integrity.running_scrub().is_some()
         || volume.integrity.acceptance.is_some()
         || replicas.any(|replica| replica.in_sync.is_none())
@@ -48,6 +49,11 @@ fn volume_key(volume: &Volume) -> &str {
 
 pub(crate) fn flatten_operation_name(volume: &str) -> String {
     format!("operations/flatten-{volume}")
+}
+
+/// Like [`scrub_operation_name`], for a revert.
+pub(crate) fn revert_operation_name(volume: &str) -> String {
+    format!("operations/revert-{}", volume.trim_start_matches("volumes/"))
 }
 
 /// Returns the name of the scrub of the volume with the resource name `volume`.
@@ -77,6 +83,17 @@ fn flatten_operation(volume: &Volume) -> Option<Operation> {
         message: format!("flattening volume {}", volume.display_name),
         volume: volume.display_name.clone(),
         blocked_reason: failure.map_or(&volume.reason, |failure| &failure.cause).clone(),
+        ..Operation::default()
+    })
+}
+
+fn revert_operation(volume: &Volume) -> Option<Operation> {
+    (!volume.reverting_to.is_empty()).then(|| Operation {
+        name: revert_operation_name(&volume.name),
+        r#type: OperationType::RevertVolume.into(),
+        message: format!("reverting volume {} to snapshot {}", volume.display_name, volume.reverting_to),
+        volume: volume.display_name.clone(),
+        blocked_reason: blocked_reason(volume),
         ..Operation::default()
     })
 }
@@ -195,7 +212,9 @@ impl Api {
         self.add_live_status(&mut volumes).await;
         let resyncs = resyncs(&volumes);
         let mut all = self.plane.drain_operations(&resyncs).await?;
-        for operation in [sync_operation, flatten_operation, scrub_operation, accept_operation] {
+        for operation in
+            [sync_operation, flatten_operation, revert_operation, scrub_operation, accept_operation]
+        {
             all.extend(volumes.iter().filter_map(operation));
         }
         let rebalance = self

@@ -176,6 +176,11 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
         origin: snapshot_catalog::origin(state, volume),
         snapshot_schedules: snapshot_catalog::schedules(volume),
         thick_snapshots: state.provisioning(id, volume) != Some(state::Provisioning::Thin),
+        reverting_to: volume
+            .history
+            .reverting
+            .and_then(|revert| Some(volume.history.snapshots.get(&revert.layer)?.name.clone()))
+            .unwrap_or_default(),
         lost_ranges: integrity::lost_ranges(state, id, volume),
         accepting_lost_blocks: volume.integrity.acceptance.is_some(),
         requested_scrub: volume.integrity.scrub.map(integrity::requested_scrub),

@@ -28,7 +28,9 @@ use uuid::Uuid;
 
 use crate::context::Api;
 use crate::hosts::{DEFAULT_KEY_TYPES, generate_keys};
-use crate::operations::{accept_operation_name, flatten_operation_name, scrub_operation_name};
+use crate::operations::{
+    accept_operation_name, flatten_operation_name, revert_operation_name, scrub_operation_name,
+};
 use crate::volume_requests::find;
 
 /// Page limits in volumes and bytes. They keep a response below the 4 MiB gRPC message limit even after live status is
@@ -163,7 +165,11 @@ impl VolumeService for Api {
     ) -> Result<Response<RevertVolumeResponse>, Status> {
         let RevertVolumeRequest { name, snapshot } = request.get_ref();
         let record = self.workflows().revert(resource_id("volumes", name)?, snapshot).await?;
-        Ok(Response::new(RevertVolumeResponse { volume: Some(self.get(record).await?) }))
+        let volume = self.get(record).await?;
+        Ok(Response::new(RevertVolumeResponse {
+            operation: revert_operation_name(&volume.name),
+            volume: Some(volume),
+        }))
     }
 
     async fn check_volume(

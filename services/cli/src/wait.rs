@@ -7,7 +7,7 @@ use ashlar_proto::readiness::Readiness;
 use clap::Args;
 use tonic::Status;
 
-use crate::api::EndpointArgs;
+use crate::api::{ApiArgs, EndpointArgs};
 use crate::exit::{Exit, Failure, Outcome};
 use crate::units::parse_duration;
 
@@ -34,6 +34,11 @@ impl WaitArgs {
     /// Starts the timeout.
     pub(crate) fn start(&self) -> Waiter<'_> {
         Waiter { args: self, start: Instant::now() }
+    }
+
+    /// Returns options with which the timeout applies to each request, for work whose duration depends on its size.
+    pub(crate) fn per_request(&self) -> ApiArgs {
+        ApiArgs { endpoint: self.endpoint.clone(), timeout: self.timeout }
     }
 }
 

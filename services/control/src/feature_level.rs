@@ -13,7 +13,7 @@
 //! | 7 | 0.4 | lost blocks, damaged metadata and replicas that never return |
 //! | 8 | 0.4 | change tracking for resyncs, and priorities of background I/O |
 //! | 9 | 0.4 | clock corrections, request cache eviction, duplicate nodes, reservations by NQN, incremental backups |
-//! | 10 | 0.4 | snapshot names per volume, thin snapshots and automatic flattening |
+//! | 10 | 0.4 | snapshot names per volume, thin snapshots, automatic flattening and in-place reverts |
 
 use serde::{Deserialize, Serialize};
 
@@ -45,7 +45,7 @@ impl FeatureLevel {
     /// that are bound to host NQNs, the evacuation of failing drives and incremental state backups.
     pub const HARDENING: Self = Self(9);
 
-    /// The level that adds snapshot names per volume, thin snapshots and automatic flattening.
+    /// The level that adds snapshot names per volume, thin snapshots, automatic flattening and in-place reverts.
     pub const THIN_SNAPSHOTS: Self = Self(10);
 
     /// The highest level that this version supports.

@@ -1,5 +1,7 @@
-//! Clones and reverts (CONTROL C34, C36).
+//! Clones and reverts (CONTROL C34, C36, C49).
 
+use ashlar_control::FeatureLevel;
+use ashlar_control::command::SnapshotChange;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::{NewClone, NewVolume, Request};
 use ashlar_control::state::{ANY_HOST, Access, SnapshotRef, State, TEMPORARY_PREFIX, Volume};
@@ -191,7 +193,7 @@ impl<C: Client> Workflows<'_, C> {
         result
     }
 
-    /// Reverts a volume, and returns its new record.
+    /// Starts reverting a volume, and returns the record that will have the contents of the snapshot.
     pub async fn revert(&self, name_or_id: &str, snapshot: &str) -> Result<VolumeId, Status> {
         let state = self.0.read().await?;
         let volume = resolve_in(&state, name_or_id)?;
@@ -211,6 +213,9 @@ impl<C: Client> Workflows<'_, C> {
             }
         };
         check_adopted(&state, source.volume)?;
+        if source.volume == volume && state.feature_level >= FeatureLevel::THIN_SNAPSHOTS {
+            return self.change_snapshots(SnapshotChange::RevertInPlace { source }).await.map(|()| volume);
+        }
         let replacement = VolumeId(self.0.new_id());
         self.execute(Request::RevertVolume { volume, replacement, source }).await?;
         Ok(replacement)

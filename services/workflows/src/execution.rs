@@ -66,7 +66,9 @@ fn rejection_status(rejection: &Rejection) -> Status {
             | SnapshotError::NoHeadroom { .. }
             | SnapshotError::FamilyTooLarge { .. } => Reason::NoSpace,
             SnapshotError::NoPrimary(_) | SnapshotError::SourceNotInSync { .. } => Reason::NotInSync,
-            SnapshotError::Pending { .. } | SnapshotError::Flattening(_) => Reason::SnapshotBusy,
+            SnapshotError::Pending { .. } | SnapshotError::Flattening(_) | SnapshotError::Reverting(_) => {
+                Reason::SnapshotBusy
+            }
             SnapshotError::ReadOnly(_) => Reason::VolumeReadOnly,
             SnapshotError::Attached { .. } => Reason::VolumeInUse,
             SnapshotError::HasClones { .. }

@@ -363,6 +363,8 @@ bugs! {
     ArbitrateSnapshot = "H9",
     /// Corruption that a clone finds in an ancestor is not reported to the ancestor's primary.
     AgentSkipsAncestorRepair = "H9",
+    /// A revert keeps the blocks that were first written after the snapshot.
+    RevertKeepsNewBlocks = "H10",
     /// A primary acts on a history that the nodes of its in-sync replicas have not persisted.
     AgentSkipsHistoryRecord = "A1",
     /// Each primary of a group makes its cut without waiting for the others.

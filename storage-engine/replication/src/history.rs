@@ -52,11 +52,14 @@ pub struct History {
     pub snapshots: BTreeSet<Layer>,
     /// The newest layer that was allocated, which is above all snapshots, or [`Head::Deleted`].
     pub head: Head,
+    /// The snapshot whose blocks have yet to be copied into the head. Host I/O fails meanwhile. A revert starts with a
+    /// takeover, so a later revision can only end it.
+    pub reverting_to: Option<Layer>,
 }
 
 impl Default for History {
     fn default() -> Self {
-        Self { snapshots: BTreeSet::new(), head: Head::Live(Layer::BASE) }
+        Self { snapshots: BTreeSet::new(), head: Head::Live(Layer::BASE), reverting_to: None }
     }
 }
 
@@ -68,7 +71,11 @@ impl History {
             _ => Head::Deleted,
         };
         let is_kept = |layer: &Layer| !self.has_deleted(*layer) && !other.has_deleted(*layer);
-        Self { snapshots: self.snapshots.union(&other.snapshots).copied().filter(is_kept).collect(), head }
+        Self {
+            snapshots: self.snapshots.union(&other.snapshots).copied().filter(is_kept).collect(),
+            head,
+            reverting_to: self.reverting_to.and(other.reverting_to),
+        }
     }
 
     fn has_deleted(&self, layer: Layer) -> bool {
@@ -119,7 +126,7 @@ pub(crate) struct HistoryState {
 
 impl HistoryState {
     pub(crate) fn new(history: History, ancestry: Ancestry) -> Self {
-        let History { snapshots, head } = history.clone();
+        let History { snapshots, head, .. } = history.clone();
         Self {
             committed: RefCell::new(history),
             views: RefCell::new(Retention { snapshots, head, lineage: Lineage::Original }),
@@ -141,6 +148,11 @@ impl HistoryState {
         self.committed.borrow().snapshots.contains(&layer)
     }
 
+    /// See [`History::reverting_to`].
+    pub(crate) fn reverting_to(&self) -> Option<Layer> {
+        self.committed.borrow().reverting_to
+    }
+
     /// Returns whether this core no longer writes in `layer`.
     pub(crate) fn is_behind_head(&self, layer: Layer) -> bool {
         !matches!(self.head(), Head::Live(head) if layer >= head)
@@ -153,7 +165,7 @@ impl HistoryState {
 
     /// Continues in the first layer from `from` on that a pending snapshot or the committed head ends with.
     pub(crate) fn write_from(&self, from: Layer) {
-        let History { mut snapshots, head } = self.committed.borrow().clone();
+        let History { mut snapshots, head, .. } = self.committed.borrow().clone();
         let head = match head {
             Head::Live(newest) => Head::Live(snapshots.split_off(&from).pop_first().unwrap_or(newest)),
             Head::Deleted => Head::Deleted,
@@ -198,9 +210,9 @@ impl HistoryState {
         Scope::View(Arc::new(View { delta, ancestors }))
     }
 
-    /// Returns what hosts read in a segment, or `None` if the head was deleted.
+    /// Returns what hosts read in a segment, or `None` if the head was deleted or is being reverted.
     pub(crate) fn head_scope(&self, segment: u32) -> Option<Scope> {
-        let Head::Live(layer) = self.head() else { return None };
+        let (Head::Live(layer), None) = (self.head(), self.reverting_to()) else { return None };
         Some(if self.is_plain(segment) { Scope::Plain } else { self.view(segment, self.delta_of(layer)?) })
     }
 
@@ -217,7 +229,11 @@ mod tests {
     use super::*;
 
     fn history(snapshots: &[u32], head: u32) -> History {
-        History { snapshots: snapshots.iter().copied().map(Layer).collect(), head: Head::Live(Layer(head)) }
+        History {
+            snapshots: snapshots.iter().copied().map(Layer).collect(),
+            head: Head::Live(Layer(head)),
+            reverting_to: None,
+        }
     }
 
     #[test]

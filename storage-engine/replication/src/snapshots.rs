@@ -1,4 +1,4 @@
-//! One core's part in taking and deleting snapshots, and in flattening clones (SNAPSHOTS H1-H9).
+//! One core's part in taking and deleting snapshots, in reverts, and in flattening clones (SNAPSHOTS H1-H10).
 //!
 //! A snapshot starts as *pending* in the history. Its *cut* has three steps, each of which must succeed on all cores of
 //! all volumes of the group before the next one starts: [`Volume::hold`], [`Volume::switch`] and [`Volume::seal`].
@@ -202,6 +202,19 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         copies.buffer_unordered(CONCURRENT_SHARDS).try_collect().await
     }
 
+    /// Returns the head to the contents of [`History::reverting_to`], if that is set, under the throttles of the
+    /// devices. On return, they are durable on all in-sync and joining replicas of this core's shards. Can be repeated
+    /// or dropped.
+    ///
+    /// # Errors
+    /// Fails if a replica has no space, a changed block is lost in the snapshot, the last replica fails or the primary
+    /// is demoted.
+    pub async fn revert(&self) -> Result<(), ShardError> {
+        let (Some(layer), shards) = (self.group.history.reverting_to(), self.shards()) else { return Ok(()) };
+        let copies = stream::iter(&shards).map(|shard| shard.0.revert(layer));
+        copies.buffer_unordered(CONCURRENT_SHARDS).try_collect().await
+    }
+
     /// Stops reading from ancestors, and waits for the requests that still do. Call this only after [`Self::flatten`]
     /// has succeeded on all cores and the control plane has committed that, with a head above layer 0. The ancestors
     /// can be deleted afterwards.
@@ -223,7 +236,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         Ok(())
     }
 
-    /// Returns the blocks that each view has in this core's shards, on one in-sync replica. Performs no device I/O.
+    /// Returns the blocks that each view has in this core's shards, on one in-sync replica. Reads only the index.
     /// Sends no request for a volume without a history, whose result is empty.
     ///
     /// # Errors

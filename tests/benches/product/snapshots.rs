@@ -262,5 +262,7 @@ fn durations(settings: &Settings) {
         run_on(cluster, &format!("volume clone copy-{round} --snapshot large-{round} --host {HOST}"));
         run_on(cluster, &format!("volume wait copy-{round} --for available"));
     });
-    measure("revert", &|round| run_on(cluster, &format!("volume revert large large-{round} --yes")));
+    measure("revert an unchanged", &|round| {
+        run_on(cluster, &format!("volume revert large large-{round} --yes"))
+    });
 }

@@ -84,6 +84,7 @@ fn check_replicas(state: &State, volume: &Volume) -> Result<(), String> {
 fn check_history(history: &History) -> Result<(), String> {
     ensure!(history.cut.is_none(), "a snapshot is pending");
     ensure!(history.flatten.is_none(), "the flatten has not ended");
+    ensure!(history.reverting.is_none(), "the revert has not ended");
     ensure!(history.revision == history.reported_revision, "the usage has not been reported");
     Ok(())
 }

@@ -5,7 +5,7 @@
 //!
 //! | state | cause |
 //! |---|---|
-//! | absent | The replica was out of sync during a write to the block, or is new. Flattening writes all blocks. |
+//! | absent | The replica was out of sync during a write to the block, or is new. Flattens and reverts write all. |
 //! | intact | It was in sync during the write, or joined later while the block was recoverable. |
 //! | torn | Its drive or process was disrupted while the block had a write in flight, in doubt or unflushed. |
 //! | corrupt | A media fault hit the copy itself. Its checksum survives. |
@@ -36,7 +36,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use ashlar_control::ids::{DeviceId, PoolId, ReplicaId, VolumeId};
-use ashlar_control::state::{EXTENT_BYTES, FlattenStage, Segment, State, Volume};
+use ashlar_control::state::{CopyStage, EXTENT_BYTES, Segment, State, Volume};
 use ashlar_sim::model::Model;
 use ashlar_sim::value::Value;
 use ashlar_store::{EXTENT_BLOCKS, ExtentId, SegmentId, ShardId};
@@ -384,7 +384,8 @@ impl Oracle {
         for (index, segment) in volume.segments.iter().enumerate() {
             has_changed |= versions.observe(index, segment, model);
         }
-        if volume.history.flatten == Some(FlattenStage::Copying) {
+        let stages = [volume.history.flatten, volume.history.reverting.map(|revert| revert.stage)];
+        if stages.contains(&Some(CopyStage::Copying)) {
             for (block, value) in Vec::from_iter(versions.copies.keys().copied()) {
                 versions.outdate(block, &[value]);
             }

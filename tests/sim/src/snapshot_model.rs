@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use ashlar_control::ids::{SnapshotId, VolumeId};
-use ashlar_control::state::{SnapshotRef, SnapshotState, State, Volume};
+use ashlar_control::state::{CopyStage, InPlaceRevert, SnapshotRef, SnapshotState, State, Volume};
 use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::Simulation;
 use ashlar_sim::model::Model;
@@ -71,6 +71,7 @@ pub(crate) struct SnapshotModel {
     images: BTreeMap<SnapshotRef, Image>,
     origins: BTreeMap<VolumeId, SnapshotRef>,
     flattening: BTreeSet<VolumeId>,
+    reverting: BTreeMap<VolumeId, InPlaceRevert>,
     /// The times at which each group may have been cut.
     cuts: BTreeMap<SnapshotId, Range<u64>>,
     /// Checked at the end of the run, when the most is known about the snapshots.
@@ -79,8 +80,8 @@ pub(crate) struct SnapshotModel {
 
 impl SnapshotModel {
     pub(crate) fn new(simulation: &Simulation) -> Self {
-        let (writes, images, origins, flattening, cuts, changes) = Default::default();
-        Self { simulation: simulation.clone(), writes, images, origins, flattening, cuts, changes }
+        let (writes, images, origins, flattening, reverting, cuts, changes) = Default::default();
+        Self { simulation: simulation.clone(), writes, images, origins, flattening, reverting, cuts, changes }
     }
 
     /// Records the start of a write, and returns its index for [`Self::end_write`].
@@ -106,7 +107,16 @@ impl SnapshotModel {
             && self.origins.insert(id, origin).is_none()
         {
             self.simulation.cover(if history.revert.is_some() { "reverts" } else { "clones" });
-            self.inherit(origin, head);
+            self.inherit(origin, head, CopyStage::Copied);
+        }
+        match history.reverting {
+            Some(revert) if self.reverting.insert(id, revert) != Some(revert) => {
+                self.simulation.cover("stages of in-place reverts");
+                let source = SnapshotRef { volume: id, snapshot: history.snapshots[&revert.layer].id };
+                self.inherit(source, head, revert.stage);
+            }
+            Some(_) => {}
+            None => _ = self.reverting.remove(&id),
         }
         if history.flatten.is_some() {
             self.flattening.insert(id);
@@ -142,16 +152,20 @@ impl SnapshotModel {
         }
     }
 
-    /// Makes every possible value of `origin` a possible and durable value of `head`.
-    fn inherit(&self, origin: SnapshotRef, head: &mut Model) {
-        for block in self.blocks(origin) {
+    /// Makes every possible value of `origin` a possible value of `head`. Once they are copied, it has no others.
+    fn inherit(&self, origin: SnapshotRef, head: &mut Model, stage: CopyStage) {
+        let (mut blocks, is_copied) = (self.blocks(origin), stage == CopyStage::Copied);
+        blocks.extend(head.addresses());
+        for block in blocks {
             for (index, value) in self.possible(origin, block).into_iter().enumerate() {
                 let write = head.write([(block, value)]);
-                if index == 0 { head.acknowledge(write) } else { head.mark_in_doubt(write) }
+                if index == 0 && is_copied { head.acknowledge(write) } else { head.mark_in_doubt(write) }
             }
         }
-        let flush = head.flush();
-        head.flushed(flush);
+        if is_copied {
+            let flush = head.flush();
+            head.flushed(flush);
+        }
     }
 
     /// Returns the blocks of a snapshot that may not be zero.

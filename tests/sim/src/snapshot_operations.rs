@@ -14,7 +14,7 @@ use ashlar_proto::v1::{CloneVolumeRequest, CreateVolumeRequest, ListChangedRange
 use ashlar_sim::Random;
 use ashlar_volume::task::until;
 use ashlar_workflows::snapshot_catalog::Selector;
-use ashlar_workflows::{SourcePolicy, Workflows};
+use ashlar_workflows::{Client, SourcePolicy, Workflows};
 use futures_util::future::{join, join_all};
 
 use crate::host;
@@ -33,6 +33,15 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time in which nodes usually save a committed record.
 const SAVE_TIME: Duration = Duration::from_millis(2);
+
+/// How a volume is reverted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RevertMethod {
+    /// As the API does, which is in place if possible.
+    Default,
+    /// By a clone that replaces the record, as below feature level 10.
+    Clone,
+}
 
 fn listed(state: &State) -> Vec<SnapshotRef> {
     state.snapshots().map(|(volume, _, snapshot)| SnapshotRef { volume, snapshot: snapshot.id }).collect()
@@ -80,9 +89,13 @@ impl Operator {
                     }
                 });
             }
-            7..9 if may_clone => self.spawn(format!("revert to {source:?}"), async move |operator| {
-                _ = operator.revert(source).await
+            7 if may_clone => self.spawn(format!("revert to a clone of {source:?}"), async move |operator| {
+                _ = operator.revert(source, RevertMethod::Clone).await
             }),
+            7..9 if may_clone || !state.volumes[&source.volume].is_hidden() => self
+                .spawn(format!("revert to {source:?}"), async move |operator| {
+                    _ = operator.revert(source, RevertMethod::Default).await
+                }),
             9 => self.spawn(format!("delete the volume of {source:?}"), async move |operator| {
                 _ = operator.delete_volume(source.volume).await
             }),
@@ -210,16 +223,28 @@ impl Operator {
         }
     }
 
-    /// Detaches the snapshot's volume, reverts it and attaches it again. Returns its new record.
-    pub(crate) async fn revert(&self, source: SnapshotRef) -> Option<VolumeId> {
+    /// Detaches the snapshot's volume, reverts it and attaches it again. Returns its record.
+    pub(crate) async fn revert(&self, source: SnapshotRef, method: RevertMethod) -> Option<VolumeId> {
         let state = self.cluster.state();
         let identity = state.volumes.get(&source.volume)?.identity(source.volume);
         let (volume, _) = state.records_of(identity).find(|(_, record)| !record.is_hidden())?;
-        self.cluster.history(volume).may_be_deleted = true;
         self.propose(Command::SetHosts { volume, hosts: BTreeSet::new() }).await;
-        let replacement =
-            self.outcome(Workflows(self).revert(&identity.to_string(), &source.snapshot.to_string()).await);
+        let replacement = match method {
+            RevertMethod::Default => self
+                .outcome(Workflows(self).revert(&identity.to_string(), &source.snapshot.to_string()).await),
+            RevertMethod::Clone => {
+                let replacement = VolumeId(Client::new_id(self));
+                self.execute(&Request::RevertVolume { volume, replacement, source })
+                    .await
+                    .then_some(replacement)
+            }
+        };
         let volume = replacement.unwrap_or(volume);
+        let is_reverting =
+            |state: State| state.volumes.get(&volume).is_some_and(|it| it.history.reverting.is_some());
+        while is_reverting(self.cluster.state()) {
+            self.wait_for_volume_change().await;
+        }
         self.propose(Command::SetHosts { volume, hosts: [ANY_HOST.to_owned()].into() }).await;
         replacement
     }

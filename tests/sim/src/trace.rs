@@ -27,6 +27,7 @@ pub(crate) fn describe(state: &State, id: VolumeId) -> String {
             text += &format!(", inherits {:.8}@{}", ancestor.volume.to_string(), ancestor.layer);
         }
         text.extend(volume.history.flatten.map(|stage| format!(", {stage:?}")));
+        text.extend(volume.history.reverting.map(|revert| format!(", {revert:?}")));
     }
     text
 }

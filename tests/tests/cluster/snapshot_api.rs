@@ -95,9 +95,8 @@ fn snapshots_keep_their_names_and_ranges_across_reverts_clones_and_deletions() {
     cli.refuses("volume show db", 3, "not found");
     assert_eq!(cli.query("snapshot show db@three")["volume_deleted"], true);
     cli.assert_diff("three --base two", &[2, 4]);
-    // The record of the revert is now hidden, and still inherits from `one`.
-    let clones = cli.query("snapshot show one")["clones"].take();
-    let hidden = clones[0].as_str().expect("snapshot has a clone");
+    let uid = cli.query("snapshot show one")["volume_uid"].take();
+    let hidden = &format!("db~{:.8}", uid.as_str().expect("snapshot has a volume"));
     cli.0.wait_until_healthy(hidden);
     cli.refuses(&format!("volume delete {hidden} --yes"), 5, "only for its snapshots");
     cli.run("volume create db --size 16m --allow-any-host");
@@ -178,7 +177,7 @@ fn check_revert(cli: &Cli) {
     cli.run("volume grant db --allow-any-host");
     cli.change("db", 4, "three");
     cli.assert_diff("two --base one", &[2]);
-    cli.assert_diff("three", &[0, 4]);
+    cli.assert_diff("three", &[0, 2, 4]);
     cli.assert_diff("two --base three", &[2, 4]);
 }
 
@@ -189,7 +188,6 @@ fn check_clones(cli: &Cli) {
     cli.refuses(&format!("{clone} --volume db --size 30g"), 5, "add a device");
     cli.run(&format!("{clone} --snapshot three --size 32m"));
     cli.refuses(&format!("{clone} --snapshot one"), 4, "volume large already exists");
-    cli.refuses("volume flatten db", 5, "volume large is a clone of it");
     cli.change("large", 20, "four");
     cli.assert_diff("four --base two", &[2, 4, 20]);
     cli.assert_diff("two --base four", &[2, 4]);
@@ -245,7 +243,7 @@ async fn check_pages_and_retries(cli: &Cli) {
     }
     assert_eq!(request.page_token, "");
 
-    for (start_offset, first, next) in [(4097, 4096, Some(4 * MIB)), (4 * MIB, 4 * MIB, None)] {
+    for (start_offset, first, next) in [(4097, 4096, Some(2 * MIB)), (4 * MIB, 4 * MIB, None)] {
         let name = "volumes/db/snapshots/three".to_owned();
         let request = ListChangedRangesRequest { name, start_offset, page_size: 1, ..Default::default() };
         let page = snapshots.list_changed_ranges(request).await.expect("list ranges").into_inner();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ashlar_control::command::SnapshotChange;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::FlattenStage;
+use ashlar_control::state::CopyStage;
 use ashlar_io::Bug;
 use ashlar_replication::history::CorruptAncestor;
 use ashlar_volume::Platform as _;
@@ -18,27 +18,27 @@ use crate::open_history::OpenHistory;
 /// Interval for collecting the inherited extents in which reads have found corruption.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(10);
 
-fn flatten_stage(history: &OpenHistory) -> Option<FlattenStage> {
+fn flatten_stage(history: &OpenHistory) -> Option<CopyStage> {
     history.applied()?.history.flatten
 }
 
 impl<E: Environment> Session<'_, E> {
-    pub(super) async fn flatten_due(&self) -> FlattenStage {
+    pub(super) async fn flatten_due(&self) -> CopyStage {
         self.history.wait_for(flatten_stage).await
     }
 
     /// Completes one stage of a flatten.
-    pub(super) async fn flatten(&self, stage: FlattenStage) -> Result<(), AgentError> {
+    pub(super) async fn flatten(&self, stage: CopyStage) -> Result<(), AgentError> {
         let proposer = self.proposer();
         match stage {
-            FlattenStage::Copying => {
+            CopyStage::Copying => {
                 if !self.agent.bug(Bug::AgentSkipsFlattenCopy) {
                     self.on_cores(async |shards| Ok(shards.flatten().await?)).await?;
                 }
                 self.commit(SnapshotChange::ReportCopied { proposer }).await?;
             }
             // Applying this stage has ended all reads from the ancestors.
-            FlattenStage::Copied => self.commit(SnapshotChange::DropAncestors { proposer }).await?,
+            CopyStage::Copied => self.commit(SnapshotChange::DropAncestors { proposer }).await?,
         }
         self.wait_for_effect(|history| flatten_stage(history) != Some(stage)).await;
         Ok(())

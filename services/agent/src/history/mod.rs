@@ -1,6 +1,6 @@
-//! The primary's work on the snapshots and ancestors of a volume (SNAPSHOTS A1-A6).
+//! The primary's work on the snapshots and ancestors of a volume (SNAPSHOTS A1-A7).
 //!
-//! The control plane only records what should happen. For each primary epoch, a [`Session`] runs five activities
+//! The control plane only records what should happen. For each primary epoch, a [`Session`] runs six activities
 //! concurrently, so that a long one such as a flatten delays neither a snapshot nor the volume's reconciler:
 //!
 //! | module | activity |
@@ -9,6 +9,7 @@
 //! | `cut` | cuts and seals the pending snapshot, together with the other primaries of its group |
 //! | `reclamation` | frees the space of deleted snapshots, and reports what the others hold |
 //! | `ancestors` | flattens a clone; has corrupt inherited blocks repaired |
+//! | `revert` | copies the blocks of a snapshot back into the head |
 //!
 //! None of them has state that outlives the epoch. `requests` has the calls between agents, and `listings` the queries
 //! of the API.
@@ -18,6 +19,7 @@ mod cut;
 mod listings;
 mod reclamation;
 mod requests;
+mod revert;
 pub(crate) mod revisions;
 
 use std::cell::{Cell, RefCell};
@@ -111,7 +113,7 @@ impl<'a, E: Environment> Session<'a, E> {
                 async |session| session.reclamation_due(&last_run).await,
                 async |session, volume| session.reclaim(volume, &last_run).await,
             ),
-            self.repeat(Task::Flatten(id), Self::flatten_due, Self::flatten),
+            join(self.repeat(Task::Flatten(id), Self::flatten_due, Self::flatten), self.repeat(Task::Revert(id), Self::revert_due, Self::revert)),
             self.history.closed.run(self.repair_ancestors()),
         )
         .await;

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use ashlar_control::command::{Command, SnapshotChange};
 use ashlar_control::ids::{Layer, NodeId, VolumeId};
-use ashlar_control::state::{AbortCause, FlattenStage, State, Volume};
+use ashlar_control::state::{AbortCause, CopyStage, State, Volume};
 use ashlar_control::takeover::ReachedReplicas;
 use ashlar_io::Bug;
 use ashlar_replication::{Ancestor, Ancestry, History};
@@ -22,15 +22,17 @@ use crate::open_history::CommittedHistory;
 
 /// Returns the views of a volume whose newest layer is `head`.
 pub(crate) fn views(volume: &Volume, head: Layer) -> History {
+    let revert = volume.history.reverting.filter(|revert| revert.stage == CopyStage::Copying);
     History {
         snapshots: volume.history.snapshots.range(..head).map(|(layer, _)| store_layer(*layer)).collect(),
         head: if volume.is_hidden() { Head::Deleted } else { Head::Live(store_layer(head)) },
+        reverting_to: revert.map(|revert| store_layer(revert.layer)),
     }
 }
 
 /// Returns the ancestors that the primary must read from.
 pub(crate) fn ancestry(volume: &Volume) -> Ancestry {
-    let is_copied = volume.history.flatten == Some(FlattenStage::Copied);
+    let is_copied = volume.history.flatten == Some(CopyStage::Copied);
     let inheriting =
         (0..).zip(&volume.segments).filter(|(_, segment)| segment.parent().is_some() && !is_copied);
     inheriting

@@ -69,6 +69,9 @@ pub(crate) struct RevertArgs {
     /// Confirm that the writes since the volume's last snapshot will be lost
     #[arg(long)]
     yes: bool,
+    /// Return without waiting for the changed blocks to be copied
+    #[arg(long)]
+    no_wait: bool,
     #[command(flatten)]
     wait: WaitArgs,
 }
@@ -122,16 +125,23 @@ pub(super) fn flatten(args: &FlattenArgs) -> Outcome {
 
 /// Runs `ashlar volume revert`.
 pub(super) fn revert(args: &RevertArgs) -> Outcome {
-    let RevertArgs { name, snapshot, yes, wait } = args;
+    let RevertArgs { name, snapshot, yes, no_wait, wait } = args;
     let action = format!("reverting volume {name} to snapshot {snapshot}");
     if !yes {
         return Err(Failure::usage(action, "the writes since its last snapshot will be lost")
             .hint("use --yes to confirm"));
     }
     let request = RevertVolumeRequest { name: format!("volumes/{name}"), snapshot: snapshot.clone() };
-    let waiter = wait.start();
-    waiter.call(&action, async |channel| VolumeServiceClient::new(channel).revert_volume(request).await)?;
-    let volume = wait_for(&waiter, name, Condition::Available)?;
+    let started = wait.start().call(&action, async |channel| {
+        Ok(VolumeServiceClient::new(channel).revert_volume(request).await?.into_inner())
+    })?;
+    if *no_wait {
+        return output::print_updated(&started, &format!("revert of volume {name} started"));
+    }
+    operation::wait(&wait.per_request(), &action, "reverting", |operation| {
+        operation.name == started.operation
+    })?;
+    let volume = wait_for(&wait.start(), name, Condition::Available)?;
     let summary =
         format!("volume {name} reverted to snapshot {snapshot}; restore access with `ashlar volume grant`");
     output::print_updated(&volume, &summary)
@@ -139,6 +149,12 @@ pub(super) fn revert(args: &RevertArgs) -> Outcome {
 
 /// Returns a line about the source of a clone or a reverted volume.
 pub(super) fn describe_origin(volume: &Volume) -> Option<String> {
+    if !volume.reverting_to.is_empty() {
+        return Some(format!(
+            "{}: being reverted to snapshot {}\n",
+            volume.display_name, volume.reverting_to
+        ));
+    }
     let origin = volume.origin.as_ref()?;
     let source = match (origin.volume.as_str(), origin.snapshot.as_str()) {
         ("", _) => "a deleted volume".to_owned(),

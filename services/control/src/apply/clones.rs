@@ -6,15 +6,14 @@ use ashlar_io::Bug;
 
 use super::records::{self, CapacityDemand};
 use super::snapshot_space::update;
-use super::{Rejection, SnapshotError, family_limits, hosts, snapshot_space as space, snapshots};
+use super::{Rejection, SnapshotError, family_limits, hosts, reverts, snapshot_space as space, snapshots};
 use crate::command::{CloneLayout, Placement, Proposer};
 use crate::feature_level::FeatureLevel;
 use crate::ids::{Layer, SegmentId, VolumeId};
 use crate::size::Size;
 use crate::state::{
-    AbortCause, Access, BLOCK_BYTES, FlattenStage, History, KeyVersion, List, Provisioning, Replica, Revert,
-    SEGMENTS_MAX, Segment, SegmentHistory, SnapshotRef, SnapshotState, State, Volume, VolumeChange,
-    round_up_to_extents,
+    AbortCause, Access, BLOCK_BYTES, CopyStage, History, KeyVersion, List, Provisioning, Replica, Revert,
+    SEGMENTS_MAX, Segment, SegmentHistory, SnapshotRef, State, Volume, VolumeChange, round_up_to_extents,
 };
 
 /// Returns the record of a clone of `source`, with default settings. Its segments have ancestors, but no replicas.
@@ -24,17 +23,9 @@ pub(crate) fn draft(
     (name, access): (&str, Access),
     (bytes, replica_count): (Option<u64>, Option<u32>),
 ) -> Result<Volume, Rejection> {
-    let found =
-        state.volumes.get(&source.volume).and_then(|item| Some((item, item.history.find(source.snapshot)?)));
-    let (parent, (layer, snapshot)) =
-        found.ok_or_else(|| Rejection::NotFound(format!("snapshot {}", source.snapshot)))?;
+    let (parent, layer, snapshot) = snapshots::find_ready(state, source)?;
     let (bytes, replica_count) =
         (bytes.unwrap_or(snapshot.bytes), replica_count.unwrap_or(parent.replica_count));
-    if snapshot.state != SnapshotState::Ready {
-        return Err(
-            SnapshotError::Pending { volume: parent.name.clone(), snapshot: snapshot.name.clone() }.into()
-        );
-    }
     if parent.history.flatten.is_some() {
         return Err(SnapshotError::Flattening(parent.name.clone()).into());
     }
@@ -156,11 +147,7 @@ pub(super) fn create(
 /// Returns the record that replaces volume `id` in a revert to `source`. Its segments have no replicas.
 pub(crate) fn draft_revert(state: &State, id: VolumeId, source: SnapshotRef) -> Result<Volume, Rejection> {
     let old = records::writable(state, id)?;
-    if let Some(host) = old.hosts.iter().chain(&old.revoking_hosts).next()
-        && !state.has_bug(Bug::RevertAttachedVolume)
-    {
-        return Err(SnapshotError::Attached { volume: old.name.clone(), host: host.clone() }.into());
-    }
+    reverts::check_detached(state, old)?;
     let identity = old.identity(id);
     let parent =
         state.volumes.get(&source.volume).filter(|parent| parent.identity(source.volume) == identity);
@@ -200,7 +187,8 @@ pub(super) fn revert(state: &mut State, id: VolumeId, layout: &CloneLayout) -> R
 /// Marks a record as hidden, and returns the hosts whose keys it no longer needs.
 pub(super) fn drop_head(volume: &mut Volume) -> BTreeMap<String, KeyVersion> {
     volume.history.access = Access::Hidden;
-    volume.history.flatten.take_if(|stage| *stage == FlattenStage::Copying);
+    volume.history.flatten.take_if(|stage| *stage == CopyStage::Copying);
+    volume.history.reverting = None;
     volume.history.schedules.clear();
     (volume.hosts, volume.read_only_hosts, volume.revoking_hosts) = Default::default();
     (volume.primary, volume.primary_epoch) = (None, volume.primary_epoch + 1);
@@ -239,14 +227,14 @@ pub(super) fn flatten(state: &mut State, id: VolumeId) -> Result<(), Rejection> 
         }
         .into());
     }
-    space::try_update(state, id, |volume| volume.history.flatten = Some(FlattenStage::Copying))
+    space::try_update(state, id, |volume| volume.history.flatten = Some(CopyStage::Copying))
 }
 
 pub(super) fn report_copied(state: &mut State, proposer: Proposer) -> Result<(), Rejection> {
     let volume = snapshots::served_by(state, proposer)?;
     match volume.history.flatten {
-        Some(FlattenStage::Copying) => {}
-        Some(FlattenStage::Copied) => return Ok(()),
+        Some(CopyStage::Copying) => {}
+        Some(CopyStage::Copied) => return Ok(()),
         None => return Err(Rejection::Invalid(format!("volume {} is not being flattened", volume.name))),
     }
     let keeps_stale = state.has_bug(Bug::KeepUnflattenedReplica);
@@ -255,7 +243,7 @@ pub(super) fn report_copied(state: &mut State, proposer: Proposer) -> Result<(),
             let inherits = volume.segments.get(index as usize).and_then(Segment::parent).is_some();
             if inherits && !volume.history.snapshots.is_empty() { volume.segment_len(index) } else { 0 }
         });
-        volume.history.flatten = Some(FlattenStage::Copied);
+        volume.history.flatten = Some(CopyStage::Copied);
         // Without ancestors, replication would take a volume in layer 0 for plain, and ignore its packs.
         volume.history.head = volume.history.head.max(Layer(1));
         for_each_inheriting(volume, |segment| {
@@ -292,7 +280,7 @@ pub(super) fn drop_ancestors(state: &mut State, proposer: Proposer) -> Result<()
     if ancestors.is_empty() {
         return Ok(());
     }
-    if volume.history.flatten != Some(FlattenStage::Copied) {
+    if volume.history.flatten != Some(CopyStage::Copied) {
         return Err(Rejection::Invalid(format!("volume {} still needs its ancestors", volume.name)));
     }
     update(state, proposer.volume, unlink);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Rejection, records};
+use super::{Rejection, records, reverts};
 use crate::ids::VolumeId;
 use crate::state::{ANY_HOST, Mechanism, State, VolumeChange};
 
@@ -27,6 +27,9 @@ fn change(
     let volume = records::find(state, id)?;
     let (mut hosts, mut revoking) = (volume.hosts.clone(), volume.revoking_hosts.clone());
     change(&mut hosts, &mut revoking);
+    if !hosts.is_empty() {
+        reverts::check_not_reverting(volume)?;
+    }
     check_count(hosts.len().max(revoking.len()))?;
     check_requirements(&volume.name, &hosts, &volume.required_security)?;
     if volume.revoking_hosts != revoking {

@@ -24,6 +24,7 @@ mod rebalance;
 mod records;
 mod replicas;
 mod reservations;
+mod reverts;
 mod snapshot_adoption;
 mod snapshot_changes;
 mod snapshot_space;

@@ -6,7 +6,7 @@ use ashlar_io::Bug;
 
 use super::{clones, snapshots};
 use crate::ids::{PoolId, ReplicaId, SegmentId, VolumeId};
-use crate::state::{AbortCause, FlattenStage, Replica, Segment, State, Volume};
+use crate::state::{AbortCause, CopyStage, Replica, Segment, State, Volume};
 
 /// Returns whether a clone inherits through a volume whose flatten has started or ended. A volume with clones cannot be
 /// flattened, so the clone had been deleted, and reviving it would leave a family with two roots (C36).
@@ -23,7 +23,7 @@ fn inherits_through_flattened(state: &State, clone: &Volume) -> bool {
 pub(super) fn prepare(state: &State, record: &Volume) -> Option<Volume> {
     let mut volume = record.clone();
     // The ancestors may have been dropped and reclaimed since.
-    if volume.history.flatten == Some(FlattenStage::Copied) {
+    if volume.history.flatten == Some(CopyStage::Copied) {
         clones::unlink(&mut volume);
     }
     for ancestor in volume.ancestors() {

@@ -1,7 +1,7 @@
 //! Dispatches the commands on snapshots and clones.
 
 use super::snapshots::{abort, create, cut_of, delete, report_usage, seal, set_provisioning, set_schedule};
-use super::{Rejection, clones};
+use super::{Rejection, clones, reverts};
 use crate::command::SnapshotChange;
 use crate::state::State;
 
@@ -31,6 +31,10 @@ pub(super) fn apply(state: &mut State, change: &SnapshotChange) -> Result<(), Re
             clones::create(state, layout, (name, *access), preferred_topology)
         }
         SnapshotChange::Revert { volume, layout } => clones::revert(state, *volume, layout),
+        SnapshotChange::RevertInPlace { source } => reverts::start(state, *source),
+        SnapshotChange::AdvanceRevert { proposer, completed } => {
+            reverts::advance(state, *proposer, *completed)
+        }
         SnapshotChange::Flatten { volume } => clones::flatten(state, *volume),
         SnapshotChange::ReportCopied { proposer } => clones::report_copied(state, *proposer),
         SnapshotChange::DropAncestors { proposer } => clones::drop_ancestors(state, *proposer),

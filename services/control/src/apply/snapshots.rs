@@ -6,13 +6,14 @@ use std::sync::Arc;
 use ashlar_io::Bug;
 
 use super::snapshot_space::update;
-use super::{Rejection, SnapshotError, records, snapshot_space as space};
+use super::{Rejection, SnapshotError, records, reverts, snapshot_space as space};
 use crate::command::Proposer;
 use crate::feature_level::FeatureLevel;
 use crate::ids::{Layer, SnapshotId, VolumeId};
 use crate::state::{
     ANCESTORS_MAX, AbortCause, Cut, EventKind, GROUP_VOLUMES_MAX, Provisioning, SNAPSHOTS_MAX, Schedule,
-    SchedulePolicy, Snapshot, SnapshotEvent, SnapshotKey, SnapshotState, SnapshotUsage, State, Volume,
+    SchedulePolicy, Snapshot, SnapshotEvent, SnapshotKey, SnapshotRef, SnapshotState, SnapshotUsage, State,
+    Volume,
 };
 
 /// Maximum length of a snapshot name in bytes, as in CSI.
@@ -35,6 +36,23 @@ pub(super) fn served_by(state: &State, proposer: Proposer) -> Result<&Volume, Re
         return Err(Rejection::NotPrimary(id));
     }
     Ok(volume)
+}
+
+/// Returns the record, layer and properties of a snapshot. Fails unless it is ready.
+pub(super) fn find_ready(
+    state: &State,
+    source: SnapshotRef,
+) -> Result<(&Volume, Layer, &Snapshot), Rejection> {
+    let found =
+        state.volumes.get(&source.volume).and_then(|item| Some((item, item.history.find(source.snapshot)?)));
+    let (volume, (layer, snapshot)) =
+        found.ok_or_else(|| Rejection::NotFound(format!("snapshot {}", source.snapshot)))?;
+    if snapshot.state != SnapshotState::Ready {
+        return Err(
+            SnapshotError::Pending { volume: volume.name.clone(), snapshot: snapshot.name.clone() }.into()
+        );
+    }
+    Ok((volume, layer, snapshot))
 }
 
 pub(super) fn cut_of(state: &State, id: VolumeId) -> Option<&Cut> {
@@ -103,6 +121,7 @@ pub(super) fn create(
     for &id in group {
         let volume = records::writable(state, id)?;
         check_idle(volume)?;
+        reverts::check_not_reverting(volume)?;
         let layer = volume.history.head;
         let head = layer.0.checked_add(1).filter(|_| volume.history.snapshots.len() < SNAPSHOTS_MAX);
         let head = head.ok_or_else(|| SnapshotError::TooManySnapshots(volume.name.clone()))?;
@@ -258,7 +277,7 @@ pub(super) fn delete_ready(state: &mut State, id: VolumeId, layer: Layer) {
     collect(state, [id]);
 }
 
-/// Removes the hidden snapshots of `volumes` that have no clone, and the hidden volumes that have no snapshot. Each
+/// Removes the hidden snapshots of `volumes` that nothing reads, and the hidden volumes that have no snapshot. Each
 /// such volume may have been the last clone of another (CONTROL C35).
 pub(super) fn collect(state: &mut State, volumes: impl IntoIterator<Item = VolumeId>) {
     let mut queue = BTreeSet::from_iter(volumes);
@@ -266,6 +285,7 @@ pub(super) fn collect(state: &mut State, volumes: impl IntoIterator<Item = Volum
         let Some(volume) = state.volumes.get(&id) else { continue };
         let hidden = volume.history.snapshots.iter().filter(|(_, item)| item.state == SnapshotState::Hidden);
         let mut unused = BTreeSet::from_iter(hidden.map(|(layer, _)| *layer));
+        unused.retain(|layer| volume.history.reverting.is_none_or(|revert| revert.layer != *layer));
         if !unused.is_empty() && !state.has_bug(Bug::DropClonedSnapshot) {
             let cloned = state.cloned_layers(id);
             unused.retain(|layer| !cloned.contains_key(layer));

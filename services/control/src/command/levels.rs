@@ -19,9 +19,12 @@ impl Command {
             Self::ChangeHost { .. } | Self::RequireSecurity { .. } => FeatureLevel::SECURITY,
             Self::ChangeSnapshots { change: SnapshotChange::RecordSeal { .. } } => FeatureLevel::INTEGRITY,
             Self::ChangeSnapshots { change: SnapshotChange::Abort { cause, .. } } => cause.required_level(),
-            Self::ChangeSnapshots { change: SnapshotChange::SetProvisioning { .. } } => {
-                FeatureLevel::THIN_SNAPSHOTS
-            }
+            Self::ChangeSnapshots {
+                change:
+                    SnapshotChange::SetProvisioning { .. }
+                    | SnapshotChange::RevertInPlace { .. }
+                    | SnapshotChange::AdvanceRevert { .. },
+            } => FeatureLevel::THIN_SNAPSHOTS,
             Self::ChangeSnapshots { .. } => FeatureLevel::SNAPSHOTS,
             Self::ReportCache { .. } | Self::ChangeIntegrity { .. } => FeatureLevel::INTEGRITY,
             Self::AcceptDataLoss { failed_pools, .. } if !failed_pools.is_empty() => FeatureLevel::INTEGRITY,

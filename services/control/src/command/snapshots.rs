@@ -6,7 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use super::Placement;
 use crate::ids::{Layer, SnapshotId, VolumeId};
-use crate::state::{AbortCause, Access, Primary, Provisioning, SchedulePolicy, SnapshotRef, SnapshotUsage};
+use crate::state::{
+    AbortCause, Access, CopyStage, Primary, Provisioning, SchedulePolicy, SnapshotRef, SnapshotUsage,
+};
 
 /// The primary that proposes a command. The command is rejected unless it is the volume's current one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -117,6 +119,19 @@ pub enum SnapshotChange {
         /// The new record, which must have the current size.
         layout: CloneLayout,
     },
+    /// Starts copying the blocks that have changed since a snapshot back into a detached volume. Replaces a revert that
+    /// is in progress.
+    RevertInPlace {
+        /// A ready snapshot of the volume's current record.
+        source: SnapshotRef,
+    },
+    /// Reports that the primary has completed a stage of an in-place revert.
+    AdvanceRevert {
+        /// The primary.
+        proposer: Proposer,
+        /// The stage.
+        completed: CopyStage,
+    },
     /// Starts making a clone independent of its ancestors. Has no effect on other volumes.
     Flatten {
         /// The clone.
@@ -153,6 +168,13 @@ pub enum SnapshotChange {
 
 impl SnapshotChange {
     pub(super) fn is_idempotent(&self) -> bool {
-        !matches!(self, Self::Create { .. } | Self::Delete { .. } | Self::Clone { .. } | Self::Revert { .. })
+        !matches!(
+            self,
+            Self::Create { .. }
+                | Self::Delete { .. }
+                | Self::Clone { .. }
+                | Self::Revert { .. }
+                | Self::RevertInPlace { .. }
+        )
     }
 }

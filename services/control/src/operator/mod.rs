@@ -40,7 +40,8 @@ pub enum Request {
         /// The clone's source and properties.
         spec: NewClone,
     },
-    /// Returns a detached volume to one of its snapshots. It keeps its size, its settings and all its snapshots.
+    /// Replaces a detached volume with a clone of one of its snapshots. It keeps its size, its settings and all its
+    /// snapshots.
     RevertVolume {
         /// The volume's current record.
         volume: VolumeId,

@@ -99,7 +99,9 @@ impl State {
             if is_cut != (snapshot.state == SnapshotState::Pending) {
                 return Err(format!("has a cut that does not match the snapshot in layer {layer} (C32)"));
             }
-            if snapshot.state == SnapshotState::Hidden && !cloned.contains_key(layer) {
+            let is_read =
+                cloned.contains_key(layer) || history.reverting.is_some_and(|it| it.layer == *layer);
+            if snapshot.state == SnapshotState::Hidden && !is_read {
                 return Err(format!("keeps the deleted snapshot in layer {layer} without a clone (C35)"));
             }
         }

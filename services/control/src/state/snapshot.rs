@@ -21,7 +21,7 @@ pub const GROUP_VOLUMES_MAX: usize = 64;
 /// Maximum number of ancestors of a segment. A read searches each in turn.
 pub const ANCESTORS_MAX: usize = 16;
 
-/// Number of cells on a node from which new snapshots are refused: 1 TiB in packs, or 9 GiB of index memory.
+/// Number of cells on a node from which new snapshots are refused below feature level 10: 1 TiB in packs.
 pub const NODE_CELLS_MAX: u64 = 1 << 28;
 
 /// Starts the name of a snapshot that exists only to clone a volume (CONTROL C35). Clients cannot choose such a name.
@@ -66,7 +66,10 @@ pub struct History {
     pub origin: Option<SnapshotRef>,
     /// The progress of a flatten.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub flatten: Option<FlattenStage>,
+    pub flatten: Option<CopyStage>,
+    /// The revert that is in progress. Since feature level 10.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reverting: Option<InPlaceRevert>,
     /// Set if a revert created this record.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revert: Option<Revert>,
@@ -134,7 +137,7 @@ pub enum SnapshotState {
     Pending,
     /// Every in-sync replica has it.
     Ready,
-    /// It was deleted, but is the ancestor of a clone.
+    /// It was deleted, but is the ancestor of a clone or the source of a revert in progress.
     Hidden,
 }
 
@@ -163,14 +166,25 @@ pub struct Cut {
     pub is_recorded: bool,
 }
 
-/// The progress of a flatten (CONTROL C36).
+/// The progress of a flatten or an in-place revert (CONTROL C36, C49).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum FlattenStage {
-    /// The primary is copying the inherited blocks.
+pub enum CopyStage {
+    /// The primary is copying blocks.
     Copying,
-    /// Every in-sync replica has them. The ancestors are kept until the primary has stopped using them.
+    /// Every in-sync replica has them. Their source is kept until the nodes have persisted this stage, and the primary
+    /// has applied it.
     Copied,
+}
+
+/// A revert that copies the changed blocks back into the head (CONTROL C49).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct InPlaceRevert {
+    /// The snapshot's layer.
+    pub layer: Layer,
+    /// The progress.
+    pub stage: CopyStage,
 }
 
 /// The place of a record in the sequence of reverts of one volume (CONTROL C36).

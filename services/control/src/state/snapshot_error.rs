@@ -134,6 +134,12 @@ pub enum SnapshotError {
          `ashlar volume flatten {0}` has returned"
     )]
     Flattening(String),
+    /// The volume's contents are incomplete until a revert has finished.
+    #[error(
+        "volume {0} cannot be attached or snapshotted while it is being reverted; wait until `ashlar operation list` \
+         no longer shows the revert"
+    )]
+    Reverting(String),
     /// The volume is a read-only clone.
     #[error(
         "volume {0} is a read-only clone and cannot be changed, flattened, snapshotted or cloned; clone its source \

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::snapshot::{Access, Ancestor, FlattenStage, Provisioning, Snapshot};
+use super::snapshot::{Access, Ancestor, CopyStage, Provisioning, Snapshot};
 use super::{AbortCause, EXTENT_BYTES, Segment, SnapshotKey, State, Volume, VolumeKey, round_up_to_extents};
 use crate::feature_level::FeatureLevel;
 use crate::ids::{Layer, NodeId, PoolId, SnapshotId, VolumeId};
@@ -75,7 +75,7 @@ impl Volume {
             Access::ReadOnly | Access::Hidden => 0,
         };
         // A flatten copies to the base delta, which the head does not own.
-        let is_copying = inherits && has_snapshots && history.flatten == Some(FlattenStage::Copying);
+        let is_copying = inherits && has_snapshots && history.flatten == Some(CopyStage::Copying);
         let usage = segment.map(|segment| segment.history.usage).unwrap_or_default();
         let held = round_up_to_extents(usage.held_bytes);
         let stored = match history.is_thin() {

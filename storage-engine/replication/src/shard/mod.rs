@@ -24,6 +24,7 @@ mod read;
 mod reclaim;
 mod repair;
 mod request;
+mod revert;
 mod single_replica;
 mod suspects;
 mod tracking;
@@ -144,7 +145,7 @@ pub enum ShardError {
         /// The current primary epoch.
         epoch: u32,
     },
-    /// The volume was deleted or reverted, and only its snapshots remain.
+    /// The volume is being reverted, or it was deleted and only its snapshots remain.
     #[error("shard {shard} cannot serve hosts: its volume was deleted and has only snapshots")]
     NoHead {
         /// The shard.

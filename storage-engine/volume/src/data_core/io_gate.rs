@@ -195,6 +195,7 @@ impl From<VolumeError> for IoError {
             ) => Self::NoSpace,
             VolumeError::Shard(ShardError::Unrecovered { is_temporary: true, .. }) => Self::AwaitingReplica,
             VolumeError::Shard(ShardError::Unrecovered { .. }) => Self::Unrecovered,
+            VolumeError::Shard(ShardError::NoHead { .. }) => Self::NotPrimary,
             // The last in-sync device is missing but may return.
             VolumeError::ShardNotOpen { .. }
             | VolumeError::Shard(ShardError::Failed {

@@ -20,6 +20,7 @@ mod qos;
 mod recovery;
 mod reservations;
 mod resync;
+mod reverts;
 mod rollback;
 mod snapshot_space;
 mod snapshot_steps;
@@ -285,6 +286,9 @@ scripts! {
     snapshot_space::space_measurements_are_limited: MIRROR,
     snapshot_space::snapshots_fill_the_pool: Setup { nodes: &[ONE_DRIVE; 2], lanes: Some(1), ..PAIR },
     snapshot_space::snapshots_grow_during_a_drain: PAIR,
+    reverts::reverts_add_no_ancestors: FAMILY,
+    reverts::revert_survives_failover_and_deletion: FAMILY,
+    reverts::restore_does_not_repeat_a_revert: FAMILY,
     snapshots::group_snapshot_orders_writes: FAMILY,
     snapshots::power_loss_after_snapshot: Setup { cache: Cache::Volatile, ..FAMILY },
     snapshots::failover_aborts_snapshot: BUSY_FAMILY,

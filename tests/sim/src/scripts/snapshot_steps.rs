@@ -9,13 +9,13 @@ use ashlar_store::EXTENT_BLOCKS;
 use crate::harness::Harness;
 use crate::history::BLOCKS;
 use crate::host;
-use crate::snapshot_operations::RACING_WRITES;
+use crate::snapshot_operations::{RACING_WRITES, RevertMethod};
 
 /// Attempts at an operation that a latency spike or a change of the primary can abort.
 const ATTEMPTS_MAX: usize = 20;
 
 impl Harness {
-    async fn retry<T>(&self, what: &str, attempt: impl AsyncFn() -> Option<T>) -> T {
+    pub(super) async fn retry<T>(&self, what: &str, attempt: impl AsyncFn() -> Option<T>) -> T {
         for _ in 0..ATTEMPTS_MAX {
             if let Some(result) = attempt().await {
                 return result;
@@ -76,9 +76,11 @@ impl Harness {
         .await;
     }
 
-    /// Reverts the snapshot's volume, and selects its new record.
-    pub(super) async fn revert(&self, source: SnapshotRef) {
-        self.select(self.retry("revert the volume", async || self.operator.revert(source).await).await);
+    /// Reverts the snapshot's volume, and selects its record.
+    pub(super) async fn revert(&self, source: SnapshotRef, method: RevertMethod) {
+        self.select(
+            self.retry("revert the volume", async || self.operator.revert(source, method).await).await,
+        );
         self.wait_for_path(self.volume_id()).await;
     }
 

@@ -16,6 +16,7 @@ use futures_util::future::join;
 use super::recovery::reinstall_and_recover;
 use crate::harness::Harness;
 use crate::rpc::new_id;
+use crate::snapshot_operations::RevertMethod;
 
 /// Each snapshot of a group with two primaries respects the order of dependent writes (SNAPSHOTS H1).
 pub(super) async fn group_snapshot_orders_writes(h: &Harness) {
@@ -198,7 +199,7 @@ pub(super) async fn revert_waits_for_old_export(h: &Harness) {
         h.sleep_ms(h.random().between(100, 2_000)).await;
         h.cluster.is_unexport_delayed.take();
     };
-    join(h.revert(source), release).await;
+    join(h.revert(source, RevertMethod::Clone), release).await;
     let late = Workflows(&*h.operator).execute(Request::DeleteVolume { volume: source.volume }).await;
     let reason = late.err().as_ref().and_then(Reason::from_status);
     h.ensure(reason == Some(Reason::Changed), "a deletion that raced with the revert reports no conflict")
@@ -273,7 +274,7 @@ pub(super) async fn restore_after_reverts(h: &Harness) {
     let older = h.snapshot().await;
     h.overwrite().await;
     for source in [older, h.snapshot().await] {
-        h.revert(source).await;
+        h.revert(source, RevertMethod::Clone).await;
         h.verify().await;
         h.overwrite().await;
     }
@@ -284,11 +285,11 @@ pub(super) async fn restore_after_reverts(h: &Harness) {
 pub(super) async fn restore_lists_replaced_record(h: &Harness) {
     h.overwrite().await;
     let first = h.snapshot().await;
-    h.revert(first).await;
+    h.revert(first, RevertMethod::Clone).await;
     let (backup, replaced) = (h.cluster.versioned_state(), h.volume_id());
     for _ in 0..2 {
         h.overwrite().await;
-        h.revert(first).await;
+        h.revert(first, RevertMethod::Clone).await;
     }
     if h.random().coin() {
         h.settle().await;

@@ -14,7 +14,7 @@ use crate::reconcile::rebalance::ReplicaBalancer;
 use crate::reconcile::rebuild::Rebuild;
 use crate::reconcile::runner::Reconciler;
 use crate::state::{
-    Access, ClusterChange, ControlMember, FlattenStage, Revision, SnapshotRef, SnapshotUsage, VolumeRecord,
+    Access, ClusterChange, ControlMember, CopyStage, Revision, SnapshotRef, SnapshotUsage, VolumeRecord,
 };
 use crate::{ClusterView, Command, Entry, FeatureLevel, Outcome, Rejection, State, apply};
 
@@ -239,8 +239,8 @@ impl Model {
         let (history, segments) = (&self.state.volumes[&id].history, self.usage(id));
         let is_due = history.revision != history.reported_revision && history.cut.is_none();
         let next = match history.flatten {
-            Some(FlattenStage::Copying) => Some(SnapshotChange::ReportCopied { proposer }),
-            Some(FlattenStage::Copied) => Some(SnapshotChange::DropAncestors { proposer }),
+            Some(CopyStage::Copying) => Some(SnapshotChange::ReportCopied { proposer }),
+            Some(CopyStage::Copied) => Some(SnapshotChange::DropAncestors { proposer }),
             None => is_due.then_some(SnapshotChange::ReportUsage {
                 proposer,
                 revision: history.revision,

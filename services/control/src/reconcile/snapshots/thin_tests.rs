@@ -1,7 +1,6 @@
-//! Tests of thin snapshots and automatic flattening (CONTROL C47, C48).
+//! Tests of thin snapshots, automatic flattening and in-place reverts (CONTROL C47–C49).
 
 use super::model::{HELD_BYTES, Model};
-use crate::ClusterView;
 use crate::apply::SnapshotError;
 use crate::command::SnapshotChange;
 use crate::fixture::{SEGMENT_BYTES, id, report_usage, view};
@@ -9,7 +8,8 @@ use crate::health::{self, Kind};
 use crate::ids::{NodeId, PoolId, VolumeId};
 use crate::operator::Request;
 use crate::report::{Reports, SharedSpace};
-use crate::state::{Provisioning, SnapshotRef};
+use crate::state::{CopyStage, Provisioning, SnapshotRef};
+use crate::{ClusterView, Command, Rejection};
 
 fn pool() -> PoolId {
     PoolId(id(1))
@@ -122,4 +122,29 @@ fn reverts_are_not_limited_by_depth_although_their_snapshots_are_kept() {
         (0..3).for_each(|_| model.step());
     }
     assert!(model.state.volumes.values().all(|volume| volume.depth() <= 8));
+}
+
+#[test]
+fn revert_in_place_needs_no_capacity_and_keeps_hosts_out_until_it_has_finished() {
+    let (mut model, volume) = cluster(4, 3);
+    let source = model.snapshot(volume);
+    let (before, old_primary) = (provisioned(&model), model.proposer(volume).expect("primary"));
+    model.change(SnapshotChange::RevertInPlace { source }).expect("start revert");
+    assert_eq!(provisioned(&model), before);
+    model
+        .change(SnapshotChange::Delete { snapshot: source.snapshot, volume: None })
+        .expect("delete snapshot");
+    let stale = SnapshotChange::AdvanceRevert { proposer: old_primary, completed: CopyStage::Copying };
+    assert_eq!(model.change(stale), Err(Rejection::NotPrimary(volume)));
+    let grant = Command::SetHosts { volume, hosts: ["h".to_owned()].into() };
+    for completed in [CopyStage::Copying, CopyStage::Copying, CopyStage::Copied] {
+        for refused in [model.apply(grant.clone()), model.request(&[volume]).map(drop)] {
+            assert!(matches!(refused, Err(Rejection::Snapshot(SnapshotError::Reverting(_)))), "{refused:?}");
+        }
+        assert_eq!(model.state.volumes[&volume].history.snapshots.len(), 1, "the source is kept");
+        let proposer = model.proposer(volume).expect("primary");
+        model.change(SnapshotChange::AdvanceRevert { proposer, completed }).expect("advance revert");
+    }
+    model.apply(grant).expect("grant host");
+    assert!(model.state.volumes[&volume].history.snapshots.is_empty());
 }

@@ -1,0 +1,55 @@
+//! Reverts that copy the changed blocks back into a volume's head (CONTROL C49).
+
+use ashlar_io::Bug;
+
+use super::{Rejection, SnapshotError, records, snapshots};
+use crate::command::Proposer;
+use crate::state::{AbortCause, CopyStage, InPlaceRevert, SnapshotRef, State, Volume, VolumeChange};
+
+/// Fails if a host has access to the volume, or may still have I/O in flight.
+pub(super) fn check_detached(state: &State, volume: &Volume) -> Result<(), Rejection> {
+    match volume.hosts.iter().chain(&volume.revoking_hosts).next() {
+        Some(host) if !state.has_bug(Bug::RevertAttachedVolume) => {
+            Err(SnapshotError::Attached { volume: volume.name.clone(), host: host.clone() }.into())
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Fails while the volume has a mix of its previous contents and those of a snapshot.
+pub(super) fn check_not_reverting(volume: &Volume) -> Result<(), Rejection> {
+    volume.history.reverting.map_or(Ok(()), |_| Err(SnapshotError::Reverting(volume.name.clone()).into()))
+}
+
+pub(super) fn start(state: &mut State, source: SnapshotRef) -> Result<(), Rejection> {
+    let id = source.volume;
+    check_detached(state, records::writable(state, id)?)?;
+    let (_, layer, snapshot) = snapshots::find_ready(state, source)?;
+    let format = snapshot.format.clone();
+    snapshots::abort(state, id, AbortCause::Deleted);
+    let volume = records::find(state, id)?;
+    volume.format = format;
+    volume.history.reverting = Some(InPlaceRevert { layer, stage: CopyStage::Copying });
+    volume.history.revision += 1;
+    // The takeover fences the last writes of hosts, and the copy of a revert that this one replaces.
+    volume.primary_epoch += 1;
+    snapshots::collect(state, [id]);
+    Ok(())
+}
+
+pub(super) fn advance(state: &mut State, proposer: Proposer, completed: CopyStage) -> Result<(), Rejection> {
+    let (id, revert) = (proposer.volume, snapshots::served_by(state, proposer)?.history.reverting);
+    // Otherwise this is a retry after a lost response.
+    let Some(revert) = revert.filter(|revert| revert.stage == completed) else { return Ok(()) };
+    let history = &mut records::find(state, id)?.history;
+    history.revision += 1;
+    match completed {
+        CopyStage::Copying => history.reverting = Some(InPlaceRevert { stage: CopyStage::Copied, ..revert }),
+        CopyStage::Copied => {
+            history.reverting = None;
+            state.record_volume_event(id, VolumeChange::Reverted);
+            snapshots::collect(state, [id]);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,113 @@
+//! Returns the head to the contents of a snapshot (SNAPSHOTS H10).
+//!
+//! Only the blocks that have a version above the snapshot's layer can differ from it. Each is read from the snapshot
+//! and from the head, and rewritten if the two differ. For example, a revert to `monday`:
+//!
+//! ```text
+//!             block 0   block 1   block 2   block 3
+//! head                  b2                  d0            changed above monday: blocks 1 to 3
+//! tuesday               b1        c1
+//! monday      a0        b0                  d0
+//!
+//! update                write b0  zero      none
+//! ```
+//!
+//! These are ordinary updates of the head, so later snapshots are unaffected. There is no progress to persist: a new
+//! primary starts over, and skips the blocks that are already equal.
+
+use std::rc::Rc;
+
+use ashlar_io::{BLOCK_BYTES, Bug, World};
+use ashlar_store::lane::{Head, ReadData};
+use ashlar_store::{Blocks, Checksum, Delta, Layer};
+
+use super::layers::ExtentChecksums;
+use crate::digest::{group_runs, max_read_blocks};
+use crate::history::DeltaExtent;
+use crate::peer::{Peer, Scope, UpdateKind};
+use crate::range_lock::LockMode;
+use crate::shard::{ShardError, ShardState};
+
+/// What a revert does with a block.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Action {
+    Keep,
+    Zero,
+    Write,
+}
+
+/// Returns a block of a read, or `None` if it has only zeroes.
+fn nonzero_block<B: std::ops::Deref<Target = [u8]>>(data: &ReadData<B>, offset: u32) -> Option<&[u8]> {
+    let ReadData::Buffer(buffer) = data else { return None };
+    buffer.chunks_exact(BLOCK_BYTES).nth(offset as usize).filter(|bytes| bytes.iter().any(|byte| *byte != 0))
+}
+
+impl<W: World, P: Peer<W>> ShardState<W, P> {
+    /// Makes the head read like the snapshot that ended `layer`, durably on all members. No host may write meanwhile.
+    pub(crate) async fn revert(self: &Rc<Self>, layer: Layer) -> Result<(), ShardError> {
+        let Head::Live(head) = self.group.history.head() else { return Ok(()) };
+        let Some(later) = Delta::new(Some(layer), head) else { return Ok(()) };
+        // One replica answers for all, so they must agree.
+        self.verify_suspects().await?;
+        let lock = self.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+        let changed =
+            self.query(async |member| self.inventory(member, &lock, Scope::Delta(later)).await).await?;
+        drop(lock);
+        for index in changed.extents.iter().map(|extent| extent.index) {
+            let lock = self.lock(index, Blocks::ALL, LockMode::Optimistic).await;
+            let extent = DeltaExtent { delta: Some(later), index };
+            let changes = self.query(async |member| self.checksums(member, &lock, extent).await).await?;
+            drop(lock);
+            let is_changed = |block| changes[block as usize] != Checksum::UNWRITTEN;
+            let runs = group_runs(Blocks::ALL, max_read_blocks::<W>(), is_changed).into_iter();
+            for (blocks, _) in runs.filter(|(_, is_changed)| *is_changed) {
+                let cost = self.revert_blocks([layer, head], (index, blocks), &changes).await?;
+                self.pace_in_sync(cost).await;
+            }
+        }
+        self.settle().await
+    }
+
+    /// Reverts blocks that have the checksums `changes` in the head. Returns the cost in blocks.
+    async fn revert_blocks(
+        self: &Rc<Self>,
+        layers: [Layer; 2],
+        (index, blocks): (u32, Blocks),
+        changes: &ExtentChecksums,
+    ) -> Result<u32, ShardError> {
+        let (lock, history) = (self.lock(index, blocks, LockMode::Exclusive).await, &self.group.history);
+        let [Some(snapshot), Some(head)] = layers.map(|layer| history.delta_of(layer)) else {
+            return Err(ShardError::NoHead { shard: self.id });
+        };
+        let view = |delta| history.view(self.id.segment.index, delta);
+        let (mut lock, wanted) = self.read_view(lock, view(snapshot), (index, blocks), None).await;
+        let (wanted, mut current) = (wanted?, None);
+        if let ReadData::Buffer(_) = wanted {
+            let (returned, read) = self.read_view(lock, view(head), (index, blocks), None).await;
+            // Blocks that the head has lost are simply replaced.
+            (lock, current) = (returned, read.ok());
+        }
+        let action = |block: u32| match nonzero_block(&wanted, block - blocks.first()) {
+            None if changes[block as usize] == Checksum::ZERO => Action::Keep,
+            None if self.world.bug(Bug::RevertKeepsNewBlocks) => Action::Keep,
+            None => Action::Zero,
+            bytes
+                if bytes == current.as_ref().and_then(|data| nonzero_block(data, block - blocks.first())) =>
+            {
+                Action::Keep
+            }
+            Some(_) => Action::Write,
+        };
+        for (run, action) in group_runs(blocks, blocks.count(), action) {
+            let kind = match (action, &wanted) {
+                (Action::Keep, _) => continue,
+                (Action::Write, ReadData::Buffer(buffer)) => {
+                    self.write_update(index, run, self.copy_range(blocks, buffer, run))
+                }
+                _ => UpdateKind::Zero(run),
+            };
+            lock = self.replicate(lock, DeltaExtent { delta: Some(head), index }, kind).await?.lock;
+        }
+        Ok(if matches!(wanted, ReadData::Buffer(_)) { blocks.count() } else { 1 })
+    }
+}

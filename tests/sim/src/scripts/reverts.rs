@@ -1,0 +1,65 @@
+//! In-place reverts (SNAPSHOTS H10, A7, CONTROL C49).
+
+use ashlar_control::Command;
+use ashlar_control::command::SnapshotChange;
+use ashlar_control::state::SnapshotRef;
+
+use crate::harness::Harness;
+use crate::snapshot_operations::RevertMethod;
+
+impl Harness {
+    async fn start_revert(&self, source: SnapshotRef) {
+        let detach = Command::SetHosts { volume: source.volume, hosts: [].into() };
+        let revert = Command::ChangeSnapshots { change: SnapshotChange::RevertInPlace { source } };
+        let start = async || {
+            self.operator.propose(detach.clone()).await && self.operator.propose(revert.clone()).await
+        };
+        self.retry("start a revert", async || start().await.then_some(())).await;
+    }
+
+    async fn wait_for_revert(&self) {
+        self.wait("the revert", || self.volume().history.reverting.is_none()).await;
+    }
+}
+
+/// A volume is reverted back and forth. It stays one record, and all snapshots keep their contents.
+pub(super) async fn reverts_add_no_ancestors(h: &Harness) {
+    let mut snapshots = vec![h.snapshot().await];
+    for _ in 0..2 {
+        h.overwrite().await;
+        snapshots.push(h.snapshot().await);
+    }
+    for position in [1, 2, 0] {
+        h.overwrite().await;
+        h.revert(snapshots[position], RevertMethod::Default).await;
+        h.verify().await;
+    }
+    h.ensure(h.cluster.state().volumes.len() == 1, "a revert has left a hidden volume").await;
+    h.read_snapshot(snapshots[2]).await;
+}
+
+/// The primary loses power during the copy, and the snapshot is deleted before the next one has finished.
+pub(super) async fn revert_survives_failover_and_deletion(h: &Harness) {
+    h.overwrite().await;
+    let source = h.snapshot().await;
+    h.overwrite().await;
+    let primary = h.primary().await;
+    h.start_revert(source).await;
+    h.sleep_ms(h.random().between(0, 40)).await;
+    h.cut_power(primary);
+    h.delete_snapshot(source).await;
+    h.wait_for_revert().await;
+    h.verify().await;
+}
+
+/// The control plane is restored to the middle of a revert after hosts have written again. The copy is not repeated.
+pub(super) async fn restore_does_not_repeat_a_revert(h: &Harness) {
+    h.overwrite().await;
+    let source = h.snapshot().await;
+    h.overwrite().await;
+    h.start_revert(source).await;
+    let backup = h.cluster.versioned_state();
+    h.wait_for_revert().await;
+    h.overwrite().await;
+    h.cluster.bootstrap(&h.cluster.machine(0), Some(backup));
+}
