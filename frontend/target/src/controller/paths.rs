@@ -60,12 +60,16 @@ impl Siblings {
     /// Starts or extends a hold of `path`, unless another path has one.
     fn try_hold(&self, path: PathId, now: Instant) -> bool {
         let previous = self.holder.load(SeqCst);
-        if self.holder(now).is_some_and(|holder| holder != path) {
+        if self.is_held_by_other(path, now) {
             return false;
         }
         self.held_until_ns.fetch_max((now + STALL_HOLD).as_ns(), SeqCst);
         let is_unchanged = |holder| holder == previous || holder == path;
         self.holder.fetch_update(SeqCst, SeqCst, |holder| is_unchanged(holder).then_some(path)).is_ok()
+    }
+
+    fn is_held_by_other(&self, path: PathId, now: Instant) -> bool {
+        self.holder(now).is_some_and(|holder| holder != path)
     }
 
     fn holder(&self, now: Instant) -> Option<PathId> {
@@ -112,13 +116,13 @@ impl HostPath {
     pub(crate) fn record_use(&self) -> bool {
         let Some((id, siblings)) = self.siblings.get() else { return true };
         if siblings.active.load(SeqCst) == *id {
-            return siblings.holder(ashlar_reactor::now()).is_none_or(|holder| holder == *id);
+            return !siblings.is_held_by_other(*id, ashlar_reactor::now());
         }
         let now = clock::read();
         if siblings.switching_until_ns.load(SeqCst) <= now.as_ns() {
             siblings.record_switch(*id, now);
         }
-        siblings.holder(now).is_none_or(|holder| holder == *id)
+        !siblings.is_held_by_other(*id, now)
     }
 
     /// Returns whether commands that a stall has delayed `since` then may still start. If so, this path has a hold.
