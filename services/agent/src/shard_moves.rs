@@ -23,7 +23,7 @@ fn layered_space(volume: &Volume, index: u32) -> Option<LayeredSpace> {
         Access::ReadOnly | Access::Hidden => HeadSpace::None,
         Access::ReadWrite if history.is_plain() => return None,
         Access::ReadWrite if is_copying && !history.snapshots.is_empty() => HeadSpace::Flattening,
-        Access::ReadWrite if history.is_thin() && !history.snapshots.is_empty() => HeadSpace::Thin,
+        Access::ReadWrite if history.has_thin_snapshots() => HeadSpace::Thin,
         Access::ReadWrite => HeadSpace::Packed,
     };
     let held_bytes = if history.is_thin() { 0 } else { segment.history.usage.held_bytes };

@@ -96,7 +96,7 @@ async fn check_replica(
     let allocated: u64 = stored.map(|stored| allocated_extents(&stored)).sum();
     let provisioned = volume.segment_space(position) / EXTENT_BYTES;
     // Thin snapshots are provisioned only after they have grown (C47).
-    let is_guaranteed = !volume.history.is_thin() || volume.history.snapshots.is_empty();
+    let is_guaranteed = !volume.history.has_thin_snapshots();
     if is_guaranteed && allocated > provisioned {
         return Err(
             format!("{allocated} extents are allocated, but only {provisioned} provisioned (C33)").into()

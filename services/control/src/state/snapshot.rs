@@ -277,6 +277,11 @@ impl History {
         self.provisioning == Some(Provisioning::Thin)
     }
 
+    /// Returns whether the volume has thin snapshots, and so has no guarantee of space (CONTROL C47).
+    pub fn has_thin_snapshots(&self) -> bool {
+        self.is_thin() && !self.snapshots.is_empty()
+    }
+
     /// Returns whether a pending thick snapshot has reserved space that its seal may release.
     pub fn reserves_for_seal(&self) -> bool {
         !self.is_thin() && self.cut.as_ref().is_some_and(|cut| !cut.is_sealed)

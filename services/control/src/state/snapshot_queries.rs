@@ -69,7 +69,7 @@ impl Volume {
         let inherits = segment.is_some_and(|segment| segment.parent().is_some());
         let has_snapshots = !history.snapshots.is_empty();
         let head = match history.access {
-            Access::ReadWrite if history.is_thin() && has_snapshots && !inherits => whole,
+            Access::ReadWrite if history.has_thin_snapshots() && !inherits => whole,
             // Even without snapshots, a discarded extent is rewritten in packs until the next reclamation.
             Access::ReadWrite => self.packed_space(bytes),
             Access::ReadOnly | Access::Hidden => 0,
