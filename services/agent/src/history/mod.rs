@@ -113,7 +113,10 @@ impl<'a, E: Environment> Session<'a, E> {
                 async |session| session.reclamation_due(&last_run).await,
                 async |session, volume| session.reclaim(volume, &last_run).await,
             ),
-            join(self.repeat(Task::Flatten(id), Self::flatten_due, Self::flatten), self.repeat(Task::Revert(id), Self::revert_due, Self::revert)),
+            join(
+                self.repeat(Task::Flatten(id), Self::flatten_due, Self::flatten),
+                self.repeat(Task::Revert(id), Self::revert_due, Self::revert),
+            ),
             self.history.closed.run(self.repair_ancestors()),
         )
         .await;

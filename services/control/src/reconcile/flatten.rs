@@ -1,18 +1,94 @@
 //! Chooses the volumes to flatten without an operator (CONTROL C48).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use super::rebalance::eligible_pools;
 use crate::apply::execute;
 use crate::command::SnapshotChange;
-use crate::ids::VolumeId;
-use crate::state::{ANCESTORS_MAX, Access, History, State, Volume, VolumeKey};
-use crate::{Command, FeatureLevel};
+use crate::ids::{PoolId, SegmentId, VolumeId};
+use crate::state::{ANCESTORS_MAX, Access, History, Pool, State, Volume, VolumeKey};
+use crate::{ClusterView, Command, FeatureLevel};
 
 /// The number of ancestors from which a volume is flattened.
 const DEPTH_MIN: usize = ANCESTORS_MAX / 2;
 
 /// No flatten starts while this many are running in the cluster, unless its volume cannot be snapshotted until then.
 const RUNNING_MAX: usize = 4;
+
+/// Provisioned share of a pool from which its clones make room, if another pool's is lower by [`GAP_PERCENT`].
+const CROWDED_PERCENT: u64 = 70;
+const GAP_PERCENT: u64 = 25;
+
+/// The share of a pool that a family may keep. Rebalancing can move one of this size as a whole.
+const FAMILY_PERCENT_MAX: u64 = 50;
+
+fn percent_of(pool: &Pool, bytes: u64) -> u64 {
+    bytes.saturating_mul(100) / pool.capacity_bytes.max(1)
+}
+
+/// Finds the clones that keep rebalancing from relieving a pool, because they can only move with their whole family.
+struct Crowding<'a> {
+    state: &'a State,
+    /// The pools that take part in rebalancing, by their provisioned share. In an overcommitted one, copies of the
+    /// inherited data might not fit.
+    pools: BTreeMap<PoolId, (&'a Pool, u64)>,
+    /// The bytes of the clones of each root in each crowded pool, without those that are being flattened.
+    families: BTreeMap<(SegmentId, PoolId), u64>,
+}
+
+impl<'a> Crowding<'a> {
+    fn new(view: ClusterView<'a>) -> Self {
+        let state = view.state;
+        let pools = eligible_pools(view).into_keys().filter_map(|id| Some((id, state.pools.get(&id)?)));
+        let pools = pools.filter(|(_, pool)| pool.overcommit_percent.is_none() && !state.rebalance.is_paused);
+        let pools = pools.map(|(id, pool)| (id, (pool, percent_of(pool, pool.provisioned_bytes)))).collect();
+        let mut crowding = Self { state, pools, families: BTreeMap::new() };
+        for (_, clone) in state.clones().filter(|(_, clone)| clone.history.flatten.is_none()) {
+            for (family, bytes) in crowding.memberships(clone) {
+                *crowding.families.entry(family).or_default() += bytes;
+            }
+        }
+        crowding
+    }
+
+    /// Returns the families of a clone in crowded pools, and its bytes in each.
+    fn memberships(&self, clone: &Volume) -> Vec<((SegmentId, PoolId), u64)> {
+        let is_crowded =
+            |pool: &PoolId| self.pools.get(pool).is_some_and(|(_, share)| *share >= CROWDED_PERCENT);
+        let mut memberships = Vec::new();
+        for (index, segment) in (0..).zip(&clone.segments) {
+            let Some(root) = segment.history.ancestors.last() else { continue };
+            let root = SegmentId { volume: root.volume, index };
+            let pools = segment.replicas.values().map(|replica| replica.pool).filter(is_crowded);
+            memberships.extend(pools.map(|pool| ((root, pool), clone.segment_space(index.into()))));
+        }
+        memberships
+    }
+
+    /// Returns whether a clone is part of a family that is too large, in a pool that it could leave for an emptier one.
+    fn must_leave(&self, clone: &Volume) -> bool {
+        self.memberships(clone).into_iter().any(|(family @ (_, id), _)| {
+            let (Some(&(from, share)), Some(&bytes)) = (self.pools.get(&id), self.families.get(&family))
+            else {
+                return false;
+            };
+            if percent_of(from, bytes) <= FAMILY_PERCENT_MAX {
+                return false;
+            }
+            let others = clone.pools().into_iter().filter(|other| *other != id);
+            let taken = BTreeSet::from_iter(others.filter_map(|other| self.state.node_of(other)));
+            self.pools.values().any(|(to, other_share)| {
+                other_share + GAP_PERCENT <= share && to.class == from.class && !taken.contains(&to.node)
+            })
+        })
+    }
+
+    fn remove(&mut self, clone: &Volume) {
+        for (family, bytes) in self.memberships(clone) {
+            self.families.entry(family).and_modify(|sum| *sum -= bytes);
+        }
+    }
+}
 
 /// Returns whether a volume's ancestors exist only for its sake, so that a flatten frees as much as it copies.
 fn is_last_reader(state: &State, id: VolumeId, sources: &BTreeSet<VolumeId>) -> bool {
@@ -25,21 +101,27 @@ fn is_last_reader(state: &State, id: VolumeId, sources: &BTreeSet<VolumeId>) -> 
 }
 
 /// Returns the commands that start the flattens that are due and for which there is space.
-pub(super) fn plan(state: &State) -> Vec<Command> {
+pub(super) fn plan(view: ClusterView<'_>) -> Vec<Command> {
+    let state = view.state;
     // During a recovery, a node may have yet to report a clone.
     let is_recovering = !state.adoptions.is_empty() || !state.unreported_nodes().is_empty();
     if state.feature_level < FeatureLevel::THIN_SNAPSHOTS || is_recovering {
         return Vec::new();
     }
     let mut running = state.clones().filter(|(_, volume)| volume.history.flatten.is_some()).count();
-    let (mut next, mut commands) = (state.clone(), Vec::new());
+    let (mut next, mut commands, mut crowding) = (state.clone(), Vec::new(), Crowding::new(view));
     let is_candidate = |history: &History| history.access == Access::ReadWrite && history.flatten.is_none();
     for (id, volume) in state.clones().filter(|(_, volume)| is_candidate(&volume.history)) {
         let sources = BTreeSet::from_iter(volume.ancestors().into_iter().map(|ancestor| ancestor.volume));
         let is_due = match volume.depth() {
             0 => false,
             ANCESTORS_MAX.. => true,
-            depth => running < RUNNING_MAX && (depth >= DEPTH_MIN || is_last_reader(state, id, &sources)),
+            depth => {
+                running < RUNNING_MAX
+                    && (depth >= DEPTH_MIN
+                        || is_last_reader(state, id, &sources)
+                        || crowding.must_leave(volume))
+            }
         };
         // A flatten cannot copy lost blocks, and would block clones until they are accepted.
         let has_lost_blocks =
@@ -51,6 +133,7 @@ pub(super) fn plan(state: &State) -> Vec<Command> {
         if execute(&mut next, &command).is_ok() {
             commands.push(command);
             running += 1;
+            crowding.remove(volume);
         }
     }
     commands

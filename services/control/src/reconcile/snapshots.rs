@@ -83,7 +83,7 @@ impl Reconciler for Snapshots {
         }
         let changes = aborts.chain(abandoned).chain(expired).take(DELETIONS_MAX);
         plan.commands.extend(changes.map(|change| Command::ChangeSnapshots { change }));
-        plan.commands.extend(flatten::plan(state));
+        plan.commands.extend(flatten::plan(view));
         self.plan_due(view, elapsed, ids, &mut plan);
         plan
     }

@@ -80,7 +80,7 @@ pub use request_cache::{CachedResult, RequestCache};
 pub use reservations::ReservationRecord;
 pub use rows::{Changes, Row, RowError};
 pub use snapshot::{
-    ANCESTORS_MAX, AbortCause, Access, Ancestor, Cut, CopyStage, GROUP_VOLUMES_MAX, History, InPlaceRevert,
+    ANCESTORS_MAX, AbortCause, Access, Ancestor, CopyStage, Cut, GROUP_VOLUMES_MAX, History, InPlaceRevert,
     NODE_CELLS_MAX, Provisioning, Revert, SNAPSHOTS_MAX, Schedule, SchedulePolicy, SegmentHistory, Snapshot,
     SnapshotRef, SnapshotState, SnapshotUsage, TEMPORARY_PREFIX, clone_shards_max,
 };

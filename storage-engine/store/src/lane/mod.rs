@@ -68,8 +68,8 @@ use crate::qos::{BackgroundThrottle, FairQueue};
 pub use self::damage::{DamageReport, ShardCondition};
 pub use self::export::{BadSectors, Batch, ExportProgress, ShardMetadata, TransferError};
 pub use self::layers::{
-    Ancestor, DeltaData, Footprint, Head, IndexUsage, LayerUpdate, Lineage, PackUsage, Reclaimed, Retention, View,
-    ViewUsage,
+    Ancestor, DeltaData, Footprint, Head, IndexUsage, LayerUpdate, Lineage, PackUsage, Reclaimed, Retention,
+    View, ViewUsage,
 };
 pub use self::recovery::OpenError;
 pub use self::slabs::SlabMap;

@@ -24,7 +24,7 @@ impl<'a> Location<'a> {
 }
 
 /// Returns the capacity of each pool that takes part: healthy pools on live nodes that are not cordoned.
-pub(super) fn eligible_pools(view: ClusterView<'_>) -> BTreeMap<PoolId, u64> {
+pub(in crate::reconcile) fn eligible_pools(view: ClusterView<'_>) -> BTreeMap<PoolId, u64> {
     let state = view.state;
     let is_ready = |Location { pool, node, .. }: &Location<'_>| {
         pool.capacity_bytes > 0

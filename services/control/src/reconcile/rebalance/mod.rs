@@ -18,6 +18,7 @@ mod planner;
 mod primaries;
 mod replicas;
 
+pub(super) use constraints::eligible_pools;
 pub(crate) use primaries::PrimaryBalancer;
 pub use primaries::{PrimaryProgress, primary_progress};
 pub(crate) use replicas::ReplicaBalancer;

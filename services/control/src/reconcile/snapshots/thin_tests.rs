@@ -114,6 +114,25 @@ fn clone_is_flattened_once_it_is_the_last_reader_of_its_source() {
 }
 
 #[test]
+fn clones_become_copies_on_other_nodes_only_when_their_pools_fill() {
+    for (nodes, clones) in [(2, 15), (4, 26)] {
+        let mut model = Model::new(&vec![20; nodes]);
+        model.upgrade();
+        let image = model.create(1, 2).expect("create volume");
+        let source = model.snapshot(image);
+        for count in 1..=clones {
+            assert_eq!(model.clone_snapshot(source, |_| {}).err(), None, "clone {count} on {nodes} nodes");
+            assert!(model.settle());
+            let shared = model.state.volumes.values().filter(|volume| volume.depth() == 1).count();
+            assert!(
+                if nodes == 2 || count <= 10 { shared == count } else { shared >= 8 },
+                "{shared} of {count}"
+            );
+        }
+    }
+}
+
+#[test]
 fn reverts_are_not_limited_by_depth_although_their_snapshots_are_kept() {
     let (mut model, mut volume) = cluster(100, 1);
     for _ in 0..40 {
