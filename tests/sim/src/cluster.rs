@@ -17,7 +17,7 @@ use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId, StartToken, Volume
 use ashlar_control::leader::Reconcilers;
 use ashlar_control::membership::{JoinRequest, plan_join};
 use ashlar_control::raft::{
-    Completion, Envelope, Identity, Member, MemberChange, Role, Settings, bootstrap_from_state,
+    Completion, Envelope, Identity, Member, MemberChange, Role, bootstrap_from_state,
 };
 use ashlar_control::report::{BlackHole, NodeReport, Reports};
 use ashlar_control::state::{ClusterChange, ControlMember, Revision, State};
@@ -25,16 +25,15 @@ use ashlar_control::{Command, Entry};
 use ashlar_io::World;
 use ashlar_io::sync::Notify;
 use ashlar_nvme::reservation::{Effects, Reservations};
-use ashlar_sim::disk::DeviceSettings;
 use ashlar_sim::model::Durability;
 use ashlar_sim::network::Network;
 use ashlar_sim::{ProcessSettings, SimWorld, Simulation};
 use ashlar_volume::task::until;
-use ashlar_volume::{Engine, EngineError, EngineSettings, PoolSettings, RecoverError, ScrubSettings};
+use ashlar_volume::{Engine, EngineError, PoolSettings, RecoverError};
 
 use crate::database::{MetadataDatabase, RaftDatabase, Rows, StateDisk};
 use crate::drive::Drive;
-use crate::fault_classes::{FaultClass, FaultClasses};
+use crate::fault_classes::FaultClass;
 use crate::health::HostLog;
 use crate::history::{Ending, History};
 use crate::multipath::{Associations, Host};
@@ -43,6 +42,7 @@ use crate::platform::{Drives, SimNode, SimPlatform};
 use crate::raft::{RaftDriver, SimMember, revision};
 use crate::reservations::Fences;
 use crate::rpc::{address, new_id, now_ms, run_in, timeout, wait_until};
+use crate::settings::ClusterSettings;
 use crate::snapshot_model::SnapshotModel;
 use crate::trace::describe;
 use crate::wait_checker::WaitChecker;
@@ -59,30 +59,6 @@ const ANNOUNCE_DELAY: Duration = Duration::from_secs(2);
 
 /// Maximum drift of each clock, so that two clocks differ by at most 1% (PROTOCOL R12).
 const DRIFT_PPM_MAX: u64 = 5_000;
-
-/// Settings that are the same on all machines of a run.
-#[derive(Debug)]
-pub(crate) struct ClusterSettings {
-    pub(crate) drive: DeviceSettings,
-    pub(crate) rebuild_after: Option<Duration>,
-    /// The wait for absent replicas of the processes that start from now on.
-    pub(crate) replica_wait: Cell<Option<Duration>>,
-    pub(crate) raft: Settings,
-    /// Journal size of each lane.
-    pub(crate) journal_blocks: u64,
-    /// Slabs per drive.
-    pub(crate) slabs: u64,
-    /// Data cores per process, or `None` to vary them with every start.
-    pub(crate) cores: Cell<Option<u16>>,
-    /// Lanes per drive, or `None` to vary them by machine.
-    pub(crate) lanes: Cell<Option<u32>>,
-    pub(crate) scrub: Option<ScrubSettings>,
-    /// Memory for the snapshot index of each node.
-    pub(crate) index_bytes: Option<u64>,
-    pub(crate) faults: FaultClasses,
-    /// Number of blocks at the start of each extent that the workload writes.
-    pub(crate) blocks: u64,
-}
 
 /// Selects commands.
 pub(crate) type CommandFilter = fn(&Command) -> bool;
@@ -375,18 +351,7 @@ impl Cluster {
             rows: Rc::clone(&machine.metadata),
             disk: Rc::clone(&machine.state_disk),
         };
-        let (pools, rebuild_after) = (machine.pools.borrow().clone(), self.settings.rebuild_after);
-        let (scrub, replica_wait) =
-            (self.settings.scrub.unwrap_or_default(), self.settings.replica_wait.get());
-        let index_bytes = self.settings.index_bytes;
-        let settings = EngineSettings {
-            pools,
-            rebuild_after,
-            replica_wait,
-            scrub,
-            index_bytes,
-            ..EngineSettings::default()
-        };
+        let settings = self.settings.engine(machine.pools.borrow().clone());
         let engine =
             Engine::start(process.platform.clone(), store, settings, || panic!("metadata was rolled back"));
         let agent = match engine.await {
@@ -418,7 +383,10 @@ impl Cluster {
             }
             machine.raft.borrow().mount(&machine.state_disk);
             let member = Member::start(identity, machine.raft.borrow().clone(), self.settings.raft.clone());
-            let member = (member.expect("start member"), Reconcilers::new(rebuild_after, world.random()));
+            let member = (
+                member.expect("start member"),
+                Reconcilers::new(self.settings.rebuild_after, world.random()),
+            );
             let send = |envelope| self.send(machine.index, envelope);
             let ended =
                 process.environment.raft.run(world, member, send, |member| self.observe(member)).await;

@@ -13,12 +13,13 @@ use ashlar_sim::disk::DeviceSettings;
 use ashlar_sim::{Random, Simulation};
 use ashlar_store::format::layout::MIN_DEVICE_BLOCKS;
 
-use crate::cluster::{Cluster, ClusterSettings};
+use crate::cluster::Cluster;
 use crate::drive::Drive;
 use crate::fault_classes::FaultClasses;
 use crate::history::BLOCKS;
 use crate::operator::Operator;
 use crate::rpc::{timeout, wait_until};
+use crate::settings::ClusterSettings;
 use crate::{audit, health, host, liveness, multipath};
 
 /// Virtual time within which a cluster without faults must converge.

@@ -29,7 +29,7 @@
 //! | `host`, `controller` | the I/O workload |
 //! | `multipath` | host connections and links |
 //! | `reservations` | the target's enforcement of reservations |
-//! | `cluster` | machines, their processes and the calls between them |
+//! | `cluster`, `settings` | machines, their processes and the calls between them |
 //! | `history` | the consistency model of one volume |
 //! | `wait_checker` | unflushed writes are given up only after the configured wait, and with an event |
 //! | `snapshot_model` | the consistency model of snapshots |
@@ -67,6 +67,7 @@ mod reservations;
 mod rpc;
 mod scenario;
 mod scripts;
+mod settings;
 mod snapshot_audit;
 mod snapshot_model;
 mod snapshot_operations;

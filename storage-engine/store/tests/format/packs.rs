@@ -107,7 +107,8 @@ proptest! {
         for (first, count, kind, shift) in fills {
             let tag = tag([TagKind::Absent, TagKind::Zero, TagKind::Data][kind], blocks(first + shift, count));
             map.fill(first..first + count, tag);
-            cells[first as usize..].iter_mut().take(count as usize).zip(tag.per_cell()).for_each(|(old, new)| *old = new);
+            let filled = cells[first as usize..].iter_mut().take(count as usize);
+            filled.zip(tag.per_cell()).for_each(|(old, new)| *old = new);
         }
         prop_assert_eq!(Vec::from_iter((0..=PACK_CELLS).filter_map(|cell| map.get(cell))), cells);
         let (bytes, expected) = encoded_map(&map);

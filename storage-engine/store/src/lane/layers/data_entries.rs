@@ -1,4 +1,5 @@
-//! The single data cells of one logical extent, in a form whose cost per write does not grow with the number of snapshots.
+//! The single data cells of one logical extent, in a form whose cost per write does not grow with the number of
+//! snapshots.
 
 use ashlar_io::World;
 use smallvec::SmallVec;

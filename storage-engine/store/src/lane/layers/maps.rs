@@ -153,8 +153,8 @@ impl<W: World> Inner<W> {
         self.trim_index();
     }
 
-    /// Reads the maps of those `extents` that are packs, and adds the shard of each one that is lost to `lost` (PROTOCOL
-    /// S22). The journal must have been replayed: a pack that it frees may be overwritten.
+    /// Reads the maps of those `extents` that are packs, and adds the shard of each one that is lost to `lost`
+    /// (PROTOCOL S22). The journal must have been replayed: a pack that it frees may be overwritten.
     pub(in crate::lane) async fn recover_maps(
         &self,
         extents: impl IntoIterator<Item = Extent>,
