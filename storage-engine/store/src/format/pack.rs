@@ -25,6 +25,9 @@ const _: () = assert!(TAGS_BYTES <= PackMap::BLOCKS * BLOCK_BYTES, "the tags fit
 /// Position of the kind within [`RawTag::kind_and_count`].
 const KIND_SHIFT: u32 = 14;
 
+/// Runs that a lookup scans before it resorts to a binary search: two cache lines.
+const SCANNED_RUNS: usize = 8;
+
 /// What a layer holds for a range of blocks. Within a layer, a greater kind hides a lesser one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TagKind {
@@ -243,10 +246,15 @@ impl PackMap {
 
     /// Returns the positions of the runs that start within `cells`, and of the one before them.
     fn positions(&self, cells: Range<u32>) -> Range<usize> {
-        let starting_before = |cell: u32| match self.0.last() {
-            // Packs are mostly filled in order.
-            Some(last) if u32::from(last.0) < cell => self.0.len(),
-            _ => self.0.partition_point(|run| u32::from(run.0) < cell),
+        let starting_before = |cell: u32| {
+            // Packs fill nearly in order, and scattered writes have a run per cell. The result is thus usually close to
+            // its upper bound, and a scan from there avoids the cache misses of a binary search.
+            let candidates = &self.0[..self.0.len().min(cell as usize)];
+            let (far, near) = candidates.split_at(candidates.len().saturating_sub(SCANNED_RUNS));
+            let is_before = |run: &StoredRun| u32::from(run.0) < cell;
+            near.iter()
+                .rposition(is_before)
+                .map_or_else(|| far.partition_point(is_before), |last| far.len() + last + 1)
         };
         starting_before(cells.start + 1).saturating_sub(1)..starting_before(cells.end.max(cells.start + 1))
     }
