@@ -19,6 +19,9 @@ use crate::watch::{ListArgs, WatchArgs};
 /// Interval between progress polls.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The first interval, which then doubles. Many operations end at once.
+const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 /// Prefix of an operation's resource name.
 const COLLECTION: &str = "operations/";
 
@@ -162,6 +165,7 @@ pub(crate) fn wait(
     is_match: impl Fn(&Operation) -> bool,
 ) -> Outcome<u64> {
     let (mut bar, mut total, mut blocked_reason) = (None, 0, String::new());
+    let mut interval = FIRST_POLL_INTERVAL;
     while let Some(operation) = fetch_all(node, action)?.into_iter().find(&is_match) {
         let bar = bar.get_or_insert_with(|| {
             total = operation.total_bytes.unwrap_or(operation.remaining_bytes);
@@ -175,7 +179,8 @@ pub(crate) fn wait(
         }
         bar.set(total.saturating_sub(operation.remaining_bytes));
         blocked_reason = operation.blocked_reason;
-        std::thread::sleep(POLL_INTERVAL);
+        std::thread::sleep(interval);
+        interval = POLL_INTERVAL.min(interval * 2);
     }
     Ok(total)
 }
