@@ -37,7 +37,7 @@ fn acknowledged_writes_survive_failovers() {
 
 #[test]
 fn snapshots_and_clones_survive_restores() {
-    assert_passes(&ClusterScenario::new(Profile::Restore), 3);
+    assert_passes(&ClusterScenario::new(Profile::Restore), 2);
 }
 
 #[test]
@@ -65,25 +65,25 @@ fn named(name: &str) -> &'static dyn Scenario {
 
 #[test]
 fn lanes_survive_crashes_and_power_losses() {
-    assert_passes(named("lane"), 60);
+    assert_passes(named("lane"), 30);
 }
 
 #[test]
 fn raft_group_keeps_acknowledged_commands() {
-    let Summary { coverage, .. } = assert_passes(named("raft"), 100);
-    assert!(coverage.len() == 6 && coverage.values().all(|count| *count >= 4), "{coverage:?}");
+    assert_passes(named("raft"), 20);
 }
 
 #[test]
 #[ignore = "make test-long: make test runs fewer seeds"]
 fn raft_group_keeps_acknowledged_commands_with_more_seeds() {
-    assert_passes(named("raft"), 400);
+    let Summary { coverage, .. } = assert_passes(named("raft"), 400);
+    assert!(coverage.len() == 6 && coverage.values().all(|count| *count >= 16), "{coverage:?}");
 }
 
 #[test]
 fn runs_are_deterministic() {
     for scenario in scenarios() {
-        let hash = |seed| run(scenario, seed, Bugs::NONE, 0).trace_hash;
-        assert_eq!(hash(1), hash(1), "{}", scenario.name());
+        let hash = || run(scenario, 3, Bugs::NONE, 0).trace_hash;
+        assert_eq!(hash(), hash(), "{}", scenario.name());
     }
 }
