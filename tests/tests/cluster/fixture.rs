@@ -61,6 +61,11 @@ impl Fixture {
         self.run(&["node", "drain", NAMES[index], "--timeout", "10m"]);
     }
 
+    /// Stops all nodes in an orderly way.
+    pub(crate) fn stop(&mut self) -> Result<(), NodeError> {
+        self.cluster.nodes.iter_mut().try_for_each(Node::stop)
+    }
+
     /// Kills all nodes, then restarts them.
     pub(crate) fn restart(&mut self) -> Result<(), NodeError> {
         self.cluster.nodes.iter_mut().try_for_each(Node::crash)?;

@@ -9,7 +9,7 @@ use ashlar_tests::node::NodeError;
 
 use crate::cluster::fixture::{Fixture, NAMES};
 
-/// A run takes about two minutes, and several times longer on a loaded machine.
+/// All faults take about two minutes, and several times longer on a loaded machine.
 const GUEST_TIMEOUT: Duration = Duration::from_mins(12);
 
 const SHELL_LIBRARIES: [&str; 2] = [include_str!("../linux_host/lib.sh"), include_str!("../volumes/lib.sh")];
@@ -36,18 +36,31 @@ fn inject_fault(fixture: &mut Fixture, args: &[&str]) -> Result<(), NodeError> {
 }
 
 #[test]
+fn linux_host_verifies_data_across_a_failover() -> Result<(), Box<dyn Error>> {
+    fail_over("cluster-failover", "")
+}
+
+#[test]
+#[ignore = "make test-long: takes two minutes"]
 fn linux_host_verifies_data_across_node_failures() -> Result<(), Box<dyn Error>> {
+    fail_over("cluster-failovers", include_str!("more_failovers.sh"))
+}
+
+/// Kills the primary under a guest's I/O, and then runs the shell commands `more_faults` in the guest.
+fn fail_over(guest_name: &str, more_faults: &str) -> Result<(), Box<dyn Error>> {
     let mut fixture = Fixture::start_with("3", &["--allow-any-host"], node_with_defaults);
     // XFS requires at least 300 MB.
     fixture.run(&["volume", "resize", "db", "384m"]);
     let [ports @ .., new_port] = fixture.portals.map(|portal| portal.port().to_string());
-    let guest = Guest::builder(Kernel::V6_12, "cluster-failover")
+    let guest = Guest::builder(Kernel::V6_12, guest_name)
         .variable("PORTS", ports.join(" "))
         .variable("NEW_PORT", new_port)
         .variable("NQN", fixture.subsystem())
         .script(SHELL_LIBRARIES[0])
         .script(SHELL_LIBRARIES[1])
         .script(include_str!("failover.sh"))
+        .script(more_faults)
+        .script(r#"check "disconnects after all faults" detach"#)
         .start()?;
     let report = guest.finish(GUEST_TIMEOUT, |args| match args {
         ["pause", fault @ .., ms] => {
@@ -60,8 +73,5 @@ fn linux_host_verifies_data_across_node_failures() -> Result<(), Box<dyn Error>>
         },
     })?;
     assert!(report.passed("disconnects after all faults"), "{:?}", report.checks);
-    for index in 0..4 {
-        fixture.node(index).stop()?;
-    }
-    Ok(())
+    Ok(fixture.stop()?)
 }
