@@ -36,6 +36,7 @@ fn advertise(node: &mut Node, listen: &str, advertised: &str) {
 /// Once the wrong address is committed, peers cannot reach the node, so it must correct the address without hearing
 /// from them.
 #[test]
+#[ignore = "make test-long: make test has the script address_changes"]
 fn node_recovers_from_advertising_a_wrong_address() {
     let ports = free_ports(7).expect("reserve ports");
     let (listen, nowhere) = (ports[5].to_string(), ports[6].to_string());
@@ -126,6 +127,7 @@ fn returning_member_learns_new_leader_address_and_cluster_grows() {
 }
 
 #[test]
+#[ignore = "make test-long: make test has the script all_addresses_change"]
 fn quorum_forms_through_one_seed_after_all_addresses_change() {
     let ports = free_ports(9).expect("reserve ports");
     let mut cluster =
@@ -172,6 +174,7 @@ fn start_token(node: &Node) -> Option<String> {
 }
 
 #[test]
+#[ignore = "make test-long: make test has cloned_node_does_not_displace_the_original"]
 fn outdated_clone_does_not_replace_a_node_that_is_down() {
     let ports = free_ports(6).expect("reserve ports");
     let mut cluster =

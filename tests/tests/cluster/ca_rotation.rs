@@ -180,6 +180,7 @@ fn remove_a_voter(cluster: &Cluster, runtime: &Runtime, address: SocketAddr) {
 }
 
 #[test]
+#[ignore = "make test-long: waits for each phase of a rotation"]
 fn ca_is_rotated_under_io_and_locks_out_the_old_ca_and_a_removed_node() {
     let ((mut cluster, address), runtime) = (start(), Runtime::new().expect("create runtime"));
     let directory = tempfile::tempdir().expect("create temp directory");

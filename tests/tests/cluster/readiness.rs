@@ -26,6 +26,7 @@ fn cluster_is_usable_as_soon_as_init_and_join_return() {
 }
 
 #[test]
+#[ignore = "make test-long: waits for timeouts"]
 fn volume_wait_tracks_health_and_reports_the_last_state_on_timeout() {
     let mut cluster = Cluster::start(3);
     cluster.run(&["volume", "create", "db", "--size", "64m", "--replicas", "3", "--allow-any-host"]);

@@ -205,6 +205,7 @@ fn a_backup_is_restored_under_live_io() {
 }
 
 #[test]
+#[ignore = "make test-long: forms two clusters"]
 fn nodes_replicate_to_each_other_after_changing_clusters() {
     let ports = free_ports(2).expect("reserve ports");
     let mut former = Cluster::start(2);
@@ -226,6 +227,7 @@ fn nodes_replicate_to_each_other_after_changing_clusters() {
 }
 
 #[test]
+#[ignore = "make test-long: forms two clusters"]
 fn another_cluster_neither_adopts_nor_deletes_foreign_replicas() {
     let create = |name, replicas| {
         ["volume", "create", name, "--size", "64m", "--replicas", replicas, "--allow-any-host"]

@@ -75,6 +75,7 @@ impl Cli {
 }
 
 #[test]
+#[ignore = "make test-long: make test has snapshots_and_clones_keep_their_data"]
 fn snapshots_keep_their_names_and_ranges_across_reverts_clones_and_deletions() {
     let cli = Cli(Cluster::start(2));
     cli.run("volume create db --size 16m --allow-any-host");

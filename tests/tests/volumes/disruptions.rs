@@ -57,6 +57,7 @@ fn truncated_device_fails_and_recovers_when_its_size_is_restored() {
 }
 
 #[test]
+#[ignore = "make test-long: make test has devices_with_duplicate_ids_are_not_used"]
 fn duplicate_device_does_not_evict_the_displaced_replica() {
     let mut mirror = Mirror::start();
     succeed(&mut mirror.verify(&["--phase", "write"]));

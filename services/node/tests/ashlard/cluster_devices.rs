@@ -34,6 +34,7 @@ pub(crate) fn devices(member: &Member) -> Result<Vec<Device>, Status> {
 /// A replacement device is rebuilt even though the lost one holds another volume's only replica. That volume recovers
 /// when the lost device is added back.
 #[test]
+#[ignore = "make test-long: loses and replaces a device"]
 fn single_replica_volume_does_not_block_other_rebuilds() {
     let dir = temp_dir();
     let members = cluster(dir.path(), "[rebuild]\nafter_min = 0\n");
@@ -64,6 +65,7 @@ fn single_replica_volume_does_not_block_other_rebuilds() {
 
 /// Stale replicas on a removed node must not prevent it from hosting the same volumes after it rejoins.
 #[test]
+#[ignore = "make test-long: drains a node and rebuilds onto it"]
 fn removed_node_hosts_replicas_again_after_rejoining() {
     let dir = temp_dir();
     let mut members = cluster(dir.path(), "");
@@ -170,6 +172,7 @@ fn removal_is_canceled_through_another_node() {
 }
 
 #[test]
+#[ignore = "make test-long: make test has cli_replaces_a_device and the script drain_drive"]
 fn device_is_drained_before_removal_and_can_be_replaced() {
     let dir = temp_dir();
     let mut members = cluster(dir.path(), "[rebuild]\nenabled = false\n");

@@ -47,6 +47,7 @@ fn volumes(state: &State) -> BTreeMap<&'static str, BTreeSet<Uuid>> {
 }
 
 #[test]
+#[ignore = "make test-long: creates and deletes many volumes"]
 fn short_lived_volumes_leave_no_node_state() {
     let dir = temp_dir();
     let members = cluster(dir.path(), "");
