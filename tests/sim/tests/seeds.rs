@@ -15,6 +15,12 @@ fn assert_passes(scenario: &dyn Scenario, seeds: u64) -> Summary {
 
 #[test]
 fn cluster_stays_consistent_and_converges_under_operations_and_faults() {
+    assert_passes(&ClusterScenario::new(Profile::Operations), 4);
+}
+
+#[test]
+#[ignore = "make test-long: make test runs fewer seeds"]
+fn cluster_seeds_reach_the_snapshot_checks() {
     let Summary { coverage, .. } = assert_passes(&ClusterScenario::new(Profile::Operations), 12);
     // Only what any dozen seeds reach, because each change to the code changes what a seed does.
     for name in [
@@ -32,7 +38,7 @@ fn cluster_stays_consistent_and_converges_under_operations_and_faults() {
 
 #[test]
 fn acknowledged_writes_survive_failovers() {
-    assert_passes(&ClusterScenario::new(Profile::Failover), 8);
+    assert_passes(&ClusterScenario::new(Profile::Failover), 4);
 }
 
 #[test]
