@@ -88,10 +88,14 @@ enum Sector {
     Foreign,
 }
 
+fn is_zero(sector: &[u8]) -> bool {
+    [0; SECTOR_BYTES].starts_with(sector)
+}
+
 /// Returns whether every sector is all zeros or holds the pattern of any run.
 pub(crate) fn is_unused(bytes: &[u8]) -> bool {
     let mut sectors = bytes.chunks(SECTOR_BYTES);
-    sectors.all(|sector| sector.starts_with(&MAGIC) || sector.iter().all(|byte| *byte == 0))
+    sectors.all(|sector| sector.starts_with(&MAGIC) || is_zero(sector))
 }
 
 /// Fills `block` with the pattern for `offset` and `generation`.
@@ -124,7 +128,7 @@ fn get<const N: usize>(sector: &[u8], at: usize) -> [u8; N] {
 
 fn parse_sector(sector: &[u8], seed: u64) -> Sector {
     if get::<8>(sector, 0) != MAGIC {
-        return if sector.iter().all(|&byte| byte == 0) { Sector::Zero } else { Sector::Foreign };
+        return if is_zero(sector) { Sector::Zero } else { Sector::Foreign };
     }
     let mut copy = [0; SECTOR_BYTES];
     put(&mut copy, 0, sector);
