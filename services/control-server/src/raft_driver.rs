@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
+use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::thread;
 use std::time::Instant;
 
@@ -108,6 +108,8 @@ pub(crate) enum ExitReason {
 pub struct RaftHandle {
     pub(crate) address_book: Arc<Mutex<AddressBook>>,
     requests: SyncSender<DriverRequest>,
+    /// Unparked when a request cannot wait for the next tick.
+    driver: thread::Thread,
     /// The free part of [`INBOX_BYTES`].
     inbox: Arc<Semaphore>,
     raft_status: watch::Receiver<RaftStatus>,
@@ -126,8 +128,8 @@ impl RaftHandle {
     /// Stops the driver, even if the handle is still shared. The databases are closed on return.
     pub(crate) fn stop(&self) {
         self.is_stopping.store(true, Ordering::Release);
-        // The driver checks the flag on every tick. It may drop the last handle itself and must not join its own
-        // thread.
+        self.driver.unpark();
+        // The driver may drop the last handle itself and must not join its own thread.
         let thread = self.thread.lock().take();
         let thread = thread.filter(|thread| thread.thread().id() != thread::current().id());
         if let Some(thread) = thread {
@@ -175,7 +177,7 @@ impl RaftHandle {
         let (revision, revisions) = watch::channel(member.state().revision);
         let is_stopping = Arc::new(AtomicBool::new(false));
         let sender = requests.clone();
-        // Dropping an event on a full queue is safe: the condition will be detected again.
+        // Events wait for the next tick. Dropping one on a full queue is safe: the condition will be detected again.
         let peers = Peers::new((runtime.clone(), dialer), move |event| {
             drop(sender.try_send(DriverRequest::Peer(event)))
         });
@@ -208,6 +210,7 @@ impl RaftHandle {
         Ok(Self {
             address_book,
             requests,
+            driver: thread.thread().clone(),
             inbox: Arc::new(Semaphore::new(INBOX_BYTES)),
             raft_status: status_receiver,
             revision: revisions,
@@ -217,12 +220,21 @@ impl RaftHandle {
     }
 
     fn submit(&self, request: DriverRequest) -> Result<(), RaftError> {
+        let is_deferrable = match &request {
+            DriverRequest::Message(envelope, _) => envelope.is_deferrable(),
+            DriverRequest::Report(..) => true,
+            _ => false,
+        };
         self.requests.try_send(request).map_err(|error| match error {
             mpsc::TrySendError::Full(_) => {
                 RaftError::Busy("the control plane is overloaded; try again".to_owned())
             }
             mpsc::TrySendError::Disconnected(_) => RaftError::Stopped,
-        })
+        })?;
+        if !is_deferrable {
+            self.driver.unpark();
+        }
+        Ok(())
     }
 
     /// Queues a peer message whose encoding has `bytes`. Waits while the driver is far behind, which slows the peer
@@ -349,15 +361,9 @@ impl RaftDriver {
     fn run(mut self) -> Result<(), ExitReason> {
         let mut next_tick = Instant::now() + TICK;
         while !self.is_stopping.load(Ordering::Acquire) {
-            let first = match self.requests.recv_timeout(next_tick.saturating_duration_since(Instant::now()))
-            {
-                Ok(request) => Some(request),
-                Err(RecvTimeoutError::Timeout) => None,
-                Err(RecvTimeoutError::Disconnected) => return Ok(()),
-            };
+            thread::park_timeout(next_tick.saturating_duration_since(Instant::now()));
             // Batch queued requests so that they share one sync.
-            let batch: Vec<DriverRequest> =
-                first.into_iter().chain(self.requests.try_iter().take(QUEUE_MAX)).collect();
+            let batch: Vec<DriverRequest> = self.requests.try_iter().take(QUEUE_MAX).collect();
             batch.into_iter().try_for_each(|request| self.handle(request))?;
             let now = Instant::now();
             if now >= next_tick {

@@ -1,11 +1,15 @@
 //! Messages exchanged between members.
 
-use raft::eraftpb::MessageType;
+use protobuf::Message as _;
+use raft::eraftpb::{Message, MessageType};
 use uuid::Uuid;
 
 use super::log::Position;
 use crate::ids::{DiskId, MemberId};
 use crate::state::Row;
+
+/// Longer messages are not worth decoding to find out whether they are heartbeat responses.
+const HEARTBEAT_RESPONSE_BYTES_MAX: usize = 64;
 
 /// A message with the addressing fields that are validated before its body is processed (CONTROL C7).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -74,11 +78,52 @@ pub struct Outgoing {
     pub envelope: Envelope,
 }
 
+impl Envelope {
+    /// Returns whether this is a periodic message that no request waits for. The recipient may leave it queued until
+    /// its next tick or request, so that an idle leader does not wake up for each member.
+    pub fn is_deferrable(&self) -> bool {
+        match &self.body {
+            Body::Report(_) => true,
+            // A response with a context confirms a linearizable read.
+            Body::Raft(bytes) if bytes.len() <= HEARTBEAT_RESPONSE_BYTES_MAX => {
+                let mut message = Message::default();
+                message.merge_from_bytes(bytes).is_ok()
+                    && message.msg_type == MessageType::MsgHeartbeatResponse as i32
+                    && message.context.is_empty()
+            }
+            _ => false,
+        }
+    }
+}
+
 impl Priority {
     pub(super) fn for_message(kind: MessageType) -> Self {
         match kind {
             MessageType::MsgAppend | MessageType::MsgAppendResponse | MessageType::MsgSnapshot => Self::Bulk,
             _ => Self::Urgent,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn envelope(kind: MessageType, context: &[u8]) -> Envelope {
+        let (from, to, term, commit) = (u64::MAX, u64::MAX, u64::MAX, u64::MAX);
+        let mut message = Message { from, to, term, commit, context: context.to_vec(), ..Message::default() };
+        message.set_msg_type(kind);
+        let body = Body::Raft(message.write_to_bytes().expect("encode message"));
+        let (cluster, disk) = (Uuid::nil(), DiskId(Uuid::nil()));
+        Envelope { cluster, incarnation: 0, from: MemberId(from), disk, to: MemberId(to), body }
+    }
+
+    #[test]
+    fn messages_that_commits_reads_and_elections_wait_for_are_not_deferred() {
+        assert!(envelope(MessageType::MsgHeartbeatResponse, &[]).is_deferrable());
+        assert!(!envelope(MessageType::MsgHeartbeatResponse, &[1]).is_deferrable());
+        for kind in [MessageType::MsgHeartbeat, MessageType::MsgAppendResponse, MessageType::MsgRequestVote] {
+            assert!(!envelope(kind, &[]).is_deferrable(), "{kind:?}");
         }
     }
 }
