@@ -16,6 +16,9 @@ const SLOW_LEADER_FACTOR: usize = 3;
 /// Up to this many members, all get every heartbeat.
 const SMALL_CLUSTER_MEMBERS: usize = 5;
 
+/// Heartbeats skipped after each one that a learner of a larger cluster answers.
+const SKIPPED_HEARTBEATS: usize = 2;
+
 impl<S: Storage> Member<S> {
     /// Advances every member's time since last contact by one tick.
     pub(super) fn tick_failure_detector(&mut self) {
@@ -58,11 +61,12 @@ impl<S: Storage> Member<S> {
         member == self.identity.id || self.idle_ticks(member) < self.settings.election_ticks * 4
     }
 
-    /// Returns whether `member` gets only every other heartbeat, which halves the idle load of a large cluster's
-    /// leader.
-    fn has_sparse_heartbeats(&self, member: MemberId) -> bool {
-        self.state.members.len() > SMALL_CLUSTER_MEMBERS
-            && self.node.raft.prs().conf().learners().contains(&member.0)
+    /// Returns for how many ticks after a contact `member` gets no heartbeats. Skipping them reduces the idle load of a
+    /// large cluster's leader.
+    fn ticks_without_heartbeats(&self, member: MemberId) -> Option<usize> {
+        let is_sparse = self.state.members.len() > SMALL_CLUSTER_MEMBERS
+            && self.node.raft.prs().conf().learners().contains(&member.0);
+        is_sparse.then_some(SKIPPED_HEARTBEATS * self.settings.heartbeat_ticks)
     }
 
     /// Returns whether a message is a heartbeat that would tell neither side anything new. That includes those for a
@@ -70,8 +74,7 @@ impl<S: Storage> Member<S> {
     pub(super) fn is_redundant_heartbeat(&self, message: &Message) -> bool {
         let (raft, to) = (&self.node.raft, MemberId(message.to));
         message.get_msg_type() == MessageType::MsgHeartbeat
-            && self.has_sparse_heartbeats(to)
-            && self.idle_ticks(to) <= self.settings.heartbeat_ticks
+            && self.ticks_without_heartbeats(to).is_some_and(|ticks| self.idle_ticks(to) <= ticks)
             && raft
                 .prs()
                 .get(to.0)
@@ -114,7 +117,7 @@ impl<S: Storage> Member<S> {
             let is_extended = is_locally_slow
                 && self.state.node_of_member(id).is_some_and(|(node, _)| !self.state.is_down(node));
             // Every member may be unresponsive for equally long.
-            let skipped = if self.has_sparse_heartbeats(id) { self.settings.heartbeat_ticks } else { 0 };
+            let skipped = self.ticks_without_heartbeats(id).unwrap_or(0);
             skipped + self.settings.election_ticks * if is_extended { SLOW_LEADER_FACTOR } else { 1 }
         };
         let others = self.node.raft.prs().iter().filter(|(id, _)| **id != self.identity.id.0);
