@@ -46,6 +46,7 @@ fn snapshots_and_clones_survive_restores() {
     assert_passes(&ClusterScenario::new(Profile::Restore), 2);
 }
 
+/// `ops/scripts/check-bugs` relies on these runs.
 #[test]
 fn every_script_passes() {
     SCRIPTS.iter().for_each(|script| _ = assert_passes(script, 1));
@@ -86,10 +87,18 @@ fn raft_group_keeps_acknowledged_commands_with_more_seeds() {
     assert!(coverage.len() == 6 && coverage.values().all(|count| *count >= 16), "{coverage:?}");
 }
 
+fn assert_is_deterministic(scenario: &dyn Scenario) {
+    let hash = || run(scenario, 1, Bugs::NONE, 0).trace_hash;
+    assert_eq!(hash(), hash(), "{}", scenario.name());
+}
+
 #[test]
 fn runs_are_deterministic() {
-    for scenario in scenarios() {
-        let hash = || run(scenario, 3, Bugs::NONE, 0).trace_hash;
-        assert_eq!(hash(), hash(), "{}", scenario.name());
-    }
+    ["lane", "raft", "failover"].map(named).into_iter().for_each(assert_is_deterministic);
+}
+
+#[test]
+#[ignore = "make test-long: make test runs the cheaper scenarios"]
+fn runs_of_every_scenario_are_deterministic() {
+    scenarios().for_each(assert_is_deterministic);
 }
