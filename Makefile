@@ -58,8 +58,7 @@ lint: clippy ## check formatting, clippy, and Protobuf style and compatibility
 
 test: toolchain ## run the test suite, including Linux hosts in QEMU
 	@ops/scripts/setup test
-	@ops/scripts/run-tests
-	@ops/scripts/check-bugs --after-tests
+	@ops/scripts/run-tests --with-bugs
 
 test-long: toolchain ## run the slow tests: a second kernel, packaging, Kubernetes and long fault injection
 	@ops/scripts/setup test long
