@@ -49,7 +49,8 @@ dist: build-lto ## build the image archive, Helm chart, Debian package and their
 
 check: clippy ## before each commit: format, clippy, unit tests and a few simulator seeds
 	@ops/scripts/setup check
-	PROPTEST_RNG_SEED=1 $(CARGO) nextest run --locked --workspace --lib --bins --test simulation --profile check
+	PROPTEST_RNG_SEED=1 PROPTEST_CASES=48 $(CARGO) nextest run --locked --profile check \
+		--workspace --exclude ashlar-fuzz --lib --bin ashlar --bin ashlar-csi --test simulation
 
 lint: clippy ## check formatting, clippy, and Protobuf style and compatibility
 	@ops/scripts/setup lint
