@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::gray_failure::Measurements;
 use crate::ids::{DeviceId, Instance, MemberId, NodeId, PoolId, ReplicaId, VolumeId};
 
-/// Maximum time between two reports of a node.
+/// Maximum time between two reports of a node. Large clusters do not send all unchanged ones.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The age at which a report is no longer used. Tolerates a few lost messages.

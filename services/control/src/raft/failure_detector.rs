@@ -13,7 +13,7 @@ use crate::report::FollowerStatus;
 /// Multiplies the failure timeout of a leader that is itself slow.
 const SLOW_LEADER_FACTOR: usize = 3;
 
-/// Up to this many members, all get every heartbeat.
+/// Up to this many members, all get every heartbeat and every node report.
 const SMALL_CLUSTER_MEMBERS: usize = 5;
 
 /// Heartbeats skipped after each one that a learner of a larger cluster answers.
@@ -61,11 +61,16 @@ impl<S: Storage> Member<S> {
         member == self.identity.id || self.idle_ticks(member) < self.settings.election_ticks * 4
     }
 
+    /// Returns whether the cluster has so many members that its idle traffic is worth reducing.
+    pub(super) fn is_in_large_cluster(&self) -> bool {
+        self.state.members.len() > SMALL_CLUSTER_MEMBERS
+    }
+
     /// Returns for how many ticks after a contact `member` gets no heartbeats. Skipping them reduces the idle load of a
     /// large cluster's leader.
     fn ticks_without_heartbeats(&self, member: MemberId) -> Option<usize> {
-        let is_sparse = self.state.members.len() > SMALL_CLUSTER_MEMBERS
-            && self.node.raft.prs().conf().learners().contains(&member.0);
+        let is_sparse =
+            self.is_in_large_cluster() && self.node.raft.prs().conf().learners().contains(&member.0);
         is_sparse.then_some(SKIPPED_HEARTBEATS * self.settings.heartbeat_ticks)
     }
 

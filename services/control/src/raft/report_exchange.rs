@@ -5,12 +5,17 @@
 //! agent submits a report, so the report of a node whose agent is stuck becomes stale although its member is running.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{MemberId, NodeId, VolumeId};
 use crate::report::{NodeReport, NodeSummary, Reports, VolumeReport};
+
+/// Minimum time between two identical reports in a large cluster, whose traffic grows with the square of its size.
+/// One lost update still does not make a report stale.
+const REPETITION_DELAY: Duration = Duration::from_secs(2);
 
 /// Orders the updates of a member: the number of its starts, and a counter.
 type Sequence = (u64, u64);
@@ -41,6 +46,8 @@ pub(super) struct ReportExchange {
     /// The last local report that was sent, and the number of reports sent.
     sent: NodeReport,
     sent_count: u64,
+    /// The time since `sent` was sent.
+    pub(super) sent_age: Duration,
     /// The base of the next update.
     base: Option<Sequence>,
     /// Members whose next update must be a full one.
@@ -50,6 +57,13 @@ pub(super) struct ReportExchange {
 }
 
 impl ReportExchange {
+    /// Discards the submitted report if it repeats a recent one, and no member waits for a full update.
+    pub(super) fn discard_repetition(&mut self) {
+        if self.sent_age < REPETITION_DELAY && self.requesters.is_empty() {
+            self.submitted.take_if(|(_, report)| *report == self.sent);
+        }
+    }
+
     /// Returns the update for the submitted report, if there is one.
     pub(super) fn next_update(&mut self, starts: u64) -> Option<Update> {
         let (node, report) = self.submitted.take()?;
@@ -65,7 +79,7 @@ impl ReportExchange {
         if base.is_none() || !volumes.is_empty() {
             self.base = Some(sequence);
         }
-        self.sent = report;
+        (self.sent, self.sent_age) = (report, Duration::ZERO);
         Some(Update { node, sequence, base, summary: self.sent.summary.clone(), volumes })
     }
 
@@ -128,6 +142,23 @@ mod tests {
             assert!(receiver.apply(SENDER, update));
             assert_eq!(receiver.reports.latest(NODE).map(|(report, _)| report), Some(&sender.sent));
         }
+    }
+
+    #[test]
+    fn only_recent_repetitions_that_nobody_has_requested_are_discarded() {
+        let mut sender = ReportExchange::default();
+        let resubmit = |sender: &mut ReportExchange, index_percent| {
+            let mut report = sender.sent.clone();
+            report.summary.index_percent = index_percent;
+            sender.submitted = Some((NODE, report));
+            sender.discard_repetition();
+            sender.next_update(1).is_some()
+        };
+        assert_eq!([1, 1, 2].map(|percent| resubmit(&mut sender, percent)), [true, false, true]);
+        sender.sent_age = REPETITION_DELAY;
+        assert_eq!([2, 2].map(|percent| resubmit(&mut sender, percent)), [true, false]);
+        sender.requesters.insert(SENDER);
+        assert!(resubmit(&mut sender, 2));
     }
 
     #[test]

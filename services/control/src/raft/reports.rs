@@ -10,7 +10,7 @@ use crate::ids::{MemberId, NodeId};
 use crate::report::{NodeReport, Reports};
 
 impl<S: Storage> Member<S> {
-    /// Replaces the local node's report. It is sent to all members on the next tick.
+    /// Replaces the local node's report. A change is sent to all members on the next tick.
     pub fn submit_report(&mut self, node: NodeId, mut report: NodeReport) {
         report.summary.followers = self.followers();
         report
@@ -28,6 +28,10 @@ impl<S: Storage> Member<S> {
 
     pub(super) fn tick_reports(&mut self) {
         self.exchange.reports.advance(TICK, |node| self.state.nodes.contains_key(&node));
+        self.exchange.sent_age = self.exchange.sent_age.saturating_add(TICK);
+        if self.is_in_large_cluster() {
+            self.exchange.discard_repetition();
+        }
         let Some(update) = self.exchange.next_update(self.starts) else { return };
         self.exchange.applied.retain(|member, _| self.state.members.contains_key(member));
         let requesters = std::mem::take(&mut self.exchange.requesters);
