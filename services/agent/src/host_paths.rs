@@ -72,7 +72,7 @@ pub(crate) async fn report<E: Environment>(agent: &Rc<Agent<E>>) {
     let (node, mut deadlines, mut reported) = (agent.local.node, Deadlines::default(), None);
     let mut backoff: Option<Duration> = None;
     loop {
-        agent.platform().sleep(backoff.take().unwrap_or(CHECK_INTERVAL)).await;
+        agent.platform().tick(backoff.take().unwrap_or(CHECK_INTERVAL)).await;
         let connected = agent.env.connected_hosts().await;
         agent.connected.replace(Rc::clone(&connected));
         let (state, now) = (agent.dispatched.borrow().clone(), agent.platform().now());

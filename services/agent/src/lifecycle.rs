@@ -90,7 +90,7 @@ impl<E: Environment> Agent<E> {
         agent.spawn(async |agent| agent.repeat(Task::GarbageCollection, Self::collect_garbage).await);
         agent.spawn(async |agent| {
             loop {
-                agent.platform().sleep(MAINTENANCE_INTERVAL).await;
+                agent.platform().tick(MAINTENANCE_INTERVAL).await;
                 agent.save_revision().await;
                 agent.record(Task::StateBackup, agent.engine.check_backup_size().map_err(AgentError::from));
                 agent.report_failures().await;
@@ -98,7 +98,7 @@ impl<E: Environment> Agent<E> {
         });
         agent.spawn(async |agent| {
             loop {
-                agent.platform().sleep(CORRUPTION_CHECK_INTERVAL).await;
+                agent.platform().tick(CORRUPTION_CHECK_INTERVAL).await;
                 agent.log_corruption().await;
             }
         });
@@ -108,7 +108,7 @@ impl<E: Environment> Agent<E> {
     async fn repeat(&self, task: Task, reconcile: impl AsyncFn(&Self) -> Result<(), AgentError>) {
         let mut backoff = None;
         loop {
-            self.platform().sleep(MAINTENANCE_INTERVAL.max(backoff.unwrap_or_default())).await;
+            self.platform().tick(MAINTENANCE_INTERVAL.max(backoff.unwrap_or_default())).await;
             backoff = self.record(task, reconcile(self).await);
         }
     }

@@ -48,7 +48,7 @@ pub(crate) async fn poll<E: Environment>(agent: &Rc<Agent<E>>) {
             Ok(()) => agent.polled_at.set(Some(agent.platform().now())),
             Err(error) => tracing::debug!(%error, "failed to collect node report"),
         }
-        agent.platform().sleep(REPORT_INTERVAL).await;
+        agent.platform().tick(REPORT_INTERVAL).await;
     }
 }
 

@@ -19,6 +19,7 @@ use crate::clock::now_ms;
 use crate::member_record::{MemberRecord, StartTokens};
 use crate::plane::ControlPlane;
 use crate::raft_driver::RaftHandle;
+use crate::timers;
 
 /// Delay between attempts to register after a start.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -40,7 +41,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) async fn run(plane: Weak<ControlPlane>, raft: Weak<RaftHandle>, identity: Identity) {
     let (mut is_registered, mut leaderless_polls) = (false, 0);
     loop {
-        tokio::time::sleep(if is_registered { POLL_INTERVAL } else { RETRY_DELAY }).await;
+        timers::tick(if is_registered { POLL_INTERVAL } else { RETRY_DELAY }).await;
         let (Some(plane), Some(raft)) = (plane.upgrade(), raft.upgrade()) else { return };
         let observed = raft.read_local(|member| {
             let addresses = member.state().members.iter().map(|(id, member)| (*id, member.address.clone()));

@@ -11,7 +11,7 @@
 //! | `member_record` | the member identity file |
 //! | `rollback_guard` | detection of a rolled-back control directory |
 //! | [`recovery`], `split_brain` | backup, restore and recovery from quorum loss |
-//! | `clock` | cluster time |
+//! | `clock`, [`timers`] | cluster time; timers that expire together |
 //! | [`devices`], `operations` | device drain and drain progress |
 //! | `nodes`, `probe` | status of nodes and members |
 //! | `health` | observations for the health model |
@@ -40,6 +40,7 @@ pub mod plane;
 pub mod raft_driver;
 pub mod recovery;
 pub mod split_brain;
+pub mod timers;
 pub mod wire;
 
 mod address;

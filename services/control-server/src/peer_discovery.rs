@@ -14,6 +14,7 @@ use tonic::Status;
 use crate::leader::raft_error_status;
 use crate::plane::ControlPlane;
 use crate::raft_driver::{LocalMember, RaftHandle};
+use crate::timers;
 
 /// Timeout for one exchange or DNS lookup.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -21,7 +22,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Runs rounds of exchanges until the member stops.
 pub(crate) async fn run(plane: Weak<ControlPlane>, raft: Weak<RaftHandle>) {
     loop {
-        tokio::time::sleep(EXCHANGE_INTERVAL).await;
+        timers::tick(EXCHANGE_INTERVAL).await;
         let (Some(plane), Some(raft)) = (plane.upgrade(), raft.upgrade()) else { return };
         if !raft.read_local(LocalMember::is_missing_peers).await.unwrap_or(false) {
             continue;

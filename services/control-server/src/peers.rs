@@ -24,7 +24,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use crate::dialer::Dialer;
-use crate::wire;
+use crate::{timers, wire};
 
 /// Queue capacity, which matches Raft's limit of 64 in-flight messages of about 1 MiB each.
 const QUEUE_MAX: usize = 64;
@@ -156,7 +156,7 @@ impl Peers {
 /// Sends keepalives while the driver waits for its disk, so that a slow sync causes no failover (CONTROL C1).
 pub(crate) async fn keep_alive(peers: Weak<Mutex<Peers>>) {
     loop {
-        tokio::time::sleep(KEEPALIVE_INTERVAL).await;
+        timers::tick(KEEPALIVE_INTERVAL).await;
         let Some(peers) = peers.upgrade() else { return };
         let mut peers = peers.lock();
         if let Some((since, keepalive)) = peers.progress.clone()

@@ -39,7 +39,7 @@ pub fn sample_writes(settings: &TraceSettings) {
     trace::set_sample_ratio(sample_ratio(settings));
     tokio::spawn(async {
         loop {
-            tokio::time::sleep(EXPORT_INTERVAL).await;
+            ashlar_control_server::timers::tick(EXPORT_INTERVAL).await;
             let (now, monotonic_now) = (SystemTime::now(), ashlar_reactor::clock::read());
             let time = |at: Instant| now.checked_sub(monotonic_now.since(at)).unwrap_or(now);
             trace::drain_steps().for_each(|record| {

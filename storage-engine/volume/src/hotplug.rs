@@ -66,7 +66,7 @@ struct Poller {
 pub(crate) async fn run<P: Platform>(engine: Rc<Engine<P>>) {
     let mut poller = Poller::default();
     for poll in 1_u64.. {
-        engine.platform.sleep(POLL_INTERVAL).await;
+        engine.platform.tick(POLL_INTERVAL).await;
         let scope =
             if poll % POLLS_PER_FULL_SCAN == 0 { ScanScope::AllBlockDevices } else { ScanScope::KnownPaths };
         // Fails only at shutdown or if the metadata store cannot write, which it logs. The next poll catches up.

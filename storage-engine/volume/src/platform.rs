@@ -58,6 +58,11 @@ pub trait Platform: Clone + 'static {
     /// Sleeps for at least `duration`.
     fn sleep(&self, duration: Duration) -> impl Future<Output = ()>;
 
+    /// Waits for the next run of a periodic task. May take 0.5 to 1.5 times the `interval`, so that tasks run together.
+    fn tick(&self, interval: Duration) -> impl Future<Output = ()> {
+        self.sleep(interval)
+    }
+
     /// Spawns a task on the control thread.
     fn spawn(&self, task: impl Future<Output = ()> + 'static);
 

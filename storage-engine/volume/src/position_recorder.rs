@@ -50,6 +50,6 @@ pub(crate) async fn run<P: Platform>(engine: Rc<Engine<P>>) {
                 }
             }
         }
-        engine.platform.sleep(SAVE_INTERVAL).await;
+        engine.platform.tick(SAVE_INTERVAL).await;
     }
 }

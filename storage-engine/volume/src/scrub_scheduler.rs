@@ -61,7 +61,7 @@ fn due(scrub: &ScrubState, now_s: u64, interval: Duration) -> Option<Position> {
 
 pub(crate) async fn run<P: Platform>(engine: Rc<Engine<P>>, interval: Duration) {
     loop {
-        engine.platform.sleep(POLL_INTERVAL).await;
+        engine.platform.tick(POLL_INTERVAL).await;
         // Fails only at shutdown or if the metadata store cannot write, which it logs.
         let _ = engine.scrub_next(interval).await;
     }

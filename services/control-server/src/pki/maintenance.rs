@@ -10,7 +10,7 @@ use ashlar_control::pki::{LocalStatus, PkiChange, PkiView, Step};
 use ashlar_control::raft::{Identity, Role};
 use ashlar_control::state::{CaGeneration, CertificateAuthority};
 use ashlar_control::{Command, State};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tonic::Status;
 
 use super::authority::{CaKey, shared_name};
@@ -19,12 +19,16 @@ use super::{PkiError, PublicKey};
 use crate::leader::raft_error_status;
 use crate::plane::ControlPlane;
 use crate::raft_driver::{LocalMember, RaftHandle};
+use crate::timers;
 
 /// Minimum time between passes, which bounds their cost while the state changes often.
 const PASS_INTERVAL_MIN: Duration = Duration::from_millis(20);
 
-/// Time between passes while the state does not change. Also the delay after a failure.
-const PASS_INTERVAL_MAX: Duration = Duration::from_millis(500);
+/// Time between passes while the state does not change.
+const IDLE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The delay after a failure.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a failure must last before it is logged, and the interval at which it is logged again.
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
@@ -75,10 +79,11 @@ async fn run(task: Task, plane: Weak<ControlPlane>, raft: Weak<RaftHandle>, iden
             }
             Err(_) => {}
         }
-        if !matches!(outcome, Ok(true))
-            && matches!(timeout(PASS_INTERVAL_MAX, revisions.changed()).await, Ok(Err(_)))
-        {
-            return;
+        if !matches!(outcome, Ok(true)) {
+            tokio::select! {
+                () = timers::tick(if outcome.is_ok() { IDLE_INTERVAL } else { RETRY_INTERVAL }) => continue,
+                changed = revisions.changed() => if changed.is_err() { return },
+            }
         }
         sleep(PASS_INTERVAL_MIN).await;
     }

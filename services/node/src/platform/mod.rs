@@ -14,6 +14,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use ashlar_control_server::timers;
 use ashlar_io::{DriveInfo, Instant};
 use ashlar_reactor::allocations::as_management;
 use ashlar_reactor::world::AnyDevice;
@@ -119,7 +120,11 @@ impl Platform for NodePlatform {
     }
 
     fn sleep(&self, duration: Duration) -> impl Future<Output = ()> {
-        tokio::time::sleep(duration)
+        timers::sleep(duration)
+    }
+
+    fn tick(&self, interval: Duration) -> impl Future<Output = ()> {
+        timers::tick(interval)
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
