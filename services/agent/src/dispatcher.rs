@@ -64,8 +64,9 @@ fn may_be_unreported(state: &State, id: VolumeId) -> bool {
 /// Reports the symptoms of open volumes. Wakes those that have lost their last in-sync device or have been fenced,
 /// which the cluster state may not show.
 pub(crate) async fn watch_cores<E: Environment>(agent: &Rc<Agent<E>>) {
+    let mut affected = BTreeSet::new();
     loop {
-        agent.platform().sleep(CORE_CHECK_INTERVAL).await;
+        agent.platform().tick(CORE_CHECK_INTERVAL).await;
         let registered = agent.dispatched.borrow().as_deref().and_then(registered_instances);
         let open = agent.report.borrow().clone();
         let cores = agent.engine.on_all_cores(|core| async move {
@@ -78,7 +79,12 @@ pub(crate) async fn watch_cores<E: Environment>(agent: &Rc<Agent<E>>) {
         let Some(state) = agent.dispatched.borrow().clone() else { continue };
         // The next periodic report carries it.
         agent.report.borrow_mut().summary.resyncs = merge_resyncs(&state, &cores);
-        for (id, task) in agent.volumes.borrow().iter() {
+        let has_symptoms = |id: &VolumeId| cores.iter().any(|core| core.get(&id.0) != Some(&None));
+        let current =
+            open.volumes.iter().filter(|(id, volume)| volume.open_epoch.is_some() && has_symptoms(id));
+        let previous = std::mem::replace(&mut affected, current.map(|(id, _)| *id).collect());
+        for id in affected.union(&previous) {
+            let Some(task) = agent.volumes.borrow().get(id).cloned() else { continue };
             // The cores were inspected too early for a volume that has been opened since.
             let epoch = open.volumes.get(id).and_then(|volume| volume.open_epoch);
             let epoch = epoch.filter(|epoch| task.phase.get() == Phase::Open(*epoch));

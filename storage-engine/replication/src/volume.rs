@@ -385,6 +385,9 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// opened, and that have not healed. At most [`crate::shard::LOST_EXTENTS_MAX`] extents per shard are listed.
     pub fn lost_ranges(&self) -> Vec<LostRange> {
         let mut ranges = Vec::new();
+        if !self.has_lost_blocks() {
+            return ranges;
+        }
         for (index, segment) in self.open_segments() {
             let first_extent = u64::from(index) * u64::from(self.layout.extents_per_segment());
             for (layer, extent, run) in segment.shards.values().flat_map(|shard| shard.0.lost_runs()) {
@@ -398,8 +401,10 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
 
     /// Returns whether [`Self::lost_ranges`] has any entry, at a cost that does not depend on their number.
     pub fn has_lost_blocks(&self) -> bool {
-        self.open_segments()
-            .any(|(_, segment)| segment.shards.values().any(|shard| shard.0.has_lost_blocks()))
+        self.group.has_listed_loss.get()
+            && self
+                .open_segments()
+                .any(|(_, segment)| segment.shards.values().any(|shard| shard.0.has_lost_blocks()))
     }
 
     /// Returns the shard, extent and blocks of each part of `range` that is on this core.

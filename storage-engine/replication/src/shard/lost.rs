@@ -149,6 +149,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
         let new = || LostExtent { blocks: Box::new([false; EXTENT_BLOCKS as usize]), loss };
         let lost = extents.entry(key).or_insert_with(new);
+        self.group.has_listed_loss.set(true);
         blocks.iter().for_each(|block| lost.blocks[*block as usize] = true);
         if loss == Loss::Damage {
             lost.loss = loss;

@@ -190,15 +190,15 @@ impl<C: CorePlatform> DataCore<C> {
 
     /// Applies `inspect` to every open volume.
     pub async fn map_volumes<T>(&self, inspect: impl Fn(&OpenVolume<C>) -> T) -> BTreeMap<Uuid, T> {
-        let gates = self.gates.borrow().clone();
-        let mut results = BTreeMap::new();
+        let gates = Vec::from_iter(self.gates.borrow().iter().map(|(id, gate)| (*id, Rc::clone(gate))));
+        let mut results = Vec::new();
         for (index, (id, gate)) in (1..).zip(gates) {
             results.extend(gate.volume().map(|volume| (id, inspect(&volume))));
             if index % VOLUMES_PER_YIELD == 0 {
                 self.world().yield_now().await;
             }
         }
-        results
+        BTreeMap::from_iter(results)
     }
 }
 
