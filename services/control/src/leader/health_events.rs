@@ -12,8 +12,11 @@ use crate::{Command, Entry};
 /// Volumes evaluated per tick, so that a large cluster does not delay heartbeats.
 const VOLUMES_PER_TICK: usize = 128;
 
-/// Minimum time between passes over all volumes.
+/// Minimum time between passes.
 const INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long the conditions of volumes are reused while nothing changes. Time alone can raise a few of them.
+const REUSE_MAX: Duration = Duration::from_secs(10);
 
 /// How long a change must last. Keeps switchovers and the opening of new volumes out of the event log.
 const RECORD_AFTER: Duration = Duration::from_secs(4);
@@ -21,7 +24,9 @@ const RECORD_AFTER: Duration = Duration::from_secs(4);
 #[derive(Debug, Default)]
 pub(super) struct HealthEvents {
     last_pass: Duration,
-    /// The volumes that the current pass has yet to visit, and the causes that it has found.
+    /// When the last visit of all volumes began, and the revisions of the state and the reports at that time.
+    last_visit: Option<(Duration, (u64, u64))>,
+    /// The volumes that have yet to be visited, and the causes found in the others.
     remaining: Vec<VolumeId>,
     found: BTreeMap<ConditionKey, String>,
     /// Since when each condition has differed from its record.
@@ -35,7 +40,14 @@ impl HealthEvents {
                 return;
             }
             self.last_pass = elapsed;
-            self.remaining.extend(member.state().volumes.keys().chain(member.state().adoptions.keys()));
+            let (state, revisions) = (member.state(), (member.state().revision, member.reports().revision()));
+            // A fault of a node or device changes neither revision at first, but raises a condition of its own.
+            let is_unchanged = |(at, seen)| seen == revisions && elapsed < at + REUSE_MAX;
+            if !self.changes.is_empty() || !self.last_visit.is_some_and(is_unchanged) {
+                self.last_visit = Some((elapsed, revisions));
+                self.found.clear();
+                self.remaining.extend(state.volumes.keys().chain(state.adoptions.keys()));
+            }
         }
         let observation = Observation::new(member, now_ms);
         let conditions = observation.volume_checker();
@@ -58,7 +70,7 @@ impl HealthEvents {
             self.changes.extend((!is_due).then(|| (key.clone(), since)));
             is_due
         };
-        let mut current = std::mem::take(&mut self.found);
+        let mut current = self.found.clone();
         current.extend(
             observation.infrastructure_conditions().into_iter().map(|found| (found.key(), found.cause)),
         );
