@@ -14,8 +14,8 @@ use crate::ids::{MemberId, NodeId, VolumeId};
 use crate::report::{NodeReport, NodeSummary, Reports, VolumeReport};
 
 /// Minimum time between two identical reports in a large cluster, whose traffic grows with the square of its size.
-/// One lost update still does not make a report stale.
-const REPETITION_DELAY: Duration = Duration::from_secs(2);
+/// Every second periodic report is then sent, so one lost update does not make a report stale.
+const REPETITION_DELAY: Duration = Duration::from_millis(1500);
 
 /// Orders the updates of a member: the number of its starts, and a counter.
 type Sequence = (u64, u64);
