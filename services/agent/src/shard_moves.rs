@@ -20,6 +20,7 @@ fn layered_space(volume: &Volume, index: u32) -> Option<LayeredSpace> {
     let (history, segment) = (&volume.history, volume.segments.get(index as usize)?);
     let is_copying = history.flatten == Some(CopyStage::Copying) && segment.parent().is_some();
     let head = match history.access {
+        Access::Hidden if is_copying => HeadSpace::Thin,
         Access::ReadOnly | Access::Hidden => HeadSpace::None,
         Access::ReadWrite if history.is_plain() => return None,
         Access::ReadWrite if is_copying && !history.snapshots.is_empty() => HeadSpace::Flattening,

@@ -77,10 +77,16 @@ fn blocked_reason(volume: &Volume) -> String {
 /// Returns the operation of a volume that is being flattened. Its size is unknown.
 fn flatten_operation(volume: &Volume) -> Option<Operation> {
     let failure = volume.conditions.iter().find(|condition| condition.kind == Kind::ReconcileFailing.name());
-    volume.origin.as_ref()?.flattening.then(|| Operation {
+    let origin = volume.origin.as_ref()?;
+    // A hidden volume has no subsystem.
+    let message = match volume.subsystem_nqn.is_empty() {
+        true => format!("copying snapshot {}@{} for further clones", origin.volume, origin.snapshot),
+        false => format!("flattening volume {}", volume.display_name),
+    };
+    origin.flattening.then(|| Operation {
         name: flatten_operation_name(volume_key(volume)),
         r#type: OperationType::FlattenVolume.into(),
-        message: format!("flattening volume {}", volume.display_name),
+        message,
         volume: volume.display_name.clone(),
         blocked_reason: failure.map_or(&volume.reason, |failure| &failure.cause).clone(),
         ..Operation::default()

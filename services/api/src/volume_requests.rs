@@ -143,6 +143,7 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
     let exporters = state.advertised_nodes(id, volume).into_iter().filter_map(|node| state.nodes.get(&node));
     let addresses: BTreeSet<String> =
         exporters.filter(|_| !volume.is_hidden()).flat_map(|node| node.addresses.clone()).collect();
+    let placement = volume.requested_placement();
     Volume {
         name: resource_name(id, volume),
         uid: volume.identity(id).to_string(),
@@ -161,14 +162,14 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
         keyed_host_nqns: volume.keyed_hosts.keys().cloned().collect(),
         required_security: describe_security(&volume.required_security),
         allow_any_host: volume.hosts.contains(ANY_HOST),
-        replica_count: volume.replica_count,
-        class: volume.class.clone().unwrap_or_default(),
+        replica_count: placement.replica_count,
+        class: placement.class.unwrap_or_default(),
         reservation: crate::reservations::to_proto(&volume.reservations.state),
         block_size: volume.block_size.bytes(),
         preferred_topology: volume.preferred_topology.clone().into_iter().collect(),
         resync_limit: volume.resync_limit.map_or(0, NonZeroU64::get),
         io_limits: describe_io_limits(volume.io_limits),
-        failure_domain: volume.domain.to_string(),
+        failure_domain: placement.domain.to_string(),
         pending_segments: pending_segments(state, volume),
         filesystem: volume.format.as_ref().map(|format| format.filesystem.clone()).unwrap_or_default(),
         formatting: volume.format.as_ref().is_some_and(|format| !format.is_done),

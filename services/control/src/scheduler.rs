@@ -241,6 +241,8 @@ pub fn pending_segments(state: &State, volume: &Volume) -> u64 {
     let is_settled = |segment: &Segment| {
         let pools = || segment.replicas.values().map(|replica| replica.pool);
         segment.replicas.len() == volume.replica_count as usize
+            && volume.history.next_placement.is_none()
+            && !segment.replicas.keys().any(|id| volume.history.must_leave(*id))
             && segment.replicas.values().enumerate().all(|(index, replica)| {
                 replica.in_sync.is_some()
                     && !state.is_misplaced(volume, replica)

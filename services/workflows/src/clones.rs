@@ -78,23 +78,13 @@ impl<'a> CloneSpec<'a> {
         Err(Reason::NameTaken.status(format!("volume {} already exists", clone.name)))
     }
 
-    /// Checks the settings that a clone must share with its source, and adds those that it inherits.
+    /// Checks that a clone has the block size of its source, and adds the security settings that it inherits.
     fn inherit(&self, source: &Volume) -> Result<Self, Status> {
-        let (NewVolume { domain, class, .. }, expected) = (&self.volume, source.block_size.bytes());
+        let expected = source.block_size.bytes();
         if let Some(bytes) = self.block_size.filter(|bytes| *bytes != expected) {
             let text =
                 format!("invalid block_size {bytes}: a clone of volume {} must use {expected}", source.name);
             return Err(Reason::InvalidField.status(text));
-        }
-        if domain.as_ref().is_some_and(|domain| *domain != source.domain)
-            || (class.is_some() && *class != source.class)
-            || self.replica_count > Some(source.replica_count)
-        {
-            return Err(Reason::CloneDependency.status(format!(
-                "a clone shares the pools of volume {}, so it needs the same failure domain and pool class, and cannot \
-                 have more replicas than {}; create it with these settings, then flatten it to change them",
-                source.name, source.replica_count
-            )));
         }
         let mut spec = self.clone();
         if self.policy == SourcePolicy::Keep {
@@ -113,6 +103,8 @@ impl<'a> CloneSpec<'a> {
         let NewVolume {
             name,
             bytes,
+            domain,
+            class,
             labels,
             preferred_topology,
             io_limits,
@@ -127,6 +119,8 @@ impl<'a> CloneSpec<'a> {
             access: self.access,
             bytes: (bytes > 0).then_some(bytes),
             replica_count: self.replica_count,
+            domain,
+            class,
             labels,
             preferred_topology,
             io_limits,

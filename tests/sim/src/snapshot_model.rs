@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use ashlar_control::ids::{SnapshotId, VolumeId};
-use ashlar_control::state::{CopyStage, InPlaceRevert, SnapshotRef, SnapshotState, State, Volume};
+use ashlar_control::state::{CopyStage, History, InPlaceRevert, SnapshotRef, SnapshotState, State, Volume};
 use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::Simulation;
 use ashlar_sim::model::Model;
@@ -106,7 +106,11 @@ impl SnapshotModel {
         if let Some(origin) = history.origin
             && self.origins.insert(id, origin).is_none()
         {
-            self.simulation.cover(if history.revert.is_some() { "reverts" } else { "clones" });
+            self.simulation.cover(match history {
+                History { revert: Some(_), .. } => "reverts",
+                History { snapshot_copy: Some(_), .. } => "copies of snapshots",
+                _ => "clones",
+            });
             self.inherit(origin, head, CopyStage::Copied);
         }
         match history.reverting {
@@ -135,7 +139,7 @@ impl SnapshotModel {
                             .map(|block| (block, head.possible(block)))
                             .collect(),
                         observed: BTreeMap::new(),
-                        may_be_deleted: snapshot.is_temporary(),
+                        may_be_deleted: snapshot.is_temporary() || history.snapshot_copy.is_some(),
                     }
                 });
             if snapshot.state == SnapshotState::Pending {

@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::Command;
 use ashlar_control::command::SnapshotChange;
-use ashlar_control::ids::{SnapshotId, VolumeId};
-use ashlar_control::operator::Request;
+use ashlar_control::ids::{IdGenerator, SnapshotId, VolumeId};
+use ashlar_control::operator::{Request, layout_copy};
+use ashlar_control::report::Reports;
 use ashlar_control::state::{ANY_HOST, Access, EXTENT_BYTES, SnapshotRef, SnapshotState, State};
+use ashlar_control::{ClusterView, Command};
 use ashlar_io::World;
 use ashlar_proto::v1::{CloneVolumeRequest, CreateVolumeRequest, ListChangedRangesRequest};
 use ashlar_sim::Random;
@@ -70,7 +71,7 @@ impl Operator {
                 let larger = (parent.bytes + EXTENT_BYTES).min(VOLUME_EXTENTS_MAX * EXTENT_BYTES);
                 let spec = request.volume.get_or_insert_default();
                 spec.size_bytes = if random.one_in(3) { larger } else { 0 };
-                spec.replica_count = if random.one_in(4) { parent.replica_count.div_ceil(2) } else { 0 };
+                spec.replica_count = if random.one_in(3) { random.between(1, 3) as u32 } else { 0 };
                 if random.one_in(4) {
                     request.source = format!("volumes/{}", state.identity_of(source.volume));
                 }
@@ -99,6 +100,15 @@ impl Operator {
             9 => self.spawn(format!("delete the volume of {source:?}"), async move |operator| {
                 _ = operator.delete_volume(source.volume).await
             }),
+            12 if may_clone => {
+                let leaving = random.below(2) as usize;
+                self.spawn(format!("copy {source:?}"), async move |operator| {
+                    if operator.copy_snapshot(source, leaving).await.is_some() {
+                        operator.pause().await;
+                        operator.clone_snapshot(source, Access::ReadWrite).await;
+                    }
+                });
+            }
             10..12 => self.list_random_changes(source, random),
             _ => {
                 let only = random.coin().then_some(source.volume);
@@ -208,6 +218,19 @@ impl Operator {
         let request =
             CloneVolumeRequest { read_only: access == Access::ReadOnly, ..self.clone_request(source) };
         Some(self.outcome(Workflows(self).create_clone(&request, SourcePolicy::Replace).await)?.0)
+    }
+
+    /// Starts a copy of a snapshot, as the leader does when it has many clones. `leaving` replicas of each segment are
+    /// to move.
+    pub(crate) async fn copy_snapshot(&self, source: SnapshotRef, leaving: usize) -> Option<VolumeId> {
+        let (state, mut ids) = (self.cluster.state(), IdGenerator::new(self.cluster.world.random()));
+        let view =
+            ClusterView { state: &state, live_nodes: &BTreeSet::new(), reports: Reports::NONE, now_ms: 0 };
+        let layout = layout_copy(view, source, &mut ids).ok()?;
+        let placements = layout.segments.iter().flat_map(|placements| placements.iter().take(leaving));
+        let (volume, leaving) = (layout.volume, placements.map(|placement| placement.replica).collect());
+        self.cluster.history(volume).may_be_deleted = true;
+        self.change(SnapshotChange::CreateCopy { layout, leaving }).await.then_some(volume)
     }
 
     /// Reads and checks all used blocks of a volume, retrying until that succeeds.

@@ -185,7 +185,7 @@ fn check_revert(cli: &Cli) {
 fn check_clones(cli: &Cli) {
     let clone = "volume clone large --allow-any-host";
     cli.refuses(&format!("{clone} --snapshot two --size 8m"), 2, "at least 16 MiB");
-    cli.refuses(&format!("{clone} --snapshot two --replicas 3"), 5, "cannot have more replicas");
+    cli.refuses(&format!("{clone} --snapshot two --replicas 3 --read-only"), 5, "cannot have more replicas");
     cli.refuses(&format!("{clone} --volume db --size 30g"), 5, "add a device");
     cli.run(&format!("{clone} --snapshot three --size 32m"));
     cli.refuses(&format!("{clone} --snapshot one"), 4, "volume large already exists");

@@ -81,9 +81,9 @@ fn impossible_clones_are_refused_and_leave_nothing_behind() {
         (new(of_snapshot(&id.replace(&source, &other))), Code::NotFound),
         (new(of_volume(&Uuid::from_u128(7).to_string())), Code::NotFound),
         (new(of_volume("")), Code::InvalidArgument),
-        (with_parameter(new(of_volume(&source)), "replicas", "2"), Code::InvalidArgument),
+        (with_parameter(new(of_volume(&source)), "replicas", "2"), Code::ResourceExhausted),
         (with_parameter(new(of_snapshot(id)), "blockSize", "512"), Code::InvalidArgument),
-        (with_parameter(new(of_snapshot(id)), "class", "other"), Code::InvalidArgument),
+        (with_parameter(new(of_snapshot(id)), "class", "other"), Code::ResourceExhausted),
         (CreateVolumeRequest { capacity_range: too_small, ..new(of_snapshot(id)) }, Code::OutOfRange),
         (clone_request("new", of_volume(&source), 4096 * MIB), Code::ResourceExhausted),
     ] {

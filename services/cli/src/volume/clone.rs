@@ -23,9 +23,15 @@ pub(crate) struct CloneArgs {
     /// Volume size, at least that of the source [default: that of the source]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     size: Option<u64>,
-    /// Number of replicas, at most that of the source [default: that of the source]
+    /// Number of replicas; with more than the source has, all data is copied [default: that of the source]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=3))]
     replicas: Option<u32>,
+    /// Failure domain for replica placement; with another one, all data is copied [default: that of the source]
+    #[arg(long, value_name = "DOMAIN")]
+    failure_domain: Option<String>,
+    /// Only use pools of this class; with another one, all data is copied [default: that of the source]
+    #[arg(long)]
+    class: Option<String>,
     /// Make the clone permanently write protected, so that it needs almost no capacity
     #[arg(long, conflicts_with = "size")]
     read_only: bool,
@@ -84,8 +90,13 @@ pub(super) fn clone(args: &CloneArgs) -> Outcome {
         Some(name) => snapshot::resource_name(name),
         None => format!("volumes/{}", args.source.volume.as_deref().unwrap_or_default()),
     };
-    let (size_bytes, replica_count) = (args.size.unwrap_or(0), args.replicas.unwrap_or(0));
-    let volume = Some(CreateVolumeRequest { size_bytes, replica_count, ..args.new.request()? });
+    let volume = Some(CreateVolumeRequest {
+        size_bytes: args.size.unwrap_or(0),
+        replica_count: args.replicas.unwrap_or(0),
+        failure_domain: args.failure_domain.clone().unwrap_or_default(),
+        class: args.class.clone().unwrap_or_default(),
+        ..args.new.request()?
+    });
     let request = CloneVolumeRequest { source, volume, read_only: args.read_only };
     let response = args.wait.start().call(&action, async |channel| {
         Ok(VolumeServiceClient::new(channel).clone_volume(request).await?.into_inner())

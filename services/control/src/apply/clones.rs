@@ -1,6 +1,7 @@
 //! Clones, reverts, flattening and hidden volumes (CONTROL C34–C36).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use ashlar_io::Bug;
 
@@ -9,23 +10,33 @@ use super::snapshot_space::update;
 use super::{Rejection, SnapshotError, family_limits, hosts, reverts, snapshot_space as space, snapshots};
 use crate::command::{CloneLayout, Placement, Proposer};
 use crate::feature_level::FeatureLevel;
-use crate::ids::{Layer, SegmentId, VolumeId};
+use crate::ids::{Layer, ReplicaId, SegmentId, VolumeId};
 use crate::size::Size;
 use crate::state::{
     AbortCause, Access, BLOCK_BYTES, CopyStage, History, KeyVersion, List, Provisioning, Replica, Revert,
-    SEGMENTS_MAX, Segment, SegmentHistory, SnapshotRef, State, Volume, VolumeChange, round_up_to_extents,
+    SEGMENTS_MAX, Segment, SegmentHistory, Snapshot, SnapshotCopy, SnapshotRef, SnapshotState, State, Volume,
+    VolumeChange, round_up_to_extents,
 };
 
-/// Returns the record of a clone of `source`, with default settings. Its segments have ancestors, but no replicas.
+/// Returns the record and layer of the snapshot `source` in its copy `id`, if new clones can inherit from that.
+fn find_copy(state: &State, source: SnapshotRef, id: VolumeId) -> Result<(&Volume, Layer), Rejection> {
+    let copy = state.copies_of(source).find(|(other, copy)| *other == id && copy.history.flatten.is_none());
+    // The leader may have released the copy since the command was planned.
+    copy.map(|(_, copy)| (copy, Layer::default())).ok_or(Rejection::StaleEpoch { epoch: 0 })
+}
+
+/// Returns the record of a clone of `source`, with default settings. Its segments have ancestors, in `copy` if that is
+/// given, but no replicas.
 pub(crate) fn draft(
     state: &State,
-    source: SnapshotRef,
+    (source, copy): (SnapshotRef, Option<VolumeId>),
     (name, access): (&str, Access),
     (bytes, replica_count): (Option<u64>, Option<u32>),
 ) -> Result<Volume, Rejection> {
-    let (parent, layer, snapshot) = snapshots::find_ready(state, source)?;
+    let (original, layer, snapshot) = snapshots::find_ready(state, source)?;
     let (bytes, replica_count) =
-        (bytes.unwrap_or(snapshot.bytes), replica_count.unwrap_or(parent.replica_count));
+        (bytes.unwrap_or(snapshot.bytes), replica_count.unwrap_or(original.replica_count));
+    let (parent, layer) = copy.map_or(Ok((original, layer)), |copy| find_copy(state, source, copy))?;
     if parent.history.flatten.is_some() {
         return Err(SnapshotError::Flattening(parent.name.clone()).into());
     }
@@ -55,7 +66,7 @@ pub(crate) fn draft(
     let provisioning = (state.feature_level >= FeatureLevel::THIN_SNAPSHOTS).then_some(Provisioning::Thin);
     let mut segments = List::default();
     for index in 0..Volume::segment_count(bytes, parent.segment_bytes) {
-        let ancestors = parent.ancestors_for_clone(source.volume, layer, index as usize);
+        let ancestors = parent.ancestors_for_clone(copy.unwrap_or(source.volume), layer, index as usize);
         let history = SegmentHistory { ancestors, ..SegmentHistory::default() };
         segments.push(Segment { membership_epoch: 1, replicas: BTreeMap::new(), history });
     }
@@ -137,10 +148,51 @@ pub(super) fn create(
     preferred_topology: &BTreeMap<String, String>,
 ) -> Result<(), Rejection> {
     records::check_name(state, name)?;
-    let volume =
-        draft(state, layout.source, (name, access), (Some(layout.bytes), Some(layout.replica_count)))?;
+    let (source, size) = ((layout.source, layout.copy), (Some(layout.bytes), Some(layout.replica_count)));
+    let volume = draft(state, source, (name, access), size)?;
     insert(state, layout, Volume { preferred_topology: preferred_topology.clone(), ..volume })?;
     state.record_volume_event(layout.volume, VolumeChange::Created);
+    Ok(())
+}
+
+/// Returns the record of a new copy of a snapshot: a hidden clone that is being flattened (CONTROL C50).
+///
+/// A flatten writes to the oldest layer, so the clone's own snapshot can exist from the start.
+pub(crate) fn draft_copy(
+    state: &State,
+    source: (SnapshotRef, Option<VolumeId>),
+) -> Result<Volume, Rejection> {
+    let (original, _, snapshot) = snapshots::find_ready(state, source.0)?;
+    let mut copy = draft(state, source, (&original.name, Access::ReadWrite), (None, None))?;
+    if copy.depth() == 0 {
+        return Err(Rejection::Invalid(format!("snapshot {} has no data to copy", snapshot.name)));
+    }
+    let own = Snapshot { state: SnapshotState::Hidden, schedule: None, ..snapshot.clone() };
+    copy.history = History {
+        head: Layer(1),
+        access: Access::Hidden,
+        snapshots: Arc::new([(Layer::default(), own)].into()),
+        flatten: Some(CopyStage::Copying),
+        snapshot_copy: Some(SnapshotCopy::default()),
+        ..copy.history
+    };
+    Ok(copy)
+}
+
+pub(super) fn create_copy(
+    state: &mut State,
+    layout: &CloneLayout,
+    leaving: &BTreeSet<ReplicaId>,
+) -> Result<(), Rejection> {
+    let mut copy = draft_copy(state, (layout.source, layout.copy))?;
+    copy.history.snapshot_copy = Some(SnapshotCopy { leaving: leaving.clone() });
+    insert(state, layout, copy)
+}
+
+pub(super) fn release_copy(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
+    let copy = state.volumes.get_mut(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")))?;
+    copy.history.snapshot_copy = None;
+    snapshots::collect(state, [id]);
     Ok(())
 }
 
@@ -154,7 +206,8 @@ pub(crate) fn draft_revert(state: &State, id: VolumeId, source: SnapshotRef) -> 
     let parent = parent
         .ok_or_else(|| Rejection::NotFound(format!("snapshot {} of volume {}", source.snapshot, old.name)))?;
     let replica_count = old.replica_count.min(parent.replica_count);
-    let new = draft(state, source, (&old.name, Access::ReadWrite), (Some(old.bytes), Some(replica_count)))?;
+    let new =
+        draft(state, (source, None), (&old.name, Access::ReadWrite), (Some(old.bytes), Some(replica_count)))?;
     let revert = Some(Revert { identity, generation: old.generation() + 1 });
     Ok(Volume {
         labels: old.labels.clone(),
@@ -188,7 +241,7 @@ pub(super) fn revert(state: &mut State, id: VolumeId, layout: &CloneLayout) -> R
 pub(super) fn drop_head(volume: &mut Volume) -> BTreeMap<String, KeyVersion> {
     volume.history.access = Access::Hidden;
     volume.history.flatten.take_if(|stage| *stage == CopyStage::Copying);
-    volume.history.reverting = None;
+    (volume.history.reverting, volume.history.next_placement) = (None, None);
     volume.history.schedules.clear();
     (volume.hosts, volume.read_only_hosts, volume.revoking_hosts) = Default::default();
     (volume.primary, volume.primary_epoch) = (None, volume.primary_epoch + 1);
@@ -267,8 +320,9 @@ fn for_each_inheriting(volume: &mut Volume, change: impl Fn(&mut Segment)) {
     }
 }
 
-/// Ends a flatten whose copy is complete.
-pub(super) fn unlink(volume: &mut Volume) {
+/// Ends a flatten whose copy is complete, which lets the settings that waited for it take effect.
+pub(crate) fn unlink(volume: &mut Volume) {
+    volume.set_placement(volume.requested_placement());
     for_each_inheriting(volume, |segment| segment.history.ancestors.clear());
     volume.history.flatten = None;
     volume.history.revision += 1;

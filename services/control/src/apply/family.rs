@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::Bug;
 
 use super::records::{self, add_tombstone};
-use super::{Rejection, SnapshotError, snapshots};
+use super::{Rejection, SnapshotError, clones, snapshots};
 use crate::ids::{Layer, PoolId, SegmentId, VolumeId};
-use crate::state::{FailureDomain, ReplicaChange, Segment, State, Volume, VolumeChange};
+use crate::state::{PlacementSettings, ReplicaChange, Segment, State, Volume, VolumeChange};
 
 fn not_in_sync(state: &State, id: SegmentId, pool: PoolId) -> Rejection {
     SnapshotError::SourceNotInSync { volume: state.volume_name(id.volume), pool: state.pool_name(pool) }
@@ -110,25 +110,8 @@ pub(super) fn delete_missed(state: &mut State, id: VolumeId, first: Layer) {
     }
 }
 
-/// The settings that determine where a volume's replicas are.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct PlacementSettings {
-    pub(super) replica_count: u32,
-    pub(super) domain: FailureDomain,
-    pub(super) class: Option<String>,
-}
-
-impl PlacementSettings {
-    fn of(volume: &Volume) -> Self {
-        Self {
-            replica_count: volume.replica_count,
-            domain: volume.domain.clone(),
-            class: volume.class.clone(),
-        }
-    }
-}
-
-/// Changes the settings of a volume and of its hidden records, unless that would separate a clone from its source.
+/// Changes the settings of a volume and of its hidden records. If that would separate a clone from its source, the
+/// clone is flattened first where possible, and the change is refused otherwise.
 pub(super) fn set_placement(
     state: &mut State,
     id: VolumeId,
@@ -136,11 +119,33 @@ pub(super) fn set_placement(
     change: impl Fn(&mut PlacementSettings),
 ) -> Result<(), Rejection> {
     let volume = state.volumes.get(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")))?;
-    let mut wanted = PlacementSettings::of(volume);
+    let mut wanted = volume.requested_placement();
     change(&mut wanted);
-    if wanted == PlacementSettings::of(volume) {
+    if wanted == volume.requested_placement() {
         return Ok(());
     }
+    match linked_changes(state, (id, volume), &wanted) {
+        Ok(changed) => {
+            for (id, settings) in changed {
+                records::find(state, id)?.set_placement(settings);
+            }
+        }
+        Err(_) if state.can_flatten(id) => {
+            clones::flatten(state, id)?;
+            records::find(state, id)?.history.next_placement = Some(wanted);
+        }
+        Err(rejection) => return Err(rejection),
+    }
+    state.record_volume_event(id, event);
+    Ok(())
+}
+
+/// Returns the new settings of all records that change with those of a volume.
+fn linked_changes(
+    state: &State,
+    (id, volume): (VolumeId, &Volume),
+    wanted: &PlacementSettings,
+) -> Result<BTreeMap<VolumeId, PlacementSettings>, Rejection> {
     let mut changed = BTreeMap::from([(id, wanted.clone())]);
     if !volume.history.is_plain() {
         let records = Vec::from_iter(state.records_of(volume.identity(id)));
@@ -148,35 +153,24 @@ pub(super) fn set_placement(
         for ancestor in records.iter().flat_map(|(_, record)| record.ancestors()) {
             if let Some(source) = state.volumes.get(&ancestor.volume).filter(|source| source.is_hidden()) {
                 let replica_count = source.replica_count.max(wanted.replica_count);
-                changed.insert(
-                    ancestor.volume,
-                    PlacementSettings { replica_count, ..PlacementSettings::of(source) },
-                );
+                changed.insert(ancestor.volume, PlacementSettings { replica_count, ..source.placement() });
             }
         }
         changed.extend(records.into_iter().map(|(id, _)| (id, wanted.clone())));
         check_links(state, &changed)?;
     }
-    for (id, PlacementSettings { replica_count, domain, class }) in changed {
-        let volume = records::find(state, id)?;
-        (volume.replica_count, volume.domain, volume.class) = (replica_count, domain, class);
-    }
-    state.record_volume_event(id, event);
-    Ok(())
+    Ok(changed)
 }
 
 fn check_links(state: &State, changed: &BTreeMap<VolumeId, PlacementSettings>) -> Result<(), Rejection> {
-    let settings = |id, volume| changed.get(&id).cloned().unwrap_or_else(|| PlacementSettings::of(volume));
+    let settings = |id, volume: &Volume| changed.get(&id).cloned().unwrap_or_else(|| volume.placement());
     for (id, clone) in state.clones() {
         let sources = BTreeSet::from_iter(clone.ancestors().into_iter().map(|ancestor| ancestor.volume));
         for source in
             sources.into_iter().filter(|source| changed.contains_key(source) || changed.contains_key(&id))
         {
             let Some(volume) = state.volumes.get(&source) else { continue };
-            let (own, limit) = (settings(id, clone), settings(source, volume));
-            if own.replica_count > limit.replica_count
-                || (own.domain, own.class) != (limit.domain, limit.class)
-            {
+            if !settings(id, clone).can_follow(&settings(source, volume)) {
                 let access = clone.history.access;
                 let (volume, clone) = (volume.display_name(source), clone.display_name(id));
                 return Err(SnapshotError::SharedPlacement { volume, clone, access }.into());

@@ -30,6 +30,8 @@ pub(super) fn apply(state: &mut State, change: &SnapshotChange) -> Result<(), Re
         SnapshotChange::Clone { layout, name, access, preferred_topology } => {
             clones::create(state, layout, (name, *access), preferred_topology)
         }
+        SnapshotChange::CreateCopy { layout, leaving } => clones::create_copy(state, layout, leaving),
+        SnapshotChange::ReleaseCopy { volume } => clones::release_copy(state, *volume),
         SnapshotChange::Revert { volume, layout } => clones::revert(state, *volume, layout),
         SnapshotChange::RevertInPlace { source } => reverts::start(state, *source),
         SnapshotChange::AdvanceRevert { proposer, completed } => {

@@ -285,7 +285,7 @@ pub(super) fn collect(state: &mut State, volumes: impl IntoIterator<Item = Volum
         let Some(volume) = state.volumes.get(&id) else { continue };
         let hidden = volume.history.snapshots.iter().filter(|(_, item)| item.state == SnapshotState::Hidden);
         let mut unused = BTreeSet::from_iter(hidden.map(|(layer, _)| *layer));
-        unused.retain(|layer| volume.history.reverting.is_none_or(|revert| revert.layer != *layer));
+        unused.retain(|layer| !volume.history.keeps_unlisted(*layer));
         if !unused.is_empty() && !state.has_bug(Bug::DropClonedSnapshot) {
             let cloned = state.cloned_layers(id);
             unused.retain(|layer| !cloned.contains_key(layer));

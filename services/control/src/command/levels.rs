@@ -22,6 +22,8 @@ impl Command {
             Self::ChangeSnapshots {
                 change:
                     SnapshotChange::SetProvisioning { .. }
+                    | SnapshotChange::CreateCopy { .. }
+                    | SnapshotChange::ReleaseCopy { .. }
                     | SnapshotChange::RevertInPlace { .. }
                     | SnapshotChange::AdvanceRevert { .. },
             } => FeatureLevel::THIN_SNAPSHOTS,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::Placement;
-use crate::ids::{Layer, SnapshotId, VolumeId};
+use crate::ids::{Layer, ReplicaId, SnapshotId, VolumeId};
 use crate::state::{
     AbortCause, Access, CopyStage, Primary, Provisioning, SchedulePolicy, SnapshotRef, SnapshotUsage,
 };
@@ -30,6 +30,9 @@ pub struct CloneLayout {
     pub volume: VolumeId,
     /// A ready snapshot.
     pub source: SnapshotRef,
+    /// The copy of that snapshot from which the clone inherits, if any. Since feature level 10.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy: Option<VolumeId>,
     /// Size in bytes, at least that of the snapshot.
     pub bytes: u64,
     /// Desired number of replicas, at most that of the snapshot's volume.
@@ -112,6 +115,18 @@ pub enum SnapshotChange {
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         preferred_topology: BTreeMap<String, String>,
     },
+    /// Starts copying a snapshot to a hidden volume, so that its clones can use further pools (CONTROL C50).
+    CreateCopy {
+        /// The source, and the replicas in its pools.
+        layout: CloneLayout,
+        /// Those of the replicas that are to move once they have the data.
+        leaving: BTreeSet<ReplicaId>,
+    },
+    /// Stops offering a copy to new clones. It is deleted with its last clone.
+    ReleaseCopy {
+        /// The copy.
+        volume: VolumeId,
+    },
     /// Replaces a detached volume with a clone of one of its snapshots.
     Revert {
         /// The volume's current record.
@@ -173,6 +188,7 @@ impl SnapshotChange {
             Self::Create { .. }
                 | Self::Delete { .. }
                 | Self::Clone { .. }
+                | Self::CreateCopy { .. }
                 | Self::Revert { .. }
                 | Self::RevertInPlace { .. }
         )

@@ -368,7 +368,9 @@ impl<'a> VolumeCheck<'a> {
 
     /// Counts replicas per segment. One that is being built in addition to the requested number is no problem.
     fn redundancy(&self, symptoms: &VolumeSymptoms) -> Option<Condition> {
-        let (state, desired) = (self.view.state, self.volume.replica_count as usize);
+        let (state, placed) = (self.view.state, self.volume.replica_count as usize);
+        let desired =
+            self.volume.history.next_placement.as_ref().map_or(placed, |next| next.replica_count as usize);
         // Without a quorum, the in-sync set still lists the replicas of nodes that are down.
         let is_usable = |replica: &&Replica| {
             let node = state.node_of(replica.pool).filter(|node| self.view.is_live(*node));
@@ -388,7 +390,8 @@ impl<'a> VolumeCheck<'a> {
                         .map(|replica| replica.pool)
                 };
                 fewest = fewest.min(usable);
-                is_recovering &= usable + others().filter(is_resyncing).count() >= desired;
+                // The replicas beyond those that can be placed now follow when the flatten ends.
+                is_recovering &= usable + others().filter(is_resyncing).count() >= desired.min(placed);
                 pools.extend(others());
             }
         }

@@ -1,18 +1,22 @@
-//! Plans clones and reverts (CONTROL C34, C36).
+//! Plans clones, reverts and copies of snapshots (CONTROL C34, C36, C50).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::create::{place, thick_snapshots, with_settings};
 use super::error::PlanError;
-use crate::apply::{SnapshotError, clones};
+use super::update::{self, VolumeUpdate};
+use crate::apply::{SnapshotError, clones, execute};
 use crate::command::{CloneLayout, Placement, SnapshotChange};
 use crate::ids::{IdGenerator, PoolId, ReplicaId, SegmentId, VolumeId};
-use crate::scheduler::PlacementRequest;
-use crate::state::{Access, IoLimits, Mechanism, Segment, SnapshotRef, Volume};
+use crate::scheduler::{PlacementRequest, pending_segments};
+use crate::state::{
+    Access, FailureDomain, IoLimits, Mechanism, PlacementSettings, Segment, SnapshotRef, Volume,
+};
 use crate::{ClusterView, Command, Rejection};
 
-/// The specification of a clone. Its geometry, block size, failure domain and pool class are those of its source.
+/// The specification of a clone. Its geometry and block size are those of its source. With another failure domain or
+/// pool class, or more replicas, it is flattened.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewClone {
     /// The volume name, unique in the cluster.
@@ -23,8 +27,12 @@ pub struct NewClone {
     pub access: Access,
     /// Size in bytes. The default and the minimum is that of the snapshot. A read-only clone cannot be larger.
     pub bytes: Option<u64>,
-    /// Number of replicas. The default and the maximum is that of the snapshot's volume.
+    /// Number of replicas. The default is that of the snapshot's volume.
     pub replica_count: Option<u32>,
+    /// Failure domain. The default is that of the snapshot's volume.
+    pub domain: Option<FailureDomain>,
+    /// Pool class. The default is that of the snapshot's volume.
+    pub class: Option<String>,
     /// Informational labels.
     pub labels: BTreeMap<String, String>,
     /// Topology labels of the preferred location for the primary.
@@ -50,14 +58,87 @@ pub(super) fn plan(
     if view.state.volume(&name).is_some() {
         return Err(Rejection::AlreadyExists(format!("volume {name}")).into());
     }
-    let mut draft = clones::draft(view.state, source, (&name, access), (spec.bytes, spec.replica_count))?;
-    draft.preferred_topology.clone_from(&preferred_topology);
-    let layout = layout(view, (volume, &draft), source, ids)?;
+    let original = view.state.volumes.get(&source.volume);
+    let original = original.ok_or_else(|| Rejection::NotFound(format!("snapshot {}", source.snapshot)))?;
+    let default = original.placement();
+    let wanted = PlacementSettings {
+        replica_count: spec.replica_count.unwrap_or(default.replica_count),
+        domain: spec.domain.clone().unwrap_or(default.domain),
+        class: spec.class.clone().or(default.class),
+    };
+    let replica_count = wanted.replica_count.min(original.replica_count);
+    let layout = first_success(parents(view, (source, original)), |copy| {
+        let mut draft =
+            clones::draft(view.state, (source, copy), (&name, access), (spec.bytes, Some(replica_count)))?;
+        draft.preferred_topology.clone_from(&preferred_topology);
+        layout(view, (volume, &draft), (source, copy), ids)
+    })?;
     let change = SnapshotChange::Clone { layout, name, access, preferred_topology };
+    let mut commands = vec![Command::ChangeSnapshots { change }];
+    if !wanted.can_follow(&original.placement()) {
+        commands.extend(plan_placement(view, (volume, &commands[0]), wanted, ids)?);
+    }
     let hosts = (!spec.hosts.is_empty()).then(|| Command::SetHosts { volume, hosts: spec.hosts.clone() });
     let thick = thick_snapshots(volume, spec.has_thick_snapshots);
-    let commands = [Command::ChangeSnapshots { change }].into_iter().chain(hosts).chain(thick).collect();
+    commands.extend(hosts.into_iter().chain(thick));
     Ok(with_settings(commands, volume, spec.io_limits, &spec.labels, &spec.required_security))
+}
+
+/// Returns the commands that give the clone that `create` makes other settings than its source has.
+fn plan_placement(
+    view: ClusterView<'_>,
+    (id, create): (VolumeId, &Command),
+    PlacementSettings { replica_count, domain, class }: PlacementSettings,
+    ids: &mut IdGenerator,
+) -> Result<Vec<Command>, PlanError> {
+    let mut state = view.state.clone();
+    execute(&mut state, create)?;
+    let clone = state.volumes.get(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")))?;
+    let (replica_count, domain, class) = (Some(replica_count), Some(domain), Some(class));
+    let update = VolumeUpdate { replica_count, domain, class, ..VolumeUpdate::default() };
+    update::commands(ClusterView { state: &state, ..view }, (id, clone), &update, ids)
+}
+
+/// Returns the records from which a clone of `source` can inherit, where `None` is the original. Healthy ones in empty
+/// pools come first (CONTROL C50).
+fn parents(view: ClusterView<'_>, (source, original): (SnapshotRef, &Volume)) -> Vec<Option<VolumeId>> {
+    let state = view.state;
+    let copies = state.copies_of(source).filter(|(_, copy)| {
+        copy.history.flatten.is_none() && original.placement().can_follow(&copy.placement())
+    });
+    let mut parents = Vec::from_iter(copies.map(|(id, copy)| (Some(id), copy)).chain([(None, original)]));
+    parents.sort_by_cached_key(|(_, parent)| {
+        let pools = parent.pools().into_iter().filter_map(|pool| state.pools.get(&pool));
+        let mut shares = Vec::from_iter(pools.map(|pool| pool.share_ppm(pool.provisioned_bytes)));
+        shares.sort_by_key(|share| Reverse(*share));
+        (pending_segments(state, parent) > 0, shares)
+    });
+    parents.into_iter().map(|(copy, _)| copy).collect()
+}
+
+/// Returns the layout for the first of `parents` that has one, or else the error for the original.
+fn first_success(
+    parents: Vec<Option<VolumeId>>,
+    mut layout: impl FnMut(Option<VolumeId>) -> Result<CloneLayout, PlanError>,
+) -> Result<CloneLayout, PlanError> {
+    parents.into_iter().find_map(|copy| layout(copy).ok()).map_or_else(|| layout(None), Ok)
+}
+
+/// Places a new copy of a snapshot in the pools that its next clone would use.
+///
+/// # Errors
+/// Fails if the snapshot cannot be cloned, or these pools are full.
+pub fn layout_copy(
+    view: ClusterView<'_>,
+    source: SnapshotRef,
+    ids: &mut IdGenerator,
+) -> Result<CloneLayout, PlanError> {
+    let original = view.state.volumes.get(&source.volume);
+    let original = original.ok_or_else(|| Rejection::NotFound(format!("snapshot {}", source.snapshot)))?;
+    let volume = VolumeId(ids.generate());
+    first_success(parents(view, (source, original)), |copy| {
+        layout(view, (volume, &clones::draft_copy(view.state, (source, copy))?), (source, copy), ids)
+    })
 }
 
 pub(super) fn plan_revert(
@@ -67,7 +148,7 @@ pub(super) fn plan_revert(
     ids: &mut IdGenerator,
 ) -> Result<Command, PlanError> {
     let draft = clones::draft_revert(view.state, volume, source)?;
-    let layout = layout(view, (replacement, &draft), source, ids)?;
+    let layout = layout(view, (replacement, &draft), (source, None), ids)?;
     Ok(Command::ChangeSnapshots { change: SnapshotChange::Revert { volume, layout } })
 }
 
@@ -75,7 +156,7 @@ pub(super) fn plan_revert(
 fn layout(
     view: ClusterView<'_>,
     (volume, draft): (VolumeId, &Volume),
-    source: SnapshotRef,
+    (source, copy): (SnapshotRef, Option<VolumeId>),
     ids: &mut IdGenerator,
 ) -> Result<CloneLayout, PlanError> {
     let (mut reserved, mut bound, mut sizes) = (view.state.clone(), Vec::new(), Vec::new());
@@ -105,7 +186,7 @@ fn layout(
     };
     let mut free = place(ClusterView { state: &reserved, ..view }, &request, ids)?.into_iter();
     let segments = bound.into_iter().filter_map(|placements| placements.or_else(|| free.next())).collect();
-    Ok(CloneLayout { volume, source, bytes: draft.bytes, replica_count: draft.replica_count, segments })
+    Ok(CloneLayout { volume, source, copy, bytes: draft.bytes, replica_count: draft.replica_count, segments })
 }
 
 /// Chooses among the pools in which `parent` is in sync. If they are too few, the rebuild adds the other replicas.

@@ -18,7 +18,7 @@ use crate::reconcile::drain::{self, DrainSet};
 use crate::state::{PathPolicy, Primary, PrimaryChangeCause, SchedulingState, SnapshotRef, Volume};
 use crate::{ClusterView, Command, Rejection};
 
-pub use clone::NewClone;
+pub use clone::{NewClone, layout_copy};
 pub use create::{NewVolume, capacity};
 pub use error::PlanError;
 pub use update::VolumeUpdate;
@@ -110,10 +110,10 @@ impl Request {
     /// Returns whether [`plan`] reads the view's live nodes, which only the leader knows.
     pub fn needs_liveness(&self) -> bool {
         match self {
-            Self::CreateVolume { .. }
-            | Self::CloneSnapshot { .. }
-            | Self::RevertVolume { .. }
-            | Self::DeleteVolume { .. } => false,
+            Self::CreateVolume { .. } | Self::RevertVolume { .. } | Self::DeleteVolume { .. } => false,
+            Self::CloneSnapshot { spec, .. } => {
+                spec.replica_count.is_some() || spec.domain.is_some() || spec.class.is_some()
+            }
             Self::UpdateVolume { update, .. } => update.moves_replicas(),
             Self::MoveVolume { .. }
             | Self::RecoverVolume { .. }
@@ -137,7 +137,7 @@ pub fn plan(view: ClusterView<'_>, request: &Request, ids: &mut IdGenerator) -> 
             clone::plan_revert(view, (volume, replacement), source, ids)?
         }
         Request::UpdateVolume { volume, ref update } => {
-            update::plan(view, (volume, find(volume)?), update, ids)?
+            Command::Batch { commands: update::commands(view, (volume, find(volume)?), update, ids)? }
         }
         Request::MoveVolume { volume, to, paths } => plan_move(view, (volume, find(volume)?), to, paths)?,
         Request::RecoverVolume { volume, from } => recover::plan(view, (volume, find(volume)?), from),

@@ -5,7 +5,7 @@ use std::num::NonZeroU64;
 
 use super::error::PlanError;
 use super::{create, resize};
-use crate::apply::execute;
+use crate::apply::{clones, execute};
 use crate::command::SnapshotChange;
 use crate::ids::{IdGenerator, VolumeId};
 use crate::reconcile::classifier::{Classifier, parents_first};
@@ -85,13 +85,13 @@ impl VolumeUpdate {
     }
 }
 
-/// Validates the update on a clone of the state, and returns it as one batch.
-pub(super) fn plan(
+/// Validates the update on a clone of the state, and returns its commands.
+pub(super) fn commands(
     view: ClusterView<'_>,
     (id, volume): (VolumeId, &Volume),
     update: &VolumeUpdate,
     ids: &mut IdGenerator,
-) -> Result<Command, PlanError> {
+) -> Result<Vec<Command>, PlanError> {
     let mut state = view.state.clone();
     let mut commands = update.commands(id, &volume.hosts);
     commands.iter().try_for_each(|command| execute(&mut state, command).map(drop))?;
@@ -99,6 +99,10 @@ pub(super) fn plan(
         let grow = resize::plan(ClusterView { state: &state, ..view }, (id, volume), bytes, ids)?;
         execute(&mut state, &grow)?;
         commands.push(grow);
+    }
+    if let Some(volume) = state.volumes.get_mut(&id).filter(|item| item.history.next_placement.is_some()) {
+        // The new settings need their capacity after the flatten.
+        clones::unlink(volume);
     }
     if update.moves_replicas()
         && let Some(volume) = state.volumes.get(&id)
@@ -120,5 +124,5 @@ pub(super) fn plan(
         let segments = changed.flat_map(|(id, volume)| classifier.unsettled(*id, volume));
         parents_first(segments).try_for_each(|segment| segment.reserve_all(&state, &mut capacity))?;
     }
-    Ok(Command::Batch { commands })
+    Ok(commands)
 }

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use uuid::Uuid;
 
 use super::dependents::{Dependent, Dependents, Destination, Target};
+use super::flatten;
 use crate::ClusterView;
 use crate::ids::{NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::scheduler::{CapacityTracker, InsufficientCapacity, ReplicaRequest, is_separate};
@@ -125,6 +126,16 @@ impl ClassifiedSegment<'_> {
         }
     }
 
+    /// Reserves capacity in any pool for a clone that can be flattened in order to use it (CONTROL C48).
+    pub(super) fn reserve_flattened(
+        &self,
+        state: &State,
+        capacity: &mut CapacityTracker<'_>,
+    ) -> Option<PoolId> {
+        flatten::start(&mut state.clone(), self.id.volume)?;
+        self.reserve_root(state, capacity).ok()
+    }
+
     /// Reserves capacity for a segment without a parent, in a pool whose devices can hold its families (CONTROL C33).
     fn reserve_root(
         &self,
@@ -214,7 +225,9 @@ impl ClassifiedSegment<'_> {
                 Vec::from_iter(kept.chain(planned))
             });
             let pool = match allowed {
-                Some(pools) => self.reserve_among(state, capacity, Some(&pools), &[])?,
+                Some(pools) => self
+                    .reserve_among(state, capacity, Some(&pools), &[])
+                    .or_else(|error| self.reserve_flattened(state, capacity).ok_or(error))?,
                 None => self.reserve_root(state, capacity)?,
             };
             if !self.dependents.is_empty() {
@@ -356,6 +369,7 @@ impl<'a> Classifier<'a> {
                 || segment.parent.as_ref().is_some_and(|targets| !targets.iter().any(stays))
                 || (is_moving(id) && !segment.needs_replica())
                 || state.is_misplaced(volume, &replica)
+                || volume.history.must_leave(id)
                 || !is_separate(
                     state,
                     &volume.domain,

@@ -23,7 +23,7 @@ const GAP_PERCENT: u64 = 25;
 const FAMILY_PERCENT_MAX: u64 = 50;
 
 fn percent_of(pool: &Pool, bytes: u64) -> u64 {
-    bytes.saturating_mul(100) / pool.capacity_bytes.max(1)
+    pool.share_ppm(bytes) / 10_000
 }
 
 /// Finds the clones that keep rebalancing from relieving a pool, because they can only move with their whole family.
@@ -92,7 +92,11 @@ impl<'a> Crowding<'a> {
 
 /// Returns whether a volume's ancestors exist only for its sake, so that a flatten frees as much as it copies.
 fn is_last_reader(state: &State, id: VolumeId, sources: &BTreeSet<VolumeId>) -> bool {
-    let is_deleted = |source: &Volume| source.is_hidden() && source.history.listed().next().is_none();
+    let is_deleted = |source: &Volume| {
+        source.is_hidden()
+            && source.history.listed().next().is_none()
+            && source.history.snapshot_copy.is_none()
+    };
     sources.iter().all(|source| state.volumes.get(source).is_some_and(is_deleted))
         && sources.iter().all(|source| {
             let mut dependents = state.records_with([VolumeKey::Ancestor(*source)]);
@@ -100,12 +104,32 @@ fn is_last_reader(state: &State, id: VolumeId, sources: &BTreeSet<VolumeId>) -> 
         })
 }
 
+/// Returns whether clones may be flattened and snapshots copied without an operator.
+pub(super) fn is_allowed(state: &State) -> bool {
+    // During a recovery, a node may have yet to report a clone.
+    let is_recovering = !state.adoptions.is_empty() || !state.unreported_nodes().is_empty();
+    state.feature_level >= FeatureLevel::THIN_SNAPSHOTS && !is_recovering
+}
+
+/// Returns whether a volume or one of its ancestors has lost blocks. A flatten cannot copy them, and would block clones
+/// until they are accepted.
+pub(super) fn has_lost_blocks(state: &State, volume: &Volume) -> bool {
+    let sources = volume.ancestors().into_iter().filter_map(|ancestor| state.volumes.get(&ancestor.volume));
+    sources.chain([volume]).any(|item| item.integrity.lost_blocks() > 0)
+}
+
+/// Starts flattening a volume in `next`, if that is possible, and returns the command.
+pub(super) fn start(next: &mut State, id: VolumeId) -> Option<Command> {
+    let command = Command::ChangeSnapshots { change: SnapshotChange::Flatten { volume: id } };
+    let is_possible =
+        is_allowed(next) && next.can_flatten(id) && !has_lost_blocks(next, next.volumes.get(&id)?);
+    (is_possible && execute(next, &command).is_ok()).then_some(command)
+}
+
 /// Returns the commands that start the flattens that are due and for which there is space.
 pub(super) fn plan(view: ClusterView<'_>) -> Vec<Command> {
     let state = view.state;
-    // During a recovery, a node may have yet to report a clone.
-    let is_recovering = !state.adoptions.is_empty() || !state.unreported_nodes().is_empty();
-    if state.feature_level < FeatureLevel::THIN_SNAPSHOTS || is_recovering {
+    if !is_allowed(state) {
         return Vec::new();
     }
     let mut running = state.clones().filter(|(_, volume)| volume.history.flatten.is_some()).count();
@@ -123,14 +147,7 @@ pub(super) fn plan(view: ClusterView<'_>) -> Vec<Command> {
                         || crowding.must_leave(volume))
             }
         };
-        // A flatten cannot copy lost blocks, and would block clones until they are accepted.
-        let has_lost_blocks =
-            |id| state.volumes.get(&id).is_some_and(|item| item.integrity.lost_blocks() > 0);
-        if !is_due || sources.into_iter().chain([id]).any(has_lost_blocks) {
-            continue;
-        }
-        let command = Command::ChangeSnapshots { change: SnapshotChange::Flatten { volume: id } };
-        if execute(&mut next, &command).is_ok() {
+        if is_due && let Some(command) = start(&mut next, id) {
             commands.push(command);
             running += 1;
             crowding.remove(volume);

@@ -15,6 +15,7 @@
 //! | [`drain`] | capacity checks and progress of node and device drains |
 //! | [`copy_estimate`] | the data that a drain or a rebalance has yet to copy |
 //! | `snapshots` | snapshot schedules, and the timeout of pending snapshots |
+//! | `flatten`, `snapshot_copies` | which clones are flattened, and which snapshots are copied for their clones |
 //! | `diagnosis`, `impairments` | gray failures of nodes and devices |
 //! | `candidates` | the ranking of possible primaries |
 //! | `classifier` | which replicas stay, must move or are lost |
@@ -35,6 +36,7 @@ mod flatten;
 pub(crate) mod impairments;
 pub(crate) mod rebuild;
 pub(crate) mod runner;
+mod snapshot_copies;
 pub(crate) mod snapshots;
 
 pub use classifier::PlacementError;

@@ -4,17 +4,18 @@
 //! lost replica is replaced in one step; an evicted one is removed only after its replacement is in sync. Removed
 //! replicas stay provisioned until their node frees them (PROTOCOL R10).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ashlar_io::Bug;
 
 use super::candidates::Candidates;
 use super::classifier::{ClassifiedSegment, Classifier, ExpiredOutages};
+use super::flatten;
 use super::runner::{Plan, Reconciler, Timers};
 use crate::command::Placement;
-use crate::ids::{IdGenerator, NodeId, PoolId, ReplicaId};
-use crate::state::{Replica, Segment, State};
+use crate::ids::{IdGenerator, NodeId, PoolId, ReplicaId, VolumeId};
+use crate::state::{FailureKey, Replica, Segment, State};
 use crate::{ClusterView, Command};
 
 /// Maximum number of replicas that a primary writes to (docs/design/replication.md).
@@ -125,8 +126,19 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
     let max = REBUILDS_MAX.max(REBUILDS_PER_NODE * view.live_nodes.len());
     let limit = |pool: PoolId| max.saturating_sub(if slow.contains(&pool) { suspended } else { 0 });
     let (mut capacity, mut active) = (classifier.capacity(), rebuilds.len() - suspended);
+    let mut stranded = BTreeSet::new();
     for segment in incomplete {
-        match segment.reserve(view, &mut capacity) {
+        let reserved = segment.reserve(view, &mut capacity);
+        let is_stranded = segment.all.parent().is_some_and(|parent| match reserved {
+            Ok(Some(_)) => false,
+            Ok(None) => is_blocked(state, parent),
+            Err(_) => true,
+        });
+        if is_stranded && segment.reserve_flattened(state, &mut capacity).is_some() {
+            stranded.insert(segment.id.volume);
+            continue;
+        }
+        match reserved {
             Ok(Some(pool))
                 if active < limit(pool) || is_unwritten(view, &segment) && spare.next().is_some() =>
             {
@@ -148,7 +160,23 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
             }
         }
     }
+    // Clones that cannot follow their parents are flattened, and then rebuilt like any other volume.
+    let is_flattening =
+        |id: &VolumeId| state.volumes.get(id).is_some_and(|item| item.history.flatten.is_some());
+    let (running, waiting): (Vec<_>, Vec<_>) = stranded.into_iter().partition(is_flattening);
+    let mut next = state.clone();
+    let flattens = waiting.into_iter().filter_map(|id| flatten::start(&mut next, id));
+    plan.commands.extend(flattens.take(max.saturating_sub(running.len())));
     plan
+}
+
+/// Returns whether it is on record that no pool can take a replica that a volume needs.
+pub(super) fn is_blocked(state: &State, volume: VolumeId) -> bool {
+    state.failures.contains_key(&FailureKey {
+        volume: Some(volume),
+        node: None,
+        task: Rebuild::TASK.to_owned(),
+    })
 }
 
 /// Returns whether the primary reports a segment as unwritten.

@@ -1,13 +1,13 @@
-//! Takes scheduled snapshots, deletes expired ones, aborts those that stay pending, and starts flattens (CONTROL C32,
-//! C35, C38, C48).
+//! Takes scheduled snapshots, deletes expired ones, aborts those that stay pending, and starts flattens and copies
+//! (CONTROL C32, C35, C38, C48, C50).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ashlar_io::Bug;
 
-use super::flatten;
 use super::runner::{Plan, Reconciler, Timers};
+use super::{flatten, snapshot_copies};
 use crate::apply::{SnapshotError, execute};
 use crate::command::SnapshotChange;
 use crate::ids::{IdGenerator, Layer, SnapshotId, VolumeId};
@@ -41,6 +41,7 @@ struct Attempt {
 pub(crate) struct Snapshots {
     pending: Timers<(VolumeId, Layer)>,
     temporary: Timers<SnapshotId>,
+    unused_copies: Timers<VolumeId>,
     attempts: BTreeMap<(VolumeId, String), Attempt>,
     /// The last state in which no snapshot had expired.
     settled: Option<State>,
@@ -48,7 +49,13 @@ pub(crate) struct Snapshots {
 
 impl Default for Snapshots {
     fn default() -> Self {
-        Self { pending: Timers::new(), temporary: Timers::new(), attempts: BTreeMap::new(), settled: None }
+        Self {
+            pending: Timers::new(),
+            temporary: Timers::new(),
+            unused_copies: Timers::new(),
+            attempts: BTreeMap::new(),
+            settled: None,
+        }
     }
 }
 
@@ -84,6 +91,7 @@ impl Reconciler for Snapshots {
         let changes = aborts.chain(abandoned).chain(expired).take(DELETIONS_MAX);
         plan.commands.extend(changes.map(|change| Command::ChangeSnapshots { change }));
         plan.commands.extend(flatten::plan(view));
+        snapshot_copies::plan(view, (&mut self.unused_copies, elapsed), ids, &mut plan);
         self.plan_due(view, elapsed, ids, &mut plan);
         plan
     }
@@ -191,6 +199,8 @@ mod checker;
 mod model;
 #[cfg(test)]
 mod random;
+#[cfg(test)]
+mod spread_tests;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]

@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Ancestor, Replica, Segment, SnapshotState, State, Volume, VolumeKey};
+use super::{
+    Access, Ancestor, Replica, Segment, SnapshotKey, SnapshotRef, SnapshotState, State, Volume, VolumeKey,
+};
+use crate::feature_level::FeatureLevel;
 use crate::ids::{Layer, PoolId, ReplicaId, SegmentId, VolumeId};
 
 impl Segment {
@@ -44,6 +47,25 @@ impl State {
     /// Returns all clones, including those awaiting adoption.
     pub fn clones(&self) -> impl Iterator<Item = (VolumeId, &Volume)> {
         self.records_with([VolumeKey::Clone]).filter(|(_, volume)| volume.history.origin.is_some())
+    }
+
+    /// Returns whether a volume may be flattened without an operator: it is a writable clone, has no
+    /// clones, and the feature level is at least 10 (CONTROL C48).
+    pub(crate) fn can_flatten(&self, id: VolumeId) -> bool {
+        self.feature_level >= FeatureLevel::THIN_SNAPSHOTS
+            && self
+                .volumes
+                .get(&id)
+                .is_some_and(|item| item.history.access == Access::ReadWrite && item.depth() > 0)
+            && self.cloned_layers(id).is_empty()
+    }
+
+    /// Returns the copies of a snapshot, including those that are not ready (CONTROL C50).
+    pub(crate) fn copies_of(&self, source: SnapshotRef) -> impl Iterator<Item = (VolumeId, &Volume)> {
+        let key = VolumeKey::Snapshot(SnapshotKey::Id(source.snapshot));
+        self.volumes_with([key]).filter(move |(_, item)| {
+            item.history.snapshot_copy.is_some() && item.history.origin == Some(source)
+        })
     }
 
     /// Returns the segments that have an ancestor in the segment `id`, including those awaiting adoption.
@@ -99,11 +121,13 @@ impl State {
             if is_cut != (snapshot.state == SnapshotState::Pending) {
                 return Err(format!("has a cut that does not match the snapshot in layer {layer} (C32)"));
             }
-            let is_read =
-                cloned.contains_key(layer) || history.reverting.is_some_and(|it| it.layer == *layer);
+            let is_read = cloned.contains_key(layer) || history.keeps_unlisted(*layer);
             if snapshot.state == SnapshotState::Hidden && !is_read {
                 return Err(format!("keeps the deleted snapshot in layer {layer} without a clone (C35)"));
             }
+        }
+        if history.next_placement.is_some() && history.flatten.is_none() {
+            return Err("has settings that wait for a flatten, but is not being flattened (C34)".to_owned());
         }
         let group = |member| Some(&self.volumes.get(member)?.history.cut.as_ref()?.group);
         match &history.cut {

@@ -82,13 +82,14 @@ pub use rows::{Changes, Row, RowError};
 pub use snapshot::{
     ANCESTORS_MAX, AbortCause, Access, Ancestor, CopyStage, Cut, GROUP_VOLUMES_MAX, History, InPlaceRevert,
     NODE_CELLS_MAX, Provisioning, Revert, SNAPSHOTS_MAX, Schedule, SchedulePolicy, SegmentHistory, Snapshot,
-    SnapshotRef, SnapshotState, SnapshotUsage, TEMPORARY_PREFIX, clone_shards_max,
+    SnapshotCopy, SnapshotRef, SnapshotState, SnapshotUsage, TEMPORARY_PREFIX, clone_shards_max,
 };
 pub use snapshot_error::SnapshotError;
 pub use table::Table;
 pub use units::{BLOCK_BYTES, EXTENT_BYTES, round_up_to_extents};
 pub use volume::{
-    ANY_HOST, BlockSize, FailureDomain, Primary, Replica, SEGMENTS_MAX, Segment, Tombstone, Volume, subsystem,
+    ANY_HOST, BlockSize, FailureDomain, PlacementSettings, Primary, Replica, SEGMENTS_MAX, Segment,
+    Tombstone, Volume, subsystem,
 };
 pub(crate) use volume_index::VolumeKey;
 pub use volume_index::{SnapshotKey, VolumeIndex};

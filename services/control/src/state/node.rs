@@ -118,6 +118,12 @@ pub struct Device {
 }
 
 impl Pool {
+    /// Returns `bytes` in parts per million of the capacity.
+    pub(crate) fn share_ppm(&self, bytes: u64) -> u64 {
+        u64::try_from(u128::from(bytes) * 1_000_000 / u128::from(self.capacity_bytes.max(1)))
+            .unwrap_or(u64::MAX)
+    }
+
     /// Returns how many bytes could be provisioned in total if the pool had `capacity_bytes`.
     pub fn limit_for(&self, capacity_bytes: u64) -> u64 {
         let limit = u128::from(capacity_bytes) * u128::from(self.overcommit_percent.unwrap_or(100)) / 100;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::Format;
+use super::{Format, PlacementSettings};
 use crate::feature_level::FeatureLevel;
 use crate::ids::{Layer, ReplicaId, SnapshotId, VolumeId};
 
@@ -67,6 +67,13 @@ pub struct History {
     /// The progress of a flatten.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub flatten: Option<CopyStage>,
+    /// The settings that take effect when the flatten ends, because the ancestors do not allow them. Since feature
+    /// level 10.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next_placement: Option<PlacementSettings>,
+    /// Set while this is a copy of `origin` from which new clones can inherit instead. Since feature level 10.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshot_copy: Option<SnapshotCopy>,
     /// The revert that is in progress. Since feature level 10.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reverting: Option<InPlaceRevert>,
@@ -79,6 +86,14 @@ pub struct History {
     /// How snapshots are provisioned. Until it is set, which needs feature level 10, they are thick.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub provisioning: Option<Provisioning>,
+}
+
+/// A hidden volume whose only snapshot, in layer 0, has the contents of its origin (CONTROL C50).
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SnapshotCopy {
+    /// The replicas that are replaced by ones in emptier pools once the volume has been flattened.
+    pub leaving: BTreeSet<ReplicaId>,
 }
 
 /// The space that is provisioned for a volume with snapshots (CONTROL C33).
@@ -137,7 +152,7 @@ pub enum SnapshotState {
     Pending,
     /// Every in-sync replica has it.
     Ready,
-    /// It was deleted, but is the ancestor of a clone or the source of a revert in progress.
+    /// It was deleted, but is the ancestor of a clone or the source of a revert in progress. Or it is a copy.
     Hidden,
 }
 
@@ -285,6 +300,17 @@ impl History {
     /// Returns whether a pending thick snapshot has reserved space that its seal may release.
     pub fn reserves_for_seal(&self) -> bool {
         !self.is_thin() && self.cut.as_ref().is_some_and(|cut| !cut.is_sealed)
+    }
+
+    /// Returns whether the hidden snapshot in `layer` is needed even if it has no clone.
+    pub(crate) fn keeps_unlisted(&self, layer: Layer) -> bool {
+        self.snapshot_copy.is_some() || self.reverting.is_some_and(|revert| revert.layer == layer)
+    }
+
+    /// Returns whether a replica of a snapshot copy is due to move to another pool.
+    pub fn must_leave(&self, replica: ReplicaId) -> bool {
+        self.flatten.is_none()
+            && self.snapshot_copy.as_ref().is_some_and(|copy| copy.leaving.contains(&replica))
     }
 
     /// Returns the snapshots that are pending or ready, oldest first.

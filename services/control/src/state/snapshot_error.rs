@@ -11,7 +11,8 @@ fn unlink_remedy(access: Access) -> &'static str {
         Access::ReadWrite => "flatten or delete the clone",
         Access::ReadOnly => "delete the clone",
         Access::Hidden => {
-            "delete the snapshots from before the clone was reverted or deleted, and their clones"
+            "delete the snapshots from before the clone was reverted or deleted, and their clones; if `ashlar \
+             operation list` shows that a snapshot is being copied, wait for that instead"
         }
     }
 }

@@ -44,6 +44,26 @@ impl fmt::Display for FailureDomain {
     }
 }
 
+/// The settings that determine where a volume's replicas are.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PlacementSettings {
+    /// Desired number of replicas.
+    pub replica_count: u32,
+    /// Failure domain for replica placement.
+    pub domain: FailureDomain,
+    /// Required pool class, or `None` for any.
+    pub class: Option<String>,
+}
+
+impl PlacementSettings {
+    /// Returns whether a clone with these settings can share the pools of a source with the others (CONTROL C34).
+    pub fn can_follow(&self, source: &Self) -> bool {
+        self.replica_count <= source.replica_count
+            && (&self.domain, &self.class) == (&source.domain, &source.class)
+    }
+}
+
 /// The logical block size presented to hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum BlockSize {
@@ -225,6 +245,26 @@ impl Volume {
             integrity: self.integrity.clone(),
             segments: List::default(),
         }
+    }
+
+    /// Returns the settings by which the replicas are placed now.
+    pub fn placement(&self) -> PlacementSettings {
+        PlacementSettings {
+            replica_count: self.replica_count,
+            domain: self.domain.clone(),
+            class: self.class.clone(),
+        }
+    }
+
+    /// Returns the settings that the user has asked for. A clone may have to be flattened before they take effect.
+    pub fn requested_placement(&self) -> PlacementSettings {
+        self.history.next_placement.clone().unwrap_or_else(|| self.placement())
+    }
+
+    pub(crate) fn set_placement(&mut self, settings: PlacementSettings) {
+        PlacementSettings { replica_count: self.replica_count, domain: self.domain, class: self.class } =
+            settings;
+        self.history.next_placement = None;
     }
 
     /// Returns the pools that hold replicas of the volume.

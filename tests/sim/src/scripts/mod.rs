@@ -3,6 +3,7 @@
 
 mod backups;
 mod capacity;
+mod clone_spread;
 mod cores;
 mod devices;
 mod failover;
@@ -286,6 +287,8 @@ scripts! {
     snapshot_space::space_measurements_are_limited: MIRROR,
     snapshot_space::snapshots_fill_the_pool: Setup { nodes: &[ONE_DRIVE; 2], lanes: Some(1), ..PAIR },
     snapshot_space::snapshots_grow_during_a_drain: PAIR,
+    clone_spread::clone_inherits_from_a_copy: Setup { nodes: &[ONE_DRIVE; 4], ..FAMILY },
+    clone_spread::clone_outgrows_its_source: FAMILY,
     reverts::reverts_add_no_ancestors: FAMILY,
     reverts::revert_survives_failover_and_deletion: FAMILY,
     reverts::restore_does_not_repeat_a_revert: FAMILY,

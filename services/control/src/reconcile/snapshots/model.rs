@@ -138,6 +138,8 @@ impl Model {
             access: Access::ReadWrite,
             bytes: None,
             replica_count: None,
+            domain: None,
+            class: None,
             labels: BTreeMap::new(),
             preferred_topology: BTreeMap::new(),
             io_limits: Default::default(),

@@ -10,9 +10,9 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 
 use super::model::Model;
 use crate::command::SnapshotChange;
-use crate::fixture::{SEGMENT_BYTES, id};
-use crate::ids::{NodeId, PoolId, SegmentId, VolumeId};
-use crate::operator::{Request, VolumeUpdate};
+use crate::fixture::{SEGMENT_BYTES, id, view};
+use crate::ids::{IdGenerator, NodeId, PoolId, SegmentId, VolumeId};
+use crate::operator::{Request, VolumeUpdate, layout_copy};
 use crate::scheduler::pending_segments;
 use crate::state::{
     AbortCause, Access, PathPolicy, Provisioning, Row, SchedulePolicy, SchedulingState, SnapshotRef,
@@ -74,7 +74,7 @@ impl Run {
             return self.model.create(segments, count).ok().map(|volume| self.add(volume));
         }
         let volume = self.volume()?;
-        match self.below(19) {
+        match self.below(21) {
             0..4 => {
                 let group = [volume, self.volume()?];
                 self.model.request(&group[..1 + segments as usize % 2]).ok().map(drop)
@@ -116,6 +116,16 @@ impl Run {
                 self.model.upgrade();
                 let provisioning = if segments == 1 { Provisioning::Thin } else { Provisioning::Thick };
                 self.model.change(SnapshotChange::SetProvisioning { volume, provisioning }).ok()
+            }
+            18 | 19 if has_room => {
+                self.model.upgrade();
+                let source = self.snapshot()?;
+                let mut ids = IdGenerator::new(self.rng.next_u64());
+                let layout =
+                    layout_copy(view(&self.model.state, &self.model.live_nodes), source, &mut ids).ok()?;
+                let replicas = layout.segments.iter().flatten().map(|placement| placement.replica);
+                let leaving = replicas.step_by(segments as usize).collect();
+                self.model.change(SnapshotChange::CreateCopy { layout, leaving }).ok()
             }
             _ => {
                 self.model.unwritten.retain(|segment| segment.volume != volume);
@@ -209,6 +219,10 @@ impl Run {
         for volume in Vec::from_iter(self.model.state.adoptions.keys().copied()) {
             assert!(!last.volumes.contains_key(&volume), "only deleted volumes cannot be adopted");
             self.model.apply(Command::DeleteVolume { volume }).expect("delete volume");
+        }
+        // The operator repeats an upgrade that the backup predates.
+        if self.model.state.feature_level < last.feature_level {
+            self.model.upgrade();
         }
         self.model.state.take_changes().expect("serialize rows");
         let rows = self.model.state.rows().expect("serialize rows");
@@ -331,6 +345,7 @@ fn random_operations_keep_the_rules_and_converge() {
         for volume in run.model.state.volumes.values() {
             let depth = volume.depth();
             seen.extend((depth > 1).then_some("nested"));
+            seen.extend(volume.history.snapshot_copy.as_ref().map(|_| "copied"));
             seen.extend(volume.is_hidden().then_some("hidden"));
             seen.extend(volume.history.revert.map(|_| "reverted"));
             seen.extend(volume.history.origin.filter(|_| depth == 0).map(|_| "flattened"));
@@ -338,5 +353,5 @@ fn random_operations_keep_the_rules_and_converge() {
         let result = run.wind_down();
         assert_eq!((run.model.violation.take(), result), (None, Ok(())), "seed {seed}");
     }
-    assert!(only.is_some() || seen.len() == 4, "the runs are too simple: {seen:?}");
+    assert!(only.is_some() || seen.len() == 5, "the runs are too simple: {seen:?}");
 }

@@ -1,0 +1,163 @@
+//! Copies snapshots that have many clones to further pools (CONTROL C50).
+//!
+//! A clone must be in the pools of its parent, so the clones of one image would fill two pools and leave the others
+//! empty. Flattening them would give each its own copy of the image. Instead, many share one:
+//!
+//! ```text
+//!                               pools a, b                     pools c, d
+//! 1. the image has 32 clones    image, 32 clones
+//! 2. a hidden clone is made     image, 32 clones, copy
+//! 3. it is flattened, and       image, 40 clones               copy
+//!    moves to emptier pools
+//! 4. new clones choose          image, 40 clones               copy, 1 clone
+//! ```
+//!
+//! The flatten and the move are the ordinary ones. This module only decides when a copy is made and released.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::classifier::Classifier;
+use super::runner::{Plan, Timers};
+use super::{flatten, rebuild};
+use crate::apply::{clones, execute};
+use crate::command::{CloneLayout, SnapshotChange};
+use crate::ids::{IdGenerator, ReplicaId, VolumeId};
+use crate::operator::layout_copy;
+use crate::scheduler::{ReplicaRequest, pending_segments};
+use crate::state::{Segment, SnapshotRef, State, Volume};
+use crate::{ClusterView, Command};
+
+/// A snapshot gets at most one copy per this many clones, so copies take 3% of the space of flattened clones.
+const CLONES_PER_COPY: u64 = 32;
+
+/// A replica of a copy moves only to a pool that is emptier by this many clones.
+const GAP_CLONES: u64 = 8;
+
+/// Maximum number of copies in the cluster that are being made.
+const RUNNING_MAX: usize = 4;
+
+/// How long a copy stays without a clone while its snapshot has too few for it.
+const UNUSED_TIMEOUT: Duration = Duration::from_mins(5);
+
+/// The clones and copies of one snapshot.
+#[derive(Default)]
+struct Image<'a> {
+    /// The number of clones that have ancestors, and the sum of their sizes.
+    clones: u64,
+    bytes: u64,
+    copies: Vec<(VolumeId, &'a Volume)>,
+    /// The records from which the clones inherit.
+    parents: BTreeSet<VolumeId>,
+}
+
+impl Image<'_> {
+    fn unused_copies(&self) -> impl Iterator<Item = VolumeId> {
+        self.copies.iter().map(|(id, _)| *id).filter(|id| !self.parents.contains(id))
+    }
+
+    /// Compares the number of copies with that which the clones justify.
+    fn supply(&self) -> std::cmp::Ordering {
+        (self.copies.len() as u64).cmp(&(self.clones / CLONES_PER_COPY))
+    }
+}
+
+fn images(state: &State) -> BTreeMap<SnapshotRef, Image<'_>> {
+    let mut images = BTreeMap::<_, Image<'_>>::new();
+    for (id, volume) in state.clones() {
+        let Some(origin) = volume.history.origin else { continue };
+        if volume.history.snapshot_copy.is_some() {
+            images.entry(origin).or_default().copies.push((id, volume));
+        } else if volume.depth() > 0 {
+            let image = images.entry(origin).or_default();
+            (image.clones, image.bytes) = (image.clones + 1, image.bytes.saturating_add(volume.bytes));
+            image.parents.extend(volume.segments.iter().filter_map(Segment::parent));
+        }
+    }
+    images
+}
+
+/// Returns whether a copy can never serve another clone, or should not.
+fn is_obsolete(state: &State, source: SnapshotRef, (id, copy): (VolumeId, &Volume)) -> bool {
+    let original =
+        state.volumes.get(&source.volume).filter(|item| item.history.find(source.snapshot).is_some());
+    let mut replicas = copy.segments.iter().flat_map(|segment| segment.replicas.keys());
+    original.is_none_or(|original| !original.placement().can_follow(&copy.placement()))
+        || flatten::has_lost_blocks(state, copy)
+        || (rebuild::is_blocked(state, id) && replicas.any(|replica| copy.history.must_leave(*replica)))
+}
+
+/// Returns the replicas of a new copy for which there is a pool that is emptier by `gap_bytes`.
+fn leaving(
+    view: ClusterView<'_>,
+    layout: &CloneLayout,
+    copy: &Volume,
+    gap_bytes: u64,
+) -> BTreeSet<ReplicaId> {
+    let (mut capacity, mut leaving) = (Classifier::new(view).capacity(), BTreeSet::new());
+    for ((index, segment), placements) in (0..).zip(&copy.segments).zip(&layout.segments) {
+        let excluded = Vec::from_iter(placements.iter().map(|placement| placement.pool));
+        let mut pools = excluded.clone();
+        for placement in placements.iter().filter(|_| segment.parent().is_some()) {
+            let Some(from) = view.state.pools.get(&placement.pool) else { continue };
+            let Some(limit) = from.provisioned_bytes.checked_sub(gap_bytes) else { continue };
+            pools.retain(|pool| *pool != placement.pool);
+            let (bytes, class, domain) = (copy.segment_space(index), from.class.as_str(), &copy.domain);
+            let request = ReplicaRequest { bytes, class, domain, others: &pools, excluded: &excluded };
+            let to = capacity.reserve_if(&request, |_, to, _| {
+                to.class == class && to.share_ppm(to.provisioned_bytes) <= from.share_ppm(limit)
+            });
+            leaving.extend(to.is_ok().then_some(placement.replica));
+            pools.push(to.unwrap_or(placement.pool));
+        }
+    }
+    leaving
+}
+
+/// Adds a copy of a snapshot to `next` if it would reach emptier pools, and returns the command.
+fn start(
+    view: ClusterView<'_>,
+    next: &mut State,
+    (source, image): (SnapshotRef, &Image<'_>),
+    ids: &mut IdGenerator,
+) -> Option<Command> {
+    let view = ClusterView { state: &next.clone(), ..view };
+    let layout = layout_copy(view, source, ids).ok()?;
+    let copy = clones::draft_copy(view.state, (source, layout.copy)).ok()?;
+    let leaving =
+        leaving(view, &layout, &copy, (image.bytes / image.clones.max(1)).saturating_mul(GAP_CLONES));
+    let is_useful = !leaving.is_empty() && !flatten::has_lost_blocks(view.state, &copy);
+    let command = Command::ChangeSnapshots { change: SnapshotChange::CreateCopy { layout, leaving } };
+    (is_useful && execute(next, &command).is_ok()).then_some(command)
+}
+
+/// Adds the commands that make and release copies to `plan`. `unused` has the ages of the surplus ones.
+pub(super) fn plan(
+    view: ClusterView<'_>,
+    (unused, elapsed): (&mut Timers<VolumeId>, Duration),
+    ids: &mut IdGenerator,
+    plan: &mut Plan,
+) {
+    let state = view.state;
+    if !flatten::is_allowed(state) {
+        return;
+    }
+    let images = images(state);
+    let surplus = images.values().filter(|image| image.supply().is_gt()).flat_map(Image::unused_copies);
+    let surplus = Vec::from_iter(surplus);
+    plan.is_waiting |= !surplus.is_empty();
+    let (expired, mut running) = (unused.update(surplus, elapsed, UNUSED_TIMEOUT), 0);
+    for (source, &(volume, copy)) in
+        images.iter().flat_map(|(key, it)| it.copies.iter().map(move |it| (*key, it)))
+    {
+        running += usize::from(copy.history.flatten.is_some() || pending_segments(state, copy) > 0);
+        if expired.contains(&volume) || is_obsolete(state, source, (volume, copy)) {
+            plan.commands.push(Command::ChangeSnapshots { change: SnapshotChange::ReleaseCopy { volume } });
+        }
+    }
+    let is_due = |image: &Image<'_>| image.supply().is_lt() && image.unused_copies().next().is_none();
+    let (due, mut next) = (images.iter().filter(|(_, image)| is_due(image)), state.clone());
+    let commands = due.filter_map(|(source, image)| start(view, &mut next, (*source, image), ids));
+    let slots = if state.rebalance.is_paused { 0 } else { RUNNING_MAX.saturating_sub(running) };
+    plan.commands.extend(commands.take(slots));
+}

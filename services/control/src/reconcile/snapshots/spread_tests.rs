@@ -1,0 +1,144 @@
+//! Tests of clones that leave the pools of their source (CONTROL C48, C50).
+
+use std::collections::BTreeSet;
+
+use super::model::Model;
+use crate::Command;
+use crate::command::SnapshotChange;
+use crate::fixture::{SEGMENT_BYTES, id};
+use crate::ids::{NodeId, PoolId, VolumeId};
+use crate::operator::{Request, VolumeUpdate};
+use crate::scheduler::pending_segments;
+use crate::state::{Access, PathPolicy, SnapshotRef};
+
+/// Returns an upgraded cluster with a snapshot of a volume with one segment and two replicas, in the first pools.
+fn cluster(capacities: &[u64]) -> (Model, SnapshotRef) {
+    let mut model = Model::new(capacities);
+    model.upgrade();
+    let image = model.create(1, 2).expect("create volume");
+    let source = model.snapshot(image);
+    (model, source)
+}
+
+fn copies(model: &Model, source: SnapshotRef) -> Vec<VolumeId> {
+    model.state.copies_of(source).map(|(id, _)| id).collect()
+}
+
+/// Creates `count` clones, with a step of the cluster after every `burst` of them.
+fn create_clones(model: &mut Model, source: SnapshotRef, (count, burst): (usize, usize)) -> Vec<VolumeId> {
+    let create = |number: usize| {
+        if number.is_multiple_of(burst) {
+            model.step();
+        }
+        model.clone_snapshot(source, |_| {}).expect("clone snapshot")
+    };
+    (0..count).map(create).collect()
+}
+
+#[test]
+fn clone_with_more_replicas_or_another_class_is_flattened_and_moved() {
+    let (mut model, source) = cluster(&[20; 4]);
+    for number in [3, 4] {
+        let (pool, node, name, class) =
+            (PoolId(id(number)), NodeId(id(number)), "p".to_owned(), "ssd".to_owned());
+        let capacity_bytes = 20 * SEGMENT_BYTES;
+        model
+            .apply(Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false })
+            .expect("set class");
+    }
+    model.set_capacity(5, 20);
+    let larger =
+        model.clone_snapshot(source, |spec| spec.replica_count = Some(3)).expect("clone with 3 replicas");
+    let other =
+        model.clone_snapshot(source, |spec| spec.class = Some("ssd".to_owned())).expect("clone to ssd");
+    let later = model.clone_snapshot(source, |_| {}).expect("clone snapshot");
+    let update = VolumeUpdate { replica_count: Some(3), ..VolumeUpdate::default() };
+    model.execute(&Request::UpdateVolume { volume: later, update }).expect("add a replica");
+    let record = &model.state.volumes[&larger];
+    assert_eq!((record.requested_placement().replica_count, pending_segments(&model.state, record)), (3, 1));
+    assert!(model.settle());
+    let pools = [source.volume, larger, other, later].map(|volume| Vec::from_iter(model.pools(volume)));
+    assert_eq!(pools, [vec![1, 2], vec![1, 2, 5], vec![3, 4], vec![1, 2, 5]]);
+
+    let before = model.state.volumes.len();
+    assert!(model.clone_snapshot(source, |spec| spec.class = Some("tape".to_owned())).is_err());
+    let read_only =
+        model.clone_snapshot(source, |spec| (spec.access, spec.replica_count) = (Access::ReadOnly, Some(3)));
+    assert!(read_only.is_err() && model.state.volumes.len() == before);
+}
+
+#[test]
+fn clones_are_rebuilt_and_drained_wherever_there_is_room() {
+    for is_drained in [false, true] {
+        let (mut model, source) = cluster(&[20, 20]);
+        let clones = create_clones(&mut model, source, (4, 1));
+        // No pool can take the whole family.
+        (3..=5).for_each(|node| model.set_capacity(node, 3));
+        let node = NodeId(id(1));
+        match is_drained {
+            true => {
+                model.execute(&Request::DrainNode { node, paths: PathPolicy::Force }).expect("drain node")
+            }
+            false => _ = model.live_nodes.remove(&node),
+        }
+        assert!(model.settle() && model.blocked.is_empty(), "{:?}", model.blocked);
+        for (id, volume) in &model.state.volumes {
+            assert!(pending_segments(&model.state, volume) == 0 && !model.pools(*id).contains(&1));
+        }
+        let shared = clones.iter().filter(|clone| model.state.volumes[*clone].depth() > 0).count();
+        assert!((1..4).contains(&shared), "{shared} clones share the source");
+    }
+}
+
+/// Checks that no pool has 1.5 times the mean, and that at most 5% of the clones needed a copy of the image.
+fn check_spread(pools: usize, count: usize) -> (Model, SnapshotRef, Vec<VolumeId>) {
+    // The clones provision half of the cluster.
+    let (mut model, source) = cluster(&vec![(4 * count / pools) as u64; pools]);
+    let clones = create_clones(&mut model, source, (count, count.div_ceil(100)));
+    assert!(model.settle());
+    let loads = Vec::from_iter(model.state.pools.values().map(|pool| pool.provisioned_bytes));
+    let ratio = loads
+        .iter()
+        .max()
+        .map_or(0.0, |most| (most * pools as u64) as f64 / loads.iter().sum::<u64>() as f64);
+    let images = model.state.volumes.values().filter(|volume| volume.depth() == 0).count();
+    println!("{count} clones: the fullest pool has {ratio:.2} times the mean; {images} copies of the image");
+    assert!(ratio <= 1.5 && images * 20 <= count, "{loads:?}, {images} copies");
+    (model, source, clones)
+}
+
+#[test]
+fn clones_spread_over_copies_that_end_with_the_snapshot_and_their_clones() {
+    let (mut model, source, clones) = check_spread(4, 100);
+    let &[copy] = copies(&model, source).as_slice() else { panic!("one copy covers the other pools") };
+    assert_eq!(model.pools(copy), BTreeSet::from([3, 4]));
+    assert_eq!(model.state.snapshots().count(), 1, "the snapshot of the copy is not listed");
+    model
+        .change(SnapshotChange::Delete { snapshot: source.snapshot, volume: None })
+        .expect("delete snapshot");
+    assert!(model.settle() && copies(&model, source).is_empty() && model.state.volumes.contains_key(&copy));
+    for volume in clones {
+        model.execute(&Request::DeleteVolume { volume }).expect("delete clone");
+    }
+    assert_eq!(Vec::from_iter(model.state.volumes.keys()), [&source.volume]);
+}
+
+#[test]
+fn copy_is_made_only_for_emptier_pools_and_released_when_unused() {
+    let (mut model, source) = cluster(&[1000, 1000]);
+    let clones = create_clones(&mut model, source, (32, 32));
+    assert!(model.settle() && copies(&model, source).is_empty());
+    model.set_capacity(3, 1000);
+    (0..50).for_each(|_| model.step());
+    let &[copy] = copies(&model, source).as_slice() else { panic!("the copy stays for the next clone") };
+    assert!(model.pools(copy).contains(&3));
+    model.execute(&Request::DeleteVolume { volume: clones[0] }).expect("delete clone");
+    (0..32).for_each(|_| model.step());
+    assert!(!model.state.volumes.contains_key(&copy));
+}
+
+#[test]
+#[ignore = "make test-long: checks a thousand volumes after each command"]
+fn thousand_clones_spread_over_ten_pools() {
+    check_spread(10, 1000);
+}

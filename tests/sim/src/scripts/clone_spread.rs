@@ -1,0 +1,49 @@
+//! Clones that leave the pools of their source (CONTROL C48, C50).
+
+use ashlar_control::operator::{Request, VolumeUpdate};
+use ashlar_control::scheduler::pending_segments;
+use ashlar_control::state::{Access, Segment};
+
+use crate::harness::Harness;
+
+/// The primary of a copy loses power. The copy then moves, and its clone outlives the original.
+pub(super) async fn clone_inherits_from_a_copy(h: &Harness) {
+    h.overwrite().await;
+    let (original, source) = (h.volume_id(), h.snapshot().await);
+    h.overwrite().await;
+    let (pools, node) = (h.volume().pools(), h.primary().await);
+    let copy = h.retry("copy a snapshot", async || h.operator.copy_snapshot(source, 2).await).await;
+    h.sleep_ms(h.random().below(500)).await;
+    h.cut_power(node);
+    h.start(node);
+    let is_ready = || {
+        let state = h.cluster.state();
+        state.volumes[&copy].depth() == 0 && pending_segments(&state, &state.volumes[&copy]) == 0
+    };
+    h.wait("the copy", is_ready).await;
+    let clone = h.clone_snapshot(source, Access::ReadWrite).await;
+    h.select(clone);
+    let parents = Vec::from_iter(h.volume().segments.iter().filter_map(Segment::parent));
+    h.ensure(parents == [copy] && h.volume().pools() != pools, "the clone does not use the copy").await;
+    h.verify().await;
+    h.delete_snapshot(source).await;
+    h.select(original);
+    h.delete_volume().await;
+    h.select(clone);
+    h.verify().await;
+    h.wait("the end of the copy", || h.cluster.state().volumes.len() == 1).await;
+    h.verify().await;
+}
+
+/// A clone gets more replicas than its source has, and is read from the new one.
+pub(super) async fn clone_outgrows_its_source(h: &Harness) {
+    h.overwrite().await;
+    let [.., spare] = h.roles::<3>().await;
+    h.select(h.clone_snapshot(h.snapshot().await, Access::ReadWrite).await);
+    let update = VolumeUpdate { replica_count: Some(3), ..VolumeUpdate::default() };
+    h.execute(Request::UpdateVolume { volume: h.volume_id(), update }).await;
+    h.overwrite().await;
+    h.wait("the third replica", || h.is_in_sync(spare)).await;
+    h.switch_over(spare).await;
+    h.verify().await;
+}
