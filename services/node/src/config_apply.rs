@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use ashlar_data_path::storage::{self, Storage, StorageError};
 use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_reactor::CoresHandle;
 use ashlar_target::Target;
@@ -13,7 +14,6 @@ use ashlar_target::target::{ChangeError, NewNamespace, NewSubsystem};
 
 use crate::config::{Config, NamespaceSettings, SubsystemSettings, identity};
 use crate::config_diff::{Change, difference};
-use crate::storage::{self, Storage, StorageError};
 
 /// Error applying one configuration change.
 #[derive(Debug, thiserror::Error)]

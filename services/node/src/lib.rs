@@ -18,7 +18,6 @@
 //! | [`quorum_recovery`] | `ashlard control recover` |
 //! | [`signals`] | signal handling |
 //! | [`state_directory`] | the state directory and its metadata database |
-//! | [`storage`], [`volume_backend`] | namespace backends |
 //! | [`traces`] | OpenTelemetry trace export |
 
 mod ballast;
@@ -36,8 +35,6 @@ pub mod platform;
 pub mod quorum_recovery;
 pub mod signals;
 pub mod state_directory;
-pub mod storage;
 pub mod traces;
-pub mod volume_backend;
 
 pub use ashlar_config as config;

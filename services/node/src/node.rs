@@ -10,6 +10,7 @@ use std::time::Instant;
 
 use ashlar_api::RequestMetrics;
 use ashlar_auth::Requirement;
+use ashlar_data_path::storage::Storage;
 use ashlar_reactor::{Cores, CoresConfig, CoresHandle, Error as ReactorError};
 use ashlar_target::Target;
 use ashlar_target::inventory::Portal;
@@ -26,7 +27,6 @@ use crate::log::LevelHandle;
 use crate::metrics::server::{self, Source as _};
 use crate::notify;
 use crate::observer::Observer;
-use crate::storage::Storage;
 
 /// Error starting or stopping a node.
 #[derive(Debug, thiserror::Error)]
@@ -145,7 +145,7 @@ impl Node {
         }
         let mut portals = Vec::new();
         for portal in assign_port_ids(config) {
-            portals.push(target.add_portal(portal).await?);
+            portals.push(ashlar_data_path::serve_hosts(&target, portal).await?);
         }
         if let (Some(cluster), Some(settings)) = (&cluster, &config.cluster) {
             cluster.start_registration(settings, &advertised_addresses(config, &portals));

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use ashlar_agent::AgentHandle;
 use ashlar_api::RequestMetrics;
 use ashlar_control_server::ControlPlane;
+use ashlar_data_path::storage::Storage;
 use ashlar_reactor::{CoreId, CoresHandle, Instant};
 use ashlar_target::Target;
 use ashlar_volume::status::{DeviceStatus, VolumeStatus};
@@ -16,7 +17,6 @@ use crate::cluster::volume_labels::VolumeLabels;
 use crate::config_apply::Outcome;
 use crate::metrics::server::Source;
 use crate::metrics::{CoreSnapshot, HealthMetrics, LastReload, NodeCounts, Snapshot};
-use crate::storage::Storage;
 use crate::traces;
 
 /// How long a scrape waits for a core to wake up and account for its sleep time. A core that takes longer is busy, so

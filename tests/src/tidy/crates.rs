@@ -95,8 +95,24 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "ashlar-data-path",
+        &[
+            "ashlar-config",
+            "ashlar-nvme",
+            "ashlar-io",
+            "ashlar-reactor",
+            "ashlar-replication",
+            "ashlar-volume",
+            "ashlar-agent",
+            "ashlar-target",
+            "ashlar-control",
+            "ashlar-control-server",
+        ],
+    ),
+    (
         "ashlar-node",
         &[
+            "ashlar-data-path",
             "ashlar-config",
             "ashlar-api",
             "ashlar-auth",

@@ -11,13 +11,13 @@ use ashlar_control::ids::{MemberId, VolumeId};
 use ashlar_control::state::subsystem;
 use ashlar_control::state::{Mechanism, Node, Revision, State, Volume};
 use ashlar_control_server::ControlPlane;
+use ashlar_data_path::storage::Storage;
 use ashlar_nvme::ids::Nqn;
 use ashlar_target::Target;
 use ashlar_target::inventory::{Permission, RemoteSubsystem};
 use imbl::OrdMap;
 
 use super::security::{DiscoveryKeys, host_access, requirement};
-use crate::storage::Storage;
 
 /// Minimum time between two updates of the discovery log.
 const BATCH_DELAY: Duration = Duration::from_millis(250);

@@ -12,6 +12,7 @@ use ashlar_agent::{ConnectedHosts, Export, ReservationClient};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::report::BlackHole;
 use ashlar_control::state::{BlockSize, subsystem};
+use ashlar_data_path::storage::Storage;
 use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_nvme::reservation::{Effects, Reservations};
 use ashlar_target::Target;
@@ -20,7 +21,6 @@ use ashlar_target::target::{ChangeError, Direction, NewNamespace, NewSubsystem};
 
 use super::security::volume_access;
 use crate::config::identity;
-use crate::storage::Storage;
 
 /// The only namespace of a volume's subsystem.
 const NSID: Nsid = Nsid(1);

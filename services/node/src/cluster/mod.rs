@@ -32,6 +32,8 @@ use ashlar_control_server::data_links::Link;
 use ashlar_control_server::listener::{Acceptor, accept_loop};
 use ashlar_control_server::{ControlPlane, DynStorage, Settings};
 use ashlar_control_store::RocksStorage;
+use ashlar_data_path::peer_links::PeerConnector;
+use ashlar_data_path::storage::Storage;
 use ashlar_reactor::numa::Topology;
 use ashlar_reactor::world::{AnyDevice, MemoryDisk};
 use ashlar_reactor::{CoreId, CoresHandle};
@@ -47,9 +49,8 @@ use self::environment::NodeEnvironment;
 use self::exports::Exports;
 use self::security::DiscoveryKeys;
 use crate::config::{ClusterSettings, Config, DeviceSource, Name};
-use crate::platform::{NodePlatform, PeerConnector, accept_link, current_core, devices};
+use crate::platform::{NodePlatform, devices};
 use crate::state_directory::{DirectoryError, StateDirectory};
-use crate::storage::Storage;
 
 /// Subdirectory of the state directory that holds control plane data.
 pub(crate) const CONTROL_DIRECTORY: &str = "control";
@@ -181,9 +182,7 @@ async fn route_links(cores: CoresHandle, allocator: CoreAllocator, mut links: mp
         let core = allocator.connection_core(ConnectionKey(connection_key), numa_node.map(|node| node.0));
         // If the core cannot take the connection, it is closed and the peer dials again.
         drop(cores.run_on(CoreId(core), move || async move {
-            if let (Some(core), Ok(link)) = (current_core(), accept_link(stream.into(), keys)) {
-                core.serve(link).await;
-            }
+            ashlar_data_path::serve_peer(stream.into(), keys).await;
             drop(slot);
         }));
     }

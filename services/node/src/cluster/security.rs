@@ -8,13 +8,13 @@ use ashlar_auth::{DhchapKey, DhchapKeys, HostKeys, KeyError, Requirement, Securi
 use ashlar_control::state::{
     ANY_HOST, Admission, Host, KeySet, KeyType, KeyVersion, Mechanism, Registration, Revision, State, Table,
 };
+use ashlar_data_path::storage::Storage;
 use ashlar_nvme::ids::Nqn;
 use ashlar_target::Target;
 use ashlar_target::inventory::{HostAccess, Permission};
 use tokio::sync::Mutex;
 
 use crate::config::ClusterSettings;
-use crate::storage::Storage;
 
 fn parse_keys(host: &Host) -> Result<HostKeys, KeyError> {
     fn parse<K: std::str::FromStr>(set: &KeySet, key_type: KeyType) -> Result<Option<K>, K::Err> {

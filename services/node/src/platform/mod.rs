@@ -2,9 +2,9 @@
 
 pub mod devices;
 pub(crate) mod memory;
-mod peer_links;
 mod probes;
-mod reactor_core;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -15,6 +15,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use ashlar_control_server::timers;
+use ashlar_data_path::peer_links::PeerConnector;
+use ashlar_data_path::reactor_core::{self, ReactorCore, current_core};
 use ashlar_io::{DriveInfo, Instant};
 use ashlar_reactor::allocations::as_management;
 use ashlar_reactor::world::AnyDevice;
@@ -24,9 +26,6 @@ use ashlar_volume::data_core::DataCore;
 use ashlar_volume::{CoreAllocator, CoreStopped, NumaNode, Platform};
 use tokio::task::spawn_blocking;
 use uuid::Uuid;
-
-pub(crate) use peer_links::{PeerConnector, accept_link};
-pub(crate) use reactor_core::{ReactorCore, current_core};
 
 use self::probes::DeviceProbes;
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use ashlar_io::latency::Histogram;
 use ashlar_io::{Dial, DiskOperation, World};
+use ashlar_replication::remote::{Identity, Session};
 
 use super::io_gate::RequestOf;
 use super::state::DataCore;
@@ -102,6 +103,15 @@ pub trait CorePlatform: Sized + 'static {
 
     /// Returns a dialer for the node at `address`, which selects the receiving core by `key`.
     fn dialer(&self, address: SocketAddr, key: ConnectionKey) -> Self::Dialer;
+
+    /// Calls [`Session::new`]. A platform repeats this to have the session's tasks compiled in its own crate.
+    fn start_session(
+        &self,
+        dialer: Self::Dialer,
+        local: (Identity, CoreId),
+    ) -> Rc<Session<Self::World, Self::Dialer>> {
+        Session::new(self.world().clone(), dialer, local)
+    }
 
     /// Returns the CPU time that this core's thread has used, if the platform measures it.
     fn cpu_time(&self) -> Duration {

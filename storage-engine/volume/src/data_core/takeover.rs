@@ -180,7 +180,7 @@ impl<C: CorePlatform> DataCore<C> {
 
     pub(crate) fn session(&self, identity: Identity, to: SocketAddr) -> Rc<Session<C::World, C::Dialer>> {
         let key = ConnectionKey::new(identity.node, self.id);
-        let new = || Session::new(self.world().clone(), self.platform.dialer(to, key), (identity, self.id));
+        let new = || self.platform.start_session(self.platform.dialer(to, key), (identity, self.id));
         Rc::clone(self.sessions.borrow_mut().entry(to).or_insert_with(new))
     }
 

@@ -24,7 +24,7 @@ use ashlar_volume::data_core::{self, IoError, IoGate, ShardResponse};
 use futures_util::stream::{self, StreamExt as _};
 use uuid::Uuid;
 
-use crate::platform::{ReactorCore, current_core};
+use crate::reactor_core::{ReactorCore, current_core};
 
 type ShardRequest = data_core::ShardRequest<FrozenBuf>;
 

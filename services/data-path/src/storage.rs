@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use ashlar_agent::ReservationClient;
+use ashlar_config::{self as config, BackendSettings, NamespaceSettings, RawExtent};
 use ashlar_nvme::Status;
 use ashlar_nvme::reservation::{Change, Issuer, Reservations};
 use ashlar_reactor::{CoreId, CoresHandle, Error as ReactorError};
@@ -17,7 +18,6 @@ use ashlar_target::backend::{
 use ashlar_target::backends::{AnyBackend, AnyOpener, BackendSource, PageCache, PrepareError};
 use uuid::Uuid;
 
-use crate::config::{self, BackendSettings, NamespaceSettings, RawExtent};
 use crate::volume_backend::{VOLUME_INFO, VolumeBackend};
 
 /// Error opening or resizing a namespace's storage.
@@ -260,44 +260,4 @@ pub fn blocks(settings: &NamespaceSettings) -> Option<u64> {
         BackendSettings::Raw { extent: RawExtent::Whole, .. } => return None,
     };
     Some(bytes >> settings.block_size.shift())
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::mpsc;
-    use std::time::{Duration, Instant};
-
-    use ashlar_reactor::{Cores, CoresConfig};
-
-    use super::*;
-
-    const TIMEOUT: Duration = Duration::from_secs(20);
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn storage_is_opened_and_sized_without_a_data_core() {
-        let directory = tempfile::tempdir().expect("create temp directory");
-        let path = directory.path().join("file");
-        let cores = Cores::start(&CoresConfig::unpinned(1)).expect("start cores");
-        let handle = cores.handle();
-        // Block the only core until it is released.
-        let (release, released) = mpsc::channel::<()>();
-        let busy = handle.run_on(CoreId(0), move || async move { released.recv().is_ok() });
-        let settings = BackendSettings::Raw {
-            path: path.clone(),
-            extent: RawExtent::Create { bytes: 1 << 20 },
-            page_cache: config::PageCache::Used,
-        };
-        let prepared = tokio::spawn(async move { Storage::prepare(&handle, &settings).await });
-        let deadline = Instant::now() + TIMEOUT;
-        while !fs::metadata(&path).is_ok_and(|file| file.len() == 1 << 20) {
-            assert!(Instant::now() < deadline, "file creation is blocked by the busy core");
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-        release.send(()).expect("release core");
-        assert!(busy.await.expect("join blocking task"));
-        let storage = prepared.await.expect("join prepare task").expect("prepare storage");
-        assert_eq!(storage.info().bytes, 1 << 20);
-        drop(storage);
-        cores.stop(TIMEOUT).expect("stop cores");
-    }
 }

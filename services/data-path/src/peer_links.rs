@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 
 /// Runs TLS handshakes on the control runtime, because they are too slow for a data core.
 #[derive(Debug, Clone)]
-pub(crate) struct PeerConnector {
+pub struct PeerConnector {
     /// Set once the member has started, which needs the node ID from the storage engine.
     plane: Arc<OnceLock<Weak<ControlPlane>>>,
     runtime: Handle,
@@ -30,11 +30,12 @@ pub(crate) struct PeerConnector {
 
 impl PeerConnector {
     /// Creates a connector that uses the current tokio runtime.
-    pub(crate) fn new(data: LinkSecurity) -> Self {
+    pub fn new(data: LinkSecurity) -> Self {
         Self { plane: Arc::default(), runtime: Handle::current(), data }
     }
 
-    pub(crate) fn set_plane(&self, plane: &Arc<ControlPlane>) {
+    /// Provides the member whose keys the handshakes use. Only the first call has an effect.
+    pub fn set_plane(&self, plane: &Arc<ControlPlane>) {
         self.plane.get_or_init(|| Arc::downgrade(plane));
     }
 
@@ -74,7 +75,7 @@ async fn connect_plaintext(address: SocketAddr, key: ConnectionKey) -> io::Resul
 
 /// Dials another node. The connection is encrypted unless both nodes allow plaintext.
 #[derive(Debug)]
-pub(crate) struct CoreDialer {
+pub struct CoreDialer {
     address: SocketAddr,
     key: ConnectionKey,
     connector: PeerConnector,
@@ -87,7 +88,7 @@ pub(crate) struct CoreDialer {
 }
 
 impl CoreDialer {
-    pub(super) fn new(address: SocketAddr, key: ConnectionKey, connector: PeerConnector) -> Self {
+    pub(crate) fn new(address: SocketAddr, key: ConnectionKey, connector: PeerConnector) -> Self {
         let mode_accepted = RefCell::new(Rc::new(Cell::new(true)));
         Self {
             address,

@@ -1,0 +1,45 @@
+//! The path of a request through `ashlard`: from the NVMe-oF target to the storage engine, and on to other nodes.
+//!
+//! The target and the engine are generic, so their code is compiled in the crate that starts their tasks. This one
+//! starts those that run for every request, and is fully optimized. `ashlar-node` starts the others, which are several
+//! times as much code, and is optimized for size. A future must be boxed here to be compiled here.
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`storage`], [`volume_backend`] | namespace backends |
+//! | [`reactor_core`] | the storage engine on a reactor thread |
+//! | [`peer_links`] | replication connections |
+
+pub mod peer_links;
+pub mod reactor_core;
+pub mod storage;
+pub mod volume_backend;
+
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+
+use ashlar_control_server::data_links::LinkEncryption;
+use ashlar_target::Target;
+use ashlar_target::inventory::Portal;
+use ashlar_target::target::ChangeError;
+use futures_util::future::LocalBoxFuture;
+
+use crate::storage::Storage;
+
+/// Starts serving hosts on a portal. See [`Target::add_portal`].
+pub fn serve_hosts(
+    target: &Target<Storage>,
+    portal: Portal,
+) -> LocalBoxFuture<'_, Result<SocketAddr, ChangeError>> {
+    Box::pin(target.add_portal(portal))
+}
+
+/// Serves another node's replication connection on the calling data core, until either of them closes.
+pub fn serve_peer(socket: OwnedFd, keys: Option<LinkEncryption>) -> LocalBoxFuture<'static, ()> {
+    Box::pin(async move {
+        if let (Some(core), Ok(link)) = (reactor_core::current_core(), peer_links::accept_link(socket, keys))
+        {
+            core.serve(link).await;
+        }
+    })
+}
