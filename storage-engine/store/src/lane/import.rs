@@ -243,7 +243,7 @@ impl<W: World> Lane<W> {
         self.0.exports.borrow_mut().remove(&slot);
         self.0.imports.borrow_mut().remove(&id);
         // An extent that is allocated after the listing below would outlive its shard.
-        while self.0.preparing.borrow().contains(&slot) {
+        while self.0.is_updating(slot) {
             self.0.journal.check()?;
             self.0.world.sleep(POLL_INTERVAL).await;
         }

@@ -252,6 +252,11 @@ impl Index {
         Vec::from_iter(self.get(shard).into_iter().flat_map(|index| index.unloaded_packs.iter().copied()))
     }
 
+    /// Returns whether a shard has packs and all are loaded. Does not count as a use.
+    pub(super) fn has_entries(&self, shard: ShardSlot) -> bool {
+        self.get(shard).is_some_and(|index| index.unloaded_packs.is_empty())
+    }
+
     pub(super) fn is_unloaded(&self, shard: ShardSlot, pack: u32) -> bool {
         self.get(shard).is_some_and(|index| index.unloaded_packs.contains(&pack))
     }

@@ -4,15 +4,18 @@
 //! shard before its first lookup. Reads need nothing else, because they locate their blocks again anyway (L7). Anything
 //! that changes tags *pins* the shard until it has published them.
 //!
-//! Eviction does no I/O: a changed map stays in memory until a checkpoint has written it. Nothing waits for a pin
-//! either. Instead, only one shard is loaded at a time, so few are pinned at once.
+//! Eviction does no I/O: a changed map stays in memory until a checkpoint has written it. A deep queue of writes would
+//! keep all shards pinned, so new updates and loads wait while the limit is exceeded. One shard is loaded at a time,
+//! which bounds the excess.
 
 use std::cell::{Cell, RefCell};
+use std::time::Duration;
 
 use ashlar_io::sync::Notify;
 use ashlar_io::{Bug, World};
 
 use crate::ids::{ExtentId, Layer};
+use crate::lane::import::POLL_INTERVAL;
 use crate::lane::journal::SpaceClass;
 use crate::lane::write::ShardGuard;
 use crate::lane::{Inner, Lane, LaneError, ShardSlot, try_for_each_concurrent};
@@ -20,12 +23,19 @@ use crate::lane::{Inner, Lane, LaneError, ShardSlot, try_for_each_concurrent};
 /// A checkpoint starts when the changed maps of evicted shards take the limit divided by this value.
 const UNWRITTEN_MAPS_DIVISOR: usize = 8;
 
+/// How long a request waits for pinned shards. An update can hold its pin for seconds in a lane that is full.
+const ROOM_TIMEOUT: Duration = Duration::from_millis(100);
+
 /// The state of a lane's index cache.
 #[derive(Default)]
 pub(super) struct Loading {
     pub(super) limit_bytes: Cell<usize>,
     /// Shards that must not be evicted, besides those in [`Inner::preparing`].
     pinned: RefCell<Vec<ShardSlot>>,
+    /// The shards of the updates that wait for room, which can be evicted but not deleted.
+    pub(super) waiting: RefCell<Vec<ShardSlot>>,
+    /// Whether the last eviction left the index above its limit.
+    pub(super) is_over_limit: Cell<bool>,
     is_busy: Cell<bool>,
     finished: Notify,
     /// The memory of the maps that evictions have left behind since the last checkpoint.
@@ -94,6 +104,24 @@ impl<W: World> Inner<W> {
         self.load_index(shard).await.map(|()| pin)
     }
 
+    /// Returns whether a write or discard of a shard has begun and may yet allocate space.
+    pub(in crate::lane) fn is_updating(&self, shard: ShardSlot) -> bool {
+        [&self.preparing, &self.layers.loading.waiting].iter().any(|list| list.borrow().contains(&shard))
+    }
+
+    /// Waits while the index exceeds its limit, if updates in flight are about to let a shard be evicted.
+    pub(super) async fn wait_for_index_room(&self) {
+        let (loading, deadline) = (&self.layers.loading, self.world.now() + ROOM_TIMEOUT);
+        while loading.is_over_limit.get() && self.world.now() < deadline {
+            self.trim_index();
+            let is_releasing = |shard: &ShardSlot| self.layers.index.borrow().has_entries(*shard);
+            if !loading.is_over_limit.get() || !self.preparing.borrow().iter().any(is_releasing) {
+                return;
+            }
+            self.world.sleep(POLL_INTERVAL).await;
+        }
+    }
+
     async fn load_packs(&self, shard: ShardSlot) -> Result<(), LaneError> {
         let loading = &self.layers.loading;
         let _pin = ShardGuard::new(&loading.pinned, shard);
@@ -103,6 +131,7 @@ impl<W: World> Inner<W> {
                 continue;
             }
             let _guard = LoadGuard(loading);
+            self.wait_for_index_room().await;
             self.journal.check()?;
             loading.loads.update(|count| count + 1);
             let Some(segment) = self.shard_id(shard).map(|id| id.segment) else { break };
@@ -158,7 +187,9 @@ impl<W: World> Inner<W> {
     /// Evicts one shard if the index exceeds its limit. Returns whether it has.
     #[inline]
     pub(in crate::lane) fn evict_index(&self) -> bool {
-        self.index_bytes() > self.layers.loading.limit_bytes.get() && self.evict_oldest()
+        let loading = &self.layers.loading;
+        loading.is_over_limit.set(self.index_bytes() > loading.limit_bytes.get());
+        loading.is_over_limit.get() && self.evict_oldest()
     }
 
     #[cold]

@@ -211,6 +211,9 @@ impl<W: World> Inner<W> {
     ) -> Result<(UpdateSpace<'a, W>, UpdateGuard<'a>), LaneError> {
         let (shard, extent) = self.check_update(change)?;
         let space = UpdateSpace { inner: self, shard, change, refusals: self.layers.refusals.get().0 };
+        let waiting = ShardGuard::new(&self.layers.loading.waiting, change.shard);
+        self.wait_for_index_room().await;
+        drop(waiting);
         let preparing = ShardGuard::new(&self.preparing, change.shard);
         let range = self.layers.locks.lock(extent, blocks).await;
         self.wait_for_recovery_result().await?;
@@ -227,7 +230,9 @@ impl<W: World> Inner<W> {
         write: &Write<'a, DataOf<W>>,
     ) -> Option<(UpdateGuard<'_>, Write<'a, DataOf<W>>, Tag)> {
         let Write { change, blocks, .. } = *write;
-        if self.stage_writes || self.journal.is_in_doubt() || !self.journal.has_space(SpaceClass::Ordinary) {
+        let must_wait =
+            self.stage_writes || self.journal.is_in_doubt() || self.layers.loading.is_over_limit.get();
+        if must_wait || !self.journal.has_space(SpaceClass::Ordinary) {
             return None;
         }
         self.journal.check().ok()?;

@@ -99,6 +99,30 @@ fn limit_holds_under_random_io_over_four_times_as_much() {
 }
 
 #[test]
+fn deep_write_queue_exceeds_the_limit_by_at_most_two_shards() {
+    const SHARDS: u64 = 16;
+    run_in(&Simulation::new(1), DeviceSettings::durable(DEVICE_BLOCKS), 1, async |fixture: Fixture| {
+        let (lane, mut volumes) = (fixture.layered_lane().await, Vec::new());
+        for number in 0..SHARDS as usize {
+            volumes.push(scatter(&fixture, &lane, number).await);
+        }
+        let shard_bytes = lane.index_usage().cached_bytes / SHARDS;
+        let (lane, limit) = (reopen(&fixture, lane).await, shard_bytes * SHARDS / 4);
+        lane.set_index_bytes(limit as usize);
+        let host = async |write: u32| {
+            let (mut random, (index, block)) = (Random::new(write.into()), address(write));
+            for _ in 0..8 {
+                let volume = random.pick(&volumes);
+                volume.write(&fixture, &lane, index, blocks(block, 1), 9).await.expect("write block");
+                let usage = lane.index_usage();
+                assert!(usage.cached_bytes <= limit + 2 * shard_bytes, "{usage:?} of {limit}");
+            }
+        };
+        join_all((0..128).map(host)).await;
+    });
+}
+
+#[test]
 fn open_listings_and_repeated_reclamation_load_nothing() {
     run(async |fixture: Fixture| {
         let lane = fixture.layered_lane().await;
