@@ -1,7 +1,9 @@
 //! Management API client: endpoint selection, timeouts, and mapping of gRPC errors to exit codes.
 
+use std::cell::Cell;
 use std::env;
 use std::path::PathBuf;
+use std::pin::Pin;
 use std::time::Duration;
 
 use ashlar_proto::credential::{Channel, ConnectError, connect};
@@ -13,6 +15,9 @@ use tonic::{Code, Status};
 use crate::context::Contexts;
 use crate::exit::{Exit, Failure, Outcome};
 use crate::units::parse_duration;
+
+/// The calls to make on a connection.
+type Work<'a> = Box<dyn FnOnce(Channel) -> Pin<Box<dyn Future<Output = Result<(), Status>> + 'a>> + 'a>;
 
 /// Options that select the API endpoint.
 #[derive(Debug, Clone, Args)]
@@ -102,6 +107,18 @@ impl EndpointArgs {
         action: &str,
         work: impl AsyncFnOnce(Channel) -> Result<T, Status>,
     ) -> Outcome<T> {
+        let result = &Cell::new(None);
+        let store = |value| result.set(Some(value));
+        self.run(
+            timeout,
+            action,
+            Box::new(move |channel| Box::pin(async move { work(channel).await.map(store) })),
+        )?;
+        result.take().ok_or_else(|| Failure::new(Exit::Failed, action, "the call has no result"))
+    }
+
+    /// The part of [`Self::call`] that is compiled once, instead of for each of a hundred calls.
+    fn run(&self, timeout: Duration, action: &str, work: Work<'_>) -> Outcome<()> {
         let api = self.resolve()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| Failure::new(Exit::Failed, action, error))?;
@@ -127,7 +144,7 @@ impl EndpointArgs {
             };
             response.map_err(timed_out)?.map_err(|status| status_to_failure(action, &status))
         };
-        let error = |outcome: &Outcome<T>| outcome.as_ref().err().map(Failure::to_string);
+        let error = |outcome: &Outcome<()>| outcome.as_ref().err().map(Failure::to_string);
         runtime.block_on(ashlar_telemetry::in_span(action, SpanKind::Client, work, error))
     }
 }
