@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::sync::Weak;
 use std::time::Duration;
 
 use ashlar_control::Command;
@@ -10,11 +11,12 @@ use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::command::PrimaryChange;
 use ashlar_control::ids::{NodeId, PoolId, VolumeId};
 use ashlar_control::report::NodeReport;
-use ashlar_control::state::{BLOCK_BYTES, Primary, PrimaryChangeCause, State, Volume};
+use ashlar_control::state::{BLOCK_BYTES, Primary, PrimaryChangeCause, Revision, State, Volume};
 use ashlar_io::sync::Notify;
 use ashlar_io::{Bug, Instant};
 use ashlar_replication::{Layout, LayoutError};
 use ashlar_volume::data_core::IoError;
+use ashlar_volume::state::State as NodeState;
 use ashlar_volume::status::{ReplicaSpec, VolumeSpec, VolumeStatus};
 use ashlar_volume::task::until;
 use ashlar_volume::{Engine, Platform};
@@ -115,6 +117,8 @@ pub struct Agent<E: Environment> {
     pub(crate) report_due: Notify,
     /// When the polled part of the report was last refreshed.
     pub(crate) polled_at: Cell<Option<Instant>>,
+    /// The cluster state and the node state in which the last search found no garbage.
+    pub(crate) without_garbage: RefCell<Option<(Revision, Weak<NodeState>)>>,
     pub(crate) failures: RefCell<Failures>,
     pub(crate) corruption_log: RefCell<CorruptionLog>,
 }

@@ -6,6 +6,7 @@
 //! Clones are freed before their ancestors, because a shard that is being freed reads as zeroes (SNAPSHOTS F7).
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use ashlar_control::Command;
 use ashlar_control::ids::{NodeId, PoolId, ReplicaId, VolumeId};
@@ -88,9 +89,18 @@ impl<E: Environment> Agent<E> {
                     || !orphans(state, &before).is_empty()
                     || !stale_records(state, &before).is_empty())
         };
-        let known = self.env.read_local().await?.state;
-        self.engine.unlink_segments(flattened(&known, &before)).await?;
-        if !has_garbage(&known) {
+        let (known, local) = (self.env.read_local().await?, Arc::downgrade(&before));
+        if self
+            .without_garbage
+            .borrow()
+            .as_ref()
+            .is_some_and(|(it, seen)| *it == known.revision && seen.ptr_eq(&local))
+        {
+            return Ok(());
+        }
+        self.engine.unlink_segments(flattened(&known.state, &before)).await?;
+        if !has_garbage(&known.state) {
+            self.without_garbage.replace(Some((known.revision, local)));
             return Ok(());
         }
         let versioned = self.env.read().await?;

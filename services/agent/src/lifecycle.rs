@@ -75,6 +75,7 @@ impl<E: Environment> Agent<E> {
             report: Default::default(),
             report_due: Default::default(),
             polled_at: Default::default(),
+            without_garbage: Default::default(),
             failures: Default::default(),
             corruption_log: Default::default(),
         });
