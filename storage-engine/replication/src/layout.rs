@@ -139,6 +139,7 @@ impl Layout {
     }
 
     /// Splits a request at extent boundaries, in address order. Bytes beyond the end of the volume are omitted.
+    #[inline]
     pub fn pieces(&self, offset: u64, len: u64) -> impl Iterator<Item = Piece> + use<> {
         let layout = *self;
         let end = offset.saturating_add(len).min(layout.bytes);
