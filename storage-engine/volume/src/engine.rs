@@ -24,6 +24,7 @@ use crate::placement::PlacementMap;
 use crate::platform::{CoreStopped, DeviceOf, Platform};
 use crate::scrubber::Scrubber;
 use crate::settings::EngineSettings;
+use crate::shard_sizes::SizeCache;
 use crate::state::{MetadataStore, State, StateError};
 use crate::task::CancelSignal;
 
@@ -81,6 +82,8 @@ pub struct Engine<P: Platform> {
     pub(crate) mover: Mover,
     /// The limits that are in effect, by pool.
     pub(crate) space_limits: RefCell<BTreeMap<Uuid, SpaceLimit>>,
+    /// Guarded by `placement`.
+    pub(crate) size_cache: RefCell<SizeCache>,
     pub(crate) scrubber: Scrubber,
     /// All working lanes allow layers (SNAPSHOTS F1).
     pub(crate) has_layers: Cell<bool>,

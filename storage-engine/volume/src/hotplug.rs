@@ -160,6 +160,7 @@ impl<P: Platform> Engine<P> {
         self.faults.borrow_mut().remove(&device);
         self.devices_changed.notify_one();
         self.on_all_cores(move |core| async move { core.detach_device(device, &reason) }).await?;
+        self.size_cache.take();
         self.update_budgets(&mut map).await
     }
 
@@ -251,6 +252,7 @@ impl<P: Platform> Engine<P> {
         }
         self.propagate_layers(map).await?;
         self.recover_moves(map).await?;
+        self.size_cache.take();
         Ok(self.update_budgets(map).await?)
     }
 

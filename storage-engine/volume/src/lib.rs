@@ -18,6 +18,7 @@
 //! | `budgets` | dividing cache memory among lanes |
 //! | `placement` | assigning shards to lanes |
 //! | `space` | quotas, and the capacity of devices and pools |
+//! | `shard_sizes` | the sizes of all shards, and whether they have changed |
 //! | `shared_space` | the limit on volumes with thin snapshots |
 //! | `moves`, `mover` | moving shards between lanes |
 //! | `replicas` | opening and freeing local replicas |
@@ -55,6 +56,7 @@ mod replicas;
 mod scrub_scheduler;
 mod scrubber;
 mod settings;
+mod shard_sizes;
 mod shared_space;
 mod space;
 mod startup;

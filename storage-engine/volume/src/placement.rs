@@ -164,9 +164,14 @@ impl PlacementMap {
         placements.iter().for_each(|(shard, lane)| self.record(*shard, *lane));
     }
 
-    /// Drops the layouts of volumes without shards.
-    pub(crate) fn prune_layouts(&mut self) {
-        self.layouts.retain(|volume, _| self.lanes.range(shards_of(*volume)).next().is_some());
+    /// Updates the layouts of some volumes, and drops those of the others that have no shards.
+    pub(crate) fn set_layouts(&mut self, layouts: &BTreeMap<Uuid, Layout>) {
+        if self.layouts != *layouts {
+            layouts.iter().for_each(|(volume, layout)| self.set_layout(*volume, *layout));
+            self.layouts.retain(|id, _| {
+                layouts.contains_key(id) || self.lanes.range(shards_of(*id)).next().is_some()
+            });
+        }
     }
 
     /// Returns the shard, pool, lane and stage of each remnant on an attached device.

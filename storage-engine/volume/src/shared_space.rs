@@ -82,17 +82,10 @@ impl<P: Platform> Engine<P> {
         let before = BTreeMap::from_iter(
             previous.iter().map(|(pool, limit)| (*pool, limit.remaining_extents.load(Relaxed))),
         );
-        let mut allocated = BTreeMap::<Uuid, BTreeMap<Uuid, u64>>::new();
-        for (shard, lane, extents) in self.shard_sizes().await? {
-            let pool = map.devices.get(&lane.0).map(|device| device.pool);
-            if let Some(pool) = pool.filter(|pool| map.lane_in(shard, *pool) == Some(lane)) {
-                *allocated.entry(pool).or_default().entry(shard.segment.volume).or_default() +=
-                    extents * EXTENT_BYTES;
-            }
-        }
+        let allocated = self.allocated_bytes(&map).await?;
         let (mut limits, mut usages) = (BTreeMap::new(), BTreeMap::new());
         for (pool, policy) in policies {
-            let (volumes, usage) = policy.resolve(&allocated.remove(&pool).unwrap_or_default());
+            let (volumes, usage) = policy.resolve(allocated.get(&pool).unwrap_or(&BTreeMap::new()));
             if volumes.is_empty() {
                 continue;
             }

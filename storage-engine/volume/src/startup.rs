@@ -74,6 +74,7 @@ impl<P: Platform> Engine<P> {
             faults: Default::default(),
             adding: Default::default(),
             space_limits: Default::default(),
+            size_cache: Default::default(),
             placement: Mutex::new(PlacementMap::default()),
             has_layers: Default::default(),
             journal_positions: JournalPositions::load(&platform).await,

@@ -367,6 +367,11 @@ impl<W: World> Lane<W> {
         state.into_iter().flat_map(|state| &state.uncommitted).map(Uncommitted::report).collect()
     }
 
+    /// Returns a counter that rises whenever [`Lane::shards`] or any [`Lane::extent_count`] may have changed.
+    pub fn size_changes(&self) -> u64 {
+        self.0.tables.borrow().size_changes()
+    }
+
     /// Returns the number of extents allocated to a shard, including its packs.
     pub fn extent_count(&self, shard: ShardSlot) -> u64 {
         self.0.tables.borrow().extent_count(shard)

@@ -334,6 +334,8 @@ impl ShardState {
 struct ExtentIndex {
     by_id: FxHashMap<ExtentId, Extent>,
     by_shard: FxHashMap<ShardSlot, FxHashSet<Extent>>,
+    /// Number of times that an extent or a shard was added or removed.
+    changes: u64,
     /// Number of extents in each slab that has any.
     by_slab: FxHashMap<u32, u32>,
     extents_per_slab: u32,
@@ -341,6 +343,7 @@ struct ExtentIndex {
 
 impl ExtentIndex {
     fn insert(&mut self, id: ExtentId, shard: ShardSlot, extent: Extent) {
+        self.changes += 1;
         self.by_id.insert(id, extent);
         if self.by_shard.entry(shard).or_default().insert(extent) {
             *self.by_slab.entry(extent.0 / self.extents_per_slab).or_default() += 1;
@@ -349,6 +352,7 @@ impl ExtentIndex {
 
     /// Removes the mapping for `id` if it still points to `extent`.
     fn remove(&mut self, id: ExtentId, shard: ShardSlot, extent: Extent) {
+        self.changes += 1;
         if self.by_id.get(&id) == Some(&extent) {
             self.by_id.remove(&id);
         }
@@ -659,6 +663,7 @@ impl Tables {
 
     /// Removes a shard.
     pub(super) fn remove_shard(&mut self, slot: ShardSlot) {
+        self.index.changes += 1;
         if let Some(state) = self.shards.remove(&slot)
             && self.slot(state.id) == Some(slot)
         {
@@ -677,6 +682,10 @@ impl Tables {
         if shard.commit_with(version, release) && !std::mem::replace(&mut shard.mark_pending, true) {
             self.pending_marks.push_back(slot);
         }
+    }
+
+    pub(super) fn size_changes(&self) -> u64 {
+        self.index.changes
     }
 
     /// Returns the number of extents allocated to a shard.

@@ -89,6 +89,10 @@ impl<C: CorePlatform> DataCore<C> {
         self.lanes.borrow().iter().map(report).collect()
     }
 
+    pub(crate) fn size_changes(&self) -> Vec<(LaneId, u64)> {
+        self.lanes.borrow().iter().map(|(id, lane)| (*id, lane.size_changes())).collect()
+    }
+
     /// Returns the lane and the number of extents of each shard.
     pub(crate) async fn shard_sizes(&self) -> Vec<(ShardId, LaneId, u64)> {
         let (lanes, mut sizes) = (self.lanes.borrow().clone(), Vec::new());

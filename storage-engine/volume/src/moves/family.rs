@@ -1,6 +1,7 @@
 //! Determines which shards move together, and how much space they need (SNAPSHOTS F4, F6).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use ashlar_io::Bug;
 use ashlar_replication::ReplicaId;
@@ -12,7 +13,6 @@ use super::transfer::complete_replica;
 use crate::data_core::ShardMove;
 use crate::engine::Engine;
 use crate::error::MoveError;
-use crate::ids::LaneId;
 use crate::mover::{Candidate, MoveReason, PlannedMove};
 use crate::placement::PlacementMap;
 use crate::platform::{CoreStopped, Platform};
@@ -20,14 +20,17 @@ use crate::space::HeadSpace;
 use crate::state::State;
 
 impl<P: Platform> Engine<P> {
-    /// Returns the lane and the number of extents of each stored shard.
-    pub(crate) async fn shard_sizes(&self) -> Result<Vec<(ShardId, LaneId, u64)>, CoreStopped> {
-        Ok(self.on_all_cores(|core| async move { core.shard_sizes().await }).await?.concat())
-    }
-
     /// Updates the quotas of the shards of volumes with snapshots or ancestors, which depend on their current sizes.
     pub(super) async fn update_quotas(&self, map: &mut PlacementMap) -> Result<(), CoreStopped> {
         let policy = self.mover.policy();
+        let version = if policy.layered.is_empty() { Vec::new() } else { self.sizes_version().await? };
+        let previous =
+            self.size_cache.borrow_mut().quota_inputs.replace((version.clone(), Rc::clone(&policy)));
+        if previous.is_some_and(|(it, old)| {
+            (it, &old.layered, &old.layouts) == (version, &policy.layered, &policy.layouts)
+        }) {
+            return Ok(());
+        }
         let sizes = if policy.layered.is_empty() { Vec::new() } else { self.shard_sizes().await? };
         let mut used = BTreeMap::<SegmentId, BTreeMap<u32, u64>>::new();
         for (id, _, extents) in sizes.into_iter().filter(|(id, ..)| policy.layered.contains_key(&id.segment))

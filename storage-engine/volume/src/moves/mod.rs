@@ -71,8 +71,7 @@ impl<P: Platform> Engine<P> {
     /// Fails if a necessary move is blocked, or the node is shutting down.
     pub async fn reconcile_moves(&self, policy: MovePolicy) -> Result<(), MoveError> {
         let mut map = self.placement.lock().await;
-        policy.layouts.iter().for_each(|(volume, layout)| map.set_layout(*volume, *layout));
-        map.prune_layouts();
+        map.set_layouts(&policy.layouts);
         self.mover.policy.replace(Rc::new(policy));
         if !self.mover.progress.borrow().is_empty() {
             // A throttled move can take long enough for a device to fill up.
