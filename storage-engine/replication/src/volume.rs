@@ -455,10 +455,23 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// and listed, and a replica that fails is verified by its resync.
     pub async fn verify_suspects(&self) {
         for shard in self.shards() {
-            for extent in shard.suspects() {
-                let _ = shard.verify(extent).await;
-                self.world.yield_now().await;
-            }
+            self.verify_suspects_of(&shard).await;
+        }
+    }
+
+    /// Repairs the damaged replicas of a segment that [`Self::open_unwritten`] has opened. A lane that has lost
+    /// metadata cannot tell that the segment was never written (PROTOCOL S23).
+    pub async fn repair_unwritten(&self, segment: u32) {
+        for shard in self.segment(segment).into_iter().flat_map(|segment| segment.shards.values()) {
+            shard.0.find_damage().await;
+            self.verify_suspects_of(shard).await;
+        }
+    }
+
+    async fn verify_suspects_of(&self, shard: &Shard<W, P>) {
+        for extent in shard.suspects() {
+            let _ = shard.verify(extent).await;
+            self.world.yield_now().await;
         }
     }
 

@@ -7,12 +7,12 @@
 use std::rc::Rc;
 
 use ashlar_io::World;
-use ashlar_store::Delta;
+use ashlar_store::{Blocks, Delta};
 
 use crate::history::DeltaExtent;
 use crate::member::Member;
 use crate::peer::{Condition, Peer, PeerError, ReplicaReport};
-use crate::range_lock::RangeLock;
+use crate::range_lock::{LockMode, RangeLock};
 use crate::shard::ShardState;
 
 impl<W: World, P: Peer<W>> ShardState<W, P> {
@@ -37,6 +37,19 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             self.checksums(member, lock, DeltaExtent { delta: None, index: extent.index }).await?;
         }
         self.report(member, lock).await
+    }
+
+    /// Makes the uncertain extents of the in-sync replicas suspect, in a shard that was opened without recovery. A
+    /// replica that fails is examined by its resync.
+    pub(crate) async fn find_damage(self: &Rc<Self>) {
+        for member in self.in_sync() {
+            let lock = self.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+            let report = self.initial_report(&member, &lock).await;
+            if let Some(report) = report.ok().filter(|report| report.condition == Condition::Damaged) {
+                self.add_damage(&report);
+                self.suspects.add(&report);
+            }
+        }
     }
 
     /// Notes the extents in which an in-sync replica may have uncertain blocks.

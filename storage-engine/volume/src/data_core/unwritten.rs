@@ -45,7 +45,9 @@ impl<C: CorePlatform> DataCore<C> {
         let Some(volume) = self.volume(id) else { return };
         volume.first_writes.open.borrow_mut().extend(sets.keys());
         for segment in segments {
+            let index = segment.index;
             volume.shards.open_unwritten((id, volume.membership.epoch), &volume.membership, segment);
+            volume.spawn(async move |volume| volume.shards.repair_unwritten(index).await);
         }
         // Detaching a device that has failed since the fence did not see these peers.
         let stopped = peers.iter().filter_map(|&((segment, replica, shard), ref peer)| {

@@ -156,6 +156,7 @@ scripts! {
     rollback::older_drive_heals_when_replica_returns: PAIR,
     rollback::older_drive_heals_snapshots_and_clones: Setup { cache: Cache::Durable, ..FAMILY },
     rollback::damaged_replica_degrades_the_volume: Setup { replicas: 1, ..PAIR },
+    rollback::damaged_replica_of_unwritten_segment_is_repaired: SPARSE,
     rollback::late_rollback_stops_the_volume: PAIR,
     rollback::late_rollback_stops_clones: Setup { cache: Cache::Durable, ..FAMILY },
     gray::slow_drive: BUSY_TRIPLE,

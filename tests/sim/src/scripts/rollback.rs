@@ -100,15 +100,28 @@ pub(super) async fn damaged_replica_degrades_the_volume(h: &Harness) {
     h.cut_power(primary);
     drive.device.roll_back(image);
     h.start(primary);
-    let is_degraded = || {
-        let conditions =
-            h.cluster.leader().and_then(|leader| health::conditions(&leader)).unwrap_or_default();
-        conditions
-            .iter()
-            .any(|found| found.kind == Kind::VolumeDegraded && found.cause.contains("lost metadata"))
-    };
-    h.wait("the condition", is_degraded).await;
+    h.wait("the condition", || is_damaged(h) == Some(true)).await;
     h.delete_volume().await;
+}
+
+/// A replica of an unwritten segment is rolled back, and returns before it has left the in-sync set.
+pub(super) async fn damaged_replica_of_unwritten_segment_is_repaired(h: &Harness) {
+    let [_, node] = h.roles().await;
+    h.snapshot().await;
+    let (drive, sets) = (h.drive(node, 0), h.volume().segments[1].replicas.clone());
+    let image = drive.device.image();
+    write_durably(h).await;
+    h.cut_power(node);
+    drive.device.roll_back(image);
+    h.start(node);
+    h.wait("the new in-sync set", || h.volume().segments[1].replicas != sets).await;
+    h.settle().await;
+    h.wait("the repair", || is_damaged(h) == Some(false)).await;
+}
+
+fn is_damaged(h: &Harness) -> Option<bool> {
+    let mut conditions = health::conditions(&*h.cluster.leader()?)?.into_iter();
+    Some(conditions.any(|found| found.kind == Kind::VolumeDegraded && found.cause.contains("lost metadata")))
 }
 
 /// Only the returning replica reveals the rollback. The operator follows the first remedy.
