@@ -21,9 +21,9 @@
 //! While a block is not recoverable, a resync has no source for it, so absent and corrupt copies become marked. Intact
 //! and torn copies on returning replicas keep their state, and must heal the block when they join. The exceptions are a
 //! source that is unverifiable and sources that are all marked, because without a checksum nothing need prove that the
-//! returning copy is current. Nor can a torn copy replace damaged ones if a power loss has dropped the write that they
-//! had, which the oracle looks up on the drive. A clone's copy of an inherited version is no better than its ancestor's
-//! in the same pool.
+//! returning copy is current. Nor can a torn copy replace damaged ones if it never got or has dropped the write that
+//! they had, which the oracle looks up on the drive. A clone's copy of an inherited version is no better than its
+//! ancestor's in the same pool.
 //!
 //! If the only in-sync copy is torn and is disrupted again, it counts as corrupt, because its next recovery forgets
 //! which updates a returning replica must have (docs/reference/guarantees.md).
@@ -191,16 +191,17 @@ impl Versions {
         true
     }
 
-    /// Makes a torn copy absent if its drive lacks the only value that the block may have, and no in-sync replica is
-    /// undamaged. Together with an undamaged one, even its older data is evidence.
+    /// Makes a torn copy absent if its drive lacks a value that the block may have, and that is damaged on all in-sync
+    /// replicas. Together with an undamaged one, even its older data is evidence.
     fn forget_dropped_writes(&mut self, model: &Model, holds: impl Fn(PoolId, u64, Value) -> bool) {
         for &block in &self.marked {
-            let [value @ Value::Write(_)] = model.possible(block)[..] else { continue };
             let members = &self.segments[self.segment_of(block)];
-            if members.in_sync.iter().all(|id| self.state(block, &[value], *id) > Torn)
-                && let Some(copies) = self.copies.get_mut(&(block, value))
-            {
-                copies.retain(|id, state| *state != Torn || holds(members.pools[id], block, value));
+            for value in model.possible(block).into_iter().filter(|value| *value != Value::Zero) {
+                if members.in_sync.iter().all(|id| self.state(block, &[value], *id) > Torn)
+                    && let Some(copies) = self.copies.get_mut(&(block, value))
+                {
+                    copies.retain(|id, state| *state != Torn || holds(members.pools[id], block, value));
+                }
             }
         }
     }
