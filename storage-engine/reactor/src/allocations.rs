@@ -20,13 +20,13 @@ pub fn count() -> u64 {
     COUNT.get()
 }
 
-/// Returns the part of [`count`] that was allocated within [`as_management`].
+/// Returns the part of [`count`] that was allocated within [`crate::CoresHandle::run_on`].
 pub fn management_count() -> u64 {
     MANAGEMENT.get()
 }
 
 /// Runs work that does not depend on host I/O, such as a status query, and counts its allocations separately.
-pub async fn as_management<F: Future>(start: impl FnOnce() -> F) -> F::Output {
+pub(crate) async fn as_management<F: Future>(start: impl FnOnce() -> F) -> F::Output {
     let mut work = pin!(async { start().await });
     poll_fn(|context| {
         let others = COUNT.get() - MANAGEMENT.get();

@@ -291,6 +291,8 @@ impl Drop for AbortOnPanic {
     }
 }
 
+type BoxedTask = Pin<Box<dyn Future<Output = ()>>>;
+
 impl CoresHandle {
     fn request_stop(&self, drain_until: &AtomicU64, drain: Duration) {
         drain_until.store((crate::clock::read() + drain).as_ns(), Ordering::Release);
@@ -361,23 +363,20 @@ impl CoresHandle {
         let shared = Arc::new(ReplySlot::new());
         let sender = ReplySender(Arc::clone(&shared));
         let reply = Reply { core, shared };
-        let Some(remote) = self.remotes.get(core.index()) else {
-            // No such core: dropping the sender resolves the reply to `Error::Stopped`.
-            drop(sender);
-            return reply;
-        };
-        let closure = move || {
-            crate::spawn_now(async move {
-                let value = function().await;
-                sender.send(value);
-            });
-        };
+        self.spawn_on(core, Box::new(move || Box::pin(async move { sender.send(function().await) })));
+        reply
+    }
+
+    /// The part of [`Self::run_on`] that is not compiled again for each of its many callers. If the core does not
+    /// exist, dropping the task resolves its reply to [`Error::Stopped`].
+    fn spawn_on(&self, core: CoreId, create: Box<dyn FnOnce() -> BoxedTask + Send>) {
+        let Some(remote) = self.remotes.get(core.index()) else { return };
+        let closure = move || crate::spawn_now(crate::allocations::as_management(create));
         if crate::core::try_with(|current| Arc::ptr_eq(&current.peers, &self.remotes)) == Some(true) {
             crate::post(core, closure);
         } else {
             remote.push_control_closure(Box::new(closure));
         }
-        reply
     }
 }
 

@@ -18,7 +18,6 @@ use ashlar_control_server::timers;
 use ashlar_data_path::peer_links::PeerConnector;
 use ashlar_data_path::reactor_core::{self, ReactorCore, current_core};
 use ashlar_io::{DriveInfo, Instant};
-use ashlar_reactor::allocations::as_management;
 use ashlar_reactor::world::AnyDevice;
 use ashlar_reactor::{BufferCounts, CoreId, CoresHandle, Error as ReactorError};
 use ashlar_store::format::Superblock;
@@ -106,8 +105,7 @@ impl Platform for NodePlatform {
         Fut: Future<Output = T> + 'static,
     {
         let run = move || async move { Some(task(current_core()?).await) };
-        let reply = self.cores.run_on(CoreId(core), move || as_management(run));
-        reply.await.ok().flatten().ok_or(CoreStopped(core))
+        self.cores.run_on(CoreId(core), run).await.ok().flatten().ok_or(CoreStopped(core))
     }
 
     fn now(&self) -> Instant {
