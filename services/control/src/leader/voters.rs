@@ -27,9 +27,12 @@ const REPLACE_AFTER: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(super) struct VoterSelection {
     unreachable: Timers<MemberId>,
+    /// The revision and candidates for which the voters were last found to be the best.
+    settled: Option<(u64, Candidates)>,
 }
 
 /// The members that can be chosen.
+#[derive(Debug, Clone, PartialEq, Eq)]
 struct Candidates {
     leader: MemberId,
     voters: BTreeSet<MemberId>,
@@ -41,7 +44,7 @@ struct Candidates {
 
 impl VoterSelection {
     pub(super) fn new() -> Self {
-        Self { unreachable: Timers::new() }
+        Self { unreachable: Timers::new(), settled: None }
     }
 
     pub(super) fn tick<S: Storage>(&mut self, member: &mut Member<S>, elapsed: Duration) {
@@ -55,10 +58,16 @@ impl VoterSelection {
         let learners = followers.iter().filter(|(id, status)| is_ready(status) && !voters.contains(id));
         let learners = learners.map(|(id, _)| *id).collect();
         let candidates = Candidates { leader: member.identity().id, voters, lost, learners };
+        let inputs = Some((member.state().revision, candidates.clone()));
+        if inputs == self.settled {
+            return;
+        }
+        let Some(voters) = choose(member.state(), candidates) else {
+            self.settled = inputs;
+            return;
+        };
         // A refusal means that a learner is still catching up or that another change is in progress.
-        if let Some(voters) = choose(member.state(), candidates)
-            && member.change_members(&MemberChange::SetVoters(voters.clone())).is_ok()
-        {
+        if member.change_members(&MemberChange::SetVoters(voters.clone())).is_ok() {
             tracing::info!(?voters, "changing the control plane voters");
         }
     }
