@@ -42,11 +42,8 @@ use crate::request_metrics::{self, RequestMetrics};
 /// Maximum size of a message between members, which must fit the largest command or snapshot chunk.
 const MEMBER_MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// HTTP/2 keepalive interval and timeout for members.
-const MEMBER_KEEPALIVE: Duration = Duration::from_secs(5);
-
-/// HTTP/2 keepalive interval and timeout for remote clients.
-const CLIENT_KEEPALIVE: Duration = Duration::from_secs(20);
+/// HTTP/2 keepalive interval and timeout, which free the connections of dead members and remote clients.
+const KEEPALIVE: Duration = Duration::from_secs(20);
 
 /// Maximum number of concurrent requests per connection.
 const CONCURRENT_REQUESTS_MAX: usize = 16;
@@ -86,13 +83,13 @@ pub struct Listeners {
 /// Spawns the servers, which run until the runtime shuts down.
 pub fn serve(api: Api, listeners: Listeners, metrics: RequestMetrics) {
     let Listeners { socket, clients, members } = listeners;
-    let remote = |server: Server, time| {
+    let remote = |server: Server| {
         server
             .max_concurrent_streams(STREAMS_MAX)
-            .http2_keepalive_interval(Some(time))
-            .http2_keepalive_timeout(Some(time))
+            .http2_keepalive_interval(Some(KEEPALIVE))
+            .http2_keepalive_timeout(Some(KEEPALIVE))
     };
-    let server = remote(Server::builder(), MEMBER_KEEPALIVE).add_routes(with_audit(member_routes(&api)));
+    let server = remote(Server::builder()).add_routes(with_audit(member_routes(&api)));
     spawn("members", server.serve_with_incoming(ReceiverStream::new(members)));
 
     let limited = || {
@@ -100,7 +97,7 @@ pub fn serve(api: Api, listeners: Listeners, metrics: RequestMetrics) {
     };
     let routes = management_routes(&api, metrics);
     let authorized = with_client_auth(routes.clone(), Arc::clone(&api.plane));
-    let server = remote(limited(), CLIENT_KEEPALIVE).add_routes(with_audit(authorized));
+    let server = remote(limited()).add_routes(with_audit(authorized));
     spawn("clients", server.serve_with_incoming(ReceiverStream::new(clients)));
 
     let server = limited().add_routes(with_audit(routes.add_service(LocalClusterServiceServer::new(api))));

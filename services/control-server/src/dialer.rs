@@ -8,7 +8,7 @@ use std::{fmt, io};
 
 use ashlar_proto::SERVER_NAME;
 use hyper_util::rt::TokioIo;
-use socket2::SockRef;
+use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -21,7 +21,7 @@ use tonic::transport::{Channel, Endpoint, Error};
 use crate::listener::Connection;
 use crate::pki::{self, Closing, Peer, PeerGuard, Pki};
 
-/// Timeout for connecting and for HTTP/2 keepalive pings.
+/// Timeout for connecting, and interval and timeout of keepalives.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long sent data may stay unacknowledged before a connection fails. As long as a ping takes to fail.
@@ -50,12 +50,11 @@ fn endpoint_without_pings(address: &str) -> Result<Endpoint, Error> {
     Ok(Endpoint::from_shared(format!("http://{address}"))?.connect_timeout(PEER_TIMEOUT))
 }
 
-/// Builds a gRPC endpoint for a member's address.
+/// Builds a gRPC endpoint for a member's address. It pings the peer while a call is in progress.
 pub fn endpoint(address: &str) -> Result<Endpoint, Error> {
     Ok(endpoint_without_pings(address)?
         .http2_keep_alive_interval(PEER_TIMEOUT)
-        .keep_alive_timeout(PEER_TIMEOUT)
-        .keep_alive_while_idle(true))
+        .keep_alive_timeout(PEER_TIMEOUT))
 }
 
 /// Connects as a joining node, which has no certificate yet and verifies the cluster by its CA fingerprint.
@@ -108,7 +107,10 @@ impl Dialer {
         let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
         let stream = TcpStream::connect(&address).await?;
         stream.set_nodelay(true)?;
-        SockRef::from(&stream).set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX))?;
+        let socket = SockRef::from(&stream);
+        socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX))?;
+        // Unlike a ping, this checks an idle connection without waking either process.
+        socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(PEER_TIMEOUT).with_interval(PEER_TIMEOUT))?;
         let handshake = TlsConnector::from(config).connect(name, Connection::new(stream, None)).await;
         let mut stream =
             handshake.map_err(|error| io::Error::other(format!("TLS handshake failed: {error}")))?;
