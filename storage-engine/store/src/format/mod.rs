@@ -45,7 +45,7 @@ pub use journal::{JournalBlock, JournalBuilder, JournalHeader};
 pub use journal_anchor::JournalAnchor;
 pub use journal_copies::{BlockCopy, RecentBlocks, ShardMask};
 pub use layout::{Area, Extent, Layout, LayoutError, Slab, SlabLayout, Slot};
-pub use pack::{CellRun, MapRef, PackMap, Tag, TagKind};
+pub use pack::{CellRun, CellRuns, MapRef, PackMap, Tag, TagKind};
 pub use record::{ChangeSubject, Record};
 pub use record_checksums::RecordChecksums;
 pub use root::{ExtentCounts, Root, RootHeader, RootImage, ShardEntry, SlabEntry};

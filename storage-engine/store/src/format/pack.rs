@@ -113,9 +113,23 @@ impl From<Tag> for RawTag {
 }
 
 impl RawTag {
+    /// Returns whether this is a valid tag of one block of data.
+    #[inline]
+    fn is_block(&self) -> bool {
+        self.kind_and_count.get() == (TagKind::Data as u16) << KIND_SHIFT | 1
+            && u32::from(self.first.get()) < EXTENT_BLOCKS
+            && self.index.get() < ExtentId::FIRST_PACK
+    }
+
+    #[inline]
     pub(super) fn decode(&self) -> Option<Tag> {
         let bits = u32::from(self.kind_and_count.get());
-        let kind = *[TagKind::Absent, TagKind::Zero, TagKind::Data].get(bits as usize >> KIND_SHIFT)?;
+        let kind = match bits >> KIND_SHIFT {
+            0 => TagKind::Absent,
+            1 => TagKind::Zero,
+            2 => TagKind::Data,
+            _ => return None,
+        };
         let blocks = Blocks::new(self.first.get().into(), bits % (1 << KIND_SHIFT))?;
         let (layer, index) = (Layer(self.layer.get()), self.index.get());
         (index < ExtentId::FIRST_PACK).then_some(Tag { kind, layer, index, blocks })
@@ -176,10 +190,26 @@ impl From<CellRun> for StoredRun {
 }
 
 impl StoredRun {
+    #[inline]
     fn decode(&self) -> Option<CellRun> {
         Some(CellRun { first: self.0.into(), tag: self.1.decode()? })
     }
+
+    /// Like [`CellRun::absorb`].
+    #[inline]
+    fn absorb(&mut self, next: Self) -> bool {
+        // Scattered writes rarely get past this comparison.
+        if self.1.index != next.1.index {
+            return false;
+        }
+        let joined =
+            self.decode().zip(next.decode()).and_then(|(mut run, next)| run.absorb(next).then_some(run));
+        joined.map(|run| *self = run.into()).is_some()
+    }
 }
+
+/// A few neighboring runs, in order.
+pub type CellRuns = SmallVec<[CellRun; 4]>;
 
 /// The tags of a pack's cells. The default has only free cells.
 ///
@@ -190,7 +220,7 @@ pub struct PackMap(Vec<StoredRun>);
 
 impl fmt::Debug for PackMap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(self.runs(0..PACK_CELLS)).finish()
+        f.debug_list().entries(self.iter()).finish()
     }
 }
 
@@ -212,30 +242,38 @@ impl PackMap {
         (cell < PACK_CELLS).then(|| run().map_or(Tag::FREE, |run| run.tag))
     }
 
-    /// Gives `cells` the tags of [`Tag::per_cell`]. Cells that a pack does not have are ignored.
-    pub fn fill(&mut self, cells: Range<u32>, tag: Tag) {
+    /// Gives `cells` the tags of [`Tag::per_cell`]. Cells that a pack does not have are ignored. Returns the runs in and
+    /// next to `cells`, before and after the change.
+    pub fn fill(&mut self, cells: Range<u32>, tag: Tag) -> [CellRuns; 2] {
         let cells = cells.start..cells.end.min(PACK_CELLS);
         if cells.is_empty() {
-            return;
+            return Default::default();
         }
         // The neighbors may be split or joined.
         let near = self.positions(cells.start.saturating_sub(1)..cells.end + 1);
-        let old = || self.0[near.clone()].iter().filter_map(StoredRun::decode);
+        let old: CellRuns = self.0[near.clone()].iter().filter_map(StoredRun::decode).collect();
         let count = match tag.kind {
             TagKind::Absent => 0,
             TagKind::Zero => cells.len(),
             TagKind::Data => 1,
         };
         let new = cells.clone().take(count).filter_map(|first| CellRun { first, tag }.within(cells.clone()));
-        let before = old().filter_map(|run| run.within(0..cells.start));
-        let after = old().filter_map(|run| run.within(cells.end..PACK_CELLS));
-        let mut runs = SmallVec::<[CellRun; 4]>::new();
+        let before = old.iter().filter_map(|run| run.within(0..cells.start));
+        let after = old.iter().filter_map(|run| run.within(cells.end..PACK_CELLS));
+        let mut runs = CellRuns::new();
         for run in before.chain(new).chain(after) {
             if !runs.last_mut().is_some_and(|last| last.absorb(run)) {
                 runs.push(run);
             }
         }
-        self.0.splice(near, runs.into_iter().map(StoredRun::from));
+        self.0.splice(near, runs.iter().copied().map(StoredRun::from));
+        [old, runs]
+    }
+
+    /// Iterates over all runs, in order.
+    #[inline]
+    pub fn iter(&self) -> impl Iterator<Item = CellRun> {
+        self.0.iter().filter_map(StoredRun::decode)
     }
 
     /// Iterates over the runs that overlap `cells`, in order.
@@ -270,7 +308,7 @@ impl PackMap {
     /// If `out` is shorter than [`PackMap::BLOCKS`] blocks.
     pub fn encode(&self, out: &mut [u8], pack: ExtentId) -> u32 {
         out.fill(0);
-        for run in self.runs(0..PACK_CELLS) {
+        for run in self.iter() {
             for (cell, tag) in run.cells().zip(run.tag.per_cell()) {
                 out[cell as usize * size_of::<RawTag>()..][..size_of::<RawTag>()]
                     .copy_from_slice(RawTag::from(tag).as_bytes());
@@ -290,19 +328,21 @@ impl PackMap {
         if computed != expected.crc {
             return Err(BadBlock::Crc { stored: expected.crc, computed });
         }
-        let (mut runs, mut last) = (Vec::with_capacity(tags.len()), None::<CellRun>);
-        for (first, raw) in (0..).zip(tags).filter(|(_, raw)| **raw != RawTag::new_zeroed()) {
-            let fits_cell =
-                |tag: &Tag| tag.kind == TagKind::Zero || tag.kind == TagKind::Data && tag.blocks.count() == 1;
-            let Some(tag) = raw.decode().filter(fits_cell) else {
-                return Err(bad_field("tag of cell", first));
-            };
-            let run = CellRun { first, tag };
-            if !last.as_mut().is_some_and(|last| last.absorb(run)) {
-                runs.extend(last.replace(run).map(StoredRun::from));
+        let mut runs = Vec::<StoredRun>::with_capacity(tags.len());
+        for (cell, raw) in (0..).zip(tags) {
+            if !raw.is_block() {
+                if *raw == RawTag::new_zeroed() {
+                    continue;
+                }
+                raw.decode()
+                    .filter(|tag| tag.kind == TagKind::Zero)
+                    .ok_or_else(|| bad_field("tag of cell", cell))?;
+            }
+            let run = StoredRun(cell, *raw);
+            if !runs.last_mut().is_some_and(|last| last.absorb(run)) {
+                runs.push(run);
             }
         }
-        runs.extend(last.map(StoredRun::from));
         runs.shrink_to_fit();
         Ok(Self(runs))
     }

@@ -13,10 +13,9 @@ use rustc_hash::FxHashMap;
 use smallvec::smallvec;
 
 use super::entry::{Entry, PerBlock, Run};
-use super::packs::Packs;
+use super::packs::{Packs, UsedCells};
 use super::types::Retention;
 use super::versions::{Versions, entry_count};
-use crate::format::pack::PACK_CELLS;
 use crate::format::{CellRun, PackMap, TagKind};
 use crate::ids::{Blocks, Delta, Layer};
 use crate::lane::ShardSlot;
@@ -41,9 +40,15 @@ impl Summary {
     #[inline]
     fn add(&mut self, run: Entry) {
         self.entries += entry_count(run);
-        self.newest_layer = self.newest_layer.max(Some(run.layer));
-        if run.kind == TagKind::Data {
-            *self.data_cells.entry(run.layer).or_default() += u64::from(run.blocks.count());
+        self.add_cells(run.layer, if run.kind == TagKind::Data { run.blocks.count() } else { 0 });
+    }
+
+    /// Notes that a layer is in use, and has `data_cells` more.
+    #[inline]
+    fn add_cells(&mut self, layer: Layer, data_cells: u32) {
+        self.newest_layer = self.newest_layer.max(Some(layer));
+        if data_cells > 0 {
+            *self.data_cells.entry(layer).or_default() += u64::from(data_cells);
         }
     }
 
@@ -99,6 +104,12 @@ impl ShardIndex {
         self.heap_bytes + self.extents.capacity() * (size_of::<(u32, Versions)>() + 1) * 8 / 7
     }
 
+    /// Estimates the memory that the entries and maps take when all are loaded, in bytes.
+    pub(super) fn full_bytes(&self) -> usize {
+        let extents = self.extents.len().max(self.unloaded_extents.len());
+        self.summary.entries as usize * ENTRY_BYTES + extents * EXTENT_BYTES
+    }
+
     #[inline]
     fn insert(&mut self, pack: u32, run: CellRun) {
         let mut before = 0;
@@ -118,8 +129,12 @@ impl ShardIndex {
         }
     }
 
+    #[inline]
     fn list_unloaded(&mut self, index: u32, layer: Layer) {
-        self.unloaded_extents.entry(index).and_modify(|oldest| *oldest = layer.min(*oldest)).or_insert(layer);
+        match self.unloaded_extents.get_mut(&index) {
+            Some(oldest) => *oldest = layer.min(*oldest),
+            None => _ = self.unloaded_extents.insert(index, layer),
+        }
     }
 
     fn mark_loaded(&mut self, pack: u32) -> bool {
@@ -173,11 +188,7 @@ impl Index {
 
     /// Estimates the memory that the entries and maps of all shards would take together, in bytes.
     pub(super) fn full_bytes(&self) -> usize {
-        let bytes = |index: &ShardIndex| {
-            let extents = index.extents.len().max(index.unloaded_extents.len());
-            index.summary.entries as usize * ENTRY_BYTES + extents * EXTENT_BYTES
-        };
-        self.shards.values().map(bytes).sum()
+        self.shards.values().map(ShardIndex::full_bytes).sum()
     }
 
     /// Changes the entries of a shard.
@@ -197,20 +208,29 @@ impl Index {
     /// Adds a pack without loading its entries.
     pub(super) fn add_unloaded_pack(&mut self, shard: ShardSlot, pack: u32, map: &PackMap) {
         let index = self.shards.entry(shard).or_default();
-        index.packs.insert(pack);
-        index.packs.take(pack, map.runs(0..PACK_CELLS).flat_map(CellRun::cells));
         index.unloaded_packs.insert(pack);
-        for run in map.runs(0..PACK_CELLS) {
-            index.summary.add(Entry::of_run(pack, run));
-            index.list_unloaded(run.tag.index, run.tag.layer);
+        // This visits every cell of a lane that opens, so the totals are looked up only when the layer changes.
+        let (mut used, mut layer, mut cells) = (UsedCells::default(), Layer::BASE, 0);
+        for run in map.iter() {
+            if run.tag.layer != layer {
+                index
+                    .summary
+                    .add_cells(std::mem::replace(&mut layer, run.tag.layer), std::mem::take(&mut cells));
+            }
+            used.insert(run.cells());
+            index.summary.entries += entry_count(Entry::of_run(pack, run));
+            cells += if run.tag.kind == TagKind::Data { run.tag.blocks.count() } else { 0 };
+            index.list_unloaded(run.tag.index, layer);
         }
+        index.summary.add_cells(layer, cells);
+        index.packs.insert_with(pack, &used);
     }
 
     /// Removes a pack. Without its map, the pack must be empty or the shard about to be deleted.
     pub(super) fn remove_pack(&mut self, shard: ShardSlot, pack: u32, map: Option<&PackMap>) {
         self.update(shard, |index| {
             let is_loaded = !index.mark_loaded(pack);
-            for run in map.into_iter().flat_map(|map| map.runs(0..PACK_CELLS)) {
+            for run in map.into_iter().flat_map(PackMap::iter) {
                 index.summary.remove(Entry::of_run(pack, run));
                 if is_loaded {
                     index.remove(pack, run);
@@ -265,7 +285,7 @@ impl Index {
     pub(super) fn load_pack(&mut self, shard: ShardSlot, pack: u32, map: &PackMap) {
         self.update(shard, |index| {
             if index.mark_loaded(pack) {
-                map.runs(0..PACK_CELLS).for_each(|run| index.insert(pack, run));
+                map.iter().for_each(|run| index.insert(pack, run));
             }
         });
     }

@@ -4,9 +4,10 @@
 //! shard before its first lookup. Reads need nothing else, because they locate their blocks again anyway (L7). Anything
 //! that changes tags *pins* the shard until it has published them.
 //!
-//! Eviction does no I/O: a changed map stays in memory until a checkpoint has written it. A deep queue of writes would
-//! keep all shards pinned, so new updates and loads wait while the limit is exceeded. One shard is loaded at a time,
-//! which bounds the excess.
+//! One shard is loaded at a time, after others have been evicted to make room for it. Eviction does no I/O: a changed
+//! map stays in memory until a checkpoint has written it. A load may therefore have to wait for that, and for updates
+//! to release their pins. New updates wait with it, because a deep queue of them would keep all shards pinned. The
+//! waits have timeouts, after which the limit is exceeded.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
@@ -14,6 +15,7 @@ use std::time::Duration;
 use ashlar_io::sync::Notify;
 use ashlar_io::{Bug, World};
 
+use super::index::ShardIndex;
 use crate::ids::{ExtentId, Layer};
 use crate::lane::import::POLL_INTERVAL;
 use crate::lane::journal::SpaceClass;
@@ -23,8 +25,14 @@ use crate::lane::{Inner, Lane, LaneError, ShardSlot, try_for_each_concurrent};
 /// A checkpoint starts when the changed maps of evicted shards take the limit divided by this value.
 const UNWRITTEN_MAPS_DIVISOR: usize = 8;
 
+/// This fraction of the limit stays free for the entries that updates in flight will add.
+const HEADROOM_DIVISOR: usize = 16;
+
 /// How long a request waits for pinned shards. An update can hold its pin for seconds in a lane that is full.
-const ROOM_TIMEOUT: Duration = Duration::from_millis(100);
+const PIN_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// How long a request waits for a checkpoint to write the maps of evicted shards.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The state of a lane's index cache.
 #[derive(Default)]
@@ -34,13 +42,24 @@ pub(super) struct Loading {
     pinned: RefCell<Vec<ShardSlot>>,
     /// The shards of the updates that wait for room, which can be evicted but not deleted.
     pub(super) waiting: RefCell<Vec<ShardSlot>>,
-    /// Whether the last eviction left the index above its limit.
-    pub(super) is_over_limit: Cell<bool>,
+    /// The memory that the next load needs, while it waits for that.
+    wanted_bytes: Cell<usize>,
+    /// Whether the last eviction left too little room.
+    pub(super) lacks_room: Cell<bool>,
     is_busy: Cell<bool>,
     finished: Notify,
-    /// The memory of the maps that evictions have left behind since the last checkpoint.
+    /// The memory of the maps that evictions have left behind, until a checkpoint has written them.
     pub(super) unwritten_bytes: Cell<usize>,
     loads: Cell<u64>,
+}
+
+impl Loading {
+    /// Returns the memory to which eviction reduces the index.
+    #[inline]
+    fn target_bytes(&self) -> usize {
+        let limit = self.limit_bytes.get();
+        (limit - limit / HEADROOM_DIVISOR).saturating_sub(self.wanted_bytes.get())
+    }
 }
 
 /// Keeps other requests from loading until dropped.
@@ -48,6 +67,7 @@ struct LoadGuard<'a>(&'a Loading);
 
 impl Drop for LoadGuard<'_> {
     fn drop(&mut self) {
+        self.0.wanted_bytes.set(0);
         self.0.is_busy.set(false);
         self.0.finished.notify_all();
     }
@@ -109,17 +129,39 @@ impl<W: World> Inner<W> {
         [&self.preparing, &self.layers.loading.waiting].iter().any(|list| list.borrow().contains(&shard))
     }
 
-    /// Waits while the index exceeds its limit, if updates in flight are about to let a shard be evicted.
+    /// Waits while the index lacks room that updates in flight or a checkpoint are about to free.
     pub(super) async fn wait_for_index_room(&self) {
-        let (loading, deadline) = (&self.layers.loading, self.world.now() + ROOM_TIMEOUT);
-        while loading.is_over_limit.get() && self.world.now() < deadline {
+        let (loading, start) = (&self.layers.loading, self.world.now());
+        while loading.lacks_room.get() {
             self.trim_index();
-            let is_releasing = |shard: &ShardSlot| self.layers.index.borrow().has_entries(*shard);
-            if !loading.is_over_limit.get() || !self.preparing.borrow().iter().any(is_releasing) {
+            let waited = self.world.now().since(start);
+            let is_loaded = |shard: &ShardSlot| self.layers.index.borrow().has_entries(*shard);
+            let awaits_pins = waited < PIN_TIMEOUT && self.preparing.borrow().iter().any(is_loaded);
+            // Nothing makes enough room for a shard that is larger than the limit.
+            let awaits_maps = waited < CHECKPOINT_TIMEOUT
+                && loading.unwritten_bytes.get() > 0
+                && loading.target_bytes() > 0;
+            if !loading.lacks_room.get() || !awaits_pins && !awaits_maps {
                 return;
+            }
+            if awaits_maps {
+                self.request_checkpoint();
             }
             self.world.sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Evicts other shards until `shard` fits.
+    async fn make_room_for(&self, shard: ShardSlot) {
+        // The requests that have waited for the previous load release their pins.
+        self.world.yield_now().await;
+        let (loading, bytes) =
+            (&self.layers.loading, self.layers.index.borrow().get(shard).map(ShardIndex::full_bytes));
+        // The estimate can be a third too low.
+        loading.wanted_bytes.set(bytes.unwrap_or(0) * 3 / 2);
+        self.trim_index();
+        self.wait_for_index_room().await;
+        loading.wanted_bytes.set(0);
     }
 
     async fn load_packs(&self, shard: ShardSlot) -> Result<(), LaneError> {
@@ -131,7 +173,7 @@ impl<W: World> Inner<W> {
                 continue;
             }
             let _guard = LoadGuard(loading);
-            self.wait_for_index_room().await;
+            self.make_room_for(shard).await;
             self.journal.check()?;
             loading.loads.update(|count| count + 1);
             let Some(segment) = self.shard_id(shard).map(|id| id.segment) else { break };
@@ -178,18 +220,18 @@ impl<W: World> Inner<W> {
         self.layers.index.borrow().bytes() + self.tables.borrow().maps.bytes()
     }
 
-    /// Evicts shards until the limit holds or all that are left are pinned.
+    /// Evicts shards until there is room or all that are left are pinned.
     #[inline]
     pub(super) fn trim_index(&self) {
         while self.evict_index() {}
     }
 
-    /// Evicts one shard if the index exceeds its limit. Returns whether it has.
+    /// Evicts one shard if the index lacks room. Returns whether it has.
     #[inline]
     pub(in crate::lane) fn evict_index(&self) -> bool {
         let loading = &self.layers.loading;
-        loading.is_over_limit.set(self.index_bytes() > loading.limit_bytes.get());
-        loading.is_over_limit.get() && self.evict_oldest()
+        loading.lacks_room.set(self.index_bytes() > loading.target_bytes());
+        loading.lacks_room.get() && self.evict_oldest()
     }
 
     #[cold]

@@ -8,10 +8,8 @@ use std::collections::BTreeMap;
 
 use ashlar_io::{Buffer, Bug, World};
 use rustc_hash::FxHashMap;
-use smallvec::SmallVec;
 
 use crate::checksum::Checksum;
-use crate::format::pack::PACK_CELLS;
 use crate::format::{BadBlock, Extent, MapRef, PackMap, Slot, Tag, TagKind};
 use crate::ids::{Blocks, ExtentId, ShardId};
 use crate::lane::checksum_io::has_page;
@@ -121,13 +119,7 @@ impl<W: World> Inner<W> {
     /// Returns the logical extents that have cells in a pack whose map is in memory, with duplicates.
     pub(super) fn extents_in(&self, pack: Extent) -> Vec<u32> {
         let tables = self.tables.borrow();
-        tables
-            .maps
-            .get(pack)
-            .into_iter()
-            .flat_map(|map| map.runs(0..PACK_CELLS))
-            .map(|run| run.tag.index)
-            .collect()
+        tables.maps.get(pack).into_iter().flat_map(PackMap::iter).map(|run| run.tag.index).collect()
     }
 
     /// Makes the tags of a written record visible, if `id` is a pack. Its shard must be pinned.
@@ -138,12 +130,7 @@ impl<W: World> Inner<W> {
         debug_assert!(!self.layers.index.borrow().is_unloaded(shard, id.index), "the shard is pinned");
         tables.maps.update(extent, |state| {
             let Some(map) = &mut state.tags else { return };
-            let near = |map: &PackMap| -> SmallVec<[_; 4]> {
-                map.runs(cells.start.saturating_sub(1)..cells.end + 1).collect()
-            };
-            let old = near(map);
-            map.fill(cells.clone(), tag);
-            let new = near(map);
+            let [old, new] = map.fill(cells.clone(), tag);
             if old != new {
                 state.is_dirty = true;
                 self.layers.index.borrow_mut().retag(shard, (id.index, cells.clone()), [&old, &new]);
@@ -282,12 +269,14 @@ impl<W: World> Inner<W> {
 
     /// Writes the dirty maps. A checkpoint calls this once, so the slot that the current root refers to stays intact.
     pub(in crate::lane) async fn write_maps(&self) -> Result<(), LaneError> {
-        self.layers.loading.unwritten_bytes.set(0);
+        let (loading, unwritten_bytes) = (&self.layers.loading, self.layers.loading.unwritten_bytes.get());
         let dirty = {
             let states = &self.tables.borrow().maps.states;
             Vec::from_iter(states.iter().filter(|(_, map)| map.is_dirty).map(|(extent, _)| *extent))
         };
-        try_for_each_concurrent(dirty, async |extent: Extent| self.write_map(extent).await).await
+        try_for_each_concurrent(dirty, async |extent: Extent| self.write_map(extent).await).await?;
+        loading.unwritten_bytes.update(|bytes| bytes.saturating_sub(unwritten_bytes));
+        Ok(())
     }
 
     async fn write_map(&self, extent: Extent) -> Result<(), LaneError> {

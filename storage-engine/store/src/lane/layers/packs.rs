@@ -21,9 +21,12 @@ pub(super) fn pack_ids(shard: ShardId) -> impl Iterator<Item = ExtentId> {
     (0..1 << PACK_NUMBER_BITS).map(move |number| ExtentId { segment: shard.segment, index: first | number })
 }
 
+/// The size of a bitmap of cells.
+const WORDS: usize = PACK_CELLS.div_ceil(64) as usize;
+
 /// The cells of a pack that are neither in use nor reserved.
 #[derive(Debug, Default)]
-struct FreeCells([u64; PACK_CELLS.div_ceil(64) as usize]);
+struct FreeCells([u64; WORDS]);
 
 impl FreeCells {
     fn all() -> Self {
@@ -54,6 +57,17 @@ impl FreeCells {
     }
 }
 
+/// The cells of a pack that have a tag.
+#[derive(Debug, Default)]
+pub(super) struct UsedCells([u64; WORDS]);
+
+impl UsedCells {
+    #[inline]
+    pub(super) fn insert(&mut self, cells: Range<u32>) {
+        cells.for_each(|cell| self.0[cell as usize / 64] |= 1 << (cell % 64));
+    }
+}
+
 /// The packs of one shard, by extent index.
 #[derive(Debug, Default)]
 pub(super) struct Packs {
@@ -69,6 +83,14 @@ impl Packs {
     pub(super) fn insert(&mut self, pack: u32) {
         self.packs.insert(pack);
         self.with_space.insert(pack, FreeCells::all());
+    }
+
+    /// Adds a pack that has cells in use.
+    pub(super) fn insert_with(&mut self, pack: u32, used: &UsedCells) {
+        let mut free = FreeCells::all();
+        free.0.iter_mut().zip(used.0).for_each(|(free, used)| *free &= !used);
+        self.packs.insert(pack);
+        self.with_space.extend((free.count() > 0).then_some((pack, free)));
     }
 
     pub(super) fn remove(&mut self, pack: u32) {

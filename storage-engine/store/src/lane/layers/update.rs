@@ -231,7 +231,7 @@ impl<W: World> Inner<W> {
     ) -> Option<(UpdateGuard<'_>, Write<'a, DataOf<W>>, Tag)> {
         let Write { change, blocks, .. } = *write;
         let must_wait =
-            self.stage_writes || self.journal.is_in_doubt() || self.layers.loading.is_over_limit.get();
+            self.stage_writes || self.journal.is_in_doubt() || self.layers.loading.lacks_room.get();
         if must_wait || !self.journal.has_space(SpaceClass::Ordinary) {
             return None;
         }

@@ -99,7 +99,7 @@ fn limit_holds_under_random_io_over_four_times_as_much() {
 }
 
 #[test]
-fn deep_write_queue_exceeds_the_limit_by_at_most_two_shards() {
+fn limit_holds_under_a_deep_write_queue() {
     const SHARDS: u64 = 16;
     run_in(&Simulation::new(1), DeviceSettings::durable(DEVICE_BLOCKS), 1, async |fixture: Fixture| {
         let (lane, mut volumes) = (fixture.layered_lane().await, Vec::new());
@@ -115,7 +115,7 @@ fn deep_write_queue_exceeds_the_limit_by_at_most_two_shards() {
                 let volume = random.pick(&volumes);
                 volume.write(&fixture, &lane, index, blocks(block, 1), 9).await.expect("write block");
                 let usage = lane.index_usage();
-                assert!(usage.cached_bytes <= limit + 2 * shard_bytes, "{usage:?} of {limit}");
+                assert!(usage.cached_bytes <= limit, "{usage:?} of {limit}");
             }
         };
         join_all((0..128).map(host)).await;
