@@ -28,7 +28,7 @@ mod reverts;
 mod snapshot_adoption;
 mod snapshot_changes;
 mod snapshot_space;
-mod snapshots;
+pub(crate) mod snapshots;
 mod time;
 mod unwritten;
 mod volumes;

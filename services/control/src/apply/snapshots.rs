@@ -39,7 +39,7 @@ pub(super) fn served_by(state: &State, proposer: Proposer) -> Result<&Volume, Re
 }
 
 /// Returns the record, layer and properties of a snapshot. Fails unless it is ready.
-pub(super) fn find_ready(
+pub(crate) fn find_ready(
     state: &State,
     source: SnapshotRef,
 ) -> Result<(&Volume, Layer, &Snapshot), Rejection> {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::create::{place, thick_snapshots, with_settings};
 use super::error::PlanError;
 use super::update::{self, VolumeUpdate};
-use crate::apply::{SnapshotError, clones, execute};
+use crate::apply::{SnapshotError, clones, execute, snapshots};
 use crate::command::{CloneLayout, Placement, SnapshotChange};
 use crate::ids::{IdGenerator, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::scheduler::{PlacementRequest, pending_segments};
@@ -58,8 +58,7 @@ pub(super) fn plan(
     if view.state.volume(&name).is_some() {
         return Err(Rejection::AlreadyExists(format!("volume {name}")).into());
     }
-    let original = view.state.volumes.get(&source.volume);
-    let original = original.ok_or_else(|| Rejection::NotFound(format!("snapshot {}", source.snapshot)))?;
+    let (original, ..) = snapshots::find_ready(view.state, source)?;
     let default = original.placement();
     let wanted = PlacementSettings {
         replica_count: spec.replica_count.unwrap_or(default.replica_count),
@@ -67,7 +66,7 @@ pub(super) fn plan(
         class: spec.class.clone().or(default.class),
     };
     let replica_count = wanted.replica_count.min(original.replica_count);
-    let layout = first_success(parents(view, (source, original)), |copy| {
+    let layout = with_best_parent(view, source, |copy| {
         let mut draft =
             clones::draft(view.state, (source, copy), (&name, access), (spec.bytes, Some(replica_count)))?;
         draft.preferred_topology.clone_from(&preferred_topology);
@@ -116,12 +115,22 @@ fn parents(view: ClusterView<'_>, (source, original): (SnapshotRef, &Volume)) ->
     parents.into_iter().map(|(copy, _)| copy).collect()
 }
 
-/// Returns the layout for the first of `parents` that has one, or else the error for the original.
-fn first_success(
-    parents: Vec<Option<VolumeId>>,
+/// Returns the layout for the first of the [`parents`] that has one, or else the error for the original.
+fn with_best_parent(
+    view: ClusterView<'_>,
+    source: SnapshotRef,
     mut layout: impl FnMut(Option<VolumeId>) -> Result<CloneLayout, PlanError>,
 ) -> Result<CloneLayout, PlanError> {
-    parents.into_iter().find_map(|copy| layout(copy).ok()).map_or_else(|| layout(None), Ok)
+    let (original, ..) = snapshots::find_ready(view.state, source)?;
+    let mut result = Err(Rejection::NotFound(format!("snapshot {}", source.snapshot)).into());
+    for copy in parents(view, (source, original)) {
+        match layout(copy) {
+            Ok(layout) => return Ok(layout),
+            Err(error) if copy.is_none() => result = Err(error),
+            Err(_) => {}
+        }
+    }
+    result
 }
 
 /// Places a new copy of a snapshot in the pools that its next clone would use.
@@ -133,10 +142,8 @@ pub fn layout_copy(
     source: SnapshotRef,
     ids: &mut IdGenerator,
 ) -> Result<CloneLayout, PlanError> {
-    let original = view.state.volumes.get(&source.volume);
-    let original = original.ok_or_else(|| Rejection::NotFound(format!("snapshot {}", source.snapshot)))?;
     let volume = VolumeId(ids.generate());
-    first_success(parents(view, (source, original)), |copy| {
+    with_best_parent(view, source, |copy| {
         layout(view, (volume, &clones::draft_copy(view.state, (source, copy))?), (source, copy), ids)
     })
 }
