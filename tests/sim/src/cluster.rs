@@ -143,6 +143,7 @@ pub(crate) struct Cluster {
     pub(crate) is_unexport_delayed: Cell<bool>,
     /// A machine whose agent is not notified of changes to the cluster state.
     pub(crate) frozen_machine: Cell<Option<usize>>,
+    pub(crate) full_periods: Cell<crate::full_pools::FullPeriods>,
     pub(crate) settings: ClusterSettings,
     machines: RefCell<Vec<Rc<Machine>>>,
     /// The newest state that any member has applied.
@@ -172,6 +173,7 @@ impl Cluster {
             is_listing_delayed: Cell::new(false),
             is_unexport_delayed: Cell::new(false),
             frozen_machine: Cell::new(None),
+            full_periods: Cell::default(),
             settings,
             machines: RefCell::default(),
             latest: RefCell::new(latest),

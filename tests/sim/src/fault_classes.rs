@@ -35,6 +35,10 @@ pub enum FaultClass {
     Zones,
     /// All wall clocks are a year ahead during some faults.
     ClockJump,
+    /// The space for volumes with thin snapshots is used up for a while.
+    FullPool,
+    /// Volumes take a snapshot every minute, and keep one.
+    Schedules,
 }
 
 impl fmt::Display for FaultClass {

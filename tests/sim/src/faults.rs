@@ -8,13 +8,14 @@ use ashlar_io::World;
 use ashlar_sim::Random;
 use ashlar_sim::disk::{self, Injector};
 use ashlar_sim::fault_matrix::{Fault, Guarantee, Replicas, Zone};
+use futures_util::future::join;
 
 use crate::cluster::{Cluster, Machine};
 use crate::fault_classes::FaultClass;
 use crate::gray_faults::GrayFault;
 use crate::media_faults::Media;
-use crate::multipath;
 use crate::rpc::{run_in, timeout};
+use crate::{full_pools, multipath};
 
 /// Time after which the service manager kills a node that is shutting down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -93,10 +94,20 @@ impl Faults {
             let offset_ms = faults.cluster.simulation.wall_clock_offset_ms();
             let jumps = faults.cluster.settings.faults.has(FaultClass::ClockJump) && random.clone().one_in(5);
             offset_ms.update(|ms| ms + u64::from(jumps) * CLOCK_JUMP_MS);
-            faults.run(&mut random).await;
+            let pools = faults.fill_pools(random.clone());
+            join(faults.run(&mut random), pools).await;
             offset_ms.update(|ms| ms - u64::from(jumps) * CLOCK_JUMP_MS);
             faults.active.update(|active| active - 1);
         });
+    }
+
+    /// Fills the pools of one machine or all, during some of the other faults.
+    async fn fill_pools(&self, mut random: Random) {
+        if self.cluster.settings.faults.has(FaultClass::FullPool) && random.fork().one_in(3) {
+            let machines =
+                if random.coin() { self.cluster.machines() } else { vec![self.victim(&mut random)] };
+            full_pools::fill(&self.cluster, &machines, Duration::from_millis(random.below(10_000))).await;
+        }
     }
 
     /// Picks a machine, with a bias toward primaries.

@@ -103,8 +103,12 @@ pub(crate) fn submit(cluster: &Rc<Cluster>, count: u64, random: &mut Random) {
             path.process.requests.update(|requests| requests + 1);
             cluster.world.spawn(async move {
                 // Requests may fail while there are faults, but the drives are never overcommitted.
+                let (cluster, before) = (&path.cluster, path.cluster.full_periods.get());
                 if let Err(error @ IoError::NoSpace) = path.random_request(random).await {
-                    path.cluster.simulation.fail(format!("write to {} failed: {error}", path.volume));
+                    match crate::full_pools::may_refuse(cluster, path.volume, before) {
+                        true => cluster.simulation.cover("writes refused by a full pool"),
+                        false => cluster.simulation.fail(format!("write to {} failed: {error}", path.volume)),
+                    }
                 }
                 path.process.requests.update(|requests| requests - 1);
             });

@@ -48,6 +48,7 @@ mod drive;
 mod drive_move;
 mod fault_classes;
 mod faults;
+mod full_pools;
 mod gray_faults;
 mod harness;
 mod health;

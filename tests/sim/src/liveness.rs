@@ -82,6 +82,7 @@ fn check_replicas(state: &State, volume: &Volume) -> Result<(), String> {
 }
 
 fn check_history(history: &History) -> Result<(), String> {
+    ensure!(history.schedules.is_empty(), "a schedule would disturb the checks");
     ensure!(history.cut.is_none(), "a snapshot is pending");
     ensure!(history.flatten.is_none(), "the flatten has not ended");
     ensure!(history.reverting.is_none(), "the revert has not ended");

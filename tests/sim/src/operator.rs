@@ -487,6 +487,7 @@ impl Operator {
         for &volume in state.adoptions.keys().filter(|id| self.cluster.history(**id).may_be_deleted) {
             self.execute(&Request::DeleteVolume { volume }).await;
         }
+        self.remove_schedules().await;
         if self.is_removing.get() {
             return;
         }

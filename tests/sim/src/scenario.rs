@@ -200,7 +200,13 @@ impl Run {
     async fn disturb(&mut self) {
         let Self { harness: Harness { cluster, operator, .. }, media, random, profile, has_snapshots } = self;
         let faults = Faults::new(cluster, media);
-        for _ in 0..random.between(5, 25) {
+        let has_schedules = *has_snapshots && cluster.settings.faults.has(FaultClass::Schedules);
+        for event in 0..random.between(5, 25) {
+            // Twice in most runs, so that the schedules also delete snapshots.
+            if has_schedules && [2, 7].contains(&event) {
+                operator.add_schedules().await;
+                operator.wait_for_schedules().await;
+            }
             let max_ms = *random.pick(&[20, 1_500, 5_000]);
             let delay = Duration::from_millis(random.below(max_ms));
             // Takeovers and resyncs take only milliseconds, so aim half of the events at the next configuration change.

@@ -34,6 +34,8 @@ struct Image {
     initial: BTreeMap<u64, Vec<Value>>,
     observed: BTreeMap<u64, Value>,
     may_be_deleted: bool,
+    /// The identity of the volume, if a schedule took the snapshot.
+    scheduled_for: Option<VolumeId>,
 }
 
 impl Image {
@@ -140,6 +142,7 @@ impl SnapshotModel {
                             .collect(),
                         observed: BTreeMap::new(),
                         may_be_deleted: snapshot.is_temporary() || history.snapshot_copy.is_some(),
+                        scheduled_for: snapshot.schedule.as_ref().map(|_| volume.identity(id)),
                     }
                 });
             if snapshot.state == SnapshotState::Pending {
@@ -152,7 +155,18 @@ impl SnapshotModel {
                 if snapshot.group_size > 1 {
                     self.simulation.cover("snapshots ready in groups");
                 }
+                if let Some(identity) = image.scheduled_for {
+                    self.expire_scheduled(identity, now);
+                }
             }
+        }
+    }
+
+    /// Lets a volume's schedule, which keeps one snapshot, delete those that were ready before `now` (CONTROL C38).
+    fn expire_scheduled(&mut self, identity: VolumeId, now: u64) {
+        self.simulation.cover("scheduled snapshots");
+        for image in self.images.values_mut().filter(|image| image.scheduled_for == Some(identity)) {
+            image.may_be_deleted |= image.window.end < now;
         }
     }
 

@@ -8,7 +8,9 @@ use ashlar_control::command::SnapshotChange;
 use ashlar_control::ids::{IdGenerator, SnapshotId, VolumeId};
 use ashlar_control::operator::{Request, layout_copy};
 use ashlar_control::report::Reports;
-use ashlar_control::state::{ANY_HOST, Access, EXTENT_BYTES, SnapshotRef, SnapshotState, State};
+use ashlar_control::state::{
+    ANY_HOST, Access, EXTENT_BYTES, SchedulePolicy, SnapshotRef, SnapshotState, State,
+};
 use ashlar_control::{ClusterView, Command};
 use ashlar_io::World;
 use ashlar_proto::v1::{CloneVolumeRequest, CreateVolumeRequest, ListChangedRangesRequest};
@@ -20,7 +22,7 @@ use futures_util::future::{join, join_all};
 
 use crate::host;
 use crate::operator::{Operator, VOLUME_EXTENTS_MAX};
-use crate::rpc::{timeout, wait_until};
+use crate::rpc::{now_ms, timeout, wait_until};
 use crate::snapshot_model::Changes;
 
 /// Number of volume records from which no clones are added, so that any one drive can hold them all.
@@ -34,6 +36,9 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time in which nodes usually save a committed record.
 const SAVE_TIME: Duration = Duration::from_millis(2);
+
+/// The shortest interval that a schedule can have.
+const SCHEDULE_INTERVAL_S: u32 = 60;
 
 /// How a volume is reverted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -155,6 +160,28 @@ impl Operator {
                 self.list_random_changes(key, random);
             }
         }
+    }
+
+    /// Gives each writable volume a schedule that keeps one snapshot.
+    pub(crate) async fn add_schedules(&self) {
+        let policy = Some(SchedulePolicy { interval_s: SCHEDULE_INTERVAL_S, keep: 1 });
+        for (&volume, _) in self.cluster.state().volumes.iter().filter(|(_, volume)| !volume.is_hidden()) {
+            self.change(SnapshotChange::SetSchedule { volume, name: "minutely".to_owned(), policy }).await;
+        }
+    }
+
+    pub(crate) async fn remove_schedules(&self) {
+        for (&volume, record) in &self.cluster.state().volumes {
+            for name in record.history.schedules.keys().cloned() {
+                self.change(SnapshotChange::SetSchedule { volume, name, policy: None }).await;
+            }
+        }
+    }
+
+    /// Waits until the schedules are due.
+    pub(crate) async fn wait_for_schedules(&self) {
+        let (world, interval_ms) = (&self.cluster.world, u64::from(SCHEDULE_INTERVAL_S) * 1000);
+        world.sleep(Duration::from_millis(interval_ms - now_ms(world) % interval_ms)).await;
     }
 
     pub(crate) async fn change(&self, change: SnapshotChange) -> bool {

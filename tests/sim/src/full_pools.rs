@@ -1,0 +1,60 @@
+//! Pools whose shared space is used up, as if by the snapshots of other volumes (SNAPSHOTS F9).
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::ids::{Layer, VolumeId};
+use ashlar_control::state::Volume;
+use ashlar_io::World;
+use ashlar_volume::{SharingPolicy, VolumeSet};
+use futures_util::future::join_all;
+use uuid::Uuid;
+
+use crate::cluster::{Cluster, Machine};
+use crate::rpc::run_in;
+
+/// Interval at which the limits are lowered again, because agents keep resetting them.
+const INTERVAL: Duration = Duration::from_millis(200);
+
+/// The periods in which some pool was full.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct FullPeriods {
+    started: u32,
+    ended: u32,
+}
+
+fn lacks_guarantee(volume: &Volume) -> bool {
+    volume.history.is_thin() && volume.history.head > Layer(0)
+}
+
+async fn set_policies(machine: &Machine, policies: BTreeMap<Uuid, SharingPolicy>) {
+    let Some(process) = machine.process() else { return };
+    let Some(agent) = process.agent.get().cloned() else { return };
+    run_in(&process.world, async move { _ = agent.engine().limit_shared_space(policies).await }).await;
+}
+
+/// Keeps the pools of `machines` full for `duration`.
+pub(crate) async fn fill(cluster: &Cluster, machines: &[Rc<Machine>], duration: Duration) {
+    let end = cluster.world.now() + duration;
+    cluster.simulation.note(format!("the pools of {} machines are full", machines.len()));
+    cluster.full_periods.update(|periods| FullPeriods { started: periods.started + 1, ..periods });
+    while cluster.world.now() < end {
+        let state = cluster.state();
+        let volumes = state.volumes.iter().filter(|(_, volume)| lacks_guarantee(volume));
+        let thin = VolumeSet { volumes: volumes.map(|(id, _)| id.0).collect(), provisioned_bytes: 0 };
+        let policy = SharingPolicy { limit_bytes: 0, thin, formerly_thin: VolumeSet::default() };
+        let policies = BTreeMap::from_iter(state.pools.keys().map(|pool| (pool.0, policy.clone())));
+        join_all(machines.iter().map(|machine| set_policies(machine, policies.clone()))).await;
+        cluster.world.sleep(INTERVAL).await;
+    }
+    join_all(machines.iter().map(|machine| set_policies(machine, BTreeMap::new()))).await;
+    cluster.full_periods.update(|periods| FullPeriods { ended: periods.ended + 1, ..periods });
+    cluster.simulation.note("the pools have space again");
+}
+
+/// Returns whether a write may fail for lack of space. `before` is from the time at which it started.
+pub(crate) fn may_refuse(cluster: &Cluster, volume: VolumeId, before: FullPeriods) -> bool {
+    cluster.full_periods.get().started > before.ended
+        && cluster.state().volumes.get(&volume).is_none_or(lacks_guarantee)
+}
