@@ -102,8 +102,10 @@ reasons! {
     NoSpace = "NO_SPACE", ResourceExhausted;
     /// A limit on the number of snapshots, clones or ancestors, or on the memory for them, has been reached.
     SnapshotLimit = "SNAPSHOT_LIMIT", ResourceExhausted;
-    /// A snapshot is being taken or a volume is being flattened. A retry may succeed.
+    /// A snapshot is being taken or a volume is being reverted. A retry may succeed.
     SnapshotBusy = "SNAPSHOT_BUSY", Aborted;
+    /// The request needs the end of a flatten, whose duration depends on the volume's size. Retry until then.
+    VolumeFlattening = "VOLUME_FLATTENING", Aborted;
     /// A snapshot was interrupted before it became ready, and does not exist. A retry may succeed.
     SnapshotAborted = "SNAPSHOT_ABORTED", Aborted;
     /// The request conflicts with the dependency of a clone on its source.

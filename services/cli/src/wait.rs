@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use ashlar_proto::credential::Channel;
 use ashlar_proto::readiness::Readiness;
+use ashlar_proto::reason::Reason;
 use clap::Args;
 use tonic::Status;
 
@@ -34,6 +35,26 @@ impl WaitArgs {
     /// Starts the timeout.
     pub(crate) fn start(&self) -> Waiter<'_> {
         Waiter { args: self, start: Instant::now() }
+    }
+
+    /// Like [`Waiter::call`], but repeats `work` for as long as it has to wait for a flatten. That can take hours, so the
+    /// timeout applies to each attempt.
+    pub(crate) fn call_after_flatten<T>(
+        &self,
+        action: &str,
+        work: impl AsyncFn(Channel) -> Result<T, Status>,
+    ) -> Outcome<T> {
+        loop {
+            let attempt = self.start().call(action, async |channel| match work(channel).await {
+                Err(status) if Reason::from_status(&status) == Some(Reason::VolumeFlattening) => Ok(None),
+                result => result.map(Some),
+            });
+            if let Some(value) = attempt? {
+                return Ok(value);
+            }
+            eprintln!("ashlar: still {action}: waiting for a flatten; see `ashlar operation list`");
+            std::thread::sleep(POLL_INTERVAL);
+        }
     }
 
     /// Returns options with which the timeout applies to each request, for work whose duration depends on its size.

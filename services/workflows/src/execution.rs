@@ -66,9 +66,8 @@ fn rejection_status(rejection: &Rejection) -> Status {
             | SnapshotError::NoHeadroom { .. }
             | SnapshotError::FamilyTooLarge { .. } => Reason::NoSpace,
             SnapshotError::NoPrimary(_) | SnapshotError::SourceNotInSync { .. } => Reason::NotInSync,
-            SnapshotError::Pending { .. } | SnapshotError::Flattening(_) | SnapshotError::Reverting(_) => {
-                Reason::SnapshotBusy
-            }
+            SnapshotError::Pending { .. } | SnapshotError::Reverting(_) => Reason::SnapshotBusy,
+            SnapshotError::Flattening(_) => Reason::VolumeFlattening,
             SnapshotError::ReadOnly(_) => Reason::VolumeReadOnly,
             SnapshotError::Attached { .. } => Reason::VolumeInUse,
             SnapshotError::HasClones { .. }

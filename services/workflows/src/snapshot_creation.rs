@@ -75,7 +75,8 @@ fn next_step(state: &State, name: &str, identities: &BTreeSet<VolumeId>) -> Resu
         // The leader starts a flatten (CONTROL C48).
         if volume.depth() >= ANCESTORS_MAX && state.feature_level >= FeatureLevel::THIN_SNAPSHOTS {
             let error = SnapshotError::TooManyAncestors(volume.name.clone());
-            return Ok(Step::Wait(Reason::SnapshotLimit.status(error.to_string())));
+            let reason = history.flatten.map_or(Reason::SnapshotLimit, |_| Reason::VolumeFlattening);
+            return Ok(Step::Wait(reason.status(error.to_string())));
         }
         if volume.primary.is_none() {
             let error = SnapshotError::NoPrimary(volume.name.clone());

@@ -96,8 +96,8 @@ fn create(args: &CreateArgs) -> Outcome {
         display_name: name.clone(),
         volumes: volumes.iter().map(|volume| format!("volumes/{volume}")).collect(),
     };
-    let response = wait.start().call(&format!("creating snapshot {name}"), async |channel| {
-        Ok(SnapshotServiceClient::new(channel).create_snapshot(request).await?.into_inner())
+    let response = wait.call_after_flatten(&format!("creating snapshot {name}"), async |channel| {
+        Ok(SnapshotServiceClient::new(channel).create_snapshot(request.clone()).await?.into_inner())
     })?;
     let outcome = match response.snapshots.first().filter(|_| response.already_existed) {
         Some(existing) => format!("already exists; it was taken at {}", list::created(existing)),

@@ -98,8 +98,8 @@ pub(super) fn clone(args: &CloneArgs) -> Outcome {
         ..args.new.request()?
     });
     let request = CloneVolumeRequest { source, volume, read_only: args.read_only };
-    let response = args.wait.start().call(&action, async |channel| {
-        Ok(VolumeServiceClient::new(channel).clone_volume(request).await?.into_inner())
+    let response = args.wait.call_after_flatten(&action, async |channel| {
+        Ok(VolumeServiceClient::new(channel).clone_volume(request.clone()).await?.into_inner())
     })?;
     // Its contents and settings may not be what this command asks for.
     if response.already_existed {
@@ -143,8 +143,8 @@ pub(super) fn revert(args: &RevertArgs) -> Outcome {
             .hint("use --yes to confirm"));
     }
     let request = RevertVolumeRequest { name: format!("volumes/{name}"), snapshot: snapshot.clone() };
-    let started = wait.start().call(&action, async |channel| {
-        Ok(VolumeServiceClient::new(channel).revert_volume(request).await?.into_inner())
+    let started = wait.call_after_flatten(&action, async |channel| {
+        Ok(VolumeServiceClient::new(channel).revert_volume(request.clone()).await?.into_inner())
     })?;
     if *no_wait {
         return output::print_updated(&started, &format!("revert of volume {name} started"));
