@@ -285,19 +285,25 @@ impl ControlPlane {
         state.members.contains_key(&member.id).then(|| (to_revision(state.revision), state))
     }
 
-    /// Waits for a state whose revision is not `seen`. Pauses for `delay` before each attempt, which batches the
-    /// changes of a busy cluster.
+    /// Waits for a state whose revision is not `seen`. Pauses for `delay` first and after each change, which batches
+    /// the changes of a busy cluster.
     pub async fn next_state(&self, seen: Option<Revision>, delay: Duration) -> (Revision, State) {
+        tokio::time::sleep(delay).await;
         loop {
-            tokio::time::sleep(delay).await;
             // Subscribe first, so that no change is missed. A member that stops or is replaced ends the wait too.
             let mut revisions = self.revisions().ok();
             revisions.iter_mut().for_each(watch::Receiver::mark_unchanged);
             if let Some(changed) = self.state_if_changed(seen).await {
                 return changed;
             }
-            if let Some(revisions) = &mut revisions {
-                let _ = tokio::time::timeout(STATE_CHECK_INTERVAL, revisions.changed()).await;
+            let changed = async {
+                if let Some(revisions) = &mut revisions {
+                    let _ = revisions.changed().await;
+                }
+            };
+            tokio::select! {
+                () = changed => tokio::time::sleep(delay).await,
+                () = crate::timers::tick(STATE_CHECK_INTERVAL) => {}
             }
         }
     }
