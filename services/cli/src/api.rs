@@ -59,7 +59,7 @@ impl ApiArgs {
 
     /// Returns a copy that uses the socket or credential file at `path`.
     pub(crate) fn with_path(&self, path: PathBuf) -> Self {
-        Self { endpoint: EndpointArgs { api: Some(path), context: None }, timeout: self.timeout }
+        Self { endpoint: EndpointArgs::with_path(path), timeout: self.timeout }
     }
 
     /// Connects to the API and runs `work`. `action` labels errors and the trace span; see [`Failure::new`].
@@ -73,6 +73,11 @@ impl ApiArgs {
 }
 
 impl EndpointArgs {
+    /// Returns options that select the socket or credential file at `path`.
+    pub(crate) fn with_path(path: PathBuf) -> Self {
+        Self { api: Some(path), context: None }
+    }
+
     /// Returns the path of the socket or credential file. Flags take precedence over environment variables, which take
     /// precedence over the current context.
     pub(crate) fn resolve(&self) -> Outcome<PathBuf> {

@@ -117,3 +117,29 @@ impl Waiter<'_> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::os::unix::net::UnixListener;
+
+    use super::*;
+
+    #[test]
+    fn only_requests_that_wait_for_a_flatten_are_repeated() {
+        let directory = tempfile::tempdir().expect("create directory");
+        let path = directory.path().join("api.sock");
+        let _listener = UnixListener::bind(&path).expect("bind socket");
+        let args = WaitArgs { endpoint: EndpointArgs::with_path(path), timeout: Duration::ZERO };
+        let attempts = Cell::new(0);
+        let outcome: Outcome = args.call_after_flatten("cloning", async |_| {
+            let reason = if attempts.replace(attempts.get() + 1) < 2 {
+                Reason::VolumeFlattening
+            } else {
+                Reason::SnapshotBusy
+            };
+            Err(reason.status("busy"))
+        });
+        assert_eq!((attempts.get(), outcome.map_err(|failure| failure.exit())), (3, Err(Exit::Conflict)));
+    }
+}
