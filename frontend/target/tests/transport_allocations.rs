@@ -34,7 +34,8 @@ fn local_and_cross_core_commands_do_not_allocate() {
                 assert_eq!(io.collect(3).0.len(), blocks as usize * 512);
             }
         }
-        total() - before
+        // Asking a core for its count is an allocation too.
+        total() - before - handle.count() as u64
     };
     assert!(allocations_in_round() > 0, "the first round fills the pools");
     // Periodic tasks allocate in some rounds, but an allocation per command would appear in all of them.

@@ -37,8 +37,8 @@ impl WaitArgs {
         Waiter { args: self, start: Instant::now() }
     }
 
-    /// Like [`Waiter::call`], but repeats `work` for as long as it has to wait for a flatten. That can take hours, so the
-    /// timeout applies to each attempt.
+    /// Like [`Waiter::call`], but repeats `work` for as long as it has to wait for a flatten. That can take hours, so
+    /// the timeout applies to each attempt.
     pub(crate) fn call_after_flatten<T>(
         &self,
         action: &str,

@@ -242,8 +242,8 @@ impl PackMap {
         (cell < PACK_CELLS).then(|| run().map_or(Tag::FREE, |run| run.tag))
     }
 
-    /// Gives `cells` the tags of [`Tag::per_cell`]. Cells that a pack does not have are ignored. Returns the runs in and
-    /// next to `cells`, before and after the change.
+    /// Gives `cells` the tags of [`Tag::per_cell`]. Cells that a pack does not have are ignored. Returns the runs in
+    /// and next to `cells`, before and after the change.
     pub fn fill(&mut self, cells: Range<u32>, tag: Tag) -> [CellRuns; 2] {
         let cells = cells.start..cells.end.min(PACK_CELLS);
         if cells.is_empty() {
