@@ -24,7 +24,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use crate::dialer::Dialer;
-use crate::{timers, wire};
+use crate::wire;
 
 /// Queue capacity, which matches Raft's limit of 64 in-flight messages of about 1 MiB each.
 const QUEUE_MAX: usize = 64;
@@ -43,7 +43,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The stall durations in which keepalives are sent. After that, the node is left to be declared down, because it
 /// cannot follow configuration changes.
-const KEEPALIVE_STALLS: Range<Duration> = Duration::from_millis(300)..Duration::from_secs(10);
+const KEEPALIVE_STALLS: Range<Duration> = Duration::from_millis(500)..Duration::from_secs(10);
 
 /// A notification from the transport to the Raft driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -155,13 +155,15 @@ impl Peers {
 
 /// Sends keepalives while the driver waits for its disk, so that a slow sync causes no failover (CONTROL C1).
 pub(crate) async fn keep_alive(peers: Weak<Mutex<Peers>>) {
+    let mut delay = KEEPALIVE_STALLS.start;
     loop {
-        timers::tick(KEEPALIVE_INTERVAL).await;
+        tokio::time::sleep(delay).await;
         let Some(peers) = peers.upgrade() else { return };
         let mut peers = peers.lock();
-        if let Some((since, keepalive)) = peers.progress.clone()
-            && KEEPALIVE_STALLS.contains(&since.elapsed())
-        {
+        let Some((since, keepalive)) = peers.progress.clone() else { continue };
+        let stall = since.elapsed();
+        delay = KEEPALIVE_STALLS.start.checked_sub(stall).unwrap_or(KEEPALIVE_INTERVAL);
+        if KEEPALIVE_STALLS.contains(&stall) {
             // Any voter may have become the leader in the meantime.
             for to in Vec::from_iter(peers.addresses.keys().copied()) {
                 peers.send(Outgoing {
