@@ -58,12 +58,12 @@ impl VoterSelection {
         let learners = followers.iter().filter(|(id, status)| is_ready(status) && !voters.contains(id));
         let learners = learners.map(|(id, _)| *id).collect();
         let candidates = Candidates { leader: member.identity().id, voters, lost, learners };
-        let inputs = Some((member.state().revision, candidates.clone()));
-        if inputs == self.settled {
+        let inputs = (member.state().revision, candidates);
+        if self.settled.as_ref() == Some(&inputs) {
             return;
         }
-        let Some(voters) = choose(member.state(), candidates) else {
-            self.settled = inputs;
+        let Some(voters) = choose(member.state(), inputs.1.clone()) else {
+            self.settled = Some(inputs);
             return;
         };
         // A refusal means that a learner is still catching up or that another change is in progress.

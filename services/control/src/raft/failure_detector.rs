@@ -22,12 +22,16 @@ const SKIPPED_HEARTBEATS: usize = 2;
 impl<S: Storage> Member<S> {
     /// Advances every member's time since last contact by one tick.
     pub(super) fn tick_failure_detector(&mut self) {
-        let previous_ticks = std::mem::take(&mut self.ticks_since_contact);
         // A new member has no state yet, but must notice when its leader falls silent.
         let leader = Some(MemberId(self.node.raft.leader_id)).filter(|leader| leader.0 != raft::INVALID_ID);
-        let members = self.state.members.keys().copied().chain(leader);
-        self.ticks_since_contact =
-            members.map(|id| (id, previous_ticks.get(&id).map_or(0, |ticks| ticks + 1))).collect();
+        let members = &self.state.members;
+        self.ticks_since_contact.retain(|id, ticks| {
+            *ticks += 1;
+            members.contains_key(id) || leader == Some(*id)
+        });
+        for id in members.keys().copied().chain(leader) {
+            self.ticks_since_contact.entry(id).or_insert(0);
+        }
     }
 
     /// Resets the timers after winning an election, since followers do not monitor each other. Timers of the previous
@@ -93,21 +97,38 @@ impl<S: Storage> Member<S> {
         local.is_some_and(|(report, _)| report.summary.measurements.suggests_slow_node())
     }
 
+    /// Returns whether this member, as the leader, has had contact with `member` within the failure timeout.
+    fn is_reachable(&self, member: MemberId) -> bool {
+        // A longer timeout must not bring back a node that is already down.
+        let is_extended = || {
+            self.is_locally_slow()
+                && self.state.node_of_member(member).is_some_and(|(node, _)| !self.state.is_down(node))
+        };
+        // Every member may be unresponsive for equally long.
+        let skipped = self.ticks_without_heartbeats(member).unwrap_or(0);
+        let (ticks, timeout) =
+            (self.idle_ticks(member).saturating_sub(skipped), self.settings.election_ticks);
+        member == self.identity.id
+            || ticks < timeout
+            || (ticks < timeout * SLOW_LEADER_FACTOR && is_extended())
+    }
+
     /// Returns the reachable nodes, or `None` if this member is not the leader.
     pub fn live_nodes(&self) -> Option<BTreeSet<NodeId>> {
         self.check_leader().ok()?;
-        let followers = self.followers();
-        let is_live =
-            |id| id == self.identity.id || followers.get(&id).is_some_and(|follower| follower.is_reachable);
+        let is_live = |id: MemberId| {
+            id == self.identity.id || (self.node.raft.prs().get(id.0).is_some() && self.is_reachable(id))
+        };
         Some(self.state.nodes.iter().filter(|(_, node)| is_live(node.member)).map(|(id, _)| *id).collect())
     }
 
     /// Returns whether this member and the reachable followers form a quorum. A leader that has lost its quorum keeps
     /// its role for up to an election timeout.
     pub fn reaches_quorum(&self) -> bool {
-        let followers = self.followers().into_iter().filter(|(_, follower)| follower.is_reachable);
-        let reachable = followers.map(|(id, _)| id.0).chain([self.identity.id.0]);
-        self.node.raft.prs().has_quorum(&reachable.collect())
+        let (progress, is_leader) = (self.node.raft.prs(), self.status().role == Role::Leader);
+        let voters = progress.conf().voters().ids();
+        let followers = voters.iter().filter(|id| is_leader && self.is_reachable(MemberId(*id)));
+        progress.has_quorum(&followers.chain([self.identity.id.0]).collect())
     }
 
     /// Returns the status of the other members. Empty unless this member is the leader.
@@ -116,20 +137,11 @@ impl<S: Storage> Member<S> {
             return BTreeMap::new();
         }
         let last = self.last_index();
-        let is_locally_slow = self.is_locally_slow();
-        let timeout_ticks = |id| {
-            // A longer timeout must not bring back a node that is already down.
-            let is_extended = is_locally_slow
-                && self.state.node_of_member(id).is_some_and(|(node, _)| !self.state.is_down(node));
-            // Every member may be unresponsive for equally long.
-            let skipped = self.ticks_without_heartbeats(id).unwrap_or(0);
-            skipped + self.settings.election_ticks * if is_extended { SLOW_LEADER_FACTOR } else { 1 }
-        };
         let others = self.node.raft.prs().iter().filter(|(id, _)| **id != self.identity.id.0);
         let follower = |(id, progress): (&u64, &raft::Progress)| {
             let follower = FollowerStatus {
                 lag_entries: last.saturating_sub(progress.matched),
-                is_reachable: self.idle_ticks(MemberId(*id)) < timeout_ticks(MemberId(*id)),
+                is_reachable: self.is_reachable(MemberId(*id)),
                 diverged: self.digest.diverged.contains(&MemberId(*id)),
             };
             (MemberId(*id), follower)
