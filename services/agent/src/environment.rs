@@ -154,8 +154,11 @@ pub trait Environment: 'static {
         effects: &Effects,
     ) -> impl Future<Output = Result<(), ExportError>>;
 
-    /// Returns the hosts that are connected to this node. Called several times per second.
+    /// Returns the hosts that are connected to this node.
     fn connected_hosts(&self) -> impl Future<Output = ConnectedHosts>;
+
+    /// Waits until the connected hosts may differ from `known`. Only one task may wait at a time.
+    fn wait_for_connection_change(&self, known: &ConnectedHosts) -> impl Future<Output = ()>;
 
     /// Returns the hosts whose path to this node drops data (NVME N18), for each volume that has any.
     fn black_holes(&self) -> BTreeMap<VolumeId, BTreeMap<String, BlackHole>>;

@@ -10,13 +10,14 @@ use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::state::{PathState, State};
 use ashlar_io::Instant;
 use ashlar_volume::Platform;
+use ashlar_volume::task::until;
 
 use crate::agent::Agent;
 use crate::environment::{ConnectedHosts, ControlError, Environment};
 use crate::error::AgentError;
 use crate::failures::Task;
 
-/// Interval for checking the connections. It adds to the stall of a host that has lost its path to the primary.
+/// Interval for which changes are batched. It adds to the stall of a host that has lost its path to the primary.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long a disconnected path keeps its export: as long as Linux tries to reconnect by default.
@@ -78,7 +79,10 @@ pub(crate) async fn report<E: Environment>(agent: &Rc<Agent<E>>) {
         let (state, now) = (agent.dispatched.borrow().clone(), agent.platform().now());
         let Some(state) = state.filter(|state| state.nodes.contains_key(&node)) else { continue };
         let inputs = Some((state.revision, Rc::clone(&connected)));
-        if reported == inputs && deadlines.0.values().all(|deadline| now < *deadline) {
+        let idle_time = deadlines.0.values().min().map_or(RETENTION, |deadline| deadline.since(now));
+        if reported == inputs && !idle_time.is_zero() {
+            let changed = until(agent.progress.notified(), agent.env.wait_for_connection_change(&connected));
+            agent.timeout(idle_time, changed).await;
             continue;
         }
         let changes = deadlines.plan(&state, node, &connected, now);

@@ -773,6 +773,9 @@ impl Environment for SimEnvironment {
         self.associations.borrow_mut().poll(&self.cluster(), self)
     }
 
+    /// Simulated hosts connect only when they are polled.
+    async fn wait_for_connection_change(&self, _: &ConnectedHosts) {}
+
     fn black_holes(&self) -> BTreeMap<VolumeId, BTreeMap<String, BlackHole>> {
         BTreeMap::new()
     }

@@ -434,6 +434,11 @@ impl<F: OpenBackend> Target<F> {
         self.shared.connection_generation()
     }
 
+    /// Waits until [`Self::connection_generation`] differs from `generation`. Only one task may wait at a time.
+    pub async fn wait_for_connection_change(&self, generation: u64) {
+        self.shared.wait_for_connection_change(generation).await
+    }
+
     /// Returns the (subsystem, host) pairs that have I/O queues, regardless of ANA state.
     pub async fn connected(&self) -> Result<BTreeSet<(Nqn, Nqn)>, ChangeError> {
         let query =

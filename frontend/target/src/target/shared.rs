@@ -1,15 +1,17 @@
 //! Target state shared by all cores: cross-core calls, limits and connection counts.
 
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::task::Poll;
 
 use ashlar_auth::WorkerPool;
 use ashlar_nvme::ids::Cntlid;
 use ashlar_reactor::numa::NumaNode;
 use ashlar_reactor::{CoreId, CoresHandle, Instant, Reply};
+use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 
 use crate::backend::OpenBackend;
@@ -39,6 +41,8 @@ pub(crate) struct TargetShared {
     cntlids: AtomicU32,
     /// Incremented after an association gains or loses an I/O queue.
     connection_generation: AtomicU64,
+    /// The task that waits for the next generation.
+    connection_watcher: AtomicWaker,
 }
 
 impl TargetShared {
@@ -55,6 +59,7 @@ impl TargetShared {
             authentication: AuthenticationCounts::default(),
             black_holes: Mutex::default(),
             connection_generation: AtomicU64::new(0),
+            connection_watcher: AtomicWaker::new(),
             cntlids: AtomicU32::new(u32::from(Cntlid::RESERVED_FROM) << 16),
         })
     }
@@ -65,6 +70,15 @@ impl TargetShared {
 
     pub(crate) fn record_connection_change(&self) {
         self.connection_generation.fetch_add(1, Ordering::Release);
+        self.connection_watcher.wake();
+    }
+
+    pub(crate) async fn wait_for_connection_change(&self, generation: u64) {
+        poll_fn(|context| {
+            self.connection_watcher.register(context.waker());
+            if self.connection_generation() == generation { Poll::Pending } else { Poll::Ready(()) }
+        })
+        .await
     }
 
     /// Returns the range from which controller IDs are allocated.

@@ -183,6 +183,10 @@ impl Environment for NodeEnvironment {
         self.exports.connected().await
     }
 
+    async fn wait_for_connection_change(&self, known: &ConnectedHosts) {
+        self.exports.wait_for_connection_change(known).await
+    }
+
     fn black_holes(&self) -> BTreeMap<VolumeId, BTreeMap<String, BlackHole>> {
         self.exports.black_holes()
     }

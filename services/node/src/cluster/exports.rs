@@ -161,4 +161,12 @@ impl Exports {
         }
         ConnectedHosts::clone(&self.connected.borrow().1)
     }
+
+    /// Waits until [`Self::connected`] may return something other than `known`.
+    pub(super) async fn wait_for_connection_change(&self, known: &ConnectedHosts) {
+        let (generation, hosts) = self.connected.borrow().clone();
+        if let Some(generation) = generation.filter(|_| hosts == *known) {
+            self.target.wait_for_connection_change(generation).await;
+        }
+    }
 }
