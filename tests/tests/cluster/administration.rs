@@ -97,7 +97,8 @@ fn cli_manages_the_volume_lifecycle() {
 
 /// A live node that stores a volume's only replica cannot be removed.
 fn check_last_replica_protection(fixture: &Fixture) {
-    fixture.run(&["volume", "create", "single", "--size", "64m", "--replicas", "1", "--host", HOST]);
+    let created = fixture.run(&["volume", "create", "single", "--size", "64m", "--replicas", "1"]);
+    assert!(created.contains("no host can connect yet"), "{created}");
     wait_until("the volume is healthy", || fixture.is_healthy("single"));
     let run_json = |args: &[&str]| -> Value { serde_json::from_str(&fixture.run(args)).expect("parse JSON") };
     let volume = run_json(&["volume", "show", "single", "-o", "json"]);

@@ -85,7 +85,6 @@ pub(crate) struct RevertArgs {
 /// Runs `ashlar volume clone`.
 pub(super) fn clone(args: &CloneArgs) -> Outcome {
     let action = format!("creating clone {}", args.new.name);
-    args.new.check_hosts(&action)?;
     let source = match &args.source.snapshot {
         Some(name) => snapshot::resource_name(name),
         None => format!("volumes/{}", args.source.volume.as_deref().unwrap_or_default()),

@@ -85,15 +85,6 @@ pub(super) enum Provisioning {
 }
 
 impl NewVolumeArgs {
-    /// Fails if no host could connect.
-    pub(super) fn check_hosts(&self, action: &str) -> Outcome {
-        if self.hosts.is_empty() && !self.allow_any_host {
-            return Err(Failure::usage(action, "no hosts are allowed")
-                .hint("specify --host NQN (on Linux, see /etc/nvme/hostnqn) or --allow-any-host"));
-        }
-        Ok(())
-    }
-
     pub(super) fn request(&self) -> Outcome<CreateVolumeRequest> {
         Ok(CreateVolumeRequest {
             display_name: self.name.clone(),
@@ -129,9 +120,6 @@ fn parse_key_value(text: &str) -> Result<(String, String), InvalidValue> {
 /// Runs `ashlar volume create`.
 pub(super) fn create(args: &CreateArgs) -> Outcome {
     let action = format!("creating volume {}", args.new.name);
-    if !args.dry_run {
-        args.new.check_hosts(&action)?;
-    }
     let request = CreateVolumeRequest {
         size_bytes: args.size,
         replica_count: args.replicas,
@@ -178,10 +166,17 @@ fn placement(volume: &Volume) -> String {
     format!("{}, replicas in {}", format_bytes(volume.size_bytes), pools.join(", "))
 }
 
-/// Prints a new volume with its connect commands.
+/// Prints a new volume with its connect commands, or with the command that lets a host connect.
 pub(super) fn print_created(volume: &Volume) -> Outcome {
-    let (name, commands) = (&volume.display_name, connect_commands(volume));
-    let summary = format!("volume {name} created: {}\n{ATTACH_COMMENT}\n{commands}", placement(volume));
+    let name = &volume.display_name;
+    let next_step = if volume.allow_any_host || !volume.host_nqns.is_empty() {
+        format!("{ATTACH_COMMENT}\n{}", connect_commands(volume))
+    } else {
+        format!(
+            "no host can connect yet: run `ashlar volume grant {name} NQN` (on Linux, see /etc/nvme/hostnqn)"
+        )
+    };
+    let summary = format!("volume {name} created: {}\n{next_step}", placement(volume));
     output::print_updated(volume, summary.trim_end())
 }
 
