@@ -66,7 +66,7 @@ pub(super) fn plan(
         class: spec.class.clone().or(default.class),
     };
     let replica_count = wanted.replica_count.min(original.replica_count);
-    let layout = with_best_parent(view, source, |copy| {
+    let layout = with_best_parent(view, (source, original), |copy| {
         let mut draft =
             clones::draft(view.state, (source, copy), (&name, access), (spec.bytes, Some(replica_count)))?;
         draft.preferred_topology.clone_from(&preferred_topology);
@@ -118,10 +118,9 @@ fn parents(view: ClusterView<'_>, (source, original): (SnapshotRef, &Volume)) ->
 /// Returns the layout for the first of the [`parents`] that has one, or else the error for the original.
 fn with_best_parent(
     view: ClusterView<'_>,
-    source: SnapshotRef,
+    (source, original): (SnapshotRef, &Volume),
     mut layout: impl FnMut(Option<VolumeId>) -> Result<CloneLayout, PlanError>,
 ) -> Result<CloneLayout, PlanError> {
-    let (original, ..) = snapshots::find_ready(view.state, source)?;
     let mut result = Err(Rejection::NotFound(format!("snapshot {}", source.snapshot)).into());
     for copy in parents(view, (source, original)) {
         match layout(copy) {
@@ -143,7 +142,8 @@ pub fn layout_copy(
     ids: &mut IdGenerator,
 ) -> Result<CloneLayout, PlanError> {
     let volume = VolumeId(ids.generate());
-    with_best_parent(view, source, |copy| {
+    let (original, ..) = snapshots::find_ready(view.state, source)?;
+    with_best_parent(view, (source, original), |copy| {
         layout(view, (volume, &clones::draft_copy(view.state, (source, copy))?), (source, copy), ids)
     })
 }
