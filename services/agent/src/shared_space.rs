@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use ashlar_control::ids::{Layer, PoolId, VolumeId};
+use ashlar_control::ids::{PoolId, VolumeId};
 use ashlar_control::report::SharedSpace;
 use ashlar_control::state::State;
 use ashlar_volume::{SharedUsage, SharingPolicy};
@@ -37,9 +37,7 @@ impl<E: Environment> Agent<E> {
         let (pools, mut policies) = (self.pools()?, BTreeMap::<Uuid, SharingPolicy>::new());
         for id in local.replicas.keys() {
             let volume = state.known_record(VolumeId(*id));
-            let Some(volume) =
-                volume.filter(|volume| volume.history.is_thin() && volume.history.head > Layer(0))
-            else {
+            let Some(volume) = volume.filter(|volume| volume.history.uses_shared_space()) else {
                 continue;
             };
             for (pool, bytes) in volume.space_by_pool().into_iter().filter(|(pool, _)| pools.contains(pool)) {

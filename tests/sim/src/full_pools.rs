@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::ids::{Layer, VolumeId};
-use ashlar_control::state::Volume;
+use ashlar_control::ids::VolumeId;
 use ashlar_io::World;
 use ashlar_volume::{SharingPolicy, VolumeSet};
 use futures_util::future::join_all;
@@ -24,10 +23,6 @@ pub(crate) struct FullPeriods {
     ended: u32,
 }
 
-fn lacks_guarantee(volume: &Volume) -> bool {
-    volume.history.is_thin() && volume.history.head > Layer(0)
-}
-
 async fn set_policies(machine: &Machine, policies: BTreeMap<Uuid, SharingPolicy>) {
     let Some(process) = machine.process() else { return };
     let Some(agent) = process.agent.get().cloned() else { return };
@@ -41,7 +36,7 @@ pub(crate) async fn fill(cluster: &Cluster, machines: &[Rc<Machine>], duration: 
     cluster.full_periods.update(|periods| FullPeriods { started: periods.started + 1, ..periods });
     while cluster.world.now() < end {
         let state = cluster.state();
-        let volumes = state.volumes.iter().filter(|(_, volume)| lacks_guarantee(volume));
+        let volumes = state.volumes.iter().filter(|(_, volume)| volume.history.uses_shared_space());
         let thin = VolumeSet { volumes: volumes.map(|(id, _)| id.0).collect(), provisioned_bytes: 0 };
         let policy = SharingPolicy { limit_bytes: 0, thin, formerly_thin: VolumeSet::default() };
         let policies = BTreeMap::from_iter(state.pools.keys().map(|pool| (pool.0, policy.clone())));
@@ -56,5 +51,5 @@ pub(crate) async fn fill(cluster: &Cluster, machines: &[Rc<Machine>], duration: 
 /// Returns whether a write may fail for lack of space. `before` is from the time at which it started.
 pub(crate) fn may_refuse(cluster: &Cluster, volume: VolumeId, before: FullPeriods) -> bool {
     cluster.full_periods.get().started > before.ended
-        && cluster.state().volumes.get(&volume).is_none_or(lacks_guarantee)
+        && cluster.state().volumes.get(&volume).is_none_or(|volume| volume.history.uses_shared_space())
 }

@@ -292,6 +292,11 @@ impl History {
         self.provisioning == Some(Provisioning::Thin)
     }
 
+    /// Returns whether the volume has or had thin snapshots, and so writes to its pools' shared space (SNAPSHOTS F9).
+    pub fn uses_shared_space(&self) -> bool {
+        self.is_thin() && self.head > Layer(0)
+    }
+
     /// Returns whether the volume has thin snapshots, and so has no guarantee of space (CONTROL C47).
     pub fn has_thin_snapshots(&self) -> bool {
         self.is_thin() && !self.snapshots.is_empty()
