@@ -1,5 +1,8 @@
 //! Lifecycle of connections, controllers and namespaces with commands in flight.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
 use crate::fixture::backend::{Disk, DiskOpener};
@@ -706,4 +709,27 @@ fn stop_waits_for_running_commands() {
     assert_eq!(disk.writes(), 1);
     release.join().expect("join thread");
     io.drain();
+}
+
+#[derive(Default)]
+struct WakeFlag(AtomicBool);
+
+impl Wake for WakeFlag {
+    fn wake(self: Arc<Self>) {
+        self.0.store(true, Ordering::Release);
+    }
+}
+
+#[test]
+fn new_io_queue_wakes_the_task_that_watches_connections() {
+    let (fixture, flag) = (Fixture::start(1), Arc::<WakeFlag>::default());
+    let (target, waker) = (fixture.target.clone(), Waker::from(Arc::clone(&flag)));
+    let mut change = Box::pin(target.wait_for_connection_change(target.connection_generation()));
+    let mut context = Context::from_waker(&waker);
+    assert!(change.as_mut().poll(&mut context).is_pending());
+    let host = fixture.host();
+    let _io = host.io(1, 31, 0);
+    eventually("the task is woken", || flag.0.load(Ordering::Acquire));
+    assert!(change.as_mut().poll(&mut context).is_ready());
+    fixture.stop();
 }
