@@ -561,6 +561,12 @@ impl Oracle {
 
     pub(crate) fn lose_metadata(&mut self, drive: &Drive, scope: &Scope, histories: &Histories) {
         let (Some(pool), inventory) = (self.pool_of(drive), drive.inventory.borrow()) else { return };
+        let drives = self.drives.values().filter(|log| log.pool == Some(pool));
+        let drives = Vec::from_iter(drives.filter_map(|log| log.drive.as_ref()));
+        let is_stored = |shard: ShardId| {
+            let has_shard = |drive: &Drive, lane| drive.inventory.borrow().has_shard(lane, shard);
+            drives.iter().any(|drive| (0..drive.layout.lanes()).any(|lane| has_shard(drive, lane)))
+        };
         for versions in self.volumes.values_mut() {
             let written = versions.copies.keys().filter(|(_, value)| *value != Value::Zero);
             let written = BTreeSet::from_iter(written.map(|(block, _)| versions.segment_of(*block)));
@@ -568,8 +574,12 @@ impl Oracle {
                 (Scope::Extent(lost), (extent, _)) => extent == *lost,
                 (Scope::Shard(lost), (_, shard)) => shard == *lost,
                 (Scope::Lane(lane), (_, shard)) => {
-                    // An unwritten segment has no shards. Nothing tells that apart from their loss with the lane.
-                    inventory.has_shard(*lane, shard) || !written.contains(&versions.segment_of(*block))
+                    // An unwritten segment has no shards, nor does one whose first write has yet to create them.
+                    // Nothing tells that apart from their loss with the lane.
+                    let members = versions.members(*block);
+                    inventory.has_shard(*lane, shard)
+                        || !written.contains(&versions.segment_of(*block))
+                        || members.in_pool(pool).any(|id| members.in_sync.contains(&id)) && !is_stored(shard)
                 }
             };
             for version in Vec::from_iter(versions.copies.keys().copied().filter(is_in_scope)) {
