@@ -15,7 +15,7 @@ use super::flatten;
 use super::runner::{Plan, Reconciler, Timers};
 use crate::command::Placement;
 use crate::ids::{IdGenerator, NodeId, PoolId, ReplicaId, VolumeId};
-use crate::state::{FailureKey, Replica, Segment, State};
+use crate::state::{Replica, Segment, State};
 use crate::{ClusterView, Command};
 
 /// Maximum number of replicas that a primary writes to (docs/design/replication.md).
@@ -131,7 +131,7 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
         let reserved = segment.reserve(view, &mut capacity);
         let is_stranded = segment.all.parent().is_some_and(|parent| match reserved {
             Ok(Some(_)) => false,
-            Ok(None) => is_blocked(state, parent),
+            Ok(None) => Rebuild::is_blocked(state, parent),
             Err(_) => true,
         });
         if is_stranded && segment.reserve_flattened(state, &mut capacity).is_some() {
@@ -168,15 +168,6 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
     let flattens = waiting.into_iter().filter_map(|id| flatten::start(&mut next, id));
     plan.commands.extend(flattens.take(max.saturating_sub(running.len())));
     plan
-}
-
-/// Returns whether it is on record that no pool can take a replica that a volume needs.
-pub(super) fn is_blocked(state: &State, volume: VolumeId) -> bool {
-    state.failures.contains_key(&FailureKey {
-        volume: Some(volume),
-        node: None,
-        task: Rebuild::TASK.to_owned(),
-    })
 }
 
 /// Returns whether the primary reports a segment as unwritten.

@@ -64,6 +64,16 @@ pub(crate) trait Reconciler {
 
     /// Plans one pass. `elapsed` is the time since this member became the leader.
     fn plan(&mut self, view: ClusterView<'_>, elapsed: Duration, ids: &mut IdGenerator) -> Plan;
+
+    /// Returns the key under which a lasting failure is recorded. `None` stands for failed proposals.
+    fn failure_key(volume: Option<VolumeId>) -> FailureKey {
+        FailureKey { volume, node: None, task: Self::TASK.to_owned() }
+    }
+
+    /// Returns whether it is on record that `volume` cannot be reconciled.
+    fn is_blocked(state: &State, volume: VolumeId) -> bool {
+        state.failures.contains_key(&Self::failure_key(Some(volume)))
+    }
 }
 
 /// The outcome of the latest pass.
@@ -158,7 +168,7 @@ impl<R: Reconciler> Runner<R> {
         let persistent = self.failing.update(failures.keys().copied(), elapsed, REPORT_AFTER);
         let new = failures.iter().filter(|(volume, _)| persistent.contains(volume)).filter_map(
             |(&volume, error)| {
-                let key = FailureKey { volume, node: None, task: R::TASK.to_owned() };
+                let key = R::failure_key(volume);
                 (state.failures.get(&key) != Some(error)).then(|| {
                     let volume = volume.and_then(|id| state.volumes.get(&id)).map(|volume| &volume.name);
                     tracing::warn!(task = R::TASK, volume, error, "reconciliation keeps failing");

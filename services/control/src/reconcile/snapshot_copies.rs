@@ -18,8 +18,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::classifier::Classifier;
-use super::runner::{Plan, Timers};
-use super::{flatten, rebuild};
+use super::failover::Failover;
+use super::flatten;
+use super::rebuild::Rebuild;
+use super::runner::{Plan, Reconciler, Timers};
 use crate::apply::{clones, execute};
 use crate::command::{CloneLayout, SnapshotChange};
 use crate::ids::{IdGenerator, ReplicaId, VolumeId};
@@ -84,7 +86,7 @@ fn is_obsolete(state: &State, source: SnapshotRef, (id, copy): (VolumeId, &Volum
     let mut replicas = copy.segments.iter().flat_map(|segment| segment.replicas.keys());
     original.is_none_or(|original| !original.placement().can_follow(&copy.placement()))
         || flatten::has_lost_blocks(state, copy)
-        || (rebuild::is_blocked(state, id) && replicas.any(|replica| copy.history.must_leave(*replica)))
+        || (Rebuild::is_blocked(state, id) && replicas.any(|replica| copy.history.must_leave(*replica)))
 }
 
 /// Returns the replicas of a new copy for which there is a pool that is emptier by `gap_bytes`.
@@ -147,12 +149,15 @@ pub(super) fn plan(
     let surplus = Vec::from_iter(surplus);
     plan.is_waiting |= !surplus.is_empty();
     let (expired, mut running) = (unused.update(surplus, elapsed, UNUSED_TIMEOUT), 0);
-    for (source, &(volume, copy)) in
-        images.iter().flat_map(|(key, it)| it.copies.iter().map(move |it| (*key, it)))
-    {
-        running += usize::from(copy.history.flatten.is_some() || pending_segments(state, copy) > 0);
-        if expired.contains(&volume) || is_obsolete(state, source, (volume, copy)) {
-            plan.commands.push(Command::ChangeSnapshots { change: SnapshotChange::ReleaseCopy { volume } });
+    for (source, image) in &images {
+        for &(volume, copy) in &image.copies {
+            running += usize::from(copy.history.flatten.is_some() || pending_segments(state, copy) > 0);
+            // No user can delete a copy, so one on dead hardware would block the removal of that for good.
+            let is_stranded = Failover::is_blocked(state, volume) && !image.parents.contains(&volume);
+            if is_stranded || expired.contains(&volume) || is_obsolete(state, *source, (volume, copy)) {
+                plan.commands
+                    .push(Command::ChangeSnapshots { change: SnapshotChange::ReleaseCopy { volume } });
+            }
         }
     }
     let is_due = |image: &Image<'_>| image.supply().is_lt() && image.unused_copies().next().is_none();

@@ -8,6 +8,8 @@ use crate::command::SnapshotChange;
 use crate::fixture::{SEGMENT_BYTES, id};
 use crate::ids::{NodeId, PoolId, VolumeId};
 use crate::operator::{Request, VolumeUpdate};
+use crate::reconcile::failover::Failover;
+use crate::reconcile::runner::Reconciler;
 use crate::scheduler::pending_segments;
 use crate::state::{Access, PathPolicy, SnapshotRef};
 
@@ -134,6 +136,24 @@ fn copy_is_made_only_for_emptier_pools_and_released_when_unused() {
     assert!(model.pools(copy).contains(&3));
     model.execute(&Request::DeleteVolume { volume: clones[0] }).expect("delete clone");
     (0..32).for_each(|_| model.step());
+    assert!(!model.state.volumes.contains_key(&copy));
+}
+
+#[test]
+fn copy_that_no_node_can_serve_is_released_with_its_last_clone() {
+    let (mut model, source, clones) = check_spread(4, 100);
+    let &[copy] = copies(&model, source).as_slice() else { panic!("one copy covers the other pools") };
+    let failure =
+        Command::SetFailure { key: Failover::failure_key(Some(copy)), message: Some(String::new()) };
+    model.apply(failure).expect("record failure");
+    model.step();
+    assert_eq!(copies(&model, source), [copy]);
+    for volume in clones {
+        if model.state.volumes[&volume].segments[0].parent() == Some(copy) {
+            model.execute(&Request::DeleteVolume { volume }).expect("delete clone");
+        }
+    }
+    model.step();
     assert!(!model.state.volumes.contains_key(&copy));
 }
 
