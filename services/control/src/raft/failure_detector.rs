@@ -97,7 +97,7 @@ impl<S: Storage> Member<S> {
         local.is_some_and(|(report, _)| report.summary.measurements.suggests_slow_node())
     }
 
-    /// Returns whether this member, as the leader, has had contact with `member` within the failure timeout.
+    /// Returns whether this member, as the leader, has had contact with another `member` within the failure timeout.
     fn is_reachable(&self, member: MemberId) -> bool {
         // A longer timeout must not bring back a node that is already down.
         let is_extended = || {
@@ -108,9 +108,7 @@ impl<S: Storage> Member<S> {
         let skipped = self.ticks_without_heartbeats(member).unwrap_or(0);
         let (ticks, timeout) =
             (self.idle_ticks(member).saturating_sub(skipped), self.settings.election_ticks);
-        member == self.identity.id
-            || ticks < timeout
-            || (ticks < timeout * SLOW_LEADER_FACTOR && is_extended())
+        ticks < timeout || (ticks < timeout * SLOW_LEADER_FACTOR && is_extended())
     }
 
     /// Returns the reachable nodes, or `None` if this member is not the leader.
