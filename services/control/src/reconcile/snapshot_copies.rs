@@ -152,7 +152,7 @@ pub(super) fn plan(
     for (source, image) in &images {
         for &(volume, copy) in &image.copies {
             running += usize::from(copy.history.flatten.is_some() || pending_segments(state, copy) > 0);
-            // No user can delete a copy, so one on dead hardware would block the removal of that for good.
+            // Users cannot delete a copy, so one on a failed node or device would block its removal indefinitely.
             let is_stranded = Failover::is_blocked(state, volume) && !image.parents.contains(&volume);
             if is_stranded || expired.contains(&volume) || is_obsolete(state, *source, (volume, copy)) {
                 plan.commands
