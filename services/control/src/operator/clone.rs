@@ -121,15 +121,11 @@ fn with_best_parent(
     (source, original): (SnapshotRef, &Volume),
     mut layout: impl FnMut(Option<VolumeId>) -> Result<CloneLayout, PlanError>,
 ) -> Result<CloneLayout, PlanError> {
-    let mut result = Err(Rejection::NotFound(format!("snapshot {}", source.snapshot)).into());
-    for copy in parents(view, (source, original)) {
-        match layout(copy) {
-            Ok(layout) => return Ok(layout),
-            Err(error) if copy.is_none() => result = Err(error),
-            Err(_) => {}
-        }
+    let mut parents = parents(view, (source, original)).into_iter();
+    if let Some(better) = parents.by_ref().take_while(Option::is_some).find_map(|copy| layout(copy).ok()) {
+        return Ok(better);
     }
-    result
+    layout(None).or_else(|error| parents.find_map(|copy| layout(copy).ok()).ok_or(error))
 }
 
 /// Places a new copy of a snapshot in the pools that its next clone would use.
