@@ -21,45 +21,64 @@ const CALL_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 /// Interval between progress messages on stderr.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The default of `--timeout`.
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
+
+/// How long a command without `--timeout` waits for a flatten, which copies a whole volume.
+const FLATTEN_TIMEOUT_DEFAULT: Duration = Duration::from_secs(24 * 3600);
+
 /// Options of commands that wait for a condition.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct WaitArgs {
     #[command(flatten)]
     endpoint: EndpointArgs,
-    /// Maximum time to wait
-    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_duration)]
-    timeout: Duration,
+    /// Maximum time to wait [default: 60s]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    timeout: Option<Duration>,
 }
 
 impl WaitArgs {
+    fn timeout(&self) -> Duration {
+        self.timeout.unwrap_or(TIMEOUT_DEFAULT)
+    }
+
     /// Starts the timeout.
     pub(crate) fn start(&self) -> Waiter<'_> {
         Waiter { args: self, start: Instant::now() }
     }
 
-    /// Like [`Waiter::call`], but repeats `work` for as long as it has to wait for a flatten. That can take hours, so
-    /// the timeout applies to each attempt.
+    /// Like [`Waiter::call`], but repeats `work` while it has to wait for a flatten. That can take hours, so the
+    /// default timeout applies to each attempt.
     pub(crate) fn call_after_flatten<T>(
         &self,
         action: &str,
         work: impl AsyncFn(Channel) -> Result<T, Status>,
     ) -> Outcome<T> {
+        let (start, limit) = (Instant::now(), self.timeout.unwrap_or(FLATTEN_TIMEOUT_DEFAULT));
         loop {
             let attempt = self.start().call(action, async |channel| match work(channel).await {
                 Err(status) if Reason::from_status(&status) == Some(Reason::VolumeFlattening) => Ok(None),
                 result => result.map(Some),
             });
-            if let Some(value) = attempt? {
-                return Ok(value);
+            let state = "waiting for a flatten; see `ashlar operation list`";
+            match attempt? {
+                Some(value) => return Ok(value),
+                None if start.elapsed() >= limit => {
+                    return Err(Failure::new(
+                        Exit::Unavailable,
+                        action,
+                        format!("timed out after {limit:?}: {state}"),
+                    ));
+                }
+                None => eprintln!("ashlar: still {action}: {state}"),
             }
-            eprintln!("ashlar: still {action}: waiting for a flatten; see `ashlar operation list`");
             std::thread::sleep(POLL_INTERVAL);
         }
     }
 
     /// Returns options with which the timeout applies to each request, for work whose duration depends on its size.
     pub(crate) fn per_request(&self) -> ApiArgs {
-        ApiArgs { endpoint: self.endpoint.clone(), timeout: self.timeout }
+        ApiArgs { endpoint: self.endpoint.clone(), timeout: self.timeout() }
     }
 }
 
@@ -72,7 +91,7 @@ pub(crate) struct Waiter<'a> {
 
 impl Waiter<'_> {
     fn remaining(&self) -> Duration {
-        self.args.timeout.saturating_sub(self.start.elapsed())
+        self.args.timeout().saturating_sub(self.start.elapsed())
     }
 
     fn call_timeout(&self) -> Duration {
@@ -106,7 +125,7 @@ impl Waiter<'_> {
                 Err(failure) => return Err(failure),
             };
             if self.remaining().is_zero() {
-                let reason = format!("timed out after {:?}: {state}", self.args.timeout);
+                let reason = format!("timed out after {:?}: {state}", self.args.timeout());
                 return Err(Failure::new(Exit::Unavailable, action, reason));
             }
             if last_progress.elapsed() >= PROGRESS_INTERVAL {
@@ -130,16 +149,17 @@ mod tests {
         let directory = tempfile::tempdir().expect("create directory");
         let path = directory.path().join("api.sock");
         let _listener = UnixListener::bind(&path).expect("bind socket");
-        let args = WaitArgs { endpoint: EndpointArgs::with_path(path), timeout: Duration::ZERO };
-        let attempts = Cell::new(0);
-        let outcome: Outcome = args.call_after_flatten("cloning", async |_| {
-            let reason = if attempts.replace(attempts.get() + 1) < 2 {
-                Reason::VolumeFlattening
-            } else {
-                Reason::SnapshotBusy
-            };
-            Err(reason.status("busy"))
-        });
-        assert_eq!((attempts.get(), outcome.map_err(|failure| failure.exit())), (3, Err(Exit::Conflict)));
+        let run = |timeout| {
+            let (args, attempts) =
+                (WaitArgs { endpoint: EndpointArgs::with_path(path.clone()), timeout }, Cell::new(0));
+            let outcome: Outcome = args.call_after_flatten("cloning", async |_| {
+                let is_flattening = attempts.replace(attempts.get() + 1) < 2;
+                Err(if is_flattening { Reason::VolumeFlattening } else { Reason::SnapshotBusy }
+                    .status("busy"))
+            });
+            (attempts.get(), outcome.map_err(|failure| failure.exit()))
+        };
+        assert_eq!(run(None), (3, Err(Exit::Conflict)));
+        assert_eq!(run(Some(Duration::ZERO)), (1, Err(Exit::Unavailable)));
     }
 }
