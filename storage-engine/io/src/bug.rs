@@ -95,6 +95,8 @@ bugs! {
     FailDeviceOnBadMetadata = "S22",
     /// The blocks that lost metadata may have described are served as if nothing had been lost.
     ServeUncertainBlocks = "S22",
+    /// The damaged replicas of a segment that was never written stay damaged after its first write.
+    SkipUnwrittenRepair = "S23",
     /// A lane is served although its journal ends before the position that its node has recorded.
     IgnoreJournalPosition = "S25",
     /// FUA does not flush a volatile cache.
@@ -343,6 +345,8 @@ bugs! {
     ReadDeletedAncestor = "L13",
     /// The index of a shard is evicted while an update needs it.
     EvictPinnedShard = "L15",
+    /// A root repeats the previous summary of a shard whose cells have changed.
+    KeepOldCellSummary = "L16",
     /// Host writes are assigned versions while their core holds for a cut.
     WriteDuringHold = "H1",
     /// A core switches to the next layer although its hold has ended.

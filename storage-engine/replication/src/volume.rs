@@ -462,7 +462,8 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// Repairs the damaged replicas of a segment that [`Self::open_unwritten`] has opened. A lane that has lost
     /// metadata cannot tell that the segment was never written (PROTOCOL S23).
     pub async fn repair_unwritten(&self, segment: u32) {
-        for shard in self.segment(segment).into_iter().flat_map(|segment| segment.shards.values()) {
+        let segment = self.segment(segment).filter(|_| !self.world.bug(Bug::SkipUnwrittenRepair));
+        for shard in segment.into_iter().flat_map(|segment| segment.shards.values()) {
             shard.0.find_damage().await;
             self.verify_suspects_of(shard).await;
         }

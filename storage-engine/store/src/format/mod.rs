@@ -18,10 +18,12 @@
 //! | [`journal_copies`] | copies of earlier blocks within a journal block |
 //! | [`journal_anchor`] | a recent position of a large journal |
 //! | [`damage`] | the part of a root that lists uncertain blocks |
+//! | [`cell_summary`] | the part of a root that tells where shards have cells |
 //! | [`record`] | journal records |
 
 pub mod block;
 pub mod catalog;
+pub mod cell_summary;
 pub mod checksum_page;
 pub mod damage;
 mod damage_record;
@@ -39,6 +41,7 @@ pub mod table;
 
 pub use block::{BadBlock, BlockKind, BlockLocation, DeviceId, Header, PageRef};
 pub use catalog::{CatalogHeader, CatalogImage};
+pub use cell_summary::{CellSummary, ExtentSet};
 pub use damage::{LaneDamage, ShardDamage};
 pub use damage_record::Repaired;
 pub use journal::{JournalBlock, JournalBuilder, JournalHeader};

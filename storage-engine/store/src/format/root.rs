@@ -7,6 +7,7 @@ use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::block::{self, BadBlock, BlockKind, BlockLocation, DeviceId, HEADER_BYTES, PageRef, bad_field};
+use super::cell_summary::{self, CellSummary};
 use super::damage::LaneDamage;
 use super::journal_anchor::JournalAnchor;
 use super::layout::{Area, Layout, Slab, Slot};
@@ -45,6 +46,8 @@ pub struct Root {
     pub extent_counts: Vec<ExtentCounts>,
     /// The damage section. Versions that do not know it reject the root, and so never serve uncertain blocks.
     pub damage: Option<LaneDamage>,
+    /// The summary section, which other versions ignore. Encoding omits the summaries that do not fit.
+    pub summaries: Vec<(ShardSlot, CellSummary)>,
 }
 
 /// The numbers of extents that are allocated to a shard.
@@ -149,6 +152,8 @@ pub struct RootHeader {
     body_bytes: u32,
     body_crc: u32,
     damage_bytes: u32,
+    summary_bytes: u32,
+    summary_crc: u32,
 }
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -164,6 +169,8 @@ struct Raw {
     body_crc: U32,
     acked_through: U64,
     damage_bytes: U32,
+    summary_bytes: U32,
+    summary_crc: U32,
 }
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -236,6 +243,7 @@ impl Root {
             shards: Vec::new(),
             extent_counts: Vec::new(),
             damage: None,
+            summaries: Vec::new(),
         }
     }
 
@@ -290,15 +298,17 @@ impl Root {
         for (index, shard) in self.shards.iter().enumerate() {
             push_shard(&mut body, shard, self.extent_counts.get(index));
         }
+        // The last block of the slot may hold the journal anchor.
+        let capacity = capacity - JournalAnchor::address(layout, self.lane).map_or(0, |_| BLOCK_BYTES as u64);
         if let Some(damage) = &self.damage {
             damage.encode(&mut body);
-            // The last block of the slot may hold the journal anchor.
-            let capacity =
-                capacity - JournalAnchor::address(layout, self.lane).map_or(0, |_| BLOCK_BYTES as u64);
             if body.len() as u64 > capacity {
                 return Err(RootTooLarge { lane: self.lane, bytes: body.len() as u64, capacity });
             }
         }
+        let body_bytes = body.len();
+        cell_summary::encode(&self.summaries, &mut body, capacity);
+        let (entries, summaries) = body.split_at(body_bytes);
         let raw = Raw {
             lane: self.lane.into(),
             incarnation: self.incarnation.into(),
@@ -306,10 +316,12 @@ impl Root {
             first_record: self.first_record.into(),
             slabs: (self.slabs.len() as u32).into(),
             shards: (self.shards.len() as u32).into(),
-            body_bytes: (body.len() as u32).into(),
-            body_crc: crc32c::crc32c(&body).into(),
+            body_bytes: (body_bytes as u32).into(),
+            body_crc: crc32c::crc32c(entries).into(),
             acked_through: self.acked_through.into(),
-            damage_bytes: ((body.len() as u64 - bytes) as u32).into(),
+            damage_bytes: ((body_bytes as u64 - bytes) as u32).into(),
+            summary_bytes: (summaries.len() as u32).into(),
+            summary_crc: crc32c::crc32c(summaries).into(),
         };
         body.resize(body.len().next_multiple_of(BLOCK_BYTES), 0);
         first.clear();
@@ -393,7 +405,7 @@ impl RootHeader {
         {
             return Err(bad_field("number of shards", shards));
         }
-        if u64::from(bytes) > Root::capacity(layout) {
+        if u64::from(bytes) + u64::from(raw.summary_bytes.get()) > Root::capacity(layout) {
             return Err(bad_field("body length", bytes));
         }
         Ok(Self {
@@ -408,12 +420,14 @@ impl RootHeader {
             body_bytes: bytes,
             body_crc: raw.body_crc.get(),
             damage_bytes,
+            summary_bytes: raw.summary_bytes.get(),
+            summary_crc: raw.summary_crc.get(),
         })
     }
 
-    /// Returns the number of body blocks that follow the header.
+    /// Returns the number of blocks that follow the header: the body and the summary section.
     pub const fn body_blocks(&self) -> u64 {
-        (self.body_bytes as u64).div_ceil(BLOCK_BYTES as u64)
+        (self.body_bytes as u64 + self.summary_bytes as u64).div_ceil(BLOCK_BYTES as u64)
     }
 
     /// Verifies and decodes the body.
@@ -421,11 +435,14 @@ impl RootHeader {
     /// # Errors
     /// Fails if the body is truncated, has a CRC mismatch or contains an invalid entry.
     pub fn decode_body(&self, body: &[u8], layout: &Layout) -> Result<Root, BadBlock> {
-        let bytes = body.get(..self.body_bytes as usize).ok_or(BadBlock::Length(body.len()))?;
-        let computed = crc32c::crc32c(bytes);
-        if computed != self.body_crc {
-            return Err(BadBlock::Crc { stored: self.body_crc, computed });
-        }
+        let verified = |offset: u32, length: u32, stored| {
+            let bytes = body.get(offset as usize..).and_then(|rest| rest.get(..length as usize));
+            let bytes = bytes.ok_or(BadBlock::Length(body.len()))?;
+            let computed = crc32c::crc32c(bytes);
+            if computed == stored { Ok(bytes) } else { Err(BadBlock::Crc { stored, computed }) }
+        };
+        let bytes = verified(0, self.body_bytes, self.body_crc)?;
+        let summaries = verified(self.body_bytes, self.summary_bytes, self.summary_crc)?;
         let pages = layout.table_pages() as usize;
         let slabs_end = self.slabs as usize * (SLAB_BYTES + PAGE_BYTES * pages);
         let (slabs, shards) = bytes.split_at_checked(slabs_end).ok_or(BadBlock::Length(bytes.len()))?;
@@ -456,6 +473,8 @@ impl RootHeader {
                 .collect::<Option<_>>()
                 .unwrap_or_default(),
             damage,
+            summaries: cell_summary::decode(summaries)
+                .ok_or_else(|| bad_field("summary section", self.summary_bytes))?,
         })
     }
 }

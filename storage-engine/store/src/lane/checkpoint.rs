@@ -285,7 +285,7 @@ impl<W: World> Inner<W> {
         acked_through: u64,
     ) -> Result<RootImage, LaneError> {
         let (tables, lane) = (self.tables.borrow(), self.site.lane);
-        let Root { mut slabs, mut shards, mut extent_counts, .. } =
+        let Root { mut slabs, mut shards, mut extent_counts, mut summaries, .. } =
             self.scratch.root.take().unwrap_or_else(|| Root::empty(lane));
         slabs.resize(
             tables.slabs.iter().count(),
@@ -300,6 +300,9 @@ impl<W: World> Inner<W> {
         shards.extend(self.shard_slots().iter().map(|slot| tables.shards[slot].entry(*slot)));
         extent_counts.clear();
         extent_counts.extend(shards.iter().map(|shard| tables.census.counts(shard.slot)));
+        summaries.clear();
+        summaries
+            .extend(shards.iter().filter_map(|shard| Some((shard.slot, self.cell_summary(shard.slot)?))));
         let (incarnation, damage) = (self.journal.incarnation_from(tail), self.damage.section(first_record));
         let mut root = Root {
             generation,
@@ -312,6 +315,7 @@ impl<W: World> Inner<W> {
             shards,
             extent_counts,
             damage,
+            summaries,
         };
         let (layout, device) = (&self.site.layout, self.site.device);
         let image = root.encode_reusing(self.scratch.root_image.take(), layout, device).or_else(|error| {

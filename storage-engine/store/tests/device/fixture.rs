@@ -180,6 +180,7 @@ impl Fixture {
             slabs: vec![SlabEntry { slab: SLAB, owner_generation: 1, pages }],
             shards: vec![shard()],
             extent_counts: Vec::new(),
+            summaries: Vec::new(),
             damage: None,
         };
         let image =

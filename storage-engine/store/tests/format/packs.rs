@@ -1,8 +1,11 @@
-//! Tests the encoding of pack maps and layer records.
+//! Tests the encoding of pack maps, their summaries and layer records.
 
 use ashlar_store::format::pack::PACK_CELLS;
 use ashlar_store::format::record::BadRecord;
-use ashlar_store::format::{BadBlock, ChangeSubject, Extent, MapRef, PackMap, Record, Slot, Tag, TagKind};
+use ashlar_store::format::{
+    BadBlock, CellSummary, ChangeSubject, Extent, ExtentSet, MapRef, PackMap, Record, Root, RootHeader, Slot,
+    Tag, TagKind,
+};
 use ashlar_store::lane::{Origin, ShardSlot};
 use ashlar_store::{Blocks, Checksum, ExtentId, Layer, SegmentId, Version};
 use proptest::prelude::*;
@@ -98,7 +101,53 @@ fn data_tag_must_match_its_cells() {
     assert_eq!(Record::decode(&bytes, &samples::layout()), Err(BadRecord::Tag));
 }
 
+/// Returns a root whose shards have cells in the given extents.
+fn summarized_root(shards: impl IntoIterator<Item = Vec<u32>>) -> Root {
+    let summaries = (0..).zip(shards).map(|(slot, extents)| {
+        let extents = ExtentSet::new(extents.into_iter()).expect("the extents are close enough");
+        (ShardSlot(slot), CellSummary { extents, oldest: Layer(2), newest: Layer(7), entries: 5000 })
+    });
+    Root { summaries: summaries.collect(), ..Root::empty(0) }
+}
+
+fn encoded_root(root: &Root) -> Vec<u8> {
+    let image = root.encode(&samples::layout(), samples::DEVICE).expect("encode root");
+    [image.first, image.body].concat()
+}
+
+fn decode_root(bytes: &[u8]) -> Result<Root, BadBlock> {
+    let ((first, body), layout) = (bytes.split_at(4096), samples::layout());
+    RootHeader::decode(first, &layout, samples::DEVICE, 0, Slot::Odd)?.decode_body(body, &layout)
+}
+
+#[test]
+fn golden_summaries_round_trip_and_detect_damage() {
+    let root = summarized_root([vec![8165, 5, 37], vec![], vec![3]]);
+    let mut golden = golden::check("cell-summaries", &encoded_root(&root));
+    assert_eq!(decode_root(&golden), Ok(root));
+    golden[4096 + 28] ^= 2;
+    assert!(decode_root(&golden).is_err());
+}
+
+#[test]
+fn summaries_that_do_not_fit_are_omitted() {
+    let root = summarized_root(vec![vec![0, 1, 8191]; Root::capacity(&samples::layout()) as usize / 1024]);
+    let decoded = decode_root(&encoded_root(&root)).expect("decode root").summaries;
+    assert!(root.summaries.starts_with(&decoded) && (1..root.summaries.len()).contains(&decoded.len()));
+    assert_eq!(ExtentSet::new([0, 1, 8192].into_iter()), None);
+}
+
 proptest! {
+    #[test]
+    fn extent_set_is_exact(
+        (first, stride) in (0..32_u32, 1..64_u32),
+        steps in prop::collection::btree_set(0..256_u32, 0..40),
+    ) {
+        let indices = steps.iter().map(|step| first + step * stride);
+        let set = ExtentSet::new(indices.clone().rev()).expect("the extents are close enough");
+        prop_assert!(set.iter().eq(indices));
+    }
+
     #[test]
     fn map_of_runs_agrees_with_a_tag_per_cell(
         fills in prop::collection::vec((PACK_CELLS - 24..PACK_CELLS, 1..10_u32, 0..3_usize, 0..2_u32), 1..12),

@@ -120,6 +120,7 @@ fn root() -> Root {
         first_record: 5_000_000,
         extent_counts: Vec::new(),
         damage: None,
+        summaries: Vec::new(),
         acked_through: 0,
         slabs: vec![
             SlabEntry { slab: Slab(0), owner_generation: 1, pages: vec![page(3), None] },

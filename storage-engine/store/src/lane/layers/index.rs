@@ -2,7 +2,8 @@
 //!
 //! The entries are a cache, which `loading` fills and evicts a shard at a time (SNAPSHOTS L15). A missing entry means
 //! that a block is inherited, so lookups require a loaded shard. The rest is small and always in memory: the free
-//! cells, and a summary from which a volume can be opened and measured.
+//! cells, the totals with which a volume is measured, and the extents that a takeover lists. After a lane opens, the
+//! root provides the latter, and a pack counts as full until its map is first read (L16).
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -13,10 +14,10 @@ use rustc_hash::FxHashMap;
 use smallvec::smallvec;
 
 use super::entry::{Entry, PerBlock, Run};
-use super::packs::{Packs, UsedCells};
+use super::packs::Packs;
 use super::types::Retention;
 use super::versions::{Versions, entry_count};
-use crate::format::{CellRun, PackMap, TagKind};
+use crate::format::{CellRun, CellSummary, ExtentSet, PackMap, TagKind};
 use crate::ids::{Blocks, Delta, Layer};
 use crate::lane::ShardSlot;
 
@@ -26,7 +27,7 @@ const EXTENT_BYTES: usize = 400;
 
 /// What is known about the cells of a shard without its entries. After the loss of a map, the counts stay too high.
 #[derive(Debug, Default)]
-pub(super) struct Summary {
+pub(super) struct Totals {
     /// The number of data cells in each layer that has any.
     data_cells: FxHashMap<Layer, u64>,
     entries: u64,
@@ -36,19 +37,13 @@ pub(super) struct Summary {
     pub(super) suspects: BTreeSet<u32>,
 }
 
-impl Summary {
+impl Totals {
     #[inline]
     fn add(&mut self, run: Entry) {
         self.entries += entry_count(run);
-        self.add_cells(run.layer, if run.kind == TagKind::Data { run.blocks.count() } else { 0 });
-    }
-
-    /// Notes that a layer is in use, and has `data_cells` more.
-    #[inline]
-    fn add_cells(&mut self, layer: Layer, data_cells: u32) {
-        self.newest_layer = self.newest_layer.max(Some(layer));
-        if data_cells > 0 {
-            *self.data_cells.entry(layer).or_default() += u64::from(data_cells);
+        self.newest_layer = self.newest_layer.max(Some(run.layer));
+        if run.kind == TagKind::Data {
+            *self.data_cells.entry(run.layer).or_default() += u64::from(run.blocks.count());
         }
     }
 
@@ -83,7 +78,7 @@ pub(super) struct LastReclaim {
 #[derive(Debug, Default)]
 pub(super) struct ShardIndex {
     pub(super) packs: Packs,
-    pub(super) summary: Summary,
+    pub(super) totals: Totals,
     pub(super) last_reclaim: LastReclaim,
     /// The number of maps that turned out to be lost when they were loaded.
     pub(super) lost_maps: u64,
@@ -94,6 +89,13 @@ pub(super) struct ShardIndex {
     unloaded_packs: BTreeSet<u32>,
     /// The logical extents in which the unloaded packs may have cells, and the oldest layer of those.
     unloaded_extents: FxHashMap<u32, Layer>,
+    /// The unloaded packs that are missing from `totals`, because their maps have not been read yet.
+    unread_packs: BTreeSet<u32>,
+    /// The number of entries that the root has recorded. Used while any pack is unread.
+    recorded_entries: u32,
+    /// The last result of [`Self::cell_summary`], and whether it is still valid.
+    summary: Option<CellSummary>,
+    is_summarized: bool,
     /// The value of [`Index::lookups`] at the last lookup.
     last_used: Cell<u64>,
 }
@@ -107,7 +109,37 @@ impl ShardIndex {
     /// Estimates the memory that the entries and maps take when all are loaded, in bytes.
     pub(super) fn full_bytes(&self) -> usize {
         let extents = self.extents.len().max(self.unloaded_extents.len());
-        self.summary.entries as usize * ENTRY_BYTES + extents * EXTENT_BYTES
+        self.entries() as usize * ENTRY_BYTES + extents * EXTENT_BYTES
+    }
+
+    fn entries(&self) -> u64 {
+        let recorded = if self.unread_packs.is_empty() { 0 } else { self.recorded_entries };
+        self.totals.entries.max(recorded.into())
+    }
+
+    /// Summarizes the cells, unless their extents are too far apart. `is_stale` injects a bug.
+    pub(super) fn cell_summary(&mut self, is_stale: bool) -> Option<CellSummary> {
+        if !self.is_summarized && !(is_stale && self.summary.is_some()) {
+            let newest = self.totals.newest_layer.unwrap_or(Layer::BASE);
+            self.summary =
+                ExtentSet::new(self.oldest_layers().map(|(index, _)| index)).map(|extents| CellSummary {
+                    extents,
+                    oldest: self.oldest_layers().map(|(_, oldest)| oldest).min().unwrap_or(newest),
+                    newest,
+                    entries: self.entries().try_into().unwrap_or(u32::MAX),
+                });
+            self.is_summarized = true;
+        }
+        self.summary.clone()
+    }
+
+    /// Adds a map to the totals and the free cells, if it is read for the first time.
+    fn count(&mut self, pack: u32, map: &PackMap) {
+        if self.unread_packs.remove(&pack) {
+            map.iter().for_each(|run| self.totals.add(Entry::of_run(pack, run)));
+            self.packs.insert(pack);
+            self.packs.take(pack, map.iter().flat_map(CellRun::cells));
+        }
     }
 
     #[inline]
@@ -145,14 +177,15 @@ impl ShardIndex {
         was_unloaded
     }
 
+    /// Iterates over the logical extents that may have cells and the oldest layer of those, with duplicates.
+    fn oldest_layers(&self) -> impl Iterator<Item = (u32, Layer)> + Clone {
+        let loaded = self.extents.iter().map(|(index, versions)| (*index, versions.oldest));
+        loaded.chain(self.unloaded_extents.iter().map(|(index, oldest)| (*index, *oldest)))
+    }
+
     /// Returns the logical extents that may have a cell in a layer up to `last`. Needs no entries.
     pub(super) fn extents_through(&self, last: Layer) -> BTreeSet<u32> {
-        let loaded = self.extents.iter().map(|(index, versions)| (index, &versions.oldest));
-        loaded
-            .chain(&self.unloaded_extents)
-            .filter(|(_, oldest)| **oldest <= last)
-            .map(|(index, _)| *index)
-            .collect()
+        self.oldest_layers().filter(|(_, oldest)| *oldest <= last).map(|(index, _)| index).collect()
     }
 
     /// Prefetches the memory that tagging a cell with a block of the logical extent `index` will touch.
@@ -197,6 +230,7 @@ impl Index {
         let Some(index) = self.shards.get_mut(&shard) else { return };
         self.bytes -= index.bytes();
         change(index);
+        index.is_summarized = false;
         self.bytes += index.bytes();
     }
 
@@ -205,33 +239,32 @@ impl Index {
         self.shards.entry(shard).or_default().packs.insert(pack);
     }
 
-    /// Adds a pack without loading its entries.
-    pub(super) fn add_unloaded_pack(&mut self, shard: ShardSlot, pack: u32, map: &PackMap) {
+    /// Adds a pack of a lane that opens. Without a summary that covers it, its map must be counted next.
+    pub(super) fn add_unread_pack(&mut self, shard: ShardSlot, pack: u32, summary: Option<&CellSummary>) {
         let index = self.shards.entry(shard).or_default();
+        index.packs.insert_full(pack);
         index.unloaded_packs.insert(pack);
-        // This visits every cell of a lane that opens, so the totals are looked up only when the layer changes.
-        let (mut used, mut layer, mut cells) = (UsedCells::default(), Layer::BASE, 0);
-        for run in map.iter() {
-            if run.tag.layer != layer {
-                index
-                    .summary
-                    .add_cells(std::mem::replace(&mut layer, run.tag.layer), std::mem::take(&mut cells));
-            }
-            used.insert(run.cells());
-            index.summary.entries += entry_count(Entry::of_run(pack, run));
-            cells += if run.tag.kind == TagKind::Data { run.tag.blocks.count() } else { 0 };
-            index.list_unloaded(run.tag.index, layer);
+        index.unread_packs.insert(pack);
+        if let Some(summary) = summary.filter(|_| index.totals.newest_layer.is_none()) {
+            index.unloaded_extents.extend(summary.extents.iter().map(|extent| (extent, summary.oldest)));
+            (index.totals.newest_layer, index.recorded_entries) = (Some(summary.newest), summary.entries);
         }
-        index.summary.add_cells(layer, cells);
-        index.packs.insert_with(pack, &used);
+    }
+
+    /// Takes the map of an unread pack into account, without loading its entries.
+    pub(super) fn count_unloaded_pack(&mut self, shard: ShardSlot, pack: u32, map: &PackMap) {
+        self.update(shard, |index| {
+            index.count(pack, map);
+            map.iter().for_each(|run| index.list_unloaded(run.tag.index, run.tag.layer));
+        });
     }
 
     /// Removes a pack. Without its map, the pack must be empty or the shard about to be deleted.
     pub(super) fn remove_pack(&mut self, shard: ShardSlot, pack: u32, map: Option<&PackMap>) {
         self.update(shard, |index| {
-            let is_loaded = !index.mark_loaded(pack);
-            for run in map.into_iter().flat_map(PackMap::iter) {
-                index.summary.remove(Entry::of_run(pack, run));
+            let (is_loaded, is_counted) = (!index.mark_loaded(pack), !index.unread_packs.remove(&pack));
+            for run in map.filter(|_| is_counted).into_iter().flat_map(PackMap::iter) {
+                index.totals.remove(Entry::of_run(pack, run));
                 if is_loaded {
                     index.remove(pack, run);
                 }
@@ -253,11 +286,11 @@ impl Index {
         self.update(shard, |index| {
             // Adding first keeps an extent's memory when one of its runs grows.
             for &run in new.iter().filter(|run| !old.contains(run)) {
-                index.summary.add(Entry::of_run(pack, run));
+                index.totals.add(Entry::of_run(pack, run));
                 index.insert(pack, run);
             }
             for &run in old.iter().filter(|run| !new.contains(run)) {
-                index.summary.remove(Entry::of_run(pack, run));
+                index.totals.remove(Entry::of_run(pack, run));
                 index.remove(pack, run);
             }
             let changed = |run: &CellRun| Some(run.within(cells.clone())?.cells());
@@ -285,6 +318,7 @@ impl Index {
     pub(super) fn load_pack(&mut self, shard: ShardSlot, pack: u32, map: &PackMap) {
         self.update(shard, |index| {
             if index.mark_loaded(pack) {
+                index.count(pack, map);
                 map.iter().for_each(|run| index.insert(pack, run));
             }
         });

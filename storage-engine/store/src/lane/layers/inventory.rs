@@ -71,7 +71,7 @@ impl<W: World> Lane<W> {
                 let report =
                     reports.entry(index).or_insert(ExtentReport { index, last: newest, suspect: false });
                 report.last = report.last.max(newest);
-                report.suspect |= has_suspect_pack && layers.summary.suspects.contains(&index);
+                report.suspect |= has_suspect_pack && layers.totals.suspects.contains(&index);
             }
         }
         let mut reports = reports.into_values().collect();
@@ -146,12 +146,13 @@ impl<W: World> Lane<W> {
         uncommitted.filter_map(Uncommitted::layer_update).collect()
     }
 
-    /// Returns the space in a shard's packs.
+    /// Returns the space in a shard's packs. They count as full until the shard is first loaded (SNAPSHOTS L16).
     pub fn pack_usage(&self, shard: ShardSlot) -> PackUsage {
         self.0.layers.index.borrow().get(shard).map(|index| index.packs.usage()).unwrap_or_default()
     }
 
-    /// Returns what snapshots cost in a shard whose head, if it has one, has the delta `head`. Performs no I/O.
+    /// Returns what snapshots cost in a shard whose head, if it has one, has the delta `head`. Performs no I/O, so
+    /// the result is too high until the shard is first loaded.
     ///
     /// # Errors
     /// Fails if the shard is missing or the lane has stopped.
@@ -165,7 +166,7 @@ impl<W: World> Lane<W> {
         }
         let layers = self.0.layers.index.borrow();
         let own_cells = layers.get(slot).zip(head).map_or(0, |(index, head)| {
-            let layers = index.summary.data_cells(head);
+            let layers = index.totals.data_cells(head);
             // Until they are reclaimed, the hidden versions of a deleted snapshot are in the head's delta too.
             if index.last_reclaim.head == Some(head) { layers.sum() } else { layers.max().unwrap_or(0) }
         });

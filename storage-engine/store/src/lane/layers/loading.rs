@@ -153,12 +153,14 @@ impl<W: World> Inner<W> {
 
     /// Evicts other shards until `shard` fits.
     async fn make_room_for(&self, shard: ShardSlot) {
-        // The requests that have waited for the previous load release their pins.
-        self.world.yield_now().await;
         let (loading, bytes) =
             (&self.layers.loading, self.layers.index.borrow().get(shard).map(ShardIndex::full_bytes));
         // The estimate can be a third too low.
         loading.wanted_bytes.set(bytes.unwrap_or(0) * 3 / 2);
+        if self.index_bytes() > loading.target_bytes() {
+            // The requests that have waited for the previous load release their pins.
+            self.world.yield_now().await;
+        }
         self.trim_index();
         self.wait_for_index_room().await;
         loading.wanted_bytes.set(0);
@@ -200,7 +202,7 @@ impl<W: World> Inner<W> {
         }
         let mut index = self.layers.index.borrow_mut();
         if let Some(index) = index.get_mut(shard).filter(|_| is_lost) {
-            let newest = index.summary.newest_layer.unwrap_or(Layer::BASE);
+            let newest = index.totals.newest_layer.unwrap_or(Layer::BASE);
             self.damage_cells(shard, index.extents_through(newest), newest);
             self.give_up_map(extent);
             index.packs.insert(pack.index);

@@ -10,7 +10,7 @@ use ashlar_io::{Buffer, Bug, World};
 use rustc_hash::FxHashMap;
 
 use crate::checksum::Checksum;
-use crate::format::{BadBlock, Extent, MapRef, PackMap, Slot, Tag, TagKind};
+use crate::format::{BadBlock, CellSummary, Extent, MapRef, PackMap, Slot, Tag, TagKind};
 use crate::ids::{Blocks, ExtentId, ShardId};
 use crate::lane::checksum_io::has_page;
 use crate::lane::tables::{ExtentInfo, OpenState, Tables};
@@ -161,9 +161,26 @@ impl<W: World> Inner<W> {
         .await
     }
 
-    /// Verifies all maps, applies the replayed tags and summarizes the packs. Only changed maps stay in memory.
-    pub(in crate::lane) async fn index_packs(&self, lost: &mut Vec<ShardSlot>) -> Result<(), LaneError> {
-        let packs = Vec::from_iter(self.tables.borrow().maps.states.keys().copied());
+    /// Adds all packs to the index. Reads the maps that recovery has to change or verify, and those of shards without a
+    /// summary (SNAPSHOTS L16). Only changed maps stay in memory.
+    pub(in crate::lane) async fn index_packs(
+        &self,
+        summaries: &[(ShardSlot, CellSummary)],
+        lost: &mut Vec<ShardSlot>,
+    ) -> Result<(), LaneError> {
+        let summaries = FxHashMap::from_iter(summaries.iter().map(|(shard, summary)| (*shard, summary)));
+        let mut packs = Vec::new();
+        {
+            let (tables, mut index) = (self.tables.borrow(), self.layers.index.borrow_mut());
+            for (&extent, state) in &tables.maps.states {
+                let &ExtentInfo { id, shard, suspect, open, map, .. } = tables.info(extent);
+                let is_unchanged = map.is_some() && state.tags.is_none() && state.replayed.is_empty();
+                let is_settled = is_unchanged && !suspect && open == OpenState::Closed;
+                let summary = summaries.get(&shard).copied().filter(|_| is_settled);
+                index.add_unread_pack(shard, id.index, summary);
+                packs.extend(summary.is_none().then_some(extent));
+            }
+        }
         self.recover_maps(packs, lost, |extent| {
             let &ExtentInfo { id, shard, suspect, open, .. } = self.tables.borrow().info(extent);
             self.tables.borrow_mut().maps.update(extent, |state| {
@@ -172,7 +189,7 @@ impl<W: World> Inner<W> {
                     map.fill(cell..cell + 1, tag);
                     state.is_dirty = true;
                 }
-                self.layers.index.borrow_mut().add_unloaded_pack(shard, id.index, map);
+                self.layers.index.borrow_mut().count_unloaded_pack(shard, id.index, map);
             });
             if suspect || open != OpenState::Closed {
                 self.list_suspect_cells(extent);
@@ -181,6 +198,12 @@ impl<W: World> Inner<W> {
             self.layers.loading.unwritten_bytes.update(|bytes| bytes + kept_bytes);
         })
         .await
+    }
+
+    /// Returns the summary of a shard for the next root, if it has packs.
+    pub(in crate::lane) fn cell_summary(&self, shard: ShardSlot) -> Option<CellSummary> {
+        let mut index = self.layers.index.borrow_mut();
+        index.get_mut(shard)?.cell_summary(self.world.bug(Bug::KeepOldCellSummary))
     }
 
     /// Adds a newly allocated pack to the index.
@@ -201,7 +224,7 @@ impl<W: World> Inner<W> {
     pub(in crate::lane) fn list_suspect_cells(&self, pack: Extent) {
         let (shard, extents) = (self.tables.borrow().info(pack).shard, self.extents_in(pack));
         if let Some(index) = self.layers.index.borrow_mut().get_mut(shard) {
-            index.summary.suspects.extend(extents);
+            index.totals.suspects.extend(extents);
         }
     }
 

@@ -57,17 +57,6 @@ impl FreeCells {
     }
 }
 
-/// The cells of a pack that have a tag.
-#[derive(Debug, Default)]
-pub(super) struct UsedCells([u64; WORDS]);
-
-impl UsedCells {
-    #[inline]
-    pub(super) fn insert(&mut self, cells: Range<u32>) {
-        cells.for_each(|cell| self.0[cell as usize / 64] |= 1 << (cell % 64));
-    }
-}
-
 /// The packs of one shard, by extent index.
 #[derive(Debug, Default)]
 pub(super) struct Packs {
@@ -85,12 +74,9 @@ impl Packs {
         self.with_space.insert(pack, FreeCells::all());
     }
 
-    /// Adds a pack that has cells in use.
-    pub(super) fn insert_with(&mut self, pack: u32, used: &UsedCells) {
-        let mut free = FreeCells::all();
-        free.0.iter_mut().zip(used.0).for_each(|(free, used)| *free &= !used);
+    /// Adds a pack without free cells.
+    pub(super) fn insert_full(&mut self, pack: u32) {
         self.packs.insert(pack);
-        self.with_space.extend((free.count() > 0).then_some((pack, free)));
     }
 
     pub(super) fn remove(&mut self, pack: u32) {

@@ -186,7 +186,9 @@ impl<W: World> Lane<W> {
         };
         let (bad, mut result) = inner.resolve_in_doubt(window, &mut losses).await?;
         inner.free_orphans(&losses);
-        inner.index_packs(&mut losses.maps).await?;
+        // Lost metadata may have hidden changes that the summaries reflect.
+        let summaries = if losses.any() { &[][..] } else { &root.summaries };
+        inner.index_packs(summaries, &mut losses.maps).await?;
         if losses.any() && world.bug(Bug::FailDeviceOnBadMetadata) {
             return Err(OpenError::Damaged { lane: site.lane });
         }

@@ -3,6 +3,7 @@
 use ashlar_sim::disk::{Content, DeviceSettings};
 use ashlar_sim::executor::Simulation;
 use ashlar_sim::random::Random;
+use ashlar_store::format::pack::PACK_CELLS;
 use ashlar_store::format::{Extent, PackMap, Slot};
 use ashlar_store::lane::{LaneConfig, LaneError};
 use ashlar_store::{EXTENT_BLOCKS, Layer};
@@ -127,22 +128,49 @@ fn open_listings_and_repeated_reclamation_load_nothing() {
     run(async |fixture: Fixture| {
         let lane = fixture.layered_lane().await;
         let volume = scatter(&fixture, &lane, 0).await;
-        let lane = reopen(&fixture, lane).await;
+        let (full_bytes, lane) = (lane.index_usage().full_bytes, reopen(&fixture, lane).await);
         let listed = |last| lane.view_extents(volume.shard, Layer(last)).expect("list extents").len();
         assert_eq!([listed(0), listed(1)], [0, EXTENTS as usize]);
-        let footprint =
-            lane.footprint(volume.shard, Some(volume.delta(volume.head()))).expect("measure shard");
-        assert_eq!(
-            (footprint.cells, footprint.held_blocks),
-            (WRITES.into(), (EXTENT_BLOCKS - WRITES).into())
-        );
+        let footprint = || {
+            let found = lane.footprint(volume.shard, Some(volume.delta(volume.head())));
+            found.map(|found| (found.cells as u32, found.held_blocks as u32))
+        };
+        assert_eq!(footprint(), Ok((PACK_CELLS, EXTENT_BLOCKS)), "an unread pack counts as full");
+        assert_eq!(lane.index_usage().full_bytes, full_bytes);
         assert_eq!((lane.index_usage().cached_bytes, lane.index_usage().loads), (0, 0));
         lane.set_index_bytes(0);
         for _ in 0..2 {
             volume.reclaim(&lane).await.expect("reclaim space");
             fixture.sleep_until(|| lane.index_usage().cached_bytes == 0).await;
             assert_eq!(lane.index_usage().loads, 1);
+            assert_eq!(footprint(), Ok((WRITES, EXTENT_BLOCKS - WRITES)));
         }
+    });
+}
+
+#[test]
+fn lane_opens_without_reading_maps_and_lists_all_extents() {
+    run(async |fixture: Fixture| {
+        let mut lane = fixture.layered_lane().await;
+        let volume = scatter(&fixture, &lane, 0).await;
+        fixture.checkpoint(&lane).await;
+        volume.write(&fixture, &lane, 9, blocks(0, 1), 1).await.expect("write block");
+        commit(&fixture, &lane, &volume).await;
+        // The first recovery replays the last write, and so changes the map.
+        for _ in 0..2 {
+            lane = reopen(&fixture, lane).await;
+        }
+        for address in
+            Slot::BOTH.into_iter().flat_map(|slot| PackMap::addresses(&fixture.layout, Extent(0), slot))
+        {
+            fixture.device.overwrite(address, Content::ZERO);
+        }
+        lane = reopen(&fixture, lane).await;
+        assert!(lane.damage().shards.is_empty(), "no map was read");
+        let listed = lane.view_extents(volume.shard, volume.head()).expect("list extents");
+        assert_eq!(Vec::from_iter(listed.iter().map(|extent| extent.index)), [0, 1, 2, 3, 9]);
+        let read = volume.read(&lane, volume.head(), 9, blocks(0, 1)).await;
+        assert!(matches!(read, Err(LaneError::Mismatch { .. })), "{read:?}");
     });
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_sim::random::Random;
 use ashlar_store::lane::{Head, LaneError, Retention, ViewUsage};
-use ashlar_store::{Blocks, EXTENT_BLOCKS, Layer, Version};
+use ashlar_store::{Blocks, Delta, EXTENT_BLOCKS, Layer, Version};
 
 use super::volume::{SimLane, Volume, chunks};
 use super::{Outcome, ensure};
@@ -195,6 +195,20 @@ impl Model {
             is_correct,
             "volume {number} view {view} at {index}:{blocks} read {read:x?}, expected {expected:x?}"
         );
+        Ok(())
+    }
+
+    /// Checks that a takeover finds all extents before it has loaded anything (SNAPSHOTS L16).
+    pub(super) async fn check_listings(&self, lane: &SimLane) -> Outcome {
+        for (number, Expected { volume, views, .. }) in &self.volumes {
+            let listings = Vec::from_iter(views.keys().map(|view| lane.view_extents(volume.shard, *view)));
+            for (&view, listed) in views.keys().zip(listings) {
+                let listed = Vec::from_iter(listed?.iter().map(|extent| extent.index));
+                for extent in lane.delta_extents(volume.shard, Delta::through(view)).await? {
+                    ensure!(listed.contains(&extent.index), "view {view} of {number} omits {extent:?}");
+                }
+            }
+        }
         Ok(())
     }
 

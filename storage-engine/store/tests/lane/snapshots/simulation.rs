@@ -177,6 +177,9 @@ impl Run {
             self.lanes.clear();
             self.lanes = self.fixture.open_layered(self.config).await?;
         }
+        if self.random.coin() {
+            model.check_listings(self.lane()).await?;
+        }
         for number in Vec::from_iter(model.volumes.keys().copied()) {
             let volume = model.get(number).volume.clone();
             let reported =
