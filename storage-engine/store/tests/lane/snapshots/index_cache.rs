@@ -156,10 +156,9 @@ fn lane_opens_without_reading_maps_and_lists_all_extents() {
         fixture.checkpoint(&lane).await;
         volume.write(&fixture, &lane, 9, blocks(0, 1), 1).await.expect("write block");
         commit(&fixture, &lane, &volume).await;
-        // The first recovery replays the last write, and so changes the map.
-        for _ in 0..2 {
-            lane = reopen(&fixture, lane).await;
-        }
+        // Recovery would read the map if the last journal block had the write.
+        lane.settle().await.expect("settle changes");
+        lane = reopen(&fixture, lane).await;
         for address in
             Slot::BOTH.into_iter().flat_map(|slot| PackMap::addresses(&fixture.layout, Extent(0), slot))
         {
