@@ -357,8 +357,9 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     }
 
     /// Returns whether the connection has ended and a new one was refused, as after the remote process has died.
+    /// A closed session is not refused but has failed for good, which takes more than an eviction to recover from.
     pub(super) fn is_refused(&self) -> bool {
-        self.is_refused.get()
+        self.is_refused.get() && !self.is_closed.get()
     }
 
     /// Is ready once each time that the session starts to be refused. Only one task may poll it.

@@ -1,7 +1,7 @@
 //! Tests of the messages that a session sends, and of each end of a connection against a scripted other end.
 
 use std::cell::Cell;
-use std::future::pending;
+use std::future::{pending, poll_fn};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -91,6 +91,24 @@ fn run(test: impl AsyncFnOnce(&Fixture) + 'static) {
 fn update(sequence: u64) -> Update<DataOf<SimWorld>> {
     let (origin, order) = (Origin::Shard, Order::Parallel);
     Update { extent: 0, delta: None, version: version(sequence), origin, order, kind: UpdateKind::Empty }
+}
+
+/// Otherwise a primary would wait forever for a last in-sync replica that needs a takeover.
+#[test]
+fn refused_session_fails_for_good_once_the_restart_is_known() {
+    simulate(async |world: SimWorld| {
+        let network = Network::new(world.simulation());
+        let listener = network.listen(1, &world);
+        let session = Session::new(world.clone(), network.dialer(0, &world, 1), (identity(1), 0));
+        let server = ScriptedServer::accept(&listener, INSTANCE).await;
+        network.set_address(1, 9);
+        world.sleep(WATERMARK_DELAY).await;
+        server.0.close();
+        poll_fn(|context| session.poll_refusal(context)).await;
+        assert!(session.is_refused());
+        session.close_after_restart();
+        assert!(!session.is_refused() && matches!(session.renew().await, Err(PeerError::Stopped { .. })));
+    });
 }
 
 #[test]
