@@ -320,8 +320,14 @@ impl<W: World> Inner<W> {
         }
     }
 
-    /// Marks `extents` of an open lane's shard as uncertain up to the layer `top`. The journal must have space.
-    pub(super) fn damage_cells(&self, slot: ShardSlot, extents: BTreeSet<u32>, top: Layer) {
+    /// Marks `extents` of an open lane's shard as uncertain in `layers`. The journal must have space.
+    pub(super) fn damage_cells(
+        &self,
+        slot: ShardSlot,
+        extents: BTreeSet<u32>,
+        layers: RangeInclusive<Layer>,
+    ) {
+        let (oldest, top) = layers.into_inner();
         let state = self.tables.borrow().shards.get(&slot).map(|state| (state.id, state.newest_version()));
         let Some((shard, version)) = state else { return };
         let known =
@@ -337,14 +343,13 @@ impl<W: World> Inner<W> {
                 version: earlier.version.map(|earlier| earlier.max(version)),
                 top: earlier.top.map(|earlier| earlier.max(top)),
                 is_listed: earlier.is_listed,
-                extents: earlier
-                    .extents
-                    .into_keys()
-                    .chain(extents)
-                    .map(|index| (index, Vec::new()))
-                    .collect(),
+                extents: earlier.extents.keys().chain(&extents).map(|index| (*index, Vec::new())).collect(),
                 homes: BTreeSet::new(),
             };
+            let Some(last) = Delta::single(oldest).previous().filter(|_| earlier.is_listed) else { return };
+            for index in extents.iter().filter(|index| !earlier.extents.contains_key(index)) {
+                damage.repair(*index, Blocks::ALL, Delta::through(last));
+            }
         });
         self.request_checkpoint();
     }

@@ -381,7 +381,7 @@ impl<W: World> Lane<W> {
     pub fn extents(&self, shard: ShardSlot) -> Vec<ExtentReport> {
         let mut extents = self.extents_and_packs(shard);
         extents.retain(|extent| extent.index < crate::ids::ExtentId::FIRST_PACK);
-        self.0.add_uncertain_extents(shard, Delta::single(Layer::BASE), &mut extents);
+        self.0.add_uncertain_extents(shard, Delta::through(Layer(u32::MAX)), &mut extents);
         extents
     }
 

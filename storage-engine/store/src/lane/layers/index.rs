@@ -119,12 +119,13 @@ impl ShardIndex {
 
     /// Summarizes the cells, unless their extents are too far apart. `is_stale` injects a bug.
     pub(super) fn cell_summary(&mut self, is_stale: bool) -> Option<CellSummary> {
-        if !self.is_summarized && !(is_stale && self.summary.is_some()) {
+        let is_kept = self.is_summarized || is_stale && self.summary.is_some();
+        if !is_kept {
             let newest = self.totals.newest_layer.unwrap_or(Layer::BASE);
             self.summary =
                 ExtentSet::new(self.oldest_layers().map(|(index, _)| index)).map(|extents| CellSummary {
                     extents,
-                    oldest: self.oldest_layers().map(|(_, oldest)| oldest).min().unwrap_or(newest),
+                    oldest: self.oldest_layer().unwrap_or(newest),
                     newest,
                     entries: self.entries().try_into().unwrap_or(u32::MAX),
                 });
@@ -181,6 +182,11 @@ impl ShardIndex {
     fn oldest_layers(&self) -> impl Iterator<Item = (u32, Layer)> + Clone {
         let loaded = self.extents.iter().map(|(index, versions)| (*index, versions.oldest));
         loaded.chain(self.unloaded_extents.iter().map(|(index, oldest)| (*index, *oldest)))
+    }
+
+    /// Returns a layer below which there is no cell. Needs no entries.
+    pub(super) fn oldest_layer(&self) -> Option<Layer> {
+        self.oldest_layers().map(|(_, oldest)| oldest).min()
     }
 
     /// Returns the logical extents that may have a cell in a layer up to `last`. Needs no entries.

@@ -203,7 +203,8 @@ impl<W: World> Inner<W> {
         let mut index = self.layers.index.borrow_mut();
         if let Some(index) = index.get_mut(shard).filter(|_| is_lost) {
             let newest = index.totals.newest_layer.unwrap_or(Layer::BASE);
-            self.damage_cells(shard, index.extents_through(newest), newest);
+            let oldest = index.oldest_layer().unwrap_or(Layer::BASE);
+            self.damage_cells(shard, index.extents_through(newest), oldest..=newest);
             self.give_up_map(extent);
             index.packs.insert(pack.index);
             index.lost_maps += 1;

@@ -332,9 +332,7 @@ fn lost_pack_map_never_exposes_older_versions() {
             let view = View { shard, delta: Delta::single(Layer(layer)), ancestors: &[] };
             lane.read_view(view, 0, block, BufferSource::Spare).await.is_ok()
         };
-        assert_eq!([is_readable(0).await, is_readable(1).await, is_readable(2).await], [false; 3]);
-        // The head must not inherit a repaired snapshot, because its own version may be lost.
-        lane.mark_repaired(shard, Some(Delta::single(Layer(0))), (0, Blocks::ALL)).await.expect("repair");
+        // The snapshot had no cells. The head must not inherit from it, because its own version may be lost.
         assert_eq!([is_readable(0).await, is_readable(1).await, is_readable(2).await], [true, false, false]);
         lane.mark_repaired(shard, Some(Delta::single(Layer(1))), (0, Blocks::ALL)).await.expect("repair");
         assert!(is_readable(2).await && lane.damage().shards.is_empty());
