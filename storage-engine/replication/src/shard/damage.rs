@@ -52,6 +52,17 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
     }
 
+    /// Returns whether an in-sync replica may have had uncertain blocks in an extent. A lane can lose a pack map long
+    /// after the takeover (SNAPSHOTS L6).
+    pub(super) async fn is_damaged(self: &Rc<Self>, lock: &RangeLock, extent: u32) -> bool {
+        if !self.damaged.borrow().contains(&extent) {
+            for member in self.in_sync() {
+                self.report(&member, lock).await.iter().for_each(|report| self.add_damage(report));
+            }
+        }
+        self.damaged.borrow().contains(&extent)
+    }
+
     /// Notes the extents in which an in-sync replica may have uncertain blocks.
     pub(crate) fn add_damage(&self, report: &ReplicaReport) {
         if report.condition == Condition::Damaged {

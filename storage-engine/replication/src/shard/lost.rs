@@ -274,7 +274,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             };
             // Most uncertain blocks were never written in this delta. Storing zeroes for them would allocate every
             // hole, and hide what they inherit (PROTOCOL S23).
-            let is_damaged = self.damaged.borrow().contains(&index);
+            let is_damaged = self.is_damaged(&lock, index).await;
             let content = |index| match is_damaged && is_filled_with(block(index).0, 0) {
                 true => self.content(extent, Checksum::UNWRITTEN),
                 false => Content::Data,

@@ -7,6 +7,7 @@ use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_replication::history::CorruptAncestor;
 use ashlar_replication::snapshots::ChangedRange;
 use ashlar_replication::{ByteRange, Peer as _, PeerError, ResyncError, Scope, SnapshotError};
+use ashlar_store::format::{PackMap, Slab, Slot};
 use ashlar_store::lane::{Footprint, Head, ViewUsage};
 use ashlar_store::{ExtentId, Layer};
 
@@ -25,6 +26,33 @@ fn read_repairs_each_block_within_its_delta() {
         assert_eq!(node.volume(0).counts().repaired, WINDOW as u64 + 1);
         assert_eq!(node.stored_head(0).await?[0], expected);
         node.check_snapshots().await
+    });
+}
+
+#[test]
+fn blocks_inherit_again_when_a_map_that_was_lost_after_the_takeover_is_accepted() {
+    run(Setup::DURABLE, async |cluster| {
+        let node = with_snapshot(&cluster).await?;
+        node.write(0, 0, blocks(0, 1), 2).await?;
+        node.snapshot(0).await?;
+        for device in 0..2 {
+            node.lane(device).ok_or("device is not open")?.close().await?;
+        }
+        node.lose_power();
+        let node = Node::start(&cluster).await?;
+        for (device, layout) in &cluster.devices {
+            let extents = (0..layout.slabs()).flat_map(|slab| layout.extents_of(Slab(slab)));
+            let maps =
+                extents.flat_map(|extent| Slot::BOTH.map(|slot| PackMap::addresses(layout, extent, slot)));
+            maps.flatten().for_each(|block| device.corrupt(block));
+        }
+        assert!(node.read(0, 0).await.is_err(), "the takeover has read the map");
+        node.volume(0).scrub(Default::default(), 1_u64 << 40).await;
+        for range in node.volume(0).lost_ranges() {
+            node.volume(0).accept(range, None).await?;
+        }
+        assert_eq!(node.read(0, 0).await?, [[1; 2]; WINDOW]);
+        Ok(())
     });
 }
 
