@@ -10,6 +10,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("ashlar-auth", &["ashlar-nvme", "ashlar-tls"]),
     ("ashlar-proto", &[]),
     ("ashlar-io", &[]),
+    ("ashlar-backup", &[]),
     ("ashlar-features", &[]),
     ("ashlar-tls", &[]),
     ("ashlar-reactor", &["ashlar-io", "ashlar-tls"]),
@@ -31,6 +32,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "ashlar-cluster-sim",
         &[
+            "ashlar-backup",
             "ashlar-io",
             "ashlar-store",
             "ashlar-volume",
@@ -45,6 +47,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "ashlar-workflows",
         &[
+            "ashlar-backup",
             "ashlar-agent",
             "ashlar-control",
             "ashlar-io",
@@ -66,6 +69,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "ashlar-api",
         &[
+            "ashlar-backup",
             "ashlar-agent",
             "ashlar-auth",
             "ashlar-control",
@@ -136,6 +140,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "ashlar-cli",
         &[
+            "ashlar-backup",
             "ashlar-volume",
             "ashlar-auth",
             "ashlar-nvme",

@@ -1,0 +1,34 @@
+//! Errors of backup targets and of their contents.
+
+/// A failed operation on a backup target.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum BackupError {
+    /// The target did not respond, or failed in a way that may pass.
+    #[error("{0}; check the target and the network")]
+    Unreachable(String),
+    /// The credentials or file permissions do not allow the operation.
+    #[error("access denied: {0}; check the credentials and their permissions")]
+    Denied(String),
+    /// The target has no space or quota left.
+    #[error("the target is full: {0}; add space or delete backups")]
+    Full(String),
+    /// The location or another setting is unusable.
+    #[error("{0}")]
+    Invalid(String),
+    /// The key is not the one with which the target was set up.
+    #[error("{0}")]
+    WrongKey(&'static str),
+    /// The named object does not exist.
+    #[error("object {0} is missing")]
+    Missing(String),
+    /// The named object does not have the contents with which it was written.
+    #[error("object {0} is corrupt or was altered")]
+    Altered(String),
+}
+
+impl BackupError {
+    /// Returns whether the error shows that a backup cannot be restored.
+    pub fn is_damage(&self) -> bool {
+        matches!(self, Self::Missing(_) | Self::Altered(_))
+    }
+}

@@ -1,0 +1,103 @@
+//! The JSON objects of a target (`docs/reference/backup-format.md`). Readers ignore fields that they do not know.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::error::BackupError;
+use crate::key::{Digest, Key, check_key};
+use crate::names::RunId;
+
+/// The format version. Increment it for any change that older releases would misread.
+const VERSION: u32 = 1;
+
+/// What a reader must check first. It is the marker of a target, and part of each manifest.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Header {
+    version: u32,
+    key_id: Option<String>,
+}
+
+impl Header {
+    pub(crate) fn new(key: Option<&Key>) -> Self {
+        Self { version: VERSION, key_id: key.map(|key| key.id().to_owned()) }
+    }
+
+    pub(crate) fn check(&self, key: Option<&Key>) -> Result<(), BackupError> {
+        if self.version != VERSION {
+            return Err(BackupError::Invalid(format!(
+                "unsupported backup format version {} (expected {VERSION}); use a newer release of Ashlar",
+                self.version
+            )));
+        }
+        check_key(self.key_id.as_deref(), key)
+    }
+}
+
+/// Refers to a run, and through it to all earlier ones of its chain.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Link {
+    /// The run.
+    #[serde(flatten)]
+    pub run: RunId,
+    /// The digest of its index.
+    pub digest: Digest,
+}
+
+/// Lists the chunks of a run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Index {
+    /// The run before this one, unless this is the first of its chain.
+    pub previous: Option<Link>,
+    /// Whether the run is part of the full backup with which the chain starts.
+    pub full: bool,
+    /// The digest of each chunk, in order.
+    pub chunks: Vec<Digest>,
+}
+
+/// Describes a backup. It is written last, so a backup exists only if all its data does.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Manifest {
+    /// The last run to replay.
+    pub head: Link,
+    /// The cluster that made the backup.
+    pub cluster: Uuid,
+    /// The volume's ID in that cluster.
+    pub volume: Uuid,
+    /// The snapshot's ID, which the members of a group share.
+    pub snapshot: Uuid,
+    /// Number of volumes in the group.
+    pub group_size: u32,
+    /// Time of the snapshot, in milliseconds since the Unix epoch.
+    pub created_ms: u64,
+    /// Size of the volume in bytes.
+    pub size_bytes: u64,
+    /// Logical block size in bytes.
+    pub block_size: u32,
+    /// Number of replicas.
+    pub replica_count: u32,
+    /// The volume's labels.
+    pub labels: BTreeMap<String, String>,
+    /// The type of the file system that the CSI plugin has created, if any.
+    pub filesystem: Option<String>,
+    /// The schedule that made the backup.
+    pub schedule: Option<String>,
+    /// Seconds until the next backup is due, if the series has a schedule.
+    pub interval_s: Option<u32>,
+    /// Whether the backup starts a chain.
+    pub full: bool,
+    /// Size of the chunks that this backup has added.
+    pub stored_bytes: u64,
+    /// Size of all chunks that a restore reads.
+    pub chain_bytes: u64,
+}
+
+/// The first line of a manifest object.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct StoredManifest {
+    #[serde(flatten)]
+    pub(crate) header: Header,
+    #[serde(flatten)]
+    pub(crate) manifest: Manifest,
+}

@@ -1,0 +1,119 @@
+//! The names of objects (`docs/reference/backup-format.md`).
+//!
+//! ```text
+//! ashlar.json
+//! volumes/db.6f1c…/manifests/0000000007.monday.json
+//! volumes/db.6f1c…/runs/3-0-3/index
+//! volumes/db.6f1c…/runs/3-0-3/0
+//! ```
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+/// The object that marks a target as set up.
+pub(crate) const MARKER: &str = "ashlar.json";
+
+/// The directory of all series.
+pub(crate) const VOLUMES: &str = "volumes";
+
+/// Returns whether a name from a listing is safe in paths and on terminals.
+fn is_plain(name: &str) -> bool {
+    name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+}
+
+/// The backups that one control plane has made of one volume.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SeriesName {
+    /// The volume's name.
+    pub volume: String,
+    /// A random ID.
+    pub id: Uuid,
+}
+
+impl SeriesName {
+    pub(crate) fn parse(entry: &str) -> Option<Self> {
+        let (volume, id) = entry.rsplit_once('.').filter(|(volume, _)| is_plain(volume))?;
+        Some(Self { volume: volume.to_owned(), id: id.parse().ok()? })
+    }
+
+    /// Returns whether a UID, a `VOLUME@NAME` or a volume name can select a backup of this series.
+    pub fn may_match(&self, selector: &str) -> bool {
+        selector.split('@').next() == Some(&self.volume) || selector.starts_with(&self.id.to_string())
+    }
+
+    pub(crate) fn directory(&self) -> String {
+        format!("{VOLUMES}/{}.{}", self.volume, self.id)
+    }
+
+    pub(crate) fn manifests(&self) -> String {
+        format!("{}/manifests", self.directory())
+    }
+
+    pub(crate) fn runs(&self) -> String {
+        format!("{}/runs", self.directory())
+    }
+
+    pub(crate) fn run(&self, RunId { chain, position, attempt }: RunId) -> String {
+        format!("{}/{chain}-{position}-{attempt}", self.runs())
+    }
+}
+
+/// One backup of one volume. It is displayed as `VOLUME@NAME`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BackupName {
+    /// Its series.
+    pub series: SeriesName,
+    /// Its position in the series. Never reused.
+    pub number: u64,
+    /// The name that the user or a schedule has given it.
+    pub name: String,
+}
+
+impl BackupName {
+    pub(crate) fn parse(series: &SeriesName, entry: &str) -> Option<Self> {
+        let (number, name) =
+            entry.strip_suffix(".json")?.split_once('.').filter(|(_, name)| is_plain(name))?;
+        Some(Self { series: series.clone(), number: number.parse().ok()?, name: name.to_owned() })
+    }
+
+    pub(crate) fn manifest(&self) -> String {
+        format!("{}/{:010}.{}.json", self.series.manifests(), self.number, self.name)
+    }
+
+    /// Returns the identifier `SERIES.NUMBER`, which is never reused.
+    pub fn uid(&self) -> String {
+        format!("{}.{}", self.series.id, self.number)
+    }
+
+    /// Returns whether `selector` is this backup's UID or its `VOLUME@NAME`.
+    pub fn matches(&self, selector: &str) -> bool {
+        selector.split_once('@') == Some((&self.series.volume, &self.name)) || selector == self.uid()
+    }
+}
+
+impl fmt::Display for BackupName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}@{}", self.series.volume, self.name)
+    }
+}
+
+/// Identifies a run within its series. No two uploads share an attempt, so no object is ever replaced (BACKUP B2).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RunId {
+    /// The attempt that began the chain.
+    pub chain: u64,
+    /// The number of earlier runs in the chain.
+    pub position: u64,
+    /// The attempt that wrote this run.
+    pub attempt: u64,
+}
+
+impl RunId {
+    pub(crate) fn parse(entry: &str) -> Option<Self> {
+        let mut numbers = entry.splitn(3, '-').map(|number| number.parse().ok());
+        Some(Self { chain: numbers.next()??, position: numbers.next()??, attempt: numbers.next()?? })
+    }
+}

@@ -1,0 +1,244 @@
+//! Directories and S3 buckets, through the `object_store` crate. Needs a tokio runtime.
+
+use std::error::Error;
+use std::io::{self, ErrorKind};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, fs};
+
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use object_store::aws::AmazonS3Builder;
+use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
+use object_store::{Certificate, ClientOptions, ObjectStore, ObjectStoreExt as _, RetryConfig};
+// Selects the system's OpenSSL for HTTPS.
+use reqwest as _;
+
+use crate::bucket::Bucket;
+use crate::chunk::CHUNK_BYTES_MAX;
+use crate::error::BackupError;
+
+/// Maximum size of an object: a chunk and the tag of its encryption.
+const OBJECT_BYTES_MAX: u64 = CHUNK_BYTES_MAX as u64 + 16;
+
+/// Time allowed for one request. Four concurrent chunks need a link of about 1 Mbit/s.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A request is repeated only briefly, so that an outage is reported. Jobs then resume from their last run.
+const RETRIES_MAX: usize = 3;
+const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Maximum length of a server's error message, which can be a whole document.
+const MESSAGE_BYTES_MAX: usize = 500;
+
+/// Where a target is, and how to reach it.
+#[derive(Clone, Default)]
+pub struct Location {
+    /// An absolute path of a directory, or `s3://BUCKET[/PREFIX]`.
+    pub url: String,
+    /// The URL of an S3 server other than Amazon's.
+    pub endpoint: Option<String>,
+    /// The S3 region. The default is `us-east-1`.
+    pub region: Option<String>,
+    /// PEM certificates that are trusted in addition to the system's.
+    pub ca_certificates: Option<String>,
+    /// The S3 access key ID and secret access key. Without them, those of the cloud instance are used.
+    pub credentials: Option<(String, String)>,
+}
+
+impl fmt::Debug for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Location").field("url", &self.url).finish_non_exhaustive()
+    }
+}
+
+fn classify(action: &str, error: &(dyn Error + 'static)) -> BackupError {
+    let causes = || std::iter::successors(Some(error), |error| (*error).source());
+    let kind = causes().find_map(|cause| cause.downcast_ref::<io::Error>()).map(io::Error::kind);
+    let mut text = error.to_string();
+    if let Some(root) = causes().last().map(ToString::to_string).filter(|root| !text.contains(root)) {
+        text = format!("{text}: {root}");
+    }
+    // The status of a response is available only as text.
+    let mentions = |words: &[&str]| words.iter().any(|word| text.contains(word));
+    let variant: fn(String) -> BackupError = match kind {
+        Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => BackupError::Full,
+        Some(ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) => BackupError::Denied,
+        _ if mentions(&["507 Insufficient Storage", "QuotaExceeded"]) => BackupError::Full,
+        _ if mentions(&["401 Unauthorized", "403 Forbidden"]) => BackupError::Denied,
+        _ if mentions(&["NoSuchBucket"]) => {
+            return BackupError::Invalid(
+                "the bucket does not exist; create it, or check its name".to_owned(),
+            );
+        }
+        _ => BackupError::Unreachable,
+    };
+    let between = |tag: &str| Some(text.split_once(&format!("<{tag}>"))?.1.split_once('<')?.0);
+    let mut cause = match between("Code").zip(between("Message")) {
+        Some((code, message)) => format!("{} ({code})", message.trim_end_matches('.')),
+        None => text.clone(),
+    };
+    cause.truncate(cause.floor_char_boundary(MESSAGE_BYTES_MAX));
+    variant(format!("failed to {action}: {}", cause.replace(char::is_control, " ")))
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
+) -> Result<T, BackupError> {
+    tokio::task::spawn_blocking(work).await.map_err(|error| classify("run a task", &error))?
+}
+
+fn open_s3(location: &Location, path: &str) -> Result<Arc<dyn ObjectStore>, Box<dyn Error>> {
+    let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
+    if bucket.is_empty() || !bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+    {
+        return Err("expected s3://BUCKET or s3://BUCKET/PREFIX".into());
+    }
+    let endpoint = location.endpoint.as_deref().map(reqwest::Url::parse).transpose().ok();
+    let endpoint = endpoint
+        .filter(|url| {
+            url.iter().all(|url| ["http", "https"].contains(&url.scheme()) && url.username().is_empty())
+        })
+        .ok_or("expected an endpoint such as https://HOST:PORT")?;
+    let is_plain = endpoint.as_ref().is_some_and(|url| url.scheme() == "http");
+    let mut options = ClientOptions::new()
+        .with_allow_http(is_plain)
+        .with_timeout(REQUEST_TIMEOUT)
+        .with_connect_timeout(CONNECT_TIMEOUT);
+    for certificate in
+        Certificate::from_pem_bundle(location.ca_certificates.as_deref().unwrap_or("").as_bytes())?
+    {
+        options = options.with_root_certificate(certificate);
+    }
+    let region = location.region.as_deref().unwrap_or("us-east-1");
+    let (id, _) = location.credentials.clone().unwrap_or_default();
+    // Both become part of a header.
+    if !region.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+        || !id.bytes().all(|byte| byte.is_ascii_graphic())
+    {
+        return Err("the region or the access key ID has an invalid character".into());
+    }
+    let mut builder = AmazonS3Builder::new()
+        .with_bucket_name(bucket)
+        .with_region(region)
+        .with_client_options(options)
+        .with_retry(RetryConfig {
+            max_retries: RETRIES_MAX,
+            retry_timeout: RETRY_TIMEOUT,
+            ..Default::default()
+        })
+        // TLS already protects an upload, at a fraction of the cost of SHA-256.
+        .with_unsigned_payload(!is_plain);
+    if let Some(endpoint) = endpoint {
+        builder = builder.with_endpoint(endpoint.as_str().trim_end_matches('/'));
+    }
+    if let Some((id, secret)) = &location.credentials {
+        builder = builder.with_access_key_id(id).with_secret_access_key(secret);
+    }
+    Ok(Arc::new(PrefixStore::new(builder.build()?, Path::parse(prefix)?)))
+}
+
+/// A directory or an S3 bucket.
+#[derive(Debug, Clone)]
+pub struct ObjectBucket {
+    store: Arc<dyn ObjectStore>,
+    /// Set for a directory.
+    root: Option<PathBuf>,
+}
+
+impl ObjectBucket {
+    /// Prepares the access to a target. Sends no request.
+    ///
+    /// # Errors
+    /// Fails if the location is malformed, or is a directory that does not exist.
+    pub async fn open(location: Location) -> Result<Self, BackupError> {
+        blocking(move || {
+            let url = &location.url;
+            let invalid =
+                |cause: &dyn fmt::Display| BackupError::Invalid(format!("cannot use {url}: {cause}"));
+            if let Some(path) = url.strip_prefix("s3://") {
+                return Ok(Self {
+                    store: open_s3(&location, path).map_err(|error| invalid(&error))?,
+                    root: None,
+                });
+            }
+            if !url.starts_with('/') {
+                return Err(invalid(&"expected the absolute path of a directory, or s3://BUCKET/PREFIX"));
+            }
+            fs::read_dir(url).map_err(|error| invalid(&error))?;
+            let store = LocalFileSystem::new_with_prefix(url).map_err(|error| invalid(&error))?;
+            Ok(Self {
+                store: Arc::new(store.with_fsync(true).with_automatic_cleanup(true)),
+                root: Some(url.into()),
+            })
+        })
+        .await
+    }
+}
+
+impl Bucket for ObjectBucket {
+    async fn put(&self, name: &str, bytes: Vec<u8>) -> Result<(), BackupError> {
+        let stored = self.store.put(&name.into(), bytes.into()).await;
+        stored.map(drop).map_err(|error| classify(&format!("write {name}"), &error))
+    }
+
+    async fn get(&self, name: &str) -> Result<Vec<u8>, BackupError> {
+        let failed = |error: object_store::Error| match (classify(&format!("read {name}"), &error), error) {
+            (BackupError::Unreachable(_), object_store::Error::NotFound { .. }) => {
+                BackupError::Missing(name.to_owned())
+            }
+            (error, _) => error,
+        };
+        let object = self.store.get(&name.into()).await.map_err(failed)?;
+        if object.meta.size > OBJECT_BYTES_MAX {
+            return Err(BackupError::Altered(name.to_owned()));
+        }
+        object.bytes().await.map(Vec::from).map_err(failed)
+    }
+
+    async fn list(&self, directory: &str) -> Result<Vec<String>, BackupError> {
+        let listing = self.store.list_with_delimiter(Some(&directory.into())).await;
+        let listing = listing.map_err(|error| classify(&format!("list {directory}"), &error))?;
+        let paths = listing.objects.iter().map(|object| &object.location).chain(&listing.common_prefixes);
+        Ok(paths.filter_map(|path| path.filename().map(str::to_owned)).collect())
+    }
+
+    async fn delete(&self, name: &str) -> Result<(), BackupError> {
+        match self.store.delete(&name.into()).await {
+            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+            Err(error) => Err(classify(&format!("delete {name}"), &error)),
+        }
+    }
+
+    async fn delete_directory(&self, directory: &str) -> Result<(), BackupError> {
+        let action = format!("delete {directory}");
+        // The store would leave the temporary files of interrupted writes behind.
+        if let Some((root, path)) = self.root.clone().map(|root| (root.clone(), root.join(directory))) {
+            return blocking(move || match fs::remove_dir_all(&path) {
+                Err(error) if error.kind() != ErrorKind::NotFound => Err(classify(&action, &error)),
+                _ => {
+                    // Only empty directories can be removed.
+                    path.ancestors()
+                        .take_while(|path| *path != root)
+                        .for_each(|path| _ = fs::remove_dir(path));
+                    Ok(())
+                }
+            })
+            .await;
+        }
+        let objects = self.store.list(Some(&directory.into())).map_ok(|object| object.location).boxed();
+        let deleted = self.store.delete_stream(objects).map_ok(drop).try_collect().await;
+        deleted.map_err(|error| classify(&action, &error))
+    }
+
+    async fn compute<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
+    ) -> Result<T, BackupError> {
+        blocking(work).await
+    }
+}

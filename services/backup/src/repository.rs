@@ -1,0 +1,179 @@
+//! Reads and writes the objects of a target. Everything that is read is verified against the digest that refers to it.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::bucket::Bucket;
+use crate::chunk::Chunk;
+use crate::error::BackupError;
+use crate::key::{Digest, Key};
+use crate::metadata::{Header, Index, Link, Manifest, StoredManifest};
+use crate::names::{BackupName, MARKER, RunId, SeriesName, VOLUMES};
+
+fn encode(value: &impl Serialize) -> Result<Vec<u8>, BackupError> {
+    let mut line = serde_json::to_vec(value).map_err(|error| BackupError::Invalid(error.to_string()))?;
+    line.push(b'\n');
+    Ok(line)
+}
+
+fn decode<T: DeserializeOwned>(name: &str, bytes: &[u8]) -> Result<T, BackupError> {
+    serde_json::from_slice(bytes).map_err(|_| BackupError::Altered(name.to_owned()))
+}
+
+/// The backups in one target. All methods fail with the errors of the bucket.
+#[derive(Debug)]
+pub struct Repository<B> {
+    pub(crate) bucket: B,
+    key: Option<Key>,
+}
+
+impl<B: Bucket> Repository<B> {
+    /// Uses a bucket without checking it.
+    pub fn new(bucket: B, key: Option<Key>) -> Self {
+        Self { bucket, key }
+    }
+
+    /// Returns whether the target has a marker, and fails if that does not match the key or this version.
+    async fn check_marker(&self) -> Result<bool, BackupError> {
+        match self.bucket.get(MARKER).await {
+            Ok(bytes) => decode::<Header>(MARKER, &bytes)?.check(self.key.as_ref()).map(|()| true),
+            Err(BackupError::Missing(_)) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Sets up a target, or checks the key of one that is set up. Either way, this shows that it can be written.
+    pub async fn initialize(&self) -> Result<(), BackupError> {
+        self.check_marker().await?;
+        self.bucket.put(MARKER, encode(&Header::new(self.key.as_ref()))?).await
+    }
+
+    /// Checks that the target is set up with this key. An empty mount point thus never passes for an empty target.
+    pub async fn check(&self) -> Result<(), BackupError> {
+        if self.check_marker().await? || !self.series().await?.is_empty() {
+            return Ok(());
+        }
+        Err(BackupError::Invalid(format!(
+            "the location has neither {MARKER} nor backups; check it, and that a directory is mounted on all nodes"
+        )))
+    }
+
+    /// Lists the series in order.
+    pub async fn series(&self) -> Result<Vec<SeriesName>, BackupError> {
+        let entries = self.bucket.list(VOLUMES).await?;
+        let mut series = Vec::from_iter(entries.iter().filter_map(|entry| SeriesName::parse(entry)));
+        series.sort();
+        Ok(series)
+    }
+
+    /// Lists the backups of a series, oldest first.
+    pub async fn backups(&self, series: &SeriesName) -> Result<Vec<BackupName>, BackupError> {
+        let entries = self.bucket.list(&series.manifests()).await?;
+        let mut backups = Vec::from_iter(entries.iter().filter_map(|entry| BackupName::parse(series, entry)));
+        backups.sort();
+        Ok(backups)
+    }
+
+    /// Returns the newest backup of each series that has a UID, a `VOLUME@NAME` or a volume name, and that `exists`.
+    pub async fn find(
+        &self,
+        selector: &str,
+        exists: impl Fn(&BackupName) -> bool,
+    ) -> Result<Vec<BackupName>, BackupError> {
+        let mut found = Vec::new();
+        for series in self.series().await?.into_iter().filter(|series| series.may_match(selector)) {
+            let is_match =
+                |name: &BackupName| (selector == series.volume || name.matches(selector)) && exists(name);
+            found.extend(self.backups(&series).await?.into_iter().rfind(is_match));
+        }
+        Ok(found)
+    }
+
+    /// Publishes a backup, all of whose runs must be stored. Equal manifests are stored as equal bytes.
+    pub async fn put_manifest(&self, backup: &BackupName, manifest: Manifest) -> Result<(), BackupError> {
+        let (name, key) = (backup.manifest(), self.key.as_ref());
+        let line = encode(&StoredManifest { header: Header::new(key), manifest })?;
+        let digest = encode(&Digest::of(key, &name, &line))?;
+        self.bucket.put(&name, [line, digest].concat()).await
+    }
+
+    /// Returns the description of a backup.
+    pub async fn manifest(&self, backup: &BackupName) -> Result<Manifest, BackupError> {
+        let (name, key) = (backup.manifest(), self.key.as_ref());
+        let bytes = self.bucket.get(&name).await?;
+        let (line, digest) =
+            bytes.split_at(bytes.iter().position(|byte| *byte == b'\n').map_or(0, |at| at + 1));
+        decode::<Header>(&name, line)?.check(key)?;
+        if decode::<Digest>(&name, digest)? != Digest::of(key, &name, line) {
+            return Err(BackupError::Altered(name));
+        }
+        decode::<StoredManifest>(&name, line).map(|stored| stored.manifest)
+    }
+
+    /// Completes a run, all of whose chunks must be stored.
+    pub async fn put_index(
+        &self,
+        series: &SeriesName,
+        run: RunId,
+        index: &Index,
+    ) -> Result<Link, BackupError> {
+        let (name, bytes) = (format!("{}/index", series.run(run)), encode(index)?);
+        let digest = Digest::of(self.key.as_ref(), &name, &bytes);
+        self.bucket.put(&name, bytes).await.map(|()| Link { run, digest })
+    }
+
+    /// Returns the index of a run. Following the previous runs always ends at position 0.
+    pub async fn index(&self, series: &SeriesName, link: &Link) -> Result<Index, BackupError> {
+        let name = format!("{}/index", series.run(link.run));
+        let bytes = self.bucket.get(&name).await?;
+        let index: Index = decode(&name, &bytes)?;
+        let is_valid = Digest::of(self.key.as_ref(), &name, &bytes) == link.digest
+            && index.previous.as_ref().map(|previous| previous.run.position)
+                == link.run.position.checked_sub(1)
+            && !index.chunks.is_empty();
+        if is_valid { Ok(index) } else { Err(BackupError::Altered(name)) }
+    }
+
+    /// Stores the chunk that `build` returns. Returns its digest, the size of its data, and that of the object.
+    pub async fn put_chunk(
+        &self,
+        series: &SeriesName,
+        (run, number): (RunId, usize),
+        build: impl FnOnce() -> Chunk + Send + 'static,
+    ) -> Result<(Digest, u64, u64), BackupError> {
+        let name = format!("{}/{number}", series.run(run));
+        let (key, path) = (self.key.clone(), name.clone());
+        let seal = move || {
+            let failed =
+                |cause: String| BackupError::Invalid(format!("failed to encode chunk {path}: {cause}"));
+            let chunk = build();
+            let mut bytes = chunk.compress().map_err(|error| failed(error.to_string()))?;
+            let digest = Digest::of(key.as_ref(), &path, &bytes);
+            if let Some(key) = key {
+                key.encrypt(&digest, &mut bytes).ok_or_else(|| failed("encryption failed".to_owned()))?;
+            }
+            Ok((digest, chunk.data_bytes(), bytes))
+        };
+        let (digest, data_bytes, bytes) = self.bucket.compute(seal).await?;
+        let stored_bytes = bytes.len() as u64;
+        self.bucket.put(&name, bytes).await.map(|()| (digest, data_bytes, stored_bytes))
+    }
+
+    /// Returns a chunk and the size of its object.
+    pub(crate) async fn chunk(
+        &self,
+        series: &SeriesName,
+        (run, number): (RunId, usize),
+        digest: Digest,
+    ) -> Result<(Chunk, u64), BackupError> {
+        let (name, key) = (format!("{}/{number}", series.run(run)), self.key.clone());
+        let mut bytes = self.bucket.get(&name).await?;
+        let stored_bytes = bytes.len() as u64;
+        let open = move || {
+            let is_valid = key.as_ref().is_none_or(|key| key.decrypt(&digest, &mut bytes).is_some())
+                && Digest::of(key.as_ref(), &name, &bytes) == digest;
+            is_valid.then(|| Chunk::decompress(&bytes)).flatten().ok_or(BackupError::Altered(name))
+        };
+        Ok((self.bucket.compute(open).await?, stored_bytes))
+    }
+}

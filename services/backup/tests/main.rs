@@ -1,0 +1,206 @@
+//! Tests the format and its garbage collection in a directory.
+//!
+//! `golden` holds a plain and an encrypted target. `ASHLAR_WRITE_GOLDEN=1` regenerates them; use it only for a format
+//! version that has not been released.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use ashlar_backup::{
+    BLOCK_BYTES, BackupError, BackupName, Chunk, Index, Key, Link, LiveObjects, Location, Manifest,
+    ObjectBucket, Repository, RunId, SeriesName,
+};
+use uuid::Uuid;
+
+const KEY: &str = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
+const BLOCKS: usize = 8;
+
+type Target = Repository<ObjectBucket>;
+
+async fn open(directory: &Path, key: Option<&str>) -> Target {
+    let location = Location { url: directory.display().to_string(), ..Location::default() };
+    let bucket = ObjectBucket::open(location).await.expect("open directory");
+    Repository::new(bucket, key.map(|key| Key::parse(key).expect("parse key")))
+}
+
+fn series() -> SeriesName {
+    SeriesName { volume: "db.1".to_owned(), id: Uuid::from_u128(7) }
+}
+
+fn backup(number: u64) -> BackupName {
+    BackupName { series: series(), number, name: format!("day-{number}") }
+}
+
+/// Stores a run that has a chunk for each `(block, byte)`.
+async fn put_run(target: &Target, attempt: u64, previous: Option<&Link>, blocks: &[(u64, u8)]) -> Link {
+    let (chain, position) = previous.map_or((attempt, 0), |link| (link.run.chain, link.run.position + 1));
+    let (run, mut chunks) = (RunId { chain, position, attempt }, Vec::new());
+    for (number, &(block, byte)) in blocks.iter().enumerate() {
+        let build = move || {
+            let (mut chunk, start) = (Chunk::default(), block * BLOCK_BYTES as u64);
+            chunk.push(start..start + BLOCK_BYTES as u64, &[byte; BLOCK_BYTES]);
+            chunk
+        };
+        chunks.push(target.put_chunk(&series(), (run, number), build).await.expect("store chunk").0);
+    }
+    let index = Index { previous: previous.cloned(), full: previous.is_none(), chunks };
+    target.put_index(&series(), run, &index).await.expect("store index")
+}
+
+fn manifest(head: &Link) -> Manifest {
+    Manifest {
+        head: head.clone(),
+        cluster: Uuid::from_u128(1),
+        volume: Uuid::from_u128(2),
+        snapshot: Uuid::from_u128(3),
+        group_size: 1,
+        created_ms: 1_800_000_000_000,
+        size_bytes: (BLOCKS * BLOCK_BYTES) as u64,
+        block_size: 512,
+        replica_count: 2,
+        labels: [("app".to_owned(), "shop".to_owned())].into(),
+        filesystem: Some("ext4".to_owned()),
+        schedule: Some("daily".to_owned()),
+        interval_s: Some(86_400),
+        full: head.run.position == 0,
+        stored_bytes: 100,
+        chain_bytes: 200,
+    }
+}
+
+/// Stores a full backup and an incremental one, and returns their heads.
+async fn put_sample(target: &Target) -> [Link; 2] {
+    target.initialize().await.expect("set up target");
+    let full = put_run(target, 1, None, &[(0, b'a'), (1, b'b'), (7, b'c')]).await;
+    let next = put_run(target, 3, Some(&full), &[(0, 0), (1, b'd')]).await;
+    for (number, head) in [(1, &full), (2, &next)] {
+        target.put_manifest(&backup(number), manifest(head)).await.expect("store manifest");
+    }
+    [full, next]
+}
+
+const SAMPLE: [[u8; BLOCKS]; 2] = [*b"ab\0\0\0\0\0c", *b"\0d\0\0\0\0\0c"];
+
+/// Returns the first byte of each block of a backup.
+async fn restore(target: &Target, number: u64) -> Result<[u8; BLOCKS], BackupError> {
+    target.check().await?;
+    let (head, mut image) = (target.manifest(&backup(number)).await?.head, [0; BLOCKS]);
+    let runs = target.runs_after(&series(), &head, None).await?;
+    let apply = async |step: ashlar_backup::ReplayStep| {
+        for (range, data) in step.chunk.ranges() {
+            image[range.start as usize / BLOCK_BYTES] = data.first().copied().unwrap_or(0);
+        }
+        Ok::<_, BackupError>(())
+    };
+    target.replay(&series(), runs, apply).await?;
+    Ok(image)
+}
+
+fn files(directory: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).expect("list directory");
+    let paths = entries.map(|entry| entry.expect("read entry").path());
+    paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
+}
+
+#[tokio::test]
+async fn golden_targets_restore() {
+    for (name, key) in [("plain", None), ("encrypted", Some(KEY))] {
+        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
+        if std::env::var_os("ASHLAR_WRITE_GOLDEN").is_some() {
+            fs::create_dir_all(&directory).expect("create directory");
+            put_sample(&open(&directory, key).await).await;
+        }
+        let target = open(&directory, key).await;
+        assert_eq!([restore(&target, 1).await, restore(&target, 2).await], SAMPLE.map(Ok));
+        let found = target.manifest(&backup(2)).await.expect("read manifest");
+        assert_eq!(found, manifest(&found.head));
+        for selector in ["db.1@day-2".to_owned(), "db.1".to_owned(), backup(2).uid()] {
+            assert_eq!(target.find(&selector, |_| true).await, Ok(vec![backup(2)]));
+        }
+    }
+}
+
+#[tokio::test]
+async fn missing_altered_and_swapped_objects_are_errors() {
+    for key in [None, Some(KEY)] {
+        let directory = tempfile::tempdir().expect("create directory");
+        let target = open(directory.path(), key).await;
+        put_sample(&target).await;
+        let mut needed = files(&directory.path().join("volumes"));
+        needed.retain(|path| !path.to_string_lossy().contains("day-1"));
+        assert_eq!(needed.len(), 8);
+        for path in &needed {
+            let original = fs::read(path).expect("read object");
+            let mut flipped = original.clone();
+            flipped[original.len() / 2] ^= 1;
+            let others =
+                needed.iter().filter(|other| *other != path).map(|other| fs::read(other).expect("read"));
+            for bytes in Vec::from_iter(others.chain([flipped, original[1..].to_vec(), Vec::new()])) {
+                fs::write(path, bytes).expect("alter object");
+                assert!(restore(&target, 2).await.is_err(), "{}", path.display());
+            }
+            fs::remove_file(path).expect("remove object");
+            assert!(matches!(restore(&target, 2).await, Err(BackupError::Missing(_))));
+            fs::write(path, original).expect("repair object");
+        }
+        assert_eq!(restore(&target, 2).await, Ok(SAMPLE[1]));
+    }
+}
+
+#[tokio::test]
+async fn wrong_key_is_told_from_damage_even_without_a_marker() {
+    let directory = tempfile::tempdir().expect("create directory");
+    assert!(matches!(open(directory.path(), None).await.check().await, Err(BackupError::Invalid(_))));
+    put_sample(&open(directory.path(), Some(KEY)).await).await;
+    let other = KEY.replace('0', "f");
+    assert!(matches!(
+        open(directory.path(), Some(&other)).await.initialize().await,
+        Err(BackupError::WrongKey(_))
+    ));
+    fs::remove_file(directory.path().join("ashlar.json")).expect("remove marker");
+    for key in [None, Some(&*other)] {
+        assert!(matches!(
+            restore(&open(directory.path(), key).await, 1).await,
+            Err(BackupError::WrongKey(_))
+        ));
+    }
+    assert_eq!(restore(&open(directory.path(), Some(KEY)).await, 1).await, Ok(SAMPLE[0]));
+}
+
+#[tokio::test]
+async fn replay_continues_only_after_a_run_of_the_same_chain() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let target = open(directory.path(), None).await;
+    let [full, next] = put_sample(&target).await;
+    let abandoned = put_run(&target, 2, Some(&full), &[(5, b'x')]).await;
+    for (applied, expected) in [(&next, &[][..]), (&full, &[&next]), (&abandoned, &[&full, &next])] {
+        let runs = target.runs_after(&series(), &next, Some(applied)).await.expect("list runs");
+        assert_eq!(Vec::from_iter(&runs), expected);
+    }
+}
+
+#[tokio::test]
+async fn collection_keeps_what_later_backups_and_open_attempts_need() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let target = open(directory.path(), None).await;
+    let [full, next] = put_sample(&target).await;
+    for (attempt, previous) in [(2, Some(&full)), (4, None), (5, Some(&next)), (6, Some(&next))] {
+        put_run(&target, attempt, previous, &[(5, b'x')]).await;
+    }
+    let runs = || {
+        let indexes = files(directory.path()).into_iter().filter(|path| path.ends_with("index"));
+        let mut runs =
+            Vec::from_iter(indexes.filter_map(|path| Some(path.parent()?.file_name()?.to_owned())));
+        runs.sort();
+        runs
+    };
+    let live = LiveObjects { backups: [2].into(), next_number: 3, chains: [(1, 1)].into(), open_attempt: 6 };
+    target.collect(&series(), &live).await.expect("collect garbage");
+    assert_eq!(runs(), ["1-0-1", "1-1-3", "1-2-6"]);
+    assert_eq!(target.backups(&series()).await, Ok(vec![backup(2)]));
+    // The state of a stale collector has none of this.
+    target.collect(&series(), &LiveObjects::default()).await.expect("collect garbage");
+    assert_eq!(restore(&target, 2).await, Ok(SAMPLE[1]));
+    target.delete_series(&series()).await.expect("delete series");
+    assert_eq!(files(directory.path()).len(), 1);
+}
