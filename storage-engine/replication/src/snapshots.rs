@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::{Bug, World};
-use ashlar_store::lane::{Footprint, Head, Reclaimed, ViewUsage};
+use ashlar_store::lane::{Footprint, Head, ReadData, Reclaimed, ViewUsage};
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Layer};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
@@ -281,6 +281,11 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         self.measure(|_| None).await
     }
 
+    /// Returns whether the snapshot that ended `layer` has been cut, and not deleted.
+    pub fn has_snapshot(&self, layer: Layer) -> bool {
+        self.group.history.has_snapshot(layer) && self.group.history.is_behind_head(layer)
+    }
+
     async fn measure(&self, excluded: ExcludedDelta) -> Result<BTreeMap<u32, Footprint>, ShardError> {
         let queries = stream::iter(self.shards()).map(async |shard| {
             shard.footprint(excluded).await.map(|found| (shard.id().segment.index, found))
@@ -294,6 +299,34 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
 }
 
 impl<W: World, P: Peer<W>> Shard<W, P> {
+    /// Waits until the in-sync replicas have time for background I/O on `blocks` (PROTOCOL Q3).
+    pub async fn pace_transfer(&self, blocks: Blocks) {
+        self.0.pace_in_sync(blocks.count()).await;
+    }
+
+    /// Like [`Self::read`], for the ready snapshot that ended `layer`.
+    ///
+    /// # Errors
+    /// Fails like a read of the head, or if the snapshot does not exist.
+    pub async fn read_snapshot(
+        &self,
+        layer: Layer,
+        extent: u32,
+        blocks: Blocks,
+    ) -> Result<ReadData<W::Buffer>, SnapshotError> {
+        let (shard, history) = (&self.0, &self.0.group.history);
+        // The lock keeps the snapshot from being reclaimed (SNAPSHOTS H8), and allows repairs.
+        let lock = shard.lock(extent, blocks, LockMode::Exclusive).await;
+        let delta =
+            history.delta_of(layer).filter(|_| history.has_snapshot(layer) && history.is_behind_head(layer));
+        let view = history.view(shard.id.segment.index, delta.ok_or(SnapshotError::NotFound { layer })?);
+        let (lock, data) = shard.read_view(lock, view, (extent, blocks), None).await;
+        drop(lock);
+        // A newer primary may have deleted and reclaimed the snapshot.
+        shard.ensure_leases().await?;
+        Ok(data?)
+    }
+
     async fn footprint(&self, excluded: ExcludedDelta) -> Result<Footprint, ShardError> {
         let (shard, history) = (&self.0, &self.0.group.history);
         let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;

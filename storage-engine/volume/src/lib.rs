@@ -22,6 +22,7 @@
 //! | `shared_space` | the limit on volumes with thin snapshots |
 //! | `moves`, `mover` | moving shards between lanes |
 //! | `replicas` | opening and freeing local replicas |
+//! | `transfers` | reading and writing volume data for imports, exports and backups |
 //! | `probes` | measuring devices and links |
 //! | `scrub_scheduler`, `scrubber` | scheduling and resuming scrubs |
 //! | [`state`] | persistent node metadata |
@@ -64,6 +65,7 @@ pub mod state;
 mod state_backup;
 pub mod status;
 pub mod task;
+mod transfers;
 
 pub use backup_progress::BackupCoverage;
 pub use core_allocator::{ConnectionKey, CoreAllocator, NumaNode};
@@ -83,3 +85,4 @@ pub use settings::{EngineSettings, MissingDevices, PoolSettings, RestoreSettings
 pub use shared_space::{SharedUsage, SharingPolicy, VolumeSet};
 pub use space::{HeadSpace, LayeredSpace};
 pub use state_backup::DeviceBackup;
+pub use transfers::{DataRange, Transfer};

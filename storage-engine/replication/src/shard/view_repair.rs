@@ -35,7 +35,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     }
 
     /// Like [`Self::read_and_repair`], for a view.
-    pub(super) async fn read_view(
+    pub(crate) async fn read_view(
         self: &Rc<Self>,
         mut lock: RangeLock,
         view: Scope,

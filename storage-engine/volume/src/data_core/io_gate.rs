@@ -258,6 +258,10 @@ impl<C: CorePlatform> IoGate<C> {
         self.route.borrow().layout
     }
 
+    pub(crate) fn route(&self) -> ShardRoute {
+        self.route.borrow().clone()
+    }
+
     /// Returns the size of the volume's allocated extents, or `None` if the volume is not open on this node.
     pub fn allocated_bytes(&self) -> Option<u64> {
         matches!(*self.state.borrow(), GateState::Open(_)).then(|| self.route.borrow().allocation.bytes())

@@ -16,7 +16,7 @@ use super::state::DataCore;
 
 impl<C: CorePlatform> OpenVolume<C> {
     /// Executes a request whose shard is not open on this core. [`IoError::NotReady`] makes it wait for a new route.
-    pub(super) async fn execute_unwritten(
+    pub(crate) async fn execute_unwritten(
         &self,
         segment: u32,
         request: &RequestOf<C>,
