@@ -112,6 +112,24 @@ reasons! {
     CloneDependency = "CLONE_DEPENDENCY", FailedPrecondition;
     /// The volume is a read-only clone.
     VolumeReadOnly = "VOLUME_READ_ONLY", FailedPrecondition;
+    /// The volume is being imported or restored, or is a standby.
+    VolumeIncomplete = "VOLUME_INCOMPLETE", FailedPrecondition;
+    /// Blocks of the volume have no valid replica.
+    DataLost = "DATA_LOST", DataLoss;
+    /// The backup target does not respond, or has failed in a way that may pass.
+    TargetUnreachable = "TARGET_UNREACHABLE", Unavailable;
+    /// The backup target has rejected the credentials, or they do not permit the operation.
+    TargetDenied = "TARGET_DENIED", FailedPrecondition;
+    /// The backup target has no space left.
+    TargetFull = "TARGET_FULL", ResourceExhausted;
+    /// The location or the settings of the backup target cannot be used.
+    TargetUnusable = "TARGET_UNUSABLE", FailedPrecondition;
+    /// The request conflicts with the backups in a target, or with their use.
+    TargetInUse = "TARGET_IN_USE", FailedPrecondition;
+    /// The backups are encrypted with another key, or not as expected.
+    WrongKey = "WRONG_KEY", FailedPrecondition;
+    /// An object of the backup is missing or was altered.
+    BackupDamaged = "BACKUP_DAMAGED", DataLoss;
     /// Events after the requested revision are no longer retained.
     RevisionGone = "REVISION_GONE", OutOfRange;
     /// A revoked host may still have commands in flight.

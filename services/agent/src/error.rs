@@ -10,7 +10,7 @@ use ashlar_control::operator::PlanError;
 use ashlar_control::state::AbortCause;
 use ashlar_control::takeover::TakeoverBlocked;
 use ashlar_replication::{LayoutError, SnapshotError, VolumeError};
-use ashlar_volume::data_core::CoreError;
+use ashlar_volume::data_core::{CoreError, IoError};
 use ashlar_volume::state::StateError;
 use ashlar_volume::{CoreStopped, EngineError, MoveError};
 use uuid::Uuid;
@@ -66,6 +66,14 @@ pub enum AgentError {
     /// Blocks could not be verified or accepted on a data core.
     #[error(transparent)]
     Volume(#[from] VolumeError),
+    /// Volume data could not be read or written.
+    #[error(transparent)]
+    Io(#[from] IoError),
+    /// A request for volume data is malformed.
+    #[error(
+        "invalid ranges: expected at most 256 ranges of whole 4096-byte blocks, with at most 1 MiB of data"
+    )]
+    InvalidRanges,
     /// A request to another node's agent failed.
     #[error("request to node {node} failed: {cause}")]
     Remote {

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use ashlar_control::ids::{Layer, VolumeId};
 use ashlar_control::state::Primary;
 use ashlar_volume::status::{DeviceStatus, VolumeStatus};
-use ashlar_volume::{OnOtherPool, OpenedReplicas};
+use ashlar_volume::{DataRange, OnOtherPool, OpenedReplicas};
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::{mpsc, oneshot};
 use uuid::Uuid;
@@ -16,7 +16,7 @@ use crate::agent::Agent;
 use crate::agent_request::AgentRequest;
 use crate::environment::{Environment, OpenScope};
 use crate::error::AgentError;
-use crate::history::{ChangeQuery, ChangedRanges, ViewSpace};
+use crate::history::{ChangeQuery, ChangedRanges, DataRequest, ViewSpace};
 use crate::import_plan::ImportOptions;
 use crate::roster::StoredCluster;
 
@@ -31,6 +31,7 @@ enum Request {
     ServeAgent(AgentRequest, Reply<()>),
     ViewUsage(VolumeId, Reply<BTreeMap<Layer, ViewSpace>>),
     ChangedRanges(VolumeId, ChangeQuery, Reply<ChangedRanges>),
+    Transfer(VolumeId, DataRequest, Reply<Vec<DataRange>>),
     OpenEpoch(VolumeId, Reply<Option<u32>>),
     BackUpRecord(VolumeId, Reply<()>),
     ReportHostPaths(Reply<()>),
@@ -100,6 +101,15 @@ impl AgentHandle {
         self.call(|reply| Request::ChangedRanges(volume, query, reply)).await
     }
 
+    /// See [`Agent::transfer`].
+    pub async fn transfer(
+        &self,
+        volume: VolumeId,
+        request: DataRequest,
+    ) -> Result<Vec<DataRange>, AgentError> {
+        self.call(|reply| Request::Transfer(volume, request, reply)).await
+    }
+
     /// See [`Agent::open_epoch`].
     pub async fn open_epoch(&self, volume: VolumeId) -> Option<u32> {
         self.call(|reply| Request::OpenEpoch(volume, reply)).await.ok()?
@@ -164,6 +174,10 @@ async fn serve<E: Environment>(agent: &Agent<E>, request: Request) {
         Request::ViewUsage(volume, reply) => drop(reply.send(agent.view_usage(volume).await)),
         Request::ChangedRanges(volume, query, reply) => {
             drop(reply.send(agent.changed_ranges(volume, query).await))
+        }
+        // Boxed, because all requests share the size of this future.
+        Request::Transfer(volume, request, reply) => {
+            drop(reply.send(Box::pin(agent.transfer(volume, request)).await))
         }
         Request::OpenEpoch(volume, reply) => drop(reply.send(Ok(agent.open_epoch(volume)))),
         Request::BackUpRecord(volume, reply) => drop(reply.send(agent.back_up_record(volume).await)),

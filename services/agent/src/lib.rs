@@ -86,7 +86,10 @@ pub use environment::{
 };
 pub use error::{AgentError, ImportError, RebuildBlocker};
 pub use handle::AgentHandle;
-pub use history::{ChangeQuery, ChangedRanges, ViewSpace};
+pub use history::{
+    ChangeQuery, ChangedRanges, DataRequest, TRANSFER_BYTES_MAX, TRANSFER_RANGES_MAX, TRANSFER_SPAN_MAX,
+    ViewSpace,
+};
 pub use import_plan::ImportOptions;
 pub use reservation_client::{ReservationClient, ReservationServer};
 pub use roster::StoredCluster;

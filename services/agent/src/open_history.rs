@@ -26,6 +26,8 @@ pub(crate) struct OpenHistory {
     pub(crate) changed: Notify,
     /// Limits concurrent calls of `Agent::view_usage`.
     pub(crate) measurements: Semaphore,
+    /// Orders the flushes of `Agent::transfer` after its earlier writes.
+    pub(crate) writes: Semaphore,
     pub(crate) closed: CancelSignal,
 }
 

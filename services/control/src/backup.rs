@@ -2,7 +2,7 @@
 //!
 //! Below feature level 5, a backup contains the cluster CA's private key, which is enough to impersonate a member. From
 //! then on, it has only the CA's certificate. Join tokens and credentials appear only as hashes.
-//! Host keys are omitted (CONTROL C25).
+//! Host keys and the secrets of backup targets are omitted (CONTROL C25).
 //!
 //! The first line is a JSON header with a checksum of the remaining lines. Each remaining line is one row: key, tab,
 //! value.
@@ -66,13 +66,14 @@ pub enum BackupError {
 }
 
 impl Backup {
-    /// Serializes the backup, without host keys.
+    /// Serializes the backup, without secrets.
     ///
     /// # Errors
     /// Propagates JSON serialization errors; none is expected.
     pub fn encode(&self) -> Result<Vec<u8>, serde_json::Error> {
         let mut state = self.state.clone();
         state.omit_host_keys();
+        state.backups.omit_secrets();
         let rows = state.rows()?;
         let mut lines = Vec::new();
         for Row { key, value } in &rows {

@@ -1,6 +1,7 @@
 //! State machine commands. Each carries its preconditions and all nondeterministic inputs, such as IDs, placements and
 //! the time (CONTROL C8).
 
+mod backups;
 mod integrity;
 mod levels;
 mod snapshots;
@@ -22,6 +23,7 @@ use crate::state::{
     VolumeRecord,
 };
 
+pub use self::backups::{BackupChange, SeriesChange};
 pub use self::integrity::IntegrityChange;
 pub use self::snapshots::{CloneLayout, Proposer, SnapshotChange};
 
@@ -501,6 +503,11 @@ pub enum Command {
         /// The change.
         change: IntegrityChange,
     },
+    /// Changes backups, or a volume that is being imported or restored.
+    ChangeBackups {
+        /// The change.
+        change: Box<BackupChange>,
+    },
     /// Deletes a volume. Its snapshots remain.
     DeleteVolume {
         /// The volume.
@@ -676,6 +683,7 @@ impl Command {
             Self::ChangeHost { change, .. } => matches!(change, HostChange::Attach { .. }),
             Self::ChangeSnapshots { change } => change.is_idempotent(),
             Self::ChangeIntegrity { change } => change.is_idempotent(),
+            Self::ChangeBackups { change } => change.is_idempotent(),
             Self::AddToken { .. }
             | Self::UseToken { .. }
             | Self::Batch { .. }

@@ -14,6 +14,7 @@
 //! | 8 | 0.4 | change tracking for resyncs, and priorities of background I/O |
 //! | 9 | 0.4 | clock corrections, request cache eviction, duplicate nodes, reservations by NQN, incremental backups |
 //! | 10 | 0.4 | snapshot names per volume, thin snapshots, automatic flattening and in-place reverts |
+//! | 11 | 0.4 | imports, exports, backups and standbys |
 
 use serde::{Deserialize, Serialize};
 
@@ -48,8 +49,11 @@ impl FeatureLevel {
     /// The level that adds snapshot names per volume, thin snapshots, automatic flattening and in-place reverts.
     pub const THIN_SNAPSHOTS: Self = Self(10);
 
+    /// The level that adds imports, exports, backups and standbys.
+    pub const BACKUPS: Self = Self(11);
+
     /// The highest level that this version supports.
-    pub const NEWEST: Self = Self::THIN_SNAPSHOTS;
+    pub const NEWEST: Self = Self::BACKUPS;
 }
 
 impl std::fmt::Display for FeatureLevel {

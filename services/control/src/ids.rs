@@ -55,6 +55,8 @@ ids! {
     ReplicaId,
     /// Identifies a snapshot, or a group of snapshots that were taken together.
     SnapshotId,
+    /// Identifies the backups that one control plane has made of one volume in one target.
+    SeriesId,
     /// Identifies a Raft member's storage. Generated when the storage is blank (CONTROL C7).
     DiskId,
     /// Changes on every start of a member, so that copies of its storage diverge detectably (CONTROL C7).

@@ -54,6 +54,7 @@ fn rejection_status(rejection: &Rejection) -> Status {
         Rejection::AlreadyExists(_) => Reason::NameTaken,
         Rejection::NotFound(_) => Reason::NoSuchResource,
         Rejection::InUse(_) => Reason::VolumeInUse,
+        Rejection::Incomplete(_) => Reason::VolumeIncomplete,
         Rejection::NoSpace { .. } => Reason::NoSpace,
         Rejection::AlreadyFormatted(..) => Reason::HasFilesystem,
         Rejection::Snapshot(error) => match error {

@@ -210,6 +210,7 @@ impl Operator {
         let spec = NewVolume {
             required_security: Default::default(),
             has_thick_snapshots: random.one_in(4),
+            population: None,
             name: format!("v{}", random.below(100_000)),
             bytes: random.between(1, 4) * EXTENT_BYTES,
             segment_bytes: 2 * EXTENT_BYTES,

@@ -11,8 +11,8 @@
 //! | `ancestors` | flattens a clone; has corrupt inherited blocks repaired |
 //! | `revert` | copies the blocks of a snapshot back into the head |
 //!
-//! None of them has state that outlives the epoch. `requests` has the calls between agents, and `listings` the queries
-//! of the API.
+//! None of them has state that outlives the epoch. `requests` has the calls between agents, `listings` the queries of
+//! the API, and `transfers` its access to data.
 
 mod ancestors;
 mod cut;
@@ -21,6 +21,7 @@ mod reclamation;
 mod requests;
 mod revert;
 pub(crate) mod revisions;
+mod transfers;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -46,6 +47,7 @@ use crate::open_history::OpenHistory;
 
 pub use listings::{ChangeQuery, ChangedRanges, ViewSpace};
 pub(crate) use revisions::initial_history;
+pub use transfers::{DataRequest, TRANSFER_BYTES_MAX, TRANSFER_RANGES_MAX, TRANSFER_SPAN_MAX};
 
 /// How long a committed change may take to appear in the volume's record before the work is repeated.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -80,6 +82,7 @@ pub(crate) fn start<E: Environment>(
         has_lost_blocks: Cell::default(),
         changed: Notify::new(),
         measurements: Semaphore::new(listings::MEASUREMENTS_MAX),
+        writes: Semaphore::new(transfers::WRITES_MAX as usize),
         closed: CancelSignal::default(),
     });
     task.desired.borrow().iter().for_each(|newest| history.update(newest));

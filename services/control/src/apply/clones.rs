@@ -242,6 +242,7 @@ pub(super) fn drop_head(volume: &mut Volume) -> BTreeMap<String, KeyVersion> {
     volume.history.access = Access::Hidden;
     volume.history.flatten.take_if(|stage| *stage == CopyStage::Copying);
     (volume.history.reverting, volume.history.next_placement) = (None, None);
+    volume.history.population = None;
     volume.history.schedules.clear();
     (volume.hosts, volume.read_only_hosts, volume.revoking_hosts) = Default::default();
     (volume.primary, volume.primary_epoch) = (None, volume.primary_epoch + 1);

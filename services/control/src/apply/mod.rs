@@ -1,6 +1,7 @@
 //! Applies commands to the state. A rejected command has no effect.
 
 mod adoption;
+mod backups;
 pub(crate) mod clones;
 mod conditions;
 mod credentials;
@@ -20,6 +21,7 @@ mod nodes;
 mod paths;
 mod pki;
 mod pool_move;
+mod population;
 mod rebalance;
 mod records;
 mod replicas;
@@ -140,6 +142,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::RecordFormat { volume, host, format } => filesystems::record(state, *volume, host, format)?,
         Command::ChangeSnapshots { change } => atomically(state, |new| snapshot_changes::apply(new, change))?,
         Command::ChangeIntegrity { change } => atomically(state, |next| integrity::change(next, change))?,
+        Command::ChangeBackups { change } => atomically(state, |next| backups::apply(next, change))?,
         Command::DeleteVolume { volume } => volumes::delete(state, *volume)?,
         Command::ClearTombstones { pool, replicas } => volumes::clear_tombstones(state, *pool, replicas)?,
         Command::ReplaceUnwrittenSets { volume, primary, primary_epoch, sets } => {

@@ -2,7 +2,7 @@
 
 use ashlar_io::Bug;
 
-use super::{Rejection, SnapshotError, records, snapshots};
+use super::{Rejection, SnapshotError, population, records, snapshots};
 use crate::command::Proposer;
 use crate::state::{AbortCause, CopyStage, InPlaceRevert, SnapshotRef, State, Volume, VolumeChange};
 
@@ -22,8 +22,15 @@ pub(super) fn check_not_reverting(volume: &Volume) -> Result<(), Rejection> {
 }
 
 pub(super) fn start(state: &mut State, source: SnapshotRef) -> Result<(), Rejection> {
+    let volume = records::writable(state, source.volume)?;
+    population::check_complete(volume)?;
+    check_detached(state, volume)?;
+    begin(state, source)
+}
+
+/// Starts to revert a volume to which no host can connect.
+pub(super) fn begin(state: &mut State, source: SnapshotRef) -> Result<(), Rejection> {
     let id = source.volume;
-    check_detached(state, records::writable(state, id)?)?;
     let (_, layer, snapshot) = snapshots::find_ready(state, source)?;
     let format = snapshot.format.clone();
     snapshots::abort(state, id, AbortCause::Deleted);
@@ -48,6 +55,7 @@ pub(super) fn advance(state: &mut State, proposer: Proposer, completed: CopyStag
         CopyStage::Copied => {
             history.reverting = None;
             state.record_volume_event(id, VolumeChange::Reverted);
+            population::admit_hosts(state, id);
             snapshots::collect(state, [id]);
         }
     }

@@ -6,18 +6,18 @@ use std::sync::Arc;
 use ashlar_io::Bug;
 
 use super::snapshot_space::update;
-use super::{Rejection, SnapshotError, records, reverts, snapshot_space as space};
+use super::{Rejection, SnapshotError, population, records, reverts, snapshot_space as space};
 use crate::command::Proposer;
 use crate::feature_level::FeatureLevel;
 use crate::ids::{Layer, SnapshotId, VolumeId};
 use crate::state::{
-    ANCESTORS_MAX, AbortCause, Cut, EventKind, GROUP_VOLUMES_MAX, Provisioning, SNAPSHOTS_MAX, Schedule,
-    SchedulePolicy, Snapshot, SnapshotEvent, SnapshotKey, SnapshotRef, SnapshotState, SnapshotUsage, State,
-    Volume,
+    ANCESTORS_MAX, AbortCause, BACKUP_PREFIX, Cut, EventKind, GROUP_VOLUMES_MAX, Provisioning, SNAPSHOTS_MAX,
+    Schedule, SchedulePolicy, Snapshot, SnapshotEvent, SnapshotKey, SnapshotRef, SnapshotState,
+    SnapshotUsage, State, Volume,
 };
 
 /// Maximum length of a snapshot name in bytes, as in CSI.
-const NAME_MAX: usize = 128;
+pub(super) const NAME_MAX: usize = 128;
 
 /// Maximum length of a schedule name in bytes. It is part of the names of its snapshots.
 const SCHEDULE_NAME_MAX: usize = 32;
@@ -70,7 +70,7 @@ fn snapshot_mut(volume: &mut Volume, layer: Layer) -> Option<&mut Snapshot> {
     Arc::make_mut(&mut volume.history.snapshots).get_mut(&layer)
 }
 
-fn check_name(kind: &str, name: &str, max: usize) -> Result<(), Rejection> {
+pub(super) fn check_name(kind: &str, name: &str, max: usize) -> Result<(), Rejection> {
     if (1..=max).contains(&name.len()) {
         return Ok(());
     }
@@ -122,6 +122,10 @@ pub(super) fn create(
         let volume = records::writable(state, id)?;
         check_idle(volume)?;
         reverts::check_not_reverting(volume)?;
+        // A standby takes snapshots of the backups that it has applied.
+        if !name.starts_with(BACKUP_PREFIX) || volume.history.restore().is_none() {
+            population::check_complete(volume)?;
+        }
         let layer = volume.history.head;
         let head = layer.0.checked_add(1).filter(|_| volume.history.snapshots.len() < SNAPSHOTS_MAX);
         let head = head.ok_or_else(|| SnapshotError::TooManySnapshots(volume.name.clone()))?;
@@ -344,9 +348,21 @@ pub(super) fn set_schedule(
     name: &str,
     policy: Option<SchedulePolicy>,
 ) -> Result<(), Rejection> {
-    check_name("schedule", name, SCHEDULE_NAME_MAX)?;
     let mut schedules = records::writable(state, id)?.history.schedules.clone();
-    let last_ms = schedules.remove(name).map_or(state.now_ms, |schedule| schedule.last_ms);
+    change_schedule(&mut schedules, (name, policy), state.now_ms, "snapshot")?;
+    records::find(state, id)?.history.schedules = schedules;
+    Ok(())
+}
+
+/// Sets or removes a schedule that makes snapshots or backups, as `kind` says.
+pub(super) fn change_schedule(
+    schedules: &mut BTreeMap<String, Schedule>,
+    (name, policy): (&str, Option<SchedulePolicy>),
+    now_ms: u64,
+    kind: &str,
+) -> Result<(), Rejection> {
+    check_name("schedule", name, SCHEDULE_NAME_MAX)?;
+    let last_ms = schedules.remove(name).map_or(now_ms, |schedule| schedule.last_ms);
     if let Some(policy) = policy {
         schedules.insert(name.to_owned(), Schedule { policy, last_ms });
         // A schedule deletes its oldest snapshot only after the next one is ready.
@@ -354,18 +370,17 @@ pub(super) fn set_schedule(
         let problem = if policy.interval_s < INTERVAL_S_MIN {
             Some(format!("the interval must be at least {INTERVAL_S_MIN} seconds"))
         } else if policy.keep == 0 {
-            Some("it must keep at least one snapshot".to_owned())
+            Some(format!("it must keep at least one {kind}"))
         } else if schedules.len() > SCHEDULES_MAX {
             Some(format!("a volume can have at most {SCHEDULES_MAX} schedules; remove one"))
         } else {
             (needed > SNAPSHOTS_MAX as u64).then(|| {
-                format!("the volume would need {needed} snapshots, more than {SNAPSHOTS_MAX}; keep fewer")
+                format!("the volume would need {needed} {kind}s, more than {SNAPSHOTS_MAX}; keep fewer")
             })
         };
         if let Some(problem) = problem {
             return Err(Rejection::Invalid(format!("invalid schedule {name}: {problem}")));
         }
     }
-    records::find(state, id)?.history.schedules = schedules;
     Ok(())
 }

@@ -22,5 +22,12 @@ pub(super) fn rewind(state: &mut State, to_ms: u64) {
             schedule.last_ms = schedule.last_ms.min(to_ms);
         }
     }
+    for key in Vec::from_iter(state.backups.series.keys().cloned()) {
+        let Some(series) = state.backups.series.get_mut(&key) else { continue };
+        let schedules = series.schedules.values_mut().map(|schedule| &mut schedule.last_ms);
+        for time_ms in schedules.chain(&mut series.abandoned_ms).chain([&mut series.covered_ms]) {
+            *time_ms = to_ms.min(*time_ms);
+        }
+    }
     state.record_event(EventKind::Cluster { change: ClusterChange::TimeRewound });
 }

@@ -6,12 +6,12 @@ use std::num::NonZeroU64;
 use super::records::{
     CapacityDemand, check_name, check_new, check_replica_count, find, invalid, visible, writable,
 };
-use super::{Rejection, adoption, clones, family, family_limits, hosts};
+use super::{Rejection, adoption, backups, clones, family, family_limits, hosts};
 use crate::command::{Command, Placement};
 use crate::ids::{PoolId, ReplicaId, VolumeId};
 use crate::state::{
-    BLOCK_BYTES, EXTENT_BYTES, FailureDomain, IoLimitsUpdate, List, Replica, SEGMENTS_MAX, Segment, State,
-    Volume, VolumeChange,
+    BLOCK_BYTES, EXTENT_BYTES, FailureDomain, IoLimitsUpdate, List, Replica, SEGMENTS_MAX, Segment,
+    SnapshotRef, State, Volume, VolumeChange,
 };
 
 pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Result<(), Rejection> {
@@ -214,8 +214,14 @@ pub(super) fn delete(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
     if volume.primary.is_some() {
         return Err(Rejection::InUse(format!("volume {} still has a primary", volume.name)));
     }
+    let (identity, standby) =
+        (volume.identity(id), volume.history.restore().and_then(|it| it.reached.clone()));
     state.record_volume_event(id, VolumeChange::Deleted);
     clones::hide(state, id);
+    standby
+        .into_iter()
+        .for_each(|(_, snapshot)| backups::release(state, SnapshotRef { volume: id, snapshot }));
+    backups::on_volume_deleted(state, identity);
     Ok(())
 }
 

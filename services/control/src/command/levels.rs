@@ -31,6 +31,7 @@ impl Command {
             Self::ReportCache { .. } | Self::ChangeIntegrity { .. } => FeatureLevel::INTEGRITY,
             Self::AcceptDataLoss { failed_pools, .. } if !failed_pools.is_empty() => FeatureLevel::INTEGRITY,
             Self::SetBackgroundPriority { .. } => FeatureLevel::RESYNC,
+            Self::ChangeBackups { .. } => FeatureLevel::BACKUPS,
             Self::RewindTime { .. } => FeatureLevel::HARDENING,
             Self::SetClass { .. }
             | Self::SetFailure { .. }

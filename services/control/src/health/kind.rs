@@ -133,6 +133,14 @@ kinds! {
     SnapshotIndexLarge: Warning,
     /// The clones in a pool have at least 80% of the shards at which new clones and reverts are refused.
     CloneCountHigh: Warning,
+    /// A backup cannot be started or uploaded, or has failed. Or deleted backups cannot be removed from their target.
+    BackupFailing: Warning,
+    /// A volume with a backup schedule has had no complete backup for two intervals.
+    BackupOverdue: Warning,
+    /// A restore or a standby cannot read its backup or write its volume.
+    RestoreFailing: Warning,
+    /// A standby is more than three backup intervals behind its source.
+    StandbyLagging: Warning,
 }
 
 impl Kind {
@@ -183,6 +191,10 @@ impl Kind {
             | Self::PoolFull
             | Self::SnapshotSpaceLow
             | Self::SnapshotIndexLarge
+            | Self::BackupFailing
+            | Self::BackupOverdue
+            | Self::RestoreFailing
+            | Self::StandbyLagging
             | Self::CloneCountHigh => false,
         }
     }

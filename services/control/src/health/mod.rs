@@ -4,6 +4,7 @@
 //! the result without adding logic of their own. Any member can evaluate its own [`Observation`], with or without a
 //! leader. Whatever it cannot observe is a condition too, so an empty list always means a healthy cluster.
 
+mod backups;
 mod condition;
 mod control_plane;
 mod hosts;
@@ -37,7 +38,8 @@ pub const LISTED_PER_KIND_MAX: usize = 100;
 /// Appends the conditions that hold in a view, except those of volumes.
 type Rule = fn(ClusterView<'_>, &mut Vec<Condition>);
 
-const RULES: &[Rule] = &[impairments::check, rebuilds::check, snapshots::check, storage::check];
+const RULES: &[Rule] =
+    &[backups::check, impairments::check, rebuilds::check, snapshots::check, storage::check];
 
 /// What one member knows about the cluster at one moment. Cheap to take, so it can be evaluated on another thread.
 #[derive(Debug, Clone)]

@@ -75,7 +75,10 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             found.push((if is_full { Kind::PoolFull } else { Kind::PoolNearFull }).on(
                 Object::Pool(*id),
                 format!("{} MiB of {} MiB are free", free_bytes >> 20, total_bytes >> 20),
-                format!("{}, delete volumes, or run `fstrim` on their hosts", add_device(view.state, *id)),
+                format!(
+                    "{}, delete snapshots or volumes, or run `fstrim` on their hosts",
+                    add_device(view.state, *id)
+                ),
             ));
         }
     }

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::error::PlanError;
-use crate::command::{Placement, SnapshotChange};
+use crate::command::{BackupChange, Placement, SnapshotChange};
 use crate::ids::{IdGenerator, ReplicaId, VolumeId};
 use crate::scheduler::{self, Capacity, PlacementRequest};
 use crate::state::{
-    BlockSize, EXTENT_BYTES, FailureDomain, IoLimits, Mechanism, Provisioning, SEGMENTS_MAX, State, Volume,
-    round_up_to_extents,
+    BlockSize, EXTENT_BYTES, FailureDomain, IoLimits, Mechanism, Population, Provisioning, SEGMENTS_MAX,
+    State, Volume, round_up_to_extents,
 };
 use crate::{ClusterView, Command, Rejection};
 
@@ -43,6 +43,8 @@ pub struct NewVolume {
     pub required_security: BTreeSet<Mechanism>,
     /// Whether snapshots reserve a full rewrite.
     pub has_thick_snapshots: bool,
+    /// The source of the initial contents, unless the volume starts out empty.
+    pub population: Option<Population>,
 }
 
 /// Returns the pool capacity needed for each segment. Rejects oversized volumes before the scheduler spends time on
@@ -133,7 +135,11 @@ pub(super) fn plan(
         preferred_topology: request.preferred_topology,
         hosts: spec.hosts.clone(),
     };
-    let commands = [create].into_iter().chain(thick_snapshots(volume, spec.has_thick_snapshots)).collect();
+    let populate = spec.population.clone().map(|population| Command::ChangeBackups {
+        change: Box::new(BackupChange::Populate { volume, population }),
+    });
+    let commands = [Some(create), populate, thick_snapshots(volume, spec.has_thick_snapshots)];
+    let commands = commands.into_iter().flatten().collect();
     Ok(with_settings(commands, volume, spec.io_limits, &spec.labels, &spec.required_security))
 }
 

@@ -11,7 +11,8 @@ use super::{flatten, snapshot_copies};
 use crate::apply::{SnapshotError, execute};
 use crate::command::SnapshotChange;
 use crate::ids::{IdGenerator, Layer, SnapshotId, VolumeId};
-use crate::state::{AbortCause, Schedule, SnapshotKey, SnapshotState, State};
+use crate::report::SharedSpace;
+use crate::state::{AbortCause, Schedule, SnapshotKey, SnapshotRef, SnapshotState, State};
 use crate::{ClusterView, Command, Rejection};
 
 /// How long a snapshot may be pending. Sealing it can include verifying suspect extents (PROTOCOL S2).
@@ -19,6 +20,9 @@ const PENDING_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// How long a temporary snapshot may be ready. The call that took it needs it for only one more command.
 const TEMPORARY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The share of a pool's shared space that must be free for the bases of backups to be kept.
+const BASE_FREE_PERCENT_MIN: u64 = 5;
 
 /// Time between two attempts of one schedule. A failed attempt may have paused writes.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
@@ -40,7 +44,7 @@ struct Attempt {
 #[derive(Debug)]
 pub(crate) struct Snapshots {
     pending: Timers<(VolumeId, Layer)>,
-    temporary: Timers<SnapshotId>,
+    temporary: Timers<SnapshotRef>,
     unused_copies: Timers<VolumeId>,
     attempts: BTreeMap<(VolumeId, String), Attempt>,
     /// The last state in which no snapshot had expired.
@@ -80,10 +84,14 @@ impl Reconciler for Snapshots {
         let temporary = state
             .find_snapshots(SnapshotKey::Temporary)
             .filter(|(.., item)| item.state == SnapshotState::Ready);
-        let temporary = Vec::from_iter(temporary.map(|(.., snapshot)| snapshot.id));
+        let (unused, bases) = backup_snapshots(view);
+        let temporary = temporary.map(|(volume, _, snapshot)| SnapshotRef { volume, snapshot: snapshot.id });
+        let temporary = Vec::from_iter(temporary.chain(unused));
         plan.is_waiting |= !temporary.is_empty();
         let abandoned = self.temporary.update(temporary, elapsed, TEMPORARY_TIMEOUT).into_iter();
-        let abandoned = abandoned.map(|snapshot| SnapshotChange::Delete { snapshot, volume: None });
+        let delete =
+            |SnapshotRef { volume, snapshot }| SnapshotChange::Delete { snapshot, volume: Some(volume) };
+        let abandoned = abandoned.chain(bases).map(delete);
         let expired = expired(state, self.settled.as_ref());
         if expired.is_empty() {
             self.settled = Some(state.clone());
@@ -143,6 +151,26 @@ impl Snapshots {
     }
 }
 
+/// Returns the snapshots of backups that nothing needs, and the bases of future backups in pools that are about to fill
+/// up. Without its base, the next backup is full (BACKUP B6).
+fn backup_snapshots(view: ClusterView<'_>) -> (Vec<SnapshotRef>, Vec<SnapshotRef>) {
+    let state = view.state;
+    let ready =
+        state.find_snapshots(SnapshotKey::Backup).filter(|(.., item)| item.state == SnapshotState::Ready);
+    let idle = ready.map(|(volume, _, snapshot)| SnapshotRef { volume, snapshot: snapshot.id });
+    let (mut bases, unused): (Vec<_>, _) =
+        idle.filter(|it| !state.is_snapshot_in_use(*it)).partition(|it| state.is_backup_base(*it));
+    let is_filling = |pool| {
+        let free_percent =
+            |it: SharedSpace| it.limit_bytes.saturating_sub(it.used_bytes) / (it.limit_bytes / 100).max(1);
+        view.shared_space(pool).is_some_and(|space| free_percent(space) < BASE_FREE_PERCENT_MIN)
+    };
+    bases.retain(|base| {
+        state.volumes.get(&base.volume).is_some_and(|it| it.pools().into_iter().any(is_filling))
+    });
+    (unused, bases)
+}
+
 /// Names a scheduled snapshot. Every leader derives the same name, so a repeated proposal takes no second snapshot.
 fn scheduled_name(schedule: &str, identity: VolumeId, due_s: u64) -> String {
     // The last group of a UUID has 48 random bits. Among 10,000 volumes, a collision has a probability of 2e-7.
@@ -152,8 +180,7 @@ fn scheduled_name(schedule: &str, identity: VolumeId, due_s: u64) -> String {
 /// Returns the start of the current interval, in seconds since the Unix epoch, unless it has a snapshot.
 fn due_since_s(schedule: &Schedule, now_ms: u64) -> Option<u64> {
     let interval_s = u64::from(schedule.policy.interval_s.max(1));
-    let start_s = now_ms / 1000 / interval_s * interval_s;
-    (schedule.last_ms / 1000 < start_s).then_some(start_s)
+    (schedule.due_ms() <= now_ms).then_some(now_ms / 1000 / interval_s * interval_s)
 }
 
 /// Returns the deletions that leave each schedule with its newest ready snapshots, also across reverts. Skips the

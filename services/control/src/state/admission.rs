@@ -42,6 +42,7 @@ impl State {
     /// excluded, unless `applied` has the right version of them: a restore does not interrupt running exports.
     pub fn admission(&self, volume: &Volume, applied: Option<&Admission>) -> Admission {
         let (mut hosts, mut keys) = (volume.hosts.clone(), BTreeMap::new());
+        hosts.retain(|_| volume.history.population.is_none());
         for (nqn, version) in &volume.keyed_hosts {
             let stored = self.host(nqn).filter(|host| host.keys != Keys::Lost);
             let stored = stored.filter(|host| host.version.changed_ms >= version.changed_ms);

@@ -24,6 +24,7 @@ mod node;
 mod outcome;
 mod paths;
 mod pki;
+mod population;
 mod rebalance;
 mod request_cache;
 mod reservations;
@@ -34,6 +35,7 @@ mod snapshot_queries;
 mod table;
 mod units;
 mod volume;
+mod volume_backup;
 mod volume_index;
 mod voter_spread;
 
@@ -73,6 +75,7 @@ pub use node::{Device, NODES_MAX, Node, Pool, SchedulingState};
 pub use outcome::{Outcome, Rejection};
 pub use paths::{HostPath, PathPolicy, PathState, VolumePaths};
 pub use pki::{CaGeneration, CertificateAuthority, Holdings, MemberKey};
+pub use population::{Population, Restore, RestoreGoal};
 pub use rebalance::{
     MoveStage, MoveStatus, RebalanceProgress, RebalanceSettings, RebalanceUpdate, ReplicaMove,
 };
@@ -90,6 +93,10 @@ pub use units::{BLOCK_BYTES, EXTENT_BYTES, round_up_to_extents};
 pub use volume::{
     ANY_HOST, BlockSize, FailureDomain, PlacementSettings, Primary, Replica, SEGMENTS_MAX, Segment,
     Tombstone, Volume, subsystem,
+};
+pub use volume_backup::{
+    BACKUP_PREFIX, BackupTarget, Backups, Chain, JobFailure, Parent, PendingBackup, RunLink, Series,
+    SeriesJob, SeriesKey, TargetSecrets, Upload, VolumeBackup,
 };
 pub(crate) use volume_index::VolumeKey;
 pub use volume_index::{SnapshotKey, VolumeIndex};
@@ -155,6 +162,8 @@ pub struct State {
     pub adoptions: Table<VolumeId, Adoption>,
     /// Report status by node. `None` if the control plane was never restored or recovered.
     pub node_reports: Option<BTreeMap<NodeId, ReportStatus>>,
+    /// Backup targets, and the backups of volumes.
+    pub backups: Backups,
     /// The latest error of each reconciliation that keeps failing.
     pub failures: Table<FailureKey, String>,
     /// The health conditions whose start is in the event log, with the time of that event. Never an input to health.
@@ -203,6 +212,7 @@ impl State {
             tombstones: Table::default(),
             adoptions: Table::default(),
             node_reports: None,
+            backups: Backups::default(),
             failures: Table::default(),
             conditions: Table::default(),
             events: Table::default(),

@@ -66,6 +66,9 @@ pub enum Rejection {
         "too many requests in the last 24 hours; run `ashlar cluster finalize-upgrade` to lift this limit"
     )]
     TooManyRequests,
+    /// The volume is being imported or restored, or is a standby.
+    #[error("{0}")]
+    Incomplete(String),
     /// The command conflicts with a rule for snapshots or clones.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),

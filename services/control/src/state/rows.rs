@@ -135,6 +135,9 @@ impl State {
         changes.take("paths", &mut self.paths)?;
         changes.take("tombstone", &mut self.tombstones)?;
         changes.take("adoption", &mut self.adoptions)?;
+        changes.take("backup_target", &mut self.backups.targets)?;
+        changes.take("backup_series", &mut self.backups.series)?;
+        changes.take("backup", &mut self.backups.complete)?;
         changes.take("failure", &mut self.failures)?;
         changes.take("condition", &mut self.conditions)?;
         changes.take("event", &mut self.events)?;
@@ -192,6 +195,9 @@ impl State {
         put_all("paths", &self.paths, &mut rows)?;
         put_all("tombstone", &self.tombstones, &mut rows)?;
         put_all("adoption", &self.adoptions, &mut rows)?;
+        put_all("backup_target", &self.backups.targets, &mut rows)?;
+        put_all("backup_series", &self.backups.series, &mut rows)?;
+        put_all("backup", &self.backups.complete, &mut rows)?;
         put_all("failure", &self.failures, &mut rows)?;
         put_all("condition", &self.conditions, &mut rows)?;
         put_all("event", &self.events, &mut rows)?;
@@ -248,6 +254,9 @@ impl State {
                 b"paths" => restore(&mut state.paths, key, value),
                 b"tombstone" => restore(&mut state.tombstones, key, value),
                 b"adoption" => restore(&mut state.adoptions, key, value),
+                b"backup_target" => restore(&mut state.backups.targets, key, value),
+                b"backup_series" => restore(&mut state.backups.series, key, value),
+                b"backup" => restore(&mut state.backups.complete, key, value),
                 b"failure" => restore(&mut state.failures, key, value),
                 b"condition" => restore(&mut state.conditions, key, value),
                 b"event" => restore(&mut state.events, key, value),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Format, PlacementSettings};
+use super::{Format, PlacementSettings, Population};
 use crate::feature_level::FeatureLevel;
 use crate::ids::{Layer, ReplicaId, SnapshotId, VolumeId};
 
@@ -77,6 +77,9 @@ pub struct History {
     /// The revert that is in progress. Since feature level 10.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reverting: Option<InPlaceRevert>,
+    /// Set until the volume has its initial contents. Since feature level 11.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub population: Option<Population>,
     /// Set if a revert created this record.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revert: Option<Revert>,
@@ -231,6 +234,14 @@ pub struct Schedule {
     /// The time of the last snapshot that became ready, or of the schedule's creation, in milliseconds since the Unix
     /// epoch.
     pub last_ms: u64,
+}
+
+impl Schedule {
+    /// Returns the start of the first interval that has no snapshot or backup, in milliseconds since the Unix epoch.
+    pub fn due_ms(&self) -> u64 {
+        let interval_ms = u64::from(self.policy.interval_s.max(1)) * 1000;
+        (self.last_ms / interval_ms + 1).saturating_mul(interval_ms)
+    }
 }
 
 /// A snapshot from which a segment inherits, in the segment with the same index.

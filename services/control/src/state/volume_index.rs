@@ -10,7 +10,7 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use uuid::Uuid;
 
-use super::{Snapshot, State, Volume};
+use super::{BACKUP_PREFIX, Snapshot, State, Volume};
 use crate::ids::{PoolId, ReplicaId, SnapshotId, VolumeId};
 
 type Volumes = OrdMap<VolumeId, Volume>;
@@ -24,12 +24,15 @@ pub enum SnapshotKey<'a> {
     Name(&'a str),
     /// Whether it is [temporary](Snapshot::is_temporary).
     Temporary,
+    /// Whether a backup or a standby has taken it.
+    Backup,
 }
 
 impl<'a> SnapshotKey<'a> {
     pub(super) fn of(snapshot: &'a Snapshot) -> impl Iterator<Item = Self> {
         let temporary = snapshot.is_temporary().then_some(Self::Temporary);
-        [Self::Id(snapshot.id), Self::Name(&snapshot.name)].into_iter().chain(temporary)
+        let backup = snapshot.name.starts_with(BACKUP_PREFIX).then_some(Self::Backup);
+        [Self::Id(snapshot.id), Self::Name(&snapshot.name)].into_iter().chain(temporary).chain(backup)
     }
 }
 
@@ -58,6 +61,7 @@ impl VolumeKey<'_> {
             Self::Snapshot(SnapshotKey::Id(id)) => (5, id.0.as_bytes()),
             Self::Snapshot(SnapshotKey::Name(name)) => (6, name.as_bytes()),
             Self::Snapshot(SnapshotKey::Temporary) => (7, &[]),
+            Self::Snapshot(SnapshotKey::Backup) => (8, &[]),
         };
         crc32c::crc32c_append(kind, bytes)
     }

@@ -1,0 +1,107 @@
+//! Reads snapshots, and writes the volumes that are being populated (BACKUP B8).
+
+use std::ops::Range;
+
+use ashlar_control::ids::{Layer, VolumeId};
+use ashlar_io::BLOCK_BYTES;
+use ashlar_volume::{DataRange, Transfer};
+
+use super::{Session, store_layer};
+use crate::agent::Agent;
+use crate::environment::Environment;
+use crate::error::AgentError;
+
+/// Maximum size of the data in one request. Keeps it within a gRPC message, and bounds its time on a data core.
+pub const TRANSFER_BYTES_MAX: u64 = 1 << 20;
+
+/// Maximum size of all ranges in a write, including those of zeroes.
+pub const TRANSFER_SPAN_MAX: u64 = 1 << 30;
+
+/// Maximum number of ranges in one request.
+pub const TRANSFER_RANGES_MAX: usize = 256;
+
+/// Maximum number of concurrent writes to a volume. A flush takes all their permits.
+pub(super) const WRITES_MAX: u32 = 32;
+
+/// A request for the data of a volume, which only its primary can serve.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DataRequest {
+    /// Reads from the ready snapshot that ended a layer.
+    ReadSnapshot(Layer, Vec<Range<u64>>),
+    /// Reads from a volume that is being populated, in a primary epoch.
+    Read(u32, Vec<Range<u64>>),
+    /// Writes to such a volume.
+    Write(u32, Vec<DataRange>),
+    /// Waits for all earlier writes to such a volume, and makes them durable.
+    Flush(u32),
+}
+
+/// Returns whether `ranges` are whole blocks, and within the limits of a request.
+fn is_valid(ranges: &[DataRange], span_max: u64) -> bool {
+    let is_whole = |DataRange { range, data }: &DataRange| {
+        range.start < range.end
+            && range.end - range.start <= span_max
+            && (range.start | range.end).is_multiple_of(BLOCK_BYTES as u64)
+            && (data.is_empty() || data.len() as u64 == range.end - range.start)
+    };
+    ranges.len() <= TRANSFER_RANGES_MAX
+        && ranges.iter().all(is_whole)
+        && ranges.iter().map(|part| part.range.end - part.range.start).sum::<u64>() <= span_max
+        && ranges.iter().map(|part| part.data.len() as u64).sum::<u64>() <= TRANSFER_BYTES_MAX
+}
+
+impl<E: Environment> Agent<E> {
+    /// Executes a request. A read returns its ranges in order, possibly in smaller pieces.
+    ///
+    /// # Errors
+    /// Fails if the volume is not open on this node in the request's epoch, or is not being populated, if the ranges
+    /// are invalid, or if the I/O fails.
+    pub async fn transfer(
+        &self,
+        volume: VolumeId,
+        request: DataRequest,
+    ) -> Result<Vec<DataRange>, AgentError> {
+        let Session { history, .. } = Session::find(self, volume)?;
+        let open = (volume.0, history.epoch);
+        if let DataRequest::Read(epoch, _) | DataRequest::Write(epoch, _) | DataRequest::Flush(epoch) =
+            request
+        {
+            // The record of a later epoch may already admit hosts.
+            let newest = self.volumes.borrow().get(&volume).and_then(|task| task.desired.borrow().clone());
+            if epoch != history.epoch
+                || !newest
+                    .is_some_and(|newest| newest.primary_epoch == epoch && newest.history.is_populating())
+            {
+                return Err(AgentError::NotPrimary);
+            }
+        }
+        let blank = |ranges: Vec<_>| {
+            Vec::from_iter(ranges.into_iter().map(|range| DataRange { range, data: vec![] }))
+        };
+        let (transfer, ranges, span_max) = match request {
+            DataRequest::ReadSnapshot(layer, ranges) => {
+                (Transfer::ReadSnapshot(store_layer(layer)), blank(ranges), TRANSFER_BYTES_MAX)
+            }
+            DataRequest::Read(_, ranges) => (Transfer::Read, blank(ranges), TRANSFER_BYTES_MAX),
+            DataRequest::Write(_, ranges) => (Transfer::Write, ranges, TRANSFER_SPAN_MAX),
+            DataRequest::Flush(_) => {
+                let _permits =
+                    history.writes.acquire_many(WRITES_MAX).await.map_err(|_| AgentError::Stopped)?;
+                return Ok(self.engine.flush_transfers(open).await.map(|()| Vec::new())?);
+            }
+        };
+        if !is_valid(&ranges, span_max) {
+            return Err(AgentError::InvalidRanges);
+        }
+        let _permit = if transfer == Transfer::Write { history.writes.acquire().await.ok() } else { None };
+        let total =
+            |ranges: &[DataRange]| ranges.iter().map(|part| part.range.end - part.range.start).sum::<u64>();
+        let expected = total(&ranges);
+        let done = self.engine.transfer(open, transfer, ranges).await?;
+        // The data cores omit what lies beyond the volume. The caller may know of a resize that they have yet to see.
+        if total(&done) != expected {
+            return Err(AgentError::NotPrimary);
+        }
+        Ok(if transfer == Transfer::Write { Vec::new() } else { done })
+    }
+}

@@ -1,0 +1,363 @@
+//! Backup targets, series and their schedules (BACKUP B2, B4, B6).
+
+use super::records::invalid;
+use super::{Rejection, population, records, snapshots};
+use crate::command::{BackupChange, SeriesChange};
+use crate::ids::{SeriesId, VolumeId};
+use crate::state::{
+    BACKUP_PREFIX, BackupTarget, Parent, PendingBackup, RunLink, SchedulePolicy, Series, SeriesJob,
+    SeriesKey, SnapshotRef, State, Upload, VolumeBackup,
+};
+
+/// Maximum number of targets in a cluster.
+const TARGETS_MAX: usize = 64;
+
+/// Maximum number of complete backups in a series. All of them are in the cluster state.
+const BACKUPS_MAX: usize = 1024;
+
+/// Maximum number of pending backups in a series. Each holds a snapshot.
+const PENDING_MAX: usize = 8;
+
+/// Applies a change. A rejected one may leave partial effects, so the caller passes a copy of the state.
+pub(super) fn apply(state: &mut State, change: &BackupChange) -> Result<(), Rejection> {
+    match change {
+        BackupChange::SetTarget { name, target } => set_target(state, name, target),
+        BackupChange::RemoveTarget { name, force } => remove_target(state, name, *force),
+        BackupChange::Start { target, name, members, schedule } => members.iter().try_for_each(|member| {
+            start(state, (target, name), *member, (members.len() as u32, schedule.as_ref()))
+        }),
+        BackupChange::SetSchedule { key, new_series, name, policy } => {
+            set_schedule(state, (key, *new_series), name, *policy)
+        }
+        BackupChange::Series { key, id, change } => {
+            let series = state.backups.series.get(key).filter(|series| series.id == *id);
+            let mut series =
+                series.ok_or_else(|| Rejection::NotFound(format!("backup series {id}")))?.clone();
+            let held = held_snapshots(&series);
+            change_series(state, &mut series, change)?;
+            store(state, key, series);
+            held.into_iter().for_each(|snapshot| release(state, snapshot));
+            Ok(())
+        }
+        BackupChange::Populate { volume, population } => population::start(state, *volume, population),
+        BackupChange::UpdateRestore { volume, epoch, old, new } => {
+            population::update(state, (*volume, *epoch), old, new)
+        }
+        BackupChange::FinishPopulation { volume, epoch } => population::finish(state, (*volume, *epoch)),
+        BackupChange::Promote { volume } => population::promote(state, *volume),
+    }
+}
+
+pub(super) fn find_target<'a>(state: &'a State, name: &str) -> Result<&'a BackupTarget, Rejection> {
+    state.backups.targets.get(name).ok_or_else(|| Rejection::NotFound(format!("backup target {name}")))
+}
+
+fn restoring_volume<'a>(state: &'a State, target: &str) -> Option<&'a String> {
+    let mut volumes = state.known_records().map(|(_, volume)| volume);
+    Some(&volumes.find(|volume| volume.history.restore().is_some_and(|it| it.target == target))?.name)
+}
+
+fn set_target(state: &mut State, name: &str, target: &BackupTarget) -> Result<(), Rejection> {
+    let has_series = state.backups.series.keys().any(|key| key.target == name);
+    match state.backups.targets.get(name) {
+        None if state.backups.targets.len() >= TARGETS_MAX => {
+            return invalid(format!("a cluster can have at most {TARGETS_MAX} backup targets; remove one"));
+        }
+        Some(old)
+            if has_series
+                && ((&old.url, &old.key_id) != (&target.url, &target.key_id) || target.is_read_only) =>
+        {
+            return Err(Rejection::InUse(format!(
+                "backup target {name} has backups, so it must keep its location and key and stay writable; add \
+                 another target instead"
+            )));
+        }
+        _ => {}
+    }
+    state.backups.targets.insert(name.to_owned(), target.clone());
+    Ok(())
+}
+
+fn remove_target(state: &mut State, name: &str, force: bool) -> Result<(), Rejection> {
+    find_target(state, name)?;
+    if let Some(volume) = restoring_volume(state, name) {
+        return Err(Rejection::InUse(format!(
+            "volume {volume} is being restored from backup target {name}; wait for that, or promote or delete it"
+        )));
+    }
+    for key in Vec::from_iter(state.backups.series.keys().filter(|key| key.target == name).cloned()) {
+        let Some(series) = state.backups.series.remove(&key) else { continue };
+        if !force && !is_unused(state, &series) {
+            return Err(Rejection::InUse(format!(
+                "backup target {name} has backups, schedules or unfinished deletions of volume {}; use --force to \
+                 forget them and leave the objects in the target",
+                series.volume_name
+            )));
+        }
+        state.backups.complete.retain(|(id, _), _| *id != series.id);
+        held_snapshots(&series).into_iter().for_each(|snapshot| release(state, snapshot));
+    }
+    state.backups.targets.remove(&name.to_owned());
+    Ok(())
+}
+
+/// Returns whether a series has nothing in its target, and no reason to get anything.
+fn is_unused(state: &State, series: &Series) -> bool {
+    state.backups.all_of(series).next().is_none()
+        && series.schedules.is_empty()
+        && series.garbage_revision == series.collected_revision
+}
+
+fn store(state: &mut State, key: &SeriesKey, series: Series) {
+    if is_unused(state, &series) && series.abandoned_ms.is_none() && series.failed.is_none() {
+        state.backups.series.remove(key);
+    } else {
+        state.backups.series.insert(key.clone(), series);
+    }
+}
+
+/// Returns a copy of a series to which backups are about to be added.
+fn writable_series(state: &State, key: &SeriesKey, new_id: SeriesId) -> Result<Series, Rejection> {
+    if find_target(state, &key.target)?.is_read_only {
+        return invalid(format!("backup target {} is read-only; choose another", key.target));
+    }
+    let new = || {
+        let (_, volume) = state.records_of(key.volume).next()?;
+        Some(Series::new(new_id, volume.name.clone(), state.now_ms))
+    };
+    let series = state.backups.series.get(key).cloned().or_else(new);
+    series.ok_or_else(|| Rejection::NotFound(format!("volume {}", key.volume)))
+}
+
+fn start(
+    state: &mut State,
+    (target, name): (&String, &String),
+    (snapshot, new_series): (SnapshotRef, SeriesId),
+    (group_size, schedule): (u32, Option<&String>),
+) -> Result<(), Rejection> {
+    snapshots::check_name("backup", name, snapshots::NAME_MAX)?;
+    let (volume, _, source) = snapshots::find_ready(state, snapshot)?;
+    population::check_complete(volume)?;
+    let key = SeriesKey { volume: volume.identity(snapshot.volume), target: target.clone() };
+    let mut series = writable_series(state, &key, new_series)?;
+    if state.backups.all_of(&series).any(|(_, backup)| backup.name == *name) {
+        return Err(Rejection::AlreadyExists(format!("backup {}@{name}", volume.name)));
+    }
+    if series.pending.len() >= PENDING_MAX || state.backups.all_of(&series).count() >= BACKUPS_MAX {
+        return Err(Rejection::InUse(format!(
+            "volume {} can have at most {BACKUPS_MAX} backups in a target, and {PENDING_MAX} pending ones; delete \
+             some, or wait",
+            volume.name
+        )));
+    }
+    let (created_ms, bytes, name) = (source.created_ms, source.bytes, name.clone());
+    series.pending.push(PendingBackup {
+        number: series.next_number,
+        backup: VolumeBackup {
+            name,
+            snapshot,
+            created_ms,
+            bytes,
+            group_size,
+            schedule: schedule.cloned(),
+            upload: None,
+        },
+        is_claimed: false,
+        block_size: volume.block_size,
+        replica_count: volume.requested_placement().replica_count,
+        labels: volume.labels.clone(),
+        filesystem: source.format.as_ref().filter(|format| format.is_done).map(|it| it.filesystem.clone()),
+        interval_s: series.interval_s(),
+    });
+    series.next_number += 1;
+    if let Some(schedule) = schedule.and_then(|name| series.schedules.get_mut(name)) {
+        // The proposer's clock may be ahead of the state's.
+        schedule.last_ms = state.now_ms.max(schedule.due_ms());
+        series.failures.remove(&SeriesJob::Schedule);
+    }
+    store(state, &key, series);
+    Ok(())
+}
+
+fn set_schedule(
+    state: &mut State,
+    (key, new_series): (&SeriesKey, SeriesId),
+    name: &str,
+    policy: Option<SchedulePolicy>,
+) -> Result<(), Rejection> {
+    let mut series = writable_series(state, key, new_series)?;
+    if policy.is_some() {
+        let record = state.current_record(key.volume).unwrap_or(key.volume);
+        population::check_complete(records::writable(state, record)?)?;
+    } else if !series.schedules.contains_key(name) {
+        return Err(Rejection::NotFound(format!("backup schedule {name} of volume {}", series.volume_name)));
+    }
+    if series.schedules.is_empty() {
+        series.covered_ms = state.now_ms;
+    }
+    snapshots::change_schedule(&mut series.schedules, (name, policy), state.now_ms, "backup")?;
+    series.failures.remove(&SeriesJob::Schedule);
+    store(state, key, series);
+    Ok(())
+}
+
+/// Ends the schedules of a volume that has been deleted, and releases the snapshots that its next backups would need.
+pub(super) fn on_volume_deleted(state: &mut State, identity: VolumeId) {
+    let all = state.backups.series_of(identity).map(|(key, series)| (key.clone(), series.clone()));
+    for (key, mut series) in Vec::from_iter(all) {
+        let held = held_snapshots(&series);
+        series.schedules.clear();
+        series.failures.remove(&SeriesJob::Schedule);
+        store(state, &key, series);
+        held.into_iter().for_each(|snapshot| release(state, snapshot));
+    }
+}
+
+fn held_snapshots(series: &Series) -> Vec<SnapshotRef> {
+    let pending = series.pending.iter().map(|pending| pending.backup.snapshot);
+    pending.chain(series.parent.as_ref().map(|parent| parent.snapshot)).collect()
+}
+
+/// Deletes a snapshot if it was taken for a backup or standby, and is no longer needed.
+pub(super) fn release(state: &mut State, snapshot: SnapshotRef) {
+    if let Ok((_, layer, found)) = snapshots::find_ready(state, snapshot)
+        && found.name.starts_with(BACKUP_PREFIX)
+        && !state.is_snapshot_in_use(snapshot)
+        && !state.is_backup_base(snapshot)
+    {
+        snapshots::delete_ready(state, snapshot.volume, layer);
+    }
+}
+
+/// Returns the backup that `attempt` is uploading, unless the attempt has been fenced.
+fn claimed(series: &mut Series, attempt: u64) -> Result<&mut PendingBackup, Rejection> {
+    let epoch = series.next_attempt;
+    let first = series.pending.first_mut().filter(|first| first.is_claimed && attempt == epoch - 1);
+    first.ok_or(Rejection::StaleEpoch { epoch })
+}
+
+/// Notes that the current attempt, if any, can commit nothing more. Its last uploads may still be on their way.
+fn abandon_attempt(series: &mut Series, now_ms: u64) {
+    if let Some(first) = series.pending.first_mut().filter(|first| first.is_claimed) {
+        (first.is_claimed, series.abandoned_ms) = (false, Some(now_ms));
+        series.garbage_revision += 1;
+    }
+}
+
+fn remove_pending(series: &mut Series, number: u64, now_ms: u64) -> Option<VolumeBackup> {
+    let position = series.pending.iter().position(|pending| pending.number == number)?;
+    if position == 0 {
+        abandon_attempt(series, now_ms);
+        series.failures.remove(&SeriesJob::Upload);
+    }
+    Some(series.pending.remove(position).backup)
+}
+
+fn change_series(state: &mut State, series: &mut Series, change: &SeriesChange) -> Result<(), Rejection> {
+    let not_found = |number| Rejection::NotFound(format!("backup number {number}"));
+    match change {
+        SeriesChange::Claim { attempt } => {
+            abandon_attempt(series, state.now_ms);
+            let first = series.pending.first_mut().filter(|_| *attempt == series.next_attempt);
+            first.ok_or(Rejection::StaleEpoch { epoch: series.next_attempt })?.is_claimed = true;
+            series.next_attempt += 1;
+        }
+        SeriesChange::Advance { attempt, previous, upload } => {
+            advance(series, *attempt, previous.as_ref(), upload)?
+        }
+        SeriesChange::Complete { attempt } => complete(state, series, *attempt)?,
+        SeriesChange::Fail { number, failure } => {
+            let backup = remove_pending(series, *number, state.now_ms).ok_or_else(|| not_found(number))?;
+            series.failed = Some((*number, backup, failure.clone()));
+        }
+        SeriesChange::Delete { number } => {
+            let failed = series.failed.take_if(|(failed, ..)| failed == number).map(|(_, backup, _)| backup);
+            let pending = failed.or_else(|| remove_pending(series, *number, state.now_ms));
+            pending
+                .or_else(|| state.backups.complete.remove(&(series.id, *number)))
+                .ok_or_else(|| not_found(number))?;
+            series.garbage_revision += 1;
+        }
+        SeriesChange::AbandonChain { chain } => {
+            series.parent.take_if(|parent| parent.chain.head.chain == *chain);
+            if series
+                .pending
+                .first()
+                .and_then(|first| first.backup.head())
+                .is_some_and(|head| head.chain == *chain)
+            {
+                abandon_attempt(series, state.now_ms);
+                series.pending.iter_mut().for_each(|pending| pending.backup.upload = None);
+            }
+            series.garbage_revision += 1;
+        }
+        SeriesChange::Collected { revision, abandoned_ms } => {
+            series.collected_revision = series.collected_revision.max(*revision).min(series.garbage_revision);
+            series.abandoned_ms.take_if(|since| Some(*since) == *abandoned_ms);
+            series.failures.remove(&SeriesJob::Collect);
+        }
+        // A late report must not outlast the work that it is about.
+        SeriesChange::SetFailure { job, failure } => {
+            let has_work = match job {
+                SeriesJob::Upload => !series.pending.is_empty(),
+                SeriesJob::Schedule => !series.schedules.is_empty(),
+                SeriesJob::Collect => {
+                    series.garbage_revision != series.collected_revision || series.abandoned_ms.is_some()
+                }
+            };
+            series.failures.remove(job);
+            series.failures.extend(failure.clone().filter(|_| has_work).map(|failure| (*job, failure)));
+        }
+    }
+    // A chain is not worth extending once all its backups are deleted.
+    let chain = series.parent.as_ref().map(|parent| parent.chain.head.chain);
+    if !state.backups.all_of(series).any(|(_, backup)| backup.head().map(|head| head.chain) == chain)
+        && series.parent.take().is_some()
+    {
+        series.garbage_revision += 1;
+    }
+    Ok(())
+}
+
+fn advance(
+    series: &mut Series,
+    attempt: u64,
+    previous: Option<&RunLink>,
+    upload: &Upload,
+) -> Result<(), Rejection> {
+    let (parent, epoch) =
+        (series.parent.as_ref().map(|parent| parent.chain.head.clone()), series.next_attempt);
+    let backup = &mut claimed(series, attempt)?.backup;
+    // Any other run may have been collected since the worker chose it.
+    if previous.is_some() && previous != backup.head().or(parent.as_ref()) {
+        return Err(Rejection::StaleEpoch { epoch });
+    }
+    let has_restarted = previous.is_none() && backup.upload.is_some();
+    backup.upload = Some(upload.clone());
+    series.garbage_revision += u64::from(has_restarted);
+    series.failures.remove(&SeriesJob::Upload);
+    Ok(())
+}
+
+fn complete(state: &mut State, series: &mut Series, attempt: u64) -> Result<(), Rejection> {
+    let PendingBackup { number, backup, .. } = claimed(series, attempt)?.clone();
+    let Some(upload) = backup.upload.clone().filter(|upload| upload.offset == backup.bytes) else {
+        return invalid(format!("backup {} has not been uploaded", backup.name));
+    };
+    series.pending.remove(0);
+    series.failures.remove(&SeriesJob::Upload);
+    series.failed.take_if(|(failed, ..)| *failed < number);
+    series.covered_ms = series.covered_ms.max(backup.created_ms);
+    let is_new_chain = upload.base.is_none();
+    let replaced = series.parent.replace(Parent { snapshot: backup.snapshot, chain: upload.chain });
+    let schedule = backup.schedule.clone();
+    state.backups.complete.insert((series.id, number), backup);
+    // Retention acts only now that a newer backup is complete.
+    let keep =
+        schedule.as_ref().and_then(|name| series.schedules.get(name)).map(|it| it.policy.keep as usize);
+    let own = state.backups.of(series.id).rev().filter(|(_, backup)| backup.schedule == schedule);
+    let expired = Vec::from_iter(own.skip(keep.unwrap_or(usize::MAX)).map(|(number, _)| number));
+    series.garbage_revision += u64::from(!expired.is_empty() || is_new_chain && replaced.is_some());
+    expired.into_iter().for_each(|number| _ = state.backups.complete.remove(&(series.id, number)));
+    Ok(())
+}

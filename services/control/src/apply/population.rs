@@ -1,0 +1,99 @@
+//! Imports, restores and standbys (BACKUP B8, B9).
+
+use super::records::invalid;
+use super::{Rejection, backups, records, reverts, snapshots};
+use crate::ids::VolumeId;
+use crate::state::{AbortCause, Format, Population, Restore, SnapshotRef, State, Volume};
+
+/// Fails unless the volume has all its initial contents.
+pub(super) fn check_complete(volume: &Volume) -> Result<(), Rejection> {
+    let name = &volume.name;
+    Err(Rejection::Incomplete(match &volume.history.population {
+        None => return Ok(()),
+        Some(Population::Import) => {
+            format!(
+                "the import of volume {name} has not finished; wait for it, or delete the volume and repeat it"
+            )
+        }
+        Some(Population::Restore(restore)) if restore.poll_s.is_some() => {
+            format!("volume {name} is a standby; run `ashlar volume promote {name}` to use it")
+        }
+        Some(Population::Restore(_)) => {
+            format!("volume {name} is being restored; see `ashlar operation list`")
+        }
+    }))
+}
+
+pub(super) fn start(state: &mut State, id: VolumeId, population: &Population) -> Result<(), Rejection> {
+    if let Population::Restore(restore) = population {
+        backups::find_target(state, &restore.target)?;
+    }
+    let volume = records::find(state, id)?;
+    if volume.primary_epoch > 0 || !volume.history.is_plain() {
+        return invalid(format!("volume {} is not new", volume.name));
+    }
+    volume.history.population = Some(population.clone());
+    Ok(())
+}
+
+/// Returns a volume that is being populated in a primary epoch.
+fn in_epoch(state: &mut State, (id, epoch): (VolumeId, u32)) -> Result<&mut Volume, Rejection> {
+    let volume = records::find(state, id)?;
+    if volume.primary_epoch != epoch || !volume.history.is_populating() {
+        return Err(Rejection::StaleEpoch { epoch: volume.primary_epoch.into() });
+    }
+    Ok(volume)
+}
+
+pub(super) fn update(
+    state: &mut State,
+    (id, epoch): (VolumeId, u32),
+    old: &Restore,
+    new: &Restore,
+) -> Result<(), Rejection> {
+    let history = &mut in_epoch(state, (id, epoch))?.history;
+    if history.restore() != Some(old) {
+        return Err(Rejection::StaleEpoch { epoch: epoch.into() });
+    }
+    history.population = Some(Population::Restore(Box::new(new.clone())));
+    old.reached
+        .iter()
+        .for_each(|&(_, snapshot)| backups::release(state, SnapshotRef { volume: id, snapshot }));
+    Ok(())
+}
+
+pub(super) fn finish(state: &mut State, (id, epoch): (VolumeId, u32)) -> Result<(), Rejection> {
+    // The takeover fences the last writes.
+    in_epoch(state, (id, epoch))?.primary_epoch += 1;
+    snapshots::abort(state, id, AbortCause::PrimaryChanged);
+    admit_hosts(state, id);
+    Ok(())
+}
+
+/// Ends the population of a volume, if it has one.
+pub(super) fn admit_hosts(state: &mut State, id: VolumeId) {
+    let Some(volume) = state.volumes.get_mut(&id) else { return };
+    let Some(Population::Restore(restore)) = volume.history.population.take() else { return };
+    let (reached, snapshot) = restore.reached.unzip();
+    let filesystem = reached.or(restore.goal).and_then(|goal| goal.filesystem);
+    volume.format = filesystem.map(|filesystem| Format { filesystem, is_done: true });
+    snapshot.into_iter().for_each(|snapshot| backups::release(state, SnapshotRef { volume: id, snapshot }));
+}
+
+pub(super) fn promote(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
+    let volume = records::visible(state, id)?;
+    let name = &volume.name;
+    let Some(standby) = volume.history.restore().filter(|restore| restore.poll_s.is_some()) else {
+        return invalid(format!("volume {name} is not a standby"));
+    };
+    let source = standby.reached.as_ref().map(|&(_, snapshot)| SnapshotRef { volume: id, snapshot });
+    match source.filter(|source| snapshots::find_ready(state, *source).is_ok()) {
+        _ if volume.history.reverting.is_some() => Ok(()),
+        // A recovered control plane may have forgotten a goal. The end of the revert admits the hosts.
+        Some(source) => reverts::begin(state, source),
+        None if standby.goal.is_none() => finish(state, (id, volume.primary_epoch)),
+        None => Err(Rejection::Incomplete(format!(
+            "standby {name} is applying a backup, and has no snapshot of an earlier one; wait until it has finished"
+        ))),
+    }
+}

@@ -1,0 +1,161 @@
+//! The commands for backups, restores and imports (`docs/design/backup.md`).
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::{SeriesId, VolumeId};
+use crate::state::{
+    BackupTarget, JobFailure, Population, Restore, RunLink, SchedulePolicy, SeriesJob, SeriesKey,
+    SnapshotRef, Upload,
+};
+
+/// A change to backups or their targets, or to a volume that is being populated.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum BackupChange {
+    /// Adds a target or replaces its settings. One that is in use keeps its URL and its key.
+    SetTarget {
+        /// The name.
+        name: String,
+        /// The settings.
+        target: BackupTarget,
+    },
+    /// Removes a target, and deletes nothing in it.
+    RemoveTarget {
+        /// The name.
+        name: String,
+        /// Also forgets its backups and schedules.
+        force: bool,
+    },
+    /// Records pending backups.
+    Start {
+        /// The name of the target.
+        target: String,
+        /// The name of the backups.
+        name: String,
+        /// Ready snapshots of different volumes, each with a newly generated ID for a series that does not exist yet.
+        members: Vec<(SnapshotRef, SeriesId)>,
+        /// The schedule that requests the backup.
+        schedule: Option<String>,
+    },
+    /// Creates, changes or deletes a schedule.
+    SetSchedule {
+        /// The series.
+        key: SeriesKey,
+        /// A newly generated ID, in case the series does not exist yet.
+        new_series: SeriesId,
+        /// The name of the schedule.
+        name: String,
+        /// `None` deletes the schedule.
+        policy: Option<SchedulePolicy>,
+    },
+    /// Changes an existing series.
+    Series {
+        /// The series.
+        key: SeriesKey,
+        /// Its ID, which fences the workers of an earlier control plane.
+        id: SeriesId,
+        /// The change.
+        change: SeriesChange,
+    },
+    /// Keeps hosts from a volume. Valid only in the batch that creates it.
+    Populate {
+        /// The volume.
+        volume: VolumeId,
+        /// The source of its contents.
+        population: Population,
+    },
+    /// Records the progress of a restore or standby.
+    UpdateRestore {
+        /// The volume.
+        volume: VolumeId,
+        /// The primary epoch in which the progress was made.
+        epoch: u32,
+        /// The expected state (compare-and-set).
+        old: Box<Restore>,
+        /// The new state.
+        new: Box<Restore>,
+    },
+    /// Ends an import or restore whose data is durable, and admits hosts.
+    FinishPopulation {
+        /// The volume.
+        volume: VolumeId,
+        /// The primary epoch in which it was flushed.
+        epoch: u32,
+    },
+    /// Makes a standby an ordinary volume, with the contents of the last backup that it has applied in full.
+    Promote {
+        /// The volume.
+        volume: VolumeId,
+    },
+}
+
+impl BackupChange {
+    /// See [`Command::is_idempotent`](super::Command::is_idempotent).
+    pub(super) fn is_idempotent(&self) -> bool {
+        match self {
+            Self::SetTarget { .. } | Self::UpdateRestore { .. } | Self::FinishPopulation { .. } => true,
+            Self::Series { change, .. } => !matches!(change, SeriesChange::Delete { .. }),
+            Self::Start { schedule, .. } => schedule.is_some(),
+            Self::RemoveTarget { .. }
+            | Self::SetSchedule { .. }
+            | Self::Populate { .. }
+            | Self::Promote { .. } => false,
+        }
+    }
+}
+
+/// A change to one series.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum SeriesChange {
+    /// Begins an attempt to upload the first pending backup, and fences the previous attempt.
+    Claim {
+        /// The series' next attempt (compare-and-set).
+        attempt: u64,
+    },
+    /// Commits a run whose objects are stored.
+    Advance {
+        /// The attempt that wrote it.
+        attempt: u64,
+        /// The run before it in its chain.
+        previous: Option<RunLink>,
+        /// The progress that it makes.
+        upload: Upload,
+    },
+    /// Completes a backup whose manifest is stored.
+    Complete {
+        /// The attempt that stored it.
+        attempt: u64,
+    },
+    /// Gives up a pending backup that can never complete.
+    Fail {
+        /// The backup.
+        number: u64,
+        /// The cause.
+        failure: JobFailure,
+    },
+    /// Deletes a backup, or cancels one that is pending.
+    Delete {
+        /// The backup.
+        number: u64,
+    },
+    /// Makes the next backup full if it would extend a chain that is damaged.
+    AbandonChain {
+        /// The chain.
+        chain: u64,
+    },
+    /// Reports that garbage has been deleted.
+    Collected {
+        /// The garbage revision of the state that the collection used.
+        revision: u64,
+        /// The time of the abandoned attempt after whose last possible upload the collection began, if any.
+        abandoned_ms: Option<u64>,
+    },
+    /// Records or clears the error of a job.
+    SetFailure {
+        /// The job.
+        job: SeriesJob,
+        /// The error.
+        failure: Option<JobFailure>,
+    },
+}

@@ -1,0 +1,79 @@
+//! Backups that fail or are overdue, and standbys that lag (BACKUP B10).
+
+use super::{Condition, Kind, Object};
+use crate::ClusterView;
+use crate::state::{Restore, Series, SeriesJob, SeriesKey};
+
+/// A backup is overdue after this many intervals: one until the next is due, and one for its upload.
+const OVERDUE_INTERVALS: u64 = 2;
+
+fn describe_age(age_s: u64) -> String {
+    match age_s {
+        ..7_200 => format!("{} minutes", age_s / 60),
+        7_200..172_800 => format!("{} hours", age_s / 3_600),
+        _ => format!("{} days", age_s / 86_400),
+    }
+}
+
+fn check_series(view: ClusterView<'_>, key: &SeriesKey, series: &Series, found: &mut Vec<Condition>) {
+    let object = || view.state.current_record(key.volume).map_or(Object::Cluster, Object::Volume);
+    let (target, volume) = (&key.target, &series.volume_name);
+    if let Some((job, failure)) = series.failures.first_key_value() {
+        let action = match job {
+            SeriesJob::Upload => "upload a backup",
+            SeriesJob::Schedule => "start a scheduled backup",
+            SeriesJob::Collect => "remove the deleted backups",
+        };
+        let cause = format!("cannot {action} of {volume} in target {target}: {}", failure.message);
+        found.push(Kind::BackupFailing.on(
+            object(),
+            cause,
+            "remove the cause; the job resumes automatically",
+        ));
+    } else if let Some((_, backup, failure)) = &series.failed {
+        let cause =
+            format!("backup {volume}@{} in target {target} has failed: {}", backup.name, failure.message);
+        found.push(Kind::BackupFailing.on(
+            object(),
+            cause,
+            "remove the cause, and make another backup or delete this one",
+        ));
+    }
+    let age_s = view.now_ms.saturating_sub(series.covered_ms) / 1000;
+    if series.interval_s().is_some_and(|interval_s| age_s > OVERDUE_INTERVALS * u64::from(interval_s)) {
+        found.push(Kind::BackupOverdue.on(
+            object(),
+            format!("target {target} has no backup of the last {}", describe_age(age_s)),
+            "check `ashlar operation list`; if uploads take longer than the interval, lengthen it",
+        ));
+    }
+}
+
+fn check_restore(now_ms: u64, object: Object, restore: &Restore) -> Option<Condition> {
+    let Restore { target, source, .. } = restore;
+    if let Some(failure) = &restore.failure {
+        let cause = format!("cannot restore {source} from target {target}: {}", failure.message);
+        return Some(Kind::RestoreFailing.on(object, cause, "remove the cause, or delete the volume"));
+    }
+    let ((reached, _), poll_s) = restore.reached.as_ref().zip(restore.poll_s)?;
+    // The standby may take another interval to apply a backup.
+    let limit_s = (OVERDUE_INTERVALS + 1) * u64::from(reached.interval_s?) + u64::from(poll_s);
+    let age_s = now_ms.saturating_sub(reached.created_ms) / 1000;
+    (age_s > limit_s).then(|| {
+        Kind::StandbyLagging.on(
+            object,
+            format!("it has the contents that {source} had {} ago", describe_age(age_s)),
+            "check the backups of the source cluster; if `ashlar backup list` shows a new series, follow that one",
+        )
+    })
+}
+
+pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
+    let backups = &view.state.backups;
+    backups.series.iter().for_each(|(key, series)| check_series(view, key, series, found));
+    for (id, volume) in view.state.volumes.iter().filter(|_| !backups.targets.is_empty()) {
+        found.extend(
+            volume.history.restore().and_then(|it| check_restore(view.now_ms, Object::Volume(*id), it)),
+        );
+    }
+}

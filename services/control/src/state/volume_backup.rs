@@ -1,0 +1,311 @@
+//! Backup targets, and the backups that this control plane has made (`docs/design/backup.md`).
+//!
+//! None of this is part of a volume's record. Backups outlive their volume, and nodes need not persist them.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::{BlockSize, Schedule, Secret, SnapshotRef, State, Table};
+use crate::ids::{SeriesId, VolumeId};
+
+/// Starts the names of the snapshots that backups and standbys take. Clients cannot choose such a name.
+pub const BACKUP_PREFIX: &str = "backup:";
+
+/// The tables for backups of volumes.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Backups {
+    /// The targets by name.
+    pub targets: Table<String, BackupTarget>,
+    /// One series for each volume and target.
+    pub series: Table<SeriesKey, Series>,
+    /// The complete backups, by series and number.
+    pub complete: Table<(SeriesId, u64), VolumeBackup>,
+}
+
+/// A directory or S3 bucket.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BackupTarget {
+    /// An absolute path, or `s3://BUCKET[/PREFIX]`.
+    pub url: String,
+    /// The URL of an S3 server other than Amazon's.
+    pub endpoint: Option<String>,
+    /// The S3 region.
+    pub region: Option<String>,
+    /// PEM certificates that are trusted in addition to the system's.
+    pub ca_certificates: Option<String>,
+    /// Whether the cluster may only restore from it.
+    pub is_read_only: bool,
+    /// The fingerprint of the encryption key, if there is one.
+    pub key_id: Option<String>,
+    /// `None` after a restore of the control plane, whose backups omit secrets.
+    pub secrets: Option<TargetSecrets>,
+}
+
+/// The secrets of a target.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TargetSecrets {
+    /// The S3 access key ID and secret access key.
+    pub credentials: Option<(Secret, Secret)>,
+    /// The encryption key.
+    pub key: Option<Secret>,
+}
+
+/// Selects a series.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SeriesKey {
+    /// The identity of the volume, which may no longer exist.
+    pub volume: VolumeId,
+    /// The name of the target.
+    pub target: String,
+}
+
+/// The backups of one volume in one target.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Series {
+    /// Replaced when the control plane is recovered, because that may have forgotten backups (BACKUP B5).
+    pub id: SeriesId,
+    /// The name of the volume.
+    pub volume_name: String,
+    /// The number of the next backup.
+    pub next_number: u64,
+    /// The number of the next attempt. Only the one before it can commit runs (BACKUP B2).
+    pub next_attempt: u64,
+    /// The backups that are not complete, oldest first. Only the first is being uploaded.
+    pub pending: Vec<PendingBackup>,
+    /// The backup to which the next one is relative.
+    pub parent: Option<Parent>,
+    /// The number of the newest backup that has failed for good, and that backup, until a later one completes.
+    pub failed: Option<(u64, VolumeBackup, JobFailure)>,
+    /// The schedules by name. Their time is that of their last request.
+    pub schedules: BTreeMap<String, Schedule>,
+    /// The time of the newest complete backup, or of the creation of the series if it has never had one.
+    pub covered_ms: u64,
+    /// Incremented whenever objects become garbage.
+    pub garbage_revision: u64,
+    /// The revision of the last collection.
+    pub collected_revision: u64,
+    /// When an attempt was last abandoned, until a collection has followed its last possible upload.
+    pub abandoned_ms: Option<u64>,
+    /// The errors of the jobs that are being retried.
+    pub failures: BTreeMap<SeriesJob, JobFailure>,
+}
+
+/// The kinds of work on a series.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SeriesJob {
+    /// Uploading the first pending backup.
+    Upload,
+    /// Taking the snapshot for a schedule.
+    Schedule,
+    /// Deleting garbage.
+    Collect,
+}
+
+/// An error of a backup or restore.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct JobFailure {
+    /// The reason in the management API, such as `TARGET_FULL`.
+    pub reason: String,
+    /// The cause and the remedy.
+    pub message: String,
+}
+
+/// Refers to a run in a target.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RunLink {
+    /// The attempt that began the chain.
+    pub chain: u64,
+    /// The number of earlier runs in the chain.
+    pub position: u64,
+    /// The attempt that wrote the run.
+    pub attempt: u64,
+    /// The digest of its index.
+    pub digest: String,
+}
+
+/// A full backup and the changes after it, up to some run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Chain {
+    /// That run.
+    pub head: RunLink,
+    /// The size of all chunks.
+    pub stored_bytes: u64,
+    /// What a restore costs: the size of the data before compression, plus an allowance for each backup.
+    pub cost_bytes: u64,
+    /// The volume's data at the last measurement (BACKUP B3).
+    pub live_bytes: u64,
+}
+
+/// How far a backup has been uploaded.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Upload {
+    /// The snapshot to which the backup is relative, unless it is full.
+    pub base: Option<SnapshotRef>,
+    /// The offset in the volume up to which it is stored.
+    pub offset: u64,
+    /// The size of its own chunks.
+    pub stored_bytes: u64,
+    /// The chain, up to its last committed run.
+    pub chain: Chain,
+}
+
+/// A backup of one volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct VolumeBackup {
+    /// The name, unique in the series.
+    pub name: String,
+    /// The snapshot, which may no longer exist.
+    pub snapshot: SnapshotRef,
+    /// Time of the snapshot, in milliseconds since the Unix epoch.
+    pub created_ms: u64,
+    /// Size of the snapshot in bytes.
+    pub bytes: u64,
+    /// Number of volumes in the request.
+    pub group_size: u32,
+    /// The schedule that made the backup and will delete it.
+    pub schedule: Option<String>,
+    /// `None` until the first run is committed.
+    pub upload: Option<Upload>,
+}
+
+/// A backup that is not complete, with everything else that its manifest will have (BACKUP B2).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PendingBackup {
+    /// Its position in the series.
+    pub number: u64,
+    /// The backup.
+    pub backup: VolumeBackup,
+    /// Whether any attempt has begun.
+    pub is_claimed: bool,
+    /// The volume's logical block size.
+    pub block_size: BlockSize,
+    /// Its number of replicas.
+    pub replica_count: u32,
+    /// Its labels.
+    pub labels: BTreeMap<String, String>,
+    /// The type of its file system, if one is recorded.
+    pub filesystem: Option<String>,
+    /// The shortest interval of the series' schedules.
+    pub interval_s: Option<u32>,
+}
+
+/// The newest complete backup, which stays in the target even if it is deleted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Parent {
+    /// Its snapshot. If that is gone, the next backup is full.
+    pub snapshot: SnapshotRef,
+    /// Its chain.
+    pub chain: Chain,
+}
+
+impl VolumeBackup {
+    /// Returns the last run that the backup needs so far.
+    pub fn head(&self) -> Option<&RunLink> {
+        self.upload.as_ref().map(|upload| &upload.chain.head)
+    }
+}
+
+impl Series {
+    pub(crate) fn new(id: SeriesId, volume_name: String, now_ms: u64) -> Self {
+        Self {
+            id,
+            volume_name,
+            next_number: 1,
+            next_attempt: 1,
+            pending: Vec::new(),
+            parent: None,
+            failed: None,
+            schedules: BTreeMap::new(),
+            covered_ms: now_ms,
+            garbage_revision: 0,
+            collected_revision: 0,
+            abandoned_ms: None,
+            failures: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the shortest interval of the schedules in seconds.
+    pub fn interval_s(&self) -> Option<u32> {
+        self.schedules.values().map(|schedule| schedule.policy.interval_s).min()
+    }
+}
+
+impl Backups {
+    /// Returns the complete backups of a series with their numbers, oldest first.
+    pub fn of(&self, series: SeriesId) -> impl DoubleEndedIterator<Item = (u64, &VolumeBackup)> {
+        self.complete.range((series, 0)..=(series, u64::MAX)).map(|((_, number), backup)| (*number, backup))
+    }
+
+    /// Returns the complete backups of a series, and then the pending ones.
+    pub fn all_of<'a>(&'a self, series: &'a Series) -> impl Iterator<Item = (u64, &'a VolumeBackup)> {
+        self.of(series.id).chain(series.pending.iter().map(|pending| (pending.number, &pending.backup)))
+    }
+
+    /// Returns the series of the volume with an identity.
+    pub fn series_of(&self, volume: VolumeId) -> impl Iterator<Item = (&SeriesKey, &Series)> {
+        let first = SeriesKey { volume, target: String::new() };
+        self.series.range(first..).take_while(move |(key, _)| key.volume == volume)
+    }
+
+    /// Removes the secrets, for a backup of the control plane.
+    pub(crate) fn omit_secrets(&mut self) {
+        for (name, mut target) in
+            Vec::from_iter(self.targets.iter().map(|(name, it)| (name.clone(), it.clone())))
+        {
+            target.secrets.take_if(|secrets| *secrets != TargetSecrets::default());
+            self.targets.insert(name, target);
+        }
+    }
+
+    /// Forgets all backups, and moves the schedules to new series whose IDs derive from the random `seed`.
+    pub(crate) fn disown(&mut self, seed: uuid::Uuid) {
+        self.complete.retain(|_, _| false);
+        self.series.retain(|_, series| !series.schedules.is_empty());
+        for (key, old) in Vec::from_iter(self.series.iter().map(|(key, it)| (key.clone(), it.clone()))) {
+            let id = SeriesId(uuid::Uuid::new_v5(&seed, old.id.0.as_bytes()));
+            let new = Series::new(id, old.volume_name, old.covered_ms);
+            self.series.insert(key, Series { schedules: old.schedules, ..new });
+        }
+    }
+}
+
+impl State {
+    /// Returns the record that hosts use for the volume with an identity, even if it awaits adoption.
+    pub fn current_record(&self, identity: VolumeId) -> Option<VolumeId> {
+        self.find_volume(&identity.to_string())
+    }
+
+    /// Returns whether a pending backup or a standby needs a snapshot.
+    pub(crate) fn is_snapshot_in_use(&self, snapshot: SnapshotRef) -> bool {
+        let standby =
+            self.volumes.get(&snapshot.volume).and_then(|volume| volume.history.restore()?.reached.as_ref());
+        standby.is_some_and(|(_, kept)| *kept == snapshot.snapshot)
+            || self.backups.series_of(self.identity_of(snapshot.volume)).any(|(_, series)| {
+                series.pending.iter().any(|PendingBackup { backup, .. }| {
+                    backup.snapshot == snapshot
+                        || backup.upload.as_ref().is_some_and(|it| it.base == Some(snapshot))
+                })
+            })
+    }
+
+    /// Returns whether the next backup of a volume would be relative to a snapshot.
+    pub(crate) fn is_backup_base(&self, snapshot: SnapshotRef) -> bool {
+        let identity = self.identity_of(snapshot.volume);
+        let mut series = self.backups.series_of(identity);
+        series.any(|(_, series)| series.parent.as_ref().is_some_and(|parent| parent.snapshot == snapshot))
+            && self.current_record(identity).is_some()
+    }
+}
