@@ -7,12 +7,14 @@ use prost::Message;
 
 /// The .proto files to compile.
 const FILES: &[&str] = &[
+    "ashlar/v1/backup.proto",
     "ashlar/v1/cluster.proto",
     "ashlar/v1/credential.proto",
     "ashlar/v1/device.proto",
     "ashlar/v1/event.proto",
     "ashlar/v1/health.proto",
     "ashlar/v1/host.proto",
+    "ashlar/v1/image.proto",
     "ashlar/v1/integrity.proto",
     "ashlar/v1/node.proto",
     "ashlar/v1/operation.proto",
@@ -31,7 +33,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     std::fs::write(Path::new(&out).join("ashlar.bin"), files.encode_to_vec())?;
     let mut config = tonic_prost_build::Config::new();
     config.enable_type_names();
-    config.skip_debug([".ashlar.v1.HostKeys"]);
+    config.skip_debug([".ashlar.v1.HostKeys", ".ashlar.v1.BackupSecrets"]);
     tonic_prost_build::configure().compile_fds_with_config(files, config)?;
     Ok(())
 }

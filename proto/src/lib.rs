@@ -17,6 +17,12 @@ pub use json::{json, request_json};
 pub mod v1 {
     tonic::include_proto!("ashlar.v1");
 
+    impl std::fmt::Debug for BackupSecrets {
+        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("BackupSecrets([redacted])")
+        }
+    }
+
     impl std::fmt::Debug for HostKeys {
         fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
             f.write_str("HostKeys([redacted])")
@@ -50,6 +56,9 @@ pub const PVC_NAME_LABEL: &str = "pvc-name";
 
 /// The volume label that holds the namespace of that claim.
 pub const PVC_NAMESPACE_LABEL: &str = "pvc-namespace";
+
+/// The volume label that holds the UID of the backup with which a restore began.
+pub const RESTORED_FROM_LABEL: &str = "restored-from";
 
 /// Returns the namespace and name of a volume's Kubernetes claim. `label` looks up one of the volume's labels.
 pub fn volume_claim<T>(label: impl Fn(&str) -> Option<T>) -> Option<(T, T)> {

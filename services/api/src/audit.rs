@@ -44,6 +44,7 @@ const FIELDS: &[&str] = &[
     "volumes",
     "snapshot",
     "source",
+    "target",
     "offset_bytes",
     "length_bytes",
 ];
@@ -132,9 +133,11 @@ fn audited_method(path: &str) -> Option<&'static str> {
     roles::lookup(path).filter(|(_, roles)| !roles.contains(&CredentialRole::Viewer)).map(|(name, _)| name)
 }
 
-/// Returns the [`FIELDS`] of a request body as a JSON object, which is empty if the body is not one whole message.
+/// Returns the [`FIELDS`] of the first message of a body as a JSON object, which is empty if that is incomplete.
 fn recorded_fields(method: &str, body: &[u8]) -> Value {
-    let message = body.get(MESSAGE_PREFIX_BYTES..).filter(|_| body.len() < REQUEST_BYTES_MAX);
+    let message = body.split_first_chunk::<MESSAGE_PREFIX_BYTES>();
+    let message =
+        message.and_then(|(&[_, length @ ..], rest)| rest.get(..u32::from_be_bytes(length) as usize));
     let request = message.and_then(|message| ashlar_proto::request_json(method, message));
     Value::Object(request.map(select_fields).unwrap_or_default())
 }

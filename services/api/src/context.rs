@@ -1,5 +1,6 @@
 //! State and checks shared by all handlers.
 
+use std::io;
 use std::sync::Arc;
 
 use ashlar_agent::AgentHandle;
@@ -14,6 +15,7 @@ use tonic::Status;
 use tonic::metadata::MetadataMap;
 
 use crate::target_view::TargetView;
+use crate::transfer_thread::TransferThread;
 
 /// The listener on which a request arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,20 +34,33 @@ pub struct Api {
     pub(crate) target: Arc<dyn TargetView>,
     pub(crate) cores: CoresHandle,
     pub(crate) origin: RequestOrigin,
+    pub(crate) transfers: TransferThread,
     /// Serializes device additions, so that two devices are not given the same unused pool name.
     pub(crate) add_device_lock: Arc<Mutex<()>>,
 }
 
 impl Api {
-    /// Creates the handlers.
+    /// Creates the handlers, and starts the backup jobs of this node.
+    ///
+    /// # Errors
+    /// Fails if a thread cannot be started.
     pub fn new(
         plane: Arc<ControlPlane>,
         agent: AgentHandle,
         target: impl TargetView,
         cores: CoresHandle,
-    ) -> Self {
+    ) -> io::Result<Self> {
         let (target, origin) = (Arc::new(target), RequestOrigin::Local);
-        Self { plane, agent, target, cores, origin, add_device_lock: Arc::default() }
+        let add_device_lock = Arc::default();
+        TransferThread::start(|transfers| Self {
+            plane,
+            agent,
+            target,
+            cores,
+            origin,
+            transfers,
+            add_device_lock,
+        })
     }
 
     pub(crate) fn workflows(&self) -> Workflows<'_, Self> {

@@ -1,20 +1,24 @@
-//! `LayerService`: the space and the changes of a volume record's layers, which only its primary can determine.
+//! `LayerService`: the space, the changes and the data of a volume record's layers, which only its primary has.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ashlar_agent::{ChangeQuery, ViewSpace};
+use ashlar_agent::{ChangeQuery, DataRequest, ViewSpace};
 use ashlar_control::ids::{Layer, VolumeId};
 use ashlar_control::state::{SnapshotState, State};
 use ashlar_proto::control::v1::layer_service_client::LayerServiceClient;
 use ashlar_proto::control::v1::layer_service_server::LayerService;
+use ashlar_proto::control::v1::transfer_data_request::Operation;
 use ashlar_proto::control::v1::{
     ListLayerChangesRequest, ListLayerChangesResponse, MeasureLayersRequest, MeasureLayersResponse,
+    TransferDataRequest, TransferDataResponse,
 };
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{Snapshot, SnapshotSpace};
+use ashlar_volume::DataRange;
 use ashlar_workflows::changed_ranges::{RANGES_MAX, first_ranges};
 use ashlar_workflows::snapshot_catalog::Entry;
+use ashlar_workflows::transfer::{ranges_from_proto, ranges_to_proto, transfer_status};
 use futures_util::{StreamExt as _, stream};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
@@ -28,7 +32,41 @@ const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of volumes that one request measures at a time. Measuring scans their indexes on the data cores.
 const MEASUREMENTS_MAX: usize = 8;
 
+/// Time after which a transfer from another node is repeated. The primary may be cut off.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
+
 impl Api {
+    /// Like [`ashlar_workflows::DataClient::transfer`], for a primary on another node.
+    pub(crate) async fn transfer_remotely(
+        &self,
+        state: &State,
+        record: VolumeId,
+        request: DataRequest,
+    ) -> Result<Vec<DataRange>, Status> {
+        let failed = |cause: &str| {
+            Reason::NotReady.status(format!("failed to reach volume {}: {cause}", state.volume_name(record)))
+        };
+        let blank =
+            |ranges: Vec<_>| ranges.into_iter().map(|range| DataRange { range, data: Vec::new() }).collect();
+        let (operation, ranges) = match request {
+            DataRequest::ReadSnapshot(Layer(layer), ranges) => (Operation::ReadLayer(layer), blank(ranges)),
+            DataRequest::Read(epoch, ranges) => (Operation::ReadEpoch(epoch), blank(ranges)),
+            DataRequest::Write(epoch, ranges) => (Operation::WriteEpoch(epoch), ranges),
+            DataRequest::Flush(epoch) => (Operation::FlushEpoch(epoch), Vec::new()),
+        };
+        let (operation, ranges) = (Some(operation), ranges_to_proto(ranges));
+        let request =
+            self.plane.peer_request(TransferDataRequest { volume: record.to_string(), operation, ranges });
+        let mut client =
+            self.primary_client(state, record).ok_or_else(|| failed("it has no reachable primary"))?;
+        match tokio::time::timeout(TRANSFER_TIMEOUT, client.transfer_data(request)).await {
+            Ok(Ok(response)) => Ok(ranges_from_proto(response.into_inner().ranges)),
+            Ok(Err(status)) if Reason::from_status(&status).is_some() => Err(status),
+            Ok(Err(status)) => Err(failed(status.message())),
+            Err(_) => Err(failed("its primary does not respond")),
+        }
+    }
+
     pub(crate) fn primary_client(
         &self,
         state: &State,
@@ -69,6 +107,26 @@ impl LayerService for Api {
             (layer, SnapshotSpace { exclusive_bytes, shared_bytes })
         };
         Ok(Response::new(MeasureLayersResponse { views: views.into_iter().map(convert).collect() }))
+    }
+
+    async fn transfer_data(
+        &self,
+        request: Request<TransferDataRequest>,
+    ) -> Result<Response<TransferDataResponse>, Status> {
+        self.check_caller(request.metadata()).await?;
+        let TransferDataRequest { volume, operation, ranges } = request.into_inner();
+        let ranges = ranges_from_proto(ranges);
+        let offsets = || ranges.iter().map(|part| part.range.clone()).collect();
+        let request =
+            match operation.ok_or_else(|| Reason::InvalidField.status("the operation is missing"))? {
+                Operation::ReadLayer(layer) => DataRequest::ReadSnapshot(Layer(layer), offsets()),
+                Operation::ReadEpoch(epoch) => DataRequest::Read(epoch, offsets()),
+                Operation::WriteEpoch(epoch) => DataRequest::Write(epoch, ranges),
+                Operation::FlushEpoch(epoch) => DataRequest::Flush(epoch),
+            };
+        let ranges = self.agent.transfer(volume_id(&volume)?, request).await;
+        let ranges = ranges_to_proto(ranges.map_err(|error| transfer_status(&error))?);
+        Ok(Response::new(TransferDataResponse { ranges }))
     }
 
     async fn list_layer_changes(

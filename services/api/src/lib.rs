@@ -13,6 +13,7 @@
 //! | `volume_requests` | volume lookups and changes through the control plane |
 //! | `volume_status`, `volume_report` | live volume status: fetching it, and producing it on the primary |
 //! | `snapshots` | the snapshot service |
+//! | `images`, `backups`, `transfer_thread` | the image and backup services, and the thread that runs them |
 //! | `rebalance` | the settings and progress of rebalancing |
 //! | `health` | health conditions in API form |
 //! | `reservations` | NVMe reservations in API form |
@@ -28,6 +29,7 @@
 
 mod audit;
 mod authorization;
+mod backups;
 mod cluster;
 mod connections;
 mod context;
@@ -41,6 +43,7 @@ mod health;
 mod host_paths;
 mod host_registry;
 mod hosts;
+mod images;
 mod integrity;
 mod layers;
 mod member;
@@ -56,6 +59,7 @@ mod server;
 mod snapshots;
 mod stored_clusters;
 mod target_view;
+mod transfer_thread;
 mod volume_report;
 mod volume_requests;
 mod volume_status;

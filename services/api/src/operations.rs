@@ -1,5 +1,5 @@
 //! `OperationService`: long-running operations, namely node and device drains, resyncs, rebuilds, flattening, reverts,
-//! requested scrubs, the acceptance of lost blocks, rebalancing and CA rotation.
+//! backups, restores, requested scrubs, the acceptance of lost blocks, rebalancing and CA rotation.
 
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use ashlar_proto::v1::{
     SetBackgroundPriorityRequest, SetBackgroundPriorityResponse, UpdateRebalanceSettingsRequest,
     UpdateRebalanceSettingsResponse, Volume, WatchOperationsRequest, WatchOperationsResponse,
 };
+use ashlar_workflows::backup::catalog::pending_backups;
 use ashlar_workflows::lookup::{page_size, resource_id};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -37,6 +38,7 @@ fn has_operation(volume: &state::Volume) -> bool {
     let mut replicas = volume.segments.iter().flat_map(|segment| segment.replicas.values());
     volume.history.flatten.is_some()
         || volume.history.reverting.is_some()
+        || volume.history.restore().is_some()
         || volume.integrity.running_scrub().is_some()
         || volume.integrity.acceptance.is_some()
         || replicas.any(|replica| replica.in_sync.is_none())
@@ -100,6 +102,37 @@ fn revert_operation(volume: &Volume) -> Option<Operation> {
         message: format!("reverting volume {} to snapshot {}", volume.display_name, volume.reverting_to),
         volume: volume.display_name.clone(),
         blocked_reason: blocked_reason(volume),
+        ..Operation::default()
+    })
+}
+
+fn restore_operation(volume: &Volume) -> Option<Operation> {
+    let restore = volume.population.as_ref().filter(|restore| !restore.backup.is_empty())?;
+    Some(Operation {
+        name: format!("operations/restore-{}", volume.uid),
+        r#type: OperationType::RestoreVolume.into(),
+        message: format!("restoring backup {} to volume {}", restore.backup, volume.display_name),
+        volume: volume.display_name.clone(),
+        remaining_bytes: restore.total_bytes.saturating_sub(restore.done_bytes),
+        total_bytes: Some(restore.total_bytes),
+        blocked_reason: if restore.error.is_empty() { blocked_reason(volume) } else { restore.error.clone() },
+        ..Operation::default()
+    })
+}
+
+fn backup_operations(state: &state::State) -> impl Iterator<Item = Operation> {
+    let pending = state.backups.series.iter().flat_map(|(key, series)| pending_backups(key, series));
+    pending.map(|backup| backup.to_proto()).map(|backup| Operation {
+        name: format!("operations/backup-{}", backup.uid),
+        r#type: OperationType::BackUpVolume.into(),
+        message: format!(
+            "uploading backup {}@{} to target {}",
+            backup.volume, backup.display_name, backup.target
+        ),
+        volume: backup.volume,
+        remaining_bytes: backup.size_bytes.saturating_sub(backup.done_bytes),
+        total_bytes: Some(backup.size_bytes),
+        blocked_reason: backup.error,
         ..Operation::default()
     })
 }
@@ -218,11 +251,17 @@ impl Api {
         self.add_live_status(&mut volumes).await;
         let resyncs = resyncs(&volumes);
         let mut all = self.plane.drain_operations(&resyncs).await?;
-        for operation in
-            [sync_operation, flatten_operation, revert_operation, scrub_operation, accept_operation]
-        {
+        for operation in [
+            sync_operation,
+            flatten_operation,
+            revert_operation,
+            restore_operation,
+            scrub_operation,
+            accept_operation,
+        ] {
             all.extend(volumes.iter().filter_map(operation));
         }
+        all.extend(backup_operations(&self.plane.read(state::State::clone).await?));
         let rebalance = self
             .plane
             .query(|view| [rebalance::operation(view, &resyncs), rebalance::primary_operation(view)])

@@ -11,6 +11,20 @@ const PACKAGE: &str = "/ashlar.v1.";
 /// The handlers add restrictions: `CsiController` may update only a volume's size, replica count and I/O limits, and
 /// its clones keep their source's host policy. `CsiNode` must name a host that the volume is attached to.
 pub const METHODS: &[(&str, &[CredentialRole])] = &[
+    ("BackupService/CreateBackup", &[Admin, CsiController]),
+    ("BackupService/DeleteBackup", &[Admin, CsiController]),
+    ("BackupService/DeleteBackupSchedule", &[Admin]),
+    ("BackupService/DeleteBackupSeries", &[Admin]),
+    ("BackupService/DeleteBackupTarget", &[Admin]),
+    ("BackupService/GetBackup", &[Admin, Viewer, CsiController]),
+    ("BackupService/ListBackupSchedules", &[Admin, Viewer]),
+    ("BackupService/ListBackupTargets", &[Admin, Viewer]),
+    ("BackupService/ListBackups", &[Admin, Viewer]),
+    ("BackupService/PromoteStandby", &[Admin]),
+    ("BackupService/RestoreBackup", &[Admin, CsiController]),
+    ("BackupService/SetBackupSchedule", &[Admin]),
+    ("BackupService/SetBackupTarget", &[Admin]),
+    ("BackupService/VerifyBackup", &[Admin]),
     // Authorized by a join token instead.
     ("ClusterService/AddMember", &[]),
     // Below feature level 5, backups contain the CA key.
@@ -42,6 +56,8 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("HostService/ListHosts", &[Admin, Viewer]),
     ("HostService/RevokeHostKeys", &[Admin]),
     ("HostService/RotateHostKeys", &[Admin]),
+    ("ImageService/ExportImage", &[Admin]),
+    ("ImageService/ImportImage", &[Admin]),
     // Available only on the node's local socket.
     ("LocalClusterService/CreateCluster", &[]),
     ("LocalClusterService/JoinCluster", &[]),

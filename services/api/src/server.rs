@@ -17,11 +17,13 @@ use ashlar_control_server::auth::TlsConnection;
 use ashlar_proto::control::v1::layer_service_server::LayerServiceServer;
 use ashlar_proto::control::v1::member_service_server::MemberServiceServer;
 use ashlar_proto::control::v1::replica_service_server::ReplicaServiceServer;
+use ashlar_proto::v1::backup_service_server::BackupServiceServer;
 use ashlar_proto::v1::cluster_service_server::ClusterServiceServer;
 use ashlar_proto::v1::credential_service_server::CredentialServiceServer;
 use ashlar_proto::v1::device_service_server::DeviceServiceServer;
 use ashlar_proto::v1::event_service_server::EventServiceServer;
 use ashlar_proto::v1::host_service_server::HostServiceServer;
+use ashlar_proto::v1::image_service_server::ImageServiceServer;
 use ashlar_proto::v1::local_cluster_service_server::LocalClusterServiceServer;
 use ashlar_proto::v1::node_service_server::NodeServiceServer;
 use ashlar_proto::v1::operation_service_server::OperationServiceServer;
@@ -134,8 +136,10 @@ fn member_routes(api: &Api) -> Routes {
 
 fn management_routes(api: &Api, metrics: RequestMetrics) -> Routes {
     let mut routes = forwardable_routes(api)
+        .add_service(BackupServiceServer::new(api.clone()))
         .add_service(CredentialServiceServer::new(api.clone()))
         .add_service(HostServiceServer::new(api.clone()))
+        .add_service(ImageServiceServer::new(api.clone()))
         .add_service(OperationServiceServer::new(api.clone()))
         .add_service(SnapshotServiceServer::new(api.clone()))
         .add_service(VolumeServiceServer::new(api.clone()));

@@ -182,6 +182,7 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
             .reverting
             .and_then(|revert| Some(volume.history.snapshots.get(&revert.layer)?.name.clone()))
             .unwrap_or_default(),
+        population: ashlar_workflows::backup::catalog::population(volume),
         lost_ranges: integrity::lost_ranges(state, id, volume),
         accepting_lost_blocks: volume.integrity.acceptance.is_some(),
         requested_scrub: volume.integrity.scrub.map(integrity::requested_scrub),

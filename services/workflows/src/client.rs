@@ -3,13 +3,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use ashlar_agent::{ChangeQuery, ChangedRanges};
+use ashlar_agent::{ChangeQuery, ChangedRanges, DataRequest};
+use ashlar_backup::{BackupError, Bucket, Location};
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::report::Reports;
 use ashlar_control::{Command, Outcome, Rejection, State};
 use ashlar_io::Instant;
+use ashlar_volume::DataRange;
 use tonic::Status;
 use uuid::Uuid;
+
+use crate::backup::BackupLimits;
 
 /// A node's view of the cluster. A request fails if the node is not in a cluster or finds no quorum.
 pub trait Client {
@@ -47,6 +51,32 @@ pub trait Client {
 
     /// Returns a random ID.
     fn new_id(&self) -> Uuid;
+}
+
+/// A client that can also move the data of volumes, and reach backup targets.
+pub trait DataClient: Client {
+    /// A backup target.
+    type Bucket: Bucket;
+
+    /// Returns this node's copy of the state, which may be stale. Needs no quorum.
+    fn read_local(&self) -> impl Future<Output = Result<State, Status>>;
+
+    /// Runs a request on the primary of `record`, with the errors of [`crate::transfer::transfer_status`]. If that is
+    /// this node, requests must reach it in the order of the calls.
+    fn transfer(
+        &self,
+        state: &State,
+        record: VolumeId,
+        request: DataRequest,
+    ) -> impl Future<Output = Result<Vec<DataRange>, Status>>;
+
+    /// Prepares the access to a target.
+    fn open_bucket(&self, location: Location) -> impl Future<Output = Result<Self::Bucket, BackupError>>;
+
+    /// Returns the sizes and times that shape backups.
+    fn backup_limits(&self) -> BackupLimits {
+        BackupLimits::default()
+    }
 }
 
 /// The workflows, as run by one client.

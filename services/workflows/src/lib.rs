@@ -10,19 +10,25 @@
 //! | `snapshot_creation` | taking and deleting snapshots |
 //! | `clones` | clones and reverts |
 //! | [`changed_ranges`] | the difference between two snapshots |
+//! | [`transfer`] | reading and writing the data of volumes |
+//! | `images` | imports and exports |
+//! | [`backup`] | backups, restores and standbys, and the jobs that carry them out |
 //! | `switchover` | moving a primary once its hosts can follow |
 //! | [`lookup`], [`snapshot_catalog`] | finding volumes and snapshots by name |
 //! | [`volume_spec`] | validation and defaults of the settings of a volume |
 
+pub mod backup;
 pub mod changed_ranges;
 mod client;
 mod clones;
 mod execution;
+mod images;
 pub mod lookup;
 pub mod snapshot_catalog;
 mod snapshot_creation;
 mod switchover;
+pub mod transfer;
 pub mod volume_spec;
 
-pub use client::{Client, Workflows};
+pub use client::{Client, DataClient, Workflows};
 pub use clones::SourcePolicy;

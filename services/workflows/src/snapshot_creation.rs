@@ -199,7 +199,7 @@ impl<C: Client> Workflows<'_, C> {
 }
 
 /// Returns the identities of the volumes of a new snapshot.
-fn resolve_group(state: &State, names: &[String]) -> Result<BTreeSet<VolumeId>, Status> {
+pub(crate) fn resolve_group(state: &State, names: &[String]) -> Result<BTreeSet<VolumeId>, Status> {
     if !(1..=GROUP_VOLUMES_MAX).contains(&names.len()) {
         return Err(Reason::InvalidField.status(SnapshotError::GroupSize(names.len()).to_string()));
     }

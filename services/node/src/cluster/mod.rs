@@ -99,6 +99,9 @@ pub enum ClusterError {
     /// The cluster address could not be bound.
     #[error("failed to listen on {0} for cluster traffic: {1}; change [cluster] listen")]
     Listen(SocketAddr, #[source] io::Error),
+    /// The thread for imports, exports and backups failed to start.
+    #[error("failed to start the transfer thread: {0}")]
+    TransferThread(#[source] io::Error),
     /// The management API socket could not be created in this directory.
     #[error("failed to create the management API socket in {}: {}", .0.display(), .1)]
     Socket(PathBuf, #[source] io::Error),
@@ -243,7 +246,8 @@ impl Cluster {
         tokio::spawn(accept_loop(listener, Acceptor { links, link_security: settings.data, tls }));
         let allocator = cluster.agent.engine().platform().core_allocator().clone();
         tokio::spawn(route_links(cores.clone(), allocator, incoming_links));
-        let api = Api::new(Arc::clone(&cluster.plane), cluster.handle.clone(), target.clone(), cores);
+        let api = Api::new(Arc::clone(&cluster.plane), cluster.handle.clone(), target.clone(), cores)
+            .map_err(ClusterError::TransferThread)?;
         let listeners = Listeners { socket, clients: incoming_clients, members: incoming_members };
         ashlar_api::serve(api, listeners, request_metrics);
         Ok(cluster)

@@ -1,0 +1,141 @@
+//! `BackupService` handlers.
+
+use ashlar_control::command::BackupChange;
+use ashlar_control::state::{SchedulePolicy, State};
+use ashlar_proto::v1;
+use ashlar_proto::v1::backup_service_server::BackupService;
+use ashlar_workflows::backup::catalog::{schedules, target_to_proto};
+use ashlar_workflows::lookup::resource_id;
+use tonic::{Request, Response, Status};
+
+use crate::context::Api;
+
+type Reply<T> = Result<Response<T>, Status>;
+
+#[tonic::async_trait]
+impl BackupService for Api {
+    async fn set_backup_target(
+        &self,
+        request: Request<v1::SetBackupTargetRequest>,
+    ) -> Reply<v1::SetBackupTargetResponse> {
+        let request = request.into_inner();
+        let target = self.transfers.call(async |it| it.set_target(request).await).await?;
+        Ok(Response::new(v1::SetBackupTargetResponse { target: Some(target) }))
+    }
+
+    async fn list_backup_targets(
+        &self,
+        _: Request<v1::ListBackupTargetsRequest>,
+    ) -> Reply<v1::ListBackupTargetsResponse> {
+        let state = self.plane.read(State::clone).await?;
+        let targets =
+            state.backups.targets.iter().map(|(name, target)| target_to_proto(name, target)).collect();
+        Ok(Response::new(v1::ListBackupTargetsResponse { targets }))
+    }
+
+    async fn delete_backup_target(
+        &self,
+        request: Request<v1::DeleteBackupTargetRequest>,
+    ) -> Reply<v1::DeleteBackupTargetResponse> {
+        let v1::DeleteBackupTargetRequest { name, force } = request.into_inner();
+        let name = resource_id("backupTargets", &name)?.to_owned();
+        self.workflows().change_backups(BackupChange::RemoveTarget { name, force }).await?;
+        Ok(Response::new(v1::DeleteBackupTargetResponse {}))
+    }
+
+    async fn create_backup(
+        &self,
+        request: Request<v1::CreateBackupRequest>,
+    ) -> Reply<v1::CreateBackupResponse> {
+        let request = request.into_inner();
+        self.transfers.call(async move |it| it.create_backup(&request).await).await.map(Response::new)
+    }
+
+    async fn list_backups(&self, request: Request<v1::ListBackupsRequest>) -> Reply<v1::ListBackupsResponse> {
+        let request = request.into_inner();
+        self.transfers.call(async move |it| it.list_backups(&request).await).await.map(Response::new)
+    }
+
+    async fn get_backup(&self, request: Request<v1::GetBackupRequest>) -> Reply<v1::GetBackupResponse> {
+        let name = request.into_inner().name;
+        let backup = self.transfers.call(async move |it| it.get_backup(&name).await).await?;
+        Ok(Response::new(v1::GetBackupResponse { backup: Some(backup) }))
+    }
+
+    async fn delete_backup(
+        &self,
+        request: Request<v1::DeleteBackupRequest>,
+    ) -> Reply<v1::DeleteBackupResponse> {
+        let name = request.into_inner().name;
+        self.transfers.call(async move |it| it.delete_backup(&name).await).await?;
+        Ok(Response::new(v1::DeleteBackupResponse {}))
+    }
+
+    async fn delete_backup_series(
+        &self,
+        request: Request<v1::DeleteBackupSeriesRequest>,
+    ) -> Reply<v1::DeleteBackupSeriesResponse> {
+        let name = request.into_inner().name;
+        self.transfers.call(async move |it| it.delete_series(&name).await).await?;
+        Ok(Response::new(v1::DeleteBackupSeriesResponse {}))
+    }
+
+    async fn verify_backup(
+        &self,
+        request: Request<v1::VerifyBackupRequest>,
+    ) -> Reply<v1::VerifyBackupResponse> {
+        let request = request.into_inner();
+        self.transfers.call(async move |it| it.verify_backup(&request).await).await.map(Response::new)
+    }
+
+    async fn restore_backup(
+        &self,
+        request: Request<v1::RestoreBackupRequest>,
+    ) -> Reply<v1::RestoreBackupResponse> {
+        let request = request.into_inner();
+        let id = self.transfers.call(async |it| it.restore_backup(request).await).await?;
+        Ok(Response::new(v1::RestoreBackupResponse { volume: Some(self.get(id).await?) }))
+    }
+
+    async fn promote_standby(
+        &self,
+        request: Request<v1::PromoteStandbyRequest>,
+    ) -> Reply<v1::PromoteStandbyResponse> {
+        let name = request.into_inner().name;
+        self.transfers.call(async move |it| it.promote_standby(&name).await).await?;
+        Ok(Response::new(v1::PromoteStandbyResponse {}))
+    }
+
+    async fn set_backup_schedule(
+        &self,
+        request: Request<v1::SetBackupScheduleRequest>,
+    ) -> Reply<v1::SetBackupScheduleResponse> {
+        let v1::BackupSchedule { volume, target, policy, .. } =
+            request.into_inner().schedule.unwrap_or_default();
+        let v1::SnapshotSchedule { display_name, interval_seconds, keep } = policy.unwrap_or_default();
+        let policy = Some(SchedulePolicy { interval_s: interval_seconds, keep });
+        self.transfers
+            .call(async move |it| it.set_backup_schedule((&volume, &target), display_name, policy).await)
+            .await?;
+        Ok(Response::new(v1::SetBackupScheduleResponse {}))
+    }
+
+    async fn list_backup_schedules(
+        &self,
+        _: Request<v1::ListBackupSchedulesRequest>,
+    ) -> Reply<v1::ListBackupSchedulesResponse> {
+        let schedules = schedules(&self.plane.read(State::clone).await?);
+        Ok(Response::new(v1::ListBackupSchedulesResponse { schedules }))
+    }
+
+    async fn delete_backup_schedule(
+        &self,
+        request: Request<v1::DeleteBackupScheduleRequest>,
+    ) -> Reply<v1::DeleteBackupScheduleResponse> {
+        let v1::DeleteBackupScheduleRequest { volume, target, display_name } = request.into_inner();
+        self.transfers
+            .call(async move |it| it.set_backup_schedule((&volume, &target), display_name, None).await)
+            .await?;
+        Ok(Response::new(v1::DeleteBackupScheduleResponse {}))
+    }
+}

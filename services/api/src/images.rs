@@ -1,0 +1,100 @@
+//! `ImageService` handlers.
+
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::image_service_server::ImageService;
+use ashlar_proto::v1::{ExportImageRequest, ExportImageResponse, ImportImageRequest, ImportImageResponse};
+use ashlar_volume::DataRange;
+use ashlar_workflows::transfer::{Batch, ranges_from_proto, ranges_to_proto};
+use futures_util::stream::{self, BoxStream};
+use futures_util::{Stream, StreamExt as _};
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::context::Api;
+
+/// Number of imports and exports that a node runs at a time. Each takes about 30 MiB.
+const TRANSFERS_MAX: usize = 16;
+
+/// Number of messages of an export that wait for the client.
+const QUEUED_MAX: usize = 2;
+
+static TRANSFERS: Semaphore = Semaphore::const_new(TRANSFERS_MAX);
+
+fn admit() -> Result<SemaphorePermit<'static>, Status> {
+    TRANSFERS.try_acquire().map_err(|_| {
+        Status::resource_exhausted(format!(
+            "this node is running {TRANSFERS_MAX} imports and exports; wait, or use another node"
+        ))
+    })
+}
+
+async fn next_message(messages: &mut Streaming<ImportImageRequest>) -> Result<ImportImageRequest, Status> {
+    messages.message().await?.ok_or_else(|| Status::aborted("the image ended before its last message"))
+}
+
+/// Returns the ranges of each message up to the last.
+fn batches(
+    first: ImportImageRequest,
+    rest: Streaming<ImportImageRequest>,
+) -> impl Stream<Item = Result<Vec<DataRange>, Status>> {
+    stream::try_unfold(Some((Some(first), rest)), async |next| {
+        let Some((first, mut rest)) = next else { return Ok(None) };
+        let message = match first {
+            Some(first) => first,
+            None => next_message(&mut rest).await?,
+        };
+        Ok(Some((ranges_from_proto(message.ranges), (!message.last).then_some((None, rest)))))
+    })
+}
+
+#[tonic::async_trait]
+impl ImageService for Api {
+    type ImportImageStream = BoxStream<'static, Result<ImportImageResponse, Status>>;
+
+    async fn import_image(
+        &self,
+        request: Request<Streaming<ImportImageRequest>>,
+    ) -> Result<Response<Self::ImportImageStream>, Status> {
+        let (api, permit, mut messages) = (self.clone(), admit()?, request.into_inner());
+        let mut first = next_message(&mut messages).await?;
+        let volume = first.volume.take();
+        let volume =
+            volume.ok_or_else(|| Reason::InvalidField.status("the first message must have a volume"))?;
+        // The response is a stream only to escape the timeout of requests.
+        let response = async move {
+            let id = api.transfers.call(async move |workflows| {
+                let _permit = permit;
+                workflows.import(volume, batches(first, messages)).await
+            });
+            Ok(ImportImageResponse { volume: Some(api.get(id.await?).await?) })
+        };
+        Ok(Response::new(stream::once(response).boxed()))
+    }
+
+    type ExportImageStream = ReceiverStream<Result<ExportImageResponse, Status>>;
+
+    async fn export_image(
+        &self,
+        request: Request<ExportImageRequest>,
+    ) -> Result<Response<Self::ExportImageStream>, Status> {
+        let (transfers, permit, source) = (self.transfers.clone(), admit()?, request.into_inner().source);
+        let (sender, receiver) = mpsc::channel(QUEUED_MAX);
+        let messages = sender.clone();
+        let send = async move |size_bytes, Batch { ranges, end }| {
+            let message =
+                ExportImageResponse { size_bytes, ranges: ranges_to_proto(ranges), end_offset: end };
+            messages.send(Ok(message)).await.map_err(|_| Status::cancelled("the client has disconnected"))
+        };
+        tokio::spawn(async move {
+            let _permit = permit;
+            if let Err(status) =
+                transfers.call(async move |workflows| workflows.export(&source, send).await).await
+            {
+                // The client may be gone.
+                let _ = sender.send(Err(status)).await;
+            }
+        });
+        Ok(Response::new(ReceiverStream::new(receiver)))
+    }
+}

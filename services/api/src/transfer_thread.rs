@@ -1,0 +1,190 @@
+//! The thread that runs imports, exports and backups.
+//!
+//! They copy and compress bulk data, which must not delay a failover on the control thread. The thread and the blocking
+//! pool that it starts have a lower priority. Calls to other members are made on the API's runtime, because a
+//! connection stays on the runtime that first used it, and Raft shares it.
+
+use std::collections::BTreeSet;
+use std::future::pending;
+use std::io;
+use std::time::Duration;
+
+use ashlar_agent::{ChangeQuery, ChangedRanges, DataRequest};
+use ashlar_backup::{BackupError, Location, ObjectBucket};
+use ashlar_control::ids::{NodeId, VolumeId};
+use ashlar_control::report::Reports;
+use ashlar_control::state::State;
+use ashlar_control::{Command, Outcome, Rejection};
+use ashlar_io::Instant;
+use ashlar_proto::reason::Reason;
+use ashlar_volume::DataRange;
+use ashlar_workflows::transfer::transfer_status;
+use ashlar_workflows::{Client, DataClient, Workflows};
+use futures_util::future::LocalBoxFuture;
+use futures_util::{StreamExt as _, stream};
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+use tonic::Status;
+use tracing::{Instrument as _, Span};
+use uuid::Uuid;
+
+use crate::context::Api;
+
+/// Number of requests that run at a time, and that can be queued.
+const REQUESTS_MAX: usize = 64;
+
+/// Number of threads that compress, encrypt and access directories.
+const BLOCKING_THREADS_MAX: usize = 32;
+
+/// The nice value of all these threads.
+const NICE: i32 = 5;
+
+type Task = Box<dyn for<'a> FnOnce(&'a TransferClient) -> LocalBoxFuture<'a, ()> + Send>;
+
+fn stopped() -> Status {
+    Reason::NotReady.status("the node is shutting down")
+}
+
+/// Sends requests to the thread.
+#[derive(Clone)]
+pub(crate) struct TransferThread(mpsc::Sender<Task>);
+
+impl TransferThread {
+    /// Starts the thread, with the handlers that `api` builds around it. It ends with the current runtime.
+    pub(crate) fn start(api: impl FnOnce(Self) -> Api) -> io::Result<Api> {
+        let (tasks, mut queued) = mpsc::channel::<Task>(REQUESTS_MAX);
+        let client = TransferClient { api: api(Self(tasks)), api_runtime: Handle::current() };
+        let (api, (running, ended)) = (client.api.clone(), oneshot::channel::<()>());
+        let runtime = Builder::new_current_thread()
+            .enable_all()
+            .max_blocking_threads(BLOCKING_THREADS_MAX)
+            .thread_name("transfer-pool")
+            .build()?;
+        std::thread::Builder::new().name("transfer".to_owned()).spawn(move || {
+            // Fails only if the process already has a lower priority.
+            let _ = rustix::process::setpriority_process(None, NICE);
+            runtime.block_on(async {
+                let tasks = stream::poll_fn(|context| queued.poll_recv(context));
+                let workflows = Workflows(&client);
+                tokio::select! {
+                    () = tasks.for_each_concurrent(REQUESTS_MAX, |task| task(&client)) => {}
+                    () = workflows.run_backup_jobs(client.api.agent.local().node) => {}
+                    _ = ended => {}
+                }
+            });
+            runtime.shutdown_background();
+        })?;
+        tokio::spawn(async move {
+            let _running = running;
+            pending::<()>().await;
+        });
+        Ok(api)
+    }
+
+    /// Runs `work` on the thread. It continues if the caller is canceled.
+    pub(crate) async fn call<T: Send + 'static>(
+        &self,
+        work: impl AsyncFnOnce(Workflows<'_, TransferClient>) -> Result<T, Status> + Send + 'static,
+    ) -> Result<T, Status> {
+        let ((reply, response), span) = (oneshot::channel(), Span::current());
+        let task: Task = Box::new(move |client| {
+            Box::pin(async move { drop(reply.send(work(Workflows(client)).await)) }.instrument(span))
+        });
+        self.0.send(task).await.map_err(|_| stopped())?;
+        response.await.map_err(|_| stopped())?
+    }
+}
+
+/// The access of the workflows on the thread to the cluster.
+pub(crate) struct TransferClient {
+    api: Api,
+    api_runtime: Handle,
+}
+
+impl TransferClient {
+    /// Runs `call` on the API's runtime, for as long as the result is awaited.
+    async fn on_api_runtime<T: Send + 'static, F>(&self, call: impl FnOnce(Api) -> F) -> Result<T, Status>
+    where
+        F: Future<Output = Result<T, Status>> + Send + 'static,
+    {
+        let mut task = JoinSet::new();
+        task.spawn_on(call(self.api.clone()), &self.api_runtime);
+        task.join_next().await.and_then(Result::ok).ok_or_else(stopped)?
+    }
+}
+
+impl Client for TransferClient {
+    async fn read(&self) -> Result<State, Status> {
+        self.api.read().await
+    }
+
+    async fn wait_for_change(&self, revision: u64) {
+        self.api.wait_for_change(revision).await;
+    }
+
+    async fn propose(&self, command: Command) -> Result<Result<Outcome, Rejection>, Status> {
+        self.on_api_runtime(|api| async move { api.plane.propose(command).await }).await
+    }
+
+    async fn live_nodes(&self) -> Result<BTreeSet<NodeId>, Status> {
+        self.on_api_runtime(|api| async move { api.plane.live_nodes().await }).await
+    }
+
+    async fn reports(&self) -> Reports {
+        self.api.reports().await
+    }
+
+    async fn layer_changes(
+        &self,
+        state: &State,
+        record: VolumeId,
+        query: ChangeQuery,
+    ) -> Result<ChangedRanges, Status> {
+        let state = state.clone();
+        self.on_api_runtime(|api| async move { api.layer_changes(&state, record, query).await }).await
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.api.now_ms()
+    }
+
+    fn now(&self) -> Instant {
+        self.api.now()
+    }
+
+    async fn sleep(&self, duration: Duration) {
+        self.api.sleep(duration).await;
+    }
+
+    fn new_id(&self) -> Uuid {
+        self.api.new_id()
+    }
+}
+
+impl DataClient for TransferClient {
+    type Bucket = ObjectBucket;
+
+    async fn read_local(&self) -> Result<State, Status> {
+        self.api.plane.read_local(State::clone).await
+    }
+
+    async fn transfer(
+        &self,
+        state: &State,
+        record: VolumeId,
+        request: DataRequest,
+    ) -> Result<Vec<DataRange>, Status> {
+        let (agent, primary) =
+            (&self.api.agent, state.known_record(record).and_then(|volume| volume.primary));
+        if primary.is_some_and(|primary| primary.node == agent.local().node) {
+            return agent.transfer(record, request).await.map_err(|error| transfer_status(&error));
+        }
+        let state = state.clone();
+        self.on_api_runtime(|api| async move { api.transfer_remotely(&state, record, request).await }).await
+    }
+
+    async fn open_bucket(&self, location: Location) -> Result<ObjectBucket, BackupError> {
+        ObjectBucket::open(location).await
+    }
+}

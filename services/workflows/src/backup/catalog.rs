@@ -1,0 +1,381 @@
+//! Finds backups and converts them to their API form. Those of this control plane are in the cluster state, and foreign
+//! ones only in their targets.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use ashlar_backup::{BackupError, BackupName, Manifest, Repository, SeriesName};
+use ashlar_control::ids::SeriesId;
+use ashlar_control::state::{
+    BackupTarget, JobFailure, Population, RestoreGoal, Series, SeriesJob, SeriesKey, State, Volume,
+    VolumeBackup,
+};
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::{self, BackupState, ListBackupsRequest, ListBackupsResponse, PopulationType};
+use futures_util::{StreamExt as _, stream};
+use tonic::Status;
+
+use super::targets::select;
+use super::{SeriesRef, job_failure, series_name, target_status};
+use crate::client::{DataClient, Workflows};
+use crate::lookup::{page_size, resource_id};
+
+/// Maximum page size. Each foreign backup takes a request to its target.
+const PAGE_MAX: usize = 500;
+
+/// Number of manifests that a listing reads at a time.
+const READS_MAX: usize = 32;
+
+/// Maximum number of backups that an error lists.
+const LISTED_MAX: usize = 8;
+
+fn time(ms: u64) -> SystemTime {
+    UNIX_EPOCH + Duration::from_millis(ms)
+}
+
+/// Converts a target, without its secrets.
+pub fn target_to_proto(name: &str, target: &BackupTarget) -> v1::BackupTarget {
+    v1::BackupTarget {
+        display_name: name.to_owned(),
+        url: target.url.clone(),
+        endpoint: target.endpoint.clone().unwrap_or_default(),
+        region: target.region.clone().unwrap_or_default(),
+        ca_certificates: target.ca_certificates.clone().unwrap_or_default(),
+        read_only: target.is_read_only,
+        key_id: target.key_id.clone().unwrap_or_default(),
+        secrets_lost: target.secrets.is_none(),
+    }
+}
+
+/// Returns all schedules.
+pub fn schedules(state: &State) -> Vec<v1::BackupSchedule> {
+    let all = state.backups.series.iter().flat_map(|(key, series)| {
+        series.schedules.iter().map(move |(name, schedule)| v1::BackupSchedule {
+            volume: format!("volumes/{}", series.volume_name),
+            target: format!("backupTargets/{}", key.target),
+            policy: Some(v1::SnapshotSchedule {
+                display_name: name.clone(),
+                interval_seconds: schedule.policy.interval_s,
+                keep: schedule.policy.keep,
+            }),
+            next_time: Some(time(schedule.due_ms()).into()),
+        })
+    });
+    all.collect()
+}
+
+/// Describes the import or restore that keeps hosts from a volume, if there is one.
+pub fn population(volume: &Volume) -> Option<v1::VolumePopulation> {
+    let Population::Restore(restore) = volume.history.population.as_ref()? else {
+        return Some(v1::VolumePopulation { r#type: PopulationType::Import.into(), ..Default::default() });
+    };
+    let (goal, reached) = (restore.goal.as_ref(), restore.reached.as_ref().map(|(reached, _)| reached));
+    let name = |goal: &RestoreGoal| format!("{}@{}", restore.source, goal.name);
+    let JobFailure { reason, message } =
+        restore.failure.clone().unwrap_or(JobFailure { reason: String::new(), message: String::new() });
+    Some(v1::VolumePopulation {
+        r#type: restore.poll_s.map_or(PopulationType::Restore, |_| PopulationType::Standby).into(),
+        target: restore.target.clone(),
+        backup: goal.map(name).unwrap_or_default(),
+        done_bytes: goal.map_or(0, |_| restore.applied_bytes),
+        total_bytes: goal.map_or(0, |goal| goal.chain_bytes),
+        applied_backup: reached.map(name).unwrap_or_default(),
+        applied_time: reached.map(|reached| time(reached.created_ms).into()),
+        error: message,
+        error_reason: reason,
+    })
+}
+
+fn identify(target: &str, name: &BackupName, failure: Option<&JobFailure>) -> v1::Backup {
+    v1::Backup {
+        name: format!("backupTargets/{target}/backups/{}", name.uid()),
+        uid: name.uid(),
+        display_name: name.name.clone(),
+        volume: name.series.volume.clone(),
+        target: target.to_owned(),
+        series_uid: name.series.id.to_string(),
+        error: failure.map(|failure| failure.message.clone()).unwrap_or_default(),
+        error_reason: failure.map(|failure| failure.reason.clone()).unwrap_or_default(),
+        ..v1::Backup::default()
+    }
+}
+
+/// A backup of this control plane.
+pub struct OwnBackup<'a> {
+    key: &'a SeriesKey,
+    /// Its name in the target.
+    pub name: BackupName,
+    /// Its record.
+    pub backup: &'a VolumeBackup,
+    state: BackupState,
+    failure: Option<&'a JobFailure>,
+}
+
+impl OwnBackup<'_> {
+    pub(super) fn series(&self) -> SeriesRef {
+        SeriesRef { key: self.key.clone(), id: SeriesId(self.name.series.id) }
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        self.state == BackupState::Failed
+    }
+
+    /// Converts the backup to its API form.
+    pub fn to_proto(&self) -> v1::Backup {
+        let (backup, upload) = (self.backup, self.backup.upload.as_ref());
+        v1::Backup {
+            volume_uid: self.key.volume.to_string(),
+            state: self.state.into(),
+            create_time: Some(time(backup.created_ms).into()),
+            size_bytes: backup.bytes,
+            done_bytes: upload.map_or(0, |upload| upload.offset),
+            stored_bytes: upload.map_or(0, |upload| upload.stored_bytes),
+            restore_bytes: upload.map_or(0, |upload| upload.chain.stored_bytes),
+            full: upload.is_some_and(|upload| upload.base.is_none()),
+            snapshot_uid: backup.snapshot.snapshot.to_string(),
+            group_size: backup.group_size,
+            schedule: backup.schedule.clone().unwrap_or_default(),
+            ..identify(&self.key.target, &self.name, self.failure)
+        }
+    }
+}
+
+fn own<'a>(
+    (key, series): (&'a SeriesKey, &Series),
+    (number, backup): (u64, &'a VolumeBackup),
+    (state, failure): (BackupState, Option<&'a JobFailure>),
+) -> OwnBackup<'a> {
+    let name = BackupName { series: series_name(series), number, name: backup.name.clone() };
+    OwnBackup { key, name, backup, state, failure }
+}
+
+/// Returns the pending backups of a series.
+pub fn pending_backups<'a>(key: &'a SeriesKey, series: &'a Series) -> impl Iterator<Item = OwnBackup<'a>> {
+    let state = (BackupState::Pending, series.failures.get(&SeriesJob::Upload));
+    series.pending.iter().map(move |pending| own((key, series), (pending.number, &pending.backup), state))
+}
+
+/// Returns all backups of a series, oldest first.
+pub(super) fn own_backups<'a>(
+    state: &'a State,
+    key: &'a SeriesKey,
+    series: &'a Series,
+) -> Vec<OwnBackup<'a>> {
+    let complete =
+        state.backups.of(series.id).map(|it| own((key, series), it, (BackupState::Complete, None)));
+    let failed = series.failed.iter().map(|(number, backup, failure)| {
+        own((key, series), (*number, backup), (BackupState::Failed, Some(failure)))
+    });
+    let mut all = Vec::from_iter(complete.chain(pending_backups(key, series)).chain(failed));
+    all.sort_by_key(|backup| backup.name.number);
+    all
+}
+
+pub(super) fn is_own(state: &State, series: &SeriesName) -> bool {
+    state.backups.series.values().any(|own| own.id.0 == series.id)
+}
+
+/// Splits a resource name of the form `backupTargets/TARGET/COLLECTION/ID`.
+pub(super) fn parse_name<'a>(collection: &str, name: &'a str) -> Result<(&'a str, &'a str), Status> {
+    match Vec::from_iter(name.splitn(4, '/'))[..] {
+        ["backupTargets", target, own, id] if own == collection && !id.is_empty() => Ok((target, id)),
+        _ => Err(Reason::InvalidField
+            .status(format!("invalid name {name:?}: expected backupTargets/TARGET/{collection}/ID"))),
+    }
+}
+
+/// Returns the only item, if there is any.
+fn unique<T>(
+    mut found: Vec<T>,
+    selector: &str,
+    describe: impl Fn(&T) -> String,
+) -> Result<Option<T>, Status> {
+    if found.len() <= 1 {
+        return Ok(found.pop());
+    }
+    let all = Vec::from_iter(found.iter().take(LISTED_MAX).map(describe)).join(", ");
+    Err(Reason::InvalidField
+        .status(format!("{selector} matches several series; specify one of the backups {all}")))
+}
+
+/// Looks up a backup of this control plane by its resource name.
+pub(super) fn find_own<'a>(state: &'a State, name: &str) -> Result<Option<OwnBackup<'a>>, Status> {
+    let (target, selector) = parse_name("backups", name)?;
+    let series = state.backups.series.iter().filter(|(key, series)| {
+        (target == "-" || key.target == target) && series_name(series).may_match(selector)
+    });
+    // A backup can reuse the name of one that has failed.
+    let newest =
+        |(key, series)| own_backups(state, key, series).into_iter().rfind(|it| it.name.matches(selector));
+    unique(series.filter_map(newest).collect(), selector, |it| {
+        format!("{} (target {})", it.name.uid(), it.key.target)
+    })
+}
+
+/// A complete backup, as its target describes it.
+pub(super) struct StoredBackup<B> {
+    pub(super) target: String,
+    pub(super) repository: Repository<B>,
+    pub(super) name: BackupName,
+    pub(super) manifest: Manifest,
+}
+
+pub(super) fn stored_to_proto(
+    (state, target): (&State, &str),
+    name: &BackupName,
+    manifest: Result<&Manifest, BackupError>,
+) -> v1::Backup {
+    let failure = manifest.clone().err().map(|error| job_failure(&target_status(target)(error)));
+    let backup =
+        v1::Backup { foreign: !is_own(state, &name.series), ..identify(target, name, failure.as_ref()) };
+    let Ok(manifest) = manifest else { return v1::Backup { state: BackupState::Failed.into(), ..backup } };
+    v1::Backup {
+        volume_uid: manifest.volume.to_string(),
+        state: BackupState::Complete.into(),
+        create_time: Some(time(manifest.created_ms).into()),
+        size_bytes: manifest.size_bytes,
+        done_bytes: manifest.size_bytes,
+        stored_bytes: manifest.stored_bytes,
+        restore_bytes: manifest.chain_bytes,
+        full: manifest.full,
+        snapshot_uid: manifest.snapshot.to_string(),
+        group_size: manifest.group_size,
+        schedule: manifest.schedule.clone().unwrap_or_default(),
+        ..backup
+    }
+}
+
+/// The position of a backup in listings: its target, series and number.
+type Position = (String, SeriesName, u64);
+
+fn parse_token(token: &str) -> Option<Position> {
+    let [target, volume, id, number] = Vec::from_iter(token.splitn(4, '/'))[..] else { return None };
+    Some((
+        target.to_owned(),
+        SeriesName { volume: volume.to_owned(), id: id.parse().ok()? },
+        number.parse().ok()?,
+    ))
+}
+
+impl<C: DataClient> Workflows<'_, C> {
+    /// Looks up a complete backup in the targets. A volume name selects its newest one.
+    pub(super) async fn find_stored(
+        &self,
+        state: &State,
+        name: &str,
+    ) -> Result<StoredBackup<C::Bucket>, Status> {
+        let (target, selector) = parse_name("backups", name)?;
+        // Another target may be unreachable.
+        let own = find_own(state, name).ok().flatten();
+        let mut found = Vec::new();
+        for (target, _) in select(state, own.as_ref().map_or(target, |own| &own.key.target))? {
+            let repository = self.open_target(state, target).await?;
+            // The manifest of a deleted backup remains for a moment.
+            let exists = |name: &BackupName| {
+                !is_own(state, &name.series)
+                    || state.backups.complete.contains_key(&(SeriesId(name.series.id), name.number))
+            };
+            let names = repository.find(selector, exists).await.map_err(target_status(target))?;
+            found.extend(names.into_iter().map(|name| (target.clone(), name)));
+        }
+        let describe =
+            |(target, name): &(String, BackupName)| format!("{} ({name} in target {target})", name.uid());
+        let (target, name) = match (unique(found, selector, describe)?, own) {
+            (Some(found), _) => found,
+            (None, Some(own)) if own.state == BackupState::Complete => (own.key.target.clone(), own.name),
+            (None, Some(_)) => {
+                return Err(Reason::NoSuchResource.status(format!("backup {selector} is not complete")));
+            }
+            (None, None) => return Err(Reason::NoSuchResource.status(format!("backup {selector} not found"))),
+        };
+        let repository = self.open_target(state, &target).await?;
+        let manifest = repository.manifest(&name).await.map_err(target_status(&target))?;
+        Ok(StoredBackup { target, repository, name, manifest })
+    }
+
+    /// Returns a backup by its resource name.
+    ///
+    /// # Errors
+    /// Fails if there is no such backup or several, or if a target that may have it cannot be read.
+    pub async fn get_backup(&self, name: &str) -> Result<v1::Backup, Status> {
+        let state = self.0.read().await?;
+        if let Some(own) = find_own(&state, name)? {
+            return Ok(own.to_proto());
+        }
+        let stored = self.find_stored(&state, name).await?;
+        Ok(stored_to_proto((&state, &stored.target), &stored.name, Ok(&stored.manifest)))
+    }
+
+    /// Returns one page of backups.
+    ///
+    /// # Errors
+    /// Fails if the request is invalid. The errors of targets are part of the response.
+    pub async fn list_backups(&self, request: &ListBackupsRequest) -> Result<ListBackupsResponse, Status> {
+        let state = self.0.read().await?;
+        let invalid = || Reason::InvalidField.status("invalid page_token");
+        let token = Some(&*request.page_token).filter(|token| !token.is_empty());
+        let after = token.map(|token| parse_token(token).ok_or_else(invalid)).transpose()?;
+        let only =
+            if request.target.is_empty() { "-" } else { resource_id("backupTargets", &request.target)? };
+        let (size, mut response) = (page_size(request.page_size, PAGE_MAX), ListBackupsResponse::default());
+        let targets =
+            if only == "-" { select(&state, only).unwrap_or_default() } else { select(&state, only)? };
+        for (target, _) in
+            targets.into_iter().filter(|(name, _)| after.as_ref().is_none_or(|it| **name >= it.0))
+        {
+            let is_wanted = |series: &SeriesName, number| {
+                (request.volume.is_empty() || request.volume == series.volume)
+                    && after.as_ref().is_none_or(|it| (target, series, number) > (&it.0, &it.1, it.2))
+            };
+            self.list_target((&state, target), is_wanted, size, &mut response).await;
+            if let Some(last) = response.backups.get(size - 1) {
+                let number = last.uid.rsplit('.').next().unwrap_or_default();
+                response.next_page_token = format!("{target}/{}/{}/{number}", last.volume, last.series_uid);
+                break;
+            }
+        }
+        Ok(response)
+    }
+
+    /// Adds the wanted backups of a target to a page, until that has `size` of them.
+    async fn list_target(
+        &self,
+        (state, target): (&State, &str),
+        is_wanted: impl Fn(&SeriesName, u64) -> bool,
+        size: usize,
+        page: &mut ListBackupsResponse,
+    ) {
+        let opened = async {
+            let repository = self.open_target(state, target).await?;
+            Ok::<_, Status>((repository.series().await.map_err(target_status(target))?, repository))
+        };
+        let opened = opened.await.map_err(|status| page.target_errors.push(status.message().to_owned()));
+        let (stored, repository) = opened.ok().unzip();
+        let mut all = BTreeMap::from_iter(stored.into_iter().flatten().map(|name| (name, None)));
+        let own = state.backups.series.iter().filter(|(key, _)| key.target == target);
+        all.extend(own.map(|(key, series)| (series_name(series), Some((key, series)))));
+        for (series, own) in all.into_iter().filter(|(series, _)| is_wanted(series, u64::MAX)) {
+            let left = size - page.backups.len();
+            match (own, &repository) {
+                _ if left == 0 => return,
+                (Some((key, own)), _) => {
+                    let backups = own_backups(state, key, own).into_iter();
+                    let wanted = backups.filter(|backup| is_wanted(&series, backup.name.number));
+                    page.backups.extend(wanted.take(left).map(|backup| backup.to_proto()));
+                }
+                (None, Some(repository)) => {
+                    let names = repository.backups(&series).await;
+                    let names =
+                        names.map_err(|error| page.target_errors.push(format!("target {target}: {error}")));
+                    let wanted = names.into_iter().flatten().filter(|name| is_wanted(&series, name.number));
+                    let reads = stream::iter(wanted.take(left)).map(|name| async move {
+                        let manifest = repository.manifest(&name).await;
+                        stored_to_proto((state, target), &name, manifest.as_ref().map_err(Clone::clone))
+                    });
+                    page.backups.extend(reads.buffered(READS_MAX).collect::<Vec<_>>().await);
+                }
+                (None, None) => {}
+            }
+        }
+    }
+}

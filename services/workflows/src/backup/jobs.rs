@@ -1,0 +1,269 @@
+//! Runs the backup and restore jobs of one node.
+//!
+//! The cluster state alone tells which jobs are due, and a node starts and cancels them as that changes. Two nodes may
+//! run the same job for a while; the state machine then fences one of them. Without a due job, no target is contacted.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use ashlar_backup::LiveObjects;
+use ashlar_control::command::SeriesChange;
+use ashlar_control::ids::{NodeId, VolumeId};
+use ashlar_control::state::{Series, SeriesJob, SeriesKey, State};
+use ashlar_io::Instant;
+use ashlar_io::sync::Notify;
+use ashlar_proto::reason::Reason;
+use ashlar_volume::task::{CancelSignal, until};
+use futures_util::future::join;
+use futures_util::{StreamExt as _, stream};
+use tokio::sync::{Semaphore, mpsc};
+use tonic::Status;
+
+use super::{SeriesRef, job_failure, series_name, target_status};
+use crate::client::{DataClient, Workflows};
+
+/// Number of uploads and restores that a node runs at a time. Each takes about 100 MiB.
+const TRANSFERS_MAX: usize = 4;
+
+/// Number of other jobs that it runs at a time, so that they need not wait for transfers.
+const SHORT_JOBS_MAX: usize = 16;
+
+/// Minimum time between two looks at the state, and between two runs of a job.
+const PASS_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Maximum time between two looks. Schedules follow the cluster time, which can be corrected.
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Delay after the first failure of a job. It doubles with each further one.
+const BACKOFF_MIN: Duration = Duration::from_millis(500);
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Job {
+    /// Uploads the backup with a number.
+    Upload(SeriesRef, u64),
+    Schedule(SeriesRef),
+    Collect(SeriesRef),
+    /// Populates a volume in a primary epoch.
+    Restore(VolumeId, u32),
+}
+
+/// A job that is due on this node.
+#[derive(Default)]
+struct Slot {
+    is_running: Cell<bool>,
+    not_before: Cell<Option<Instant>>,
+    backoff: Cell<Duration>,
+    obsolete: CancelSignal,
+}
+
+struct Permits {
+    transfers: Semaphore,
+    short_jobs: Semaphore,
+}
+
+/// Returns the node of the primary of a volume, or of the hidden volume that has its snapshots.
+fn primary_node(state: &State, key: &SeriesKey) -> Option<Option<NodeId>> {
+    let (_, newest) = state.records_of(key.volume).max_by_key(|(_, volume)| volume.generation())?;
+    Some(newest.primary.map(|primary| primary.node))
+}
+
+fn live_objects(state: &State, series: &Series) -> LiveObjects {
+    let heads = state.backups.all_of(series).filter_map(|(_, backup)| backup.head());
+    let mut chains = BTreeMap::new();
+    for head in heads.chain(series.parent.as_ref().map(|parent| &parent.chain.head)) {
+        let last = chains.entry(head.chain).or_default();
+        *last = head.position.max(*last);
+    }
+    LiveObjects {
+        backups: state.backups.all_of(series).map(|(number, _)| number).collect(),
+        next_number: series.next_number,
+        chains,
+        open_attempt: series.next_attempt
+            - u64::from(series.pending.first().is_some_and(|first| first.is_claimed)),
+    }
+}
+
+impl<C: DataClient> Workflows<'_, C> {
+    /// Runs the jobs of `node` for as long as it is polled.
+    pub async fn run_backup_jobs(&self, node: NodeId) {
+        // Each due job is queued at most once.
+        let (queue, mut queued) = mpsc::unbounded_channel::<(Job, Rc<Slot>)>();
+        let permits =
+            Permits { transfers: Semaphore::new(TRANSFERS_MAX), short_jobs: Semaphore::new(SHORT_JOBS_MAX) };
+        let (permits, finished, mut slots) = (&permits, &Notify::new(), BTreeMap::<Job, Rc<Slot>>::new());
+        let run = stream::poll_fn(|context| queued.poll_recv(context)).for_each_concurrent(
+            None,
+            |(job, slot)| async move {
+                if let Some(delay) = slot.obsolete.run(self.attempt(&job, &slot, permits)).await {
+                    slot.not_before.set(Some(self.0.now() + delay));
+                }
+                slot.is_running.set(false);
+                finished.notify_one();
+            },
+        );
+        let dispatch = async {
+            loop {
+                let Ok(state) = self.0.read_local().await else {
+                    self.0.sleep(BACKOFF_MIN * 2).await;
+                    continue;
+                };
+                let ((due, mut delay), now) = (self.due_jobs(&state, node), self.0.now());
+                let mut before = std::mem::take(&mut slots);
+                for job in due {
+                    let slot = before.remove(&job).unwrap_or_default();
+                    match slot.not_before.get().filter(|at| *at > now) {
+                        Some(at) => delay = delay.min(at.since(now)),
+                        None if !slot.is_running.replace(true) => {
+                            _ = queue.send((job.clone(), Rc::clone(&slot)))
+                        }
+                        None => {}
+                    }
+                    slots.insert(job, slot);
+                }
+                before.values().for_each(|slot| slot.obsolete.cancel());
+                let change = until(finished.notified(), self.0.wait_for_change(state.revision));
+                until(self.0.sleep(delay), change).await;
+                self.0.sleep(PASS_INTERVAL.saturating_sub(self.0.now().since(now))).await;
+            }
+        };
+        join(run, dispatch).await.0
+    }
+
+    /// Returns the jobs that are due on `node`, and the time until the next one is.
+    fn due_jobs(&self, state: &State, node: NodeId) -> (BTreeSet<Job>, Duration) {
+        let (mut due, mut delay, now_ms) = (BTreeSet::new(), IDLE_INTERVAL, self.0.now_ms());
+        let fallback = state.nodes.iter().find(|(_, node)| !node.is_down).map(|(id, _)| *id);
+        for (key, series) in &state.backups.series {
+            let schedule_ms = series.schedules.values().map(|schedule| schedule.due_ms()).min();
+            let is_dirty = series.garbage_revision != series.collected_revision;
+            let collect_ms = if is_dirty { Some(0) } else { self.last_upload_ms(series) };
+            if series.pending.is_empty() && schedule_ms.or(collect_ms).is_none() {
+                continue;
+            }
+            let (primary, own) = (primary_node(state, key), || SeriesRef { key: key.clone(), id: series.id });
+            let mut is_due = |at_ms: Option<u64>| {
+                let left = at_ms.map(|at_ms| Duration::from_millis(at_ms.saturating_sub(now_ms)));
+                delay = left.filter(|left| !left.is_zero()).map_or(delay, |left| delay.min(left));
+                left == Some(Duration::ZERO)
+            };
+            if primary.flatten().or(fallback) == Some(node) && is_due(collect_ms) {
+                due.insert(Job::Collect(own()));
+            }
+            if primary.unwrap_or(fallback) == Some(node) {
+                match series.pending.first() {
+                    Some(first) => due.extend([Job::Upload(own(), first.number)]),
+                    None => due.extend(is_due(schedule_ms).then(|| Job::Schedule(own()))),
+                }
+            }
+        }
+        for (id, volume) in state.volumes.iter().filter(|_| !state.backups.targets.is_empty()) {
+            if volume.history.restore().is_some()
+                && volume.history.is_populating()
+                && volume.primary.is_some_and(|primary| primary.node == node)
+            {
+                due.insert(Job::Restore(*id, volume.primary_epoch));
+            }
+        }
+        (due, delay)
+    }
+
+    /// Returns the time until which an abandoned attempt may still add an object, if there is one.
+    fn last_upload_ms(&self, series: &Series) -> Option<u64> {
+        Some(series.abandoned_ms? + self.0.backup_limits().upload_timeout.as_millis() as u64)
+    }
+
+    /// Runs a job once, records its failure, and returns the time until it may run again.
+    async fn attempt(&self, job: &Job, slot: &Slot, permits: &Permits) -> Duration {
+        let status = match self.run_job(job, permits).await {
+            Ok(delay) => {
+                slot.backoff.take();
+                return delay;
+            }
+            Err(status) => status,
+        };
+        // Neither is a fault of the job.
+        if !matches!(Reason::from_status(&status), Some(Reason::Changed | Reason::NoLeader)) {
+            if slot.backoff.get() < BACKOFF_MAX {
+                tracing::warn!(?job, error = status.message(), "backup job failed; it will be retried");
+            }
+            // The next attempt records it if this fails.
+            let _ = self.record_failure(job, &status).await;
+        }
+        slot.backoff.update(|backoff| (backoff * 2).clamp(BACKOFF_MIN, BACKOFF_MAX));
+        slot.backoff.get()
+    }
+
+    async fn run_job(&self, job: &Job, permits: &Permits) -> Result<Duration, Status> {
+        let is_transfer = matches!(job, Job::Upload(..));
+        let permit = if is_transfer { &permits.transfers } else { &permits.short_jobs }.acquire().await;
+        // Boxed, so that the jobs that wait for a permit take little memory.
+        match job {
+            Job::Upload(series, number) => Box::pin(self.upload(series, *number)).await?,
+            Job::Schedule(series) => Box::pin(self.start_scheduled(series)).await?,
+            Job::Collect(series) => Box::pin(self.collect(series)).await?,
+            Job::Restore(id, epoch) => {
+                let mut attempt = self.begin_restore(*id, *epoch).await?;
+                let repository = Box::pin(self.choose_goal(&mut attempt)).await?;
+                if attempt.restore.goal.is_none() {
+                    return Ok(Duration::from_secs(attempt.restore.poll_s.unwrap_or(1).into()));
+                }
+                drop(permit);
+                let _permit = permits.transfers.acquire().await;
+                Box::pin(self.reach_goal(&mut attempt, &repository)).await?;
+            }
+        }
+        Ok(PASS_INTERVAL)
+    }
+
+    async fn record_failure(&self, job: &Job, status: &Status) -> Result<(), Status> {
+        let (series, job) = match job {
+            Job::Upload(series, _) => (series, SeriesJob::Upload),
+            Job::Schedule(series) => (series, SeriesJob::Schedule),
+            Job::Collect(series) => (series, SeriesJob::Collect),
+            Job::Restore(id, epoch) => return self.record_restore_failure(*id, *epoch, status).await,
+        };
+        let (state, failure) = (self.0.read().await?, job_failure(status));
+        // Messages differ between attempts.
+        if series.find(&state)?.failures.get(&job).is_some_and(|old| old.reason == failure.reason) {
+            return Ok(());
+        }
+        self.change_series(series, SeriesChange::SetFailure { job, failure: Some(failure) }).await
+    }
+
+    /// Starts the backup of one schedule that is due. Missed intervals are not made up for.
+    async fn start_scheduled(&self, series: &SeriesRef) -> Result<(), Status> {
+        let (state, now_ms, key) = (self.0.read().await?, self.0.now_ms(), &series.key);
+        let record = series.find(&state)?;
+        let due =
+            record.schedules.iter().filter(|(_, it)| it.due_ms() <= now_ms && record.pending.is_empty());
+        let Some((name, schedule)) = due.min_by_key(|(_, schedule)| schedule.due_ms()) else { return Ok(()) };
+        let start_s = now_ms / 1000 - now_ms / 1000 % u64::from(schedule.policy.interval_s.max(1));
+        let start = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(start_s)).to_string();
+        let backup = format!("{name}-{}", start.replace(['-', ':'], ""));
+        let snapshots = self.take_backup_snapshot(&key.target, &BTreeSet::from([key.volume])).await?;
+        self.start_backups((&key.target, &backup), snapshots, Some(name.clone())).await
+    }
+
+    async fn collect(&self, series: &SeriesRef) -> Result<(), Status> {
+        let (state, target) = (self.0.read().await?, &series.key.target);
+        let record = series.find(&state)?;
+        let abandoned_ms =
+            record.abandoned_ms.filter(|_| self.last_upload_ms(record) <= Some(self.0.now_ms()));
+        if record.garbage_revision == record.collected_revision && abandoned_ms.is_none() {
+            return Ok(());
+        }
+        let repository = self.open_target(&state, target).await?;
+        repository
+            .collect(&series_name(record), &live_objects(&state, record))
+            .await
+            .map_err(target_status(target))?;
+        self.change_series(
+            series,
+            SeriesChange::Collected { revision: record.garbage_revision, abandoned_ms },
+        )
+        .await
+    }
+}

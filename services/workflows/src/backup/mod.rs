@@ -1,0 +1,129 @@
+//! Backups, restores and standbys (`docs/design/backup.md`).
+//!
+//! A request only records what should happen. Each node then runs the jobs of the volumes whose primary it is, and
+//! commits their progress, so that the next primary can continue.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `targets` | adding and opening targets |
+//! | [`catalog`] | finding and listing backups |
+//! | `requests` | creating, deleting, verifying and restoring backups; schedules |
+//! | `jobs` | running the jobs of one node; scheduled backups and garbage collection |
+//! | `upload` | the job that stores a backup |
+//! | `restore` | the job that populates a volume or standby |
+
+pub mod catalog;
+mod jobs;
+mod requests;
+mod restore;
+mod targets;
+mod upload;
+
+use std::time::Duration;
+
+use ashlar_backup::{BackupError, Digest, Link, RunId, SeriesName};
+use ashlar_control::Command;
+use ashlar_control::command::{BackupChange, SeriesChange};
+use ashlar_control::ids::SeriesId;
+use ashlar_control::state::{JobFailure, RunLink, Series, SeriesKey, State};
+use ashlar_proto::reason::Reason;
+use tonic::Status;
+
+use crate::client::{Client, Workflows};
+
+/// The sizes and times that shape backups. Tests use small ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BackupLimits {
+    /// The data after which a chunk ends. It can get up to 1 MiB more.
+    pub chunk_bytes: u64,
+    /// The number of chunks after which a run ends.
+    pub run_chunks: usize,
+    /// The time after which a run ends, and after which a restore commits its progress.
+    pub commit_interval: Duration,
+    /// What each backup adds to the cost of its chain besides its data, for the requests that its restore takes.
+    pub backup_cost_bytes: u64,
+    /// The cost up to which a chain is extended, however little data the volume has.
+    pub chain_cost_bytes_min: u64,
+    /// The time after which an abandoned attempt can no longer complete an upload.
+    pub upload_timeout: Duration,
+}
+
+impl Default for BackupLimits {
+    fn default() -> Self {
+        Self {
+            chunk_bytes: 8 << 20,
+            run_chunks: 128,
+            commit_interval: Duration::from_secs(10),
+            backup_cost_bytes: 256 << 10,
+            chain_cost_bytes_min: 32 << 20,
+            upload_timeout: Duration::from_secs(900),
+        }
+    }
+}
+
+/// Returns a function that converts the errors of a target.
+fn target_status(target: &str) -> impl Fn(BackupError) -> Status + Copy {
+    move |error| {
+        let reason = match error {
+            BackupError::Unreachable(_) => Reason::TargetUnreachable,
+            BackupError::Denied(_) => Reason::TargetDenied,
+            BackupError::Full(_) => Reason::TargetFull,
+            BackupError::Invalid(_) => Reason::TargetUnusable,
+            BackupError::WrongKey(_) => Reason::WrongKey,
+            BackupError::Missing(_) | BackupError::Altered(_) => Reason::BackupDamaged,
+        };
+        reason.status(format!("target {target}: {error}"))
+    }
+}
+
+fn job_failure(status: &Status) -> JobFailure {
+    let reason = Reason::from_status(status).unwrap_or(Reason::NotReady).text().to_owned();
+    JobFailure { reason, message: status.message().to_owned() }
+}
+
+fn stored_link(RunLink { chain, position, attempt, digest }: &RunLink) -> Link {
+    Link {
+        run: RunId { chain: *chain, position: *position, attempt: *attempt },
+        digest: Digest(digest.clone()),
+    }
+}
+
+fn recorded_link(Link { run: RunId { chain, position, attempt }, digest }: Link) -> RunLink {
+    RunLink { chain, position, attempt, digest: digest.0 }
+}
+
+fn series_name(series: &Series) -> SeriesName {
+    SeriesName { volume: series.volume_name.clone(), id: series.id.0 }
+}
+
+/// A series as of one control plane.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct SeriesRef {
+    key: SeriesKey,
+    id: SeriesId,
+}
+
+impl SeriesRef {
+    fn find<'a>(&self, state: &'a State) -> Result<&'a Series, Status> {
+        let series = state.backups.series.get(&self.key).filter(|series| series.id == self.id);
+        series.ok_or_else(|| Reason::Changed.status("the backup series no longer exists"))
+    }
+}
+
+impl<C: Client> Workflows<'_, C> {
+    /// Commits a change that needs no planning.
+    ///
+    /// # Errors
+    /// Fails if the change is rejected or there is no quorum.
+    pub async fn change_backups(&self, change: BackupChange) -> Result<(), Status> {
+        let result = self.submit(Command::ChangeBackups { change: Box::new(change) }).await;
+        result.map_err(|status| match Reason::from_status(&status) {
+            Some(Reason::VolumeInUse) => Reason::TargetInUse.status(status.message()),
+            _ => status,
+        })
+    }
+
+    async fn change_series(&self, series: &SeriesRef, change: SeriesChange) -> Result<(), Status> {
+        self.change_backups(BackupChange::Series { key: series.key.clone(), id: series.id, change }).await
+    }
+}

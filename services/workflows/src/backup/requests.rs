@@ -1,0 +1,295 @@
+//! Creates, deletes, verifies and restores backups, and sets their schedules.
+
+use std::collections::BTreeSet;
+
+use ashlar_backup::{BackupError, Digest, Link, ReplayStep, RunId};
+use ashlar_control::command::{BackupChange, SeriesChange};
+use ashlar_control::ids::{SeriesId, VolumeId};
+use ashlar_control::operator::{NewVolume, Request};
+use ashlar_control::state::{
+    BACKUP_PREFIX, Population, Restore, SchedulePolicy, SeriesKey, SnapshotRef, State,
+};
+use ashlar_proto::names::check_snapshot_name;
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::{
+    CreateBackupRequest, CreateBackupResponse, RestoreBackupRequest, VerifyBackupRequest,
+    VerifyBackupResponse,
+};
+use ashlar_proto::{PVC_NAME_LABEL, PVC_NAMESPACE_LABEL, RESTORED_FROM_LABEL};
+use tonic::Status;
+use uuid::Uuid;
+
+use super::catalog::{StoredBackup, find_own, is_own, own_backups, parse_name, stored_to_proto};
+use super::restore::restore_goal;
+use super::target_status;
+use super::targets::select_writable;
+use crate::client::{DataClient, Workflows};
+use crate::lookup::{resolve_in, resource_id};
+use crate::snapshot_catalog::{Entry, Selector};
+use crate::snapshot_creation::resolve_group;
+use crate::volume_spec::validate_create;
+
+fn check_name(name: &str) -> Result<(), Status> {
+    check_snapshot_name(name).map_err(|error| Reason::InvalidField.status(error.to_string()))
+}
+
+fn parse_token(token: &str) -> Option<Link> {
+    let [chain, position, attempt, digest] = Vec::from_iter(token.splitn(4, '-'))[..] else { return None };
+    let run = RunId {
+        chain: chain.parse().ok()?,
+        position: position.parse().ok()?,
+        attempt: attempt.parse().ok()?,
+    };
+    Some(Link { run, digest: Digest(digest.to_owned()) })
+}
+
+/// Fails if a volume of this cluster is restoring a backup of a series for which `is_affected` returns true.
+fn check_unused(state: &State, series: Uuid, is_affected: impl Fn(&Restore) -> bool) -> Result<(), Status> {
+    let needs = |restore: &Restore| restore.series.0 == series && is_affected(restore);
+    let Some((_, volume)) = state.known_records().find(|(_, it)| it.history.restore().is_some_and(needs))
+    else {
+        return Ok(());
+    };
+    Err(Reason::TargetInUse
+        .status(format!("volume {} is being restored from it; wait, or delete that", volume.name)))
+}
+
+impl<C: DataClient> Workflows<'_, C> {
+    /// Takes a snapshot that is deleted once no backup or standby needs it (BACKUP B6).
+    pub(super) async fn take_backup_snapshot(
+        &self,
+        target: &str,
+        identities: &BTreeSet<VolumeId>,
+    ) -> Result<Vec<SnapshotRef>, Status> {
+        let name = format!("{BACKUP_PREFIX}{target}:{:08x}", self.0.new_id().as_fields().0);
+        let state = self.take_snapshot(&name, identities).await?;
+        let entries = Selector::group(&name).all(&state).into_iter();
+        Ok(entries
+            .filter(|entry| identities.contains(&entry.identity()))
+            .map(|entry| entry.reference())
+            .collect())
+    }
+
+    pub(super) async fn start_backups(
+        &self,
+        (target, name): (&str, &str),
+        snapshots: Vec<SnapshotRef>,
+        schedule: Option<String>,
+    ) -> Result<(), Status> {
+        let members = snapshots.into_iter().map(|snapshot| (snapshot, SeriesId(self.0.new_id()))).collect();
+        self.change_backups(BackupChange::Start {
+            target: target.to_owned(),
+            name: name.to_owned(),
+            members,
+            schedule,
+        })
+        .await
+    }
+
+    /// Starts the backups of a request, unless they exist.
+    ///
+    /// # Errors
+    /// Fails if the request is invalid, the target is unusable, or the snapshot cannot be taken.
+    pub async fn create_backup(&self, request: &CreateBackupRequest) -> Result<CreateBackupResponse, Status> {
+        let (state, name) = (self.0.read().await?, &request.display_name);
+        check_name(name)?;
+        let target = select_writable(&state, &request.target)?;
+        let entries = match (request.snapshot.as_str(), request.volumes.is_empty()) {
+            ("", _) => Vec::new(),
+            (snapshot, true) => Selector::parse(snapshot)?.members(&state)?,
+            _ => return Err(Reason::InvalidField.status("specify either volumes or a snapshot")),
+        };
+        let identities = match entries.is_empty() {
+            true => resolve_group(&state, &request.volumes)?,
+            false => entries.iter().map(Entry::identity).collect(),
+        };
+        let find = |state: &State| {
+            let series = identities.iter().flat_map(|volume| state.backups.series_of(*volume));
+            let all = series
+                .filter(|(key, _)| key.target == target)
+                .flat_map(|(key, it)| own_backups(state, key, it));
+            Vec::from_iter(all.filter(|it| it.name.name == *name && !it.has_failed()).map(|it| it.to_proto()))
+        };
+        match find(&state) {
+            backups if backups.len() == identities.len() => {
+                return Ok(CreateBackupResponse { backups, already_existed: true });
+            }
+            backups if !backups.is_empty() => {
+                let text = format!("backup {}@{name} already exists; choose another name", backups[0].volume);
+                return Err(Reason::NameTaken.status(text));
+            }
+            _ => {}
+        }
+        self.open_target(&state, &target).await?;
+        let snapshots = match entries.is_empty() {
+            true => self.take_backup_snapshot(&target, &identities).await?,
+            false => entries.iter().map(Entry::reference).collect(),
+        };
+        self.start_backups((&target, name), snapshots, None).await?;
+        Ok(CreateBackupResponse { backups: find(&self.0.read().await?), already_existed: false })
+    }
+
+    /// Deletes or cancels a backup of this control plane.
+    ///
+    /// # Errors
+    /// Fails if there is no such backup, or it is foreign or being restored.
+    pub async fn delete_backup(&self, name: &str) -> Result<(), Status> {
+        let state = self.0.read().await?;
+        let Some(own) = find_own(&state, name)? else {
+            let StoredBackup { name, .. } = self.find_stored(&state, name).await?;
+            if is_own(&state, &name.series) {
+                return Err(
+                    Reason::InvalidField.status(format!("specify a backup as VOLUME@NAME, such as {name}"))
+                );
+            }
+            return Err(Reason::TargetInUse.status(format!(
+                "backup {name} is foreign; delete it in the cluster that made it, or if that is gone, delete its whole \
+                 series with `ashlar backup delete-series {}`",
+                name.series.id
+            )));
+        };
+        let number = own.name.number;
+        check_unused(&state, own.name.series.id, |it| {
+            it.goal.as_ref().is_some_and(|goal| goal.number == number)
+        })?;
+        self.change_series(&own.series(), SeriesChange::Delete { number }).await
+    }
+
+    /// Deletes a foreign series.
+    ///
+    /// # Errors
+    /// Fails if there is no such series, it is not foreign or is being restored, or the target fails.
+    pub async fn delete_series(&self, name: &str) -> Result<(), Status> {
+        let (state, (target, id)) = (self.0.read().await?, parse_name("series", name)?);
+        let target = select_writable(&state, &format!("backupTargets/{target}"))?;
+        let repository = self.open_target(&state, &target).await?;
+        let all = repository.series().await.map_err(target_status(&target))?;
+        let series = all.into_iter().find(|series| series.id.to_string() == id);
+        let series =
+            series.ok_or_else(|| Reason::NoSuchResource.status(format!("backup series {id} not found")))?;
+        // The series may have been created since the first read.
+        let state = self.0.read().await?;
+        if is_own(&state, &series) {
+            return Err(
+                Reason::TargetInUse.status("the series belongs to this cluster; delete its backups instead")
+            );
+        }
+        check_unused(&state, series.id, |_| true)?;
+        repository.delete_series(&series).await.map_err(target_status(&target))
+    }
+
+    /// Verifies the next runs of a backup, from the newest to the oldest.
+    ///
+    /// # Errors
+    /// Fails if there is no such backup, it is damaged, or the target fails.
+    pub async fn verify_backup(&self, request: &VerifyBackupRequest) -> Result<VerifyBackupResponse, Status> {
+        let state = self.0.read().await?;
+        let StoredBackup { target, repository, name, manifest } =
+            self.find_stored(&state, &request.name).await?;
+        let mut next = match request.page_token.as_str() {
+            "" => Some(manifest.head.clone()),
+            token => {
+                Some(parse_token(token).ok_or_else(|| Reason::InvalidField.status("invalid page_token"))?)
+            }
+        };
+        let (deadline, mut verified_bytes) = (self.0.now() + self.0.backup_limits().commit_interval, 0);
+        let verification = async {
+            while let Some(link) = next.take() {
+                next = repository.index(&name.series, &link).await?.previous;
+                let count = async |step: ReplayStep| {
+                    verified_bytes += step.stored_bytes;
+                    Ok::<_, BackupError>(())
+                };
+                repository.replay(&name.series, vec![link], count).await?;
+                if self.0.now() >= deadline {
+                    break;
+                }
+            }
+            Ok::<_, BackupError>(())
+        };
+        let result = verification.await;
+        let backup = stored_to_proto((&state, &target), &name, Ok(&manifest));
+        if result.as_ref().is_err_and(BackupError::is_damage)
+            && let Some(own) = find_own(&state, &backup.name)?
+        {
+            self.change_series(&own.series(), SeriesChange::AbandonChain { chain: manifest.head.run.chain })
+                .await?;
+        }
+        result.map_err(target_status(&target))?;
+        let token =
+            |Link { run, digest }| format!("{}-{}-{}-{}", run.chain, run.position, run.attempt, digest.0);
+        let next_page_token = next.map(token).unwrap_or_default();
+        Ok(VerifyBackupResponse { backup: Some(backup), verified_bytes, next_page_token })
+    }
+
+    /// Creates a volume that its primary will populate from a backup.
+    ///
+    /// # Errors
+    /// Fails if there is no such backup, or the volume cannot be created.
+    pub async fn restore_backup(&self, request: RestoreBackupRequest) -> Result<VolumeId, Status> {
+        let (state, mut settings) = (self.0.read().await?, request.volume.unwrap_or_default());
+        let StoredBackup { target, name, manifest, .. } = self.find_stored(&state, &request.source).await?;
+        let (bytes, block_size) = (manifest.size_bytes, manifest.block_size);
+        if (1..bytes).contains(&settings.size_bytes) || ![0, block_size].contains(&settings.block_size) {
+            return Err(Reason::InvalidField.status(format!(
+                "backup {name} needs a volume of at least {bytes} bytes, with a block size of {block_size}"
+            )));
+        }
+        (settings.size_bytes, settings.block_size) = (settings.size_bytes.max(bytes), block_size);
+        if settings.replica_count == 0 {
+            settings.replica_count = manifest.replica_count;
+        }
+        let mut labels = manifest.labels.clone();
+        labels.retain(|key, _| ![PVC_NAME_LABEL, PVC_NAMESPACE_LABEL, RESTORED_FROM_LABEL].contains(&&**key));
+        settings.labels = labels.into_iter().chain(settings.labels).collect();
+        let restore = Restore {
+            target,
+            source: name.series.volume.clone(),
+            series: SeriesId(name.series.id),
+            poll_s: Some(request.poll_seconds).filter(|seconds| *seconds > 0),
+            goal: Some(restore_goal(&name, manifest)),
+            reached: None,
+            applied: None,
+            applied_bytes: 0,
+            is_blank: true,
+            failure: None,
+        };
+        let population = Some(Population::Restore(Box::new(restore)));
+        let (volume, mut spec) =
+            (VolumeId(self.0.new_id()), NewVolume { population, ..validate_create(settings)? });
+        spec.labels.insert(RESTORED_FROM_LABEL.to_owned(), name.uid());
+        self.execute(Request::CreateVolume { volume, spec }).await.map(|()| volume)
+    }
+
+    /// Promotes the standby with a resource name.
+    ///
+    /// # Errors
+    /// Fails if the volume is not a standby, or has not applied any backup in full.
+    pub async fn promote_standby(&self, name: &str) -> Result<(), Status> {
+        let volume = resolve_in(&self.0.read().await?, resource_id("volumes", name)?)?;
+        self.change_backups(BackupChange::Promote { volume }).await
+    }
+
+    /// Sets a schedule of the volume and target with these resource names, or with `None` deletes it.
+    ///
+    /// # Errors
+    /// Fails if the volume, the target or the schedule to delete does not exist, or the policy is invalid.
+    pub async fn set_backup_schedule(
+        &self,
+        (volume, target): (&str, &str),
+        name: String,
+        policy: Option<SchedulePolicy>,
+    ) -> Result<(), Status> {
+        check_name(&name)?;
+        let state = self.0.read().await?;
+        let volume = state.identity_of(resolve_in(&state, resource_id("volumes", volume)?)?);
+        let key = SeriesKey { volume, target: select_writable(&state, target)? };
+        self.change_backups(BackupChange::SetSchedule {
+            key,
+            new_series: SeriesId(self.0.new_id()),
+            name,
+            policy,
+        })
+        .await
+    }
+}

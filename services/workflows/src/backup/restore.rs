@@ -1,0 +1,260 @@
+//! The job that populates a volume from a backup, and keeps a standby up to date (BACKUP B8, B9).
+//!
+//! Runs are applied from the oldest, so later writes replace earlier ones. All writes of a job belong to one primary
+//! epoch. An attempt starts with a flush, which waits for those of the previous attempt, and then repeats the runs
+//! after the last one that was committed.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use ashlar_agent::{DataRequest, TRANSFER_SPAN_MAX};
+use ashlar_backup::{BackupError, BackupName, Manifest, ReplayStep, Repository, SeriesName};
+use ashlar_control::command::BackupChange;
+use ashlar_control::ids::VolumeId;
+use ashlar_control::operator::{Request, VolumeUpdate};
+use ashlar_control::state::{Restore, RestoreGoal, State};
+use ashlar_io::BLOCK_BYTES;
+use ashlar_proto::reason::Reason;
+use ashlar_volume::DataRange;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use tonic::Status;
+
+use super::{job_failure, recorded_link, stored_link, target_status};
+use crate::client::{DataClient, Workflows};
+use crate::transfer::{REQUESTS_MAX, blocks, offsets, split_requests};
+
+pub(super) fn restore_goal(name: &BackupName, manifest: Manifest) -> RestoreGoal {
+    RestoreGoal {
+        number: name.number,
+        name: name.name.clone(),
+        head: recorded_link(manifest.head),
+        chain_bytes: manifest.chain_bytes,
+        bytes: manifest.size_bytes,
+        created_ms: manifest.created_ms,
+        interval_s: manifest.interval_s,
+        filesystem: manifest.filesystem,
+    }
+}
+
+/// An error of the target or of the cluster.
+enum ReplayError {
+    Target(BackupError),
+    Cluster(Status),
+}
+
+impl From<BackupError> for ReplayError {
+    fn from(error: BackupError) -> Self {
+        Self::Target(error)
+    }
+}
+
+/// One attempt on a volume.
+pub(super) struct Attempt {
+    id: VolumeId,
+    epoch: u32,
+    state: RefCell<State>,
+    volume_bytes: u64,
+    /// What is committed.
+    pub(super) restore: Restore,
+}
+
+impl Attempt {
+    fn series(&self) -> SeriesName {
+        SeriesName { volume: self.restore.source.clone(), id: self.restore.series.0 }
+    }
+}
+
+impl<C: DataClient> Workflows<'_, C> {
+    pub(super) async fn begin_restore(&self, id: VolumeId, epoch: u32) -> Result<Attempt, Status> {
+        let state = self.0.read().await?;
+        let volume =
+            state.volumes.get(&id).filter(|it| it.primary_epoch == epoch && it.history.is_populating());
+        let found = volume.and_then(|volume| Some((volume.bytes, volume.history.restore()?.clone())));
+        let (volume_bytes, restore) =
+            found.ok_or_else(|| Reason::Changed.status("the restore has ended or moved"))?;
+        Ok(Attempt { id, epoch, state: RefCell::new(state), volume_bytes, restore })
+    }
+
+    async fn update_restore(
+        &self,
+        job: &mut Attempt,
+        change: impl FnOnce(&mut Restore),
+    ) -> Result<(), Status> {
+        let mut new = Restore { failure: None, ..job.restore.clone() };
+        change(&mut new);
+        if new != job.restore {
+            let (old, next) = (Box::new(job.restore.clone()), Box::new(new.clone()));
+            self.change_backups(BackupChange::UpdateRestore {
+                volume: job.id,
+                epoch: job.epoch,
+                old,
+                new: next,
+            })
+            .await?;
+            job.restore = new;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn record_restore_failure(
+        &self,
+        id: VolumeId,
+        epoch: u32,
+        status: &Status,
+    ) -> Result<(), Status> {
+        let (mut job, failure) = (self.begin_restore(id, epoch).await?, job_failure(status));
+        if job.restore.failure.as_ref().is_some_and(|old| old.reason == failure.reason) {
+            return Ok(());
+        }
+        self.update_restore(&mut job, |restore| restore.failure = Some(failure)).await
+    }
+
+    /// Opens the target, and gives a standby a new goal if it is done with its last one or cannot reach it.
+    pub(super) async fn choose_goal(&self, job: &mut Attempt) -> Result<Repository<C::Bucket>, Status> {
+        let (state, target) = (job.state.borrow().clone(), job.restore.target.clone());
+        let repository = self.open_target(&state, &target).await?;
+        let Restore { poll_s, goal, reached, failure, .. } = &job.restore;
+        let is_stuck = failure.as_ref().is_some_and(|failure| failure.reason == Reason::BackupDamaged.text());
+        if poll_s.is_none() || goal.is_some() && !is_stuck {
+            return Ok(repository);
+        }
+        let known = goal.as_ref().or(reached.as_ref().map(|(reached, _)| reached)).map(|goal| goal.number);
+        let newest = repository.backups(&job.series()).await.map_err(target_status(&target))?.pop();
+        match newest.filter(|newest| Some(newest.number) > known) {
+            Some(name) => {
+                let manifest = repository.manifest(&name).await.map_err(target_status(&target))?;
+                let change = |restore: &mut Restore| {
+                    // The volume may have a part of any run of the abandoned goal.
+                    if restore.goal.replace(restore_goal(&name, manifest)).is_some() {
+                        (restore.applied, restore.applied_bytes, restore.is_blank) = (None, 0, false);
+                    }
+                };
+                self.update_restore(job, change).await?;
+            }
+            None if job.restore.goal.is_none() => self.update_restore(job, |_| ()).await?,
+            None => {}
+        }
+        Ok(repository)
+    }
+
+    /// Applies the goal, and then admits hosts or takes the standby's snapshot.
+    pub(super) async fn reach_goal(
+        &self,
+        job: &mut Attempt,
+        repository: &Repository<C::Bucket>,
+    ) -> Result<(), Status> {
+        let Some(goal) = job.restore.goal.clone() else { return Ok(()) };
+        let (volume, epoch, target) = (job.id, job.epoch, job.restore.target.clone());
+        if goal.bytes > job.volume_bytes {
+            let update = VolumeUpdate { bytes: Some(goal.bytes), ..VolumeUpdate::default() };
+            self.execute(Request::UpdateVolume { volume, update }).await?;
+            job.volume_bytes = goal.bytes;
+        }
+        self.replay(job, repository, &goal).await.map_err(|error| match error {
+            ReplayError::Target(error) => target_status(&target)(error),
+            ReplayError::Cluster(status) => status,
+        })?;
+        if job.restore.poll_s.is_none() {
+            return self.change_backups(BackupChange::FinishPopulation { volume, epoch }).await;
+        }
+        let taken = self.take_backup_snapshot(&target, &BTreeSet::from([volume])).await?;
+        let snapshot = taken.first().ok_or_else(|| Reason::Changed.status("the snapshot is gone"))?.snapshot;
+        self.update_restore(job, |it| {
+            (it.goal, it.reached, it.is_blank) = (None, Some((goal, snapshot)), false)
+        })
+        .await
+    }
+
+    async fn replay(
+        &self,
+        job: &mut Attempt,
+        repository: &Repository<C::Bucket>,
+        goal: &RestoreGoal,
+    ) -> Result<(), ReplayError> {
+        let (series, head, applied) =
+            (job.series(), stored_link(&goal.head), job.restore.applied.as_ref().map(stored_link));
+        let runs = repository.runs_after(&series, &head, applied.as_ref()).await?;
+        let is_new_chain = runs.first().is_some_and(|first| first.run.position == 0);
+        let prepare = async {
+            self.execute_in_epoch(job, DataRequest::Flush(job.epoch)).await?;
+            if is_new_chain && !job.restore.is_blank {
+                let tail = Some((goal.bytes..job.volume_bytes, &[][..])).filter(|(tail, _)| !tail.is_empty());
+                self.write_ranges(job, tail.into_iter(), false).await?;
+            }
+            Ok(())
+        };
+        prepare.await.map_err(ReplayError::Cluster)?;
+        let (mut done_bytes, mut committed) =
+            (if is_new_chain { 0 } else { job.restore.applied_bytes }, self.0.now());
+        let apply = async |step: ReplayStep| {
+            let write = async {
+                if step.chunk.ranges().any(|(range, _)| range.end > goal.bytes) {
+                    return Err(
+                        Reason::BackupDamaged.status("the backup has data beyond the end of its volume")
+                    );
+                }
+                let (is_full, is_blank) = (step.is_full, job.restore.is_blank);
+                let ranges =
+                    step.chunk.ranges().filter(|(_, data)| !(data.is_empty() && is_full && is_blank));
+                self.write_ranges(job, ranges, is_full && !is_blank).await?;
+                done_bytes += step.stored_bytes;
+                let is_due = self.0.now().since(committed) >= self.0.backup_limits().commit_interval;
+                if let Some(link) = step.completes.clone().filter(|link| is_due || *link == head) {
+                    self.execute_in_epoch(job, DataRequest::Flush(job.epoch)).await?;
+                    let progress = (Some(recorded_link(link)), done_bytes);
+                    self.update_restore(job, |it| (it.applied, it.applied_bytes) = progress).await?;
+                    committed = self.0.now();
+                }
+                Ok(())
+            };
+            write.await.map_err(ReplayError::Cluster)
+        };
+        repository.replay(&series, runs, apply).await
+    }
+
+    async fn execute_in_epoch(&self, job: &Attempt, request: DataRequest) -> Result<Vec<DataRange>, Status> {
+        self.populate((&job.state, job.id), |_| request.clone()).await
+    }
+
+    /// Writes ranges that do not overlap. With `skips_equal`, a standby's snapshot need not hold unchanged blocks.
+    async fn write_ranges<'a>(
+        &self,
+        job: &Attempt,
+        ranges: impl Iterator<Item = (Range<u64>, &'a [u8])>,
+        skips_equal: bool,
+    ) -> Result<(), Status> {
+        let writes = stream::iter(split_requests(ranges, TRANSFER_SPAN_MAX)).map(|request| async move {
+            let (zeroes, data): (Vec<_>, Vec<_>) = request.into_iter().partition(|part| part.data.is_empty());
+            let read = DataRequest::Read(job.epoch, offsets(&data));
+            // Blocks that the volume has lost are simply replaced.
+            let data = match if skips_equal { self.execute_in_epoch(job, read).await.ok() } else { None } {
+                Some(current) => differences(&data, &current),
+                None => data,
+            };
+            for ranges in [zeroes, data].into_iter().filter(|ranges| !ranges.is_empty()) {
+                self.execute_in_epoch(job, DataRequest::Write(job.epoch, ranges)).await?;
+            }
+            Ok(())
+        });
+        writes.buffer_unordered(REQUESTS_MAX).try_collect().await
+    }
+}
+
+/// Returns the blocks of `wanted` that differ in `current`, which has the same ones.
+fn differences(wanted: &[DataRange], current: &[DataRange]) -> Vec<DataRange> {
+    let mut changed = Vec::<DataRange>::new();
+    for ((offset, block), _) in
+        blocks(wanted).zip(blocks(current)).filter(|(wanted, current)| wanted != current)
+    {
+        let end = offset + BLOCK_BYTES as u64;
+        match changed.last_mut().filter(|last| last.range.end == offset) {
+            Some(last) => {
+                last.range.end = end;
+                last.data.extend_from_slice(block);
+            }
+            None => changed.push(DataRange { range: offset..end, data: block.to_vec() }),
+        }
+    }
+    changed
+}

@@ -1,0 +1,137 @@
+//! Adds targets, and opens them for requests and jobs.
+
+use ashlar_backup::{BackupError, Key, Location, Repository};
+use ashlar_control::command::BackupChange;
+use ashlar_control::state::{BackupTarget, Secret, State, TargetSecrets};
+use ashlar_proto::names::Name;
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::{self, BackupSecrets, SetBackupTargetRequest};
+use tonic::Status;
+
+use super::catalog::target_to_proto;
+use super::target_status;
+use crate::client::{DataClient, Workflows};
+use crate::lookup::resource_id;
+use crate::transfer::check_level;
+
+/// Maximum size of all settings of a target, which are in the cluster state.
+const SETTINGS_BYTES_MAX: usize = 64 << 10;
+
+/// Returns the targets that a name selects: that one, or all for `-`.
+pub(super) fn select<'a>(
+    state: &'a State,
+    name: &str,
+) -> Result<Vec<(&'a String, &'a BackupTarget)>, Status> {
+    let found = Vec::from_iter(state.backups.targets.iter().filter(|(own, _)| name == "-" || *own == name));
+    match (found.is_empty(), name) {
+        (false, _) => Ok(found),
+        (true, "-") => {
+            Err(Reason::NoSuchResource.status("there is no backup target; run `ashlar backup target add`"))
+        }
+        (true, _) => Err(Reason::NoSuchResource.status(format!("backup target {name} not found"))),
+    }
+}
+
+/// Returns the name of the writable target that a resource name selects.
+pub(super) fn select_writable(state: &State, resource: &str) -> Result<String, Status> {
+    let mut found = select(state, resource_id("backupTargets", resource)?)?;
+    found.retain(|(_, target)| !target.is_read_only);
+    match Vec::from_iter(found.iter().map(|(name, _)| name.as_str()))[..] {
+        [name] => Ok(name.to_owned()),
+        [] => Err(Reason::TargetUnusable.status("the backup target is read-only; add a writable one")),
+        ref all => Err(Reason::InvalidField.status(format!("specify one of the targets {}", all.join(", ")))),
+    }
+}
+
+fn parse(target: v1::BackupTarget, secrets: BackupSecrets) -> Result<BackupTarget, Status> {
+    let invalid = |text: String| Reason::InvalidField.status(text);
+    let v1::BackupTarget { display_name, url, endpoint, region, ca_certificates, read_only, .. } = target;
+    let BackupSecrets { access_key_id: id, secret_access_key: secret, encryption_key } = secrets;
+    Name::parse(&display_name).map_err(|error| invalid(format!("display_name: {error}")))?;
+    let fields = [&url, &endpoint, &region, &ca_certificates, &id, &secret, &encryption_key];
+    if fields.iter().map(|field| field.len()).sum::<usize>() > SETTINGS_BYTES_MAX {
+        return Err(invalid(format!("the settings of a target must not exceed {SETTINGS_BYTES_MAX} bytes")));
+    }
+    if id.is_empty() != secret.is_empty() {
+        return Err(invalid(
+            "specify both the access key ID and the secret access key, or neither".to_owned(),
+        ));
+    }
+    let optional = |text: String| Some(text).filter(|text| !text.is_empty());
+    let key = optional(encryption_key);
+    let parsed = key.as_deref().map(Key::parse).transpose().map_err(|error| invalid(error.to_string()))?;
+    let credentials = optional(id).map(|id| (Secret(id), Secret(secret)));
+    Ok(BackupTarget {
+        url: url.strip_suffix('/').filter(|rest| !rest.is_empty()).unwrap_or(&url).to_owned(),
+        endpoint: optional(endpoint),
+        region: optional(region),
+        ca_certificates: optional(ca_certificates),
+        is_read_only: read_only,
+        key_id: parsed.map(|key| key.id().to_owned()),
+        secrets: Some(TargetSecrets { credentials, key: key.map(Secret) }),
+    })
+}
+
+impl<C: DataClient> Workflows<'_, C> {
+    async fn connect(&self, target: &BackupTarget) -> Result<Repository<C::Bucket>, BackupError> {
+        let secrets = target.secrets.as_ref().ok_or_else(|| {
+            let text = "its secrets were lost in a restore of the control plane; run `ashlar backup target add --replace`";
+            BackupError::Invalid(text.to_owned())
+        })?;
+        let location = Location {
+            url: target.url.clone(),
+            endpoint: target.endpoint.clone(),
+            region: target.region.clone(),
+            ca_certificates: target.ca_certificates.clone(),
+            credentials: secrets.credentials.clone().map(|(id, secret)| (id.0, secret.0)),
+        };
+        let key = secrets.key.as_ref().map(|key| Key::parse(&key.0)).transpose()?;
+        Ok(Repository::new(self.0.open_bucket(location).await?, key))
+    }
+
+    /// Opens a target, and checks that it is the one that was set up.
+    pub(super) async fn open_target(
+        &self,
+        state: &State,
+        name: &str,
+    ) -> Result<Repository<C::Bucket>, Status> {
+        let missing = || Reason::NoSuchResource.status(format!("backup target {name} not found"));
+        let target = state.backups.targets.get(name).ok_or_else(missing)?;
+        let repository = self.connect(target).await.map_err(target_status(name))?;
+        repository.check().await.map_err(target_status(name))?;
+        Ok(repository)
+    }
+
+    /// Adds a target or replaces its settings.
+    ///
+    /// # Errors
+    /// Fails if the settings are invalid, or this node cannot use the target.
+    pub async fn set_target(&self, request: SetBackupTargetRequest) -> Result<v1::BackupTarget, Status> {
+        let (state, target) = (self.0.read().await?, request.target.unwrap_or_default());
+        check_level(&state)?;
+        let (name, target) =
+            (target.display_name.clone(), parse(target, request.secrets.unwrap_or_default())?);
+        if !request.replace && state.backups.targets.contains_key(&name) {
+            return Err(
+                Reason::NameTaken.status(format!("backup target {name} already exists; use --replace"))
+            );
+        }
+        // Each would take the series of the other for foreign.
+        let is_same = |other: &BackupTarget| (&other.url, &other.endpoint) == (&target.url, &target.endpoint);
+        if let Some((other, _)) =
+            state.backups.targets.iter().find(|(other, it)| **other != name && is_same(it))
+        {
+            return Err(Reason::NameTaken.status(format!("backup target {other} already has this location")));
+        }
+        let repository = self.connect(&target).await.map_err(target_status(&name))?;
+        let is_in_use = state.backups.series.keys().any(|key| key.target == name);
+        if target.is_read_only || is_in_use {
+            repository.check().await.map_err(target_status(&name))?;
+        }
+        if !target.is_read_only {
+            repository.initialize().await.map_err(target_status(&name))?;
+        }
+        let response = target_to_proto(&name, &target);
+        self.change_backups(BackupChange::SetTarget { name, target }).await.map(|()| response)
+    }
+}

@@ -1,0 +1,259 @@
+//! The job that stores a pending backup (BACKUP B1–B3).
+//!
+//! An attempt reads the changed ranges in address order, and uploads them as chunks. After each run of them, it stores
+//! an index and commits the offset that it has reached. Any error ends the attempt; the next one continues from there.
+
+use std::ops::Range;
+use std::pin::pin;
+
+use ashlar_backup::{BackupName, Chunk, Index, Manifest, Repository, RunId, SeriesName};
+use ashlar_control::command::SeriesChange;
+use ashlar_control::state::{Chain, Parent, PendingBackup, SnapshotRef, State, Upload, VolumeBackup};
+use ashlar_proto::reason::Reason;
+use ashlar_volume::DataRange;
+use futures_util::{Stream, TryStreamExt as _, future, stream};
+use tonic::Status;
+
+use super::{SeriesRef, job_failure, recorded_link, series_name, stored_link, target_status};
+use crate::client::{DataClient, Workflows};
+use crate::transfer::Batch;
+
+/// Number of chunks that are compressed and uploaded at a time. Each takes up to three times its size in memory.
+const UPLOADS_MAX: usize = 4;
+
+/// Number of ranges after which a chunk ends. Those of zeroes have no data to count.
+const CHUNK_RANGES_MAX: usize = 32_768;
+
+/// A chain is replaced by a full backup once it costs this many times the volume's data.
+const CHAIN_COST_FACTOR: u64 = 2;
+
+/// One attempt to upload a backup.
+struct Attempt<'a, B> {
+    series: &'a SeriesRef,
+    name: SeriesName,
+    number: u64,
+    repository: &'a Repository<B>,
+    backup: &'a VolumeBackup,
+}
+
+/// Returns the size of a snapshot, unless it has been deleted.
+fn snapshot_bytes(state: &State, snapshot: SnapshotRef) -> Option<u64> {
+    Some(state.known_record(snapshot.volume)?.history.find(snapshot.snapshot)?.1.bytes)
+}
+
+/// Groups batches into the contents of chunks, and adds the part of the volume that each covers.
+fn group(
+    batches: impl Stream<Item = Result<Batch, Status>> + Unpin,
+    remaining: Range<u64>,
+    chunk_bytes: u64,
+) -> impl Stream<Item = Result<(Vec<DataRange>, Range<u64>), Status>> {
+    let size = remaining.end;
+    stream::try_unfold((batches, remaining.start), move |(mut batches, start)| async move {
+        let (mut ranges, mut bytes, mut end) = (Vec::new(), 0, start);
+        while end < size && bytes < chunk_bytes && ranges.len() < CHUNK_RANGES_MAX {
+            let batch =
+                batches.try_next().await?.ok_or_else(|| Status::internal("the snapshot ended early"))?;
+            bytes += batch.ranges.iter().map(|part| part.data.len() as u64).sum::<u64>();
+            ranges.extend(batch.ranges);
+            end = batch.end;
+        }
+        Ok((start < size).then_some(((ranges, start..end), (batches, end))))
+    })
+}
+
+/// Builds a chunk. That of a full backup also has the zeroes between its ranges, because a standby may have data there.
+fn build_chunk(ranges: Vec<DataRange>, covered: Range<u64>, is_full: bool) -> Chunk {
+    let (mut chunk, mut end) = (Chunk::default(), covered.start);
+    for DataRange { range, data } in ranges {
+        chunk.push(if is_full { end } else { range.start }..range.start, &[]);
+        end = range.end;
+        chunk.push(range, &data);
+    }
+    chunk.push(if is_full { end } else { covered.end }..covered.end, &[]);
+    chunk
+}
+
+impl<C: DataClient> Workflows<'_, C> {
+    /// Makes one attempt to complete the first pending backup of a series, if it has this number.
+    pub(super) async fn upload(&self, series: &SeriesRef, number: u64) -> Result<(), Status> {
+        let state = self.0.read().await?;
+        let first = |state: &State| -> Result<PendingBackup, Status> {
+            let first = series.find(state)?.pending.first().filter(|first| first.number == number);
+            first.cloned().ok_or_else(|| Reason::Changed.status("the backup is no longer pending"))
+        };
+        let backup = first(&state)?.backup;
+        let is_stored = backup.upload.as_ref().is_some_and(|upload| upload.offset == backup.bytes);
+        if !is_stored && snapshot_bytes(&state, backup.snapshot).is_none() {
+            let failure =
+                job_failure(&Reason::NoSuchResource.status("its snapshot was deleted during the upload"));
+            return self.change_series(series, SeriesChange::Fail { number, failure }).await;
+        }
+        let repository = self.open_target(&state, &series.key.target).await?;
+        let attempt = series.find(&state)?.next_attempt;
+        self.change_series(series, SeriesChange::Claim { attempt }).await?;
+        // The previous attempt may have committed a run until the claim.
+        let state = self.0.read().await?;
+        let (pending, record) = (first(&state)?, series.find(&state)?);
+        if record.next_attempt != attempt + 1 || !pending.is_claimed {
+            return Err(Reason::Changed.status("another attempt has begun"));
+        }
+        let (name, backup) = (series_name(record), &pending.backup);
+        let job = Attempt { series, name, number: attempt, repository: &repository, backup };
+        let stored = async {
+            let start = match &backup.upload {
+                Some(upload) if upload.offset == backup.bytes => return Ok(upload.clone()),
+                Some(upload) => Some(upload.clone())
+                    .filter(|it| it.base.is_none_or(|base| snapshot_bytes(&state, base).is_some())),
+                None => self.extend_chain(&state, &job, record.parent.as_ref()).await?,
+            };
+            self.store_runs(&state, &job, start).await
+        };
+        match stored.await {
+            Ok(upload) => self.publish(&state, &job, &pending, upload).await,
+            Err(status) if Reason::from_status(&status) == Some(Reason::DataLost) => {
+                self.change_series(series, SeriesChange::Fail { number, failure: job_failure(&status) }).await
+            }
+            Err(status) => Err(status),
+        }
+    }
+
+    /// Returns the start of an incremental backup, or `None` if it must be full.
+    async fn extend_chain(
+        &self,
+        state: &State,
+        job: &Attempt<'_, C::Bucket>,
+        parent: Option<&Parent>,
+    ) -> Result<Option<Upload>, Status> {
+        let Some(Parent { snapshot: base, mut chain }) = parent.cloned() else { return Ok(None) };
+        let full = |cause: &str| {
+            tracing::info!(
+                volume = job.name.volume,
+                backup = job.backup.name,
+                cause,
+                "starting a full backup"
+            );
+            Ok(None)
+        };
+        // The chain of a larger snapshot has data that a later, larger one would not replace.
+        if snapshot_bytes(state, base).is_none_or(|bytes| bytes > job.backup.bytes) {
+            return full("the snapshot of the previous backup is gone or larger");
+        }
+        match job.repository.index(&job.name, &stored_link(&chain.head)).await {
+            Err(error) if error.is_damage() => return full("the previous backup is damaged"),
+            result => result.map_err(target_status(&job.series.key.target))?,
+        };
+        let limits = self.0.backup_limits();
+        let is_too_long = |chain: &Chain| {
+            chain.cost_bytes >= limits.chain_cost_bytes_min.max(CHAIN_COST_FACTOR * chain.live_bytes)
+        };
+        // Measuring reads all checksums, so it is done only if the last result no longer suffices.
+        if is_too_long(&chain) {
+            let pages = self.list_ranges(state, (job.backup.snapshot, None), 0);
+            let add = |sum: u64, (ranges, _): (Vec<Range<u64>>, u64)| {
+                future::ok(sum + ranges.iter().map(|range| range.end - range.start).sum::<u64>())
+            };
+            chain.live_bytes = pages.try_fold(0, add).await?;
+        }
+        if is_too_long(&chain) {
+            return full("half of the previous chain has been overwritten");
+        }
+        chain.cost_bytes += limits.backup_cost_bytes;
+        Ok(Some(Upload { base: Some(base), offset: 0, stored_bytes: 0, chain }))
+    }
+
+    /// Stores and commits the rest of a backup after `upload`, or without that, all of a full one.
+    async fn store_runs(
+        &self,
+        state: &State,
+        job: &Attempt<'_, C::Bucket>,
+        mut upload: Option<Upload>,
+    ) -> Result<Upload, Status> {
+        let (limits, failed, size) =
+            (self.0.backup_limits(), target_status(&job.series.key.target), job.backup.bytes);
+        let (base, offset) = upload.as_ref().map_or((None, 0), |upload| (upload.base, upload.offset));
+        let (chain, position) =
+            upload.as_ref().map_or((job.number, 0), |it| (it.chain.head.chain, it.chain.head.position + 1));
+        let (mut next, mut count, mut begun) =
+            (RunId { chain, position, attempt: job.number }, 0, self.0.now());
+        let batches = pin!(self.read_ranges(state, (job.backup.snapshot, base), offset));
+        let uploads = group(batches, offset..size, limits.chunk_bytes).map_ok(|(ranges, covered)| {
+            let (place, end, now) = ((next, count), covered.end, self.0.now());
+            count += 1;
+            let ends_run =
+                end == size || count >= limits.run_chunks || now.since(begun) >= limits.commit_interval;
+            if ends_run {
+                (next.position, count, begun) = (next.position + 1, 0, now);
+            }
+            async move {
+                let build = move || build_chunk(ranges, covered, base.is_none());
+                let stored = job.repository.put_chunk(&job.name, place, build).await.map_err(failed)?;
+                Ok::<_, Status>((stored, ends_run.then_some((place.0, end))))
+            }
+        });
+        let mut uploads = pin!(uploads.try_buffered(UPLOADS_MAX));
+        let (mut chunks, mut data_bytes, mut stored_bytes) = (Vec::new(), 0, 0);
+        while let Some(((digest, data, stored), completed)) = uploads.try_next().await? {
+            chunks.push(digest);
+            (data_bytes, stored_bytes) = (data_bytes + data, stored_bytes + stored);
+            let Some((run, offset)) = completed else { continue };
+            let previous = upload.as_ref().map(|upload| upload.chain.head.clone());
+            let index = Index { previous: previous.as_ref().map(stored_link), full: base.is_none(), chunks };
+            let head = recorded_link(job.repository.put_index(&job.name, run, &index).await.map_err(failed)?);
+            let before = upload.as_ref().map(|upload| &upload.chain);
+            let cost_bytes = before.map_or(0, |chain| chain.cost_bytes) + data_bytes;
+            let chain = Chain {
+                head,
+                stored_bytes: before.map_or(0, |chain| chain.stored_bytes) + stored_bytes,
+                cost_bytes,
+                live_bytes: before.filter(|_| base.is_some()).map_or(cost_bytes, |chain| chain.live_bytes),
+            };
+            let own_bytes = upload.map_or(0, |upload| upload.stored_bytes) + stored_bytes;
+            let new = Upload { base, offset, stored_bytes: own_bytes, chain };
+            upload = Some(new.clone());
+            self.change_series(
+                job.series,
+                SeriesChange::Advance { attempt: job.number, previous, upload: new },
+            )
+            .await?;
+            (chunks, data_bytes, stored_bytes) = (Vec::new(), 0, 0);
+        }
+        upload.ok_or_else(|| Status::internal("the snapshot is empty"))
+    }
+
+    /// Stores the manifest. It depends only on the committed state, so a fenced attempt can write nothing else.
+    async fn publish(
+        &self,
+        state: &State,
+        job: &Attempt<'_, C::Bucket>,
+        pending: &PendingBackup,
+        upload: Upload,
+    ) -> Result<(), Status> {
+        let PendingBackup {
+            number, backup, block_size, replica_count, labels, filesystem, interval_s, ..
+        } = pending.clone();
+        let manifest = Manifest {
+            head: stored_link(&upload.chain.head),
+            cluster: state.cluster,
+            volume: job.series.key.volume.0,
+            snapshot: backup.snapshot.snapshot.0,
+            group_size: backup.group_size,
+            created_ms: backup.created_ms,
+            size_bytes: backup.bytes,
+            block_size: block_size.bytes(),
+            replica_count,
+            labels,
+            filesystem,
+            schedule: backup.schedule,
+            interval_s,
+            full: upload.base.is_none(),
+            stored_bytes: upload.stored_bytes,
+            chain_bytes: upload.chain.stored_bytes,
+        };
+        let (name, target) =
+            (BackupName { series: job.name.clone(), number, name: backup.name }, &job.series.key.target);
+        job.repository.put_manifest(&name, manifest).await.map_err(target_status(target))?;
+        self.change_series(job.series, SeriesChange::Complete { attempt: job.number }).await?;
+        tracing::info!(backup = %name, target, bytes = upload.stored_bytes, "completed backup");
+        Ok(())
+    }
+}

@@ -1,0 +1,244 @@
+//! Reads and writes volume data through the primaries, in requests of bounded size that outlast a failover.
+
+use std::cell::RefCell;
+use std::ops::Range;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_agent::{AgentError, DataRequest, TRANSFER_BYTES_MAX, TRANSFER_RANGES_MAX};
+use ashlar_control::ids::VolumeId;
+use ashlar_control::state::SnapshotRef;
+use ashlar_control::{FeatureLevel, State};
+use ashlar_io::BLOCK_BYTES;
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::{self, ListChangedRangesRequest};
+use ashlar_volume::DataRange;
+use ashlar_volume::data_core::IoError;
+use futures_util::{Stream, TryStreamExt as _, stream};
+use tonic::Status;
+
+use crate::client::{DataClient, Workflows};
+use crate::snapshot_catalog::Selector;
+
+/// Number of requests that a transfer has in flight.
+pub(crate) const REQUESTS_MAX: usize = 8;
+
+/// How long a request is repeated while the volume has no primary or the cluster no leader.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Converts an error of [`ashlar_agent::Agent::transfer`].
+pub fn transfer_status(error: &AgentError) -> Status {
+    match error {
+        AgentError::InvalidRanges => Reason::InvalidField.status(error.to_string()),
+        AgentError::Io(IoError::NoSpace) => {
+            Reason::NoSpace.status("failed to write to the volume: a pool is full; see `ashlar pool list`")
+        }
+        AgentError::Io(IoError::Unrecovered) => Reason::DataLost.status(
+            "the volume has lost blocks; `ashlar volume show` lists them; overwrite or accept them, and try again",
+        ),
+        _ => Reason::NotReady.status(format!("failed to access the data of the volume: {error}")),
+    }
+}
+
+/// Converts ranges to their API form.
+pub fn ranges_to_proto(ranges: Vec<DataRange>) -> Vec<v1::DataRange> {
+    let convert = |DataRange { range, data }| v1::DataRange {
+        offset: range.start,
+        length: range.end - range.start,
+        data,
+    };
+    ranges.into_iter().map(convert).collect()
+}
+
+/// Converts ranges from their API form, without validating them.
+pub fn ranges_from_proto(ranges: Vec<v1::DataRange>) -> Vec<DataRange> {
+    let convert = |v1::DataRange { offset, length, data }| DataRange {
+        range: offset..offset.saturating_add(length),
+        data,
+    };
+    ranges.into_iter().map(convert).collect()
+}
+
+/// Divides ranges and their data, if any, into requests that span at most `span_max` bytes.
+pub(crate) fn split_requests<'a>(
+    mut parts: impl Iterator<Item = (Range<u64>, &'a [u8])>,
+    span_max: u64,
+) -> impl Iterator<Item = Vec<DataRange>> {
+    let mut rest = None;
+    std::iter::from_fn(move || {
+        let (mut request, mut span_left, mut data_left) = (Vec::new(), span_max, TRANSFER_BYTES_MAX);
+        while request.len() < TRANSFER_RANGES_MAX && span_left.min(data_left) > 0 {
+            let Some((range, data)) = rest.take().or_else(|| parts.next()) else { break };
+            let limit = if data.is_empty() { span_left } else { span_left.min(data_left) };
+            let end = range.end.min(range.start.saturating_add(limit));
+            let (head, tail) = data.split_at(data.len().min((end - range.start) as usize));
+            (span_left, data_left) = (span_left - (end - range.start), data_left - head.len() as u64);
+            request.push(DataRange { range: range.start..end, data: head.to_vec() });
+            rest = (end < range.end).then_some((end..range.end, tail));
+        }
+        (!request.is_empty()).then_some(request)
+    })
+}
+
+pub(crate) fn offsets(ranges: &[DataRange]) -> Vec<Range<u64>> {
+    ranges.iter().map(|part| part.range.clone()).collect()
+}
+
+/// Iterates over the offset and the contents of each block, however the blocks are divided into ranges.
+pub(crate) fn blocks(ranges: &[DataRange]) -> impl Iterator<Item = (u64, &[u8])> {
+    static ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+    ranges.iter().flat_map(|part| {
+        let contents = part.data.chunks(BLOCK_BYTES).chain(std::iter::repeat(&ZEROES[..]));
+        part.range.clone().step_by(BLOCK_BYTES).zip(contents)
+    })
+}
+
+/// Fails while a node may be too old to serve or make transfers.
+pub(crate) fn check_level(state: &State) -> Result<(), Status> {
+    if state.feature_level >= FeatureLevel::BACKUPS {
+        return Ok(());
+    }
+    Err(Reason::NotUpgraded.status(
+        "imports, exports and backups need feature level 11; upgrade all nodes and run `ashlar cluster finalize-upgrade`",
+    ))
+}
+
+fn resource_name(state: &State, snapshot: SnapshotRef) -> String {
+    format!("volumes/{}/snapshots/{}", state.identity_of(snapshot.volume), snapshot.snapshot)
+}
+
+/// Ranges of a snapshot, and the offset up to which they and the earlier ones are complete.
+#[derive(Debug)]
+pub struct Batch {
+    /// Ascending ranges. Blocks of zeroes may have data.
+    pub ranges: Vec<DataRange>,
+    /// That offset.
+    pub end: u64,
+}
+
+impl<C: DataClient> Workflows<'_, C> {
+    /// Repeats `call` with a newer state while it fails for lack of a primary or a leader.
+    pub(crate) async fn with_retries<T>(
+        &self,
+        cached: &RefCell<State>,
+        call: impl AsyncFn(&State) -> Result<T, Status>,
+    ) -> Result<T, Status> {
+        let deadline = self.0.now() + RETRY_TIMEOUT;
+        loop {
+            let state = cached.borrow().clone();
+            match call(&state).await {
+                Err(status)
+                    if matches!(Reason::from_status(&status), Some(Reason::NotReady | Reason::NoLeader))
+                        && self.0.now() < deadline =>
+                {
+                    self.0.sleep(RETRY_INTERVAL).await;
+                    cached.replace(self.0.read().await.unwrap_or(state));
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Executes the request that `request` makes for the current primary epoch of a volume that is being populated.
+    pub(crate) async fn populate(
+        &self,
+        (cached, id): (&RefCell<State>, VolumeId),
+        request: impl Fn(u32) -> DataRequest,
+    ) -> Result<Vec<DataRange>, Status> {
+        let call = async |state: &State| {
+            let volume = state.known_record(id).filter(|volume| volume.history.is_populating());
+            let volume =
+                volume.ok_or_else(|| Reason::NoSuchResource.status("the volume was deleted or promoted"))?;
+            self.0.transfer(state, id, request(volume.primary_epoch)).await
+        };
+        self.with_retries(cached, call).await
+    }
+
+    /// Lists the ranges from `start` on in which a snapshot may differ from `base`, or from zeroes. Each item is a page
+    /// of them and the offset at which it ends.
+    pub(crate) fn list_ranges(
+        &self,
+        state: &State,
+        (snapshot, base): (SnapshotRef, Option<SnapshotRef>),
+        start: u64,
+    ) -> impl Stream<Item = Result<(Vec<Range<u64>>, u64), Status>> {
+        let (name, base) = (resource_name(state, snapshot), base.map(|base| resource_name(state, base)));
+        let request = ListChangedRangesRequest {
+            name,
+            base: base.unwrap_or_default(),
+            start_offset: start,
+            page_size: 0,
+        };
+        let first = Some((RefCell::new(state.clone()), request));
+        stream::try_unfold(first, move |next| async move {
+            let Some((cached, request)) = next else { return Ok::<_, Status>(None) };
+            let page = self.with_retries(&cached, async |_| self.changed_ranges(&request).await).await?;
+            let ranges =
+                Vec::from_iter(page.ranges.iter().map(|range| range.offset..range.offset + range.length));
+            let next =
+                page.next_offset.map(|start_offset| ListChangedRangesRequest { start_offset, ..request });
+            Ok(Some(((ranges, page.next_offset.unwrap_or(page.size_bytes)), next.map(|next| (cached, next)))))
+        })
+    }
+
+    /// Reads the ranges of [`Self::list_ranges`]. The last batch ends at the size of the snapshot.
+    pub(crate) fn read_ranges(
+        &self,
+        state: &State,
+        (snapshot, base): (SnapshotRef, Option<SnapshotRef>),
+        start: u64,
+    ) -> impl Stream<Item = Result<Batch, Status>> {
+        let source = Rc::new((RefCell::new(state.clone()), resource_name(state, snapshot)));
+        let requests = self.list_ranges(state, (snapshot, base), start).map_ok(|(ranges, end)| {
+            let mut requests =
+                split_requests(ranges.into_iter().map(|range| (range, &[][..])), TRANSFER_BYTES_MAX)
+                    .map(|request| (offsets(&request), request.last().map_or(end, |last| last.range.end)))
+                    .collect::<Vec<_>>();
+            let last = requests.pop().unwrap_or_default().0;
+            stream::iter(requests.into_iter().chain([(last, end)]).map(Ok::<_, Status>))
+        });
+        let reads = requests.try_flatten().map_ok(move |(ranges, end): (Vec<Range<u64>>, u64)| {
+            let source = Rc::clone(&source);
+            async move {
+                let (cached, name) = &*source;
+                let read = async |state: &State| {
+                    let entry = Selector::parse(name)?.one(state)?;
+                    self.0
+                        .transfer(state, entry.record, DataRequest::ReadSnapshot(entry.layer, ranges.clone()))
+                        .await
+                };
+                let ranges =
+                    if ranges.is_empty() { Vec::new() } else { self.with_retries(cached, read).await? };
+                Ok(Batch { ranges, end })
+            }
+        });
+        reads.try_buffered(REQUESTS_MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_agent::TRANSFER_SPAN_MAX;
+
+    use super::*;
+
+    #[test]
+    fn requests_keep_the_contents_and_stay_within_all_limits() {
+        let data = Vec::from_iter((0..3 << 19).map(|index: u32| (index >> 12) as u8));
+        let scattered =
+            (0..300).map(|index| ((4 << 30) + index * 8192..(4 << 30) + index * 8192 + 4096, &[][..]));
+        let parts = [(0..3 << 19, &data[..]), (3 << 19..3 << 30, &[][..])].into_iter().chain(scattered);
+        let requests = Vec::from_iter(split_requests(parts, TRANSFER_SPAN_MAX));
+        let span =
+            |request: &[DataRange]| request.iter().map(|it| it.range.end - it.range.start).sum::<u64>();
+        for request in &requests {
+            assert!(request.len() <= TRANSFER_RANGES_MAX && span(request) <= TRANSFER_SPAN_MAX);
+            assert!(request.iter().map(|it| it.data.len() as u64).sum::<u64>() <= TRANSFER_BYTES_MAX);
+        }
+        let all = requests.concat();
+        assert_eq!(span(&all), (3 << 30) + 300 * 4096);
+        assert!(all.iter().flat_map(|part| &part.data).eq(&data));
+    }
+}
