@@ -44,7 +44,7 @@ pub(crate) struct ApiArgs {
 const DEFAULT_SOCKET: &str = "/var/lib/ashlar/api.sock";
 
 /// Effectively unlimited timeout, for streaming calls.
-const NO_TIMEOUT: Duration = Duration::from_hours(24 * 365);
+pub(crate) const NO_TIMEOUT: Duration = Duration::from_hours(24 * 365);
 
 impl ApiArgs {
     /// Returns the request timeout.

@@ -1,6 +1,7 @@
 //! The `ashlar` command-line tool.
 
 mod api;
+mod backup;
 mod cluster;
 mod connect;
 mod context;
@@ -11,6 +12,7 @@ mod exit;
 mod health;
 mod host;
 mod identity;
+mod image;
 mod io;
 mod kubernetes;
 mod layout;
@@ -75,6 +77,9 @@ enum Command {
     /// Manage snapshots and their schedules
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
+    /// Back up volumes to a directory or S3, and restore them
+    #[command(subcommand)]
+    Backup(backup::BackupCommand),
     /// List volume replicas
     #[command(subcommand)]
     Replica(replica::ReplicaCommand),
@@ -128,6 +133,7 @@ fn run(cli: &Cli) -> Outcome {
         Command::Device(command) => device::run(command, format),
         Command::Volume(command) => volume::run(command, format),
         Command::Snapshot(command) => snapshot::run(command, format),
+        Command::Backup(command) => backup::run(command, format),
         Command::Replica(command) => replica::run(command, format),
         Command::Host(command) => host::run(command, format),
         Command::Top(args) => top::run(args, format),

@@ -1,6 +1,6 @@
 //! `ashlar operation`: progress of long-running operations.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ashlar_proto::v1::operation_service_client::OperationServiceClient;
 use ashlar_proto::v1::{
@@ -10,7 +10,7 @@ use ashlar_proto::v1::{
 use clap::{Args, Subcommand, ValueEnum};
 
 use crate::api::ApiArgs;
-use crate::exit::Outcome;
+use crate::exit::{Exit, Outcome};
 use crate::io::progress::Progress;
 use crate::output::{self, Format};
 use crate::units::format_bytes;
@@ -157,6 +157,19 @@ pub(crate) fn fetch_all(node: &ApiArgs, action: &str) -> Outcome<Vec<Operation>>
     })
 }
 
+/// Like [`fetch_all`], but outlasts the election of a leader.
+fn fetch_with_retries(node: &ApiArgs, action: &str) -> Outcome<Vec<Operation>> {
+    let start = Instant::now();
+    loop {
+        match fetch_all(node, action) {
+            Err(failure) if failure.exit() == Exit::Unavailable && start.elapsed() < node.timeout => {
+                std::thread::sleep(POLL_INTERVAL);
+            }
+            result => return result,
+        }
+    }
+}
+
 /// Shows a progress bar until no operation satisfies `is_match`. Returns the total bytes seen in the first poll.
 pub(crate) fn wait(
     node: &ApiArgs,
@@ -166,19 +179,23 @@ pub(crate) fn wait(
 ) -> Outcome<u64> {
     let (mut bar, mut total, mut blocked_reason) = (None, 0, String::new());
     let mut interval = FIRST_POLL_INTERVAL;
-    while let Some(operation) = fetch_all(node, action)?.into_iter().find(&is_match) {
+    while let Some(operation) = fetch_with_retries(node, action)?.into_iter().find(&is_match) {
         let bar = bar.get_or_insert_with(|| {
             total = operation.total_bytes.unwrap_or(operation.remaining_bytes);
             Progress::new(label, Some(total))
         });
-        if operation.blocked_reason != blocked_reason && !operation.blocked_reason.is_empty() {
+        // Many operations start with a takeover, which blocks them for a moment.
+        let is_new = interval == POLL_INTERVAL && operation.blocked_reason != blocked_reason;
+        if is_new && !operation.blocked_reason.is_empty() {
             bar.println(&format!(
                 "ashlar: {action}: blocked: {}; will resume automatically",
                 operation.blocked_reason
             ));
         }
         bar.set(total.saturating_sub(operation.remaining_bytes));
-        blocked_reason = operation.blocked_reason;
+        if is_new {
+            blocked_reason = operation.blocked_reason;
+        }
         std::thread::sleep(interval);
         interval = POLL_INTERVAL.min(interval * 2);
     }

@@ -1,5 +1,6 @@
 //! Polls the management API until a condition holds or `--timeout` expires.
 
+use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use ashlar_proto::credential::Channel;
@@ -10,6 +11,7 @@ use tonic::Status;
 
 use crate::api::{ApiArgs, EndpointArgs};
 use crate::exit::{Exit, Failure, Outcome};
+use crate::operation;
 use crate::units::parse_duration;
 
 /// Interval between checks.
@@ -76,6 +78,23 @@ impl WaitArgs {
         }
     }
 
+    /// Shows the progress of the operation with a resource name until it ends. Only an explicit timeout limits that.
+    pub(crate) fn for_operation(&self, action: &str, label: &'static str, name: &str) -> Outcome {
+        let (start, is_late) = (Instant::now(), Cell::new(false));
+        let node = ApiArgs { timeout: self.timeout().max(CALL_TIMEOUT_MIN), ..self.per_request() };
+        operation::wait(&node, action, label, |operation| {
+            operation.name == name && {
+                is_late.set(self.timeout.is_some_and(|limit| start.elapsed() >= limit));
+                !is_late.get()
+            }
+        })?;
+        if !is_late.get() {
+            return Ok(());
+        }
+        Err(Failure::new(Exit::Unavailable, action, format!("timed out after {:?}", self.timeout()))
+            .hint("it continues in the background; see `ashlar operation list`"))
+    }
+
     /// Returns options with which the timeout applies to each request, for work whose duration depends on its size.
     pub(crate) fn per_request(&self) -> ApiArgs {
         ApiArgs { endpoint: self.endpoint.clone(), timeout: self.timeout() }
@@ -139,7 +158,6 @@ impl Waiter<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
     use std::os::unix::net::UnixListener;
 
     use super::*;

@@ -18,6 +18,7 @@ use super::progress::Progress;
 use super::session::{PathStats, SessionArgs, SessionHandle, current};
 use crate::connect::core_failure;
 use crate::exit::{Exit, Failure, Outcome};
+use crate::image::{is_stdio, probe};
 use crate::output::{self, Format};
 use crate::units::{format_bytes, parse_size};
 
@@ -45,6 +46,9 @@ pub(crate) struct WriteArgs {
     /// Set Force Unit Access (FUA), so that each write is durable on completion
     #[arg(long)]
     fua: bool,
+    /// Write the bytes even if they are a disk image in a format such as qcow2
+    #[arg(long)]
+    raw: bool,
 }
 
 /// Transfer statistics: the structured output of both commands.
@@ -80,10 +84,6 @@ impl TransferStats {
             self.path_stats
         )
     }
-}
-
-fn is_stdio(path: &std::path::Path) -> bool {
-    path.as_os_str() == "-"
 }
 
 /// Runs `ashlar io read`.
@@ -208,6 +208,14 @@ fn write_all(args: &WriteArgs, attached: &SessionHandle) -> Outcome<TransferStat
             at_eof = bytes.len() < attached.size as usize;
             if bytes.is_empty() {
                 break;
+            }
+            if let Some(name) = probe::container(&bytes).filter(|_| offset + submitted == 0 && !args.raw) {
+                let action = format!("reading {}", args.from.display());
+                return Err(Failure::usage(
+                    action,
+                    format!("this is a {name} image, not the bytes of a disk"),
+                )
+                .hint("run `ashlar volume import`, or use --raw"));
             }
             if submitted + bytes.len() as u64 > capacity {
                 let reason =

@@ -91,7 +91,12 @@ pub(super) fn show(args: &ShowArgs, format: Format) -> Outcome {
 
 /// Returns the time of a snapshot in UTC.
 pub(super) fn created(snapshot: &Snapshot) -> String {
-    snapshot.create_time.map(|time| Timestamp { nanos: 0, ..time }.to_string()).unwrap_or_default()
+    format_time(snapshot.create_time)
+}
+
+/// Formats a time in whole seconds.
+pub(crate) fn format_time(time: Option<Timestamp>) -> String {
+    time.map(|time| Timestamp { nanos: 0, ..time }.to_string()).unwrap_or_default()
 }
 
 fn cells(snapshot: &Snapshot) -> [String; 6] {

@@ -2,7 +2,7 @@
 
 mod diff;
 pub(crate) mod list;
-mod schedule;
+pub(crate) mod schedule;
 
 use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
@@ -109,8 +109,8 @@ fn create(args: &CreateArgs) -> Outcome {
 
 fn delete(args: &DeleteArgs) -> Outcome {
     let action = format!("deleting snapshot {}", args.name);
+    let group = args.node.call(&action, async |channel| members(channel, &args.name).await)?;
     if !args.yes {
-        let group = args.node.call(&action, async |channel| members(channel, &args.name).await)?;
         if group.len() > 1 && group.iter().all(|member| member.uid == group[0].uid) {
             let reason = format!("the snapshots of volumes {} will be lost", volume_names(&group));
             let hint = format!("use --yes to confirm, or name one member as VOLUME@{}", args.name);
@@ -121,5 +121,6 @@ fn delete(args: &DeleteArgs) -> Outcome {
     let request = DeleteSnapshotRequest { name: resource_name(&args.name) };
     args.node
         .call(&action, async |channel| SnapshotServiceClient::new(channel).delete_snapshot(request).await)?;
-    output::print_success(&format!("snapshot {} deleted", args.name))
+    let volumes = if group.len() > 1 { format!(" of {}", volume_names(&group)) } else { String::new() };
+    output::print_success(&format!("snapshot {}{volumes} deleted", args.name))
 }

@@ -53,19 +53,19 @@ pub(crate) struct SetArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct NamedArgs {
     /// Volume name or ID
-    volume: String,
+    pub(crate) volume: String,
     /// Schedule name, such as hourly
-    name: String,
+    pub(crate) name: String,
     #[command(flatten)]
-    node: ApiArgs,
+    pub(crate) node: ApiArgs,
 }
 
-fn parse_interval(text: &str) -> Result<u32, InvalidValue> {
+pub(crate) fn parse_interval(text: &str) -> Result<u32, InvalidValue> {
     u32::try_from(parse_duration(text)?.as_secs())
         .map_err(|_| InvalidValue::new("interval", text, "less than 136 years"))
 }
 
-fn format_interval(seconds: u32) -> String {
+pub(crate) fn format_interval(seconds: u32) -> String {
     humantime::format_duration(Duration::from_secs(seconds.into())).to_string()
 }
 

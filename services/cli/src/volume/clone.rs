@@ -70,7 +70,7 @@ pub(crate) struct FlattenArgs {
 pub(crate) struct RevertArgs {
     /// Volume name or ID
     name: String,
-    /// Name or ID of one of the volume's snapshots
+    /// Name or ID of one of the volume's snapshots, or VOLUME@NAME
     snapshot: String,
     /// Confirm that the writes since the volume's last snapshot will be lost
     #[arg(long)]
@@ -105,7 +105,7 @@ pub(super) fn clone(args: &CloneArgs) -> Outcome {
         return Err(Failure::new(Exit::Conflict, action, "it already exists")
             .hint("delete it, or choose another name"));
     }
-    print_created(&response.volume.unwrap_or_default())
+    print_created(&response.volume.unwrap_or_default(), "created")
 }
 
 /// Runs `ashlar volume flatten`.
@@ -136,21 +136,20 @@ pub(super) fn flatten(args: &FlattenArgs) -> Outcome {
 /// Runs `ashlar volume revert`.
 pub(super) fn revert(args: &RevertArgs) -> Outcome {
     let RevertArgs { name, snapshot, yes, no_wait, wait } = args;
+    let snapshot = snapshot.strip_prefix(&format!("{name}@")).unwrap_or(snapshot);
     let action = format!("reverting volume {name} to snapshot {snapshot}");
     if !yes {
         return Err(Failure::usage(action, "the writes since its last snapshot will be lost")
             .hint("use --yes to confirm"));
     }
-    let request = RevertVolumeRequest { name: format!("volumes/{name}"), snapshot: snapshot.clone() };
+    let request = RevertVolumeRequest { name: format!("volumes/{name}"), snapshot: snapshot.to_owned() };
     let started = wait.call_after_flatten(&action, async |channel| {
         Ok(VolumeServiceClient::new(channel).revert_volume(request.clone()).await?.into_inner())
     })?;
     if *no_wait {
         return output::print_updated(&started, &format!("revert of volume {name} started"));
     }
-    operation::wait(&wait.per_request(), &action, "reverting", |operation| {
-        operation.name == started.operation
-    })?;
+    wait.for_operation(&action, "reverting", &started.operation)?;
     let volume = wait_for(&wait.start(), name, Condition::Available)?;
     let summary =
         format!("volume {name} reverted to snapshot {snapshot}; restore access with `ashlar volume grant`");

@@ -26,16 +26,8 @@ pub(crate) struct CreateArgs {
     /// Volume size, such as 10G. Device space is allocated on first write
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     size: u64,
-    /// Number of replicas
-    #[arg(long, value_name = "COUNT", default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=3))]
-    replicas: u32,
-    /// Failure domain for replica placement: node, device or a topology key [default: node, or device in a one-node
-    /// cluster]
-    #[arg(long, value_name = "DOMAIN")]
-    failure_domain: Option<String>,
-    /// Only use pools of this class
-    #[arg(long)]
-    class: Option<String>,
+    #[command(flatten)]
+    placement: PlacementArgs,
     /// Logical block size: 4096, or 512 for applications that require it
     #[arg(long, value_name = "BYTES", default_value_t = 4096)]
     block_size: u32,
@@ -48,11 +40,37 @@ pub(crate) struct CreateArgs {
     node: ApiArgs,
 }
 
-/// Options shared by `ashlar volume create` and `ashlar volume clone`.
+/// Options that place the replicas of an independent volume.
 #[derive(Debug, Clone, Args)]
-pub(super) struct NewVolumeArgs {
+pub(crate) struct PlacementArgs {
+    /// Number of replicas [default: 2, or that of a backup]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=3))]
+    pub(crate) replicas: Option<u32>,
+    /// Failure domain for replica placement: node, device or a topology key [default: node, or device in a one-node
+    /// cluster]
+    #[arg(long, value_name = "DOMAIN")]
+    failure_domain: Option<String>,
+    /// Only use pools of this class
+    #[arg(long)]
+    class: Option<String>,
+}
+
+impl PlacementArgs {
+    pub(crate) fn apply(&self, request: CreateVolumeRequest) -> CreateVolumeRequest {
+        CreateVolumeRequest {
+            replica_count: self.replicas.unwrap_or(2),
+            failure_domain: self.failure_domain.clone().unwrap_or_default(),
+            class: self.class.clone().unwrap_or_default(),
+            ..request
+        }
+    }
+}
+
+/// Options of all commands that create a volume.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct NewVolumeArgs {
     /// Volume name, unique in the cluster
-    pub(super) name: String,
+    pub(crate) name: String,
     /// Prefer a node with this topology label, such as zone=a, for the primary and one replica. Repeatable
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
     preferred_topology: Vec<(String, String)>,
@@ -85,7 +103,7 @@ pub(super) enum Provisioning {
 }
 
 impl NewVolumeArgs {
-    pub(super) fn request(&self) -> Outcome<CreateVolumeRequest> {
+    pub(crate) fn request(&self) -> Outcome<CreateVolumeRequest> {
         Ok(CreateVolumeRequest {
             display_name: self.name.clone(),
             host_nqns: self.hosts.clone(),
@@ -122,22 +140,20 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
     let action = format!("creating volume {}", args.new.name);
     let request = CreateVolumeRequest {
         size_bytes: args.size,
-        replica_count: args.replicas,
-        failure_domain: args.failure_domain.clone().unwrap_or_default(),
-        class: args.class.clone().unwrap_or_default(),
         block_size: args.block_size,
-        ..args.new.request()?
+        ..args.placement.apply(args.new.request()?)
     };
-    let required_security = request.required_security;
-    let explain = |status: Status| match Reason::from_status(&status) {
+    let (required_security, replica_count) = (request.required_security, request.replica_count);
+    let explain = |status: Status| {
+        match Reason::from_status(&status) {
         // The scheduler reports the one segment that it could not place, not the size that was requested.
         Some(Reason::NoSpace) => Reason::NoSpace.status(format!(
-            "cannot place {} × {}: {}; `ashlar pool query-size` shows the largest volume that fits",
-            args.replicas,
+            "cannot place {replica_count} × {}: {}; `ashlar pool query-size` shows the largest volume that fits",
             format_bytes(args.size),
             status.message()
         )),
         _ => status,
+    }
     };
     let created = args.node.call(&action, async |channel| {
         let mut client = VolumeServiceClient::new(channel);
@@ -158,7 +174,7 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
             format!("volume {} would be created: {} (dry run)", volume.display_name, placement(&volume));
         return output::print_updated(&volume, &summary);
     }
-    print_created(&volume)
+    print_created(&volume, "created")
 }
 
 fn placement(volume: &Volume) -> String {
@@ -167,7 +183,7 @@ fn placement(volume: &Volume) -> String {
 }
 
 /// Prints a new volume with its connect commands, or with the command that lets a host connect.
-pub(super) fn print_created(volume: &Volume) -> Outcome {
+pub(crate) fn print_created(volume: &Volume, outcome: &str) -> Outcome {
     let name = &volume.display_name;
     let next_step = if volume.allow_any_host || !volume.host_nqns.is_empty() {
         format!("{ATTACH_COMMENT}\n{}", connect_commands(volume))
@@ -176,7 +192,7 @@ pub(super) fn print_created(volume: &Volume) -> Outcome {
             "no host can connect yet: run `ashlar volume grant {name} NQN` (on Linux, see /etc/nvme/hostnqn)"
         )
     };
-    let summary = format!("volume {name} created: {}\n{next_step}", placement(volume));
+    let summary = format!("volume {name} {outcome}: {}\n{next_step}", placement(volume));
     output::print_updated(volume, summary.trim_end())
 }
 

@@ -2,7 +2,7 @@
 
 use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
-use ashlar_proto::v1::{ListVolumesRequest, ListVolumesResponse, Volume};
+use ashlar_proto::v1::{ListVolumesRequest, ListVolumesResponse, PopulationType, Volume};
 use ashlar_proto::volume_claim;
 use tonic::Status;
 
@@ -40,6 +40,16 @@ fn claim(volume: &Volume) -> Option<String> {
     volume_claim(|key| volume.labels.get(key)).map(|(namespace, name)| format!("{namespace}/{name}"))
 }
 
+/// Returns what keeps hosts from a volume, if anything does.
+fn activity(volume: &Volume) -> Option<&'static str> {
+    let population = volume.population.as_ref().map(|population| match population.r#type() {
+        PopulationType::Import => "importing",
+        PopulationType::Restore | PopulationType::Unspecified => "restoring",
+        PopulationType::Standby => "standby",
+    });
+    (!volume.reverting_to.is_empty()).then_some("reverting").or(population)
+}
+
 fn render(volumes: &[Volume]) -> String {
     let has_claims = volumes.iter().any(|volume| claim(volume).is_some());
     let mut columns = vec![
@@ -55,7 +65,10 @@ fn render(volumes: &[Volume]) -> String {
         let cells = [
             volume.display_name.clone(),
             format_bytes(volume.size_bytes),
-            health(volume.health()).to_owned(),
+            match activity(volume) {
+                Some(activity) => format!("{} ({activity})", health(volume.health())),
+                None => health(volume.health()).to_owned(),
+            },
             volume.replica_count.to_string(),
             volume.primary_node.clone(),
         ];

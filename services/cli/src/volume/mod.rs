@@ -1,12 +1,13 @@
 //! `ashlar volume`: creates, shows, updates and deletes volumes.
 
 mod clone;
-mod create;
+pub(crate) mod create;
 mod integrity;
 mod limits;
 pub(crate) mod list;
 mod reservation;
 mod security;
+mod transfer;
 mod update;
 mod wait;
 
@@ -25,6 +26,7 @@ use tonic::Status;
 
 pub(crate) use self::create::fetch_with_paths;
 use crate::api::ApiArgs;
+use crate::backup;
 use crate::device::online::device_table;
 use crate::exit::{Failure, Outcome};
 use crate::health::render_conditions;
@@ -48,6 +50,12 @@ pub(crate) enum VolumeCommand {
     Flatten(clone::FlattenArgs),
     /// Return a detached volume to one of its snapshots
     Revert(clone::RevertArgs),
+    /// Create a volume from a raw or qcow2 image, a block device or a pipe
+    Import(transfer::ImportArgs),
+    /// Write a volume or snapshot to a raw or qcow2 image, a block device or a pipe
+    Export(transfer::ExportArgs),
+    /// Make a standby an ordinary volume, with the last backup that it has applied
+    Promote(backup::restore::PromoteArgs),
     /// Wait until a volume is healthy, available or degraded
     Wait(wait::VolumeWaitArgs),
     /// Print the `nvme connect` commands for all paths to a volume
@@ -109,6 +117,9 @@ pub(crate) fn run(command: &VolumeCommand, format: Format) -> Outcome {
         VolumeCommand::Clone(args) => clone::clone(args),
         VolumeCommand::Flatten(args) => clone::flatten(args),
         VolumeCommand::Revert(args) => clone::revert(args),
+        VolumeCommand::Import(args) => transfer::import(args),
+        VolumeCommand::Export(args) => transfer::export(args),
+        VolumeCommand::Promote(args) => backup::restore::promote(args),
         VolumeCommand::Wait(args) => wait::run(args),
         VolumeCommand::Connect(args) => create::connect(args, format),
         VolumeCommand::Set(args) => update::set(args),
@@ -243,6 +254,7 @@ fn tables(all: &[Volume], devices: &[Device]) -> String {
     let primary_status: String = all
         .iter()
         .map(status)
+        .chain(all.iter().filter_map(backup::restore::describe_population))
         .chain(origins)
         .chain(thick)
         .chain(requested)
@@ -287,7 +299,7 @@ fn health(health: VolumeHealth) -> &'static str {
     }
 }
 
-fn percent(done: u64, total: u64) -> String {
+pub(crate) fn percent(done: u64, total: u64) -> String {
     format!("{:.1} %", done as f64 * 100.0 / total.max(1) as f64)
 }
 
@@ -313,7 +325,7 @@ fn scrub_row(volume: &Volume) -> [String; 9] {
 }
 
 /// Formats the time since an event, such as `3 min ago`.
-fn age(time: Option<prost_types::Timestamp>) -> String {
+pub(crate) fn age(time: Option<prost_types::Timestamp>) -> String {
     let Some(time) = time else { return "never".to_owned() };
     let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     format!("{} ago", format_age(now_s.saturating_sub(u64::try_from(time.seconds).unwrap_or(0))))

@@ -1,0 +1,122 @@
+//! `ashlar backup list|show`.
+
+use ashlar_proto::credential::Channel;
+use ashlar_proto::v1::backup_service_client::BackupServiceClient;
+use ashlar_proto::v1::{Backup, BackupState, ListBackupsRequest, ListBackupsResponse};
+use clap::Args;
+use tonic::Status;
+
+use super::target::AccessArgs;
+use super::{full_name, offline};
+use crate::exit::{Exit, Failure, Outcome};
+use crate::output::{self, Column, Format, render_table, table};
+use crate::snapshot::list::format_time;
+use crate::units::format_bytes;
+use crate::volume::percent;
+use crate::wait::WaitArgs;
+
+/// Options of `ashlar backup list`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct ListArgs {
+    /// Volume name. Defaults to all volumes
+    volume: Option<String>,
+    /// Target name. Defaults to all targets
+    #[arg(long, value_name = "NAME")]
+    target: Option<String>,
+    /// Read this directory or s3://BUCKET/PREFIX directly, without a cluster
+    #[arg(long, value_name = "URL", conflicts_with = "target")]
+    from: Option<String>,
+    #[command(flatten)]
+    access: AccessArgs,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+async fn all_backups(
+    channel: Channel,
+    mut request: ListBackupsRequest,
+) -> Result<ListBackupsResponse, Status> {
+    let (mut client, mut all) = (BackupServiceClient::new(channel), ListBackupsResponse::default());
+    loop {
+        let page = client.list_backups(request.clone()).await?.into_inner();
+        all.backups.extend(page.backups);
+        all.target_errors.extend(page.target_errors);
+        request.page_token = page.next_page_token;
+        if request.page_token.is_empty() {
+            all.target_errors.dedup();
+            return Ok(all);
+        }
+    }
+}
+
+/// Runs `ashlar backup list`.
+pub(super) fn list(args: &ListArgs, format: Format) -> Outcome {
+    let action = "listing backups";
+    let request = ListBackupsRequest {
+        target: args.target.as_ref().map(|name| format!("backupTargets/{name}")).unwrap_or_default(),
+        volume: args.volume.clone().unwrap_or_default(),
+        ..ListBackupsRequest::default()
+    };
+    let all = match &args.from {
+        Some(url) => {
+            let backups = offline::list(action, (url, &args.access), args.volume.as_deref())?;
+            ListBackupsResponse { backups, ..Default::default() }
+        }
+        None => args.wait.per_request().call(action, async |channel| all_backups(channel, request).await)?,
+    };
+    output::print(&format.render(&all, |all| render(&all.backups))?)?;
+    match all.target_errors.join("; ") {
+        errors if errors.is_empty() => Ok(()),
+        errors => Err(Failure::new(Exit::Unavailable, action, format!("the list is incomplete: {errors}"))),
+    }
+}
+
+pub(super) fn kind(backup: &Backup) -> &'static str {
+    if backup.full { "full" } else { "incremental" }
+}
+
+fn state(backup: &Backup) -> String {
+    match backup.state() {
+        BackupState::Unspecified => "unknown".to_owned(),
+        BackupState::Pending if !backup.error.is_empty() => "retrying".to_owned(),
+        BackupState::Pending => format!("pending, {}", percent(backup.done_bytes, backup.size_bytes)),
+        BackupState::Complete if backup.foreign => "complete, foreign".to_owned(),
+        BackupState::Complete => "complete".to_owned(),
+        BackupState::Failed => "failed".to_owned(),
+    }
+}
+
+fn render(backups: &[Backup]) -> String {
+    let mut rows = table(&[
+        Column::Id("backup"),
+        Column::Text("target"),
+        Column::Text("state"),
+        Column::Id("created"),
+        Column::Number("size"),
+        Column::Number("uploaded"),
+    ]);
+    for backup in backups {
+        let (size, stored) = (format_bytes(backup.size_bytes), format_bytes(backup.stored_bytes));
+        let created = format_time(backup.create_time);
+        rows.add_row([full_name(backup), backup.target.clone(), state(backup), created, size, stored]);
+    }
+    let errors = backups.iter().filter(|backup| !backup.error.is_empty());
+    errors
+        .fold(render_table(&rows), |text, backup| format!("{text}{}: {}\n", full_name(backup), backup.error))
+}
+
+/// Renders the details of a backup.
+pub(super) fn render_one(backup: &Backup) -> String {
+    let complete = |text: String| if backup.state() == BackupState::Complete { text } else { String::new() };
+    let group = format!("{} volumes, snapshot {}", backup.group_size, backup.snapshot_uid);
+    let fields = [
+        ("ID", backup.uid.clone()),
+        ("series", backup.series_uid.clone()),
+        ("type", complete(kind(backup).to_owned())),
+        ("restore downloads", complete(format_bytes(backup.restore_bytes))),
+        ("group", if backup.group_size > 1 { group } else { String::new() }),
+        ("schedule", backup.schedule.clone()),
+    ];
+    let lines = fields.into_iter().filter(|(_, value)| !value.is_empty());
+    lines.fold(render(std::slice::from_ref(backup)), |text, (name, value)| format!("{text}{name}: {value}\n"))
+}

@@ -1,0 +1,232 @@
+//! `ashlar backup`: creates, verifies and deletes backups.
+
+mod list;
+mod offline;
+pub(crate) mod restore;
+mod schedule;
+mod target;
+
+use ashlar_proto::v1::backup_service_client::BackupServiceClient;
+use ashlar_proto::v1::{
+    Backup, BackupState, CreateBackupRequest, DeleteBackupRequest, DeleteBackupSeriesRequest,
+    GetBackupRequest, VerifyBackupRequest,
+};
+use clap::{Args, Subcommand};
+
+use crate::api::ApiArgs;
+use crate::exit::{Exit, Failure, Outcome};
+use crate::io::progress::Progress;
+use crate::output::{self, Format};
+use crate::snapshot;
+use crate::units::format_bytes;
+use crate::wait::WaitArgs;
+
+/// Back up volumes to a directory or S3, and restore them
+#[derive(Debug, Clone, Subcommand)]
+pub(crate) enum BackupCommand {
+    /// Manage the directories and buckets that store backups
+    #[command(subcommand)]
+    Target(target::TargetCommand),
+    /// List backups, including those of other clusters
+    List(list::ListArgs),
+    /// Show a backup
+    Show(NamedArgs),
+    /// Back up one volume, or several at the same instant. Only changed blocks are uploaded
+    Create(CreateArgs),
+    /// Make backups periodically
+    #[command(subcommand)]
+    Schedule(schedule::ScheduleCommand),
+    /// Download and verify everything that a backup needs
+    Verify(NamedArgs),
+    /// Create a volume or a standby from a backup
+    Restore(Box<restore::RestoreArgs>),
+    /// Write a backup to an image file or a block device. Needs no cluster
+    Export(offline::ExportArgs),
+    /// Permanently delete a backup, or cancel one that is pending. Other backups are not affected
+    Delete(DeleteArgs),
+    /// Permanently delete all backups that a cluster which no longer exists has made of a volume
+    DeleteSeries(DeleteSeriesArgs),
+}
+
+/// The option that selects a target.
+#[derive(Debug, Clone, Args)]
+struct TargetArg {
+    /// Target name. Needed only if there is more than one candidate
+    #[arg(long, value_name = "NAME")]
+    target: Option<String>,
+}
+
+impl TargetArg {
+    fn resource_name(&self) -> String {
+        format!("backupTargets/{}", self.target.as_deref().unwrap_or("-"))
+    }
+
+    fn backup_name(&self, backup: &str) -> String {
+        format!("{}/backups/{backup}", self.resource_name())
+    }
+}
+
+/// Options of commands that take one backup.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct NamedArgs {
+    /// VOLUME@NAME, a backup ID, or a volume name for its newest backup
+    backup: String,
+    #[command(flatten)]
+    target: TargetArg,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+/// Options of `ashlar backup create`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct CreateArgs {
+    /// Backup name, unique for each of the volumes
+    name: String,
+    /// Volume names or IDs
+    #[arg(required_unless_present = "snapshot")]
+    volumes: Vec<String>,
+    /// Back up this snapshot or group instead of the current contents
+    #[arg(long, conflicts_with = "volumes")]
+    snapshot: Option<String>,
+    #[command(flatten)]
+    target: TargetArg,
+    /// Return once the snapshot is taken, without waiting for the upload
+    #[arg(long)]
+    no_wait: bool,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+/// Options of `ashlar backup delete`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct DeleteArgs {
+    /// VOLUME@NAME, or a backup ID
+    backup: String,
+    #[command(flatten)]
+    target: TargetArg,
+    /// Confirm that the backup will be destroyed
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+/// Options of `ashlar backup delete-series`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct DeleteSeriesArgs {
+    /// Series ID, from `ashlar backup show`
+    series: String,
+    #[command(flatten)]
+    target: TargetArg,
+    /// Confirm that the backups will be destroyed, and that no cluster still adds to them
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+/// Runs `ashlar backup`.
+pub(crate) fn run(command: &BackupCommand, format: Format) -> Outcome {
+    match command {
+        BackupCommand::Target(command) => target::run(command, format),
+        BackupCommand::List(args) => list::list(args, format),
+        BackupCommand::Show(NamedArgs { backup, target, wait }) => {
+            let found =
+                fetch(&wait.per_request(), &format!("getting backup {backup}"), target.backup_name(backup))?;
+            output::print(&format.render(&found, list::render_one)?)
+        }
+        BackupCommand::Create(args) => create(args),
+        BackupCommand::Schedule(command) => schedule::run(command, format),
+        BackupCommand::Verify(args) => verify(args),
+        BackupCommand::Restore(args) => restore::restore(args),
+        BackupCommand::Export(args) => offline::export(args),
+        BackupCommand::Delete(args) => delete(args),
+        BackupCommand::DeleteSeries(args) => delete_series(args),
+    }
+}
+
+/// Returns `VOLUME@NAME`.
+fn full_name(backup: &Backup) -> String {
+    format!("{}@{}", backup.volume, backup.display_name)
+}
+
+fn fetch(node: &ApiArgs, action: &str, name: String) -> Outcome<Backup> {
+    let request = GetBackupRequest { name };
+    let response =
+        node.call(action, async |channel| BackupServiceClient::new(channel).get_backup(request).await)?;
+    Ok(response.into_inner().backup.unwrap_or_default())
+}
+
+fn create(args: &CreateArgs) -> Outcome {
+    let action = format!("creating backup {}", args.name);
+    let request = CreateBackupRequest {
+        target: args.target.resource_name(),
+        display_name: args.name.clone(),
+        volumes: args.volumes.iter().map(|volume| format!("volumes/{volume}")).collect(),
+        snapshot: args.snapshot.as_deref().map(snapshot::resource_name).unwrap_or_default(),
+    };
+    let mut response = args.wait.call_after_flatten(&action, async |channel| {
+        Ok(BackupServiceClient::new(channel).create_backup(request.clone()).await?.into_inner())
+    })?;
+    let mut lines = Vec::new();
+    for backup in &mut response.backups {
+        let action = format!("creating backup {}", full_name(backup));
+        while backup.state() == BackupState::Pending && !args.no_wait {
+            args.wait.for_operation(&action, "uploading", &format!("operations/backup-{}", backup.uid))?;
+            *backup = fetch(&args.wait.per_request(), &action, backup.name.clone())?;
+        }
+        let outcome = match backup.state() {
+            BackupState::Failed => return Err(Failure::new(Exit::Failed, action, &backup.error)),
+            _ if response.already_existed => {
+                format!("already exists; it was taken at {}", snapshot::list::format_time(backup.create_time))
+            }
+            BackupState::Complete => {
+                format!("completed: {}, {} uploaded", list::kind(backup), format_bytes(backup.stored_bytes))
+            }
+            _ => "started".to_owned(),
+        };
+        lines.push(format!("backup {} {outcome}", full_name(backup)));
+    }
+    output::print_updated(&response, &lines.join("\n"))
+}
+
+fn verify(NamedArgs { backup, target, wait }: &NamedArgs) -> Outcome {
+    let mut request = VerifyBackupRequest { name: target.backup_name(backup), page_token: String::new() };
+    let (action, mut progress, mut done) = (format!("verifying backup {backup}"), None, 0);
+    loop {
+        let call = async |channel| BackupServiceClient::new(channel).verify_backup(request).await;
+        let page = wait.per_request().call(&action, call)?.into_inner();
+        let backup = page.backup.unwrap_or_default();
+        done += page.verified_bytes;
+        if page.next_page_token.is_empty() {
+            drop(progress);
+            let summary = format!("backup {} is intact: {} verified", full_name(&backup), format_bytes(done));
+            return output::print_updated(&backup, &summary);
+        }
+        progress.get_or_insert_with(|| Progress::new("verifying", Some(backup.restore_bytes))).set(done);
+        request = VerifyBackupRequest { name: backup.name, page_token: page.next_page_token };
+    }
+}
+
+fn delete(DeleteArgs { backup, target, yes, wait }: &DeleteArgs) -> Outcome {
+    let (action, name) = (format!("deleting backup {backup}"), target.backup_name(backup));
+    if !yes {
+        return Err(Failure::usage(action, "it can no longer be restored").hint("use --yes to confirm"));
+    }
+    let call =
+        async |channel| BackupServiceClient::new(channel).delete_backup(DeleteBackupRequest { name }).await;
+    wait.per_request().call(&action, call)?;
+    output::print_success(&format!("backup {backup} deleted"))
+}
+
+fn delete_series(DeleteSeriesArgs { series, target, yes, wait }: &DeleteSeriesArgs) -> Outcome {
+    let action = format!("deleting backup series {series}");
+    if !yes {
+        return Err(Failure::usage(action, "none of its backups can be restored afterward")
+            .hint("make sure that no cluster still adds to it, and use --yes to confirm"));
+    }
+    let request = DeleteBackupSeriesRequest { name: format!("{}/series/{series}", target.resource_name()) };
+    let call = async |channel| BackupServiceClient::new(channel).delete_backup_series(request).await;
+    wait.per_request().call(&action, call)?;
+    output::print_success(&format!("backup series {series} deleted"))
+}

@@ -1,0 +1,162 @@
+//! `ashlar backup export` and `ashlar backup list --from`, which read a target without a cluster.
+
+use std::io;
+use std::time::{Duration, UNIX_EPOCH};
+
+use ashlar_backup::{BackupError, BackupName, Key, Location, ObjectBucket, ReplayStep, Repository};
+use ashlar_proto::v1::{Backup, BackupState};
+use clap::Args;
+
+use super::target::AccessArgs;
+use crate::exit::{Exit, Failure, Outcome};
+use crate::image::{Sink, SinkArgs};
+use crate::io::progress::Progress;
+use crate::output;
+use crate::units::format_bytes;
+
+/// Options of `ashlar backup export`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct ExportArgs {
+    /// VOLUME@NAME, a backup ID, or a volume name for its newest backup
+    backup: String,
+    #[command(flatten)]
+    sink: SinkArgs,
+    /// The directory or s3://BUCKET/PREFIX. S3 credentials are taken from $AWS_ACCESS_KEY_ID and $AWS_SECRET_ACCESS_KEY
+    #[arg(long, value_name = "URL")]
+    from: String,
+    #[command(flatten)]
+    access: AccessArgs,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error(transparent)]
+    Target(#[from] BackupError),
+    #[error(transparent)]
+    File(#[from] io::Error),
+}
+
+/// Opens a target and runs `work`.
+fn with_target<T>(
+    action: &str,
+    (url, access): (&str, &AccessArgs),
+    work: impl AsyncFnOnce(&Repository<ObjectBucket>) -> Result<T, Error>,
+) -> Outcome<T> {
+    let (target, secrets) = access.load(url)?;
+    let optional = |text: String| Some(text).filter(|text| !text.is_empty());
+    let location = Location {
+        url: std::fs::canonicalize(url).map_or(target.url, |path| path.display().to_string()),
+        endpoint: optional(target.endpoint),
+        region: optional(target.region),
+        ca_certificates: optional(target.ca_certificates),
+        credentials: optional(secrets.access_key_id).map(|id| (id, secrets.secret_access_key)),
+    };
+    let work = async {
+        let key = optional(secrets.encryption_key).as_deref().map(Key::parse).transpose()?;
+        let repository = Repository::new(ObjectBucket::open(location).await?, key);
+        repository.check().await?;
+        work(&repository).await
+    };
+    // Its workers keep downloading while this thread writes.
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    runtime.map_err(Error::File).and_then(|runtime| runtime.block_on(work)).map_err(|error| match &error {
+        Error::File(error) => Failure::file(action, error),
+        Error::Target(BackupError::Unreachable(_)) => Failure::new(Exit::Unavailable, action, error),
+        Error::Target(cause) if cause.is_damage() => Failure::new(Exit::Failed, action, error),
+        Error::Target(_) => Failure::new(Exit::Precondition, action, error),
+    })
+}
+
+async fn describe(repository: &Repository<ObjectBucket>, name: BackupName) -> Result<Backup, BackupError> {
+    let backup = Backup {
+        uid: name.uid(),
+        display_name: name.name.clone(),
+        volume: name.series.volume.clone(),
+        series_uid: name.series.id.to_string(),
+        ..Backup::default()
+    };
+    match repository.manifest(&name).await {
+        Ok(manifest) => Ok(Backup {
+            state: BackupState::Complete.into(),
+            create_time: Some((UNIX_EPOCH + Duration::from_millis(manifest.created_ms)).into()),
+            size_bytes: manifest.size_bytes,
+            stored_bytes: manifest.stored_bytes,
+            restore_bytes: manifest.chain_bytes,
+            full: manifest.full,
+            ..backup
+        }),
+        Err(error) if error.is_damage() => {
+            Ok(Backup { state: BackupState::Failed.into(), error: error.to_string(), ..backup })
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns the backups in a target, or only those of `volume`.
+pub(super) fn list(action: &str, target: (&str, &AccessArgs), volume: Option<&str>) -> Outcome<Vec<Backup>> {
+    with_target(action, target, async |repository| {
+        let mut all = Vec::new();
+        for series in
+            repository.series().await?.iter().filter(|it| volume.is_none_or(|name| it.volume == name))
+        {
+            for name in repository.backups(series).await? {
+                all.push(describe(repository, name).await?);
+            }
+        }
+        Ok(all)
+    })
+}
+
+/// Writes a backup, and returns the size of its volume.
+async fn write_image(
+    repository: &Repository<ObjectBucket>,
+    name: &BackupName,
+    mut sink: Sink,
+) -> Result<u64, Error> {
+    let manifest = repository.manifest(name).await?;
+    let runs = repository.runs_after(&name.series, &manifest.head, None).await?;
+    let (progress, mut done, mut end) = (Progress::new("exporting", Some(manifest.chain_bytes)), 0, 0);
+    sink.set_size(manifest.size_bytes)?;
+    // The volume may have grown since its full backup.
+    sink.write(0..manifest.size_bytes, &[])?;
+    let apply = async |step: ReplayStep| {
+        for (range, data) in step.chunk.ranges().filter(|(_, data)| !(step.is_full && data.is_empty())) {
+            if range.end > manifest.size_bytes {
+                return Err(Error::Target(BackupError::Altered(name.to_string())));
+            }
+            // The next backup of the chain begins, and may overwrite what is to be read back.
+            if range.start < std::mem::replace(&mut end, range.end) {
+                sink.verify()?;
+            }
+            sink.write(range, data)?;
+        }
+        done += step.stored_bytes;
+        progress.set(done);
+        Ok(())
+    };
+    repository.replay(&name.series, runs, apply).await?;
+    Ok(sink.finish().map(|()| manifest.size_bytes)?)
+}
+
+/// Runs `ashlar backup export`.
+pub(super) fn export(args: &ExportArgs) -> Outcome {
+    let path = args.sink.path.display();
+    let action = format!("exporting backup {} to {path}", args.backup);
+    let sink = Sink::open(&args.sink).map_err(|error| Failure::file(&action, &error))?;
+    if sink.is_stream() {
+        return Err(Failure::usage(action, "a backup cannot be written to a pipe").hint("write a file"));
+    }
+    let exported = with_target(&action, (&args.from, &args.access), async |repository| {
+        Ok(match <[_; 1]>::try_from(repository.find(&args.backup, |_| true).await?) {
+            Ok([name]) => Ok((write_image(repository, &name, sink).await?, name)),
+            Err(names) => Err(Vec::from_iter(names.iter().map(|name| format!("{} ({name})", name.uid())))),
+        })
+    })?;
+    let (bytes, name) = exported.map_err(|names| match names.is_empty() {
+        true => Failure::new(Exit::NotFound, &action, "backup not found")
+            .hint("run `ashlar backup list --from URL`"),
+        false => Failure::usage(&action, "it matches several series")
+            .hint(format!("specify one of {}", names.join(", "))),
+    })?;
+    output::print_success(&format!("backup {name} exported to {path}: {}, verified", format_bytes(bytes)))
+}

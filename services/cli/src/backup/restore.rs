@@ -1,0 +1,126 @@
+//! `ashlar backup restore` and `ashlar volume promote`.
+
+use ashlar_proto::readiness::Readiness;
+use ashlar_proto::v1::backup_service_client::BackupServiceClient;
+use ashlar_proto::v1::{
+    CreateVolumeRequest, PopulationType, PromoteStandbyRequest, RestoreBackupRequest, Volume,
+};
+use clap::Args;
+
+use super::TargetArg;
+use crate::exit::Outcome;
+use crate::output;
+use crate::snapshot::schedule::{format_interval, parse_interval};
+use crate::units::parse_size;
+use crate::volume::create::{NewVolumeArgs, PlacementArgs, print_created};
+use crate::volume::{age, fetch, percent};
+use crate::wait::WaitArgs;
+
+/// Options of `ashlar backup restore`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct RestoreArgs {
+    /// VOLUME@NAME, a backup ID, or a volume name for its newest backup
+    backup: String,
+    #[command(flatten)]
+    new: NewVolumeArgs,
+    #[command(flatten)]
+    target: TargetArg,
+    /// Volume size, at least that of the backup [default: that of the backup]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    size: Option<u64>,
+    #[command(flatten)]
+    placement: PlacementArgs,
+    /// Keep applying newer backups until `ashlar volume promote`
+    #[arg(long)]
+    standby: bool,
+    /// Time between two looks of a standby for a newer backup
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_interval, requires = "standby")]
+    poll: u32,
+    /// Return without waiting for the download
+    #[arg(long)]
+    no_wait: bool,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+/// Options of `ashlar volume promote`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct PromoteArgs {
+    /// Volume name or ID
+    name: String,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+/// Runs `ashlar backup restore`.
+pub(super) fn restore(args: &RestoreArgs) -> Outcome {
+    let (name, node) = (&args.new.name, args.wait.per_request());
+    let action = format!("restoring backup {} as volume {name}", args.backup);
+    let volume = Some(CreateVolumeRequest {
+        size_bytes: args.size.unwrap_or(0),
+        replica_count: args.placement.replicas.unwrap_or(0),
+        ..args.placement.apply(args.new.request()?)
+    });
+    let poll_seconds = if args.standby { args.poll.max(1) } else { 0 };
+    let request =
+        RestoreBackupRequest { source: args.target.backup_name(&args.backup), volume, poll_seconds };
+    let started =
+        node.call(&action, async |channel| BackupServiceClient::new(channel).restore_backup(request).await)?;
+    let mut volume = started.into_inner().volume.unwrap_or_default();
+    let backup = volume.population.as_ref().map_or(&args.backup, |restore| &restore.backup).clone();
+    if args.no_wait {
+        return output::print_updated(
+            &volume,
+            &format!("restore of backup {backup} as volume {name} started"),
+        );
+    }
+    while volume.population.as_ref().is_some_and(|restore| restore.applied_backup.is_empty()) {
+        args.wait.for_operation(&action, "restoring", &format!("operations/restore-{}", volume.uid))?;
+        volume = node.call(&action, async |channel| fetch(channel, &volume.uid).await)?;
+    }
+    if args.standby {
+        let every = format_interval(poll_seconds);
+        return output::print_updated(
+            &volume,
+            &format!("standby {name} has backup {backup}, and checks for newer ones every {every}"),
+        );
+    }
+    print_created(&volume, &format!("restored from {backup}"))
+}
+
+/// Runs `ashlar volume promote`.
+pub(crate) fn promote(PromoteArgs { name, wait }: &PromoteArgs) -> Outcome {
+    let (action, waiter) = (format!("promoting standby {name}"), wait.start());
+    let request = PromoteStandbyRequest { name: format!("volumes/{name}") };
+    let uid = waiter.call(&action, async |channel| {
+        BackupServiceClient::new(channel.clone()).promote_standby(request).await?;
+        Ok(fetch(channel, name).await?.uid)
+    })?;
+    wait.for_operation(&action, "reverting", &format!("operations/revert-{uid}"))?;
+    let volume = wait.start().poll(&action, async |channel| {
+        let volume = fetch(channel, &uid).await?;
+        Ok(describe_population(&volume).map_or(Readiness::Ready(volume), Readiness::Pending))
+    })?;
+    print_created(&volume, "promoted")
+}
+
+/// Returns a line about the import or restore of a volume.
+pub(crate) fn describe_population(volume: &Volume) -> Option<String> {
+    let restore = volume.population.as_ref()?;
+    let mut parts = Vec::new();
+    if restore.r#type() == PopulationType::Import {
+        parts.push("incomplete import; if it is no longer running, delete the volume".to_owned());
+    }
+    if !restore.applied_backup.is_empty() {
+        parts.push(format!(
+            "standby at backup {}, taken {}",
+            restore.applied_backup,
+            age(restore.applied_time)
+        ));
+    }
+    if !restore.backup.is_empty() {
+        let done = percent(restore.done_bytes, restore.total_bytes);
+        parts.push(format!("restoring backup {} from target {}: {done}", restore.backup, restore.target));
+    }
+    Some(format!("{}: {}\n", volume.display_name, parts.join("; ")))
+}

@@ -1,0 +1,170 @@
+//! `ashlar volume import|export`. File I/O has its own thread, so that a slow pipe does not stall the connection.
+
+use std::io;
+use std::path::PathBuf;
+use std::thread;
+
+use ashlar_backup::split_zeroes;
+use ashlar_proto::v1::image_service_client::ImageServiceClient;
+use ashlar_proto::v1::{
+    CreateVolumeRequest, DataRange, ExportImageRequest, ExportImageResponse, ImportImageRequest,
+};
+use clap::Args;
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+use super::create::{NewVolumeArgs, PlacementArgs, print_created};
+use crate::api::{EndpointArgs, NO_TIMEOUT};
+use crate::exit::{Exit, Failure, Outcome};
+use crate::image::{ImageFormat, Sink, SinkArgs, Source, is_stdio};
+use crate::io::progress::Progress;
+use crate::units::{format_bytes, parse_size};
+use crate::{output, snapshot};
+
+/// Number of messages that wait between the file and the connection.
+const QUEUED_MAX: usize = 8;
+
+/// Options of `ashlar volume import`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct ImportArgs {
+    #[command(flatten)]
+    new: NewVolumeArgs,
+    /// Image file, block device or pipe, or - for standard input
+    #[arg(value_name = "FILE")]
+    path: PathBuf,
+    /// Image format. With raw, the bytes are imported without any check [default: detected]
+    #[arg(long)]
+    format: Option<ImageFormat>,
+    /// Volume size. For a pipe, it is required and must be exactly that of the image [default: that of the image]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    size: Option<u64>,
+    /// Logical block size: 512 or 4096 [default: the one that the image needs]
+    #[arg(long, value_name = "BYTES")]
+    block_size: Option<u32>,
+    #[command(flatten)]
+    placement: PlacementArgs,
+    #[command(flatten)]
+    endpoint: EndpointArgs,
+}
+
+/// Options of `ashlar volume export`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct ExportArgs {
+    /// A snapshot as VOLUME@NAME, or a volume, of which a temporary snapshot is taken
+    source: String,
+    #[command(flatten)]
+    sink: SinkArgs,
+    #[command(flatten)]
+    endpoint: EndpointArgs,
+}
+
+/// Sends all messages of an import, unless the call ends first.
+fn send_image(
+    mut source: Source,
+    volume: CreateVolumeRequest,
+    messages: &mpsc::Sender<ImportImageRequest>,
+) -> io::Result<()> {
+    let progress = Progress::new("importing", Some(source.bytes));
+    let mut message = ImportImageRequest { volume: Some(volume), ..Default::default() };
+    while !message.last {
+        if message != ImportImageRequest::default() && messages.blocking_send(message).is_err() {
+            return Ok(());
+        }
+        message = ImportImageRequest::default();
+        match source.next_data()? {
+            Some((offset, data)) => {
+                progress.set(offset);
+                let ranges = split_zeroes(offset, &data).filter(|(_, data)| !data.is_empty());
+                let convert = |(range, data): (std::ops::Range<u64>, &[u8])| DataRange {
+                    offset: range.start,
+                    length: range.end - range.start,
+                    data: data.to_vec(),
+                };
+                message.ranges = ranges.map(convert).collect();
+            }
+            None => message.last = true,
+        }
+    }
+    // The call reports why it has ended.
+    let _ = messages.blocking_send(message);
+    Ok(())
+}
+
+/// Runs `ashlar volume import`.
+pub(super) fn import(args: &ImportArgs) -> Outcome {
+    let action = format!("importing {} as volume {}", args.path.display(), args.new.name);
+    let failed = |error| Failure::file(&action, &error);
+    let request = args.placement.apply(args.new.request()?);
+    let source = Source::open(&args.path, args.format, args.size).map_err(failed)?;
+    let (size_bytes, block_size) =
+        (args.size.unwrap_or(source.bytes), source.block_size(args.block_size).map_err(failed)?);
+    if size_bytes < source.bytes {
+        return Err(Failure::usage(
+            action,
+            format!("--size is smaller than the image's {} bytes", source.bytes),
+        ));
+    }
+    let ((messages, queued), (report, mut reported)) = (mpsc::channel(QUEUED_MAX), oneshot::channel());
+    // Not joined, because it may wait for a pipe after the call has failed.
+    thread::spawn(move || {
+        let result = send_image(source, CreateVolumeRequest { size_bytes, block_size, ..request }, &messages);
+        drop(report.send(result));
+    });
+    let imported = args.endpoint.call(NO_TIMEOUT, &action, async |channel| {
+        let mut responses =
+            ImageServiceClient::new(channel).import_image(ReceiverStream::new(queued)).await?;
+        let volume = responses.get_mut().message().await?.and_then(|response| response.volume);
+        volume.ok_or_else(|| Status::unavailable("the node ended the import early"))
+    });
+    reported.try_recv().unwrap_or(Ok(())).map_err(failed)?;
+    print_created(&imported?, &format!("imported and verified, with {block_size}-byte blocks"))
+}
+
+/// Writes the messages of an export. Returns the bytes of data, or `None` if they end before the image does.
+fn write_image(mut sink: Sink, mut messages: mpsc::Receiver<ExportImageResponse>) -> io::Result<Option<u64>> {
+    let (mut progress, mut end, mut data_bytes) = (None, 0, 0);
+    while let Some(ExportImageResponse { size_bytes, ranges, end_offset }) = messages.blocking_recv() {
+        if progress.is_none() {
+            sink.set_size(size_bytes)?;
+        }
+        progress.get_or_insert_with(|| Progress::new("exporting", Some(size_bytes))).set(end_offset);
+        for DataRange { offset, data, .. } in ranges {
+            sink.write(end..offset, &[])?;
+            (end, data_bytes) = (offset + data.len() as u64, data_bytes + data.len() as u64);
+            sink.write(offset..end, &data)?;
+        }
+        if end_offset == size_bytes {
+            sink.write(end..size_bytes, &[])?;
+            return sink.finish().map(|()| Some(data_bytes));
+        }
+    }
+    Ok(None)
+}
+
+/// Runs `ashlar volume export`.
+pub(super) fn export(args: &ExportArgs) -> Outcome {
+    let (name, path) = (&args.source, args.sink.path.display());
+    let action = format!("exporting {name} to {path}");
+    let failed = |error| Failure::file(&action, &error);
+    let source = if name.contains('@') { snapshot::resource_name(name) } else { format!("volumes/{name}") };
+    let (sink, (messages, queued)) = (Sink::open(&args.sink).map_err(failed)?, mpsc::channel(QUEUED_MAX));
+    let verified = if sink.is_stream() { "" } else { ", verified" };
+    let writer = thread::spawn(move || write_image(sink, queued));
+    let received = args.endpoint.call(NO_TIMEOUT, &action, async move |channel| {
+        let mut stream = ImageServiceClient::new(channel).export_image(ExportImageRequest { source }).await?;
+        while let Some(message) = stream.get_mut().message().await?
+            && messages.send(message).await.is_ok()
+        {}
+        Ok(())
+    });
+    let Some(data_bytes) = writer.join().unwrap_or(Ok(None)).map_err(failed)? else {
+        return received.and(Err(Failure::new(Exit::Unavailable, action, "the node ended the export early")));
+    };
+    let summary = format!("{name} exported to {path}: {} of data{verified}", format_bytes(data_bytes));
+    if is_stdio(&args.sink.path) {
+        eprintln!("{summary}");
+        return Ok(());
+    }
+    output::print_success(&summary)
+}
