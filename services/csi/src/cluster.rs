@@ -8,15 +8,17 @@ use std::time::Duration;
 
 use ashlar_proto::credential::{Channel, connect_from};
 use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::backup_service_client::BackupServiceClient;
 use ashlar_proto::v1::host_service_client::HostServiceClient;
 use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
-    CheckHostRequest, CloneVolumeRequest, CreateSnapshotRequest, CreateVolumeRequest, DeleteSnapshotRequest,
-    DeleteVolumeRequest, GetCapacityRequest, GetCapacityResponse, GetHostKeysRequest, GetSnapshotRequest,
-    GetVolumeRequest, GrantHostRequest, HostKeys, ListChangedRangesRequest, ListChangedRangesResponse,
-    ListSnapshotsRequest, ListSnapshotsResponse, ListVolumesRequest, ListVolumesResponse,
-    RecordFormatRequest, RegisterHostRequest, RevokeHostRequest, Snapshot, UpdateVolumeRequest, Volume,
+    Backup, CheckHostRequest, CloneVolumeRequest, CreateBackupRequest, CreateSnapshotRequest,
+    CreateVolumeRequest, DeleteBackupRequest, DeleteSnapshotRequest, DeleteVolumeRequest, GetBackupRequest,
+    GetCapacityRequest, GetCapacityResponse, GetHostKeysRequest, GetSnapshotRequest, GetVolumeRequest,
+    GrantHostRequest, HostKeys, ListChangedRangesRequest, ListChangedRangesResponse, ListSnapshotsRequest,
+    ListSnapshotsResponse, ListVolumesRequest, ListVolumesResponse, RecordFormatRequest, RegisterHostRequest,
+    RestoreBackupRequest, RevokeHostRequest, Snapshot, UpdateVolumeRequest, Volume,
 };
 use prost_types::FieldMask;
 use tokio::sync::Mutex;
@@ -155,6 +157,13 @@ impl Cluster {
         self.call(async |channel| rpc(SnapshotServiceClient::new(channel)).await).await
     }
 
+    async fn backups<T>(
+        &self,
+        rpc: impl AsyncFnOnce(BackupServiceClient<Channel>) -> Result<Response<T>, Status>,
+    ) -> Result<T, Status> {
+        self.call(async |channel| rpc(BackupServiceClient::new(channel)).await).await
+    }
+
     /// Checks connectivity and authorization by looking up a volume that cannot exist.
     pub(crate) async fn probe(&self) -> Result<(), Status> {
         optional(self.get(&Uuid::nil().to_string(), PROBE_HOST_NQN.to_owned()).await).map(drop)
@@ -287,6 +296,33 @@ impl Cluster {
     pub(crate) async fn delete_snapshot(&self, name: String) -> Result<(), Status> {
         let request = DeleteSnapshotRequest { name };
         optional(self.snapshots(async |mut client| client.delete_snapshot(request).await).await).map(drop)
+    }
+
+    /// Starts the backup of one volume, and returns it once its snapshot is ready.
+    pub(crate) async fn create_backup(&self, request: CreateBackupRequest) -> Result<Backup, Status> {
+        let mut response = self.backups(async |mut client| client.create_backup(request).await).await?;
+        Ok(response.backups.pop().unwrap_or_default())
+    }
+
+    pub(crate) async fn backup(&self, name: String) -> Result<Backup, Status> {
+        let response =
+            self.backups(async |mut client| client.get_backup(GetBackupRequest { name }).await).await?;
+        Ok(response.backup.unwrap_or_default())
+    }
+
+    /// Deletes or cancels a backup, if it exists.
+    pub(crate) async fn delete_backup(&self, name: String) -> Result<(), Status> {
+        let request = DeleteBackupRequest { name };
+        optional(self.backups(async |mut client| client.delete_backup(request).await).await).map(drop)
+    }
+
+    /// Starts a restore.
+    pub(crate) async fn restore(&self, request: RestoreBackupRequest) -> Result<Volume, Status> {
+        Ok(self
+            .backups(async |mut client| client.restore_backup(request).await)
+            .await?
+            .volume
+            .unwrap_or_default())
     }
 
     /// Lists one page of changed ranges.

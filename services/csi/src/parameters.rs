@@ -26,11 +26,15 @@ pub(crate) fn labels(parameters: &HashMap<String, String>) -> HashMap<String, St
         .collect()
 }
 
-/// Validates the parameters of a snapshot class, of which Ashlar defines none.
-pub(crate) fn check_snapshot_class(parameters: &HashMap<String, String>) -> Result<(), Status> {
-    parameters.keys().find(|key| !key.starts_with(RESERVED_PREFIX)).map_or(Ok(()), |key| {
-        Err(Status::invalid_argument(format!("parameters: {key} is unknown; snapshots have no parameters")))
-    })
+/// Validates the parameters of a snapshot class, and returns the target if it makes backups.
+pub(crate) fn backup_target(parameters: &HashMap<String, String>) -> Result<Option<&str>, Status> {
+    const BACKUP_TARGET: &str = "backupTarget";
+    match parameters.keys().find(|key| !key.starts_with(RESERVED_PREFIX) && *key != BACKUP_TARGET) {
+        Some(key) => Err(Status::invalid_argument(format!(
+            "parameters: {key} is unknown; only {BACKUP_TARGET} is allowed"
+        ))),
+        None => Ok(parameters.get(BACKUP_TARGET).map(String::as_str)),
+    }
 }
 
 /// Host-side connection settings. They reach the node plugin through the volume context and are not stored in the

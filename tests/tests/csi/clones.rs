@@ -1,8 +1,9 @@
-//! Volumes that are created from a snapshot or from another volume.
+//! Volumes that are created from a snapshot, a backup or another volume.
 
 use ashlar_csi::v1::volume_content_source::{SnapshotSource, Type, VolumeSource};
-use ashlar_csi::v1::{CapacityRange, CreateVolumeRequest, VolumeContentSource};
+use ashlar_csi::v1::{CapacityRange, CreateSnapshotRequest, CreateVolumeRequest, VolumeContentSource};
 use ashlar_tests::cluster::Cluster;
+use ashlar_tests::command::wait_until;
 use ashlar_tests::guest::{Guest, Kernel};
 use tonic::Code;
 use uuid::Uuid;
@@ -33,6 +34,49 @@ fn clone_request(name: &str, source: Type, required_bytes: i64) -> CreateVolumeR
 fn with_parameter(mut request: CreateVolumeRequest, key: &str, value: &str) -> CreateVolumeRequest {
     request.parameters.insert(key.to_owned(), value.to_owned());
     request
+}
+
+#[test]
+fn snapshot_class_makes_backups_that_a_new_cluster_restores() {
+    let target = tempfile::tempdir().expect("create directory");
+    let start = || {
+        let cluster = Cluster::start(1);
+        cluster.run(&["backup", "target", "add", "offsite", target.path().to_str().expect("valid UTF-8")]);
+        (Plugin::with_credential(&cluster), cluster)
+    };
+    let (plugin, cluster) = start();
+    let volume = plugin.create("source");
+    let back_up = |name: &str| {
+        let (name, source_volume_id) = (name.to_owned(), volume.clone());
+        let parameters = [("backupTarget".to_owned(), "offsite".to_owned())].into();
+        let (request, mut ids) = (CreateSnapshotRequest { name, source_volume_id, parameters }, Vec::new());
+        wait_until("the backup is ready to use", || {
+            let response =
+                settle(|| plugin.call(async |mut client| client.create_snapshot(request.clone()).await));
+            let snapshot = response.expect("create backup").snapshot.expect("field is set");
+            ids.push(snapshot.snapshot_id);
+            snapshot.ready_to_use
+        });
+        ids.dedup();
+        <[_; 1]>::try_from(ids).expect("the ID is stable")
+    };
+    write_block(&cluster, &volume, 0, b'a');
+    let [first] = back_up("first");
+    write_block(&cluster, &volume, 0, b'b');
+    let [second] = back_up("second");
+    [&first, &first].into_iter().for_each(|id| plugin.delete_snapshot(id));
+    assert_eq!(list(&plugin, "", &first), []);
+    drop((plugin, cluster));
+
+    let (plugin, cluster) = start();
+    assert!(list(&plugin, "", &second)[0].ready_to_use);
+    let request = clone_request("restored", of_snapshot(&second), 32 * MIB);
+    let restored = plugin.volume(&request);
+    assert_eq!((restored.capacity_bytes, &plugin.volume(&request)), (32 * MIB, &restored));
+    assert_eq!(read_block(&cluster, &restored.volume_id), [b'b'; 4096]);
+    for other in [clone_request("restored", of_snapshot(&first), 0), create_request("restored")] {
+        assert_eq!(plugin.code(async |mut client| client.create_volume(other).await), Code::AlreadyExists);
+    }
 }
 
 #[test]

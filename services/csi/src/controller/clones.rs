@@ -1,10 +1,12 @@
-//! Content sources in `CreateVolume`: clones of a snapshot or of another volume.
+//! Content sources in `CreateVolume`: snapshots, other volumes and backups.
 
+use ashlar_proto::RESTORED_FROM_LABEL;
 use ashlar_proto::v1::{CloneVolumeRequest, CreateVolumeRequest, Volume};
 use tonic::Status;
 use uuid::Uuid;
 
 use super::Controller;
+use super::backups::is_backup;
 use crate::capacity;
 use crate::cluster::optional;
 use crate::fields::required;
@@ -12,19 +14,20 @@ use crate::snapshot_id::SnapshotId;
 use ashlar_csi::v1::volume_content_source::Type;
 use ashlar_csi::v1::{CapacityRange, VolumeContentSource};
 
-/// The source of a clone.
+/// The source of a volume's initial contents.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum ContentSource {
+pub(super) enum ContentSource<'a> {
+    Backup(&'a str),
     Snapshot(SnapshotId),
     Volume(Uuid),
 }
 
-impl ContentSource {
-    pub(super) fn parse(source: &VolumeContentSource) -> Result<Self, Status> {
+impl<'a> ContentSource<'a> {
+    pub(super) fn parse(source: &'a VolumeContentSource) -> Result<Self, Status> {
         match required("volume_content_source.type", source.r#type.as_ref())? {
             Type::Snapshot(source) => {
                 let id = required("volume_content_source.snapshot_id", &source.snapshot_id)?;
-                SnapshotId::parse(id).map(Self::Snapshot)
+                if is_backup(id) { Ok(Self::Backup(id)) } else { SnapshotId::parse(id).map(Self::Snapshot) }
             }
             Type::Volume(source) => {
                 let id = required("volume_content_source.volume_id", &source.volume_id)?;
@@ -32,42 +35,41 @@ impl ContentSource {
             }
         }
     }
-
-    fn resource_name(self) -> String {
-        match self {
-            Self::Snapshot(id) => id.to_string(),
-            Self::Volume(uid) => format!("volumes/{uid}"),
-        }
-    }
 }
 
 /// Returns whether a volume's contents came from another volume, as opposed to a revert.
 pub(super) fn is_clone(volume: &Volume) -> bool {
     volume.origin.as_ref().is_some_and(|origin| origin.volume_uid != volume.uid)
+        || volume.labels.contains_key(RESTORED_FROM_LABEL)
 }
 
 impl Controller {
     /// Creates a clone of at least `min_bytes`, or returns the clone of `source` that already has the name.
     pub(super) async fn create_clone(
         &self,
-        source: ContentSource,
+        source: ContentSource<'_>,
         request: CreateVolumeRequest,
         range: Option<CapacityRange>,
         min_bytes: u64,
     ) -> Result<Volume, Status> {
-        let size_bytes = match optional(self.cluster.volume_by_name(&request.display_name).await)? {
+        let existing = optional(self.cluster.volume_by_name(&request.display_name).await)?;
+        let size_bytes = match &existing {
             // The source may have been expanded or deleted since the first call.
             Some(existing) => existing.size_bytes,
             None => capacity::clone_size(range, self.source_bytes(source).await?.max(min_bytes))?,
         };
-        let volume = Some(CreateVolumeRequest { size_bytes, ..request });
-        self.cluster
-            .clone_volume(CloneVolumeRequest { source: source.resource_name(), volume, read_only: false })
-            .await
+        let volume = CreateVolumeRequest { size_bytes, ..request };
+        let source = match source {
+            ContentSource::Backup(id) => return self.restore(id, volume, existing).await,
+            ContentSource::Snapshot(id) => id.to_string(),
+            ContentSource::Volume(uid) => format!("volumes/{uid}"),
+        };
+        self.cluster.clone_volume(CloneVolumeRequest { source, volume: Some(volume), read_only: false }).await
     }
 
-    async fn source_bytes(&self, source: ContentSource) -> Result<u64, Status> {
+    async fn source_bytes(&self, source: ContentSource<'_>) -> Result<u64, Status> {
         Ok(match source {
+            ContentSource::Backup(id) => self.cluster.backup(id.to_owned()).await?.size_bytes,
             ContentSource::Snapshot(id) => self.cluster.snapshot(id).await?.size_bytes,
             ContentSource::Volume(uid) => self.cluster.volume(&uid.to_string()).await?.size_bytes,
         })

@@ -73,7 +73,10 @@ impl GroupController for Controller {
         let CreateVolumeGroupSnapshotRequest { name, source_volume_ids, parameters } = request.into_inner();
         required("source_volume_ids", source_volume_ids.first())?;
         let volumes = BTreeSet::from_iter(source_volume_ids.iter().map(String::as_str));
-        let members = self.take_snapshot(&name, volumes, &parameters).await?;
+        if crate::parameters::backup_target(&parameters)?.is_some() {
+            return Err(Status::invalid_argument("parameters: group snapshots cannot have a backupTarget"));
+        }
+        let members = self.take_snapshot(&name, volumes).await?;
         Ok(Response::new(CreateVolumeGroupSnapshotResponse { group_snapshot: to_csi_group(members) }))
     }
 

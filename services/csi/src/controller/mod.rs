@@ -1,5 +1,6 @@
 //! The CSI Controller service: provisions volumes and snapshots, and controls which hosts can access them.
 
+mod backups;
 mod clones;
 mod groups;
 mod list;
@@ -157,8 +158,11 @@ impl controller_server::Controller for Controller {
         request: Request<CreateSnapshotRequest>,
     ) -> Result<Response<CreateSnapshotResponse>, Status> {
         let CreateSnapshotRequest { source_volume_id, name, parameters } = request.into_inner();
-        let volumes = [required("source_volume_id", &source_volume_id)?].into();
-        let snapshot = self.take_snapshot(&name, volumes, &parameters).await?.pop().map(to_csi_snapshot);
+        let volume = required("source_volume_id", &source_volume_id)?;
+        let snapshot = match crate::parameters::backup_target(&parameters)? {
+            Some(target) => Some(self.back_up(&name, volume, target).await?),
+            None => self.take_snapshot(&name, [volume].into()).await?.pop().map(to_csi_snapshot),
+        };
         Ok(Response::new(CreateSnapshotResponse { snapshot }))
     }
 
@@ -181,7 +185,7 @@ impl controller_server::Controller for Controller {
         &self,
         request: Request<GetSnapshotRequest>,
     ) -> Result<Response<GetSnapshotResponse>, Status> {
-        let snapshot = self.snapshot(&request.into_inner().snapshot_id).await?;
-        Ok(Response::new(GetSnapshotResponse { snapshot: Some(to_csi_snapshot(snapshot)) }))
+        let snapshot = self.snapshot_or_backup(&request.into_inner().snapshot_id).await?;
+        Ok(Response::new(GetSnapshotResponse { snapshot: Some(snapshot) }))
     }
 }

@@ -1,6 +1,6 @@
 //! `CreateSnapshot`, `DeleteSnapshot`, `GetSnapshot` and `ListSnapshots`.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 
 use ashlar_proto::v1::{self, Snapshot, SnapshotState};
 use futures_util::future::try_join_all;
@@ -8,12 +8,12 @@ use tonic::Status;
 use uuid::Uuid;
 
 use super::Controller;
+use super::backups::{backup_to_csi, is_backup};
 use super::list::restart_on_invalid_token;
 use super::names::snapshot_name;
 use crate::capacity::signed;
 use crate::cluster::optional;
 use crate::fields::{non_negative, required};
-use crate::parameters;
 use crate::snapshot_id::SnapshotId;
 use ashlar_csi::v1::list_snapshots_response::Entry;
 use ashlar_csi::v1::{self as csi, ListSnapshotsRequest, ListSnapshotsResponse};
@@ -41,10 +41,8 @@ impl Controller {
         &self,
         name: &str,
         volumes: BTreeSet<&str>,
-        parameters: &HashMap<String, String>,
     ) -> Result<Vec<Snapshot>, Status> {
         let display_name = snapshot_name(required("name", name)?);
-        parameters::check_snapshot_class(parameters)?;
         let _guard = self.snapshot_locks.try_acquire(name)?;
         // A repeated call must succeed even if a volume has since been deleted.
         let existing = self.cluster.group_members(&display_name).await?;
@@ -67,6 +65,9 @@ impl Controller {
 
     pub(super) async fn remove_snapshot(&self, id: &str) -> Result<(), Status> {
         let _guard = self.snapshot_locks.try_acquire(required("snapshot_id", id)?)?;
+        if is_backup(id) {
+            return self.cluster.delete_backup(id.to_owned()).await;
+        }
         let Ok(id) = SnapshotId::parse(id) else { return Ok(()) };
         self.cluster.delete_snapshot(id.to_string()).await
     }
@@ -75,12 +76,27 @@ impl Controller {
         self.cluster.snapshot(SnapshotId::parse(required("snapshot_id", id)?)?).await
     }
 
+    pub(super) async fn snapshot_or_backup(&self, id: &str) -> Result<csi::Snapshot, Status> {
+        match is_backup(id) {
+            true => backup_to_csi(self.cluster.backup(id.to_owned()).await?),
+            false => self.snapshot(id).await.map(to_csi_snapshot),
+        }
+    }
+
+    /// Lists a backup only if its ID is requested.
     pub(super) async fn snapshots(
         &self,
         request: ListSnapshotsRequest,
     ) -> Result<ListSnapshotsResponse, Status> {
         let ListSnapshotsRequest { max_entries, starting_token, source_volume_id, snapshot_id } = request;
         let page_size = non_negative("max_entries", max_entries)?;
+        if is_backup(&snapshot_id) {
+            let found = optional(self.snapshot_or_backup(&snapshot_id).await)?;
+            let found =
+                found.filter(|it| source_volume_id.is_empty() || it.source_volume_id == source_volume_id);
+            let entries = Vec::from_iter(found.map(|backup| Entry { snapshot: Some(backup) }));
+            return Ok(ListSnapshotsResponse { entries, next_token: String::new() });
+        }
         let (snapshots, next_token) = if snapshot_id.is_empty() {
             let volume = match Uuid::parse_str(&source_volume_id) {
                 Ok(uid) => format!("volumes/{uid}"),
