@@ -152,6 +152,16 @@ groups:
           summary: '{{ $labels.object }} is running out of space for snapshots'
           runbook_url: docs/runbooks/AshlarSnapshotSpaceLow.md
 
+      - alert: AshlarBackupBehind
+        expr: >-
+          max by (cluster, object)
+          (object:ashlar_condition:present{kind=~"BackupFailing|BackupOverdue|RestoreFailing|StandbyLagging"})
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: 'The backups or the restore of {{ $labels.object }} are failing or late'
+          runbook_url: docs/runbooks/AshlarBackupBehind.md
+
   - name: ashlar-control
     rules:
       - alert: AshlarNoLeader
@@ -202,7 +212,8 @@ groups:
         expr: >-
           cluster:ashlar_conditions:count{severity="warning",
           kind!~"QuorumAtRisk|CredentialExpiring|Node(Down|Cordoned)|Device(Missing|Damaged|Slow)",
-          kind!~"Volume(Degraded|NoRedundancy|Resyncing)|Snapshot(SpaceLow|IndexLarge)"} > 0
+          kind!~"Volume(Degraded|NoRedundancy|Resyncing)|Snapshot(SpaceLow|IndexLarge)",
+          kind!~"Backup(Failing|Overdue)|RestoreFailing|StandbyLagging"} > 0
         for: 15m
         labels: { severity: ticket }
         annotations:

@@ -349,6 +349,24 @@ tests:
               summary: 'pool b/fast is running out of space for snapshots'
               runbook_url: docs/runbooks/AshlarSnapshotSpaceLow.md
 
+  - name: AshlarBackupBehind
+    interval: 1m
+    input_series:
+      - series: 'ashlar_health_condition{cluster="main", instance="a", kind="BackupOverdue", object="volume db"}'
+        values: '_x11 1x30'
+      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="BackupOverdue", severity="warning"}'
+        values: '0x10 1x30'
+    alert_rule_test:
+      - { alertname: AshlarBackupBehind, eval_time: 25m }
+      - { alertname: AshlarHealthWarning, eval_time: 30m }
+      - alertname: AshlarBackupBehind
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: { cluster: main, object: 'volume db', severity: ticket }
+            exp_annotations:
+              summary: 'The backups or the restore of volume db are failing or late'
+              runbook_url: docs/runbooks/AshlarBackupBehind.md
+
   - name: AshlarNoLeader
     interval: 1m
     input_series:

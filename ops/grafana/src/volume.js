@@ -144,6 +144,22 @@ export default board(
         queries: { age: 'time() - max(ashlar_volume_last_snapshot_timestamp_seconds > 0)' },
       }),
     ],
+    Backups: [
+      graphPanel({
+        title: 'Age of the newest backup',
+        description: 'The writes that a restore would lose. With a schedule, this should stay below two intervals.',
+        unit: 's',
+        queries: { '{{target}}': 'time() - max by (target) (ashlar_volume_last_backup_timestamp_seconds > 0)' },
+        span: 12,
+      }),
+      graphPanel({
+        title: 'Standby lag',
+        description: 'Age of the contents that a promotion of this standby would give.',
+        unit: 's',
+        queries: { lag: 'time() - max(ashlar_volume_standby_timestamp_seconds > 0)' },
+        span: 12,
+      }),
+    ],
     'Data integrity': [
       graphPanel({
         title: 'Block errors',

@@ -28,6 +28,10 @@ pub struct ClusterStatus {
     pub hidden_volumes: BTreeMap<String, VolumeHealth>,
     /// The snapshots of each volume that has any and whose primary is this node.
     pub snapshots: BTreeMap<String, SnapshotSummary>,
+    /// The Unix time of the newest complete backup, or 0, by target, of each volume whose primary is this node.
+    pub backups: BTreeMap<(String, String), u64>,
+    /// The Unix time of the backup that each standby whose primary is this node has applied, or 0.
+    pub standbys: BTreeMap<String, u64>,
     /// The namespace and name of the Kubernetes claim of each volume whose primary is this node.
     pub claims: BTreeMap<String, (String, String)>,
     /// Number of primary changes caused by a node failure.
@@ -106,6 +110,8 @@ fn status(observation: &Observation, local: NodeId, after: u64) -> ClusterStatus
         volumes,
         hidden_volumes,
         snapshots: snapshots(state, local),
+        backups: backups(state, local),
+        standbys: standbys(state, local),
         claims: claims.collect(),
         failovers: failovers.count() as u64,
         snapshot_aborts: aborts.count() as u64,
@@ -135,6 +141,26 @@ fn snapshots(state: &State, local: NodeId) -> BTreeMap<String, SnapshotSummary> 
         Some((label(*id, newest), summary))
     });
     summaries.collect()
+}
+
+fn backups(state: &State, local: NodeId) -> BTreeMap<(String, String), u64> {
+    let all = state.backups.series.iter().filter_map(|(key, series)| {
+        let id = state.current_record(key.volume)?;
+        let volume =
+            state.volumes.get(&id).filter(|it| it.primary.is_some_and(|primary| primary.node == local))?;
+        let newest_ms = state.backups.of(series.id).map(|(_, backup)| backup.created_ms).max();
+        Some(((label(id, volume), key.target.clone()), newest_ms.unwrap_or(0) / 1000))
+    });
+    all.collect()
+}
+
+fn standbys(state: &State, local: NodeId) -> BTreeMap<String, u64> {
+    let all = state.volumes.iter().filter_map(|(id, volume)| {
+        let standby = volume.history.restore().filter(|restore| restore.poll_s.is_some())?;
+        volume.primary.filter(|primary| primary.node == local)?;
+        Some((label(*id, volume), standby.reached.as_ref().map_or(0, |(backup, _)| backup.created_ms / 1000)))
+    });
+    all.collect()
 }
 
 fn nodes(observation: &Observation) -> NodeCount {

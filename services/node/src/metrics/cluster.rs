@@ -25,6 +25,14 @@ const LAST_SNAPSHOT: Descriptor = Descriptor::seconds(
     "volume_last_snapshot_timestamp",
     "Unix time of the newest ready snapshot, or 0 if there is none.",
 );
+const LAST_BACKUP: Descriptor = Descriptor::seconds(
+    "volume_last_backup_timestamp",
+    "Unix time of the newest complete backup in a target, or 0 if there is none.",
+);
+const STANDBY: Descriptor = Descriptor::seconds(
+    "volume_standby_timestamp",
+    "Unix time of the last backup that a standby has applied, or 0 if there is none.",
+);
 const CREDENTIAL: Descriptor =
     Descriptor::seconds("credential_expiry_timestamp", "Unix time at which a credential expires.");
 const POOL: Descriptor =
@@ -48,6 +56,12 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, status: &ClusterStatus
     infos(encoder, &CLAIM, claims)?;
     counter(encoder, &FAILOVERS, status.failovers)?;
     encode_snapshots(encoder, status)?;
+    let backups = status.backups.iter();
+    let backups = backups
+        .map(|((id, target), time_s)| (Labels([("volume", id.as_str()), ("target", target)]), *time_s));
+    gauges(encoder, &LAST_BACKUP, backups)?;
+    let standbys = status.standbys.iter().map(|(id, time_s)| (Labels([("volume", id.as_str())]), *time_s));
+    gauges(encoder, &STANDBY, standbys)?;
     let expiries = status
         .credentials
         .iter()

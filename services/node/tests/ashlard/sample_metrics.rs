@@ -176,6 +176,8 @@ pub(crate) fn cluster() -> ClusterStatus {
         claims: [(VOLUME.to_string(), ("shop".to_owned(), "data".to_owned()))].into(),
         hidden_volumes: [(format!("{VOLUME}/0"), VolumeHealth::Unavailable)].into(),
         snapshots: [(VOLUME.to_string(), SNAPSHOTS)].into(),
+        backups: [((VOLUME.to_string(), "s3".to_owned()), 1_740_000_000)].into(),
+        standbys: [(VOLUME.to_string(), 1_730_000_000)].into(),
         failovers: 3,
         snapshot_aborts: 2,
         pools: BTreeMap::from([(PoolId(POOL), pool)]),
