@@ -20,7 +20,7 @@ use ashlar_control::raft::{
     Completion, Envelope, Identity, Member, MemberChange, Role, bootstrap_from_state,
 };
 use ashlar_control::report::{BlackHole, NodeReport, Reports};
-use ashlar_control::state::{ClusterChange, ControlMember, Revision, State};
+use ashlar_control::state::{ClusterChange, ControlMember, Population, Revision, State};
 use ashlar_control::{Command, Entry};
 use ashlar_io::World;
 use ashlar_io::sync::Notify;
@@ -31,6 +31,7 @@ use ashlar_sim::{ProcessSettings, SimWorld, Simulation};
 use ashlar_volume::task::until;
 use ashlar_volume::{Engine, EngineError, PoolSettings, RecoverError};
 
+use crate::backups::{self, Backups};
 use crate::database::{MetadataDatabase, RaftDatabase, Rows, StateDisk};
 use crate::drive::Drive;
 use crate::fault_classes::FaultClass;
@@ -130,6 +131,7 @@ pub(crate) struct Cluster {
     pub(crate) wait_checker: WaitChecker,
     pub(crate) histories: RefCell<BTreeMap<VolumeId, History>>,
     pub(crate) snapshots: RefCell<SnapshotModel>,
+    pub(crate) backups: Backups,
     /// `None` in scripts, which check failed reads themselves.
     pub(crate) oracle: RefCell<Option<Oracle>>,
     /// Notified when a volume's configuration changes.
@@ -166,6 +168,7 @@ impl Cluster {
             wait_checker: WaitChecker::default(),
             histories: RefCell::default(),
             snapshots: RefCell::new(SnapshotModel::new(simulation)),
+            backups: Backups::default(),
             oracle: RefCell::default(),
             changed: Notify::new(),
             delay_filter: Cell::new(None),
@@ -371,6 +374,7 @@ impl Cluster {
         });
         machine.instances.borrow_mut().push(agent.local().instance);
         let node = process.agent.get_or_init(|| agent).local().node;
+        backups::run_jobs(&self, &process, node);
         world.spawn(Rc::clone(&self).discover_peers(Rc::clone(&process)));
         world.spawn(Rc::clone(&self).announce_address(Rc::clone(&machine), process.environment.clone()));
         loop {
@@ -487,7 +491,7 @@ impl Cluster {
         }
     }
 
-    fn observe(&self, member: &SimMember) {
+    fn observe(self: &Rc<Self>, member: &SimMember) {
         let (revision, state) = (revision(member), member.state());
         if revision <= self.latest.borrow().revision || !state.members.contains_key(&member.identity().id) {
             return;
@@ -502,6 +506,7 @@ impl Cluster {
             self.changed.notify_all();
         }
         self.latest.replace(VersionedState { revision, state: state.clone() });
+        self.observe_backups();
         self.update_histories();
     }
 
@@ -510,6 +515,9 @@ impl Cluster {
         for (id, volume) in &state.volumes {
             let mut history = self.history(*id);
             history.observe((*id, volume), &self.ended.borrow(), self.oracle.borrow().as_ref());
+            // An import that fails deletes its volume.
+            history.may_be_deleted |= volume.history.population == Some(Population::Import);
+            self.observe_population(*id, volume, &mut history.model);
             self.snapshots.borrow_mut().observe_record(*id, volume, &mut history.model);
         }
         self.with_oracle(|oracle, histories| oracle.observe(&state, histories));

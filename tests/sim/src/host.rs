@@ -48,18 +48,22 @@ pub(crate) struct HostPath {
     pub(crate) is_read_only: bool,
 }
 
-/// Returns all paths that are ANA optimized, except to volumes that admit no host because they are being reverted.
+/// Returns all paths that are ANA optimized, except to volumes that are being reverted or populated.
 pub(crate) fn optimized_paths(cluster: &Rc<Cluster>) -> Vec<HostPath> {
     let (mut paths, state) = (Vec::new(), cluster.state());
-    let is_reverting =
-        |id: &VolumeId| state.volumes.get(id).is_some_and(|volume| volume.history.reverting.is_some());
+    let is_closed = |id: &VolumeId| {
+        state
+            .volumes
+            .get(id)
+            .is_some_and(|it| it.history.reverting.is_some() || it.history.population.is_some())
+    };
     for process in cluster.processes() {
         for (&volume, export) in process
             .environment
             .exports
             .borrow()
             .iter()
-            .filter(|(id, export)| export.is_primary && !is_reverting(id))
+            .filter(|(id, export)| export.is_primary && !is_closed(id))
         {
             let (cluster, process) = (Rc::clone(cluster), Rc::clone(&process));
             let (extents, is_read_only) = (export.bytes / EXTENT_BYTES, export.is_read_only);

@@ -22,6 +22,7 @@
 //! | `remedies` | the operator's response to lost blocks and lost hardware |
 //! | `operator` | random changes to volumes, drives, nodes and the control plane |
 //! | `snapshot_operations` | random operations on snapshots and clones |
+//! | `backups` | a faulty backup target, random backups and restores, and their checks |
 //! | `workflow_client` | the operator's access to the workflows of the API |
 //! | `liveness` | the definition of a converged cluster |
 //! | `health` | outages have a condition that names their cause, and a healthy cluster has none |
@@ -41,6 +42,7 @@
 
 mod addresses;
 mod audit;
+mod backups;
 mod cluster;
 mod controller;
 mod database;
@@ -97,6 +99,7 @@ pub fn scenarios() -> impl Iterator<Item = &'static dyn Scenario> {
         &ClusterScenario::new(Profile::Operations),
         &ClusterScenario::new(Profile::Failover),
         &ClusterScenario::new(Profile::Restore),
+        &ClusterScenario::new(Profile::Backup),
         &scripts::AllScripts,
     ];
     ALL.iter().copied()

@@ -36,6 +36,8 @@ pub enum Profile {
     Failover,
     /// Like `Operations`, with bursts of snapshot operations and frequent restores of the control plane.
     Restore,
+    /// Like `Operations`, with backups to a faulty target, restores, standbys, imports and exports.
+    Backup,
 }
 
 /// A whole-cluster scenario.
@@ -53,6 +55,7 @@ impl Scenario for ClusterScenario {
             Profile::Operations => "cluster",
             Profile::Failover => "failover",
             Profile::Restore => "restore",
+            Profile::Backup => "backup",
         }
     }
 
@@ -63,6 +66,7 @@ impl Scenario for ClusterScenario {
             }
             Profile::Failover => "three whole nodes and a busy volume with rapid failovers: D1-D5, liveness",
             Profile::Restore => "like cluster, with more snapshot operations and control plane restores",
+            Profile::Backup => "like cluster, with backups to a faulty object store, restores and images",
         }
     }
 
@@ -74,7 +78,7 @@ impl Scenario for ClusterScenario {
         let has_snapshots = match self.profile {
             Profile::Operations => !random.one_in(5),
             Profile::Failover => false,
-            Profile::Restore => true,
+            Profile::Restore | Profile::Backup => true,
         };
         if has_snapshots {
             settings.slabs = Drive::SNAPSHOT_SLABS;
@@ -90,6 +94,9 @@ impl Scenario for ClusterScenario {
         let oracle = Oracle::new(settings.blocks + 2);
         let harness = Harness::new(simulation, settings);
         harness.cluster.oracle.replace(Some(oracle));
+        if self.profile == Profile::Backup {
+            harness.cluster.enable_backups(&mut random);
+        }
         let run = Run {
             media: Media::new(&harness.cluster),
             harness,
@@ -142,6 +149,9 @@ impl Run {
         if self.has_snapshots {
             multipath::heal(&cluster);
             self.harness.converge(Duration::ZERO).await?;
+            if self.profile == Profile::Backup {
+                self.harness.finish_backups(&mut self.random).await?;
+            }
             self.harness.operator.finish_snapshots(&mut self.random);
         }
         self.harness.finish().await
@@ -151,7 +161,7 @@ impl Run {
         let Self { harness, random, profile, .. } = self;
         let Harness { cluster, operator, .. } = &*harness;
         let (nodes, drive_sets, volumes) = match profile {
-            Profile::Operations | Profile::Restore => {
+            Profile::Operations | Profile::Restore | Profile::Backup => {
                 (random.between(1, NODES_MAX as u64), &DRIVE_SETS[..], 2)
             }
             Profile::Failover => (3, &DRIVE_SETS[..1], 1),
@@ -170,6 +180,9 @@ impl Run {
         }
         if random.coin() {
             operator.propose(Command::UpdateRebalance { update: EAGER_REBALANCE }).await;
+        }
+        if *profile == Profile::Backup {
+            operator.add_backup_target().await?;
         }
         operator.back_up_or_restore(random);
         harness.converge(Duration::ZERO).await?;
@@ -229,6 +242,14 @@ impl Run {
                 let head_start_us = *random.pick(&[2_000, 10_000, 300_000]);
                 cluster.world.sleep(Duration::from_micros(random.below(head_start_us))).await;
             }
+            if *profile == Profile::Backup {
+                if random.one_in(4) {
+                    cluster.disturb_bucket(random);
+                }
+                operator.act_on_backups(random);
+                let head_start_ms = *random.pick(&[20, 400, 800]);
+                cluster.world.sleep(Duration::from_millis(random.below(head_start_ms))).await;
+            }
             timeout(&cluster.world, delay, cluster.simulation.after_steps(random.below(400))).await;
             match random.below(12) {
                 0 => operator.lose_hardware(random),
@@ -236,8 +257,12 @@ impl Run {
                 _ => {}
             }
             match (*profile, random.below(20)) {
-                (Profile::Operations, 0..2) if *has_snapshots => operator.back_up_or_restore(random),
-                (Profile::Operations, 0..10) | (Profile::Restore, 8..12) => operator.act(random),
+                (Profile::Operations, 0..2) | (Profile::Backup, 0) if *has_snapshots => {
+                    operator.back_up_or_restore(random)
+                }
+                (Profile::Operations, 0..10) | (Profile::Restore | Profile::Backup, 8..12) => {
+                    operator.act(random)
+                }
                 (Profile::Failover, 0..5) => operator.move_volume(random),
                 (Profile::Failover, 5) | (Profile::Restore, 0..8) => operator.back_up_or_restore(random),
                 _ => faults.inject(random.fork()),

@@ -11,7 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use ashlar_control::ids::{SnapshotId, VolumeId};
-use ashlar_control::state::{CopyStage, History, InPlaceRevert, SnapshotRef, SnapshotState, State, Volume};
+use ashlar_control::state::{
+    BACKUP_PREFIX, CopyStage, History, InPlaceRevert, SnapshotRef, SnapshotState, State, Volume,
+};
 use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::Simulation;
 use ashlar_sim::model::Model;
@@ -74,6 +76,7 @@ pub(crate) struct SnapshotModel {
     origins: BTreeMap<VolumeId, SnapshotRef>,
     flattening: BTreeSet<VolumeId>,
     reverting: BTreeMap<VolumeId, InPlaceRevert>,
+    reverted: BTreeSet<VolumeId>,
     /// The times at which each group may have been cut.
     cuts: BTreeMap<SnapshotId, Range<u64>>,
     /// Checked at the end of the run, when the most is known about the snapshots.
@@ -82,8 +85,18 @@ pub(crate) struct SnapshotModel {
 
 impl SnapshotModel {
     pub(crate) fn new(simulation: &Simulation) -> Self {
-        let (writes, images, origins, flattening, reverting, cuts, changes) = Default::default();
-        Self { simulation: simulation.clone(), writes, images, origins, flattening, reverting, cuts, changes }
+        let (writes, images, origins, flattening, reverting, reverted, cuts, changes) = Default::default();
+        Self {
+            simulation: simulation.clone(),
+            writes,
+            images,
+            origins,
+            flattening,
+            reverting,
+            reverted,
+            cuts,
+            changes,
+        }
     }
 
     /// Records the start of a write, and returns its index for [`Self::end_write`].
@@ -115,6 +128,7 @@ impl SnapshotModel {
             });
             self.inherit(origin, head, CopyStage::Copied);
         }
+        self.reverted.extend((history.revert.is_some() || history.reverting.is_some()).then_some(id));
         match history.reverting {
             Some(revert) if self.reverting.insert(id, revert) != Some(revert) => {
                 self.simulation.cover("stages of in-place reverts");
@@ -141,7 +155,9 @@ impl SnapshotModel {
                             .map(|block| (block, head.possible(block)))
                             .collect(),
                         observed: BTreeMap::new(),
-                        may_be_deleted: snapshot.is_temporary() || history.snapshot_copy.is_some(),
+                        may_be_deleted: snapshot.is_temporary()
+                            || snapshot.name.starts_with(BACKUP_PREFIX)
+                            || history.snapshot_copy.is_some(),
                         scheduled_for: snapshot.schedule.as_ref().map(|_| volume.identity(id)),
                     }
                 });
@@ -186,6 +202,11 @@ impl SnapshotModel {
         }
     }
 
+    /// Gives `head` the contents of a snapshot.
+    pub(crate) fn copy(&self, origin: SnapshotRef, head: &mut Model) {
+        self.inherit(origin, head, CopyStage::Copied);
+    }
+
     /// Returns the blocks of a snapshot that may not be zero.
     fn blocks(&self, snapshot: SnapshotRef) -> BTreeSet<u64> {
         let written =
@@ -205,6 +226,10 @@ impl SnapshotModel {
 
     pub(crate) fn is_clone(&self, volume: VolumeId) -> bool {
         self.origins.contains_key(&volume)
+    }
+
+    pub(crate) fn was_reverted(&self, volume: VolumeId) -> bool {
+        self.reverted.contains(&volume)
     }
 
     /// Checks a value that was read from any view of a volume against its origin, unless it was written to the volume.

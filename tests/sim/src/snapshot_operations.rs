@@ -26,7 +26,7 @@ use crate::rpc::{now_ms, timeout, wait_until};
 use crate::snapshot_model::Changes;
 
 /// Number of volume records from which no clones are added, so that any one drive can hold them all.
-const RECORDS_MAX: usize = 5;
+pub(crate) const RECORDS_MAX: usize = 5;
 
 /// Number of dependent writes that usually lasts from the request of a snapshot until after its cut.
 pub(crate) const RACING_WRITES: u64 = 32;
@@ -38,7 +38,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 const SAVE_TIME: Duration = Duration::from_millis(2);
 
 /// The shortest interval that a schedule can have.
-const SCHEDULE_INTERVAL_S: u32 = 60;
+pub(crate) const SCHEDULE_INTERVAL_S: u32 = 60;
 
 /// How a volume is reverted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,7 +49,7 @@ pub(crate) enum RevertMethod {
     Clone,
 }
 
-fn listed(state: &State) -> Vec<SnapshotRef> {
+pub(crate) fn listed(state: &State) -> Vec<SnapshotRef> {
     state.snapshots().map(|(volume, _, snapshot)| SnapshotRef { volume, snapshot: snapshot.id }).collect()
 }
 
@@ -231,7 +231,7 @@ impl Operator {
         self.execute(&Request::DeleteVolume { volume }).await
     }
 
-    fn resource_name(&self, SnapshotRef { volume, snapshot }: SnapshotRef) -> String {
+    pub(crate) fn resource_name(&self, SnapshotRef { volume, snapshot }: SnapshotRef) -> String {
         format!("volumes/{}/snapshots/{snapshot}", self.cluster.state().identity_of(volume))
     }
 

@@ -46,6 +46,12 @@ fn snapshots_and_clones_survive_restores() {
     assert_passes(&ClusterScenario::new(Profile::Restore), 2);
 }
 
+#[test]
+fn backups_equal_their_snapshots_and_leak_no_objects() {
+    let Summary { coverage, .. } = assert_passes(&ClusterScenario::new(Profile::Backup), 4);
+    assert!(coverage.contains_key("incremental backups"), "{coverage:?}");
+}
+
 /// `ops/scripts/check-bugs` relies on these runs.
 #[test]
 fn every_script_passes() {

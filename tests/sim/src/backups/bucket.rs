@@ -1,0 +1,165 @@
+//! An object store whose requests are slow, fail before or after their effect, and outlive their senders.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_backup::{BackupError, Bucket};
+use ashlar_io::{Instant, World};
+use ashlar_sim::Random;
+
+use crate::cluster::Cluster;
+use crate::rpc::run_in;
+
+/// The longest time that a request takes.
+const LATENCY_MAX: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Fault {
+    Unreachable,
+    Denied,
+    Full,
+    Slow,
+    /// Some requests fail, and may still take effect at any time until [`LATENCY_MAX`].
+    Flaky,
+}
+
+#[derive(Default)]
+pub(super) struct Store {
+    pub(super) objects: RefCell<BTreeMap<String, Vec<u8>>>,
+    /// The current fault and its end.
+    fault: Cell<Option<(Fault, Instant)>>,
+    pub(super) requests: Cell<u64>,
+}
+
+impl Store {
+    fn below(&self, directory: &str) -> Vec<String> {
+        let prefix = format!("{directory}/");
+        Vec::from_iter(self.objects.borrow().keys().filter(|name| name.starts_with(&prefix)).cloned())
+    }
+}
+
+impl Cluster {
+    /// Starts a random fault of the store, which ends by itself.
+    pub(crate) fn disturb_bucket(&self, random: &mut Random) {
+        let outage = *random.pick(&[Fault::Unreachable, Fault::Denied, Fault::Full]);
+        let fault = *random.pick(&[outage, Fault::Slow, Fault::Flaky]);
+        let duration = Duration::from_millis(random.below(8_000));
+        self.simulation.note(format!("bucket: {fault:?} for {duration:?}"));
+        self.backups.store.fault.set(Some((fault, self.world.now() + duration)));
+    }
+
+    /// Stores or deletes an object.
+    fn change_object(&self, name: &str, bytes: Option<Vec<u8>>) {
+        self.simulation.note(format!("bucket: {} {name}", if bytes.is_some() { "put" } else { "delete" }));
+        let mut objects = self.backups.store.objects.borrow_mut();
+        if objects.get(name) != bytes.as_ref()
+            && let Some(backup) = self.backups.model.borrow().user_of(name)
+        {
+            self.simulation
+                .fail(format!("object {name} of backup {backup} was deleted or replaced (B2, B4)"));
+        }
+        objects.remove(name);
+        objects.extend(bytes.map(|bytes| (name.to_owned(), bytes)));
+    }
+}
+
+/// A connection to the store.
+pub(crate) struct SimBucket {
+    pub(super) cluster: Rc<Cluster>,
+    /// Set for a checker, whose requests neither wait nor fail. Receives the names of the objects that it reads.
+    pub(super) reads: Option<Rc<RefCell<BTreeSet<String>>>>,
+}
+
+impl SimBucket {
+    async fn request<T: 'static>(
+        &self,
+        is_put: bool,
+        effect: impl FnOnce(&Cluster) -> T + 'static,
+    ) -> Result<T, BackupError> {
+        let (cluster, store, world) =
+            (Rc::clone(&self.cluster), &self.cluster.backups.store, &self.cluster.world);
+        if self.reads.is_some() {
+            return Ok(effect(&cluster));
+        }
+        store.requests.update(|requests| requests + 1);
+        let fault = store.fault.get().filter(|(_, end)| world.now() < *end).map(|(fault, _)| fault);
+        let (mut random, cause) = (cluster.simulation.random(), || "injected fault".to_owned());
+        let error = match fault {
+            Some(Fault::Unreachable) => Some(BackupError::Unreachable(cause())),
+            Some(Fault::Denied) => Some(BackupError::Denied(cause())),
+            Some(Fault::Full) if is_put => Some(BackupError::Full(cause())),
+            Some(Fault::Flaky) if random.one_in(4) => Some(BackupError::Unreachable(cause())),
+            _ => None,
+        };
+        let is_late = fault == Some(Fault::Flaky) && error.is_some();
+        let is_slow = is_late || fault == Some(Fault::Slow) && random.one_in(3);
+        let latency = Duration::from_micros(random.below(if is_slow {
+            LATENCY_MAX.as_micros() as u64
+        } else {
+            20_000
+        }));
+        let applied = (error.is_none() || is_late).then(|| {
+            run_in(world, async move {
+                cluster.world.sleep(latency).await;
+                effect(&cluster)
+            })
+        });
+        match (error, applied) {
+            (None, Some(applied)) => applied.await.ok_or_else(|| BackupError::Unreachable(cause())),
+            (error, _) => {
+                self.cluster.simulation.cover("failed requests to a backup target");
+                world.sleep(Duration::from_millis(1)).await;
+                Err(error.unwrap_or_else(|| BackupError::Unreachable(cause())))
+            }
+        }
+    }
+}
+
+impl Bucket for SimBucket {
+    async fn put(&self, name: &str, bytes: Vec<u8>) -> Result<(), BackupError> {
+        let name = name.to_owned();
+        self.request(true, move |cluster| cluster.change_object(&name, Some(bytes))).await
+    }
+
+    async fn get(&self, name: &str) -> Result<Vec<u8>, BackupError> {
+        let name = name.to_owned();
+        self.reads.iter().for_each(|reads| _ = reads.borrow_mut().insert(name.clone()));
+        let get = move |cluster: &Cluster| {
+            cluster.backups.store.objects.borrow().get(&name).cloned().ok_or(BackupError::Missing(name))
+        };
+        self.request(false, get).await?
+    }
+
+    async fn list(&self, directory: &str) -> Result<Vec<String>, BackupError> {
+        let directory = directory.to_owned();
+        let list = move |cluster: &Cluster| {
+            let names = cluster.backups.store.below(&directory).into_iter();
+            let entries =
+                names.filter_map(|name| Some(name[directory.len() + 1..].split('/').next()?.to_owned()));
+            BTreeSet::from_iter(entries).into_iter().rev().collect()
+        };
+        self.request(false, list).await
+    }
+
+    async fn delete(&self, name: &str) -> Result<(), BackupError> {
+        let name = name.to_owned();
+        self.request(false, move |cluster| cluster.change_object(&name, None)).await
+    }
+
+    async fn delete_directory(&self, directory: &str) -> Result<(), BackupError> {
+        let directory = directory.to_owned();
+        for name in self.request(false, move |cluster| cluster.backups.store.below(&directory)).await? {
+            self.delete(&name).await?;
+        }
+        Ok(())
+    }
+
+    async fn compute<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
+    ) -> Result<T, BackupError> {
+        work()
+    }
+}

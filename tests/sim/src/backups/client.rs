@@ -1,0 +1,137 @@
+//! Lets a process run backup jobs and the requests of the API, with the partitions that affect it.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_agent::{Agent, AgentError, ChangeQuery, ChangedRanges, ControlError, DataRequest, Environment};
+use ashlar_backup::{BackupError, Location};
+use ashlar_control::ids::{NodeId, VolumeId};
+use ashlar_control::report::Reports;
+use ashlar_control::{Command, Outcome, Rejection, State};
+use ashlar_io::{Instant, World};
+use ashlar_proto::reason::Reason;
+use ashlar_volume::DataRange;
+use ashlar_workflows::backup::BackupLimits;
+use ashlar_workflows::transfer::transfer_status;
+use ashlar_workflows::{Client, DataClient, Workflows};
+use tonic::Status;
+use uuid::Uuid;
+
+use super::bucket::SimBucket;
+use crate::cluster::{Cluster, Process, SimEnvironment};
+use crate::rpc::{new_id, now_ms, run_in};
+
+pub(super) struct NodeClient {
+    pub(super) cluster: Rc<Cluster>,
+    pub(super) process: Rc<Process>,
+}
+
+/// Starts the jobs of a process, if the run has backups.
+pub(crate) fn run_jobs(cluster: &Rc<Cluster>, process: &Rc<Process>, node: NodeId) {
+    if cluster.backups.limits.get().is_some() {
+        let client = NodeClient { cluster: Rc::clone(cluster), process: Rc::clone(process) };
+        process.world.spawn(async move { Workflows(&client).run_backup_jobs(node).await });
+    }
+}
+
+fn no_leader(error: ControlError) -> Status {
+    Reason::NoLeader.status(error.to_string())
+}
+
+impl NodeClient {
+    async fn on_primary<T: 'static>(
+        &self,
+        (state, record): (&State, VolumeId),
+        call: impl AsyncFnOnce(Rc<Agent<SimEnvironment>>) -> Result<T, AgentError> + 'static,
+    ) -> Result<T, Status> {
+        let result = async {
+            let node = state.known_record(record)?.primary?.node;
+            let to =
+                self.cluster.machines().into_iter().find(|machine| machine.node(state) == Some(node))?.index;
+            let handler = async |process: Rc<Process>| Some(call(Rc::clone(process.agent.get()?)).await);
+            match self.process.environment.machine {
+                from if from == to => run_in(&self.process.world, handler(Rc::clone(&self.process))).await?,
+                from => self.cluster.call((from, to), handler).await,
+            }
+        };
+        let result = result.await.ok_or_else(|| Reason::NotReady.status("the primary is unreachable"))?;
+        result.map_err(|error| transfer_status(&error))
+    }
+}
+
+impl Client for NodeClient {
+    async fn read(&self) -> Result<State, Status> {
+        Ok(self.process.environment.read().await.map_err(no_leader)?.state)
+    }
+
+    async fn wait_for_change(&self, revision: u64) {
+        let environment = &self.process.environment;
+        let seen = environment.raft.versioned_state().filter(|seen| seen.state.revision <= revision);
+        environment.wait_for_change(seen.map(|seen| seen.revision)).await;
+    }
+
+    async fn propose(&self, command: Command) -> Result<Result<Outcome, Rejection>, Status> {
+        self.process.environment.propose(command).await.map_err(no_leader)
+    }
+
+    async fn live_nodes(&self) -> Result<BTreeSet<NodeId>, Status> {
+        self.process.environment.live_nodes().await.map_err(no_leader)
+    }
+
+    async fn reports(&self) -> Reports {
+        self.process.environment.reports().await
+    }
+
+    async fn layer_changes(
+        &self,
+        state: &State,
+        record: VolumeId,
+        query: ChangeQuery,
+    ) -> Result<ChangedRanges, Status> {
+        let changes =
+            self.on_primary((state, record), async move |agent| agent.changed_ranges(record, query).await);
+        changes.await.map_err(|status| Reason::NotReady.status(status.message()))
+    }
+
+    fn now_ms(&self) -> u64 {
+        now_ms(&self.process.world)
+    }
+
+    fn now(&self) -> Instant {
+        self.process.world.now()
+    }
+
+    async fn sleep(&self, duration: Duration) {
+        self.process.world.sleep(duration).await;
+    }
+
+    fn new_id(&self) -> Uuid {
+        new_id(&self.process.world)
+    }
+}
+
+impl DataClient for NodeClient {
+    type Bucket = SimBucket;
+
+    async fn read_local(&self) -> Result<State, Status> {
+        Ok(self.process.environment.read_local().await.map_err(no_leader)?.state)
+    }
+
+    async fn transfer(
+        &self,
+        state: &State,
+        record: VolumeId,
+        request: DataRequest,
+    ) -> Result<Vec<DataRange>, Status> {
+        self.on_primary((state, record), async move |agent| agent.transfer(record, request).await).await
+    }
+
+    async fn open_bucket(&self, _: Location) -> Result<SimBucket, BackupError> {
+        Ok(SimBucket { cluster: Rc::clone(&self.cluster), reads: None })
+    }
+
+    fn backup_limits(&self) -> BackupLimits {
+        self.cluster.backups.limits.get().unwrap_or_default()
+    }
+}

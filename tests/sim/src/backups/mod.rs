@@ -1,0 +1,40 @@
+//! Backups, restores, imports and exports (`docs/design/backup.md`).
+//!
+//! | module | contents |
+//! |---|---|
+//! | `bucket` | an object store with faults |
+//! | `client` | a node's access to the workflows that move data |
+//! | `model` | every complete backup equals its snapshot, and keeps its objects |
+//! | `operations` | random requests, and the final check for leaked objects |
+
+mod bucket;
+mod client;
+mod model;
+mod operations;
+
+use std::cell::{Cell, RefCell};
+
+use ashlar_backup::Key;
+use ashlar_workflows::backup::BackupLimits;
+
+pub(crate) use self::client::run_jobs;
+
+/// The name of the only target.
+const TARGET: &str = "bucket";
+
+/// The target of a run, and what is known about its backups.
+#[derive(Default)]
+pub(crate) struct Backups {
+    /// `None` in runs without backups.
+    limits: Cell<Option<BackupLimits>>,
+    /// The encryption key, or empty.
+    key: RefCell<String>,
+    store: bucket::Store,
+    model: RefCell<model::BackupModel>,
+}
+
+impl Backups {
+    fn key(&self) -> Option<Key> {
+        Key::parse(&self.key.borrow()).ok()
+    }
+}

@@ -1,0 +1,319 @@
+//! Random requests for backups and images, each on a random node, and the end of a run that has them.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_backup::BackupName;
+use ashlar_control::command::{BackupChange, SeriesChange};
+use ashlar_control::ids::{SeriesId, VolumeId};
+use ashlar_control::state::{EXTENT_BYTES, Population, SchedulePolicy, SnapshotRef, State};
+use ashlar_io::{BLOCK_BYTES, World};
+use ashlar_proto::v1::{
+    BackupSecrets, BackupTarget, CreateBackupRequest, CreateVolumeRequest, RestoreBackupRequest,
+    SetBackupTargetRequest, VerifyBackupRequest,
+};
+use ashlar_sim::Random;
+use ashlar_sim::value::Value;
+use ashlar_volume::DataRange;
+use ashlar_workflows::Workflows;
+use ashlar_workflows::backup::BackupLimits;
+use ashlar_workflows::transfer::Batch;
+use futures_util::stream;
+use tonic::Status;
+
+use super::TARGET;
+use super::client::NodeClient;
+use super::model::Image;
+use crate::cluster::Cluster;
+use crate::harness::Harness;
+use crate::operator::Operator;
+use crate::rpc::{run_in, timeout};
+use crate::snapshot_operations::{RECORDS_MAX, SCHEDULE_INTERVAL_S, listed};
+
+/// Longer than a stalled process and a late request together.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Time in which all jobs must end after the last fault. It includes their backoff and a late collection.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(240);
+
+/// How long an idle cluster is watched for requests to the target.
+const IDLE_TIME: Duration = Duration::from_secs(5);
+
+fn resource_name(backup: &str) -> String {
+    format!("backupTargets/{TARGET}/backups/{backup}")
+}
+
+fn new_volume(random: &mut Random) -> CreateVolumeRequest {
+    CreateVolumeRequest {
+        display_name: format!("r{}", random.bits() as u32),
+        allow_any_host: true,
+        ..Default::default()
+    }
+}
+
+impl Cluster {
+    /// Gives the run backups, with limits under which small volumes have several chunks, runs and chains.
+    pub(crate) fn enable_backups(&self, random: &mut Random) {
+        self.backups.key.replace(if random.coin() { "5a".repeat(32) } else { String::new() });
+        self.backups.limits.set(Some(BackupLimits {
+            chunk_bytes: *random.pick(&[1, 1, 1 << 20]),
+            run_chunks: random.between(1, 3) as usize,
+            commit_interval: Duration::from_millis(*random.pick(&[0, 1_000])),
+            backup_cost_bytes: *random.pick(&[0, 32 << 10]),
+            chain_cost_bytes_min: *random.pick(&[0, 1 << 20]),
+            upload_timeout: UPLOAD_TIMEOUT,
+        }));
+    }
+}
+
+impl Operator {
+    /// Runs a request on a random node. Returns its result if it is known to have succeeded.
+    async fn on_node<T: 'static>(
+        &self,
+        request: impl AsyncFnOnce(Workflows<'_, NodeClient>) -> Result<T, Status> + 'static,
+    ) -> Option<T> {
+        let processes = self.cluster.processes();
+        let process = processes.get(self.cluster.simulation.random().index(processes.len().max(1)))?;
+        let client = NodeClient { cluster: Rc::clone(&self.cluster), process: Rc::clone(process) };
+        self.outcome(run_in(&process.world, async move { request(Workflows(&client)).await }).await?)
+    }
+
+    fn spawn_on_node<T: 'static>(
+        self: &Rc<Self>,
+        description: String,
+        request: impl AsyncFnOnce(Workflows<'_, NodeClient>) -> Result<T, Status> + 'static,
+    ) {
+        self.spawn(description, async move |operator| _ = operator.on_node(request).await);
+    }
+
+    pub(crate) async fn add_backup_target(&self) -> Result<(), String> {
+        let target =
+            Some(BackupTarget { display_name: TARGET.to_owned(), url: "/".to_owned(), ..Default::default() });
+        let encryption_key = self.cluster.backups.key.borrow().clone();
+        let secrets = Some(BackupSecrets { encryption_key, ..Default::default() });
+        let request = SetBackupTargetRequest { target, secrets, replace: false };
+        let added = self.on_node(async |it| it.set_target(request).await).await;
+        added.map(drop).ok_or_else(|| "failed to add the backup target".to_owned())
+    }
+
+    /// Starts a random request.
+    pub(crate) fn act_on_backups(self: &Rc<Self>, random: &mut Random) {
+        let (state, target) = (self.cluster.state(), format!("backupTargets/{TARGET}"));
+        let visible = state.volumes.iter().filter(|(_, volume)| !volume.is_hidden());
+        let volumes = Vec::from_iter(visible.map(|(id, volume)| format!("volumes/{}", volume.identity(*id))));
+        let own = state.backups.series.values().flat_map(|series| {
+            state.backups.all_of(series).map(|(number, _)| format!("{}.{number}", series.id))
+        });
+        let (own, existing, snapshots) = (Vec::from_iter(own), self.existing_backups(), listed(&state));
+        // The oracle does not know which blocks of a new volume a damaged drive may lose.
+        let may_add = state.volumes.len() < RECORDS_MAX && !self.cluster.settings.faults.damages_drives();
+        let Some(volume) = volumes.get(random.index(volumes.len().max(1))).cloned() else { return };
+        match random.below(24) {
+            0..3 if !own.is_empty() => {
+                let name = resource_name(&own[random.index(own.len())]);
+                self.spawn_on_node(format!("delete {name}"), async move |it| it.delete_backup(&name).await);
+            }
+            3..7 if may_add && !existing.is_empty() => {
+                let source = resource_name(&random.pick(&existing).uid());
+                let (volume, poll_seconds) = (Some(new_volume(random)), random.below(2) as u32);
+                let request = RestoreBackupRequest { source, volume, poll_seconds };
+                self.spawn_on_node(format!("restore {}", request.source), async |it| {
+                    it.restore_backup(request).await
+                });
+            }
+            7 if !existing.is_empty() => {
+                let name = resource_name(&random.pick(&existing).uid());
+                let request = VerifyBackupRequest { name, page_token: String::new() };
+                self.spawn_on_node(format!("verify {}", request.name), async move |it| {
+                    it.verify_backup(&request).await
+                });
+            }
+            8 => self.spawn_on_node(format!("promote {volume}"), async move |it| {
+                it.promote_standby(&volume).await
+            }),
+            9 => {
+                let policy = Some(SchedulePolicy { interval_s: SCHEDULE_INTERVAL_S, keep: 1 });
+                self.spawn_on_node(format!("schedule backups of {volume}"), async move |it| {
+                    it.set_backup_schedule((&volume, &target), "minutely".to_owned(), policy).await
+                });
+            }
+            10 if may_add => self.import_image(random),
+            11 if !snapshots.is_empty() => self.export_image(*random.pick(&snapshots)),
+            choice => {
+                let mut request = CreateBackupRequest {
+                    target,
+                    display_name: format!("b{}", random.bits() as u32),
+                    ..Default::default()
+                };
+                match choice {
+                    12..14 if !snapshots.is_empty() => {
+                        request.snapshot = self.resource_name(*random.pick(&snapshots))
+                    }
+                    _ => {
+                        request.volumes =
+                            Vec::from_iter(BTreeSet::from([volume, random.pick(&volumes).clone()]))
+                    }
+                }
+                self.spawn_on_node(format!("{request:?}"), async move |it| it.create_backup(&request).await);
+            }
+        }
+    }
+
+    fn existing_backups(&self) -> Vec<BackupName> {
+        let model = self.cluster.backups.model.borrow();
+        Vec::from_iter(
+            model.completed.iter().filter(|(_, backup)| !backup.is_deleted).map(|(name, _)| name.clone()),
+        )
+    }
+
+    fn import_image(self: &Rc<Self>, random: &mut Random) {
+        let (extents, mut image, mut batches) = (random.between(1, 3), Image::default(), Vec::new());
+        for extent in 0..extents {
+            let offset =
+                extent * EXTENT_BYTES + random.below(self.cluster.settings.blocks) * BLOCK_BYTES as u64;
+            let mut part =
+                DataRange { range: offset..offset + BLOCK_BYTES as u64, data: vec![0; BLOCK_BYTES] };
+            Value::new(random).fill(offset / BLOCK_BYTES as u64, &mut part.data);
+            image.apply(part.range.clone(), &part.data);
+            batches.push(Ok(vec![part]));
+        }
+        let (size_bytes, replica_count) = (extents * EXTENT_BYTES, random.between(1, 2) as u32);
+        let request = CreateVolumeRequest { size_bytes, replica_count, ..new_volume(random) };
+        self.cluster.backups.model.borrow_mut().imports.insert(request.display_name.clone(), image);
+        self.spawn_on_node(format!("import {}", request.display_name), async |it| {
+            it.import(request, stream::iter(batches)).await
+        });
+    }
+
+    fn export_image(self: &Rc<Self>, source: SnapshotRef) {
+        let name = self.resource_name(source);
+        self.spawn_on_node(format!("export {name}"), async move |it| {
+            let (mut image, mut bytes, cluster) = (Image::default(), 0, &it.0.cluster);
+            let receive = async |size, batch: Batch| {
+                batch.ranges.into_iter().for_each(|part| image.apply(part.range, &part.data));
+                bytes = size;
+                Ok(())
+            };
+            it.export(&name, receive).await?;
+            cluster.simulation.cover("exports");
+            cluster.check_image(source, bytes, &image).unwrap_or_else(|error| cluster.simulation.fail(error));
+            Ok(())
+        });
+    }
+
+    async fn change_backups(&self, change: BackupChange) {
+        self.outcome(Workflows(self).change_backups(change).await);
+    }
+
+    /// Ends one thing that would otherwise last, or names one that must end by itself.
+    async fn end_next_job(&self, state: &State, deletes_all: bool) -> Option<String> {
+        let mut populations =
+            state.volumes.iter().filter_map(|(id, it)| Some((*id, it.history.population.as_ref()?)));
+        if let Some((id, population)) = populations.next() {
+            self.end_population(id, population).await;
+            return Some(format!("volume {id} is incomplete: {population:?}"));
+        }
+        for (key, series) in &state.backups.series {
+            let complete = state.backups.of(series.id).map(|(number, _)| number).filter(|_| deletes_all);
+            let unwanted = complete.chain(series.failed.as_ref().map(|(number, ..)| *number)).next();
+            let (key, id, problem) = (key.clone(), series.id, Some(format!("{series:?}")));
+            if let Some(name) = series.schedules.keys().next().cloned() {
+                self.change_backups(BackupChange::SetSchedule { key, new_series: id, name, policy: None })
+                    .await;
+                return problem;
+            } else if let Some(number) = unwanted {
+                self.change_backups(BackupChange::Series {
+                    key,
+                    id,
+                    change: SeriesChange::Delete { number },
+                })
+                .await;
+                return problem;
+            }
+            let is_collected =
+                series.garbage_revision == series.collected_revision && series.abandoned_ms.is_none();
+            if !series.pending.is_empty() || !is_collected {
+                return problem;
+            }
+        }
+        None
+    }
+
+    /// Promotes a standby, and deletes a volume whose client or backup is gone.
+    async fn end_population(&self, volume: VolumeId, population: &Population) {
+        let Population::Restore(restore) = population else {
+            self.delete_volume(volume).await;
+            return;
+        };
+        let is_goal = |name: &BackupName| {
+            SeriesId(name.series.id) == restore.series
+                && restore.goal.as_ref().is_some_and(|it| it.number == name.number)
+        };
+        if restore.reached.is_some() {
+            self.change_backups(BackupChange::Promote { volume }).await;
+        } else if restore.failure.is_some() && !self.existing_backups().iter().any(is_goal) {
+            self.delete_volume(volume).await;
+        }
+    }
+}
+
+impl Harness {
+    async fn end_jobs(&self, deletes_all: bool) -> Result<(), String> {
+        let (cluster, mut last) = (&self.cluster, String::new());
+        let ended = async {
+            while let Some(problem) = self.operator.end_next_job(&cluster.state(), deletes_all).await {
+                last = problem;
+                self.operator.pause().await;
+            }
+        };
+        timeout(&cluster.world, FINISH_TIMEOUT, ended)
+            .await
+            .ok_or_else(|| format!("a backup job has not ended: {last}"))
+    }
+
+    /// Waits for all jobs, and deletes the series of earlier control planes. The target must then have only what the
+    /// other backups need, and get no further request.
+    pub(crate) async fn finish_backups(&self, random: &mut Random) -> Result<(), String> {
+        let (cluster, backups) = (&self.cluster, &self.cluster.backups);
+        self.end_jobs(false).await?;
+        self.end_jobs(random.one_in(4)).await?;
+        let own = BTreeSet::from_iter(cluster.state().backups.series.values().map(|series| series.id.0));
+        let is_recovered = cluster.versioned_state().revision.incarnation > 1;
+        for (name, backup) in &mut backups.model.borrow_mut().completed {
+            backup.is_deleted |= !own.contains(&name.series.id);
+        }
+        let series_of = |object: &String| object.split('/').nth(1)?.rsplit('.').next()?.parse().ok();
+        let stored = BTreeSet::from_iter(backups.store.objects.borrow().keys().filter_map(series_of));
+        for id in stored.difference(&own).filter(|_| is_recovered) {
+            let name = format!("backupTargets/{TARGET}/series/{id}");
+            let deleted = self.operator.on_node(async move |it| it.delete_series(&name).await).await;
+            deleted.ok_or_else(|| format!("failed to delete the foreign series {id}"))?;
+        }
+        let requests = backups.store.requests.get();
+        cluster.world.sleep(IDLE_TIME).await;
+        if backups.store.requests.get() != requests {
+            return Err("an idle cluster has contacted its backup target".to_owned());
+        }
+        self.find_leak().map_or(Ok(()), |object| Err(format!("leaked {object} (B4)")))
+    }
+
+    fn find_leak(&self) -> Option<String> {
+        let (state, backups) = (self.cluster.state(), &self.cluster.backups);
+        let (model, objects) = (backups.model.borrow(), backups.store.objects.borrow());
+        // The next backup extends the newest one, even if that is deleted.
+        let parents = state
+            .backups
+            .series
+            .values()
+            .filter(|series| series.parent.is_some())
+            .filter_map(|series| model.completed.iter().rfind(|(name, _)| name.series.id == series.id.0));
+        let kept = BTreeSet::from_iter(
+            parents.flat_map(|(_, it)| &it.objects).filter(|name| name.contains("/runs/")),
+        );
+        objects
+            .keys()
+            .find(|name| name.contains('/') && model.user_of(name).is_none() && !kept.contains(name))
+            .cloned()
+    }
+}
