@@ -24,7 +24,7 @@ BINARIES = -p ashlar-node -p ashlar-cli -p ashlar-csi --bins
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-demo: ## start three nodes, kill the primary of a volume under load, restore a snapshot, and verify the data
+demo: ## start three nodes, kill the primary of a volume under load, restore a snapshot and a backup, and verify
 	@ops/scripts/demo cluster
 
 demo-full: ## also attach a Linux guest in QEMU, and corrupt, remove and replace devices
@@ -54,8 +54,8 @@ check: clippy ## before each commit: format, clippy, unit tests and a few simula
 
 lint: clippy ## check formatting, clippy, and Protobuf style and compatibility
 	@ops/scripts/setup lint
-	ops/scripts/buf lint proto
-	ops/scripts/buf breaking proto --against proto/released.binpb
+	ops/scripts/conda-program buf lint proto
+	ops/scripts/conda-program buf breaking proto --against proto/released.binpb
 
 test: toolchain ## run the test suite, including Linux hosts in QEMU
 	@ops/scripts/setup test

@@ -1,4 +1,4 @@
-# Lint and compatibility rules for the .proto files. `make lint` applies them through ops/scripts/buf.
+# Lint and compatibility rules for the .proto files. `make lint` applies them.
 version: v2
 lint:
   use:
@@ -7,7 +7,7 @@ lint:
     - COMMENTS
 breaking:
   # The baseline is released.binpb. Regenerate it for each release:
-  #   ops/scripts/buf build proto --exclude-source-info -o proto/released.binpb
+  #   ops/scripts/conda-program buf build proto --exclude-source-info -o proto/released.binpb
   # The internal API is checked too, because two releases run side by side during a rolling upgrade.
   use:
     - PACKAGE

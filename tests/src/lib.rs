@@ -8,6 +8,7 @@ pub mod dissect;
 pub mod guest;
 pub mod loop_device;
 pub mod metrics;
+pub mod minio;
 pub mod node;
 pub mod nvmet;
 pub mod ports;

@@ -82,6 +82,18 @@ fn snapshot_guide_runs_on_the_tutorial_cluster() {
 }
 
 #[test]
+fn image_and_backup_guides_run_on_the_tutorial_cluster() {
+    let setup = shell_blocks("tutorial.md").into_iter().take_while(|block| !block.contains("volume create"));
+    let guides = ["how-to/images.md", "how-to/backups.md"].into_iter().flat_map(shell_blocks);
+    let (stdout, _) = run_script(&Vec::from_iter(setup.chain(guides)).join("\n"));
+    for expected in
+        ["Images are identical", "shop@tuesday completed: incremental", "\nverified", "spare promoted"]
+    {
+        assert!(stdout.contains(expected), "{expected}:\n{stdout}");
+    }
+}
+
+#[test]
 fn single_node_guide_builds_a_mirror_in_four_commands() {
     let blocks = shell_blocks("how-to/single-node.md");
     let setup = blocks.iter().find(|block| block.contains("volume create")).expect("find setup block");

@@ -55,6 +55,7 @@ const MODULES: &[&str] = &[
     "null_blk",
     "loop",
     "brd",
+    "raid1",
     "xfs",
     "ext4",
     "tls",

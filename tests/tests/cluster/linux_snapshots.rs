@@ -14,7 +14,7 @@ const GUEST_TIMEOUT: Duration = Duration::from_mins(20);
 const SNAPSHOTS: usize = 20;
 
 /// Returns a volume's NQN followed by the ports of its portals, once it is healthy.
-fn export(cluster: &Cluster, volume: &str) -> String {
+pub(super) fn export(cluster: &Cluster, volume: &str) -> String {
     cluster.wait_until_healthy(volume);
     let volume = cluster.volume(volume);
     let addresses = volume["addresses"].as_array().expect("volume has addresses");
@@ -48,6 +48,7 @@ fn sqlite_recovers_from_every_snapshot() -> Result<(), Box<dyn Error>> {
     let guest = Guest::builder(Kernel::V6_12, "cluster-snapshots")
         .variable("SNAPSHOTS", SNAPSHOTS)
         .script(include_str!("../linux_host/lib.sh"))
+        .script(include_str!("sqlite_lib.sh"))
         .script(include_str!("snapshots.sh"))
         .start()?;
     let mut killed = None;

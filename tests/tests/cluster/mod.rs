@@ -2,6 +2,7 @@
 
 mod addresses;
 mod administration;
+mod backups;
 mod ca_rotation;
 mod capacity;
 mod cli_checks;
@@ -10,6 +11,8 @@ mod device_import;
 mod encryption;
 mod fixture;
 mod host_keys;
+mod images;
+mod linux_backups;
 mod linux_failover;
 mod linux_paths;
 mod linux_reservations;

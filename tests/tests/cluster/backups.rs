@@ -1,0 +1,145 @@
+//! Backups to MinIO and to a directory. The simulator covers their interplay with faults of the cluster.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use ashlar_sim::Random;
+use ashlar_tests::cluster::Cluster;
+use ashlar_tests::command::{ashlar, succeed, wait_until};
+use ashlar_tests::minio::{CREDENTIALS, Minio, URL};
+use ashlar_tests::testbed::json;
+
+use super::images::{MIB, command_in, expect_error, random_bytes};
+
+/// A one-node cluster, whose commands run in a directory that outlives it.
+struct Site<'a> {
+    cluster: Cluster,
+    directory: &'a Path,
+}
+
+impl<'a> Site<'a> {
+    fn start(directory: &'a Path) -> Self {
+        Self { cluster: Cluster::start(1), directory }
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut command = command_in(&self.cluster, 0, self.directory, line);
+        command.envs(CREDENTIALS);
+        command
+    }
+
+    fn run(&self, line: &str) -> String {
+        succeed(&mut self.command(line))
+    }
+
+    /// Writes to `db`, and to a copy of its contents.
+    fn write(&self, contents: &mut [u8], offset: usize, data: &[u8]) {
+        fs::write(self.directory.join("input"), data).expect("write file");
+        self.cluster.wait_until_healthy("db");
+        self.run(&format!("io write --volume db --from input --offset {offset}"));
+        contents[offset..][..data.len()].copy_from_slice(data);
+    }
+
+    fn wait_for_output(&self, line: &str, text: &str) {
+        wait_until(&format!("`{line}` prints {text}"), || {
+            String::from_utf8_lossy(&self.command(line).output().expect("run command").stdout).contains(text)
+        });
+    }
+}
+
+fn export(directory: &Path, options: &str) -> Command {
+    let mut command = ashlar();
+    command.args(["backup", "export"]).args(options.split(' ')).envs(CREDENTIALS).current_dir(directory);
+    command
+}
+
+fn files(directory: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+    entries.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
+}
+
+#[test]
+fn standby_in_another_cluster_follows_encrypted_backups_in_s3() {
+    let (mut minio, mut random) = (Minio::start(), Random::new(1));
+    let directory = tempfile::tempdir().expect("create directory");
+    let (main, remote, key) = (Site::start(directory.path()), Site::start(directory.path()), "3c".repeat(32));
+    for (name, key) in [("key", &key), ("other", &"4d".repeat(32))] {
+        fs::write(directory.path().join(name), key).expect("write key");
+    }
+    let add = format!("backup target add s3 {URL} --endpoint {}", minio.endpoint());
+    expect_error(main.command(&add).env("AWS_SECRET_ACCESS_KEY", "wrong"), 5, "SignatureDoesNotMatch");
+    main.run(&format!("{add} --key-file key"));
+    expect_error(&mut remote.command(&format!("{add} --key-file other")), 5, "another key");
+    remote.run(&format!("{add} --key-file key --read-only"));
+
+    let mut contents = vec![0; 32 * MIB];
+    main.run("volume create db --size 32M --replicas 1 --allow-any-host");
+    main.write(&mut contents, MIB, &random_bytes(&mut random, 10 * MIB));
+    main.run("backup create first db");
+    remote.run("backup restore db standby --standby --poll 1s --allow-any-host");
+    expect_error(&mut remote.command("snapshot create early standby"), 5, "is a standby");
+
+    main.write(&mut contents, 2 * MIB, &random_bytes(&mut random, 4096));
+    main.write(&mut contents, 5 * MIB, &[0; MIB]);
+    let second = json(&mut main.command("backup create second db -o json"));
+    let stored = second["backups"][0]["stored_bytes"].as_u64().expect("backup has a size");
+    assert!((4096..4400).contains(&stored), "{stored}");
+    remote.wait_for_output("volume show standby", "standby at backup db@second");
+
+    minio.crash();
+    remote.wait_for_output("cluster check", "RestoreFailing");
+    remote.run("volume promote standby");
+    assert!(remote.cluster.read("standby") == contents);
+    expect_error(&mut main.command("backup create third db"), 6, "target s3");
+    minio.restart();
+
+    main.run("backup delete db@first --yes");
+    expect_error(&mut remote.command("backup delete db@second --yes"), 5, "foreign");
+    let (log, audited) = (main.cluster.nodes[0].log(), "BackupService/SetBackupTarget");
+    assert!(log.contains(audited) && !log.contains(&key) && !log.contains(CREDENTIALS[1].1), "{log}");
+    main.run("cluster backup state");
+    let state = fs::read(directory.path().join("state")).expect("read file");
+    assert!(!String::from_utf8_lossy(&state).contains(CREDENTIALS[1].1));
+    drop((main, remote));
+    let options = format!("db@second db.raw --from {URL} --endpoint {} --key-file key", minio.endpoint());
+    succeed(&mut export(directory.path(), &options));
+    assert!(fs::read(directory.path().join("db.raw")).expect("read image") == contents);
+}
+
+#[test]
+fn damaged_backup_is_never_restored_and_the_next_one_is_full() {
+    let (directory, mut random) = (tempfile::tempdir().expect("create directory"), Random::new(1));
+    let (site, target, mut contents) =
+        (Site::start(directory.path()), directory.path().join("target"), vec![0; 8 * MIB]);
+    let add = format!("backup target add local {}", target.display());
+    expect_error(&mut site.command(&add), 5, "cannot use");
+    fs::create_dir(&target).expect("create directory");
+    site.run(&add);
+    site.run("volume create db --size 8M --replicas 1 --allow-any-host");
+    site.write(&mut contents, 0, &random_bytes(&mut random, MIB));
+    site.run("backup create first db");
+    let chunk = files(&target).into_iter().find(|path| path.ends_with("0")).expect("backup has a chunk");
+    site.write(&mut contents, 4 * MIB, &[1; 4096]);
+    assert!(site.run("backup create second db").contains("incremental"));
+
+    let mut bytes = fs::read(&chunk).expect("read chunk");
+    bytes[1000] ^= 1;
+    fs::write(&chunk, bytes).expect("write chunk");
+    expect_error(&mut export(directory.path(), "db out.raw --from target"), 1, "altered");
+    assert!(!directory.path().join("out.raw").exists());
+    site.run("backup restore db@second broken --allow-any-host --no-wait");
+    site.wait_for_output("cluster check", "RestoreFailing");
+    expect_error(&mut site.command("volume export broken out.raw"), 5, "is being restored");
+    site.run("volume delete broken --yes");
+    expect_error(&mut site.command("backup verify db@second"), 1, "altered");
+
+    assert!(site.run("backup create third db").contains("full"));
+    site.run("backup restore db copy --allow-any-host");
+    assert!(site.cluster.read("copy") == contents);
+    ["second", "third", "first"]
+        .iter()
+        .for_each(|name| _ = site.run(&format!("backup delete db@{name} --yes")));
+    wait_until("only the marker is left", || files(&target) == [target.join("ashlar.json")]);
+    assert!(!site.run("snapshot list").contains("backup:"));
+}
