@@ -1,8 +1,9 @@
 //! Benchmarks a three-node cluster on one machine and prints tables for `docs/performance.md`.
 //!
-//! Usage: `cluster [scale|replicas]… [--rounds N] [--seconds N] [--volumes N]`. Nodes and hosts share the machine's
-//! cores, so only the ratios carry over to other hardware.
+//! Usage: `cluster [scale|replicas|backups]… [--rounds N] [--seconds N] [--volumes N]`. Nodes and hosts share
+//! the machine's cores, so only the ratios carry over to other hardware.
 
+mod backups;
 mod fixture;
 mod replicas;
 mod scale;
@@ -33,7 +34,7 @@ fn main() -> ExitCode {
             "--volumes" => number().map(|number| settings.volumes = number as usize),
             // Cargo passes this to every bench.
             "--bench" => Some(()),
-            "scale" | "replicas" => {
+            "scale" | "replicas" | "backups" => {
                 benchmarks.push(argument);
                 Some(())
             }
@@ -41,18 +42,19 @@ fn main() -> ExitCode {
         };
         if known.is_none() {
             eprintln!(
-                "bench: invalid argument {argument}; usage: cluster [scale|replicas]... [--rounds N] \
+                "bench: invalid argument {argument}; usage: cluster [scale|replicas|backups]... [--rounds N] \
                  [--seconds N] [--volumes N]"
             );
             return ExitCode::FAILURE;
         }
     }
     if benchmarks.is_empty() {
-        benchmarks = vec!["replicas", "scale"];
+        benchmarks = vec!["replicas", "scale", "backups"];
     }
     for benchmark in benchmarks {
         match benchmark {
             "scale" => scale::run(settings),
+            "backups" => backups::run(settings),
             _ => replicas::run(settings),
         }
     }
