@@ -62,5 +62,20 @@ run ashlar volume revert db before-mistake --yes
 run ashlar volume grant db --allow-any-host
 run "${verify[@]}" --phase check
 
+heading "Back up the volume to a directory. The second backup uploads only what has changed"
+mkdir backups
+run ashlar backup target add local "$PWD/backups"
+run ashlar backup create full db
+run "${verify[@]}" --phase write --order random --rate 200 --time 1s
+run ashlar backup create changes db
+run ashlar backup list
+
+heading "Delete the volume, restore it from the backup, and check every block"
+run ashlar snapshot delete before-mistake --yes
+run ashlar volume delete db --yes --force
+run ashlar backup restore db@changes db --allow-any-host
+run ashlar volume wait db
+run "${verify[@]}" --phase check
+
 cd "$OLDPWD"
 stop_daemon
