@@ -16,11 +16,11 @@ use crate::output::{self, Format};
 use crate::units::format_bytes;
 use crate::watch::{ListArgs, WatchArgs};
 
-/// Interval between progress polls.
+/// Maximum interval between progress polls.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The first interval, which then doubles. Many operations end at once.
-const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Minimum interval. In between, it is a twentieth of the time so far, because many operations end soon.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 /// Prefix of an operation's resource name.
 const COLLECTION: &str = "operations/";
@@ -178,14 +178,14 @@ pub(crate) fn wait(
     is_match: impl Fn(&Operation) -> bool,
 ) -> Outcome<u64> {
     let (mut bar, mut total, mut blocked_reason) = (None, 0, String::new());
-    let mut interval = FIRST_POLL_INTERVAL;
+    let start = Instant::now();
     while let Some(operation) = fetch_with_retries(node, action)?.into_iter().find(&is_match) {
         let bar = bar.get_or_insert_with(|| {
             total = operation.total_bytes.unwrap_or(operation.remaining_bytes);
             Progress::new(label, Some(total))
         });
         // Many operations start with a takeover, which blocks them for a moment.
-        let is_new = interval == POLL_INTERVAL && operation.blocked_reason != blocked_reason;
+        let is_new = start.elapsed() >= POLL_INTERVAL && operation.blocked_reason != blocked_reason;
         if is_new && !operation.blocked_reason.is_empty() {
             bar.println(&format!(
                 "ashlar: {action}: blocked: {}; will resume automatically",
@@ -196,8 +196,7 @@ pub(crate) fn wait(
         if is_new {
             blocked_reason = operation.blocked_reason;
         }
-        std::thread::sleep(interval);
-        interval = POLL_INTERVAL.min(interval * 2);
+        std::thread::sleep((start.elapsed() / 20).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL));
     }
     Ok(total)
 }
