@@ -33,6 +33,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     std::fs::write(Path::new(&out).join("ashlar.bin"), files.encode_to_vec())?;
     let mut config = tonic_prost_build::Config::new();
     config.enable_type_names();
+    config.bytes([".ashlar.v1.DataRange.data"]);
     config.skip_debug([".ashlar.v1.HostKeys", ".ashlar.v1.BackupSecrets"]);
     tonic_prost_build::configure().compile_fds_with_config(files, config)?;
     Ok(())

@@ -46,8 +46,7 @@ impl Api {
         let failed = |cause: &str| {
             Reason::NotReady.status(format!("failed to reach volume {}: {cause}", state.volume_name(record)))
         };
-        let blank =
-            |ranges: Vec<_>| ranges.into_iter().map(|range| DataRange { range, data: Vec::new() }).collect();
+        let blank = |ranges: Vec<_>| ranges.into_iter().map(DataRange::blank).collect();
         let (operation, ranges) = match request {
             DataRequest::ReadSnapshot(Layer(layer), ranges) => (Operation::ReadLayer(layer), blank(ranges)),
             DataRequest::Read(epoch, ranges) => (Operation::ReadEpoch(epoch), blank(ranges)),

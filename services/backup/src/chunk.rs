@@ -5,6 +5,8 @@
 use std::io::{self, Write as _};
 use std::ops::Range;
 
+use bytes::Bytes;
+
 /// The unit in which zeroes are detected, and to which all ranges are aligned.
 pub const BLOCK_BYTES: usize = 4096;
 
@@ -33,79 +35,69 @@ pub fn split_zeroes(mut offset: u64, mut data: &[u8]) -> impl Iterator<Item = (R
 
 /// The contents of a chunk.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Chunk {
-    /// Each range, and whether it has data.
-    entries: Vec<(Range<u64>, bool)>,
-    /// The data of all ranges, from `data_start` on.
-    bytes: Vec<u8>,
-    data_start: usize,
-}
+pub struct Chunk(Vec<(Range<u64>, Bytes)>);
 
 impl Chunk {
     /// Appends a range that starts at or after the end of the last. Without `data`, it has only zeroes.
-    pub fn push(&mut self, range: Range<u64>, data: &[u8]) {
-        let zeroes = (data.is_empty() && !range.is_empty()).then(|| (range.clone(), data));
-        for (range, data) in split_zeroes(range.start, data).chain(zeroes) {
-            self.bytes.extend_from_slice(data);
-            match self.entries.last_mut() {
-                Some((last, has_data)) if last.end == range.start && *has_data != data.is_empty() => {
+    pub fn push(&mut self, range: Range<u64>, data: &Bytes) {
+        let zeroes = (data.is_empty() && !range.is_empty()).then(|| (range.clone(), &[][..]));
+        for (range, part) in split_zeroes(range.start, data).chain(zeroes) {
+            match self.0.last_mut() {
+                Some((last, previous))
+                    if last.end == range.start && previous.is_empty() && part.is_empty() =>
+                {
                     last.end = range.end
                 }
-                _ => self.entries.push((range, !data.is_empty())),
+                _ => self.0.push((range, data.slice_ref(part))),
             }
         }
     }
 
     /// Returns the size of the data in bytes.
     pub fn data_bytes(&self) -> u64 {
-        (self.bytes.len() - self.data_start) as u64
+        self.0.iter().map(|(_, data)| data.len() as u64).sum()
     }
 
     /// Iterates over the ranges and their data, which is empty for zeroes.
-    pub fn ranges(&self) -> impl Iterator<Item = (Range<u64>, &[u8])> {
-        let mut rest = &self.bytes[self.data_start..];
-        self.entries.iter().map(move |(range, has_data)| {
-            let data;
-            (data, rest) = rest.split_at(if *has_data { (range.end - range.start) as usize } else { 0 });
-            (range.clone(), data)
-        })
+    pub fn ranges(&self) -> impl Iterator<Item = (Range<u64>, Bytes)> {
+        self.0.iter().cloned()
     }
 
     pub(crate) fn compress(&self) -> io::Result<Vec<u8>> {
-        let mut table = Vec::from((self.entries.len() as u64).to_le_bytes());
-        for (range, has_data) in &self.entries {
+        let mut table = Vec::from((self.0.len() as u64).to_le_bytes());
+        for (range, data) in &self.0 {
             table.extend(range.start.to_le_bytes());
-            table.extend(((range.end - range.start) | if *has_data { 0 } else { ZEROES }).to_le_bytes());
+            table
+                .extend(((range.end - range.start) | if data.is_empty() { ZEROES } else { 0 }).to_le_bytes());
         }
-        let data = &self.bytes[self.data_start..];
-        let bound = zstd::zstd_safe::compress_bound(table.len() + data.len());
+        let size = table.len() + self.data_bytes() as usize;
+        let bound = zstd::zstd_safe::compress_bound(size);
         if bound > CHUNK_BYTES_MAX {
             return Err(io::Error::other(format!("it exceeds {CHUNK_BYTES_MAX} bytes")));
         }
         let mut encoder = zstd::Encoder::new(Vec::with_capacity(bound), COMPRESSION_LEVEL)?;
-        encoder.set_pledged_src_size(Some((table.len() + data.len()) as u64))?;
+        encoder.set_pledged_src_size(Some(size as u64))?;
         encoder.write_all(&table)?;
-        encoder.write_all(data)?;
+        self.0.iter().try_for_each(|(_, data)| encoder.write_all(data))?;
         encoder.finish()
     }
 
     /// Returns `None` if the frame or its contents are invalid.
     pub(crate) fn decompress(frame: &[u8]) -> Option<Self> {
         let size = usize::try_from(zstd::zstd_safe::get_frame_content_size(frame).ok()??).ok()?;
-        let bytes = zstd::bulk::decompress(frame, size.min(CHUNK_BYTES_MAX)).ok()?;
-        let mut numbers = bytes.as_chunks::<8>().0.iter().copied().map(u64::from_le_bytes);
-        let (mut entries, mut end, mut data_bytes) = (Vec::new(), 0, 0);
-        for _ in 0..numbers.next()? {
-            let (start, word) = (numbers.next()?, numbers.next()?);
-            let (length, has_data) = (word & !ZEROES, word & ZEROES == 0);
+        let mut rest = Bytes::from(zstd::bulk::decompress(frame, size.min(CHUNK_BYTES_MAX)).ok()?);
+        let mut take = |length: u64| (length <= rest.len() as u64).then(|| rest.split_to(length as usize));
+        let count = u64::from_le_bytes(*take(8)?.first_chunk()?);
+        let (table, mut entries, mut end) = (take(count.checked_mul(16)?)?, Vec::new(), 0);
+        for entry in table.as_chunks::<8>().0.as_chunks::<2>().0 {
+            let [start, word] = entry.map(u64::from_le_bytes);
+            let length = word & !ZEROES;
             if start < end || length == 0 || !(start | length).is_multiple_of(BLOCK_BYTES as u64) {
                 return None;
             }
             end = start.checked_add(length)?;
-            data_bytes += if has_data { length } else { 0 };
-            entries.push((start..end, has_data));
+            entries.push((start..end, take(if word & ZEROES == 0 { length } else { 0 })?));
         }
-        let data_start = 8 + 16 * entries.len();
-        ((bytes.len() - data_start) as u64 == data_bytes).then_some(Self { entries, bytes, data_start })
+        rest.is_empty().then_some(Self(entries))
     }
 }

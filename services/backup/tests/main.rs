@@ -38,7 +38,7 @@ async fn put_run(target: &Target, attempt: u64, previous: Option<&Link>, blocks:
     for (number, &(block, byte)) in blocks.iter().enumerate() {
         let build = move || {
             let (mut chunk, start) = (Chunk::default(), block * BLOCK_BYTES as u64);
-            chunk.push(start..start + BLOCK_BYTES as u64, &[byte; BLOCK_BYTES]);
+            chunk.push(start..start + BLOCK_BYTES as u64, &vec![byte; BLOCK_BYTES].into());
             chunk
         };
         chunks.push(target.put_chunk(&series(), (run, number), build).await.expect("store chunk").0);

@@ -62,21 +62,21 @@ pub fn ranges_from_proto(ranges: Vec<v1::DataRange>) -> Vec<DataRange> {
 }
 
 /// Divides ranges and their data, if any, into requests that span at most `span_max` bytes.
-pub(crate) fn split_requests<'a>(
-    mut parts: impl Iterator<Item = (Range<u64>, &'a [u8])>,
+pub(crate) fn split_requests(
+    mut parts: impl Iterator<Item = DataRange>,
     span_max: u64,
 ) -> impl Iterator<Item = Vec<DataRange>> {
     let mut rest = None;
     std::iter::from_fn(move || {
         let (mut request, mut span_left, mut data_left) = (Vec::new(), span_max, TRANSFER_BYTES_MAX);
         while request.len() < TRANSFER_RANGES_MAX && span_left.min(data_left) > 0 {
-            let Some((range, data)) = rest.take().or_else(|| parts.next()) else { break };
-            let limit = if data.is_empty() { span_left } else { span_left.min(data_left) };
-            let end = range.end.min(range.start.saturating_add(limit));
-            let (head, tail) = data.split_at(data.len().min((end - range.start) as usize));
-            (span_left, data_left) = (span_left - (end - range.start), data_left - head.len() as u64);
-            request.push(DataRange { range: range.start..end, data: head.to_vec() });
-            rest = (end < range.end).then_some((end..range.end, tail));
+            let Some(mut part) = rest.take().or_else(|| parts.next()) else { break };
+            let limit = if part.data.is_empty() { span_left } else { span_left.min(data_left) };
+            let length = limit.min(part.range.end - part.range.start);
+            let head = part.split_to(length);
+            (span_left, data_left) = (span_left - length, data_left - head.data.len() as u64);
+            request.push(head);
+            rest = Some(part).filter(|part| !part.range.is_empty());
         }
         (!request.is_empty()).then_some(request)
     })
@@ -192,10 +192,9 @@ impl<C: DataClient> Workflows<'_, C> {
     ) -> impl Stream<Item = Result<Batch, Status>> {
         let source = Rc::new((RefCell::new(state.clone()), resource_name(state, snapshot)));
         let requests = self.list_ranges(state, (snapshot, base), start).map_ok(|(ranges, end)| {
-            let mut requests =
-                split_requests(ranges.into_iter().map(|range| (range, &[][..])), TRANSFER_BYTES_MAX)
-                    .map(|request| (offsets(&request), request.last().map_or(end, |last| last.range.end)))
-                    .collect::<Vec<_>>();
+            let mut requests = split_requests(ranges.into_iter().map(DataRange::blank), TRANSFER_BYTES_MAX)
+                .map(|request| (offsets(&request), request.last().map_or(end, |last| last.range.end)))
+                .collect::<Vec<_>>();
             let last = requests.pop().unwrap_or_default().0;
             stream::iter(requests.into_iter().chain([(last, end)]).map(Ok::<_, Status>))
         });
@@ -227,9 +226,9 @@ mod tests {
     #[test]
     fn requests_keep_the_contents_and_stay_within_all_limits() {
         let data = Vec::from_iter((0..3 << 19).map(|index: u32| (index >> 12) as u8));
-        let scattered =
-            (0..300).map(|index| ((4 << 30) + index * 8192..(4 << 30) + index * 8192 + 4096, &[][..]));
-        let parts = [(0..3 << 19, &data[..]), (3 << 19..3 << 30, &[][..])].into_iter().chain(scattered);
+        let scattered = (0..300).map(|index| (4 << 30) + index * 8192..(4 << 30) + index * 8192 + 4096);
+        let zeroes = std::iter::once(3 << 19..3 << 30).chain(scattered).map(DataRange::blank);
+        let parts = [DataRange { range: 0..3 << 19, data: data.clone().into() }].into_iter().chain(zeroes);
         let requests = Vec::from_iter(split_requests(parts, TRANSFER_SPAN_MAX));
         let span =
             |request: &[DataRange]| request.iter().map(|it| it.range.end - it.range.start).sum::<u64>();

@@ -12,6 +12,7 @@ use ashlar_replication::layout::Piece;
 use ashlar_replication::{SnapshotError, VolumeError};
 use ashlar_store::Layer;
 use ashlar_store::lane::ReadData;
+use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use uuid::Uuid;
@@ -35,7 +36,21 @@ pub struct DataRange {
     /// The byte offsets.
     pub range: Range<u64>,
     /// As many bytes, or none if all are zero.
-    pub data: Vec<u8>,
+    pub data: Bytes,
+}
+
+impl DataRange {
+    /// Returns a range without data.
+    pub fn blank(range: Range<u64>) -> Self {
+        Self { range, data: Bytes::new() }
+    }
+
+    /// Removes and returns the first `length` bytes, which must exist.
+    pub fn split_to(&mut self, length: u64) -> Self {
+        let range = self.range.start..self.range.start + length;
+        self.range.start = range.end;
+        Self { range, data: self.data.split_to(self.data.len().min(length as usize)) }
+    }
 }
 
 impl std::fmt::Debug for DataRange {
@@ -95,7 +110,7 @@ async fn execute<C: CorePlatform>(
         }
     };
     let data = if let ShardResponse::Blocks(buffer) = response { buffer.to_vec() } else { Vec::new() };
-    Ok(DataRange { range, data })
+    Ok(DataRange { range, data: data.into() })
 }
 
 impl<C: CorePlatform> DataCore<C> {
@@ -143,15 +158,13 @@ impl<P: Platform> Engine<P> {
         let route = self.platform.run_on(0, move |core| async move { Some(core.gate(volume.0)?.route()) });
         let route = route.await.ok().flatten().ok_or(IoError::NotPrimary)?;
         let mut cores = BTreeMap::<CoreId, Vec<Part>>::new();
-        for DataRange { range, data } in ranges {
-            let is_discard = transfer == Transfer::Write && data.is_empty();
+        for mut rest in ranges {
+            let (range, is_discard) =
+                (rest.range.clone(), transfer == Transfer::Write && rest.data.is_empty());
             let step = if is_discard { range.end - range.start } else { PIECE_BYTES };
             for start in range.clone().step_by(step.max(1) as usize) {
                 for piece in route.layout.pieces(start, step.min(range.end - start)) {
-                    let (first, length) = (start + piece.request_offset, piece.range.len);
-                    let data = data.get((first - range.start) as usize..).and_then(|rest| rest.get(..length));
-                    let part =
-                        DataRange { range: first..first + length as u64, data: data.unwrap_or(&[]).into() };
+                    let part = rest.split_to(piece.range.len as u64);
                     let owner = route.owner(piece.segment, piece.shard).ok_or(IoError::NotPrimary)?;
                     cores.entry(owner).or_default().push((piece, part));
                 }

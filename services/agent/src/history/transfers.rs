@@ -75,9 +75,7 @@ impl<E: Environment> Agent<E> {
                 return Err(AgentError::NotPrimary);
             }
         }
-        let blank = |ranges: Vec<_>| {
-            Vec::from_iter(ranges.into_iter().map(|range| DataRange { range, data: vec![] }))
-        };
+        let blank = |ranges: Vec<_>| Vec::from_iter(ranges.into_iter().map(DataRange::blank));
         let (transfer, ranges, span_max) = match request {
             DataRequest::ReadSnapshot(layer, ranges) => {
                 (Transfer::ReadSnapshot(store_layer(layer)), blank(ranges), TRANSFER_BYTES_MAX)

@@ -128,7 +128,7 @@ async fn write_image(
             if range.start < std::mem::replace(&mut end, range.end) {
                 sink.verify()?;
             }
-            sink.write(range, data)?;
+            sink.write(range, &data)?;
         }
         done += step.stored_bytes;
         progress.set(done);

@@ -9,6 +9,7 @@ use ashlar_proto::v1::image_service_client::ImageServiceClient;
 use ashlar_proto::v1::{
     CreateVolumeRequest, DataRange, ExportImageRequest, ExportImageResponse, ImportImageRequest,
 };
+use bytes::Bytes;
 use clap::Args;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
@@ -75,11 +76,12 @@ fn send_image(
         match source.next_data()? {
             Some((offset, data)) => {
                 progress.set(offset);
-                let ranges = split_zeroes(offset, &data).filter(|(_, data)| !data.is_empty());
+                let all = Bytes::from(data);
+                let ranges = split_zeroes(offset, &all).filter(|(_, data)| !data.is_empty());
                 let convert = |(range, data): (std::ops::Range<u64>, &[u8])| DataRange {
                     offset: range.start,
                     length: range.end - range.start,
-                    data: data.to_vec(),
+                    data: all.slice_ref(data),
                 };
                 message.ranges = ranges.map(convert).collect();
             }

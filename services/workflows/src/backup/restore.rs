@@ -6,7 +6,6 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::ops::Range;
 
 use ashlar_agent::{DataRequest, TRANSFER_SPAN_MAX};
 use ashlar_backup::{BackupError, BackupName, Manifest, ReplayStep, Repository, SeriesName};
@@ -179,7 +178,8 @@ impl<C: DataClient> Workflows<'_, C> {
         let prepare = async {
             self.execute_in_epoch(job, DataRequest::Flush(job.epoch)).await?;
             if is_new_chain && !job.restore.is_blank {
-                let tail = Some((goal.bytes..job.volume_bytes, &[][..])).filter(|(tail, _)| !tail.is_empty());
+                let tail =
+                    Some(goal.bytes..job.volume_bytes).filter(|tail| !tail.is_empty()).map(DataRange::blank);
                 self.write_ranges(job, tail.into_iter(), false).await?;
             }
             Ok(())
@@ -195,8 +195,8 @@ impl<C: DataClient> Workflows<'_, C> {
                     );
                 }
                 let (is_full, is_blank) = (step.is_full, job.restore.is_blank);
-                let ranges =
-                    step.chunk.ranges().filter(|(_, data)| !(data.is_empty() && is_full && is_blank));
+                let ranges = step.chunk.ranges().map(|(range, data)| DataRange { range, data });
+                let ranges = ranges.filter(|part| !(part.data.is_empty() && is_full && is_blank));
                 self.write_ranges(job, ranges, is_full && !is_blank).await?;
                 done_bytes += step.stored_bytes;
                 let is_due = self.0.now().since(committed) >= self.0.backup_limits().commit_interval;
@@ -218,10 +218,10 @@ impl<C: DataClient> Workflows<'_, C> {
     }
 
     /// Writes ranges that do not overlap. With `skips_equal`, a standby's snapshot need not hold unchanged blocks.
-    async fn write_ranges<'a>(
+    async fn write_ranges(
         &self,
         job: &Attempt,
-        ranges: impl Iterator<Item = (Range<u64>, &'a [u8])>,
+        ranges: impl Iterator<Item = DataRange>,
         skips_equal: bool,
     ) -> Result<(), Status> {
         let writes = stream::iter(split_requests(ranges, TRANSFER_SPAN_MAX)).map(|request| async move {
@@ -229,7 +229,7 @@ impl<C: DataClient> Workflows<'_, C> {
             let read = DataRequest::Read(job.epoch, offsets(&data));
             // Blocks that the volume has lost are simply replaced.
             let data = match if skips_equal { self.execute_in_epoch(job, read).await.ok() } else { None } {
-                Some(current) => differences(&data, &current),
+                Some(current) => differences(data, &current),
                 None => data,
             };
             for ranges in [zeroes, data].into_iter().filter(|ranges| !ranges.is_empty()) {
@@ -242,18 +242,14 @@ impl<C: DataClient> Workflows<'_, C> {
 }
 
 /// Returns the blocks of `wanted` that differ in `current`, which has the same ones.
-fn differences(wanted: &[DataRange], current: &[DataRange]) -> Vec<DataRange> {
-    let mut changed = Vec::<DataRange>::new();
-    for ((offset, block), _) in
-        blocks(wanted).zip(blocks(current)).filter(|(wanted, current)| wanted != current)
-    {
-        let end = offset + BLOCK_BYTES as u64;
-        match changed.last_mut().filter(|last| last.range.end == offset) {
-            Some(last) => {
-                last.range.end = end;
-                last.data.extend_from_slice(block);
-            }
-            None => changed.push(DataRange { range: offset..end, data: block.to_vec() }),
+fn differences(wanted: Vec<DataRange>, current: &[DataRange]) -> Vec<DataRange> {
+    let (mut current, mut changed) = (blocks(current).map(|(_, block)| block), Vec::new());
+    for mut rest in wanted {
+        let differs =
+            Vec::from_iter(rest.data.chunks(BLOCK_BYTES).map(|block| Some(block) != current.next()));
+        for run in differs.chunk_by(bool::eq) {
+            let part = rest.split_to((run.len() * BLOCK_BYTES) as u64);
+            changed.extend(run.contains(&true).then_some(part));
         }
     }
     changed

@@ -11,6 +11,7 @@ use ashlar_control::command::SeriesChange;
 use ashlar_control::state::{Chain, Parent, PendingBackup, SnapshotRef, State, Upload, VolumeBackup};
 use ashlar_proto::reason::Reason;
 use ashlar_volume::DataRange;
+use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt as _, future, stream};
 use tonic::Status;
 
@@ -65,11 +66,11 @@ fn group(
 fn build_chunk(ranges: Vec<DataRange>, covered: Range<u64>, is_full: bool) -> Chunk {
     let (mut chunk, mut end) = (Chunk::default(), covered.start);
     for DataRange { range, data } in ranges {
-        chunk.push(if is_full { end } else { range.start }..range.start, &[]);
+        chunk.push(if is_full { end } else { range.start }..range.start, &Bytes::new());
         end = range.end;
         chunk.push(range, &data);
     }
-    chunk.push(if is_full { end } else { covered.end }..covered.end, &[]);
+    chunk.push(if is_full { end } else { covered.end }..covered.end, &Bytes::new());
     chunk
 }
 

@@ -157,7 +157,7 @@ impl Cluster {
                 let manifest = repository.manifest(name).await?;
                 let runs = repository.runs_after(&name.series, &manifest.head, None).await?;
                 let apply = async |step: ReplayStep| {
-                    step.chunk.ranges().for_each(|(range, data)| image.apply(range, data));
+                    step.chunk.ranges().for_each(|(range, data)| image.apply(range, &data));
                     Ok::<_, BackupError>(())
                 };
                 repository.replay(&name.series, runs, apply).await.map(|()| manifest)

@@ -172,11 +172,10 @@ impl Operator {
         for extent in 0..extents {
             let offset =
                 extent * EXTENT_BYTES + random.below(self.cluster.settings.blocks) * BLOCK_BYTES as u64;
-            let mut part =
-                DataRange { range: offset..offset + BLOCK_BYTES as u64, data: vec![0; BLOCK_BYTES] };
-            Value::new(random).fill(offset / BLOCK_BYTES as u64, &mut part.data);
-            image.apply(part.range.clone(), &part.data);
-            batches.push(Ok(vec![part]));
+            let (range, mut data) = (offset..offset + BLOCK_BYTES as u64, vec![0; BLOCK_BYTES]);
+            Value::new(random).fill(offset / BLOCK_BYTES as u64, &mut data);
+            image.apply(range.clone(), &data);
+            batches.push(Ok(vec![DataRange { range, data: data.into() }]));
         }
         let (size_bytes, replica_count) = (extents * EXTENT_BYTES, random.between(1, 2) as u32);
         let request = CreateVolumeRequest { size_bytes, replica_count, ..new_volume(random) };
