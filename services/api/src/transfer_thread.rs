@@ -4,7 +4,8 @@
 //! pool that it starts have a lower priority. Calls to other members are made on the API's runtime, because a
 //! connection stays on the runtime that first used it, and Raft shares it.
 
-use std::collections::BTreeSet;
+use std::cell::RefCell;
+use std::collections::{BTreeSet, VecDeque};
 use std::future::pending;
 use std::io;
 use std::time::Duration;
@@ -37,6 +38,9 @@ const REQUESTS_MAX: usize = 64;
 /// Number of threads that compress, encrypt and access directories.
 const BLOCKING_THREADS_MAX: usize = 32;
 
+/// Number of S3 clients that are kept. A new one loads all certificates of the system, and has no connections.
+const BUCKETS_MAX: usize = 64;
+
 /// The nice value of all these threads.
 const NICE: i32 = 5;
 
@@ -54,7 +58,11 @@ impl TransferThread {
     /// Starts the thread, with the handlers that `api` builds around it. It ends with the current runtime.
     pub(crate) fn start(api: impl FnOnce(Self) -> Api) -> io::Result<Api> {
         let (tasks, mut queued) = mpsc::channel::<Task>(REQUESTS_MAX);
-        let client = TransferClient { api: api(Self(tasks)), api_runtime: Handle::current() };
+        let client = TransferClient {
+            api: api(Self(tasks)),
+            api_runtime: Handle::current(),
+            buckets: RefCell::default(),
+        };
         let (api, (running, ended)) = (client.api.clone(), oneshot::channel::<()>());
         let runtime = Builder::new_current_thread()
             .enable_all()
@@ -100,6 +108,8 @@ impl TransferThread {
 pub(crate) struct TransferClient {
     api: Api,
     api_runtime: Handle,
+    /// The newest first.
+    buckets: RefCell<VecDeque<(Location, ObjectBucket)>>,
 }
 
 impl TransferClient {
@@ -185,6 +195,16 @@ impl DataClient for TransferClient {
     }
 
     async fn open_bucket(&self, location: Location) -> Result<ObjectBucket, BackupError> {
-        ObjectBucket::open(location).await
+        if let Some((_, bucket)) = self.buckets.borrow().iter().find(|(known, _)| *known == location) {
+            return Ok(bucket.clone());
+        }
+        let bucket = ObjectBucket::open(location.clone()).await?;
+        // A directory may be gone the next time.
+        if location.url.starts_with("s3://") {
+            let mut buckets = self.buckets.borrow_mut();
+            buckets.push_front((location, bucket.clone()));
+            buckets.truncate(BUCKETS_MAX);
+        }
+        Ok(bucket)
     }
 }

@@ -36,7 +36,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 const MESSAGE_BYTES_MAX: usize = 500;
 
 /// Where a target is, and how to reach it.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub struct Location {
     /// An absolute path of a directory, or `s3://BUCKET[/PREFIX]`.
     pub url: String,
