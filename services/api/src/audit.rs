@@ -211,7 +211,7 @@ mod tests {
     use super::*;
 
     fn body(message: &impl Message) -> Vec<u8> {
-        [vec![0; MESSAGE_PREFIX_BYTES], message.encode_to_vec()].concat()
+        [&[0][..], &(message.encoded_len() as u32).to_be_bytes(), &message.encode_to_vec()].concat()
     }
 
     #[test]
