@@ -101,7 +101,9 @@ fn refused_session_fails_for_good_once_the_restart_is_known() {
         let listener = network.listen(1, &world);
         let session = Session::new(world.clone(), network.dialer(0, &world, 1), (identity(1), 0));
         let server = ScriptedServer::accept(&listener, INSTANCE).await;
+        // The address goes to a machine on which nothing listens.
         network.set_address(1, 9);
+        network.set_address(2, 1);
         world.sleep(WATERMARK_DELAY).await;
         server.0.close();
         poll_fn(|context| session.poll_refusal(context)).await;
