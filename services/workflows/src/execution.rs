@@ -49,7 +49,7 @@ fn plan_status(error: PlanError) -> Status {
     reason.status(error.to_string())
 }
 
-fn rejection_status(rejection: &Rejection) -> Status {
+pub(crate) fn rejection_status(rejection: &Rejection) -> Status {
     let reason = match rejection {
         Rejection::AlreadyExists(_) => Reason::NameTaken,
         Rejection::NotFound(_) => Reason::NoSuchResource,

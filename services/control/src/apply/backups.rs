@@ -137,7 +137,7 @@ fn start(
 ) -> Result<(), Rejection> {
     snapshots::check_name("backup", name, snapshots::NAME_MAX)?;
     let (volume, _, source) = snapshots::find_ready(state, snapshot)?;
-    population::check_complete(volume)?;
+    volume.check_complete()?;
     let key = SeriesKey { volume: volume.identity(snapshot.volume), target: target.clone() };
     let mut series = writable_series(state, &key, new_series)?;
     if state.backups.all_of(&series).any(|(_, backup)| backup.name == *name) {
@@ -188,7 +188,7 @@ fn set_schedule(
     let mut series = writable_series(state, key, new_series)?;
     if policy.is_some() {
         let record = state.current_record(key.volume).unwrap_or(key.volume);
-        population::check_complete(records::writable(state, record)?)?;
+        records::writable(state, record)?.check_complete()?;
     } else if !series.schedules.contains_key(name) {
         return Err(Rejection::NotFound(format!("backup schedule {name} of volume {}", series.volume_name)));
     }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Rejection, population, records, reverts};
+use super::{Rejection, records, reverts};
 use crate::ids::VolumeId;
 use crate::state::{ANY_HOST, Mechanism, State, VolumeChange};
 
@@ -28,7 +28,7 @@ fn change(
     let (mut hosts, mut revoking) = (volume.hosts.clone(), volume.revoking_hosts.clone());
     change(&mut hosts, &mut revoking);
     if !hosts.is_subset(&volume.hosts) {
-        population::check_complete(volume)?;
+        volume.check_complete()?;
         reverts::check_not_reverting(volume)?;
     }
     check_count(hosts.len().max(revoking.len()))?;

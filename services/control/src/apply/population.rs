@@ -5,25 +5,6 @@ use super::{Rejection, backups, records, reverts, snapshots};
 use crate::ids::VolumeId;
 use crate::state::{AbortCause, Format, Population, Restore, SnapshotRef, State, Volume};
 
-/// Fails unless the volume has all its initial contents.
-pub(super) fn check_complete(volume: &Volume) -> Result<(), Rejection> {
-    let name = &volume.name;
-    Err(Rejection::Incomplete(match &volume.history.population {
-        None => return Ok(()),
-        Some(Population::Import) => {
-            format!(
-                "the import of volume {name} has not finished; wait for it, or delete the volume and repeat it"
-            )
-        }
-        Some(Population::Restore(restore)) if restore.poll_s.is_some() => {
-            format!("volume {name} is a standby; run `ashlar volume promote {name}` to use it")
-        }
-        Some(Population::Restore(_)) => {
-            format!("volume {name} is being restored; see `ashlar operation list`")
-        }
-    }))
-}
-
 pub(super) fn start(state: &mut State, id: VolumeId, population: &Population) -> Result<(), Rejection> {
     if let Population::Restore(restore) = population {
         backups::find_target(state, &restore.target)?;

@@ -23,7 +23,7 @@ pub(super) fn check_not_reverting(volume: &Volume) -> Result<(), Rejection> {
 
 pub(super) fn start(state: &mut State, source: SnapshotRef) -> Result<(), Rejection> {
     let volume = records::writable(state, source.volume)?;
-    population::check_complete(volume)?;
+    volume.check_complete()?;
     check_detached(state, volume)?;
     begin(state, source)
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use ashlar_io::Bug;
 
 use super::snapshot_space::update;
-use super::{Rejection, SnapshotError, population, records, reverts, snapshot_space as space};
+use super::{Rejection, SnapshotError, records, reverts, snapshot_space as space};
 use crate::command::Proposer;
 use crate::feature_level::FeatureLevel;
 use crate::ids::{Layer, SnapshotId, VolumeId};
@@ -124,7 +124,7 @@ pub(super) fn create(
         reverts::check_not_reverting(volume)?;
         // A standby takes snapshots of the backups that it has applied.
         if !name.starts_with(BACKUP_PREFIX) || volume.history.restore().is_none() {
-            population::check_complete(volume)?;
+            volume.check_complete()?;
         }
         let layer = volume.history.head;
         let head = layer.0.checked_add(1).filter(|_| volume.history.snapshots.len() < SNAPSHOTS_MAX);

@@ -24,6 +24,7 @@ use super::restore::restore_goal;
 use super::target_status;
 use super::targets::select_writable;
 use crate::client::{DataClient, Workflows};
+use crate::execution::rejection_status;
 use crate::lookup::{resolve_in, resource_id};
 use crate::snapshot_catalog::{Entry, Selector};
 use crate::snapshot_creation::resolve_group;
@@ -119,6 +120,10 @@ impl<C: DataClient> Workflows<'_, C> {
                 return Err(Reason::NameTaken.status(text));
             }
             _ => {}
+        }
+        // The control plane would admit the snapshot, because a standby takes the same kind.
+        for (_, volume) in identities.iter().flat_map(|identity| state.records_of(*identity)) {
+            volume.check_complete().map_err(|rejection| rejection_status(&rejection))?;
         }
         self.open_target(&state, &target).await?;
         let snapshots = match entries.is_empty() {
