@@ -65,6 +65,12 @@ impl FaultClasses {
         Self::MEDIA.into_iter().filter(|class| self.has(*class)).collect()
     }
 
+    /// Removes the classes that [`Self::damages_drives`] looks for.
+    pub(crate) fn without_damage(self) -> Self {
+        let Self(damaging) = Self::MEDIA.into_iter().chain([FaultClass::Rollback]).collect();
+        Self(self.0 & !damaging)
+    }
+
     /// Returns whether a drive that works may have lost data.
     pub(crate) fn damages_drives(self) -> bool {
         !self.media().is_empty() || self.has(FaultClass::Rollback)

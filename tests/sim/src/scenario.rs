@@ -84,6 +84,10 @@ impl Scenario for ClusterScenario {
             settings.slabs = Drive::SNAPSHOT_SLABS;
         }
         settings.faults = self.faults.draw(&mut random);
+        // Only such runs have restores and imports.
+        if self.profile == Profile::Backup && random.coin() {
+            settings.faults = settings.faults.without_damage();
+        }
         if settings.faults.has(FaultClass::Dense) {
             settings.blocks = DENSE_BLOCKS[usize::from(!has_snapshots && random.one_in(4))];
         }

@@ -50,6 +50,12 @@ impl Cluster {
         self.backups.store.fault.set(Some((fault, self.world.now() + duration)));
     }
 
+    /// Ends the fault of the store, and waits for the requests that it has delayed.
+    pub(super) async fn heal_bucket(&self) {
+        self.backups.store.fault.take();
+        self.world.sleep(LATENCY_MAX).await;
+    }
+
     /// Stores or deletes an object.
     fn change_object(&self, name: &str, bytes: Option<Vec<u8>>) {
         self.simulation.note(format!("bucket: {} {name}", if bytes.is_some() { "put" } else { "delete" }));

@@ -71,7 +71,13 @@ impl Client for NodeClient {
         environment.wait_for_change(seen.map(|seen| seen.revision)).await;
     }
 
-    async fn propose(&self, command: Command) -> Result<Result<Outcome, Rejection>, Status> {
+    async fn propose(&self, mut command: Command) -> Result<Result<Outcome, Rejection>, Status> {
+        // Simulated lanes are too small for the default number of shards.
+        if let Command::Batch { commands } = &mut command
+            && let Some(Command::CreateVolume { shards, .. }) = commands.first_mut()
+        {
+            *shards = 2;
+        }
         self.process.environment.propose(command).await.map_err(no_leader)
     }
 

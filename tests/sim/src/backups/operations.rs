@@ -116,7 +116,7 @@ impl Operator {
             }
             3..7 if may_add && !existing.is_empty() => {
                 let source = resource_name(&random.pick(&existing).uid());
-                let (volume, poll_seconds) = (Some(new_volume(random)), random.below(2) as u32);
+                let (volume, poll_seconds) = (Some(new_volume(random)), u32::from(!random.one_in(3)));
                 let request = RestoreBackupRequest { source, volume, poll_seconds };
                 self.spawn_on_node(format!("restore {}", request.source), async |it| {
                     it.restore_backup(request).await
@@ -275,6 +275,7 @@ impl Harness {
     /// other backups need, and get no further request.
     pub(crate) async fn finish_backups(&self, random: &mut Random) -> Result<(), String> {
         let (cluster, backups) = (&self.cluster, &self.cluster.backups);
+        cluster.heal_bucket().await;
         self.end_jobs(false).await?;
         self.end_jobs(random.one_in(4)).await?;
         let own = BTreeSet::from_iter(cluster.state().backups.series.values().map(|series| series.id.0));
