@@ -109,7 +109,9 @@ fn refused_session_fails_for_good_once_the_restart_is_known() {
         poll_fn(|context| session.poll_refusal(context)).await;
         assert!(session.is_refused());
         session.close_after_restart();
-        assert!(!session.is_refused() && matches!(session.renew().await, Err(PeerError::Stopped { .. })));
+        assert!(!session.is_refused());
+        let result = session.call(Some(INSTANCE), Request::Renew, None).await;
+        assert!(matches!(result, Err(PeerError::Stopped { .. })));
     });
 }
 
