@@ -2,11 +2,13 @@
 
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io::{Error, ErrorKind, Result};
+use std::io::{Error, ErrorKind, Result, Seek as _, SeekFrom};
 use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, absolute};
 use std::process::{Command, Stdio};
 
+use ashlar_proto::VOLUME_BYTES_MAX;
 use serde::Deserialize;
 
 use super::invalid;
@@ -14,6 +16,10 @@ use super::probe::big_endian;
 
 /// The exit code of `qemu-img check` for an image that only wastes space.
 const LEAKS_ONLY: i32 = 3;
+
+/// The bits of an L1 entry that hold an offset, and the flag of an L2 entry for a compressed cluster.
+const L1_OFFSET: u64 = 0x00ff_ffff_ffff_fe00;
+const L2_COMPRESSED: u64 = 1 << 62;
 
 /// Runs `qemu-img`, and returns its standard output. It would take a relative path with a colon for a protocol.
 fn run(arguments: &[&str], paths: &[&Path]) -> Result<Vec<u8>> {
@@ -42,6 +48,9 @@ pub(super) fn check_installed() -> Result<()> {
 /// Refuses an image that is not self-contained, before `qemu-img` opens the files that it names.
 pub(super) fn check_header(head: &[u8]) -> Result<()> {
     let field = |offset, bytes| big_endian(head, offset, bytes).unwrap_or(0);
+    if field(24, 8) > VOLUME_BYTES_MAX {
+        return Err(invalid(format!("the image is larger than a volume's {VOLUME_BYTES_MAX} bytes")));
+    }
     let cause = if field(8, 8) != 0 {
         "has a backing file"
     } else if field(32, 4) != 0 {
@@ -70,8 +79,29 @@ pub(super) struct Map {
     pub(super) extents: Option<Vec<(Range<u64>, u64)>>,
 }
 
+/// Returns the offset at which the last compressed cluster ends (QEMU's `docs/interop/qcow2`, "Cluster mapping").
+fn compressed_end(file: &File, head: &[u8]) -> Result<u64> {
+    let field = |offset, bytes| big_endian(head, offset, bytes).unwrap_or(0);
+    let read_table = |offset, bytes: u64| {
+        let mut table = vec![0; bytes as usize];
+        file.read_exact_at(&mut table, offset)?;
+        Ok::<_, Error>(Vec::from_iter(table.as_chunks().0.iter().copied().map(u64::from_be_bytes)))
+    };
+    let (cluster_bits, has_subclusters) =
+        (field(20, 4).clamp(9, 21), field(4, 4) >= 3 && field(72, 8) & 16 != 0);
+    let (offset_bits, mut end) = (70 - cluster_bits, 0);
+    for table in read_table(field(40, 8), field(36, 4) * 8)?.into_iter().filter(|it| it & L1_OFFSET != 0) {
+        let entries = read_table(table & L1_OFFSET, 1 << cluster_bits)?.into_iter();
+        for entry in entries.step_by(1 + usize::from(has_subclusters)).filter(|it| it & L2_COMPRESSED != 0) {
+            let (offset, more_sectors) = (entry % (1 << offset_bits), (entry % L2_COMPRESSED) >> offset_bits);
+            end = end.max((offset / 512 + 1 + more_sectors) * 512);
+        }
+    }
+    Ok(end)
+}
+
 /// Checks an image, and locates its data.
-pub(super) fn map(path: &Path) -> Result<Map> {
+pub(super) fn map(path: &Path, mut file: &File, head: &[u8]) -> Result<Map> {
     run(&["check", "-f", "qcow2"], &[path]).map_err(|error| match error.kind() {
         ErrorKind::InvalidData => invalid(format!("the image is truncated, corrupt or in use: {error}")),
         _ => error,
@@ -79,6 +109,14 @@ pub(super) fn map(path: &Path) -> Result<Map> {
     let entries: Vec<MapEntry> =
         serde_json::from_slice(&run(&["map", "-f", "qcow2", "--output=json"], &[path])?)?;
     let extents = entries.iter().filter(|entry| entry.data && !entry.zero);
+    // `qemu-img` accepts a file that ends within its last cluster, and reads the rest as zeroes.
+    let ends = extents.clone().filter_map(|entry| Some(entry.offset? + entry.length));
+    let (needed, bytes) = (ends.fold(compressed_end(file, head)?, u64::max), file.seek(SeekFrom::End(0))?);
+    if bytes < needed {
+        return Err(invalid(format!(
+            "the image is truncated: it has {bytes} bytes, but its data needs {needed}"
+        )));
+    }
     Ok(Map {
         disk_bytes: entries.last().map_or(0, |last| last.start + last.length),
         extents: extents

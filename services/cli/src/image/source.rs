@@ -78,7 +78,7 @@ impl Source {
             }
             ImageFormat::Qcow2 => {
                 qcow2::check_header(&head)?;
-                match qcow2::map(path)? {
+                match qcow2::map(path, &file, &head)? {
                     qcow2::Map { disk_bytes, extents: Some(extents) } => {
                         (Contents::Mapped(file, extents), disk_bytes)
                     }

@@ -68,6 +68,8 @@ fn unusable_images_are_refused_and_leave_no_file() {
         ("qemu-img create -f qcow2 -o data_file=data in 1M", "external data file"),
         ("qemu-img convert -O qcow2 disk.raw in; truncate -s 1M in", "truncated"),
         ("qemu-img convert -O qcow2 disk.raw in; truncate -s -512 in", "truncated"),
+        ("qemu-img convert -c -O qcow2 disk.raw in; truncate -s -1 in", "its data needs"),
+        ("qemu-img create -f qcow2 -o cluster_size=2M in 1P", "larger than a volume"),
         ("head -c 1000 disk.raw >in", "not a multiple of 512"),
         ("PATH=$PATH:/sbin; mkfs.ext4 -q in 8M; truncate -s 4M in", "its ext4 needs 8388608"),
         (": >in", "empty"),
