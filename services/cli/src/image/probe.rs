@@ -8,6 +8,7 @@ pub(super) const QCOW2: &str = "qcow2";
 
 /// The name, offset and signature of disk image formats.
 const CONTAINERS: &[(&str, usize, &[u8])] = &[
+    ("QCOW version 1", 0, b"QFI\xfb\0\0\0\x01"),
     (QCOW2, 0, b"QFI\xfb"),
     ("QED", 0, b"QED\0"),
     ("VMDK", 0, b"KDMV"),
@@ -45,6 +46,11 @@ fn find(head: &[u8], formats: &[(&'static str, usize, &[u8])]) -> Option<&'stati
 /// Returns the name of an image's container format, unless it is raw.
 pub(crate) fn container(head: &[u8]) -> Option<&'static str> {
     find(head, CONTAINERS)
+}
+
+/// Returns the name of the container format that only the last 512 bytes of an image show, if any.
+pub(super) fn trailer(tail: &[u8]) -> Option<&'static str> {
+    container(tail).filter(|name| *name == "VHD")
 }
 
 /// Returns the name of the format in which an image is compressed or archived, if it is.

@@ -60,8 +60,16 @@ fn temporary_beside(path: &Path) -> Result<(File, TempPath)> {
 impl Sink {
     /// Opens the destination, and changes nothing in it yet.
     pub(crate) fn open(SinkArgs { path, format, force }: &SinkArgs) -> Result<Self> {
-        let is_qcow2 = path.extension().is_some_and(|extension| extension == "qcow2");
-        let format = format.unwrap_or(if is_qcow2 { ImageFormat::Qcow2 } else { ImageFormat::Raw });
+        let format = match (format, path.extension().and_then(|extension| extension.to_str())) {
+            (Some(format), _) => *format,
+            (None, Some("qcow2")) => ImageFormat::Qcow2,
+            (None, Some(other @ ("vmdk" | "vhd" | "vhdx" | "vdi"))) => {
+                return Err(invalid(format!(
+                    "{other} is not supported; export raw or qcow2, and convert that"
+                )));
+            }
+            (None, _) => ImageFormat::Raw,
+        };
         let exists =
             |what| Err(Error::new(ErrorKind::AlreadyExists, format!("{what}; use --force to overwrite it")));
         let (file, destination) = match fs::metadata(path).map(|metadata| metadata.file_type()).ok() {

@@ -42,14 +42,18 @@ fn truncated(error: io::Error) -> io::Error {
     }
 }
 
+fn unsupported(format: &str) -> io::Error {
+    invalid(format!(
+        "the {format} format is not supported; convert the image to raw or qcow2, for example with `qemu-img convert`"
+    ))
+}
+
 /// Returns the format of an image. Nothing is detected in one that is declared to be raw.
 fn detect(head: &[u8], declared: Option<ImageFormat>) -> Result<ImageFormat> {
     match (declared, probe::container(head), probe::archive(head)) {
         (Some(ImageFormat::Raw), ..) | (None, None, None) => Ok(ImageFormat::Raw),
         (_, Some(QCOW2), _) => Ok(ImageFormat::Qcow2),
-        (_, Some(name), _) => Err(invalid(format!(
-            "the {name} format is not supported; convert the image to raw or qcow2, for example with `qemu-img convert`"
-        ))),
+        (_, Some(name), _) => Err(unsupported(name)),
         (_, None, Some(name)) => {
             Err(invalid(format!("this is a {name} file; unpack it, or use --format raw")))
         }
@@ -89,6 +93,11 @@ impl Source {
                 device_block_size =
                     kind.is_block_device().then(|| rustix::fs::ioctl_blksszget(&file)).transpose()?;
                 let bytes = file.seek(SeekFrom::End(0))?;
+                let mut tail = vec![0; bytes.min(512) as usize];
+                file.read_exact_at(&mut tail, bytes.saturating_sub(512))?;
+                if let Some(name) = probe::trailer(&tail).filter(|_| declared.is_none()) {
+                    return Err(unsupported(name));
+                }
                 (Contents::Raw(file), bytes)
             }
             ImageFormat::Raw => {

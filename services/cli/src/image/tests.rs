@@ -63,6 +63,8 @@ fn unusable_images_are_refused_and_leave_no_file() {
     let cases = [
         ("qemu-img convert -O vmdk disk.raw in", "VMDK format is not supported"),
         ("qemu-img convert -O vhdx disk.raw in", "VHDX format is not supported"),
+        ("qemu-img convert -O vpc -o subformat=fixed disk.raw in", "VHD format is not supported"),
+        ("qemu-img convert -O qcow disk.raw in", "QCOW version 1 format is not supported"),
         ("head -c 4096 disk.raw | gzip >in", "gzip file"),
         ("qemu-img create -f qcow2 -b disk.raw -F raw in", "has a backing file"),
         ("qemu-img create -f qcow2 -o data_file=data in 1M", "external data file"),
