@@ -19,10 +19,10 @@ pub enum BackupError {
     #[error("{0}")]
     WrongKey(&'static str),
     /// The named object does not exist.
-    #[error("object {0} is missing")]
+    #[error("object {0} is missing; put it back, or use another backup")]
     Missing(String),
     /// The named object does not have the contents with which it was written.
-    #[error("object {0} is corrupt or was altered")]
+    #[error("object {0} is corrupt or was altered; repair it, or use another backup")]
     Altered(String),
 }
 

@@ -79,6 +79,8 @@ fn standby_in_another_cluster_follows_encrypted_backups_in_s3() {
     main.run("backup create first db");
     remote.run("backup restore db standby --standby --poll 1s --allow-any-host");
     expect_error(&mut remote.command("snapshot create early standby"), 5, "is a standby");
+    expect_error(&mut remote.command("backup create early standby"), 5, "read-only");
+    expect_error(&mut remote.command("volume connect standby"), 5, "standby at backup db@first");
 
     main.write(&mut contents, 2 * MIB, &random_bytes(&mut random, 4096));
     main.write(&mut contents, 5 * MIB, &[0; MIB]);

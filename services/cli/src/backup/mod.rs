@@ -211,7 +211,7 @@ fn verify(NamedArgs { backup, target, wait }: &NamedArgs) -> Outcome {
 fn delete(DeleteArgs { backup, target, yes, wait }: &DeleteArgs) -> Outcome {
     let (action, name) = (format!("deleting backup {backup}"), target.backup_name(backup));
     if !yes {
-        return Err(Failure::usage(action, "it can no longer be restored").hint("use --yes to confirm"));
+        return Err(Failure::usage(action, "this cannot be undone").hint("use --yes to confirm"));
     }
     let call =
         async |channel| BackupServiceClient::new(channel).delete_backup(DeleteBackupRequest { name }).await;
@@ -222,7 +222,7 @@ fn delete(DeleteArgs { backup, target, yes, wait }: &DeleteArgs) -> Outcome {
 fn delete_series(DeleteSeriesArgs { series, target, yes, wait }: &DeleteSeriesArgs) -> Outcome {
     let action = format!("deleting backup series {series}");
     if !yes {
-        return Err(Failure::usage(action, "none of its backups can be restored afterward")
+        return Err(Failure::usage(action, "this deletes all its backups, and cannot be undone")
             .hint("make sure that no cluster still adds to it, and use --yes to confirm"));
     }
     let request = DeleteBackupSeriesRequest { name: format!("{}/series/{series}", target.resource_name()) };

@@ -45,7 +45,10 @@ fn with_target<T>(
     let (target, secrets) = access.load(url)?;
     let optional = |text: String| Some(text).filter(|text| !text.is_empty());
     let location = Location {
-        url: std::fs::canonicalize(url).map_or(target.url, |path| path.display().to_string()),
+        url: std::path::absolute(url)
+            .ok()
+            .filter(|_| !url.contains("://"))
+            .map_or(target.url, |path| path.display().to_string()),
         endpoint: optional(target.endpoint),
         region: optional(target.region),
         ca_certificates: optional(target.ca_certificates),

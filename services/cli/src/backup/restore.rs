@@ -33,7 +33,7 @@ pub(crate) struct RestoreArgs {
     /// Keep applying newer backups until `ashlar volume promote`
     #[arg(long)]
     standby: bool,
-    /// Time between two looks of a standby for a newer backup
+    /// Interval at which a standby polls for a newer backup
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_interval, requires = "standby")]
     poll: u32,
     /// Return without waiting for the download

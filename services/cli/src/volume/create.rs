@@ -12,6 +12,7 @@ use tonic::Status;
 use super::limits::LimitArgs;
 use super::security::{self, Mechanism};
 use crate::api::{ApiArgs, EndpointArgs};
+use crate::backup::restore::describe_population;
 use crate::exit::{Exit, Failure, Outcome};
 use crate::host::keys::fetch_keys;
 use crate::output::{self, Format};
@@ -43,7 +44,7 @@ pub(crate) struct CreateArgs {
 /// Options that place the replicas of an independent volume.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct PlacementArgs {
-    /// Number of replicas [default: 2, or that of a backup]
+    /// Number of replicas [default: 2; in a restore, that of the backup]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=3))]
     pub(crate) replicas: Option<u32>,
     /// Failure domain for replica placement: node, device or a topology key [default: node, or device in a one-node
@@ -210,6 +211,11 @@ pub(crate) fn fetch_with_paths(name: &str, endpoint: &EndpointArgs, timeout: Dur
 /// Runs `ashlar volume connect`.
 pub(super) fn connect(args: &ConnectArgs, format: Format) -> Outcome {
     let volume = fetch_with_paths(&args.name, &args.node.endpoint, args.node.timeout)?;
+    if let Some(state) = describe_population(&volume).filter(|_| matches!(format, Format::Table)) {
+        let action = format!("getting the commands for volume {}", args.name);
+        return Err(Failure::new(Exit::Precondition, action, state.trim_end())
+            .hint("wait until it is complete, or run `ashlar volume promote` on a standby"));
+    }
     let Some(host) = args.host.as_ref().filter(|_| matches!(format, Format::Table)) else {
         return output::print(&format.render(&volume, connect_commands)?);
     };

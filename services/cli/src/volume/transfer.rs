@@ -18,7 +18,7 @@ use tonic::Status;
 use super::create::{NewVolumeArgs, PlacementArgs, print_created};
 use crate::api::{EndpointArgs, NO_TIMEOUT};
 use crate::exit::{Exit, Failure, Outcome};
-use crate::image::{ImageFormat, Sink, SinkArgs, Source, is_stdio};
+use crate::image::{ImageFormat, Sink, SinkArgs, Source};
 use crate::io::progress::Progress;
 use crate::units::{format_bytes, parse_size};
 use crate::{output, snapshot};
@@ -107,6 +107,7 @@ pub(super) fn import(args: &ImportArgs) -> Outcome {
             format!("--size is smaller than the image's {} bytes", source.bytes),
         ));
     }
+    let image_bytes = source.bytes;
     let ((messages, queued), (report, mut reported)) = (mpsc::channel(QUEUED_MAX), oneshot::channel());
     // Not joined, because it may wait for a pipe after the call has failed.
     thread::spawn(move || {
@@ -120,7 +121,12 @@ pub(super) fn import(args: &ImportArgs) -> Outcome {
         volume.ok_or_else(|| Status::unavailable("the node ended the import early"))
     });
     reported.try_recv().unwrap_or(Ok(())).map_err(failed)?;
-    print_created(&imported?, &format!("imported and verified, with {block_size}-byte blocks"))
+    let volume = imported?;
+    let padding = match volume.size_bytes.saturating_sub(image_bytes) {
+        0 => String::new(),
+        bytes => format!(" and {} of zeroes after the image", format_bytes(bytes)),
+    };
+    print_created(&volume, &format!("imported and verified, with {block_size}-byte blocks{padding}"))
 }
 
 /// Writes the messages of an export. Returns the bytes of data, or `None` if they end before the image does.
@@ -151,7 +157,8 @@ pub(super) fn export(args: &ExportArgs) -> Outcome {
     let failed = |error| Failure::file(&action, &error);
     let source = if name.contains('@') { snapshot::resource_name(name) } else { format!("volumes/{name}") };
     let (sink, (messages, queued)) = (Sink::open(&args.sink).map_err(failed)?, mpsc::channel(QUEUED_MAX));
-    let verified = if sink.is_stream() { "" } else { ", verified" };
+    let is_stream = sink.is_stream();
+    let verified = if is_stream { "" } else { ", verified" };
     let writer = thread::spawn(move || write_image(sink, queued));
     let received = args.endpoint.call(NO_TIMEOUT, &action, async move |channel| {
         let mut stream = ImageServiceClient::new(channel).export_image(ExportImageRequest { source }).await?;
@@ -164,7 +171,8 @@ pub(super) fn export(args: &ExportArgs) -> Outcome {
         return received.and(Err(Failure::new(Exit::Unavailable, action, "the node ended the export early")));
     };
     let summary = format!("{name} exported to {path}: {} of data{verified}", format_bytes(data_bytes));
-    if is_stdio(&args.sink.path) {
+    // Standard output has other names too, such as /dev/stdout.
+    if is_stream {
         eprintln!("{summary}");
         return Ok(());
     }

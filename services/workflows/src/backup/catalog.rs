@@ -286,7 +286,11 @@ impl<C: DataClient> Workflows<'_, C> {
             (None, Some(_)) => {
                 return Err(Reason::NoSuchResource.status(format!("backup {selector} is not complete")));
             }
-            (None, None) => return Err(Reason::NoSuchResource.status(format!("backup {selector} not found"))),
+            (None, None) => {
+                return Err(Reason::NoSuchResource.status(format!(
+                    "backup {selector} not found; `ashlar backup list` shows each as VOLUME@NAME"
+                )));
+            }
         };
         let repository = self.open_target(state, &target).await?;
         let manifest = repository.manifest(&name).await.map_err(target_status(&target))?;

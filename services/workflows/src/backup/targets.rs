@@ -39,7 +39,9 @@ pub(super) fn select_writable(state: &State, resource: &str) -> Result<String, S
     match Vec::from_iter(found.iter().map(|(name, _)| name.as_str()))[..] {
         [name] => Ok(name.to_owned()),
         [] => Err(Reason::TargetUnusable.status("the backup target is read-only; add a writable one")),
-        ref all => Err(Reason::InvalidField.status(format!("specify one of the targets {}", all.join(", ")))),
+        ref all => {
+            Err(Reason::InvalidField.status(format!("specify --target with one of {}", all.join(", "))))
+        }
     }
 }
 
