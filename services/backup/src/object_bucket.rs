@@ -19,6 +19,7 @@ use reqwest as _;
 use crate::bucket::Bucket;
 use crate::chunk::CHUNK_BYTES_MAX;
 use crate::error::BackupError;
+use crate::names::MARKER;
 
 /// Maximum size of an object: a chunk and the tag of its encryption.
 const OBJECT_BYTES_MAX: u64 = CHUNK_BYTES_MAX as u64 + 16;
@@ -142,6 +143,31 @@ fn open_s3(location: &Location, path: &str) -> Result<Arc<dyn ObjectStore>, Box<
     Ok(Arc::new(PrefixStore::new(builder.build()?, Path::parse(prefix)?)))
 }
 
+/// Fails if a change would land in an empty mount point, or follow a link out of the directory.
+fn check_writable(root: &std::path::Path, name: &str) -> Result<(), BackupError> {
+    if name != MARKER
+        && fs::metadata(root.join(MARKER)).is_err_and(|error| error.kind() == ErrorKind::NotFound)
+    {
+        return Err(BackupError::Invalid(format!(
+            "{} has no {MARKER}; mount it, or run `ashlar backup target add --replace`",
+            root.display()
+        )));
+    }
+    let path = root.join(name);
+    match path.ancestors().take_while(|path| *path != root).find(|path| path.is_symlink()) {
+        Some(link) => Err(BackupError::Invalid(format!("{} is a symbolic link; remove it", link.display()))),
+        None => Ok(()),
+    }
+}
+
+/// Fails for a special file such as a FIFO, whose read could block forever.
+fn check_readable(root: &std::path::Path, name: &str) -> Result<(), BackupError> {
+    match fs::metadata(root.join(name)) {
+        Ok(metadata) if !metadata.is_file() => Err(BackupError::Altered(name.to_owned())),
+        _ => Ok(()),
+    }
+}
+
 /// A directory or an S3 bucket.
 #[derive(Debug, Clone)]
 pub struct ObjectBucket {
@@ -180,10 +206,25 @@ impl ObjectBucket {
     }
 }
 
+impl ObjectBucket {
+    /// Runs a check on the root and the path of an object, if the target is a directory.
+    async fn check_path(
+        &self,
+        name: &str,
+        check: fn(&std::path::Path, &str) -> Result<(), BackupError>,
+    ) -> Result<(), BackupError> {
+        let (Some(root), name) = (self.root.clone(), name.to_owned()) else { return Ok(()) };
+        blocking(move || check(&root, &name)).await
+    }
+}
+
 impl Bucket for ObjectBucket {
     async fn put(&self, name: &str, bytes: Vec<u8>) -> Result<(), BackupError> {
+        self.check_path(name, check_writable).await?;
         let stored = self.store.put(&name.into(), bytes.into()).await;
-        stored.map(drop).map_err(|error| classify(&format!("write {name}"), &error))
+        stored.map_err(|error| classify(&format!("write {name}"), &error))?;
+        // The directory may have been unmounted in between.
+        self.check_path(name, check_writable).await
     }
 
     async fn get(&self, name: &str) -> Result<Vec<u8>, BackupError> {
@@ -193,6 +234,7 @@ impl Bucket for ObjectBucket {
             }
             (error, _) => error,
         };
+        self.check_path(name, check_readable).await?;
         let object = self.store.get(&name.into()).await.map_err(failed)?;
         if object.meta.size > OBJECT_BYTES_MAX {
             return Err(BackupError::Altered(name.to_owned()));
@@ -208,6 +250,7 @@ impl Bucket for ObjectBucket {
     }
 
     async fn delete(&self, name: &str) -> Result<(), BackupError> {
+        self.check_path(name, check_writable).await?;
         match self.store.delete(&name.into()).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
             Err(error) => Err(classify(&format!("delete {name}"), &error)),
@@ -216,6 +259,7 @@ impl Bucket for ObjectBucket {
 
     async fn delete_directory(&self, directory: &str) -> Result<(), BackupError> {
         let action = format!("delete {directory}");
+        self.check_path(directory, check_writable).await?;
         // The store would leave the temporary files of interrupted writes behind.
         if let Some((root, path)) = self.root.clone().map(|root| (root.clone(), root.join(directory))) {
             return blocking(move || match fs::remove_dir_all(&path) {

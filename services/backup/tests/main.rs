@@ -204,3 +204,26 @@ async fn collection_keeps_what_later_backups_and_open_attempts_need() {
     target.delete_series(&series()).await.expect("delete series");
     assert_eq!(files(directory.path()).len(), 1);
 }
+
+#[tokio::test]
+async fn directory_is_changed_only_while_it_is_mounted_and_never_through_a_link() {
+    let [directory, outside] = [(); 2].map(|()| tempfile::tempdir().expect("create directory"));
+    let target = open(directory.path(), None).await;
+    let [full, _] = put_sample(&target).await;
+    let (own, moved) =
+        (directory.path().join(format!("volumes/db.1.{}", series().id)), outside.path().join("moved"));
+    fs::rename(&own, &moved).expect("move series");
+    std::os::unix::fs::symlink(&moved, &own).expect("create link");
+    let before = files(&moved);
+    let unused = LiveObjects { next_number: 9, open_attempt: 9, ..LiveObjects::default() };
+    assert!(
+        target.collect(&series(), &unused).await.is_err() && target.delete_series(&series()).await.is_err()
+    );
+    assert_eq!(files(&moved), before);
+
+    fs::remove_file(own)
+        .and_then(|()| fs::remove_file(directory.path().join("ashlar.json")))
+        .expect("empty target");
+    assert!(matches!(target.put_manifest(&backup(3), manifest(&full)).await, Err(BackupError::Invalid(_))));
+    assert!(files(directory.path()).is_empty());
+}
