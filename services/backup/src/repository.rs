@@ -44,7 +44,15 @@ impl<B: Bucket> Repository<B> {
 
     /// Sets up a target, or checks the key of one that is set up. Either way, this shows that it can be written.
     pub async fn initialize(&self) -> Result<(), BackupError> {
-        self.check_marker().await?;
+        if !self.check_marker().await? {
+            for series in self.series().await? {
+                let Some(newest) = self.backups(&series).await?.pop() else { continue };
+                match self.manifest(&newest).await {
+                    Err(error) if !error.is_damage() => return Err(error),
+                    _ => {}
+                }
+            }
+        }
         self.bucket.put(MARKER, encode(&Header::new(self.key.as_ref()))?).await
     }
 

@@ -160,6 +160,10 @@ async fn wrong_key_is_told_from_damage_even_without_a_marker() {
     fs::remove_file(directory.path().join("ashlar.json")).expect("remove marker");
     for key in [None, Some(&*other)] {
         assert!(matches!(
+            open(directory.path(), key).await.initialize().await,
+            Err(BackupError::WrongKey(_))
+        ));
+        assert!(matches!(
             restore(&open(directory.path(), key).await, 1).await,
             Err(BackupError::WrongKey(_))
         ));
