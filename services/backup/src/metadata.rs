@@ -12,6 +12,12 @@ use crate::names::RunId;
 /// The format version. Increment it for any change that older releases would misread.
 const VERSION: u32 = 1;
 
+/// Maximum length of the texts of a manifest, other than labels. Some of them enter the cluster state.
+const TEXT_BYTES_MAX: usize = 256;
+
+/// The end of the year 9999, and of Protobuf's timestamps.
+const TIME_MS_MAX: u64 = 253_402_300_799_000;
+
 /// What a reader must check first. It is the marker of a target, and part of each manifest.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Header {
@@ -91,6 +97,14 @@ pub struct Manifest {
     pub stored_bytes: u64,
     /// Size of all chunks that a restore reads.
     pub chain_bytes: u64,
+}
+
+impl Manifest {
+    /// Returns whether the fields are within their limits. Without a key, a manifest can be forged.
+    pub(crate) fn is_valid(&self) -> bool {
+        let mut texts = self.filesystem.iter().chain(&self.schedule).chain([&self.head.digest.0]);
+        self.created_ms <= TIME_MS_MAX && texts.all(|text| text.len() <= TEXT_BYTES_MAX)
+    }
 }
 
 /// The first line of a manifest object.

@@ -102,7 +102,7 @@ fn open_s3(location: &Location, path: &str) -> Result<Arc<dyn ObjectStore>, Box<
     let endpoint = location.endpoint.as_deref().map(reqwest::Url::parse).transpose().ok();
     let endpoint = endpoint
         .filter(|url| {
-            url.iter().all(|url| ["http", "https"].contains(&url.scheme()) && url.username().is_empty())
+            url.iter().all(|url| ["http", "https"].contains(&url.scheme()) && !url.authority().contains('@'))
         })
         .ok_or("expected an endpoint such as https://HOST:PORT")?;
     let is_plain = endpoint.as_ref().is_some_and(|url| url.scheme() == "http");

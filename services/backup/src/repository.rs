@@ -115,7 +115,8 @@ impl<B: Bucket> Repository<B> {
         if decode::<Digest>(&name, digest)? != Digest::of(key, &name, line) {
             return Err(BackupError::Altered(name));
         }
-        decode::<StoredManifest>(&name, line).map(|stored| stored.manifest)
+        let StoredManifest { manifest, .. } = decode(&name, line)?;
+        if manifest.is_valid() { Ok(manifest) } else { Err(BackupError::Altered(name)) }
     }
 
     /// Completes a run, all of whose chunks must be stored.

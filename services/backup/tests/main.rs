@@ -231,3 +231,15 @@ async fn directory_is_changed_only_while_it_is_mounted_and_never_through_a_link(
     assert!(matches!(target.put_manifest(&backup(3), manifest(&full)).await, Err(BackupError::Invalid(_))));
     assert!(files(directory.path()).is_empty());
 }
+
+#[tokio::test]
+async fn forged_manifest_with_oversized_fields_is_an_error() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let target = open(directory.path(), None).await;
+    let [full, _] = put_sample(&target).await;
+    let long = Manifest { filesystem: Some("x".repeat(1 << 20)), ..manifest(&full) };
+    for forged in [long, Manifest { created_ms: u64::MAX, ..manifest(&full) }] {
+        target.put_manifest(&backup(1), forged).await.expect("store manifest");
+        assert!(matches!(restore(&target, 1).await, Err(BackupError::Altered(_))));
+    }
+}

@@ -1,5 +1,7 @@
 //! Adds targets, and opens them for requests and jobs.
 
+use std::path::{Path, PathBuf};
+
 use ashlar_backup::{BackupError, Key, Location, Repository};
 use ashlar_control::command::BackupChange;
 use ashlar_control::state::{BackupTarget, Secret, State, TargetSecrets};
@@ -63,8 +65,12 @@ fn parse(target: v1::BackupTarget, secrets: BackupSecrets) -> Result<BackupTarge
     let key = optional(encryption_key);
     let parsed = key.as_deref().map(Key::parse).transpose().map_err(|error| invalid(error.to_string()))?;
     let credentials = optional(id).map(|id| (Secret(id), Secret(secret)));
+    let url = match url.starts_with('/') {
+        true => PathBuf::from_iter(Path::new(&url).components()).display().to_string(),
+        false => url.trim_end_matches('/').to_owned(),
+    };
     Ok(BackupTarget {
-        url: url.strip_suffix('/').filter(|rest| !rest.is_empty()).unwrap_or(&url).to_owned(),
+        url,
         endpoint: optional(endpoint),
         region: optional(region),
         ca_certificates: optional(ca_certificates),
