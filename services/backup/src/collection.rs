@@ -1,14 +1,15 @@
 //! Deletes the objects of a series that no backup needs (BACKUP B4).
 //!
-//! What is needed comes from one committed state of the control plane, and from the names of the runs. No index is
-//! read and no clock is consulted. A listing that omits something only makes a pass delete less.
+//! What is needed comes from one committed state of the control plane, and from the names of the runs. Indexes are
+//! read only to choose between runs at the same position. A listing that omits something only makes a pass delete less.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::bucket::Bucket;
 use crate::error::BackupError;
+use crate::metadata::{Index, Link};
 use crate::names::{RunId, SeriesName};
 use crate::repository::Repository;
 
@@ -22,8 +23,8 @@ pub struct LiveObjects {
     pub backups: BTreeSet<u64>,
     /// The number of the next backup.
     pub next_number: u64,
-    /// The last position that is needed in each chain.
-    pub chains: BTreeMap<u64, u64>,
+    /// The last run that is needed in each chain.
+    pub heads: Vec<Link>,
     /// The lowest attempt that can still commit a run.
     pub open_attempt: u64,
 }
@@ -38,17 +39,38 @@ impl<B: Bucket> Repository<B> {
         deletions.buffer_unordered(DELETIONS_MAX).try_collect::<()>().await?;
 
         let entries = self.bucket.list(&series.runs()).await?;
-        let runs = BTreeSet::from_iter(entries.iter().filter_map(|entry| RunId::parse(entry)));
-        // Once a position is committed, later attempts start after it. The highest attempt is thus the one that counts.
-        let newest = BTreeMap::from_iter(runs.iter().map(|run| ((run.chain, run.position), run.attempt)));
-        let is_needed = |run: &RunId| {
-            live.chains.get(&run.chain).is_some_and(|last| run.position <= *last)
-                && newest.get(&(run.chain, run.position)) == Some(&run.attempt)
-        };
-        let garbage = runs.iter().copied().filter(|run| run.attempt < live.open_attempt && !is_needed(run));
+        let mut garbage = BTreeSet::from_iter(entries.iter().filter_map(|entry| RunId::parse(entry)));
+        for head in &live.heads {
+            let is_in_chain = |run: &RunId| run.chain == head.run.chain && run.position <= head.run.position;
+            let runs = Vec::from_iter(garbage.extract_if(.., is_in_chain));
+            garbage.extend(self.uncommitted_runs(series, head, &runs).await?);
+        }
+        garbage.retain(|run| run.attempt < live.open_attempt);
         let deletions = stream::iter(garbage)
             .map(|run| async move { self.bucket.delete_directory(&series.run(run)).await });
         deletions.buffer_unordered(DELETIONS_MAX).try_collect().await
+    }
+
+    /// Returns those of the sorted `runs` of a chain whose position the indexes give to another run.
+    async fn uncommitted_runs(
+        &self,
+        series: &SeriesName,
+        head: &Link,
+        runs: &[RunId],
+    ) -> Result<Vec<RunId>, BackupError> {
+        let (mut link, mut uncommitted) = (head.clone(), Vec::new());
+        for rivals in runs.chunk_by(|one, other| one.position == other.position).rev() {
+            let [RunId { position, .. }, _, ..] = rivals else { continue };
+            while link.run.position > *position {
+                match self.index(series, &link).await {
+                    Ok(Index { previous: Some(previous), .. }) => link = previous,
+                    Err(error) if !error.is_damage() => return Err(error),
+                    _ => return Ok(uncommitted),
+                }
+            }
+            uncommitted.extend(rivals.iter().filter(|run| **run != link.run));
+        }
+        Ok(uncommitted)
     }
 
     /// Deletes a whole series, to which no cluster may be adding backups.

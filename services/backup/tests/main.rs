@@ -188,6 +188,9 @@ async fn collection_keeps_what_later_backups_and_open_attempts_need() {
     let directory = tempfile::tempdir().expect("create directory");
     let target = open(directory.path(), None).await;
     let [full, next] = put_sample(&target).await;
+    // A stray run must not pass for the committed one, even if its attempt is higher.
+    let runs = directory.path().join(format!("volumes/db.1.{}/runs", series().id));
+    fs::create_dir(runs.join("1-0-2")).expect("create directory");
     for (attempt, previous) in [(2, Some(&full)), (4, None), (5, Some(&next)), (6, Some(&next))] {
         put_run(&target, attempt, previous, &[(5, b'x')]).await;
     }
@@ -198,7 +201,7 @@ async fn collection_keeps_what_later_backups_and_open_attempts_need() {
         runs.sort();
         runs
     };
-    let live = LiveObjects { backups: [2].into(), next_number: 3, chains: [(1, 1)].into(), open_attempt: 6 };
+    let live = LiveObjects { backups: [2].into(), next_number: 3, heads: vec![next], open_attempt: 6 };
     target.collect(&series(), &live).await.expect("collect garbage");
     assert_eq!(runs(), ["1-0-1", "1-1-3", "1-2-6"]);
     assert_eq!(target.backups(&series()).await, Ok(vec![backup(2)]));

@@ -4,6 +4,7 @@
 //! run the same job for a while; the state machine then fences one of them. Without a due job, no target is contacted.
 
 use std::cell::Cell;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -21,7 +22,7 @@ use futures_util::{StreamExt as _, stream};
 use tokio::sync::{Semaphore, mpsc};
 use tonic::Status;
 
-use super::{SeriesRef, job_failure, series_name, target_status};
+use super::{SeriesRef, job_failure, series_name, stored_link, target_status};
 use crate::client::{DataClient, Workflows};
 
 /// Number of uploads and restores that a node runs at a time. Each takes about 100 MiB.
@@ -72,15 +73,13 @@ fn primary_node(state: &State, key: &SeriesKey) -> Option<Option<NodeId>> {
 
 fn live_objects(state: &State, series: &Series) -> LiveObjects {
     let heads = state.backups.all_of(series).filter_map(|(_, backup)| backup.head());
-    let mut chains = BTreeMap::new();
-    for head in heads.chain(series.parent.as_ref().map(|parent| &parent.chain.head)) {
-        let last = chains.entry(head.chain).or_default();
-        *last = head.position.max(*last);
-    }
+    let mut heads = Vec::from_iter(heads.chain(series.parent.as_ref().map(|parent| &parent.chain.head)));
+    heads.sort_by_key(|head| (head.chain, Reverse(head.position)));
+    heads.dedup_by_key(|head| head.chain);
     LiveObjects {
         backups: state.backups.all_of(series).map(|(number, _)| number).collect(),
         next_number: series.next_number,
-        chains,
+        heads: heads.into_iter().map(stored_link).collect(),
         open_attempt: series.next_attempt
             - u64::from(series.pending.first().is_some_and(|first| first.is_claimed)),
     }
