@@ -27,6 +27,9 @@ const OBJECT_BYTES_MAX: u64 = CHUNK_BYTES_MAX as u64 + 16;
 /// Time allowed for one request. Four concurrent chunks need a link of about 1 Mbit/s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// Time allowed until a server starts its response to a read. Every job begins with one.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A request is repeated only briefly, so that an outage is reported. Jobs then resume from their last run.
@@ -80,6 +83,9 @@ fn classify(action: &str, error: &(dyn Error + 'static)) -> BackupError {
     };
     let between = |tag: &str| Some(text.split_once(&format!("<{tag}>"))?.1.split_once('<')?.0);
     let mut cause = match between("Code").zip(between("Message")) {
+        _ if mentions(&["169.254.169.254"]) => {
+            "AWS_ACCESS_KEY_ID was not set, and the cloud instance provides no credentials".to_owned()
+        }
         Some((code, message)) => format!("{} ({code})", message.trim_end_matches('.')),
         None => text.clone(),
     };
@@ -235,7 +241,10 @@ impl Bucket for ObjectBucket {
             (error, _) => error,
         };
         self.check_path(name, check_readable).await?;
-        let object = self.store.get(&name.into()).await.map_err(failed)?;
+        // A read of a directory cannot be canceled, so each timeout would leave another thread blocked.
+        let limit = if self.root.is_some() { Duration::MAX } else { RESPONSE_TIMEOUT };
+        let response = tokio::time::timeout(limit, self.store.get(&name.into())).await;
+        let object = response.map_err(|error| classify(&format!("read {name}"), &error))?.map_err(failed)?;
         if object.meta.size > OBJECT_BYTES_MAX {
             return Err(BackupError::Altered(name.to_owned()));
         }

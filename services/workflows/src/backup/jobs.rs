@@ -3,10 +3,11 @@
 //! The cluster state alone tells which jobs are due, and a node starts and cancels them as that changes. Two nodes may
 //! run the same job for a while; the state machine then fences one of them. Without a due job, no target is contacted.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use ashlar_backup::LiveObjects;
@@ -19,7 +20,7 @@ use ashlar_proto::reason::Reason;
 use ashlar_volume::task::{CancelSignal, until};
 use futures_util::future::join;
 use futures_util::{StreamExt as _, stream};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tonic::Status;
 
 use super::{SeriesRef, job_failure, series_name, stored_link, target_status};
@@ -28,7 +29,8 @@ use crate::client::{DataClient, Workflows};
 /// Number of uploads and restores that a node runs at a time. Each takes about 100 MiB.
 const TRANSFERS_MAX: usize = 4;
 
-/// Number of other jobs that it runs at a time, so that they need not wait for transfers.
+/// Number of other jobs that it runs at a time for each target, so that they wait neither for transfers nor for a
+/// target that hangs.
 const SHORT_JOBS_MAX: usize = 16;
 
 /// Minimum time between two looks at the state, and between two runs of a job.
@@ -62,7 +64,21 @@ struct Slot {
 
 struct Permits {
     transfers: Semaphore,
-    short_jobs: Semaphore,
+    /// By target, while it has such jobs.
+    short_jobs: RefCell<BTreeMap<String, Arc<Semaphore>>>,
+}
+
+impl Permits {
+    async fn short_job(&self, target: &str) -> Option<OwnedSemaphorePermit> {
+        let semaphore = {
+            let mut all = self.short_jobs.borrow_mut();
+            all.retain(|_, semaphore| Arc::strong_count(semaphore) > 1);
+            Arc::clone(
+                all.entry(target.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(SHORT_JOBS_MAX))),
+            )
+        };
+        semaphore.acquire_owned().await.ok()
+    }
 }
 
 /// Returns the node of the primary of a volume, or of the hidden volume that has its snapshots.
@@ -90,8 +106,7 @@ impl<C: DataClient> Workflows<'_, C> {
     pub async fn run_backup_jobs(&self, node: NodeId) {
         // Each due job is queued at most once.
         let (queue, mut queued) = mpsc::unbounded_channel::<(Job, Rc<Slot>)>();
-        let permits =
-            Permits { transfers: Semaphore::new(TRANSFERS_MAX), short_jobs: Semaphore::new(SHORT_JOBS_MAX) };
+        let permits = Permits { transfers: Semaphore::new(TRANSFERS_MAX), short_jobs: RefCell::default() };
         let (permits, finished, mut slots) = (&permits, &Notify::new(), BTreeMap::<Job, Rc<Slot>>::new());
         let run = stream::poll_fn(|context| queued.poll_recv(context)).for_each_concurrent(
             None,
@@ -196,11 +211,26 @@ impl<C: DataClient> Workflows<'_, C> {
     }
 
     async fn run_job(&self, job: &Job, permits: &Permits) -> Result<Duration, Status> {
-        let is_transfer = matches!(job, Job::Upload(..));
-        let permit = if is_transfer { &permits.transfers } else { &permits.short_jobs }.acquire().await;
+        let target = match job {
+            Job::Upload(series, _) | Job::Schedule(series) | Job::Collect(series) => {
+                series.key.target.clone()
+            }
+            Job::Restore(id, _) => {
+                let state = self.0.read_local().await?;
+                let restore = state.volumes.get(id).and_then(|volume| volume.history.restore());
+                restore.map(|restore| restore.target.clone()).unwrap_or_default()
+            }
+        };
+        let permit = permits.short_job(&target).await;
         // Boxed, so that the jobs that wait for a permit take little memory.
         match job {
-            Job::Upload(series, number) => Box::pin(self.upload(series, *number)).await?,
+            Job::Upload(series, number) => {
+                // Only a target that responds gets a transfer.
+                Box::pin(self.open_target(&self.0.read_local().await?, &target)).await?;
+                drop(permit);
+                let _permit = permits.transfers.acquire().await;
+                Box::pin(self.upload(series, *number)).await?;
+            }
             Job::Schedule(series) => Box::pin(self.start_scheduled(series)).await?,
             Job::Collect(series) => Box::pin(self.collect(series)).await?,
             Job::Restore(id, epoch) => {
