@@ -120,7 +120,9 @@ fn damaged_backup_is_never_restored_and_the_next_one_is_full() {
     site.run(&add);
     site.run("volume create db --size 8M --replicas 1 --allow-any-host");
     site.write(&mut contents, 0, &random_bytes(&mut random, MIB));
+    site.run("snapshot create old db");
     site.run("backup create first db");
+    expect_error(&mut site.command("backup create late --snapshot db@old"), 2, "older than backup db@first");
     let chunk = files(&target).into_iter().find(|path| path.ends_with("0")).expect("backup has a chunk");
     site.write(&mut contents, 4 * MIB, &[1; 4096]);
     assert!(site.run("backup create second db").contains("incremental"));

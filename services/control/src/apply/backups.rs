@@ -150,6 +150,16 @@ fn start(
             volume.name
         )));
     }
+    // Standbys and restores take the last backup of a series for its newest.
+    let is_later = |(_, other): &(u64, &VolumeBackup)| other.created_ms > source.created_ms;
+    if !source.name.starts_with(BACKUP_PREFIX)
+        && let Some((_, later)) = state.backups.all_of(&series).find(is_later)
+    {
+        return invalid(format!(
+            "snapshot {0}@{1} is older than backup {0}@{2}; back up a clone of it, or use another target",
+            volume.name, source.name, later.name
+        ));
+    }
     let (created_ms, bytes, name) = (source.created_ms, source.bytes, name.clone());
     series.pending.push(PendingBackup {
         number: series.next_number,
