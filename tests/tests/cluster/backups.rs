@@ -129,7 +129,7 @@ fn damaged_backup_is_never_restored_and_the_next_one_is_full() {
 
     let mut bytes = fs::read(&chunk).expect("read chunk");
     bytes[1000] ^= 1;
-    fs::write(&chunk, bytes).expect("write chunk");
+    fs::write(&chunk, &bytes).expect("write chunk");
     expect_error(&mut export(directory.path(), "db out.raw --from target"), 1, "altered");
     assert!(!directory.path().join("out.raw").exists());
     site.run("backup restore db@second broken --allow-any-host --no-wait");
@@ -137,10 +137,16 @@ fn damaged_backup_is_never_restored_and_the_next_one_is_full() {
     expect_error(&mut site.command("volume export broken out.raw"), 5, "is being restored");
     site.run("volume delete broken --yes");
     expect_error(&mut site.command("backup verify db@second"), 1, "altered");
+    assert_eq!(site.run("backup list").matches("damaged").count(), 2);
+    site.wait_for_output("cluster check", "db@first in target local is damaged");
 
     assert!(site.run("backup create third db").contains("full"));
     site.run("backup restore db copy --allow-any-host");
     assert!(site.cluster.read("copy") == contents);
+    bytes[1000] ^= 1;
+    fs::write(&chunk, bytes).expect("repair chunk");
+    site.run("backup verify db@first");
+    assert_eq!(site.run("backup list").matches("damaged").count(), 1);
     ["second", "third", "first"]
         .iter()
         .for_each(|name| _ = site.run(&format!("backup delete db@{name} --yes")));

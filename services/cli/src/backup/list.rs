@@ -83,6 +83,7 @@ fn state(backup: &Backup) -> String {
         BackupState::Complete if backup.foreign => "complete, foreign".to_owned(),
         BackupState::Complete => "complete".to_owned(),
         BackupState::Failed => "failed".to_owned(),
+        BackupState::Damaged => "damaged".to_owned(),
     }
 }
 

@@ -177,6 +177,9 @@ fn create(args: &CreateArgs) -> Outcome {
         }
         let outcome = match backup.state() {
             BackupState::Failed => return Err(Failure::new(Exit::Failed, action, &backup.error)),
+            BackupState::Damaged => {
+                return Err(Failure::new(Exit::Failed, action, "it exists, and is damaged"));
+            }
             _ if response.already_existed => {
                 format!("already exists; it was taken at {}", snapshot::list::format_time(backup.create_time))
             }

@@ -263,6 +263,15 @@ fn remove_pending(series: &mut Series, number: u64, now_ms: u64) -> Option<Volum
     Some(series.pending.remove(position).backup)
 }
 
+fn abandon_chain(series: &mut Series, chain: u64, now_ms: u64) {
+    series.parent.take_if(|parent| parent.chain.head.chain == chain);
+    if series.pending.first().and_then(|first| first.backup.head()).is_some_and(|head| head.chain == chain) {
+        abandon_attempt(series, now_ms);
+        series.pending.iter_mut().for_each(|pending| pending.backup.upload = None);
+    }
+    series.garbage_revision += 1;
+}
+
 fn change_series(state: &mut State, series: &mut Series, change: &SeriesChange) -> Result<(), Rejection> {
     let not_found = |number| Rejection::NotFound(format!("backup number {number}"));
     match change {
@@ -288,19 +297,16 @@ fn change_series(state: &mut State, series: &mut Series, change: &SeriesChange) 
                 .ok_or_else(|| not_found(number))?;
             series.garbage_revision += 1;
         }
-        SeriesChange::AbandonChain { chain } => {
-            series.parent.take_if(|parent| parent.chain.head.chain == *chain);
-            if series
-                .pending
-                .first()
-                .and_then(|first| first.backup.head())
-                .is_some_and(|head| head.chain == *chain)
-            {
-                abandon_attempt(series, state.now_ms);
-                series.pending.iter_mut().for_each(|pending| pending.backup.upload = None);
-            }
-            series.garbage_revision += 1;
+        SeriesChange::MarkDamaged { number, position } => {
+            let head = state.backups.complete.get(&(series.id, *number)).and_then(VolumeBackup::head);
+            let chain = head.ok_or_else(|| not_found(number))?.chain;
+            let needs_run =
+                |head: &RunLink| head.chain == chain && position.is_some_and(|at| head.position >= at);
+            let others = state.backups.of(series.id).filter(|(_, other)| other.head().is_some_and(needs_run));
+            series.damaged.extend(others.map(|(other, _)| other).chain([*number]));
+            abandon_chain(series, chain, state.now_ms);
         }
+        SeriesChange::MarkIntact { number } => _ = series.damaged.remove(number),
         SeriesChange::Collected { revision, abandoned_ms } => {
             series.collected_revision = series.collected_revision.max(*revision).min(series.garbage_revision);
             series.abandoned_ms.take_if(|since| Some(*since) == *abandoned_ms);
@@ -319,6 +325,7 @@ fn change_series(state: &mut State, series: &mut Series, change: &SeriesChange) 
             series.failures.extend(failure.clone().filter(|_| has_work).map(|failure| (*job, failure)));
         }
     }
+    series.damaged.retain(|number| state.backups.complete.contains_key(&(series.id, *number)));
     // A chain is not worth extending once all its backups are deleted.
     let chain = series.parent.as_ref().map(|parent| parent.chain.head.chain);
     if !state.backups.all_of(series).any(|(_, backup)| backup.head().map(|head| head.chain) == chain)

@@ -139,10 +139,17 @@ pub enum SeriesChange {
         /// The backup.
         number: u64,
     },
-    /// Makes the next backup full if it would extend a chain that is damaged.
-    AbandonChain {
-        /// The chain.
-        chain: u64,
+    /// Records that a complete backup is damaged. The next one is full if it would extend that chain.
+    MarkDamaged {
+        /// The backup.
+        number: u64,
+        /// The position of the damaged run, which other backups may need too. `None` stands for the manifest.
+        position: Option<u64>,
+    },
+    /// Records that a backup has been repaired.
+    MarkIntact {
+        /// The backup.
+        number: u64,
     },
     /// Reports that garbage has been deleted.
     Collected {

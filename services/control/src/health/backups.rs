@@ -38,6 +38,14 @@ fn check_series(view: ClusterView<'_>, key: &SeriesKey, series: &Series, found: 
             cause,
             "remove the cause, and make another backup or delete this one",
         ));
+    } else if let Some(backup) =
+        series.damaged.first().and_then(|number| view.state.backups.complete.get(&(series.id, *number)))
+    {
+        found.push(Kind::BackupFailing.on(
+            object(),
+            format!("backup {volume}@{} in target {target} is damaged", backup.name),
+            "make another backup, and delete those that `ashlar backup list` shows as damaged",
+        ));
     }
     let age_s = view.now_ms.saturating_sub(series.covered_ms) / 1000;
     if series.interval_s().is_some_and(|interval_s| age_s > OVERDUE_INTERVALS * u64::from(interval_s)) {

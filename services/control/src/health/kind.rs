@@ -133,7 +133,7 @@ kinds! {
     SnapshotIndexLarge: Warning,
     /// The clones in a pool have at least 80% of the shards at which new clones and reverts are refused.
     CloneCountHigh: Warning,
-    /// A backup cannot be started or uploaded, or has failed. Or deleted backups cannot be removed from their target.
+    /// A backup cannot be started or uploaded, has failed, or is damaged. Or deleted ones cannot be removed.
     BackupFailing: Warning,
     /// A volume with a backup schedule has had no complete backup for two intervals.
     BackupOverdue: Warning,

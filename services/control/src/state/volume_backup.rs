@@ -2,7 +2,7 @@
 //!
 //! None of this is part of a volume's record. Backups outlive their volume, and nodes need not persist them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -81,6 +81,9 @@ pub struct Series {
     pub parent: Option<Parent>,
     /// The number of the newest backup that has failed for good, and that backup, until a later one completes.
     pub failed: Option<(u64, VolumeBackup, JobFailure)>,
+    /// The numbers of the complete backups in which a verification has found damage.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub damaged: BTreeSet<u64>,
     /// The schedules by name. Their time is that of their last request.
     pub schedules: BTreeMap<String, Schedule>,
     /// The time of the newest complete backup, or of the creation of the series if it has never had one.
@@ -228,6 +231,7 @@ impl Series {
             pending: Vec::new(),
             parent: None,
             failed: None,
+            damaged: BTreeSet::new(),
             schedules: BTreeMap::new(),
             covered_ms: now_ms,
             garbage_revision: 0,

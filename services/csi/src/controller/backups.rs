@@ -33,6 +33,9 @@ pub(super) fn backup_to_csi(backup: Backup) -> Result<csi::Snapshot, Status> {
     if backup.state() == BackupState::Failed {
         return Err(Status::data_loss(format!("backup {} has failed: {}", backup.name, backup.error)));
     }
+    if backup.state() == BackupState::Damaged {
+        return Err(Status::data_loss(format!("backup {} is damaged; use another one", backup.name)));
+    }
     Ok(csi::Snapshot {
         ready_to_use: backup.state() == BackupState::Complete,
         size_bytes: signed(backup.size_bytes),

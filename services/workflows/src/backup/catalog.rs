@@ -107,17 +107,13 @@ pub struct OwnBackup<'a> {
     pub name: BackupName,
     /// Its record.
     pub backup: &'a VolumeBackup,
-    state: BackupState,
+    pub(super) state: BackupState,
     failure: Option<&'a JobFailure>,
 }
 
 impl OwnBackup<'_> {
     pub(super) fn series(&self) -> SeriesRef {
         SeriesRef { key: self.key.clone(), id: SeriesId(self.name.series.id) }
-    }
-
-    pub(super) fn has_failed(&self) -> bool {
-        self.state == BackupState::Failed
     }
 
     /// Converts the backup to its API form.
@@ -161,8 +157,11 @@ pub(super) fn own_backups<'a>(
     key: &'a SeriesKey,
     series: &'a Series,
 ) -> Vec<OwnBackup<'a>> {
-    let complete =
-        state.backups.of(series.id).map(|it| own((key, series), it, (BackupState::Complete, None)));
+    let complete = state.backups.of(series.id).map(|(number, backup)| {
+        let state =
+            if series.damaged.contains(&number) { BackupState::Damaged } else { BackupState::Complete };
+        own((key, series), (number, backup), (state, None))
+    });
     let failed = series.failed.iter().map(|(number, backup, failure)| {
         own((key, series), (*number, backup), (BackupState::Failed, Some(failure)))
     });
@@ -282,7 +281,9 @@ impl<C: DataClient> Workflows<'_, C> {
             |(target, name): &(String, BackupName)| format!("{} ({name} in target {target})", name.uid());
         let (target, name) = match (unique(found, selector, describe)?, own) {
             (Some(found), _) => found,
-            (None, Some(own)) if own.state == BackupState::Complete => (own.key.target.clone(), own.name),
+            (None, Some(own)) if matches!(own.state, BackupState::Complete | BackupState::Damaged) => {
+                (own.key.target.clone(), own.name)
+            }
             (None, Some(_)) => {
                 return Err(Reason::NoSuchResource.status(format!("backup {selector} is not complete")));
             }

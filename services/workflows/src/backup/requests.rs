@@ -12,7 +12,7 @@ use ashlar_control::state::{
 use ashlar_proto::names::check_snapshot_name;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{
-    CreateBackupRequest, CreateBackupResponse, RestoreBackupRequest, VerifyBackupRequest,
+    BackupState, CreateBackupRequest, CreateBackupResponse, RestoreBackupRequest, VerifyBackupRequest,
     VerifyBackupResponse,
 };
 use ashlar_proto::{PVC_NAME_LABEL, PVC_NAMESPACE_LABEL, RESTORED_FROM_LABEL};
@@ -109,7 +109,10 @@ impl<C: DataClient> Workflows<'_, C> {
             let all = series
                 .filter(|(key, _)| key.target == target)
                 .flat_map(|(key, it)| own_backups(state, key, it));
-            Vec::from_iter(all.filter(|it| it.name.name == *name && !it.has_failed()).map(|it| it.to_proto()))
+            Vec::from_iter(
+                all.filter(|it| it.name.name == *name && it.state != BackupState::Failed)
+                    .map(|it| it.to_proto()),
+            )
         };
         match find(&state) {
             backups if backups.len() == identities.len() => {
@@ -189,8 +192,14 @@ impl<C: DataClient> Workflows<'_, C> {
     /// Fails if there is no such backup, it is damaged, or the target fails.
     pub async fn verify_backup(&self, request: &VerifyBackupRequest) -> Result<VerifyBackupResponse, Status> {
         let state = self.0.read().await?;
-        let StoredBackup { target, repository, name, manifest } =
-            self.find_stored(&state, &request.name).await?;
+        let found = self.find_stored(&state, &request.name).await;
+        if found.as_ref().is_err_and(|status| Reason::from_status(status) == Some(Reason::BackupDamaged))
+            && let Some(own) = find_own(&state, &request.name)?
+        {
+            let change = SeriesChange::MarkDamaged { number: own.name.number, position: None };
+            self.change_series(&own.series(), change).await?;
+        }
+        let StoredBackup { target, repository, name, manifest } = found?;
         let mut next = match request.page_token.as_str() {
             "" => Some(manifest.head.clone()),
             token => {
@@ -199,13 +208,14 @@ impl<C: DataClient> Workflows<'_, C> {
         };
         let (deadline, mut verified_bytes) = (self.0.now() + self.0.backup_limits().commit_interval, 0);
         let verification = async {
-            while let Some(link) = next.take() {
-                next = repository.index(&name.series, &link).await?.previous;
+            while let Some(link) = next.clone() {
+                let previous = repository.index(&name.series, &link).await?.previous;
                 let count = async |step: ReplayStep| {
                     verified_bytes += step.stored_bytes;
                     Ok::<_, BackupError>(())
                 };
                 repository.replay(&name.series, vec![link], count).await?;
+                next = previous;
                 if self.0.now() >= deadline {
                     break;
                 }
@@ -214,11 +224,13 @@ impl<C: DataClient> Workflows<'_, C> {
         };
         let result = verification.await;
         let backup = stored_to_proto((&state, &target), &name, Ok(&manifest));
-        if result.as_ref().is_err_and(BackupError::is_damage)
-            && let Some(own) = find_own(&state, &backup.name)?
-        {
-            self.change_series(&own.series(), SeriesChange::AbandonChain { chain: manifest.head.run.chain })
-                .await?;
+        if let Some(own) = find_own(&state, &backup.name)? {
+            let (number, position) = (name.number, next.as_ref().map(|link| link.run.position));
+            if result.as_ref().is_err_and(BackupError::is_damage) {
+                self.change_series(&own.series(), SeriesChange::MarkDamaged { number, position }).await?;
+            } else if next.is_none() && own.state == BackupState::Damaged {
+                self.change_series(&own.series(), SeriesChange::MarkIntact { number }).await?;
+            }
         }
         result.map_err(target_status(&target))?;
         let token =
