@@ -51,11 +51,12 @@ pub(crate) struct HostPath {
 /// Returns all paths that are ANA optimized, except to volumes that are being reverted or populated.
 pub(crate) fn optimized_paths(cluster: &Rc<Cluster>) -> Vec<HostPath> {
     let (mut paths, state) = (Vec::new(), cluster.state());
-    let is_closed = |id: &VolumeId| {
+    // A restored control plane may not know the volume yet.
+    let is_closed = |id: &VolumeId, admits_none: bool| {
         state
             .volumes
             .get(id)
-            .is_some_and(|it| it.history.reverting.is_some() || it.history.population.is_some())
+            .map_or(admits_none, |it| it.history.reverting.is_some() || it.history.population.is_some())
     };
     for process in cluster.processes() {
         for (&volume, export) in process
@@ -63,7 +64,7 @@ pub(crate) fn optimized_paths(cluster: &Rc<Cluster>) -> Vec<HostPath> {
             .exports
             .borrow()
             .iter()
-            .filter(|(id, export)| export.is_primary && !is_closed(id))
+            .filter(|(id, export)| export.is_primary && !is_closed(id, export.admission.hosts.is_empty()))
         {
             let (cluster, process) = (Rc::clone(cluster), Rc::clone(&process));
             let (extents, is_read_only) = (export.bytes / EXTENT_BYTES, export.is_read_only);

@@ -145,7 +145,9 @@ pub(crate) fn stranded_paths(cluster: &Cluster) -> Vec<(VolumeId, usize, usize)>
 /// Checks that every host with a working path reaches a primary, unless serving it would cut off another host.
 pub(crate) fn check_served(cluster: &Cluster) -> Result<(), String> {
     let (state, processes, hosts) = (cluster.state(), cluster.processes(), cluster.hosts.borrow());
-    for (&id, volume) in state.volumes.iter().filter(|(_, volume)| !volume.hosts.is_empty()) {
+    for (&id, volume) in
+        state.volumes.iter().filter(|(_, it)| !it.hosts.is_empty() && it.history.population.is_none())
+    {
         let hosts_of = |process: &Rc<Process>| -> BTreeSet<&str> {
             let node = &process.environment;
             let reaching = hosts
