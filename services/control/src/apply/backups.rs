@@ -109,7 +109,7 @@ fn is_unused(state: &State, series: &Series) -> bool {
 }
 
 fn store(state: &mut State, key: &SeriesKey, series: Series) {
-    if is_unused(state, &series) && series.abandoned_ms.is_none() && series.failed.is_none() {
+    if is_unused(state, &series) && series.abandoned_attempt.is_none() && series.failed.is_none() {
         state.backups.series.remove(key);
     } else {
         state.backups.series.insert(key.clone(), series);
@@ -247,26 +247,26 @@ fn claimed(series: &mut Series, attempt: u64) -> Result<&mut PendingBackup, Reje
 }
 
 /// Notes that the current attempt, if any, can commit nothing more. Its last uploads may still be on their way.
-fn abandon_attempt(series: &mut Series, now_ms: u64) {
+fn abandon_attempt(series: &mut Series) {
     if let Some(first) = series.pending.first_mut().filter(|first| first.is_claimed) {
-        (first.is_claimed, series.abandoned_ms) = (false, Some(now_ms));
+        (first.is_claimed, series.abandoned_attempt) = (false, Some(series.next_attempt - 1));
         series.garbage_revision += 1;
     }
 }
 
-fn remove_pending(series: &mut Series, number: u64, now_ms: u64) -> Option<VolumeBackup> {
+fn remove_pending(series: &mut Series, number: u64) -> Option<VolumeBackup> {
     let position = series.pending.iter().position(|pending| pending.number == number)?;
     if position == 0 {
-        abandon_attempt(series, now_ms);
+        abandon_attempt(series);
         series.failures.remove(&SeriesJob::Upload);
     }
     Some(series.pending.remove(position).backup)
 }
 
-fn abandon_chain(series: &mut Series, chain: u64, now_ms: u64) {
+fn abandon_chain(series: &mut Series, chain: u64) {
     series.parent.take_if(|parent| parent.chain.head.chain == chain);
     if series.pending.first().and_then(|first| first.backup.head()).is_some_and(|head| head.chain == chain) {
-        abandon_attempt(series, now_ms);
+        abandon_attempt(series);
         series.pending.iter_mut().for_each(|pending| pending.backup.upload = None);
     }
     series.garbage_revision += 1;
@@ -276,7 +276,7 @@ fn change_series(state: &mut State, series: &mut Series, change: &SeriesChange) 
     let not_found = |number| Rejection::NotFound(format!("backup number {number}"));
     match change {
         SeriesChange::Claim { attempt } => {
-            abandon_attempt(series, state.now_ms);
+            abandon_attempt(series);
             let first = series.pending.first_mut().filter(|_| *attempt == series.next_attempt);
             first.ok_or(Rejection::StaleEpoch { epoch: series.next_attempt })?.is_claimed = true;
             series.next_attempt += 1;
@@ -286,12 +286,12 @@ fn change_series(state: &mut State, series: &mut Series, change: &SeriesChange) 
         }
         SeriesChange::Complete { attempt } => complete(state, series, *attempt)?,
         SeriesChange::Fail { number, failure } => {
-            let backup = remove_pending(series, *number, state.now_ms).ok_or_else(|| not_found(number))?;
+            let backup = remove_pending(series, *number).ok_or_else(|| not_found(number))?;
             series.failed = Some((*number, backup, failure.clone()));
         }
         SeriesChange::Delete { number } => {
             let failed = series.failed.take_if(|(failed, ..)| failed == number).map(|(_, backup, _)| backup);
-            let pending = failed.or_else(|| remove_pending(series, *number, state.now_ms));
+            let pending = failed.or_else(|| remove_pending(series, *number));
             pending
                 .or_else(|| state.backups.complete.remove(&(series.id, *number)))
                 .ok_or_else(|| not_found(number))?;
@@ -304,12 +304,12 @@ fn change_series(state: &mut State, series: &mut Series, change: &SeriesChange) 
                 |head: &RunLink| head.chain == chain && position.is_some_and(|at| head.position >= at);
             let others = state.backups.of(series.id).filter(|(_, other)| other.head().is_some_and(needs_run));
             series.damaged.extend(others.map(|(other, _)| other).chain([*number]));
-            abandon_chain(series, chain, state.now_ms);
+            abandon_chain(series, chain);
         }
         SeriesChange::MarkIntact { number } => _ = series.damaged.remove(number),
-        SeriesChange::Collected { revision, abandoned_ms } => {
+        SeriesChange::Collected { revision, abandoned_attempt } => {
             series.collected_revision = series.collected_revision.max(*revision).min(series.garbage_revision);
-            series.abandoned_ms.take_if(|since| Some(*since) == *abandoned_ms);
+            series.abandoned_attempt.take_if(|attempt| Some(*attempt) == *abandoned_attempt);
             series.failures.remove(&SeriesJob::Collect);
         }
         // A late report must not outlast the work that it is about.
@@ -318,7 +318,7 @@ fn change_series(state: &mut State, series: &mut Series, change: &SeriesChange) 
                 SeriesJob::Upload => !series.pending.is_empty(),
                 SeriesJob::Schedule => !series.schedules.is_empty(),
                 SeriesJob::Collect => {
-                    series.garbage_revision != series.collected_revision || series.abandoned_ms.is_some()
+                    series.garbage_revision != series.collected_revision || series.abandoned_attempt.is_some()
                 }
             };
             series.failures.remove(job);

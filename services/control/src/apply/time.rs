@@ -25,7 +25,7 @@ pub(super) fn rewind(state: &mut State, to_ms: u64) {
     for key in Vec::from_iter(state.backups.series.keys().cloned()) {
         let Some(series) = state.backups.series.get_mut(&key) else { continue };
         let schedules = series.schedules.values_mut().map(|schedule| &mut schedule.last_ms);
-        for time_ms in schedules.chain(&mut series.abandoned_ms).chain([&mut series.covered_ms]) {
+        for time_ms in schedules.chain([&mut series.covered_ms]) {
             *time_ms = to_ms.min(*time_ms);
         }
     }

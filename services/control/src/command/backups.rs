@@ -155,8 +155,8 @@ pub enum SeriesChange {
     Collected {
         /// The garbage revision of the state that the collection used.
         revision: u64,
-        /// The time of the abandoned attempt after whose last possible upload the collection began, if any.
-        abandoned_ms: Option<u64>,
+        /// The abandoned attempt after whose last possible upload the collection began, if any.
+        abandoned_attempt: Option<u64>,
     },
     /// Records or clears the error of a job.
     SetFailure {

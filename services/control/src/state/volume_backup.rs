@@ -92,8 +92,8 @@ pub struct Series {
     pub garbage_revision: u64,
     /// The revision of the last collection.
     pub collected_revision: u64,
-    /// When an attempt was last abandoned, until a collection has followed its last possible upload.
-    pub abandoned_ms: Option<u64>,
+    /// The attempt that was abandoned last, until a collection has followed its last possible upload.
+    pub abandoned_attempt: Option<u64>,
     /// The errors of the jobs that are being retried.
     pub failures: BTreeMap<SeriesJob, JobFailure>,
 }
@@ -236,7 +236,7 @@ impl Series {
             covered_ms: now_ms,
             garbage_revision: 0,
             collected_revision: 0,
-            abandoned_ms: None,
+            abandoned_attempt: None,
             failures: BTreeMap::new(),
         }
     }

@@ -48,7 +48,8 @@ enum Job {
     /// Uploads the backup with a number.
     Upload(SeriesRef, u64),
     Schedule(SeriesRef),
-    Collect(SeriesRef),
+    /// Deletes garbage. With an abandoned attempt, first waits until that can no longer add an object.
+    Collect(SeriesRef, Option<u64>),
     /// Populates a volume in a primary epoch.
     Restore(VolumeId, u32),
 }
@@ -127,7 +128,11 @@ impl<C: DataClient> Workflows<'_, C> {
                 let ((due, mut delay), now) = (self.due_jobs(&state, node), self.0.now());
                 let mut before = std::mem::take(&mut slots);
                 for job in due {
-                    let slot = before.remove(&job).unwrap_or_default();
+                    let slot = before.remove(&job).unwrap_or_else(|| {
+                        let is_late = matches!(job, Job::Collect(_, Some(_)));
+                        let not_before = is_late.then(|| now + self.0.backup_limits().upload_timeout).into();
+                        Rc::new(Slot { not_before, ..Slot::default() })
+                    });
                     match slot.not_before.get().filter(|at| *at > now) {
                         Some(at) => delay = delay.min(at.since(now)),
                         None if !slot.is_running.replace(true) => {
@@ -153,23 +158,20 @@ impl<C: DataClient> Workflows<'_, C> {
         for (key, series) in &state.backups.series {
             let schedule_ms = series.schedules.values().map(|schedule| schedule.due_ms()).min();
             let is_dirty = series.garbage_revision != series.collected_revision;
-            let collect_ms = if is_dirty { Some(0) } else { self.last_upload_ms(series) };
-            if series.pending.is_empty() && schedule_ms.or(collect_ms).is_none() {
+            if series.pending.is_empty() && !is_dirty && schedule_ms.or(series.abandoned_attempt).is_none() {
                 continue;
             }
             let (primary, own) = (primary_node(state, key), || SeriesRef { key: key.clone(), id: series.id });
-            let mut is_due = |at_ms: Option<u64>| {
-                let left = at_ms.map(|at_ms| Duration::from_millis(at_ms.saturating_sub(now_ms)));
-                delay = left.filter(|left| !left.is_zero()).map_or(delay, |left| delay.min(left));
-                left == Some(Duration::ZERO)
-            };
-            if primary.flatten().or(fallback) == Some(node) && is_due(collect_ms) {
-                due.insert(Job::Collect(own()));
+            if primary.flatten().or(fallback) == Some(node) {
+                due.extend(is_dirty.then(|| Job::Collect(own(), None)));
+                due.extend(series.abandoned_attempt.map(|attempt| Job::Collect(own(), Some(attempt))));
             }
             if primary.unwrap_or(fallback) == Some(node) {
-                match series.pending.first() {
-                    Some(first) => due.extend([Job::Upload(own(), first.number)]),
-                    None => due.extend(is_due(schedule_ms).then(|| Job::Schedule(own()))),
+                match (series.pending.first(), schedule_ms.map(|at_ms| at_ms.saturating_sub(now_ms))) {
+                    (Some(first), _) => due.extend([Job::Upload(own(), first.number)]),
+                    (None, Some(0)) => due.extend([Job::Schedule(own())]),
+                    (None, Some(left_ms)) => delay = delay.min(Duration::from_millis(left_ms)),
+                    (None, None) => {}
                 }
             }
         }
@@ -182,11 +184,6 @@ impl<C: DataClient> Workflows<'_, C> {
             }
         }
         (due, delay)
-    }
-
-    /// Returns the time until which an abandoned attempt may still add an object, if there is one.
-    fn last_upload_ms(&self, series: &Series) -> Option<u64> {
-        Some(series.abandoned_ms? + self.0.backup_limits().upload_timeout.as_millis() as u64)
     }
 
     /// Runs a job once, records its failure, and returns the time until it may run again.
@@ -212,7 +209,7 @@ impl<C: DataClient> Workflows<'_, C> {
 
     async fn run_job(&self, job: &Job, permits: &Permits) -> Result<Duration, Status> {
         let target = match job {
-            Job::Upload(series, _) | Job::Schedule(series) | Job::Collect(series) => {
+            Job::Upload(series, _) | Job::Schedule(series) | Job::Collect(series, _) => {
                 series.key.target.clone()
             }
             Job::Restore(id, _) => {
@@ -232,7 +229,7 @@ impl<C: DataClient> Workflows<'_, C> {
                 Box::pin(self.upload(series, *number)).await?;
             }
             Job::Schedule(series) => Box::pin(self.start_scheduled(series)).await?,
-            Job::Collect(series) => Box::pin(self.collect(series)).await?,
+            Job::Collect(series, abandoned) => Box::pin(self.collect(series, *abandoned)).await?,
             Job::Restore(id, epoch) => {
                 let mut attempt = self.begin_restore(*id, *epoch).await?;
                 let repository = Box::pin(self.choose_goal(&mut attempt)).await?;
@@ -251,7 +248,7 @@ impl<C: DataClient> Workflows<'_, C> {
         let (series, job) = match job {
             Job::Upload(series, _) => (series, SeriesJob::Upload),
             Job::Schedule(series) => (series, SeriesJob::Schedule),
-            Job::Collect(series) => (series, SeriesJob::Collect),
+            Job::Collect(series, _) => (series, SeriesJob::Collect),
             Job::Restore(id, epoch) => return self.record_restore_failure(*id, *epoch, status).await,
         };
         let (state, failure) = (self.0.read().await?, job_failure(status));
@@ -276,12 +273,11 @@ impl<C: DataClient> Workflows<'_, C> {
         self.start_backups((&key.target, &backup), snapshots, Some(name.clone())).await
     }
 
-    async fn collect(&self, series: &SeriesRef) -> Result<(), Status> {
+    async fn collect(&self, series: &SeriesRef, abandoned: Option<u64>) -> Result<(), Status> {
         let (state, target) = (self.0.read().await?, &series.key.target);
         let record = series.find(&state)?;
-        let abandoned_ms =
-            record.abandoned_ms.filter(|_| self.last_upload_ms(record) <= Some(self.0.now_ms()));
-        if record.garbage_revision == record.collected_revision && abandoned_ms.is_none() {
+        let abandoned_attempt = abandoned.filter(|_| abandoned == record.abandoned_attempt);
+        if record.garbage_revision == record.collected_revision && abandoned_attempt.is_none() {
             return Ok(());
         }
         let repository = self.open_target(&state, target).await?;
@@ -291,7 +287,7 @@ impl<C: DataClient> Workflows<'_, C> {
             .map_err(target_status(target))?;
         self.change_series(
             series,
-            SeriesChange::Collected { revision: record.garbage_revision, abandoned_ms },
+            SeriesChange::Collected { revision: record.garbage_revision, abandoned_attempt },
         )
         .await
     }

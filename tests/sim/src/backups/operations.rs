@@ -231,7 +231,7 @@ impl Operator {
                 return problem;
             }
             let is_collected =
-                series.garbage_revision == series.collected_revision && series.abandoned_ms.is_none();
+                series.garbage_revision == series.collected_revision && series.abandoned_attempt.is_none();
             if !series.pending.is_empty() || !is_collected {
                 return problem;
             }
