@@ -471,7 +471,11 @@ impl Operator {
         while self.has_drive(drive) {
             self.pause().await;
             self.on_agent(machine, async move |agent| agent.remove_device(id).await).await;
-            if !is_dead && is_indispensable(&self.cluster.state(), |other| other == pool) {
+            let (state, drives) = (self.cluster.state(), self.cluster.drives());
+            let unusable = drives.iter().filter(|other| other.is_unusable());
+            let lost = unusable.filter_map(|other| Some(state.devices.get(&DeviceId(other.id))?.pool));
+            let broken = BTreeSet::from_iter(lost.chain([pool]));
+            if !is_dead && is_indispensable(&state, |other| broken.contains(&other)) {
                 drive.is_broken.set(false);
                 return drive.device.recover();
             }
