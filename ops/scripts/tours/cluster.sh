@@ -70,12 +70,15 @@ run "${verify[@]}" --phase write --order random --rate 200 --time 1s
 run ashlar backup create changes db
 run ashlar backup list
 
-heading "Delete the volume, restore it from the backup, and check every block"
+heading "Delete the volume, restore it from the backup, and compare its images"
+run ashlar volume export db before.raw
 run ashlar snapshot delete before-mistake --yes
 run ashlar volume delete db --yes --force
 run ashlar backup restore db@changes db --allow-any-host
 run ashlar volume wait db
-run "${verify[@]}" --phase check
+run ashlar volume export db after.raw
+run cmp before.raw after.raw
+echo "    the images are identical"
 
 cd "$OLDPWD"
 stop_daemon
