@@ -210,9 +210,7 @@ impl ObjectBucket {
         })
         .await
     }
-}
 
-impl ObjectBucket {
     /// Runs a check on the root and the path of an object, if the target is a directory.
     async fn check_path(
         &self,
