@@ -7,6 +7,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+use crate::metadata::ChunkEntry;
+
 /// The unit in which zeroes are detected, and to which all ranges are aligned.
 pub const BLOCK_BYTES: usize = 4096;
 
@@ -35,7 +37,7 @@ pub fn split_zeroes(mut offset: u64, mut data: &[u8]) -> impl Iterator<Item = (R
 
 /// The contents of a chunk.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Chunk(Vec<(Range<u64>, Bytes)>);
+pub struct Chunk(pub(crate) Vec<(Range<u64>, Bytes)>);
 
 impl Chunk {
     /// Appends a range that starts at or after the end of the last. Without `data`, it has only zeroes.
@@ -58,9 +60,14 @@ impl Chunk {
         self.0.iter().map(|(_, data)| data.len() as u64).sum()
     }
 
+    /// Returns the size of the chunk before compression.
+    pub(crate) fn encoded_bytes(&self) -> usize {
+        8 + 16 * self.0.len() + self.data_bytes() as usize
+    }
+
     /// Iterates over the ranges and their data, which is empty for zeroes.
-    pub fn ranges(&self) -> impl Iterator<Item = (Range<u64>, Bytes)> {
-        self.0.iter().cloned()
+    pub fn into_ranges(self) -> impl Iterator<Item = (Range<u64>, Bytes)> {
+        self.0.into_iter()
     }
 
     pub(crate) fn compress(&self) -> io::Result<Vec<u8>> {
@@ -70,7 +77,7 @@ impl Chunk {
             table
                 .extend(((range.end - range.start) | if data.is_empty() { ZEROES } else { 0 }).to_le_bytes());
         }
-        let size = table.len() + self.data_bytes() as usize;
+        let size = self.encoded_bytes();
         let bound = zstd::zstd_safe::compress_bound(size);
         if bound > CHUNK_BYTES_MAX {
             return Err(io::Error::other(format!("it exceeds {CHUNK_BYTES_MAX} bytes")));
@@ -82,15 +89,14 @@ impl Chunk {
         encoder.finish()
     }
 
-    /// Returns `None` if the frame or its contents are invalid.
-    pub(crate) fn decompress(frame: &[u8]) -> Option<Self> {
-        let size = usize::try_from(zstd::zstd_safe::get_frame_content_size(frame).ok()??).ok()?;
-        let mut rest = Bytes::from(zstd::bulk::decompress(frame, size.min(CHUNK_BYTES_MAX)).ok()?);
+    /// Returns `None` if the frame or its contents are invalid, or do not match the entry.
+    pub(crate) fn decompress(frame: &[u8], entry: &ChunkEntry) -> Option<Self> {
+        let mut rest = Bytes::from(zstd::bulk::decompress(frame, entry.bytes as usize).ok()?);
         let mut take = |length: u64| (length <= rest.len() as u64).then(|| rest.split_to(length as usize));
         let count = u64::from_le_bytes(*take(8)?.first_chunk()?);
-        let (table, mut entries, mut end) = (take(count.checked_mul(16)?)?, Vec::new(), 0);
-        for entry in table.as_chunks::<8>().0.as_chunks::<2>().0 {
-            let [start, word] = entry.map(u64::from_le_bytes);
+        let (table, mut entries, mut end) = (take(count.checked_mul(16)?)?, Vec::new(), entry.start);
+        for row in table.as_chunks::<8>().0.as_chunks::<2>().0 {
+            let [start, word] = row.map(u64::from_le_bytes);
             let length = word & !ZEROES;
             if start < end || length == 0 || !(start | length).is_multiple_of(BLOCK_BYTES as u64) {
                 return None;
@@ -98,6 +104,6 @@ impl Chunk {
             end = start.checked_add(length)?;
             entries.push((start..end, take(if word & ZEROES == 0 { length } else { 0 })?));
         }
-        rest.is_empty().then_some(Self(entries))
+        (rest.is_empty() && end <= entry.end).then_some(Self(entries))
     }
 }

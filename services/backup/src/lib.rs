@@ -1,6 +1,6 @@
 //! The format of volume backups, and access to the targets that store them (`docs/design/backup.md`).
 //!
-//! A backup is a log of changes. Restoring it replays a *chain* of *runs* from the oldest, and each run is a list of
+//! A backup is a log of changes. Restoring it merges a *chain* of *runs*, and each run is a list of
 //! *chunks* with data and zeroes. This crate knows nothing about clusters, so the CLI can restore without one.
 //!
 //! | module | contents |
@@ -12,7 +12,8 @@
 //! | `bucket` | the operations that a target must provide |
 //! | `object_bucket` | those operations for directories and S3 |
 //! | `repository` | reading and writing the objects of a target |
-//! | `replay` | reading a chain in order |
+//! | `merge` | the newest contents of each block among several backups |
+//! | `replay` | reading a chain in passes of bounded size |
 //! | `collection` | deleting what no backup needs |
 
 mod bucket;
@@ -20,6 +21,7 @@ mod chunk;
 mod collection;
 mod error;
 mod key;
+mod merge;
 mod metadata;
 mod names;
 mod object_bucket;
@@ -31,8 +33,8 @@ pub use chunk::{BLOCK_BYTES, CHUNK_BYTES_MAX, Chunk, split_zeroes};
 pub use collection::LiveObjects;
 pub use error::BackupError;
 pub use key::{Digest, Key};
-pub use metadata::{Index, Link, Manifest};
+pub use metadata::{ChunkEntry, Index, Link, Manifest};
 pub use names::{BackupName, RunId, SeriesName};
 pub use object_bucket::{Location, ObjectBucket};
-pub use replay::ReplayStep;
+pub use replay::{MERGE_BYTES, Pass, ReplayStep};
 pub use repository::Repository;

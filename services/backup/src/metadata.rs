@@ -1,10 +1,12 @@
 //! The JSON objects of a target (`docs/reference/backup-format.md`). Readers ignore fields that they do not know.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::chunk::{BLOCK_BYTES, CHUNK_BYTES_MAX};
 use crate::error::BackupError;
 use crate::key::{Digest, Key, check_key};
 use crate::names::RunId;
@@ -56,10 +58,40 @@ pub struct Link {
 pub struct Index {
     /// The run before this one, unless this is the first of its chain.
     pub previous: Option<Link>,
-    /// Whether the run is part of the full backup with which the chain starts.
-    pub full: bool,
-    /// The digest of each chunk, in order.
-    pub chunks: Vec<Digest>,
+    /// The chunks in order. Each starts where the one before it ends.
+    pub chunks: Vec<ChunkEntry>,
+}
+
+impl Index {
+    /// Returns the part of the volume that the run covers.
+    pub(crate) fn range(&self) -> Range<u64> {
+        self.chunks.first().map_or(0, |first| first.start)..self.chunks.last().map_or(0, |last| last.end)
+    }
+
+    /// Returns whether there are chunks, and they are within their limits. Without a key, an index can be forged.
+    pub(crate) fn is_valid(&self) -> bool {
+        let is_valid = |entry: &ChunkEntry| {
+            entry.start < entry.end
+                && (entry.start | entry.end).is_multiple_of(BLOCK_BYTES as u64)
+                && entry.bytes as usize <= CHUNK_BYTES_MAX
+        };
+        !self.chunks.is_empty()
+            && self.chunks.iter().all(is_valid)
+            && self.chunks.is_sorted_by(|before, after| before.end == after.start)
+    }
+}
+
+/// Refers to a chunk, and tells a restore when it needs it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChunkEntry {
+    /// The byte offset from which the chunk has all ranges of its backup.
+    pub start: u64,
+    /// The offset up to which it has them.
+    pub end: u64,
+    /// Its size before compression.
+    pub bytes: u32,
+    /// Its digest.
+    pub digest: Digest,
 }
 
 /// Describes a backup. It is written last, so a backup exists only if all its data does.

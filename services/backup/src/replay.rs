@@ -1,77 +1,211 @@
-//! Reads the chunks of a chain in the order in which they must be applied.
+//! Reads a chain by merging its backups, so that each block is written once, and in address order (BACKUP B11).
+//!
+//! A merge holds one chunk of each backup in memory. A chain that needs more than is allowed takes several passes.
 
-use std::pin::pin;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
-use futures_util::future::join;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{Stream, TryStreamExt as _, stream};
+use tokio::sync::Semaphore;
 
 use crate::bucket::Bucket;
 use crate::chunk::Chunk;
 use crate::error::BackupError;
-use crate::metadata::Link;
-use crate::names::SeriesName;
+use crate::merge::Merge;
+use crate::metadata::{ChunkEntry, Link};
+use crate::names::{RunId, SeriesName};
 use crate::repository::Repository;
 
-/// Number of chunks that are downloaded at a time, and of indexes. Each chunk takes up to twice its size in memory.
-const DOWNLOADS_MAX: usize = 4;
+/// The default for the size of the chunks that a pass holds. That is a full backup and 100 large increments.
+pub const MERGE_BYTES: u64 = 112 << 20;
 
-/// One chunk of a chain.
+/// Number of backups in a pass. The cost of merging a block grows with it.
+const PASS_BACKUPS_MAX: u64 = 256;
+
+/// Number of chunks that are downloaded at a time.
+const DOWNLOADS_MAX: usize = 16;
+
+/// Their total size. Each takes up to twice its size in memory.
+const DOWNLOAD_BYTES_MAX: u32 = 34 << 20;
+
+/// A run, and the offset at which it ends.
+type Run = (Link, u64);
+
+/// Consecutive backups of a chain that are merged.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Pass {
+    /// The runs of each backup, oldest first.
+    backups: Vec<Vec<Run>>,
+    /// The last run.
+    pub head: Link,
+    /// Whether the pass starts with the full backup.
+    pub is_full: bool,
+    /// The size of the largest snapshot. The pass has no range beyond it.
+    pub end: u64,
+}
+
+/// The next part of a pass.
 #[derive(Debug)]
 pub struct ReplayStep {
-    /// The ranges to write.
+    /// The ranges to write. They are above those of the previous step.
     pub chunk: Chunk,
-    /// The size of its object.
+    /// The offset up to which the pass is then complete.
+    pub end: u64,
+    /// The size of the objects that start in this step.
     pub stored_bytes: u64,
-    /// Whether the chunk is part of the full backup. Its zeroes need not be written to a blank volume.
-    pub is_full: bool,
-    /// The run that this chunk completes, if it is the last of it.
-    pub completes: Option<Link>,
+}
+
+/// A chunk to download.
+struct Source {
+    /// The position of its backup in the pass.
+    backup: usize,
+    place: (RunId, usize),
+    entry: ChunkEntry,
+}
+
+/// The part of a backup that has not been requested yet.
+struct Cursor<'a> {
+    runs: std::slice::Iter<'a, Run>,
+    chunks: VecDeque<((RunId, usize), ChunkEntry)>,
 }
 
 impl<B: Bucket> Repository<B> {
-    /// Returns the runs that lead from `applied` to `head`, oldest first. If `applied` is not in the chain of `head`,
-    /// these are all its runs, and the first has position 0.
-    pub async fn runs_after(
+    /// Returns the passes that lead from `applied` to `head`, oldest first. If `applied` is not in the chain of `head`,
+    /// they cover all of it. Each holds at most `merge_bytes` of chunks, unless it has only one backup.
+    pub async fn passes_after(
         &self,
         series: &SeriesName,
-        head: &Link,
-        applied: Option<&Link>,
-    ) -> Result<Vec<Link>, BackupError> {
+        (applied, head): (Option<&Link>, &Link),
+        merge_bytes: u64,
+    ) -> Result<Vec<Pass>, BackupError> {
         let (mut runs, mut next) = (Vec::new(), Some(head.clone()));
         while let Some(link) = next.filter(|link| Some(link) != applied) {
-            next = self.index(series, &link).await?.previous;
-            runs.push(link);
+            let index = self.index(series, &link).await?;
+            let largest = index.chunks.iter().map(|entry| u64::from(entry.bytes)).max().unwrap_or(0);
+            runs.push((link, index.range(), largest));
+            next = index.previous;
         }
         runs.reverse();
-        Ok(runs)
+        let (mut passes, mut held_bytes) = (Vec::<Pass>::new(), 0);
+        for backup in runs.chunk_by(|(_, before, _), (_, after, _)| before.end == after.start) {
+            let [Some((first, ..)), Some((last, range, _))] = [backup.first(), backup.last()] else {
+                continue;
+            };
+            let bytes = backup.iter().map(|run| run.2).fold(merge_bytes / PASS_BACKUPS_MAX, u64::max);
+            let runs = Vec::from_iter(backup.iter().map(|(link, range, _)| (link.clone(), range.end)));
+            held_bytes += bytes;
+            match passes.last_mut().filter(|_| held_bytes <= merge_bytes) {
+                Some(pass) => {
+                    pass.backups.push(runs);
+                    (pass.head, pass.end) = (last.clone(), pass.end.max(range.end));
+                }
+                None => {
+                    let is_full = first.run.position == 0;
+                    passes.push(Pass { backups: vec![runs], head: last.clone(), is_full, end: range.end });
+                    held_bytes = bytes;
+                }
+            }
+        }
+        Ok(passes)
     }
 
-    /// Passes the verified chunks of `runs` to `apply`, one at a time, while the next ones are downloaded.
-    pub async fn replay<E: From<BackupError>>(
+    /// Lists the chunks of a pass that end after `start`, ordered by their starts.
+    fn sources(
         &self,
         series: &SeriesName,
-        runs: Vec<Link>,
-        mut apply: impl AsyncFnMut(ReplayStep) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let indexes = stream::iter(runs).map(|link| async move {
-            let index = self.index(series, &link).await?;
-            let (count, is_full) = (index.chunks.len(), index.full);
-            let downloads = index.chunks.into_iter().enumerate().map(move |(number, digest)| {
-                let (run, completes) = (link.run, (number + 1 == count).then(|| link.clone()));
-                Ok::<_, BackupError>(async move {
-                    let (chunk, stored_bytes) = self.chunk(series, (run, number), digest).await?;
-                    Ok::<_, BackupError>(ReplayStep { chunk, stored_bytes, is_full, completes })
-                })
-            });
-            Ok::<_, BackupError>(stream::iter(downloads))
+        pass: &Pass,
+        start: u64,
+    ) -> impl Stream<Item = Result<Source, BackupError>> {
+        let cursors = pass
+            .backups
+            .iter()
+            .enumerate()
+            .map(|(backup, runs)| ((0, backup), Cursor { runs: runs.iter(), chunks: VecDeque::new() }));
+        // By the offset below which the backup has no further chunk.
+        stream::try_unfold(BTreeMap::from_iter(cursors), move |mut cursors| async move {
+            while let Some(((offset, backup), mut cursor)) = cursors.pop_first() {
+                let Some((place, entry)) = cursor.chunks.pop_front() else {
+                    let Some((link, _)) = cursor.runs.find(|(_, end)| *end > start) else { continue };
+                    let chunks = self.index(series, link).await?.chunks.into_iter().enumerate();
+                    let chunks = chunks.filter(|(_, entry)| entry.end > start);
+                    cursor.chunks.extend(chunks.map(|(number, entry)| ((link.run, number), entry)));
+                    let next = cursor.chunks.front().map_or(offset, |(_, entry)| entry.start);
+                    cursors.insert((next, backup), cursor);
+                    continue;
+                };
+                cursors.insert((entry.end, backup), cursor);
+                return Ok(Some((Source { backup, place, entry }, cursors)));
+            }
+            Ok(None)
+        })
+    }
+
+    /// Downloads chunks concurrently, and returns each in order with the size of its object.
+    fn download(
+        &self,
+        series: &SeriesName,
+        sources: impl Stream<Item = Result<Source, BackupError>>,
+    ) -> impl Stream<Item = Result<(Source, Chunk, u64), BackupError>> {
+        let budget = Arc::new(Semaphore::new(DOWNLOAD_BYTES_MAX as usize));
+        let admitted = sources.and_then(move |source| {
+            let permit = Arc::clone(&budget).acquire_many_owned(source.entry.bytes);
+            async move { Ok((source, permit.await)) }
         });
-        let mut steps = pin!(indexes.buffered(DOWNLOADS_MAX).try_flatten().try_buffered(DOWNLOADS_MAX));
-        let mut next = steps.try_next().await?;
-        while let Some(step) = next {
-            let (applied, downloaded) = join(apply(step), steps.try_next()).await;
-            applied?;
-            next = downloaded?;
-        }
-        Ok(())
+        let downloads = admitted.map_ok(move |(source, permit)| async move {
+            let (chunk, stored_bytes) = self.chunk(series, source.place, source.entry.clone()).await?;
+            Ok(((source, chunk, stored_bytes), permit))
+        });
+        downloads.try_buffered(DOWNLOADS_MAX).map_ok(|(download, _)| download)
+    }
+
+    /// Returns the verified contents of a pass from `start` on. The last step ends at the end of the pass.
+    ///
+    /// If the destination `is_blank`, the zeroes of a full backup are left out.
+    pub fn replay(
+        &self,
+        series: &SeriesName,
+        pass: &Pass,
+        (start, is_blank): (u64, bool),
+    ) -> impl Stream<Item = Result<ReplayStep, BackupError>> {
+        let downloads = Box::pin(self.download(series, self.sources(series, pass, start)));
+        let state = (downloads, None, Merge::new(pass.backups.len(), start));
+        stream::try_unfold(state, move |(mut downloads, mut next, mut merge)| async move {
+            let (mut stored_bytes, offset) = (0, merge.offset());
+            if offset >= pass.end {
+                return Ok(None);
+            }
+            let complete = loop {
+                let download = if next.is_some() { next.take() } else { downloads.try_next().await? };
+                let Some((source, chunk, bytes)) = download else { break pass.end };
+                if source.entry.start > offset {
+                    let start = source.entry.start;
+                    next = Some((source, chunk, bytes));
+                    break start;
+                }
+                stored_bytes += if source.entry.start < start { 0 } else { bytes };
+                let keeps_zeroes = !(is_blank && pass.is_full && source.backup == 0);
+                merge.load(
+                    source.backup,
+                    chunk.into_ranges().filter(|(_, data)| keeps_zeroes || !data.is_empty()),
+                );
+            };
+            let step = ReplayStep { chunk: merge.advance(complete), end: merge.offset(), stored_bytes };
+            Ok(Some((step, (downloads, next, merge))))
+        })
+    }
+
+    /// Verifies the chunks of a run. Returns their size, and the previous run.
+    pub async fn verify_run(
+        &self,
+        series: &SeriesName,
+        link: &Link,
+    ) -> Result<(u64, Option<Link>), BackupError> {
+        let index = self.index(series, link).await?;
+        let sources = index.chunks.into_iter().enumerate();
+        let sources =
+            sources.map(|(number, entry)| Ok(Source { backup: 0, place: (link.run, number), entry }));
+        let downloads = self.download(series, stream::iter(sources));
+        let total = downloads.try_fold(0, async |total, (.., bytes)| Ok(total + bytes)).await?;
+        Ok((total, index.previous))
     }
 }

@@ -1,5 +1,7 @@
 //! Reads and writes the objects of a target. Everything that is read is verified against the digest that refers to it.
 
+use std::ops::Range;
+
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -7,7 +9,7 @@ use crate::bucket::Bucket;
 use crate::chunk::Chunk;
 use crate::error::BackupError;
 use crate::key::{Digest, Key};
-use crate::metadata::{Header, Index, Link, Manifest, StoredManifest};
+use crate::metadata::{ChunkEntry, Header, Index, Link, Manifest, StoredManifest};
 use crate::names::{BackupName, MARKER, RunId, SeriesName, VOLUMES};
 
 fn encode(value: &impl Serialize) -> Result<Vec<u8>, BackupError> {
@@ -139,17 +141,19 @@ impl<B: Bucket> Repository<B> {
         let is_valid = Digest::of(self.key.as_ref(), &name, &bytes) == link.digest
             && index.previous.as_ref().map(|previous| previous.run.position)
                 == link.run.position.checked_sub(1)
-            && !index.chunks.is_empty();
+            && index.is_valid();
         if is_valid { Ok(index) } else { Err(BackupError::Altered(name)) }
     }
 
-    /// Stores the chunk that `build` returns. Returns its digest, the size of its data, and that of the object.
+    /// Stores the chunk that `build` returns for a part of the volume. Returns its entry, the size of its data, and
+    /// that of the object.
     pub async fn put_chunk(
         &self,
         series: &SeriesName,
         (run, number): (RunId, usize),
+        Range { start, end }: Range<u64>,
         build: impl FnOnce() -> Chunk + Send + 'static,
-    ) -> Result<(Digest, u64, u64), BackupError> {
+    ) -> Result<(ChunkEntry, u64, u64), BackupError> {
         let name = format!("{}/{number}", series.run(run));
         let (key, path) = (self.key.clone(), name.clone());
         let seal = move || {
@@ -161,11 +165,12 @@ impl<B: Bucket> Repository<B> {
             if let Some(key) = key {
                 key.encrypt(&digest, &mut bytes).ok_or_else(|| failed("encryption failed".to_owned()))?;
             }
-            Ok((digest, chunk.data_bytes(), bytes))
+            let entry = ChunkEntry { start, end, bytes: chunk.encoded_bytes() as u32, digest };
+            Ok((entry, chunk.data_bytes(), bytes))
         };
-        let (digest, data_bytes, bytes) = self.bucket.compute(seal).await?;
+        let (entry, data_bytes, bytes) = self.bucket.compute(seal).await?;
         let stored_bytes = bytes.len() as u64;
-        self.bucket.put(&name, bytes).await.map(|()| (digest, data_bytes, stored_bytes))
+        self.bucket.put(&name, bytes).await.map(|()| (entry, data_bytes, stored_bytes))
     }
 
     /// Returns a chunk and the size of its object.
@@ -173,15 +178,15 @@ impl<B: Bucket> Repository<B> {
         &self,
         series: &SeriesName,
         (run, number): (RunId, usize),
-        digest: Digest,
+        entry: ChunkEntry,
     ) -> Result<(Chunk, u64), BackupError> {
         let (name, key) = (format!("{}/{number}", series.run(run)), self.key.clone());
         let mut bytes = self.bucket.get(&name).await?;
         let stored_bytes = bytes.len() as u64;
         let open = move || {
-            let is_valid = key.as_ref().is_none_or(|key| key.decrypt(&digest, &mut bytes).is_some())
-                && Digest::of(key.as_ref(), &name, &bytes) == digest;
-            is_valid.then(|| Chunk::decompress(&bytes)).flatten().ok_or(BackupError::Altered(name))
+            let is_valid = key.as_ref().is_none_or(|key| key.decrypt(&entry.digest, &mut bytes).is_some())
+                && Digest::of(key.as_ref(), &name, &bytes) == entry.digest;
+            is_valid.then(|| Chunk::decompress(&bytes, &entry)).flatten().ok_or(BackupError::Altered(name))
         };
         Ok((self.bucket.compute(open).await?, stored_bytes))
     }

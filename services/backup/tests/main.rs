@@ -7,9 +7,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use ashlar_backup::{
-    BLOCK_BYTES, BackupError, BackupName, Chunk, Index, Key, Link, LiveObjects, Location, Manifest,
-    ObjectBucket, Repository, RunId, SeriesName,
+    BLOCK_BYTES, BackupError, BackupName, Chunk, ChunkEntry, Index, Key, Link, LiveObjects, Location,
+    MERGE_BYTES, Manifest, ObjectBucket, Repository, RunId, SeriesName,
 };
+use futures_util::TryStreamExt as _;
+use rand::{Rng as _, SeedableRng as _};
+use rand_xoshiro::Xoshiro256PlusPlus as Random;
 use uuid::Uuid;
 
 const KEY: &str = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
@@ -31,19 +34,24 @@ fn backup(number: u64) -> BackupName {
     BackupName { series: series(), number, name: format!("day-{number}") }
 }
 
-/// Stores a run that has a chunk for each `(block, byte)`.
+/// Stores a backup of one run that has a chunk for each `(block, byte)`.
 async fn put_run(target: &Target, attempt: u64, previous: Option<&Link>, blocks: &[(u64, u8)]) -> Link {
     let (chain, position) = previous.map_or((attempt, 0), |link| (link.run.chain, link.run.position + 1));
     let (run, mut chunks) = (RunId { chain, position, attempt }, Vec::new());
+    let mut end = 0;
     for (number, &(block, byte)) in blocks.iter().enumerate() {
+        let start = end;
+        end = if number + 1 < blocks.len() { block + 1 } else { BLOCKS as u64 } * BLOCK_BYTES as u64;
         let build = move || {
             let (mut chunk, start) = (Chunk::default(), block * BLOCK_BYTES as u64);
             chunk.push(start..start + BLOCK_BYTES as u64, &vec![byte; BLOCK_BYTES].into());
             chunk
         };
-        chunks.push(target.put_chunk(&series(), (run, number), build).await.expect("store chunk").0);
+        chunks.push(
+            target.put_chunk(&series(), (run, number), start..end, build).await.expect("store chunk").0,
+        );
     }
-    let index = Index { previous: previous.cloned(), full: previous.is_none(), chunks };
+    let index = Index { previous: previous.cloned(), chunks };
     target.put_index(&series(), run, &index).await.expect("store index")
 }
 
@@ -81,18 +89,28 @@ async fn put_sample(target: &Target) -> [Link; 2] {
 
 const SAMPLE: [[u8; BLOCKS]; 2] = [*b"ab\0\0\0\0\0c", *b"\0d\0\0\0\0\0c"];
 
+/// Applies a chunk to the first bytes of blocks, and returns the blocks that it has.
+fn write(image: &mut [u8], chunk: Chunk) -> Vec<usize> {
+    let mut written = Vec::new();
+    for (range, data) in chunk.into_ranges() {
+        for offset in range.clone().step_by(BLOCK_BYTES) {
+            let block = offset as usize / BLOCK_BYTES;
+            image[block] = if data.is_empty() { 0 } else { data[(offset - range.start) as usize] };
+            written.push(block);
+        }
+    }
+    written
+}
+
 /// Returns the first byte of each block of a backup.
 async fn restore(target: &Target, number: u64) -> Result<[u8; BLOCKS], BackupError> {
     target.check().await?;
     let (head, mut image) = (target.manifest(&backup(number)).await?.head, [0; BLOCKS]);
-    let runs = target.runs_after(&series(), &head, None).await?;
-    let apply = async |step: ashlar_backup::ReplayStep| {
-        for (range, data) in step.chunk.ranges() {
-            image[range.start as usize / BLOCK_BYTES] = data.first().copied().unwrap_or(0);
+    for pass in target.passes_after(&series(), (None, &head), MERGE_BYTES).await? {
+        for step in target.replay(&series(), &pass, (0, true)).try_collect::<Vec<_>>().await? {
+            write(&mut image, step.chunk);
         }
-        Ok::<_, BackupError>(())
-    };
-    target.replay(&series(), runs, apply).await?;
+    }
     Ok(image)
 }
 
@@ -178,8 +196,8 @@ async fn replay_continues_only_after_a_run_of_the_same_chain() {
     let [full, next] = put_sample(&target).await;
     let abandoned = put_run(&target, 2, Some(&full), &[(5, b'x')]).await;
     for (applied, expected) in [(&next, &[][..]), (&full, &[&next]), (&abandoned, &[&full, &next])] {
-        let runs = target.runs_after(&series(), &next, Some(applied)).await.expect("list runs");
-        assert_eq!(Vec::from_iter(&runs), expected);
+        let passes = target.passes_after(&series(), (Some(applied), &next), 0).await.expect("plan passes");
+        assert_eq!(Vec::from_iter(passes.iter().map(|pass| &pass.head)), expected);
     }
 }
 
@@ -244,5 +262,95 @@ async fn forged_manifest_with_oversized_fields_is_an_error() {
     for forged in [long, Manifest { created_ms: u64::MAX, ..manifest(&full) }] {
         target.put_manifest(&backup(1), forged).await.expect("store manifest");
         assert!(matches!(restore(&target, 1).await, Err(BackupError::Altered(_))));
+    }
+}
+
+/// Stores a backup with random ranges, chunks and runs, and applies it to `image`.
+async fn put_random(target: &Target, mut head: Option<Link>, image: &mut [u8], random: &mut Random) -> Link {
+    let (is_full, mut start, mut chunks) = (head.is_none(), 0, Vec::new());
+    loop {
+        let position = head.as_ref().map_or(0, |link| link.run.position + 1);
+        let (run, mut chunk) = (RunId { chain: 1, position, attempt: 1 }, Chunk::default());
+        let (end, mut block) = (image.len().min(start + random.random_range(1..=16)), start);
+        while block < end {
+            let (count, byte) = (random.random_range(1..=5.min(end - block)), random.random_range(0..4));
+            if is_full || random.random_ratio(1, 3) {
+                image[block..block + count].fill(byte);
+                let range = (block * BLOCK_BYTES) as u64..((block + count) * BLOCK_BYTES) as u64;
+                chunk.push(range, &vec![byte; count * BLOCK_BYTES].into());
+            }
+            block += count;
+        }
+        let range = (start * BLOCK_BYTES) as u64..(end * BLOCK_BYTES) as u64;
+        chunks.push(
+            target.put_chunk(&series(), (run, chunks.len()), range, || chunk).await.expect("store chunk").0,
+        );
+        start = end;
+        if end == image.len() || random.random() {
+            let index = Index { previous: head, chunks: std::mem::take(&mut chunks) };
+            let link = target.put_index(&series(), run, &index).await.expect("store index");
+            if end == image.len() {
+                return link;
+            }
+            head = Some(link);
+        }
+    }
+}
+
+#[tokio::test]
+async fn merge_writes_each_block_once_per_pass_and_continues_after_any_step() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let (target, series, mut random) =
+        (open(directory.path(), None).await, series(), Random::seed_from_u64(1));
+    target.initialize().await.expect("set up target");
+    let (mut expected, mut head) = ([0; 64], None);
+    for blocks in [40, 40, 40, 48, 48, 64, 64, 64] {
+        head = Some(put_random(&target, head, &mut expected[..blocks], &mut random).await);
+    }
+    let (head, mut counts) = (head.expect("chain has runs"), Vec::new());
+    for (merge_bytes, is_blank) in [(MERGE_BYTES, true), (MERGE_BYTES, false), (96 << 10, true), (0, false)] {
+        let passes = target.passes_after(&series, (None, &head), merge_bytes).await.expect("plan passes");
+        let mut image = [0; 64];
+        image[..40].fill(if is_blank { 0 } else { 0xff });
+        for pass in &passes {
+            let replay = async |start| {
+                let steps = target.replay(&series, pass, (start, is_blank)).try_collect::<Vec<_>>().await;
+                Vec::from_iter(
+                    steps.expect("replay").into_iter().map(|it| (it.end, it.stored_bytes, it.chunk)),
+                )
+            };
+            let (steps, mut written) = (replay(0).await, Vec::new());
+            for (index, (end, _, chunk)) in steps.iter().enumerate() {
+                written.extend(write(&mut image, chunk.clone()));
+                assert!(replay(*end).await == steps[index + 1..], "after offset {end}");
+            }
+            assert!(written.is_sorted_by(|before, after| before < after));
+            assert_eq!(steps.last().map(|step| step.0), Some(pass.end));
+        }
+        assert_eq!(image, expected);
+        counts.push(passes.len());
+    }
+    assert!(matches!(counts[..], [1, 1, 2..8, 8]), "{counts:?}");
+}
+
+#[tokio::test]
+async fn forged_index_that_misstates_its_chunks_is_an_error() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let target = open(directory.path(), None).await;
+    let [full, _] = put_sample(&target).await;
+    let index = target.index(&series(), &full).await.expect("read index");
+    let forgeries: [fn(&mut [ChunkEntry]); 5] = [
+        |chunks| chunks[0].bytes = u32::MAX,
+        |chunks| chunks[0].bytes -= 1,
+        |chunks| chunks[1].start = 0,
+        |chunks| chunks[2].end -= BLOCK_BYTES as u64,
+        |chunks| chunks[2].end += 1,
+    ];
+    for forge in forgeries {
+        let mut forged = index.clone();
+        forge(&mut forged.chunks);
+        let head = target.put_index(&series(), full.run, &forged).await.expect("store index");
+        target.put_manifest(&backup(1), manifest(&head)).await.expect("store manifest");
+        assert!(matches!(restore(&target, 1).await, Err(BackupError::Altered(_))), "{forged:?}");
     }
 }

@@ -1,11 +1,13 @@
 //! `ashlar backup export` and `ashlar backup list --from`, which read a target without a cluster.
 
 use std::io;
+use std::pin::pin;
 use std::time::{Duration, UNIX_EPOCH};
 
-use ashlar_backup::{BackupError, BackupName, Key, Location, ObjectBucket, ReplayStep, Repository};
+use ashlar_backup::{BackupError, BackupName, Key, Location, MERGE_BYTES, ObjectBucket, Repository};
 use ashlar_proto::v1::{Backup, BackupState};
 use clap::Args;
+use tokio_stream::StreamExt as _;
 
 use super::target::AccessArgs;
 use crate::exit::{Exit, Failure, Outcome};
@@ -117,27 +119,23 @@ async fn write_image(
     mut sink: Sink,
 ) -> Result<u64, Error> {
     let manifest = repository.manifest(name).await?;
-    let runs = repository.runs_after(&name.series, &manifest.head, None).await?;
-    let (progress, mut done, mut end) = (Progress::new("exporting", Some(manifest.chain_bytes)), 0, 0);
+    let passes = repository.passes_after(&name.series, (None, &manifest.head), MERGE_BYTES).await?;
+    if passes.iter().any(|pass| pass.end > manifest.size_bytes) {
+        return Err(BackupError::Altered(name.to_string()).into());
+    }
+    let (progress, mut done) = (Progress::new("exporting", Some(manifest.chain_bytes)), 0);
     sink.set_size(manifest.size_bytes)?;
-    // The volume may have grown since its full backup.
     sink.write(0..manifest.size_bytes, &[])?;
-    let apply = async |step: ReplayStep| {
-        for (range, data) in step.chunk.ranges().filter(|(_, data)| !(step.is_full && data.is_empty())) {
-            if range.end > manifest.size_bytes {
-                return Err(Error::Target(BackupError::Altered(name.to_string())));
-            }
-            // The next backup of the chain begins, and may overwrite what is to be read back.
-            if range.start < std::mem::replace(&mut end, range.end) {
-                sink.verify()?;
-            }
-            sink.write(range, &data)?;
+    for pass in &passes {
+        // A pass may overwrite what is still to be read back.
+        sink.verify()?;
+        let mut steps = pin!(repository.replay(&name.series, pass, (0, true)));
+        while let Some(step) = steps.try_next().await? {
+            step.chunk.into_ranges().try_for_each(|(range, data)| sink.write(range, &data))?;
+            done += step.stored_bytes;
+            progress.set(done);
         }
-        done += step.stored_bytes;
-        progress.set(done);
-        Ok(())
-    };
-    repository.replay(&name.series, runs, apply).await?;
+    }
     Ok(sink.finish().map(|()| manifest.size_bytes)?)
 }
 

@@ -35,7 +35,9 @@ pub struct Restore {
     pub reached: Option<(RestoreGoal, SnapshotId)>,
     /// The last run that is durable in the volume.
     pub applied: Option<RunLink>,
-    /// The size of the chunks up to that run.
+    /// The last run of the pass that follows it, and the offset up to which that pass is durable.
+    pub partial: Option<(RunLink, u64)>,
+    /// The size of the chunks up to there.
     pub applied_bytes: u64,
     /// Whether the volume has never had anything but runs of `goal`.
     pub is_blank: bool,

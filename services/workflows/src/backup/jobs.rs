@@ -223,10 +223,10 @@ impl<C: DataClient> Workflows<'_, C> {
         match job {
             Job::Upload(series, number) => {
                 // Only a target that responds gets a transfer.
-                Box::pin(self.open_target(&self.0.read_local().await?, &target)).await?;
+                let repository = Box::pin(self.open_target(&self.0.read_local().await?, &target)).await?;
                 drop(permit);
                 let _permit = permits.transfers.acquire().await;
-                Box::pin(self.upload(series, *number)).await?;
+                Box::pin(self.upload(series, *number, &repository)).await?;
             }
             Job::Schedule(series) => Box::pin(self.start_scheduled(series)).await?,
             Job::Collect(series, abandoned) => Box::pin(self.collect(series, *abandoned)).await?,

@@ -21,7 +21,7 @@ mod upload;
 
 use std::time::Duration;
 
-use ashlar_backup::{BackupError, Digest, Link, RunId, SeriesName};
+use ashlar_backup::{BackupError, Digest, Link, MERGE_BYTES, RunId, SeriesName};
 use ashlar_control::Command;
 use ashlar_control::command::{BackupChange, SeriesChange};
 use ashlar_control::ids::SeriesId;
@@ -34,8 +34,12 @@ use crate::client::{Client, Workflows};
 /// The sizes and times that shape backups. Tests use small ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BackupLimits {
-    /// The data after which a chunk ends. It can get up to 1 MiB more.
+    /// The most data in a chunk of a full backup, unless one read returns more.
     pub chunk_bytes: u64,
+    /// The same for an incremental backup. A restore holds a chunk of each backup that it merges.
+    pub incremental_chunk_bytes: u64,
+    /// The size of the chunks that a restore holds.
+    pub merge_bytes: u64,
     /// The number of chunks after which a run ends.
     pub run_chunks: usize,
     /// The time after which a run ends, and after which a restore commits its progress.
@@ -52,6 +56,8 @@ impl Default for BackupLimits {
     fn default() -> Self {
         Self {
             chunk_bytes: 8 << 20,
+            incremental_chunk_bytes: 1 << 20,
+            merge_bytes: MERGE_BYTES,
             run_chunks: 128,
             commit_interval: Duration::from_secs(10),
             backup_cost_bytes: 256 << 10,

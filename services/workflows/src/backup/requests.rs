@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_backup::{BackupError, Digest, Link, ReplayStep, RunId};
+use ashlar_backup::{BackupError, Digest, Link, RunId};
 use ashlar_control::command::{BackupChange, SeriesChange};
 use ashlar_control::ids::{SeriesId, VolumeId};
 use ashlar_control::operator::{NewVolume, Request};
@@ -209,13 +209,8 @@ impl<C: DataClient> Workflows<'_, C> {
         let (deadline, mut verified_bytes) = (self.0.now() + self.0.backup_limits().commit_interval, 0);
         let verification = async {
             while let Some(link) = next.clone() {
-                let previous = repository.index(&name.series, &link).await?.previous;
-                let count = async |step: ReplayStep| {
-                    verified_bytes += step.stored_bytes;
-                    Ok::<_, BackupError>(())
-                };
-                repository.replay(&name.series, vec![link], count).await?;
-                next = previous;
+                let (bytes, previous) = repository.verify_run(&name.series, &link).await?;
+                (verified_bytes, next) = (verified_bytes + bytes, previous);
                 if self.0.now() >= deadline {
                     break;
                 }
@@ -267,6 +262,7 @@ impl<C: DataClient> Workflows<'_, C> {
             goal: Some(restore_goal(&name, manifest)),
             reached: None,
             applied: None,
+            partial: None,
             applied_bytes: 0,
             is_blank: true,
             failure: None,

@@ -1,14 +1,16 @@
-//! The job that populates a volume from a backup, and keeps a standby up to date (BACKUP B8, B9).
+//! The job that populates a volume from a backup, and keeps a standby up to date (BACKUP B8, B9, B11).
 //!
-//! Runs are applied from the oldest, so later writes replace earlier ones. All writes of a job belong to one primary
-//! epoch. An attempt starts with a flush, which waits for those of the previous attempt, and then repeats the runs
-//! after the last one that was committed.
+//! Passes are applied from the oldest, so later writes replace earlier ones. All writes of a job belong to one primary
+//! epoch. An attempt starts with a flush, which waits for those of the previous attempt, and then continues at the last
+//! offset that was committed.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::pin::pin;
+use std::task::Poll;
 
 use ashlar_agent::{DataRequest, TRANSFER_SPAN_MAX};
-use ashlar_backup::{BackupError, BackupName, Manifest, ReplayStep, Repository, SeriesName};
+use ashlar_backup::{BackupName, Manifest, Pass, Repository, SeriesName};
 use ashlar_control::command::BackupChange;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::{Request, VolumeUpdate};
@@ -16,7 +18,7 @@ use ashlar_control::state::{Restore, RestoreGoal, State};
 use ashlar_io::BLOCK_BYTES;
 use ashlar_proto::reason::Reason;
 use ashlar_volume::DataRange;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use tonic::Status;
 
 use super::{job_failure, recorded_link, stored_link, target_status};
@@ -33,18 +35,6 @@ pub(super) fn restore_goal(name: &BackupName, manifest: Manifest) -> RestoreGoal
         created_ms: manifest.created_ms,
         interval_s: manifest.interval_s,
         filesystem: manifest.filesystem,
-    }
-}
-
-/// An error of the target or of the cluster.
-enum ReplayError {
-    Target(BackupError),
-    Cluster(Status),
-}
-
-impl From<BackupError> for ReplayError {
-    fn from(error: BackupError) -> Self {
-        Self::Target(error)
     }
 }
 
@@ -126,7 +116,8 @@ impl<C: DataClient> Workflows<'_, C> {
                 let change = |restore: &mut Restore| {
                     // The volume may have a part of any run of the abandoned goal.
                     if restore.goal.replace(restore_goal(&name, manifest)).is_some() {
-                        (restore.applied, restore.applied_bytes, restore.is_blank) = (None, 0, false);
+                        (restore.applied, restore.partial) = (None, None);
+                        (restore.applied_bytes, restore.is_blank) = (0, false);
                     }
                 };
                 self.update_restore(job, change).await?;
@@ -150,10 +141,7 @@ impl<C: DataClient> Workflows<'_, C> {
             self.execute(Request::UpdateVolume { volume, update }).await?;
             job.volume_bytes = goal.bytes;
         }
-        self.replay(job, repository, &goal).await.map_err(|error| match error {
-            ReplayError::Target(error) => target_status(&target)(error),
-            ReplayError::Cluster(status) => status,
-        })?;
+        self.replay(job, repository, &goal).await?;
         if job.restore.poll_s.is_none() {
             return self.change_backups(BackupChange::FinishPopulation { volume, epoch }).await;
         }
@@ -170,47 +158,66 @@ impl<C: DataClient> Workflows<'_, C> {
         job: &mut Attempt,
         repository: &Repository<C::Bucket>,
         goal: &RestoreGoal,
-    ) -> Result<(), ReplayError> {
+    ) -> Result<(), Status> {
         let (series, head, applied) =
             (job.series(), stored_link(&goal.head), job.restore.applied.as_ref().map(stored_link));
-        let runs = repository.runs_after(&series, &head, applied.as_ref()).await?;
-        let is_new_chain = runs.first().is_some_and(|first| first.run.position == 0);
-        let prepare = async {
+        let passes =
+            repository.passes_after(&series, (applied.as_ref(), &head), self.0.backup_limits().merge_bytes);
+        let passes = passes.await.map_err(target_status(&job.restore.target))?;
+        if passes.iter().any(|pass| pass.end > goal.bytes) {
+            return Err(Reason::BackupDamaged.status("the backup has data beyond the end of its volume"));
+        }
+        self.execute_in_epoch(job, DataRequest::Flush(job.epoch)).await?;
+        for pass in &passes {
+            self.apply_pass(job, repository, pass, goal.bytes).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes the rest of a pass of a backup of `goal_bytes`, and commits the progress at intervals and at its end.
+    async fn apply_pass(
+        &self,
+        job: &mut Attempt,
+        repository: &Repository<C::Bucket>,
+        pass: &Pass,
+        goal_bytes: u64,
+    ) -> Result<(), Status> {
+        let (head, series, target) =
+            (recorded_link(pass.head.clone()), job.series(), job.restore.target.clone());
+        let partial = job.restore.partial.as_ref().filter(|(link, _)| *link == head);
+        let mut offset = partial.map_or(0, |(_, offset)| *offset);
+        let mut done_bytes = if pass.is_full && offset == 0 { 0 } else { job.restore.applied_bytes };
+        let replaces_chain = pass.is_full && !job.restore.is_blank;
+        if replaces_chain && offset == 0 {
+            let tail =
+                Some(goal_bytes..job.volume_bytes).filter(|tail| !tail.is_empty()).map(DataRange::blank);
+            self.write_ranges(job, stream::iter([Ok(tail.into_iter())]), false).await?;
+        }
+        let steps = repository.replay(&series, pass, (offset, job.restore.is_blank));
+        let mut steps = pin!(steps.map_err(target_status(&target)));
+        while offset < pass.end {
+            let (start, due) = (offset, self.0.now() + self.0.backup_limits().commit_interval);
+            let until_due = stream::poll_fn(|context| {
+                if offset > start && self.0.now() >= due {
+                    return Poll::Ready(None);
+                }
+                steps.poll_next_unpin(context).map_ok(|step| {
+                    (offset, done_bytes) = (step.end, done_bytes + step.stored_bytes);
+                    step.chunk.into_ranges().map(|(range, data)| DataRange { range, data })
+                })
+            });
+            self.write_ranges(job, until_due, replaces_chain).await?;
             self.execute_in_epoch(job, DataRequest::Flush(job.epoch)).await?;
-            if is_new_chain && !job.restore.is_blank {
-                let tail =
-                    Some(goal.bytes..job.volume_bytes).filter(|tail| !tail.is_empty()).map(DataRange::blank);
-                self.write_ranges(job, tail.into_iter(), false).await?;
-            }
-            Ok(())
-        };
-        prepare.await.map_err(ReplayError::Cluster)?;
-        let (mut done_bytes, mut committed) =
-            (if is_new_chain { 0 } else { job.restore.applied_bytes }, self.0.now());
-        let apply = async |step: ReplayStep| {
-            let write = async {
-                if step.chunk.ranges().any(|(range, _)| range.end > goal.bytes) {
-                    return Err(
-                        Reason::BackupDamaged.status("the backup has data beyond the end of its volume")
-                    );
+            let record = |restore: &mut Restore| {
+                restore.applied_bytes = done_bytes;
+                restore.partial = (offset < pass.end).then(|| (head.clone(), offset));
+                if restore.partial.is_none() {
+                    restore.applied = Some(head.clone());
                 }
-                let (is_full, is_blank) = (step.is_full, job.restore.is_blank);
-                let ranges = step.chunk.ranges().map(|(range, data)| DataRange { range, data });
-                let ranges = ranges.filter(|part| !(part.data.is_empty() && is_full && is_blank));
-                self.write_ranges(job, ranges, is_full && !is_blank).await?;
-                done_bytes += step.stored_bytes;
-                let is_due = self.0.now().since(committed) >= self.0.backup_limits().commit_interval;
-                if let Some(link) = step.completes.clone().filter(|link| is_due || *link == head) {
-                    self.execute_in_epoch(job, DataRequest::Flush(job.epoch)).await?;
-                    let progress = (Some(recorded_link(link)), done_bytes);
-                    self.update_restore(job, |it| (it.applied, it.applied_bytes) = progress).await?;
-                    committed = self.0.now();
-                }
-                Ok(())
             };
-            write.await.map_err(ReplayError::Cluster)
-        };
-        repository.replay(&series, runs, apply).await
+            self.update_restore(job, record).await?;
+        }
+        Ok(())
     }
 
     async fn execute_in_epoch(&self, job: &Attempt, request: DataRequest) -> Result<Vec<DataRange>, Status> {
@@ -221,10 +228,12 @@ impl<C: DataClient> Workflows<'_, C> {
     async fn write_ranges(
         &self,
         job: &Attempt,
-        ranges: impl Iterator<Item = DataRange>,
+        batches: impl Stream<Item = Result<impl Iterator<Item = DataRange>, Status>>,
         skips_equal: bool,
     ) -> Result<(), Status> {
-        let writes = stream::iter(split_requests(ranges, TRANSFER_SPAN_MAX)).map(|request| async move {
+        let requests = batches
+            .map_ok(|ranges| stream::iter(split_requests(ranges, TRANSFER_SPAN_MAX).map(Ok::<_, Status>)));
+        let writes = requests.try_flatten().map_ok(|request| async move {
             let (zeroes, data): (Vec<_>, Vec<_>) = request.into_iter().partition(|part| part.data.is_empty());
             let read = DataRequest::Read(job.epoch, offsets(&data));
             // Blocks that the volume has lost are simply replaced.
@@ -237,7 +246,7 @@ impl<C: DataClient> Workflows<'_, C> {
             }
             Ok(())
         });
-        writes.buffer_unordered(REQUESTS_MAX).try_collect().await
+        writes.try_buffer_unordered(REQUESTS_MAX).try_collect().await
     }
 }
 

@@ -19,11 +19,14 @@ use super::{SeriesRef, job_failure, recorded_link, series_name, stored_link, tar
 use crate::client::{DataClient, Workflows};
 use crate::transfer::Batch;
 
-/// Number of chunks that are compressed and uploaded at a time. Each takes up to three times its size in memory.
-const UPLOADS_MAX: usize = 4;
+/// Number of chunks that are compressed and uploaded at a time.
+const UPLOADS_MAX: u64 = 16;
 
-/// Number of ranges after which a chunk ends. Those of zeroes have no data to count.
-const CHUNK_RANGES_MAX: usize = 32_768;
+/// Their total size. Each takes up to three times its size in memory.
+const UPLOAD_BYTES_MAX: u64 = 32 << 20;
+
+/// What a range of zeroes counts towards the size of a chunk.
+const ZERO_RANGE_BYTES: u64 = 256;
 
 /// A chain is replaced by a full backup once it costs this many times the volume's data.
 const CHAIN_COST_FACTOR: u64 = 2;
@@ -49,16 +52,21 @@ fn group(
     chunk_bytes: u64,
 ) -> impl Stream<Item = Result<(Vec<DataRange>, Range<u64>), Status>> {
     let size = remaining.end;
-    stream::try_unfold((batches, remaining.start), move |(mut batches, start)| async move {
+    stream::try_unfold((batches, None, remaining.start), move |(mut batches, mut next, start)| async move {
         let (mut ranges, mut bytes, mut end) = (Vec::new(), 0, start);
-        while end < size && bytes < chunk_bytes && ranges.len() < CHUNK_RANGES_MAX {
-            let batch =
-                batches.try_next().await?.ok_or_else(|| Status::internal("the snapshot ended early"))?;
-            bytes += batch.ranges.iter().map(|part| part.data.len() as u64).sum::<u64>();
-            ranges.extend(batch.ranges);
-            end = batch.end;
+        while end < size && bytes < chunk_bytes {
+            let batch = if next.is_some() { next.take() } else { batches.try_next().await? };
+            let batch = batch.ok_or_else(|| Status::internal("the snapshot ended early"))?;
+            bytes +=
+                batch.ranges.iter().map(|part| ZERO_RANGE_BYTES.max(part.data.len() as u64)).sum::<u64>();
+            if bytes > chunk_bytes && end > start {
+                next = Some(batch);
+            } else {
+                ranges.extend(batch.ranges);
+                end = batch.end;
+            }
         }
-        Ok((start < size).then_some(((ranges, start..end), (batches, end))))
+        Ok((start < size).then_some(((ranges, start..end), (batches, next, end))))
     })
 }
 
@@ -76,7 +84,12 @@ fn build_chunk(ranges: Vec<DataRange>, covered: Range<u64>, is_full: bool) -> Ch
 
 impl<C: DataClient> Workflows<'_, C> {
     /// Makes one attempt to complete the first pending backup of a series, if it has this number.
-    pub(super) async fn upload(&self, series: &SeriesRef, number: u64) -> Result<(), Status> {
+    pub(super) async fn upload(
+        &self,
+        series: &SeriesRef,
+        number: u64,
+        repository: &Repository<C::Bucket>,
+    ) -> Result<(), Status> {
         let state = self.0.read().await?;
         let first = |state: &State| -> Result<PendingBackup, Status> {
             let first = series.find(state)?.pending.first().filter(|first| first.number == number);
@@ -89,7 +102,6 @@ impl<C: DataClient> Workflows<'_, C> {
                 job_failure(&Reason::NoSuchResource.status("its snapshot was deleted during the upload"));
             return self.change_series(series, SeriesChange::Fail { number, failure }).await;
         }
-        let repository = self.open_target(&state, &series.key.target).await?;
         let attempt = series.find(&state)?.next_attempt;
         self.change_series(series, SeriesChange::Claim { attempt }).await?;
         // The previous attempt may have committed a run until the claim.
@@ -99,7 +111,7 @@ impl<C: DataClient> Workflows<'_, C> {
             return Err(Reason::Changed.status("another attempt has begun"));
         }
         let (name, backup) = (series_name(record), &pending.backup);
-        let job = Attempt { series, name, number: attempt, repository: &repository, backup };
+        let job = Attempt { series, name, number: attempt, repository, backup };
         let stored = async {
             let start = match &backup.upload {
                 Some(upload) if upload.offset == backup.bytes => return Ok(upload.clone()),
@@ -177,7 +189,8 @@ impl<C: DataClient> Workflows<'_, C> {
         let (mut next, mut count, mut begun) =
             (RunId { chain, position, attempt: job.number }, 0, self.0.now());
         let batches = pin!(self.read_ranges(state, (job.backup.snapshot, base), offset));
-        let uploads = group(batches, offset..size, limits.chunk_bytes).map_ok(|(ranges, covered)| {
+        let chunk_bytes = if base.is_none() { limits.chunk_bytes } else { limits.incremental_chunk_bytes };
+        let uploads = group(batches, offset..size, chunk_bytes).map_ok(|(ranges, covered)| {
             let (place, end, now) = ((next, count), covered.end, self.0.now());
             count += 1;
             let ends_run =
@@ -186,19 +199,22 @@ impl<C: DataClient> Workflows<'_, C> {
                 (next.position, count, begun) = (next.position + 1, 0, now);
             }
             async move {
+                let range = covered.clone();
                 let build = move || build_chunk(ranges, covered, base.is_none());
-                let stored = job.repository.put_chunk(&job.name, place, build).await.map_err(failed)?;
+                let stored =
+                    job.repository.put_chunk(&job.name, place, range, build).await.map_err(failed)?;
                 Ok::<_, Status>((stored, ends_run.then_some((place.0, end))))
             }
         });
-        let mut uploads = pin!(uploads.try_buffered(UPLOADS_MAX));
+        let mut uploads =
+            pin!(uploads.try_buffered((UPLOAD_BYTES_MAX / chunk_bytes).clamp(1, UPLOADS_MAX) as usize));
         let (mut chunks, mut data_bytes, mut stored_bytes) = (Vec::new(), 0, 0);
-        while let Some(((digest, data, stored), completed)) = uploads.try_next().await? {
-            chunks.push(digest);
+        while let Some(((entry, data, stored), completed)) = uploads.try_next().await? {
+            chunks.push(entry);
             (data_bytes, stored_bytes) = (data_bytes + data, stored_bytes + stored);
             let Some((run, offset)) = completed else { continue };
             let previous = upload.as_ref().map(|upload| upload.chain.head.clone());
-            let index = Index { previous: previous.as_ref().map(stored_link), full: base.is_none(), chunks };
+            let index = Index { previous: previous.as_ref().map(stored_link), chunks };
             let head = recorded_link(job.repository.put_index(&job.name, run, &index).await.map_err(failed)?);
             let before = upload.as_ref().map(|upload| &upload.chain);
             let cost_bytes = before.map_or(0, |chain| chain.cost_bytes) + data_bytes;

@@ -6,14 +6,14 @@ use std::ops::Range;
 use std::pin::pin;
 use std::rc::Rc;
 
-use ashlar_backup::{BackupError, BackupName, ReplayStep, Repository, SeriesName};
+use ashlar_backup::{BackupError, BackupName, MERGE_BYTES, Repository, SeriesName};
 use ashlar_control::ids::{SnapshotId, VolumeId};
 use ashlar_control::state::{EXTENT_BYTES, Population, SnapshotRef, Volume};
 use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::model::Model;
 use ashlar_sim::value::Value;
 use ashlar_store::EXTENT_BLOCKS;
-use futures_util::FutureExt as _;
+use futures_util::{FutureExt as _, TryStreamExt as _};
 use uuid::Uuid;
 
 use super::bucket::SimBucket;
@@ -96,6 +96,9 @@ impl Cluster {
             }
             Some(Population::Import) => Contents::Image(model.imports[&volume.name].clone()),
             Some(Population::Restore(restore)) => {
+                if restore.partial.is_some() {
+                    self.simulation.cover("restores committed within a pass");
+                }
                 let goal = restore.goal.as_ref().or(restore.reached.as_ref().map(|(reached, _)| reached));
                 Contents::Snapshot(
                     model.sources[&(restore.series.0, goal.expect("restore has a backup").number)],
@@ -155,12 +158,15 @@ impl Cluster {
         let manifest = {
             let mut restore = pin!(async {
                 let manifest = repository.manifest(name).await?;
-                let runs = repository.runs_after(&name.series, &manifest.head, None).await?;
-                let apply = async |step: ReplayStep| {
-                    step.chunk.ranges().for_each(|(range, data)| image.apply(range, &data));
-                    Ok::<_, BackupError>(())
-                };
-                repository.replay(&name.series, runs, apply).await.map(|()| manifest)
+                for pass in repository.passes_after(&name.series, (None, &manifest.head), MERGE_BYTES).await?
+                {
+                    for step in
+                        repository.replay(&name.series, &pass, (0, false)).try_collect::<Vec<_>>().await?
+                    {
+                        step.chunk.into_ranges().for_each(|(range, data)| image.apply(range, &data));
+                    }
+                }
+                Ok::<_, BackupError>(manifest)
             });
             std::iter::repeat_with(|| restore.as_mut().now_or_never())
                 .flatten()

@@ -58,6 +58,8 @@ impl Cluster {
         self.backups.key.replace(if random.coin() { "5a".repeat(32) } else { String::new() });
         self.backups.limits.set(Some(BackupLimits {
             chunk_bytes: *random.pick(&[1, 1, 1 << 20]),
+            incremental_chunk_bytes: *random.pick(&[1, 1, 1 << 20]),
+            merge_bytes: *random.pick(&[0, 32 << 10, 1 << 20]),
             run_chunks: random.between(1, 3) as usize,
             commit_interval: Duration::from_millis(*random.pick(&[0, 1_000])),
             backup_cost_bytes: *random.pick(&[0, 32 << 10]),
