@@ -1,7 +1,8 @@
 //! Reads and writes of volume data for the control side: imports, exports, backups and restores.
 //!
-//! A request is split into pieces, and each core gets those of the shards that it owns. Unlike host I/O, all of it is
-//! paced as background work (PROTOCOL Q3), and it is bound to one primary epoch.
+//! A request is split into pieces, and each core gets those of the shards that it owns. Unlike host I/O, it is bound
+//! to one primary epoch. Reads of snapshots are paced as background work (PROTOCOL Q3). Requests for the head take the
+//! volume's share of the fair queues like a host's, so pacing would slow them down in favor of themselves.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -79,11 +80,9 @@ async fn execute<C: CorePlatform>(
     (piece, DataRange { range, data }): Part,
 ) -> Result<DataRange, IoError> {
     let shard = volume.shards.shard(piece.segment, piece.shard);
-    if let Some(shard) = shard.filter(|_| transfer != Transfer::Write || !data.is_empty()) {
-        shard.pace_transfer(piece.range.blocks).await;
-    }
     let response = match (transfer, shard) {
         (Transfer::ReadSnapshot(layer), Some(shard)) => {
+            shard.pace_transfer(piece.range.blocks).await;
             match shard.read_snapshot(layer, piece.extent, piece.range.blocks).await {
                 Ok(ReadData::Zeroes) => ShardResponse::Done,
                 Ok(ReadData::Buffer(buffer)) => ShardResponse::Blocks(buffer),
