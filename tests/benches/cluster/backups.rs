@@ -146,6 +146,8 @@ pub(crate) fn run(settings: Settings) {
     let ratios = Vec::from_iter(
         (0..settings.rounds).map(|_| bench.restore_seconds(&newest) / bench.restore_seconds("full")),
     );
+    let merged = bench.memory_growth(|| _ = bench.restore_seconds(&newest));
+    println!("| added memory of all nodes: restore after {INCREMENTALS} backups | {merged:.0} MiB |");
     let percent = sizes.iter().map(|(changed, _)| changed).sum::<f64>() * 100.0 / VOLUME_BYTES as f64;
     let ratio = median(&ratios, |ratio| *ratio);
     println!(
