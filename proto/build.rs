@@ -16,6 +16,7 @@ const FILES: &[&str] = &[
     "ashlar/v1/host.proto",
     "ashlar/v1/image.proto",
     "ashlar/v1/integrity.proto",
+    "ashlar/v1/key.proto",
     "ashlar/v1/node.proto",
     "ashlar/v1/operation.proto",
     "ashlar/v1/snapshot.proto",

@@ -128,6 +128,8 @@ reasons! {
     TargetInUse = "TARGET_IN_USE", FailedPrecondition;
     /// The backups are encrypted with another key, or not as expected.
     WrongKey = "WRONG_KEY", FailedPrecondition;
+    /// No master key is active, or a node lacks the one that it needs.
+    MasterKeyMissing = "MASTER_KEY_MISSING", FailedPrecondition;
     /// An object of the backup is missing or was altered.
     BackupDamaged = "BACKUP_DAMAGED", DataLoss;
     /// Events after the requested revision are no longer retained.

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::Weak;
 use std::time::Duration;
 
+use ashlar_cipher::Keyring;
 use ashlar_control::Command;
 use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::command::PrimaryChange;
@@ -20,7 +21,7 @@ use ashlar_volume::state::State as NodeState;
 use ashlar_volume::status::{ReplicaSpec, VolumeSpec, VolumeStatus};
 use ashlar_volume::task::until;
 use ashlar_volume::{Engine, Platform};
-use tokio::sync::{Mutex, RwLock, Semaphore};
+use tokio::sync::{Mutex, RwLock, Semaphore, watch};
 
 use crate::corruption_log::CorruptionLog;
 use crate::environment::{ConnectedHosts, ControlError, Environment};
@@ -119,6 +120,10 @@ pub struct Agent<E: Environment> {
     pub(crate) polled_at: Cell<Option<Instant>>,
     /// The cluster state and the node state in which the last search found no garbage.
     pub(crate) without_garbage: RefCell<Option<(Revision, Weak<NodeState>)>>,
+    /// The master keys, which other threads also read.
+    pub(crate) keyring: watch::Sender<Keyring>,
+    /// The revision of the last rewrap whose volume records are in the node state.
+    pub(crate) saved_rewrap: Cell<Option<u64>>,
     pub(crate) failures: RefCell<Failures>,
     pub(crate) corruption_log: RefCell<CorruptionLog>,
 }

@@ -42,6 +42,8 @@ pub struct AgentRequest {
 pub(crate) enum Operation {
     /// Allow layers, and persist a record with at least this revision of the history.
     PersistHistory { volume: VolumeId, incarnation: u64, revision: u64 },
+    /// Persist the record of a new encrypted volume on the devices.
+    StoreKey { volume: VolumeId, incarnation: u64 },
     /// Perform a step of the cut on these volumes, whose primary the recipient is.
     Cut { snapshot: SnapshotId, volumes: Vec<VolumeId>, step: CutStep },
     /// Verify and repair an extent of a volume whose primary the recipient is.
@@ -52,7 +54,7 @@ impl Operation {
     pub(crate) fn timeout(&self) -> Duration {
         match self {
             Self::Cut { step: CutStep::Prepare, .. } => PREPARE_TIMEOUT,
-            Self::PersistHistory { .. } | Self::Cut { .. } => SHORT_TIMEOUT,
+            Self::PersistHistory { .. } | Self::StoreKey { .. } | Self::Cut { .. } => SHORT_TIMEOUT,
             Self::Verify { .. } => VERIFY_TIMEOUT,
         }
     }
@@ -84,6 +86,7 @@ mod tests {
         let id = "\"00000000-0000-0000-0000-000000000001\"";
         for operation in [
             r#"{"persist_history":{"volume":ID,"incarnation":2,"revision":3}}"#,
+            r#"{"store_key":{"volume":ID,"incarnation":2}}"#,
             r#"{"cut":{"snapshot":ID,"volumes":[ID],"step":"hold"}}"#,
             r#"{"verify":{"volume":ID,"segment":2,"extent":3}}"#,
         ] {

@@ -187,6 +187,9 @@ impl Dispatcher {
             records.filter(|(id, volume)| is_relevant(volume) || local.replicas.contains_key(&id.0));
         // Dispatch even if this fails: closing a volume or revoking a host must not depend on the state directory.
         let saved = agent.save_records(&versioned, records.map(|(id, _)| id)).await;
+        if saved.is_ok() {
+            agent.saved_rewrap.set(state.encryption.map(|settings| settings.rewrap_revision));
+        }
         agent.dispatched.replace(Some(Rc::clone(&state)));
         let slow = Rc::new(SlowPools::new(&state, node));
         agent.slow_pools.replace(Rc::clone(&slow));

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use ashlar_cipher::Entropy;
 use ashlar_control::Command;
 use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::ids::{Instance, NodeId, VolumeId};
@@ -126,6 +127,9 @@ pub trait Environment: 'static {
     /// Calls `Agent::serve_agent` on the node at `address`. The agent applies the timeout.
     fn call_agent(&self, address: &str, request: AgentRequest)
     -> impl Future<Output = Result<(), CallError>>;
+
+    /// Returns the source of nonces.
+    fn entropy(&self) -> &dyn Entropy;
 
     /// Resolves a peer address.
     fn resolve(&self, address: &str) -> impl Future<Output = Option<SocketAddr>>;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use ashlar_cipher::CipherError;
 use ashlar_control::apply::Rejection;
 use ashlar_control::ids::NodeId;
 use ashlar_control::operator::PlanError;
@@ -69,6 +70,15 @@ pub enum AgentError {
     /// Volume data could not be read or written.
     #[error(transparent)]
     Io(#[from] IoError),
+    /// A key could not be wrapped, unwrapped or expanded.
+    #[error(transparent)]
+    Cipher(#[from] CipherError),
+    /// This node is the primary of an encrypted volume, but cannot unwrap its key.
+    #[error("the volume is locked: {0}; see `ashlar key list`")]
+    Locked(String),
+    /// The devices have no space for the backup of the node state.
+    #[error("failed to store keys on the devices: the node state is too large; delete snapshots or volumes")]
+    KeyNotStored,
     /// A request for volume data is malformed.
     #[error(
         "invalid ranges: expected at most 256 ranges of whole 4096-byte blocks, with at most 1 MiB of data"

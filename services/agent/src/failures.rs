@@ -39,6 +39,7 @@ pub(crate) enum Task {
     SharedSpace,
     GarbageCollection,
     StateBackup,
+    Keys,
 }
 
 impl Task {
@@ -60,6 +61,7 @@ impl Task {
             Task::SharedSpace => "limit the space of snapshots",
             Task::GarbageCollection => "free obsolete replicas",
             Task::StateBackup => "back up node state",
+            Task::Keys => "rotate the master key",
         }
     }
 

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::rc::Rc;
 
+use ashlar_cipher::Keyring;
 use ashlar_control::ids::{Layer, VolumeId};
 use ashlar_control::state::Primary;
 use ashlar_volume::status::{DeviceStatus, VolumeStatus};
 use ashlar_volume::{DataRange, OnOtherPool, OpenedReplicas};
 use futures_util::{StreamExt as _, stream};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use uuid::Uuid;
 
 use crate::agent::Agent;
@@ -48,6 +49,7 @@ enum Request {
 #[derive(Debug, Clone)]
 pub struct AgentHandle {
     local: Primary,
+    keyring: watch::Receiver<Keyring>,
     requests: mpsc::Sender<Request>,
 }
 
@@ -59,7 +61,7 @@ impl AgentHandle {
             let requests = stream::poll_fn(|context| receiver.poll_recv(context));
             requests.for_each_concurrent(REQUESTS_MAX, |request| serve(agent, request)).await;
         });
-        Self { local: agent.local, requests }
+        Self { local: agent.local, keyring: agent.keyring.subscribe(), requests }
     }
 
     async fn call<T>(&self, request: impl FnOnce(Reply<T>) -> Request) -> Result<T, AgentError> {
@@ -71,6 +73,11 @@ impl AgentHandle {
     /// See [`Agent::local`].
     pub fn local(&self) -> Primary {
         self.local
+    }
+
+    /// See [`Agent::keyring`].
+    pub fn keyring(&self) -> Keyring {
+        self.keyring.borrow().clone()
     }
 
     /// See [`Agent::open_replicas`].

@@ -17,6 +17,7 @@
 //! | `resync` | starting resyncs and evicting removed replicas |
 //! | `resize` | growing a volume |
 //! | `history`, `open_history`, `agent_request` | taking and reclaiming snapshots; flattening clones |
+//! | `keyring`, `unlock` | master keys and their rotation; unlocking encrypted volumes |
 //! | `integrity` | recording and accepting lost blocks; requested scrubs |
 //! | `reservations`, `reservation_state`, `reservation_client` | NVMe reservation commands |
 //! | `gray_monitor`, `slow_pools`, `slow_replicas` | measuring this node; avoiding slow replicas |
@@ -52,6 +53,7 @@ mod import_plan;
 mod in_sync_set;
 mod integrity;
 mod isolation;
+mod keyring;
 mod lifecycle;
 mod missing_devices;
 mod open_history;
@@ -73,6 +75,7 @@ mod shared_space;
 mod slow_pools;
 mod slow_replicas;
 mod takeover;
+mod unlock;
 mod unwritten;
 mod unwritten_segments;
 mod volume_reconciler;

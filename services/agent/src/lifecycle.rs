@@ -76,6 +76,8 @@ impl<E: Environment> Agent<E> {
             report_due: Default::default(),
             polled_at: Default::default(),
             without_garbage: Default::default(),
+            keyring: Default::default(),
+            saved_rewrap: Default::default(),
             failures: Default::default(),
             corruption_log: Default::default(),
         });
@@ -94,6 +96,7 @@ impl<E: Environment> Agent<E> {
                 agent.platform().tick(MAINTENANCE_INTERVAL).await;
                 agent.save_revision().await;
                 agent.record(Task::StateBackup, agent.engine.check_backup_size().map_err(AgentError::from));
+                agent.record(Task::Keys, agent.reconcile_keys().await);
                 agent.report_failures().await;
             }
         });

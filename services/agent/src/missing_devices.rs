@@ -187,6 +187,7 @@ mod tests {
             domain: FailureDomain::Node,
             class: None,
             block_size: BlockSize::default(),
+            encryption: None,
             preferred_topology: BTreeMap::new(),
             resync_limit: None,
             io_limits: Default::default(),

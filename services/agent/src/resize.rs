@@ -6,6 +6,7 @@
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::Volume;
 use ashlar_io::Bug;
+use ashlar_volume::data_core::Protection;
 
 use crate::agent::{Agent, layout};
 use crate::environment::Environment;
@@ -29,7 +30,10 @@ impl<E: Environment> Agent<E> {
     /// Creates or resizes the I/O gates of a volume that is not open.
     pub(crate) async fn resize_gates(&self, id: VolumeId, volume: &Volume) -> Result<(), AgentError> {
         let layout = layout(volume)?;
-        self.engine.on_all_cores(move |core| async move { core.create_gate(id.0, layout) }).await?;
+        let protection = if volume.encryption.is_some() { Protection::Encrypted } else { Protection::Plain };
+        self.engine
+            .on_all_cores(move |core| async move { core.create_gate(id.0, layout, protection) })
+            .await?;
         Ok(())
     }
 }

@@ -30,6 +30,7 @@ fn roster_of(state: &State) -> State {
     let mut roster = State::new(state.cluster);
     (roster.feature_level, roster.last_member) = (state.feature_level, state.last_member);
     roster.members = state.members.clone();
+    roster.encryption = state.encryption;
     for (id, node) in &state.nodes {
         roster.nodes.insert(*id, Node { is_down: false, ..node.clone() });
     }
@@ -51,6 +52,7 @@ impl<E: Environment> Agent<E> {
         let is_saved = saved.is_some_and(|saved| {
             saved.members == state.members
                 && saved.nodes == state.nodes
+                && saved.encryption == state.encryption
                 && saved.pools.iter().map(settings).eq(state.pools.iter().map(settings))
         });
         // Until this process is registered, the member may still be replaying old log entries.

@@ -12,16 +12,17 @@
 //!
 //! An epoch permits only one takeover, so a node never reopens a volume by itself. In `Failed` it resigns, and the
 //! control plane assigns a new epoch, possibly to the same node. The volume is exported in every state, and its path is
-//! accessible only in `Primary`, unless the node is isolated (CONTROL C20). A hidden volume (C35) is opened like any
-//! other, but not exported.
+//! accessible only in `Primary`, unless the node is isolated (CONTROL C20) or the volume locked (ENCRYPTION E10). A
+//! hidden volume (C35) is opened like any other, but not exported.
 
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::FeatureLevel;
+use ashlar_control::command::EncryptionChange;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{Access, PrimaryChangeCause, Volume};
+use ashlar_control::{Command, FeatureLevel};
 use ashlar_io::Bug;
 use ashlar_volume::task::until;
 
@@ -64,11 +65,14 @@ struct Reconciler<'a, E: Environment> {
     export: Option<Export>,
     /// The identity under which the volume may be exported.
     identity: Option<VolumeId>,
+    /// Whether the gates have the key of an encrypted volume.
+    is_unlocked: bool,
 }
 
 /// Reconciles a volume until it is no longer relevant to this node and has been torn down.
 pub(crate) async fn run<E: Environment>(agent: &Rc<Agent<E>>, id: VolumeId, task: &VolumeTask) {
-    let mut reconciler = Reconciler { agent, id, task, role: Role::Standby, export: None, identity: None };
+    let mut reconciler =
+        Reconciler { agent, id, task, role: Role::Standby, export: None, identity: None, is_unlocked: false };
     let record = |result| agent.record(Task::Volume(id), result);
     loop {
         let desired = task.desired.borrow().clone();
@@ -122,7 +126,24 @@ impl<E: Environment> Reconciler<'_, E> {
             }
             (Role::Primary(_), Some(_)) => {}
         }
-        self.maintain(volume).await
+        // Neither may hold up the other: a key is stored only once dead replicas are removed.
+        let unlocked = self.unlock(volume).await;
+        let progress = self.maintain(volume).await?;
+        unlocked.map(|()| progress)
+    }
+
+    /// Starts serving an encrypted volume that is open, if the keyring allows it.
+    async fn unlock(&mut self, volume: &Volume) -> Result<(), AgentError> {
+        let Some(encryption) = &volume.encryption else { return Ok(()) };
+        if !self.is_unlocked {
+            self.is_unlocked = self.agent.unlock((self.id, volume), encryption).await?;
+            self.update_export(volume).await?;
+        }
+        if self.is_unlocked && !encryption.is_stored {
+            let change = EncryptionChange::MarkStored { volume: self.id };
+            self.agent.commit(Command::ChangeEncryption { change }).await?;
+        }
+        Ok(())
     }
 
     /// Waits until the next pass is due, and meanwhile opens segments for their first writes.
@@ -178,7 +199,7 @@ impl<E: Environment> Reconciler<'_, E> {
         self.agent.update_report(|report| {
             report.update_volume(self.id, |volume| {
                 volume.unwritten.clear();
-                (volume.open_epoch, volume.symptoms) = (epoch, Default::default())
+                (volume.open_epoch, volume.symptoms, volume.lock_cause) = (epoch, Default::default(), None)
             })
         });
         self.agent.progress.notify_all();
@@ -231,7 +252,7 @@ impl<E: Environment> Reconciler<'_, E> {
     async fn export(&mut self, volume: &Volume, bytes: u64) -> Result<(), AgentError> {
         let epoch = if let Role::Primary(primary) = &self.role { Some(primary.epoch) } else { None };
         let is_isolated = epoch.is_some() && self.task.isolated_epoch.get() == epoch;
-        let is_primary = epoch.is_some() && !is_isolated;
+        let is_primary = epoch.is_some() && !is_isolated && (self.is_unlocked || volume.encryption.is_none());
         let was_primary = self.export.as_ref().is_some_and(|export| export.is_primary);
         let state = self.agent.dispatched.borrow().clone().ok_or(ControlError::NotInCluster)?;
         let admission = state.admission(volume, self.export.as_ref().map(|export| &export.admission));
@@ -328,6 +349,7 @@ impl<E: Environment> Reconciler<'_, E> {
         }
         self.unexport().await?;
         let id = self.id.0;
+        self.is_unlocked = false;
         self.agent.engine.on_all_cores(move |core| async move { core.remove_gate(id) }).await?;
         self.set_phase(Phase::Unexported);
         Ok(())

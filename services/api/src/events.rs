@@ -256,6 +256,7 @@ fn add_details(kind: &EventKind, proto: &mut Event) -> EventType {
             ClusterChange::RebalanceResumed => EventType::RebalanceResumed,
             ClusterChange::BackgroundPriorityChanged => EventType::BackgroundPriorityChanged,
             ClusterChange::TimeRewound => EventType::ClusterTimeRewound,
+            ClusterChange::MasterKeyActivated => EventType::MasterKeyActivated,
             ClusterChange::CaRotationStarted => EventType::CaRotationStarted,
             ClusterChange::CaRotationFinished => EventType::CaRotationFinished,
             ClusterChange::Upgraded => EventType::ClusterUpgraded,

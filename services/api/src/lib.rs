@@ -12,7 +12,7 @@
 //! | `member`, `replicas`, `layers` | the services for other members |
 //! | `volume_requests` | volume lookups and changes through the control plane |
 //! | `volume_status`, `volume_report` | live volume status: fetching it, and producing it on the primary |
-//! | `snapshots` | the snapshot service |
+//! | `snapshots`, `keys` | the snapshot and key services |
 //! | `images`, `backups`, `transfer_thread` | the image and backup services, and the thread that runs them |
 //! | `rebalance` | the settings and progress of rebalancing |
 //! | `health` | health conditions in API form |
@@ -45,6 +45,7 @@ mod host_registry;
 mod hosts;
 mod images;
 mod integrity;
+mod keys;
 mod layers;
 mod member;
 mod nodes;

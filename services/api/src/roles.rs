@@ -58,6 +58,9 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("HostService/RotateHostKeys", &[Admin]),
     ("ImageService/ExportImage", &[Admin]),
     ("ImageService/ImportImage", &[Admin]),
+    ("KeyService/ActivateMasterKey", &[Admin]),
+    ("KeyService/ListMasterKeys", &[Admin, Viewer]),
+    ("KeyService/SetEncryptionDefault", &[Admin]),
     // Available only on the node's local socket.
     ("LocalClusterService/CreateCluster", &[]),
     ("LocalClusterService/JoinCluster", &[]),

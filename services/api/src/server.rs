@@ -24,6 +24,7 @@ use ashlar_proto::v1::device_service_server::DeviceServiceServer;
 use ashlar_proto::v1::event_service_server::EventServiceServer;
 use ashlar_proto::v1::host_service_server::HostServiceServer;
 use ashlar_proto::v1::image_service_server::ImageServiceServer;
+use ashlar_proto::v1::key_service_server::KeyServiceServer;
 use ashlar_proto::v1::local_cluster_service_server::LocalClusterServiceServer;
 use ashlar_proto::v1::node_service_server::NodeServiceServer;
 use ashlar_proto::v1::operation_service_server::OperationServiceServer;
@@ -140,6 +141,7 @@ fn management_routes(api: &Api, metrics: RequestMetrics) -> Routes {
         .add_service(CredentialServiceServer::new(api.clone()))
         .add_service(HostServiceServer::new(api.clone()))
         .add_service(ImageServiceServer::new(api.clone()))
+        .add_service(KeyServiceServer::new(api.clone()))
         .add_service(OperationServiceServer::new(api.clone()))
         .add_service(SnapshotServiceServer::new(api.clone()))
         .add_service(VolumeServiceServer::new(api.clone()));

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use ashlar_agent::{ChangeQuery, ChangedRanges, DataRequest};
 use ashlar_backup::{BackupError, Location, ObjectBucket};
+use ashlar_cipher::{Entropy, Keyring};
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::report::Reports;
 use ashlar_control::state::State;
@@ -169,6 +170,14 @@ impl Client for TransferClient {
 
     fn new_id(&self) -> Uuid {
         self.api.new_id()
+    }
+
+    fn entropy(&self) -> &dyn Entropy {
+        self.api.entropy()
+    }
+
+    fn keyring(&self) -> Keyring {
+        self.api.keyring()
     }
 }
 

@@ -183,6 +183,12 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
             .and_then(|revert| Some(volume.history.snapshots.get(&revert.layer)?.name.clone()))
             .unwrap_or_default(),
         population: ashlar_workflows::backup::catalog::population(volume),
+        encrypted: volume.encryption.is_some(),
+        master_key_id: volume
+            .encryption
+            .as_ref()
+            .map(|it| it.data_key.master_key.to_string())
+            .unwrap_or_default(),
         lost_ranges: integrity::lost_ranges(state, id, volume),
         accepting_lost_blocks: volume.integrity.acceptance.is_some(),
         requested_scrub: volume.integrity.scrub.map(integrity::requested_scrub),

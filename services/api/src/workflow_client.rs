@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ashlar_agent::{ChangeQuery, ChangedRanges};
+use ashlar_cipher::{Entropy, Keyring, SystemEntropy};
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::report::Reports;
 use ashlar_control::state::State;
@@ -80,5 +81,13 @@ impl Client for Api {
 
     fn new_id(&self) -> Uuid {
         Uuid::new_v4()
+    }
+
+    fn entropy(&self) -> &dyn Entropy {
+        &SystemEntropy
+    }
+
+    fn keyring(&self) -> Keyring {
+        self.agent.keyring()
     }
 }

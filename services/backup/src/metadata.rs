@@ -113,6 +113,9 @@ pub struct Manifest {
     pub size_bytes: u64,
     /// Logical block size in bytes.
     pub block_size: u32,
+    /// Whether the volume was encrypted at rest. The backup does not depend on its key.
+    #[serde(default)]
+    pub encrypted: bool,
     /// Number of replicas.
     pub replica_count: u32,
     /// The volume's labels.

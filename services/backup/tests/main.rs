@@ -65,6 +65,7 @@ fn manifest(head: &Link) -> Manifest {
         created_ms: 1_800_000_000_000,
         size_bytes: (BLOCKS * BLOCK_BYTES) as u64,
         block_size: 512,
+        encrypted: false,
         replica_count: 2,
         labels: [("app".to_owned(), "shop".to_owned())].into(),
         filesystem: Some("ext4".to_owned()),

@@ -14,6 +14,7 @@ mod host;
 mod identity;
 mod image;
 mod io;
+mod key;
 mod kubernetes;
 mod layout;
 mod node;
@@ -80,6 +81,9 @@ enum Command {
     /// Back up volumes to a directory or S3, and restore them
     #[command(subcommand)]
     Backup(backup::BackupCommand),
+    /// Manage the master keys of encrypted volumes
+    #[command(subcommand)]
+    Key(key::KeyCommand),
     /// List volume replicas
     #[command(subcommand)]
     Replica(replica::ReplicaCommand),
@@ -134,6 +138,7 @@ fn run(cli: &Cli) -> Outcome {
         Command::Volume(command) => volume::run(command, format),
         Command::Snapshot(command) => snapshot::run(command, format),
         Command::Backup(command) => backup::run(command, format),
+        Command::Key(command) => key::run(command, format),
         Command::Replica(command) => replica::run(command, format),
         Command::Host(command) => host::run(command, format),
         Command::Top(args) => top::run(args, format),

@@ -28,6 +28,8 @@ pub(super) struct Document {
     #[serde(default)]
     pub(super) snapshots: SnapshotsTable,
     #[serde(default)]
+    pub(super) encryption: EncryptionTable,
+    #[serde(default)]
     pub(super) dhchap: DhchapTable,
     pub(super) discovery: Option<Spanned<DiscoveryTable>>,
     pub(super) cluster: Option<Spanned<ClusterTable>>,
@@ -211,6 +213,12 @@ pub(super) struct ScrubTable {
 pub(super) struct RebuildTable {
     pub(super) enabled: Option<Spanned<bool>>,
     pub(super) after_min: Option<Spanned<i64>>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+pub(super) struct EncryptionTable {
+    pub(super) keyring: Option<Spanned<String>>,
 }
 
 #[derive(Deserialize, Default)]

@@ -67,6 +67,9 @@ const DEFAULT_IP: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 /// Default state directory.
 pub const STATE_DIRECTORY: &str = "/var/lib/ashlar";
 
+/// Default keyring file. It need not exist.
+pub const KEYRING: &str = "/etc/ashlar/keyring";
+
 /// Default portal port (IANA: nvme).
 pub const PORT: u16 = 4420;
 
@@ -97,6 +100,8 @@ pub struct Config {
     pub dhchap: Algorithms,
     /// Directory for persistent node state.
     pub state_directory: PathBuf,
+    /// The file with the master keys of encrypted volumes.
+    pub keyring: PathBuf,
     /// Cluster settings, or `None` if the node serves only static namespaces.
     pub cluster: Option<ClusterSettings>,
     /// Devices by pool name. Every pool has at least one.

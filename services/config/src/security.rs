@@ -1,6 +1,6 @@
-//! Validates `[dhchap]`, `[discovery]` and the `[[subsystem.key]]` tables, and reads the key files that they name.
+//! Validates `[encryption]`, `[dhchap]`, `[discovery]` and the `[[subsystem.key]]` tables, and reads the host keys.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -10,11 +10,31 @@ use ashlar_nvme::Nqn;
 use ashlar_target::inventory::HostAccess;
 use toml::Spanned;
 
-use super::document::{DhchapTable, Document, KeyTable, SubsystemTable};
+use super::document::{DhchapTable, Document, EncryptionTable, KeyTable, SubsystemTable};
 use super::validation::Validator;
 
 /// Keys per host and mechanism: the current one, and the previous one during a rotation.
 const KEYS_MAX: usize = 2;
+
+/// Returns the path of the keyring. The node reads it periodically, and starts even if it is missing (ENCRYPTION E10).
+pub(super) fn keyring(
+    validator: &mut Validator<'_>,
+    table: &EncryptionTable,
+    state_directory: &Path,
+) -> PathBuf {
+    let Some(text) = &table.keyring else { return crate::KEYRING.into() };
+    let path = PathBuf::from(text.get_ref());
+    if !path.is_absolute() {
+        // The value is not quoted, in case it is the key itself.
+        validator.reject(text.span(), "expected the absolute path of a keyring file");
+    } else if path.starts_with(state_directory) {
+        validator.reject(
+            text.span(),
+            "the keyring must not be in the state directory, which has the keys that it wraps",
+        );
+    }
+    path
+}
 
 pub(super) fn algorithms(validator: &mut Validator<'_>, table: &DhchapTable) -> Algorithms {
     let default = Algorithms::default();
@@ -184,6 +204,8 @@ mod tests {
                 "requires dhchap_key_file",
             ),
             (format!("[[subsystem.key]]\nhost = {HOST:?}"), "expected dhchap_key_file or tls_key_file"),
+            (format!("[encryption]\nkeyring = {secret:?}"), "expected the absolute path of a keyring"),
+            ("[encryption]\nkeyring = \"/var/lib/ashlar/keys\"".to_owned(), "not be in the state directory"),
             ("[dhchap]\nhashes = []".to_owned(), "the list is empty"),
             ("[dhchap]\nhashes = [\"md5\"]".to_owned(), "expected one of sha256, sha384, sha512"),
         ] {

@@ -36,6 +36,9 @@ pub struct FlagSettings {
     /// Metrics address, instead of a configuration file [default: 127.0.0.1:9420]
     #[arg(long, value_name = "IP:PORT")]
     metrics_listen: Option<String>,
+    /// Keyring with the master keys, instead of a configuration file [default: /etc/ashlar/keyring]
+    #[arg(long, value_name = "FILE", value_parser = absolute_path)]
+    keyring: Option<String>,
     /// Node name, instead of a configuration file [default: the hostname]
     #[arg(long)]
     name: Option<String>,
@@ -103,8 +106,9 @@ impl FlagSettings {
             set.map(|(key, value)| (key.to_owned(), Value::from(value))).collect()
         };
         format!(
-            "[state]\n{}[metrics]\n{}[cluster]\n{}{}{}",
+            "[state]\n{}[encryption]\n{}[metrics]\n{}[cluster]\n{}{}{}",
             table(&[("directory", &self.state_dir)]),
+            table(&[("keyring", &self.keyring)]),
             table(&[("listen", &self.metrics_listen)]),
             table(&[("listen", &self.cluster_listen), ("name", &self.name)]),
             if self.portal.is_some() { "[[portal]]\n" } else { "" },

@@ -25,6 +25,7 @@ pub(super) fn validate(text: &str, machine: &Machine) -> Result<Config, Vec<Prob
         "scrub",
         "rebuild",
         "cluster",
+        "encryption",
         "dhchap",
         "discovery",
     ]) {
@@ -33,6 +34,7 @@ pub(super) fn validate(text: &str, machine: &Machine) -> Result<Config, Vec<Prob
     let document: Document = toml::from_str(text).map_err(|error| vec![source.parse_problem(&error)])?;
     let mut validator = Validator { source, problems: Vec::new() };
     let pools = pools::settings(&mut validator, &document.pool, &document.device);
+    let state_directory = pools::state_directory(&mut validator, &document.state);
     let config = Config {
         cores: cores::settings(&mut validator, &document.cores, &document.buffers, machine),
         log: LogSettings { level: document.log.level, format: document.log.format },
@@ -42,7 +44,8 @@ pub(super) fn validate(text: &str, machine: &Machine) -> Result<Config, Vec<Prob
         subsystems: subsystems::settings(&mut validator, &document.subsystem),
         discovery_security: security::discovery(&mut validator, &document),
         dhchap: security::algorithms(&mut validator, &document.dhchap),
-        state_directory: pools::state_directory(&mut validator, &document.state),
+        keyring: security::keyring(&mut validator, &document.encryption, &state_directory),
+        state_directory,
         cluster: cluster::settings(&mut validator, &document),
         pools,
         classes: pools::classes(&mut validator, &document.pool),

@@ -2,6 +2,7 @@
 //! the time (CONTROL C8).
 
 mod backups;
+mod encryption;
 mod integrity;
 mod levels;
 mod snapshots;
@@ -24,6 +25,7 @@ use crate::state::{
 };
 
 pub use self::backups::{BackupChange, SeriesChange};
+pub use self::encryption::EncryptionChange;
 pub use self::integrity::IntegrityChange;
 pub use self::snapshots::{CloneLayout, Proposer, SnapshotChange};
 
@@ -508,6 +510,11 @@ pub enum Command {
         /// The change.
         change: Box<BackupChange>,
     },
+    /// Changes master keys, or what they wrap.
+    ChangeEncryption {
+        /// The change.
+        change: EncryptionChange,
+    },
     /// Deletes a volume. Its snapshots remain.
     DeleteVolume {
         /// The volume.
@@ -684,6 +691,7 @@ impl Command {
             Self::ChangeSnapshots { change } => change.is_idempotent(),
             Self::ChangeIntegrity { change } => change.is_idempotent(),
             Self::ChangeBackups { change } => change.is_idempotent(),
+            Self::ChangeEncryption { change } => change.is_idempotent(),
             Self::AddToken { .. }
             | Self::UseToken { .. }
             | Self::Batch { .. }

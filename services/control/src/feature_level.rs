@@ -15,6 +15,7 @@
 //! | 9 | 0.4 | clock corrections, request cache eviction, duplicate nodes, reservations by NQN, incremental backups |
 //! | 10 | 0.4 | snapshot names per volume, thin snapshots, automatic flattening and in-place reverts |
 //! | 11 | 0.4 | imports, exports, backups and standbys |
+//! | 12 | 0.4 | encrypted volumes |
 
 use serde::{Deserialize, Serialize};
 
@@ -52,8 +53,11 @@ impl FeatureLevel {
     /// The level that adds imports, exports, backups and standbys.
     pub const BACKUPS: Self = Self(11);
 
+    /// The level that adds encrypted volumes.
+    pub const ENCRYPTION: Self = Self(12);
+
     /// The highest level that this version supports.
-    pub const NEWEST: Self = Self::BACKUPS;
+    pub const NEWEST: Self = Self::ENCRYPTION;
 }
 
 impl std::fmt::Display for FeatureLevel {

@@ -68,6 +68,7 @@ pub(crate) fn new_volume(number: u128, bytes: u64) -> NewVolume {
     NewVolume {
         required_security: Default::default(),
         has_thick_snapshots: false,
+        is_encrypted: None,
         population: None,
         name: format!("v{number}"),
         bytes,

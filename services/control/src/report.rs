@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_cipher::KeyId;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
@@ -52,6 +53,39 @@ pub struct NodeSummary {
     pub index_percent: u64,
     /// The resyncs and rebuilds of the degraded volumes whose primary is this node.
     pub resyncs: ResyncReport,
+    /// The master keys.
+    pub keyring: KeyringReport,
+}
+
+/// The master keys of a node (ENCRYPTION E9–E12).
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct KeyringReport {
+    /// The keys in the keyring file, in its order.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub in_file: Vec<KeyId>,
+    /// The keys that have vanished from the file, and that the node has until it restarts.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub in_memory: Vec<KeyId>,
+    /// Why the file cannot be used.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+    /// The [`crate::state::EncryptionSettings::rewrap_revision`] whose volume records are on the node's devices.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stored_rewrap: Option<u64>,
+}
+
+impl KeyringReport {
+    /// Returns whether the node can use a key.
+    pub fn has(&self, key: KeyId) -> bool {
+        self.in_file.contains(&key) || self.in_memory.contains(&key)
+    }
+
+    /// Explains why the file does not provide a key, unless it does.
+    pub fn problem(&self, key: KeyId) -> Option<String> {
+        let cause = self.error.clone().unwrap_or_else(|| "it is not in the keyring file".to_owned());
+        (!self.in_file.contains(&key)).then_some(cause)
+    }
 }
 
 /// The space that a pool's volumes with thin snapshots share (CONTROL C47).
@@ -130,6 +164,9 @@ pub struct MoveReport {
 pub struct VolumeReport {
     /// The primary epoch in which this node has the volume open.
     pub open_epoch: Option<u32>,
+    /// Why this node cannot decrypt the open volume.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lock_cause: Option<String>,
     /// Problems of the open volume.
     #[serde(skip_serializing_if = "VolumeSymptoms::is_empty")]
     pub symptoms: VolumeSymptoms,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::ids::{NodeId, PoolId};
 use crate::report::{NodeReport, PoolUsage, Reports, STALE_AFTER};
-use crate::state::State;
+use crate::state::{State, Volume};
 
 /// The cluster as observed at one moment.
 #[derive(Debug, Clone, Copy)]
@@ -24,6 +24,12 @@ impl<'a> ClusterView<'a> {
     pub fn report(&self, node: NodeId) -> Option<&'a NodeReport> {
         let ((report, age), node) = (self.reports.latest(node)?, self.state.nodes.get(&node)?);
         (age < STALE_AFTER && report.summary.instance == Some(node.instance)).then_some(report)
+    }
+
+    /// Returns whether a node has the master key of a volume, if that is known. An unencrypted volume needs none.
+    pub(crate) fn can_unlock(&self, node: NodeId, volume: &Volume) -> Option<bool> {
+        let Some(encryption) = &volume.encryption else { return Some(true) };
+        Some(self.report(node)?.summary.keyring.has(encryption.data_key.master_key))
     }
 
     /// Returns a pool's physical usage, or `None` if there is no current report on any of its devices.

@@ -51,11 +51,12 @@ const IO_QUEUES: &str = "nr-io-queues";
 const READ_AHEAD: &str = "read_ahead_kb";
 
 /// All supported parameter names.
-const PARAMETERS: [&str; 13] = [
+const PARAMETERS: [&str; 14] = [
     "replicas",
     "failureDomain",
     "class",
     "blockSize",
+    "encrypted",
     "authentication",
     "tls",
     "snapshotProvisioning",
@@ -119,6 +120,8 @@ pub(crate) struct VolumeParameters {
     pub(crate) class: String,
     /// `blockSize`: the logical block size in bytes, 4096 or 512.
     pub(crate) block_size: u32,
+    /// `encrypted`: `true` or `false`. `None` means the cluster's default, or the setting of the source.
+    pub(crate) encrypted: Option<bool>,
     /// `authentication` and `tls`: `required` or `none`.
     pub(crate) security: RequiredSecurity,
     /// `snapshotProvisioning`: `thin` or `thick`.
@@ -139,6 +142,7 @@ impl Default for VolumeParameters {
             failure_domain: String::new(),
             class: String::new(),
             block_size: DEFAULT_BLOCK_SIZE,
+            encrypted: None,
             security: RequiredSecurity::default(),
             thick_snapshots: false,
             io_limits: IoLimits::default(),
@@ -160,6 +164,7 @@ impl VolumeParameters {
             failure_domain: volume.failure_domain.clone(),
             class: volume.class.clone(),
             block_size: volume.block_size,
+            encrypted: Some(volume.encrypted),
             security: volume.required_security.unwrap_or_default(),
             thick_snapshots: volume.thick_snapshots,
             io_limits: volume.io_limits.unwrap_or_default(),
@@ -214,6 +219,9 @@ impl VolumeParameters {
                         Status::invalid_argument(reason)
                     })?;
                 }
+                "encrypted" => {
+                    settings.encrypted = Some(value.parse().map_err(|_| invalid("true and false"))?)
+                }
                 "authentication" => settings.security.authentication = is_required()?,
                 "tls" => settings.security.tls = is_required()?,
                 "snapshotProvisioning" => {
@@ -246,6 +254,7 @@ impl VolumeParameters {
             failure_domain,
             class,
             block_size,
+            encrypted,
             security,
             thick_snapshots,
             io_limits,
@@ -254,6 +263,7 @@ impl VolumeParameters {
         // The default depends on the size of the cluster when the volume was created.
         let is_default = failure_domain.is_empty() && ["node", "device"].contains(&&*volume.failure_domain);
         (is_default || *failure_domain == volume.failure_domain)
+            && encrypted.is_none_or(|encrypted| encrypted == volume.encrypted)
             && *security == volume.required_security.unwrap_or_default()
             // Before an upgrade, all snapshots are thick.
             && (volume.thick_snapshots || !thick_snapshots)

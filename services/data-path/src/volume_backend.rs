@@ -225,7 +225,13 @@ impl Backend for VolumeBackend {
         cancel: &CancelToken,
     ) -> Result<(), BackendError> {
         let (started, durability) = (ashlar_reactor::now(), shard_durability(durability));
-        let data = data.into_buffer().freeze();
+        let sealed = match data {
+            WriteData::Buffer(buffer) => self.gate.seal(range.offset, None, buffer),
+            WriteData::Received(slice) => {
+                self.gate.seal(range.offset, Some(&slice), IoBuf::allocate(slice.len()))
+            }
+        };
+        let data = sealed.map_err(|error| backend_error(error, range.offset, BackendError::WriteFault))?;
         let Some(piece) = self.single_piece(range) else {
             return Box::pin(self.write_pieces(range, data, durability, cancel)).await;
         };

@@ -97,6 +97,7 @@ fn keys_requiring_restart(old: &Config, new: &Config) -> Vec<String> {
         ("traces", old.traces != new.traces),
         ("portals", old.portals != new.portals),
         ("state", old.state_directory != new.state_directory),
+        ("encryption", old.keyring != new.keyring),
         ("cluster", old.cluster != new.cluster),
         ("pools and devices", (&old.pools, &old.classes) != (&new.pools, &new.classes)),
         ("scrub", old.scrub != new.scrub),

@@ -325,9 +325,11 @@ impl DiskSpace {
 /// Returns a node's initial configuration. The user can edit it between runs.
 fn configuration(directory: &Path, number: u16, portal: u16) -> String {
     let (cluster, metrics) = (portal + CLUSTER_PORT_OFFSET, portal + METRICS_PORT_OFFSET);
-    let directory = directory.display();
+    let (keyring, directory) = (directory.with_file_name("keyring"), directory.display());
+    let keyring = keyring.display();
     format!(
-        "[state]\ndirectory = \"{directory}/state\"\n\n[cores]\ncount = 1\npin = false\n\n[metrics]\n\
+        "[encryption]\nkeyring = \"{keyring}\"\n\n\
+         [state]\ndirectory = \"{directory}/state\"\n\n[cores]\ncount = 1\npin = false\n\n[metrics]\n\
          listen = \"127.0.0.1:{metrics}\"\n\n[cluster]\nlisten = \"127.0.0.1:{cluster}\"\nname = \
          \"node-{number}\"\n\n[[portal]]\nlisten = \"127.0.0.1:{portal}\"\n\n[[pool]]\nname = \"main\"\n\
          \n[[device]]\npath = \"{directory}/device\"\npool = \"main\"\n"

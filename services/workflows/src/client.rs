@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use ashlar_agent::{ChangeQuery, ChangedRanges, DataRequest};
 use ashlar_backup::{BackupError, Bucket, Location};
+use ashlar_cipher::{Entropy, Keyring};
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::report::Reports;
 use ashlar_control::{Command, Outcome, Rejection, State};
@@ -51,6 +52,12 @@ pub trait Client {
 
     /// Returns a random ID.
     fn new_id(&self) -> Uuid;
+
+    /// Returns the source of keys and nonces.
+    fn entropy(&self) -> &dyn Entropy;
+
+    /// Returns this node's master keys.
+    fn keyring(&self) -> Keyring;
 }
 
 /// A client that can also move the data of volumes, and reach backup targets.

@@ -78,13 +78,22 @@ impl<'a> CloneSpec<'a> {
         Err(Reason::NameTaken.status(format!("volume {} already exists", clone.name)))
     }
 
-    /// Checks that a clone has the block size of its source, and adds the security settings that it inherits.
+    /// Checks that a clone has the block size and encryption of its source, and adds the security settings
+    /// that it inherits.
     fn inherit(&self, source: &Volume) -> Result<Self, Status> {
         let expected = source.block_size.bytes();
         if let Some(bytes) = self.block_size.filter(|bytes| *bytes != expected) {
             let text =
                 format!("invalid block_size {bytes}: a clone of volume {} must use {expected}", source.name);
             return Err(Reason::InvalidField.status(text));
+        }
+        if self.volume.is_encrypted.is_some_and(|wanted| wanted != source.encryption.is_some()) {
+            let setting = if source.encryption.is_some() { "encrypted" } else { "not encrypted" };
+            return Err(Reason::InvalidField.status(format!(
+                "volume {} is {setting}, and its clones share its blocks; to change that, export and import it, or \
+                 restore a backup",
+                source.name
+            )));
         }
         let mut spec = self.clone();
         if self.policy == SourcePolicy::Keep {

@@ -44,6 +44,7 @@ fn plan_status(error: PlanError) -> Status {
         PlanError::NodeDraining(_) => Reason::NodeDraining,
         PlanError::NotInSync(_) => Reason::NotInSync,
         PlanError::NodeDown(_) => Reason::NodeDown,
+        PlanError::KeyMissing(_) => Reason::MasterKeyMissing,
         PlanError::MissingPath(_) => Reason::HostPathMissing,
     };
     reason.status(error.to_string())
@@ -124,12 +125,13 @@ impl<C: Client> Workflows<'_, C> {
         loop {
             let live_nodes =
                 if request.needs_liveness() { self.0.live_nodes().await? } else { BTreeSet::new() };
-            let command = match self.plan(&self.0.read().await?, &live_nodes, request).await {
+            let state = self.0.read().await?;
+            let command = match self.plan(&state, &live_nodes, request).await {
                 Err(error) if self.0.now().since(started) < patience(&error) => {
                     self.0.sleep(POLL_INTERVAL).await;
                     continue;
                 }
-                planned => planned.map_err(plan_status)?,
+                planned => self.add_data_key(&state, request, planned.map_err(plan_status)?)?,
             };
             attempt += 1;
             match self.0.propose(command).await? {
@@ -159,6 +161,7 @@ impl<C: Client> Workflows<'_, C> {
     pub async fn dry_run(&self, request: Request) -> Result<State, Status> {
         let mut state = self.0.read().await?;
         let command = self.plan(&state, &BTreeSet::new(), &request).await.map_err(plan_status)?;
+        let command = self.add_data_key(&state, &request, command)?;
         let entry = Entry { now_ms: self.0.now_ms(), request: None, command };
         apply(&mut state, &entry).map_err(|rejection| rejection_status(&rejection))?;
         Ok(state)

@@ -13,6 +13,7 @@
 //! | [`transfer`] | reading and writing the data of volumes |
 //! | `images` | imports and exports |
 //! | [`backup`] | backups, restores and standbys, and the jobs that carry them out |
+//! | `encryption` | master keys, and the keys of new volumes |
 //! | `switchover` | moving a primary once its hosts can follow |
 //! | [`lookup`], [`snapshot_catalog`] | finding volumes and snapshots by name |
 //! | [`volume_spec`] | validation and defaults of the settings of a volume |
@@ -21,6 +22,7 @@ pub mod backup;
 pub mod changed_ranges;
 mod client;
 mod clones;
+mod encryption;
 mod execution;
 mod images;
 pub mod lookup;

@@ -32,6 +32,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 pub fn transfer_status(error: &AgentError) -> Status {
     match error {
         AgentError::InvalidRanges => Reason::InvalidField.status(error.to_string()),
+AgentError::Locked(_) => Reason::MasterKeyMissing.status(error.to_string()),
         AgentError::Io(IoError::NoSpace) => {
             Reason::NoSpace.status("failed to write to the volume: a pool is full; see `ashlar pool list`")
         }

@@ -50,6 +50,7 @@ pub fn validate_create(request: CreateVolumeRequest) -> Result<NewVolume, Status
         hosts: parse_hosts(&request.host_nqns, request.allow_any_host)?,
         required_security: parse_security(request.required_security.unwrap_or_default()),
         has_thick_snapshots: request.thick_snapshots,
+        is_encrypted: request.encrypted,
         population: None,
     })
 }

@@ -455,6 +455,16 @@ bugs! {
     IgnoreStall = "C16",
     /// The condition of an unavailable volume does not name the failed node or device.
     OmitCause = "C16",
+    /// An encrypted volume is served before its wrapped key is on the devices.
+    ServeBeforeKeyIsStored = "E8",
+    /// A primary without the master key keeps its volumes.
+    KeepLockedPrimary = "E10",
+    /// A master key that is in use is dropped when it vanishes from the keyring file.
+    ForgetVanishedKey = "E11",
+    /// A node confirms a rotation before the new records are on its devices.
+    ConfirmRewrapEarly = "E12",
+    /// A recovered control plane returns to the master key of its backup.
+    UndoRotationAtRecovery = "E12",
     /// The log is compacted without syncing the state first.
     StateIsNotSynced = "C4",
     /// The applied index is not written atomically with the state.

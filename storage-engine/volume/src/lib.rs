@@ -23,6 +23,7 @@
 //! | `moves`, `mover` | moving shards between lanes |
 //! | `replicas` | opening and freeing local replicas |
 //! | `transfers` | reading and writing volume data for imports, exports and backups |
+//! | `unlock` | giving the data cores the key of an encrypted volume |
 //! | `probes` | measuring devices and links |
 //! | `scrub_scheduler`, `scrubber` | scheduling and resuming scrubs |
 //! | [`state`] | persistent node metadata |
@@ -66,6 +67,7 @@ mod state_backup;
 pub mod status;
 pub mod task;
 mod transfers;
+mod unlock;
 
 pub use backup_progress::BackupCoverage;
 pub use core_allocator::{ConnectionKey, CoreAllocator, NumaNode};

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
 
-use ashlar_io::{BLOCK_BYTES, Buffer as _, World as _};
+use ashlar_io::{BLOCK_BYTES, World as _};
 use ashlar_replication::layout::Piece;
 use ashlar_replication::{SnapshotError, VolumeError};
 use ashlar_store::Layer;
@@ -85,7 +85,9 @@ async fn execute<C: CorePlatform>(
             shard.pace_transfer(piece.range.blocks).await;
             match shard.read_snapshot(layer, piece.extent, piece.range.blocks).await {
                 Ok(ReadData::Zeroes) => ShardResponse::Done,
-                Ok(ReadData::Buffer(buffer)) => ShardResponse::Blocks(buffer),
+                Ok(ReadData::Buffer(mut buffer)) => {
+                    gate.unseal(&piece, &mut buffer).map(|()| ShardResponse::Blocks(buffer))?
+                }
                 Err(SnapshotError::Shard(error)) => return Err(VolumeError::from(error).into()),
                 Err(_) => return Err(IoError::NotReady),
             }
@@ -99,9 +101,8 @@ async fn execute<C: CorePlatform>(
             let request = match transfer {
                 Transfer::Write if data.is_empty() => ShardRequest::Clear(Durability::Cached),
                 Transfer::Write => {
-                    let mut buffer = world.spare_buffer(data.len() / BLOCK_BYTES);
-                    buffer.copy_from_slice(&data);
-                    ShardRequest::Write(buffer.freeze(), Durability::Cached)
+                    let buffer = world.spare_buffer(data.len() / BLOCK_BYTES);
+                    ShardRequest::Write(gate.seal(range.start, Some(&data), buffer)?, Durability::Cached)
                 }
                 _ => ShardRequest::Read,
             };

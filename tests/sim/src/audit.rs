@@ -133,7 +133,9 @@ pub(crate) fn decode(
 ) -> Result<Vec<(u64, Value)>, String> {
     let decode = |(address, index): (u64, usize)| match data {
         ReadData::Zeroes => Ok((address, Value::Zero)),
-        ReadData::Buffer(bytes) => Value::decode(address, &bytes[index * BLOCK_BYTES..][..BLOCK_BYTES])
+        ReadData::Buffer(bytes) => cluster
+            .keys
+            .decode(volume, address, &bytes[index * BLOCK_BYTES..][..BLOCK_BYTES])
             .map(|value| (address, value))
             .ok_or_else(|| format!("block {address} is garbage (D3)")),
     };

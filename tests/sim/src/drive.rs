@@ -13,6 +13,7 @@ use ashlar_store::format::layout::{AreaArray, Geometry, MIN_DEVICE_BLOCKS};
 use ashlar_store::format::{CatalogImage, DeviceId, Layout, Root, Superblock};
 use uuid::Uuid;
 
+use crate::encryption::Keys;
 use crate::inventory::Inventory;
 use crate::rpc::new_id;
 
@@ -34,6 +35,7 @@ pub(crate) struct Drive {
     pub(crate) smart: Cell<Option<ashlar_io::Smart>>,
     /// Whether a node can tell if the drive has kept its write cache. True for half of all drives.
     pub(crate) has_cache_id: Cell<bool>,
+    pub(crate) keys: Rc<Keys>,
 }
 
 impl Drive {
@@ -45,7 +47,7 @@ impl Drive {
 
     /// Creates a drive that no node has claimed yet.
     pub(crate) fn new(
-        world: &SimWorld,
+        (world, keys): (&SimWorld, &Rc<Keys>),
         name: &str,
         pool: &str,
         (lanes, slabs, journal_blocks): (u32, u64, u64),
@@ -89,6 +91,7 @@ impl Drive {
             is_broken: Cell::new(false),
             may_revive_shards: Cell::new(false),
             is_disowned: Cell::new(false),
+            keys: Rc::clone(keys),
             smart: Cell::new(None),
             has_cache_id: Cell::new(id.0.as_u128().is_multiple_of(2)),
         }
@@ -104,7 +107,10 @@ impl Drive {
 
     /// Returns whether the drive's block at `address` has `value` as it was written to `block` of a volume.
     pub(crate) fn holds(&self, address: u64, block: u64, value: Value) -> bool {
-        self.device.peek(address).bytes().is_some_and(|bytes| Value::decode(block, bytes) == Some(value))
+        self.device
+            .peek(address)
+            .bytes()
+            .is_some_and(|bytes| self.keys.decode_any(block, bytes) == Some(value))
     }
 
     /// Returns the address at which the drive stores a write of `value` to `block` of a volume.

@@ -125,6 +125,9 @@ impl Faults {
         // Shorter than a lease, about as long as a failover, or longer than the rebuild delay.
         let max_ms = *random.pick(&[300, 3_000, 5_000, 12_000]);
         let duration = Duration::from_millis(random.below(max_ms));
+        if cluster.keys.are_used() && random.one_in(3) {
+            return self.lose_keys(machine, duration, random).await;
+        }
         if !cluster.settings.faults.media().is_empty() && random.one_in(3) {
             self.media.strike(random);
             return match random.below(4) {
@@ -199,6 +202,19 @@ impl Faults {
                     }
                 }
             }
+        }
+    }
+
+    /// Breaks the keyring file of one machine or all. They usually restart, which clears the keys in their memory.
+    async fn lose_keys(&self, machine: Rc<Machine>, duration: Duration, random: &mut Random) {
+        let machines = if random.coin() { self.cluster.machines() } else { vec![machine] };
+        machines.iter().for_each(|machine| self.cluster.keys.withhold(machine.index));
+        if !random.one_in(4) {
+            self.crash(&machines, duration / 4, random).await;
+        }
+        for machine in &machines {
+            self.cluster.world.sleep(2 * duration / machines.len() as u32).await;
+            self.cluster.keys.provide(machine.index);
         }
     }
 

@@ -83,12 +83,14 @@ enum Fault {
     Link(NodeId, NodeId),
     /// The process is suspended, or its member is stopped or blocked.
     Control(NodeId),
+    /// The keyring file lacks keys.
+    Keyring(NodeId),
 }
 
 impl Fault {
     fn nodes(self) -> [NodeId; 2] {
         match self {
-            Self::Down(node) | Self::Drive(node, _) | Self::Control(node) => [node; 2],
+            Self::Down(node) | Self::Drive(node, _) | Self::Control(node) | Self::Keyring(node) => [node; 2],
             Self::Link(from, to) => [from, to],
         }
     }
@@ -104,7 +106,7 @@ impl Fault {
             Self::Down(node) => is_primary(node) || has_replica(node),
             Self::Drive(_, id) => state.devices.get(&id).is_some_and(|device| pools.contains(&device.pool)),
             Self::Link(a, b) => is_primary(a) && has_replica(b) || is_primary(b) && has_replica(a),
-            Self::Control(_) => false,
+            Self::Control(_) | Self::Keyring(_) => false,
         }
     }
 }
@@ -126,6 +128,7 @@ fn active_faults(cluster: &Cluster, state: &State) -> Vec<Fault> {
         {
             faults.push(Fault::Control(node));
         }
+        faults.extend(cluster.keys.is_missing_on(machine.index).then_some(Fault::Keyring(node)));
         let drives = machine.drives.borrow();
         faults.extend(
             drives

@@ -437,7 +437,15 @@ impl HostPath {
         let gate = self.random_gate()?;
         let [start, end] = [blocks.start, blocks.end].map(|block| block * BLOCK_BYTES as u64);
         let controller = controller.on_queue(self.process.world.random() % QUEUES);
+        let world = self.cluster.keys.are_used().then(|| self.process.world.clone());
         self.on_node(async move {
+            let request = match (request, world) {
+                (ShardRequest::Write(data, durability), Some(world)) => {
+                    let buffer = world.spare_buffer(data.len() / BLOCK_BYTES);
+                    ShardRequest::Write(gate.seal(start, Some(&data), buffer)?, durability)
+                }
+                (request, _) => request,
+            };
             gate.admit(if matches!(request, ShardRequest::Clear(_)) { 0 } else { end - start }).await;
             let piece = gate.layout().pieces(start, end - start).next().ok_or(IoError::NotReady)?;
             gate.submit(&piece, &request, Some(&controller)).await

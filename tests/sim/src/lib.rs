@@ -23,6 +23,7 @@
 //! | `operator` | random changes to volumes, drives, nodes and the control plane |
 //! | `snapshot_operations` | random operations on snapshots and clones |
 //! | `backups` | a faulty backup target, random backups and restores, and their checks |
+//! | `encryption` | keyring files that lose keys, rotations, and the decryption of stored blocks |
 //! | `workflow_client` | the operator's access to the workflows of the API |
 //! | `liveness` | the definition of a converged cluster |
 //! | `health` | outages have a condition that names their cause, and a healthy cluster has none |
@@ -48,6 +49,7 @@ mod controller;
 mod database;
 mod drive;
 mod drive_move;
+mod encryption;
 mod fault_classes;
 mod faults;
 mod full_pools;
@@ -100,6 +102,7 @@ pub fn scenarios() -> impl Iterator<Item = &'static dyn Scenario> {
         &ClusterScenario::new(Profile::Failover),
         &ClusterScenario::new(Profile::Restore),
         &ClusterScenario::new(Profile::Backup),
+        &ClusterScenario::new(Profile::Encryption),
         &scripts::AllScripts,
     ];
     ALL.iter().copied()

@@ -138,7 +138,7 @@ impl Media {
 
     fn version_at(&self, drive: &Drive, address: u64) -> Option<(u64, Value)> {
         let content = drive.device.peek(address);
-        self.cluster.with_oracle(|oracle, _| oracle.identify(content.bytes()?))?
+        self.cluster.with_oracle(|oracle, _| oracle.identify(content.bytes()?, &self.cluster.keys))?
     }
 
     /// Applies a fault to `address`. A misdirected write lands on one of `candidates`.

@@ -15,7 +15,7 @@ use ashlar_control::operator::{NewVolume, Request, VolumeUpdate};
 use ashlar_control::raft::MemberChange;
 use ashlar_control::reconcile::drain::{self, DrainSet};
 use ashlar_control::state::{
-    ANY_HOST, EXTENT_BYTES, FailureDomain, PathPolicy, RebalanceUpdate, SchedulingState, State,
+    ANY_HOST, BlockSize, EXTENT_BYTES, FailureDomain, PathPolicy, RebalanceUpdate, SchedulingState, State,
 };
 use ashlar_control::{ClusterView, Command};
 use ashlar_io::World;
@@ -54,7 +54,7 @@ pub(crate) struct Operator {
     is_removing: Cell<bool>,
     /// The machine whose pool is being moved. A drive added to that pool would block its import.
     pub(crate) moving_from: Cell<Option<usize>>,
-    backup: RefCell<Option<VersionedState>>,
+    pub(crate) backup: RefCell<Option<VersionedState>>,
 }
 
 impl Operator {
@@ -210,6 +210,7 @@ impl Operator {
         let spec = NewVolume {
             required_security: Default::default(),
             has_thick_snapshots: random.one_in(4),
+            is_encrypted: (self.cluster.keys.are_used() && random.one_in(5)).then_some(false),
             population: None,
             name: format!("v{}", random.below(100_000)),
             bytes: random.between(1, 4) * EXTENT_BYTES,
@@ -218,7 +219,11 @@ impl Operator {
             replica_count,
             domain,
             class: None,
-            block_size: Default::default(),
+            block_size: if self.cluster.keys.are_used() && random.coin() {
+                BlockSize::B512
+            } else {
+                BlockSize::B4096
+            },
             preferred_topology: BTreeMap::new(),
             labels: BTreeMap::new(),
             io_limits: Default::default(),

@@ -44,6 +44,7 @@ use uuid::Uuid;
 
 use crate::cluster::Cluster;
 use crate::drive::Drive;
+use crate::encryption::Keys;
 use crate::history::History;
 use crate::inventory::Scope;
 
@@ -536,8 +537,15 @@ impl Oracle {
     }
 
     /// Returns the version that a stored block holds.
-    pub(crate) fn identify(&self, bytes: &[u8]) -> Option<(u64, Value)> {
-        let value = Value::named_in(bytes)?;
+    pub(crate) fn identify(&self, bytes: &[u8], keys: &Keys) -> Option<(u64, Value)> {
+        let Some(value) = Value::named_in(bytes) else {
+            // Ciphertext depends on its address.
+            let written = self.written.values().filter(|_| keys.are_used());
+            let blocks = BTreeSet::from_iter(written.flat_map(|blocks| blocks.clone()));
+            return blocks.into_iter().find_map(|block| {
+                Some((block, keys.decode_any(block, bytes).filter(|value| self.written.contains_key(value))?))
+            });
+        };
         let mut blocks = self.written.get(&value)?.clone();
         Some((blocks.find(|block| Value::decode(*block, bytes).is_some())?, value))
     }

@@ -38,6 +38,14 @@ pub enum Profile {
     Restore,
     /// Like `Operations`, with backups to a faulty target, restores, standbys, imports and exports.
     Backup,
+    /// Like `Backup`, with mostly encrypted volumes, missing keys and rotations.
+    Encryption,
+}
+
+impl Profile {
+    fn has_backups(self) -> bool {
+        matches!(self, Self::Backup | Self::Encryption)
+    }
 }
 
 /// A whole-cluster scenario.
@@ -56,6 +64,7 @@ impl Scenario for ClusterScenario {
             Profile::Failover => "failover",
             Profile::Restore => "restore",
             Profile::Backup => "backup",
+            Profile::Encryption => "encryption",
         }
     }
 
@@ -67,6 +76,7 @@ impl Scenario for ClusterScenario {
             Profile::Failover => "three whole nodes and a busy volume with rapid failovers: D1-D5, liveness",
             Profile::Restore => "like cluster, with more snapshot operations and control plane restores",
             Profile::Backup => "like cluster, with backups to a faulty object store, restores and images",
+            Profile::Encryption => "like backup, with encrypted volumes, missing keys and rotations",
         }
     }
 
@@ -78,14 +88,14 @@ impl Scenario for ClusterScenario {
         let has_snapshots = match self.profile {
             Profile::Operations => !random.one_in(5),
             Profile::Failover => false,
-            Profile::Restore | Profile::Backup => true,
+            Profile::Restore | Profile::Backup | Profile::Encryption => true,
         };
         if has_snapshots {
             settings.slabs = Drive::SNAPSHOT_SLABS;
         }
         settings.faults = self.faults.draw(&mut random);
         // Only such runs have restores and imports.
-        if self.profile == Profile::Backup && random.coin() {
+        if self.profile.has_backups() && random.coin() {
             settings.faults = settings.faults.without_damage();
         }
         if settings.faults.has(FaultClass::Dense) {
@@ -98,8 +108,8 @@ impl Scenario for ClusterScenario {
         let oracle = Oracle::new(settings.blocks + 2);
         let harness = Harness::new(simulation, settings);
         harness.cluster.oracle.replace(Some(oracle));
-        if self.profile == Profile::Backup {
-            harness.cluster.enable_backups(&mut random);
+        if self.profile.has_backups() {
+            harness.cluster.enable_backups(self.profile == Profile::Encryption, &mut random);
         }
         let run = Run {
             media: Media::new(&harness.cluster),
@@ -153,7 +163,7 @@ impl Run {
         if self.has_snapshots {
             multipath::heal(&cluster);
             self.harness.converge(Duration::ZERO).await?;
-            if self.profile == Profile::Backup {
+            if self.profile.has_backups() {
                 self.harness.finish_backups(&mut self.random).await?;
             }
             self.harness.operator.finish_snapshots(&mut self.random);
@@ -165,12 +175,15 @@ impl Run {
         let Self { harness, random, profile, .. } = self;
         let Harness { cluster, operator, .. } = &*harness;
         let (nodes, drive_sets, volumes) = match profile {
-            Profile::Operations | Profile::Restore | Profile::Backup => {
+            Profile::Operations | Profile::Restore | Profile::Backup | Profile::Encryption => {
                 (random.between(1, NODES_MAX as u64), &DRIVE_SETS[..], 2)
             }
             Profile::Failover => (3, &DRIVE_SETS[..1], 1),
         };
         harness.boot(&Vec::from_iter((0..nodes).map(|_| *random.pick(drive_sets)))).await?;
+        if *profile == Profile::Encryption {
+            operator.enable_encryption().await;
+        }
         let domains = if nodes == 1 { cluster.state().pools.len() as u64 } else { nodes };
         for _ in 0..volumes {
             let replica_count = random.between(2, 3).min(domains) as u32;
@@ -185,7 +198,7 @@ impl Run {
         if random.coin() {
             operator.propose(Command::UpdateRebalance { update: EAGER_REBALANCE }).await;
         }
-        if *profile == Profile::Backup {
+        if profile.has_backups() {
             operator.add_backup_target().await?;
         }
         operator.back_up_or_restore(random);
@@ -246,13 +259,16 @@ impl Run {
                 let head_start_us = *random.pick(&[2_000, 10_000, 300_000]);
                 cluster.world.sleep(Duration::from_micros(random.below(head_start_us))).await;
             }
-            if *profile == Profile::Backup {
+            if profile.has_backups() {
                 if random.one_in(4) {
                     cluster.disturb_bucket(random);
                 }
                 operator.act_on_backups(random);
                 let head_start_ms = *random.pick(&[20, 400, 800]);
                 cluster.world.sleep(Duration::from_millis(random.below(head_start_ms))).await;
+            }
+            if *profile == Profile::Encryption && random.one_in(6) {
+                operator.start_rotation();
             }
             timeout(&cluster.world, delay, cluster.simulation.after_steps(random.below(400))).await;
             match random.below(12) {
@@ -261,12 +277,13 @@ impl Run {
                 _ => {}
             }
             match (*profile, random.below(20)) {
-                (Profile::Operations, 0..2) | (Profile::Backup, 0) if *has_snapshots => {
+                (Profile::Operations, 0..2) | (Profile::Backup | Profile::Encryption, 0)
+                    if *has_snapshots =>
+                {
                     operator.back_up_or_restore(random)
                 }
-                (Profile::Operations, 0..10) | (Profile::Restore | Profile::Backup, 8..12) => {
-                    operator.act(random)
-                }
+                (Profile::Operations, 0..10)
+                | (Profile::Restore | Profile::Backup | Profile::Encryption, 8..12) => operator.act(random),
                 (Profile::Failover, 0..5) => operator.move_volume(random),
                 (Profile::Failover, 5) | (Profile::Restore, 0..8) => operator.back_up_or_restore(random),
                 _ => faults.inject(random.fork()),

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_agent::{ChangeQuery, ChangedRanges, Environment};
+use ashlar_cipher::{Entropy, Keyring};
 use ashlar_control::command::SnapshotChange;
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::report::Reports;
@@ -82,5 +83,13 @@ impl Client for Operator {
 
     fn new_id(&self) -> Uuid {
         new_id(&self.cluster.world)
+    }
+
+    fn entropy(&self) -> &dyn Entropy {
+        &self.cluster.keys.entropy
+    }
+
+    fn keyring(&self) -> Keyring {
+        self.cluster.keys.keyring()
     }
 }

@@ -52,6 +52,12 @@ fn backups_equal_their_snapshots_and_leak_no_objects() {
     assert!(coverage.contains_key("incremental backups"), "{coverage:?}");
 }
 
+#[test]
+fn encrypted_volumes_survive_missing_keys_and_rotations() {
+    let Summary { coverage, .. } = assert_passes(&ClusterScenario::new(Profile::Encryption), 3);
+    assert!(coverage.contains_key("rotations of the master key"), "{coverage:?}");
+}
+
 /// `ops/scripts/check-bugs` relies on these runs.
 #[test]
 fn every_script_passes() {

@@ -12,14 +12,16 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("ashlar-io", &[]),
     ("ashlar-backup", &[]),
     ("ashlar-features", &[]),
+    ("ashlar-cipher", &[]),
     ("ashlar-tls", &[]),
     ("ashlar-reactor", &["ashlar-io", "ashlar-tls"]),
     ("ashlar-store", &["ashlar-io"]),
     ("ashlar-replication", &["ashlar-io", "ashlar-store"]),
-    ("ashlar-volume", &["ashlar-io", "ashlar-store", "ashlar-replication"]),
+    ("ashlar-volume", &["ashlar-cipher", "ashlar-io", "ashlar-store", "ashlar-replication"]),
     (
         "ashlar-agent",
         &[
+            "ashlar-cipher",
             "ashlar-io",
             "ashlar-store",
             "ashlar-replication",
@@ -32,6 +34,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "ashlar-cluster-sim",
         &[
+            "ashlar-cipher",
             "ashlar-backup",
             "ashlar-io",
             "ashlar-store",
@@ -47,6 +50,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "ashlar-workflows",
         &[
+            "ashlar-cipher",
             "ashlar-backup",
             "ashlar-agent",
             "ashlar-control",
@@ -60,7 +64,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("ashlar-target", &["ashlar-auth", "ashlar-nvme", "ashlar-reactor"]),
     ("ashlar-initiator", &["ashlar-auth", "ashlar-nvme", "ashlar-reactor"]),
     ("ashlar-telemetry", &["ashlar-proto"]),
-    ("ashlar-control", &["ashlar-io", "ashlar-nvme"]),
+    ("ashlar-control", &["ashlar-cipher", "ashlar-io", "ashlar-nvme"]),
     ("ashlar-control-store", &["ashlar-control"]),
     (
         "ashlar-control-server",
@@ -69,6 +73,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "ashlar-api",
         &[
+            "ashlar-cipher",
             "ashlar-backup",
             "ashlar-agent",
             "ashlar-auth",
@@ -116,6 +121,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "ashlar-node",
         &[
+            "ashlar-cipher",
             "ashlar-data-path",
             "ashlar-config",
             "ashlar-api",
@@ -140,6 +146,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "ashlar-cli",
         &[
+            "ashlar-cipher",
             "ashlar-backup",
             "ashlar-volume",
             "ashlar-auth",

@@ -27,6 +27,10 @@ impl<E: Environment> Agent<E> {
                 let current = self.timeout(limit, self.wait_for_history(volume, incarnation, revision)).await;
                 self.persist_history(&current.ok_or(AgentError::TimedOut(limit))??, volume).await
             }
+            Operation::StoreKey { volume, incarnation } => {
+                let current = self.timeout(limit, self.wait_for_history(volume, incarnation, 0)).await;
+                self.store_key(&current.ok_or(AgentError::TimedOut(limit))??, volume).await
+            }
             Operation::Cut { snapshot, volumes, step } => {
                 let done = self.timeout(limit, self.perform_cut_step(snapshot, &volumes, step)).await;
                 done.ok_or(AgentError::TimedOut(limit))?
@@ -38,7 +42,7 @@ impl<E: Environment> Agent<E> {
     }
 
     /// Performs an operation on any node, including this one.
-    pub(super) async fn call(
+    pub(crate) async fn call(
         &self,
         state: &State,
         node: NodeId,

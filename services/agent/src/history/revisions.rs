@@ -61,7 +61,7 @@ fn committed_history(volume: &Volume) -> CommittedHistory {
     }
 }
 
-fn in_sync_nodes(state: &State, volume: &Volume) -> BTreeSet<NodeId> {
+pub(crate) fn in_sync_nodes(state: &State, volume: &Volume) -> BTreeSet<NodeId> {
     let replicas = volume.segments.iter().flat_map(|segment| segment.replicas.values());
     replicas
         .filter(|replica| replica.in_sync.is_some())

@@ -62,6 +62,9 @@ impl<E: Environment> Agent<E> {
         request: DataRequest,
     ) -> Result<Vec<DataRange>, AgentError> {
         let Session { history, .. } = Session::find(self, volume)?;
+        if let Some(cause) = self.lock_cause(volume) {
+            return Err(AgentError::Locked(cause));
+        }
         let open = (volume.0, history.epoch);
         if let DataRequest::Read(epoch, _) | DataRequest::Write(epoch, _) | DataRequest::Flush(epoch) =
             request

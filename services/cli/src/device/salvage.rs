@@ -4,6 +4,7 @@ use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use ashlar_cipher::{BlockCipher, DataKey, Keyring, Wrapped};
 use ashlar_reactor::world::{AnyDevice, FileDevice, ReactorWorld};
 use ashlar_store::device::{Defect, DefectRange, OpenError, Salvage, open, read_catalog};
 use clap::Args;
@@ -13,6 +14,7 @@ use super::state_backup::{Backups, Selection};
 use super::{BLOCK_BYTES, lock_failure, open_failure};
 use crate::connect::DataCores;
 use crate::exit::{Exit, Failure, Outcome};
+use crate::key::keyring_failure;
 use crate::output::{self, Column, Format, render_table, table};
 use crate::units::{format_bytes, parse_size};
 
@@ -34,6 +36,9 @@ pub(crate) struct SalvageArgs {
     /// Size of the volume, if the devices have no current record of it
     #[arg(long, value_parser = parse_size)]
     size: Option<u64>,
+    /// Keyring file with the master key, if the volume is encrypted
+    #[arg(long, value_name = "FILE", default_value = "/etc/ashlar/keyring")]
+    keyring: PathBuf,
 }
 
 /// A range of the image that cannot be trusted, for display.
@@ -128,6 +133,15 @@ fn describe_open_error(action: &str, error: &OpenError) -> Failure {
     Failure::new(Exit::Failed, action, reason).hint(remedy)
 }
 
+fn unlock(args: &SalvageArgs, (wrapped, block_size): &(Wrapped, u32)) -> Outcome<BlockCipher> {
+    let action = format!("decrypting volume {} with {}", args.volume, args.keyring.display());
+    let hint = format!("pass --keyring with a file that has master key {}", wrapped.master_key);
+    let keyring =
+        Keyring::read(&args.keyring).map_err(|error| keyring_failure(action.clone(), &error).hint(&hint))?;
+    let cipher = DataKey::unwrap(&keyring, wrapped, *block_size).and_then(|key| key.cipher());
+    cipher.map_err(|error| Failure::new(Exit::Precondition, action, error).hint(hint))
+}
+
 async fn salvage(args: SalvageArgs, devices: Vec<FileDevice>) -> Outcome<SalvageSummary> {
     let (mut salvage, mut backups, mut warnings) =
         (Salvage::new(ReactorWorld), Backups::default(), Vec::new());
@@ -153,16 +167,23 @@ async fn salvage(args: SalvageArgs, devices: Vec<FileDevice>) -> Outcome<Salvage
     let plan = backups.plan(&selection, &salvage.volumes())?;
     if plan.segments.is_empty() {
         warnings.push(
-            "the devices have no record of the volume; if it is a clone, inherited blocks read as zeroes"
+            "the devices have no record of the volume; if it is a clone, inherited blocks read as zeroes, and if it is \
+             encrypted, the image is too"
                 .to_owned(),
         );
     }
+    let mut cipher = backups.data_key(plan.volume).map(|key| unlock(&args, &key)).transpose()?;
     let failure = |error| Failure::file(format!("writing {}", args.image.display()), &error);
     let (bytes, mut written_bytes) = (plan.blocks * BLOCK_BYTES, 0);
     let image = create_image(&args.image, bytes).map_err(failure)?;
     let write = |first: u64, data: &[u8]| {
         written_bytes += data.len() as u64;
-        image.write_all_at(data, first * BLOCK_BYTES)
+        let (offset, mut data) = (first * BLOCK_BYTES, data.to_vec());
+        cipher
+            .iter_mut()
+            .try_for_each(|cipher| cipher.decrypt(offset, &mut data))
+            .map_err(std::io::Error::other)?;
+        image.write_all_at(&data, offset)
     };
     let defects = salvage.read(&plan, write).await.map_err(failure)?;
     image.sync_all().map_err(failure)?;

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_cipher::Wrapped;
 use ashlar_store::device::{SalvagePlan, SegmentPlan};
 use ashlar_store::format::Superblock;
 use ashlar_store::{EXTENT_BLOCKS, Layer};
@@ -46,8 +47,15 @@ struct Volume {
     bytes: u64,
     segment_bytes: u64,
     shards: u32,
+    block_size: Option<String>,
+    encryption: Option<Encryption>,
     history: History,
     segments: Vec<Segment>,
+}
+
+#[derive(Deserialize)]
+struct Encryption {
+    data_key: Wrapped,
 }
 
 #[derive(Deserialize, Default)]
@@ -126,6 +134,15 @@ impl Backups {
             .into_iter()
             .filter_map(|(id, record)| Some((*id, serde_json::from_str(&record.spec).ok()?)))
             .collect()
+    }
+
+    /// Returns the key and the logical block size of a volume, if it is encrypted.
+    pub(super) fn data_key(&self, id: Uuid) -> Option<(Wrapped, u32)> {
+        let Volume { encryption, block_size, .. } = self.volumes().remove(&id)?;
+        Some((
+            encryption?.data_key,
+            block_size.and_then(|bytes| bytes.parse().ok()).unwrap_or(BLOCK_BYTES as u32),
+        ))
     }
 
     /// Describes the selected volume. `stored` are the volumes that have shards on the devices.

@@ -89,6 +89,9 @@ pub(crate) struct NewVolumeArgs {
     /// Security mechanisms that every host must use; see `ashlar host create`
     #[arg(long, value_name = "MECHANISMS", value_delimiter = ',', conflicts_with = "allow_any_host")]
     require: Vec<Mechanism>,
+    /// Encrypt the data at rest; see `ashlar key` [default: the cluster's setting, or that of the source]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    encrypted: Option<bool>,
     /// Space to provision while the volume has snapshots
     #[arg(long, value_name = "MODE", default_value = "thin")]
     snapshot_provisioning: Provisioning,
@@ -111,6 +114,7 @@ impl NewVolumeArgs {
             allow_any_host: self.allow_any_host,
             required_security: security::required(&self.require)?,
             thick_snapshots: self.snapshot_provisioning == Provisioning::Thick,
+            encrypted: self.encrypted,
             io_limits: Some(self.limits.limits()),
             labels: self.labels.iter().cloned().collect(),
             preferred_topology: self.preferred_topology.iter().cloned().collect(),
@@ -165,9 +169,10 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
         Ok(client.create_volume(request).await.map_err(explain)?.into_inner().volume)
     })?;
     let volume = created.unwrap_or_default();
-    // An older node ignores the field.
-    if volume.required_security != required_security {
-        return Err(Failure::new(Exit::Precondition, action, "the node ignored --require")
+    // An older node ignores these fields.
+    if volume.required_security != required_security || args.new.encrypted == Some(true) && !volume.encrypted
+    {
+        return Err(Failure::new(Exit::Precondition, action, "the node ignored --require or --encrypted")
             .hint("run `ashlar volume delete`, and upgrade the cluster"));
     }
     if args.dry_run {
@@ -180,7 +185,8 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
 
 fn placement(volume: &Volume) -> String {
     let pools = Vec::from_iter(volume.replicas.iter().map(|replica| replica.pool.as_str()));
-    format!("{}, replicas in {}", format_bytes(volume.size_bytes), pools.join(", "))
+    let encrypted = if volume.encrypted { ", encrypted" } else { "" };
+    format!("{}{encrypted}, replicas in {}", format_bytes(volume.size_bytes), pools.join(", "))
 }
 
 /// Prints a new volume with its connect commands, or with the command that lets a host connect.

@@ -247,6 +247,9 @@ fn tables(all: &[Volume], devices: &[Device]) -> String {
     let security = all.iter().filter_map(|volume| {
         Some(format!("{}: requires {}\n", volume.display_name, security::describe(volume.required_security)?))
     });
+    let encrypted = all.iter().filter(|volume| volume.encrypted).map(|volume| {
+        format!("{}: encrypted under master key {}\n", volume.display_name, volume.master_key_id)
+    });
     let thick = all.iter().filter(|volume| volume.thick_snapshots);
     let thick = thick.map(|volume| format!("{}: snapshots are thick\n", volume.display_name));
     let origins = all.iter().filter_map(clone::describe_origin);
@@ -256,6 +259,7 @@ fn tables(all: &[Volume], devices: &[Device]) -> String {
         .map(status)
         .chain(all.iter().filter_map(backup::restore::describe_population))
         .chain(origins)
+        .chain(encrypted)
         .chain(thick)
         .chain(requested)
         .chain(security)

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::records::add_tombstone;
-use super::{Rejection, clones, host_keys, snapshot_adoption};
+use super::{Rejection, clones, encryption, host_keys, snapshot_adoption};
 use crate::command::VolumeReport;
 use crate::feature_level::FeatureLevel;
 use crate::ids::{NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
@@ -138,6 +138,9 @@ fn discard_unlisted(state: &mut State, id: VolumeId, stored: &BTreeMap<ReplicaId
 
 fn merge_report(state: &mut State, report: &VolumeReport) {
     let VolumeReport { volume, epoch, fence, record, stored_replicas } = report;
+    if let Some(reported) = record.as_ref().and_then(|record| record.volume.encryption.as_ref()) {
+        encryption::catch_up(state, reported);
+    }
     let known = state.adoptions.get(volume).cloned();
     let adoption = match (known, record) {
         (None, None) => return,

@@ -1,7 +1,7 @@
 //! Backup targets, series and their schedules (BACKUP B2, B4, B6).
 
 use super::records::invalid;
-use super::{Rejection, population, records, snapshots};
+use super::{Rejection, encryption, population, records, snapshots};
 use crate::command::{BackupChange, SeriesChange};
 use crate::ids::{SeriesId, VolumeId};
 use crate::state::{
@@ -58,6 +58,7 @@ fn restoring_volume<'a>(state: &'a State, target: &str) -> Option<&'a String> {
 }
 
 fn set_target(state: &mut State, name: &str, target: &BackupTarget) -> Result<(), Rejection> {
+    encryption::check_target(state, target)?;
     let has_series = state.backups.series.keys().any(|key| key.target == name);
     match state.backups.targets.get(name) {
         None if state.backups.targets.len() >= TARGETS_MAX => {
@@ -118,8 +119,16 @@ fn store(state: &mut State, key: &SeriesKey, series: Series) {
 
 /// Returns a copy of a series to which backups are about to be added.
 fn writable_series(state: &State, key: &SeriesKey, new_id: SeriesId) -> Result<Series, Rejection> {
-    if find_target(state, &key.target)?.is_read_only {
+    let target = find_target(state, &key.target)?;
+    if target.is_read_only {
         return invalid(format!("backup target {} is read-only; choose another", key.target));
+    }
+    let encrypted = state.records_of(key.volume).find(|(_, volume)| volume.encryption.is_some());
+    if let Some((_, volume)) = encrypted.filter(|_| target.key_id.is_none()) {
+        return invalid(format!(
+            "volume {} is encrypted, but backup target {} is not; add a target with --key-file",
+            volume.name, key.target
+        ));
     }
     let new = || {
         let (_, volume) = state.records_of(key.volume).next()?;
@@ -174,6 +183,7 @@ fn start(
         },
         is_claimed: false,
         block_size: volume.block_size,
+        is_encrypted: volume.encryption.is_some(),
         replica_count: volume.requested_placement().replica_count,
         labels: volume.labels.clone(),
         filesystem: source.format.as_ref().filter(|format| format.is_done).map(|it| it.filesystem.clone()),

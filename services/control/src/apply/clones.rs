@@ -80,6 +80,7 @@ pub(crate) fn draft(
         domain: parent.domain.clone(),
         class: parent.class.clone(),
         block_size: parent.block_size,
+        encryption: parent.encryption.clone(),
         preferred_topology: BTreeMap::new(),
         resync_limit: None,
         io_limits: Default::default(),

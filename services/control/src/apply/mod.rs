@@ -7,6 +7,7 @@ mod conditions;
 mod credentials;
 mod data_loss;
 mod devices;
+mod encryption;
 mod failures;
 mod family;
 mod family_limits;
@@ -143,6 +144,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::ChangeSnapshots { change } => atomically(state, |new| snapshot_changes::apply(new, change))?,
         Command::ChangeIntegrity { change } => atomically(state, |next| integrity::change(next, change))?,
         Command::ChangeBackups { change } => atomically(state, |next| backups::apply(next, change))?,
+        Command::ChangeEncryption { change } => encryption::apply(state, change)?,
         Command::DeleteVolume { volume } => volumes::delete(state, *volume)?,
         Command::ClearTombstones { pool, replicas } => volumes::clear_tombstones(state, *pool, replicas)?,
         Command::ReplaceUnwrittenSets { volume, primary, primary_epoch, sets } => {
@@ -162,9 +164,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
             adoption::report_volumes(state, *node, volumes, *is_last)?
         }
         Command::ReportPaths { node, changes } => paths::report(state, *node, changes)?,
-        Command::RequestPrimary { volume, node, paths } => {
-            paths::request_primary(state, *volume, *node, *paths)?
-        }
+        Command::RequestPrimary { volume, node, paths } => paths::request(state, *volume, *node, *paths)?,
         Command::SetReservations { volume, primary, primary_epoch, record } => {
             reservations::set(state, *volume, (*primary, *primary_epoch), record)?
         }

@@ -44,7 +44,7 @@ pub(super) fn report(state: &mut State, node: NodeId, changes: &[PathChange]) ->
     Ok(())
 }
 
-pub(super) fn request_primary(
+pub(super) fn request(
     state: &mut State,
     volume: VolumeId,
     node: NodeId,

@@ -60,6 +60,7 @@ pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Resu
         domain: domain.clone(),
         class: class.clone(),
         block_size: *block_size,
+        encryption: None,
         preferred_topology: preferred_topology.clone(),
         resync_limit: None,
         io_limits: Default::default(),

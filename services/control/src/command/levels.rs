@@ -32,6 +32,7 @@ impl Command {
             Self::AcceptDataLoss { failed_pools, .. } if !failed_pools.is_empty() => FeatureLevel::INTEGRITY,
             Self::SetBackgroundPriority { .. } => FeatureLevel::RESYNC,
             Self::ChangeBackups { .. } => FeatureLevel::BACKUPS,
+            Self::ChangeEncryption { .. } => FeatureLevel::ENCRYPTION,
             Self::RewindTime { .. } => FeatureLevel::HARDENING,
             Self::SetClass { .. }
             | Self::SetFailure { .. }

@@ -74,6 +74,8 @@ kinds! {
     ReconcileFailing: Warning,
     /// No reachable primary has the volume open, or a segment has no reachable in-sync replica.
     VolumeUnavailable: Critical,
+    /// The primary of an encrypted volume lacks its master key. Hosts and backups wait, and rebuilds continue.
+    VolumeLocked: Critical,
     /// There is no current report from the volume's primary.
     VolumeStatusUnknown: Critical,
     /// I/O has been waiting for at least 5 s for a replica that cannot be evicted.
@@ -101,6 +103,9 @@ kinds! {
     /// A host has access to a volume, but cannot connect: its keys were lost in a restore, or it lacks a key that the
     /// volume requires.
     HostKeysMissing: Warning,
+    /// A node's keyring file lacks a master key that is in use. The node cannot serve the volumes of that key, at the
+    /// latest after its next restart.
+    MasterKeyMissing: Warning,
     /// A device is absent, or was detached after I/O errors.
     DeviceMissing: Warning,
     /// Part of an attached device is unusable.
@@ -155,6 +160,8 @@ impl Kind {
             | Self::RecoveryPending
             | Self::NodeStatusUnknown
             | Self::VolumeUnavailable
+            | Self::VolumeLocked
+            | Self::MasterKeyMissing
             | Self::VolumeStatusUnknown
             | Self::VolumeStalled
             | Self::VolumeNoRedundancy

@@ -7,6 +7,7 @@
 mod backups;
 mod condition;
 mod control_plane;
+mod encryption;
 mod hosts;
 mod impairments;
 mod kind;
@@ -38,8 +39,14 @@ pub const LISTED_PER_KIND_MAX: usize = 100;
 /// Appends the conditions that hold in a view, except those of volumes.
 type Rule = fn(ClusterView<'_>, &mut Vec<Condition>);
 
-const RULES: &[Rule] =
-    &[backups::check, impairments::check, rebuilds::check, snapshots::check, storage::check];
+const RULES: &[Rule] = &[
+    backups::check,
+    encryption::check,
+    impairments::check,
+    rebuilds::check,
+    snapshots::check,
+    storage::check,
+];
 
 /// What one member knows about the cluster at one moment. Cheap to take, so it can be evaluated on another thread.
 #[derive(Debug, Clone)]

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_io::Bug;
 
-use super::{Condition, Kind, Object, Observation, Severity, lost_blocks};
+use super::{Condition, Kind, Object, Observation, Severity, encryption, lost_blocks};
 use crate::ids::{PoolId, ReplicaId, VolumeId};
 use crate::reconcile::failover::{Failover, NO_CANDIDATE};
 use crate::reconcile::runner::Reconciler as _;
@@ -31,7 +31,7 @@ impl VolumeHealth {
     /// Summarizes the conditions of one volume.
     pub fn from_conditions(conditions: &[Condition]) -> Self {
         let health = |condition: &Condition| match condition.kind {
-            Kind::VolumeUnavailable | Kind::VolumeStalled => Self::Unavailable,
+            Kind::VolumeUnavailable | Kind::VolumeLocked | Kind::VolumeStalled => Self::Unavailable,
             Kind::VolumeStatusUnknown | Kind::MemberFailed => Self::Unknown,
             Kind::VolumeDegraded | Kind::VolumeNoRedundancy | Kind::VolumeSlow => Self::Degraded,
             Kind::VolumeResyncing => Self::Resyncing,
@@ -84,6 +84,7 @@ pub(super) fn check(
     found.extend(lost_blocks::check(view.state, (id, volume), symptoms, || check.damaged_pools().collect()));
     match availability {
         Ok(symptoms) => {
+            found.extend(encryption::locked(view, id, volume));
             check.io(symptoms, found);
             found.extend(check.redundancy(symptoms).or_else(|| check.damaged_replicas()));
             found.extend(check.slow_replicas(slow_pools));

@@ -43,6 +43,8 @@ pub struct NewVolume {
     pub required_security: BTreeSet<Mechanism>,
     /// Whether snapshots reserve a full rewrite.
     pub has_thick_snapshots: bool,
+    /// Whether the volume is encrypted, or `None` for the cluster's default. The proposer adds the key to the plan.
+    pub is_encrypted: Option<bool>,
     /// The source of the initial contents, unless the volume starts out empty.
     pub population: Option<Population>,
 }

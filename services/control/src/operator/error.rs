@@ -47,6 +47,9 @@ pub enum PlanError {
     /// The destination node is unreachable.
     #[error("node {0} is down")]
     NodeDown(String),
+    /// The destination node cannot decrypt the volume.
+    #[error("node {0} lacks the volume's master key; see `ashlar key list`")]
+    KeyMissing(String),
     /// The nodes that have the latest data are unreachable.
     #[error("the volume's latest data is unavailable; it is on {0}")]
     NotInSync(String),

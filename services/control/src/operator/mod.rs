@@ -186,6 +186,9 @@ fn plan_move(
     if !view.is_live(to) {
         return Err(PlanError::NodeDown(node.name.clone()));
     }
+    if view.can_unlock(to, volume) == Some(false) {
+        return Err(PlanError::KeyMissing(node.name.clone()));
+    }
     if !volume
         .segments
         .iter()

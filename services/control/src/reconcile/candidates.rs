@@ -26,9 +26,18 @@ const HOLD_DOWN_MS: u64 = 10_000;
 /// For how long after a switchover for host paths other switchovers require stable paths.
 const DAMPING_MS: u64 = 600_000;
 
+/// Whether a node can decrypt a volume (ENCRYPTION E10).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum KeyAccess {
+    Present,
+    Unknown,
+    Missing,
+}
+
 /// The suitability of a node as primary. Lower is better, and earlier fields take precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
+    key: KeyAccess,
     /// Hosts that are connected to the volume, but not through this node.
     unserved_hosts: usize,
     /// The node has the latest data of no segment, so all I/O takes another network hop.
@@ -80,6 +89,11 @@ impl<'a> Candidates<'a> {
     fn rank(&self, id: NodeId) -> Rank {
         let node = self.view.state.nodes.get(&id);
         Rank {
+            key: match self.view.can_unlock(id, self.volume) {
+                Some(true) => KeyAccess::Present,
+                None => KeyAccess::Unknown,
+                Some(false) => KeyAccess::Missing,
+            },
             unserved_hosts: self.hosts.unserved(id),
             lacks_data: self.segments.get(&id).is_none_or(|count| *count == 0),
             is_leaving: self.view.state.is_draining(id) || self.vacating.contains(&id),
@@ -117,6 +131,11 @@ impl<'a> Candidates<'a> {
     pub(super) fn switchover(&self) -> Option<(PrimaryChangeCause, Vec<NodeId>)> {
         let (state, primary) = (self.view.state, self.volume.primary?.node);
         let current = self.rank(primary);
+        if current.key == KeyAccess::Missing && !state.has_bug(Bug::KeepLockedPrimary) {
+            // No host is being served, so none can lose its path.
+            let nodes = self.select(|_, rank| rank.key == KeyAccess::Present);
+            return Some((PrimaryChangeCause::KeyMissing, nodes));
+        }
         let reroute = (current.unserved_hosts > 0)
             .then(|| (PrimaryChangeCause::HostPath, self.reroute_targets(primary)));
         let has_replica = || self.volume.pools().into_iter().any(|pool| state.node_of(pool) == Some(primary));
@@ -172,8 +191,10 @@ impl<'a> Candidates<'a> {
             return Vec::new();
         }
         let ignores_others = self.view.state.has_bug(Bug::RerouteForAnyHost);
-        self.select(|node, _| {
-            self.hosts.gains_host(primary, node) && (ignores_others || !self.hosts.loses_host(primary, node))
+        self.select(|node, rank| {
+            rank.key == KeyAccess::Present
+                && self.hosts.gains_host(primary, node)
+                && (ignores_others || !self.hosts.loses_host(primary, node))
         })
     }
 

@@ -177,6 +177,8 @@ pub enum ClusterChange {
     BackgroundPriorityChanged,
     /// The cluster time moved back, because the clocks were corrected.
     TimeRewound,
+    /// Another master key became current.
+    MasterKeyActivated,
     /// A new CA was added.
     CaRotationStarted,
     /// The previous CAs were retired.
@@ -338,6 +340,7 @@ impl ClusterChange {
             Self::RebalanceResumed => "rebalancing was resumed",
             Self::BackgroundPriorityChanged => "the priority of background I/O was changed",
             Self::TimeRewound => "cluster time moved back; all join tokens were revoked",
+            Self::MasterKeyActivated => "a master key was activated",
             Self::CaRotationStarted => "a new cluster CA was created",
             Self::CaRotationFinished => "the previous cluster CA was retired",
             Self::Upgraded => "the upgrade was finalized; older versions can no longer join",
@@ -408,6 +411,7 @@ impl fmt::Display for EventKind {
                     }
                     PrimaryChangeCause::Impaired => f.write_str(": previous primary is impaired"),
                     PrimaryChangeCause::Locality => f.write_str(": previous primary has no replica"),
+                    PrimaryChangeCause::KeyMissing => f.write_str(": previous primary lacks the master key"),
                     PrimaryChangeCause::Shutdown => f.write_str(": previous primary is shutting down"),
                     PrimaryChangeCause::Failed => {
                         f.write_str(": previous primary failed to serve the volume")
@@ -576,6 +580,8 @@ pub enum PrimaryChangeCause {
     Impaired,
     /// The previous primary has no replica of the volume.
     Locality,
+    /// The previous primary lacks the volume's master key (ENCRYPTION E10).
+    KeyMissing,
     /// The previous primary is shutting down.
     Shutdown,
     /// The previous primary failed to serve the volume.

@@ -7,6 +7,7 @@ mod cache;
 mod condition;
 mod credential;
 mod diff;
+mod encryption;
 mod event;
 mod failure;
 mod family;
@@ -53,6 +54,7 @@ pub use background::BackgroundPriority;
 pub use cache::{CacheRecord, CacheReport, WaitStage};
 pub use condition::{ConditionKey, Object};
 pub use credential::{Credential, CredentialRole, Secret};
+pub use encryption::{EncryptionSettings, KeyUsage, VolumeEncryption};
 pub use event::{
     ClusterChange, DeviceChange, EVENTS_MAX, Event, EventKind, HostKeyChange, NodeChange, PrimaryChangeCause,
     ReplicaChange, SnapshotEvent, VolumeChange, VolumeRef,
@@ -143,6 +145,8 @@ pub struct State {
     pub devices: Table<DeviceId, Device>,
     /// How busy devices are divided between hosts and background I/O.
     pub background_priority: BackgroundPriority,
+    /// The master key and the default for new volumes, once a key has been activated.
+    pub encryption: Option<EncryptionSettings>,
     /// The rebalancing settings.
     pub rebalance: RebalanceSettings,
     /// The completed part of the current or last rebalance.
@@ -203,6 +207,7 @@ impl State {
             pools: Table::default(),
             devices: Table::default(),
             background_priority: BackgroundPriority::default(),
+            encryption: None,
             rebalance: RebalanceSettings::default(),
             rebalance_progress: RebalanceProgress::default(),
             replica_moves: Table::default(),

@@ -7,7 +7,10 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{BackgroundPriority, RebalanceProgress, RebalanceSettings, ReportStatus, Segment, State, Table};
+use super::{
+    BackgroundPriority, EncryptionSettings, RebalanceProgress, RebalanceSettings, ReportStatus, Segment,
+    State, Table,
+};
 use crate::feature_level::{FeatureLevel, UnsupportedFeatureLevel};
 use crate::ids::{MemberId, NodeId, SegmentId, VolumeId};
 
@@ -73,6 +76,8 @@ struct Header {
     last_member: MemberId,
     #[serde(default, skip_serializing_if = "BackgroundPriority::is_default")]
     background_priority: BackgroundPriority,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    encryption: Option<EncryptionSettings>,
     rebalance: RebalanceSettings,
     rebalance_progress: RebalanceProgress,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -104,6 +109,7 @@ impl State {
             now_ms,
             last_member,
             background_priority: self.background_priority,
+            encryption: self.encryption,
             rebalance: self.rebalance,
             rebalance_progress: self.rebalance_progress,
             node_reports,
@@ -227,6 +233,7 @@ impl State {
                     last_member,
                     node_reports,
                     background_priority: header.background_priority,
+                    encryption: header.encryption,
                     rebalance: header.rebalance,
                     rebalance_progress: header.rebalance_progress,
                     ..state

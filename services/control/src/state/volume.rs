@@ -8,7 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use super::filesystem::Format;
 use super::snapshot::is_default;
-use super::{History, Integrity, IoLimits, KeyVersion, List, Mechanism, ReservationRecord, SegmentHistory};
+use super::{
+    History, Integrity, IoLimits, KeyVersion, List, Mechanism, ReservationRecord, SegmentHistory,
+    VolumeEncryption,
+};
 use crate::ids::{Instance, NodeId, PoolId, ReplicaId, VolumeId};
 
 /// Maximum number of segments per volume: 512 TiB with 32 GiB segments.
@@ -120,6 +123,9 @@ pub struct Volume {
     /// Logical block size presented to hosts.
     #[serde(default, skip_serializing_if = "BlockSize::is_default")]
     pub block_size: BlockSize,
+    /// The key, if the volume is encrypted. That is decided at its creation (ENCRYPTION E7).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<VolumeEncryption>,
     /// Topology labels of the preferred location for the primary, usually that of the hosts.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub preferred_topology: BTreeMap<String, String>,
@@ -228,6 +234,7 @@ impl Volume {
             domain: self.domain.clone(),
             class: self.class.clone(),
             block_size: self.block_size,
+            encryption: self.encryption.clone(),
             preferred_topology: self.preferred_topology.clone(),
             resync_limit: self.resync_limit,
             io_limits: self.io_limits,

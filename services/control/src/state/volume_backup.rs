@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_cipher::Wrapped;
 use serde::{Deserialize, Serialize};
 
 use super::{BlockSize, Schedule, Secret, SnapshotRef, State, Table};
@@ -39,8 +40,11 @@ pub struct BackupTarget {
     pub is_read_only: bool,
     /// The fingerprint of the encryption key, if there is one.
     pub key_id: Option<String>,
-    /// `None` after a restore of the control plane, whose backups omit secrets.
+    /// `None` if they are wrapped, and after a restore of the control plane, whose backups omit secrets.
     pub secrets: Option<TargetSecrets>,
+    /// The JSON of the secrets, once the cluster has a master key (ENCRYPTION E14).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wrapped_secrets: Option<Wrapped>,
 }
 
 /// The secrets of a target.
@@ -51,6 +55,13 @@ pub struct TargetSecrets {
     pub credentials: Option<(Secret, Secret)>,
     /// The encryption key.
     pub key: Option<Secret>,
+}
+
+impl TargetSecrets {
+    /// Returns whether there is nothing to protect.
+    pub fn is_empty(&self) -> bool {
+        self.credentials.is_none() && self.key.is_none()
+    }
 }
 
 /// Selects a series.
@@ -194,6 +205,9 @@ pub struct PendingBackup {
     pub is_claimed: bool,
     /// The volume's logical block size.
     pub block_size: BlockSize,
+    /// Whether it is encrypted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_encrypted: bool,
     /// Its number of replicas.
     pub replica_count: u32,
     /// Its labels.
@@ -269,7 +283,8 @@ impl Backups {
         for (name, mut target) in
             Vec::from_iter(self.targets.iter().map(|(name, it)| (name.clone(), it.clone())))
         {
-            target.secrets.take_if(|secrets| *secrets != TargetSecrets::default());
+            target.secrets.take_if(|secrets| !secrets.is_empty());
+            target.wrapped_secrets = None;
             self.targets.insert(name, target);
         }
     }

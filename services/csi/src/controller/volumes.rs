@@ -61,6 +61,7 @@ impl Controller {
             class: settings.class.clone(),
             block_size: settings.block_size,
             required_security: Some(settings.security),
+            encrypted: settings.encrypted,
             thick_snapshots: settings.thick_snapshots,
             io_limits: Some(settings.io_limits),
             labels: parameters::labels(&request.parameters),
@@ -95,10 +96,14 @@ impl Controller {
 
     /// Creates a volume without a content source. Returns `None` if the name is taken.
     async fn create_empty(&self, request: v1::CreateVolumeRequest) -> Result<Option<Volume>, Status> {
-        let security = request.required_security.unwrap_or_default();
+        let (security, is_encrypted) =
+            (request.required_security.unwrap_or_default(), request.encrypted == Some(true));
         match self.cluster.create(request).await? {
-            // An older storage node ignores the field.
-            Some(volume) if volume.required_security.unwrap_or_default() != security => {
+            // An older storage node ignores the fields.
+            Some(volume)
+                if volume.required_security.unwrap_or_default() != security
+                    || is_encrypted && !volume.encrypted =>
+            {
                 self.cluster.delete(&volume.uid).await?;
                 Err(Status::failed_precondition(format!(
                     "cannot create volume {} with the required security; upgrade all storage nodes and run \

@@ -12,6 +12,7 @@ use ashlar_agent::{
     AgentRequest, CallError, ConnectedHosts, ControlError, Environment, Export, ExportError, OpenScope,
     RemoteReplicas, VersionedState,
 };
+use ashlar_cipher::{Entropy, SystemEntropy};
 use ashlar_control::Command;
 use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::ids::{Instance, NodeId, VolumeId};
@@ -139,6 +140,10 @@ impl Environment for NodeEnvironment {
         let request = self.plane.peer_request(CallAgentRequest { request });
         let response = ReplicaServiceClient::new(channel).call_agent(request).await;
         response.map(drop).map_err(|status| ashlar_api::call_error(&status))
+    }
+
+    fn entropy(&self) -> &dyn Entropy {
+        &SystemEntropy
     }
 
     async fn resolve(&self, address: &str) -> Option<SocketAddr> {

@@ -7,11 +7,13 @@
 //! | `volume_labels` | the IDs under which volume records appear in metrics |
 //! | `discovery` | discovery log entries for other nodes' portals |
 //! | `exports` | NVMe subsystems and ANA state of volumes |
+//! | `keyring` | reading the master keys |
 //! | `security` | the target's security policies, from the keys of hosts |
 
 pub(crate) mod discovery;
 mod environment;
 mod exports;
+mod keyring;
 mod security;
 pub mod status;
 pub(crate) mod volume_labels;
@@ -231,6 +233,7 @@ impl Cluster {
             NodeEnvironment { plane: Arc::clone(&plane), exports, discovery_keys, state_directory },
         );
         reservation_server.start(&agent);
+        keyring::follow(&agent, config).await;
         let cluster = Self { plane, handle: AgentHandle::new(&agent), listen_address, agent };
         let socket = ashlar_api::listen(&config.state_directory)
             .map_err(|error| ClusterError::Socket(config.state_directory.clone(), error))?;

@@ -43,7 +43,7 @@ pub fn target_to_proto(name: &str, target: &BackupTarget) -> v1::BackupTarget {
         ca_certificates: target.ca_certificates.clone().unwrap_or_default(),
         read_only: target.is_read_only,
         key_id: target.key_id.clone().unwrap_or_default(),
-        secrets_lost: target.secrets.is_none(),
+        secrets_lost: target.secrets.is_none() && target.wrapped_secrets.is_none(),
     }
 }
 

@@ -251,6 +251,7 @@ impl<C: DataClient> Workflows<'_, C> {
         if settings.replica_count == 0 {
             settings.replica_count = manifest.replica_count;
         }
+        settings.encrypted = settings.encrypted.or(manifest.encrypted.then_some(true));
         let mut labels = manifest.labels.clone();
         labels.retain(|key, _| ![PVC_NAME_LABEL, PVC_NAMESPACE_LABEL, RESTORED_FROM_LABEL].contains(&&**key));
         settings.labels = labels.into_iter().chain(settings.labels).collect();

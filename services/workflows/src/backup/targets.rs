@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use ashlar_backup::{BackupError, Key, Location, Repository};
+use ashlar_cipher::{Purpose, Zeroizing};
 use ashlar_control::command::BackupChange;
 use ashlar_control::state::{BackupTarget, Secret, State, TargetSecrets};
 use ashlar_proto::names::Name;
@@ -13,6 +14,7 @@ use tonic::Status;
 use super::catalog::target_to_proto;
 use super::target_status;
 use crate::client::{DataClient, Workflows};
+use crate::encryption::cipher_status;
 use crate::lookup::resource_id;
 use crate::transfer::check_level;
 
@@ -77,24 +79,54 @@ fn parse(target: v1::BackupTarget, secrets: BackupSecrets) -> Result<BackupTarge
         is_read_only: read_only,
         key_id: parsed.map(|key| key.id().to_owned()),
         secrets: Some(TargetSecrets { credentials, key: key.map(Secret) }),
+        wrapped_secrets: None,
     })
 }
 
 impl<C: DataClient> Workflows<'_, C> {
-    async fn connect(&self, target: &BackupTarget) -> Result<Repository<C::Bucket>, BackupError> {
-        let secrets = target.secrets.as_ref().ok_or_else(|| {
+    fn secrets(&self, name: &str, target: &BackupTarget) -> Result<TargetSecrets, Status> {
+        if let Some(wrapped) = &target.wrapped_secrets {
+            let plain = self.0.keyring().unwrap(wrapped, Purpose::BackupTarget).map_err(|error| {
+                Reason::MasterKeyMissing.status(format!(
+                    "target {name}: failed to decrypt its secrets: {error}; see `ashlar key list`, or run `ashlar \
+                     backup target add --replace`"
+                ))
+            })?;
+            return serde_json::from_slice(&plain)
+                .map_err(|_| Status::internal(format!("target {name} has invalid secrets")));
+        }
+        target.secrets.clone().ok_or_else(|| {
             let text = "its secrets were lost in a restore of the control plane; run `ashlar backup target add --replace`";
-            BackupError::Invalid(text.to_owned())
-        })?;
+            target_status(name)(BackupError::Invalid(text.to_owned()))
+        })
+    }
+
+    /// Wraps the secrets of a new target, if the cluster has a master key (ENCRYPTION E14).
+    fn wrap_secrets(&self, state: &State, mut target: BackupTarget) -> Result<BackupTarget, Status> {
+        if let Some(settings) = state.encryption
+            && let Some(secrets) = target.secrets.take_if(|secrets| !secrets.is_empty())
+        {
+            let plain = serde_json::to_vec(&secrets).map_err(|error| Status::internal(error.to_string()))?;
+            let (plain, keyring) = (Zeroizing::new(plain), self.0.keyring());
+            let wrapped = keyring
+                .get(settings.current)
+                .and_then(|key| key.wrap(&plain, Purpose::BackupTarget, self.0.entropy()));
+            target.wrapped_secrets = Some(wrapped.map_err(cipher_status)?);
+        }
+        Ok(target)
+    }
+
+    async fn connect(&self, name: &str, target: &BackupTarget) -> Result<Repository<C::Bucket>, Status> {
+        let (secrets, failed) = (self.secrets(name, target)?, target_status(name));
         let location = Location {
             url: target.url.clone(),
             endpoint: target.endpoint.clone(),
             region: target.region.clone(),
             ca_certificates: target.ca_certificates.clone(),
-            credentials: secrets.credentials.clone().map(|(id, secret)| (id.0, secret.0)),
+            credentials: secrets.credentials.map(|(id, secret)| (id.0, secret.0)),
         };
-        let key = secrets.key.as_ref().map(|key| Key::parse(&key.0)).transpose()?;
-        Ok(Repository::new(self.0.open_bucket(location).await?, key))
+        let key = secrets.key.as_ref().map(|key| Key::parse(&key.0)).transpose().map_err(failed)?;
+        Ok(Repository::new(self.0.open_bucket(location).await.map_err(failed)?, key))
     }
 
     /// Opens a target, and checks that it is the one that was set up.
@@ -105,7 +137,7 @@ impl<C: DataClient> Workflows<'_, C> {
     ) -> Result<Repository<C::Bucket>, Status> {
         let missing = || Reason::NoSuchResource.status(format!("backup target {name} not found"));
         let target = state.backups.targets.get(name).ok_or_else(missing)?;
-        let repository = self.connect(target).await.map_err(target_status(name))?;
+        let repository = self.connect(name, target).await?;
         repository.check().await.map_err(target_status(name))?;
         Ok(repository)
     }
@@ -131,7 +163,7 @@ impl<C: DataClient> Workflows<'_, C> {
         {
             return Err(Reason::NameTaken.status(format!("backup target {other} already has this location")));
         }
-        let repository = self.connect(&target).await.map_err(target_status(&name))?;
+        let repository = self.connect(&name, &target).await?;
         let is_in_use = state.backups.series.keys().any(|key| key.target == name);
         if target.is_read_only || is_in_use {
             repository.check().await.map_err(target_status(&name))?;
@@ -139,7 +171,7 @@ impl<C: DataClient> Workflows<'_, C> {
         if !target.is_read_only {
             repository.initialize().await.map_err(target_status(&name))?;
         }
-        let response = target_to_proto(&name, &target);
+        let (response, target) = (target_to_proto(&name, &target), self.wrap_secrets(&state, target)?);
         self.change_backups(BackupChange::SetTarget { name, target }).await.map(|()| response)
     }
 }

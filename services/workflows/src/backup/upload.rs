@@ -246,7 +246,15 @@ impl<C: DataClient> Workflows<'_, C> {
         upload: Upload,
     ) -> Result<(), Status> {
         let PendingBackup {
-            number, backup, block_size, replica_count, labels, filesystem, interval_s, ..
+            number,
+            backup,
+            block_size,
+            is_encrypted,
+            replica_count,
+            labels,
+            filesystem,
+            interval_s,
+            ..
         } = pending.clone();
         let manifest = Manifest {
             head: stored_link(&upload.chain.head),
@@ -257,6 +265,7 @@ impl<C: DataClient> Workflows<'_, C> {
             created_ms: backup.created_ms,
             size_bytes: backup.bytes,
             block_size: block_size.bytes(),
+            encrypted: is_encrypted,
             replica_count,
             labels,
             filesystem,

@@ -11,8 +11,9 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_cipher::BlockCipher;
 use ashlar_io::sync::Notify;
-use ashlar_io::{Buffer, Bug, Instant, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Instant, World};
 use ashlar_replication::layout::Piece;
 use ashlar_replication::{AllocationCounter, DirtyFlag, Layout, PeerError, ShardError, Traced, VolumeError};
 use ashlar_store::lane::ReadData;
@@ -20,6 +21,7 @@ use ashlar_store::qos::{Cost, FairQueue, FlowId, Permit, Scope};
 use smallvec::SmallVec;
 use uuid::Uuid;
 
+use super::encryption::{GateCipher, Protection};
 use super::open_volume::OpenVolume;
 use super::platform::{BufferOf, CorePlatform, RequestStage};
 use super::state::DataCore;
@@ -107,7 +109,7 @@ pub enum Durability {
 pub enum ShardRequest<D> {
     /// A read.
     Read,
-    /// A write from the start of a buffer, or from a block boundary within it.
+    /// A write from the start of a buffer from [`IoGate::seal`], or from a block boundary within it.
     Write(D, Durability),
     /// A write from any offset in a buffer. Always uses read-modify-write.
     PartialWrite(D, Durability),
@@ -116,7 +118,9 @@ pub enum ShardRequest<D> {
 }
 
 /// The [`ShardRequest`] type of a platform.
-pub type RequestOf<C> = ShardRequest<<BufferOf<C> as Buffer>::Data>;
+pub type RequestOf<C> = ShardRequest<DataOf<C>>;
+
+type DataOf<C> = <BufferOf<C> as Buffer>::Data;
 
 /// Result of a [`ShardRequest`].
 #[derive(Debug)]
@@ -125,7 +129,7 @@ pub enum ShardResponse<B> {
     Done,
     /// A completed write that was sampled for tracing.
     Traced(Traced),
-    /// The whole blocks that cover the piece.
+    /// The whole blocks that cover the piece. Only its own bytes are decrypted.
     Blocks(B),
 }
 
@@ -155,7 +159,7 @@ pub enum IoError {
     Unrecovered,
     /// Any other failure. Not retryable.
     #[error(transparent)]
-    Failed(Box<VolumeError>),
+    Failed(Box<dyn std::error::Error + Send + Sync>),
 }
 
 fn is_demoted(error: &VolumeError) -> bool {
@@ -230,10 +234,12 @@ pub struct IoGate<C: CorePlatform> {
     queue: FairQueue,
     limiter: RefCell<Option<RateLimiter>>,
     is_write_through: Cell<bool>,
+    /// `None` unless the volume is encrypted.
+    cipher: Option<GateCipher>,
 }
 
 impl<C: CorePlatform> IoGate<C> {
-    pub(super) fn new(core: &Rc<DataCore<C>>, id: Uuid, route: ShardRoute) -> Self {
+    pub(super) fn new(core: &Rc<DataCore<C>>, id: Uuid, route: ShardRoute, protection: Protection) -> Self {
         let (world, core_id, core) = (core.world().clone(), core.id(), Rc::downgrade(core));
         let (route, state) = (RefCell::new(route), RefCell::new(GateState::Standby));
         let queue =
@@ -250,6 +256,7 @@ impl<C: CorePlatform> IoGate<C> {
             queue,
             limiter: RefCell::default(),
             is_write_through: Cell::new(false),
+            cipher: (protection == Protection::Encrypted).then(GateCipher::default),
         }
     }
 
@@ -300,6 +307,40 @@ impl<C: CorePlatform> IoGate<C> {
         self.queue.set_scope(scope);
         self.limiter.replace(limiter);
         self.changed.notify_all();
+    }
+
+    /// Lets an encrypted volume accept requests.
+    pub(crate) fn unlock(&self, cipher: BlockCipher) {
+        self.cipher.iter().zip(Some(cipher)).for_each(|(own, cipher)| own.unlock(cipher));
+    }
+
+    /// Returns the data to store at a byte offset: `source` or else the contents of `buffer`, encrypted if the volume
+    /// is. Both must have the same length. The result can be submitted any number of times (ENCRYPTION E4).
+    ///
+    /// # Errors
+    /// Fails with [`IoError::NotPrimary`] if the volume is locked.
+    #[inline]
+    pub fn seal(
+        &self,
+        offset: u64,
+        source: Option<&[u8]>,
+        mut buffer: BufferOf<C>,
+    ) -> Result<DataOf<C>, IoError> {
+        match (&self.cipher, source) {
+            (Some(cipher), _) => cipher.run(|cipher| cipher.encrypt(offset, source, &mut buffer))?,
+            (None, Some(source)) => buffer.copy_from_slice(source),
+            (None, None) => {}
+        }
+        Ok(buffer.freeze())
+    }
+
+    /// Decrypts the bytes of `piece` in the verified blocks that cover it, if the volume is encrypted.
+    #[inline]
+    pub(crate) fn unseal(&self, piece: &Piece, blocks: &mut [u8]) -> Result<(), IoError> {
+        let Some(cipher) = &self.cipher else { return Ok(()) };
+        let within = piece.range.blocks.first() as usize * BLOCK_BYTES + piece.range.skip;
+        let offset = self.layout().offset(piece.segment, piece.extent) + within as u64;
+        cipher.run(|cipher| cipher.decrypt(offset, &mut blocks[piece.range.skip..][..piece.range.len]))
     }
 
     /// Charges a command with `bytes` of data to the volume's limits, unless it would have to wait (PROTOCOL Q2).
@@ -398,6 +439,8 @@ impl<C: CorePlatform> IoGate<C> {
         request: &RequestOf<C>,
         cancel: Option<&C::CancelToken>,
     ) -> Result<ShardResponse<BufferOf<C>>, IoError> {
+        // Even the holes of a locked volume must not be read (ENCRYPTION E5).
+        self.cipher.as_ref().map_or(Ok(()), |cipher| cipher.run(|_| Ok(())))?;
         let mut failing_since = None;
         loop {
             let mut permit = self.enqueue(piece, request, cancel);
@@ -414,6 +457,9 @@ impl<C: CorePlatform> IoGate<C> {
             permit.complete(self.world.now());
             let error = match result {
                 Err(error @ (IoError::NotReady | IoError::AwaitingSpace | IoError::AwaitingReplica)) => error,
+                Ok(ShardResponse::Blocks(mut blocks)) => {
+                    return self.unseal(piece, &mut blocks).map(|()| ShardResponse::Blocks(blocks));
+                }
                 result => return result,
             };
             Box::pin(self.wait_for_retry(error, (piece.segment, generation), &mut failing_since)).await?;

@@ -14,12 +14,14 @@
 //! | `resync` | starting resyncs |
 //! | `shard_move` | copying a shard and switching to the copy |
 //! | `io_gate` | admitting, holding, routing and executing host requests |
+//! | `encryption` | the cipher of an encrypted volume |
 //! | `open_volume` | an open volume and its background tasks |
 //! | `symptoms` | stalls and errors of an open volume, for the health model |
 //! | `membership` | requests to change an in-sync set |
 //! | `server_node` | the replica server's access to other cores and persisted primary epochs |
 
 mod activity;
+mod encryption;
 mod first_writes;
 mod io_gate;
 mod lanes;
@@ -37,6 +39,7 @@ mod unwritten;
 
 pub use crate::ids::CoreId;
 pub use activity::{CoreActivity, LaneActivity};
+pub use encryption::Protection;
 pub use io_gate::{Durability, IoError, IoGate, RequestOf, ShardRequest, ShardResponse, ShardRoute};
 pub use membership::{CoreMembership, InSyncSets, MemberChange, MembershipRequest};
 pub use open_volume::{Eviction, OpenVolume, Peer, Shards};

@@ -14,6 +14,7 @@ use ashlar_store::lane::Lane;
 use futures_util::future::join_all;
 use uuid::Uuid;
 
+use super::encryption::Protection;
 use super::io_gate::{GateState, IoGate, ShardRoute};
 use super::open_volume::{OpenVolume, Peer};
 use super::platform::{BufferOf, CorePlatform, OperationCounts};
@@ -167,9 +168,9 @@ impl<C: CorePlatform> DataCore<C> {
     }
 
     /// Creates the gate of a volume that is not open, or updates its size.
-    pub fn create_gate(self: &Rc<Self>, volume: Uuid, layout: Layout) {
+    pub fn create_gate(self: &Rc<Self>, volume: Uuid, layout: Layout, protection: Protection) {
         let route = ShardRoute::new(layout, Vec::new());
-        let new = || Rc::new(IoGate::new(self, volume, route.clone()));
+        let new = || Rc::new(IoGate::new(self, volume, route.clone(), protection));
         self.gates.borrow_mut().entry(volume).or_insert_with(new).route.replace(route);
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use ashlar_agent::{Agent, AgentError, ChangeQuery, ChangedRanges, ControlError, DataRequest, Environment};
 use ashlar_backup::{BackupError, Location};
+use ashlar_cipher::{Entropy, Keyring};
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::report::Reports;
 use ashlar_control::{Command, Outcome, Rejection, State};
@@ -114,6 +115,14 @@ impl Client for NodeClient {
 
     fn new_id(&self) -> Uuid {
         new_id(&self.process.world)
+    }
+
+    fn entropy(&self) -> &dyn Entropy {
+        &self.cluster.keys.entropy
+    }
+
+    fn keyring(&self) -> Keyring {
+        self.process.agent.get().map(|agent| agent.keyring()).unwrap_or_default()
     }
 }
 

@@ -54,8 +54,8 @@ fn new_volume(random: &mut Random) -> CreateVolumeRequest {
 
 impl Cluster {
     /// Gives the run backups, with limits under which small volumes have several chunks, runs and chains.
-    pub(crate) fn enable_backups(&self, random: &mut Random) {
-        self.backups.key.replace(if random.coin() { "5a".repeat(32) } else { String::new() });
+    pub(crate) fn enable_backups(&self, needs_key: bool, random: &mut Random) {
+        self.backups.key.replace(if random.coin() || needs_key { "5a".repeat(32) } else { String::new() });
         self.backups.limits.set(Some(BackupLimits {
             chunk_bytes: *random.pick(&[1, 1, 1 << 20]),
             incremental_chunk_bytes: *random.pick(&[1, 1, 1 << 20]),

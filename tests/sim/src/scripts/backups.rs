@@ -20,7 +20,7 @@ const WRITE_ERRORS: usize = 4_000;
 /// Number of random IDs that exceed a drive's catalog even when compressed.
 const OVERSIZED_IDS: usize = 3_600;
 
-fn fail_backups(h: &Harness, drive: usize) {
+pub(super) fn fail_backups(h: &Harness, drive: usize) {
     let add = |faults: Faults, _| faults.then(Zone::Catalog, Fault::WriteErrorOnce);
     h.drive(0, drive).device.set_faults((0..WRITE_ERRORS).fold(Faults::default(), add));
 }

@@ -6,6 +6,7 @@ mod capacity;
 mod clone_spread;
 mod cores;
 mod devices;
+mod encryption;
 mod failover;
 mod family_moves;
 mod flush;
@@ -309,6 +310,11 @@ scripts! {
     snapshots::restore_lists_replaced_record: FAMILY,
     snapshots::restore_keeps_ready_snapshot: FAMILY,
     snapshots::restore_after_snapshot_deletion: Setup { cache: Cache::Durable, ..FAMILY },
+    encryption::locked_volume_resyncs_and_follows_its_key: DURABLE_PAIR,
+    encryption::failover_uses_a_vanished_key: PAIR,
+    encryption::keys_wait_for_the_drives: ONE_SHARD,
+    encryption::drives_recover_during_a_rotation: PAIR,
+    encryption::restore_keeps_the_newer_master_key: PAIR,
 }
 
 /// A scripted scenario.

@@ -55,7 +55,7 @@ async fn add_custom_drive(h: &Harness, slabs: u64, settings: DeviceSettings) -> 
     let (machine, lanes) = (h.cluster.machine(0), h.random().between(1, 3) as u32);
     let name = format!("n0/d{}", machine.drives.borrow().len());
     let drive = Rc::new(Drive::new(
-        &h.cluster.world,
+        (&h.cluster.world, &h.cluster.keys),
         &name,
         "a",
         (lanes, slabs, h.cluster.settings.journal_blocks),

@@ -1,47 +1,38 @@
 //! Machines, their processes, and the calls between them that gRPC carries in production.
 
+mod environment;
+
 use std::cell::{Cell, OnceCell, RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
-use std::ops::Range;
-use std::rc::{Rc, Weak};
-use std::sync::Arc;
+use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_agent::{
-    Agent, AgentRequest, CallError, ConnectedHosts, ControlError, Environment, Export, ExportError, NodeInfo,
-    OpenScope, RemoteReplicas, VersionedState,
-};
-use ashlar_control::apply::{Outcome, Rejection};
+use ashlar_agent::{Agent, Environment, NodeInfo, VersionedState};
+use ashlar_control::Command;
 use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId, StartToken, VolumeId};
 use ashlar_control::leader::Reconcilers;
 use ashlar_control::membership::{JoinRequest, plan_join};
-use ashlar_control::raft::{
-    Completion, Envelope, Identity, Member, MemberChange, Role, bootstrap_from_state,
-};
-use ashlar_control::report::{BlackHole, NodeReport, Reports};
+use ashlar_control::raft::{Envelope, Identity, Member, MemberChange, Role, bootstrap_from_state};
 use ashlar_control::state::{ClusterChange, ControlMember, Population, Revision, State};
-use ashlar_control::{Command, Entry};
 use ashlar_io::World;
 use ashlar_io::sync::Notify;
-use ashlar_nvme::reservation::{Effects, Reservations};
 use ashlar_sim::model::Durability;
 use ashlar_sim::network::Network;
 use ashlar_sim::{ProcessSettings, SimWorld, Simulation};
-use ashlar_volume::task::until;
 use ashlar_volume::{Engine, EngineError, PoolSettings, RecoverError};
 
+pub(crate) use self::environment::SimEnvironment;
 use crate::backups::{self, Backups};
 use crate::database::{MetadataDatabase, RaftDatabase, Rows, StateDisk};
 use crate::drive::Drive;
+use crate::encryption::Keys;
 use crate::fault_classes::FaultClass;
 use crate::health::HostLog;
 use crate::history::{Ending, History};
-use crate::multipath::{Associations, Host};
+use crate::multipath::Host;
 use crate::oracle::Oracle;
 use crate::platform::{Drives, SimNode, SimPlatform};
-use crate::raft::{RaftDriver, SimMember, revision};
-use crate::reservations::Fences;
+use crate::raft::{SimMember, revision};
 use crate::rpc::{address, new_id, now_ms, run_in, timeout, wait_until};
 use crate::settings::ClusterSettings;
 use crate::snapshot_model::SnapshotModel;
@@ -132,6 +123,7 @@ pub(crate) struct Cluster {
     pub(crate) histories: RefCell<BTreeMap<VolumeId, History>>,
     pub(crate) snapshots: RefCell<SnapshotModel>,
     pub(crate) backups: Backups,
+    pub(crate) keys: Rc<Keys>,
     /// `None` in scripts, which check failed reads themselves.
     pub(crate) oracle: RefCell<Option<Oracle>>,
     /// Notified when a volume's configuration changes.
@@ -169,6 +161,7 @@ impl Cluster {
             histories: RefCell::default(),
             snapshots: RefCell::new(SnapshotModel::new(simulation)),
             backups: Backups::default(),
+            keys: Rc::new(Keys::new(simulation)),
             oracle: RefCell::default(),
             changed: Notify::new(),
             delay_filter: Cell::new(None),
@@ -269,7 +262,7 @@ impl Cluster {
         let name = machine.next_drive_name();
         let lanes = self.settings.lanes.get().unwrap_or(self.simulation.random().between(1, 3) as u32);
         let drive = Rc::new(Drive::new(
-            &self.world,
+            (&self.world, &self.keys),
             &name,
             pool,
             (lanes, self.settings.slabs, self.settings.journal_blocks),
@@ -334,6 +327,7 @@ impl Cluster {
             environment: SimEnvironment {
                 cluster: Rc::downgrade(self),
                 world: world.clone(),
+                entropy: self.keys.entropy.clone(),
                 machine: machine.index,
                 raft: Rc::default(),
                 exports: Rc::default(),
@@ -374,6 +368,7 @@ impl Cluster {
         });
         machine.instances.borrow_mut().push(agent.local().instance);
         let node = process.agent.get_or_init(|| agent).local().node;
+        self.keys.supply(&process);
         backups::run_jobs(&self, &process, node);
         world.spawn(Rc::clone(&self).discover_peers(Rc::clone(&process)));
         world.spawn(Rc::clone(&self).announce_address(Rc::clone(&machine), process.environment.clone()));
@@ -517,6 +512,7 @@ impl Cluster {
             history.observe((*id, volume), &self.ended.borrow(), self.oracle.borrow().as_ref());
             // An import that fails deletes its volume.
             history.may_be_deleted |= volume.history.population == Some(Population::Import);
+            self.keys.observe(*id, volume);
             self.observe_population(*id, volume, &mut history.model);
             self.snapshots.borrow_mut().observe_record(*id, volume, &mut history.model);
         }
@@ -574,217 +570,5 @@ impl Cluster {
             transmit(to, from).await.and(response)
         };
         run_in(&self.world, exchange).await?
-    }
-}
-
-/// Returns whether every item of a batch took effect.
-fn is_applied(verdict: &Result<Outcome, Rejection>) -> bool {
-    matches!(verdict, Ok(Outcome::Items(items)) if items.iter().all(Result::is_ok))
-}
-
-/// The agent's environment in one process.
-#[derive(Clone)]
-pub(crate) struct SimEnvironment {
-    cluster: Weak<Cluster>,
-    world: SimWorld,
-    pub(crate) machine: usize,
-    pub(crate) raft: Rc<RaftDriver>,
-    /// Stands in for the NVMe-oF target.
-    pub(crate) exports: Rc<RefCell<BTreeMap<VolumeId, Export>>>,
-    pub(crate) fences: Rc<Fences>,
-    associations: Rc<RefCell<Associations>>,
-}
-
-impl SimEnvironment {
-    fn cluster(&self) -> Rc<Cluster> {
-        self.cluster.upgrade().expect("cluster outlives its processes")
-    }
-
-    /// Runs `handler` on the leader, retrying across leader changes.
-    async fn call_leader<T: 'static>(
-        &self,
-        handler: impl AsyncFnOnce(Rc<Process>) -> Option<T> + Clone + 'static,
-    ) -> Result<T, ControlError> {
-        let (cluster, deadline) = (self.cluster(), self.world.now() + CALL_TIMEOUT);
-        let leader = || self.raft.member().map(|member| member.status().leader);
-        while self.world.now() < deadline {
-            let known = leader().ok_or(ControlError::NotInCluster)?;
-            if let Some(machine) = known.and_then(|id| cluster.machine_of(id)) {
-                let changed = wait_until(&self.world, || leader() != Some(known));
-                if let Some(Some(response)) =
-                    until(changed, cluster.call((self.machine, machine.index), handler.clone())).await
-                {
-                    return Ok(response);
-                }
-            }
-            self.world.sleep(RETRY_DELAY).await;
-        }
-        Err(ControlError::Unavailable("no leader".to_owned()))
-    }
-}
-
-impl Environment for SimEnvironment {
-    type Platform = SimPlatform;
-
-    fn identity(&self) -> Option<Identity> {
-        self.raft.member().map(|member| member.identity())
-    }
-
-    async fn read_local(&self) -> Result<VersionedState, ControlError> {
-        let versioned = self.raft.versioned_state().ok_or(ControlError::NotInCluster);
-        self.world.yield_now().await;
-        versioned
-    }
-
-    async fn wait_for_change(&self, seen: Option<Revision>) -> VersionedState {
-        let versioned = self.raft.wait_for_change(seen).await;
-        wait_until(&self.world, || self.cluster().frozen_machine.get() != Some(self.machine)).await;
-        versioned
-    }
-
-    async fn read(&self) -> Result<VersionedState, ControlError> {
-        match self.raft.submit(|member| Some(member.read())).await {
-            Some(Completion::ReadReady) => self.read_local().await,
-            Some(_) => Err(ControlError::Unavailable("no quorum".to_owned())),
-            None => Err(ControlError::NotInCluster),
-        }
-    }
-
-    async fn propose(&self, command: Command) -> Result<Result<Outcome, Rejection>, ControlError> {
-        if self.cluster().delay_filter.get().is_some_and(|matches| matches(&command)) {
-            self.cluster().delayed.borrow_mut().push(command);
-            self.world.sleep(RETRY_DELAY).await;
-            return Err(ControlError::Unavailable("timed out".to_owned()));
-        }
-        self.cluster().wait_checker.note_proposal(&command);
-        let id = self.world.random().to_string();
-        let request = (!command.is_idempotent()).then_some(id);
-        let incarnation = self.identity().ok_or(ControlError::NotInCluster)?.incarnation;
-        let is_duplicated =
-            matches!(command, Command::ChangeInSyncSets { .. }) && self.world.random().is_multiple_of(2);
-        let handler = async move |leader: Rc<Process>| {
-            // A restored control plane does not know the members of its predecessor.
-            leader.environment.identity().filter(|leader| leader.incarnation == incarnation)?;
-            let entry = Entry { now_ms: now_ms(&leader.world), request, command };
-            match leader.environment.raft.submit(|member| member.propose(&entry).ok()).await? {
-                Completion::Applied(verdict) => Some(verdict),
-                _ => None,
-            }
-        };
-        let verdict = self.call_leader(handler.clone()).await;
-        if is_duplicated && verdict.as_ref().is_ok_and(is_applied) {
-            // An abandoned attempt can reach the leader after later changes (PROTOCOL R15).
-            let cluster = self.cluster();
-            self.world.spawn(async move {
-                cluster.world.sleep(RETRY_DELAY).await;
-                timeout(&cluster.world, CALL_TIMEOUT, cluster.changed.notified()).await;
-                if let Some(leader) = cluster.leader()
-                    && handler(leader).await.as_ref().is_some_and(is_applied)
-                {
-                    cluster.simulation.fail("an in-sync set change was applied twice (R15)".to_owned());
-                }
-            });
-        }
-        verdict
-    }
-
-    async fn live_nodes(&self) -> Result<BTreeSet<NodeId>, ControlError> {
-        self.call_leader(async |leader: Rc<Process>| leader.environment.raft.member()?.live_nodes()).await
-    }
-
-    fn submit_report(&self, node: NodeId, report: NodeReport) {
-        self.raft.submit_report(node, report);
-    }
-
-    async fn reports(&self) -> Reports {
-        self.raft.member().map(|member| member.reports().clone()).unwrap_or_default()
-    }
-
-    async fn open_replicas(
-        &self,
-        address: &str,
-        volume: VolumeId,
-        scope: OpenScope,
-    ) -> Option<RemoteReplicas> {
-        let (address, is_listing): (SocketAddr, _) =
-            (address.parse().ok()?, matches!(scope, OpenScope::Assigned));
-        let handler = async move |process: Rc<Process>| {
-            let agent = process.agent.get()?;
-            let (local, opened) = (agent.local(), agent.open_replicas(volume, scope).await.ok()?);
-            Some(RemoteReplicas { address, node: Some(local.node), instance: local.instance, opened })
-        };
-        let to = self.cluster().network.resolve(address.port().into())?;
-        let response = self.cluster().call((self.machine, to), handler).await;
-        wait_until(&self.world, || !(is_listing && self.cluster().is_listing_delayed.get())).await;
-        response
-    }
-
-    async fn call_agent(&self, address: &str, request: AgentRequest) -> Result<(), CallError> {
-        let handler = async move |process: Rc<Process>| {
-            let result = process.agent.get()?.serve_agent(request).await;
-            Some(result.map_err(|error| CallError { cause: error.abort_cause(), message: error.to_string() }))
-        };
-        let call = async {
-            let to = self.cluster().network.resolve(self.resolve(address).await?.port().into())?;
-            self.cluster().call((self.machine, to), handler).await
-        };
-        call.await.unwrap_or_else(|| Err(CallError::unreachable("connection failed")))
-    }
-
-    async fn resolve(&self, address: &str) -> Option<SocketAddr> {
-        address.parse().ok()
-    }
-
-    async fn check_state_disk(&self) -> Option<String> {
-        let state_disk = self.cluster().machine(self.machine).state_disk.get();
-        (state_disk >= StateDisk::Low).then(|| "no space left".to_owned())
-    }
-
-    fn set_controller_ids(&self, _ids: Range<u16>) {}
-
-    async fn export(&self, volume: VolumeId, export: &Export) -> Result<(), ExportError> {
-        if self.exports.borrow().iter().any(|(id, other)| *id != volume && other.identity == export.identity)
-        {
-            self.cluster().simulation.fail(format!("two subsystems have the NQN of {} (A6)", export.name));
-        }
-        let previous = self.exports.borrow_mut().insert(volume, export.clone());
-        if export.is_primary && previous.is_none_or(|previous| !previous.is_primary) {
-            self.cluster().host_log.new_paths.borrow_mut().insert(volume);
-        }
-        Ok(())
-    }
-
-    async fn unexport(&self, volume: VolumeId) -> Result<(), ExportError> {
-        wait_until(&self.world, || !self.cluster().is_unexport_delayed.get()).await;
-        self.exports.borrow_mut().remove(&volume);
-        self.fences.remove(volume);
-        self.associations.borrow_mut().close(&self.cluster(), volume);
-        Ok(())
-    }
-
-    async fn disconnect_hosts(&self, volume: VolumeId) -> Result<(), ExportError> {
-        self.associations.borrow_mut().disconnect(volume);
-        Ok(())
-    }
-
-    async fn enforce_reservations(
-        &self,
-        volume: VolumeId,
-        reservations: &Arc<Reservations>,
-        _: &Effects,
-    ) -> Result<(), ExportError> {
-        self.fences.enforce(&self.world, volume, reservations).await;
-        Ok(())
-    }
-
-    async fn connected_hosts(&self) -> ConnectedHosts {
-        self.associations.borrow_mut().poll(&self.cluster(), self)
-    }
-
-    /// Simulated hosts connect only when they are polled.
-    async fn wait_for_connection_change(&self, _: &ConnectedHosts) {}
-
-    fn black_holes(&self) -> BTreeMap<VolumeId, BTreeMap<String, BlackHole>> {
-        BTreeMap::new()
     }
 }

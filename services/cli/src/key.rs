@@ -1,0 +1,210 @@
+//! `ashlar key`: the master keys of encrypted volumes. Only their IDs pass through the API.
+
+use std::collections::BTreeMap;
+use std::fs::{File, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use ashlar_cipher::{KeyId, Keyring, KeyringError, MasterKey, SystemEntropy, Zeroizing};
+use ashlar_proto::credential::Channel;
+use ashlar_proto::readiness::Readiness;
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::key_service_client::KeyServiceClient;
+use ashlar_proto::v1::{
+    self, ActivateMasterKeyRequest, ListMasterKeysRequest, ListMasterKeysResponse, MasterKeyState,
+    SetEncryptionDefaultRequest,
+};
+use clap::{ArgAction, Args, Subcommand};
+use serde_json::json;
+use tonic::Status;
+
+use crate::api::ApiArgs;
+use crate::exit::{Exit, Failure, Outcome};
+use crate::output::{self, Column, Format, render_table, table};
+use crate::wait::WaitArgs;
+
+/// Manage the master keys of encrypted volumes
+#[derive(Debug, Clone, Subcommand)]
+pub(crate) enum KeyCommand {
+    /// Add a new master key to a keyring file, and print its ID. Needs no cluster
+    Generate(GenerateArgs),
+    /// List the master keys, what they protect, and the nodes that lack them
+    List(ApiArgs),
+    /// Make a master key current once all nodes have it, and wait until it has replaced the others
+    #[command(visible_alias = "rotate")]
+    Activate(ActivateArgs),
+    /// Change whether new volumes are encrypted by default
+    Set(SetArgs),
+}
+
+/// Options of `ashlar key generate`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct GenerateArgs {
+    /// The keyring file to create or extend
+    file: PathBuf,
+}
+
+/// Options of `ashlar key activate`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct ActivateArgs {
+    /// Key ID, as printed by `ashlar key generate`
+    id: String,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+/// Options of `ashlar key set`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct SetArgs {
+    /// Encrypt new volumes unless they are created with --encrypted=false. Clones follow their source
+    #[arg(long, value_name = "BOOL", required = true, action = ArgAction::Set)]
+    encrypt_by_default: bool,
+    #[command(flatten)]
+    node: ApiArgs,
+}
+
+/// Runs `ashlar key`.
+pub(crate) fn run(command: &KeyCommand, format: Format) -> Outcome {
+    match command {
+        KeyCommand::Generate(GenerateArgs { file }) => generate(file, format),
+        KeyCommand::List(node) => {
+            output::print(&format.render(&node.call("listing master keys", list)?, render)?)
+        }
+        KeyCommand::Activate(args) => activate(args),
+        KeyCommand::Set(SetArgs { encrypt_by_default, node }) => {
+            let request = SetEncryptionDefaultRequest { encrypt_by_default: *encrypt_by_default };
+            node.call("setting the default for encryption", async |channel| {
+                KeyServiceClient::new(channel).set_encryption_default(request).await
+            })?;
+            output::print_success(describe_default(*encrypt_by_default))
+        }
+    }
+}
+
+fn describe_default(encrypt_by_default: bool) -> &'static str {
+    match encrypt_by_default {
+        true => "new volumes are encrypted by default",
+        false => "new volumes are encrypted only with --encrypted",
+    }
+}
+
+/// Converts an error of a keyring file.
+pub(crate) fn keyring_failure(action: String, error: &KeyringError) -> Failure {
+    match error {
+        KeyringError::Read(error) => Failure::file(action, error),
+        _ => Failure::usage(action, error),
+    }
+}
+
+/// Durably appends a key. Existing keys are never rewritten, and a file that is not a keyring is not touched.
+fn append(path: &Path, key: &MasterKey) -> Result<(), KeyringError> {
+    let existing = match Keyring::read(path) {
+        Err(KeyringError::Read(error)) if error.kind() == io::ErrorKind::NotFound => None,
+        result => Some(result?),
+    };
+    Keyring::from_iter(existing.iter().flat_map(Keyring::keys).chain([key.clone()])).within_limit()?;
+    let mut file = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(path)?;
+    let mut last = [b'\n'];
+    if let Some(offset) = file.metadata()?.len().checked_sub(1) {
+        file.read_exact_at(&mut last, offset)?;
+    }
+    let separator = if last == [b'\n'] { "" } else { "\n" };
+    file.write_all(Zeroizing::new([separator, &key.expose_line()].concat()).as_bytes())?;
+    file.sync_all()?;
+    let path = std::path::absolute(path)?;
+    Ok(File::open(path.parent().unwrap_or(&path))?.sync_all()?)
+}
+
+fn generate(path: &Path, format: Format) -> Outcome {
+    let action = format!("adding a master key to {}", path.display());
+    let key =
+        MasterKey::generate(&SystemEntropy).map_err(|error| Failure::new(Exit::Failed, &action, error))?;
+    append(path, &key).map_err(|error| keyring_failure(action, &error))?;
+    let id = key.id();
+    if format == Format::Structured {
+        return output::print_document(&json!({ "id": id }));
+    }
+    // Only the ID goes to standard output, for scripts. A failed hint must not hide it.
+    let _ = writeln!(
+        io::stderr(),
+        "added a master key to {}; back the file up, copy it to all nodes, and run `ashlar key activate {id}`",
+        path.display()
+    );
+    output::print(&format!("{id}\n"))
+}
+
+async fn list(channel: Channel) -> Result<ListMasterKeysResponse, Status> {
+    Ok(KeyServiceClient::new(channel).list_master_keys(ListMasterKeysRequest {}).await?.into_inner())
+}
+
+fn render(response: &ListMasterKeysResponse) -> String {
+    let columns = [
+        Column::Id("id"),
+        Column::Text("state"),
+        Column::Number("volumes"),
+        Column::Number("backup targets"),
+    ];
+    let mut rows = table(&[&columns[..], &["missing on", "waiting for"].map(Column::Text)].concat());
+    for key in &response.keys {
+        let state = match key.state() {
+            MasterKeyState::Current => "current",
+            MasterKeyState::InUse => "in use",
+            MasterKeyState::Pending => "pending",
+            MasterKeyState::Unused => "unused",
+            MasterKeyState::Unspecified => "unknown",
+        };
+        let [volumes, targets] = [key.volume_count, key.target_count].map(|count| count.to_string());
+        let [missing, pending] = [&key.missing_nodes, &key.pending_nodes].map(|nodes| nodes.join(", "));
+        rows.add_row([&key.id, state, &volumes, &targets, &missing, &pending]);
+    }
+    let keys = match response.keys.is_empty() {
+        true => "no node has a master key; see `ashlar key generate --help`\n".to_owned(),
+        false => render_table(&rows),
+    };
+    let errors = BTreeMap::from_iter(&response.keyring_errors);
+    let errors = String::from_iter(errors.into_iter().map(|(node, error)| format!("node {node}: {error}\n")));
+    format!("{keys}{errors}{}\n", describe_default(response.encrypt_by_default))
+}
+
+/// Explains why a key that is not current cannot be removed yet, if it cannot.
+fn describe_need(key: &v1::MasterKey) -> Option<String> {
+    let v1::MasterKey { id, volume_count, target_count, pending_nodes, .. } = key;
+    match key.state() {
+        MasterKeyState::InUse => {
+            Some(format!("key {id} still wraps {volume_count} volumes and {target_count} backup targets"))
+        }
+        MasterKeyState::Pending => {
+            Some(format!("the devices of {} may still need key {id}", pending_nodes.join(", ")))
+        }
+        _ => None,
+    }
+}
+
+fn activate(ActivateArgs { id, wait }: &ActivateArgs) -> Outcome {
+    // The argument is not quoted, in case it is the key itself.
+    let id: KeyId = id.parse().map_err(|cause| Failure::usage("activating a master key", cause))?;
+    let waiter = wait.start();
+    // The nodes take a few seconds to notice a new key.
+    waiter.poll(&format!("activating master key {id}"), async |channel| {
+        let request = ActivateMasterKeyRequest { key_id: id.to_string() };
+        match KeyServiceClient::new(channel).activate_master_key(request).await {
+            Err(status) if Reason::from_status(&status) == Some(Reason::MasterKeyMissing) => {
+                Ok(Readiness::Pending(status.message().to_owned()))
+            }
+            result => result.map(|_| Readiness::Ready(())),
+        }
+    })?;
+    let response = waiter.poll(
+        &format!("waiting for master key {id}, which is current, to replace the others"),
+        async |channel| {
+            let response = list(channel).await?;
+            Ok(response
+                .keys
+                .iter()
+                .find_map(describe_need)
+                .map_or(Readiness::Ready(response), Readiness::Pending))
+        },
+    )?;
+    output::print_updated(&response, render(&response).trim_end())
+}

@@ -1,0 +1,111 @@
+//! Master keys and the keys of volumes (ENCRYPTION E7, E8, E12, E14).
+
+use std::collections::BTreeMap;
+
+use ashlar_cipher::{KeyId, Wrapped};
+use ashlar_io::Bug;
+
+use super::records::{find, invalid};
+use super::{Rejection, check_count};
+use crate::command::EncryptionChange;
+use crate::state::{BackupTarget, ClusterChange, EncryptionSettings, EventKind, State, VolumeEncryption};
+
+pub(super) fn apply(state: &mut State, change: &EncryptionChange) -> Result<(), Rejection> {
+    match change {
+        EncryptionChange::Activate { key } => {
+            if state.encryption.is_none_or(|settings| settings.current != *key) {
+                set_current(state, *key, state.encryption.map_or(1, |settings| settings.generation + 1));
+            }
+        }
+        EncryptionChange::SetDefault { is_default } => match &mut state.encryption {
+            Some(settings) => settings.is_default = *is_default,
+            None if *is_default => {
+                return invalid("no master key is active; run `ashlar key activate`".to_owned());
+            }
+            None => {}
+        },
+        EncryptionChange::Encrypt { volume, data_key } => {
+            let (generation, volume) = (check_current(state, data_key)?, find(state, *volume)?);
+            if volume.primary_epoch > 0 || volume.encryption.is_some() || volume.history.origin.is_some() {
+                return invalid(format!("volume {} can be encrypted only when it is created", volume.name));
+            }
+            volume.encryption =
+                Some(VolumeEncryption { data_key: data_key.clone(), generation, is_stored: false });
+        }
+        EncryptionChange::MarkStored { volume } => {
+            let encryption = state.volumes.get_mut(volume).and_then(|volume| volume.encryption.as_mut());
+            encryption.ok_or_else(|| Rejection::NotFound(format!("encrypted volume {volume}")))?.is_stored =
+                true;
+        }
+        EncryptionChange::Rewrap { secrets } => rewrap(state, secrets)?,
+        EncryptionChange::WrapTarget { name, secrets } => {
+            check_current(state, secrets)?;
+            if let Some(target) = state.backups.targets.get_mut(name)
+                && target.secrets.take_if(|plain| !plain.is_empty()).is_some()
+            {
+                target.wrapped_secrets = Some(secrets.clone());
+            }
+        }
+    }
+    Ok(())
+}
+
+fn set_current(state: &mut State, current: KeyId, generation: u64) {
+    let is_default = state.encryption.is_some_and(|settings| settings.is_default);
+    state.encryption =
+        Some(EncryptionSettings { current, generation, rewrap_revision: state.revision, is_default });
+    state.record_event(EventKind::Cluster { change: ClusterChange::MasterKeyActivated });
+}
+
+/// Returns the generation of the current key, if that has wrapped the secret. Otherwise the proposer must wrap again.
+fn check_current(state: &State, secret: &Wrapped) -> Result<u64, Rejection> {
+    match state.encryption {
+        Some(settings) if settings.current == secret.master_key => Ok(settings.generation),
+        settings => Err(Rejection::StaleEpoch { epoch: settings.map_or(0, |settings| settings.generation) }),
+    }
+}
+
+/// Checks that the secrets of a new target are wrapped, if the cluster has a master key.
+pub(super) fn check_target(state: &State, target: &BackupTarget) -> Result<(), Rejection> {
+    let is_plain = target.secrets.as_ref().is_some_and(|secrets| !secrets.is_empty());
+    if let Some(settings) = state.encryption.filter(|_| is_plain) {
+        return Err(Rejection::StaleEpoch { epoch: settings.generation });
+    }
+    target.wrapped_secrets.iter().try_for_each(|secrets| check_current(state, secrets).map(drop))
+}
+
+fn rewrap(state: &mut State, secrets: &[(Wrapped, Wrapped)]) -> Result<(), Rejection> {
+    check_count(secrets)?;
+    let mut replacements = BTreeMap::new();
+    for (old, new) in secrets {
+        replacements.insert(old, (new, check_current(state, new)?));
+    }
+    let volumes = state.volumes.iter();
+    let volumes =
+        volumes.filter_map(|(id, it)| Some((*id, replacements.get(&it.encryption.as_ref()?.data_key)?)));
+    for (id, &(new, generation)) in Vec::from_iter(volumes) {
+        if let Some(encryption) = state.volumes.get_mut(&id).and_then(|volume| volume.encryption.as_mut()) {
+            (encryption.data_key, encryption.generation) = (new.clone(), generation);
+        }
+    }
+    let targets = state.backups.targets.iter();
+    let targets = targets
+        .filter_map(|(name, it)| Some((name.clone(), replacements.get(it.wrapped_secrets.as_ref()?)?)));
+    for (name, &(new, _)) in Vec::from_iter(targets) {
+        if let Some(target) = state.backups.targets.get_mut(&name) {
+            target.wrapped_secrets = Some(new.clone());
+        }
+    }
+    if let Some(settings) = &mut state.encryption {
+        settings.rewrap_revision = state.revision;
+    }
+    Ok(())
+}
+
+/// Makes a recovered control plane continue a rotation that its backup predates, instead of undoing it.
+pub(super) fn catch_up(state: &mut State, reported: &VolumeEncryption) {
+    let generation = state.encryption.map_or(0, |settings| settings.generation);
+    if reported.generation > generation && !state.has_bug(Bug::UndoRotationAtRecovery) {
+        set_current(state, reported.data_key.master_key, reported.generation);
+    }
+}

@@ -1,0 +1,138 @@
+//! Activates and lists master keys, and generates the keys of new volumes (ENCRYPTION E5, E9, E12).
+
+use std::collections::BTreeSet;
+
+use ashlar_cipher::{CipherError, DataKey, KeyId};
+use ashlar_control::command::EncryptionChange;
+use ashlar_control::ids::NodeId;
+use ashlar_control::operator::Request;
+use ashlar_control::report::KeyringReport;
+use ashlar_control::{ClusterView, Command, State};
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::{ListMasterKeysResponse, MasterKey, MasterKeyState};
+use tonic::Status;
+
+use crate::client::{Client, Workflows};
+
+/// Converts the error of an operation with the keyring of this node.
+pub(crate) fn cipher_status(error: CipherError) -> Status {
+    match error {
+        CipherError::MissingKey(_) => {
+            Reason::MasterKeyMissing.status(format!("{error} of the contacted node; see `ashlar key list`"))
+        }
+        _ => Status::internal(error.to_string()),
+    }
+}
+
+/// The name of each node, and its keys if it is reporting.
+type Keyrings = Vec<(String, Option<KeyringReport>)>;
+
+fn describe(state: &State, keyrings: &Keyrings) -> ListMasterKeysResponse {
+    let (in_use, settings) = (state.master_keys_in_use(), state.encryption);
+    let names = |select: &dyn Fn(Option<&KeyringReport>) -> bool| {
+        Vec::from_iter(
+            keyrings.iter().filter(|(_, keyring)| select(keyring.as_ref())).map(|(name, _)| name.clone()),
+        )
+    };
+    let rewrap_revision = settings.map(|settings| settings.rewrap_revision);
+    let unconfirmed =
+        names(&|keyring| keyring.is_none_or(|keyring| keyring.stored_rewrap != rewrap_revision));
+    let known = keyrings.iter().flat_map(|(_, keyring)| keyring).flat_map(|keyring| &keyring.in_file);
+    let mut keys = Vec::from_iter(BTreeSet::from_iter(known.chain(in_use.keys())).into_iter().map(|id| {
+        let state = match in_use.get(id) {
+            _ if settings.is_some_and(|settings| settings.current == *id) => MasterKeyState::Current,
+            Some(_) => MasterKeyState::InUse,
+            None if settings.is_some() && !unconfirmed.is_empty() => MasterKeyState::Pending,
+            None => MasterKeyState::Unused,
+        };
+        let usage = in_use.get(id).copied().unwrap_or_default();
+        MasterKey {
+            id: id.to_string(),
+            state: state.into(),
+            volume_count: usage.volumes,
+            target_count: usage.targets,
+            missing_nodes: names(&|keyring| keyring.is_some_and(|keyring| !keyring.in_file.contains(id))),
+            pending_nodes: match state {
+                MasterKeyState::Pending => unconfirmed.clone(),
+                _ => names(&|keyring| keyring.is_none()),
+            },
+        }
+    }));
+    keys.sort_by_key(|key| key.state);
+    let errors =
+        keyrings.iter().filter_map(|(name, keyring)| Some((name.clone(), keyring.as_ref()?.error.clone()?)));
+    ListMasterKeysResponse {
+        keys,
+        encrypt_by_default: settings.is_some_and(|settings| settings.is_default),
+        keyring_errors: errors.collect(),
+    }
+}
+
+impl<C: Client> Workflows<'_, C> {
+    /// Adds a new data key to the planned command, if the request creates an encrypted volume.
+    pub(crate) fn add_data_key(
+        &self,
+        state: &State,
+        request: &Request,
+        command: Command,
+    ) -> Result<Command, Status> {
+        let Request::CreateVolume { volume, spec } = request else { return Ok(command) };
+        if !spec.is_encrypted.unwrap_or(state.encryption.is_some_and(|settings| settings.is_default)) {
+            return Ok(command);
+        }
+        let settings = state.encryption.ok_or_else(|| {
+            Reason::MasterKeyMissing.status(format!(
+                "volume {} is to be encrypted, but the cluster has no master key; run `ashlar key generate` and \
+                 `ashlar key activate`, or pass --encrypted=false",
+                spec.name
+            ))
+        })?;
+        let generate = |master| DataKey::generate(master, spec.block_size.bytes(), self.0.entropy());
+        let keyring = self.0.keyring();
+        let data_key = keyring.get(settings.current).and_then(generate).map_err(cipher_status)?;
+        let mut commands = if let Command::Batch { commands } = command { commands } else { vec![command] };
+        commands.push(Command::ChangeEncryption {
+            change: EncryptionChange::Encrypt { volume: *volume, data_key },
+        });
+        Ok(Command::Batch { commands })
+    }
+
+    async fn keyrings(&self, state: &State) -> Keyrings {
+        let (reports, live_nodes) = (&self.0.reports().await, &BTreeSet::new());
+        let view = ClusterView { state, live_nodes, reports, now_ms: self.0.now_ms() };
+        let keyring = |id: &NodeId| view.report(*id).map(|report| report.summary.keyring.clone());
+        let mut keyrings =
+            Vec::from_iter(state.nodes.iter().map(|(id, node)| (node.name.clone(), keyring(id))));
+        keyrings.sort_by(|(left, _), (right, _)| left.cmp(right));
+        keyrings
+    }
+
+    /// Lists the master keys.
+    ///
+    /// # Errors
+    /// Fails if there is no quorum.
+    pub async fn list_master_keys(&self) -> Result<ListMasterKeysResponse, Status> {
+        let state = self.0.read().await?;
+        Ok(describe(&state, &self.keyrings(&state).await))
+    }
+
+    /// Makes a key current.
+    ///
+    /// # Errors
+    /// Fails unless every node reports the key in its file.
+    pub async fn activate_master_key(&self, key: KeyId) -> Result<(), Status> {
+        let state = self.0.read().await?;
+        let keyrings = self.keyrings(&state).await;
+        let problems = Vec::from_iter(keyrings.iter().filter_map(|(name, keyring)| match keyring {
+            Some(keyring) => Some(format!("node {name}: {}", keyring.problem(key)?)),
+            None => Some(format!("node {name} is not reporting, so start or remove it")),
+        }));
+        if !problems.is_empty() {
+            let problems = problems.join("; ");
+            return Err(
+                Reason::MasterKeyMissing.status(format!("all nodes must have master key {key}; {problems}"))
+            );
+        }
+        self.submit(Command::ChangeEncryption { change: EncryptionChange::Activate { key } }).await
+    }
+}
