@@ -18,6 +18,9 @@ storage:
   cores: 2
   # Directory on each node for its metadata and control plane state. Do not change it after the installation.
   stateDirectory: /var/lib/ashlar
+  # Secret that holds the master keys of encrypted volumes under the key `keyring`. It need not exist, and the chart
+  # never creates it.
+  keyringSecret: ashlar-keyring
   # Additional options for ashlard, such as [--accept-missing-devices].
   extraArgs: []
   # Resources for ashlard. Do not set a CPU limit: a throttled data core disconnects its hosts.

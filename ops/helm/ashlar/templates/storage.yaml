@@ -52,6 +52,7 @@ spec:
               cores = { count = {{ .Values.storage.cores }}, pin = false }
               metrics = { listen = "$NODE_IP:9420" }
               portal = [{ listen = "$NODE_IP:4420" }]
+              encryption = { keyring = "/run/keyring/keyring" }
               [cluster]
               name = "$NODE_NAME"
               listen = "$NODE_IP:4421"
@@ -103,6 +104,7 @@ spec:
             - { name: state, mountPath: /var/lib/ashlar }
             - { name: status, mountPath: /run/ashlar }
             - { name: dev, mountPath: /dev }
+            - { name: keyring, mountPath: /run/keyring, readOnly: true }
         - name: bootstrap
           image: {{ include "ashlar.image" . }}
           command:
@@ -148,6 +150,8 @@ spec:
           emptyDir: { medium: Memory }
         - name: dev
           hostPath: { path: /dev }
+        - name: keyring
+          secret: { secretName: {{ .Values.storage.keyringSecret }}, optional: true, defaultMode: 256 }
 ---
 apiVersion: v1
 kind: ServiceAccount

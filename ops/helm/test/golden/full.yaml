@@ -553,6 +553,7 @@ spec:
               cores = { count = 4, pin = false }
               metrics = { listen = "$NODE_IP:9420" }
               portal = [{ listen = "$NODE_IP:4420" }]
+              encryption = { keyring = "/run/keyring/keyring" }
               [cluster]
               name = "$NODE_NAME"
               listen = "$NODE_IP:4421"
@@ -608,6 +609,7 @@ spec:
             - { name: state, mountPath: /var/lib/ashlar }
             - { name: status, mountPath: /run/ashlar }
             - { name: dev, mountPath: /dev }
+            - { name: keyring, mountPath: /run/keyring, readOnly: true }
         - name: bootstrap
           image: registry.example/ashlar:0.3.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
           command:
@@ -657,6 +659,8 @@ spec:
           emptyDir: { medium: Memory }
         - name: dev
           hostPath: { path: /dev }
+        - name: keyring
+          secret: { secretName: master-keys, optional: true, defaultMode: 256 }
 ---
 # Source: ashlar/templates/controller.yaml
 apiVersion: apps/v1

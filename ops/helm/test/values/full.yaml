@@ -8,6 +8,7 @@ storage:
   nonAtomicWrites: true
   cores: 4
   stateDirectory: /srv/ashlar
+  keyringSecret: master-keys
   extraArgs: [--accept-missing-devices]
   resources: { limits: { memory: 4Gi } }
 controller:
