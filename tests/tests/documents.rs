@@ -94,6 +94,16 @@ fn image_and_backup_guides_run_on_the_tutorial_cluster() {
 }
 
 #[test]
+fn encryption_guide_runs_on_the_tutorial_cluster() {
+    let setup = shell_blocks("tutorial.md").into_iter().take_while(|block| !block.contains("volume create"));
+    let (stdout, _) =
+        run_script(&Vec::from_iter(setup.chain(shell_blocks("how-to/encrypt-volumes.md"))).join("\n"));
+    for expected in ["vault created: 64 MiB, encrypted", " unused", "\nverified", "legacy deleted"] {
+        assert!(stdout.contains(expected), "{expected}:\n{stdout}");
+    }
+}
+
+#[test]
 fn single_node_guide_builds_a_mirror_in_four_commands() {
     let blocks = shell_blocks("how-to/single-node.md");
     let setup = blocks.iter().find(|block| block.contains("volume create")).expect("find setup block");

@@ -8,6 +8,7 @@ mod capacity;
 mod cli_checks;
 mod device_add;
 mod device_import;
+mod encrypted_volumes;
 mod encryption;
 mod fixture;
 mod host_keys;
