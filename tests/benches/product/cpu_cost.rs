@@ -9,7 +9,7 @@ use crate::report::{Goal, row, time_ratio};
 /// The size of every volume.
 pub(crate) const VOLUME_MIB: u64 = 256;
 /// Device paths must be unique, hence the different sizes.
-const MEMORY_DEVICES: [&str; 2] = ["memory:2048 MiB", "memory:2052 MiB"];
+pub(crate) const MEMORY_DEVICES: [&str; 2] = ["memory:2048 MiB", "memory:2052 MiB"];
 
 pub(crate) fn filled_mirror(build: &Build, tables: &str) -> (Server, Endpoint) {
     let server = Server::start_cluster(build, ONE_CORE, tables);

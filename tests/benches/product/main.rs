@@ -6,6 +6,7 @@ mod background;
 mod capped;
 mod cpu_cost;
 mod devices;
+mod encryption;
 mod files;
 mod fio;
 mod isolation;
@@ -42,6 +43,8 @@ enum Suite {
     Background,
     /// A mirror with authentication and with TLS, against one with neither
     Security,
+    /// The CPU time of encryption at rest, and unencrypted volumes against the baseline
+    Encryption,
     /// Flush and crash recovery with 4 TiB devices (needs root)
     Large,
     /// Device writes per random write on a simulated 8 TiB device (needs 7 GiB of memory)
@@ -109,6 +112,7 @@ fn main() -> ExitCode {
             Suite::Replication => report::or_skipped("two nodes", replication::run(&settings)),
             Suite::Background => report::or_skipped("background I/O", background::run(&settings)),
             Suite::Security => security::run(&settings),
+            Suite::Encryption => encryption::run(&settings),
             Suite::Large => report::or_skipped("4 TiB devices", large::run(&settings)),
             Suite::Amplification => large::amplification(),
             Suite::Capped => report::or_skipped("throttled devices", capped::run(&settings)),

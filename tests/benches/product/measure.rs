@@ -9,7 +9,7 @@ use crate::Settings;
 pub(crate) const ONE_CORE: &str = "cpus = [0]";
 
 /// Number of measurements into which a CPU-bound round is split. A shared machine changes speed within a second.
-const BURSTS_PER_ROUND: u64 = 5;
+pub(crate) const BURSTS_PER_ROUND: u64 = 5;
 
 /// One value per round.
 #[derive(Debug, Default)]
@@ -40,6 +40,11 @@ impl Samples {
         sorted.sort_by(f64::total_cmp);
         let outliers = ((count - 1.0 - 1.96 * count.sqrt()) / 2.0) as usize;
         (sorted[outliers], sorted[sorted.len() - 1 - outliers])
+    }
+
+    /// Returns the per-round differences to `base`.
+    pub(crate) fn minus(&self, base: &Self) -> Self {
+        Self(self.0.iter().zip(&base.0).map(|(value, base)| value - base).collect())
     }
 
     /// Returns the per-round ratios to `base`.
