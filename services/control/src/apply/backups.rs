@@ -119,17 +119,12 @@ fn store(state: &mut State, key: &SeriesKey, series: Series) {
 
 /// Returns a copy of a series to which backups are about to be added.
 fn writable_series(state: &State, key: &SeriesKey, new_id: SeriesId) -> Result<Series, Rejection> {
-    let target = find_target(state, &key.target)?;
-    if target.is_read_only {
+    if find_target(state, &key.target)?.is_read_only {
         return invalid(format!("backup target {} is read-only; choose another", key.target));
     }
-    let encrypted = state.records_of(key.volume).find(|(_, volume)| volume.encryption.is_some());
-    if let Some((_, volume)) = encrypted.filter(|_| target.key_id.is_none()) {
-        return invalid(format!(
-            "volume {} is encrypted, but backup target {} is not; add a target with --key-file",
-            volume.name, key.target
-        ));
-    }
+    state
+        .records_of(key.volume)
+        .try_for_each(|(_, volume)| state.check_backup_encryption(volume, &key.target))?;
     let new = || {
         let (_, volume) = state.records_of(key.volume).next()?;
         Some(Series::new(new_id, volume.name.clone(), state.now_ms))

@@ -124,9 +124,10 @@ impl<C: DataClient> Workflows<'_, C> {
             }
             _ => {}
         }
-        // The control plane would admit the snapshot, because a standby takes the same kind.
+        // The control plane would refuse only the backup, after the snapshot has been taken.
         for (_, volume) in identities.iter().flat_map(|identity| state.records_of(*identity)) {
-            volume.check_complete().map_err(|rejection| rejection_status(&rejection))?;
+            let checked = volume.check_complete().and(state.check_backup_encryption(volume, &target));
+            checked.map_err(|rejection| rejection_status(&rejection))?;
         }
         self.open_target(&state, &target).await?;
         let snapshots = match entries.is_empty() {

@@ -88,8 +88,8 @@ impl<C: DataClient> Workflows<'_, C> {
         if let Some(wrapped) = &target.wrapped_secrets {
             let plain = self.0.keyring().unwrap(wrapped, Purpose::BackupTarget).map_err(|error| {
                 Reason::MasterKeyMissing.status(format!(
-                    "target {name}: failed to decrypt its secrets: {error}; see `ashlar key list`, or run `ashlar \
-                     backup target add --replace`"
+                    "target {name}: the contacted node failed to decrypt its secrets: {error}; see `ashlar key list`. \
+                     If no node has the key, activate another and run `ashlar backup target add --replace`"
                 ))
             })?;
             return serde_json::from_slice(&plain)
