@@ -72,6 +72,7 @@ fn nodes(member: &LocalMember) -> Vec<Node> {
 pub(crate) fn drain_progress(view: ClusterView<'_>, node: NodeId) -> Drain {
     let progress = drain::node_progress(view, node);
     let mut reasons = Vec::from_iter(progress.blocked.map(|error| error.to_string()));
+    reasons.extend(progress.missing_key);
     reasons.extend(progress.missing_paths.iter().take(LISTED_PATHS_MAX).map(ToString::to_string));
     if !progress.missing_paths.is_empty() {
         let (name, count) = (view.state.node_name(node), progress.missing_paths.len());

@@ -86,8 +86,11 @@ pub(super) fn describe_cordon(name: &str, drain: Option<DrainProgress>) -> (Stri
                 ),
             )
         }
-        (None, None) => {
-            ("draining".to_owned(), format!("wait; `ashlar node show {name}` shows the progress"))
-        }
+        (None, None) => match drain.missing_key {
+            Some(cause) => {
+                (format!("drain is blocked: {cause}"), "give them the key; see `ashlar key list`".to_owned())
+            }
+            None => ("draining".to_owned(), format!("wait; `ashlar node show {name}` shows the progress")),
+        },
     }
 }

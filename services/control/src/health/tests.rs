@@ -365,6 +365,7 @@ fn blocked_failover_is_reported_once() {
 fn remedy_of_a_waiting_drain_connects_the_host() {
     let [host, volume, node, command] = ["h", "v1", "n2", "nvme connect"].map(str::to_owned);
     let progress = DrainProgress {
+        missing_key: None,
         primary_volumes: 1,
         replicas: 0,
         replica_bytes: 0,

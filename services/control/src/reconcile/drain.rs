@@ -5,6 +5,7 @@
 pub use super::classifier::DrainSet;
 use super::classifier::{Classifier, PlacementError, parents_first};
 use crate::ids::{NodeId, PoolId, SegmentId};
+use crate::state::Volume;
 use crate::{ClusterView, MissingPath};
 
 /// The work that remains in a drain.
@@ -20,6 +21,8 @@ pub struct DrainProgress {
     pub blocked: Option<PlacementError>,
     /// The paths that hosts must connect, because they depend on the node (CONTROL C17).
     pub missing_paths: Vec<MissingPath>,
+    /// Names a volume whose primary cannot move, because the nodes of its other replicas lack its master key.
+    pub missing_key: Option<String>,
     /// Whether everything has moved, the space has been freed and no host depends on the node.
     pub is_done: bool,
 }
@@ -58,12 +61,20 @@ pub fn node_progress(view: ClusterView<'_>, node: NodeId) -> DrainProgress {
     let mut pools = state.pools.iter().filter(|(_, pool)| pool.node == node);
     let is_free =
         !view.is_live(node) || pools.all(|(id, pool)| pool.provisioned_bytes == 0 || has_missing_device(id));
+    let is_key_bound = |volume: &Volume| {
+        let nodes = volume.pools().into_iter().filter_map(|pool| state.node_of(pool));
+        let mut others = nodes.filter(|other| *other != node).peekable();
+        others.peek().is_some() && others.all(|other| view.can_unlock(other, volume) == Some(false))
+    };
+    let mut served = state.volumes.values().filter(|volume| volume.primary.is_some_and(|it| it.node == node));
+    let key_bound = served.find(|volume| is_key_bound(volume));
     let missing_paths = view.replacement_paths(node);
     DrainProgress {
         primary_volumes,
         replicas,
         replica_bytes,
         blocked: check_capacity(view, &draining).err(),
+        missing_key: key_bound.map(|it| format!("the other nodes of volume {} lack its master key", it.name)),
         is_done: primary_volumes + replicas == 0 && is_free && missing_paths.is_empty(),
         missing_paths,
     }
