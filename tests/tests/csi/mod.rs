@@ -20,8 +20,10 @@ use ashlar_csi::v1::{
     CapacityRange, ControllerGetVolumeRequest, ControllerModifyVolumeRequest, ControllerPublishVolumeRequest,
     GetCapacityRequest, ListVolumesRequest, VolumeCapability,
 };
-use ashlar_tests::cluster::Cluster;
+use ashlar_tests::cluster::{Cluster, configuration};
 use ashlar_tests::command::{ashlar, succeed, wait_until};
+use ashlar_tests::node::Node;
+use ashlar_tests::ports::free_ports;
 use tonic::Code;
 
 use self::fixture::{Plugin, capability, create_request, mounted, publish_request, shared};
@@ -52,6 +54,25 @@ fn republishing_assigns_a_new_host_nqn() {
     assert_eq!(cluster.volume("pvc-1")["host_nqns"].as_array().map_or(0, Vec::len), 0);
     let again = publish(&plugin, "one").expect("publish volume").publish_context;
     assert_ne!(again["hostNqn"], first["hostNqn"]);
+}
+
+#[test]
+fn storage_class_encrypts_volumes_once_there_is_a_key() {
+    let ports = free_ports(2).expect("reserve ports");
+    let node = Node::start(&ports[..1], |directory| {
+        let text = configuration(directory, "a", ports[0], ports[1]);
+        format!("{text}[encryption]\nkeyring = {:?}\n", directory.join("keyring"))
+    });
+    let cluster = Cluster::form(vec![node.expect("start process")]);
+    let (plugin, mut request) = (Plugin::start(&api(&cluster)), create_request("pvc-1"));
+    request.parameters.insert("encrypted".to_owned(), "true".to_owned());
+    let code = plugin.code(async |mut client| client.create_volume(request.clone()).await);
+    assert_eq!(code, Code::FailedPrecondition);
+    let key = succeed(ashlar().args(["key", "generate"]).arg(cluster.nodes[0].directory().join("keyring")));
+    cluster.run(&["key", "activate", key.trim()]);
+    assert_eq!(cluster.volume(&plugin.volume(&request).volume_id)["master_key_id"], key.trim());
+    request.parameters.insert("encrypted".to_owned(), "false".to_owned());
+    assert_eq!(plugin.code(async |mut client| client.create_volume(request).await), Code::AlreadyExists);
 }
 
 #[test]
