@@ -28,7 +28,9 @@ use crate::wait::WaitArgs;
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum KeyCommand {
     /// Add a new master key to a keyring file, and print its ID. Needs no cluster
-    Generate(GenerateArgs),
+    Generate(FileArgs),
+    /// Check a keyring file, such as a backup, and print the IDs of its keys. Needs no cluster
+    Check(FileArgs),
     /// List the master keys, what they protect, and the nodes that lack them
     List(ApiArgs),
     /// Make a master key current once all nodes have it, and wait until it has replaced the others
@@ -38,10 +40,10 @@ pub(crate) enum KeyCommand {
     Set(SetArgs),
 }
 
-/// Options of `ashlar key generate`.
+/// Options of `ashlar key generate` and `ashlar key check`.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct GenerateArgs {
-    /// The keyring file to create or extend
+pub(crate) struct FileArgs {
+    /// The keyring file
     file: PathBuf,
 }
 
@@ -50,6 +52,9 @@ pub(crate) struct GenerateArgs {
 pub(crate) struct ActivateArgs {
     /// Key ID, as printed by `ashlar key generate`
     id: String,
+    /// Return once the key is current. Needed if a key that is still in use has been lost
+    #[arg(long)]
+    no_wait: bool,
     #[command(flatten)]
     wait: WaitArgs,
 }
@@ -67,7 +72,8 @@ pub(crate) struct SetArgs {
 /// Runs `ashlar key`.
 pub(crate) fn run(command: &KeyCommand, format: Format) -> Outcome {
     match command {
-        KeyCommand::Generate(GenerateArgs { file }) => generate(file, format),
+        KeyCommand::Generate(FileArgs { file }) => generate(file, format),
+        KeyCommand::Check(FileArgs { file }) => check(file, format),
         KeyCommand::List(node) => {
             output::print(&format.render(&node.call("listing master keys", list)?, render)?)
         }
@@ -87,6 +93,16 @@ fn describe_default(encrypt_by_default: bool) -> &'static str {
         true => "new volumes are encrypted by default",
         false => "new volumes are encrypted only with --encrypted",
     }
+}
+
+/// Returns a warning if a restored control plane has keys, but does not use them by default.
+pub(crate) fn restored_default_warning(node: &ApiArgs) -> Option<&'static str> {
+    let response = node.call("listing master keys", list).ok();
+    let is_settled = response.is_some_and(|response| response.encrypt_by_default || response.keys.is_empty());
+    (!is_settled).then_some(
+        "warning: all settings are as in the backup, so new volumes may not be encrypted by default; see `ashlar key \
+         list`\n",
+    )
 }
 
 /// Converts an error of a keyring file.
@@ -116,11 +132,29 @@ fn append(path: &Path, key: &MasterKey) -> Result<(), KeyringError> {
     Ok(File::open(path.parent().unwrap_or(&path))?.sync_all()?)
 }
 
+fn warn_if_public(path: &Path) {
+    if let Some(warning) = Keyring::permission_warning(path) {
+        let _ = writeln!(io::stderr(), "ashlar: warning: {warning}");
+    }
+}
+
+fn check(path: &Path, format: Format) -> Outcome {
+    let action = format!("checking keyring {}", path.display());
+    let keyring = Keyring::read(path).map_err(|error| keyring_failure(action.clone(), &error))?;
+    warn_if_public(path);
+    match (Vec::from_iter(keyring.ids()), format) {
+        (ids, _) if ids.is_empty() => Err(Failure::usage(action, "it has no keys")),
+        (ids, Format::Structured) => output::print_document(&json!({ "ids": ids })),
+        (ids, Format::Table) => output::print(&String::from_iter(ids.iter().map(|id| format!("{id}\n")))),
+    }
+}
+
 fn generate(path: &Path, format: Format) -> Outcome {
     let action = format!("adding a master key to {}", path.display());
     let key =
         MasterKey::generate(&SystemEntropy).map_err(|error| Failure::new(Exit::Failed, &action, error))?;
     append(path, &key).map_err(|error| keyring_failure(action, &error))?;
+    warn_if_public(path);
     let id = key.id();
     if format == Format::Structured {
         return output::print_document(&json!({ "id": id }));
@@ -169,11 +203,15 @@ fn render(response: &ListMasterKeysResponse) -> String {
 
 /// Explains why a key that is not current cannot be removed yet, if it cannot.
 fn describe_need(key: &v1::MasterKey) -> Option<String> {
-    let v1::MasterKey { id, volume_count, target_count, pending_nodes, .. } = key;
+    let v1::MasterKey { id, volume_count, target_count, missing_nodes, pending_nodes, .. } = key;
     match key.state() {
-        MasterKeyState::InUse => {
-            Some(format!("key {id} still wraps {volume_count} volumes and {target_count} backup targets"))
-        }
+        MasterKeyState::InUse if !missing_nodes.is_empty() => Some(format!(
+            "key {id} is still in use, but missing on {}; put it back, or if it is lost, pass --no-wait",
+            missing_nodes.join(", ")
+        )),
+        MasterKeyState::InUse => Some(format!(
+            "key {id} is still in use (volumes: {volume_count}, backup targets: {target_count})"
+        )),
         MasterKeyState::Pending => {
             Some(format!("the devices of {} may still need key {id}", pending_nodes.join(", ")))
         }
@@ -181,7 +219,7 @@ fn describe_need(key: &v1::MasterKey) -> Option<String> {
     }
 }
 
-fn activate(ActivateArgs { id, wait }: &ActivateArgs) -> Outcome {
+fn activate(ActivateArgs { id, no_wait, wait }: &ActivateArgs) -> Outcome {
     // The argument is not quoted, in case it is the key itself.
     let id: KeyId = id.parse().map_err(|cause| Failure::usage("activating a master key", cause))?;
     let waiter = wait.start();
@@ -195,6 +233,9 @@ fn activate(ActivateArgs { id, wait }: &ActivateArgs) -> Outcome {
             result => result.map(|_| Readiness::Ready(())),
         }
     })?;
+    if *no_wait {
+        return output::print_success(&format!("master key {id} is current"));
+    }
     let response = waiter.poll(
         &format!("waiting for master key {id}, which is current, to replace the others"),
         async |channel| {

@@ -180,6 +180,11 @@ pub(crate) fn print_document(value: &impl Serialize) -> Outcome {
     print(&document(value)?)
 }
 
+/// Returns the cell of a flag.
+pub(crate) fn yes_or_no(value: bool) -> &'static str {
+    if value { "yes" } else { "no" }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -180,6 +181,12 @@ impl Keyring {
         File::open(path)?.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
         let text = str::from_utf8(&bytes).ok().filter(|text| text.len() <= FILE_BYTES_MAX);
         text.ok_or(KeyringError::NotText)?.parse()
+    }
+
+    /// Returns a warning if all users may read a file.
+    pub fn permission_warning(path: &Path) -> Option<String> {
+        let is_public = fs::metadata(path).is_ok_and(|metadata| metadata.mode() & 0o004 != 0);
+        is_public.then(|| format!("all users can read keyring {}; run `chmod o-r` on it", path.display()))
     }
 
     /// Returns the keyring, unless it has more keys than a file may.

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::error::Error;
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::net::SocketAddr;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -287,6 +287,7 @@ fn wrong_key_locks_a_volume_whose_backup_restores_without_it() {
     let (open, safe) = (add("open"), add("safe") + " --key-file backup.key");
     site.run(&open);
     expect_error(&mut site.command("backup create monday db"), 2, "backup target open is not");
+    assert!(!site.run("snapshot list").contains("backup:"));
     site.run("backup target remove open");
     site.run(&safe);
     site.run("backup create monday db");
@@ -299,8 +300,7 @@ fn wrong_key_locks_a_volume_whose_backup_restores_without_it() {
     assert_eq!(site.cluster.volume("db")["health"], "VOLUME_HEALTH_UNAVAILABLE");
     expect_error(&mut site.command("volume export db db.raw"), 5, "the volume is locked");
 
-    site.command(&format!("key activate {other} --timeout 1s")).output().expect("run command");
-    site.wait_for_output("key list", "in use");
+    site.run(&format!("key activate {other} --no-wait"));
     site.run(&format!("{safe} --replace"));
     site.run("backup restore db@monday restored --allow-any-host");
     assert!(
@@ -314,6 +314,34 @@ fn wrong_key_locks_a_volume_whose_backup_restores_without_it() {
     site.install(0, "both");
     assert!(site.cluster.read("db") == contents);
     site.run(&format!("key activate {other}"));
+
+    fs::set_permissions(site.path("both"), Permissions::from_mode(0o644)).expect("change mode");
+    let checked = site.offline("key check both").output().expect("run command");
+    assert_eq!(String::from_utf8_lossy(&checked.stdout).lines().nth(1), Some(other.as_str()));
+    assert!(String::from_utf8_lossy(&checked.stderr).contains("all users can read"));
+    site.run("cluster backup cluster.backup");
+    site.run("key set --encrypt-by-default true");
+    assert!(
+        site.run("cluster restore cluster.backup --leave-current --force-new-cluster")
+            .contains("encrypted by default;")
+    );
+}
+
+#[test]
+fn drain_reports_that_only_its_node_has_a_key() {
+    let mut site = Site::start(3);
+    site.rotate();
+    site.run("volume create db --size 4m --replicas 2 --encrypted --allow-any-host");
+    site.cluster.wait_until_healthy("db");
+    site.generate("other");
+    let primary = site.cluster.primary("db");
+    for index in (0..3).filter(|index| *index != primary) {
+        site.install(index, "other");
+        site.cluster.nodes[index].crash_and_restart().expect("restart node");
+    }
+    site.wait_for_output("volume list", "yes");
+    site.run(&format!("node drain {} --no-wait", NAMES[primary]));
+    site.wait_for_output("operation list -o json", "the other nodes of volume db lack its master key");
 }
 
 #[test]
@@ -330,7 +358,7 @@ fn devices_and_keyring_recover_a_cluster_during_a_rotation() {
     }
     wait_until("the new key is current", || {
         let output = site.command(&format!("key activate {new} --timeout 1s")).output().expect("run command");
-        String::from_utf8_lossy(&output.stderr).contains("still wraps 1 volumes")
+        String::from_utf8_lossy(&output.stderr).contains("is still in use, but missing on a, b")
     });
     site.run("volume create new --size 4m --encrypted --allow-any-host");
     site.write("new", 0, SECRET);

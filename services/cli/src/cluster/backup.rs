@@ -15,6 +15,7 @@ use super::render;
 use crate::api::ApiArgs;
 use crate::credential;
 use crate::exit::{Exit, Failure, Outcome};
+use crate::key;
 use crate::output::{self, Format};
 
 /// Options of `ashlar cluster backup`.
@@ -87,7 +88,8 @@ pub(super) fn restore(args: &RestoreArgs, format: Format) -> Outcome {
         LocalClusterServiceClient::new(channel).restore_cluster(tokio_stream::iter(chunks)).await
     })?;
     output::print(&format.render(&response.into_inner().cluster.unwrap_or_default(), render)?)?;
-    let warning = credential_warning(&credential::fetch_all(&args.node, action).unwrap_or_default());
+    let warning = credential_warning(&credential::fetch_all(&args.node, action).unwrap_or_default())
+        + key::restored_default_warning(&args.node).unwrap_or_default();
     match format {
         Format::Table => output::print(&output::wrap_to_terminal(warning)),
         // Keep the warning out of the structured output.

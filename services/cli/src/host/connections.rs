@@ -4,10 +4,9 @@ use ashlar_proto::CONNECTIONS_BYTES_MAX;
 use ashlar_proto::v1::host_service_client::HostServiceClient;
 use ashlar_proto::v1::{ListConnectionsRequest, ListConnectionsResponse};
 
-use super::yes_or_no;
 use crate::api::ApiArgs;
 use crate::exit::Outcome;
-use crate::output::{Column, Format, render_table, table};
+use crate::output::{Column, Format, render_table, table, yes_or_no};
 
 pub(super) fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
     let response = node.call("listing connections", async |channel| {

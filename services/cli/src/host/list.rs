@@ -10,10 +10,9 @@ use serde_json::json;
 use tonic::{Code, Status};
 
 use super::keys::state_name;
-use super::yes_or_no;
 use crate::api::ApiArgs;
 use crate::exit::Outcome;
-use crate::output::{self, Column, Format, render_table, table};
+use crate::output::{self, Column, Format, render_table, table, yes_or_no};
 use crate::volume::list::all_volumes;
 
 /// The state of each host's keys, by NQN.

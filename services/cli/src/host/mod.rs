@@ -44,7 +44,3 @@ pub(crate) fn run(command: &HostCommand, format: Format) -> Outcome {
         HostCommand::Delete(args) => keys::delete(args),
     }
 }
-
-fn yes_or_no(value: bool) -> &'static str {
-    if value { "yes" } else { "no" }
-}

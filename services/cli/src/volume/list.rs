@@ -8,7 +8,7 @@ use tonic::Status;
 
 use super::health;
 use crate::exit::Outcome;
-use crate::output::{Column, Format, render_table, table};
+use crate::output::{Column, Format, render_table, table, yes_or_no};
 use crate::units::format_bytes;
 use crate::watch::ListArgs;
 
@@ -52,6 +52,7 @@ fn activity(volume: &Volume) -> Option<&'static str> {
 
 fn render(volumes: &[Volume]) -> String {
     let has_claims = volumes.iter().any(|volume| claim(volume).is_some());
+    let has_encryption = volumes.iter().any(|volume| volume.encrypted);
     let mut columns = vec![
         Column::Text("volume"),
         Column::Number("size"),
@@ -59,6 +60,7 @@ fn render(volumes: &[Volume]) -> String {
         Column::Number("replicas"),
         Column::Text("primary"),
     ];
+    columns.extend(has_encryption.then_some(Column::Text("encrypted")));
     columns.extend(has_claims.then_some(Column::Text("claim")));
     let mut rows = table(&columns);
     for volume in volumes {
@@ -72,7 +74,10 @@ fn render(volumes: &[Volume]) -> String {
             volume.replica_count.to_string(),
             volume.primary_node.clone(),
         ];
-        rows.add_row(cells.into_iter().chain(has_claims.then(|| claim(volume).unwrap_or_default())));
+        let encrypted = has_encryption.then(|| yes_or_no(volume.encrypted).to_owned());
+        rows.add_row(
+            cells.into_iter().chain(encrypted).chain(has_claims.then(|| claim(volume).unwrap_or_default())),
+        );
     }
     render_table(&rows)
 }

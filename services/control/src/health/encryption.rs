@@ -30,7 +30,8 @@ pub(super) fn locked(view: ClusterView<'_>, id: VolumeId, volume: &Volume) -> Op
             Object::Volume(id),
             format!("primary node {name} cannot decrypt it: {cause}"),
             format!(
-                "copy master key {} into the keyring files of the nodes; if it is lost, restore a backup",
+                "copy master key {} into the keyring files of the nodes; if it is lost, activate a new key, restore a \
+                 backup, and delete this volume and its snapshots",
                 encryption.data_key.master_key
             ),
         ),

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::rc::Rc;
+use std::sync::Once;
 use std::time::Duration;
 
 use ashlar_agent::Agent;
@@ -28,6 +29,10 @@ fn read(path: &Path, state_directory: &Path) -> Result<Keyring, KeyringError> {
         return Err(std::io::Error::other("it must not be in the state directory").into());
     }
     let keyring = Keyring::read(path)?;
+    if let Some(warning) = Keyring::permission_warning(path) {
+        static WARNED: Once = Once::new();
+        WARNED.call_once(|| tracing::warn!("{warning}"));
+    }
     // A core dump would have the keys.
     set_dumpable_behavior(DumpableBehavior::NotDumpable).map_err(std::io::Error::from)?;
     Ok(keyring)
