@@ -180,8 +180,8 @@ fn unknown_key_reports_line_and_valid_keys() {
         (
             "x = 1\n",
             "a.toml:1: x: unknown key; expected one of `cores`, `buffers`, `log`, `metrics`, `traces`, `state`, \
-             `scrub`, `rebuild`, `snapshots`, `dhchap`, `discovery`, `cluster`, `pool`, `device`, `portal`, \
-             `subsystem`",
+             `scrub`, `rebuild`, `snapshots`, `encryption`, `dhchap`, `discovery`, `cluster`, `pool`, \
+             `device`, `portal`, `subsystem`",
         ),
         (
             "[cores]\n\nspin = 1\n",
