@@ -242,7 +242,7 @@ impl Endpoint {
     #[must_use]
     pub fn perf_command(&self, arguments: &str) -> Command {
         let mut command = ashlar();
-        command.args(["perf", "-o", "json", "-a", &self.portal.to_string(), "-n", &self.subsystem]);
+        command.args(["perf", "--yes", "-o", "json", "-a", &self.portal.to_string(), "-n", &self.subsystem]);
         command.args(self.options.split_whitespace()).args(arguments.split_whitespace());
         command
     }

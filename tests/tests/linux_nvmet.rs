@@ -57,7 +57,7 @@ fn run_cli_against_nvmet(kernel: Kernel) -> Result<(), Box<dyn Error>> {
         // Sizes on both sides of the in-capsule limit, and one that needs several PDUs each way.
         for (size, queues) in [("4k", "2"), ("64k", "1"), ("1M", "2")] {
             let mut arguments =
-                vec!["perf", "--rw", "mixed", "--warmup", "0s", "--time", "1s", "--depth", "8"];
+                vec!["perf", "--rw", "mixed", "--yes", "--warmup", "0s", "--time", "1s", "--depth", "8"];
             arguments.extend(["--size", size, "--queues", queues]);
             arguments.extend(digests);
             ashlar.run(&arguments)?;

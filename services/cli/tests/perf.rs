@@ -17,7 +17,7 @@ fn number(report: &Value, pointer: &str) -> f64 {
 fn every_queue_is_driven_and_reported() {
     let fixture = Fixture::start(null(), LbaSize::B4096);
     let report = fixture.json(
-        "perf --time 500ms --warmup 100ms --cores 2 --rw mixed --read-percent 70 \
+        "perf --time 500ms --warmup 100ms --cores 2 --rw mixed --yes --read-percent 70 \
          --group few:queues=3,depth=4 --group many:queues=1,depth=64,size=16k",
     );
     assert_eq!(report["groups"][0]["per_queue"].as_array().map(Vec::len), Some(3));
@@ -43,7 +43,7 @@ fn writes_sequential_with_digests_and_flow_control() {
     let fixture = Fixture::start(memory(), LbaSize::B512);
     let report = fixture.json(
         "perf --rw write --pattern sequential --size 128k --depth 8 --queues 2 --time 300ms --warmup 0s \
-         --header-digest --data-digest --sq-flow-control on",
+         --header-digest --data-digest --sq-flow-control on --yes",
     );
     assert!(number(&report, "/total/write/ops") > 0.0);
     assert_eq!(report["target"]["sq_flow_control"], true);
@@ -77,6 +77,9 @@ fn invalid_workloads_fail_with_matching_exit_codes() {
     fixture.fails("perf --size 1000", 2);
     fixture.fails("perf --size 512", 2);
     fixture.fails("perf --offset 64m", 2);
+    for load in ["--rw write", "--rw mixed", "--rw commit", "--group a:depth=1 --group b:rw=write"] {
+        assert!(fixture.fails(&format!("perf {load}"), 2).contains("--yes"));
+    }
     fixture.fails("perf --group a:depth=1 --group a:depth=2", 2);
     assert!(fixture.fails("perf --nsid 7", 3).contains("nvme list"));
     fixture.fails("perf --subsystem nqn.2026-01.io.ashlar:missing", 3);

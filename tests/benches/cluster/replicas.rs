@@ -47,7 +47,18 @@ impl Endpoint {
     /// Runs random writes of `kib` KiB. Returns IOPS and the median latency in microseconds.
     fn write(&self, settings: Settings, kib: u32, depth: u32) -> (f64, f64) {
         let mut perf = ashlar();
-        perf.args(["perf", "-o", "json", "--warmup", "500ms", "--rw", "write", "--pattern", "random"]);
+        perf.args([
+            "perf",
+            "--yes",
+            "-o",
+            "json",
+            "--warmup",
+            "500ms",
+            "--rw",
+            "write",
+            "--pattern",
+            "random",
+        ]);
         perf.args(["--address", &self.address.to_string(), "--subsystem", &self.subsystem]);
         perf.args([
             "--size",

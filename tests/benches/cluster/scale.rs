@@ -114,6 +114,7 @@ fn scrape(cluster: &Cluster, portal: SocketAddr, address: SocketAddr, settings: 
         let mut perf = ashlar();
         perf.args([
             "perf",
+            "--yes",
             "-o",
             "json",
             "--rw",

@@ -47,7 +47,7 @@ pub(crate) struct PerfArgs {
     target: TargetArgs,
     #[command(flatten)]
     connection: ConnectionArgs,
-    /// I/O type. All types except read destroy existing data
+    /// I/O type. All types except read destroy existing data, and need --yes
     #[arg(long, value_enum, default_value = "read")]
     rw: Rw,
     /// Percentage of reads for --rw mixed
@@ -93,6 +93,9 @@ pub(crate) struct PerfArgs {
     /// read-percent, pattern, size, depth, queues, rate. Unset keys default to the options above
     #[arg(long, value_name = "NAME:KEY=VALUE,...")]
     group: Vec<GroupSpec>,
+    /// Confirm that a workload with writes may destroy the data in the range
+    #[arg(long)]
+    yes: bool,
 }
 
 thread_local! {
@@ -182,6 +185,10 @@ impl PerfArgs {
 pub(crate) fn run(args: &PerfArgs, format: Format) -> Outcome {
     let cpus = args.cpus()?;
     let plan = args.plan(cpus.len())?;
+    if !args.yes && plan.groups.iter().any(|group| group.load.rw != Rw::Read) {
+        return Err(Failure::usage("starting the benchmark", "its writes would destroy existing data")
+            .hint("use --yes to confirm"));
+    }
     let data_cores = DataCores::start(cpus.clone())?;
     let result = measure(args, &data_cores, &plan, &cpus);
     for core in 0..cpus.len() as u16 {
