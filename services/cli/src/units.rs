@@ -4,6 +4,9 @@ use std::time::Duration;
 
 pub(crate) use ashlar_proto::size::parse_size;
 
+/// Smallest volume size that may be given without a unit.
+const BARE_VOLUME_BYTES_MIN: u64 = 1 << 20;
+
 /// A command line value that cannot be used.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid {name} {value:?}; expected {expected}")]
@@ -16,6 +19,16 @@ pub(crate) struct InvalidValue {
 impl InvalidValue {
     pub(crate) fn new(name: &str, value: impl ToString, expected: &str) -> Self {
         Self { name: name.to_owned(), value: value.to_string(), expected: expected.to_owned() }
+    }
+}
+
+/// Parses the size of a volume. A small bare number is refused, because its unit has probably been forgotten.
+pub(crate) fn parse_volume_size(text: &str) -> Result<u64, String> {
+    match text.trim().parse::<u64>() {
+        Ok(number @ 1..BARE_VOLUME_BYTES_MIN) => {
+            Err(format!("add a unit, such as {number}G, or {number}B for bytes"))
+        }
+        _ => parse_size(text).map_err(|error| error.to_string()),
     }
 }
 
@@ -144,6 +157,12 @@ mod tests {
         assert_eq!(format_rate(985.0), "985");
         assert_eq!(format_rate(812_345.0), "812k");
         assert_eq!(format_rate(1_104_233.0), "1.10M");
+    }
+
+    #[test]
+    fn small_volume_size_needs_a_unit() {
+        assert!(parse_volume_size("10").is_err_and(|error| error.contains("10G")));
+        assert_eq!(["10B", "10k", "1048576"].map(parse_volume_size), [10, 10 << 10, 1 << 20].map(Ok));
     }
 
     proptest::proptest! {

@@ -11,7 +11,7 @@ use super::TargetArg;
 use crate::exit::Outcome;
 use crate::output;
 use crate::snapshot::schedule::{format_interval, parse_interval};
-use crate::units::parse_size;
+use crate::units::parse_volume_size;
 use crate::volume::create::{NewVolumeArgs, PlacementArgs, print_created};
 use crate::volume::{age, fetch, percent};
 use crate::wait::WaitArgs;
@@ -26,7 +26,7 @@ pub(crate) struct RestoreArgs {
     #[command(flatten)]
     target: TargetArg,
     /// Volume size, at least that of the backup [default: that of the backup]
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_volume_size)]
     size: Option<u64>,
     #[command(flatten)]
     placement: PlacementArgs,

@@ -11,7 +11,7 @@ use super::fetch;
 use super::wait::{Condition, wait_for};
 use crate::api::ApiArgs;
 use crate::exit::{Exit, Failure, Outcome};
-use crate::units::parse_size;
+use crate::units::parse_volume_size;
 use crate::wait::WaitArgs;
 use crate::{operation, output, snapshot};
 
@@ -21,7 +21,7 @@ pub(crate) struct CloneArgs {
     #[command(flatten)]
     source: SourceArgs,
     /// Volume size, at least that of the source [default: that of the source]
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_volume_size)]
     size: Option<u64>,
     /// Number of replicas; with more than the source has, all data is copied [default: that of the source]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=3))]

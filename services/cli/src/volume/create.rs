@@ -16,7 +16,7 @@ use crate::backup::restore::describe_population;
 use crate::exit::{Exit, Failure, Outcome};
 use crate::host::keys::fetch_keys;
 use crate::output::{self, Format};
-use crate::units::{InvalidValue, format_bytes, parse_size};
+use crate::units::{InvalidValue, format_bytes, parse_volume_size};
 
 /// Introduces the `nvme connect` commands of a new volume.
 const ATTACH_COMMENT: &str = "# To attach the volume, run as root on the host:";
@@ -25,7 +25,7 @@ const ATTACH_COMMENT: &str = "# To attach the volume, run as root on the host:";
 #[derive(Debug, Clone, Args)]
 pub(crate) struct CreateArgs {
     /// Volume size, such as 10G. Device space is allocated on first write
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_volume_size)]
     size: u64,
     #[command(flatten)]
     placement: PlacementArgs,

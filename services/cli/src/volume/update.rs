@@ -14,7 +14,7 @@ use super::security::{self, Mechanism};
 use crate::api::ApiArgs;
 use crate::exit::{Exit, Failure, Outcome};
 use crate::output;
-use crate::units::{format_bytes, parse_size};
+use crate::units::{format_bytes, parse_size, parse_volume_size};
 
 /// Options of `ashlar volume resize`.
 #[derive(Debug, Clone, Args)]
@@ -22,7 +22,7 @@ pub(crate) struct ResizeArgs {
     /// Volume name or ID
     name: String,
     /// New size. Volumes cannot shrink
-    #[arg(value_parser = parse_size)]
+    #[arg(value_parser = parse_volume_size)]
     size: u64,
     #[command(flatten)]
     node: ApiArgs,
