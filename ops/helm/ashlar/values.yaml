@@ -23,8 +23,9 @@ storage:
   keyringSecret: ashlar-keyring
   # Additional options for ashlard, such as [--accept-missing-devices].
   extraArgs: []
-  # Resources for ashlard. Do not set a CPU limit: a throttled data core disconnects its hosts.
-  resources: { requests: { cpu: 500m, memory: 512Mi } }
+  # Resources for ashlard. The CPU request defaults to `cores`. Do not set a CPU limit: a throttled data core disconnects
+  # its hosts.
+  resources: { requests: { memory: 512Mi } }
 
 # Kubernetes CSI sidecar images, pinned by digest. The digests were cross-checked against several public lists; verify
 # them against the registry with `docker buildx imagetools inspect IMAGE:TAG`.
@@ -46,6 +47,8 @@ controller:
   secret: ashlar-csi-controller
   # Report degraded volumes as events on their claims. This alpha sidecar watches all pods.
   healthMonitor: false
+  # User and group ID of all containers. Set it to null where the platform assigns one, as OpenShift does.
+  user: 65532
   # Resources for each container.
   resources: { requests: { cpu: 10m, memory: 32Mi } }
   nodeSelector: {}
@@ -80,7 +83,6 @@ topology: []
 # The parameters of an existing StorageClass are immutable; add a new class instead.
 storageClasses:
   - name: ashlar
-    default: true
     parameters: { replicas: 2, csi.storage.k8s.io/fstype: ext4 }
 
 # Each entry becomes a VolumeSnapshotClass and a VolumeGroupSnapshotClass, if the cluster has the CRD for that kind.

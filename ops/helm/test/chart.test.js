@@ -57,6 +57,24 @@ test('capacity is tracked only with topology keys', () => {
   }
 });
 
+test('storage pods request a CPU per data core, unless the values say otherwise', () => {
+  const cpu = (values) => {
+    const all = objects(render('--set', `image=x,storage.devices={/dev/a},storage.cores=6${values}`));
+    const pod = all.find(({ kind, metadata }) => kind === 'DaemonSet' && metadata.name === 'ashlar-storage');
+    const { containers, initContainers = [] } = pod.spec.template.spec;
+    return [...containers, ...initContainers].find(({ name }) => name === 'ashlard').resources.requests.cpu;
+  };
+  assert.deepEqual([cpu(''), cpu(',storage.resources.requests.cpu=500m')], ['6', '500m']);
+});
+
+test('the controller runs as any user', () => {
+  const user = (value) => {
+    const all = objects(render('--set', `image=x,controller.user=${value}`));
+    return all.find(({ kind }) => kind === 'Deployment').spec.template.spec.securityContext.runAsUser;
+  };
+  assert.deepEqual([user('1000680000'), user('null')], [1000680000, undefined]);
+});
+
 test('storage values that would break the pods are rejected', () => {
   const refused = (values, error) => assert.throws(() => render('--set', `image=x,${values}`), error);
   refused('storage.devices={/dev/a;reboot}', /does not match pattern/);

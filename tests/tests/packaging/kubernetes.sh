@@ -133,7 +133,7 @@ set_up() {
     add_absent_node control-plane 'plugin: here' '[{ key: node-role.kubernetes.io/control-plane, effect: NoSchedule }]'
     cat > "$work/values.yaml" << END
 image: localhost/ashlar:test
-storage: { devices: [/var/lib/ashlar/disk], cores: 1 }
+storage: { devices: [/var/lib/ashlar/disk], cores: 1, resources: { requests: { cpu: 500m } } }
 controller: { replicas: 1 }
 # The node plugin would load a module into this machine's kernel, so only a tainted node is eligible for it.
 node: { nodeSelector: { plugin: here } }

@@ -99,7 +99,8 @@ spec:
             failureThreshold: 6
           # Required to open block devices, use io_uring and lock memory.
           securityContext: { privileged: true }
-          resources: {{- toYaml .Values.storage.resources | nindent 12 }}
+          {{- $cpu := dict "requests" (dict "cpu" (toString .Values.storage.cores)) }}
+          resources: {{- mergeOverwrite $cpu (.Values.storage.resources | default dict) | toYaml | nindent 12 }}
           volumeMounts:
             - { name: state, mountPath: /var/lib/ashlar }
             - { name: status, mountPath: /run/ashlar }

@@ -603,7 +603,7 @@ spec:
             limits:
               memory: 4Gi
             requests:
-              cpu: 500m
+              cpu: "4"
               memory: 512Mi
           volumeMounts:
             - { name: state, mountPath: /var/lib/ashlar }

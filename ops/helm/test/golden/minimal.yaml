@@ -41,7 +41,7 @@ metadata:
     app.kubernetes.io/version: "0.3.0"
     helm.sh/chart: ashlar-0.3.0
   annotations:
-    storageclass.kubernetes.io/is-default-class: "true"
+    storageclass.kubernetes.io/is-default-class: "false"
 provisioner: csi.ashlar.io
 allowVolumeExpansion: true
 reclaimPolicy: Delete
