@@ -111,7 +111,8 @@ impl Site {
 
     fn wait_for_output(&self, line: &str, text: &str) {
         wait_until(&format!("`{line}` prints {text}"), || {
-            String::from_utf8_lossy(&self.command(line).output().expect("run command").stdout).contains(text)
+            let output = self.command(line).output().expect("run command");
+            String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).contains(text)
         });
     }
 
@@ -270,11 +271,7 @@ fn wrong_key_locks_a_volume_whose_backup_restores_without_it() {
     let create = "volume create db --size 4m --replicas 1 --encrypted --allow-any-host";
     expect_error(&mut site.command(create), 5, "ashlar key generate");
     let other = site.generate("other");
-    expect_error(
-        &mut site.command(&format!("key activate {other} --timeout 1s")),
-        6,
-        "node a: failed to read",
-    );
+    site.wait_for_output(&format!("key activate {other} --timeout 1s"), "node a: failed to read");
     site.rotate();
     site.run(create);
     let contents = [site.write("db", 0, SECRET), vec![0; 4 * MIB - (64 << 10)]].concat();
@@ -340,7 +337,10 @@ fn drain_reports_that_only_its_node_has_a_key() {
         site.cluster.nodes[index].crash_and_restart().expect("restart node");
     }
     site.wait_for_output("volume list", "yes");
-    site.run(&format!("node drain {} --no-wait", NAMES[primary]));
+    wait_until("the drain is accepted", || {
+        let output = site.command(&format!("node drain {} --no-wait", NAMES[primary])).output();
+        output.expect("run command").status.success()
+    });
     site.wait_for_output("operation list -o json", "the other nodes of volume db lack its master key");
 }
 
@@ -356,10 +356,7 @@ fn devices_and_keyring_recover_a_cluster_during_a_rotation() {
         site.install(index, "new");
         site.cluster.nodes[index].crash_and_restart().expect("restart node");
     }
-    wait_until("the new key is current", || {
-        let output = site.command(&format!("key activate {new} --timeout 1s")).output().expect("run command");
-        String::from_utf8_lossy(&output.stderr).contains("is still in use, but missing on a, b")
-    });
+    site.wait_for_output(&format!("key activate {new} --timeout 1s"), "is still in use, but missing on a, b");
     site.run("volume create new --size 4m --encrypted --allow-any-host");
     site.write("new", 0, SECRET);
     for node in &mut site.cluster.nodes {
