@@ -255,6 +255,10 @@ fn adopt(state: &mut State, id: VolumeId, resolved: ResolvedVolume) {
         // The name has been taken by another volume.
         volume.name = format!("{}-{id}", volume.name);
     }
+    if !volume.is_hidden() && state.feature_level >= FeatureLevel::MAINTENANCE {
+        // The schedules come from a backup of the control plane, which may predate a rename.
+        state.backups.rename(volume.identity(id), &volume.name);
+    }
     state.volumes.insert(id, volume);
     host_keys::adopt(state, id);
     for (pool, replica, bytes) in discarded {

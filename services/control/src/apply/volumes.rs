@@ -95,11 +95,7 @@ pub(super) fn rename(state: &mut State, id: VolumeId, name: &str) -> Result<(), 
     }
     check_name(state, name)?;
     let identity = volume.identity(id);
-    for key in Vec::from_iter(state.backups.series_of(identity).map(|(key, _)| key.clone())) {
-        if let Some(series) = state.backups.series.get_mut(&key) {
-            series.renamed_to = Some(name.to_owned());
-        }
-    }
+    state.backups.rename(identity, name);
     for record in Vec::from_iter(state.records_of(identity).map(|(record, _)| record)) {
         if let Some(volume) = state.volumes.get_mut(&record) {
             name.clone_into(&mut volume.name);

@@ -102,7 +102,7 @@ pub struct Series {
     pub schedules: BTreeMap<String, Schedule>,
     /// The time of the newest complete backup, or of the creation of the series if it has never had one.
     pub covered_ms: u64,
-    /// Incremented whenever objects become garbage.
+    /// Incremented whenever objects become garbage, or the volume is renamed.
     pub garbage_revision: u64,
     /// The revision of the last collection.
     pub collected_revision: u64,
@@ -259,7 +259,7 @@ impl Series {
         }
     }
 
-    /// Returns the volume name by which clients of this cluster select the series.
+    /// Returns the volume name by which clients select the series.
     pub fn display_name(&self) -> &str {
         self.renamed_to.as_ref().unwrap_or(&self.volume_name)
     }
@@ -285,6 +285,17 @@ impl Backups {
     pub fn series_of(&self, volume: VolumeId) -> impl Iterator<Item = (&SeriesKey, &Series)> {
         let first = SeriesKey { volume, target: String::new() };
         self.series.range(first..).take_while(move |(key, _)| key.volume == volume)
+    }
+
+    /// Gives the series of a volume its new name, and makes their next collection publish it (BACKUP B12).
+    pub(crate) fn rename(&mut self, volume: VolumeId, name: &str) {
+        let outdated = self.series_of(volume).filter(|(_, series)| series.display_name() != name);
+        for key in Vec::from_iter(outdated.map(|(key, _)| key.clone())) {
+            if let Some(series) = self.series.get_mut(&key) {
+                series.renamed_to = Some(name.to_owned());
+                series.garbage_revision += 1;
+            }
+        }
     }
 
     /// Removes the secrets, for a backup of the control plane.
