@@ -4,6 +4,7 @@
 //! read only to choose between runs at the same position. A listing that omits something only makes a pass delete less.
 
 use std::collections::BTreeSet;
+use std::ops::RangeBounds;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
@@ -27,16 +28,23 @@ pub struct LiveObjects {
     pub heads: Vec<Link>,
     /// The lowest attempt that can still commit a run.
     pub open_attempt: u64,
+    /// The revision for [`Repository::put_name`]. It must also increase when the last backup is deleted.
+    pub name_revision: u64,
 }
 
 impl<B: Bucket> Repository<B> {
-    /// Deletes everything in a series but `live`. Manifests go first, so that no backup is listed without its data.
+    /// Updates the name of a series, and deletes everything in it but `live`. Manifests go first, so that no backup is
+    /// listed without its data or under a former name.
     pub async fn collect(&self, series: &SeriesName, live: &LiveObjects) -> Result<(), BackupError> {
+        if !live.backups.is_empty() {
+            self.put_name(series, live.name_revision).await?;
+        }
         let mut backups = self.backups(series).await?;
         backups.retain(|backup| backup.number < live.next_number && !live.backups.contains(&backup.number));
         let deletions =
             stream::iter(backups).map(|backup| async move { self.bucket.delete(&backup.manifest()).await });
         deletions.buffer_unordered(DELETIONS_MAX).try_collect::<()>().await?;
+        self.delete_names(series, ..live.name_revision).await?;
 
         let entries = self.bucket.list(&series.runs()).await?;
         let mut garbage = BTreeSet::from_iter(entries.iter().filter_map(|entry| RunId::parse(entry)));
@@ -49,6 +57,22 @@ impl<B: Bucket> Repository<B> {
         let deletions = stream::iter(garbage)
             .map(|run| async move { self.bucket.delete_directory(&series.run(run)).await });
         deletions.buffer_unordered(DELETIONS_MAX).try_collect().await
+    }
+
+    async fn delete_names(
+        &self,
+        series: &SeriesName,
+        revisions: impl RangeBounds<u64>,
+    ) -> Result<(), BackupError> {
+        if series.renamed_to.is_none() {
+            return Ok(());
+        }
+        for record in self.name_records().await? {
+            if record.series == series.id && revisions.contains(&record.revision) {
+                self.bucket.delete(&record.path()).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns those of the sorted `runs` of a chain whose position the indexes give to another run.
@@ -76,6 +100,7 @@ impl<B: Bucket> Repository<B> {
     /// Deletes a whole series, to which no cluster may be adding backups.
     pub async fn delete_series(&self, series: &SeriesName) -> Result<(), BackupError> {
         self.bucket.delete_directory(&series.manifests()).await?;
+        self.delete_names(series, ..).await?;
         self.bucket.delete_directory(&series.directory()).await
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! ashlar.json
+//! names/6f1c….4.shop
 //! volumes/db.6f1c…/manifests/0000000007.monday.json
 //! volumes/db.6f1c…/runs/3-0-3/index
 //! volumes/db.6f1c…/runs/3-0-3/0
@@ -18,6 +19,9 @@ pub(crate) const MARKER: &str = "ashlar.json";
 /// The directory of all series.
 pub(crate) const VOLUMES: &str = "volumes";
 
+/// The directory of all [`NameRecord`]s.
+pub(crate) const NAMES: &str = "names";
+
 /// Returns whether a name from a listing is safe in paths and on terminals.
 fn is_plain(name: &str) -> bool {
     name.starts_with(|first: char| first.is_ascii_alphanumeric())
@@ -27,21 +31,28 @@ fn is_plain(name: &str) -> bool {
 /// The backups that one control plane has made of one volume.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SeriesName {
-    /// The volume's name.
+    /// The volume's name when the series began, under which it is stored.
     pub volume: String,
     /// A random ID.
     pub id: Uuid,
+    /// The volume's latest name, if it has been renamed since.
+    pub renamed_to: Option<String>,
 }
 
 impl SeriesName {
     pub(crate) fn parse(entry: &str) -> Option<Self> {
         let (volume, id) = entry.rsplit_once('.').filter(|(volume, _)| is_plain(volume))?;
-        Some(Self { volume: volume.to_owned(), id: id.parse().ok()? })
+        Some(Self { volume: volume.to_owned(), id: id.parse().ok()?, renamed_to: None })
+    }
+
+    /// Returns the volume name that selects the series. A former name does not, as it may now be another volume's.
+    pub fn display_name(&self) -> &str {
+        self.renamed_to.as_ref().unwrap_or(&self.volume)
     }
 
     /// Returns whether a UID, a `VOLUME@NAME` or a volume name can select a backup of this series.
     pub fn may_match(&self, selector: &str) -> bool {
-        selector.split('@').next() == Some(&self.volume) || selector.starts_with(&self.id.to_string())
+        selector.split('@').next() == Some(self.display_name()) || selector.starts_with(&self.id.to_string())
     }
 
     pub(crate) fn directory(&self) -> String {
@@ -58,6 +69,30 @@ impl SeriesName {
 
     pub(crate) fn run(&self, RunId { chain, position, attempt }: RunId) -> String {
         format!("{}/{chain}-{position}-{attempt}", self.runs())
+    }
+}
+
+/// An object that gives a series a new volume name. The one with the highest revision applies (BACKUP B12).
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct NameRecord {
+    pub(crate) series: Uuid,
+    pub(crate) revision: u64,
+    pub(crate) volume: String,
+}
+
+impl NameRecord {
+    pub(crate) fn parse(entry: &str) -> Option<Self> {
+        let (series, rest) = entry.split_once('.')?;
+        let (revision, volume) = rest.split_once('.').filter(|(_, volume)| is_plain(volume))?;
+        Some(Self {
+            series: series.parse().ok()?,
+            revision: revision.parse().ok()?,
+            volume: volume.to_owned(),
+        })
+    }
+
+    pub(crate) fn path(&self) -> String {
+        format!("{NAMES}/{}.{}.{}", self.series, self.revision, self.volume)
     }
 }
 
@@ -90,13 +125,18 @@ impl BackupName {
 
     /// Returns whether `selector` is this backup's UID or its `VOLUME@NAME`.
     pub fn matches(&self, selector: &str) -> bool {
-        selector.split_once('@') == Some((&self.series.volume, &self.name)) || selector == self.uid()
+        selector.split_once('@') == Some((self.series.display_name(), &self.name)) || selector == self.uid()
+    }
+
+    /// Like [`Self::matches`], but also accepts the volume's name, which stands for its newest backup.
+    pub fn is_candidate(&self, selector: &str) -> bool {
+        selector == self.series.display_name() || self.matches(selector)
     }
 }
 
 impl fmt::Display for BackupName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}@{}", self.series.volume, self.name)
+        write!(f, "{}@{}", self.series.display_name(), self.name)
     }
 }
 

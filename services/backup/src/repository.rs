@@ -1,5 +1,6 @@
 //! Reads and writes the objects of a target. Everything that is read is verified against the digest that refers to it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use serde::Serialize;
@@ -10,7 +11,7 @@ use crate::chunk::Chunk;
 use crate::error::BackupError;
 use crate::key::{Digest, Key};
 use crate::metadata::{ChunkEntry, Header, Index, Link, Manifest, StoredManifest};
-use crate::names::{BackupName, MARKER, RunId, SeriesName, VOLUMES};
+use crate::names::{BackupName, MARKER, NAMES, NameRecord, RunId, SeriesName, VOLUMES};
 
 fn encode(value: &impl Serialize) -> Result<Vec<u8>, BackupError> {
     let mut line = serde_json::to_vec(value).map_err(|error| BackupError::Invalid(error.to_string()))?;
@@ -68,12 +69,43 @@ impl<B: Bucket> Repository<B> {
         )))
     }
 
-    /// Lists the series in order.
+    /// Lists the series in order. Their new names are not verified.
     pub async fn series(&self) -> Result<Vec<SeriesName>, BackupError> {
+        Ok(self.named_series().await?.into_iter().map(|(series, _)| series).collect())
+    }
+
+    /// Lists the series in order, each with the record of its new name.
+    async fn named_series(&self) -> Result<Vec<(SeriesName, Option<NameRecord>)>, BackupError> {
         let entries = self.bucket.list(VOLUMES).await?;
-        let mut series = Vec::from_iter(entries.iter().filter_map(|entry| SeriesName::parse(entry)));
-        series.sort();
-        Ok(series)
+        let mut newest = BTreeMap::new();
+        newest.extend(self.name_records().await?.into_iter().map(|record| (record.series, record)));
+        let all = BTreeSet::from_iter(entries.iter().filter_map(|entry| SeriesName::parse(entry)));
+        let named = all.into_iter().map(|series| {
+            let record = newest.remove(&series.id);
+            (SeriesName { renamed_to: record.as_ref().map(|it| it.volume.clone()), ..series }, record)
+        });
+        Ok(named.collect())
+    }
+
+    pub(crate) async fn name_records(&self) -> Result<BTreeSet<NameRecord>, BackupError> {
+        Ok(self.bucket.list(NAMES).await?.iter().filter_map(|entry| NameRecord::parse(entry)).collect())
+    }
+
+    /// Publishes the new name of a series, if it has one. `revision` must increase with each rename.
+    pub async fn put_name(&self, series: &SeriesName, revision: u64) -> Result<(), BackupError> {
+        let Some(volume) = series.renamed_to.clone() else { return Ok(()) };
+        let name = NameRecord { series: series.id, revision, volume }.path();
+        self.bucket.put(&name, encode(&Digest::of(self.key.as_ref(), &name, &[]))?).await
+    }
+
+    async fn verify_name(&self, record: &NameRecord) -> Result<(), BackupError> {
+        let name = record.path();
+        let digest: Digest = decode(&name, &self.bucket.get(&name).await?)?;
+        if digest == Digest::of(self.key.as_ref(), &name, &[]) {
+            Ok(())
+        } else {
+            Err(BackupError::Altered(name))
+        }
     }
 
     /// Lists the backups of a series, oldest first.
@@ -84,17 +116,20 @@ impl<B: Bucket> Repository<B> {
         Ok(backups)
     }
 
-    /// Returns the newest backup of each series that has a UID, a `VOLUME@NAME` or a volume name, and that `exists`.
+    /// Returns the newest backup with a UID, a `VOLUME@NAME` or a volume name in each series that `is_wanted`.
     pub async fn find(
         &self,
         selector: &str,
-        exists: impl Fn(&BackupName) -> bool,
+        is_wanted: impl Fn(&SeriesName) -> bool,
     ) -> Result<Vec<BackupName>, BackupError> {
-        let mut found = Vec::new();
-        for series in self.series().await?.into_iter().filter(|series| series.may_match(selector)) {
-            let is_match =
-                |name: &BackupName| (selector == series.volume || name.matches(selector)) && exists(name);
-            found.extend(self.backups(&series).await?.into_iter().rfind(is_match));
+        let (all, mut found) = (self.named_series().await?, Vec::new());
+        for (series, record) in all.iter().filter(|(it, _)| it.may_match(selector) && is_wanted(it)) {
+            let mut backups = self.backups(series).await?.into_iter();
+            let Some(backup) = backups.rfind(|backup| backup.is_candidate(selector)) else { continue };
+            if let Some(record) = record.as_ref().filter(|_| selector != backup.uid()) {
+                self.verify_name(record).await?;
+            }
+            found.push(backup);
         }
         Ok(found)
     }

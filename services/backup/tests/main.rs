@@ -27,7 +27,7 @@ async fn open(directory: &Path, key: Option<&str>) -> Target {
 }
 
 fn series() -> SeriesName {
-    SeriesName { volume: "db.1".to_owned(), id: Uuid::from_u128(7) }
+    SeriesName { volume: "db.1".to_owned(), id: Uuid::from_u128(7), renamed_to: None }
 }
 
 fn backup(number: u64) -> BackupName {
@@ -140,6 +140,37 @@ async fn golden_targets_restore() {
 }
 
 #[tokio::test]
+async fn only_the_latest_authentic_name_selects_a_series() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let (target, names) = (open(directory.path(), Some(KEY)).await, directory.path().join("names"));
+    let [_, head] = put_sample(&target).await;
+    let named = |name: &str| SeriesName { renamed_to: Some(name.to_owned()), ..series() };
+    let count = async |selector: &str| target.find(selector, |_| true).await.map(|found| found.len());
+    let mut live =
+        LiveObjects { backups: [1, 2].into(), next_number: 3, heads: vec![head], ..Default::default() };
+    // The last collection is that of a node that was stalled.
+    for (revision, name) in [(9, "old"), (10, "shop.2"), (9, "old")] {
+        live.name_revision = revision;
+        target.collect(&named(name), &live).await.expect("collect garbage");
+    }
+    for (selector, expected) in
+        [("shop.2", 1), ("shop.2@day-1", 1), ("old", 0), ("db.1", 0), ("db.1@day-1", 0)]
+    {
+        assert_eq!(count(selector).await, Ok(expected), "{selector}");
+    }
+
+    let [genuine, forged] =
+        ["10.shop.2", "11.other"].map(|name| names.join(format!("{}.{name}", series().id)));
+    fs::copy(genuine, forged).expect("copy record");
+    assert!(matches!(count("other").await, Err(BackupError::Altered(_))));
+    assert_eq!(count(&backup(2).uid()).await, Ok(1));
+
+    let unused = LiveObjects { next_number: 3, open_attempt: 9, name_revision: 12, ..Default::default() };
+    target.collect(&named("shop.2"), &unused).await.expect("collect garbage");
+    assert_eq!(files(directory.path()), [directory.path().join("ashlar.json")]);
+}
+
+#[tokio::test]
 async fn missing_altered_and_swapped_objects_are_errors() {
     for key in [None, Some(KEY)] {
         let directory = tempfile::tempdir().expect("create directory");
@@ -220,7 +251,13 @@ async fn collection_keeps_what_later_backups_and_open_attempts_need() {
         runs.sort();
         runs
     };
-    let live = LiveObjects { backups: [2].into(), next_number: 3, heads: vec![next], open_attempt: 6 };
+    let live = LiveObjects {
+        backups: [2].into(),
+        next_number: 3,
+        heads: vec![next],
+        open_attempt: 6,
+        name_revision: 0,
+    };
     target.collect(&series(), &live).await.expect("collect garbage");
     assert_eq!(runs(), ["1-0-1", "1-1-3", "1-2-6"]);
     assert_eq!(target.backups(&series()).await, Ok(vec![backup(2)]));

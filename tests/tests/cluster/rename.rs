@@ -40,8 +40,19 @@ fn renamed_volume_keeps_its_identity_snapshots_and_backups() {
     cluster.expect_failure(&["backup", "restore", "db", "wrong"], 3);
     cluster.expect_failure(&["backup", "delete", "db@first", "--yes"], 3);
     assert!(!run("backup list db").contains("first"));
+    run("backup create second db --target offsite");
+    wait_until("the target alone has the new names", || {
+        let listed = succeed(ashlar().args(["backup", "list", "--from"]).arg(target.path()));
+        listed.contains("shop@first") && listed.contains("db@second")
+    });
     run("volume delete shop --yes --force");
     assert!(run("backup list shop").contains("shop@first") && run("backup show shop@first").contains("shop"));
     run("backup restore shop restored --allow-any-host");
     assert!(["restored", "copy"].iter().all(|volume| cluster.read(volume) == contents));
+
+    let other = Cluster::start(1);
+    other.run(&["backup", "target", "add", "offsite", &target.path().to_string_lossy()]);
+    other.expect_failure(&["backup", "restore", "db@first", "wrong"], 3);
+    other.run(&["backup", "restore", "shop", "shop", "--replicas", "1", "--allow-any-host"]);
+    assert!(other.read("shop") == contents);
 }

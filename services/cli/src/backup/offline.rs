@@ -76,7 +76,7 @@ async fn describe(repository: &Repository<ObjectBucket>, name: BackupName) -> Re
     let backup = Backup {
         uid: name.uid(),
         display_name: name.name.clone(),
-        volume: name.series.volume.clone(),
+        volume: name.series.display_name().to_owned(),
         series_uid: name.series.id.to_string(),
         ..Backup::default()
     };
@@ -102,7 +102,7 @@ pub(super) fn list(action: &str, target: (&str, &AccessArgs), volume: Option<&st
     with_target(action, target, async |repository| {
         let mut all = Vec::new();
         for series in
-            repository.series().await?.iter().filter(|it| volume.is_none_or(|name| it.volume == name))
+            repository.series().await?.iter().filter(|it| volume.is_none_or(|name| it.display_name() == name))
         {
             for name in repository.backups(series).await? {
                 all.push(describe(repository, name).await?);

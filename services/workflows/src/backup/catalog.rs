@@ -1,7 +1,6 @@
 //! Finds backups and converts them to their API form. Those of this control plane are in the cluster state, and foreign
 //! ones only in their targets.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use ashlar_backup::{BackupError, BackupName, Manifest, Repository, SeriesName};
@@ -14,6 +13,7 @@ use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{self, BackupState, ListBackupsRequest, ListBackupsResponse, PopulationType};
 use futures_util::{StreamExt as _, stream};
 use tonic::Status;
+use uuid::Uuid;
 
 use super::targets::select;
 use super::{SeriesRef, job_failure, series_name, target_status};
@@ -91,7 +91,7 @@ fn identify(target: &str, name: &BackupName, failure: Option<&JobFailure>) -> v1
         name: format!("backupTargets/{target}/backups/{}", name.uid()),
         uid: name.uid(),
         display_name: name.name.clone(),
-        volume: name.series.volume.clone(),
+        volume: name.series.display_name().to_owned(),
         target: target.to_owned(),
         series_uid: name.series.id.to_string(),
         error: failure.map(|failure| failure.message.clone()).unwrap_or_default(),
@@ -103,8 +103,6 @@ fn identify(target: &str, name: &BackupName, failure: Option<&JobFailure>) -> v1
 /// A backup of this control plane.
 pub struct OwnBackup<'a> {
     key: &'a SeriesKey,
-    /// See [`Series::display_name`].
-    volume: &'a str,
     /// Its name in the target.
     pub name: BackupName,
     /// Its record.
@@ -118,11 +116,6 @@ impl OwnBackup<'_> {
         SeriesRef { key: self.key.clone(), id: SeriesId(self.name.series.id) }
     }
 
-    /// Returns whether `selector` is the backup's UID or its `VOLUME@NAME`.
-    fn matches(&self, selector: &str) -> bool {
-        selector.split_once('@') == Some((self.volume, &self.name.name)) || selector == self.name.uid()
-    }
-
     fn is_stored(&self) -> bool {
         matches!(self.state, BackupState::Complete | BackupState::Damaged)
     }
@@ -131,7 +124,6 @@ impl OwnBackup<'_> {
     pub fn to_proto(&self) -> v1::Backup {
         let (backup, upload) = (self.backup, self.backup.upload.as_ref());
         v1::Backup {
-            volume: self.volume.to_owned(),
             volume_uid: self.key.volume.to_string(),
             state: self.state.into(),
             create_time: Some(time(backup.created_ms).into()),
@@ -154,7 +146,7 @@ fn own<'a>(
     (state, failure): (BackupState, Option<&'a JobFailure>),
 ) -> OwnBackup<'a> {
     let name = BackupName { series: series_name(series), number, name: backup.name.clone() };
-    OwnBackup { key, volume: series.display_name(), name, backup, state, failure }
+    OwnBackup { key, name, backup, state, failure }
 }
 
 /// Returns the pending backups of a series.
@@ -183,21 +175,19 @@ pub(super) fn own_backups<'a>(
 }
 
 pub(super) fn is_own(state: &State, series: &SeriesName) -> bool {
-    own_series(state, series).is_some()
+    state.backups.series.values().any(|own| own.id.0 == series.id)
 }
 
-fn own_series<'a>(state: &'a State, series: &SeriesName) -> Option<&'a Series> {
-    state.backups.series.values().find(|own| own.id.0 == series.id)
-}
-
-/// Returns the newest stored backup that `selector` matches in each series of a renamed volume. The target has these
-/// under a former name, which must not select them: it may now be that of another volume.
-fn find_renamed(state: &State, target: &str, selector: &str) -> Vec<BackupName> {
-    let renamed =
-        state.backups.series.iter().filter(|(key, it)| key.target == target && it.renamed_to.is_some());
-    let is_match = |it: &OwnBackup| it.is_stored() && (it.volume == selector || it.matches(selector));
-    let newest = |(key, series)| own_backups(state, key, series).into_iter().rfind(is_match);
-    renamed.filter_map(newest).map(|backup| backup.name).collect()
+/// Returns the newest backup that `is_match` in each own series of a target, or of all for `-`.
+fn newest_own<'a>(
+    state: &'a State,
+    (target, selector): (&str, &str),
+    is_match: impl Fn(&OwnBackup) -> bool,
+) -> Vec<OwnBackup<'a>> {
+    let series = state.backups.series.iter().filter(|(key, series)| {
+        (target == "-" || key.target == target) && series_name(series).may_match(selector)
+    });
+    series.filter_map(|(key, series)| own_backups(state, key, series).into_iter().rfind(&is_match)).collect()
 }
 
 /// Splits a resource name of the form `backupTargets/TARGET/COLLECTION/ID`.
@@ -226,15 +216,8 @@ fn unique<T>(
 /// Looks up a backup of this control plane by its resource name.
 pub(super) fn find_own<'a>(state: &'a State, name: &str) -> Result<Option<OwnBackup<'a>>, Status> {
     let (target, selector) = parse_name("backups", name)?;
-    let series = state.backups.series.iter().filter(|(key, _)| target == "-" || key.target == target);
-    let newest = |(key, series): (&'a SeriesKey, &'a Series)| {
-        SeriesName { volume: series.display_name().to_owned(), id: series.id.0 }
-            .may_match(selector)
-            .then_some(())?;
-        // A backup can reuse the name of one that has failed.
-        own_backups(state, key, series).into_iter().rfind(|it| it.matches(selector))
-    };
-    unique(series.filter_map(newest).collect(), selector, |it| {
+    // A backup can reuse the name of one that has failed.
+    unique(newest_own(state, (target, selector), |it| it.name.matches(selector)), selector, |it| {
         format!("{} (target {})", it.name.uid(), it.key.target)
     })
 }
@@ -253,9 +236,8 @@ pub(super) fn stored_to_proto(
     manifest: Result<&Manifest, BackupError>,
 ) -> v1::Backup {
     let failure = manifest.clone().err().map(|error| job_failure(&target_status(target)(error)));
-    let own = own_series(state, &name.series);
-    let volume = own.map_or(&*name.series.volume, Series::display_name).to_owned();
-    let backup = v1::Backup { volume, foreign: own.is_none(), ..identify(target, name, failure.as_ref()) };
+    let backup =
+        v1::Backup { foreign: !is_own(state, &name.series), ..identify(target, name, failure.as_ref()) };
     let Ok(manifest) = manifest else { return v1::Backup { state: BackupState::Failed.into(), ..backup } };
     v1::Backup {
         volume_uid: manifest.volume.to_string(),
@@ -273,16 +255,12 @@ pub(super) fn stored_to_proto(
     }
 }
 
-/// The position of a backup in listings: its target, series and number.
-type Position = (String, SeriesName, u64);
+/// The position of a backup in listings: its target, the volume name and ID of its series, and its number.
+type Position<'a> = (&'a str, &'a str, Uuid, u64);
 
-fn parse_token(token: &str) -> Option<Position> {
+fn parse_token(token: &str) -> Option<Position<'_>> {
     let [target, volume, id, number] = Vec::from_iter(token.splitn(4, '/'))[..] else { return None };
-    Some((
-        target.to_owned(),
-        SeriesName { volume: volume.to_owned(), id: id.parse().ok()? },
-        number.parse().ok()?,
-    ))
+    Some((target, volume, id.parse().ok()?, number.parse().ok()?))
 }
 
 impl<C: DataClient> Workflows<'_, C> {
@@ -298,21 +276,16 @@ impl<C: DataClient> Workflows<'_, C> {
         let mut found = Vec::new();
         for (target, _) in select(state, own.as_ref().map_or(target, |own| &own.key.target))? {
             let repository = self.open_target(state, target).await?;
-            // The manifest of a deleted backup remains for a moment.
-            let exists = |name: &BackupName| {
-                own_series(state, &name.series).is_none_or(|own| {
-                    own.renamed_to.is_none() && state.backups.complete.contains_key(&(own.id, name.number))
-                })
-            };
-            let names = repository.find(selector, exists).await.map_err(target_status(target))?;
-            let names = names.into_iter().chain(find_renamed(state, target, selector));
+            let foreign = repository.find(selector, |series| !is_own(state, series)).await;
+            let own =
+                newest_own(state, (target, selector), |it| it.is_stored() && it.name.is_candidate(selector));
+            let names = own.into_iter().map(|it| it.name).chain(foreign.map_err(target_status(target))?);
             found.extend(names.map(|name| (target.clone(), name)));
         }
         let describe =
             |(target, name): &(String, BackupName)| format!("{} ({name} in target {target})", name.uid());
         let (target, name) = match (unique(found, selector, describe)?, own) {
             (Some(found), _) => found,
-            (None, Some(own)) if own.is_stored() => (own.key.target.clone(), own.name),
             (None, Some(_)) => {
                 return Err(Reason::NoSuchResource.status(format!("backup {selector} is not complete")));
             }
@@ -354,21 +327,18 @@ impl<C: DataClient> Workflows<'_, C> {
         let (size, mut response) = (page_size(request.page_size, PAGE_MAX), ListBackupsResponse::default());
         let targets =
             if only == "-" { select(&state, only).unwrap_or_default() } else { select(&state, only)? };
-        let own = BTreeMap::from_iter(state.backups.series.values().map(|series| (series.id.0, series)));
         for (target, _) in
-            targets.into_iter().filter(|(name, _)| after.as_ref().is_none_or(|it| **name >= it.0))
+            targets.into_iter().filter(|(name, _)| after.is_none_or(|it| name.as_str() >= it.0))
         {
             let is_wanted = |series: &SeriesName, number| {
-                let volume = own.get(&series.id).map_or(&*series.volume, |own| own.display_name());
+                let volume = series.display_name();
                 (request.volume.is_empty() || request.volume == volume)
-                    && after.as_ref().is_none_or(|it| (target, series, number) > (&it.0, &it.1, it.2))
+                    && after.is_none_or(|it| (target.as_str(), volume, series.id, number) > it)
             };
             self.list_target((&state, target), is_wanted, size, &mut response).await;
             if let Some(last) = response.backups.get(size - 1) {
                 let number = last.uid.rsplit('.').next().unwrap_or_default();
-                let series = last.series_uid.parse().ok().and_then(|id| own.get(&id));
-                let volume = series.map_or(&last.volume, |series| &series.volume_name);
-                response.next_page_token = format!("{target}/{volume}/{}/{number}", last.series_uid);
+                response.next_page_token = format!("{target}/{}/{}/{number}", last.volume, last.series_uid);
                 break;
             }
         }
@@ -389,9 +359,11 @@ impl<C: DataClient> Workflows<'_, C> {
         };
         let opened = opened.await.map_err(|status| page.target_errors.push(status.message().to_owned()));
         let (stored, repository) = opened.ok().unzip();
-        let mut all = BTreeMap::from_iter(stored.into_iter().flatten().map(|name| (name, None)));
+        let foreign = stored.into_iter().flatten().filter(|name| !is_own(state, name));
+        let mut all = Vec::from_iter(foreign.map(|name| (name, None)));
         let own = state.backups.series.iter().filter(|(key, _)| key.target == target);
         all.extend(own.map(|(key, series)| (series_name(series), Some((key, series)))));
+        all.sort_by_cached_key(|(series, _)| (series.display_name().to_owned(), series.id));
         for (series, own) in all.into_iter().filter(|(series, _)| is_wanted(series, u64::MAX)) {
             let left = size - page.backups.len();
             match (own, &repository) {

@@ -48,7 +48,7 @@ enum Job {
     /// Uploads the backup with a number.
     Upload(SeriesRef, u64),
     Schedule(SeriesRef),
-    /// Deletes garbage. With an abandoned attempt, first waits until that can no longer add an object.
+    /// Publishes a rename and deletes garbage. With an abandoned attempt, first waits until that can add no object.
     Collect(SeriesRef, Option<u64>),
     /// Populates a volume in a primary epoch.
     Restore(VolumeId, u32),
@@ -99,6 +99,7 @@ fn live_objects(state: &State, series: &Series) -> LiveObjects {
         heads: heads.into_iter().map(stored_link).collect(),
         open_attempt: series.next_attempt
             - u64::from(series.pending.first().is_some_and(|first| first.is_claimed)),
+        name_revision: series.garbage_revision,
     }
 }
 

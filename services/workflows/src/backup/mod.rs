@@ -99,7 +99,7 @@ fn recorded_link(Link { run: RunId { chain, position, attempt }, digest }: Link)
 }
 
 fn series_name(series: &Series) -> SeriesName {
-    SeriesName { volume: series.volume_name.clone(), id: series.id.0 }
+    SeriesName { volume: series.volume_name.clone(), id: series.id.0, renamed_to: series.renamed_to.clone() }
 }
 
 /// A series as of one control plane.

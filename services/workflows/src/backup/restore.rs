@@ -50,7 +50,7 @@ pub(super) struct Attempt {
 
 impl Attempt {
     fn series(&self) -> SeriesName {
-        SeriesName { volume: self.restore.source.clone(), id: self.restore.series.0 }
+        SeriesName { volume: self.restore.source.clone(), id: self.restore.series.0, renamed_to: None }
     }
 }
 

@@ -277,6 +277,8 @@ impl<C: DataClient> Workflows<'_, C> {
         };
         let (name, target) =
             (BackupName { series: job.name.clone(), number, name: backup.name }, &job.series.key.target);
+        let revision = job.series.find(state)?.garbage_revision;
+        job.repository.put_name(&job.name, revision).await.map_err(target_status(target))?;
         job.repository.put_manifest(&name, manifest).await.map_err(target_status(target))?;
         self.change_series(job.series, SeriesChange::Complete { attempt: job.number }).await?;
         tracing::info!(backup = %name, target, bytes = upload.stored_bytes, "completed backup");

@@ -128,7 +128,8 @@ impl Cluster {
                 .sources
                 .extend(backups.all_of(series).map(|(number, it)| ((series.id.0, number), it.snapshot)));
             for (number, backup) in backups.of(series.id) {
-                let series = SeriesName { volume: series.volume_name.clone(), id: series.id.0 };
+                let series =
+                    SeriesName { volume: series.volume_name.clone(), id: series.id.0, renamed_to: None };
                 let name = BackupName { series, number, name: backup.name.clone() };
                 model.completed.entry(name.clone()).or_insert_with(|| {
                     let checked = self.check_backup(&name, backup.snapshot);
