@@ -2,8 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_control::Command;
-use ashlar_control::command::MaintenanceStart;
 use ashlar_control::health::Observation;
 use ashlar_control::ids::NodeId;
 use ashlar_control::state::NODES_MAX;
@@ -49,19 +47,13 @@ impl Api {
             let text = format!("reason: expected 1 to {REASON_BYTES_MAX} bytes without control characters");
             return Err(Reason::InvalidField.status(text));
         }
-        let nodes = [node].into();
-        let observation = self.observe_for_stop(&nodes).await?;
-        let (others, blockers) =
-            (observation.state.nodes_in_maintenance(), observation.stop_blockers(&nodes));
-        if !blockers.is_empty() {
-            return Ok(blockers);
-        }
-        if others.contains(&node) {
-            return Ok(observation.pending_transfers(node));
-        }
-        let start = Some(MaintenanceStart { reason, others });
+        let command = match self.observe_for_stop(&[node].into()).await?.plan_maintenance(node, reason) {
+            Ok(Some(command)) => command,
+            Ok(None) => return Ok(Vec::new()),
+            Err(blockers) => return Ok(blockers),
+        };
         // Replicas and primaries may have been placed on the node since the check, so only the next call can succeed.
-        Ok(vec![match self.plane.propose(Command::SetMaintenance { node, start }).await? {
+        Ok(vec![match self.plane.propose(command).await? {
             Ok(_) => "the node is entering maintenance".to_owned(),
             Err(rejection) => rejection.to_string(),
         }])

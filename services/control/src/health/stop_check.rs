@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use super::Observation;
 use super::control_plane::LAG_ENTRIES_MAX;
-use crate::ClusterView;
+use crate::command::MaintenanceStart;
 use crate::ids::{NodeId, ReplicaId, VolumeId};
 use crate::state::{Node, Replica, Segment, Volume};
+use crate::{ClusterView, Command};
 
 /// Maximum number of volumes, and of host paths, that are named individually.
 const NAMED_MAX: usize = 8;
@@ -42,8 +43,27 @@ impl Observation {
         blockers
     }
 
+    /// Returns the command that starts the maintenance of a node, or `None` once the node may be stopped.
+    ///
+    /// # Errors
+    /// Returns the reasons to wait.
+    pub fn plan_maintenance(&self, node: NodeId, reason: String) -> Result<Option<Command>, Vec<String>> {
+        let (others, blockers) = (self.state.nodes_in_maintenance(), self.stop_blockers(&[node].into()));
+        if !blockers.is_empty() {
+            return Err(blockers);
+        }
+        if !others.contains(&node) {
+            return Ok(Some(Command::SetMaintenance {
+                node,
+                start: Some(MaintenanceStart { reason, others }),
+            }));
+        }
+        let transfers = self.pending_transfers(node);
+        if transfers.is_empty() { Ok(None) } else { Err(transfers) }
+    }
+
     /// Returns what has yet to move away from a node in maintenance, before it may even be powered off.
-    pub fn pending_transfers(&self, node: NodeId) -> Vec<String> {
+    fn pending_transfers(&self, node: NodeId) -> Vec<String> {
         let (view, state) = (self.view(), &self.state);
         let is_moving = |(id, volume): &(&VolumeId, &Volume)| {
             let Some(primary) = volume.primary else { return false };

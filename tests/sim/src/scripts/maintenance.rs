@@ -1,7 +1,6 @@
 //! Node maintenance (CONTROL C51).
 
 use ashlar_control::Command;
-use ashlar_control::command::MaintenanceStart;
 use futures_util::future::join_all;
 
 use crate::harness::Harness;
@@ -15,19 +14,14 @@ async fn enter(h: &Harness, index: usize) {
     loop {
         h.ensure(h.cluster.state().nodes_in_maintenance().len() < 2, "two maintenances conflict (C51)").await;
         let observation = h.cluster.leader().and_then(|leader| observe(&leader));
-        if let Some(observation) = observation.filter(|it| it.stop_blockers(&[node].into()).is_empty()) {
-            let others = observation.state.nodes_in_maintenance();
-            if !others.contains(&node) {
-                let start = Some(MaintenanceStart { reason: "reboot".to_owned(), others });
-                h.operator.propose(Command::SetMaintenance { node, start }).await;
-            } else if observation.pending_transfers(node).is_empty() {
-                return h
-                    .ensure(h.serving().is_some_and(|it| it != index), "no other node serves (C51)")
-                    .await;
-            }
+        match observation.map(|it| it.plan_maintenance(node, "reboot".to_owned())) {
+            Some(Ok(Some(command))) => _ = h.operator.propose(command).await,
+            Some(Ok(None)) => break,
+            Some(Err(_)) | None => {}
         }
         h.sleep_ms(RETRY_INTERVAL_MS).await;
     }
+    h.ensure(h.serving().is_some_and(|it| it != index), "no other node serves (C51)").await;
 }
 
 /// Both replica nodes request maintenance at once, in a cluster whose quorum would allow that. Each crashes when it is
