@@ -22,17 +22,21 @@ impl Api {
         let channel = address.await?.and_then(|address| self.plane.channel(&address));
         let report = async {
             if node == self.agent.local().node {
-                return self.agent.report_host_paths().await.map_err(|error| error.to_string());
+                return self
+                    .agent
+                    .report_host_paths()
+                    .await
+                    .map(|()| true)
+                    .map_err(|error| error.to_string());
             }
-            let Some(mut client) = channel.map(ReplicaServiceClient::new) else { return Ok(()) };
+            let Some(mut client) = channel.map(ReplicaServiceClient::new) else { return Ok(false) };
             let response = client.report_host_paths(self.plane.peer_request(ReportHostPathsRequest {})).await;
-            response.map(drop).map_err(|status| status.message().to_owned())
+            response.map(|_| true).map_err(|status| status.message().to_owned())
         };
         let result = tokio::time::timeout(REPORT_TIMEOUT, report).await;
-        if let Err(error) = result.unwrap_or_else(|_| Err("timed out".to_owned())) {
+        Ok(result.unwrap_or_else(|_| Err("timed out".to_owned())).unwrap_or_else(|error| {
             tracing::warn!(%node, error, "failed to refresh host paths; using the node's last report");
-            return Ok(false);
-        }
-        Ok(true)
+            false
+        }))
     }
 }
