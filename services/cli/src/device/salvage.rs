@@ -178,11 +178,10 @@ async fn salvage(args: SalvageArgs, devices: Vec<FileDevice>) -> Outcome<Salvage
     let image = create_image(&args.image, bytes).map_err(failure)?;
     let write = |first: u64, data: &[u8]| {
         written_bytes += data.len() as u64;
-        let (offset, mut data) = (first * BLOCK_BYTES, data.to_vec());
-        cipher
-            .iter_mut()
-            .try_for_each(|cipher| cipher.decrypt(offset, &mut data))
-            .map_err(std::io::Error::other)?;
+        let offset = first * BLOCK_BYTES;
+        let Some(cipher) = &mut cipher else { return image.write_all_at(data, offset) };
+        let mut data = data.to_vec();
+        cipher.decrypt(offset, &mut data).map_err(std::io::Error::other)?;
         image.write_all_at(&data, offset)
     };
     let defects = salvage.read(&plan, write).await.map_err(failure)?;
