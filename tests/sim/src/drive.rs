@@ -105,12 +105,10 @@ impl Drive {
         }));
     }
 
-    /// Returns whether the drive's block at `address` has `value` as it was written to `block` of a volume.
-    pub(crate) fn holds(&self, address: u64, block: u64, value: Value) -> bool {
-        self.device
-            .peek(address)
-            .bytes()
-            .is_some_and(|bytes| self.keys.decode_any(block, bytes) == Some(value))
+    /// Returns a test for the addresses at which the drive has `value` as it was written to `block` of a volume.
+    pub(crate) fn holds(&self, block: u64, value: Value) -> impl Fn(u64) -> bool {
+        let is_match = self.keys.matcher(block, value);
+        move |address| self.device.peek(address).bytes().is_some_and(&is_match)
     }
 
     /// Returns the address at which the drive stores a write of `value` to `block` of a volume.
@@ -121,7 +119,8 @@ impl Drive {
     /// Like [`Self::locate`], if the drive has the block.
     pub(crate) fn find(&self, block: u64, value: Value) -> Option<u64> {
         let [front, back] = self.layout.fixed_areas();
-        (front.end..back.start).find(|address| self.holds(*address, block, value))
+        let holds = self.holds(block, value);
+        (front.end..back.start).find(|address| holds(*address))
     }
 
     /// Returns whether the node cannot open the drive again. See also [`Inventory::has_lost_roots`].

@@ -126,6 +126,22 @@ impl Keys {
         }
     }
 
+    /// Returns a test for the stored blocks of any volume that have a version. It decrypts only those that start with
+    /// the right AES block, because searches cover whole drives.
+    pub(crate) fn matcher(&self, block: u64, value: Value) -> impl Fn(&[u8]) -> bool {
+        let mut plain = vec![0; BLOCK_BYTES];
+        value.fill(block, &mut plain);
+        let mut forms = Vec::from_iter(self.ciphers.borrow_mut().values_mut().map(|cipher| {
+            let mut stored = plain.clone();
+            cipher.encrypt(block * BLOCK_BYTES as u64, None, &mut stored).expect("encrypt block");
+            stored
+        }));
+        forms.push(plain);
+        move |bytes| {
+            forms.iter().any(|form| form[..16] == bytes[..16]) && self.decode_any(block, bytes) == Some(value)
+        }
+    }
+
     /// Decodes a stored block of any volume.
     pub(crate) fn decode_any(&self, block: u64, bytes: &[u8]) -> Option<Value> {
         let decrypted =

@@ -442,9 +442,8 @@ impl Oracle {
     /// Returns whether any drive of a pool has the bytes of a version.
     fn holds(&self, pool: PoolId, block: u64, value: Value) -> bool {
         let logs = self.drives.values().filter(|log| log.pool == Some(pool));
-        logs.filter_map(|log| log.drive.as_ref()).any(|drive| {
-            drive.inventory.borrow().addresses().any(|address| drive.holds(address, block, value))
-        })
+        logs.filter_map(|log| log.drive.as_ref())
+            .any(|drive| drive.inventory.borrow().addresses().any(drive.holds(block, value)))
     }
 
     /// Records the start of a write, after the model has.

@@ -150,7 +150,7 @@ pub(super) async fn scrub_resumes_on_new_primary(h: &Harness) {
     let counts = scrub_results(h).await;
     let is_resumed = (2 * bytes..=2 * (bytes + EXTENT_BYTES)).contains(&counts.verified_bytes);
     h.ensure(is_resumed, &format!("the scrub did not resume at its checkpoint (C46): {counts:?}")).await;
-    let is_repaired = counts.repaired_blocks == 1 && drive.holds(address, block, value);
+    let is_repaired = counts.repaired_blocks == 1 && drive.holds(block, value)(address);
     h.ensure(is_repaired, &format!("the scrub did not repair the block: {counts:?}")).await;
 }
 

@@ -153,7 +153,7 @@ pub(super) async fn clone_read_repairs_ancestor(h: &Harness) {
         let address = drive.locate(block, value);
         drive.device.corrupt(address);
         h.read(reader, block).await;
-        h.wait("the ancestor's repair", || drive.holds(address, block, value)).await;
+        h.wait("the ancestor's repair", || drive.holds(block, value)(address)).await;
     }
 }
 
@@ -263,7 +263,7 @@ pub(super) async fn reclamation_retries_after_bad_read(h: &Harness) {
     drive.device.corrupt(address);
     h.delete_snapshot(snapshot).await;
     h.wait("reclamation", || h.volume().history.reported_revision == h.volume().history.revision).await;
-    h.ensure(!drive.holds(address, 0, value), "the block was repaired before the first attempt").await;
+    h.ensure(!drive.holds(0, value)(address), "the block was repaired before the first attempt").await;
     drive.device.overwrite(address, intact);
 }
 
