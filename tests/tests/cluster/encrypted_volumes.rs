@@ -219,6 +219,10 @@ fn nothing_at_rest_has_a_written_marker_or_a_key() {
     let secrets =
         Vec::from_iter(keys.flat_map(|key| encodings(&key)).chain([SECRET.to_vec(), backup_key.into()]));
     site.cluster.nodes.iter_mut().for_each(|node| node.stop().expect("stop node"));
+    // Searching the holes would take minutes.
+    for device in site.cluster.nodes.iter().map(|node| node.directory().join("device")) {
+        fs::write(&device, allocated(&device)).expect("compact device");
+    }
     let directories = site.cluster.nodes.iter().map(Node::directory).chain([site.directory.path()]);
     let found =
         |patterns: &[Vec<u8>]| Vec::from_iter(directories.clone().flat_map(|it| search(it, patterns)));
