@@ -107,6 +107,18 @@ fn working_device_is_replaced() {
 }
 
 #[test]
+fn retargeted_link_selects_no_device() {
+    let (cluster, [first, _]) = mirror([1, 1]);
+    let link = format!("{first}-by-id");
+    std::os::unix::fs::symlink(disk(&cluster, "third", 1), &link).expect("create link");
+    cluster.run(&["device", "add", &link]);
+    fs::remove_file(&link).and_then(|()| std::os::unix::fs::symlink(&first, &link)).expect("retarget link");
+    let error = cluster.expect_failure(&["device", "remove", &link], 2);
+    assert!(error.contains("several devices have had this path"), "{error}");
+    assert_eq!(query(&cluster, &["device", "show", &first])["path"], *first);
+}
+
+#[test]
 fn query_size_uses_the_default_failure_domain() {
     let (cluster, _) = mirror([1, 1]);
     let largest = query(&cluster, &["pool", "query-size"]);
