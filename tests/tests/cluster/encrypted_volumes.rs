@@ -20,7 +20,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::digest::{SHA256, digest};
-use rustix::fs::{SeekFrom, seek};
+use rustix::fs::{Advice, SeekFrom, fadvise, seek};
 use serde_json::Value;
 use tempfile::TempDir;
 use xts_mode::{Xts128, get_tweak_default};
@@ -155,6 +155,8 @@ fn hex(bytes: &[u8]) -> String {
 /// Returns the contents of a file without its holes.
 fn allocated(path: &Path) -> Vec<u8> {
     let (file, mut contents, mut end) = (File::open(path).expect("open file"), Vec::new(), 0);
+    // Preallocated blocks count as data once readahead has cached them.
+    fadvise(&file, 0, None, Advice::Random).expect("disable readahead");
     while let Ok(start) = seek(&file, SeekFrom::Data(end)) {
         end = seek(&file, SeekFrom::Hole(start)).expect("find hole");
         let mut data = vec![0; (end - start) as usize];
