@@ -122,12 +122,18 @@ impl<C: Client> Workflows<'_, C> {
         Ok(CreateSnapshotResponse { snapshots: to_proto(&state, &entries), already_existed })
     }
 
-    /// Deletes one volume's snapshot, or a whole group.
+    /// Deletes one volume's snapshot, or a whole group. Refuses those of a standby (BACKUP B6).
     pub async fn delete_selected(&self, selector: Selector<'_>) -> Result<(), Status> {
         let state = self.0.read().await?;
         let entries = selector.members(&state)?;
         entries.iter().try_for_each(|entry| check_adopted(&state, entry.record).map(drop))?;
         let first = entries.first().ok_or_else(|| selector.not_found(&state))?;
+        if first.volume.history.restore().is_some() {
+            return Err(Reason::VolumeIncomplete.status(format!(
+                "cannot delete snapshot {}: standby {} needs it for its promotion; promote or delete the volume",
+                first.snapshot.name, first.volume.name
+            )));
+        }
         let volume = selector.volume.map(|_| first.record);
         self.change_snapshots(SnapshotChange::Delete { snapshot: first.snapshot.id, volume }).await
     }

@@ -81,6 +81,9 @@ fn standby_in_another_cluster_follows_encrypted_backups_in_s3() {
     expect_error(&mut remote.command("snapshot create early standby"), 5, "is a standby");
     expect_error(&mut remote.command("backup create early standby"), 5, "read-only");
     expect_error(&mut remote.command("volume connect standby"), 5, "standby at backup db@first");
+    let listed = json(&mut remote.command("snapshot list -o json"));
+    let kept = listed["snapshots"][0]["uid"].as_str().expect("standby has a snapshot");
+    expect_error(&mut remote.command(&format!("snapshot delete {kept} --yes")), 5, "for its promotion");
 
     main.write(&mut contents, 2 * MIB, &random_bytes(&mut random, 4096));
     main.write(&mut contents, 5 * MIB, &[0; MIB]);
