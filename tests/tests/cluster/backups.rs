@@ -159,3 +159,21 @@ fn damaged_backup_is_never_restored_and_the_next_one_is_full() {
     wait_until("only the marker is left", || files(&target) == [target.join("ashlar.json")]);
     assert!(!site.run("snapshot list").contains("backup:"));
 }
+
+#[test]
+fn cluster_restores_its_backup_from_a_copy_of_a_lost_target() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let (site, mut contents) = (Site::start(directory.path()), vec![0; 16 * MIB]);
+    let [original, copy] = ["original", "copy"].map(|name| directory.path().join(name));
+    fs::create_dir(&original).expect("create directory");
+    site.run(&format!("backup target add original {}", original.display()));
+    site.run("volume create db --size 16M --replicas 1 --allow-any-host");
+    site.write(&mut contents, MIB, &[7; 4096]);
+    site.run("backup create first db");
+
+    fs::rename(&original, &copy).expect("move target");
+    site.run(&format!("backup target add copy {} --read-only", copy.display()));
+    assert!(site.run("backup list --target copy").contains("db@first"));
+    site.run("backup restore db@first restored --target copy --allow-any-host");
+    assert!(site.cluster.read("restored") == contents);
+}

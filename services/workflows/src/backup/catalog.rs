@@ -1,6 +1,7 @@
 //! Finds backups and converts them to their API form. Those of this control plane are in the cluster state, and foreign
 //! ones only in their targets.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use ashlar_backup::{BackupError, BackupName, Manifest, Repository, SeriesName};
@@ -178,6 +179,12 @@ pub(super) fn is_own(state: &State, series: &SeriesName) -> bool {
     state.backups.series.values().any(|own| own.id.0 == series.id)
 }
 
+/// Returns the IDs of the series that this control plane writes to a target. Other targets may hold copies of them.
+fn own_series_ids(state: &State, target: &str) -> BTreeSet<Uuid> {
+    let own = state.backups.series.iter().filter(|(key, _)| key.target == target);
+    own.map(|(_, series)| series.id.0).collect()
+}
+
 /// Returns the newest backup that `is_match` in each own series of a target, or of all for `-`.
 fn newest_own<'a>(
     state: &'a State,
@@ -276,7 +283,8 @@ impl<C: DataClient> Workflows<'_, C> {
         let mut found = Vec::new();
         for (target, _) in select(state, own.as_ref().map_or(target, |own| &own.key.target))? {
             let repository = self.open_target(state, target).await?;
-            let foreign = repository.find(selector, |series| !is_own(state, series)).await;
+            let own_ids = own_series_ids(state, target);
+            let foreign = repository.find(selector, |series| !own_ids.contains(&series.id)).await;
             let own =
                 newest_own(state, (target, selector), |it| it.is_stored() && it.name.is_candidate(selector));
             let names = own.into_iter().map(|it| it.name).chain(foreign.map_err(target_status(target))?);
@@ -359,7 +367,8 @@ impl<C: DataClient> Workflows<'_, C> {
         };
         let opened = opened.await.map_err(|status| page.target_errors.push(status.message().to_owned()));
         let (stored, repository) = opened.ok().unzip();
-        let foreign = stored.into_iter().flatten().filter(|name| !is_own(state, name));
+        let own_ids = own_series_ids(state, target);
+        let foreign = stored.into_iter().flatten().filter(|name| !own_ids.contains(&name.id));
         let mut all = Vec::from_iter(foreign.map(|name| (name, None)));
         let own = state.backups.series.iter().filter(|(key, _)| key.target == target);
         all.extend(own.map(|(key, series)| (series_name(series), Some((key, series)))));
