@@ -140,6 +140,20 @@ async fn golden_targets_restore() {
 }
 
 #[tokio::test]
+async fn golden_name_record_selects_its_series() {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/renamed");
+    let series = SeriesName { renamed_to: Some("shop".to_owned()), ..series() };
+    if std::env::var_os("ASHLAR_WRITE_GOLDEN").is_some() {
+        fs::create_dir_all(&directory).expect("create directory");
+        let target = open(&directory, Some(KEY)).await;
+        put_sample(&target).await;
+        target.put_name(&series, 4).await.expect("store name");
+    }
+    let found = open(&directory, Some(KEY)).await.find("shop", |_| true).await;
+    assert_eq!(found, Ok(vec![BackupName { series, ..backup(2) }]));
+}
+
+#[tokio::test]
 async fn only_the_latest_authentic_name_selects_a_series() {
     let directory = tempfile::tempdir().expect("create directory");
     let (target, names) = (open(directory.path(), Some(KEY)).await, directory.path().join("names"));
