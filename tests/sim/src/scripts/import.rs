@@ -18,9 +18,19 @@ use crate::harness::Harness;
 /// The first block of the second shard, which is on another drive than the first if the pool has two.
 const SECOND_SHARD: u64 = EXTENT_BLOCKS as u64;
 
+/// A new leader assumes for one timeout that a node is reachable, even if it then applies an entry that marks it down.
+async fn wait_until_unreachable(h: &Harness, node: usize) {
+    let id = h.node_id(node);
+    let live_nodes = || h.cluster.leader()?.environment.raft.member()?.live_nodes();
+    h.wait("the node to be down", || {
+        h.cluster.state().is_down(id) && live_nodes().is_some_and(|live| !live.contains(&id))
+    })
+    .await;
+}
+
 pub(super) async fn move_drives(h: &Harness, from: usize, to: usize) -> Vec<Rc<Drive>> {
     let drives = h.operator.move_drives([&h.cluster.machine(from), &h.cluster.machine(to)], |_| true);
-    h.wait("the node to be down", || h.cluster.state().is_down(h.node_id(from))).await;
+    wait_until_unreachable(h, from).await;
     drives
 }
 
@@ -99,7 +109,7 @@ pub(super) async fn deleted_volume_is_freed_after_import(h: &Harness) {
     h.execute(Request::DeleteVolume { volume: h.volume_id() }).await;
     h.wait("the tombstones to be cleared", || h.cluster.state().tombstones.is_empty()).await;
     h.kill(from);
-    h.wait("the node to be down", || h.cluster.state().is_down(h.node_id(from))).await;
+    wait_until_unreachable(h, from).await;
     import(h, to, &drives).await;
 }
 
@@ -120,7 +130,7 @@ pub(super) async fn deleted_volume_is_freed_after_restore(h: &Harness) {
     h.delete_volume().await;
     h.wait("the tombstones to be cleared", || h.cluster.state().tombstones.is_empty()).await;
     h.kill(from);
-    h.wait("the node to be down", || h.cluster.state().is_down(h.node_id(from))).await;
+    wait_until_unreachable(h, from).await;
     import(h, to, &drives).await;
 }
 
