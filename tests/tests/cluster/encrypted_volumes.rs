@@ -222,7 +222,7 @@ fn nothing_at_rest_has_a_written_marker_or_a_key() {
         Vec::from_iter(keys.flat_map(|key| encodings(&key)).chain([SECRET.to_vec(), backup_key.into()]));
     site.cluster.nodes.iter_mut().for_each(|node| node.stop().expect("stop node"));
     // Searching the holes would take minutes.
-    for device in site.cluster.nodes.iter().map(|node| node.directory().join("device")) {
+    for device in site.cluster.nodes.iter().map(|node| device(node.directory())) {
         fs::write(&device, allocated(&device)).expect("compact device");
     }
     let directories = site.cluster.nodes.iter().map(Node::directory).chain([site.directory.path()]);
