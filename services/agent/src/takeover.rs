@@ -133,6 +133,7 @@ impl<E: Environment> Agent<E> {
         let (mut restarted, mut sets) = self.read_members(primary, &reached).await?;
         let (initial, requests) = (Arc::clone(&sets), primary.proposer.requests.clone());
         let protocol = match state.feature_level {
+            level if level >= FeatureLevel::MAINTENANCE => PeerProtocol::Equalization,
             level if level >= FeatureLevel::RESYNC => PeerProtocol::Resync,
             FeatureLevel::INTEGRITY => PeerProtocol::Provenance,
             _ => PeerProtocol::Layers,

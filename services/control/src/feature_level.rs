@@ -57,7 +57,7 @@ impl FeatureLevel {
     /// The level that adds encrypted volumes.
     pub const ENCRYPTION: Self = Self(12);
 
-    /// The level that adds node maintenance and the renaming of volumes.
+    /// The level that adds node maintenance, the renaming of volumes, and equalization beyond the shared limit.
     pub const MAINTENANCE: Self = Self(13);
 
     /// The highest level that this version supports.

@@ -289,6 +289,8 @@ bugs! {
     QuotaOmitsRewrite = "F6",
     /// Volumes with thin snapshots allocate the space that is guaranteed to other volumes.
     IgnoreSpaceLimit = "F9",
+    /// The shared limit keeps a takeover from restoring a write that a replica has lost with its cache.
+    LimitEqualization = "H6",
     /// A deleted ancestor is freed while its deleted clone can still be read.
     FreeAncestorBeforeClone = "F7",
     /// A snapshot is taken although the state backup does not record it.

@@ -200,7 +200,7 @@ impl<W: World> Peer<W> for LocalPeer<W> {
         let extent = self.extent(update.extent);
         let change = Change { shard: self.slot, extent, version: update.version, origin: update.origin };
         // Repair and resync updates consume no sequence number, so a no-op needs no journal record.
-        let nothing_to_do = update.origin == Origin::Copy && !self.lane.contains(extent);
+        let nothing_to_do = update.origin != Origin::Shard && !self.lane.contains(extent);
         let traced = Traced::begin(&self.world, self.id, update);
         let blocks = if let UpdateKind::Write { blocks, .. } = &update.kind { blocks.count() } else { 0 };
         let mut permit = (update.origin == Origin::Shard).then(|| self.enqueue(Cost::write(blocks)));

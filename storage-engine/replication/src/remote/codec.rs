@@ -93,7 +93,7 @@ impl_codec!(struct Version { epoch, sequence });
 impl_codec!(struct ExtentReport { index, last, suspect });
 impl_codec!(struct TailRecord { extent, version, origin, kind });
 impl_codec!(struct ReplicaReport { condition, committed, base, single, tail, extents });
-impl_codec!(enum Origin { 0 => Shard, 1 => Copy });
+impl_codec!(enum Origin { 0 => Shard, 1 => Copy, 2 => Equalization });
 impl_codec!(enum Order { 0 => Parallel, 1 => RecordFirst });
 impl_codec!(enum Verdict { 0 => Valid, 1 => NotLanded, 2 => Corrupt });
 impl_codec!(enum Condition { 0 => Intact, 1 => Incomplete, 2 => Damaged });

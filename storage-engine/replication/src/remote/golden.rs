@@ -116,14 +116,13 @@ fn layer_requests() -> Vec<(&'static str, Scope, ShardRequest)> {
     let ancestors = vec![Ancestor { volume: id(8), layer: Layer(2) }];
     let view = Scope::View(Arc::new(View { delta: Delta::through(Layer(4)), ancestors }));
     let retention = |head, lineage| Retention { snapshots: [Layer(1)].into(), head, lineage };
-    let (origin, order, change) = (Origin::Copy, Order::Parallel, Change::Erase { blocks: blocks() });
+    let erase = |origin| {
+        let (order, change) = (Order::Parallel, Change::Erase { blocks: blocks() });
+        ShardRequest::Apply { extent: 7, version: VERSION, origin, order, change }
+    };
     let (live, from) = (retention(Head::Live(Layer(4)), Lineage::Clone), ReclaimFrom::LastStep);
     vec![
-        (
-            "erase",
-            Scope::Delta(delta),
-            ShardRequest::Apply { extent: 7, version: VERSION, origin, order, change },
-        ),
+        ("erase", Scope::Delta(delta), erase(Origin::Copy)),
         ("read-view", view, ShardRequest::Read { extent: 7, blocks: blocks() }),
         ("inventory", Scope::Delta(delta), ShardRequest::Inventory),
         ("settle", Scope::Plain, ShardRequest::Settle),
@@ -139,6 +138,7 @@ fn layer_requests() -> Vec<(&'static str, Scope, ShardRequest)> {
         ("reserve-urgent", Scope::Plain, ShardRequest::ReserveUrgent { bytes: 9, urgency: Urgency::Resync }),
         ("track-changes", Scope::Plain, ShardRequest::TrackChanges { is_enabled: true }),
         ("changed-blocks", Scope::Plain, ShardRequest::ChangedBlocks { extent: 3 }),
+        ("equalize", Scope::Delta(delta), erase(Origin::Equalization)),
     ]
 }
 

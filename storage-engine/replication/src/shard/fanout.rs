@@ -267,7 +267,7 @@ impl<W: World, P: Peer<W>> Future for Fanout<'_, W, P> {
         }
         let Some((lock, job)) = this.running.take() else { return Poll::Pending };
         lock.clear_pending();
-        if matches!(&*job, Job::Update(update) if update.origin == Origin::Copy) {
+        if matches!(&*job, Job::Update(update) if update.origin != Origin::Shard) {
             shard.record_repair();
         }
         if !is_accepted || is_rejected || shard.demoted_by.get().is_some() {

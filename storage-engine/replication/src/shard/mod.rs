@@ -70,6 +70,8 @@ pub enum PeerProtocol {
     Provenance,
     /// Also change tracking, and the urgency of [`Peer::reserve_background`].
     Resync,
+    /// Also [`ashlar_store::lane::Origin::Equalization`].
+    Equalization,
 }
 
 /// Shard timeouts, and the limits of other nodes.
@@ -90,7 +92,7 @@ impl Default for Limits {
         Self {
             replica_timeout: Duration::from_secs(4),
             evidence_wait: Duration::from_secs(60),
-            protocol: PeerProtocol::Resync,
+            protocol: PeerProtocol::Equalization,
         }
     }
 }

@@ -42,7 +42,7 @@ use crate::history::DeltaExtent;
 use crate::member::{Member, Role};
 use crate::peer::{Checksums, DataOf, Peer, PeerError, Update, UpdateKind};
 use crate::range_lock::{LockMode, MemberBits, RangeLock};
-use crate::shard::{Fanout, Job, Recipients, Shard, ShardError, ShardState, WhenFull};
+use crate::shard::{Fanout, Job, PeerProtocol, Recipients, Shard, ShardError, ShardState, WhenFull};
 use crate::trace::Traced;
 
 /// A nonempty byte range within an extent, not necessarily block-aligned.
@@ -154,11 +154,21 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let version = if self.world.bug(Bug::AdoptWithoutVersion) { Version::ZERO } else { newest };
         // A resync destination is never in single-replica mode, which would cost a flush per copy (PROTOCOL S2).
         let order = if member.role.get() == Role::Attached { Order::Parallel } else { self.order.get() };
-        let update = Update { extent, delta, version, origin: Origin::Copy, order, kind };
+        let update = Update { extent, delta, version, origin: self.copy_origin(), order, kind };
         match Fanout::start(self, lock, Job::Update(update), Recipients::One(Rc::clone(member))).await {
             (Some(lock), outcome) => (lock, outcome),
             // Only the rollback of a replicated update takes the lock.
             (None, outcome) => (self.lock(extent, blocks, LockMode::Exclusive).await, outcome),
+        }
+    }
+
+    /// Only a volatile cache can have lost an acknowledged write, which the recovery must then restore.
+    fn copy_origin(&self) -> Origin {
+        let is_understood = self.group.limits.protocol >= PeerProtocol::Equalization;
+        if self.recovery_end.get().is_none() && is_understood && self.volatile() {
+            Origin::Equalization
+        } else {
+            Origin::Copy
         }
     }
 

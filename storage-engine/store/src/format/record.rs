@@ -531,7 +531,7 @@ impl<'a> Record<'a> {
             | Record::Placed { subject, .. }
             | Record::Updated { subject, .. }
             | Record::Free { subject } => {
-                let copy = if subject.origin == Origin::Copy { FLAG_COPY } else { 0 };
+                let copy = if subject.origin == Origin::Shard { 0 } else { FLAG_COPY };
                 copy | if subject.carried { FLAG_CARRIED } else { 0 }
             }
             Record::Empty { carried: true, .. } => FLAG_CARRIED,

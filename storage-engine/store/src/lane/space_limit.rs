@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use ashlar_io::{Bug, World};
 use uuid::Uuid;
 
-use super::{Change, Inner, Lane, LaneError, ShardStage};
+use super::{Change, Inner, Lane, LaneError, Origin, ShardStage};
 
 /// The extents that some volumes may still allocate, in all lanes of a pool together.
 #[derive(Debug, Clone, Default)]
@@ -28,7 +28,7 @@ impl<W: World> Lane<W> {
 
 impl<W: World> Inner<W> {
     /// Takes one extent from the limit, if that applies to the change. The copy of a moving shard replaces its source,
-    /// and so is exempt.
+    /// and so is exempt. An [`Origin::Equalization`] counts, but is never refused.
     pub(super) fn charge_extent(&self, change: Change) -> Result<(), LaneError> {
         let (limit, tables) = (self.space_limit.borrow(), self.tables.borrow());
         let Some(limit) =
@@ -41,6 +41,7 @@ impl<W: World> Inner<W> {
                 .remaining_extents
                 .fetch_update(Relaxed, Relaxed, |left| (left > 0).then(|| left - 1))
                 .is_ok()
+            || (change.origin == Origin::Equalization && !self.world.bug(Bug::LimitEqualization))
             || self.world.bug(Bug::IgnoreSpaceLimit)
         {
             return Ok(());

@@ -30,6 +30,9 @@ pub enum Origin {
     Shard,
     /// A resync copy or repair of this replica only. It reuses the shard's newest assigned version.
     Copy,
+    /// A copy that may restore an acknowledged write during a takeover, and so may exceed the space limit (SNAPSHOTS
+    /// H6). The journal records it as a [`Self::Copy`].
+    Equalization,
 }
 
 /// Ordering between a write's journal record and its data (PROTOCOL S2).

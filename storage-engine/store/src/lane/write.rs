@@ -428,7 +428,7 @@ impl<W: World> Inner<W> {
     #[inline]
     pub(super) fn track_uncommitted(&self, ticket: &Ticket, subject: ChangeSubject, kind: UncommittedKind) {
         // Resync copies and repairs have no sequence number of their own; the next resync compares them anyway (R5).
-        if subject.origin == Origin::Copy {
+        if subject.origin != Origin::Shard {
             return;
         }
         if let Some(shard) = self.tables.borrow_mut().shards.get_mut(&subject.shard) {

@@ -151,6 +151,7 @@ scripts! {
     outage::node_stays_down: Setup { extents: 6, ..VOLATILE_TRIPLE },
     outage::drive_stays_dead: Setup { slabs: FAMILY.slabs, ..VOLATILE_TRIPLE },
     outage::kept_cache_is_served_at_once: VOLATILE_TRIPLE,
+    outage::full_pools_lose_their_caches: VOLATILE_TRIPLE,
     outage::durable_replicas_are_served_at_once: Setup { replicas: 3, ..DURABLE_PAIR },
     outage::wait_survives_leader_changes: Setup { nodes: FIVE_NODES.nodes, ..VOLATILE_TRIPLE },
     outage::operator_ends_unlimited_wait: VOLATILE_TRIPLE,

@@ -6,11 +6,12 @@ use ashlar_control::health::{Condition, Kind, Object};
 use ashlar_control::operator::Request;
 use ashlar_control::state::{Access, EventKind, VolumeChange};
 use ashlar_store::EXTENT_BLOCKS;
+use futures_util::future::join;
 
 use crate::harness::Harness;
-use crate::health;
 use crate::history::BLOCKS;
 use crate::rpc::run_in;
+use crate::{full_pools, health};
 
 /// Longer than [`Harness::ensure_unavailable`] takes, and than any delay of a takeover that need not wait.
 const WAIT: Duration = Duration::from_secs(20);
@@ -118,6 +119,24 @@ pub(super) async fn kept_cache_is_served_at_once(h: &Harness) {
     h.start(other);
     verify(h).await;
     h.ensure(!has_reported_loss(h), "an event reports a loss that is impossible").await;
+}
+
+/// The replicas that have lost a write also have no shared space left for it, and none may be removed (SNAPSHOTS H6).
+pub(super) async fn full_pools_lose_their_caches(h: &Harness) {
+    h.snapshot().await;
+    let (nodes @ [kept, others @ ..], blocks) = (h.roles::<3>().await, [0, EXTENT_BLOCKS.into()]);
+    for block in blocks {
+        h.write(kept, block).await;
+    }
+    h.kill(kept);
+    others.into_iter().for_each(|node| h.cut_power(node));
+    nodes.into_iter().for_each(|node| h.start(node));
+    let read = async {
+        for block in blocks {
+            h.read(h.primary().await, block).await;
+        }
+    };
+    join(full_pools::fill(&h.cluster, &h.cluster.machines(), Duration::from_secs(10)), read).await;
 }
 
 /// Drives with power-loss protection need no proof.

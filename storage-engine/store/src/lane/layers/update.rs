@@ -321,7 +321,7 @@ impl<W: World> Inner<W> {
     /// Like [`Self::journal_update`], if the journal has space.
     #[inline]
     fn append_update(&self, change: Change, tag: Tag, checksums: &[Checksum]) -> Option<Ticket> {
-        if change.origin == Origin::Copy {
+        if change.origin != Origin::Shard {
             return None;
         }
         let (subject, Tag { kind, layer, blocks, .. }) = (subject(change, Extent(0)), tag);
