@@ -385,6 +385,7 @@ fn devices_and_keyring_recover_a_cluster_during_a_rotation() {
 }
 
 #[test]
+#[ignore = "make test-long: make test has an unencrypted failover under a Linux host"]
 fn linux_host_verifies_data_through_a_rotation_and_a_failover() -> Result<(), Box<dyn Error>> {
     let mut site = Site::start(3);
     site.rotate();
