@@ -90,6 +90,7 @@ struct Versions {
     shards: u32,
     extents: u64,
     is_plain: bool,
+    is_populating: bool,
     segments: Vec<Members>,
     copies: BTreeMap<(u64, Value), Copies>,
     /// The blocks that have had a copy which was not intact.
@@ -374,6 +375,7 @@ impl Oracle {
             shards: volume.shards,
             extents: 0,
             is_plain: true,
+            is_populating: false,
             segments: Vec::new(),
             copies: BTreeMap::new(),
             marked: BTreeSet::new(),
@@ -411,6 +413,14 @@ impl Oracle {
                 }
             }
             (versions.extents, has_changed) = (extent + 1, true);
+        }
+        // A restore or an import changes the model without a host's write, at the latest in the state that ends it.
+        if std::mem::replace(&mut versions.is_populating, volume.history.population.is_some()) {
+            for first in (0..versions.extents).map(|extent| extent * EXTENT) {
+                for block in first..first + self.used_blocks {
+                    model.possible(block).into_iter().for_each(|value| versions.add(block, value));
+                }
+            }
         }
         has_changed
     }
