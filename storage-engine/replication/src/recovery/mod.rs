@@ -525,7 +525,8 @@ async fn write_to_all<W: World, P: Peer<W>>(
             let lock = shard.lock_exclusive(extent.index, blocks).await;
             shard.converge(lock, (extent, blocks), Rc::clone(source), when_full).await.1
         }
-        // `NoSpace` means that the original write never completed. It has now been rolled back on all replicas.
+        // After `NoSpace`, the original write has been rolled back on all replicas. It either never completed, or was
+        // unflushed and lost with the cache of the full device (PROTOCOL R19).
         Ok(_) | Err(ShardError::NoSpace { .. }) => Ok(()),
         Err(error) => Err(error),
     }
