@@ -17,7 +17,7 @@ cargo_home=${CARGO_HOME:-$HOME/.cargo}
 
 environment=(HOME=/user PATH=/rust/bin:/usr/sbin:/usr/bin:/sbin:/bin DEBIAN_FRONTEND=noninteractive)
 for name in {http,https,no}_proxy {HTTP,HTTPS,NO}_PROXY PIP_INDEX_URL NPM_CONFIG_REGISTRY CARGO_INCREMENTAL \
-    CARGO_PROFILE_DEV_DEBUG; do
+    CARGO_PROFILE_DEV_DEBUG MALLOC_CONF; do
     [ -z "${!name-}" ] || environment+=("$name=${!name}")
 done
 
