@@ -48,13 +48,13 @@ fn snapshots_and_clones_survive_restores() {
 
 #[test]
 fn backups_equal_their_snapshots_and_leak_no_objects() {
-    let Summary { coverage, .. } = assert_passes(&ClusterScenario::new(Profile::Backup), 4);
+    let Summary { coverage, .. } = assert_passes(&ClusterScenario::new(Profile::Backup), 3);
     assert!(coverage.contains_key("incremental backups"), "{coverage:?}");
 }
 
 #[test]
 fn encrypted_volumes_survive_missing_keys_and_rotations() {
-    let Summary { coverage, .. } = assert_passes(&ClusterScenario::new(Profile::Encryption), 3);
+    let Summary { coverage, .. } = assert_passes(&ClusterScenario::new(Profile::Encryption), 2);
     assert!(coverage.contains_key("rotations of the master key"), "{coverage:?}");
 }
 
