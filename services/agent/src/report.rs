@@ -67,7 +67,8 @@ pub(crate) fn merge_symptoms(
         let segments = state.volumes.get(&id).into_iter().flat_map(|volume| &volume.segments);
         for (id, replica) in segments.flat_map(|segment| &segment.replicas) {
             let (id, pool) = (&ReplicaId(id.0), replica.pool);
-            merged.blocking.extend(core.replicas.blocking.contains(id).then_some(pool));
+            let is_blocking = core.replicas.blocking.contains(id) || core.replicas.delaying.contains(id);
+            merged.blocking.extend(is_blocking.then_some(pool));
             merged.resyncing.extend(core.replicas.resyncing.contains(id).then_some(pool));
             if let Some(reason) = core.replicas.failures.get(id) {
                 merged.failures.entry(pool).or_insert_with(|| reason.clone());

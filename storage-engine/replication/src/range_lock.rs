@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use ashlar_io::Instant;
 use ashlar_store::Blocks;
@@ -77,6 +78,8 @@ struct Entry {
     is_invalidated: bool,
     /// The table's generation when the lock was requested.
     generation: u64,
+    /// Set by [`RangeLockTable::pending_under_old_locks`], so that requests need not read the clock for it.
+    first_seen: Option<Instant>,
     started: Instant,
     pending_members: MemberBits,
     waker: Option<Waker>,
@@ -184,6 +187,7 @@ impl RangeLockTable {
             is_contended: false,
             is_invalidated: false,
             generation: table.generation,
+            first_seen: None,
             started: Instant::default(),
             pending_members: 0,
             waker: None,
@@ -236,9 +240,21 @@ impl RangeLockTable {
 
     /// Returns, by shard, the members with an outstanding request that started at or before `cutoff`.
     pub(crate) fn pending_since(&self, cutoff: Instant) -> BTreeMap<u32, MemberBits> {
+        self.pending(|entry| entry.started <= cutoff)
+    }
+
+    /// Returns, by shard, the members with an outstanding request under a blocking lock that an earlier call saw at
+    /// least `age` ago. That covers queued locks, because they only wait for older ones.
+    pub(crate) fn pending_under_old_locks(&self, now: Instant, age: Duration) -> BTreeMap<u32, MemberBits> {
+        self.pending(|entry| {
+            entry.mode != LockMode::Optimistic && now.since(*entry.first_seen.get_or_insert(now)) >= age
+        })
+    }
+
+    fn pending(&self, is_late: impl Fn(&mut Entry) -> bool) -> BTreeMap<u32, MemberBits> {
         let mut late = BTreeMap::new();
-        for (_, entry) in &self.0.borrow().entries {
-            if entry.pending_members != 0 && entry.started <= cutoff {
+        for (_, entry) in &mut self.0.borrow_mut().entries {
+            if is_late(entry) && entry.pending_members != 0 {
                 *late.entry(entry.range.shard).or_default() |= entry.pending_members;
             }
         }

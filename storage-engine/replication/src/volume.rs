@@ -508,9 +508,11 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     }
 
     /// Returns the replicas that have failed, are resyncing, or have blocked I/O for at least `stalled_after`.
+    /// Must be called periodically.
     pub fn symptoms(&self, stalled_after: Duration) -> ReplicaSymptoms {
         let mut symptoms = ReplicaSymptoms::default();
         self.group.for_each_late(stalled_after, |_, member| _ = symptoms.blocking.insert(member.replica));
+        self.group.for_each_delaying(stalled_after, |_, member| _ = symptoms.delaying.insert(member.replica));
         for (_, segment) in self.open_segments() {
             for (replica, failure) in segment.members.failures() {
                 let is_old = self.world.now().since(failure.detected_at) >= stalled_after;

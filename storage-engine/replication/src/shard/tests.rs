@@ -153,6 +153,25 @@ fn hung_replica_is_removed_within_five_seconds() {
 }
 
 #[test]
+fn wait_for_a_series_of_slow_responses_is_reported() {
+    run(async |world| {
+        let mirror = Mirror::new(&world, 2);
+        let volume = mirror.open().await;
+        mirror.peers[1].delay.set(700 * MS);
+        let writes = Vec::from_iter((1..=10).map(|fill| start(&world, &shard(&volume), blocks(0, 1), fill)));
+        world.sleep(500 * MS).await;
+        for second in 0..9 {
+            let symptoms = volume.symptoms(Duration::from_secs(5));
+            let is_stalled = second >= 5 && writes[9].get().is_none();
+            assert_eq!(is_stalled, (5..7).contains(&second));
+            assert_eq!(symptoms.delaying, is_stalled.then(|| replica(1)).into_iter().collect());
+            assert!(symptoms.blocking.is_empty());
+            world.sleep(1000 * MS).await;
+        }
+    });
+}
+
+#[test]
 fn process_stall_does_not_time_out_replicas() {
     run(async |world| {
         let mirror = Mirror::new(&world, 2);
@@ -165,7 +184,8 @@ fn process_stall_does_not_time_out_replicas() {
         world.sleep(500 * MS).await;
         world.simulation().suspend(world.process(), 60_000 * MS);
         while done.get().is_none() {
-            assert!(volume.symptoms(Duration::from_secs(5)).blocking.is_empty());
+            let symptoms = volume.symptoms(Duration::from_secs(5));
+            assert!(symptoms.blocking.is_empty() && symptoms.delaying.is_empty());
             world.sleep(100 * MS).await;
         }
         assert_eq!(mirror.members().len(), 2);

@@ -3,6 +3,7 @@
 //! While requests are in flight, one task per shard group checks the age of the oldest. This avoids a timer per
 //! request.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::task::Context;
 use std::time::Duration;
@@ -80,7 +81,7 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
     pub(crate) fn for_each_late(
         &self,
         timeout: Duration,
-        mut visit: impl FnMut(&Rc<ShardState<W, P>>, &Rc<Member<P>>),
+        visit: impl FnMut(&Rc<ShardState<W, P>>, &Rc<Member<P>>),
     ) {
         let now = self.world.now();
         if now.since(self.watchdog_clock.get().resumed_at(now)) < self.limits.replica_timeout {
@@ -88,6 +89,28 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
         }
         let timeout_ns = u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX);
         let late = self.locks.pending_since(Instant::from_ns(now.as_ns().saturating_sub(timeout_ns)));
+        self.for_each_member(late, visit);
+    }
+
+    /// Visits every replica that has kept a range locked for at least `age`, even if each of its requests
+    /// completes in time. Must be called periodically.
+    pub(crate) fn for_each_delaying(
+        &self,
+        age: Duration,
+        visit: impl FnMut(&Rc<ShardState<W, P>>, &Rc<Member<P>>),
+    ) {
+        let now = self.world.now();
+        let late = self.locks.pending_under_old_locks(now, age);
+        if now.since(self.watchdog_clock.get().resumed_at(now)) >= age {
+            self.for_each_member(late, visit);
+        }
+    }
+
+    fn for_each_member(
+        &self,
+        late: BTreeMap<u32, MemberBits>,
+        mut visit: impl FnMut(&Rc<ShardState<W, P>>, &Rc<Member<P>>),
+    ) {
         for (slot, late) in late {
             let Some(shard) = self.shard(slot) else { continue };
             let members = shard.members.borrow().clone();
