@@ -76,8 +76,8 @@ struct Candidate {
 struct PendingWrite {
     value: Value,
     invoked: u64,
-    /// Whether a read has returned the value, which makes it a candidate.
-    seen: bool,
+    /// Logical time at which a read returned the value, which made it a candidate.
+    seen: Option<u64>,
 }
 
 impl PendingWrite {
@@ -103,6 +103,20 @@ impl Default for Register {
 }
 
 impl Register {
+    /// Removes a write that may have taken effect. A read that was attributed to a concurrent write of the same value
+    /// may have returned this one instead, so that the other is still to come.
+    fn finish(&mut self, id: WriteId) -> Option<PendingWrite> {
+        let write = self.pending.remove(&id)?;
+        let is_ambiguous =
+            |other: &&mut PendingWrite| other.value == write.value && other.seen > Some(write.invoked);
+        if write.seen.is_none()
+            && let Some(other) = self.pending.values_mut().find(is_ambiguous)
+        {
+            other.seen = None;
+        }
+        Some(write)
+    }
+
     fn lose_cache(&mut self, now: u64) {
         // With several candidates, it is unknown which one survived.
         let certain = self.after_power_loss.len() == 1;
@@ -113,7 +127,8 @@ impl Register {
     }
 
     fn possible(&self) -> impl Iterator<Item = Value> + '_ {
-        let pending = self.pending.values().filter(|pending| !pending.seen).map(|pending| pending.value);
+        let pending =
+            self.pending.values().filter(|pending| pending.seen.is_none()).map(|pending| pending.value);
         self.current.iter().map(|candidate| candidate.value).chain(pending)
     }
 }
@@ -172,7 +187,7 @@ impl Model {
                 .entry(block)
                 .or_default()
                 .pending
-                .insert(id, PendingWrite { value, invoked, seen: false });
+                .insert(id, PendingWrite { value, invoked, seen: None });
             for pending_read in self.reads.values_mut() {
                 if let Some(allowed) = pending_read.allowed.get_mut(&block) {
                     allowed.push(value);
@@ -188,7 +203,7 @@ impl Model {
         let now = self.tick();
         for block in self.writes.remove(&id).unwrap_or_default() {
             let Some(register) = self.blocks.get_mut(&block) else { continue };
-            let Some(pending) = register.pending.remove(&id) else { continue };
+            let Some(pending) = register.finish(id) else { continue };
             let candidate = pending.candidate(now, true);
             register.current.retain(|other| other.since > pending.invoked);
             register.current.push(candidate);
@@ -215,7 +230,7 @@ impl Model {
         let now = self.tick();
         for block in self.writes.remove(&id).unwrap_or_default() {
             let Some(register) = self.blocks.get_mut(&block) else { continue };
-            if let Some(pending) = register.pending.remove(&id) {
+            if let Some(pending) = register.finish(id) {
                 let candidate = pending.candidate(now, false);
                 register.current.push(candidate);
                 register.after_power_loss.push(candidate);
@@ -318,10 +333,10 @@ impl Model {
         let register = self.blocks.entry(block).or_default();
         if !register.current.iter().any(|candidate| candidate.value == read) {
             let pending =
-                register.pending.values_mut().find(|pending| !pending.seen && pending.value == read);
+                register.pending.values_mut().find(|pending| pending.seen.is_none() && pending.value == read);
             // If there is no such write, the value was superseded during the read, which is ordered before that.
             let Some(pending) = pending else { return Ok(()) };
-            pending.seen = true;
+            pending.seen = Some(now);
             let candidate = pending.candidate(now, true);
             register.current.push(candidate);
             register.after_power_loss.push(candidate);
@@ -443,6 +458,23 @@ mod tests {
         acknowledged(&mut model, 1);
         assert!(matches!(read(&mut model, Value::Zero), Err(Violation::Stale { .. })));
         assert_eq!(read(&mut model, Value::Write(1)), Ok(()));
+    }
+
+    #[test]
+    fn read_of_zeroes_may_stem_from_any_write_that_has_started() {
+        for starts_before_read in [true, false] {
+            let mut model = Model::new(Durability::Acknowledged);
+            acknowledged(&mut model, 1);
+            let _slow = model.write([(BLOCK, Value::Zero)]);
+            let fast = starts_before_read.then(|| model.write([(BLOCK, Value::Zero)]));
+            assert_eq!(read(&mut model, Value::Zero), Ok(()));
+            let fast = fast.unwrap_or_else(|| model.write([(BLOCK, Value::Zero)]));
+            model.acknowledge(fast);
+            acknowledged(&mut model, 2);
+            assert_eq!(read(&mut model, Value::Zero).is_ok(), starts_before_read);
+            acknowledged(&mut model, 3);
+            assert!(read(&mut model, Value::Zero).is_err(), "each write takes effect only once");
+        }
     }
 
     #[test]
