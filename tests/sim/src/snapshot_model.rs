@@ -130,6 +130,8 @@ impl SnapshotModel {
         }
         self.reverted.extend((history.revert.is_some() || history.reverting.is_some()).then_some(id));
         match history.reverting {
+            // A restore has brought back the last stage of a finished revert. Later writes must survive.
+            Some(InPlaceRevert { stage: CopyStage::Copied, .. }) if !self.reverting.contains_key(&id) => {}
             Some(revert) if self.reverting.insert(id, revert) != Some(revert) => {
                 self.simulation.cover("stages of in-place reverts");
                 let source = SnapshotRef { volume: id, snapshot: history.snapshots[&revert.layer].id };
