@@ -8,6 +8,7 @@ use ashlar_control::operator::Request;
 use ashlar_sim::disk::Faults;
 
 use super::backups::fail_backups;
+use super::moves::on_agent;
 use super::recovery::reinstall_and_recover;
 use crate::harness::Harness;
 use crate::{health, host};
@@ -112,6 +113,10 @@ pub(super) async fn drives_recover_during_a_rotation(h: &Harness) {
     let new = h.create_volume(super::PAIR).await;
     h.wait("the new volume", || is_served(h)).await;
     h.overwrite().await;
+    // The first backup of the volume's record is asynchronous.
+    for node in 0..3 {
+        on_agent(h, node, async |agent| agent.engine().wait_for_backup().await).await;
+    }
     reinstall_and_recover(h, h.random().index(3)).await;
     h.settle().await;
     h.retry("finish the rotation", async || h.operator.needs_only(key).await.then_some(())).await;
