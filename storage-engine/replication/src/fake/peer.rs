@@ -150,6 +150,17 @@ impl MemoryPeer {
         stored.sums[block as usize] = Checksum(77);
     }
 
+    /// Loses the commit watermark and all data, so that no write in the journal seems to have landed.
+    pub(crate) fn revert_writes(&self) {
+        self.committed.set(Version::ZERO);
+        self.extents.borrow_mut().values_mut().for_each(|extent| extent.sums.fill(Checksum::UNWRITTEN));
+        for record in self.tail.borrow_mut().iter_mut() {
+            if let TailKind::Write { checksums, .. } = &mut record.kind {
+                checksums.iter_mut().for_each(|(_, verdict)| *verdict = Verdict::NotLanded);
+            }
+        }
+    }
+
     /// Marks the block's checksum as lost.
     pub(crate) fn lose_checksum(&self, extent: u32, block: u32) {
         let mut extents = self.extents.borrow_mut();

@@ -133,6 +133,8 @@ struct InDoubtExtent<'a> {
     versions: Vec<BlockVersions>,
     /// The checksums from which the versions were derived. Empty without a delta.
     checksums: Vec<Option<ExtentChecksums>>,
+    /// See [`in_doubt::take_reverted`]. Empty with a delta.
+    reverted: Vec<BlockSet>,
 }
 
 /// Creates a shard with those of `peers` that are in sync.
@@ -348,11 +350,17 @@ async fn equalize<W: World, P: Peer<W>>(
     let writes_only = shard.world.bug(Bug::ReconcileWritesOnly);
     let scope = if writes_only { Scope::WritesOnly } else { Scope::All };
     let extents = in_doubt::find_blocks(reports.iter().map(|entry| &entry.report), scope);
+    let committed = reports.iter().map(|entry| entry.report.committed).fold(Version::ZERO, Version::max);
     for (&index, blocks) in &extents {
-        let versions = reports.iter().map(|entry| in_doubt::block_versions(&entry.report, index)).collect();
+        let (mut versions, mut reverted) = (Vec::new(), Vec::new());
+        for MemberReport { report, .. } in reports {
+            let mut own = in_doubt::block_versions(report, index);
+            reverted.push(in_doubt::take_reverted((report, index), committed, &mut own));
+            versions.push(own);
+        }
         let extent = DeltaExtent { delta: None, index };
-        equalize_extent(shard, reports, &InDoubtExtent { extent, blocks, versions, checksums: Vec::new() })
-            .await?;
+        let in_doubt = InDoubtExtent { extent, blocks, versions, checksums: Vec::new(), reverted };
+        equalize_extent(shard, reports, &in_doubt).await?;
         shard.world.yield_now().await;
     }
     Ok(())
@@ -387,8 +395,8 @@ async fn equalize_deltas<W: World, P: Peer<W>>(
             }));
             checksums.push(stored);
         }
-        equalize_extent(shard, reports, &InDoubtExtent { extent, blocks: &blocks, versions, checksums })
-            .await?;
+        let in_doubt = InDoubtExtent { extent, blocks: &blocks, versions, checksums, reverted: Vec::new() };
+        equalize_extent(shard, reports, &in_doubt).await?;
         shard.world.yield_now().await;
     }
     Ok(())
@@ -399,7 +407,7 @@ async fn equalize_extent<W: World, P: Peer<W>>(
     reports: &[MemberReport<P>],
     in_doubt: &InDoubtExtent<'_>,
 ) -> Result<(), ShardError> {
-    let InDoubtExtent { extent, blocks, ref versions, ref checksums } = *in_doubt;
+    let InDoubtExtent { extent, blocks, ref versions, ref checksums, .. } = *in_doubt;
     let newest = |block: u32| {
         blocks.contains(block).then(|| in_doubt::rank_replicas(versions, block).first().copied())
     };
@@ -474,11 +482,22 @@ async fn equalize_range<W: World, P: Peer<W>>(
     }
     drop(lock);
     'blocks: for block in chunk.singles() {
-        let lock = shard.lock_exclusive(extent.index, block).await;
+        let mut lock = shard.lock_exclusive(extent.index, block).await;
         for source in in_doubt::rank_replicas(versions, block.first()) {
             if let Some(kind) = read_source(source, &lock).await? {
                 write_to_all(shard, lock, extent, kind, &reports[source].member).await?;
                 continue 'blocks;
+            }
+        }
+        // A reverted block passes verification, so read repair would spread it.
+        for (MemberReport { member, .. }, reverted) in reports.iter().zip(&in_doubt.reverted) {
+            let marks = async || shard.marks(member, &lock, (extent, block)).await;
+            if reverted.contains(block.first())
+                && let Some(mark) = query_source(shard, member, marks).await?
+            {
+                let outcome;
+                (lock, outcome) = shard.apply_to_one(lock, member, extent, mark).await;
+                outcome?;
             }
         }
         // No replica has a valid version. Read repair looks for other evidence. Without it the block is lost, and

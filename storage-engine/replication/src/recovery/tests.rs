@@ -13,6 +13,7 @@ use ashlar_store::{Blocks, Checksummer, ExtentId, Version};
 use crate::fake::{Behavior, Mirror, assert_holds, blocks, first_byte, replica, run, segment, shard, write};
 use crate::peer::{Condition, Peer, Update, UpdateKind};
 use crate::recovery::OpenError;
+use crate::shard::ShardError;
 
 const MS: Duration = Duration::from_millis(1);
 
@@ -171,6 +172,22 @@ fn corrupt_newest_version_falls_back_to_older_one() {
         let volume = mirror.open().await;
         assert_eq!([mirror.agreed_byte(0, 0), mirror.agreed_byte(0, 1)], [1, 2]);
         shard(&volume).verify(0).await.expect("all replicas verify");
+    });
+}
+
+#[test]
+fn corrupt_block_does_not_fall_back_below_a_commit_watermark() {
+    run(async |world| {
+        let mirror = Mirror::new(&world, 2);
+        write(&world, &shard(&mirror.open().await), 0, blocks(0, 2), 1).await;
+        mirror.peers[0].revert_writes();
+        mirror.peers[1].corrupt(0, 0);
+        for _takeover in 0..2 {
+            let volume = mirror.open().await;
+            let read = shard(&volume).read(0, blocks(0, 1)).await;
+            assert!(matches!(read, Err(ShardError::Unrecovered { .. })));
+            assert_eq!((mirror.agreed_byte(0, 1), mirror.members().len()), (1, 2));
+        }
     });
 }
 

@@ -227,7 +227,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         UpdateKind::Write { blocks: run, checksums, data: buffer.freeze() }
     }
 
-    /// Returns the update that marks `run` as lost on a replica that is being resynced. See [`mark`].
+    /// Returns the update that marks `run` as lost on a replica whose data is outdated. See [`mark`].
     ///
     /// # Errors
     /// Fails if that replica has failed.
