@@ -189,7 +189,13 @@ pub enum ImportError {
     /// The device at this path cannot be read.
     #[error("cannot import {}: it is in use, is unreadable, or has never belonged to a node", .0.display())]
     Unreadable(PathBuf),
-    /// No device of the pool has a state backup from this cluster.
+    /// No device of the pool has a valid state backup.
+    #[error(
+        "cannot import {}: its copy of the node's metadata is missing or damaged; name all devices of its pool, return \
+         it to its node, or read its data with `ashlar device salvage`", .0.display()
+    )]
+    NoMetadata(PathBuf),
+    /// The pool's newest state backup is not from this cluster.
     #[error(
         "cannot import {}: it has no metadata of this cluster; to recover another cluster, start ashlard with an \
          empty state directory and --restore-from", .0.display()

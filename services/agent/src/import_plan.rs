@@ -101,8 +101,10 @@ impl ImportRequest<'_> {
         let owner = self.state.node_of(self.pool).map(|node| node.0);
         let backups = self.found.iter().filter_map(|device| device.state.as_ref());
         let newest = backups.max_by_key(|backup| (Some(backup.node) == owner, backup.revision));
-        let newest = newest.filter(|backup| backup.cluster == Some(self.state.cluster));
-        let newest = newest.ok_or_else(|| ImportError::OtherCluster(self.found[0].path.clone()))?;
+        let newest = newest.ok_or_else(|| ImportError::NoMetadata(self.found[0].path.clone()))?;
+        if newest.cluster != Some(self.state.cluster) {
+            return Err(ImportError::OtherCluster(self.found[0].path.clone()));
+        }
         for device in self.found {
             let presence = newest.devices.get(&device.device).map(|known| known.presence);
             let is_removed = presence.is_some_and(Presence::is_removed)

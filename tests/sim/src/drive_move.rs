@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_agent::{AgentError, ImportOptions};
+use ashlar_agent::{AgentError, ImportError, ImportOptions};
 use ashlar_control::ids::DeviceId;
 use ashlar_io::World;
 use futures_util::future::join;
@@ -45,6 +45,18 @@ impl Operator {
         self.on_agent(machine, async move |agent| agent.import_devices(&paths, options).await).await
     }
 
+    /// Returns whether media faults have hit the catalogs of all `drives`, and an import is refused for that reason.
+    async fn have_lost_metadata(&self, machine: &Machine, drives: &[Rc<Drive>]) -> bool {
+        let paths = Vec::from_iter(drives.iter().map(|drive| drive.path.clone()));
+        let is_refused = self.on_agent(machine, async move |agent| {
+            match agent.import_devices(&paths, ImportOptions::default()).await {
+                Err(AgentError::Import(ImportError::NoMetadata(_))) => Ok(()),
+                _ => Err("the metadata is not known to be lost"),
+            }
+        });
+        drives.iter().all(|drive| drive.inventory.borrow().has_damaged_catalog()) && is_refused.await
+    }
+
     /// Moves the pool of `drive`. Its machine restarts after `delay`, and gets a new drive after the import.
     pub(crate) async fn move_pool(&self, drive: &Drive, [from, to]: [&Rc<Machine>; 2], delay: Duration) {
         let is_backed_up = self.on_agent(from, async |agent| {
@@ -67,6 +79,7 @@ impl Operator {
             return;
         }
         self.moving_from.set(Some(from.index));
+        let originals = from.drives.borrow().clone();
         let moved = self.move_drives([from, to], |drive| pool_of(drive) == Some(pool));
         let restart = async {
             self.cluster.world.sleep(delay).await;
@@ -82,10 +95,21 @@ impl Operator {
             };
             let options = ImportOptions { discard_obsolete: true, ..ImportOptions::default() };
             while !self.import(to, &registered(), options).await {
+                if self.have_lost_metadata(to, &moved).await {
+                    return false;
+                }
                 self.pause().await;
             }
+            true
         };
-        join(restart, import).await;
+        if let ((), false) = join(restart, import).await {
+            self.cluster.simulation.cover("drives returned for lack of metadata");
+            let is_moved = |drive: &Rc<Drive>| moved.iter().any(|other| other.id == drive.id);
+            to.drives.borrow_mut().retain(|drive| !is_moved(drive));
+            self.cluster.cut_power(from);
+            from.drives.borrow_mut().extend(originals.into_iter().filter(is_moved));
+            self.cluster.start(from);
+        }
         self.add_drive(from, "new").await;
         self.moving_from.take();
     }

@@ -266,6 +266,10 @@ impl Inventory {
         }
     }
 
+    pub(crate) fn has_damaged_catalog(&self) -> bool {
+        self.writes.keys().any(|at| zone(&self.layout, *at) == Zone::Catalog && self.is_damaged(*at))
+    }
+
     /// Returns whether a lane has no valid root, which makes the drive unusable (PROTOCOL S22). One may be damaged
     /// while a crash has interrupted the write of the other.
     pub(crate) fn has_lost_roots(&self, device: &Device) -> bool {
