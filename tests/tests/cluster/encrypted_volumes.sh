@@ -15,6 +15,7 @@ dd if=/dev/zero of=/tmp/expected bs=512 seek=7 count=10 conv=notrunc 2> /dev/nul
 
 verify_until /tmp/enough "$volume" 4M > /tmp/fio.out 2>&1 &
 writer=$!
+eventually "fio has started" fio_started
 equal "the key is rotated" "$(request rotate)" done
 equal "the primary fails" "$(request fail over)" done
 touch /tmp/enough

@@ -1,8 +1,5 @@
 # Verifies I/O on a three-replica volume, with one path per node, while the test injects node faults.
 
-# Linux can send a request from the submitting process, which then gets SIGPIPE if the node has just died.
-trap '' PIPE
-
 for port in $PORTS; do
     check "connects to port $port" attach "$port" --reconnect-delay=1 --ctrl-loss-tmo=600 --keep-alive-tmo=1
 done
@@ -28,8 +25,7 @@ inject() {
         --ioengine=libaio --iodepth=1 --thinktime=5ms --time_based --runtime=600 --output-format=json \
         --thread --output=/tmp/steady.json > /dev/null 2>&1 &
     inject_steady=$!
-    # Under emulation, fio can take longer to start than a volume to fail over.
-    eventually "the steady writer has started: $*" grep -qF '[aio]' /proc/$inject_steady/maps
+    eventually "the steady writer has started: $*" fio_started $inject_steady
     equal "test: $*" "$(request "$@")" done
     touch /tmp/enough
     check "fio verifies without errors: $*" wait_ok $inject_writer /tmp/fio.out

@@ -27,6 +27,7 @@ check "mounts" mount -t ext4 "$(disk 1)" /mnt
 
 fio_verify /mnt/data 2M --rate=256k > /tmp/fio.out 2>&1 &
 verifying=$!
+eventually "fio has started" fio_started
 writes "before the failover"
 primary=$(request primary)
 request kill "$primary"

@@ -27,6 +27,8 @@ sql() {
 write_rows() {
     {
         echo 'PRAGMA synchronous = EXTRA;'
+        # Only the signal reliably ends busybox's yes.
+        trap - PIPE
         yes 'INSERT INTO rows (key) VALUES (randomblob(100)); SELECT last_insert_rowid();'
     } | sqlite3 -bail /mnt/db > /tmp/commits &
 }

@@ -138,6 +138,7 @@ fn check_io_during_disruptions(cluster: &mut Cluster, plugin: &Plugin, worker: &
     worker.run(&format!(
         "(verify_until /enough {path}/verified 16M > /fio.out 2>&1; echo $? > /fio.status) > /dev/null 2>&1 &"
     ));
+    worker.run(&wait_for("fio_started"));
     let primary = cluster.primary("db");
     cluster.nodes[primary].crash_and_restart().expect("restart node");
     cluster.wait_until_healthy("db");

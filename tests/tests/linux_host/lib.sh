@@ -5,6 +5,9 @@ HOST_NQN=nqn.2014-08.org.nvmexpress:uuid:a5b1a1d0-0000-4000-8000-000000000001
 HOST_ID=a5b1a1d0-0000-4000-8000-000000000001
 ADDRESS=10.0.2.2
 
+# nvme-tcp can send from the submitting process, without MSG_NOSIGNAL, to a target that has just closed the connection.
+trap '' PIPE
+
 # attach PORT [OPTIONS...]: connects to the subsystem. Namespaces appear asynchronously.
 attach() {
     attach_port=$1
@@ -64,6 +67,12 @@ fio_verify() {
     shift 2
     fio --name=verify --filename="$fio_file" --size="$fio_size" --rw=randwrite --bsrange=4k-128k \
         --verify=crc32c --direct=1 --ioengine=libaio --iodepth=16 --end_fsync=1 "$@"
+}
+
+# fio_started [PID]: succeeds if that process, or any, has an AIO context. Under emulation, fio can take longer to start
+# than a volume to fail over.
+fio_started() {
+    grep -qsF '[aio]' /proc/${1:-[0-9]*}/maps
 }
 
 # file_matches FILE PATTERN

@@ -9,6 +9,7 @@ eventually "multipath device appears" disk 1
 equal "one disk for one namespace" "$(disks 1 | wc -l)" 1
 fio_verify "$(disk 1)" 4M --time_based --runtime=6 > /tmp/fio.out 2>&1 &
 writer=$!
+eventually "fio has started" fio_started
 equal "the test cuts path B" "$(request cut)" done
 check "writes continue over path A" wait $writer
 eventually "one path is left" live_paths 1

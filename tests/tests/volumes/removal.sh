@@ -47,6 +47,7 @@ check "connects" attach 4420 --reconnect-delay=1 --ctrl-loss-tmo=600
 eventually "the volume appears" volume_disk
 verify_until /tmp/enough "$(volume_disk)" 8M > /tmp/fio.out 2>&1 &
 writer=$!
+eventually "fio has started" fio_started
 
 slot=$(readlink -f /sys/block/nvme1n1/device/device)
 echo 1 > "$slot"/remove
