@@ -144,7 +144,8 @@ run_node() {
     ip link set cni0 up
     ip link set lo up
     containerd --config "$directory/containerd.toml" &> "$work/$1-containerd.log" &
-    wait_until "containerd runs on $1" ctr version
+    # The socket appears earlier, but the kubelet exits if the CRI plugin is not ready.
+    wait_until "containerd runs on $1" grep -q 'Start streaming server' "$work/$1-containerd.log"
     kubelet --config "$directory/kubelet.yaml" --kubeconfig "$KUBECONFIG" --node-ip "10.96.$2.1" \
         &> "$work/$1-kubelet.log" &
     wait

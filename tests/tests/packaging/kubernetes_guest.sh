@@ -18,8 +18,9 @@ busybox ip address add "$address/16" dev eth0
 busybox ip link set eth0 up
 echo '127.0.0.1 localhost' > /etc/hosts
 
-containerd --config "$work/$name/containerd.toml" &
-until [ -S /run/containerd/containerd.sock ]; do sleep 1; done
+containerd --config "$work/$name/containerd.toml" |& tee /run/containerd.log &
+# The kubelet exits if the CRI plugin is not ready.
+until grep -qs 'Start streaming server' /run/containerd.log; do sleep 1; done
 kubelet --config "$work/$name/kubelet.yaml" --kubeconfig "$work/kubeconfig" --node-ip "$address" \
     --node-labels plugin=here &
 until [ -S /var/lib/kubelet/plugins/csi.ashlar.io/csi.sock ]; do sleep 1; done 2> /dev/null
