@@ -8,8 +8,8 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use procfs_core::FromRead;
 use procfs_core::process::Stat;
+use procfs_core::{FromRead, Locks};
 
 use crate::built::{self, BuildError};
 
@@ -295,7 +295,19 @@ impl Drop for Node {
         if thread::panicking() {
             eprintln!("ashlard log:\n{}", self.log());
         }
+        // One kernel thread closes the files that killed processes leave in io_uring. If they are deleted first, it
+        // must also free their blocks, and the devices and ports of other tests' nodes can stay busy for minutes.
+        let started = Instant::now();
+        while holds_locks(self.pid()) && started.elapsed() < TIMEOUT {
+            thread::sleep(POLL_INTERVAL);
+        }
     }
+}
+
+/// Returns whether a file that the process locked is still open, which it can be after the process has exited.
+fn holds_locks(pid: u32) -> bool {
+    Locks::from_file("/proc/locks")
+        .is_ok_and(|locks| locks.0.iter().any(|lock| lock.pid == Some(pid.cast_signed())))
 }
 
 fn spawn(binary: &Path, directory: &Path, options: &[&str]) -> Result<Child, NodeError> {
