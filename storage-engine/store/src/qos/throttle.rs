@@ -23,7 +23,7 @@
 //! fraction of the bytes that hosts transfer.
 
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU8, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
 use std::time::Duration;
 
 use ashlar_io::{Instant, World};
@@ -249,6 +249,8 @@ pub struct BackgroundThrottle {
     probe_rate: Estimate,
     slot_start_ns: AtomicU64,
     slot_end_ns: AtomicU64,
+    /// Whether background I/O has had the device to itself since the slot started.
+    was_unrestricted: AtomicBool,
     /// Start and end of the running or next probe.
     probe_start_ns: AtomicU64,
     probe_end_ns: AtomicU64,
@@ -299,6 +301,7 @@ impl BackgroundThrottle {
         class.active_until_ns.store(now_ns + ACTIVE_NS, Relaxed);
         let active_classes = self.classes.iter().filter(|class| is_ahead(&class.active_until_ns)).count();
         if active_classes == 1 && !is_ahead(&self.hosts_active_until_ns) {
+            self.was_unrestricted.store(true, Relaxed);
             return Reservation::IMMEDIATE;
         }
         self.advance(now_ns);
@@ -349,10 +352,15 @@ impl BackgroundThrottle {
         let elapsed_ns = end_ns.saturating_sub(self.slot_start_ns.swap(end_ns, Relaxed)).max(1);
         let (hosts, background) = (self.hosts.take(), self.background.take());
         let per_second = |count: u64| count as f64 * SECOND_NS as f64 / elapsed_ns as f64;
+        let was_unrestricted = self.was_unrestricted.swap(false, Relaxed);
         if end_ns == 0 || now_ns - end_ns > STALE_NS {
             self.slot_start_ns.store(now_ns, Relaxed);
             self.rate.set(f64::NAN);
             return self.schedule_probe(0, 0);
+        }
+        if was_unrestricted {
+            // The slot's latency was not caused by the rate, which would otherwise fall with each pause of the hosts.
+            return self.slot_start_ns.store(now_ns, Relaxed);
         }
         if background.latency_ns as f64 >= DEVICE_BOUND * elapsed_ns as f64 {
             self.short_queue_until_ns.store(now_ns + 2 * CYCLE_NS, Relaxed);

@@ -51,6 +51,8 @@ impl Model {
 enum Hosts {
     /// Requests that arrive at random and use this fraction of the device.
     Rate(f64),
+    /// A few requests at this interval in milliseconds.
+    Periodic(u64),
     /// Requests that are always outstanding.
     Depth(usize),
     /// A request just before the background I/O starts, and 128 that are always outstanding from this time.
@@ -88,6 +90,9 @@ fn run(model: Model, hosts: Hosts, share: BackgroundShare, tasks: &[Urgency]) ->
         |events: &mut BTreeMap<_, _>, at_ns, event| _ = events.insert((at_ns, ids.next()), event);
     let arrivals = match hosts {
         Hosts::Rate(_) => vec![0],
+        Hosts::Periodic(ms) => {
+            (0..RUN_NS).step_by((ms * MILLISECOND_NS) as usize).flat_map(|at| [at; 4]).collect()
+        }
         Hosts::Depth(depth) => vec![0; depth],
         Hosts::Returning(at_ns) => [vec![SECOND_NS * 8 / 10, SECOND_NS * 9 / 10], vec![at_ns; 128]].concat(),
     };
@@ -160,6 +165,16 @@ fn background_io_uses_what_a_light_load_leaves_idle() {
                 outcome.background[0] >= 0.65 && outcome.median <= 2.0,
                 "{model:?} at {load}: {outcome:?}"
             );
+        }
+    }
+}
+
+#[test]
+fn hosts_that_pause_between_requests_do_not_slow_background_io() {
+    for model in [NVME, IOPS_CAP, BANDWIDTH_CAP] {
+        for ms in [1100, 1300, 2000, 6500] {
+            let outcome = run(model, Hosts::Periodic(ms), BackgroundShare::Balanced, REBUILD);
+            assert!(outcome.background[0] >= 0.65, "{model:?} every {ms} ms: {outcome:?}");
         }
     }
 }
