@@ -180,7 +180,8 @@ pub struct VolumeStatus {
 pub struct ReplicaSymptoms {
     /// Replicas that have been blocking I/O for longer than an eviction takes.
     pub blocking: BTreeSet<ReplicaId>,
-    /// Replicas that have held up I/O for as long, possibly with a series of slow responses.
+    /// Replicas that have held up I/O for as long, possibly with a series of slow responses. Unlike `blocking`, these
+    /// do not make a primary without a quorum withdraw its paths (PROTOCOL C20).
     pub delaying: BTreeSet<ReplicaId>,
     /// The reason that each failed replica left, or is leaving, the in-sync set.
     pub failures: BTreeMap<ReplicaId, String>,

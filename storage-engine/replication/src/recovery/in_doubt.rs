@@ -71,21 +71,21 @@ pub(crate) fn block_versions(report: &ReplicaReport, extent: u32) -> BlockVersio
 
 /// Clears the `versions` of the blocks that lack a write up to `committed`, the highest watermark of any replica, and
 /// returns these blocks. Such a write was durable, so the replica has lost both its data and the proof that it landed.
-pub(crate) fn take_reverted(
+pub(crate) fn take_regressed(
     (report, extent): (&ReplicaReport, u32),
     committed: Version,
     versions: &mut BlockVersions,
 ) -> BlockSet {
-    let mut reverted = BlockSet::default();
+    let mut regressed = BlockSet::default();
     for record in report.tail.iter().filter(|record| record.extent == extent && record.version <= committed) {
         let (Origin::Shard, TailKind::Write { blocks, .. }) = (record.origin, &record.kind) else { continue };
         for block in blocks.singles() {
             if versions[block.first() as usize].take_if(|held| *held < record.version).is_some() {
-                reverted.add(block);
+                regressed.add(block);
             }
         }
     }
-    reverted
+    regressed
 }
 
 /// Converts a record from before the first snapshot into an update of layer 0.

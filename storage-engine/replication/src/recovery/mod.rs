@@ -133,8 +133,8 @@ struct InDoubtExtent<'a> {
     versions: Vec<BlockVersions>,
     /// The checksums from which the versions were derived. Empty without a delta.
     checksums: Vec<Option<ExtentChecksums>>,
-    /// See [`in_doubt::take_reverted`]. Empty with a delta.
-    reverted: Vec<BlockSet>,
+    /// See [`in_doubt::take_regressed`]. Empty with a delta.
+    regressed: Vec<BlockSet>,
 }
 
 /// Creates a shard with those of `peers` that are in sync.
@@ -352,14 +352,14 @@ async fn equalize<W: World, P: Peer<W>>(
     let extents = in_doubt::find_blocks(reports.iter().map(|entry| &entry.report), scope);
     let committed = reports.iter().map(|entry| entry.report.committed).fold(Version::ZERO, Version::max);
     for (&index, blocks) in &extents {
-        let (mut versions, mut reverted) = (Vec::new(), Vec::new());
+        let (mut versions, mut regressed) = (Vec::new(), Vec::new());
         for MemberReport { report, .. } in reports {
             let mut own = in_doubt::block_versions(report, index);
-            reverted.push(in_doubt::take_reverted((report, index), committed, &mut own));
+            regressed.push(in_doubt::take_regressed((report, index), committed, &mut own));
             versions.push(own);
         }
         let extent = DeltaExtent { delta: None, index };
-        let in_doubt = InDoubtExtent { extent, blocks, versions, checksums: Vec::new(), reverted };
+        let in_doubt = InDoubtExtent { extent, blocks, versions, checksums: Vec::new(), regressed };
         equalize_extent(shard, reports, &in_doubt).await?;
         shard.world.yield_now().await;
     }
@@ -395,7 +395,7 @@ async fn equalize_deltas<W: World, P: Peer<W>>(
             }));
             checksums.push(stored);
         }
-        let in_doubt = InDoubtExtent { extent, blocks: &blocks, versions, checksums, reverted: Vec::new() };
+        let in_doubt = InDoubtExtent { extent, blocks: &blocks, versions, checksums, regressed: Vec::new() };
         equalize_extent(shard, reports, &in_doubt).await?;
         shard.world.yield_now().await;
     }
@@ -489,10 +489,10 @@ async fn equalize_range<W: World, P: Peer<W>>(
                 continue 'blocks;
             }
         }
-        // A reverted block passes verification, so read repair would spread it.
-        for (MemberReport { member, .. }, reverted) in reports.iter().zip(&in_doubt.reverted) {
+        // A regressed block passes verification, so read repair would spread it.
+        for (MemberReport { member, .. }, regressed) in reports.iter().zip(&in_doubt.regressed) {
             let marks = async || shard.marks(member, &lock, (extent, block)).await;
-            if reverted.contains(block.first())
+            if regressed.contains(block.first())
                 && let Some(mark) = query_source(shard, member, marks).await?
             {
                 let outcome;
