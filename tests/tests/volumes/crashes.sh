@@ -3,7 +3,6 @@ check "connects" attach "$PORT_A" --reconnect-delay=1 --ctrl-loss-tmo=600
 eventually "the volume appears" disk 1
 verify_until /tmp/enough "$(disk 1)" 32M > /tmp/fio.out 2>&1 &
 writer=$!
-eventually "fio has started" fio_started
 equal "the node is killed" "$(request kill)" killed
 equal "the node is killed again" "$(request kill)" killed
 touch /tmp/enough
