@@ -11,6 +11,8 @@
 //! dependents then agree on the pool to leave, because it is the one that is not a target. They can always leave it:
 //! they have at most as many replicas as there are targets, and may use a target that is itself being drained.
 
+use std::collections::BTreeSet;
+
 use super::classifier::ClassifiedSegment;
 use super::dependents::{Destination, Target};
 use crate::ClusterView;
@@ -46,14 +48,17 @@ impl ClassifiedSegment<'_> {
     }
 
     /// Returns the replicas that can be removed now, or `None` if the segment is not part of a family.
-    pub(super) fn surplus(&self) -> Option<Vec<ReplicaId>> {
+    pub(super) fn surplus(&self, slow_pools: &BTreeSet<PoolId>) -> Option<Vec<ReplicaId>> {
         if self.parent.is_none() && self.dependents.is_empty() {
             return None;
         }
         let ranked = self.ranked();
         let Some((targets, rest)) = ranked.split_at_checked(self.desired()) else { return Some(Vec::new()) };
         let is_replaced = targets.iter().all(|(_, replica)| replica.in_sync.is_some());
-        let removable = self.lost.iter().chain(rest).filter(|(_, replica)| {
+        // A replica in a slow pool stays until it is replaced, or the pool would be chosen again as a last resort.
+        let lost =
+            self.lost.iter().filter(|(_, lost)| !(self.needs_replica() && slow_pools.contains(&lost.pool)));
+        let removable = lost.chain(rest).filter(|(_, replica)| {
             (replica.in_sync.is_none() || is_replaced) && !self.is_pinned(replica.pool)
         });
         Some(removable.map(|(id, _)| *id).collect())

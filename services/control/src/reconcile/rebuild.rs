@@ -76,7 +76,7 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
     let (state, mut classifier) = (view.state, Classifier::new(view));
     classifier.expired = expired;
     let (mut plan, mut incomplete, mut switchovers) = (Plan::default(), Vec::new(), BTreeMap::new());
-    let mut spare = 0..UNWRITTEN_CHANGES_MAX;
+    let (slow, mut spare) = (state.slow_pools(), 0..UNWRITTEN_CHANGES_MAX);
     for segment in classifier.all_unsettled() {
         plan.is_waiting = true;
         if segment.needs_replica() && !has_source(view, segment.all) {
@@ -85,7 +85,7 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
         // At the replica limit, one replica must be removed before the next is added.
         let can_grow =
             segment.needs_replica() && segment.keep.len() + segment.evict.len() < ACTIVE_REPLICAS_MAX;
-        let surplus = segment.surplus();
+        let surplus = segment.surplus(&slow);
         if can_grow && surplus.as_ref().is_none_or(Vec::is_empty) {
             incomplete.push(segment);
             continue;
@@ -121,7 +121,7 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
         (is_unwritten(view, segment), segment.all.in_sync().count(), segment.id)
     });
     // Rebuilds in slow pools are suspended (CONTROL C19), so they hold up only further ones in such pools.
-    let (slow, rebuilds) = (state.slow_pools(), active_rebuilds(&classifier));
+    let rebuilds = active_rebuilds(&classifier);
     let suspended = rebuilds.iter().filter(|pool| slow.contains(*pool)).count();
     let max = REBUILDS_MAX.max(REBUILDS_PER_NODE * view.live_nodes.len());
     let limit = |pool: PoolId| max.saturating_sub(if slow.contains(&pool) { suspended } else { 0 });

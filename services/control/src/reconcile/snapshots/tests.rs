@@ -10,9 +10,9 @@ use crate::health::{self, Kind, adoption_condition};
 use crate::ids::{DeviceId, DiskId, MemberId, NodeId, PoolId, SegmentId};
 use crate::operator::{NewVolume, PlanError, Request, VolumeUpdate};
 use crate::state::{
-    ANCESTORS_MAX, Access, Adoption, ClusterChange, ControlMember, FailureDomain, NODE_CELLS_MAX, PathPolicy,
-    PrimaryChangeCause, SNAPSHOTS_MAX, SchedulePolicy, SchedulingState, SnapshotRef, SnapshotUsage,
-    TEMPORARY_PREFIX, VolumeRecord,
+    ANCESTORS_MAX, Access, Adoption, ClusterChange, ControlMember, FailureDomain, Impairment, NODE_CELLS_MAX,
+    PathPolicy, PrimaryChangeCause, SNAPSHOTS_MAX, SchedulePolicy, SchedulingState, SnapshotRef,
+    SnapshotUsage, TEMPORARY_PREFIX, VolumeRecord,
 };
 use crate::{Entry, apply};
 
@@ -394,6 +394,24 @@ fn drain_needs_and_prefers_a_pool_for_the_whole_family() {
     drain(&mut model, 1).expect("drain node");
     assert!(model.settle());
     assert_eq!(clones.map(|clone| model.pools(clone)), [(); 3].map(|()| BTreeSet::from([2, 4])));
+}
+
+#[test]
+fn source_of_a_clone_keeps_its_new_replica_in_a_slow_pool() {
+    let (mut model, root) = cluster(&[20, 20], 2);
+    let source = model.snapshot(root);
+    let clone = model.clone_snapshot(source, |_| {}).expect("clone snapshot");
+    model.set_capacity(3, 20);
+    let (node, impairment) = (NodeId(id(3)), Some(Impairment::CpuStarved));
+    model.apply(Command::SetImpairment { node, impairment }).expect("impair node");
+    drain(&mut model, 1).expect("drain node");
+    for pass in 0..10 {
+        model.reconcile();
+        assert_eq!(model.pools(root), [1, 2, 3].into(), "pass {pass}");
+    }
+    model.apply(Command::SetImpairment { node, impairment: None }).expect("clear impairment");
+    assert!(model.settle());
+    assert_eq!([root, clone].map(|volume| model.pools(volume)), [[2, 3]; 2].map(BTreeSet::from));
 }
 
 /// Adds a node whose pool consists of `count` devices of `segments` each.
