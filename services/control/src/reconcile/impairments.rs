@@ -49,6 +49,8 @@ impl History {
         verdict: Verdict<Cause>,
     ) -> Option<Cause> {
         self.good_rounds = match verdict {
+            // Another cause is no relapse. It replaces the recorded one if it persists.
+            Verdict::Slow(cause) if recorded.is_some_and(|recorded| recorded != cause) => self.good_rounds,
             Verdict::Slow(_) => self.good_rounds.saturating_sub(RELAPSE_ROUNDS),
             Verdict::Unknown if recorded.is_some() => self.good_rounds,
             Verdict::Unknown | Verdict::Normal => self.good_rounds.saturating_add(1),

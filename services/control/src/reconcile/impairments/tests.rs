@@ -125,6 +125,16 @@ fn hold_down_grows_with_each_relapse_and_is_forgotten_later() {
 }
 
 #[test]
+fn occasional_slow_link_does_not_keep_a_node_on_record_as_starved() {
+    let (mut history, slow_link) = (History::default(), Verdict::Slow(Impairment::Link(NodeId(id(1)))));
+    let cleared = (1..1000).find(|round| {
+        let verdict = if round % 6 == 0 { slow_link } else { Verdict::Normal };
+        history.update(Some(Impairment::CpuStarved), verdict).is_none()
+    });
+    assert_eq!(cleared, Some(HOLD_DOWN_ROUNDS[0] + 2));
+}
+
+#[test]
 fn occasional_slow_rounds_change_nothing() {
     for recorded in [None, Some(())] {
         let mut history = History::default();
