@@ -128,6 +128,11 @@ impl Drive {
         self.is_disowned.get() || self.inventory.borrow().has_lost_roots(&self.device)
     }
 
+    /// Returns the node that has claimed the drive, according to [`Self::superblock`].
+    pub(crate) fn owner(&self) -> Option<Uuid> {
+        self.superblock().map(|superblock| superblock.node).filter(|node| !node.is_nil())
+    }
+
     /// Returns the newest superblock, or `None` if the drive is hung or has failed.
     pub(crate) fn superblock(&self) -> Option<Superblock> {
         let decode = |address| Superblock::decode(self.device.peek(address).bytes()?, address).ok();

@@ -10,7 +10,6 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -44,7 +43,7 @@ pub(crate) struct Media {
     lost_writes: RefCell<BTreeSet<(u64, Value)>>,
     /// The blocks that have taken the place of each version on some replica.
     substitutes: RefCell<Vec<((u64, Value), Content)>>,
-    images: RefCell<BTreeMap<Uuid, (Image, Inventory, PathBuf)>>,
+    images: RefCell<BTreeMap<Uuid, (Image, Inventory)>>,
 }
 
 /// Returns an element, most likely an early one.
@@ -214,9 +213,7 @@ impl Media {
     /// Remembers the contents to which each drive may later be rolled back.
     pub(crate) fn take_images(&self) {
         let drives = self.cluster.drives().into_iter().filter(|_| self.has(FaultClass::Rollback));
-        let images = drives.map(|drive| {
-            (drive.id, (drive.device.image(), drive.inventory.borrow().clone(), drive.path.clone()))
-        });
+        let images = drives.map(|drive| (drive.id, (drive.device.image(), drive.inventory.borrow().clone())));
         self.images.replace(images.collect());
     }
 
@@ -252,7 +249,7 @@ impl Media {
         cluster.cut_power(&machine);
         let (image, mut straggler) = (self.images.borrow_mut().remove(&drive.id), None);
         match image.filter(|_| !self.has(FaultClass::LastWrites) || random.coin()) {
-            Some((image, inventory, path)) => {
+            Some((image, inventory)) => {
                 cluster.simulation.cover("drives rolled back");
                 for lane in 0..drive.layout.lanes() {
                     cluster.with_oracle(|oracle, all| oracle.lose_metadata(drive, &Scope::Lane(lane), all));
@@ -262,9 +259,10 @@ impl Media {
                     straggler = Some(others.swap_remove(random.index(others.len())));
                 }
                 cluster.update_histories();
+                let owner = drive.owner();
                 drive.device.roll_back(image);
                 drive.may_revive_shards.set(true);
-                drive.is_disowned.set(path != drive.path);
+                drive.is_disowned.set(drive.owner().is_some_and(|previous| Some(previous) != owner));
                 drive.inventory.replace(inventory);
             }
             None => self.damage_last_writes(drive, random),
