@@ -193,7 +193,7 @@ fn kill_primary(cluster: &mut Cluster, settings: Settings) {
             let name = name(number);
             let args = ["io", "verify", "--volume", &name, "--length", "1m", "--size", "4k", "--depth", "1"];
             let more = ["--phase", "write", "--rate", "20", "--time", FAILOVER_LOAD_TIME, "-o", "json"];
-            let mut host = cluster.command_on(1, &[&args[..], &more].concat());
+            let mut host = cluster.command_on(1, &[&args[..], &more, &["--yes"]].concat());
             host.stdout(Stdio::piped()).spawn().expect("start process")
         })
         .collect();
