@@ -10,6 +10,7 @@ use ashlar_auth::{DhchapKey, DhchapKeys};
 use ashlar_initiator::{FlowControl, HostConfig, HostError, TlsMode};
 use ashlar_nvme::pdu::DigestUse;
 use ashlar_nvme::{Nqn, Status};
+use ashlar_reactor::limits::SPIN_MAX;
 use ashlar_reactor::{BufferCounts, CoreId, Cores, CoresConfig};
 use clap::{Args, ValueEnum};
 
@@ -155,8 +156,7 @@ impl ConnectionArgs {
     }
 }
 
-/// Per-core buffer counts. Locking 64 MiB, as a target does, would take longer than most commands run. Additional
-/// buffers come from the heap.
+/// Per-core buffer counts. Additional buffers come from the heap.
 const BUFFERS: BufferCounts = BufferCounts { blocks: 256, capsules: 64, slices: 32 };
 
 /// The data cores of one command.
@@ -185,8 +185,8 @@ impl DataCores {
             return Err(Failure::usage("starting the data cores", reason)
                 .hint("select other CPUs with --cpus, or use --cores"));
         }
-        let mut config = CoresConfig::unpinned(cpus.len());
-        (config.cpus, config.buffers) = (cpus, buffers);
+        // Registration would take most of the default locked-memory limit, and keep this user's daemons from starting.
+        let config = CoresConfig { cpus, buffers, register_buffers: false, spin: SPIN_MAX };
         let cores = Cores::start(&config).map_err(|error| {
             Failure::new(Exit::Failed, "starting the data cores", error)
                 .hint("io_uring (Linux 6.1 or later) is required; container runtimes may disable it")

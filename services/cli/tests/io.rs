@@ -182,6 +182,20 @@ fn acknowledged_writes_survive_a_restart_of_the_target() {
 }
 
 #[test]
+fn buffers_do_not_count_against_the_locked_memory_limit() {
+    let fixture = Fixture::start(memory(), LbaSize::B4096);
+    let mut command = fixture.command("io write --size 16k --depth 4");
+    let mut copying = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("spawn ashlar");
+    // The input exceeds the pipe buffer and the I/O window, so the data core is running afterwards.
+    copying.stdin.as_mut().expect("stdin is piped").write_all(&noise(2 << 20)).expect("write to stdin");
+    let status = fs::read_to_string(format!("/proc/{}/status", copying.id())).expect("read process status");
+    assert!(copying.wait().expect("wait for ashlar").success());
+    let pinned = status.lines().find_map(|line| line.strip_prefix("VmPin:"));
+    assert_eq!(pinned.map(str::trim), Some("0 kB"));
+    fixture.stop();
+}
+
+#[test]
 fn write_resumes_after_target_restart() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("create temp directory");
     let disk = directory.path().join("disk");

@@ -105,6 +105,7 @@ impl Node {
         let cores = Cores::start(&CoresConfig {
             cpus: config.cores.cpus.clone(),
             buffers: config.cores.buffers,
+            register_buffers: true,
             spin: config.cores.spin,
         })?;
         let target = Target::start_with(cores.handle(), crate::limits::for_target()).await?;

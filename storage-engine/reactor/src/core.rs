@@ -131,7 +131,12 @@ fn retry_on_enomem<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<
 }
 
 impl Core {
-    pub(crate) fn new(id: CoreId, peers: Arc<[Arc<Remote>]>, arena: Arc<Arena>) -> Result<Self, Error> {
+    pub(crate) fn new(
+        id: CoreId,
+        peers: Arc<[Arc<Remote>]>,
+        arena: Arc<Arena>,
+        register_buffers: bool,
+    ) -> Result<Self, Error> {
         let remote = Arc::clone(&peers[id.index()]);
         let build = || {
             IoUring::builder()
@@ -145,7 +150,7 @@ impl Core {
         let pool = Pool::new(Arc::clone(&arena), id);
         // Without CAP_IPC_LOCK, registration may exceed RLIMIT_MEMLOCK. I/O then uses unregistered buffers, which is
         // slightly slower.
-        if arena.bytes_per_core() > 0 {
+        if register_buffers && arena.bytes_per_core() > 0 {
             // SAFETY: the regions stay mapped until the arena is dropped, which is after the ring is closed.
             match unsafe { ring.submitter().register_buffers(&arena.regions()) } {
                 Ok(()) => pool.set_registered(),

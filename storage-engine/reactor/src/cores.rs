@@ -29,6 +29,9 @@ pub struct CoresConfig {
     pub cpus: Vec<Option<usize>>,
     /// Buffers per core.
     pub buffers: BufferCounts,
+    /// Whether to register the buffers with io_uring. That speeds up file I/O but not sockets, and counts against the
+    /// locked-memory limit, which all of a user's processes share.
+    pub register_buffers: bool,
     /// Maximum busy-poll time before sleeping, capped at [`SPIN_MAX`]. Zero disables busy-polling.
     pub spin: Duration,
 }
@@ -36,7 +39,12 @@ pub struct CoresConfig {
 impl CoresConfig {
     /// Returns a configuration for `count` unpinned cores.
     pub fn unpinned(count: usize) -> Self {
-        Self { cpus: vec![None; count], buffers: BufferCounts::default(), spin: SPIN_MAX }
+        Self {
+            cpus: vec![None; count],
+            buffers: BufferCounts::default(),
+            register_buffers: true,
+            spin: SPIN_MAX,
+        }
     }
 }
 
@@ -180,6 +188,7 @@ impl Cores {
         let launchers = handle.remotes.iter().zip(&config.cpus).map(|(remote, cpu)| CoreLauncher {
             remote: Arc::clone(remote),
             arena: Arc::clone(&arena),
+            register_buffers: config.register_buffers,
             cpu: *cpu,
             spin: config.spin,
             drain_until: Arc::clone(&drain_until),
@@ -238,6 +247,7 @@ impl Drop for Cores {
 struct CoreLauncher {
     remote: Arc<Remote>,
     arena: Arc<Arena>,
+    register_buffers: bool,
     cpu: Option<usize>,
     spin: Duration,
     drain_until: Arc<AtomicU64>,
@@ -258,7 +268,7 @@ impl CoreLauncher {
                     source,
                 })?;
             }
-            Core::new(id, self.peers.remotes, self.arena)
+            Core::new(id, self.peers.remotes, self.arena, self.register_buffers)
         };
         let core = match set_up() {
             Ok(core) => core,

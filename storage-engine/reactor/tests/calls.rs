@@ -21,7 +21,7 @@ const DRAIN: Duration = Duration::from_secs(60);
 /// Starts cores that sleep as soon as they are idle, so that a lost wakeup blocks the test.
 fn cores(count: usize) -> Cores {
     let buffers = BufferCounts { blocks: 8, capsules: 1, slices: 1 };
-    Cores::start(&CoresConfig { cpus: vec![None; count], buffers, spin: Duration::ZERO })
+    Cores::start(&CoresConfig { buffers, spin: Duration::ZERO, ..CoresConfig::unpinned(count) })
         .expect("start cores")
 }
 

@@ -126,6 +126,7 @@ where
     let config = CoresConfig {
         cpus: vec![Some(0)],
         buffers: BufferCounts { blocks: 16384, capsules: 64, slices: 256 },
+        register_buffers: true,
         spin: Duration::from_micros(50),
     };
     let (sender, receiver) = mpsc::channel();
