@@ -1,5 +1,6 @@
 //! Encoding of metric families: descriptors, label sets, counters, gauges and info metrics.
 
+use std::borrow::Cow;
 use std::fmt;
 
 use prometheus_client::encoding::{
@@ -44,8 +45,11 @@ impl<const N: usize> EncodeLabelSet for Labels<'_, N> {
 }
 
 /// Escapes a label value for the exposition format. NQNs may contain quotes.
-fn escaped(value: &str) -> String {
-    value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
+fn escaped(value: &str) -> Cow<'_, str> {
+    if !value.bytes().any(|byte| matches!(byte, b'\\' | b'"' | b'\n')) {
+        return value.into();
+    }
+    value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n").into()
 }
 
 /// Writes an info metric, which maps IDs to mutable attributes such as names.
@@ -126,5 +130,6 @@ mod tests {
     #[test]
     fn quotes_backslashes_and_line_ends_are_escaped() {
         assert_eq!(escaped("a\"b\\c\nd"), "a\\\"b\\\\c\\nd");
+        assert_eq!(["a", "\"", "\\", "\n"].map(escaped), ["a", "\\\"", "\\\\", "\\n"]);
     }
 }
