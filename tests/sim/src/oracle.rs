@@ -91,6 +91,8 @@ struct Versions {
     extents: u64,
     is_plain: bool,
     is_populating: bool,
+    /// The operator's deletion is committed, so nodes free their replicas, possibly before the primary knows of it.
+    is_deleted: bool,
     segments: Vec<Members>,
     copies: BTreeMap<(u64, Value), Copies>,
     /// The blocks that have had a copy which was not intact.
@@ -359,6 +361,9 @@ impl Oracle {
             let log = self.drives.entry(*id).or_default();
             (log.pool, log.is_missing) = (Some(device.pool), device.is_missing);
         }
+        for (id, versions) in &mut self.volumes {
+            versions.is_deleted = histories[id].may_be_deleted && !state.volumes.contains_key(id);
+        }
         let mut has_changed = false;
         for (id, volume) in &state.volumes {
             has_changed |= self.observe_volume(*id, volume, &histories[id].model);
@@ -376,6 +381,7 @@ impl Oracle {
             extents: 0,
             is_plain: true,
             is_populating: false,
+            is_deleted: false,
             segments: Vec::new(),
             copies: BTreeMap::new(),
             marked: BTreeSet::new(),
@@ -518,6 +524,9 @@ impl Oracle {
         }
         let versions = &self.volumes[&volume];
         if versions.last_lost.range(blocks.clone()).any(|(_, time)| *time >= ticket.started) {
+            return Ok(());
+        }
+        if versions.is_deleted && versions.marked.range(blocks.clone()).next().is_some() {
             return Ok(());
         }
         let marked = versions.marked.range(blocks.clone()).flat_map(|block| {
