@@ -108,6 +108,7 @@ struct Fetched<B> {
 }
 
 /// A block whose data does not match its checksum, or is uncertain.
+#[derive(PartialEq, Eq)]
 pub(super) struct Corrupt {
     pub(super) block: u32,
     depth: usize,
@@ -334,6 +335,7 @@ impl<W: World> Inner<W> {
         loop {
             let buffer = buffer.take().unwrap_or(BufferSource::Spare);
             let device_reads = spans(&sources, gaps);
+            let uncertain = self.uncertain_sources(search, &sources);
             let mut fetched = match self.fetch(search, &sources, &device_reads, buffer).await {
                 // The bad sector may be in a gap, where no repair of these blocks would rewrite it.
                 Err(LaneError::Disk(_)) if spans(&sources, Gaps::Excluded).len() > device_reads.len() => {
@@ -344,9 +346,11 @@ impl<W: World> Inner<W> {
             };
             // Reclamation does not wait for reads, so it may have moved these blocks meanwhile (SNAPSHOTS L7).
             let current = self.locate(search, LastHome::Assumed).await?;
-            if current == sources || self.world.bug(Bug::ReadMovedCell) {
+            // Nor does the repair of an ancestor, which replaces uncertain contents in place (PROTOCOL S22).
+            let is_unchanged = current == sources && self.uncertain_sources(search, &sources) == uncertain;
+            if is_unchanged || self.world.bug(Bug::ReadMovedCell) {
                 let mut corrupt = self.verify_fetched(search, &sources, &mut fetched);
-                for bad in self.uncertain_sources(search, &sources) {
+                for bad in uncertain {
                     fetched.checksums[(bad.block - search.blocks.first()) as usize] = Checksum::LOST;
                     match corrupt.binary_search_by_key(&bad.block, |other| other.block) {
                         Ok(position) => corrupt[position] = bad,

@@ -1,15 +1,16 @@
 //! Snapshots on full devices, with interrupted reclamation and with damaged metadata.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use ashlar_io::World;
 use ashlar_sim::disk::{Content, DeviceSettings};
 use ashlar_sim::executor::Simulation;
 use ashlar_store::device::Severity;
-use ashlar_store::format::{Extent, PackMap, Slot, Superblock};
+use ashlar_store::format::{Extent, PackMap, Slab, Slot, Superblock};
 use ashlar_store::lane::{BufferSource, LaneConfig, LaneError, View};
 use ashlar_store::{Blocks, Delta, EXTENT_BLOCKS, ExtentId, Layer, Version};
-use futures_util::future::join_all;
+use futures_util::future::{join_all, poll_immediate};
 
 use super::replica::resync;
 use super::volume::{SimLane, Volume, chunks, write_values};
@@ -336,6 +337,36 @@ fn lost_pack_map_never_exposes_older_versions() {
         assert_eq!([is_readable(0).await, is_readable(1).await, is_readable(2).await], [true, false, false]);
         lane.mark_repaired(shard, Some(Delta::single(Layer(1))), (0, Blocks::ALL)).await.expect("repair");
         assert!(is_readable(2).await && lane.damage().shards.is_empty());
+    });
+}
+
+#[test]
+fn read_that_overlaps_the_repair_of_an_ancestor_returns_the_repaired_data() {
+    run(async |fixture: Fixture| {
+        let (lane, source) = (fixture.layered_lane().await, Volume::new(0));
+        let clone = source.clone_at(Layer::BASE, 1);
+        source.write(&fixture, &lane, 0, blocks(0, 2), 1).await.expect("write blocks");
+        clone.write(&fixture, &lane, 0, blocks(2, 1), 2).await.expect("write block");
+        close(&fixture, lane).await;
+        for slot in Slot::BOTH {
+            fixture.device.corrupt(fixture.layout.slab(Slab(0)).table_page(0, slot));
+        }
+        let lane = fixture.layered_lane().await;
+        lane.limit_damaged_extents(source.shard, [0]);
+        let repair = async |block| {
+            source.write(&fixture, &lane, 0, block, 1).await.expect("write block");
+            lane.mark_repaired(source.shard, Some(source.delta(Layer::BASE)), (0, block))
+                .await
+                .expect("repair");
+        };
+        // This allocates a new home, in which the second block looks unwritten.
+        repair(blocks(0, 1)).await;
+        let read = || clone.read(&lane, clone.head(), 0, blocks(1, 2));
+        assert!(matches!(read().await, Err(LaneError::InheritedMismatch { .. })));
+        let mut reading = pin!(read());
+        assert!(poll_immediate(&mut reading).await.is_none(), "the clone's own block needs a device read");
+        repair(blocks(1, 1)).await;
+        assert_eq!(reading.await, Ok(vec![1, 2]));
     });
 }
 
