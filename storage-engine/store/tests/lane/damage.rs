@@ -95,8 +95,8 @@ impl Fixture {
         Slot::BOTH.into_iter().filter_map(read).max_by_key(|root| root.generation).expect("lane has a root")
     }
 
-    /// Closes the lane and corrupts the table page with extent 0 of shard 0. Each slab has one extent.
-    async fn lose_table_page(&self, lane: Lane<SimWorld>) {
+    /// Closes the lane and corrupts the table page with the first allocated extent. Each slab has one extent.
+    pub(super) async fn lose_table_page(&self, lane: Lane<SimWorld>) {
         lane.close().await.expect("close lane");
         Slot::BOTH
             .into_iter()

@@ -7,7 +7,7 @@ use ashlar_io::World;
 use ashlar_sim::disk::{Content, DeviceSettings};
 use ashlar_sim::executor::Simulation;
 use ashlar_store::device::Severity;
-use ashlar_store::format::{Extent, PackMap, Slab, Slot, Superblock};
+use ashlar_store::format::{Extent, PackMap, Slot, Superblock};
 use ashlar_store::lane::{BufferSource, LaneConfig, LaneError, View};
 use ashlar_store::{Blocks, Delta, EXTENT_BLOCKS, ExtentId, Layer, Version};
 use futures_util::future::{join_all, poll_immediate};
@@ -347,10 +347,7 @@ fn read_that_overlaps_the_repair_of_an_ancestor_returns_the_repaired_data() {
         let clone = source.clone_at(Layer::BASE, 1);
         source.write(&fixture, &lane, 0, blocks(0, 2), 1).await.expect("write blocks");
         clone.write(&fixture, &lane, 0, blocks(2, 1), 2).await.expect("write block");
-        close(&fixture, lane).await;
-        for slot in Slot::BOTH {
-            fixture.device.corrupt(fixture.layout.slab(Slab(0)).table_page(0, slot));
-        }
+        fixture.lose_table_page(lane).await;
         let lane = fixture.layered_lane().await;
         lane.limit_damaged_extents(source.shard, [0]);
         let repair = async |block| {
