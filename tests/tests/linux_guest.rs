@@ -25,3 +25,19 @@ fn kernel_panic_reports_the_kernel_log() -> Result<(), GuestError> {
     assert!(error.to_string().contains("Kernel panic"), "{error}");
     Ok(())
 }
+
+/// Linux patches its code whenever a static key changes, for example after its first TCP connection.
+#[test]
+#[ignore = "make test-long: boots a guest"]
+fn kernel_patches_code_that_another_cpu_is_running() -> Result<(), GuestError> {
+    let script = r"
+        taskset 2 sh -c 'while true; do usleep 1; done' &
+        taskset -p 1 $$
+        for round in $(seq 2000); do
+            echo $((round % 2)) > /proc/sys/kernel/sched_schedstats
+        done
+        check 'the other CPU was busy' kill $!
+    ";
+    let guest = Guest::builder(Kernel::V6_12, "patching").script(script).start()?;
+    guest.finish(TIMEOUT, |_| String::new()).map(drop)
+}

@@ -25,10 +25,8 @@ const MEMORY_MIB_DEFAULT: u32 = 2048;
 const PROCESSORS: &str = "2";
 /// A boot takes ten seconds; a busy machine may need many times that.
 const BOOT_TIMEOUT: Duration = Duration::from_mins(3);
-/// Maximum number of boot attempts.
-const BOOTS_MAX: u32 = 3;
-/// Number of output lines included in error messages.
-const TAIL_LINES: usize = 60;
+/// Number of output lines included in error messages. Enough for a kernel oops.
+const TAIL_LINES: usize = 80;
 
 /// Guest configuration.
 #[derive(Debug)]
@@ -324,26 +322,17 @@ impl Builder {
 
     /// Boots the guest and waits until its script starts. The first call downloads the kernel and builds the initramfs.
     ///
-    /// Failed boots are retried, because QEMU's SMP emulation occasionally fails while the kernel patches its own code
-    /// during early boot.
-    ///
     /// # Errors
-    /// If a required binary or the kernel is missing, or every boot attempt fails.
+    /// If a required binary or the kernel is missing, or the boot fails.
     pub fn start(mut self) -> Result<Guest, GuestError> {
         let kernel = self.kernel.fetch()?;
         let base = initramfs::base(&kernel)?;
         let variables: String =
             self.variables.iter().map(|(name, value)| format!("{name}='{value}'\n")).collect();
         self.test.script.insert_str(0, &variables);
-        let mut boots = 1;
-        loop {
-            let mut guest = self.boot(&kernel, &base)?;
-            match guest.wait_for_boot() {
-                Ok(()) => return Ok(guest),
-                Err(_) if boots < BOOTS_MAX => boots += 1,
-                Err(error) => return Err(error),
-            }
-        }
+        let mut guest = self.boot(&kernel, &base)?;
+        guest.wait_for_boot()?;
+        Ok(guest)
     }
 
     fn boot(&self, kernel: &KernelFiles, base: &Path) -> Result<Guest, GuestError> {
@@ -396,8 +385,9 @@ impl Builder {
         command.args(["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot"]);
         command.args(["-monitor", &format!("unix:{},server,nowait", monitor_path(root).display())]);
         // Emulation, not KVM: nested virtualization does not boot stock kernels everywhere. QEMU 7.2's cx16
-        // breaks 6.12 kernels.
-        command.args(["-machine", "q35", "-accel", "tcg,thread=multi", "-cpu", "max,-cx16"]);
+        // breaks 6.12 kernels. The virtual CPUs share a thread: otherwise one can keep a stale translation of code
+        // that the other has patched, and the kernel panics with "Oops: int3".
+        command.args(["-machine", "q35", "-accel", "tcg,thread=single", "-cpu", "max,-cx16"]);
         command.args(["-smp", PROCESSORS, "-m", &self.memory_mib.to_string()]);
         command.args(["-serial", &format!("file:{}", kernel_log_path(log_path).display())]);
         command.args(["-chardev", "stdio,id=script,signal=off", "-serial", "chardev:script"]);
@@ -457,8 +447,9 @@ fn send_lines(stream: impl Read, prefix: &str, mut log: File, to: &mpsc::Sender<
 
 fn kernel_command_line() -> String {
     // Without tsc=reliable, Linux 6.1 falls back to the HPET and runs several times slower.
-    // Under emulation, the self-tests of the large DH groups time out.
-    let options = "console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable cryptomgr.notests";
+    // Under emulation, the self-tests of the large DH groups time out. On a busy host, so can the timer check.
+    let options =
+        "console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable cryptomgr.notests no_timer_check";
     // The guest reads the host's TSC. On a busy host, its own calibration can be off by a factor of ten.
     host_tsc_khz().map_or_else(|| options.to_owned(), |khz| format!("{options} tsc_early_khz={khz:.0}"))
 }
