@@ -207,7 +207,7 @@ mod tests {
 
     /// Like `violations`, for a Rust file in the target crate with a valid module comment.
     fn rust_violations(text: &str) -> Vec<(Rule, usize)> {
-        violations("frontend/target/src/queue.rs", &format!("{HEAD}{text}"))
+        violations("frontend/nvmf-target/src/queue.rs", &format!("{HEAD}{text}"))
     }
 
     #[test]
@@ -240,8 +240,8 @@ mod tests {
 
     #[test]
     fn missing_module_doc_is_found() {
-        assert_eq!(violations("frontend/target/src/queue.rs", "use x;\n"), [(Rule::MissingModuleDoc, 1)]);
-        assert_eq!(violations("frontend/target/src/queue.rs", "//!\n"), [(Rule::MissingModuleDoc, 1)]);
+        assert_eq!(violations("frontend/nvmf-target/src/queue.rs", "use x;\n"), [(Rule::MissingModuleDoc, 1)]);
+        assert_eq!(violations("frontend/nvmf-target/src/queue.rs", "//!\n"), [(Rule::MissingModuleDoc, 1)]);
     }
 
     #[test]
@@ -255,14 +255,14 @@ mod tests {
     #[test]
     fn unsafe_is_found_outside_the_reactor() {
         let text = format!("{HEAD}fn f() {{ unsafe {{ g() }} }}\n");
-        assert_eq!(violations("frontend/target/src/queue.rs", &text), [(Rule::Unsafe, 2)]);
+        assert_eq!(violations("frontend/nvmf-target/src/queue.rs", &text), [(Rule::Unsafe, 2)]);
         assert_eq!(violations("storage-engine/reactor/src/ring.rs", &text), []);
         assert_eq!(rust_violations("#![forbid(unsafe_code)]\n"), []);
     }
 
     #[test]
     fn vague_file_and_module_names_are_found() {
-        assert_eq!(violations("frontend/target/src/utils.rs", HEAD), [(Rule::VagueName, 0)]);
+        assert_eq!(violations("frontend/nvmf-target/src/utils.rs", HEAD), [(Rule::VagueName, 0)]);
         assert_eq!(violations("frontend/common/src/queue.rs", HEAD), [(Rule::VagueName, 0)]);
         assert_eq!(rust_violations("pub mod queue_manager;\n"), [(Rule::VagueName, 2)]);
         assert_eq!(rust_violations("pub mod commonly_used;\n"), []);
