@@ -56,7 +56,7 @@ pub use machine::Machine;
 pub use source::{ConfigArgs, ConfigSource, FlagSettings};
 
 /// The example that `--print-example-config` prints; it is a valid configuration.
-pub const EXAMPLE: &str = include_str!("../../../ops/ashlard.example.toml");
+pub const EXAMPLE: &str = include_str!("../../../../ops/ashlard.example.toml");
 
 /// Default metrics address (loopback only).
 pub const METRICS_LISTEN: &str = "127.0.0.1:9420";

@@ -364,12 +364,12 @@ mod tests {
 
     #[test]
     fn all_parameters_are_in_chart_schema_and_documentation() {
-        let schema = include_str!("../../../ops/helm/ashlar/values.schema.json");
+        let schema = include_str!("../../../../ops/helm/ashlar/values.schema.json");
         let (_, schema) = schema.split_once("\"parameters\": {").expect("find parameters in schema");
         let (schema, _) = schema.split_once("\n            }\n").expect("find end of parameters");
         for key in PARAMETERS {
             assert!(schema.contains(&format!("\"{key}\": {{")), "{key} is missing from the chart schema");
-            let document = include_str!("../../../docs/reference/csi.md");
+            let document = include_str!("../../../../docs/reference/csi.md");
             assert!(document.contains(&format!("| `{key}` |")), "{key} is not documented");
         }
     }

@@ -422,7 +422,7 @@ fn ten_thousand_conditions_of_one_kind_hide_no_other() {
 #[test]
 fn reference_lists_every_kind() {
     const RULER: &str = "| Kind | Severity | Meaning |\n|---|---|---|\n";
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/health.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/reference/health.md");
     let page = std::fs::read_to_string(path).expect("read reference");
     let (introduction, table) = page.split_once(RULER).expect("find table");
     let row = |kind: &Kind| {

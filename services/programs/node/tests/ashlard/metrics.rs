@@ -15,7 +15,7 @@ use uuid::Uuid;
 use crate::exposition::{parse, value};
 use crate::sample_metrics::{SNAPSHOTS, VOLUME, busy, cluster, namespace, snapshot, volume};
 
-const DOCUMENT: &str = include_str!("../../../../docs/reference/metrics.md");
+const DOCUMENT: &str = include_str!("../../../../../docs/reference/metrics.md");
 
 #[test]
 fn exposition_is_valid_openmetrics() {

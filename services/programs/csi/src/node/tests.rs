@@ -385,7 +385,7 @@ fn code_name(result: &Result<(), Status>) -> &'static str {
 
 #[tokio::test]
 async fn status_codes_match_documented_table() {
-    let document = include_str!("../../../../docs/reference/csi.md");
+    let document = include_str!("../../../../../docs/reference/csi.md");
     let rows: Vec<Vec<&str>> = document
         .lines()
         .filter(|line| line.starts_with("| Node"))
