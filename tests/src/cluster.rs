@@ -95,7 +95,9 @@ pub fn node(index: usize, portal: SocketAddr, peers: SocketAddr) -> Node {
 #[must_use]
 pub fn node_with_defaults(index: usize, portal: SocketAddr, peers: SocketAddr) -> Node {
     let node = Node::start(&[portal], |directory| {
-        let (state, device, name) = (directory.join("state"), device(directory), NAMES[index]);
+        let state = directory.join("state");
+        let device = device(directory);
+        let name = NAMES[index];
         succeed(ashlar().args(["device", "format", "--create", "1g"]).arg(&device));
         format!(
             "[state]\ndirectory = {state:?}\n[metrics]\nenabled = false\n[[portal]]\nlisten = \"{portal}\"\n\

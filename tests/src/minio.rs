@@ -66,7 +66,8 @@ impl Minio {
     /// # Panics
     /// If it does not become ready.
     pub fn restart(&mut self) {
-        let (directory, [(_, user), (_, password)]) = (self.directory.path(), CREDENTIALS);
+        let directory = self.directory.path();
+        let [(_, user), (_, password)] = CREDENTIALS;
         let log = File::create(directory.join("log")).expect("create log");
         let mut command = conda_program("minio");
         command.args(["server", "--quiet", "--address", &self.address.to_string(), "--certs-dir"]);
@@ -78,7 +79,8 @@ impl Minio {
     }
 
     fn is_ready(&self) -> std::io::Result<bool> {
-        let (mut stream, mut response) = (TcpStream::connect(self.address)?, String::new());
+        let mut stream = TcpStream::connect(self.address)?;
+        let mut response = String::new();
         stream.write_all(b"GET /minio/health/cluster HTTP/1.0\r\nHost: localhost\r\n\r\n")?;
         stream.read_to_string(&mut response)?;
         Ok(response.contains(" 200 OK"))

@@ -97,7 +97,9 @@ impl Server {
     #[must_use]
     pub fn start(build: &Build, cores: &str, tables: &str) -> Self {
         let ports = free_ports(3).expect("reserve ports");
-        let (portal, metrics, peers) = (ports[0], ports[1], ports[2]);
+        let portal = ports[0];
+        let metrics = ports[1];
+        let peers = ports[2];
         let name = format!("node-{}", portal.port());
         let node = Node::start_binary(build.0.join("ashlard"), &[portal, metrics], |directory| {
             format!(

@@ -61,7 +61,8 @@ impl Fixture {
     fn configure(&mut self, hash: &str, group: &str, keys: &[&str]) -> Outcome<()> {
         let mut text = self.base.clone();
         for (table, name) in keys.iter().flat_map(|name| [("subsystem", name), ("discovery", name)]) {
-            let (host, controller) = (self.key_file(name, "host"), self.key_file(name, "controller"));
+            let host = self.key_file(name, "host");
+            let controller = self.key_file(name, "controller");
             text += &format!(
                 "[[{table}.key]]\nhost = {HOST_NQN:?}\ndhchap_key_file = {host:?}\n\
                  dhchap_controller_key_file = {controller:?}\n"
@@ -69,7 +70,8 @@ impl Fixture {
         }
         text += &format!("[dhchap]\nhashes = [{hash:?}]\ndh_groups = [{group:?}]\n");
         let reloads = "ashlar_config_reloads_total{result=\"applied\"}";
-        let (before, deadline) = (self.metric(reloads)?, Instant::now() + Duration::from_mins(1));
+        let before = self.metric(reloads)?;
+        let deadline = Instant::now() + Duration::from_mins(1);
         self.node.reload(&text)?;
         while self.metric(reloads)? == before {
             if Instant::now() > deadline {

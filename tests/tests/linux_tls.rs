@@ -138,8 +138,8 @@ fn tls_interoperates_with_linux() -> Outcome<()> {
 fn secure_concatenation_interoperates_with_linux() -> Outcome<()> {
     let generate = || DhchapKey::generate().map(|key| key.expose_text());
     let keys = [("KEY", generate()?), ("NEW_KEY", generate()?), ("CONTROLLER_KEY", generate()?)];
-    let (guest, script) =
-        (Guest::builder(Kernel::Latest, "concatenation"), include_str!("linux_host/concatenation.sh"));
+    let guest = Guest::builder(Kernel::Latest, "concatenation");
+    let script = include_str!("linux_host/concatenation.sh");
     let (mut fixture, guest) = Fixture::start(guest, "dhchap_key_file", &keys, script)?;
     fixture.run(guest)?;
     Ok(fixture.node.stop()?)

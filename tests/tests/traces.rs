@@ -159,7 +159,8 @@ fn traces_span_all_participating_processes() {
     // The second node forwards the proposal to the leader.
     let mut create = cluster.command_on(1, &create);
     succeed(create.env("OTEL_EXPORTER_OTLP_ENDPOINT", &endpoint));
-    let (api, raft) = ("ashlar.v1.VolumeService/CreateVolume", "raft: commit and apply");
+    let api = "ashlar.v1.VolumeService/CreateVolume";
+    let raft = "raft: commit and apply";
     let trace = traces.wait_for(&[("creating volume db", 1), (api, 1), (raft, 1)]);
     let service: BTreeSet<&str> =
         trace.iter().filter_map(|received| received.service.split(' ').next()).collect();

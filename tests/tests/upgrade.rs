@@ -31,7 +31,8 @@ fn baseline_binary(revision: &str) -> PathBuf {
 fn cluster(program: &Path) -> Cluster {
     let ports = free_ports(6).expect("reserve ports");
     let node = |index: usize| {
-        let (portal, peers) = (ports[index], ports[3 + index]);
+        let portal = ports[index];
+        let peers = ports[3 + index];
         // Older versions may not know the key.
         let configuration = |directory: &Path| {
             configuration(directory, NAMES[index], portal, peers).replace(NO_GRAY_FAILURE_DETECTION, "")
@@ -178,7 +179,8 @@ fn upgrade(mut cluster: Cluster, old: &Path) -> Cluster {
     let response = cluster.volume(VOLUME);
     let addresses =
         response["addresses"].as_array().expect("value is an array").iter().filter_map(Value::as_str);
-    let (addresses, subsystem) = (Vec::from_iter(addresses).join(","), response["subsystem_nqn"].as_str());
+    let addresses = Vec::from_iter(addresses).join(",");
+    let subsystem = response["subsystem_nqn"].as_str();
     let mut host = ashlar_tests::command::ashlar();
     host.args(verify).args(["--time", "10s", "--address", &addresses]);
     host.args(["--subsystem", subsystem.expect("field is set")]);

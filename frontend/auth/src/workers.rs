@@ -150,7 +150,8 @@ mod tests {
 
     #[test]
     fn flooding_peer_neither_displaces_nor_starves_another() {
-        let (flooder, other) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
+        let flooder = IpAddr::from([10, 0, 0, 1]);
+        let other = IpAddr::from([10, 0, 0, 2]);
         let mut queue = FairQueue::default();
         (0..2 * JOBS_MAX).for_each(|_| queue.push(flooder, flooder));
         queue.push(other, other);
@@ -162,7 +163,8 @@ mod tests {
 
     #[test]
     fn worker_pauses_only_after_its_burst() {
-        let (mut now, job) = (Instant::now(), BURST / 10);
+        let mut now = Instant::now();
+        let job = BURST / 10;
         let mut limit = CpuLimit { repaid_at: now };
         let mut run = |idle| {
             now += idle;

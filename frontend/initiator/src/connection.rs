@@ -177,7 +177,8 @@ impl Connection {
     ) -> Result<(PendingCommand, PendingCommand), HostError> {
         let depth = self.with_queue_state(|queue_state| queue_state.depth());
         if depth < 2 {
-            let (value, max) = (2, depth as u64);
+            let value = 2;
+            let max = depth as u64;
             return Err(HostError::Limit { parameter: "queue depth for a fused operation", value, max });
         }
         self.wait_for_slots(2).await?;

@@ -137,7 +137,8 @@ impl QueueConnector {
 
     pub(crate) async fn connect_queue(&self, qid: Qid) -> Result<ConnectionGuard, HostError> {
         if qid.is_admin() || qid.0 > self.io_queues {
-            let (value, max) = (u64::from(qid.0), u64::from(self.io_queues));
+            let value = u64::from(qid.0);
+            let max = u64::from(self.io_queues);
             return Err(HostError::Limit { parameter: "I/O queue ID", value, max });
         }
         let link = self.open(qid, self.queue_entries).await?;
@@ -189,7 +190,8 @@ async fn connect_command(
     qid: Qid,
     entries: u16,
 ) -> Result<Cntlid, HostError> {
-    let (response, config) = (send_connect(connection, connector, qid, entries).await?, &connector.config);
+    let response = send_connect(connection, connector, qid, entries).await?;
+    let config = &connector.config;
     if response.ascr() {
         return Err(HostError::ConcatenationRequired);
     }

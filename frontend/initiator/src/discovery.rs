@@ -48,7 +48,8 @@ pub async fn discover(address: SocketAddr, config: &HostConfig) -> Result<Discov
 pub async fn read_log(controller: &Controller) -> Result<DiscoveryLog, HostError> {
     let mut before = read_header(controller, RetainEvent::Retain).await?;
     for _ in 0..ATTEMPTS {
-        let (generation, count) = (before.genctr.get(), before.numrec.get());
+        let generation = before.genctr.get();
+        let count = before.numrec.get();
         if count > ENTRIES_MAX {
             return Err(
                 ProtocolError::InvalidData { field: "NUMREC of the discovery log", value: count }.into()

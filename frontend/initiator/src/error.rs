@@ -46,7 +46,9 @@ impl std::fmt::Display for CommandError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let status = self.status();
         let retry = if self.dnr() { ", do not retry" } else { "" };
-        let (opcode, sct, sc) = (self.opcode, status.sct(), status.sc());
+        let opcode = self.opcode;
+        let sct = status.sct();
+        let sc = status.sc();
         write!(f, "command {opcode:02x}h failed: ")?;
         // Command-specific status codes have different meanings for Fabrics and NVM commands.
         match status.fabrics_name() {
@@ -382,7 +384,8 @@ mod tests {
     fn status_name_depends_on_opcode() {
         let field = StatusField::new(Status::CONNECT_INVALID_PARAMETERS, Retry::Futile);
         let message = |opcode| CommandError { field, result: 0, opcode }.to_string();
-        let (connect, write) = (message(FABRICS), message(1));
+        let connect = message(FABRICS);
+        let write = message(1);
         assert!(
             connect.starts_with("command 7fh failed: Connect Invalid Parameters (status 1h/82h"),
             "{connect}"

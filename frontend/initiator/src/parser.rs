@@ -126,7 +126,8 @@ impl Parser {
                 let index = queue_state
                     .on_data_header(cid, offset, len, data_flags)
                     .map_err(DisconnectReason::Protocol)?;
-                let (crc, digest) = (Crc32c::default(), [0; DIGEST_BYTES]);
+                let crc = Crc32c::default();
+                let digest = [0; DIGEST_BYTES];
                 self.body = Some(DataPdu {
                     index,
                     padding,
@@ -168,7 +169,8 @@ impl Parser {
         body.offset += bytes;
         body.remaining -= bytes.min(body.remaining);
         if body.remaining == 0 {
-            let (index, data_flags) = (body.index, body.data_flags);
+            let index = body.index;
+            let data_flags = body.data_flags;
             self.body = None;
             if data_flags == DataFlags::LastWithSuccess {
                 queue_state.on_success_flag(index, handler);
@@ -304,7 +306,8 @@ mod tests {
             [0, 0, 0, 0, 3, 0, cid, status]
         } else {
             let halves = |number: u32| (number as u16, (number >> 16) as u16);
-            let ((o0, o1), (l0, l1)) = (halves(offset), halves(len));
+            let (o0, o1) = halves(offset);
+            let (l0, l1) = halves(len);
             [cid, 1, o0, o1, l0, l1, 0, 0]
         };
         bytes.extend(fields.iter().flat_map(|field| field.to_le_bytes()));
@@ -323,8 +326,11 @@ mod tests {
             let outcome = |cuts: &[usize]| {
                 let (mut queue_state, cids) = queue_state(sqhd_mode);
                 let stream: Vec<u8> = pdus.iter().flat_map(|pdu| bytes_of(*pdu, &cids)).collect();
-                let (mut parser, mut counter) = (Parser::new(Digests::default()), Counter::default());
-                let (mut rest, mut cuts, mut result) = (&stream[..], cuts.iter().cycle(), Ok(()));
+                let mut parser = Parser::new(Digests::default());
+                let mut counter = Counter::default();
+                let mut rest = &stream[..];
+                let mut cuts = cuts.iter().cycle();
+                let mut result = Ok(());
                 while !rest.is_empty() && result.is_ok() {
                     let (chunk, after) = rest.split_at((*cuts.next().expect("cycle is infinite")).min(rest.len()));
                     result = parser.feed(&mut queue_state, &mut counter, chunk);
@@ -339,7 +345,8 @@ mod tests {
                 assert_eq!(completed, (0..COMMANDS).collect::<Vec<_>>(), "each command must complete exactly once");
                 (result, before.len(), counter.delivered)
             };
-            let (whole, pieces) = (outcome(&[usize::MAX]), outcome(&cuts));
+            let whole = outcome(&[usize::MAX]);
+            let pieces = outcome(&cuts);
             // Chunking may change how much data is delivered before an error, but not the error itself.
             prop_assert_eq!(whole.0, pieces.0);
         }
@@ -351,7 +358,8 @@ mod tests {
         ) {
             let (mut queue_state, _) = queue_state(SqhdMode::Within(16));
             let digests = Digests { header: bytes.len() % 2 == 0, data: bytes.len() % 3 == 0 };
-            let (mut parser, mut counter) = (Parser::new(digests), Counter::default());
+            let mut parser = Parser::new(digests);
+            let mut counter = Counter::default();
             for chunk in bytes.chunks(cut) {
                 if parser.feed(&mut queue_state, &mut counter, chunk).is_err() {
                     break;

@@ -134,7 +134,8 @@ impl Path {
     /// Keeps the path connected according to the reconnect policy. Never returns.
     pub(crate) async fn run(self: Rc<Self>) {
         let policy = self.session.config.reconnect;
-        let (mut lost_at, mut delay) = (now(), policy.initial_backoff);
+        let mut lost_at = now();
+        let mut delay = policy.initial_backoff;
         loop {
             match self.connect().await {
                 Ok(association) => {
@@ -142,7 +143,8 @@ impl Path {
                     tracing::info!(address = %self.address, %error, "path lost");
                     association.tear_down();
                     self.association.take();
-                    (lost_at, delay) = (now(), policy.initial_backoff);
+                    lost_at = now();
+                    delay = policy.initial_backoff;
                     self.session.changed.notify_all();
                 }
                 Err(error) => {

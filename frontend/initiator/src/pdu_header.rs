@@ -66,7 +66,8 @@ pub(crate) fn decode(
     digest: Option<[u8; DIGEST_BYTES]>,
     digests: Digests,
 ) -> Result<PduHeader, ProtocolError> {
-    let (kind, flags) = (header[0], header[1]);
+    let kind = header[0];
+    let flags = header[1];
     if !matches!(kind, C2H_TERM_REQ | CAPSULE_RESP | C2H_DATA | R2T) {
         return Err(ProtocolError::UnexpectedPdu { kind });
     }
@@ -82,7 +83,8 @@ pub(crate) fn decode(
         return Err(field("FLAGS", 1, flags.into()));
     }
     if let Some(received) = digest {
-        let (received, computed) = (u32::from_le_bytes(received), crc32c(header));
+        let received = u32::from_le_bytes(received);
+        let computed = crc32c(header);
         if received != computed {
             return Err(ProtocolError::HeaderDigest { kind, received, computed });
         }
@@ -99,10 +101,13 @@ pub(crate) fn decode(
     }
     if kind == CAPSULE_RESP {
         let result = u64::from(u32_at(header, 8)) | u64::from(u32_at(header, 12)) << 32;
-        let (sqhd, cid, status) = (u16_at(header, 16), u16_at(header, 20), u16_at(header, 22));
+        let sqhd = u16_at(header, 16);
+        let cid = u16_at(header, 20);
+        let status = u16_at(header, 22);
         return Ok(PduHeader::Response { cid, result, sqhd, status });
     }
-    let (offset, len) = (u32_at(header, 12), u32_at(header, 16));
+    let offset = u32_at(header, 12);
+    let len = u32_at(header, 16);
     if len == 0 || !len.is_multiple_of(4) {
         return Err(field("R2TL", 16, len));
     }
@@ -133,7 +138,9 @@ fn decode_data(
     if pdo < header_end || !pdo.is_multiple_of(4) {
         return Err(field("PDO", 3, pdo));
     }
-    let (plen, offset, len) = (u32_at(header, 4), u32_at(header, 12), u32_at(header, 16));
+    let plen = u32_at(header, 4);
+    let offset = u32_at(header, 12);
+    let len = u32_at(header, 16);
     if len == 0 || !len.is_multiple_of(4) {
         return Err(field("DATAL", 16, len));
     }

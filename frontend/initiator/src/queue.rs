@@ -145,7 +145,8 @@ impl IoQueue {
     /// As for [`IoQueue::command`].
     pub async fn deallocate(&self, nsid: Nsid, ranges: &[DsmRange]) -> Result<(), HostError> {
         if ranges.is_empty() || ranges.len() > DSM_RANGES_MAX {
-            let (value, max) = (ranges.len() as u64, DSM_RANGES_MAX as u64);
+            let value = ranges.len() as u64;
+            let max = DSM_RANGES_MAX as u64;
             return Err(HostError::Limit { parameter: "number of ranges to deallocate", value, max });
         }
         let attributes = DsmAttributes(0).with_ad(true);
@@ -224,7 +225,8 @@ impl IoQueue {
         if let Data::In { len, sink: Sink::Into(buffer) } = &data
             && buffer.len() < *len as usize
         {
-            let (value, max) = (u64::from(*len), buffer.len() as u64);
+            let value = u64::from(*len);
+            let max = buffer.len() as u64;
             return Err(HostError::Limit { parameter: "read length for this buffer", value, max });
         }
         self.connection().submit(sqe, data).await
@@ -232,7 +234,8 @@ impl IoQueue {
 
     fn check_length(&self, len: u32) -> Result<(), HostError> {
         if len > self.transfer_max {
-            let (value, max) = (u64::from(len), u64::from(self.transfer_max));
+            let value = u64::from(len);
+            let max = u64::from(self.transfer_max);
             return Err(HostError::Limit { parameter: "transfer length", value, max });
         }
         Ok(())

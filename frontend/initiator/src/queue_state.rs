@@ -203,7 +203,8 @@ impl QueueState {
             self.transfers.pop_front();
             return false;
         };
-        let (cid, framing) = (CommandId(slot.cid), self.negotiated.framing);
+        let cid = CommandId(slot.cid);
+        let framing = self.negotiated.framing;
         // The Linux target (6.1, 6.12) computes the data digest over all of a command's data, even if it spans several
         // PDUs. With digests, send one PDU per R2T as the Linux host does.
         let slice = if framing.data_digest.is_on() { u32::MAX } else { DATA_PDU_MAX };
@@ -514,7 +515,8 @@ impl QueueState {
 fn advance(kind: u8, slot: &mut Slot, offset: u32, len: u32) -> Result<(), ProtocolError> {
     let end = offset.checked_add(len).filter(|end| *end <= slot.len && offset == slot.transferred);
     let Some(end) = end else {
-        let (expected, total) = (slot.transferred, slot.len);
+        let expected = slot.transferred;
+        let total = slot.len;
         return Err(ProtocolError::OutOfRange { kind, cid: slot.cid, offset, len, expected, total });
     };
     slot.transferred = end;

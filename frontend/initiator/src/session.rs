@@ -71,11 +71,13 @@ impl Drop for Paths {
 
 impl Paths {
     fn new(addresses: &[SocketAddr], session: SessionState) -> Self {
-        let (session, stop) = (Rc::new(session), Rc::new(StopSignal::default()));
+        let session = Rc::new(session);
+        let stop = Rc::new(StopSignal::default());
         let new_path = |address: &SocketAddr| Rc::new(Path::new(*address, Rc::clone(&session)));
         let all: Vec<_> = addresses.iter().map(new_path).collect();
         let spawn_path = |path: &Rc<Path>| {
-            let (path, stop) = (Rc::clone(path), Rc::clone(&stop));
+            let path = Rc::clone(path);
+            let stop = Rc::clone(&stop);
             spawn_join(async move {
                 // `run` never returns, so only the stop signal ends this.
                 let _ = first(stop.wait(), path.run()).await;
@@ -188,10 +190,12 @@ impl Session {
         limit: Duration,
     ) -> Result<Self, HostError> {
         if addresses.is_empty() || addresses.len() > PATHS_MAX {
-            let (value, max) = (addresses.len() as u64, PATHS_MAX as u64);
+            let value = addresses.len() as u64;
+            let max = PATHS_MAX as u64;
             return Err(HostError::Limit { parameter: "number of paths", value, max });
         }
-        let (namespace_info, changed) = (RefCell::default(), Notify::new());
+        let namespace_info = RefCell::default();
+        let changed = Notify::new();
         let paths = Paths::new(addresses, SessionState { subsystem, nsid, config, namespace_info, changed });
         loop {
             let namespace_info = paths.session.namespace_info.borrow().clone();
@@ -284,7 +288,8 @@ impl Session {
     fn blocks(&self, len: u32) -> Result<u32, HostError> {
         let block = self.namespace().block_bytes;
         if len == 0 || !len.is_multiple_of(block) || len > self.transfer_max() {
-            let (value, max) = (u64::from(len), u64::from(self.transfer_max()));
+            let value = u64::from(len);
+            let max = u64::from(self.transfer_max());
             return Err(HostError::Limit {
                 parameter: "transfer length (must be a nonzero multiple of the block size)",
                 value,
@@ -299,7 +304,8 @@ impl Session {
     /// # Errors
     /// A non-retryable error, or the last error when the deadline passes.
     pub async fn read(&self, slba: Lba, len: u32) -> Result<IoBuf, HostError> {
-        let (blocks, nsid) = (self.blocks(len)?, self.namespace().nsid);
+        let blocks = self.blocks(len)?;
+        let nsid = self.namespace().nsid;
         self.retry(async |queue| {
             let buffer = IoBuf::take(len as usize).unwrap_or_else(|| IoBuf::heap(len as usize));
             queue.read(nsid, slba, blocks, buffer).await
@@ -313,7 +319,8 @@ impl Session {
     /// # Errors
     /// See [`Session::read`].
     pub async fn write(&self, slba: Lba, payload: Payload, fua: Fua) -> Result<(), HostError> {
-        let (blocks, nsid) = (self.blocks(payload.len() as u32)?, self.namespace().nsid);
+        let blocks = self.blocks(payload.len() as u32)?;
+        let nsid = self.namespace().nsid;
         self.retry(async |queue| queue.write(nsid, slba, blocks, payload.clone(), fua).await).await
     }
 

@@ -24,7 +24,8 @@ pub(crate) async fn connect(
     let failed = |cause| HostError::Tls { address, cause };
     let broken = |error: std::io::Error| failed(TlsHandshakeError::Protocol(error.to_string()));
     let identity = Parties { host: config.host_nqn.clone(), subsystem: subsystem.clone() };
-    let (mut handshake, mut record) = (ClientHandshake::new(key, &identity).map_err(failed)?, Vec::new());
+    let mut handshake = ClientHandshake::new(key, &identity).map_err(failed)?;
+    let mut record = Vec::new();
     loop {
         let Step { output, result } = handshake.step(&record);
         let sent = stream.send_bytes(&output).await;

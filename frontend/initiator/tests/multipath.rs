@@ -83,7 +83,9 @@ impl TargetFixture {
 
     /// Exports a namespace whose identifiers are derived from `id`.
     async fn serve(&self, id: u8, ana_state: AnaState) {
-        let (serial, model, hosts) = ("1".to_owned(), "Ashlar".to_owned(), HostAccess::any_read_write());
+        let serial = "1".to_owned();
+        let model = "Ashlar".to_owned();
+        let hosts = HostAccess::any_read_write();
         let new = NewSubsystem { nqn: subsystem(), serial, model, hosts, security: Arc::default() };
         self.target.add_subsystem(new).await.expect("add subsystem");
         let namespace = NewNamespace {
@@ -164,12 +166,15 @@ fn pattern(seed: u32) -> Vec<u8> {
 async fn write_during(session: Rc<Session>, fault: impl Future<Output = ()>) {
     const TASKS: u32 = 8;
     const BLOCKS: u32 = 16;
-    let (fault_done, written) = (Rc::new(Cell::new(false)), Rc::new(Cell::new(0)));
+    let fault_done = Rc::new(Cell::new(false));
+    let written = Rc::new(Cell::new(0));
     let write = |task: u32| {
-        let (session, fault_done, written) =
-            (Rc::clone(&session), Rc::clone(&fault_done), Rc::clone(&written));
+        let session = Rc::clone(&session);
+        let fault_done = Rc::clone(&fault_done);
+        let written = Rc::clone(&written);
         spawn_join(async move {
-            let (mut round, mut remaining) = (0, 2 * BLOCKS);
+            let mut round = 0;
+            let mut remaining = 2 * BLOCKS;
             while remaining > 0 {
                 remaining -= u32::from(fault_done.get());
                 let lba = Lba(u64::from(task * BLOCKS + round % BLOCKS));
@@ -186,7 +191,8 @@ async fn write_during(session: Rc<Session>, fault: impl Future<Output = ()>) {
     fault.await;
     fault_done.set(true);
     for (number, task) in tasks.into_iter().enumerate() {
-        let (number, rounds) = (number as u32, task.await.expect("join task"));
+        let number = number as u32;
+        let rounds = task.await.expect("join task");
         for round in rounds - BLOCKS..rounds {
             let lba = Lba(u64::from(number * BLOCKS + round % BLOCKS));
             let read_back = session.read(lba, BLOCK as u32).await.expect("read with retries");

@@ -71,7 +71,9 @@ impl TargetFixture {
         let handle = cores.handle();
         let serve = move || async move {
             let target = Target::start(handle).await.expect("start target");
-            let (serial, model, hosts) = ("1".to_owned(), "Ashlar".to_owned(), HostAccess::any_read_write());
+            let serial = "1".to_owned();
+            let model = "Ashlar".to_owned();
+            let hosts = HostAccess::any_read_write();
             target
                 .add_subsystem(NewSubsystem {
                     nqn: subsystem(),
@@ -106,7 +108,8 @@ impl TargetFixture {
         Fut: Future<Output = ()> + 'static,
     {
         let cores = Cores::start(&CoresConfig::unpinned(1)).expect("start cores");
-        let (address, target) = (self.address, Arc::clone(&self.target));
+        let address = self.address;
+        let target = Arc::clone(&self.target);
         let with_timeout = move || async move { timeout(TIMEOUT, host(address, target)).await };
         let result = cores.handle().run_on(CoreId(0), with_timeout).wait().expect("run on core");
         result.expect("host finishes before the timeout");
@@ -162,7 +165,8 @@ async fn all_commands(queue: &IoQueue) -> Result<(), HostError> {
     }
     queue.flush(NSID).await?;
     queue.verify(NSID, Lba(0), 256).await?;
-    let (old, new) = (pattern(1, BLOCK), pattern(1000, BLOCK));
+    let old = pattern(1, BLOCK);
+    let new = pattern(1000, BLOCK);
     queue.compare_and_write(NSID, Lba(0), 1, payload(&old), payload(&new)).await?;
     assert!(read(queue, 0, 1).await? == new);
     let mismatch = queue.compare_and_write(NSID, Lba(0), 1, payload(&old), payload(&old)).await;
@@ -285,7 +289,8 @@ struct Sweep {
 impl Sweep {
     fn submit(&mut self, queue: &mut Submitter<'_>) {
         while queue.free_slots() > 0 && self.next < 4096 {
-            let (token, lba) = (Token(self.next), Lba(self.next));
+            let token = Token(self.next);
+            let lba = Lba(self.next);
             let submitted = match &self.payload {
                 Some(payload) => queue.write(token, NSID, lba, 1, payload),
                 None => queue.read(token, NSID, lba, 1, BLOCK as u32, Sink::Handler),
@@ -344,10 +349,12 @@ fn queues_of_one_controller_work_on_several_cores() {
             let controller = Controller::connect(address, &subsystem(), &config).await?;
             let mut others = Vec::new();
             for core in handle.ids() {
-                let (connector, qid) = (controller.connector(), Qid(core.0 + 1));
+                let connector = controller.connector();
+                let qid = Qid(core.0 + 1);
                 others.push(handle.run_on(core, move || async move {
                     let queue = IoQueue::connect(&connector, qid).await?;
-                    let (lba, data) = (u64::from(qid.0) * 100, pattern(u32::from(qid.0), BLOCK));
+                    let lba = u64::from(qid.0) * 100;
+                    let data = pattern(u32::from(qid.0), BLOCK);
                     queue.write(NSID, Lba(lba), 1, payload(&data), Fua::No).await?;
                     assert!(read(&queue, lba, 1).await? == data);
                     Ok::<_, HostError>(())
@@ -369,7 +376,8 @@ fn queues_of_one_controller_work_on_several_cores() {
 fn session_preserves_data_across_disconnects() {
     let fixture = TargetFixture::start();
     let proxy = crate::proxy::Proxy::start(fixture.address);
-    let (address, faults) = (proxy.address(), proxy.fault_injector());
+    let address = proxy.address();
+    let faults = proxy.fault_injector();
     fixture.with_host(move |_, _| async move {
         let reconnect = ReconnectPolicy { initial_backoff: Duration::from_millis(5), ..Default::default() };
         let config = HostConfig { io_queues: 2, reconnect, ..config() };

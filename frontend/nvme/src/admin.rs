@@ -28,7 +28,8 @@ impl IdentifyCommand {
     /// Decodes the command from `sqe`.
     #[must_use]
     pub fn from_sqe(sqe: &Sqe) -> IdentifyCommand {
-        let (cdw10, cdw11) = (sqe.cdw10.get(), sqe.cdw11.get());
+        let cdw10 = sqe.cdw10.get();
+        let cdw11 = sqe.cdw11.get();
         IdentifyCommand {
             cns: cdw10 as u8,
             cntid: Cntlid((cdw10 >> 16) as u16),
@@ -117,7 +118,9 @@ impl GetLogPageCommand {
     /// Decodes the command from `sqe`.
     #[must_use]
     pub fn from_sqe(sqe: &Sqe) -> GetLogPageCommand {
-        let (cdw10, cdw11, cdw14) = (sqe.cdw10.get(), sqe.cdw11.get(), sqe.cdw14.get());
+        let cdw10 = sqe.cdw10.get();
+        let cdw11 = sqe.cdw11.get();
+        let cdw14 = sqe.cdw14.get();
         let numd = u64::from(cdw10 >> 16) | (u64::from(cdw11 & 0xFFFF) << 16);
         GetLogPageCommand {
             lid: cdw10 as u8,

@@ -81,7 +81,8 @@ proptest! {
     fn data_pdus_round_trip(
         f in framing(), cid: u16, ttag: u16, at in 0u32..0x4000_0000, dwords in 1u32..0x8000,
     ) {
-        let (datao, datal) = (at & !3, dwords * 4);
+        let datao = at & !3;
+        let datal = dwords * 4;
         let p = H2cData::new(f, CommandId(cid), ttag, datao, datal, Last::Yes);
         let layout = rules_for(f, Direction::HostToController).check(&p.ch).expect("valid");
         prop_assert_eq!(p.check(&layout), Ok(()));

@@ -19,7 +19,8 @@ const BYTES: u64 = 1 << 40;
 
 async fn serve(cores: CoresHandle, nqn: Nqn, listen: SocketAddr) -> Result<SocketAddr, ChangeError> {
     let target = Target::start(cores).await?;
-    let (serial, model) = ("0".to_owned(), "Ashlar".to_owned());
+    let serial = "0".to_owned();
+    let model = "Ashlar".to_owned();
     target
         .add_subsystem(NewSubsystem {
             nqn: nqn.clone(),

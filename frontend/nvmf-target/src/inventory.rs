@@ -239,7 +239,8 @@ mod tests {
                 namespaces: BTreeMap::new(),
             })
         };
-        let (same, other) = (new("1"), new("2"));
+        let same = new("1");
+        let other = new("2");
         let inventory = |subsystems: &[(&str, &Arc<Subsystem>)]| Inventory {
             subsystems: subsystems
                 .iter()

@@ -117,11 +117,12 @@ impl Backend for Reservable {
         change: Change,
     ) -> Result<(), Status> {
         let (state, effects) = self.reservations().await?.apply(host, change)?;
-        let (state, target) =
-            (Arc::new(state), self.shared.lock().target.clone().expect("target has started"));
+        let state = Arc::new(state);
+        let target = self.shared.lock().target.clone().expect("target has started");
         target.enforce_reservations(&nqn(), Nsid(1), &state, &effects).await.expect("enforce reservations");
         let mut shared = self.shared.lock();
-        (shared.state, shared.writes) = (state, self.disk.writes());
+        shared.state = state;
+        shared.writes = self.disk.writes();
         Ok(())
     }
 }
@@ -252,13 +253,16 @@ impl Host {
             sqe[4] = nsid;
             receive(&mut self.admin, &sqe).0
         };
-        let (oncs, rescap, independent) = (identify(1, 0)[520], identify(0, 1)[31], identify(8, 1)[2]);
+        let oncs = identify(1, 0)[520];
+        let rescap = identify(0, 1)[31];
+        let independent = identify(8, 1)[2];
         [oncs >> 5 & 1, rescap, independent, self.log(5, 4096).0[1024 + 4 * usize::from(ACQUIRE)]]
     }
 
     /// Returns the statuses of the commands of the read group, and of the write group.
     fn access(&mut self, disk: &Disk) -> ([u16; 3], [u16; 5]) {
-        let (io, block) = (&mut self.io[1], disk.read(0, 512));
+        let io = &mut self.io[1];
+        let block = disk.read(0, 512);
         let read = receive(io, &read(1, 0, 1)).1;
         let mut status = |sqe: [u8; 64], data: &[u8]| io.command(&sqe, data).status();
         let reads = [
@@ -387,9 +391,10 @@ fn preempt_fails_commands_that_wait_for_their_data() {
 fn preempt_fails_a_fused_pair_that_waits_for_its_data() {
     let (fixture, mut victim, mut host) = Fixture::start();
     assert_eq!(victim.change(ACQUIRE, ACQUIRE_WRITE_EXCLUSIVE, [1, 0]), 0);
-    let (mut compare, mut write) =
-        (rw(COMPARE, 1, 0, 1, Sgl::Capsule(512)), rw(WRITE, 2, 0, 1, Sgl::Transport(512)));
-    (compare[1], write[1]) = (compare[1] | 1, write[1] | 2);
+    let mut compare = rw(COMPARE, 1, 0, 1, Sgl::Capsule(512));
+    let mut write = rw(WRITE, 2, 0, 1, Sgl::Transport(512));
+    compare[1] = compare[1] | 1;
+    write[1] = write[1] | 2;
     let io = &mut victim.io[1];
     send(io, &compare, &fixture.backend.disk.read(0, 512));
     send(io, &write, &[]);

@@ -58,7 +58,8 @@ fn controllers(fixture: &Fixture) -> Vec<bool> {
 }
 
 fn authentication_command(cid: u16, fctype: u8, sgl: u8, length: usize) -> [u8; 64] {
-    let (mut sqe, length) = ([0; 64], (length as u32).to_le_bytes());
+    let mut sqe = [0; 64];
+    let length = (length as u32).to_le_bytes();
     sqe[..5].copy_from_slice(&[0x7F, 0x40, cid as u8, (cid >> 8) as u8, fctype]);
     sqe[32..36].copy_from_slice(&length);
     sqe[39..44].copy_from_slice(&[sgl, 0, 1, 1, 0xE9]);
@@ -154,7 +155,8 @@ fn no_other_command_runs_before_authentication() {
     assert_eq!((enabled.status(), enabled.sqhd()), (0, 8 % 4));
     assert_eq!(controllers(&fixture), [true]);
 
-    let (before, (mut io, _)) = (fixture.disk.read(0, 512), challenged(&fixture, 1, cntlid));
+    let before = fixture.disk.read(0, 512);
+    let (mut io, _) = challenged(&fixture, 1, cntlid);
     let response = write(&mut io, 0xEE);
     assert_eq!((response.status(), response.sqhd()), (AUTHENTICATION_REQUIRED, 2));
     assert!(fixture.disk.read(0, 512) == before);
@@ -238,7 +240,8 @@ fn controller_id_goes_to_the_first_host_that_authenticates() {
 
 #[test]
 fn key_rotation_keeps_only_the_queues_that_reauthenticated() {
-    let ((fixture, old), new) = (secure(Fixture::start(2)), new_keys());
+    let (fixture, old) = secure(Fixture::start(2));
+    let new = new_keys();
     let [(mut admin, mut io), (mut stale_admin, mut stale_io)] = [(); 2].map(|()| {
         let (admin, cntlid) = enabled_controller(&fixture, &old);
         (admin, io_queue(&fixture, cntlid, &old))
@@ -267,7 +270,8 @@ fn key_rotation_keeps_only_the_queues_that_reauthenticated() {
 
 #[test]
 fn key_that_is_removed_during_a_transaction_gives_no_access() {
-    let ((fixture, removed), kept) = (secure(Fixture::start(1)), new_keys());
+    let (fixture, removed) = secure(Fixture::start(1));
+    let kept = new_keys();
     let remove = || set_policy(&fixture, nqn(), policy(&[&kept]));
     let (mut admin, _) = challenged(&fixture, 0, DYNAMIC);
     assert_eq!(authenticate_with(&mut admin, &removed, remove), Ok(()));

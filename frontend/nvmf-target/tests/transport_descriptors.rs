@@ -24,7 +24,8 @@ fn descriptor_exhaustion_delays_only_new_connections() {
     setrlimit(Resource::Nofile, Rlimit { current: Some(DESCRIPTORS), ..limit })
         .expect("lower resource limit");
     let (fixture, mut host, mut io) = Fixture::with_io(2);
-    let (baseline, mut files) = (descriptors(), Vec::new());
+    let baseline = descriptors();
+    let mut files = Vec::new();
     while let Ok(file) = File::open("/dev/null") {
         files.push(file);
     }

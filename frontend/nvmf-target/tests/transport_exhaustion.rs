@@ -148,7 +148,8 @@ fn frozen_queues_do_not_block_another_controller() {
     // Each case asks for more than the socket buffers hold: large reads, small reads, and writes without their data.
     for (opcode, blocks) in [(2, 2048), (2, 32), (1, 2048)] {
         let fixture = starved(64, 16, 16);
-        let (frozen, host) = (fixture.host(), fixture.host());
+        let frozen = fixture.host();
+        let host = fixture.host();
         let mut queues: Vec<Wire> = (1..=4).map(|qid| frozen.io(qid, 1023, 0)).collect();
         for io in &mut queues {
             let command = |cid| io.capsule(&rw(opcode, cid, 0, blocks, Sgl::Transport(blocks * 512)), &[]);
@@ -265,7 +266,8 @@ fn commands_complete_after_receive_buffer_exhaustion() {
 #[test]
 fn unread_admin_responses_do_not_block_reads() {
     let fixture = starved(64, 16, 4);
-    let (mut idle, host) = (fixture.host(), fixture.host());
+    let mut idle = fixture.host();
+    let host = fixture.host();
     for cid in 1..=30 {
         // Read 1 MiB of the error log (NVMe Base Specification section 5.1.12).
         let mut log = rw(2, cid, 0, 1, Sgl::Transport(1 << 20));

@@ -89,7 +89,8 @@ fn feed(io: &mut Wire, cid: u16, data: &[u8], piece: usize) -> (Vec<(u32, u32)>,
         }
         assert_eq!((pdu.kind, pdu.cccid()), (9, cid), "R2T");
         requested.push((pdu.offset(), pdu.length()));
-        let (from, len) = (pdu.offset() as usize, pdu.length() as usize);
+        let from = pdu.offset() as usize;
+        let len = pdu.length() as usize;
         let mut bytes = Vec::new();
         for position in (from..from + len).step_by(piece) {
             let end = (position + piece).min(from + len);

@@ -484,8 +484,8 @@ fn invalid_changes_are_rejected() {
 
 /// Blocks a core's thread, and returns once it is blocked. The returned function lets it continue.
 fn stall(fixture: &Fixture, core: u16) -> impl FnOnce() + use<> {
-    let ((blocked, is_blocked), (resume, resumed)) =
-        (std::sync::mpsc::channel(), std::sync::mpsc::channel::<()>());
+    let (blocked, is_blocked) = std::sync::mpsc::channel();
+    let (resume, resumed) = std::sync::mpsc::channel::<()>();
     let cores = fixture.cores.as_ref().expect("cores are running").handle();
     let done =
         cores.run_on(CoreId(core), move || async move { _ = blocked.send(()).map(|()| resumed.recv()) });
@@ -589,7 +589,8 @@ fn abandoned_write_does_not_follow_its_retry_on_another_core() {
     );
     // These keep core 0 ahead, so that both queues of the next host go to core 1.
     let idle = fixture.host();
-    let (idle_io, old) = (idle.io(1, 31, 0), fixture.host());
+    let idle_io = idle.io(1, 31, 0);
+    let old = fixture.host();
     let mut old_io = old.io(1, 31, 0);
     assert_eq!(old_io.command(&flush(1), &[]).status(), 0);
     let resume = stall(&fixture, 1);
@@ -612,7 +613,8 @@ fn abandoned_write_does_not_follow_its_retry_on_another_core() {
 fn stall_within_iteration_discards_delayed_commands() {
     let fixture = Fixture::limited(Limits::default());
     let host = fixture.host();
-    let (mut io, second) = (host.io(1, 31, 0), fixture.host());
+    let mut io = host.io(1, 31, 0);
+    let second = fixture.host();
     assert_eq!(io.command(&flush(1), &[]).status(), 0);
     let _second_io = second.io(1, 31, 0);
     let cores = fixture.cores.as_ref().expect("cores are running").handle();
@@ -641,7 +643,8 @@ fn discard_stops_when_controller_is_disabled() {
     let mut discard = rw(9, 1, 0, 1, Sgl::Capsule(32));
     // Two ranges, to be deallocated (NVM Command Set 1.0 section 3.2.3).
     discard[40..].fill(0);
-    (discard[40], discard[44]) = (1, 4);
+    discard[40] = 1;
+    discard[44] = 4;
     let range = |lba: u64| [&[0; 4][..], &1_u32.to_le_bytes(), &lba.to_le_bytes()].concat();
     let capsule = io.capsule(&discard, &[range(0), range(8)].concat());
     io.send(&capsule);
@@ -722,8 +725,10 @@ impl Wake for WakeFlag {
 
 #[test]
 fn new_io_queue_wakes_the_task_that_watches_connections() {
-    let (fixture, flag) = (Fixture::start(1), Arc::<WakeFlag>::default());
-    let (target, waker) = (fixture.target.clone(), Waker::from(Arc::clone(&flag)));
+    let fixture = Fixture::start(1);
+    let flag = Arc::<WakeFlag>::default();
+    let target = fixture.target.clone();
+    let waker = Waker::from(Arc::clone(&flag));
     let mut change = Box::pin(target.wait_for_connection_change(target.connection_generation()));
     let mut context = Context::from_waker(&waker);
     assert!(change.as_mut().poll(&mut context).is_pending());

@@ -262,7 +262,8 @@ fn total_connections_are_limited() {
 fn anonymous_discovery_is_limited_per_address_whatever_the_nqn() {
     let fixture = Fixture::limited(limits());
     let discover = |number: usize| {
-        let (mut admin, host) = (fixture.connect(), format!("nqn.2026-01.io.ashlar:{number}"));
+        let mut admin = fixture.connect();
+        let host = format!("nqn.2026-01.io.ashlar:{number}");
         admin.initialize(Digests::OFF, 0, 0);
         (
             admin.fabrics_connect(0, 31, 0, 0xFFFF, ashlar_nvme::Nqn::discovery().as_str(), &host).status(),

@@ -18,7 +18,8 @@ fn data(len: usize, seed: usize) -> Vec<u8> {
 
 /// Encodes the data requested by `r2t` as H2CData PDUs of at most `piece` bytes.
 fn h2c_pdus(io: &Wire, r2t: &Pdu, payload: &[u8], piece: usize) -> Vec<Vec<u8>> {
-    let (from, end) = (r2t.offset() as usize, (r2t.offset() + r2t.length()) as usize);
+    let from = r2t.offset() as usize;
+    let end = (r2t.offset() + r2t.length()) as usize;
     let pieces = (from..end).step_by(piece).map(|offset| {
         let to = (offset + piece).min(end);
         io.h2c_data(r2t.cccid(), r2t.ttag(), offset as u32, &payload[offset..to], to == end)
@@ -202,7 +203,8 @@ fn failed_write_completes_only_after_outstanding_data() {
     for bad in 0..8 {
         let payload = data(8 * SLICE, bad + 1);
         fixture.disk.fail_at(bad * SLICE + 5);
-        let (failures, cid) = (fixture.disk.failed(), io.cid());
+        let failures = fixture.disk.failed();
+        let cid = io.cid();
         begin(&mut io, 1, cid, payload.len());
         let mut outstanding: Vec<Pdu> = Vec::new();
         for _ in 0..=bad {

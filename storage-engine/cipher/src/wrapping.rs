@@ -50,7 +50,9 @@ impl MasterKey {
         purpose: Purpose,
         entropy: &dyn Entropy,
     ) -> Result<Wrapped, CipherError> {
-        let (mut nonce, mut tag, context) = ([0; NONCE_BYTES], [0; TAG_BYTES], purpose.associated_data());
+        let mut nonce = [0; NONCE_BYTES];
+        let mut tag = [0; TAG_BYTES];
+        let context = purpose.associated_data();
         entropy.fill(&mut nonce)?;
         let body = encrypt_aead(
             Cipher::aes_256_gcm(),
@@ -70,7 +72,8 @@ impl Keyring {
     /// # Errors
     /// Fails if its master key is missing, or it was altered or wrapped for another purpose.
     pub fn unwrap(&self, wrapped: &Wrapped, purpose: Purpose) -> Result<Zeroizing<Vec<u8>>, CipherError> {
-        let (key, context) = (self.get(wrapped.master_key)?, purpose.associated_data());
+        let key = self.get(wrapped.master_key)?;
+        let context = purpose.associated_data();
         let decrypt = |bytes: Vec<u8>| {
             let (nonce, rest) = bytes.split_first_chunk::<NONCE_BYTES>()?;
             let (body, tag) = rest.split_last_chunk::<TAG_BYTES>()?;
@@ -90,7 +93,8 @@ mod tests {
     fn secret_unwraps_only_unaltered_with_its_key_and_purpose() {
         let [key, other] = [(); 2].map(|()| MasterKey::generate(&SystemEntropy).expect("generate key"));
         let wrap = || key.wrap(b"secret", Purpose::DataKey(512), &SystemEntropy).expect("wrap secret");
-        let (wrapped, keyring) = (wrap(), Keyring::from_iter([key.clone(), other.clone()]));
+        let wrapped = wrap();
+        let keyring = Keyring::from_iter([key.clone(), other.clone()]);
         let unwrap =
             |wrapped: &Wrapped, size| keyring.unwrap(wrapped, Purpose::DataKey(size)).map(|it| it.to_vec());
         assert_ne!(wrapped, wrap());

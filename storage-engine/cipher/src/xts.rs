@@ -53,7 +53,8 @@ impl DataKey {
     /// # Errors
     /// Fails if OpenSSL does.
     pub fn cipher(&self) -> Result<BlockCipher, CipherError> {
-        let (mut encryption, mut decryption) = (CipherCtx::new()?, CipherCtx::new()?);
+        let mut encryption = CipherCtx::new()?;
+        let mut decryption = CipherCtx::new()?;
         encryption.encrypt_init(Some(Cipher::aes_256_xts()), Some(&self.bytes), None)?;
         decryption.decrypt_init(Some(Cipher::aes_256_xts()), Some(&self.bytes), None)?;
         Ok(BlockCipher { encryption, decryption, block_size: self.block_size as usize })
@@ -137,9 +138,11 @@ mod tests {
     #[test]
     fn blocks_are_independent_and_holes_stay_zero() {
         for size in [512, 4096] {
-            let (mut cipher, offset) = (cipher(size as u32), 1 << 45);
+            let mut cipher = cipher(size as u32);
+            let offset = 1 << 45;
             let mut plain = [vec![7; 3 * size], vec![0; size]].concat();
-            let (mut copied, mut stored) = (vec![0; plain.len()], plain.clone());
+            let mut copied = vec![0; plain.len()];
+            let mut stored = plain.clone();
             cipher.encrypt(offset, Some(&plain), &mut copied).expect("encrypt");
             for (index, block) in stored.chunks_mut(size).enumerate() {
                 cipher.encrypt(offset + (index * size) as u64, None, block).expect("encrypt");

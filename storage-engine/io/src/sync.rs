@@ -310,7 +310,8 @@ mod tests {
     #[test]
     fn event_wakes_each_waiter_through_its_latest_waker() {
         let event = Event::new();
-        let (old_waker, new_waker) = (Arc::new(WakeCounter::default()), Arc::new(WakeCounter::default()));
+        let old_waker = Arc::new(WakeCounter::default());
+        let new_waker = Arc::new(WakeCounter::default());
         let mut first = pin!(event.wait());
         let mut second = pin!(event.wait());
         assert!(

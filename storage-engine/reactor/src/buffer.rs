@@ -169,8 +169,8 @@ impl Pool {
     }
 
     fn is_mostly_free(&self, class: usize) -> bool {
-        let (local_free, threshold) =
-            (self.free.borrow()[class].len(), self.arena.counts.for_class(class) as usize / 2);
+        let local_free = self.free.borrow()[class].len();
+        let threshold = self.arena.counts.for_class(class) as usize / 2;
         // Also count buffers that other cores have returned.
         local_free > threshold
             || local_free + self.arena.cores[self.core.index()].returned[class].len() > threshold
@@ -252,7 +252,8 @@ impl IoBuf {
         // SAFETY: the layout is never empty.
         let memory = unsafe { alloc_zeroed(layout) };
         let Some(address) = NonNull::new(memory) else { handle_alloc_error(layout) };
-        let (owner, arena) = (CoreId(0), std::ptr::null());
+        let owner = CoreId(0);
+        let arena = std::ptr::null();
         IoBuf { address, len: len as u32, index: pages, class: HEAP, owner, arena }
     }
 

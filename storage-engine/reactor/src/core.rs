@@ -528,7 +528,8 @@ impl Core {
 
     fn publish_counters(&self) {
         add(&self.counts.iterations, 1);
-        let (counts, shared) = (&self.counts, &self.remote.counters);
+        let counts = &self.counts;
+        let shared = &self.remote.counters;
         shared.iterations.store(counts.iterations.get(), Ordering::Relaxed);
         shared.enters.store(counts.enters.get(), Ordering::Relaxed);
         shared.submissions.store(counts.submissions.get(), Ordering::Relaxed);
@@ -576,7 +577,8 @@ mod tests {
 
     #[test]
     fn memory_locking_is_retried_only_on_enomem() {
-        let (mut busy, mut attempts) = (2, 0);
+        let mut busy = 2;
+        let mut attempts = 0;
         let locked = retry_on_enomem(|| match busy {
             0 => Ok(()),
             _ => {

@@ -135,7 +135,8 @@ impl Cores {
     {
         assert_eq!(config.cpus.len(), 1, "run_here requires exactly one core");
         let (cores, launchers) = Self::prepare(config, &Topology::system(), sys::bind_memory)?;
-        let (handle, drain_until) = (cores.handle(), Arc::clone(&cores.drain_until));
+        let handle = cores.handle();
+        let drain_until = Arc::clone(&cores.drain_until);
         let reply = cores.handle.run_on(CoreId(0), move || async move {
             let value = function().await;
             handle.request_stop(&drain_until, drain);
@@ -223,7 +224,9 @@ impl Cores {
         for stopped in stopped_cores {
             let buffers = stopped.core.pool.outstanding();
             if stopped.tasks + stopped.operations + buffers > 0 {
-                let (core, tasks, operations) = (stopped.core.id, stopped.tasks, stopped.operations);
+                let core = stopped.core.id;
+                let tasks = stopped.tasks;
+                let operations = stopped.operations;
                 result = Err(Error::Leaked { core, tasks, operations, buffers });
             }
             if stopped.operations + buffers > 0 {
@@ -342,7 +345,8 @@ impl CoresHandle {
     /// Returns a core's counters, or zeroes if the core does not exist.
     pub fn counters(&self, core: CoreId) -> CoreCounters {
         let Some(remote) = self.remotes.get(core.index()) else { return CoreCounters::default() };
-        let (load, counters) = (|value: &AtomicU64| value.load(Ordering::Relaxed), &remote.counters);
+        let load = |value: &AtomicU64| value.load(Ordering::Relaxed);
+        let counters = &remote.counters;
         CoreCounters {
             iterations: load(&counters.iterations),
             enters: load(&counters.enters),

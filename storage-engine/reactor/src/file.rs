@@ -192,7 +192,8 @@ impl File {
         // them.
         Transfer(unsafe {
             Op::submit((buffer, guard), no_cleanup, |(buffer, _)| {
-                let (pointer, len) = (buffer.pointer(), buffer.len() as u32);
+                let pointer = buffer.pointer();
+                let len = buffer.len() as u32;
                 self.entry(|fd| match buffer.fixed_index() {
                     Some(index) => opcode::ReadFixed::new(fd, pointer, len, index).offset(offset).build(),
                     None => opcode::Read::new(fd, pointer, len).offset(offset).build(),

@@ -93,7 +93,8 @@ pub(crate) mod tests {
     use super::*;
 
     fn link(root: &TempDir, from: &str, to: &str) {
-        let (from, to) = (root.path().join(from), root.path().join(to));
+        let from = root.path().join(from);
+        let to = root.path().join(to);
         fs::create_dir_all(from.parent().expect("path has a parent")).expect("create directory");
         fs::create_dir_all(&to).expect("create directory");
         std::os::unix::fs::symlink(to, from).expect("create link");

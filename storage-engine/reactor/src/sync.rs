@@ -68,7 +68,8 @@ impl<T> Future for JoinHandle<T> {
 
 /// Races two futures, returning `Ok` for `a` or `Err` for `b`, and drops the loser. `a` is polled first.
 pub async fn first<A: Future, B: Future>(a: A, b: B) -> Result<A::Output, B::Output> {
-    let (mut a, mut b) = (pin!(a), pin!(b));
+    let mut a = pin!(a);
+    let mut b = pin!(b);
     poll_fn(|context| {
         if let Poll::Ready(output) = a.as_mut().poll(context) {
             return Poll::Ready(Ok(output));

@@ -107,7 +107,8 @@ pub(crate) fn bind_memory(region: libc::iovec, node: NumaNode) -> io::Result<()>
     let mut mask: Vec<libc::c_ulong> = vec![0; node / WORD_BITS];
     mask.push(1 << (node % WORD_BITS));
     // The kernel reads one bit fewer than it is told.
-    let (mode, bits) = (libc::c_long::from(libc::MPOL_PREFERRED), mask.len() * WORD_BITS + 1);
+    let mode = libc::c_long::from(libc::MPOL_PREFERRED);
+    let bits = mask.len() * WORD_BITS + 1;
     // SAFETY: the kernel only reads the mask, and a memory policy does not change the contents of memory.
     match unsafe {
         libc::syscall(libc::SYS_mbind, region.iov_base, region.iov_len, mode, mask.as_ptr(), bits, 0)
@@ -119,7 +120,8 @@ pub(crate) fn bind_memory(region: libc::iovec, node: NumaNode) -> io::Result<()>
 
 /// Returns the IP addresses of this machine with the names of their interfaces, or nothing on failure.
 pub(crate) fn interface_addresses() -> Vec<(String, IpAddr)> {
-    let (mut list, mut addresses) = (std::ptr::null_mut(), Vec::new());
+    let mut list = std::ptr::null_mut();
+    let mut addresses = Vec::new();
     // SAFETY: the list is valid from a successful `getifaddrs` until `freeifaddrs`. Each entry has a name, and its
     // address is null or of the type that the family indicates (getifaddrs(3)).
     unsafe {
@@ -153,7 +155,8 @@ pub(crate) fn socket_option<const N: usize>(
     level: i32,
     name: i32,
 ) -> io::Result<[u8; N]> {
-    let (mut value, mut len) = ([0u8; N], N as libc::socklen_t);
+    let mut value = [0u8; N];
+    let mut len = N as libc::socklen_t;
     // SAFETY: the kernel writes at most `len` bytes to `value`.
     match unsafe { libc::getsockopt(fd.as_raw_fd(), level, name, value.as_mut_ptr().cast(), &raw mut len) } {
         0 => Ok(value),

@@ -119,8 +119,10 @@ fn call_to_stopped_or_nonexistent_core_fails_and_releases_its_buffer() {
 
 #[test]
 fn shutdown_drops_running_calls_and_undeliverable_results() {
-    let (cores, value) = (cores(2), Arc::new(()));
-    let (running, returned) = (Arc::clone(&value), Arc::clone(&value));
+    let cores = cores(2);
+    let value = Arc::new(());
+    let running = Arc::clone(&value);
+    let returned = Arc::clone(&value);
     let start = || {
         call(CoreId(1), || async { (running, pending::<()>().await) });
         call(CoreId(1), || async {
@@ -169,11 +171,12 @@ fn call_that_arrives_during_a_stall_sees_the_time_after_it() {
     let cores = cores(2);
     let handle = cores.handle();
     let test = move || async move {
-        let ((stalled, start), (published, stall)) = (std::sync::mpsc::channel(), std::sync::mpsc::channel());
+        let (stalled, start) = std::sync::mpsc::channel();
+        let (published, stall) = std::sync::mpsc::channel();
         let times = handle.run_on(CoreId(1), move || async move {
             start.recv().expect("wait for the stall");
-            let (sent, seen) =
-                (ashlar_reactor::clock::read(), call(CoreId(0), || async { ashlar_reactor::now() }));
+            let sent = ashlar_reactor::clock::read();
+            let seen = call(CoreId(0), || async { ashlar_reactor::now() });
             ashlar_reactor::next_iteration().await;
             published.send(()).expect("end stall");
             (sent, seen.await.expect("call"))

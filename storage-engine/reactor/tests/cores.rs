@@ -149,7 +149,8 @@ fn drained_resumes_after_ready_tasks_in_the_same_iteration_even_on_a_saturated_c
     let handle = cores.handle();
     on_core(&cores, 0, || async move {
         for (yields, finishes) in [(10, true), (10_000, false)] {
-            let (iteration, finished) = (handle.counters(CoreId(0)).iterations, Rc::new(Cell::new(false)));
+            let iteration = handle.counters(CoreId(0)).iterations;
+            let finished = Rc::new(Cell::new(false));
             let flag = Rc::clone(&finished);
             spawn(async move {
                 for _ in 0..yields {
@@ -323,7 +324,8 @@ fn fifo_mutex_keeps_order_and_skips_canceled_waiters() {
         let order = Rc::new(std::cell::RefCell::new(Vec::new()));
         let first = mutex.lock().await;
         let spawn_waiter = |number: u32| {
-            let (mutex, order) = (Rc::clone(&mutex), Rc::clone(&order));
+            let mutex = Rc::clone(&mutex);
+            let order = Rc::clone(&order);
             spawn_join(async move {
                 let _guard = mutex.lock().await;
                 order.borrow_mut().push(number);

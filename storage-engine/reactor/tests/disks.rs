@@ -76,7 +76,8 @@ async fn exercise(disk: AnyDisk) {
         .flat_map(|number| [(number, 2 * number), (number, 200 + 3 * number)])
         .map(|(number, to)| {
             let at = number as usize * BLOCK_BYTES;
-            let (disk, slice) = (disk.clone(), data.slice(at..at + BLOCK_BYTES));
+            let disk = disk.clone();
+            let slice = data.slice(at..at + BLOCK_BYTES);
             spawn_join(async move { disk.write(to, slice).await })
         })
         .collect();
@@ -134,7 +135,8 @@ fn reserve_allocates_space_and_fully_allocated_file_ignores_discard() {
     let (_directory, path) = scratch(BLOCKS);
     let device = claim(&path);
     assert!(device.geometry().sparse && device.geometry().discard);
-    let (before, half) = (allocated_bytes(&path), BLOCKS / 2 * BLOCK_BYTES as u64);
+    let before = allocated_bytes(&path);
+    let half = BLOCKS / 2 * BLOCK_BYTES as u64;
     on_core(move || async move {
         let disk = device.open().expect("open");
         disk.write(1, Buffer::freeze(filled(1, 7).await)).await.expect("write");
@@ -182,7 +184,8 @@ fn memory_disk_round_trips_data_and_frees_discarded_chunks() {
 #[test]
 fn preallocated_memory_disk_keeps_all_chunks() {
     let memory = MemoryDisk::preallocated(2 * BLOCKS);
-    let (device, disk) = (AnyDevice::Memory(memory.clone()), memory.clone());
+    let device = AnyDevice::Memory(memory.clone());
+    let disk = memory.clone();
     on_core(move || async move { exercise(device.open().expect("open")).await });
     on_core(|| async move { disk.discard(0..2 * BLOCKS).await }).expect("discard");
     assert_eq!(memory.memory_bytes(), 2 * BLOCKS * BLOCK_BYTES as u64);
@@ -271,7 +274,8 @@ fn claim_rejects_invalid_paths() {
 fn one_buffer_is_written_by_the_disks_of_two_cores() {
     let (_directory, first) = scratch(BLOCKS);
     let (_other_directory, second) = scratch(BLOCKS);
-    let (local_device, remote_device) = (claim(&first), claim(&second));
+    let local_device = claim(&first);
+    let remote_device = claim(&second);
     let cores = cores(2);
     let handle = cores.handle();
     let written = handle.run_on(CoreId(0), move || async move {
@@ -279,7 +283,8 @@ fn one_buffer_is_written_by_the_disks_of_two_cores() {
         // Use more rounds than buffers, so that buffers must be returned from the other core.
         for round in 0..300u64 {
             let data = Buffer::freeze(filled(1, round as u8).await);
-            let (copy, device) = (data.clone(), remote_device.clone());
+            let copy = data.clone();
+            let device = remote_device.clone();
             let other = ashlar_reactor::call(CoreId(1), move || async move {
                 device.open().expect("open").write(round, copy).await
             });
@@ -289,7 +294,8 @@ fn one_buffer_is_written_by_the_disks_of_two_cores() {
     });
     written.wait().expect("run on core");
     cores.stop(DRAIN).expect("stop cores without leaks");
-    let (first, second) = (fs::read(first).expect("read"), fs::read(second).expect("read"));
+    let first = fs::read(first).expect("read");
+    let second = fs::read(second).expect("read");
     assert!(first == second, "both hold the same bytes");
     assert!((0..300).all(|round| first[round * BLOCK_BYTES] == round as u8));
 }

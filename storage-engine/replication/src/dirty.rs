@@ -69,7 +69,8 @@ mod tests {
 
     #[test]
     fn flag_is_set_until_the_last_shard_is_clean() {
-        let (mut set, flag) = (DirtySet::default(), DirtyFlag::default());
+        let mut set = DirtySet::default();
+        let flag = DirtyFlag::default();
         [7, 0, 7, 3].into_iter().for_each(|slot| set.insert(slot));
         set.publish_to(flag.clone());
         [7, 9, 3, 7].into_iter().for_each(|slot| set.remove(slot));

@@ -238,7 +238,8 @@ mod tests {
 
     #[test]
     fn outdated_revision_revives_nothing() {
-        let (old, new) = (history(&[0, 1], 2), history(&[1, 3], 4));
+        let old = history(&[0, 1], 2);
+        let new = history(&[1, 3], 4);
         assert_eq!((old.merge(&new), new.merge(&old)), (new.clone(), new.clone()));
         let deleted = History { head: Head::Deleted, ..history(&[3], 0) };
         assert_eq!(deleted.merge(&new).merge(&old), deleted);

@@ -134,7 +134,8 @@ impl<W: World, M: Membership> InSyncTracker<W, M> {
         replica: ReplicaId,
         fault: RemovalReason,
     ) -> Result<(), MembershipError> {
-        let (detected_at, reason) = (self.world.now(), fault.to_string());
+        let detected_at = self.world.now();
+        let reason = fault.to_string();
         let record_failure = |reason: String| {
             self.failures.borrow_mut().insert(replica, ReplicaFailure { reason, detected_at })
         };

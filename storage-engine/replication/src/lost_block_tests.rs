@@ -106,7 +106,8 @@ fn uncommitted_update_that_the_returning_replica_missed_makes_it_outdated() {
     run(async |world| {
         let (mirror, _) = written(&world, 2).await;
         mirror.peers[0].lose_record(0, BLOCK);
-        let (volume, committed) = (crash(&mirror).await, mirror.peers[1].committed.get());
+        let volume = crash(&mirror).await;
+        let committed = mirror.peers[1].committed.get();
         let update = Some(Version { sequence: committed.sequence + 1, ..committed });
         mirror.peers[0].provenance.set(Some(Provenance { committed, update }));
         write(&world, &shard(&volume), 0, blocks(0, 1), 2).await;
@@ -162,8 +163,8 @@ fn bad_sector_costs_one_block_and_keeps_its_older_version() {
         let (mirror, volume) = degraded(world, BLOCK).await;
         write(world, &shard(&volume), 0, blocks(BLOCK + 1, 1), 3).await;
         mirror.peers[0].bad_sectors.borrow_mut().insert((0, BLOCK));
-        let (resync, timeout) =
-            (std::pin::pin!(mirror.resync(&volume, 1)), world.sleep(Duration::from_secs(60)));
+        let resync = std::pin::pin!(mirror.resync(&volume, 1));
+        let timeout = world.sleep(Duration::from_secs(60));
         if let Either::Right(_) = select(resync, std::pin::pin!(timeout)).await {
             return false;
         }
@@ -238,7 +239,8 @@ fn divergent_block_without_a_majority_is_lost_until_one_version_is_accepted() {
 fn zeroes_within_a_write_need_no_record_first_order() {
     run(async |world| {
         let (mirror, volume) = written(&world, 2).await;
-        let (mut buffer, before) = (world.buffer(4).await, mirror.peers[0].record_first_writes.get());
+        let mut buffer = world.buffer(4).await;
+        let before = mirror.peers[0].record_first_writes.get();
         buffer.chunks_exact_mut(BLOCK_BYTES).zip([0, 7, 0, 8]).for_each(|(block, fill)| block.fill(fill));
         shard(&volume).write(0, blocks(1, 4), buffer.freeze()).await.expect("write blocks");
         assert_eq!([0, 1, 2, 3, 4, 5].map(|block| mirror.agreed_byte(0, block)), [1, 0, 7, 0, 8, 1]);

@@ -387,7 +387,8 @@ mod tests {
         let extents = (0..2_000).map(|index| LockRange { shard: index % 2, ..range(index / 2, 0, 1) });
         let colliding: Vec<_> = extents.filter(|extent| extent.chain() == 0).collect();
         assert!(colliding.len() > 2);
-        let (table, mut locks) = (Rc::new(RangeLockTable::default()), Vec::new());
+        let table = Rc::new(RangeLockTable::default());
+        let mut locks = Vec::new();
         for _ in 0..2_000 {
             let blocks = crate::fake::blocks(random.random_range(0..4), 2);
             let range = LockRange { blocks, ..colliding[random.random_range(0..colliding.len())] };

@@ -87,7 +87,8 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
             Some(Cut::Refused) => return Err(SnapshotError::Refused { layer }),
             Some(Cut::NotStarted) => self.group.history.cut.set(Cut::Holding),
         }
-        let (group, world) = (Rc::downgrade(&self.group), self.group.world.clone());
+        let group = Rc::downgrade(&self.group);
+        let world = self.group.world.clone();
         self.group.world.spawn(async move {
             world.sleep(HOLD_TIMEOUT).await;
             if let Some(group) = group.upgrade().filter(|group| group.history.head() == Head::Live(layer)) {
@@ -250,7 +251,8 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
                 .query(async |member| shard.call(member, &lock, member.peer.usage(retention.clone())).await)
                 .await
         });
-        let (mut queries, mut views) = (queries.buffer_unordered(CONCURRENT_SHARDS), BTreeMap::new());
+        let mut queries = queries.buffer_unordered(CONCURRENT_SHARDS);
+        let mut views = BTreeMap::new();
         while let Some(found) = queries.try_next().await? {
             for ViewUsage { layer, exclusive, shared } in found {
                 let view = views.entry(layer).or_insert(ViewUsage { layer, exclusive: 0, shared: 0 });
@@ -290,7 +292,8 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         let queries = stream::iter(self.shards()).map(async |shard| {
             shard.footprint(excluded).await.map(|found| (shard.id().segment.index, found))
         });
-        let (mut queries, mut segments) = (queries.buffer_unordered(CONCURRENT_SEALS), BTreeMap::new());
+        let mut queries = queries.buffer_unordered(CONCURRENT_SEALS);
+        let mut segments = BTreeMap::new();
         while let Some((index, found)) = queries.try_next().await? {
             *segments.entry(index).or_default() += found;
         }
@@ -314,7 +317,8 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         extent: u32,
         blocks: Blocks,
     ) -> Result<ReadData<W::Buffer>, SnapshotError> {
-        let (shard, history) = (&self.0, &self.0.group.history);
+        let shard = &self.0;
+        let history = &self.0.group.history;
         // The lock keeps the snapshot from being reclaimed (SNAPSHOTS H8), and allows repairs.
         let lock = shard.lock(extent, blocks, LockMode::Exclusive).await;
         let delta =
@@ -328,10 +332,12 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
     }
 
     async fn footprint(&self, excluded: ExcludedDelta) -> Result<Footprint, ShardError> {
-        let (shard, history) = (&self.0, &self.0.group.history);
+        let shard = &self.0;
+        let history = &self.0.group.history;
         let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
         let head = excluded(history);
-        let (mut largest, mut cause) = (None, PeerError::Detached);
+        let mut largest = None;
+        let mut cause = PeerError::Detached;
         for member in shard.in_sync() {
             match shard.call(&member, &lock, member.peer.footprint(head)).await {
                 Ok(found) => largest = largest.into_iter().chain([found]).max_by_key(|item| item.held_blocks),
@@ -353,7 +359,8 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         to: Layer,
         extents: Range<u32>,
     ) -> Result<Vec<ChangedRange>, SnapshotError> {
-        let (shard, history) = (&self.0, &self.0.group.history);
+        let shard = &self.0;
+        let history = &self.0.group.history;
         // The lock keeps both snapshots from being reclaimed (SNAPSHOTS H8).
         let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
         let exists = |layer: &Layer| history.has_snapshot(*layer) && history.is_behind_head(*layer);

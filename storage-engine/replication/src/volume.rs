@@ -355,7 +355,8 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     ///
     /// [`ScrubStatus::position`]: crate::scrub::ScrubStatus::position
     pub async fn scrub(&self, from: Position, limit: impl Into<TokenBucket>) -> Option<Position> {
-        let (pass, limit) = (self.scrub.begin(from), limit.into());
+        let pass = self.scrub.begin(from);
+        let limit = limit.into();
         for (index, segment) in self.open_segments().skip_while(|(index, _)| *index < from.segment) {
             let first = if index == from.segment { from.extent } else { 0 };
             for extent in first..self.layout.extents(index) {
@@ -409,14 +410,15 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
 
     /// Returns the shard, extent and blocks of each part of `range` that is on this core.
     fn parts(&self, range: LostRange) -> impl Iterator<Item = (&Shard<W, P>, u32, Blocks)> {
-        let (extent_blocks, extents) =
-            (u64::from(EXTENT_BLOCKS), u64::from(self.layout.extents_per_segment()));
+        let extent_blocks = u64::from(EXTENT_BLOCKS);
+        let extents = u64::from(self.layout.extents_per_segment());
         let end = range
             .first_block
             .saturating_add(range.blocks.into())
             .min(self.layout.bytes() / BLOCK_BYTES as u64);
         (range.first_block / extent_blocks..end.div_ceil(extent_blocks)).filter_map(move |position| {
-            let (start, extent) = (position * extent_blocks, (position % extents) as u32);
+            let start = position * extent_blocks;
+            let extent = (position % extents) as u32;
             let first = range.first_block.max(start);
             let count = end.min(start + extent_blocks).checked_sub(first)?;
             let shard = self.shard((position / extents) as u32, extent % self.layout.shards())?;
@@ -582,7 +584,8 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         let allocated_bytes = shards.map(|shard| shard.0.allocated_bytes()).sum();
         let progress = Rc::new(Progress::new(self.world.now(), peers.len() as u64, allocated_bytes));
         segment.resyncing.borrow_mut().insert(replica, Rc::clone(&progress));
-        let (mut joining, mut has_stale_peer) = (Vec::new(), false);
+        let mut joining = Vec::new();
+        let mut has_stale_peer = false;
         for (index, peer) in peers {
             let Some(shard) = segment.shards.get(index) else { continue };
             let attach = || {

@@ -45,7 +45,9 @@ impl CoreQueues {
     ) -> impl Future<Output = T> + Unpin + use<T, F> {
         self.calls.update(|calls| calls + u64::from(from != to));
         let reply = Rc::new((Event::new(), Cell::new(None)));
-        let (queues, sender, world) = (Rc::clone(self), Rc::clone(&reply), self.world.clone());
+        let queues = Rc::clone(self);
+        let sender = Rc::clone(&reply);
+        let world = self.world.clone();
         let mut task = Box::pin(async move {
             sender.1.set(Some(task.await));
             queues.send((to, from), Box::new(move || sender.0.set()));

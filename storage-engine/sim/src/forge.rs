@@ -70,7 +70,8 @@ mod tests {
         let mut random = Random::new(1);
         for checksum in [0, 1, 2, 3, 77, u32::MAX] {
             let segment = SegmentId { volume: uuid::Uuid::from_u128(random.bits().into()), index: 3 };
-            let (id, block) = (ExtentId { segment, index: 4 }, random.below(1024) as u32);
+            let id = ExtentId { segment, index: 4 };
+            let block = random.below(1024) as u32;
             let mut bytes: Vec<u8> = (0..BLOCK_BYTES).map(|_| random.bits() as u8).collect();
             forge(id, block, &mut bytes, checksum);
             assert_eq!(Checksummer::new(id).checksum(block, &bytes), stored(checksum));

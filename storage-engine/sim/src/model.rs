@@ -121,7 +121,8 @@ impl Register {
         // With several candidates, it is unknown which one survived.
         let certain = self.after_power_loss.len() == 1;
         for candidate in &mut self.after_power_loss {
-            (candidate.certain, candidate.since) = (certain, now);
+            candidate.certain = certain;
+            candidate.since = now;
         }
         self.current.clone_from(&self.after_power_loss);
     }
@@ -241,7 +242,8 @@ impl Model {
     /// Records that a write was rejected and rolled back. Until the next flush, a power loss may keep the write and
     /// lose the rollback.
     pub fn reject(&mut self, id: WriteId) {
-        let (rejected, now) = (self.tick(), self.tick());
+        let rejected = self.tick();
+        let now = self.tick();
         for block in self.writes.remove(&id).unwrap_or_default() {
             let Some(register) = self.blocks.get_mut(&block) else { continue };
             let Some(pending) = register.pending.remove(&id) else { continue };
@@ -361,7 +363,8 @@ impl Model {
             .retain(|candidate| !refuted.contains(&(candidate.invoked, candidate.value)));
         for candidate in register.current.iter_mut().chain(&mut register.after_power_loss) {
             if candidate.value == read && !candidate.certain {
-                (candidate.certain, candidate.since) = (true, now);
+                candidate.certain = true;
+                candidate.since = now;
             }
         }
         if self.durability == Durability::Acknowledged {
@@ -557,7 +560,8 @@ mod tests {
     fn concurrent_writes_take_either_order() {
         for last in [1, 2] {
             let mut model = Model::new(Durability::Acknowledged);
-            let (first, second) = (write(&mut model, 1), write(&mut model, 2));
+            let first = write(&mut model, 1);
+            let second = write(&mut model, 2);
             model.acknowledge(second);
             model.acknowledge(first);
             assert_eq!(read(&mut model, Value::Write(last)), Ok(()));

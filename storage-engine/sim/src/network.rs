@@ -286,7 +286,8 @@ impl Dial for SimDial {
             .network
             .resolve(self.to)
             .ok_or_else(|| LinkError::Failed(format!("no route to address {}", self.to)))?;
-        let (network, routes) = (&self.network.0, [(self.from, to), (to, self.from)]);
+        let network = &self.network.0;
+        let routes = [(self.from, to), (to, self.from)];
         while !routes.iter().all(|(from, to)| network.is_open(*from, *to)) {
             network.changed.notified().await;
         }
@@ -337,7 +338,8 @@ impl SimLink {
         context: &Context<'_>,
         header: &mut Vec<u8>,
     ) -> Poll<Result<Option<SimBuffer>, LinkError>> {
-        let (local, remote) = (self.local(), self.remote());
+        let local = self.local();
+        let remote = self.remote();
         let Some(network) = self.connection.network.upgrade() else { return Poll::Pending };
         if local.closed.get() {
             return Poll::Ready(Err(LinkError::Failed("the connection is closed".to_owned())));
@@ -377,7 +379,8 @@ impl Link for SimLink {
     type Buffer = SimBuffer;
 
     async fn send(&self, head: &[u8], data: Option<SimData>) -> Result<(), LinkError> {
-        let (local, remote) = (self.local(), self.remote());
+        let local = self.local();
+        let remote = self.remote();
         let Some(network) = self.connection.network.upgrade() else { return Ok(()) };
         if local.closed.get() || remote.closed.get() && network.is_open(remote.machine, local.machine) {
             return Err(LinkError::Failed("the connection is closed".to_owned()));

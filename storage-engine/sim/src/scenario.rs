@@ -73,7 +73,8 @@ pub fn run(scenario: &dyn Scenario, seed: u64, bugs: Bugs, events_shown: usize) 
         }
     };
     let trace = if failure.is_some() { simulation.trace_tail(events_shown) } else { String::new() };
-    let (steps, trace_hash) = (simulation.steps(), simulation.trace_hash());
+    let steps = simulation.steps();
+    let trace_hash = simulation.trace_hash();
     let outcome = Outcome { seed, failure, steps, trace_hash, trace, coverage: simulation.take_coverage() };
     simulation.finish();
     outcome

@@ -70,7 +70,8 @@ struct Shard {
 impl Shard {
     async fn write(&self, index: u32, block: u32, data: &SimData) {
         let version = |sequence| Version { epoch: 1, sequence };
-        let (extent, sequence) = (ExtentId { segment: self.segment, index }, self.sequence.get() + 1);
+        let extent = ExtentId { segment: self.segment, index };
+        let sequence = self.sequence.get() + 1;
         self.sequence.set(sequence);
         self.in_flight.borrow_mut().insert(sequence);
         let write = Write {
@@ -107,7 +108,8 @@ impl Workload {
         let layout = Layout::check(Geometry { journals, slabs: full.slabs / self.scale, ..full })
             .expect("scale layout");
         // 200,000 I/Os per second for the whole device.
-        let (pace, channels) = (Latency::micros(40, 0), 2 * self.lanes as usize);
+        let pace = Latency::micros(40, 0);
+        let channels = 2 * self.lanes as usize;
         let settings =
             DeviceSettings { read: pace, write: pace, channels, ..DeviceSettings::durable(DEVICE_BLOCKS) };
         let zones = Rc::new(move |block| tiny_layout::zone(&layout, block));
@@ -135,13 +137,18 @@ impl Workload {
 
     async fn run(self, world: SimWorld) -> WriteCost {
         let (device, shards) = self.open(&world).await;
-        let (lane, extents) = (shards[0].lane.clone(), shards.len() as u64 * u64::from(SHARD_EXTENTS));
-        let (shards, started) = (Rc::new(shards), Rc::new(Cell::new(0)));
+        let lane = shards[0].lane.clone();
+        let extents = shards.len() as u64 * u64::from(SHARD_EXTENTS);
+        let shards = Rc::new(shards);
+        let started = Rc::new(Cell::new(0));
         let mut zeroes = world.spare_buffer(1);
         zeroes.fill(0);
-        let (zeroes, depth) = (zeroes.freeze(), DEPTH_PER_LANE * self.lanes);
+        let zeroes = zeroes.freeze();
+        let depth = DEPTH_PER_LANE * self.lanes;
         for worker in 0..depth {
-            let (shards, started, zeroes) = (Rc::clone(&shards), Rc::clone(&started), zeroes.clone());
+            let shards = Rc::clone(&shards);
+            let started = Rc::clone(&started);
+            let zeroes = zeroes.clone();
             let mut random = world.simulation().random();
             world.spawn(async move {
                 loop {

@@ -175,7 +175,8 @@ impl State {
     fn read(&mut self, value: Value) {
         let bit = 1 << value.write;
         self.has_stale_read |= (self.readable | self.pending) & bit == 0;
-        (self.readable, self.pending) = (bit, self.pending & !bit);
+        self.readable = bit;
+        self.pending = self.pending & !bit;
     }
 
     /// Applies a step. Returns `false` if the step is not enabled.
@@ -183,17 +184,19 @@ impl State {
         match step {
             Step::Promote(node) => {
                 let is_enabled = self.epoch < EPOCHS && self.members.has(node);
-                (self.epoch, self.primary) =
-                    (self.epoch + u8::from(is_enabled), if is_enabled { node } else { self.primary });
+                self.epoch = self.epoch + u8::from(is_enabled);
+                self.primary = if is_enabled { node } else { self.primary };
                 is_enabled
             }
             Step::Begin(node) => {
-                let (epoch, local) = (self.epoch, &mut self.nodes[node]);
+                let epoch = self.epoch;
+                let local = &mut self.nodes[node];
                 let is_enabled = self.primary == node && local.fenced < epoch;
                 if is_enabled {
                     // The node fences itself first, which ends its previous epoch.
-                    (local.fenced, local.opening, local.serving) =
-                        (epoch, Some((epoch, Nodes::default())), None);
+                    local.fenced = epoch;
+                    local.opening = Some((epoch, Nodes::default()));
+                    local.serving = None;
                 }
                 is_enabled
             }
@@ -238,7 +241,8 @@ impl State {
                     undelivered_set: None,
                     write: None,
                 };
-                (self.nodes[node].opening, self.nodes[node].serving) = (None, Some(serving));
+                self.nodes[node].opening = None;
+                self.nodes[node].serving = Some(serving);
                 true
             }
             Step::Release(node) => {

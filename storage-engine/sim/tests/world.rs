@@ -100,7 +100,8 @@ fn clocks_drift_apart() {
         let slept = Rc::clone(&slept);
         let task = world.clone();
         world.spawn(async move {
-            let (before, true_before) = (task.now(), task.simulation().now_ns());
+            let before = task.now();
+            let true_before = task.simulation().now_ns();
             task.sleep(Duration::from_secs(100)).await;
             assert!(
                 task.now().since(before) >= Duration::from_secs(100),
@@ -121,13 +122,16 @@ fn clock_advances_while_process_is_suspended() {
     let world = simulation.start(ProcessSettings::named("sleeper"));
     let notify = Rc::new(Notify::new());
     let woke = Rc::new(Cell::new(Duration::ZERO));
-    let (signal, seen, task) = (Rc::clone(&notify), Rc::clone(&woke), world.clone());
+    let signal = Rc::clone(&notify);
+    let seen = Rc::clone(&woke);
+    let task = world.clone();
     world.spawn(async move {
         let before = task.now();
         signal.notified().await;
         seen.set(task.now().since(before));
     });
-    let (runner, scenario) = (simulation.clone(), simulation.world());
+    let runner = simulation.clone();
+    let scenario = simulation.world();
     let run = simulation.run(async move {
         scenario.sleep(Duration::from_millis(1)).await;
         runner.suspend(world.process(), Duration::from_secs(2));
@@ -143,13 +147,15 @@ fn killed_process_never_runs_again_and_its_memory_is_dropped() {
     let simulation = Simulation::new(1);
     let world = simulation.start(ProcessSettings::named("victim"));
     let held = Rc::new(());
-    let (task, kept) = (world.clone(), Rc::clone(&held));
+    let task = world.clone();
+    let kept = Rc::clone(&held);
     world.spawn(async move {
         task.sleep(Duration::from_secs(2)).await;
         drop(kept);
         panic!("killed task was polled");
     });
-    let (runner, scenario) = (simulation.clone(), simulation.world());
+    let runner = simulation.clone();
+    let scenario = simulation.world();
     let run = simulation.run(async move {
         scenario.sleep(Duration::from_secs(1)).await;
         runner.kill(world.process());
@@ -167,7 +173,8 @@ fn process_can_be_killed_between_any_two_polls() {
         let simulation = Simulation::new(7);
         let world = simulation.start(ProcessSettings::named("victim"));
         let done = Rc::new(Cell::new(0));
-        let (task, count) = (world.clone(), Rc::clone(&done));
+        let task = world.clone();
+        let count = Rc::clone(&done);
         world.spawn(async move {
             loop {
                 task.sleep(Duration::from_micros(5)).await;
@@ -189,9 +196,12 @@ fn process_can_be_killed_between_any_two_polls() {
 fn buffer_pool_is_bounded_and_reused() {
     let simulation = Simulation::new(1);
     let world = simulation.start(ProcessSettings { buffer_blocks: 40, ..ProcessSettings::named("small") });
-    let (finished, done) = (Rc::new(Cell::new(0)), Rc::new(Notify::new()));
+    let finished = Rc::new(Cell::new(0));
+    let done = Rc::new(Notify::new());
     for _ in 0..10 {
-        let (task, finished, done) = (world.clone(), Rc::clone(&finished), Rc::clone(&done));
+        let task = world.clone();
+        let finished = Rc::clone(&finished);
+        let done = Rc::clone(&done);
         world.spawn(async move {
             let data = task.buffer(32).await.freeze();
             let part = data.slice(BLOCK_BYTES..2 * BLOCK_BYTES);
@@ -260,7 +270,8 @@ fn power_loss_keeps_any_version_since_last_flush() {
 #[test]
 fn interrupted_write_is_partial_and_tears_only_non_atomic_devices() {
     for tearing in [Tearing::Atomic, Tearing::Torn] {
-        let (mut partly, mut torn) = (0, 0);
+        let mut partly = 0;
+        let mut torn = 0;
         for seed in 0..60 {
             let mut settings = DeviceSettings::durable(64);
             settings.geometry.tearing = tearing;
@@ -286,7 +297,8 @@ fn interrupted_write_is_partial_and_tears_only_non_atomic_devices() {
 
 #[test]
 fn device_is_busy_while_operations_of_a_dead_process_are_in_flight() {
-    let (mut late, mut immediate) = (0, 0);
+    let mut late = 0;
+    let mut immediate = 0;
     for seed in 0..60 {
         let simulation = Simulation::new(seed);
         let device = device(&simulation, DeviceSettings::durable(64));
@@ -298,7 +310,8 @@ fn device_is_busy_while_operations_of_a_dead_process_are_in_flight() {
             let _ = write(&task, &disk, 9, &[1]).await;
             pending::<()>().await;
         });
-        let (runner, disk) = (simulation.clone(), device.clone());
+        let runner = simulation.clone();
+        let disk = device.clone();
         let waited = simulation.run(async move {
             let scenario = runner.world();
             scenario.sleep(Duration::from_micros(5)).await;
@@ -352,7 +365,9 @@ fn hung_device_resumes_and_failed_device_returns_errors() {
         let device = disk.device().clone();
         device.hang();
         let done = Rc::new(Cell::new(false));
-        let (task, seen, task_disk) = (world.clone(), Rc::clone(&done), disk.clone());
+        let task = world.clone();
+        let seen = Rc::clone(&done);
+        let task_disk = disk.clone();
         world.spawn(async move {
             assert_eq!(write(&task, &task_disk, 9, &[1]).await, Ok(()));
             seen.set(true);

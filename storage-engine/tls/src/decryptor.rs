@@ -128,7 +128,8 @@ impl Decryptor {
         // The content type is followed by zeros (RFC 8446 §5.4).
         let len = inner.iter().rposition(|&byte| byte != 0);
         let len = len.ok_or(TlsError::UnexpectedMessage("record without a content type"))?;
-        let (content, content_type) = (&inner[..len], inner[len]);
+        let content = &inner[..len];
+        let content_type = inner[len];
         if content_type != HANDSHAKE && self.message_bytes > 0 {
             return Err(TlsError::UnexpectedMessage("record inside a handshake message"));
         }
@@ -208,7 +209,8 @@ mod tests {
     fn records(key: &mut TrafficKey, inners: &[&[u8]]) -> Vec<u8> {
         let record = |inner: &&[u8]| {
             let [high, low] = ((inner.len() + TAG_BYTES) as u16).to_be_bytes();
-            let (header, mut body) = ([APPLICATION_DATA, 3, 3, high, low], inner.to_vec());
+            let header = [APPLICATION_DATA, 3, 3, high, low];
+            let mut body = inner.to_vec();
             let nonce = key.next_nonce().expect("number record");
             key.aead.seal_in_place_append_tag(nonce, Aad::from(header), &mut body).expect("encrypt record");
             [&header[..], &body].concat()

@@ -33,7 +33,8 @@ impl KeyType for OutputBytes {
 /// HKDF-Expand-Label with an empty context (RFC 8446 §7.1).
 fn expand_label(secret: &Prk, label: &[u8], output: &mut [u8]) -> Result<(), TlsError> {
     const PREFIX: &[u8] = b"tls13 ";
-    let (output_len, label_len) = ((output.len() as u16).to_be_bytes(), [(PREFIX.len() + label.len()) as u8]);
+    let output_len = (output.len() as u16).to_be_bytes();
+    let label_len = [(PREFIX.len() + label.len()) as u8];
     let info = [&output_len[..], &label_len, PREFIX, label, &[0]];
     secret
         .expand(&info, OutputBytes(output.len()))
@@ -48,7 +49,8 @@ impl TrafficKey {
             return Err(DERIVATION_FAILED);
         }
         let prk = Prk::new_less_safe(hash, &secret.bytes);
-        let (mut key, mut iv) = (Zeroizing::new(vec![0; cipher.key_len()]), [0; NONCE_LEN]);
+        let mut key = Zeroizing::new(vec![0; cipher.key_len()]);
+        let mut iv = [0; NONCE_LEN];
         expand_label(&prk, b"key", &mut key)?;
         expand_label(&prk, b"iv", &mut iv)?;
         let aead = LessSafeKey::new(UnboundKey::new(cipher, &key).map_err(|_| DERIVATION_FAILED)?);

@@ -56,7 +56,8 @@ impl Pair {
         #[expect(deprecated, reason = "the provider that the nodes use")]
         let mut provider = rustls::crypto::ring::default_provider();
         provider.cipher_suites.retain(|offered| u16::from(offered.suite()) == suite as u16);
-        let (provider, secrets) = (Arc::new(provider), Arc::new(Secrets::default()));
+        let provider = Arc::new(provider);
+        let secrets = Arc::new(Secrets::default());
         let identity = rcgen::generate_simple_self_signed(["peer".to_owned()]).expect("generate certificate");
         let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
         let mut roots = RootCertStore::empty();
@@ -79,7 +80,8 @@ impl Pair {
 
         let secret = |label| TrafficSecret::new(&secrets.0.lock().expect("lock secrets")[label], 0);
         let peer = if role == Role::Client { server } else { client };
-        let (client, server) = (secret("CLIENT_TRAFFIC_SECRET_0"), secret("SERVER_TRAFFIC_SECRET_0"));
+        let client = secret("CLIENT_TRAFFIC_SECRET_0");
+        let server = secret("SERVER_TRAFFIC_SECRET_0");
         let session = Session { role, suite, client, server, key_limit };
         let (encryptor, decryptor) = session.into_halves().expect("derive keys");
         Self { encryptor, decryptor, peer }
@@ -96,7 +98,8 @@ impl Pair {
 
     /// Receives the peer's output in pieces that do not align with records.
     fn receive(&mut self) -> Vec<u8> {
-        let (mut buffer, mut content) = (Vec::new(), Vec::new());
+        let mut buffer = Vec::new();
+        let mut content = Vec::new();
         for piece in output(&mut self.peer).chunks(33_001) {
             buffer.extend(piece);
             let decrypted = self.decryptor.decrypt_all(&mut buffer);

@@ -131,7 +131,8 @@ mod tests {
     #[test]
     fn lanes_leave_their_numa_node_only_for_an_idle_core() {
         for (devices, expected) in [([3, 1, 0, 2, 2, 3, 1, 0], 0), ([2; 8], 24)] {
-            let (allocator, mut remote_lanes) = (four_sockets(), 0);
+            let allocator = four_sockets();
+            let mut remote_lanes = 0;
             for (device, node) in (0..).zip(devices) {
                 remote_lanes +=
                     attach(&allocator, device, node).iter().filter(|core| **core / 8 != node).count();

@@ -29,7 +29,8 @@ fn is_retired(state: &State, device: &Uuid) -> bool {
 impl<P: Platform> Engine<P> {
     /// Returns the ID of a pool, assigning one if the name is new.
     pub(crate) async fn pool_id(&self, name: &str) -> Result<Uuid, StateError> {
-        let (name, new) = (name.to_owned(), self.platform.new_id());
+        let name = name.to_owned();
+        let new = self.platform.new_id();
         self.metadata.update(move |state| *state.pools.entry(name).or_insert(new)).await
     }
 
@@ -87,12 +88,15 @@ impl<P: Platform> Engine<P> {
         let adding = Rc::new(path.to_owned());
         self.adding.replace(Rc::downgrade(&adding));
         let pool = self.pool_id(pool).await?;
-        let (mut rules, state) = (self.claim_rules()?, self.state()?);
+        let mut rules = self.claim_rules()?;
+        let state = self.state()?;
         rules.pools.insert(pool);
         // A retired device is empty, so it can be added again without formatting.
         rules.removed.retain(|id| !is_retired(&state, id));
         let device = self.open_device(path, Some(pool), &rules, self.platform.now()).await?;
-        let (id, pool, path) = (device.id(), device.superblock.pool, path.to_owned());
+        let id = device.id();
+        let pool = device.superblock.pool;
+        let path = path.to_owned();
         if let Some(duplicate) = self.devices.borrow().get(&id) {
             return Err(DeviceError::DuplicateId(id, duplicate.path.clone(), path).into());
         }

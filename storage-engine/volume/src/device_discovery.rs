@@ -84,7 +84,8 @@ impl<P: Platform> Engine<P> {
 
     /// Returns the configured and added device paths, with the pool for an unowned device at each.
     fn known_paths(&self) -> Result<BTreeMap<PathBuf, Option<Uuid>>, StateError> {
-        let (state, pools) = (self.state()?, self.pools()?);
+        let state = self.state()?;
+        let pools = self.pools()?;
         let configured = self.settings.pools.iter();
         let configured =
             configured.flat_map(|(name, pool)| pool.devices.iter().map(move |path| (path, name)));
@@ -94,7 +95,8 @@ impl<P: Platform> Engine<P> {
 
     /// Opens all available devices at startup, and logs those that are skipped or missing.
     pub(crate) async fn discover(&self) -> Result<Vec<Device<P>>, StateError> {
-        let (rules, deadline) = (self.claim_rules()?, self.platform.now() + BUSY_TIMEOUT);
+        let rules = self.claim_rules()?;
+        let deadline = self.platform.now() + BUSY_TIMEOUT;
         let open = async |path: &Path, pool| {
             self.open_device(path, pool, &rules, deadline)
                 .await
@@ -128,7 +130,8 @@ impl<P: Platform> Engine<P> {
     ) -> Result<Vec<Device<P>>, StateError> {
         let attached: BTreeMap<Uuid, PathBuf> =
             self.devices.borrow().iter().map(|(id, device)| (*id, device.path.clone())).collect();
-        let (rules, mut paths) = (self.claim_rules()?, self.known_paths()?);
+        let rules = self.claim_rules()?;
+        let mut paths = self.known_paths()?;
         let adding = self.adding.borrow().upgrade();
         paths.retain(|path, _| attached.values().chain(adding.as_deref()).all(|used| used != path));
         drop(adding);
@@ -171,7 +174,8 @@ impl<P: Platform> Engine<P> {
 
     /// Searches unknown paths for devices that hold data and are not in `located`.
     async fn scan_block_devices(&self, located: BTreeSet<Uuid>) -> Result<Vec<(PathBuf, Uuid)>, StateError> {
-        let (missing, known) = (&self.state()?.devices_with_data() - &located, self.known_paths()?);
+        let missing = &self.state()?.devices_with_data() - &located;
+        let known = self.known_paths()?;
         let paths = if missing.is_empty() { Vec::new() } else { self.platform.block_devices() };
         let mut found = Vec::new();
         for path in paths.into_iter().filter(|path| !known.contains_key(path)) {
@@ -194,7 +198,8 @@ impl<P: Platform> Engine<P> {
         deadline: Instant,
     ) -> Result<Device<P>, DeviceError> {
         let handle = lock(&self.platform, path, deadline).await?;
-        let (device, rules) = (handle.clone(), rules.clone());
+        let device = handle.clone();
+        let rules = rules.clone();
         let claimed = self.platform.run_on(0, move |core| async move {
             let disk = core.platform.open_disk(&device)?;
             Ok::<_, DeviceError>((

@@ -57,7 +57,8 @@ impl<P: Platform> Device<P> {
             );
         }
         if drive.smart.is_some_and(|smart| smart.has_failed_backup()) {
-            (self.is_volatile, self.cache_id) = (true, None);
+            self.is_volatile = true;
+            self.cache_id = None;
         }
         self.drive = Some(drive);
     }
@@ -173,7 +174,8 @@ impl<P: Platform> Engine<P> {
 
     /// Spawns a task on the control thread that runs until [`Engine::stop`].
     pub fn spawn(self: &Rc<Self>, task: impl Future<Output = ()> + 'static) {
-        let (engine, task) = (Rc::clone(self), Box::pin(task));
+        let engine = Rc::clone(self);
+        let task = Box::pin(task);
         self.platform.spawn(async move {
             engine.stopped.run(task).await;
         });

@@ -85,7 +85,8 @@ impl Poller {
         let devices: Vec<_> = engine.devices.borrow().values().cloned().collect();
         // Detach concurrently: the holder of the placement lock may be blocked on any of the failed devices.
         let checks = devices.into_iter().map(|device| async move {
-            let (id, reason) = (device.id(), engine.check_device(&device).await?);
+            let id = device.id();
+            let reason = engine.check_device(&device).await?;
             tracing::error!(device = %id, path = %device.path.display(), reason, "device failed; detaching it");
             engine.detach_device(id, reason).await.ok().map(|()| id)
         });
@@ -104,7 +105,8 @@ impl Poller {
                 engine.update_budgets(&mut map).await?;
             }
             for device in engine.device_statuses().await? {
-                let (capacity, free_bytes) = (device.used_bytes + device.free_bytes, device.free_bytes);
+                let capacity = device.used_bytes + device.free_bytes;
+                let free_bytes = device.free_bytes;
                 if device.used_bytes < capacity / 100 * NEARLY_FULL_PERCENT {
                     self.nearly_full.remove(&device.id);
                 } else if capacity > 0 && self.nearly_full.insert(device.id.clone()) {
@@ -119,7 +121,8 @@ impl Poller {
 impl<P: Platform> Engine<P> {
     /// Returns the reason if a device has disappeared, shrunk, failed or stopped responding.
     async fn check_device(&self, device: &Device<P>) -> Option<String> {
-        let (id, expected) = (device.id(), device.superblock.layout.device_blocks() * BLOCK_BYTES as u64);
+        let id = device.id();
+        let expected = device.superblock.layout.device_blocks() * BLOCK_BYTES as u64;
         match self.platform.device_bytes(&device.handle).await {
             Ok(0) => Some("device was unplugged or truncated".to_owned()),
             Ok(bytes) if bytes < expected => Some(format!("device shrank from {expected} to {bytes} bytes")),
@@ -190,7 +193,8 @@ impl<P: Platform> Engine<P> {
         };
         let attached: BTreeMap<_, _> =
             self.devices.borrow().iter().map(|(id, device)| (*id, record(device))).collect();
-        let (state, now_s) = (self.state()?, self.platform.unix_time_s());
+        let state = self.state()?;
+        let now_s = self.platform.unix_time_s();
         if !state.devices.iter().filter(|(_, device)| device.presence == Presence::Present).eq(&attached) {
             self.metadata.update(move |state| state.set_attached(attached, now_s)).await?;
             self.devices_changed.notify_one();
@@ -219,7 +223,8 @@ impl<P: Platform> Engine<P> {
             devices.iter().zip(&cores).map(|(device, cores)| self.open_lanes(device, cores, config));
         let opened = join_all(opening).await;
         for ((device, lane_cores), opened) in devices.into_iter().zip(cores).zip(opened) {
-            let (id, pool) = (device.id(), device.superblock.pool);
+            let id = device.id();
+            let pool = device.superblock.pool;
             let lanes = match opened? {
                 Ok(lanes) => lanes,
                 Err(error) => {
@@ -235,8 +240,8 @@ impl<P: Platform> Engine<P> {
             };
             self.faults.borrow_mut().remove(&id);
             self.mover.exhausted.borrow_mut().remove(&id);
-            let (space, shards_max) =
-                (DeviceSpace::new(&device.superblock), Root::shards_max(&device.superblock.layout));
+            let space = DeviceSpace::new(&device.superblock);
+            let shards_max = Root::shards_max(&device.superblock.layout);
             map.attach(id, DeviceCapacity { pool, lane_cores, space, shards_max });
             for (lane, shards) in (0..).zip(lanes) {
                 shards.into_iter().for_each(|(shard, stage)| map.record_stage(shard, (id, lane), stage));
@@ -263,8 +268,10 @@ impl<P: Platform> Engine<P> {
         cores: &[CoreId],
         config: LaneConfig,
     ) -> Result<Result<Vec<Vec<(ShardId, ShardStage)>>, AttachError>, CoreStopped> {
-        let (superblock, handle) = (&device.superblock, device.handle.clone());
-        let (id, layout) = (superblock.device, superblock.layout);
+        let superblock = &device.superblock;
+        let handle = device.handle.clone();
+        let id = superblock.device;
+        let layout = superblock.layout;
         let slabs = self.platform.run_on(cores.first().copied().unwrap_or(0), move |core| async move {
             let disk = core.platform.open_disk(&handle)?;
             Ok(SlabMap::read(core.world(), &disk, id, &layout).await?)
@@ -275,7 +282,8 @@ impl<P: Platform> Engine<P> {
         };
         let config = LaneConfig { non_atomic_writes: superblock.non_atomic_writes, ..config };
         let opening = (0..).zip(cores).map(|(lane, core)| {
-            let (handle, slabs) = (device.handle.clone(), Arc::clone(&slabs));
+            let handle = device.handle.clone();
+            let slabs = Arc::clone(&slabs);
             let config = LaneConfig { reached: self.journal_positions.get(id.0, lane), ..config };
             self.platform.run_on(*core, move |core| async move {
                 let opened =

@@ -132,7 +132,8 @@ impl Mover {
     }
 
     pub(crate) fn record_result(&self, shard: &Candidate, result: Result<(), MoveError>, at: Instant) {
-        let (device, mut failures) = (shard.lane.0, self.failures.borrow_mut());
+        let device = shard.lane.0;
+        let mut failures = self.failures.borrow_mut();
         let previous = failures.remove(&(device, shard.id));
         if let Err(error) = result {
             let backoff = if matches!(error, MoveError::Transfer(TransferError::Canceled)) {

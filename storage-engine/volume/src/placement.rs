@@ -487,7 +487,8 @@ mod tests {
 
     #[test]
     fn clone_is_available_only_in_the_lane_of_all_its_ancestors() {
-        let ((mut map, mut replicas), lane) = (node(&[(1, &[0, 1], 10), (1, &[2], 1000)]), (id(0), 1));
+        let (mut map, mut replicas) = node(&[(1, &[0, 1], 10), (1, &[2], 1000)]);
+        let lane = (id(0), 1);
         replicas[0].ancestors = vec![id(7), id(8)];
         for (volume, index) in [(7, 0), (8, 0), (7, 1)] {
             map.record(shard_in(id(volume), shard(index)), lane);
@@ -499,7 +500,8 @@ mod tests {
 
     #[test]
     fn lost_ancestor_is_recreated_beside_its_clones_once_none_is_in_sync() {
-        let ((mut map, mut replicas), lane) = (node(&[(1, &[0, 1], 10), (1, &[2], 1000)]), (id(0), 1));
+        let (mut map, mut replicas) = node(&[(1, &[0, 1], 10), (1, &[2], 1000)]);
+        let lane = (id(0), 1);
         map.record(shard_in(id(7), shard(0)), lane);
         for (in_sync, expected) in [(Some(id(7)), vec![]), (None, vec![lane])] {
             replicas[0].clones = Clones { volumes: vec![id(7)], in_sync };
@@ -509,7 +511,8 @@ mod tests {
 
     #[test]
     fn lost_clone_is_recreated_beside_its_ancestor_if_several_lanes_are_damaged() {
-        let ((mut map, mut replicas), lane) = (node(&[(1, &[0, 1], 1000)]), (id(0), 1));
+        let (mut map, mut replicas) = node(&[(1, &[0, 1], 1000)]);
+        let lane = (id(0), 1);
         map.record(shard_in(id(7), shard(0)), lane);
         map.incomplete.extend([(id(0), 0), lane].map(|lane| (shard(0).segment, lane)));
         replicas[0].ancestors = vec![id(7)];
@@ -518,7 +521,8 @@ mod tests {
 
     #[test]
     fn ancestor_of_an_in_sync_clone_is_recreated_only_as_damaged() {
-        let ((mut map, mut replicas), lane) = (node(&[(1, &[0, 1], 1000)]), (id(0), 1));
+        let (mut map, mut replicas) = node(&[(1, &[0, 1], 1000)]);
+        let lane = (id(0), 1);
         map.record(shard_in(id(7), shard(0)), lane);
         replicas[0].clones = Clones { volumes: vec![id(7)], in_sync: Some(id(7)) };
         for (incomplete, expected) in [((id(0), 0), vec![]), (lane, vec![lane])] {

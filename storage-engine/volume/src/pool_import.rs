@@ -41,7 +41,8 @@ impl ImportedPool {
         for id in &devices {
             let is_volatile = previous.devices.get(id).is_none_or(|device| device.is_volatile);
             // The previous path may name another device here.
-            let (path, presence) = (PathBuf::new(), Presence::Missing { since_s: now_s });
+            let path = PathBuf::new();
+            let presence = Presence::Missing { since_s: now_s };
             state.devices.insert(*id, DeviceState { pool, path, is_volatile, presence });
             state.stale_segments.extend(previous.stale_segments.get(id).map(|stale| (*id, stale.clone())));
             for (volume, _) in previous.deleted.iter().filter(|(_, unfreed)| unfreed.contains(id)) {
@@ -79,7 +80,8 @@ impl<P: Platform> Engine<P> {
     /// # Errors
     /// Fails if the device is in use, has changed since it was read, or cannot be written.
     pub async fn take_ownership(&self, found: &DeviceBackup) -> Result<(), DeviceError> {
-        let (node, expected) = (self.node, (found.device, found.node));
+        let node = self.node;
+        let expected = (found.device, found.node);
         if found.node == node {
             return Ok(());
         }

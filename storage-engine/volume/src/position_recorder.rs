@@ -36,7 +36,8 @@ impl<P: Platform> Engine<P> {
 
 /// Saves the positions whenever they have changed. An idle node writes nothing.
 pub(crate) async fn run<P: Platform>(engine: Rc<Engine<P>>) {
-    let (mut saved, mut is_failing) = (Vec::new(), false);
+    let mut saved = Vec::new();
+    let mut is_failing = false;
     while let Ok(rows) = engine.current_rows().await {
         if rows != saved
             && let Ok(bytes) = serde_json::to_vec(&rows)

@@ -40,7 +40,9 @@ async fn measure<C: CorePlatform>(
     world: &C::World,
     operation: impl AsyncFn(u32) -> Option<()>,
 ) -> Option<ProbeResult> {
-    let (mut completed, mut total_ns, mut squares) = (0, 0, 0);
+    let mut completed = 0;
+    let mut total_ns = 0;
+    let mut squares = 0;
     while completed < C::PROBE_OPERATIONS && total_ns < PROBE_TIME.as_nanos() {
         let start = world.now();
         if let Some(result) = until(world.sleep(PROBE_OPERATION_TIMEOUT), operation(completed)).await {
@@ -63,7 +65,8 @@ impl<P: Platform> Engine<P> {
         let block = superblock.layout.scratch_block();
         let core = (id.as_u128() % u128::from(self.platform.core_count())) as CoreId;
         let probe = self.platform.run_on(core, move |core| async move {
-            let (world, disk) = (core.world(), core.platform.open_disk(&handle).ok()?);
+            let world = core.world();
+            let disk = core.platform.open_disk(&handle).ok()?;
             let write = async |index: u32| {
                 // Some devices elide writes of zeroes.
                 let mut data = world.spare_buffer(1);

@@ -114,9 +114,11 @@ impl<P: Platform> Engine<P> {
         segments: Vec<(u32, Vec<ReplicaState>)>,
         mut clones: BTreeMap<Uuid, Clones>,
     ) -> Result<ShardCores, EngineError> {
-        let (mut cores, mut by_core) = (ShardCores::new(), BTreeMap::<CoreId, Vec<_>>::new());
+        let mut cores = ShardCores::new();
+        let mut by_core = BTreeMap::<CoreId, Vec<_>>::new();
         map.set_layout(volume, layout);
-        let (state, mut counts) = (self.state()?, map.volume_counts(volume));
+        let state = self.state()?;
+        let mut counts = map.volume_counts(volume);
         for (index, replicas) in segments {
             let segment = SegmentId { volume, index };
             let replicas = Vec::from_iter(replicas.into_iter().map(|record| LinkedReplica {
@@ -196,7 +198,8 @@ impl<P: Platform> Engine<P> {
         // The lock prevents a new replica of this segment from being opened meanwhile. The record is read under it,
         // because a shard move adds its destination to the replica's devices.
         let mut map = self.placement.lock().await;
-        let (volume, state) = (segment.volume, self.state()?);
+        let volume = segment.volume;
+        let state = self.state()?;
         let Some(replica) = state.segment_replicas(segment).iter().find(|replica| replica.id == id) else {
             return Ok(true);
         };

@@ -71,7 +71,8 @@ impl<P: Platform> Engine<P> {
     /// Scrubs the least recently scrubbed open volume, if a pass is due.
     async fn scrub_next(&self, interval: Duration) -> Result<(), EngineError> {
         let open = self.platform.run_on(0, |core| async move { core.map_volumes(|_| ()).await }).await?;
-        let (state, now_s) = (self.state()?, self.platform.unix_time_s());
+        let state = self.state()?;
+        let now_s = self.platform.unix_time_s();
         // Include volumes with another primary, so that a failover to this node does not restart the interval.
         let new = open.keys().chain(state.volume_records.keys()).filter(|id| !state.scrubs.contains_key(*id));
         let new: Vec<_> = new.map(|id| (*id, initial_state(now_s))).collect();

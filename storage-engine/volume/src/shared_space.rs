@@ -83,7 +83,8 @@ impl<P: Platform> Engine<P> {
             previous.iter().map(|(pool, limit)| (*pool, limit.remaining_extents.load(Relaxed))),
         );
         let allocated = self.allocated_bytes(&map).await?;
-        let (mut limits, mut usages) = (BTreeMap::new(), BTreeMap::new());
+        let mut limits = BTreeMap::new();
+        let mut usages = BTreeMap::new();
         for (pool, policy) in policies {
             let (volumes, usage) = policy.resolve(allocated.get(&pool).unwrap_or(&BTreeMap::new()));
             if volumes.is_empty() {

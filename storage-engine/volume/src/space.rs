@@ -183,8 +183,8 @@ mod tests {
     fn layered_quota_is_a_packed_rewrite_plus_a_share_of_what_snapshots_hold() {
         let layout = Layout::new(512 * EXTENT_BYTES, SEGMENT_BYTES, 2).expect("valid layout");
         let quotas = |head, held_extents, used: [u64; 2]| {
-            let (segment, used) =
-                (SegmentId { volume: uuid::Uuid::nil(), index: 0 }, (0..).zip(used).collect());
+            let segment = SegmentId { volume: uuid::Uuid::nil(), index: 0 };
+            let used = (0..).zip(used).collect();
             Vec::from_iter(
                 LayeredSpace { head, held_extents }.quotas(&layout, segment, &used).map(|(_, quota)| quota),
             )

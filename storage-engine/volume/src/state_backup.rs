@@ -77,7 +77,8 @@ pub(crate) async fn read_all<P: Platform>(
     added: &[&PathBuf],
 ) -> Vec<DeviceBackup> {
     let configured = settings.pools.values().flat_map(|pool| &pool.devices);
-    let (mut found, deadline) = (Vec::new(), platform.now() + BUSY_TIMEOUT);
+    let mut found = Vec::new();
+    let deadline = platform.now() + BUSY_TIMEOUT;
     for path in configured.chain(added.iter().copied()).collect::<BTreeSet<_>>() {
         let Ok(device) = lock(platform, path, deadline).await else { continue };
         let path = path.clone();
@@ -264,7 +265,8 @@ enum Update {
 impl SlotContents {
     /// Returns the update that appends the changes up to `state`, unless it is time for a rewrite.
     fn extension(&self, state: &State, capacity: u64, now: Instant) -> Option<Update> {
-        let (changes, (time, bytes)) = (encode_changes(&self.state, state).ok()?, self.rewritten);
+        let changes = encode_changes(&self.state, state).ok()?;
+        let (time, bytes) = self.rewritten;
         let total = self.header.body_blocks() * BLOCK_BYTES as u64 + changes.len() as u64;
         (total <= capacity.min(2 * bytes) && now.since(time) < EXTEND_FOR)
             .then_some(Update::Extend(self.header, changes))
@@ -273,7 +275,8 @@ impl SlotContents {
 
 /// Keeps the backup on every attached device up to date.
 pub(crate) async fn run<P: Platform>(engine: Rc<Engine<P>>) {
-    let (platform, progress) = (&engine.platform, &engine.backups);
+    let platform = &engine.platform;
+    let progress = &engine.backups;
     let mut written: BTreeMap<Uuid, LastWrite> = BTreeMap::new();
     while let Ok(state) = engine.state() {
         let start = platform.now();
@@ -290,7 +293,8 @@ pub(crate) async fn run<P: Platform>(engine: Rc<Engine<P>>) {
             _ => compressed.clone(),
         };
         let writes = outdated.into_iter().map(async |device| {
-            let (id, last) = (device.id(), written.get(&device.id()).cloned());
+            let id = device.id();
+            let last = written.get(&device.id()).cloned();
             (id, back_up(&engine, device, last, (&state, &encode)).await.unwrap_or(LastWrite::Failed))
         });
         let results = join_all(writes).await;
@@ -312,8 +316,11 @@ async fn back_up<P: Platform>(
     last: Option<LastWrite>,
     (state, encode): (&Arc<State>, impl Fn(u64) -> Option<Vec<u8>>),
 ) -> Option<LastWrite> {
-    let (id, capacity, revision) = (device.id(), capacity(&device.superblock), state.revision);
-    let (progress, now) = (&engine.backups, engine.platform.now());
+    let id = device.id();
+    let capacity = capacity(&device.superblock);
+    let revision = state.revision;
+    let progress = &engine.backups;
+    let now = engine.platform.now();
     let has_failed = matches!(last, Some(LastWrite::Failed));
     let (newer, older) = match last {
         Some(LastWrite::Succeeded { newer, older, .. }) => (newer, older),
@@ -363,7 +370,8 @@ async fn write<P: Platform>(
     update: Update,
 ) -> Option<Result<CatalogHeader, Box<dyn Error + Send + Sync>>> {
     let write = platform.run_on(0, move |core| async move {
-        let (world, disk) = (core.world(), core.platform.open_disk(&handle)?);
+        let world = core.world();
+        let disk = core.platform.open_disk(&handle)?;
         let read = async || match read_catalog(world, &disk, &superblock).await {
             Err(CatalogError::BothBad { .. }) => Ok((0, Vec::new())),
             catalog => catalog.map(|catalog| (catalog.generation, catalog.bytes)),

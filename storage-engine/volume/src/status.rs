@@ -207,7 +207,8 @@ impl<P: Platform> Engine<P> {
                 statuses.into_iter().map(|(id, status)| (id, (status, core.extent_counts(id)))),
             )
         });
-        let (cores, state) = (cores.await?, self.state()?);
+        let cores = cores.await?;
+        let state = self.state()?;
         let status = |spec: &VolumeSpec| {
             let cores: Option<Vec<_>> = cores.iter().map(|volumes| volumes.get(&spec.id)).collect();
             let scrub = state.scrubs.get(&spec.id).copied().unwrap_or_default();
@@ -240,7 +241,8 @@ impl<P: Platform> Engine<P> {
     /// # Errors
     /// Fails if the node is shutting down.
     pub async fn device_statuses(&self) -> Result<Vec<DeviceStatus>, EngineError> {
-        let (state, now_s) = (self.state()?, self.platform.unix_time_s());
+        let state = self.state()?;
+        let now_s = self.platform.unix_time_s();
         let mut statuses = Vec::new();
         for (&id, device) in state.devices.iter().filter(|(_, device)| !device.presence.is_removed()) {
             let mut status = DeviceStatus {
@@ -254,8 +256,8 @@ impl<P: Platform> Engine<P> {
                 ..DeviceStatus::default()
             };
             if let Some(attached) = self.devices.borrow().get(&id) {
-                (status.drive, status.non_atomic_writes) =
-                    (attached.drive.clone(), attached.superblock.non_atomic_writes);
+                status.drive = attached.drive.clone();
+                status.non_atomic_writes = attached.superblock.non_atomic_writes;
             }
             if let Some(capacity) = self.device_capacity(id) {
                 self.add_lane_counters(id, &mut status).await?;
@@ -291,7 +293,9 @@ impl<P: Platform> Engine<P> {
                 )
             }))
         });
-        let (lanes, state, pool) = (lanes.await?, self.state()?, status.pool_id);
+        let lanes = lanes.await?;
+        let state = self.state()?;
+        let pool = status.pool_id;
         // A device that returns with older contents also has shards that were freed since, which nothing reads.
         let is_in_use = |shard: &ShardId| {
             state.segment_replicas(shard.segment).iter().any(|replica| replica.pool == pool)

@@ -159,8 +159,8 @@ impl<P: Platform> Engine<P> {
         let route = route.await.ok().flatten().ok_or(IoError::NotPrimary)?;
         let mut cores = BTreeMap::<CoreId, Vec<Part>>::new();
         for mut rest in ranges {
-            let (range, is_discard) =
-                (rest.range.clone(), transfer == Transfer::Write && rest.data.is_empty());
+            let range = rest.range.clone();
+            let is_discard = transfer == Transfer::Write && rest.data.is_empty();
             let step = if is_discard { range.end - range.start } else { PIECE_BYTES };
             for start in range.clone().step_by(step.max(1) as usize) {
                 for piece in route.layout.pieces(start, step.min(range.end - start)) {

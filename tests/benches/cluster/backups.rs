@@ -94,8 +94,8 @@ impl Bench {
 
     /// Prints the throughput of full backups and restores, and leaves the backup `full`.
     fn compare_with_rclone(&self, rounds: usize) {
-        let (object, mut points) =
-            (format!(":s3:{}-rclone/image", URL.trim_start_matches("s3://")), Vec::new());
+        let object = format!(":s3:{}-rclone/image", URL.trim_start_matches("s3://"));
+        let mut points = Vec::new();
         for round in 0..rounds {
             if round > 0 {
                 self.seconds("backup delete db@full --yes");
@@ -155,7 +155,8 @@ pub(crate) fn run(settings: Settings) {
     );
 
     let (changed, uploaded) = bench.change_and_back_up(LARGE_CHANGE);
-    let (mib, ratio) = (changed as u64 >> 20, uploaded / changed);
+    let mib = changed as u64 >> 20;
+    let ratio = uploaded / changed;
     println!("| uploaded ÷ changed bytes, {mib} MiB of random 4 KiB writes | {ratio:.2} |");
     sizes.push((changed, uploaded));
     while sizes.last().is_some_and(|(_, uploaded)| *uploaded < VOLUME_BYTES as f64 / 2.0) {

@@ -128,7 +128,9 @@ pub(crate) fn run(settings: Settings) {
         .map(|(name, replicas)| Endpoint::create(&cluster, &portals, name, replicas));
     let (encrypting, encrypted_portals, _) = form("false", |_| "memory:2 GiB".to_owned());
     let encrypted = Endpoint::create(&encrypting, &encrypted_portals, "two", "2");
-    let (mut depth_1, mut depth_128, mut encryption_ratios) = (Vec::new(), Vec::new(), Vec::new());
+    let mut depth_1 = Vec::new();
+    let mut depth_128 = Vec::new();
+    let mut encryption_ratios = Vec::new();
     for _ in 0..settings.rounds {
         depth_1.push((local.write(settings, 4, 1).1, round_trip(), two.write(settings, 4, 1).1));
         depth_128.push((two.write(settings, 4, 128).0, three.write(settings, 4, 128).0));

@@ -143,7 +143,8 @@ async fn format<W: OpenDevice>(disk: &W::Disk, lanes: u32) -> Result<(), String>
 async fn open_lanes<W: OpenDevice>(disk: &W::Disk, config: LaneConfig) -> Result<Vec<Lane<W>>, String> {
     let world = W::default();
     let superblock = device::open(&world, disk).await.map_err(error_context("open a device"))?.superblock;
-    let (device, layout) = (superblock.device, superblock.layout);
+    let device = superblock.device;
+    let layout = superblock.layout;
     let slabs =
         SlabMap::read(&world, disk, device, &layout).await.map_err(error_context("read the slab map"))?;
     let slabs = Arc::new(slabs);
@@ -171,7 +172,8 @@ impl<W: OpenDevice> Fixture<W> {
         let replicas: Vec<_> =
             (1..=shape.replicas).map(|id| ReplicaId(Uuid::from_u128(id as u128))).collect();
         let membership = Rc::new(FakeMembership::default());
-        let (mut peers, mut open) = (Vec::new(), Vec::new());
+        let mut peers = Vec::new();
+        let mut open = Vec::new();
         for index in 0..layout.segments() {
             let segment = SegmentId { volume: VOLUME, index };
             let mut shards = Vec::new();

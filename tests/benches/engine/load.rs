@@ -84,7 +84,8 @@ pub(crate) async fn run<W: OpenDevice>(
     };
     let workers: Vec<_> = (0..depth)
         .map(|worker| {
-            let (fixture, done) = (Rc::clone(fixture), Rc::clone(&done));
+            let fixture = Rc::clone(fixture);
+            let done = Rc::clone(&done);
             spawn_join(async move {
                 let rng = BlockPicker(Cell::new(worker as u64 * 7919 + 1));
                 while should_continue(done.get()) {

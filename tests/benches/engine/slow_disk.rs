@@ -34,7 +34,8 @@ pub(crate) struct SlowDisk {
 
 impl SlowDisk {
     async fn delayed<T>(&self, work: impl Future<Output = T>) -> T {
-        let (now, mut busy) = (ReactorWorld.now(), self.busy.get());
+        let now = ReactorWorld.now();
+        let mut busy = self.busy.get();
         let end = busy[0].max(now) + LATENCY;
         busy[0] = end;
         busy.sort_unstable();

@@ -104,7 +104,8 @@ fn resident() -> Result<f64, String> {
 }
 
 async fn open(shape: &FixtureConfig, epoch: u32, after: &str) -> Result<Rc<Fixture>, String> {
-    let (start_time, before) = (now(), resident()?);
+    let start_time = now();
+    let before = resident()?;
     let fixture: Fixture = Fixture::open(shape, epoch).await?;
     let seconds = (now() - start_time).as_secs_f64();
     let cached: u64 = fixture.lanes.iter().map(|lane| lane.counters().cached_pages).sum();

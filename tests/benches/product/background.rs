@@ -42,7 +42,8 @@ struct Fixture {
 
 impl Fixture {
     fn new(job: Job, mib: u64, (throttle, cap): (&Throttle, RateLimit)) -> io::Result<Self> {
-        let (devices, server) = (create_devices(2)?, Server::start_cluster(&Build::current(), "", ""));
+        let devices = create_devices(2)?;
+        let server = Server::start_cluster(&Build::current(), "", "");
         server.add_devices(&devices[..1]);
         let volume = server.create_volume("db", &format!("--size {mib}m --replicas 1"));
         volume.fill(mib);
@@ -86,7 +87,9 @@ impl Fixture {
 
     /// Returns the MiB/s of a running job while `load` runs, and its result.
     fn measure<T>(&self, job: Job, load: impl FnOnce() -> T) -> (f64, T) {
-        let (before, started, result) = (self.progress(job), Instant::now(), load());
+        let before = self.progress(job);
+        let started = Instant::now();
+        let result = load();
         ((self.progress(job) - before) / started.elapsed().as_secs_f64() / f64::from(1 << 20), result)
     }
 }
@@ -103,7 +106,8 @@ fn compare(
     job: Job,
     load: &str,
 ) -> (Samples, Vec<Outcome>) {
-    let (seconds, mut outcomes) = (TIME_FACTOR * settings.seconds, Vec::new());
+    let seconds = TIME_FACTOR * settings.seconds;
+    let mut outcomes = Vec::new();
     let [idle, _] = interleave(settings.rounds.div_ceil(2), |index| {
         let fixture = Fixture::new(job, seconds * MIB_PER_SECOND, throttle).expect("set up devices");
         if index == 0 {
@@ -142,8 +146,8 @@ fn rate_row(figure: &str, idle: &Samples, outcomes: &[Outcome], goal: f64) {
 pub(crate) fn run(settings: &Settings) -> io::Result<()> {
     let throttle = Throttle::new()?;
     for job in [Job::Rebuild, Job::Move, Job::Scrub, Job::Reclamation] {
-        let (name, (idle, outcomes)) =
-            (format!("{job:?}").to_lowercase(), compare(settings, (&throttle, BANDWIDTH_CAP), job, LIGHT));
+        let name = format!("{job:?}").to_lowercase();
+        let (idle, outcomes) = compare(settings, (&throttle, BANDWIDTH_CAP), job, LIGHT);
         rate_row(&format!("{name} beside a 10% load ÷ idle"), &idle, &outcomes, 0.6);
         let [p50, p99] = ["p50", "p99"]
             .map(|name| medians(&outcomes, &format!("/total/all/latency_ns/{name}")).map(|ns| ns / 1e3));

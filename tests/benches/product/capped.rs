@@ -30,8 +30,10 @@ pub(crate) fn create_devices(count: usize) -> io::Result<Vec<LoopDevice>> {
 }
 
 pub(crate) fn run(settings: &Settings) -> io::Result<()> {
-    let (seconds, throttle) = (TIME_FACTOR * settings.seconds, Throttle::new()?);
-    let (devices, raw) = (create_devices(DEVICES)?, create_devices(DEVICES)?);
+    let seconds = TIME_FACTOR * settings.seconds;
+    let throttle = Throttle::new()?;
+    let devices = create_devices(DEVICES)?;
+    let raw = create_devices(DEVICES)?;
     let server = Server::start_cluster(&Build::current(), "", "");
     server.add_devices(&devices);
     let volume = server.create_mirror("db", "32g");

@@ -22,9 +22,11 @@ const CIPHER_REQUESTS: u32 = 40_000;
 /// Returns the microseconds in which OpenSSL processes one cached request, setting a tweak for each logical block.
 fn bare_cipher_us(block_size: usize, is_write: bool) -> f64 {
     let init = if is_write { CipherCtxRef::encrypt_init } else { CipherCtxRef::decrypt_init };
-    let (mut context, mut data) = (CipherCtx::new().expect("create context"), [1; REQUEST_BYTES]);
+    let mut context = CipherCtx::new().expect("create context");
+    let mut data = [1; REQUEST_BYTES];
     init(&mut context, Some(Cipher::aes_256_xts()), Some(&Vec::from_iter(0..64)), None).expect("set key");
-    let (start, tweak) = (Instant::now(), [7; 16]);
+    let start = Instant::now();
+    let tweak = [7; 16];
     // Plain loops, because the driver is not optimized.
     let mut left = CIPHER_REQUESTS as usize * (REQUEST_BYTES / block_size);
     while left > 0 {
@@ -56,7 +58,8 @@ fn compare(settings: &Settings, server: &Server, block_size: usize) {
         let time_ms = 1000 * settings.seconds / BURSTS_PER_ROUND;
         let load = format!("--cpus 1 --rw {rw} --size 4k --depth 128 --warmup 0s --time {time_ms}ms");
         let per_request = |volume: &Endpoint| {
-            let (before, report) = (cpu_us(server), volume.perf(&load));
+            let before = cpu_us(server);
+            let report = volume.perf(&load);
             (cpu_us(server) - before) / report.operations()
         };
         let [plain, encrypted, bare]: [Samples; 3] =

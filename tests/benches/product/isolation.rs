@@ -30,8 +30,8 @@ pub(crate) fn run(settings: &Settings) {
 
 /// Measures six readers of depth 4 beside one queue of depth 1023.
 pub(crate) fn deep_queue(settings: &Settings, kind: &str, volume: &Endpoint) {
-    let (read, mut totals) =
-        (|groups: &str| settings.perf(volume, &format!("--rw read {groups}")), Vec::new());
+    let read = |groups: &str| settings.perf(volume, &format!("--rw read {groups}"));
+    let mut totals = Vec::new();
     let [alone, maximum, beside] = settings.interleave(|index| match index {
         0 => read(READERS).iops(),
         1 => read(DEEP).iops(),

@@ -36,7 +36,8 @@ impl Samples {
 
     /// Returns the 95% confidence interval of the median (sign test), or the range of fewer than six values.
     pub(crate) fn interval(&self) -> (f64, f64) {
-        let (mut sorted, count) = (self.0.clone(), self.0.len() as f64);
+        let mut sorted = self.0.clone();
+        let count = self.0.len() as f64;
         sorted.sort_by(f64::total_cmp);
         let outliers = ((count - 1.0 - 1.96 * count.sqrt()) / 2.0) as usize;
         (sorted[outliers], sorted[sorted.len() - 1 - outliers])

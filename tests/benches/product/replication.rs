@@ -19,7 +19,8 @@ const VOLUME_MIB: u64 = 1024;
 const MISSED_WRITES: &str = "--rw write --depth 1 --rate 500 --warmup 0s --time 2s";
 
 pub(crate) fn run(settings: &Settings) -> io::Result<()> {
-    let (build, devices) = (Build::current(), create_devices(3)?);
+    let build = Build::current();
+    let devices = create_devices(3)?;
     let [primary, secondary, local] =
         [0, 1, 2].map(|index| pools(1, &[build.format(devices[index].path(), "")]));
     let size = format!("{VOLUME_MIB}m");
@@ -58,7 +59,8 @@ fn resync(pair: &mut Pair, devices: &[LoopDevice], cause: &str, goal: Goal) {
     let [source_before, _] = read_bytes();
     pair.secondary.node.restart().expect("restart the secondary");
     // The node has read its journals and tables by now. The resync starts once it has registered.
-    let ([_, destination_before], started) = (read_bytes(), Instant::now());
+    let [_, destination_before] = read_bytes();
+    let started = Instant::now();
     pair.primary.wait_until_healthy("db");
     let [source, destination] = read_bytes();
     let [source, destination] =

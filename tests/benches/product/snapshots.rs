@@ -54,7 +54,8 @@ fn snapshot(server: &Server, volume: &str, number: u64) {
 
 /// Returns `count` distinct random blocks below `end`.
 fn random_blocks(seed: u64, end: u64, count: u64) -> Vec<u64> {
-    let (mut random, mut seen) = (Random::new(seed), BTreeSet::new());
+    let mut random = Random::new(seed);
+    let mut seen = BTreeSet::new();
     repeat_with(|| random.below(end)).filter(|block| seen.insert(*block)).take(count as usize).collect()
 }
 
@@ -142,7 +143,8 @@ fn space() {
         snapshot(&server, "db", number);
         writer.write(random_blocks(number, BLOCKS, CHANGED_BLOCKS));
     }
-    let (added, changed) = (used_mib() - before, (SNAPSHOTS * CHANGED_BLOCKS / MIB_BLOCKS) as f64);
+    let added = used_mib() - before;
+    let changed = (SNAPSHOTS * CHANGED_BLOCKS / MIB_BLOCKS) as f64;
     let details = format!("{added} ÷ {changed} MiB; 0.13% of a fully allocated 32 GiB volume each");
     row("space for 24 snapshots ÷ bytes changed", added / changed, Goal::AtMost(1.5), &details);
 }
@@ -209,7 +211,8 @@ fn write_pause() {
     writers.iter().for_each(|writer| writer.write(vec![0]));
     let all_cpus = sched_getaffinity(None).expect("read CPU affinity");
     cluster.nodes.iter().map(Node::pid).chain([std::process::id()]).for_each(isolate_cores);
-    let (mut sequence, mut duration) = (Vec::new(), Duration::ZERO);
+    let mut sequence = Vec::new();
+    let mut duration = Duration::ZERO;
     let slowest: [Samples; 3] = interleave(ROUNDS, |index| {
         // The members of a group pause for different times, so the host alternates between them every round.
         let writer = &writers[if index == 1 { sequence.len() / 2 % 2 } else { 0 }];

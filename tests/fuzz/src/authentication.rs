@@ -92,14 +92,19 @@ impl Fixture {
         let mut connection = Connection::open(&self.server, 0).expect("connect");
         connection.connect(SUBSYSTEM, (0xFFFF, 0), 0).expect("connect admin queue");
 
-        let (mut next, mut reply, mut awaiting) = (Vec::new(), Vec::new(), None::<AwaitingSuccess<'_>>);
-        let (mut has_proved_key, mut has_succeeded) = (false, false);
+        let mut next = Vec::new();
+        let mut reply = Vec::new();
+        let mut awaiting = None::<AwaitingSuccess<'_>>;
+        let mut has_proved_key = false;
+        let mut has_succeeded = false;
         for _ in 0..STEPS_MAX {
             if input.is_empty() {
                 break;
             }
-            let ([step, offset], bytes) = (input.array(), input.string());
-            let (kind, offset) = ((step & !(REPLACE | PATCH_COMMAND)) % KINDS, usize::from(offset));
+            let [step, offset] = input.array();
+            let bytes = input.string();
+            let kind = (step & !(REPLACE | PATCH_COMMAND)) % KINDS;
+            let offset = usize::from(offset);
             let patch = |mut message: Vec<u8>| {
                 if step & PATCH_COMMAND == 0 {
                     message.resize(if step & REPLACE == 0 { message.len() } else { offset + bytes.len() }, 0);
@@ -139,7 +144,9 @@ impl Fixture {
                 );
                 next = success2.unwrap_or_default();
             } else if let Ok((message, state)) = host.reply(&message) {
-                (next, reply, awaiting) = (message.clone(), message, Some(state));
+                next = message.clone();
+                reply = message;
+                awaiting = Some(state);
             }
         }
         drop(connection);

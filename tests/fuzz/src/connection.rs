@@ -77,10 +77,12 @@ impl Host {
     /// Returns `None` if the connection is to be closed.
     fn step(&mut self, kind: u8, queue: &mut Queue, input: &mut Input<'_>) -> Option<()> {
         let was_idle = std::mem::replace(&mut self.is_idle, false);
-        let (connection, mut expects_reply) = (&mut queue.connection, false);
+        let connection = &mut queue.connection;
+        let mut expects_reply = false;
         let bytes = match kind {
             DATA => {
-                let ([omitted, offset], patch) = (input.array(), input.string());
+                let [omitted, offset] = input.array();
+                let patch = input.string();
                 let Some(r2t) = queue.transfers.pop_front() else { return Some(()) };
                 let len = r2t.u32_at(16).saturating_sub(512 * u32::from(omitted));
                 let mut header = [&r2t.header[8..16], &len.to_le_bytes(), &[0; 4]].concat();
@@ -151,7 +153,8 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let io = |opcode, sgl, blocks: u8, ids| {
         step(IO, command(opcode, 2, sgl, &[0, 0, 0, 0, 0, 0, 0, 0, blocks - 1]), ids, &[])
     };
-    let (read, data) = (io(2, Sgl::Transport(4096), 1, (0, 1)), vec![DATA | IO, 0, 0, 0]);
+    let read = io(2, Sgl::Transport(4096), 1, (0, 1));
+    let data = vec![DATA | IO, 0, 0, 0];
     let long_write = io(1, Sgl::Transport(40 * 4096), 40, (0, 2));
     let scripts = [
         vec![admin(6, 0, 4096, &[1]), admin(6, 1, 4096, &[0]), admin(2, 0, 512, &[2, 0, 127])],

@@ -65,7 +65,8 @@ pub(crate) fn blank(simulation: &Simulation) -> Device {
 }
 
 pub(crate) fn formatted(simulation: &Simulation) -> Device {
-    let (device, superblock) = (blank(simulation), superblock());
+    let device = blank(simulation);
+    let superblock = superblock();
     for (address, generation) in superblock.layout.superblocks().into_iter().zip([2, 1, 2, 1]) {
         let mut block = vec![0; BLOCK_BYTES];
         Superblock { generation, ..superblock.clone() }.encode(&mut block, address);

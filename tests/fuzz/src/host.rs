@@ -56,7 +56,9 @@ impl Server {
             let limits = Limits { stall_max: TIMEOUT, ..Limits::default() };
             let target = Target::start_with(handle, limits).await.expect("start target");
             let nqn = Nqn::parse(SUBSYSTEM).expect("parse NQN");
-            let (serial, model, hosts) = ("1".into(), "Ashlar".into(), HostAccess::any_read_write());
+            let serial = "1".into();
+            let model = "Ashlar".into();
+            let hosts = HostAccess::any_read_write();
             target
                 .add_subsystem(NewSubsystem {
                     nqn: nqn.clone(),
@@ -68,7 +70,9 @@ impl Server {
                 .await
                 .expect("add subsystem");
             for (id, lba) in [(1, LbaSize::B512), (2, LbaSize::B4096)] {
-                let (nsid, uuid, nguid) = (Nsid(id.into()), Uuid::from_u128(id.into()), Nguid([id; 16]));
+                let nsid = Nsid(id.into());
+                let uuid = Uuid::from_u128(id.into());
+                let nguid = Nguid([id; 16]);
                 let new =
                     NewNamespace { nsid, uuid, nguid, lba, blocks: None, ana_state: AnaState::Optimized };
                 let opener = MemoryOpener::new(NAMESPACE_BYTES, None, 1);
@@ -170,9 +174,11 @@ impl Connection {
             0 => Vec::new(),
             _ => crc32c::crc32c(bytes).to_le_bytes().to_vec(),
         };
-        let (hlen, trailer) = (8 + header.len(), digest(DATA_DIGEST, data));
+        let hlen = 8 + header.len();
+        let trailer = digest(DATA_DIGEST, data);
         let start = hlen + 4 * usize::from(digests & HEADER_DIGEST);
-        let (pdo, plen) = (if data.is_empty() { 0 } else { start }, start + data.len() + trailer.len());
+        let pdo = if data.is_empty() { 0 } else { start };
+        let plen = start + data.len() + trailer.len();
         let header =
             [&[kind, flags | digests, hlen as u8, pdo as u8], &(plen as u32).to_le_bytes(), header].concat();
         [&header, &digest(HEADER_DIGEST, &header), data, &trailer].concat()
@@ -204,8 +210,10 @@ impl Connection {
         let mut pdu = vec![0; 8];
         self.read(&mut pdu)?;
         let mut common = Input(&pdu);
-        let ([_, flags, hlen, pdo], plen) = (common.array(), u32::from_le_bytes(common.array()));
-        let (hlen, pdo) = (usize::from(hlen), usize::from(pdo));
+        let [_, flags, hlen, pdo] = common.array();
+        let plen = u32::from_le_bytes(common.array());
+        let hlen = usize::from(hlen);
+        let pdo = usize::from(pdo);
         pdu.resize(plen as usize, 0);
         self.read(&mut pdu[8..])?;
         let verify =

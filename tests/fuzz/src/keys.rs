@@ -18,7 +18,8 @@ fn parses<K: FromStr + PartialEq + Debug>(text: &str, print: fn(&K) -> String) -
 }
 
 pub(crate) fn run(input: &[u8]) -> Outcome {
-    let (mut input, mut text) = (Input(input), String::new());
+    let mut input = Input(input);
+    let mut text = String::new();
     while !input.is_empty() {
         match input.u8() {
             b'*' => {

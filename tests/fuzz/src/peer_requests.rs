@@ -65,9 +65,12 @@ async fn converse(
         link.send(&message, None).await.expect("send handshake");
         link.receive(&mut response).await.expect("receive handshake");
     }
-    let (mut input, mut outstanding, mut has_succeeded) = (Input(input), 0, true);
+    let mut input = Input(input);
+    let mut outstanding = 0;
+    let mut has_succeeded = true;
     while !input.is_empty() {
-        let (kind, blocks) = (input.u8(), usize::from(input.u8()) % (SimWorld::MAX_BUFFER_BLOCKS + 1));
+        let kind = input.u8();
+        let blocks = usize::from(input.u8()) % (SimWorld::MAX_BUFFER_BLOCKS + 1);
         let payload = (blocks > 0).then(|| {
             let mut buffer = world.spare_buffer(blocks);
             buffer.fill(1);
@@ -87,8 +90,10 @@ async fn converse(
 
 async fn serve(simulation: Simulation, input: Vec<u8>) -> Outcome {
     let (world, replicas) = replica::start(&simulation).await;
-    let (network, primary) = (Network::new(&simulation), simulation.world());
-    let (listener, server) = (network.listen(1, &world), replicas[0].server.clone());
+    let network = Network::new(&simulation);
+    let primary = simulation.world();
+    let listener = network.listen(1, &world);
+    let server = replicas[0].server.clone();
     world.spawn(async move { server.serve(listener.accept().await).await });
     let link = network.dialer(0, &primary, 1).dial().await.expect("connect");
     let has_succeeded = converse(&primary, link, &input).await;

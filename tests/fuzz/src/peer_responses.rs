@@ -64,9 +64,11 @@ impl Link for Patched<SimLink> {
 
     async fn receive(&self, header: &mut Vec<u8>) -> Result<Option<SimBuffer>, LinkError> {
         let mut payload = self.inner.receive(header).await?;
-        let (number, mut input) = (self.responses.replace(self.responses.get() + 1), Input(&self.patches));
+        let number = self.responses.replace(self.responses.get() + 1);
+        let mut input = Input(&self.patches);
         while !input.is_empty() {
-            let ([response, flags, offset], bytes) = (input.array(), input.string());
+            let [response, flags, offset] = input.array();
+            let bytes = input.string();
             if usize::from(response % RESPONSES) == number {
                 let offset = usize::from(offset) % header.len().max(1);
                 if flags & REPLACE != 0 {
@@ -125,7 +127,8 @@ impl Membership for ControlPlane {
 }
 
 async fn run_primary(world: &SimWorld, dial: Patched<SimDial>) -> Result<(), Box<dyn Error>> {
-    let (session, epoch) = (Session::new(world.clone(), dial, (PRIMARY, 0)), 2);
+    let session = Session::new(world.clone(), dial, (PRIMARY, 0));
+    let epoch = 2;
     let locations = [0, 1].map(|core| ShardLocation { replica: REPLICAS[usize::from(core)], shard: 0, core });
     let mut peers = Vec::new();
     for peer in RemotePeer::take_over(&session, (SEGMENT.volume, epoch), &locations).await? {
@@ -133,9 +136,11 @@ async fn run_primary(world: &SimWorld, dial: Patched<SimDial>) -> Result<(), Box
     }
     let set = InSyncSet { epoch: MembershipEpoch(1), members: REPLICAS.to_vec(), has_out_of_sync: false };
     let control_plane = Rc::new(ControlPlane(RefCell::new(set.clone())));
-    let (layout, second) = (Layout::new(16 << 20, 16 << 20, 1)?, Rc::clone(&peers[1].1));
+    let layout = Layout::new(16 << 20, 16 << 20, 1)?;
+    let second = Rc::clone(&peers[1].1);
     let segments = vec![OpenSegment { index: 0, set, shards: vec![(0, peers)] }];
-    let (identity, settings) = ((SEGMENT.volume, layout), (epoch, Limits::default()));
+    let identity = (SEGMENT.volume, layout);
+    let settings = (epoch, Limits::default());
     let volume =
         Volume::open(world.clone(), Rc::default(), identity, settings, &control_plane, segments).await?;
     let piece = |offset, len| layout.single_piece(offset, len).expect("range is within an extent");
@@ -164,16 +169,19 @@ async fn run_cluster(simulation: Simulation, patches: Rc<[u8]>) -> Outcome {
             apply(&replica.peer, sequence, extent, kind).await.expect("update replica");
         }
     }
-    let (network, primary) = (Network::new(&simulation), simulation.world());
-    let (listener, server, spawner) =
-        (network.listen(1, &world), Rc::clone(&replicas[0].server), world.clone());
+    let network = Network::new(&simulation);
+    let primary = simulation.world();
+    let listener = network.listen(1, &world);
+    let server = Rc::clone(&replicas[0].server);
+    let spawner = world.clone();
     world.spawn(async move {
         loop {
             spawner.spawn(Rc::clone(&server).serve(listener.accept().await));
         }
     });
     let dial = Patched { inner: network.dialer(0, &primary, 1), patches, responses: Rc::default() };
-    let (work, timeout) = (pin!(run_primary(&primary, dial)), pin!(primary.sleep(TIMEOUT)));
+    let work = pin!(run_primary(&primary, dial));
+    let timeout = pin!(primary.sleep(TIMEOUT));
     Outcome::accepted_if(matches!(select(work, timeout).await, Either::Left((Ok(()), _))))
 }
 

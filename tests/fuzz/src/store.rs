@@ -35,7 +35,8 @@ type Image = BTreeMap<u64, Vec<u8>>;
 
 /// The device after the crash, and the addresses of its metadata blocks. Each comes before those that store its CRC.
 static ORIGINAL: LazyLock<(Image, Vec<u64>)> = LazyLock::new(|| {
-    let (image, layout) = (simulate(crash), superblock().layout);
+    let image = simulate(crash);
+    let layout = superblock().layout;
     let mut metadata = Vec::from_iter(image.keys().copied());
     metadata
         .retain(|address| zone(&layout, *address) != Zone::Data || layout.superblocks().contains(address));
@@ -54,7 +55,8 @@ fn has_header(block: &[u8]) -> bool {
 
 /// Leaves a checkpoint, and a journal with committed and uncommitted records after it.
 async fn crash(simulation: Simulation) -> Image {
-    let (device, superblock) = (formatted(&simulation), superblock());
+    let device = formatted(&simulation);
+    let superblock = superblock();
     let world = simulation.start(ProcessSettings::named("writer"));
     let disk = open_disk(&world, &device).await;
     store_device::write_catalog(&world, &disk, &superblock, 1, b"catalog").await.expect("write catalog");
@@ -126,12 +128,15 @@ fn patched(mut input: Input<'_>) -> Image {
         metadata.into_iter().map(|address| seal(&mut image, address)).collect()
     });
     let (original, metadata) = &*ORIGINAL;
-    let (mut image, mut torn) = (original.clone(), Vec::new());
+    let mut image = original.clone();
+    let mut torn = Vec::new();
     while !input.is_empty() {
-        let (address, flags) = (metadata[usize::from(input.u8()) % metadata.len()], input.u8());
+        let address = metadata[usize::from(input.u8()) % metadata.len()];
+        let flags = input.u8();
         // Most fields are near the start of a block.
         let page = if flags & 0x70 == 0x70 { usize::from(flags) << 8 } else { usize::from(flags & 1) << 8 };
-        let (offset, bytes) = ((page + usize::from(input.u8())) % BLOCK_BYTES, input.string());
+        let offset = (page + usize::from(input.u8())) % BLOCK_BYTES;
+        let bytes = input.string();
         match flags & TORN {
             0 => overwrite(image.entry(address).or_default(), offset, bytes),
             _ => torn.push((address, offset, bytes)),

@@ -49,10 +49,14 @@ impl Sender {
 
 pub(crate) fn run(input: &[u8]) -> Outcome {
     let mut input = Input(input);
-    let (options, mut sender) = (input.u8(), Sender { secret: SECRET.into(), sequence: 0 });
-    let (mut stream, mut expected, mut is_forged) = (Vec::new(), Vec::new(), false);
+    let options = input.u8();
+    let mut sender = Sender { secret: SECRET.into(), sequence: 0 };
+    let mut stream = Vec::new();
+    let mut expected = Vec::new();
+    let mut is_forged = false;
     while !input.is_empty() {
-        let (flags, bytes) = (input.u8(), input.string());
+        let flags = input.u8();
+        let bytes = input.string();
         if flags & FORGED != 0 {
             is_forged |= !bytes.is_empty();
             stream.extend(bytes);
@@ -74,7 +78,8 @@ pub(crate) fn run(input: &[u8]) -> Outcome {
     let session =
         Session { role, suite: CipherSuite::Aes128GcmSha256, client, server, key_limit: KeyLimit::STANDARD };
     let (mut encryptor, mut decryptor) = session.into_halves().expect("derive keys");
-    let (mut buffer, mut received) = (Vec::new(), Vec::<u8>::new());
+    let mut buffer = Vec::new();
+    let mut received = Vec::<u8>::new();
     for piece in stream.chunks(usize::from(options >> 1).pow(2) + 1) {
         buffer.extend(piece);
         let decrypted = decryptor.decrypt_all(&mut buffer);
@@ -89,7 +94,8 @@ pub(crate) fn run(input: &[u8]) -> Outcome {
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let record = |flags: u8, inner: &[u8]| [&[flags], &string(inner)[..]].concat();
-    let (data, ticket) = (record(0, b"data\x17\0"), record(0, &[4, 0, 0, 1, 9, 22]));
+    let data = record(0, b"data\x17\0");
+    let ticket = record(0, &[4, 0, 0, 1, 9, 22]);
     let key_update = [record(0, &[24, 0, 22]), record(UPDATE_KEY, &[0, 1, 1, 22])].concat();
     vec![
         [&[4], &data[..], &key_update, &data].concat(),

@@ -16,7 +16,8 @@ impl Cluster {
     /// Returns whether machine `from` knows that `member` is at the current address of machine `to`.
     pub(crate) fn knows_address(&self, from: usize, member: MemberId, to: usize) -> bool {
         let Some(process) = self.machine(from).process() else { return false };
-        let (raft, actual) = (&process.environment.raft, Some(address(&self.network, to).to_string()));
+        let raft = &process.environment.raft;
+        let actual = Some(address(&self.network, to).to_string());
         raft.address_book.borrow().hint(member) == actual
             || raft.member().and_then(|local| Some(local.state().members.get(&member)?.address.clone()))
                 == actual
@@ -40,12 +41,14 @@ impl Cluster {
     }
 
     async fn exchange(self: &Rc<Self>, process: &Process, peer: String) -> Option<()> {
-        let (from, local) = (process.environment.machine, process.environment.identity()?.id);
+        let from = process.environment.machine;
+        let local = process.environment.identity()?.id;
         let to = self.network.resolve(peer.parse::<SocketAddr>().ok()?.port().into())?;
         let local_address = address(&self.network, from).to_string();
         let handler = async move |remote: Rc<Process>| {
             let raft = &remote.environment.raft;
-            let (member, mut book) = (raft.member()?, raft.address_book.borrow_mut());
+            let member = raft.member()?;
+            let mut book = raft.address_book.borrow_mut();
             book.add_hint(local, local_address);
             Some((member.identity().id, book.known(&member)))
         };

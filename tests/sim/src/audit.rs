@@ -18,7 +18,8 @@ use crate::snapshot_audit::LayeredShard;
 
 /// Divides the blocks of an extent that the workload and the final checks write into reads.
 pub(crate) fn used_blocks(cluster: &Cluster) -> impl Iterator<Item = Blocks> {
-    let (end, step) = (cluster.settings.blocks as u32 + 1, SimWorld::MAX_BUFFER_BLOCKS);
+    let end = cluster.settings.blocks as u32 + 1;
+    let step = SimWorld::MAX_BUFFER_BLOCKS;
     (0..end).step_by(step).filter_map(move |first| Blocks::new(first, (end - first).min(step as u32)))
 }
 
@@ -32,7 +33,8 @@ pub(crate) async fn check(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
         cluster.kill(&machine);
         machine.drives.borrow().iter().for_each(|drive| drive.device.lose_power());
     }
-    let (state, mut shards) = (cluster.state(), stored_shards(cluster).await?);
+    let state = cluster.state();
+    let mut shards = stored_shards(cluster).await?;
     for (id, volume) in &state.volumes {
         for (index, segment) in (0..).zip(&volume.segments) {
             for pool in segment.replicas.values().map(|replica| replica.pool) {
@@ -70,7 +72,8 @@ async fn check_replica(
     for index in 0..(volume.segment_len(position) / EXTENT_BYTES) as u32 {
         let first =
             (position * volume.segment_bytes / EXTENT_BYTES + u64::from(index)) * u64::from(EXTENT_BLOCKS);
-        let (extent, id) = (ExtentId { segment, index }, ShardId { segment, index: index % volume.shards });
+        let extent = ExtentId { segment, index };
+        let id = ShardId { segment, index: index % volume.shards };
         let stored = shards.get(&(pool, id));
         if volume.history.is_plain() {
             let (lane, _) = stored.ok_or_else(|| format!("extent {index} is missing (D3)"))?;
@@ -164,11 +167,14 @@ pub(crate) fn compare(
 }
 
 async fn stored_shards(cluster: &Cluster) -> Result<Shards, Box<dyn Error>> {
-    let (world, state, mut shards) = (&cluster.world, cluster.state(), Shards::new());
+    let world = &cluster.world;
+    let state = cluster.state();
+    let mut shards = Shards::new();
     for drive in cluster.machines().iter().flat_map(|machine| machine.drives.borrow().clone()) {
         let Some(pool) = state.devices.get(&DeviceId(drive.id)).map(|device| device.pool) else { continue };
-        let (disk, device, layout) =
-            (drive.device.open(world)?, ashlar_store::format::DeviceId(drive.id), drive.layout);
+        let disk = drive.device.open(world)?;
+        let device = ashlar_store::format::DeviceId(drive.id);
+        let layout = drive.layout;
         let slabs = Arc::new(SlabMap::read(world, &disk, device, &layout).await?);
         for lane in 0..layout.lanes() {
             let location = LaneLocation { device, layout, lane };

@@ -53,7 +53,8 @@ impl Drive {
         (lanes, slabs, journal_blocks): (u32, u64, u64),
         settings: DeviceSettings,
     ) -> Self {
-        let (id, layout) = (DeviceId(new_id(world)), layout(lanes, slabs, journal_blocks));
+        let id = DeviceId(new_id(world));
+        let layout = layout(lanes, slabs, journal_blocks);
         let device =
             Device::new(world.simulation(), name, settings, Rc::new(move |block| zone(&layout, block)));
         for lane in 0..lanes {
@@ -147,7 +148,8 @@ fn layout(lanes: u32, slabs: u64, journal_blocks: u64) -> Layout {
     let journals =
         AreaArray { first: roots.first + 2 * u64::from(lanes) * roots.blocks, blocks: journal_blocks };
     let slabs_first = journals.first + u64::from(lanes) * journals.blocks;
-    let (device_blocks, extents_per_slab) = (MIN_DEVICE_BLOCKS, 4);
+    let device_blocks = MIN_DEVICE_BLOCKS;
+    let extents_per_slab = 4;
     Layout::check(Geometry {
         device_blocks,
         extents_per_slab,

@@ -93,7 +93,9 @@ impl Keys {
     /// Lets a process read its file from now on, if the run has keys. A broken one is unreadable, or has another key.
     pub(crate) fn supply(self: &Rc<Self>, process: &Process) {
         let Some(agent) = process.agent.get().cloned().filter(|_| self.are_used()) else { return };
-        let (keys, world, machine) = (Rc::clone(self), process.world.clone(), process.environment.machine);
+        let keys = Rc::clone(self);
+        let world = process.world.clone();
+        let machine = process.environment.machine;
         let wrong = MasterKey::generate(&self.entropy).ok().filter(|_| world.random().is_multiple_of(2));
         let broken = wrong.map(|key| Keyring::from_iter([key])).ok_or_else(|| "injected fault".to_owned());
         let read = move || {

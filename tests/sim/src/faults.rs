@@ -112,7 +112,8 @@ impl Faults {
 
     /// Picks a machine, with a bias toward primaries.
     fn victim(&self, random: &mut Random) -> Rc<Machine> {
-        let (state, mut machines) = (self.cluster.state(), self.cluster.machines());
+        let state = self.cluster.state();
+        let mut machines = self.cluster.machines();
         for primary in state.volumes.values().filter_map(|volume| volume.primary) {
             let machine = machines.iter().find(|machine| machine.node(&state) == Some(primary.node)).cloned();
             machines.extend(machine);
@@ -121,7 +122,8 @@ impl Faults {
     }
 
     async fn run(&self, random: &mut Random) {
-        let (cluster, machine) = (&self.cluster, self.victim(random));
+        let cluster = &self.cluster;
+        let machine = self.victim(random);
         // Shorter than a lease, about as long as a failover, or longer than the rebuild delay.
         let max_ms = *random.pick(&[300, 3_000, 5_000, 12_000]);
         let duration = Duration::from_millis(random.below(max_ms));

@@ -125,7 +125,8 @@ impl Harness {
 
     /// Waits until all operations have ended and the cluster has been converged for `stable_time`.
     pub(crate) async fn converge(&self, stable_time: Duration) -> Result<(), String> {
-        let (world, mut last_problem) = (&self.cluster.world, String::new());
+        let world = &self.cluster.world;
+        let mut last_problem = String::new();
         let wait = async {
             let start = world.now();
             let mut since = start;

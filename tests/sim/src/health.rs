@@ -59,7 +59,8 @@ impl<'a> PendingRequest<'a> {
     }
 
     pub(crate) fn finish<T>(self, result: Result<T, IoError>) -> Result<T, IoError> {
-        let (now, mut failures) = (self.cluster.world.now(), self.cluster.host_log.failures.borrow_mut());
+        let now = self.cluster.world.now();
+        let mut failures = self.cluster.host_log.failures.borrow_mut();
         match &result {
             Ok(_) => _ = failures.remove(&self.volume),
             // A lost block is no outage. `remedies` checks that a condition names it.
@@ -211,7 +212,8 @@ pub(crate) async fn monitor(cluster: Rc<Cluster>) {
 
 impl Monitor {
     fn check(&mut self, cluster: &Cluster) {
-        let (state, now) = (cluster.state(), cluster.world.now());
+        let state = cluster.state();
+        let now = cluster.world.now();
         let processes: BTreeMap<_, _> = cluster
             .machines()
             .iter()
@@ -250,8 +252,9 @@ impl Monitor {
         }
         track(&mut self.unexplained, unexplained.keys().copied(), now);
         if let Some((key, _)) = self.unexplained.iter().find(|(_, since)| now.since(**since) >= GRACE) {
-            let (node, volume, (outage, found)) =
-                (state.node_name(key.0), describe(&state, key.1), &unexplained[key]);
+            let node = state.node_name(key.0);
+            let volume = describe(&state, key.1);
+            let (outage, found) = &unexplained[key];
             cluster.simulation.fail(format!(
                 "{node} does not explain {outage} (C16): {volume}; faults: {:?}; {found:?}",
                 self.faults
@@ -260,8 +263,10 @@ impl Monitor {
     }
 
     fn outages(&self, cluster: &Cluster, state: &State) -> BTreeMap<VolumeId, &'static str> {
-        let (now, log) = (cluster.world.now(), &cluster.host_log);
-        let (pending, mut failures) = (log.pending.borrow(), log.failures.borrow_mut());
+        let now = cluster.world.now();
+        let log = &cluster.host_log;
+        let pending = log.pending.borrow();
+        let mut failures = log.failures.borrow_mut();
         failures.retain(|_, (_, last)| now.since(*last) < GRACE / 2);
         let on_primary = pending
             .values()

@@ -50,7 +50,8 @@ pub(crate) struct HostPath {
 
 /// Returns all paths that are ANA optimized, except to volumes that are being reverted or populated.
 pub(crate) fn optimized_paths(cluster: &Rc<Cluster>) -> Vec<HostPath> {
-    let (mut paths, state) = (Vec::new(), cluster.state());
+    let mut paths = Vec::new();
+    let state = cluster.state();
     // A restored control plane may not know the volume yet.
     let is_closed = |id: &VolumeId, admits_none: bool| {
         state
@@ -66,8 +67,10 @@ pub(crate) fn optimized_paths(cluster: &Rc<Cluster>) -> Vec<HostPath> {
             .iter()
             .filter(|(id, export)| export.is_primary && !is_closed(id, export.admission.hosts.is_empty()))
         {
-            let (cluster, process) = (Rc::clone(cluster), Rc::clone(&process));
-            let (extents, is_read_only) = (export.bytes / EXTENT_BYTES, export.is_read_only);
+            let cluster = Rc::clone(cluster);
+            let process = Rc::clone(&process);
+            let extents = export.bytes / EXTENT_BYTES;
+            let is_read_only = export.is_read_only;
             paths.push(HostPath { cluster, process, volume, extents, is_read_only });
         }
     }
@@ -101,14 +104,16 @@ pub(crate) async fn write_in_order(
 pub(crate) fn submit(cluster: &Rc<Cluster>, count: u64, random: &mut Random) {
     let paths = optimized_paths(cluster);
     for _ in (0..count).filter(|_| !paths.is_empty()) {
-        let (path, random) = (random.pick(&paths).clone(), random.fork());
+        let path = random.pick(&paths).clone();
+        let random = random.fork();
         // The queue of a superseded primary is usually full of stalled writes.
         let depth = if path.is_superseded() { 2 * QUEUE_DEPTH } else { QUEUE_DEPTH };
         if path.process.requests.get() < depth {
             path.process.requests.update(|requests| requests + 1);
             cluster.world.spawn(async move {
                 // Requests may fail while there are faults, but the drives are never overcommitted.
-                let (cluster, before) = (&path.cluster, path.cluster.full_periods.get());
+                let cluster = &path.cluster;
+                let before = path.cluster.full_periods.get();
                 if let Err(error @ IoError::NoSpace) = path.random_request(random).await {
                     match crate::full_pools::may_refuse(cluster, path.volume, before) {
                         true => cluster.simulation.cover("writes refused by a full pool"),
@@ -141,8 +146,8 @@ impl HostPath {
     }
 
     async fn random_request(&self, mut random: Random) -> Result<(), IoError> {
-        let (extent, used) =
-            (random.below(self.extents) * u64::from(EXTENT_BLOCKS), self.cluster.settings.blocks);
+        let extent = random.below(self.extents) * u64::from(EXTENT_BLOCKS);
+        let used = self.cluster.settings.blocks;
         if self.is_superseded() && random.coin() {
             // No stalled write locks this block, so only the lease can stop the read (PROTOCOL R12).
             return self.read(extent + used + 1..extent + used + 2).await;
@@ -198,7 +203,8 @@ impl HostPath {
 
     /// Reads and checks all used blocks, and returns those that fail with a media error, or `None` if one hangs.
     pub(crate) async fn find_lost_blocks(&self, read_timeout: Duration) -> Option<Result<Vec<u64>, IoError>> {
-        let (mut lost, mut unread) = (Vec::new(), Vec::from_iter(self.used_blocks()));
+        let mut lost = Vec::new();
+        let mut unread = Vec::from_iter(self.used_blocks());
         while let Some(Range { start, end }) = unread.pop() {
             match timeout(&self.cluster.world, read_timeout, self.read(start..end)).await? {
                 Err(IoError::Unrecovered) if end - start == 1 => lost.push(start),
@@ -279,7 +285,9 @@ impl HostPath {
     /// Writes, and retries after an error or a timeout. Once the retry is acknowledged, the first attempt must not take
     /// effect any more (PROTOCOL R6, R9).
     async fn write_with_retry(&self, blocks: Range<u64>, random: &mut Random) -> Result<(), IoError> {
-        let (world, value, controller) = (&self.cluster.world, Value::new(random), Controller::default());
+        let world = &self.cluster.world;
+        let value = Value::new(random);
+        let controller = Controller::default();
         let limit = Duration::from_micros(*random.pick(&[1, 50, 1_000_000, 2_000_000]));
         let mut first = pin!(self.execute(&blocks, self.payload(&blocks, value), controller.clone()));
         let mut retry = pin!(async {
@@ -354,7 +362,8 @@ impl HostPath {
     }
 
     pub(crate) async fn read(&self, blocks: Range<u64>) -> Result<(), IoError> {
-        let (cluster, volume) = (&self.cluster, self.volume);
+        let cluster = &self.cluster;
+        let volume = self.volume;
         let is_defined = |block: &u64| {
             !cluster.is_accepted(volume, *block, || cluster.history(volume).model.possible(*block))
         };

@@ -97,7 +97,8 @@ impl Inventory {
             zone => Structure::Zone(zone),
         };
         self.count += 1;
-        let (content, order) = (content.clone(), self.count);
+        let content = content.clone();
+        let order = self.count;
         if structure == Structure::Zone(Zone::Journal) {
             self.record_journal_block(address, &content);
         }
@@ -105,7 +106,8 @@ impl Inventory {
     }
 
     fn record_journal_block(&mut self, address: u64, content: &Content) -> Option<()> {
-        let (layout, lane) = (self.layout, self.lane_at(address)?);
+        let layout = self.layout;
+        let lane = self.lane_at(address)?;
         self.headers.remove(&address);
         let block = JournalBlock::open(content.bytes()?, &layout, self.id, lane, address).ok()?;
         self.headers.insert(address, (lane, block.header));

@@ -23,7 +23,8 @@ macro_rules! ensure {
 pub(crate) fn check(cluster: &Cluster) -> Result<(), String> {
     let state = cluster.state();
     let voters = cluster.leader().and_then(|leader| Some(leader.environment.raft.member()?.voters().len()));
-    let (voters, members) = (voters.ok_or("there is no leader")?, state.members.len());
+    let voters = voters.ok_or("there is no leader")?;
+    let members = state.members.len();
     // Learners are promoted up to the largest odd number of voters. Three zones may be better served by three.
     let has_zones = state.nodes.values().any(|node| !node.topology.is_empty());
     let expected = (members.min(if has_zones { 3 } else { VOTERS_MAX }) - 1) | 1;

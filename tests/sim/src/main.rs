@@ -67,7 +67,8 @@ impl Arguments {
 }
 
 fn main() -> ExitCode {
-    let (arguments, out) = (Arguments::parse(), &mut io::stdout());
+    let arguments = Arguments::parse();
+    let out = &mut io::stdout();
     let result = if arguments.list { list(out).map(|()| ExitCode::SUCCESS) } else { run(out, &arguments) };
     match result {
         Ok(code) => code,

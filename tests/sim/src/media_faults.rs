@@ -58,7 +58,8 @@ fn is_rollback_recorded(machine: &Machine, drive: &Drive, image: &Inventory) -> 
         machine.journal_positions.borrow().as_deref().and_then(|bytes| JournalPositions::decode(bytes).ok());
     let saved = saved.unwrap_or_default();
     (0..drive.layout.lanes()).all(|lane| {
-        let (old, new) = (image.newest_written(lane), drive.inventory.borrow().newest_written(lane));
+        let old = image.newest_written(lane);
+        let new = drive.inventory.borrow().newest_written(lane);
         saved.get(drive.id, lane) > old || new == old
     })
 }
@@ -87,7 +88,8 @@ impl Media {
 
     /// Damages a few blocks of one drive. Often, the other replicas of a data block are damaged too.
     pub(crate) fn strike(&self, random: &mut Random) {
-        let (kinds, drives) = (self.cluster.settings.faults.media(), self.used_drives());
+        let kinds = self.cluster.settings.faults.media();
+        let drives = self.used_drives();
         if kinds.is_empty() || drives.is_empty() {
             return;
         }
@@ -177,7 +179,8 @@ impl Media {
 
     /// Replaces the content of a block, or makes it unreadable.
     fn replace(&self, drive: &Drive, address: u64, kind: FaultClass, content: Option<Content>) {
-        let (device, simulation) = (&drive.device, &self.cluster.simulation);
+        let device = &drive.device;
+        let simulation = &self.cluster.simulation;
         if content.as_ref() == Some(&device.peek(address)) {
             return;
         }
@@ -247,7 +250,8 @@ impl Media {
             if random.coin() { cluster.kill(machine) } else { cluster.cut_power(machine) }
         }
         cluster.cut_power(&machine);
-        let (image, mut straggler) = (self.images.borrow_mut().remove(&drive.id), None);
+        let image = self.images.borrow_mut().remove(&drive.id);
+        let mut straggler = None;
         match image.filter(|_| !self.has(FaultClass::LastWrites) || random.coin()) {
             Some((image, inventory)) => {
                 cluster.simulation.cover("drives rolled back");

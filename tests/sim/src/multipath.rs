@@ -127,7 +127,8 @@ pub(crate) fn heal(cluster: &Cluster) {
 pub(crate) fn stranded_paths(cluster: &Cluster) -> Vec<(VolumeId, usize, usize)> {
     let mut paths = Vec::new();
     for (index, host) in cluster.hosts.borrow().iter().enumerate() {
-        let (mut working, mut served) = (Vec::new(), BTreeSet::new());
+        let mut working = Vec::new();
+        let mut served = BTreeSet::new();
         for process in cluster.machines().iter().filter_map(|machine| machine.process()) {
             let node = &process.environment;
             for (&id, export) in node.exports.borrow().iter() {
@@ -144,7 +145,9 @@ pub(crate) fn stranded_paths(cluster: &Cluster) -> Vec<(VolumeId, usize, usize)>
 
 /// Checks that every host with a working path reaches a primary, unless serving it would cut off another host.
 pub(crate) fn check_served(cluster: &Cluster) -> Result<(), String> {
-    let (state, processes, hosts) = (cluster.state(), cluster.processes(), cluster.hosts.borrow());
+    let state = cluster.state();
+    let processes = cluster.processes();
+    let hosts = cluster.hosts.borrow();
     for (&id, volume) in
         state.volumes.iter().filter(|(_, it)| !it.hosts.is_empty() && it.history.population.is_none())
     {

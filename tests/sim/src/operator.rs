@@ -112,7 +112,8 @@ impl Operator {
         let machines = self.cluster.machines();
         let machine = Rc::clone(random.pick(&machines));
         let drive = Rc::clone(random.pick(&machine.drives.borrow()));
-        let (name, path) = (machine.name.clone(), drive.path.display().to_string());
+        let name = machine.name.clone();
+        let path = drive.path.display().to_string();
         match random.below(20) {
             0 if machines.len() < NODES_MAX => {
                 self.note("add a node");
@@ -266,8 +267,8 @@ impl Operator {
     pub(crate) fn move_volume(self: &Rc<Self>, random: &mut Random) {
         let state = self.cluster.state();
         if let Some(&volume) = state.volumes.keys().nth(random.index(state.volumes.len())) {
-            let (to, paths) =
-                (*random.pick(&Vec::from_iter(state.nodes.keys().copied())), PathPolicy::Preserve);
+            let to = *random.pick(&Vec::from_iter(state.nodes.keys().copied()));
+            let paths = PathPolicy::Preserve;
             self.spawn(format!("move volume {volume} to {to}"), async move |operator| {
                 operator.outcome(Workflows(operator).switch_over(volume, to, paths).await);
             });
@@ -392,7 +393,8 @@ impl Operator {
         else {
             return;
         };
-        let (id, mut has_started) = (identity.id, machine.is_retired.get());
+        let id = identity.id;
+        let mut has_started = machine.is_retired.get();
         if let Err(error) = self.view(|view| check_removal(view, node)).await
             && !has_started
         {
@@ -476,7 +478,8 @@ impl Operator {
         while self.has_drive(drive) {
             self.pause().await;
             self.on_agent(machine, async move |agent| agent.remove_device(id).await).await;
-            let (state, drives) = (self.cluster.state(), self.cluster.drives());
+            let state = self.cluster.state();
+            let drives = self.cluster.drives();
             let unusable = drives.iter().filter(|other| other.is_unusable());
             let lost = unusable.filter_map(|other| Some(state.devices.get(&DeviceId(other.id))?.pool));
             let broken = BTreeSet::from_iter(lost.chain([pool]));

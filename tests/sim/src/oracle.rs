@@ -165,13 +165,17 @@ impl Versions {
             let replicas = segment.replicas.iter();
             replicas.filter(|(_, it)| test(it.in_sync.is_some(), it.is_blank)).map(|(id, _)| *id).collect()
         };
-        let (in_sync, out_of_sync) = (select(|in_sync, _| in_sync), select(|in_sync, _| !in_sync));
-        let (blank, old) = (select(|in_sync, is_blank| !in_sync && is_blank), &mut self.segments[index]);
+        let out_of_sync = select(|in_sync, _| !in_sync);
+        let in_sync = select(|in_sync, _| in_sync);
+        let blank = select(|in_sync, is_blank| !in_sync && is_blank);
+        let old = &mut self.segments[index];
         old.parent = segment.history.ancestors.first().map(|ancestor| ancestor.volume);
         if (&in_sync, &out_of_sync, &blank) == (&old.in_sync, &old.out_of_sync, &old.blank) {
             return false;
         }
-        let (joined, left, wiped) = (&in_sync - &old.in_sync, &old.in_sync - &in_sync, &blank - &old.blank);
+        let joined = &in_sync - &old.in_sync;
+        let left = &old.in_sync - &in_sync;
+        let wiped = &blank - &old.blank;
         let blocks =
             [index, index + 1].map(|index| (index as u64 * self.segment_extents * EXTENT, Value::Zero));
         let is_lost = |block: &u64| !self.is_recoverable(*block, &model.possible(*block), |_| true);
@@ -191,7 +195,9 @@ impl Versions {
         }
         let members = &mut self.segments[index];
         members.pools.extend(segment.replicas.iter().map(|(id, replica)| (*id, replica.pool)));
-        (members.in_sync, members.out_of_sync, members.blank) = (in_sync, out_of_sync, blank);
+        members.in_sync = in_sync;
+        members.out_of_sync = out_of_sync;
+        members.blank = blank;
         true
     }
 
@@ -226,7 +232,8 @@ impl Versions {
                 }
                 let members = &self.segments[self.segment_of(block)];
                 let sources = members.in_sync.iter().map(|id| self.state(block, &values, *id));
-                let (best, worst) = (sources.clone().min(), sources.max());
+                let best = sources.clone().min();
+                let worst = sources.max();
                 for (value, id) in
                     values.iter().flat_map(|at| members.out_of_sync.iter().map(move |id| (at, id)))
                 {
@@ -286,7 +293,8 @@ impl Cluster {
     /// Calls the oracle, if the run has one, after it has accounted for what has happened to the drives. Each change to
     /// a model must be preceded by such a call.
     pub(crate) fn with_oracle<T>(&self, call: impl FnOnce(&mut Oracle, &Histories) -> T) -> Option<T> {
-        let (mut oracle, histories) = (self.oracle.borrow_mut(), self.histories.borrow());
+        let mut oracle = self.oracle.borrow_mut();
+        let histories = self.histories.borrow();
         let oracle = oracle.as_mut()?;
         oracle.poll(&self.drives(), &histories);
         Some(call(oracle, &histories))
@@ -315,7 +323,8 @@ impl Oracle {
     fn poll(&mut self, drives: &[Rc<Drive>], histories: &Histories) {
         self.clock += 1;
         for drive in drives {
-            let (log, device) = (self.drives.entry(drive.id).or_default(), &drive.device);
+            let log = self.drives.entry(drive.id).or_default();
+            let device = &drive.device;
             log.drive.get_or_insert_with(|| Rc::clone(drive));
             let is_disrupted =
                 std::mem::replace(&mut log.disruptions, device.disruptions()) != log.disruptions;
@@ -359,7 +368,8 @@ impl Oracle {
         for (id, device) in &state.devices {
             let DeviceId(id) = id;
             let log = self.drives.entry(*id).or_default();
-            (log.pool, log.is_missing) = (Some(device.pool), device.is_missing);
+            log.pool = Some(device.pool);
+            log.is_missing = device.is_missing;
         }
         for (id, versions) in &mut self.volumes {
             versions.is_deleted = histories[id].may_be_deleted && !state.volumes.contains_key(id);
@@ -418,7 +428,8 @@ impl Oracle {
                     );
                 }
             }
-            (versions.extents, has_changed) = (extent + 1, true);
+            versions.extents = extent + 1;
+            has_changed = true;
         }
         // A restore or an import changes the model without a host's write, at the latest in the state that ends it.
         if std::mem::replace(&mut versions.is_populating, volume.history.population.is_some()) {
@@ -623,7 +634,8 @@ impl Oracle {
     pub(crate) fn is_redundant(&self, drive: &Drive, state: &State, histories: &Histories) -> bool {
         let Some(pool) = self.pool_of(drive) else { return false };
         let is_covered = |id: &VolumeId| {
-            let (versions, model) = (&self.volumes[id], &histories[id].model);
+            let versions = &self.volumes[id];
+            let model = &histories[id].model;
             let blocks = (0..versions.extents).map(|extent| extent * EXTENT).chain(versions.marked.clone());
             blocks.into_iter().all(|block| {
                 let members = versions.members(block);

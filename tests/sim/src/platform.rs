@@ -126,7 +126,8 @@ pub(crate) struct SimPlatform {
 impl SimPlatform {
     /// Starts the data cores and accepts replication connections for them.
     pub(crate) fn start(node: SimNode, cores: CoreId) -> Self {
-        let (queues, registry) = (CoreQueues::new(node.world.clone()), Rc::new(RefCell::new(Vec::new())));
+        let queues = CoreQueues::new(node.world.clone());
+        let registry = Rc::new(RefCell::new(Vec::new()));
         let platform =
             |id| SimCore { node: node.clone(), id, cores: Rc::clone(&registry), queues: Rc::clone(&queues) };
         let cores: Rc<[_]> = (0..cores).map(|id| DataCore::new(id, platform(id))).collect();

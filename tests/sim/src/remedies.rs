@@ -138,7 +138,8 @@ impl Operator {
 
     /// Returns the pools on dead machines and those with a dead drive.
     fn dead_pools(&self, state: &State) -> BTreeSet<PoolId> {
-        let (faults, machines) = (self.cluster.settings.faults, self.cluster.machines());
+        let faults = self.cluster.settings.faults;
+        let machines = self.cluster.machines();
         let is_on_dead_machine = |pool: &PoolId| {
             faults.has(FaultClass::DeadMachine)
                 && machines.iter().all(|machine| machine.node(state) != state.node_of(*pool))
@@ -237,7 +238,8 @@ impl Harness {
     }
 
     async fn wait_for(&self, what: &str, condition: impl Fn(&State) -> bool) -> Result<(), String> {
-        let (world, state) = (&self.cluster.world, || self.cluster.state());
+        let world = &self.cluster.world;
+        let state = || self.cluster.state();
         timeout(world, STEP_TIMEOUT, wait_until(world, || condition(&state()))).await.ok_or_else(|| {
             let state = state();
             let volumes = state.volumes.iter().map(|(id, volume)| (describe(&state, *id), &volume.integrity));
@@ -247,7 +249,9 @@ impl Harness {
 
     /// Scrubs and reads all volumes, and applies the remedies. Returns the reason if another round is needed.
     async fn repair_once(&self, random: &mut Random) -> Result<Option<String>, String> {
-        let (cluster, operator, mut problem) = (&self.cluster, &self.operator, None);
+        let cluster = &self.cluster;
+        let operator = &self.operator;
+        let mut problem = None;
         let epochs = |state: State| {
             let segments =
                 |volume: &Volume| Vec::from_iter(volume.segments.iter().map(|it| it.membership_epoch));

@@ -140,7 +140,8 @@ struct Run {
 impl Run {
     async fn run(mut self) -> Result<(), String> {
         self.set_up().await?;
-        let (cluster, mut random) = (Rc::clone(&self.harness.cluster), self.random.fork());
+        let cluster = Rc::clone(&self.harness.cluster);
+        let mut random = self.random.fork();
         // Some runs have almost no I/O, so that failures must be detected without it.
         let interval_ms =
             if self.profile == Profile::Failover { 60 } else { *random.pick(&[100, 300, 5_000]) };

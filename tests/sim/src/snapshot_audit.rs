@@ -38,8 +38,9 @@ impl LayeredShard<'_> {
         extent: u32,
         (first, blocks): (u64, Blocks),
     ) -> Result<(), Box<dyn Error>> {
-        let (volume, history, ancestors) =
-            (VolumeId(self.id.segment.volume), &self.volume.history, self.ancestors());
+        let volume = VolumeId(self.id.segment.volume);
+        let history = &self.volume.history;
+        let ancestors = self.ancestors();
         let snapshots = history.snapshots.iter().map(|(layer, snapshot)| (*layer, Some(snapshot.id)));
         for (layer, snapshot) in snapshots.chain((!self.volume.is_hidden()).then_some((history.head, None))) {
             let view = View { shard: self.id, delta: Delta::through(Layer(layer.0)), ancestors: &ancestors };
@@ -50,7 +51,8 @@ impl LayeredShard<'_> {
             let Some(snapshot) = snapshot else {
                 return audit::compare(self.cluster, volume, (first, blocks), &data);
             };
-            let (snapshot, model) = (SnapshotRef { volume, snapshot }, &self.cluster.snapshots);
+            let snapshot = SnapshotRef { volume, snapshot };
+            let model = &self.cluster.snapshots;
             let possible = |block| Vec::from_iter(model.borrow().possible(snapshot, block));
             for (block, value) in audit::decode(self.cluster, volume, (first, blocks), &data, possible)? {
                 model.borrow_mut().check_block(snapshot, block, value)?;
@@ -73,7 +75,8 @@ impl LayeredShard<'_> {
         {
             return Ok(false);
         }
-        let (extents, mut data_cells) = (lane.delta_extents(self.id, head).await?, 0);
+        let extents = lane.delta_extents(self.id, head).await?;
+        let mut data_cells = 0;
         for extent in &extents {
             let checksums = lane.delta_checksums(self.id, head, extent.index).await?;
             data_cells += checksums.iter().filter(|checksum| checksum.has_data()).count() as u64;

@@ -108,7 +108,8 @@ impl SnapshotModel {
 
     pub(crate) fn end_write<E>(&mut self, volume: VolumeId, index: usize, result: &Result<(), E>) {
         let write = &mut self.writes.entry(volume).or_default()[index];
-        (write.time.end, write.is_acknowledged) = (self.simulation.steps(), result.is_ok());
+        write.time.end = self.simulation.steps();
+        write.is_acknowledged = result.is_ok();
     }
 
     fn writes_to(&self, volume: VolumeId, block: u64) -> impl Iterator<Item = &Write> + Clone {
@@ -117,7 +118,8 @@ impl SnapshotModel {
 
     /// Records a committed volume record. `head` is the model of its head, which this initializes for a new clone.
     pub(crate) fn observe_record(&mut self, id: VolumeId, volume: &Volume, head: &mut Model) {
-        let (history, now) = (&volume.history, self.simulation.steps());
+        let history = &volume.history;
+        let now = self.simulation.steps();
         if let Some(origin) = history.origin
             && self.origins.insert(id, origin).is_none()
         {
@@ -190,7 +192,8 @@ impl SnapshotModel {
 
     /// Makes every possible value of `origin` a possible value of `head`. Once they are copied, it has no others.
     fn inherit(&self, origin: SnapshotRef, head: &mut Model, stage: CopyStage) {
-        let (mut blocks, is_copied) = (self.blocks(origin), stage == CopyStage::Copied);
+        let mut blocks = self.blocks(origin);
+        let is_copied = stage == CopyStage::Copied;
         blocks.extend(head.addresses());
         for block in blocks {
             for (index, value) in self.possible(origin, block).into_iter().enumerate() {
@@ -257,7 +260,8 @@ impl SnapshotModel {
         block: u64,
         value: Value,
     ) -> Result<(), String> {
-        let (possible, SnapshotRef { volume, snapshot: id }) = (self.possible(snapshot, block), snapshot);
+        let possible = self.possible(snapshot, block);
+        let SnapshotRef { volume, snapshot: id } = snapshot;
         let image = self.images.get_mut(&snapshot).expect("the snapshot was committed");
         let problem = match image.observed.insert(block, value) {
             Some(earlier) if earlier == value => return Ok(()),

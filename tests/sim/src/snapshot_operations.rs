@@ -61,7 +61,8 @@ impl Operator {
         if snapshots.is_empty() || random.one_in(3) {
             return self.snapshot_random_volumes(random);
         }
-        let (source, may_clone) = (*random.pick(&snapshots), state.volumes.len() < RECORDS_MAX);
+        let source = *random.pick(&snapshots);
+        let may_clone = state.volumes.len() < RECORDS_MAX;
         let clones = state.volumes.iter().filter(|(_, volume)| {
             volume.history.access == Access::ReadWrite && !volume.ancestors().is_empty()
         });
@@ -72,7 +73,8 @@ impl Operator {
                 self.spawn(format!("{change:?}"), async move |operator| _ = operator.change(change).await);
             }
             0..5 if may_clone => {
-                let (parent, mut request) = (&state.volumes[&source.volume], self.clone_request(source));
+                let parent = &state.volumes[&source.volume];
+                let mut request = self.clone_request(source);
                 let larger = (parent.bytes + EXTENT_BYTES).min(VOLUME_EXTENTS_MAX * EXTENT_BYTES);
                 let spec = request.volume.get_or_insert_default();
                 spec.size_bytes = if random.one_in(3) { larger } else { 0 };
@@ -180,7 +182,8 @@ impl Operator {
 
     /// Waits until the schedules are due.
     pub(crate) async fn wait_for_schedules(&self) {
-        let (world, interval_ms) = (&self.cluster.world, u64::from(SCHEDULE_INTERVAL_S) * 1000);
+        let world = &self.cluster.world;
+        let interval_ms = u64::from(SCHEDULE_INTERVAL_S) * 1000;
         world.sleep(Duration::from_millis(interval_ms - now_ms(world) % interval_ms)).await;
     }
 
@@ -202,7 +205,8 @@ impl Operator {
 
     /// Takes a snapshot while a host issues up to `writes` dependent writes. Returns its ID if it has become ready.
     pub(crate) async fn snapshot(&self, group: &[VolumeId], writes: u64) -> Option<SnapshotId> {
-        let (cluster, name) = (&self.cluster, format!("s{}", self.cluster.world.random()));
+        let cluster = &self.cluster;
+        let name = format!("s{}", self.cluster.world.random());
         let listed = || Some(Selector::group(&name).all(&cluster.state()).first()?.snapshot.clone());
         let is_pending = || listed().is_some_and(|snapshot| snapshot.state == SnapshotState::Pending);
         let state = cluster.state();
@@ -220,8 +224,8 @@ impl Operator {
 
     pub(crate) async fn delete_snapshot(&self, snapshot: SnapshotId, only: Option<VolumeId>) -> bool {
         self.cluster.snapshots.borrow_mut().allow_deletion(snapshot, only);
-        let (volume, snapshot) =
-            (only.map(|id| self.cluster.state().identity_of(id).to_string()), snapshot.to_string());
+        let volume = only.map(|id| self.cluster.state().identity_of(id).to_string());
+        let snapshot = snapshot.to_string();
         let selector = Selector { volume: volume.as_deref(), snapshot: Some(&snapshot) };
         self.outcome(Workflows(self).delete_selected(selector).await).is_some()
     }
@@ -250,12 +254,14 @@ impl Operator {
     /// Starts a copy of a snapshot, as the leader does when it has many clones. `leaving` replicas of each segment are
     /// to move.
     pub(crate) async fn copy_snapshot(&self, source: SnapshotRef, leaving: usize) -> Option<VolumeId> {
-        let (state, mut ids) = (self.cluster.state(), IdGenerator::new(self.cluster.world.random()));
+        let state = self.cluster.state();
+        let mut ids = IdGenerator::new(self.cluster.world.random());
         let view =
             ClusterView { state: &state, live_nodes: &BTreeSet::new(), reports: Reports::NONE, now_ms: 0 };
         let layout = layout_copy(view, source, &mut ids).ok()?;
         let placements = layout.segments.iter().flat_map(|placements| placements.iter().take(leaving));
-        let (volume, leaving) = (layout.volume, placements.map(|placement| placement.replica).collect());
+        let volume = layout.volume;
+        let leaving = placements.map(|placement| placement.replica).collect();
         self.cluster.history(volume).may_be_deleted = true;
         self.change(SnapshotChange::CreateCopy { layout, leaving }).await.then_some(volume)
     }
@@ -301,10 +307,10 @@ impl Operator {
 
     /// Lists the changed ranges, and passes them to the model.
     pub(crate) async fn list_changes(&self, from: Option<SnapshotRef>, to: SnapshotRef) -> Option<()> {
-        let (name, base) =
-            (self.resource_name(to), from.map(|from| self.resource_name(from)).unwrap_or_default());
-        let (mut request, mut ranges) =
-            (ListChangedRangesRequest { name, base, ..Default::default() }, Vec::new());
+        let name = self.resource_name(to);
+        let base = from.map(|from| self.resource_name(from)).unwrap_or_default();
+        let mut request = ListChangedRangesRequest { name, base, ..Default::default() };
+        let mut ranges = Vec::new();
         loop {
             let page = self.outcome(Workflows(self).changed_ranges(&request).await)?;
             ranges.extend(page.ranges.iter().map(|range| range.offset..range.offset + range.length));

@@ -7,7 +7,8 @@ use ashlar_control::state::{History, State};
 pub(crate) fn describe(state: &State, id: VolumeId) -> String {
     let Some(volume) = state.volumes.get(&id) else { return format!("volume {id} is deleted") };
     let primary = volume.primary.map_or_else(|| "none".to_owned(), |primary| state.node_name(primary.node));
-    let (name, epoch) = (&volume.name, volume.primary_epoch);
+    let name = &volume.name;
+    let epoch = volume.primary_epoch;
     let mut text =
         format!("{name} ({id}) {} per {}, epoch {epoch} on {primary}", volume.replica_count, volume.domain);
     for segment in &volume.segments {

@@ -55,7 +55,8 @@ impl WaitChecker {
         after: &State,
         ended: &BTreeMap<Instance, Ending>,
     ) {
-        let (now, mut registered) = (cluster.world.now(), self.registered.borrow_mut());
+        let now = cluster.world.now();
+        let mut registered = self.registered.borrow_mut();
         after.nodes.values().for_each(|node| _ = registered.entry(node.instance).or_insert(now));
         let has_lost_cache = |(node, instance): &(NodeId, Instance)| {
             let power_losses = self.power_losses.borrow();
@@ -79,7 +80,8 @@ impl WaitChecker {
                     && matches!(change, VolumeChange::PossibleWriteLoss | VolumeChange::Recovered)
             });
             for (old, new) in old.segments.iter().zip(&new.segments) {
-                let (old, new) = (members(before, old), members(after, new));
+                let old = members(before, old);
+                let new = members(after, new);
                 // Replicas on one node do not wait for each other (R19).
                 let gives_up_cache = old.iter().any(|(node, instance)| {
                     ended.get(instance) != Some(&Ending::LostCache)

@@ -132,12 +132,13 @@ fn leader_removed_by_predecessor_steps_down() {
 /// CONTROL C1. Member 3 is down, and member 2 stalls for slightly longer than the failure timeout.
 #[test]
 fn leader_without_a_quorum_marks_no_node_down() {
-    let (timeout_ticks, node) =
-        (Settings::default().election_ticks, |id: u64| NodeId(Uuid::from_u128(id.into())));
+    let timeout_ticks = Settings::default().election_ticks;
+    let node = |id: u64| NodeId(Uuid::from_u128(id.into()));
     let mut leaders_without_quorum = 0;
     // Whether the leader steps down during the stall depends on the phase of its quorum check.
     for phase in 0..timeout_ticks {
-        let (mut fixture, mut reconcilers) = (Fixture::new(), Reconcilers::new(None, 1));
+        let mut fixture = Fixture::new();
+        let mut reconcilers = Reconcilers::new(None, 1);
         fixture.elect(1, &[1, 2, 3]);
         for id in 1..=3 {
             let command = Command::RegisterNode {
@@ -357,7 +358,8 @@ fn a_snapshot_survives_a_power_loss_at_every_write() {
 
 #[test]
 fn sole_voter_leads_and_answers_earlier_reads_after_one_tick() {
-    let (identity, mut disk) = (identity(1, 1), RaftDatabase::default());
+    let identity = identity(1, 1);
+    let mut disk = RaftDatabase::default();
     let members = [(identity.id, ControlMember { disk: identity.disk, address: "m1:1".to_owned() })].into();
     bootstrap(&mut disk, identity, &members).expect("bootstrap cluster");
     let mut member = Member::start(identity, disk, Settings::default()).expect("start member");
@@ -371,7 +373,8 @@ fn sole_voter_leads_and_answers_earlier_reads_after_one_tick() {
 #[test]
 fn simulated_database_satisfies_storage_contract() {
     crate::contract::check(|| {
-        let (database, mut random) = (RaftDatabase::default(), Random::new(1));
+        let database = RaftDatabase::default();
+        let mut random = Random::new(1);
         move || {
             database.lose_power(&mut random);
             database.clone()

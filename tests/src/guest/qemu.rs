@@ -424,7 +424,8 @@ fn read_lines(
     log: File,
 ) -> io::Result<Receiver<String>> {
     let (sender, receiver) = mpsc::channel();
-    let (for_errors, errors_log) = (sender.clone(), log.try_clone()?);
+    let for_errors = sender.clone();
+    let errors_log = log.try_clone()?;
     thread::spawn(move || send_lines(stdout, "", log, &sender));
     thread::spawn(move || send_lines(stderr, "qemu: ", errors_log, &for_errors));
     Ok(receiver)

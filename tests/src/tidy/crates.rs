@@ -325,7 +325,8 @@ mod tests {
 
     #[test]
     fn dependency_with_features_of_its_own_is_reported() {
-        let (line, features) = ("tar.workspace = true\n", "ashlar-features.workspace = true\n");
+        let line = "tar.workspace = true\n";
+        let features = "ashlar-features.workspace = true\n";
         assert_eq!(missing_from_features(&[line, features].concat(), line), None);
         assert!(missing_from_features(&[line, features].concat(), "").is_some());
         assert!(missing_from_features(line, line).is_some());

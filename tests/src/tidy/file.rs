@@ -6,9 +6,9 @@ use super::{Finding, Rule};
 /// Fits two files side by side. rustfmt wraps code at 110 columns but cannot wrap comments or strings.
 const LINE_COLUMNS_MAX: usize = 120;
 /// Longer files should be split.
-const FILE_LINES_MAX: usize = 800;
-/// About two screens.
-const FUNCTION_LINES_MAX: usize = 100;
+const FILE_LINES_MAX: usize = 1_000;
+/// About three screens. A tighter limit rewards packing several statements into one.
+const FUNCTION_LINES_MAX: usize = 150;
 /// Words too generic for a file or module name.
 const VAGUE_NAMES: &[&str] =
     &["manager", "managers", "helper", "helpers", "util", "utils", "common", "misc", "handler2"];
@@ -160,7 +160,8 @@ fn functions(source: &Source, report: &mut impl FnMut(Rule, usize, String)) {
             continue;
         }
         let Some(end) = block_end(code, at) else { continue };
-        let (first, last) = (line_of(code, at), line_of(code, end));
+        let first = line_of(code, at);
+        let last = line_of(code, end);
         let lines = last - first + 1;
         if lines > FUNCTION_LINES_MAX {
             let message = format!("function has {lines} lines; the limit is {FUNCTION_LINES_MAX}");
@@ -240,7 +241,10 @@ mod tests {
 
     #[test]
     fn missing_module_doc_is_found() {
-        assert_eq!(violations("frontend/nvmf-target/src/queue.rs", "use x;\n"), [(Rule::MissingModuleDoc, 1)]);
+        assert_eq!(
+            violations("frontend/nvmf-target/src/queue.rs", "use x;\n"),
+            [(Rule::MissingModuleDoc, 1)]
+        );
         assert_eq!(violations("frontend/nvmf-target/src/queue.rs", "//!\n"), [(Rule::MissingModuleDoc, 1)]);
     }
 

@@ -11,7 +11,8 @@ pub(super) fn findings(sources: &[Source]) -> Vec<Finding> {
     for source in sources.iter().filter(|source| source.path().ends_with(".md")) {
         for (line, text) in prose_lines(source.text()) {
             for link in relative_links(text).filter(|link| !resolves(sources, source.path(), link)) {
-                let (path, message) = (source.path().to_owned(), format!("broken link to {link}"));
+                let path = source.path().to_owned();
+                let message = format!("broken link to {link}");
                 findings.push(Finding { rule: Rule::BrokenLink, path, line, message });
             }
         }

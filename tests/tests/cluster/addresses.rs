@@ -39,7 +39,8 @@ fn advertise(node: &mut Node, listen: &str, advertised: &str) {
 #[ignore = "make test-long: make test has the script address_changes"]
 fn node_recovers_from_advertising_a_wrong_address() {
     let ports = free_ports(7).expect("reserve ports");
-    let (listen, nowhere) = (ports[5].to_string(), ports[6].to_string());
+    let listen = ports[5].to_string();
+    let nowhere = ports[6].to_string();
     let mut cluster =
         Cluster::form((0..3).map(|index| node(index, ports[index], ports[3 + index])).collect());
     assert_eq!(member_address(&cluster, 2), listen);

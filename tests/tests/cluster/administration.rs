@@ -76,7 +76,8 @@ fn cli_manages_the_volume_lifecycle() {
     fixture.run(&["volume", "move", "db", NAMES[with[0]]]);
     wait_until("the primary has moved", || fixture.primary() == with[0]);
     fixture.expect_failure(&["volume", "move", "db", "missing"], 3);
-    let (drained, kept) = (NAMES[with[0]], NAMES[primary]);
+    let drained = NAMES[with[0]];
+    let kept = NAMES[primary];
     assert!(fixture.run(&["node", "drain", drained]).contains("drained ("));
     assert!(fixture.run(&["node", "list"]).contains("drained"));
     assert!(fixture.expect_failure(&["node", "drain", kept], 5).contains("need 2 nodes"));

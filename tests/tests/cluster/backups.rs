@@ -61,9 +61,12 @@ fn files(directory: &Path) -> Vec<PathBuf> {
 
 #[test]
 fn standby_in_another_cluster_follows_encrypted_backups_in_s3() {
-    let (mut minio, mut random) = (Minio::start(), Random::new(1));
+    let mut minio = Minio::start();
+    let mut random = Random::new(1);
     let directory = tempfile::tempdir().expect("create directory");
-    let (main, remote, key) = (Site::start(directory.path()), Site::start(directory.path()), "3c".repeat(32));
+    let main = Site::start(directory.path());
+    let remote = Site::start(directory.path());
+    let key = "3c".repeat(32);
     for (name, key) in [("key", &key), ("other", &"4d".repeat(32))] {
         fs::write(directory.path().join(name), key).expect("write key");
     }
@@ -101,7 +104,8 @@ fn standby_in_another_cluster_follows_encrypted_backups_in_s3() {
 
     main.run("backup delete db@first --yes");
     expect_error(&mut remote.command("backup delete db@second --yes"), 5, "foreign");
-    let (log, audited) = (main.cluster.nodes[0].log(), "BackupService/SetBackupTarget");
+    let log = main.cluster.nodes[0].log();
+    let audited = "BackupService/SetBackupTarget";
     assert!(log.contains(audited) && !log.contains(&key) && !log.contains(CREDENTIALS[1].1), "{log}");
     main.run("cluster backup state");
     // Only an earlier backup is replaced.
@@ -117,9 +121,11 @@ fn standby_in_another_cluster_follows_encrypted_backups_in_s3() {
 
 #[test]
 fn damaged_backup_is_never_restored_and_the_next_one_is_full() {
-    let (directory, mut random) = (tempfile::tempdir().expect("create directory"), Random::new(1));
-    let (site, target, mut contents) =
-        (Site::start(directory.path()), directory.path().join("target"), vec![0; 8 * MIB]);
+    let directory = tempfile::tempdir().expect("create directory");
+    let mut random = Random::new(1);
+    let site = Site::start(directory.path());
+    let target = directory.path().join("target");
+    let mut contents = vec![0; 8 * MIB];
     let add = format!("backup target add local {}", target.display());
     expect_error(&mut site.command(&add), 5, "cannot use");
     fs::create_dir(&target).expect("create directory");
@@ -163,7 +169,8 @@ fn damaged_backup_is_never_restored_and_the_next_one_is_full() {
 #[test]
 fn cluster_restores_its_backup_from_a_copy_of_a_lost_target() {
     let directory = tempfile::tempdir().expect("create directory");
-    let (site, mut contents) = (Site::start(directory.path()), vec![0; 16 * MIB]);
+    let site = Site::start(directory.path());
+    let mut contents = vec![0; 16 * MIB];
     let [original, copy] = ["original", "copy"].map(|name| directory.path().join(name));
     fs::create_dir(&original).expect("create directory");
     site.run(&format!("backup target add original {}", original.display()));

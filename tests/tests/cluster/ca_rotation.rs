@@ -72,7 +72,8 @@ impl Intruder {
     }
 
     fn with_ca_key(address: SocketAddr, keyring: &Value) -> Self {
-        let (ca, mut params) = (&keyring["ca_keys"][0], CertificateParams::default());
+        let ca = &keyring["ca_keys"][0];
+        let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, text(&ca["name"]));
         let issuer = Issuer::new(params, KeyPair::from_pem(text(&ca["key"])).expect("parse CA key"));
         let key = KeyPair::generate().expect("generate key");
@@ -132,7 +133,8 @@ impl Intruder {
 fn start() -> (Cluster, SocketAddr) {
     let ports = free_ports(8).expect("reserve ports");
     let node = |index: usize| {
-        let (portal, peers) = (ports[index], ports[4 + index]);
+        let portal = ports[index];
+        let peers = ports[4 + index];
         let config =
             |directory: &Path| with_insecure(&configuration(directory, NAMES[index], portal, peers), "false");
         Node::start(&[portal], config).expect("start process")
@@ -182,7 +184,8 @@ fn remove_a_voter(cluster: &Cluster, runtime: &Runtime, address: SocketAddr) {
 #[test]
 #[ignore = "make test-long: waits for each phase of a rotation"]
 fn ca_is_rotated_under_io_and_locks_out_the_old_ca_and_a_removed_node() {
-    let ((mut cluster, address), runtime) = (start(), Runtime::new().expect("create runtime"));
+    let (mut cluster, address) = start();
+    let runtime = Runtime::new().expect("create runtime");
     let directory = tempfile::tempdir().expect("create temp directory");
     let [credential, backup, state] =
         ["credential", "backup", "state"].map(|name| directory.path().join(name).display().to_string());

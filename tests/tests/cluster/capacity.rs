@@ -11,7 +11,8 @@ fn query(cluster: &Cluster, args: &[&str]) -> Value {
 
 #[test]
 fn rebalance_can_be_paused_and_reports_an_eta() {
-    let (mut cluster, volumes) = (Cluster::start(1), ["one", "two"]);
+    let mut cluster = Cluster::start(1);
+    let volumes = ["one", "two"];
     let verify = |cluster: &Cluster, phase, name| {
         let state = cluster.nodes[0].directory().join(name).display().to_string();
         cluster

@@ -53,7 +53,8 @@ pub(crate) fn check_host_activity(fixture: &Fixture, host: &str) {
         .into_iter()
         .find(|index| *index != primary)
         .expect("find the other replica node");
-    let (portal, subsystem) = (fixture.portals[other].to_string(), fixture.subsystem());
+    let portal = fixture.portals[other].to_string();
+    let subsystem = fixture.subsystem();
     let elsewhere = ["perf", "--address", &portal, "--subsystem", &subsystem, "--host-nqn", host];
     assert!(fixture.expect_failure(&elsewhere, 6).contains("use --volume"));
     let mut reader = Reader::start(fixture, host);

@@ -154,7 +154,9 @@ fn hex(bytes: &[u8]) -> String {
 
 /// Returns the contents of a file without its holes.
 fn allocated(path: &Path) -> Vec<u8> {
-    let (file, mut contents, mut end) = (File::open(path).expect("open file"), Vec::new(), 0);
+    let file = File::open(path).expect("open file");
+    let mut contents = Vec::new();
+    let mut end = 0;
     // Preallocated blocks count as data once readahead has cached them.
     fadvise(&file, 0, None, Advice::Random).expect("disable readahead");
     while let Ok(start) = seek(&file, SeekFrom::Data(end)) {
@@ -287,7 +289,8 @@ fn wrong_key_locks_a_volume_whose_backup_restores_without_it() {
         fs::create_dir_all(site.path(name)).expect("create directory");
         format!("backup target add {name} {}", site.path(name).display())
     };
-    let (open, safe) = (add("open"), add("safe") + " --key-file backup.key");
+    let open = add("open");
+    let safe = add("safe") + " --key-file backup.key";
     site.run(&open);
     expect_error(&mut site.command("backup create monday db"), 2, "backup target open is not");
     assert!(!site.run("snapshot list").contains("backup:"));

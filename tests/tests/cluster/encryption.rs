@@ -15,7 +15,9 @@ fn leaks_plaintext(insecure: &str) -> bool {
     let ports = free_ports(4).expect("reserve ports");
     let relays = [2, 3].map(|index: usize| Relay::recording(ports[index]).expect("start relay"));
     let node = |index: usize| {
-        let (portal, peers, relay_address) = (ports[index], ports[2 + index], relays[index].address());
+        let portal = ports[index];
+        let peers = ports[2 + index];
+        let relay_address = relays[index].address();
         let node = Node::start(&[portal], |directory| {
             let text = configuration(directory, NAMES[index], portal, peers);
             with_insecure(&text, &format!("{insecure}\nadvertise = \"{relay_address}\""))

@@ -45,7 +45,8 @@ impl Fixture {
         node: fn(usize, SocketAddr, SocketAddr) -> Node,
     ) -> Self {
         let ports = free_ports(8).expect("reserve ports");
-        let (portals, peers) = ([0, 1, 2, 3].map(|at| ports[at]), [4, 5, 6, 7].map(|at| ports[at]));
+        let portals = [0, 1, 2, 3].map(|at| ports[at]);
+        let peers = [4, 5, 6, 7].map(|at| ports[at]);
         let nodes = (0..3).map(|index| node(index, portals[index], peers[index]));
         let cluster = Cluster::form(nodes.collect());
         let create = ["volume", "create", VOLUME, "--size", "64m", "--replicas", replicas];

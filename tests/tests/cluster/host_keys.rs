@@ -38,8 +38,8 @@ fn path(fixture: &mut Fixture, name: &str) -> String {
 
 /// Returns whether a node lets a host with this key, or without any, run a command.
 fn admits(fixture: &Fixture, node: usize, subsystem: &str, host: &str, key: Option<&str>) -> bool {
-    let (file, portal) =
-        (tempfile::NamedTempFile::new().expect("create file"), fixture.portals[node].to_string());
+    let file = tempfile::NamedTempFile::new().expect("create file");
+    let portal = fixture.portals[node].to_string();
     let mut command = ashlar();
     command.args(["nvme", "identify", "controller", "-a", &portal, "-n", subsystem, "--host-nqn", host]);
     if let Some(key) = key {
@@ -88,8 +88,8 @@ fn keyed_host_survives_rotation_and_failover_until_it_is_revoked() {
     let mut fixture =
         Fixture::start_with("3", &["--host", HOST, "--host", KEYLESS, "--require", "authentication"], node);
     assert_eq!(fixture.volume()["conditions"][0]["kind"], "HostKeysMissing");
-    let (subsystem, [key_file, state]) =
-        (fixture.subsystem(), ["key", "written"].map(|name| path(&mut fixture, name)));
+    let subsystem = fixture.subsystem();
+    let [key_file, state] = ["key", "written"].map(|name| path(&mut fixture, name));
     fs::write(&key_file, FIRST_KEY).expect("write key");
     fixture.run(&["host", "create", HOST, "--host-key-file", &key_file, "--generate", "controller"]);
     assert!(fixture.run(&["volume", "connect", "db", "--host", HOST]).contains(FIRST_KEY));

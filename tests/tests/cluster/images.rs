@@ -37,7 +37,8 @@ pub(super) fn expect_error(command: &mut Command, code: i32, cause: &str) {
 
 #[test]
 fn images_survive_round_trips_through_any_node() {
-    let (cluster, mut random) = (Cluster::start(2), Random::new(1));
+    let cluster = Cluster::start(2);
+    let mut random = Random::new(1);
     let directory = cluster.nodes[0].directory();
     let command = |node, line: &str| command_in(&cluster, node, directory, line);
     let qemu = |line: &str| succeed(Command::new("qemu-img").args(line.split(' ')).current_dir(directory));

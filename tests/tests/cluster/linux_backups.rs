@@ -67,7 +67,8 @@ fn disturb_next_backup(cluster: &mut Cluster, minio: &mut Minio, fault: &str) {
 #[ignore = "make test-long: waits for four scheduled backups"]
 fn sqlite_recovers_from_every_backup_in_a_new_cluster() -> Result<(), Box<dyn Error>> {
     let mut minio = Minio::start();
-    let (mut cluster, mut completed) = (start_cluster(&minio), Vec::new());
+    let mut cluster = start_cluster(&minio);
+    let mut completed = Vec::new();
     cluster.run(&["volume", "create", "db", "--size", "128m", "--allow-any-host"]);
     let guest = Guest::builder(Kernel::V6_12, "cluster-backups")
         .script(include_str!("../linux_host/lib.sh"))

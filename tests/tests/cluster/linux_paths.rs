@@ -23,7 +23,8 @@ const CREATE: [&str; 7] = ["volume", "create", "db", "--size", "16m", "--replica
 
 /// Starts a node that advertises the address under which the guest reaches it.
 fn node(index: usize, ports: &[SocketAddr]) -> Node {
-    let (portal, peers) = (ports[index], ports[4 + index]);
+    let portal = ports[index];
+    let peers = ports[4 + index];
     let listen = format!("listen = \"{portal}\"\n");
     let advertise = format!("{listen}advertise = \"10.0.2.2:{}\"\n", portal.port());
     Node::start(&[portal], |directory| {

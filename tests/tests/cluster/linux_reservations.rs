@@ -47,7 +47,8 @@ fn fail_over(fixture: &mut Fixture) -> Result<(), Box<dyn Error>> {
 #[ignore = "boots two guests and takes over a minute"]
 fn linux_hosts_fence_each_other_across_failovers() -> Result<(), Box<dyn Error>> {
     let mut fixture = Fixture::start("3", &["--allow-any-host"]);
-    let (mut first, mut second) = (start_host(&fixture, 1)?, start_host(&fixture, 2)?);
+    let mut first = start_host(&fixture, 1)?;
+    let mut second = start_host(&fixture, 2)?;
     first.next_request(GUEST_TIMEOUT)?;
     second.next_request(GUEST_TIMEOUT)?;
     step(&mut first, "acquire")?;

@@ -11,7 +11,8 @@ const WITNESS: usize = 2;
 
 /// Returns the cluster with a mirrored volume `db`. The witness is configured as in `docs/how-to/two-nodes.md`.
 fn cluster() -> Cluster {
-    let (mut cluster, ports) = (Cluster::start(2), free_ports(2).expect("reserve ports"));
+    let mut cluster = Cluster::start(2);
+    let ports = free_ports(2).expect("reserve ports");
     let witness = Node::start(&ports[..1], |directory| {
         format!(
             "state.directory = {:?}\ncores = {{ count = 1, pin = false }}\nmetrics.enabled = false\n\

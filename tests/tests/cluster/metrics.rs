@@ -11,7 +11,8 @@ fn only_the_primary_exports_volume_metrics() {
     let ports = free_ports(6).expect("reserve ports");
     let metrics_addresses = &ports[4..];
     let nodes = (0..2).map(|index| {
-        let (portal, peers) = (ports[index], ports[2 + index]);
+        let portal = ports[index];
+        let peers = ports[2 + index];
         let node = Node::start(&[portal, peers, metrics_addresses[index]], |directory| {
             let configuration = configuration(directory, NAMES[index], portal, peers);
             configuration.replace(

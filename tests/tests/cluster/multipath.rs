@@ -36,7 +36,8 @@ fn any_node_reports_all_paths_even_without_a_leader() {
     let mut fixture = Fixture::start("2", &["--host", HOST]);
     let replica_nodes = fixture.replica_nodes();
     let other = (0..3).find(|index| !replica_nodes.contains(index)).expect("find the node without a replica");
-    let (subsystem, portals) = (fixture.subsystem(), fixture.portals);
+    let subsystem = fixture.subsystem();
+    let portals = fixture.portals;
     let discovers_all_paths = |index: usize, host: &str| {
         let discover = ["nvme", "discover", "-o", "json", "--host-nqn", host, "-a"];
         let output = ashlar().args(discover).arg(portals[index].to_string()).output().expect("run command");

@@ -30,7 +30,8 @@ fn status(fixture: &Fixture) -> Value {
 /// Searches a device, including its copy of the node state, for `text`.
 fn device_contains(device: &Path, text: &str) -> bool {
     let file = std::fs::File::open(device).expect("open device");
-    let (mut reader, mut before) = (std::io::BufReader::new(file), Vec::new());
+    let mut reader = std::io::BufReader::new(file);
+    let mut before = Vec::new();
     loop {
         let mut chunk = vec![0; 1 << 20];
         let read = std::io::Read::read(&mut reader, &mut chunk).expect("read device");

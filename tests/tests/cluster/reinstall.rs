@@ -80,7 +80,8 @@ fn recovery_survives_a_start_without_devices_and_a_mistaken_init() {
     let status = cluster.run(&["cluster", "status"]);
     let original = status.split_whitespace().nth(1).expect("status starts with the cluster ID");
     reinstall(&mut cluster);
-    let (path, aside) = (device(cluster.nodes[0].directory()), cluster.nodes[0].directory().join("aside"));
+    let path = device(cluster.nodes[0].directory());
+    let aside = cluster.nodes[0].directory().join("aside");
     fs::rename(&path, &aside).expect("detach device");
     cluster.nodes[0].restart().expect("start node");
     assert!(cluster.expect_failure(&["cluster", "recover"], 5).contains("--restore-from"));

@@ -5,7 +5,8 @@ use ashlar_tests::command::{ashlar, succeed, wait_until};
 
 #[test]
 fn renamed_volume_keeps_its_identity_snapshots_and_backups() {
-    let (cluster, target) = (Cluster::start(2), tempfile::tempdir().expect("create directory"));
+    let cluster = Cluster::start(2);
+    let target = tempfile::tempdir().expect("create directory");
     let run = |line: &str| cluster.run(&Vec::from_iter(line.split(' ')));
     run("volume create db --size 32m --allow-any-host");
     run("volume create other --size 16m");
@@ -14,7 +15,8 @@ fn renamed_volume_keeps_its_identity_snapshots_and_backups() {
     cluster.snapshot("monday", &["db"]);
     run(&format!("backup target add offsite {}", target.path().display()));
     run("backup create first db --target offsite");
-    let (before, contents) = (cluster.volume("db"), cluster.read("db"));
+    let before = cluster.volume("db");
+    let contents = cluster.read("db");
 
     cluster.expect_failure(&["volume", "rename", "db", "other"], 4);
     cluster.expect_failure(&["volume", "rename", "db", "Not valid"], 2);

@@ -21,7 +21,8 @@ fn copied_bytes(fixture: &Fixture, primary: usize) -> u64 {
 #[ignore = "make test-long: make test has resync_reads_little_more_than_what_was_missed"]
 fn resync_copies_only_changed_blocks() {
     let mut fixture = Fixture::start("2", &["--allow-any-host"]);
-    let (primary, directory) = (fixture.primary(), tempfile::tempdir().expect("create temp directory"));
+    let primary = fixture.primary();
+    let directory = tempfile::tempdir().expect("create temp directory");
     let verify = |fixture: &Fixture, range: usize, phase: &str| {
         let state = directory.path().join(range.to_string()).display().to_string();
         let args =

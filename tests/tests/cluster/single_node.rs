@@ -147,7 +147,9 @@ fn decimal_sizes_are_rounded_up() {
 /// Damages every block of a device that is filled with `byte`, and returns their number.
 fn corrupt(device: &str, byte: u8) -> usize {
     let file = fs::File::options().read(true).write(true).open(device).expect("open device");
-    let (mut piece, content, mut found) = (vec![0; 1 << 20], [byte; 4096], 0);
+    let mut piece = vec![0; 1 << 20];
+    let content = [byte; 4096];
+    let mut found = 0;
     for start in (0..file.metadata().expect("get device size").len()).step_by(piece.len()) {
         file.read_exact_at(&mut piece, start).expect("read device");
         for (at, _) in (start..).step_by(4096).zip(piece.chunks(4096)).filter(|(_, block)| *block == content)

@@ -50,7 +50,8 @@ impl Cli {
     fn assert_diff(&self, args: &str, offsets: &[u64]) {
         let expected =
             Value::from_iter(offsets.iter().map(|at| json!({ "offset": at * MIB, "length": MIB })));
-        let (command, mut stdout) = (format!("snapshot diff {args} -o json"), Vec::new());
+        let command = format!("snapshot diff {args} -o json");
+        let mut stdout = Vec::new();
         wait_until("all primaries respond", || {
             let output = self.0.command(&Vec::from_iter(command.split(' '))).output().expect("run command");
             stdout = output.stdout;
@@ -224,8 +225,8 @@ fn check_groups_and_schedules(cli: &Cli) {
 async fn check_pages_and_retries(cli: &Cli) {
     let socket = cli.0.nodes[1].directory().join("state").join(ashlar_proto::SOCKET);
     let channel = connect(&socket, TIMEOUT).await.expect("connect to node");
-    let (mut volumes, mut snapshots) =
-        (VolumeServiceClient::new(channel.clone()), SnapshotServiceClient::new(channel));
+    let mut volumes = VolumeServiceClient::new(channel.clone());
+    let mut snapshots = SnapshotServiceClient::new(channel);
     for is_retry in [false, true] {
         let volume = Some(CreateVolumeRequest { display_name: "copy".to_owned(), ..Default::default() });
         let request = CloneVolumeRequest { source: "volumes/db".to_owned(), volume, read_only: false };

@@ -120,7 +120,8 @@ impl Fixture {
 
 #[test]
 fn snapshots_and_clones_keep_their_data() {
-    let (mut fixture, blank) = (Fixture::start(), vec![0; VOLUME_BYTES]);
+    let mut fixture = Fixture::start();
+    let blank = vec![0; VOLUME_BYTES];
     for (volume, node) in ["db", "log"].into_iter().zip(NAMES) {
         fixture.run(&format!("volume create {volume} --size {VOLUME_BYTES} --replicas 2 --allow-any-host"));
         fixture.cluster.wait_until_healthy(volume);

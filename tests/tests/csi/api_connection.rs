@@ -42,7 +42,8 @@ fn plugin_fails_over_from_a_partitioned_member() {
     let cut_off = Relay::to(ports[3]).expect("start relay");
     // Peers reach the first node through the relay; the plugin connects directly.
     let first = Node::start(&[ports[0]], |directory| {
-        let (listen, advertise) = (format!("listen = \"{}\"\n", ports[3]), cut_off.address());
+        let listen = format!("listen = \"{}\"\n", ports[3]);
+        let advertise = cut_off.address();
         let text = configuration(directory, NAMES[0], ports[0], ports[3]);
         text.replace(&listen, &format!("{listen}advertise = \"{advertise}\"\n"))
     });

@@ -46,7 +46,8 @@ fn keys_of_an_attachment_stay_out_of_its_contexts_and_end_with_it() {
 fn write_in_guest(guest: Builder, mechanism: &str) -> [Value; 2] {
     let cluster = cluster(1, IPV4);
     let plugin = Plugin::start(&api(&cluster));
-    let (mut worker, claim) = (Worker::start(&cluster, guest), claim(&plugin, mechanism));
+    let mut worker = Worker::start(&cluster, guest);
+    let claim = claim(&plugin, mechanism);
     worker.mount(&plugin, &claim);
     worker.run(&format!("echo text | dd of={}/file conv=fsync", claim.target_path()));
     let connection = json(&cluster, &["host", "connections"])["connections"][0].take();
@@ -74,10 +75,8 @@ fn worker_encrypts_with_secure_concatenation() {
 fn worker_without_kernel_support_names_the_remedy() {
     let cluster = cluster(1, IPV4);
     let plugin = Plugin::start(&api(&cluster));
-    let (worker, claim) = (
-        Worker::start(&cluster, Guest::builder(Kernel::V6_1, "csi-no-keys")),
-        claim(&plugin, "authentication"),
-    );
+    let worker = Worker::start(&cluster, Guest::builder(Kernel::V6_1, "csi-no-keys"));
+    let claim = claim(&plugin, "authentication");
     let context = attach(&plugin, &claim);
     wait_until("staging reports the missing support", || {
         let refusal = worker.step(Step::Stage(&context), &claim).expect_err("the kernel cannot authenticate");

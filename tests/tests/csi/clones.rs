@@ -51,9 +51,11 @@ fn snapshot_class_makes_backups_that_a_new_cluster_restores() {
     let (plugin, cluster) = start();
     let volume = plugin.create("source");
     let back_up = |name: &str| {
-        let (name, source_volume_id) = (name.to_owned(), volume.clone());
+        let name = name.to_owned();
+        let source_volume_id = volume.clone();
         let parameters = [("backupTarget".to_owned(), "offsite".to_owned())].into();
-        let (request, mut ids) = (CreateSnapshotRequest { name, source_volume_id, parameters }, Vec::new());
+        let request = CreateSnapshotRequest { name, source_volume_id, parameters };
+        let mut ids = Vec::new();
         wait_until("the backup is ready to use", || {
             let response =
                 settle(|| plugin.call(async |mut client| client.create_snapshot(request.clone()).await));

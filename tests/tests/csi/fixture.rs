@@ -170,7 +170,8 @@ impl Plugin {
 
     /// Takes a snapshot, retrying transient errors.
     pub(crate) fn snapshot(&self, name: &str, volume: &str) -> Result<Snapshot, Code> {
-        let (name, source_volume_id) = (name.to_owned(), volume.to_owned());
+        let name = name.to_owned();
+        let source_volume_id = volume.to_owned();
         let request = CreateSnapshotRequest { name, source_volume_id, ..Default::default() };
         let response =
             settle(|| self.call(async |mut client| client.create_snapshot(request.clone()).await))?;

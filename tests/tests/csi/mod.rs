@@ -64,7 +64,8 @@ fn storage_class_encrypts_volumes_once_there_is_a_key() {
         format!("{text}[encryption]\nkeyring = {:?}\n", directory.join("keyring"))
     });
     let cluster = Cluster::form(vec![node.expect("start process")]);
-    let (plugin, mut request) = (Plugin::start(&api(&cluster)), create_request("pvc-1"));
+    let plugin = Plugin::start(&api(&cluster));
+    let mut request = create_request("pvc-1");
     request.parameters.insert("encrypted".to_owned(), "true".to_owned());
     let code = plugin.code(async |mut client| client.create_volume(request.clone()).await);
     assert_eq!(code, Code::FailedPrecondition);
@@ -242,7 +243,8 @@ fn list_volumes_and_get_capacity_are_accurate() {
             .call(async |mut client| client.controller_publish_volume(request).await)
             .expect("publish shared block volume");
     }
-    let (mut listed, mut token) = (BTreeSet::new(), String::new());
+    let mut listed = BTreeSet::new();
+    let mut token = String::new();
     loop {
         let request = ListVolumesRequest { max_entries: 2, starting_token: token };
         let page = plugin.call(async |mut client| client.list_volumes(request).await).expect("list volumes");
@@ -274,7 +276,8 @@ fn list_volumes_and_get_capacity_are_accurate() {
     let capacity = |replicas| capacity_in(replicas, &[]);
     assert_eq!(capacity_in("1", &["other"]), 0, "no pool is of that class");
     cluster.expect_failure(&["pool", "query-size", "--replicas", "1", "--class", "other"], 5);
-    let (one, two) = (capacity("1"), capacity("2"));
+    let one = capacity("1");
+    let two = capacity("2");
     assert!(one > two && two > 0 && capacity("3") == 0, "{one} {two}");
     // The reported capacity can be provisioned, and no more.
     let sized = |bytes: i64| {

@@ -104,7 +104,8 @@ fn check_abandoned_calls(plugin: &Plugin, worker: &mut Worker, claim: &Claim) {
 
 /// Drains each of the volume's original nodes and checks that the worker's paths follow the replicas.
 fn move_all_replicas(cluster: &Cluster, worker: &mut Worker) {
-    let (original, primary) = (cluster.replica_nodes("db"), cluster.primary("db"));
+    let original = cluster.replica_nodes("db");
+    let primary = cluster.primary("db");
     let others = original.iter().copied().filter(|node| *node != primary);
     for node in [primary].into_iter().chain(others) {
         cluster.run(&["node", "drain", NAMES[node]]);
@@ -179,7 +180,8 @@ fn expand_online(plugin: &Plugin, worker: &Worker, claim: &Claim) {
     let response = worker
         .call_node(async |mut client| client.node_get_volume_stats(request).await)
         .expect("get volume stats");
-    let (bytes, condition) = (&response.usage[0], response.volume_condition.expect("field is set"));
+    let bytes = &response.usage[0];
+    let condition = response.volume_condition.expect("field is set");
     assert!(bytes.total > 100 * MIB && bytes.used >= 16 * MIB && bytes.available < bytes.total, "{bytes:?}");
     assert!(!condition.abnormal, "{condition:?}");
 }

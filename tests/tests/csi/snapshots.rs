@@ -19,7 +19,8 @@ use crate::csi::worker::settle;
 
 /// Lists snapshots in pages of two.
 pub(crate) fn list(plugin: &Plugin, volume: &str, snapshot: &str) -> Vec<Snapshot> {
-    let (source_volume_id, snapshot_id) = (volume.to_owned(), snapshot.to_owned());
+    let source_volume_id = volume.to_owned();
+    let snapshot_id = snapshot.to_owned();
     let mut request =
         ListSnapshotsRequest { max_entries: 2, source_volume_id, snapshot_id, ..Default::default() };
     let mut listed = Vec::new();
@@ -48,7 +49,8 @@ fn snapshots_are_idempotent_listed_and_outlive_their_volume() {
     let [one, two] = ["pvc-1", &uuid].map(|name| plugin.create(name));
     let all = [("snap", &one), ("Größe / 2", &one), (&uuid, &two)]
         .map(|(name, volume)| plugin.snapshot(name, volume).expect("create snapshot"));
-    let (first, id) = (&all[0], &all[0].snapshot_id);
+    let first = &all[0];
+    let id = &all[0].snapshot_id;
     assert!(first.ready_to_use && first.creation_time.is_some() && first.group_snapshot_id.is_empty());
     assert_eq!((first.size_bytes, &first.source_volume_id), (16 << 20, &one));
     for (name, volume, code) in [
@@ -131,7 +133,8 @@ fn group_snapshot_is_created_and_deleted_as_a_whole() {
 
     let all =
         Vec::from_iter(group.snapshots.iter().chain(&single.snapshots).map(|item| item.snapshot_id.clone()));
-    let (id, members) = (&group.group_snapshot_id, &all[..3]);
+    let id = &group.group_snapshot_id;
+    let members = &all[..3];
     for mismatch in [&all[..2], &all] {
         assert_eq!(get_group(&plugin, id, mismatch), Err(Code::InvalidArgument));
         assert_eq!(delete_group(&plugin, id, mismatch), Err(Code::InvalidArgument));
@@ -154,9 +157,11 @@ fn ranges(
     starting_offset: i64,
 ) -> Result<Vec<Range<i64>>, Code> {
     let receive = async |channel| -> Result<Vec<GetMetadataResponse>, Status> {
-        let (mut client, snapshot_id) = (SnapshotMetadataClient::new(channel), target.to_owned());
+        let mut client = SnapshotMetadataClient::new(channel);
+        let snapshot_id = target.to_owned();
         let response = if let Some(base) = base {
-            let (base_snapshot_id, target_snapshot_id) = (base.to_owned(), snapshot_id);
+            let base_snapshot_id = base.to_owned();
+            let target_snapshot_id = snapshot_id;
             let request = GetMetadataDeltaRequest {
                 base_snapshot_id,
                 target_snapshot_id,
@@ -189,7 +194,8 @@ fn snapshot_metadata_has_the_written_ranges() {
     write_block(&cluster, &volume, written[0].start, b'a');
     let base = snapshot("base", &volume);
     written[1..].iter().for_each(|range| write_block(&cluster, &volume, range.start, b'b'));
-    let (target, empty) = (snapshot("target", &volume), snapshot("empty", &other));
+    let target = snapshot("target", &volume);
+    let empty = snapshot("empty", &other);
 
     assert_eq!(ranges(&plugin, None, &target, 0), Ok(written.to_vec()));
     assert_eq!(ranges(&plugin, None, &empty, 0), Ok(Vec::new()));

@@ -157,7 +157,8 @@ fn concurrent_calls_for_one_volume_are_aborted() {
     thread::scope(|scope| {
         for (method, _) in &exclusive {
             for _ in 0..2 {
-                let (sender, plugin) = (sender.clone(), &plugin);
+                let sender = sender.clone();
+                let plugin = &plugin;
                 let id = Uuid::new_v5(&Uuid::NAMESPACE_OID, method.as_bytes()).to_string();
                 scope.spawn(move || {
                     let code = call(plugin, method, method, &id, SIZE);

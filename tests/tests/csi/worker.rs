@@ -51,7 +51,8 @@ pub(crate) const IPV6: (IpAddr, &str) = (IpAddr::V6(Ipv6Addr::LOCALHOST), "[fec0
 pub(crate) fn cluster(count: usize, (listen, advertised): (IpAddr, &str)) -> Cluster {
     let ports = free_ports(2 * count).expect("reserve ports");
     let node = |index: usize| {
-        let (portal, peers) = (SocketAddr::new(listen, ports[index].port()), ports[count + index]);
+        let portal = SocketAddr::new(listen, ports[index].port());
+        let peers = ports[count + index];
         let node = Node::start(&[portal], |directory| {
             let text = cluster::configuration(directory, NAMES[index], portal, peers);
             let portals = format!("[[portal]]\nadvertise = \"{advertised}:{}\"\n", portal.port());
@@ -258,8 +259,9 @@ pub(crate) enum Step<'a> {
 
 async fn call(channel: Channel, step: Step<'_>, claim: &Claim) -> Result<(), Status> {
     let mut client = NodeClient::new(channel);
-    let (volume_id, staging_target_path, target_path) =
-        (claim.volume.clone(), claim.staging_path(), claim.target_path());
+    let volume_id = claim.volume.clone();
+    let staging_target_path = claim.staging_path();
+    let target_path = claim.target_path();
     let volume_capability = Some(claim.capability.clone());
     match step {
         Step::Stage(host) => {

@@ -84,7 +84,8 @@ impl Host {
         let all = move || async move {
             let host_nqn = Nqn::parse(&format!("nqn.2014-08.org.example:host{index}")).expect("valid NQN");
             let mut config = HostConfig::new(host_nqn, HostId([index as u8 + 1; 16]));
-            (config.keep_alive, config.admin_timeout) = (PATH_TIMEOUT, PATH_TIMEOUT);
+            config.keep_alive = PATH_TIMEOUT;
+            config.admin_timeout = PATH_TIMEOUT;
             config.reconnect.max_backoff = PATH_TIMEOUT;
             let mut random = Random::new(workload.seed ^ (index as u64 + 1));
             let mut workers = Vec::new();
@@ -228,7 +229,8 @@ impl Worker {
     }
 
     fn record(&mut self, block: u64, action: Action, value: Value, (start_us, end_us): (u64, u64)) {
-        let (host, register) = (self.host, (self.volume, block));
+        let host = self.host;
+        let register = (self.volume, block);
         self.history.push(Operation { host, register, action, value, start_us, end_us });
     }
 
@@ -238,7 +240,8 @@ impl Worker {
         for (block, bytes) in blocks.clone().zip(bytes.chunks_mut(BLOCK_BYTES)) {
             value.fill(self.address(block), bytes);
         }
-        let (first, payload) = (Lba(blocks.start), Payload::copy_of(&bytes));
+        let first = Lba(blocks.start);
+        let payload = Payload::copy_of(&bytes);
         let start_time = self.now_us();
         let written = match writers {
             Writers::All => self.sessions.single_attempt.write(first, payload, Fua::No).await.is_ok(),
@@ -266,7 +269,9 @@ impl Worker {
     }
 
     fn fail(&self, action: &str, error: &HostError) -> ! {
-        let (host, volume, at_s) = (self.host, self.volume, self.now_us() / 1_000_000);
+        let host = self.host;
+        let volume = self.volume;
+        let at_s = self.now_us() / 1_000_000;
         panic!("after {at_s} s a {action} of host {host} failed on volume {volume}: {error}")
     }
 }

@@ -86,8 +86,9 @@ impl Network {
         ip("link add bridge type bridge");
         ip("link set bridge up");
         for machine in 0..machines {
-            let (namespace, address, port) =
-                (namespace_name(machine), network.address(machine), format!("port{machine}"));
+            let namespace = namespace_name(machine);
+            let address = network.address(machine);
+            let port = format!("port{machine}");
             ip(&format!("netns add {namespace}"));
             let end = format!("eth0 netns {namespace} address {}", mac_address(machine));
             ip(&format!("link add {end} type veth peer name {port}"));
@@ -113,7 +114,8 @@ impl Network {
     }
 
     fn set_neighbor(&self, from: usize, to: usize, mac_address: &str) {
-        let (namespace, address) = (namespace_name(from), self.address(to));
+        let namespace = namespace_name(from);
+        let address = self.address(to);
         ip(&format!("-n {namespace} neighbor replace {address} lladdr {mac_address} dev eth0 nud permanent"));
     }
 

@@ -67,7 +67,8 @@ fn run(default_seconds: u64) {
 
     let mut fixture = Fixture::start();
     let stop = Arc::new(AtomicBool::new(false));
-    let (start, volumes) = (Instant::now(), fixture.volumes());
+    let start = Instant::now();
+    let volumes = fixture.volumes();
     let workload = Workload { start, stop: Arc::clone(&stop), seed, hosts: HOSTS, volumes };
     // Prefill with an extra host index, so that its values differ from those of the other hosts.
     let mut operations = fixture.network.on(NODES, || Host::write_all(HOSTS, workload.clone()));

@@ -30,7 +30,8 @@ pub(crate) struct Mirror {
 impl Mirror {
     pub(crate) fn start() -> Mirror {
         let ports = free_ports(2).expect("reserve ports");
-        let (portal, metrics) = (ports[0], ports[1]);
+        let portal = ports[0];
+        let metrics = ports[1];
         let node = Node::start(&[portal, metrics], |directory| configuration(directory, portal, metrics));
         let node = node.expect("start process");
         let subsystem = create_mirror(&node, &(EXTENTS * EXTENT_BYTES).to_string());

@@ -24,7 +24,8 @@ fn single_node_grows_into_three_under_verified_io() {
     let state = cluster.nodes[0].directory().join("verify.state").display().to_string();
     // The host overwrites only the second half, so the first half reaches the new nodes only by rebuild.
     let verify = ["io", "verify", "--volume", "db", "--length", "16m", "--state"];
-    let (cold_state, hot_state) = (format!("{state}.cold"), format!("{state}.hot"));
+    let cold_state = format!("{state}.cold");
+    let hot_state = format!("{state}.hot");
     let cold = [&verify[..], &[&cold_state]].concat();
     let hot = [&verify[..], &[&hot_state, "--offset", "16m", "--order", "random", "--size", "16k"]].concat();
     cluster.run(&cold);

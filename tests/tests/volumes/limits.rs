@@ -11,8 +11,8 @@ fn limits_are_set_and_removed_online() {
     let volume = server.create_mirror("db", "16m");
     let throttled = || server.series("ashlar_volume_throttled_seconds_total", "").iter().sum::<f64>();
     let is_throttled = || {
-        let (before, mut load) =
-            (throttled(), volume.perf_command("--rw write -q 2 -d 4 --warmup 0s --time 100ms"));
+        let before = throttled();
+        let mut load = volume.perf_command("--rw write -q 2 -d 4 --warmup 0s --time 100ms");
         load.output().expect("run ashlar perf").status.success().then(|| throttled() > before)
     };
     let set = |options: &str| server.cli(&format!("volume set db {options}"));

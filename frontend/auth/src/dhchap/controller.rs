@@ -191,9 +191,10 @@ impl Authenticator {
             .iter()
             .filter(|&&group| !generates_psk || group != DhGroup::Null)
             .find(|&&group| offer.groups.contains(&(group as u8)));
-        let (&hash, &group) =
-            (hash.ok_or(Explanation::HashUnusable)?, group.ok_or(Explanation::GroupUnusable)?);
-        let (pair, (challenge, sequence)) = (KeyPair::generate(group)?, new_challenge(hash)?);
+        let &hash = hash.ok_or(Explanation::HashUnusable)?;
+        let &group = group.ok_or(Explanation::GroupUnusable)?;
+        let pair = KeyPair::generate(group)?;
+        let (challenge, sequence) = new_challenge(hash)?;
         let message = Message::Challenge(Challenge {
             hash: hash as u8,
             group: group as u8,

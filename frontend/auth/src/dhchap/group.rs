@@ -94,7 +94,8 @@ impl KeyPair {
         };
         let pair = key.dh()?;
         let length = pair.prime_p().num_bytes() as usize;
-        let (peer, mut limit) = (BigNum::from_slice(peer_value)?, pair.prime_p().to_owned()?);
+        let peer = BigNum::from_slice(peer_value)?;
+        let mut limit = pair.prime_p().to_owned()?;
         limit.sub_word(1)?;
         // The primes are safe, so 1 < y < p - 1 excludes all small subgroups (RFC 7919 §5.1).
         if peer_value.len() > length || peer.num_bits() <= 1 || peer >= limit {

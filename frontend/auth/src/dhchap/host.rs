@@ -68,7 +68,8 @@ impl<'a> HostTransaction<'a> {
 
     /// Returns the Negotiate message, which offers all hash functions and groups.
     pub fn negotiate(&self) -> Vec<u8> {
-        let (hashes, groups) = (Hash::ALL.map(|hash| hash as u8), DhGroup::ALL.map(|group| group as u8));
+        let hashes = Hash::ALL.map(|hash| hash as u8);
+        let groups = DhGroup::ALL.map(|group| group as u8);
         let offer = Some(Offer { hashes: &hashes, groups: &groups });
         Message::Negotiate { secure_channel: self.transaction.secure_channel, offer }
             .encode(self.transaction.id)
@@ -97,8 +98,8 @@ impl<'a> HostTransaction<'a> {
         let is_bidirectional = self.keys.controller.is_some();
         let needs_c2 = is_bidirectional || self.transaction.secure_channel != 0;
         let (c2, sequence) = needs_c2.then(|| new_challenge(hash)).transpose()?.unzip();
-        let (pair, sequence) =
-            (KeyPair::generate(group)?, sequence.filter(|_| is_bidirectional).unwrap_or(0));
+        let pair = KeyPair::generate(group)?;
+        let sequence = sequence.filter(|_| is_bidirectional).unwrap_or(0);
         let session =
             Session::agree(hash, &pair, challenge.public_value, (challenge.challenge.to_vec(), c2))?;
         let message = Message::Reply(Reply {

@@ -155,7 +155,8 @@ impl<'a> Message<'a> {
                 let [hash, group] = reader.array()?;
                 let value_length = u16::from_le_bytes(reader.array()?);
                 let sequence = u32::from_le_bytes(reader.array()?);
-                let (challenge, public_value) = (reader.bytes(byte6)?, reader.bytes(value_length)?);
+                let challenge = reader.bytes(byte6)?;
+                let public_value = reader.bytes(value_length)?;
                 Self::Challenge(Challenge { hash, group, sequence, challenge, public_value })
             }
             REPLY => {
@@ -196,12 +197,14 @@ impl<'a> Message<'a> {
                 message(NEGOTIATE, &[&head, &list(hashes), &list(groups)])
             }
             Self::Challenge(Challenge { hash, group, sequence, challenge, public_value }) => {
-                let (head, sequence) = ([challenge.len() as u8, 0, hash, group], sequence.to_le_bytes());
+                let head = [challenge.len() as u8, 0, hash, group];
+                let sequence = sequence.to_le_bytes();
                 message(CHALLENGE, &[&head, &length_of(public_value), &sequence, challenge, public_value])
             }
             Self::Reply(Reply { response, sequence, challenge, public_value }) => {
                 let head = [response.len() as u8, 0, u8::from(challenge.is_some()), 0];
-                let (sequence, zeros) = (sequence.to_le_bytes(), vec![0; response.len()]);
+                let sequence = sequence.to_le_bytes();
+                let zeros = vec![0; response.len()];
                 let challenge = challenge.unwrap_or(&zeros);
                 message(
                     REPLY,

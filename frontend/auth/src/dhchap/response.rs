@@ -98,12 +98,14 @@ impl Transcript<'_> {
         key: &DhchapKey,
         sequence: u32,
     ) -> Result<Vec<u8>, ErrorStack> {
-        let (Parties { host, subsystem }, session) = (self.parties, self.session);
+        let Parties { host, subsystem } = self.parties;
+        let session = self.session;
         let (label, own, other, challenge) = match prover {
             Prover::Host => ("HostHost", host, subsystem, &session.c1[..]),
             Prover::Controller => ("Controller", subsystem, host, session.c2.as_deref().unwrap_or_default()),
         };
-        let (own, other) = (own.as_str().as_bytes(), other.as_str().as_bytes());
+        let own = own.as_str().as_bytes();
+        let other = other.as_str().as_bytes();
         let key = Zeroizing::new(match key.transform() {
             Some(hash) => hmac(hash, key.expose_bytes(), &[own, b"NVMe-over-Fabrics"])?,
             None => key.expose_bytes().to_vec(),
@@ -113,7 +115,8 @@ impl Transcript<'_> {
             None => challenge.to_vec(),
         });
         let Transaction { id, secure_channel } = self.transaction;
-        let (sequence, id) = (sequence.to_le_bytes(), id.to_le_bytes());
+        let sequence = sequence.to_le_bytes();
+        let id = id.to_le_bytes();
         hmac(
             session.hash,
             &key,
@@ -136,7 +139,8 @@ impl Transcript<'_> {
 
 /// Returns a random challenge and a random sequence number, which is never zero.
 pub(super) fn new_challenge(hash: Hash) -> Result<(Vec<u8>, u32), ErrorStack> {
-    let (mut challenge, mut sequence) = (vec![0; hash.length()], [0; 4]);
+    let mut challenge = vec![0; hash.length()];
+    let mut sequence = [0; 4];
     openssl::rand::rand_bytes(&mut challenge)?;
     openssl::rand::rand_bytes(&mut sequence)?;
     Ok((challenge, u32::from_le_bytes(sequence).max(1)))

@@ -107,7 +107,8 @@ impl Controller {
 #[test]
 fn responses_match_known_answers() {
     let response = |prover, transform, key: Option<Vec<u8>>| {
-        let (hash, key) = (Hash::Sha256, key.map(Zeroizing::new));
+        let hash = Hash::Sha256;
+        let key = key.map(Zeroizing::new);
         let session = Session { hash, key, c1: vec![1; 32], c2: Some(vec![2; 32]) };
         let transaction = Transaction { id: 7, secure_channel: 0 };
         let transcript = Transcript { parties: &parties(), transaction, session: &session };
@@ -146,7 +147,8 @@ fn transform_is_part_of_the_key() {
 
 #[test]
 fn current_and_previous_key_are_accepted_and_no_other() {
-    let (current, previous) = (new_keys(), new_keys());
+    let current = new_keys();
+    let previous = new_keys();
     let mut controller = Controller::fast(&[&current, &previous]);
     controller.assert_accepts(&previous);
     controller.assert_accepts(&current);
@@ -180,7 +182,8 @@ fn host_rejects_a_controller_that_does_not_prove_its_key() {
 
 #[test]
 fn replayed_messages_are_refused() {
-    let (keys, mut recorded) = (new_keys(), Vec::new());
+    let keys = new_keys();
+    let mut recorded = Vec::new();
     let record = |_, message: &mut Vec<u8>| recorded.push(message.clone());
     Controller::fast(&[&keys]).run_with(&keys, record).expect("authenticate");
 
@@ -189,14 +192,16 @@ fn replayed_messages_are_refused() {
     controller.exchange(&recorded[2]);
     controller.assert_refused(Failure::WrongKey);
 
-    let (parties, rejected) = (parties(), Err(HostFailure::Rejected(Explanation::Failed)));
+    let parties = parties();
+    let rejected = Err(HostFailure::Rejected(Explanation::Failed));
     let (_, awaiting) = HostTransaction::new(&parties, &keys, 7).reply(&recorded[1]).expect("reply");
     assert_eq!(awaiting.finish(&recorded[3]), rejected);
 }
 
 #[test]
 fn steps_cannot_be_skipped() {
-    let (parties, keys) = (parties(), new_keys());
+    let parties = parties();
+    let keys = new_keys();
     let negotiate = HostTransaction::new(&parties, &keys, 7).negotiate();
     for steps in 0..3 {
         let mut controller = Controller::fast(&[&keys]);
@@ -247,7 +252,8 @@ fn truncated_messages_fail_the_transaction() {
 
 #[test]
 fn concatenation_cannot_be_skipped_stripped_or_weakened() {
-    let (keys, parties) = (new_keys(), parties());
+    let keys = new_keys();
+    let parties = parties();
     let negotiate = HostTransaction::new(&parties, &keys, 7).with_concatenation().negotiate();
     for (hash, group) in [(Hash::Sha512, DhGroup::Ffdhe2048), (Hash::Sha256, DhGroup::Null)] {
         let mut controller = Controller::new(&[&keys], hash, group);
@@ -260,7 +266,8 @@ fn concatenation_cannot_be_skipped_stripped_or_weakened() {
     assert_eq!(controller.run(&keys), Err(HostFailure::Refused(Explanation::ConcatenationMismatch)));
     controller.assert_refused(Failure::TlsRequired);
 
-    let (mut controller, mut stripped) = (Controller::fast(&[&keys]), negotiate);
+    let mut controller = Controller::fast(&[&keys]);
+    let mut stripped = negotiate;
     stripped[6] = 0;
     let host = HostTransaction::new(&parties, &keys, 7).with_concatenation();
     let (reply, _) = host.reply(&controller.exchange(&stripped)).expect("reply");

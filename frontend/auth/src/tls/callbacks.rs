@@ -93,7 +93,8 @@ fn new_session(ssl: &SslRef, psk: &Psk) -> *mut SSL_SESSION {
     // SAFETY: `ssl` is valid and `suite` has the two bytes that are read. The session is checked for null, and freed by
     // `SslSession` unless it is returned. Ciphers are static, and the key is copied.
     unsafe {
-        let (cipher, session) = (SSL_CIPHER_find(ssl.as_ptr(), suite.as_ptr()), SSL_SESSION_new());
+        let cipher = SSL_CIPHER_find(ssl.as_ptr(), suite.as_ptr());
+        let session = SSL_SESSION_new();
         if session.is_null() {
             return session;
         }

@@ -35,7 +35,8 @@ pub(super) fn parse_identity(identity: &[u8]) -> Option<(Parties, Version)> {
         b'1' => Version::WithDigest,
         _ => return None,
     };
-    let (host, subsystem) = (Nqn::parse(fields.next()?).ok()?, Nqn::parse(fields.next()?).ok()?);
+    let host = Nqn::parse(fields.next()?).ok()?;
+    let subsystem = Nqn::parse(fields.next()?).ok()?;
     Some((Parties { host, subsystem }, version))
 }
 
@@ -96,7 +97,9 @@ impl Psk {
 }
 
 fn hmac(digest: &MdRef, key: &[u8], message: &str) -> Result<Vec<u8>, ErrorStack> {
-    let (mut context, key, mut mac) = (MdCtx::new()?, PKey::hmac(key)?, Vec::new());
+    let mut context = MdCtx::new()?;
+    let key = PKey::hmac(key)?;
+    let mut mac = Vec::new();
     context.digest_sign_init(Some(digest), &key)?;
     context.digest_sign_to_vec(message.as_bytes(), &mut mac)?;
     Ok(mac)
@@ -110,7 +113,9 @@ fn hkdf(
     context: &str,
     encoding: LabelEncoding,
 ) -> Result<Zeroizing<Vec<u8>>, ErrorStack> {
-    let (len, label, context) = (key.len() as u16, format!("tls13 {label}").into_bytes(), context.as_bytes());
+    let len = key.len() as u16;
+    let label = format!("tls13 {label}").into_bytes();
+    let context = context.as_bytes();
     let info = match encoding {
         LabelEncoding::Standard => {
             [&len.to_be_bytes()[..], &[label.len() as u8], &label, &[context.len() as u8], context].concat()

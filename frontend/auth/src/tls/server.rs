@@ -70,7 +70,8 @@ impl ServerHandshake {
         let client_hello = self.client_hello.concat();
         let mut parser = Engine::new(Role::Server, None)?;
         let parsed = parser.step(&client_hello);
-        let (mut alert, mut failure) = (UNKNOWN_PSK_IDENTITY.to_vec(), TlsHandshakeError::NoIdentity);
+        let mut alert = UNKNOWN_PSK_IDENTITY.to_vec();
+        let mut failure = TlsHandshakeError::NoIdentity;
         match parsed.result {
             _ if parser.offered().next().is_some() => {}
             // The ClientHello continues in the next record.
@@ -92,11 +93,12 @@ impl ServerHandshake {
                 let mut engine = Engine::new(Role::Server, Some(psk))?;
                 let Step { output, result } = engine.step(&client_hello);
                 if let Err(error) = result {
-                    (alert, failure) =
-                        (output, TlsHandshakeError::Rejected(identity.clone(), error.to_string()));
+                    alert = output;
+                    failure = TlsHandshakeError::Rejected(identity.clone(), error.to_string());
                     continue;
                 }
-                (self.client_hello, self.selected) = (Vec::new(), Some((engine, identity, key.clone())));
+                self.client_hello = Vec::new();
+                self.selected = Some((engine, identity, key.clone()));
                 return Ok(Step { output, result: Ok(None) });
             }
         }

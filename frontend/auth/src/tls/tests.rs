@@ -61,7 +61,8 @@ fn split(mut bytes: &[u8]) -> Vec<Vec<u8>> {
 
 /// Runs a handshake, with the ClientHello split into two records.
 fn handshake(psk: Psk, server_keys: &[TlsCredential]) -> Result<(Session, Accepted), TlsHandshakeError> {
-    let (mut client, mut server) = (Engine::new(Role::Client, Some(psk))?, ServerHandshake::default());
+    let mut client = Engine::new(Role::Client, Some(psk))?;
+    let mut server = ServerHandshake::default();
     let mut serve = |record: &[u8]| server.step(record, |_| server_keys.to_vec());
     let record = |content: &[u8]| [&[22, 3, 1][..], &(content.len() as u16).to_be_bytes(), content].concat();
     let client_hello = client.step(&[]).output;
@@ -98,10 +99,11 @@ fn every_variant_of_every_configured_key_is_accepted() {
 
 #[test]
 fn wrong_and_missing_keys_are_rejected() {
-    let ([_, key, _], other) =
-        (keys(), [TlsCredential::Configured(TlsKey::generate().expect("generate key"))]);
+    let other = [TlsCredential::Configured(TlsKey::generate().expect("generate key"))];
+    let [_, key, _] = keys();
     let failure = |psk, keys| handshake(psk, keys).expect_err("handshake fails");
-    let (v0, v1) = (derive(&key, WithoutDigest, Standard), derive(&key, WithDigest, Standard));
+    let v0 = derive(&key, WithoutDigest, Standard);
+    let v1 = derive(&key, WithDigest, Standard);
     assert_eq!(failure(v1.clone(), &[]), TlsHandshakeError::UnknownIdentity(identity()));
     assert_eq!(failure(v1.clone(), &other), TlsHandshakeError::UnknownIdentity(identity()));
     assert!(matches!(failure(v0, &other), TlsHandshakeError::Rejected(..)));

@@ -26,7 +26,8 @@ impl Proxy {
         let address = listener.local_addr().expect("get local address");
         let open = Arc::new(Mutex::new(Vec::new()));
         let blackholed = Arc::new(AtomicBool::new(false));
-        let (accepted, blackhole_flag) = (Arc::clone(&open), Arc::clone(&blackholed));
+        let accepted = Arc::clone(&open);
+        let blackhole_flag = Arc::clone(&blackholed);
         // The thread runs until the test process exits.
         thread::spawn(move || {
             for client in listener.incoming() {

@@ -224,7 +224,8 @@ fn fused_pair_is_adjacent_while_others_submit() {
         for flush in flushes {
             pending.push(flush.await.expect("submit command"));
         }
-        let (expected, new) = (Payload::copy_of(&pattern(4096)), Payload::copy_of(&pattern(4096)));
+        let expected = Payload::copy_of(&pattern(4096));
+        let new = Payload::copy_of(&pattern(4096));
         let pair = queue.clone();
         let pair = ashlar_reactor::spawn_join(async move {
             pair.compare_and_write(NSID, Lba(0), 1, expected, new).await

@@ -69,7 +69,8 @@ fn data_of_every_size_round_trips() {
 #[test]
 fn neither_side_falls_back_to_plaintext() {
     TargetFixture::start().with_host(|address, target| async move {
-        let (key, wrong) = (key(), key());
+        let wrong = key();
+        let key = key();
         let is_refused =
             async |key| matches!(connect(address, &with_key(key)).await, Err(HostError::Tls { .. }));
         assert!(is_refused(&key).await, "the target has no key");
@@ -97,11 +98,12 @@ fn neither_side_falls_back_to_plaintext() {
 #[test]
 fn removing_a_key_closes_only_its_connections() {
     TargetFixture::start().with_host(|address, target| async move {
-        let (old, new) = (key(), key());
+        let old = key();
+        let new = key();
         retry_on_disconnect(async || {
             target.set_security(&subsystem(), policy(&[&new, &old])).await.expect("set policy");
-            let (revoked, kept) =
-                (connect(address, &with_key(&old)).await?, connect(address, &with_key(&new)).await?);
+            let revoked = connect(address, &with_key(&old)).await?;
+            let kept = connect(address, &with_key(&new)).await?;
             read(&revoked.queues[0], 0, 1).await?;
             target.set_security(&subsystem(), policy(&[&new])).await.expect("set policy");
             assert!(read(&revoked.queues[0], 0, 1).await.is_err_and(|error| error.is_lost()));
@@ -157,7 +159,8 @@ fn concatenation_encrypts_every_queue_until_the_host_key_is_removed() {
 
 /// Sends the Connect of I/O queue 1 without TLS, and returns the status code type and status code of the response.
 fn connect_plaintext_queue(address: SocketAddr, cntlid: Cntlid) -> u16 {
-    let (mut stream, mut response) = (TcpStream::connect(address).expect("connect"), [0; 128]);
+    let mut stream = TcpStream::connect(address).expect("connect");
+    let mut response = [0; 128];
     let icreq = [&[0, 0, 128, 0, 128][..], &[0; 123]].concat();
     stream.write_all(&icreq).and_then(|()| stream.read_exact(&mut response)).expect("initialize");
     let capsule_header = [4, 0, 72, 72, 72, 4, 0, 0];
@@ -197,10 +200,9 @@ async fn tunnel(address: SocketAddr, key: &TlsKey, identity: Parties) -> SocketA
         }
     }
     let stream = Stream::connect(&address, StreamOptions::default()).await.expect("connect");
-    let (mut handshake, mut record) = (
-        ClientHandshake::new(&TlsCredential::Configured(key.clone()), &identity).expect("start handshake"),
-        Vec::new(),
-    );
+    let mut handshake =
+        ClientHandshake::new(&TlsCredential::Configured(key.clone()), &identity).expect("start handshake");
+    let mut record = Vec::new();
     let session = loop {
         let step = handshake.step(&record);
         stream.send_bytes(&step.output).await.expect("send records");
@@ -222,7 +224,8 @@ async fn tunnel(address: SocketAddr, key: &TlsKey, identity: Parties) -> SocketA
 #[test]
 fn connect_must_name_the_host_and_subsystem_of_the_psk_identity() {
     TargetFixture::start().with_host(|address, target| async move {
-        let (key, other) = (key(), Nqn::parse("nqn.2014-08.org.example:other").expect("parse NQN"));
+        let key = key();
+        let other = Nqn::parse("nqn.2014-08.org.example:other").expect("parse NQN");
         // The key is valid for both hosts and both subsystems, so only the identity can cause the rejection.
         let mut policy = policy(&[&key]);
         policy.hosts.insert(other.clone(), Arc::clone(&policy.hosts[&config().host_nqn]));
@@ -251,10 +254,12 @@ fn thousand_failing_handshakes_do_not_disturb_an_established_host() {
         *hello.last_mut().expect("ClientHello is not empty") ^= 1;
         retry_on_disconnect(async || {
             let association = connect(address, &with_key(&key)).await?;
-            let (hello, before) = (hello.clone(), failures(&target, Failure::TlsHandshake));
+            let hello = hello.clone();
+            let before = failures(&target, Failure::TlsHandshake);
             let flood = std::thread::spawn(move || {
                 for _ in 0..HANDSHAKES {
-                    let (mut stream, mut reply) = (TcpStream::connect(address).expect("connect"), Vec::new());
+                    let mut stream = TcpStream::connect(address).expect("connect");
+                    let mut reply = Vec::new();
                     stream.write_all(&hello).and_then(|()| stream.read_to_end(&mut reply)).expect("exchange");
                     assert_eq!(reply.first(), Some(&21), "expected an alert");
                 }

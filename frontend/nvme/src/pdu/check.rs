@@ -239,7 +239,8 @@ impl HeaderRules {
         if (ch.flags & flags::DDGSTF != 0) != self.data_digest.is_on() {
             return Err(HeaderError::invalid(offset::FLAGS));
         }
-        let (pdo, plen) = (u32::from(ch.pdo), ch.plen.get());
+        let pdo = u32::from(ch.pdo);
+        let plen = ch.plen.get();
         if plen <= without_data.head_len() {
             return Err(HeaderError::invalid(offset::PLEN));
         }

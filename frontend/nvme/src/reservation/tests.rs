@@ -111,8 +111,8 @@ fn register_unregister_and_replace() {
 
 #[test]
 fn acquire_release_and_clear() {
-    let (acquire, release) =
-        (|key, rtype| Change::Acquire { key, rtype }, |key, rtype| Change::Release { key, rtype });
+    let acquire = |key, rtype| Change::Acquire { key, rtype };
+    let release = |key, rtype| Change::Release { key, rtype };
     assert_outcomes(&[
         (None, 'b', acquire(2, EA_RO), "a1 B2 c2 d4 type4 +0"),
         (None, 'b', acquire(1, WE), "conflict"),
@@ -260,7 +260,8 @@ fn status_has_the_layout_of_the_specification() {
 
 #[test]
 fn registration_is_bound_to_an_nqn_until_it_ends() {
-    let (id, rtype) = (HostId([1; 16]), ReservationType::ExclusiveAccess);
+    let id = HostId([1; 16]);
+    let rtype = ReservationType::ExclusiveAccess;
     let [owner, other] = ["owner", "other"].map(|name| {
         Issuer::new(id, &crate::Nqn::parse(&format!("nqn.2014-08.org.example:{name}")).expect("parse NQN"))
     });

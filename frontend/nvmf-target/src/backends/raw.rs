@@ -399,8 +399,8 @@ impl Backend for Raw {
         cancel: &CancelToken,
     ) -> Result<(), BackendError> {
         self.check_synced()?;
-        let (from, to) =
-            (range.offset.next_multiple_of(BLOCK_BYTES), range.end() / BLOCK_BYTES * BLOCK_BYTES);
+        let from = range.offset.next_multiple_of(BLOCK_BYTES);
+        let to = range.end() / BLOCK_BYTES * BLOCK_BYTES;
         if mode != Clear::Discard {
             // If the range lies within a single block, the first write covers all of it.
             self.write_zeroes(range.offset, from.min(range.end()), cancel).await?;
@@ -436,10 +436,8 @@ mod tests {
         let result = cores.handle().run_on(CoreId(0), move || async move {
             let claimed = ClaimedFile::claim(&path, Some(1 << 20)).expect("claim file");
             let opener = RawOpener::prepare(claimed, PageCache::Used).await.expect("prepare backend");
-            let (raw, other) = (
-                opener.open(CoreId(0)).await.expect("open first handle"),
-                opener.open(CoreId(0)).await.expect("open second handle"),
-            );
+            let raw = opener.open(CoreId(0)).await.expect("open first handle");
+            let other = opener.open(CoreId(0)).await.expect("open second handle");
             let block = ByteRange { offset: 0, len: 4096 };
             let cancel = CancelToken::default();
             let data = || WriteData::Buffer(IoBuf::heap(4096));

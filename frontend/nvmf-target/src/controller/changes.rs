@@ -145,7 +145,8 @@ impl Controller {
 
     fn subsystem_changed(&self, old: &Inventory, new: &Inventory) {
         let name = &self.shared.subsystem;
-        let (old, new) = (old.subsystems.get(name), new.subsystems.get(name));
+        let old = old.subsystems.get(name);
+        let new = new.subsystems.get(name);
         let difference = SubsystemDiff::between(old.map(AsRef::as_ref), new.map(AsRef::as_ref));
         let configuration = self.features.borrow().async_events();
         self.ana.borrow_mut().record_changes(&difference.groups);

@@ -386,7 +386,9 @@ impl Controller {
             return Err(Status::INVALID_FIELD);
         }
         let mut stored = HostBehaviorSupport::zeroed();
-        (stored.acre, stored.etdas, stored.lbafee) = (requested.acre, requested.etdas, requested.lbafee);
+        stored.acre = requested.acre;
+        stored.etdas = requested.etdas;
+        stored.lbafee = requested.lbafee;
         self.features.borrow_mut().host_behavior = stored;
         Ok(CommandOutput::default())
     }

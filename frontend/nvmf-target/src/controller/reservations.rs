@@ -33,7 +33,8 @@ impl Notifications {
         self.count += 1;
         if self.pages.len() < RESERVATION_NOTIFICATIONS_MAX {
             let mut page = NotificationLog::zeroed();
-            (page.log_type, page.nsid) = (notification.code(), U32::new(nsid.0));
+            page.log_type = notification.code();
+            page.nsid = U32::new(nsid.0);
             self.pages.push_back(page);
         }
         // If the queue is full, the gap before the count of the last page tells the host how many were lost.
@@ -121,7 +122,8 @@ mod tests {
 
     #[test]
     fn lost_notifications_leave_a_gap_in_the_count() {
-        let (mut notifications, max) = (Notifications::default(), RESERVATION_NOTIFICATIONS_MAX as u64);
+        let mut notifications = Notifications::default();
+        let max = RESERVATION_NOTIFICATIONS_MAX as u64;
         (0..max + 3).for_each(|_| notifications.push(Nsid(1), NotificationType::ReservationReleased));
         assert_eq!(u64::from(notifications.oldest().available), max - 1);
         assert!(notifications.pages.iter().map(|page| page.count.get()).eq((1..max).chain([max + 3])));

@@ -248,8 +248,10 @@ mod tests {
             volatile_cache: false,
             deallocated: Deallocated::Zeroes,
         };
-        let (uuid, nguid) = (uuid::Uuid::from_u128(1), Nguid([1; 16]));
-        let (nsid, ana_state) = (Nsid(1), AnaState::Optimized);
+        let uuid = uuid::Uuid::from_u128(1);
+        let nguid = Nguid([1; 16]);
+        let nsid = Nsid(1);
+        let ana_state = AnaState::Optimized;
         Namespace {
             nsid,
             uuid,

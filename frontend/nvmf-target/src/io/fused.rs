@@ -100,7 +100,9 @@ async fn fetch_and_run<B: Backend, P: DataPort>(
     };
     let flush_first = request.compare.force_unit_access && namespace.volatile_cache();
     let durability = durability(&request.write, cache);
-    let (id, home, owned_namespace) = (namespace.gate_id(), namespace.home(), namespace.clone());
+    let id = namespace.gate_id();
+    let home = namespace.home();
+    let owned_namespace = namespace.clone();
     let cancel = write_port.cancel_token().clone();
     let (&host, ticket) = write_port.issuer();
     let pair = async move {
@@ -219,7 +221,8 @@ mod tests {
             volatile_cache: false,
             deallocated: Deallocated::Zeroes,
         };
-        let (uuid, nguid) = (uuid::Uuid::from_u128(1), Nguid([1; 16]));
+        let uuid = uuid::Uuid::from_u128(1);
+        let nguid = Nguid([1; 16]);
         let blocks = (1 << 20) >> lba.shift();
         let ana_state = AnaState::Optimized;
         Namespace {
@@ -243,7 +246,8 @@ mod tests {
 
     fn pair_of(lba: LbaSize, slba: u64, nlb: u32) -> Result<FusedRequest, (Status, Status)> {
         let bytes = nlb << lba.shift();
-        let (compare, write) = (half(NvmOpcode::Compare, slba, nlb), half(NvmOpcode::Write, slba, nlb));
+        let compare = half(NvmOpcode::Compare, slba, nlb);
+        let write = half(NvmOpcode::Write, slba, nlb);
         check_fused((&compare, bytes), (&write, bytes), &namespace(lba))
     }
 
@@ -275,7 +279,8 @@ mod tests {
     #[test]
     fn invalid_half_fails_the_other_half() {
         let description = namespace(LbaSize::B4096);
-        let (compare, write) = (half(NvmOpcode::Compare, 1, 1), half(NvmOpcode::Write, 1, 1));
+        let compare = half(NvmOpcode::Compare, 1, 1);
+        let write = half(NvmOpcode::Write, 1, 1);
         let beyond = half(NvmOpcode::Compare, 256, 1);
         assert_eq!(
             check_fused((&beyond, BLOCK), (&write, BLOCK), &description),

@@ -70,7 +70,8 @@ impl<B> Clone for NamespaceCore<B> {
 
 impl<B> fmt::Debug for NamespaceCore<B> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (nsid, core) = (self.inner.namespace.borrow().nsid, self.inner.core);
+        let nsid = self.inner.namespace.borrow().nsid;
+        let core = self.inner.core;
         f.debug_struct("NamespaceCore").field("nsid", &nsid).field("core", &core).finish_non_exhaustive()
     }
 }

@@ -130,7 +130,8 @@ impl<F: OpenBackend> Association<F> {
         command: &ConnectCommand,
         data: &ConnectData,
     ) -> Result<(Arc<ControllerShared>, IoQueueAdmission), ConnectRejection> {
-        let (shared, _after_reset) = (self.controller.shared(), self.resetting.lock().await);
+        let shared = self.controller.shared();
+        let _after_reset = self.resetting.lock().await;
         if self.admin.is_closed() || shared.state() == ControllerState::Ended {
             return Err(ConnectRejection::UNKNOWN_CONTROLLER);
         }
@@ -176,7 +177,8 @@ impl<F: OpenBackend> Association<F> {
         }
         let mut tasks = Vec::new();
         for core in state.shared.cores.ids() {
-            let (shared, controller) = (Arc::clone(&state.shared), Arc::clone(self.controller.shared()));
+            let shared = Arc::clone(&state.shared);
+            let controller = Arc::clone(self.controller.shared());
             tasks.push(ashlar_reactor::spawn_join(async move {
                 let drain = move |remote_state: Rc<CoreState<F>>| remote_state.drain_io_queues(controller);
                 let _stopped = shared.run_on(core, drain).await;
@@ -248,8 +250,9 @@ impl<F: OpenBackend> CoreState<F> {
 
     /// Increments a host's controller count, or returns false if it has reached its limit. Runs on the accepting core.
     pub(crate) fn acquire_host_slot(&self, host: &HostSlot) -> bool {
-        let (mut hosts, limits, discovery) =
-            (self.hosts.borrow_mut(), self.shared.limits, &self.acceptors.discovery_total);
+        let mut hosts = self.hosts.borrow_mut();
+        let limits = self.shared.limits;
+        let discovery = &self.acceptors.discovery_total;
         let count = hosts.get(host).copied().unwrap_or(0);
         match host {
             HostSlot::Host { .. } if count < limits.controllers_per_host => {}
@@ -294,7 +297,8 @@ impl<F: OpenBackend> Queues for RemoteQueues<F> {
             true => Some(self.controller.owner),
             false => self.queue_cores.0.borrow().get(&queue).copied(),
         };
-        let (shared, controller) = (Arc::clone(&self.shared), Arc::clone(&self.controller));
+        let shared = Arc::clone(&self.shared);
+        let controller = Arc::clone(&self.controller);
         Box::pin(async move {
             let Some(core) = queue_core else { return Aborted::No };
             let abort = move |remote_state: Rc<CoreState<F>>| async move {
@@ -336,8 +340,9 @@ impl<F: OpenBackend> HealthSource for SubsystemHealth<F> {
                 let kind = operation as usize;
                 (counts.operations[kind], counts.bytes[kind])
             };
-            let (reads, writes, compares) =
-                (totals(Operation::Read), totals(Operation::Write), totals(Operation::Compare));
+            let reads = totals(Operation::Read);
+            let writes = totals(Operation::Write);
+            let compares = totals(Operation::Compare);
             health.reads += reads.0 + compares.0;
             health.bytes_read += reads.1;
             health.writes += writes.0;

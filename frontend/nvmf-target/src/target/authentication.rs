@@ -65,7 +65,8 @@ impl<F: OpenBackend> CoreState<F> {
         }
         if let Some(suppressed) = self.acceptors.authentication_log.allow(ashlar_reactor::now()) {
             let host = parties.map(|parties| redact_host_nqn(parties.host.as_str()));
-            let (subsystem, reason) = (parties.map(|parties| parties.subsystem.as_str()), failure.name());
+            let subsystem = parties.map(|parties| parties.subsystem.as_str());
+            let reason = failure.name();
             tracing::warn!(host, subsystem, %peer, reason, %error, suppressed, "host authentication failed");
         }
     }
@@ -74,7 +75,8 @@ impl<F: OpenBackend> CoreState<F> {
 impl<F: OpenBackend> Queue<F> {
     /// Closes the queue if it does not satisfy the security policy of its subsystem.
     pub(crate) fn enforce_policy(&self) {
-        let (host, subsystem) = (&self.controller.host_nqn, &self.controller.subsystem);
+        let host = &self.controller.host_nqn;
+        let subsystem = &self.controller.subsystem;
         let inventory = self.core.inventory.borrow();
         let check =
             inventory.security(subsystem).map(|policy| policy.check(host, &self.credentials.borrow()));

@@ -172,7 +172,8 @@ mod tests {
     }
 
     fn retransmitting(sample: &mut Sample) {
-        (sample.tcp.retransmits, sample.tcp.is_sending) = (2, true);
+        sample.tcp.retransmits = 2;
+        sample.tcp.is_sending = true;
     }
 
     /// Feeds a detector one sample per second, starting at 1 s, and returns it after `seconds`.
@@ -208,7 +209,8 @@ mod tests {
             }),
             ("the host does not read", |sample, _| {
                 retransmitting(sample);
-                (sample.tcp.peer_window_bytes, sample.awaits_data) = (0, true);
+                sample.tcp.peer_window_bytes = 0;
+                sample.awaits_data = true;
             }),
             ("the host has vanished", |sample, _| {
                 retransmitting(sample);
@@ -221,7 +223,8 @@ mod tests {
             ("lossy, but advancing", |sample, second| {
                 gap(sample);
                 retransmitting(sample);
-                (sample.tcp.bytes_received, sample.tcp.bytes_acked) = (second / 3, second / 3);
+                sample.tcp.bytes_received = second / 3;
+                sample.tcp.bytes_acked = second / 3;
             }),
         ];
         for (name, change) in cases {

@@ -215,7 +215,8 @@ impl NewNamespace {
         opener: &impl OpenBackend,
         existing: impl Iterator<Item = (&'a Nqn, &'a Arc<Namespace>)>,
     ) -> Result<Namespace, ChangeError> {
-        let (nsid, backend) = (self.nsid, opener.info());
+        let nsid = self.nsid;
+        let backend = opener.info();
         if nsid.0 == 0 || nsid.0 > NAMESPACES_MAX {
             return Err(ChangeError::BadNsid(nsid));
         }
@@ -237,12 +238,14 @@ impl NewNamespace {
                 None
             };
             if let Some((field, value)) = identity {
-                let (subsystem, nsid) = (owner.clone(), other.nsid);
+                let subsystem = owner.clone();
+                let nsid = other.nsid;
                 return Err(ChangeError::IdentityTaken { field, value, subsystem, nsid });
             }
         }
         if self.lba.bytes() < backend.access_bytes {
-            let (lba, access) = (self.lba.bytes(), backend.access_bytes);
+            let lba = self.lba.bytes();
+            let access = backend.access_bytes;
             return Err(ChangeError::BadBlockSize { nsid, lba, access });
         }
         let blocks = check_size(nsid, self.lba, self.blocks, &backend)?;

@@ -233,7 +233,8 @@ impl<F: OpenBackend> CoreState<F> {
     ) -> Result<(), BackendError> {
         let nsid = namespace.nsid;
         let core = storage.open(self.id, namespace).await?;
-        let (running, idle) = (Cell::new(0), Notify::new());
+        let running = Cell::new(0);
+        let idle = Notify::new();
         let served = Rc::new(ServedNamespace { core, core_id: self.id, counts, running, idle });
         self.opened.borrow_mut().insert((subsystem, nsid), served);
         Ok(())

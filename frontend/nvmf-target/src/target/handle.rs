@@ -213,7 +213,8 @@ impl<F: OpenBackend> Target<F> {
     ) -> Result<(), ChangeError> {
         let replies = self.publish(|inventory, _| {
             let subsystem = subsystem_mut(inventory, nqn)?;
-            (subsystem.hosts, subsystem.security) = (hosts, security.into());
+            subsystem.hosts = hosts;
+            subsystem.security = security.into();
             Ok(())
         })?;
         await_all(replies).await
@@ -263,7 +264,8 @@ impl<F: OpenBackend> Target<F> {
             Ok(replies) => await_all(replies).await,
             Err(error) => {
                 let discard = |core| {
-                    let (nqn, nsid) = (nqn.clone(), namespace.nsid);
+                    let nqn = nqn.clone();
+                    let nsid = namespace.nsid;
                     self.shared.run_on(core, move |state: Rc<CoreState<F>>| async move {
                         state.discard_opened(&nqn, nsid)
                     })
@@ -301,8 +303,10 @@ impl<F: OpenBackend> Target<F> {
     ) -> Result<(), ChangeError> {
         let nsid = namespace.nsid;
         let open = |core| {
-            let (nqn, namespace) = (nqn.clone(), Arc::clone(namespace));
-            let (storage, counts) = (Arc::clone(&opened.storage), Arc::clone(&opened.counts));
+            let nqn = nqn.clone();
+            let namespace = Arc::clone(namespace);
+            let storage = Arc::clone(&opened.storage);
+            let counts = Arc::clone(&opened.counts);
             self.shared.run_on(core, move |state: Rc<CoreState<F>>| async move {
                 state.open(nqn, namespace, storage, counts).await
             })
@@ -482,7 +486,8 @@ impl<F: OpenBackend> Target<F> {
     /// before this call and the result is false, it can issue no further writes.
     pub async fn has_host(&self, subsystem: &Nqn, host: &Nqn) -> Result<bool, ChangeError> {
         let query = |core| {
-            let (subsystem, host) = (subsystem.clone(), host.clone());
+            let subsystem = subsystem.clone();
+            let host = host.clone();
             let check = move |state: Rc<CoreState<F>>| async move { state.has_host(&subsystem, &host) };
             self.shared.run_on(core, check)
         };

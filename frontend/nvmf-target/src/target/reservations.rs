@@ -22,7 +22,9 @@ pub(super) async fn enforce<F: OpenBackend>(
 ) -> Result<(), ChangeError> {
     let missing = || ChangeError::NoNamespace { subsystem: nqn.clone(), nsid };
     let update = |core| {
-        let (nqn, reservations, effects) = (nqn.clone(), Arc::clone(reservations), effects.clone());
+        let nqn = nqn.clone();
+        let reservations = Arc::clone(reservations);
+        let effects = effects.clone();
         shared.run_on(core, move |state: Rc<CoreState<F>>| async move {
             state.update_reservations((&nqn, nsid), reservations, &effects)
         })

@@ -232,7 +232,8 @@ mod tests {
             for _ in 0..hosts * 4 {
                 connection_counts.assign_core(QueueKind::Io, |_| PlacementCost::default());
                 let counts = connection_counts.per_core();
-                let (most, fewest) = (counts.iter().map(|c| c.io).max(), counts.iter().map(|c| c.io).min());
+                let most = counts.iter().map(|c| c.io).max();
+                let fewest = counts.iter().map(|c| c.io).min();
                 assert!(most.zip(fewest).is_some_and(|(most, fewest)| most - fewest <= 1), "{counts:?}");
             }
         }

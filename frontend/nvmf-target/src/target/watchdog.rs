@@ -62,7 +62,8 @@ impl<F: OpenBackend> CoreState<F> {
     /// If more than [`Limits::stall_max`] has passed since `due`, closes the I/O queues whose hosts may have retried
     /// their commands elsewhere. Their admin queues follow.
     pub(crate) fn check_stall(&self, due: Instant) {
-        let (due, now) = (due.max(self.stall_handled.get()), ashlar_reactor::clock::read());
+        let due = due.max(self.stall_handled.get());
+        let now = ashlar_reactor::clock::read();
         if now.since(due) <= self.shared.limits.stall_max {
             return;
         }
@@ -92,8 +93,8 @@ impl<F: OpenBackend> CoreState<F> {
     fn check_queue_timeouts(&self, now: Instant) {
         let Limits { receive_progress, send_progress, .. } = self.shared.limits;
         let limit_max = if self.buffers.is_overdrawn() { OVERDRAFT_PROGRESS } else { Duration::MAX };
-        let (receive_progress, send_progress) =
-            (receive_progress.min(limit_max), send_progress.min(limit_max));
+        let receive_progress = receive_progress.min(limit_max);
+        let send_progress = send_progress.min(limit_max);
         // Closing a queue only wakes its tasks, which remove it later.
         for queue in self.queues.borrow().iter().filter(|queue| !queue.is_closed()) {
             let older = |since: Option<Instant>, limit| since.is_some_and(|since| now.since(since) > limit);
@@ -110,7 +111,8 @@ impl<F: OpenBackend> CoreState<F> {
     }
 
     fn check_black_hole(&self, queue: &Queue<F>, now: Instant, awaits_data: bool) {
-        let (mut detector, controller) = (queue.black_hole.borrow_mut(), &queue.controller);
+        let mut detector = queue.black_hole.borrow_mut();
+        let controller = &queue.controller;
         if !detector.is_due(now) {
             return;
         }

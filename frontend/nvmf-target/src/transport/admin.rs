@@ -161,7 +161,8 @@ pub(super) async fn deliver_all<F: OpenBackend>(
         port.require_response();
     }
     // Log pages are padded with zeroes to the requested length. Those need no memory while the host is not reading.
-    let (len, slice_bytes) = (data.len(), SLICE_BYTES as usize);
+    let len = data.len();
+    let slice_bytes = SLICE_BYTES as usize;
     let is_zero = |slice: &[u8]| slice.first() == Some(&0) && slice[1..] == slice[..slice.len() - 1];
     let used = data.chunks(slice_bytes).rposition(|slice| !is_zero(slice)).map_or(0, |last| last + 1);
     data.truncate(used * slice_bytes);

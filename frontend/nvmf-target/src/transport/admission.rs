@@ -73,7 +73,8 @@ impl<F: OpenBackend> Queue<F> {
         port: &HostData<'_, F>,
         blocked: Blocked,
     ) -> Result<(BudgetPermit<'_>, Duration), Status> {
-        let (admission, bytes) = (&self.admission, request.data_bytes().unwrap_or(0));
+        let admission = &self.admission;
+        let bytes = request.data_bytes().unwrap_or(0);
         let _capsule = admission.backlog.charge(port.copy_capsule());
         let acquire = async {
             let mut throttled = Duration::ZERO;

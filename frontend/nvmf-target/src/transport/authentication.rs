@@ -113,7 +113,9 @@ impl<F: OpenBackend> Exchange<'_, F> {
         }
         loop {
             let capsule = self.input.capsule(&self.params.rules).await?;
-            let (mut status, mut data, mut event) = (Status::SUCCESS, Vec::new(), None);
+            let mut status = Status::SUCCESS;
+            let mut data = Vec::new();
+            let mut event = None;
             match Request::parse(&capsule) {
                 Ok(Request::Send(message)) => {
                     let sent = self.state.process_message(self.peer, authenticator, message.to_vec()).await;

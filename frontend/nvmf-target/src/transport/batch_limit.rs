@@ -38,7 +38,8 @@ mod tests {
 
     #[test]
     fn limit_grows_with_large_reads_and_is_reset_by_any_other_command() {
-        let (limit, slice) = (BatchLimit::default(), SLICE_BYTES as usize);
+        let limit = BatchLimit::default();
+        let slice = SLICE_BYTES as usize;
         for other in [0, SMALL_BYTES] {
             (0..64).for_each(|_| limit.record_command(slice));
             assert_eq!(limit.bytes(), 2 * slice);

@@ -43,7 +43,8 @@ impl CoreAccount {
 
     /// Returns the account of a host. It has one per subsystem, so that a stalled volume does not slow its others.
     pub(crate) fn host(self: &Rc<Self>, host: &Nqn, subsystem: &Nqn) -> Rc<HostAccount> {
-        let (mut hosts, key) = (self.hosts.borrow_mut(), (host.clone(), subsystem.clone()));
+        let mut hosts = self.hosts.borrow_mut();
+        let key = (host.clone(), subsystem.clone());
         hosts.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
             hosts.retain(|_, account| account.strong_count() > 0);
             let account = Rc::new(HostAccount { core: Rc::clone(self), used: Cell::new(0) });

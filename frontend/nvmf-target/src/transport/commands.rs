@@ -156,7 +156,8 @@ async fn execute<F: OpenBackend>(
         io::execute(namespace.core(), &request, &port, queue.controller.write_cache()).await
     };
     port.drain_transfers().await;
-    let (completion, backend_time) = (port.completion(), port.backend_time());
+    let completion = port.completion();
+    let backend_time = port.backend_time();
     drop(port);
     running.report(location, status);
     record_frontend_latency(
@@ -225,7 +226,8 @@ async fn execute_pair<F: OpenBackend>(
     let arrived_at = ashlar_reactor::now();
     let checked = check_pair(&queue, &first, &second);
     let locations = (CommandLocation::from_sqe(&first.sqe), CommandLocation::from_sqe(&second.sqe));
-    let (first, second) = ((first.running, first.capsule.bytes), (second.running, second.capsule.bytes));
+    let first = (first.running, first.capsule.bytes);
+    let second = (second.running, second.capsule.bytes);
     let statuses = match checked {
         Err(statuses) => {
             queue.count_rejection(locations.0, statuses.0);

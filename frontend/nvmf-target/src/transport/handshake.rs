@@ -115,7 +115,8 @@ impl Input<'_> {
     /// Waits for a command capsule and consumes it.
     pub(super) async fn capsule(&mut self, rules: &HeaderRules) -> Result<Capsule, HandshakeError> {
         let layout = self.pdu(rules).await?;
-        let (bytes, hlen) = (&self.bytes, layout.hlen as usize);
+        let bytes = &self.bytes;
+        let hlen = layout.hlen as usize;
         if layout.header_digest.is_on() {
             let received = digest_at(bytes, hlen);
             if crc32c(&bytes[..hlen]) != received {
@@ -129,7 +130,8 @@ impl Input<'_> {
             _ => return Err(self.violation(HeaderError::sequence(), Some(&layout))),
         }
         let sqe = CapsuleCmd::ref_from(bytes).map_err(|_| self.violation(HeaderError::invalid(0), None))?.sqe;
-        let (from, len) = (layout.data_offset as usize, layout.data_len as usize);
+        let from = layout.data_offset as usize;
+        let len = layout.data_len as usize;
         let data = bytes[from..from + len].to_vec();
         let is_intact =
             !layout.data_digest.is_on() || matches(&data, digest_at(bytes, from + len).to_le_bytes());

@@ -168,7 +168,8 @@ impl<'a, F: OpenBackend> HostData<'a, F> {
         let completion = Cell::new(Completion::NeedsResponse);
         let success = Cell::new(queue.flow_control);
         let window = Cell::new(R2tWindow::EMPTY);
-        let (capsule, backend_ns) = (Cell::new(capsule.trim_to(pointer)), Cell::new(0));
+        let capsule = Cell::new(capsule.trim_to(pointer));
+        let backend_ns = Cell::new(0);
         Self {
             queue,
             cid,

@@ -81,9 +81,11 @@ struct RejectedConnection {
 
 /// Turns the connection into a queue, or rejects it.
 pub(crate) async fn place<F: OpenBackend>(state: &Rc<CoreState<F>>, mut pending: PendingConnection<F>) {
-    let (connect, framing) = (pending.connect.clone(), pending.params.framing);
+    let connect = pending.connect.clone();
+    let framing = pending.params.framing;
     let rejected = |rejection: ConnectRejection| {
-        let (host, subsystem) = (connect.data.host(), connect.data.subsystem());
+        let host = connect.data.host();
+        let subsystem = connect.data.subsystem();
         let host = host.map_or_else(|_| "?".to_owned(), |host| redact_host_nqn(host.as_str()));
         let subsystem = subsystem.map_or_else(|_| "?".to_owned(), |subsystem| subsystem.to_string());
         let reason = rejection.status.fabrics_name().unwrap_or("unknown status");
@@ -201,7 +203,8 @@ async fn propose_cntlid<F: OpenBackend>(
             remote_state.next_cntlid(&subsystem).ok_or(ConnectRejection::BUSY)
         })
     } else {
-        let (cntlid, credentials) = (data.controller(), pending.credentials.clone());
+        let cntlid = data.controller();
+        let credentials = pending.credentials.clone();
         state.shared.run_on(state.shared.owner_of(cntlid), move |remote_state: Rc<CoreState<F>>| async move {
             let association = remote_state.association(&(subsystem, cntlid));
             let association = association.ok_or(ConnectRejection::UNKNOWN_CONTROLLER)?;
@@ -323,7 +326,8 @@ fn open_admin<F: OpenBackend>(
     {
         shared.path.watch(admin);
     }
-    let (host, subsystem) = (redact_host_nqn(shared.host_nqn.as_str()), &shared.subsystem);
+    let host = redact_host_nqn(shared.host_nqn.as_str());
+    let subsystem = &shared.subsystem;
     tracing::info!(controller = %cntlid, host, %subsystem, authenticated = answered.is_some(), "host connected");
     let association = Association::new(controller, Rc::clone(&queue), queue_cores);
     state.associations.borrow_mut().insert(shared.key(), Rc::clone(&association));
@@ -332,8 +336,10 @@ fn open_admin<F: OpenBackend>(
 }
 
 async fn place_io<F: OpenBackend>(state: &Rc<CoreState<F>>, handoff: Handoff) -> PlacementResult {
-    let (command, data) = (handoff.connect.command, handoff.connect.data.clone());
-    let (cntlid, qid) = (data.controller(), Qid(command.qid.get()));
+    let command = handoff.connect.command;
+    let data = handoff.connect.data.clone();
+    let cntlid = data.controller();
+    let qid = Qid(command.qid.get());
     let Ok(subsystem) = data.subsystem() else {
         return Err((Some(handoff.socket), ConnectRejection::invalid(InvalidParameter::SUBNQN)));
     };

@@ -327,7 +327,8 @@ impl<F: OpenBackend> Queue<F> {
     /// Closes the queue immediately, discarding unsent PDUs.
     pub(crate) fn close(&self, reason: CloseReason) {
         if self.closed.get().is_none() {
-            let (subsystem, controller) = (&self.controller.subsystem, self.controller.cntlid);
+            let subsystem = &self.controller.subsystem;
+            let controller = self.controller.cntlid;
             tracing::debug!(%subsystem, %controller, queue = %self.qid, ?reason, "queue closed");
             self.closed.set(Some(reason));
         }
@@ -341,7 +342,8 @@ impl<F: OpenBackend> Queue<F> {
         if self.is_closed() {
             return;
         }
-        let (subsystem, controller) = (&self.controller.subsystem, self.controller.cntlid);
+        let subsystem = &self.controller.subsystem;
+        let controller = self.controller.cntlid;
         tracing::debug!(%subsystem, %controller, queue = %self.qid, %error, "protocol violation by host");
         self.closed.set(Some(CloseReason::Violation(error)));
         self.outbox.terminate(error, offending);
@@ -416,7 +418,8 @@ impl<F: OpenBackend> Queue<F> {
     pub(crate) async fn abort(&self, cid: CommandId) -> Aborted {
         let watch = self.aborts.watch(cid);
         // Try both: a command can wait for a resource while it also has R2T data outstanding.
-        let (aborted_transfer, aborted_wait) = (self.transfers.abort(cid), self.aborts.abort(cid));
+        let aborted_transfer = self.transfers.abort(cid);
+        let aborted_wait = self.aborts.abort(cid);
         if !(aborted_transfer || aborted_wait || self.abort_pending_half(cid)) {
             return Aborted::No;
         }

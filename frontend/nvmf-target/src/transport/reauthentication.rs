@@ -86,7 +86,8 @@ impl<F: OpenBackend> Queue<F> {
         let port = HostData::new(self, cid, pointer, capsule.bytes, 0);
         let message = port.fetch(0, length).await.map(|data| data.to_vec());
         port.drain_transfers().await;
-        let (message, authenticator) = (message?, slot.take().ok_or(Status::INTERNAL_ERROR)?);
+        let message = message?;
+        let authenticator = slot.take().ok_or(Status::INTERNAL_ERROR)?;
         let processed =
             first(self.core.process_message(self.peer, authenticator, message), self.wait_closed());
         match processed.await.map_err(|()| Status::ABORTED_SQ_DELETION)? {

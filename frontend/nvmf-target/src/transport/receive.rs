@@ -201,7 +201,8 @@ impl<F: OpenBackend> Parser<'_, F> {
                 ParsePause::Backpressure => {
                     // The host may never read again, and the core's connections share the receive buffers.
                     if let Source::Shared(received) = &source {
-                        (source, offset) = (Source::Owned(received[offset..].to_vec()), 0);
+                        source = Source::Owned(received[offset..].to_vec());
+                        offset = 0;
                     }
                     self.queue.outbox.below_limit().await;
                 }
@@ -220,9 +221,11 @@ impl<F: OpenBackend> Parser<'_, F> {
 
     fn parse(&mut self, source: &Source, offset: &mut usize) -> Result<ParsePause, ReceiveExit> {
         let bytes = source.bytes();
-        let (id, now) = (self.queue.cancel.queue_id(), ashlar_reactor::now());
-        let (mut commands, round, is_first_round) =
-            (0, self.queue.core.round_limit.pdus(id, now), *offset == 0);
+        let id = self.queue.cancel.queue_id();
+        let now = ashlar_reactor::now();
+        let mut commands = 0;
+        let round = self.queue.core.round_limit.pdus(id, now);
+        let is_first_round = *offset == 0;
         while let Some(rest) = bytes.get(*offset..).filter(|rest| !rest.is_empty()) {
             if self.queue.outbox.is_over_limit() {
                 return Ok(ParsePause::Backpressure);
@@ -270,7 +273,8 @@ impl<F: OpenBackend> Parser<'_, F> {
         let plen = layout.plen() as usize;
         let Some(pdu) = rest.get(..plen) else { return Ok(None) };
         check_header_digest(pdu, &layout).map_err(fatal)?;
-        let (from, len) = (layout.data_offset as usize, layout.data_len as usize);
+        let from = layout.data_offset as usize;
+        let len = layout.data_len as usize;
         let data = &pdu[from..from + len];
         let digest = match layout.data_digest.is_on() {
             true if !matches(data, array_at(pdu, from + len)) => DigestCheck::Failed,
@@ -352,7 +356,8 @@ impl<F: OpenBackend> Parser<'_, F> {
             _ if len == 0 => return Err(ReceiveExit::Close(CloseReason::HostTerminated)),
             _ => Sink::Discard,
         };
-        let (crc, digest) = (Crc32c::default(), [0; DIGEST_SIZE]);
+        let crc = Crc32c::default();
+        let digest = [0; DIGEST_SIZE];
         self.state = ParseState::Body { layout, sink, filled: 0, crc, digest, digest_filled: 0 };
         Ok(())
     }
@@ -433,7 +438,8 @@ impl<F: OpenBackend> Parser<'_, F> {
             let queue = self.queue;
             let Some(stream) = queue.stream.as_plaintext() else { return Ok(()) };
             let Some(mut buffer) = queue.transfers.lend(chunk.ttag) else { return Ok(()) };
-            let (full_len, from) = (buffer.len(), chunk.offset + *filled);
+            let full_len = buffer.len();
+            let from = chunk.offset + *filled;
             buffer.set_len(from + missing);
             queue.partial_since.set(Some(ashlar_reactor::now()));
             let (result, mut buffer) = stream.receive_into(buffer, from).await;

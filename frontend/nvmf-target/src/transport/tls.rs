@@ -67,7 +67,8 @@ pub(super) async fn accept<F: OpenBackend>(
 ) -> Option<(AcceptedConnection, Vec<u8>)> {
     let first = timeout(deadline.since(now()), stream.receive_at_most(1)).await.ok()?.ok()??.to_vec();
     if first != [FIRST_BYTE] {
-        let (stream, credentials) = (MaybeTlsStream::plaintext(stream), Credentials::default());
+        let stream = MaybeTlsStream::plaintext(stream);
+        let credentials = Credentials::default();
         return Some((AcceptedConnection { stream, identity: None, credentials }, first));
     }
     let record_failure = |error: AcceptError| {
@@ -93,11 +94,13 @@ async fn handshake<F: OpenBackend>(
     stream: &Stream,
     peer: SocketAddr,
 ) -> Result<Accepted, AcceptError> {
-    let (mut handshake, mut has_waited) = (ServerHandshake::default(), false);
+    let mut handshake = ServerHandshake::default();
+    let mut has_waited = false;
     let mut record = stream.receive_tls_record(vec![FIRST_BYTE]).await?;
     loop {
         let inventory = Arc::clone(&state.inventory.borrow());
-        let (generated, now) = (state.acceptors.generated_keys.borrow().clone(), now());
+        let generated = state.acceptors.generated_keys.borrow().clone();
+        let now = now();
         let keys = move |identity: &Parties| match inventory.security(&identity.subsystem) {
             Some(policy) if policy.allows_concatenation(&identity.host) => {
                 generated.find(identity, now).collect()
@@ -113,7 +116,8 @@ async fn handshake<F: OpenBackend>(
         // As for Connect, the host may be ahead of this node's copy of the configuration.
         if matches!(result, Err(TlsHandshakeError::UnknownIdentity(_))) && !has_waited {
             ashlar_reactor::sleep(CONNECT_GRACE_PERIOD).await;
-            (record, has_waited) = (Vec::new(), true);
+            record = Vec::new();
+            has_waited = true;
             continue;
         }
         let sent = stream.send_bytes(&output).await;
@@ -136,9 +140,11 @@ mod tests {
     fn generated_keys_expire_and_are_bounded() {
         let parties =
             |host: &str| Parties { host: host.parse().expect("parse NQN"), subsystem: Nqn::discovery() };
-        let (first, second) = (parties("nqn.2026-01.example:a"), parties("nqn.2026-01.example:b"));
+        let first = parties("nqn.2026-01.example:a");
+        let second = parties("nqn.2026-01.example:b");
         let key = TlsCredential::Configured(TlsKey::generate().expect("generate key"));
-        let (mut keys, start) = (GeneratedKeys::default(), Instant::default());
+        let mut keys = GeneratedKeys::default();
+        let start = Instant::default();
         keys.insert(first.clone(), key.clone(), start);
         let counts = [(&first, start), (&second, start), (&first, start + GENERATED_KEY_LIFETIME)];
         assert_eq!(counts.map(|(identity, now)| keys.find(identity, now).count()), [1, 0, 0]);

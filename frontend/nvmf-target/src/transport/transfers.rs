@@ -126,7 +126,8 @@ pub(crate) struct Transfers {
 
 impl Transfers {
     pub(crate) fn new(host: &Rc<HostAccount>) -> Self {
-        let (slots, free) = (RefCell::default(), RefCell::default());
+        let slots = RefCell::default();
+        let free = RefCell::default();
         Self { slots, free, closed: Cell::new(false), prefetch: Budget::new(host) }
     }
 
@@ -255,7 +256,8 @@ impl Transfers {
         let ttag = Ttag(header.ttag.get());
         let mut slots = self.slots.borrow_mut();
         let slot = slots.get_mut(usize::from(ttag.0)).ok_or(HeaderError::invalid(field::TTAG))?;
-        let (from, len) = (header.datao.get(), header.datal.get());
+        let from = header.datao.get();
+        let len = header.datal.get();
         if from < slot.start || u64::from(from) + u64::from(len) > u64::from(slot.end) {
             return Err(HeaderError::out_of_range());
         }

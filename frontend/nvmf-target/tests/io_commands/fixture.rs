@@ -87,7 +87,8 @@ impl DataPort for FakePort {
     async fn fetch(&self, offset: u32, len: u32) -> Result<WriteData, Status> {
         self.check(offset)?;
         yield_now().await;
-        let (offset, len) = (offset as usize, len as usize);
+        let offset = offset as usize;
+        let len = len as usize;
         assert_eq!(offset, self.fetched.get(), "slices must be contiguous");
         assert!(len > 0 && len <= 128 * 1024, "invalid slice length {len}");
         self.fetched.set(offset + len);
@@ -148,7 +149,8 @@ pub(crate) async fn perform_fused<B: Backend>(
     expected: Vec<u8>,
     new: Vec<u8>,
 ) -> (Status, Status) {
-    let (compare, write) = (FakePort::new(expected), FakePort::new(new));
+    let compare = FakePort::new(expected);
+    let write = FakePort::new(new);
     execute_fused(namespace, request, &compare, &write, WriteCache::Enabled).await
 }
 
@@ -215,7 +217,8 @@ impl Fixture {
 
     fn open(&self, description: &Arc<Namespace>) {
         for core in 0..self.count() {
-            let (shared, description) = (Arc::clone(&self.shared), Arc::clone(description));
+            let shared = Arc::clone(&self.shared);
+            let description = Arc::clone(description);
             self.on_core(core, move || async move {
                 let namespace = shared.open(CoreId(core), description).await.expect("open backend");
                 NAMESPACE.set(Some(namespace));

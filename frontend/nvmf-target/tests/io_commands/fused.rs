@@ -144,7 +144,8 @@ fn assert_stamps_are_monotonic(cores: u16, writer_core: u16, fused_core: u16) {
     let shared = SharedNamespace::new(slow, usize::from(cores));
     let description = Arc::new(fixture.describe(1024));
     let opened = |core| {
-        let (shared, description) = (Arc::clone(&shared), Arc::clone(&description));
+        let shared = Arc::clone(&shared);
+        let description = Arc::clone(&description);
         async move { shared.open(CoreId(core), description).await.expect("open backend") }
     };
     let written = Arc::new(AtomicU64::new(0));
@@ -156,7 +157,9 @@ fn assert_stamps_are_monotonic(cores: u16, writer_core: u16, fused_core: u16) {
             yield_now().await;
         }
     };
-    let (opening, done, ready) = (opened(writer_core), Arc::clone(&written), both_open(Arc::clone(&open)));
+    let opening = opened(writer_core);
+    let done = Arc::clone(&written);
+    let ready = both_open(Arc::clone(&open));
     let writer = fixture.spawn(writer_core, move |_| async move {
         let namespace = opening.await;
         ready.await;
@@ -170,7 +173,8 @@ fn assert_stamps_are_monotonic(cores: u16, writer_core: u16, fused_core: u16) {
             }
         }
     });
-    let (opening, ready) = (opened(fused_core), both_open(open));
+    let opening = opened(fused_core);
+    let ready = both_open(open);
     let pairs = fixture.spawn(fused_core, move |_| async move {
         let namespace = opening.await;
         ready.await;
@@ -183,7 +187,8 @@ fn assert_stamps_are_monotonic(cores: u16, writer_core: u16, fused_core: u16) {
                 return;
             }
             let request = pair(&namespace, 5, 1).expect("validate fused pair");
-            let (old, new) = (block(found, 0), block(found, 0));
+            let old = block(found, 0);
+            let new = block(found, 0);
             let statuses = perform_fused(&namespace, &request, old, new).await;
             match statuses.0 {
                 Status::SUCCESS => succeeded += 1,

@@ -85,8 +85,8 @@ impl Backend for Reversed {
 /// Runs the largest command with one free pool buffer. Returns its status, its data and the final [`PROGRESS`].
 fn run(opcode: NvmOpcode, data: Vec<u8>) -> ((Status, Vec<u8>), (usize, usize)) {
     let fixture = Fixture::start(1, &memory(4 << 20), LbaSize::B4096);
-    let (shared, description) =
-        (SharedNamespace::new(Reversed(fixture.info), 1), Arc::new(fixture.describe(1024)));
+    let shared = SharedNamespace::new(Reversed(fixture.info), 1);
+    let description = Arc::new(fixture.describe(1024));
     fixture.run(0, move |_| async move {
         let namespace = shared.open(CoreId(0), description).await.expect("open backend");
         let mut taken: Vec<_> = std::iter::from_fn(|| IoBuf::take(SLICE_BYTES as usize)).collect();

@@ -115,7 +115,8 @@ fn data_is_not_written_after_transport_error() {
         let port = FakePort::failing_at(filled(1, 64), 128 * 1024);
         let write = execute(&namespace, &request, &port, WriteCache::Enabled).await;
         let fused_request = pair(&namespace, 100, 1).expect("validate command");
-        let (compare, new) = (FakePort::new(filled(0, 1)), FakePort::failing_at(filled(1, 1), 0));
+        let compare = FakePort::new(filled(0, 1));
+        let new = FakePort::failing_at(filled(1, 1), 0);
         (write, execute_fused(&namespace, &fused_request, &compare, &new, WriteCache::Enabled).await)
     });
     assert_eq!(write, Status::TRANSIENT_TRANSPORT_ERROR);
@@ -132,7 +133,8 @@ fn reads_make_progress_during_large_discards() {
     assert_eq!(fixture.status(0, ranged(NvmOpcode::Write, 7, 1, BLOCK), filled(5, 1)), Status::SUCCESS);
     let reads = fixture.run(0, |namespace| async move {
         let ended = Rc::new(Cell::new(false));
-        let (flag, discard_namespace) = (Rc::clone(&ended), namespace.clone());
+        let flag = Rc::clone(&ended);
+        let discard_namespace = namespace.clone();
         let discards = spawn_join(async move {
             let ranges = vec![(8, (1 << 28) - 8); 8];
             let (sqe, list) = discard(&ranges);
@@ -189,7 +191,8 @@ fn canceled_commands_leave_memory_unchanged_on_any_core() {
 #[test]
 fn canceled_commands_leave_file_unchanged_on_any_core() {
     let file = tempfile::NamedTempFile::new().expect("create temp file");
-    let (path, create_bytes) = (file.path().to_owned(), Some(1 << 20));
+    let path = file.path().to_owned();
+    let create_bytes = Some(1 << 20);
     let source = BackendSource::Raw { path, create_bytes, page_cache: PageCache::Used };
     assert_canceled_commands_change_nothing(&source);
 }
@@ -205,7 +208,8 @@ fn assert_canceled_commands_change_nothing(source: &BackendSource) {
                 port
             };
             let fused = pair(&namespace, 0, 1).expect("validate fused pair");
-            let (compare, write) = (canceled(filled(9, 1)), canceled(filled(1, 1)));
+            let compare = canceled(filled(9, 1));
+            let write = canceled(filled(1, 1));
             let mut statuses =
                 vec![execute_fused(&namespace, &fused, &compare, &write, WriteCache::Enabled).await.1];
             for (sqe, data) in [(ranged(NvmOpcode::WriteZeroes, 0, 1, 0), Vec::new()), discard(&[(0, 1)])] {

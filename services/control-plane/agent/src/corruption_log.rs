@@ -34,8 +34,10 @@ impl CorruptionLog {
             _ => Counts::default(),
         };
         let increase = |count: fn(&Counts) -> u64| count(&counts).saturating_sub(count(&before));
-        let (corrupted, repaired) = (increase(|counts| counts.corrupted), increase(|counts| counts.repaired));
-        let (lost, arbitrated) = (increase(|counts| counts.lost), increase(|counts| counts.arbitrated));
+        let corrupted = increase(|counts| counts.corrupted);
+        let repaired = increase(|counts| counts.repaired);
+        let lost = increase(|counts| counts.lost);
+        let arbitrated = increase(|counts| counts.arbitrated);
         if lost > 0 {
             tracing::error!(volume, blocks = lost, offset, "unrecoverable read: no replica has valid data");
         }
@@ -61,8 +63,9 @@ mod tests {
 
     #[test]
     fn block_errors_are_aggregated() {
-        let (mut log, id, start) =
-            (CorruptionLog::default(), VolumeId(uuid::Uuid::nil()), Instant::default());
+        let mut log = CorruptionLog::default();
+        let id = VolumeId(uuid::Uuid::nil());
+        let start = Instant::default();
         let mut poll = |now, corrupted| {
             log.record(id, ("db", None), Counts { corrupted, lost: corrupted, ..Counts::default() }, now);
             log.0.get(&id).map(|(logged, _)| logged.corrupted)

@@ -191,7 +191,8 @@ impl<E: Environment> Agent<E> {
 
     /// Returns the current cluster state and the replicas that must move to other pools before a device can leave.
     async fn assigned_on(&self, device: Uuid) -> Result<(State, BTreeSet<ReplicaId>), AgentError> {
-        let (stored, state) = (self.stored_on(device)?, self.env.read().await?.state);
+        let stored = self.stored_on(device)?;
+        let state = self.env.read().await?.state;
         let assigned = stored.into_iter().filter(|(segment, id)| state.replica(*segment, *id).is_some());
         let undersized = match self.fits_without(&state, device).await? {
             Some((_, true)) => return Ok((state, BTreeSet::new())),
@@ -230,7 +231,8 @@ impl<E: Environment> Agent<E> {
         let root = |id: SegmentId| local.family_root(stored(id), pool.0);
         let volumes = BTreeSet::from_iter(lost.iter().map(|(segment, _)| segment.volume));
         let clones = BTreeMap::from_iter(volumes.into_iter().flat_map(|id| clones_by_replica(state, id)));
-        let (mut invalid, mut kept) = (Vec::new(), BTreeMap::new());
+        let mut invalid = Vec::new();
+        let mut kept = BTreeMap::new();
         for &(segment, id) in lost.iter() {
             let Some((volume, replica)) = state.volumes.get(&segment.volume).zip(state.replica(segment, id))
             else {
@@ -261,7 +263,8 @@ impl<E: Environment> Agent<E> {
         let record = record
             .filter(|record| !record.presence.is_removed())
             .ok_or(EngineError::UnknownDevice(device))?;
-        let (mut lost, mut outcome) = (self.stored_on(device)?, Ok(()));
+        let mut lost = self.stored_on(device)?;
+        let mut outcome = Ok(());
         if !lost.is_empty() {
             let state = self.env.read().await?.state;
             if state.node_of(PoolId(record.pool)).is_some_and(|owner| owner != self.local.node)
@@ -305,7 +308,8 @@ impl<E: Environment> Agent<E> {
         for device in self.engine.overdue_devices()? {
             outcome = outcome.and(self.rebuild_missing(device).await);
         }
-        let (state, pools) = (self.env.read_local().await?.state, self.pools()?);
+        let state = self.env.read_local().await?.state;
+        let pools = self.pools()?;
         if state.feature_level >= FeatureLevel::HARDENING {
             for device in self.engine.failing_devices() {
                 outcome = outcome.and(self.evacuate_failing(device).await);

@@ -40,7 +40,8 @@ struct Dispatcher {
 }
 
 pub(crate) async fn watch_cluster<E: Environment>(agent: &Rc<Agent<E>>) {
-    let (mut dispatcher, mut seen) = (Dispatcher::default(), None);
+    let mut dispatcher = Dispatcher::default();
+    let mut seen = None;
     loop {
         let versioned = agent.env.wait_for_change(seen).await;
         seen = Some(versioned.revision);
@@ -155,7 +156,8 @@ impl Dispatcher {
         agent: &Rc<Agent<E>>,
         versioned: VersionedState,
     ) -> Result<(), AgentError> {
-        let (state, node) = (Rc::new(versioned.state.clone()), agent.local.node);
+        let state = Rc::new(versioned.state.clone());
+        let node = agent.local.node;
         let draining = state.devices.values().filter(|device| device.draining.is_some()).count();
         let member = agent.env.identity().map(|identity| identity.id);
         let registration = (member, state.nodes.get(&node).map(|node| node.instance), draining);
@@ -202,7 +204,9 @@ impl Dispatcher {
         let is_upgraded =
             previous.as_ref().is_some_and(|previous| previous.feature_level != state.feature_level);
         if is_upgraded || self.missing != missing || self.slow != slow || self.availability != availability {
-            (self.missing, self.slow, self.availability) = (missing, slow, availability);
+            self.missing = missing;
+            self.slow = slow;
+            self.availability = availability;
             agent.volumes.borrow().values().for_each(|task| task.wake.notify_one());
         }
         agent.progress.notify_all();

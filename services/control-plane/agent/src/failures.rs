@@ -99,7 +99,8 @@ impl Failures {
         if matches!(error, AgentError::Stopped | AgentError::Control(ControlError::NotInCluster)) {
             return BACKOFF_MIN;
         }
-        let (failure, message) = (self.0.entry(task).or_default(), error.to_string());
+        let failure = self.0.entry(task).or_default();
+        let message = error.to_string();
         if failure.logged != message {
             let volume = task.volume().map(tracing::field::display);
             tracing::warn!(volume, error = message, "failed to {}", task.action());
@@ -109,7 +110,8 @@ impl Failures {
         if matches!(error, AgentError::Control(_)) {
             return BACKOFF_MIN;
         }
-        (failure.message, failure.count) = (message, failure.count.saturating_add(1));
+        failure.message = message;
+        failure.count = failure.count.saturating_add(1);
         BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(failure.count - 1)).min(BACKOFF_MAX)
     }
 
@@ -155,7 +157,8 @@ mod tests {
 
     #[test]
     fn persistent_failure_is_reported_once_and_then_cleared() {
-        let (mut failures, mut state) = (Failures::default(), State::new(Uuid::nil()));
+        let mut failures = Failures::default();
+        let mut state = State::new(Uuid::nil());
         for _ in 0..REPORT_AFTER {
             assert_eq!(failures.plan_reports(&state, NODE), []);
             failures.record(Task::Devices, &AgentError::Superseded);

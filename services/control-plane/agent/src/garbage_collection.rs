@@ -80,7 +80,8 @@ impl<E: Environment> Agent<E> {
     }
 
     async fn free_obsolete(&self) -> Result<(), AgentError> {
-        let (before, pools) = (self.engine.state()?, self.pools()?);
+        let before = self.engine.state()?;
+        let pools = self.pools()?;
         let has_garbage = |state: &State| {
             before.cluster == Some(state.cluster)
                 && !state.awaits_report(self.local.node)
@@ -89,7 +90,8 @@ impl<E: Environment> Agent<E> {
                     || !orphans(state, &before).is_empty()
                     || !stale_records(state, &before).is_empty())
         };
-        let (known, local) = (self.env.read_local().await?, Arc::downgrade(&before));
+        let known = self.env.read_local().await?;
+        let local = Arc::downgrade(&before);
         if self
             .without_garbage
             .borrow()
@@ -106,15 +108,17 @@ impl<E: Environment> Agent<E> {
         let versioned = self.env.read().await?;
         // Wait for `open_replicas` calls that saw an older state. Later calls see the deletion.
         drop(self.open_barrier.write().await);
-        let (state, incarnation) =
-            (&versioned.state, self.env.identity().map(|identity| identity.incarnation));
+        let state = &versioned.state;
+        let incarnation = self.env.identity().map(|identity| identity.incarnation);
         if !has_garbage(state) || incarnation != Some(versioned.revision.incarnation) {
             return Ok(());
         }
-        let (local, orphans) = (self.engine.state()?, orphans(state, &before));
+        let local = self.engine.state()?;
+        let orphans = orphans(state, &before);
         let mut forgotten = &stale_records(state, &before) & &stale_records(state, &local);
         let mut deleted = forgotten.clone();
-        let (mut outcome, mut obsolete) = (Ok(()), Vec::new());
+        let mut outcome = Ok(());
+        let mut obsolete = Vec::new();
         let mut garbage = Vec::from_iter(local.all_replicas());
         garbage.retain(|(_, replica)| has_tombstone(state, replica) || orphans.contains(&replica.id));
         if !self.bug(Bug::FreeAncestorBeforeClone) {
@@ -187,7 +191,8 @@ mod tests {
     fn deleted_source_is_freed_after_its_clone() {
         let [source, clone, pool] = [1, 2, 3].map(Uuid::from_u128);
         let replica = |id, parent| ReplicaState { id, pool, devices: BTreeSet::new(), parent };
-        let (inherited, inheriting) = (replica(source, None), replica(clone, Some(source)));
+        let inherited = replica(source, None);
+        let inheriting = replica(clone, Some(source));
         let all = [(&inherited, 0), (&inherited, 1), (&inheriting, 0)]
             .map(|(replica, index)| (SegmentId { volume: replica.id, index }, replica));
         for (mut garbage, expected) in [(all.to_vec(), &all[2..]), (all[..2].to_vec(), &all[..2])] {
@@ -199,7 +204,8 @@ mod tests {
     #[test]
     fn unknown_volume_keeps_its_replicas_until_there_is_a_tombstone() {
         let [with_replica, foreign, metadata_only, pool, id] = [1, 2, 3, 4, 5].map(Uuid::from_u128);
-        let (mut state, mut local) = (State::new(Uuid::nil()), NodeState::new(Uuid::nil()));
+        let mut state = State::new(Uuid::nil());
+        let mut local = NodeState::new(Uuid::nil());
         for volume in [with_replica, foreign, metadata_only] {
             local.takeovers.insert(volume, TakeoverState { epoch: 1, node: Uuid::nil() });
         }

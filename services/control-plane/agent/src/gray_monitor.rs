@@ -69,8 +69,8 @@ impl Sample {
         }
         suspicious.extend(measurements.lacks_cpu(micros(threshold)).then_some(Subject::Node));
         for (device, lane) in cores.iter().flat_map(|core| &core.lanes) {
-            let (subject, rate) =
-                (Subject::Device(DeviceId(*device)), device_rates.entry(DeviceId(*device)).or_default());
+            let subject = Subject::Device(DeviceId(*device));
+            let rate = device_rates.entry(DeviceId(*device)).or_default();
             *rate += per_second(lane.blocks);
             if *rate >= BUSY_DEVICE_RATE {
                 suspicious.remove(&subject);
@@ -113,7 +113,8 @@ struct Monitor {
 
 /// Measures the node forever. Latency below `threshold` is never slow.
 pub(crate) async fn run<E: Environment>(agent: &Agent<E>, threshold: Duration) {
-    let (platform, mut monitor) = (agent.platform(), Monitor::default());
+    let platform = agent.platform();
+    let mut monitor = Monitor::default();
     let mut sampled_at = platform.now();
     for round in 1_u64.. {
         platform.sleep((sampled_at + ROUND_INTERVAL).since(platform.now())).await;
@@ -156,7 +157,8 @@ impl Monitor {
         state: &State,
         mut sample: Sample,
     ) -> Measurements {
-        let (local, reports) = (agent.local.node, agent.env.reports().await);
+        let local = agent.local.node;
+        let reports = agent.env.reports().await;
         let reported = |node: NodeId| {
             reports
                 .latest(node)
@@ -248,7 +250,8 @@ mod tests {
 
     #[test]
     fn stalling_link_is_not_probed_if_detection_is_disabled() {
-        let (mut state, id) = (State::new(Uuid::nil()), Uuid::from_u128(1));
+        let mut state = State::new(Uuid::nil());
+        let id = Uuid::from_u128(1);
         let peer = Node {
             name: "peer".to_owned(),
             instance: Instance(id),

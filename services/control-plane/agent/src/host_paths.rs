@@ -48,7 +48,8 @@ impl Deadlines {
                     .filter_map(|(host, nodes)| Some(((*id, host), Some(nodes.get(&node)?.state)))),
             );
         }
-        let (previous, mut changes) = (std::mem::take(&mut self.0), Vec::new());
+        let previous = std::mem::take(&mut self.0);
+        let mut changes = Vec::new();
         for ((id, host), recorded) in paths {
             let Some(volume) = state.volumes.get(&id) else { continue };
             let observed = if !volume.allows(host) {
@@ -70,13 +71,16 @@ impl Deadlines {
 }
 
 pub(crate) async fn report<E: Environment>(agent: &Rc<Agent<E>>) {
-    let (node, mut deadlines, mut reported) = (agent.local.node, Deadlines::default(), None);
+    let node = agent.local.node;
+    let mut deadlines = Deadlines::default();
+    let mut reported = None;
     let mut backoff: Option<Duration> = None;
     loop {
         agent.platform().tick(backoff.take().unwrap_or(CHECK_INTERVAL)).await;
         let connected = agent.env.connected_hosts().await;
         agent.connected.replace(Rc::clone(&connected));
-        let (state, now) = (agent.dispatched.borrow().clone(), agent.platform().now());
+        let state = agent.dispatched.borrow().clone();
+        let now = agent.platform().now();
         let Some(state) = state.filter(|state| state.nodes.contains_key(&node)) else { continue };
         let inputs = Some((state.revision, Rc::clone(&connected)));
         let idle_time = deadlines.0.values().min().map_or(RETENTION, |deadline| deadline.since(now));
@@ -120,7 +124,9 @@ mod tests {
 
     #[test]
     fn disconnected_path_expires_unless_the_host_returns() {
-        let (mut state, id, node) = (State::new(Uuid::nil()), VolumeId(Uuid::nil()), NodeId(Uuid::nil()));
+        let mut state = State::new(Uuid::nil());
+        let id = VolumeId(Uuid::nil());
+        let node = NodeId(Uuid::nil());
         let volume = r#"{"name": "db", "bytes": 1, "segment_bytes": 1, "shards": 1, "replica_count": 1,
             "domain": "node", "hosts": ["a"], "primary_epoch": 1, "primary": null, "segments": []}"#;
         state.volumes.insert(id, serde_json::from_str(volume).expect("parse volume"));

@@ -128,7 +128,8 @@ impl ImportRequest<'_> {
     }
 
     fn check_owner(&self) -> Result<(), ImportError> {
-        let (state, owner) = (self.state, self.state.node_of(self.pool));
+        let state = self.state;
+        let owner = self.state.node_of(self.pool);
         if owner.into_iter().chain([self.local]).any(|node| state.awaits_report(node))
             || state.adoptions.values().any(|adoption| adoption.newest.volume.pools().contains(&self.pool))
         {
@@ -169,7 +170,8 @@ impl ImportRequest<'_> {
         backup: &NodeState,
         devices: &BTreeSet<Uuid>,
     ) -> Result<BTreeMap<SegmentId, ReplicaState>, ImportError> {
-        let (pool, mut obsolete) = (self.pool.0, BTreeSet::new());
+        let pool = self.pool.0;
+        let mut obsolete = BTreeSet::new();
         let is_still_missing = |id: &Uuid| {
             self.is_missing(*id) == Some(true)
                 && backup.devices.get(id).is_some_and(|device| device.presence != Presence::Present)

@@ -116,7 +116,8 @@ pub(crate) fn start<E: Environment>(
     epoch: u32,
     route: ShardRoute,
 ) -> ProposerHandle {
-    let ((requests, mut receiver), closed) = (mpsc::channel(REQUESTS_MAX), Rc::<CancelSignal>::default());
+    let (requests, mut receiver) = mpsc::channel(REQUESTS_MAX);
+    let closed = Rc::<CancelSignal>::default();
     let route = Rc::new(RefCell::new(route));
     let handle = ProposerHandle { requests, route: Rc::clone(&route), closed: Rc::clone(&closed) };
     agent.spawn(async move |agent| {
@@ -161,7 +162,8 @@ impl<E: Environment> Proposer<'_, E> {
         tracing::debug!(volume = %self.volume, segment, %replica, ?change, ?result, "proposed in-sync set change");
         if let Ok(set) | Err(MembershipError::Stale(set)) = &result {
             self.ballots.borrow_mut().invalidate(segment, set);
-            let (id, set) = (self.volume.0, set.clone());
+            let id = self.volume.0;
+            let set = set.clone();
             let broadcast = self.agent.engine.on_all_cores(move |core| async move {
                 core.volume(id).map(|volume| volume.apply_set(segment, set))
             });
@@ -172,7 +174,9 @@ impl<E: Environment> Proposer<'_, E> {
     }
 
     async fn propose(&self, change: InSyncChange) -> ChangeResult {
-        let (agent, index, replica) = (self.agent, change.segment.index, ReplicaId(change.replica.0));
+        let agent = self.agent;
+        let index = change.segment.index;
+        let replica = ReplicaId(change.replica.0);
         let identity = agent.env.identity().ok_or_else(|| unavailable(ControlError::NotInCluster))?;
         let rejection = match agent
             .commit(Command::ChangeInSyncSets { primary: agent.local, changes: vec![change] })
@@ -227,8 +231,8 @@ mod tests {
         instance: u128,
         epoch: u64,
     ) -> (bool, oneshot::Receiver<ChangeResult>) {
-        let ((reply, response), basis) =
-            (oneshot::channel(), (Uuid::from_u128(instance), MembershipEpoch(epoch)));
+        let (reply, response) = oneshot::channel();
+        let basis = (Uuid::from_u128(instance), MembershipEpoch(epoch));
         (ballots.vote((0, ReplicaId(Uuid::nil())), basis, (core, reply), 2).is_some(), response)
     }
 

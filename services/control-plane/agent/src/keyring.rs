@@ -34,13 +34,16 @@ impl<E: Environment> Agent<E> {
     /// Applies the contents of the keyring file, or the reason that it is unusable. Call it periodically: keys that
     /// have vanished are kept only while they are in use.
     pub fn set_keyring(&self, file: Result<Keyring, String>) {
-        let (error, file, before) = (file.as_ref().err().cloned(), file.unwrap_or_default(), self.keyring());
+        let error = file.as_ref().err().cloned();
+        let file = file.unwrap_or_default();
+        let before = self.keyring();
         let mut vanished = Vec::from_iter(before.keys().filter(|key| file.get(key.id()).is_err()));
         if let Some(state) = self.dispatched.borrow().as_ref().filter(|_| !vanished.is_empty()) {
             let in_use = state.master_keys_in_use();
             vanished.retain(|key| in_use.contains_key(&key.id()) && !self.bug(Bug::ForgetVanishedKey));
         }
-        let (in_file, in_memory) = (file.ids().collect(), vanished.iter().map(MasterKey::id).collect());
+        let in_file = file.ids().collect();
+        let in_memory = vanished.iter().map(MasterKey::id).collect();
         let old = self.report.borrow().summary.keyring.clone();
         let new = KeyringReport { in_file, in_memory, error, ..old.clone() };
         if new != old {
@@ -103,7 +106,8 @@ impl<E: Environment> Agent<E> {
 
     /// Rewraps the secrets for which this is the first running node that has both keys. Two may do so for a while.
     async fn rewrap(&self, state: &State, current: &MasterKey) -> Result<(), AgentError> {
-        let (outdated, keyring) = (outdated_secrets(state, current.id()), self.keyring());
+        let outdated = outdated_secrets(state, current.id());
+        let keyring = self.keyring();
         if outdated.is_empty() {
             return Ok(());
         }
@@ -114,7 +118,8 @@ impl<E: Environment> Agent<E> {
                 [old, current.id()].iter().all(|key| report.summary.keyring.has(*key))
             })
         };
-        let (mut secrets, mut result) = (Vec::new(), Ok(()));
+        let mut secrets = Vec::new();
+        let mut result = Ok(());
         for (old, purpose) in outdated {
             if state
                 .nodes

@@ -213,7 +213,8 @@ impl<E: Environment> Agent<E> {
         });
         let live_nodes: BTreeSet<NodeId> = join_all(probes).await.into_iter().flatten().collect();
         let durable = self.make_durable(open.iter().map(|(id, _)| *id).collect()).await?;
-        let (state, now_ms) = (self.env.read().await?.state, self.platform().unix_time_s() * 1000);
+        let state = self.env.read().await?.state;
+        let now_ms = self.platform().unix_time_s() * 1000;
         let reports = &self.env.reports().await;
         let view = ClusterView { state: &state, live_nodes: &live_nodes, reports, now_ms };
         for command in plan_shutdown(view, self.local, &durable) {

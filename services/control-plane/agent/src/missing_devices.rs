@@ -160,8 +160,9 @@ mod tests {
             replicas: [(ids::ReplicaId(id), replica(1, true))].into(),
             history: Default::default(),
         });
-        let (state, volume, mut locations) =
-            (State::new(Uuid::nil()), volume(segments), Locations::default());
+        let state = State::new(Uuid::nil());
+        let volume = volume(segments);
+        let mut locations = Locations::default();
         for shard in 0..volume.shards {
             assert!(lacks_shards(&state, &volume, &locations));
             locations.shards.insert((0, ReplicaId(id), shard), ReplicaLocation::Local(0));
@@ -217,7 +218,8 @@ mod tests {
             state.clone()
         };
         for number in [1, 2] {
-            let (node, pool) = (NodeId(id(number)), PoolId(id(number)));
+            let node = NodeId(id(number));
+            let pool = PoolId(id(number));
             execute(Command::RegisterNode {
                 node,
                 name: format!("n{number}"),
@@ -226,7 +228,9 @@ mod tests {
                 addresses: Vec::new(),
                 topology: BTreeMap::new(),
             });
-            let (name, class, capacity_bytes) = ("fast".to_owned(), "nvme".to_owned(), 1 << 30);
+            let name = "fast".to_owned();
+            let class = "nvme".to_owned();
+            let capacity_bytes = 1 << 30;
             execute(Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false });
         }
         let mut segments = List::default();

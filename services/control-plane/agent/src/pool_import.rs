@@ -50,7 +50,8 @@ impl<E: Environment> Agent<E> {
         // A pool that returns to this node must first be released, because its records here are outdated.
         self.release_imported_pools().await?;
         self.register().await?;
-        let (mut ids, mut pools) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+        let mut ids = Vec::new();
+        let mut pools = BTreeMap::<_, Vec<_>>::new();
         for path in paths {
             if let Some(id) = self.engine.device_at(path) {
                 ids.push(id);
@@ -64,9 +65,13 @@ impl<E: Environment> Agent<E> {
             ids.push(found.device);
             pools.entry(PoolId(found.pool)).or_default().push(found);
         }
-        let (live_nodes, versioned) = (&self.env.live_nodes().await?, self.env.read().await?);
-        let (state, incarnation) = (&versioned.state, versioned.revision.incarnation);
-        let (mut plans, local, bug) = (Vec::new(), self.local.node, |bug| self.bug(bug));
+        let live_nodes = &self.env.live_nodes().await?;
+        let versioned = self.env.read().await?;
+        let state = &versioned.state;
+        let incarnation = versioned.revision.incarnation;
+        let mut plans = Vec::new();
+        let local = self.local.node;
+        let bug = |bug| self.bug(bug);
         for (&pool, found) in &pools {
             let request =
                 ImportRequest { state, incarnation, local, live_nodes, pool, found, options, bug: &bug };
@@ -104,7 +109,9 @@ impl<E: Environment> Agent<E> {
     }
 
     async fn commit_owner(&self, state: &State, imported: &ImportedPool) -> Result<(), AgentError> {
-        let (pool, to, previous) = (PoolId(imported.id), self.local.node, NodeId(imported.previous.node));
+        let pool = PoolId(imported.id);
+        let to = self.local.node;
+        let previous = NodeId(imported.previous.node);
         // The pool of a removed node has no record, and is registered like a new one.
         if let Some(from) = state.node_of(pool).filter(|owner| *owner != to) {
             self.commit(Command::MovePool { pool, from, to, name: imported.name.clone() }).await?;
@@ -171,7 +178,8 @@ impl<E: Environment> Agent<E> {
     /// Gives up the pools that other nodes have imported, and reclaims those whose import a restored control plane has
     /// forgotten.
     pub(crate) async fn reconcile_pool_owners(&self) -> Result<(), AgentError> {
-        let (to, local) = (self.local.node, self.engine.state()?);
+        let to = self.local.node;
+        let local = self.engine.state()?;
         let other_owner = |state: &State, pool: Uuid| {
             state.node_of(PoolId(pool)).filter(|node| *node != to && local.cluster == Some(state.cluster))
         };

@@ -77,9 +77,11 @@ impl<E: Environment> Agent<E> {
     }
 
     fn plan_registration(&self, state: &State, info: &NodeInfo) -> Result<Vec<Command>, AgentError> {
-        let (node, instance) = (self.local.node, self.local.instance);
+        let node = self.local.node;
+        let instance = self.local.instance;
         let member = self.env.identity().ok_or(ControlError::NotInCluster)?.id;
-        let (name, NodeInfo { addresses, topology, .. }) = (self.effective_name(state, info)?, info.clone());
+        let name = self.effective_name(state, info)?;
+        let NodeInfo { addresses, topology, .. } = info.clone();
         let is_current = state.nodes.get(&node).is_some_and(|known| {
             (&known.name, known.instance, known.member) == (&name, instance, member)
                 && (&known.addresses, &known.topology) == (&addresses, &topology)
@@ -98,7 +100,9 @@ impl<E: Environment> Agent<E> {
     /// Returns the updates to pools and devices. Pools come first: a device is reported missing only after its pool's
     /// capacity excludes it.
     fn plan_storage(&self, state: &State) -> Result<Vec<Command>, AgentError> {
-        let (node, local, mut pools) = (self.local.node, self.engine.state()?, self.pools()?);
+        let node = self.local.node;
+        let local = self.engine.state()?;
+        let mut pools = self.pools()?;
         pools.retain(|pool| state.node_of(*pool).is_none_or(|owner| owner == node));
         let devices = local.devices.iter().map(|(id, device)| (DeviceId(*id), device));
         let devices: BTreeMap<_, _> = devices
@@ -113,7 +117,8 @@ impl<E: Environment> Agent<E> {
             let is_volatile = in_pool().next().is_none() || in_pool().any(|(_, device)| device.is_volatile);
             let imported = state.pools.get(&PoolId(id)).filter(|_| name == imported_name(id));
             let class = self.engine.class(&name).or(imported.map(|pool| pool.class.as_str()));
-            let (pool, class) = (PoolId(id), class.unwrap_or(DEFAULT_CLASS).to_owned());
+            let pool = PoolId(id);
+            let class = class.unwrap_or(DEFAULT_CLASS).to_owned();
             let known = state
                 .pools
                 .get(&pool)
@@ -123,7 +128,8 @@ impl<E: Environment> Agent<E> {
             }
         }
         for (&device, record) in &devices {
-            let (pool, path) = (PoolId(record.pool), record.path.display().to_string());
+            let pool = PoolId(record.pool);
+            let path = record.path.display().to_string();
             let is_missing = !self.engine.is_attached(device.0) && !self.bug(Bug::AgentHidesMissingDevice);
             let known = state.devices.get(&device);
             let last_capacity = known.map_or(0, |known| known.capacity_bytes);

@@ -66,7 +66,8 @@ pub(crate) fn merge_symptoms(
         merged.error = merged.error.or_else(|| core.error.clone());
         let segments = state.volumes.get(&id).into_iter().flat_map(|volume| &volume.segments);
         for (id, replica) in segments.flat_map(|segment| &segment.replicas) {
-            let (id, pool) = (&ReplicaId(id.0), replica.pool);
+            let id = &ReplicaId(id.0);
+            let pool = replica.pool;
             let is_blocking = core.replicas.blocking.contains(id) || core.replicas.delaying.contains(id);
             merged.blocking.extend(is_blocking.then_some(pool));
             merged.resyncing.extend(core.replicas.resyncing.contains(id).then_some(pool));
@@ -131,7 +132,8 @@ impl<E: Environment> Agent<E> {
                 damaged.entry(VolumeId(*volume)).or_default().insert(PoolId(device.pool_id));
             }
         }
-        let (local, mut missing) = (self.engine.state()?, BTreeMap::<VolumeId, BTreeSet<_>>::new());
+        let local = self.engine.state()?;
+        let mut missing = BTreeMap::<VolumeId, BTreeSet<_>>::new();
         for device in local.devices.keys().filter(|device| !self.engine.is_attached(**device)) {
             for (segment, replica) in local.replicas_on(*device) {
                 missing.entry(VolumeId(segment.volume)).or_default().insert(ids::ReplicaId(replica));

@@ -95,7 +95,9 @@ impl<E: Environment> Agent<E> {
             if versioned.state.feature_level >= FeatureLevel::HARDENING {
                 state.bind(&host);
             }
-            let (primary, primary_epoch, record) = (self.local, session.epoch, before.next(state));
+            let primary = self.local;
+            let primary_epoch = session.epoch;
+            let record = before.next(state);
             self.commit(Command::SetReservations { volume: id, primary, primary_epoch, record }).await?;
             let versioned = self.env.read().await?;
             if !self.bug(Bug::AcknowledgeReservationEarly) {
@@ -177,8 +179,8 @@ impl<E: Environment> Agent<E> {
         let mut enforced = session.task.reservations.enforced.lock().await;
         enforced.as_of = Revision::default();
         if self.bug(Bug::TakeoverIgnoresReservations) {
-            (enforced.record, enforced.epoch) =
-                (session.volume(versioned)?.reservations.clone(), Some(epoch));
+            enforced.record = session.volume(versioned)?.reservations.clone();
+            enforced.epoch = Some(epoch);
         }
         drop(enforced);
         // The primary that made a change has sent its notifications.

@@ -44,11 +44,12 @@ impl<E: Environment> Agent<E> {
         volume: &Rc<Volume>,
     ) -> Result<(), AgentError> {
         let before = std::mem::replace(&mut primary.spec, Rc::clone(volume));
-        let (mut evictions, mut sets) = (Vec::new(), Vec::new());
+        let mut evictions = Vec::new();
+        let mut sets = Vec::new();
         for (segment, (before, after)) in (0..).zip(before.segments.iter().zip(&volume.segments)) {
             for removed in before.replicas.keys().filter(|replica| !after.replicas.contains_key(replica)) {
-                let (shards, reason) =
-                    ((0..volume.shards).collect(), "replica was removed by the control plane".to_owned());
+                let shards = (0..volume.shards).collect();
+                let reason = "replica was removed by the control plane".to_owned();
                 evictions.push(Eviction { segment, replica: ReplicaId(removed.0), shards, reason });
                 sets.push((segment, in_sync_set_of(after)));
             }
@@ -92,8 +93,8 @@ impl<E: Environment> Agent<E> {
 
     /// Applies the volume's resync rate limit, which all cores share.
     pub(crate) async fn apply_resync_limit(&self, primary: &PrimaryVolume) -> Result<(), AgentError> {
-        let (id, limit) =
-            (primary.id.0, primary.spec.resync_limit.map(|limit| TokenBucket::from(limit.get())));
+        let id = primary.id.0;
+        let limit = primary.spec.resync_limit.map(|limit| TokenBucket::from(limit.get()));
         self.engine
             .on_all_cores(
                 move |core| async move { core.volume(id).map(|volume| volume.set_resync_limit(limit)) },
@@ -120,14 +121,16 @@ impl<E: Environment> Agent<E> {
                 assign_shards((primary.id, route.layout), written, &locations, self.platform().core_count());
             set_owners(&mut route, &plans);
         }
-        let (mut outcome, mut newer_pools) = (Ok(()), BTreeSet::new());
+        let mut outcome = Ok(());
+        let mut newer_pools = BTreeSet::new();
         for (index, segment) in primary.unwritten.others(&primary.spec) {
             for (replica, Replica { pool, .. }) in segment
                 .replicas
                 .iter()
                 .filter(|(id, replica)| replica.in_sync.is_none() && !avoided.contains(&ReplicaId(id.0)))
             {
-                let (id, replica) = (SegmentId { volume: primary.id.0, index }, ReplicaId(replica.0));
+                let id = SegmentId { volume: primary.id.0, index };
+                let replica = ReplicaId(replica.0);
                 let Some(by_core) = plan(&route, &locations, index, replica) else { continue };
                 let starts = by_core.into_iter().map(|(core, shards)| {
                     let set = in_sync_set_of(segment);

@@ -28,7 +28,8 @@ pub struct StoredCluster {
 /// Extracts the roster, without the fields that change in normal operation.
 fn roster_of(state: &State) -> State {
     let mut roster = State::new(state.cluster);
-    (roster.feature_level, roster.last_member) = (state.feature_level, state.last_member);
+    roster.feature_level = state.feature_level;
+    roster.last_member = state.last_member;
     roster.members = state.members.clone();
     roster.encryption = state.encryption;
     for (id, node) in &state.nodes {
@@ -61,7 +62,8 @@ impl<E: Environment> Agent<E> {
         {
             return Ok(());
         }
-        let (cluster, roster) = (state.cluster, Backup { incarnation, state: roster_of(state) }.encode()?);
+        let cluster = state.cluster;
+        let roster = Backup { incarnation, state: roster_of(state) }.encode()?;
         let store = move |local: &mut NodeState| {
             local.rosters.insert(cluster, String::from_utf8_lossy(&roster).into());
             // This cluster knows the epochs of its own volumes, but not those of other clusters.
@@ -78,7 +80,8 @@ impl<E: Environment> Agent<E> {
     /// # Errors
     /// Fails if the node is shutting down.
     pub fn stored_clusters(&self) -> Result<BTreeMap<Uuid, StoredCluster>, AgentError> {
-        let (local, mut clusters) = (self.engine.state()?, BTreeMap::<_, StoredCluster>::new());
+        let local = self.engine.state()?;
+        let mut clusters = BTreeMap::<_, StoredCluster>::new();
         for (id, roster) in &local.rosters {
             clusters.entry(*id).or_default().roster = Some(roster.to_string());
         }

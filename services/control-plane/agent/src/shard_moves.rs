@@ -17,7 +17,8 @@ use crate::error::AgentError;
 
 /// Returns the space of a segment, unless it is provisioned like that of a plain volume (CONTROL C33).
 fn layered_space(volume: &Volume, index: u32) -> Option<LayeredSpace> {
-    let (history, segment) = (&volume.history, volume.segments.get(index as usize)?);
+    let history = &volume.history;
+    let segment = volume.segments.get(index as usize)?;
     let is_copying = history.flatten == Some(CopyStage::Copying) && segment.parent().is_some();
     let head = match history.access {
         Access::Hidden if is_copying => HeadSpace::Thin,
@@ -54,7 +55,8 @@ impl<E: Environment> Agent<E> {
     }
 
     pub(crate) async fn reconcile_moves(&self) -> Result<(), AgentError> {
-        let (state, local) = (self.env.read_local().await?.state, self.engine.state()?);
+        let state = self.env.read_local().await?.state;
+        let local = self.engine.state()?;
         // Until then, the member may still be replaying old log entries.
         if !self.is_registered(&state) {
             return Ok(());
@@ -65,7 +67,8 @@ impl<E: Environment> Agent<E> {
             BackgroundPriority::Recovery => BackgroundShare::High,
         };
         self.engine.set_background_share(share).await?;
-        let (mut policy, excluded) = (MovePolicy::default(), self.excluded_devices(&state)?);
+        let mut policy = MovePolicy::default();
+        let excluded = self.excluded_devices(&state)?;
         for (id, device) in state.devices.iter().filter(|(id, _)| self.engine.is_attached(id.0)) {
             match &device.draining {
                 None if !excluded.contains(&id.0) => _ = policy.destinations.insert(id.0),

@@ -29,12 +29,14 @@ impl<E: Environment> Agent<E> {
     }
 
     pub(crate) async fn limit_shared_space(&self) -> Result<(), AgentError> {
-        let (state, local) = (self.env.read_local().await?.state, self.engine.state()?);
+        let state = self.env.read_local().await?.state;
+        let local = self.engine.state()?;
         // Until then, the member may still be replaying old log entries.
         if !self.is_registered(&state) {
             return Ok(());
         }
-        let (pools, mut policies) = (self.pools()?, BTreeMap::<Uuid, SharingPolicy>::new());
+        let pools = self.pools()?;
+        let mut policies = BTreeMap::<Uuid, SharingPolicy>::new();
         for id in local.replicas.keys() {
             let volume = state.known_record(VolumeId(*id));
             let Some(volume) = volume.filter(|volume| volume.history.uses_shared_space()) else {

@@ -53,7 +53,8 @@ impl<E: Environment> Agent<E> {
         if avoided.is_empty() {
             return Ok(avoided);
         }
-        let (mut in_sync, mut out_of_sync) = (Vec::new(), Vec::new());
+        let mut in_sync = Vec::new();
+        let mut out_of_sync = Vec::new();
         for (index, segment) in primary.unwritten.others(volume) {
             for (id, replica) in segment.replicas.iter().filter(|(id, _)| avoided.contains(&ReplicaId(id.0)))
             {
@@ -89,8 +90,8 @@ impl<E: Environment> Agent<E> {
 }
 
 async fn remove(primary: &PrimaryVolume, segment: u32, expected_epoch: MembershipEpoch, replica: ReplicaId) {
-    let ((reply, response), change) =
-        (oneshot::channel(), MemberChange::Remove(RemovalReason::Failed(REASON.to_owned())));
+    let (reply, response) = oneshot::channel();
+    let change = MemberChange::Remove(RemovalReason::Failed(REASON.to_owned()));
     let request = MembershipRequest { segment, expected_epoch, replica, change, reply };
     if primary.proposer.requests.send(request).await.is_ok() {
         let _ = response.await;

@@ -72,7 +72,9 @@ impl<E: Environment> Agent<E> {
         id: VolumeId,
         volume: &Rc<Volume>,
     ) -> Result<PrimaryVolume, AgentError> {
-        let (epoch, layout, cores) = (volume.primary_epoch, layout(volume)?, self.platform().core_count());
+        let epoch = volume.primary_epoch;
+        let layout = layout(volume)?;
+        let cores = self.platform().core_count();
         let (unwritten, locations) = self.find_unwritten(id, volume).await?;
         let plans = assign_shards((id, layout), unwritten.others(volume), &locations, cores);
         let mut route = initial_route(layout, &plans);
@@ -103,7 +105,9 @@ impl<E: Environment> Agent<E> {
         plans: BTreeMap<CoreId, Vec<ShardPlan>>,
         locations: &Locations,
     ) -> Result<(), AgentError> {
-        let (id, epoch, layout) = (primary.id.0, primary.epoch, primary.route.layout);
+        let id = primary.id.0;
+        let epoch = primary.epoch;
+        let layout = primary.route.layout;
         let mut reached = self.fence(primary, plans).await?;
         let versioned = self.env.read().await?;
         volume_at_epoch(&versioned.state, primary)?;
@@ -113,7 +117,8 @@ impl<E: Environment> Agent<E> {
         }
         let mut state = versioned.state;
         // An empty replica proves that a segment is unwritten only if it would suffice to open the segment.
-        let (volume, mut all_reached) = (volume_at_epoch(&state, primary)?, reached.clone());
+        let volume = volume_at_epoch(&state, primary)?;
+        let mut all_reached = reached.clone();
         all_reached.extend(primary.unwritten.reached(&state, volume, locations));
         let mut removals = takeover::begin(&state, primary.id, volume, &all_reached)?;
         let is_unwritten = |removal: &InSyncChange| primary.unwritten.contains(removal.segment.index);
@@ -129,9 +134,11 @@ impl<E: Environment> Agent<E> {
             state = self.env.read().await?.state;
         }
         self.commit_unwritten_sets(primary, &state, locations).await?;
-        let (first_writes, history) = (primary.unwritten.sender(), initial_history(&primary.spec));
+        let first_writes = primary.unwritten.sender();
+        let history = initial_history(&primary.spec);
         let (mut restarted, mut sets) = self.read_members(primary, &reached).await?;
-        let (initial, requests) = (Arc::clone(&sets), primary.proposer.requests.clone());
+        let initial = Arc::clone(&sets);
+        let requests = primary.proposer.requests.clone();
         let protocol = match state.feature_level {
             level if level >= FeatureLevel::MAINTENANCE => PeerProtocol::Equalization,
             level if level >= FeatureLevel::RESYNC => PeerProtocol::Resync,
@@ -164,7 +171,8 @@ impl<E: Environment> Agent<E> {
         primary: &PrimaryVolume,
         plans: BTreeMap<CoreId, Vec<ShardPlan>>,
     ) -> Result<ReachedReplicas, AgentError> {
-        let (id, epoch) = (primary.id.0, primary.epoch);
+        let id = primary.id.0;
+        let epoch = primary.epoch;
         let calls = plans.into_iter().map(|(core, plans)| {
             self.platform().run_on(core, move |core| async move { core.fence(id, epoch, plans).await })
         });
@@ -227,7 +235,8 @@ impl<E: Environment> Agent<E> {
 
     /// Redirects hosts to other paths, drains in-flight I/O and releases the volume's leases.
     pub(crate) async fn close(&self, primary: PrimaryVolume) -> Result<(), AgentError> {
-        let (id, epoch) = (primary.id.0, primary.epoch);
+        let id = primary.id.0;
+        let epoch = primary.epoch;
         // Fails the writes that are waiting for an in-sync set change.
         drop(primary.proposer);
         self.engine.on_all_cores(move |core| async move { core.close(id).await }).await?;

@@ -46,7 +46,8 @@ impl<E: Environment> Agent<E> {
         volume: &Volume,
         fenced: &mut BTreeSet<Instance>,
     ) -> Result<Locations, AgentError> {
-        let (first, epoch) = (self.locate_replicas(id, volume).await?, volume.primary_epoch);
+        let first = self.locate_replicas(id, volume).await?;
+        let epoch = volume.primary_epoch;
         let unfenced =
             Vec::from_iter(first.nodes.values().filter(|(instance, _)| !fenced.contains(instance)));
         // A takeover without unwritten replicas fences the nodes as it looks up their shards.
@@ -124,7 +125,8 @@ impl<E: Environment> Agent<E> {
         state: &State,
         locations: &Locations,
     ) -> Result<(), AgentError> {
-        let (id, volume) = (primary.id, volume_at_epoch(state, primary)?);
+        let id = primary.id;
+        let volume = volume_at_epoch(state, primary)?;
         primary.unwritten.refresh(volume);
         let sets = primary.unwritten.plan_sets(&primary.unwritten.reached(state, volume, locations));
         let changed: BTreeSet<u32> = sets.iter().flat_map(|set| set.segments.keys()).copied().collect();
@@ -199,7 +201,9 @@ impl<E: Environment> Agent<E> {
         state: &State,
         mut segments: BTreeMap<u32, Segment>,
     ) -> Result<(), AgentError> {
-        let (id, layout, mut replicas) = (primary.id, primary.route.layout, Vec::new());
+        let id = primary.id;
+        let layout = primary.route.layout;
+        let mut replicas = Vec::new();
         for (&index, segment) in &mut segments {
             segment.replicas.retain(|_, replica| replica.in_sync.is_some());
             let members = segment.replicas.iter();

@@ -148,7 +148,8 @@ impl<E: Environment> Reconciler<'_, E> {
 
     /// Waits until the next pass is due, and meanwhile opens segments for their first writes.
     async fn wait(&mut self, delay: Duration) {
-        let (agent, task) = (self.agent, self.task);
+        let agent = self.agent;
+        let task = self.task;
         let Role::Primary(primary) = &mut self.role else {
             agent.timeout(delay, task.wake.notified()).await;
             return;
@@ -166,7 +167,8 @@ impl<E: Environment> Reconciler<'_, E> {
 
     /// Applies changes to an open volume and repairs its redundancy.
     async fn maintain(&mut self, volume: &Rc<Volume>) -> Result<Progress, AgentError> {
-        let (agent, state) = (self.agent, self.agent.dispatched.borrow().clone());
+        let agent = self.agent;
+        let state = self.agent.dispatched.borrow().clone();
         let (Role::Primary(primary), Some(state)) = (&mut self.role, state) else {
             return Ok(Progress::Pending);
         };
@@ -224,7 +226,8 @@ impl<E: Environment> Reconciler<'_, E> {
 
     /// Waits until the record that a revert has replaced is no longer exported (SNAPSHOTS A6).
     async fn claim_identity(&mut self, identity: VolumeId) -> Result<(), AgentError> {
-        let (agent, id) = (self.agent, self.id);
+        let agent = self.agent;
+        let id = self.id;
         let claim = async {
             while *agent.exported.borrow_mut().entry(identity).or_insert(id) != id
                 && !agent.bug(Bug::AgentExportsIdentityTwice)

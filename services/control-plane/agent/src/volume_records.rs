@@ -61,7 +61,8 @@ impl<E: Environment> Agent<E> {
         VersionedState { revision, state }: &VersionedState,
         volumes: impl IntoIterator<Item = VolumeId>,
     ) -> Result<(), AgentError> {
-        let (local, as_of) = (self.engine.state()?, (revision.incarnation, revision.revision));
+        let local = self.engine.state()?;
+        let as_of = (revision.incarnation, revision.revision);
         let ancestors =
             |id| state.volumes.get(&id).into_iter().flat_map(Volume::ancestors).map(|item| item.volume);
         let ids = BTreeSet::from_iter(volumes.into_iter().flat_map(|id| ancestors(id).chain([id])));
@@ -153,20 +154,23 @@ impl<E: Environment> Agent<E> {
         // An open that saw the state before the restore may still be recording replicas. If they were not reported,
         // deleting their volume would leave no tombstones for them.
         drop(self.open_barrier.write().await);
-        let (node, local) = (self.local.node, self.engine.state()?);
+        let node = self.local.node;
+        let local = self.engine.state()?;
         // The node may have just joined a different cluster.
         if local.cluster != self.env.identity().map(|identity| identity.cluster) {
             return Err(ControlError::NotInCluster.into());
         }
         let ids: BTreeSet<Uuid> = local.replicas.keys().chain(local.volume_records.keys()).copied().collect();
-        let (mut volumes, mut segments) = (Vec::new(), 0);
+        let mut volumes = Vec::new();
+        let mut segments = 0;
         for id in ids.into_iter().filter(|id| !local.foreign_volumes.contains_key(id)) {
             let mut report = report(&local, id)?;
             if let Some(record) = &report.record {
                 self.discard_abandoned(&local, id, &record.volume).await?;
             }
             if self.bug(Bug::LowerEpochAtRestore) {
-                (report.epoch, report.record) = (0, None);
+                report.epoch = 0;
+                report.record = None;
             }
             segments += 1 + report
                 .record

@@ -85,7 +85,8 @@ impl RateLimit {
     /// Returns `None` to suppress a record, or else the number suppressed since the previous one.
     fn admit(&mut self, now: Instant) -> Option<u64> {
         if self.since.is_none_or(|since| now.duration_since(since) >= Duration::from_secs(1)) {
-            (self.since, self.admitted) = (Some(now), 0);
+            self.since = Some(now);
+            self.admitted = 0;
         }
         if self.admitted == ANONYMOUS_PER_SECOND_MAX {
             self.suppressed += 1;
@@ -108,7 +109,8 @@ struct Record {
 
 impl Drop for Record {
     fn drop(&mut self) {
-        let (principal, (code, reason)) = (self.principal.0.get(), self.outcome);
+        let principal = self.principal.0.get();
+        let (code, reason) = self.outcome;
         let mut suppressed = 0;
         if principal.is_none() && code != Code::Ok {
             let Some(count) = ANONYMOUS.lock().admit(Instant::now()) else { return };
@@ -247,7 +249,8 @@ mod tests {
 
     #[test]
     fn suppressed_records_are_counted() {
-        let (mut limit, start) = (RateLimit { since: None, admitted: 0, suppressed: 0 }, Instant::now());
+        let mut limit = RateLimit { since: None, admitted: 0, suppressed: 0 };
+        let start = Instant::now();
         let admitted = (0..ANONYMOUS_PER_SECOND_MAX + 3).filter_map(|_| limit.admit(start)).count();
         assert_eq!(admitted, ANONYMOUS_PER_SECOND_MAX as usize);
         assert_eq!(limit.admit(start + Duration::from_secs(1)), Some(3));

@@ -169,7 +169,8 @@ impl ClusterService for Api {
                 Reason::InvalidField.status(format!("address: {:?} is not HOST:PORT", request.address))
             );
         }
-        let (disk, key) = (DiskId(disk), PublicKey::parse(&request.public_key));
+        let disk = DiskId(disk);
+        let key = PublicKey::parse(&request.public_key);
         if !is_forwarded {
             let join = JoinRequest {
                 token_hash: fingerprint(request.secret.as_bytes()),
@@ -187,7 +188,8 @@ impl ClusterService for Api {
             self.plane.check_joining_node(request.feature_level).await?;
         }
         let response = self.plane.call_leader(is_forwarded, |leader| {
-            let (address, request) = (request.address.clone(), self.plane.peer_request(request.clone()));
+            let address = request.address.clone();
+            let request = self.plane.peer_request(request.clone());
             Box::pin(async move {
                 match leader {
                     Leader::Local(raft) => add_learner(&raft, ControlMember { disk, address }).await,
@@ -323,8 +325,11 @@ const PROBLEMS_MAX: usize = 10;
 
 /// Builds the cluster status from a member's local view.
 fn cluster_status(member: &LocalMember) -> Cluster {
-    let (identity, state, voters) = (member.identity(), member.state(), member.voters());
-    let (RaftStatus { leader, term, .. }, followers) = (member.status(), member.followers());
+    let identity = member.identity();
+    let state = member.state();
+    let voters = member.voters();
+    let RaftStatus { leader, term, .. } = member.status();
+    let followers = member.followers();
     let to_proto = |(id, known): (&MemberId, &ControlMember)| Member {
         id: id.0,
         address: known.address.clone(),
@@ -383,7 +388,8 @@ impl LocalClusterService for Api {
         &self,
         request: Request<Streaming<RestoreClusterRequest>>,
     ) -> Result<Response<RestoreClusterResponse>, Status> {
-        let (mut chunks, mut bytes) = (request.into_inner(), Vec::new());
+        let mut chunks = request.into_inner();
+        let mut bytes = Vec::new();
         let mut options = RecoverClusterRequest::default();
         while let Some(RestoreClusterRequest { data, leave_current, force_new_cluster }) =
             chunks.message().await?

@@ -50,7 +50,8 @@ impl Api {
         target: impl TargetView,
         cores: CoresHandle,
     ) -> io::Result<Self> {
-        let (target, origin) = (Arc::new(target), RequestOrigin::Local);
+        let target = Arc::new(target);
+        let origin = RequestOrigin::Local;
         let add_device_lock = Arc::default();
         TransferThread::start(|transfers| Self {
             plane,

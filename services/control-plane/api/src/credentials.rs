@@ -96,7 +96,8 @@ impl CredentialService for Api {
         let request = request.into_inner();
         let credential = parse_request(&request)?;
         self.plane.wait_for_certificate().await?;
-        let (name, created) = (request.display_name.clone(), to_proto(&request.display_name, &credential));
+        let name = request.display_name.clone();
+        let created = to_proto(&request.display_name, &credential);
         self.workflows().submit(Command::AddCredential { name, credential }).await?;
         let read = self.plane.read(|state| {
             (state.ca_bundle(), state.members.values().map(|member| member.address.clone()).collect())

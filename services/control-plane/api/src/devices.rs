@@ -148,7 +148,8 @@ impl DeviceService for Api {
         self.check_caller(request.metadata()).await?;
         let local = self.agent.device_statuses().await.map_err(|error| to_status(&error))?;
         let mut devices: Vec<Device> = local.into_iter().map(to_proto).collect();
-        let (plane, local) = (&self.plane, self.agent.local());
+        let plane = &self.plane;
+        let local = self.agent.local();
         if !request.get_ref().local_only && plane.identity().is_some() {
             let view = plane.read_local(move |state| {
                 let draining =
@@ -212,7 +213,8 @@ impl DeviceService for Api {
     ) -> Result<Response<RemoveDeviceResponse>, Status> {
         self.check_caller(request.metadata()).await?;
         let device = device_id(&request.get_ref().name)?;
-        let (plane, local) = (&self.plane, self.agent.local());
+        let plane = &self.plane;
+        let local = self.agent.local();
         if self.origin == RequestOrigin::Local
             && plane.identity().is_some()
             && let Some((node, address)) =

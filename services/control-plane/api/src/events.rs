@@ -175,7 +175,8 @@ fn to_proto(event: &state::Event) -> Event {
         | EventKind::Cluster { .. } => None,
     };
     if let Some(volume) = volume {
-        (proto.volume, proto.volume_uid) = (volume.name, volume.id.to_string());
+        proto.volume = volume.name;
+        proto.volume_uid = volume.id.to_string();
     }
     proto.r#type = add_details(&event.kind, &mut proto).into();
     proto
@@ -229,7 +230,8 @@ fn add_details(kind: &EventKind, proto: &mut Event) -> EventType {
             }
         }
         EventKind::Replica { node, change, segments, .. } => {
-            (proto.node, proto.segments) = (node.clone(), *segments);
+            proto.node = node.clone();
+            proto.segments = *segments;
             match change {
                 ReplicaChange::Placed => EventType::ReplicaPlaced,
                 ReplicaChange::InSync => EventType::ReplicaInSync,
@@ -242,7 +244,8 @@ fn add_details(kind: &EventKind, proto: &mut Event) -> EventType {
             if error.is_some() { EventType::ReconcileFailed } else { EventType::ReconcileRecovered }
         }
         EventKind::Condition { key, node, cause, .. } => {
-            (proto.node, proto.condition_kind) = (node.clone().unwrap_or_default(), key.kind.clone());
+            proto.node = node.clone().unwrap_or_default();
+            proto.condition_kind = key.kind.clone();
             if let Object::Device(device) = key.object {
                 proto.device_uid = device.to_string();
             }
@@ -268,7 +271,8 @@ fn add_details(kind: &EventKind, proto: &mut Event) -> EventType {
         }
         EventKind::Device { device, node, pool, change, .. } => {
             proto.pool.clone_from(pool);
-            (proto.node, proto.device_uid) = (node.clone(), device.to_string());
+            proto.node = node.clone();
+            proto.device_uid = device.to_string();
             match change {
                 DeviceChange::Added => EventType::DeviceAdded,
                 DeviceChange::Failed => EventType::DeviceFailed,

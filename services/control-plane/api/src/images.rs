@@ -56,7 +56,9 @@ impl ImageService for Api {
         &self,
         request: Request<Streaming<ImportImageRequest>>,
     ) -> Result<Response<Self::ImportImageStream>, Status> {
-        let (api, permit, mut messages) = (self.clone(), admit()?, request.into_inner());
+        let api = self.clone();
+        let permit = admit()?;
+        let mut messages = request.into_inner();
         let mut first = next_message(&mut messages).await?;
         let volume = first.volume.take();
         let volume =
@@ -78,7 +80,9 @@ impl ImageService for Api {
         &self,
         request: Request<ExportImageRequest>,
     ) -> Result<Response<Self::ExportImageStream>, Status> {
-        let (transfers, permit, source) = (self.transfers.clone(), admit()?, request.into_inner().source);
+        let transfers = self.transfers.clone();
+        let permit = admit()?;
+        let source = request.into_inner().source;
         let (sender, receiver) = mpsc::channel(QUEUED_MAX);
         let messages = sender.clone();
         let send = async move |size_bytes, Batch { ranges, end }| {

@@ -53,7 +53,8 @@ fn resource_names(state: &State, records: impl IntoIterator<Item = VolumeId>) ->
 
 /// Returns the pool named `source`, or all pools of the node with that name. An empty name yields none.
 fn source_pools(state: &State, source: &str) -> Result<BTreeSet<PoolId>, Status> {
-    let (node, pool) = (state.find_node(source), state.find_pool(source));
+    let node = state.find_node(source);
+    let pool = state.find_pool(source);
     let pools = state.pools.iter().filter(|(id, item)| Some(item.node) == node || Some(**id) == pool);
     let pools = BTreeSet::from_iter(pools.map(|(id, _)| *id));
     if pools.is_empty() && !source.is_empty() {

@@ -53,7 +53,8 @@ impl Api {
             DataRequest::Write(epoch, ranges) => (Operation::WriteEpoch(epoch), ranges),
             DataRequest::Flush(epoch) => (Operation::FlushEpoch(epoch), Vec::new()),
         };
-        let (operation, ranges) = (Some(operation), ranges_to_proto(ranges));
+        let operation = Some(operation);
+        let ranges = ranges_to_proto(ranges);
         let request =
             self.plane.peer_request(TransferDataRequest { volume: record.to_string(), operation, ranges });
         let mut client =

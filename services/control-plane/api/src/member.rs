@@ -37,9 +37,12 @@ impl MemberService for Api {
             let raft = self.plane.member()?;
             self.plane.check_raft_sender(peer, envelope.disk).await?;
             if !std::mem::replace(&mut is_checked, true) {
-                let (from, cluster, incarnation) = (envelope.from, envelope.cluster, envelope.incarnation);
+                let from = envelope.from;
+                let cluster = envelope.cluster;
+                let incarnation = envelope.incarnation;
                 let is_removed = raft.read_local(move |member| {
-                    let (state, local) = (member.state(), member.identity());
+                    let state = member.state();
+                    let local = member.identity();
                     // Member IDs from another cluster or incarnation are not comparable.
                     if cluster != local.cluster || incarnation != local.incarnation {
                         return None;

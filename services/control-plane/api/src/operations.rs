@@ -278,7 +278,8 @@ impl Api {
         permit: WatchPermit,
         sender: mpsc::Sender<Result<WatchOperationsResponse, Status>>,
     ) {
-        let (mut previous, mut idle_polls) = (None, 0);
+        let mut previous = None;
+        let mut idle_polls = 0;
         while !sender.is_closed() {
             let authorized = permit.check(&self.plane).await;
             let current = match authorized {

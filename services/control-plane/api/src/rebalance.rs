@@ -66,7 +66,8 @@ impl Api {
         &self,
         request: UpdateRebalanceSettingsRequest,
     ) -> Result<(), Status> {
-        let (desired, mut update) = (request.settings.unwrap_or_default(), RebalanceUpdate::default());
+        let desired = request.settings.unwrap_or_default();
+        let mut update = RebalanceUpdate::default();
         for path in request.update_mask.unwrap_or_default().paths {
             match path.as_str() {
                 "paused" => update.is_paused = Some(desired.paused),

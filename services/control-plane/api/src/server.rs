@@ -130,7 +130,8 @@ fn forwardable_routes(api: &Api) -> Routes {
 }
 
 fn member_routes(api: &Api) -> Routes {
-    let (plane, api) = (Arc::clone(&api.plane), Api { origin: RequestOrigin::Network, ..api.clone() });
+    let plane = Arc::clone(&api.plane);
+    let api = Api { origin: RequestOrigin::Network, ..api.clone() };
     let routes = forwardable_routes(&api)
         .add_service(LayerServiceServer::new(api.clone()))
         .add_service(ReplicaServiceServer::new(api.clone()))

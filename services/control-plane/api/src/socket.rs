@@ -172,7 +172,8 @@ mod tests {
                 [vec![b'%'; PREFACE_BYTES], frames.concat().repeat(2)].concat()
             };
             for chunk_bytes in [1, 7, 4096] {
-                let (mut bytes, mut position) = (stream("a%2F"), Position::Skipping(PREFACE_BYTES));
+                let mut bytes = stream("a%2F");
+                let mut position = Position::Skipping(PREFACE_BYTES);
                 bytes.chunks_mut(chunk_bytes).for_each(|chunk| position.advance(chunk));
                 assert_eq!(bytes, stream("a-2F"));
             }

@@ -64,7 +64,8 @@ impl TransferThread {
             api_runtime: Handle::current(),
             buckets: RefCell::default(),
         };
-        let (api, (running, ended)) = (client.api.clone(), oneshot::channel::<()>());
+        let api = client.api.clone();
+        let (running, ended) = oneshot::channel::<()>();
         let runtime = Builder::new_current_thread()
             .enable_all()
             .max_blocking_threads(BLOCKING_THREADS_MAX)
@@ -96,7 +97,8 @@ impl TransferThread {
         &self,
         work: impl AsyncFnOnce(Workflows<'_, TransferClient>) -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
-        let ((reply, response), span) = (oneshot::channel(), Span::current());
+        let (reply, response) = oneshot::channel();
+        let span = Span::current();
         let task: Task = Box::new(move |client| {
             Box::pin(async move { drop(reply.send(work(Workflows(client)).await)) }.instrument(span))
         });
@@ -194,8 +196,8 @@ impl DataClient for TransferClient {
         record: VolumeId,
         request: DataRequest,
     ) -> Result<Vec<DataRange>, Status> {
-        let (agent, primary) =
-            (&self.api.agent, state.known_record(record).and_then(|volume| volume.primary));
+        let agent = &self.api.agent;
+        let primary = state.known_record(record).and_then(|volume| volume.primary);
         if primary.is_some_and(|primary| primary.node == agent.local().node) {
             return agent.transfer(record, request).await.map_err(|error| transfer_status(&error));
         }

@@ -11,8 +11,10 @@ use crate::target_view::TargetView;
 
 fn load(namespace: &NamespaceMetrics) -> VolumeLoad {
     let counts = &namespace.counts;
-    let ([reads, writes, ..], [read_bytes, written_bytes, ..]) = (counts.operations, counts.bytes);
-    let (reads_ns, writes_ns) = (counts.read_latency.sum_ns, counts.write_latency.sum_ns);
+    let [reads, writes, ..] = counts.operations;
+    let [read_bytes, written_bytes, ..] = counts.bytes;
+    let reads_ns = counts.read_latency.sum_ns;
+    let writes_ns = counts.write_latency.sum_ns;
     VolumeLoad { reads, writes, read_bytes, written_bytes, reads_ns, writes_ns }
 }
 

@@ -24,7 +24,9 @@ const PRIMARY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Merges the primary's details into a volume whose health is set.
 fn merge(volume: &mut Volume, reported: Volume) {
-    (volume.blocks, volume.scrub, volume.load) = (reported.blocks, reported.scrub, reported.load);
+    volume.blocks = reported.blocks;
+    volume.scrub = reported.scrub;
+    volume.load = reported.load;
     volume.connected_host_nqns = reported.connected_host_nqns;
     // The primary's copy of the state may lag, and must not contradict the health.
     if volume.health() != VolumeHealth::Healthy

@@ -128,7 +128,8 @@ impl VolumeService for Api {
         &self,
         request: Request<CreateVolumeRequest>,
     ) -> Result<Response<CreateVolumeResponse>, Status> {
-        let (volume, spec) = (VolumeId(Uuid::new_v4()), validate_create(request.into_inner())?);
+        let volume = VolumeId(Uuid::new_v4());
+        let spec = validate_create(request.into_inner())?;
         self.workflows().execute(operator::Request::CreateVolume { volume, spec }).await?;
         Ok(Response::new(CreateVolumeResponse { volume: Some(self.get(volume).await?) }))
     }
@@ -142,7 +143,8 @@ impl VolumeService for Api {
             None | Some(CredentialRole::Admin) => SourcePolicy::Replace,
             Some(_) => SourcePolicy::Keep,
         };
-        let (api, request) = (self.clone(), request.into_inner());
+        let api = self.clone();
+        let request = request.into_inner();
         // Continue if the client times out, so that its retry finds the clone even if snapshots are slow.
         let created = ashlar_telemetry::grpc::run_to_completion(async move {
             api.workflows().create_clone(&request, policy).await
@@ -217,7 +219,8 @@ impl VolumeService for Api {
     ) -> Result<Response<UpdateVolumeResponse>, Status> {
         let role = request.extensions().get().copied();
         let UpdateVolumeRequest { volume, update_mask } = request.into_inner();
-        let (volume, mask) = (volume.unwrap_or_default(), update_mask.unwrap_or_default());
+        let volume = volume.unwrap_or_default();
+        let mask = update_mask.unwrap_or_default();
         let is_csi_field =
             |path: &String| path.split('.').next().is_some_and(|field| CSI_FIELDS.contains(&field));
         if role == Some(CredentialRole::CsiController) && !mask.paths.iter().all(is_csi_field) {
@@ -255,7 +258,8 @@ impl VolumeService for Api {
         request: Request<RevokeHostRequest>,
     ) -> Result<Response<RevokeHostResponse>, Status> {
         let RevokeHostRequest { name, host_nqn: host } = request.into_inner();
-        let (api, volume) = (self.clone(), self.resolve_for_host(&name, &host).await?);
+        let api = self.clone();
+        let volume = self.resolve_for_host(&name, &host).await?;
         // Continue if the client disconnects, because nothing else would complete the revocation.
         let revoked = ashlar_telemetry::grpc::run_to_completion(async move {
             api.workflows().submit(Command::RevokeHost { volume, host: host.clone() }).await?;

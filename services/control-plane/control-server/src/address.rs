@@ -39,7 +39,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Keeps this member's registration up to date until the member stops.
 pub(crate) async fn run(plane: Weak<ControlPlane>, raft: Weak<RaftHandle>, identity: Identity) {
-    let (mut is_registered, mut leaderless_polls) = (false, 0);
+    let mut is_registered = false;
+    let mut leaderless_polls = 0;
     loop {
         timers::tick(if is_registered { POLL_INTERVAL } else { RETRY_DELAY }).await;
         let (Some(plane), Some(raft)) = (plane.upgrade(), raft.upgrade()) else { return };

@@ -55,7 +55,8 @@ pub async fn accept_tls(
     routes: TlsRoutes,
 ) {
     while let Some(connection) = connections.recv().await {
-        let (plane, routes) = (Arc::clone(&plane), routes.clone());
+        let plane = Arc::clone(&plane);
+        let routes = routes.clone();
         tokio::spawn(async move {
             // A node outside a cluster has no certificate.
             let Some(config) = plane.pki.server() else { return };

@@ -191,7 +191,8 @@ mod tests {
 
     #[test]
     fn oldest_anonymous_connections_are_evicted_before_the_limit_is_reached() {
-        let (open, kept) = (connect(&Arc::default(), Anonymous, 600, 1), Anonymous.limit() / 2);
+        let open = connect(&Arc::default(), Anonymous, 600, 1);
+        let kept = Anonymous.limit() / 2;
         let allow = |slot: &ConnectionSlot| {
             let (eviction, evicted) = oneshot::channel();
             slot.allow_eviction(eviction);
@@ -218,8 +219,8 @@ mod tests {
         let limits = Arc::<ConnectionLimits>::default();
         let start = |node| limits.acquire(Handshake, address(node)).expect("start handshake");
         let mut handshakes: Vec<_> = (0..Handshake.limit() as u16).map(start).collect();
-        let (mut waiting, mut context) =
-            (pin!(limits.wait_for_handshake_slot()), Context::from_waker(Waker::noop()));
+        let mut waiting = pin!(limits.wait_for_handshake_slot());
+        let mut context = Context::from_waker(Waker::noop());
         assert!(waiting.as_mut().poll(&mut context).is_pending());
         handshakes[0].classify(Client).expect("admit client");
         assert!(waiting.poll(&mut context).is_ready());

@@ -106,14 +106,18 @@ impl KeyLog for SecretLog {
 impl SecretLog {
     /// Returns an acceptor for one connection that may turn out to be a data link, and the log of its secrets.
     pub(crate) fn acceptor(config: &ServerConfig) -> (TlsAcceptor, Arc<Self>) {
-        let (mut config, log) = (config.clone(), Arc::<Self>::default());
-        (config.key_log, config.enable_secret_extraction) = (Arc::<Self>::clone(&log), true);
+        let mut config = config.clone();
+        let log = Arc::<Self>::default();
+        config.key_log = Arc::<Self>::clone(&log);
+        config.enable_secret_extraction = true;
         (Arc::new(config).into(), log)
     }
 
     fn connector(config: &ClientConfig) -> (TlsConnector, Arc<Self>) {
-        let (mut config, log) = (config.clone(), Arc::<Self>::default());
-        (config.key_log, config.enable_secret_extraction) = (Arc::<Self>::clone(&log), true);
+        let mut config = config.clone();
+        let log = Arc::<Self>::default();
+        config.key_log = Arc::<Self>::clone(&log);
+        config.enable_secret_extraction = true;
         (Arc::new(config).into(), log)
     }
 

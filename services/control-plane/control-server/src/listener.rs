@@ -232,11 +232,13 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind listener");
         let address = listener.local_addr().expect("get listen address");
         let connect = async || Connection::new(TcpStream::connect(address).await.expect("connect"), ());
-        let (mut idle, mut evicted) = (connect().await, connect().await);
+        let mut idle = connect().await;
+        let mut evicted = connect().await;
         let _kept = idle.expire_after(Duration::from_millis(1));
         assert_eq!(idle.read_u8().await.map_err(|error| error.kind()), Err(io::ErrorKind::TimedOut));
         // The peer never reads, so the write blocks.
-        let (eviction, mut endless) = (evicted.expire_after(Duration::MAX), tokio::io::repeat(0));
+        let eviction = evicted.expire_after(Duration::MAX);
+        let mut endless = tokio::io::repeat(0);
         let (written, ()) =
             tokio::join!(biased; tokio::io::copy(&mut endless, &mut evicted), async { drop(eviction) });
         assert_eq!(written.map_err(|error| error.kind()), Err(io::ErrorKind::TimedOut));
@@ -246,7 +248,8 @@ mod tests {
     async fn address_with_the_maximum_of_data_links_can_still_start_a_handshake() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind listener");
         let address = listener.local_addr().expect("get listen address");
-        let ((links, mut accepted), (tls, mut handshakes)) = (mpsc::channel(1), mpsc::channel(1));
+        let (links, mut accepted) = mpsc::channel(1);
+        let (tls, mut handshakes) = mpsc::channel(1);
         tokio::spawn(accept_loop(listener, Acceptor { links, link_security: LinkSecurity::Plaintext, tls }));
         let connect = async |bytes: &[u8]| {
             let mut stream = TcpStream::connect(address).await.expect("connect");
@@ -259,7 +262,8 @@ mod tests {
             let _stream = connect(&data_links::preamble(0)).await;
             slots.push(accepted.recv().await.expect("accept data link").slot);
         }
-        let (excess, mut byte) = (connect(&data_links::preamble(0)).await, [0]);
+        let excess = connect(&data_links::preamble(0)).await;
+        let mut byte = [0];
         tokio::select! {
             _ = accepted.recv() => panic!("data link above the limit was accepted"),
             _ = excess.peek(&mut byte) => {}

@@ -117,7 +117,8 @@ impl MemberRecord {
 
     /// Writes the record atomically and durably.
     pub(crate) fn save(&self, directory: &Path) -> Result<(), RecordError> {
-        let (new, path) = (directory.join(NEW_FILE), directory.join(FILE));
+        let new = directory.join(NEW_FILE);
+        let path = directory.join(FILE);
         let bytes = serde_json::to_vec_pretty(&Versioned { version: Some(VERSION), member: self })
             .map_err(|error| failed("write", &path)(error.into()))?;
         fs::create_dir_all(directory).map_err(failed("create", directory))?;

@@ -17,7 +17,8 @@ use crate::raft_driver::LocalMember;
 
 /// Returns how many more voters can fail without losing quorum. Returns 0 unless this member is the leader.
 pub fn tolerated_failures(member: &LocalMember) -> u32 {
-    let (voters, followers) = (member.voters(), member.followers());
+    let voters = member.voters();
+    let followers = member.followers();
     if member.status().role != Role::Leader {
         return 0;
     }
@@ -134,14 +135,18 @@ impl ControlPlane {
         };
         let mut metrics = raft.read_local(collect_metrics).await.ok()?;
         metrics.elections = self.counters.elections.load(Ordering::Relaxed);
-        (metrics.commits, metrics.fsyncs) = (*self.counters.commits.lock(), *self.counters.fsyncs.lock());
+        metrics.commits = *self.counters.commits.lock();
+        metrics.fsyncs = *self.counters.fsyncs.lock();
         Some(MemberMetrics::Running(Box::new(metrics)))
     }
 }
 
 fn collect_metrics(member: &LocalMember) -> RaftMetrics {
-    let (raft_status, voters, log) = (member.status(), member.voters().len() as u64, member.log_size());
-    let (is_leader, followers) = (raft_status.role == Role::Leader, member.followers());
+    let raft_status = member.status();
+    let voters = member.voters().len() as u64;
+    let log = member.log_size();
+    let is_leader = raft_status.role == Role::Leader;
+    let followers = member.followers();
     let name = |id| {
         member
             .state()

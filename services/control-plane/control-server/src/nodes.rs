@@ -35,7 +35,8 @@ impl ControlPlane {
 }
 
 fn nodes(member: &LocalMember) -> Vec<Node> {
-    let (state, followers) = (member.state(), member.followers());
+    let state = member.state();
+    let followers = member.followers();
     let live_nodes = member.live_nodes().unwrap_or_default();
     let view = ClusterView { state, live_nodes: &live_nodes, reports: member.reports(), now_ms: now_ms() };
     let pool = |(id, pool): (&PoolId, &state::Pool)| Pool {
@@ -76,7 +77,8 @@ pub(crate) fn drain_progress(view: ClusterView<'_>, node: NodeId) -> Drain {
     reasons.extend(progress.missing_key);
     reasons.extend(progress.missing_paths.iter().take(LISTED_PATHS_MAX).map(ToString::to_string));
     if !progress.missing_paths.is_empty() {
-        let (name, count) = (view.state.node_name(node), progress.missing_paths.len());
+        let name = view.state.node_name(node);
+        let count = progress.missing_paths.len();
         reasons.push(format!("`ashlar node drain {name} --force` ignores missing paths ({count} in total)"));
     }
     Drain {

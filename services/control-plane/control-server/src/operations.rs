@@ -23,7 +23,8 @@ impl ControlPlane {
     /// # Errors
     /// Fails if there is no quorum.
     pub async fn query<T>(&self, query: impl FnOnce(ClusterView<'_>) -> T) -> Result<T, Status> {
-        let (live_nodes, state) = (&self.live_nodes().await?, &self.read(State::clone).await?);
+        let live_nodes = &self.live_nodes().await?;
+        let state = &self.read(State::clone).await?;
         let reports = &self.reports().await;
         Ok(query(ClusterView { state, live_nodes, reports, now_ms: now_ms() }))
     }

@@ -27,7 +27,8 @@ pub(crate) async fn run(plane: Weak<ControlPlane>, raft: Weak<RaftHandle>) {
         if !raft.read_local(LocalMember::is_missing_peers).await.unwrap_or(false) {
             continue;
         }
-        let (seeds, book) = (resolve(&plane.settings.seeds).await, Arc::clone(&raft.address_book));
+        let seeds = resolve(&plane.settings.seeds).await;
+        let book = Arc::clone(&raft.address_book);
         let addresses = raft.read_local(move |member| book.lock().next_round(member, seeds)).await;
         let mut calls = JoinSet::new();
         for channel in addresses.iter().flatten().filter_map(|address| plane.channel(address)) {

@@ -144,7 +144,8 @@ impl Peers {
                 let hint = || self.hints.lock().hint(member);
                 let Some(address) = self.addresses.get(&member).cloned().or_else(hint) else { return false };
                 let (messages, receiver) = mpsc::channel(QUEUE_MAX);
-                let (from, to) = (self.local_address.clone(), (member, address, Arc::clone(&self.hints)));
+                let from = self.local_address.clone();
+                let to = (member, address, Arc::clone(&self.hints));
                 let sender = send_loop(self.dialer.clone(), from, to, receiver, Arc::clone(&self.notify));
                 entry.insert(Queue { messages, task: self.runtime.spawn(sender) })
             }

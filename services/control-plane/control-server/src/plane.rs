@@ -457,7 +457,8 @@ impl ControlPlane {
         self: &Arc<Self>,
         record: MemberRecord,
     ) -> Result<(), ControlPlaneError> {
-        let (settings, counters) = (self.settings.clone(), Arc::clone(&self.counters));
+        let settings = self.settings.clone();
+        let counters = Arc::clone(&self.counters);
         let seed_peers =
             record.membership.iter().flat_map(|membership| membership.seed_peers.clone()).collect();
         let pki = Arc::clone(&self.pki);
@@ -472,7 +473,8 @@ impl ControlPlane {
         if rollback_guard.recorded_index() > member.last_index() {
             return Err(rollback_error().into());
         }
-        let (plane, tasks) = (Arc::downgrade(self), tokio::runtime::Handle::current());
+        let plane = Arc::downgrade(self);
+        let tasks = tokio::runtime::Handle::current();
         let on_exit = move |exit: ExitReason| {
             if let Some(plane) = plane.upgrade() {
                 if matches!(exit, ExitReason::Removed) {
@@ -558,7 +560,8 @@ fn open_member(
     mut record: MemberRecord,
 ) -> Result<LocalMember, ControlPlaneError> {
     let Some(membership) = record.membership.as_mut() else { return Err(FatalError::Halted.into()) };
-    let (identity, address) = (membership.identity, settings.address.clone());
+    let identity = membership.identity;
+    let address = settings.address.clone();
     pki.open(identity)?;
     let mut disk: DynStorage =
         Box::new(TimedStorage { disk: (settings.open)(&settings.directory)?, counters });

@@ -62,7 +62,8 @@ impl ControlPlane {
     pub(crate) async fn probe_some(&self, count: usize) -> Result<Vec<MemberCheck>, Status> {
         let raft = self.member()?;
         let known = raft.read_local(move |member| {
-            let (voters, mut members) = (member.voters(), Vec::from_iter(&member.state().members));
+            let voters = member.voters();
+            let mut members = Vec::from_iter(&member.state().members);
             members.sort_by_key(|(id, _)| !voters.contains(id));
             let members = members.into_iter().take(count);
             let members = members.map(|(id, member)| (*id, member.address.clone()));

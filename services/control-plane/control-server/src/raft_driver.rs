@@ -184,7 +184,8 @@ impl RaftHandle {
         let address_book = peers.address_book();
         let peers = Arc::new(Mutex::new(peers));
         runtime.spawn(peers::keep_alive(Arc::downgrade(&peers)));
-        let (proposals, reads) = (BTreeMap::new(), BTreeMap::new());
+        let proposals = BTreeMap::new();
+        let reads = BTreeMap::new();
         let stop_flag = Arc::clone(&is_stopping);
         let registered = member.state().members.get(&member.identity().id);
         let driver = RaftDriver {

@@ -213,7 +213,8 @@ impl ControlPlane {
             }
             return Ok(());
         }
-        let (cluster, incarnation) = (state.cluster, *incarnation);
+        let cluster = state.cluster;
+        let incarnation = *incarnation;
         // Use a member's identity, because peers reject requests from non-members.
         let Some((id, member)) = state.members.iter().next() else { return Ok(()) };
         let local = Identity { cluster, incarnation, id: *id, disk: member.disk };
@@ -231,7 +232,8 @@ impl ControlPlane {
     pub async fn back_up(&self) -> Result<Vec<u8>, Status> {
         let raft = self.member()?;
         let backup = raft.read(|member| {
-            let (incarnation, state) = (member.identity().incarnation, member.state().clone());
+            let incarnation = member.identity().incarnation;
+            let state = member.state().clone();
             Backup { incarnation, state }
         });
         backup.await.map_err(raft_error_status)?.encode().map_err(|error| Status::internal(error.to_string()))

@@ -67,7 +67,8 @@ impl RollbackGuard {
         }
         // Best effort: a disk problem will also surface in the databases.
         let _ = fs::write(&self.path, format!("{} {last}\n", self.disk));
-        (self.last, self.written) = (last, Some(Instant::now()));
+        self.last = last;
+        self.written = Some(Instant::now());
     }
 }
 

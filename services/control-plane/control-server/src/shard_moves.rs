@@ -44,7 +44,8 @@ pub(crate) fn with_evacuation(
 
 /// Returns an operation for each pool in which shards are moving between devices that stay.
 pub(crate) fn rebalancing(view: ClusterView<'_>) -> impl Iterator<Item = Operation> {
-    let (state, mut pools) = (view.state, BTreeMap::new());
+    let state = view.state;
+    let mut pools = BTreeMap::new();
     for (id, device) in state.devices.iter().filter(|(_, device)| device.draining.is_none()) {
         let Some(DeviceReport { moves: Some(moves), .. }) = report(view, *id) else { continue };
         let new = || Operation {

@@ -42,8 +42,10 @@ mod tests {
         let is_aligned = |timer: &Sleep, step: Duration| {
             (timer.deadline() - *ORIGIN).as_nanos().is_multiple_of(step.as_nanos())
         };
-        let (interval, before) = (Duration::from_millis(200), Instant::now());
-        let (periodic, long) = (tick(interval), sleep(LONG_SLEEP));
+        let interval = Duration::from_millis(200);
+        let before = Instant::now();
+        let periodic = tick(interval);
+        let long = sleep(LONG_SLEEP);
         assert!(is_aligned(&periodic, interval) && periodic.deadline() >= before + interval / 2);
         assert!(is_aligned(&long, SLACK) && long.deadline() >= before + LONG_SLEEP);
         assert!(sleep(Duration::MAX).deadline() > long.deadline());

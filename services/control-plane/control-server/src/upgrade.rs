@@ -57,7 +57,8 @@ impl ControlPlane {
 
     /// Checks that a joining node supports the cluster's feature level.
     pub async fn check_joining_node(&self, level: u32) -> Result<(), Status> {
-        let (supported, needed) = (FeatureLevel(level), self.read(|state| state.feature_level).await?);
+        let supported = FeatureLevel(level);
+        let needed = self.read(|state| state.feature_level).await?;
         if supported >= needed {
             return Ok(());
         }

@@ -183,7 +183,8 @@ impl<'a> Connectivity<'a> {
 
     /// Returns the paths that must exist before `node` can be taken out of service.
     fn replacements(&self, node: NodeId) -> Vec<MissingPath> {
-        let (state, primary) = (self.view.state, self.volume.primary.map(|primary| primary.node));
+        let state = self.view.state;
+        let primary = self.volume.primary.map(|primary| primary.node);
         if !self.hosts.iter().any(|host| host.uses(node)) {
             return Vec::new();
         }
@@ -207,7 +208,8 @@ impl<'a> Connectivity<'a> {
     }
 
     fn describe(&self, host: &Host<'_>, node: NodeId) -> MissingPath {
-        let (state, volume) = (self.view.state, self.volume.name.clone());
+        let state = self.view.state;
+        let volume = self.volume.name.clone();
         let portal = state.nodes.get(&node).and_then(|node| node.addresses.first());
         let command =
             portal.and_then(|portal| connect_command(portal, &subsystem(self.volume.identity(self.id))));

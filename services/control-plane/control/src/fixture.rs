@@ -95,13 +95,16 @@ pub(crate) fn set_scheduling(state: &mut State, node: u128, scheduling: Scheduli
 
 /// Gives a pool a device, and returns a report of its usage.
 pub(crate) fn report_usage(state: &mut State, pool: u128, used_bytes: u64) -> Reports {
-    let (device, pool) = (DeviceId(id(pool)), PoolId(id(pool)));
-    let (node, capacity_bytes) = (state.pools[&pool].node, state.pools[&pool].capacity_bytes);
+    let device = DeviceId(id(pool));
+    let pool = PoolId(id(pool));
+    let node = state.pools[&pool].node;
+    let capacity_bytes = state.pools[&pool].capacity_bytes;
     apply_ok(
         state,
         Command::SetDevice { device, pool, path: String::new(), is_missing: false, capacity_bytes },
     );
-    let (mut report, mut reports) = (NodeReport::default(), Reports::default());
+    let mut report = NodeReport::default();
+    let mut reports = Reports::default();
     report.summary.instance = Some(state.nodes[&node].instance);
     report.summary.devices.insert(device, DeviceReport { used_bytes, ..DeviceReport::default() });
     reports.insert(node, report);
@@ -109,8 +112,11 @@ pub(crate) fn report_usage(state: &mut State, pool: u128, used_bytes: u64) -> Re
 }
 
 pub(crate) fn add_pool(state: &mut State, pool: u128, node: u128) {
-    let (name, class, capacity_bytes) = (format!("p{pool}"), "nvme".to_owned(), 100 * SEGMENT_BYTES);
-    let (pool, node) = (PoolId(id(pool)), NodeId(id(node)));
+    let name = format!("p{pool}");
+    let class = "nvme".to_owned();
+    let capacity_bytes = 100 * SEGMENT_BYTES;
+    let pool = PoolId(id(pool));
+    let node = NodeId(id(node));
     apply_ok(state, Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false });
 }
 

@@ -199,14 +199,17 @@ mod tests {
 
     #[test]
     fn copy_of_a_running_node_cannot_join_or_register() {
-        let (mut state, node) = (crate::fixture::cluster(0), NodeId(id(2)));
+        let mut state = crate::fixture::cluster(0);
+        let node = NodeId(id(2));
         for (member, address) in [(2, "original"), (4, "copy")] {
-            let (disk, address) = (DiskId(id(member.into())), address.to_owned());
+            let disk = DiskId(id(member.into()));
+            let address = address.to_owned();
             state.members.insert(MemberId(member), ControlMember { disk, address });
         }
         apply_ok(&mut state, Command::AddToken { hash: String::new(), expires_at_ms: 1 });
         let join = |state: &State, address: &str| {
-            let (name, address) = ("other".to_owned(), address.to_owned());
+            let name = "other".to_owned();
+            let address = address.to_owned();
             let request = JoinRequest {
                 token_hash: String::new(),
                 disk: DiskId(id(4)),
@@ -221,7 +224,9 @@ mod tests {
         apply_ok(&mut state, Command::SetNodeDown { node, is_down: true });
         assert!(join(&state, "copy").is_ok(), "the node may have moved");
         let mut register = |member| {
-            let (name, instance, member) = ("n2".to_owned(), crate::ids::Instance(id(9)), MemberId(member));
+            let name = "n2".to_owned();
+            let instance = crate::ids::Instance(id(9));
+            let member = MemberId(member);
             let (addresses, topology) = Default::default();
             let command = Command::RegisterNode { node, name, instance, member, addresses, topology };
             crate::apply::execute(&mut state, &command).is_ok()
@@ -231,7 +236,8 @@ mod tests {
 
     #[test]
     fn redeemed_token_admits_only_the_same_key_and_only_until_removal() {
-        let (mut state, disk) = (State::new(id(0)), DiskId(id(1)));
+        let mut state = State::new(id(0));
+        let disk = DiskId(id(1));
         assert_eq!(check_join_key(&state, disk, "key"), Ok(()));
         state.members.insert(MemberId(1), ControlMember { disk, address: String::new() });
         let change = PkiChange::RegisterKey { disk, fingerprint: "key".to_owned() };

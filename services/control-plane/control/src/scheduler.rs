@@ -270,7 +270,8 @@ struct Candidate<'a> {
 impl<'a> Candidate<'a> {
     fn new(view: ClusterView<'a>, id: PoolId) -> Option<Self> {
         let pool = view.state.pools.get(&id)?;
-        let (free_bytes, provisioned_bytes) = (view.available_bytes(id), pool.provisioned_bytes);
+        let free_bytes = view.available_bytes(id);
+        let provisioned_bytes = pool.provisioned_bytes;
         Some(Self {
             id,
             pool,
@@ -354,12 +355,13 @@ pub fn capacity(view: ClusterView<'_>, request: &PlacementRequest) -> Capacity {
         sizes
     };
     // The `large` largest domains hold at most one replica each, so the others must hold the rest.
-    let (replicas, sums) =
-        (request.replica_count.max(1) as usize, by_domain(&candidates, u64::saturating_add));
+    let replicas = request.replica_count.max(1) as usize;
+    let sums = by_domain(&candidates, u64::saturating_add);
     let bound = |large: usize| {
         sums.iter().skip(large).copied().fold(0, u64::saturating_add) / (replicas - large) as u64
     };
-    let (mut largest_bytes, total_bytes) = (0, (0..replicas).map(bound).min().unwrap_or(0));
+    let mut largest_bytes = 0;
+    let total_bytes = (0..replicas).map(bound).min().unwrap_or(0);
     for &bytes in &request.segments {
         let fitting = by_domain(&candidates, u64::max).get(replicas - 1).map_or(0, |free| bytes.min(*free));
         largest_bytes += fitting;
@@ -410,7 +412,8 @@ fn place_segment(
         let rank = |candidate: &&mut Candidate<'_>| {
             let affinity =
                 if chosen.is_empty() { candidate.node.affinity(&request.preferred_topology) } else { 0 };
-            let (free_ppm, id) = (candidate.free_ppm(bytes), std::cmp::Reverse(candidate.id));
+            let free_ppm = candidate.free_ppm(bytes);
+            let id = std::cmp::Reverse(candidate.id);
             // Avoid nodes that are down: a replica there would be out of sync from the first write.
             (is_online(candidate.id), !candidate.node.is_down, !candidate.is_impaired, affinity, free_ppm, id)
         };
@@ -473,7 +476,8 @@ mod tests {
     fn cluster(nodes: &[(&str, u64)]) -> State {
         let mut state = State::new(Uuid::nil());
         for (number, (zone, gib)) in (1..).zip(nodes) {
-            let (id, name) = (NodeId(Uuid::from_u128(number)), format!("n{number}"));
+            let id = NodeId(Uuid::from_u128(number));
+            let name = format!("n{number}");
             let topology = [("zone".to_owned(), (*zone).to_owned())].into();
             let instance = Instance(Uuid::from_u128(number));
             state.nodes.insert(
@@ -508,7 +512,8 @@ mod tests {
     }
 
     fn request(replica_count: u32, segments: usize, required: FailureDomain) -> PlacementRequest {
-        let (class, preferred_topology) = (Some("nvme".to_owned()), BTreeMap::new());
+        let class = Some("nvme".to_owned());
+        let preferred_topology = BTreeMap::new();
         PlacementRequest {
             replica_count,
             segments: vec![10 * GIB; segments],
@@ -658,7 +663,8 @@ mod tests {
 
     #[test]
     fn overcommit_is_a_last_resort_and_requires_known_low_usage() {
-        let (mut state, pool) = (cluster(&[("a", 20), ("b", 20)]), PoolId(Uuid::from_u128(1)));
+        let mut state = cluster(&[("a", 20), ("b", 20)]);
+        let pool = PoolId(Uuid::from_u128(1));
         apply_ok(&mut state, Command::SetOvercommit { pool, percent: 200 });
         assert!(place(&state, &request(1, 5, FailureDomain::Node)).is_err(), "usage is unknown");
         let mut placed = |used_gib, segments| {

@@ -37,7 +37,8 @@ impl ClusterView<'_> {
             let needed_bytes = (bytes / VOLUME_HEADROOM_DIVISOR).min(capacity_bytes / POOL_HEADROOM_DIVISOR);
             let free_bytes = free_bytes.min(usage.free_bytes);
             if free_bytes < needed_bytes {
-                let (volume, pool) = (volume.name.clone(), self.state.pool_name(pool));
+                let volume = volume.name.clone();
+                let pool = self.state.pool_name(pool);
                 return Err(SnapshotError::NoHeadroom { volume, pool, needed_bytes, free_bytes });
             }
         }

@@ -46,7 +46,8 @@ fn change(
     epoch: u64,
     update: (ReplicaId, Option<Instance>),
 ) -> InSyncChange {
-    let (segment, (replica, joins)) = (SegmentId { volume: id, index }, update);
+    let segment = SegmentId { volume: id, index };
+    let (replica, joins) = update;
     InSyncChange { segment, epoch, primary_epoch: volume.primary_epoch, replica, joins, is_incomplete: false }
 }
 

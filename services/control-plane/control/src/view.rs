@@ -22,7 +22,8 @@ pub struct ClusterView<'a> {
 impl<'a> ClusterView<'a> {
     /// Returns a node's report, unless it is stale or not from the node's registered instance.
     pub fn report(&self, node: NodeId) -> Option<&'a NodeReport> {
-        let ((report, age), node) = (self.reports.latest(node)?, self.state.nodes.get(&node)?);
+        let (report, age) = self.reports.latest(node)?;
+        let node = self.state.nodes.get(&node)?;
         (age < STALE_AFTER && report.summary.instance == Some(node.instance)).then_some(report)
     }
 

@@ -45,7 +45,8 @@ fn lineage(entry: Entry<'_>, window: &mut Range<u64>) -> Lineage {
 /// Returns the layers that only one lineage has: for each record, those after one layer up to another.
 fn difference(a: &Lineage, b: &Lineage) -> Vec<(VolumeId, Option<Layer>, Layer)> {
     let differing = |record: &VolumeId| {
-        let (a, b) = (a.get(record).copied(), b.get(record).copied());
+        let a = a.get(record).copied();
+        let b = b.get(record).copied();
         (a != b).then_some((*record, a.min(b), a.max(b)?))
     };
     BTreeSet::from_iter(a.keys().chain(b.keys())).into_iter().filter_map(differing).collect()
@@ -88,7 +89,8 @@ impl<C: Client> Workflows<'_, C> {
         let state = self.0.read().await?;
         let snapshot = find_ready(&state, &request.name)?;
         let base = (!request.base.is_empty()).then(|| find_ready(&state, &request.base)).transpose()?;
-        let (start, size_bytes) = (request.start_offset, snapshot.snapshot.bytes);
+        let start = request.start_offset;
+        let size_bytes = snapshot.snapshot.bytes;
         if start > size_bytes {
             let text = format!("invalid start_offset {start}: the snapshot has {size_bytes} bytes");
             return Err(Reason::InvalidField.status(text));

@@ -148,7 +148,8 @@ impl<C: Client> Workflows<'_, C> {
         request: &CloneVolumeRequest,
         policy: SourcePolicy,
     ) -> Result<(VolumeId, bool), Status> {
-        let (spec, new) = (CloneSpec::parse(request, policy)?, VolumeId(self.0.new_id()));
+        let spec = CloneSpec::parse(request, policy)?;
+        let new = VolumeId(self.0.new_id());
         let state = self.0.read().await?;
         let id = match spec.existing(&state)? {
             Some(id) => id,

@@ -28,7 +28,8 @@ pub(crate) fn cipher_status(error: CipherError) -> Status {
 type Keyrings = Vec<(String, Option<KeyringReport>)>;
 
 fn describe(state: &State, keyrings: &Keyrings) -> ListMasterKeysResponse {
-    let (in_use, settings) = (state.master_keys_in_use(), state.encryption);
+    let in_use = state.master_keys_in_use();
+    let settings = state.encryption;
     let names = |select: &dyn Fn(Option<&KeyringReport>) -> bool| {
         Vec::from_iter(
             keyrings.iter().filter(|(_, keyring)| select(keyring.as_ref())).map(|(name, _)| name.clone()),
@@ -98,7 +99,8 @@ impl<C: Client> Workflows<'_, C> {
     }
 
     async fn keyrings(&self, state: &State) -> Keyrings {
-        let (reports, live_nodes) = (&self.0.reports().await, &BTreeSet::new());
+        let reports = &self.0.reports().await;
+        let live_nodes = &BTreeSet::new();
         let view = ClusterView { state, live_nodes, reports, now_ms: self.0.now_ms() };
         let keyring = |id: &NodeId| view.report(*id).map(|report| report.summary.keyring.clone());
         let mut keyrings =

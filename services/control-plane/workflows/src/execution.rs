@@ -121,7 +121,8 @@ impl<C: Client> Workflows<'_, C> {
     }
 
     async fn plan_and_propose(&self, request: &Request) -> Result<(), Status> {
-        let (mut attempt, started) = (0, self.0.now());
+        let mut attempt = 0;
+        let started = self.0.now();
         loop {
             let live_nodes =
                 if request.needs_liveness() { self.0.live_nodes().await? } else { BTreeSet::new() };

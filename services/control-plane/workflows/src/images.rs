@@ -42,7 +42,8 @@ impl<C: DataClient> Workflows<'_, C> {
     ) -> Result<VolumeId, Status> {
         check_level(&self.0.read().await?)?;
         let spec = NewVolume { population: Some(Population::Import), ..validate_create(request)? };
-        let (volume, bytes) = (VolumeId(self.0.new_id()), spec.bytes);
+        let volume = VolumeId(self.0.new_id());
+        let bytes = spec.bytes;
         self.execute(Request::CreateVolume { volume, spec }).await?;
         let result = self.write_image((volume, bytes), batches).await;
         let is_incomplete =
@@ -61,7 +62,8 @@ impl<C: DataClient> Workflows<'_, C> {
         (id, bytes): (VolumeId, u64),
         batches: impl Stream<Item = Result<Vec<DataRange>, Status>>,
     ) -> Result<(), Status> {
-        let (volume, mut end) = ((&RefCell::new(self.0.read().await?), id), 0);
+        let volume = (&RefCell::new(self.0.read().await?), id);
+        let mut end = 0;
         let writes = batches.map(|batch| {
             let mut batch = batch?;
             // A retried write can take effect late, which is harmless only if no other one overlaps it.
@@ -78,7 +80,8 @@ impl<C: DataClient> Workflows<'_, C> {
                 Ok::<_, Status>((offsets(&batch), checksum(&batch)))
             })
         });
-        let (mut writes, mut unverified) = (pin!(writes.try_buffered(REQUESTS_MAX)), Vec::new());
+        let mut writes = pin!(writes.try_buffered(REQUESTS_MAX));
+        let mut unverified = Vec::new();
         while let Some(written) = writes.try_next().await? {
             unverified.push(written);
             if unverified.len() == UNVERIFIED_MAX {
@@ -134,8 +137,8 @@ impl<C: DataClient> Workflows<'_, C> {
         }
         let identity = state.identity_of(resolve_in(&state, resource_id("volumes", source)?)?);
         let name = format!("export-{:08x}", self.0.new_id().as_fields().0);
-        let (state, volume) =
-            (self.take_snapshot(&name, &BTreeSet::from([identity])).await?, identity.to_string());
+        let state = self.take_snapshot(&name, &BTreeSet::from([identity])).await?;
+        let volume = identity.to_string();
         let selector = Selector { volume: Some(&volume), snapshot: Some(&name) };
         let result = self.send_snapshot(&state, selector, send).await;
         let deletion = SnapshotChange::Delete { snapshot: selector.one(&state)?.snapshot.id, volume: None };

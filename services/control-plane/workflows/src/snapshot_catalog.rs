@@ -111,7 +111,8 @@ impl<'a> Selector<'a> {
 
     /// Returns the matches in listing order, including those that await adoption.
     pub fn all(self, state: &State) -> Vec<Entry<'_>> {
-        let (is_volume, is_snapshot) = (matcher(self.volume), matcher(self.snapshot));
+        let is_volume = matcher(self.volume);
+        let is_snapshot = matcher(self.snapshot);
         let records = self.candidates(state).into_iter().filter_map(|id| Some((id, state.known_record(id)?)));
         let records = records.filter(|(id, volume)| is_volume(volume.identity(*id).0, &volume.name));
         let entries = records.flat_map(|(record, volume)| {
@@ -156,7 +157,8 @@ impl<'a> Selector<'a> {
 
 /// Converts snapshots to their API form, without their space.
 pub fn to_proto(state: &State, entries: &[Entry<'_>]) -> Vec<v1::Snapshot> {
-    let (mut current_names, mut clones) = (BTreeMap::new(), BTreeMap::<Ancestor, Vec<String>>::new());
+    let mut current_names = BTreeMap::new();
+    let mut clones = BTreeMap::<Ancestor, Vec<String>>::new();
     for (id, volume) in state.known_records().filter(|(_, volume)| !volume.history.is_plain()) {
         current_names.extend((!volume.is_hidden()).then_some((volume.identity(id), &volume.name)));
         for ancestor in volume.ancestors() {
@@ -165,7 +167,8 @@ pub fn to_proto(state: &State, entries: &[Entry<'_>]) -> Vec<v1::Snapshot> {
     }
     clones.values_mut().for_each(|names| names.sort());
     let convert = |entry: &Entry<'_>| {
-        let (Entry { record, volume, layer, snapshot }, identity) = (*entry, entry.identity());
+        let Entry { record, volume, layer, snapshot } = *entry;
+        let identity = entry.identity();
         let current_name = current_names.get(&identity).copied();
         let state = match snapshot.state {
             SnapshotState::Pending => v1::SnapshotState::Pending,

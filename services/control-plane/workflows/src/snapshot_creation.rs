@@ -144,7 +144,9 @@ impl<C: Client> Workflows<'_, C> {
         name: &str,
         identities: &BTreeSet<VolumeId>,
     ) -> Result<State, Status> {
-        let (deadline, mut attempts, mut awaited) = (self.0.now() + READY_TIMEOUT, 0, None);
+        let deadline = self.0.now() + READY_TIMEOUT;
+        let mut attempts = 0;
+        let mut awaited = None;
         loop {
             let state = self.0.read().await?;
             let listed = find(&state, name, identities).first().map(|entry| entry.snapshot.id);
@@ -181,7 +183,8 @@ impl<C: Client> Workflows<'_, C> {
         (snapshot, name): (SnapshotId, &str),
         records: BTreeSet<VolumeId>,
     ) -> Result<Option<Status>, Status> {
-        let (name, reports) = (name.to_owned(), self.0.reports().await);
+        let name = name.to_owned();
+        let reports = self.0.reports().await;
         let view = ClusterView {
             state: before,
             live_nodes: &BTreeSet::new(),

@@ -22,7 +22,8 @@ impl<C: Client> Workflows<'_, C> {
     pub async fn switch_over(&self, volume: VolumeId, to: NodeId, paths: PathPolicy) -> Result<(), Status> {
         let attempt = || self.execute(Request::MoveVolume { volume, to, paths });
         let lacks_path = |status: &Status| Reason::from_status(status) == Some(Reason::HostPathMissing);
-        let (start, mut result) = (self.0.now(), attempt().await);
+        let start = self.0.now();
+        let mut result = attempt().await;
         if result.as_ref().is_err_and(lacks_path) {
             // Hosts can connect only to a node that exports the volume.
             self.submit(Command::RequestPrimary { volume, node: to, paths }).await?;

@@ -69,13 +69,16 @@ pub(crate) fn split_requests(
 ) -> impl Iterator<Item = Vec<DataRange>> {
     let mut rest = None;
     std::iter::from_fn(move || {
-        let (mut request, mut span_left, mut data_left) = (Vec::new(), span_max, TRANSFER_BYTES_MAX);
+        let mut request = Vec::new();
+        let mut span_left = span_max;
+        let mut data_left = TRANSFER_BYTES_MAX;
         while request.len() < TRANSFER_RANGES_MAX && span_left.min(data_left) > 0 {
             let Some(mut part) = rest.take().or_else(|| parts.next()) else { break };
             let limit = if part.data.is_empty() { span_left } else { span_left.min(data_left) };
             let length = limit.min(part.range.end - part.range.start);
             let head = part.split_to(length);
-            (span_left, data_left) = (span_left - length, data_left - head.data.len() as u64);
+            span_left = span_left - length;
+            data_left = data_left - head.data.len() as u64;
             request.push(head);
             rest = Some(part).filter(|part| !part.range.is_empty());
         }
@@ -165,7 +168,8 @@ impl<C: DataClient> Workflows<'_, C> {
         (snapshot, base): (SnapshotRef, Option<SnapshotRef>),
         start: u64,
     ) -> impl Stream<Item = Result<(Vec<Range<u64>>, u64), Status>> {
-        let (name, base) = (resource_name(state, snapshot), base.map(|base| resource_name(state, base)));
+        let name = resource_name(state, snapshot);
+        let base = base.map(|base| resource_name(state, base));
         let request = ListChangedRangesRequest {
             name,
             base: base.unwrap_or_default(),

@@ -56,8 +56,9 @@ pub fn validate_create(request: CreateVolumeRequest) -> Result<NewVolume, Status
 
 /// Returns the changes that give the fields in `mask` the values of `desired`.
 pub fn validate_update(before: &Volume, desired: &Volume, mask: &[String]) -> Result<VolumeUpdate, Status> {
-    let (mut nqns, mut any, mut changes) =
-        (&before.host_nqns, before.allow_any_host, VolumeUpdate::default());
+    let mut nqns = &before.host_nqns;
+    let mut any = before.allow_any_host;
+    let mut changes = VolumeUpdate::default();
     let limits = || parse_io_limits(desired.io_limits);
     let required = desired.required_security.unwrap_or_default();
     for path in mask {

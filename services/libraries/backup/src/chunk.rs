@@ -30,7 +30,8 @@ pub fn split_zeroes(mut offset: u64, mut data: &[u8]) -> impl Iterator<Item = (R
         let count = 1 + blocks.take_while(|next| *next == are_zero).count();
         let (run, rest) = data.split_at(data.len().min(count * BLOCK_BYTES));
         let range = offset..offset + run.len() as u64;
-        (offset, data) = (range.end, rest);
+        offset = range.end;
+        data = rest;
         Some((range, if are_zero { &[][..] } else { run }))
     })
 }
@@ -94,7 +95,9 @@ impl Chunk {
         let mut rest = Bytes::from(zstd::bulk::decompress(frame, entry.bytes as usize).ok()?);
         let mut take = |length: u64| (length <= rest.len() as u64).then(|| rest.split_to(length as usize));
         let count = u64::from_le_bytes(*take(8)?.first_chunk()?);
-        let (table, mut entries, mut end) = (take(count.checked_mul(16)?)?, Vec::new(), entry.start);
+        let table = take(count.checked_mul(16)?)?;
+        let mut entries = Vec::new();
+        let mut end = entry.start;
         for row in table.as_chunks::<8>().0.as_chunks::<2>().0 {
             let [start, word] = row.map(u64::from_le_bytes);
             let length = word & !ZEROES;

@@ -82,7 +82,8 @@ impl<B: Bucket> Repository<B> {
         head: &Link,
         runs: &[RunId],
     ) -> Result<Vec<RunId>, BackupError> {
-        let (mut link, mut uncommitted) = (head.clone(), Vec::new());
+        let mut link = head.clone();
+        let mut uncommitted = Vec::new();
         for rivals in runs.chunk_by(|one, other| one.position == other.position).rev() {
             let [RunId { position, .. }, _, ..] = rivals else { continue };
             while link.run.position > *position {

@@ -37,14 +37,16 @@ impl Merge {
 
     /// Returns the next range below `end` that comes from one backup.
     fn next(&mut self, end: u64) -> Option<(Range<u64>, Bytes)> {
-        let (mut found, mut piece) = (None, end..end);
+        let mut found = None;
+        let mut piece = end..end;
         for ranges in self.backups.iter_mut().rev() {
             while ranges.pop_front_if(|(range, _)| range.end <= self.offset).is_some() {}
             let Some(first @ (range, _)) = ranges.front() else { continue };
             let start = range.start.max(self.offset);
             // It shows up to where a newer backup starts.
             if start < piece.start {
-                (found, piece) = (Some(first), start..range.end.min(piece.start));
+                found = Some(first);
+                piece = start..range.end.min(piece.start);
             }
         }
         self.offset = piece.end;
@@ -55,7 +57,8 @@ impl Merge {
 
     /// Advances towards `end`, below which all ranges must be loaded. Adjacent data is joined, for large writes.
     pub(crate) fn advance(&mut self, end: u64) -> Chunk {
-        let (mut pieces, mut bytes) = (Vec::new(), 0);
+        let mut pieces = Vec::new();
+        let mut bytes = 0;
         while bytes < STEP_BYTES && pieces.len() < STEP_RANGES_MAX {
             let Some((range, data)) = self.next(end) else { break };
             bytes += data.len() as u64;

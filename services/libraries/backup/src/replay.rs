@@ -78,7 +78,8 @@ impl<B: Bucket> Repository<B> {
         (applied, head): (Option<&Link>, &Link),
         merge_bytes: u64,
     ) -> Result<Vec<Pass>, BackupError> {
-        let (mut runs, mut next) = (Vec::new(), Some(head.clone()));
+        let mut runs = Vec::new();
+        let mut next = Some(head.clone());
         while let Some(link) = next.filter(|link| Some(link) != applied) {
             let index = self.index(series, &link).await?;
             let largest = index.chunks.iter().map(|entry| u64::from(entry.bytes)).max().unwrap_or(0);
@@ -86,7 +87,8 @@ impl<B: Bucket> Repository<B> {
             next = index.previous;
         }
         runs.reverse();
-        let (mut passes, mut held_bytes) = (Vec::<Pass>::new(), 0);
+        let mut passes = Vec::<Pass>::new();
+        let mut held_bytes = 0;
         for backup in runs.chunk_by(|(_, before, _), (_, after, _)| before.end == after.start) {
             let [Some((first, ..)), Some((last, range, _))] = [backup.first(), backup.last()] else {
                 continue;
@@ -97,7 +99,8 @@ impl<B: Bucket> Repository<B> {
             match passes.last_mut().filter(|_| held_bytes <= merge_bytes) {
                 Some(pass) => {
                     pass.backups.push(runs);
-                    (pass.head, pass.end) = (last.clone(), pass.end.max(range.end));
+                    pass.head = last.clone();
+                    pass.end = pass.end.max(range.end);
                 }
                 None => {
                     let is_full = first.run.position == 0;
@@ -170,7 +173,8 @@ impl<B: Bucket> Repository<B> {
         let downloads = Box::pin(self.download(series, self.sources(series, pass, start)));
         let state = (downloads, None, Merge::new(pass.backups.len(), start));
         stream::try_unfold(state, move |(mut downloads, mut next, mut merge)| async move {
-            let (mut stored_bytes, offset) = (0, merge.offset());
+            let mut stored_bytes = 0;
+            let offset = merge.offset();
             if offset >= pass.end {
                 return Ok(None);
             }

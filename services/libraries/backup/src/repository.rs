@@ -122,7 +122,8 @@ impl<B: Bucket> Repository<B> {
         selector: &str,
         is_wanted: impl Fn(&SeriesName) -> bool,
     ) -> Result<Vec<BackupName>, BackupError> {
-        let (all, mut found) = (self.named_series().await?, Vec::new());
+        let all = self.named_series().await?;
+        let mut found = Vec::new();
         for (series, record) in all.iter().filter(|(it, _)| it.may_match(selector) && is_wanted(it)) {
             let mut backups = self.backups(series).await?.into_iter();
             let Some(backup) = backups.rfind(|backup| backup.is_candidate(selector)) else { continue };
@@ -136,7 +137,8 @@ impl<B: Bucket> Repository<B> {
 
     /// Publishes a backup, all of whose runs must be stored. Equal manifests are stored as equal bytes.
     pub async fn put_manifest(&self, backup: &BackupName, manifest: Manifest) -> Result<(), BackupError> {
-        let (name, key) = (backup.manifest(), self.key.as_ref());
+        let name = backup.manifest();
+        let key = self.key.as_ref();
         let line = encode(&StoredManifest { header: Header::new(key), manifest })?;
         let digest = encode(&Digest::of(key, &name, &line))?;
         self.bucket.put(&name, [line, digest].concat()).await
@@ -144,7 +146,8 @@ impl<B: Bucket> Repository<B> {
 
     /// Returns the description of a backup.
     pub async fn manifest(&self, backup: &BackupName) -> Result<Manifest, BackupError> {
-        let (name, key) = (backup.manifest(), self.key.as_ref());
+        let name = backup.manifest();
+        let key = self.key.as_ref();
         let bytes = self.bucket.get(&name).await?;
         let (line, digest) =
             bytes.split_at(bytes.iter().position(|byte| *byte == b'\n').map_or(0, |at| at + 1));
@@ -163,7 +166,8 @@ impl<B: Bucket> Repository<B> {
         run: RunId,
         index: &Index,
     ) -> Result<Link, BackupError> {
-        let (name, bytes) = (format!("{}/index", series.run(run)), encode(index)?);
+        let name = format!("{}/index", series.run(run));
+        let bytes = encode(index)?;
         let digest = Digest::of(self.key.as_ref(), &name, &bytes);
         self.bucket.put(&name, bytes).await.map(|()| Link { run, digest })
     }
@@ -190,7 +194,8 @@ impl<B: Bucket> Repository<B> {
         build: impl FnOnce() -> Chunk + Send + 'static,
     ) -> Result<(ChunkEntry, u64, u64), BackupError> {
         let name = format!("{}/{number}", series.run(run));
-        let (key, path) = (self.key.clone(), name.clone());
+        let key = self.key.clone();
+        let path = name.clone();
         let seal = move || {
             let failed =
                 |cause: String| BackupError::Invalid(format!("failed to encode chunk {path}: {cause}"));
@@ -215,7 +220,8 @@ impl<B: Bucket> Repository<B> {
         (run, number): (RunId, usize),
         entry: ChunkEntry,
     ) -> Result<(Chunk, u64), BackupError> {
-        let (name, key) = (format!("{}/{number}", series.run(run)), self.key.clone());
+        let name = format!("{}/{number}", series.run(run));
+        let key = self.key.clone();
         let mut bytes = self.bucket.get(&name).await?;
         let stored_bytes = bytes.len() as u64;
         let open = move || {

@@ -37,13 +37,15 @@ fn backup(number: u64) -> BackupName {
 /// Stores a backup of one run that has a chunk for each `(block, byte)`.
 async fn put_run(target: &Target, attempt: u64, previous: Option<&Link>, blocks: &[(u64, u8)]) -> Link {
     let (chain, position) = previous.map_or((attempt, 0), |link| (link.run.chain, link.run.position + 1));
-    let (run, mut chunks) = (RunId { chain, position, attempt }, Vec::new());
+    let run = RunId { chain, position, attempt };
+    let mut chunks = Vec::new();
     let mut end = 0;
     for (number, &(block, byte)) in blocks.iter().enumerate() {
         let start = end;
         end = if number + 1 < blocks.len() { block + 1 } else { BLOCKS as u64 } * BLOCK_BYTES as u64;
         let build = move || {
-            let (mut chunk, start) = (Chunk::default(), block * BLOCK_BYTES as u64);
+            let mut chunk = Chunk::default();
+            let start = block * BLOCK_BYTES as u64;
             chunk.push(start..start + BLOCK_BYTES as u64, &vec![byte; BLOCK_BYTES].into());
             chunk
         };
@@ -106,7 +108,8 @@ fn write(image: &mut [u8], chunk: Chunk) -> Vec<usize> {
 /// Returns the first byte of each block of a backup.
 async fn restore(target: &Target, number: u64) -> Result<[u8; BLOCKS], BackupError> {
     target.check().await?;
-    let (head, mut image) = (target.manifest(&backup(number)).await?.head, [0; BLOCKS]);
+    let head = target.manifest(&backup(number)).await?.head;
+    let mut image = [0; BLOCKS];
     for pass in target.passes_after(&series(), (None, &head), MERGE_BYTES).await? {
         for step in target.replay(&series(), &pass, (0, true)).try_collect::<Vec<_>>().await? {
             write(&mut image, step.chunk);
@@ -156,7 +159,8 @@ async fn golden_name_record_selects_its_series() {
 #[tokio::test]
 async fn only_the_latest_authentic_name_selects_a_series() {
     let directory = tempfile::tempdir().expect("create directory");
-    let (target, names) = (open(directory.path(), Some(KEY)).await, directory.path().join("names"));
+    let target = open(directory.path(), Some(KEY)).await;
+    let names = directory.path().join("names");
     let [_, head] = put_sample(&target).await;
     let named = |name: &str| SeriesName { renamed_to: Some(name.to_owned()), ..series() };
     let count = async |selector: &str| target.find(selector, |_| true).await.map(|found| found.len());
@@ -287,8 +291,8 @@ async fn directory_is_changed_only_while_it_is_mounted_and_never_through_a_link(
     let [directory, outside] = [(); 2].map(|()| tempfile::tempdir().expect("create directory"));
     let target = open(directory.path(), None).await;
     let [full, _] = put_sample(&target).await;
-    let (own, moved) =
-        (directory.path().join(format!("volumes/db.1.{}", series().id)), outside.path().join("moved"));
+    let own = directory.path().join(format!("volumes/db.1.{}", series().id));
+    let moved = outside.path().join("moved");
     fs::rename(&own, &moved).expect("move series");
     std::os::unix::fs::symlink(&moved, &own).expect("create link");
     let before = files(&moved);
@@ -319,13 +323,18 @@ async fn forged_manifest_with_oversized_fields_is_an_error() {
 
 /// Stores a backup with random ranges, chunks and runs, and applies it to `image`.
 async fn put_random(target: &Target, mut head: Option<Link>, image: &mut [u8], random: &mut Random) -> Link {
-    let (is_full, mut start, mut chunks) = (head.is_none(), 0, Vec::new());
+    let is_full = head.is_none();
+    let mut start = 0;
+    let mut chunks = Vec::new();
     loop {
         let position = head.as_ref().map_or(0, |link| link.run.position + 1);
-        let (run, mut chunk) = (RunId { chain: 1, position, attempt: 1 }, Chunk::default());
-        let (end, mut block) = (image.len().min(start + random.random_range(1..=16)), start);
+        let run = RunId { chain: 1, position, attempt: 1 };
+        let mut chunk = Chunk::default();
+        let end = image.len().min(start + random.random_range(1..=16));
+        let mut block = start;
         while block < end {
-            let (count, byte) = (random.random_range(1..=5.min(end - block)), random.random_range(0..4));
+            let count = random.random_range(1..=5.min(end - block));
+            let byte = random.random_range(0..4);
             if is_full || random.random_ratio(1, 3) {
                 image[block..block + count].fill(byte);
                 let range = (block * BLOCK_BYTES) as u64..((block + count) * BLOCK_BYTES) as u64;
@@ -352,14 +361,17 @@ async fn put_random(target: &Target, mut head: Option<Link>, image: &mut [u8], r
 #[tokio::test]
 async fn merge_writes_each_block_once_per_pass_and_continues_after_any_step() {
     let directory = tempfile::tempdir().expect("create directory");
-    let (target, series, mut random) =
-        (open(directory.path(), None).await, series(), Random::seed_from_u64(1));
+    let target = open(directory.path(), None).await;
+    let series = series();
+    let mut random = Random::seed_from_u64(1);
     target.initialize().await.expect("set up target");
-    let (mut expected, mut head) = ([0; 64], None);
+    let mut expected = [0; 64];
+    let mut head = None;
     for blocks in [40, 40, 40, 48, 48, 64, 64, 64] {
         head = Some(put_random(&target, head, &mut expected[..blocks], &mut random).await);
     }
-    let (head, mut counts) = (head.expect("chain has runs"), Vec::new());
+    let head = head.expect("chain has runs");
+    let mut counts = Vec::new();
     for (merge_bytes, is_blank) in [(MERGE_BYTES, true), (MERGE_BYTES, false), (96 << 10, true), (0, false)] {
         let passes = target.passes_after(&series, (None, &head), merge_bytes).await.expect("plan passes");
         let mut image = [0; 64];
@@ -371,7 +383,8 @@ async fn merge_writes_each_block_once_per_pass_and_continues_after_any_step() {
                     steps.expect("replay").into_iter().map(|it| (it.end, it.stored_bytes, it.chunk)),
                 )
             };
-            let (steps, mut written) = (replay(0).await, Vec::new());
+            let steps = replay(0).await;
+            let mut written = Vec::new();
             for (index, (end, _, chunk)) in steps.iter().enumerate() {
                 written.extend(write(&mut image, chunk.clone()));
                 assert!(replay(*end).await == steps[index + 1..], "after offset {end}");

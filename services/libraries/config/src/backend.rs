@@ -50,7 +50,8 @@ fn reject_unsupported_keys(validator: &mut Validator<'_>, table: &BackendTable) 
         table.page_cache.as_ref().map(Spanned::span),
     ];
     let memory_only = [table.memory_max.as_ref().map(Spanned::span)];
-    let (is_raw, is_memory) = (table.kind == BackendKind::Raw, table.kind == BackendKind::Memory);
+    let is_raw = table.kind == BackendKind::Raw;
+    let is_memory = table.kind == BackendKind::Memory;
     let raw_only = raw_only.into_iter().filter(|_| !is_raw);
     let memory_only = memory_only.into_iter().filter(|_| !is_memory);
     for span in raw_only.chain(memory_only).flatten() {

@@ -81,7 +81,8 @@ pub(super) fn classes(validator: &mut Validator<'_>, pools: &[Spanned<PoolTable>
 }
 
 fn device_source(validator: &mut Validator<'_>, table: &DeviceTable) -> Option<DeviceSource> {
-    let (path, preallocate) = (&table.path, table.preallocate.as_ref().filter(|value| *value.get_ref()));
+    let path = &table.path;
+    let preallocate = table.preallocate.as_ref().filter(|value| *value.get_ref());
     let text = path.get_ref();
     if let Some(size) = text.strip_prefix(MEMORY_PREFIX) {
         let bytes = validator.accept(path.span(), parse_size(size))?;

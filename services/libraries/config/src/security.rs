@@ -151,7 +151,8 @@ mod tests {
     }
 
     fn key_file(directory: &Path, name: &str) -> (DhchapKey, std::path::PathBuf) {
-        let (key, path) = (DhchapKey::generate().expect("generate key"), directory.join(name));
+        let key = DhchapKey::generate().expect("generate key");
+        let path = directory.join(name);
         std::fs::write(&path, key.expose_text() + "\n").expect("write key");
         (key, path)
     }
@@ -168,7 +169,8 @@ mod tests {
             &key_table("discovery", HOST, &previous.1),
             "[dhchap]\ndh_groups = [\"ffdhe4096\", \"null\"]\n",
         ];
-        let (config, host) = (parse(&text.concat()).expect("parse"), Nqn::parse(HOST).expect("parse NQN"));
+        let config = parse(&text.concat()).expect("parse");
+        let host = Nqn::parse(HOST).expect("parse NQN");
         let policy = &config.subsystems.values().next().expect("one subsystem").security;
         let current = DhchapKeys { host: current.0, controller: Some(controller.0) };
         let previous = DhchapKeys { host: previous.0, controller: None };
@@ -182,7 +184,8 @@ mod tests {
     #[test]
     fn invalid_settings_are_rejected_without_quoting_keys() {
         let directory = tempfile::tempdir().expect("create directory");
-        let ((key, path), damaged) = (key_file(directory.path(), "a"), directory.path().join("b"));
+        let (key, path) = key_file(directory.path(), "a");
+        let damaged = directory.path().join("b");
         let secret = key.expose_text();
         std::fs::write(&damaged, secret.replace(":01:", ":09:")).expect("write key");
         for (text, expected) in [

@@ -139,7 +139,8 @@ fn parses_every_key() {
     let extent = RawExtent::Create { bytes: 1 << 30 };
     let page_cache = PageCache::Used;
     assert_eq!(namespace.backend, BackendSettings::Raw { path: "/dev/x".into(), extent, page_cache });
-    let (bytes, memory_max) = (8 << 20, Some(4 << 20));
+    let bytes = 8 << 20;
+    let memory_max = Some(4 << 20);
     assert_eq!(a.namespaces[&Nsid(8)].backend, BackendSettings::Memory { bytes, memory_max });
     assert_eq!(config.subsystems[&nqn("nqn.2026-01.io.x:b")].hosts, HostAccess::any_read_write());
 }

@@ -124,7 +124,8 @@ impl Validator<'_> {
         let number = *value.get_ref();
         let valid = u32::try_from(number).ok().filter(|valid| allowed.contains(valid));
         if valid.is_none() {
-            let (from, to) = (allowed.start(), allowed.end());
+            let from = allowed.start();
+            let to = allowed.end();
             self.reject(value.span(), format!("{number} is invalid; expected {from} to {to}"));
         }
         valid

@@ -65,7 +65,8 @@ impl Storage {
     /// # Errors
     /// Fails if the file or device cannot be opened.
     pub async fn prepare(cores: &CoresHandle, settings: &BackendSettings) -> Result<Self, StorageError> {
-        let (source, count) = (plain_source(settings), cores.count());
+        let source = plain_source(settings);
+        let count = cores.count();
         // Opening a device can block.
         let opened = tokio::task::spawn_blocking(move || source.claim()).await??;
         let opener = cores.run_on(CoreId(0), move || AnyOpener::prepare(opened, count)).await??;

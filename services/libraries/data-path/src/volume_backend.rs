@@ -182,7 +182,8 @@ fn clear_pieces(layout: Layout, range: ByteRange) -> impl Iterator<Item = Piece>
 /// Trims whole blocks to the requested byte range.
 #[inline]
 fn trim(mut blocks: IoBuf, piece: &Piece) -> IoBuf {
-    let (skip, len) = (piece.range.skip, piece.range.len);
+    let skip = piece.range.skip;
+    let len = piece.range.len;
     if skip > 0 {
         blocks.copy_within(skip..skip + len, 0);
     }
@@ -224,7 +225,8 @@ impl Backend for VolumeBackend {
         durability: Durability,
         cancel: &CancelToken,
     ) -> Result<(), BackendError> {
-        let (started, durability) = (ashlar_reactor::now(), shard_durability(durability));
+        let started = ashlar_reactor::now();
+        let durability = shard_durability(durability);
         let sealed = match data {
             WriteData::Buffer(buffer) => self.gate.seal(range.offset, None, buffer),
             WriteData::Received(slice) => {
@@ -250,7 +252,8 @@ impl Backend for VolumeBackend {
         durability: Durability,
         cancel: &CancelToken,
     ) -> Result<(), BackendError> {
-        let (started, request) = (ashlar_reactor::now(), ShardRequest::Clear(shard_durability(durability)));
+        let started = ashlar_reactor::now();
+        let request = ShardRequest::Clear(shard_durability(durability));
         let clear = async |piece| {
             write_result(self.gate.submit(&piece, &request, Some(cancel)).await, range.offset, started)?;
             // Clearing an unallocated extent never waits (NVME N10).

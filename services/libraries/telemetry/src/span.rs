@@ -71,7 +71,8 @@ impl FinishedSpan {
     /// Queues the span for export without blocking. Drops it if the queue is full or tracing is disabled.
     pub fn export(self) {
         let Some(processor) = PROCESSOR.get() else { return };
-        let (trace, span) = (self.trace_id.into(), self.span_id.into());
+        let trace = self.trace_id.into();
+        let span = self.span_id.into();
         processor.on_end(SpanData {
             span_context: SpanContext::new(trace, span, TraceFlags::SAMPLED, false, TraceState::default()),
             parent_span_id: self.parent.map_or(SpanId::INVALID, SpanId::from),

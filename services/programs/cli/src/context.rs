@@ -152,7 +152,8 @@ fn endpoints(path: &Path) -> String {
 
 fn list(contexts: &Contexts, format: Format) -> Outcome<String> {
     let failed = |error| Failure::file("listing contexts", &error);
-    let (names, current) = (contexts.names().map_err(failed)?, contexts.current().map_err(failed)?);
+    let names = contexts.names().map_err(failed)?;
+    let current = contexts.current().map_err(failed)?;
     let all = names.into_iter().map(|name| {
         let is_current = current.as_ref() == Some(&name);
         let endpoints = endpoints(&contexts.path(&name));

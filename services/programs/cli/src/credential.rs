@@ -156,7 +156,8 @@ fn create(args: &CreateArgs) -> Outcome {
         // Remove the empty or incomplete file.
         let _ = fs::remove_file(&args.file);
     })?;
-    let (file, expires) = (args.file.display(), credential.expire_time.unwrap_or_default());
+    let file = args.file.display();
+    let expires = credential.expire_time.unwrap_or_default();
     output::print_success(&format!(
         "credential {} created (role {}, expires {expires}); use it with --api {file} or ASHLAR_API",
         args.name,

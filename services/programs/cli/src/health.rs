@@ -98,7 +98,8 @@ mod tests {
             remedy: "start it".to_owned(),
             ..Condition::default()
         };
-        let (conditions, counts) = (vec![down("a"), down("b")], [("NodeDown".to_owned(), 7)].into());
+        let conditions = vec![down("a"), down("b")];
+        let counts = [("NodeDown".to_owned(), 7)].into();
         assert_eq!(
             render_details(&Health { status: Severity::Warning.into(), conditions, counts }),
             "health: warning (7 NodeDown)\n[warning] NodeDown\n  node a: down\n  node b: down\n  remedy: start it\n"

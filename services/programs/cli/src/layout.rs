@@ -104,7 +104,8 @@ pub(crate) fn wrap(text: &str, width: usize) -> String {
         let prefix = &line[..line.len() - line.trim_start().len()];
         let indent = format!("{prefix}{INDENT}");
         let available = width.saturating_sub(text_width(&indent)).max(1);
-        let (mut used, mut is_first) = (text_width(prefix), true);
+        let mut used = text_width(prefix);
+        let mut is_first = true;
         wrapped.push_str(prefix);
         for word in line.trim_start().split(' ') {
             let gap = usize::from(!is_first);

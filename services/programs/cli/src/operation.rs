@@ -144,7 +144,8 @@ fn get(args: &NamedArgs) -> Outcome<(String, Operation)> {
 pub(crate) fn fetch_all(node: &ApiArgs, action: &str) -> Outcome<Vec<Operation>> {
     node.call(action, async |channel| {
         let mut client = OperationServiceClient::new(channel);
-        let (mut operations, mut page_token) = (Vec::new(), String::new());
+        let mut operations = Vec::new();
+        let mut page_token = String::new();
         loop {
             let request = ListOperationsRequest { page_size: 0, page_token };
             let page = client.list_operations(request).await?.into_inner();
@@ -177,7 +178,9 @@ pub(crate) fn wait(
     label: &'static str,
     is_match: impl Fn(&Operation) -> bool,
 ) -> Outcome<u64> {
-    let (mut bar, mut total, mut blocked_reason) = (None, 0, String::new());
+    let mut bar = None;
+    let mut total = 0;
+    let mut blocked_reason = String::new();
     let start = Instant::now();
     while let Some(operation) = fetch_with_retries(node, action)?.into_iter().find(&is_match) {
         let bar = bar.get_or_insert_with(|| {

@@ -113,11 +113,12 @@ fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
     let capacity = mirror_capacity(node);
     if format == Format::Structured {
         let rendered = pools.into_iter().map(|(node, pool)| {
-            let (name, pool) = (&node.display_name, output::message(pool)?);
+            let name = &node.display_name;
+            let pool = output::message(pool)?;
             Ok(json!({ "node": name, "unreachable": node.unreachable, "pool": pool }))
         });
-        let (pools, unusable) =
-            (rendered.collect::<Outcome<Vec<_>>>()?, capacity.map(|all| all.unusable_bytes));
+        let pools = rendered.collect::<Outcome<Vec<_>>>()?;
+        let unusable = capacity.map(|all| all.unusable_bytes);
         return output::document(&json!({ "pools": pools, "unusable_bytes": unusable }));
     }
     let mut rows = table(&[
@@ -217,7 +218,8 @@ fn show(args: &ShowArgs, format: Format) -> Outcome<String> {
             (replica.segments_resyncing + replica.segments_offline).to_string(),
         ]);
     }
-    let (capacity, provisioned) = (format_bytes(pool.capacity_bytes), format_bytes(pool.provisioned_bytes));
+    let capacity = format_bytes(pool.capacity_bytes);
+    let provisioned = format_bytes(pool.provisioned_bytes);
     let overcommit = match pool.overcommit_percent {
         ..=100 => String::new(),
         percent => format!(", overcommit up to {percent}%"),

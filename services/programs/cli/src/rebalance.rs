@@ -56,7 +56,8 @@ struct Settings {
 
 /// Runs `ashlar rebalance`.
 pub(crate) fn run(command: &RebalanceCommand, format: Format) -> Outcome {
-    let (mut settings, mut paths) = (RebalanceSettings::default(), Vec::new());
+    let mut settings = RebalanceSettings::default();
+    let mut paths = Vec::new();
     let node = match command {
         RebalanceCommand::Status(args) => return args.watch.show(|| status(&args.node, format)),
         RebalanceCommand::Pause(node) | RebalanceCommand::Resume(node) => {

@@ -56,7 +56,8 @@ impl WaitArgs {
         action: &str,
         work: impl AsyncFn(Channel) -> Result<T, Status>,
     ) -> Outcome<T> {
-        let (start, limit) = (Instant::now(), self.timeout.unwrap_or(FLATTEN_TIMEOUT_DEFAULT));
+        let start = Instant::now();
+        let limit = self.timeout.unwrap_or(FLATTEN_TIMEOUT_DEFAULT);
         loop {
             let attempt = self.start().call(action, async |channel| match work(channel).await {
                 Err(status) if Reason::from_status(&status) == Some(Reason::VolumeFlattening) => Ok(None),
@@ -80,7 +81,8 @@ impl WaitArgs {
 
     /// Shows the progress of the operation with a resource name until it ends. Only an explicit timeout limits that.
     pub(crate) fn for_operation(&self, action: &str, label: &'static str, name: &str) -> Outcome {
-        let (start, is_late) = (Instant::now(), Cell::new(false));
+        let start = Instant::now();
+        let is_late = Cell::new(false);
         let node = ApiArgs { timeout: self.timeout().max(CALL_TIMEOUT_MIN), ..self.per_request() };
         operation::wait(&node, action, label, |operation| {
             operation.name == name && {
@@ -168,8 +170,8 @@ mod tests {
         let path = directory.path().join("api.sock");
         let _listener = UnixListener::bind(&path).expect("bind socket");
         let run = |timeout| {
-            let (args, attempts) =
-                (WaitArgs { endpoint: EndpointArgs::with_path(path.clone()), timeout }, Cell::new(0));
+            let args = WaitArgs { endpoint: EndpointArgs::with_path(path.clone()), timeout };
+            let attempts = Cell::new(0);
             let outcome: Outcome = args.call_after_flatten("cloning", async |_| {
                 let is_flattening = attempts.replace(attempts.get() + 1) < 2;
                 Err(if is_flattening { Reason::VolumeFlattening } else { Reason::SnapshotBusy }

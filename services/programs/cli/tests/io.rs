@@ -32,7 +32,8 @@ fn read_to_stdout(fixture: &Fixture, args: &str) -> Vec<u8> {
 fn file_round_trips() {
     let fixture = Fixture::start(memory(), LbaSize::B4096);
     let directory = tempfile::tempdir().expect("create temp directory");
-    let (from, to) = (directory.path().join("from"), directory.path().join("to"));
+    let from = directory.path().join("from");
+    let to = directory.path().join("to");
     // Deliberately not a multiple of the block or I/O size.
     let bytes = noise(3_000_001);
     fs::write(&from, &bytes).expect("write file");
@@ -106,7 +107,8 @@ fn copy_block(path: &Path, from: u64, to: u64) {
 #[test]
 fn verify_classifies_every_kind_of_corruption() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("create temp directory");
-    let (disk, state) = (directory.path().join("disk"), directory.path().join("state"));
+    let disk = directory.path().join("disk");
+    let state = directory.path().join("state");
     let verify = |phase: &str| {
         format!("io verify --tag damage --phase {phase} --length 8m --state {}", state.display())
     };
@@ -156,7 +158,8 @@ fn verify_classifies_every_kind_of_corruption() {
 #[test]
 fn acknowledged_writes_survive_a_restart_of_the_target() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("create temp directory");
-    let (disk, state) = (directory.path().join("disk"), directory.path().join("state"));
+    let disk = directory.path().join("disk");
+    let state = directory.path().join("state");
     let fixture = Fixture::start(file(&disk), LbaSize::B4096);
     let address = fixture.address;
     let args = format!("io verify --order random --time 4s --size 16k --state {} -o json", state.display());

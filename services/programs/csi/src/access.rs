@@ -96,8 +96,8 @@ pub(crate) mod tests {
 
     #[test]
     fn multi_node_writes_require_raw_block() {
-        let (mount, block) =
-            (|| AccessType::Mount(MountVolume::default()), || AccessType::Block(BlockVolume {}));
+        let mount = || AccessType::Mount(MountVolume::default());
+        let block = || AccessType::Block(BlockVolume {});
         for mode in [Mode::SingleNodeWriter, Mode::SingleNodeSingleWriter, Mode::SingleNodeMultiWriter] {
             assert_eq!(sharing(&capability(mount(), mode)).ok(), Some(Sharing::Exclusive));
         }

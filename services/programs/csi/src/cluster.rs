@@ -352,7 +352,9 @@ impl node::Cluster for Arc<Cluster> {
     }
 
     async fn record_format(&self, id: Uuid, host: &str, filesystem: &str, done: bool) -> Result<(), Status> {
-        let (name, host_nqn, filesystem) = (format!("volumes/{id}"), host.to_owned(), filesystem.to_owned());
+        let name = format!("volumes/{id}");
+        let host_nqn = host.to_owned();
+        let filesystem = filesystem.to_owned();
         let request = RecordFormatRequest { name, host_nqn, filesystem, done };
         self.volumes(async |mut client| client.record_format(request).await).await.map(drop)
     }

@@ -40,7 +40,8 @@ impl Identity for Plugin {
         &self,
         _: Request<GetPluginInfoRequest>,
     ) -> Result<Response<GetPluginInfoResponse>, Status> {
-        let (name, vendor_version) = (NAME.to_owned(), env!("CARGO_PKG_VERSION").to_owned());
+        let name = NAME.to_owned();
+        let vendor_version = env!("CARGO_PKG_VERSION").to_owned();
         Ok(Response::new(GetPluginInfoResponse { name, vendor_version, manifest: HashMap::new() }))
     }
 

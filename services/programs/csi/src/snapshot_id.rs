@@ -38,7 +38,8 @@ mod tests {
 
     #[test]
     fn only_uids_are_accepted() {
-        let (volume, uid) = (Uuid::from_u128(1), Uuid::from_u128(2));
+        let volume = Uuid::from_u128(1);
+        let uid = Uuid::from_u128(2);
         let id = SnapshotId { volume, uid };
         assert_eq!(SnapshotId::parse(&id.to_string()).ok(), Some(id));
         for other in [format!("volumes/-/snapshots/{uid}"), format!("volumes/{volume}/snapshots/daily")] {

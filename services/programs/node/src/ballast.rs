@@ -53,7 +53,8 @@ fn adjust(directory: &Path, free_bytes: u64) -> io::Result<()> {
         }
         return Ok(());
     }
-    let (path, mib) = (directory.display(), RECOVERED_BYTES >> 20);
+    let path = directory.display();
+    let mib = RECOVERED_BYTES >> 20;
     Err(io::Error::other(format!("{path} has less than {mib} MiB free, or too few free inodes")))
 }
 

@@ -109,7 +109,8 @@ impl ConfigApplier {
                     let SubsystemSettings { hosts, security, .. } = settings.clone();
                     self.target.set_access(nqn, hosts.clone(), Arc::clone(&security)).await?;
                     let applied = self.subsystem_mut(nqn)?;
-                    (applied.hosts, applied.security) = (hosts, security);
+                    applied.hosts = hosts;
+                    applied.security = security;
                     Ok(ChangeResult::Applied)
                 }
                 None => Ok(ChangeResult::Unchanged),

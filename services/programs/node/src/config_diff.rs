@@ -210,7 +210,8 @@ mod tests {
 
     #[test]
     fn size_change_is_a_resize() {
-        let (old, new) = (subsystem("a", "", &[(1, MEMORY_1)]), subsystem("a", "", &[(1, MEMORY_2)]));
+        let old = subsystem("a", "", &[(1, MEMORY_1)]);
+        let new = subsystem("a", "", &[(1, MEMORY_2)]);
         assert_eq!(steps(&old, &new), ["resize namespace 1 of nqn.2026-01.io.x:a"]);
     }
 
@@ -227,7 +228,8 @@ mod tests {
             format!("uuid = \"2b6f3a52-8d55-4c62-9a0b-4fd0a1b2c3d4\"\n{MEMORY_1}"),
             RAW.to_owned(),
         ] {
-            let (old, new) = (subsystem("a", "", &[(1, MEMORY_1)]), subsystem("a", "", &[(1, &keys)]));
+            let old = subsystem("a", "", &[(1, MEMORY_1)]);
+            let new = subsystem("a", "", &[(1, &keys)]);
             assert_eq!(
                 steps(&old, &new),
                 ["remove namespace 1 of nqn.2026-01.io.x:a", "add namespace 1 to nqn.2026-01.io.x:a"]
@@ -237,7 +239,8 @@ mod tests {
 
     #[test]
     fn hosts_change_in_place() {
-        let (old, new) = (subsystem("a", "", &[]), subsystem("a", "allow_any_host = true", &[]));
+        let old = subsystem("a", "", &[]);
+        let new = subsystem("a", "allow_any_host = true", &[]);
         assert_eq!(steps(&old, &new), ["change the hosts of nqn.2026-01.io.x:a"]);
     }
 

@@ -158,7 +158,8 @@ impl NodeProcess {
         };
         fs::create_dir_all(&directory).map_err(system("create", &directory))?;
         let directory = directory.canonicalize().map_err(system("locate", &directory))?;
-        let (device, config) = (directory.join("device"), directory.join("ashlard.toml"));
+        let device = directory.join("device");
+        let config = directory.join("ashlard.toml");
         if !device.exists() {
             let result = File::options().write(true).create_new(true).mode(0o600).open(&device);
             let result = result.and_then(|file| file.set_len(device_bytes));
@@ -314,7 +315,8 @@ impl DiskSpace {
         if required <= self.free {
             return String::new();
         }
-        let (required, free) = (Size(required), Size(self.free));
+        let required = Size(required);
+        let free = Size(self.free);
         format!(
             "Warning: the device files can grow by {required}, but only {free} is free. Writes fail when \
              the disk is full.\n"
@@ -324,8 +326,10 @@ impl DiskSpace {
 
 /// Returns a node's initial configuration. The user can edit it between runs.
 fn configuration(directory: &Path, number: u16, portal: u16) -> String {
-    let (cluster, metrics) = (portal + CLUSTER_PORT_OFFSET, portal + METRICS_PORT_OFFSET);
-    let (keyring, directory) = (directory.with_file_name("keyring"), directory.display());
+    let cluster = portal + CLUSTER_PORT_OFFSET;
+    let metrics = portal + METRICS_PORT_OFFSET;
+    let keyring = directory.with_file_name("keyring");
+    let directory = directory.display();
     let keyring = keyring.display();
     format!(
         "[encryption]\nkeyring = \"{keyring}\"\n\n\
@@ -337,8 +341,8 @@ fn configuration(directory: &Path, number: u16, portal: u16) -> String {
 }
 
 async fn format_device(path: &Path) -> io::Result<()> {
-    let (device, cores) =
-        (devices::lock(path)?, Cores::start(&CoresConfig::unpinned(1)).map_err(io::Error::other)?);
+    let device = devices::lock(path)?;
+    let cores = Cores::start(&CoresConfig::unpinned(1)).map_err(io::Error::other)?;
     let formatted = devices::format_unowned(&cores.handle(), device).await;
     cores.stop(NODE_TIMEOUT).map_err(io::Error::other).and(formatted.map(drop))
 }

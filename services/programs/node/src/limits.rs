@@ -66,7 +66,8 @@ pub fn resist_memory_pressure() {
 
 /// Returns the target's limits. Hosts get half of the file descriptors, so that devices and peers never lack one.
 pub(crate) fn for_target() -> Limits {
-    let (limits, descriptors) = (Limits::default(), getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX));
+    let limits = Limits::default();
+    let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     Limits { connections: limits.connections.min((descriptors / 2) as usize), ..limits }
 }
 

@@ -225,7 +225,8 @@ fn report_ready(addresses: &Addresses, applied: &Config, config: &Config) {
     let metrics = addresses.metrics.map_or_else(|| "off".to_owned(), |address| address.to_string());
     let namespaces: usize = applied.subsystems.values().map(|subsystem| subsystem.namespaces.len()).sum();
     let cluster = addresses.cluster.map_or_else(|| "off".to_owned(), |address| address.to_string());
-    let (cores, subsystems) = (config.cores.cpus.len(), applied.subsystems.len());
+    let cores = config.cores.cpus.len();
+    let subsystems = applied.subsystems.len();
     let version = env!("CARGO_PKG_VERSION");
     tracing::info!(portals, metrics, cluster, cores, subsystems, namespaces, version, "ready");
     notify::send(NotifyState::Ready);

@@ -188,7 +188,8 @@ impl Node {
         self.level.set(config.log.level);
         let outcome = self.applier.apply(&config).await;
         self.observer.record_reload(outcome);
-        let (applied, failed) = (outcome.applied, outcome.failed);
+        let applied = outcome.applied;
+        let failed = outcome.failed;
         tracing::info!(applied, failed, "configuration reloaded");
     }
 
@@ -250,7 +251,8 @@ fn advertised_ip(config: &Config, settings: &PortalSettings) -> Option<IpAddr> {
 /// Assigns a PORTID to each portal. Advertised portals count up from 1, which matches how other nodes number them. The
 /// others count down from the end of the range.
 fn assign_port_ids(config: &Config) -> Vec<Portal> {
-    let (mut advertised, mut others) = (1.., (1..PORT_IDS).rev());
+    let mut advertised = 1..;
+    let mut others = (1..PORT_IDS).rev();
     let number = |settings: &PortalSettings| {
         let PortalSettings { listen, advertise, discovery_only, require_tls } = *settings;
         let tls = if require_tls { Requirement::Required } else { Requirement::Optional };

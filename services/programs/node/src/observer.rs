@@ -77,7 +77,9 @@ impl Observer {
         let start_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let busy_ns = Mutex::new(vec![0; cores.count()]);
         let counts = Mutex::new(NodeCounts { start_s, ..NodeCounts::default() });
-        let (phase, events, labels) = (Mutex::new(Phase::Starting), Mutex::default(), Mutex::default());
+        let phase = Mutex::new(Phase::Starting);
+        let events = Mutex::default();
+        let labels = Mutex::default();
         Self { cores, target, cluster, calls, cores_started, counts, phase, busy_ns, events, labels }
     }
 
@@ -193,7 +195,8 @@ impl Source for Observer {
             Some((plane, _)) => tokio::time::timeout(HEALTH_TIMEOUT, plane.metrics()).await.ok().flatten(),
             None => None,
         };
-        let (target, calls) = (self.target.metrics(), self.calls.snapshot());
+        let target = self.target.metrics();
+        let calls = self.calls.snapshot();
         let stages = self.cores.stages();
         let labels = self.labels.lock();
         let volumes = labels.apply(volumes);
@@ -227,7 +230,8 @@ mod tests {
     async fn idle_time_during_startup_does_not_hide_busy_time() {
         let started = ashlar_reactor::clock::read();
         let cores = Cores::start(&CoresConfig::unpinned(1)).expect("start cores");
-        let (handle, core) = (cores.handle(), CoreId(0));
+        let handle = cores.handle();
+        let core = CoreId(0);
         let target = Target::start(cores.handle()).await.expect("start target");
         while handle.counters(core).sleep_ns < 200_000_000 {
             let idle = || ashlar_reactor::sleep(Duration::from_millis(50));

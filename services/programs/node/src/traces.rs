@@ -40,7 +40,8 @@ pub fn sample_writes(settings: &TraceSettings) {
     tokio::spawn(async {
         loop {
             ashlar_control_server::timers::tick(EXPORT_INTERVAL).await;
-            let (now, monotonic_now) = (SystemTime::now(), ashlar_reactor::clock::read());
+            let now = SystemTime::now();
+            let monotonic_now = ashlar_reactor::clock::read();
             let time = |at: Instant| now.checked_sub(monotonic_now.since(at)).unwrap_or(now);
             trace::drain_steps().for_each(|record| {
                 let span = to_span(&record, time);

@@ -74,9 +74,10 @@ struct Server {
 impl Server {
     /// Starts a node with one pool per device.
     async fn start(name: &str, cores: u16, devices: &[impl AsRef<Path>]) -> Self {
-        let (directory, port) =
-            (tempfile::tempdir().expect("create directory"), free_port().expect("reserve port"));
-        let (state, file) = (directory.path().join("state"), directory.path().join("ashlard.toml"));
+        let directory = tempfile::tempdir().expect("create directory");
+        let port = free_port().expect("reserve port");
+        let state = directory.path().join("state");
+        let file = directory.path().join("ashlard.toml");
         let mut text = format!(
             "[cores]\ncount = {cores}\npin = false\n[buffers]\nblocks = 512\ncapsules = 32\nslices = 32\n\
              [log]\nlevel = 'error'\n[metrics]\nenabled = false\n[scrub]\nenabled = false\n\
@@ -211,9 +212,10 @@ impl Testbed {
         }
         let host_core = Cores::start(&CoresConfig::unpinned(1)).expect("start core");
         let connect = async || {
-            let (portal, subsystem) =
-                (servers[0].portal, Nqn::parse(&volume.subsystem_nqn).expect("valid NQN"));
-            let ((loads, receiver), (done, result)) = (mpsc::channel(1), oneshot::channel());
+            let portal = servers[0].portal;
+            let subsystem = Nqn::parse(&volume.subsystem_nqn).expect("valid NQN");
+            let (loads, receiver) = mpsc::channel(1);
+            let (done, result) = oneshot::channel();
             drop(host_core.handle().run_on(CoreId(0), move || host(portal, subsystem, receiver)));
             loads.send(((Command::Write, REQUESTS, DEPTH), done)).await.ok()?;
             result.await.ok()?.then_some(loads)

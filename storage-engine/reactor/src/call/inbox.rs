@@ -96,7 +96,8 @@ impl Inbox {
     }
 
     fn activate(&self, sender: usize) {
-        let (word, bit) = (&self.active[sender / WORD_BITS], 1 << (sender % WORD_BITS));
+        let word = &self.active[sender / WORD_BITS];
+        let bit = 1 << (sender % WORD_BITS);
         if word.load(SeqCst) & bit == 0 {
             word.fetch_or(bit, SeqCst);
         }
@@ -147,7 +148,8 @@ mod tests {
 
     #[test]
     fn only_senders_with_messages_stay_active() {
-        let (inbox, cache) = (Inbox::new(130), AllocationCache::default());
+        let inbox = Inbox::new(130);
+        let cache = AllocationCache::default();
         let send = |sender| {
             let mut batch = Batch::default();
             batch.push(Message::post(&cache, CoreId(sender), CoreId(0), || {}));

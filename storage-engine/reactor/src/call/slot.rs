@@ -124,7 +124,8 @@ impl Message {
         F: FnOnce() -> Fut + Send + 'static,
         Fut: Future<Output = T> + 'static,
     {
-        let (route, caller) = ((core.id, destination), Caller::Waiting(None));
+        let route = (core.id, destination);
+        let caller = Caller::Waiting(None);
         let message = Self::new::<T, F>(&core.allocations, route, caller, start_call::<F, Fut>, function);
         let call = Call { slot: Some(message.0), result: PhantomData };
         (message, call)

@@ -165,7 +165,8 @@ impl ReceivedBuf {
     /// Returns another reference to `range` of these bytes, or `None` if it is out of bounds.
     #[inline]
     pub fn slice(&self, range: Range<usize>) -> Option<Self> {
-        let (start, len) = (range.start, self.get(range)?.len());
+        let start = range.start;
+        let len = self.get(range)?.len();
         self.references().update(|count| count + 1);
         Some(Self { shared: Rc::clone(&self.shared), index: self.index, start: self.start + start, len })
     }

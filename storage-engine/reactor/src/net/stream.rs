@@ -229,7 +229,8 @@ impl Stream {
     /// Sends some or all of `gather`, advances it, and returns the number of bytes sent. Call repeatedly until it is
     /// empty.
     pub async fn send(&self, mut gather: Box<Gather>) -> (io::Result<usize>, Box<Gather>) {
-        let (only_segment, message) = (gather.only_segment(), gather.message());
+        let only_segment = gather.only_segment();
+        let message = gather.message();
         // SAFETY: message, segments, headers and buffers are on the heap, owned by the gather that the
         // operation owns, and do not move with it.
         let op = unsafe {

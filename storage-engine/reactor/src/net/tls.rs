@@ -197,7 +197,8 @@ impl Tls {
     fn encrypt(&self, gather: &mut Gather) -> Result<IoBuf, TlsError> {
         let mut encryptor = self.encryptor.borrow_mut();
         let needed = gather.remaining() + gather.remaining().div_ceil(CONTENT_BYTES_MAX) * OVERHEAD_BYTES_MAX;
-        let (mut records, mut filled) = (IoBuf::allocate(needed.min(SEND_BYTES_MAX)), 0);
+        let mut records = IoBuf::allocate(needed.min(SEND_BYTES_MAX));
+        let mut filled = 0;
         while !gather.is_empty() && records.len() - filled > OVERHEAD_BYTES_MAX {
             let len =
                 gather.remaining().min(CONTENT_BYTES_MAX).min(records.len() - filled - OVERHEAD_BYTES_MAX);

@@ -34,7 +34,8 @@ const SHORT_BYTES: usize = 32;
 /// Returns the factor that moves a 64-bit word by `bytes`: x^(8 × bytes − 33) modulo the polynomial. The multiplication
 /// and the position of its product contribute the remaining x^33.
 const fn factor(bytes: usize) -> i64 {
-    let (mut power, mut exponent) = (1u32 << 31, 8 * bytes - 33);
+    let mut power = 1u32 << 31;
+    let mut exponent = 8 * bytes - 33;
     while exponent > 0 {
         power = (power >> 1) ^ ((power & 1) * POLYNOMIAL);
         exponent -= 1;
@@ -142,7 +143,8 @@ unsafe fn update<V: Copy>(
                 }
             }
         }
-        let ([a, b, c, d], one_step) = (vectors, const { factors(STEP_BYTES) });
+        let [a, b, c, d] = vectors;
+        let one_step = const { factors(STEP_BYTES) };
         let rest = fold(fold(a, one_step, b), const { factors(2 * STEP_BYTES) }, fold(c, one_step, d));
         let mut state = 0;
         for word in store(rest).as_chunks().0 {

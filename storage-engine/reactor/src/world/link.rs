@@ -58,7 +58,8 @@ impl TcpLink {
     /// # Errors
     /// If the cipher cannot be initialized.
     pub fn legacy_encrypted(stream: Stream, keys: &LinkKeys) -> Result<Self, LinkError> {
-        let (sent, received) = (LegacyCipher::new(&keys.sent)?, LegacyCipher::new(&keys.received)?);
+        let sent = LegacyCipher::new(&keys.sent)?;
+        let received = LegacyCipher::new(&keys.received)?;
         Ok(Self::with_framing(stream, Framing::Legacy(sent), Framing::Legacy(received)))
     }
 

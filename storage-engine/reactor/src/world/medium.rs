@@ -13,7 +13,8 @@ pub fn medium(path: &Path) -> io::Result<&'static str> {
     if !metadata.file_type().is_block_device() {
         return Ok("file");
     }
-    let (major, minor) = (libc::major(metadata.rdev()), libc::minor(metadata.rdev()));
+    let major = libc::major(metadata.rdev());
+    let minor = libc::minor(metadata.rdev());
     Ok(block_medium(Path::new(&format!("/sys/dev/block/{major}:{minor}"))))
 }
 

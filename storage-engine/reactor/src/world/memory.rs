@@ -88,7 +88,8 @@ impl Disk for MemoryDisk {
 
     fn geometry(&self) -> DiskGeometry {
         // Report no volatile cache: a flush could not make the data durable anyway.
-        let (volatile_cache, tearing) = (false, Tearing::Atomic);
+        let volatile_cache = false;
+        let tearing = Tearing::Atomic;
         DiskGeometry {
             blocks: self.shared.blocks,
             volatile_cache,

@@ -123,7 +123,8 @@ mod tests {
 
     #[test]
     fn write_changes_exactly_its_range() {
-        let (mut chunk, mut expected) = (MemoryChunk::new(), vec![0; CHUNK_BYTES]);
+        let mut chunk = MemoryChunk::new();
+        let mut expected = vec![0; CHUNK_BYTES];
         let data: Vec<u8> = (1..=251).cycle().take(8193).collect();
         for (offset, data) in [(4096, &data[1..]), (CHUNK_BYTES - 4096, &data[..4096]), (5, &data[..100])] {
             chunk.write(offset, data);

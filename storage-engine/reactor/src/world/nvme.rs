@@ -124,7 +124,8 @@ fn read<const N: usize>(
     nsid: u32,
 ) -> Result<Box<[u8; N]>, AtomicityReport> {
     let mut data = Box::new([0u8; N]);
-    let (address, data_len) = (data.as_mut_ptr() as u64, N as u32);
+    let address = data.as_mut_ptr() as u64;
+    let data_len = N as u32;
     let mut command =
         PassthroughCommand { opcode, nsid, address, data_len, cdw10, ..PassthroughCommand::default() };
     // SAFETY: `command` has the layout that this ioctl expects. The device writes at most `data_len` bytes, the size of

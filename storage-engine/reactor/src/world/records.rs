@@ -120,7 +120,8 @@ impl Batch {
     }
 
     fn finish_record(&mut self) -> Result<(), LinkError> {
-        let (len, buffer) = (std::mem::take(&mut self.open_bytes), &mut self.buffer);
+        let len = std::mem::take(&mut self.open_bytes);
+        let buffer = &mut self.buffer;
         if len == 0 {
             return Ok(());
         }

@@ -36,7 +36,8 @@ impl<W: World> LocalPeer<W> {
     }
 
     pub(super) async fn list(&self, scope: &Scope) -> Result<Inventory, LaneError> {
-        let (delta, mut inherited) = (own_delta(scope), BTreeSet::new());
+        let delta = own_delta(scope);
+        let mut inherited = BTreeSet::new();
         // A primary lists a view only to see all layers, or to name the highest one (PROTOCOL S23).
         if matches!(scope, Scope::View(_)) && delta.last() < Layer(u32::MAX) {
             self.lane.limit_damaged_layers(self.id, delta.last());

@@ -350,7 +350,8 @@ impl<W: World> Peer<W> for LocalPeer<W> {
 
     async fn track_changes(&self, is_enabled: bool) -> Result<(), PeerError> {
         let start = || {
-            let (tail, layered) = (self.lane.uncommitted(self.slot), self.lane.uncommitted_layers(self.slot));
+            let tail = self.lane.uncommitted(self.slot);
+            let layered = self.lane.uncommitted_layers(self.slot);
             ChangeTracker::new(self.committed.get(), &tail, layered)
         };
         let mut changes = self.changes.borrow_mut();

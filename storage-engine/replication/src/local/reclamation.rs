@@ -32,7 +32,9 @@ impl fmt::Debug for Reclamation {
 impl Reclamation {
     pub(super) fn new<W: World>(lane: &Lane<W>, shard: ShardId, retention: Retention) -> Self {
         let copied = Rc::new(Cell::new(None));
-        let (lane, views, unreported) = (lane.clone(), retention.clone(), Rc::clone(&copied));
+        let lane = lane.clone();
+        let views = retention.clone();
+        let unreported = Rc::clone(&copied);
         let pause = async move |blocks| {
             unreported.set(Some(blocks));
             // Needs no waker, because the next step polls the run.

@@ -270,7 +270,8 @@ async fn collect_reports<W: World, P: Peer<W>, M: Membership>(
         if members.is_empty() {
             return Err(OpenError::NoReplica { shard: shard.id });
         }
-        let (mut reports, mut intact) = (Vec::new(), 0);
+        let mut reports = Vec::new();
+        let mut intact = 0;
         let mut to_remove: Option<(ReplicaId, RemovalReason)> = None;
         for member in members {
             let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
@@ -352,7 +353,8 @@ async fn equalize<W: World, P: Peer<W>>(
     let extents = in_doubt::find_blocks(reports.iter().map(|entry| &entry.report), scope);
     let committed = reports.iter().map(|entry| entry.report.committed).fold(Version::ZERO, Version::max);
     for (&index, blocks) in &extents {
-        let (mut versions, mut regressed) = (Vec::new(), Vec::new());
+        let mut versions = Vec::new();
+        let mut regressed = Vec::new();
         for MemberReport { report, .. } in reports {
             let mut own = in_doubt::block_versions(report, index);
             regressed.push(in_doubt::take_regressed((report, index), committed, &mut own));
@@ -382,10 +384,12 @@ async fn equalize_deltas<W: World, P: Peer<W>>(
     }
     for ((delta, index), mut updates) in extents {
         updates.sort_by_key(|(_, update)| update.version);
-        let (extent, mut blocks) = (DeltaExtent { delta: Some(delta), index }, BlockSet::default());
+        let extent = DeltaExtent { delta: Some(delta), index };
+        let mut blocks = BlockSet::default();
         updates.iter().for_each(|(_, update)| blocks.add(update.tag.blocks));
         let unwritten = if shard.inherits(extent) { Checksum::UNWRITTEN } else { Checksum::ZERO };
-        let (mut versions, mut checksums) = (Vec::new(), Vec::new());
+        let mut versions = Vec::new();
+        let mut checksums = Vec::new();
         for (replica, MemberReport { member, report, .. }) in reports.iter().enumerate() {
             let lock = shard.lock(index, Blocks::ALL, LockMode::Optimistic).await;
             let stored =
@@ -463,7 +467,8 @@ async fn equalize_range<W: World, P: Peer<W>>(
 ) -> Result<(), ShardError> {
     let InDoubtExtent { extent, ref versions, ref checksums, .. } = *in_doubt;
     let read_source = async |source: usize, lock: &RangeLock| {
-        let (member, blocks) = (&reports[source].member, lock.blocks());
+        let member = &reports[source].member;
+        let blocks = lock.blocks();
         let read = async || shard.read_from(member, lock, extent.scope(), extent.index, blocks).await;
         Ok::<_, ShardError>(query_source(shard, member, read).await?.map(|data| match data {
             ReadData::Buffer(buffer) => shard.write_update(extent.index, blocks, Buffer::freeze(buffer)),

@@ -98,7 +98,8 @@ fn watermark_does_not_advance_until_equalization_completes() {
         apply_to_one(&mirror, 0, 1, write_update(world, blocks(2, 1), 2).await).await;
         apply_to_one(&mirror, 0, 2, write_update(world, blocks(8, 1), 3).await).await;
         mirror.peers.iter().for_each(|peer| peer.delay.set(MS));
-        let (opening, opened) = (Rc::clone(&mirror), Rc::new(Cell::new(false)));
+        let opening = Rc::clone(&mirror);
+        let opened = Rc::new(Cell::new(false));
         let done = Rc::clone(&opened);
         world.spawn(async move {
             let _volume = opening.open().await;

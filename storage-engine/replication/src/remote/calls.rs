@@ -187,7 +187,8 @@ impl<W: World> Calls<W> {
 
     /// Dequeues the next message, if there is one. Replaces `header` with its header and returns its payload.
     pub(super) fn next_message(&self, header: &mut Vec<u8>) -> Option<Option<DataOf<W>>> {
-        let (slots, mut unsent) = (self.slots.borrow(), self.unsent.borrow_mut());
+        let slots = self.slots.borrow();
+        let mut unsent = self.unsent.borrow_mut();
         let call = std::iter::from_fn(|| unsent.pop_front()).find_map(|id| {
             slots.get(id.slot as usize).filter(|call| call.request.id == id && call.result.is_none())
         });

@@ -175,7 +175,8 @@ impl Codec for Blocks {
     }
 
     fn decode(from: &mut &[u8]) -> Option<Self> {
-        let (first, count) = (u16::decode(from)?, u16::decode(from)?);
+        let first = u16::decode(from)?;
+        let count = u16::decode(from)?;
         Self::new(first.into(), count.into())
     }
 }

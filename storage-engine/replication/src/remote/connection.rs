@@ -128,8 +128,9 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
                     break;
                 }
                 let in_flight = client.track_request();
-                let (server, lease_holder, responses) =
-                    (Rc::clone(&self), Rc::clone(&lease_holder), Rc::downgrade(&responses));
+                let server = Rc::clone(&self);
+                let lease_holder = Rc::clone(&lease_holder);
+                let responses = Rc::downgrade(&responses);
                 self.world.spawn(async move {
                     let (body, data) = server.handle(&lease_holder, body, data).await;
                     drop(in_flight);

@@ -91,7 +91,8 @@ impl<W: World, N: ServerNode<W>> CrossCorePeer<W, N> {
         F: FnOnce(Rc<LocalPeer<W>>) -> Fut + Send + 'static,
         Fut: Future<Output = Result<T, PeerError>> + 'static,
     {
-        let (Registration { core, id, .. }, committed) = (self.registration, self.committed.get());
+        let Registration { core, id, .. } = self.registration;
+        let committed = self.committed.get();
         let is_withheld = self.world.bug(Bug::CallOvertakesWatermark) && self.is_timer_running.get();
         let watermark = (!is_withheld && self.sent.replace(committed) < committed).then_some(committed);
         let call = self.node.call(core, move |server| {

@@ -102,7 +102,8 @@ struct Fixture {
 }
 
 async fn fixture(world: &SimWorld) -> Fixture {
-    let (id, layout) = (DeviceId(DEVICE), Layout::plan(1 << 18, 1).expect("plan layout"));
+    let id = DeviceId(DEVICE);
+    let layout = Layout::plan(1 << 18, 1).expect("plan layout");
     let device =
         Device::new(world.simulation(), "disk", DeviceSettings::volatile(1 << 18), Rc::new(|_| Zone::Data));
     let root = Root::empty(0).encode(&layout, id).expect("encode root");
@@ -210,7 +211,8 @@ fn takeover_waits_for_a_lease_that_another_core_granted() {
         let (_, servers) = TestNode::start(&world, MemoryLedger::default(), identity(1), 3);
         // Outlast the lease that every core assumes after a start.
         world.sleep(2 * LEASE).await;
-        let (Identity { node, instance, .. }, granted) = (identity(2), world.now());
+        let Identity { node, instance, .. } = identity(2);
+        let granted = world.now();
         servers[0].take_over_for((node, instance), VOLUME, 1).await.expect("take over");
         servers[0].lease_holder(node, instance).grant_lease(granted);
         servers[2].take_over(VOLUME, 2).await.expect("take over");
@@ -221,7 +223,8 @@ fn takeover_waits_for_a_lease_that_another_core_granted() {
 #[test]
 fn restart_during_a_takeover_does_not_cut_the_previous_lease_short() {
     simulate(async |world: SimWorld| {
-        let (ledger, Identity { node, instance, .. }) = (MemoryLedger::default(), identity(2));
+        let ledger = MemoryLedger::default();
+        let Identity { node, instance, .. } = identity(2);
         let (_, servers) = TestNode::start(&world, ledger.clone(), identity(1), 1);
         servers[0].take_over_for((node, instance), VOLUME, 1).await.expect("take over");
         let granted = world.now();

@@ -117,10 +117,12 @@ fn layer_requests() -> Vec<(&'static str, Scope, ShardRequest)> {
     let view = Scope::View(Arc::new(View { delta: Delta::through(Layer(4)), ancestors }));
     let retention = |head, lineage| Retention { snapshots: [Layer(1)].into(), head, lineage };
     let erase = |origin| {
-        let (order, change) = (Order::Parallel, Change::Erase { blocks: blocks() });
+        let order = Order::Parallel;
+        let change = Change::Erase { blocks: blocks() };
         ShardRequest::Apply { extent: 7, version: VERSION, origin, order, change }
     };
-    let (live, from) = (retention(Head::Live(Layer(4)), Lineage::Clone), ReclaimFrom::LastStep);
+    let live = retention(Head::Live(Layer(4)), Lineage::Clone);
+    let from = ReclaimFrom::LastStep;
     vec![
         ("erase", Scope::Delta(delta), erase(Origin::Copy)),
         ("read-view", view, ShardRequest::Read { extent: 7, blocks: blocks() }),
@@ -143,7 +145,9 @@ fn layer_requests() -> Vec<(&'static str, Scope, ShardRequest)> {
 }
 
 fn layer_responses() -> Vec<(&'static str, Response)> {
-    let (failed, volume, layer) = (|error| Response::Failed { error }, id(8), Layer(2));
+    let failed = |error| Response::Failed { error };
+    let volume = id(8);
+    let layer = Layer(2);
     let tag = Tag { kind: TagKind::Data, layer, index: 7, blocks: blocks() };
     let inventory = Inventory {
         extents: vec![ExtentReport { index: 7, last: VERSION, suspect: true }],
@@ -206,7 +210,8 @@ fn encoding_matches_golden_file() {
     for (name, request) in shard_requests() {
         add_request(&format!("ask-{name}"), Request::Shard { address, scope: Scope::Plain, request });
     }
-    let (watermark, mut header) = (Watermark { address, version: VERSION }, Vec::new());
+    let watermark = Watermark { address, version: VERSION };
+    let mut header = Vec::new();
     let message = (vec![watermark], Some(Envelope { id: CALL, body: Request::Renew }));
     encode_request([watermark].into_iter(), message.1.as_ref(), &mut header);
     assert_eq!(header, to_bytes(&message));

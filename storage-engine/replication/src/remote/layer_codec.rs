@@ -86,7 +86,8 @@ impl Codec for Retention {
         if !snapshots.iter().chain(&head).is_sorted_by(|older, newer| older < newer) {
             return None;
         }
-        let (snapshots, head) = (snapshots.into_iter().collect(), head.map_or(Head::Deleted, Head::Live));
+        let snapshots = snapshots.into_iter().collect();
+        let head = head.map_or(Head::Deleted, Head::Live);
         Some(Self { snapshots, head, lineage: Codec::decode(from)? })
     }
 }

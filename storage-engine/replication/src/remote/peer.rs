@@ -56,7 +56,8 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
             let is_volatile = volatile.ok_or_else(|| shard_not_found(replica, shard))?;
             session.add_peer();
             let address = Address { volume, replica, shard, epoch };
-            let (session, watermark) = (Rc::clone(session), ShardWatermark::new(address));
+            let session = Rc::clone(session);
+            let watermark = ShardWatermark::new(address);
             Ok(Self { session, instance, address, watermark, is_volatile, first_call_id })
         });
         Ok(peers.collect())
@@ -92,7 +93,10 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
             UpdateKind::Free => (Change::Free, None),
             UpdateKind::Empty => (Change::Empty, None),
         };
-        let (extent, version, origin, order) = (*extent, *version, *origin, *order);
+        let extent = *extent;
+        let version = *version;
+        let origin = *origin;
+        let order = *order;
         self.call_in((*delta).into(), ShardRequest::Apply { extent, version, origin, order, change }, data)
     }
 }

@@ -47,7 +47,8 @@ pub(super) struct Route<W: World, N> {
 impl<W: World, N: ServerNode<W>> Route<W, N> {
     pub(super) fn new(lane: LaneRoute<W, N>, registration: Registration) -> Rc<Self> {
         let (is_paused, is_closed, is_write_through, epoch, committed, resumed) = Default::default();
-        let (lane, registration) = (RefCell::new(lane), Cell::new(registration));
+        let lane = RefCell::new(lane);
+        let registration = Cell::new(registration);
         Rc::new(Self {
             lane,
             registration,

@@ -137,7 +137,8 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         let volume = self.volume(shard.segment.volume);
         volume.registrations.borrow_mut().entry((replica, shard.index)).or_insert_with(|| {
             let id = self.next_registration.replace(self.next_registration.get() + 1);
-            let (device, is_volatile) = (peer.lane().device().0, peer.volatile());
+            let device = peer.lane().device().0;
+            let is_volatile = peer.volatile();
             self.registered.borrow_mut().insert(id, peer);
             Registration { core: self.node.core(), id, device, is_volatile }
         });
@@ -287,7 +288,8 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
 
     /// Ends a primary's lease on a volume on all cores.
     fn release(&self, lease_holder: &LeaseHolder, volume: Uuid, epoch: u32) {
-        let (node, instance) = (lease_holder.node, lease_holder.instance);
+        let node = lease_holder.node;
+        let instance = lease_holder.instance;
         let release = move |server: &Self| {
             let lease_holder = server.lease_holder(node, instance);
             match server.volumes.borrow().get(&volume) {

@@ -298,7 +298,8 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
 
     /// Renews the lease, measured from when the request was sent rather than when the response arrived (PROTOCOL R12).
     pub(super) async fn renew(&self) -> Result<(), PeerError> {
-        let (sent_at, to) = (self.world.now(), self.remote_instance.get());
+        let sent_at = self.world.now();
+        let to = self.remote_instance.get();
         let (response, _) = self.call(to, Request::Renew, None).await?;
         let Response::Renewed { fenced } = response else { return Err(unexpected_response()) };
         // Record exclusions first, so that the extended lease never appears to cover a fenced volume.

@@ -44,7 +44,8 @@ impl ScriptedServer {
 
     /// Returns the next message's watermarks, as shard and sequence number, and the ID of its request.
     async fn receive(&self) -> (Vec<(u32, u64)>, Option<CallId>) {
-        let (mut header, mut watermarks) = (Vec::new(), Vec::new());
+        let mut header = Vec::new();
+        let mut watermarks = Vec::new();
         self.0.receive(&mut header).await.expect("receive message");
         let request =
             decode_request(&header, |mark| watermarks.push((mark.address.shard, mark.version.sequence)));
@@ -89,7 +90,8 @@ fn run(test: impl AsyncFnOnce(&Fixture) + 'static) {
 }
 
 fn update(sequence: u64) -> Update<DataOf<SimWorld>> {
-    let (origin, order) = (Origin::Shard, Order::Parallel);
+    let origin = Origin::Shard;
+    let order = Order::Parallel;
     Update { extent: 0, delta: None, version: version(sequence), origin, order, kind: UpdateKind::Empty }
 }
 
@@ -180,7 +182,8 @@ fn restarted_node_receives_no_watermarks_of_earlier_peers() {
 fn requests_are_resent_in_their_original_order() {
     run(async |Fixture { listener, server, session, .. }| {
         let call = || session.call(None, Request::Renew, None);
-        let (canceled, first) = (call(), call());
+        let canceled = call();
+        let first = call();
         drop(canceled);
         let second = call();
         assert!(second.id.slot < first.id.slot);
@@ -234,7 +237,9 @@ impl Link for FloodingClient {
         let received = self.0.replace(self.0.get() + 1);
         assert!(received < 2 * REQUESTS_MAX, "server receives without limit");
         if received == 0 {
-            let (cluster, node, instance) = (VOLUME, INSTANCE, INSTANCE);
+            let cluster = VOLUME;
+            let node = INSTANCE;
+            let instance = INSTANCE;
             *header = to_bytes(&Hello { protocol: PROTOCOL, cluster, node, instance, core: 0 });
         } else {
             header.clear();

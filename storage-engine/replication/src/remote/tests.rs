@@ -44,7 +44,8 @@ pub(super) fn simulate<T: 'static>(test: impl AsyncFnOnce(SimWorld) -> T + 'stat
     let simulation = Simulation::new(1);
     let world = simulation.start(ProcessSettings::named("here"));
     let result = Rc::new(RefCell::new(None));
-    let (output, task_world) = (Rc::clone(&result), world.clone());
+    let output = Rc::clone(&result);
+    let task_world = world.clone();
     world.spawn(async move {
         let value = test(task_world).await;
         *output.borrow_mut() = Some(value);
@@ -70,7 +71,8 @@ pub(super) fn assert_holds(property: impl AsyncFnOnce(SimWorld) -> bool + 'stati
 /// Starts a replica server in another process. Returns a counter of accepted connections.
 fn start_server(local: &SimWorld, network: &Network) -> Rc<Cell<u32>> {
     let remote = local.simulation().start(ProcessSettings::named("there"));
-    let (listener, world) = (network.listen(1, &remote), remote.clone());
+    let listener = network.listen(1, &remote);
+    let world = remote.clone();
     let accepted = Rc::new(Cell::new(0));
     let counted = Rc::clone(&accepted);
     remote.spawn(async move {
@@ -150,8 +152,10 @@ fn drain_waits_for_outstanding_calls_to_same_shard() {
         let session = Session::new(local.clone(), network.dialer(0, &local, 1), (identity(1), 0));
         session.renew().await.expect("renew lease");
         network.partition(1, 0);
-        let (replica, volume) = (ReplicaId(VOLUME), VOLUME);
-        let (caller, drained) = (Rc::clone(&session), Rc::new(Cell::new(false)));
+        let replica = ReplicaId(VOLUME);
+        let volume = VOLUME;
+        let caller = Rc::clone(&session);
+        let drained = Rc::new(Cell::new(false));
         local.spawn(async move {
             let address = Address { volume, replica, shard: 0, epoch: 1 };
             let request =
@@ -159,7 +163,8 @@ fn drain_waits_for_outstanding_calls_to_same_shard() {
             caller.call(None, request, None).await.expect_err("replica does not exist");
         });
         local.sleep(Duration::from_millis(1)).await;
-        let (waiting, done) = (Rc::clone(&session), Rc::clone(&drained));
+        let waiting = Rc::clone(&session);
+        let done = Rc::clone(&drained);
         local.spawn(async move {
             waiting.drain_calls((replica, 0), waiting.next_call_id()).await;
             done.set(true);
@@ -182,7 +187,9 @@ fn takeover_waits_for_in_flight_requests() {
         fence.take_over(&world, 1, &old_primary).await.expect("initial takeover");
         let permit = fence.admit(1).expect("admit request of the current epoch");
         let is_complete = Rc::new(Cell::new(false));
-        let (done, task_fence, task_world) = (Rc::clone(&is_complete), Rc::clone(&fence), world.clone());
+        let done = Rc::clone(&is_complete);
+        let task_fence = Rc::clone(&fence);
+        let task_world = world.clone();
         world.spawn(async move {
             task_fence.take_over(&task_world, 2, &new_primary).await.expect("take over with a newer epoch");
             done.set(true);

@@ -74,8 +74,9 @@ struct ExtentResync<'a, W: World, P> {
 
 impl<W: World, P> Clone for ExtentResync<'_, W, P> {
     fn clone(&self) -> Self {
-        let (extent, changed, is_modified) =
-            (self.extent.clone(), self.changed.clone(), self.is_modified.clone());
+        let extent = self.extent.clone();
+        let changed = self.changed.clone();
+        let is_modified = self.is_modified.clone();
         Self { extent, changed, is_modified, ..*self }
     }
 }
@@ -127,7 +128,9 @@ pub(super) async fn resync_extent<W: World, P: Peer<W>>(
         return Ok(());
     }
     let parts = chunks(Blocks::ALL, EXTENT_BLOCKS / PARALLEL_RUNS).map(|blocks| {
-        let (part, checksums, found) = (extent.clone(), checksums.as_ref(), found.as_ref());
+        let part = extent.clone();
+        let checksums = checksums.as_ref();
+        let found = found.as_ref();
         async move { part.resync_part(blocks, checksums, found).await.map(|()| part.is_modified.get()) }
     });
     // No part is cancelled, because its requests must complete under its lock.
@@ -212,8 +215,8 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
         let group = &self.shard.group;
         loop {
             let Some(limit) = group.resync_limit.borrow().clone() else { return };
-            let (acquired, changed) =
-                (limit.acquire(&group.world, bytes), group.resync_limit_changed.notified());
+            let acquired = limit.acquire(&group.world, bytes);
+            let changed = group.resync_limit_changed.notified();
             if let Either::Left(_) = select(pin!(acquired), pin!(changed)).await {
                 return;
             }
@@ -397,7 +400,8 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
         range: Blocks,
         lost: &[u32],
     ) -> Result<RangeLock, ResyncError> {
-        let (shard, extent) = (self.shard, self.extent.get());
+        let shard = self.shard;
+        let extent = self.extent.get();
         for run in selected_runs(range, |block| !lost.contains(&block)) {
             lock = match shard.read_and_repair(lock, extent, run, None).await {
                 (lock, Ok(data)) => self.store(lock, run, data).await?,

@@ -130,8 +130,8 @@ fn record_history<P>(
         let updates = report.tail.iter().filter(|record| record.origin == Origin::Shard);
         let layered = inventory.iter().flat_map(|inventory| inventory.updates.iter().cloned());
         history.uncommitted = updates.clone().filter_map(as_layer_update).chain(layered).collect();
-        (history.end, history.later) =
-            (Some(contiguous_end(report)), updates.map(|record| record.version).collect());
+        history.end = Some(contiguous_end(report));
+        history.later = updates.map(|record| record.version).collect();
     } else {
         // An earlier attempt has frozen the base. If that was under this primary, the history is still known.
         history.end = history.end.max(Some(base));
@@ -167,7 +167,8 @@ fn changed_extents<W: World>(
     changed.extend(destination.iter().filter(|extent| extent.suspect).map(|extent| extent.index));
     let indices =
         |extents: &[ExtentReport]| -> BTreeSet<u32> { extents.iter().map(|extent| extent.index).collect() };
-    let (on_source, on_destination) = (indices(source), indices(destination));
+    let on_source = indices(source);
+    let on_destination = indices(destination);
     if world.bug(Bug::KeepFreedExtents) {
         changed.retain(|extent| on_source.contains(extent));
         changed.extend(on_source.difference(&on_destination));
@@ -201,7 +202,8 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
     let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
     let destination = shard.initial_report(member, &lock).await.map_err(replica_error)?;
     let inventory = shard.full_inventory(member, &lock).await.map_err(replica_error)?;
-    let (committed, source_sequence) = (destination.committed, shard.sequence_at_open.get());
+    let committed = destination.committed;
+    let source_sequence = shard.sequence_at_open.get();
     if committed.epoch < shard.sequence.borrow().newest().epoch && committed.sequence > source_sequence {
         return Err(ResyncError::SourceRolledBack { replica_version: committed, source_sequence });
     }
@@ -272,11 +274,13 @@ async fn find_changes<W: World, P: Peer<W>>(
 ) -> Result<Vec<ChangedExtent>, ResyncError> {
     // One lock for all listings, so that reclamation moves no block from one listed delta to another (SNAPSHOTS H8).
     let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
-    let (is_plain, mut deltas) = (shard.is_plain(), shard.group.history.deltas());
+    let is_plain = shard.is_plain();
+    let mut deltas = shard.group.history.deltas();
     if shard.world.bug(Bug::ResyncHeadOnly) {
         deltas.drain(..deltas.len().saturating_sub(1));
     }
-    let (mut freed, mut kept) = (Vec::new(), Vec::new());
+    let mut freed = Vec::new();
+    let mut kept = Vec::new();
     for delta in deltas {
         let list = async |member: &Member<P>| match is_plain {
             true => shard.report(member, &lock).await.map(|report| report.extents),

@@ -23,7 +23,8 @@ pub(crate) struct Progress {
 
 impl Progress {
     pub(crate) fn new(started: Instant, shards: u64, allocated_bytes: u64) -> Self {
-        let (pending, sampled) = (Cell::new((shards, allocated_bytes)), Cell::new(None));
+        let pending = Cell::new((shards, allocated_bytes));
+        let sampled = Cell::new(None);
         Self { started, pending, sampled, total: Cell::new(0), done: Cell::new(0), copied: Cell::new(0) }
     }
 
@@ -58,7 +59,8 @@ impl Progress {
     }
 
     pub(crate) fn status(&self, now: Instant) -> ResyncStatus {
-        let (done, total) = (self.done.get(), self.total.get() + self.pending_bytes());
+        let done = self.done.get();
+        let total = self.total.get() + self.pending_bytes();
         let elapsed = now.since(self.started).as_secs_f64();
         let rate = if elapsed > 0.0 { done as f64 / elapsed } else { 0.0 };
         let remaining = total.saturating_sub(done) as f64;

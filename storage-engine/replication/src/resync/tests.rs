@@ -646,7 +646,8 @@ fn losing_the_race_to_join_does_not_repeat_the_resync() {
             let volume = mirror.open_with(&[0]).await.expect("open with one replica");
             write(&world, &shard(&volume), 0, blocks(0, 8), 1).await;
             mirror.membership.delay.set(1000 * MS);
-            let (first, second) = (mirror.resync(&volume, 1), mirror.resync(&volume, 2));
+            let first = mirror.resync(&volume, 1);
+            let second = mirror.resync(&volume, 2);
             if is_concurrent {
                 futures_util::future::join(first, second).await;
             } else {

@@ -14,7 +14,8 @@ use crate::peer::{Peer as _, Update};
 /// Returns a volume whose last replica has missed a write to block 5, which left its checksum as it was.
 async fn missed_collision(world: &SimWorld, replicas: usize) -> (Mirror, TestVolume) {
     let mirror = Mirror::new(world, replicas);
-    let (volume, absent) = (mirror.open().await, &mirror.peers[replicas - 1]);
+    let volume = mirror.open().await;
+    let absent = &mirror.peers[replicas - 1];
     write(world, &shard(&volume), 0, blocks(0, 32), 1).await;
     absent.set_behavior(Behavior::Stopped);
     write(world, &shard(&volume), 0, blocks(5, 1), 1).await;
@@ -99,7 +100,8 @@ fn read_amplification(shards: u32) -> f64 {
     const EXTENTS: u32 = 256;
     const WRITES: u32 = 977;
     let resync = async |world: SimWorld| {
-        let (mirror, mut written) = (Mirror::new(&world, 2), BTreeSet::new());
+        let mirror = Mirror::new(&world, 2);
+        let mut written = BTreeSet::new();
         let volume = mirror.open_shards(1).await;
         for extent in 0..EXTENTS {
             write(&world, &shard(&volume), extent, blocks(0, 1), 1).await;

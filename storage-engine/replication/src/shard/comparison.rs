@@ -87,8 +87,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         (layer, index): (Layer, u32),
         range: Blocks,
     ) -> Result<Divergence, ShardError> {
-        let (mut lock, mut divergence) =
-            (self.lock(index, range, LockMode::Exclusive).await, Divergence::default());
+        let mut lock = self.lock(index, range, LockMode::Exclusive).await;
+        let mut divergence = Divergence::default();
         let extent = self.in_layer(layer, index).filter(|_| !self.world.bug(Bug::ScrubSkipsComparison));
         let Some(extent) = extent else { return Ok(divergence) };
         let replicas = self.inspect_all(self.readers(None), &lock, (extent, range)).await;

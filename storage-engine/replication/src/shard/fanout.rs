@@ -77,7 +77,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         backoff: Option<&'static Duration>,
     ) -> RequestState<W, P> {
         let traced = job.replicated().and_then(|update| Traced::begin(&self.world, self.id, update));
-        let (world, recipient, job) = (self.world.clone(), member.track_update(), Rc::clone(job));
+        let world = self.world.clone();
+        let recipient = member.track_update();
+        let job = Rc::clone(job);
         RequestState::Waiting(self.group.core.requests.start(Request {
             world,
             recipient,
@@ -121,7 +123,8 @@ impl<W: World, P: Peer<W>> ReplicaRequest<W, P> {
 
     #[cold]
     fn retry_or_fail(&mut self, shard: &ShardState<W, P>, job: &SharedJob<W>, error: PeerError) {
-        let (role, backoff) = (self.member.role.get(), RETRY_BACKOFF.get(usize::from(self.retries)));
+        let role = self.member.role.get();
+        let backoff = RETRY_BACKOFF.get(usize::from(self.retries));
         self.state = if let PeerError::NoSpace { is_temporary, .. } = error
             && role.is_required()
         {
@@ -233,7 +236,8 @@ impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
     /// Moves the requests to a background task.
     #[cold]
     fn detach(&mut self) {
-        let (shard, running) = (Rc::clone(self.shard), self.running.take());
+        let shard = Rc::clone(self.shard);
+        let running = self.running.take();
         let requests = std::mem::take(&mut self.requests);
         self.shard.world.spawn(async move {
             let (_lock, _outcome) = Fanout { shard: &shard, running, requests, is_detached: true }.await;
@@ -247,7 +251,9 @@ impl<W: World, P: Peer<W>> Future for Fanout<'_, W, P> {
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Outcome> {
         let this = self.get_mut();
         let (shard, Some((lock, job))) = (this.shard, &this.running) else { return Poll::Pending };
-        let (mut pending, mut is_accepted, mut is_rejected) = (0, false, false);
+        let mut pending = 0;
+        let mut is_accepted = false;
+        let mut is_rejected = false;
         for request in this.requests.iter_mut().flatten() {
             pending |= request.poll(shard, job, context);
             is_accepted |= matches!(request.state, RequestState::Accepted);

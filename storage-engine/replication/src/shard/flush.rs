@@ -72,7 +72,8 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
         while batch.tasks.get() > 0 {
             batch.finished.notified().await;
         }
-        let (error, mut spare) = (batch.first_error.take(), self.spare_flush_batches.borrow_mut());
+        let error = batch.first_error.take();
+        let mut spare = self.spare_flush_batches.borrow_mut();
         if spare.len() < SPARE_BATCHES_MAX {
             spare.push(batch);
         }
@@ -108,7 +109,8 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
     /// Flushes each dirty shard in its own task, so that a hung replica delays no other shard. Returns whether any
     /// shard can still be flushed.
     fn start_background_flushes(&self) -> bool {
-        let (dirty, mut is_flushing) = (self.dirty.borrow(), false);
+        let dirty = self.dirty.borrow();
+        let mut is_flushing = false;
         let shards = dirty.slots().iter().filter_map(|slot| self.shard(*slot));
         for shard in shards.filter(|shard| !shard.flush.failed.get() && shard.check_primary().is_ok()) {
             is_flushing = true;
@@ -159,7 +161,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
     /// Makes all complete updates durable on all replicas.
     pub(crate) async fn flush(self: &Rc<Self>) -> Result<(), ShardError> {
-        let (complete, updates) = (self.sequence.borrow().complete(), self.flush.updates.get());
+        let complete = self.sequence.borrow().complete();
+        let updates = self.flush.updates.get();
         if !self.volatile() {
             self.mark_durable(complete, updates).await;
             return Ok(());

@@ -45,7 +45,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         lock: &RangeLock,
         (extent, range): (DeltaExtent, Blocks),
     ) -> Result<Inspection<P>, PeerError> {
-        let (role, mut blocks) = (member.role.get(), Vec::new());
+        let role = member.role.get();
+        let mut blocks = Vec::new();
         match self.classify(member, lock, (extent, range)).await? {
             Some(all) => blocks = all,
             None => {
@@ -95,7 +96,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             Ok(unverified) => unverified,
             Err(error) => return inconclusive(error),
         };
-        let (checksummer, mut blocks) = (self.checksummer.for_extent(extent.index), Vec::new());
+        let checksummer = self.checksummer.for_extent(extent.index);
+        let mut blocks = Vec::new();
         for ((block, bytes), stored) in (range.first()..).zip(data.chunks_exact(BLOCK_BYTES)).zip(checksums) {
             let actual = checksummer.checksum(block, bytes);
             let state = match stored {

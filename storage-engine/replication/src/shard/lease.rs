@@ -36,7 +36,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Returns an in-sync or joining replica whose lease is not valid.
     #[inline]
     fn expired_lease(&self) -> Option<Rc<Member<P>>> {
-        let (now, members) = (self.world.now(), self.members.borrow());
+        let now = self.world.now();
+        let members = self.members.borrow();
         let mut required = members.iter().filter(|member| member.role.get().is_required());
         if self.world.bug(Bug::CoverByLocalReplica)
             && required.clone().any(|member| member.peer.has_lease(now))

@@ -77,8 +77,8 @@ impl LostBlocks {
 
     #[cold]
     fn remove_listed(&self, DeltaExtent { delta, index }: DeltaExtent, blocks: Blocks) {
-        let (delta, layers) =
-            (delta.unwrap_or(Delta::single(Layer::BASE)), (index, Layer::BASE)..=(index, Layer(u32::MAX)));
+        let delta = delta.unwrap_or(Delta::single(Layer::BASE));
+        let layers = (index, Layer::BASE)..=(index, Layer(u32::MAX));
         let is_healed = |(_, layer): &(u32, Layer), lost: &mut LostExtent| {
             delta.contains(*layer) && {
                 lost.blocks[blocks.indices()].fill(false);

@@ -52,7 +52,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         lock: &RangeLock,
         request: impl Future<Output = Result<T, PeerError>>,
     ) -> Result<T, PeerError> {
-        let (_guard, role) = (member.track_read(), member.role.get());
+        let _guard = member.track_read();
+        let role = member.role.get();
         let mut request = pin!(request);
         poll_fn(|context| self.poll_call((member, role), lock, request.as_mut(), context)).await
     }
@@ -98,8 +99,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// no lock. A failure is left for the I/O to report.
     pub(crate) async fn pace(self: &Rc<Self>, member: &Member<P>, blocks: u32, urgency: Urgency) {
         let is_understood = self.group.limits.protocol >= PeerProtocol::Resync;
-        let (bytes, urgency) =
-            (blocks * BLOCK_BYTES as u32, if is_understood { urgency } else { Urgency::Maintenance });
+        let bytes = blocks * BLOCK_BYTES as u32;
+        let urgency = if is_understood { urgency } else { Urgency::Maintenance };
         loop {
             let lock = self.lock(0, Blocks::ALL, LockMode::Optimistic).await;
             let reservation = self.call(member, &lock, member.peer.reserve_background(bytes, urgency)).await;
@@ -184,14 +185,16 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
             if shard.group.locks.has_writer(range) && !ignores_writes() {
                 break 'attempt Attempt::Skipped;
             }
-            let (lock, rollbacks) =
-                (shard.enqueue(extent, blocks, LockMode::Optimistic), shard.rollbacks.get());
+            let lock = shard.enqueue(extent, blocks, LockMode::Optimistic);
+            let rollbacks = shard.rollbacks.get();
             // An optimistic lock blocks no other request, so waiting for a pool buffer is safe. Do so before calling
             // the replica, so that the wait does not count toward its timeout.
             let buffer = shard.world.buffer(blocks.count() as usize).await;
             let Some(member) = shard.select_reader() else { break 'attempt Attempt::Skipped };
             let Some(scope) = shard.head_scope() else { break 'attempt Attempt::Skipped };
-            let (guard, role, started) = (member.track_read(), member.role.get(), shard.world.now());
+            let guard = member.track_read();
+            let role = member.role.get();
+            let started = shard.world.now();
             let mut read = pin!(member.peer.read(scope, extent, blocks, BufferSource::Provided(buffer)));
             let read =
                 poll_fn(|context| shard.poll_call((&member, role), &lock, read.as_mut(), context)).await;

@@ -28,7 +28,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         if !self.world.bug(Bug::ReclaimBeforeDrain) {
             self.drain_requests().await?;
         }
-        let (mut from, mut copied) = (ReclaimFrom::Start, 0);
+        let mut from = ReclaimFrom::Start;
+        let mut copied = 0;
         let cause = loop {
             // One block stands for the step's records.
             self.pace(member, copied + 1, Urgency::Maintenance).await;
@@ -57,7 +58,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let lock = self.lock(0, Blocks::ALL, LockMode::Optimistic).await;
         let step = async {
             let response = Rc::new((Event::new(), Cell::new(Err(PeerError::Detached))));
-            let (recipient, sender) = (member.track_update(), Rc::clone(&response));
+            let recipient = member.track_update();
+            let sender = Rc::clone(&response);
             self.world.spawn(async move {
                 sender.1.set(recipient.member().peer.reclaim(retention, from).await);
                 sender.0.set();

@@ -167,7 +167,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             let failed = ShardError::Failed { shard: self.id, cause: PeerError::Detached };
             return (lock, self.check_primary().and(Err(failed)));
         }
-        let (mut buffer, mut outcomes) = (self.world.spare_buffer(blocks.count() as usize), Vec::new());
+        let mut buffer = self.world.spare_buffer(blocks.count() as usize);
+        let mut outcomes = Vec::new();
         for (block, bytes) in (blocks.first()..).zip(buffer.chunks_exact_mut(BLOCK_BYTES)) {
             outcomes.push(self.recover_block(&replicas, &lock, (extent, block), bytes).await);
         }

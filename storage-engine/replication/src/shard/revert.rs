@@ -75,17 +75,20 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         (index, blocks): (u32, Blocks),
         changes: &ExtentChecksums,
     ) -> Result<u32, ShardError> {
-        let (lock, history) = (self.lock(index, blocks, LockMode::Exclusive).await, &self.group.history);
+        let lock = self.lock(index, blocks, LockMode::Exclusive).await;
+        let history = &self.group.history;
         let [Some(snapshot), Some(head)] = layers.map(|layer| history.delta_of(layer)) else {
             return Err(ShardError::NoHead { shard: self.id });
         };
         let view = |delta| history.view(self.id.segment.index, delta);
         let (mut lock, wanted) = self.read_view(lock, view(snapshot), (index, blocks), None).await;
-        let (wanted, mut current) = (wanted?, None);
+        let wanted = wanted?;
+        let mut current = None;
         if let ReadData::Buffer(_) = wanted {
             let (returned, read) = self.read_view(lock, view(head), (index, blocks), None).await;
             // Blocks that the head has lost are simply replaced.
-            (lock, current) = (returned, read.ok());
+            lock = returned;
+            current = read.ok();
         }
         let action = |block: u32| match nonzero_block(&wanted, block - blocks.first()) {
             None if changes[block as usize] == Checksum::ZERO => Action::Keep,

@@ -86,7 +86,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         blocks: Blocks,
     ) -> Result<(), ShardError> {
         // Continue after an error, so that the recoverable blocks are repaired on every replica.
-        let (mut outcome, resolves_suspects) = (Ok(()), self.may_be_suspect(layer));
+        let mut outcome = Ok(());
+        let resolves_suspects = self.may_be_suspect(layer);
         for member in self.in_sync() {
             outcome = self.verify_replica(member, (layer, extent), blocks).await.1.and(outcome);
         }
@@ -109,7 +110,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         if self.is_plain() {
             return remaining;
         }
-        let (lock, mut selected) = (self.lock(index, Blocks::ALL, LockMode::Optimistic).await, Vec::new());
+        let lock = self.lock(index, Blocks::ALL, LockMode::Optimistic).await;
+        let mut selected = Vec::new();
         let Some(extent) = self.in_layer(layer, index) else { return selected };
         for member in self.in_sync() {
             let checksums = self.checksums(&member, &lock, extent).await.ok();
@@ -133,7 +135,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         extent: u32,
         coverage: Coverage,
     ) -> Result<(), ShardError> {
-        let (mut outcome, resolves_suspects) = (Ok(()), self.may_be_suspect(layer));
+        let mut outcome = Ok(());
+        let resolves_suspects = self.may_be_suspect(layer);
         for chunk in self.chunks_to_verify(layer, extent, coverage).await {
             self.pace_in_sync(chunk.count()).await;
             let verified = self.verify_blocks((layer, extent), chunk).await;

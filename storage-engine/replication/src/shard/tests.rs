@@ -19,7 +19,9 @@ const MS: Duration = Duration::from_millis(1);
 /// Spawns a write. The returned cell receives its completion time in virtual nanoseconds.
 fn start(world: &SimWorld, shard: &crate::fake::TestShard, range: Blocks, fill: u8) -> Rc<Cell<Option<u64>>> {
     let done = Rc::new(Cell::new(None));
-    let (world2, shard, completed_at) = (world.clone(), shard.clone(), Rc::clone(&done));
+    let world2 = world.clone();
+    let shard = shard.clone();
+    let completed_at = Rc::clone(&done);
     world.spawn(async move {
         let data = data(&world2, range.count(), fill).await;
         shard.write(0, range, data).await.expect("write blocks");
@@ -278,7 +280,8 @@ fn rollback_completes_if_full_replica_is_removed() {
         mirror.peers[0].delay.set(10 * MS);
         mirror.peers[1].capacity.set(0);
         let bytes = data(&world, 1, 6).await;
-        let (full, task) = (Rc::clone(&mirror.peers[1]), world.clone());
+        let full = Rc::clone(&mirror.peers[1]);
+        let task = world.clone();
         world.spawn(async move {
             // After 5 ms the full replica has rejected the write, and the other has not responded yet.
             task.sleep(5 * MS).await;
@@ -345,7 +348,9 @@ fn concurrent_read_does_not_expose_incomplete_write() {
         mirror.peers[0].delay.set(5 * MS);
         mirror.peers[1].delay.set(5 * MS);
         for _ in 0..2 {
-            let (world2, shard, seen) = (world.clone(), shard.clone(), Rc::clone(&seen));
+            let world2 = world.clone();
+            let shard = shard.clone();
+            let seen = Rc::clone(&seen);
             world.spawn(async move {
                 let byte = first_byte(shard.read(0, blocks(0, 1)).await.expect("read blocks"));
                 seen.borrow_mut().push((world2.now().as_ns(), byte));
@@ -415,7 +420,8 @@ fn flush_visits_only_dirty_shards_with_volatile_caches() {
         run(async |world| {
             let mirror = Mirror::new(&world, 2);
             mirror.peers[0].is_volatile.set(is_volatile);
-            let (volume, flag) = (mirror.open_shards(96).await, crate::DirtyFlag::default());
+            let volume = mirror.open_shards(96).await;
+            let flag = crate::DirtyFlag::default();
             volume.publish_dirty(flag.clone());
             write(&world, volume.shard(0, 7).expect("shard is open"), 7, blocks(0, 1), 1).await;
             assert_eq!(flag.is_set(), is_volatile);

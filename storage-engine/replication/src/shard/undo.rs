@@ -50,7 +50,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             let can_adopt = !has_adopted && !is_source && failed.role.get() == Role::InSync;
             let is_full = can_adopt && matches!(cause, PeerError::NoSpace { .. });
             if is_full && when_full == WhenFull::Adopt {
-                (source, has_adopted) = (failed, true);
+                source = failed;
+                has_adopted = true;
                 continue;
             }
             match self.evict(&failed, &cause).await {

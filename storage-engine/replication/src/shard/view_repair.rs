@@ -45,7 +45,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         if let Err(error) = self.check_size(blocks) {
             return (lock, Err(error));
         }
-        let (mut corrupt, mut counted, mut cause) = (Vec::new(), None, PeerError::Detached);
+        let mut corrupt = Vec::new();
+        let mut counted = None;
+        let mut cause = PeerError::Detached;
         for member in self.readers(first) {
             let mut repaired = Vec::new();
             cause = loop {
@@ -59,8 +61,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                     break error;
                 }
                 for delta in deltas {
-                    let (extent, first) =
-                        (DeltaExtent { delta: Some(delta), index }, Some(Rc::clone(&member)));
+                    let extent = DeltaExtent { delta: Some(delta), index };
+                    let first = Some(Rc::clone(&member));
                     let (returned, outcome) = self.read_and_repair(lock, extent, blocks, first).await;
                     if let Err(ShardError::Unrecovered { is_temporary, .. }) = outcome {
                         counted = Some(is_temporary);
@@ -92,7 +94,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
     /// Returns the volume's own deltas that may have caused `error`, and records corruption of an ancestor.
     fn damaged_deltas(&self, view: &Scope, extent: u32, error: &PeerError) -> Vec<Delta> {
-        let (history, segment) = (&self.group.history, self.id.segment);
+        let history = &self.group.history;
+        let segment = self.id.segment;
         let Some(own) = view.delta() else { return Vec::new() };
         match *error {
             PeerError::Mismatch { .. } => vec![own],
@@ -127,7 +130,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         (index, blocks): (u32, Blocks),
         members: &[Rc<Member<P>>],
     ) -> (W::Buffer, Vec<u32>) {
-        let (mut buffer, mut lost) = (self.world.spare_buffer(blocks.count() as usize), Vec::new());
+        let mut buffer = self.world.spare_buffer(blocks.count() as usize);
+        let mut lost = Vec::new();
         'blocks: for (block, bytes) in blocks.singles().zip(buffer.chunks_exact_mut(BLOCK_BYTES)) {
             for member in members {
                 match self.read_from(member, lock, view.clone(), index, block).await {

@@ -43,10 +43,12 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
     #[cold]
     fn start_watchdog(self: &Rc<Self>) {
         let weak = Rc::downgrade(self);
-        let (world, timeout) = (self.world.clone(), self.limits.replica_timeout);
+        let world = self.world.clone();
+        let timeout = self.limits.replica_timeout;
         // The maximum interval lets the task exit soon after the last request. A timeout is reported repeatedly at the
         // minimum interval, because a report can be ignored while another membership change is pending.
-        let (interval_min, interval_max) = (timeout / 8, timeout / 4);
+        let interval_min = timeout / 8;
+        let interval_max = timeout / 4;
         let task = async move {
             let mut interval = interval_max;
             loop {

@@ -115,7 +115,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         self.check_primary()?;
         // Snapshots and ancestors keep their data in the extent (SNAPSHOTS H4).
         let frees = matches!(kind, UpdateKind::Free) && !self.inherits(extent);
-        let (blocks, mut traced) = (lock.blocks(), None);
+        let blocks = lock.blocks();
+        let mut traced = None;
         let (lock, outcome) = self.start_update(lock, extent, kind, &mut traced).await;
         match outcome {
             Err(error) if lock.is_none() => {
@@ -291,7 +292,8 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         data: DataOf<W>,
     ) -> Result<Option<Traced>, ShardError> {
         // Equivalent to `lock` and `replicate`, but without nested futures that would each store the update.
-        let (shard, mut traced) = (&self.0, None);
+        let shard = &self.0;
+        let mut traced = None;
         if data.chunks_exact(BLOCK_BYTES).any(|block| is_filled_with(block, 0)) && shard.is_present(extent) {
             return Box::pin(self.write_around_zeroes(extent, blocks, data)).await.map(|()| None);
         }
@@ -321,7 +323,8 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         blocks: Blocks,
         data: DataOf<W>,
     ) -> Result<(), ShardError> {
-        let (shard, data) = (&self.0, &data);
+        let shard = &self.0;
+        let data = &data;
         let is_zero = |block: u32| {
             is_filled_with(&data[(block - blocks.first()) as usize * BLOCK_BYTES..][..BLOCK_BYTES], 0)
         };

@@ -190,7 +190,8 @@ impl Fixture {
 
     /// Opens a new peer for `shard` on `lane`.
     pub(crate) async fn peer(&self, lane: &Lane<SimWorld>, shard: u32) -> Peer {
-        let (world, id) = (self.world.borrow().clone(), ShardId { segment: SEGMENT, index: shard });
+        let world = self.world.borrow().clone();
+        let id = ShardId { segment: SEGMENT, index: shard };
         lane.limit_damaged_extents(id, (shard..16).step_by(SHARDS as usize));
         Peer::open(world, lane.clone(), id).await.expect("open peer")
     }
@@ -235,7 +236,8 @@ impl Fixture {
     /// Spawns workers that issue random I/O to disjoint blocks until their process dies.
     pub(crate) fn spawn_workers(&self, open: &OpenVolume, workers: u32, random: &mut Random) {
         for worker in 0..workers {
-            let (fixture, open) = (self.clone(), open.clone());
+            let fixture = self.clone();
+            let open = open.clone();
             let mut random = Random::new(random.bits());
             let world = self.world.borrow().clone();
             self.world.borrow().spawn(async move {

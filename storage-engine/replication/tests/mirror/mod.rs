@@ -82,7 +82,8 @@ fn drain_returns_when_hung_device_is_failed() {
         fixture.devices[1].hang();
         fixture.write_some(&open, &mut Random::new(1)).await;
         assert_eq!(fixture.members(), [replica(0)], "hung replica is removed");
-        let (world, hanging) = (fixture.world.borrow().clone(), lanes[1].1.clone());
+        let world = fixture.world.borrow().clone();
+        let hanging = lanes[1].1.clone();
         fixture.world.borrow().spawn(async move {
             world.sleep(Duration::from_millis(1)).await;
             hanging.stop("device timed out");

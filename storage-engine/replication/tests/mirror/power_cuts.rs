@@ -39,12 +39,14 @@ fn spawn_writers(
 ) {
     let is_volatile = open.peers.iter().any(|(_, _, peer)| peer.lane().is_volatile());
     for index in 0..BLOCKS {
-        let (world, allowed, mut random) =
-            (fixture.world.borrow().clone(), Rc::clone(allowed), random.fork());
+        let world = fixture.world.borrow().clone();
+        let allowed = Rc::clone(allowed);
+        let mut random = random.fork();
         let shard = open.volume.shard(0, 0).expect("shard is open").clone();
         fixture.world.borrow().spawn(async move {
             loop {
-                let (mut buffer, fill) = (world.buffer(1).await, *random.pick(fills));
+                let mut buffer = world.buffer(1).await;
+                let fill = *random.pick(fills);
                 buffer.fill(fill);
                 allowed.borrow_mut()[index as usize].push(fill);
                 shard.write(0, block(index), buffer.freeze()).await.expect("write block");
@@ -59,7 +61,8 @@ fn spawn_writers(
 /// Cuts the power under load a few times. Fails the simulation unless all blocks can be read afterwards. Returns the
 /// number of blocks that were valid on no in-sync replica.
 async fn cut_power(fixture: &Fixture, boot: Boot, fills: &'static [u8]) -> u64 {
-    let (mut random, mut reconstructed) = (fixture.simulation.random(), 0);
+    let mut random = fixture.simulation.random();
+    let mut reconstructed = 0;
     let allowed: Allowed = Rc::new(RefCell::new(vec![vec![0]; BLOCKS as usize]));
     let mut open = fixture.open(&[0, 1]).await;
     for _ in 0..4 {

@@ -130,15 +130,18 @@ impl Node {
             servers
         });
         let network = Network::new(&cluster.simulation);
-        let (listener, remote, spawner) =
-            (network.listen(1, &world), Rc::clone(&servers[1 - local][0]), world.clone());
+        let listener = network.listen(1, &world);
+        let remote = Rc::clone(&servers[1 - local][0]);
+        let spawner = world.clone();
         world.spawn(async move {
             loop {
                 spawner.spawn(Rc::clone(&remote).serve(listener.accept().await));
             }
         });
         let session = Session::new(world.clone(), network.dialer(0, &world, 1), (identity(local), 0));
-        let (cluster, lanes, primaries) = (Rc::clone(cluster), RefCell::default(), RefCell::default());
+        let cluster = Rc::clone(cluster);
+        let lanes = RefCell::default();
+        let primaries = RefCell::default();
         Rc::new(Self { cluster, world, network, local, servers, session, lanes, primaries })
     }
 
@@ -207,8 +210,10 @@ impl Node {
 
     /// Creates or opens the shards of a volume on a device, and returns their peers.
     async fn connect(&self, (volume, epoch): (usize, u32), device: usize) -> Outcome<Vec<Rc<TestPeer>>> {
-        let (lane, servers) = (self.lane(device).ok_or("device is not open")?, &self.servers[device]);
-        let (core, mut locations) = (servers.len() - 1, Vec::new());
+        let lane = self.lane(device).ok_or("device is not open")?;
+        let servers = &self.servers[device];
+        let core = servers.len() - 1;
+        let mut locations = Vec::new();
         for shard in 0..SHARDS {
             let peer = LocalPeer::open(self.world.clone(), lane.clone(), shard_id(volume, shard)).await?;
             servers[core].register(replica(device), shard_id(volume, shard), Rc::new(peer));
@@ -229,7 +234,8 @@ impl Node {
     /// Opens a volume under a new epoch, which aborts its pending snapshots.
     pub(crate) async fn open_volume(&self, index: usize) -> Outcome {
         self.cluster.epoch.update(|epoch| epoch + 1);
-        let (epoch, mut peers) = (self.cluster.epoch.get(), BTreeMap::new());
+        let epoch = self.cluster.epoch.get();
+        let mut peers = BTreeMap::new();
         let ready = self.cluster.record(index).ready;
         self.cluster.record_mut(index).history.snapshots.retain(|layer| ready.contains_key(layer));
         for device in (0..2).filter(|device| self.lane(*device).is_some()) {
@@ -292,8 +298,8 @@ impl Node {
 
     /// Removes a replica from the in-sync set and stops writing to it.
     pub(crate) async fn suspend(&self, volume: usize, device: usize) -> Outcome {
-        let (epoch, reason) =
-            (self.cluster.record(volume).set.epoch, RemovalReason::Failed("test".to_owned()));
+        let epoch = self.cluster.record(volume).set.epoch;
+        let reason = RemovalReason::Failed("test".to_owned());
         let set = self.cluster.remove(shard_id(volume, 0).segment, epoch, replica(device), &reason).await?;
         self.volume(volume).apply_set(0, set);
         self.volume(volume).suspend(0, replica(device), "test");
@@ -342,7 +348,8 @@ impl Node {
 
     /// Takes a snapshot and records it as ready.
     pub(crate) async fn snapshot(&self, volume: usize) -> Outcome<Layer> {
-        let (layer, primary) = (self.begin_snapshot(volume), self.volume(volume));
+        let layer = self.begin_snapshot(volume);
+        let primary = self.volume(volume);
         primary.hold(layer)?;
         primary.switch(layer)?;
         primary.seal(layer).await?;
@@ -376,7 +383,8 @@ impl Node {
 
     /// Reads a view directly from the lanes of the working in-sync replicas, and checks that they agree.
     pub(crate) async fn stored(&self, volume: usize, layer: Layer) -> Outcome<Vec<Image>> {
-        let (ancestors, mut found) = (self.cluster.record(volume).ancestors, Vec::new());
+        let ancestors = self.cluster.record(volume).ancestors;
+        let mut found = Vec::new();
         for device in (0..2).filter(|device| self.cluster.is_in_sync(volume, *device)) {
             let (Some(lane), mut images) = (self.lane(device), Vec::new()) else { continue };
             for extent in 0..EXTENTS {

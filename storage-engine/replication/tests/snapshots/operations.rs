@@ -60,11 +60,12 @@ fn blocks_inherit_again_when_a_map_that_was_lost_after_the_takeover_is_accepted(
 fn partial_and_conditional_writes_of_a_clone_start_from_inherited_data() {
     run(Setup::DURABLE, async |cluster| {
         let node = with_snapshot(&cluster).await?;
-        let (clone, half) = (node.add_clone(0, Layer::BASE), BLOCK_BYTES / 2);
+        let clone = node.add_clone(0, Layer::BASE);
+        let half = BLOCK_BYTES / 2;
         node.open_volume(clone).await?;
         for volume in [0, clone] {
-            let (shard, range) =
-                (node.shard(volume, 0), ByteRange { blocks: blocks(0, 1), skip: half, len: half });
+            let shard = node.shard(volume, 0);
+            let range = ByteRange { blocks: blocks(0, 1), skip: half, len: half };
             shard.write_unaligned(0, range, &vec![2; half]).await?;
             shard.compare_and_write(0, blocks(1, 1), &[1; BLOCK_BYTES], node.filled(blocks(1, 1), 3)).await?;
             assert_eq!(node.read(volume, 0).await?[..3], [[1, 2], [3; 2], [1; 2]]);
@@ -118,7 +119,8 @@ fn seal_resolves_suspect_blocks_that_no_host_has_read() {
         assert_eq!(cluster.overwrite_unrecorded(3), 2);
         let node = Node::start(&cluster).await?;
         assert_eq!(node.shard(0, 0).suspects(), [0]);
-        let (layer, volume) = (node.begin_snapshot(0), node.volume(0));
+        let layer = node.begin_snapshot(0);
+        let volume = node.volume(0);
         volume.hold(layer).and_then(|()| volume.switch(layer))?;
         volume.seal(layer).await?;
         assert_eq!((volume.counts().arbitrated, node.shard(0, 0).suspects()), (1, Vec::new()));
@@ -153,7 +155,8 @@ fn changed_ranges_and_usage_follow_the_snapshots() {
         node.write(0, 0, blocks(1, 2), 2).await?;
         node.snapshot(0).await?;
         node.shard(0, 0).clear(0, blocks(5, 1)).await?;
-        let (last, shard) = (node.snapshot(0).await?, node.shard(0, 0));
+        let last = node.snapshot(0).await?;
+        let shard = node.shard(0, 0);
         node.write(0, 0, blocks(7, 1), 3).await?;
         // Leaves only the remote replica to answer.
         node.suspend(0, 0).await?;

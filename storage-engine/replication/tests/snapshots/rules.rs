@@ -28,7 +28,8 @@ pub(crate) async fn with_snapshot(cluster: &Rc<Cluster>) -> Outcome<Rc<Node>> {
 fn write_during_a_hold_goes_to_the_next_layer() {
     run(Setup::DURABLE, async |cluster: Rc<Cluster>| {
         let node = Node::start(&cluster).await?;
-        let (layer, volume) = (node.begin_snapshot(0), node.volume(0));
+        let layer = node.begin_snapshot(0);
+        let volume = node.volume(0);
         volume.hold(layer)?;
         let switch = async {
             node.sleep_ms(50).await;
@@ -48,7 +49,9 @@ fn write_during_a_hold_goes_to_the_next_layer() {
 fn expired_hold_resumes_writes_and_refuses_the_cut() {
     run(Setup::DURABLE, async |cluster: Rc<Cluster>| {
         let node = Node::start(&cluster).await?;
-        let (layer, volume, started) = (node.begin_snapshot(0), node.volume(0), cluster.simulation.now_ns());
+        let layer = node.begin_snapshot(0);
+        let volume = node.volume(0);
+        let started = cluster.simulation.now_ns();
         volume.hold(layer)?;
         node.write(0, 0, blocks(0, 1), 1).await?;
         ensure!(
@@ -141,7 +144,8 @@ fn refused_write_leaves_inherited_data_visible() {
     run(setup, async |cluster: Rc<Cluster>| {
         let node = with_snapshot(&cluster).await?;
         // Zeroing needs a cell too, and would be retried forever.
-        let (written, timeout) = (pin!(node.write(0, 0, blocks(0, 2), 2)), pin!(node.sleep_ms(5_000)));
+        let written = pin!(node.write(0, 0, blocks(0, 2), 2));
+        let timeout = pin!(node.sleep_ms(5_000));
         if let Either::Left((result, _)) = select(written, timeout).await {
             ensure!(matches!(result, Err(ShardError::NoSpace { .. })), "the write returned {result:?}");
         }

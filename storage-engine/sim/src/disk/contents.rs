@@ -163,7 +163,8 @@ impl Contents {
     }
 
     pub(crate) fn roll_back(&mut self, image: Image) {
-        (self.stable, self.cached) = (image.0, BTreeMap::new());
+        self.stable = image.0;
+        self.cached = BTreeMap::new();
     }
 
     /// Returns the sequence number of the latest write.

@@ -125,7 +125,8 @@ impl Device {
     fn force_lock(&self, world: &SimWorld) -> DeviceLock {
         let owner = Arc::new(world.process());
         let mut state = self.inner.state.borrow_mut();
-        (state.owner, state.opens) = (Arc::downgrade(&owner), state.opens + 1);
+        state.owner = Arc::downgrade(&owner);
+        state.opens = state.opens + 1;
         state.last_owner = Some(world.process());
         DeviceLock(owner)
     }

@@ -44,7 +44,8 @@ impl SimDisk {
     }
 
     async fn transfer(&self, request: Request, bytes: usize) -> Result<Vec<Content>, DiskError> {
-        let (start_ns, is_write) = (self.device.now_ns(), request.operation() == DiskOperation::Write);
+        let start_ns = self.device.now_ns();
+        let is_write = request.operation() == DiskOperation::Write;
         let result = self.device.submit(*self.lock.0, request).await;
         let (_, latency, total_bytes) = &mut self.counts.borrow_mut()[usize::from(is_write)];
         latency.record(Duration::from_nanos(self.device.now_ns() - start_ns));

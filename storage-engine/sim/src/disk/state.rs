@@ -88,7 +88,8 @@ impl State {
         zones: &Zones,
     ) -> (Option<String>, Vec<String>) {
         let blocks = request.blocks();
-        let (operation, zone) = (request.operation(), zones(blocks.start));
+        let operation = request.operation();
+        let zone = zones(blocks.start);
         let mut messages = Vec::new();
         let mut error = None;
         if blocks.is_empty() {

@@ -106,7 +106,8 @@ pub async fn extend_catalog<W: World>(
     older: CatalogHeader,
     bytes: &[u8],
 ) -> Result<CatalogHeader, CatalogError> {
-    let (blocks, image) = (BlockIo::new(world, disk), CatalogImage::extended(layout, *device, older, bytes)?);
+    let blocks = BlockIo::new(world, disk);
+    let image = CatalogImage::extended(layout, *device, older, bytes)?;
     let first = blocks.read_one(image.slot.first).await?;
     if CatalogHeader::decode(&first, layout, *device, Slot::of(older.generation)) != Ok(older) {
         return Err(CatalogError::Replaced(older.generation));

@@ -415,7 +415,8 @@ impl<W: World> Checker<'_, W> {
         if depth == Depth::Metadata {
             return Ok(());
         }
-        let (mut repairable, mut bad) = (Vec::new(), Vec::new());
+        let mut repairable = Vec::new();
+        let mut bad = Vec::new();
         for block in self.check_data(view, extent, compute, &checksums).await? {
             let chain = view.chains.get(&extent).and_then(|chains| chains.get(&block));
             match chain {
@@ -467,7 +468,8 @@ impl<W: World> Checker<'_, W> {
     ) -> Result<Option<PackMap>, DiskError> {
         let mut map = PackMap::default();
         if let Some(expected) = allocation.map {
-            let (mut valid, mut invalid) = (None, Vec::new());
+            let mut valid = None;
+            let mut invalid = Vec::new();
             for address in PackMap::addresses(&self.superblock.layout, extent, expected.slot) {
                 let bytes = self.blocks.read_chunk(address, PackMap::BLOCKS).await?;
                 match PackMap::decode(&bytes, allocation.extent, expected) {

@@ -177,7 +177,8 @@ async fn write_contents<W: World>(
     blocks: &BlockIo<'_, W>,
     superblock: &Superblock,
 ) -> Result<(), FormatError> {
-    let (layout, device) = (&superblock.layout, superblock.device);
+    let layout = &superblock.layout;
+    let device = superblock.device;
     for lane in 0..layout.lanes() {
         let image = Root::empty(lane).encode(layout, device)?;
         blocks.write(image.slot.first, &image.first).await.map_err(disk_error("write lane root"))?;

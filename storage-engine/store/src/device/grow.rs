@@ -46,7 +46,8 @@ pub async fn grow<W: World>(
         layout,
         ..superblock.clone()
     };
-    let (first, second) = (next(1), next(2));
+    let first = next(1);
+    let second = next(2);
     let mut ends = [2, 0];
     if world.bug(Bug::GrowFrontFirst) {
         ends.reverse();

@@ -79,7 +79,8 @@ impl<D: Disk> Disk for ReadOnlyDisk<D> {
 
     async fn read(&self, first: u64, buffer: Self::Buffer) -> (Result<(), DiskError>, Self::Buffer) {
         let (result, mut buffer) = self.disk.read(first, buffer).await;
-        let (written, mut is_replaced) = (self.written.borrow(), true);
+        let written = self.written.borrow();
+        let mut is_replaced = true;
         for (block, bytes) in (first..).zip(buffer.chunks_exact_mut(BLOCK_BYTES)) {
             match written.get(&block) {
                 Some(new) => bytes.copy_from_slice(new),

@@ -99,9 +99,11 @@ impl<W: World> Salvage<W> {
 
     /// Opens the lanes of a device. Returns those that cannot be opened, whose shards will be missing.
     pub async fn add_device(&mut self, disk: W::Disk, superblock: &Superblock) -> Vec<(u32, OpenError)> {
-        let (disk, &Superblock { device, layout, pool, .. }) = (ReadOnlyDisk::new(disk), superblock);
+        let disk = ReadOnlyDisk::new(disk);
+        let &Superblock { device, layout, pool, .. } = superblock;
         let slabs = SlabMap::read(&self.world, &disk, device, &layout).await.map(Arc::new);
-        let (config, mut failed) = (LaneConfig::default(), Vec::new());
+        let config = LaneConfig::default();
+        let mut failed = Vec::new();
         for number in 0..layout.lanes() {
             let site = LaneLocation { device, layout, lane: number };
             let open =
@@ -138,11 +140,12 @@ impl<W: World> Salvage<W> {
         plan: &SalvagePlan,
         mut write: impl FnMut(u64, &[u8]) -> Result<(), E>,
     ) -> Result<Vec<DefectRange>, E> {
-        let (mut defects, unknown) = (Vec::new(), SegmentPlan::default());
+        let mut defects = Vec::new();
+        let unknown = SegmentPlan::default();
         let segment_blocks = u64::from(plan.segment_extents.max(1)) * u64::from(EXTENT_BLOCKS);
         for (index, first) in (0..).zip((0..plan.blocks).step_by(segment_blocks as usize)) {
-            let (id, end) =
-                (SegmentId { volume: plan.volume, index }, plan.blocks.min(first + segment_blocks));
+            let id = SegmentId { volume: plan.volume, index };
+            let end = plan.blocks.min(first + segment_blocks);
             let segment = plan.segments.get(index as usize).unwrap_or(&unknown);
             let ids =
                 (0..plan.shards.min(plan.segment_extents).max(1)).map(|index| ShardId { segment: id, index });
@@ -247,7 +250,8 @@ impl<W: World> ShardSources<'_, W> {
                     }
                 }
             }
-            let (first, mut offset) = (first + u64::from(start), 0);
+            let first = first + u64::from(start);
+            let mut offset = 0;
             let has_data = Vec::from_iter(chunk.bytes.chunks_exact(BLOCK_BYTES).map(has_data));
             for run in has_data.chunk_by(PartialEq::eq) {
                 if run[0] {

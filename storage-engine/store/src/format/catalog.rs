@@ -90,7 +90,8 @@ impl CatalogImage {
         kept: CatalogHeader,
         bytes: &[u8],
     ) -> Result<Self, CatalogTooLarge> {
-        let (generation, total) = (kept.generation, kept.bytes + bytes.len() as u64);
+        let generation = kept.generation;
+        let total = kept.bytes + bytes.len() as u64;
         let slot = layout.catalog(Slot::of(generation));
         let capacity = capacity_bytes(slot);
         if total > capacity {

@@ -103,7 +103,8 @@ pub(super) fn decode(mut bytes: &[u8]) -> Option<Vec<(ShardSlot, CellSummary)>> 
         if extents.iter().any(|index| index >= ExtentId::FIRST_PACK) {
             return None;
         }
-        let (oldest, newest) = (Layer(raw.oldest.get()), Layer(raw.newest.get()));
+        let oldest = Layer(raw.oldest.get());
+        let newest = Layer(raw.newest.get());
         let summary = CellSummary { extents, oldest, newest, entries: raw.entries.get() };
         summaries.push((ShardSlot(raw.shard.get()), summary));
         bytes = rest;

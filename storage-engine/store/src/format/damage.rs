@@ -126,8 +126,10 @@ impl ShardDamage {
     }
 
     fn decode(input: &mut Input<'_>) -> Option<Self> {
-        let (flags, top) = (input.u32()?, Layer(input.u32()?));
-        let (version, since) = (Version { epoch: input.u32()?, sequence: input.u64()? }, input.u64()?);
+        let flags = input.u32()?;
+        let top = Layer(input.u32()?);
+        let version = Version { epoch: input.u32()?, sequence: input.u64()? };
+        let since = input.u64()?;
         let repair = |input: &mut Input<'_>| {
             let delta = Delta::new(input.u32()?.checked_sub(1).map(Layer), Layer(input.u32()?))?;
             let mut words = [u64::MAX; WORDS];

@@ -237,7 +237,8 @@ impl<'a> JournalBlock<'a> {
         bytes: Records<'a>,
         layout: &'a Layout,
     ) -> Result<Self, BadJournal> {
-        let (mut rest, mut records) = (bytes.own, 0);
+        let mut rest = bytes.own;
+        let mut records = 0;
         while !rest.is_empty() {
             let (_, length) =
                 Record::decode(rest, layout).map_err(|cause| BadJournal::Record { index: records, cause })?;

@@ -131,7 +131,8 @@ impl RawTag {
             _ => return None,
         };
         let blocks = Blocks::new(self.first.get().into(), bits % (1 << KIND_SHIFT))?;
-        let (layer, index) = (Layer(self.layer.get()), self.index.get());
+        let layer = Layer(self.layer.get());
+        let index = self.index.get();
         (index < ExtentId::FIRST_PACK).then_some(Tag { kind, layer, index, blocks })
     }
 }

@@ -652,7 +652,8 @@ impl<'a> Body<'a, '_> {
             kind::STAGED => self.staged()?,
             kind::RESOLVED => {
                 let raw: &RawResolved = self.exact()?;
-                let (block, checksum) = (raw.block.get(), Checksum(raw.checksum.get()));
+                let block = raw.block.get();
+                let checksum = Checksum(raw.checksum.get());
                 Blocks::new(block.into(), 1).ok_or(BadRecord::Blocks { first: block, count: 1 })?;
                 Record::Resolved { extent: self.extent(raw.extent)?, block, checksum }
             }
@@ -697,14 +698,17 @@ impl<'a> Body<'a, '_> {
     }
 
     fn blocks(&self, raw: &RawBlocks) -> Result<(ChangeSubject, Blocks), BadRecord> {
-        let (first, count) = (raw.first.get(), raw.count.get());
+        let first = raw.first.get();
+        let count = raw.count.get();
         let blocks = Blocks::new(first.into(), count.into()).ok_or(BadRecord::Blocks { first, count })?;
         Ok((self.subject((raw.extent, raw.shard, raw.index), raw.version)?, blocks))
     }
 
     fn staged(&self) -> Result<Record<'a>, BadRecord> {
         let raw: &RawStaged = self.exact()?;
-        let (first, count, address) = (raw.first.get(), raw.count.get(), raw.address.get());
+        let first = raw.first.get();
+        let count = raw.count.get();
+        let address = raw.address.get();
         let blocks = Blocks::new(first.into(), count.into()).ok_or(BadRecord::Blocks { first, count })?;
         let in_bounds =
             address.checked_add(count.into()).is_some_and(|end| end <= self.layout.device_blocks());
@@ -725,7 +729,8 @@ impl<'a> Body<'a, '_> {
     fn tagged(&self) -> Result<Record<'a>, BadRecord> {
         let (raw, rest) = RawBlocks::ref_from_prefix(self.bytes).map_err(|_| self.bad_size())?;
         let (tag, rest) = RawTag::ref_from_prefix(rest).map_err(|_| self.bad_size())?;
-        let ((subject, blocks), tag) = (self.blocks(raw)?, tag.decode().ok_or(BadRecord::Tag)?);
+        let (subject, blocks) = self.blocks(raw)?;
+        let tag = tag.decode().ok_or(BadRecord::Tag)?;
         let count = if tag.kind == TagKind::Data { blocks.count() as usize } else { 0 };
         let checksums = <[U32]>::ref_from_bytes_with_elems(rest, count).map_err(|_| self.bad_size())?;
         let checksums = RecordChecksums::encoded(checksums);

@@ -395,7 +395,9 @@ impl RootHeader {
         if raw.lane.get() != lane {
             return Err(bad_field("lane", raw.lane.get()));
         }
-        let (slabs, shards, bytes) = (raw.slabs.get(), raw.shards.get(), raw.body_bytes.get());
+        let slabs = raw.slabs.get();
+        let shards = raw.shards.get();
+        let bytes = raw.body_bytes.get();
         if slabs > layout.slabs() {
             return Err(bad_field("number of slabs", slabs));
         }

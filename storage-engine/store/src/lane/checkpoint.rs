@@ -284,7 +284,8 @@ impl<W: World> Inner<W> {
         (tail, first_record): (u64, u64),
         acked_through: u64,
     ) -> Result<RootImage, LaneError> {
-        let (tables, lane) = (self.tables.borrow(), self.site.lane);
+        let tables = self.tables.borrow();
+        let lane = self.site.lane;
         let Root { mut slabs, mut shards, mut extent_counts, mut summaries, .. } =
             self.scratch.root.take().unwrap_or_else(|| Root::empty(lane));
         slabs.resize(
@@ -303,7 +304,8 @@ impl<W: World> Inner<W> {
         summaries.clear();
         summaries
             .extend(shards.iter().filter_map(|shard| Some((shard.slot, self.cell_summary(shard.slot)?))));
-        let (incarnation, damage) = (self.journal.incarnation_from(tail), self.damage.section(first_record));
+        let incarnation = self.journal.incarnation_from(tail);
+        let damage = self.damage.section(first_record);
         let mut root = Root {
             generation,
             lane,
@@ -317,7 +319,8 @@ impl<W: World> Inner<W> {
             damage,
             summaries,
         };
-        let (layout, device) = (&self.site.layout, self.site.device);
+        let layout = &self.site.layout;
+        let device = self.site.device;
         let image = root.encode_reusing(self.scratch.root_image.take(), layout, device).or_else(|error| {
             tracing::warn!(%device, %error, "omitting repairs of damaged shards; a restart will repeat them");
             root.damage.iter_mut().for_each(super::damage::omit_repairs);

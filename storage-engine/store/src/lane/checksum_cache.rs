@@ -39,7 +39,8 @@ impl FullPage {
     /// Sets a checksum. Returns the previous one, and whether the block was unchanged until now.
     #[inline]
     fn set(&mut self, (block, checksum): Delta) -> (Checksum, bool) {
-        let (word, bit) = (&mut self.changed[block as usize / 64], 1 << (block % 64));
+        let word = &mut self.changed[block as usize / 64];
+        let bit = 1 << (block % 64);
         let is_new = *word & bit == 0;
         *word |= bit;
         (std::mem::replace(&mut self.checksums[block as usize], checksum), is_new)
@@ -113,7 +114,8 @@ impl Entries {
         fn new_chunk() -> Box<[Entry; CHUNK_ENTRIES]> {
             Box::new(std::array::from_fn(|_| Entry::default()))
         }
-        let (chunk, index) = (extent.0 as usize / CHUNK_ENTRIES, extent.0 as usize % CHUNK_ENTRIES);
+        let chunk = extent.0 as usize / CHUNK_ENTRIES;
+        let index = extent.0 as usize % CHUNK_ENTRIES;
         if self.0.len() <= chunk {
             self.0.resize_with(chunk + 1, || None);
         }

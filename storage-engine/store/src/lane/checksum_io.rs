@@ -142,7 +142,8 @@ impl<W: World> Inner<W> {
     /// Only pages in the same slot are adjacent. A page that is clean at one checkpoint would stay out of step from
     /// then on, and eventually only two pages would share an I/O on average. Writing it once more realigns it.
     pub(super) fn stray_pages(&self, written: &[Extent]) -> ScratchList<'_, Extent> {
-        let (layout, tables) = (&self.site.layout, self.tables.borrow());
+        let layout = &self.site.layout;
+        let tables = self.tables.borrow();
         let mut strays = self.scratch.strays.collect([]);
         for written in written.chunk_by(|a, b| layout.slab_of(*a).0 == layout.slab_of(*b).0) {
             let slab = layout.slab_of(written[0]).0;

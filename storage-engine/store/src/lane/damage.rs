@@ -123,7 +123,9 @@ impl ShardDamage {
 /// Shrinks a damage section that does not fit its root, by making all blocks of the damaged shards uncertain.
 pub(super) fn omit_repairs(section: &mut LaneDamage) {
     for damage in section.shards.values_mut() {
-        (damage.is_listed, damage.extents, damage.homes) = (false, BTreeMap::new(), BTreeSet::new());
+        damage.is_listed = false;
+        damage.extents = BTreeMap::new();
+        damage.homes = BTreeSet::new();
     }
 }
 
@@ -232,7 +234,8 @@ impl<W: World> Inner<W> {
 
     /// Returns the damaged shard to which an extent belongs, if any.
     fn damaged_shard_of(&self, id: ExtentId) -> Option<ShardId> {
-        let (state, shard) = (self.damage.state.borrow(), |index| ShardId { segment: id.segment, index });
+        let state = self.damage.state.borrow();
+        let shard = |index| ShardId { segment: id.segment, index };
         let mut shards = state.shards.range(shard(0)..=shard(u32::MAX));
         let owner = {
             let tables = self.tables.borrow();
@@ -282,7 +285,8 @@ impl<W: World> Inner<W> {
         delta: Delta,
         reports: &mut Vec<ExtentReport>,
     ) {
-        let (state, tables) = (self.damage.state.borrow(), self.tables.borrow());
+        let state = self.damage.state.borrow();
+        let tables = self.tables.borrow();
         let Some(shard) = tables.shards.get(&slot) else { return };
         let Some(damage) = state.shards.get(&shard.id) else { return };
         let last = damage.version.unwrap_or(shard.committed);

@@ -129,10 +129,12 @@ impl Export {
 
     /// Removes the ranges of the next batch.
     fn take(&mut self, may_have_data: impl Fn(u32, Blocks) -> bool) -> Vec<(u32, Blocks)> {
-        let (mut ranges, mut blocks) = (Vec::new(), 0);
+        let mut ranges = Vec::new();
+        let mut blocks = 0;
         while blocks < BATCH_BLOCKS && ranges.len() < BATCH_READS {
             let Some((&(extent, chunk), &(first, end))) = self.pending.range(self.cursor..).next() else {
-                (self.cursor, self.passes) = ((0, 0), self.passes.saturating_add(1));
+                self.cursor = (0, 0);
+                self.passes = self.passes.saturating_add(1);
                 break;
             };
             self.pending.remove(&(extent, chunk));
@@ -257,13 +259,15 @@ impl<W: World> Lane<W> {
         let marks = self.marks(slot).ok_or(TransferError::Canceled)?;
         let uncommitted = self.0.tables.borrow().shards[&slot].uncommitted.iter().cloned().collect();
         let deleted = self.0.layers.deleted.borrow().get(&slot).cloned();
-        let (extents, lineage) = (self.extents_and_packs(slot), self.0.lineage(slot));
+        let extents = self.extents_and_packs(slot);
+        let lineage = self.0.lineage(slot);
         Ok(ShardMetadata { marks, extents, uncommitted, deleted, lineage })
     }
 
     /// Reads blocks with their stored checksums. Corrupt blocks are copied as they are, so they stay detectable.
     async fn read_runs(&self, id: ExtentId, blocks: Blocks) -> Result<Vec<Run<DataOf<W>>>, LaneError> {
-        let (checksummer, mut attempts) = (Checksummer::accelerated::<W>(id), 0);
+        let checksummer = Checksummer::accelerated::<W>(id);
+        let mut attempts = 0;
         loop {
             let stored = self.checksums(id).await?;
             if !stored[blocks.indices()].iter().any(|checksum| checksum.has_data()) {
@@ -327,8 +331,8 @@ impl<W: World> Lane<W> {
             runs.push(joined.unwrap_or((cell, tag)));
         }
         let run = |(blocks, tag): (Blocks, Tag)| {
-            let (start, end) =
-                ((blocks.first() - range.first()) as usize, (blocks.end() - range.first()) as usize);
+            let start = (blocks.first() - range.first()) as usize;
+            let end = (blocks.end() - range.first()) as usize;
             let data = data.filter(|_| tag.kind == TagKind::Data);
             let data = data.map(|data| {
                 (data.slice(start * BLOCK_BYTES..end * BLOCK_BYTES), checksums[start..end].to_vec())
@@ -341,7 +345,8 @@ impl<W: World> Lane<W> {
 
 /// Splits a range into runs, omitting blocks that were never written (PROTOCOL S14).
 fn split<D: Data>(extent: u32, range: Blocks, checksums: &[Checksum], data: Option<&D>) -> Vec<Run<D>> {
-    let (mut runs, mut start) = (Vec::new(), 0);
+    let mut runs = Vec::new();
+    let mut start = 0;
     for sums in checksums.chunk_by(|a, b| a == b || a.has_data() && b.has_data()) {
         let end = start + sums.len();
         if sums[0] != Checksum::UNWRITTEN

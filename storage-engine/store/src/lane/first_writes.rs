@@ -63,7 +63,8 @@ mod tests {
 
     #[test]
     fn first_write_counts_until_it_has_landed() {
-        let (mut writes, extent) = (FirstWrites::default(), Extent(3));
+        let mut writes = FirstWrites::default();
+        let extent = Extent(3);
         let blocks = |first| Blocks::new(first, 2).expect("within the extent");
         writes.add(extent, 5, 10);
         writes.add(extent, 6, 12);
@@ -77,7 +78,8 @@ mod tests {
 
     #[test]
     fn block_that_was_zeroed_and_written_again_waits_for_the_second_write() {
-        let (mut writes, extent) = (FirstWrites::default(), Extent(3));
+        let mut writes = FirstWrites::default();
+        let extent = Extent(3);
         let block = Blocks::new(5, 1).expect("within the extent");
         writes.add(extent, 5, 10);
         writes.add(extent, 5, 20);

@@ -116,7 +116,8 @@ impl<W: World> Lane<W> {
     /// # Errors
     /// See [`Lane::import`].
     pub async fn finish_import(&self, id: ShardId, metadata: ShardMetadata) -> Result<(), TransferError> {
-        let (inner, ShardMetadata { marks, extents, uncommitted, deleted, lineage }) = (&self.0, metadata);
+        let inner = &self.0;
+        let ShardMetadata { marks, extents, uncommitted, deleted, lineage } = metadata;
         let guard = inner.import_lock.lock().await;
         let slot = self.incoming(id)?;
         let _pin = self.pin_incoming(id, slot).await?;
@@ -132,7 +133,8 @@ impl<W: World> Lane<W> {
         inner.journal.wait_for_space(SpaceClass::Ordinary).await?;
         let end = inner.journal.barrier().record;
         self.update(slot, |state| {
-            (state.base, state.single) = (marks.base, marks.single);
+            state.base = marks.base;
+            state.single = marks.single;
             // Only waiting remains, so shards that move together can share their flushes.
             drop(guard);
         })
@@ -154,7 +156,8 @@ impl<W: World> Lane<W> {
 
     /// Journals an extent's version and suspect flag.
     async fn import_extent(&self, change: Change, source: ExtentReport) -> Result<(), LaneError> {
-        let (inner, extent) = (&self.0, self.ensure_allocated(change).await?);
+        let inner = &self.0;
+        let extent = self.ensure_allocated(change).await?;
         inner.journal.wait_for_space(SpaceClass::Ordinary).await?;
         inner.tables.borrow_mut().modify(extent).last = source.last;
         inner.journal.append(&Record::Imported { extent, version: source.last }).done();

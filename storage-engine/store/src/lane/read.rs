@@ -245,7 +245,8 @@ impl<W: World> Inner<W> {
         let &ExtentInfo { id, suspect, .. } = self.tables.borrow().info(extent);
         let (index, first) = logical.unwrap_or((id.index, blocks.first()));
         let checksummer = Checksummer::accelerated::<W>(ExtentId { index, ..id });
-        let (mut bad, mut is_explained) = (Vec::new(), suspect);
+        let mut bad = Vec::new();
+        let mut is_explained = suspect;
         let mut cache = self.cache.borrow_mut();
         let checksums = cache.get_all(extent, blocks).expect("read_with has loaded the checksums");
         for ((block, bytes), checksum) in

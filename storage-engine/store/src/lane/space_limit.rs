@@ -30,7 +30,8 @@ impl<W: World> Inner<W> {
     /// Takes one extent from the limit, if that applies to the change. The copy of a moving shard replaces its source,
     /// and so is exempt. An [`Origin::Equalization`] counts, but is never refused.
     pub(super) fn charge_extent(&self, change: Change) -> Result<(), LaneError> {
-        let (limit, tables) = (self.space_limit.borrow(), self.tables.borrow());
+        let limit = self.space_limit.borrow();
+        let tables = self.tables.borrow();
         let Some(limit) =
             limit.as_ref().filter(|limit| limit.volumes.contains(&change.extent.segment.volume))
         else {

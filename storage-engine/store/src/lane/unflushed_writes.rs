@@ -41,8 +41,8 @@ pub(super) struct UnflushedWrites {
 fn groups(blocks: Blocks) -> impl Iterator<Item = (u32, u32)> {
     (blocks.first() / GROUP_BLOCKS..blocks.end().div_ceil(GROUP_BLOCKS)).map(move |group| {
         let start = group * GROUP_BLOCKS;
-        let (before, after) =
-            (blocks.first().saturating_sub(start), (start + GROUP_BLOCKS).saturating_sub(blocks.end()));
+        let before = blocks.first().saturating_sub(start);
+        let after = (start + GROUP_BLOCKS).saturating_sub(blocks.end());
         (group, u32::MAX << before & u32::MAX >> after)
     })
 }

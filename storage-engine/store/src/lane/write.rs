@@ -96,7 +96,8 @@ impl Recorder for InPlace {
         subject: ChangeSubject,
         write: &Write<'_, DataOf<W>>,
     ) -> Ticket {
-        let (blocks, checksums) = (write.blocks, write.checksums);
+        let blocks = write.blocks;
+        let checksums = write.checksums;
         let ticket = inner.journal.append(&Record::Write { subject, blocks, checksums: checksums.into() });
         let checksums = inner.tables.borrow_mut().copy_checksums(checksums);
         inner.track_uncommitted(&ticket, subject, UncommittedKind::Write { blocks, checksums });

@@ -255,7 +255,8 @@ impl State {
     }
 
     fn enter_contended(&mut self, id: FlowId, units: u32) -> Stage {
-        let (light_demand_max, virtual_time) = (self.light_demand_max, self.virtual_time);
+        let light_demand_max = self.light_demand_max;
+        let virtual_time = self.virtual_time;
         let flow = self.flow(id);
         if flow.waiting == 0 && flow.demand() <= light_demand_max && self.bypassed < BYPASS_COST_MAX {
             self.bypassed += units;
@@ -324,7 +325,8 @@ impl State {
         self.next_tick_ns = (now_ns + 1).next_multiple_of(TICK_NS);
         let mode = self.publish(now_ns + (ACTIVE_NS + 2 * latency_ns).min(ACTIVE_MAX_NS));
         if mode != self.mode {
-            (self.mode, self.measurement) = (mode, Measurement::new(now_ns));
+            self.mode = mode;
+            self.measurement = Measurement::new(now_ns);
         }
         self.limit = mode.map_or(self.limit_max, |mode| {
             let window = &mut self.windows[mode as usize];
@@ -342,7 +344,8 @@ impl State {
             self.next_period_ns = now_ns + PERIOD_NS;
             self.flows.retain_mut(|flow| {
                 flow.peaks = [flow.outstanding, flow.peaks[0]];
-                (flow.read_ns, flow.write_ns) = (flow.read_ns / 2, flow.write_ns / 2);
+                flow.read_ns = flow.read_ns / 2;
+                flow.write_ns = flow.write_ns / 2;
                 flow.demand() > 0
             });
         }
@@ -351,7 +354,8 @@ impl State {
     /// Reports the active flows to the other cores, and returns the mode that the contention calls for.
     fn publish(&mut self, until_ns: u64) -> Option<Mode> {
         let (Scope::Lane { device: flows, .. } | Scope::Volume { volume: flows, .. }) = &self.scope;
-        let (now_ns, mut heaviest) = (self.now_ns, 0);
+        let now_ns = self.now_ns;
+        let mut heaviest = 0;
         for flow in self.flows.iter_mut().filter(|flow| flow.has_completed || flow.outstanding > 0) {
             flow.has_completed = false;
             heaviest = flow.demand().max(heaviest);
@@ -397,7 +401,8 @@ impl Permit<'_> {
     #[inline]
     pub fn complete(&mut self, now: Instant) {
         let state = &mut *self.queue.0.borrow_mut();
-        let (units, latency_ns) = (self.cost.units, now.as_ns().saturating_sub(self.started_ns));
+        let units = self.cost.units;
+        let latency_ns = now.as_ns().saturating_sub(self.started_ns);
         match self.stage {
             Stage::InWindow => {
                 state.in_flight -= units;

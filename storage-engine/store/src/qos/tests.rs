@@ -63,8 +63,11 @@ fn shares(scope: Scope, model: (usize, u64), run_ms: u64, loads: &[Load]) -> Vec
     };
     let mut waiting: Vec<VecDeque<_>> =
         (0..loads.len()).map(|flow| (0..loads[flow].depth).map(|_| enter(flow, 0)).collect()).collect();
-    let (mut device, mut running, mut shares) = (Device::new(model), BTreeMap::new(), vec![0.0; loads.len()]);
-    let (mut now_ns, end_ns) = (0, run_ms * MILLISECOND_NS);
+    let mut device = Device::new(model);
+    let mut running = BTreeMap::new();
+    let mut shares = vec![0.0; loads.len()];
+    let mut now_ns = 0;
+    let end_ns = run_ms * MILLISECOND_NS;
     while now_ns < end_ns {
         for (flow, waiting) in waiting.iter_mut().enumerate() {
             while waiting.front_mut().and_then(|permit| permit.now_or_never()).is_some() {

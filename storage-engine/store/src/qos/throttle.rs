@@ -291,7 +291,8 @@ impl BackgroundThrottle {
 
     /// Requests time for `bytes` of background I/O.
     pub fn reserve(&self, bytes: u32, urgency: Urgency, now: Instant) -> Reservation {
-        let (now_ns, class) = (now.as_ns(), &self.classes[urgency as usize]);
+        let now_ns = now.as_ns();
+        let class = &self.classes[urgency as usize];
         let is_ahead = |time_ns: &AtomicU64| now_ns < time_ns.load(Relaxed);
         let was_idle = !self.classes.iter().any(|class| is_ahead(&class.active_until_ns));
         if was_idle && self.rate.get().is_nan() {
@@ -350,7 +351,8 @@ impl BackgroundThrottle {
         let next = |end_ns| (now_ns >= end_ns).then_some(next_end_ns);
         let Ok(end_ns) = self.slot_end_ns.fetch_update(Relaxed, Relaxed, next) else { return };
         let elapsed_ns = end_ns.saturating_sub(self.slot_start_ns.swap(end_ns, Relaxed)).max(1);
-        let (hosts, background) = (self.hosts.take(), self.background.take());
+        let hosts = self.hosts.take();
+        let background = self.background.take();
         let per_second = |count: u64| count as f64 * SECOND_NS as f64 / elapsed_ns as f64;
         let was_unrestricted = self.was_unrestricted.swap(false, Relaxed);
         if end_ns == 0 || now_ns - end_ns > STALE_NS {
@@ -365,9 +367,10 @@ impl BackgroundThrottle {
         if background.latency_ns as f64 >= DEVICE_BOUND * elapsed_ns as f64 {
             self.short_queue_until_ns.store(now_ns + 2 * CYCLE_NS, Relaxed);
         }
-        let (used, host_iops) = (per_second(background.bytes), per_second(hosts.requests));
-        let (probe_start_ns, probe_end_ns) =
-            (self.probe_start_ns.load(Relaxed), self.probe_end_ns.load(Relaxed));
+        let used = per_second(background.bytes);
+        let host_iops = per_second(hosts.requests);
+        let probe_start_ns = self.probe_start_ns.load(Relaxed);
+        let probe_end_ns = self.probe_end_ns.load(Relaxed);
         let allowance = &ALLOWANCES[usize::from(self.share.load(Relaxed))];
         let depth = hosts.latency_ns as f64 / elapsed_ns as f64;
         let is_deep = depth >= DEEP_QUEUE;

@@ -79,13 +79,15 @@ struct Outcome {
 }
 
 fn run(model: Model, hosts: Hosts, share: BackgroundShare, tasks: &[Urgency]) -> Outcome {
-    let (device, throttle) = (Arc::default(), Arc::new(BackgroundThrottle::default()));
+    let device = Arc::default();
+    let throttle = Arc::new(BackgroundThrottle::default());
     throttle.set_share(share);
     let queues = [(); LANES].map(|()| {
         FairQueue::new(Scope::Lane { device: Arc::clone(&device), throttle: Arc::clone(&throttle) })
     });
     let mut waiting = [(); LANES].map(|()| VecDeque::new());
-    let (mut events, mut ids) = (BTreeMap::new(), 0_u64..);
+    let mut events = BTreeMap::new();
+    let mut ids = 0_u64..;
     let mut schedule =
         |events: &mut BTreeMap<_, _>, at_ns, event| _ = events.insert((at_ns, ids.next()), event);
     let arrivals = match hosts {
@@ -98,11 +100,14 @@ fn run(model: Model, hosts: Hosts, share: BackgroundShare, tasks: &[Urgency]) ->
     };
     arrivals.into_iter().for_each(|at_ns| schedule(&mut events, at_ns, Event::Arrival));
     tasks.iter().for_each(|urgency| schedule(&mut events, SECOND_NS, Event::Reserve(*urgency)));
-    let (mut outcome, mut latencies) = (Outcome::default(), Vec::new());
-    let (mut served_ns, mut random) = (0, 1_u64);
+    let mut outcome = Outcome::default();
+    let mut latencies = Vec::new();
+    let mut served_ns = 0;
+    let mut random = 1_u64;
     while let Some(((now_ns, _), event)) = events.pop_first().filter(|((at_ns, _), _)| *at_ns < RUN_NS) {
         random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        let (now, fraction) = (Instant::from_ns(now_ns), (random >> 40) as f64 / f64::from(1 << 24));
+        let now = Instant::from_ns(now_ns);
+        let fraction = (random >> 40) as f64 / f64::from(1 << 24);
         let weight =
             |blocks| f64::from(now_ns >= RUN_NS / 6) * model.service_ns(blocks) as f64 * 1.2 / RUN_NS as f64;
         let mut lane = (fraction * LANES as f64) as usize;
@@ -116,7 +121,8 @@ fn run(model: Model, hosts: Hosts, share: BackgroundShare, tasks: &[Urgency]) ->
             }
             Event::Completion(from, entered_ns, mut permit) => {
                 permit.complete(now);
-                (lane, outcome.hosts) = (from, outcome.hosts + weight(1));
+                lane = from;
+                outcome.hosts = outcome.hosts + weight(1);
                 if now_ns / SECOND_NS == 1 {
                     outcome.hosts_at_start += model.service_ns(1) as f64 / SECOND_NS as f64;
                 }

@@ -79,7 +79,8 @@ impl Window {
         } else if self.probes_left > 0 {
             let is_stable =
                 (latency_ns - self.base_ns).abs() <= PROBE_TOLERANCE * self.base_ns.max(TARGET_MIN_NS);
-            (self.base_ns, self.probes_left) = (latency_ns, if is_stable { 0 } else { self.probes_left - 1 });
+            self.base_ns = latency_ns;
+            self.probes_left = if is_stable { 0 } else { self.probes_left - 1 };
             // A power of two, so that queues with different intervals still probe together.
             let spacing_ns = (latency_ns as u64 * PROBE_SPACING).min(PROBE_INTERVAL_MAX_NS);
             let interval_ns = spacing_ns.div_ceil(SECOND_NS).next_power_of_two() * SECOND_NS;

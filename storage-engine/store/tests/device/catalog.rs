@@ -61,7 +61,8 @@ fn extension_is_atomic_and_requires_its_base() {
     let write = |generation, bytes: &[u8]| {
         run(write_catalog(&world(), &disk, &superblock, generation, bytes)).expect("write catalog")
     };
-    let (older, _) = (write(1, &bytes(5000, 1)), write(2, b"newest"));
+    let older = write(1, &bytes(5000, 1));
+    let _ = write(2, b"newest");
     let extend = |disk: &_| run(extend_catalog(&world(), disk, &superblock, older, &bytes(9000, 2)));
     let extended = [bytes(5000, 1), vec![0; 8192 - 5000], bytes(9000, 2)].concat();
     for operations in 0.. {

@@ -96,7 +96,8 @@ async fn disk(simulation: &Simulation, device: &Device, world: &SimWorld) -> Sim
 /// Opens the lanes of a device.
 async fn open(world: &SimWorld, disk: &SimDisk, sequences: &Sequences) -> Vec<(Lane<SimWorld>, ShardSlot)> {
     let found = device::open(world, disk).await.expect("open formatted device");
-    let (id, layout) = (found.superblock.device, found.superblock.layout);
+    let id = found.superblock.device;
+    let layout = found.superblock.layout;
     let slabs = Arc::new(SlabMap::read(world, disk, id, &layout).await.expect("read slab headers"));
     let mut lanes = Vec::new();
     for lane in 0..LANES {

@@ -82,7 +82,8 @@ impl TestDisk for SimDisk {
     }
 
     fn poke(&self, offset: u64, bytes: &[u8]) {
-        let (block, offset) = (offset / BLOCK_BYTES as u64, offset as usize % BLOCK_BYTES);
+        let block = offset / BLOCK_BYTES as u64;
+        let offset = offset as usize % BLOCK_BYTES;
         let mut content = self.block(block);
         content[offset..][..bytes.len()].copy_from_slice(bytes);
         self.device().poke(block, Content::new(content.to_vec()));

@@ -131,7 +131,8 @@ fn crash_at_every_write(disk: &SimDisk, options: &FormatOptions, mut verify: imp
 fn crash_leaves_unformatted_or_complete_device() {
     for disk in [blank_disk(BLOCKS), blank_disk(BLOCKS).tearing()] {
         let options = FormatOptions { torn: TornBlocks::Stage, ..options(1) };
-        let (mut unformatted, mut complete) = (0, 0);
+        let mut unformatted = 0;
+        let mut complete = 0;
         crash_at_every_write(&disk, &options, |disk| match run(device::open(&world(), disk)) {
             Ok(opened) => {
                 complete += 1;

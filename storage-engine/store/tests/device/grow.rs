@@ -75,7 +75,8 @@ fn front_superblocks_are_updated_last() {
 fn crash_leaves_old_or_new_size() {
     for added in [1, 2, 5000] {
         for seed in 0..8 {
-            let (mut old, mut new) = (0, 0);
+            let mut old = 0;
+            let mut new = 0;
             for operations in 0.. {
                 let (disk, before) = formatted();
                 disk.power_loss(Survivors::All);

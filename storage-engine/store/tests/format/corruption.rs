@@ -45,7 +45,8 @@ fn any_single_byte_corruption_is_detected() {
 
 #[test]
 fn generation_that_could_overflow_is_rejected() {
-    let (mut block, location) = ([0; 4096], samples::expected_slab_header_location());
+    let mut block = [0; 4096];
+    let location = samples::expected_slab_header_location();
     let mut open = |generation| {
         block::seal(&mut block, BlockKind::Root, location, generation);
         block::open(&block, BlockKind::Root, location).map(|header| header.generation)

@@ -31,10 +31,12 @@ fn records() -> [Record<'static>; 5] {
     let version = Version { epoch: 3, sequence: 0x1_0000_0002 };
     let subject =
         ChangeSubject { extent: Extent(9), index: PACK.index, ..ChangeSubject::empty(ShardSlot(4), version) };
-    let (copy, logical) =
-        (ChangeSubject { origin: Origin::Copy, ..subject }, ChangeSubject { index: 8191, ..subject });
-    let (data, zero) = (tag(TagKind::Data, blocks(1022, 2)), tag(TagKind::Zero, Blocks::ALL));
-    let (checksums, none) = (CHECKSUMS[..].into(), CHECKSUMS[..0].into());
+    let copy = ChangeSubject { origin: Origin::Copy, ..subject };
+    let logical = ChangeSubject { index: 8191, ..subject };
+    let data = tag(TagKind::Data, blocks(1022, 2));
+    let zero = tag(TagKind::Zero, Blocks::ALL);
+    let checksums = CHECKSUMS[..].into();
+    let none = CHECKSUMS[..0].into();
     [
         Record::Placed { subject, blocks: blocks(17, 2), tag: data, checksums },
         Record::Placed { subject, blocks: blocks(19, 1), tag: zero, checksums: none },
@@ -116,7 +118,8 @@ fn encoded_root(root: &Root) -> Vec<u8> {
 }
 
 fn decode_root(bytes: &[u8]) -> Result<Root, BadBlock> {
-    let ((first, body), layout) = (bytes.split_at(4096), samples::layout());
+    let (first, body) = bytes.split_at(4096);
+    let layout = samples::layout();
     RootHeader::decode(first, &layout, samples::DEVICE, 0, Slot::Odd)?.decode_body(body, &layout)
 }
 
@@ -152,7 +155,8 @@ proptest! {
     fn map_of_runs_agrees_with_a_tag_per_cell(
         fills in prop::collection::vec((PACK_CELLS - 24..PACK_CELLS, 1..10_u32, 0..3_usize, 0..2_u32), 1..12),
     ) {
-        let (mut map, mut cells) = (PackMap::default(), vec![Tag::FREE; PACK_CELLS as usize]);
+        let mut map = PackMap::default();
+        let mut cells = vec![Tag::FREE; PACK_CELLS as usize];
         for (first, count, kind, shift) in fills {
             let tag = tag([TagKind::Absent, TagKind::Zero, TagKind::Data][kind], blocks(first + shift, count));
             map.fill(first..first + count, tag);

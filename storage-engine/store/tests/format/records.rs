@@ -220,7 +220,8 @@ proptest! {
         sequence in 1..=COUNTER_MAX,
         first_record in 0..=COUNTER_MAX,
     ) {
-        let (layout, device) = (samples::layout(), samples::DEVICE);
+        let layout = samples::layout();
+        let device = samples::DEVICE;
         let mut builder = JournalBuilder::new(vec![0x5a; 4096]);
         let put: Vec<_> = records.iter().filter(|record| builder.push(&record.get()).is_some()).collect();
         let header = JournalHeader {

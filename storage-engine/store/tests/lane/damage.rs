@@ -180,8 +180,8 @@ fn full_journal_block_costs_only_its_shards() {
 fn shard_that_is_lost_with_its_records_is_recreated_as_damaged() {
     run(async |fixture: Fixture| {
         let lane = fixture.populate(1).await;
-        let (slot, last) =
-            (lane.slot(shard(0)).expect("shard exists"), fixture.journal_blocks(|_| true).len() as u64);
+        let slot = lane.slot(shard(0)).expect("shard exists");
+        let last = fixture.journal_blocks(|_| true).len() as u64;
         for _ in 0..40 {
             fixture.zero(&lane, slot, id(0, 1), blocks(0, 1)).await.expect("append a record");
         }
@@ -316,7 +316,8 @@ fn lane_with_older_contents_exposes_no_older_data() {
             if restarts {
                 lane = fixture.reopen(lane).await;
             }
-            let (before, slot) = (lane.position(), lane.slot(shard(0)).expect("shard exists"));
+            let before = lane.position();
+            let slot = lane.slot(shard(0)).expect("shard exists");
             fixture.write(&lane, slot, id(0, 0), blocks(0, 1), 9).await.expect("overwrite block");
             let reached = if restarts { before } else { lane.position() };
             fixture.kill(lane).await;

@@ -77,7 +77,8 @@ fn cut_power_after(steps: u64) -> (usize, bool) {
         start_flush(&fixture, &lanes[0]).await;
         let flushed = Rc::new(RefCell::new(Vec::new()));
         for (index, lane, shard) in shards {
-            let (writer, flushed) = (fixture.clone(), Rc::clone(&flushed));
+            let writer = fixture.clone();
+            let flushed = Rc::clone(&flushed);
             fixture.world().spawn(async move {
                 writer.write(&lane, shard, extent(index), blocks(1, 8), 2).await.expect("write blocks");
                 lane.flush().await.expect("flush");
@@ -88,7 +89,8 @@ fn cut_power_after(steps: u64) -> (usize, bool) {
         fixture.simulation.power_loss(&[fixture.world().process()], std::slice::from_ref(&fixture.device));
         fixture.kill(lanes).await;
         let lanes = fixture.open_lanes(&[0, 1], LaneConfig::default()).await;
-        let (flushed, mut survived) = (flushed.take(), true);
+        let flushed = flushed.take();
+        let mut survived = true;
         for index in &flushed {
             let read = lanes[*index as usize].read(extent(*index), blocks(1, 8)).await;
             survived &= matches!(read, Ok(ReadData::Buffer(data)) if data.iter().all(|byte| *byte == 2));

@@ -48,7 +48,8 @@ fn cold_read_fetches_page_and_data_in_parallel() {
     run(async |fixture: Fixture| {
         let lane = cold_lane(&fixture).await;
         let done = Rc::new(Cell::new(false));
-        let (task, ended) = (lane.clone(), Rc::clone(&done));
+        let task = lane.clone();
+        let ended = Rc::clone(&done);
         fixture.world().spawn(async move {
             task.read(extent(0), blocks(0, 8)).await.expect("read blocks");
             ended.set(true);

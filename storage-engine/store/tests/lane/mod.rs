@@ -92,11 +92,13 @@ fn journal_full_of_uncommitted_records_survives_repeated_crashes() {
         loop {
             // Concurrent writes fill journal blocks completely.
             let writes = (0..32).map(|index| {
-                let (fixture, lane) = (fixture.clone(), Rc::clone(&lane));
+                let fixture = fixture.clone();
+                let lane = Rc::clone(&lane);
                 async move { fixture.write(&lane, shard, extent(0), blocks(index * 32, 32), 7).await }
             });
             let world = fixture.world();
-            let (writes, full) = (join_all(writes), world.sleep(Duration::from_millis(200)));
+            let writes = join_all(writes);
+            let full = world.sleep(Duration::from_millis(200));
             if let Either::Right(_) = select(pin!(writes), pin!(full)).await {
                 break;
             }
@@ -188,13 +190,15 @@ fn slab_release_interrupted_by_crash_is_completed() {
         // Wait until the lanes are idle, then delay a write by failing its first three attempts.
         fixture.world().sleep(Duration::from_millis(100)).await;
         fixture.delay_data(3);
-        let (writing, writer) = (lanes[0].clone(), fixture.clone());
+        let writing = lanes[0].clone();
+        let writer = fixture.clone();
         fixture.world().spawn(async move {
             drop(writer.write(&writing, shards[0], extent(0), blocks(0, 1), 3).await);
         });
         fixture.world().sleep(Duration::from_millis(150)).await;
         fixture.free(&lanes[0], shards[0], extent(1)).await.expect("free extent");
-        let (writing, writer) = (lanes[1].clone(), fixture.clone());
+        let writing = lanes[1].clone();
+        let writer = fixture.clone();
         fixture.world().spawn(async move {
             drop(writer.write(&writing, shards[1], extent(capacity), blocks(0, 1), 3).await);
         });
@@ -235,7 +239,8 @@ fn verification_clears_suspect_flag() {
             assert!(lane.extents(shard).iter().all(|extent| !extent.suspect));
             // Crash during the checkpoint that closes the extents.
             lane.request_checkpoint();
-            let (writing, writer) = (lane.clone(), fixture.clone());
+            let writing = lane.clone();
+            let writer = fixture.clone();
             fixture.world().spawn(async move {
                 drop(writer.write(&writing, shard, extent(5), blocks(0, 1), 1).await);
             });
@@ -266,7 +271,8 @@ fn extent_keeps_data_until_free_record_is_durable() {
             lane.request_checkpoint();
             fixture.world().sleep(Duration::from_micros(delay)).await;
             fixture.delay_journal();
-            let (freeing, change) = (Rc::clone(&lane), fixture.change(shard, extent(1)));
+            let freeing = Rc::clone(&lane);
+            let change = fixture.change(shard, extent(1));
             fixture.world().spawn(async move { drop(freeing.free(change).await) });
             // The checkpoint ends before the record is written.
             fixture.world().sleep(Duration::from_micros(500)).await;
@@ -354,7 +360,8 @@ fn extent_version_is_set_while_first_write_is_in_flight() {
     run(async |fixture: Fixture| {
         let lane = fixture.open().await;
         let shard = fixture.shard(&lane).await;
-        let (writing, writer) = (lane.clone(), fixture.clone());
+        let writing = lane.clone();
+        let writer = fixture.clone();
         fixture.world().spawn(async move {
             writer.write(&writing, shard, extent(0), blocks(0, 1), 1).await.expect("write blocks");
         });

@@ -67,7 +67,8 @@ impl<C: CorePlatform> DataCore<C> {
 
     /// Returns the core's work since the previous call.
     pub fn take_activity(&self) -> CoreActivity {
-        let (lanes, sessions) = (self.lanes.borrow(), self.sessions.borrow());
+        let lanes = self.lanes.borrow();
+        let sessions = self.sessions.borrow();
         let lanes = lanes.iter().map(|(id, lane)| (*id, self.platform.disk_counts(lane.disk()))).collect();
         let before = self.baseline.replace(Baseline {
             cpu_time: self.platform.cpu_time(),

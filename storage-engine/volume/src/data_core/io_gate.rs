@@ -240,8 +240,11 @@ pub struct IoGate<C: CorePlatform> {
 
 impl<C: CorePlatform> IoGate<C> {
     pub(super) fn new(core: &Rc<DataCore<C>>, id: Uuid, route: ShardRoute, protection: Protection) -> Self {
-        let (world, core_id, core) = (core.world().clone(), core.id(), Rc::downgrade(core));
-        let (route, state) = (RefCell::new(route), RefCell::new(GateState::Standby));
+        let world = core.world().clone();
+        let core_id = core.id();
+        let core = Rc::downgrade(core);
+        let route = RefCell::new(route);
+        let state = RefCell::new(GateState::Standby);
         let queue =
             FairQueue::new(Scope::Volume { id: id.into(), volume: Arc::default(), node: Arc::default() });
         Self {
@@ -475,10 +478,12 @@ impl<C: CorePlatform> IoGate<C> {
         request: &RequestOf<C>,
         cancel: Option<&C::CancelToken>,
     ) -> Result<ShardResponse<BufferOf<C>>, IoError> {
-        let (id, started, arguments) =
-            (self.id, self.world.now(), (*piece, request.clone(), cancel.cloned()));
+        let id = self.id;
+        let started = self.world.now();
+        let arguments = (*piece, request.clone(), cancel.cloned());
         let call = self.core.upgrade().ok_or(IoError::NotReady)?.call(owner, move |core| async move {
-            let (started, (piece, request, cancel)) = (core.world().now(), &arguments);
+            let started = core.world().now();
+            let (piece, request, cancel) = &arguments;
             let result = match core.gate(id) {
                 Some(gate) => gate.execute(piece, request, cancel.as_ref()).await,
                 None => Err(IoError::NotPrimary),
@@ -561,7 +566,8 @@ impl<C: CorePlatform> IoGate<C> {
         if self.world.bug(Bug::FlushOneCore) {
             cores.truncate(1);
         }
-        let (id, core) = (self.id, self.core.upgrade().ok_or(IoError::NotReady)?);
+        let id = self.id;
+        let core = self.core.upgrade().ok_or(IoError::NotReady)?;
         let flush = move |core: Rc<DataCore<C>>| async move {
             core.gate(id).ok_or(IoError::NotPrimary)?.flush_owned().await
         };

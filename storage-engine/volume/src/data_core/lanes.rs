@@ -95,7 +95,8 @@ impl<C: CorePlatform> DataCore<C> {
 
     /// Returns the lane and the number of extents of each shard.
     pub(crate) async fn shard_sizes(&self) -> Vec<(ShardId, LaneId, u64)> {
-        let (lanes, mut sizes) = (self.lanes.borrow().clone(), Vec::new());
+        let lanes = self.lanes.borrow().clone();
+        let mut sizes = Vec::new();
         for (id, lane) in lanes {
             sizes.extend(lane.shards().into_iter().map(|(slot, shard)| (shard, id, lane.extent_count(slot))));
             self.world().yield_now().await;

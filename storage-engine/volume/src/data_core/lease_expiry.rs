@@ -42,7 +42,8 @@ impl<C: CorePlatform> DataCore<C> {
     }
 
     pub(super) async fn monitor_leases(&self) {
-        let (mut instances, mut probed_instances) = (Vec::new(), Vec::new());
+        let mut instances = Vec::new();
+        let mut probed_instances = Vec::new();
         loop {
             let refusal = poll_fn(|context| {
                 let is_refused =
@@ -102,7 +103,8 @@ async fn evict_expired<C: CorePlatform>(volume: &OpenVolume<C>) {
         let error = error.filter(|error| !matches!(error, PeerError::Fenced { .. }))?;
         Some((Eviction { segment, replica, shards, reason: error.to_string() }, error))
     });
-    let (mut unreachable, mut restarted) = (Vec::new(), Vec::new());
+    let mut unreachable = Vec::new();
+    let mut restarted = Vec::new();
     for (eviction, error) in join_all(probes).await.into_iter().flatten() {
         if matches!(error, PeerError::TimedOut) {
             unreachable.push(eviction)

@@ -30,7 +30,8 @@ impl<C: CorePlatform> DataCore<C> {
         if matches!(volume.resyncs.borrow().get(&replica), Some(Resync::Running)) {
             return Ok(());
         }
-        let (mut peers, mut instances) = (Vec::new(), BTreeSet::new());
+        let mut peers = Vec::new();
+        let mut instances = BTreeSet::new();
         let requests = shards.into_iter().map(|(shard, location)| ((replica, shard), location));
         for ((_, shard), result) in self.fence_replicas(id, volume.membership.epoch, requests).await {
             let (instance, peer) = match result {

@@ -127,7 +127,8 @@ impl<C: CorePlatform> DataCore<C> {
 
     /// Reports the latency of `io` to the device's throttle.
     async fn measure_background<T>(&self, lane: &Lane<C::World>, io: impl Future<Output = T>) -> T {
-        let (started, result) = (self.world().now(), io.await);
+        let started = self.world().now();
+        let result = io.await;
         lane.throttle().record_background(self.world().now().since(started));
         result
     }
@@ -154,7 +155,8 @@ impl<C: CorePlatform> DataCore<C> {
         family: &[ShardMove],
         limit: Duration,
     ) -> Result<Cutover, TransferError> {
-        let (mut expired, is_paused) = (pin!(self.world().sleep(limit)), Cell::new(true));
+        let mut expired = pin!(self.world().sleep(limit));
+        let is_paused = Cell::new(true);
         let shards = Vec::from_iter(family.iter().map(|plan| (plan.replica, plan.shard)));
         let pause = move |core: Rc<Self>| async move {
             if let Ok((_, server)) = core.server() {

@@ -131,7 +131,8 @@ impl<C: CorePlatform> DataCore<C> {
             replicas.iter().map(move |(replica, location)| ((*replica, *shard), *location))
         });
         let mut results = self.fence_replicas(volume, epoch, requests).await;
-        let (mut fenced, mut shards) = (Vec::new(), ShardPeers::<C>::new());
+        let mut fenced = Vec::new();
+        let mut shards = ShardPeers::<C>::new();
         for ShardPlan { segment, shard, replicas } in plans {
             let peers = shards.entry((segment, shard)).or_default();
             for (replica, _) in replicas {
@@ -194,7 +195,8 @@ impl<C: CorePlatform> DataCore<C> {
             Some(Takeover::Fenced(shards)) => shards,
             _ => ShardPeers::<C>::new(),
         };
-        let (mut segments, mut peers) = (BTreeMap::new(), Vec::new());
+        let mut segments = BTreeMap::new();
+        let mut peers = Vec::new();
         for ((index, shard), mut replicas) in fenced {
             let Some(set) = sets.get(&index) else { continue };
             replicas.retain(|(replica, _)| set.contains(*replica));
@@ -224,7 +226,8 @@ impl<C: CorePlatform> DataCore<C> {
         let (segments, peers) = self.take_fenced(id, sets);
         let membership =
             Rc::new(CoreMembership { core: self.id, epoch, requests, instances: RefCell::default() });
-        let (world, first_writes) = (self.world().clone(), FirstWrites::new(sets, first_writes));
+        let world = self.world().clone();
+        let first_writes = FirstWrites::new(sets, first_writes);
         let shards = Volume::open_with_history(
             world.clone(),
             Rc::clone(&self.resources),
@@ -235,7 +238,8 @@ impl<C: CorePlatform> DataCore<C> {
             segments,
         )
         .await?;
-        let (peers, (resyncs, is_probing, has_failed, closed)) = (RefCell::new(peers), Default::default());
+        let peers = RefCell::new(peers);
+        let (resyncs, is_probing, has_failed, closed) = Default::default();
         let volume = OpenVolume {
             world,
             shards,

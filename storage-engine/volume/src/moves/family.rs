@@ -57,8 +57,12 @@ impl<P: Platform> Engine<P> {
     ) -> Result<Vec<Candidate>, MoveError> {
         let mut stored = self.shard_sizes().await?;
         stored.retain(|(id, lane, _)| map.lane_in(*id, pool) == Some(*lane));
-        let (state, failures, now) = (self.state()?, self.mover.failures.borrow(), self.platform.now());
-        let (mut families, mut pinned, mut unrecorded) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
+        let state = self.state()?;
+        let failures = self.mover.failures.borrow();
+        let now = self.platform.now();
+        let mut families = BTreeMap::new();
+        let mut pinned = BTreeSet::new();
+        let mut unrecorded = BTreeSet::new();
         for (member, lane, used) in stored {
             let id = ShardId { segment: state.family_root(member.segment, pool), ..member };
             let family = families.entry((id, lane)).or_insert(Candidate { id, lane, used: 0, quota: 0 });
@@ -104,7 +108,9 @@ impl<P: Platform> Engine<P> {
         map: &PlacementMap,
         &PlannedMove { shard: root, to, reason }: &PlannedMove,
     ) -> Option<Vec<ShardMove>> {
-        let (state, pool, policy) = (self.state().ok()?, map.devices.get(&to.0)?.pool, self.mover.policy());
+        let state = self.state().ok()?;
+        let pool = map.devices.get(&to.0)?.pool;
+        let policy = self.mover.policy();
         if map.lane_in(root.id, pool) != Some(root.lane) || !policy.destinations.contains(&to.0) {
             return None;
         }

@@ -115,7 +115,8 @@ impl<P: Platform> Engine<P> {
         for planned in moves.iter().take_while(|_| self.platform.now() < deadline) {
             let result = self.move_shard(planned).await;
             if result.as_ref().is_err_and(|error| self.mover.is_new_damage(&planned.shard, error)) {
-                let (state, Candidate { id, lane, .. }) = (self.state()?, planned.shard);
+                let state = self.state()?;
+                let Candidate { id, lane, .. } = planned.shard;
                 let family =
                     state.devices.get(&lane.0).into_iter().flat_map(|device| state.family(id, device.pool));
                 self.mover.due_scrubs.borrow_mut().extend(family.map(|(_, shard)| shard.segment.volume));
@@ -128,13 +129,16 @@ impl<P: Platform> Engine<P> {
 
     /// Plans the moves of all pools and updates the progress.
     async fn plan_moves(&self, map: &PlacementMap) -> Result<Vec<PlannedMove>, MoveError> {
-        let (now, previous) = (self.platform.now(), self.move_progress());
+        let now = self.platform.now();
+        let previous = self.move_progress();
         self.mover
             .failures
             .borrow_mut()
             .retain(|_, failure| now.since(failure.at) < BACKOFF.1 + failure.backoff);
         let MovePolicy { destinations, evacuating, slow, is_rebalance_paused, .. } = &*self.mover.policy();
-        let (mut moves, mut progress, mut paused) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
+        let mut moves = Vec::new();
+        let mut progress = BTreeMap::new();
+        let mut paused = BTreeMap::new();
         for (pool, mut devices) in map.usable_devices() {
             devices.retain(|id| evacuating.contains(id) || destinations.contains(id));
             let mut reasons =
@@ -242,7 +246,8 @@ impl<P: Platform> Engine<P> {
         map: &PlacementMap,
         moves: &[PlannedMove],
     ) -> Result<(), MoveError> {
-        let (state, evacuating) = (self.state()?, self.mover.policy().evacuating.clone());
+        let state = self.state()?;
+        let evacuating = self.mover.policy().evacuating.clone();
         for device in evacuating.into_iter().filter(|id| map.is_usable(id) && !map.has_shards_on(*id)) {
             let pool = map.usable_devices().remove(&map.devices[&device].pool).unwrap_or_default();
             let staying = &pool & &self.mover.policy().destinations;

@@ -227,11 +227,14 @@ impl Planner {
     /// Moves a shard from a device above the mean utilization to one below. Both end up strictly between their previous
     /// utilizations, so rebalancing terminates.
     fn level(&self, shards: &[Candidate]) -> Option<PlannedMove> {
-        let (reason, mean, devices) = (self.leveling_reason()?, self.mean(), self.by_utilization());
+        let reason = self.leveling_reason()?;
+        let mean = self.mean();
+        let devices = self.by_utilization();
         for &(from, source, high) in devices.iter().rev().take_while(|device| device.2 > mean) {
             for &(to, destination, low) in devices.iter().take_while(|device| device.2 < mean) {
                 let room = destination.headroom().max().unwrap_or(0);
-                let (source_used, destination_used) = (source.used(), destination.used());
+                let source_used = source.used();
+                let destination_used = destination.used();
                 let filled = |shard: &Candidate| utilization(destination, destination_used + shard.used);
                 let helpful = shards.iter().filter(|shard| {
                     shard.lane.0 == from
@@ -286,11 +289,12 @@ mod tests {
 
         fn devices(&self) -> BTreeMap<Uuid, DeviceSpace> {
             let device = |(number, gib): (u128, &u64)| {
-                let (id, mut lanes) = (Uuid::from_u128(number), vec![LaneSpace::default(); 4]);
+                let id = Uuid::from_u128(number);
+                let mut lanes = vec![LaneSpace::default(); 4];
                 for shard in self.shards.iter().filter(|shard| shard.lane.0 == id) {
                     let lane = &mut lanes[shard.lane.1 as usize];
-                    (lane.quota, lane.used.extents) =
-                        (lane.quota + shard.quota, lane.used.extents + shard.used);
+                    lane.quota = lane.quota + shard.quota;
+                    lane.used.extents = lane.used.extents + shard.used;
                     lane.used.slabs = lane.used.extents.div_ceil(*gib);
                 }
                 (id, DeviceSpace { slabs: 253, slab_extents: *gib, staging: 0, lanes })
@@ -304,7 +308,8 @@ mod tests {
 
         /// Applies plans until there are none. Returns the extents moved.
         fn settle(&mut self, evacuating: &[Uuid], rebalancing: Rebalancing) -> u64 {
-            let (evacuating, mut moved) = (evacuating.iter().copied().collect(), 0);
+            let evacuating = evacuating.iter().copied().collect();
+            let mut moved = 0;
             for _ in 0..20 {
                 let moves = Planner::new(self.devices(), &evacuating, rebalancing).plan(self.shards.clone());
                 if moves.is_empty() {
@@ -321,7 +326,8 @@ mod tests {
 
     #[test]
     fn fully_provisioned_pool_fits_any_mix_of_devices() {
-        let (sizes, first) = ([1, 2, 7, 40], [Uuid::nil()]);
+        let sizes = [1, 2, 7, 40];
+        let first = [Uuid::nil()];
         for (mix, evacuating) in (0..64).flat_map(|mix| [(mix, &first[..0]), (mix, &first[..])]) {
             let mut pool =
                 Pool { sizes_gib: [1, 4, 16].map(|digit| sizes[mix / digit % 4]).into(), ..Pool::default() };

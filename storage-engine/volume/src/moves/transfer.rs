@@ -137,7 +137,9 @@ impl<P: Platform> Engine<P> {
     }
 
     async fn copy_and_commit(&self, planned: &PlannedMove, root: ShardMove) -> Result<(), MoveError> {
-        let (from, to, mut members) = (planned.shard.lane, planned.to, Vec::new());
+        let from = planned.shard.lane;
+        let to = planned.to;
+        let mut members = Vec::new();
         for pass in 0..PASSES {
             members =
                 self.update_members(&mut *self.placement.lock().await, (planned, root), members).await?;
@@ -186,7 +188,8 @@ impl<P: Platform> Engine<P> {
 
     /// Completes the moves that were interrupted between steps 4 and 5. Runs whenever devices have been attached.
     pub(crate) async fn recover_moves(&self, map: &mut PlacementMap) -> Result<(), EngineError> {
-        let (state, remnants) = (self.state()?, map.remnants());
+        let state = self.state()?;
+        let remnants = map.remnants();
         for &(shard, pool, to, _) in remnants.iter().filter(|remnant| remnant.3 == ShardStage::Incoming) {
             let source = remnants
                 .iter()
@@ -223,7 +226,8 @@ impl<P: Platform> Engine<P> {
     /// Deletes the remnants of shards that have a live copy, and those whose other copy was on a lost device.
     pub(super) async fn delete_remnants(&self) -> Result<(), MoveError> {
         let map = self.placement.lock().await;
-        let (state, remnants) = (self.state()?, map.remnants());
+        let state = self.state()?;
+        let remnants = map.remnants();
         let is_obsolete = |&&(shard, pool, ..): &&(ShardId, Uuid, LaneId, ShardStage)| {
             let is_alone = remnants.iter().filter(|other| (other.0, other.1) == (shard, pool)).count() == 1;
             let is_complete = complete_replica(&map, &state, shard, pool).is_some()

@@ -104,8 +104,10 @@ mod tests {
 
     /// Records a volume while `devices` are attached. Returns the devices of its replica.
     fn open(state: &mut State, volume: u128, parent: Option<u128>, devices: &[u128]) -> Vec<u128> {
-        let (volume, devices) = (Uuid::from_u128(volume), devices.iter().copied().map(Uuid::from_u128));
-        let (assigned, attached) = ([vec![(volume, POOL)]], [(POOL, devices.collect())].into());
+        let volume = Uuid::from_u128(volume);
+        let devices = devices.iter().copied().map(Uuid::from_u128);
+        let assigned = [vec![(volume, POOL)]];
+        let attached = [(POOL, devices.collect())].into();
         let parents = BTreeMap::from_iter(parent.map(|parent| (0, Uuid::from_u128(parent))));
         state.record_links(volume, &assigned, &parents, &attached);
         state.record_replicas(volume, &assigned, &attached)[0][0].devices.iter().map(Uuid::as_u128).collect()

@@ -238,7 +238,8 @@ mod tests {
 
     #[test]
     fn unknown_rows_are_rejected_and_save_replaces_all_rows() {
-        let (store, state) = (Rc::<FakeStore>::default(), State::new(id(1)));
+        let store = Rc::<FakeStore>::default();
+        let state = State::new(id(1));
         with_metadata(&store, id(2), async |_| ());
         store.rows.borrow_mut().insert(b"future/key".to_vec(), b"1".to_vec());
         assert!(matches!(rows::load(&store), Err(StateError::Schema(_))));

@@ -325,7 +325,8 @@ mod tests {
 
     #[test]
     fn new_replica_waits_until_its_predecessor_in_the_pool_is_freed() {
-        let (mut state, assigned) = (degraded(), [vec![(id(31), POOL)]]);
+        let mut state = degraded();
+        let assigned = [vec![(id(31), POOL)]];
         assert!(state.record_replicas(VOLUME, &assigned, &only(DEVICE))[0].is_empty());
         state.remove_replicas(VOLUME, &[id(21)].into());
         assert_eq!(state.record_replicas(VOLUME, &assigned, &only(DEVICE))[0].len(), 1);
@@ -354,7 +355,8 @@ mod tests {
     #[test]
     fn revived_volume_gets_no_replica_until_its_old_data_is_freed() {
         let [pool, old, new] = [11, 12, 13].map(Uuid::from_u128);
-        let (mut state, usable) = (State::new(Uuid::nil()), [(pool, [DEVICE].into())].into());
+        let mut state = State::new(Uuid::nil());
+        let usable = [(pool, [DEVICE].into())].into();
         state.record_replicas(VOLUME, &[vec![(old, pool)]], &usable);
         state.delete_volume(VOLUME);
         assert!(state.record_replicas(VOLUME, &[vec![(new, pool)]], &usable).is_empty());

@@ -84,14 +84,16 @@ impl SimBucket {
         is_put: bool,
         effect: impl FnOnce(&Cluster) -> T + 'static,
     ) -> Result<T, BackupError> {
-        let (cluster, store, world) =
-            (Rc::clone(&self.cluster), &self.cluster.backups.store, &self.cluster.world);
+        let cluster = Rc::clone(&self.cluster);
+        let store = &self.cluster.backups.store;
+        let world = &self.cluster.world;
         if self.reads.is_some() {
             return Ok(effect(&cluster));
         }
         store.requests.update(|requests| requests + 1);
         let fault = store.fault.get().filter(|(_, end)| world.now() < *end).map(|(fault, _)| fault);
-        let (mut random, cause) = (cluster.simulation.random(), || "injected fault".to_owned());
+        let mut random = cluster.simulation.random();
+        let cause = || "injected fault".to_owned();
         let error = match fault {
             Some(Fault::Unreachable) => Some(BackupError::Unreachable(cause())),
             Some(Fault::Denied) => Some(BackupError::Denied(cause())),

@@ -86,8 +86,9 @@ fn set_contents(contents: &Contents, snapshots: &SnapshotModel, head: &mut Model
 impl Cluster {
     /// Records a committed volume record, before the snapshot model does.
     pub(crate) fn observe_population(&self, id: VolumeId, volume: &Volume, head: &mut Model) {
-        let (mut model, snapshots, history) =
-            (self.backups.model.borrow_mut(), self.snapshots.borrow(), &volume.history);
+        let mut model = self.backups.model.borrow_mut();
+        let snapshots = self.snapshots.borrow();
+        let history = &volume.history;
         let contents = match &history.population {
             // The snapshot model follows the revert of a promotion.
             Some(_) if history.reverting.is_some() => {
@@ -120,9 +121,11 @@ impl Cluster {
 
     /// Checks the backups that the latest state has completed, and notes those that it has deleted.
     pub(crate) fn observe_backups(self: &Rc<Self>) {
-        let (versioned, mut model) = (self.versioned_state(), self.backups.model.borrow_mut());
-        let (backups, incarnation, mut current) =
-            (&versioned.state.backups, versioned.revision.incarnation, BTreeSet::new());
+        let versioned = self.versioned_state();
+        let mut model = self.backups.model.borrow_mut();
+        let backups = &versioned.state.backups;
+        let incarnation = versioned.revision.incarnation;
+        let mut current = BTreeSet::new();
         for series in backups.series.values() {
             model
                 .sources
@@ -155,7 +158,8 @@ impl Cluster {
     ) -> Result<BTreeSet<String>, String> {
         let reads = Rc::default();
         let bucket = SimBucket { cluster: Rc::clone(self), reads: Some(Rc::clone(&reads)) };
-        let (repository, mut image) = (Repository::new(bucket, self.backups.key()), Image::default());
+        let repository = Repository::new(bucket, self.backups.key());
+        let mut image = Image::default();
         let manifest = {
             let mut restore = pin!(async {
                 let manifest = repository.manifest(name).await?;

@@ -101,13 +101,16 @@ impl Operator {
 
     /// Starts a random request.
     pub(crate) fn act_on_backups(self: &Rc<Self>, random: &mut Random) {
-        let (state, target) = (self.cluster.state(), format!("backupTargets/{TARGET}"));
+        let state = self.cluster.state();
+        let target = format!("backupTargets/{TARGET}");
         let visible = state.volumes.iter().filter(|(_, volume)| !volume.is_hidden());
         let volumes = Vec::from_iter(visible.map(|(id, volume)| format!("volumes/{}", volume.identity(*id))));
         let own = state.backups.series.values().flat_map(|series| {
             state.backups.all_of(series).map(|(number, _)| format!("{}.{number}", series.id))
         });
-        let (own, existing, snapshots) = (Vec::from_iter(own), self.existing_backups(), listed(&state));
+        let own = Vec::from_iter(own);
+        let existing = self.existing_backups();
+        let snapshots = listed(&state);
         // The oracle does not know which blocks of a new volume a damaged drive may lose.
         let may_add = state.volumes.len() < RECORDS_MAX && !self.cluster.settings.faults.damages_drives();
         let Some(volume) = volumes.get(random.index(volumes.len().max(1))).cloned() else { return };
@@ -118,7 +121,8 @@ impl Operator {
             }
             3..7 if may_add && !existing.is_empty() => {
                 let source = resource_name(&random.pick(&existing).uid());
-                let (volume, poll_seconds) = (Some(new_volume(random)), u32::from(!random.one_in(3)));
+                let volume = Some(new_volume(random));
+                let poll_seconds = u32::from(!random.one_in(3));
                 let request = RestoreBackupRequest { source, volume, poll_seconds };
                 self.spawn_on_node(format!("restore {}", request.source), async |it| {
                     it.restore_backup(request).await
@@ -170,16 +174,20 @@ impl Operator {
     }
 
     fn import_image(self: &Rc<Self>, random: &mut Random) {
-        let (extents, mut image, mut batches) = (random.between(1, 3), Image::default(), Vec::new());
+        let extents = random.between(1, 3);
+        let mut image = Image::default();
+        let mut batches = Vec::new();
         for extent in 0..extents {
             let offset =
                 extent * EXTENT_BYTES + random.below(self.cluster.settings.blocks) * BLOCK_BYTES as u64;
-            let (range, mut data) = (offset..offset + BLOCK_BYTES as u64, vec![0; BLOCK_BYTES]);
+            let range = offset..offset + BLOCK_BYTES as u64;
+            let mut data = vec![0; BLOCK_BYTES];
             Value::new(random).fill(offset / BLOCK_BYTES as u64, &mut data);
             image.apply(range.clone(), &data);
             batches.push(Ok(vec![DataRange { range, data: data.into() }]));
         }
-        let (size_bytes, replica_count) = (extents * EXTENT_BYTES, random.between(1, 2) as u32);
+        let size_bytes = extents * EXTENT_BYTES;
+        let replica_count = random.between(1, 2) as u32;
         let request = CreateVolumeRequest { size_bytes, replica_count, ..new_volume(random) };
         self.cluster.backups.model.borrow_mut().imports.insert(request.display_name.clone(), image);
         self.spawn_on_node(format!("import {}", request.display_name), async |it| {
@@ -190,7 +198,9 @@ impl Operator {
     fn export_image(self: &Rc<Self>, source: SnapshotRef) {
         let name = self.resource_name(source);
         self.spawn_on_node(format!("export {name}"), async move |it| {
-            let (mut image, mut bytes, cluster) = (Image::default(), 0, &it.0.cluster);
+            let mut image = Image::default();
+            let mut bytes = 0;
+            let cluster = &it.0.cluster;
             let receive = async |size, batch: Batch| {
                 batch.ranges.into_iter().for_each(|part| image.apply(part.range, &part.data));
                 bytes = size;
@@ -218,7 +228,9 @@ impl Operator {
         for (key, series) in &state.backups.series {
             let complete = state.backups.of(series.id).map(|(number, _)| number).filter(|_| deletes_all);
             let unwanted = complete.chain(series.failed.as_ref().map(|(number, ..)| *number)).next();
-            let (key, id, problem) = (key.clone(), series.id, Some(format!("{series:?}")));
+            let key = key.clone();
+            let id = series.id;
+            let problem = Some(format!("{series:?}"));
             if let Some(name) = series.schedules.keys().next().cloned() {
                 self.change_backups(BackupChange::SetSchedule { key, new_series: id, name, policy: None })
                     .await;
@@ -261,7 +273,8 @@ impl Operator {
 
 impl Harness {
     async fn end_jobs(&self, deletes_all: bool) -> Result<(), String> {
-        let (cluster, mut last) = (&self.cluster, String::new());
+        let cluster = &self.cluster;
+        let mut last = String::new();
         let ended = async {
             while let Some(problem) = self.operator.end_next_job(&cluster.state(), deletes_all).await {
                 last = problem;
@@ -276,7 +289,8 @@ impl Harness {
     /// Waits for all jobs, and deletes the series of earlier control planes. The target must then have only what the
     /// other backups need, and get no further request.
     pub(crate) async fn finish_backups(&self, random: &mut Random) -> Result<(), String> {
-        let (cluster, backups) = (&self.cluster, &self.cluster.backups);
+        let cluster = &self.cluster;
+        let backups = &self.cluster.backups;
         cluster.heal_bucket().await;
         self.end_jobs(false).await?;
         self.end_jobs(random.one_in(4)).await?;
@@ -301,8 +315,10 @@ impl Harness {
     }
 
     fn find_leak(&self) -> Option<String> {
-        let (state, backups) = (self.cluster.state(), &self.cluster.backups);
-        let (model, objects) = (backups.model.borrow(), backups.store.objects.borrow());
+        let state = self.cluster.state();
+        let backups = &self.cluster.backups;
+        let model = backups.model.borrow();
+        let objects = backups.store.objects.borrow();
         // The next backup extends the newest one, even if that is deleted.
         let parents = state
             .backups

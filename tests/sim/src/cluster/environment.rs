@@ -61,7 +61,8 @@ impl SimEnvironment {
         &self,
         handler: impl AsyncFnOnce(Rc<Process>) -> Option<T> + Clone + 'static,
     ) -> Result<T, ControlError> {
-        let (cluster, deadline) = (self.cluster(), self.world.now() + CALL_TIMEOUT);
+        let cluster = self.cluster();
+        let deadline = self.world.now() + CALL_TIMEOUT;
         let leader = || self.raft.member().map(|member| member.status().leader);
         while self.world.now() < deadline {
             let known = leader().ok_or(ControlError::NotInCluster)?;
@@ -162,11 +163,12 @@ impl Environment for SimEnvironment {
         volume: VolumeId,
         scope: OpenScope,
     ) -> Option<RemoteReplicas> {
-        let (address, is_listing): (SocketAddr, _) =
-            (address.parse().ok()?, matches!(scope, OpenScope::Assigned));
+        let address: SocketAddr = address.parse().ok()?;
+        let is_listing = matches!(scope, OpenScope::Assigned);
         let handler = async move |process: Rc<Process>| {
             let agent = process.agent.get()?;
-            let (local, opened) = (agent.local(), agent.open_replicas(volume, scope).await.ok()?);
+            let local = agent.local();
+            let opened = agent.open_replicas(volume, scope).await.ok()?;
             Some(RemoteReplicas { address, node: Some(local.node), instance: local.instance, opened })
         };
         let to = self.cluster().network.resolve(address.port().into())?;

@@ -314,7 +314,8 @@ impl Cluster {
         let drift_ppm = random.below(2 * DRIFT_PPM_MAX + 1) as i32 - DRIFT_PPM_MAX as i32;
         let world =
             self.simulation.start(ProcessSettings { drift_ppm, ..ProcessSettings::named(&machine.name) });
-        let (network, drives) = (self.network.clone(), Rc::clone(&machine.drives));
+        let network = self.network.clone();
+        let drives = Rc::clone(&machine.drives);
         let journal_positions = Rc::clone(&machine.journal_positions);
         let node =
             SimNode { world: world.clone(), machine: machine.index, network, drives, journal_positions };
@@ -402,12 +403,17 @@ impl Cluster {
 
     /// Makes one attempt to add a machine to the Raft group, with a new join token.
     async fn join(self: &Rc<Self>, machine: &Machine, node: NodeId) -> Option<()> {
-        let (new, hash) = (machine.as_member(&self.network), self.world.random().to_string());
-        let (disk, cluster, index) = (new.disk, Rc::clone(self), machine.index);
-        let (name, address) = (machine.name.clone(), new.address.clone());
+        let new = machine.as_member(&self.network);
+        let hash = self.world.random().to_string();
+        let disk = new.disk;
+        let cluster = Rc::clone(self);
+        let index = machine.index;
+        let name = machine.name.clone();
+        let address = new.address.clone();
         let request = JoinRequest { token_hash: hash.clone(), disk, node: Some(node), name, address };
         let handler = async move |leader: Rc<Process>| {
-            let (environment, now_ms) = (&leader.environment, now_ms(&leader.world));
+            let environment = &leader.environment;
+            let now_ms = now_ms(&leader.world);
             let identity = environment.identity()?;
             environment
                 .propose(Command::AddToken { hash, expires_at_ms: now_ms + TOKEN_TTL_MS })
@@ -487,7 +493,8 @@ impl Cluster {
     }
 
     fn observe(self: &Rc<Self>, member: &SimMember) {
-        let (revision, state) = (revision(member), member.state());
+        let revision = revision(member);
+        let state = member.state();
         if revision <= self.latest.borrow().revision || !state.members.contains_key(&member.identity().id) {
             return;
         }
@@ -554,7 +561,8 @@ impl Cluster {
         (from, to): (usize, usize),
         handler: impl AsyncFnOnce(Rc<Process>) -> Option<T> + 'static,
     ) -> Option<T> {
-        let (cluster, process) = (Rc::clone(self), self.machines.borrow().get(to)?.process()?);
+        let cluster = Rc::clone(self);
+        let process = self.machines.borrow().get(to)?.process()?;
         let exchange = async move {
             let transmit = async |from, to| {
                 cluster.world.sleep(cluster.latency() + cluster.network.retransmission_delay(from, to)).await;

@@ -63,7 +63,8 @@ impl Medium {
     /// Returns the faults to inject while the workload runs.
     pub(super) fn faults(self, random: &mut Random) -> Faults {
         let per_million = *random.pick(&PER_MILLION);
-        let (replicas, worst) = (Replicas::One, Guarantee::Reported);
+        let replicas = Replicas::One;
+        let worst = Guarantee::Reported;
         let min_gap = if self == Self::TransientErrors { TRANSIENT_ERROR_GAP } else { 0 };
         let inject =
             |zones, faults| Faults::random(Injector { zones, faults, replicas, worst, per_million, min_gap });

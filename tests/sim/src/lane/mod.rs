@@ -182,8 +182,10 @@ impl Engine {
     async fn run_process(&self, epoch: u32, random: &mut Random) {
         let world = self.simulation.start(ProcessSettings::named(&format!("process {epoch}")));
         let process_state = Rc::<ProcessState>::default();
-        let (engine, task_world, task, mut fork) =
-            (self.clone(), world.clone(), Rc::clone(&process_state), random.fork());
+        let engine = self.clone();
+        let task_world = world.clone();
+        let task = Rc::clone(&process_state);
+        let mut fork = random.fork();
         world.spawn(async move {
             let Some(lanes) = engine.open(&task_world, epoch).await else { return };
             let workers = fork.between(1, 12) as u32;
@@ -294,7 +296,8 @@ impl Engine {
 
     /// Reopens the lanes and checks every block against the model.
     async fn verify(&self, random: &mut Random) {
-        let (engine, fork) = (self.clone(), random.fork());
+        let engine = self.clone();
+        let fork = random.fork();
         self.run_verifier(async move |world| {
             if let Some(lanes) = engine.open(&world, u32::MAX).await {
                 engine.read_all(&world, &lanes, fork).await;
@@ -305,7 +308,8 @@ impl Engine {
 
     /// Damages the idle device and checks that the damage is detected.
     async fn verify_damage(&self, damage: Damage, random: &mut Random) {
-        let (engine, mut fork) = (self.clone(), random.fork());
+        let engine = self.clone();
+        let mut fork = random.fork();
         self.run_verifier(async move |world| {
             // Wait for the previous process's I/O to finish.
             while engine.device.in_flight() > 0 {
@@ -343,7 +347,8 @@ impl Engine {
     async fn run_verifier(&self, work: impl AsyncFnOnce(SimWorld) + 'static) {
         let world = self.simulation.start(ProcessSettings::named("verifier"));
         let done = Rc::new(Notify::new());
-        let (task_world, finished) = (world.clone(), Rc::clone(&done));
+        let task_world = world.clone();
+        let finished = Rc::clone(&done);
         world.spawn(async move {
             work(task_world).await;
             finished.notify_one();

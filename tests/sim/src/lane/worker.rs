@@ -109,7 +109,8 @@ impl Worker {
                 let shard = &mut state.shards[Shard::index_of(extent)];
                 if !shard.is_busy(extent, blocks) {
                     let version = shard.start(extent, blocks, self.world.simulation().now_ns());
-                    let (shard, order) = (shard.slot, shard.order);
+                    let order = shard.order;
+                    let shard = shard.slot;
                     let extent = Shard::extent(extent);
                     return (Change { shard, extent, version, origin: Origin::Shard }, order);
                 }

@@ -140,7 +140,8 @@ impl RaftDriver {
                     drop(waiter.send(completion));
                 }
             }
-            let (revision, state) = (revision(member), member.state());
+            let revision = revision(member);
+            let state = member.state();
             if state.members.contains_key(&member.identity().id)
                 && self.revision.replace(Some(revision)) != Some(revision)
             {

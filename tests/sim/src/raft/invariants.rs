@@ -45,7 +45,8 @@ fn check_contains(state: &State, numbers: &BTreeSet<usize>) -> Result<(), String
 
 impl Invariants {
     pub(crate) fn check(&mut self, member: &SimMember) -> Result<(), String> {
-        let (id, status) = (member.identity().id, member.status());
+        let id = member.identity().id;
+        let status = member.status();
         if status.role == Role::Leader {
             let leader = *self.leaders.entry(status.term).or_insert(id);
             if leader != id {

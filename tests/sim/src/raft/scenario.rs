@@ -50,7 +50,8 @@ impl Scenario for RaftScenario {
         // Low rates keep the group healthy enough to reach more states.
         let corrupt_one_in = random.one_in(5).then(|| *random.pick(&[4, 40, 400]));
         let (members, blocked, invariants, commands) = Default::default();
-        let (simulation, is_faulty) = (simulation.clone(), Cell::new(true));
+        let simulation = simulation.clone();
+        let is_faulty = Cell::new(true);
         let group =
             Rc::new(Group { simulation, members, blocked, is_faulty, corrupt_one_in, invariants, commands });
         group.simulation.run(group.play(&mut random))?.map_err(RunError::Failed)
@@ -82,13 +83,15 @@ fn control_member(number: u64) -> ControlMember {
 
 impl Group {
     async fn play(self: &Rc<Self>, random: &mut Random) -> Result<(), String> {
-        let (world, size) = (self.simulation.world(), *random.pick(&[1, 1, 3, 3, 5]));
+        let world = self.simulation.world();
+        let size = *random.pick(&[1, 1, 3, 3, 5]);
         let founders = (1..=size).map(|number| (MemberId(number), control_member(number))).collect();
         for number in 1..=size {
             let machine = self.add_machine(MemberId(number), number);
             bootstrap(&mut machine.database.clone(), machine.identity, &founders).expect("bootstrap member");
         }
-        let (grows, loses_quorum) = (size == 1 && self.corrupt_one_in.is_none(), random.one_in(4));
+        let grows = size == 1 && self.corrupt_one_in.is_none();
+        let loses_quorum = random.one_in(4);
         let faults = async {
             for _ in 0..FAULT_TICKS {
                 world.sleep(TICK).await;
@@ -160,7 +163,8 @@ impl Group {
 
     fn start(self: &Rc<Self>, machine: Rc<Machine>) {
         let world = self.simulation.start(ProcessSettings::named(&format!("m{}", machine.identity.id)));
-        let (group, driver) = (Rc::clone(self), Rc::<RaftDriver>::default());
+        let group = Rc::clone(self);
+        let driver = Rc::<RaftDriver>::default();
         machine.process.replace(Some((world.process(), Rc::clone(&driver))));
         // The limits are small, so that snapshots are frequent and have several chunks.
         let bugs = self.simulation.bugs();
@@ -190,8 +194,10 @@ impl Group {
     }
 
     fn inject_fault(&self, random: &mut Random) {
-        let (machines, mut blocked) = (self.machines(), self.blocked.borrow_mut());
-        let (machine, ids) = (random.pick(&machines), machines.iter().map(|other| other.identity.id));
+        let machines = self.machines();
+        let mut blocked = self.blocked.borrow_mut();
+        let machine = random.pick(&machines);
+        let ids = machines.iter().map(|other| other.identity.id);
         let id = machine.identity.id;
         match random.below(150) {
             0..3 => self.cut_power(machine, random),
@@ -204,7 +210,8 @@ impl Group {
     }
 
     fn send(&self, mut envelope: Envelope) {
-        let (mut random, is_faulty) = (self.simulation.random(), self.is_faulty.get());
+        let mut random = self.simulation.random();
+        let is_faulty = self.is_faulty.get();
         if matches!(envelope.body, Body::ChunkRequest { chunk: 0, .. }) {
             self.simulation.cover("Raft snapshots");
         }
@@ -216,7 +223,8 @@ impl Group {
             corrupt(&mut envelope, &mut random);
         }
         for _ in 0..1 + u32::from(is_faulty && random.one_in(50)) {
-            let (driver, envelope) = (Rc::clone(&driver), envelope.clone());
+            let driver = Rc::clone(&driver);
+            let envelope = envelope.clone();
             let delay_ms =
                 if is_faulty && random.one_in(30) { random.below(2_000) } else { 10 * random.below(10) };
             self.simulation.after(Duration::from_millis(delay_ms), move || driver.receive(envelope));
@@ -225,7 +233,8 @@ impl Group {
 
     /// Restarts the machines that are down, and sends requests, most of them to the leader.
     async fn run_client(self: &Rc<Self>) {
-        let (world, mut random) = (self.simulation.world(), self.simulation.random());
+        let world = self.simulation.world();
+        let mut random = self.simulation.random();
         loop {
             for machine in self.machines() {
                 match self.driver(machine.identity.id) {
@@ -236,7 +245,8 @@ impl Group {
             }
             let any = self.driver(random.pick(&self.machines()).identity.id);
             if let Some(driver) = self.leader().filter(|_| !random.one_in(3)).or(any) {
-                let (group, mut random) = (Rc::clone(self), random.fork());
+                let group = Rc::clone(self);
+                let mut random = random.fork();
                 world.spawn(async move { group.request(&driver, &mut random).await });
             }
             world.sleep(Duration::from_millis(random.below(120))).await;
@@ -259,15 +269,20 @@ impl Group {
             }
         } else if random.one_in(4) {
             // Without a request key, applying this command twice shows only in the revision.
-            let (node, name, instance) = (NodeId(Uuid::nil()), "plain".to_owned(), Instance(Uuid::nil()));
-            let (member, addresses, topology) = (MemberId(1), Vec::new(), BTreeMap::new());
+            let node = NodeId(Uuid::nil());
+            let name = "plain".to_owned();
+            let instance = Instance(Uuid::nil());
+            let member = MemberId(1);
+            let addresses = Vec::new();
+            let topology = BTreeMap::new();
             propose(None, Command::RegisterNode { member, node, name, instance, addresses, topology }).await;
         } else {
             let number =
                 if random.one_in(3) { random.index(self.commands.get() + 1) } else { self.commands.get() };
             self.commands.update(|count| count.max(number + 1));
             // Applying a retry a second time would fail, because the credential exists.
-            let (certificate, role) = (String::new(), CredentialRole::Viewer);
+            let certificate = String::new();
+            let role = CredentialRole::Viewer;
             let credential = Credential { certificate, role, expires_at_ms: u64::MAX };
             match propose(Some(number.to_string()), Command::AddCredential { name: name(number), credential })
                 .await
@@ -319,7 +334,8 @@ impl Group {
     }
 
     async fn check_convergence(&self) -> Result<(), String> {
-        let (world, drivers) = (self.simulation.world(), self.drivers());
+        let world = self.simulation.world();
+        let drivers = self.drivers();
         let applied = |driver: &Rc<RaftDriver>| driver.member().map(|member| member.applied().index);
         let is_equal = || {
             drivers.iter().all(|driver| applied(driver).is_some() && applied(driver) == applied(&drivers[0]))

@@ -92,7 +92,8 @@ pub(super) async fn overcommitted_pool_fills(h: &Harness) {
     let pools = h.cluster.state().pools;
     let fitting =
         pools.values().map(|pool| pool.capacity_bytes / EXTENT_BYTES).min().expect("there are pools");
-    let (extents, block) = (fitting + 16, |extent| extent * u64::from(EXTENT_BLOCKS));
+    let extents = fitting + 16;
+    let block = |extent| extent * u64::from(EXTENT_BLOCKS);
     let grow = |extents| Request::UpdateVolume {
         volume: h.volume_id(),
         update: VolumeUpdate { bytes: Some(extents * EXTENT_BYTES), ..VolumeUpdate::default() },
@@ -103,7 +104,8 @@ pub(super) async fn overcommitted_pool_fills(h: &Harness) {
     }
     h.execute(grow(extents)).await;
     h.settle().await;
-    let (node, mut extent) = (h.primary().await, 0);
+    let node = h.primary().await;
+    let mut extent = 0;
     let write = async |extent| h.path(node).write(block(extent)..block(extent) + 1, h.value()).await;
     while extent < extents - 1 && write(extent).await.is_ok() {
         extent += 1;
@@ -145,7 +147,8 @@ pub(super) async fn deletions_in_full_pool(h: &Harness) {
     }
     // The second extent gets no home, so folding it needs space.
     h.write_block(0).await;
-    let (mut volumes, mut snapshots) = (vec![h.volume_id()], vec![h.snapshot().await]);
+    let mut volumes = vec![h.volume_id()];
+    let mut snapshots = vec![h.snapshot().await];
     for access in [Access::ReadWrite, Access::ReadOnly] {
         h.overwrite().await;
         let source = h.snapshot().await;

@@ -9,9 +9,11 @@ use crate::harness::Harness;
 /// The primary of a copy loses power. The copy then moves, and its clone outlives the original.
 pub(super) async fn clone_inherits_from_a_copy(h: &Harness) {
     h.overwrite().await;
-    let (original, source) = (h.volume_id(), h.snapshot().await);
+    let original = h.volume_id();
+    let source = h.snapshot().await;
     h.overwrite().await;
-    let (pools, node) = (h.volume().pools(), h.primary().await);
+    let pools = h.volume().pools();
+    let node = h.primary().await;
     let copy = h.retry("copy a snapshot", async || h.operator.copy_snapshot(source, 2).await).await;
     h.sleep_ms(h.random().below(500)).await;
     h.cut_power(node);

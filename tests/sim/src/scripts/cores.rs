@@ -40,7 +40,9 @@ async fn ensure_spread(h: &Harness, node: usize, cores: u64) {
 
 /// Fails the first drive of a single node, and rebuilds its data on a new one.
 async fn replace_drive(h: &Harness, lanes: u32) {
-    let (machine, drive, epoch) = (h.cluster.machine(0), h.drive(0, 0), h.volume().primary_epoch);
+    let machine = h.cluster.machine(0);
+    let drive = h.drive(0, 0);
+    let epoch = h.volume().primary_epoch;
     drive.is_broken.set(true);
     drive.device.fail();
     h.wait("the drive's failure", || {
@@ -175,7 +177,8 @@ pub(super) async fn forwarded_write_outlives_connection(h: &Harness) {
 pub(super) async fn forwarded_write_outlives_primary(h: &Harness) {
     let [old, new] = h.roles().await;
     h.write(old, 0).await;
-    let (path, value) = (h.path(old), h.value());
+    let path = h.path(old);
+    let value = h.value();
     h.cluster.control_blocked.borrow_mut().insert(old);
     pause_forwarding(&process(h, new));
     h.cluster.world.spawn(async move { drop(path.write(0..1, value).await) });

@@ -26,7 +26,8 @@ async fn wait_until_missing(h: &Harness, drive: &Drive) {
 /// Restarts a node with both roots of one lane corrupt, and also the first journal block, from which the lane could
 /// be replayed (PROTOCOL S22). Returns their addresses and original contents.
 async fn corrupt_lane(h: &Harness, node: usize) -> [(u64, Content); 3] {
-    let (drive, lane) = (h.drive(node, 0), 1);
+    let drive = h.drive(node, 0);
+    let lane = 1;
     h.cut_power(node);
     let [even, odd] = Slot::BOTH.map(|slot| drive.layout.root(lane, slot).first);
     let first = drive.layout.journal_block(lane, Root::empty(lane).tail);
@@ -60,8 +61,8 @@ pub(super) async fn corrupt_drive_is_replaced(h: &Harness) {
 pub(super) async fn failing_drive_is_evacuated(h: &Harness) {
     let [primary, node] = h.roles().await;
     h.write(primary, 0).await;
-    let (drive, device) =
-        (h.drive(node, 0), || h.cluster.state().devices.get(&DeviceId(h.drive(node, 0).id)).cloned());
+    let drive = h.drive(node, 0);
+    let device = || h.cluster.state().devices.get(&DeviceId(h.drive(node, 0).id)).cloned();
     drive.smart.set(Some(ashlar_io::Smart { critical_warning: 0x15, ..Default::default() }));
     let is_reported = || h.cluster.state().conditions.keys().any(|key| key.kind == "DeviceFailing");
     h.wait("the condition", is_reported).await;
@@ -107,7 +108,8 @@ fn unused_drive(h: &Harness) -> Rc<Drive> {
 /// Requests the removal of `drive`, and places a segment in its pool before the pool's capacity is updated.
 async fn remove_and_grow(h: &Harness, drive: &Drive) {
     let process = h.cluster.machine(0).process().expect("the node is running");
-    let (agent, id) = (Rc::clone(process.agent.get().expect("the node has started")), drive.id);
+    let agent = Rc::clone(process.agent.get().expect("the node has started"));
+    let id = drive.id;
     crate::rpc::run_in(&process.world, async move { agent.remove_device(id).await }).await;
     h.grow().await;
     h.ensure(h.volume().pools().len() == 2, "the new segment avoided the drive's pool").await;

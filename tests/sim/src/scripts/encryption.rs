@@ -132,7 +132,8 @@ pub(super) async fn drives_recover_during_a_rotation(h: &Harness) {
 /// A backup of the control plane from before a rotation does not bring the old key back into use.
 pub(super) async fn restore_keeps_the_newer_master_key(h: &Harness) {
     set_up(h, 2).await;
-    let (backup, key) = (h.cluster.versioned_state(), h.cluster.keys.add());
+    let backup = h.cluster.versioned_state();
+    let key = h.cluster.keys.add();
     h.retry("activate the key", async || h.operator.activate(key).await.then_some(())).await;
     h.retry("finish the rotation", async || h.operator.needs_only(key).await.then_some(())).await;
     h.cluster.bootstrap(&h.cluster.machine(h.random().index(3)), Some(backup));

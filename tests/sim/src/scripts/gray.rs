@@ -29,13 +29,15 @@ impl Harness {
 
     /// Checks that `condition` holds within the deadline, and that I/O is fast from then on.
     async fn ensure_routed_around(&self, what: &str, condition: impl Fn() -> bool) {
-        let (world, mut slow_requests) = (&self.cluster.world, 0);
+        let world = &self.cluster.world;
+        let mut slow_requests = 0;
         let deadline = world.now() + DEADLINE;
         self.wait(what, || condition() && self.serving().is_some()).await;
         self.ensure(world.now() < deadline, &format!("{what} took too long")).await;
         for _ in 0..20 {
             self.sleep_ms(130).await;
-            let (primary, start) = (self.primary().await, world.now());
+            let primary = self.primary().await;
+            let start = world.now();
             self.write(primary, 0).await;
             self.read(primary, 0).await;
             slow_requests += u32::from(world.now().since(start) > FAST);
@@ -132,7 +134,8 @@ pub(super) async fn starved_leader(h: &Harness) {
 pub(super) async fn starved_leader_waits_longer(h: &Harness) {
     let leader = h.leading_primary().await;
     let body = async {
-        let (peer, process) = ((leader + 1) % 3, h.cluster.leader().expect("the cluster has converged"));
+        let peer = (leader + 1) % 3;
+        let process = h.cluster.leader().expect("the cluster has converged");
         let is_aware = || {
             let member = process.environment.raft.member().expect("the leader is running");
             member
@@ -185,7 +188,8 @@ pub(super) async fn all_links_lossy(h: &Harness) {
 
 /// The primary's large packets are dropped. It is named, but keeps the volume, because its data cannot be copied.
 pub(super) async fn primary_drops_large_packets(h: &Harness) {
-    let (primary, world) = (h.primary().await, &h.cluster.world);
+    let primary = h.primary().await;
+    let world = &h.cluster.world;
     h.write(primary, 0).await;
     let body = async {
         let deadline = world.now() + DEADLINE;

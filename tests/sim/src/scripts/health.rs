@@ -14,7 +14,8 @@ const OUTAGE_MS: u64 = 14_000;
 /// Starts a write, lets the outage last, and checks that `observer` blames `culprit` in a condition of this kind.
 async fn expect(h: &Harness, observer: usize, kind: Kind, culprit: Object) {
     if let Some(primary) = h.serving() {
-        let (path, value) = (h.path(primary), h.value());
+        let path = h.path(primary);
+        let value = h.value();
         h.cluster.world.spawn(async move { drop(path.write(0..1, value).await) });
     }
     h.sleep_ms(OUTAGE_MS).await;

@@ -67,7 +67,8 @@ pub(super) async fn pool_is_imported_in_parts(h: &Harness) {
     let [from, to] = h.roles().await;
     h.write(from, 0).await;
     h.write(from, SECOND_SHARD).await;
-    let (drives, machine) = (move_drives(h, from, to).await, h.cluster.machine(to));
+    let drives = move_drives(h, from, to).await;
+    let machine = h.cluster.machine(to);
     for accept_missing_devices in [false, true] {
         let options = ImportOptions { accept_missing_devices, ..ImportOptions::default() };
         let is_imported = h.operator.import(&machine, &drives[..1], options).await;
@@ -118,7 +119,8 @@ pub(super) async fn deleted_volume_is_freed_after_restore(h: &Harness) {
     let [primary, from, to] = h.roles().await;
     h.write(primary, 0).await;
     h.sleep_ms(1_000).await;
-    let (backup, drives) = (h.cluster.versioned_state(), move_drives(h, from, to).await);
+    let backup = h.cluster.versioned_state();
+    let drives = move_drives(h, from, to).await;
     h.start(from);
     h.cluster.bootstrap(&h.cluster.machine(primary), Some(backup));
     h.wait("the adoption", || {

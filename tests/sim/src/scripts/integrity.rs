@@ -68,7 +68,8 @@ fn loss_reported_by(h: &Harness, node: usize) -> Option<String> {
 /// overwritten, one accepted, and the next primary finds one intact again.
 pub(super) async fn lost_blocks_outlive_primaries(h: &Harness) {
     let [first, second, observer] = h.roles().await;
-    let (blocks, mut values) = ([0, 2, u64::from(EXTENT_BLOCKS)], Vec::new());
+    let blocks = [0, 2, u64::from(EXTENT_BLOCKS)];
+    let mut values = Vec::new();
     for block in blocks {
         values.push(h.write_block(block).await);
     }
@@ -90,7 +91,8 @@ pub(super) async fn lost_blocks_outlive_primaries(h: &Harness) {
     h.wait("the resync", || h.is_in_sync(first) && h.is_in_sync(second)).await;
     h.write_block(blocks[0]).await;
     h.wait("an overwritten block to leave the record", || lost_blocks(h) == blocks[1..]).await;
-    let (volume, sources) = (h.volume_id(), BTreeSet::new());
+    let volume = h.volume_id();
+    let sources = BTreeSet::new();
     request(h, IntegrityChange::AcceptLost { volume, blocks: 0..blocks[2], sources }).await;
     h.wait("the acceptance", || h.volume().integrity.acceptance.is_none()).await;
     h.ensure(lost_blocks(h) == blocks[2..], "the wrong blocks were accepted (C45)").await;

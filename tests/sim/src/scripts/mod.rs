@@ -332,7 +332,8 @@ pub struct Script {
 
 impl Script {
     async fn play(self, harness: Harness) -> Result<(), String> {
-        let (cluster, setup) = (&harness.cluster, self.setup);
+        let cluster = &harness.cluster;
+        let setup = self.setup;
         harness.boot(setup.nodes).await?;
         harness.create_volume(setup).await;
         harness.converge(Duration::ZERO).await?;
@@ -361,7 +362,9 @@ impl Scenario for Script {
     fn run(&self, simulation: &Simulation) -> Result<(), RunError> {
         let Setup { cores, lanes, cache, scrub, rebuild_after_s, .. } = self.setup;
         let mut settings = harness::settings(cache, simulation.bugs(), &mut simulation.random());
-        (settings.cores, settings.lanes, settings.scrub) = (cores.into(), lanes.into(), scrub);
+        settings.cores = cores.into();
+        settings.lanes = lanes.into();
+        settings.scrub = scrub;
         settings.rebuild_after = rebuild_after_s.map(Duration::from_secs);
         settings.slabs = self.setup.slabs;
         if self.setup.is_timed {

@@ -52,7 +52,8 @@ pub(super) async fn add_drive(h: &Harness, node: usize) -> [Rc<Drive>; 2] {
 
 /// Adds a drive with one to three lanes to the first node.
 async fn add_custom_drive(h: &Harness, slabs: u64, settings: DeviceSettings) -> Rc<Drive> {
-    let (machine, lanes) = (h.cluster.machine(0), h.random().between(1, 3) as u32);
+    let machine = h.cluster.machine(0);
+    let lanes = h.random().between(1, 3) as u32;
     let name = format!("n0/d{}", machine.drives.borrow().len());
     let drive = Rc::new(Drive::new(
         (&h.cluster.world, &h.cluster.keys),
@@ -84,7 +85,8 @@ pub(super) async fn set_paused(h: &Harness, is_paused: bool) {
 
 /// Writes to all extents at once.
 pub(super) async fn fill(h: &Harness) {
-    let (primary, extents) = (h.primary().await, h.volume().bytes / EXTENT_BYTES);
+    let primary = h.primary().await;
+    let extents = h.volume().bytes / EXTENT_BYTES;
     join_all((0..extents).map(|extent| h.write(primary, extent * u64::from(EXTENT_BLOCKS)))).await;
 }
 
@@ -246,8 +248,8 @@ pub(super) async fn grow_over_mixed_drives(h: &Harness) {
 }
 
 async fn grow_to_capacity(h: &Harness) {
-    let (epoch, bytes) =
-        (h.volume().primary_epoch, h.cluster.state().pools.values().map(|pool| pool.capacity_bytes).min());
+    let epoch = h.volume().primary_epoch;
+    let bytes = h.cluster.state().pools.values().map(|pool| pool.capacity_bytes).min();
     let update = VolumeUpdate { bytes, ..VolumeUpdate::default() };
     h.execute(Request::UpdateVolume { volume: h.volume_id(), update }).await;
     h.wait("the resize", || h.volume().primary_epoch > epoch).await;

@@ -106,7 +106,8 @@ pub(super) async fn drive_stays_dead(h: &Harness) {
 pub(super) async fn kept_cache_is_served_at_once(h: &Harness) {
     h.cluster.settings.replica_wait.set(None);
     let kept = h.random().index(3);
-    let (other, absent) = ((kept + 1) % 3, (kept + 2) % 3);
+    let other = (kept + 1) % 3;
+    let absent = (kept + 2) % 3;
     h.kill(kept);
     h.drive(kept, 0).has_cache_id.set(true);
     h.settle().await;
@@ -124,7 +125,8 @@ pub(super) async fn kept_cache_is_served_at_once(h: &Harness) {
 /// The replicas that have lost a write also have no shared space left for it, and none may be removed (SNAPSHOTS H6).
 pub(super) async fn full_pools_lose_their_caches(h: &Harness) {
     h.snapshot().await;
-    let (nodes @ [kept, others @ ..], blocks) = (h.roles::<3>().await, [0, EXTENT_BLOCKS.into()]);
+    let nodes @ [kept, others @ ..] = h.roles::<3>().await;
+    let blocks = [0, EXTENT_BLOCKS.into()];
     for block in blocks {
         h.write(kept, block).await;
     }
@@ -197,8 +199,8 @@ pub(super) async fn stale_replica_replaces_dead_drive(h: &Harness) {
     h.start(stale);
     h.wait("the suspension", || h.serving().is_none()).await;
     h.ensure_unavailable("a stale replica is served without consent (R15)").await;
-    let (process, device) =
-        (h.cluster.machine(last).process().expect("node is running"), h.drive(last, 0).id);
+    let process = h.cluster.machine(last).process().expect("node is running");
+    let device = h.drive(last, 0).id;
     let agent = process.agent.get().cloned().expect("node has started");
     let refusal = run_in(&process.world, async move {
         agent.remove_device(device).await.map_err(|error| error.to_string())

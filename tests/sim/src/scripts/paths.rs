@@ -130,7 +130,8 @@ pub(super) async fn host_outlives_replicas(h: &Harness) {
 
 /// A drain waits for a host that has no other path, unless it is forced.
 pub(super) async fn drain_waits_for_host(h: &Harness) {
-    let (first, host) = (h.primary().await, attach(h, &[]).await);
+    let first = h.primary().await;
+    let host = attach(h, &[]).await;
     h.execute(Request::DrainNode { node: h.node_id(first), paths: PathPolicy::Preserve }).await;
     ensure_stays(h, first).await;
     let DrainProgress { is_done, replicas, missing_paths, .. } = progress(h, first).await;
@@ -148,7 +149,8 @@ pub(super) async fn drain_waits_for_host(h: &Harness) {
 
 /// An operator moves the primary to a node without a replica, which survives the restart of all replicas.
 pub(super) async fn move_without_replica(h: &Harness) {
-    let ([first, second, third], host) = (h.roles().await, attach(h, &[]).await);
+    let [first, second, third] = h.roles().await;
+    let host = attach(h, &[]).await;
     let request = |paths| Request::MoveVolume { volume: h.volume_id(), to: h.node_id(third), paths };
     h.ensure(!h.operator.execute(&request(PathPolicy::Preserve)).await, "the move cut off a host (C18)")
         .await;
@@ -165,7 +167,8 @@ pub(super) async fn move_without_replica(h: &Harness) {
 
 /// Only a primary without a replica knows that a replica is stale, and it reports last after a restore.
 pub(super) async fn restore_waits_for_primary(h: &Harness) {
-    let (backup, [current, stale, primary]) = (h.cluster.versioned_state(), h.roles().await);
+    let backup = h.cluster.versioned_state();
+    let [current, stale, primary] = h.roles().await;
     h.switch_over(primary).await;
     h.cluster.control_blocked.borrow_mut().insert(current);
     h.make_stale(stale).await;
@@ -182,8 +185,9 @@ pub(super) async fn restore_waits_for_primary(h: &Harness) {
 
 /// A node with a path but no record reports first to a control plane whose backup predates the volume (CONTROL C13).
 pub(super) async fn path_survives_restore(h: &Harness) {
-    let (mut backup, volume, [primary, drained, spare]) =
-        (h.cluster.versioned_state(), h.volume_id(), h.roles().await);
+    let mut backup = h.cluster.versioned_state();
+    let volume = h.volume_id();
+    let [primary, drained, spare] = h.roles().await;
     backup.state.volumes.remove(&volume);
     for pool in h.volume().pools() {
         backup.state.pools.get_mut(&pool).expect("pool exists").provisioned_bytes = 0;

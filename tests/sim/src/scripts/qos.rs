@@ -25,7 +25,8 @@ const DRIVE_IOPS: f64 = 1000.0;
 
 /// Returns a drive that few requests saturate, which keeps a run short.
 pub(super) fn slow_drive(drive: DeviceSettings) -> DeviceSettings {
-    let (latency, transfer) = (Latency::micros(3900, 10), Duration::from_micros(100));
+    let latency = Latency::micros(3900, 10);
+    let transfer = Duration::from_micros(100);
     DeviceSettings { read: latency, write: latency, transfer, channels: 4, ..drive }
 }
 
@@ -54,7 +55,9 @@ fn extents(h: &Harness, volume: VolumeId) -> u64 {
 }
 
 fn start(h: &Harness, volume: VolumeId, load: Load) -> Latencies {
-    let (process, extents, latencies) = (primary_of(h, volume), extents(h, volume), Latencies::default());
+    let process = primary_of(h, volume);
+    let extents = extents(h, volume);
+    let latencies = Latencies::default();
     let controller = Controller::default().on_queue(h.random().bits());
     let mut data = process.world.spare_buffer(load.blocks as usize);
     data.fill(1);
@@ -65,9 +68,11 @@ fn start(h: &Harness, volume: VolumeId, load: Load) -> Latencies {
     };
     for first in 0..load.depth {
         let gate = process.platform.cores[load.core].gate(volume.0).expect("the volume is exported");
-        let (world, latencies) = (process.world.clone(), Rc::downgrade(&latencies));
-        let (controller, request, bytes) =
-            (controller.clone(), request.clone(), load.blocks * BLOCK_BYTES as u64);
+        let world = process.world.clone();
+        let latencies = Rc::downgrade(&latencies);
+        let controller = controller.clone();
+        let request = request.clone();
+        let bytes = load.blocks * BLOCK_BYTES as u64;
         process.world.spawn(async move {
             for index in (first..).step_by(load.depth as usize) {
                 let block = FIRST_BLOCK + index / extents * load.blocks % LOAD_BLOCKS;
@@ -89,8 +94,8 @@ fn start(h: &Harness, volume: VolumeId, load: Load) -> Latencies {
 
 /// Writes all blocks that loads use.
 async fn fill(h: &Harness, volume: VolumeId) {
-    let (writer, writes) =
-        (start(h, volume, Load { depth: 1, blocks: 32, ..WRITER }), extents(h, volume) * LOAD_BLOCKS / 32);
+    let writer = start(h, volume, Load { depth: 1, blocks: 32, ..WRITER });
+    let writes = extents(h, volume) * LOAD_BLOCKS / 32;
     h.wait("the fill", || writer.borrow().len() as u64 >= writes).await;
 }
 
@@ -98,8 +103,12 @@ async fn fill(h: &Harness, volume: VolumeId) {
 async fn create_volume(h: &Harness, replicas: u32, extents: u32) -> VolumeId {
     let mut request = h.operator.create_request(replicas, None, &mut h.random());
     let Request::CreateVolume { volume, spec } = &mut request else { unreachable!() };
-    let (volume, bytes) = (*volume, u64::from(extents) * EXTENT_BYTES);
-    (spec.name, spec.bytes, spec.segment_bytes, spec.shards) = ("neighbor".to_owned(), bytes, bytes, extents);
+    let volume = *volume;
+    let bytes = u64::from(extents) * EXTENT_BYTES;
+    spec.name = "neighbor".to_owned();
+    spec.bytes = bytes;
+    spec.segment_bytes = bytes;
+    spec.shards = extents;
     h.execute(request).await;
     h.settle().await;
     fill(h, volume).await;
@@ -159,14 +168,16 @@ pub(super) async fn heavy_writer_on_secondary(h: &Harness) {
     let alone = percentile(&light, 50);
     let loads = [light, start(h, neighbor, Load { depth: 200, blocks: 8, ..WRITER })];
     h.sleep_ms(1000).await;
-    let (iops, beside) = (measure(h, &loads).await[1], percentile(&loads[0], 50));
+    let iops = measure(h, &loads).await[1];
+    let beside = percentile(&loads[0], 50);
     let result = format!("median {alone:?} alone, {beside:?} beside {iops} heavy writes per second (Q1)");
     check(h, beside <= 10 * alone && iops >= 0.4 * DRIVE_IOPS, result).await;
 }
 
 /// Limits hold within 5% under an uneven load on three cores, change online, and apply on the next primary.
 pub(super) async fn io_limits(h: &Harness) {
-    let (volume, [_, secondary]) = (h.volume_id(), h.roles().await);
+    let volume = h.volume_id();
+    let [_, secondary] = h.roles().await;
     fill(h, volume).await;
     let set = async |limits: IoLimits| {
         let update = VolumeUpdate { io_limits: limits.into(), ..VolumeUpdate::default() };
@@ -182,7 +193,8 @@ pub(super) async fn io_limits(h: &Harness) {
         [Load { depth: 32, ..READER }, Load { core: 1, ..READER }, Load { core: 2, depth: 1, ..READER }]
             .map(|load| start(h, volume, load))
     };
-    let (loads, unlimited) = (start_all(), IoLimits::default());
+    let loads = start_all();
+    let unlimited = IoLimits::default();
     // The waits under this limit must not outlast it.
     set(IoLimits { iops: 1, ..unlimited }).await;
     set(IoLimits { iops: 300, ..unlimited }).await;
@@ -216,7 +228,8 @@ pub(super) async fn rebuild_beside_busy_volume(h: &Harness) {
     reader.take();
     let started = h.cluster.world.now();
     h.wait("the rebuild", || segment().replicas.values().all(|replica| replica.in_sync.is_some())).await;
-    let (during, elapsed) = (percentile(&reader, 50), h.cluster.world.now().since(started));
+    let during = percentile(&reader, 50);
+    let elapsed = h.cluster.world.now().since(started);
     check(
         h,
         during <= 2 * alone && elapsed <= Duration::from_secs(6),

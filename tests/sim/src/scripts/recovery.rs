@@ -27,7 +27,8 @@ pub(super) async fn restore_after_resize(h: &Harness) {
 
 /// The backup lists a replica as in sync that has missed writes since.
 pub(super) async fn restore_after_replica_failure(h: &Harness) {
-    let (backup, [primary, stale]) = (h.cluster.versioned_state(), h.roles().await);
+    let backup = h.cluster.versioned_state();
+    let [primary, stale] = h.roles().await;
     h.make_stale(stale).await;
     h.drive(primary, 0).device.fail();
     h.cluster.bootstrap(&h.cluster.machine(primary), Some(backup));
@@ -38,7 +39,9 @@ pub(super) async fn restore_after_replica_failure(h: &Harness) {
 
 /// The backup lists a volume that has been deleted since, and of which only a stale replica is left.
 pub(super) async fn restore_after_deletion(h: &Harness) {
-    let (backup, volume, [primary, stale]) = (h.cluster.versioned_state(), h.volume_id(), h.roles().await);
+    let backup = h.cluster.versioned_state();
+    let volume = h.volume_id();
+    let [primary, stale] = h.roles().await;
     h.make_stale(stale).await;
     h.cluster.history(volume).may_be_deleted = true;
     h.execute(Request::DeleteVolume { volume }).await;
@@ -56,8 +59,10 @@ pub(super) async fn restore_after_deletion(h: &Harness) {
 
 /// A restore undoes a deletion after the primary has closed the volume, but before the replicas are freed.
 pub(super) async fn restore_revives_closed_volume(h: &Harness) {
-    let (primary, volume) = (h.primary().await, h.volume_id());
-    let (backup, epoch) = (h.cluster.versioned_state(), h.volume().primary_epoch);
+    let primary = h.primary().await;
+    let volume = h.volume_id();
+    let backup = h.cluster.versioned_state();
+    let epoch = h.volume().primary_epoch;
     let process = h.cluster.machine(primary).process().expect("primary is running");
     let open_epoch = || process.agent.get().and_then(|agent| agent.open_epoch(volume));
     h.cluster.history(volume).may_be_deleted = true;
@@ -77,7 +82,9 @@ pub(super) async fn restore_revives_closed_volume(h: &Harness) {
 
 /// A volume is adopted and deleted before a node reports a replica that was removed after the backup.
 pub(super) async fn deletion_before_last_report(h: &Harness) {
-    let (backup, volume, [primary, stale]) = (h.cluster.versioned_state(), h.volume_id(), h.roles().await);
+    let backup = h.cluster.versioned_state();
+    let volume = h.volume_id();
+    let [primary, stale] = h.roles().await;
     h.make_stale(stale).await;
     let update = VolumeUpdate { replica_count: Some(1), ..VolumeUpdate::default() };
     h.execute(Request::UpdateVolume { volume, update }).await;
@@ -99,11 +106,14 @@ pub(super) async fn deletion_before_last_report(h: &Harness) {
 /// A node is still recording a new replica when the control plane is restored. Unless its report waits for that, no
 /// tombstone is ever created for the replica.
 pub(super) async fn restore_during_replica_creation(h: &Harness) {
-    let (backup, volume, [_, second, new]) = (h.cluster.versioned_state(), h.volume_id(), h.roles().await);
+    let backup = h.cluster.versioned_state();
+    let volume = h.volume_id();
+    let [_, second, new] = h.roles().await;
     if h.cluster.leader().map(|leader| leader.environment.machine) == h.serving() {
         h.switch_over(second).await;
     }
-    let (primary, machine) = (h.primary().await, h.cluster.machine(new));
+    let primary = h.primary().await;
+    let machine = h.cluster.machine(new);
     // The node learns of the replica from the leader, and its disk stalls before the primary's request arrives.
     h.cluster.network.partition(primary, new);
     let update = VolumeUpdate { replica_count: Some(3), ..VolumeUpdate::default() };
@@ -124,8 +134,10 @@ pub(super) async fn restore_during_replica_creation(h: &Harness) {
 /// The control plane is restored while a primary is persisting the removal of a replica. Its report still lists that
 /// replica as in sync, so it must not write without it.
 pub(super) async fn restore_during_replica_removal(h: &Harness) {
-    let (backup, [primary, stale]) = (h.cluster.versioned_state(), h.roles().await);
-    let (machine, path) = (h.cluster.machine(primary), h.path(primary));
+    let backup = h.cluster.versioned_state();
+    let [primary, stale] = h.roles().await;
+    let machine = h.cluster.machine(primary);
+    let path = h.path(primary);
     // An unrelated commit keeps the dispatcher from seeing the removal, whose record would delay its report.
     h.cluster.frozen_machine.set(Some(primary));
     set_paused(h, true).await;
@@ -153,7 +165,8 @@ pub(super) async fn restore_during_replica_removal(h: &Harness) {
 
 /// A replica node is destroyed along with the control plane. The volume is adopted once the node is marked lost.
 pub(super) async fn mark_node_lost(h: &Harness) {
-    let (backup, [first, second, spare]) = (h.cluster.versioned_state(), h.roles().await);
+    let backup = h.cluster.versioned_state();
+    let [first, second, spare] = h.roles().await;
     h.switch_over(second).await;
     h.burst(300).await;
     let lost = *h.random().pick(&[first, second]);
@@ -171,7 +184,8 @@ pub(super) async fn mark_node_lost(h: &Harness) {
 /// The operator promotes a stale replica. The abandoned writes stay lost when their node returns (PROTOCOL R15).
 pub(super) async fn forced_promotion(h: &Harness) {
     let [last, stale] = h.roles().await;
-    let (volume, from) = (h.volume_id(), h.node_id(stale));
+    let volume = h.volume_id();
+    let from = h.node_id(stale);
     h.write(last, 0).await;
     let before = h.cluster.history(volume).clone();
     h.make_stale(stale).await;
@@ -211,7 +225,8 @@ pub(super) async fn reinstall_and_recover(h: &Harness, founder: usize) {
 
 /// A volume is renamed after the last backup of the control plane (PROTOCOL R10).
 pub(super) async fn new_name_survives_a_restore(h: &Harness) {
-    let (backup, name) = (h.cluster.versioned_state(), "renamed".to_owned());
+    let backup = h.cluster.versioned_state();
+    let name = "renamed".to_owned();
     h.write(h.primary().await, 0).await;
     h.operator.propose(Command::RenameVolume { volume: h.volume_id(), name: name.clone() }).await;
     // Nodes store their records in the background.

@@ -66,8 +66,8 @@ async fn call<T: 'static>(
 }
 
 async fn send(h: &Harness, node: usize, host: HostId, change: Change) -> Result<(), Status> {
-    let (id, issuer) =
-        (h.volume_id(), Issuer::new(host, &Nqn::parse("nqn.2014-08.org.example:host").expect("parse NQN")));
+    let id = h.volume_id();
+    let issuer = Issuer::new(host, &Nqn::parse("nqn.2014-08.org.example:host").expect("parse NQN"));
     let result = call(h, node, async move |agent| agent.change_reservations(id, issuer, change).await).await;
     h.cluster.simulation.note(format!("host {:x} on n{node}: {change:?}: {result:?}", key(host)));
     result
@@ -173,7 +173,9 @@ async fn disrupt(h: &Harness) {
         // Writes stay in flight until the replica is removed.
         3 => h.cluster.network.partition(primary, next),
         _ => {
-            let (volume, to, paths) = (h.volume_id(), h.node_id(next), PathPolicy::Preserve);
+            let volume = h.volume_id();
+            let to = h.node_id(next);
+            let paths = PathPolicy::Preserve;
             h.operator.execute(&Request::MoveVolume { volume, to, paths }).await;
         }
     }

@@ -83,7 +83,8 @@ pub(super) async fn source_dies_after_addition(h: &Harness) {
     // This write may still be sent to the replica and arrive late. The next one is not sent.
     h.write(source, 0).await;
     // The last block of the extent is copied after a second.
-    let (block, bytes_per_s) = (u64::from(EXTENT_BLOCKS) - 1, NonZeroU64::new(EXTENT_BYTES));
+    let block = u64::from(EXTENT_BLOCKS) - 1;
+    let bytes_per_s = NonZeroU64::new(EXTENT_BYTES);
     h.operator.propose(Command::SetResyncLimit { volume: h.volume_id(), bytes_per_s }).await;
     h.write(source, block).await;
     h.heal();

@@ -44,8 +44,10 @@ async fn roll_back(h: &Harness, restored: Restored) -> [usize; 2] {
     let [older, newer] = *h.random().pick(&[[primary, secondary], [secondary, primary]]);
     h.cluster.settings.replica_wait.set(Some(Duration::from_secs(5)));
     write_durably(h).await;
-    let (drive, machine) = (h.drive(older, 0), h.cluster.machine(older));
-    let (image, positions) = (drive.device.image(), machine.journal_positions.borrow().clone());
+    let drive = h.drive(older, 0);
+    let machine = h.cluster.machine(older);
+    let image = drive.device.image();
+    let positions = machine.journal_positions.borrow().clone();
     write_durably(h).await;
     h.crash(newer);
     h.cut_power(older);
@@ -75,7 +77,8 @@ pub(super) async fn older_drive_heals_when_replica_returns(h: &Harness) {
 /// The returning replica also heals a snapshot, and a clone that was never written.
 pub(super) async fn older_drive_heals_snapshots_and_clones(h: &Harness) {
     write_durably(h).await;
-    let (source, snapshot) = (h.volume_id(), h.snapshot().await);
+    let source = h.volume_id();
+    let snapshot = h.snapshot().await;
     let clone = h.clone_snapshot(snapshot, Access::ReadOnly).await;
     let [_, newer] = roll_back(h, Restored::DriveOnly).await;
     h.select(clone);
@@ -108,7 +111,8 @@ pub(super) async fn damaged_replica_degrades_the_volume(h: &Harness) {
 pub(super) async fn damaged_replica_of_unwritten_segment_is_repaired(h: &Harness) {
     let [_, node] = h.roles().await;
     h.snapshot().await;
-    let (drive, sets) = (h.drive(node, 0), h.volume().segments[1].replicas.clone());
+    let drive = h.drive(node, 0);
+    let sets = h.volume().segments[1].replicas.clone();
     let image = drive.device.image();
     write_durably(h).await;
     h.cut_power(node);
@@ -149,7 +153,8 @@ pub(super) async fn late_rollback_stops_the_volume(h: &Harness) {
 
 /// The clone's newer replica is never compared, because it waits for that of its source.
 pub(super) async fn late_rollback_stops_clones(h: &Harness) {
-    let (source, snapshot) = (h.volume_id(), h.snapshot().await);
+    let source = h.volume_id();
+    let snapshot = h.snapshot().await;
     let clone = h.clone_snapshot(snapshot, Access::ReadWrite).await;
     h.select(clone);
     let [_, newer] = roll_back(h, Restored::WithPositions).await;

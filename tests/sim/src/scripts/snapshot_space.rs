@@ -42,7 +42,8 @@ async fn make_thin(h: &Harness) {
 
 /// Thin snapshots use up their pools. Only writes to their own volume fail, until they are deleted (SNAPSHOTS F9).
 pub(super) async fn snapshots_fill_the_pool(h: &Harness) {
-    let (thin, mut snapshots) = (h.volume_id(), Vec::new());
+    let thin = h.volume_id();
+    let mut snapshots = Vec::new();
     make_thin(h).await;
     let capacity = h.cluster.state().pools.values().map(|pool| pool.capacity_bytes).min().unwrap_or(0);
     // One extent is spare. After a snapshot, each shard needs another for its first pack.

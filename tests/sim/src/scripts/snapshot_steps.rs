@@ -98,7 +98,8 @@ impl Harness {
     /// Writes a new value to a block through any primary, and returns it.
     pub(super) async fn write_block(&self, block: u64) -> Value {
         self.retry("write", async || {
-            let (path, value) = (host::path_to(&self.cluster, self.volume_id())?, self.value());
+            let path = host::path_to(&self.cluster, self.volume_id())?;
+            let value = self.value();
             path.write(block..block + 1, value).await.ok().map(|()| value)
         })
         .await

@@ -21,7 +21,8 @@ use crate::snapshot_operations::RevertMethod;
 /// Each snapshot of a group with two primaries respects the order of dependent writes (SNAPSHOTS H1).
 pub(super) async fn group_snapshot_orders_writes(h: &Harness) {
     h.overwrite().await;
-    let (source, [_, other]) = (h.snapshot().await, h.roles().await);
+    let source = h.snapshot().await;
+    let [_, other] = h.roles().await;
     h.select(h.clone_snapshot(source, Access::ReadWrite).await);
     h.switch_over(other).await;
     for _ in 0..8 {
@@ -32,7 +33,8 @@ pub(super) async fn group_snapshot_orders_writes(h: &Harness) {
 /// A snapshot of unflushed writes is durable as soon as it is ready (SNAPSHOTS H3).
 pub(super) async fn power_loss_after_snapshot(h: &Harness) {
     // Backing up the record flushes a node's drives. The write follows that, except on a primary without a replica.
-    let ([.., primary], value) = (h.roles::<3>().await, h.value());
+    let [.., primary] = h.roles::<3>().await;
+    let value = h.value();
     h.switch_over(primary).await;
     // The first snapshot enables layers, which flushes as well.
     h.snapshot().await;
@@ -63,7 +65,8 @@ pub(super) async fn failover_aborts_snapshot(h: &Harness) {
         h.crash(primary);
     };
     // The API would try again.
-    let (snapshot, volumes) = (SnapshotId(new_id(&h.cluster.world)), [h.volume_id()].into());
+    let snapshot = SnapshotId(new_id(&h.cluster.world));
+    let volumes = [h.volume_id()].into();
     let create = SnapshotChange::Create { snapshot, name: "aborted".to_owned(), volumes, schedule: None };
     join(h.operator.change(create), crash).await;
     h.wait("the abort", || h.volume().history.cut.is_none()).await;
@@ -169,7 +172,8 @@ pub(super) async fn deleted_clone_is_still_read(h: &Harness) {
     h.select(clone);
     h.switch_over(primary).await;
     h.settle().await;
-    let (path, drive) = (h.path(primary), h.drive(storage, 0));
+    let path = h.path(primary);
+    let drive = h.drive(storage, 0);
     // Freeing a shard then takes longer than the pause between reads.
     drive.device.set_slowdown(Duration::ZERO, Duration::from_millis(50));
     h.cluster.frozen_machine.set(Some(primary));
@@ -256,7 +260,8 @@ pub(super) async fn flattened_clone_outlives_source(h: &Harness) {
 pub(super) async fn reclamation_retries_after_bad_read(h: &Harness) {
     h.write_block(0).await;
     let snapshot = h.snapshot().await;
-    let (value, drive) = (h.write_block(0).await, h.drive(0, 0));
+    let value = h.write_block(0).await;
+    let drive = h.drive(0, 0);
     h.settle().await;
     let address = drive.locate(0, value);
     let intact = drive.device.peek(address);
@@ -286,7 +291,8 @@ pub(super) async fn restore_lists_replaced_record(h: &Harness) {
     h.overwrite().await;
     let first = h.snapshot().await;
     h.revert(first, RevertMethod::Clone).await;
-    let (backup, replaced) = (h.cluster.versioned_state(), h.volume_id());
+    let backup = h.cluster.versioned_state();
+    let replaced = h.volume_id();
     for _ in 0..2 {
         h.overwrite().await;
         h.revert(first, RevertMethod::Clone).await;
@@ -329,7 +335,8 @@ pub(super) async fn restore_after_snapshot_deletion(h: &Harness) {
     let snapshot = h.snapshot().await;
     h.overwrite().await;
     h.settle().await;
-    let (backup, node) = (h.cluster.versioned_state(), h.node_id(primary));
+    let backup = h.cluster.versioned_state();
+    let node = h.node_id(primary);
     h.cluster.frozen_machine.set(Some(lagging));
     h.delete_snapshot(snapshot).await;
     // Long enough to reclaim, which a correct primary need not do while the node lags.

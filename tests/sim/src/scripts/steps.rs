@@ -83,7 +83,8 @@ impl Harness {
         let mut request = self.operator.create_request(setup.replicas, None, &mut self.random());
         if let Request::CreateVolume { volume, spec } = &mut request {
             self.select(*volume);
-            (spec.bytes, spec.shards) = (setup.extents * EXTENT_BYTES, setup.shards);
+            spec.bytes = setup.extents * EXTENT_BYTES;
+            spec.shards = setup.shards;
             spec.segment_bytes = u64::from(setup.shards) * setup.shard_extents * EXTENT_BYTES;
         }
         self.execute(request).await;
@@ -113,7 +114,8 @@ impl Harness {
 
     /// Returns a node's replica of the first segment.
     fn replica(&self, node: usize) -> Option<Replica> {
-        let (state, node) = (self.cluster.state(), self.node_id(node));
+        let state = self.cluster.state();
+        let node = self.node_id(node);
         self.volume().segments[0]
             .replicas
             .values()

@@ -46,9 +46,11 @@ async fn cost(h: &Harness, action: impl Future<Output = ()>) -> [u64; 3] {
 
 /// Fails over, uses the last segment without writing data, and resyncs the old primary.
 async fn fail_over_and_resync(h: &Harness) {
-    let (old, last) = (h.primary().await, h.volume().segments.len() - 1);
+    let old = h.primary().await;
+    let last = h.volume().segments.len() - 1;
     h.kill(old);
-    let (new, block) = (h.wait_for_failover(old).await, first_block(h, last as u64));
+    let new = h.wait_for_failover(old).await;
+    let block = first_block(h, last as u64);
     h.read(new, block).await;
     h.ensure(h.path(new).write(block..block + 1, Value::Zero).await.is_ok(), "a deallocation failed").await;
     h.start(old);
@@ -69,8 +71,8 @@ pub(super) async fn cost_is_independent_of_size(h: &Harness) {
     };
     h.delay(|command| matches!(command, Command::SetPool { capacity_bytes: ..LARGE_CAPACITY_BYTES, .. }));
     for (&pool, record) in &h.cluster.state().pools {
-        let (Pool { node, name, class, is_volatile, .. }, capacity_bytes) =
-            (record.clone(), LARGE_CAPACITY_BYTES);
+        let Pool { node, name, class, is_volatile, .. } = record.clone();
+        let capacity_bytes = LARGE_CAPACITY_BYTES;
         h.operator.propose(Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile }).await;
     }
     let opening = cost(h, async {
@@ -123,7 +125,8 @@ pub(super) async fn first_write_with_unreachable_replica(h: &Harness) {
 /// The old primary writes to a segment after the new one has first listed it as unwritten.
 pub(super) async fn first_write_races_takeover(h: &Harness) {
     let [old, new] = h.roles().await;
-    let (path, block) = (h.path(old), first_block(h, 1));
+    let path = h.path(old);
+    let block = first_block(h, 1);
     h.cluster.is_listing_delayed.set(true);
     // The old primary does not learn of the switchover.
     h.cluster.frozen_machine.set(Some(old));
@@ -152,7 +155,8 @@ pub(super) async fn first_write_races_addition(h: &Harness) {
         delayed.iter().find(|command| matches!(command, Command::ReplaceUnwrittenSets { .. })).cloned()
     };
     h.wait("the addition", || addition().is_some()).await;
-    let (path, block) = (h.path(h.primary().await), first_block(h, 1));
+    let path = h.path(h.primary().await);
+    let block = first_block(h, 1);
     let written = path.write(block..block + 1, h.value()).await;
     h.cluster.delay_filter.take();
     let is_added = h.operator.propose(addition().expect("the addition was delayed")).await;
@@ -171,7 +175,8 @@ pub(super) async fn node_takes_address_of_dead_node(h: &Harness) {
 
 /// An isolated primary must not return zeroes for a segment that its successor has written.
 pub(super) async fn superseded_primary_reads_zeroes(h: &Harness) {
-    let (old, block) = (h.primary().await, first_block(h, 1));
+    let old = h.primary().await;
+    let block = first_block(h, 1);
     let path = h.path(old);
     h.isolate(old);
     h.write(h.wait_for_failover(old).await, block).await;

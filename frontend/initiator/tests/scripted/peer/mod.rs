@@ -124,8 +124,10 @@ impl PeerConnection {
         let plen = u32::from_le_bytes([common[4], common[5], common[6], common[7]]) as usize;
         let rest = self.read_exact(plen - 8);
         let pdu = [common, rest].concat();
-        let (hlen, pdo) = (usize::from(pdu[2]), usize::from(pdu[3]));
-        let (digests, kind) = (pdu[1], pdu[0]);
+        let hlen = usize::from(pdu[2]);
+        let pdo = usize::from(pdu[3]);
+        let digests = pdu[1];
+        let kind = pdu[0];
         if kind != 0 && kind != 2 {
             assert_eq!(digests & 1 != 0, self.peer_config.header_digest, "header digest flag");
         }

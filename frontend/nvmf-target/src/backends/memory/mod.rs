@@ -121,7 +121,8 @@ impl LocalShard {
 
     /// Returns the number of bytes before `position` that `core` owns, which is the corresponding offset in its shard.
     fn shard_offset(&self, core: usize, position: u64) -> u64 {
-        let (stripe, cores) = (position / STRIPE_BYTES, self.cores as u64);
+        let stripe = position / STRIPE_BYTES;
+        let cores = self.cores as u64;
         let whole = (stripe + cores - 1 - core as u64) / cores;
         let rest = if stripe % cores == core as u64 { position % STRIPE_BYTES } else { 0 };
         whole * STRIPE_BYTES + rest

@@ -102,13 +102,15 @@ fn spans(offset: u64, len: usize) -> impl Iterator<Item = ChunkSpan> {
 
 /// Returns the bitmask of blocks that a span overlaps.
 fn touched(start: usize, len: usize) -> u16 {
-    let (first, last) = (start / BLOCK_BYTES, (start + len - 1) / BLOCK_BYTES);
+    let first = start / BLOCK_BYTES;
+    let last = (start + len - 1) / BLOCK_BYTES;
     bits(first, last + 1)
 }
 
 /// Returns the bitmask of blocks that a span covers completely.
 fn covered(start: usize, len: usize) -> u16 {
-    let (first, end) = (start.div_ceil(BLOCK_BYTES), (start + len) / BLOCK_BYTES);
+    let first = start.div_ceil(BLOCK_BYTES);
+    let end = (start + len) / BLOCK_BYTES;
     if first < end { bits(first, end) } else { 0 }
 }
 
@@ -208,7 +210,8 @@ impl Shard {
     pub(super) fn clear_step(&mut self, from: u64, end: u64) -> u64 {
         let mut position = from;
         let leaf_bytes = (LEAF_CHUNKS * CHUNK_BYTES) as u64;
-        let (mut chunks, mut leaves) = (0, 0);
+        let mut chunks = 0;
+        let mut leaves = 0;
         while position < end && chunks < STEP_CHUNKS && leaves < STEP_LEAVES {
             let leaf = (position / leaf_bytes) as usize;
             if leaf >= self.table.len() {
@@ -237,8 +240,8 @@ impl Shard {
 
     /// Clears a span within one chunk. Returns whether the chunk was allocated.
     fn clear_span(&mut self, offset: u64, len: usize) -> bool {
-        let (number, start) =
-            ((offset / CHUNK_BYTES as u64) as usize, (offset % CHUNK_BYTES as u64) as usize);
+        let number = (offset / CHUNK_BYTES as u64) as usize;
+        let start = (offset % CHUNK_BYTES as u64) as usize;
         let Some(slot) = self.slot(number) else { return false };
         let chunk = &mut self.chunks[slot];
         chunk.written &= !covered(start, len);
@@ -270,7 +273,8 @@ mod tests {
     use super::*;
 
     fn clear(shard: &mut Shard, from: u64, end: u64) -> usize {
-        let (mut position, mut steps) = (from, 0);
+        let mut position = from;
+        let mut steps = 0;
         while position < end {
             let next = shard.clear_step(position, end);
             assert!(next > position && next <= end);

@@ -41,7 +41,8 @@ fn describe(namespace: &Namespace, provisioning: Provisioning) -> IdentifyNamesp
     let unit = blocks_0based(lba, STORE_BLOCK_BYTES);
     let mut id = IdentifyNamespace::zeroed();
     let blocks = U64::new(namespace.blocks);
-    (id.nsze, id.ncap) = (blocks, blocks);
+    id.nsze = blocks;
+    id.ncap = blocks;
     let (thin, allocated_bytes) = match provisioning {
         Provisioning::Full => (0, None),
         Provisioning::Thin { allocated_bytes } => (nsfeat::THIN, allocated_bytes),
@@ -59,9 +60,15 @@ fn describe(namespace: &Namespace, provisioning: Provisioning) -> IdentifyNamesp
         Deallocated::Zeroes => dlfeat::READS_ZEROES | dlfeat::WRITE_ZEROES_DEALLOCATE,
         Deallocated::Unspecified => 0,
     };
-    (id.nawun, id.nawupf, id.nacwu) = (unit, unit, unit);
-    (id.nabsn, id.nabspf) = (unit, unit);
-    (id.npwg, id.npwa, id.npdg, id.npda) = (unit, unit, unit, unit);
+    id.nawun = unit;
+    id.nawupf = unit;
+    id.nacwu = unit;
+    id.nabsn = unit;
+    id.nabspf = unit;
+    id.npwg = unit;
+    id.npwa = unit;
+    id.npdg = unit;
+    id.npda = unit;
     id.nows = blocks_0based(lba, limits::SLICE_BYTES);
     id.anagrpid = U32::new(namespace.ana_group);
     id.nguid = namespace.nguid.0;

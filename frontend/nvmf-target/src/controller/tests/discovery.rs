@@ -59,7 +59,8 @@ fn tls_is_advertised_where_the_portal_or_the_subsystem_requires_it() {
     let local = portals[0].listen;
     let entries = entries_for(&with_portals(subsystems, portals, 1), &nqn(HOST), local);
     let advertised: Vec<_> = entries.iter().map(|entry| (entry.treq & 3, entry.tsas[0])).collect();
-    let (plaintext, tls) = ((0, 0), (1, 2));
+    let plaintext = (0, 0);
+    let tls = (1, 2);
     assert_eq!(advertised, [plaintext, plaintext, tls, tls, tls]);
 }
 

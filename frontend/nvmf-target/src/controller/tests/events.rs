@@ -234,7 +234,8 @@ fn poll_status(waiting: &mut PendingRequest) -> Option<Status> {
 #[test]
 fn abort_completes_only_the_specified_request() {
     let fixture = with_events_enabled();
-    let (mut first, mut second) = (request(&fixture, 1), request(&fixture, 2));
+    let mut first = request(&fixture, 1);
+    let mut second = request(&fixture, 2);
     assert_eq!((poll_status(&mut first), poll_status(&mut second)), (None, None));
     let abort = |cid| AbortCommand { sqid: Qid::ADMIN, cid: CommandId(cid) }.to_sqe(CommandId(9));
     assert_eq!(fixture.execute(&abort(3)).dw0, AbortCommand::DW0_NOT_ABORTED);

@@ -150,7 +150,8 @@ fn ended_controller_rejects_all_commands() {
 #[test]
 fn ending_the_controller_cancels_all_queues_but_closing_a_queue_does_not() {
     let controller = Fixture::io().controller;
-    let (closed, open) = (controller.shared().new_queue_token(), controller.shared().new_queue_token());
+    let closed = controller.shared().new_queue_token();
+    let open = controller.shared().new_queue_token();
     closed.cancel();
     assert!(closed.is_canceled() && !open.is_canceled());
     controller.end();

@@ -64,7 +64,8 @@ impl<E: Environment> Session<'_, E> {
         if self.agent.bug(Bug::AgentSkipsAncestorRepair) {
             return Ok(());
         }
-        let (state, volume) = (self.agent.env.read_local().await?.state, VolumeId(volume));
+        let state = self.agent.env.read_local().await?.state;
+        let volume = VolumeId(volume);
         let Some(primary) = state.volumes.get(&volume).and_then(|volume| volume.primary) else {
             return Ok(());
         };

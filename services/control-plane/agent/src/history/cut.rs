@@ -89,7 +89,8 @@ impl<E: Environment> Session<'_, E> {
             self.seal(cut.layer).await
         };
         let Some(result) = until(self.history.wait_until(is_over), attempt).await else { return Ok(()) };
-        let (proposer, layer) = (self.proposer(), cut.layer);
+        let proposer = self.proposer();
+        let layer = cut.layer;
         let change = match result {
             Ok(segments) => {
                 self.persist_seal(layer, &segments).await?;
@@ -149,7 +150,9 @@ impl<E: Environment> Session<'_, E> {
             let primary = state.volumes.get(&id).and_then(|volume| volume.primary);
             by_node.entry(primary.ok_or(AgentError::Superseded)?.node).or_default().push(id);
         }
-        let (agent, state, by_node) = (self.agent, &state, &by_node);
+        let agent = self.agent;
+        let state = &state;
+        let by_node = &by_node;
         let calls = |step| {
             by_node.iter().map(move |(node, volumes)| {
                 agent.call(state, *node, Operation::Cut { snapshot, volumes: volumes.clone(), step })

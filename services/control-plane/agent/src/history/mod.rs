@@ -107,7 +107,8 @@ impl<'a, E: Environment> Session<'a, E> {
     }
 
     async fn run(&self) {
-        let (id, last_run) = (self.id, RefCell::default());
+        let id = self.id;
+        let last_run = RefCell::default();
         join5(
             self.repeat(Task::History(id), Self::history_due, Self::apply_history),
             self.repeat(Task::Snapshot(id), Self::cut_due, Self::take_snapshot),
@@ -156,7 +157,8 @@ impl<'a, E: Environment> Session<'a, E> {
         &self,
         operation: impl AsyncFnOnce(&ShardsOf<E>) -> T + Clone + Send + 'static,
     ) -> Result<Vec<T>, AgentError> {
-        let (id, epoch) = (self.id.0, self.history.epoch);
+        let id = self.id.0;
+        let epoch = self.history.epoch;
         let results = self
             .agent
             .engine

@@ -58,7 +58,8 @@ fn without_cut(history: &OpenHistory) -> Option<Rc<Volume>> {
 
 impl<E: Environment> Session<'_, E> {
     pub(super) async fn reclamation_due(&self, last_run: &RefCell<Option<LastRun>>) -> Rc<Volume> {
-        let (last_run, now) = (last_run.borrow().clone(), self.agent.platform().now());
+        let last_run = last_run.borrow().clone();
+        let now = self.agent.platform().now();
         if let Some(last) = last_run.filter(|last| last.next_at > now) {
             let outdated = self.history.wait_until(|history| {
                 history.applied().is_some_and(|volume| {
@@ -107,7 +108,8 @@ impl<E: Environment> Session<'_, E> {
     }
 
     async fn report_usage(&self, volume: &Volume) -> Result<(), AgentError> {
-        let (revision, segments) = (volume.history.revision, self.measure().await?);
+        let revision = volume.history.revision;
+        let segments = self.measure().await?;
         let is_recorded = (0..).zip(&volume.segments).all(|(index, segment)| {
             segment.history.usage == segments.get(&index).copied().unwrap_or_default()
         });

@@ -50,7 +50,8 @@ impl<E: Environment> Agent<E> {
         node: NodeId,
         operation: Operation,
     ) -> Result<(), AgentError> {
-        let (limit, request) = (operation.timeout(), AgentRequest { node, operation });
+        let limit = operation.timeout();
+        let request = AgentRequest { node, operation };
         if node == self.local.node {
             return self.serve_agent(request).await;
         }

@@ -125,7 +125,8 @@ impl<E: Environment> Agent<E> {
         (id, volume): (VolumeId, &Volume),
         mut nodes: BTreeSet<NodeId>,
     ) -> BTreeMap<NodeId, AgentError> {
-        let (incarnation, revision) = (current.revision.incarnation, volume.history.revision);
+        let incarnation = current.revision.incarnation;
+        let revision = volume.history.revision;
         let operation = Operation::PersistHistory { volume: id, incarnation, revision };
         nodes.insert(self.local.node);
         let calls = nodes

@@ -63,7 +63,8 @@ fn split(
     volume: &Volume,
     range: LostRange,
 ) -> Result<impl Iterator<Item = (u32, ExtentRange)> + use<>, AgentError> {
-    let (bytes, layer) = (range.bytes(), ashlar_store::Layer(range.layer.0));
+    let bytes = range.bytes();
+    let layer = ashlar_store::Layer(range.layer.0);
     Ok(layout(volume)?.pieces(bytes.start, bytes.end.saturating_sub(bytes.start)).map(move |piece| {
         let first_block = range.start + piece.request_offset / BLOCK_BYTES;
         (piece.segment, ExtentRange { layer, first_block, blocks: piece.range.blocks.count() })
@@ -82,7 +83,8 @@ impl<E: Environment> Session<'_, E> {
         if let Some(acceptance) = &self.history.committed().integrity.acceptance {
             return self.accept(acceptance, unverified).await;
         }
-        let (platform, mut verified) = (self.agent.platform(), Ok(()));
+        let platform = self.agent.platform();
+        let mut verified = Ok(());
         let deadline = platform.now() + POLL_INTERVAL;
         for range in unverified.ranges().into_iter().take_while(|_| platform.now() < deadline) {
             verified = verified.and(self.recheck(range, unverified).await);
@@ -128,7 +130,8 @@ impl<E: Environment> Session<'_, E> {
         });
         let new = listed.filter(|range| !kept.iter().any(|outer| outer.contains(range)));
         let ranges = new.chain(kept.iter().copied()).collect();
-        let (ranges, before) = (merge_lost_ranges(ranges), self.history.committed());
+        let ranges = merge_lost_ranges(ranges);
+        let before = self.history.committed();
         let level = self.agent.dispatched.borrow().as_ref().map(|state| state.feature_level);
         if ranges != before.integrity.lost && level >= Some(FeatureLevel::INTEGRITY) {
             self.commit_integrity(IntegrityChange::RecordLost { proposer: self.proposer(), ranges }).await?;
@@ -139,7 +142,8 @@ impl<E: Environment> Session<'_, E> {
 
     /// Carries out a request. A repetition, for example by the next primary, finds fewer lost blocks and does no harm.
     async fn accept(&self, acceptance: &Acceptance, unverified: &Unverified) -> Result<(), AgentError> {
-        let (Acceptance { id, ranges, sources }, mut blocks) = (acceptance, 0);
+        let Acceptance { id, ranges, sources } = acceptance;
+        let mut blocks = 0;
         for &range in ranges {
             let volume = self.history.committed();
             let parts = split(&volume, range)?.filter_map(|(index, part)| {

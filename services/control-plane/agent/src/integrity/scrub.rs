@@ -25,7 +25,8 @@ impl<E: Environment> Session<'_, E> {
 
     /// Continues the scrub `id` from its last checkpoint until it finishes or is canceled.
     pub(super) async fn scrub(&self, id: u64, unverified: &Unverified) -> Result<(), AgentError> {
-        let (engine, has_ended) = (&self.agent.engine, || self.running_scrub(id).is_none());
+        let engine = &self.agent.engine;
+        let has_ended = || self.running_scrub(id).is_none();
         let permit = until(self.history.wait_until(|_| has_ended()), engine.scrub_permit()).await;
         let Some((permit, scrub)) = permit.zip(self.running_scrub(id)) else { return Ok(()) };
         let layout = layout(&self.history.committed())?;

@@ -107,7 +107,8 @@ fn ca_params(name: &str) -> CertificateParams {
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
     // Valid for 100 years, so that the CA never expires unnoticed.
-    (params.not_before, params.not_after) = (date_time_ymd(2020, 1, 1), date_time_ymd(2120, 1, 1));
+    params.not_before = date_time_ymd(2020, 1, 1);
+    params.not_after = date_time_ymd(2120, 1, 1);
     params
 }
 
@@ -125,7 +126,8 @@ impl CaKey {
 
     /// Returns the key of a CA that was created below feature level 5, or `None` for a later one.
     pub(super) fn from_shared(cluster: Uuid, ca: &CertificateAuthority) -> Option<Self> {
-        let (name, certificate) = (shared_name(cluster), ca.certificate.clone());
+        let name = shared_name(cluster);
+        let certificate = ca.certificate.clone();
         Some(Self { generation: CaGeneration::FIRST, name, certificate, key: ca.key.clone()? })
     }
 
@@ -152,7 +154,8 @@ impl CaKey {
         let mut params = CertificateParams::new(Vec::from_iter(names))?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         let not_before = SystemTime::UNIX_EPOCH + NOT_BEFORE;
-        (params.not_before, params.not_after) = (not_before.into(), (now.max(not_before) + VALIDITY).into());
+        params.not_before = not_before.into();
+        params.not_after = (now.max(not_before) + VALIDITY).into();
         let mut chain = params.signed_by(node, &self.issuer()?)?.pem() + &self.certificate;
         let own_key = PublicKey::of(&self.key)?;
         // A signature by a later CA would keep this one valid after its retirement.

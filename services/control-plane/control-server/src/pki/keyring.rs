@@ -100,7 +100,8 @@ pub(crate) fn join_key(path: &Path, disk: DiskId) -> Result<Secret, PkiError> {
 impl Keyring {
     /// Creates a keyring that has only the node's key.
     pub(crate) fn new(cluster: Uuid, disk: DiskId, node_key: Secret) -> Self {
-        let (trust, ca_keys) = (Trust::default(), Vec::new());
+        let trust = Trust::default();
+        let ca_keys = Vec::new();
         Self {
             cluster,
             disk,
@@ -190,7 +191,8 @@ impl Keyring {
         let trust = Trust::from_state(state);
         // After a crash, the member replays states that are older than the keyring.
         if trust != self.trust && state.revision >= self.trust_revision {
-            (self.trust, self.trust_revision) = (trust, state.revision);
+            self.trust = trust;
+            self.trust_revision = state.revision;
         }
         self.add_ca_keys(state.ca().and_then(|(_, ca)| CaKey::from_shared(self.cluster, ca)));
         for (generation, ca) in &state.certificate_authorities {

@@ -102,7 +102,8 @@ impl ControlPlane {
         if task == Task::FollowState {
             return Ok(false);
         }
-        let (local, mut outcome) = (self.local_status(&observed, identity)?, Ok(false));
+        let local = self.local_status(&observed, identity)?;
+        let mut outcome = Ok(false);
         for step in observed.view().due_steps(local) {
             // Deleting keys cannot be undone, so confirm that the state is current.
             if step == Step::DropCaKeys {
@@ -176,7 +177,8 @@ impl ControlPlane {
                 Ok(())
             }
             Step::RenewCertificate => {
-                let (key, names) = (PublicKey::of(&keyring.node_key)?, member_names(view.state, id));
+                let key = PublicKey::of(&keyring.node_key)?;
+                let names = member_names(view.state, id);
                 let chain = self.obtain_certificate(view, newest, (&key, &names)).await?;
                 Ok(self
                     .pki

@@ -170,8 +170,10 @@ impl ControlPlane {
 
     /// Returns the reports of the members that respond in time, or `None` if this member is not running.
     async fn probe_removals(self: &Arc<Self>) -> Option<Reports> {
-        let (raft, active) = (self.raft().ok()?, self.pki.active()?);
-        let (trust, mut reports) = (&active.keyring.trust, Reports::new());
+        let raft = self.raft().ok()?;
+        let active = self.pki.active()?;
+        let trust = &active.keyring.trust;
+        let mut reports = Reports::new();
         let others = trust.member_count().saturating_sub(1);
         // A pair has no third member to ask, and no keys are registered below feature level 5.
         if others < 2 {
@@ -189,7 +191,8 @@ impl ControlPlane {
         }
         // Members that have moved are found through the seeds. A slow lookup must not delay the other probes.
         let mut seeds = std::pin::pin!(resolve(&self.settings.seeds));
-        let (mut is_resolved, mut is_behind) = (false, false);
+        let mut is_resolved = false;
+        let mut is_behind = false;
         while !is_resolved || !probes.is_empty() {
             let is_settled = reports.len() * 2 > others && !is_behind;
             if is_settled {

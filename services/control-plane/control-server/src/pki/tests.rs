@@ -109,7 +109,8 @@ async fn retired_ca_admits_only_registered_keys() {
     let cas = generate_cas(2);
     // The signer of the old certificates already has the new key.
     let [was_down, forged] = [2, 3].map(|number| node(number, &cas[0], &cas));
-    let (mut local, just_joined) = (node(1, &cas[1], &cas), node(4, &cas[1], &cas));
+    let mut local = node(1, &cas[1], &cas);
+    let just_joined = node(4, &cas[1], &cas);
     local.follow(&state(&cas[1], &[&local, &was_down]));
     let client = pki(&local).client().expect("node has a certificate");
     for (peer, is_member) in [(&was_down, true), (&just_joined, true), (&forged, false)] {
@@ -148,8 +149,8 @@ async fn removal_closes_connections_even_if_the_keyring_cannot_be_saved() {
         let (socket, _) = listener.accept().await.expect("accept connection");
         local.admit(Some(&chain(peer)), &socket, Closing::Immediate).map(|guard| (remote, socket, guard))
     };
-    let (kept, mut closed) =
-        (connect(&staying).await.expect("admit"), connect(&removed).await.expect("admit"));
+    let kept = connect(&staying).await.expect("admit");
+    let mut closed = connect(&removed).await.expect("admit");
     let before = state.clone();
     state.members.remove(&MemberId(3));
     state.revision += 1;
@@ -216,7 +217,8 @@ fn false_report_admits_no_removed_node_and_is_outvoted() {
     let [mut stale, first, second, removed] = [1, 2, 3, 4].map(|number| node(number, &cas[0], &[]));
     let before = state(&cas[0], &[&stale, &first, &second, &removed]);
     stale.follow(&before);
-    let (local, after) = (pki(&stale), without_members(&before, &[4]));
+    let local = pki(&stale);
+    let after = without_members(&before, &[4]);
     let verdicts = || [&first, &second, &removed].map(|peer| check(&local, peer));
     let disputed = Err(PeerError::Disputed);
     local.add_reports([report(&first, &after), report(&removed, &without_members(&before, &[2, 3]))].into());
@@ -227,7 +229,8 @@ fn false_report_admits_no_removed_node_and_is_outvoted() {
 
 #[tokio::test]
 async fn directory_of_version_0_3_yields_a_lasting_key_and_a_certificate() {
-    let (directory, cluster) = (tempfile::tempdir().expect("create temp directory"), Uuid::from_u128(7));
+    let directory = tempfile::tempdir().expect("create temp directory");
+    let cluster = Uuid::from_u128(7);
     let ca = CaKey::generate_named(shared_name(cluster)).expect("generate CA");
     let file =
         serde_json::json!({ "cluster": cluster, "ca": { "certificate": ca.certificate, "key": ca.key } });
@@ -236,7 +239,8 @@ async fn directory_of_version_0_3_yields_a_lasting_key_and_a_certificate() {
     let keyring = open();
     assert!(keyring == open() && accepts(api_client(&ca), &keyring).await);
     assert!(!format!("{keyring:?}").contains("PRIVATE KEY"));
-    let (now, day) = (SystemTime::now(), Duration::from_hours(24));
+    let now = SystemTime::now();
+    let day = Duration::from_hours(24);
     assert_eq!(
         [now - day, now, now + day].map(|time| keyring.is_renewal_due(&[], time)),
         [true, false, true]

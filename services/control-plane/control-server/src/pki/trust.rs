@@ -81,7 +81,8 @@ pub(super) struct Trust {
 /// Returns whether `ca` has signed the first certificate of `chain`, directly or through a cross-certificate.
 pub(super) fn is_signed_by(chain: &[CertificateDer<'_>], ca: CertificateDer<'_>) -> bool {
     let Some((leaf, others)) = chain.split_first() else { return false };
-    let (mut roots, now) = (RootCertStore::empty(), UnixTime::since_unix_epoch(NOT_BEFORE));
+    let mut roots = RootCertStore::empty();
+    let now = UnixTime::since_unix_epoch(NOT_BEFORE);
     let algorithms = provider().signature_verification_algorithms.all;
     roots.add(ca).is_ok()
         && ParsedCertificate::try_from(leaf)

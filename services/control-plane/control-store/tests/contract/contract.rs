@@ -67,7 +67,8 @@ fn state_survives_reopen<S: Storage>(mut open: impl FnMut() -> S) {
 }
 
 fn member_resumes_after_restart<S: Storage>(mut open: impl FnMut() -> S) {
-    let (id, disk) = (MemberId(1), DiskId(Uuid::from_u128(1)));
+    let id = MemberId(1);
+    let disk = DiskId(Uuid::from_u128(1));
     let identity = Identity { cluster: Uuid::from_u128(2), incarnation: 1, id, disk };
     let initial_members = BTreeMap::from([(id, ControlMember { disk, address: "m1:1".to_owned() })]);
     let mut before = None;

@@ -164,7 +164,9 @@ fn start(
             volume.name, source.name, later.name
         ));
     }
-    let (created_ms, bytes, name) = (source.created_ms, source.bytes, name.clone());
+    let created_ms = source.created_ms;
+    let bytes = source.bytes;
+    let name = name.clone();
     series.pending.push(PendingBackup {
         number: series.next_number,
         backup: VolumeBackup {
@@ -257,7 +259,8 @@ fn claimed(series: &mut Series, attempt: u64) -> Result<&mut PendingBackup, Reje
 /// Notes that the current attempt, if any, can commit nothing more. Its last uploads may still be on their way.
 fn abandon_attempt(series: &mut Series) {
     if let Some(first) = series.pending.first_mut().filter(|first| first.is_claimed) {
-        (first.is_claimed, series.abandoned_attempt) = (false, Some(series.next_attempt - 1));
+        first.is_claimed = false;
+        series.abandoned_attempt = Some(series.next_attempt - 1);
         series.garbage_revision += 1;
     }
 }
@@ -350,8 +353,8 @@ fn advance(
     previous: Option<&RunLink>,
     upload: &Upload,
 ) -> Result<(), Rejection> {
-    let (parent, epoch) =
-        (series.parent.as_ref().map(|parent| parent.chain.head.clone()), series.next_attempt);
+    let parent = series.parent.as_ref().map(|parent| parent.chain.head.clone());
+    let epoch = series.next_attempt;
     let backup = &mut claimed(series, attempt)?.backup;
     // Any other run may have been collected since the worker chose it.
     if previous.is_some() && previous != backup.head().or(parent.as_ref()) {

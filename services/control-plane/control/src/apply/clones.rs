@@ -34,15 +34,16 @@ pub(crate) fn draft(
     (bytes, replica_count): (Option<u64>, Option<u32>),
 ) -> Result<Volume, Rejection> {
     let (original, layer, snapshot) = snapshots::find_ready(state, source)?;
-    let (bytes, replica_count) =
-        (bytes.unwrap_or(snapshot.bytes), replica_count.unwrap_or(original.replica_count));
+    let bytes = bytes.unwrap_or(snapshot.bytes);
+    let replica_count = replica_count.unwrap_or(original.replica_count);
     let (parent, layer) = copy.map_or(Ok((original, layer)), |copy| find_copy(state, source, copy))?;
     if parent.history.flatten.is_some() {
         return Err(SnapshotError::Flattening(parent.name.clone()).into());
     }
     records::check_replica_count(replica_count)?;
     if replica_count > parent.replica_count {
-        let (volume, clone) = (parent.name.clone(), name.to_owned());
+        let volume = parent.name.clone();
+        let clone = name.to_owned();
         return Err(SnapshotError::SharedPlacement { volume, clone, access }.into());
     }
     let max = match access {
@@ -107,10 +108,12 @@ fn insert(state: &mut State, layout: &CloneLayout, mut volume: Volume) -> Result
         return Err(Rejection::AlreadyExists(format!("volume {id}")));
     }
     if layout.segments.len() != volume.segments.len() {
-        let (expected, got) = (volume.segments.len(), layout.segments.len());
+        let expected = volume.segments.len();
+        let got = layout.segments.len();
         return Err(Rejection::Invalid(format!("expected {expected} segments, got {got}")));
     }
-    let (mut demand, mut ids) = (CapacityDemand::default(), BTreeSet::new());
+    let mut demand = CapacityDemand::default();
+    let mut ids = BTreeSet::new();
     for (index, placements) in (0_u32..).zip(&layout.segments) {
         let bytes = volume.segment_space(index.into());
         let Some(segment) = volume.segments.get_mut(index as usize) else { continue };
@@ -149,7 +152,8 @@ pub(super) fn create(
     preferred_topology: &BTreeMap<String, String>,
 ) -> Result<(), Rejection> {
     records::check_name(state, name)?;
-    let (source, size) = ((layout.source, layout.copy), (Some(layout.bytes), Some(layout.replica_count)));
+    let source = (layout.source, layout.copy);
+    let size = (Some(layout.bytes), Some(layout.replica_count));
     let volume = draft(state, source, (name, access), size)?;
     insert(state, layout, Volume { preferred_topology: preferred_topology.clone(), ..volume })?;
     state.record_volume_event(layout.volume, VolumeChange::Created);
@@ -242,11 +246,13 @@ pub(super) fn revert(state: &mut State, id: VolumeId, layout: &CloneLayout) -> R
 pub(super) fn drop_head(volume: &mut Volume) -> BTreeMap<String, KeyVersion> {
     volume.history.access = Access::Hidden;
     volume.history.flatten.take_if(|stage| *stage == CopyStage::Copying);
-    (volume.history.reverting, volume.history.next_placement) = (None, None);
+    volume.history.reverting = None;
+    volume.history.next_placement = None;
     volume.history.population = None;
     volume.history.schedules.clear();
     (volume.hosts, volume.read_only_hosts, volume.revoking_hosts) = Default::default();
-    (volume.primary, volume.primary_epoch) = (None, volume.primary_epoch + 1);
+    volume.primary = None;
+    volume.primary_epoch = volume.primary_epoch + 1;
     std::mem::take(&mut volume.keyed_hosts)
 }
 

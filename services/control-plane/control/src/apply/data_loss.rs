@@ -64,13 +64,16 @@ pub(super) fn accept(
     if volume.primary_epoch != epoch {
         return Err(Rejection::StaleEpoch { epoch: volume.primary_epoch.into() });
     }
-    let (known, name) = (state.nodes.get(&from).filter(|_| !lost.contains(&from)), state.node_name(from));
+    let known = state.nodes.get(&from).filter(|_| !lost.contains(&from));
+    let name = state.node_name(from);
     let instance = known.ok_or_else(|| Rejection::NotFound(format!("reachable node {name}")))?.instance;
     let is_usable = |replica: &Replica| {
         !failed.contains(&replica.pool)
             && state.node_of(replica.pool).is_some_and(|node| !lost.contains(&node))
     };
-    let (mut evicted, mut discarded, mut missed) = (Vec::new(), Vec::new(), BTreeSet::new());
+    let mut evicted = Vec::new();
+    let mut discarded = Vec::new();
+    let mut missed = BTreeSet::new();
     for index in 0..volume.segments.len() {
         let bytes = volume.segment_space(index as u64);
         let Some(segment) = volume.segments.get_mut(index) else { continue };
@@ -127,7 +130,8 @@ pub(super) fn accept(
             "the newer replica on node {name} is incomplete; use `ashlar device salvage` there, or choose another node"
         )));
     }
-    (volume.primary, volume.primary_epoch) = (None, volume.primary_epoch + 1);
+    volume.primary = None;
+    volume.primary_epoch = volume.primary_epoch + 1;
     if state.feature_level >= FeatureLevel::INTEGRITY {
         volume.blocked_nodes.clear();
     }

@@ -25,7 +25,8 @@ pub(super) fn apply(state: &mut State, change: &EncryptionChange) -> Result<(), 
             None => {}
         },
         EncryptionChange::Encrypt { volume, data_key } => {
-            let (generation, volume) = (check_current(state, data_key)?, find(state, *volume)?);
+            let generation = check_current(state, data_key)?;
+            let volume = find(state, *volume)?;
             if volume.primary_epoch > 0 || volume.encryption.is_some() || volume.history.origin.is_some() {
                 return invalid(format!("volume {} can be encrypted only when it is created", volume.name));
             }
@@ -85,7 +86,8 @@ fn rewrap(state: &mut State, secrets: &[(Wrapped, Wrapped)]) -> Result<(), Rejec
         volumes.filter_map(|(id, it)| Some((*id, replacements.get(&it.encryption.as_ref()?.data_key)?)));
     for (id, &(new, generation)) in Vec::from_iter(volumes) {
         if let Some(encryption) = state.volumes.get_mut(&id).and_then(|volume| volume.encryption.as_mut()) {
-            (encryption.data_key, encryption.generation) = (new.clone(), generation);
+            encryption.data_key = new.clone();
+            encryption.generation = generation;
         }
     }
     let targets = state.backups.targets.iter();

@@ -15,7 +15,8 @@ fn not_in_sync(state: &State, id: SegmentId, pool: PoolId) -> Rejection {
 }
 
 fn has_clone(state: &State, id: SegmentId, pool: PoolId, clone: VolumeId) -> Rejection {
-    let (volume, pool) = (state.volume_name(id.volume), state.pool_name(pool));
+    let volume = state.volume_name(id.volume);
+    let pool = state.pool_name(pool);
     SnapshotError::ReplicaHasClone { volume, pool, clone: state.volume_name(clone) }.into()
 }
 
@@ -172,7 +173,8 @@ fn check_links(state: &State, changed: &BTreeMap<VolumeId, PlacementSettings>) -
             let Some(volume) = state.volumes.get(&source) else { continue };
             if !settings(id, clone).can_follow(&settings(source, volume)) {
                 let access = clone.history.access;
-                let (volume, clone) = (volume.display_name(source), clone.display_name(id));
+                let volume = volume.display_name(source);
+                let clone = clone.display_name(id);
                 return Err(SnapshotError::SharedPlacement { volume, clone, access }.into());
             }
         }

@@ -15,7 +15,8 @@ pub(super) fn check_shard_count(state: &State, clone: &Volume) -> Result<(), Rej
         let shards = added.saturating_add(existing.get(&pool).copied().unwrap_or(0));
         let max = clone_shards_max(state.pools.get(&pool).map_or(0, |pool| pool.capacity_bytes));
         if shards > max {
-            let (volume, pool) = (clone.name.clone(), state.pool_name(pool));
+            let volume = clone.name.clone();
+            let pool = state.pool_name(pool);
             return Err(SnapshotError::TooManyClones { volume, pool, shards, max }.into());
         }
     }
@@ -45,8 +46,8 @@ pub(super) fn check_size(state: &State, id: VolumeId, volume: &Volume) -> Result
         let old = state.volumes.get(&id).filter(|old| index < old.segments.len() as u64);
         old.is_none_or(|old| old.segment_space(index) < volume.segment_space(index))
     };
-    let (relatives, limits) =
-        (LazyCell::new(|| relatives(state, id, volume)), LazyCell::new(|| state.device_limits()));
+    let relatives = LazyCell::new(|| relatives(state, id, volume));
+    let limits = LazyCell::new(|| state.device_limits());
     for (index, segment) in (0..).zip(&volume.segments).filter(|(index, _)| grows(*index)) {
         for pool in segment.replicas.values().map(|replica| replica.pool) {
             let Some(devices) = limits.get(&pool) else { continue };

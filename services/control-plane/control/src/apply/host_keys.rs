@@ -245,7 +245,8 @@ mod tests {
             (HostChange::Revoke, None),
             (HostChange::Rotate(keys("third")), Some("third")),
         ] {
-            let (before, applied) = (state.clone(), admission(&state, None));
+            let before = state.clone();
+            let applied = admission(&state, None);
             change(&mut state, NQN, &step).expect("change host");
             assert_eq!(state.changed_volumes(&before), [volume()].into());
             assert_eq!(accepted(&admission(&state, Some(&applied))).as_deref(), expected);
@@ -318,7 +319,8 @@ mod tests {
         for step in [HostChange::Rotate(controller("old")), HostChange::FinishRotation] {
             change(&mut state, NQN, &step).expect("add controller key");
         }
-        let (mut older, rotate) = (state.clone(), HostChange::Rotate(controller("new")));
+        let mut older = state.clone();
+        let rotate = HostChange::Rotate(controller("new"));
         older.feature_level = FeatureLevel::RESYNC;
         assert!(change(&mut older, NQN, &rotate).is_err());
         for step in [rotate, HostChange::FinishRotation] {

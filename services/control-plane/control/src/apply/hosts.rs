@@ -25,7 +25,8 @@ fn change(
 ) -> Result<(), Rejection> {
     records::visible(state, id)?;
     let volume = records::find(state, id)?;
-    let (mut hosts, mut revoking) = (volume.hosts.clone(), volume.revoking_hosts.clone());
+    let mut hosts = volume.hosts.clone();
+    let mut revoking = volume.revoking_hosts.clone();
     change(&mut hosts, &mut revoking);
     if !hosts.is_subset(&volume.hosts) {
         volume.check_complete()?;
@@ -164,7 +165,8 @@ mod tests {
 
     #[test]
     fn access_changes_only_through_a_revocation() {
-        let (mut state, volume) = (cluster(1), VolumeId(id(1)));
+        let mut state = cluster(1);
+        let volume = VolumeId(id(1));
         let read_only = |state: &State| Vec::from_iter(state.volumes[&volume].read_only_hosts.clone());
         grant(&mut state, volume, "writer", false).expect("grant writer");
         assert!(grant_read_only(&mut state, volume, "reader", true).is_err(), "the writer has access");

@@ -73,7 +73,8 @@ fn stop_rolled_back(
     };
     let clones = state.volumes.iter().filter(|(_, volume)| is_affected(volume)).map(|(id, _)| *id);
     for volume in Vec::from_iter(clones.chain([id])) {
-        let (epoch, cause) = (existing(state, volume)?.primary_epoch, PrimaryChangeCause::Failed);
+        let epoch = existing(state, volume)?.primary_epoch;
+        let cause = PrimaryChangeCause::Failed;
         replicas::change_primary(state, &PrimaryChange { volume, epoch, primary: None, cause })?;
         records::find(state, volume)?.integrity.newer_pools.extend(newer_pools);
     }
@@ -127,7 +128,8 @@ fn accept(
     blocks: &Range<u64>,
     sources: &BTreeSet<PoolId>,
 ) -> Result<(), Rejection> {
-    let (volume, mut by_owner) = (existing(state, id)?, BTreeMap::<VolumeId, Vec<LostRange>>::new());
+    let volume = existing(state, id)?;
+    let mut by_owner = BTreeMap::<VolumeId, Vec<LostRange>>::new();
     for lost in state.lost_data(id, volume) {
         let Some(range) = lost.range.clip(blocks) else { continue };
         check_sources(state, lost.owner, range, sources)?;
@@ -154,7 +156,8 @@ fn check_sources(
     range: LostRange,
     sources: &BTreeSet<PoolId>,
 ) -> Result<(), Rejection> {
-    let (volume, bytes) = (existing(state, id)?, range.bytes());
+    let volume = existing(state, id)?;
+    let bytes = range.bytes();
     let segment_bytes = volume.segment_bytes.max(1);
     let indexes = bytes.start / segment_bytes..bytes.end.div_ceil(segment_bytes);
     let mut segments = (0..).zip(&volume.segments).filter(|(index, _)| indexes.contains(index));
@@ -185,7 +188,8 @@ mod tests {
 
     fn promote(state: &mut State) -> Proposer {
         let primary = Primary { node: NodeId(id(1)), instance: Instance(id(1)) };
-        let (epoch, cause) = (state.volumes[&VOLUME].primary_epoch, PrimaryChangeCause::Requested);
+        let epoch = state.volumes[&VOLUME].primary_epoch;
+        let cause = PrimaryChangeCause::Requested;
         let moves = vec![PrimaryChange { volume: VOLUME, epoch, primary: Some(primary), cause }];
         apply_ok(state, Command::ChangePrimaries { moves });
         Proposer { volume: VOLUME, primary, epoch: epoch + 1 }
@@ -203,7 +207,8 @@ mod tests {
     #[test]
     fn acceptance_covers_only_recorded_blocks_in_the_requested_range() {
         let mut state = cluster(1);
-        let (old, proposer) = (promote(&mut state), promote(&mut state));
+        let old = promote(&mut state);
+        let proposer = promote(&mut state);
         run(&mut state, IntegrityChange::RecordLost { proposer, ranges: vec![range(2, 6), range(9, 10)] });
         let stale = IntegrityChange::RecordLost { proposer: old, ranges: Vec::new() };
         assert_eq!(change(&mut state, &stale), Err(Rejection::NotPrimary(VOLUME)));
@@ -226,19 +231,24 @@ mod tests {
     fn rollback_stops_the_volume_until_either_side_is_chosen() {
         for chosen in [1, 2] {
             let mut state = cluster(1);
-            let (proposer, newer) = (promote(&mut state), ReplicaId(id(12)));
+            let proposer = promote(&mut state);
+            let newer = ReplicaId(id(12));
             let segment = state.volumes.get_mut(&VOLUME).and_then(|volume| volume.segments.get_mut(0));
             let replica =
                 segment.and_then(|segment| segment.replicas.get_mut(&newer)).expect("replica exists");
-            (replica.in_sync, replica.is_blank) = (None, false);
+            replica.in_sync = None;
+            replica.is_blank = false;
             run(
                 &mut state,
                 IntegrityChange::ReportRollback { proposer, newer_pools: [PoolId(id(2))].into() },
             );
-            let (epoch, cause) = (proposer.epoch + 1, PrimaryChangeCause::Requested);
+            let epoch = proposer.epoch + 1;
+            let cause = PrimaryChangeCause::Requested;
             let promotion = PrimaryChange { volume: VOLUME, epoch, primary: Some(proposer.primary), cause };
             assert!(matches!(replicas::change_primary(&mut state, &promotion), Err(Rejection::InUse(_))));
-            let (from, lost, failed_pools) = (NodeId(id(chosen)), BTreeSet::new(), BTreeSet::new());
+            let from = NodeId(id(chosen));
+            let lost = BTreeSet::new();
+            let failed_pools = BTreeSet::new();
             apply_ok(&mut state, Command::AcceptDataLoss { volume: VOLUME, epoch, from, lost, failed_pools });
             promote(&mut state);
             let volume = &state.volumes[&VOLUME];
@@ -255,7 +265,8 @@ mod tests {
         let proposer = promote(&mut state);
         let segment = state.volumes.get_mut(&VOLUME).and_then(|volume| volume.segments.get_mut(0));
         let replica = segment.and_then(|it| it.replicas.get_mut(&ReplicaId(id(12)))).expect("replica exists");
-        (replica.in_sync, replica.is_blank) = (None, true);
+        replica.in_sync = None;
+        replica.is_blank = true;
         run(&mut state, IntegrityChange::ReportRollback { proposer, newer_pools: [PoolId(id(2))].into() });
         let mut recover = |node| {
             let failed = (&BTreeSet::new(), &BTreeSet::new());
@@ -274,7 +285,8 @@ mod tests {
     #[test]
     fn scrub_ignores_repeated_requests_and_late_reports() {
         let mut state = cluster(1);
-        let (proposer, counts) = (promote(&mut state), ScrubCounts::default());
+        let proposer = promote(&mut state);
+        let counts = ScrubCounts::default();
         let mut step = |change| run(&mut state, change).scrub.expect("scrub is recorded");
         let report = |id, offset| IntegrityChange::ReportScrub { proposer, id, offset, counts };
         let start = || IntegrityChange::StartScrub { volume: VOLUME };

@@ -202,7 +202,8 @@ fn atomically(
 
 /// Enforces the batch size limit.
 fn check_count<T>(items: &[T]) -> Result<(), Rejection> {
-    let (count, max) = (items.len(), crate::command::ITEMS_MAX);
+    let count = items.len();
+    let max = crate::command::ITEMS_MAX;
     if count > max {
         Err(Rejection::Invalid(format!("batch of {count} items exceeds the limit of {max}")))
     } else {

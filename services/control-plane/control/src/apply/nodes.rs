@@ -53,7 +53,9 @@ pub(super) fn register(
         None => Some(NodeChange::Added),
         Some(node) => (node.instance != instance).then_some(NodeChange::Started),
     };
-    let (name, addresses, topology) = (name.to_owned(), addresses.to_vec(), topology.clone());
+    let name = name.to_owned();
+    let addresses = addresses.to_vec();
+    let topology = topology.clone();
     state.nodes.insert(
         id,
         Node {
@@ -99,7 +101,8 @@ pub(super) fn set_pool(
         // Nonzero if the pool was missing from a restored backup but already holds replicas.
         None => state.provisioned(id),
     };
-    let (name, class) = (name.to_owned(), class.to_owned());
+    let name = name.to_owned();
+    let class = class.to_owned();
     let overcommit_percent = state.pools.get(&id).and_then(|pool| pool.overcommit_percent);
     let cache = state.pools.get(&id).and_then(|pool| pool.cache.clone());
     let pool =
@@ -134,7 +137,8 @@ pub(super) fn set_overcommit(state: &mut State, id: PoolId, percent: u32) -> Res
         )));
     }
     if after != *before {
-        let (node, pool) = (state.node_name(after.node), after.name.clone());
+        let node = state.node_name(after.node);
+        let pool = after.name.clone();
         state.record_event(EventKind::Overcommit { node, pool, percent });
         state.pools.insert(id, after);
     }

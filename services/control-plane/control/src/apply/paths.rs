@@ -64,7 +64,8 @@ pub(super) fn record_promotion(state: &mut State, volume: VolumeId, node: NodeId
         update(state, volume, |paths| {
             paths.rerouted_ms = rerouted_ms.or(paths.rerouted_ms);
             if paths.requested_primary != Some(node) {
-                (paths.requested_primary, paths.forced_ms) = (None, None);
+                paths.requested_primary = None;
+                paths.forced_ms = None;
             }
         });
     }

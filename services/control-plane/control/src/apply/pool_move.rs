@@ -21,7 +21,10 @@ pub(super) fn apply(
     let pool = state.pools.get_mut(&id).filter(|pool| pool.node == from);
     let pool = pool.ok_or_else(|| Rejection::NotFound(format!("pool {id} of node {from}")))?;
     // Nothing must be placed in the pool until the new owner has attached and registered the devices.
-    (pool.node, pool.name, pool.capacity_bytes, pool.cache) = (to, name.to_owned(), 0, None);
+    pool.node = to;
+    pool.name = name.to_owned();
+    pool.capacity_bytes = 0;
+    pool.cache = None;
     let has_member = |volume: &Volume| {
         let mut replicas = volume.segments.iter().flat_map(|segment| segment.replicas.values());
         replicas.any(|replica| replica.pool == id && replica.in_sync.is_some())
@@ -39,7 +42,8 @@ pub(super) fn apply(
                 replica.in_sync = Some(Instance(Uuid::max()));
             }
         }
-        let (epoch, cause) = (record.primary_epoch, PrimaryChangeCause::Requested);
+        let epoch = record.primary_epoch;
+        let cause = PrimaryChangeCause::Requested;
         // Cannot be rejected: the epoch is current, and no instance is named.
         replicas::change_primary(state, &PrimaryChange { volume, epoch, primary: None, cause })?;
     }

@@ -31,7 +31,8 @@ pub(super) fn update(state: &mut State, update: &RebalanceUpdate) -> Result<(), 
         (false, true) => record(state, ClusterChange::RebalancePaused),
         (true, false) => {
             let progress = &mut state.rebalance_progress;
-            (progress.resumed_at_ms, progress.resumed_at_bytes) = (state.now_ms, progress.moved_bytes);
+            progress.resumed_at_ms = state.now_ms;
+            progress.resumed_at_bytes = progress.moved_bytes;
             record(state, ClusterChange::RebalanceResumed);
         }
         _ => {}

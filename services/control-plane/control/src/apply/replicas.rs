@@ -238,7 +238,8 @@ pub(super) fn remove(
 ) -> Result<(), Rejection> {
     let volume = records::find(state, id.volume)?;
     check_no_rollback(id.volume, volume)?;
-    let (desired, bytes) = (volume.replica_count as usize, volume.segment_space(id.index.into()));
+    let desired = volume.replica_count as usize;
+    let bytes = volume.segment_space(id.index.into());
     let known = segment_at_epoch(state, id, epoch)?.replicas.get(&replica).copied();
     let Some(known) = known else { return Err(Rejection::NotFound(format!("replica {replica}"))) };
     if known.in_sync.is_some() && (needs_all_replicas(state, id) || may_have_only_copy(state, id, replica)) {

@@ -47,10 +47,12 @@ mod tests {
 
     #[test]
     fn only_the_current_primary_stores_only_the_next_version() {
-        let (mut state, volume) = (cluster(1), VolumeId(id(1)));
+        let mut state = cluster(1);
+        let volume = VolumeId(id(1));
         let primary = Primary { node: NodeId(id(1)), instance: Instance(id(1)) };
         let promote = |state: &mut State| {
-            let (epoch, cause) = (state.volumes[&volume].primary_epoch, PrimaryChangeCause::Requested);
+            let epoch = state.volumes[&volume].primary_epoch;
+            let cause = PrimaryChangeCause::Requested;
             let moves = vec![PrimaryChange { volume, epoch, primary: Some(primary), cause }];
             apply_ok(state, Command::ChangePrimaries { moves });
             (primary, epoch + 1)
@@ -60,7 +62,9 @@ mod tests {
                 Change::Register { action: Registration::Replace { current: None, new }, ptpl: None };
             record.next(record.state.apply(HostId([1; 16]), change).expect("register").0)
         };
-        let (old, current, empty) = (promote(&mut state), promote(&mut state), ReservationRecord::default());
+        let old = promote(&mut state);
+        let current = promote(&mut state);
+        let empty = ReservationRecord::default();
         let first = register(&empty, 1);
         assert_eq!(set(&mut state, volume, old, &first), Err(Rejection::NotPrimary(volume)));
         for _ in 0..2 {

@@ -45,7 +45,8 @@ pub(super) fn begin(state: &mut State, source: SnapshotRef) -> Result<(), Reject
 }
 
 pub(super) fn advance(state: &mut State, proposer: Proposer, completed: CopyStage) -> Result<(), Rejection> {
-    let (id, revert) = (proposer.volume, snapshots::served_by(state, proposer)?.history.reverting);
+    let id = proposer.volume;
+    let revert = snapshots::served_by(state, proposer)?.history.reverting;
     // Otherwise this is a retry after a lost response.
     let Some(revert) = revert.filter(|revert| revert.stage == completed) else { return Ok(()) };
     let history = &mut records::find(state, id)?.history;

@@ -31,7 +31,8 @@ pub(super) fn prepare(state: &State, record: &Volume) -> Option<Volume> {
         source.history.snapshots.get(&ancestor.layer)?;
         // The source's settings may have changed after a deletion of the clone that the restore has undone (C34).
         volume.replica_count = volume.replica_count.min(source.replica_count);
-        (volume.domain, volume.class) = (source.domain.clone(), source.class.clone());
+        volume.domain = source.domain.clone();
+        volume.class = source.class.clone();
     }
     (!inherits_through_flattened(state, &volume)).then_some(volume)
 }
@@ -62,7 +63,8 @@ pub(super) fn align(
     retained.retain(|_, replica| {
         let Some((_, source)) = parent.replica_in(replica.pool) else { return false };
         if source.is_blank && source.in_sync.is_none() {
-            (replica.in_sync, replica.is_blank) = (None, true);
+            replica.in_sync = None;
+            replica.is_blank = true;
         }
         true
     });

@@ -29,13 +29,16 @@ pub(super) fn try_update(
     change: impl FnOnce(&mut Volume),
 ) -> Result<(), Rejection> {
     let Some(mut volume) = state.volumes.get(&id).cloned() else { return Ok(()) };
-    let (before, offline) = (volume.space_by_pool(), state.offline_pools(&volume));
+    let before = volume.space_by_pool();
+    let offline = state.offline_pools(&volume);
     change(&mut volume);
     for ((pool, before), after) in before.into_iter().zip(volume.space_by_pool().into_values()) {
         let free_bytes = offline.get(&pool).copied().or(state.pools.get(&pool).map(|pool| pool.free_bytes()));
-        let (needed_bytes, free_bytes) = (after.saturating_sub(before), free_bytes.unwrap_or(0));
+        let needed_bytes = after.saturating_sub(before);
+        let free_bytes = free_bytes.unwrap_or(0);
         if needed_bytes > free_bytes && !state.has_bug(Bug::SnapshotWithoutSpace) {
-            let (volume, pool) = (volume.name, state.pool_name(pool));
+            let volume = volume.name;
+            let pool = state.pool_name(pool);
             return Err(SnapshotError::NoSpace { volume, pool, needed_bytes, free_bytes }.into());
         }
     }

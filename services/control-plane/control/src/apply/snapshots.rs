@@ -183,7 +183,8 @@ pub(super) fn seal(
         space::set_usage(volume, segments);
         for index in segments.keys() {
             let Some(segment) = volume.segments.get_mut(*index as usize) else { continue };
-            let (history, replicas) = (&mut segment.history, &segment.replicas);
+            let history = &mut segment.history;
+            let replicas = &segment.replicas;
             history.written_since.get_or_insert(layer);
             history.missed.retain(|id, _| replicas.contains_key(id));
             for (id, _) in replicas.iter().filter(|(_, replica)| replica.in_sync.is_none()) {
@@ -208,7 +209,8 @@ pub(super) fn make_ready(state: &mut State, id: VolumeId) {
     let Some(Cut { layer, .. }) = volume.history.cut.take() else { return };
     let Some(snapshot) = snapshot_mut(volume, layer) else { return };
     snapshot.state = SnapshotState::Ready;
-    let (name, created_ms) = (snapshot.schedule.clone(), snapshot.created_ms);
+    let name = snapshot.schedule.clone();
+    let created_ms = snapshot.created_ms;
     if let Some(schedule) = name.and_then(|name| volume.history.schedules.get_mut(&name)) {
         schedule.last_ms = created_ms;
     }

@@ -45,7 +45,8 @@ pub(super) fn replace_sets(
         return Err(Rejection::NotPrimary(id));
     }
     sets.iter().try_for_each(|set| check_set(state, (id, volume), set))?;
-    let (volume, mut counts) = (records::find(state, id)?, BTreeMap::new());
+    let volume = records::find(state, id)?;
+    let mut counts = BTreeMap::new();
     for set in sets {
         for index in set.segments.keys() {
             let Some(segment) = volume.segments.get_mut(*index as usize) else { continue };

@@ -222,8 +222,8 @@ pub(super) fn delete(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
     if volume.primary.is_some() {
         return Err(Rejection::InUse(format!("volume {} still has a primary", volume.name)));
     }
-    let (identity, standby) =
-        (volume.identity(id), volume.history.restore().and_then(|it| it.reached.clone()));
+    let identity = volume.identity(id);
+    let standby = volume.history.restore().and_then(|it| it.reached.clone());
     state.record_volume_event(id, VolumeChange::Deleted);
     clones::hide(state, id);
     standby

@@ -85,7 +85,8 @@ mod tests {
 
     #[test]
     fn link_is_reported_and_cleared_only_after_many_rounds() {
-        let (mut history, idle) = (LinkHistory::default(), idle());
+        let mut history = LinkHistory::default();
+        let idle = idle();
         assert!((0..100).all(|index| !round(&mut history, [LOSSY, FAST][index % 2], [&idle; 2])));
         assert_eq!((1..100).find(|_| round(&mut history, LOSSY, [&idle; 2])), Some(8));
         assert!(history.watched().eq([PEER]));

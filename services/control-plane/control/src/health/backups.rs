@@ -17,7 +17,8 @@ fn describe_age(age_s: u64) -> String {
 
 fn check_series(view: ClusterView<'_>, key: &SeriesKey, series: &Series, found: &mut Vec<Condition>) {
     let object = || view.state.current_record(key.volume).map_or(Object::Cluster, Object::Volume);
-    let (target, volume) = (&key.target, series.display_name());
+    let target = &key.target;
+    let volume = series.display_name();
     if let Some((job, failure)) = series.failures.first_key_value() {
         let action = match job {
             SeriesJob::Upload => "upload a backup",

@@ -23,7 +23,8 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
 
 /// Returns the condition of a volume that its primary has open, but does not serve.
 pub(super) fn locked(view: ClusterView<'_>, id: VolumeId, volume: &Volume) -> Option<Condition> {
-    let (encryption, node) = (volume.encryption.as_ref()?, volume.primary?.node);
+    let encryption = volume.encryption.as_ref()?;
+    let node = volume.primary?.node;
     let name = view.state.node_name(node);
     let condition = match &view.reports.latest(node)?.0.volumes.get(&id)?.lock_cause {
         Some(cause) => Kind::VolumeLocked.on(

@@ -60,7 +60,8 @@ fn check_black_holes(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found
         }
         for &node in paths.keys() {
             let Some(direction) = view.black_hole(id, nqn, node) else { continue };
-            let (host, name) = (redact_host_nqn(nqn), view.state.node_name(node));
+            let host = redact_host_nqn(nqn);
+            let name = view.state.node_name(node);
             let path = match direction {
                 BlackHole::FromHost => format!("from host {host} to node {name}"),
                 BlackHole::ToHost => format!("from node {name} to host {host}"),

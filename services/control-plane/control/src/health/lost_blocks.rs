@@ -75,7 +75,8 @@ fn remedy(
         replicas.clone().find(|replica| replica.in_sync.is_some() && !damaged.contains(&replica.pool));
     let absent = replicas.filter(|replica| replica.in_sync.is_none() && !replica.is_blank);
     let pools = BTreeSet::from_iter(absent.map(|replica| replica.pool));
-    let (name, mut steps) = (volume.display_name(id), Vec::new());
+    let name = volume.display_name(id);
+    let mut steps = Vec::new();
     if !pools.is_empty() {
         let pools = Vec::from_iter(pools.into_iter().map(|pool| state.pool_name(pool))).join(", ");
         steps.push(format!("bring back the replica in {pools}, which may have valid data"));

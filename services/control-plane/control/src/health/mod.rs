@@ -71,9 +71,11 @@ pub struct Observation {
 impl Observation {
     /// Observes the cluster from `member` at cluster time `now_ms`.
     pub fn new<S: Storage>(member: &Member<S>, now_ms: u64) -> Self {
-        let (state, reports, leader) =
-            (member.state().clone(), member.reports().clone(), member.status().leader);
-        let (local, voters) = (member.identity().id, member.voters());
+        let state = member.state().clone();
+        let reports = member.reports().clone();
+        let leader = member.status().leader;
+        let local = member.identity().id;
+        let voters = member.voters();
         let leader_node = leader.and_then(|leader| state.node_of_member(leader));
         let leader_report = leader_node.and_then(|(id, _)| reports.latest(id));
         let is_follower = leader != Some(local);

@@ -50,7 +50,8 @@ fn waiting_bytes(view: ClusterView<'_>) -> u64 {
         let provisioned_bytes = view.state.pools.get(&replica.pool)?.provisioned_bytes.max(1);
         Some((view.pool_usage(replica.pool)?.used_bytes as f64 / provisioned_bytes as f64).min(1.0))
     };
-    let (mut fills, mut bytes) = (BTreeMap::new(), 0.0);
+    let mut fills = BTreeMap::new();
+    let mut bytes = 0.0;
     for volume in view.state.volumes.values() {
         for (index, segment) in (0..).zip(&volume.segments) {
             let live = || segment.replicas.values().filter(|replica| view.is_pool_live(replica.pool));
@@ -83,7 +84,8 @@ mod tests {
             check(ClusterView { reports: &reports, ..view(&state, live_nodes) }, &mut found);
             Vec::from_iter(found.into_iter().map(|condition| condition.cause))
         };
-        let (all, one) = (nodes([1, 2]), nodes([1]));
+        let all = nodes([1, 2]);
+        let one = nodes([1]);
         assert!(causes(&all, 4 << 20, 60).is_empty() && causes(&all, 1 << 30, 5).is_empty());
         assert!(causes(&all, 1 << 30, 60)[0].contains("582 hours"));
         assert!(causes(&one, 4 << 20, 60)[0].contains("36 MiB"));

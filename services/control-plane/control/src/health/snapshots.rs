@@ -54,8 +54,9 @@ fn check_shared_space(view: ClusterView<'_>, found: &mut Vec<Condition>) {
 
 /// Returns for each pool a volume whose family is close to outgrowing the devices with its next snapshot, if any.
 fn large_families(state: &State) -> BTreeMap<PoolId, &Volume> {
-    let (limits, mut sizes, mut growing) =
-        (state.device_limits(), BTreeMap::<_, FamilySize>::new(), Vec::new());
+    let limits = state.device_limits();
+    let mut sizes = BTreeMap::<_, FamilySize>::new();
+    let mut growing = Vec::new();
     for (id, volume) in state.volumes.iter().filter(|(_, volume)| !volume.history.is_plain()) {
         for (index, segment) in (0..).zip(&volume.segments) {
             let next = volume.packed_space(volume.segment_len(index));
@@ -81,7 +82,8 @@ fn large_families(state: &State) -> BTreeMap<PoolId, &Volume> {
 }
 
 pub(crate) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
-    let (state, mut pools) = (view.state, BTreeMap::<PoolId, PoolSnapshots>::new());
+    let state = view.state;
+    let mut pools = BTreeMap::<PoolId, PoolSnapshots>::new();
     check_shared_space(view, found);
     for (_, volume) in state.volumes.iter().filter(|(id, volume)| uses_thick_snapshots(state, **id, volume)) {
         let held = volume.sum_by_pool(|_, segment| segment.history.usage.held_bytes);

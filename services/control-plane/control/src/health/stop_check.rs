@@ -23,7 +23,8 @@ impl Observation {
             return vec!["a control plane recovery is still waiting for volumes".to_owned()];
         }
         let others = self.state.nodes.iter().filter(|(id, _)| !nodes.contains(id));
-        let (mut remaining, mut absent) = (BTreeSet::new(), Vec::new());
+        let mut remaining = BTreeSet::new();
+        let mut absent = Vec::new();
         for (id, node) in others {
             match self.absence(*id, node) {
                 Some(cause) => absent.push(format!("node {} {cause}", node.name)),
@@ -48,7 +49,8 @@ impl Observation {
     /// # Errors
     /// Returns the reasons to wait.
     pub fn plan_maintenance(&self, node: NodeId, reason: String) -> Result<Option<Command>, Vec<String>> {
-        let (others, blockers) = (self.state.nodes_in_maintenance(), self.stop_blockers(&[node].into()));
+        let others = self.state.nodes_in_maintenance();
+        let blockers = self.stop_blockers(&[node].into());
         if !blockers.is_empty() {
             return Err(blockers);
         }
@@ -64,7 +66,8 @@ impl Observation {
 
     /// Returns what has yet to move away from a node in maintenance, before it may even be powered off.
     fn pending_transfers(&self, node: NodeId) -> Vec<String> {
-        let (view, state) = (self.view(), &self.state);
+        let view = self.view();
+        let state = &self.state;
         let is_moving = |(id, volume): &(&VolumeId, &Volume)| {
             let Some(primary) = volume.primary else { return false };
             let open_epoch = view.report(primary.node).and_then(|it| it.volumes.get(*id)?.open_epoch);
@@ -112,7 +115,8 @@ struct StopCheck<'a> {
 
 impl StopCheck<'_> {
     fn volume_blockers(&self) -> Vec<String> {
-        let (mut needed, mut locked) = (Vec::new(), Vec::new());
+        let mut needed = Vec::new();
+        let mut locked = Vec::new();
         for (&id, volume) in &self.view.state.volumes {
             let is_served = volume.primary.is_some_and(|primary| self.stopping.contains(&primary.node));
             let is_affected = |segment: &&Segment| {

@@ -100,7 +100,8 @@ fn report_from_before_a_restart_proves_nothing() {
 
 #[test]
 fn redundancy_counts_reachable_replicas_against_the_requested_number() {
-    let (mut seen, pool) = (healthy(), PoolId(id(3)));
+    let mut seen = healthy();
+    let pool = PoolId(id(3));
     let replicas = &mut volume(&mut seen).segments.get_mut(0).expect("segment exists").replicas;
     replicas.insert(ReplicaId(id(13)), Replica { pool, in_sync: None, ..replicas[&ReplicaId(id(11))] });
     expect(&seen, VolumeHealth::Healthy, &[]);
@@ -187,7 +188,8 @@ fn lost_blocks_are_named_until_the_record_is_cleared() {
 
 #[test]
 fn idle_volume_is_not_healthy_without_the_device_of_its_only_replica() {
-    let (mut seen, device) = (healthy(), DeviceId(id(7)));
+    let mut seen = healthy();
+    let device = DeviceId(id(7));
     let row = serde_json::json!({ "pool": id(1), "path": "/x", "is_missing": true, "capacity_bytes": 0 });
     seen.state.devices.insert(device, serde_json::from_value(row).expect("valid device"));
     let record = volume(&mut seen);
@@ -205,7 +207,8 @@ fn idle_volume_is_not_healthy_without_the_device_of_its_only_replica() {
 
 #[test]
 fn io_error_names_a_replica_that_was_evicted_since() {
-    let (mut seen, pool) = (healthy(), PoolId(id(2)));
+    let mut seen = healthy();
+    let pool = PoolId(id(2));
     let replicas = volume(&mut seen).segments.get_mut(0).expect("segment exists").replicas.values_mut();
     replicas.filter(|replica| replica.pool == pool).for_each(|replica| replica.in_sync = None);
     symptom(&mut seen, |symptoms| {
@@ -239,7 +242,8 @@ fn black_hole_names_the_host_and_the_node() {
 
 #[test]
 fn device_with_damaged_shards_is_reported() {
-    let (mut seen, device) = (healthy(), DeviceId(id(1)));
+    let mut seen = healthy();
+    let device = DeviceId(id(1));
     let row = serde_json::json!({ "pool": id(1), "path": "/x", "is_missing": false, "capacity_bytes": 0 });
     seen.state.devices.insert(device, serde_json::from_value(row).expect("valid device"));
     report(&mut seen, 1, |report| report.summary.devices.entry(device).or_default().damaged_shards = 3);
@@ -257,7 +261,8 @@ fn device_with_damaged_shards_is_reported() {
 
 #[test]
 fn pool_is_critical_only_if_writes_can_fail() {
-    let (mut seen, device) = (healthy(), DeviceId(id(1)));
+    let mut seen = healthy();
+    let device = DeviceId(id(1));
     let row = serde_json::json!({ "pool": id(1), "path": "/x", "is_missing": false, "capacity_bytes": 0 });
     seen.state.devices.insert(device, serde_json::from_value(row).expect("valid device"));
     for (used_mib, free_mib, failure, expected) in [
@@ -269,7 +274,8 @@ fn pool_is_critical_only_if_writes_can_fail() {
     ] {
         report(&mut seen, 1, |report| {
             let device = report.summary.devices.entry(device).or_default();
-            (device.used_bytes, device.free_bytes) = (used_mib << 20, free_mib << 20);
+            device.used_bytes = used_mib << 20;
+            device.free_bytes = free_mib << 20;
             device.failure = failure.map(str::to_owned);
         });
         expect(&seen, VolumeHealth::Healthy, expected);
@@ -292,7 +298,8 @@ fn thick_snapshots_warn_before_they_are_refused() {
     let change =
         |seen: &mut Observation, change| apply_ok(&mut seen.state, Command::ChangeSnapshots { change });
     change(&mut seen, SnapshotChange::SetProvisioning { volume: VOLUME, provisioning: Provisioning::Thick });
-    let (snapshot, name) = (SnapshotId(id(1)), "s".to_owned());
+    let snapshot = SnapshotId(id(1));
+    let name = "s".to_owned();
     change(&mut seen, SnapshotChange::Create { snapshot, name, volumes: [VOLUME].into(), schedule: None });
     expect(&seen, VolumeHealth::Healthy, &[]);
     change(&mut seen, SnapshotChange::Seal { proposer, layer: Layer(0), segments: BTreeMap::new() });
@@ -316,7 +323,9 @@ fn thick_snapshots_warn_before_they_are_refused() {
     let revision = volume(&mut seen).history.revision;
     change(&mut seen, SnapshotChange::ReportUsage { proposer, revision, segments });
     for (segments, expected) in [(13, &[][..]), (12, &["is outgrowing the devices"])] {
-        let (device, pool, capacity_bytes) = (DeviceId(id(1)), PoolId(id(1)), segments * SEGMENT_BYTES);
+        let device = DeviceId(id(1));
+        let pool = PoolId(id(1));
+        let capacity_bytes = segments * SEGMENT_BYTES;
         apply_ok(
             &mut seen.state,
             Command::SetDevice { device, pool, path: String::new(), is_missing: false, capacity_bytes },
@@ -389,7 +398,8 @@ fn member_node_and_credential_problems_are_reported() {
     });
     set_scheduling(&mut seen.state, 3, SchedulingState::Cordoned);
     for (name, days) in [("old", 0), ("soon", 3), ("late", 300)] {
-        let (role, expires_at_ms) = (CredentialRole::Viewer, days * 86_400_000);
+        let role = CredentialRole::Viewer;
+        let expires_at_ms = days * 86_400_000;
         seen.state
             .credentials
             .insert(name.to_owned(), Credential { role, certificate: String::new(), expires_at_ms });

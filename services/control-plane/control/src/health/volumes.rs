@@ -121,7 +121,8 @@ impl<'a> VolumeCheck<'a> {
 
     /// Returns the failed node or device behind a pool, if there is one.
     fn fault(&self, pool: PoolId) -> Option<(Object, String)> {
-        let (view, node) = (self.view, self.view.state.node_of(pool)?);
+        let view = self.view;
+        let node = self.view.state.node_of(pool)?;
         if !view.is_live(node) {
             return Some((Object::Node(node), "is unreachable".to_owned()));
         }
@@ -160,8 +161,8 @@ impl<'a> VolumeCheck<'a> {
         }
         let is_fresh = |age| age < STALE_AFTER || view.state.has_bug(Bug::TrustStaleReport);
         let Some((report, _)) = view.reports.latest(primary.node).filter(|(_, age)| is_fresh(*age)) else {
-            let (cause, remedy) =
-                (about_primary("is not reporting"), "run `ashlar cluster check` on that node");
+            let cause = about_primary("is not reporting");
+            let remedy = "run `ashlar cluster check` on that node";
             return Err(Kind::VolumeStatusUnknown
                 .on(Object::Volume(id), cause, remedy)
                 .caused_by([Object::Node(primary.node)]));
@@ -181,7 +182,8 @@ impl<'a> VolumeCheck<'a> {
 
     /// Describes the choice that an operator has to make after a rollback (PROTOCOL R33).
     fn rollback(&self) -> Option<Condition> {
-        let (state, newer) = (self.view.state, &self.volume.integrity.newer_pools);
+        let state = self.view.state;
+        let newer = &self.volume.integrity.newer_pools;
         let older = BTreeSet::from_iter(self.volume.segments.iter().flat_map(in_sync_pools));
         let older = &older - newer;
         let command = |pool: Option<&PoolId>| {
@@ -243,14 +245,17 @@ impl<'a> VolumeCheck<'a> {
 
     /// Describes the wait for absent replicas and how to end it, if nothing else blocks the volume (PROTOCOL R31).
     fn replica_wait(&self) -> Option<(String, String)> {
-        let (state, now_ms) = (self.view.state, self.view.now_ms);
+        let state = self.view.state;
+        let now_ms = self.view.now_ms;
         if state.feature_level < FeatureLevel::INTEGRITY {
             return None;
         }
         let faulty =
             BTreeSet::from_iter(self.volume.pools().into_iter().filter(|pool| self.fault(*pool).is_some()));
         let is_failing = faulty.is_empty() && state.is_takeover_failing(self.id);
-        let (mut awaited, mut source, mut longest_s) = (BTreeSet::new(), None, 0);
+        let mut awaited = BTreeSet::new();
+        let mut source = None;
+        let mut longest_s = 0;
         for segment in &self.volume.segments {
             let members = segment.replicas.values().filter(|replica| replica.in_sync.is_some());
             let (absent, present): (Vec<_>, Vec<_>) =
@@ -269,7 +274,8 @@ impl<'a> VolumeCheck<'a> {
             awaited.extend(absent.iter().map(|replica| state.pool_name(replica.pool)));
             source = source.or(pools().map(|pool| pool.node).next());
         }
-        let (volume, source) = (state.volume_name(self.id), state.node_name(source?));
+        let volume = state.volume_name(self.id);
+        let source = state.node_name(source?);
         let awaited = match awaited.is_empty() {
             true => "all in-sync replicas".to_owned(),
             false => format!("the replicas in {}", Vec::from_iter(awaited).join(" and ")),
@@ -369,7 +375,8 @@ impl<'a> VolumeCheck<'a> {
 
     /// Counts replicas per segment. One that is being built in addition to the requested number is no problem.
     fn redundancy(&self, symptoms: &VolumeSymptoms) -> Option<Condition> {
-        let (state, placed) = (self.view.state, self.volume.replica_count as usize);
+        let state = self.view.state;
+        let placed = self.volume.replica_count as usize;
         let desired =
             self.volume.history.next_placement.as_ref().map_or(placed, |next| next.replica_count as usize);
         // Without a quorum, the in-sync set still lists the replicas of nodes that are down.
@@ -379,7 +386,9 @@ impl<'a> VolumeCheck<'a> {
                 .is_some_and(|node| replica.in_sync == Some(node.instance))
         };
         let is_resyncing = |pool: &PoolId| symptoms.resyncing.contains(pool) && self.fault(*pool).is_none();
-        let (mut fewest, mut is_recovering, mut pools) = (desired, true, BTreeSet::new());
+        let mut fewest = desired;
+        let mut is_recovering = true;
+        let mut pools = BTreeSet::new();
         for segment in &self.volume.segments {
             let usable = segment.replicas.values().filter(is_usable).count();
             if usable < desired {

@@ -40,7 +40,8 @@ impl HealthEvents {
                 return;
             }
             self.last_pass = elapsed;
-            let (state, revisions) = (member.state(), (member.state().revision, member.reports().revision()));
+            let state = member.state();
+            let revisions = (member.state().revision, member.reports().revision());
             // A fault of a node or device changes neither revision at first, but raises a condition of its own.
             let is_unchanged = |(at, seen)| seen == revisions && elapsed < at + REUSE_MAX;
             if !self.changes.is_empty() || !self.last_visit.is_some_and(is_unchanged) {
@@ -63,7 +64,8 @@ impl HealthEvents {
     }
 
     fn plan(&mut self, observation: &Observation, elapsed: Duration) -> Option<Command> {
-        let (recorded, before) = (&observation.state.conditions, std::mem::take(&mut self.changes));
+        let recorded = &observation.state.conditions;
+        let before = std::mem::take(&mut self.changes);
         let mut is_due = |key: &ConditionKey| {
             let since = before.get(key).copied().unwrap_or(elapsed);
             let is_due = elapsed >= since + RECORD_AFTER;
@@ -74,7 +76,9 @@ impl HealthEvents {
         current.extend(
             observation.infrastructure_conditions().into_iter().map(|found| (found.key(), found.cause)),
         );
-        let (mut raised, mut cleared, mut counts) = (Vec::new(), Vec::new(), BTreeMap::<&str, usize>::new());
+        let mut raised = Vec::new();
+        let mut cleared = Vec::new();
+        let mut counts = BTreeMap::<&str, usize>::new();
         let is_conclusive = observation.conclusiveness_checker();
         for key in recorded.keys() {
             *counts.entry(&key.kind).or_default() += 1;

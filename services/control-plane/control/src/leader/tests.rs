@@ -34,10 +34,12 @@ fn run(member: &mut Member<FakeStorage>, reconcilers: &mut Reconcilers, ticks: u
 
 #[test]
 fn blocked_rebuild_is_reported_once_and_cleared() {
-    let (mut state, volume) = (cluster(1), VolumeId(id(1)));
+    let mut state = cluster(1);
+    let volume = VolumeId(id(1));
     add_pool(&mut state, 11, 1);
     apply_ok(&mut state, Command::SetReplicaCount { volume, replica_count: 3 });
-    let (mut member, mut reconcilers) = (leader(state), Reconcilers::new(None, 1));
+    let mut member = leader(state);
+    let mut reconcilers = Reconcilers::new(None, 1);
     run(&mut member, &mut reconcilers, 30);
     assert!(member.state().volumes[&volume].primary.is_some() && member.state().is_down(NodeId(id(2))));
     assert!(member.state().failures.is_empty(), "short failures are not reported");
@@ -61,7 +63,8 @@ fn events_are_limited_per_kind_and_omit_brief_conditions() {
     let mut state = cluster(1);
     let volume = state.volumes[&VolumeId(id(1))].clone();
     (2..=150).for_each(|number| drop(state.volumes.insert(VolumeId(id(number)), volume.clone())));
-    let (mut member, mut reconcilers) = (leader(state), Reconcilers::new(None, 1));
+    let mut member = leader(state);
+    let mut reconcilers = Reconcilers::new(None, 1);
     run(&mut member, &mut reconcilers, 50);
     assert!(member.state().conditions.is_empty());
     run(&mut member, &mut reconcilers, 150);
@@ -82,7 +85,9 @@ fn rejected_commands_are_retried_with_backoff_and_reported() {
         }
     }
 
-    let (mut member, mut runner, mut attempts) = (leader(cluster(0)), Runner::new(Rejected), Vec::new());
+    let mut member = leader(cluster(0));
+    let mut runner = Runner::new(Rejected);
+    let mut attempts = Vec::new();
     for second in 0..40 {
         runner.tick(&mut member, &nodes([1]), (0, Duration::from_secs(second)), &mut IdGenerator::new(0));
         for (ticket, completion) in member.process().expect("process pending work").completions {
@@ -96,7 +101,9 @@ fn rejected_commands_are_retried_with_backoff_and_reported() {
 
 #[test]
 fn agent_failures_are_cleared_by_restart_and_deletion() {
-    let (mut state, volume, node) = (cluster(1), VolumeId(id(1)), NodeId(id(1)));
+    let mut state = cluster(1);
+    let volume = VolumeId(id(1));
+    let node = NodeId(id(1));
     for volume in [None, Some(volume)] {
         let key = FailureKey { volume, node: Some(node), task: "task".to_owned() };
         apply_ok(&mut state, Command::SetFailure { key, message: Some("error".to_owned()) });
@@ -110,7 +117,9 @@ fn agent_failures_are_cleared_by_restart_and_deletion() {
 
 #[test]
 fn schedules_and_tokens_recover_from_a_clock_that_was_ahead() {
-    let (mut state, volume, year_ms) = (cluster(1), VolumeId(id(1)), 365 * 86_400_000);
+    let mut state = cluster(1);
+    let volume = VolumeId(id(1));
+    let year_ms = 365 * 86_400_000;
     let schedule = serde_json::json!({ "policy": { "interval_s": 60, "keep": 1 }, "last_ms": year_ms });
     let schedules = &mut state.volumes.get_mut(&volume).expect("volume exists").history.schedules;
     schedules.insert("often".to_owned(), serde_json::from_value(schedule).expect("valid schedule"));

@@ -48,7 +48,8 @@ impl VoterSelection {
     }
 
     pub(super) fn tick<S: Storage>(&mut self, member: &mut Member<S>, elapsed: Duration) {
-        let (voters, followers) = (member.voters(), member.followers());
+        let voters = member.voters();
+        let followers = member.followers();
         let unreachable = followers.iter().filter(|(id, status)| !status.is_reachable && voters.contains(id));
         let lost = self.unreachable.update(unreachable.map(|(id, _)| *id), elapsed, REPLACE_AFTER);
         if member.is_transferring_vote() || member.state().has_bug(Bug::SkipLearnerPromotion) {
@@ -99,7 +100,8 @@ pub fn voter_limit(state: &State, leader: MemberId, voters: &BTreeSet<MemberId>)
 
 fn limit_for(spread: &VoterSpread<'_>, state: &State, current: (MemberId, &BTreeSet<MemberId>)) -> usize {
     // An outage must not change the number of voters, so this considers all members.
-    let (all, lost) = (state.members.keys().copied().collect(), BTreeSet::new());
+    let all = state.members.keys().copied().collect();
+    let lost = BTreeSet::new();
     let risk = |count| spread.critical_domains(&select(spread, current, (&all, &lost), count)).len();
     if risk(3) < risk(VOTERS_MAX) { 3 } else { VOTERS_MAX }
 }
@@ -112,7 +114,8 @@ fn choose(
     let spread = VoterSpread::new(state);
     // The domain of a member is unknown until its node has registered.
     learners.retain(|id| spread.is_uniform() || state.node_of_member(*id).is_some());
-    let (available, count_max) = (&voters | &learners, limit_for(&spread, state, (leader, &voters)));
+    let available = &voters | &learners;
+    let count_max = limit_for(&spread, state, (leader, &voters));
     let count = match available.len().min(count_max) {
         // With two voters, neither could be stopped.
         2 => 1,
@@ -136,16 +139,18 @@ mod tests {
         let mut state = State::new(id(0));
         for (number, zone) in (1..).zip(zones.chars()) {
             start(&mut state, number, number);
-            let (member, node) =
-                (MemberId(number as u64), state.nodes.get_mut(&NodeId(id(number))).expect("node"));
-            (node.member, node.topology) = (member, [("zone".to_owned(), zone.to_string())].into());
+            let member = MemberId(number as u64);
+            let node = state.nodes.get_mut(&NodeId(id(number))).expect("node");
+            node.member = member;
+            node.topology = [("zone".to_owned(), zone.to_string())].into();
             state.members.insert(member, ControlMember { disk: DiskId(id(number)), address: String::new() });
         }
         let [voters, lost] = [voters, lost].map(|ids| BTreeSet::from_iter(ids.iter().copied().map(MemberId)));
         let step = |voters: &BTreeSet<MemberId>| {
             let learners =
                 state.members.keys().copied().filter(|id| !voters.contains(id) && !lost.contains(id));
-            let (lost, learners) = (&lost & voters, learners.collect());
+            let lost = &lost & voters;
+            let learners = learners.collect();
             choose(&state, Candidates { leader: MemberId(1), voters: voters.clone(), lost, learners })
         };
         let chosen = step(&voters).unwrap_or(voters);

@@ -93,7 +93,9 @@ fn plan_placement(
     let mut state = view.state.clone();
     execute(&mut state, create)?;
     let clone = state.volumes.get(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")))?;
-    let (replica_count, domain, class) = (Some(replica_count), Some(domain), Some(class));
+    let replica_count = Some(replica_count);
+    let domain = Some(domain);
+    let class = Some(class);
     let update = VolumeUpdate { replica_count, domain, class, ..VolumeUpdate::default() };
     update::commands(ClusterView { state: &state, ..view }, (id, clone), &update, ids)
 }
@@ -162,7 +164,9 @@ fn layout(
     (source, copy): (SnapshotRef, Option<VolumeId>),
     ids: &mut IdGenerator,
 ) -> Result<CloneLayout, PlanError> {
-    let (mut reserved, mut bound, mut sizes) = (view.state.clone(), Vec::new(), Vec::new());
+    let mut reserved = view.state.clone();
+    let mut bound = Vec::new();
+    let mut sizes = Vec::new();
     for (index, segment) in (0_u32..).zip(&draft.segments) {
         let bytes = draft.segment_space(index.into());
         let Some(parent) =
@@ -203,8 +207,8 @@ fn choose(
     let members = parent.replicas.values().filter(|replica| replica.in_sync.is_some());
     let mut pools = Vec::from_iter(members.map(|replica| replica.pool));
     pools.sort_by_cached_key(|pool| {
-        let (node, free_bytes) =
-            (state.node_of(*pool).and_then(|id| state.nodes.get(&id)), view.available_bytes(*pool));
+        let node = state.node_of(*pool).and_then(|id| state.nodes.get(&id));
+        let free_bytes = view.available_bytes(*pool);
         let rank = node.map(|node| {
             (
                 node.is_down,
@@ -219,6 +223,8 @@ fn choose(
     let Some(&full) = pools.iter().find(|pool| view.available_bytes(**pool) < bytes) else {
         return Ok(pools);
     };
-    let (volume, pool, free_bytes) = (clone.name.clone(), state.pool_name(full), view.available_bytes(full));
+    let volume = clone.name.clone();
+    let pool = state.pool_name(full);
+    let free_bytes = view.available_bytes(full);
     Err(SnapshotError::NoSpace { volume, pool, needed_bytes: bytes, free_bytes }.into())
 }

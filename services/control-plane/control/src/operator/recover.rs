@@ -27,7 +27,8 @@ pub(super) fn plan(view: ClusterView<'_>, (id, volume): (VolumeId, &Volume), fro
 
 /// Returns the pools on running nodes that keep a volume from being served.
 fn failed_pools(view: ClusterView<'_>, (id, volume): (VolumeId, &Volume), from: NodeId) -> BTreeSet<PoolId> {
-    let (state, mut failed) = (view.state, volume.pools());
+    let state = view.state;
+    let mut failed = volume.pools();
     let is_chosen = |pool: &PoolId| state.node_of(*pool) == Some(from);
     let devices = |pool: PoolId| state.devices.values().filter(move |device| device.pool == pool);
     let is_degraded = |pool: &PoolId| devices(*pool).any(|device| device.is_missing);

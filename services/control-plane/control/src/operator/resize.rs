@@ -18,7 +18,9 @@ pub(super) fn plan(
     let state = view.state;
     let mut sizes = segment_sizes(bytes, volume.segment_bytes)?;
     if bytes < volume.bytes {
-        let (name, current, desired) = (&volume.name, Size(volume.bytes), Size(bytes));
+        let name = &volume.name;
+        let current = Size(volume.bytes);
+        let desired = Size(bytes);
         return Err(PlanError::InvalidSize(format!(
             "cannot shrink volume {name} from {current} to {desired}"
         )));
@@ -27,7 +29,8 @@ pub(super) fn plan(
     let last = volume.segments.len().saturating_sub(1);
     let grown = volume.space_for(sizes.nth(last).unwrap_or(0), volume.segments.last());
     let growth = grown.saturating_sub(volume.segment_space(last as u64));
-    let (mut reserved, offline_pools) = (state.clone(), state.offline_pools(volume));
+    let mut reserved = state.clone();
+    let offline_pools = state.offline_pools(volume);
     for replica in volume.segments.last().into_iter().flat_map(|segment| segment.replicas.values()) {
         let Some(pool) = reserved.pools.get_mut(&replica.pool) else { continue };
         let free_bytes =

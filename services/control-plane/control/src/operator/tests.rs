@@ -47,7 +47,8 @@ fn mirror_within_one_pool_is_explained() {
     start(&mut state, 1, 1);
     add_pool(&mut state, 1, 1);
     for device in [1, 2].map(id).map(DeviceId) {
-        let (pool, path) = (PoolId(id(1)), String::new());
+        let pool = PoolId(id(1));
+        let path = String::new();
         apply_ok(&mut state, Command::SetDevice { device, pool, path, is_missing: false, capacity_bytes: 1 });
     }
     let request = Request::CreateVolume { volume: VolumeId(id(1)), spec: new_volume(1, SEGMENT_BYTES) };
@@ -102,8 +103,8 @@ fn resize_accounts_for_the_growth_of_the_last_segment() {
     // Pool 1 has the largest free share, but fits either the growth or the new segment.
     for (pool, capacity, provisioned) in [(1, 7, 2), (2, 400, 390), (3, 400, 390)] {
         let pool = state.pools.get_mut(&PoolId(id(pool))).expect("pool exists");
-        (pool.capacity_bytes, pool.provisioned_bytes) =
-            (capacity * SEGMENT_BYTES / 4, provisioned * SEGMENT_BYTES / 4);
+        pool.capacity_bytes = capacity * SEGMENT_BYTES / 4;
+        pool.provisioned_bytes = provisioned * SEGMENT_BYTES / 4;
     }
     try_update(&state, VolumeUpdate { bytes: Some(2 * SEGMENT_BYTES), ..VolumeUpdate::default() })
         .expect("plan resize");
@@ -111,8 +112,10 @@ fn resize_accounts_for_the_growth_of_the_last_segment() {
 
 /// Reports the only device of a pool as missing. It has capacity for three segments.
 fn take_offline(state: &mut State, number: u128) {
-    let (device, pool) = (DeviceId(id(number)), PoolId(id(number)));
-    let (path, capacity_bytes) = (String::new(), 3 * SEGMENT_BYTES);
+    let device = DeviceId(id(number));
+    let pool = PoolId(id(number));
+    let path = String::new();
+    let capacity_bytes = 3 * SEGMENT_BYTES;
     state.pools.get_mut(&pool).expect("pool exists").capacity_bytes = 0;
     apply_ok(state, Command::SetDevice { device, pool, path, is_missing: true, capacity_bytes });
 }
@@ -166,7 +169,9 @@ fn retry_after_lost_response_reports_success() {
         let entry = Entry { now_ms: 0, request: (!command.is_idempotent()).then_some(key), command };
         assert_eq!([apply(state, &entry), apply(state, &entry)], [const { Ok(Outcome::Done) }; 2]);
     };
-    let (mut state, volume, node) = (cluster(1), VolumeId(id(1)), NodeId(id(2)));
+    let mut state = cluster(1);
+    let volume = VolumeId(id(1));
+    let node = NodeId(id(2));
     let command = try_plan(&state, &Request::MoveVolume { volume, to: node, paths: PathPolicy::Preserve })
         .expect("plan move");
     apply_twice(&mut state, command);

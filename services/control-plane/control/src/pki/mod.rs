@@ -243,7 +243,8 @@ impl PkiView<'_> {
             })
         };
         let members = Vec::from_iter(self.state.members.keys().copied().filter(is_awaited));
-        let (pending, holders) = (self.state.pending_nodes(), self.key_holders(newest));
+        let pending = self.state.pending_nodes();
+        let holders = self.key_holders(newest);
         if !pending.is_empty() {
             Some(Blocker::Recovery(pending))
         } else if !members.is_empty() {

@@ -113,7 +113,8 @@ impl Model {
         let Files { certificate, keys } = &self.files[&member];
         let trusted = keys.iter().rfind(|key| self.state.certificate_authorities.contains_key(*key));
         let holdings = Holdings { certificate: *certificate, ca_key: trusted.copied().unwrap_or_default() };
-        let (is_leader, has_ca_keys) = (member == self.leader, !keys.is_empty());
+        let is_leader = member == self.leader;
+        let has_ca_keys = !keys.is_empty();
         let local = LocalStatus { id: member, is_leader, holdings, has_ca_keys, is_renewal_due: false };
         self.view().due_steps(local).into_iter().any(|step| self.take(member, holdings, step))
     }
@@ -123,7 +124,8 @@ impl Model {
     }
 
     fn take(&mut self, member: MemberId, holdings: Holdings, step: Step) -> bool {
-        let (disk, newest) = (disk(member), self.newest());
+        let disk = disk(member);
+        let newest = self.newest();
         let change = match step {
             Step::CreateSharedCa => unreachable!("the model creates the shared CA itself"),
             Step::RegisterKey => PkiChange::RegisterKey { disk, fingerprint: member.to_string() },
@@ -284,7 +286,8 @@ fn key_is_bound_to_one_member_even_after_removal_and_recovery() {
 #[test]
 fn random_faults_end_with_one_ca_that_no_removed_member_has() {
     for seed in 0..200 {
-        let (mut model, mut ids) = (Model::settled(7, 5), IdGenerator::new(seed));
+        let mut model = Model::settled(7, 5);
+        let mut ids = IdGenerator::new(seed);
         let mut random = |bound: u64| ids.generate().as_u64_pair().1 % bound;
         for _ in 0..300 {
             let member = MemberId(random(7) + 1);

@@ -22,7 +22,8 @@ impl<S: Storage> Member<S> {
         let (Role::Follower, Some(leader)) = (status.role, status.leader) else { return };
         let report = Some((leader, self.applied.position));
         if report != std::mem::replace(&mut self.digest.last_report, report) {
-            let (position, checksum) = (self.applied.position, self.digest.checksum);
+            let position = self.applied.position;
+            let checksum = self.digest.checksum;
             self.send(leader, Priority::Urgent, Body::Digest { position, checksum });
         }
     }

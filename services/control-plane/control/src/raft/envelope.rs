@@ -110,11 +110,15 @@ mod tests {
     use super::*;
 
     fn envelope(kind: MessageType, context: &[u8]) -> Envelope {
-        let (from, to, term, commit) = (u64::MAX, u64::MAX, u64::MAX, u64::MAX);
+        let from = u64::MAX;
+        let to = u64::MAX;
+        let term = u64::MAX;
+        let commit = u64::MAX;
         let mut message = Message { from, to, term, commit, context: context.to_vec(), ..Message::default() };
         message.set_msg_type(kind);
         let body = Body::Raft(message.write_to_bytes().expect("encode message"));
-        let (cluster, disk) = (Uuid::nil(), DiskId(Uuid::nil()));
+        let cluster = Uuid::nil();
+        let disk = DiskId(Uuid::nil());
         Envelope { cluster, incarnation: 0, from: MemberId(from), disk, to: MemberId(to), body }
     }
 

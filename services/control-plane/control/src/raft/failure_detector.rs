@@ -81,7 +81,8 @@ impl<S: Storage> Member<S> {
     /// Returns whether a message is a heartbeat that would tell neither side anything new. That includes those for a
     /// linearizable read, which only voters confirm.
     pub(super) fn is_redundant_heartbeat(&self, message: &Message) -> bool {
-        let (raft, to) = (&self.node.raft, MemberId(message.to));
+        let raft = &self.node.raft;
+        let to = MemberId(message.to);
         message.get_msg_type() == MessageType::MsgHeartbeat
             && self.ticks_without_heartbeats(to).is_some_and(|ticks| self.idle_ticks(to) <= ticks)
             && raft
@@ -106,8 +107,8 @@ impl<S: Storage> Member<S> {
         };
         // Every member may be unresponsive for equally long.
         let skipped = self.ticks_without_heartbeats(member).unwrap_or(0);
-        let (ticks, timeout) =
-            (self.idle_ticks(member).saturating_sub(skipped), self.settings.election_ticks);
+        let ticks = self.idle_ticks(member).saturating_sub(skipped);
+        let timeout = self.settings.election_ticks;
         ticks < timeout || (ticks < timeout * SLOW_LEADER_FACTOR && is_extended())
     }
 
@@ -123,7 +124,8 @@ impl<S: Storage> Member<S> {
     /// Returns whether this member and the reachable followers form a quorum. A leader that has lost its quorum keeps
     /// its role for up to an election timeout.
     pub fn reaches_quorum(&self) -> bool {
-        let (progress, is_leader) = (self.node.raft.prs(), self.status().role == Role::Leader);
+        let progress = self.node.raft.prs();
+        let is_leader = self.status().role == Role::Leader;
         let voters = progress.conf().voters().ids();
         let followers = voters.iter().filter(|id| is_leader && self.is_reachable(MemberId(*id)));
         progress.has_quorum(&followers.chain([self.identity.id.0]).collect())

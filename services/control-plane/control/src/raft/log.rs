@@ -118,7 +118,8 @@ impl Log {
 
     /// Returns the position to compact to so that at most `bytes` remain, but not beyond index `last`.
     pub(super) fn compaction_point(&self, bytes: u64, last: u64) -> Position {
-        let (mut cut, mut remaining) = (self.compacted, self.bytes);
+        let mut cut = self.compacted;
+        let mut remaining = self.bytes;
         for entry in self.entries.iter().take_while(|entry| entry.index <= last) {
             if remaining <= bytes {
                 break;
@@ -141,7 +142,8 @@ impl Log {
 
     /// Drops all entries after a snapshot was installed.
     pub(super) fn reset(&mut self, compacted: Position) {
-        (self.compacted, self.bytes) = (compacted, 0);
+        self.compacted = compacted;
+        self.bytes = 0;
         self.entries.clear();
     }
 
@@ -169,7 +171,8 @@ impl raft::Storage for Log {
         if high > self.last() + 1 {
             return Err(StorageError::Unavailable.into());
         }
-        let (max, mut total_bytes) = (max_size.into().unwrap_or(u64::MAX), 0_u64);
+        let max = max_size.into().unwrap_or(u64::MAX);
+        let mut total_bytes = 0_u64;
         let from = usize::try_from(low - self.compacted.index - 1).unwrap_or(usize::MAX);
         let selected = self.entries.iter().skip(from).take_while(|entry| {
             let is_first = total_bytes == 0;

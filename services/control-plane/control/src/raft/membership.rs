@@ -88,7 +88,8 @@ impl<S: Storage> Member<S> {
         if self.is_joint() || self.node.raft.has_pending_conf() {
             return Err(MemberChangeError::Busy);
         }
-        let (mut joining, mut demoted) = (BTreeMap::new(), BTreeSet::new());
+        let mut joining = BTreeMap::new();
+        let mut demoted = BTreeSet::new();
         let (kind, ids) = match change {
             MemberChange::Add(members) => {
                 for (member, id) in members.iter().zip(self.state.last_member.0 + 1..) {

@@ -120,8 +120,9 @@ impl PendingRequests {
                 || serving_term > reads.sent_in_term;
             if reads.index.is_none() && is_due {
                 self.contexts += 1;
-                (reads.context, reads.ticks_since_sent, reads.sent_in_term) =
-                    (self.contexts, 0, serving_term);
+                reads.context = self.contexts;
+                reads.ticks_since_sent = 0;
+                reads.sent_in_term = serving_term;
                 due.push(self.contexts);
             }
         }

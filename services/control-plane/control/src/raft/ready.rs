@@ -204,7 +204,8 @@ impl<S: Storage> Member<S> {
     /// Compacts the older half of an oversized log. Entries after an in-flight snapshot are retained, up to twice the
     /// size limit (CONTROL C6).
     fn compact(&mut self) -> Result<(), FatalError> {
-        let (log, max) = (self.node.store(), self.settings.log_bytes_max);
+        let log = self.node.store();
+        let max = self.settings.log_bytes_max;
         if log.bytes() <= max {
             return Ok(());
         }

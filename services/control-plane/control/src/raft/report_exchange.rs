@@ -75,11 +75,13 @@ impl ReportExchange {
         });
         let volumes: BTreeMap<_, _> = changes.collect();
         self.sent_count += 1;
-        let (sequence, base) = ((starts, self.sent_count), self.base);
+        let sequence = (starts, self.sent_count);
+        let base = self.base;
         if base.is_none() || !volumes.is_empty() {
             self.base = Some(sequence);
         }
-        (self.sent, self.sent_age) = (report, Duration::ZERO);
+        self.sent = report;
+        self.sent_age = Duration::ZERO;
         Some(Update { node, sequence, base, summary: self.sent.summary.clone(), volumes })
     }
 

@@ -33,12 +33,16 @@ fn add_nodes(count: u128) -> State {
     let mut state = State::new(id(0));
     for number in 1..=count {
         start(&mut state, number, number);
-        let (node, pool, member) = (NodeId(id(number)), PoolId(id(number)), MemberId(number as u64));
+        let node = NodeId(id(number));
+        let pool = PoolId(id(number));
+        let member = MemberId(number as u64);
         state.nodes.get_mut(&node).expect("node exists").topology =
             [("zone".to_owned(), zone(number).to_string())].into();
         state.members.insert(member, ControlMember { disk: DiskId(id(number)), address: String::new() });
         state.last_member = member;
-        let (name, class, capacity_bytes) = ("p".to_owned(), "nvme".to_owned(), 2_000 * SEGMENT_BYTES);
+        let name = "p".to_owned();
+        let class = "nvme".to_owned();
+        let capacity_bytes = 2_000 * SEGMENT_BYTES;
         apply_ok(
             &mut state,
             Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false },
@@ -49,7 +53,8 @@ fn add_nodes(count: u128) -> State {
 
 /// Creates a mirrored volume with snapshots, and takes it out of the state.
 fn new_volume(state: &mut State, number: u128) -> (VolumeId, Volume) {
-    let (volume, nodes) = (VolumeId(id(number)), state.nodes.len() as u128);
+    let volume = VolumeId(id(number));
+    let nodes = state.nodes.len() as u128;
     let [first, second] = [0, 1 + number / nodes % (ZONES - 1)].map(|step| (number + step) % nodes + 1);
     let placement =
         |node: u128| Placement { replica: ReplicaId(id(number << 8 | node)), pool: PoolId(id(node)) };
@@ -73,9 +78,10 @@ fn new_volume(state: &mut State, number: u128) -> (VolumeId, Volume) {
         PrimaryChange { volume, epoch: 0, primary: Some(primary), cause: PrimaryChangeCause::Requested };
     apply_ok(state, Command::ChangePrimaries { moves: vec![assign] });
     for index in 0..SNAPSHOTS_PER_VOLUME {
-        let (snapshot, layer): (_, Layer) =
-            (SnapshotId(id(number << 8 | index)), state.volumes[&volume].history.head);
-        let (name, proposer) = (format!("s{number}-{index}"), Proposer { volume, primary, epoch: 1 });
+        let snapshot = SnapshotId(id(number << 8 | index));
+        let layer: Layer = state.volumes[&volume].history.head;
+        let name = format!("s{number}-{index}");
+        let proposer = Proposer { volume, primary, epoch: 1 };
         let create = SnapshotChange::Create { snapshot, name, volumes: [volume].into(), schedule: None };
         for change in [create, SnapshotChange::Seal { proposer, layer, segments: BTreeMap::new() }] {
             apply_ok(state, Command::ChangeSnapshots { change });
@@ -111,7 +117,8 @@ impl Cluster {
         state.take_changes().expect("serialize rows");
         state.update_index();
         let start = |number: u128| {
-            let (disk, mut storage) = (DiskId(id(number)), FakeStorage::default());
+            let disk = DiskId(id(number));
+            let mut storage = FakeStorage::default();
             let identity =
                 Identity { cluster: state.cluster, incarnation: 1, id: MemberId(number as u64), disk };
             bootstrap_from_state(&mut storage, identity, &roster).expect("bootstrap cluster");
@@ -168,7 +175,9 @@ impl Cluster {
     /// Reports open volumes, evicts the replicas of stopped nodes and adds new ones.
     fn run_primaries(&mut self) {
         let Some(leader) = self.leader() else { return };
-        let (state, leader, now_ms) = (leader.state().clone(), leader.identity().id, self.now_ms());
+        let state = leader.state().clone();
+        let leader = leader.identity().id;
+        let now_ms = self.now_ms();
         let running = BTreeSet::from_iter(self.nodes.keys().map(|number| id(*number)));
         let mut batches = BTreeMap::<u128, Vec<_>>::new();
         for (&volume, record) in &state.volumes {
@@ -200,14 +209,18 @@ impl Cluster {
 
     /// Runs until a condition holds on the leader, which must take no more than `seconds`.
     fn run_until(&mut self, what: &str, seconds: u32, condition: impl Fn(&Member<FakeStorage>) -> bool) {
-        let (first, messages, started) = (self.ticks, self.messages, Instant::now());
+        let first = self.ticks;
+        let messages = self.messages;
+        let started = Instant::now();
         self.longest_tick = Duration::ZERO;
         while !self.leader().is_some_and(&condition) {
             assert!(self.ticks < first + seconds * TICKS_PER_SECOND, "{what} takes more than {seconds} s");
             self.tick();
         }
-        let (simulated, messages) = (TICK * (self.ticks - first), self.messages - messages);
-        let (longest, total) = (self.longest_tick, started.elapsed());
+        let simulated = TICK * (self.ticks - first);
+        let messages = self.messages - messages;
+        let longest = self.longest_tick;
+        let total = started.elapsed();
         println!("{what}: {simulated:.1?}, {messages} messages; CPU {total:.1?}, longest tick {longest:.0?}");
     }
 }

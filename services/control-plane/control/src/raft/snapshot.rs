@@ -27,7 +27,8 @@ fn snapshot_position(message: &Message) -> Position {
 
 /// Splits rows into chunks of about `chunk_bytes`.
 fn split_into_chunks(rows: Vec<Row>, chunk_bytes: usize) -> Vec<Vec<Row>> {
-    let (mut chunks, mut bytes) = (vec![Vec::new()], 0);
+    let mut chunks = vec![Vec::new()];
+    let mut bytes = 0;
     for row in rows {
         if bytes >= chunk_bytes {
             chunks.push(Vec::new());
@@ -45,7 +46,8 @@ impl<S: Storage> Member<S> {
         if !self.node.store().take_snapshot_request() {
             return Ok(());
         }
-        let (position, rows) = (self.applied.position, self.state.rows()?);
+        let position = self.applied.position;
+        let rows = self.state.rows()?;
         let checksum = checksum(&rows);
         let chunks = split_into_chunks(rows, self.settings.chunk_bytes);
         let manifest = Manifest { chunks: u32::try_from(chunks.len()).unwrap_or(u32::MAX), checksum };
@@ -93,8 +95,8 @@ impl<S: Storage> Member<S> {
 
     fn request_chunk(&mut self) {
         if let Some(IncomingSnapshot { message, position, chunk, .. }) = &self.snapshots.incoming {
-            let (from, body) =
-                (MemberId(message.from), Body::ChunkRequest { position: *position, chunk: *chunk });
+            let from = MemberId(message.from);
+            let body = Body::ChunkRequest { position: *position, chunk: *chunk };
             self.send(from, Priority::Bulk, body);
         }
     }

@@ -128,7 +128,8 @@ pub(super) fn restore(stored: &StorageContents, identity: Identity) -> Result<Lo
         header.compacted = applied.position;
         header.commit = applied.position.index;
         if header.term < applied.position.term {
-            (header.term, header.vote) = (applied.position.term, 0);
+            header.term = applied.position.term;
+            header.vote = 0;
         }
     }
     if header.commit > log.last() {

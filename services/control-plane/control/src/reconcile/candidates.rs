@@ -62,8 +62,10 @@ pub(super) struct Candidates<'a> {
 
 impl<'a> Candidates<'a> {
     pub(super) fn new(classifier: &Classifier<'a>, id: VolumeId, volume: &'a Volume) -> Self {
-        let (view, state) = (classifier.view, classifier.view.state);
-        let (mut segments, mut vacating) = (BTreeMap::<NodeId, usize>::new(), BTreeSet::new());
+        let view = classifier.view;
+        let state = classifier.view.state;
+        let mut segments = BTreeMap::<NodeId, usize>::new();
+        let mut vacating = BTreeSet::new();
         for segment in &volume.segments {
             let latest = state.latest_data(segment);
             let Some(sources) = latest.sources(|node| view.is_live(node)) else {
@@ -129,7 +131,8 @@ impl<'a> Candidates<'a> {
 
     /// Returns why a working primary should move, with the nodes that it may move to now. There may be none yet.
     pub(super) fn switchover(&self) -> Option<(PrimaryChangeCause, Vec<NodeId>)> {
-        let (state, primary) = (self.view.state, self.volume.primary?.node);
+        let state = self.view.state;
+        let primary = self.volume.primary?.node;
         let current = self.rank(primary);
         if current.key == KeyAccess::Missing && !state.has_bug(Bug::KeepLockedPrimary) {
             // No host is being served, so none can lose its path.

@@ -41,7 +41,8 @@ impl DrainSet {
 
     /// Returns the number and total bytes of the replicas that still have to move.
     pub fn remaining(&self, state: &State) -> (u64, u64) {
-        let (mut replicas, mut bytes) = (0, 0);
+        let mut replicas = 0;
+        let mut bytes = 0;
         for volume in state.volumes.values() {
             for (index, segment) in (0..).zip(&volume.segments) {
                 let count = segment
@@ -322,7 +323,8 @@ impl<'a> Classifier<'a> {
     /// Returns whether an absent replica may have the only valid copy of a block that the in-sync replicas have lost.
     /// It then stays beside its replacement, unless an operator has given up its node or device (CONTROL C11).
     pub(super) fn may_have_lost_blocks(&self, segment: &ClassifiedSegment<'_>, id: ReplicaId) -> bool {
-        let (volume, index) = (segment.volume, u64::from(segment.id.index));
+        let volume = segment.volume;
+        let index = u64::from(segment.id.index);
         let blocks = volume.segment_bytes / BLOCK_BYTES;
         let is_absent = |replica: &Replica| {
             replica.in_sync.is_none()

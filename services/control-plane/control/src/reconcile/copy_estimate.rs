@@ -42,7 +42,9 @@ fn take_share((segments, rest): &mut (u64, CopyProgress)) -> Option<CopyProgress
 
 /// Returns the progress of replacing the `leaving` replicas.
 pub fn estimate(view: ClusterView<'_>, leaving: &DrainSet, resyncs: &Resyncs) -> CopyProgress {
-    let (state, mut resyncs, mut sum) = (view.state, resyncs.clone(), CopyProgress::default());
+    let state = view.state;
+    let mut resyncs = resyncs.clone();
+    let mut sum = CopyProgress::default();
     let fill = state.pools.iter().filter_map(|(id, pool)| {
         Some((*id, (view.pool_usage(*id)?.used_bytes as f64 / pool.provisioned_bytes.max(1) as f64).min(1.0)))
     });
@@ -89,7 +91,8 @@ mod tests {
 
     #[test]
     fn estimate_counts_written_data_and_follows_running_copies() {
-        let (mut state, live_nodes) = (cluster(2), nodes([1, 2, 3]));
+        let mut state = cluster(2);
+        let live_nodes = nodes([1, 2, 3]);
         let reports = report_usage(&mut state, 1, 32 * MIB);
         let segment = SegmentId { volume: VolumeId(id(1)), index: 0 };
         let epoch = state.volumes[&segment.volume].segments[0].membership_epoch;

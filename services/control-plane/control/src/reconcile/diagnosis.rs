@@ -138,7 +138,8 @@ impl<'a> Diagnosis<'a> {
     }
 
     fn is_starved(&self, id: NodeId, node: &Measurements) -> bool {
-        let (delay_us, is_on_record) = (node.scheduling_delay_us, self.state.is_impaired(id));
+        let delay_us = node.scheduling_delay_us;
+        let is_on_record = self.state.is_impaired(id);
         let peers = self.nodes.iter().filter(|(peer, _)| **peer != id);
         node.lacks_cpu(with_hysteresis(node.threshold_us, is_on_record))
             && median(peers.map(|(_, peer)| Reverse(peer.scheduling_delay_us)))

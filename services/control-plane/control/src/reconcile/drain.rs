@@ -51,7 +51,8 @@ pub fn check_capacity(view: ClusterView<'_>, new: &DrainSet) -> Result<(), Place
 
 /// Returns the progress of a node drain.
 pub fn node_progress(view: ClusterView<'_>, node: NodeId) -> DrainProgress {
-    let (state, draining) = (view.state, DrainSet::node(node));
+    let state = view.state;
+    let draining = DrainSet::node(node);
     let primaries = state.volumes.values().filter_map(|volume| volume.primary);
     let primary_volumes = primaries.filter(|primary| primary.node == node).count() as u64;
     let (replicas, replica_bytes) = draining.remaining(state);
@@ -89,7 +90,8 @@ mod tests {
 
     #[test]
     fn progress_reports_remaining_bytes_and_obstacle() {
-        let (mut state, live_nodes) = (cluster(1), nodes([1, 2, 3]));
+        let mut state = cluster(1);
+        let live_nodes = nodes([1, 2, 3]);
         set_scheduling(&mut state, 1, SchedulingState::Draining);
         set_scheduling(&mut state, 3, SchedulingState::Draining);
         let [first, third] = [1, 3].map(|node| node_progress(view(&state, &live_nodes), NodeId(id(node))));

@@ -90,7 +90,8 @@ impl Reconciler for Failover {
             let attempts = self.attempts.entry(change.volume).or_default();
             attempts.promoted = change.primary.map(|primary| (primary, change.cause));
             attempts.failed.retain(|primary, _| Some(*primary) != change.primary);
-            (attempts.count, attempts.last) = (attempts.count.saturating_add(1), elapsed);
+            attempts.count = attempts.count.saturating_add(1);
+            attempts.last = elapsed;
         }
         if !moves.is_empty() {
             tracing::info!(volumes = moves.len(), "assigning new primaries");
@@ -109,14 +110,17 @@ impl Failover {
         elapsed: Duration,
         is_selected: impl Fn(&Volume) -> bool,
     ) -> (Vec<PrimaryChange>, Plan) {
-        let (state, classifier) = (view.state, Classifier::new(view));
+        let state = view.state;
+        let classifier = Classifier::new(view);
         let instance_on = |node| Some(Primary { node, instance: state.nodes.get(&node)?.instance });
         let is_serving = |primary: &Primary| {
             view.is_live(primary.node)
                 && (instance_on(primary.node) == Some(*primary) || state.has_bug(Bug::KeepRestartedPrimary))
         };
         let mut load = state.primary_counts();
-        let (mut moves, mut plan, mut switchovers) = (Vec::new(), Plan::default(), 0);
+        let mut moves = Vec::new();
+        let mut plan = Plan::default();
+        let mut switchovers = 0;
         // A volume that was rolled back waits for an operator (PROTOCOL R33).
         let is_eligible = |volume: &Volume| is_selected(volume) && volume.integrity.newer_pools.is_empty();
         for (&id, volume) in state.volumes.iter().filter(|(_, volume)| is_eligible(volume)) {

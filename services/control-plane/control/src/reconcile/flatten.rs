@@ -133,7 +133,9 @@ pub(super) fn plan(view: ClusterView<'_>) -> Vec<Command> {
         return Vec::new();
     }
     let mut running = state.clones().filter(|(_, volume)| volume.history.flatten.is_some()).count();
-    let (mut next, mut commands, mut crowding) = (state.clone(), Vec::new(), Crowding::new(view));
+    let mut next = state.clone();
+    let mut commands = Vec::new();
+    let mut crowding = Crowding::new(view);
     let is_candidate = |history: &History| history.access == Access::ReadWrite && history.flatten.is_none();
     for (id, volume) in state.clones().filter(|(_, volume)| is_candidate(&volume.history)) {
         let sources = BTreeSet::from_iter(volume.ancestors().into_iter().map(|ancestor| ancestor.volume));

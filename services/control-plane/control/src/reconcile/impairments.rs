@@ -59,7 +59,8 @@ impl History {
             Verdict::Slow(cause) if recorded != Some(cause) => {
                 self.score += 2;
                 if self.score >= SCORE_MAX {
-                    (self.score, self.good_rounds) = (0, 0);
+                    self.score = 0;
+                    self.good_rounds = 0;
                     return Some(cause);
                 }
             }
@@ -89,7 +90,9 @@ impl Reconciler for Impairments {
     const INTERVAL: Duration = Duration::from_secs(1);
 
     fn plan(&mut self, view: ClusterView<'_>, _: Duration, _: &mut IdGenerator) -> Plan {
-        let (state, diagnosis, mut commands) = (view.state, Diagnosis::new(view), Vec::new());
+        let state = view.state;
+        let diagnosis = Diagnosis::new(view);
+        let mut commands = Vec::new();
         self.nodes.retain(|id, _| state.nodes.contains_key(id));
         self.devices.retain(|id, _| state.devices.contains_key(id));
         let mut advanced = BTreeMap::new();

@@ -56,7 +56,8 @@ impl Reconciler for Rebuild {
     const INTERVAL: Duration = Duration::from_secs(2);
 
     fn plan(&mut self, view: ClusterView<'_>, elapsed: Duration, ids: &mut IdGenerator) -> Plan {
-        let (down, undersized) = (view.down_nodes(), view.state.undersized_pools());
+        let down = view.down_nodes();
+        let undersized = view.state.undersized_pools();
         let unusable = &undersized | &view.state.slow_pools();
         let has_outage = !down.is_empty() || !unusable.is_empty();
         // A pool without devices has nothing that could return, so the delay does not apply.
@@ -73,10 +74,14 @@ impl Reconciler for Rebuild {
 
 /// Plans at most one command per segment, because each changes the membership epoch.
 fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGenerator) -> Plan {
-    let (state, mut classifier) = (view.state, Classifier::new(view));
+    let state = view.state;
+    let mut classifier = Classifier::new(view);
     classifier.expired = expired;
-    let (mut plan, mut incomplete, mut switchovers) = (Plan::default(), Vec::new(), BTreeMap::new());
-    let (slow, mut spare) = (state.slow_pools(), 0..UNWRITTEN_CHANGES_MAX);
+    let mut plan = Plan::default();
+    let mut incomplete = Vec::new();
+    let mut switchovers = BTreeMap::new();
+    let slow = state.slow_pools();
+    let mut spare = 0..UNWRITTEN_CHANGES_MAX;
     for segment in classifier.all_unsettled() {
         plan.is_waiting = true;
         if segment.needs_replica() && !has_source(view, segment.all) {
@@ -125,7 +130,8 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
     let suspended = rebuilds.iter().filter(|pool| slow.contains(*pool)).count();
     let max = REBUILDS_MAX.max(REBUILDS_PER_NODE * view.live_nodes.len());
     let limit = |pool: PoolId| max.saturating_sub(if slow.contains(&pool) { suspended } else { 0 });
-    let (mut capacity, mut active) = (classifier.capacity(), rebuilds.len() - suspended);
+    let mut capacity = classifier.capacity();
+    let mut active = rebuilds.len() - suspended;
     let mut stranded = BTreeSet::new();
     for segment in incomplete {
         let reserved = segment.reserve(view, &mut capacity);
@@ -151,7 +157,8 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
                 });
                 let old = lost.min_by_key(|(_, lost)| lost.pool != pool).map(|(id, _)| *id);
                 tracing::info!(segment = %segment.id, %replica, pool = state.pool_name(pool), "placing new replica");
-                let (epoch, new) = (segment.all.membership_epoch, Placement { replica, pool });
+                let epoch = segment.all.membership_epoch;
+                let new = Placement { replica, pool };
                 plan.commands.push(Command::PlaceReplica { segment: segment.id, epoch, new, old });
             }
             Ok(_) => {}
@@ -215,7 +222,8 @@ fn removable_replica(
             replicas.iter().rev().filter(|(_, replica)| may_be_in_sync || replica.in_sync.is_none());
         candidates.map(|(id, _)| *id).find(|id| !must_wait(*id))
     };
-    let (desired, kept) = (segment.desired(), usable(&segment.keep));
+    let desired = segment.desired();
+    let kept = usable(&segment.keep);
     if segment.needs_replica() {
         return pick(&segment.evict, kept + usable(&segment.evict) > desired);
     }

@@ -126,7 +126,8 @@ impl<R: Reconciler> Runner<R> {
         (now_ms, elapsed): (u64, Duration),
         ids: &mut IdGenerator,
     ) {
-        let (state, reports_revision) = (member.state(), member.reports().revision());
+        let state = member.state();
+        let reports_revision = member.reports().revision();
         let (failed_passes, error) = match &self.outcome {
             PassOutcome::Failed(error) => (self.failed_passes.saturating_add(1), Some(error)),
             _ => (0, None),
@@ -145,7 +146,8 @@ impl<R: Reconciler> Runner<R> {
             !plan.is_waiting && plan.commands.is_empty() && failures.is_empty() && reports.is_empty();
         self.outcome =
             if is_idle { PassOutcome::Idle(state.revision, reports_revision) } else { PassOutcome::Waiting };
-        (self.last_pass, self.failed_passes) = (elapsed, failed_passes);
+        self.last_pass = elapsed;
+        self.failed_passes = failed_passes;
         self.live_nodes.clone_from(live_nodes);
         let mut propose = |command| member.propose(&Entry { now_ms, request: None, command });
         for command in plan.commands {

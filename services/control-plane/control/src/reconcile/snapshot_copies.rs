@@ -72,7 +72,8 @@ fn images(state: &State) -> BTreeMap<SnapshotRef, Image<'_>> {
             images.entry(origin).or_default().copies.push((id, volume));
         } else if volume.depth() > 0 {
             let image = images.entry(origin).or_default();
-            (image.clones, image.bytes) = (image.clones + 1, image.bytes.saturating_add(volume.bytes));
+            image.clones = image.clones + 1;
+            image.bytes = image.bytes.saturating_add(volume.bytes);
             image.parents.extend(volume.segments.iter().filter_map(Segment::parent));
         }
     }
@@ -96,7 +97,8 @@ fn leaving(
     copy: &Volume,
     gap_bytes: u64,
 ) -> BTreeSet<ReplicaId> {
-    let (mut capacity, mut leaving) = (Classifier::new(view).capacity(), BTreeSet::new());
+    let mut capacity = Classifier::new(view).capacity();
+    let mut leaving = BTreeSet::new();
     for ((index, segment), placements) in (0..).zip(&copy.segments).zip(&layout.segments) {
         let excluded = Vec::from_iter(placements.iter().map(|placement| placement.pool));
         let mut pools = excluded.clone();
@@ -104,7 +106,9 @@ fn leaving(
             let Some(from) = view.state.pools.get(&placement.pool) else { continue };
             let Some(limit) = from.provisioned_bytes.checked_sub(gap_bytes) else { continue };
             pools.retain(|pool| *pool != placement.pool);
-            let (bytes, class, domain) = (copy.segment_space(index), from.class.as_str(), &copy.domain);
+            let bytes = copy.segment_space(index);
+            let class = from.class.as_str();
+            let domain = &copy.domain;
             let request = ReplicaRequest { bytes, class, domain, others: &pools, excluded: &excluded };
             let to = capacity.reserve_if(&request, |_, to, _| {
                 to.class == class && to.share_ppm(to.provisioned_bytes) <= from.share_ppm(limit)
@@ -148,7 +152,8 @@ pub(super) fn plan(
     let surplus = images.values().filter(|image| image.supply().is_gt()).flat_map(Image::unused_copies);
     let surplus = Vec::from_iter(surplus);
     plan.is_waiting |= !surplus.is_empty();
-    let (expired, mut running) = (unused.update(surplus, elapsed, UNUSED_TIMEOUT), 0);
+    let expired = unused.update(surplus, elapsed, UNUSED_TIMEOUT);
+    let mut running = 0;
     for (source, image) in &images {
         for &(volume, copy) in &image.copies {
             running += usize::from(copy.history.flatten.is_some() || pending_segments(state, copy) > 0);
@@ -161,7 +166,8 @@ pub(super) fn plan(
         }
     }
     let is_due = |image: &Image<'_>| image.supply().is_lt() && image.unused_copies().next().is_none();
-    let (due, mut next) = (images.iter().filter(|(_, image)| is_due(image)), state.clone());
+    let due = images.iter().filter(|(_, image)| is_due(image));
+    let mut next = state.clone();
     let commands = due.filter_map(|(source, image)| start(view, &mut next, (*source, image), ids));
     let slots = if state.rebalance.is_paused { 0 } else { RUNNING_MAX.saturating_sub(running) };
     plan.commands.extend(commands.take(slots));

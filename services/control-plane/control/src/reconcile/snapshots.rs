@@ -68,7 +68,8 @@ impl Reconciler for Snapshots {
     const INTERVAL: Duration = Duration::from_secs(1);
 
     fn plan(&mut self, view: ClusterView<'_>, elapsed: Duration, ids: &mut IdGenerator) -> Plan {
-        let (state, mut plan) = (view.state, Plan::default());
+        let state = view.state;
+        let mut plan = Plan::default();
         plan.is_waiting = state
             .volumes
             .values()
@@ -108,7 +109,8 @@ impl Reconciler for Snapshots {
 impl Snapshots {
     fn plan_due(&mut self, view: ClusterView<'_>, elapsed: Duration, ids: &mut IdGenerator, plan: &mut Plan) {
         // The commands of one pass compete for capacity.
-        let (mut next, mut before) = (view.state.clone(), std::mem::take(&mut self.attempts));
+        let mut next = view.state.clone();
+        let mut before = std::mem::take(&mut self.attempts);
         let mut budget = 0..ATTEMPTS_MAX;
         for (&id, volume) in &view.state.volumes {
             for (name, schedule) in &volume.history.schedules {
@@ -189,7 +191,8 @@ fn expired(state: &State, settled: Option<&State>) -> Vec<SnapshotChange> {
     let changed = settled.map(|settled| state.changed_volumes(settled));
     let changed = changed.map(|ids| BTreeSet::from_iter(ids.into_iter().map(|id| state.identity_of(id))));
     let counts_pending = state.has_bug(Bug::ExpireBeforeSuccessorIsReady);
-    let (mut policies, mut taken) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
+    let mut policies = BTreeMap::new();
+    let mut taken = BTreeMap::<_, Vec<_>>::new();
     for (&id, volume) in &state.volumes {
         let identity = volume.identity(id);
         if changed.as_ref().is_some_and(|changed| !changed.contains(&identity)) {

@@ -41,7 +41,8 @@ impl State {
     /// Returns who may connect to `volume`, which may be from another revision. A host whose keys this state lacks is
     /// excluded, unless `applied` has the right version of them: a restore does not interrupt running exports.
     pub fn admission(&self, volume: &Volume, applied: Option<&Admission>) -> Admission {
-        let (mut hosts, mut keys) = (volume.hosts.clone(), BTreeMap::new());
+        let mut hosts = volume.hosts.clone();
+        let mut keys = BTreeMap::new();
         hosts.retain(|_| volume.history.population.is_none());
         for (nqn, version) in &volume.keyed_hosts {
             let stored = self.host(nqn).filter(|host| host.keys != Keys::Lost);

@@ -102,13 +102,15 @@ impl State {
         for node in nodes {
             if let Some(node) = self.nodes.get_mut(&node) {
                 // The node must register again.
-                (node.instance, node.member) = (Instance(Uuid::nil()), MemberId::default());
+                node.instance = Instance(Uuid::nil());
+                node.member = MemberId::default();
             }
         }
         let volumes: Vec<_> = self.volumes.iter().map(|(id, volume)| (*id, volume.clone())).collect();
         for (id, volume) in volumes {
             self.volumes.remove(&id);
-            let (epoch, newest) = (volume.primary_epoch, VolumeRecord { as_of, volume });
+            let epoch = volume.primary_epoch;
+            let newest = VolumeRecord { as_of, volume };
             self.adoptions
                 .insert(id, Adoption { newest, epoch, fence: None, stored_replicas: BTreeMap::new() });
         }
@@ -161,7 +163,9 @@ impl State {
     /// Returns the names of the nodes that must report before a volume is adopted or can be given up. A clone waits
     /// for its ancestors, and any node may have a stale replica that would revive a deleted volume.
     pub(crate) fn awaited_nodes(&self, adoption: &Adoption) -> BTreeSet<String> {
-        let (mut names, mut visited, mut queue) = (BTreeSet::new(), BTreeSet::new(), vec![adoption]);
+        let mut names = BTreeSet::new();
+        let mut visited = BTreeSet::new();
+        let mut queue = vec![adoption];
         while let Some(next) = queue.pop() {
             names.extend(self.pending_nodes_for(next));
             for ancestor in next.newest.volume.ancestors() {

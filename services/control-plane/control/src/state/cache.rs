@@ -92,7 +92,8 @@ mod tests {
     fn kept(reports: &[(u128, &[Option<&str>])]) -> Vec<u128> {
         let record = reports.iter().fold(None, |previous: Option<CacheRecord>, (instance, caches)| {
             let devices = (0..).zip(*caches).map(|(n, cache)| (DeviceId(id(n)), cache.map(str::to_owned)));
-            let (instance, stage) = (Instance(id(*instance)), WaitStage::Returned);
+            let instance = Instance(id(*instance));
+            let stage = WaitStage::Returned;
             let report = CacheReport { instance, devices: devices.collect(), wait_s: None, stage };
             Some(CacheRecord::next(previous.as_ref(), &report, 0))
         });
@@ -101,7 +102,8 @@ mod tests {
 
     #[test]
     fn only_an_unbroken_series_of_cache_ids_is_proof() {
-        let (a, b) = (Some("a"), Some("b"));
+        let a = Some("a");
+        let b = Some("b");
         assert_eq!(kept(&[(1, &[a]), (1, &[a]), (2, &[a]), (3, &[a])]), [1, 2, 3]);
         assert_eq!(kept(&[(1, &[a]), (2, &[b]), (3, &[b])]), [2, 3], "power was lost before 2");
         assert_eq!(kept(&[(1, &[a]), (1, &[b]), (2, &[b])]), [2], "power was lost while 1 was running");

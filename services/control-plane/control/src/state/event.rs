@@ -497,7 +497,8 @@ impl State {
     /// Records an event for the command being applied.
     pub(crate) fn record_event(&mut self, kind: EventKind) {
         // The revision is incremented after the command completes.
-        let (revision, timestamp_ms) = (self.revision + 1, self.now_ms);
+        let revision = self.revision + 1;
+        let timestamp_ms = self.now_ms;
         let last = self.events.get_max().map(|(number, event)| (*number, event.revision));
         if let Some((number, _)) = last.filter(|(_, last_revision)| *last_revision == revision)
             && let Some(event) = self.events.get_mut(&number)

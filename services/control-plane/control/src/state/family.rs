@@ -109,7 +109,8 @@ impl State {
     }
 
     fn check_snapshots(&self, id: VolumeId, volume: &Volume) -> Result<(), String> {
-        let (history, cloned) = (&volume.history, self.cloned_layers(id));
+        let history = &volume.history;
+        let cloned = self.cloned_layers(id);
         if volume.is_hidden() && (history.snapshots.is_empty() || !volume.hosts.is_empty()) {
             return Err("is hidden, but has hosts or no snapshot (C35)".to_owned());
         }

@@ -155,7 +155,8 @@ impl LostRange {
 
     /// Returns the part within `blocks`, if there is one. Its number of lost blocks is an upper bound.
     pub fn clip(self, blocks: &Range<u64>) -> Option<Self> {
-        let (start, end) = (self.start.max(blocks.start), self.end.min(blocks.end));
+        let start = self.start.max(blocks.start);
+        let end = self.end.min(blocks.end);
         (start < end).then(|| Self { start, end, lost_blocks: self.lost_blocks.min(end - start), ..self })
     }
 

@@ -67,7 +67,8 @@ impl State {
     /// restarted, each still has it unless their devices have volatile write caches.
     pub fn latest_data(&self, segment: &Segment) -> LatestData {
         let members = segment.replicas.values().filter_map(|replica| {
-            let (instance, pool) = (replica.in_sync?, self.pools.get(&replica.pool)?);
+            let instance = replica.in_sync?;
+            let pool = self.pools.get(&replica.pool)?;
             let same_instance = self.nodes.get(&pool.node)?.instance == instance;
             Some((pool.node, same_instance))
         });
@@ -99,7 +100,8 @@ impl State {
         replica: &Replica,
         instance: Instance,
     ) -> Option<Standing> {
-        let (member, pool) = (replica.in_sync?, self.pools.get(&replica.pool)?);
+        let member = replica.in_sync?;
+        let pool = self.pools.get(&replica.pool)?;
         let cache = pool.cache.as_ref().filter(|cache| cache.report.instance == instance);
         let stage = cache.map_or(WaitStage::Returned, |cache| cache.report.stage);
         Some(match stage {

@@ -242,7 +242,8 @@ impl State {
             }
             let slash = row.key.iter().position(|byte| *byte == b'/').unwrap_or(row.key.len());
             let (table, key) = row.key.split_at(slash);
-            let (key, value) = (key.get(1..).unwrap_or_default(), &row.value);
+            let key = key.get(1..).unwrap_or_default();
+            let value = &row.value;
             let restored = match table {
                 b"member" => restore(&mut state.members, key, value),
                 b"start" => restore(&mut state.start_tokens, key, value),

@@ -62,7 +62,8 @@ impl Volume {
 
     /// Returns the pool capacity for one replica of `segment`, or of a new one, if it is `bytes` long (CONTROL C33).
     pub(crate) fn space_for(&self, bytes: u64, segment: Option<&Segment>) -> u64 {
-        let (history, whole) = (&self.history, round_up_to_extents(bytes));
+        let history = &self.history;
+        let whole = round_up_to_extents(bytes);
         if history.is_plain() {
             return whole;
         }
@@ -165,7 +166,8 @@ impl State {
 
     /// Returns whether a pending snapshot has reserved space in one of the volume's pools, which its seal may release.
     pub fn awaits_seal(&self, volume: &Volume) -> bool {
-        let (pools, mut others) = (volume.pools(), self.volumes.values());
+        let pools = volume.pools();
+        let mut others = self.volumes.values();
         others.any(|other| other.history.reserves_for_seal() && !other.pools().is_disjoint(&pools))
     }
 

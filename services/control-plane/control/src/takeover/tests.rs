@@ -16,8 +16,8 @@ const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
 const RETURNED: Instance = Instance(uuid::Uuid::from_u128(101));
 
 fn report(state: &mut State, cache: &str, stage: WaitStage) {
-    let (instance, devices) =
-        (state.nodes[&NodeId(id(1))].instance, [(DeviceId(id(1)), Some(cache.to_owned()))]);
+    let instance = state.nodes[&NodeId(id(1))].instance;
+    let devices = [(DeviceId(id(1)), Some(cache.to_owned()))];
     let report = CacheReport { instance, devices: devices.into(), wait_s: Some(60), stage };
     apply_ok(state, Command::ReportCache { pool: PoolId(id(1)), report });
 }
@@ -30,8 +30,8 @@ fn after_outage() -> State {
     }
     report(&mut state, "old", WaitStage::Expired);
     start(&mut state, 1, 101);
-    let (primary, cause) =
-        (Some(Primary { node: NodeId(id(1)), instance: RETURNED }), PrimaryChangeCause::NodeDown);
+    let primary = Some(Primary { node: NodeId(id(1)), instance: RETURNED });
+    let cause = PrimaryChangeCause::NodeDown;
     apply_ok(
         &mut state,
         Command::ChangePrimaries { moves: vec![PrimaryChange { volume: VOLUME, epoch: 0, primary, cause }] },
@@ -50,8 +50,8 @@ fn loss_events(state: &State) -> usize {
 fn remove(state: &mut State, is_incomplete: bool) -> bool {
     let volume = &state.volumes[&VOLUME];
     let removal = change(VOLUME, volume, 0, volume.segments[0].membership_epoch, (ReplicaId(id(12)), None));
-    let (primary, changes) =
-        (volume.primary.expect("volume has a primary"), vec![InSyncChange { is_incomplete, ..removal }]);
+    let primary = volume.primary.expect("volume has a primary");
+    let changes = vec![InSyncChange { is_incomplete, ..removal }];
     let outcome = apply(
         state,
         &Entry { now_ms: 0, request: None, command: Command::ChangeInSyncSets { primary, changes } },
@@ -71,7 +71,8 @@ fn leader_primary_and_state_machine_agree_on_when_one_replica_suffices() {
     ] {
         let mut state = after_outage();
         cache.inspect(|cache| report(&mut state, cache, stage));
-        let (volume, reached) = (&state.volumes[&VOLUME], [((0, ReplicaId(id(11))), RETURNED)].into());
+        let volume = &state.volumes[&VOLUME];
+        let reached = [((0, ReplicaId(id(11))), RETURNED)].into();
         let is_promoted = state.latest_data(&volume.segments[0]).is_available(|node| node == NodeId(id(1)));
         let begins = begin(&state, VOLUME, volume, &reached).is_ok();
         assert_eq!([is_promoted, begins, remove(&mut state, false)], [suffices; 3], "{cache:?} {stage:?}");
@@ -86,7 +87,8 @@ fn surplus_replica_stays_while_it_may_have_the_only_cache() {
         report(&mut state, cache, WaitStage::Expired);
         apply_ok(&mut state, Command::SetReplicaCount { volume: VOLUME, replica_count: 1 });
         let epoch = state.volumes[&VOLUME].segments[0].membership_epoch;
-        let (segment, replica) = (SegmentId { volume: VOLUME, index: 0 }, ReplicaId(id(12)));
+        let segment = SegmentId { volume: VOLUME, index: 0 };
+        let replica = ReplicaId(id(12));
         let command = Command::RemoveReplica { segment, epoch, replica };
         let outcome = apply(&mut state, &Entry { now_ms: 0, request: None, command });
         assert_eq!(outcome.err(), (!is_removed).then_some(Rejection::LastInSyncReplica), "{cache}");
@@ -113,7 +115,8 @@ fn older_feature_level_waits_for_an_unrestarted_member() {
 
 #[test]
 fn recovery_gives_up_a_running_node_only_if_takeovers_keep_failing() {
-    let (mut state, live) = (after_outage(), nodes([1, 2, 3]));
+    let mut state = after_outage();
+    let live = nodes([1, 2, 3]);
     let recover = |state: &mut State| {
         let request = Request::RecoverVolume { volume: VOLUME, from: NodeId(id(1)) };
         let command =
@@ -131,7 +134,9 @@ fn recovery_gives_up_a_running_node_only_if_takeovers_keep_failing() {
 
 #[test]
 fn mirror_is_recovered_although_its_failed_pool_has_another_device() {
-    let (mut state, live, node) = (cluster(1), nodes([1, 2, 3]), NodeId(id(1)));
+    let mut state = cluster(1);
+    let live = nodes([1, 2, 3]);
+    let node = NodeId(id(1));
     state.pools.get_mut(&PoolId(id(2))).expect("pool exists").node = node;
     for (device, is_missing) in [(21, true), (22, false)] {
         let row =

@@ -43,7 +43,8 @@ fn cluster() -> State {
             addresses: Vec::new(),
             topology: BTreeMap::new(),
         };
-        let (class, capacity_bytes) = ("nvme".to_owned(), u64::MAX / 2);
+        let class = "nvme".to_owned();
+        let capacity_bytes = u64::MAX / 2;
         let pool = PoolId(id(2, number));
         let set_pool = Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: true };
         for command in [register, set_pool] {

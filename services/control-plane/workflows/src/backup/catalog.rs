@@ -70,7 +70,8 @@ pub fn population(volume: &Volume) -> Option<v1::VolumePopulation> {
     let Population::Restore(restore) = volume.history.population.as_ref()? else {
         return Some(v1::VolumePopulation { r#type: PopulationType::Import.into(), ..Default::default() });
     };
-    let (goal, reached) = (restore.goal.as_ref(), restore.reached.as_ref().map(|(reached, _)| reached));
+    let goal = restore.goal.as_ref();
+    let reached = restore.reached.as_ref().map(|(reached, _)| reached);
     let name = |goal: &RestoreGoal| format!("{}@{}", restore.source, goal.name);
     let JobFailure { reason, message } =
         restore.failure.clone().unwrap_or(JobFailure { reason: String::new(), message: String::new() });
@@ -123,7 +124,8 @@ impl OwnBackup<'_> {
 
     /// Converts the backup to its API form.
     pub fn to_proto(&self) -> v1::Backup {
-        let (backup, upload) = (self.backup, self.backup.upload.as_ref());
+        let backup = self.backup;
+        let upload = self.backup.upload.as_ref();
         v1::Backup {
             volume_uid: self.key.volume.to_string(),
             state: self.state.into(),
@@ -332,7 +334,8 @@ impl<C: DataClient> Workflows<'_, C> {
         let after = token.map(|token| parse_token(token).ok_or_else(invalid)).transpose()?;
         let only =
             if request.target.is_empty() { "-" } else { resource_id("backupTargets", &request.target)? };
-        let (size, mut response) = (page_size(request.page_size, PAGE_MAX), ListBackupsResponse::default());
+        let size = page_size(request.page_size, PAGE_MAX);
+        let mut response = ListBackupsResponse::default();
         let targets =
             if only == "-" { select(&state, only).unwrap_or_default() } else { select(&state, only)? };
         for (target, _) in

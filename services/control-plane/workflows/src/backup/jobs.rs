@@ -109,7 +109,9 @@ impl<C: DataClient> Workflows<'_, C> {
         // Each due job is queued at most once.
         let (queue, mut queued) = mpsc::unbounded_channel::<(Job, Rc<Slot>)>();
         let permits = Permits { transfers: Semaphore::new(TRANSFERS_MAX), short_jobs: RefCell::default() };
-        let (permits, finished, mut slots) = (&permits, &Notify::new(), BTreeMap::<Job, Rc<Slot>>::new());
+        let permits = &permits;
+        let finished = &Notify::new();
+        let mut slots = BTreeMap::<Job, Rc<Slot>>::new();
         let run = stream::poll_fn(|context| queued.poll_recv(context)).for_each_concurrent(
             None,
             |(job, slot)| async move {
@@ -126,7 +128,8 @@ impl<C: DataClient> Workflows<'_, C> {
                     self.0.sleep(BACKOFF_MIN * 2).await;
                     continue;
                 };
-                let ((due, mut delay), now) = (self.due_jobs(&state, node), self.0.now());
+                let (due, mut delay) = self.due_jobs(&state, node);
+                let now = self.0.now();
                 let mut before = std::mem::take(&mut slots);
                 for job in due {
                     let slot = before.remove(&job).unwrap_or_else(|| {
@@ -154,7 +157,9 @@ impl<C: DataClient> Workflows<'_, C> {
 
     /// Returns the jobs that are due on `node`, and the time until the next one is.
     fn due_jobs(&self, state: &State, node: NodeId) -> (BTreeSet<Job>, Duration) {
-        let (mut due, mut delay, now_ms) = (BTreeSet::new(), IDLE_INTERVAL, self.0.now_ms());
+        let mut due = BTreeSet::new();
+        let mut delay = IDLE_INTERVAL;
+        let now_ms = self.0.now_ms();
         let fallback = state.nodes.iter().find(|(_, node)| !node.is_down).map(|(id, _)| *id);
         for (key, series) in &state.backups.series {
             let schedule_ms = series.schedules.values().map(|schedule| schedule.due_ms()).min();
@@ -162,7 +167,8 @@ impl<C: DataClient> Workflows<'_, C> {
             if series.pending.is_empty() && !is_dirty && schedule_ms.or(series.abandoned_attempt).is_none() {
                 continue;
             }
-            let (primary, own) = (primary_node(state, key), || SeriesRef { key: key.clone(), id: series.id });
+            let primary = primary_node(state, key);
+            let own = || SeriesRef { key: key.clone(), id: series.id };
             if primary.flatten().or(fallback) == Some(node) {
                 due.extend(is_dirty.then(|| Job::Collect(own(), None)));
                 due.extend(series.abandoned_attempt.map(|attempt| Job::Collect(own(), Some(attempt))));
@@ -252,7 +258,8 @@ impl<C: DataClient> Workflows<'_, C> {
             Job::Collect(series, _) => (series, SeriesJob::Collect),
             Job::Restore(id, epoch) => return self.record_restore_failure(*id, *epoch, status).await,
         };
-        let (state, failure) = (self.0.read().await?, job_failure(status));
+        let state = self.0.read().await?;
+        let failure = job_failure(status);
         // Messages differ between attempts.
         if series.find(&state)?.failures.get(&job).is_some_and(|old| old.reason == failure.reason) {
             return Ok(());
@@ -262,7 +269,9 @@ impl<C: DataClient> Workflows<'_, C> {
 
     /// Starts the backup of one schedule that is due. Missed intervals are not made up for.
     async fn start_scheduled(&self, series: &SeriesRef) -> Result<(), Status> {
-        let (state, now_ms, key) = (self.0.read().await?, self.0.now_ms(), &series.key);
+        let state = self.0.read().await?;
+        let now_ms = self.0.now_ms();
+        let key = &series.key;
         let record = series.find(&state)?;
         let due =
             record.schedules.iter().filter(|(_, it)| it.due_ms() <= now_ms && record.pending.is_empty());
@@ -275,7 +284,8 @@ impl<C: DataClient> Workflows<'_, C> {
     }
 
     async fn collect(&self, series: &SeriesRef, abandoned: Option<u64>) -> Result<(), Status> {
-        let (state, target) = (self.0.read().await?, &series.key.target);
+        let state = self.0.read().await?;
+        let target = &series.key.target;
         let record = series.find(&state)?;
         let abandoned_attempt = abandoned.filter(|_| abandoned == record.abandoned_attempt);
         if record.garbage_revision == record.collected_revision && abandoned_attempt.is_none() {

@@ -92,7 +92,8 @@ impl<C: DataClient> Workflows<'_, C> {
     /// # Errors
     /// Fails if the request is invalid, the target is unusable, or the snapshot cannot be taken.
     pub async fn create_backup(&self, request: &CreateBackupRequest) -> Result<CreateBackupResponse, Status> {
-        let (state, name) = (self.0.read().await?, &request.display_name);
+        let state = self.0.read().await?;
+        let name = &request.display_name;
         check_name(name)?;
         let target = select_writable(&state, &request.target)?;
         let entries = match (request.snapshot.as_str(), request.volumes.is_empty()) {
@@ -168,7 +169,8 @@ impl<C: DataClient> Workflows<'_, C> {
     /// # Errors
     /// Fails if there is no such series, it is not foreign or is being restored, or the target fails.
     pub async fn delete_series(&self, name: &str) -> Result<(), Status> {
-        let (state, (target, id)) = (self.0.read().await?, parse_name("series", name)?);
+        let state = self.0.read().await?;
+        let (target, id) = parse_name("series", name)?;
         let target = select_writable(&state, &format!("backupTargets/{target}"))?;
         let repository = self.open_target(&state, &target).await?;
         let all = repository.series().await.map_err(target_status(&target))?;
@@ -206,11 +208,13 @@ impl<C: DataClient> Workflows<'_, C> {
                 Some(parse_token(token).ok_or_else(|| Reason::InvalidField.status("invalid page_token"))?)
             }
         };
-        let (deadline, mut verified_bytes) = (self.0.now() + self.0.backup_limits().commit_interval, 0);
+        let deadline = self.0.now() + self.0.backup_limits().commit_interval;
+        let mut verified_bytes = 0;
         let verification = async {
             while let Some(link) = next.clone() {
                 let (bytes, previous) = repository.verify_run(&name.series, &link).await?;
-                (verified_bytes, next) = (verified_bytes + bytes, previous);
+                verified_bytes = verified_bytes + bytes;
+                next = previous;
                 if self.0.now() >= deadline {
                     break;
                 }
@@ -220,7 +224,8 @@ impl<C: DataClient> Workflows<'_, C> {
         let result = verification.await;
         let backup = stored_to_proto((&state, &target), &name, Ok(&manifest));
         if let Some(own) = find_own(&state, &backup.name)? {
-            let (number, position) = (name.number, next.as_ref().map(|link| link.run.position));
+            let number = name.number;
+            let position = next.as_ref().map(|link| link.run.position);
             if result.as_ref().is_err_and(BackupError::is_damage) {
                 self.change_series(&own.series(), SeriesChange::MarkDamaged { number, position }).await?;
             } else if next.is_none() && own.state == BackupState::Damaged {
@@ -239,15 +244,18 @@ impl<C: DataClient> Workflows<'_, C> {
     /// # Errors
     /// Fails if there is no such backup, or the volume cannot be created.
     pub async fn restore_backup(&self, request: RestoreBackupRequest) -> Result<VolumeId, Status> {
-        let (state, mut settings) = (self.0.read().await?, request.volume.unwrap_or_default());
+        let state = self.0.read().await?;
+        let mut settings = request.volume.unwrap_or_default();
         let StoredBackup { target, name, manifest, .. } = self.find_stored(&state, &request.source).await?;
-        let (bytes, block_size) = (manifest.size_bytes, manifest.block_size);
+        let bytes = manifest.size_bytes;
+        let block_size = manifest.block_size;
         if (1..bytes).contains(&settings.size_bytes) || ![0, block_size].contains(&settings.block_size) {
             return Err(Reason::InvalidField.status(format!(
                 "backup {name} needs a volume of at least {bytes} bytes, with a block size of {block_size}"
             )));
         }
-        (settings.size_bytes, settings.block_size) = (settings.size_bytes.max(bytes), block_size);
+        settings.size_bytes = settings.size_bytes.max(bytes);
+        settings.block_size = block_size;
         if settings.replica_count == 0 {
             settings.replica_count = manifest.replica_count;
         }
@@ -269,8 +277,8 @@ impl<C: DataClient> Workflows<'_, C> {
             failure: None,
         };
         let population = Some(Population::Restore(Box::new(restore)));
-        let (volume, mut spec) =
-            (VolumeId(self.0.new_id()), NewVolume { population, ..validate_create(settings)? });
+        let volume = VolumeId(self.0.new_id());
+        let mut spec = NewVolume { population, ..validate_create(settings)? };
         spec.labels.insert(RESTORED_FROM_LABEL.to_owned(), name.uid());
         self.execute(Request::CreateVolume { volume, spec }).await.map(|()| volume)
     }

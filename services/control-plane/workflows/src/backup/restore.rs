@@ -73,7 +73,8 @@ impl<C: DataClient> Workflows<'_, C> {
         let mut new = Restore { failure: None, ..job.restore.clone() };
         change(&mut new);
         if new != job.restore {
-            let (old, next) = (Box::new(job.restore.clone()), Box::new(new.clone()));
+            let old = Box::new(job.restore.clone());
+            let next = Box::new(new.clone());
             self.change_backups(BackupChange::UpdateRestore {
                 volume: job.id,
                 epoch: job.epoch,
@@ -92,7 +93,8 @@ impl<C: DataClient> Workflows<'_, C> {
         epoch: u32,
         status: &Status,
     ) -> Result<(), Status> {
-        let (mut job, failure) = (self.begin_restore(id, epoch).await?, job_failure(status));
+        let mut job = self.begin_restore(id, epoch).await?;
+        let failure = job_failure(status);
         if job.restore.failure.as_ref().is_some_and(|old| old.reason == failure.reason) {
             return Ok(());
         }
@@ -101,7 +103,8 @@ impl<C: DataClient> Workflows<'_, C> {
 
     /// Opens the target, and gives a standby a new goal if it is done with its last one or cannot reach it.
     pub(super) async fn choose_goal(&self, job: &mut Attempt) -> Result<Repository<C::Bucket>, Status> {
-        let (state, target) = (job.state.borrow().clone(), job.restore.target.clone());
+        let state = job.state.borrow().clone();
+        let target = job.restore.target.clone();
         let repository = self.open_target(&state, &target).await?;
         let Restore { poll_s, goal, reached, failure, .. } = &job.restore;
         let is_stuck = failure.as_ref().is_some_and(|failure| failure.reason == Reason::BackupDamaged.text());
@@ -116,8 +119,10 @@ impl<C: DataClient> Workflows<'_, C> {
                 let change = |restore: &mut Restore| {
                     // The volume may have a part of any run of the abandoned goal.
                     if restore.goal.replace(restore_goal(&name, manifest)).is_some() {
-                        (restore.applied, restore.partial) = (None, None);
-                        (restore.applied_bytes, restore.is_blank) = (0, false);
+                        restore.applied = None;
+                        restore.partial = None;
+                        restore.applied_bytes = 0;
+                        restore.is_blank = false;
                     }
                 };
                 self.update_restore(job, change).await?;
@@ -135,7 +140,9 @@ impl<C: DataClient> Workflows<'_, C> {
         repository: &Repository<C::Bucket>,
     ) -> Result<(), Status> {
         let Some(goal) = job.restore.goal.clone() else { return Ok(()) };
-        let (volume, epoch, target) = (job.id, job.epoch, job.restore.target.clone());
+        let volume = job.id;
+        let epoch = job.epoch;
+        let target = job.restore.target.clone();
         if goal.bytes > job.volume_bytes {
             let update = VolumeUpdate { bytes: Some(goal.bytes), ..VolumeUpdate::default() };
             self.execute(Request::UpdateVolume { volume, update }).await?;
@@ -159,8 +166,9 @@ impl<C: DataClient> Workflows<'_, C> {
         repository: &Repository<C::Bucket>,
         goal: &RestoreGoal,
     ) -> Result<(), Status> {
-        let (series, head, applied) =
-            (job.series(), stored_link(&goal.head), job.restore.applied.as_ref().map(stored_link));
+        let series = job.series();
+        let head = stored_link(&goal.head);
+        let applied = job.restore.applied.as_ref().map(stored_link);
         let passes =
             repository.passes_after(&series, (applied.as_ref(), &head), self.0.backup_limits().merge_bytes);
         let passes = passes.await.map_err(target_status(&job.restore.target))?;
@@ -182,8 +190,9 @@ impl<C: DataClient> Workflows<'_, C> {
         pass: &Pass,
         goal_bytes: u64,
     ) -> Result<(), Status> {
-        let (head, series, target) =
-            (recorded_link(pass.head.clone()), job.series(), job.restore.target.clone());
+        let head = recorded_link(pass.head.clone());
+        let series = job.series();
+        let target = job.restore.target.clone();
         let partial = job.restore.partial.as_ref().filter(|(link, _)| *link == head);
         let mut offset = partial.map_or(0, |(_, offset)| *offset);
         let mut done_bytes = if pass.is_full && offset == 0 { 0 } else { job.restore.applied_bytes };
@@ -196,13 +205,15 @@ impl<C: DataClient> Workflows<'_, C> {
         let steps = repository.replay(&series, pass, (offset, job.restore.is_blank));
         let mut steps = pin!(steps.map_err(target_status(&target)));
         while offset < pass.end {
-            let (start, due) = (offset, self.0.now() + self.0.backup_limits().commit_interval);
+            let start = offset;
+            let due = self.0.now() + self.0.backup_limits().commit_interval;
             let until_due = stream::poll_fn(|context| {
                 if offset > start && self.0.now() >= due {
                     return Poll::Ready(None);
                 }
                 steps.poll_next_unpin(context).map_ok(|step| {
-                    (offset, done_bytes) = (step.end, done_bytes + step.stored_bytes);
+                    offset = step.end;
+                    done_bytes = done_bytes + step.stored_bytes;
                     step.chunk.into_ranges().map(|(range, data)| DataRange { range, data })
                 })
             });
@@ -252,7 +263,8 @@ impl<C: DataClient> Workflows<'_, C> {
 
 /// Returns the blocks of `wanted` that differ in `current`, which has the same ones.
 fn differences(wanted: Vec<DataRange>, current: &[DataRange]) -> Vec<DataRange> {
-    let (mut current, mut changed) = (blocks(current).map(|(_, block)| block), Vec::new());
+    let mut current = blocks(current).map(|(_, block)| block);
+    let mut changed = Vec::new();
     for mut rest in wanted {
         let differs =
             Vec::from_iter(rest.data.chunks(BLOCK_BYTES).map(|block| Some(block) != current.next()));

@@ -107,7 +107,8 @@ impl<C: DataClient> Workflows<'_, C> {
             && let Some(secrets) = target.secrets.take_if(|secrets| !secrets.is_empty())
         {
             let plain = serde_json::to_vec(&secrets).map_err(|error| Status::internal(error.to_string()))?;
-            let (plain, keyring) = (Zeroizing::new(plain), self.0.keyring());
+            let plain = Zeroizing::new(plain);
+            let keyring = self.0.keyring();
             let wrapped = keyring
                 .get(settings.current)
                 .and_then(|key| key.wrap(&plain, Purpose::BackupTarget, self.0.entropy()));
@@ -117,7 +118,8 @@ impl<C: DataClient> Workflows<'_, C> {
     }
 
     async fn connect(&self, name: &str, target: &BackupTarget) -> Result<Repository<C::Bucket>, Status> {
-        let (secrets, failed) = (self.secrets(name, target)?, target_status(name));
+        let secrets = self.secrets(name, target)?;
+        let failed = target_status(name);
         let location = Location {
             url: target.url.clone(),
             endpoint: target.endpoint.clone(),
@@ -147,10 +149,11 @@ impl<C: DataClient> Workflows<'_, C> {
     /// # Errors
     /// Fails if the settings are invalid, or this node cannot use the target.
     pub async fn set_target(&self, request: SetBackupTargetRequest) -> Result<v1::BackupTarget, Status> {
-        let (state, target) = (self.0.read().await?, request.target.unwrap_or_default());
+        let state = self.0.read().await?;
+        let target = request.target.unwrap_or_default();
         check_level(&state)?;
-        let (name, target) =
-            (target.display_name.clone(), parse(target, request.secrets.unwrap_or_default())?);
+        let name = target.display_name.clone();
+        let target = parse(target, request.secrets.unwrap_or_default())?;
         if !request.replace && state.backups.targets.contains_key(&name) {
             return Err(
                 Reason::NameTaken.status(format!("backup target {name} already exists; use --replace"))
@@ -171,7 +174,8 @@ impl<C: DataClient> Workflows<'_, C> {
         if !target.is_read_only {
             repository.initialize().await.map_err(target_status(&name))?;
         }
-        let (response, target) = (target_to_proto(&name, &target), self.wrap_secrets(&state, target)?);
+        let response = target_to_proto(&name, &target);
+        let target = self.wrap_secrets(&state, target)?;
         self.change_backups(BackupChange::SetTarget { name, target }).await.map(|()| response)
     }
 }

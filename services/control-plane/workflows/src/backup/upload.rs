@@ -53,7 +53,9 @@ fn group(
 ) -> impl Stream<Item = Result<(Vec<DataRange>, Range<u64>), Status>> {
     let size = remaining.end;
     stream::try_unfold((batches, None, remaining.start), move |(mut batches, mut next, start)| async move {
-        let (mut ranges, mut bytes, mut end) = (Vec::new(), 0, start);
+        let mut ranges = Vec::new();
+        let mut bytes = 0;
+        let mut end = start;
         while end < size && bytes < chunk_bytes {
             let batch = if next.is_some() { next.take() } else { batches.try_next().await? };
             let batch = batch.ok_or_else(|| Status::internal("the snapshot ended early"))?;
@@ -72,7 +74,8 @@ fn group(
 
 /// Builds a chunk. That of a full backup also has the zeroes between its ranges, because a standby may have data there.
 fn build_chunk(ranges: Vec<DataRange>, covered: Range<u64>, is_full: bool) -> Chunk {
-    let (mut chunk, mut end) = (Chunk::default(), covered.start);
+    let mut chunk = Chunk::default();
+    let mut end = covered.start;
     for DataRange { range, data } in ranges {
         chunk.push(if is_full { end } else { range.start }..range.start, &Bytes::new());
         end = range.end;
@@ -106,11 +109,13 @@ impl<C: DataClient> Workflows<'_, C> {
         self.change_series(series, SeriesChange::Claim { attempt }).await?;
         // The previous attempt may have committed a run until the claim.
         let state = self.0.read().await?;
-        let (pending, record) = (first(&state)?, series.find(&state)?);
+        let pending = first(&state)?;
+        let record = series.find(&state)?;
         if record.next_attempt != attempt + 1 || !pending.is_claimed {
             return Err(Reason::Changed.status("another attempt has begun"));
         }
-        let (name, backup) = (series_name(record), &pending.backup);
+        let name = series_name(record);
+        let backup = &pending.backup;
         let job = Attempt { series, name, number: attempt, repository, backup };
         let stored = async {
             let start = match &backup.upload {
@@ -181,22 +186,28 @@ impl<C: DataClient> Workflows<'_, C> {
         job: &Attempt<'_, C::Bucket>,
         mut upload: Option<Upload>,
     ) -> Result<Upload, Status> {
-        let (limits, failed, size) =
-            (self.0.backup_limits(), target_status(&job.series.key.target), job.backup.bytes);
+        let limits = self.0.backup_limits();
+        let failed = target_status(&job.series.key.target);
+        let size = job.backup.bytes;
         let (base, offset) = upload.as_ref().map_or((None, 0), |upload| (upload.base, upload.offset));
         let (chain, position) =
             upload.as_ref().map_or((job.number, 0), |it| (it.chain.head.chain, it.chain.head.position + 1));
-        let (mut next, mut count, mut begun) =
-            (RunId { chain, position, attempt: job.number }, 0, self.0.now());
+        let mut next = RunId { chain, position, attempt: job.number };
+        let mut count = 0;
+        let mut begun = self.0.now();
         let batches = pin!(self.read_ranges(state, (job.backup.snapshot, base), offset));
         let chunk_bytes = if base.is_none() { limits.chunk_bytes } else { limits.incremental_chunk_bytes };
         let uploads = group(batches, offset..size, chunk_bytes).map_ok(|(ranges, covered)| {
-            let (place, end, now) = ((next, count), covered.end, self.0.now());
+            let place = (next, count);
+            let end = covered.end;
+            let now = self.0.now();
             count += 1;
             let ends_run =
                 end == size || count >= limits.run_chunks || now.since(begun) >= limits.commit_interval;
             if ends_run {
-                (next.position, count, begun) = (next.position + 1, 0, now);
+                next.position = next.position + 1;
+                count = 0;
+                begun = now;
             }
             async move {
                 let range = covered.clone();
@@ -208,10 +219,13 @@ impl<C: DataClient> Workflows<'_, C> {
         });
         let mut uploads =
             pin!(uploads.try_buffered((UPLOAD_BYTES_MAX / chunk_bytes).clamp(1, UPLOADS_MAX) as usize));
-        let (mut chunks, mut data_bytes, mut stored_bytes) = (Vec::new(), 0, 0);
+        let mut chunks = Vec::new();
+        let mut data_bytes = 0;
+        let mut stored_bytes = 0;
         while let Some(((entry, data, stored), completed)) = uploads.try_next().await? {
             chunks.push(entry);
-            (data_bytes, stored_bytes) = (data_bytes + data, stored_bytes + stored);
+            data_bytes = data_bytes + data;
+            stored_bytes = stored_bytes + stored;
             let Some((run, offset)) = completed else { continue };
             let previous = upload.as_ref().map(|upload| upload.chain.head.clone());
             let index = Index { previous: previous.as_ref().map(stored_link), chunks };
@@ -232,7 +246,9 @@ impl<C: DataClient> Workflows<'_, C> {
                 SeriesChange::Advance { attempt: job.number, previous, upload: new },
             )
             .await?;
-            (chunks, data_bytes, stored_bytes) = (Vec::new(), 0, 0);
+            chunks = Vec::new();
+            data_bytes = 0;
+            stored_bytes = 0;
         }
         upload.ok_or_else(|| Status::internal("the snapshot is empty"))
     }
@@ -275,8 +291,8 @@ impl<C: DataClient> Workflows<'_, C> {
             stored_bytes: upload.stored_bytes,
             chain_bytes: upload.chain.stored_bytes,
         };
-        let (name, target) =
-            (BackupName { series: job.name.clone(), number, name: backup.name }, &job.series.key.target);
+        let name = BackupName { series: job.name.clone(), number, name: backup.name };
+        let target = &job.series.key.target;
         let revision = job.series.find(state)?.garbage_revision;
         job.repository.put_name(&job.name, revision).await.map_err(target_status(target))?;
         job.repository.put_manifest(&name, manifest).await.map_err(target_status(target))?;

@@ -36,7 +36,8 @@ async fn all_backups(
     channel: Channel,
     mut request: ListBackupsRequest,
 ) -> Result<ListBackupsResponse, Status> {
-    let (mut client, mut all) = (BackupServiceClient::new(channel), ListBackupsResponse::default());
+    let mut client = BackupServiceClient::new(channel);
+    let mut all = ListBackupsResponse::default();
     loop {
         let page = client.list_backups(request.clone()).await?.into_inner();
         all.backups.extend(page.backups);
@@ -97,7 +98,8 @@ fn render(backups: &[Backup]) -> String {
         Column::Number("uploaded"),
     ]);
     for backup in backups {
-        let (size, stored) = (format_bytes(backup.size_bytes), format_bytes(backup.stored_bytes));
+        let size = format_bytes(backup.size_bytes);
+        let stored = format_bytes(backup.stored_bytes);
         let created = format_time(backup.create_time);
         rows.add_row([full_name(backup), backup.target.clone(), state(backup), created, size, stored]);
     }

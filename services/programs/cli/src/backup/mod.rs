@@ -195,7 +195,9 @@ fn create(args: &CreateArgs) -> Outcome {
 
 fn verify(NamedArgs { backup, target, wait }: &NamedArgs) -> Outcome {
     let mut request = VerifyBackupRequest { name: target.backup_name(backup), page_token: String::new() };
-    let (action, mut progress, mut done) = (format!("verifying backup {backup}"), None, 0);
+    let action = format!("verifying backup {backup}");
+    let mut progress = None;
+    let mut done = 0;
     loop {
         let call = async |channel| BackupServiceClient::new(channel).verify_backup(request).await;
         let page = wait.per_request().call(&action, call)?.into_inner();
@@ -212,7 +214,8 @@ fn verify(NamedArgs { backup, target, wait }: &NamedArgs) -> Outcome {
 }
 
 fn delete(DeleteArgs { backup, target, yes, wait }: &DeleteArgs) -> Outcome {
-    let (action, name) = (format!("deleting backup {backup}"), target.backup_name(backup));
+    let action = format!("deleting backup {backup}");
+    let name = target.backup_name(backup);
     if !yes {
         return Err(Failure::usage(action, "this cannot be undone").hint("use --yes to confirm"));
     }

@@ -123,7 +123,8 @@ async fn write_image(
     if passes.iter().any(|pass| pass.end > manifest.size_bytes) {
         return Err(BackupError::Altered(name.to_string()).into());
     }
-    let (progress, mut done) = (Progress::new("exporting", Some(manifest.chain_bytes)), 0);
+    let progress = Progress::new("exporting", Some(manifest.chain_bytes));
+    let mut done = 0;
     sink.set_size(manifest.size_bytes)?;
     sink.write(0..manifest.size_bytes, &[])?;
     for pass in &passes {

@@ -54,7 +54,8 @@ pub(crate) struct PromoteArgs {
 
 /// Runs `ashlar backup restore`.
 pub(super) fn restore(args: &RestoreArgs) -> Outcome {
-    let (name, node) = (&args.new.name, args.wait.per_request());
+    let name = &args.new.name;
+    let node = args.wait.per_request();
     let action = format!("restoring backup {} as volume {name}", args.backup);
     let volume = Some(CreateVolumeRequest {
         size_bytes: args.size.unwrap_or(0),
@@ -90,7 +91,8 @@ pub(super) fn restore(args: &RestoreArgs) -> Outcome {
 
 /// Runs `ashlar volume promote`.
 pub(crate) fn promote(PromoteArgs { name, wait }: &PromoteArgs) -> Outcome {
-    let (action, waiter) = (format!("promoting standby {name}"), wait.start());
+    let action = format!("promoting standby {name}");
+    let waiter = wait.start();
     let request = PromoteStandbyRequest { name: format!("volumes/{name}") };
     let uid = waiter.call(&action, async |channel| {
         BackupServiceClient::new(channel.clone()).promote_standby(request).await?;

@@ -58,8 +58,8 @@ pub(super) fn back_up(args: &BackupArgs) -> Outcome {
     })?;
     let file = &args.file;
     if !is_replaceable(file, &data) {
-        let (action, reason) =
-            (format!("writing {}", file.display()), "it exists, and is not a control plane backup");
+        let action = format!("writing {}", file.display());
+        let reason = "it exists, and is not a control plane backup";
         return Err(Failure::new(Exit::Conflict, action, reason).hint("choose another path"));
     }
     let write = || {
@@ -96,7 +96,8 @@ pub(super) fn restore(args: &RestoreArgs, format: Format) -> Outcome {
     if bytes > BACKUP_BYTES_MAX {
         return Err(Failure::new(Exit::Precondition, reading(), "file exceeds the maximum backup size"));
     }
-    let (leave_current, force_new_cluster) = (args.leave_current, args.force_new_cluster);
+    let leave_current = args.leave_current;
+    let force_new_cluster = args.force_new_cluster;
     let chunks: Vec<_> = data.chunks(CHUNK_BYTES).map(<[u8]>::to_vec).collect();
     let chunks =
         chunks.into_iter().map(move |data| RestoreClusterRequest { data, leave_current, force_new_cluster });

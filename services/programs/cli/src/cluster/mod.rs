@@ -178,7 +178,8 @@ fn status(node: &ApiArgs, format: Format) -> Outcome<String> {
     let response = node.call(action, async |channel| {
         ClusterServiceClient::new(channel).get_cluster(GetClusterRequest {}).await
     })?;
-    let (cluster, health) = (response.into_inner().cluster.unwrap_or_default(), health::fetch(node)?);
+    let cluster = response.into_inner().cluster.unwrap_or_default();
+    let health = health::fetch(node)?;
     if format == Format::Table {
         return Ok(format!("{}\n{}", render(&cluster), health::render_summary(&health)));
     }
@@ -210,7 +211,8 @@ fn join(args: &JoinArgs) -> Outcome {
 
 /// Removes a member. If the ID is unknown, the error lists the nodes that are no longer members.
 fn remove(args: &RemoveArgs) -> Outcome {
-    let (action, id) = (format!("removing member {}", args.member), args.member);
+    let action = format!("removing member {}", args.member);
+    let id = args.member;
     let former_members = args.node.call(&action, async |channel| {
         let mut client = ClusterServiceClient::new(channel.clone());
         let cluster = client.get_cluster(GetClusterRequest {}).await?.into_inner().cluster;

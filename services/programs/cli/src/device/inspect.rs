@@ -244,7 +244,8 @@ fn extent_table(extents: &[ExtentSummary]) -> String {
             (true, false) => "open",
             (false, false) => "",
         };
-        let (number, lane) = (extent.extent.to_string(), extent.lane.to_string());
+        let number = extent.extent.to_string();
+        let lane = extent.lane.to_string();
         list.add_row([number.as_str(), &lane, &extent.logical_extent, &extent.version, state]);
     }
     render_table(&list)

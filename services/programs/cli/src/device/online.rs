@@ -135,7 +135,8 @@ fn resolve(node: &ApiArgs, action: &str, device: &str) -> Outcome<String> {
     let local = fetch_all(node, action, true)?.devices;
     // Another path to a device is recognized by the superblock. A stored link may have a different target by now.
     let is_local = node.endpoint.resolve()?.metadata().is_ok_and(|api| api.file_type().is_socket());
-    let (uid, path) = (is_local.then(|| read_uid(device)).flatten(), std::path::absolute(device).ok());
+    let uid = is_local.then(|| read_uid(device)).flatten();
+    let path = std::path::absolute(device).ok();
     let is_match =
         |it: &Device| uid.as_ref() == Some(&it.uid) || path.as_deref() == Some(Path::new(&it.path));
     match Vec::from_iter(local.into_iter().filter(is_match)).as_slice() {

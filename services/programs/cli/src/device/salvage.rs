@@ -86,7 +86,8 @@ impl SalvageSummary {
         }
         let [bytes, written, missing, uncertain] =
             [self.bytes, self.written_bytes, self.missing_bytes, self.uncertain_bytes].map(format_bytes);
-        let (volume, image) = (&self.volume, self.image.display());
+        let volume = &self.volume;
+        let image = self.image.display();
         text + &format!(
             "volume {volume} ({bytes}): wrote {written} to {image}; {missing} missing, {uncertain} uncertain\n"
         )
@@ -99,7 +100,8 @@ pub(crate) fn run(args: &SalvageArgs, format: Format) -> Outcome {
         FileDevice::claim(path).map_err(|error| lock_failure(&format!("reading {}", path.display()), &error))
     };
     let devices = args.paths.iter().map(claim).collect::<Outcome<Vec<_>>>()?;
-    let (cores, owned) = (DataCores::for_devices()?, args.clone());
+    let cores = DataCores::for_devices()?;
+    let owned = args.clone();
     let summary = cores.run(move || salvage(owned, devices));
     cores.stop();
     let summary = summary?;
@@ -143,11 +145,13 @@ fn unlock(args: &SalvageArgs, (wrapped, block_size): &(Wrapped, u32)) -> Outcome
 }
 
 async fn salvage(args: SalvageArgs, devices: Vec<FileDevice>) -> Outcome<SalvageSummary> {
-    let (mut salvage, mut backups, mut warnings) =
-        (Salvage::new(ReactorWorld), Backups::default(), Vec::new());
+    let mut salvage = Salvage::new(ReactorWorld);
+    let mut backups = Backups::default();
+    let mut warnings = Vec::new();
     let devices = Vec::from_iter(devices.into_iter().map(AnyDevice::File));
     for (path, device) in args.paths.iter().zip(&devices) {
-        let (path, action) = (path.display(), format!("reading {}", path.display()));
+        let action = format!("reading {}", path.display());
+        let path = path.display();
         let disk = device.open().map_err(|error| Failure::file(&action, &error))?;
         let superblock = open(&ReactorWorld, &disk)
             .await
@@ -174,7 +178,8 @@ async fn salvage(args: SalvageArgs, devices: Vec<FileDevice>) -> Outcome<Salvage
     }
     let mut cipher = backups.data_key(plan.volume).map(|key| unlock(&args, &key)).transpose()?;
     let failure = |error| Failure::file(format!("writing {}", args.image.display()), &error);
-    let (bytes, mut written_bytes) = (plan.blocks * BLOCK_BYTES, 0);
+    let bytes = plan.blocks * BLOCK_BYTES;
+    let mut written_bytes = 0;
     let image = create_image(&args.image, bytes).map_err(failure)?;
     let write = |first: u64, data: &[u8]| {
         written_bytes += data.len() as u64;

@@ -147,7 +147,8 @@ impl Backups {
 
     /// Describes the selected volume. `stored` are the volumes that have shards on the devices.
     pub(super) fn plan(&self, selection: &Selection<'_>, stored: &BTreeSet<Uuid>) -> Outcome<SalvagePlan> {
-        let (action, volumes) = (format!("salvaging volume {}", selection.volume), self.volumes());
+        let action = format!("salvaging volume {}", selection.volume);
+        let volumes = self.volumes();
         let snapshot_of = |volume: &Volume| {
             let mut snapshots = volume.history.snapshots.iter();
             let (layer, snapshot) = snapshots.find(|(_, found)| Some(&*found.name) == selection.snapshot)?;

@@ -67,8 +67,9 @@ fn attachments(volume: &Volume, states: &KeyStates) -> BTreeSet<Attachment> {
 
 /// Fetches all pages of ListHosts.
 async fn key_states(channel: Channel) -> Result<KeyStates, Status> {
-    let (mut client, mut states, mut page_token) =
-        (HostServiceClient::new(channel), KeyStates::new(), String::new());
+    let mut client = HostServiceClient::new(channel);
+    let mut states = KeyStates::new();
+    let mut page_token = String::new();
     loop {
         let page = match client.list_hosts(ListHostsRequest { page_size: 0, page_token }).await {
             // No host has keys while a node runs a version without them.
@@ -148,8 +149,8 @@ mod tests {
                 .map(|attachment| (attachment.host_nqn, attachment.access, attachment.connected))
                 .collect::<Vec<_>>()
         };
-        let (one, two) =
-            (("one".to_owned(), Access::ReadOnly, false), ("two".to_owned(), Access::Granted, true));
+        let one = ("one".to_owned(), Access::ReadOnly, false);
+        let two = ("two".to_owned(), Access::Granted, true);
         let stranger = |access| ("stranger".to_owned(), access, true);
         assert_eq!(summary(true), [one.clone(), stranger(Access::AnyHost), two.clone()]);
         assert_eq!(summary(false), [one, stranger(Access::Revoking), two]);

@@ -87,13 +87,15 @@ fn compressed_end(file: &File, head: &[u8]) -> Result<u64> {
         file.read_exact_at(&mut table, offset)?;
         Ok::<_, Error>(Vec::from_iter(table.as_chunks().0.iter().copied().map(u64::from_be_bytes)))
     };
-    let (cluster_bits, has_subclusters) =
-        (field(20, 4).clamp(9, 21), field(4, 4) >= 3 && field(72, 8) & 16 != 0);
-    let (offset_bits, mut end) = (70 - cluster_bits, 0);
+    let cluster_bits = field(20, 4).clamp(9, 21);
+    let has_subclusters = field(4, 4) >= 3 && field(72, 8) & 16 != 0;
+    let offset_bits = 70 - cluster_bits;
+    let mut end = 0;
     for table in read_table(field(40, 8), field(36, 4) * 8)?.into_iter().filter(|it| it & L1_OFFSET != 0) {
         let entries = read_table(table & L1_OFFSET, 1 << cluster_bits)?.into_iter();
         for entry in entries.step_by(1 + usize::from(has_subclusters)).filter(|it| it & L2_COMPRESSED != 0) {
-            let (offset, more_sectors) = (entry % (1 << offset_bits), (entry % L2_COMPRESSED) >> offset_bits);
+            let offset = entry % (1 << offset_bits);
+            let more_sectors = (entry % L2_COMPRESSED) >> offset_bits;
             end = end.max((offset / 512 + 1 + more_sectors) * 512);
         }
     }
@@ -111,7 +113,8 @@ pub(super) fn map(path: &Path, mut file: &File, head: &[u8]) -> Result<Map> {
     let extents = entries.iter().filter(|entry| entry.data && !entry.zero);
     // `qemu-img` accepts a file that ends within its last cluster, and reads the rest as zeroes.
     let ends = extents.clone().filter_map(|entry| Some(entry.offset? + entry.length));
-    let (needed, bytes) = (ends.fold(compressed_end(file, head)?, u64::max), file.seek(SeekFrom::End(0))?);
+    let needed = ends.fold(compressed_end(file, head)?, u64::max);
+    let bytes = file.seek(SeekFrom::End(0))?;
     if bytes < needed {
         return Err(invalid(format!(
             "the image is truncated: it has {bytes} bytes, but its data needs {needed}"

@@ -118,8 +118,8 @@ impl Sink {
 
     /// Writes a range, which is zero if `data` is empty. It may overlap only ranges that have been verified.
     pub(crate) fn write(&mut self, range: Range<u64>, data: &[u8]) -> Result<()> {
-        let (hole, length) =
-            (FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, range.end - range.start);
+        let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        let length = range.end - range.start;
         if !self.is_stream() {
             if length == 0
                 || data.is_empty() && rustix::fs::fallocate(&self.file, hole, range.start, length).is_ok()

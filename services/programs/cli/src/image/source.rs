@@ -73,7 +73,8 @@ impl Source {
                 .open(path)
                 .map_err(explain_busy)?,
         };
-        let (kind, mut head) = (file.metadata()?.file_type(), Vec::new());
+        let kind = file.metadata()?.file_type();
+        let mut head = Vec::new();
         (&file).take(HEAD_BYTES as u64).read_to_end(&mut head)?;
         let mut device_block_size = None;
         let (contents, bytes) = match detect(&head, declared)? {
@@ -172,7 +173,8 @@ impl Source {
                 let first = extents.partition_point(|(extent, _)| extent.end <= range.start);
                 let mut parts = extents[first..].iter().take_while(|(extent, _)| extent.start < range.end);
                 parts.try_for_each(|(extent, offset)| {
-                    let (start, end) = (extent.start.max(range.start), extent.end.min(range.end));
+                    let start = extent.start.max(range.start);
+                    let end = extent.end.min(range.end);
                     let part = &mut data[(start - range.start) as usize..(end - range.start) as usize];
                     file.read_exact_at(part, offset + (start - extent.start))
                 })

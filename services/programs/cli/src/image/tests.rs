@@ -27,8 +27,8 @@ fn sparse_disk() -> tempfile::TempDir {
 /// Copies an image, and returns the bytes that were read.
 fn copy(from: &Path, to: &Path) -> std::io::Result<usize> {
     let mut source = Source::open(from, None, None)?;
-    let (mut sink, mut read) =
-        (Sink::open(&SinkArgs { path: to.to_owned(), format: None, force: false })?, 0);
+    let mut sink = Sink::open(&SinkArgs { path: to.to_owned(), format: None, force: false })?;
+    let mut read = 0;
     sink.set_size(source.bytes)?;
     while let Some((offset, data)) = source.next_data()? {
         read += data.len();

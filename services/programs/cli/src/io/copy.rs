@@ -129,7 +129,8 @@ fn read_all(args: &ReadArgs, attached: &SessionHandle) -> Outcome<TransferStats>
     let start = Instant::now();
     let progress = Progress::new("reading", Some(length));
     let mut window = VecDeque::new();
-    let (mut submitted, mut written) = (0, 0);
+    let mut submitted = 0;
+    let mut written = 0;
     while written < length {
         while submitted < length && window.len() < usize::from(attached.depth) {
             let chunk_len = attached.size.min(length - submitted);
@@ -152,7 +153,8 @@ fn start_read(attached: &SessionHandle, offset: u64, length: u64) -> Reply<Outco
     let block = attached.info.block_bytes;
     let action = attached.error_context(&format!("reading {length} bytes at offset {offset} of"));
     // The cast is lossless: the maximum transfer size is below 4 GiB.
-    let (slba, len) = (Lba(offset / block), length.next_multiple_of(block) as u32);
+    let slba = Lba(offset / block);
+    let len = length.next_multiple_of(block) as u32;
     attached
         .start(move || async move { current()?.read(slba, len).await.map_err(|error| action.failed(&error)) })
 }
@@ -219,7 +221,8 @@ fn write_all(args: &WriteArgs, attached: &SessionHandle) -> Outcome<TransferStat
     let start = Instant::now();
     let progress = Progress::new("writing", requested);
     let mut window: VecDeque<(u64, Reply<Outcome>)> = VecDeque::new();
-    let (mut submitted, mut written) = (0_u64, 0_u64);
+    let mut submitted = 0_u64;
+    let mut written = 0_u64;
     let mut at_eof = false;
     loop {
         while !at_eof && window.len() < usize::from(attached.depth) {
@@ -283,7 +286,8 @@ fn start_write(attached: &SessionHandle, offset: u64, bytes: &[u8], fua: Fua) ->
     if let Some(to) = buffer.get_mut(..bytes.len()) {
         to.copy_from_slice(bytes);
     }
-    let (used, slba) = (bytes.len(), offset / block);
+    let used = bytes.len();
+    let slba = offset / block;
     attached.start(move || async move {
         let session = current()?;
         if used < padded_len {

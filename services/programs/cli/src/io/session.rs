@@ -122,7 +122,8 @@ impl SessionHandle {
         }
         let paths: Vec<_> = target.addresses.iter().map(ToString::to_string).collect();
         let action = ErrorContext::new(format!("connecting to {name} at {}", paths.join(", ")));
-        let (Target { addresses, subsystem, nsid, .. }, timeout) = (target.clone(), args.reconnect);
+        let Target { addresses, subsystem, nsid, .. } = target.clone();
+        let timeout = args.reconnect;
         let data_cores = DataCores::start(vec![None])?;
         let info = data_cores.run(move || async move {
             let session = Session::open(&addresses, subsystem, nsid, config, timeout)

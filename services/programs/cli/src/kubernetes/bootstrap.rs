@@ -94,7 +94,9 @@ struct Drains {
 
 /// Runs until SIGTERM.
 pub(crate) fn run(args: &BootstrapArgs) -> Outcome {
-    let (mut stability, mut logged, mut drains) = (Stability::default(), String::new(), Drains::default());
+    let mut stability = Stability::default();
+    let mut logged = String::new();
+    let mut drains = Drains::default();
     super::repeat(&args.kubernetes, |kubernetes| {
         let blocker =
             args.reconcile(kubernetes, &mut drains).unwrap_or_else(|failure| Some(failure.to_string()));
@@ -178,7 +180,9 @@ impl BootstrapArgs {
                 Local::unjoined(self.list_devices()?, &self.devices, &readable.unwrap_or_default())
             }
         };
-        let (record, mut labeled_nodes, mut secrets) = (Record::from_data(data), Vec::new(), Vec::new());
+        let record = Record::from_data(data);
+        let mut labeled_nodes = Vec::new();
+        let mut secrets = Vec::new();
         if record.cluster.is_none() {
             labeled_nodes = kubernetes.nodes(&self.labels)?.into_iter().map(|node| node.name).collect();
             for CredentialSecret { name, .. } in self.secrets() {

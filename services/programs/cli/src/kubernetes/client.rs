@@ -83,8 +83,8 @@ impl Client<'_> {
 
     /// Reads the latest version of an object, if it exists.
     pub(super) fn get(&self, kind: Kind, name: &str) -> Outcome<Option<Value>> {
-        let (action, path) =
-            (format!("reading {kind:?} {name}"), format!("{}/{name}", self.collection(kind)));
+        let action = format!("reading {kind:?} {name}");
+        let path = format!("{}/{name}", self.collection(kind));
         match self.call(&action, (Method::GET, &path), String::new()) {
             Err(failure) if failure.exit() == Exit::NotFound => Ok(None),
             outcome => outcome.map(Some),
@@ -128,7 +128,8 @@ impl Client<'_> {
         labels: &str,
         convert: fn(Value) -> T,
     ) -> Outcome<Vec<T>> {
-        let (mut all, mut token) = (Vec::new(), String::new());
+        let mut all = Vec::new();
+        let mut token = String::new();
         loop {
             // Neither labels nor tokens contain characters that a query would have to escape.
             let path = format!("{path}?labelSelector={labels}&limit={PAGE_OBJECTS_MAX}&continue={token}");
@@ -147,7 +148,8 @@ impl Client<'_> {
     /// was read.
     pub(super) fn patch_node(&self, node: &Node, mut patch: Value) -> Outcome<Node> {
         patch["metadata"]["resourceVersion"] = node.version.as_str().into();
-        let (action, path) = (format!("updating node {}", node.name), format!("/api/v1/nodes/{}", node.name));
+        let action = format!("updating node {}", node.name);
+        let path = format!("/api/v1/nodes/{}", node.name);
         self.call(&action, (Method::PATCH, &path), patch.to_string()).map(Node::from_object)
     }
 

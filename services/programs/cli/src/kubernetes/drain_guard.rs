@@ -169,8 +169,10 @@ impl DrainGuard<'_> {
         // A drain cordons before it evicts, so a node that is read after its pods is cordoned if its canary is gone.
         let pods = self.kubernetes.list(Kind::Pod, &label)?;
         let budgets = self.kubernetes.list(Kind::PodDisruptionBudget, &label)?;
-        let (nodes, storage) = (self.kubernetes.nodes(labels)?, fetch_all(self.api, "listing nodes")?.nodes);
-        let (mut outcomes, mut wanted) = (Vec::new(), BTreeSet::new());
+        let storage = fetch_all(self.api, "listing nodes")?.nodes;
+        let nodes = self.kubernetes.nodes(labels)?;
+        let mut outcomes = Vec::new();
+        let mut wanted = BTreeSet::new();
         for node in &nodes {
             let name = storage_name(&node.name);
             let Some(own) = storage.iter().find(|other| other.display_name == name) else { continue };

@@ -103,7 +103,9 @@ fn objection(node: &Node, all: &[Node], attached: &[(&Volume, &String)]) -> Opti
 
 /// Runs until SIGTERM.
 pub(crate) fn run(args: &FencingArgs) -> Outcome {
-    let (mut unreachable_since, mut events, mut logged) = (BTreeMap::new(), Events::default(), None);
+    let mut unreachable_since = BTreeMap::new();
+    let mut events = Events::default();
+    let mut logged = None;
     super::repeat(&args.kubernetes, |kubernetes| {
         let failure = args.reconcile(kubernetes, &mut unreachable_since, &mut events).err();
         if failure != logged {
@@ -197,7 +199,8 @@ mod tests {
     const HOST: &str = "nqn.2026-01.io.ashlar:csi.w.example.00000000-0000-0000-0000-000000000007";
 
     fn dead_node() -> Node {
-        let (name, volumes) = ("w.example".to_owned(), vec![format!("{VOLUME_PREFIX}1")]);
+        let name = "w.example".to_owned();
+        let volumes = vec![format!("{VOLUME_PREFIX}1")];
         Node { name, volumes, ready: Ready::Unknown, ..Node::default() }
     }
 
@@ -205,7 +208,8 @@ mod tests {
     fn fencing_is_completed_even_if_the_node_returns_and_ends_once_its_volumes_are_detached() {
         let mut node = dead_node();
         assert_eq!([false, true].map(|is_overdue| next_step(&node, is_overdue)), [None, Some(Step::Begin)]);
-        (node.annotations, node.ready) = (json!({ ANNOTATION: "true" }), Ready::True);
+        node.annotations = json!({ ANNOTATION: "true" });
+        node.ready = Ready::True;
         assert_eq!(next_step(&node, false), Some(Step::Resume));
         node.taints.push(json!({ "key": TAINT_KEY }));
         assert_eq!(next_step(&node, false), None);
@@ -225,9 +229,11 @@ mod tests {
     fn node_that_may_be_working_is_not_fenced() {
         let refusal = |change: fn(&mut [Node; 2], &mut Volume)| {
             let hosts = [HOST.to_owned(), HOST.replace("w.example", "w")];
-            let (mut nodes, mut volumes) = ([dead_node(), Node::default()], [Volume::default()]);
+            let mut nodes = [dead_node(), Node::default()];
+            let mut volumes = [Volume::default()];
             volumes[0].set_health(VolumeHealth::Degraded);
-            (volumes[0].connected_host_nqns, volumes[0].host_nqns) = (hosts[1..].into(), hosts.into());
+            volumes[0].connected_host_nqns = hosts[1..].into();
+            volumes[0].host_nqns = hosts.into();
             change(&mut nodes, &mut volumes[0]);
             objection(&nodes[0], &nodes, &attachments(&nodes[0], &volumes)).unwrap_or_default()
         };

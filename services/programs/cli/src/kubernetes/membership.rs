@@ -209,7 +209,8 @@ mod tests {
             match self.planned[index].take() {
                 None => self.planned[index] = Some((plan(&self.observe(index)), self.version)),
                 Some((Step::Save(record), version)) if version == self.version => {
-                    (self.data, self.version) = (record.to_data(), version + 1);
+                    self.data = record.to_data();
+                    self.version = version + 1;
                 }
                 Some((Step::Create, _)) => {
                     self.created += 1;

@@ -68,7 +68,8 @@ mod tests {
 
     #[test]
     fn any_blocker_restarts_the_wait() {
-        let (mut stability, start) = (Stability::default(), Instant::now());
+        let mut stability = Stability::default();
+        let start = Instant::now();
         assert!(stability.update(None, start).is_some());
         assert!(stability.update(Some("resync".to_owned()), start + STABLE_TIME).is_some());
         assert!(stability.update(None, start + STABLE_TIME * 2).is_some());

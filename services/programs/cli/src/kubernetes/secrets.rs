@@ -160,7 +160,8 @@ mod tests {
 
     #[test]
     fn missing_damaged_revoked_or_old_credential_is_replaced() {
-        let (cluster, mut damaged) = (cluster("uid", "a:1"), stored());
+        let cluster = cluster("uid", "a:1");
+        let mut damaged = stored();
         damaged["data"]["csi.json"] = "e30=".into();
         assert_eq!(plan(None, &cluster, &[CURRENT], Duration::ZERO), Step::Issue);
         assert_eq!(plan(Some(&damaged), &cluster, &[CURRENT], Duration::ZERO), Step::Issue);

@@ -88,7 +88,8 @@ pub(crate) fn run(command: &NodeCommand, format: Format) -> Outcome {
             output::print_success(&format!("maintenance of node {} ended", args.name))
         }
         NodeCommand::MarkLost(MarkLostArgs { named: args, replaced }) => {
-            let (name, replaced) = (format!("nodes/{}", args.name), *replaced);
+            let name = format!("nodes/{}", args.name);
+            let replaced = *replaced;
             args.node.call(&format!("marking node {} lost", args.name), async |channel| {
                 NodeServiceClient::new(channel).mark_node_lost(MarkNodeLostRequest { name, replaced }).await
             })?;

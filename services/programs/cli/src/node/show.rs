@@ -62,7 +62,8 @@ fn render_details(node: &Node, volumes: &[&Volume]) -> String {
     let topology: std::collections::BTreeMap<_, _> = node.topology.iter().collect();
     topology.iter().for_each(|(key, value)| summary.push_str(&format!(", {key} {value}")));
     if let Some(drain) = node.drain.as_ref().filter(|drain| !drain.done) {
-        let (primaries, replica_size) = (drain.primary_volumes, format_bytes(drain.replica_bytes));
+        let primaries = drain.primary_volumes;
+        let replica_size = format_bytes(drain.replica_bytes);
         summary.push_str(&format!("\nremaining: {primaries} primary volumes, {replica_size} of replicas"));
         if !drain.blocked_reason.is_empty() {
             summary.push_str(&format!("\nblocked: {}", drain.blocked_reason));

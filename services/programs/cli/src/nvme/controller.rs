@@ -140,7 +140,8 @@ fn admin(c: &IdentifyController, f: &mut Fields) {
     f.number("wctemp", c.wctemp.get(), kelvin(c.wctemp.get()));
     f.number("cctemp", c.cctemp.get(), kelvin(c.cctemp.get()));
     f.number("mtfa", c.mtfa.get(), "");
-    let (total, free) = (u128::from_le_bytes(c.tnvmcap), u128::from_le_bytes(c.unvmcap));
+    let total = u128::from_le_bytes(c.tnvmcap);
+    let free = u128::from_le_bytes(c.unvmcap);
     f.number("tnvmcap", total, capacity(total));
     f.number("unvmcap", free, capacity(free));
     f.number("fwug", c.fwug, "");

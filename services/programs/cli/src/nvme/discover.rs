@@ -73,7 +73,8 @@ impl Entry {
     fn decode(entry: &DiscoveryEntry, config: &HostConfig) -> Self {
         let subtype = SubsystemType::try_from(entry.subtype);
         let subsystem = ascii(&entry.subnqn);
-        let (address, service) = (ascii(&entry.traddr), ascii(&entry.trsvcid));
+        let address = ascii(&entry.traddr);
+        let service = ascii(&entry.trsvcid);
         let transport = TransportType::try_from(entry.trtype);
         let verb = match subtype {
             Ok(SubsystemType::Nvm) => "connect",

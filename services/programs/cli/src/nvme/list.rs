@@ -116,7 +116,8 @@ fn discover_subsystems(host: &HostArgs) -> Outcome<BTreeMap<Nqn, Vec<String>>> {
 fn list_namespaces(host: &HostArgs, subsystem: &Nqn, addresses: Vec<String>) -> Outcome<Vec<Row>> {
     let mut result = Ok(Vec::new());
     for address in addresses {
-        let (host, nqn) = (HostArgs { address, ..host.clone() }, subsystem.clone());
+        let host = HostArgs { address, ..host.clone() };
+        let nqn = subsystem.clone();
         result = with_controller(&host, subsystem, |controller| namespaces(controller, nqn));
         if result.is_ok() {
             break;

@@ -404,7 +404,8 @@ fn drive(
         .iter()
         .enumerate()
         .map(|(core, live)| {
-            let (live, stop) = (Arc::clone(live), Arc::clone(&stop));
+            let live = Arc::clone(live);
+            let stop = Arc::clone(&stop);
             handle.run_on(CoreId(core as u16), move || async move {
                 let queues =
                     CONNECTIONS.with_borrow_mut(|connections| std::mem::take(&mut connections.queues));
@@ -418,7 +419,8 @@ fn drive(
     let counters = || (0..live.len() as u16).map(|core| handle.counters(CoreId(core))).collect::<Vec<_>>();
     let mut samples = CounterSamples { before: counters(), after: Vec::new(), seconds: 1.0 };
     let watcher = {
-        let (ended, live) = (Arc::clone(&ended), live.to_vec());
+        let ended = Arc::clone(&ended);
+        let live = live.to_vec();
         let length = window.end.since(window.start);
         std::thread::spawn(move || {
             let mut progress = Progress::new(live, length);

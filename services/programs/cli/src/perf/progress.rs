@@ -55,7 +55,8 @@ impl Progress {
         let sum = |counter: fn(&LiveCounters) -> &AtomicU64| -> u64 {
             self.live.iter().map(|live| counter(live).load(Ordering::Relaxed)).sum()
         };
-        let (ops, bytes) = (sum(|live| &live.ops), sum(|live| &live.bytes));
+        let ops = sum(|live| &live.ops);
+        let bytes = sum(|live| &live.bytes);
         let (then, ops_then, bytes_then) = self.last;
         let seconds = now.duration_since(then).as_secs_f64().max(1e-6);
         self.last = (now, ops, bytes);

@@ -249,7 +249,8 @@ impl Report {
         }
         if self.groups.len() > 1 {
             let all = &self.total.all;
-            let (iops, mib) = (format_count(all.iops.round() as u64), mib_per_s(all));
+            let iops = format_count(all.iops.round() as u64);
+            let mib = mib_per_s(all);
             rates.add_row(["total", "", "", "", &iops, &mib, ""]);
             latencies.add_row(latency_row("total".to_owned(), all));
         }

@@ -133,7 +133,8 @@ mod tests {
 
     #[test]
     fn merge_combines_stats() {
-        let (mut a, mut b) = (OpStats::default(), OpStats::default());
+        let mut a = OpStats::default();
+        let mut b = OpStats::default();
         a.record(10);
         b.record(30);
         a.merge(&b);

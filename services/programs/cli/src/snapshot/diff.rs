@@ -41,7 +41,8 @@ pub(super) fn run(args: &DiffArgs, format: Format) -> Outcome {
         let _ = writeln!(io::stderr(), "ashlar: {note}");
     }
     // Use UIDs, because a name can pass to another snapshot between two pages.
-    let (name, base) = (snapshot.name, base.unwrap_or_default().name);
+    let name = snapshot.name;
+    let base = base.unwrap_or_default().name;
     let mut all = ListChangedRangesResponse { next_offset: Some(0), ..Default::default() };
     while let Some(start_offset) = all.next_offset {
         let request =
@@ -49,7 +50,8 @@ pub(super) fn run(args: &DiffArgs, format: Format) -> Outcome {
         let page = args.node.call(&action, async |channel| {
             Ok(SnapshotServiceClient::new(channel).list_changed_ranges(request).await?.into_inner())
         })?;
-        (all.next_offset, all.size_bytes) = (page.next_offset, page.size_bytes);
+        all.next_offset = page.next_offset;
+        all.size_bytes = page.size_bytes;
         page.ranges.into_iter().for_each(|range| append(&mut all.ranges, range));
     }
     output::print(&format.render(&all, render)?)

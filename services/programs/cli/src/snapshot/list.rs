@@ -47,7 +47,8 @@ pub(crate) async fn all_snapshots(
     channel: Channel,
     mut request: ListSnapshotsRequest,
 ) -> Result<ListSnapshotsResponse, Status> {
-    let (mut client, mut all) = (SnapshotServiceClient::new(channel), ListSnapshotsResponse::default());
+    let mut client = SnapshotServiceClient::new(channel);
+    let mut all = ListSnapshotsResponse::default();
     loop {
         let page = client.list_snapshots(request.clone()).await?.into_inner();
         all.snapshots.extend(page.snapshots);

@@ -59,7 +59,9 @@ pub(super) fn all(args: &SupportArgs) -> Vec<(String, Collector)> {
     add("machine.txt", Box::new(|| Ok(system_info())));
     let config = args.config.clone();
     add("ashlard.toml", Box::new(move || tail(&config)));
-    let (config, metrics, timeout) = (args.config.clone(), args.metrics.clone(), args.node.timeout());
+    let config = args.config.clone();
+    let metrics = args.metrics.clone();
+    let timeout = args.node.timeout();
     add(
         "metrics.txt",
         Box::new(move || scrape(&metrics.unwrap_or_else(|| metrics_address(&config)), timeout)),
@@ -121,7 +123,8 @@ fn api_collector<M: prost::Name>(
     name: &str,
     call: impl AsyncFnOnce(Channel) -> Result<M, Status> + Send + 'static,
 ) -> (String, Collector) {
-    let (node, action) = (node.clone(), format!("getting {name}"));
+    let node = node.clone();
+    let action = format!("getting {name}");
     let collect = move || match node.call(&action, call).and_then(|response| message(&response)) {
         Ok(value) => Ok(format!("{value:#}")),
         Err(failure) => Err(io::Error::other(failure.reason())),

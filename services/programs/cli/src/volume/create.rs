@@ -148,7 +148,8 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
         block_size: args.block_size,
         ..args.placement.apply(args.new.request()?)
     };
-    let (required_security, replica_count) = (request.required_security, request.replica_count);
+    let required_security = request.required_security;
+    let replica_count = request.replica_count;
     let explain = |status: Status| {
         match Reason::from_status(&status) {
         // The scheduler reports the one segment that it could not place, not the size that was requested.
@@ -273,14 +274,16 @@ fn connect_commands(volume: &Volume) -> String {
 fn host_commands(volume: &Volume, host: &str, keys: &HostKeys) -> String {
     // An NQN may contain characters that a shell interprets.
     let host = format!(" --hostnqn='{}'", host.replace('\'', r"'\''"));
-    let (mut preparation, mut options) = (String::new(), host.clone());
+    let mut preparation = String::new();
+    let mut options = host.clone();
     for (option, key) in [("dhchap-secret", &keys.host_key), ("dhchap-ctrl-secret", &keys.controller_key)] {
         options.extend((!key.is_empty()).then(|| format!(" --{option}={key}")));
     }
     if !keys.tls_key.is_empty() {
         // All paths share one key in the kernel's keyring. A version 0 identity is the same for every key, so a new key
         // replaces the previous one.
-        let (subsystem, key) = (&volume.subsystem_nqn, &keys.tls_key);
+        let subsystem = &volume.subsystem_nqn;
+        let key = &keys.tls_key;
         preparation = format!(
             "nvme check-tls-key --insert --identity=0{host} --subsysnqn={subsystem} --keydata={key}\n"
         );

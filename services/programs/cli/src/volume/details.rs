@@ -76,7 +76,8 @@ mod tests {
         volume.set_health(VolumeHealth::Unavailable);
         assert_eq!(render(&volume, None).matches("unknown").count(), 3);
         volume.set_health(VolumeHealth::Healthy);
-        (volume.used_bytes, volume.connected_host_nqns) = (Some(1 << 28), vec!["other".to_owned()]);
+        volume.used_bytes = Some(1 << 28);
+        volume.connected_host_nqns = vec!["other".to_owned()];
         let text = render(&volume, Some(&[]));
         for expected in ["256 MiB per replica (25.0 %)", "h (not connected)", "other (connected)", " none\n"]
         {

@@ -151,8 +151,9 @@ pub(super) fn describe_scrub(volume: &Volume) -> Option<String> {
     let scrub = volume.requested_scrub?;
     let RequestedScrub { bad_blocks, repaired_blocks, divergent_blocks, lost_blocks, unread_blocks, .. } =
         scrub;
-    let (name, verified, updated) =
-        (&volume.display_name, format_bytes(scrub.verified_bytes), age(scrub.update_time));
+    let name = &volume.display_name;
+    let verified = format_bytes(scrub.verified_bytes);
+    let updated = age(scrub.update_time);
     let state = match scrub.state() {
         RequestedScrubState::Finished => format!("finished {updated}"),
         RequestedScrubState::Canceled => format!("canceled {updated}"),

@@ -14,7 +14,8 @@ use crate::watch::ListArgs;
 
 /// Fetches all pages of ListVolumes.
 pub(crate) async fn all_volumes(channel: Channel) -> Result<Vec<Volume>, Status> {
-    let (mut client, mut volumes) = (VolumeServiceClient::new(channel), Vec::new());
+    let mut client = VolumeServiceClient::new(channel);
+    let mut volumes = Vec::new();
     let mut page_token = String::new();
     loop {
         let page = client.list_volumes(ListVolumesRequest { page_size: 0, page_token }).await?.into_inner();

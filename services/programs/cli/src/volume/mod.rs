@@ -254,9 +254,11 @@ fn tables(all: &[Volume], details: &str) -> String {
         .collect();
     let all_replicas =
         all.iter().flat_map(|volume| volume.replicas.iter().map(move |replica| (volume, replica)));
-    let (volumes, replicas, scrubs) =
-        (render_table(&volumes), replica_table(all_replicas), render_table(&scrubs));
-    let (registrants, lost) = (reservation::render(all), integrity::render_lost_ranges(all));
+    let volumes = render_table(&volumes);
+    let replicas = replica_table(all_replicas);
+    let scrubs = render_table(&scrubs);
+    let registrants = reservation::render(all);
+    let lost = integrity::render_lost_ranges(all);
     format!("{volumes}{primary_status}{details}{lost}{registrants}\n{replicas}\n{scrubs}")
 }
 

@@ -99,8 +99,8 @@ pub(super) fn import(args: &ImportArgs) -> Outcome {
     let failed = |error| Failure::file(&action, &error);
     let request = args.placement.apply(args.new.request()?);
     let source = Source::open(&args.path, args.format, args.size).map_err(failed)?;
-    let (size_bytes, block_size) =
-        (args.size.unwrap_or(source.bytes), source.block_size(args.block_size).map_err(failed)?);
+    let size_bytes = args.size.unwrap_or(source.bytes);
+    let block_size = source.block_size(args.block_size).map_err(failed)?;
     if size_bytes < source.bytes {
         return Err(Failure::usage(
             action,
@@ -108,7 +108,8 @@ pub(super) fn import(args: &ImportArgs) -> Outcome {
         ));
     }
     let image_bytes = source.bytes;
-    let ((messages, queued), (report, mut reported)) = (mpsc::channel(QUEUED_MAX), oneshot::channel());
+    let (messages, queued) = mpsc::channel(QUEUED_MAX);
+    let (report, mut reported) = oneshot::channel();
     // Not joined, because it may wait for a pipe after the call has failed.
     thread::spawn(move || {
         let result = send_image(source, CreateVolumeRequest { size_bytes, block_size, ..request }, &messages);
@@ -131,7 +132,9 @@ pub(super) fn import(args: &ImportArgs) -> Outcome {
 
 /// Writes the messages of an export. Returns the bytes of data, or `None` if they end before the image does.
 fn write_image(mut sink: Sink, mut messages: mpsc::Receiver<ExportImageResponse>) -> io::Result<Option<u64>> {
-    let (mut progress, mut end, mut data_bytes) = (None, 0, 0);
+    let mut progress = None;
+    let mut end = 0;
+    let mut data_bytes = 0;
     while let Some(ExportImageResponse { size_bytes, ranges, end_offset }) = messages.blocking_recv() {
         if progress.is_none() {
             sink.set_size(size_bytes)?;
@@ -139,7 +142,8 @@ fn write_image(mut sink: Sink, mut messages: mpsc::Receiver<ExportImageResponse>
         progress.get_or_insert_with(|| Progress::new("exporting", Some(size_bytes))).set(end_offset);
         for DataRange { offset, data, .. } in ranges {
             sink.write(end..offset, &[])?;
-            (end, data_bytes) = (offset + data.len() as u64, data_bytes + data.len() as u64);
+            end = offset + data.len() as u64;
+            data_bytes = data_bytes + data.len() as u64;
             sink.write(offset..end, &data)?;
         }
         if end_offset == size_bytes {
@@ -152,11 +156,13 @@ fn write_image(mut sink: Sink, mut messages: mpsc::Receiver<ExportImageResponse>
 
 /// Runs `ashlar volume export`.
 pub(super) fn export(args: &ExportArgs) -> Outcome {
-    let (name, path) = (&args.source, args.sink.path.display());
+    let name = &args.source;
+    let path = args.sink.path.display();
     let action = format!("exporting {name} to {path}");
     let failed = |error| Failure::file(&action, &error);
     let source = if name.contains('@') { snapshot::resource_name(name) } else { format!("volumes/{name}") };
-    let (sink, (messages, queued)) = (Sink::open(&args.sink).map_err(failed)?, mpsc::channel(QUEUED_MAX));
+    let sink = Sink::open(&args.sink).map_err(failed)?;
+    let (messages, queued) = mpsc::channel(QUEUED_MAX);
     let is_stream = sink.is_stream();
     let verified = if is_stream { "" } else { ", verified" };
     let writer = thread::spawn(move || write_image(sink, queued));

@@ -245,7 +245,8 @@ pub(super) fn grant(args: &GrantArgs) -> Outcome {
         return print_allowed_hosts(name, &update(node, &action, desired, &["allow_any_host"])?);
     };
     let action = format!("granting {host} access to volume {name}");
-    let (resource, host_nqn) = (format!("volumes/{name}"), host.clone());
+    let resource = format!("volumes/{name}");
+    let host_nqn = host.clone();
     if *only {
         let desired = Volume { name: resource, host_nqns: vec![host_nqn], ..Volume::default() };
         let volume = update(node, &action, desired, &["host_nqns", "allow_any_host"])?;
@@ -278,7 +279,8 @@ pub(super) fn revoke(args: &RevokeArgs) -> Outcome {
         return print_allowed_hosts(name, &update(node, &action, desired, &["host_nqns", "allow_any_host"])?);
     };
     let action = format!("revoking {host} access to volume {name}");
-    let (resource, host_nqn) = (format!("volumes/{name}"), host.clone());
+    let resource = format!("volumes/{name}");
+    let host_nqn = host.clone();
     let (had_access, volume) = node.call(&action, async |channel| {
         let before = fetch(channel.clone(), name).await?;
         let had_access = before.host_nqns.contains(host) || before.revoking_host_nqns.contains(host);

@@ -54,8 +54,8 @@ impl Controller {
         volume: &str,
         target: &str,
     ) -> Result<csi::Snapshot, Status> {
-        let (display_name, target) =
-            (snapshot_name(required("name", name)?), format!("backupTargets/{target}"));
+        let display_name = snapshot_name(required("name", name)?);
+        let target = format!("backupTargets/{target}");
         let _guard = self.snapshot_locks.try_acquire(name)?;
         let volume = self.cluster.volume(volume).await?;
         // The API would replace a failed backup, but the caller keeps the first ID that it has seen.

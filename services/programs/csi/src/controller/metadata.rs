@@ -99,7 +99,8 @@ impl SnapshotMetadata for Controller {
         let request = request.into_inner();
         let base = required("base_snapshot_id", &request.base_snapshot_id)?;
         let target = required("target_snapshot_id", &request.target_snapshot_id)?;
-        let (base, target) = (Some(SnapshotId::parse(base)?), SnapshotId::parse(target)?);
+        let base = Some(SnapshotId::parse(base)?);
+        let target = SnapshotId::parse(target)?;
         Ok(Response::new(self.ranges(base, target, request.starting_offset, request.max_results).await?))
     }
 }

@@ -94,15 +94,16 @@ impl Controller {
         }
         // The volume exists either way, and its condition reports any lasting problem.
         let _ = tokio::time::timeout(OPEN_TIMEOUT, self.wait_until_normal(&volume.uid)).await;
-        let (volume_context, content_source) = (settings.connection.context(), request.volume_content_source);
+        let volume_context = settings.connection.context();
+        let content_source = request.volume_content_source;
         let volume = csi::Volume { volume_context, content_source, ..to_csi_volume(&volume) };
         Ok(CreateVolumeResponse { volume: Some(volume) })
     }
 
     /// Creates a volume without a content source. Returns `None` if the name is taken.
     async fn create_empty(&self, request: v1::CreateVolumeRequest) -> Result<Option<Volume>, Status> {
-        let (security, is_encrypted) =
-            (request.required_security.unwrap_or_default(), request.encrypted == Some(true));
+        let security = request.required_security.unwrap_or_default();
+        let is_encrypted = request.encrypted == Some(true);
         match self.cluster.create(request).await? {
             // An older storage node ignores the fields.
             Some(volume)
@@ -184,7 +185,8 @@ impl Controller {
         ];
         let fields = Vec::from_iter(fields.into_iter().flatten());
         if !fields.is_empty() {
-            let (replica_count, io_limits) = (desired.replicas, Some(desired.io_limits));
+            let replica_count = desired.replicas;
+            let io_limits = Some(desired.io_limits);
             self.cluster
                 .update(id, Volume { replica_count, io_limits, ..Volume::default() }, &fields)
                 .await?;

@@ -152,7 +152,8 @@ impl FakeHost {
                 });
             }),
             ["-o", "bind", from, target] if *from == disk.path() => self.apply_effect(|state| {
-                let (device, root) = ("0:5".to_owned(), format!("/{}", disk.name));
+                let device = "0:5".to_owned();
+                let root = format!("/{}", disk.name);
                 state.mounts.push(Mount {
                     device,
                     root,
@@ -372,7 +373,8 @@ impl Cluster for FakeHost {
 
     async fn record_format(&self, _: Uuid, _: &str, filesystem: &str, is_done: bool) -> Result<(), Status> {
         let recorded = self.apply_effect(|state| {
-            (state.volume.filesystem, state.volume.formatting) = (filesystem.to_owned(), !is_done);
+            state.volume.filesystem = filesystem.to_owned();
+            state.volume.formatting = !is_done;
         });
         recorded.map_err(|error| Status::unavailable(error.to_string()))
     }

@@ -284,7 +284,8 @@ impl Host for Linux {
     }
 
     async fn is_blank(&self, disk: &Disk) -> io::Result<bool> {
-        let (path, bytes) = (disk.path(), disk.bytes);
+        let path = disk.path();
+        let bytes = disk.bytes;
         run_blocking(SYSCALL_TIMEOUT, move || is_blank(&File::open(path)?, bytes)).await
     }
 

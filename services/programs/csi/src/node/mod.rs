@@ -169,7 +169,8 @@ impl<M: Host, C: Cluster> Node<M, C> {
         if output.code == 0 {
             return Ok(());
         }
-        let (code, reason) = (output.code, [output.stderr, output.stdout].join("; "));
+        let code = output.code;
+        let reason = [output.stderr, output.stdout].join("; ");
         Err(Status::internal(format!("{program} {} exited with code {code}: {reason}", arguments.join(" "))))
     }
 }

@@ -40,7 +40,8 @@ impl<M: Host, C: Cluster> Node<M, C> {
 
     /// Returns whether the volume has a controller for this attachment.
     pub(super) fn has_path(&self, id: Uuid, attachment: &Attachment) -> Result<bool, Status> {
-        let (subsystem, host_nqn) = (format!("{SUBSYSTEM_NQN_PREFIX}{id}"), attachment.host_nqn());
+        let subsystem = format!("{SUBSYSTEM_NQN_PREFIX}{id}");
+        let host_nqn = attachment.host_nqn();
         Ok(self
             .controllers()?
             .iter()
@@ -58,7 +59,8 @@ impl<M: Host, C: Cluster> Node<M, C> {
 
     /// Fetches the attachment's keys, if it has any. They are passed to the kernel and never stored.
     async fn keys(&self, attachment: &Attachment, volume: &Volume) -> Result<Option<HostKeys>, Status> {
-        let (id, host_nqn) = (&volume.uid, attachment.host_nqn());
+        let id = &volume.uid;
+        let host_nqn = attachment.host_nqn();
         if !volume.keyed_host_nqns.contains(&host_nqn) {
             return match volume.required_security {
                 None => Ok(None),
@@ -174,7 +176,8 @@ impl<M: Host, C: Cluster> Node<M, C> {
             tokio::select! {
                 biased;
                 connect_errors = &mut connecting, if is_connecting => {
-                    (errors, is_connecting) = (connect_errors, false);
+                    errors = connect_errors;
+                    is_connecting = false;
                 }
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
@@ -287,7 +290,8 @@ impl<M: Host, C: Cluster> Node<M, C> {
         let missing = Vec::from_iter(desired.difference(&connected).copied());
         if !missing.is_empty() {
             // Connect in the background, because an unreachable node takes seconds to time out.
-            let (node, attachment) = (Arc::clone(self), attachment.clone());
+            let node = Arc::clone(self);
+            let attachment = attachment.clone();
             tokio::spawn(async move {
                 let keys = match node.keys(&attachment, &volume).await {
                     Ok(keys) => keys,

@@ -65,8 +65,9 @@ async fn call_on(
     access: Access,
     target: &str,
 ) -> Result<(), Status> {
-    let (volume_id, staging_target_path, target_path) =
-        (id.to_string(), STAGED.to_owned(), target.to_owned());
+    let volume_id = id.to_string();
+    let staging_target_path = STAGED.to_owned();
+    let target_path = target.to_owned();
     let volume_capability = capability(access);
     match method {
         "NodeStageVolume" => {
@@ -173,7 +174,8 @@ async fn retry_after_crash_at_any_point_reaches_same_state() {
 async fn clone_is_not_formatted_and_is_grown_unless_read_only() {
     for (read_only, expected_bytes) in [(false, 1 << 30), (true, 1 << 29)] {
         let mut state = FakeHost::new(ID).state().clone();
-        (state.volume.filesystem, state.volume.read_only) = ("ext4".to_owned(), read_only);
+        state.volume.filesystem = "ext4".to_owned();
+        state.volume.read_only = read_only;
         let content = Some(("ext4".to_owned(), true));
         let fake = FakeHost::from(FakeState { content, has_files: true, filesystem_bytes: 1 << 29, ..state });
         call(&fake, "NodeStageVolume", ID, EXT4).await.expect("stage volume");
@@ -218,7 +220,8 @@ async fn dead_paths_of_detached_volume_are_disconnected() {
 /// A forced detach bypasses the host, and the kubelet does not restage a volume that it never unstaged.
 #[tokio::test]
 async fn publish_restages_reattached_volume() {
-    let (fake, raw) = (FakeHost::new(ID), Access { filesystem: None, ..EXT4 });
+    let fake = FakeHost::new(ID);
+    let raw = Access { filesystem: None, ..EXT4 };
     call(&fake, "NodeStageVolume", ID, raw).await.expect("stage volume");
     let new_host_nqn = HOST_NQN.replace("0007", "0008");
     fake.state().volume.host_nqns = vec![new_host_nqn.clone()];
@@ -252,7 +255,8 @@ async fn reconciler_disables_loss_timeout_on_external_paths() {
 #[tokio::test]
 async fn replicated_volume_requires_multipath_unless_overridden() {
     let fake = FakeHost::new(ID);
-    (fake.state().multipath_disabled, fake.state().volume.replica_count) = (true, 2);
+    fake.state().multipath_disabled = true;
+    fake.state().volume.replica_count = 2;
     let error =
         call(&fake, "NodeStageVolume", ID, EXT4).await.expect_err("staging without multipath should fail");
     assert_eq!(error.code(), Code::FailedPrecondition);
@@ -331,14 +335,16 @@ async fn data_of_an_unknown_kind_is_never_formatted() {
         assert_eq!(fake.state().content, data);
     }
     // The exception is data left by an interrupted format.
-    (fake.state().volume.filesystem, fake.state().volume.formatting) = ("ext4".to_owned(), true);
+    fake.state().volume.filesystem = "ext4".to_owned();
+    fake.state().volume.formatting = true;
     call(&fake, "NodeStageVolume", ID, EXT4).await.expect("restart interrupted format");
 }
 
 /// A bind mount of a device node remains after the device is removed.
 #[tokio::test]
 async fn publish_replaces_stale_raw_block_mount() {
-    let (fake, raw) = (FakeHost::new(ID), Access { filesystem: None, ..EXT4 });
+    let fake = FakeHost::new(ID);
+    let raw = Access { filesystem: None, ..EXT4 };
     call(&fake, "NodeStageVolume", ID, raw).await.expect("stage volume");
     call(&fake, "NodePublishVolume", ID, raw).await.expect("publish volume");
     let expected = fake.state().mounts.clone();
@@ -454,7 +460,8 @@ async fn node_info_reports_configured_topology() {
 #[tokio::test]
 async fn missing_field_takes_precedence_over_unknown_volume() {
     let node = node(&FakeHost::new(ID));
-    let (id, path) = (|| "unknown".to_owned(), || TARGET.to_owned());
+    let id = || "unknown".to_owned();
+    let path = || TARGET.to_owned();
     let mut results = Vec::new();
     for (path, volume_capability) in [(String::new(), capability(EXT4)), (path(), None)] {
         let stage = NodeStageVolumeRequest {

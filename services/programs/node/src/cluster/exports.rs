@@ -89,11 +89,14 @@ impl Exports {
     }
 
     async fn create(&self, id: VolumeId, nqn: Nqn, export: &Export) -> Result<(), ChangeError> {
-        let (serial, model) = (identity::serial(&nqn), MODEL.to_owned());
+        let serial = identity::serial(&nqn);
+        let model = MODEL.to_owned();
         let (hosts, security) = volume_access(export);
         self.target.add_subsystem(NewSubsystem { nqn: nqn.clone(), serial, model, hosts, security }).await?;
         let uuid = export.identity.0;
-        let (nguid, lba, ana_state) = (identity::nguid(uuid), lba(export.block_size), ana_state(export));
+        let nguid = identity::nguid(uuid);
+        let lba = lba(export.block_size);
+        let ana_state = ana_state(export);
         let namespace = NewNamespace { nsid: NSID, uuid, nguid, lba, blocks: None, ana_state };
         let storage = Storage::from_volume(id.0, &export.name, export.bytes, self.reservations.clone());
         let mut added = self.target.add_namespace(&nqn, namespace, storage.clone()).await;
@@ -154,7 +157,8 @@ impl Exports {
         let generation = Some(self.target.connection_generation());
         let is_current = self.connected.borrow().0 == generation;
         if !is_current {
-            let (mut hosts, pairs) = (BTreeMap::<_, BTreeSet<_>>::new(), self.target.connected().await);
+            let mut hosts = BTreeMap::<_, BTreeSet<_>>::new();
+            let pairs = self.target.connected().await;
             for (subsystem, host) in pairs.unwrap_or_default() {
                 if let Some((id, ..)) = self.exported.borrow().get(&subsystem) {
                     hosts.entry(*id).or_default().insert(host.as_str().to_owned());

@@ -40,7 +40,8 @@ fn read(path: &Path, state_directory: &Path) -> Result<Keyring, KeyringError> {
 
 /// Reads the file once, so that the node's first volumes need not move elsewhere, and then periodically.
 pub(super) async fn follow(agent: &Rc<Agent<NodeEnvironment>>, config: &Config) {
-    let (reader, paths) = (Rc::clone(agent), (config.keyring.clone(), config.state_directory.clone()));
+    let reader = Rc::clone(agent);
+    let paths = (config.keyring.clone(), config.state_directory.clone());
     let (started, has_started) = oneshot::channel::<()>();
     agent.engine().spawn(async move {
         let failed = |cause: &dyn std::fmt::Display| format!("failed to read {}: {cause}", paths.0.display());

@@ -128,7 +128,8 @@ async fn start_engine(
     let _ = crate::ballast::maintain(&config.state_directory);
     let database = directory.open_database().map_err(EngineError::from)?;
     check_preallocation(config)?;
-    let (mut pools, mut memory_devices) = (BTreeMap::new(), BTreeMap::new());
+    let mut pools = BTreeMap::new();
+    let mut memory_devices = BTreeMap::new();
     for (name, sources) in &config.pools {
         let mut pool =
             PoolSettings { class: config.classes.get(name).map(Name::to_string), devices: Vec::new() };
@@ -150,7 +151,8 @@ async fn start_engine(
         }
         pools.insert(name.to_string(), pool);
     }
-    let (buffers, directory) = (config.cores.buffers, &config.state_directory);
+    let buffers = config.cores.buffers;
+    let directory = &config.state_directory;
     let platform = NodePlatform::start(cores.clone(), buffers, connector, directory, memory_devices).await?;
     let replica_wait = config.cluster.as_ref().and_then(|cluster| cluster.replica_wait);
     let settings = EngineSettings {
@@ -259,7 +261,8 @@ impl Cluster {
     /// Waits until the known volumes are exported. If that takes too long, the target has hosts retry connections to
     /// unknown subsystems until it is done (NVME N12).
     pub(crate) async fn wait_until_exported(&self, target: &Target<Storage>) {
-        let (agent, target) = (Rc::clone(&self.agent), target.clone());
+        let agent = Rc::clone(&self.agent);
+        let target = target.clone();
         // Local replicas imply pending exports, even if the member failed to start or lost its directory.
         if self.plane.is_unjoined() && agent.engine().state().is_ok_and(|state| state.replicas.is_empty()) {
             return;
@@ -279,8 +282,8 @@ impl Cluster {
 
     /// Starts registering this node and its portals with the control plane.
     pub(crate) fn start_registration(&self, settings: &ClusterSettings, portals: &[SocketAddr]) {
-        let (name, addresses) =
-            (node_name(Some(settings)), portals.iter().map(SocketAddr::to_string).collect());
+        let name = node_name(Some(settings));
+        let addresses = portals.iter().map(SocketAddr::to_string).collect();
         self.agent.start_registration(NodeInfo {
             name,
             addresses,

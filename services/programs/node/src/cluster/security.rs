@@ -52,7 +52,8 @@ pub(super) fn requirement(admission: &Admission, mechanism: Mechanism) -> Requir
 /// Returns the allow list and the policy of a volume, which must be applied together.
 pub(super) fn volume_access(export: &Export) -> (HostAccess, Arc<SecurityPolicy>) {
     let admission = &export.admission;
-    let (mut allowed, mut hosts) = (admission.hosts.clone(), BTreeMap::new());
+    let mut allowed = admission.hosts.clone();
+    let mut hosts = BTreeMap::new();
     for (nqn, host) in &admission.keys {
         match policy_entry((nqn, host)) {
             Some((nqn, keys)) => drop(hosts.insert(nqn, keys)),

@@ -82,7 +82,8 @@ fn status(observation: &Observation, local: NodeId, after: u64) -> ClusterStatus
     let state = &observation.state;
     let adoptions = state.adoptions.iter().map(|(id, adoption)| (id, &adoption.newest.volume));
     let conditions = observation.volume_checker();
-    let (mut volumes, mut hidden_volumes) = (BTreeMap::new(), BTreeMap::new());
+    let mut volumes = BTreeMap::new();
+    let mut hidden_volumes = BTreeMap::new();
     for (id, volume) in adoptions.chain(&state.volumes) {
         let healths = if volume.is_hidden() { &mut hidden_volumes } else { &mut volumes };
         healths.insert(label(*id, volume), VolumeHealth::from_conditions(&conditions(*id)));

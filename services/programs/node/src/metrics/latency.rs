@@ -13,7 +13,8 @@ fn write(histogram: &Histogram, metric: &mut MetricEncoder<'_>) -> Result<(), fm
     let bound = |bucket| Histogram::bound(bucket).map_or(f64::MAX, |bound| bound.as_secs_f64());
     let buckets: Vec<_> =
         histogram.buckets.iter().enumerate().map(|(bucket, count)| (bound(bucket), *count)).collect();
-    let (count, sum_s) = (histogram.buckets.iter().sum(), histogram.sum_ns as f64 / 1e9);
+    let count = histogram.buckets.iter().sum();
+    let sum_s = histogram.sum_ns as f64 / 1e9;
     metric.encode_histogram::<NoLabelSet>(sum_s, count, &buckets, None)
 }
 

@@ -74,7 +74,9 @@ pub(super) fn cache_id(path: &Path) -> Option<String> {
     }
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     // Inode numbers are reused, so the creation time is needed too.
-    let (mount, inode, created) = (file.stx_mnt_id, file.stx_ino, file.stx_btime);
+    let mount = file.stx_mnt_id;
+    let inode = file.stx_ino;
+    let created = file.stx_btime;
     Some(format!("{}/{mount}/{inode}/{}.{}", boot.trim(), created.tv_sec, created.tv_nsec))
 }
 

@@ -65,7 +65,8 @@ impl NodePlatform {
         let allocator = CoreAllocator::new(cores.ids().map(|core| Some(cores.numa_node(core)?.0)), |_| false);
         let cache_bytes =
             memory::cache_bytes(memory::limit_bytes(), (buffers.bytes() * cores.count()) as u64);
-        let (state_directory, memory_devices) = (state_directory.into(), Rc::new(memory_devices));
+        let state_directory = state_directory.into();
+        let memory_devices = Rc::new(memory_devices);
         Ok(Self {
             cores,
             allocator,

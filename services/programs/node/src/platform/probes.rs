@@ -30,7 +30,9 @@ impl DeviceProbes {
         if self.0.borrow().contains_key(path) {
             return Err(hung());
         }
-        let ((reply, response), running, owned) = (oneshot::channel(), Arc::new(()), path.to_owned());
+        let (reply, response) = oneshot::channel();
+        let running = Arc::new(());
+        let owned = path.to_owned();
         let thread = Arc::downgrade(&running);
         thread::Builder::new().name("probe".to_owned()).spawn(move || {
             let result = work(&owned);
@@ -48,7 +50,9 @@ impl DeviceProbes {
 #[cfg(test)]
 #[tokio::test]
 async fn hung_device_is_skipped_until_it_responds_and_blocks_no_other() {
-    let (probes, hung, forever) = (DeviceProbes::default(), Path::new("hung"), Duration::from_secs(3600));
+    let probes = DeviceProbes::default();
+    let hung = Path::new("hung");
+    let forever = Duration::from_secs(3600);
     let (release, released) = std::sync::mpsc::channel::<()>();
     assert!(probes.run(hung, Duration::from_millis(1), move |_| released.recv()).await.is_err());
     assert!(probes.run(hung, forever, |_| ()).await.is_err());

@@ -29,8 +29,10 @@ async fn lane_open_and_takeover_during_shutdown_leak_no_tasks() {
     let connector = PeerConnector::new(LinkSecurity::Encrypted);
     let run = move || async move {
         start(CoreId(0), connector);
-        let (core, disk) = (current_core().expect("core is running"), device.open().expect("open device"));
-        let (id, layout) = (superblock.device, superblock.layout);
+        let core = current_core().expect("core is running");
+        let disk = device.open().expect("open device");
+        let id = superblock.device;
+        let layout = superblock.layout;
         let slabs = SlabMap::read(&ReactorWorld, &disk, id, &layout).await.expect("read slab map");
         ashlar_reactor::spawn(async move {
             ashlar_reactor::stop_requested().await;

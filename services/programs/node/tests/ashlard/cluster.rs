@@ -348,7 +348,8 @@ pub(crate) fn copy_directory(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).expect("create directory");
     for entry in std::fs::read_dir(from).expect("list directory") {
         let entry = entry.expect("read directory entry");
-        let (to, kind) = (to.join(entry.file_name()), entry.file_type().expect("get file type"));
+        let to = to.join(entry.file_name());
+        let kind = entry.file_type().expect("get file type");
         if kind.is_dir() {
             copy_directory(&entry.path(), &to);
         } else if kind.is_file() {
@@ -445,7 +446,8 @@ fn unauthenticated_clients_cannot_change_the_cluster() {
         );
         for number in 0..GUESSES {
             let disk = uuid::Uuid::from_u128(number).to_string();
-            let (secret, address) = (format!("guess {number}"), "192.0.2.1:1".to_owned());
+            let secret = format!("guess {number}");
+            let address = "192.0.2.1:1".to_owned();
             let request = AddMemberRequest { secret, disk, address, ..AddMemberRequest::default() };
             let rejection = client.add_member(request).await.expect_err("the token is invalid");
             assert_eq!(Reason::from_status(&rejection), Some(Reason::BadToken), "{rejection}");

@@ -44,7 +44,8 @@ fn single_replica_volume_does_not_block_other_rebuilds() {
     use_volume(&members, &single.subsystem_nqn, (0, 1));
     let lost = replica_nodes(&single)[0];
     let other = (lost + 1) % 3;
-    let (disk, aside) = (dir.path().join(format!("{}.disk", NAMES[lost])), dir.path().join("aside"));
+    let disk = dir.path().join(format!("{}.disk", NAMES[lost]));
+    let aside = dir.path().join("aside");
     std::fs::rename(&disk, &aside).expect("rename");
     device(dir.path(), &format!("{}.disk", NAMES[lost]));
     let is_unhealthy = |volume: &Result<Volume, Status>| volume.is_ok() && !is_healthy(volume);

@@ -101,7 +101,8 @@ fn requests_wait_for_the_last_device_to_return() {
     let mut node = SingleNode::with_files(1);
     node.write(1);
     fs::copy(&node.devices[0], node.aside(0)).expect("copy");
-    let (portals, subsystem) = (node.daemon().portals(), nqn(&node.subsystem));
+    let portals = node.daemon().portals();
+    let subsystem = nqn(&node.subsystem);
     let (progress, reads) = mpsc::channel();
     let core = HostCore::start();
     let host = core.run(move || async move {
@@ -183,7 +184,8 @@ fn resize_after_resync_evicts_no_replica() {
 fn device_removal_requires_a_replacement() {
     let mut node = SingleNode::with_files(2);
     node.write(1);
-    let (dir, lost) = (node.member.dir.clone(), list_devices(&node).remove(1).name);
+    let dir = node.member.dir.clone();
+    let lost = list_devices(&node).remove(1).name;
     let remove = || {
         let request = RemoveDeviceRequest { name: lost.clone() };
         let removed =

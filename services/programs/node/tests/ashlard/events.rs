@@ -41,7 +41,8 @@ fn losing_the_only_device_emits_one_unavailable_and_one_available_event() {
     let created = create(&members[0], 1).expect("create volume");
     let primary = use_volume(&members, &created.subsystem_nqn, (0, 1));
     let before = list(&members[0], 1, String::new()).revision;
-    let (disk, aside) = (dir.path().join(["a.disk", "b.disk", "c.disk"][primary]), dir.path().join("aside"));
+    let disk = dir.path().join(["a.disk", "b.disk", "c.disk"][primary]);
+    let aside = dir.path().join("aside");
     std::fs::rename(&disk, &aside).expect("rename device");
     let types = [EventType::DeviceFailed, EventType::VolumeUnavailable];
     watch(&members[0], before, &types).expect("watch events");
@@ -65,7 +66,8 @@ fn failover_events_are_identical_on_all_nodes_and_replayable() {
     let primary = use_volume(&members, &created.subsystem_nqn, (0, 1));
     let before = list(&members[0], 1, String::new()).revision;
     members[primary].kill();
-    let (one, other) = (&members[(primary + 1) % 3], &members[(primary + 2) % 3]);
+    let one = &members[(primary + 1) % 3];
+    let other = &members[(primary + 2) % 3];
     let types = [EventType::VolumeFailedOver, EventType::NodeDown];
     let seen = watch(one, before, &types).expect("watch events");
     let moved = seen.iter().find(|event| event.r#type() == types[0]).expect("find failover event");
@@ -74,7 +76,8 @@ fn failover_events_are_identical_on_all_nodes_and_replayable() {
     assert_eq!(seen[..seen.len().min(again.len())], again[..seen.len().min(again.len())]);
 
     // Page through all events, newest first.
-    let (mut all, mut token) = (Vec::new(), String::new());
+    let mut all = Vec::new();
+    let mut token = String::new();
     loop {
         let page = list(other, 7, token);
         all.extend(page.events);

@@ -40,7 +40,8 @@ pub(crate) fn parse(text: &str) -> Result<Page, String> {
     for line in body.lines() {
         if let Some(comment) = line.strip_prefix("# ") {
             let mut parts = comment.splitn(3, ' ');
-            let (word, name) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+            let word = parts.next().unwrap_or_default();
+            let name = parts.next().unwrap_or_default();
             let rest = parts.next().unwrap_or_default().to_owned();
             if name != current {
                 if page.contains_key(name) {

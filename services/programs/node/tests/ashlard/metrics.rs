@@ -158,7 +158,8 @@ fn slow_write_exemplar_is_attached_to_its_bucket() {
 #[test]
 fn thousand_volumes_stay_within_series_and_size_limits() {
     const VOLUMES: u32 = 1000;
-    let (mut volumes, mut namespaces) = (Vec::new(), Vec::new());
+    let mut volumes = Vec::new();
+    let mut namespaces = Vec::new();
     for number in 0..VOLUMES {
         let id = Uuid::from_u128(u128::MAX - u128::from(number));
         // Use Kubernetes-style names.
@@ -208,7 +209,8 @@ fn every_metric_is_documented_with_its_labels_and_every_documented_metric_exists
         let name = cell().trim_matches(['|', ' ', '`']).to_owned();
         (name, (cell().to_owned(), cell().split('`').skip(1).step_by(2).map(str::to_owned).collect()))
     });
-    let (served, documented): (BTreeMap<_, _>, BTreeMap<_, _>) = (served.collect(), documented.collect());
+    let served: BTreeMap<_, _> = served.collect();
+    let documented: BTreeMap<_, _> = documented.collect();
     assert_eq!(served, documented);
 }
 

@@ -207,7 +207,8 @@ fn graceful_shutdown_switches_volumes_over() {
     let mut primary = use_volume(&members, subsystem, (0, 1));
     for generation in 1..6 {
         let mut daemon = members[primary].daemon.take().expect("daemon is running");
-        let (portal, written) = (daemon.portals()[0], Arc::<AtomicU64>::default());
+        let portal = daemon.portals()[0];
+        let written = Arc::<AtomicU64>::default();
         std::thread::scope(|scope| {
             // The host reconnects if a stalled core closes its connection before the shutdown (PROTOCOL R9).
             let write = || {

@@ -100,8 +100,8 @@ fn revocation_stays_pending_until_the_primary_confirms() {
     update(&members[0], only(), "allow_any_host").expect("update volume");
     let primary = use_volume(&members, &created.subsystem_nqn, (0, 1));
 
-    let (stopped, other) =
-        (members[primary].daemon.as_ref().expect("daemon is running"), &members[(primary + 1) % 3]);
+    let stopped = members[primary].daemon.as_ref().expect("daemon is running");
+    let other = &members[(primary + 1) % 3];
     stopped.signal(Signal::STOP);
     let rejection = revoke(other).expect_err("the primary cannot confirm the revocation");
     assert_eq!(

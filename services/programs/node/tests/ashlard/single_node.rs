@@ -97,7 +97,8 @@ impl SingleNode {
     /// Returns whether a host can read the last block. The path becomes accessible shortly after the volume opens.
     fn serves(&self, volume: &Volume) -> bool {
         let portal = self.member.daemon.as_ref().expect("daemon is running").portals()[0];
-        let (last, bytes) = (Lba(volume.size_bytes / u64::from(volume.block_size) - 1), volume.block_size);
+        let last = Lba(volume.size_bytes / u64::from(volume.block_size) - 1);
+        let bytes = volume.block_size;
         let read = as_host_of(&self.subsystem, portal, move |queue| async move {
             queue.read(NSID, last, 1, IoBuf::heap(bytes as usize)).await.is_ok()
         });

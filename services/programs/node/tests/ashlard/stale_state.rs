@@ -28,7 +28,8 @@ fn state_rollback_stays_detected_after_a_failed_start() {
     node.init_cluster().expect("create cluster");
     eventually("the pool is registered", || create_named(&node, "first", 1), Result::is_ok);
     node.kill();
-    let (state, copy) = (node.dir.join("state"), dir.path().join("copy"));
+    let state = node.dir.join("state");
+    let copy = dir.path().join("copy");
     copy_directory(&state, &copy);
     node.restart();
     for name in ["second", "third"] {

@@ -25,7 +25,8 @@ fn delete(member: &Member, name: &str) -> Result<(), Status> {
 
 /// Loads a copy of a running node's state. Returns `None` if the files changed during the copy.
 fn load_state(member: &Member) -> Option<State> {
-    let (state_dir, copy) = (member.dir.join("state"), temp_dir());
+    let state_dir = member.dir.join("state");
+    let copy = temp_dir();
     let database = copy.path().join("metadata");
     std::fs::create_dir(&database).ok()?;
     for file in std::fs::read_dir(state_dir.join("metadata")).ok()?.flatten() {

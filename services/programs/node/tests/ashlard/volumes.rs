@@ -196,7 +196,8 @@ fn unaligned_requests_of_any_length_succeed() {
         // Requests of about one full slice and of several. The last two cross an extent boundary.
         for (first, count) in [(1, 256), (7, 249), (3, 600), (8192 - 5, 256), (8192 - 257, 700)] {
             let bytes: Vec<u8> = (0..count * 512).map(|at| (at / 512 + first + at) as u8).collect();
-            let (lba, blocks) = (Lba(first as u64), count as u32);
+            let lba = Lba(first as u64);
+            let blocks = count as u32;
             queue.write(NSID, lba, blocks, Payload::copy_of(&bytes), Fua::No).await?;
             let read = queue.read(NSID, lba, blocks, IoBuf::heap(bytes.len())).await?;
             assert!(read[..] == bytes[..], "{count} from {first}");
@@ -208,7 +209,8 @@ fn unaligned_requests_of_any_length_succeed() {
 
 /// Returns NUSE in 4 MiB extents, after checking that the namespace is thin and named.
 fn used_extents(node: &mut SingleNode) -> u64 {
-    let (volume, portal) = (nqn(&node.subsystem), node.daemon().portals()[0]);
+    let volume = nqn(&node.subsystem);
+    let portal = node.daemon().portals()[0];
     let id = on_core(move || async move {
         let config = HostConfig::new(nqn(HOST), HostId([7; 16]));
         let controller = Controller::connect(portal, &volume, &config).await.expect("connect controller");
@@ -310,7 +312,8 @@ fn scrub_repairs_corruption_in_unread_blocks() {
     let mut node = SingleNode::with_files(2);
     node.write(7);
     node.stop();
-    let (devices, config) = (&node.devices, node.member.config.clone());
+    let devices = &node.devices;
+    let config = node.member.config.clone();
     assert_eq!([corrupt(&devices[0], &content(5000, 7)), corrupt(&devices[1], &content(1023, 7))], [1, 1]);
     node.member.config += "[scrub]\nrate = \"1 GiB\"\ninterval_h = 0\n";
     node.restart(Healthy);

@@ -171,7 +171,8 @@ impl<B: Buffer> JournalState<B> {
     fn flush_fua_blocks(&mut self) {
         if (self.fua_from..self.written).contains(&self.flushed) {
             self.flushed = self.written;
-            (self.landed_durable, self.change_durable) = (self.landed_written, self.change_written);
+            self.landed_durable = self.landed_written;
+            self.change_durable = self.change_written;
         }
     }
 }
@@ -281,7 +282,8 @@ impl<W: World> Journal<W> {
     /// Sets the first record number of each recovered block, starting at the tail, and the newest of those blocks.
     pub(super) fn set_recovered(&self, first_records: VecDeque<u64>, recent: RecentBlocks) {
         let mut state = self.state.borrow_mut();
-        (state.first_records, state.recent) = (first_records, recent);
+        state.first_records = first_records;
+        state.recent = recent;
     }
 
     /// Returns the number of blocks in use, including those not yet submitted.
@@ -319,7 +321,8 @@ impl<W: World> Journal<W> {
         let available = self.blocks.saturating_sub(self.used() + SPARE_BLOCKS);
         let state = self.state.borrow();
         let mut records = records.iter().peekable();
-        let (mut blocks, mut remaining) = (0, 0);
+        let mut blocks = 0;
+        let mut remaining = 0;
         let mut reached = (state.tail, state.first_records.front().copied().unwrap_or(target.1));
         for (block, first) in (state.tail..=target.0).zip(&state.first_records) {
             while let Some((_, bytes)) = records.next_if(|(record, _)| record < first) {
@@ -643,7 +646,8 @@ impl<W: World> Journal<W> {
         let mut state = self.state.borrow_mut();
         let index = (sequence - state.written) as usize;
         if let Some(sent) = state.in_flight.get_mut(index) {
-            (sent.written, sent.is_fua) = (true, is_fua);
+            sent.written = true;
+            sent.is_fua = is_fua;
             if self.world.bug(Bug::AcknowledgeOutOfOrder) {
                 sent.state.mark_durable();
             }
@@ -659,7 +663,8 @@ impl<W: World> Journal<W> {
             if sent.is_fua { state.flush_fua_blocks() } else { state.fua_from = state.written }
         }
         if !self.volatile {
-            (state.landed_durable, state.change_durable) = (state.landed_written, state.change_written);
+            state.landed_durable = state.landed_written;
+            state.change_durable = state.change_written;
         }
         drop(state);
         self.schedule_write();

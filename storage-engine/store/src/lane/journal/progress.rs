@@ -136,7 +136,8 @@ impl Progress {
             let open = self.blocks.iter().find(|block| done(block).get() < block.records.get());
             open.map_or(self.next, |block| block.first_record)
         };
-        let (completed, applied) = (frontier(|block| &block.completed), frontier(|block| &block.applied));
+        let completed = frontier(|block| &block.completed);
+        let applied = frontier(|block| &block.applied);
         self.completed = self.completed.max(completed);
         self.applied = self.applied.max(applied);
     }

@@ -55,7 +55,8 @@ impl<W: World> Inner<W> {
 
     /// Fails if one of `ancestors` has been deleted. A read must call this after its data has arrived.
     pub(super) fn check_ancestors(&self, ancestors: &[Ancestor]) -> Result<(), LaneError> {
-        let (deleted, tables) = (self.layers.deleted.borrow(), self.tables.borrow());
+        let deleted = self.layers.deleted.borrow();
+        let tables = self.tables.borrow();
         if deleted.is_empty() {
             return Ok(());
         }

@@ -253,7 +253,8 @@ impl Index {
         index.unread_packs.insert(pack);
         if let Some(summary) = summary.filter(|_| index.totals.newest_layer.is_none()) {
             index.unloaded_extents.extend(summary.extents.iter().map(|extent| (extent, summary.oldest)));
-            (index.totals.newest_layer, index.recorded_entries) = (Some(summary.newest), summary.entries);
+            index.totals.newest_layer = Some(summary.newest);
+            index.recorded_entries = summary.entries;
         }
     }
 
@@ -268,7 +269,8 @@ impl Index {
     /// Removes a pack. Without its map, the pack must be empty or the shard about to be deleted.
     pub(super) fn remove_pack(&mut self, shard: ShardSlot, pack: u32, map: Option<&PackMap>) {
         self.update(shard, |index| {
-            let (is_loaded, is_counted) = (!index.mark_loaded(pack), !index.unread_packs.remove(&pack));
+            let is_loaded = !index.mark_loaded(pack);
+            let is_counted = !index.unread_packs.remove(&pack);
             for run in map.filter(|_| is_counted).into_iter().flat_map(PackMap::iter) {
                 index.totals.remove(Entry::of_run(pack, run));
                 if is_loaded {

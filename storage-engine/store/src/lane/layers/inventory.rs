@@ -130,7 +130,8 @@ impl<W: World> Lane<W> {
         for bad in self.0.uncertain_sources(&search, &sources) {
             sources[bad.block as usize] = Source::Zero { depth: 0, layer: layers.last() };
         }
-        let (mut ranges, mut first) = (Vec::new(), 0);
+        let mut ranges = Vec::new();
+        let mut first = 0;
         for run in sources.chunk_by(|a, b| (*a == Source::Absent) == (*b == Source::Absent)) {
             ranges.extend(Blocks::new(first, run.len() as u32).filter(|_| run[0] != Source::Absent));
             first += run.len() as u32;
@@ -157,7 +158,8 @@ impl<W: World> Lane<W> {
     /// # Errors
     /// Fails if the shard is missing or the lane has stopped.
     pub fn footprint(&self, shard: ShardId, head: Option<Delta>) -> Result<Footprint, LaneError> {
-        let (slot, extent_blocks) = (self.0.require_shard(shard)?, u64::from(Blocks::ALL.count()));
+        let slot = self.0.require_shard(shard)?;
+        let extent_blocks = u64::from(Blocks::ALL.count());
         let PackUsage { packs, used_cells: cells, .. } = self.pack_usage(slot);
         let has_homes = head.is_some_and(|head| head.is_base());
         if has_homes && self.0.lineage(slot) == Lineage::Original {

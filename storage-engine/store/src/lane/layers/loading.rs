@@ -131,7 +131,8 @@ impl<W: World> Inner<W> {
 
     /// Waits while the index lacks room that updates in flight or a checkpoint are about to free.
     pub(super) async fn wait_for_index_room(&self) {
-        let (loading, start) = (&self.layers.loading, self.world.now());
+        let loading = &self.layers.loading;
+        let start = self.world.now();
         while loading.lacks_room.get() {
             self.trim_index();
             let waited = self.world.now().since(start);
@@ -153,8 +154,8 @@ impl<W: World> Inner<W> {
 
     /// Evicts other shards until `shard` fits.
     async fn make_room_for(&self, shard: ShardSlot) {
-        let (loading, bytes) =
-            (&self.layers.loading, self.layers.index.borrow().get(shard).map(ShardIndex::full_bytes));
+        let loading = &self.layers.loading;
+        let bytes = self.layers.index.borrow().get(shard).map(ShardIndex::full_bytes);
         // The estimate can be a third too low.
         loading.wanted_bytes.set(bytes.unwrap_or(0) * 3 / 2);
         if self.index_bytes() > loading.target_bytes() {

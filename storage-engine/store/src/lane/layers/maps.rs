@@ -126,7 +126,8 @@ impl<W: World> Inner<W> {
     pub(super) fn publish_tags(&self, id: ExtentId, cells: Blocks, tag: Tag) {
         let mut tables = self.tables.borrow_mut();
         let Some(extent) = id.is_pack().then(|| tables.find(id)).flatten() else { return };
-        let (shard, cells) = (tables.info(extent).shard, cells.first()..cells.end());
+        let shard = tables.info(extent).shard;
+        let cells = cells.first()..cells.end();
         debug_assert!(!self.layers.index.borrow().is_unloaded(shard, id.index), "the shard is pinned");
         tables.maps.update(extent, |state| {
             let Some(map) = &mut state.tags else { return };
@@ -148,7 +149,8 @@ impl<W: World> Inner<W> {
         lost: &mut Vec<ShardSlot>,
         then: impl Fn(Extent),
     ) -> Result<(), LaneError> {
-        let (packs, lost) = (extents.into_iter(), RefCell::new(lost));
+        let packs = extents.into_iter();
+        let lost = RefCell::new(lost);
         let packs = packs.filter(|extent| self.tables.borrow().maps.states.contains_key(extent));
         try_for_each_concurrent(packs, async |pack: Extent| {
             if !self.load_map(pack).await? {
@@ -171,7 +173,8 @@ impl<W: World> Inner<W> {
         let summaries = FxHashMap::from_iter(summaries.iter().map(|(shard, summary)| (*shard, summary)));
         let mut packs = Vec::new();
         {
-            let (tables, mut index) = (self.tables.borrow(), self.layers.index.borrow_mut());
+            let tables = self.tables.borrow();
+            let mut index = self.layers.index.borrow_mut();
             for (&extent, state) in &tables.maps.states {
                 let &ExtentInfo { id, shard, suspect, open, map, .. } = tables.info(extent);
                 let is_unchanged = map.is_some() && state.tags.is_none() && state.replayed.is_empty();
@@ -222,7 +225,8 @@ impl<W: World> Inner<W> {
 
     /// Notes the logical extents that have cells in a suspect pack, whose map must be in memory.
     pub(in crate::lane) fn list_suspect_cells(&self, pack: Extent) {
-        let (shard, extents) = (self.tables.borrow().info(pack).shard, self.extents_in(pack));
+        let shard = self.tables.borrow().info(pack).shard;
+        let extents = self.extents_in(pack);
         if let Some(index) = self.layers.index.borrow_mut().get_mut(shard) {
             index.totals.suspects.extend(extents);
         }
@@ -292,7 +296,8 @@ impl<W: World> Inner<W> {
 
     /// Writes the dirty maps. A checkpoint calls this once, so the slot that the current root refers to stays intact.
     pub(in crate::lane) async fn write_maps(&self) -> Result<(), LaneError> {
-        let (loading, unwritten_bytes) = (&self.layers.loading, self.layers.loading.unwritten_bytes.get());
+        let loading = &self.layers.loading;
+        let unwritten_bytes = self.layers.loading.unwritten_bytes.get();
         let dirty = {
             let states = &self.tables.borrow().maps.states;
             Vec::from_iter(states.iter().filter(|(_, map)| map.is_dirty).map(|(extent, _)| *extent))
@@ -316,14 +321,16 @@ impl<W: World> Inner<W> {
             else {
                 return Ok(());
             };
-            (*is_dirty, *is_writing) = (false, true);
+            *is_dirty = false;
+            *is_writing = true;
             let slot = match old {
                 Some(MapRef { slot: Slot::Even, .. }) if !self.world.bug(Bug::OneSlotPackMaps) => Slot::Odd,
                 _ => Slot::Even,
             };
             MapRef { slot, crc: tags.encode(&mut buffer, id) }
         };
-        let (_guard, data) = (self.io_guard(extent), buffer.freeze());
+        let _guard = self.io_guard(extent);
+        let data = buffer.freeze();
         for address in PackMap::addresses(&self.site.layout, extent, written.slot) {
             self.metadata_writes.update(|count| count + 1);
             retry::write(&self.world, &self.disk, address, &data).await?;
@@ -348,7 +355,8 @@ impl<W: World> Lane<W> {
     /// # Errors
     /// Fails if the shard does not exist or the lane has stopped.
     pub async fn scrub_maps(&self, shard: ShardId) -> Result<u64, LaneError> {
-        let (inner, slot) = (&self.0, self.0.require_shard(shard)?);
+        let inner = &self.0;
+        let slot = self.0.require_shard(shard)?;
         let current = |pack: ExtentId| {
             let tables = inner.tables.borrow();
             tables.find(pack).and_then(|extent| Some((extent, tables.info(extent).map?)))

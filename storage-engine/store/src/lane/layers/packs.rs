@@ -142,8 +142,8 @@ impl Packs {
     }
 
     pub(super) fn usage(&self) -> PackUsage {
-        let (packs, free_cells) =
-            (self.packs.len() as u64, self.iter().map(|(_, free)| u64::from(free)).sum());
+        let packs = self.packs.len() as u64;
+        let free_cells = self.iter().map(|(_, free)| u64::from(free)).sum();
         PackUsage { packs, used_cells: packs * u64::from(PACK_CELLS) - free_cells, free_cells }
     }
 }

@@ -83,7 +83,8 @@ impl Recorder for Tag {
         subject: ChangeSubject,
         write: &Write<'_, DataOf<W>>,
     ) -> Ticket {
-        let (blocks, checksums) = (write.blocks, write.checksums.into());
+        let blocks = write.blocks;
+        let checksums = write.checksums.into();
         inner.journal.append(&Record::Placed { subject, blocks, tag: self, checksums })
     }
 
@@ -178,11 +179,13 @@ impl<W: World> Inner<W> {
         write: &Write<'_, DataOf<W>>,
         targets: &[(Location, Layer)],
     ) -> Result<(), LaneError> {
-        let (index, mut offset) = (write.change.extent.index, 0);
+        let index = write.change.extent.index;
+        let mut offset = 0;
         let runs = targets.chunk_by(|a, b| a.0.is_followed_by(b.0) && a.1 == b.1);
         let is_single = runs.clone().nth(1).is_none();
         let mut pieces = runs.map(|run| {
-            let ((target, layer), start) = (run[0], offset);
+            let (target, layer) = run[0];
+            let start = offset;
             offset += run.len();
             async move {
                 let end = start + run.len();

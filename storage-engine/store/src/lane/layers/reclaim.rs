@@ -309,7 +309,8 @@ impl<W: World> Reclaimer<'_, W> {
     }
 
     async fn step(&mut self, index: u32, draining: Option<u32>) -> Result<(), LaneError> {
-        let (lane, inner) = (self.lane, &self.lane.0);
+        let lane = self.lane;
+        let inner = &self.lane.0;
         let _serial = inner.import_lock.lock().await;
         let lock = inner.layers.locks.lock(logical_extent(self.shard, index)?, Blocks::ALL).await;
         let _lock = (!inner.world.bug(Bug::ReclaimWithoutLock)).then_some(lock);
@@ -411,7 +412,8 @@ impl<W: World> Reclaimer<'_, W> {
         let results = join_all(runs.clone().map(|run| self.copy_run(change, run))).await;
         let mut copied = Vec::new();
         for (run, corrupt) in runs.zip(results) {
-            let (entries, corrupt) = (run.iter().map(|(entry, _)| *entry), corrupt?);
+            let entries = run.iter().map(|(entry, _)| *entry);
+            let corrupt = corrupt?;
             if corrupt.is_empty() {
                 copied.extend(entries);
             } else {
@@ -427,7 +429,9 @@ impl<W: World> Reclaimer<'_, W> {
     /// Copies consecutive blocks of one layer with their checksums. If any is corrupt, copies none and returns the
     /// corrupt ones (SNAPSHOTS L11).
     async fn copy_run(&self, change: Change, run: &[(Entry, Location)]) -> Result<Vec<u32>, LaneError> {
-        let (inner, index, Entry { layer, blocks, .. }) = (&self.lane.0, change.extent.index, run[0].0);
+        let inner = &self.lane.0;
+        let index = change.extent.index;
+        let Entry { layer, blocks, .. } = run[0].0;
         let blocks = Location { index, block: blocks.first() }.blocks(run.len());
         let all = || (blocks.first()..blocks.end()).collect();
         let mut read = match self.lane.read_delta(self.shard, Delta::single(layer), index, blocks).await {

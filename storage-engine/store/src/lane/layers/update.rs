@@ -72,7 +72,8 @@ impl<W: World> Lane<W> {
 
     /// Implements [`Lane::write_layer`] for writes that have to wait or need several device I/Os.
     async fn write_scattered(&self, delta: Delta, write: &Write<'_, DataOf<W>>) -> Result<(), LaneError> {
-        let (inner, change) = (&self.0, write.change);
+        let inner = &self.0;
+        let change = write.change;
         let (space, _guard) = inner.begin_update(change, write.blocks).await?;
         inner.record_delta(change.shard, delta);
         inner.check_staging(change).await?;
@@ -141,7 +142,8 @@ impl<W: World> Lane<W> {
     /// # Errors
     /// See [`Lane::zero_layer`].
     pub async fn erase_layer(&self, delta: Delta, change: Change, blocks: Blocks) -> Result<(), LaneError> {
-        let (inner, index) = (&self.0, change.extent.index);
+        let inner = &self.0;
+        let index = change.extent.index;
         let (space, _guard) = inner.begin_update(change, Blocks::ALL).await?;
         let mut entries = inner.overlapping_entries(delta, change, blocks);
         if inner.world.bug(Bug::RemoveNewestVersionOnly) {
@@ -257,7 +259,8 @@ impl<W: World> Inner<W> {
         let tag = tag(TagKind::Data, delta, change, blocks);
         self.append_update(change, tag, write.checksums);
         let guard = UpdateGuard { _range: range, _preparing: ShardGuard::new(&self.preparing, change.shard) };
-        let (change, blocks) = (redirect(change, first.index), first.blocks(blocks.count() as usize));
+        let change = redirect(change, first.index);
+        let blocks = first.blocks(blocks.count() as usize);
         Some((guard, Write { change, blocks, ..*write }, Tag { layer, ..tag }))
     }
 
@@ -291,7 +294,8 @@ impl<W: World> Inner<W> {
         change: Change,
         blocks: Blocks,
     ) -> PerBlock<Option<(Location, Layer)>> {
-        let (delta, index) = (self.overwritable(delta), change.extent.index);
+        let delta = self.overwritable(delta);
+        let index = change.extent.index;
         let newest = self.layers.index.borrow().newest(change.shard, index, delta, blocks);
         let uses_home = self.uses_home(change, delta, blocks);
         let target = |(block, newest): (u32, Option<Entry>)| match newest {
@@ -324,7 +328,8 @@ impl<W: World> Inner<W> {
         if change.origin != Origin::Shard {
             return None;
         }
-        let (subject, Tag { kind, layer, blocks, .. }) = (subject(change, Extent(0)), tag);
+        let subject = subject(change, Extent(0));
+        let Tag { kind, layer, blocks, .. } = tag;
         let ticket = self.journal.append(&Record::Updated { subject, tag, checksums: checksums.into() });
         ticket.done();
         let checksums = self.tables.borrow_mut().copy_checksums(checksums);

@@ -61,7 +61,8 @@ impl UsageCounter {
         {
             entries.sort_unstable_by_key(|entry| (entry.layer, entry.kind));
         }
-        let (mut ends, mut versions) = ([self.deltas.len(); EXTENT_BLOCKS as usize], 0);
+        let mut ends = [self.deltas.len(); EXTENT_BLOCKS as usize];
+        let mut versions = 0;
         for entry in entries.iter().rev() {
             let view = self.deltas.partition_point(|delta| delta.last() < entry.layer);
             for end in &mut ends[entry.blocks.indices()] {
@@ -104,15 +105,18 @@ impl<W: World> Lane<W> {
     ) -> Result<Vec<ViewUsage>, LaneError> {
         let mut slot = self.0.require_shard(shard)?;
         let _pin = self.0.pin_index(slot).await?;
-        let (homes, redirected) = (self.extents(slot), self.0.layers.index.borrow().extents(slot));
-        let (mut counter, mut versions) = (UsageCounter::new(retention.deltas(), homes.len()), 0);
+        let homes = self.extents(slot);
+        let redirected = self.0.layers.index.borrow().extents(slot);
+        let mut counter = UsageCounter::new(retention.deltas(), homes.len());
+        let mut versions = 0;
         for index in redirected {
             let entries = self.0.layers.index.borrow().entries(slot, index).collect();
             versions +=
                 counter.add_extent(entries, homes.binary_search_by_key(&index, |home| home.index).is_ok());
             if versions >= VERSIONS_PER_YIELD {
                 self.0.world.yield_now().await;
-                (slot, versions) = (self.0.require_shard(shard)?, 0);
+                slot = self.0.require_shard(shard)?;
+                versions = 0;
                 self.0.load_index(slot).await?;
             }
         }

@@ -144,7 +144,8 @@ mod tests {
             (after, layers) in (prop::option::of(0..3_u32), 1..4_u32),
             blocks in any_blocks(),
         ) {
-            let (mut versions, mut cells) = (Versions::default(), Vec::new());
+            let mut versions = Versions::default();
+            let mut cells = Vec::new();
             for (pack, (layer, is_zero, blocks)) in (0..).zip(runs) {
                 let kind = if is_zero { TagKind::Zero } else { TagKind::Data };
                 let run = Entry { layer: Layer(layer), kind, cell: Location { index: pack, block: 40 }, blocks };

@@ -133,7 +133,8 @@ impl<W: World> Lane<W> {
         let View { shard, delta, ancestors } = view;
         let search = Search { shard, delta: Delta::through(delta.last()), ancestors, index, blocks };
         if let Some(span) = self.0.locate_span(&search) {
-            let (id, stored) = (search.extent(span.depth, span.start.index), span.start.blocks(span.count));
+            let id = search.extent(span.depth, span.start.index);
+            let stored = span.start.blocks(span.count);
             let verify = |inner: &Inner<W>, _, read| Ok(inner.verify_span(&search, span, read));
             match self.0.read_with(id, stored, source, verify).await? {
                 Some(data) => return self.0.check_ancestors(ancestors).map(|()| data),
@@ -207,12 +208,14 @@ impl<W: World> Inner<W> {
         search: &Search<'_>,
         last_home: LastHome,
     ) -> Result<PerBlock<Source>, LaneError> {
-        let (index, blocks) = (search.index, search.blocks);
+        let index = search.index;
+        let blocks = search.blocks;
         let mut sources: PerBlock<_> = smallvec![Source::Absent; blocks.count() as usize];
         let mut depth = 0;
         while depth <= search.ancestors.len() && sources.contains(&Source::Absent) {
             let (shard, delta) = search.level(depth);
-            let (slot, id) = (self.require_shard(shard)?, logical_extent(shard, index)?);
+            let slot = self.require_shard(shard)?;
+            let id = logical_extent(shard, index)?;
             if !self.layers.index.borrow().is_loaded(slot) {
                 self.load_index(slot).await?;
                 continue;
@@ -271,10 +274,12 @@ impl<W: World> Inner<W> {
 
     /// Like [`Self::locate`] for a view, in the common case that one device read serves all blocks without waiting.
     fn locate_span(&self, search: &Search<'_>) -> Option<Span> {
-        let (index, blocks) = (search.index, search.blocks);
+        let index = search.index;
+        let blocks = search.blocks;
         for depth in 0..=search.ancestors.len() {
             let (shard, delta) = search.level(depth);
-            let (slot, id) = (self.require_shard(shard).ok()?, logical_extent(shard, index).ok()?);
+            let slot = self.require_shard(shard).ok()?;
+            let id = logical_extent(shard, index).ok()?;
             if self.damage.contains(shard) {
                 return None;
             }
@@ -330,7 +335,8 @@ impl<W: World> Inner<W> {
         search: &Search<'_>,
         buffer: BufferSource<W::Buffer>,
     ) -> Result<(Fetched<W::Buffer>, Vec<Corrupt>), LaneError> {
-        let (mut buffer, mut gaps) = (Some(buffer), Gaps::Included);
+        let mut buffer = Some(buffer);
+        let mut gaps = Gaps::Included;
         let mut sources = self.locate(search, LastHome::Assumed).await?;
         loop {
             let buffer = buffer.take().unwrap_or(BufferSource::Spare);

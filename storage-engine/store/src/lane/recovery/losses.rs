@@ -59,7 +59,8 @@ impl Losses {
     /// Compares the counts in `root` with those of the table pages that could be read.
     pub(super) fn set_lost_entries(&mut self, root: &Root, found: &Census) {
         let shards = root.shards.iter().enumerate().filter_map(|(position, entry)| {
-            let (expected, found) = (root.extent_counts.get(position), found.counts(entry.slot));
+            let expected = root.extent_counts.get(position);
+            let found = found.counts(entry.slot);
             let loss = match expected {
                 None => Loss::Extents,
                 Some(expected) if expected.packs != found.packs => Loss::Cells,
@@ -105,7 +106,8 @@ impl<W: World> Inner<W> {
 
     /// Marks the shards that are affected by `losses` as damaged.
     pub(super) fn mark_damage(&self, losses: &Losses) {
-        let (tables, mut state) = (self.tables.borrow(), self.damage.state.borrow_mut());
+        let tables = self.tables.borrow();
+        let mut state = self.damage.state.borrow_mut();
         let LaneLocation { device, lane, .. } = self.site;
         state.shards.retain(|shard, _| tables.slot(*shard).is_some());
         if !losses.any() || self.world.bug(Bug::ServeUncertainBlocks) {

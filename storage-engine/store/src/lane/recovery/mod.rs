@@ -347,7 +347,8 @@ async fn replay<W: World>(
     for entry in &root.shards {
         tables.add_shard(entry.slot, ShardState::from_entry(entry));
     }
-    let (cache, damage) = (ChecksumCache::new(config.cache_pages), root.damage.clone().unwrap_or_default());
+    let cache = ChecksumCache::new(config.cache_pages);
+    let damage = root.damage.clone().unwrap_or_default();
     let mut replay = Replay::new(tables, cache, site.lane, Arc::clone(slabs), lost_headers, damage);
     let mut end =
         scan::journal(world, disk, site, (root, config.reached), |block| replay.block(block)).await?;
@@ -387,7 +388,8 @@ async fn read_root<W: World>(
         (Ok(even), Ok(odd)) => Ok(if even.generation > odd.generation { even } else { odd }),
         (Ok(root), Err(_)) | (Err(_), Ok(root)) => Ok(root),
         (Err(even), Err(odd)) => {
-            let (root, LaneLocation { device, layout, lane }) = (Root::empty(site.lane), site);
+            let root = Root::empty(site.lane);
+            let LaneLocation { device, layout, lane } = site;
             let address = layout.journal_block(*lane, root.tail);
             let (bytes, _) = retry::read_lossy(world, disk, address, world.spare_buffer(1)).await?;
             let first = JournalBlock::open(&bytes, layout, *device, *lane, address);
@@ -438,7 +440,8 @@ async fn read_tables<W: World>(
     losses: &mut Losses,
 ) -> Result<(Tables, Vec<(Slab, u64)>), OpenError> {
     let tables = RefCell::new(Tables::new(site.layout));
-    let (mut entries, has_lost_pages) = (Vec::new(), Cell::new(false));
+    let mut entries = Vec::new();
+    let has_lost_pages = Cell::new(false);
     let mut lost_headers = Vec::new();
     for entry in &root.slabs {
         match slabs.claim(entry.slab, site.lane, entry.owner_generation) {
@@ -451,7 +454,8 @@ async fn read_tables<W: World>(
             _ if world.bug(Bug::ReplayOldOwner) => entries.push(entry),
             Claim::Outdated => {}
             Claim::Conflict(other) => {
-                let (device, lane) = (site.device, site.lane);
+                let device = site.device;
+                let lane = site.lane;
                 tracing::error!(%device, lane, slab = %entry.slab, other, "lost a slab to another lane");
                 has_lost_pages.set(true);
             }
@@ -489,15 +493,18 @@ async fn read_slab<W: World>(
     site: &LaneLocation,
     entry: &SlabEntry,
 ) -> Result<(Vec<Entry>, Vec<u32>), OpenError> {
-    let (mut entries, mut lost) = (Vec::new(), Vec::new());
-    let (slab, layout) = (entry.slab, site.layout.slab(entry.slab));
+    let mut entries = Vec::new();
+    let mut lost = Vec::new();
+    let slab = entry.slab;
+    let layout = site.layout.slab(entry.slab);
     for (page, expected) in (0u32..).zip(&entry.pages) {
         let end = entries.len() + layout.entries(page) as usize;
         if let Some(expected) = expected {
             match read_page(world, disk, site, (slab, page), *expected).await? {
                 Ok(read) => entries.extend(read),
                 Err(error) => {
-                    let (device, lane) = (site.device, site.lane);
+                    let device = site.device;
+                    let lane = site.lane;
                     tracing::error!(%device, lane, %slab, page, %error, "failed to read table page");
                     lost.push(page);
                 }

@@ -172,7 +172,9 @@ impl Replay {
                 let kind = UncommittedKind::Zero { blocks: *blocks };
                 self.track_uncommitted(number, *subject, kind);
                 if !subject.carried {
-                    let (subject, blocks, checksum) = (*subject, *blocks, Checksum::ZERO);
+                    let subject = *subject;
+                    let blocks = *blocks;
+                    let checksum = Checksum::ZERO;
                     self.window.push_back((number, PendingRecord::Zero { subject, blocks, checksum }));
                 }
             }

@@ -75,7 +75,8 @@ impl JournalEnd {
     fn accept(&mut self, block: &JournalBlock<'_>) {
         self.sequence += 1;
         self.incarnation = block.header.incarnation;
-        (self.crc, self.is_linked) = (block.crc, true);
+        self.crc = block.crc;
+        self.is_linked = true;
         self.next_record = block.header.first_record + u64::from(block.records);
         self.first_records.push_back(block.header.first_record);
         self.recent.push_recovered(block);
@@ -88,7 +89,8 @@ impl JournalEnd {
             _ => self.gaps.push(Gap { first: self.sequence, count: 1, shards }),
         }
         self.sequence += 1;
-        (self.crc, self.is_linked) = (0, false);
+        self.crc = 0;
+        self.is_linked = false;
         self.first_records.push_back(self.next_record);
         self.recent.clear();
     }
@@ -110,7 +112,8 @@ impl Evidence {
     fn add(&mut self, block: &JournalBlock<'_>) {
         let header = block.header;
         if header.acked_through > self.acked_through {
-            (self.acked_through, self.witness) = (header.acked_through, header.incarnation);
+            self.acked_through = header.acked_through;
+            self.witness = header.incarnation;
         } else if header.acked_through == self.acked_through {
             self.witness = self.witness.min(header.incarnation);
         }
@@ -127,7 +130,8 @@ impl Evidence {
         if found < reached {
             self.incarnation = reached.incarnation;
         } else if found.incarnation == reached.incarnation && reached.sequence > self.acked_through {
-            (self.acked_through, self.witness) = (reached.sequence, reached.incarnation);
+            self.acked_through = reached.sequence;
+            self.witness = reached.incarnation;
         }
         found < reached
     }
@@ -146,7 +150,8 @@ pub(crate) async fn journal<W: World>(
     (root, reached): (&Root, JournalPosition),
     mut visit: impl FnMut(&JournalBlock<'_>),
 ) -> Result<JournalEnd, DiskError> {
-    let (ring, anchor) = (site.layout.journal(site.lane).blocks, read_anchor(world, disk, site).await?);
+    let ring = site.layout.journal(site.lane).blocks;
+    let anchor = read_anchor(world, disk, site).await?;
     let mut end = JournalEnd {
         tail: root.tail,
         sequence: root.tail,
@@ -219,7 +224,9 @@ async fn pass_gaps<W: World>(
         // up as well, so that it has space for a checkpoint.
         let tail = (newest + 1 - ring / 2).max(end.sequence);
         end.gaps.push(Gap { first: end.sequence, count: tail - end.sequence, shards: ShardMask::ALL });
-        (end.tail, end.sequence, end.is_linked) = (tail, tail, false);
+        end.tail = tail;
+        end.sequence = tail;
+        end.is_linked = false;
         end.first_records.clear();
         end.recent.clear();
     }
@@ -295,7 +302,8 @@ async fn read_blocks<W: World>(
         let buffer = world.spare_buffer(blocks as usize);
         (first, retry::read_lossy(world, disk, layout.journal_block(*lane, first), buffer).await)
     });
-    let (mut reads, mut unreadable) = (stream::iter(reads).buffered(READS_IN_FLIGHT), BTreeSet::new());
+    let mut reads = stream::iter(reads).buffered(READS_IN_FLIGHT);
+    let mut unreadable = BTreeSet::new();
     while let Some((first, read)) = reads.next().await {
         let (buffer, bad_sectors) = read?;
         unreadable.extend(bad_sectors);

@@ -97,7 +97,8 @@ impl<W: World> Inner<W> {
         // Only now is it known which of the checkpointed packs still exist.
         let extents = BTreeSet::from_iter(chains.keys().map(|(extent, _)| *extent));
         self.recover_maps(extents, &mut losses.maps, drop).await?;
-        let (corrupt, resolved) = (RefCell::new(CorruptBlocks::new()), RefCell::new(Vec::new()));
+        let corrupt = RefCell::new(CorruptBlocks::new());
+        let resolved = RefCell::new(Vec::new());
         let chains: Vec<(BlockKey, Chain)> = chains.into_iter().collect();
         try_for_each_concurrent(&chains, async |(key, chain): &(BlockKey, Chain)| {
             let (extent, block) = *key;
@@ -213,8 +214,8 @@ impl<W: World> Inner<W> {
             let tail = tails.remove(&slot).unwrap_or_default();
             let mut records = Vec::with_capacity(tail.len());
             for record in &tail {
-                let (ChangeSubject { index, version, origin, .. }, kind) =
-                    (record.subject, self.tail_kind(record, corrupt).await?);
+                let ChangeSubject { index, version, origin, .. } = record.subject;
+                let kind = self.tail_kind(record, corrupt).await?;
                 records.push(TailRecord { extent: index, version, origin, kind });
             }
             let mut tables = self.tables.borrow_mut();

@@ -39,7 +39,8 @@ fn first_write_after_a_snapshot_costs_as_much_as_a_plain_write() {
     let settings =
         DeviceSettings { write: Latency::micros(20, 0), ..DeviceSettings::durable(8 * DEVICE_BLOCKS) };
     run_in(&simulation, settings, 1, async |fixture: Fixture| {
-        let (lane, mut volume) = (fixture.layered_lane().await, Volume::new(0));
+        let lane = fixture.layered_lane().await;
+        let mut volume = Volume::new(0);
         let shard = fixture.shard(&lane).await;
         let write_plain = async || {
             for block in 0..WRITES {
@@ -69,7 +70,8 @@ fn first_write_after_a_snapshot_costs_as_much_as_a_plain_write() {
 fn reads_do_not_depend_on_the_number_of_snapshots() {
     for snapshots in [1, 256] {
         run(async move |fixture: Fixture| {
-            let (lane, mut volume) = (fixture.layered_lane().await, Volume::new(0));
+            let lane = fixture.layered_lane().await;
+            let mut volume = Volume::new(0);
             volume.fill(&fixture, &lane, 0, 1).await;
             for block in 0..256 {
                 if block < snapshots {
@@ -101,7 +103,9 @@ fn snapshots_take_space_in_proportion_to_the_changes() {
     const WRITES: u32 = EXTENTS * EXTENT_BLOCKS * 13 / 10_000;
     run_in(&Simulation::new(1), DeviceSettings::durable(4 * DEVICE_BLOCKS), 2, async |fixture: Fixture| {
         let lanes = fixture.open_layered(LaneConfig::default()).await.expect("open lanes");
-        let (lane, mut volume, mut random) = (&lanes[0], Volume::new(0), Random::new(1));
+        let lane = &lanes[0];
+        let mut volume = Volume::new(0);
+        let mut random = Random::new(1);
         for index in 0..EXTENTS {
             volume.write(&fixture, lane, index, blocks(0, 1), 1).await.expect("write block");
         }
@@ -118,8 +122,8 @@ fn snapshots_take_space_in_proportion_to_the_changes() {
             }
             commit(&fixture, lane, &volume).await;
         }
-        let (used, changed) =
-            ((lane.occupancy().extents - full) * u64::from(EXTENT_BLOCKS), u64::from(24 * WRITES));
+        let used = (lane.occupancy().extents - full) * u64::from(EXTENT_BLOCKS);
+        let changed = u64::from(24 * WRITES);
         println!("{used} blocks for {changed} changed blocks");
         assert!(used * 100 <= changed * 115);
         volume.retention.snapshots.clear();
@@ -131,7 +135,8 @@ fn snapshots_take_space_in_proportion_to_the_changes() {
 #[test]
 fn clone_gets_homes_only_for_streams_and_for_extents_that_are_half_written() {
     run(async |fixture: Fixture| {
-        let (lane, mut source) = (fixture.layered_lane().await, Volume::new(0));
+        let lane = fixture.layered_lane().await;
+        let mut source = Volume::new(0);
         source.fill(&fixture, &lane, 0, 1).await;
         let layer = source.snapshot();
         let clone = source.clone_at(layer, 1);
@@ -158,7 +163,8 @@ fn clone_gets_homes_only_for_streams_and_for_extents_that_are_half_written() {
 fn usage_reads_no_checksums() {
     const EXTENTS: u32 = 16;
     run(async |fixture: Fixture| {
-        let (lane, mut volume) = (fixture.layered_lane().await, Volume::new(0));
+        let lane = fixture.layered_lane().await;
+        let mut volume = Volume::new(0);
         for index in 0..EXTENTS {
             volume.write(&fixture, &lane, index, blocks(0, 1), 1).await.expect("write block");
         }
@@ -188,7 +194,8 @@ fn usage_reads_no_checksums() {
 fn rebuild_copies_each_shared_block_once() {
     run(async |fixture: Fixture| {
         let lanes = fixture.open_layered(LaneConfig::default()).await.expect("open lanes");
-        let (lane, mut volume) = (&lanes[0], Volume::new(0));
+        let lane = &lanes[0];
+        let mut volume = Volume::new(0);
         volume.fill(&fixture, lane, 0, 1).await;
         for block in 0..10 {
             volume.snapshot();

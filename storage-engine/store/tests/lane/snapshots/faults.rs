@@ -23,7 +23,8 @@ const PACK: Extent = Extent(1);
 
 /// Creates a volume with a snapshot of eight blocks of 1, and a head in which the middle four are 2.
 async fn one_snapshot(fixture: &Fixture) -> (SimLane, Volume) {
-    let (lane, mut volume) = (fixture.layered_lane().await, Volume::new(0));
+    let lane = fixture.layered_lane().await;
+    let mut volume = Volume::new(0);
     volume.write(fixture, &lane, 0, blocks(0, 8), 1).await.expect("write blocks");
     volume.snapshot();
     volume.write(fixture, &lane, 0, blocks(2, 4), 2).await.expect("write blocks");
@@ -37,7 +38,8 @@ async fn assert_head(lane: &SimLane, volume: &Volume) {
 /// Creates three snapshots and a head, whose blocks all hold their layer plus one. Every pack has cells of all layers
 /// but the first, so deleting one of them empties no pack.
 async fn interleaved_snapshots(fixture: &Fixture) -> (SimLane, Volume) {
-    let (lane, mut volume) = (fixture.layered_lane().await, Volume::new(0));
+    let lane = fixture.layered_lane().await;
+    let mut volume = Volume::new(0);
     volume.fill(fixture, &lane, 0, 1).await;
     let heads = [(); 3].map(|()| {
         volume.snapshot();
@@ -114,7 +116,8 @@ fn updates_that_queue_behind_a_refusal_do_not_wait_again() {
             assert!(results.iter().all(|result| matches!(result, Err(LaneError::NoSpace { .. }))));
             fixture.world().now().since(start)
         };
-        let (one, eight) = (refuse(1).await, refuse(8).await);
+        let one = refuse(1).await;
+        let eight = refuse(8).await;
         assert!(eight < one * 3 / 2, "one refusal took {one:?}, and eight took {eight:?}");
     });
 }
@@ -146,12 +149,14 @@ fn draining_survives_repeated_power_loss() {
             volume.retention.snapshots.remove(&Layer(1));
             volume.reclaim(&lane).await.expect("reclaim space");
             volume.retention.snapshots.remove(&Layer(2));
-            let (mut random, mut duplicates) = (fixture.simulation.random(), 0);
+            let mut random = fixture.simulation.random();
+            let mut duplicates = 0;
             let usage = |lane: &SimLane, volume: &Volume| {
                 lane.pack_usage(lane.slot(volume.shard).expect("shard exists"))
             };
             while usage(&lane, &volume).packs > 2 {
-                let (reclaiming, reclaimed) = (lane, volume.clone());
+                let reclaiming = lane;
+                let reclaimed = volume.clone();
                 fixture.world().spawn(async move { drop(reclaimed.reclaim(&reclaiming).await) });
                 fixture.simulation.world().sleep(Duration::from_micros(random.below(micros_max))).await;
                 fixture.lose_power();
@@ -207,7 +212,8 @@ fn discard_frees_the_home_of_a_clone_without_exposing_its_source() {
 fn update_on_one_replica_is_undone_by_copying_the_delta() {
     run(async |fixture: Fixture| {
         let lanes = fixture.open_layered(LaneConfig::default()).await.expect("open lanes");
-        let (mut volume, both) = (Volume::new(0), [&lanes[0], &lanes[1]]);
+        let mut volume = Volume::new(0);
+        let both = [&lanes[0], &lanes[1]];
         for (range, value) in [(blocks(0, 8), 1), (blocks(2, 4), 2)] {
             volume.snapshot();
             for lane in both {
@@ -326,7 +332,9 @@ fn lost_pack_map_never_exposes_older_versions() {
             fixture.device.overwrite(address, Content::ZERO);
         }
         assert_eq!(errors().await, 2);
-        let (lane, shard, block) = (fixture.layered_lane().await, volume.shard, blocks(0, 1));
+        let lane = fixture.layered_lane().await;
+        let shard = volume.shard;
+        let block = blocks(0, 1);
         lane.limit_damaged_extents(shard, [0]);
         lane.limit_damaged_layers(shard, Layer(1));
         let is_readable = async |layer| {
@@ -343,7 +351,8 @@ fn lost_pack_map_never_exposes_older_versions() {
 #[test]
 fn read_that_overlaps_the_repair_of_an_ancestor_returns_the_repaired_data() {
     run(async |fixture: Fixture| {
-        let (lane, source) = (fixture.layered_lane().await, Volume::new(0));
+        let lane = fixture.layered_lane().await;
+        let source = Volume::new(0);
         let clone = source.clone_at(Layer::BASE, 1);
         source.write(&fixture, &lane, 0, blocks(0, 2), 1).await.expect("write blocks");
         clone.write(&fixture, &lane, 0, blocks(2, 1), 2).await.expect("write block");

@@ -50,7 +50,8 @@ fn sequential_writes_take_less_than_half_a_gib_of_memory_per_tib() {
     const FILLED: u32 = 8;
     for request in [1, 32] {
         run(async move |fixture: Fixture| {
-            let (lane, mut volume) = (fixture.layered_lane().await, Volume::new(0));
+            let lane = fixture.layered_lane().await;
+            let mut volume = Volume::new(0);
             volume.snapshot();
             for index in 0..FILLED {
                 for first in (0..EXTENT_BLOCKS).step_by(request as usize) {
@@ -71,11 +72,13 @@ fn sequential_writes_take_less_than_half_a_gib_of_memory_per_tib() {
 #[test]
 fn limit_holds_under_random_io_over_four_times_as_much() {
     run_in(&Simulation::new(1), DeviceSettings::durable(DEVICE_BLOCKS), 1, async |fixture: Fixture| {
-        let (lane, mut volumes) = (fixture.layered_lane().await, Vec::new());
+        let lane = fixture.layered_lane().await;
+        let mut volumes = Vec::new();
         for number in 0..32 {
             volumes.push(scatter(&fixture, &lane, number).await);
         }
-        let (usage, lane) = (lane.index_usage(), reopen(&fixture, lane).await);
+        let usage = lane.index_usage();
+        let lane = reopen(&fixture, lane).await;
         assert!(usage.full_bytes.abs_diff(usage.cached_bytes) < usage.cached_bytes / 3, "{usage:?}");
         let limit = usage.cached_bytes / 4;
         lane.set_index_bytes(limit as usize);
@@ -83,9 +86,12 @@ fn limit_holds_under_random_io_over_four_times_as_much() {
             let mut random = Random::new(seed);
             for _ in 0..200 {
                 // Each host has its own blocks.
-                let (number, write) = (random.below(32) as usize, random.below(32) * 8 + seed);
-                let (volume, (index, block)) = (&volumes[number], address(write as u32));
-                let (range, value) = (blocks(block, 1), number as u64 + 1);
+                let number = random.below(32) as usize;
+                let write = random.below(32) * 8 + seed;
+                let volume = &volumes[number];
+                let (index, block) = address(write as u32);
+                let range = blocks(block, 1);
+                let value = number as u64 + 1;
                 assert_eq!(volume.read(&lane, volume.head(), index, range).await, Ok(vec![value]));
                 if random.one_in(8) {
                     let range = blocks((block + 1) % EXTENT_BLOCKS, 1);
@@ -103,15 +109,18 @@ fn limit_holds_under_random_io_over_four_times_as_much() {
 fn limit_holds_under_a_deep_write_queue() {
     const SHARDS: u64 = 16;
     run_in(&Simulation::new(1), DeviceSettings::durable(DEVICE_BLOCKS), 1, async |fixture: Fixture| {
-        let (lane, mut volumes) = (fixture.layered_lane().await, Vec::new());
+        let lane = fixture.layered_lane().await;
+        let mut volumes = Vec::new();
         for number in 0..SHARDS as usize {
             volumes.push(scatter(&fixture, &lane, number).await);
         }
         let shard_bytes = lane.index_usage().cached_bytes / SHARDS;
-        let (lane, limit) = (reopen(&fixture, lane).await, shard_bytes * SHARDS / 4);
+        let lane = reopen(&fixture, lane).await;
+        let limit = shard_bytes * SHARDS / 4;
         lane.set_index_bytes(limit as usize);
         let host = async |write: u32| {
-            let (mut random, (index, block)) = (Random::new(write.into()), address(write));
+            let mut random = Random::new(write.into());
+            let (index, block) = address(write);
             for _ in 0..8 {
                 let volume = random.pick(&volumes);
                 volume.write(&fixture, &lane, index, blocks(block, 1), 9).await.expect("write block");
@@ -128,7 +137,8 @@ fn open_listings_and_repeated_reclamation_load_nothing() {
     run(async |fixture: Fixture| {
         let lane = fixture.layered_lane().await;
         let volume = scatter(&fixture, &lane, 0).await;
-        let (full_bytes, lane) = (lane.index_usage().full_bytes, reopen(&fixture, lane).await);
+        let full_bytes = lane.index_usage().full_bytes;
+        let lane = reopen(&fixture, lane).await;
         let listed = |last| lane.view_extents(volume.shard, Layer(last)).expect("list extents").len();
         assert_eq!([listed(0), listed(1)], [0, EXTENTS as usize]);
         let footprint = || {
@@ -177,8 +187,8 @@ fn lane_opens_without_reading_maps_and_lists_all_extents() {
 fn map_that_is_lost_while_evicted_never_exposes_older_versions() {
     run(async |fixture: Fixture| {
         let config = LaneConfig { index_bytes: 0, ..LaneConfig::default() };
-        let (lane, mut volume) =
-            (fixture.open_layered(config).await.expect("open lanes").remove(0), Volume::new(0));
+        let lane = fixture.open_layered(config).await.expect("open lanes").remove(0);
+        let mut volume = Volume::new(0);
         for index in [0, 1] {
             volume.write(&fixture, &lane, index, blocks(0, 1), 1).await.expect("write block");
         }

@@ -40,7 +40,8 @@ pub(super) struct Expected {
 impl Expected {
     fn new(volume: Volume, head: Vec<u64>) -> Self {
         let (unflushed, hidden, uncommitted) = Default::default();
-        let (views, stale) = (BTreeMap::from([(Layer::BASE, head)]), volume.retention.clone());
+        let views = BTreeMap::from([(Layer::BASE, head)]);
+        let stale = volume.retention.clone();
         Self { volume, views, unflushed, hidden, stale, uncommitted, discards: 0 }
     }
 
@@ -109,7 +110,8 @@ impl Model {
     pub(super) fn administer(&mut self, random: &mut Random) {
         let number = *random.pick(&Vec::from_iter(self.volumes.keys().copied()));
         let live = self.volumes.values().filter(|other| other.is_live()).count();
-        let (has_space, created) = (self.volumes.len() < VOLUMES_MAX, self.created);
+        let has_space = self.volumes.len() < VOLUMES_MAX;
+        let created = self.created;
         let expected = self.get(number);
         let snapshots =
             Vec::from_iter(expected.volume.retention.snapshots.difference(&expected.hidden).copied());
@@ -257,14 +259,15 @@ impl Model {
     /// Checks the changed ranges and the space accounting, and that reclamation has left no unused data.
     pub(super) async fn check_inventory(&self, lane: &SimLane) -> Outcome {
         for (&number, Expected { volume, views, discards, .. }) in &self.volumes {
-            let (mut usage, mut redirected) = (Vec::new(), 0);
+            let mut usage = Vec::new();
+            let mut redirected = 0;
             for (&layer, view) in views {
                 let own = view.iter().enumerate().filter(|(_, value)| is_written_by(**value, number));
                 let sharing = own.map(|(position, value)| {
                     views.values().filter(|other| other[position] == *value).count()
                 });
-                let (exclusive, all) =
-                    (sharing.clone().filter(|views| *views == 1).count() as u64, sharing.count() as u64);
+                let exclusive = sharing.clone().filter(|views| *views == 1).count() as u64;
+                let all = sharing.count() as u64;
                 usage.push(ViewUsage { layer, exclusive, shared: all - exclusive });
                 let Some((_, previous)) = views.range(..layer).next_back() else { continue };
                 let mut reported = BTreeSet::new();

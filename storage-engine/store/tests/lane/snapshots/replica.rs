@@ -52,7 +52,8 @@ async fn resync_extent(
         .iter()
         .zip(found.iter())
         .map(|(wanted, found)| (wanted != found).then_some(wanted.0.min(Checksum::LOST.0)));
-    let (mut first, mut copied) = (0, 0);
+    let mut first = 0;
+    let mut copied = 0;
     for run in Vec::from_iter(differences).chunk_by(|a, b| a == b) {
         let range = blocks(first, run.len() as u32);
         first = range.end();

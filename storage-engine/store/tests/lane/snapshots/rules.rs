@@ -13,7 +13,8 @@ use crate::lane::fixture::{DEVICE_BLOCKS, Fixture, extent, run, run_in};
 #[test]
 fn layers_need_the_device_feature() {
     async fn write(fixture: &Fixture) -> Result<(), LaneError> {
-        let (lane, mut volume) = (fixture.open().await, Volume::new(0));
+        let lane = fixture.open().await;
+        let mut volume = Volume::new(0);
         assert!(lane.allow_layers(&fixture.add_superblocks()).is_err());
         volume.snapshot();
         volume.write(fixture, &lane, 0, blocks(0, 1), 1).await
@@ -41,7 +42,8 @@ fn cell_is_reused_only_after_its_release_is_flushed() {
             DeviceSettings::volatile(DEVICE_BLOCKS),
             1,
             async |fixture: Fixture| {
-                let (lane, mut volume) = (fixture.layered_lane().await, Volume::new(0));
+                let lane = fixture.layered_lane().await;
+                let mut volume = Volume::new(0);
                 volume.snapshot();
                 volume.write(&fixture, &lane, 0, blocks(0, 1), 1).await.expect("write block");
                 lane.settle().await.expect("settle changes");
@@ -69,16 +71,20 @@ fn clone_does_not_read_a_snapshot_whose_blocks_were_reused() {
     /// Returns what the clone reads before and after a shard move.
     async fn read_after(fixture: &Fixture, reuse: Reuse) -> [Result<Vec<u64>, LaneError>; 2] {
         let lanes = fixture.open_layered(LaneConfig::default()).await.expect("open lanes");
-        let (lane, mut volume, block) = (&lanes[0], Volume::new(0), blocks(0, 1));
+        let lane = &lanes[0];
+        let mut volume = Volume::new(0);
+        let block = blocks(0, 1);
         let kept = volume.snapshot();
         volume.write(fixture, lane, 0, block, 1).await.expect("write block");
         let deleted = volume.snapshot();
         if let Reuse::Reclaim = reuse {
             volume.write(fixture, lane, 0, block, 2).await.expect("write block");
         }
-        let (clone, sibling) = (volume.clone_at(deleted, 1), volume.clone_at(kept, 2));
+        let clone = volume.clone_at(deleted, 1);
+        let sibling = volume.clone_at(kept, 2);
         volume.retention.snapshots.remove(&deleted);
-        let (delta, change) = (volume.delta(volume.head()), volume.change(fixture, lane, 0).await);
+        let delta = volume.delta(volume.head());
+        let change = volume.change(fixture, lane, 0).await;
         let reused = match reuse {
             Reuse::Write => volume.write(fixture, lane, 0, block, 2).await,
             Reuse::Zero => lane.zero_layer(delta, change, block).await,

@@ -27,8 +27,11 @@ fn plan(volume: &Volume, snapshot: Option<Layer>, segment: SegmentPlan) -> Salva
 /// Returns the values in the image by block, and the first block, length and defect of each range.
 async fn salvage(fixture: &Fixture, plan: &SalvagePlan) -> (Vec<(u64, u64)>, Vec<(u64, u64, Defect)>) {
     let writes = || fixture.device.counts().values().map(|count| count.writes).sum::<u64>();
-    let (world, disk, mut image) = (fixture.world(), fixture.open_disk().await, BTreeMap::new());
-    let (superblock, before) = (device::open(&world, &disk).await.expect("open device").superblock, writes());
+    let world = fixture.world();
+    let disk = fixture.open_disk().await;
+    let mut image = BTreeMap::new();
+    let superblock = device::open(&world, &disk).await.expect("open device").superblock;
+    let before = writes();
     let mut salvage = Salvage::new(world);
     assert!(salvage.add_device(disk, &superblock).await.is_empty());
     let write = |first: u64, bytes: &[u8]| {
@@ -47,7 +50,8 @@ async fn salvage(fixture: &Fixture, plan: &SalvagePlan) -> (Vec<(u64, u64)>, Vec
 #[test]
 fn views_are_read_from_a_crashed_device() {
     run(async |fixture: Fixture| {
-        let (lane, mut volume) = (fixture.layered_lane().await, unsharded(Volume::new(0)));
+        let lane = fixture.layered_lane().await;
+        let mut volume = unsharded(Volume::new(0));
         volume.write(&fixture, &lane, 0, blocks(0, 2), 1).await.expect("write blocks");
         let snapshot = volume.snapshot();
         let clone = unsharded(volume.clone_at(snapshot, 1));
@@ -74,7 +78,8 @@ fn views_are_read_from_a_crashed_device() {
 #[test]
 fn damaged_and_outdated_ranges_are_listed() {
     run(async |fixture: Fixture| {
-        let (lane, volume) = (fixture.layered_lane().await, unsharded(Volume::new(0)));
+        let lane = fixture.layered_lane().await;
+        let volume = unsharded(Volume::new(0));
         for index in 0..2 {
             volume
                 .write(&fixture, &lane, index, blocks(0, 3), u64::from(index) + 1)
@@ -92,7 +97,8 @@ fn damaged_and_outdated_ranges_are_listed() {
         let plan = plan(&volume, None, SegmentPlan::default());
         let (image, defects) = salvage(&fixture, &plan).await;
         assert_eq!(image, [(0, 1), (2, 2), (1024, 2), (1025, 2), (1026, 2)]);
-        let (missing, unverified) = (Defect::Missing, Defect::Unverified);
+        let missing = Defect::Missing;
+        let unverified = Defect::Unverified;
         assert_eq!(defects, [(1, 1, missing), (2, 1, unverified)]);
         // The journal still has all records of extent 1, which therefore needs neither page.
         for slot in Slot::BOTH {

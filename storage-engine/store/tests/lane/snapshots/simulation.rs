@@ -65,7 +65,8 @@ fn run_seed(seed: u64) -> Outcome {
         if random.one_in(4) {
             fixture.order.set(Order::RecordFirst);
         }
-        let (lanes, model) = (fixture.open_layered(config).await?, Rc::new(RefCell::new(Model::new(window))));
+        let lanes = fixture.open_layered(config).await?;
+        let model = Rc::new(RefCell::new(Model::new(window)));
         model.borrow_mut().has_erasures = random.coin();
         let mut run = Run { fixture, config, random, lanes, primary: 0, model, base: Version::ZERO };
         for round in 0..rounds {
@@ -105,8 +106,11 @@ impl Run {
 
     async fn round(&mut self) -> Outcome {
         self.with_model(Self::prepare).await?;
-        let (running, failure) = (Rc::default(), Rc::new(RefCell::new(Ok(()))));
-        let (fixture, lane, model) = (self.fixture.clone(), self.lane().clone(), Rc::clone(&self.model));
+        let running = Rc::default();
+        let failure = Rc::new(RefCell::new(Ok(())));
+        let fixture = self.fixture.clone();
+        let lane = self.lane().clone();
+        let model = Rc::clone(&self.model);
         let workload = Workload { fixture, lane, model, running, failure: Rc::clone(&failure) };
         workload.start(&mut self.random);
         let clock = self.fixture.simulation.world();
@@ -191,8 +195,8 @@ impl Run {
                 );
             }
             for (position, mut allowed) in std::mem::take(&mut model.get(number).unflushed) {
-                let (index, block) =
-                    (position as u32 / model.window, crate::lane::blocks(position as u32 % model.window, 1));
+                let index = position as u32 / model.window;
+                let block = crate::lane::blocks(position as u32 % model.window, 1);
                 allowed.push(model.get(number).views[&volume.head()][position]);
                 let is_damaged = allowed.iter().any(|value| model.corrupted.contains(value));
                 // PROTOCOL S2: only a parallel write can leave data without its record.
@@ -223,7 +227,8 @@ impl Run {
 
     /// Moves all shards to the other lane, the first of them during the workload.
     async fn move_family(&mut self, is_quiet: impl Fn() -> bool) -> Outcome {
-        let (source, destination) = (self.lane(), &self.lanes[1 - self.primary]);
+        let source = self.lane();
+        let destination = &self.lanes[1 - self.primary];
         let shards = Vec::from_iter(source.shards().into_values());
         for shard in &shards {
             copy_shard(&self.fixture, *shard, [source, destination], &is_quiet).await?;
@@ -246,7 +251,8 @@ impl Run {
             scrub(&self.fixture, &lane, model).await?;
         }
         lane.settle().await?;
-        let (version, commits) = (self.next_version(), !self.random.one_in(3));
+        let version = self.next_version();
+        let commits = !self.random.one_in(3);
         for expected in model.volumes.values_mut() {
             expected.unflushed.clear();
             if commits {
@@ -280,7 +286,8 @@ impl Run {
 
     /// Deletes the snapshots and then the volumes, and checks that nothing stays suspect or allocated.
     async fn finish(&mut self) -> Outcome {
-        let (mut model, lane) = (self.model.replace(Model::new(0)), self.lane().clone());
+        let mut model = self.model.replace(Model::new(0));
+        let lane = self.lane().clone();
         model.delete_snapshots();
         self.apply_deletions(&mut model).await?;
         let mut extents = BTreeMap::new();

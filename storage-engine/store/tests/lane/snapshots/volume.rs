@@ -75,7 +75,8 @@ impl Fixture {
             self.add_superblocks();
         }
         let lanes = self.try_open(&Vec::from_iter(0..self.layout.lanes()), config).await?;
-        let (world, disk) = (self.world(), lanes[0].disk());
+        let world = self.world();
+        let disk = lanes[0].disk();
         let mut superblock = device::open(&world, disk).await?.superblock;
         if !superblock.layers {
             superblock = device::enable_layers(&world, disk, &superblock).await?;

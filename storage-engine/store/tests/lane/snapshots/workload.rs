@@ -57,7 +57,8 @@ impl Workload {
     }
 
     fn spawn(&self, random: &mut Random, task: impl AsyncFnOnce(&Self, &mut Random) -> Outcome + 'static) {
-        let (this, mut random) = (self.clone(), random.fork());
+        let this = self.clone();
+        let mut random = random.fork();
         self.running.update(|count| count + 1);
         self.fixture.world().spawn(async move {
             if let Err(error) = task(&this, &mut random).await {
@@ -86,8 +87,8 @@ impl Workload {
     }
 
     async fn read_snapshots(&self, number: usize, random: &mut Random) -> Outcome {
-        let (snapshots, window) =
-            (Vec::from_iter(self.volume(number).retention.snapshots), self.model.borrow().window);
+        let snapshots = Vec::from_iter(self.volume(number).retention.snapshots);
+        let window = self.model.borrow().window;
         for _ in (0..12).filter(|_| !snapshots.is_empty()) {
             let index = random.below(EXTENTS.into()) as u32;
             self.read(number, *random.pick(&snapshots), index, range_within(0, window, random)).await?;
@@ -128,11 +129,13 @@ impl Workload {
     }
 
     async fn execute(&self, number: usize, index: u32, operation: Operation, blocks: Blocks) -> Outcome {
-        let (volume, lane) = (self.volume(number), &self.lane);
+        let volume = self.volume(number);
+        let lane = &self.lane;
         if operation == Operation::Read {
             return self.read(number, volume.head(), index, blocks).await;
         }
-        let (delta, change) = (volume.delta(volume.head()), volume.change(&self.fixture, lane, index).await);
+        let delta = volume.delta(volume.head());
+        let change = volume.change(&self.fixture, lane, index).await;
         let (positions, values) = self.expect(number, index, operation, blocks);
         match operation {
             Operation::Write => write_values(&self.fixture, lane, (delta, change), blocks, &values).await?,

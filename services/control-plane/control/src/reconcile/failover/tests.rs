@@ -66,7 +66,8 @@ fn primary_selection_honors_preferred_topology() {
 fn device_drain_triggers_switchover() {
     let mut state = cluster(2);
     assert_eq!(reconcile(&mut state, &[]), [1, 2]);
-    let (device, pool) = (DeviceId(id(7)), PoolId(id(1)));
+    let device = DeviceId(id(7));
+    let pool = PoolId(id(1));
     apply_ok(
         &mut state,
         Command::SetDevice { device, pool, path: "x".to_owned(), is_missing: false, capacity_bytes: 0 },
@@ -81,11 +82,13 @@ fn device_drain_triggers_switchover() {
 fn volume_waits_for_missing_device_with_last_replica() {
     let mut state = cluster(1);
     assert_eq!(reconcile(&mut state, &[2]), [1]);
-    let (device, pool) = (DeviceId(id(7)), PoolId(id(1)));
+    let device = DeviceId(id(7));
+    let pool = PoolId(id(1));
     let set_device =
         |is_missing| Command::SetDevice { device, pool, path: "x".to_owned(), is_missing, capacity_bytes: 0 };
     let demote = |state: &mut State| {
-        let (volume, epoch) = (VolumeId(id(1)), state.volumes[&VolumeId(id(1))].primary_epoch);
+        let volume = VolumeId(id(1));
+        let epoch = state.volumes[&VolumeId(id(1))].primary_epoch;
         let moves =
             vec![PrimaryChange { volume, epoch, primary: None, cause: PrimaryChangeCause::DeviceMissing }];
         apply_ok(state, Command::ChangePrimaries { moves });
@@ -129,7 +132,8 @@ fn assert_moves_at(state: &mut State, now_ms: u64, node: u128) {
 }
 
 fn rebalance_targets(state: &State, now_ms: u64) -> Vec<NodeId> {
-    let (volume, live_nodes) = (VolumeId(id(1)), nodes([1, 2, 3]));
+    let volume = VolumeId(id(1));
+    let live_nodes = nodes([1, 2, 3]);
     let classifier = Classifier::new(ClusterView { now_ms, ..view(state, &live_nodes) });
     Candidates::new(&classifier, volume, &state.volumes[&volume]).rebalance_targets()
 }
@@ -143,7 +147,9 @@ fn new_host_has_time_to_connect_to_the_primary() {
 fn path_that_drops_data_counts_only_if_the_host_has_no_other() {
     // Returns the new primaries, and the nodes whose drain must wait for the host.
     let evaluate = |paths: &[(&str, u128)], black_holes: &[u128]| {
-        let (state, live_nodes, mut reports) = (connected(paths), nodes([1, 2, 3]), Reports::default());
+        let state = connected(paths);
+        let live_nodes = nodes([1, 2, 3]);
+        let mut reports = Reports::default();
         for node in black_holes.iter().map(|node| NodeId(id(*node))) {
             let mut report = NodeReport::default();
             report.summary.instance = Some(state.nodes[&node].instance);
@@ -224,7 +230,9 @@ fn drain_gives_a_host_time_to_reconnect() {
 
 #[test]
 fn failed_switchover_returns_to_the_previous_primary_at_once() {
-    let (mut state, mut failover, volume) = (connected(&[("a", 3)]), Failover::default(), VolumeId(id(1)));
+    let mut state = connected(&[("a", 3)]);
+    let mut failover = Failover::default();
+    let volume = VolumeId(id(1));
     let mut pass = |state: &mut State| {
         let live_nodes = nodes([1, 2, 3]);
         let view = ClusterView { now_ms: 60_000, ..view(state, &live_nodes) };
@@ -325,7 +333,8 @@ fn backoff_does_not_apply_to_new_instance() {
 #[test]
 fn shutdown_never_removes_last_live_in_sync_replica() {
     let mut state = cluster(1);
-    let (volume, node) = (VolumeId(id(1)), NodeId(id(2)));
+    let volume = VolumeId(id(1));
+    let node = NodeId(id(2));
     let leaves = in_sync_removals(&state, volume, node, |_| true);
     assert_eq!(leaves.iter().map(|item| (item.epoch, item.joins)).collect::<Vec<_>>(), [(1, None)]);
     let primary = Primary { node, instance: Instance(id(2)) };

@@ -11,9 +11,13 @@ const SLOW: Probe = Probe { latency_us: 100_000, rate: 20 };
 
 /// Returns the commands after five rounds in which three healthy nodes report the same, as modified by `change`.
 fn commands(change: impl Fn(u128, &mut Measurements)) -> Vec<Command> {
-    let (mut state, live, mut reconciler) = (cluster(0), nodes([1, 2, 3]), Impairments::default());
+    let mut state = cluster(0);
+    let live = nodes([1, 2, 3]);
+    let mut reconciler = Impairments::default();
     for number in 1..=3 {
-        let (device, pool, path) = (DeviceId(id(number)), PoolId(id(number)), String::new());
+        let device = DeviceId(id(number));
+        let pool = PoolId(id(number));
+        let path = String::new();
         apply_ok(&mut state, Command::SetDevice { device, pool, path, is_missing: false, capacity_bytes: 0 });
     }
     // Each round is seen twice and must count once.
@@ -99,7 +103,8 @@ fn late_node_is_starved_unless_it_is_busy_or_its_peers_stall_too() {
         commands(|number, node| {
             slow_down_links(number, node, links);
             if number <= late_nodes {
-                (node.scheduling_delay_us, node.cpu_percent) = (50_000, cpu_percent);
+                node.scheduling_delay_us = 50_000;
+                node.cpu_percent = cpu_percent;
                 node.devices.insert(DeviceId(id(number)), SLOW);
             }
         })
@@ -126,7 +131,8 @@ fn hold_down_grows_with_each_relapse_and_is_forgotten_later() {
 
 #[test]
 fn occasional_slow_link_does_not_keep_a_node_on_record_as_starved() {
-    let (mut history, slow_link) = (History::default(), Verdict::Slow(Impairment::Link(NodeId(id(1)))));
+    let mut history = History::default();
+    let slow_link = Verdict::Slow(Impairment::Link(NodeId(id(1))));
     let cleared = (1..1000).find(|round| {
         let verdict = if round % 6 == 0 { slow_link } else { Verdict::Normal };
         history.update(Some(Impairment::CpuStarved), verdict).is_none()

@@ -106,7 +106,8 @@ impl<'a> Constraints<'a> {
 
     /// Returns whether the replica may move to `to`, given the locations of the segment's other replicas.
     pub(super) fn allow(&self, to: Location<'a>, mut others: impl Iterator<Item = Location<'a>>) -> bool {
-        let (from, stays_on_node) = (self.from.pool, self.from.pool.node == to.pool.node);
+        let from = self.from.pool;
+        let stays_on_node = self.from.pool.node == to.pool.node;
         let label = |location: Location<'a>| match &self.volume.domain {
             FailureDomain::Topology(key) => Some(location.node.topology.get(key)),
             FailureDomain::Device | FailureDomain::Node => None,

@@ -114,7 +114,8 @@ pub(super) fn plan(
 
 impl<'a> Planner<'a> {
     fn new(view: ClusterView<'a>, loads: &BTreeMap<PoolId, u64>, moves_max: usize) -> Self {
-        let (state, headroom) = (view.state, headroom(view));
+        let state = view.state;
+        let headroom = headroom(view);
         let model = |location: Location<'a>| PoolModel {
             location,
             provisioned_bytes: loads.get(&location.id).copied().unwrap_or(0),
@@ -123,7 +124,8 @@ impl<'a> Planner<'a> {
         };
         let mut pools: Vec<_> =
             state.pools.keys().filter_map(|id| Location::new(state, *id)).map(model).collect();
-        let (mut replicas, dependents) = (Vec::new(), Dependents::new(state));
+        let mut replicas = Vec::new();
+        let dependents = Dependents::new(state);
         for (&volume_id, volume) in &state.volumes {
             for (index, segment) in (0..).zip(&volume.segments) {
                 let segment_id = SegmentId { volume: volume_id, index };
@@ -160,7 +162,8 @@ impl<'a> Planner<'a> {
     /// Takes steps between pools that differ by more than `gap_min`, until each pool has failed to offer one. Returns
     /// whether it took any.
     fn sweep(&mut self, pools: &mut [usize], gap_min: u64) -> bool {
-        let (mut exhausted, mut has_moved) = (BTreeSet::new(), false);
+        let mut exhausted = BTreeSet::new();
+        let mut has_moved = false;
         while self.moves < self.moves_max && self.work.get() < WORK_MAX {
             self.work.update(|work| work + pools.len() as u64);
             pools.sort_by_cached_key(|pool| self.pools[*pool].utilization());
@@ -182,7 +185,8 @@ impl<'a> Planner<'a> {
     }
 
     fn best_step(&self, from: usize, to: usize) -> Option<Step> {
-        let (source, destination) = (&self.pools[from], &self.pools[to]);
+        let source = &self.pools[from];
+        let destination = &self.pools[to];
         let gap = source.utilization() - destination.utilization();
         let choices = source.replicas.iter().rev().filter_map(|&index| {
             self.work.update(|work| work + 1);

@@ -37,9 +37,11 @@ impl Reconciler for PrimaryBalancer {
     const INTERVAL: Duration = Duration::from_secs(3);
 
     fn plan(&mut self, view: ClusterView<'_>, elapsed: Duration, _: &mut IdGenerator) -> Plan {
-        let (state, nodes) = (view.state, ready_nodes(view));
+        let state = view.state;
+        let nodes = ready_nodes(view);
         if self.nodes != nodes {
-            (self.nodes, self.last_change) = (nodes, elapsed);
+            self.nodes = nodes;
+            self.last_change = elapsed;
         }
         self.attempts.retain(|_, at| elapsed < *at + RETRY_AFTER);
         // Replica moves cause switchovers of their own, so they finish first.
@@ -74,9 +76,11 @@ pub struct PrimaryProgress {
 /// Returns the progress of rebalancing primaries, if any can move. Only the leader has the reconciler's timers, so they
 /// are estimated from the event log.
 pub fn primary_progress(view: ClusterView<'_>) -> Option<PrimaryProgress> {
-    let (state, nodes) = (view.state, ready_nodes(view));
+    let state = view.state;
+    let nodes = ready_nodes(view);
     let load = uneven_load(view, &nodes).filter(|_| state.replica_moves.is_empty())?;
-    let (mut delay, mut tried) = (Duration::ZERO, BTreeSet::new());
+    let mut delay = Duration::ZERO;
+    let mut tried = BTreeSet::new();
     for event in state.events.values() {
         let age = Duration::from_millis(view.now_ms.saturating_sub(event.timestamp_ms));
         match &event.kind {
@@ -124,7 +128,8 @@ fn plan_moves(
     mut load: BTreeMap<NodeId, u32>,
     was_tried: impl Fn(VolumeId, Primary) -> bool,
 ) -> impl Iterator<Item = PrimaryChange> {
-    let (state, classifier) = (view.state, Classifier::new(view));
+    let state = view.state;
+    let classifier = Classifier::new(view);
     let gain = |load: &BTreeMap<NodeId, u32>, from, to| {
         load.get(&from)?.checked_sub(*load.get(&to)?).filter(|difference| *difference >= 2)
     };

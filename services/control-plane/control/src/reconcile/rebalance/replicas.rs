@@ -47,7 +47,8 @@ pub struct Progress {
 
 /// Returns the progress of the current rebalance, if there is one.
 pub fn progress(view: ClusterView<'_>) -> Option<Progress> {
-    let (state, done) = (view.state, view.state.rebalance_progress);
+    let state = view.state;
+    let done = view.state.rebalance_progress;
     let remaining_bytes = state.pending_moves().map(|status| status.bytes).reduce(u64::saturating_add)?;
     let is_idle = state.pending_moves().all(|status| status.stage == MoveStage::Planned);
     let blocked = if state.rebalance.is_paused {
@@ -78,12 +79,14 @@ struct Observation {
 
 impl Observation {
     fn new(view: ClusterView<'_>, pools: &PoolBytes) -> Self {
-        let (state, classifier) = (view.state, Classifier::new(view));
+        let state = view.state;
+        let classifier = Classifier::new(view);
         let load = |id: &PoolId| {
             Some((*id, state.pools.get(id)?.provisioned_bytes.saturating_sub(state.unfreed_bytes(*id))))
         };
         let mut loads: PoolBytes = pools.keys().filter_map(load).collect();
-        let (mut capacity, mut has_pending_rebuild) = (classifier.capacity(), false);
+        let mut capacity = classifier.capacity();
+        let mut has_pending_rebuild = false;
         for segment in classifier.all_unsettled() {
             let ClassifiedSegment { id, volume, all, keep, evict, .. } = &segment;
             if segment.needs_replica() {
@@ -113,7 +116,8 @@ impl Observation {
 
     /// Returns the loads after `moves`, which have not started.
     fn loads_after(&self, state: &State, moves: &[(ReplicaId, ReplicaMove)]) -> PoolBytes {
-        let (mut loads, dependents) = (self.loads.clone(), Dependents::new(state));
+        let mut loads = self.loads.clone();
+        let dependents = Dependents::new(state);
         for (id, ReplicaMove { segment, to }) in moves {
             if let Some((replica, volume)) =
                 state.replica(*segment, *id).zip(state.volumes.get(&segment.volume))
@@ -146,7 +150,8 @@ impl Reconciler for ReplicaBalancer {
     const INTERVAL: Duration = Duration::from_secs(1);
 
     fn plan(&mut self, view: ClusterView<'_>, elapsed: Duration, ids: &mut IdGenerator) -> Plan {
-        let (state, pools) = (view.state, eligible_pools(view));
+        let state = view.state;
+        let pools = eligible_pools(view);
         if self.pools != pools {
             *self = Self { pools, last_change: elapsed, ..Self::default() };
         }
@@ -161,7 +166,8 @@ impl Reconciler for ReplicaBalancer {
             return plan;
         }
         let is_paused = state.rebalance.is_paused && !state.has_bug(Bug::IgnoreRebalancePause);
-        let (observed, headroom) = (Observation::new(view, &self.pools), headroom(view));
+        let observed = Observation::new(view, &self.pools);
+        let headroom = headroom(view);
         let dependents = Dependents::new(state);
         let with_clones = state.pending_moves().map(|status| MoveStatus {
             bytes: status.bytes + dependents.bytes_in(status.plan.segment, status.from),
@@ -183,7 +189,8 @@ impl Reconciler for ReplicaBalancer {
         let entry = |status: &MoveStatus<'_>| (status.replica, status.plan);
         let mut moves: Vec<_> = waiting.iter().map(entry).collect();
         if is_due && !observed.has_pending_rebuild && !has_followers {
-            (self.last_change, self.revision) = (elapsed, state.revision);
+            self.last_change = elapsed;
+            self.revision = state.revision;
             if !is_running || self.expected != Some(observed.loads_after(state, &moves)) {
                 moves = planner::plan(view, &observed.loads, ITEMS_MAX.saturating_sub(started.len()));
                 self.expected = Some(observed.loads_after(state, &moves));
@@ -201,7 +208,8 @@ impl Reconciler for ReplicaBalancer {
             waiting.retain(|status| is_healthy(view, status.volume, status.segment));
             plan.commands.extend(select(waiting, &started, headroom).take(observed.free_slots).map(|status| {
                 let new = Placement { replica: ReplicaId(ids.generate()), pool: status.plan.to };
-                let (segment, epoch) = (status.plan.segment, status.segment.membership_epoch);
+                let segment = status.plan.segment;
+                let epoch = status.segment.membership_epoch;
                 tracing::info!(%segment, replica = %status.replica, to = state.pool_name(new.pool), "moving replica");
                 Command::PlaceReplica { segment, epoch, new, old: None }
             }));
@@ -213,7 +221,8 @@ impl Reconciler for ReplicaBalancer {
 impl ReplicaBalancer {
     /// Returns whether a move that has not started is still possible, now or after another move of its segment.
     fn is_valid(&self, view: ClusterView<'_>, status: &MoveStatus<'_>, headroom: &PoolBytes) -> bool {
-        let (state, MoveStatus { from, plan, volume, segment, .. }) = (view.state, *status);
+        let state = view.state;
+        let MoveStatus { from, plan, volume, segment, .. } = *status;
         let others = segment.replicas.values().filter(|replica| replica.pool != from);
         let others = others.filter_map(|replica| Location::new(state, replica.pool));
         let usable = segment
@@ -233,7 +242,8 @@ impl ReplicaBalancer {
 /// Returns the command that discards an unfinished copy, unless the segment now needs it to regain its redundancy.
 fn cancel(status: &MoveStatus<'_>) -> Option<Command> {
     let MoveStage::Copying(replica) = status.stage else { return None };
-    let (segment, epoch) = (status.plan.segment, status.segment.membership_epoch);
+    let segment = status.plan.segment;
+    let epoch = status.segment.membership_epoch;
     (status.segment.in_sync().count() >= status.volume.replica_count as usize)
         .then_some(Command::RemoveReplica { segment, epoch, replica })
 }

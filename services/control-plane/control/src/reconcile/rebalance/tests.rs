@@ -37,7 +37,8 @@ impl Model {
     /// Takes the capacity of each pool, in segments.
     fn new(capacities: &[u64]) -> Self {
         let (live_nodes, reports, elapsed, replicas, primaries) = Default::default();
-        let (state, ids) = (State::new(id(0)), IdGenerator::new(1));
+        let state = State::new(id(0));
+        let ids = IdGenerator::new(1);
         let mut model =
             Self { state, live_nodes, reports, ids, elapsed, replicas, primaries, copied_bytes: 0 };
         capacities.iter().for_each(|capacity| _ = model.add_node(*capacity));
@@ -55,10 +56,13 @@ impl Model {
     /// Adds a node. Nodes are assigned to three zones in turn.
     fn add_node(&mut self, segments: u64) -> &mut Pool {
         let number = self.state.nodes.len() as u128 + 1;
-        let (pool, node) = (PoolId(id(number)), NodeId(id(number)));
+        let pool = PoolId(id(number));
+        let node = NodeId(id(number));
         start(&mut self.state, number, number);
         self.state.nodes.get_mut(&node).expect("node exists").topology = zone(number % 3);
-        let (name, class, capacity_bytes) = ("p".to_owned(), "nvme".to_owned(), segments * SEGMENT_BYTES);
+        let name = "p".to_owned();
+        let class = "nvme".to_owned();
+        let capacity_bytes = segments * SEGMENT_BYTES;
         apply_ok(
             &mut self.state,
             Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false },
@@ -117,7 +121,8 @@ impl Model {
 
     /// Completes all copies and frees all removed replicas. Returns the number of copies.
     fn complete_copies(&mut self) -> usize {
-        let (state, mut copies) = (self.state.clone(), 0);
+        let state = self.state.clone();
+        let mut copies = 0;
         for (&id, volume) in &state.volumes {
             for (index, segment) in (0..).zip(&volume.segments) {
                 for (&replica, new) in segment.replicas.iter().filter(|(_, new)| new.in_sync.is_none()) {
@@ -240,7 +245,8 @@ proptest! {
         let mut model = Model::new(&old);
         for (extents, replicas, domain) in volumes {
             model.create(|spec| {
-                (spec.bytes, spec.replica_count) = (extents * EXTENT_BYTES, replicas);
+                spec.bytes = extents * EXTENT_BYTES;
+                spec.replica_count = replicas;
                 spec.domain = Some(domains[domain].clone());
             });
         }
@@ -382,7 +388,8 @@ fn requested_primary_keeps_its_role_and_its_replica() {
     let mut model = Model::new(&[5, 5]);
     for number in 1..=4 {
         model.create(|_| {});
-        let (volume, to) = (VolumeId(id(number)), NodeId(id(1)));
+        let volume = VolumeId(id(number));
+        let to = NodeId(id(1));
         assert!(model.execute(&Request::MoveVolume { volume, to, paths: PathPolicy::Preserve }));
     }
     model.add_node(100);

@@ -25,7 +25,8 @@ fn set_primary(state: &mut State, volume: u128, node: u128) {
 fn change(state: &mut State, volume: u128, replica: ReplicaId, joins: Option<u128>) {
     let segment = SegmentId { volume: VolumeId(id(volume)), index: 0 };
     let volume = &state.volumes[&segment.volume];
-    let (epoch, primary_epoch) = (volume.segments[0].membership_epoch, volume.primary_epoch);
+    let epoch = volume.segments[0].membership_epoch;
+    let primary_epoch = volume.primary_epoch;
     let joins = joins.map(|instance| Instance(id(instance)));
     let primary = volume.primary.expect("volume has a primary");
     let change = InSyncChange { segment, epoch, primary_epoch, replica, joins, is_incomplete: false };
@@ -65,7 +66,8 @@ fn converge(state: &mut State) -> BTreeSet<u128> {
 
 /// Plans one pass with all nodes live.
 fn steps(state: &State) -> Vec<Command> {
-    let (live_nodes, expired) = (nodes([1, 2, 3]), ExpiredOutages::default());
+    let live_nodes = nodes([1, 2, 3]);
+    let expired = ExpiredOutages::default();
     plan_pass(state, &live_nodes, &expired)
 }
 
@@ -82,8 +84,8 @@ fn replicas_of_lost_node_are_rebuilt_with_limited_concurrency() {
         set_primary(&mut state, volume, 1);
         change(&mut state, volume, ReplicaId(id(volume * 10 + 2)), None);
     }
-    let (live_nodes, expired) =
-        (nodes([1, 3]), ExpiredOutages { nodes: nodes([2]), ..ExpiredOutages::default() });
+    let live_nodes = nodes([1, 3]);
+    let expired = ExpiredOutages { nodes: nodes([2]), ..ExpiredOutages::default() };
     let commands = plan_pass(&state, &live_nodes, &expired);
     assert_eq!(commands.len(), REBUILDS_MAX);
     for command in commands {
@@ -120,7 +122,9 @@ fn absent_replica_stays_until_lost_blocks_are_gone() {
 
 #[test]
 fn slow_replica_is_rebuilt_after_the_delay_but_not_on_a_slow_node() {
-    let (mut state, live_nodes, delay) = (cluster(1), nodes([1, 2, 3]), Duration::from_secs(60));
+    let mut state = cluster(1);
+    let live_nodes = nodes([1, 2, 3]);
+    let delay = Duration::from_secs(60);
     let impair =
         |node| Command::SetImpairment { node: NodeId(id(node)), impairment: Some(Impairment::Network) };
     let mut rebuild = Rebuild::new(Some(delay));
@@ -142,7 +146,8 @@ fn slow_replica_is_rebuilt_after_the_delay_but_not_on_a_slow_node() {
 
 #[test]
 fn rebuilds_in_a_slow_pool_do_not_block_others() {
-    let (mut state, volumes) = (cluster(REBUILDS_MAX as u128 + 1), 1..=REBUILDS_MAX as u128 + 1);
+    let mut state = cluster(REBUILDS_MAX as u128 + 1);
+    let volumes = 1..=REBUILDS_MAX as u128 + 1;
     for volume in volumes {
         set_primary(&mut state, volume, 1);
         change(&mut state, volume, ReplicaId(id(volume * 10 + 2)), None);
@@ -216,10 +221,13 @@ fn last_in_sync_replica_on_missing_device_is_kept() {
     let mut state = cluster(1);
     set_primary(&mut state, 1, 1);
     change(&mut state, 1, ReplicaId(id(11)), None);
-    let (device, pool, path) = (DeviceId(id(5)), PoolId(id(2)), "/dev/x".to_owned());
+    let device = DeviceId(id(5));
+    let pool = PoolId(id(2));
+    let path = "/dev/x".to_owned();
     apply_ok(&mut state, Command::SetDevice { device, pool, path, is_missing: true, capacity_bytes: 0 });
     apply_ok(&mut state, Command::DrainDevice { device, replicas: Some([ReplicaId(id(12))].into()) });
-    let (live_nodes, expired) = (nodes([1, 2, 3]), ExpiredOutages::default());
+    let live_nodes = nodes([1, 2, 3]);
+    let expired = ExpiredOutages::default();
     assert_eq!(plan_pass(&state, &live_nodes, &expired), []);
 }
 
@@ -279,8 +287,8 @@ fn lost_replica_on_primary_is_removed_after_switchover() {
     apply_ok(&mut state, command);
     change(&mut state, 1, new.replica, Some(3));
     change(&mut state, 1, ReplicaId(id(11)), None);
-    let (live_nodes, expired) =
-        (nodes([1, 2, 3]), ExpiredOutages { pools: [PoolId(id(1))].into(), ..ExpiredOutages::default() });
+    let live_nodes = nodes([1, 2, 3]);
+    let expired = ExpiredOutages { pools: [PoolId(id(1))].into(), ..ExpiredOutages::default() };
     apply_ok(&mut state, Command::SetReplicaCount { volume: VolumeId(id(1)), replica_count: 2 });
     assert_ne!(reconcile_at(&mut state, 0, &[]), [] as [u128; 0]);
     let commands = plan_pass(&state, &live_nodes, &expired);
@@ -298,7 +306,8 @@ fn concurrent_drains_respect_replica_limit() {
         add_pool(&mut state, number, number);
     }
     set_primary(&mut state, 1, 1);
-    let (live_nodes, expired) = (nodes([1, 2, 3, 4, 5]), ExpiredOutages::default());
+    let live_nodes = nodes([1, 2, 3, 4, 5]);
+    let expired = ExpiredOutages::default();
     apply_ok(&mut state, Command::SetReplicaCount { volume: VolumeId(id(1)), replica_count: 3 });
     let mut placements = Vec::new();
     for pass in 0..12 {
@@ -354,7 +363,8 @@ fn replica_on_primary_waits_for_switchover() {
 fn device_drain_moves_replicas() {
     let mut state = cluster(1);
     set_primary(&mut state, 1, 1);
-    let (device, pool) = (DeviceId(id(7)), PoolId(id(2)));
+    let device = DeviceId(id(7));
+    let pool = PoolId(id(2));
     let set_device =
         |is_missing| Command::SetDevice { device, pool, path: "x".to_owned(), is_missing, capacity_bytes: 0 };
     apply_ok(&mut state, set_device(false));
@@ -409,7 +419,8 @@ fn replica_count_changes_are_reconciled() {
 fn class_change_migrates_replicas() {
     let mut state = cluster(1);
     set_primary(&mut state, 1, 1);
-    let (volume, live_nodes) = (VolumeId(id(1)), nodes([1, 2, 3]));
+    let volume = VolumeId(id(1));
+    let live_nodes = nodes([1, 2, 3]);
     let class = Some("archive".to_owned());
     let desired = VolumeUpdate { class: Some(class.clone()), ..VolumeUpdate::default() };
     let rejection =
@@ -417,8 +428,11 @@ fn class_change_migrates_replicas() {
     assert!(rejection.contains("class archive"), "{rejection}");
     // Add archive pools on the primary node and on node 3.
     for (pool, node) in [(11, 1), (13, 3)] {
-        let (pool, node) = (PoolId(id(pool)), NodeId(id(node)));
-        let (name, class, capacity_bytes) = ("slow".to_owned(), "archive".to_owned(), 1 << 40);
+        let pool = PoolId(id(pool));
+        let node = NodeId(id(node));
+        let name = "slow".to_owned();
+        let class = "archive".to_owned();
+        let capacity_bytes = 1 << 40;
         apply_ok(
             &mut state,
             Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false },
@@ -438,8 +452,10 @@ fn sole_replica_moves_within_primary_node() {
     steps(&state).into_iter().for_each(|command| apply_ok(&mut state, command));
     assert_eq!(pools(&state), [1].into());
     for (pool, node) in [(11, 1), (13, 3)] {
-        let (pool, node) = (PoolId(id(pool)), NodeId(id(node)));
-        let (name, class) = ("slow".to_owned(), "archive".to_owned());
+        let pool = PoolId(id(pool));
+        let node = NodeId(id(node));
+        let name = "slow".to_owned();
+        let class = "archive".to_owned();
         // The pool on the primary node has the most capacity.
         let capacity_bytes = if pool == PoolId(id(11)) { 1 << 50 } else { 1 << 40 };
         let set = Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false };
@@ -500,7 +516,8 @@ fn mirror() -> State {
 
 #[test]
 fn failure_domain_change_spreads_a_mirror_over_nodes() {
-    let (mut state, volume) = (mirror(), VolumeId(id(1)));
+    let mut state = mirror();
+    let volume = VolumeId(id(1));
     let before = state.volumes[&volume].clone();
     set_scheduling(&mut state, 3, SchedulingState::Ready);
     apply_ok(&mut state, Command::SetFailureDomain { volume, domain: FailureDomain::Node });
@@ -517,7 +534,8 @@ fn failure_domain_change_spreads_a_mirror_over_nodes() {
 fn device_of_a_mirror_is_replaced_within_the_node() {
     let mut state = mirror();
     add_pool(&mut state, 21, 1);
-    let (device, pool) = (DeviceId(id(7)), PoolId(id(1)));
+    let device = DeviceId(id(7));
+    let pool = PoolId(id(1));
     apply_ok(
         &mut state,
         Command::SetDevice { device, pool, path: "x".to_owned(), is_missing: false, capacity_bytes: 0 },

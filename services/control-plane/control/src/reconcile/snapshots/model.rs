@@ -77,12 +77,15 @@ impl Model {
 
     /// Resizes a node's pool, or adds the node.
     pub(super) fn set_capacity(&mut self, number: u128, segments: u64) {
-        let (pool, node) = (PoolId(id(number)), NodeId(id(number)));
+        let pool = PoolId(id(number));
+        let node = NodeId(id(number));
         if !self.state.nodes.contains_key(&node) {
             start(&mut self.state, number, number);
             self.live_nodes.insert(node);
         }
-        let (name, class, capacity_bytes) = ("p".to_owned(), "nvme".to_owned(), segments * SEGMENT_BYTES);
+        let name = "p".to_owned();
+        let class = "nvme".to_owned();
+        let capacity_bytes = segments * SEGMENT_BYTES;
         self.apply(Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false })
             .expect("set pool");
     }
@@ -94,7 +97,8 @@ impl Model {
     /// Applies and checks a command. A batched one must have a single item, or be certain to succeed.
     pub(super) fn apply(&mut self, command: Command) -> Result<(), Rejection> {
         self.state.now_ms = self.now_ms();
-        let (before, entry) = (self.state.clone(), Entry { now_ms: self.now_ms(), request: None, command });
+        let before = self.state.clone();
+        let entry = Entry { now_ms: self.now_ms(), request: None, command };
         let result = apply(&mut self.state, &entry).and_then(|outcome| match outcome {
             Outcome::Items(items) => items.into_iter().try_for_each(|item| item.map(drop)),
             Outcome::Done => Ok(()),
@@ -158,7 +162,8 @@ impl Model {
 
     /// Requests a snapshot, which is named after its ID.
     pub(super) fn request(&mut self, volumes: &[VolumeId]) -> Result<SnapshotId, Rejection> {
-        let (snapshot, volumes) = (SnapshotId(self.ids.generate()), volumes.iter().copied().collect());
+        let snapshot = SnapshotId(self.ids.generate());
+        let volumes = volumes.iter().copied().collect();
         self.change(SnapshotChange::Create {
             snapshot,
             name: snapshot.to_string(),
@@ -210,8 +215,8 @@ impl Model {
         let Proposer { primary, epoch: primary_epoch, .. } =
             self.proposer(segment.volume).ok_or(Rejection::NotPrimary(segment.volume))?;
         let record = self.state.segment(segment).expect("segment exists");
-        let (epoch, (replica, _)) =
-            (record.membership_epoch, record.replica_in(pool).expect("replica exists"));
+        let epoch = record.membership_epoch;
+        let (replica, _) = record.replica_in(pool).expect("replica exists");
         let joins = joins.then(|| self.state.nodes[&NodeId(pool.0)].instance);
         let changes =
             vec![InSyncChange { segment, epoch, primary_epoch, replica, joins, is_incomplete: false }];
@@ -238,7 +243,8 @@ impl Model {
             }
         }
         self.seal(id);
-        let (history, segments) = (&self.state.volumes[&id].history, self.usage(id));
+        let history = &self.state.volumes[&id].history;
+        let segments = self.usage(id);
         let is_due = history.revision != history.reported_revision && history.cut.is_none();
         let next = match history.flatten {
             Some(CopyStage::Copying) => Some(SnapshotChange::ReportCopied { proposer }),
@@ -253,7 +259,8 @@ impl Model {
     }
 
     fn plan<R: Reconciler>(&mut self, select: impl FnOnce(&mut Self) -> R) -> R {
-        let (mut reconciler, now_ms) = (select(self), self.now_ms());
+        let mut reconciler = select(self);
+        let now_ms = self.now_ms();
         let view = ClusterView { now_ms, ..view(&self.state, &self.live_nodes) };
         let plan = reconciler.plan(view, self.elapsed, &mut self.ids);
         self.blocked.extend(plan.blocked);
@@ -325,8 +332,8 @@ impl Model {
                 let local = record.segments.iter().filter_map(|segment| segment.replica_in(PoolId(node.0)));
                 let stored_replicas: BTreeMap<ReplicaId, _> =
                     local.map(|(id, item)| (id, item.pool)).collect();
-                let (epoch, as_of) =
-                    (record.primary_epoch, Revision { incarnation: 1, revision: state.revision });
+                let epoch = record.primary_epoch;
+                let as_of = Revision { incarnation: 1, revision: state.revision };
                 let record = Some(VolumeRecord { as_of, volume: record.clone() });
                 Some(VolumeReport { volume, epoch, fence: None, record, stored_replicas })
             };

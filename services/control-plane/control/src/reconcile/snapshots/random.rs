@@ -68,7 +68,8 @@ impl Run {
 
     /// Makes a request, which may well be impossible.
     fn operate(&mut self) -> Option<()> {
-        let (has_room, count) = (self.model.state.volumes.len() < VOLUMES_MAX, self.replica_count());
+        let has_room = self.model.state.volumes.len() < VOLUMES_MAX;
+        let count = self.replica_count();
         let segments = 1 + self.below(3);
         if self.model.state.volumes.len() < 2 {
             return self.model.create(segments, count).ok().map(|volume| self.add(volume));
@@ -80,7 +81,8 @@ impl Run {
                 self.model.request(&group[..1 + segments as usize % 2]).ok().map(drop)
             }
             4..8 if has_room => {
-                let (source, variant) = (self.snapshot()?, self.below(6));
+                let source = self.snapshot()?;
+                let variant = self.below(6);
                 let clone = self.model.clone_snapshot(source, |spec| match variant {
                     0 => spec.access = Access::ReadOnly,
                     1 => spec.bytes = Some(segments * SEGMENT_BYTES),
@@ -140,7 +142,8 @@ impl Run {
 
     /// Takes the next step in granting and revoking the access of a host.
     fn advance_host(&mut self, volume: VolumeId) -> Option<()> {
-        let (record, host) = (&self.model.state.volumes[&volume], "h".to_owned());
+        let record = &self.model.state.volumes[&volume];
+        let host = "h".to_owned();
         let command = if record.hosts.contains(&host) {
             Command::RevokeHost { volume, host }
         } else if record.revoking_hosts.contains(&host) {
@@ -162,7 +165,8 @@ impl Run {
     }
 
     fn inject_fault(&mut self) -> Option<()> {
-        let (node, volume) = (self.node(), self.volume()?);
+        let node = self.node();
+        let volume = self.volume()?;
         let count = self.model.state.volumes[&volume].segments.len() as u64;
         let segment = SegmentId { volume, index: self.below(count) as u32 };
         let record = self.model.state.segment(segment)?.clone();
@@ -195,7 +199,8 @@ impl Run {
                 self.model.set_in_sync(segment, info.pool, false).ok()?;
                 self.model.request(&[volume]).ok()?;
                 self.model.seal(volume);
-                let (from, epoch) = (NodeId(info.pool.0), self.model.state.volumes[&volume].primary_epoch);
+                let from = NodeId(info.pool.0);
+                let epoch = self.model.state.volumes[&volume].primary_epoch;
                 let lost = self.model.state.nodes.keys().copied().filter(|node| *node != from).collect();
                 self.model
                     .apply(Command::AcceptDataLoss { volume, epoch, from, lost, failed_pools: [].into() })
@@ -241,7 +246,8 @@ impl Run {
     /// Ends all faults, then loses or drains nodes, and checks that every volume recovers.
     fn evacuate(&mut self) -> Result<(), String> {
         for number in 1..=u128::from(NODES) {
-            let (node, scheduling) = (NodeId(id(number)), SchedulingState::Ready);
+            let node = NodeId(id(number));
+            let scheduling = SchedulingState::Ready;
             self.model.live_nodes.insert(node);
             self.model.set_capacity(number, 400);
             self.model.apply(Command::SetScheduling { node, scheduling }).expect("uncordon node");
@@ -264,7 +270,8 @@ impl Run {
     }
 
     fn check_settled(&mut self, empty: &[NodeId]) -> Result<(), String> {
-        let (has_settled, state) = (self.model.settle(), &self.model.state);
+        let has_settled = self.model.settle();
+        let state = &self.model.state;
         let unsettled = state.volumes.iter().find(|(_, volume)| {
             pending_segments(state, volume) > 0
                 || volume.primary.is_none_or(|primary| empty.contains(&primary.node))
@@ -331,14 +338,16 @@ fn variable<T: FromStr<Err: Debug>>(name: &str) -> Option<T> {
 fn start(seed: u64) -> Run {
     let mut model = Model::new(&[[8, 16, 60][seed as usize % 3]; NODES as usize]);
     model.state.bugs = variable("ASHLAR_BUGS").unwrap_or(Bugs::NONE);
-    let (rng, backup) = (Xoshiro256PlusPlus::seed_from_u64(seed), model.state.clone());
+    let rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+    let backup = model.state.clone();
     Run { model, rng, replicas_min: 1 + (seed % 2) as u32, backup, rows: BTreeMap::new() }
 }
 
 /// `ASHLAR_SEEDS` sets a higher number of runs, and `ASHLAR_SEED` selects one.
 #[test]
 fn random_operations_keep_the_rules_and_converge() {
-    let (only, mut seen) = (variable("ASHLAR_SEED"), BTreeSet::new());
+    let only = variable("ASHLAR_SEED");
+    let mut seen = BTreeSet::new();
     for seed in only.map_or(0..variable("ASHLAR_SEEDS").unwrap_or(30), |seed| seed..seed + 1) {
         let mut run = start(seed);
         assert_eq!(run.operate_with_faults(), Ok(()), "seed {seed}");

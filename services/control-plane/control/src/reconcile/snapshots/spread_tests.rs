@@ -41,8 +41,10 @@ fn create_clones(model: &mut Model, source: SnapshotRef, (count, burst): (usize,
 fn clone_with_more_replicas_or_another_class_is_flattened_and_moved() {
     let (mut model, source) = cluster(&[20; 4]);
     for number in [3, 4] {
-        let (pool, node, name, class) =
-            (PoolId(id(number)), NodeId(id(number)), "p".to_owned(), "ssd".to_owned());
+        let pool = PoolId(id(number));
+        let node = NodeId(id(number));
+        let name = "p".to_owned();
+        let class = "ssd".to_owned();
         let capacity_bytes = 20 * SEGMENT_BYTES;
         model
             .apply(Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false })

@@ -98,9 +98,11 @@ fn group_is_ready_after_its_last_seal_and_aborted_by_any_new_epoch() {
 #[test]
 fn creation_is_idempotent_by_name() {
     let (mut model, volume) = cluster(&[20, 20], 2);
-    let (other, source) = (model.create(1, 2).expect("create volume"), model.snapshot(volume));
+    let other = model.create(1, 2).expect("create volume");
+    let source = model.snapshot(volume);
     let again = |model: &mut Model, volume| {
-        let (snapshot, name) = (SnapshotId(id(9)), source.snapshot.to_string());
+        let snapshot = SnapshotId(id(9));
+        let name = source.snapshot.to_string();
         model.change(SnapshotChange::Create { snapshot, name, volumes: [volume].into(), schedule: None })
     };
     assert_eq!((again(&mut model, volume), states(&model, volume).len()), (Ok(()), 1));
@@ -109,8 +111,9 @@ fn creation_is_idempotent_by_name() {
     assert_eq!((again(&mut model, reverted), states(&model, reverted).len()), (Ok(()), 0));
     model.upgrade();
     assert_eq!((again(&mut model, other), states(&model, other).len()), (Ok(()), 1));
-    let (snapshot, name, volumes) =
-        (SnapshotId(id(10)), source.snapshot.to_string(), [reverted, other].into());
+    let snapshot = SnapshotId(id(10));
+    let name = source.snapshot.to_string();
+    let volumes = [reverted, other].into();
     let group = model.change(SnapshotChange::Create { snapshot, name, volumes, schedule: None });
     assert!(matches!(group, Err(Rejection::AlreadyExists(_))), "two snapshots do not make a group");
 }
@@ -122,8 +125,8 @@ fn snapshot_reserves_the_worst_case_until_the_primary_reports() {
     assert_eq!(provisioned(&model), 2 * PACKED_BYTES);
     model.seal(volume);
     assert_eq!(provisioned(&model), PACKED_BYTES + HELD_BYTES);
-    let (proposer, revision) =
-        (model.proposer(volume).expect("primary"), model.state.volumes[&volume].history.revision);
+    let proposer = model.proposer(volume).expect("primary");
+    let revision = model.state.volumes[&volume].history.revision;
     let report = |revision, held_bytes, cells| SnapshotChange::ReportUsage {
         proposer,
         revision,
@@ -162,7 +165,8 @@ fn limits_are_enforced() {
     let deepest = model.clone_snapshot(source, |_| {}).expect("every snapshot can be cloned");
     assert!(matches!(refusal(model.request(&[deepest])), SnapshotError::TooManyAncestors(_)));
     let history = &mut model.state.volumes.get_mut(&volume).expect("volume exists").history;
-    let (first, layers) = (history.snapshots[&Layer(0)].clone(), 0..SNAPSHOTS_MAX as u32);
+    let first = history.snapshots[&Layer(0)].clone();
+    let layers = 0..SNAPSHOTS_MAX as u32;
     history.head = Layer(layers.end);
     history.snapshots = BTreeMap::from_iter(layers.map(|layer| (Layer(layer), first.clone()))).into();
     assert!(matches!(refusal(model.request(&[volume])), SnapshotError::TooManySnapshots(_)));
@@ -187,9 +191,12 @@ fn small_volume_provisions_packs_only_for_shards_with_data() {
 
 #[test]
 fn families_must_fit_the_devices_of_their_pool() {
-    let (mut model, pool) = (Model::new(&[20]), PoolId(id(1)));
+    let mut model = Model::new(&[20]);
+    let pool = PoolId(id(1));
     let add_device = |model: &mut Model, number, mib: u64| {
-        let (device, path, capacity_bytes) = (DeviceId(id(number)), String::new(), mib << 20);
+        let device = DeviceId(id(number));
+        let path = String::new();
+        let capacity_bytes = mib << 20;
         let command = Command::SetDevice { device, pool, path, is_missing: false, capacity_bytes };
         model.apply(command).expect("add device");
     };
@@ -307,8 +314,8 @@ fn flatten_releases_a_deleted_source() {
     model.execute(&Request::DeleteVolume { volume: leaf }).expect("delete volume");
     model.change(flatten).expect("start flatten");
     assert!(matches!(refusal(model.clone_snapshot(own, |_| {})), SnapshotError::Flattening(_)));
-    let (proposer, segment) =
-        (model.proposer(clone).expect("primary"), SegmentId { volume: clone, index: 0 });
+    let proposer = model.proposer(clone).expect("primary");
+    let segment = SegmentId { volume: clone, index: 0 };
     assert!(model.change(SnapshotChange::DropAncestors { proposer }).is_err(), "nothing has been copied");
     model.set_in_sync(segment, PoolId(id(2)), false).expect("evict replica");
     model.change(SnapshotChange::ReportCopied { proposer }).expect("report copy");
@@ -328,9 +335,11 @@ fn flatten_releases_a_deleted_source() {
 #[test]
 fn revert_keeps_identity_size_settings_and_snapshots() {
     let (mut model, volume) = cluster(&[20, 20, 20], 2);
-    let (older, newer) = (model.snapshot(volume), model.snapshot(volume));
+    let older = model.snapshot(volume);
+    let newer = model.snapshot(volume);
     update(&mut model, volume, |update| {
-        (update.bytes, update.hosts) = (Some(2 * SEGMENT_BYTES), Some(["h".to_owned()].into()));
+        update.bytes = Some(2 * SEGMENT_BYTES);
+        update.hosts = Some(["h".to_owned()].into());
         update.io_limits.iops = Some(5);
     })
     .expect("update volume");
@@ -402,7 +411,8 @@ fn source_of_a_clone_keeps_its_new_replica_in_a_slow_pool() {
     let source = model.snapshot(root);
     let clone = model.clone_snapshot(source, |_| {}).expect("clone snapshot");
     model.set_capacity(3, 20);
-    let (node, impairment) = (NodeId(id(3)), Some(Impairment::CpuStarved));
+    let node = NodeId(id(3));
+    let impairment = Some(Impairment::CpuStarved);
     model.apply(Command::SetImpairment { node, impairment }).expect("impair node");
     drain(&mut model, 1).expect("drain node");
     for pass in 0..10 {
@@ -418,8 +428,10 @@ fn source_of_a_clone_keeps_its_new_replica_in_a_slow_pool() {
 fn add_node(model: &mut Model, node: u128, count: u64, segments: u64) {
     model.set_capacity(node, count * segments);
     for number in 0..u128::from(count) {
-        let (device, pool) = (DeviceId(id(100 * node + number)), PoolId(id(node)));
-        let (path, capacity_bytes) = (String::new(), segments * SEGMENT_BYTES);
+        let device = DeviceId(id(100 * node + number));
+        let pool = PoolId(id(node));
+        let path = String::new();
+        let capacity_bytes = segments * SEGMENT_BYTES;
         let command = Command::SetDevice { device, pool, path, is_missing: false, capacity_bytes };
         model.apply(command).expect("add device");
     }
@@ -496,7 +508,8 @@ fn lost_device_is_replaced_in_its_pool_for_the_whole_family() {
     let source = model.snapshot(root);
     let clone = model.clone_snapshot(source, |_| {}).expect("clone snapshot");
     model.fail_over();
-    let (pool, device) = (PoolId(id(2)), DeviceId(id(2)));
+    let pool = PoolId(id(2));
+    let device = DeviceId(id(2));
     let [parent, child] = [root, clone].map(|volume| SegmentId { volume, index: 0 });
     let replica =
         |model: &Model, segment| model.state.segment(segment).and_then(|item| item.replica_in(pool));
@@ -508,10 +521,11 @@ fn lost_device_is_replaced_in_its_pool_for_the_whole_family() {
     model.apply(invalidate).expect("invalidate replica");
     assert!(replica(&model, child).is_some_and(|(_, replica)| replica.is_blank));
     assert!(matches!(refusal(model.set_in_sync(child, pool, true)), SnapshotError::SourceNotInSync { .. }));
-    let (proposer, epoch) =
-        (model.proposer(clone).expect("primary"), model.state.volumes[&clone].segments[0].membership_epoch);
+    let proposer = model.proposer(clone).expect("primary");
+    let epoch = model.state.volumes[&clone].segments[0].membership_epoch;
     let members = [(pool, model.state.nodes[&NodeId(pool.0)].instance)].into();
-    let (primary, sets) = (proposer.primary, vec![UnwrittenSet { members, segments: [(0, epoch)].into() }]);
+    let primary = proposer.primary;
+    let sets = vec![UnwrittenSet { members, segments: [(0, epoch)].into() }];
     let replace =
         Command::ReplaceUnwrittenSets { volume: clone, primary, primary_epoch: proposer.epoch, sets };
     assert!(matches!(refusal(model.apply(replace)), SnapshotError::SourceNotInSync { .. }));
@@ -534,7 +548,8 @@ fn source_is_rebuilt_while_a_clone_has_its_only_data_on_the_lost_node() {
     let source = model.snapshot(root);
     let clone = model.clone_snapshot(source, |spec| spec.replica_count = Some(1)).expect("clone snapshot");
     assert_eq!(model.pools(clone), [1].into());
-    let (before, lost) = (model.state.clone(), NodeId(id(1)));
+    let before = model.state.clone();
+    let lost = NodeId(id(1));
     model.live_nodes.remove(&lost);
     model.restore(&before, |_| before.clone());
     assert!(model.settle());
@@ -597,7 +612,8 @@ fn data_loss_deletes_only_missed_snapshots_and_spares_clones() {
 #[test]
 fn adoption_reconciles_records_of_different_ages() {
     let (mut model, root) = cluster(&[20, 20], 2);
-    let (backup, source) = (model.state.clone(), model.snapshot(root));
+    let backup = model.state.clone();
+    let source = model.snapshot(root);
     let before_revert = model.state.clone();
     let reverted = model.revert(root, source).expect("revert volume");
     model.fail_over();
@@ -714,7 +730,8 @@ fn schedule_keeps_its_newest_snapshots_across_a_revert() {
 fn leader_deletes_an_abandoned_temporary_snapshot() {
     let (mut model, volume) = cluster(&[20], 1);
     model.snapshot(volume);
-    let (snapshot, name) = (SnapshotId(id(1)), format!("{TEMPORARY_PREFIX}1"));
+    let snapshot = SnapshotId(id(1));
+    let name = format!("{TEMPORARY_PREFIX}1");
     let create = SnapshotChange::Create { snapshot, name, volumes: [volume].into(), schedule: None };
     model.change(create).expect("request snapshot");
     model.seal(volume);

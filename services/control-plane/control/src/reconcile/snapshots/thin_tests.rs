@@ -30,7 +30,8 @@ fn provisioned(model: &Model) -> u64 {
 
 /// Returns the reports of a node whose pool has `used` segments allocated.
 fn reports(model: &mut Model, used: u64, shared: Option<SharedSpace>) -> Reports {
-    let (mut reports, node) = (report_usage(&mut model.state, 1, used * SEGMENT_BYTES), NodeId(id(1)));
+    let mut reports = report_usage(&mut model.state, 1, used * SEGMENT_BYTES);
+    let node = NodeId(id(1));
     let mut report = reports.latest(node).expect("the node has reported").0.clone();
     report.summary.shared_space.extend(shared.map(|shared| (pool(), shared)));
     for device in report.summary.devices.values_mut() {
@@ -147,7 +148,8 @@ fn reverts_are_not_limited_by_depth_although_their_snapshots_are_kept() {
 fn revert_in_place_needs_no_capacity_and_keeps_hosts_out_until_it_has_finished() {
     let (mut model, volume) = cluster(4, 3);
     let source = model.snapshot(volume);
-    let (before, old_primary) = (provisioned(&model), model.proposer(volume).expect("primary"));
+    let before = provisioned(&model);
+    let old_primary = model.proposer(volume).expect("primary");
     model.change(SnapshotChange::RevertInPlace { source }).expect("start revert");
     assert_eq!(provisioned(&model), before);
     model

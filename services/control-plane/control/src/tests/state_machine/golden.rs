@@ -72,7 +72,8 @@ fn check_state(level: FeatureLevel) {
         }
     }
     for Row { key, value } in state.rows().expect("serialize rows") {
-        let (key, value) = (String::from_utf8_lossy(&key), String::from_utf8_lossy(&value));
+        let key = String::from_utf8_lossy(&key);
+        let value = String::from_utf8_lossy(&value);
         writeln!(text, "{key}\t{value}").expect("write to string");
     }
     let path = path(&format!("level-{level}.rows"));

@@ -203,7 +203,8 @@ proptest! {
             for (number, event) in (old + 1..).zip(state.events.range(old + 1..)) {
                 prop_assert_eq!((*event.0, event.1.revision), (number, state.revision));
             }
-            let (old, new) = (epochs(&before), epochs(&state));
+            let old = epochs(&before);
+            let new = epochs(&state);
             for (key, epoch) in &new {
                 prop_assert!(old.get(key).is_none_or(|before| before <= epoch), "epoch of {:?} decreased", key);
             }
@@ -218,7 +219,8 @@ proptest! {
                     let volume = state.volumes.get(&volume)?;
                     Some((volume.segments.get(index as usize)?.in_sync().count(), volume.replica_count as usize))
                 };
-                let (old, new) = (count(&before), count(&state));
+                let old = count(&before);
+                let new = count(&state);
                 prop_assert!(old == new || new.is_some_and(|(in_sync, desired)| in_sync >= desired));
             }
             for (id, pool) in &state.pools {
@@ -342,7 +344,8 @@ fn fixture() -> (State, VolumeId, [ReplicaId; 2], Primary) {
     let mut state = State::new(Uuid::nil());
     let mut apply_ok = |command| assert_eq!(apply(&mut state, &entry(command)), Ok(Outcome::Done));
     for number in 0..2 {
-        let (node, instance) = (NodeId(uuid(1, number)), Instance(uuid(5, number)));
+        let node = NodeId(uuid(1, number));
+        let instance = Instance(uuid(5, number));
         apply_ok(Command::RegisterNode {
             member: MemberId(1),
             node,
@@ -410,7 +413,8 @@ fn change(
 #[test]
 fn batch_does_not_undo_a_concurrent_removal() {
     let (mut state, volume, [first, second], primary) = fixture();
-    let (segment, primary_epoch) = (SegmentId { volume, index: 0 }, state.volumes[&volume].primary_epoch);
+    let segment = SegmentId { volume, index: 0 };
+    let primary_epoch = state.volumes[&volume].primary_epoch;
     let confirm = |(epoch, replica)| {
         let joins = state.volumes[&volume].segments[0].replicas[&replica].in_sync;
         InSyncChange { segment, epoch, primary_epoch, replica, joins, is_incomplete: false }
@@ -500,7 +504,8 @@ fn deleted_volume_stays_provisioned_until_freed() {
 fn capacity_is_provisioned_in_whole_extents() {
     const MIB: u64 = 1 << 20;
     let (mut state, ..) = fixture();
-    let (pool, volume) = (PoolId(uuid(2, 0)), VolumeId(uuid(3, 9)));
+    let pool = PoolId(uuid(2, 0));
+    let volume = VolumeId(uuid(3, 9));
     let create = |volume, replica, bytes| Command::CreateVolume {
         volume,
         name: format!("{volume}"),
@@ -568,9 +573,11 @@ fn takeover_with_volatile_caches_requires_all_replicas() {
     for is_volatile in [false, true] {
         let (mut state, volume, [first, second], _) = fixture();
         for number in 0..2 {
-            let (node, class) = (NodeId(uuid(1, number)), "nvme".to_owned());
-            let (pool, name, capacity_bytes) =
-                (PoolId(uuid(2, number)), "fast".to_owned(), 4 * SEGMENT_BYTES);
+            let node = NodeId(uuid(1, number));
+            let class = "nvme".to_owned();
+            let pool = PoolId(uuid(2, number));
+            let name = "fast".to_owned();
+            let capacity_bytes = 4 * SEGMENT_BYTES;
             let pool = Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile };
             let started = Command::RegisterNode {
                 member: MemberId(1),
@@ -630,7 +637,8 @@ fn invalidated_replica_is_unusable_until_rebuilt() {
     let current = Instance(uuid(5, 1));
     let late = change(&mut state, primary, (volume, 2), second, Some(current));
     assert_eq!(late, Err(Rejection::StaleEpoch { epoch: 3 }));
-    let (from, lost) = (NodeId(uuid(1, 1)), BTreeSet::from([primary.node]));
+    let from = NodeId(uuid(1, 1));
+    let lost = BTreeSet::from([primary.node]);
     let accept = entry(Command::AcceptDataLoss { volume, epoch: 1, from, lost, failed_pools: [].into() });
     assert!(matches!(apply(&mut state, &accept), Err(Rejection::Invalid(_))));
     assert_eq!(change(&mut state, primary, (volume, 3), second, Some(current)), Ok(4));

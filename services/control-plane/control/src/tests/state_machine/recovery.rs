@@ -87,12 +87,16 @@ fn restored(backup: &State, last: &State, nodes: &NodeModel, bug: Bug) -> State 
         assert_eq!((result, state.check_invariants()), (Ok(Outcome::Done), Ok(())));
     };
     for (&node, Node { name, instance, .. }) in &last.nodes {
-        let (name, instance, member) = (name.clone(), *instance, MemberId(10));
-        let (addresses, topology) = (Vec::new(), BTreeMap::new());
+        let name = name.clone();
+        let instance = *instance;
+        let member = MemberId(10);
+        let addresses = Vec::new();
+        let topology = BTreeMap::new();
         apply_ok(Command::RegisterNode { node, name, instance, member, addresses, topology });
     }
     for (&pool, Pool { node, name, class, capacity_bytes, .. }) in &last.pools {
-        let (name, class) = (name.clone(), class.clone());
+        let name = name.clone();
+        let class = class.clone();
         apply_ok(Command::SetPool {
             pool,
             node: *node,
@@ -110,7 +114,8 @@ fn restored(backup: &State, last: &State, nodes: &NodeModel, bug: Bug) -> State 
 
 /// Checks that no volume or in-sync set was lost and that no epoch was reused.
 fn check(last: &State, restored: &State, except: &BTreeSet<VolumeId>) -> Result<(), String> {
-    let (before, after) = (epochs(last), epochs(restored));
+    let before = epochs(last);
+    let after = epochs(restored);
     for (key, epoch) in before.iter().filter(|((id, _), _)| !except.contains(id)) {
         match after.get(key) {
             None => return Err(format!("{key:?} is lost")),
@@ -141,7 +146,8 @@ proptest! {
     fn restored_control_plane_adopts_node_state(
         commands in prop::collection::vec(command(), 1..120), backed_up in 0..120usize,
     ) {
-        let (mut state, mut nodes) = (State::new(Uuid::nil()), NodeModel::default());
+        let mut state = State::new(Uuid::nil());
+        let mut nodes = NodeModel::default();
         let mut backup = state.clone();
         for (number, command) in commands.into_iter().enumerate() {
             let before = state.clone();
@@ -163,7 +169,8 @@ proptest! {
 /// Builds a backup that predates a primary epoch change and a replica falling out of sync.
 fn stale_backup() -> (State, State, NodeModel, VolumeId) {
     let (mut state, volume, [_, second], primary) = fixture();
-    let (backup, mut nodes) = (state.clone(), NodeModel::default());
+    let backup = state.clone();
+    let mut nodes = NodeModel::default();
     assert_eq!(change(&mut state, primary, (volume, 1), second, None), Ok(2));
     let moves = vec![PrimaryChange {
         volume,
@@ -180,7 +187,8 @@ fn stale_backup() -> (State, State, NodeModel, VolumeId) {
 #[test]
 fn replica_removed_after_the_backup_gets_a_tombstone() {
     let (backup, last, mut nodes, volume) = stale_backup();
-    let (removed, (&pool, info)) = (ReplicaId(uuid(5, 99)), last.pools.iter().next().expect("a pool exists"));
+    let removed = ReplicaId(uuid(5, 99));
+    let (&pool, info) = last.pools.iter().next().expect("a pool exists");
     nodes.stored_replicas.entry((info.node, volume)).or_default().insert(removed, pool);
     let state = restored(&backup, &last, &nodes, Bug::None);
     let tombstones: Vec<_> = state.tombstones.values().flat_map(BTreeMap::keys).collect();
@@ -215,7 +223,8 @@ fn adoption_waits_until_nodes_report_or_are_marked_lost() {
     assert!(matches!(remove, Err(Rejection::InUse(_))), "{remove:?}");
     assert_eq!(apply(&mut state, &entry(Command::MarkNodeLost { node: second })), Ok(Outcome::Done));
     assert_eq!(state.check_invariants(), Ok(()));
-    let (old, new) = (&last.volumes[&volume], &state.volumes[&volume]);
+    let old = &last.volumes[&volume];
+    let new = &state.volumes[&volume];
     assert!(
         new.primary_epoch > old.primary_epoch && new.primary.is_none(),
         "the previous primary has not registered yet"
@@ -251,11 +260,16 @@ fn stale_replica_is_not_adopted_while_reports_are_pending() {
     state.reset_for_recovery(1, (MemberId(9), initial_member), ClusterChange::Restored);
     let [drained, dead, third, fourth] = [0, 1, 2, 3].map(|number| NodeId(uuid(1, number)));
     let register = |state: &mut State, node, number| {
-        let (name, instance, member) = (format!("n{number}"), Instance(uuid(5, number)), MemberId(10));
-        let (addresses, topology) = (Vec::new(), BTreeMap::new());
+        let name = format!("n{number}");
+        let instance = Instance(uuid(5, number));
+        let member = MemberId(10);
+        let addresses = Vec::new();
+        let topology = BTreeMap::new();
         let register = Command::RegisterNode { node, name, instance, member, addresses, topology };
-        let (pool, capacity_bytes) = (PoolId(uuid(2, number)), 4 * SEGMENT_BYTES);
-        let (name, class) = ("fast".to_owned(), "nvme".to_owned());
+        let pool = PoolId(uuid(2, number));
+        let capacity_bytes = 4 * SEGMENT_BYTES;
+        let name = "fast".to_owned();
+        let class = "nvme".to_owned();
         let pool = Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false };
         for command in [register, pool] {
             assert_eq!(apply(state, &entry(command)), Ok(Outcome::Done));
@@ -278,8 +292,8 @@ fn stale_replica_is_not_adopted_while_reports_are_pending() {
         |state: &mut State, node, (revision, known): (u64, &Volume), stored_replicas: Option<ReplicaId>| {
             let record = VolumeRecord { as_of: Revision { incarnation: 0, revision }, volume: known.clone() };
             let with_pool = |id| (id, known.segments[0].replicas[&id].pool);
-            let (epoch, stored_replicas) =
-                (known.primary_epoch, stored_replicas.into_iter().map(with_pool).collect());
+            let epoch = known.primary_epoch;
+            let stored_replicas = stored_replicas.into_iter().map(with_pool).collect();
             let volumes =
                 vec![VolumeReport { volume, epoch, fence: None, record: Some(record), stored_replicas }];
             assert_eq!(
@@ -316,9 +330,13 @@ fn node_missing_from_backup_is_marked_lost_by_pool_id() {
     let [survivor, lost] = [0, 1].map(|number| NodeId(uuid(1, number)));
     let pool_of = |node| last.pools.iter().find(|(_, pool)| pool.node == node).expect("node has a pool");
     let Node { name, instance, .. } = last.nodes[&survivor].clone();
-    let (addresses, topology, member) = (Vec::new(), BTreeMap::new(), MemberId(10));
+    let addresses = Vec::new();
+    let topology = BTreeMap::new();
+    let member = MemberId(10);
     let (pool, Pool { name: pool_name, class, capacity_bytes, .. }) = pool_of(survivor);
-    let (pool_name, class, capacity_bytes) = (pool_name.clone(), class.clone(), *capacity_bytes);
+    let pool_name = pool_name.clone();
+    let class = class.clone();
+    let capacity_bytes = *capacity_bytes;
     let set_pool = Command::SetPool {
         pool: *pool,
         node: survivor,

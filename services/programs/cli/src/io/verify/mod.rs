@@ -240,8 +240,10 @@ fn verify(args: &VerifyArgs, attached: &SessionHandle, seed: u64) -> Outcome<Ver
     let config = args.worker_config(attached, seed)?;
     let state = args.open_state(attached, &config)?;
     let done = ByteCounter::default();
-    let (worker_config, floors, newest, worker_done) =
-        (config.clone(), state.floors, state.newest_sent, done.clone());
+    let worker_config = config.clone();
+    let floors = state.floors;
+    let newest = state.newest_sent;
+    let worker_done = done.clone();
     attached.run(move || async move {
         worker::install(worker_config, floors, newest, worker_done);
         Ok(())
@@ -259,7 +261,8 @@ fn verify(args: &VerifyArgs, attached: &SessionHandle, seed: u64) -> Outcome<Ver
         Phase::Write => None,
     };
     let longest_pause_seconds = attached.run(|| async { worker::longest_pause() })?.as_secs_f64();
-    let (offset, length) = (run.config.offset, run.config.length);
+    let offset = run.config.offset;
+    let length = run.config.length;
     Ok(VerifyReport { seed, offset, length, longest_pause_seconds, write, check })
 }
 
@@ -276,7 +279,8 @@ struct Run<'a> {
 /// Returns whether the start of a range, which is aligned to logical blocks, holds only zeros or a verify pattern.
 pub(super) fn is_unused(attached: &SessionHandle, offset: u64, length: u64) -> Outcome<bool> {
     let action = attached.error_context("probing for existing data in");
-    let (lba_bytes, transfer_max) = (attached.info.block_bytes, attached.info.transfer_max.max(BLOCK));
+    let lba_bytes = attached.info.block_bytes;
+    let transfer_max = attached.info.transfer_max.max(BLOCK);
     let length = length.min(PROBE_BYTES).next_multiple_of(lba_bytes);
     attached.run(move || async move {
         let mut at = 0;
@@ -353,7 +357,8 @@ impl Run<'_> {
     }
 
     fn check(&mut self) -> Outcome<Findings> {
-        let (order, before) = (self.pass_order(self.newest), self.done.bytes());
+        let order = self.pass_order(self.newest);
+        let before = self.done.bytes();
         let total = Some(self.config.length);
         let findings =
             self.run_with_progress("checking", total, before, move || worker::check_pass(order))?;
@@ -376,11 +381,14 @@ impl Run<'_> {
     {
         let ended = Arc::new(AtomicBool::new(false));
         let watcher = {
-            let (ended, done, cores) = (Arc::clone(&ended), self.done.clone(), self.attached.cores());
+            let ended = Arc::clone(&ended);
+            let done = self.done.clone();
+            let cores = self.attached.cores();
             let mut file = self.file.take();
             std::thread::spawn(move || {
                 let progress = Progress::new(label, total);
-                let (mut saved, mut result) = (Instant::now(), Ok(()));
+                let mut saved = Instant::now();
+                let mut result = Ok(());
                 while !ended.load(Ordering::Acquire) {
                     progress.set(done.bytes() - before);
                     if saved.elapsed() >= SAVE_INTERVAL && result.is_ok() {

@@ -55,7 +55,8 @@ impl PassOrder {
 
     fn permute(&self, number: u64, keys: &[u64; ROUNDS]) -> u64 {
         let mask = (1_u64 << self.half_bits) - 1;
-        let (mut left, mut right) = ((number >> self.half_bits) & mask, number & mask);
+        let mut left = (number >> self.half_bits) & mask;
+        let mut right = number & mask;
         for key in keys {
             let mixed = (right ^ key).wrapping_mul(0x9E37_79B9_7F4A_7C15);
             (left, right) = (right, left ^ ((mixed ^ (mixed >> 32)) & mask));

@@ -236,8 +236,10 @@ impl Worker {
         let pass = Rc::new(Cell::new(PassResult::Complete));
         let tasks: Vec<_> = (0..self.config.depth)
             .map(|_| {
-                let (worker, order, work, pass) =
-                    (Rc::clone(&self), order.clone(), work.clone(), Rc::clone(&pass));
+                let worker = Rc::clone(&self);
+                let order = order.clone();
+                let work = work.clone();
+                let pass = Rc::clone(&pass);
                 spawn_join(async move {
                     while worker.failed.borrow().is_none() {
                         if deadline.is_some_and(|deadline| now() >= deadline) {
@@ -291,7 +293,8 @@ impl Worker {
             ));
             return Err(action.failed(&error));
         }
-        let (first, count) = ((offset - self.config.offset) / BLOCK, bytes / BLOCK);
+        let first = (offset - self.config.offset) / BLOCK;
+        let count = bytes / BLOCK;
         self.acknowledge(first, count, generation)?;
         self.done.add(bytes);
         Ok(())
