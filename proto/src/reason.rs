@@ -10,12 +10,12 @@ use tonic_types::{ErrorDetails, StatusExt};
 pub const DOMAIN: &str = "ashlar.io";
 
 macro_rules! reasons {
-    ($($(#[$doc:meta])+ $name:ident = $text:literal, $code:ident;)+) => {
+    ($($(#[$doc:meta])* $name:ident = $text:literal, $code:ident;)+) => {
         /// Machine-readable reason for a rejected request.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         #[non_exhaustive]
         pub enum Reason {
-            $($(#[$doc])+ $name,)+
+            $($(#[$doc])* $name,)+
         }
 
         impl Reason {
@@ -44,9 +44,7 @@ reasons! {
     InvalidField = "INVALID_FIELD", InvalidArgument;
     /// The named resource does not exist.
     NoSuchResource = "NO_SUCH_RESOURCE", NotFound;
-    /// The volume is in use.
     VolumeInUse = "VOLUME_IN_USE", FailedPrecondition;
-    /// The device is in use.
     DeviceInUse = "DEVICE_IN_USE", FailedPrecondition;
     /// The device cannot be used.
     DeviceUnusable = "DEVICE_UNUSABLE", FailedPrecondition;
@@ -78,7 +76,6 @@ reasons! {
     QuorumLost = "QUORUM_LOST", FailedPrecondition;
     /// The node holds replicas or is the primary of a volume.
     NodeInUse = "NODE_IN_USE", FailedPrecondition;
-    /// The node is draining.
     NodeDraining = "NODE_DRAINING", FailedPrecondition;
     /// The request came from a different cluster.
     OtherCluster = "OTHER_CLUSTER", PermissionDenied;

@@ -16,7 +16,6 @@ use crate::queue::IoQueue;
 /// One association: the controller and its connected queues.
 #[derive(Debug)]
 pub struct Association {
-    /// The controller.
     pub controller: Controller,
     /// The I/O queues, all on the current core.
     pub queues: Vec<IoQueue>,

@@ -47,7 +47,6 @@ pub struct ControllerInfo {
     pub cap: Cap,
     /// Version.
     pub vs: Vs,
-    /// Identify Controller.
     pub identify: Box<IdentifyController>,
     /// Maximum data transfer size in bytes (MDTS), or `u32::MAX` if unlimited.
     pub transfer_max: u32,

@@ -31,13 +31,11 @@ impl Payload {
         self.buffer.len()
     }
 
-    /// Returns whether the payload is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.buffer.is_empty()
     }
 
-    /// Returns the payload's bytes.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         &self.buffer

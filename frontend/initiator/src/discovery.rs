@@ -22,7 +22,6 @@ const ATTEMPTS: u32 = 16;
 pub struct DiscoveryLog {
     /// Generation counter.
     pub generation: u64,
-    /// Entries.
     pub entries: Vec<DiscoveryEntry>,
 }
 

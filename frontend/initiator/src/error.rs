@@ -18,7 +18,6 @@ pub struct CommandError {
     pub field: StatusField,
     /// Dwords 0 and 1 of the completion. For Connect, they identify the invalid parameter.
     pub result: u64,
-    /// The command's opcode.
     pub opcode: u8,
 }
 
@@ -175,7 +174,6 @@ pub enum ProtocolError {
     /// An ICResp that is malformed or does not match the request.
     #[error("invalid ICResp: {field} is {value}, expected {expected}")]
     IcResp {
-        /// The field.
         field: &'static str,
         /// The received value.
         value: u32,

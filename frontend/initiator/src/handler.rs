@@ -16,12 +16,10 @@ use crate::slot::Owner;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Token(pub u64);
 
-/// A completed command.
 #[derive(Debug)]
 pub struct CompletedCommand {
     /// The token given at submission.
     pub token: Token,
-    /// The command's outcome.
     pub outcome: Outcome,
     /// Dwords 0 and 1 of the completion.
     pub result: u64,

@@ -9,7 +9,6 @@ use crate::error::ProtocolError;
 
 /// Header bytes of every PDU that comes after ICResp.
 pub(crate) const HEADER_BYTES: usize = 24;
-/// Bytes of a digest.
 pub(crate) const DIGEST_BYTES: usize = 4;
 
 pub(crate) const C2H_TERM_REQ: u8 = 0x03;
@@ -37,7 +36,6 @@ pub(crate) enum DataFlags {
     LastWithSuccess,
 }
 
-/// A PDU's header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PduHeader {
     Response { cid: u16, result: u64, sqhd: u16, status: u16 },

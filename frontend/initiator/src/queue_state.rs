@@ -66,7 +66,6 @@ struct PendingR2t {
     remaining: u32,
 }
 
-/// State of a queue.
 #[derive(Debug)]
 pub(crate) struct QueueState {
     negotiated: NegotiatedParams,

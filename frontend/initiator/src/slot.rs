@@ -24,9 +24,7 @@ pub(crate) fn index_of(cid: u16) -> usize {
 pub(crate) enum Owner {
     /// The future was dropped, or the slot is free.
     Detached,
-    /// The handler.
     Handler(Token),
-    /// A future.
     Future(Option<Waker>),
 }
 

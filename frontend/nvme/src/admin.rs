@@ -20,7 +20,6 @@ pub struct IdentifyCommand {
     pub cnssid: u16,
     /// Command set identifier.
     pub csi: u8,
-    /// UUID index.
     pub uuid_index: u8,
 }
 
@@ -69,7 +68,6 @@ pub enum RetainEvent {
 /// Unit of the log page offset (OT).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum OffsetType {
-    /// Bytes.
     Bytes,
     /// Index of a list's entry.
     Index,
@@ -94,7 +92,6 @@ pub struct GetLogPageCommand {
     pub ot: OffsetType,
     /// Command set identifier.
     pub csi: u8,
-    /// UUID index.
     pub uuid_index: u8,
 }
 

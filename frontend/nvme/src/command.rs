@@ -104,7 +104,6 @@ impl Sqe {
         self.flags = (self.flags & !0b11) | fused.code();
     }
 
-    /// Sets PSDT.
     pub fn set_psdt(&mut self, psdt: Psdt) {
         self.flags = (self.flags & 0b0011_1111) | (psdt.code() << 6);
     }
@@ -187,7 +186,6 @@ impl Cqe {
         CommandId(self.cid.get())
     }
 
-    /// The queue.
     #[must_use]
     pub fn queue(&self) -> Qid {
         Qid(self.sqid.get())

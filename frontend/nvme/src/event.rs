@@ -10,7 +10,6 @@ coded! {
         Error = 0,
         /// SMART / health status.
         Smart = 1,
-        /// Notice.
         Notice = 2,
         /// Immediate; no log to read.
         Immediate = 3,
@@ -43,7 +42,6 @@ macro_rules! events {
             /// All known events.
             pub const ALL: &'static [AsyncEvent] = &[$(AsyncEvent::$name,)+];
 
-            /// Returns the event type.
             #[must_use]
             pub const fn event_type(self) -> EventType {
                 match self { $(AsyncEvent::$name => EventType::$ty,)+ }
@@ -78,21 +76,16 @@ macro_rules! events {
 }
 
 events! {
-    /// Diagnostic failure.
     DiagnosticFailure = Error, 0x02, ErrorInformation;
-    /// Persistent internal error.
     PersistentInternalError = Error, 0x03, ErrorInformation;
-    /// Transient internal error.
     TransientInternalError = Error, 0x04, ErrorInformation;
     /// NVM subsystem reliability.
     SubsystemReliability = Smart, 0x00, Smart;
     /// Temperature threshold passed.
     TemperatureThreshold = Smart, 0x01, Smart;
-    /// Spare below threshold.
     SpareBelowThreshold = Smart, 0x02, Smart;
     /// Namespace attribute changed: read the changed namespace list.
     NamespaceAttributeChanged = Notice, 0x00, ChangedNamespaces;
-    /// Firmware activation starting.
     FirmwareActivationStarting = Notice, 0x01, FirmwareSlot;
     /// Asymmetric namespace access change: read the ANA log.
     AnaChange = Notice, 0x03, Ana;

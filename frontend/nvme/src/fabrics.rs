@@ -78,7 +78,6 @@ impl ConnectCommand {
         c
     }
 
-    /// The attributes.
     #[must_use]
     pub fn attributes(&self) -> ConnectAttributes {
         ConnectAttributes(self.cattr)
@@ -152,23 +151,14 @@ pub enum InvalidParameter {
 }
 
 impl InvalidParameter {
-    /// RECFMT.
     pub const RECFMT: InvalidParameter = InvalidParameter::Command { ipo: 40 };
-    /// QID.
     pub const QID: InvalidParameter = InvalidParameter::Command { ipo: 42 };
-    /// SQSIZE.
     pub const SQSIZE: InvalidParameter = InvalidParameter::Command { ipo: 44 };
-    /// CATTR.
     pub const CATTR: InvalidParameter = InvalidParameter::Command { ipo: 46 };
-    /// KATO.
     pub const KATO: InvalidParameter = InvalidParameter::Command { ipo: 48 };
-    /// HOSTID.
     pub const HOSTID: InvalidParameter = InvalidParameter::Data { ipo: 0 };
-    /// CNTLID.
     pub const CNTLID: InvalidParameter = InvalidParameter::Data { ipo: 16 };
-    /// SUBNQN.
     pub const SUBNQN: InvalidParameter = InvalidParameter::Data { ipo: 256 };
-    /// HOSTNQN.
     pub const HOSTNQN: InvalidParameter = InvalidParameter::Data { ipo: 512 };
 
     /// DW0: IPO in bits 15:0, IATTR in bits 23:16.
@@ -222,7 +212,6 @@ pub enum PropertySize {
 pub struct PropertyCommand {
     /// 7Fh.
     pub opcode: u8,
-    /// Flags.
     pub flags: u8,
     /// Command identifier.
     pub cid: U16,
@@ -284,7 +273,6 @@ impl PropertyCommand {
 pub struct DisconnectCommand {
     /// 7Fh.
     pub opcode: u8,
-    /// Flags.
     pub flags: u8,
     /// Command identifier.
     pub cid: U16,

@@ -7,19 +7,12 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 coded! {
     /// FID: feature identifiers.
     FeatureId: u8, "FID" {
-        /// Arbitration.
         Arbitration = 0x01,
-        /// Power management.
         PowerManagement = 0x02,
-        /// LBA range type.
         LbaRangeType = 0x03,
-        /// Temperature threshold.
         TemperatureThreshold = 0x04,
-        /// Error recovery.
         ErrorRecovery = 0x05,
-        /// Volatile write cache.
         VolatileWriteCache = 0x06,
-        /// Number of queues.
         NumberOfQueues = 0x07,
         /// Interrupt coalescing; not over Fabrics.
         InterruptCoalescing = 0x08,
@@ -29,19 +22,15 @@ coded! {
         WriteAtomicity = 0x0A,
         /// Asynchronous event configuration.
         AsyncEventConfiguration = 0x0B,
-        /// Autonomous power state transition.
         AutonomousPowerStateTransition = 0x0C,
         /// Host memory buffer; not over Fabrics.
         HostMemoryBuffer = 0x0D,
-        /// Timestamp.
         Timestamp = 0x0E,
-        /// Keep alive timer.
         KeepAliveTimer = 0x0F,
         /// Host controlled thermal management.
         HostControlledThermal = 0x10,
         /// Non-operational power state configuration.
         NonOperationalPowerState = 0x11,
-        /// Read recovery level.
         ReadRecoveryLevel = 0x12,
         /// Predictable latency mode configuration.
         PredictableLatencyConfiguration = 0x13,
@@ -49,23 +38,16 @@ coded! {
         PredictableLatencyWindow = 0x14,
         /// LBA status information report interval.
         LbaStatusInterval = 0x15,
-        /// Host behavior support.
         HostBehaviorSupport = 0x16,
-        /// Sanitize configuration.
         SanitizeConfiguration = 0x17,
         /// Endurance group event configuration.
         EnduranceGroupEvent = 0x18,
         /// I/O command set profile.
         IoCommandSetProfile = 0x19,
-        /// Spinup control.
         SpinupControl = 0x1A,
-        /// Software progress marker.
         SoftwareProgressMarker = 0x80,
-        /// Host identifier.
         HostIdentifier = 0x81,
-        /// Reservation notification mask.
         ReservationNotificationMask = 0x82,
-        /// Reservation persistence.
         ReservationPersistence = 0x83,
         /// Namespace write protection configuration.
         NamespaceWriteProtection = 0x84,
@@ -75,11 +57,8 @@ coded! {
 coded! {
     /// SEL: selects the feature value to return.
     Select: u8, "SEL" {
-        /// Current.
         Current = 0,
-        /// Default.
         Default = 1,
-        /// Saved.
         Saved = 2,
         /// Supported capabilities; DW0 is [`SupportedCapabilities`].
         SupportedCapabilities = 3,
@@ -89,11 +68,8 @@ coded! {
 bits! {
     /// DW0 of Get Features with SEL 3.
     SupportedCapabilities: u32 {
-        /// Saveable.
         saveable, with_saveable: 0..1 as bool;
-        /// Namespace specific.
         namespace_specific, with_namespace_specific: 1..1 as bool;
-        /// Changeable.
         changeable, with_changeable: 2..1 as bool;
     }
 }

@@ -89,7 +89,6 @@ const UUID_PREFIX: &str = "nqn.2014-08.org.nvmexpress:uuid:";
 /// Error parsing an NQN.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NqnError {
-    /// The NQN is empty.
     #[error("the NQN is empty")]
     Empty,
     /// Longer than [`NQN_MAX`] bytes, or a field without its terminator.

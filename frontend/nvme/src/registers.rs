@@ -22,7 +22,6 @@ coded! {
 }
 
 impl Property {
-    /// Returns the size of the property.
     #[must_use]
     pub const fn size(self) -> PropertySize {
         match self {
@@ -99,7 +98,6 @@ impl Vs {
 coded! {
     /// CC.SHN: shutdown notification.
     Shn: u8, "SHN" {
-        /// None.
         None = 0,
         /// Normal shutdown.
         Normal = 1,

@@ -34,7 +34,6 @@ pub enum DecodeError {
 pub trait Wire: FromBytes + IntoBytes + Immutable + KnownLayout + Unaligned + Sized {
     /// The specification's name of the structure, for messages.
     const NAME: &'static str;
-    /// Size in bytes.
     const SIZE: usize = size_of::<Self>();
 
     /// Borrows the structure at the start of `bytes`.

@@ -32,7 +32,6 @@ impl LbaSize {
         }
     }
 
-    /// Returns the size in bytes.
     pub const fn bytes(self) -> u32 {
         1 << self.shift()
     }
@@ -134,7 +133,6 @@ impl Default for HostAccess {
 /// An NVM subsystem.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subsystem {
-    /// Subsystem NQN.
     pub nqn: Nqn,
     /// Serial number, at most 20 ASCII characters.
     pub serial: String,
@@ -183,7 +181,6 @@ pub struct Inventory {
     pub discovery_security: Arc<SecurityPolicy>,
     /// The hash functions and groups with which hosts may authenticate.
     pub dhchap_algorithms: Arc<Algorithms>,
-    /// Portals.
     pub portals: Vec<Portal>,
     /// Subsystems exported by other targets.
     pub remote_subsystems: Arc<BTreeMap<Nqn, RemoteSubsystem>>,

@@ -39,13 +39,10 @@ pub struct DiskGeometry {
 /// Type of a disk operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskOperation {
-    /// A read.
     Read,
-    /// A write.
     Write,
     /// A flush of the volatile cache.
     Flush,
-    /// A discard.
     Discard,
 }
 

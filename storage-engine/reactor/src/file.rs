@@ -36,9 +36,7 @@ pub struct OpenOptions {
 /// The type of an open file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileKind {
-    /// A regular file.
     Regular,
-    /// A block device.
     BlockDevice,
 }
 

@@ -33,7 +33,6 @@ impl Topology {
         Self { root: root.into() }
     }
 
-    /// Returns the node of a CPU.
     pub fn cpu_node(&self, cpu: usize) -> Option<NumaNode> {
         entries(&self.root.join(format!("devices/system/cpu/cpu{cpu}")))
             .find_map(|entry| name_after(&entry, "node")?.parse().ok().map(NumaNode))

@@ -25,7 +25,6 @@ const EXTENTS_MAX: usize = 256;
 pub struct ChangedBlocks {
     /// The replica's commit watermark when it began to track.
     pub since: Version,
-    /// The blocks.
     pub blocks: BlockSet,
 }
 

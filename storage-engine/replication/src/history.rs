@@ -36,7 +36,6 @@ pub type Ancestry = BTreeMap<u32, Vec<Ancestor>>;
 /// An extent of an ancestor that a clone could not read on some replica (SNAPSHOTS H9).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CorruptAncestor {
-    /// The ancestor's volume.
     pub volume: Uuid,
     /// Index of the segment in the volume.
     pub segment: u32,

@@ -38,16 +38,10 @@ type ExcludedDelta = fn(&HistoryState) -> Option<Delta>;
 pub enum SnapshotError {
     /// The snapshot is not in this core's history. It was deleted or aborted, or has not been adopted yet.
     #[error("the primary has no snapshot in layer {layer}")]
-    NotFound {
-        /// The snapshot's layer.
-        layer: Layer,
-    },
+    NotFound { layer: Layer },
     /// The step is out of order, or the hold ended before the switch.
     #[error("failed to cut the snapshot in layer {layer}: writes were not held; abort it and take a new one")]
-    Refused {
-        /// The snapshot's layer.
-        layer: Layer,
-    },
+    Refused { layer: Layer },
     /// Without ancestors, a volume in layer 0 would count as plain, and its packs would be ignored.
     #[error("failed to drop the ancestors of a clone: it is still written in layer 0; raise its head first")]
     InBaseLayer,

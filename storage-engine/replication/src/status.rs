@@ -127,13 +127,11 @@ impl ResyncStatus {
 /// Replication state of a segment replica.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ReplicaState {
-    /// In sync.
     InSync,
     /// Failed, but its removal from the in-sync set is not committed yet. Writes are blocked (PROTOCOL R2).
     RemovalPending(ReplicaFailure),
     /// Being resynced or rebuilt.
     Resyncing {
-        /// Progress of the resync.
         progress: ResyncStatus,
         /// The original failure or that of the last resync attempt, if this core observed it.
         failure: Option<ReplicaFailure>,

@@ -171,7 +171,6 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         self.open_segments().flat_map(|(_, segment)| segment.shards.values().cloned()).collect()
     }
 
-    /// Returns the volume's layout.
     pub fn layout(&self) -> Layout {
         self.layout
     }

@@ -212,7 +212,6 @@ impl Simulation {
         this
     }
 
-    /// Returns the seed.
     pub fn seed(&self) -> u64 {
         self.inner.seed
     }

@@ -20,7 +20,6 @@ pub enum Zone {
     Root,
     /// The ring of journal blocks.
     Journal,
-    /// Headers of slabs.
     SlabHeader,
     /// Pages of the extent table.
     TablePage,
@@ -31,7 +30,6 @@ pub enum Zone {
 }
 
 impl Zone {
-    /// All zones.
     pub const ALL: [Self; 8] = [
         Self::Superblock,
         Self::Catalog,
@@ -77,7 +75,6 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// All faults.
     pub const ALL: [Self; 6] = [
         Self::ReadErrorOnce,
         Self::ReadErrorUntilWritten,
@@ -130,9 +127,7 @@ pub struct Entry {
     pub zones: &'static [Zone],
     /// The faults that this row covers.
     pub faults: &'static [Fault],
-    /// The guarantee with one replica.
     pub one_replica: Guarantee,
-    /// The guarantee with two replicas.
     pub two_replicas: Guarantee,
     /// Rationale for the guarantees.
     pub reason: &'static str,

@@ -34,7 +34,6 @@ pub enum Violation {
     /// A read returned a value that the block can no longer hold.
     #[error("block {block} read as {read:?}, expected one of {possible:?} (D1, D2)")]
     Stale {
-        /// The block.
         block: u64,
         /// The value returned.
         read: Value,
@@ -44,7 +43,6 @@ pub enum Violation {
     /// A read returned data that was never written to the block.
     #[error("block {block} read as garbage, expected one of {possible:?} (D4)")]
     Garbage {
-        /// The block.
         block: u64,
         /// The permitted values.
         possible: Vec<Value>,
@@ -52,7 +50,6 @@ pub enum Violation {
     /// In-sync replicas differ while no I/O is in flight.
     #[error("block {block} differs between in-sync replicas: {values:?} (D3)")]
     Diverged {
-        /// The block.
         block: u64,
         /// The value on each replica.
         values: Vec<Option<Value>>,

@@ -26,7 +26,6 @@ pub enum Event {
     },
     /// An operation was submitted to a disk.
     Submitted {
-        /// The device.
         device: Rc<str>,
         /// Number of the operation on this device.
         id: u64,
@@ -39,7 +38,6 @@ pub enum Event {
     },
     /// A disk operation completed.
     Completed {
-        /// The device.
         device: Rc<str>,
         /// Number of the operation on this device.
         id: u64,
@@ -48,7 +46,6 @@ pub enum Event {
     },
     /// A device fault was injected or cleared.
     Fault {
-        /// The device.
         device: Rc<str>,
         /// Description of the fault.
         message: String,

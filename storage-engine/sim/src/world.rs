@@ -33,7 +33,6 @@ impl SimWorld {
         Self { simulation, process }
     }
 
-    /// Returns the simulation.
     pub fn simulation(&self) -> &Simulation {
         &self.simulation
     }

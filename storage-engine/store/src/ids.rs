@@ -11,7 +11,6 @@ pub const EXTENT_BLOCKS: u32 = 1024;
 /// A segment of a volume. Volume ids are never reused (PROTOCOL R10).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SegmentId {
-    /// The volume.
     pub volume: Uuid,
     /// Index of the segment in the volume.
     pub index: u32,
@@ -27,7 +26,6 @@ impl fmt::Display for SegmentId {
 /// count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardId {
-    /// The segment.
     pub segment: SegmentId,
     /// Index of the shard in the segment.
     pub index: u32,
@@ -42,7 +40,6 @@ impl fmt::Display for ShardId {
 /// Logical identifier of an extent, independent of its physical location.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ExtentId {
-    /// The segment.
     pub segment: SegmentId,
     /// Index of the extent in the segment.
     pub index: u32,
@@ -187,7 +184,6 @@ impl Blocks {
         Some(Self { first: self.first, count: self.count + next.count })
     }
 
-    /// Returns the first block.
     pub const fn first(self) -> u32 {
         self.first as u32
     }

@@ -97,7 +97,6 @@ pub struct Engine<P: Platform> {
 }
 
 impl<P: Platform> Engine<P> {
-    /// Returns the platform.
     pub fn platform(&self) -> &P {
         &self.platform
     }

@@ -132,7 +132,6 @@ pub enum DeviceError {
          is still listed, then reformat it with `ashlar device add --force --pool {requested} PATH`"
     )]
     PoolMismatch {
-        /// The device.
         device: Uuid,
         /// The pool in its superblock.
         pool: String,

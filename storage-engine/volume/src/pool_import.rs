@@ -21,13 +21,11 @@ use crate::state_backup::{DeviceBackup, read_all};
 /// The records of a pool, to be merged into the node state.
 #[derive(Debug)]
 pub struct ImportedPool {
-    /// Pool ID.
     pub id: Uuid,
     /// The pool's name on this node.
     pub name: String,
     /// All devices of the pool, including absent ones.
     pub devices: BTreeSet<Uuid>,
-    /// The replicas in the pool.
     pub replicas: BTreeMap<SegmentId, ReplicaState>,
     /// The previous owner's state, which has the pending deletions.
     pub previous: State,

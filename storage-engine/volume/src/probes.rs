@@ -25,7 +25,6 @@ pub const PROBE_OPERATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Writes per flush, so that a slow flush is noticed but a normal one does not dominate.
 const WRITES_PER_FLUSH: u32 = 64;
 
-/// The result of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProbeResult {
     /// Mean latency of the operation that is in flight at a random moment. Unlike the plain mean, it reflects rare long

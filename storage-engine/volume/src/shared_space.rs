@@ -18,7 +18,6 @@ use crate::space::EXTENT_BYTES;
 /// Volumes, and the bytes that are provisioned for them in one pool.
 #[derive(Debug, Clone, Default)]
 pub struct VolumeSet {
-    /// The volumes.
     pub volumes: BTreeSet<Uuid>,
     /// The sum over their replicas in the pool.
     pub provisioned_bytes: u64,

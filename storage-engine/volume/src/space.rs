@@ -42,7 +42,6 @@ pub enum HeadSpace {
 /// The space that is provisioned for a replica of a segment with snapshots or ancestors (CONTROL C33).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LayeredSpace {
-    /// The space for the head.
     pub head: HeadSpace,
     /// The extents that thick snapshots hold.
     pub held_extents: u64,

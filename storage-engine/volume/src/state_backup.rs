@@ -56,7 +56,6 @@ const REVISION_JUMP: u64 = 1 << 40;
 /// A device's owner and the state backup found on it.
 #[derive(Debug)]
 pub struct DeviceBackup {
-    /// The device's path.
     pub path: PathBuf,
     /// Device ID.
     pub device: Uuid,

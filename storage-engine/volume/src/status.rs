@@ -43,12 +43,9 @@ pub struct ReplicaStatus {
     pub degraded_s: Option<f64>,
 }
 
-/// Status of a volume.
 #[derive(Debug, Clone, PartialEq)]
 pub struct VolumeStatus {
-    /// Volume name.
     pub name: String,
-    /// Volume ID.
     pub id: String,
     /// Size in bytes.
     pub provisioned_bytes: u64,
@@ -74,7 +71,6 @@ pub struct VolumeStatus {
     pub arbitrated_blocks: u64,
     /// Blocks copied by resyncs and rebuilds.
     pub copied_blocks: u64,
-    /// Scrub progress.
     pub scrub: ScrubProgress,
 }
 
@@ -112,16 +108,13 @@ pub struct ScrubProgress {
     pub ended_s: Option<u64>,
 }
 
-/// Status of a device.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct DeviceStatus {
-    /// Device ID.
     pub id: String,
     /// Current or last known path.
     pub path: String,
     /// Pool name.
     pub pool: String,
-    /// Pool ID.
     pub pool_id: Uuid,
     /// Bytes of extents that hold data.
     pub used_bytes: u64,
@@ -164,9 +157,7 @@ type CoreReport = (CoreStatus, BTreeMap<ReplicaId, u64>);
 /// The control plane's description of a volume.
 #[derive(Debug)]
 pub struct VolumeSpec {
-    /// Volume ID.
     pub id: Uuid,
-    /// Volume name.
     pub name: String,
     /// Size in bytes.
     pub bytes: u64,
@@ -187,7 +178,6 @@ pub struct VolumeSpec {
 pub struct ReplicaSpec {
     /// Segment index.
     pub segment: u32,
-    /// Replica ID.
     pub id: Uuid,
     /// Display name of the pool.
     pub pool: String,

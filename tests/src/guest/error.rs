@@ -42,7 +42,6 @@ pub enum GuestError {
     /// The guest did not send the expected message in time.
     #[error("guest {name} timed out after {timeout:?}; last output:\n{tail}\n({log:?})")]
     TimedOut {
-        /// The guest's name.
         name: String,
         /// The timeout, measured from the guest's start.
         timeout: Duration,
@@ -54,7 +53,6 @@ pub enum GuestError {
     /// The guest's script failed, or the guest exited unexpectedly.
     #[error("guest {name}: {problem}; last output:\n{tail}\n({log:?})")]
     Failed {
-        /// The guest's name.
         name: String,
         /// Description of the failure.
         problem: String,

@@ -19,7 +19,6 @@ pub use source::Source;
 /// A rule violation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
-    /// The rule.
     pub rule: Rule,
     /// The file, relative to the repository.
     pub path: String,

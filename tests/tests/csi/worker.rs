@@ -79,7 +79,6 @@ pub(crate) struct Claim {
 }
 
 impl Claim {
-    /// Returns the staging path.
     pub(crate) fn staging_path(&self) -> String {
         format!("/kubelet/staged-{}", self.volume)
     }

@@ -15,15 +15,10 @@ use zeroize::Zeroizing;
 pub enum DhGroup {
     /// No key exchange.
     Null = 0,
-    /// ffdhe2048.
     Ffdhe2048 = 1,
-    /// ffdhe3072.
     Ffdhe3072 = 2,
-    /// ffdhe4096.
     Ffdhe4096 = 3,
-    /// ffdhe6144.
     Ffdhe6144 = 4,
-    /// ffdhe8192.
     Ffdhe8192 = 5,
 }
 

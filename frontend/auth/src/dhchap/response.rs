@@ -16,9 +16,7 @@ use crate::policy::TlsCredential;
 /// The two names in a Connect command. Every response is bound to both.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Parties {
-    /// Host NQN.
     pub host: Nqn,
-    /// Subsystem NQN.
     pub subsystem: Nqn,
 }
 

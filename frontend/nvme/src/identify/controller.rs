@@ -278,15 +278,11 @@ pub mod ctratt {
     pub const HOST_ID_128: u32 = 1 << 0;
     /// Non-operational power state permissive mode.
     pub const NOPSPM: u32 = 1 << 1;
-    /// NVM sets.
     pub const NVM_SETS: u32 = 1 << 2;
-    /// Endurance groups.
     pub const ENDURANCE_GROUPS: u32 = 1 << 4;
     /// Traffic based keep alive.
     pub const TBKAS: u32 = 1 << 6;
-    /// Namespace granularity.
     pub const NAMESPACE_GRANULARITY: u32 = 1 << 7;
-    /// UUID list.
     pub const UUID_LIST: u32 = 1 << 9;
     /// Extended LBA formats.
     pub const ELBAS: u32 = 1 << 15;
@@ -300,7 +296,6 @@ pub mod oacs {
     pub const FORMAT: u16 = 1 << 1;
     /// Firmware download and commit.
     pub const FIRMWARE: u16 = 1 << 2;
-    /// Namespace management.
     pub const NAMESPACE_MANAGEMENT: u16 = 1 << 3;
 }
 
@@ -340,23 +335,16 @@ pub mod anacap {
 
 /// Bits of ONCS.
 pub mod oncs {
-    /// Compare.
     pub const COMPARE: u16 = 1 << 0;
-    /// Write Uncorrectable.
     pub const WRITE_UNCORRECTABLE: u16 = 1 << 1;
-    /// Dataset Management.
     pub const DATASET_MANAGEMENT: u16 = 1 << 2;
-    /// Write Zeroes.
     pub const WRITE_ZEROES: u16 = 1 << 3;
     /// Save and Select of features.
     pub const SAVE_SELECT: u16 = 1 << 4;
-    /// Reservations.
     pub const RESERVATIONS: u16 = 1 << 5;
     /// Timestamp feature.
     pub const TIMESTAMP: u16 = 1 << 6;
-    /// Verify.
     pub const VERIFY: u16 = 1 << 7;
-    /// Copy.
     pub const COPY: u16 = 1 << 8;
 }
 

@@ -8,15 +8,10 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 coded! {
     /// State of an ANA group as one controller sees it.
     AnaState: u8, "ANA state" {
-        /// Optimized.
         Optimized = 0x1,
-        /// Non-optimized.
         NonOptimized = 0x2,
-        /// Inaccessible.
         Inaccessible = 0x3,
-        /// Persistent loss.
         PersistentLoss = 0x4,
-        /// Change.
         Change = 0xF,
     }
 }
@@ -33,7 +28,6 @@ pub struct AnaLogHeader {
 }
 
 impl AnaLogHeader {
-    /// Creates a header.
     #[must_use]
     pub fn new(chgcnt: u64, ngrps: u16) -> AnaLogHeader {
         AnaLogHeader { chgcnt: U64::new(chgcnt), ngrps: U16::new(ngrps), _rsvd10: [0; 6] }
@@ -57,7 +51,6 @@ pub struct AnaGroupDescriptor {
 }
 
 impl AnaGroupDescriptor {
-    /// Creates a descriptor.
     #[must_use]
     pub fn new(anagrpid: u32, nnsids: u32, chgcnt: u64, state: AnaState) -> AnaGroupDescriptor {
         let mut d = AnaGroupDescriptor::zeroed();

@@ -21,11 +21,8 @@ pub struct DiscoveryHeader {
 coded! {
     /// TRTYPE.
     TransportType: u8, "TRTYPE" {
-        /// RDMA.
         Rdma = 1,
-        /// Fibre Channel.
         FibreChannel = 2,
-        /// TCP.
         Tcp = 3,
         /// Intra-host (loopback).
         Loop = 254,
@@ -35,13 +32,9 @@ coded! {
 coded! {
     /// ADRFAM.
     AddressFamily: u8, "ADRFAM" {
-        /// IPv4.
         Ipv4 = 1,
-        /// IPv6.
         Ipv6 = 2,
-        /// InfiniBand.
         InfiniBand = 3,
-        /// Fibre Channel.
         FibreChannel = 4,
         /// Intra-host (loopback).
         Loop = 254,
@@ -63,11 +56,8 @@ coded! {
 coded! {
     /// TREQ bits 1:0: secure channel.
     SecureChannel: u8, "TREQ" {
-        /// Not specified.
         NotSpecified = 0,
-        /// Required.
         Required = 1,
-        /// Not required.
         NotRequired = 2,
     }
 }
@@ -88,7 +78,6 @@ pub mod eflags {
 coded! {
     /// SECTYPE of TCP, first byte of TSAS.
     TcpSecurity: u8, "SECTYPE" {
-        /// None.
         None = 0,
         /// TLS 1.2.
         Tls12 = 1,

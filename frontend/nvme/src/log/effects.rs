@@ -38,7 +38,6 @@ pub struct CommandsEffectsLog {
 }
 
 impl CommandsEffectsLog {
-    /// Sets an admin command's effects.
     pub fn set_admin(&mut self, opcode: u8, effects: CommandEffects) {
         if let Some(e) = self.acs.get_mut(usize::from(opcode)) {
             *e = U32::new(effects.0);
@@ -82,7 +81,6 @@ pub struct FeatureEffectsLog {
 }
 
 impl FeatureEffectsLog {
-    /// Sets a feature's effects.
     pub fn set(&mut self, fid: u8, effects: FeatureEffects) {
         if let Some(e) = self.fis.get_mut(usize::from(fid)) {
             *e = U32::new(effects.0);

@@ -24,9 +24,7 @@ use crate::wire::coded;
 coded! {
     /// LID: log page identifiers (NVMe Base 2.0 figure 202).
     LogId: u8, "LID" {
-        /// Supported log pages.
         SupportedLogPages = 0x00,
-        /// Error information.
         ErrorInformation = 0x01,
         /// SMART / health information.
         Smart = 0x02,
@@ -36,7 +34,6 @@ coded! {
         ChangedNamespaces = 0x04,
         /// Commands supported and effects.
         CommandsEffects = 0x05,
-        /// Device self-test.
         DeviceSelfTest = 0x06,
         /// Telemetry, host-initiated.
         TelemetryHost = 0x07,
@@ -50,13 +47,11 @@ coded! {
         PredictableLatencyAggregate = 0x0B,
         /// Asymmetric namespace access.
         Ana = 0x0C,
-        /// Persistent event.
         PersistentEvent = 0x0D,
         /// LBA status information.
         LbaStatus = 0x0E,
         /// Endurance group event aggregate.
         EnduranceGroupAggregate = 0x0F,
-        /// Media unit status.
         MediaUnitStatus = 0x10,
         /// Supported capacity configuration list.
         CapacityConfigurations = 0x11,
@@ -66,15 +61,11 @@ coded! {
         MiEffects = 0x13,
         /// Command and feature lockdown.
         Lockdown = 0x14,
-        /// Boot partition.
         BootPartition = 0x15,
         /// Rotational media information.
         RotationalMedia = 0x16,
-        /// Discovery.
         Discovery = 0x70,
-        /// Reservation notification.
         ReservationNotification = 0x80,
-        /// Sanitize status.
         SanitizeStatus = 0x81,
     }
 }

@@ -31,11 +31,8 @@ pub struct SmartLog {
     pub host_writes: U128,
     /// Controller busy time, minutes.
     pub ctrl_busy_time: U128,
-    /// Power cycles.
     pub power_cycles: U128,
-    /// Power on hours.
     pub power_on_hours: U128,
-    /// Unsafe shutdowns.
     pub unsafe_shutdowns: U128,
     /// Media and data integrity errors.
     pub media_errors: U128,

@@ -90,9 +90,7 @@ pub struct HeaderRules {
     pub direction: Direction,
     /// Phase of the connection.
     pub phase: Phase,
-    /// Header digest.
     pub header_digest: DigestUse,
-    /// Data digest.
     pub data_digest: DigestUse,
     /// Alignment of received data: CPDA at the target, HPDA at the host.
     pub alignment: Pda,

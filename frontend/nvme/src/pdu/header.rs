@@ -5,7 +5,6 @@ use zerocopy::little_endian::U32;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 coded! {
-    /// PDU-Type.
     PduKind: u8, "PDU-Type" {
         /// Initialize Connection Request; host to controller.
         IcReq = 0x00,
@@ -96,7 +95,6 @@ pub enum DigestUse {
 }
 
 impl DigestUse {
-    /// Bytes of the digest.
     #[must_use]
     pub const fn bytes(self) -> u32 {
         match self {
@@ -156,9 +154,7 @@ impl Pda {
 /// Negotiated digests and alignment for outgoing PDUs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Framing {
-    /// Header digest.
     pub header_digest: DigestUse,
-    /// Data digest.
     pub data_digest: DigestUse,
     /// Alignment that the receiver asked for: HPDA towards the host, CPDA towards the controller.
     pub alignment: Pda,

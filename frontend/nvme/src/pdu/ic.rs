@@ -52,9 +52,7 @@ pub struct IcResp {
 /// Digests requested or granted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct DigestGrant {
-    /// Header digest.
     pub header: DigestUse,
-    /// Data digest.
     pub data: DigestUse,
 }
 
@@ -88,7 +86,6 @@ impl DigestGrant {
 pub struct IcReqParams {
     /// Alignment of C2HData.
     pub hpda: Pda,
-    /// Digests.
     pub digests: DigestGrant,
     /// Outstanding R2Ts per command, 1 or more.
     pub r2t_max: u64,
@@ -99,7 +96,6 @@ pub struct IcReqParams {
 pub struct IcRespParams {
     /// Alignment of H2CData and capsule data.
     pub cpda: Pda,
-    /// Digests.
     pub digests: DigestGrant,
     /// Maximum data per H2CData PDU in bytes.
     pub maxh2cdata: u32,

@@ -7,7 +7,6 @@ use zerocopy::little_endian::{U16, U32};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 coded! {
-    /// FES: fatal error status.
     FatalErrorStatus: u16, "FES" {
         /// Invalid PDU header field; FEI is its byte offset.
         InvalidHeaderField = 0x01,

@@ -85,7 +85,6 @@ pub enum OutstandingCommands {
 pub enum Change {
     /// Reservation Register.
     Register {
-        /// The action.
         action: Registration,
         /// The new Persist Through Power Loss state, or `None` to keep it.
         ptpl: Option<bool>,

@@ -58,7 +58,6 @@ wire! {
 }
 
 coded! {
-    /// The type of a reservation notification.
     NotificationType: u8, "Reservation Notification Log Page Type" {
         /// Another host has removed this host's registration with a preempt.
         RegistrationPreempted = 1,

@@ -24,7 +24,6 @@ impl ConnectRejection {
         Self { status: Status::CONNECT_INVALID_PARAMETERS, dw0: parameter.dw0() }
     }
 
-    /// Creates a rejection with the given status.
     pub const fn status(status: Status) -> Self {
         Self { status, dw0: 0 }
     }
@@ -62,13 +61,11 @@ impl FlowControl {
 pub struct AdminAdmission {
     /// Discovery or I/O controller.
     pub kind: ControllerKind,
-    /// Host NQN.
     pub host_nqn: Nqn,
     /// Host identifier.
     pub host_id: HostId,
     /// The host's permission.
     pub permission: Permission,
-    /// Subsystem NQN.
     pub subsystem: Nqn,
     /// Requested KATO in milliseconds; 0 disables keep-alive.
     pub kato_ms: u32,

@@ -23,7 +23,6 @@ use ashlar_reactor::Instant;
 use ashlar_reactor::clock;
 use ashlar_reactor::net::TcpWatch;
 
-/// Duration of a hold.
 const STALL_HOLD: Duration = Duration::from_secs(1);
 
 /// Switches are recorded at most this often, so that a host that alternates between paths causes no contention.

@@ -29,7 +29,6 @@ impl<O: OpenBackend> SharedNamespace<O> {
         Arc::new(Self { opener, gate: GateId::unique(), cores: cores.max(1) })
     }
 
-    /// Returns the backend opener.
     pub fn opener(&self) -> &O {
         &self.opener
     }

@@ -32,9 +32,7 @@ use crate::transport::queue::{CloseReason, Queue};
 /// A host's connection to a subsystem: one controller.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Connection {
-    /// Subsystem NQN.
     pub subsystem: Nqn,
-    /// Host NQN.
     pub host: Nqn,
     /// Remote address of the admin queue.
     pub peer: SocketAddr,

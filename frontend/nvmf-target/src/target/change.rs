@@ -20,7 +20,6 @@ const MODEL_MAX: usize = 40;
 /// Parameters for adding a subsystem.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewSubsystem {
-    /// Subsystem NQN.
     pub nqn: Nqn,
     /// Serial number, at most 20 printable ASCII characters.
     pub serial: String,
@@ -67,7 +66,6 @@ pub enum ChangeError {
     InvalidText {
         /// Name of the invalid field.
         field: &'static str,
-        /// The subsystem.
         subsystem: Nqn,
         /// Maximum length in characters.
         max_len: usize,
@@ -75,7 +73,6 @@ pub enum ChangeError {
     /// The namespace ID is in use.
     #[error("namespace {nsid} already exists in subsystem {subsystem}")]
     NamespaceExists {
-        /// The subsystem.
         subsystem: Nqn,
         /// The namespace ID.
         nsid: Nsid,
@@ -83,7 +80,6 @@ pub enum ChangeError {
     /// The namespace does not exist.
     #[error("namespace {nsid} not found in subsystem {subsystem}")]
     NoNamespace {
-        /// The subsystem.
         subsystem: Nqn,
         /// The namespace ID.
         nsid: Nsid,
@@ -148,7 +144,6 @@ pub enum ChangeError {
     /// The portal's address could not be bound.
     #[error("failed to listen on {address}: {source}")]
     Listen {
-        /// The address.
         address: SocketAddr,
         /// The underlying error.
         #[source]

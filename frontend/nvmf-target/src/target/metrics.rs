@@ -21,17 +21,12 @@ use crate::target::AuthenticationMetrics;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Operation {
-    /// Read.
     Read,
-    /// Write.
     Write,
-    /// Flush.
     Flush,
     /// Compare, alone or fused.
     Compare,
-    /// Write Zeroes.
     WriteZeroes,
-    /// Dataset Management.
     DatasetManagement,
     /// Verify and everything else.
     Other,
@@ -226,11 +221,9 @@ impl AddAssign<&Counts> for Counts {
 /// Counters of one namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NamespaceMetrics {
-    /// Subsystem NQN.
     pub subsystem: Nqn,
     /// Namespace ID.
     pub nsid: Nsid,
-    /// Namespace UUID.
     pub uuid: Uuid,
     /// Size in bytes.
     pub bytes: u64,

@@ -38,7 +38,6 @@ const STATE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Registration fields that are constant for the life of the process.
 #[derive(Debug, Clone)]
 pub struct NodeInfo {
-    /// Node name.
     pub name: String,
     /// Advertised portal addresses.
     pub addresses: Vec<String>,

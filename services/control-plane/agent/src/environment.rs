@@ -40,7 +40,6 @@ pub struct ExportError(pub String);
 pub struct VersionedState {
     /// The revision, qualified by the control plane's incarnation.
     pub revision: Revision,
-    /// The state.
     pub state: State,
 }
 

@@ -86,7 +86,6 @@ impl Storage for TimedStorage {
 pub enum MemberMetrics {
     /// The member has halted.
     Failed,
-    /// The member is running.
     Running(Box<RaftMetrics>),
 }
 

@@ -57,7 +57,6 @@ pub struct Placement {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PrimaryChange {
-    /// The volume.
     pub volume: VolumeId,
     /// The expected primary epoch (compare-and-set).
     pub epoch: u32,
@@ -71,13 +70,11 @@ pub struct PrimaryChange {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct InSyncChange {
-    /// The segment.
     pub segment: SegmentId,
     /// The expected membership epoch (compare-and-set).
     pub epoch: u64,
     /// The proposer's primary epoch. Changes from an earlier epoch are rejected.
     pub primary_epoch: u32,
-    /// The replica.
     pub replica: ReplicaId,
     /// The instance that joins the in-sync set, or `None` to remove the replica from it.
     pub joins: Option<Instance>,
@@ -100,7 +97,6 @@ pub struct UnwrittenSet {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeReport {
-    /// The volume.
     pub volume: VolumeId,
     /// The highest primary epoch the node has seen.
     pub epoch: u32,
@@ -117,7 +113,6 @@ pub struct VolumeReport {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PathChange {
-    /// The volume.
     pub volume: VolumeId,
     /// The host's NQN.
     pub host: String,
@@ -164,7 +159,6 @@ pub enum Command {
     },
     /// Updates a member's address and rotates its start token (CONTROL C7).
     SetAddress {
-        /// The member.
         member: MemberId,
         /// The member's disk ID, which must match the registered one.
         disk: DiskId,
@@ -177,7 +171,6 @@ pub enum Command {
     },
     /// Registers a new or restarted node.
     RegisterNode {
-        /// The node.
         node: NodeId,
         /// The node name.
         name: String,
@@ -192,7 +185,6 @@ pub enum Command {
     },
     /// Creates or updates a pool.
     SetPool {
-        /// The pool.
         pool: PoolId,
         /// The node that owns the pool.
         node: NodeId,
@@ -208,14 +200,12 @@ pub enum Command {
     },
     /// Records the state of a pool's volatile write caches (PROTOCOL R30, R31).
     ReportCache {
-        /// The pool.
         pool: PoolId,
         /// The report of the pool's node.
         report: CacheReport,
     },
     /// Sets how much of a pool can be provisioned (CONTROL C23).
     SetOvercommit {
-        /// The pool.
         pool: PoolId,
         /// The limit as a percentage of the pool's capacity. 100 disables overcommit.
         percent: u32,
@@ -242,7 +232,6 @@ pub enum Command {
     },
     /// Transfers a pool, with its replicas, to the node that now has its devices (PROTOCOL R22).
     MovePool {
-        /// The pool.
         pool: PoolId,
         /// The expected owner (compare-and-set).
         from: NodeId,
@@ -253,7 +242,6 @@ pub enum Command {
     },
     /// Records that a device was added, failed or recovered.
     SetDevice {
-        /// The device.
         device: DeviceId,
         /// The device's pool.
         pool: PoolId,
@@ -266,16 +254,12 @@ pub enum Command {
     },
     /// Starts or cancels draining a device before its removal.
     DrainDevice {
-        /// The device.
         device: DeviceId,
         /// The replicas to move off the device, or `None` to cancel the drain.
         replicas: Option<BTreeSet<ReplicaId>>,
     },
     /// Removes a device from its pool.
-    RemoveDevice {
-        /// The device.
-        device: DeviceId,
-    },
+    RemoveDevice { device: DeviceId },
     /// Atomically marks replicas as blank after a permanent device loss destroyed part of their data (PROTOCOL R4).
     InvalidateReplicas {
         /// The affected replicas; at most [`ITEMS_MAX`].
@@ -283,52 +267,42 @@ pub enum Command {
     },
     /// Cordons, drains or uncordons a node.
     SetScheduling {
-        /// The node.
         node: NodeId,
         /// The new scheduling state.
         scheduling: SchedulingState,
     },
     /// Starts or ends the maintenance of a node (CONTROL C51).
     SetMaintenance {
-        /// The node.
         node: NodeId,
         /// The maintenance to start, or `None` to end it.
         start: Option<MaintenanceStart>,
     },
     /// Records that a node went down or came back up. Failover uses the leader's failure detector, not this flag.
     SetNodeDown {
-        /// The node.
         node: NodeId,
         /// Whether the node is down.
         is_down: bool,
     },
     /// Makes primaries stop using the replicas of a node that is about to exit, until it registers a new instance.
     AnnounceShutdown {
-        /// The node.
         node: NodeId,
         /// The process that is stopping.
         instance: Instance,
     },
     /// Records the start or end of a node's gray failure (CONTROL C19).
     SetImpairment {
-        /// The node.
         node: NodeId,
         /// The cause, or `None` if the node has recovered.
         impairment: Option<Impairment>,
     },
     /// Records that a device has become slow or has recovered (CONTROL C19).
     SetDeviceSlow {
-        /// The device.
         device: DeviceId,
         /// Whether the device is slow.
         is_slow: bool,
     },
     /// Removes a node that no longer holds needed data.
-    RemoveNode {
-        /// The node.
-        node: NodeId,
-    },
-    /// Creates a volume.
+    RemoveNode { node: NodeId },
     CreateVolume {
         /// A newly generated volume ID.
         volume: VolumeId,
@@ -360,7 +334,6 @@ pub enum Command {
     },
     /// Expands a volume.
     GrowVolume {
-        /// The volume.
         volume: VolumeId,
         /// The new size in bytes.
         bytes: u64,
@@ -373,10 +346,7 @@ pub enum Command {
         ca: CertificateAuthority,
     },
     /// Changes the trusted CAs or the members' keys (CONTROL C26, C27).
-    ChangePki {
-        /// The change.
-        change: PkiChange,
-    },
+    ChangePki { change: PkiChange },
     /// Adds a credential for remote access to the management API.
     AddCredential {
         /// The credential name.
@@ -391,42 +361,36 @@ pub enum Command {
     },
     /// Renames a volume, with its hidden records.
     RenameVolume {
-        /// The volume.
         volume: VolumeId,
         /// The new name.
         name: String,
     },
     /// Sets a volume's desired replica count. The leader adds or removes replicas asynchronously.
     SetReplicaCount {
-        /// The volume.
         volume: VolumeId,
         /// Desired number of replicas.
         replica_count: u32,
     },
     /// Sets a volume's failure domain. The leader migrates replicas asynchronously.
     SetFailureDomain {
-        /// The volume.
         volume: VolumeId,
         /// Failure domain for replica placement.
         domain: FailureDomain,
     },
     /// Sets a volume's pool class. The leader migrates replicas asynchronously.
     SetClass {
-        /// The volume.
         volume: VolumeId,
         /// Required pool class, or `None` for any.
         class: Option<String>,
     },
     /// Sets a volume's resync bandwidth limit.
     SetResyncLimit {
-        /// The volume.
         volume: VolumeId,
         /// The limit. With `None`, resync is throttled only in favor of host I/O.
         bytes_per_s: Option<NonZeroU64>,
     },
     /// Changes a volume's limits on host I/O.
     SetIoLimits {
-        /// The volume.
         volume: VolumeId,
         /// The fields to change.
         update: IoLimitsUpdate,
@@ -438,14 +402,12 @@ pub enum Command {
     },
     /// Replaces a volume's list of allowed hosts.
     SetHosts {
-        /// The volume.
         volume: VolumeId,
         /// Host NQNs.
         hosts: BTreeSet<String>,
     },
     /// Grants a host access to a volume.
     GrantHost {
-        /// The volume.
         volume: VolumeId,
         /// The host's NQN.
         host: String,
@@ -455,7 +417,6 @@ pub enum Command {
     },
     /// Like [`Self::GrantHost`], but the host cannot write.
     GrantReadOnlyHost {
-        /// The volume.
         volume: VolumeId,
         /// The host's NQN.
         host: String,
@@ -471,40 +432,30 @@ pub enum Command {
     ChangeHost {
         /// The host's NQN.
         nqn: String,
-        /// The change.
         change: HostChange,
     },
     /// Changes the security mechanisms that a volume requires of its hosts.
     RequireSecurity {
-        /// The volume.
         volume: VolumeId,
         /// Whether each mechanism is required. The others are unchanged.
         mechanisms: BTreeMap<Mechanism, bool>,
     },
     /// Replaces a volume's labels.
-    SetLabels {
-        /// The volume.
-        volume: VolumeId,
-        /// The labels.
-        labels: BTreeMap<String, String>,
-    },
+    SetLabels { volume: VolumeId, labels: BTreeMap<String, String> },
     /// Starts revoking a host's access to a volume.
     RevokeHost {
-        /// The volume.
         volume: VolumeId,
         /// The host's NQN.
         host: String,
     },
     /// Completes a revocation once the host can no longer have I/O in flight.
     CompleteRevocation {
-        /// The volume.
         volume: VolumeId,
         /// The host's NQN.
         host: String,
     },
     /// Records that a host started or finished creating a file system on a volume.
     RecordFormat {
-        /// The volume.
         volume: VolumeId,
         /// The host's NQN. The host must have access to the volume.
         host: String,
@@ -512,30 +463,15 @@ pub enum Command {
         format: Format,
     },
     /// Changes snapshots or clones (CONTROL C31–C38).
-    ChangeSnapshots {
-        /// The change.
-        change: SnapshotChange,
-    },
+    ChangeSnapshots { change: SnapshotChange },
     /// Records or accepts lost blocks, or controls a scrub (CONTROL C43–C46).
-    ChangeIntegrity {
-        /// The change.
-        change: IntegrityChange,
-    },
+    ChangeIntegrity { change: IntegrityChange },
     /// Changes backups, or a volume that is being imported or restored.
-    ChangeBackups {
-        /// The change.
-        change: Box<BackupChange>,
-    },
+    ChangeBackups { change: Box<BackupChange> },
     /// Changes master keys, or what they wrap.
-    ChangeEncryption {
-        /// The change.
-        change: EncryptionChange,
-    },
+    ChangeEncryption { change: EncryptionChange },
     /// Deletes a volume. Its snapshots remain.
-    DeleteVolume {
-        /// The volume.
-        volume: VolumeId,
-    },
+    DeleteVolume { volume: VolumeId },
     /// Changes the primaries of a batch of volumes.
     ChangePrimaries {
         /// The changes; at most [`ITEMS_MAX`].
@@ -551,7 +487,6 @@ pub enum Command {
     /// Atomically replaces the in-sync sets of any number of unwritten segments. All empty replicas are identical, so
     /// the new sets need not overlap the old ones (PROTOCOL R21).
     ReplaceUnwrittenSets {
-        /// The volume.
         volume: VolumeId,
         /// The proposer, which must be the current primary.
         primary: Primary,
@@ -562,7 +497,6 @@ pub enum Command {
     },
     /// Stores the next version of a volume's NVMe reservations (CONTROL C30).
     SetReservations {
-        /// The volume.
         volume: VolumeId,
         /// The proposer, which must be the current primary.
         primary: Primary,
@@ -572,13 +506,9 @@ pub enum Command {
         record: ReservationRecord,
     },
     /// Removes a volume's NVMe reservation and all its registrants.
-    ClearReservations {
-        /// The volume.
-        volume: VolumeId,
-    },
+    ClearReservations { volume: VolumeId },
     /// Adds a blank replica to a segment, optionally replacing an out-of-sync one.
     PlaceReplica {
-        /// The segment.
         segment: SegmentId,
         /// The expected membership epoch (compare-and-set).
         epoch: u64,
@@ -590,16 +520,13 @@ pub enum Command {
     /// Removes a surplus replica. The remaining replicas must satisfy the desired count. Removing one from the
     /// primary's node raises the primary epoch, so that the primary reopens the volume without it.
     RemoveReplica {
-        /// The segment.
         segment: SegmentId,
         /// The expected membership epoch (compare-and-set).
         epoch: u64,
-        /// The replica.
         replica: ReplicaId,
     },
     /// Recovers a volume without the nodes and pools that may have its latest data (PROTOCOL R32).
     AcceptDataLoss {
-        /// The volume.
         volume: VolumeId,
         /// The expected primary epoch (compare-and-set).
         epoch: u32,
@@ -613,7 +540,6 @@ pub enum Command {
     },
     /// Reports a node's volumes to a restored or recovered control plane.
     ReportVolumes {
-        /// The node.
         node: NodeId,
         /// One batch of the node's volumes.
         volumes: Vec<VolumeReport>,
@@ -622,25 +548,19 @@ pub enum Command {
     },
     /// Records which hosts have connected to a node or disconnected from it. Unknown volumes are skipped.
     ReportPaths {
-        /// The node.
         node: NodeId,
         /// At most [`ITEMS_MAX`] changes.
         changes: Vec<PathChange>,
     },
     /// Records an operator's choice of a primary, which makes the node export the volume. Does not promote it.
     RequestPrimary {
-        /// The volume.
         volume: VolumeId,
-        /// The node.
         node: NodeId,
         /// Whether the choice overrides hosts that have no path to the node.
         paths: PathPolicy,
     },
     /// Marks a node as permanently lost, so that recovery stops waiting for its report.
-    MarkNodeLost {
-        /// The node.
-        node: NodeId,
-    },
+    MarkNodeLost { node: NodeId },
     /// Clears the tombstones of replicas whose space a node has freed.
     ClearTombstones {
         /// The pool that held the replicas.

@@ -38,7 +38,6 @@ pub enum MembershipError {
         member.map_or_else(|| format!("node remove {name}"), |id| format!("cluster remove {id}"))
     )]
     NameTaken {
-        /// The name.
         name: String,
         /// The member of the node that has the name, unless it was removed.
         member: Option<MemberId>,

@@ -34,7 +34,6 @@ pub enum TakeoverBlocked {
     RequiredReplicaUnreachable {
         /// Index of the segment.
         segment: u32,
-        /// The replica.
         replica: ReplicaId,
     },
 }

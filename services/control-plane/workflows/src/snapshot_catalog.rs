@@ -24,13 +24,11 @@ const LISTED_MAX: usize = 8;
 /// One volume's part of a snapshot, and the record that holds it.
 #[derive(Debug, Clone, Copy)]
 pub struct Entry<'a> {
-    /// The ID of the record.
     pub record: VolumeId,
     /// The record.
     pub volume: &'a Volume,
     /// The layer that the snapshot ended.
     pub layer: Layer,
-    /// The snapshot.
     pub snapshot: &'a Snapshot,
 }
 
@@ -58,7 +56,6 @@ impl Entry<'_> {
 /// Selects snapshots by UIDs or display names. `None` matches any.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Selector<'a> {
-    /// The volume.
     pub volume: Option<&'a str>,
     /// The snapshot, or its group.
     pub snapshot: Option<&'a str>,

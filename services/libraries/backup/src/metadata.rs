@@ -46,7 +46,6 @@ impl Header {
 /// Refers to a run, and through it to all earlier ones of its chain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Link {
-    /// The run.
     #[serde(flatten)]
     pub run: RunId,
     /// The digest of its index.
@@ -90,7 +89,6 @@ pub struct ChunkEntry {
     pub end: u64,
     /// Its size before compression.
     pub bytes: u32,
-    /// Its digest.
     pub digest: Digest,
 }
 

@@ -99,7 +99,6 @@ impl NameRecord {
 /// One backup of one volume. It is displayed as `VOLUME@NAME`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BackupName {
-    /// Its series.
     pub series: SeriesName,
     /// Its position in the series. Never reused.
     pub number: u64,

@@ -206,7 +206,6 @@ pub struct SubsystemSettings {
     pub hosts: HostAccess,
     /// Keys, as read from their files, and requirements.
     pub security: Arc<SecurityPolicy>,
-    /// Namespaces.
     pub namespaces: BTreeMap<Nsid, NamespaceSettings>,
 }
 

@@ -144,7 +144,6 @@ impl OpenBackend for Storage {
 pub enum NodeBackend {
     /// An unreplicated null, memory or raw backend.
     Plain(AnyBackend),
-    /// A volume.
     Volume(VolumeBackend),
 }
 

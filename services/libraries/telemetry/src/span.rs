@@ -63,7 +63,6 @@ pub struct FinishedSpan {
     pub kind: SpanKind,
     /// Start and end time.
     pub time: (SystemTime, SystemTime),
-    /// Span attributes.
     pub attributes: Vec<KeyValue>,
 }
 

@@ -11,7 +11,6 @@ use crate::config::{BackendSettings, Config, NamespaceSettings, RawExtent, Subsy
 /// One configuration change. Settings for additions are looked up in the new configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// Remove a namespace.
     RemoveNamespace(Nqn, Nsid),
     /// Remove a subsystem and all its namespaces.
     RemoveSubsystem(Nqn),
@@ -25,7 +24,6 @@ pub enum Change {
     SetDhchapAlgorithms,
     /// Resize a namespace if its size has changed.
     Resize(Nqn, Nsid),
-    /// Add a namespace.
     AddNamespace(Nqn, Nsid),
 }
 

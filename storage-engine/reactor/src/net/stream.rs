@@ -87,12 +87,10 @@ impl Stream {
         SockRef::from(&self.fd)
     }
 
-    /// Returns the local address.
     pub fn local_address(&self) -> io::Result<SocketAddr> {
         sys::ip_address(&self.socket().local_addr()?)
     }
 
-    /// Returns the peer's address.
     pub fn peer_address(&self) -> io::Result<SocketAddr> {
         sys::ip_address(&self.socket().peer_addr()?)
     }

@@ -21,7 +21,6 @@ use crate::numa::NumaNode;
 pub enum AnyDevice {
     /// A file or block device.
     File(FileDevice),
-    /// An in-memory disk.
     Memory(MemoryDisk),
 }
 

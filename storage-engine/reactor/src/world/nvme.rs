@@ -36,13 +36,11 @@ const _: () = assert!(mem::size_of::<PassthroughCommand>() == 72);
 const IOCTL_ID: libc::c_ulong = 0x4e40;
 /// `NVME_IOCTL_ADMIN_CMD`.
 const IOCTL_ADMIN: libc::c_ulong = 0xc048_4e41;
-/// Identify.
 const OPCODE_IDENTIFY: u8 = 0x06;
 /// Identify Namespace data structure.
 const CNS_NAMESPACE: u32 = 0x00;
 /// Identify Controller data structure.
 const CNS_CONTROLLER: u32 = 0x01;
-/// Get Log Page.
 const OPCODE_GET_LOG_PAGE: u8 = 0x02;
 /// Dword 10 for the 128 dwords of the SMART log. Retain Asynchronous Event leaves its events to other programs.
 const SMART_LOG: u32 = 127 << 16 | 1 << 15 | 0x02;

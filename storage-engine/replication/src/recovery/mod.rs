@@ -66,7 +66,6 @@ pub enum OpenError {
          known to have all its data"
     )]
     NoCompleteReplica {
-        /// The shard.
         shard: ShardId,
         /// The replica that can be neither used nor removed.
         replica: ReplicaId,
@@ -75,16 +74,12 @@ pub enum OpenError {
     },
     /// No in-sync replica is available.
     #[error("failed to open shard {shard}: no in-sync replica is available")]
-    NoReplica {
-        /// The shard.
-        shard: ShardId,
-    },
+    NoReplica { shard: ShardId },
     /// The primary epoch is not newer than all epochs seen by the replicas.
     #[error(
         "failed to open shard {shard} under primary epoch {epoch}: its replicas have already seen epoch {seen}"
     )]
     StaleEpoch {
-        /// The shard.
         shard: ShardId,
         /// The requested epoch.
         epoch: u32,
@@ -96,10 +91,7 @@ pub enum OpenError {
         "failed to open volume {volume}: its snapshots must be below its head, and a segment can have at most \
          {ANCESTORS_MAX} ancestors"
     )]
-    InvalidHistory {
-        /// The volume.
-        volume: Uuid,
-    },
+    InvalidHistory { volume: Uuid },
     /// In-doubt blocks could not be rewritten.
     #[error("failed to resolve in-doubt writes: {0}")]
     Equalize(#[from] ShardError),

@@ -46,7 +46,6 @@ pub struct Identity {
 /// A shard replica and the core that runs its lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShardLocation {
-    /// The replica.
     pub replica: ReplicaId,
     /// Index of the shard in its segment.
     pub shard: u32,

@@ -20,7 +20,6 @@ use crate::shard::{Fanout, Job, Recipients, ShardError, ShardGroup, ShardState};
 /// Interval for checking whether earlier requests have finished. Polling adds nothing to the release of a lock.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The checksums of an extent.
 pub(crate) type ExtentChecksums = Box<[Checksum; EXTENT_BLOCKS as usize]>;
 
 /// What a delta holds for a block (SNAPSHOTS L2).

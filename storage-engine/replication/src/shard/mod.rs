@@ -104,7 +104,6 @@ pub enum ShardError {
     /// A replica has no space for the extent. The blocks are unchanged, unless that replica then failed (SNAPSHOTS H6).
     #[error("no space for extent {extent} of shard {shard}")]
     NoSpace {
-        /// The shard.
         shard: ShardId,
         /// Index of the extent in the segment.
         extent: u32,
@@ -114,7 +113,6 @@ pub enum ShardError {
     /// No replica has valid data for these blocks (design D4).
     #[error("blocks {blocks:?} of extent {extent} of shard {shard} are lost")]
     Unrecovered {
-        /// The shard.
         shard: ShardId,
         /// Index of the extent in the segment.
         extent: u32,
@@ -126,7 +124,6 @@ pub enum ShardError {
     /// The last in-sync replica failed the request.
     #[error("the last replica of shard {shard} failed: {cause}")]
     Failed {
-        /// The shard.
         shard: ShardId,
         /// The replica's error.
         cause: PeerError,
@@ -142,17 +139,13 @@ pub enum ShardError {
     /// Another primary has taken over. In-flight writes may or may not have been applied.
     #[error("no longer the primary of shard {shard}: the volume is now at primary epoch {epoch}")]
     Demoted {
-        /// The shard.
         shard: ShardId,
         /// The current primary epoch.
         epoch: u32,
     },
     /// The volume is being reverted, or it was deleted and only its snapshots remain.
     #[error("shard {shard} cannot serve hosts: its volume was deleted and has only snapshots")]
-    NoHead {
-        /// The shard.
-        shard: ShardId,
-    },
+    NoHead { shard: ShardId },
     /// The request does not fit in one buffer.
     #[error("request of {blocks} blocks exceeds the maximum buffer size")]
     TooLarge {
@@ -459,7 +452,6 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 }
 
 impl<W: World, P: Peer<W>> Shard<W, P> {
-    /// Returns the shard's ID.
     pub fn id(&self) -> ShardId {
         self.0.id
     }

@@ -37,15 +37,11 @@ impl Latency {
 pub struct DeviceSettings {
     /// Size and capabilities.
     pub geometry: DiskGeometry,
-    /// Read latency.
     pub read: Latency,
-    /// Write latency.
     pub write: Latency,
     /// Additional latency of a read or write, per block.
     pub transfer: Duration,
-    /// Flush latency.
     pub flush: Latency,
-    /// Discard latency.
     pub discard: Latency,
     /// Number of operations processed in parallel. Further operations are queued.
     pub channels: usize,
@@ -98,8 +94,6 @@ pub struct IoCounts {
     pub reads: u64,
     /// Write operations.
     pub writes: u64,
-    /// Blocks read.
     pub blocks_read: u64,
-    /// Blocks written.
     pub blocks_written: u64,
 }

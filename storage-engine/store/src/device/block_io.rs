@@ -29,7 +29,6 @@ impl<'a, W: World> BlockIo<'a, W> {
         self.disk.geometry().blocks
     }
 
-    /// Reads one block.
     pub(super) async fn read_one(&self, block: u64) -> Result<W::Buffer, DiskError> {
         self.read_chunk(block, 1).await
     }

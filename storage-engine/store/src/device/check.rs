@@ -59,28 +59,20 @@ pub enum Component {
         /// Zero-based index of the copy.
         copy: usize,
     },
-    /// The catalog.
     Catalog,
     /// The root of a lane.
     Root {
-        /// The lane.
         lane: u32,
     },
     /// The journal of a lane.
     Journal {
-        /// The lane.
         lane: u32,
     },
-    /// The header of a slab.
     SlabHeader {
-        /// The slab.
         slab: Slab,
     },
-    /// A table page.
     TablePage {
-        /// The slab.
         slab: Slab,
-        /// The page.
         page: u32,
     },
     /// An extent table entry.
@@ -137,7 +129,6 @@ impl fmt::Display for Component {
 /// A problem or observation reported by a check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
-    /// Severity of the finding.
     pub severity: Severity,
     /// The affected structure.
     pub component: Component,
@@ -164,16 +155,13 @@ pub struct Counts {
     pub journal_blocks: u64,
     /// Allocated extents.
     pub extents: u64,
-    /// Checksum pages.
     pub checksum_pages: u64,
-    /// Blocks of data.
     pub data_blocks: u64,
 }
 
 /// The outcome of a check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckReport {
-    /// The device.
     pub device: OpenDevice,
     /// Findings in order of discovery.
     pub findings: Vec<Finding>,

@@ -44,9 +44,7 @@ pub struct FormatOptions {
     pub device: DeviceId,
     /// Reserved for a cluster ID. Nodes leave it `None` and record their cluster in the catalog.
     pub cluster: Option<Uuid>,
-    /// The node.
     pub node: Uuid,
-    /// The pool.
     pub pool: Uuid,
     /// Number of lanes, 1 to 16 (design §6).
     pub lanes: u32,

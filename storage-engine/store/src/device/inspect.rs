@@ -80,7 +80,6 @@ pub struct ExtentDetail {
     pub extent: Extent,
     /// Logical extent stored in it.
     pub extent_id: ExtentId,
-    /// The shard.
     pub shard: ShardSlot,
     /// Version of its last change.
     pub last: Version,

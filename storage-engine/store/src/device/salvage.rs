@@ -19,7 +19,6 @@ use crate::lane::{
 /// The volume or snapshot to read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SalvagePlan {
-    /// The volume.
     pub volume: Uuid,
     /// The layer that the snapshot ended, or `None` for the newest data.
     pub snapshot: Option<Layer>,
@@ -62,7 +61,6 @@ pub struct DefectRange {
     pub first: u64,
     /// Number of blocks.
     pub blocks: u64,
-    /// The defect.
     pub defect: Defect,
 }
 

@@ -18,7 +18,6 @@ const MIB: u64 = 1024 * KIB;
 /// A recognized on-disk format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Signature {
-    /// An Ashlar device.
     Ashlar(DeviceId),
     /// An Ashlar superblock that is corrupt or has an unsupported version.
     AshlarUnreadable,

@@ -34,7 +34,6 @@ pub enum BlockKind {
     Catalog,
     /// First block of a root slot.
     Root,
-    /// Header of a slab.
     SlabHeader,
     /// Table page of a slab.
     TablePage,
@@ -76,7 +75,6 @@ impl fmt::Display for BlockKind {
 /// Expected location of a block. A block written for another device or address fails verification (PROTOCOL S4).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct BlockLocation {
-    /// The device.
     pub device: DeviceId,
     /// Block address on the device.
     pub address: u64,
@@ -87,7 +85,6 @@ pub struct BlockLocation {
 pub struct PageRef {
     /// Page generation, starting at 1. Its parity selects the slot (see [`super::Slot::of`]).
     pub generation: u64,
-    /// CRC of the page.
     pub crc: u32,
 }
 

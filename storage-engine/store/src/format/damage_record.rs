@@ -12,11 +12,9 @@ const TOP_UNKNOWN: u32 = u32::MAX;
 /// Blocks that are no longer uncertain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Repaired {
-    /// The shard.
     pub shard: ShardId,
     /// Logical extent index within the segment.
     pub index: u32,
-    /// The blocks.
     pub blocks: Blocks,
     /// The layers.
     pub delta: Delta,

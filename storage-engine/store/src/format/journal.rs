@@ -169,7 +169,6 @@ pub enum BadJournal {
 /// A journal block whose header and records have been validated.
 #[derive(Debug, Clone, Copy)]
 pub struct JournalBlock<'a> {
-    /// Block header.
     pub header: JournalHeader,
     /// CRC of this block, referenced by the next one.
     pub crc: u32,

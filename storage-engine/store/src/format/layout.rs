@@ -74,7 +74,6 @@ pub enum Slot {
 }
 
 impl Slot {
-    /// Both slots.
     pub const BOTH: [Slot; 2] = [Slot::Even, Slot::Odd];
 
     /// Returns the slot that stores `generation`.

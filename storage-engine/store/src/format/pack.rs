@@ -35,7 +35,6 @@ pub enum TagKind {
     Absent = 0,
     /// Zeroes.
     Zero = 1,
-    /// Data.
     Data = 2,
 }
 
@@ -55,7 +54,6 @@ impl TagKind {
 pub struct Tag {
     /// What the blocks hold.
     pub kind: TagKind,
-    /// The layer.
     pub layer: Layer,
     /// Index of the logical extent within the segment.
     pub index: u32,
@@ -142,21 +140,18 @@ impl RawTag {
 pub struct MapRef {
     /// The slot that holds the map.
     pub slot: Slot,
-    /// CRC of the map.
     pub crc: u32,
 }
 
 /// Consecutive cells of a pack that one tag describes: the blocks of a data tag in order, or one zero range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CellRun {
-    /// The first cell.
     pub first: u32,
     /// What the cells hold. Never [`TagKind::Absent`].
     pub tag: Tag,
 }
 
 impl CellRun {
-    /// Returns the cells.
     pub const fn cells(self) -> Range<u32> {
         let count = if matches!(self.tag.kind, TagKind::Data) { self.tag.blocks.count() } else { 1 };
         self.first..self.first + count

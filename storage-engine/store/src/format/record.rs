@@ -26,12 +26,10 @@ const HEAD_BYTES: usize = size_of::<RawHead>();
 pub struct ChangeSubject {
     /// Physical extent.
     pub extent: Extent,
-    /// The shard.
     pub shard: ShardSlot,
     /// Logical extent index within the segment. Recorded because the physical extent may be reused before the record is
     /// replayed.
     pub index: u32,
-    /// Version of the change.
     pub version: Version,
     /// Origin of the change. Resync copies and repairs are exempt from sequence contiguity (PROTOCOL R5).
     pub origin: Origin,
@@ -78,19 +76,12 @@ pub enum Record<'a> {
         subject: ChangeSubject,
     },
     /// An extent was opened for writing.
-    Open {
-        /// The extent.
-        extent: Extent,
-    },
+    Open { extent: Extent },
     /// An extent was closed. It receives no more writes until it is reopened.
-    Close {
-        /// The extent.
-        extent: Extent,
-    },
+    Close { extent: Extent },
     /// Recovery found that an in-doubt block does not hold its newest record's data. Takes effect only below the landed
     /// watermark (PROTOCOL S1).
     Resolved {
-        /// The extent.
         extent: Extent,
         /// Index of the block within the extent.
         block: u16,
@@ -98,41 +89,27 @@ pub enum Record<'a> {
         checksum: Checksum,
     },
     /// Recovery marked an open extent as suspect (PROTOCOL S2).
-    Suspect {
-        /// The extent.
-        extent: Extent,
-    },
+    Suspect { extent: Extent },
     /// Everything up to this version is durable on every in-sync replica (PROTOCOL S1).
-    Committed {
-        /// The shard.
-        shard: ShardSlot,
-        /// The version.
-        version: Version,
-    },
+    Committed { shard: ShardSlot, version: Version },
     /// A shard was added, or its mode or base changed.
     Shard(ShardEntry),
     /// A shard was removed from the lane.
-    ShardRemoved {
-        /// The shard.
-        shard: ShardSlot,
-    },
+    ShardRemoved { shard: ShardSlot },
     /// The lane acquired a slab (PROTOCOL S7).
     SlabAcquired {
-        /// The slab.
         slab: Slab,
         /// The new owner generation.
         generation: u64,
     },
     /// The lane released a slab (PROTOCOL S7).
     SlabReleased {
-        /// The slab.
         slab: Slab,
         /// Owner generation before the release.
         generation: u64,
     },
     /// Fills an assigned but unused sequence number, because a gap would look like a lost record (PROTOCOL S3).
     Empty {
-        /// The shard.
         shard: ShardSlot,
         /// The unused version.
         version: Version,
@@ -150,7 +127,6 @@ pub enum Record<'a> {
     },
     /// Sets the version of an extent that a shard move has copied (PROTOCOL V2).
     Imported {
-        /// The extent.
         extent: Extent,
         /// Version of its last change in the source lane.
         version: Version,
@@ -176,10 +152,7 @@ pub enum Record<'a> {
         checksums: RecordChecksums<'a>,
     },
     /// The shard that is added next replaces one that may have been lost, so its blocks are uncertain (PROTOCOL S22).
-    Damaged {
-        /// The shard.
-        shard: ShardId,
-    },
+    Damaged { shard: ShardId },
     /// Uncertain blocks were rewritten, and the change is durable (PROTOCOL S22).
     Repaired(Repaired),
 }
@@ -204,7 +177,6 @@ pub enum BadRecord {
     /// The length is wrong for the record kind.
     #[error("invalid length {length} for record kind {kind}")]
     Size {
-        /// Record kind.
         kind: u8,
         /// Record length in bytes.
         length: usize,

@@ -26,7 +26,6 @@ const FLAG_RETIRED: u32 = 1 << 2;
 pub struct Root {
     /// Incremented at each checkpoint. Its parity selects the slot.
     pub generation: u64,
-    /// The lane.
     pub lane: u32,
     /// Minimum incarnation of the journal blocks at or after the tail (PROTOCOL S5).
     pub incarnation: u32,
@@ -55,14 +54,12 @@ pub struct Root {
 pub struct ExtentCounts {
     /// Ordinary extents.
     pub homes: u32,
-    /// Packs.
     pub packs: u32,
 }
 
 /// A slab of a lane.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SlabEntry {
-    /// The slab.
     pub slab: Slab,
     /// Owner generation. The entry is outdated if the slab header has a higher one (PROTOCOL S7).
     pub owner_generation: u64,
@@ -75,7 +72,6 @@ pub struct SlabEntry {
 pub struct ShardEntry {
     /// Compact identifier used in journal records.
     pub slot: ShardSlot,
-    /// The shard.
     pub shard: ShardId,
     /// Single-replica mode is on, so a crash leaves no data without its record (PROTOCOL S2).
     pub single: bool,
@@ -124,7 +120,6 @@ pub struct RootImage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("metadata root of lane {lane} is too large: {bytes} bytes, maximum {capacity}")]
 pub struct RootTooLarge {
-    /// The lane.
     pub lane: u32,
     /// Body size in bytes.
     pub bytes: u64,

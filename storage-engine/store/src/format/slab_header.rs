@@ -13,7 +13,6 @@ const UNOWNED: u32 = u32::MAX;
 /// slab without a valid header is unowned unless a lane's root or journal claims it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SlabHeader {
-    /// The slab.
     pub slab: Slab,
     /// The owning lane, if any.
     pub owner: Option<u32>,

@@ -48,13 +48,10 @@ impl fmt::Display for Label {
 pub struct Superblock {
     /// Incremented on each update.
     pub generation: u64,
-    /// The device.
     pub device: DeviceId,
     /// Reserved for a cluster ID. Nodes leave it `None` and record their cluster in the catalog.
     pub cluster: Option<Uuid>,
-    /// The node.
     pub node: Uuid,
-    /// The pool.
     pub pool: Uuid,
     /// Device layout.
     pub layout: Layout,

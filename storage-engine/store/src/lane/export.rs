@@ -61,7 +61,6 @@ pub enum BadSectors {
     MarkLost,
 }
 
-/// Progress of an export.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ExportProgress {
     /// Number of reads and frees still to be exported.

@@ -116,7 +116,6 @@ impl SlabMap {
         Ok(())
     }
 
-    /// Returns the owner of a slab.
     pub(super) fn owner(&self, slab: Slab) -> Owner {
         Owner::from_word(self.words[slab.0 as usize].load(Ordering::Acquire))
     }

@@ -13,7 +13,6 @@ use super::{Change, Inner, Lane, LaneError, Origin, ShardStage};
 /// The extents that some volumes may still allocate, in all lanes of a pool together.
 #[derive(Debug, Clone, Default)]
 pub struct SpaceLimit {
-    /// The volumes.
     pub volumes: Arc<BTreeSet<Uuid>>,
     /// Lanes only take from this. Its owner adds what they have freed.
     pub remaining_extents: Arc<AtomicI64>,

@@ -661,7 +661,6 @@ impl Tables {
         copy
     }
 
-    /// Removes a shard.
     pub(super) fn remove_shard(&mut self, slot: ShardSlot) {
         self.index.changes += 1;
         if let Some(state) = self.shards.remove(&slot)

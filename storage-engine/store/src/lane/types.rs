@@ -66,7 +66,6 @@ pub struct Write<'a, D> {
     pub blocks: Blocks,
     /// One checksum per block (see [`crate::Checksummer`]).
     pub checksums: &'a [Checksum],
-    /// Data to write.
     pub data: &'a D,
     /// Ordering of the record and the data.
     pub order: Order,
@@ -113,7 +112,6 @@ pub enum LaneError {
     /// Data failed checksum verification (design D4).
     #[error("checksum mismatch in blocks {blocks:?} of extent {extent}")]
     Mismatch {
-        /// The extent.
         extent: ExtentId,
         /// Indices of the blocks in the extent.
         blocks: Vec<u32>,
@@ -133,10 +131,7 @@ pub enum LaneError {
     },
     /// [`super::Lane::allow_layers`] has not succeeded. The change was not applied.
     #[error("failed to store snapshot data: the feature is not enabled on device {device}")]
-    LayersDisabled {
-        /// The device.
-        device: DeviceId,
-    },
+    LayersDisabled { device: DeviceId },
     /// The lane does not have a shard that the request names (PROTOCOL R4).
     #[error("failed to access snapshot data: the lane has no shard of segment {segment}")]
     MissingShard {
@@ -153,10 +148,7 @@ pub enum LaneError {
     },
     /// The index of the extent or its shard is too large for a volume with layers.
     #[error("failed to access snapshot data: extent {extent} or its shard is out of range")]
-    OutOfRange {
-        /// The extent.
-        extent: ExtentId,
-    },
+    OutOfRange { extent: ExtentId },
     /// The lane's root cannot hold another shard. The shard was not added.
     #[error("device cannot hold more volumes: reached the limit of {max} shards per lane")]
     TooManyShards {
@@ -216,7 +208,6 @@ pub struct TailRecord {
 /// State of a shard after recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardReport {
-    /// The shard.
     pub shard: ShardId,
     /// Slot of the shard in the lane.
     pub slot: ShardSlot,
@@ -317,7 +308,6 @@ impl Default for LaneConfig {
 /// Identifies a lane and its position on a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LaneLocation {
-    /// The device.
     pub device: DeviceId,
     /// Device layout.
     pub layout: Layout,

@@ -64,7 +64,6 @@ pub struct Cost {
 }
 
 impl Cost {
-    /// Returns the cost of a read.
     #[inline]
     pub const fn read(blocks: u32) -> Self {
         Self { units: 1 + blocks, is_read: true }

@@ -107,7 +107,6 @@ pub enum Durability {
 /// The operation to perform on one piece of a host request.
 #[derive(Debug, Clone)]
 pub enum ShardRequest<D> {
-    /// A read.
     Read,
     /// A write from the start of a buffer from [`IoGate::seal`], or from a block boundary within it.
     Write(D, Durability),

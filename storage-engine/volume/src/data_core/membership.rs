@@ -26,9 +26,7 @@ pub struct MembershipRequest {
     pub segment: u32,
     /// The epoch of the set on which the request is based.
     pub expected_epoch: MembershipEpoch,
-    /// The replica.
     pub replica: ReplicaId,
-    /// The change.
     pub change: MemberChange,
     /// Receives the result. Dropping it means that the volume is closing.
     pub reply: oneshot::Sender<Result<InSyncSet, MembershipError>>,

@@ -41,7 +41,6 @@ pub(super) type TrackedPeers<C> = Vec<(PeerKey, Weak<Peer<C>>)>;
 pub struct Eviction {
     /// Segment index.
     pub segment: u32,
-    /// The replica.
     pub replica: ReplicaId,
     /// The shards that are unavailable.
     pub shards: Vec<u32>,

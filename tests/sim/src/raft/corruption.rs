@@ -5,7 +5,6 @@ use ashlar_sim::Random;
 use protobuf::Message as _;
 use raft::eraftpb::Message;
 
-/// Boundary values.
 const BOUNDARY_VALUES: [u64; 8] = [0, 1, 2, 7, 60, 1 << 40, u64::MAX - 1, u64::MAX];
 
 pub(crate) fn corrupt(envelope: &mut Envelope, random: &mut Random) {

@@ -19,7 +19,6 @@ const NO_LOCATION: u16 = 0xFFFF;
 pub struct CommandError {
     /// Queue ID.
     pub qid: Qid,
-    /// Command ID.
     pub command: CommandId,
     /// Completion status.
     pub status: Status,

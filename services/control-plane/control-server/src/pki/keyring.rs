@@ -25,7 +25,6 @@ pub(super) const SHARED_CA_FILE: &str = "authority.json";
 /// Age at which a node certificate is renewed. It stays valid much longer, in case no holder of the CA key is up.
 const RENEW_AFTER: Duration = Duration::from_hours(24);
 
-/// A node's certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct NodeCertificate {
     pub(super) generation: CaGeneration,

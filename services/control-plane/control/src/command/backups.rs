@@ -14,14 +14,12 @@ use crate::state::{
 pub enum BackupChange {
     /// Adds a target or replaces its settings. One that is in use keeps its URL and its key.
     SetTarget {
-        /// The name.
         name: String,
         /// The settings.
         target: BackupTarget,
     },
     /// Removes a target, and deletes nothing in it.
     RemoveTarget {
-        /// The name.
         name: String,
         /// Also forgets its backups and schedules.
         force: bool,
@@ -30,7 +28,6 @@ pub enum BackupChange {
     Start {
         /// The name of the target.
         target: String,
-        /// The name of the backups.
         name: String,
         /// Ready snapshots of different volumes, each with a newly generated ID for a series that does not exist yet.
         members: Vec<(SnapshotRef, SeriesId)>,
@@ -54,19 +51,16 @@ pub enum BackupChange {
         key: SeriesKey,
         /// Its ID, which fences the workers of an earlier control plane.
         id: SeriesId,
-        /// The change.
         change: SeriesChange,
     },
     /// Keeps hosts from a volume. Valid only in the batch that creates it.
     Populate {
-        /// The volume.
         volume: VolumeId,
         /// The source of its contents.
         population: Population,
     },
     /// Records the progress of a restore or standby.
     UpdateRestore {
-        /// The volume.
         volume: VolumeId,
         /// The primary epoch in which the progress was made.
         epoch: u32,
@@ -77,16 +71,12 @@ pub enum BackupChange {
     },
     /// Ends an import or restore whose data is durable, and admits hosts.
     FinishPopulation {
-        /// The volume.
         volume: VolumeId,
         /// The primary epoch in which it was flushed.
         epoch: u32,
     },
     /// Makes a standby an ordinary volume, with the contents of the last backup that it has applied in full.
-    Promote {
-        /// The volume.
-        volume: VolumeId,
-    },
+    Promote { volume: VolumeId },
 }
 
 impl BackupChange {
@@ -160,7 +150,6 @@ pub enum SeriesChange {
     },
     /// Records or clears the error of a job.
     SetFailure {
-        /// The job.
         job: SeriesJob,
         /// The error.
         failure: Option<JobFailure>,

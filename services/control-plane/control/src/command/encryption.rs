@@ -10,27 +10,16 @@ use crate::ids::VolumeId;
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum EncryptionChange {
     /// Makes a master key current. The proposer has checked that all nodes have it.
-    Activate {
-        /// The key.
-        key: KeyId,
-    },
+    Activate { key: KeyId },
     /// Sets whether new volumes are encrypted by default.
     SetDefault {
         /// The new setting.
         is_default: bool,
     },
     /// Encrypts a volume, in the batch that creates it.
-    Encrypt {
-        /// The volume.
-        volume: VolumeId,
-        /// Its data key.
-        data_key: Wrapped,
-    },
+    Encrypt { volume: VolumeId, data_key: Wrapped },
     /// Records that a volume's key has reached the devices of its replicas.
-    MarkStored {
-        /// The volume.
-        volume: VolumeId,
-    },
+    MarkStored { volume: VolumeId },
     /// Replaces wrapped secrets wherever they still occur.
     Rewrap {
         /// The old and the new form of at most [`super::ITEMS_MAX`] secrets.
@@ -40,7 +29,6 @@ pub enum EncryptionChange {
     WrapTarget {
         /// The name of the target.
         name: String,
-        /// Its secrets.
         secrets: Wrapped,
     },
 }

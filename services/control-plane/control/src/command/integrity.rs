@@ -23,7 +23,6 @@ pub enum IntegrityChange {
     /// Has the recorded lost blocks of a volume made readable as they are, including those that it inherits. Replaces
     /// an unfinished request.
     AcceptLost {
-        /// The volume.
         volume: VolumeId,
         /// The part of the volume, in blocks of 4 KiB.
         blocks: Range<u64>,
@@ -48,15 +47,9 @@ pub enum IntegrityChange {
         newer_pools: BTreeSet<PoolId>,
     },
     /// Starts a scrub of each record that holds data of a volume, unless it has a running one.
-    StartScrub {
-        /// The volume.
-        volume: VolumeId,
-    },
+    StartScrub { volume: VolumeId },
     /// Cancels the running scrubs of the same records.
-    CancelScrub {
-        /// The volume.
-        volume: VolumeId,
-    },
+    CancelScrub { volume: VolumeId },
     /// Records the progress of a scrub. Has no effect if it has ended, or has come further.
     ReportScrub {
         /// The primary.

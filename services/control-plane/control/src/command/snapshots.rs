@@ -14,7 +14,6 @@ use crate::state::{
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Proposer {
-    /// The volume.
     pub volume: VolumeId,
     /// The process.
     pub primary: Primary,
@@ -165,14 +164,12 @@ pub enum SnapshotChange {
     },
     /// Changes how a volume's snapshots are provisioned. Refused if its pools lack the capacity.
     SetProvisioning {
-        /// The volume.
         volume: VolumeId,
         /// The new setting.
         provisioning: Provisioning,
     },
     /// Creates, changes or removes a schedule. Removing it keeps its snapshots.
     SetSchedule {
-        /// The volume.
         volume: VolumeId,
         /// The schedule's name, of 1 to 32 bytes.
         name: String,

@@ -26,7 +26,6 @@ pub use update::VolumeUpdate;
 /// An operator request that needs planning. Simpler ones map directly to a [`Command`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Request {
-    /// Creates a volume.
     CreateVolume {
         /// A newly generated volume ID.
         volume: VolumeId,
@@ -52,14 +51,12 @@ pub enum Request {
     },
     /// Resizes or reconfigures a volume.
     UpdateVolume {
-        /// The volume.
         volume: VolumeId,
         /// The fields to change.
         update: VolumeUpdate,
     },
     /// Switches a volume's primary over.
     MoveVolume {
-        /// The volume.
         volume: VolumeId,
         /// The new primary, which needs no replica.
         to: NodeId,
@@ -68,26 +65,20 @@ pub enum Request {
     },
     /// Recovers a volume, accepting the loss of newer data on unreachable nodes and failed devices.
     RecoverVolume {
-        /// The volume.
         volume: VolumeId,
         /// The node whose replicas become authoritative.
         from: NodeId,
     },
     /// Deletes a volume and its data, but not its snapshots. Nodes free the space asynchronously.
-    DeleteVolume {
-        /// The volume.
-        volume: VolumeId,
-    },
+    DeleteVolume { volume: VolumeId },
     /// Starts moving all replicas and primaries off a node.
     DrainNode {
-        /// The node.
         node: NodeId,
         /// Whether hosts may lose their last usable path.
         paths: PathPolicy,
     },
     /// Starts moving replicas off a device.
     DrainDevice {
-        /// The device.
         device: DeviceId,
         /// The replicas that have data on it.
         replicas: BTreeSet<ReplicaId>,

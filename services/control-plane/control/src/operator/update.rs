@@ -15,7 +15,6 @@ use crate::{ClusterView, Command};
 /// The fields to update. `None` leaves a field unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct VolumeUpdate {
-    /// The name.
     pub name: Option<String>,
     /// Size in bytes.
     pub bytes: Option<u64>,

@@ -177,7 +177,6 @@ pub enum Step {
 /// The replicated inputs of the PKI's decisions.
 #[derive(Debug, Clone, Copy)]
 pub struct PkiView<'a> {
-    /// The state.
     pub state: &'a State,
     /// The Raft voters.
     pub voters: &'a BTreeSet<MemberId>,

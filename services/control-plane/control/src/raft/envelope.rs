@@ -14,7 +14,6 @@ const HEARTBEAT_RESPONSE_BYTES_MAX: usize = 64;
 /// A message with the addressing fields that are validated before its body is processed (CONTROL C7).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Envelope {
-    /// The cluster.
     pub cluster: Uuid,
     /// The cluster incarnation.
     pub incarnation: u64,

@@ -50,7 +50,6 @@ pub enum MemberChangeError {
     /// The learner is lagging. Promoting it could leave the quorum unable to commit.
     #[error("member {member} is {entries} entries behind or unreachable; wait until it has caught up")]
     Lagging {
-        /// The member.
         member: MemberId,
         /// The lag in log entries.
         entries: u64,

@@ -18,7 +18,6 @@ pub const TICK: Duration = Duration::from_millis(100);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Identity {
-    /// The cluster.
     pub cluster: Uuid,
     /// Incremented by disaster recovery. Messages from other incarnations are rejected (CONTROL C13).
     pub incarnation: u64,

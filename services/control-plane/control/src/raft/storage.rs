@@ -85,7 +85,6 @@ pub struct StorageContents {
 /// A stored log entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogEntry {
-    /// The log index.
     pub index: u64,
     /// The encoded entry.
     pub bytes: Vec<u8>,

@@ -13,13 +13,9 @@ pub enum Object {
     Cluster,
     /// A Raft member without a registered node.
     Member(MemberId),
-    /// A node.
     Node(NodeId),
-    /// A pool.
     Pool(PoolId),
-    /// A device.
     Device(DeviceId),
-    /// A volume.
     Volume(VolumeId),
     /// An API credential, by name.
     Credential(String),

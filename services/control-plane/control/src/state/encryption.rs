@@ -25,7 +25,6 @@ pub struct EncryptionSettings {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeEncryption {
-    /// The data key.
     pub data_key: Wrapped,
     /// The [`EncryptionSettings::generation`] in which it was wrapped.
     pub generation: u64,

@@ -29,7 +29,6 @@ pub struct Event {
 pub struct VolumeRef {
     /// The volume's identity, which a revert does not change.
     pub id: VolumeId,
-    /// The volume name.
     pub name: String,
 }
 
@@ -45,7 +44,6 @@ impl VolumeRef {
 pub enum EventKind {
     /// A volume changed.
     Volume {
-        /// The volume.
         volume: VolumeRef,
         /// The type of change.
         change: VolumeChange,
@@ -61,14 +59,12 @@ pub enum EventKind {
     },
     /// A volume was scrubbed on request, or its lost blocks were accepted.
     Integrity {
-        /// The volume.
         volume: VolumeRef,
         /// The type of change.
         change: IntegrityEvent,
     },
     /// A volume's primary changed.
     Primary {
-        /// The volume.
         volume: VolumeRef,
         /// The previous primary node, if any.
         from: Option<String>,
@@ -79,7 +75,6 @@ pub enum EventKind {
     },
     /// A volume's replicas on one node changed.
     Replica {
-        /// The volume.
         volume: VolumeRef,
         /// The node that holds the replicas.
         node: String,
@@ -128,7 +123,6 @@ pub enum EventKind {
     },
     /// A device changed.
     Device {
-        /// The device.
         device: DeviceId,
         /// The device's node.
         node: String,
@@ -199,7 +193,6 @@ pub enum VolumeChange {
     HostsChanged,
     /// The desired replica count changed.
     ReplicaCountChanged,
-    /// The failure domain changed.
     FailureDomainChanged,
     /// The pool class changed.
     ClassChanged,

@@ -88,7 +88,6 @@ pub struct KeyVersion {
 pub struct Host {
     /// Identifies `keys` without revealing them.
     pub version: KeyVersion,
-    /// The keys.
     pub keys: Keys,
 }
 
@@ -100,7 +99,6 @@ pub enum HostChange {
     Create(KeySet),
     /// Grants access to a volume, and registers an ephemeral host unless the host exists. Idempotent.
     Attach {
-        /// The volume.
         volume: VolumeId,
         /// Reject the grant if another host has access or is still being revoked.
         exclusive: bool,

@@ -143,7 +143,6 @@ impl From<LostRange> for (Layer, u64, u64, u64) {
 }
 
 impl LostRange {
-    /// Returns the range in bytes.
     pub fn bytes(&self) -> Range<u64> {
         self.start.saturating_mul(BLOCK_BYTES)..self.end.saturating_mul(BLOCK_BYTES)
     }

@@ -110,7 +110,6 @@ const TIME_AHEAD_MS_MAX: u64 = 10_000;
 /// The state of the control plane's state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct State {
-    /// The cluster.
     pub cluster: Uuid,
     /// The feature level that all members support.
     pub feature_level: FeatureLevel,
@@ -338,7 +337,6 @@ impl State {
         self.is_draining(node) || self.nodes.get(&node).is_some_and(|node| node.maintenance.is_some())
     }
 
-    /// Returns the nodes that are in maintenance.
     pub fn nodes_in_maintenance(&self) -> BTreeSet<NodeId> {
         self.nodes.iter().filter(|(_, node)| node.maintenance.is_some()).map(|(id, _)| *id).collect()
     }

@@ -109,7 +109,6 @@ pub struct Pool {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Device {
-    /// The device's pool.
     pub pool: PoolId,
     /// The current or last known path.
     pub path: String,

@@ -47,7 +47,6 @@ pub enum Rejection {
     /// The pool has too little unprovisioned capacity.
     #[error("pool {pool} has only {free_bytes} bytes of unprovisioned capacity")]
     NoSpace {
-        /// The pool.
         pool: PoolId,
         /// The pool's unprovisioned bytes.
         free_bytes: u64,

@@ -51,7 +51,6 @@ pub struct Restore {
 pub struct RestoreGoal {
     /// The backup's position in its series.
     pub number: u64,
-    /// Its name.
     pub name: String,
     /// Its last run.
     pub head: RunLink,

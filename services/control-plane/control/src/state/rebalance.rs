@@ -55,7 +55,6 @@ pub struct RebalanceProgress {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ReplicaMove {
-    /// The replica's segment.
     pub segment: SegmentId,
     /// The destination.
     pub to: PoolId,
@@ -85,9 +84,7 @@ pub struct MoveStatus<'a> {
     pub bytes: u64,
     /// The progress of the move.
     pub stage: MoveStage,
-    /// The volume.
     pub volume: &'a Volume,
-    /// The segment.
     pub segment: &'a Segment,
 }
 

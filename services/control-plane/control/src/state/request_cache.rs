@@ -18,7 +18,6 @@ const RESULTS_MAX: usize = 100_000;
 pub struct CachedResult {
     /// Time of the request, in milliseconds since the Unix epoch.
     pub timestamp_ms: u64,
-    /// The result.
     pub result: Result<Outcome, Rejection>,
 }
 

@@ -39,14 +39,10 @@ pub struct Changes {
 pub enum RowError {
     /// There is no such table.
     #[error("row {key:?} belongs to a table that this version does not support")]
-    UnknownTable {
-        /// The row key.
-        key: String,
-    },
+    UnknownTable { key: String },
     /// The row does not match its table's schema.
     #[error("failed to decode row {key:?}: {source}")]
     Decode {
-        /// The row key.
         key: String,
         /// The decoding error.
         source: serde_json::Error,
@@ -57,7 +53,6 @@ pub enum RowError {
     /// The state requires a newer feature level.
     #[error(transparent)]
     Level(#[from] UnsupportedFeatureLevel),
-    /// The header row is missing.
     #[error("header row {HEADER_KEY:?} is missing")]
     MissingHeader,
 }

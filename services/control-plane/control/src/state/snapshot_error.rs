@@ -44,9 +44,7 @@ pub enum SnapshotError {
         Size(*free_bytes)
     )]
     NoSpace {
-        /// The volume.
         volume: String,
-        /// The pool.
         pool: String,
         /// The bytes that the request would provision.
         needed_bytes: u64,
@@ -61,9 +59,7 @@ pub enum SnapshotError {
         Size(*needed_bytes)
     )]
     NoHeadroom {
-        /// The volume.
         volume: String,
-        /// The pool.
         pool: String,
         /// The required headroom in bytes.
         needed_bytes: u64,
@@ -80,9 +76,7 @@ pub enum SnapshotError {
         Size(*family_bytes)
     )]
     FamilyTooLarge {
-        /// The volume.
         volume: String,
-        /// The pool.
         pool: String,
         /// The number of families.
         families: u64,
@@ -100,7 +94,6 @@ pub enum SnapshotError {
     TooManyClones {
         /// The new clone, or the volume to revert.
         volume: String,
-        /// The pool.
         pool: String,
         /// The number of shards with ancestors, including the new ones.
         shards: u64,
@@ -113,7 +106,6 @@ pub enum SnapshotError {
          oldest snapshots of the volumes on that node"
     )]
     IndexFull {
-        /// The volume.
         volume: String,
         /// A node with one of its replicas.
         node: String,
@@ -121,10 +113,8 @@ pub enum SnapshotError {
     /// The volume has no primary to make the cut.
     #[error("cannot snapshot volume {0}: it has no primary; try again when it is available")]
     NoPrimary(String),
-    /// A snapshot is pending.
     #[error("snapshot {snapshot} of volume {volume} is still being taken; try again when it is ready")]
     Pending {
-        /// The volume.
         volume: String,
         /// The pending snapshot.
         snapshot: String,
@@ -154,7 +144,6 @@ pub enum SnapshotError {
         if host == ANY_HOST { "any host".to_owned() } else { format!("host {host}") }
     )]
     Attached {
-        /// The volume.
         volume: String,
         /// One of the hosts.
         host: String,
@@ -165,7 +154,6 @@ pub enum SnapshotError {
         unlink_remedy(*access)
     )]
     HasClones {
-        /// The volume.
         volume: String,
         /// One of its clones.
         clone: String,
@@ -181,7 +169,6 @@ pub enum SnapshotError {
     SharedPlacement {
         /// The source.
         volume: String,
-        /// The clone.
         clone: String,
         /// The kind of the clone, which determines the remedy.
         access: Access,
@@ -194,9 +181,7 @@ pub enum SnapshotError {
     ReplicaHasClone {
         /// The source.
         volume: String,
-        /// The pool.
         pool: String,
-        /// The clone.
         clone: String,
     },
     /// A replica of a clone cannot be placed in a pool, or join there.
@@ -204,7 +189,6 @@ pub enum SnapshotError {
     SourceNotInSync {
         /// The clone.
         volume: String,
-        /// The pool.
         pool: String,
     },
 }

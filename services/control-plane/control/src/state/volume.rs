@@ -85,7 +85,6 @@ impl BlockSize {
         [Self::B4096, Self::B512].into_iter().find(|size| size.bytes() == bytes)
     }
 
-    /// Returns the block size in bytes.
     pub fn bytes(self) -> u32 {
         match self {
             Self::B4096 => 4096,
@@ -178,7 +177,6 @@ pub struct Volume {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Primary {
-    /// The node.
     pub node: NodeId,
     /// The process instance.
     pub instance: Instance,

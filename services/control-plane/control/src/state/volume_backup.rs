@@ -47,7 +47,6 @@ pub struct BackupTarget {
     pub wrapped_secrets: Option<Wrapped>,
 }
 
-/// The secrets of a target.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TargetSecrets {
@@ -202,7 +201,6 @@ pub struct VolumeBackup {
 pub struct PendingBackup {
     /// Its position in the series.
     pub number: u64,
-    /// The backup.
     pub backup: VolumeBackup,
     /// Whether any attempt has begun.
     pub is_claimed: bool,
@@ -213,7 +211,6 @@ pub struct PendingBackup {
     pub is_encrypted: bool,
     /// Its number of replicas.
     pub replica_count: u32,
-    /// Its labels.
     pub labels: BTreeMap<String, String>,
     /// The type of its file system, if one is recorded.
     pub filesystem: Option<String>,
@@ -227,7 +224,6 @@ pub struct PendingBackup {
 pub struct Parent {
     /// Its snapshot. If that is gone, the next backup is full.
     pub snapshot: SnapshotRef,
-    /// Its chain.
     pub chain: Chain,
 }
 

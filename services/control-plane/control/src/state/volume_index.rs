@@ -42,7 +42,6 @@ pub(crate) enum VolumeKey<'a> {
     Name(&'a str),
     /// See [`Volume::identity`].
     Identity(VolumeId),
-    /// The volume is a clone.
     Clone,
     /// A segment inherits from this volume.
     Ancestor(VolumeId),

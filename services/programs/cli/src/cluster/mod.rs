@@ -112,7 +112,6 @@ pub(crate) struct RemoveArgs {
     node: ApiArgs,
 }
 
-/// Parses a member ID.
 fn parse_member_id(text: &str) -> Result<u64, InvalidValue> {
     text.parse()
         .map_err(|_| InvalidValue::new("member", text, "a numeric member ID; see `ashlar cluster status`"))

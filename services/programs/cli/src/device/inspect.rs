@@ -67,7 +67,6 @@ pub(crate) fn run(args: &InspectArgs, format: Format) -> Outcome {
     }
 }
 
-/// A copy of the superblock.
 #[derive(Debug, Clone, Serialize)]
 struct SuperblockCopy {
     block: u64,

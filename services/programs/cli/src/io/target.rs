@@ -48,7 +48,6 @@ pub(crate) struct TargetArgs {
 pub(crate) struct Target {
     /// One address per path.
     pub(crate) addresses: Vec<SocketAddr>,
-    /// Subsystem NQN.
     pub(crate) subsystem: Nqn,
     /// Namespace ID.
     pub(crate) nsid: Nsid,

@@ -7,11 +7,9 @@ use crate::output::{self, Column};
 /// A field's value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Value {
-    /// A number.
     Number(u128),
     /// A bit field, shown in hexadecimal.
     Bits(u64),
-    /// Text.
     Text(String),
 }
 

@@ -12,7 +12,6 @@ use crate::units::{format_bytes, format_count, format_ns};
 /// Read and write statistics of one queue.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct QueueStats {
-    /// Reads.
     pub(crate) read: OpStats,
     /// Writes, each including its Flush for [`Rw::Commit`].
     pub(crate) write: OpStats,

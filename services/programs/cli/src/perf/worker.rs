@@ -78,7 +78,6 @@ impl StopFlag {
 /// A connected queue and its workload.
 #[derive(Debug)]
 pub(crate) struct ConnectedQueue {
-    /// The queue.
     pub(crate) queue: IoQueue,
     /// Index into the plan's queues.
     pub(crate) index: usize,

@@ -141,7 +141,6 @@ impl Disk {
 /// An entry in the mount table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Mount {
-    /// The path of the mount point.
     pub(crate) mount_point: PathBuf,
     /// Device number of the file system.
     pub(crate) device: String,

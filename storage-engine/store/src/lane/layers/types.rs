@@ -18,7 +18,6 @@ pub struct Ancestor {
 /// One shard of a snapshot or of a writable volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct View<'a> {
-    /// The shard.
     pub shard: ShardId,
     /// The view's own delta. It inherits all older layers.
     pub delta: Delta,
@@ -49,7 +48,6 @@ pub enum Lineage {
 pub struct Retention {
     /// All snapshots, including pending ones and deleted ones that are still the ancestor of a clone.
     pub snapshots: BTreeSet<Layer>,
-    /// The head.
     pub head: Head,
     /// Whether the volume has ancestors.
     pub lineage: Lineage,
@@ -106,7 +104,6 @@ pub struct LayerUpdate {
 /// they hold no data. Data that is inherited from another volume is not counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ViewUsage {
-    /// The view's layer.
     pub layer: Layer,
     /// Blocks that no other view of the volume sees.
     pub exclusive: u64,

@@ -76,7 +76,6 @@ pub enum OpenError {
          the device must be rebuilt from other replicas"
     )]
     NoRoot {
-        /// The lane.
         lane: u32,
         /// Error for the even slot.
         even: BadBlock,
@@ -88,16 +87,10 @@ pub enum OpenError {
         "journal of lane {lane} is full after the loss of a root or other metadata; the device must be rebuilt \
          from other replicas, or read with `ashlar device salvage`"
     )]
-    JournalFull {
-        /// The lane.
-        lane: u32,
-    },
+    JournalFull { lane: u32 },
     /// Metadata was lost. Only [`Bug::FailDeviceOnBadMetadata`] treats that as an error.
     #[error("metadata of lane {lane} is damaged")]
-    Damaged {
-        /// The lane.
-        lane: u32,
-    },
+    Damaged { lane: u32 },
     /// The recovered state could not be made durable.
     #[error("failed to persist recovered state: {0}")]
     Lane(#[from] LaneError),
