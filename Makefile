@@ -18,7 +18,7 @@ DIST =
 
 BINARIES = -p ashlar-node -p ashlar-cli -p ashlar-csi --bins
 
-.PHONY: help setup toolchain build build-lto deb image dist
+.PHONY: help setup toolchain build deb image dist
 .PHONY: check test test-long lint clippy demo demo-full bench sim fuzz clean
 # Prerequisites install packages and share one target directory.
 .NOTPARALLEL:
@@ -33,21 +33,18 @@ demo-full: ## also attach a Linux guest in QEMU, and corrupt, remove and replace
 	@ops/scripts/setup test
 	@ops/scripts/demo node mirror cluster
 
-build: toolchain ## build ashlard, ashlar and ashlar-csi in target/release
+build: toolchain ## build the optimized ashlard, ashlar and ashlar-csi in target/release
 	$(CARGO) build --locked --release $(BINARIES)
 
-build-lto: toolchain
-	$(CARGO) build --locked --profile release-lto $(BINARIES)
-
-deb: build-lto ## build a Debian package
+deb: build ## build a Debian package
 	@ops/scripts/setup deb
 	@ops/deb/build
 
-image: build-lto ## build the container image with buildah, podman or docker, and name it IMAGE
+image: build ## build the container image with buildah, podman or docker, and name it IMAGE
 	@ops/scripts/setup dist
 	@ops/container/build
 
-dist: build-lto ## build the release files: binaries, package, image for REGISTRY, chart, SBOM and checksums
+dist: build ## build the release files: binaries, package, image for REGISTRY, chart, SBOM and checksums
 	@ops/scripts/setup dist
 	@ops/scripts/dist $(DIST)
 
@@ -78,7 +75,7 @@ bench: toolchain ## run the benchmarks of docs/performance.md, or compare with f
 
 sim: ## run SEEDS seeds of each simulator scenario, starting at SEED
 	@ops/scripts/setup build
-	$(CARGO) run --locked --profile sim -p ashlar-cluster-sim -- --seeds $(SEEDS) --seed $(SEED) $(SIM)
+	$(CARGO) run --locked --profile checked -p ashlar-cluster-sim -- --seeds $(SEEDS) --seed $(SEED) $(SIM)
 
 fuzz: ## run each fuzz target for FUZZ_SECONDS
 	@ops/scripts/setup build fuzz

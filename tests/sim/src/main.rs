@@ -144,7 +144,7 @@ fn report(
         let options = arguments.run_options();
         writeln!(
             out,
-            "to reproduce: cargo run --profile sim -p ashlar-cluster-sim -- --scenario {} --seed {} --seeds 1{options}",
+            "to reproduce: cargo run --profile checked -p ashlar-cluster-sim -- --scenario {} --seed {} --seeds 1{options}",
             scenario.name(),
             failure.seed
         )?;
