@@ -29,10 +29,13 @@ pub fn parse_size(text: &str) -> Result<u64, SizeError> {
         normalized.push_str("ib");
     }
     // Fractions are rejected because they would be rounded silently.
-    match normalized.parse().ok().filter(|_| !text.contains('.')) {
-        Some(ByteSize(bytes @ ..=SIZE_BYTES_MAX)) => Ok(bytes),
-        Some(_) => Err(SizeError::TooLarge(text.to_owned())),
-        None => Err(SizeError::Syntax(text.to_owned())),
+    if text.contains('.') {
+        return Err(SizeError::Syntax(text.to_owned()));
+    }
+    match normalized.parse() {
+        Ok(ByteSize(bytes @ ..=SIZE_BYTES_MAX)) => Ok(bytes),
+        Ok(_) => Err(SizeError::TooLarge(text.to_owned())),
+        Err(_) => Err(SizeError::Syntax(text.to_owned())),
     }
 }
 

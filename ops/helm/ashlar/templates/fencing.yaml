@@ -20,7 +20,7 @@ spec:
       containers:
         - name: fencing
           image: {{ include "ashlar.image" . }}
-          command: [ashlar, kubernetes-fencing]
+          command: [ashlar-csi, fencing]
           args:
             - --after={{ .Values.fencing.after }}
             - --namespace={{ .Release.Namespace }}

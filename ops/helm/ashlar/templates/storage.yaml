@@ -125,7 +125,7 @@ spec:
             - -euc
             - |
               {{- include "ashlar.selectDevices" .Values.storage | nindent 14 }}
-              exec ashlar kubernetes-bootstrap "$@" "${devices[@]}"
+              exec ashlar-csi bootstrap "$@" "${devices[@]}"
             - bootstrap
           args:
             - --node=$(NODE_NAME)

@@ -716,7 +716,7 @@ spec:
                 'witness') devices=() ;;
                 *) devices=(/dev/nvme1n1 /dev/nvme2n1) ;;
               esac
-              exec ashlar kubernetes-bootstrap "$@" "${devices[@]}"
+              exec ashlar-csi bootstrap "$@" "${devices[@]}"
             - bootstrap
           args:
             - --node=$(NODE_NAME)
@@ -1053,7 +1053,7 @@ spec:
       containers:
         - name: fencing
           image: registry.example/ashlar:0.4.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
-          command: [ashlar, kubernetes-fencing]
+          command: [ashlar-csi, fencing]
           args:
             - --after=5m
             - --namespace=ashlar

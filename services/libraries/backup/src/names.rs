@@ -150,6 +150,14 @@ pub struct RunId {
     pub attempt: u64,
 }
 
+/// Identifies a chunk within its series.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ChunkId {
+    pub run: RunId,
+    /// The chunk's position in the index of the run, from 0.
+    pub number: usize,
+}
+
 impl RunId {
     pub(crate) fn parse(entry: &str) -> Option<Self> {
         let mut numbers = entry.splitn(3, '-').map(|number| number.parse().ok());

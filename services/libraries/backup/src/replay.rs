@@ -13,7 +13,7 @@ use crate::chunk::Chunk;
 use crate::error::BackupError;
 use crate::merge::Merge;
 use crate::metadata::{ChunkEntry, Link};
-use crate::names::{RunId, SeriesName};
+use crate::names::{ChunkId, SeriesName};
 use crate::repository::Repository;
 
 /// The default for the size of the chunks that a pass holds. That is a full backup and 100 large increments.
@@ -44,6 +44,15 @@ pub struct Pass {
     pub end: u64,
 }
 
+/// What the volume or image holds before a chain is replayed into it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Destination {
+    /// Only zeroes, so those of a full backup are left out.
+    Blank,
+    /// Possibly other data, which zeroes must overwrite.
+    Written,
+}
+
 /// The next part of a pass.
 #[derive(Debug)]
 pub struct ReplayStep {
@@ -59,14 +68,14 @@ pub struct ReplayStep {
 struct Source {
     /// The position of its backup in the pass.
     backup: usize,
-    place: (RunId, usize),
+    id: ChunkId,
     entry: ChunkEntry,
 }
 
 /// The part of a backup that has not been requested yet.
 struct Cursor<'a> {
     runs: std::slice::Iter<'a, Run>,
-    chunks: VecDeque<((RunId, usize), ChunkEntry)>,
+    chunks: VecDeque<(ChunkId, ChunkEntry)>,
 }
 
 impl<B: Bucket> Repository<B> {
@@ -75,7 +84,8 @@ impl<B: Bucket> Repository<B> {
     pub async fn passes_after(
         &self,
         series: &SeriesName,
-        (applied, head): (Option<&Link>, &Link),
+        applied: Option<&Link>,
+        head: &Link,
         merge_bytes: u64,
     ) -> Result<Vec<Pass>, BackupError> {
         let mut runs = Vec::new();
@@ -93,16 +103,17 @@ impl<B: Bucket> Repository<B> {
             let [Some((first, ..)), Some((last, range, _))] = [backup.first(), backup.last()] else {
                 continue;
             };
-            let bytes = backup.iter().map(|run| run.2).fold(merge_bytes / PASS_BACKUPS_MAX, u64::max);
+            let bytes =
+                backup.iter().map(|(_, _, largest)| *largest).fold(merge_bytes / PASS_BACKUPS_MAX, u64::max);
             let runs = Vec::from_iter(backup.iter().map(|(link, range, _)| (link.clone(), range.end)));
             held_bytes += bytes;
-            match passes.last_mut().filter(|_| held_bytes <= merge_bytes) {
-                Some(pass) => {
+            match passes.last_mut() {
+                Some(pass) if held_bytes <= merge_bytes => {
                     pass.backups.push(runs);
                     pass.head = last.clone();
                     pass.end = pass.end.max(range.end);
                 }
-                None => {
+                _ => {
                     let is_full = first.run.position == 0;
                     passes.push(Pass { backups: vec![runs], head: last.clone(), is_full, end: range.end });
                     held_bytes = bytes;
@@ -127,17 +138,19 @@ impl<B: Bucket> Repository<B> {
         // By the offset below which the backup has no further chunk.
         stream::try_unfold(BTreeMap::from_iter(cursors), move |mut cursors| async move {
             while let Some(((offset, backup), mut cursor)) = cursors.pop_first() {
-                let Some((place, entry)) = cursor.chunks.pop_front() else {
+                let Some((id, entry)) = cursor.chunks.pop_front() else {
                     let Some((link, _)) = cursor.runs.find(|(_, end)| *end > start) else { continue };
                     let chunks = self.index(series, link).await?.chunks.into_iter().enumerate();
                     let chunks = chunks.filter(|(_, entry)| entry.end > start);
-                    cursor.chunks.extend(chunks.map(|(number, entry)| ((link.run, number), entry)));
+                    cursor
+                        .chunks
+                        .extend(chunks.map(|(number, entry)| (ChunkId { run: link.run, number }, entry)));
                     let next = cursor.chunks.front().map_or(offset, |(_, entry)| entry.start);
                     cursors.insert((next, backup), cursor);
                     continue;
                 };
                 cursors.insert((entry.end, backup), cursor);
-                return Ok(Some((Source { backup, place, entry }, cursors)));
+                return Ok(Some((Source { backup, id, entry }, cursors)));
             }
             Ok(None)
         })
@@ -155,20 +168,19 @@ impl<B: Bucket> Repository<B> {
             async move { Ok((source, permit.await)) }
         });
         let downloads = admitted.map_ok(move |(source, permit)| async move {
-            let (chunk, stored_bytes) = self.chunk(series, source.place, source.entry.clone()).await?;
+            let (chunk, stored_bytes) = self.chunk(series, source.id, source.entry.clone()).await?;
             Ok(((source, chunk, stored_bytes), permit))
         });
         downloads.try_buffered(DOWNLOADS_MAX).map_ok(|(download, _)| download)
     }
 
     /// Returns the verified contents of a pass from `start` on. The last step ends at the end of the pass.
-    ///
-    /// If the destination `is_blank`, the zeroes of a full backup are left out.
     pub fn replay(
         &self,
         series: &SeriesName,
         pass: &Pass,
-        (start, is_blank): (u64, bool),
+        start: u64,
+        destination: Destination,
     ) -> impl Stream<Item = Result<ReplayStep, BackupError>> {
         let downloads = Box::pin(self.download(series, self.sources(series, pass, start)));
         let state = (downloads, None, Merge::new(pass.backups.len(), start));
@@ -187,7 +199,7 @@ impl<B: Bucket> Repository<B> {
                     break start;
                 }
                 stored_bytes += if source.entry.start < start { 0 } else { bytes };
-                let keeps_zeroes = !(is_blank && pass.is_full && source.backup == 0);
+                let keeps_zeroes = !(destination == Destination::Blank && pass.is_full && source.backup == 0);
                 merge.load(
                     source.backup,
                     chunk.into_ranges().filter(|(_, data)| keeps_zeroes || !data.is_empty()),
@@ -206,8 +218,8 @@ impl<B: Bucket> Repository<B> {
     ) -> Result<(u64, Option<Link>), BackupError> {
         let index = self.index(series, link).await?;
         let sources = index.chunks.into_iter().enumerate();
-        let sources =
-            sources.map(|(number, entry)| Ok(Source { backup: 0, place: (link.run, number), entry }));
+        let sources = sources
+            .map(|(number, entry)| Ok(Source { backup: 0, id: ChunkId { run: link.run, number }, entry }));
         let downloads = self.download(series, stream::iter(sources));
         let total = downloads.try_fold(0, async |total, (.., bytes)| Ok(total + bytes)).await?;
         Ok((total, index.previous))

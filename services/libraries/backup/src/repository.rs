@@ -11,7 +11,7 @@ use crate::chunk::Chunk;
 use crate::error::BackupError;
 use crate::key::{Digest, Key};
 use crate::metadata::{ChunkEntry, Header, Index, Link, Manifest, StoredManifest};
-use crate::names::{BackupName, MARKER, NAMES, NameRecord, RunId, SeriesName, VOLUMES};
+use crate::names::{BackupName, ChunkId, MARKER, NAMES, NameRecord, RunId, SeriesName, VOLUMES};
 
 fn encode(value: &impl Serialize) -> Result<Vec<u8>, BackupError> {
     let mut line = serde_json::to_vec(value).map_err(|error| BackupError::Invalid(error.to_string()))?;
@@ -28,6 +28,17 @@ fn decode<T: DeserializeOwned>(name: &str, bytes: &[u8]) -> Result<T, BackupErro
 pub struct Repository<B> {
     pub(crate) bucket: B,
     key: Option<Key>,
+}
+
+/// The result of [`Repository::put_chunk`].
+#[derive(Debug)]
+pub struct StoredChunk {
+    /// What the index of the run must list.
+    pub entry: ChunkEntry,
+    /// The size of the volume data in the chunk, without zeroes.
+    pub data_bytes: u64,
+    /// The size of the object, after compression and encryption.
+    pub stored_bytes: u64,
 }
 
 impl<B: Bucket> Repository<B> {
@@ -127,7 +138,9 @@ impl<B: Bucket> Repository<B> {
         for (series, record) in all.iter().filter(|(it, _)| it.may_match(selector) && is_wanted(it)) {
             let mut backups = self.backups(series).await?.into_iter();
             let Some(backup) = backups.rfind(|backup| backup.is_candidate(selector)) else { continue };
-            if let Some(record) = record.as_ref().filter(|_| selector != backup.uid()) {
+            if selector != backup.uid()
+                && let Some(record) = record
+            {
                 self.verify_name(record).await?;
             }
             found.push(backup);
@@ -184,16 +197,15 @@ impl<B: Bucket> Repository<B> {
         if is_valid { Ok(index) } else { Err(BackupError::Altered(name)) }
     }
 
-    /// Stores the chunk that `build` returns for a part of the volume. Returns its entry, the size of its data, and
-    /// that of the object.
+    /// Stores the chunk that `build` returns for a part of the volume.
     pub async fn put_chunk(
         &self,
         series: &SeriesName,
-        (run, number): (RunId, usize),
+        id: ChunkId,
         Range { start, end }: Range<u64>,
         build: impl FnOnce() -> Chunk + Send + 'static,
-    ) -> Result<(ChunkEntry, u64, u64), BackupError> {
-        let name = format!("{}/{number}", series.run(run));
+    ) -> Result<StoredChunk, BackupError> {
+        let name = format!("{}/{}", series.run(id.run), id.number);
         let key = self.key.clone();
         let path = name.clone();
         let seal = move || {
@@ -210,17 +222,18 @@ impl<B: Bucket> Repository<B> {
         };
         let (entry, data_bytes, bytes) = self.bucket.compute(seal).await?;
         let stored_bytes = bytes.len() as u64;
-        self.bucket.put(&name, bytes).await.map(|()| (entry, data_bytes, stored_bytes))
+        self.bucket.put(&name, bytes).await?;
+        Ok(StoredChunk { entry, data_bytes, stored_bytes })
     }
 
     /// Returns a chunk and the size of its object.
     pub(crate) async fn chunk(
         &self,
         series: &SeriesName,
-        (run, number): (RunId, usize),
+        id: ChunkId,
         entry: ChunkEntry,
     ) -> Result<(Chunk, u64), BackupError> {
-        let name = format!("{}/{number}", series.run(run));
+        let name = format!("{}/{}", series.run(id.run), id.number);
         let key = self.key.clone();
         let mut bytes = self.bucket.get(&name).await?;
         let stored_bytes = bytes.len() as u64;

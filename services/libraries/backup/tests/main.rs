@@ -7,8 +7,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use ashlar_backup::{
-    BLOCK_BYTES, BackupError, BackupName, Chunk, ChunkEntry, Index, Key, Link, LiveObjects, Location,
-    MERGE_BYTES, Manifest, ObjectBucket, Repository, RunId, SeriesName,
+    BLOCK_BYTES, BackupError, BackupName, Chunk, ChunkEntry, ChunkId, Destination, Index, Key, Link,
+    LiveObjects, Location, MERGE_BYTES, Manifest, ObjectBucket, Repository, RunId, SeriesName,
 };
 use futures_util::TryStreamExt as _;
 use rand::{Rng as _, SeedableRng as _};
@@ -50,7 +50,11 @@ async fn put_run(target: &Target, attempt: u64, previous: Option<&Link>, blocks:
             chunk
         };
         chunks.push(
-            target.put_chunk(&series(), (run, number), start..end, build).await.expect("store chunk").0,
+            target
+                .put_chunk(&series(), ChunkId { run, number }, start..end, build)
+                .await
+                .expect("store chunk")
+                .entry,
         );
     }
     let index = Index { previous: previous.cloned(), chunks };
@@ -110,8 +114,8 @@ async fn restore(target: &Target, number: u64) -> Result<[u8; BLOCKS], BackupErr
     target.check().await?;
     let head = target.manifest(&backup(number)).await?.head;
     let mut image = [0; BLOCKS];
-    for pass in target.passes_after(&series(), (None, &head), MERGE_BYTES).await? {
-        for step in target.replay(&series(), &pass, (0, true)).try_collect::<Vec<_>>().await? {
+    for pass in target.passes_after(&series(), None, &head, MERGE_BYTES).await? {
+        for step in target.replay(&series(), &pass, 0, Destination::Blank).try_collect::<Vec<_>>().await? {
             write(&mut image, step.chunk);
         }
     }
@@ -246,7 +250,7 @@ async fn replay_continues_only_after_a_run_of_the_same_chain() {
     let [full, next] = put_sample(&target).await;
     let abandoned = put_run(&target, 2, Some(&full), &[(5, b'x')]).await;
     for (applied, expected) in [(&next, &[][..]), (&full, &[&next]), (&abandoned, &[&full, &next])] {
-        let passes = target.passes_after(&series(), (Some(applied), &next), 0).await.expect("plan passes");
+        let passes = target.passes_after(&series(), Some(applied), &next, 0).await.expect("plan passes");
         assert_eq!(Vec::from_iter(passes.iter().map(|pass| &pass.head)), expected);
     }
 }
@@ -344,7 +348,11 @@ async fn put_random(target: &Target, mut head: Option<Link>, image: &mut [u8], r
         }
         let range = (start * BLOCK_BYTES) as u64..(end * BLOCK_BYTES) as u64;
         chunks.push(
-            target.put_chunk(&series(), (run, chunks.len()), range, || chunk).await.expect("store chunk").0,
+            target
+                .put_chunk(&series(), ChunkId { run, number: chunks.len() }, range, || chunk)
+                .await
+                .expect("store chunk")
+                .entry,
         );
         start = end;
         if end == image.len() || random.random() {
@@ -373,12 +381,13 @@ async fn merge_writes_each_block_once_per_pass_and_continues_after_any_step() {
     let head = head.expect("chain has runs");
     let mut counts = Vec::new();
     for (merge_bytes, is_blank) in [(MERGE_BYTES, true), (MERGE_BYTES, false), (96 << 10, true), (0, false)] {
-        let passes = target.passes_after(&series, (None, &head), merge_bytes).await.expect("plan passes");
+        let passes = target.passes_after(&series, None, &head, merge_bytes).await.expect("plan passes");
         let mut image = [0; 64];
         image[..40].fill(if is_blank { 0 } else { 0xff });
+        let destination = if is_blank { Destination::Blank } else { Destination::Written };
         for pass in &passes {
             let replay = async |start| {
-                let steps = target.replay(&series, pass, (start, is_blank)).try_collect::<Vec<_>>().await;
+                let steps = target.replay(&series, pass, start, destination).try_collect::<Vec<_>>().await;
                 Vec::from_iter(
                     steps.expect("replay").into_iter().map(|it| (it.end, it.stored_bytes, it.chunk)),
                 )

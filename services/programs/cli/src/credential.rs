@@ -6,24 +6,18 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use ashlar_proto::credential::Credential as CredentialFile;
+use ashlar_client::api::ApiArgs;
+use ashlar_client::credentials::{Role, fetch_all, refreshed, register, revoke};
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output::{self, Column, Format, render_table, table};
+use ashlar_client::units::parse_duration;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
-use ashlar_proto::v1::credential_service_client::CredentialServiceClient;
-use ashlar_proto::v1::{
-    Cluster, CreateCredentialRequest, Credential, CredentialRole, DeleteCredentialRequest, GetClusterRequest,
-    ListCredentialsRequest,
-};
-use clap::{Args, Subcommand, ValueEnum};
-use rcgen::{CertificateParams, DnType, KeyPair};
+use ashlar_proto::v1::{Credential, CredentialRole, GetClusterRequest};
+use clap::{Args, Subcommand};
 use serde_json::json;
 use tempfile::NamedTempFile;
-use tonic::Status;
 
-use crate::api::ApiArgs;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{self, Column, Format, render_table, table};
-use crate::units::parse_duration;
 use crate::watch::ListArgs;
 
 /// Manage credentials for remote API access
@@ -37,19 +31,6 @@ pub(crate) enum CredentialCommand {
     Refresh(RefreshArgs),
     /// Delete a credential, revoking its access
     Delete(DeleteArgs),
-}
-
-/// Set of permissions granted to a credential.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Role {
-    /// Full access to the remote API.
-    Admin,
-    /// Read-only access.
-    Viewer,
-    /// Access for the CSI controller plugin.
-    CsiController,
-    /// Access for the CSI node plugin.
-    CsiNode,
 }
 
 /// Options of `ashlar credential create`.
@@ -107,14 +88,6 @@ fn role_name(credential: &Credential) -> &'static str {
     }
 }
 
-/// Fetches all credentials.
-pub(crate) fn fetch_all(node: &ApiArgs, action: &str) -> Outcome<Vec<Credential>> {
-    let response = node.call(action, async |channel| {
-        CredentialServiceClient::new(channel).list_credentials(ListCredentialsRequest {}).await
-    })?;
-    Ok(response.into_inner().credentials)
-}
-
 fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
     let action = "listing credentials";
     let credentials = fetch_all(node, action)?;
@@ -128,15 +101,6 @@ fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
         rows.add_row([credential.display_name.clone(), role_name(credential).to_owned(), expires]);
     }
     Ok(render_table(&rows))
-}
-
-/// Generates a key pair and a self-signed client certificate.
-fn generate_key(name: &str) -> Result<(KeyPair, rcgen::Certificate), rcgen::Error> {
-    let key = KeyPair::generate()?;
-    let mut params = CertificateParams::default();
-    params.distinguished_name.push(DnType::CommonName, name);
-    let certificate = params.self_signed(&key)?;
-    Ok((key, certificate))
 }
 
 fn create(args: &CreateArgs) -> Outcome {
@@ -163,60 +127,6 @@ fn create(args: &CreateArgs) -> Outcome {
         args.name,
         role_name(&credential),
     ))
-}
-
-/// Generates a key and registers its certificate. Returns the credential and the contents of its file.
-pub(crate) fn register(
-    node: &ApiArgs,
-    name: &str,
-    role: Role,
-    ttl: Duration,
-) -> Outcome<(Credential, CredentialFile)> {
-    let action = &format!("creating credential {name}");
-    let (key, certificate) = generate_key(name).map_err(|error| Failure::new(Exit::Failed, action, error))?;
-    let role = match role {
-        Role::Admin => CredentialRole::Admin,
-        Role::Viewer => CredentialRole::Viewer,
-        Role::CsiController => CredentialRole::CsiController,
-        Role::CsiNode => CredentialRole::CsiNode,
-    };
-    let seconds = i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX);
-    let request = CreateCredentialRequest {
-        display_name: name.to_owned(),
-        role: role.into(),
-        certificate: certificate.der().to_vec(),
-        ttl: Some(prost_types::Duration { seconds, nanos: 0 }),
-    };
-    let response = node.call(action, async |channel| {
-        // A request that timed out may have been committed, and its key is gone.
-        let explain = |status: Status| match Reason::from_status(&status) {
-            Some(reason @ Reason::NameTaken) => reason.status(format!(
-                "{}; if an earlier attempt left no file, first run `ashlar credential delete {name}`",
-                status.message()
-            )),
-            _ => status,
-        };
-        Ok(CredentialServiceClient::new(channel)
-            .create_credential(request)
-            .await
-            .map_err(explain)?
-            .into_inner())
-    })?;
-    let contents = CredentialFile {
-        addresses: response.addresses,
-        ca_certificate: response.ca_certificate,
-        certificate: certificate.pem(),
-        key: key.serialize_pem(),
-    };
-    Ok((response.credential.unwrap_or_default(), contents))
-}
-
-/// Returns `file` with the cluster's current CA certificates and member addresses.
-pub(crate) fn refreshed(file: CredentialFile, cluster: &Cluster) -> CredentialFile {
-    let addresses = cluster.members.iter().map(|member| member.address.clone()).collect();
-    // Version 0.3 does not report its CA.
-    let reported = Some(cluster.ca_certificate.clone()).filter(|certificates| !certificates.is_empty());
-    CredentialFile { addresses, ca_certificate: reported.unwrap_or(file.ca_certificate), ..file }
 }
 
 fn refresh(args: &RefreshArgs) -> Outcome {
@@ -259,14 +169,6 @@ fn refresh(args: &RefreshArgs) -> Outcome {
     })?;
     new.persist(&path).map_err(|failure| file_error(failure.error))?;
     output::print_success(&format!("credential file {} refreshed", path.display()))
-}
-
-/// Deletes a credential.
-pub(crate) fn revoke(node: &ApiArgs, name: &str) -> Outcome {
-    let request = DeleteCredentialRequest { name: format!("credentials/{name}") };
-    node.call(&format!("deleting credential {name}"), async |channel| {
-        CredentialServiceClient::new(channel).delete_credential(request).await.map(drop)
-    })
 }
 
 fn delete(args: &DeleteArgs) -> Outcome {

@@ -2,16 +2,15 @@
 
 use std::time::{Duration, Instant};
 
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::Outcome;
+use ashlar_client::output::{self, Format, PipeState, wrap_to_terminal};
 use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::event_service_client::EventServiceClient;
 use ashlar_proto::v1::{Event, ListEventsRequest, ListEventsResponse, WatchEventsRequest};
 use clap::Args;
 use prost_types::Timestamp;
 use tonic::{Code, Status};
-
-use crate::api::ApiArgs;
-use crate::exit::Outcome;
-use crate::output::{self, Format, PipeState, wrap_to_terminal};
 
 /// Delay before restarting an interrupted watch.
 const RETRY_BACKOFF: Duration = Duration::from_millis(500);
@@ -125,7 +124,7 @@ fn render_event(event: &Event) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::layout::tests::{assert_fits_with_names, long_name};
+    use crate::width_checks::{assert_fits_with_names, long_name};
 
     #[test]
     fn long_event_fits_terminal() {

@@ -2,31 +2,23 @@
 
 use std::time::Duration;
 
-use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
-use ashlar_proto::v1::{Condition, GetHealthRequest, Health, Severity};
-
-use crate::api::ApiArgs;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{self, Format};
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output::{self, Format};
+use ashlar_client::requests::fetch_health;
+use ashlar_proto::v1::{Condition, Health, Severity};
 
 /// Delay before rechecking, to filter out transient conditions such as a new volume that is still opening.
 const RECHECK_DELAY: Duration = Duration::from_secs(2);
 
 const ACTION: &str = "checking the cluster";
 
-pub(crate) fn fetch(node: &ApiArgs) -> Outcome<Health> {
-    let response = node.call(ACTION, async |channel| {
-        ClusterServiceClient::new(channel).get_health(GetHealthRequest {}).await
-    })?;
-    Ok(response.into_inner().health.unwrap_or_default())
-}
-
 /// Runs `ashlar cluster check`, which fails if there is any condition.
 pub(crate) fn check(node: &ApiArgs, format: Format) -> Outcome {
-    let mut health = fetch(node)?;
+    let mut health = fetch_health(node)?;
     if health.status() != Severity::Ok {
         std::thread::sleep(RECHECK_DELAY);
-        health = fetch(node)?;
+        health = fetch_health(node)?;
     }
     output::print(&format.render(&health, render_details)?)?;
     match health.counts.values().sum::<u32>() {

@@ -7,6 +7,9 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use ashlar_cipher::{KeyId, Keyring, KeyringError, MasterKey, SystemEntropy, Zeroizing};
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_proto::credential::Channel;
 use ashlar_proto::readiness::Readiness;
 use ashlar_proto::reason::Reason;
@@ -19,9 +22,6 @@ use clap::{ArgAction, Args, Subcommand};
 use serde_json::json;
 use tonic::Status;
 
-use crate::api::ApiArgs;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{self, Column, Format, render_table, table};
 use crate::wait::WaitArgs;
 
 /// Manage the master keys of encrypted volumes

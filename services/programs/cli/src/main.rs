@@ -1,27 +1,18 @@
 //! The `ashlar` command-line tool.
 
-mod api;
 mod backup;
 mod cluster;
-mod connect;
 mod context;
 mod credential;
 mod device;
+mod display;
 mod events;
-mod exit;
 mod health;
 mod host;
-mod identity;
 mod image;
-mod io;
 mod key;
-mod kubernetes;
-mod layout;
 mod node;
-mod nvme;
 mod operation;
-mod output;
-mod perf;
 mod pool;
 mod rebalance;
 mod replica;
@@ -30,19 +21,19 @@ mod snapshot;
 mod support;
 mod telemetry;
 mod top;
-mod units;
 mod volume;
 mod wait;
 mod watch;
-mod yaml;
+#[cfg(test)]
+mod width_checks;
 
 use std::io::Write as _;
 use std::process::ExitCode;
 
+use ashlar_client::exit::Outcome;
+use ashlar_client::output::OutputFormat;
+use ashlar_host_tools::{io, nvme, perf};
 use clap::{Parser, Subcommand};
-
-use crate::exit::Outcome;
-use crate::output::OutputFormat;
 
 /// Footer of `--help` and of the man page.
 const AFTER_HELP: &str = "Exit codes: 0 success, 1 failure, 2 usage error, 3 not found, 4 conflict,\n\
@@ -122,12 +113,6 @@ enum Command {
     /// Generate man pages
     #[command(hide = true)]
     Man(shell::ManArgs),
-    /// Bootstrap the storage node of a pod. Run by the Helm chart
-    #[command(hide = true)]
-    KubernetesBootstrap(Box<kubernetes::bootstrap::BootstrapArgs>),
-    /// Fence unreachable Kubernetes nodes. Run by the Helm chart
-    #[command(hide = true)]
-    KubernetesFencing(kubernetes::fencing::FencingArgs),
 }
 
 fn run(cli: &Cli) -> Outcome {
@@ -156,8 +141,6 @@ fn run(cli: &Cli) -> Outcome {
         Command::SupportBundle(args) => support::run(args, format),
         Command::Completion(args) => shell::completion::<Cli>(args),
         Command::Man(args) => shell::man::<Cli>(args),
-        Command::KubernetesBootstrap(args) => kubernetes::bootstrap::run(args),
-        Command::KubernetesFencing(args) => kubernetes::fencing::run(args),
     }
 }
 

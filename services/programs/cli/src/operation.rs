@@ -2,6 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::{Exit, Outcome};
+use ashlar_client::output::{self, Format};
+use ashlar_client::progress::Progress;
+use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::operation_service_client::OperationServiceClient;
 use ashlar_proto::v1::{
     BackgroundPriority, GetBackgroundPriorityRequest, GetOperationRequest, ListOperationsRequest,
@@ -9,11 +14,6 @@ use ashlar_proto::v1::{
 };
 use clap::{Args, Subcommand, ValueEnum};
 
-use crate::api::ApiArgs;
-use crate::exit::{Exit, Outcome};
-use crate::io::progress::Progress;
-use crate::output::{self, Format};
-use crate::units::format_bytes;
 use crate::watch::{ListArgs, WatchArgs};
 
 /// Maximum interval between progress polls.
@@ -230,7 +230,7 @@ pub(crate) fn render(operation: &Operation) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::layout::tests::{assert_fits_with_names, long_name};
+    use crate::width_checks::{assert_fits_with_names, long_name};
 
     #[test]
     fn long_names_fit_a_terminal() {

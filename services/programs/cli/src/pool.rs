@@ -1,5 +1,10 @@
 //! `ashlar pool`: capacity and contents of storage pools.
 
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output::{self, Column, Format, render_table, table};
+use ashlar_client::requests::{all_volumes, fetch_nodes};
+use ashlar_client::units::format_bytes;
 use ashlar_proto::credential::Channel;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
@@ -12,11 +17,6 @@ use prost_types::FieldMask;
 use serde_json::json;
 use tonic::{Response, Status};
 
-use crate::api::ApiArgs;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{self, Column, Format, render_table, table};
-use crate::units::format_bytes;
-use crate::volume::list::all_volumes;
 use crate::watch::{ListArgs, WatchArgs};
 
 /// Unusable capacity is mentioned if it exceeds this fraction of the usable capacity.
@@ -106,7 +106,7 @@ fn qualified_name(node: &Node, pool: &Pool) -> String {
 
 fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
     let action = "listing pools";
-    let nodes = crate::node::fetch_all(node, action)?.nodes;
+    let nodes = fetch_nodes(node, action)?.nodes;
     let mut pools =
         Vec::from_iter(nodes.iter().flat_map(|node| node.pools.iter().map(move |pool| (node, pool))));
     pools.sort_by_key(|(node, pool)| (&node.display_name, &pool.display_name));

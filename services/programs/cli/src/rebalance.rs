@@ -2,6 +2,10 @@
 
 use std::time::Duration;
 
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::Outcome;
+use ashlar_client::output::{self, Format};
+use ashlar_client::units::parse_duration;
 use ashlar_proto::v1::operation_service_client::OperationServiceClient;
 use ashlar_proto::v1::{
     GetRebalanceSettingsRequest, OperationType, RebalanceSettings, UpdateRebalanceSettingsRequest,
@@ -10,11 +14,7 @@ use clap::{Args, Subcommand};
 use prost_types::FieldMask;
 use serde_json::json;
 
-use crate::api::ApiArgs;
-use crate::exit::Outcome;
 use crate::operation;
-use crate::output::{self, Format};
-use crate::units::parse_duration;
 use crate::watch::ListArgs;
 
 /// Show, pause and configure automatic rebalancing

@@ -1,14 +1,14 @@
 //! `ashlar replica`: location and state of volume replicas.
 
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output::{self, Format};
+use ashlar_client::requests::all_volumes;
 use ashlar_proto::v1::{Replica, Volume};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use crate::api::ApiArgs;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{self, Format};
-use crate::volume::list::all_volumes;
-use crate::volume::replica_table;
+use crate::volume::show::replica_table;
 use crate::watch::WatchArgs;
 
 /// List volume replicas

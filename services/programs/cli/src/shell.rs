@@ -3,11 +3,10 @@
 use std::fs;
 use std::path::PathBuf;
 
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output;
 use clap::{Args, CommandFactory};
 use clap_complete::Shell;
-
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output;
 
 /// Options of `ashlar completion`.
 #[derive(Debug, Clone, Args)]

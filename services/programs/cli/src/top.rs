@@ -4,16 +4,16 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::Outcome;
+use ashlar_client::output::{self, Column, Format, render_table, table};
+use ashlar_client::requests::all_volumes;
+use ashlar_client::units::{format_bytes, format_ns, format_rate, parse_duration};
 use ashlar_proto::v1::{Volume, VolumeLoad};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::api::ApiArgs;
-use crate::exit::Outcome;
-use crate::output::{self, Column, Format, render_table, table};
-use crate::units::{format_bytes, format_ns, format_rate, parse_duration};
-use crate::volume::list::all_volumes;
 use crate::watch::WatchArgs;
 
 /// Resource by which statistics are grouped.

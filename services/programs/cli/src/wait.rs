@@ -3,16 +3,16 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
+use ashlar_client::api::{ApiArgs, EndpointArgs};
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::units::parse_duration;
 use ashlar_proto::credential::Channel;
 use ashlar_proto::readiness::Readiness;
 use ashlar_proto::reason::Reason;
 use clap::Args;
 use tonic::Status;
 
-use crate::api::{ApiArgs, EndpointArgs};
-use crate::exit::{Exit, Failure, Outcome};
 use crate::operation;
-use crate::units::parse_duration;
 
 /// Interval between checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

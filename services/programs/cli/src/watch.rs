@@ -3,12 +3,11 @@
 use std::io::IsTerminal;
 use std::time::Duration;
 
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::Outcome;
+use ashlar_client::output::{self, PipeState, wrap_to_terminal};
+use ashlar_client::units::parse_duration;
 use clap::Args;
-
-use crate::api::ApiArgs;
-use crate::exit::Outcome;
-use crate::output::{self, PipeState, wrap_to_terminal};
-use crate::units::parse_duration;
 
 /// Moves to the upper left corner and clears the terminal (ECMA-48).
 const CLEAR: &str = "\x1b[H\x1b[2J";

@@ -104,9 +104,18 @@ impl Attachment {
         io_queues: u32,
         keys: Option<HostKeys>,
     ) -> ConnectParams {
-        let host = (self.host_nqn(), self.id.to_string());
+        let host_nqn = self.host_nqn();
+        let host_id = self.id.to_string();
         let uses_tls = volume.required_security.is_some_and(|required| required.tls);
-        ConnectParams { address, subsystem: volume.subsystem_nqn.clone(), host, io_queues, keys, uses_tls }
+        ConnectParams {
+            address,
+            subsystem: volume.subsystem_nqn.clone(),
+            host_nqn,
+            host_id,
+            io_queues,
+            keys,
+            uses_tls,
+        }
     }
 }
 

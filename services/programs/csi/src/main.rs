@@ -2,7 +2,7 @@
 //!
 //! A process runs either as the controller plugin, which provisions and attaches volumes, or as a node plugin, which
 //! mounts them on one host. Both are stateless: the cluster records attachments and the kernel records mounts, so a
-//! restarted plugin can resume any operation.
+//! restarted plugin can resume any operation. The subcommands run the [Kubernetes controllers](kubernetes) instead.
 
 mod access;
 mod attachment;
@@ -13,6 +13,7 @@ mod controller;
 mod fields;
 mod host;
 mod identity;
+mod kubernetes;
 mod listener;
 mod locks;
 mod node;
@@ -73,6 +74,8 @@ struct Arguments {
     /// OTLP/gRPC endpoint to export traces to; every CSI call is traced
     #[arg(long, value_name = "http://HOST:PORT", env = "OTEL_EXPORTER_OTLP_ENDPOINT")]
     traces: Option<String>,
+    #[command(subcommand)]
+    controller: Option<kubernetes::ControllerCommand>,
 }
 
 /// Waits for SIGTERM or SIGINT.
@@ -110,7 +113,7 @@ async fn serve(arguments: Arguments) -> io::Result<()> {
             let has_topology = !arguments.topology.is_empty();
             let topology = arguments.topology.into_iter().collect();
             let identity = IdentityServer::new(Plugin::new(Arc::clone(&cluster), has_topology));
-            let node = Arc::new(Node::new((name, topology), Linux::new()?, cluster, multipath_policy));
+            let node = Arc::new(Node::new(name, topology, Linux::new()?, cluster, multipath_policy));
             tokio::spawn(Arc::clone(&node).run_path_reconciler());
             tokio::spawn(Arc::clone(&node).run_registration());
             let mut services = Routes::builder();
@@ -161,6 +164,15 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+    if let Some(controller) = &arguments.controller {
+        return match kubernetes::run(controller) {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(failure) => {
+                tracing::error!("{failure}");
+                failure.code()
+            }
+        };
+    }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let outcome = runtime.and_then(|runtime| {
         let outcome = runtime.block_on(serve(arguments));

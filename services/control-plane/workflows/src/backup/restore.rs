@@ -10,7 +10,7 @@ use std::pin::pin;
 use std::task::Poll;
 
 use ashlar_agent::{DataRequest, TRANSFER_SPAN_MAX};
-use ashlar_backup::{BackupName, Manifest, Pass, Repository, SeriesName};
+use ashlar_backup::{BackupName, Destination, Manifest, Pass, Repository, SeriesName};
 use ashlar_control::command::BackupChange;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::{Request, VolumeUpdate};
@@ -170,7 +170,7 @@ impl<C: DataClient> Workflows<'_, C> {
         let head = stored_link(&goal.head);
         let applied = job.restore.applied.as_ref().map(stored_link);
         let passes =
-            repository.passes_after(&series, (applied.as_ref(), &head), self.0.backup_limits().merge_bytes);
+            repository.passes_after(&series, applied.as_ref(), &head, self.0.backup_limits().merge_bytes);
         let passes = passes.await.map_err(target_status(&job.restore.target))?;
         if passes.iter().any(|pass| pass.end > goal.bytes) {
             return Err(Reason::BackupDamaged.status("the backup has data beyond the end of its volume"));
@@ -202,7 +202,8 @@ impl<C: DataClient> Workflows<'_, C> {
                 Some(goal_bytes..job.volume_bytes).filter(|tail| !tail.is_empty()).map(DataRange::blank);
             self.write_ranges(job, stream::iter([Ok(tail.into_iter())]), false).await?;
         }
-        let steps = repository.replay(&series, pass, (offset, job.restore.is_blank));
+        let destination = if job.restore.is_blank { Destination::Blank } else { Destination::Written };
+        let steps = repository.replay(&series, pass, offset, destination);
         let mut steps = pin!(steps.map_err(target_status(&target)));
         while offset < pass.end {
             let start = offset;

@@ -6,7 +6,7 @@
 use std::ops::Range;
 use std::pin::pin;
 
-use ashlar_backup::{BackupName, Chunk, Index, Manifest, Repository, RunId, SeriesName};
+use ashlar_backup::{BackupName, Chunk, ChunkId, Index, Manifest, Repository, RunId, SeriesName};
 use ashlar_control::command::SeriesChange;
 use ashlar_control::state::{Chain, Parent, PendingBackup, SnapshotRef, State, Upload, VolumeBackup};
 use ashlar_proto::reason::Reason;
@@ -198,23 +198,22 @@ impl<C: DataClient> Workflows<'_, C> {
         let batches = pin!(self.read_ranges(state, (job.backup.snapshot, base), offset));
         let chunk_bytes = if base.is_none() { limits.chunk_bytes } else { limits.incremental_chunk_bytes };
         let uploads = group(batches, offset..size, chunk_bytes).map_ok(|(ranges, covered)| {
-            let place = (next, count);
+            let id = ChunkId { run: next, number: count };
             let end = covered.end;
             let now = self.0.now();
             count += 1;
             let ends_run =
                 end == size || count >= limits.run_chunks || now.since(begun) >= limits.commit_interval;
             if ends_run {
-                next.position = next.position + 1;
+                next.position += 1;
                 count = 0;
                 begun = now;
             }
             async move {
                 let range = covered.clone();
                 let build = move || build_chunk(ranges, covered, base.is_none());
-                let stored =
-                    job.repository.put_chunk(&job.name, place, range, build).await.map_err(failed)?;
-                Ok::<_, Status>((stored, ends_run.then_some((place.0, end))))
+                let stored = job.repository.put_chunk(&job.name, id, range, build).await.map_err(failed)?;
+                Ok::<_, Status>((stored, ends_run.then_some((id.run, end))))
             }
         });
         let mut uploads =
@@ -222,10 +221,10 @@ impl<C: DataClient> Workflows<'_, C> {
         let mut chunks = Vec::new();
         let mut data_bytes = 0;
         let mut stored_bytes = 0;
-        while let Some(((entry, data, stored), completed)) = uploads.try_next().await? {
-            chunks.push(entry);
-            data_bytes = data_bytes + data;
-            stored_bytes = stored_bytes + stored;
+        while let Some((stored, completed)) = uploads.try_next().await? {
+            chunks.push(stored.entry);
+            data_bytes += stored.data_bytes;
+            stored_bytes += stored.stored_bytes;
             let Some((run, offset)) = completed else { continue };
             let previous = upload.as_ref().map(|upload| upload.chain.head.clone());
             let index = Index { previous: previous.as_ref().map(stored_link), chunks };

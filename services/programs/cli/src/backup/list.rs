@@ -1,18 +1,18 @@
 //! `ashlar backup list|show`.
 
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output::{self, Column, Format, render_table, table};
+use ashlar_client::units::format_bytes;
 use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::backup_service_client::BackupServiceClient;
 use ashlar_proto::v1::{Backup, BackupState, ListBackupsRequest, ListBackupsResponse};
 use clap::Args;
 use tonic::Status;
 
+use super::names::full_name;
+use super::offline;
 use super::target::AccessArgs;
-use super::{full_name, offline};
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{self, Column, Format, render_table, table};
-use crate::snapshot::list::format_time;
-use crate::units::format_bytes;
-use crate::volume::percent;
+use crate::display::{format_time, percent};
 use crate::wait::WaitArgs;
 
 /// Options of `ashlar backup list`.
@@ -60,7 +60,7 @@ pub(super) fn list(args: &ListArgs, format: Format) -> Outcome {
     };
     let all = match &args.from {
         Some(url) => {
-            let backups = offline::list(action, (url, &args.access), args.volume.as_deref())?;
+            let backups = offline::list(action, url, &args.access, args.volume.as_deref())?;
             ListBackupsResponse { backups, ..Default::default() }
         }
         None => args.wait.per_request().call(action, async |channel| all_backups(channel, request).await)?,

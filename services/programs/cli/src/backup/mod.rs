@@ -1,11 +1,17 @@
 //! `ashlar backup`: creates, verifies and deletes backups.
 
 mod list;
+mod names;
 mod offline;
 pub(crate) mod restore;
 mod schedule;
 mod target;
 
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output::{self, Format};
+use ashlar_client::progress::Progress;
+use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::backup_service_client::BackupServiceClient;
 use ashlar_proto::v1::{
     Backup, BackupState, CreateBackupRequest, DeleteBackupRequest, DeleteBackupSeriesRequest,
@@ -13,12 +19,9 @@ use ashlar_proto::v1::{
 };
 use clap::{Args, Subcommand};
 
-use crate::api::ApiArgs;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::io::progress::Progress;
-use crate::output::{self, Format};
+use self::names::{TargetArg, full_name};
+use crate::display::format_time;
 use crate::snapshot;
-use crate::units::format_bytes;
 use crate::wait::WaitArgs;
 
 /// Back up volumes to a directory or S3, and restore them
@@ -46,24 +49,6 @@ pub(crate) enum BackupCommand {
     Delete(DeleteArgs),
     /// Permanently delete all backups that a cluster which no longer exists has made of a volume
     DeleteSeries(DeleteSeriesArgs),
-}
-
-/// The option that selects a target.
-#[derive(Debug, Clone, Args)]
-struct TargetArg {
-    /// Target name. Needed only if there is more than one candidate
-    #[arg(long, value_name = "NAME")]
-    target: Option<String>,
-}
-
-impl TargetArg {
-    fn resource_name(&self) -> String {
-        format!("backupTargets/{}", self.target.as_deref().unwrap_or("-"))
-    }
-
-    fn backup_name(&self, backup: &str) -> String {
-        format!("{}/backups/{backup}", self.resource_name())
-    }
 }
 
 /// Options of commands that take one backup.
@@ -145,11 +130,6 @@ pub(crate) fn run(command: &BackupCommand, format: Format) -> Outcome {
     }
 }
 
-/// Returns `VOLUME@NAME`.
-fn full_name(backup: &Backup) -> String {
-    format!("{}@{}", backup.volume, backup.display_name)
-}
-
 fn fetch(node: &ApiArgs, action: &str, name: String) -> Outcome<Backup> {
     let request = GetBackupRequest { name };
     let response =
@@ -163,7 +143,7 @@ fn create(args: &CreateArgs) -> Outcome {
         target: args.target.resource_name(),
         display_name: args.name.clone(),
         volumes: args.volumes.iter().map(|volume| format!("volumes/{volume}")).collect(),
-        snapshot: args.snapshot.as_deref().map(snapshot::resource_name).unwrap_or_default(),
+        snapshot: args.snapshot.as_deref().map(snapshot::names::resource_name).unwrap_or_default(),
     };
     let mut response = args.wait.call_after_flatten(&action, async |channel| {
         Ok(BackupServiceClient::new(channel).create_backup(request.clone()).await?.into_inner())
@@ -181,7 +161,7 @@ fn create(args: &CreateArgs) -> Outcome {
                 return Err(Failure::new(Exit::Failed, action, "it exists, and is damaged"));
             }
             _ if response.already_existed => {
-                format!("already exists; it was taken at {}", snapshot::list::format_time(backup.create_time))
+                format!("already exists; it was taken at {}", format_time(backup.create_time))
             }
             BackupState::Complete => {
                 format!("completed: {}, {} uploaded", list::kind(backup), format_bytes(backup.stored_bytes))

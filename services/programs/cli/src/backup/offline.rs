@@ -4,17 +4,19 @@ use std::io;
 use std::pin::pin;
 use std::time::{Duration, UNIX_EPOCH};
 
-use ashlar_backup::{BackupError, BackupName, Key, Location, MERGE_BYTES, ObjectBucket, Repository};
+use ashlar_backup::{
+    BackupError, BackupName, Destination, Key, Location, MERGE_BYTES, ObjectBucket, Repository,
+};
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output;
+use ashlar_client::progress::Progress;
+use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::{Backup, BackupState};
 use clap::Args;
 use tokio_stream::StreamExt as _;
 
 use super::target::AccessArgs;
-use crate::exit::{Exit, Failure, Outcome};
 use crate::image::{Sink, SinkArgs};
-use crate::io::progress::Progress;
-use crate::output;
-use crate::units::format_bytes;
 
 /// Options of `ashlar backup export`.
 #[derive(Debug, Clone, Args)]
@@ -41,16 +43,18 @@ enum Error {
 /// Opens a target and runs `work`.
 fn with_target<T>(
     action: &str,
-    (url, access): (&str, &AccessArgs),
+    url: &str,
+    access: &AccessArgs,
     work: impl AsyncFnOnce(&Repository<ObjectBucket>) -> Result<T, Error>,
 ) -> Outcome<T> {
     let (target, secrets) = access.load(url)?;
     let optional = |text: String| Some(text).filter(|text| !text.is_empty());
+    let url = match std::path::absolute(url) {
+        Ok(directory) if !url.contains("://") => directory.display().to_string(),
+        _ => target.url,
+    };
     let location = Location {
-        url: std::path::absolute(url)
-            .ok()
-            .filter(|_| !url.contains("://"))
-            .map_or(target.url, |path| path.display().to_string()),
+        url,
         endpoint: optional(target.endpoint),
         region: optional(target.region),
         ca_certificates: optional(target.ca_certificates),
@@ -98,8 +102,13 @@ async fn describe(repository: &Repository<ObjectBucket>, name: BackupName) -> Re
 }
 
 /// Returns the backups in a target, or only those of `volume`.
-pub(super) fn list(action: &str, target: (&str, &AccessArgs), volume: Option<&str>) -> Outcome<Vec<Backup>> {
-    with_target(action, target, async |repository| {
+pub(super) fn list(
+    action: &str,
+    url: &str,
+    access: &AccessArgs,
+    volume: Option<&str>,
+) -> Outcome<Vec<Backup>> {
+    with_target(action, url, access, async |repository| {
         let mut all = Vec::new();
         for series in
             repository.series().await?.iter().filter(|it| volume.is_none_or(|name| it.display_name() == name))
@@ -119,7 +128,7 @@ async fn write_image(
     mut sink: Sink,
 ) -> Result<u64, Error> {
     let manifest = repository.manifest(name).await?;
-    let passes = repository.passes_after(&name.series, (None, &manifest.head), MERGE_BYTES).await?;
+    let passes = repository.passes_after(&name.series, None, &manifest.head, MERGE_BYTES).await?;
     if passes.iter().any(|pass| pass.end > manifest.size_bytes) {
         return Err(BackupError::Altered(name.to_string()).into());
     }
@@ -130,7 +139,7 @@ async fn write_image(
     for pass in &passes {
         // A pass may overwrite what is still to be read back.
         sink.verify()?;
-        let mut steps = pin!(repository.replay(&name.series, pass, (0, true)));
+        let mut steps = pin!(repository.replay(&name.series, pass, 0, Destination::Blank));
         while let Some(step) = steps.try_next().await? {
             step.chunk.into_ranges().try_for_each(|(range, data)| sink.write(range, &data))?;
             done += step.stored_bytes;
@@ -148,7 +157,7 @@ pub(super) fn export(args: &ExportArgs) -> Outcome {
     if sink.is_stream() {
         return Err(Failure::usage(action, "a backup cannot be written to a pipe").hint("write a file"));
     }
-    let exported = with_target(&action, (&args.from, &args.access), async |repository| {
+    let exported = with_target(&action, &args.from, &args.access, async |repository| {
         Ok(match <[_; 1]>::try_from(repository.find(&args.backup, |_| true).await?) {
             Ok([name]) => Ok((write_image(repository, &name, sink).await?, name)),
             Err(names) => Err(Vec::from_iter(names.iter().map(|name| format!("{} ({name})", name.uid())))),

@@ -1,19 +1,17 @@
 //! `ashlar backup restore` and `ashlar volume promote`.
 
+use ashlar_client::exit::Outcome;
+use ashlar_client::output;
+use ashlar_client::requests::fetch_volume;
+use ashlar_client::units::parse_volume_size;
 use ashlar_proto::readiness::Readiness;
 use ashlar_proto::v1::backup_service_client::BackupServiceClient;
-use ashlar_proto::v1::{
-    CreateVolumeRequest, PopulationType, PromoteStandbyRequest, RestoreBackupRequest, Volume,
-};
+use ashlar_proto::v1::{CreateVolumeRequest, PromoteStandbyRequest, RestoreBackupRequest};
 use clap::Args;
 
-use super::TargetArg;
-use crate::exit::Outcome;
-use crate::output;
-use crate::snapshot::schedule::{format_interval, parse_interval};
-use crate::units::parse_volume_size;
+use super::names::TargetArg;
+use crate::display::{describe_population, format_interval, parse_interval};
 use crate::volume::create::{NewVolumeArgs, PlacementArgs, print_created};
-use crate::volume::{age, fetch, percent};
 use crate::wait::WaitArgs;
 
 /// Options of `ashlar backup restore`.
@@ -77,7 +75,7 @@ pub(super) fn restore(args: &RestoreArgs) -> Outcome {
     }
     while volume.population.as_ref().is_some_and(|restore| restore.applied_backup.is_empty()) {
         args.wait.for_operation(&action, "restoring", &format!("operations/restore-{}", volume.uid))?;
-        volume = node.call(&action, async |channel| fetch(channel, &volume.uid).await)?;
+        volume = node.call(&action, async |channel| fetch_volume(channel, &volume.uid).await)?;
     }
     if args.standby {
         let every = format_interval(poll_seconds);
@@ -96,33 +94,12 @@ pub(crate) fn promote(PromoteArgs { name, wait }: &PromoteArgs) -> Outcome {
     let request = PromoteStandbyRequest { name: format!("volumes/{name}") };
     let uid = waiter.call(&action, async |channel| {
         BackupServiceClient::new(channel.clone()).promote_standby(request).await?;
-        Ok(fetch(channel, name).await?.uid)
+        Ok(fetch_volume(channel, name).await?.uid)
     })?;
     wait.for_operation(&action, "reverting", &format!("operations/revert-{uid}"))?;
     let volume = wait.start().poll(&action, async |channel| {
-        let volume = fetch(channel, &uid).await?;
+        let volume = fetch_volume(channel, &uid).await?;
         Ok(describe_population(&volume).map_or(Readiness::Ready(volume), Readiness::Pending))
     })?;
     print_created(&volume, "promoted")
-}
-
-/// Returns a line about the import or restore of a volume.
-pub(crate) fn describe_population(volume: &Volume) -> Option<String> {
-    let restore = volume.population.as_ref()?;
-    let mut parts = Vec::new();
-    if restore.r#type() == PopulationType::Import {
-        parts.push("incomplete import; if it is no longer running, delete the volume".to_owned());
-    }
-    if !restore.applied_backup.is_empty() {
-        parts.push(format!(
-            "standby at backup {}, taken {}",
-            restore.applied_backup,
-            age(restore.applied_time)
-        ));
-    }
-    if !restore.backup.is_empty() {
-        let done = percent(restore.done_bytes, restore.total_bytes);
-        parts.push(format!("restoring backup {} from target {}: {done}", restore.backup, restore.target));
-    }
-    Some(format!("{}: {}\n", volume.display_name, parts.join("; ")))
 }

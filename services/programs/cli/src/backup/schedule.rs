@@ -1,5 +1,8 @@
 //! `ashlar backup schedule`: periodic backups with retention.
 
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::Outcome;
+use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_proto::v1::backup_service_client::BackupServiceClient;
 use ashlar_proto::v1::{
     BackupSchedule, DeleteBackupScheduleRequest, ListBackupSchedulesRequest, ListBackupSchedulesResponse,
@@ -7,12 +10,9 @@ use ashlar_proto::v1::{
 };
 use clap::{Args, Subcommand};
 
-use super::TargetArg;
-use crate::api::ApiArgs;
-use crate::exit::Outcome;
-use crate::output::{self, Column, Format, render_table, table};
-use crate::snapshot::list::format_time;
-use crate::snapshot::schedule::{NamedArgs, format_interval, parse_interval};
+use super::names::TargetArg;
+use crate::display::{format_interval, format_time, parse_interval};
+use crate::snapshot::schedule::NamedArgs;
 
 /// Make backups periodically
 #[derive(Debug, Clone, Subcommand)]

@@ -3,6 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::{Failure, Outcome};
+use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_proto::v1::backup_service_client::BackupServiceClient;
 use ashlar_proto::v1::{
     BackupSecrets, BackupTarget, DeleteBackupTargetRequest, ListBackupTargetsRequest,
@@ -10,9 +13,6 @@ use ashlar_proto::v1::{
 };
 use clap::{Args, Subcommand};
 
-use crate::api::ApiArgs;
-use crate::exit::{Failure, Outcome};
-use crate::output::{self, Column, Format, render_table, table};
 use crate::wait::WaitArgs;
 
 /// Manage the directories and buckets that store backups
@@ -87,8 +87,8 @@ fn read(path: Option<&Path>) -> Outcome<String> {
 impl AccessArgs {
     /// Returns the settings and secrets of the target at `url`.
     pub(super) fn load(&self, url: &str) -> Outcome<(BackupTarget, BackupSecrets)> {
-        let variable =
-            |name| std::env::var(name).ok().filter(|_| url.starts_with("s3://")).unwrap_or_default();
+        let is_s3 = url.starts_with("s3://");
+        let variable = |name| if is_s3 { std::env::var(name).unwrap_or_default() } else { String::new() };
         if !variable("AWS_SESSION_TOKEN").is_empty() {
             return Err(Failure::usage(
                 "reading the S3 credentials",

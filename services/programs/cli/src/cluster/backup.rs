@@ -4,6 +4,10 @@ use std::fs;
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
+use ashlar_client::api::ApiArgs;
+use ashlar_client::credentials;
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output::{self, Format};
 use ashlar_proto::BACKUP_BYTES_MAX;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::local_cluster_service_client::LocalClusterServiceClient;
@@ -12,11 +16,7 @@ use clap::Args;
 use tempfile::NamedTempFile;
 
 use super::render;
-use crate::api::ApiArgs;
-use crate::credential;
-use crate::exit::{Exit, Failure, Outcome};
 use crate::key;
-use crate::output::{self, Format};
 
 /// Options of `ashlar cluster backup`.
 #[derive(Debug, Clone, Args)]
@@ -105,7 +105,7 @@ pub(super) fn restore(args: &RestoreArgs, format: Format) -> Outcome {
         LocalClusterServiceClient::new(channel).restore_cluster(tokio_stream::iter(chunks)).await
     })?;
     output::print(&format.render(&response.into_inner().cluster.unwrap_or_default(), render)?)?;
-    let warning = credential_warning(&credential::fetch_all(&args.node, action).unwrap_or_default())
+    let warning = credential_warning(&credentials::fetch_all(&args.node, action).unwrap_or_default())
         + key::restored_default_warning(&args.node).unwrap_or_default();
     match format {
         Format::Table => output::print(&output::wrap_to_terminal(warning)),

@@ -1,5 +1,7 @@
 //! `ashlar cluster rotate-ca`: online rotation of the cluster CA.
 
+use ashlar_client::exit::Outcome;
+use ashlar_client::output;
 use ashlar_proto::ROTATE_CA_OPERATION;
 use ashlar_proto::readiness::Readiness;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -7,8 +9,6 @@ use ashlar_proto::v1::operation_service_client::OperationServiceClient;
 use ashlar_proto::v1::{GetOperationRequest, Operation, RotateCaRequest};
 use tonic::Code;
 
-use crate::exit::Outcome;
-use crate::output;
 use crate::wait::WaitArgs;
 
 /// Runs `ashlar cluster rotate-ca`. The rotation continues if the command is interrupted or times out.

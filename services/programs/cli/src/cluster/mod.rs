@@ -6,6 +6,11 @@ mod wait;
 
 use std::time::Duration;
 
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output::{self, Column, Format, render_table, table};
+use ashlar_client::requests::fetch_health;
+use ashlar_client::units::{InvalidValue, parse_duration};
 use ashlar_proto::readiness::node_readiness;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::local_cluster_service_client::LocalClusterServiceClient;
@@ -16,11 +21,7 @@ use ashlar_proto::v1::{
 };
 use clap::{Args, Subcommand};
 
-use crate::api::ApiArgs;
-use crate::exit::{Exit, Failure, Outcome};
 use crate::health;
-use crate::output::{self, Column, Format, render_table, table};
-use crate::units::{InvalidValue, parse_duration};
 use crate::wait::WaitArgs;
 use crate::watch::ListArgs;
 
@@ -178,7 +179,7 @@ fn status(node: &ApiArgs, format: Format) -> Outcome<String> {
         ClusterServiceClient::new(channel).get_cluster(GetClusterRequest {}).await
     })?;
     let cluster = response.into_inner().cluster.unwrap_or_default();
-    let health = health::fetch(node)?;
+    let health = fetch_health(node)?;
     if format == Format::Table {
         return Ok(format!("{}\n{}", render(&cluster), health::render_summary(&health)));
     }
@@ -323,7 +324,7 @@ fn member_state(cluster: &Cluster, member: &Member) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::layout::tests::{assert_fits_with_names, long_name};
+    use crate::width_checks::{assert_fits_with_names, long_name};
 
     #[test]
     fn long_names_fit_a_terminal() {

@@ -1,11 +1,11 @@
 //! `ashlar cluster wait`: blocks until a node is ready or control plane recovery is complete.
 
+use ashlar_client::exit::Outcome;
+use ashlar_client::output;
 use ashlar_proto::readiness::{Readiness, node_readiness};
 use ashlar_proto::v1::Cluster;
 use clap::{Args, ValueEnum};
 
-use crate::exit::Outcome;
-use crate::output;
 use crate::wait::WaitArgs;
 
 /// Options of `ashlar cluster wait`.

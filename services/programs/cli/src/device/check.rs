@@ -2,14 +2,15 @@
 
 use std::path::PathBuf;
 
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output::{self, Format};
 use ashlar_reactor::world::ReactorWorld;
 use ashlar_store::device::{CheckReport, Depth, Severity, check};
 use clap::Args;
 use serde::Serialize;
 
-use super::{DeviceSummary, open_failure, with_disk};
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{self, Format};
+use super::offline::{open_failure, with_disk};
+use super::summary::DeviceSummary;
 
 /// Options of `ashlar device check`.
 #[derive(Debug, Clone, Args)]

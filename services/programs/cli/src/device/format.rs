@@ -1,10 +1,14 @@
 //! `ashlar device format`: formats a block device or file.
 
+use std::fs;
+use std::io;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
-use std::{fs, io};
 
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output::{self, Format};
+use ashlar_client::units::{format_bytes, parse_size};
 use ashlar_reactor::world::{FileDevice, ReactorWorld};
 use ashlar_store::device::{ExistingData, FormatError, FormatOptions, TornBlocks, format};
 use ashlar_store::format::{DeviceId, Label};
@@ -13,10 +17,8 @@ use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
 use rustix::io::Errno;
 use uuid::Uuid;
 
-use super::{DeviceSummary, staging_note, with_disk};
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{self, Format};
-use crate::units::{format_bytes, parse_size};
+use super::offline::with_disk;
+use super::summary::{DeviceSummary, staging_note};
 
 /// Options of `ashlar device format`.
 #[derive(Debug, Clone, Args)]

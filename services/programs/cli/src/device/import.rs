@@ -2,13 +2,13 @@
 
 use std::path::PathBuf;
 
+use ashlar_client::exit::{Failure, Outcome};
+use ashlar_client::output::{self, Format};
 use ashlar_proto::readiness::Readiness;
 use ashlar_proto::v1::ImportDevicesRequest;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
 use clap::Args;
 
-use crate::exit::{Failure, Outcome};
-use crate::output::{self, Format};
 use crate::wait::WaitArgs;
 
 /// Options of `ashlar device import`.

@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_reactor::world::ReactorWorld;
 use ashlar_store::device::inspect::{BlockHistory, EventKind, LaneReport};
 use ashlar_store::device::{DeviceReport, history, inspect};
@@ -10,9 +12,8 @@ use clap::Args;
 use serde::Serialize;
 use uuid::Uuid;
 
-use super::{DeviceSummary, open_failure, with_disk};
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{self, Column, Format, render_table, table};
+use super::offline::{open_failure, with_disk};
+use super::summary::DeviceSummary;
 
 /// Options of `ashlar device inspect`.
 #[derive(Debug, Clone, Args)]

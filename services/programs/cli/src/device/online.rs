@@ -6,6 +6,10 @@ use std::io::{Read as _, Seek as _, SeekFrom};
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output::{self, Column, Format, render_table, table};
+use ashlar_client::units::format_bytes;
 use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
 use ashlar_proto::v1::{
@@ -18,11 +22,8 @@ use comfy_table::Table;
 use tonic::Status;
 use uuid::Uuid;
 
-use crate::api::ApiArgs;
-use crate::exit::{Exit, Failure, Outcome};
+use super::summary::staging_note;
 use crate::operation;
-use crate::output::{self, Column, Format, render_table, table};
-use crate::units::format_bytes;
 use crate::wait::WaitArgs;
 use crate::watch::{ListArgs, WatchArgs};
 
@@ -203,8 +204,7 @@ fn added_message(device: &Device) -> String {
     let place = if device.node.is_empty() { String::new() } else { format!(" on node {}", device.node) };
     let mut message = format!("device {} added to pool {}{place}", device.uid, device.pool);
     if device.non_atomic_writes {
-        let note =
-            super::staging_note(&device.path, device.drive.as_ref().and_then(|drive| drive.lba_format));
+        let note = staging_note(&device.path, device.drive.as_ref().and_then(|drive| drive.lba_format));
         message = format!("{message}\n{}", note.trim_end());
     }
     message

@@ -5,18 +5,18 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use ashlar_cipher::{BlockCipher, DataKey, Keyring, Wrapped};
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output::{self, Column, Format, render_table, table};
+use ashlar_client::units::{format_bytes, parse_size};
+use ashlar_host_tools::DataCores;
 use ashlar_reactor::world::{AnyDevice, FileDevice, ReactorWorld};
 use ashlar_store::device::{Defect, DefectRange, OpenError, Salvage, open, read_catalog};
 use clap::Args;
 use serde::Serialize;
 
+use super::offline::{BLOCK_BYTES, lock_failure, open_failure};
 use super::state_backup::{Backups, Selection};
-use super::{BLOCK_BYTES, lock_failure, open_failure};
-use crate::connect::DataCores;
-use crate::exit::{Exit, Failure, Outcome};
 use crate::key::keyring_failure;
-use crate::output::{self, Column, Format, render_table, table};
-use crate::units::{format_bytes, parse_size};
 
 /// Options of `ashlar device salvage`.
 #[derive(Debug, Clone, Args)]
@@ -135,12 +135,12 @@ fn describe_open_error(action: &str, error: &OpenError) -> Failure {
     Failure::new(Exit::Failed, action, reason).hint(remedy)
 }
 
-fn unlock(args: &SalvageArgs, (wrapped, block_size): &(Wrapped, u32)) -> Outcome<BlockCipher> {
+fn unlock(args: &SalvageArgs, wrapped: &Wrapped, block_size: u32) -> Outcome<BlockCipher> {
     let action = format!("decrypting volume {} with {}", args.volume, args.keyring.display());
     let hint = format!("pass --keyring with a file that has master key {}", wrapped.master_key);
     let keyring =
         Keyring::read(&args.keyring).map_err(|error| keyring_failure(action.clone(), &error).hint(&hint))?;
-    let cipher = DataKey::unwrap(&keyring, wrapped, *block_size).and_then(|key| key.cipher());
+    let cipher = DataKey::unwrap(&keyring, wrapped, block_size).and_then(|key| key.cipher());
     cipher.map_err(|error| Failure::new(Exit::Precondition, action, error).hint(hint))
 }
 
@@ -176,7 +176,8 @@ async fn salvage(args: SalvageArgs, devices: Vec<FileDevice>) -> Outcome<Salvage
                 .to_owned(),
         );
     }
-    let mut cipher = backups.data_key(plan.volume).map(|key| unlock(&args, &key)).transpose()?;
+    let mut cipher =
+        backups.data_key(plan.volume).map(|(key, block_size)| unlock(&args, &key, block_size)).transpose()?;
     let failure = |error| Failure::file(format!("writing {}", args.image.display()), &error);
     let bytes = plan.blocks * BLOCK_BYTES;
     let mut written_bytes = 0;

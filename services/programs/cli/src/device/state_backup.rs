@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_cipher::Wrapped;
+use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_store::device::{SalvagePlan, SegmentPlan};
 use ashlar_store::format::Superblock;
 use ashlar_store::{EXTENT_BLOCKS, Layer};
@@ -13,8 +14,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use uuid::Uuid;
 
-use super::BLOCK_BYTES;
-use crate::exit::{Exit, Failure, Outcome};
+use super::offline::BLOCK_BYTES;
 
 /// The geometry of a volume without a record, which is that of every volume that the API creates.
 const SEGMENT_BYTES: u64 = 32 << 30;
@@ -196,12 +196,12 @@ impl Backups {
                 .segments
                 .iter()
                 .enumerate()
-                .map(|(index, item)| self.segment((id, index), item))
+                .map(|(index, item)| self.segment(id, index, item))
                 .collect(),
         })
     }
 
-    fn segment(&self, (volume, index): (Uuid, usize), segment: &Segment) -> SegmentPlan {
+    fn segment(&self, volume: Uuid, index: usize, segment: &Segment) -> SegmentPlan {
         let in_sync = segment.replicas.values().filter(|replica| replica.in_sync.is_some());
         let pools = BTreeSet::from_iter(in_sync.map(|replica| replica.pool));
         let mut local =

@@ -3,18 +3,18 @@
 use std::fs;
 use std::path::PathBuf;
 
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output::{self, Format};
+use ashlar_client::requests::fetch_keys;
 use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::host_service_client::HostServiceClient;
 use ashlar_proto::v1::{
-    CreateHostRequest, DeleteHostRequest, FinishKeyRotationRequest, GetHostKeysRequest, GetHostRequest, Host,
-    HostKeys, KeyState, KeyType, RevokeHostKeysRequest, RotateHostKeysRequest,
+    CreateHostRequest, DeleteHostRequest, FinishKeyRotationRequest, GetHostRequest, Host, HostKeys, KeyState,
+    KeyType, RevokeHostKeysRequest, RotateHostKeysRequest,
 };
 use clap::{Args, ValueEnum};
 use tonic::Status;
-
-use crate::api::ApiArgs;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{self, Format};
 
 /// Options of the commands that only name a host.
 #[derive(Debug, Clone, Args)]
@@ -113,12 +113,6 @@ impl NqnArgs {
             async |channel| Ok(rpc(HostServiceClient::new(channel), self.nqn.clone()).await?.into_inner());
         self.node.call(&format!("{verb} host {}", self.nqn), work)
     }
-}
-
-/// Fetches a host's current keys.
-pub(crate) async fn fetch_keys(channel: Channel, nqn: &str) -> Result<HostKeys, Status> {
-    let request = GetHostKeysRequest { host_nqn: nqn.to_owned() };
-    Ok(HostServiceClient::new(channel).get_host_keys(request).await?.into_inner().keys.unwrap_or_default())
 }
 
 pub(super) fn state_name(state: KeyState) -> &'static str {

@@ -2,6 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::Outcome;
+use ashlar_client::output::{self, Column, Format, render_table, table, yes_or_no};
+use ashlar_client::requests::all_volumes;
 use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::host_service_client::HostServiceClient;
 use ashlar_proto::v1::{KeyState, ListHostsRequest, Volume};
@@ -10,10 +14,6 @@ use serde_json::json;
 use tonic::{Code, Status};
 
 use super::keys::state_name;
-use crate::api::ApiArgs;
-use crate::exit::Outcome;
-use crate::output::{self, Column, Format, render_table, table, yes_or_no};
-use crate::volume::list::all_volumes;
 
 /// The state of each host's keys, by NQN.
 type KeyStates = BTreeMap<String, KeyState>;

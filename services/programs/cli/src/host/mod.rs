@@ -4,10 +4,10 @@ mod connections;
 pub(crate) mod keys;
 mod list;
 
+use ashlar_client::exit::Outcome;
+use ashlar_client::output::Format;
 use clap::Subcommand;
 
-use crate::exit::Outcome;
-use crate::output::Format;
 use crate::watch::ListArgs;
 
 /// Manage host keys, and list access and connections

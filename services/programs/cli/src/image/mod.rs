@@ -2,21 +2,17 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `probe` | what the first bytes of an image tell about it |
 //! | `qcow2` | the calls of `qemu-img` |
 //! | `source` | reading the data of an image |
 //! | `sink` | writing an image, and reading it back |
 
-pub(crate) mod probe;
 mod qcow2;
 mod sink;
 mod source;
 
-use std::io::{Error, ErrorKind};
-use std::path::Path;
-
 pub(crate) use self::sink::{Sink, SinkArgs};
 pub(crate) use self::source::Source;
+use std::io::{Error, ErrorKind};
 
 /// Value of `--format`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -25,11 +21,6 @@ pub(crate) enum ImageFormat {
     Raw,
     /// QEMU's format. Needs qemu-img
     Qcow2,
-}
-
-/// Returns whether a path stands for standard input or output.
-pub(crate) fn is_stdio(path: &Path) -> bool {
-    path.as_os_str() == "-"
 }
 
 fn invalid(text: impl Into<String>) -> Error {

@@ -8,11 +8,11 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, absolute};
 use std::process::{Command, Stdio};
 
+use ashlar_client::image_probe::big_endian;
 use ashlar_proto::VOLUME_BYTES_MAX;
 use serde::Deserialize;
 
 use super::invalid;
-use super::probe::big_endian;
 
 /// The exit code of `qemu-img check` for an image that only wastes space.
 const LEAKS_ONLY: i32 = 3;

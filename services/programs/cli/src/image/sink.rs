@@ -1,18 +1,18 @@
 //! Writes an image. A file gets its name only once it is complete, durable and verified.
 
 use std::fs::{self, File};
-use std::io::IsTerminal as _;
-use std::io::{self, Error, ErrorKind, Read as _, Result, Seek as _, SeekFrom, Write as _};
+use std::io::{self, Error, ErrorKind, IsTerminal as _, Read as _, Result, Seek as _, SeekFrom, Write as _};
 use std::ops::Range;
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::{FileExt as _, FileTypeExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf, absolute};
 
+use ashlar_client::stdio::is_stdio;
 use clap::Args;
 use rustix::fs::{Advice, FallocateFlags, OFlags};
 use tempfile::TempPath;
 
-use super::{ImageFormat, explain_busy, invalid, is_stdio, qcow2};
+use super::{ImageFormat, explain_busy, invalid, qcow2};
 
 /// Number of writes after which they are flushed and read back. Bounds the memory for their checksums.
 const UNVERIFIED_MAX: usize = 1 << 16;

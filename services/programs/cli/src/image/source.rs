@@ -8,11 +8,12 @@ use std::os::unix::fs::{FileExt as _, FileTypeExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
 use ashlar_backup::BLOCK_BYTES;
+use ashlar_client::image_probe::{self, BlockSizes, HEAD_BYTES, Layout, QCOW2};
+use ashlar_client::stdio::is_stdio;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 
-use super::probe::{self, BlockSizes, HEAD_BYTES, Layout, QCOW2};
-use super::{ImageFormat, explain_busy, invalid, is_stdio, qcow2};
+use super::{ImageFormat, explain_busy, invalid, qcow2};
 
 /// Maximum size of one read, which is the limit of a message.
 const READ_BYTES_MAX: u64 = 1 << 20;
@@ -50,7 +51,7 @@ fn unsupported(format: &str) -> io::Error {
 
 /// Returns the format of an image. Nothing is detected in one that is declared to be raw.
 fn detect(head: &[u8], declared: Option<ImageFormat>) -> Result<ImageFormat> {
-    match (declared, probe::container(head), probe::archive(head)) {
+    match (declared, image_probe::container(head), image_probe::archive(head)) {
         (Some(ImageFormat::Raw), ..) | (None, None, None) => Ok(ImageFormat::Raw),
         (_, Some(QCOW2), _) => Ok(ImageFormat::Qcow2),
         (_, Some(name), _) => Err(unsupported(name)),
@@ -96,7 +97,9 @@ impl Source {
                 let bytes = file.seek(SeekFrom::End(0))?;
                 let mut tail = vec![0; bytes.min(512) as usize];
                 file.read_exact_at(&mut tail, bytes.saturating_sub(512))?;
-                if let Some(name) = probe::trailer(&tail).filter(|_| declared.is_none()) {
+                if declared.is_none()
+                    && let Some(name) = image_probe::trailer(&tail)
+                {
                     return Err(unsupported(name));
                 }
                 (Contents::Raw(file), bytes)
@@ -111,13 +114,13 @@ impl Source {
         if !matches!(source.contents, Contents::Stream(_)) {
             head = source.read(0..bytes.min(HEAD_BYTES as u64))?;
         }
-        source.layout = probe::layout(&head);
-        match source.find_truncation().filter(|_| declared != Some(ImageFormat::Raw)) {
-            Some(cause) => {
+        source.layout = image_probe::layout(&head);
+        match source.find_truncation() {
+            Some(cause) if declared != Some(ImageFormat::Raw) => {
                 Err(invalid(format!("the image is truncated: {cause}; use --format raw to import it anyway")))
             }
-            None if bytes == 0 => Err(invalid("the image is empty")),
-            None => Ok(source),
+            _ if bytes == 0 => Err(invalid("the image is empty")),
+            _ => Ok(source),
         }
     }
 

@@ -1,13 +1,15 @@
 //! `ashlar node drain`: moves all primaries and replicas off a node and shows progress.
 
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output;
+use ashlar_client::requests::fetch_nodes;
+use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::{DrainNodeRequest, Operation, OperationType};
 use clap::Args;
 
-use crate::api::ApiArgs;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::units::format_bytes;
-use crate::{operation, output};
+use crate::operation;
 
 /// Options of `ashlar node drain`.
 #[derive(Debug, Clone, Args)]
@@ -38,7 +40,7 @@ pub(super) fn run(args: &DrainArgs) -> Outcome {
             && (operation.node == *name || operation.name == format!("operations/drain-{name}"))
     };
     let moved = operation::wait(node, &action, "draining", is_this_drain)?;
-    let nodes = super::fetch_all(node, &action)?.nodes.into_iter();
+    let nodes = fetch_nodes(node, &action)?.nodes.into_iter();
     let drain =
         nodes.filter(|node| node.display_name == *name || node.uid == *name).find_map(|node| node.drain);
     drain.ok_or_else(|| Failure::new(Exit::Conflict, &action, "the drain was canceled"))?;

@@ -1,16 +1,14 @@
 //! `ashlar node ok-to-stop|start-maintenance|end-maintenance` (CONTROL C51).
 
-use ashlar_proto::credential::Channel;
-use ashlar_proto::readiness::Readiness;
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output::{self, Format};
+use ashlar_client::requests::request_maintenance;
+use ashlar_proto::v1::CheckStopRequest;
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
-use ashlar_proto::v1::{CheckStopRequest, EndMaintenanceRequest, StartMaintenanceRequest};
 use clap::Args;
 use serde_json::json;
-use tonic::Status;
 
-use crate::api::ApiArgs;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{self, Format};
 use crate::wait::WaitArgs;
 
 /// Options of `ashlar node ok-to-stop`.
@@ -58,26 +56,11 @@ pub(super) fn check(args: &CheckArgs, format: Format) -> Outcome {
     }
 }
 
-/// Takes one step toward the maintenance of a node, and returns whether the node can be stopped.
-pub(crate) async fn request(channel: Channel, node: &str, reason: &str) -> Result<Readiness<()>, Status> {
-    let request = StartMaintenanceRequest { name: format!("nodes/{node}"), reason: reason.to_owned() };
-    let blockers = NodeServiceClient::new(channel).start_maintenance(request).await?.into_inner().blockers;
-    Ok(if blockers.is_empty() { Readiness::Ready(()) } else { Readiness::Pending(blockers.join("; ")) })
-}
-
 /// Runs `ashlar node start-maintenance`.
 pub(super) fn start(StartArgs { name, reason, wait }: &StartArgs) -> Outcome {
     let action = format!("starting the maintenance of node {name}");
-    wait.start().poll(&action, async |channel| request(channel, name, reason).await)?;
+    wait.start().poll(&action, async |channel| request_maintenance(channel, name, reason).await)?;
     output::print_success(&format!(
         "node {name} is in maintenance and can be stopped; afterward, run `ashlar node end-maintenance {name}`"
     ))
-}
-
-/// Ends the maintenance of a node.
-pub(crate) fn end(api: &ApiArgs, node: &str) -> Outcome {
-    let request = EndMaintenanceRequest { name: format!("nodes/{node}") };
-    api.call(&format!("ending the maintenance of node {node}"), async |channel| {
-        NodeServiceClient::new(channel).end_maintenance(request).await.map(drop)
-    })
 }

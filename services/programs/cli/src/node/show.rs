@@ -1,16 +1,16 @@
 //! `ashlar node show`: a node, its pools and its volumes.
 
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output::{self, Column, Format, render_table, table};
+use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::{Node, Volume};
 use clap::Args;
 use serde_json::json;
 
-use super::{render, state};
-use crate::api::ApiArgs;
-use crate::exit::{Exit, Failure, Outcome};
+use super::list::{render, state};
 use crate::health::render_conditions;
-use crate::output::{self, Column, Format, render_table, table};
 use crate::pool::nodes_and_volumes;
-use crate::units::format_bytes;
 use crate::watch::WatchArgs;
 
 /// Options of `ashlar node show`.

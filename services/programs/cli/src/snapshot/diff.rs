@@ -2,6 +2,10 @@
 
 use std::io::{self, Write};
 
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::Outcome;
+use ashlar_client::output::{self, Format};
+use ashlar_client::units::format_bytes;
 use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
 use ashlar_proto::v1::{
@@ -10,11 +14,7 @@ use ashlar_proto::v1::{
 use clap::Args;
 use tonic::Status;
 
-use super::{members, resource_name};
-use crate::api::ApiArgs;
-use crate::exit::Outcome;
-use crate::output::{self, Format};
-use crate::units::format_bytes;
+use super::names::{members, resource_name};
 
 /// Options of `ashlar snapshot diff`.
 #[derive(Debug, Clone, Args)]

@@ -1,20 +1,16 @@
 //! `ashlar snapshot list|show`: snapshots and their space.
 
-use ashlar_proto::credential::Channel;
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::Outcome;
+use ashlar_client::output::{Column, Format, render_table, table};
+use ashlar_client::requests::{all_snapshots, fetch_volume};
+use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
-use ashlar_proto::v1::{
-    GetSnapshotRequest, ListSnapshotsRequest, ListSnapshotsResponse, Snapshot, SnapshotState,
-};
+use ashlar_proto::v1::{GetSnapshotRequest, ListSnapshotsRequest, Snapshot, SnapshotState};
 use clap::Args;
-use prost_types::Timestamp;
-use tonic::Status;
 
-use super::resource_name;
-use crate::api::ApiArgs;
-use crate::exit::Outcome;
-use crate::output::{Column, Format, render_table, table};
-use crate::units::format_bytes;
-use crate::volume;
+use super::names::resource_name;
+use crate::display::format_time;
 use crate::watch::WatchArgs;
 
 /// Options of `ashlar snapshot list`.
@@ -42,23 +38,6 @@ pub(crate) struct ShowArgs {
     node: ApiArgs,
 }
 
-/// Fetches all pages of ListSnapshots.
-pub(crate) async fn all_snapshots(
-    channel: Channel,
-    mut request: ListSnapshotsRequest,
-) -> Result<ListSnapshotsResponse, Status> {
-    let mut client = SnapshotServiceClient::new(channel);
-    let mut all = ListSnapshotsResponse::default();
-    loop {
-        let page = client.list_snapshots(request.clone()).await?.into_inner();
-        all.snapshots.extend(page.snapshots);
-        request.page_token = page.next_page_token;
-        if request.page_token.is_empty() {
-            return Ok(all);
-        }
-    }
-}
-
 /// Runs `ashlar snapshot list`.
 pub(super) fn list(args: &ListArgs, format: Format) -> Outcome {
     let request = ListSnapshotsRequest {
@@ -70,8 +49,10 @@ pub(super) fn list(args: &ListArgs, format: Format) -> Outcome {
         let all = args.node.call("listing snapshots", async |channel| {
             let all = all_snapshots(channel.clone(), request.clone()).await?;
             // A misspelled name must not look like a volume without snapshots.
-            if let Some(name) = args.volume.as_ref().filter(|_| all.snapshots.is_empty()) {
-                volume::fetch(channel, name).await?;
+            if all.snapshots.is_empty()
+                && let Some(name) = &args.volume
+            {
+                fetch_volume(channel, name).await?;
             }
             Ok(all)
         })?;
@@ -93,11 +74,6 @@ pub(super) fn show(args: &ShowArgs, format: Format) -> Outcome {
 /// Returns the time of a snapshot in UTC.
 pub(super) fn created(snapshot: &Snapshot) -> String {
     format_time(snapshot.create_time)
-}
-
-/// Formats a time in whole seconds.
-pub(crate) fn format_time(time: Option<Timestamp>) -> String {
-    time.map(|time| Timestamp { nanos: 0, ..time }.to_string()).unwrap_or_default()
 }
 
 fn cells(snapshot: &Snapshot) -> [String; 6] {
@@ -153,7 +129,7 @@ mod tests {
     use ashlar_proto::v1::SnapshotSpace;
 
     use super::*;
-    use crate::layout::tests::{assert_fits_with_names, long_name};
+    use crate::width_checks::{assert_fits_with_names, long_name};
 
     #[test]
     fn unknown_space_is_not_shown_as_zero() {

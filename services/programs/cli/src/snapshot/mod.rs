@@ -1,18 +1,18 @@
 //! `ashlar snapshot`: creates, shows, compares and deletes snapshots.
 
 mod diff;
-pub(crate) mod list;
+mod list;
+pub(crate) mod names;
 pub(crate) mod schedule;
 
-use ashlar_proto::credential::Channel;
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::{Failure, Outcome};
+use ashlar_client::output::{self, Format};
 use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
-use ashlar_proto::v1::{CreateSnapshotRequest, DeleteSnapshotRequest, ListSnapshotsRequest, Snapshot};
+use ashlar_proto::v1::{CreateSnapshotRequest, DeleteSnapshotRequest, Snapshot};
 use clap::{Args, Subcommand};
-use tonic::Status;
 
-use crate::api::ApiArgs;
-use crate::exit::{Failure, Outcome};
-use crate::output::{self, Format};
+use self::names::{members, resource_name};
 use crate::wait::WaitArgs;
 
 /// Manage snapshots and their schedules
@@ -69,21 +69,6 @@ pub(crate) fn run(command: &SnapshotCommand, format: Format) -> Outcome {
     }
 }
 
-/// Converts `[VOLUME@]SNAPSHOT` to a resource name.
-pub(crate) fn resource_name(text: &str) -> String {
-    let (volume, snapshot) = text.split_once('@').unwrap_or(("-", text));
-    format!("volumes/{volume}/snapshots/{snapshot}")
-}
-
-/// Returns the snapshots of all volumes that have this name or ID, and none for `VOLUME@SNAPSHOT`.
-async fn members(channel: Channel, name: &str) -> Result<Vec<Snapshot>, Status> {
-    if name.is_empty() || name.contains('@') {
-        return Ok(Vec::new());
-    }
-    let request = ListSnapshotsRequest { snapshot: name.to_owned(), ..Default::default() };
-    Ok(list::all_snapshots(channel, request).await?.snapshots)
-}
-
 fn volume_names(group: &[Snapshot]) -> String {
     let mut names = Vec::from_iter(group.iter().map(|member| member.volume.as_str()));
     names.sort_unstable();
@@ -99,9 +84,11 @@ fn create(args: &CreateArgs) -> Outcome {
     let response = wait.call_after_flatten(&format!("creating snapshot {name}"), async |channel| {
         Ok(SnapshotServiceClient::new(channel).create_snapshot(request.clone()).await?.into_inner())
     })?;
-    let outcome = match response.snapshots.first().filter(|_| response.already_existed) {
-        Some(existing) => format!("already exists; it was taken at {}", list::created(existing)),
-        None => "created".to_owned(),
+    let outcome = match response.snapshots.first() {
+        Some(existing) if response.already_existed => {
+            format!("already exists; it was taken at {}", list::created(existing))
+        }
+        _ => "created".to_owned(),
     };
     let volumes = volume_names(&response.snapshots);
     output::print_updated(&response, &format!("snapshot {name} of {volumes} {outcome}"))

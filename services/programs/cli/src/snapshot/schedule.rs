@@ -1,17 +1,15 @@
 //! `ashlar snapshot schedule`: periodic snapshots with retention.
 
-use std::time::Duration;
-
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::Outcome;
+use ashlar_client::output::{self, Column, Format, render_table, table};
+use ashlar_client::requests::{all_volumes, fetch_volume};
 use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
 use ashlar_proto::v1::{DeleteSnapshotScheduleRequest, SetSnapshotScheduleRequest, SnapshotSchedule};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use crate::api::ApiArgs;
-use crate::exit::Outcome;
-use crate::output::{self, Column, Format, render_table, table};
-use crate::units::{InvalidValue, parse_duration};
-use crate::volume;
+use crate::display::{format_interval, parse_interval};
 use crate::watch::WatchArgs;
 
 /// Take snapshots periodically
@@ -60,15 +58,6 @@ pub(crate) struct NamedArgs {
     pub(crate) node: ApiArgs,
 }
 
-pub(crate) fn parse_interval(text: &str) -> Result<u32, InvalidValue> {
-    u32::try_from(parse_duration(text)?.as_secs())
-        .map_err(|_| InvalidValue::new("interval", text, "less than 136 years"))
-}
-
-pub(crate) fn format_interval(seconds: u32) -> String {
-    humantime::format_duration(Duration::from_secs(seconds.into())).to_string()
-}
-
 /// Runs `ashlar snapshot schedule`.
 pub(super) fn run(command: &ScheduleCommand, format: Format) -> Outcome {
     match command {
@@ -80,8 +69,8 @@ pub(super) fn run(command: &ScheduleCommand, format: Format) -> Outcome {
 
 fn list(args: &ListArgs, format: Format) -> Outcome<String> {
     let volumes = args.node.call("listing snapshot schedules", async |channel| match &args.volume {
-        Some(name) => Ok(vec![volume::fetch(channel, name).await?]),
-        None => volume::list::all_volumes(channel).await,
+        Some(name) => Ok(vec![fetch_volume(channel, name).await?]),
+        None => all_volumes(channel).await,
     })?;
     let all =
         volumes.iter().flat_map(|volume| volume.snapshot_schedules.iter().map(move |item| (volume, item)));

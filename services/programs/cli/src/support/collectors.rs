@@ -7,6 +7,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use ashlar_client::api::ApiArgs;
+use ashlar_client::output::message;
+use ashlar_client::requests::{all_snapshots, all_volumes};
 use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
@@ -19,11 +22,7 @@ use ashlar_proto::v1::{
 use tonic::Status;
 
 use super::SupportArgs;
-use crate::api::ApiArgs;
 use crate::events::fetch_recent;
-use crate::output::message;
-use crate::snapshot::list::all_snapshots;
-use crate::volume::list::all_volumes;
 
 /// Maximum number of bytes read from one source.
 const READ_MAX: u64 = 64 << 20;

@@ -12,6 +12,10 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::{Failure, Outcome};
+use ashlar_client::output::{self, Format};
+use ashlar_client::units::format_bytes;
 use clap::Args;
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -19,10 +23,6 @@ use serde_json::{Value, json};
 
 use self::collectors::Collector;
 use self::redact::Redactor;
-use crate::api::ApiArgs;
-use crate::exit::{Failure, Outcome};
-use crate::output::{self, Format};
-use crate::units::format_bytes;
 
 /// Default metrics address of a node.
 const DEFAULT_METRICS_ADDRESS: &str = "127.0.0.1:9420";

@@ -1,9 +1,8 @@
 //! Redacts secrets from bundle contents. Secrets are never collected deliberately, but they can appear in configuration
 //! files and logs.
 
+use ashlar_client::exit::{Exit, Failure, Outcome};
 use regex::{Captures, Regex};
-
-use crate::exit::{Exit, Failure, Outcome};
 
 /// Replacement text for a secret.
 const REDACTED: &str = "[redacted]";

@@ -1,5 +1,10 @@
 //! `ashlar volume clone|flatten|revert`: volumes that share data with a snapshot.
 
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output;
+use ashlar_client::requests::fetch_volume;
+use ashlar_client::units::parse_volume_size;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
     CloneVolumeRequest, CreateVolumeRequest, FlattenVolumeRequest, RevertVolumeRequest, Volume,
@@ -7,13 +12,10 @@ use ashlar_proto::v1::{
 use clap::Args;
 
 use super::create::{NewVolumeArgs, print_created};
-use super::fetch;
 use super::wait::{Condition, wait_for};
-use crate::api::ApiArgs;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::units::parse_volume_size;
+use crate::operation;
+use crate::snapshot;
 use crate::wait::WaitArgs;
-use crate::{operation, output, snapshot};
 
 /// Options of `ashlar volume clone`.
 #[derive(Debug, Clone, Args)]
@@ -86,7 +88,7 @@ pub(crate) struct RevertArgs {
 pub(super) fn clone(args: &CloneArgs) -> Outcome {
     let action = format!("creating clone {}", args.new.name);
     let source = match &args.source.snapshot {
-        Some(name) => snapshot::resource_name(name),
+        Some(name) => snapshot::names::resource_name(name),
         None => format!("volumes/{}", args.source.volume.as_deref().unwrap_or_default()),
     };
     let volume = Some(CreateVolumeRequest {
@@ -113,7 +115,7 @@ pub(super) fn flatten(args: &FlattenArgs) -> Outcome {
     let FlattenArgs { name, no_wait, node } = args;
     let action = format!("flattening volume {name}");
     let (before, started) = node.call(&action, async |channel| {
-        let before = fetch(channel.clone(), name).await?;
+        let before = fetch_volume(channel.clone(), name).await?;
         let request = FlattenVolumeRequest { name: format!("volumes/{name}") };
         Ok((before, VolumeServiceClient::new(channel).flatten_volume(request).await?.into_inner()))
     })?;
@@ -126,7 +128,7 @@ pub(super) fn flatten(args: &FlattenArgs) -> Outcome {
         return output::print_updated(&started, &summary);
     }
     operation::wait(node, &action, "flattening", |operation| operation.name == started.operation)?;
-    let volume = node.call(&action, async |channel| fetch(channel, name).await)?;
+    let volume = node.call(&action, async |channel| fetch_volume(channel, name).await)?;
     if volume.origin.as_ref().is_some_and(|origin| origin.dependent) {
         return Err(Failure::new(Exit::Conflict, action, "the flatten was interrupted").hint("try again"));
     }

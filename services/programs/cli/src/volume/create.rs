@@ -1,22 +1,20 @@
 //! `ashlar volume create|connect`: creates volumes and prints their connect commands.
 
-use std::time::Duration;
-
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output::{self, Format};
+use ashlar_client::requests::{fetch_keys, fetch_with_paths};
+use ashlar_client::units::{InvalidValue, format_bytes, parse_volume_size};
 use ashlar_nvme::connect_command;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
-use ashlar_proto::v1::{CheckVolumeRequest, CreateVolumeRequest, GetVolumeRequest, HostKeys, Volume};
+use ashlar_proto::v1::{CheckVolumeRequest, CreateVolumeRequest, HostKeys, Volume};
 use clap::Args;
 use tonic::Status;
 
 use super::limits::LimitArgs;
 use super::security::{self, Mechanism};
-use crate::api::{ApiArgs, EndpointArgs};
-use crate::backup::restore::describe_population;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::host::keys::fetch_keys;
-use crate::output::{self, Format};
-use crate::units::{InvalidValue, format_bytes, parse_volume_size};
+use crate::display::describe_population;
 
 /// Introduces the `nvme connect` commands of a new volume.
 const ATTACH_COMMENT: &str = "# To attach the volume, run as root on the host:";
@@ -204,27 +202,19 @@ pub(crate) fn print_created(volume: &Volume, outcome: &str) -> Outcome {
     output::print_updated(volume, summary.trim_end())
 }
 
-/// Fetches a volume with its subsystem NQN and path addresses.
-pub(crate) fn fetch_with_paths(name: &str, endpoint: &EndpointArgs, timeout: Duration) -> Outcome<Volume> {
-    let action = format!("getting the paths of volume {name}");
-    let request =
-        GetVolumeRequest { name: format!("volumes/{name}"), allow_stale: true, ..Default::default() };
-    let found = endpoint.call(timeout, &action, async |channel| {
-        Ok(VolumeServiceClient::new(channel).get_volume(request).await?.into_inner().volume)
-    })?;
-    Ok(found.unwrap_or_default())
-}
-
 /// Runs `ashlar volume connect`.
 pub(super) fn connect(args: &ConnectArgs, format: Format) -> Outcome {
     let volume = fetch_with_paths(&args.name, &args.node.endpoint, args.node.timeout)?;
-    if let Some(state) = describe_population(&volume).filter(|_| matches!(format, Format::Table)) {
+    if format == Format::Structured {
+        return output::print(&format.render(&volume, connect_commands)?);
+    }
+    if let Some(state) = describe_population(&volume) {
         let action = format!("getting the commands for volume {}", args.name);
         return Err(Failure::new(Exit::Precondition, action, state.trim_end())
             .hint("wait until it is complete, or run `ashlar volume promote` on a standby"));
     }
-    let Some(host) = args.host.as_ref().filter(|_| matches!(format, Format::Table)) else {
-        return output::print(&format.render(&volume, connect_commands)?);
+    let Some(host) = &args.host else {
+        return output::print(&connect_commands(&volume));
     };
     let action = format!("getting the commands of host {host} for volume {}", args.name);
     if !volume.allow_any_host && !volume.host_nqns.contains(host) {

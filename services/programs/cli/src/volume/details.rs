@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::Outcome;
+use ashlar_client::requests::all_snapshots;
+use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{GetVolumeRequest, ListSnapshotsRequest, Snapshot, Volume, VolumeHealth};
 
-use super::{age, percent};
-use crate::api::ApiArgs;
-use crate::exit::Outcome;
-use crate::snapshot::list::all_snapshots;
-use crate::units::format_bytes;
+use crate::display::{age, percent};
 
 /// Time for listing the snapshots, which unlike the volume needs a quorum.
 const SNAPSHOTS_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,5 +1,10 @@
 //! `ashlar volume scrub|accept-lost-blocks`, and the parts of `ashlar volume show` about them.
 
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output::{self, Column, render_table, table};
+use ashlar_client::requests::fetch_volume;
+use ashlar_client::units::{format_bytes, parse_size};
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
     AcceptLostBlocksRequest, CancelScrubRequest, ListVolumesResponse, LostRange, RequestedScrub,
@@ -7,12 +12,8 @@ use ashlar_proto::v1::{
 };
 use clap::Args;
 
-use super::{age, fetch, percent};
-use crate::api::ApiArgs;
-use crate::exit::{Exit, Failure, Outcome};
+use crate::display::{age, percent};
 use crate::operation;
-use crate::output::{self, Column, render_table, table};
-use crate::units::{format_bytes, parse_size};
 
 /// Size of the blocks that lost ranges count.
 const BLOCK_BYTES: u64 = 4096;
@@ -77,7 +78,7 @@ pub(super) fn scrub(ScrubArgs { name, no_wait, cancel, node }: &ScrubArgs) -> Ou
     for (volume, pending) in started.volumes.iter().zip(&started.operations) {
         operation::wait(node, &action, "scrubbing", |operation| operation.name == *pending)?;
         let key = volume.trim_start_matches("volumes/");
-        volumes.push(node.call(&action, async |channel| fetch(channel, key).await)?);
+        volumes.push(node.call(&action, async |channel| fetch_volume(channel, key).await)?);
     }
     let summary: String = volumes.iter().filter_map(describe_scrub).collect();
     let failure = scrub_failure(&action, name, &volumes);
@@ -126,7 +127,7 @@ pub(super) fn accept(args: &AcceptArgs) -> Outcome {
     for pending in &started.operations {
         operation::wait(node, &action, "accepting", |operation| operation.name == *pending)?;
     }
-    let volume = node.call(&action, async |channel| fetch(channel, name).await)?;
+    let volume = node.call(&action, async |channel| fetch_volume(channel, name).await)?;
     let end = length.map_or(u64::MAX, |length| offset.saturating_add(length));
     // A merged range may have its lost blocks only outside the requested part.
     let is_left = |range: &LostRange| {

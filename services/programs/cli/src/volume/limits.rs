@@ -1,9 +1,8 @@
 //! The I/O limit options of `ashlar volume create|set`.
 
+use ashlar_client::units::{format_bytes, parse_size};
 use ashlar_proto::v1::IoLimits;
 use clap::Args;
-
-use crate::units::{format_bytes, parse_size};
 
 #[derive(Debug, Clone, Args)]
 pub(super) struct LimitArgs {

@@ -1,31 +1,14 @@
 //! `ashlar volume list`: one row per volume.
 
-use ashlar_proto::credential::Channel;
-use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
-use ashlar_proto::v1::{ListVolumesRequest, ListVolumesResponse, PopulationType, Volume};
+use ashlar_client::exit::Outcome;
+use ashlar_client::output::{Column, Format, render_table, table, yes_or_no};
+use ashlar_client::requests::all_volumes;
+use ashlar_client::units::format_bytes;
+use ashlar_proto::v1::{ListVolumesResponse, PopulationType, Volume};
 use ashlar_proto::volume_claim;
-use tonic::Status;
 
-use super::health;
-use crate::exit::Outcome;
-use crate::output::{Column, Format, render_table, table, yes_or_no};
-use crate::units::format_bytes;
+use crate::display::health_name;
 use crate::watch::ListArgs;
-
-/// Fetches all pages of ListVolumes.
-pub(crate) async fn all_volumes(channel: Channel) -> Result<Vec<Volume>, Status> {
-    let mut client = VolumeServiceClient::new(channel);
-    let mut volumes = Vec::new();
-    let mut page_token = String::new();
-    loop {
-        let page = client.list_volumes(ListVolumesRequest { page_size: 0, page_token }).await?.into_inner();
-        volumes.extend(page.volumes);
-        page_token = page.next_page_token;
-        if page_token.is_empty() {
-            return Ok(volumes);
-        }
-    }
-}
 
 /// Runs `ashlar volume list`.
 pub(super) fn run(args: &ListArgs, format: Format) -> Outcome {
@@ -69,8 +52,8 @@ fn render(volumes: &[Volume]) -> String {
             volume.display_name.clone(),
             format_bytes(volume.size_bytes),
             match activity(volume) {
-                Some(activity) => format!("{} ({activity})", health(volume.health())),
-                None => health(volume.health()).to_owned(),
+                Some(activity) => format!("{} ({activity})", health_name(volume.health())),
+                None => health_name(volume.health()).to_owned(),
             },
             volume.replica_count.to_string(),
             volume.primary_node.clone(),
@@ -89,7 +72,7 @@ mod tests {
     use ashlar_proto::{PVC_NAME_LABEL, PVC_NAMESPACE_LABEL};
 
     use super::*;
-    use crate::layout::tests::{assert_fits_with_names, long_name};
+    use crate::width_checks::{assert_fits_with_names, long_name};
 
     #[test]
     fn long_names_fit_a_terminal() {

@@ -1,12 +1,11 @@
 //! The reservation table of `ashlar volume show`, and `ashlar volume clear-reservation`.
 
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::{Failure, Outcome};
+use ashlar_client::output::{self, Column, render_table, table};
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{ClearReservationRequest, ReservationType, Volume};
 use clap::Args;
-
-use crate::api::ApiArgs;
-use crate::exit::{Failure, Outcome};
-use crate::output::{self, Column, render_table, table};
 
 /// Options of `ashlar volume clear-reservation`.
 #[derive(Debug, Clone, Args)]

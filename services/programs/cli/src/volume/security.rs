@@ -1,9 +1,8 @@
 //! The security mechanisms that a volume requires, as options and as text.
 
+use ashlar_client::exit::{Failure, Outcome};
 use ashlar_proto::v1::RequiredSecurity;
 use clap::ValueEnum;
-
-use crate::exit::{Failure, Outcome};
 
 /// A value of `--require`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

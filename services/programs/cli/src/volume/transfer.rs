@@ -5,6 +5,11 @@ use std::path::PathBuf;
 use std::thread;
 
 use ashlar_backup::split_zeroes;
+use ashlar_client::api::{EndpointArgs, NO_TIMEOUT};
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output;
+use ashlar_client::progress::Progress;
+use ashlar_client::units::{format_bytes, parse_size};
 use ashlar_proto::v1::image_service_client::ImageServiceClient;
 use ashlar_proto::v1::{
     CreateVolumeRequest, DataRange, ExportImageRequest, ExportImageResponse, ImportImageRequest,
@@ -16,12 +21,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::create::{NewVolumeArgs, PlacementArgs, print_created};
-use crate::api::{EndpointArgs, NO_TIMEOUT};
-use crate::exit::{Exit, Failure, Outcome};
 use crate::image::{ImageFormat, Sink, SinkArgs, Source};
-use crate::io::progress::Progress;
-use crate::units::{format_bytes, parse_size};
-use crate::{output, snapshot};
+use crate::snapshot;
 
 /// Number of messages that wait between the file and the connection.
 const QUEUED_MAX: usize = 8;
@@ -160,7 +161,8 @@ pub(super) fn export(args: &ExportArgs) -> Outcome {
     let path = args.sink.path.display();
     let action = format!("exporting {name} to {path}");
     let failed = |error| Failure::file(&action, &error);
-    let source = if name.contains('@') { snapshot::resource_name(name) } else { format!("volumes/{name}") };
+    let source =
+        if name.contains('@') { snapshot::names::resource_name(name) } else { format!("volumes/{name}") };
     let sink = Sink::open(&args.sink).map_err(failed)?;
     let (messages, queued) = mpsc::channel(QUEUED_MAX);
     let is_stream = sink.is_stream();

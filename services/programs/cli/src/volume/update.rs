@@ -1,5 +1,10 @@
 //! `ashlar volume set|rename|resize|grant|revoke|move|recover`: updates to a volume.
 
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output;
+use ashlar_client::requests::fetch_volume;
+use ashlar_client::units::{format_bytes, parse_size, parse_volume_size};
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
     GrantHostRequest, MoveVolumeRequest, RecoverVolumeRequest, RevokeHostRequest, UpdateVolumeRequest, Volume,
@@ -8,13 +13,8 @@ use clap::Args;
 use prost_types::FieldMask;
 
 use super::create::Provisioning;
-use super::fetch;
 use super::limits::{self, LimitArgs};
 use super::security::{self, Mechanism};
-use crate::api::ApiArgs;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output;
-use crate::units::{format_bytes, parse_size, parse_volume_size};
 
 /// Options of `ashlar volume rename`.
 #[derive(Debug, Clone, Args)]
@@ -197,7 +197,9 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
         snapshot_provisioning.map(|_| "thick_snapshots"),
     ];
     let mut fields: Vec<&str> = fields.into_iter().chain(limits.fields()).flatten().collect();
-    fields.extend(security::FIELDS.iter().filter(|_| !require.is_empty()));
+    if !require.is_empty() {
+        fields.extend(security::FIELDS);
+    }
     let volume = update(node, &action, desired, &fields)?;
     let progress = if replicas.is_some() || failure_domain.is_some() || class.is_some() {
         format!("; run `ashlar replica list {name}` to see progress")
@@ -282,7 +284,7 @@ pub(super) fn revoke(args: &RevokeArgs) -> Outcome {
     let resource = format!("volumes/{name}");
     let host_nqn = host.clone();
     let (had_access, volume) = node.call(&action, async |channel| {
-        let before = fetch(channel.clone(), name).await?;
+        let before = fetch_volume(channel.clone(), name).await?;
         let had_access = before.host_nqns.contains(host) || before.revoking_host_nqns.contains(host);
         let request = RevokeHostRequest { name: resource, host_nqn };
         let volume = VolumeServiceClient::new(channel).revoke_host(request).await?.into_inner().volume;
@@ -307,7 +309,7 @@ pub(super) fn move_primary(args: &MoveArgs) -> Outcome {
     let mut summary = format!("node {} is now the primary of volume {}", args.to, args.name);
     // The move has succeeded, so a failure to get the conditions is not an error.
     if args.force
-        && let Ok(volume) = args.node.call(&action, async |channel| fetch(channel, &args.name).await)
+        && let Ok(volume) = args.node.call(&action, async |channel| fetch_volume(channel, &args.name).await)
         && let Some(stalled) = volume.conditions.iter().find(|condition| condition.kind == "HostPathMissing")
     {
         summary += &format!("\nwarning: I/O is stalled: {}; {}", stalled.cause, stalled.remedy);

@@ -1,12 +1,13 @@
 //! `ashlar volume wait`: blocks until a volume reaches a health state.
 
+use ashlar_client::exit::Outcome;
+use ashlar_client::output;
+use ashlar_client::requests::fetch_volume;
 use ashlar_proto::readiness::Readiness;
 use ashlar_proto::v1::{Replica, Volume, VolumeHealth};
 use clap::{Args, ValueEnum};
 
-use super::{fetch, health};
-use crate::exit::Outcome;
-use crate::output;
+use crate::display::health_name;
 use crate::wait::{WaitArgs, Waiter};
 
 /// Options of `ashlar volume wait`.
@@ -60,13 +61,13 @@ fn describe(volume: &Volume) -> String {
         "" => format!("{} of {total} replicas in sync", in_sync(volume)),
         reason => reason.to_owned(),
     };
-    format!("volume {} is {} ({detail})", volume.display_name, health(volume.health()))
+    format!("volume {} is {} ({detail})", volume.display_name, health_name(volume.health()))
 }
 
 /// Waits until a volume meets `condition`, and returns it.
 pub(super) fn wait_for(waiter: &Waiter<'_>, name: &str, condition: Condition) -> Outcome<Volume> {
     waiter.poll(&format!("waiting for volume {name}"), async |channel| {
-        let volume = fetch(channel, name).await?;
+        let volume = fetch_volume(channel, name).await?;
         Ok(match condition.holds(&volume) {
             true => Readiness::Ready(volume),
             false => Readiness::Pending(describe(&volume)),

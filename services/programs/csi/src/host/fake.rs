@@ -12,7 +12,9 @@ use parking_lot::{Mutex, MutexGuard};
 use tonic::Status;
 use uuid::Uuid;
 
-use super::{CommandOutput, ConnectParams, Controller, Disk, FilesystemUsage, Host, Mount, MountPointKind};
+use super::{
+    CommandOutput, ConnectParams, Controller, Disk, FilesystemUsage, Host, Mount, MountPointKind, Usage,
+};
 use crate::attachment::SUBSYSTEM_NQN_PREFIX;
 use crate::node::Cluster;
 
@@ -236,7 +238,7 @@ impl Host for FakeHost {
     }
 
     async fn connect(&self, params: &ConnectParams) -> io::Result<()> {
-        let ConnectParams { address, subsystem, host: (host_nqn, _), io_queues, keys, uses_tls } =
+        let ConnectParams { address, subsystem, host_nqn, host_id: _, io_queues, keys, uses_tls } =
             params.clone();
         assert_eq!(uses_tls, self.state().volume.required_security.is_some_and(|required| required.tls));
         let is_keyed = self.state().volume.keyed_host_nqns.contains(&host_nqn);
@@ -349,7 +351,10 @@ impl Host for FakeHost {
 
     async fn usage(&self, _: &Path) -> io::Result<FilesystemUsage> {
         let bytes = self.state().filesystem_bytes;
-        Ok(FilesystemUsage { bytes: (bytes, bytes / 4), inodes: (100, 99) })
+        Ok(FilesystemUsage {
+            bytes: Usage { total: bytes, available: bytes / 4 },
+            inodes: Usage { total: 100, available: 99 },
+        })
     }
 }
 

@@ -11,10 +11,9 @@ use rustix::fs::{statvfs, syncfs};
 use rustix::io::Errno;
 use uuid::Uuid;
 
-use super::mountinfo;
 use super::{
     CommandOutput, ConnectParams, Controller, Disk, FilesystemUsage, Host, Mount, MountPointKind,
-    NO_AUTHENTICATION,
+    NO_AUTHENTICATION, Usage, mountinfo,
 };
 use crate::attachment::SUBSYSTEM_NQN_PREFIX;
 use crate::locks::OperationLocks;
@@ -192,7 +191,10 @@ impl Host for Linux {
                 return None;
             }
             let uuid = Uuid::parse_str(&attribute(directory, "uuid")?).ok()?;
-            let disk = read_disk(directory).filter(|_| uuid == volume)?;
+            if uuid != volume {
+                return None;
+            }
+            let disk = read_disk(directory)?;
             let holders = directories(&directory.join("holders").to_string_lossy()).unwrap_or_default();
             let overlay =
                 holders.iter().filter_map(|holder| read_disk(holder)).find(|it| it.overlay.is_some());
@@ -237,7 +239,8 @@ impl Host for Linux {
     }
 
     async fn connect(&self, params: &ConnectParams) -> io::Result<()> {
-        let ConnectParams { address, subsystem, host: (nqn, id), io_queues, keys, uses_tls } = params;
+        let ConnectParams { address, subsystem, host_nqn: nqn, host_id: id, io_queues, keys, uses_tls } =
+            params;
         // Same options as `ashlar volume connect`: reconnect for as long as the volume is attached.
         let mut options = format!(
             "transport=tcp,traddr={},trsvcid={},nqn={subsystem},hostnqn={nqn},hostid={id},nr_io_queues={io_queues},\
@@ -338,8 +341,8 @@ impl Host for Linux {
             let stats = statvfs(&mount_point)?;
             let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
             Ok(FilesystemUsage {
-                bytes: (bytes(stats.f_blocks), bytes(stats.f_bavail)),
-                inodes: (stats.f_files, stats.f_ffree),
+                bytes: Usage { total: bytes(stats.f_blocks), available: bytes(stats.f_bavail) },
+                inodes: Usage { total: stats.f_files, available: stats.f_ffree },
             })
         })
         .await

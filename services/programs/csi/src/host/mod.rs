@@ -108,8 +108,10 @@ pub(crate) struct ConnectParams {
     pub(crate) address: SocketAddr,
     /// NQN of the volume's subsystem.
     pub(crate) subsystem: String,
-    /// The attachment's host NQN and host identifier.
-    pub(crate) host: (String, String),
+    /// The NQN of the attachment.
+    pub(crate) host_nqn: String,
+    /// The host identifier of the attachment, a UUID.
+    pub(crate) host_id: String,
     /// Number of I/O queues.
     pub(crate) io_queues: u32,
     /// The attachment's keys, if it must authenticate.
@@ -200,8 +202,14 @@ pub(crate) struct CommandOutput {
 /// Space and inode usage of a file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct FilesystemUsage {
-    /// Total bytes, and bytes available to unprivileged users.
-    pub(crate) bytes: (u64, u64),
-    /// Total and free inodes.
-    pub(crate) inodes: (u64, u64),
+    pub(crate) bytes: Usage,
+    pub(crate) inodes: Usage,
+}
+
+/// The amount of one resource of a file system.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Usage {
+    pub(crate) total: u64,
+    /// What unprivileged users can still allocate.
+    pub(crate) available: u64,
 }

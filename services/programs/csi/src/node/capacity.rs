@@ -11,7 +11,7 @@ use crate::attachment::SUBSYSTEM_NQN_PREFIX;
 use crate::capacity::{bounds, signed};
 use crate::condition::condition;
 use crate::fields::required;
-use crate::host::{Disk, FilesystemUsage, Host, Mount};
+use crate::host::{Disk, FilesystemUsage, Host, Mount, Usage};
 use ashlar_csi::v1::volume_usage::Unit;
 use ashlar_csi::v1::{
     NodeExpandVolumeRequest, NodeExpandVolumeResponse, NodeGetVolumeStatsRequest, NodeGetVolumeStatsResponse,
@@ -21,7 +21,7 @@ use ashlar_csi::v1::{
 /// How long a statistics request waits for the volume's health. Usage is reported even without the cluster.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
 
-fn usage((total, available): (u64, u64), unit: Unit) -> VolumeUsage {
+fn usage(Usage { total, available }: Usage, unit: Unit) -> VolumeUsage {
     let used = signed(total.saturating_sub(available));
     VolumeUsage { available: signed(available), total: signed(total), used, unit: unit.into() }
 }
@@ -55,7 +55,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
         let id = volume_id(&request.volume_id)?;
         let (disk, mount) = self.mounted_volume(id, &request.volume_path)?;
         let usage = if mount.is_raw(&disk) {
-            vec![usage((disk.bytes, 0), Unit::Bytes)]
+            vec![usage(Usage { total: disk.bytes, available: 0 }, Unit::Bytes)]
         } else {
             let FilesystemUsage { bytes, inodes } = self
                 .host

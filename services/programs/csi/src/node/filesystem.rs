@@ -111,7 +111,8 @@ impl<M: Host, C: Cluster> Node<M, C> {
     /// Formats a blank disk, or checks its existing file system.
     pub(super) async fn prepare_filesystem(
         &self,
-        (id, host_nqn): (Uuid, &str),
+        id: Uuid,
+        host_nqn: &str,
         volume: &Volume,
         disk: &Disk,
         requested: &str,

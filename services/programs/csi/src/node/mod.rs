@@ -128,7 +128,8 @@ fn find_mount<'a>(mounts: &'a [Mount], mount_point: &Path) -> Option<&'a Mount> 
 
 impl<M: Host, C: Cluster> Node<M, C> {
     pub(crate) fn new(
-        (name, topology): (String, HashMap<String, String>),
+        name: String,
+        topology: HashMap<String, String>,
         host: M,
         cluster: C,
         multipath_policy: MultipathPolicy,

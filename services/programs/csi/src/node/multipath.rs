@@ -98,13 +98,14 @@ impl<M: Host, C: Cluster> Node<M, C> {
     /// Connects a volume and returns its disk as soon as one path is live.
     pub(super) async fn connect_volume(
         &self,
-        (id, attachment): (Uuid, &Attachment),
+        id: Uuid,
+        attachment: &Attachment,
         volume: &Volume,
         connection: ConnectionParameters,
     ) -> Result<Disk, Status> {
         let keys = self.keys(attachment, volume).await?;
         if self.host.has_multipath() {
-            return self.connect_all_paths((id, attachment), volume, connection, keys).await;
+            return self.connect_all_paths(id, attachment, volume, connection, keys).await;
         }
         // Without multipath, each path is a separate disk. Keep only the path to the primary, found by a test read:
         // other nodes reject reads.
@@ -123,7 +124,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
         let mut last_error = Status::unavailable(format!("volume {id} has no addresses to connect to"));
         for address in candidates {
             let single_address = Volume { addresses: vec![address.to_string()], ..volume.clone() };
-            match self.connect_all_paths((id, attachment), &single_address, connection, keys.clone()).await {
+            match self.connect_all_paths(id, attachment, &single_address, connection, keys.clone()).await {
                 Ok(disk) => match self.host.is_blank(&disk).await {
                     Ok(_) => return Ok(disk),
                     Err(error) => {
@@ -144,7 +145,8 @@ impl<M: Host, C: Cluster> Node<M, C> {
     /// Connects to all of the volume's addresses.
     async fn connect_all_paths(
         &self,
-        (id, attachment): (Uuid, &Attachment),
+        id: Uuid,
+        attachment: &Attachment,
         volume: &Volume,
         connection: ConnectionParameters,
         keys: Option<HostKeys>,
@@ -238,7 +240,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
                 .disable_loss_timeout(&controller.name)
                 .map_err(io_error(format!("disable ctrl_loss_tmo on {}", controller.name)))?;
         }
-        self.reconcile_paths((id, attachment), volume, controllers).await
+        self.reconcile_paths(id, attachment, volume, controllers).await
     }
 
     /// Returns the controllers of this node's attachments, grouped by volume and attachment.
@@ -261,7 +263,8 @@ impl<M: Host, C: Cluster> Node<M, C> {
 
     async fn reconcile_paths(
         self: &Arc<Self>,
-        (id, attachment): (Uuid, &Attachment),
+        id: Uuid,
+        attachment: &Attachment,
         volume: Result<Volume, Status>,
         controllers: Vec<Controller>,
     ) -> Result<(), Status> {

@@ -59,7 +59,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
                 volume.replica_count
             )));
         }
-        let mut disk = self.connect_volume((id, &attachment), &volume, connection).await?;
+        let mut disk = self.connect_volume(id, &attachment, &volume, connection).await?;
         if let Some(kib) = connection.read_ahead_kib {
             // Sectors of 512 bytes.
             self.run("blockdev", &["--setra", &(kib * 2).to_string(), &disk.path()], SHORT_TIMEOUT).await?;
@@ -86,7 +86,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
                 if is_read_only {
                     self.require_filesystem(&volume, &disk, filesystem).await?;
                 } else {
-                    self.prepare_filesystem((id, &attachment.host_nqn()), &volume, &disk, filesystem).await?;
+                    self.prepare_filesystem(id, &attachment.host_nqn(), &volume, &disk, filesystem).await?;
                 }
                 let created = self.host.create_mount_point(&mount_point, MountPointKind::Directory);
                 created.map_err(io_error(format!("create mount point {}", mount_point.display())))?;
@@ -95,11 +95,11 @@ impl<M: Host, C: Cluster> Node<M, C> {
                 // be mounted second.
                 let flags = flags.chain((filesystem == "xfs").then_some("nouuid"));
                 let options = ["defaults"].into_iter().chain(flags).chain(is_read_only.then_some("ro"));
-                let options = (filesystem, Vec::from_iter(options).join(","));
-                match self.mount(&disk, &options, &mount_point).await {
+                let options = Vec::from_iter(options).join(",");
+                match self.mount(&disk, filesystem, &options, &mount_point).await {
                     Err(status) if is_read_only && disk.overlay.is_none() => {
                         disk = self.add_overlay(id, &disk, &status).await?;
-                        self.mount(&disk, &options, &mount_point).await?;
+                        self.mount(&disk, filesystem, &options, &mount_point).await?;
                     }
                     mounted => mounted?,
                 }
@@ -112,12 +112,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
         self.grow_filesystem(&disk, &mount_point, filesystem).await
     }
 
-    async fn mount(
-        &self,
-        disk: &Disk,
-        (filesystem, options): &(&str, String),
-        target: &Path,
-    ) -> Result<(), Status> {
+    async fn mount(&self, disk: &Disk, filesystem: &str, options: &str, target: &Path) -> Result<(), Status> {
         let arguments = ["-t", filesystem, "-o", options, &disk.path(), &target.to_string_lossy()];
         let mounted = self.run("mount", &arguments, SHORT_TIMEOUT * 6).await;
         // The specification treats mount flags as sensitive.

@@ -51,7 +51,8 @@ async fn call(fake: &FakeHost, method: &str, id: Uuid, access: Access) -> Result
 
 fn node(fake: &FakeHost) -> Arc<Node<FakeHost, FakeHost>> {
     Arc::new(Node::new(
-        ("here".to_owned(), HashMap::new()),
+        "here".to_owned(),
+        HashMap::new(),
         fake.clone(),
         fake.clone(),
         MultipathPolicy::Required,
@@ -263,7 +264,7 @@ async fn replicated_volume_requires_multipath_unless_overridden() {
     let remedies = ["nvme_core.multipath=Y", "--allow-single-path"];
     assert!(remedies.iter().all(|remedy| error.message().contains(remedy)), "{error}");
     let single_path =
-        Node::new(("here".to_owned(), HashMap::new()), fake.clone(), fake.clone(), MultipathPolicy::Optional);
+        Node::new("here".to_owned(), HashMap::new(), fake.clone(), fake.clone(), MultipathPolicy::Optional);
     let single_path = Arc::new(single_path);
     for _ in 0..2 {
         call_on(&single_path, "NodeStageVolume", ID, EXT4, TARGET)
@@ -447,7 +448,7 @@ async fn node_info_reports_configured_topology() {
     let reported_topology = async |topology: &[(&str, &str)]| {
         let topology = topology.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
         let fake = FakeHost::new(ID);
-        let node = Node::new(("here".to_owned(), topology), fake.clone(), fake, MultipathPolicy::Optional);
+        let node = Node::new("here".to_owned(), topology, fake.clone(), fake, MultipathPolicy::Optional);
         let result = Service(Arc::new(node)).node_get_info(Request::new(NodeGetInfoRequest {})).await;
         result.expect("get node info").into_inner().accessible_topology
     };

@@ -1,0 +1,107 @@
+//! Creates, lists and revokes credentials for remote API access.
+
+use std::time::Duration;
+
+use ashlar_proto::credential::Credential as CredentialFile;
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::credential_service_client::CredentialServiceClient;
+use ashlar_proto::v1::{
+    Cluster, CreateCredentialRequest, Credential, CredentialRole, DeleteCredentialRequest,
+    ListCredentialsRequest,
+};
+use clap::ValueEnum;
+use rcgen::{CertificateParams, DnType, KeyPair};
+use tonic::Status;
+
+use crate::api::ApiArgs;
+use crate::exit::{Exit, Failure, Outcome};
+
+/// Set of permissions granted to a credential.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Role {
+    /// Full access to the remote API.
+    Admin,
+    /// Read-only access.
+    Viewer,
+    /// Access for the CSI controller plugin.
+    CsiController,
+    /// Access for the CSI node plugin.
+    CsiNode,
+}
+
+/// Fetches all credentials.
+pub fn fetch_all(node: &ApiArgs, action: &str) -> Outcome<Vec<Credential>> {
+    let response = node.call(action, async |channel| {
+        CredentialServiceClient::new(channel).list_credentials(ListCredentialsRequest {}).await
+    })?;
+    Ok(response.into_inner().credentials)
+}
+
+/// Generates a key pair and a self-signed client certificate.
+fn generate_key(name: &str) -> Result<(KeyPair, rcgen::Certificate), rcgen::Error> {
+    let key = KeyPair::generate()?;
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, name);
+    let certificate = params.self_signed(&key)?;
+    Ok((key, certificate))
+}
+
+/// Generates a key and registers its certificate. Returns the credential and the contents of its file.
+pub fn register(
+    node: &ApiArgs,
+    name: &str,
+    role: Role,
+    ttl: Duration,
+) -> Outcome<(Credential, CredentialFile)> {
+    let action = &format!("creating credential {name}");
+    let (key, certificate) = generate_key(name).map_err(|error| Failure::new(Exit::Failed, action, error))?;
+    let role = match role {
+        Role::Admin => CredentialRole::Admin,
+        Role::Viewer => CredentialRole::Viewer,
+        Role::CsiController => CredentialRole::CsiController,
+        Role::CsiNode => CredentialRole::CsiNode,
+    };
+    let seconds = i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX);
+    let request = CreateCredentialRequest {
+        display_name: name.to_owned(),
+        role: role.into(),
+        certificate: certificate.der().to_vec(),
+        ttl: Some(prost_types::Duration { seconds, nanos: 0 }),
+    };
+    let response = node.call(action, async |channel| {
+        // A request that timed out may have been committed, and its key is gone.
+        let explain = |status: Status| match Reason::from_status(&status) {
+            Some(reason @ Reason::NameTaken) => reason.status(format!(
+                "{}; if an earlier attempt left no file, first run `ashlar credential delete {name}`",
+                status.message()
+            )),
+            _ => status,
+        };
+        Ok(CredentialServiceClient::new(channel)
+            .create_credential(request)
+            .await
+            .map_err(explain)?
+            .into_inner())
+    })?;
+    let contents = CredentialFile {
+        addresses: response.addresses,
+        ca_certificate: response.ca_certificate,
+        certificate: certificate.pem(),
+        key: key.serialize_pem(),
+    };
+    Ok((response.credential.unwrap_or_default(), contents))
+}
+
+/// Returns `file` with the cluster's current CA certificates and member addresses.
+pub fn refreshed(file: CredentialFile, cluster: &Cluster) -> CredentialFile {
+    let addresses = cluster.members.iter().map(|member| member.address.clone()).collect();
+    CredentialFile { addresses, ca_certificate: cluster.ca_certificate.clone(), ..file }
+}
+
+/// Deletes a credential.
+pub fn revoke(node: &ApiArgs, name: &str) -> Outcome {
+    let request = DeleteCredentialRequest { name: format!("credentials/{name}") };
+    node.call(&format!("deleting credential {name}"), async |channel| {
+        CredentialServiceClient::new(channel).delete_credential(request).await.map(drop)
+    })
+}

@@ -1,0 +1,132 @@
+//! Recognizes container formats, partition tables and file systems by the first bytes of an image.
+
+/// Number of bytes that suffice.
+pub const HEAD_BYTES: usize = 8192;
+
+/// The name of the only container format that can be imported.
+pub const QCOW2: &str = "qcow2";
+
+/// The name, offset and signature of disk image formats.
+const CONTAINERS: &[(&str, usize, &[u8])] = &[
+    ("QCOW version 1", 0, b"QFI\xfb\0\0\0\x01"),
+    (QCOW2, 0, b"QFI\xfb"),
+    ("QED", 0, b"QED\0"),
+    ("VMDK", 0, b"KDMV"),
+    ("VMDK", 0, b"COWD"),
+    ("VMDK", 0, b"# Disk DescriptorFile"),
+    ("VHD", 0, b"conectix"),
+    ("VHDX", 0, b"vhdxfile"),
+    ("VDI", 64, b"\x7f\x10\xda\xbe"),
+    ("Parallels", 0, b"WithoutFreeSpace"),
+    ("Parallels", 0, b"WithouFreSpacExt"),
+    ("VMA", 0, b"VMA\0"),
+    ("Android sparse", 0, b"\x3a\xff\x26\xed"),
+];
+
+/// Like [`CONTAINERS`], for formats in which images are distributed.
+const ARCHIVES: &[(&str, usize, &[u8])] = &[
+    ("gzip", 0, b"\x1f\x8b\x08"),
+    ("xz", 0, b"\xfd7zXZ\0"),
+    ("zstd", 0, b"\x28\xb5\x2f\xfd"),
+    ("bzip2", 4, b"1AY&SY"),
+    ("LZ4", 0, b"\x04\x22\x4d\x18"),
+    ("ZIP", 0, b"PK\x03\x04"),
+    ("7z", 0, b"7z\xbc\xaf\x27\x1c"),
+    ("tar", 257, b"ustar"),
+];
+
+fn has(head: &[u8], offset: usize, signature: &[u8]) -> bool {
+    head.get(offset..).is_some_and(|rest| rest.starts_with(signature))
+}
+
+fn find(head: &[u8], formats: &[(&'static str, usize, &[u8])]) -> Option<&'static str> {
+    formats.iter().find(|(_, offset, signature)| has(head, *offset, signature)).map(|(name, ..)| *name)
+}
+
+/// Returns the name of an image's container format, unless it is raw.
+pub fn container(head: &[u8]) -> Option<&'static str> {
+    find(head, CONTAINERS)
+}
+
+/// Returns the name of the container format that only the last 512 bytes of an image show, if any.
+pub fn trailer(tail: &[u8]) -> Option<&'static str> {
+    container(tail).filter(|name| *name == "VHD")
+}
+
+/// Returns the name of the format in which an image is compressed or archived, if it is.
+pub fn archive(head: &[u8]) -> Option<&'static str> {
+    find(head, ARCHIVES)
+}
+
+/// Returns a big-endian field of up to 8 bytes.
+pub fn big_endian(head: &[u8], offset: usize, bytes: usize) -> Option<u64> {
+    Some(head.get(offset..offset + bytes)?.iter().fold(0, |value, byte| value << 8 | u64::from(*byte)))
+}
+
+fn little_endian(head: &[u8], offset: usize, bytes: usize) -> Option<u64> {
+    Some(big_endian(head, offset, bytes)?.swap_bytes() >> (64 - 8 * bytes))
+}
+
+/// The logical block sizes with which the contents of a disk work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BlockSizes {
+    Only(u32),
+    Both,
+    /// Only that of the disk for which it was made, which it does not record.
+    Unknown,
+}
+
+/// The partition table or file system at the start of a disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Layout {
+    pub name: &'static str,
+    /// The size of the smallest disk that can have it.
+    pub bytes_min: u64,
+    pub block_sizes: BlockSizes,
+}
+
+/// UEFI 2.10 §5.3.2: the header is in block 1, and has the address of its copy in the last block.
+fn gpt(head: &[u8]) -> Option<Layout> {
+    let block = [512, 4096].into_iter().find(|block| has(head, *block, b"EFI PART"))?;
+    let bytes_min = little_endian(head, block + 32, 8)?.saturating_add(1).saturating_mul(block as u64);
+    Some(Layout { name: "GPT", bytes_min, block_sizes: BlockSizes::Only(block as u32) })
+}
+
+/// UEFI 2.10 §5.2.1. The boot sectors of FAT and NTFS have the same signature, but code instead of entries.
+fn mbr(head: &[u8]) -> Option<Layout> {
+    if !has(head, 510, b"\x55\xaa") {
+        return None;
+    }
+    let entries = head.get(446..510)?.chunks(16);
+    let end = |entry: &[u8]| Some(little_endian(entry, 8, 4)? + little_endian(entry, 12, 4)?);
+    // The protective entry of a GPT can extend beyond the disk.
+    let last = entries.clone().filter(|entry| ![0, 0xee].contains(&entry[4])).filter_map(end).max()?;
+    let is_table = entries.clone().all(|entry| [0, 0x80].contains(&entry[0]));
+    is_table.then_some(Layout { name: "MBR", bytes_min: last * 512, block_sizes: BlockSizes::Unknown })
+}
+
+/// A file system works with blocks up to the size of its smallest I/O.
+fn file_system(name: &'static str, bytes_min: u64, io_bytes: u64) -> Layout {
+    Layout {
+        name,
+        bytes_min,
+        block_sizes: if io_bytes >= 4096 { BlockSizes::Both } else { BlockSizes::Only(512) },
+    }
+}
+
+fn ext(head: &[u8]) -> Option<Layout> {
+    let field = |offset: usize, bytes| little_endian(head, 1024 + offset, bytes);
+    let block = 1024 << field(0x18, 4).filter(|shift| *shift <= 6 && field(0x38, 2) == Some(0xef53))?;
+    let high = if field(0x60, 4)? & 0x80 == 0 { 0 } else { field(0x150, 4)? };
+    Some(file_system("ext4", (high << 32 | field(4, 4)?).saturating_mul(block), block))
+}
+
+fn xfs(head: &[u8]) -> Option<Layout> {
+    let bytes = big_endian(head, 4, 4)?.saturating_mul(big_endian(head, 8, 8)?);
+    has(head, 0, b"XFSB").then_some(file_system("XFS", bytes, big_endian(head, 102, 2)?))
+}
+
+/// Returns the layout of a disk, if it is a known one.
+pub fn layout(head: &[u8]) -> Option<Layout> {
+    [gpt, mbr, xfs, ext].into_iter().find_map(|probe| probe(head))
+}

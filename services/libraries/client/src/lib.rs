@@ -1,0 +1,21 @@
+//! What Ashlar's command-line programs share: access to the management API, errors with exit codes, and output.
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`api`], [`contexts`] | selection of the API endpoint, and blocking calls with a timeout |
+//! | [`requests`], [`credentials`] | requests that several commands make |
+//! | [`exit`] | error messages and exit codes |
+//! | [`output`], [`progress`] | tables, JSON, YAML and progress bars |
+//! | [`units`], [`stdio`] | sizes, counts, durations and file names in arguments |
+//! | [`image_probe`] | what the first bytes of a disk image tell about it |
+
+pub mod api;
+pub mod contexts;
+pub mod credentials;
+pub mod exit;
+pub mod image_probe;
+pub mod output;
+pub mod progress;
+pub mod requests;
+pub mod stdio;
+pub mod units;

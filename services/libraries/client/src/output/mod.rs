@@ -1,0 +1,210 @@
+//! Command output as a table, JSON or YAML.
+
+mod layout;
+mod yaml;
+
+use std::io::{self, Write};
+use std::sync::OnceLock;
+
+use clap::ValueEnum;
+use comfy_table::{CellAlignment, ColumnConstraint, ContentArrangement, Table, presets};
+use serde::Serialize;
+use serde_json::Value;
+
+use self::layout::fit_table;
+pub use self::layout::wrap;
+use self::yaml::yaml;
+use crate::exit::{Exit, Failure, Outcome};
+
+/// Table width when stdout is not a terminal.
+const TABLE_COLUMNS_MAX: u16 = 80;
+
+/// Value of `--output`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
+pub enum OutputFormat {
+    /// Human-readable text.
+    #[default]
+    Table,
+    /// One JSON document.
+    Json,
+    /// One YAML document.
+    Yaml,
+}
+
+/// Kind of output that a command produces.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Format {
+    /// Human-readable text.
+    Table,
+    /// A structured document, which [`document`] serializes as JSON or YAML.
+    Structured,
+}
+
+impl Format {
+    /// Renders an API message as a document, or with `text`.
+    pub fn render<M: prost::Name>(self, value: &M, text: impl FnOnce(&M) -> String) -> Outcome<String> {
+        match self {
+            Self::Table => Ok(text(value)),
+            Self::Structured => document(&message(value)?),
+        }
+    }
+}
+
+/// The `--output` value of this process.
+static OUTPUT_FORMAT: OnceLock<OutputFormat> = OnceLock::new();
+
+impl OutputFormat {
+    /// Sets the process-wide output format and returns the kind of output to produce.
+    pub fn install(self) -> Format {
+        match *OUTPUT_FORMAT.get_or_init(|| self) {
+            OutputFormat::Table => Format::Table,
+            OutputFormat::Json | OutputFormat::Yaml => Format::Structured,
+        }
+    }
+}
+
+/// A table column: its header and layout.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Column {
+    /// Left-aligned text.
+    Text(&'static str),
+    /// An identifier. Never wrapped, so that it can be copied.
+    Id(&'static str),
+    /// A right-aligned number.
+    Number(&'static str),
+}
+
+/// Creates a borderless table.
+pub fn table(columns: &[Column]) -> Table {
+    let mut table = Table::new();
+    table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Dynamic);
+    table.set_header(columns.iter().map(|column| match column {
+        Column::Text(name) | Column::Id(name) | Column::Number(name) => *name,
+    }));
+    for (index, column) in columns.iter().enumerate() {
+        match (column, table.column_mut(index)) {
+            (Column::Number(_), Some(table_column)) => {
+                table_column.set_cell_alignment(CellAlignment::Right);
+            }
+            (Column::Id(_), Some(table_column)) => {
+                table_column.set_constraint(ColumnConstraint::ContentWidth);
+            }
+            _ => {}
+        }
+    }
+    table
+}
+
+/// Returns the terminal width, or `None` if stdout is not a terminal or no format is installed, as in unit tests.
+fn terminal_columns() -> Option<u16> {
+    OUTPUT_FORMAT.get()?;
+    Table::new().width()
+}
+
+/// Renders `table` to fit the terminal, without trailing whitespace.
+pub fn render_table(table: &Table) -> String {
+    fit_table(table, terminal_columns().unwrap_or(TABLE_COLUMNS_MAX).into())
+}
+
+/// Wraps human-readable text to the terminal width. Piped output is left unwrapped for line-based tools.
+pub fn wrap_to_terminal(text: String) -> String {
+    match (OUTPUT_FORMAT.get(), terminal_columns()) {
+        (None | Some(OutputFormat::Table), Some(columns)) => wrap(&text, columns.into()),
+        _ => text,
+    }
+}
+
+/// State of stdout after a write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PipeState {
+    /// The write succeeded.
+    Open,
+    /// The reader closed the pipe, as with `| head`.
+    Closed,
+}
+
+/// Writes to stdout. A broken pipe is not an error.
+pub fn print(text: &str) -> Outcome {
+    print_streaming(text).map(drop)
+}
+
+/// Like [`print()`], but reports a broken pipe so that streaming commands can stop.
+pub fn print_streaming(text: &str) -> Outcome<PipeState> {
+    let mut out = io::stdout().lock();
+    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+        Ok(()) => Ok(PipeState::Open),
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(PipeState::Closed),
+        Err(error) => Err(Failure::new(Exit::Failed, "writing to standard output", error)),
+    }
+}
+
+/// Prints a success message.
+pub fn print_success(summary: &str) -> Outcome {
+    match OUTPUT_FORMAT.get() {
+        None | Some(OutputFormat::Table) => print(&format!("{summary}\n")),
+        _ => print_document(&serde_json::json!({ "message": summary })),
+    }
+}
+
+/// Prints a success message, or the updated resource if the output is structured.
+pub fn print_updated(resource: &impl prost::Name, summary: &str) -> Outcome {
+    match OUTPUT_FORMAT.get() {
+        None | Some(OutputFormat::Table) => print_success(summary),
+        _ => print_document(&message(resource)?),
+    }
+}
+
+/// Converts an API message to a JSON value.
+pub fn message(message: &impl prost::Name) -> Outcome<Value> {
+    ashlar_proto::json(message).map_err(|error| Failure::new(Exit::Failed, "serializing the output", error))
+}
+
+/// Serializes `value` as an indented JSON or YAML document.
+pub fn document(value: &impl Serialize) -> Outcome<String> {
+    let failed = |error| Failure::new(Exit::Failed, "serializing the output", error);
+    match OUTPUT_FORMAT.get() {
+        Some(OutputFormat::Yaml) => Ok(yaml(&serde_json::to_value(value).map_err(failed)?)),
+        _ => Ok(serde_json::to_string_pretty(value).map_err(failed)? + "\n"),
+    }
+}
+
+/// Serializes `value` as one item of a stream: a JSON line or a YAML document.
+pub fn stream_item(value: &Value) -> String {
+    match OUTPUT_FORMAT.get() {
+        Some(OutputFormat::Yaml) => format!("---\n{}", yaml(value)),
+        _ => format!("{value}\n"),
+    }
+}
+
+/// Prints `value` as a JSON or YAML document.
+pub fn print_document(value: &impl Serialize) -> Outcome {
+    print(&document(value)?)
+}
+
+/// Returns the cell of a flag.
+pub fn yes_or_no(value: bool) -> &'static str {
+    if value { "yes" } else { "no" }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tables_stay_within_80_columns() {
+        let mut wide = table(&[Column::Text("name"), Column::Number("count")]);
+        wide.add_row(["nqn.2014-08.org.nvmexpress:uuid:".repeat(8), "1".to_owned()]);
+        for line in render_table(&wide).lines() {
+            assert!(line.chars().count() <= usize::from(TABLE_COLUMNS_MAX), "{line:?}");
+        }
+    }
+
+    #[test]
+    fn numbers_are_right_aligned() {
+        let mut small = table(&[Column::Text("name"), Column::Number("count")]);
+        small.add_row(["a", "7"]);
+        small.add_row(["b", "12345"]);
+        let text = render_table(&small);
+        assert!(text.contains(" a         7\n"), "{text}");
+    }
+}

@@ -1,0 +1,269 @@
+//! NVMe/TCP connection setup shared by all commands: options, and mapping of errors to exit codes.
+
+use std::fmt;
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use ashlar_auth::{DhchapKey, DhchapKeys};
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::units::parse_duration;
+use ashlar_initiator::{FlowControl, HostConfig, HostError, TlsMode};
+use ashlar_nvme::pdu::DigestUse;
+use ashlar_nvme::{Nqn, Status};
+use clap::{Args, ValueEnum};
+
+use crate::identity::IdentityFiles;
+
+/// Default NVMe/TCP port (NVMe-TCP 1.0 §3.1.1).
+const PORT_DEFAULT: u16 = 4420;
+
+/// An explicit on/off value, for options whose default a bare flag would hide.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Switch {
+    /// On.
+    On,
+    /// Off.
+    Off,
+}
+
+/// Target address and connection options.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct HostArgs {
+    /// Target address, as HOST or HOST:PORT (default port 4420)
+    #[arg(short = 'a', long, env = "ASHLAR_ADDRESS", default_value = "127.0.0.1:4420")]
+    pub(crate) address: String,
+    #[command(flatten)]
+    pub(crate) connection: ConnectionArgs,
+}
+
+/// Host identity and NVMe/TCP connection options.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct ConnectionArgs {
+    /// Host NQN. Defaults to /etc/nvme/hostnqn, or is derived from /etc/machine-id
+    #[arg(long, value_name = "NQN", env = "ASHLAR_HOST_NQN")]
+    host_nqn: Option<String>,
+    /// Host identifier. Defaults to /etc/nvme/hostid, or is derived from the host NQN
+    #[arg(long, value_name = "UUID", env = "ASHLAR_HOST_ID")]
+    host_id: Option<String>,
+    /// File with the host's DH-HMAC-CHAP key, as printed by `nvme gen-dhchap-key`
+    #[arg(long, value_name = "PATH", env = "ASHLAR_DHCHAP_KEY_FILE")]
+    dhchap_key_file: Option<PathBuf>,
+    /// File with the controller's DH-HMAC-CHAP key, for bidirectional authentication
+    #[arg(
+        long,
+        value_name = "PATH",
+        env = "ASHLAR_DHCHAP_CONTROLLER_KEY_FILE",
+        requires = "dhchap_key_file"
+    )]
+    dhchap_controller_key_file: Option<PathBuf>,
+    /// File with the host's TLS key, as printed by `nvme gen-tls-key`. All connections then use TLS
+    #[arg(long, value_name = "PATH", env = "ASHLAR_TLS_KEY_FILE")]
+    tls_key_file: Option<PathBuf>,
+    /// Use TLS with a key that is generated during DH-HMAC-CHAP authentication
+    #[arg(long, requires = "dhchap_key_file", conflicts_with = "tls_key_file")]
+    concat: bool,
+    /// Enable header digests
+    #[arg(long)]
+    header_digest: bool,
+    /// Enable data digests
+    #[arg(long)]
+    data_digest: bool,
+    /// Timeout for connecting and for admin commands
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
+    pub(crate) timeout: Duration,
+}
+
+/// A namespace of a subsystem.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct NamespaceArgs {
+    /// NQN of the subsystem
+    #[arg(short = 'n', long, value_name = "NQN", env = "ASHLAR_SUBSYSTEM")]
+    pub(crate) subsystem: String,
+    /// Namespace identifier
+    #[arg(long, default_value_t = 1)]
+    pub(crate) nsid: u32,
+}
+
+/// Resolves `HOST` or `HOST:PORT` and returns the first address.
+pub(crate) fn resolve(text: &str) -> Outcome<SocketAddr> {
+    let action = || format!("resolving address {text:?}");
+    let bare_v6 = text.parse::<std::net::Ipv6Addr>().ok();
+    let resolved = match bare_v6 {
+        Some(address) => return Ok(SocketAddr::from((address, PORT_DEFAULT))),
+        None if has_port(text) => text.to_socket_addrs(),
+        None => (text, PORT_DEFAULT).to_socket_addrs(),
+    };
+    let not_found = |reason: &dyn fmt::Display| {
+        Failure::new(Exit::NotFound, action(), reason)
+            .hint("specify a resolvable name or an IP address, as HOST or HOST:PORT")
+    };
+    resolved.map_err(|error| not_found(&error))?.next().ok_or_else(|| not_found(&"no addresses found"))
+}
+
+fn has_port(text: &str) -> bool {
+    text.rsplit_once(':').is_some_and(|(host, port)| {
+        !port.is_empty()
+            && port.bytes().all(|b| b.is_ascii_digit())
+            && (!host.contains(':') || host.ends_with(']'))
+    })
+}
+
+/// Parses the value of `--subsystem`.
+pub(crate) fn parse_subsystem(text: &str) -> Outcome<Nqn> {
+    Nqn::parse(text).map_err(|error| Failure::usage("parsing --subsystem", error))
+}
+
+fn read_key(path: &Path) -> Outcome<DhchapKey> {
+    // The path is not quoted, in case a key was given in its place.
+    ashlar_auth::keys::read_file(path)
+        .map_err(|error| Failure::usage("reading a DH-HMAC-CHAP key file", error))
+}
+
+impl ConnectionArgs {
+    /// Builds the initiator configuration. The caller sets the queue parameters.
+    pub(crate) fn config(&self) -> Outcome<HostConfig> {
+        let identity = IdentityFiles::read().identity(self.host_nqn.as_deref(), self.host_id.as_deref())?;
+        let digest = |on| if on { DigestUse::On } else { DigestUse::Off };
+        let mut config = HostConfig::new(identity.nqn, identity.id);
+        if let Some(path) = &self.dhchap_key_file {
+            let controller = self.dhchap_controller_key_file.as_deref().map(read_key).transpose()?;
+            config.dhchap = Some(DhchapKeys { host: read_key(path)?, controller });
+        }
+        if let Some(path) = &self.tls_key_file {
+            let key = ashlar_auth::keys::read_file(path);
+            config.tls =
+                TlsMode::Key(key.map_err(|error| Failure::usage("reading the TLS key file", error))?);
+        } else if self.concat {
+            config.tls = TlsMode::Concatenation;
+        }
+        config.header_digest = digest(self.header_digest);
+        config.data_digest = digest(self.data_digest);
+        config.flow_control = FlowControl::Disabled;
+        config.admin_timeout = self.timeout;
+        Ok(config)
+    }
+
+    /// Returns whether header and data digests are requested.
+    pub(crate) fn digests(&self) -> (bool, bool) {
+        (self.header_digest, self.data_digest)
+    }
+}
+
+/// The action in progress, used as context for initiator errors.
+#[derive(Debug, Clone)]
+pub(crate) struct ErrorContext(String);
+
+impl ErrorContext {
+    /// Creates a context from an action such as "connecting to NQN".
+    pub(crate) fn new(text: impl Into<String>) -> Self {
+        Self(text.into())
+    }
+
+    /// Converts `error` to a failure with the matching exit code and hint.
+    pub(crate) fn failed(&self, error: &HostError) -> Failure {
+        let (exit, hint) = classify_error(error);
+        let failure = Failure::new(exit, &*self.0, error);
+        match hint {
+            Some(text) => failure.hint(text),
+            None => failure,
+        }
+    }
+}
+
+fn classify_error(error: &HostError) -> (Exit, Option<&'static str>) {
+    match error {
+        HostError::Connect { .. } => {
+            (Exit::Unavailable, Some("check the address and that the target is running"))
+        }
+        HostError::TimedOut { .. } => {
+            (Exit::Unavailable, Some("check the network and the target's load, or increase --timeout"))
+        }
+        HostError::ConnectionLost { .. } => (Exit::Unavailable, Some("see the target's log for the reason")),
+        HostError::NoPath(_) => (
+            Exit::Unavailable,
+            Some("run `ashlar cluster check`, connect to all nodes of the volume, or increase --reconnect"),
+        ),
+        HostError::NamespaceMismatch { .. } => {
+            (Exit::Conflict, Some("specify only addresses that export the same namespace"))
+        }
+        HostError::NoNamespace(_) => (Exit::NotFound, Some("run `ashlar nvme list` to see the namespaces")),
+        HostError::AuthenticationRequired => (Exit::Precondition, Some("set --dhchap-key-file")),
+        HostError::Authentication(_) | HostError::Tls { .. } | HostError::ControllerNotAuthenticated => {
+            (Exit::Precondition, Some("check that the host and the target have the same keys"))
+        }
+        HostError::ConcatenationRequired => (Exit::Precondition, Some("add --concat")),
+        HostError::ConcatenationUnavailable | HostError::Limit { .. } => (Exit::Precondition, None),
+        HostError::Command(error) => classify_status(error.status()),
+        _ => (Exit::Failed, None),
+    }
+}
+
+fn classify_status(status: Status) -> (Exit, Option<&'static str>) {
+    match status {
+        Status::CONNECT_INVALID_HOST => (
+            Exit::Precondition,
+            Some(
+                "allow this host's NQN (printed by `ashlar nvme discover`) with `ashlar volume grant` or \
+                 in the target's configuration, or set --host-nqn; if it is allowed, it may need keys \
+                 (--dhchap-key-file, --tls-key-file)",
+            ),
+        ),
+        Status::CONNECT_INVALID_PARAMETERS => {
+            (Exit::NotFound, Some("run `ashlar nvme discover` to see the subsystems available to this host"))
+        }
+        Status::CONNECT_CONTROLLER_BUSY => (Exit::Unavailable, Some("try again")),
+        Status::INVALID_NAMESPACE_OR_FORMAT => {
+            (Exit::NotFound, Some("run `ashlar nvme list` to see the namespaces"))
+        }
+        Status::NAMESPACE_NOT_READY | Status::TRANSIENT_TRANSPORT_ERROR | Status::COMMAND_INTERRUPTED => {
+            (Exit::Unavailable, Some("try again"))
+        }
+        Status::NAMESPACE_WRITE_PROTECTED | Status::RESERVATION_CONFLICT => (Exit::Precondition, None),
+        _ if status.is_path_related() => (Exit::Unavailable, Some("use another path to the namespace")),
+        _ => (Exit::Failed, None),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn port_defaults_to_4420() {
+        for (text, address) in [
+            ("127.0.0.1", "127.0.0.1:4420"),
+            ("127.0.0.1:8009", "127.0.0.1:8009"),
+            ("::1", "[::1]:4420"),
+            ("[::1]:8009", "[::1]:8009"),
+        ] {
+            assert_eq!(resolve(text).expect(text).to_string(), address);
+        }
+    }
+
+    #[test]
+    fn unresolvable_address_is_not_found() {
+        let failure = resolve("").expect_err("no address");
+        assert_eq!(failure.exit(), Exit::NotFound);
+        assert!(failure.to_string().contains("HOST:PORT"));
+    }
+
+    #[test]
+    fn denied_host_error_has_hint() {
+        let (exit, hint) = classify_status(Status::CONNECT_INVALID_HOST);
+        assert_eq!(exit, Exit::Precondition);
+        assert!(hint.is_some_and(|text| text.contains("--host-nqn")));
+    }
+
+    #[test]
+    fn refused_connection_is_unavailable() {
+        let error = HostError::Connect {
+            address: SocketAddr::from(([127, 0, 0, 1], 4420)),
+            kind: std::io::ErrorKind::ConnectionRefused,
+        };
+        let failure = ErrorContext::new("connecting to nqn.2024-01.example:a").failed(&error);
+        assert_eq!(failure.exit(), Exit::Unavailable);
+        let text = failure.to_string();
+        assert!(text.contains("127.0.0.1:4420") && text.contains("running"), "{text}");
+    }
+}

@@ -1,0 +1,18 @@
+//! The commands of `ashlar` that act as an NVMe/TCP host, with the user-space initiator.
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`io`] | reading, writing and verifying a namespace |
+//! | [`perf`] | the load generator |
+//! | [`nvme`] | discovery, Identify data and log pages |
+//! | `connect`, `identity` | connection options, and the host's NQN |
+//! | `data_cores` | the threads that do the I/O |
+
+mod connect;
+mod data_cores;
+mod identity;
+pub mod io;
+pub mod nvme;
+pub mod perf;
+
+pub use data_cores::DataCores;

@@ -1,0 +1,84 @@
+//! What the commands print about a formatted device.
+
+use ashlar_client::output::{Column, render_table, table};
+use ashlar_client::units::format_bytes;
+use ashlar_store::format::Superblock;
+use serde::Serialize;
+
+use super::offline::BLOCK_BYTES;
+
+/// Superblock fields, for display.
+#[derive(Debug, Clone, Serialize)]
+pub(super) struct DeviceSummary {
+    pub(super) device: String,
+    pub(super) label: String,
+    pub(super) node: Option<String>,
+    pub(super) pool: Option<String>,
+    pub(super) cluster: Option<String>,
+    pub(super) bytes: u64,
+    pub(super) lanes: u32,
+    pub(super) slabs: u32,
+    pub(super) extents: u32,
+    pub(super) journal_bytes: u64,
+    pub(super) formatted_at_s: u64,
+    pub(super) non_atomic_writes: bool,
+}
+
+impl DeviceSummary {
+    pub(super) fn from_superblock(superblock: &Superblock) -> Self {
+        let layout = &superblock.layout;
+        let non_nil = |id: uuid::Uuid| (!id.is_nil()).then(|| id.to_string());
+        let journal_blocks: u64 = (0..layout.lanes()).map(|lane| layout.journal(lane).blocks).sum();
+        Self {
+            device: superblock.device.to_string(),
+            label: superblock.label.to_string(),
+            node: non_nil(superblock.node),
+            pool: non_nil(superblock.pool),
+            cluster: superblock.cluster.map(|id| id.to_string()),
+            bytes: layout.device_blocks() * BLOCK_BYTES,
+            lanes: layout.lanes(),
+            slabs: layout.slabs(),
+            extents: layout.extents(),
+            journal_bytes: journal_blocks * BLOCK_BYTES,
+            formatted_at_s: superblock.formatted_at,
+            non_atomic_writes: superblock.non_atomic_writes,
+        }
+    }
+
+    pub(super) fn render(&self) -> String {
+        let mut rows = table(&[Column::Text("field"), Column::Text("value")]);
+        let unassigned = || "unassigned".to_owned();
+        rows.add_row(["device", &self.device]);
+        if !self.label.is_empty() {
+            rows.add_row(["label", &self.label]);
+        }
+        rows.add_row(["node", &self.node.clone().unwrap_or_else(unassigned)]);
+        rows.add_row(["pool", &self.pool.clone().unwrap_or_else(unassigned)]);
+        if let Some(cluster) = &self.cluster {
+            rows.add_row(["cluster", cluster]);
+        }
+        rows.add_row(["size", &format_bytes(self.bytes)]);
+        rows.add_row(["lanes", &self.lanes.to_string()]);
+        rows.add_row(["slabs", &self.slabs.to_string()]);
+        rows.add_row(["extents", &self.extents.to_string()]);
+        rows.add_row(["journals", &format_bytes(self.journal_bytes)]);
+        if self.non_atomic_writes {
+            rows.add_row(["writes", "double-written (device lacks atomic 4 KiB writes)"]);
+        }
+        render_table(&rows)
+    }
+}
+
+/// Explains what it costs that a device cannot write blocks atomically, and how to avoid that.
+pub(super) fn staging_note(path: &str, format_4k: Option<u32>) -> String {
+    let remedy = format_4k.map_or_else(String::new, |index| {
+        format!(
+            "To avoid that, remove the device from its pool and switch the drive to 4 KiB sectors, which erases all \
+             its partitions:\n  nvme format --lbaf={index} {path}\n"
+        )
+    });
+    format!(
+        "{path} does not guarantee atomic 4 KiB writes, so every block is written twice. That halves its write \
+         throughput and doubles its wear.\n{remedy}"
+    )
+}

@@ -1,0 +1,73 @@
+//! How times, intervals, fractions and volume states appear in the output of several commands.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use ashlar_client::units::{InvalidValue, parse_duration};
+use ashlar_proto::v1::{PopulationType, Volume, VolumeHealth};
+use prost_types::Timestamp;
+
+/// Formats a time in whole seconds.
+pub(crate) fn format_time(time: Option<Timestamp>) -> String {
+    time.map(|time| Timestamp { nanos: 0, ..time }.to_string()).unwrap_or_default()
+}
+
+/// Formats the time since an event, such as `3 min ago`.
+pub(crate) fn age(time: Option<prost_types::Timestamp>) -> String {
+    let Some(time) = time else { return "never".to_owned() };
+    let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    format!("{} ago", format_age(now_s.saturating_sub(u64::try_from(time.seconds).unwrap_or(0))))
+}
+
+/// Formats an age in the largest whole unit.
+pub(crate) fn format_age(seconds: u64) -> String {
+    match seconds {
+        0..60 => format!("{seconds} s"),
+        60..3600 => format!("{} min", seconds / 60),
+        3600..86_400 => format!("{} h", seconds / 3600),
+        _ => format!("{} d", seconds / 86_400),
+    }
+}
+
+pub(crate) fn percent(done: u64, total: u64) -> String {
+    format!("{:.1} %", done as f64 * 100.0 / total.max(1) as f64)
+}
+
+pub(crate) fn health_name(health: VolumeHealth) -> &'static str {
+    match health {
+        VolumeHealth::Unspecified | VolumeHealth::Unknown => "unknown",
+        VolumeHealth::Healthy => "healthy",
+        VolumeHealth::Resyncing => "resyncing",
+        VolumeHealth::Degraded => "degraded",
+        VolumeHealth::Unavailable => "unavailable",
+    }
+}
+
+pub(crate) fn parse_interval(text: &str) -> Result<u32, InvalidValue> {
+    u32::try_from(parse_duration(text)?.as_secs())
+        .map_err(|_| InvalidValue::new("interval", text, "less than 136 years"))
+}
+
+pub(crate) fn format_interval(seconds: u32) -> String {
+    humantime::format_duration(Duration::from_secs(seconds.into())).to_string()
+}
+
+/// Returns a line about the import or restore of a volume.
+pub(crate) fn describe_population(volume: &Volume) -> Option<String> {
+    let restore = volume.population.as_ref()?;
+    let mut parts = Vec::new();
+    if restore.r#type() == PopulationType::Import {
+        parts.push("incomplete import; if it is no longer running, delete the volume".to_owned());
+    }
+    if !restore.applied_backup.is_empty() {
+        parts.push(format!(
+            "standby at backup {}, taken {}",
+            restore.applied_backup,
+            age(restore.applied_time)
+        ));
+    }
+    if !restore.backup.is_empty() {
+        let done = percent(restore.done_bytes, restore.total_bytes);
+        parts.push(format!("restoring backup {} from target {}: {done}", restore.backup, restore.target));
+    }
+    Some(format!("{}: {}\n", volume.display_name, parts.join("; ")))
+}

@@ -1,0 +1,93 @@
+//! `ashlar node list`: one row per pool.
+
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::Outcome;
+use ashlar_client::output::{Column, Format, render_table, table};
+use ashlar_client::requests::fetch_nodes;
+use ashlar_client::units::format_bytes;
+use ashlar_proto::v1::Node;
+
+pub(super) fn run(node: &ApiArgs, format: Format) -> Outcome<String> {
+    format.render(&fetch_nodes(node, "listing nodes")?, |all| render(&all.nodes))
+}
+
+/// Renders one row per pool, or a single row for a node without pools.
+pub(super) fn render(nodes: &[Node]) -> String {
+    let mut rows = table(&[
+        Column::Text("node"),
+        Column::Text("state"),
+        Column::Text("address"),
+        Column::Text("pool"),
+        Column::Number("capacity"),
+        Column::Number("provisioned"),
+    ]);
+    for node in nodes {
+        let first = [node.display_name.clone(), state(node).to_owned(), node.addresses.join(" ")];
+        let mut pools = node.pools.iter().map(|pool| {
+            [
+                pool.display_name.clone(),
+                format_bytes(pool.capacity_bytes),
+                format_bytes(pool.provisioned_bytes),
+            ]
+        });
+        rows.add_row(first.into_iter().chain(pools.next().unwrap_or_default()));
+        for pool in pools {
+            rows.add_row(<[String; 3]>::default().into_iter().chain(pool));
+        }
+    }
+    render_table(&rows)
+}
+
+pub(super) fn state(node: &Node) -> &'static str {
+    match &node.drain {
+        _ if node.unreachable => "unreachable",
+        _ if !node.maintenance_reason.is_empty() => "maintenance",
+        Some(drain) if drain.done => "drained",
+        Some(_) => "draining",
+        None if node.cordoned => "cordoned",
+        None => "ready",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_proto::v1::Pool;
+
+    use super::*;
+    use crate::width_checks::{assert_fits_with_names, long_name};
+
+    #[test]
+    fn long_names_fit_a_terminal() {
+        let [node, pool] = ["a", "fast"].map(long_name);
+        let address = "[2001:0db8:0000:0000:0000:0000:0000:0001]:4420".to_owned();
+        let long_node = Node {
+            display_name: node.clone(),
+            addresses: vec![address.clone(); 2],
+            pools: vec![Pool { display_name: pool.clone(), ..Pool::default() }],
+            ..Node::default()
+        };
+        assert_fits_with_names(&render(&[long_node]), &[&node, &pool, &address]);
+    }
+
+    #[test]
+    fn each_pool_has_a_row() {
+        let pool = |name: &str| Pool {
+            display_name: name.to_owned(),
+            capacity_bytes: 1 << 40,
+            provisioned_bytes: 1 << 30,
+            ..Pool::default()
+        };
+        let node = |name: &str, pools| Node {
+            display_name: name.to_owned(),
+            cordoned: true,
+            addresses: vec!["10.0.0.1:4420".to_owned()],
+            pools,
+            ..Node::default()
+        };
+        let text = render(&[node("a", vec![pool("fast"), pool("slow")]), node("b", Vec::new())]);
+        assert_eq!(text.lines().count(), 4, "{text}");
+        for expected in ["cordoned", "10.0.0.1:4420", "slow", "1 TiB", "1 GiB"] {
+            assert!(text.contains(expected), "{expected} in {text}");
+        }
+    }
+}

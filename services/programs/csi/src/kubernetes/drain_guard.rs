@@ -1,0 +1,307 @@
+//! Makes `kubectl drain` wait until a storage node can be stopped (design decision 58).
+//!
+//! A drain skips the storage pod, because it belongs to a DaemonSet. Each storage node therefore gets two idle pods.
+//! The drain evicts the *canary* at once, which tells it apart from a mere cordon. It cannot evict the *guard* while
+//! that has a PodDisruptionBudget, which is deleted once the node is in maintenance (CONTROL C51).
+
+use std::collections::BTreeSet;
+
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::Outcome;
+use ashlar_client::requests::{end_maintenance, fetch_nodes, request_maintenance};
+use ashlar_proto::readiness::Readiness;
+use ashlar_proto::v1;
+use serde_json::{Value, json};
+
+use super::client::{Client, EventKind, Kind};
+use super::events::Events;
+use super::node::{Node, text};
+
+/// The chart's PodTemplate for both pods. It owns all objects, so that Kubernetes deletes them with the release.
+const TEMPLATE: &str = "ashlar-drain-guard";
+
+/// The label of all objects, which the template has too.
+const COMPONENT: (&str, &str) = ("app.kubernetes.io/component", "drain-guard");
+
+/// The label by which a budget selects its guard. Its value is the node's UID, because names can be too long.
+const GUARD_LABEL: &str = "ashlar.io/guarded-node";
+
+/// The reason of the maintenances that are started here. No other is ended.
+const REASON: &str = "kubectl drain";
+
+/// Maximum length of an Ashlar node name, and the length of the prefix that remains of a longer Kubernetes name.
+const NAME_BYTES_MAX: usize = 63;
+const PREFIX_BYTES: usize = 54;
+
+/// Returns the name that the chart's script gives the Ashlar node on a Kubernetes node.
+fn storage_name(node: &str) -> String {
+    if node.len() <= NAME_BYTES_MAX {
+        return node.to_owned();
+    }
+    let prefix = &node[..node.floor_char_boundary(PREFIX_BYTES)];
+    let digest = ring::digest::digest(&ring::digest::SHA256, format!("{node}\n").as_bytes());
+    digest.as_ref().iter().take(4).fold(format!("{prefix}-"), |name, byte| format!("{name}{byte:02x}"))
+}
+
+/// One of a node's objects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Part {
+    Canary,
+    Guard,
+    Budget,
+}
+
+impl Part {
+    /// In the order of creation. A guard without a canary means that a drain has started.
+    const ALL: [Self; 3] = [Self::Canary, Self::Guard, Self::Budget];
+
+    fn kind(self) -> Kind {
+        if self == Self::Budget { Kind::PodDisruptionBudget } else { Kind::Pod }
+    }
+
+    fn name(self, node: &Node) -> String {
+        format!("ashlar-drain-{}-{}", if self == Self::Canary { "canary" } else { "guard" }, node.name)
+    }
+
+    fn object(self, template: &Value, node: &Node) -> Value {
+        let mut object = match self {
+            Self::Budget => json!({
+                "metadata": { "labels": { COMPONENT.0: COMPONENT.1 } },
+                "spec": { "minAvailable": 1, "selector": { "matchLabels": { GUARD_LABEL: node.uid } } },
+            }),
+            Self::Canary | Self::Guard => template["template"].clone(),
+        };
+        if self != Self::Budget {
+            object["spec"]["nodeName"] = node.name.as_str().into();
+        }
+        if self != Self::Canary {
+            object["metadata"]["labels"][GUARD_LABEL] = node.uid.as_str().into();
+        }
+        // Without a controller, a drain would refuse to evict the pods.
+        let uid = &template["metadata"]["uid"];
+        object["metadata"]["ownerReferences"] = json!([
+            { "apiVersion": "v1", "kind": "PodTemplate", "name": TEMPLATE, "uid": uid, "controller": true }
+        ]);
+        object
+    }
+}
+
+/// The condition of one of a node's objects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Presence {
+    Absent,
+    /// A pod that has not started. No budget protects it yet.
+    Pending,
+    Active,
+    /// A pod with the image of an earlier release.
+    Outdated,
+    /// A pod that has terminated, or an object for an earlier node of the same name.
+    Useless,
+}
+
+impl Presence {
+    fn of(object: Option<&Value>, template: &Value, node: &Node) -> Self {
+        let Some(object) = object.filter(|it| it["metadata"]["deletionTimestamp"].is_null()) else {
+            return Self::Absent;
+        };
+        let is_other = |uid: &Value| uid.as_str().is_some_and(|uid| uid != node.uid);
+        match text(&object["status"]["phase"]) {
+            _ if is_other(&object["metadata"]["labels"][GUARD_LABEL]) => Self::Useless,
+            "Succeeded" | "Failed" => Self::Useless,
+            _ if image(object).is_some_and(|own| Some(own) != image(&template["template"])) => Self::Outdated,
+            "Pending" => Self::Pending,
+            _ => Self::Active,
+        }
+    }
+}
+
+/// Returns the image of a pod according to the chart. An admission webhook may have changed that of its container.
+fn image(pod: &Value) -> Option<&str> {
+    pod["metadata"]["annotations"]["ashlar.io/image"].as_str()
+}
+
+/// Everything that the decision about one node depends on.
+#[derive(Debug, Clone, Copy)]
+struct Observed<'a> {
+    is_cordoned: bool,
+    /// The reason for the node's maintenance, or empty.
+    maintenance: &'a str,
+    /// In the order of [`Part::ALL`].
+    parts: [Presence; 3],
+}
+
+impl Observed<'_> {
+    fn is_draining(self) -> bool {
+        let [canary, others @ ..] = self.parts;
+        let has_had_canary = others != [Presence::Absent; 2] || !self.maintenance.is_empty();
+        self.is_cordoned && canary == Presence::Absent && has_had_canary
+    }
+
+    /// Returns the objects to create or replace, unless the node may be stopped.
+    fn missing(self) -> impl Iterator<Item = (Part, Presence)> {
+        Part::ALL.into_iter().zip(self.parts).filter(move |(part, presence)| match presence {
+            Presence::Pending | Presence::Active => false,
+            Presence::Absent => *part != Part::Canary || !self.is_draining(),
+            Presence::Useless => *part != Part::Canary || !self.is_cordoned,
+            // No budget protects a guard whose image is still being pulled, so the canary pulls it first.
+            Presence::Outdated => {
+                !self.is_cordoned && (*part == Part::Canary || self.parts[0] == Presence::Active)
+            }
+        })
+    }
+
+    /// The maintenance covers another drain of the node until its guard does.
+    fn ends_maintenance(self) -> bool {
+        !self.is_cordoned && self.maintenance == REASON && self.parts == [Presence::Active; 3]
+    }
+}
+
+/// The pass of the control plane leader over all storage nodes.
+pub(super) struct DrainGuard<'a> {
+    pub(super) kubernetes: &'a Client<'a>,
+    pub(super) api: &'a ApiArgs,
+    pub(super) events: &'a mut Events,
+}
+
+impl DrainGuard<'_> {
+    /// Returns whether a drain is in progress or has just ended, so that the next pass should follow soon.
+    pub(super) fn reconcile(&mut self, labels: &[String]) -> Outcome<bool> {
+        let template = self.kubernetes.get(Kind::PodTemplate, TEMPLATE)?;
+        let label = format!("{}={}", COMPONENT.0, COMPONENT.1);
+        // A drain cordons before it evicts, so a node that is read after its pods is cordoned if its canary is gone.
+        let pods = self.kubernetes.list(Kind::Pod, &label)?;
+        let budgets = self.kubernetes.list(Kind::PodDisruptionBudget, &label)?;
+        let storage = fetch_nodes(self.api, "listing nodes")?.nodes;
+        let nodes = self.kubernetes.nodes(labels)?;
+        let mut outcomes = Vec::new();
+        let mut wanted = BTreeSet::new();
+        // Waiting cannot help the only node.
+        let template = if storage.len() > 1 { template } else { None };
+        for node in &nodes {
+            let name = storage_name(&node.name);
+            let Some(own) = storage.iter().find(|other| other.display_name == name) else { continue };
+            let Some(template) = &template else {
+                if own.maintenance_reason == REASON && !node.is_cordoned {
+                    outcomes.push(end_maintenance(self.api, &name).map(|()| false));
+                }
+                continue;
+            };
+            let parts = Part::ALL.map(|part| {
+                let mut objects = if part == Part::Budget { budgets.iter() } else { pods.iter() };
+                let name = part.name(node);
+                let presence =
+                    Presence::of(objects.find(|it| it["metadata"]["name"] == name), template, node);
+                wanted.insert(name);
+                presence
+            });
+            let observed =
+                Observed { is_cordoned: node.is_cordoned, maintenance: &own.maintenance_reason, parts };
+            outcomes.push(self.reconcile_node(template, node, own, observed));
+        }
+        for (kind, objects) in [(Kind::PodDisruptionBudget, &budgets), (Kind::Pod, &pods)] {
+            let names = objects.iter().map(|object| text(&object["metadata"]["name"]));
+            let obsolete = names.filter(|name| !wanted.contains(*name));
+            outcomes.extend(obsolete.map(|name| self.kubernetes.delete(kind, name).map(|()| false)));
+        }
+        // One failure does not prevent the other changes.
+        outcomes.into_iter().try_fold(false, |any, is_active| Ok(any | is_active?))
+    }
+
+    fn reconcile_node(
+        &mut self,
+        template: &Value,
+        node: &Node,
+        own: &v1::Node,
+        observed: Observed<'_>,
+    ) -> Outcome<bool> {
+        let blocker = observed.is_draining().then(|| {
+            let step = self
+                .api
+                .call(&format!("starting the maintenance of node {}", own.display_name), async |it| {
+                    request_maintenance(it, &own.uid, REASON).await
+                });
+            step.unwrap_or_else(|failure| Readiness::Pending(failure.to_string()))
+        });
+        if blocker == Some(Readiness::Ready(())) {
+            if let [.., Presence::Active | Presence::Useless] = observed.parts {
+                self.kubernetes.delete(Kind::PodDisruptionBudget, &Part::Budget.name(node))?;
+                let message = "the storage node is in maintenance and can be stopped".to_owned();
+                self.events.record(
+                    self.kubernetes,
+                    &node.name,
+                    EventKind::Normal("AshlarDrainAllowed"),
+                    message,
+                )?;
+            }
+            return Ok(true);
+        }
+        for (part, presence) in observed.missing() {
+            if presence != Presence::Absent {
+                self.kubernetes.delete(part.kind(), &part.name(node))?;
+            }
+            self.kubernetes.save(part.kind(), &part.name(node), part.object(template, node))?;
+        }
+        if let Some(Readiness::Pending(reason)) = &blocker {
+            let message = format!("the drain has to wait: {reason}");
+            self.events.record(
+                self.kubernetes,
+                &node.name,
+                EventKind::Warning("AshlarDrainBlocked"),
+                message,
+            )?;
+        } else if observed.ends_maintenance() {
+            end_maintenance(self.api, &own.uid)?;
+            self.events.forget(&node.name);
+        }
+        Ok(blocker.is_some() || observed.maintenance == REASON)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Presence::{Absent, Active, Outdated, Pending, Useless};
+    use super::*;
+
+    fn observed(is_cordoned: bool, maintenance: &str, parts: [Presence; 3]) -> Observed<'_> {
+        Observed { is_cordoned, maintenance, parts }
+    }
+
+    #[test]
+    fn only_the_eviction_of_the_canary_from_a_cordoned_node_is_a_drain() {
+        assert!(observed(true, "", [Absent, Active, Active]).is_draining());
+        assert!(observed(true, REASON, [Absent; 3]).is_draining());
+        for (is_cordoned, parts) in
+            [(true, [Active; 3]), (true, [Absent; 3]), (false, [Absent, Active, Active])]
+        {
+            assert!(!observed(is_cordoned, "", parts).is_draining(), "{is_cordoned} {parts:?}");
+        }
+    }
+
+    #[test]
+    fn no_repair_looks_like_a_drain_or_hides_one() {
+        let missing = |is_cordoned, parts| {
+            Vec::from_iter(observed(is_cordoned, "", parts).missing().map(|(part, _)| part))
+        };
+        assert_eq!(missing(true, [Absent; 3]), Part::ALL);
+        assert_eq!(missing(true, [Absent, Useless, Active]), [Part::Guard]);
+        assert_eq!(missing(true, [Useless, Outdated, Active]), []);
+        assert_eq!(missing(false, [Useless, Outdated, Active]), [Part::Canary]);
+        assert_eq!(missing(false, [Pending, Outdated, Active]), []);
+        assert_eq!(missing(false, [Active, Outdated, Active]), [Part::Guard]);
+    }
+
+    #[test]
+    fn only_the_maintenance_of_a_drain_ends_and_only_when_the_guard_runs() {
+        assert!(observed(false, REASON, [Active; 3]).ends_maintenance());
+        assert!(!observed(false, REASON, [Active, Pending, Active]).ends_maintenance());
+        assert!(!observed(true, REASON, [Active; 3]).ends_maintenance());
+        assert!(!observed(false, "firmware", [Active; 3]).ends_maintenance());
+    }
+
+    /// The chart's tests have the same sample.
+    #[test]
+    fn long_names_are_shortened_as_in_the_chart() {
+        assert_eq!(storage_name(&"n".repeat(63)), "n".repeat(63));
+        assert_eq!(storage_name(&"n".repeat(64)), format!("{}-b2d232f9", "n".repeat(54)));
+    }
+}
