@@ -19,7 +19,7 @@ DIST =
 BINARIES = -p ashlar-node -p ashlar-cli -p ashlar-csi --bins
 
 .PHONY: help setup toolchain build deb image dist
-.PHONY: check test test-long lint clippy demo demo-full bench sim fuzz clean
+.PHONY: check test test-long lint advisories clippy demo demo-full bench sim fuzz clean
 # Prerequisites install packages and share one target directory.
 .NOTPARALLEL:
 
@@ -59,6 +59,10 @@ lint: clippy ## check formatting, clippy, Protobuf style and compatibility, lice
 	ops/scripts/conda-program buf breaking proto --against proto/released.binpb
 	ops/scripts/conda-program cargo-deny --locked check --config ops/deny.toml licenses
 	ops/scripts/conda-program actionlint .github/workflows/*.yml
+
+advisories: ## check the dependencies against the RustSec database; needs the internet
+	@ops/scripts/setup lint
+	ops/scripts/conda-program cargo-deny --locked check --config ops/deny.toml advisories
 
 test: toolchain ## run the test suite, including Linux hosts in QEMU
 	@ops/scripts/setup test
