@@ -82,11 +82,12 @@ test_readme() {
     environment+=({NODE_EXTRA_CA_CERTS,PIP_CERT}=/etc/ssl/certs/ca-certificates.crt)
     share "$(rustc --print sysroot)" /rust --read-only
     share "$cargo_home/registry" /user/.cargo/registry
+    git clone --quiet --no-hardlinks "$repository" "$root/user/ashlar"
+    # Without the cached RocksDB, the demo links the distribution's.
+    in_root make -C ashlar demo
     for library in "$cache"/rocksdb-*/librocksdb.a; do
         [ ! -e "$library" ] || install -D "$library" "$root/user/.cache/ashlar${library#"$cache"}"
     done
-    git clone --quiet --no-hardlinks "$repository" "$root/user/ashlar"
-    in_root make -C ashlar demo
     [ "${ASHLAR_QUICK_START_TEST-}" != 1 ] || in_root make -C ashlar test
 }
 
