@@ -1,150 +1,213 @@
-//! State and basic operations shared by the agent's tasks.
+//! Wires the parts together, starts their tasks, and passes each request to the part that serves it.
 
-use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::sync::Weak;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_cipher::Keyring;
-use ashlar_control::Command;
-use ashlar_control::apply::{Outcome, Rejection};
-use ashlar_control::command::PrimaryChange;
-use ashlar_control::ids::{NodeId, PoolId, VolumeId};
-use ashlar_control::report::NodeReport;
-use ashlar_control::state::{BLOCK_BYTES, Primary, PrimaryChangeCause, Revision, State, Volume};
-use ashlar_io::sync::Notify;
-use ashlar_io::{Bug, Instant};
-use ashlar_replication::{Layout, LayoutError};
-use ashlar_volume::data_core::IoError;
-use ashlar_volume::state::State as NodeState;
-use ashlar_volume::status::{ReplicaSpec, VolumeSpec, VolumeStatus};
-use ashlar_volume::task::until;
-use ashlar_volume::{Engine, Platform};
-use tokio::sync::{Mutex, RwLock, Semaphore, watch};
+use ashlar_control::ids::{Layer, VolumeId};
+use ashlar_control::state::Primary;
+use ashlar_nvme::Status;
+use ashlar_nvme::reservation::{Change, Issuer, Reservations};
+use ashlar_volume::status::VolumeStatus;
+use ashlar_volume::{DataRange, Engine, OnOtherPool, OpenedReplicas, Platform};
+use tokio::sync::watch;
+use uuid::Uuid;
 
-use crate::corruption_log::CorruptionLog;
-use crate::environment::{ConnectedHosts, ControlError, Environment};
+use crate::agent_request::AgentRequest;
+use crate::calls::agent_calls::AgentCalls;
+use crate::calls::history_store::HistoryStore;
+use crate::devices::device_drain::DeviceAdmin;
+use crate::devices::import_plan::ImportOptions;
+use crate::devices::pool_import::PoolImporter;
+use crate::devices::registration::{NodeInfo, Registration};
+use crate::devices::shard_moves::reconcile_moves;
+use crate::devices::shared_space::limit_shared_space;
+use crate::dispatcher::Dispatcher;
+use crate::encryption::keyring::MasterKeys;
+use crate::encryption::unlock::Unlocker;
+use crate::environment::{Environment, OpenScope};
 use crate::error::AgentError;
-use crate::failures::{Failures, Task};
-use crate::open_history::{CommittedHistory, OpenHistory};
-use crate::pool_wait::PoolWait;
-use crate::reservation_state::VolumeReservations;
-use crate::slow_pools::SlowPools;
+use crate::history::listings::{ChangeQuery, ChangedRanges, ViewSpace, changed_ranges, view_usage};
+use crate::history::transfers::{DataRequest, transfer};
+use crate::monitors::corruption_log::CorruptionMonitor;
+use crate::monitors::gray_monitor::GrayMonitor;
+use crate::monitors::host_paths::HostPaths;
+use crate::monitors::isolation::IsolationMonitor;
+use crate::monitors::symptoms::SymptomMonitor;
+use crate::node::failures::{FailureLog, Task};
+use crate::node::local_node::LocalNode;
+use crate::node::report::Reporter;
+use crate::node::roster::{StoredCluster, stored_clusters};
+use crate::node::volume_records::{back_up_record, save_revision};
+use crate::primary::takeover::Takeover;
+use crate::replicas::garbage_collection::GarbageCollector;
+use crate::replicas::local::LocalReplicas;
+use crate::replicas::locator::ReplicaLocator;
+use crate::reservations::ReservationExecutor;
+use crate::session::Session;
+use crate::shutdown::Shutdown;
+use crate::state::dispatched::DispatchedState;
+use crate::state::volume_table::VolumeTable;
+use crate::volume_reconciler::ReconcilerParts;
+use crate::volume_statuses::volume_statuses;
 
-/// How long a status request waits for the local member before it uses the last dispatched state.
-const STATE_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// Registration fields that are constant for the life of the process.
-#[derive(Debug, Clone)]
-pub struct NodeInfo {
-    pub name: String,
-    /// Advertised portal addresses.
-    pub addresses: Vec<String>,
-    /// Topology labels.
-    pub topology: BTreeMap<String, String>,
-    /// The latency below which the node, its devices and its links never count as slow.
-    pub slow_threshold: Duration,
-}
-
-/// How far this node is involved with a volume.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) enum Phase {
-    #[default]
-    Unexported,
-    /// Exported as an inaccessible path.
-    Standby,
-    /// Being taken over in this primary epoch.
-    Opening(u32),
-    /// Open in this primary epoch.
-    Open(u32),
-}
-
-/// The interface between a volume's task and the rest of the agent.
-#[derive(Debug, Default)]
-pub(crate) struct VolumeTask {
-    /// The volume as the control plane describes it, or `None` to tear it down.
-    pub(crate) desired: RefCell<Option<Rc<Volume>>>,
-    pub(crate) wake: Notify,
-    pub(crate) phase: Cell<Phase>,
-    /// The epoch in which the volume is open, while its I/O waits for another node.
-    pub(crate) blocked_epoch: Cell<Option<u32>>,
-    /// That epoch, while the control plane is unreachable too.
-    pub(crate) isolated_epoch: Cell<Option<u32>>,
-    pub(crate) reservations: VolumeReservations,
-    /// The history that was last persisted, and a revision of the node state that has it.
-    pub(crate) persisted: RefCell<Option<(CommittedHistory, u64)>>,
-    /// Set while the volume is open.
-    pub(crate) history: RefCell<Option<Rc<OpenHistory>>>,
-}
+/// Interval of garbage collection, device reconciliation and failure reports.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// See the [crate documentation](crate).
 pub struct Agent<E: Environment> {
-    pub(crate) engine: Rc<Engine<E::Platform>>,
-    pub(crate) env: E,
-    /// This node and process.
-    pub(crate) local: Primary,
-    /// The lock serializes registrations.
-    pub(crate) info: Mutex<Option<NodeInfo>>,
-    pub(crate) registration_due: Notify,
-    pub(crate) pool_waits: RefCell<BTreeMap<PoolId, PoolWait>>,
-    /// The state that was last dispatched to the volume tasks.
-    pub(crate) dispatched: RefCell<Option<Rc<State>>>,
-    /// The slow pools in `dispatched`.
-    pub(crate) slow_pools: RefCell<Rc<SlowPools>>,
-    /// Volumes with a running task. They must not be garbage collected.
-    pub(crate) volumes: RefCell<BTreeMap<VolumeId, Rc<VolumeTask>>>,
-    /// The highest primary epoch in which this process has tried to open each volume. An entry outlives its volume,
-    /// because a control plane restore can undo the deletion (PROTOCOL R1).
-    pub(crate) used_epochs: RefCell<BTreeMap<VolumeId, u32>>,
-    /// The record that is exported under each volume identity.
-    pub(crate) exported: RefCell<BTreeMap<VolumeId, VolumeId>>,
-    /// Notified when `dispatched`, `volumes`, `exported` or a volume's phase changes.
-    pub(crate) progress: Notify,
-    /// Notified when a volume's `blocked_epoch` changes.
-    pub(crate) blocked_changed: Notify,
-    /// The connected hosts at the last check.
-    pub(crate) connected: RefCell<ConnectedHosts>,
-    /// Limits concurrent takeovers of volumes without connected hosts.
-    pub(crate) open_permits: Semaphore,
-    /// Nodes that are marked down and also failed to respond to this node.
-    pub(crate) unreachable: RefCell<BTreeSet<NodeId>>,
-    /// Read-locked while replicas are being opened. Taking the write lock waits for those opens.
-    pub(crate) open_barrier: RwLock<()>,
-    /// Serializes adding and retiring devices, so that a pool's last device is recognized as such.
-    pub(crate) device_changes: Mutex<()>,
-    pub(crate) report: RefCell<NodeReport>,
-    pub(crate) report_due: Notify,
-    /// When the polled part of the report was last refreshed.
-    pub(crate) polled_at: Cell<Option<Instant>>,
-    /// The cluster state and the node state in which the last search found no garbage.
-    pub(crate) without_garbage: RefCell<Option<(Revision, Weak<NodeState>)>>,
-    /// The master keys, which other threads also read.
-    pub(crate) keyring: watch::Sender<Keyring>,
-    /// The revision of the last rewrap whose volume records are in the node state.
-    pub(crate) saved_rewrap: Cell<Option<u64>>,
-    pub(crate) failures: RefCell<Failures>,
-    pub(crate) corruption_log: RefCell<CorruptionLog>,
-}
-
-pub(crate) fn layout(volume: &Volume) -> Result<Layout, LayoutError> {
-    Layout::new(volume.bytes, volume.segment_bytes, volume.shards)
+    node: Rc<LocalNode<E>>,
+    dispatched: Rc<DispatchedState>,
+    volumes: Rc<VolumeTable>,
+    reporter: Rc<Reporter<E>>,
+    failures: Rc<FailureLog>,
+    replicas: Rc<LocalReplicas<E>>,
+    registration: Rc<Registration<E>>,
+    keys: Rc<MasterKeys<E>>,
+    host_paths: Rc<HostPaths<E>>,
+    calls: Rc<AgentCalls<E>>,
+    reservations: Rc<ReservationExecutor<E>>,
+    devices: Rc<DeviceAdmin<E>>,
+    corruption: Rc<CorruptionMonitor<E>>,
+    importer: PoolImporter<E>,
+    shutdown: Shutdown<E>,
 }
 
 impl<E: Environment> Agent<E> {
+    /// Starts reconciling. The node becomes a primary only after [`Agent::start_registration`].
+    pub fn start(engine: Rc<Engine<E::Platform>>, env: E) -> Rc<Self> {
+        let node = Rc::new(LocalNode::new(engine, env));
+        let reporter = Rc::new(Reporter::new(&node));
+        let failures = Rc::new(FailureLog::default());
+        let dispatched = Rc::new(DispatchedState::default());
+        let volumes = Rc::new(VolumeTable::default());
+        let replicas = Rc::new(LocalReplicas::new(&node, &volumes));
+        let locator = Rc::new(ReplicaLocator::new(&node, &replicas));
+        let registration = Rc::new(Registration::new(&node));
+        let host_paths = Rc::new(HostPaths::new(&node, &dispatched, &volumes));
+        let isolation = Rc::new(IsolationMonitor::new(&node, &volumes));
+        let histories = Rc::new(HistoryStore::new(&node, &volumes));
+        let calls = Rc::new(AgentCalls::new(&node, &volumes, &histories));
+        let keys = Rc::new(MasterKeys::new(&node, &dispatched, &volumes, &reporter));
+        let reservations = Rc::new(ReservationExecutor::new(&node, &volumes));
+        let reconcilers = Rc::new(ReconcilerParts {
+            node: Rc::clone(&node),
+            dispatched: Rc::clone(&dispatched),
+            volumes: Rc::clone(&volumes),
+            reporter: Rc::clone(&reporter),
+            failures: Rc::clone(&failures),
+            isolation: Rc::clone(&isolation),
+            histories,
+            calls: Rc::clone(&calls),
+            reservations: Rc::clone(&reservations),
+            takeover: Takeover::new(&node, &locator, &calls, &reservations, &host_paths),
+            unlocker: Unlocker::new(&node, &keys, &reporter, &calls),
+        });
+        let dispatcher =
+            Dispatcher::new(&node, &dispatched, &volumes, &replicas, &registration, &keys, &reconcilers);
+
+        node.spawn(dispatcher.run(Rc::clone(&failures)));
+        node.spawn(SymptomMonitor::new(&node, &dispatched, &volumes, &reporter, &isolation).run());
+        node.spawn(Rc::clone(&host_paths).run(Rc::clone(&failures)));
+        node.spawn(isolation.run());
+        node.spawn(Rc::clone(&reporter).submit_updates());
+        node.spawn(Rc::clone(&reporter).poll());
+
+        let agent = Rc::new(Self {
+            devices: Rc::new(DeviceAdmin::new(&node, &registration)),
+            corruption: Rc::new(CorruptionMonitor::new(&node, &dispatched)),
+            importer: PoolImporter::new(&node, &registration, &locator),
+            shutdown: Shutdown::new(&node, &volumes, &locator),
+            node,
+            dispatched,
+            volumes,
+            reporter,
+            failures,
+            replicas,
+            registration,
+            keys,
+            host_paths,
+            calls,
+            reservations,
+        });
+        agent.start_maintenance();
+        agent
+    }
+
+    fn start_maintenance(self: &Rc<Self>) {
+        let mut collector = GarbageCollector::new(&self.node, &self.volumes, &self.replicas);
+        self.repeat(Task::Devices, async |agent| agent.devices.reconcile().await);
+        self.repeat(Task::ShardMoves, async |agent| reconcile_moves(&agent.node).await);
+        self.repeat(Task::SharedSpace, async |agent| limit_shared_space(&agent.node, &agent.reporter).await);
+        self.repeat(Task::GarbageCollection, async move |_| collector.collect().await);
+        let agent = Rc::clone(self);
+        self.node.spawn(async move {
+            let Self { node, failures, keys, .. } = &*agent;
+            loop {
+                node.platform().tick(MAINTENANCE_INTERVAL).await;
+                save_revision(node).await;
+                failures
+                    .record(Task::StateBackup, node.engine().check_backup_size().map_err(AgentError::from));
+                failures.record(Task::Keys, keys.reconcile().await);
+                failures.report(node).await;
+            }
+        });
+        self.node.spawn(Rc::clone(&self.corruption).run());
+    }
+
+    /// Spawns a task that calls `reconcile` periodically, and backs off after failures.
+    fn repeat(
+        self: &Rc<Self>,
+        task: Task,
+        mut reconcile: impl AsyncFnMut(&Self) -> Result<(), AgentError> + 'static,
+    ) {
+        let agent = Rc::clone(self);
+        self.node.spawn(async move {
+            let mut backoff = Duration::ZERO;
+            loop {
+                agent.node.platform().tick(MAINTENANCE_INTERVAL.max(backoff)).await;
+                backoff = agent.failures.record(task, reconcile(&agent).await).unwrap_or(Duration::ZERO);
+            }
+        });
+    }
+
+    /// Starts registering and measuring the node. Call this once hosts can connect.
+    pub fn start_registration(&self, info: NodeInfo) {
+        let gray_monitor = GrayMonitor::new(&self.node, &self.dispatched, &self.reporter);
+        self.node.spawn(gray_monitor.run(info.slow_threshold));
+        self.node.spawn(Rc::clone(&self.registration).run(info, Rc::clone(&self.failures)));
+    }
+
+    /// Waits until the cluster state is known and all its relevant volumes are exported. A host that connected earlier
+    /// would be rejected with an unknown subsystem and would not retry (NVME N12).
+    pub async fn wait_until_exported(&self) {
+        while self.dispatched.get().is_none() || !self.volumes.are_all_exported() {
+            self.volumes.changed().await;
+        }
+    }
+
+    /// Switches this node's volumes over to other primaries where possible, then cancels all tasks of the agent and the
+    /// engine.
+    pub async fn stop(&self) {
+        self.shutdown.run(&self.corruption).await;
+    }
+
     /// Returns the node's storage engine.
     pub fn engine(&self) -> &Rc<Engine<E::Platform>> {
-        &self.engine
+        self.node.engine()
     }
 
     /// Returns the node and instance IDs of this process.
     pub fn local(&self) -> Primary {
-        self.local
+        self.node.as_primary()
     }
 
     /// Returns a volume's primary epoch, if it is open on this node.
     pub fn open_epoch(&self, volume: VolumeId) -> Option<u32> {
-        if let Phase::Open(epoch) = self.phase(volume)? { Some(epoch) } else { None }
+        self.volumes.open_epoch(volume)
     }
 
     /// Returns the status of every volume that is assigned to this process as primary.
@@ -152,96 +215,154 @@ impl<E: Environment> Agent<E> {
     /// # Errors
     /// Fails if the node is not in a cluster.
     pub async fn volume_statuses(&self) -> Result<Vec<VolumeStatus>, AgentError> {
-        let state = match self.timeout(STATE_TIMEOUT, self.env.read_local()).await {
-            Some(Ok(versioned)) => Rc::new(versioned.state),
-            // Volumes stay open while the member is down or waiting for its disk (design D6).
-            _ => self.dispatched.borrow().clone().ok_or(ControlError::NotInCluster)?,
-        };
-        let state = &*state;
-        let spec = |(id, volume): (&VolumeId, &Volume)| {
-            let replicas = (0..).zip(&volume.segments).flat_map(|(index, segment)| {
-                segment.replicas.iter().map(move |(id, replica)| ReplicaSpec {
-                    segment: index,
-                    id: id.0,
-                    pool: state.pool_name(replica.pool),
-                    in_sync: replica.in_sync.is_some(),
-                })
-            });
-            VolumeSpec {
-                id: id.0,
-                name: volume.name.clone(),
-                bytes: volume.bytes,
-                layout: layout(volume).ok(),
-                primary_epoch: volume.primary_epoch,
-                replica_count: volume.replica_count.into(),
-                lost_bytes: volume.integrity.lost_blocks().saturating_mul(BLOCK_BYTES),
-                replicas: replicas.collect(),
-            }
-        };
-        let local = state.volumes.iter().filter(|(_, volume)| volume.primary == Some(self.local));
-        Ok(self.engine.volume_statuses(&local.map(spec).collect::<Vec<_>>()).await?)
+        volume_statuses(&self.node, &self.dispatched).await
     }
 
-    pub(crate) fn phase(&self, volume: VolumeId) -> Option<Phase> {
-        Some(self.volumes.borrow().get(&volume)?.phase.get())
+    /// Opens this node's replicas of a volume and returns the core that runs the lane of each available shard.
+    ///
+    /// # Errors
+    /// Fails if the volume does not exist or the storage engine fails.
+    pub async fn open_replicas(&self, id: VolumeId, scope: OpenScope) -> Result<OpenedReplicas, AgentError> {
+        self.replicas.open(id, scope).await
     }
 
-    pub(crate) fn platform(&self) -> &E::Platform {
-        self.engine.platform()
+    /// Executes a request that another agent has passed to [`Environment::call_agent`].
+    ///
+    /// # Errors
+    /// Fails if the request is for another node, or if the operation fails or times out.
+    pub async fn serve_agent(&self, request: AgentRequest) -> Result<(), AgentError> {
+        self.calls.serve(request).await
     }
 
-    pub(crate) fn bug(&self, bug: Bug) -> bool {
-        self.platform().bug(bug)
+    /// Returns the space of each snapshot and of the head, by layer. Performs no device I/O. The result is empty for
+    /// a volume that is not a clone and never had a snapshot.
+    ///
+    /// # Errors
+    /// Fails if the volume is not open on this node, is being measured already, or no in-sync replica responds.
+    pub async fn view_usage(&self, volume: VolumeId) -> Result<BTreeMap<Layer, ViewSpace>, AgentError> {
+        view_usage(&Session::find(&self.node, &self.volumes, volume)?).await
     }
 
-    pub(crate) fn pools(&self) -> Result<BTreeSet<PoolId>, AgentError> {
-        Ok(self.engine.pools()?.into_values().map(PoolId).collect())
-    }
-
-    pub(crate) async fn timeout<T>(&self, limit: Duration, future: impl Future<Output = T>) -> Option<T> {
-        until(self.platform().sleep(limit), future).await
-    }
-
-    /// Flushes a volume that is open on this node, as a host's Flush command does.
-    pub(crate) async fn flush_volume(&self, VolumeId(id): VolumeId) -> Result<(), IoError> {
-        let flushed = self
-            .platform()
-            .run_on(0, move |core| async move { core.gate(id).ok_or(IoError::NotPrimary)?.flush().await });
-        flushed.await.unwrap_or(Err(IoError::NotPrimary))
-    }
-
-    /// Spawns a task that runs until the agent stops.
-    pub(crate) fn spawn(self: &Rc<Self>, task: impl AsyncFnOnce(&Rc<Self>) + 'static) {
-        let agent = Rc::clone(self);
-        self.engine.spawn(async move { task(&agent).await });
-    }
-
-    /// Records the result of a reconciliation. Returns the backoff if it failed.
-    pub(crate) fn record(&self, task: Task, result: Result<(), AgentError>) -> Option<Duration> {
-        let mut failures = self.failures.borrow_mut();
-        result.map(|()| failures.clear(task)).err().map(|error| failures.record(task, &error))
-    }
-
-    /// Proposes a command and fails if it, or any of its items, is rejected.
-    pub(crate) async fn commit(&self, command: Command) -> Result<(), AgentError> {
-        match self.env.propose(command).await?? {
-            Outcome::Done => Ok(()),
-            Outcome::Items(items) => Ok(items.into_iter().try_for_each(|item| item.map(drop))?),
-        }
-    }
-
-    /// Requests a new primary epoch for `primary`, or resigns if that is `None`.
-    pub(crate) async fn change_primary(
+    /// Lists the changes between two ready snapshots of one volume record.
+    ///
+    /// # Errors
+    /// Fails if the volume is not open on this node, a snapshot does not exist, or no in-sync replica responds.
+    pub async fn changed_ranges(
         &self,
-        (volume, epoch): (VolumeId, u32),
-        primary: Option<Primary>,
-        cause: PrimaryChangeCause,
-    ) -> Result<(), AgentError> {
-        let moves = vec![PrimaryChange { volume, epoch, primary, cause }];
-        match self.commit(Command::ChangePrimaries { moves }).await {
-            // The epoch has already changed, and the dispatcher is about to deliver it.
-            Err(AgentError::Rejected(Rejection::StaleEpoch { .. })) => Ok(()),
-            result => result,
-        }
+        volume: VolumeId,
+        query: ChangeQuery,
+    ) -> Result<ChangedRanges, AgentError> {
+        changed_ranges(&Session::find(&self.node, &self.volumes, volume)?, query).await
+    }
+
+    /// Executes a request. A read returns its ranges in order, possibly in smaller pieces.
+    ///
+    /// # Errors
+    /// Fails if the volume is not open on this node in the request's epoch, or is not being populated, if the ranges
+    /// are invalid, or if the I/O fails.
+    pub async fn transfer(
+        &self,
+        volume: VolumeId,
+        request: DataRequest,
+    ) -> Result<Vec<DataRange>, AgentError> {
+        let session = Session::find(&self.node, &self.volumes, volume)?;
+        transfer(&session, &self.volumes, &self.reporter, request).await
+    }
+
+    /// Returns the reservations that are in effect on a volume that is open on this node. Needs no quorum.
+    ///
+    /// # Errors
+    /// Internal Path Error if this node is not the primary, and Namespace Not Ready if it cannot tell in time.
+    pub async fn reservations(&self, id: VolumeId) -> Result<Arc<Reservations>, Status> {
+        self.reservations.get(id).await
+    }
+
+    /// Changes the reservations of a volume that is open on this node, on behalf of `host`.
+    ///
+    /// # Errors
+    /// Returns the status of [`Reservations::apply`], Internal Path Error if this node is not the primary, or Namespace
+    /// Not Ready if there is no quorum. After the last two, the change may or may not take effect.
+    pub async fn change_reservations(
+        &self,
+        id: VolumeId,
+        host: Issuer,
+        change: Change,
+    ) -> Result<(), Status> {
+        self.reservations.change(id, host, change).await
+    }
+
+    /// Commits the paths of the hosts that are connected now, without waiting for the next check.
+    ///
+    /// # Errors
+    /// Fails if the node is not in a cluster, or there is no quorum.
+    pub async fn report_host_paths(&self) -> Result<(), AgentError> {
+        self.host_paths.report_now().await
+    }
+
+    /// Stores a volume's latest record and waits for its backup to the devices, so that a recovery from them includes
+    /// every change committed before the call. A device that fails the write is logged and not waited for.
+    ///
+    /// # Errors
+    /// Fails without a quorum, or if the node state cannot be written.
+    pub async fn back_up_record(&self, id: VolumeId) -> Result<(), AgentError> {
+        back_up_record(&self.node, id).await
+    }
+
+    /// Returns the clusters of which this node has a roster or replicas, by ID.
+    ///
+    /// # Errors
+    /// Fails if the node is shutting down.
+    pub fn stored_clusters(&self) -> Result<BTreeMap<Uuid, StoredCluster>, AgentError> {
+        stored_clusters(&self.node)
+    }
+
+    /// Adds a formatted device to a pool, creating the pool if needed, or cancels the device's drain. In a cluster, the
+    /// device is registered on return.
+    ///
+    /// # Errors
+    /// Fails if the device is unusable, or without a quorum.
+    pub async fn add_device(
+        &self,
+        path: &Path,
+        pool: &str,
+        on_other_pool: OnOtherPool,
+    ) -> Result<Uuid, AgentError> {
+        self.devices.add_device(path, pool, on_other_pool).await
+    }
+
+    /// Removes a device from its pool. If its replicas must move first, starts the drain and returns without waiting.
+    ///
+    /// # Errors
+    /// Fails if the device is unknown or holds a last in-sync replica, if capacity is insufficient, or without a
+    /// quorum.
+    pub async fn remove_device(&self, device: Uuid) -> Result<(), AgentError> {
+        self.devices.remove_device(device).await
+    }
+
+    /// Imports the pools of the devices at `paths` from other nodes, and returns the device IDs. Idempotent.
+    ///
+    /// # Errors
+    /// Fails for the reasons in [`crate::ImportError`], if a device fails, or without a quorum.
+    pub async fn import_devices(
+        &self,
+        paths: &[PathBuf],
+        options: ImportOptions,
+    ) -> Result<Vec<Uuid>, AgentError> {
+        self.importer.import_devices(paths, options).await
+    }
+
+    /// Returns the master keys that this node can use.
+    pub fn keyring(&self) -> Keyring {
+        self.keys.keyring()
+    }
+
+    pub(crate) fn watch_keyring(&self) -> watch::Receiver<Keyring> {
+        self.keys.subscribe()
+    }
+
+    /// Applies the contents of the keyring file, or the reason that it is unusable. Call it periodically: keys that
+    /// have vanished are kept only while they are in use.
+    pub fn set_keyring(&self, file: Result<Keyring, String>) {
+        self.keys.set_keyring(file);
     }
 }

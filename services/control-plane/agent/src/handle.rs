@@ -15,11 +15,12 @@ use uuid::Uuid;
 
 use crate::agent::Agent;
 use crate::agent_request::AgentRequest;
+use crate::devices::import_plan::ImportOptions;
 use crate::environment::{Environment, OpenScope};
 use crate::error::AgentError;
-use crate::history::{ChangeQuery, ChangedRanges, DataRequest, ViewSpace};
-use crate::import_plan::ImportOptions;
-use crate::roster::StoredCluster;
+use crate::history::listings::{ChangeQuery, ChangedRanges, ViewSpace};
+use crate::history::transfers::DataRequest;
+use crate::node::roster::StoredCluster;
 
 /// Maximum number of queued requests, and of requests in progress.
 const REQUESTS_MAX: usize = 1024;
@@ -58,11 +59,12 @@ impl AgentHandle {
     /// Starts serving requests on the agent's thread.
     pub fn new<E: Environment>(agent: &Rc<Agent<E>>) -> Self {
         let (requests, mut receiver) = mpsc::channel(REQUESTS_MAX);
-        agent.spawn(async move |agent| {
+        let server = Rc::clone(agent);
+        agent.engine().spawn(async move {
             let requests = stream::poll_fn(|context| receiver.poll_recv(context));
-            requests.for_each_concurrent(REQUESTS_MAX, |request| serve(agent, request)).await;
+            requests.for_each_concurrent(REQUESTS_MAX, |request| serve(&server, request)).await;
         });
-        Self { local: agent.local, keyring: agent.keyring.subscribe(), requests }
+        Self { local: agent.local(), keyring: agent.watch_keyring(), requests }
     }
 
     async fn call<T>(&self, request: impl FnOnce(Reply<T>) -> Request) -> Result<T, AgentError> {
@@ -197,10 +199,10 @@ async fn serve<E: Environment>(agent: &Agent<E>, request: Request) {
         Request::ReportHostPaths(reply) => drop(reply.send(agent.report_host_paths().await)),
         Request::VolumeStatuses(reply) => drop(reply.send(agent.volume_statuses().await)),
         Request::ReplicaUsage(volume, reply) => {
-            drop(reply.send(agent.engine.replica_usage(volume.0).await.map_err(Into::into)))
+            drop(reply.send(agent.engine().replica_usage(volume.0).await.map_err(Into::into)))
         }
         Request::DeviceStatuses(reply) => {
-            drop(reply.send(agent.engine.device_statuses().await.map_err(Into::into)))
+            drop(reply.send(agent.engine().device_statuses().await.map_err(Into::into)))
         }
         Request::AddDevice(path, pool, on_other_pool, reply) => {
             drop(reply.send(agent.add_device(&path, &pool, on_other_pool).await))

@@ -3,96 +3,68 @@
 //! The agent runs on one thread and does all I/O through [`Environment`] and [`ashlar_volume::Platform`], so the
 //! simulator runs it unchanged. Other threads use an [`AgentHandle`].
 //!
+//! # Structure
+//!
+//! The agent consists of parts. Each is a type with private state, and gets the parts that it calls in its constructor.
+//! Work that needs no state is a function. [`Agent`] only creates the parts, starts their tasks and passes requests on.
+//!
+//! A module depends only on those below it:
+//!
 //! | module | contents |
 //! |---|---|
-//! | `lifecycle` | startup, and switchover at shutdown |
-//! | `agent` | state shared by all tasks |
-//! | `registration` | reporting the node, its pools and its devices |
-//! | `dispatcher` | watching the cluster state and waking per-volume tasks |
-//! | `volume_reconciler` | the state machine of one volume |
-//! | `replicas` | opening local replicas and locating remote ones |
-//! | `takeover`, `primary_volume`, `shard_owners` | opening and closing a volume as primary |
-//! | `unwritten`, `unwritten_segments` | segments that open on their first write |
-//! | `in_sync_set` | in-sync set changes while a volume is open |
-//! | `resync` | starting resyncs and evicting removed replicas |
-//! | `resize` | growing a volume |
-//! | `history`, `open_history`, `agent_request` | taking and reclaiming snapshots; flattening clones |
-//! | `keyring`, `unlock` | master keys and their rotation; unlocking encrypted volumes |
-//! | `integrity` | recording and accepting lost blocks; requested scrubs |
-//! | `reservations`, `reservation_state`, `reservation_client` | NVMe reservation commands |
-//! | `gray_monitor`, `slow_pools`, `slow_replicas` | measuring this node; avoiding slow replicas |
-//! | `cache_reports`, `pool_wait` | reporting volatile caches; the wait for absent replicas |
-//! | `isolation` | withdrawing the paths of a primary that is cut off from the cluster |
-//! | `missing_devices` | the effect of missing devices on volumes |
-//! | `device_drain` | draining and rebuilding local devices |
-//! | `import_plan`, `pool_import` | taking over the devices of another node |
-//! | `shard_moves` | the policy for moving shards between local devices |
-//! | `garbage_collection` | freeing obsolete replicas and deleted volumes |
-//! | `volume_records`, `roster` | local records for control plane recovery |
-//! | `report` | volatile observations for the other members |
-//! | `host_paths` | reports of connected hosts |
-//! | `failures` | backoff, logging and reporting of failed reconciliations |
-//! | `corruption_log` | logging of corrupt and lost blocks |
-//! | `handle` | requests from other threads |
+//! | `handle`, `reservation_client` | requests from other threads |
+//! | `agent` | the wiring, and the public methods |
+//! | `shutdown`, `volume_statuses` | switchover at shutdown; the status of volumes for the API |
+//! | `dispatcher` | watching the cluster state, and starting and waking one task per volume |
+//! | `volume_reconciler` | that task: the state machine of one volume, and its export |
+//! | `primary` | takeover, in-sync sets, resyncs and unwritten segments of an open volume |
+//! | `history`, `integrity` | a primary's work on snapshots and clones, and on lost blocks and scrubs |
+//! | `reservations` | NVMe reservation commands |
+//! | `encryption` | master keys and their rotation; unlocking volumes |
+//! | `calls` | requests between the agents of a cluster |
+//! | `session` | access to an open volume in one primary epoch |
+//! | `monitors` | connected hosts, symptoms, isolation, gray failures and corruption |
+//! | `devices` | registration; adding, draining and importing devices; shard moves |
+//! | `replicas` | opening and locating replicas; garbage collection |
+//! | `state` | the dispatched cluster state, and the table of volumes with their phases |
+//! | `node` | access to the engine and the control plane; local records; the node's report; failures |
+//! | `conversions`, `error`, `environment`, `agent_request` | types without state |
 
 mod agent;
 mod agent_request;
-mod cache_reports;
-mod corruption_log;
-mod device_drain;
+mod calls;
+mod conversions;
+mod devices;
 mod dispatcher;
+mod encryption;
 mod environment;
 mod error;
-mod failures;
-mod garbage_collection;
-mod gray_monitor;
 mod handle;
 mod history;
-mod host_paths;
-mod import_plan;
-mod in_sync_set;
 mod integrity;
-mod isolation;
-mod keyring;
-mod lifecycle;
-mod missing_devices;
-mod open_history;
-mod pool_import;
-mod pool_wait;
-mod primary_volume;
-mod registration;
+mod monitors;
+mod node;
+mod primary;
 mod replicas;
-mod report;
 mod reservation_client;
-mod reservation_state;
 mod reservations;
-mod resize;
-mod resync;
-mod roster;
-mod shard_moves;
-mod shard_owners;
-mod shared_space;
-mod slow_pools;
-mod slow_replicas;
-mod takeover;
-mod unlock;
-mod unwritten;
-mod unwritten_segments;
+mod session;
+mod shutdown;
+mod state;
 mod volume_reconciler;
-mod volume_records;
+mod volume_statuses;
 
-pub use agent::{Agent, NodeInfo};
+pub use agent::Agent;
 pub use agent_request::{AgentRequest, CallError};
 pub use ashlar_replication::ReplicaId;
+pub use devices::import_plan::ImportOptions;
+pub use devices::registration::NodeInfo;
 pub use environment::{
     ConnectedHosts, ControlError, Environment, Export, ExportError, OpenScope, RemoteReplicas, VersionedState,
 };
 pub use error::{AgentError, ImportError, RebuildBlocker};
 pub use handle::AgentHandle;
-pub use history::{
-    ChangeQuery, ChangedRanges, DataRequest, TRANSFER_BYTES_MAX, TRANSFER_RANGES_MAX, TRANSFER_SPAN_MAX,
-    ViewSpace,
-};
-pub use import_plan::ImportOptions;
+pub use history::listings::{ChangeQuery, ChangedRanges, ViewSpace};
+pub use history::transfers::{DataRequest, TRANSFER_BYTES_MAX, TRANSFER_RANGES_MAX, TRANSFER_SPAN_MAX};
+pub use node::roster::StoredCluster;
 pub use reservation_client::{ReservationClient, ReservationServer};
-pub use roster::StoredCluster;

@@ -66,7 +66,9 @@ impl ReservationClient {
 impl ReservationServer {
     /// Starts serving requests on the agent's thread.
     pub fn start<E: Environment>(mut self, agent: &Rc<Agent<E>>) {
-        agent.spawn(async move |agent| {
+        let engine = agent.engine();
+        let agent = Rc::clone(agent);
+        engine.spawn(async move {
             let serve = async |request| match request {
                 Request::Get(volume, reply) => drop(reply.send(agent.reservations(volume).await)),
                 Request::Change(volume, host, change, reply) => {

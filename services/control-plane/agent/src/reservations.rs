@@ -10,6 +10,8 @@
 //! A takeover enforces the committed version before it admits I/O. A version that no command has enforced, because an
 //! operator made it or its proposal timed out, is enforced in the background.
 
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,20 +24,62 @@ use ashlar_io::Bug;
 use ashlar_nvme::Status;
 use ashlar_nvme::reservation::{Change, Effects, Issuer, Reservations};
 use ashlar_volume::data_core::IoError;
+use tokio::sync::{Mutex, Semaphore};
 
-use crate::agent::{Agent, Phase, VolumeTask};
 use crate::environment::{Environment, VersionedState};
 use crate::error::AgentError;
-use crate::reservation_state::Enforced;
+use crate::node::local_node::LocalNode;
+use crate::node::volume_records::save_records;
+use crate::state::volume_table::{Phase, VolumeSlot, VolumeTable};
 
 /// Time limit of a command. Shorter than the host's 30 s timeout, so that the host gets a retryable status first.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Maximum number of commands in progress per volume: one for each possible registrant.
+const COMMANDS_MAX: usize = ashlar_nvme::reservation::REGISTRANTS_MAX;
+
+/// The reservation state of a volume on this node.
+#[derive(Debug)]
+struct VolumeReservations {
+    permits: Semaphore,
+    /// Held from reading a version until its successor is enforced. A takeover does not wait for this lock.
+    changes: Mutex<()>,
+    enforced: Mutex<Enforced>,
+    is_catching_up: Cell<bool>,
+}
+
+impl Default for VolumeReservations {
+    fn default() -> Self {
+        Self {
+            permits: Semaphore::new(COMMANDS_MAX),
+            changes: Mutex::default(),
+            enforced: Mutex::default(),
+            is_catching_up: Cell::new(false),
+        }
+    }
+}
+
+/// What was last passed to the target.
+#[derive(Debug, Default)]
+struct Enforced {
+    record: ReservationRecord,
+    as_of: Revision,
+    /// The primary epoch in which the target finished enforcing `record`, unless that was interrupted.
+    epoch: Option<u32>,
+}
+
+impl Enforced {
+    fn is(&self, record: &ReservationRecord, epoch: u32) -> bool {
+        self.record == *record && (self.epoch == Some(epoch) || record.is_unused())
+    }
+}
 
 /// A volume in one of this node's primary epochs.
 struct Session {
     id: VolumeId,
     epoch: u32,
-    task: Rc<VolumeTask>,
+    slot: Rc<VolumeSlot>,
+    reservations: Rc<VolumeReservations>,
 }
 
 impl Session {
@@ -45,21 +89,34 @@ impl Session {
     }
 
     fn check_current(&self) -> Result<(), AgentError> {
-        match self.task.phase.get() {
+        match self.slot.phase() {
             Phase::Opening(epoch) | Phase::Open(epoch) if epoch == self.epoch => Ok(()),
             _ => Err(AgentError::Superseded),
         }
     }
 }
 
-impl<E: Environment> Agent<E> {
-    /// Returns the reservations that are in effect on a volume that is open on this node. Needs no quorum.
-    ///
-    /// # Errors
-    /// Internal Path Error if this node is not the primary, and Namespace Not Ready if it cannot tell in time.
-    pub async fn reservations(&self, id: VolumeId) -> Result<Arc<Reservations>, Status> {
+pub(crate) struct ReservationExecutor<E: Environment> {
+    node: Rc<LocalNode<E>>,
+    volumes: Rc<VolumeTable>,
+    /// An entry lasts as long as the volume's task, and thus its export.
+    by_volume: RefCell<BTreeMap<VolumeId, Rc<VolumeReservations>>>,
+}
+
+impl<E: Environment> ReservationExecutor<E> {
+    pub(crate) fn new(node: &Rc<LocalNode<E>>, volumes: &Rc<VolumeTable>) -> Self {
+        Self { node: Rc::clone(node), volumes: Rc::clone(volumes), by_volume: RefCell::default() }
+    }
+
+    /// Drops the state of a volume whose task ends.
+    pub(crate) fn forget(&self, id: VolumeId) {
+        self.by_volume.borrow_mut().remove(&id);
+    }
+
+    /// Implements [`crate::Agent::reservations`].
+    pub(crate) async fn get(&self, id: VolumeId) -> Result<Arc<Reservations>, Status> {
         self.run_command(id, async |session| {
-            let enforced = session.task.reservations.enforced.lock().await;
+            let enforced = session.reservations.enforced.lock().await;
             if !enforced.is(&enforced.record, session.epoch) {
                 return Ok(Err(Status::NAMESPACE_NOT_READY));
             }
@@ -68,20 +125,11 @@ impl<E: Environment> Agent<E> {
         .await
     }
 
-    /// Changes the reservations of a volume that is open on this node, on behalf of `host`.
-    ///
-    /// # Errors
-    /// Returns the status of [`Reservations::apply`], Internal Path Error if this node is not the primary, or Namespace
-    /// Not Ready if there is no quorum. After the last two, the change may or may not take effect.
-    pub async fn change_reservations(
-        &self,
-        id: VolumeId,
-        host: Issuer,
-        change: Change,
-    ) -> Result<(), Status> {
+    /// Implements [`crate::Agent::change_reservations`].
+    pub(crate) async fn change(&self, id: VolumeId, host: Issuer, change: Change) -> Result<(), Status> {
         self.run_command(id, async |session| {
-            let _turn = session.task.reservations.changes.lock().await;
-            let versioned = self.env.read().await?;
+            let _turn = session.reservations.changes.lock().await;
+            let versioned = self.node.env().read().await?;
             // Even a failure can tell the host that an earlier preempt has taken effect.
             self.enforce(session, &versioned, None).await?;
             let before = &session.volume(&versioned)?.reservations;
@@ -95,16 +143,16 @@ impl<E: Environment> Agent<E> {
             if versioned.state.feature_level >= FeatureLevel::HARDENING {
                 state.bind(&host);
             }
-            let primary = self.local;
+            let primary = self.node.as_primary();
             let primary_epoch = session.epoch;
             let record = before.next(state);
-            self.commit(Command::SetReservations { volume: id, primary, primary_epoch, record }).await?;
-            let versioned = self.env.read().await?;
-            if !self.bug(Bug::AcknowledgeReservationEarly) {
+            self.node.commit(Command::SetReservations { volume: id, primary, primary_epoch, record }).await?;
+            let versioned = self.node.env().read().await?;
+            if !self.node.bug(Bug::AcknowledgeReservationEarly) {
                 self.enforce(session, &versioned, Some(effects)).await?;
             }
             session.volume(&versioned)?;
-            self.save_records(&versioned, [id]).await.map(Ok)
+            save_records(&self.node, &versioned, [id]).await.map(Ok)
         })
         .await
     }
@@ -115,10 +163,9 @@ impl<E: Environment> Agent<E> {
         id: VolumeId,
         command: impl AsyncFnOnce(&Session) -> Result<Result<T, Status>, AgentError>,
     ) -> Result<T, Status> {
-        let session = self.open_epoch(id).and_then(|epoch| self.session(id, epoch));
+        let session = self.volumes.open_epoch(id).and_then(|epoch| self.session(id, epoch));
         let session = session.ok_or(Status::INTERNAL_PATH_ERROR)?;
-        let _permit =
-            session.task.reservations.permits.try_acquire().map_err(|_| Status::NAMESPACE_NOT_READY)?;
+        let _permit = session.reservations.permits.try_acquire().map_err(|_| Status::NAMESPACE_NOT_READY)?;
         let run = async {
             let result = command(&session).await.map_err(|error| {
                 tracing::debug!(volume = %id, %error, "failed to execute reservation command");
@@ -131,23 +178,25 @@ impl<E: Environment> Agent<E> {
             })?;
             self.confirm_primary(&session).await.and(result)
         };
-        self.timeout(COMMAND_TIMEOUT, run).await.unwrap_or(Err(Status::NAMESPACE_NOT_READY))
+        self.node.timeout(COMMAND_TIMEOUT, run).await.unwrap_or(Err(Status::NAMESPACE_NOT_READY))
     }
 
     fn session(&self, id: VolumeId, epoch: u32) -> Option<Session> {
-        Some(Session { id, epoch, task: Rc::clone(self.volumes.borrow().get(&id)?) })
+        let slot = self.volumes.get(id)?;
+        let reservations = Rc::clone(self.by_volume.borrow_mut().entry(id).or_default());
+        Some(Session { id, epoch, slot, reservations })
     }
 
     /// Flushes the volume, which also checks the leases (PROTOCOL R20, R25).
     async fn confirm_primary(&self, session: &Session) -> Result<(), Status> {
-        self.flush_volume(session.id).await.map_err(|error| match error {
+        self.node.flush_volume(session.id).await.map_err(|error| match error {
             IoError::NotPrimary => Status::INTERNAL_PATH_ERROR,
             _ => Status::NAMESPACE_NOT_READY,
         })?;
         session.check_current().map_err(|_| Status::INTERNAL_PATH_ERROR)
     }
 
-    /// Has the target enforce the reservations in `snapshot`. Without `effects`, they follow from the difference to the
+    /// Has the target enforce the reservations in `versioned`. Without `effects`, they follow from the difference to the
     /// version that is enforced now.
     async fn enforce(
         &self,
@@ -156,29 +205,35 @@ impl<E: Environment> Agent<E> {
         effects: Option<Effects>,
     ) -> Result<(), AgentError> {
         let record = &session.volume(versioned)?.reservations;
-        let mut enforced = session.task.reservations.enforced.lock().await;
+        let mut enforced = session.reservations.enforced.lock().await;
         session.check_current()?;
+        debug_assert!(
+            session.reservations.changes.try_lock().is_err()
+                || session.slot.phase() == Phase::Opening(session.epoch),
+            "only a takeover enforces reservations without the lock on changes"
+        );
         // A member that restarts can briefly show an older state.
         if enforced.is(record, session.epoch) || versioned.revision < enforced.as_of {
             return Ok(());
         }
         let effects = effects.unwrap_or_else(|| record.state.effects_since(&enforced.record.state));
         *enforced = Enforced { record: record.clone(), as_of: versioned.revision, epoch: None };
-        self.env.enforce_reservations(session.id, &record.state, &effects).await?;
+        self.node.env().enforce_reservations(session.id, &record.state, &effects).await?;
         enforced.epoch = Some(session.epoch);
         Ok(())
     }
 
-    /// Enforces the reservations of a volume that is being taken over. `snapshot` is from a linearizable read.
-    pub(crate) async fn load_reservations(
+    /// Enforces the reservations of a volume that is being taken over. `versioned` is from a linearizable read.
+    pub(crate) async fn load(
         &self,
-        (id, epoch): (VolumeId, u32),
+        id: VolumeId,
+        epoch: u32,
         versioned: &VersionedState,
     ) -> Result<(), AgentError> {
         let session = self.session(id, epoch).ok_or(AgentError::Superseded)?;
-        let mut enforced = session.task.reservations.enforced.lock().await;
+        let mut enforced = session.reservations.enforced.lock().await;
         enforced.as_of = Revision::default();
-        if self.bug(Bug::TakeoverIgnoresReservations) {
+        if self.node.bug(Bug::TakeoverIgnoresReservations) {
             enforced.record = session.volume(versioned)?.reservations.clone();
             enforced.epoch = Some(epoch);
         }
@@ -189,25 +244,23 @@ impl<E: Environment> Agent<E> {
 
     /// Returns whether `desired` is enforced on an open volume, and otherwise starts to catch up. The caller must not
     /// wait for that: writes in flight may depend on its next pass.
-    pub(crate) fn reconcile_reservations(
-        self: &Rc<Self>,
-        (id, epoch): (VolumeId, u32),
-        desired: &ReservationRecord,
-    ) -> bool {
+    pub(crate) fn reconcile(self: &Rc<Self>, id: VolumeId, epoch: u32, desired: &ReservationRecord) -> bool {
         let Some(session) = self.session(id, epoch) else { return true };
-        let reservations = &session.task.reservations;
+        let reservations = &session.reservations;
         let is_current = reservations.enforced.try_lock().is_ok_and(|enforced| enforced.is(desired, epoch));
         if !is_current && !reservations.is_catching_up.replace(true) {
-            self.spawn(async move |agent| {
-                let reservations = &session.task.reservations;
-                let _turn = reservations.changes.lock().await;
-                let result = async { agent.enforce(&session, &agent.env.read_local().await?, None).await };
-                if let Err(error) = result.await {
-                    tracing::debug!(volume = %id, %error, "failed to enforce reservations; retrying");
-                }
-                reservations.is_catching_up.set(false);
-            });
+            self.node.spawn(Rc::clone(self).catch_up(session));
         }
         is_current
+    }
+
+    async fn catch_up(self: Rc<Self>, session: Session) {
+        let _turn = session.reservations.changes.lock().await;
+        let result = async { self.enforce(&session, &self.node.env().read_local().await?, None).await };
+        if let Err(error) = result.await {
+            tracing::debug!(volume = %session.id, %error, "failed to enforce reservations; retrying");
+        }
+        let was_catching_up = session.reservations.is_catching_up.replace(false);
+        debug_assert!(was_catching_up, "one task at a time catches up");
     }
 }

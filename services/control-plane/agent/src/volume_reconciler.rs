@@ -21,18 +21,31 @@ use std::time::Duration;
 
 use ashlar_control::command::EncryptionChange;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{Access, PrimaryChangeCause, Volume};
+use ashlar_control::report::VolumeSymptoms;
+use ashlar_control::state::{Access, Volume};
 use ashlar_control::{Command, FeatureLevel};
 use ashlar_io::Bug;
+use ashlar_volume::data_core::Protection;
 use ashlar_volume::task::until;
+use futures_util::future::join;
 
-use crate::agent::{Agent, Phase, VolumeTask};
+use crate::calls::agent_calls::AgentCalls;
+use crate::calls::history_store::HistoryStore;
+use crate::conversions::layout;
+use crate::encryption::unlock::Unlocker;
 use crate::environment::{ControlError, Environment, Export, ExportError};
 use crate::error::AgentError;
-use crate::failures::Task;
-use crate::history;
-use crate::missing_devices::MissingStorage;
-use crate::primary_volume::PrimaryVolume;
+use crate::monitors::isolation::IsolationMonitor;
+use crate::node::failures::{FailureLog, Task};
+use crate::node::local_node::LocalNode;
+use crate::node::report::Reporter;
+use crate::primary::primary_volume::{Convergence, PrimaryVolume};
+use crate::primary::takeover::Takeover;
+use crate::reservations::ReservationExecutor;
+use crate::session::Session;
+use crate::state::dispatched::DispatchedState;
+use crate::state::volume_table::{Phase, VolumeSlot, VolumeTable};
+use crate::{history, integrity};
 
 /// Reconcile interval of a volume that is waiting for something outside the cluster state.
 const PENDING_INTERVAL: Duration = Duration::from_secs(1);
@@ -40,9 +53,18 @@ const PENDING_INTERVAL: Duration = Duration::from_secs(1);
 /// Reconcile interval of other volumes, long enough to make thousands of them cheap.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 
-enum Role {
+enum Role<E: Environment> {
     Standby,
-    Primary(Box<PrimaryVolume>),
+    Primary(Box<PrimaryVolume<E>>),
+}
+
+impl<E: Environment> Role<E> {
+    fn epoch(&self) -> Option<u32> {
+        match self {
+            Self::Standby => None,
+            Self::Primary(primary) => Some(primary.epoch()),
+        }
+    }
 }
 
 /// Result of one successful pass.
@@ -56,11 +78,27 @@ enum Progress {
     Unassigned,
 }
 
+/// The parts that the task of a volume calls. Each keeps its state to itself.
+pub(crate) struct ReconcilerParts<E: Environment> {
+    pub(crate) node: Rc<LocalNode<E>>,
+    pub(crate) dispatched: Rc<DispatchedState>,
+    pub(crate) volumes: Rc<VolumeTable>,
+    pub(crate) reporter: Rc<Reporter<E>>,
+    pub(crate) failures: Rc<FailureLog>,
+    pub(crate) isolation: Rc<IsolationMonitor<E>>,
+    pub(crate) histories: Rc<HistoryStore<E>>,
+    pub(crate) calls: Rc<AgentCalls<E>>,
+    pub(crate) reservations: Rc<ReservationExecutor<E>>,
+    pub(crate) takeover: Takeover<E>,
+    pub(crate) unlocker: Unlocker<E>,
+}
+
 struct Reconciler<'a, E: Environment> {
-    agent: &'a Rc<Agent<E>>,
+    node: &'a LocalNode<E>,
+    parts: &'a Rc<ReconcilerParts<E>>,
     id: VolumeId,
-    task: &'a VolumeTask,
-    role: Role,
+    slot: &'a VolumeSlot,
+    role: Role<E>,
     /// The export as last applied.
     export: Option<Export>,
     /// The identity under which the volume may be exported.
@@ -70,16 +108,23 @@ struct Reconciler<'a, E: Environment> {
 }
 
 /// Reconciles a volume until it is no longer relevant to this node and has been torn down.
-pub(crate) async fn run<E: Environment>(agent: &Rc<Agent<E>>, id: VolumeId, task: &VolumeTask) {
-    let mut reconciler =
-        Reconciler { agent, id, task, role: Role::Standby, export: None, identity: None, is_unlocked: false };
-    let record = |result| agent.record(Task::Volume(id), result);
+pub(crate) async fn run<E: Environment>(parts: Rc<ReconcilerParts<E>>, id: VolumeId, slot: Rc<VolumeSlot>) {
+    let mut reconciler = Reconciler {
+        node: &parts.node,
+        parts: &parts,
+        id,
+        slot: &slot,
+        role: Role::Standby,
+        export: None,
+        identity: None,
+        is_unlocked: false,
+    };
+    let record = |result| parts.failures.record(Task::Volume(id), result);
     loop {
-        let desired = task.desired.borrow().clone();
-        let result = match desired {
+        let result = match slot.desired() {
             Some(volume) => reconciler.reconcile(&volume).await,
             None => match reconciler.tear_down().await {
-                Ok(()) if task.desired.borrow().is_none() => break,
+                Ok(()) if slot.desired().is_none() => break,
                 result => result.map(|()| Progress::Pending),
             },
         };
@@ -91,15 +136,16 @@ pub(crate) async fn run<E: Environment>(agent: &Rc<Agent<E>>, id: VolumeId, task
         };
         reconciler.wait(delay).await;
     }
-    record(Ok(()));
-    agent.volumes.borrow_mut().remove(&id);
-    agent.progress.notify_all();
+    parts.failures.clear(Task::Volume(id));
+    parts.isolation.forget(id);
+    parts.histories.forget(id);
+    parts.reservations.forget(id);
+    parts.volumes.remove(id);
 }
 
 impl<E: Environment> Reconciler<'_, E> {
     async fn reconcile(&mut self, volume: &Rc<Volume>) -> Result<Progress, AgentError> {
-        let agent = self.agent;
-        let assigned_epoch = (volume.primary == Some(agent.local)).then_some(volume.primary_epoch);
+        let assigned_epoch = (volume.primary == Some(self.node.as_primary())).then_some(volume.primary_epoch);
         if volume.is_hidden() && self.identity.is_some() {
             // Hiding a volume ends its primary epoch.
             self.close().await?;
@@ -107,7 +153,7 @@ impl<E: Environment> Reconciler<'_, E> {
         }
         self.update_export(volume).await?;
         if let Role::Primary(primary) = &self.role
-            && (assigned_epoch != Some(primary.epoch) || !agent.is_active(self.id).await?)
+            && (assigned_epoch != Some(primary.epoch()) || !primary.is_active().await?)
         {
             self.close().await?;
         }
@@ -116,12 +162,11 @@ impl<E: Environment> Reconciler<'_, E> {
                 self.update_export(volume).await?;
                 return Ok(if volume.primary.is_some() { Progress::Converged } else { Progress::Unassigned });
             }
-            // The volume has failed in this epoch, or a restored control plane has returned to it (PROTOCOL R1).
-            (Role::Standby, Some(epoch)) if agent.used_epochs.borrow().get(&self.id) >= Some(&epoch) => {
-                return self.resign(volume).await;
-            }
             (Role::Standby, Some(epoch)) => {
-                agent.used_epochs.borrow_mut().insert(self.id, epoch);
+                if !self.parts.takeover.claim_epoch(self.id, epoch) {
+                    self.parts.takeover.resign(self.id, volume).await?;
+                    return Ok(Progress::Resigning);
+                }
                 self.open(volume).await?;
             }
             (Role::Primary(_), Some(_)) => {}
@@ -136,30 +181,28 @@ impl<E: Environment> Reconciler<'_, E> {
     async fn unlock(&mut self, volume: &Volume) -> Result<(), AgentError> {
         let Some(encryption) = &volume.encryption else { return Ok(()) };
         if !self.is_unlocked {
-            self.is_unlocked = self.agent.unlock((self.id, volume), encryption).await?;
+            self.is_unlocked = self.parts.unlocker.unlock(self.id, volume, encryption).await?;
             self.update_export(volume).await?;
         }
         if self.is_unlocked && !encryption.is_stored {
             let change = EncryptionChange::MarkStored { volume: self.id };
-            self.agent.commit(Command::ChangeEncryption { change }).await?;
+            self.node.commit(Command::ChangeEncryption { change }).await?;
         }
         Ok(())
     }
 
     /// Waits until the next pass is due, and meanwhile opens segments for their first writes.
     async fn wait(&mut self, delay: Duration) {
-        let agent = self.agent;
-        let task = self.task;
         let Role::Primary(primary) = &mut self.role else {
-            agent.timeout(delay, task.wake.notified()).await;
+            self.node.timeout(delay, self.slot.woken()).await;
             return;
         };
-        let delay = if primary.unwritten.has_waiters() { delay.min(PENDING_INTERVAL) } else { delay };
-        let mut due = pin!(agent.timeout(delay, task.wake.notified()));
-        while until(primary.unwritten.wait_for_write(), &mut due).await.is_none() {
-            let Some(state) = agent.dispatched.borrow().clone() else { return };
+        let delay = if primary.has_wanted_segments() { delay.min(PENDING_INTERVAL) } else { delay };
+        let mut due = pin!(self.node.timeout(delay, self.slot.woken()));
+        while until(primary.wait_for_first_write(), &mut due).await.is_none() {
+            let Some(state) = self.parts.dispatched.get() else { return };
             // A pass removes the replicas that are unavailable, and reports what still fails.
-            if agent.open_wanted(primary, &state).await.is_err() {
+            if primary.open_wanted_segments(&state).await.is_err() {
                 return;
             }
         }
@@ -167,58 +210,56 @@ impl<E: Environment> Reconciler<'_, E> {
 
     /// Applies changes to an open volume and repairs its redundancy.
     async fn maintain(&mut self, volume: &Rc<Volume>) -> Result<Progress, AgentError> {
-        let agent = self.agent;
-        let state = self.agent.dispatched.borrow().clone();
-        let (Role::Primary(primary), Some(state)) = (&mut self.role, state) else {
-            return Ok(Progress::Pending);
-        };
-        let slow = Rc::clone(&agent.slow_pools.borrow());
+        let Role::Primary(primary) = &mut self.role else { return Ok(Progress::Pending) };
+        let Some(state) = self.parts.dispatched.get() else { return Ok(Progress::Pending) };
+        let slow = self.parts.dispatched.slow_pools();
         let is_enforced = volume.is_hidden()
-            || agent.reconcile_reservations((self.id, primary.epoch), &volume.reservations);
-        if agent.request_resize(primary, volume).await? {
-            return Ok(Progress::Pending);
+            || self.parts.reservations.reconcile(self.id, primary.epoch(), &volume.reservations);
+        match primary.maintain(volume, &state, &slow, &self.parts.reporter).await? {
+            Convergence::Converged if is_enforced => Ok(Progress::Converged),
+            Convergence::Converged | Convergence::Pending => Ok(Progress::Pending),
         }
-        agent.apply_replica_changes(primary, volume).await?;
-        // A failure here must not hold up the written segments.
-        let are_sets_current = agent.reconcile_unwritten(primary, &state).await;
-        let missing = MissingStorage::from_state(&state, agent.local.node);
-        let all_checked = agent.evict_incomplete(primary, &state, &missing).await?;
-        let avoided = agent.avoid_slow_replicas(primary, &state, &slow).await?;
-        let can_resync = missing.can_resync(volume, &avoided);
-        if can_resync {
-            agent.start_resyncs(primary, &avoided).await?;
-        }
-        Ok(if are_sets_current? && is_enforced && all_checked && !can_resync && avoided.is_empty() {
-            Progress::Converged
-        } else {
-            Progress::Pending
-        })
     }
 
     fn set_phase(&self, phase: Phase) {
-        self.task.phase.set(phase);
-        let epoch = self.agent.open_epoch(self.id);
-        self.agent.update_report(|report| {
+        let open_epoch = if let Phase::Open(epoch) = phase { Some(epoch) } else { None };
+        debug_assert_eq!(open_epoch, self.role.epoch(), "the phase follows the role");
+        self.parts.reporter.update(|report| {
             report.update_volume(self.id, |volume| {
                 volume.unwritten.clear();
-                (volume.open_epoch, volume.symptoms, volume.lock_cause) = (epoch, Default::default(), None)
+                volume.open_epoch = open_epoch;
+                volume.symptoms = VolumeSymptoms::default();
+                volume.lock_cause = None;
             })
         });
-        self.agent.progress.notify_all();
+        self.parts.volumes.set_phase(self.slot, phase);
+    }
+
+    /// Creates or resizes the I/O gates of a volume that is not open.
+    async fn resize_gates(&self, volume: &Volume) -> Result<(), AgentError> {
+        debug_assert!(matches!(self.role, Role::Standby), "the size of an open volume is fixed");
+        let id = self.id;
+        let layout = layout(volume)?;
+        let protection = if volume.encryption.is_some() { Protection::Encrypted } else { Protection::Plain };
+        self.node
+            .engine()
+            .on_all_cores(move |core| async move { core.create_gate(id.0, layout, protection) })
+            .await?;
+        Ok(())
     }
 
     /// Exports the volume with its allow list and keys, and with the size and path state that fit this node's role.
     async fn update_export(&mut self, volume: &Volume) -> Result<(), AgentError> {
         let bytes = match (&self.role, &self.export) {
-            (Role::Primary(primary), _) => primary.spec.bytes,
+            (Role::Primary(primary), _) => primary.bytes(),
             (_, Some(export)) if export.bytes == volume.bytes => export.bytes,
-            _ => self.agent.resize_gates(self.id, volume).await.map(|()| volume.bytes)?,
+            _ => self.resize_gates(volume).await.map(|()| volume.bytes)?,
         };
         if !volume.is_hidden() {
             self.claim_identity(volume.identity(self.id)).await?;
             self.export(volume, bytes).await?;
         }
-        if self.task.phase.get() == Phase::Unexported {
+        if self.slot.phase() == Phase::Unexported {
             self.set_phase(Phase::Standby);
         }
         Ok(())
@@ -226,17 +267,16 @@ impl<E: Environment> Reconciler<'_, E> {
 
     /// Waits until the record that a revert has replaced is no longer exported (SNAPSHOTS A6).
     async fn claim_identity(&mut self, identity: VolumeId) -> Result<(), AgentError> {
-        let agent = self.agent;
         let id = self.id;
         let claim = async {
-            while *agent.exported.borrow_mut().entry(identity).or_insert(id) != id
-                && !agent.bug(Bug::AgentExportsIdentityTwice)
+            while !self.parts.volumes.claim_identity(identity, id)
+                && !self.node.bug(Bug::AgentExportsIdentityTwice)
             {
-                agent.progress.notified().await;
+                self.parts.volumes.changed().await;
             }
         };
         let busy = || ExportError("the volume is still exported as it was before a revert".to_owned());
-        agent.timeout(PENDING_INTERVAL, claim).await.ok_or_else(busy)?;
+        self.node.timeout(PENDING_INTERVAL, claim).await.ok_or_else(busy)?;
         self.identity = Some(identity);
         Ok(())
     }
@@ -244,20 +284,19 @@ impl<E: Environment> Reconciler<'_, E> {
     async fn unexport(&mut self) -> Result<(), AgentError> {
         self.export = None;
         if let Some(identity) = self.identity {
-            self.agent.env.unexport(self.id).await?;
+            self.node.env().unexport(self.id).await?;
             self.identity = None;
-            self.agent.exported.borrow_mut().remove(&identity);
-            self.agent.progress.notify_all();
+            self.parts.volumes.release_identity(identity);
         }
         Ok(())
     }
 
     async fn export(&mut self, volume: &Volume, bytes: u64) -> Result<(), AgentError> {
-        let epoch = if let Role::Primary(primary) = &self.role { Some(primary.epoch) } else { None };
-        let is_isolated = epoch.is_some() && self.task.isolated_epoch.get() == epoch;
+        let epoch = self.role.epoch();
+        let is_isolated = epoch.is_some_and(|epoch| self.parts.isolation.is_isolated(self.id, epoch));
         let is_primary = epoch.is_some() && !is_isolated && (self.is_unlocked || volume.encryption.is_none());
         let was_primary = self.export.as_ref().is_some_and(|export| export.is_primary);
-        let state = self.agent.dispatched.borrow().clone().ok_or(ControlError::NotInCluster)?;
+        let state = self.parts.dispatched.get().ok_or(ControlError::NotInCluster)?;
         let admission = state.admission(volume, self.export.as_ref().map(|export| &export.admission));
         let read_only_hosts = volume.read_only_hosts.clone();
         let supports_reservations = state.feature_level >= FeatureLevel::SECURITY
@@ -279,55 +318,53 @@ impl<E: Environment> Reconciler<'_, E> {
                 volume = %volume.name,
                 "disconnecting hosts: this primary reaches neither all in-sync replicas nor the control plane"
             );
-            self.agent.env.disconnect_hosts(self.id).await?;
+            self.node.env().disconnect_hosts(self.id).await?;
         }
         Ok(())
     }
 
     async fn apply(&mut self, export: Export) -> Result<(), AgentError> {
         if self.export.as_ref() != Some(&export) {
-            self.agent.env.export(self.id, &export).await?;
+            self.node.env().export(self.id, &export).await?;
             self.export = Some(export);
         }
         Ok(())
     }
 
     async fn open(&mut self, volume: &Rc<Volume>) -> Result<(), AgentError> {
-        // Volumes with connected hosts bypass the concurrency limit.
-        let has_hosts = self.agent.connected.borrow().contains_key(&self.id);
-        let permit = if has_hosts { None } else { self.agent.open_permits.acquire().await.ok() };
+        let permit = self.parts.takeover.admit(self.id).await;
         self.set_phase(Phase::Opening(volume.primary_epoch));
-        let opened = self.agent.take_over(self.id, volume).await;
+        let opened = self.parts.takeover.take_over(self.id, volume).await;
         drop(permit);
         match opened {
             Ok(primary) => {
                 self.role = Role::Primary(Box::new(primary));
-                history::start(self.agent, self.id, volume, self.task);
+                self.start_activities(volume);
                 self.set_phase(Phase::Open(volume.primary_epoch));
                 self.update_export(volume).await
             }
             Err(error) => {
                 self.set_phase(Phase::Standby);
                 // The next pass repeats a failed resignation.
-                let _ = self.resign(volume).await;
+                let _ = self.parts.takeover.resign(self.id, volume).await;
                 Err(error)
             }
         }
     }
 
-    async fn resign(&self, volume: &Volume) -> Result<Progress, AgentError> {
-        if !self.agent.bug(Bug::AgentKeepsFailedEpoch)
-            && let Some(cause) = self.agent.resignation_cause(self.id, volume).await?
-        {
-            self.agent.change_primary((self.id, volume.primary_epoch), None, cause).await?;
-            if matches!(cause, PrimaryChangeCause::DeviceMissing) {
-                tracing::error!(
-                    volume = %volume.name,
-                    "volume suspended: its last in-sync replica is on a missing device"
-                );
-            }
-        }
-        Ok(Progress::Resigning)
+    /// Starts the work on the snapshots and the integrity of a volume that has just been opened with the record `volume`.
+    fn start_activities(&self, volume: &Rc<Volume>) {
+        let id = self.id;
+        let history = self.slot.open_history(volume);
+        let parts = Rc::clone(self.parts);
+        self.node.spawn(async move {
+            let session = Session::new(&parts.node, id, history);
+            join(
+                history::run(&session, &parts.calls, &parts.failures),
+                integrity::run(&session, &parts.failures),
+            )
+            .await;
+        });
     }
 
     async fn close(&mut self) -> Result<(), AgentError> {
@@ -335,8 +372,8 @@ impl<E: Environment> Reconciler<'_, E> {
             self.apply(Export { is_primary: false, ..export }).await?;
         }
         if let Role::Primary(primary) = std::mem::replace(&mut self.role, Role::Standby) {
-            self.task.history.take().iter().for_each(|history| history.close());
-            self.agent.close(*primary).await?;
+            self.slot.close_history();
+            primary.close().await?;
             self.set_phase(Phase::Standby);
         }
         Ok(())
@@ -347,13 +384,13 @@ impl<E: Environment> Reconciler<'_, E> {
         // Close the volume first, to unblock host commands that are waiting on it.
         self.close().await?;
         // Closing can take long. If the export is wanted again, hosts may already have connected to it.
-        if self.task.desired.borrow().is_some() {
+        if self.slot.desired().is_some() {
             return Ok(());
         }
         self.unexport().await?;
         let id = self.id.0;
         self.is_unlocked = false;
-        self.agent.engine.on_all_cores(move |core| async move { core.remove_gate(id) }).await?;
+        self.node.engine().on_all_cores(move |core| async move { core.remove_gate(id) }).await?;
         self.set_phase(Phase::Unexported);
         Ok(())
     }

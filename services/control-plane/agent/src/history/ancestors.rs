@@ -7,13 +7,14 @@ use ashlar_control::ids::VolumeId;
 use ashlar_control::state::CopyStage;
 use ashlar_io::Bug;
 use ashlar_replication::history::CorruptAncestor;
-use ashlar_volume::Platform as _;
+use ashlar_volume::Platform;
 
-use super::Session;
 use crate::agent_request::Operation;
+use crate::calls::agent_calls::AgentCalls;
 use crate::environment::Environment;
 use crate::error::AgentError;
-use crate::open_history::OpenHistory;
+use crate::session::{Activity, Session};
+use crate::state::open_history::OpenHistory;
 
 /// Interval for collecting the inherited extents in which reads have found corruption.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(10);
@@ -22,65 +23,69 @@ fn flatten_stage(history: &OpenHistory) -> Option<CopyStage> {
     history.applied()?.history.flatten
 }
 
-impl<E: Environment> Session<'_, E> {
-    pub(super) async fn flatten_due(&self) -> CopyStage {
-        self.history.wait_for(flatten_stage).await
+/// Copies what a clone inherits, and then drops its ancestors.
+pub(super) struct Flatten<'a, E: Environment> {
+    session: &'a Session<'a, E>,
+}
+
+impl<E: Environment> Activity for Flatten<'_, E> {
+    type Work = CopyStage;
+
+    async fn due(&self) -> CopyStage {
+        self.session.history().wait_for(flatten_stage).await
     }
 
     /// Completes one stage of a flatten.
-    pub(super) async fn flatten(&self, stage: CopyStage) -> Result<(), AgentError> {
-        let proposer = self.proposer();
+    async fn perform(&self, stage: CopyStage) -> Result<(), AgentError> {
+        let proposer = self.session.proposer();
         match stage {
             CopyStage::Copying => {
-                if !self.agent.bug(Bug::AgentSkipsFlattenCopy) {
-                    self.on_cores(async |shards| Ok(shards.flatten().await?)).await?;
+                if !self.session.node().bug(Bug::AgentSkipsFlattenCopy) {
+                    self.session.on_cores(async |shards| Ok(shards.flatten().await?)).await?;
                 }
-                self.commit(SnapshotChange::ReportCopied { proposer }).await?;
+                self.session.commit_snapshots(SnapshotChange::ReportCopied { proposer }).await?;
             }
             // Applying this stage has ended all reads from the ancestors.
-            CopyStage::Copied => self.commit(SnapshotChange::DropAncestors { proposer }).await?,
+            CopyStage::Copied => {
+                self.session.commit_snapshots(SnapshotChange::DropAncestors { proposer }).await?
+            }
         }
-        self.wait_for_effect(|history| flatten_stage(history) != Some(stage)).await;
+        self.session.wait_for_effect(|history| flatten_stage(history) != Some(stage)).await;
         Ok(())
     }
+}
 
-    /// Runs for as long as the volume has ancestors. A failed repair is left to the next read or the ancestor's scrub.
-    pub(super) async fn repair_ancestors(&self) {
-        while self.history.committed().segments.iter().any(|segment| segment.parent().is_some()) {
-            self.agent.platform().sleep(REPAIR_INTERVAL).await;
-            let cores = self.on_cores(async |shards| Ok(shards.take_corrupt_ancestors())).await;
-            for extent in cores.into_iter().flatten().flatten() {
-                if let Err(error) = self.request_repair(extent).await {
-                    tracing::warn!(volume = %extent.volume, %error, "failed to repair blocks that a clone inherits");
-                }
+impl<'a, E: Environment> Flatten<'a, E> {
+    pub(super) fn new(session: &'a Session<'a, E>) -> Self {
+        Self { session }
+    }
+}
+
+/// Runs for as long as the volume has ancestors. A failed repair is left to the next read or the ancestor's scrub.
+pub(super) async fn repair_ancestors<E: Environment>(session: &Session<'_, E>, calls: &AgentCalls<E>) {
+    while session.history().committed().segments.iter().any(|segment| segment.parent().is_some()) {
+        session.node().platform().sleep(REPAIR_INTERVAL).await;
+        let cores = session.on_cores(async |shards| Ok(shards.take_corrupt_ancestors())).await;
+        for extent in cores.into_iter().flatten().flatten() {
+            if let Err(error) = request_repair(session, calls, extent).await {
+                tracing::warn!(volume = %extent.volume, %error, "failed to repair blocks that a clone inherits");
             }
         }
     }
+}
 
-    async fn request_repair(
-        &self,
-        CorruptAncestor { volume, segment, extent }: CorruptAncestor,
-    ) -> Result<(), AgentError> {
-        if self.agent.bug(Bug::AgentSkipsAncestorRepair) {
-            return Ok(());
-        }
-        let state = self.agent.env.read_local().await?.state;
-        let volume = VolumeId(volume);
-        let Some(primary) = state.volumes.get(&volume).and_then(|volume| volume.primary) else {
-            return Ok(());
-        };
-        self.agent.call(&state, primary.node, Operation::Verify { volume, segment, extent }).await
+async fn request_repair<E: Environment>(
+    session: &Session<'_, E>,
+    calls: &AgentCalls<E>,
+    CorruptAncestor { volume, segment, extent }: CorruptAncestor,
+) -> Result<(), AgentError> {
+    if session.node().bug(Bug::AgentSkipsAncestorRepair) {
+        return Ok(());
     }
-
-    /// Verifies and repairs an extent of this volume. Ignores one that does not exist.
-    pub(super) async fn verify(&self, segment: u32, extent: u32) -> Result<(), AgentError> {
-        let verified = self.on_cores(async move |shards| {
-            let layout = shards.layout();
-            match shards.shard(segment, extent % layout.shards()) {
-                Some(shard) if extent < layout.extents(segment) => Ok(shard.verify(extent).await?),
-                _ => Ok(()),
-            }
-        });
-        verified.await.map(drop)
-    }
+    let state = session.node().env().read_local().await?.state;
+    let volume = VolumeId(volume);
+    let Some(primary) = state.volumes.get(&volume).and_then(|volume| volume.primary) else {
+        return Ok(());
+    };
+    calls.call(&state, primary.node, Operation::Verify { volume, segment, extent }).await
 }

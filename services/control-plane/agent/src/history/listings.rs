@@ -3,24 +3,20 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use ashlar_control::ids::{Layer, VolumeId};
+use ashlar_control::ids::Layer;
 use ashlar_control::state::EXTENT_BYTES;
 use ashlar_io::BLOCK_BYTES;
 use ashlar_replication::snapshots::ChangedRange;
 use futures_util::future::try_join_all;
 
-use super::{Session, store_layer};
-use crate::agent::Agent;
+use crate::conversions::store_layer;
 use crate::environment::Environment;
 use crate::error::AgentError;
+use crate::session::Session;
 
-/// Number of extents that one call of [`Agent::changed_ranges`] inspects (1 GiB). It returns at most 512 ranges for
+/// Number of extents that one call of [`crate::Agent::changed_ranges`] inspects (1 GiB). It returns at most 512 ranges for
 /// each.
 const WINDOW_EXTENTS_MAX: u32 = 256;
-
-/// Maximum number of concurrent measurements of a volume. Each scans its index on the data cores, and continues after
-/// its caller has timed out.
-pub(super) const MEASUREMENTS_MAX: usize = 2;
 
 /// The allocated space of a snapshot or the head in one replica. Data inherited from another volume is not counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -31,7 +27,7 @@ pub struct ViewSpace {
     pub shared_bytes: u64,
 }
 
-/// Selects the changes that [`Agent::changed_ranges`] lists.
+/// Selects the changes that [`crate::Agent::changed_ranges`] lists.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChangeQuery {
     /// The older snapshot. Without one, changes are relative to the volume's ancestors, or to zeroes.
@@ -74,61 +70,51 @@ fn bytes(blocks: impl Into<u64>) -> u64 {
     blocks.into().saturating_mul(BLOCK_BYTES as u64)
 }
 
-impl<E: Environment> Agent<E> {
-    /// Returns the space of each snapshot and of the head, by layer. Performs no device I/O. The result is empty for
-    /// a volume that is not a clone and never had a snapshot.
-    ///
-    /// # Errors
-    /// Fails if the volume is not open on this node, is being measured already, or no in-sync replica responds.
-    pub async fn view_usage(&self, volume: VolumeId) -> Result<BTreeMap<Layer, ViewSpace>, AgentError> {
-        let session = Session::find(self, volume)?;
-        let _permit = session.history.measurements.try_acquire().map_err(|_| AgentError::MeasurementBusy)?;
-        let cores = session.on_cores(async |shards| Ok(shards.usage().await?)).await?;
-        let mut views = BTreeMap::<Layer, ViewSpace>::new();
-        for usage in cores.into_iter().flatten() {
-            let view = views.entry(Layer(usage.layer.0)).or_default();
-            view.exclusive_bytes = view.exclusive_bytes.saturating_add(bytes(usage.exclusive));
-            view.shared_bytes = view.shared_bytes.saturating_add(bytes(usage.shared));
-        }
-        Ok(views)
+/// Implements [`crate::Agent::view_usage`].
+pub(crate) async fn view_usage<E: Environment>(
+    session: &Session<'_, E>,
+) -> Result<BTreeMap<Layer, ViewSpace>, AgentError> {
+    let _permit = session.history().try_admit_measurement()?;
+    let cores = session.on_cores(async |shards| Ok(shards.usage().await?)).await?;
+    let mut views = BTreeMap::<Layer, ViewSpace>::new();
+    for usage in cores.into_iter().flatten() {
+        let view = views.entry(Layer(usage.layer.0)).or_default();
+        view.exclusive_bytes = view.exclusive_bytes.saturating_add(bytes(usage.exclusive));
+        view.shared_bytes = view.shared_bytes.saturating_add(bytes(usage.shared));
     }
+    Ok(views)
+}
 
-    /// Lists the changes between two ready snapshots of one volume record.
-    ///
-    /// # Errors
-    /// Fails if the volume is not open on this node, a snapshot does not exist, or no in-sync replica responds.
-    pub async fn changed_ranges(
-        &self,
-        volume: VolumeId,
-        ChangeQuery { from, to, window }: ChangeQuery,
-    ) -> Result<ChangedRanges, AgentError> {
-        let session = Session::find(self, volume)?;
-        let record = session.history.committed();
-        if window.start >= window.end.min(record.bytes) {
-            return Ok(ChangedRanges::new(Vec::new(), window));
-        }
-        // The offset is within the volume, so both indices fit.
-        let segment = (window.start / record.segment_bytes) as u32;
-        let first = (window.start % record.segment_bytes / EXTENT_BYTES) as u32;
-        let base = u64::from(segment) * record.segment_bytes;
-        let limit = (window.end - base).min(record.segment_bytes).div_ceil(EXTENT_BYTES) as u32;
-        let last = limit.min(first.saturating_add(WINDOW_EXTENTS_MAX));
-        let cores = session.on_cores(async move |shards| {
-            let own = (0..shards.layout().shards()).filter_map(|index| shards.shard(segment, index));
-            try_join_all(
-                own.map(|shard| shard.changed_ranges(from.map(store_layer), store_layer(to), first..last)),
-            )
-            .await
-        });
-        let shards = Vec::from_iter(cores.await?.into_iter().flatten());
-        let offset = |extent: u32| base + u64::from(extent) * EXTENT_BYTES;
-        // An unwritten segment is skipped as a whole.
-        let end = offset(if shards.is_empty() { limit } else { last }).min(window.end);
-        let ranges = shards.into_iter().flatten().map(|ChangedRange { extent, blocks }| {
-            offset(extent) + bytes(blocks.first())..offset(extent) + bytes(blocks.end())
-        });
-        Ok(ChangedRanges::new(ranges.collect(), window.start..end))
+/// Implements [`crate::Agent::changed_ranges`].
+pub(crate) async fn changed_ranges<E: Environment>(
+    session: &Session<'_, E>,
+    ChangeQuery { from, to, window }: ChangeQuery,
+) -> Result<ChangedRanges, AgentError> {
+    let record = session.history().committed();
+    if window.start >= window.end.min(record.bytes) {
+        return Ok(ChangedRanges::new(Vec::new(), window));
     }
+    // The offset is within the volume, so both indices fit.
+    let segment = (window.start / record.segment_bytes) as u32;
+    let first = (window.start % record.segment_bytes / EXTENT_BYTES) as u32;
+    let base = u64::from(segment) * record.segment_bytes;
+    let limit = (window.end - base).min(record.segment_bytes).div_ceil(EXTENT_BYTES) as u32;
+    let last = limit.min(first.saturating_add(WINDOW_EXTENTS_MAX));
+    let cores = session.on_cores(async move |shards| {
+        let own = (0..shards.layout().shards()).filter_map(|index| shards.shard(segment, index));
+        try_join_all(
+            own.map(|shard| shard.changed_ranges(from.map(store_layer), store_layer(to), first..last)),
+        )
+        .await
+    });
+    let shards = Vec::from_iter(cores.await?.into_iter().flatten());
+    let offset = |extent: u32| base + u64::from(extent) * EXTENT_BYTES;
+    // An unwritten segment is skipped as a whole.
+    let end = offset(if shards.is_empty() { limit } else { last }).min(window.end);
+    let ranges = shards.into_iter().flatten().map(|ChangedRange { extent, blocks }| {
+        offset(extent) + bytes(blocks.first())..offset(extent) + bytes(blocks.end())
+    });
+    Ok(ChangedRanges::new(ranges.collect(), window.start..end))
 }
 
 #[cfg(test)]

@@ -10,12 +10,13 @@ use ashlar_control::command::SnapshotChange;
 use ashlar_control::state::{History, Segment, SnapshotUsage, Volume};
 use ashlar_io::{BLOCK_BYTES, Bug, Instant};
 use ashlar_store::lane::Footprint;
-use ashlar_volume::Platform as _;
+use ashlar_volume::Platform;
 
-use super::Session;
 use crate::environment::Environment;
 use crate::error::AgentError;
-use crate::open_history::OpenHistory;
+use crate::node::volume_records::save_records;
+use crate::session::{Activity, Session};
+use crate::state::open_history::OpenHistory;
 
 /// Time between runs while the record is unchanged. Discards leave free cells, and writes change the reported usage.
 const IDLE_INTERVAL: Duration = Duration::from_secs(600);
@@ -28,7 +29,7 @@ const DEFERRED_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The last successful run of reclamation.
 #[derive(Clone)]
-pub(super) struct LastRun {
+struct LastRun {
     volume: Rc<Volume>,
     next_at: Instant,
     /// The delay until `next_at`, if the run left work.
@@ -56,60 +57,75 @@ fn without_cut(history: &OpenHistory) -> Option<Rc<Volume>> {
     history.applied().filter(|volume| volume.history.cut.is_none() && !volume.history.is_plain())
 }
 
-impl<E: Environment> Session<'_, E> {
-    pub(super) async fn reclamation_due(&self, last_run: &RefCell<Option<LastRun>>) -> Rc<Volume> {
-        let last_run = last_run.borrow().clone();
-        let now = self.agent.platform().now();
+/// Runs after each change that may free space, and periodically.
+pub(super) struct Reclamation<'a, E: Environment> {
+    session: &'a Session<'a, E>,
+    last_run: RefCell<Option<LastRun>>,
+}
+
+impl<E: Environment> Activity for Reclamation<'_, E> {
+    type Work = Rc<Volume>;
+
+    async fn due(&self) -> Rc<Volume> {
+        let last_run = self.last_run.borrow().clone();
+        let now = self.session.node().platform().now();
         if let Some(last) = last_run.filter(|last| last.next_at > now) {
-            let outdated = self.history.wait_until(|history| {
+            let outdated = self.session.history().wait_until(|history| {
                 history.applied().is_some_and(|volume| {
                     last.is_outdated(&volume) || volume.history.reported_revision != volume.history.revision
                 })
             });
-            self.agent.timeout(last.next_at - now, outdated).await;
+            self.session.node().timeout(last.next_at - now, outdated).await;
         }
-        self.history.wait_for(without_cut).await
+        self.session.history().wait_for(without_cut).await
     }
 
-    pub(super) async fn reclaim(
-        &self,
-        volume: Rc<Volume>,
-        last_run: &RefCell<Option<LastRun>>,
-    ) -> Result<(), AgentError> {
-        let now = self.agent.platform().now();
-        if last_run.borrow().as_ref().is_some_and(|last| last.next_at > now && !last.is_outdated(&volume)) {
+    async fn perform(&self, volume: Rc<Volume>) -> Result<(), AgentError> {
+        let now = self.session.node().platform().now();
+        if self
+            .last_run
+            .borrow()
+            .as_ref()
+            .is_some_and(|last| last.next_at > now && !last.is_outdated(&volume))
+        {
             return self.report_usage(&volume).await;
         }
-        let results = match self.agent.bug(Bug::AgentSkipsReclaim) {
+        let results = match self.session.node().bug(Bug::AgentSkipsReclaim) {
             true => Vec::new(),
-            false => self.on_cores(async |shards| Ok(shards.reclaim().await?)).await?,
+            false => self.session.on_cores(async |shards| Ok(shards.reclaim().await?)).await?,
         };
         let corrupt_blocks = results.iter().map(|result| result.corrupt_blocks).fold(0, u64::saturating_add);
         // Blocks that no replica can repair must not cause a scrub after every run.
-        if corrupt_blocks > last_run.borrow().as_ref().map_or(0, |last| last.corrupt_blocks) {
-            self.agent.engine.request_scrub(self.id.0).await?;
+        if corrupt_blocks > self.last_run.borrow().as_ref().map_or(0, |last| last.corrupt_blocks) {
+            self.session.node().engine().request_scrub(self.session.id().0).await?;
         }
         self.report_usage(&volume).await?;
         let previous =
-            last_run.take().filter(|last| !last.is_outdated(&volume)).and_then(|last| last.backoff);
+            self.last_run.take().filter(|last| !last.is_outdated(&volume)).and_then(|last| last.backoff);
         let delay = previous.map_or(RETRY_INTERVAL, |delay| delay * 2);
         let backoff = match results.iter().any(|result| result.is_deferred) {
             true => Some(delay.min(DEFERRED_INTERVAL)),
             // A read error may be transient, and a host's read or the scrub may repair a block at any time.
             false => (corrupt_blocks > 0).then_some(delay.min(IDLE_INTERVAL)),
         };
-        last_run.replace(Some(LastRun {
+        self.last_run.replace(Some(LastRun {
             volume,
-            next_at: self.agent.platform().now() + backoff.unwrap_or(IDLE_INTERVAL),
+            next_at: self.session.node().platform().now() + backoff.unwrap_or(IDLE_INTERVAL),
             backoff,
             corrupt_blocks,
         }));
         Ok(())
     }
+}
+
+impl<'a, E: Environment> Reclamation<'a, E> {
+    pub(super) fn new(session: &'a Session<'a, E>) -> Self {
+        Self { session, last_run: RefCell::default() }
+    }
 
     async fn report_usage(&self, volume: &Volume) -> Result<(), AgentError> {
         let revision = volume.history.revision;
-        let segments = self.measure().await?;
+        let segments = measure(self.session).await?;
         let is_recorded = (0..).zip(&volume.segments).all(|(index, segment)| {
             segment.history.usage == segments.get(&index).copied().unwrap_or_default()
         });
@@ -117,44 +133,71 @@ impl<E: Environment> Session<'_, E> {
             return Ok(());
         }
         // The snapshots that a report covers survive the loss of the control plane (CONTROL C37).
-        self.agent.save_records(&self.agent.env.read_local().await?, [self.id]).await?;
-        match self.commit(SnapshotChange::ReportUsage { proposer: self.proposer(), revision, segments }).await
+        save_records(
+            self.session.node(),
+            &self.session.node().env().read_local().await?,
+            [self.session.id()],
+        )
+        .await?;
+        match self
+            .session
+            .commit_snapshots(SnapshotChange::ReportUsage {
+                proposer: self.session.proposer(),
+                revision,
+                segments,
+            })
+            .await
         {
             // A newer revision causes another run.
             Ok(()) | Err(AgentError::Rejected(Rejection::StaleEpoch { .. })) => {}
             Err(error) => return Err(error),
         }
-        self.wait_for_effect(|history| {
-            history.applied().is_some_and(|new| {
-                new.history.revision != revision || new.history.reported_revision == revision
+        self.session
+            .wait_for_effect(|history| {
+                history.applied().is_some_and(|new| {
+                    new.history.revision != revision || new.history.reported_revision == revision
+                })
             })
-        })
-        .await;
+            .await;
         Ok(())
     }
+}
 
-    /// Returns the usage of each segment that has shards.
-    pub(super) async fn measure(&self) -> Result<BTreeMap<u32, SnapshotUsage>, AgentError> {
-        let is_thin = self.history.committed().history.is_thin();
-        let cores = self.on_cores(async move |shards| {
-            Ok((
-                shards.footprint().await?,
-                if is_thin { shards.allocation().await? } else { BTreeMap::new() },
-            ))
-        });
-        let mut segments = BTreeMap::<u32, (Footprint, Footprint)>::new();
-        for (held, allocated) in cores.await? {
-            held.into_iter().for_each(|(index, found)| segments.entry(index).or_default().0 += found);
-            allocated
-                .into_iter()
-                .for_each(|(index, found)| _ = segments.entry(index).and_modify(|sum| sum.1 += found));
-        }
+/// The sum of what the cores have measured in one segment.
+#[derive(Default)]
+struct SegmentFootprint {
+    held: Footprint,
+    /// Measured only if the snapshots are thin.
+    allocated: Footprint,
+}
+
+impl SegmentFootprint {
+    fn usage(&self) -> SnapshotUsage {
         let bytes = |footprint: Footprint| footprint.held_blocks.saturating_mul(BLOCK_BYTES as u64);
-        let usage = |(held, allocated): (Footprint, Footprint)| SnapshotUsage {
-            held_bytes: bytes(held),
-            cells: held.cells,
-            allocated_bytes: bytes(allocated),
-        };
-        Ok(segments.into_iter().map(|(index, footprint)| (index, usage(footprint))).collect())
+        SnapshotUsage {
+            held_bytes: bytes(self.held),
+            cells: self.held.cells,
+            allocated_bytes: bytes(self.allocated),
+        }
     }
+}
+
+/// Returns the usage of each segment that has shards.
+pub(super) async fn measure<E: Environment>(
+    session: &Session<'_, E>,
+) -> Result<BTreeMap<u32, SnapshotUsage>, AgentError> {
+    let is_thin = session.history().committed().history.is_thin();
+    let cores = session.on_cores(async move |shards| {
+        Ok((shards.footprint().await?, if is_thin { shards.allocation().await? } else { BTreeMap::new() }))
+    });
+    let mut segments = BTreeMap::<u32, SegmentFootprint>::new();
+    for (held, allocated) in cores.await? {
+        for (index, found) in held {
+            segments.entry(index).or_default().held += found;
+        }
+        for (index, found) in allocated {
+            segments.entry(index).and_modify(|sum| sum.allocated += found);
+        }
+    }
+    Ok(segments.into_iter().map(|(index, footprint)| (index, footprint.usage())).collect())
 }

@@ -2,14 +2,16 @@
 
 use std::ops::Range;
 
-use ashlar_control::ids::{Layer, VolumeId};
+use ashlar_control::ids::Layer;
 use ashlar_io::BLOCK_BYTES;
 use ashlar_volume::{DataRange, Transfer};
 
-use super::{Session, store_layer};
-use crate::agent::Agent;
+use crate::conversions::store_layer;
 use crate::environment::Environment;
 use crate::error::AgentError;
+use crate::node::report::Reporter;
+use crate::session::Session;
+use crate::state::volume_table::VolumeTable;
 
 /// Maximum size of the data in one request. Keeps it within a gRPC message, and bounds its time on a data core.
 pub const TRANSFER_BYTES_MAX: u64 = 1 << 20;
@@ -19,9 +21,6 @@ pub const TRANSFER_SPAN_MAX: u64 = 1 << 30;
 
 /// Maximum number of ranges in one request.
 pub const TRANSFER_RANGES_MAX: usize = 256;
-
-/// Maximum number of concurrent writes to a volume. A flush takes all their permits.
-pub(super) const WRITES_MAX: u32 = 32;
 
 /// A request for the data of a volume, which only its primary can serve.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,59 +49,51 @@ fn is_valid(ranges: &[DataRange], span_max: u64) -> bool {
         && ranges.iter().map(|part| part.data.len() as u64).sum::<u64>() <= TRANSFER_BYTES_MAX
 }
 
-impl<E: Environment> Agent<E> {
-    /// Executes a request. A read returns its ranges in order, possibly in smaller pieces.
-    ///
-    /// # Errors
-    /// Fails if the volume is not open on this node in the request's epoch, or is not being populated, if the ranges
-    /// are invalid, or if the I/O fails.
-    pub async fn transfer(
-        &self,
-        volume: VolumeId,
-        request: DataRequest,
-    ) -> Result<Vec<DataRange>, AgentError> {
-        let Session { history, .. } = Session::find(self, volume)?;
-        if let Some(cause) = self.lock_cause(volume) {
-            return Err(AgentError::Locked(cause));
-        }
-        let open = (volume.0, history.epoch);
-        if let DataRequest::Read(epoch, _) | DataRequest::Write(epoch, _) | DataRequest::Flush(epoch) =
-            request
+/// Implements [`crate::Agent::transfer`].
+pub(crate) async fn transfer<E: Environment>(
+    session: &Session<'_, E>,
+    volumes: &VolumeTable,
+    reporter: &Reporter<E>,
+    request: DataRequest,
+) -> Result<Vec<DataRange>, AgentError> {
+    let volume = session.id();
+    let history = session.history();
+    if let Some(cause) = reporter.lock_cause(volume) {
+        return Err(AgentError::Locked(cause));
+    }
+    let open = (volume.0, history.epoch());
+    if let DataRequest::Read(epoch, _) | DataRequest::Write(epoch, _) | DataRequest::Flush(epoch) = request {
+        // The record of a later epoch may already admit hosts.
+        let newest = volumes.get(volume).and_then(|slot| slot.desired());
+        if epoch != history.epoch()
+            || !newest.is_some_and(|newest| newest.primary_epoch == epoch && newest.history.is_populating())
         {
-            // The record of a later epoch may already admit hosts.
-            let newest = self.volumes.borrow().get(&volume).and_then(|task| task.desired.borrow().clone());
-            if epoch != history.epoch
-                || !newest
-                    .is_some_and(|newest| newest.primary_epoch == epoch && newest.history.is_populating())
-            {
-                return Err(AgentError::NotPrimary);
-            }
-        }
-        let blank = |ranges: Vec<_>| Vec::from_iter(ranges.into_iter().map(DataRange::blank));
-        let (transfer, ranges, span_max) = match request {
-            DataRequest::ReadSnapshot(layer, ranges) => {
-                (Transfer::ReadSnapshot(store_layer(layer)), blank(ranges), TRANSFER_BYTES_MAX)
-            }
-            DataRequest::Read(_, ranges) => (Transfer::Read, blank(ranges), TRANSFER_BYTES_MAX),
-            DataRequest::Write(_, ranges) => (Transfer::Write, ranges, TRANSFER_SPAN_MAX),
-            DataRequest::Flush(_) => {
-                let _permits =
-                    history.writes.acquire_many(WRITES_MAX).await.map_err(|_| AgentError::Stopped)?;
-                return Ok(self.engine.flush_transfers(open).await.map(|()| Vec::new())?);
-            }
-        };
-        if !is_valid(&ranges, span_max) {
-            return Err(AgentError::InvalidRanges);
-        }
-        let _permit = if transfer == Transfer::Write { history.writes.acquire().await.ok() } else { None };
-        let total =
-            |ranges: &[DataRange]| ranges.iter().map(|part| part.range.end - part.range.start).sum::<u64>();
-        let expected = total(&ranges);
-        let done = self.engine.transfer(open, transfer, ranges).await?;
-        // The data cores omit what lies beyond the volume. The caller may know of a resize that they have yet to see.
-        if total(&done) != expected {
             return Err(AgentError::NotPrimary);
         }
-        Ok(if transfer == Transfer::Write { Vec::new() } else { done })
     }
+    let blank = |ranges: Vec<_>| Vec::from_iter(ranges.into_iter().map(DataRange::blank));
+    let (transfer, ranges, span_max) = match request {
+        DataRequest::ReadSnapshot(layer, ranges) => {
+            (Transfer::ReadSnapshot(store_layer(layer)), blank(ranges), TRANSFER_BYTES_MAX)
+        }
+        DataRequest::Read(_, ranges) => (Transfer::Read, blank(ranges), TRANSFER_BYTES_MAX),
+        DataRequest::Write(_, ranges) => (Transfer::Write, ranges, TRANSFER_SPAN_MAX),
+        DataRequest::Flush(_) => {
+            let _permits = history.exclude_writes().await;
+            return Ok(session.node().engine().flush_transfers(open).await.map(|()| Vec::new())?);
+        }
+    };
+    if !is_valid(&ranges, span_max) {
+        return Err(AgentError::InvalidRanges);
+    }
+    let _permit = if transfer == Transfer::Write { Some(history.admit_write().await) } else { None };
+    let total =
+        |ranges: &[DataRange]| ranges.iter().map(|part| part.range.end - part.range.start).sum::<u64>();
+    let expected = total(&ranges);
+    let done = session.node().engine().transfer(open, transfer, ranges).await?;
+    // The data cores omit what lies beyond the volume. The caller may know of a resize that they have yet to see.
+    if total(&done) != expected {
+        return Err(AgentError::NotPrimary);
+    }
+    Ok(if transfer == Transfer::Write { Vec::new() } else { done })
 }

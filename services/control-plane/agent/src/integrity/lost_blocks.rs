@@ -16,15 +16,14 @@ use std::time::Duration;
 use ashlar_control::command::IntegrityChange;
 use ashlar_control::ids::Layer;
 use ashlar_control::state::{Acceptance, BLOCK_BYTES, LostRange, Volume, merge_lost_ranges};
-use ashlar_control::{Command, FeatureLevel};
 use ashlar_replication::{LostRange as ExtentRange, ReplicaId, ShardError, VolumeError};
-use ashlar_volume::Platform as _;
+use ashlar_volume::Platform;
 
-use crate::agent::layout;
+use crate::conversions::layout;
 use crate::environment::Environment;
 use crate::error::AgentError;
-use crate::history::Session;
-use crate::open_history::OpenHistory;
+use crate::session::{Activity, Session};
+use crate::state::open_history::OpenHistory;
 
 /// Interval for comparing the cores' list with the record, while either has entries.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,10 +32,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const EXTENTS_PER_CALL: usize = 256;
 
 /// The ranges that earlier primaries have recorded, and that this one has yet to verify.
-pub(super) struct Unverified(RefCell<VecDeque<LostRange>>);
+struct Unverified(RefCell<VecDeque<LostRange>>);
 
 impl Unverified {
-    pub(super) fn new(volume: &Volume) -> Self {
+    fn new(volume: &Volume) -> Self {
         Self(RefCell::new(volume.integrity.lost.iter().copied().collect()))
     }
 
@@ -48,7 +47,9 @@ impl Unverified {
     fn update(&self, range: LostRange, is_verified: bool) {
         let mut queue = self.0.borrow_mut();
         queue.retain(|other| *other != range);
-        queue.extend((!is_verified).then_some(range));
+        if !is_verified {
+            queue.push_back(range);
+        }
     }
 }
 
@@ -77,28 +78,49 @@ fn batches<T>(mut items: impl Iterator<Item = T>) -> impl Iterator<Item = Vec<T>
     })
 }
 
-impl<E: Environment> Session<'_, E> {
+/// Compares the record with what the cores list, for as long as either has entries.
+pub(super) struct LostBlocks<'a, E: Environment> {
+    session: &'a Session<'a, E>,
+    unverified: Unverified,
+}
+
+impl<E: Environment> Activity for LostBlocks<'_, E> {
+    type Work = ();
+
+    async fn due(&self) {
+        self.session.history().wait_until(is_due).await;
+    }
+
     /// Performs about [`POLL_INTERVAL`] of work, so that a long list delays neither a request nor the record.
-    pub(super) async fn track_lost_blocks(&self, unverified: &Unverified) -> Result<(), AgentError> {
-        if let Some(acceptance) = &self.history.committed().integrity.acceptance {
-            return self.accept(acceptance, unverified).await;
+    async fn perform(&self, (): ()) -> Result<(), AgentError> {
+        if let Some(acceptance) = &self.session.history().committed().integrity.acceptance {
+            return self.accept(acceptance).await;
         }
-        let platform = self.agent.platform();
+        let platform = self.session.node().platform();
         let mut verified = Ok(());
         let deadline = platform.now() + POLL_INTERVAL;
-        for range in unverified.ranges().into_iter().take_while(|_| platform.now() < deadline) {
-            verified = verified.and(self.recheck(range, unverified).await);
+        for range in self.unverified.ranges() {
+            if platform.now() >= deadline {
+                break;
+            }
+            verified = verified.and(self.recheck(range).await);
         }
-        self.record_lost_blocks(unverified).await?;
+        self.record().await?;
         platform.sleep(deadline.since(platform.now())).await;
         verified
     }
+}
+
+impl<'a, E: Environment> LostBlocks<'a, E> {
+    pub(super) fn new(session: &'a Session<'a, E>) -> Self {
+        Self { session, unverified: Unverified::new(&session.history().committed()) }
+    }
 
     /// Verifies a recorded range, so that the cores list whatever is still lost in it.
-    async fn recheck(&self, range: LostRange, unverified: &Unverified) -> Result<(), AgentError> {
+    async fn recheck(&self, range: LostRange) -> Result<(), AgentError> {
         let verify = async {
-            for batch in batches(split(&self.history.committed(), range)?) {
-                let verified = self.on_shards(async move |shards| {
+            for batch in batches(split(&self.session.history().committed(), range)?) {
+                let verified = self.session.on_shards(async move |shards| {
                     for (_, part) in batch {
                         shards.recheck(part).await?;
                     }
@@ -109,7 +131,7 @@ impl<E: Environment> Session<'_, E> {
             Ok(())
         };
         let result = verify.await;
-        unverified.update(range, result.is_ok());
+        self.unverified.update(range, result.is_ok());
         match result {
             // The verdict has to wait for a replica that may still be booting.
             Err(AgentError::Volume(VolumeError::Shard(ShardError::Unrecovered { .. }))) => Ok(()),
@@ -118,10 +140,10 @@ impl<E: Environment> Session<'_, E> {
     }
 
     /// Brings the record up to date.
-    pub(super) async fn record_lost_blocks(&self, unverified: &Unverified) -> Result<(), AgentError> {
+    pub(super) async fn record(&self) -> Result<(), AgentError> {
         // Taken first, because a range that is verified meanwhile may be missing from the list.
-        let kept = unverified.ranges();
-        let cores = self.on_shards(async |shards| shards.lost_ranges()).await?;
+        let kept = self.unverified.ranges();
+        let cores = self.session.on_shards(async |shards| shards.lost_ranges()).await?;
         let listed = cores.into_iter().flatten().map(|range| LostRange {
             layer: Layer(range.layer.0),
             start: range.first_block,
@@ -131,21 +153,25 @@ impl<E: Environment> Session<'_, E> {
         let new = listed.filter(|range| !kept.iter().any(|outer| outer.contains(range)));
         let ranges = new.chain(kept.iter().copied()).collect();
         let ranges = merge_lost_ranges(ranges);
-        let before = self.history.committed();
-        let level = self.agent.dispatched.borrow().as_ref().map(|state| state.feature_level);
-        if ranges != before.integrity.lost && level >= Some(FeatureLevel::INTEGRITY) {
-            self.commit_integrity(IntegrityChange::RecordLost { proposer: self.proposer(), ranges }).await?;
-            self.wait_for_effect(|history| history.committed().integrity.lost != before.integrity.lost).await;
+        let before = self.session.history().committed();
+
+        if ranges != before.integrity.lost {
+            self.session
+                .commit_integrity(IntegrityChange::RecordLost { proposer: self.session.proposer(), ranges })
+                .await?;
+            self.session
+                .wait_for_effect(|history| history.committed().integrity.lost != before.integrity.lost)
+                .await;
         }
         Ok(())
     }
 
     /// Carries out a request. A repetition, for example by the next primary, finds fewer lost blocks and does no harm.
-    async fn accept(&self, acceptance: &Acceptance, unverified: &Unverified) -> Result<(), AgentError> {
+    async fn accept(&self, acceptance: &Acceptance) -> Result<(), AgentError> {
         let Acceptance { id, ranges, sources } = acceptance;
         let mut blocks = 0;
         for &range in ranges {
-            let volume = self.history.committed();
+            let volume = self.session.history().committed();
             let parts = split(&volume, range)?.filter_map(|(index, part)| {
                 if sources.is_empty() {
                     return Some((part, None));
@@ -157,7 +183,7 @@ impl<E: Environment> Session<'_, E> {
                 Some((part, Some(ReplicaId(source.0))))
             });
             for batch in batches(parts) {
-                let accepted = self.on_shards(async move |shards| {
+                let accepted = self.session.on_shards(async move |shards| {
                     let mut blocks = 0;
                     for (part, source) in batch {
                         blocks += shards.accept(part, source).await?;
@@ -168,25 +194,26 @@ impl<E: Environment> Session<'_, E> {
             }
         }
         // The operator reads the record as soon as the request is complete.
-        for range in
-            unverified.ranges().into_iter().filter(|outer| ranges.iter().any(|range| outer.contains(range)))
+        for range in self
+            .unverified
+            .ranges()
+            .into_iter()
+            .filter(|outer| ranges.iter().any(|range| outer.contains(range)))
         {
-            self.recheck(range, unverified).await?;
+            self.recheck(range).await?;
         }
-        self.record_lost_blocks(unverified).await?;
-        tracing::warn!(volume = %self.history.committed().name, blocks, "accepted lost blocks as they are");
-        self.commit_integrity(IntegrityChange::FinishAcceptance {
-            proposer: self.proposer(),
-            id: *id,
-            blocks,
-        })
-        .await?;
-        self.wait_for_effect(|history| history.committed().integrity.acceptance.as_ref() != Some(acceptance))
+        self.record().await?;
+        tracing::warn!(volume = %self.session.history().committed().name, blocks, "accepted lost blocks as they are");
+        self.session
+            .commit_integrity(IntegrityChange::FinishAcceptance {
+                proposer: self.session.proposer(),
+                id: *id,
+                blocks,
+            })
+            .await?;
+        self.session
+            .wait_for_effect(|history| history.committed().integrity.acceptance.as_ref() != Some(acceptance))
             .await;
         Ok(())
-    }
-
-    pub(super) async fn commit_integrity(&self, change: IntegrityChange) -> Result<(), AgentError> {
-        self.agent.commit(Command::ChangeIntegrity { change }).await
     }
 }

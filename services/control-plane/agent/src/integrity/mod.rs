@@ -13,36 +13,29 @@ mod scrub;
 
 use futures_util::future::join;
 
-use self::lost_blocks::Unverified;
 use crate::environment::Environment;
-use crate::failures::Task;
-use crate::history::Session;
+use crate::integrity::lost_blocks::LostBlocks;
+use crate::integrity::scrub::RequestedScrub;
+use crate::node::failures::{FailureLog, Task};
+use crate::session::Session;
 
-impl<E: Environment> Session<'_, E> {
-    /// Runs both activities until the volume is closed.
-    pub(crate) async fn maintain_integrity(&self) {
-        let is_needed = self.history.wait_until(|history| {
-            lost_blocks::is_due(history) || history.committed().integrity.running_scrub().is_some()
-        });
-        if self.history.closed.run(is_needed).await.is_none() {
-            return;
-        }
-        let activities = async {
-            let unverified = Unverified::new(&self.history.committed());
-            let lost_blocks = self.repeat(
-                Task::LostBlocks(self.id),
-                async |session| session.history.wait_until(lost_blocks::is_due).await,
-                async |session, ()| session.track_lost_blocks(&unverified).await,
-            );
-            let scrubs = self.repeat(
-                Task::Scrub(self.id),
-                async |session| {
-                    session.history.wait_for(|history| history.committed().integrity.running_scrub()).await
-                },
-                async |session, request| session.scrub(request.id, &unverified).await,
-            );
-            join(lost_blocks, scrubs).await
-        };
-        Box::pin(activities).await;
+/// Runs both activities until the volume is closed.
+pub(crate) async fn run<E: Environment>(session: &Session<'_, E>, failures: &FailureLog) {
+    let history = session.history();
+    let is_needed = history.wait_until(|history| {
+        lost_blocks::is_due(history) || history.committed().integrity.running_scrub().is_some()
+    });
+    if history.until_closed(is_needed).await.is_none() {
+        return;
     }
+    let activities = async {
+        let lost_blocks = LostBlocks::new(session);
+        let scrub = RequestedScrub::new(session, &lost_blocks);
+        join(
+            session.repeat(failures, Task::LostBlocks(session.id()), &lost_blocks),
+            session.repeat(failures, Task::Scrub(session.id()), &scrub),
+        )
+        .await;
+    };
+    Box::pin(activities).await;
 }

@@ -1,0 +1,194 @@
+//! Sends requests to the agents of other nodes, and serves theirs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use ashlar_control::ids::{NodeId, SnapshotId, VolumeId};
+use ashlar_control::state::{State, Volume};
+use futures_util::future::join_all;
+
+use crate::agent_request::{AgentRequest, CallError, CutStep, Operation};
+use crate::calls::history_store::HistoryStore;
+use crate::conversions::store_layer;
+use crate::environment::{Environment, VersionedState};
+use crate::error::AgentError;
+use crate::node::local_node::LocalNode;
+use crate::node::volume_records::{enter_cluster, require_complete_backup, save_records};
+use crate::session::Session;
+use crate::state::volume_table::VolumeTable;
+
+pub(crate) struct AgentCalls<E: Environment> {
+    node: Rc<LocalNode<E>>,
+    volumes: Rc<VolumeTable>,
+    histories: Rc<HistoryStore<E>>,
+}
+
+impl<E: Environment> AgentCalls<E> {
+    pub(crate) fn new(
+        node: &Rc<LocalNode<E>>,
+        volumes: &Rc<VolumeTable>,
+        histories: &Rc<HistoryStore<E>>,
+    ) -> Self {
+        Self { node: Rc::clone(node), volumes: Rc::clone(volumes), histories: Rc::clone(histories) }
+    }
+
+    /// Implements [`crate::Agent::serve_agent`].
+    pub(crate) async fn serve(
+        &self,
+        AgentRequest { node, operation }: AgentRequest,
+    ) -> Result<(), AgentError> {
+        if node != self.node.id() {
+            return Err(AgentError::WrongRecipient(node));
+        }
+        let limit = operation.timeout();
+        let history = async |volume, incarnation, revision| {
+            let current =
+                self.node.timeout(limit, self.wait_for_history(volume, incarnation, revision)).await;
+            current.ok_or(AgentError::TimedOut(limit))?
+        };
+        match operation {
+            Operation::PersistHistory { volume, incarnation, revision } => {
+                self.histories.persist(&history(volume, incarnation, revision).await?, volume).await
+            }
+            Operation::StoreKey { volume, incarnation } => {
+                self.store_key(&history(volume, incarnation, 0).await?, volume).await
+            }
+            Operation::Cut { snapshot, volumes, step } => {
+                let done = self.node.timeout(limit, self.perform_cut_step(snapshot, &volumes, step)).await;
+                done.ok_or(AgentError::TimedOut(limit))?
+            }
+            Operation::Verify { volume, segment, extent } => {
+                verify_extent(&Session::find(&self.node, &self.volumes, volume)?, segment, extent).await
+            }
+        }
+    }
+
+    /// Waits until the local cluster state has a revision of a volume's history.
+    async fn wait_for_history(
+        &self,
+        id: VolumeId,
+        incarnation: u64,
+        revision: u64,
+    ) -> Result<VersionedState, AgentError> {
+        let mut current = self.node.env().read_local().await?;
+        while current.revision.incarnation != incarnation
+            || current.state.volumes.get(&id).is_none_or(|volume| volume.history.revision < revision)
+        {
+            current = self.node.env().wait_for_change(Some(current.revision)).await;
+        }
+        Ok(current)
+    }
+
+    /// Persists the record of a volume in the state directory and on the devices.
+    async fn store_key(&self, current: &VersionedState, id: VolumeId) -> Result<(), AgentError> {
+        enter_cluster(&self.node, current.state.cluster).await?;
+        save_records(&self.node, current, [id]).await?;
+        require_complete_backup(&self.node).await
+    }
+
+    async fn perform_cut_step(
+        &self,
+        snapshot: SnapshotId,
+        volumes: &[VolumeId],
+        step: CutStep,
+    ) -> Result<(), AgentError> {
+        let steps = volumes.iter().map(async |id| {
+            while step == CutStep::Prepare && self.volumes.open_epoch(*id).is_none() {
+                self.volumes.changed().await;
+            }
+            let session = Session::find(&self.node, &self.volumes, *id)?;
+            session
+                .history()
+                .until_closed(step_volume(&session, snapshot, step))
+                .await
+                .ok_or(AgentError::NotPrimary)?
+        });
+        join_all(steps).await.into_iter().collect()
+    }
+
+    /// Performs an operation on any node, including this one.
+    pub(crate) async fn call(
+        &self,
+        state: &State,
+        node: NodeId,
+        operation: Operation,
+    ) -> Result<(), AgentError> {
+        let limit = operation.timeout();
+        let request = AgentRequest { node, operation };
+        if node == self.node.id() {
+            return self.serve(request).await;
+        }
+        let failed = |cause| AgentError::Remote { node: state.node_name(node), cause };
+        let address =
+            state.address(node).ok_or_else(|| failed(CallError::unreachable("it has no address")))?;
+        let response = self.node.timeout(limit, self.node.env().call_agent(&address, request)).await;
+        response.unwrap_or_else(|| Err(CallError::unreachable(AgentError::TimedOut(limit)))).map_err(failed)
+    }
+
+    /// Has this node and `nodes` persist the history of `volume`. Returns the errors of those that failed.
+    pub(crate) async fn distribute_history(
+        &self,
+        current: &VersionedState,
+        id: VolumeId,
+        volume: &Volume,
+        mut nodes: BTreeSet<NodeId>,
+    ) -> BTreeMap<NodeId, AgentError> {
+        let incarnation = current.revision.incarnation;
+        let revision = volume.history.revision;
+        let operation = Operation::PersistHistory { volume: id, incarnation, revision };
+        nodes.insert(self.node.id());
+        let calls = nodes
+            .into_iter()
+            .map(async |node| Some((node, self.call(&current.state, node, operation.clone()).await.err()?)));
+        join_all(calls).await.into_iter().flatten().collect()
+    }
+}
+
+pub(crate) fn in_sync_nodes(state: &State, volume: &Volume) -> BTreeSet<NodeId> {
+    let replicas = volume.segments.iter().flat_map(|segment| segment.replicas.values());
+    replicas
+        .filter(|replica| replica.in_sync.is_some())
+        .filter_map(|replica| state.node_of(replica.pool))
+        .collect()
+}
+
+/// Performs a step of a cut on all cores of one volume.
+async fn step_volume<E: Environment>(
+    session: &Session<'_, E>,
+    snapshot: SnapshotId,
+    step: CutStep,
+) -> Result<(), AgentError> {
+    let layer =
+        session.history().wait_for(|history| Some(history.applied()?.history.find(snapshot)?.0)).await;
+    session
+        .on_cores(async move |shards| {
+            match step {
+                CutStep::Prepare => {}
+                CutStep::Hold => shards.hold(store_layer(layer))?,
+                CutStep::Switch => shards.switch(store_layer(layer))?,
+                CutStep::Release => shards.release(store_layer(layer)),
+            }
+            Ok(())
+        })
+        .await?;
+    if step == CutStep::Switch {
+        session.history().set_switched(layer);
+    }
+    Ok(())
+}
+
+/// Verifies and repairs an extent of an open volume. Ignores one that does not exist.
+async fn verify_extent<E: Environment>(
+    session: &Session<'_, E>,
+    segment: u32,
+    extent: u32,
+) -> Result<(), AgentError> {
+    let verified = session.on_cores(async move |shards| {
+        let layout = shards.layout();
+        match shards.shard(segment, extent % layout.shards()) {
+            Some(shard) if extent < layout.extents(segment) => Ok(shard.verify(extent).await?),
+            _ => Ok(()),
+        }
+    });
+    verified.await.map(drop)
+}

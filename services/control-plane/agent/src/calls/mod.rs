@@ -1,0 +1,9 @@
+//! Calls between the agents of a cluster.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `agent_calls` | `AgentCalls`: sends and serves the requests |
+//! | `history_store` | `HistoryStore`: persists the snapshot lists that a primary is about to act on |
+
+pub(crate) mod agent_calls;
+pub(crate) mod history_store;

@@ -1,0 +1,81 @@
+//! Reports the write caches of this node's pools, and times their wait for absent replicas (PROTOCOL R30, R31).
+//!
+//! A pool's wait starts when the control plane has its first report, because no other node can rejoin without a quorum.
+//! It starts again when another of its devices appears, because the devices of other nodes may be returning too.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::ids::{DeviceId, PoolId};
+use ashlar_control::state::CacheReport;
+use ashlar_control::{Command, FeatureLevel};
+use ashlar_io::Bug;
+use ashlar_volume::Platform;
+
+use crate::devices::pool_wait::PoolWait;
+use crate::environment::Environment;
+use crate::error::AgentError;
+use crate::node::local_node::LocalNode;
+
+pub(crate) struct CacheReporter<E: Environment> {
+    node: Rc<LocalNode<E>>,
+    pool_waits: RefCell<BTreeMap<PoolId, PoolWait>>,
+}
+
+impl<E: Environment> CacheReporter<E> {
+    pub(crate) fn new(node: &Rc<LocalNode<E>>) -> Self {
+        Self { node: Rc::clone(node), pool_waits: RefCell::default() }
+    }
+
+    /// Brings the cache records of this node's volatile pools up to date. The node must be registered.
+    pub(crate) async fn report(&self) -> Result<(), AgentError> {
+        let state = self.node.env().read_local().await?.state;
+        if state.feature_level < FeatureLevel::INTEGRITY || self.node.bug(Bug::WaitForAllReplicas) {
+            return Ok(());
+        }
+        let pools = self.node.pools()?;
+        self.pool_waits.borrow_mut().retain(|pool, _| pools.contains(pool));
+        for id in pools {
+            let Some(pool) =
+                state.pools.get(&id).filter(|pool| pool.node == self.node.id() && pool.is_volatile)
+            else {
+                continue;
+            };
+            let report = self.cache_report(id)?;
+            if pool.cache.as_ref().is_none_or(|known| known.report != report) {
+                self.node.commit(Command::ReportCache { pool: id, report }).await?;
+            }
+            self.pool_waits.borrow_mut().entry(id).or_default().start(self.node.platform().now());
+        }
+        Ok(())
+    }
+
+    fn cache_report(&self, pool: PoolId) -> Result<CacheReport, AgentError> {
+        let local = self.node.engine().state()?;
+        let devices =
+            local.devices.iter().filter(|(_, device)| device.pool == pool.0 && !device.presence.is_removed());
+        let devices = devices.map(|(id, _)| DeviceId(*id));
+        let cache_id = |device: DeviceId| match self.node.bug(Bug::TrustLostCache) {
+            true => Some(String::new()),
+            false => self.node.engine().cache_id(device.0),
+        };
+        let attached = devices.clone().filter(|device| self.node.engine().is_attached(device.0)).collect();
+        let limit = if self.node.bug(Bug::SkipReplicaWait) {
+            Some(Duration::ZERO)
+        } else {
+            self.node.engine().replica_wait()
+        };
+        Ok(CacheReport {
+            instance: self.node.instance(),
+            devices: devices.map(|device| (device, cache_id(device))).collect(),
+            wait_s: limit.map(|limit| limit.as_secs()),
+            stage: self.pool_waits.borrow_mut().entry(pool).or_default().stage(
+                attached,
+                limit,
+                self.node.platform().now(),
+            ),
+        })
+    }
+}

@@ -1,0 +1,429 @@
+//! Adds, drains and rebuilds local devices.
+//!
+//! If the rest of its pool has the capacity, a working device is *evacuated* by shard moves, and a missing one is
+//! rebuilt there. Otherwise the control plane places replicas in other pools. An evacuation is recorded as a drain that
+//! lists no replicas. The device leaves the pool once it is empty (PROTOCOL R4).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::rc::Rc;
+
+use ashlar_control::command::ITEMS_MAX;
+use ashlar_control::feature_level::FeatureLevel;
+use ashlar_control::ids::{DeviceId, IdGenerator, PoolId, ReplicaId, SegmentId, VolumeId};
+use ashlar_control::operator::{self, Request};
+use ashlar_control::state::State;
+use ashlar_control::{ClusterView, Command};
+use ashlar_io::Bug;
+use ashlar_volume::state::LostReplicas;
+use ashlar_volume::{EngineError, OnOtherPool, Platform};
+use uuid::Uuid;
+
+use crate::devices::registration::Registration;
+use crate::environment::{ControlError, Environment};
+use crate::error::{AgentError, RebuildBlocker};
+use crate::node::local_node::LocalNode;
+use crate::replicas::local::clones_by_replica;
+
+type SegmentReplica = (SegmentId, ReplicaId);
+
+/// Checks that the rest of a pool can take the data of a missing device.
+fn check_capacity(state: &State, device: DeviceId, pool: PoolId) -> Result<(), RebuildBlocker> {
+    // The pool's remaining capacity is unknown until the device is reported missing.
+    state.devices.get(&device).filter(|device| device.is_missing).ok_or(RebuildBlocker::NotReported)?;
+    if state.undersized_pools().contains(&pool) { Err(RebuildBlocker::NoCapacity) } else { Ok(()) }
+}
+
+/// Explains why a segment's in-sync replica in `pool` keeps a missing device from being removed.
+fn explain_blocker(state: &State, id: SegmentId, pool: PoolId) -> RebuildBlocker {
+    let volume = state.volume_name(id.volume);
+    let replicas = state.segment(id).into_iter().flat_map(|segment| segment.replicas.values());
+    let others =
+        replicas.filter(|replica| replica.pool != pool && (replica.in_sync.is_some() || !replica.is_blank));
+    let nodes = others.filter_map(|replica| Some((state.node_of(replica.pool)?, replica)));
+    match nodes.min_by_key(|(node, replica)| (state.is_down(*node), replica.in_sync.is_none())) {
+        Some((node, _)) => RebuildBlocker::NewestReplica { volume, node: state.node_name(node) },
+        None => RebuildBlocker::LastReplica(volume),
+    }
+}
+
+/// Returns the replicas that are assigned to a pool, including those that its node has not created yet.
+fn replicas_in(state: &State, pool: PoolId) -> impl Iterator<Item = ReplicaId> {
+    let volumes =
+        state.volumes.values().chain(state.adoptions.values().map(|adoption| &adoption.newest.volume));
+    let replicas = volumes.flat_map(|volume| &volume.segments).flat_map(|segment| &segment.replicas);
+    replicas.filter(move |(_, replica)| replica.pool == pool).map(|(id, _)| *id)
+}
+
+fn has_missing_device(state: &State, pool: PoolId) -> bool {
+    state.devices.values().any(|device| device.pool == pool && device.is_missing)
+}
+
+/// Keeps no state of its own: the progress of a drain is in the cluster state and in the engine.
+pub(crate) struct DeviceAdmin<E: Environment> {
+    node: Rc<LocalNode<E>>,
+    registration: Rc<Registration<E>>,
+}
+
+impl<E: Environment> DeviceAdmin<E> {
+    pub(crate) fn new(node: &Rc<LocalNode<E>>, registration: &Rc<Registration<E>>) -> Self {
+        Self { node: Rc::clone(node), registration: Rc::clone(registration) }
+    }
+
+    /// Implements [`crate::Agent::add_device`].
+    pub(crate) async fn add_device(
+        &self,
+        path: &Path,
+        pool: &str,
+        on_other_pool: OnOtherPool,
+    ) -> Result<Uuid, AgentError> {
+        let _exclusive = self.registration.lock_devices().await;
+        // The name must not stand for a pool that another node has imported meanwhile (PROTOCOL R22).
+        match self.registration.release_imported_pools().await {
+            Err(AgentError::Control(ControlError::NotInCluster)) => {}
+            released => released?,
+        }
+        let device = DeviceId(self.node.engine().add_device(path, pool, on_other_pool).await?);
+        let state = match self.node.env().read().await {
+            Err(ControlError::NotInCluster) => return Ok(device.0),
+            versioned => versioned?.state,
+        };
+        if state.devices.get(&device).is_some_and(|device| device.draining.is_some()) {
+            self.node.commit(Command::DrainDevice { device, replicas: None }).await?;
+        }
+        self.registration.register().await.map(|()| device.0)
+    }
+
+    /// Implements [`crate::Agent::remove_device`].
+    pub(crate) async fn remove_device(&self, device: Uuid) -> Result<(), AgentError> {
+        match self.remove_now(device).await {
+            Err(
+                AgentError::Rebuild(RebuildBlocker::NoCapacity)
+                | AgentError::Engine(EngineError::DeviceInUse(_)),
+            ) => self.start_drain(device).await,
+            result => result,
+        }
+    }
+
+    /// Removes a device without moving replicas to other pools.
+    async fn remove_now(&self, device: Uuid) -> Result<(), AgentError> {
+        if !self.node.engine().is_attached(device) {
+            return self.rebuild_in_pool(device).await;
+        }
+        let _exclusive = self.registration.lock_devices().await;
+        if self.is_capacity_needed(device).await? || !self.withdraw_capacity(device).await? {
+            return Err(EngineError::DeviceInUse(device).into());
+        }
+        self.node.engine().retire_device(device).await?;
+        self.registration.request_check();
+        Ok(())
+    }
+
+    /// Returns a device's pool, and whether its other attached devices can hold what is provisioned and stored in it.
+    async fn fits_without(&self, state: &State, device: Uuid) -> Result<Option<(PoolId, bool)>, AgentError> {
+        if !self.node.engine().is_attached(device) {
+            return Ok(None);
+        }
+        let known = state.devices.get(&DeviceId(device));
+        let Some((id, pool)) = known.and_then(|known| Some((known.pool, state.pools.get(&known.pool)?)))
+        else {
+            return Ok(None);
+        };
+        let staying = state.devices.iter().filter(|(_, other)| other.pool == id && other.draining.is_none());
+        let capacity =
+            self.node.engine().pool_capacity(staying.map(|(id, _)| id.0).filter(|id| *id != device));
+        let statuses = self.node.engine().device_statuses().await?.into_iter();
+        let used_bytes: u64 =
+            statuses.filter(|status| status.pool_id == id.0).map(|status| status.used_bytes).sum();
+        // Replicas that are about to be freed need no room.
+        let unfreed: u64 =
+            state.tombstones.get(&id).into_iter().flatten().map(|(_, tombstone)| tombstone.bytes).sum();
+        let provisioned = pool.provisioned_bytes.saturating_sub(unfreed);
+        let fits = provisioned <= pool.limit_for(capacity) && used_bytes.min(provisioned) <= capacity;
+        Ok(Some((id, fits)))
+    }
+
+    /// Returns whether provisioned space depends on a device, which may hold no shard yet.
+    async fn is_capacity_needed(&self, device: Uuid) -> Result<bool, AgentError> {
+        let state = match self.node.env().read().await {
+            Err(ControlError::NotInCluster) => return Ok(false),
+            versioned => versioned?.state,
+        };
+        let fits = self.fits_without(&state, device).await?;
+        Ok(fits.is_some_and(|(pool, fits)| !fits && !has_missing_device(&state, pool)))
+    }
+
+    /// Returns a device's pool if that has no other attached device.
+    fn dependent_pool(&self, device: Uuid) -> Result<Option<PoolId>, AgentError> {
+        let devices = &self.node.engine().state()?.devices;
+        let others =
+            || devices.iter().filter(|(id, _)| **id != device && self.node.engine().is_attached(**id));
+        let pool = devices.get(&device).map(|record| record.pool);
+        Ok(pool.filter(|pool| others().all(|(_, other)| other.pool != *pool)).map(PoolId))
+    }
+
+    /// Stops placements in a pool that is about to lose its last device. Returns whether the pool can do without the
+    /// device. A new segment starts in sync, so it could be neither opened nor rebuilt in a pool without devices.
+    async fn withdraw_capacity(&self, device: Uuid) -> Result<bool, AgentError> {
+        let Some(pool) = self.dependent_pool(device)? else { return Ok(true) };
+        let mut state = match self.node.env().read().await {
+            Err(ControlError::NotInCluster) => return Ok(true),
+            versioned => versioned?.state,
+        };
+        let is_empty = |state: &State| replicas_in(state, pool).next().is_none();
+        let has_capacity = |state: &State| state.pools.get(&pool).is_some_and(|pool| pool.capacity_bytes > 0);
+        if is_empty(&state) && has_capacity(&state) {
+            if self.node.engine().is_attached(device) {
+                self.node
+                    .commit(Command::DrainDevice {
+                        device: DeviceId(device),
+                        replicas: Some(BTreeSet::new()),
+                    })
+                    .await?;
+                // The registration starts from the local state, which must include the drain.
+                self.node.env().read().await?;
+            }
+            self.registration.register().await?;
+            state = self.node.env().read().await?.state;
+        }
+        Ok(is_empty(&state) && !has_capacity(&state))
+    }
+
+    /// Returns all replicas recorded on a device, including obsolete ones.
+    fn stored_on(&self, device: Uuid) -> Result<Vec<SegmentReplica>, AgentError> {
+        let stored = self.node.engine().state()?.replicas_on(device).into_iter();
+        Ok(stored
+            .map(|(segment, id)| {
+                (SegmentId { volume: VolumeId(segment.volume), index: segment.index }, ReplicaId(id))
+            })
+            .collect())
+    }
+
+    /// Returns the current cluster state and the replicas that must move to other pools before a device can leave.
+    async fn assigned_on(&self, device: Uuid) -> Result<(State, BTreeSet<ReplicaId>), AgentError> {
+        let stored = self.stored_on(device)?;
+        let state = self.node.env().read().await?.state;
+        let assigned = stored.into_iter().filter(|(segment, id)| state.replica(*segment, *id).is_some());
+        let undersized = match self.fits_without(&state, device).await? {
+            Some((_, true)) => return Ok((state, BTreeSet::new())),
+            Some((pool, false)) if !has_missing_device(&state, pool) => Some(pool),
+            _ => self.dependent_pool(device)?,
+        };
+        let dependent = undersized.into_iter().flat_map(|pool| replicas_in(&state, pool));
+        let assigned = assigned.map(|(_, id)| id).chain(dependent).collect();
+        Ok((state, assigned))
+    }
+
+    async fn start_drain(&self, device: Uuid) -> Result<(), AgentError> {
+        let live_nodes = self.node.env().live_nodes().await?;
+        let (state, replicas) = self.assigned_on(device).await?;
+        let view = ClusterView {
+            reports: &self.node.env().reports().await,
+            state: &state,
+            live_nodes: &live_nodes,
+            now_ms: self.node.platform().unix_time_s() * 1000,
+        };
+        let request = Request::DrainDevice { device: DeviceId(device), replicas };
+        let mut ids = IdGenerator::new(self.node.platform().new_id().as_u64_pair().0);
+        self.node.commit(operator::plan(view, &request, &mut ids)?).await
+    }
+
+    /// Removes from `lost`, the replicas on a missing device, every family that needs that device for an in-sync
+    /// replica (SNAPSHOTS F3). Returns the other replicas to invalidate, and a segment that needs the device.
+    async fn select_rebuildable(
+        &self,
+        state: &State,
+        pool: PoolId,
+        lost: &mut Vec<SegmentReplica>,
+    ) -> Result<(Vec<SegmentReplica>, Option<SegmentId>), AgentError> {
+        let local = self.node.engine().state()?;
+        let stored = |id: SegmentId| ashlar_store::SegmentId { volume: id.volume.0, index: id.index };
+        let root = |id: SegmentId| local.family_root(stored(id), pool.0);
+        let volumes = BTreeSet::from_iter(lost.iter().map(|(segment, _)| segment.volume));
+        let clones = BTreeMap::from_iter(volumes.into_iter().flat_map(|id| clones_by_replica(state, id)));
+        let mut invalid = Vec::new();
+        let mut kept = BTreeMap::new();
+        for &(segment, id) in lost.iter() {
+            let Some((volume, replica)) = state.volumes.get(&segment.volume).zip(state.replica(segment, id))
+            else {
+                continue;
+            };
+            let user = replica.in_sync.map(|_| segment.volume);
+            let Some(user) = user.or_else(|| clones.get(&id.0)?.in_sync.map(VolumeId)) else {
+                invalid.push((segment, id));
+                continue;
+            };
+            // A replica is recorded on all devices of its pool, but may have no shard on this one.
+            if !self.node.engine().has_all_shards(stored(segment), pool.0, volume.shards).await {
+                kept.insert(root(segment), SegmentId { volume: user, ..segment });
+            }
+        }
+        lost.retain(|(segment, _)| match kept.get(&root(*segment)) {
+            Some(user) => self.node.bug(Bug::RecreateNeededAncestor) && user.volume != segment.volume,
+            None => true,
+        });
+        invalid.retain(|(segment, _)| !kept.contains_key(&root(*segment)));
+        Ok((invalid, kept.into_values().next()))
+    }
+
+    /// Marks a missing device as lost and rebuilds its data within its pool. If it holds in-sync replicas, rebuilds
+    /// only the others and returns an error.
+    async fn rebuild_in_pool(&self, device: Uuid) -> Result<(), AgentError> {
+        let record = self.node.engine().state()?.devices.get(&device).cloned();
+        let record = record
+            .filter(|record| !record.presence.is_removed())
+            .ok_or(EngineError::UnknownDevice(device))?;
+        let mut lost = self.stored_on(device)?;
+        let mut outcome = Ok(());
+        if !lost.is_empty() {
+            let state = self.node.env().read().await?.state;
+            if state.node_of(PoolId(record.pool)).is_some_and(|owner| owner != self.node.id())
+                || lost.iter().any(|(segment, _)| state.may_be_stale(segment.volume, self.node.id()))
+            {
+                return Err(RebuildBlocker::NotReported.into());
+            }
+            let replica = |(segment, id): &SegmentReplica| state.replica(*segment, *id);
+            let is_assigned = lost.iter().any(|stored| replica(stored).is_some());
+            if is_assigned && !self.node.engine().has_usable_device(record.pool).await {
+                return Err(RebuildBlocker::NoCapacity.into());
+            }
+            let (invalid, user) = self.select_rebuildable(&state, PoolId(record.pool), &mut lost).await?;
+            outcome = user.map_or(Ok(()), |id| Err(explain_blocker(&state, id, PoolId(record.pool))));
+            let capacity = if is_assigned {
+                check_capacity(&state, DeviceId(device), PoolId(record.pool))
+            } else {
+                Ok(())
+            };
+            if capacity.is_err() || lost.is_empty() {
+                return Ok(outcome.and(capacity)?);
+            }
+            for replicas in invalid.chunks(ITEMS_MAX) {
+                let verdict = self
+                    .node
+                    .env()
+                    .propose(Command::InvalidateReplicas { replicas: replicas.to_vec() })
+                    .await?;
+                // A rejection means that a replica rejoined its in-sync set after the check.
+                verdict.map_err(|_| RebuildBlocker::NotReported)?;
+            }
+        }
+        if !self.withdraw_capacity(device).await? {
+            return Err(RebuildBlocker::NoCapacity.into());
+        }
+        let replicas = lost.into_iter().map(|(_, replica)| replica.0).collect();
+        self.node
+            .engine()
+            .rebuild_device(device, LostReplicas { presence: record.presence, replicas })
+            .await?;
+        Ok(outcome?)
+    }
+
+    /// Rebuilds overdue missing devices and advances drains. One device's failure does not block the others.
+    pub(crate) async fn reconcile(&self) -> Result<(), AgentError> {
+        let mut outcome = Ok(());
+        for device in self.node.engine().overdue_devices()? {
+            outcome = outcome.and(self.rebuild_missing(device).await);
+        }
+        let state = self.node.env().read_local().await?.state;
+        let pools = self.node.pools()?;
+        if state.feature_level >= FeatureLevel::HARDENING {
+            for device in self.node.engine().failing_devices() {
+                outcome = outcome.and(self.evacuate_failing(device).await);
+            }
+        }
+        for (id, device) in state.devices.iter().filter(|(_, device)| pools.contains(&device.pool)) {
+            if let Some(reported) = &device.draining {
+                outcome = outcome.and(self.advance_drain(*id, reported).await);
+            }
+        }
+        outcome
+    }
+
+    /// Starts to drain a failing drive if its data fits elsewhere. Does not repeat a drain that an operator has
+    /// canceled.
+    async fn evacuate_failing(&self, device: Uuid) -> Result<(), AgentError> {
+        if self.node.engine().state()?.evacuated_devices.contains(&device) {
+            return Ok(());
+        }
+        match self.start_drain(device).await {
+            Ok(()) => {
+                tracing::warn!(%device, "draining a failing drive");
+                self.node
+                    .engine()
+                    .metadata()
+                    .update(move |state| state.evacuated_devices.insert(device))
+                    .await?;
+            }
+            // The health condition asks for a replacement.
+            Err(error) => tracing::debug!(%device, %error, "cannot drain a failing drive"),
+        }
+        Ok(())
+    }
+
+    /// Rebuilds as much of a missing device within its pool as is possible now.
+    async fn rebuild_missing(&self, device: Uuid) -> Result<(), AgentError> {
+        let pool =
+            self.node.engine().state()?.devices.get(&device).map(|device| device.pool).unwrap_or_default();
+        // With nothing to rebuild on, keep the device, so that it is usable without reformatting if it returns.
+        if !self.stored_on(device)?.is_empty() && !self.node.engine().has_usable_device(pool).await {
+            return Ok(());
+        }
+        match self.rebuild_in_pool(device).await {
+            // The device may return with the last in-sync replica, so drain it instead.
+            Err(
+                error @ AgentError::Rebuild(
+                    RebuildBlocker::LastReplica(_) | RebuildBlocker::NewestReplica { .. },
+                ),
+            ) => {
+                let state = self.node.env().read_local().await?.state;
+                match state.devices.get(&DeviceId(device)).is_some_and(|device| device.draining.is_none()) {
+                    true => self.start_drain(device).await.map_err(|_| error),
+                    false => Ok(()),
+                }
+            }
+            // The control plane rebuilds the replicas elsewhere, and the old data is freed if the device returns.
+            Err(AgentError::Rebuild(RebuildBlocker::NoCapacity | RebuildBlocker::NotReported)) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Removes a draining device once it is empty. `reported` lists the replicas that the control plane knows to be on
+    /// it.
+    async fn advance_drain(
+        &self,
+        device: DeviceId,
+        reported: &BTreeSet<ReplicaId>,
+    ) -> Result<(), AgentError> {
+        // An evacuation continues, or can still be canceled, if the device returns in time.
+        if reported.is_empty()
+            && self.node.engine().is_awaited(device.0)?
+            && !self.assigned_on(device.0).await?.1.is_empty()
+        {
+            return Ok(());
+        }
+        // Otherwise it is rebuilt in its pool, since no other may be able to take over.
+        if !self.node.engine().is_attached(device.0) && !self.stored_on(device.0)?.is_empty() {
+            let state = self.node.env().read().await?.state;
+            if state.devices.get(&device).is_some_and(|device| device.draining.is_some()) {
+                self.rebuild_missing(device.0).await?;
+            }
+        }
+        let (state, remaining) = self.assigned_on(device.0).await?;
+        // The drain may have been canceled since the local state was read.
+        if state.devices.get(&device).is_none_or(|device| device.draining.is_none()) {
+            return Ok(());
+        }
+        if !remaining.is_subset(reported) || remaining.is_empty() && !reported.is_empty() {
+            // Report replicas that were placed before this node learned of the drain, or switch to an evacuation.
+            return self.node.commit(Command::DrainDevice { device, replicas: Some(remaining) }).await;
+        }
+        if !remaining.is_empty() || self.node.bug(Bug::AgentNeverRetiresDevice) {
+            return Ok(());
+        }
+        match self.remove_now(device.0).await {
+            // The old replicas have not been freed yet, or the removal has not been registered yet.
+            Err(AgentError::Engine(EngineError::DeviceInUse(_) | EngineError::UnknownDevice(_))) => Ok(()),
+            result => result,
+        }
+    }
+}

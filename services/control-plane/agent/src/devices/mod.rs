@@ -1,0 +1,19 @@
+//! This node's pools and devices.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `registration` | `Registration`: the control plane's records of the node, its pools and its devices |
+//! | `cache_reports`, `pool_wait` | `CacheReporter`: volatile caches, and the wait for absent replicas |
+//! | `device_drain` | `DeviceAdmin`: adds, drains and rebuilds devices |
+//! | `pool_import`, `import_plan` | `PoolImporter`: takes over the devices of another node |
+//! | `shard_moves` | the policy for moving shards between local devices |
+//! | `shared_space` | the limit on volumes with thin snapshots |
+
+mod cache_reports;
+pub(crate) mod device_drain;
+pub(crate) mod import_plan;
+pub(crate) mod pool_import;
+mod pool_wait;
+pub(crate) mod registration;
+pub(crate) mod shard_moves;
+pub(crate) mod shared_space;

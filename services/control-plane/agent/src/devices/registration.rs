@@ -1,0 +1,251 @@
+//! Keeps the control plane's records of this node, its pools and its devices up to date.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::Command;
+use ashlar_control::ids::{DeviceId, PoolId};
+use ashlar_control::state::State;
+use ashlar_io::Bug;
+use ashlar_io::sync::Notify;
+use ashlar_volume::task::until;
+use tokio::sync::{Mutex, MutexGuard};
+use uuid::Uuid;
+
+use crate::devices::cache_reports::CacheReporter;
+use crate::devices::import_plan::imported_name;
+use crate::environment::{ControlError, Environment};
+use crate::error::AgentError;
+use crate::node::failures::{FailureLog, Task};
+use crate::node::local_node::LocalNode;
+
+/// Interval for checking the registration when nothing has changed locally.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Class of pools that do not configure one.
+const DEFAULT_CLASS: &str = "any";
+
+/// Registration fields that are constant for the life of the process.
+#[derive(Debug, Clone)]
+pub struct NodeInfo {
+    pub name: String,
+    /// Advertised portal addresses.
+    pub addresses: Vec<String>,
+    /// Topology labels.
+    pub topology: BTreeMap<String, String>,
+    /// The latency below which the node, its devices and its links never count as slow.
+    pub slow_threshold: Duration,
+}
+
+pub(crate) struct Registration<E: Environment> {
+    node: Rc<LocalNode<E>>,
+    /// Set once the registration has started. The lock serializes registrations and changes of pool ownership.
+    info: Mutex<Option<NodeInfo>>,
+    due: Notify,
+    /// Taken before `info`.
+    device_changes: Mutex<()>,
+    caches: CacheReporter<E>,
+}
+
+impl<E: Environment> Registration<E> {
+    pub(crate) fn new(node: &Rc<LocalNode<E>>) -> Self {
+        Self {
+            node: Rc::clone(node),
+            info: Mutex::default(),
+            due: Notify::default(),
+            device_changes: Mutex::default(),
+            caches: CacheReporter::new(node),
+        }
+    }
+
+    /// Registers the node, and again whenever that may be necessary.
+    pub(crate) async fn run(self: Rc<Self>, info: NodeInfo, failures: Rc<FailureLog>) {
+        let previous = self.info.lock().await.replace(info);
+        debug_assert!(previous.is_none(), "the registration is started once");
+        loop {
+            let delay = failures.record(Task::Registration, self.register().await).unwrap_or(CHECK_INTERVAL);
+            self.node.timeout(delay, until(self.due.notified(), self.node.engine().devices_changed())).await;
+        }
+    }
+
+    /// Has the registration checked without waiting for the next interval.
+    pub(crate) fn request_check(&self) {
+        self.due.notify_one();
+    }
+
+    /// Serializes adding and retiring devices, so that a pool's last device is recognized as such. No removal of a device
+    /// is registered while the guard exists.
+    pub(super) async fn lock_devices(&self) -> MutexGuard<'_, ()> {
+        self.device_changes.lock().await
+    }
+
+    /// Gives up every pool whose import by another node was committed before this call.
+    pub(super) async fn release_imported_pools(&self) -> Result<(), AgentError> {
+        debug_assert!(self.device_changes.try_lock().is_err(), "the caller has locked the devices");
+        self.node.env().read().await?;
+        let _registration = self.info.lock().await;
+        self.reconcile_pool_owners().await
+    }
+
+    /// Gives up the pools that other nodes have imported, and reclaims those whose import a restored control plane has
+    /// forgotten.
+    async fn reconcile_pool_owners(&self) -> Result<(), AgentError> {
+        debug_assert!(self.info.try_lock().is_err(), "pools change their owner under the registration lock");
+        let to = self.node.id();
+        let local = self.node.engine().state()?;
+        let other_owner = |state: &State, pool: Uuid| {
+            state.node_of(PoolId(pool)).filter(|node| *node != to && local.cluster == Some(state.cluster))
+        };
+        let state = self.node.env().read_local().await?.state;
+        for (name, &pool) in local.pools.iter().filter(|(_, pool)| other_owner(&state, **pool).is_some()) {
+            let state = self.node.env().read().await?.state;
+            let Some(from) = other_owner(&state, pool) else { continue };
+            if !state.awaits_report(to) || *name != imported_name(pool) {
+                tracing::warn!(
+                    pool = name,
+                    node = state.node_name(from),
+                    "releasing pool imported by another node"
+                );
+                self.node.engine().release_pool(pool).await?;
+            } else if state.nodes.contains_key(&to)
+                && local
+                    .devices
+                    .iter()
+                    .any(|(id, device)| device.pool == pool && self.node.engine().is_attached(*id))
+            {
+                self.node
+                    .commit(Command::MovePool { pool: PoolId(pool), from, to, name: name.clone() })
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Brings the records up to date. Does nothing until the registration has started.
+    pub(super) async fn register(&self) -> Result<(), AgentError> {
+        let info = self.info.lock().await;
+        let Some(info) = info.as_ref() else { return Ok(()) };
+        self.reconcile_pool_owners().await?;
+        // The local state is enough to see that nothing needs doing, but it can be far behind after a start or join.
+        let mut state = self.node.env().read_local().await?.state;
+        if !self.plan_registration(&state, info)?.is_empty() {
+            state = self.node.env().read().await?.state;
+            for command in self.plan_registration(&state, info)? {
+                self.node.commit(command).await?;
+            }
+        }
+        self.caches.report().await?;
+        match self.effective_name(&state, info)? {
+            name if name == info.name => Ok(()),
+            kept => Err(AgentError::NameInUse { name: info.name.clone(), kept: Some(kept) }),
+        }
+    }
+
+    /// Returns the configured name, or the registered one if another node has taken that.
+    fn effective_name(&self, state: &State, info: &NodeInfo) -> Result<String, AgentError> {
+        if state.nodes.iter().all(|(id, node)| *id == self.node.id() || node.name != info.name) {
+            return Ok(info.name.clone());
+        }
+        let registered = state.nodes.get(&self.node.id()).map(|node| node.name.clone());
+        registered.ok_or_else(|| AgentError::NameInUse { name: info.name.clone(), kept: None })
+    }
+
+    fn plan_registration(&self, state: &State, info: &NodeInfo) -> Result<Vec<Command>, AgentError> {
+        let node = self.node.id();
+        let instance = self.node.instance();
+        let member = self.node.env().identity().ok_or(ControlError::NotInCluster)?.id;
+        let name = self.effective_name(state, info)?;
+        let NodeInfo { addresses, topology, .. } = info.clone();
+        let is_current = state.nodes.get(&node).is_some_and(|known| {
+            (&known.name, known.instance, known.member) == (&name, instance, member)
+                && (&known.addresses, &known.topology) == (&addresses, &topology)
+        });
+        let update = (!is_current).then_some(Command::RegisterNode {
+            node,
+            name,
+            instance,
+            member,
+            addresses,
+            topology,
+        });
+        Ok(update.into_iter().chain(self.plan_storage(state)?).collect())
+    }
+
+    /// Returns the updates to pools and devices. Pools come first: a device is reported missing only after its pool's
+    /// capacity excludes it.
+    fn plan_storage(&self, state: &State) -> Result<Vec<Command>, AgentError> {
+        let node = self.node.id();
+        let local = self.node.engine().state()?;
+        let mut pools = self.node.pools()?;
+        pools.retain(|pool| state.node_of(*pool).is_none_or(|owner| owner == node));
+        let devices = local.devices.iter().map(|(id, device)| (DeviceId(*id), device));
+        let devices: BTreeMap<_, _> = devices
+            .filter(|(_, device)| !device.presence.is_removed() && pools.contains(&PoolId(device.pool)))
+            .collect();
+        let mut commands = Vec::new();
+        for (name, id) in
+            self.node.engine().pools()?.into_iter().filter(|(_, id)| pools.contains(&PoolId(*id)))
+        {
+            let in_pool = || devices.iter().filter(|(_, device)| device.pool == id);
+            let staying = in_pool()
+                .filter(|(id, _)| state.devices.get(*id).is_none_or(|known| known.draining.is_none()));
+            let capacity_bytes = self.node.engine().pool_capacity(staying.map(|(id, _)| id.0));
+            let is_volatile = in_pool().next().is_none() || in_pool().any(|(_, device)| device.is_volatile);
+            let imported = if name == imported_name(id) { state.pools.get(&PoolId(id)) } else { None };
+            let class = self.node.engine().class(&name).or(imported.map(|pool| pool.class.as_str()));
+            let pool = PoolId(id);
+            let class = class.unwrap_or(DEFAULT_CLASS).to_owned();
+            let known = state
+                .pools
+                .get(&pool)
+                .map(|known| (&known.name, &known.class, known.capacity_bytes, known.is_volatile));
+            if known != Some((&name, &class, capacity_bytes, is_volatile)) {
+                commands.push(Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile });
+            }
+        }
+        for (&device, record) in &devices {
+            let pool = PoolId(record.pool);
+            let path = record.path.display().to_string();
+            let is_missing =
+                !self.node.engine().is_attached(device.0) && !self.node.bug(Bug::AgentHidesMissingDevice);
+            let known = state.devices.get(&device);
+            let last_capacity = known.map_or(0, |known| known.capacity_bytes);
+            let capacity_bytes = match self.node.engine().is_attached(device.0) {
+                true => self.node.engine().pool_capacity([device.0].into_iter()),
+                false => last_capacity,
+            };
+            let known = known.map(|known| (known.pool, &known.path, known.is_missing, known.capacity_bytes));
+            if known != Some((pool, &path, is_missing, capacity_bytes)) {
+                commands.push(Command::SetDevice { device, pool, path, is_missing, capacity_bytes });
+            }
+        }
+        let removed = state
+            .devices
+            .iter()
+            .filter(|(id, known)| state.node_of(known.pool) == Some(node) && !devices.contains_key(id));
+        // A pool that is being imported has no local record yet.
+        let removed = removed.filter(|(_, known)| local.pools.values().any(|pool| *pool == known.pool.0));
+        // Clients take the removal to mean that the device is closed, which a retirement waits for under this lock.
+        if self.device_changes.try_lock().is_ok() {
+            commands.extend(removed.map(|(device, _)| Command::RemoveDevice { device: *device }));
+        }
+        Ok(commands)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_control::state::clone_shards_max;
+    use ashlar_io::BLOCK_BYTES;
+    use ashlar_store::format::{Layout, Root};
+
+    /// Nodes report only capacities, from which the control plane infers the shard limit (CONTROL C33).
+    #[test]
+    fn admitted_clones_take_at_most_about_half_of_a_lane() {
+        for gib in (1..=1024).chain([4 << 10, 64 << 10]) {
+            let layout = Layout::plan((gib << 30) / BLOCK_BYTES as u64, 1).expect("plan layout");
+            assert!(clone_shards_max(gib << 30) * 100 <= Root::shards_max(&layout) * 55, "{gib} GiB");
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! Derives the engine's policy for shard moves and other background I/O from the cluster state (PROTOCOL V5–V7, Q3).
+
+use ashlar_control::command::IntegrityChange;
+use ashlar_control::ids::VolumeId;
+use ashlar_control::state::{Access, BackgroundPriority, CopyStage, EXTENT_BYTES, State, Volume};
+use ashlar_control::{Command, FeatureLevel};
+use ashlar_store::SegmentId;
+use ashlar_store::qos::BackgroundShare;
+use ashlar_volume::{HeadSpace, LayeredSpace, MovePolicy};
+use uuid::Uuid;
+
+use crate::conversions::layout;
+use crate::environment::Environment;
+use crate::error::AgentError;
+use crate::node::local_node::LocalNode;
+use crate::replicas::local::excluded_devices;
+
+/// Returns the space of a segment, unless it is provisioned like that of a plain volume (CONTROL C33).
+fn layered_space(volume: &Volume, index: u32) -> Option<LayeredSpace> {
+    let history = &volume.history;
+    let segment = volume.segments.get(index as usize)?;
+    let is_copying = history.flatten == Some(CopyStage::Copying) && segment.parent().is_some();
+    let head = match history.access {
+        Access::Hidden if is_copying => HeadSpace::Thin,
+        Access::ReadOnly | Access::Hidden => HeadSpace::None,
+        Access::ReadWrite if history.is_plain() => return None,
+        Access::ReadWrite if is_copying && !history.snapshots.is_empty() => HeadSpace::Flattening,
+        Access::ReadWrite if history.has_thin_snapshots() => HeadSpace::Thin,
+        Access::ReadWrite => HeadSpace::Packed,
+    };
+    let held_bytes = if history.is_thin() { 0 } else { segment.history.usage.held_bytes };
+    Some(LayeredSpace { head, held_extents: held_bytes.div_ceil(EXTENT_BYTES) })
+}
+
+pub(crate) async fn reconcile_moves<E: Environment>(node: &LocalNode<E>) -> Result<(), AgentError> {
+    let state = node.env().read_local().await?.state;
+    let local = node.engine().state()?;
+    // Until then, the member may still be replaying old log entries.
+    if !node.is_registered(&state) {
+        return Ok(());
+    }
+    let share = match state.background_priority {
+        BackgroundPriority::Hosts => BackgroundShare::Low,
+        BackgroundPriority::Balanced => BackgroundShare::Balanced,
+        BackgroundPriority::Recovery => BackgroundShare::High,
+    };
+    node.engine().set_background_share(share).await?;
+    let mut policy = MovePolicy::default();
+    let excluded = excluded_devices(node, &state)?;
+    for (id, device) in state.devices.iter().filter(|(id, _)| node.engine().is_attached(id.0)) {
+        match &device.draining {
+            None if !excluded.contains(&id.0) => _ = policy.destinations.insert(id.0),
+            Some(replicas) if replicas.is_empty() => _ = policy.evacuating.insert(id.0),
+            _ => {}
+        }
+        policy.slow.extend(device.is_slow.then_some(id.0));
+    }
+    let volume = |id: &Uuid| state.volumes.get(&VolumeId(*id));
+    policy.layouts = local.replicas.keys().filter_map(|id| Some((*id, layout(volume(id)?).ok()?))).collect();
+    let space = |id: SegmentId| Some((id, layered_space(volume(&id.volume)?, id.index)?));
+    policy.layered = local.all_replicas().filter_map(|(id, _)| space(id)).collect();
+    for (segment, replica) in policy.evacuating.iter().flat_map(|device| local.replicas_on(*device)) {
+        let segment = volume(&segment.volume).and_then(|volume| volume.segments.get(segment.index as usize));
+        if segment.is_some_and(|segment| segment.in_sync().any(|other| other.0 != replica)) {
+            policy.redundant.insert(replica);
+        }
+    }
+    policy.is_rebalance_paused = state.rebalance.is_paused;
+    let moves = node.engine().reconcile_moves(policy).await;
+    start_due_scrubs(node, &state).await?;
+    Ok(moves?)
+}
+
+/// Has the volumes scrubbed whose damage stops a move (PROTOCOL V1).
+async fn start_due_scrubs<E: Environment>(node: &LocalNode<E>, state: &State) -> Result<(), AgentError> {
+    for volume in node.engine().due_scrubs().into_iter().map(VolumeId) {
+        if state.feature_level >= FeatureLevel::INTEGRITY && state.volumes.contains_key(&volume) {
+            node.commit(Command::ChangeIntegrity { change: IntegrityChange::StartScrub { volume } }).await?;
+        }
+        node.engine().forget_due_scrub(volume.0);
+    }
+    Ok(())
+}

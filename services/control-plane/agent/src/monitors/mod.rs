@@ -1,0 +1,15 @@
+//! Tasks that observe the node and its open volumes.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `host_paths` | `HostPaths`: reports the connected hosts |
+//! | `symptoms` | `SymptomMonitor`: finds suspended, fenced and blocked volumes on the data cores |
+//! | `isolation` | `IsolationMonitor`: withdraws the paths of a primary that is cut off from the cluster |
+//! | `gray_monitor` | `GrayMonitor`: measures the node for gray failure detection |
+//! | `corruption_log` | `CorruptionMonitor`: logs corrupt and lost blocks |
+
+pub(crate) mod corruption_log;
+pub(crate) mod gray_monitor;
+pub(crate) mod host_paths;
+pub(crate) mod isolation;
+pub(crate) mod symptoms;

@@ -1,0 +1,167 @@
+//! Polls the data cores for the symptoms of open volumes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::State;
+use ashlar_control::ids::{NodeId, VolumeId};
+use ashlar_control::report::{NodeReport, ResyncReport, VolumeSymptoms};
+use ashlar_control::state::Volume;
+use ashlar_replication::ReplicaId;
+use ashlar_volume::Platform;
+use ashlar_volume::data_core::Symptoms;
+use uuid::Uuid;
+
+use crate::environment::Environment;
+use crate::monitors::isolation::IsolationMonitor;
+use crate::node::local_node::LocalNode;
+use crate::node::report::Reporter;
+use crate::state::dispatched::DispatchedState;
+use crate::state::volume_table::{Phase, VolumeTable};
+
+/// Interval for detecting suspended and fenced volumes.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The volumes that are open on one core, with their symptoms if they have any.
+type CoreSymptoms = BTreeMap<Uuid, Option<Box<Symptoms>>>;
+
+/// Returns the instances of all nodes, or `None` during a recovery, when they may be outdated.
+fn registered_instances(state: &State) -> Option<BTreeSet<uuid::Uuid>> {
+    state.pending_nodes().is_empty().then(|| state.nodes.values().map(|node| node.instance.0).collect())
+}
+
+/// Combines a volume's symptoms on all cores.
+fn merge_symptoms(state: &State, id: VolumeId, cores: &[CoreSymptoms]) -> VolumeSymptoms {
+    let is_suspended = cores.iter().any(|core| !core.contains_key(&id.0));
+    let mut merged = VolumeSymptoms { is_suspended, ..VolumeSymptoms::default() };
+    for core in cores.iter().filter_map(|core| core.get(&id.0)?.as_deref()) {
+        merged.is_suspended |= core.needs_takeover;
+        merged.has_lost_blocks |= core.has_lost_blocks;
+        merged.error = merged.error.or_else(|| core.error.clone());
+        let segments = state.volumes.get(&id).into_iter().flat_map(|volume| &volume.segments);
+        for (id, replica) in segments.flat_map(|segment| &segment.replicas) {
+            let id = &ReplicaId(id.0);
+            let pool = replica.pool;
+            let is_blocking = core.replicas.blocking.contains(id) || core.replicas.delaying.contains(id);
+            merged.blocking.extend(is_blocking.then_some(pool));
+            merged.resyncing.extend(core.replicas.resyncing.contains(id).then_some(pool));
+            if let Some(reason) = core.replicas.failures.get(id) {
+                merged.failures.entry(pool).or_insert_with(|| reason.clone());
+            }
+        }
+    }
+    merged
+}
+
+/// Sums the resyncs of all cores, except in volumes that have all their replicas and are only being moved.
+fn merge_resyncs(state: &State, cores: &[CoreSymptoms]) -> ResyncReport {
+    let is_degraded = |volume: &Volume| {
+        volume.segments.iter().any(|segment| segment.in_sync().count() < volume.replica_count as usize)
+    };
+    let resyncs = cores.iter().flatten().filter_map(|(id, symptoms)| {
+        let replicas = &symptoms.as_ref()?.replicas;
+        let counts =
+            !replicas.resyncing.is_empty() && state.volumes.get(&VolumeId(*id)).is_some_and(is_degraded);
+        counts.then_some(ResyncReport {
+            remaining_bytes: replicas.resync_remaining_bytes,
+            bytes_per_s: replicas.resync_bytes_per_s,
+            age_s: replicas.resync_age.as_secs(),
+        })
+    });
+    resyncs.sum()
+}
+
+/// Returns whether a volume's I/O waits for an in-sync replica on another node than `local`, or for its removal.
+fn is_blocked_by_peer(state: &State, id: VolumeId, local: NodeId, cores: &[CoreSymptoms]) -> bool {
+    cores.iter().filter_map(|core| core.get(&id.0)?.as_deref()).any(
+        |Symptoms { replicas: symptoms, .. }| {
+            let segments = state.volumes.get(&id).into_iter().flat_map(|volume| &volume.segments);
+            segments.flat_map(|segment| &segment.replicas).any(|(id, replica)| {
+                let id = &ReplicaId(id.0);
+                replica.in_sync.is_some()
+                    && state.node_of(replica.pool) != Some(local)
+                    && (symptoms.blocking.contains(id) || symptoms.failures.contains_key(id))
+            })
+        },
+    )
+}
+
+/// Reports the symptoms of open volumes. Wakes those that have lost their last in-sync device or have been fenced,
+/// which the cluster state may not show.
+pub(crate) struct SymptomMonitor<E: Environment> {
+    node: Rc<LocalNode<E>>,
+    dispatched: Rc<DispatchedState>,
+    volumes: Rc<VolumeTable>,
+    reporter: Rc<Reporter<E>>,
+    isolation: Rc<IsolationMonitor<E>>,
+}
+
+impl<E: Environment> SymptomMonitor<E> {
+    pub(crate) fn new(
+        node: &Rc<LocalNode<E>>,
+        dispatched: &Rc<DispatchedState>,
+        volumes: &Rc<VolumeTable>,
+        reporter: &Rc<Reporter<E>>,
+        isolation: &Rc<IsolationMonitor<E>>,
+    ) -> Self {
+        Self {
+            node: Rc::clone(node),
+            dispatched: Rc::clone(dispatched),
+            volumes: Rc::clone(volumes),
+            reporter: Rc::clone(reporter),
+            isolation: Rc::clone(isolation),
+        }
+    }
+
+    pub(crate) async fn run(self) {
+        let mut affected = BTreeSet::new();
+        loop {
+            self.node.platform().tick(CHECK_INTERVAL).await;
+            let registered = self.dispatched.get().as_deref().and_then(registered_instances);
+            let open = self.reporter.current().clone();
+            let cores = self.node.engine().on_all_cores(|core| async move {
+                if let Some(registered) = registered {
+                    core.close_stale_sessions(&registered);
+                }
+                core.map_volumes(|volume| volume.symptoms()).await
+            });
+            let Ok(cores) = cores.await else { return };
+            let Some(state) = self.dispatched.get() else { continue };
+            self.reporter.update_lazily(|report| report.summary.resyncs = merge_resyncs(&state, &cores));
+            let has_symptoms = |id: &VolumeId| cores.iter().any(|core| core.get(&id.0) != Some(&None));
+            let current =
+                open.volumes.iter().filter(|(id, volume)| volume.open_epoch.is_some() && has_symptoms(id));
+            let previous = std::mem::replace(&mut affected, current.map(|(id, _)| *id).collect());
+            for id in affected.union(&previous) {
+                self.update_volume(&state, *id, &open, &cores);
+            }
+        }
+    }
+
+    /// Acts on the symptoms of one volume. `open` is the report from before the cores were inspected.
+    fn update_volume(&self, state: &State, id: VolumeId, open: &NodeReport, cores: &[CoreSymptoms]) {
+        let Some(slot) = self.volumes.get(id) else { return };
+        // The cores were inspected too early for a volume that has been opened since.
+        let epoch = open.volumes.get(&id).and_then(|volume| volume.open_epoch);
+        let Some(epoch) = epoch.filter(|epoch| slot.phase() == Phase::Open(*epoch)) else {
+            self.isolation.set_unblocked(id);
+            return;
+        };
+        if is_blocked_by_peer(state, id, self.node.id(), cores) {
+            self.isolation.set_blocked(id, epoch);
+        } else {
+            self.isolation.set_unblocked(id);
+        }
+        let symptoms = merge_symptoms(state, id, cores);
+        if let Some(history) = slot.history() {
+            history.set_has_lost_blocks(symptoms.has_lost_blocks);
+        }
+        if symptoms.is_suspended {
+            slot.wake();
+        }
+        if open.volumes[&id].symptoms != symptoms {
+            self.reporter.update(|report| report.update_volume(id, |volume| volume.symptoms = symptoms));
+        }
+    }
+}

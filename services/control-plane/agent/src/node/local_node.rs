@@ -1,0 +1,96 @@
+//! The storage engine, the environment and the identity of this process.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::Command;
+use ashlar_control::apply::Outcome;
+use ashlar_control::ids::{Instance, NodeId, PoolId, VolumeId};
+use ashlar_control::state::{Primary, State};
+use ashlar_io::Bug;
+use ashlar_volume::data_core::IoError;
+use ashlar_volume::task::until;
+use ashlar_volume::{Engine, Platform};
+
+use crate::environment::Environment;
+use crate::error::AgentError;
+
+/// What every part of the agent needs to act on this node. It never changes, so it carries no state between the parts.
+pub(crate) struct LocalNode<E: Environment> {
+    engine: Rc<Engine<E::Platform>>,
+    env: E,
+    id: NodeId,
+    /// Differs after each restart.
+    instance: Instance,
+}
+
+impl<E: Environment> LocalNode<E> {
+    pub(crate) fn new(engine: Rc<Engine<E::Platform>>, env: E) -> Self {
+        Self { id: NodeId(engine.node()), instance: Instance(engine.platform().new_id()), engine, env }
+    }
+
+    pub(crate) fn engine(&self) -> &Rc<Engine<E::Platform>> {
+        &self.engine
+    }
+
+    pub(crate) fn env(&self) -> &E {
+        &self.env
+    }
+
+    pub(crate) fn id(&self) -> NodeId {
+        self.id
+    }
+
+    pub(crate) fn instance(&self) -> Instance {
+        self.instance
+    }
+
+    /// Returns this process as the record of a volume names its primary.
+    pub(crate) fn as_primary(&self) -> Primary {
+        Primary { node: self.id, instance: self.instance }
+    }
+
+    pub(crate) fn platform(&self) -> &E::Platform {
+        self.engine.platform()
+    }
+
+    pub(crate) fn bug(&self, bug: Bug) -> bool {
+        self.platform().bug(bug)
+    }
+
+    pub(crate) fn pools(&self) -> Result<BTreeSet<PoolId>, AgentError> {
+        Ok(self.engine.pools()?.into_values().map(PoolId).collect())
+    }
+
+    /// Returns whether this process and all its pools are registered in `state`.
+    pub(crate) fn is_registered(&self, state: &State) -> bool {
+        state.nodes.get(&self.id).is_some_and(|node| node.instance == self.instance)
+            && self.pools().is_ok_and(|pools| pools.iter().all(|pool| state.node_of(*pool) == Some(self.id)))
+    }
+
+    pub(crate) async fn timeout<T>(&self, limit: Duration, future: impl Future<Output = T>) -> Option<T> {
+        until(self.platform().sleep(limit), future).await
+    }
+
+    /// Spawns a task that runs until the agent stops.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        self.engine.spawn(task);
+    }
+
+    /// Flushes a volume that is open on this node, as a host's Flush command does.
+    pub(crate) async fn flush_volume(&self, VolumeId(id): VolumeId) -> Result<(), IoError> {
+        let flushed = self
+            .platform()
+            .run_on(0, move |core| async move { core.gate(id).ok_or(IoError::NotPrimary)?.flush().await });
+        flushed.await.unwrap_or(Err(IoError::NotPrimary))
+    }
+
+    /// Proposes a command and fails if it, or any of its items, is rejected.
+    pub(crate) async fn commit(&self, command: Command) -> Result<(), AgentError> {
+        match self.env.propose(command).await?? {
+            Outcome::Done => Ok(()),
+            Outcome::Items(items) => Ok(items.into_iter().try_for_each(|item| item.map(drop))?),
+        }
+    }
+}

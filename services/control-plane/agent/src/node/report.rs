@@ -1,0 +1,150 @@
+//! Maintains this node's report and submits it to the control plane (CONTROL C15).
+
+use std::cell::{Cell, Ref, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::ids::{self, DeviceId, PoolId, VolumeId};
+use ashlar_control::report::{DeviceReport, MoveReport, NodeReport, REPORT_INTERVAL};
+use ashlar_io::Instant;
+use ashlar_io::sync::Notify;
+use ashlar_volume::Platform;
+use ashlar_volume::status::DeviceStatus;
+
+use crate::environment::Environment;
+use crate::error::AgentError;
+use crate::node::local_node::LocalNode;
+
+/// Minimum time between submissions, which batches a burst of changes.
+const SUBMIT_DELAY: Duration = Duration::from_millis(20);
+
+fn device_report(status: &DeviceStatus) -> Option<(DeviceId, DeviceReport)> {
+    let smart = status.drive.as_ref().and_then(|drive| drive.smart).unwrap_or_default();
+    let report = DeviceReport {
+        warnings: smart.warnings().into_iter().map(str::to_owned).collect(),
+        is_failing: smart.is_failing(),
+        used_bytes: status.used_bytes,
+        free_bytes: status.free_bytes,
+        failure: status.failure.clone(),
+        damaged_shards: status.damaged_shards,
+        moves: status.moves.as_ref().map(|moves| MoveReport {
+            done_bytes: moves.done_bytes,
+            remaining_bytes: moves.remaining_bytes,
+            bytes_per_s: moves.bytes_per_s,
+            blocked: moves.blocked.clone(),
+        }),
+    };
+    Some((DeviceId(status.id.parse().ok()?), report))
+}
+
+/// Owns the report, to which the other parts add their observations.
+pub(crate) struct Reporter<E: Environment> {
+    node: Rc<LocalNode<E>>,
+    report: RefCell<NodeReport>,
+    due: Notify,
+    /// When the polled part of the report was last refreshed.
+    polled_at: Cell<Option<Instant>>,
+}
+
+impl<E: Environment> Reporter<E> {
+    pub(crate) fn new(node: &Rc<LocalNode<E>>) -> Self {
+        let mut report = NodeReport::default();
+        report.summary.instance = Some(node.instance());
+        report.summary.version = env!("CARGO_PKG_VERSION").to_owned();
+        Self {
+            node: Rc::clone(node),
+            report: RefCell::new(report),
+            due: Notify::new(),
+            polled_at: Cell::new(None),
+        }
+    }
+
+    /// Returns the report with all updates so far. The reference must be dropped before the next update or await.
+    pub(crate) fn current(&self) -> Ref<'_, NodeReport> {
+        self.report.borrow()
+    }
+
+    /// Returns why this node cannot decrypt a volume that it has open.
+    pub(crate) fn lock_cause(&self, id: VolumeId) -> Option<String> {
+        self.report.borrow().volumes.get(&id)?.lock_cause.clone()
+    }
+
+    /// Changes the report. It is sent to all members on the next Raft tick.
+    pub(crate) fn update(&self, update: impl FnOnce(&mut NodeReport)) {
+        update(&mut self.report.borrow_mut());
+        self.due.notify_one();
+    }
+
+    /// Changes the report, and leaves the submission to the next periodic one.
+    pub(crate) fn update_lazily(&self, update: impl FnOnce(&mut NodeReport)) {
+        update(&mut self.report.borrow_mut());
+    }
+
+    /// Submits the report whenever it has been updated.
+    pub(crate) async fn submit_updates(self: Rc<Self>) {
+        let platform = self.node.platform();
+        loop {
+            self.due.notified().await;
+            // If polling is stuck on a data core, other updates must not make its old results look fresh.
+            if let Some(polled_at) = self.polled_at.get()
+                && platform.now().since(polled_at) < 2 * REPORT_INTERVAL
+            {
+                self.node.env().submit_report(self.node.id(), self.report.borrow().clone());
+            }
+            platform.sleep(SUBMIT_DELAY).await;
+        }
+    }
+
+    /// Refreshes the observations that are polled.
+    pub(crate) async fn poll(self: Rc<Self>) {
+        let platform = self.node.platform();
+        loop {
+            match self.collect().await {
+                Ok(()) => self.polled_at.set(Some(platform.now())),
+                Err(error) => tracing::debug!(%error, "failed to collect node report"),
+            }
+            platform.tick(REPORT_INTERVAL).await;
+        }
+    }
+
+    async fn collect(&self) -> Result<(), AgentError> {
+        let devices = self.node.engine().device_statuses().await?;
+        let black_holes = self.node.env().black_holes();
+        let mut damaged = BTreeMap::<VolumeId, BTreeSet<PoolId>>::new();
+        for device in &devices {
+            for volume in &device.damaged_volumes {
+                damaged.entry(VolumeId(*volume)).or_default().insert(PoolId(device.pool_id));
+            }
+        }
+        let local = self.node.engine().state()?;
+        let mut missing = BTreeMap::<VolumeId, BTreeSet<_>>::new();
+        for device in local.devices.keys().filter(|device| !self.node.engine().is_attached(**device)) {
+            for (segment, replica) in local.replicas_on(*device) {
+                missing.entry(VolumeId(segment.volume)).or_default().insert(ids::ReplicaId(replica));
+            }
+        }
+        let index_bytes: u64 = devices.iter().map(|device| device.index.full_bytes).sum();
+        let index_percent = index_bytes.saturating_mul(100) / self.node.engine().index_limit_bytes().max(1);
+        self.update(|report| {
+            report.summary.index_percent = index_percent;
+            report.summary.devices = devices.iter().filter_map(device_report).collect();
+            report.replace_field(
+                black_holes,
+                |volume| &volume.black_holes,
+                |volume, new| volume.black_holes = new,
+            );
+            report.replace_field(
+                damaged,
+                |volume| &volume.damaged_pools,
+                |volume, new| volume.damaged_pools = new,
+            );
+            report.replace_field(
+                missing,
+                |volume| &volume.missing_replicas,
+                |volume, new| volume.missing_replicas = new,
+            );
+        });
+        Ok(())
+    }
+}

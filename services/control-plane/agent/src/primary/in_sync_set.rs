@@ -1,0 +1,275 @@
+//! Proposes the in-sync set changes that the data cores request for an open volume (PROTOCOL R2, R3, R15).
+//!
+//! A removal is proposed immediately. An addition is proposed once every core with shards of the segment has resynced
+//! them against the same instance and on the basis of the same in-sync set.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use ashlar_control::apply::Rejection;
+use ashlar_control::command::{Command, InSyncChange};
+use ashlar_control::ids::{self, Instance, VolumeId};
+use ashlar_control::state::Segment;
+use ashlar_io::Bug;
+use ashlar_replication::{InSyncSet, MembershipEpoch, MembershipError, RemovalReason, ReplicaId};
+use ashlar_volume::data_core::{CoreId, MemberChange, MembershipRequest, ShardRoute};
+use ashlar_volume::task::CancelSignal;
+use futures_util::{StreamExt as _, stream};
+use tokio::sync::{mpsc, oneshot};
+use uuid::Uuid;
+
+use crate::environment::{ControlError, Environment};
+use crate::error::AgentError;
+use crate::node::local_node::LocalNode;
+use crate::node::volume_records::{check_incarnation, save_records};
+
+/// Maximum number of queued requests, and of concurrent proposals, per volume.
+const REQUESTS_MAX: usize = 256;
+
+type ChangeResult = Result<InSyncSet, MembershipError>;
+type Reply = oneshot::Sender<ChangeResult>;
+
+pub(crate) fn in_sync_set_of(segment: &Segment) -> InSyncSet {
+    let members = segment.in_sync().map(|replica| ReplicaId(replica.0)).collect();
+    let has_out_of_sync = segment.replicas.values().any(|replica| replica.in_sync.is_none());
+    InSyncSet { epoch: MembershipEpoch(segment.membership_epoch), members, has_out_of_sync }
+}
+
+fn unavailable(error: impl ToString) -> MembershipError {
+    MembershipError::Unavailable(error.to_string())
+}
+
+fn respond(replies: impl IntoIterator<Item = Reply>, result: &ChangeResult) {
+    // A requester may have been canceled.
+    replies.into_iter().for_each(|reply| drop(reply.send(result.clone())));
+}
+
+/// What a core's resync was based on.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Basis {
+    /// The instance of the replica's node.
+    instance: Uuid,
+    epoch: MembershipEpoch,
+}
+
+/// A core's request to add a replica that it has resynced.
+struct Vote {
+    core: CoreId,
+    basis: Basis,
+    reply: Reply,
+}
+
+/// The cores that have resynced a replica and are waiting for the rest.
+struct Ballot {
+    /// Common to all votes.
+    basis: Basis,
+    votes: BTreeMap<CoreId, Reply>,
+}
+
+/// Pending additions by segment and replica.
+#[derive(Default)]
+struct Ballots(BTreeMap<(u32, ReplicaId), Ballot>);
+
+impl Ballots {
+    /// Adds a vote. Returns all replies once `required` cores have voted on the same basis.
+    fn vote(&mut self, segment: u32, replica: ReplicaId, vote: Vote, required: usize) -> Option<Vec<Reply>> {
+        let Vote { core, basis, reply } = vote;
+        let key = (segment, replica);
+        let ballot = self.0.entry(key).or_insert_with(|| Ballot { basis, votes: BTreeMap::new() });
+        let outdated = Err(unavailable("replica node restarted or in-sync set changed"));
+        if std::mem::replace(&mut ballot.basis, basis) != basis {
+            respond(std::mem::take(&mut ballot.votes).into_values(), &outdated);
+        }
+        respond(ballot.votes.insert(core, reply), &outdated);
+        if ballot.votes.len() < required {
+            return None;
+        }
+        Some(self.0.remove(&key)?.votes.into_values().collect())
+    }
+
+    /// Rejects the votes that are based on a set older than `set`.
+    fn invalidate(&mut self, segment: u32, set: &InSyncSet) {
+        let outdated =
+            self.0.extract_if(.., |(index, _), ballot| *index == segment && ballot.basis.epoch < set.epoch);
+        respond(
+            outdated.flat_map(|(_, ballot)| ballot.votes.into_values()),
+            &Err(MembershipError::Stale(set.clone())),
+        );
+    }
+}
+
+/// Keeps a volume's proposer running. Dropping it fails all pending and future requests.
+pub(crate) struct ProposerHandle {
+    requests: mpsc::Sender<MembershipRequest>,
+    /// Determines which cores vote on an addition.
+    route: Rc<RefCell<ShardRoute>>,
+    closed: Rc<CancelSignal>,
+}
+
+impl ProposerHandle {
+    /// Starts the proposer for one primary epoch of a volume.
+    pub(crate) fn start<E: Environment>(
+        node: &Rc<LocalNode<E>>,
+        volume: VolumeId,
+        epoch: u32,
+        route: ShardRoute,
+    ) -> Self {
+        let (requests, mut receiver) = mpsc::channel(REQUESTS_MAX);
+        let closed = Rc::<CancelSignal>::default();
+        let route = Rc::new(RefCell::new(route));
+        let handle = Self { requests, route: Rc::clone(&route), closed: Rc::clone(&closed) };
+        let proposer = Proposer { node: Rc::clone(node), volume, epoch, route, ballots: RefCell::default() };
+        node.spawn(async move {
+            let requests = stream::poll_fn(|context| receiver.poll_recv(context));
+            closed.run(requests.for_each_concurrent(REQUESTS_MAX, |request| proposer.handle(request))).await;
+        });
+        handle
+    }
+
+    pub(crate) fn requests(&self) -> &mpsc::Sender<MembershipRequest> {
+        &self.requests
+    }
+
+    pub(crate) fn set_route(&self, route: ShardRoute) {
+        self.route.replace(route);
+    }
+}
+
+impl Drop for ProposerHandle {
+    fn drop(&mut self) {
+        self.closed.cancel();
+    }
+}
+
+struct Proposer<E: Environment> {
+    node: Rc<LocalNode<E>>,
+    volume: VolumeId,
+    epoch: u32,
+    route: Rc<RefCell<ShardRoute>>,
+    ballots: RefCell<Ballots>,
+}
+
+impl<E: Environment> Proposer<E> {
+    async fn handle(
+        &self,
+        MembershipRequest { segment, expected_epoch, replica, change, reply }: MembershipRequest,
+    ) {
+        let (joins, replies) = match change {
+            MemberChange::Remove(_) => (None, vec![reply]),
+            MemberChange::Add(core, instance) => {
+                let route = self.route.borrow().clone();
+                let voters: BTreeSet<_> =
+                    (0..route.layout.shards()).map(|shard| route.owner(segment, shard)).collect();
+                let required = if self.node.bug(Bug::AddReplicaOnFirstVote) { 1 } else { voters.len() };
+                let vote = Vote { core, basis: Basis { instance, epoch: expected_epoch }, reply };
+                let replies = self.ballots.borrow_mut().vote(segment, replica, vote, required);
+                let Some(replies) = replies else { return };
+                (Some(Instance(instance)), replies)
+            }
+        };
+        let proposal = InSyncChange {
+            segment: ids::SegmentId { volume: self.volume, index: segment },
+            epoch: expected_epoch.0,
+            primary_epoch: self.epoch,
+            replica: ids::ReplicaId(replica.0),
+            joins,
+            is_incomplete: matches!(change, MemberChange::Remove(RemovalReason::Incomplete(_))),
+        };
+        let result = self.propose(proposal).await;
+        tracing::debug!(volume = %self.volume, segment, %replica, ?change, ?result, "proposed in-sync set change");
+        if let Ok(set) | Err(MembershipError::Stale(set)) = &result {
+            self.ballots.borrow_mut().invalidate(segment, set);
+            let id = self.volume.0;
+            let set = set.clone();
+            let broadcast = self.node.engine().on_all_cores(move |core| async move {
+                core.volume(id).map(|volume| volume.apply_set(segment, set))
+            });
+            // Fails only at shutdown.
+            let _ = broadcast.await;
+        }
+        respond(replies, &result);
+    }
+
+    async fn propose(&self, change: InSyncChange) -> ChangeResult {
+        let index = change.segment.index;
+        let replica = ReplicaId(change.replica.0);
+        let identity = self.node.env().identity().ok_or_else(|| unavailable(ControlError::NotInCluster))?;
+        let rejection = match self
+            .node
+            .commit(Command::ChangeInSyncSets { primary: self.node.as_primary(), changes: vec![change] })
+            .await
+        {
+            Ok(()) => None,
+            Err(AgentError::Rejected(rejection)) => Some(rejection),
+            Err(error) => return Err(unavailable(error)),
+        };
+        let versioned = self.node.env().read().await.map_err(unavailable)?;
+        let Some(volume) = versioned.state.volumes.get(&self.volume) else {
+            return Err(match versioned.state.may_be_stale(self.volume, self.node.id()) {
+                true => unavailable("control plane recovery is waiting for node reports"),
+                // The volume was deleted.
+                false => MembershipError::NotPrimary { epoch: self.epoch + 1 },
+            });
+        };
+        let set = in_sync_set_of(
+            volume.segments.get(index as usize).ok_or_else(|| unavailable("segment not found"))?,
+        );
+        // Persist the new set before any write completes without a removed replica. Otherwise a later recovery report
+        // could list that replica as in sync (PROTOCOL R10).
+        save_records(&self.node, &versioned, [self.volume]).await.map_err(unavailable)?;
+        // A restore between the commit and the read has undone the change.
+        check_incarnation(&self.node, identity.incarnation).map_err(unavailable)?;
+        match rejection {
+            // The read may already show a successor's sets, which this primary must not adopt.
+            _ if volume.primary_epoch > self.epoch => {
+                Err(MembershipError::NotPrimary { epoch: volume.primary_epoch })
+            }
+            None => Ok(set),
+            Some(Rejection::StaleEpoch { .. }) => Err(MembershipError::Stale(set)),
+            Some(Rejection::LastInSyncReplica) => Err(MembershipError::LastMember(replica)),
+            // The replica has been removed from the segment.
+            Some(Rejection::NotFound(_)) => Err(MembershipError::NotResynced(replica)),
+            Some(Rejection::NotPrimary(_)) => {
+                Err(MembershipError::NotPrimary { epoch: volume.primary_epoch })
+            }
+            Some(other) => Err(unavailable(other)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Casts one of two required votes. Returns whether it completed the ballot, and the voter's end of the reply.
+    fn vote(
+        ballots: &mut Ballots,
+        core: CoreId,
+        instance: u128,
+        epoch: u64,
+    ) -> (bool, oneshot::Receiver<ChangeResult>) {
+        let (reply, response) = oneshot::channel();
+        let basis = Basis { instance: Uuid::from_u128(instance), epoch: MembershipEpoch(epoch) };
+        (ballots.vote(0, ReplicaId(Uuid::nil()), Vote { core, basis, reply }, 2).is_some(), response)
+    }
+
+    #[test]
+    fn replica_is_added_after_all_cores_vote_on_the_same_basis() {
+        let mut ballots = Ballots::default();
+        let votes = [(0, 1, 5), (0, 1, 5), (1, 2, 5), (0, 2, 6), (1, 2, 6)];
+        let completed = votes.map(|(core, instance, epoch)| vote(&mut ballots, core, instance, epoch).0);
+        assert_eq!(completed, [false, false, false, false, true]);
+    }
+
+    #[test]
+    fn newer_set_invalidates_pending_votes() {
+        let mut ballots = Ballots::default();
+        let (_, mut response) = vote(&mut ballots, 0, 1, 5);
+        let set =
+            InSyncSet { epoch: MembershipEpoch(6), members: Default::default(), has_out_of_sync: false };
+        ballots.invalidate(0, &set);
+        assert_eq!(response.try_recv(), Ok(Err(MembershipError::Stale(set))));
+        assert!(!vote(&mut ballots, 1, 1, 5).0);
+    }
+}

@@ -1,0 +1,279 @@
+//! Handles the effect of missing devices on volumes (PROTOCOL R4).
+//!
+//! Remote replicas with shards on a missing device are evicted from the in-sync set. A write would detect this
+//! immediately; the check here covers idle volumes. A volume whose last in-sync replica is on a missing device is not
+//! assigned to this node again until a device or node returns.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ashlar_control::ids::{DeviceId, NodeId, PoolId, VolumeId};
+use ashlar_control::state::{PrimaryChangeCause, Segment, State, Volume};
+use ashlar_replication::ReplicaId;
+use ashlar_volume::ShardCores;
+use ashlar_volume::data_core::Eviction;
+
+use crate::environment::{Environment, OpenScope, RemoteReplicas};
+use crate::error::AgentError;
+use crate::node::local_node::LocalNode;
+use crate::primary::open_volume::OpenVolume;
+use crate::primary::unwritten::UnwrittenSegments;
+use crate::replicas::locator::{Locations, ReplicaLocator};
+
+/// Unavailable devices and pools on other nodes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct MissingStorage {
+    /// Missing devices on nodes that are up.
+    devices: BTreeMap<DeviceId, (PoolId, NodeId)>,
+    /// Pools on nodes that are down.
+    pools: BTreeSet<PoolId>,
+}
+
+impl MissingStorage {
+    pub(crate) fn from_state(state: &State, local: NodeId) -> Self {
+        let pools = state.pools.iter().filter(|(_, pool)| pool.node != local && state.is_down(pool.node));
+        let devices =
+            state.devices.iter().filter(|(_, device)| device.is_missing).filter_map(|(id, device)| {
+                let node =
+                    state.node_of(device.pool).filter(|node| *node != local && !state.is_down(*node))?;
+                Some((*id, (device.pool, node)))
+            });
+        Self { devices: devices.collect(), pools: pools.map(|(id, _)| *id).collect() }
+    }
+
+    /// Returns whether the volume has an out-of-sync replica on a node that is up, other than the `avoided` ones.
+    pub(crate) fn can_resync(&self, volume: &Volume, avoided: &BTreeSet<ReplicaId>) -> bool {
+        let mut replicas = volume.segments.iter().flat_map(|segment| &segment.replicas);
+        replicas.any(|(id, replica)| {
+            replica.in_sync.is_none()
+                && !self.pools.contains(&replica.pool)
+                && !avoided.contains(&ReplicaId(id.0))
+        })
+    }
+}
+
+/// Returns the in-sync replicas in `pool` that have shards missing from `stored`.
+fn incomplete_replicas(volume: &Volume, pool: PoolId, stored: &ShardCores) -> Vec<Eviction> {
+    let mut evictions = Vec::new();
+    for (index, segment) in (0..).zip(&volume.segments) {
+        let in_pool =
+            segment.replicas.iter().filter(|(_, replica)| replica.pool == pool && replica.in_sync.is_some());
+        for (id, _) in in_pool {
+            let replica = ReplicaId(id.0);
+            let is_missing = |shard: &u32| !stored.contains_key(&(index, replica, *shard));
+            let shards: Vec<u32> = (0..volume.shards).filter(is_missing).collect();
+            if !shards.is_empty() {
+                let reason = "a device is missing on the replica's node".to_owned();
+                evictions.push(Eviction { segment: index, replica, shards, reason });
+            }
+        }
+    }
+    evictions
+}
+
+/// Returns whether some segment has only in-sync replicas that lack shards or are on nodes that are down. The cluster
+/// state cannot answer this: it knows which pools have missing devices, but not which replicas use those devices.
+fn lacks_shards(state: &State, volume: &Volume, locations: &Locations) -> bool {
+    (0..).zip(&volume.segments).any(|(index, segment)| {
+        segment.replicas.iter().filter(|(_, replica)| replica.in_sync.is_some()).all(|(id, replica)| {
+            let is_located = |shard| locations.shards.contains_key(&(index, ReplicaId(id.0), shard));
+            let is_certain = |node| locations.nodes.contains_key(&node) || state.is_down(node);
+            !(0..volume.shards).all(is_located)
+                && !locations.unwritten.contains_key(&ReplicaId(id.0))
+                && state.node_of(replica.pool).is_none_or(is_certain)
+        })
+    })
+}
+
+/// Determines why a volume failed on this node. Returns `None` if it depends on a local device that has not been
+/// reported missing yet. No other node could open it either, so the resignation can wait for that report.
+pub(super) async fn resignation_cause<E: Environment>(
+    node: &LocalNode<E>,
+    locator: &ReplicaLocator<E>,
+    id: VolumeId,
+    volume: &Volume,
+) -> Result<Option<PrimaryChangeCause>, AgentError> {
+    let state = node.env().read_local().await?.state;
+    if state.is_blocked_by_missing_device(volume) {
+        let located = locator.locate_replicas(id, volume).await;
+        let is_blocked = located.is_ok_and(|locations| lacks_shards(&state, volume, &locations));
+        return Ok(Some(if is_blocked {
+            PrimaryChangeCause::DeviceMissing
+        } else {
+            PrimaryChangeCause::Failed
+        }));
+    }
+    let local = node.engine().state()?;
+    let stored = local.replicas.get(&id.0).into_iter().flatten().flatten();
+    let incomplete =
+        stored.filter(|replica| !replica.devices.iter().all(|device| node.engine().is_attached(*device)));
+    let incomplete: BTreeSet<_> = incomplete.map(|replica| replica.id).collect();
+    let is_unavailable = |segment: &Segment| segment.in_sync().all(|replica| incomplete.contains(&replica.0));
+    Ok((!volume.segments.iter().any(is_unavailable)).then_some(PrimaryChangeCause::Failed))
+}
+
+/// The missing remote devices, as far as one open volume is concerned.
+#[derive(Default)]
+pub(super) struct MissingDevices {
+    /// Those whose effect on the volume has been handled.
+    handled: BTreeSet<DeviceId>,
+}
+
+impl MissingDevices {
+    /// Evicts the replicas that have shards on missing remote devices. Returns false if a node could not be queried.
+    pub(super) async fn evict_incomplete<E: Environment>(
+        &mut self,
+        locator: &ReplicaLocator<E>,
+        primary: &OpenVolume<E>,
+        unwritten: &UnwrittenSegments<E>,
+        state: &State,
+        missing: &MissingStorage,
+    ) -> Result<bool, AgentError> {
+        let mut all_checked = true;
+        self.handled.retain(|device| missing.devices.contains_key(device));
+        for (device, (pool, node)) in &missing.devices {
+            if self.handled.contains(device) || !primary.spec().pools().contains(pool) {
+                continue;
+            }
+            let Some(RemoteReplicas { opened, .. }) =
+                locator.open_remote(state, *node, primary.id(), OpenScope::Assigned).await
+            else {
+                all_checked = false;
+                continue;
+            };
+            let mut evictions = incomplete_replicas(primary.spec(), *pool, &opened.shards);
+            evictions.retain(|eviction| !unwritten.contains(eviction.segment));
+            primary.evict(Vec::new(), evictions).await?;
+            self.handled.insert(*device);
+        }
+        Ok(all_checked)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_control::state::{BlockSize, FailureDomain, List, Replica};
+    use ashlar_control::{Command, Entry, apply, ids};
+
+    use super::*;
+    use ashlar_volume::data_core::ReplicaLocation;
+    use uuid::Uuid;
+
+    #[test]
+    fn volume_is_blocked_only_if_its_own_shards_are_missing() {
+        let id = Uuid::from_u128(1);
+        let mut segments = List::default();
+        segments.push(Segment {
+            membership_epoch: 1,
+            replicas: [(ids::ReplicaId(id), replica(1, true))].into(),
+            history: Default::default(),
+        });
+        let state = State::new(Uuid::nil());
+        let volume = volume(segments);
+        let mut locations = Locations::default();
+        for shard in 0..volume.shards {
+            assert!(lacks_shards(&state, &volume, &locations));
+            locations.shards.insert((0, ReplicaId(id), shard), ReplicaLocation::Local(0));
+        }
+        assert!(!lacks_shards(&state, &volume, &locations));
+    }
+
+    fn replica(pool: u128, is_in_sync: bool) -> Replica {
+        Replica {
+            pool: PoolId(Uuid::from_u128(pool)),
+            in_sync: is_in_sync.then_some(ids::Instance(Uuid::from_u128(9))),
+            is_blank: false,
+        }
+    }
+
+    fn volume(segments: List<Segment>) -> Volume {
+        Volume {
+            name: "db".to_owned(),
+            bytes: 2,
+            segment_bytes: 1,
+            shards: 3,
+            replica_count: 2,
+            domain: FailureDomain::Node,
+            class: None,
+            block_size: BlockSize::default(),
+            encryption: None,
+            preferred_topology: BTreeMap::new(),
+            resync_limit: None,
+            io_limits: Default::default(),
+            hosts: BTreeSet::new(),
+            read_only_hosts: BTreeSet::new(),
+            revoking_hosts: BTreeSet::new(),
+            keyed_hosts: BTreeMap::new(),
+            required_security: BTreeSet::new(),
+            labels: BTreeMap::new(),
+            format: None,
+            primary_epoch: 1,
+            primary: None,
+            blocked_nodes: BTreeSet::new(),
+            reservations: Default::default(),
+            integrity: Default::default(),
+            history: Default::default(),
+            segments,
+        }
+    }
+
+    #[test]
+    fn no_resync_while_replica_node_is_down() {
+        let id = Uuid::from_u128;
+        let mut state = State::new(Uuid::nil());
+        let mut execute = |command| {
+            apply(&mut state, &Entry { now_ms: 0, request: None, command }).expect("apply command");
+            state.clone()
+        };
+        for number in [1, 2] {
+            let node = NodeId(id(number));
+            let pool = PoolId(id(number));
+            execute(Command::RegisterNode {
+                node,
+                name: format!("n{number}"),
+                instance: ids::Instance(id(number)),
+                member: ids::MemberId(1),
+                addresses: Vec::new(),
+                topology: BTreeMap::new(),
+            });
+            let name = "fast".to_owned();
+            let class = "nvme".to_owned();
+            let capacity_bytes = 1 << 30;
+            execute(Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false });
+        }
+        let mut segments = List::default();
+        let replicas = [(1, true), (2, false)]
+            .map(|(pool, is_in_sync)| (ids::ReplicaId(id(pool)), replica(pool, is_in_sync)));
+        segments.push(Segment {
+            membership_epoch: 1,
+            replicas: replicas.into(),
+            history: Default::default(),
+        });
+        let volume = volume(segments);
+        for is_down in [true, false] {
+            let state = execute(Command::SetNodeDown { node: NodeId(id(2)), is_down });
+            assert_eq!(
+                MissingStorage::from_state(&state, NodeId(id(1))).can_resync(&volume, &BTreeSet::new()),
+                !is_down
+            );
+        }
+    }
+
+    #[test]
+    fn only_in_sync_replicas_with_missing_shards_are_evicted() {
+        let id = Uuid::from_u128;
+        let mut segments = List::default();
+        for (first, in_sync) in [(10, true), (20, false)] {
+            let replicas = [(first, replica(1, in_sync)), (first + 1, replica(2, true))];
+            let replicas = replicas.map(|(number, replica)| (ids::ReplicaId(id(number)), replica)).into();
+            segments.push(Segment { membership_epoch: 1, replicas, history: Default::default() });
+        }
+        let volume = volume(segments);
+        let stored = ShardCores::from([((0, ReplicaId(id(10)), 1), 0)]);
+        let evictions = incomplete_replicas(&volume, PoolId(id(1)), &stored);
+        let evictions: Vec<_> = evictions
+            .iter()
+            .map(|eviction| (eviction.segment, eviction.replica, &eviction.shards[..]))
+            .collect();
+        assert_eq!(evictions, [(0, ReplicaId(id(10)), &[0, 2][..])]);
+    }
+}

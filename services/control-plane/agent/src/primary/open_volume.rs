@@ -1,0 +1,251 @@
+//! A volume on the data cores of its primary, during one epoch.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use ashlar_control::apply::Rejection;
+use ashlar_control::command::{Command, PrimaryChange};
+use ashlar_control::ids::{self, Instance, VolumeId};
+use ashlar_control::state::{PrimaryChangeCause, State, Volume};
+use ashlar_control::takeover::ReachedReplicas;
+use ashlar_io::Bug;
+use ashlar_replication::{InSyncSet, ReplicaId};
+use ashlar_store::qos::TokenBucket;
+use ashlar_volume::data_core::{CoreId, Eviction, MembershipRequest, ShardPlan, ShardRoute};
+use ashlar_volume::{Platform, RateLimit};
+use futures_util::future::join_all;
+use tokio::sync::mpsc;
+
+use crate::environment::Environment;
+use crate::error::AgentError;
+use crate::node::local_node::LocalNode;
+use crate::primary::in_sync_set::{ProposerHandle, in_sync_set_of};
+use crate::primary::shard_owners::set_owners;
+
+/// Returns the replicas for which one instance accepted the fence on all `shards` shards (PROTOCOL R4).
+fn fully_fenced(fenced: impl Iterator<Item = (u32, ReplicaId, uuid::Uuid)>, shards: u32) -> ReachedReplicas {
+    let mut counts = BTreeMap::<_, u32>::new();
+    fenced.for_each(|key| *counts.entry(key).or_default() += 1);
+    counts.retain(|_, count| *count == shards);
+    counts
+        .into_keys()
+        .map(|(segment, id, instance)| ((segment, ids::ReplicaId(id.0)), Instance(instance)))
+        .collect()
+}
+
+/// Requests a new primary epoch. Succeeds as well if the epoch has already changed, since the dispatcher is about to
+/// deliver that.
+pub(crate) async fn change_primary<E: Environment>(
+    node: &LocalNode<E>,
+    change: PrimaryChange,
+) -> Result<(), AgentError> {
+    match node.commit(Command::ChangePrimaries { moves: vec![change] }).await {
+        Err(AgentError::Rejected(Rejection::StaleEpoch { .. })) => Ok(()),
+        result => result,
+    }
+}
+
+/// Exists from the start of a takeover until [`OpenVolume::close`].
+pub(crate) struct OpenVolume<E: Environment> {
+    node: Rc<LocalNode<E>>,
+    id: VolumeId,
+    epoch: u32,
+    route: ShardRoute,
+    /// The description that was last applied. Its size and its primary epoch never change.
+    spec: Rc<Volume>,
+    proposer: ProposerHandle,
+}
+
+impl<E: Environment> OpenVolume<E> {
+    /// Starts the proposer for the current epoch of `volume`.
+    pub(crate) fn new(node: &Rc<LocalNode<E>>, id: VolumeId, volume: &Rc<Volume>, route: ShardRoute) -> Self {
+        let epoch = volume.primary_epoch;
+        let proposer = ProposerHandle::start(node, id, epoch, route.clone());
+        Self { node: Rc::clone(node), id, epoch, route, spec: Rc::clone(volume), proposer }
+    }
+
+    pub(crate) fn id(&self) -> VolumeId {
+        self.id
+    }
+
+    pub(crate) fn epoch(&self) -> u32 {
+        self.epoch
+    }
+
+    pub(crate) fn route(&self) -> &ShardRoute {
+        &self.route
+    }
+
+    pub(crate) fn spec(&self) -> &Volume {
+        &self.spec
+    }
+
+    /// Returns the queue of requests to change an in-sync set.
+    pub(crate) fn membership_requests(&self) -> &mpsc::Sender<MembershipRequest> {
+        self.proposer.requests()
+    }
+
+    /// Returns the volume's record in `state`. Fails if the volume is gone or has another primary epoch.
+    pub(crate) fn record_in<'a>(&self, state: &'a State) -> Result<&'a Volume, AgentError> {
+        let volume = state.volumes.get(&self.id).ok_or(AgentError::VolumeNotFound)?;
+        if volume.primary_epoch == self.epoch { Ok(volume) } else { Err(AgentError::Superseded) }
+    }
+
+    /// Fences the replicas of the shards in `plans` with this epoch. Returns those that have accepted it on all shards.
+    pub(crate) async fn fence(
+        &self,
+        plans: BTreeMap<CoreId, Vec<ShardPlan>>,
+    ) -> Result<ReachedReplicas, AgentError> {
+        let id = self.id.0;
+        let epoch = self.epoch;
+        let calls = plans.into_iter().map(|(core, plans)| {
+            self.node.platform().run_on(core, move |core| async move { core.fence(id, epoch, plans).await })
+        });
+        let mut fenced = Vec::new();
+        for result in join_all(calls).await {
+            fenced.extend(result??);
+        }
+        let mut reached = fully_fenced(fenced.into_iter(), self.spec.shards);
+        if self.node.bug(Bug::RejoinSilently) {
+            for ((segment, replica), instance) in &mut reached {
+                let recorded = self
+                    .spec
+                    .segments
+                    .get(*segment as usize)
+                    .and_then(|segment| segment.replicas.get(replica));
+                *instance = recorded.and_then(|replica| replica.in_sync).unwrap_or(*instance);
+            }
+        }
+        Ok(reached)
+    }
+
+    /// Routes host I/O to the owners of shards that have just been opened.
+    pub(crate) async fn add_owners(
+        &mut self,
+        plans: &BTreeMap<CoreId, Vec<ShardPlan>>,
+    ) -> Result<(), AgentError> {
+        set_owners(&mut self.route, plans);
+        self.proposer.set_route(self.route.clone());
+        let id = self.id;
+        let route = self.route.clone();
+        self.node
+            .engine()
+            .on_all_cores(move |core| async move { core.gate(id.0).map(|gate| gate.update_route(route)) })
+            .await?;
+        Ok(())
+    }
+
+    /// Applies a new description of the same size: evicts removed replicas and updates the limits.
+    pub(crate) async fn apply(&mut self, volume: &Rc<Volume>) -> Result<(), AgentError> {
+        debug_assert_eq!(volume.primary_epoch, self.epoch, "a new epoch closes the volume");
+        debug_assert_eq!(volume.bytes, self.spec.bytes, "a resize reopens the volume");
+        let before = std::mem::replace(&mut self.spec, Rc::clone(volume));
+        let mut evictions = Vec::new();
+        let mut sets = Vec::new();
+        for (segment, (before, after)) in (0..).zip(before.segments.iter().zip(&volume.segments)) {
+            for removed in before.replicas.keys().filter(|replica| !after.replicas.contains_key(replica)) {
+                let shards = (0..volume.shards).collect();
+                let reason = "replica was removed by the control plane".to_owned();
+                evictions.push(Eviction { segment, replica: ReplicaId(removed.0), shards, reason });
+                sets.push((segment, in_sync_set_of(after)));
+            }
+        }
+        self.evict(sets, evictions).await?;
+        if before.io_limits != volume.io_limits {
+            self.apply_io_limits().await?;
+        }
+        if before.resync_limit != volume.resync_limit {
+            self.apply_resync_limit().await?;
+        }
+        Ok(())
+    }
+
+    /// Applies `sets` and starts evicting replicas on all cores. Does not wait, because an eviction needs a quorum.
+    pub(crate) async fn evict(
+        &self,
+        sets: Vec<(u32, InSyncSet)>,
+        evictions: Vec<Eviction>,
+    ) -> Result<(), AgentError> {
+        let id = self.id.0;
+        if !evictions.is_empty() {
+            let started = self.node.engine().on_all_cores(move |core| async move {
+                let Some(volume) = core.volume(id) else { return };
+                sets.into_iter().for_each(|(segment, set)| volume.apply_set(segment, set));
+                volume.start_evictions(evictions);
+            });
+            started.await?;
+        }
+        Ok(())
+    }
+
+    /// Applies the volume's limits on host I/O.
+    pub(crate) async fn apply_io_limits(&self) -> Result<(), AgentError> {
+        let limits = self.spec.io_limits;
+        let commands = RateLimit { per_s: limits.iops, burst: limits.burst_ios };
+        let bytes = RateLimit { per_s: limits.bytes_per_s, burst: limits.burst_bytes };
+        Ok(self.node.engine().configure_qos(self.id.0, commands, bytes).await?)
+    }
+
+    /// Applies the volume's resync rate limit, which all cores share.
+    pub(crate) async fn apply_resync_limit(&self) -> Result<(), AgentError> {
+        let id = self.id.0;
+        let limit = self.spec.resync_limit.map(|limit| TokenBucket::from(limit.get()));
+        self.node
+            .engine()
+            .on_all_cores(
+                move |core| async move { core.volume(id).map(|volume| volume.set_resync_limit(limit)) },
+            )
+            .await?;
+        Ok(())
+    }
+
+    /// Requests a new epoch for this node, in which the volume is closed and taken over again.
+    pub(crate) async fn request_reopen(&self) -> Result<(), AgentError> {
+        let primary = Some(self.node.as_primary());
+        let cause = PrimaryChangeCause::Requested;
+        change_primary(&self.node, PrimaryChange { volume: self.id, epoch: self.epoch, primary, cause }).await
+    }
+
+    /// Returns false if the volume has lost its last in-sync device or has been fenced on any core.
+    pub(crate) async fn is_active(&self) -> Result<bool, AgentError> {
+        let id = self.id;
+        let cores = self.node.engine().on_all_cores(move |core| async move {
+            core.volume(id.0).is_some_and(|volume| !volume.needs_takeover())
+        });
+        Ok(!cores.await?.contains(&false))
+    }
+
+    /// Redirects hosts to other paths, drains in-flight I/O and releases the volume's leases.
+    pub(crate) async fn close(self) -> Result<(), AgentError> {
+        let id = self.id.0;
+        let epoch = self.epoch;
+        // Fails the writes that are waiting for an in-sync set change.
+        drop(self.proposer);
+        self.node.engine().on_all_cores(move |core| async move { core.close(id).await }).await?;
+        // A release from one core applies to the whole node, so all cores must have stopped I/O first.
+        self.node
+            .engine()
+            .on_all_cores(move |core| async move { core.release_leases(id, epoch).await })
+            .await?;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn replica_is_reached_only_if_one_instance_has_all_shards() {
+        let id = Uuid::from_u128;
+        // Replica 1 is complete, 2 has a shard on a missing device, and 3 restarted between two requests.
+        let fenced = [(1, 7), (1, 7), (2, 7), (3, 7), (3, 8)]
+            .map(|(replica, instance)| (0, ReplicaId(id(replica)), id(instance)));
+        assert_eq!(
+            fully_fenced(fenced.into_iter(), 2),
+            [((0, ids::ReplicaId(id(1))), Instance(id(7)))].into()
+        );
+    }
+}

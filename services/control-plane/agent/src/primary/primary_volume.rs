@@ -1,0 +1,124 @@
+//! Keeps an open volume in line with the control plane, and repairs its redundancy.
+//!
+//! An open volume's segments and shards are fixed. After a resize, the primary therefore reopens it in a new epoch and
+//! only then announces the new size to hosts. Other nodes announce it immediately, because their paths are inaccessible.
+
+use std::rc::Rc;
+
+use ashlar_control::state::{State, Volume};
+use ashlar_io::Bug;
+
+use crate::environment::Environment;
+use crate::error::AgentError;
+use crate::node::local_node::LocalNode;
+use crate::node::report::Reporter;
+use crate::primary::missing_devices::{MissingDevices, MissingStorage};
+use crate::primary::open_volume::OpenVolume;
+use crate::primary::resync::start_resyncs;
+use crate::primary::slow_replicas::avoid_slow_replicas;
+use crate::primary::unwritten::UnwrittenSegments;
+use crate::replicas::locator::ReplicaLocator;
+use crate::state::slow_pools::SlowPools;
+
+/// Result of a successful pass over an open volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Convergence {
+    Converged,
+    /// A resize, a resync or an eviction needs polling.
+    Pending,
+}
+
+/// A volume that this node has taken over.
+pub(crate) struct PrimaryVolume<E: Environment> {
+    node: Rc<LocalNode<E>>,
+    locator: Rc<ReplicaLocator<E>>,
+    open: OpenVolume<E>,
+    unwritten: UnwrittenSegments<E>,
+    missing_devices: MissingDevices,
+}
+
+impl<E: Environment> PrimaryVolume<E> {
+    pub(super) fn new(
+        node: &Rc<LocalNode<E>>,
+        locator: &Rc<ReplicaLocator<E>>,
+        open: OpenVolume<E>,
+        unwritten: UnwrittenSegments<E>,
+    ) -> Self {
+        Self {
+            node: Rc::clone(node),
+            locator: Rc::clone(locator),
+            open,
+            unwritten,
+            missing_devices: MissingDevices::default(),
+        }
+    }
+
+    pub(crate) fn epoch(&self) -> u32 {
+        self.open.epoch()
+    }
+
+    /// Returns the size with which the volume was opened.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.open.spec().bytes
+    }
+
+    /// See [`OpenVolume::is_active`].
+    pub(crate) async fn is_active(&self) -> Result<bool, AgentError> {
+        self.open.is_active().await
+    }
+
+    /// Applies the record `volume`, which is from this epoch, and takes the next steps in repairing the redundancy.
+    pub(crate) async fn maintain(
+        &mut self,
+        volume: &Rc<Volume>,
+        state: &State,
+        slow: &SlowPools,
+        reporter: &Reporter<E>,
+    ) -> Result<Convergence, AgentError> {
+        let Self { node, locator, open, unwritten, missing_devices } = self;
+        if open.spec().bytes != volume.bytes {
+            if !node.bug(Bug::AgentIgnoresResize) {
+                open.request_reopen().await?;
+            }
+            return Ok(Convergence::Pending);
+        }
+        open.apply(volume).await?;
+        unwritten.refresh(volume);
+        reporter
+            .update(|report| report.update_volume(open.id(), |volume| volume.unwritten = unwritten.ranges()));
+        // A failure here must not hold up the written segments.
+        let are_sets_current = unwritten.reconcile(open, state).await;
+        let missing = MissingStorage::from_state(state, node.id());
+        let all_checked = missing_devices.evict_incomplete(locator, open, unwritten, state, &missing).await?;
+        let avoided = avoid_slow_replicas(node, locator, open, unwritten, state, slow).await?;
+        let can_resync = missing.can_resync(volume, &avoided);
+        if can_resync {
+            start_resyncs(node, locator, open, unwritten, &avoided).await?;
+        }
+        if are_sets_current? && all_checked && !can_resync && avoided.is_empty() {
+            Ok(Convergence::Converged)
+        } else {
+            Ok(Convergence::Pending)
+        }
+    }
+
+    /// Returns whether a write or a resync is waiting for a segment to open.
+    pub(crate) fn has_wanted_segments(&self) -> bool {
+        self.unwritten.has_waiters()
+    }
+
+    /// Waits until a data core reports the first write to a segment. Cancel safe.
+    pub(crate) async fn wait_for_first_write(&mut self) {
+        self.unwritten.wait_for_write().await;
+    }
+
+    /// See [`UnwrittenSegments::open_wanted`].
+    pub(crate) async fn open_wanted_segments(&mut self, state: &State) -> Result<(), AgentError> {
+        self.unwritten.open_wanted(&mut self.open, state).await
+    }
+
+    /// See [`OpenVolume::close`].
+    pub(crate) async fn close(self) -> Result<(), AgentError> {
+        self.open.close().await
+    }
+}

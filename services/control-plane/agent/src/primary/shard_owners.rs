@@ -1,0 +1,62 @@
+//! Assigns the shards of a volume to the cores of its primary (PROTOCOL M3).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use ashlar_control::ids::{self, VolumeId};
+use ashlar_control::state::Segment;
+use ashlar_replication::{Layout, ReplicaId};
+use ashlar_volume::data_core::{CoreId, ReplicaLocation, ShardPlan, ShardRoute};
+
+use crate::replicas::locator::Locations;
+
+/// Returns each owner core's shards of `segments` (PROTOCOL M3).
+///
+/// Of the cores that run a shard's local replicas, or of all cores if it has none, the one that owns the fewest shards
+/// so far is chosen. Ties start at a core that depends on the volume, so that small volumes use different cores.
+pub(crate) fn assign_shards<'a>(
+    id: VolumeId,
+    layout: Layout,
+    segments: impl Iterator<Item = (u32, &'a Segment)>,
+    locations: &Locations,
+    cores: CoreId,
+) -> BTreeMap<CoreId, Vec<ShardPlan>> {
+    let mut plans = BTreeMap::<_, Vec<_>>::new();
+    let first = (id.0.as_u128() % u128::from(cores)) as CoreId;
+    for (index, segment) in segments {
+        for shard in 0..layout.shards() {
+            let locate = |id: ids::ReplicaId| {
+                Some((ReplicaId(id.0), *locations.shards.get(&(index, ReplicaId(id.0), shard))?))
+            };
+            let local = segment.replicas.keys().filter_map(|id| match locate(*id)? {
+                (_, ReplicaLocation::Local(core)) => Some(core),
+                (_, ReplicaLocation::Remote(_)) => None,
+            });
+            let rank = |core: &CoreId| (plans.get(core).map_or(0, Vec::len), core.wrapping_sub(first));
+            let core = local.min_by_key(rank).or_else(|| (0..cores).min_by_key(rank)).unwrap_or(first);
+            let replicas = segment.in_sync().filter_map(locate).collect();
+            plans.entry(core).or_default().push(ShardPlan { segment: index, shard, replicas });
+        }
+    }
+    plans
+}
+
+/// Routes the shards in `plans` to their owners.
+pub(crate) fn set_owners(route: &mut ShardRoute, plans: &BTreeMap<CoreId, Vec<ShardPlan>>) {
+    let owners = Arc::make_mut(&mut route.cores);
+    for (core, plans) in plans {
+        plans.iter().for_each(|plan| owners[route.layout.shard_position(plan.segment, plan.shard)] = *core);
+    }
+}
+
+/// Routes the shards in `plans` to their owners, and those of unwritten segments like the shards of segment 0.
+pub(crate) fn initial_route(layout: Layout, plans: &BTreeMap<CoreId, Vec<ShardPlan>>) -> ShardRoute {
+    let mut first = vec![0; layout.shards() as usize];
+    for (core, plans) in plans {
+        plans.iter().filter(|plan| plan.segment == 0).for_each(|plan| first[plan.shard as usize] = *core);
+    }
+    let mut route = ShardRoute::new(layout, first.clone());
+    route.cores = first.repeat(layout.segments() as usize).into();
+    set_owners(&mut route, plans);
+    route
+}

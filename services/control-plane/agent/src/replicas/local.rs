@@ -1,0 +1,146 @@
+//! Opens this node's replicas for a primary.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::ids::{PoolId, SegmentId, VolumeId};
+use ashlar_control::state::{State, Volume};
+use ashlar_volume::{Assignment, Clones, OpenedReplicas};
+use tokio::sync::RwLock;
+use uuid::Uuid;
+
+use crate::conversions::layout;
+use crate::environment::{Environment, OpenScope};
+use crate::error::AgentError;
+use crate::node::local_node::LocalNode;
+use crate::node::volume_records::enter_cluster;
+use crate::state::volume_table::VolumeTable;
+
+/// How long to wait for a new volume to appear in the local cluster state, which can lag behind the primary's.
+const STATE_LAG_MAX: Duration = Duration::from_millis(500);
+
+/// Returns the clones of each replica of a volume that has any, including clones that await adoption.
+pub(crate) fn clones_by_replica(state: &State, id: VolumeId) -> BTreeMap<Uuid, Clones> {
+    let mut by_replica = BTreeMap::<_, Clones>::new();
+    let Some(source) = state.volumes.get(&id).filter(|source| !source.history.snapshots.is_empty()) else {
+        return by_replica;
+    };
+    for (clone, volume) in state.clones() {
+        let pairs = volume.segments.iter().zip(&source.segments);
+        for (own, source) in
+            pairs.filter(|(own, _)| own.history.ancestors.iter().any(|item| item.volume == id))
+        {
+            for replica in own.replicas.values() {
+                let Some((inherited, _)) = source.replica_in(replica.pool) else { continue };
+                let clones = by_replica.entry(inherited.0).or_default();
+                clones.volumes.push(clone.0);
+                clones.in_sync = clones.in_sync.or(replica.in_sync.map(|_| clone.0));
+            }
+        }
+    }
+    by_replica
+}
+
+/// Returns the local devices that must not receive shards.
+pub(crate) fn excluded_devices<E: Environment>(
+    node: &LocalNode<E>,
+    state: &State,
+) -> Result<BTreeSet<Uuid>, AgentError> {
+    // If the whole pool is draining, a replica that was placed before the drain must still be created.
+    let has_alternative = |pool| {
+        state
+            .devices
+            .values()
+            .any(|other| other.pool == pool && other.draining.is_none() && !other.is_missing)
+    };
+    let draining =
+        state.devices.iter().filter(|(_, device)| device.draining.is_some() && has_alternative(device.pool));
+    // Until a volatile cache is registered, the control plane would trust the device after a power failure.
+    let local = node.engine().state()?;
+    let unannounced = local.devices.iter().filter(|(_, device)| {
+        device.is_volatile && state.pools.get(&PoolId(device.pool)).is_some_and(|pool| !pool.is_volatile)
+    });
+    Ok(draining.map(|(id, _)| id.0).chain(unannounced.map(|(id, _)| *id)).collect())
+}
+
+pub(crate) struct LocalReplicas<E: Environment> {
+    node: Rc<LocalNode<E>>,
+    volumes: Rc<VolumeTable>,
+    /// Read-locked while replicas are being opened. Taking the write lock waits for those opens.
+    open_barrier: RwLock<()>,
+}
+
+impl<E: Environment> LocalReplicas<E> {
+    pub(crate) fn new(node: &Rc<LocalNode<E>>, volumes: &Rc<VolumeTable>) -> Self {
+        Self { node: Rc::clone(node), volumes: Rc::clone(volumes), open_barrier: RwLock::default() }
+    }
+
+    /// Waits for the opens that are in progress, which may have read an older cluster state than the caller.
+    pub(crate) async fn wait_for_opens(&self) {
+        drop(self.open_barrier.write().await);
+    }
+
+    /// Implements [`crate::Agent::open_replicas`].
+    pub(crate) async fn open(&self, id: VolumeId, scope: OpenScope) -> Result<OpenedReplicas, AgentError> {
+        let OpenScope::Listed(replicas) = scope else { return self.open_assigned(id).await };
+        // During a control plane recovery, only the volume's task has its description.
+        let current = self
+            .node
+            .env()
+            .read_local()
+            .await
+            .ok()
+            .and_then(|versioned| versioned.state.volumes.get(&id).map(layout));
+        let known = current.or_else(|| self.volumes.get(id)?.desired().as_deref().map(layout));
+        let shards = self
+            .node
+            .engine()
+            .create_shards((id.0, known.ok_or(AgentError::VolumeNotFound)??), &replicas)
+            .await?;
+        Ok(OpenedReplicas { shards, unwritten: BTreeSet::new() })
+    }
+
+    async fn open_assigned(&self, id: VolumeId) -> Result<OpenedReplicas, AgentError> {
+        // Lock before reading the assignment, so that garbage collection cannot miss this open.
+        let _barrier = self.open_barrier.read().await;
+        let mut versioned = self.node.env().read_local().await?;
+        let appeared = async {
+            while !versioned.state.volumes.contains_key(&id) {
+                versioned = self.node.env().wait_for_change(Some(versioned.revision)).await;
+            }
+        };
+        self.node.timeout(STATE_LAG_MAX, appeared).await;
+        let state = versioned.state;
+        let volume = state.volumes.get(&id).ok_or(AgentError::VolumeNotFound)?;
+        enter_cluster(&self.node, state.cluster).await?;
+        if !volume.history.is_plain() {
+            self.node.engine().enable_layers().await?;
+        }
+        Ok(self.node.engine().open_replicas(id.0, self.assignment(&state, id, volume)?).await?)
+    }
+
+    fn assignment(&self, state: &State, id: VolumeId, volume: &Volume) -> Result<Assignment, AgentError> {
+        debug_assert!(self.open_barrier.try_write().is_err(), "an assignment is read under the open barrier");
+        let mut pools = self.node.pools()?;
+        pools.retain(|pool| state.node_of(*pool) == Some(self.node.id()));
+        let segments = (0..).zip(&volume.segments).map(|(index, segment)| {
+            // Until its parent is in sync, a clone might get the lanes of an obsolete replica (SNAPSHOTS F3).
+            let replicas = segment.replicas.iter().filter(|(_, replica)| {
+                pools.contains(&replica.pool)
+                    && (replica.in_sync.is_some()
+                        || state.may_join(SegmentId { volume: id, index }, replica.pool))
+            });
+            replicas.map(|(id, replica)| (id.0, replica.pool.0)).collect()
+        });
+        let parents =
+            (0..).zip(&volume.segments).filter_map(|(index, segment)| Some((index, segment.parent()?.0)));
+        Ok(Assignment {
+            layout: layout(volume)?,
+            segments: segments.collect(),
+            parents: parents.collect(),
+            clones: clones_by_replica(state, id),
+            excluded_devices: excluded_devices(&self.node, state)?,
+        })
+    }
+}

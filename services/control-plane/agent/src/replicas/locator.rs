@@ -1,0 +1,163 @@
+//! Locates a volume's replicas on all nodes.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::ids::{Instance, NodeId, VolumeId};
+use ashlar_control::state::{State, Volume};
+use ashlar_io::Bug;
+use ashlar_replication::ReplicaId;
+use ashlar_volume::OpenedReplicas;
+use ashlar_volume::data_core::{CoreAddress, ReplicaLocation};
+use futures_util::future::join_all;
+
+use crate::environment::{Environment, OpenScope, RemoteReplicas};
+use crate::error::AgentError;
+use crate::node::local_node::LocalNode;
+use crate::replicas::local::LocalReplicas;
+
+/// Timeout of a call to open another node's replicas.
+const REMOTE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Shorter timeout for a node that is marked down, because host I/O is stalled meanwhile.
+const DOWN_NODE_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// A node that has opened its replicas.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Responder {
+    pub(crate) instance: Instance,
+    /// `None` for this node.
+    pub(crate) address: Option<SocketAddr>,
+}
+
+/// A replica whose shards are to be created.
+pub(crate) struct UnwrittenReplica {
+    pub(crate) node: NodeId,
+    pub(crate) segment: u32,
+    pub(crate) id: ReplicaId,
+}
+
+/// The available shard replicas of a volume.
+#[derive(Debug, Default)]
+pub(crate) struct Locations {
+    /// Keyed by (segment, replica, shard).
+    pub(crate) shards: BTreeMap<(u32, ReplicaId, u32), ReplicaLocation>,
+    /// The node of each unwritten replica (PROTOCOL R21).
+    pub(crate) unwritten: BTreeMap<ReplicaId, NodeId>,
+    pub(crate) nodes: BTreeMap<NodeId, Responder>,
+}
+
+impl Locations {
+    /// Returns the number of available shards of a replica.
+    pub(crate) fn shard_count(&self, segment: u32, replica: ReplicaId) -> u32 {
+        self.shards.range((segment, replica, 0)..=(segment, replica, u32::MAX)).count() as u32
+    }
+}
+
+pub(crate) struct ReplicaLocator<E: Environment> {
+    node: Rc<LocalNode<E>>,
+    replicas: Rc<LocalReplicas<E>>,
+    /// Nodes that are marked down and also failed to respond to this node.
+    unreachable: RefCell<BTreeSet<NodeId>>,
+}
+
+impl<E: Environment> ReplicaLocator<E> {
+    pub(crate) fn new(node: &Rc<LocalNode<E>>, replicas: &Rc<LocalReplicas<E>>) -> Self {
+        Self { node: Rc::clone(node), replicas: Rc::clone(replicas), unreachable: RefCell::default() }
+    }
+
+    /// Returns the other nodes that have replicas of a volume.
+    fn remote_nodes(&self, state: &State, volume: &Volume) -> BTreeSet<NodeId> {
+        let nodes = volume.pools().into_iter().filter_map(|pool| state.node_of(pool));
+        nodes.filter(|node| *node != self.node.id()).collect()
+    }
+
+    /// Opens a volume's replicas on another node. Returns `None` if the node does not respond in time.
+    pub(crate) async fn open_remote(
+        &self,
+        state: &State,
+        node: NodeId,
+        id: VolumeId,
+        scope: OpenScope,
+    ) -> Option<RemoteReplicas> {
+        let address = state.address(node)?;
+        // Another node may have taken over the registered address (CONTROL C7).
+        let is_expected = |response: &RemoteReplicas| {
+            response.node.is_none_or(|responder| responder == node)
+                || self.node.bug(Bug::TrustRegisteredAddress)
+        };
+        let call = async { self.node.env().open_replicas(&address, id, scope).await.filter(is_expected) };
+        if !state.is_down(node) {
+            self.unreachable.borrow_mut().remove(&node);
+            return self.node.timeout(REMOTE_TIMEOUT, call).await?;
+        }
+        // Avoid repeating the timeout for every volume.
+        if self.unreachable.borrow().contains(&node) {
+            return None;
+        }
+        let response = self.node.timeout(DOWN_NODE_TIMEOUT, call).await.flatten();
+        if response.is_none() {
+            self.unreachable.borrow_mut().insert(node);
+        }
+        response
+    }
+
+    /// Opens a volume's replicas on all nodes.
+    pub(crate) async fn locate_replicas(
+        &self,
+        id: VolumeId,
+        volume: &Volume,
+    ) -> Result<Locations, AgentError> {
+        let state = self.node.env().read_local().await?.state;
+        let nodes = self.remote_nodes(&state, volume).into_iter().chain([self.node.id()]);
+        self.open_on(&state, id, nodes.map(|node| (node, OpenScope::Assigned)).collect()).await
+    }
+
+    /// Opens replicas, and creates their shards if they are unwritten.
+    pub(crate) async fn create_shards(
+        &self,
+        state: &State,
+        id: VolumeId,
+        replicas: Vec<UnwrittenReplica>,
+    ) -> Result<Locations, AgentError> {
+        let mut by_node = BTreeMap::<_, BTreeMap<_, _>>::new();
+        for replica in replicas {
+            by_node.entry(replica.node).or_default().insert(replica.id, replica.segment);
+        }
+        let scopes = by_node.into_iter().map(|(node, replicas)| (node, OpenScope::Listed(replicas)));
+        self.open_on(state, id, scopes.collect()).await
+    }
+
+    /// Opens replicas on several nodes concurrently. Other nodes that fail are omitted from the result.
+    pub(crate) async fn open_on(
+        &self,
+        state: &State,
+        id: VolumeId,
+        scopes: Vec<(NodeId, OpenScope)>,
+    ) -> Result<Locations, AgentError> {
+        let calls = scopes.into_iter().map(|(node, scope)| async move {
+            if node == self.node.id() {
+                let responder = Responder { instance: self.node.instance(), address: None };
+                return Some((node, responder, self.replicas.open(id, scope).await));
+            }
+            let RemoteReplicas { address, instance, opened, .. } =
+                self.open_remote(state, node, id, scope).await?;
+            Some((node, Responder { instance, address: Some(address) }, Ok(opened)))
+        });
+        let mut locations = Locations::default();
+        for (node, responder, opened) in join_all(calls).await.into_iter().flatten() {
+            let OpenedReplicas { shards, unwritten } = opened?;
+            let location = |core| match responder.address {
+                Some(address) => ReplicaLocation::Remote(CoreAddress { address, core }),
+                None => ReplicaLocation::Local(core),
+            };
+            locations.shards.extend(shards.into_iter().map(|(key, core)| (key, location(core))));
+            locations.unwritten.extend(unwritten.into_iter().map(|replica| (replica, node)));
+            locations.nodes.insert(node, responder);
+        }
+        Ok(locations)
+    }
+}

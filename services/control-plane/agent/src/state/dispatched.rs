@@ -1,0 +1,34 @@
+//! The cluster state that was last dispatched to the volume tasks.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use ashlar_control::ids::NodeId;
+use ashlar_control::state::State;
+
+use crate::state::slow_pools::SlowPools;
+
+/// Written only by the dispatcher. Unlike the local member's state, it can be read without waiting, and remains while
+/// the member is down.
+#[derive(Default)]
+pub(crate) struct DispatchedState {
+    state: RefCell<Option<Rc<State>>>,
+    slow_pools: RefCell<Rc<SlowPools>>,
+}
+
+impl DispatchedState {
+    /// Returns `None` until the first dispatch.
+    pub(crate) fn get(&self) -> Option<Rc<State>> {
+        self.state.borrow().clone()
+    }
+
+    /// Returns the pools that are slow in the state, as seen from this node.
+    pub(crate) fn slow_pools(&self) -> Rc<SlowPools> {
+        Rc::clone(&self.slow_pools.borrow())
+    }
+
+    pub(crate) fn publish(&self, state: &Rc<State>, local: NodeId) {
+        self.state.replace(Some(Rc::clone(state)));
+        self.slow_pools.replace(Rc::new(SlowPools::new(state, local)));
+    }
+}
