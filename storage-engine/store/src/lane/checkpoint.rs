@@ -18,11 +18,12 @@ use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
 
 use super::census::Listing;
 use super::checksum_io::PageIo;
+use super::concurrency::try_for_each_concurrent;
 use super::journal::SpaceClass;
 use super::scratch::{Scratch, ScratchList};
 use super::tables::{OpenState, Tables, Uncommitted, UncommittedKind};
 use super::types::{LaneError, ShardSlot};
-use super::{Inner, TICK, retry, try_for_each_concurrent};
+use super::{Inner, TICK, retry};
 use crate::format::layout::ENTRIES_PER_PAGE;
 use crate::format::{
     BlockLocation, ChangeSubject, Entry, Extent, Record, Root, RootImage, Slab, SlabEntry, Slot, Tag, table,

@@ -3,10 +3,11 @@
 use ashlar_io::{BLOCK_BYTES, Bug, DiskError, World};
 use smallvec::SmallVec;
 
+use super::concurrency::try_for_each_concurrent;
 use super::scratch::ScratchList;
 use super::tables::ExtentState;
 use super::types::LaneError;
-use super::{Inner, retry, try_for_each_concurrent};
+use super::{Inner, retry};
 use crate::checksum::Checksum;
 use crate::format::checksum_page::{self, PAGE_CHECKSUMS};
 use crate::format::{BlockLocation, Extent, PageRef, Slot};

@@ -5,25 +5,22 @@
 //! import cannot allocate an extent for a shard that has been deleted.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use ashlar_io::{Bug, World};
 use futures_util::future::join_all;
 
 use super::checkpoint::carried;
+use super::concurrency::try_for_each_concurrent;
 use super::export::{Batch, Run, ShardMetadata, TransferError};
 use super::journal::SpaceClass;
 use super::layers::Mark;
+use super::shard_guard::ShardGuard;
 use super::tables::{OpenState, Uncommitted, UncommittedKind};
-use super::types::{Change, ExtentReport, LaneError, Order, Origin, ShardSlot, ShardStage, Write};
-use super::write::ShardGuard;
-use super::{DataOf, Lane, ShardCondition};
+use super::types::{Change, DataOf, ExtentReport, LaneError, Order, Origin, ShardSlot, ShardStage, Write};
+use super::{Lane, POLL_INTERVAL, ShardCondition};
 use crate::format::{ChangeSubject, Extent, Record};
 use crate::ids::{Blocks, ExtentId, ShardId, Version};
 use crate::qos::Cost;
-
-/// Poll interval while writes in flight hold up an import or a deletion.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 fn change(id: ShardId, shard: ShardSlot, index: u32) -> Change {
     Change {
@@ -250,7 +247,7 @@ impl<W: World> Lane<W> {
             self.0.journal.check()?;
             self.0.world.sleep(POLL_INTERVAL).await;
         }
-        super::try_for_each_concurrent(self.extents_and_packs(slot), async |extent: ExtentReport| {
+        try_for_each_concurrent(self.extents_and_packs(slot), async |extent: ExtentReport| {
             self.free(Change { version: extent.last, ..change(id, slot, extent.index) }).await
         })
         .await?;

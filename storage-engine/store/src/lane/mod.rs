@@ -9,7 +9,7 @@
 //! | `layers` | snapshots and clones |
 //! | `journal` | group commit, watermarks and journal space |
 //! | `flush` | cache flushes, coalesced across a device's lanes |
-//! | `tables` | in-memory slab, extent and shard state |
+//! | `tables`, `pack_maps` | in-memory slab, extent and shard state |
 //! | `checksum_cache`, `checksum_io` | caching, loading and writing checksum pages |
 //! | `checkpoint` | writes dirty metadata and advances the journal tail |
 //! | `recovery` | crash recovery |
@@ -23,6 +23,7 @@ mod census;
 mod checkpoint;
 mod checksum_cache;
 mod checksum_io;
+mod concurrency;
 mod damage;
 mod export;
 mod first_writes;
@@ -30,10 +31,12 @@ mod flush;
 mod import;
 mod journal;
 mod layers;
+mod pack_maps;
 mod read;
 pub(crate) mod recovery;
 pub(crate) mod retry;
 mod scratch;
+mod shard_guard;
 mod slabs;
 mod space_limit;
 mod staging;
@@ -50,8 +53,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_io::sync::{FifoMutex, Notify};
-use ashlar_io::{Buffer, Bug, Disk, DiskError, World};
-use futures_util::future::try_join4;
+use ashlar_io::{Bug, Disk, DiskError, World};
 
 use self::checksum_cache::ChecksumCache;
 use self::first_writes::FirstWrites;
@@ -81,8 +83,8 @@ pub use self::types::{
     Verdict, Write,
 };
 
-/// Immutable data type of a [`World`].
-type DataOf<W> = <<W as World>::Buffer as Buffer>::Data;
+/// Poll interval while a request waits for writes in flight or for a checkpoint.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Interval of the periodic task that journals pending watermarks, flushes and releases slabs (S1, S6).
 const TICK: Duration = Duration::from_millis(500);
@@ -95,24 +97,6 @@ const CLOSE_TICKS: u64 = 16;
 
 /// Delay before the second probe read. Well below host I/O timeouts.
 const PROBE_RETRY_DELAY: Duration = Duration::from_millis(100);
-
-/// Runs `work` on `items` and stops at the first error. Sixteen run at a time, which keeps a device busy and bounds
-/// memory use. They are part of the returned future, so nothing is allocated.
-async fn try_for_each_concurrent<T, E>(
-    items: impl IntoIterator<Item = T>,
-    work: impl AsyncFn(T) -> Result<(), E>,
-) -> Result<(), E> {
-    let items = RefCell::new(items.into_iter().fuse());
-    let next = || items.borrow_mut().next();
-    let one = || async {
-        while let Some(item) = next() {
-            work(item).await?;
-        }
-        Ok::<(), E>(())
-    };
-    let four = || try_join4(one(), one(), one(), one());
-    try_join4(four(), four(), four(), four()).await.map(drop)
-}
 
 /// Handle to a lane opened on one core. Clones refer to the same lane.
 pub struct Lane<W: World>(Rc<Inner<W>>);

@@ -6,7 +6,7 @@ use ashlar_io::{BLOCK_BYTES, Disk, DiskError, World};
 
 use futures_util::future::join_all;
 
-use super::DataOf;
+use super::types::DataOf;
 use crate::format::BadBlock;
 
 /// Delay before each retry. The total is well below the 5 s allowed for detecting a dead device.

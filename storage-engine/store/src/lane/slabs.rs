@@ -8,6 +8,7 @@ use ashlar_io::{BLOCK_BYTES, Buffer, Disk, World};
 use crate::format::{BadBlock, BlockLocation, DeviceId, Layout, Slab, SlabHeader, Slot};
 use crate::qos::{BackgroundThrottle, Contention};
 
+use super::concurrency::try_for_each_concurrent;
 use super::flush::DeviceFlushes;
 use super::retry;
 use super::types::LaneError;
@@ -83,8 +84,7 @@ impl SlabMap {
             throttle: Arc::default(),
         };
         let slabs: Vec<_> = (0..count).map(Slab).collect();
-        super::try_for_each_concurrent(&slabs, async |slab: &Slab| map.read_one(world, disk, *slab).await)
-            .await?;
+        try_for_each_concurrent(&slabs, async |slab: &Slab| map.read_one(world, disk, *slab).await).await?;
         Ok(map)
     }
 

@@ -15,8 +15,8 @@ use ashlar_io::sync::FifoMutex;
 use ashlar_io::{Bug, Disk, World};
 
 use super::journal::Ticket;
-use super::types::{Change, LaneError};
-use super::{DataOf, Inner, retry};
+use super::types::{Change, DataOf, LaneError};
+use super::{Inner, retry};
 use crate::format::{Extent, Record};
 use crate::ids::{Blocks, EXTENT_BLOCKS};
 

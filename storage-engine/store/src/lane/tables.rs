@@ -8,7 +8,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use smallvec::SmallVec;
 
 use super::census::{Census, Listing};
-use super::layers::PackMaps;
+use super::pack_maps::PackMaps;
 use super::types::{Occupancy, ShardSlot, ShardStage, TailKind, TailRecord, Verdict};
 use crate::checksum::Checksum;
 use crate::format::{

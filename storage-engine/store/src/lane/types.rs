@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
-use ashlar_io::{DiskError, DiskFull};
+use ashlar_io::{Buffer, DiskError, DiskFull, World};
 
 use crate::checksum::Checksum;
 use crate::format::{DeviceId, Layout};
 use crate::ids::{Blocks, ExtentId, Layer, SegmentId, ShardId, Version};
+
+/// Immutable data type of a [`World`].
+pub(super) type DataOf<W> = <<W as World>::Buffer as Buffer>::Data;
 
 /// Index of a shard in the lane's shard table, used as its identifier in journal records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -26,16 +26,16 @@
 //! The future of [`Lane::write`] is part of every write command, so it contains only the waits of an overwrite. The
 //! bookkeeping before and after them is synchronous, and allocation, staging and retries are boxed.
 
-use std::cell::RefCell;
 use std::rc::Rc;
 
 use ashlar_io::{Bug, Disk, DiskError, World};
 
 use super::journal::{SpaceClass, Ticket};
+use super::shard_guard::ShardGuard;
 use super::slabs::Owner;
 use super::tables::{ExtentState, OpenState, Uncommitted, UncommittedKind};
-use super::types::{Change, LaneError, Order, Origin, ShardSlot, Write};
-use super::{DataOf, Inner, Lane, retry};
+use super::types::{Change, DataOf, LaneError, Order, Origin, ShardSlot, Write};
+use super::{Inner, Lane, retry};
 use crate::checksum::Checksum;
 use crate::format::checksum_page::PAGE_CHECKSUMS;
 use crate::format::{ChangeSubject, Extent, Record, Slab};
@@ -102,25 +102,6 @@ impl Recorder for InPlace {
         let checksums = inner.tables.borrow_mut().copy_checksums(checksums);
         inner.track_uncommitted(&ticket, subject, UncommittedKind::Write { blocks, checksums });
         ticket
-    }
-}
-
-/// Keeps a shard in a list, such as [`Inner::preparing`], until dropped.
-pub(super) struct ShardGuard<'a>(&'a RefCell<Vec<ShardSlot>>, ShardSlot);
-
-impl<'a> ShardGuard<'a> {
-    pub(super) fn new(shards: &'a RefCell<Vec<ShardSlot>>, shard: ShardSlot) -> Self {
-        shards.borrow_mut().push(shard);
-        Self(shards, shard)
-    }
-}
-
-impl Drop for ShardGuard<'_> {
-    fn drop(&mut self) {
-        let mut shards = self.0.borrow_mut();
-        if let Some(index) = shards.iter().position(|shard| *shard == self.1) {
-            shards.swap_remove(index);
-        }
     }
 }
 

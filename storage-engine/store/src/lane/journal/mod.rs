@@ -27,9 +27,8 @@ use ashlar_io::sync::Notify;
 use ashlar_io::{Buffer, Bug, Disk, DiskError, World};
 
 use self::progress::{BlockState, Progress};
-use super::DataOf;
 use super::flush::DeviceFlushes;
-use super::types::{JournalPosition, LaneError, LaneLocation};
+use super::types::{DataOf, JournalPosition, LaneError, LaneLocation};
 use crate::format::journal::RECORD_BYTES;
 use crate::format::journal_anchor::ANCHOR_INTERVAL;
 use crate::format::{JournalAnchor, JournalBuilder, JournalHeader, RecentBlocks, Record};

@@ -17,10 +17,10 @@ use ashlar_io::{Bug, World};
 
 use super::index::ShardIndex;
 use crate::ids::{ExtentId, Layer};
-use crate::lane::import::POLL_INTERVAL;
+use crate::lane::concurrency::try_for_each_concurrent;
 use crate::lane::journal::SpaceClass;
-use crate::lane::write::ShardGuard;
-use crate::lane::{Inner, Lane, LaneError, ShardSlot, try_for_each_concurrent};
+use crate::lane::shard_guard::ShardGuard;
+use crate::lane::{Inner, Lane, LaneError, POLL_INTERVAL, ShardSlot};
 
 /// A checkpoint starts when the changed maps of evicted shards take the limit divided by this value.
 const UNWRITTEN_MAPS_DIVISOR: usize = 8;

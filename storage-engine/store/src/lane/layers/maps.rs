@@ -4,7 +4,6 @@
 //! cells to absolute values, so replaying it on a newer map is harmless.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 
 use ashlar_io::{Buffer, Bug, World};
 use rustc_hash::FxHashMap;
@@ -13,76 +12,13 @@ use crate::checksum::Checksum;
 use crate::format::{BadBlock, CellSummary, Extent, MapRef, PackMap, Slot, Tag, TagKind};
 use crate::ids::{Blocks, ExtentId, ShardId};
 use crate::lane::checksum_io::has_page;
+use crate::lane::concurrency::try_for_each_concurrent;
+use crate::lane::pack_maps::MapState;
 use crate::lane::tables::{ExtentInfo, OpenState, Tables};
-use crate::lane::{Inner, Lane, LaneError, ShardSlot, retry, try_for_each_concurrent};
+use crate::lane::{Inner, Lane, LaneError, ShardSlot, retry};
 
 /// Reads of each copy before a map counts as lost. A probe after each error shows that the device works.
 const READ_ATTEMPTS: usize = 2;
-
-/// The state of one pack's map.
-#[derive(Debug, Default)]
-struct MapState {
-    /// `None` if the map is only on the device.
-    tags: Option<PackMap>,
-    /// Tags from the journal, until recovery has read the checkpointed map.
-    replayed: BTreeMap<u32, Tag>,
-    is_dirty: bool,
-    /// A checkpoint is writing the map, and the table entry still refers to the previous one.
-    is_writing: bool,
-}
-
-impl MapState {
-    fn bytes(&self) -> usize {
-        self.tags.as_ref().map_or(0, PackMap::heap_bytes)
-    }
-}
-
-/// The maps of a lane's packs. A pack stays until its free record is durable.
-#[derive(Debug, Default)]
-pub(in crate::lane) struct PackMaps {
-    states: FxHashMap<Extent, MapState>,
-    bytes: usize,
-}
-
-impl PackMaps {
-    /// Adds a pack whose map is not in memory.
-    pub(in crate::lane) fn insert(&mut self, pack: Extent) {
-        self.remove(pack);
-        self.states.insert(pack, MapState::default());
-    }
-
-    pub(in crate::lane) fn remove(&mut self, pack: Extent) {
-        self.bytes -= self.states.remove(&pack).map_or(0, |state| state.bytes());
-    }
-
-    /// Returns a map if it is in memory.
-    pub(super) fn get(&self, pack: Extent) -> Option<&PackMap> {
-        self.states.get(&pack)?.tags.as_ref()
-    }
-
-    /// Returns the memory of all maps in bytes.
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes
-    }
-
-    #[inline]
-    fn update<T>(&mut self, pack: Extent, change: impl FnOnce(&mut MapState) -> T) -> Option<T> {
-        let state = self.states.get_mut(&pack)?;
-        self.bytes -= state.bytes();
-        let result = change(state);
-        self.bytes += state.bytes();
-        Some(result)
-    }
-
-    /// Drops a map from memory if the device has it. Returns the bytes that it still takes.
-    pub(super) fn evict(&mut self, pack: Extent) -> usize {
-        let evict = |state: &mut MapState| {
-            state.tags.take_if(|_| !state.is_dirty && !state.is_writing);
-            state.bytes()
-        };
-        self.update(pack, evict).unwrap_or(0)
-    }
-}
 
 impl Tables {
     /// Notes tags from the journal, if `extent` is a pack.

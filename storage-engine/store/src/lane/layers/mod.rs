@@ -46,16 +46,14 @@ use ashlar_io::{Bug, World};
 use self::index::Index;
 use self::loading::Loading;
 use self::locks::RangeLocks;
-use super::import::POLL_INTERVAL;
 use super::journal::SpaceClass;
 use super::types::{LaneError, ShardSlot};
-use super::{Inner, Lane};
+use super::{Inner, Lane, POLL_INTERVAL};
 use crate::format::Superblock;
 use crate::ids::{ExtentId, ShardId};
 
 pub(super) use self::deletions::DeletedSnapshots;
 pub use self::loading::IndexUsage;
-pub(super) use self::maps::PackMaps;
 pub(super) use self::placement::Mark;
 pub use self::types::{
     Ancestor, DeltaData, Footprint, Head, LayerUpdate, Lineage, PackUsage, Reclaimed, Retention, View,

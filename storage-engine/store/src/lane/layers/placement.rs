@@ -15,8 +15,9 @@ use crate::format::checksum_page::PAGE_CHECKSUMS;
 use crate::format::{ChangeSubject, Record, Tag, TagKind};
 use crate::ids::{Blocks, ExtentId, Layer, ShardId};
 use crate::lane::journal::{SpaceClass, Ticket};
+use crate::lane::types::DataOf;
 use crate::lane::write::{Recorder, subject};
-use crate::lane::{Change, DataOf, Inner, LaneError, Write};
+use crate::lane::{Change, Inner, LaneError, Write};
 
 /// Marks that are appended after one check for journal space: three journal blocks.
 const MARKS_PER_BATCH: usize = 224;

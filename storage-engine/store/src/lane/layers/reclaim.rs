@@ -22,11 +22,11 @@ use crate::checksum::{Checksum, Checksummer};
 use crate::format::pack::PACK_CELLS;
 use crate::format::{Tag, TagKind};
 use crate::ids::{Blocks, Delta, EXTENT_BLOCKS, ExtentId, Layer, ShardId, Version};
-use crate::lane::import::POLL_INTERVAL;
 use crate::lane::journal::SpaceClass;
 use crate::lane::tables::ExtentState;
 use crate::lane::{
-    Change, Inner, Lane, LaneError, Order, Origin, ShardCondition, ShardSlot, ShardStage, Write,
+    Change, Inner, Lane, LaneError, Order, Origin, POLL_INTERVAL, ShardCondition, ShardSlot, ShardStage,
+    Write,
 };
 
 /// Blocks that one step copies (128 KiB), which bounds the delay of host writes. Fits a buffer of every [`World`].

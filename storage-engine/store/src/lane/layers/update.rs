@@ -13,9 +13,11 @@ use crate::checksum::Checksum;
 use crate::format::{Extent, Record, Tag, TagKind};
 use crate::ids::{Blocks, Delta, ExtentId, Layer, ShardId, Version};
 use crate::lane::journal::{SpaceClass, Ticket};
+use crate::lane::shard_guard::ShardGuard;
 use crate::lane::tables::UncommittedKind;
-use crate::lane::write::{ShardGuard, subject};
-use crate::lane::{Change, DataOf, Inner, Lane, LaneError, Origin, Write};
+use crate::lane::types::DataOf;
+use crate::lane::write::subject;
+use crate::lane::{Change, Inner, Lane, LaneError, Origin, Write};
 
 /// A write of at least this many blocks to the start of a clone's untouched extent is taken for part of a stream. Few
 /// random writes hit that place, so they at most double the space that the clone needs.

@@ -3,11 +3,11 @@
 //! In journal order, each of millions of random writes would miss the CPU cache in the extent table and twice in the
 //! checksum cache. Writes to different extents commute, so they are collected by region and applied extent by extent.
 
-use super::super::checksum_cache::ChecksumCache;
-use super::super::tables::{ExtentState, Tables};
 use crate::checksum::Checksum;
 use crate::format::{ChangeSubject, Extent};
 use crate::ids::{Blocks, Version};
+use crate::lane::checksum_cache::ChecksumCache;
+use crate::lane::tables::{ExtentState, Tables};
 
 /// Extents per region. The metadata of a region fits in a level 2 cache.
 const REGION_EXTENTS: usize = 1024;

@@ -12,13 +12,13 @@ use std::collections::BTreeMap;
 
 use ashlar_io::{Bug, World};
 
-use super::super::Inner;
-use super::super::census::Census;
-use super::super::tables::ExtentState;
-use super::super::types::{LaneLocation, ShardSlot};
 use super::scan::Gap;
 use crate::format::{Root, ShardDamage, ShardMask};
 use crate::ids::ShardId;
+use crate::lane::Inner;
+use crate::lane::census::Census;
+use crate::lane::tables::ExtentState;
+use crate::lane::types::{LaneLocation, ShardSlot};
 
 /// What a shard may have lost, in increasing order of uncertainty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

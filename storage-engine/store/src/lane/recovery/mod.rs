@@ -44,6 +44,7 @@ use self::losses::Losses;
 use self::replay::Replay;
 use super::checkpoint::CloseExtents;
 use super::checksum_cache::ChecksumCache;
+use super::concurrency::try_for_each_concurrent;
 use super::flush::FlushCoalescer;
 use super::journal::{Journal, ResumePoint, SpaceClass};
 use super::layers::Layers;
@@ -52,7 +53,7 @@ use super::staging::Staging;
 use super::suspects::Suspects;
 use super::tables::{OpenState, ShardState, Tables};
 use super::types::{LaneConfig, LaneError, LaneLocation};
-use super::{Inner, Lane, retry, try_for_each_concurrent};
+use super::{Inner, Lane, retry};
 use crate::format::layout::ENTRIES_PER_PAGE;
 use crate::format::{
     BadBlock, BlockLocation, Entry, JournalBlock, PageRef, Record, Root, RootHeader, Slab, SlabEntry, Slot,

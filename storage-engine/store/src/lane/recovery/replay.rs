@@ -7,17 +7,17 @@ use ashlar_io::World;
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
-use super::super::checksum_cache::ChecksumCache;
-use super::super::damage::Damage;
-use super::super::slabs::{Claim, SlabMap};
-use super::super::tables::{ExtentState, OpenState, ShardState, Tables, Uncommitted, UncommittedKind};
-use super::super::types::ShardSlot;
 use super::landed_writes::LandedWrites;
 use crate::checksum::Checksum;
 use crate::format::{
     ChangeSubject, Extent, JournalBlock, LaneDamage, Record, RecordChecksums, ShardEntry, Slab, Tag,
 };
 use crate::ids::{Blocks, ExtentId, Version};
+use crate::lane::checksum_cache::ChecksumCache;
+use crate::lane::damage::Damage;
+use crate::lane::slabs::{Claim, SlabMap};
+use crate::lane::tables::{ExtentState, OpenState, ShardState, Tables, Uncommitted, UncommittedKind};
+use crate::lane::types::ShardSlot;
 
 /// An extent record, queued in journal order until the landed watermark passes it.
 pub(super) enum PendingRecord {

@@ -12,12 +12,12 @@ use std::ops::{ControlFlow, Range};
 use ashlar_io::{BLOCK_BYTES, Bug, DiskError, World};
 use futures_util::stream::{self, StreamExt};
 
-use super::super::retry;
-use super::super::types::{JournalPosition, LaneLocation};
 use crate::format::block::unverified_generation;
 use crate::format::journal::RECORD_BYTES;
 use crate::format::journal_anchor::ANCHOR_INTERVAL;
 use crate::format::{BlockCopy, JournalAnchor, JournalBlock, RecentBlocks, Root, ShardMask};
+use crate::lane::retry;
+use crate::lane::types::{JournalPosition, LaneLocation};
 
 /// Maximum concurrent journal reads.
 const READS_IN_FLIGHT: usize = 8;

@@ -7,15 +7,16 @@ use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
-use super::super::tables::{ExtentState, Uncommitted, UncommittedKind};
-use super::super::types::{LaneError, Origin, ShardReport, ShardSlot, TailKind, TailRecord, Verdict};
-use super::super::{Inner, retry, try_for_each_concurrent};
 use super::OpenError;
 use super::losses::Losses;
 use super::replay::{PendingRecord, WriteState, apply};
 use crate::checksum::{Checksum, Checksummer};
 use crate::format::{ChangeSubject, Extent, Record};
 use crate::ids::ExtentId;
+use crate::lane::concurrency::try_for_each_concurrent;
+use crate::lane::tables::{ExtentState, Uncommitted, UncommittedKind};
+use crate::lane::types::{LaneError, Origin, ShardReport, ShardSlot, TailKind, TailRecord, Verdict};
+use crate::lane::{Inner, retry};
 
 /// A physical extent and a block index within it.
 type BlockKey = (Extent, u32);

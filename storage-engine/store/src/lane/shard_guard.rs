@@ -1,0 +1,24 @@
+//! Membership of a shard in a list for the duration of a request.
+
+use std::cell::RefCell;
+
+use super::types::ShardSlot;
+
+/// Keeps a shard in a list, such as that of the pinned shards, until dropped.
+pub(super) struct ShardGuard<'a>(&'a RefCell<Vec<ShardSlot>>, ShardSlot);
+
+impl<'a> ShardGuard<'a> {
+    pub(super) fn new(shards: &'a RefCell<Vec<ShardSlot>>, shard: ShardSlot) -> Self {
+        shards.borrow_mut().push(shard);
+        Self(shards, shard)
+    }
+}
+
+impl Drop for ShardGuard<'_> {
+    fn drop(&mut self) {
+        let mut shards = self.0.borrow_mut();
+        if let Some(index) = shards.iter().position(|shard| *shard == self.1) {
+            shards.swap_remove(index);
+        }
+    }
+}
