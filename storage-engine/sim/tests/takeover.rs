@@ -184,7 +184,7 @@ impl State {
         match step {
             Step::Promote(node) => {
                 let is_enabled = self.epoch < EPOCHS && self.members.has(node);
-                self.epoch = self.epoch + u8::from(is_enabled);
+                self.epoch += u8::from(is_enabled);
                 self.primary = if is_enabled { node } else { self.primary };
                 is_enabled
             }

@@ -2,7 +2,7 @@
 
 use ashlar_io::{BLOCK_BYTES, World};
 
-use crate::ids::ExtentId;
+use crate::ids::{ExtentId, LogicalBlock};
 
 /// The stored checksum of a block, or a reserved value for unwritten, zeroed and lost blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
@@ -62,6 +62,11 @@ impl Checksummer {
     /// Returns a checksummer for another extent of the same segment.
     pub const fn for_extent(self, extent: u32) -> Self {
         Self { extent, ..self }
+    }
+
+    /// Computes the checksum of `bytes` as a block of any extent of the same segment.
+    pub fn checksum_at(self, address: LogicalBlock, bytes: &[u8]) -> Checksum {
+        self.for_extent(address.extent).checksum(address.block, bytes)
     }
 
     /// Computes the checksum of `bytes` as block number `block` of the extent.

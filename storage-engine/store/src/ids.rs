@@ -61,6 +61,14 @@ impl fmt::Display for ExtentId {
     }
 }
 
+/// A block of a segment. Checksums are seeded with this address, wherever the block is stored (PROTOCOL S7).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LogicalBlock {
+    pub extent: u32,
+    /// Position within the extent, below [`EXTENT_BLOCKS`].
+    pub block: u32,
+}
+
 /// Largest valid generation, sequence number or record number. No counter gets this far, so a larger value on a device
 /// or from a peer is corrupt, and increments of a valid one cannot overflow.
 pub const COUNTER_MAX: u64 = 1 << 62;

@@ -140,7 +140,7 @@ impl<W: World> LocalPeer<W> {
             cause => error(cause),
         })?;
         let Some(blocks) = update.kind.blocks() else { return Ok(()) };
-        self.lane.mark_repaired(self.id, update.delta, (update.extent, blocks)).await.map_err(error)
+        self.lane.mark_repaired(self.id, update.delta, update.extent, blocks).await.map_err(error)
     }
 
     fn extent(&self, index: u32) -> ExtentId {

@@ -14,7 +14,7 @@ use super::lane_view::{self, LaneView, Slots, newest};
 use super::open::{OpenDevice, OpenError, open};
 use crate::checksum::{Checksum, Checksummer};
 use crate::format::{
-    Allocation, BlockLocation, Entry, Extent, PackMap, PageRef, Slab, SlabHeader, Slot, Superblock, Tag,
+    Allocation, BlockLocation, Entry, Extent, PackMap, PageRef, Slab, SlabHeader, Slot, Superblock,
     checksum_page,
 };
 use crate::ids::{EXTENT_BLOCKS, ExtentId};
@@ -216,7 +216,7 @@ pub async fn check<W: World>(
     let total = lanes.iter().map(|lane| lane.allocations(extents).count() as u64).sum();
     for view in &lanes {
         for (extent, entry, allocation) in view.allocations(extents) {
-            check.check_extent(view, (extent, entry, allocation), depth).await?;
+            check.check_extent(view, extent, entry, allocation, depth).await?;
             progress(Progress { done: check.counts.extents, total });
         }
     }
@@ -299,7 +299,7 @@ impl<W: World> Checker<'_, W> {
         let addresses = Slot::BOTH.map(|slot| self.superblock.layout.root(lane, slot).first);
         self.check_slots(&view.roots, Component::Root { lane }, addresses, |root| root.generation);
         for bad in &view.bad_pages {
-            let component = Component::TablePage { slab: bad.slab, page: bad.page };
+            let component = Component::TablePage { slab: bad.page.slab, page: bad.page.number };
             self.add_finding(Severity::Error, component, Some(bad.address), bad.cause.to_string());
         }
         if let Some(journal) = &view.journal {
@@ -381,16 +381,22 @@ impl<W: World> Checker<'_, W> {
     async fn check_extent(
         &mut self,
         view: &LaneView,
-        (extent, entry, allocation): (Extent, &Entry, &Allocation),
+        extent: Extent,
+        entry: &Entry,
+        allocation: &Allocation,
         depth: Depth,
     ) -> Result<(), DiskError> {
         self.counts.extents += 1;
         let Some(map) = self.read_map(view, extent, allocation).await? else { return Ok(()) };
         let checksummer = Checksummer::new(allocation.extent);
         let compute = |block: u32, bytes: &[u8]| {
-            let tag = map.get(block).filter(|_| allocation.extent.is_pack());
-            let (index, block) = tag.map_or((allocation.extent.index, block), Tag::address);
-            checksummer.for_extent(index).checksum(block, bytes)
+            if allocation.extent.is_pack()
+                && let Some(tag) = map.get(block)
+            {
+                checksummer.checksum_at(tag.address(), bytes)
+            } else {
+                checksummer.checksum(block, bytes)
+            }
         };
         let checksums = match entry.page() {
             None => Box::new([Checksum::UNWRITTEN; checksum_page::PAGE_CHECKSUMS]),

@@ -35,7 +35,7 @@ pub(super) async fn scan<W: World>(
 ) -> Result<JournalSummary, DiskError> {
     let site = LaneLocation { device: superblock.device, layout: superblock.layout, lane: root.lane };
     let mut landed = 0;
-    let end = scan::journal(blocks.world, blocks.disk, &site, (root, JournalPosition::default()), |block| {
+    let end = scan::journal(blocks.world, blocks.disk, &site, root, JournalPosition::default(), |block| {
         landed = block.header.landed.max(landed);
         visit(block);
     })

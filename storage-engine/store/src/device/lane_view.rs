@@ -11,7 +11,7 @@ use super::journal_scan::{self, JournalSummary};
 use crate::checksum::Checksum;
 use crate::format::{
     Allocation, BadBlock, BlockLocation, ChangeSubject, Entry, Extent, PageRef, Record, Root, RootHeader,
-    ShardEntry, Slab, SlabEntry, SlabHeader, Slot, Superblock, Tag, table,
+    ShardEntry, Slab, SlabEntry, SlabHeader, Slot, Superblock, TablePage, Tag, table,
 };
 use crate::ids::Blocks as BlockRange;
 use crate::lane::ShardSlot;
@@ -35,8 +35,7 @@ pub(super) struct SlabView {
 /// A table page that cannot be used.
 #[derive(Debug)]
 pub(super) struct BadPage {
-    pub(super) slab: Slab,
-    pub(super) page: u32,
+    pub(super) page: TablePage,
     pub(super) address: u64,
     pub(super) cause: BadBlock,
 }
@@ -175,19 +174,20 @@ impl LaneView {
     ) -> Result<Vec<Entry>, DiskError> {
         let layout = superblock.layout.slab(slab);
         let mut entries = Vec::new();
-        for (page, expected) in (0..).zip(pages) {
-            let free = vec![Entry::default(); layout.entries(page) as usize];
+        for (number, expected) in (0..).zip(pages) {
+            let page = TablePage { slab, number };
+            let free = vec![Entry::default(); layout.entries(number) as usize];
             let Some(expected) = expected else {
                 entries.extend(free);
                 continue;
             };
-            let address = layout.table_page(page, Slot::of(expected.generation));
+            let address = layout.table_page(number, Slot::of(expected.generation));
             let location = BlockLocation { device: superblock.device, address };
             let block = blocks.read_one(address).await?;
-            match table::decode_page(&block, location, *expected, &superblock.layout, (slab, page)) {
+            match table::decode_page(&block, location, *expected, &superblock.layout, page) {
                 Ok(read) => entries.extend(read),
                 Err(cause) => {
-                    self.bad_pages.push(BadPage { slab, page, address, cause });
+                    self.bad_pages.push(BadPage { page, address, cause });
                     entries.extend(free);
                 }
             }
@@ -278,7 +278,10 @@ impl Replay<'_> {
             }
             Record::Open { extent } => self.mark(*extent, |allocation| allocation.open = true),
             Record::Close { extent } => {
-                self.mark(*extent, |allocation| (allocation.open, allocation.suspect) = (false, false));
+                self.mark(*extent, |allocation| {
+                    allocation.open = false;
+                    allocation.suspect = false;
+                });
             }
             Record::Suspect { extent } => self.mark(*extent, |allocation| allocation.suspect = allocation.open),
             Record::Imported { extent, version } => {

@@ -76,6 +76,8 @@ pub struct Salvage<W: World> {
 /// A lane's copy of a shard.
 struct Source<'a, W: World> {
     lane: &'a Lane<ReadOnlyWorld<W>>,
+    /// Version of its newest change, committed or not.
+    newest: Version,
     is_outdated: bool,
     /// The extents in which it or an ancestor has anything, or `None` if an ancestor is missing.
     extents: Option<BTreeSet<u32>>,
@@ -161,7 +163,7 @@ impl<W: World> Salvage<W> {
                     None if is_complete => {}
                     None => push(&mut defects, first, count.into(), Defect::Missing),
                     Some(best) if is_empty(best) && !best.is_outdated => {}
-                    Some(_) => shard.read_extent((extent, first, count), &mut write, &mut defects).await?,
+                    Some(_) => shard.read_extent(extent, first, count, &mut write, &mut defects).await?,
                 }
             }
             self.world.yield_now().await;
@@ -184,12 +186,11 @@ impl<W: World> Salvage<W> {
         };
         let ancestors = Vec::from_iter(segment.ancestors.iter().map(ancestor));
         let mut sources = Vec::new();
+        let mut committed_sequence = 0;
         for (pool, lane) in &self.lanes {
-            let (Some(marks), Some(stage)) =
-                (lane.slot(id).and_then(|slot| lane.marks(slot)), lane.stage(id))
-            else {
-                continue;
-            };
+            let Some(slot) = lane.slot(id) else { continue };
+            let marks = lane.marks(slot).expect("the lane has the shard");
+            let stage = lane.stage(id).expect("the lane has the shard");
             let levels = ancestors.iter().map(|ancestor| (ancestor.shard, ancestor.layer));
             let extents = levels.chain([(id, delta.last())]).map(|(shard, last)| {
                 let indices = (id.index..plan.segment_extents).step_by(plan.shards.max(1) as usize);
@@ -203,24 +204,16 @@ impl<W: World> Salvage<W> {
             let is_outdated = stage != ShardStage::Live
                 || marks.base != Version::ZERO
                 || segment.in_sync_pools.as_ref().is_some_and(|pools| !pools.contains(pool));
-            let newest =
-                lane.slot(id).and_then(|slot| lane.uncommitted(slot).pop()).map(|record| record.version);
-            sources.push((
-                newest.unwrap_or(marks.committed),
-                marks.committed,
-                Source { lane, is_outdated, extents },
-            ));
+            let newest = lane.uncommitted(slot).pop().map_or(marks.committed, |record| record.version);
+            committed_sequence = committed_sequence.max(marks.committed.sequence);
+            sources.push(Source { lane, newest, is_outdated, extents });
         }
         // The list of in-sync replicas may itself be outdated (PROTOCOL S5).
-        let committed = sources.iter().map(|(_, committed, _)| committed.sequence).max().unwrap_or(0);
-        sources.iter_mut().for_each(|(newest, _, source)| source.is_outdated |= newest.sequence < committed);
-        sources.sort_by_key(|(newest, _, source)| (source.is_outdated, std::cmp::Reverse(*newest)));
-        ShardSources {
-            id,
-            delta,
-            ancestors,
-            sources: sources.into_iter().map(|(.., source)| source).collect(),
+        for source in &mut sources {
+            source.is_outdated |= source.newest.sequence < committed_sequence;
         }
+        sources.sort_by_key(|source| (source.is_outdated, std::cmp::Reverse(source.newest)));
+        ShardSources { id, delta, ancestors, sources }
     }
 }
 
@@ -228,7 +221,9 @@ impl<W: World> ShardSources<'_, W> {
     /// Reads the first `count` blocks of an extent that starts at block `first` of the volume.
     async fn read_extent<E>(
         &self,
-        (index, first, count): (u32, u64, u32),
+        index: u32,
+        first: u64,
+        count: u32,
         write: &mut impl FnMut(u64, &[u8]) -> Result<(), E>,
         defects: &mut Vec<DefectRange>,
     ) -> Result<(), E> {
@@ -261,7 +256,9 @@ impl<W: World> ShardSources<'_, W> {
                 offset += run.len();
             }
             for (block, defect) in (first..).zip(chunk.defects) {
-                defect.into_iter().for_each(|defect| push(defects, block, 1, defect));
+                if let Some(defect) = defect {
+                    push(defects, block, 1, defect);
+                }
             }
         }
         Ok(())

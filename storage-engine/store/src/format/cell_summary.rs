@@ -22,11 +22,13 @@ pub struct ExtentSet {
 impl ExtentSet {
     /// Collects extent indices in any order. Returns `None` if they span more than 8,192 strides.
     pub fn new(indices: impl Iterator<Item = u32> + Clone) -> Option<Self> {
-        let (Some(first), Some(last)) = (indices.clone().min(), indices.clone().max()) else {
-            return Some(Self::default());
-        };
+        let Some(first) = indices.clone().min() else { return Some(Self::default()) };
+        let last = indices.clone().fold(first, u32::max);
         let stride = indices.clone().fold(0, |stride, index| gcd(index - first, stride)).max(1);
-        let words = Some(((last - first) / stride / u32::BITS) as usize + 1).filter(|n| *n <= WORDS_MAX)?;
+        let words = ((last - first) / stride / u32::BITS) as usize + 1;
+        if words > WORDS_MAX {
+            return None;
+        }
         let mut words: SmallVec<_> = smallvec![0; words];
         for bit in indices.map(|index| (index - first) / stride) {
             words[(bit / u32::BITS) as usize] |= 1 << (bit % u32::BITS);
@@ -96,7 +98,10 @@ pub(super) fn decode(mut bytes: &[u8]) -> Option<Vec<(ShardSlot, CellSummary)>> 
     let mut summaries = Vec::new();
     while !bytes.is_empty() {
         let (raw, rest) = RawSummary::ref_from_prefix(bytes).ok()?;
-        let count = Some(raw.words.get() as usize).filter(|count| *count <= WORDS_MAX)?;
+        let count = raw.words.get() as usize;
+        if count > WORDS_MAX {
+            return None;
+        }
         let (words, rest) = <[U32]>::ref_from_prefix_with_elems(rest, count).ok()?;
         let words = words.iter().map(|word| word.get()).collect();
         let extents = ExtentSet { first: raw.first.get(), stride: raw.stride.get(), words };

@@ -43,7 +43,6 @@ pub struct ShardDamage {
 /// Blocks of an extent that are certain again in some layers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Repair {
-    /// The layers.
     pub delta: Delta,
     words: [u64; WORDS],
 }
@@ -109,7 +108,7 @@ impl ShardDamage {
         let flags = flag(self.is_listed, FLAG_LISTED)
             | flag(self.version.is_some(), FLAG_VERSION)
             | flag(self.top.is_some(), FLAG_TOP);
-        let version = self.version.unwrap_or_default();
+        let version = self.version.unwrap_or(Version::ZERO);
         put(out, [flags, self.top.map_or(0, |top| top.0), version.epoch]);
         out.extend([version.sequence, self.since].into_iter().flat_map(u64::to_le_bytes));
         put(out, [self.homes.len() as u32]);
@@ -120,7 +119,9 @@ impl ShardDamage {
             for Repair { delta, words } in repairs {
                 let is_partial = words.iter().any(|word| *word != u64::MAX);
                 put(out, [delta.first().0, delta.last().0, is_partial.into()]);
-                out.extend(words.iter().filter(|_| is_partial).flat_map(|word| word.to_le_bytes()));
+                if is_partial {
+                    out.extend(words.iter().flat_map(|word| word.to_le_bytes()));
+                }
             }
         }
     }
@@ -134,7 +135,9 @@ impl ShardDamage {
             let delta = Delta::new(input.u32()?.checked_sub(1).map(Layer), Layer(input.u32()?))?;
             let mut words = [u64::MAX; WORDS];
             if input.u32()? != 0 {
-                words.iter_mut().try_for_each(|word| input.u64().map(|value| *word = value))?;
+                for word in &mut words {
+                    *word = input.u64()?;
+                }
             }
             Some(Repair { delta, words })
         };

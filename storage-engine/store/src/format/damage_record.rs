@@ -16,7 +16,6 @@ pub struct Repaired {
     /// Logical extent index within the segment.
     pub index: u32,
     pub blocks: Blocks,
-    /// The layers.
     pub delta: Delta,
     /// See [`super::ShardDamage::top`].
     pub top: Option<Layer>,

@@ -104,7 +104,7 @@ impl<B: DerefMut<Target = [u8]>> JournalBuilder<B> {
     /// # Panics
     /// If the device has no such lane.
     pub fn seal(mut self, header: &JournalHeader, layout: &Layout, device: DeviceId, lane: u32) -> (B, u32) {
-        let crc = self.finish(header, 0, (layout, device, lane));
+        let crc = self.finish(header, 0, layout, device, lane);
         (self.block, crc)
     }
 
@@ -116,11 +116,13 @@ impl<B: DerefMut<Target = [u8]>> JournalBuilder<B> {
         mut self,
         header: &JournalHeader,
         recent: &mut RecentBlocks,
-        location: (&Layout, DeviceId, u32),
+        layout: &Layout,
+        device: DeviceId,
+        lane: u32,
     ) -> (B, u32) {
         let end = RECORDS_OFFSET + self.used;
         let copy_bytes = recent.encode(&mut self.block[end..]);
-        let crc = self.finish(header, copy_bytes, location);
+        let crc = self.finish(header, copy_bytes, layout, device, lane);
         recent.push(header, crc, &self.block[RECORDS_OFFSET..end], self.shards);
         (self.block, crc)
     }
@@ -129,7 +131,9 @@ impl<B: DerefMut<Target = [u8]>> JournalBuilder<B> {
         &mut self,
         header: &JournalHeader,
         copy_bytes: usize,
-        (layout, device, lane): (&Layout, DeviceId, u32),
+        layout: &Layout,
+        device: DeviceId,
+        lane: u32,
     ) -> u32 {
         let raw = Raw {
             incarnation: header.incarnation.into(),

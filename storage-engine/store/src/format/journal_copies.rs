@@ -153,7 +153,7 @@ impl RecentBlocks {
 
     /// Adds the newest block, reusing the memory of the oldest.
     pub(super) fn push(&mut self, header: &JournalHeader, crc: u32, bytes: &[u8], mask: ShardMask) {
-        let oldest = (self.0.len() == COPIES_MAX).then(|| self.0.pop_back()).flatten();
+        let oldest = if self.0.len() == COPIES_MAX { self.0.pop_back() } else { None };
         let mut records = oldest.map_or_else(|| Vec::with_capacity(RECORD_BYTES), |oldest| oldest.records);
         records.clear();
         records.extend_from_slice(bytes);

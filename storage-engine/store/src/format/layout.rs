@@ -64,6 +64,14 @@ impl fmt::Display for Extent {
     }
 }
 
+/// A page of a slab's extent table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TablePage {
+    pub slab: Slab,
+    /// Position within the slab, below [`Layout::table_pages`].
+    pub number: u32,
+}
+
 /// One of two locations that are written alternately, so that a crash leaves the previous version (PROTOCOL S4).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Slot {
@@ -443,6 +451,14 @@ impl Layout {
     pub fn extents_of(&self, slab: Slab) -> impl Iterator<Item = Extent> + use<> {
         let first = self.extent(slab, 0).0;
         (first..first + self.geometry.extents_per_slab).map(Extent)
+    }
+
+    /// Returns the address of a table page slot.
+    ///
+    /// # Panics
+    /// If the device has no such page.
+    pub const fn table_page(&self, page: TablePage, slot: Slot) -> u64 {
+        self.slab(page.slab).table_page(page.number, slot)
     }
 
     /// Returns the device address of a block of an extent.

@@ -12,7 +12,7 @@ use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligne
 use super::block::{BadBlock, bad_field};
 use super::layout::{Extent, Layout, Slot};
 use crate::checksum::Checksum;
-use crate::ids::{Blocks, EXTENT_BLOCKS, ExtentId, Layer};
+use crate::ids::{Blocks, EXTENT_BLOCKS, ExtentId, Layer, LogicalBlock};
 
 /// Number of cells per pack. The remaining blocks hold two copies of both map slots.
 pub const PACK_CELLS: u32 = EXTENT_BLOCKS - 4 * PackMap::BLOCKS as u32;
@@ -65,9 +65,9 @@ impl Tag {
     /// The tag of a free cell.
     pub const FREE: Self = Self { kind: TagKind::Absent, layer: Layer::BASE, index: 0, blocks: Blocks::ALL };
 
-    /// Returns the extent index and the block with which the checksum of a cell's data is seeded (PROTOCOL S7).
-    pub const fn address(self) -> (u32, u32) {
-        (self.index, self.blocks.first())
+    /// Returns the address with which the checksum of a cell's data is seeded (PROTOCOL S7).
+    pub const fn address(self) -> LogicalBlock {
+        LogicalBlock { extent: self.index, block: self.blocks.first() }
     }
 
     /// Iterates over the tags of consecutive cells that are filled with this tag's blocks.
@@ -169,38 +169,49 @@ impl CellRun {
 
     /// Extends the run by `next` if that continues it, and returns whether it does.
     fn absorb(&mut self, next: Self) -> bool {
-        let is_adjacent = self.tag.kind == TagKind::Data && self.cells().end == next.first;
-        let joined = is_adjacent.then(|| self.tag.join(next.tag)).flatten();
-        joined.inspect(|tag| self.tag = *tag).is_some()
+        if self.tag.kind != TagKind::Data || self.cells().end != next.first {
+            return false;
+        }
+        let Some(tag) = self.tag.join(next.tag) else { return false };
+        self.tag = tag;
+        true
     }
 }
 
 /// A [`CellRun`] in 14 bytes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct StoredRun(u16, RawTag);
+struct StoredRun {
+    first: u16,
+    tag: RawTag,
+}
 
 impl From<CellRun> for StoredRun {
     fn from(run: CellRun) -> Self {
-        Self(run.first as u16, run.tag.into())
+        Self { first: run.first as u16, tag: run.tag.into() }
     }
 }
 
 impl StoredRun {
     #[inline]
     fn decode(&self) -> Option<CellRun> {
-        Some(CellRun { first: self.0.into(), tag: self.1.decode()? })
+        Some(CellRun { first: self.first.into(), tag: self.tag.decode()? })
     }
 
     /// Like [`CellRun::absorb`].
     #[inline]
     fn absorb(&mut self, next: Self) -> bool {
         // Scattered writes rarely get past this comparison.
-        if self.1.index != next.1.index {
+        if self.tag.index != next.tag.index {
             return false;
         }
-        let joined =
-            self.decode().zip(next.decode()).and_then(|(mut run, next)| run.absorb(next).then_some(run));
-        joined.map(|run| *self = run.into()).is_some()
+        if let Some(mut run) = self.decode()
+            && let Some(next) = next.decode()
+            && run.absorb(next)
+        {
+            *self = run.into();
+            return true;
+        }
+        false
     }
 }
 
@@ -285,7 +296,7 @@ impl PackMap {
             // its upper bound, and a scan from there avoids the cache misses of a binary search.
             let candidates = &self.0[..self.0.len().min(cell as usize)];
             let (far, near) = candidates.split_at(candidates.len().saturating_sub(SCANNED_RUNS));
-            let is_before = |run: &StoredRun| u32::from(run.0) < cell;
+            let is_before = |run: &StoredRun| u32::from(run.first) < cell;
             near.iter()
                 .rposition(is_before)
                 .map_or_else(|| far.partition_point(is_before), |last| far.len() + last + 1)
@@ -334,7 +345,7 @@ impl PackMap {
                     .filter(|tag| tag.kind == TagKind::Zero)
                     .ok_or_else(|| bad_field("tag of cell", cell))?;
             }
-            let run = StoredRun(cell, *raw);
+            let run = StoredRun { first: cell, tag: *raw };
             if !runs.last_mut().is_some_and(|last| last.absorb(run)) {
                 runs.push(run);
             }

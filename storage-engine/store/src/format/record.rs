@@ -586,12 +586,12 @@ impl<'a> Body<'a, '_> {
             kind::ALLOCATE => {
                 let raw: &RawAllocate = self.exact()?;
                 let segment = SegmentId { volume: Uuid::from_bytes(raw.volume), index: raw.segment.get() };
-                let subject = self.subject((raw.extent, raw.shard, raw.index), raw.version)?;
+                let subject = self.subject(raw.extent, raw.shard, raw.index, raw.version)?;
                 Record::Allocate { subject, extent_id: ExtentId { segment, index: raw.index.get() } }
             }
             kind::FREE => {
                 let raw: &RawFree = self.exact()?;
-                Record::Free { subject: self.subject((raw.extent, raw.shard, raw.index), raw.version)? }
+                Record::Free { subject: self.subject(raw.extent, raw.shard, raw.index, raw.version)? }
             }
             kind::OPEN => Record::Open { extent: self.extent(*self.exact()?)? },
             kind::CLOSE => Record::Close { extent: self.extent(*self.exact()?)? },
@@ -656,7 +656,9 @@ impl<'a> Body<'a, '_> {
 
     fn subject(
         &self,
-        (extent, shard, index): (U32, U32, U32),
+        extent: U32,
+        shard: U32,
+        index: U32,
         version: RawVersion,
     ) -> Result<ChangeSubject, BadRecord> {
         Ok(ChangeSubject {
@@ -673,7 +675,7 @@ impl<'a> Body<'a, '_> {
         let first = raw.first.get();
         let count = raw.count.get();
         let blocks = Blocks::new(first.into(), count.into()).ok_or(BadRecord::Blocks { first, count })?;
-        Ok((self.subject((raw.extent, raw.shard, raw.index), raw.version)?, blocks))
+        Ok((self.subject(raw.extent, raw.shard, raw.index, raw.version)?, blocks))
     }
 
     fn staged(&self) -> Result<Record<'a>, BadRecord> {

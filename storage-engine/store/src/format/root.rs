@@ -294,7 +294,8 @@ impl Root {
             push_shard(&mut body, shard, self.extent_counts.get(index));
         }
         // The last block of the slot may hold the journal anchor.
-        let capacity = capacity - JournalAnchor::address(layout, self.lane).map_or(0, |_| BLOCK_BYTES as u64);
+        let has_anchor = JournalAnchor::address(layout, self.lane).is_some();
+        let capacity = if has_anchor { capacity - BLOCK_BYTES as u64 } else { capacity };
         if let Some(damage) = &self.damage {
             damage.encode(&mut body);
             if body.len() as u64 > capacity {

@@ -5,7 +5,7 @@ use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::block::{self, BadBlock, BlockKind, BlockLocation, HEADER_BYTES, PageRef, bad_field};
-use super::layout::{ENTRIES_PER_PAGE, Layout, Slab, Slot};
+use super::layout::{ENTRIES_PER_PAGE, Layout, Slot, TablePage};
 use super::pack::MapRef;
 use crate::ids::{ExtentId, SegmentId, Version};
 use crate::lane::ShardSlot;
@@ -146,7 +146,7 @@ impl RawEntry {
     }
 }
 
-/// Encodes table page `page` of `slab` for `location` and returns the reference to store in the root. `entries` must
+/// Encodes `page` for `location` and returns the reference to store in the root. `entries` must
 /// yield all entries of the page in order.
 ///
 /// # Panics
@@ -155,11 +155,11 @@ pub fn encode_page<'a>(
     block: &mut [u8],
     location: BlockLocation,
     generation: u64,
-    (slab, page): (Slab, u32),
+    page: TablePage,
     entries: impl IntoIterator<Item = &'a Entry>,
 ) -> PageRef {
     block.fill(0);
-    let raw = RawPage { slab: slab.0.into(), first: (page * ENTRIES_PER_PAGE).into() };
+    let raw = RawPage { slab: page.slab.0.into(), first: (page.number * ENTRIES_PER_PAGE).into() };
     block[HEADER_BYTES..HEADER_BYTES + size_of::<RawPage>()].copy_from_slice(raw.as_bytes());
     let mut offset = ENTRIES_OFFSET;
     for entry in entries {
@@ -170,7 +170,7 @@ pub fn encode_page<'a>(
     PageRef { generation, crc }
 }
 
-/// Verifies table page `page` of `slab` against the root's reference and returns its entries.
+/// Verifies `page` against the root's reference and returns its entries.
 ///
 /// # Errors
 /// Fails if the page is corrupt, stale or has an invalid field.
@@ -179,7 +179,7 @@ pub fn decode_page(
     location: BlockLocation,
     expected: PageRef,
     layout: &Layout,
-    (slab, page): (Slab, u32),
+    page: TablePage,
 ) -> Result<Vec<Entry>, BadBlock> {
     let header = block::open(block, BlockKind::TablePage, location)?;
     if header.generation != expected.generation {
@@ -189,10 +189,10 @@ pub fn decode_page(
         return Err(BadBlock::Crc { stored: expected.crc, computed: header.crc });
     }
     let raw: &RawPage = block::fields(block, HEADER_BYTES)?;
-    if raw.slab.get() != slab.0 {
+    if raw.slab.get() != page.slab.0 {
         return Err(bad_field("slab", raw.slab.get()));
     }
-    let first = page.saturating_mul(ENTRIES_PER_PAGE);
+    let first = page.number.saturating_mul(ENTRIES_PER_PAGE);
     if raw.first.get() != first {
         return Err(bad_field("first extent", raw.first.get()));
     }

@@ -17,7 +17,11 @@ pub(super) enum Listing {
 impl Listing {
     pub(super) fn of(entry: &Entry) -> Option<Self> {
         let allocation = entry.allocation?;
-        Some(if allocation.extent.is_pack() { Self::Pack } else { Self::Home }(allocation.shard))
+        Some(if allocation.extent.is_pack() {
+            Self::Pack(allocation.shard)
+        } else {
+            Self::Home(allocation.shard)
+        })
     }
 }
 
@@ -27,9 +31,14 @@ pub(super) struct Census(FxHashMap<ShardSlot, ExtentCounts>);
 impl Census {
     /// Accounts for a table entry that changes from `old` to `new`.
     pub(super) fn replace(&mut self, old: Option<Listing>, new: Option<Listing>) {
-        if old != new {
-            old.into_iter().for_each(|old| *self.count(old) -= 1);
-            new.into_iter().for_each(|new| *self.count(new) += 1);
+        if old == new {
+            return;
+        }
+        if let Some(old) = old {
+            *self.count(old) -= 1;
+        }
+        if let Some(new) = new {
+            *self.count(new) += 1;
         }
     }
 

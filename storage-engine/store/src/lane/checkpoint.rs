@@ -19,14 +19,15 @@ use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
 use super::census::Listing;
 use super::checksum_io::PageIo;
 use super::concurrency::try_for_each_concurrent;
-use super::journal::SpaceClass;
+use super::journal::{SpaceClass, Tail};
 use super::scratch::{Scratch, ScratchList};
 use super::tables::{OpenState, Tables, Uncommitted, UncommittedKind};
 use super::types::{LaneError, ShardSlot};
 use super::{Inner, TICK, retry};
 use crate::format::layout::ENTRIES_PER_PAGE;
 use crate::format::{
-    BlockLocation, ChangeSubject, Entry, Extent, Record, Root, RootImage, Slab, SlabEntry, Slot, Tag, table,
+    BlockLocation, ChangeSubject, Entry, Extent, Record, Root, RootImage, Slab, SlabEntry, Slot, TablePage,
+    Tag, table,
 };
 
 /// Delay after a checkpoint that did not advance the tail.
@@ -56,7 +57,7 @@ pub(super) struct CheckpointScratch {
     pub(super) pinned: Scratch<Extent>,
     pub(super) page_ios: Scratch<PageIo>,
     slabs: Scratch<Slab>,
-    table_pages: Scratch<(Slab, u32)>,
+    table_pages: Scratch<TablePage>,
     entries: Scratch<Entry>,
     slots: Scratch<ShardSlot>,
     record_sizes: Scratch<(u64, usize)>,
@@ -124,25 +125,25 @@ impl<W: World> Inner<W> {
         self.write_maps().await?;
         self.close_extents(close).await;
         if self.world.bug(Bug::RootBeforePages) {
-            self.write_root(target.0, target.1).await?;
+            self.write_root(target).await?;
         }
         self.write_table_pages().await?;
-        let (tail, first_record) = match self.world.bug(Bug::TailPassesUncommitted) {
+        let tail = match self.world.bug(Bug::TailPassesUncommitted) {
             true => target,
             false => self.carry_forward(target).await?,
         };
-        self.write_root(tail, first_record).await?;
+        self.write_root(tail).await?;
         self.checkpoints.set(self.checkpoints.get() + 1);
         self.checkpoint_ticks.update(|[_, last]| [last, self.ticks.get()]);
-        self.journal.move_tail(tail);
-        if self.damage.is_replayed_from(first_record) {
+        self.journal.move_tail(tail.sequence);
+        if self.damage.is_replayed_from(tail.first_record) {
             self.request_checkpoint();
         }
         let strays = self.stray_pages(&dirty);
         if !strays.is_empty() && !self.closing.get() {
             self.write_checksum_pages(&strays).await?;
             self.write_table_pages().await?;
-            self.write_root(tail, first_record).await?;
+            self.write_root(tail).await?;
         }
         Ok(())
     }
@@ -162,8 +163,13 @@ impl<W: World> Inner<W> {
         let is_due = |extent: &Extent| {
             let tables = self.tables.borrow();
             // The slab may have been released during a yield.
-            let info = tables.owns(*extent).then(|| tables.info(*extent));
-            let Some(info) = info.filter(|info| info.is_idle()) else { return false };
+            if !tables.owns(*extent) {
+                return false;
+            }
+            let info = tables.info(*extent);
+            if !info.is_idle() {
+                return false;
+            }
             let lingers =
                 tables.open_extents <= LINGERING_EXTENTS && info.last_write > self.checkpoint_ticks.get()[0];
             close == CloseExtents::All || (self.ticks.get() - info.last_write >= idle_ticks && !lingers)
@@ -187,38 +193,40 @@ impl<W: World> Inner<W> {
             let tables = self.tables.borrow();
             let pages = tables.slabs.iter().flat_map(|(slab, state)| {
                 let dirty = (0u32..).zip(&state.dirty).filter(|(_, dirty)| **dirty);
-                dirty.map(move |(page, _)| (slab, page))
+                dirty.map(move |(number, _)| TablePage { slab, number })
             });
             self.scratch.table_pages.collect(pages)
         };
-        try_for_each_concurrent(dirty.iter(), async |(slab, page): &(Slab, u32)| {
-            self.write_table_page(*slab, *page).await
-        })
-        .await
+        try_for_each_concurrent(dirty.iter(), async |page: &TablePage| self.write_table_page(*page).await)
+            .await
     }
 
-    async fn write_table_page(&self, slab: Slab, page: u32) -> Result<(), LaneError> {
+    async fn write_table_page(&self, page: TablePage) -> Result<(), LaneError> {
+        let number = page.number as usize;
         let mut buffer = self.world.spare_buffer(1);
         let (address, image) = {
             let mut tables = self.tables.borrow_mut();
             let Tables { slabs, census, .. } = &mut *tables;
-            let Some(state) = slabs.get_mut(slab) else { return Ok(()) };
-            state.dirty[page as usize] = false;
+            let Some(state) = slabs.get_mut(page.slab) else { return Ok(()) };
+            state.dirty[number] = false;
             state.writing += 1;
-            let generation = state.pages[page as usize].map_or(0, |old| old.generation) + 1;
-            let address = self.site.layout.slab(slab).table_page(page, Slot::of(generation));
-            let infos =
-                state.extents.chunks_mut(ENTRIES_PER_PAGE as usize).nth(page as usize).unwrap_or_default();
+            let generation = state.pages[number].map_or(0, |old| old.generation) + 1;
+            let address = self.site.layout.table_page(page, Slot::of(generation));
+            let infos = state
+                .extents
+                .chunks_mut(ENTRIES_PER_PAGE as usize)
+                .nth(number)
+                .expect("every table page has entries");
             let entries = self.scratch.entries.collect(infos.iter().map(|info| self.entry(info)));
             for (info, listed) in infos.iter_mut().zip(entries.iter().map(Listing::of)) {
                 census.replace(std::mem::replace(&mut info.listed, listed), listed);
             }
             let location = BlockLocation { device: self.site.device, address };
-            (address, table::encode_page(&mut buffer, location, generation, (slab, page), entries.iter()))
+            (address, table::encode_page(&mut buffer, location, generation, page, entries.iter()))
         };
         self.write_metadata(address, buffer).await?;
-        if let Some(state) = self.tables.borrow_mut().slabs.get_mut(slab) {
-            state.pages[page as usize] = Some(image);
+        if let Some(state) = self.tables.borrow_mut().slabs.get_mut(page.slab) {
+            state.pages[number] = Some(image);
             state.writing -= 1;
         }
         Ok(())
@@ -237,16 +245,16 @@ impl<W: World> Inner<W> {
     }
 
     /// Re-appends uncommitted records at the journal head so that the tail can pass them (PROTOCOL S1). Returns the new
-    /// tail and its first record number, as close to `target` as journal space allows.
-    async fn carry_forward(&self, target: (u64, u64)) -> Result<(u64, u64), LaneError> {
+    /// tail, as close to `target` as journal space allows.
+    async fn carry_forward(&self, target: Tail) -> Result<Tail, LaneError> {
         let mut sizes = {
             let tables = self.tables.borrow();
             let old = tables.shards.values().flat_map(|shard| &shard.uncommitted);
-            let old = old.filter(|old| old.record < target.1);
+            let old = old.filter(|old| old.record < target.first_record);
             self.scratch.record_sizes.collect(old.map(|old| (old.record, carried(old).encoded_bytes())))
         };
         sizes.sort_unstable();
-        let (tail, first_record) = self.journal.reachable_tail(target, &sizes);
+        let tail = self.journal.reachable_tail(target, &sizes);
         let mut newest = None;
         for slot in self.shard_slots().iter() {
             // No await in this loop, so the free space and the set of records stay as computed above. The records
@@ -258,7 +266,7 @@ impl<W: World> Inner<W> {
             };
             let mut records = VecDeque::new();
             swap(&mut records);
-            for old in records.iter_mut().filter(|old| old.record < first_record) {
+            for old in records.iter_mut().filter(|old| old.record < tail.first_record) {
                 let ticket = self.journal.append(&carried(old));
                 ticket.done();
                 old.record = ticket.record;
@@ -269,7 +277,7 @@ impl<W: World> Inner<W> {
         if let Some(ticket) = newest {
             self.journal.wait_durable(&ticket).await?;
         }
-        Ok((tail, first_record))
+        Ok(tail)
     }
 
     /// Returns the slots of all shards in ascending order.
@@ -279,12 +287,7 @@ impl<W: World> Inner<W> {
         slots
     }
 
-    fn encode_root(
-        &self,
-        generation: u64,
-        (tail, first_record): (u64, u64),
-        acked_through: u64,
-    ) -> Result<RootImage, LaneError> {
+    fn encode_root(&self, generation: u64, tail: Tail, acked_through: u64) -> Result<RootImage, LaneError> {
         let tables = self.tables.borrow();
         let lane = self.site.lane;
         let Root { mut slabs, mut shards, mut extent_counts, mut summaries, .. } =
@@ -305,14 +308,14 @@ impl<W: World> Inner<W> {
         summaries.clear();
         summaries
             .extend(shards.iter().filter_map(|shard| Some((shard.slot, self.cell_summary(shard.slot)?))));
-        let incarnation = self.journal.incarnation_from(tail);
-        let damage = self.damage.section(first_record);
+        let incarnation = self.journal.incarnation_from(tail.sequence);
+        let damage = self.damage.section(tail.first_record);
         let mut root = Root {
             generation,
             lane,
             incarnation,
-            tail,
-            first_record,
+            tail: tail.sequence,
+            first_record: tail.first_record,
             acked_through,
             slabs,
             shards,
@@ -331,11 +334,11 @@ impl<W: World> Inner<W> {
         image.map_err(|error| LaneError::Stopped(format!("failed to encode root: {error}")))
     }
 
-    async fn write_root(&self, tail: u64, first_record: u64) -> Result<(), LaneError> {
+    async fn write_root(&self, tail: Tail) -> Result<(), LaneError> {
         let generation = self.root_generation.get() + 1;
         // Durable with the flush that precedes the root's first block.
         let acked_through = self.journal.written_through();
-        let image = self.encode_root(generation, (tail, first_record), acked_through)?;
+        let image = self.encode_root(generation, tail, acked_through)?;
         // The root makes the newest block indispensable, so another block must hold a copy of it (PROTOCOL S21).
         // Recovery trusts the copy only if that block declares its predecessor durable, which takes a flush.
         if !self.world.bug(Bug::CloseBeforeDataDurable) {

@@ -26,8 +26,12 @@ const CHUNK_ENTRIES: usize = 64;
 /// Maximum CLOCK steps per call, which bounds the stall after the limit is lowered.
 const EVICTION_STEPS: usize = 1024;
 
-/// A block index and its new checksum.
-type Delta = (u32, Checksum);
+/// The new checksum of a block.
+#[derive(Clone, Copy)]
+struct Delta {
+    block: u32,
+    checksum: Checksum,
+}
 
 struct FullPage {
     /// Bitmap of the blocks that changed since the page was last written.
@@ -38,7 +42,7 @@ struct FullPage {
 impl FullPage {
     /// Sets a checksum. Returns the previous one, and whether the block was unchanged until now.
     #[inline]
-    fn set(&mut self, (block, checksum): Delta) -> (Checksum, bool) {
+    fn set(&mut self, Delta { block, checksum }: Delta) -> (Checksum, bool) {
         let word = &mut self.changed[block as usize / 64];
         let bit = 1 << (block % 64);
         let is_new = *word & bit == 0;
@@ -51,7 +55,7 @@ impl FullPage {
         for (first, mut word) in (0..).step_by(64).zip(self.changed) {
             while word != 0 {
                 let block = first + word.trailing_zeros();
-                deltas.push((block, self.checksums[block as usize]));
+                deltas.push(Delta { block, checksum: self.checksums[block as usize] });
                 word &= word - 1;
             }
         }
@@ -174,15 +178,15 @@ impl ChecksumCache {
         let (full, deltas): (&[Checksum], &[Delta]) = match &entry.contents {
             Contents::Full(page) => (&page.checksums[blocks.indices()], &[]),
             Contents::Deltas(deltas) => {
-                let first = deltas.partition_point(|(block, _)| *block < blocks.first());
+                let first = deltas.partition_point(|delta| delta.block < blocks.first());
                 let deltas = deltas.get(first..first + blocks.count() as usize)?;
-                if deltas.last()?.0 >= blocks.end() {
+                if deltas.last()?.block >= blocks.end() {
                     return None;
                 }
                 (&[], deltas)
             }
         };
-        Some(full.iter().copied().chain(deltas.iter().map(|(_, checksum)| *checksum)))
+        Some(full.iter().copied().chain(deltas.iter().map(|delta| delta.checksum)))
     }
 
     /// Returns whether any of `blocks` holds data, or `None` if their checksums are not cached. For a fully written
@@ -225,22 +229,23 @@ impl ChecksumCache {
         self.set_all(extent, block, &[checksum], |_, _| {});
     }
 
-    /// Sets checksums starting at block `first`, and calls `f` with each block and its previous cached value.
+    /// Sets checksums starting at block `first`, and passes each block and its previous cached value to `on_change`.
     #[inline]
     pub(super) fn set_all(
         &mut self,
         extent: Extent,
         first: u32,
         checksums: &[Checksum],
-        mut f: impl FnMut(u32, Option<Checksum>),
+        mut on_change: impl FnMut(u32, Option<Checksum>),
     ) {
         let entry = self.entries.entry(extent);
         self.updates += checksums.len() as u64;
-        for delta in (first..).zip(checksums.iter().copied()) {
+        for (block, &checksum) in (first..).zip(checksums) {
+            let delta = Delta { block, checksum };
             let (before, is_new) = match &mut entry.contents {
                 Contents::Full(page) => {
                     let (before, is_new) = page.set(delta);
-                    entry.holes += u16::from(!delta.1.has_data());
+                    entry.holes += u16::from(!checksum.has_data());
                     entry.holes -= u16::from(!before.has_data());
                     (Some(before), is_new)
                 }
@@ -253,7 +258,7 @@ impl ChecksumCache {
             self.dirty_pages += usize::from(entry.changed == 0);
             self.changed_blocks += usize::from(is_new);
             entry.changed += u16::from(is_new);
-            f(delta.0, before);
+            on_change(block, before);
         }
     }
 
@@ -380,8 +385,8 @@ impl ChecksumCache {
 
 /// Inserts or replaces a delta and returns the replaced checksum.
 fn set_delta(deltas: &mut Vec<Delta>, delta: Delta) -> Option<Checksum> {
-    match deltas.binary_search_by_key(&delta.0, |(block, _)| *block) {
-        Ok(index) => Some(std::mem::replace(&mut deltas[index], delta).1),
+    match deltas.binary_search_by_key(&delta.block, |other| other.block) {
+        Ok(index) => Some(std::mem::replace(&mut deltas[index], delta).checksum),
         Err(index) => {
             deltas.insert(index, delta);
             None

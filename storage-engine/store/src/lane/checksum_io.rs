@@ -149,7 +149,10 @@ impl<W: World> Inner<W> {
         for written in written.chunk_by(|a, b| layout.slab_of(*a).0 == layout.slab_of(*b).0) {
             let slab = layout.slab_of(written[0]).0;
             let is_busy = written.len() * 100 >= layout.extents_per_slab() as usize * BUSY_SLAB_PERCENT;
-            let Some(state) = tables.slabs.get(slab).filter(|_| is_busy) else { continue };
+            if !is_busy {
+                continue;
+            }
+            let Some(state) = tables.slabs.get(slab) else { continue };
             let pages_in = |slot| {
                 let extents = layout.extents_of(slab).zip(&state.extents);
                 extents.filter_map(move |(extent, info)| {

@@ -26,7 +26,7 @@ use super::{Head, Inner, Lane, Retention};
 use crate::checksum::Checksum;
 use crate::format::damage::Repair;
 use crate::format::{LaneDamage, Record, Repaired, ShardDamage};
-use crate::ids::{Blocks, Delta, ExtentId, Layer, SegmentId, ShardId, Version};
+use crate::ids::{Blocks, Delta, ExtentId, Layer, LogicalBlock, SegmentId, ShardId, Version};
 
 /// The only layer of a volume that never had a snapshot.
 const PLAIN: Delta = Delta::single(Layer::BASE);
@@ -55,15 +55,15 @@ pub struct DamageReport {
 
 impl ShardDamage {
     /// Returns the highest of `layers` in which a block is uncertain.
-    fn uncertain_layer(&self, (index, block): (u32, u32), layers: RangeInclusive<Layer>) -> Option<Layer> {
-        let repairs = match self.extents.get(&index) {
+    fn uncertain_layer(&self, address: LogicalBlock, layers: RangeInclusive<Layer>) -> Option<Layer> {
+        let repairs = match self.extents.get(&address.extent) {
             Some(repairs) => &repairs[..],
             None if self.is_listed => return None,
             None => &[],
         };
         let mut layer = self.top.map_or(*layers.end(), |top| top.min(*layers.end()));
         for repair in repairs {
-            if repair.delta.contains(layer) && repair.contains(block) {
+            if repair.delta.contains(layer) && repair.contains(address.block) {
                 layer = repair.delta.previous()?;
             }
         }
@@ -71,8 +71,10 @@ impl ShardDamage {
     }
 
     fn is_uncertain(&self, index: u32, blocks: Blocks, delta: Delta) -> bool {
-        let is_uncertain =
-            |block| self.uncertain_layer((index, block), delta.first()..=delta.last()).is_some();
+        let is_uncertain = |block| {
+            let address = LogicalBlock { extent: index, block };
+            self.uncertain_layer(address, delta.first()..=delta.last()).is_some()
+        };
         // Repairs proceed in ascending order.
         (blocks.first()..blocks.end()).rev().any(is_uncertain)
     }
@@ -101,7 +103,9 @@ impl ShardDamage {
     }
 
     fn prune_all(&mut self) {
-        Vec::from_iter(self.extents.keys().copied()).into_iter().for_each(|index| self.prune(index));
+        for index in Vec::from_iter(self.extents.keys().copied()) {
+            self.prune(index);
+        }
     }
 
     /// Excludes the layers above `head`, or with `None` all that a volume without layers cannot have lost. Returns
@@ -175,10 +179,10 @@ impl Damage {
     pub(super) fn uncertain_layer(
         &self,
         shard: ShardId,
-        block: (u32, u32),
+        address: LogicalBlock,
         layers: RangeInclusive<Layer>,
     ) -> Option<Layer> {
-        self.state.borrow().shards.get(&shard)?.uncertain_layer(block, layers)
+        self.state.borrow().shards.get(&shard)?.uncertain_layer(address, layers)
     }
 
     /// Changes the damage of a shard, if it has any, and removes it once no uncertain block is left.
@@ -251,10 +255,14 @@ impl<W: World> Inner<W> {
 
     /// Returns which of `blocks` are uncertain, for a request that shows that the volume has no layers.
     pub(super) fn uncertain_blocks(&self, id: ExtentId, blocks: Blocks) -> Vec<u32> {
-        let Some(shard) = self.damaged_shard_of(id).filter(|_| !id.is_pack()) else { return Vec::new() };
+        if id.is_pack() {
+            return Vec::new();
+        }
+        let Some(shard) = self.damaged_shard_of(id) else { return Vec::new() };
         self.limit_damaged_layers(shard, None);
         let is_uncertain = |block: &u32| {
-            self.damage.uncertain_layer(shard, (id.index, *block), Layer::BASE..=Layer::BASE).is_some()
+            let address = LogicalBlock { extent: id.index, block: *block };
+            self.damage.uncertain_layer(shard, address, Layer::BASE..=Layer::BASE).is_some()
         };
         (blocks.first()..blocks.end()).filter(is_uncertain).collect()
     }
@@ -350,7 +358,10 @@ impl<W: World> Inner<W> {
                 extents: earlier.extents.keys().chain(&extents).map(|index| (*index, Vec::new())).collect(),
                 homes: BTreeSet::new(),
             };
-            let Some(last) = Delta::single(oldest).previous().filter(|_| earlier.is_listed) else { return };
+            if !earlier.is_listed {
+                return;
+            }
+            let Some(last) = Delta::single(oldest).previous() else { return };
             for index in extents.iter().filter(|index| !earlier.extents.contains_key(index)) {
                 damage.repair(*index, Blocks::ALL, Delta::through(last));
             }
@@ -359,7 +370,9 @@ impl<W: World> Inner<W> {
     }
 
     pub(super) fn forget_damage(&self, slot: ShardSlot) {
-        self.shard_id(slot).into_iter().for_each(|shard| self.damage.apply_removal(u64::MAX, shard));
+        if let Some(shard) = self.shard_id(slot) {
+            self.damage.apply_removal(u64::MAX, shard);
+        }
     }
 }
 
@@ -415,7 +428,8 @@ impl<W: World> Lane<W> {
         &self,
         shard: ShardId,
         delta: Option<Delta>,
-        (index, blocks): (u32, Blocks),
+        index: u32,
+        blocks: Blocks,
     ) -> Result<(), LaneError> {
         let inner = &self.0;
         if delta.is_none() {
@@ -444,7 +458,9 @@ impl<W: World> Lane<W> {
         shard: ShardId,
         retention: &Retention,
     ) -> Result<(), LaneError> {
-        if let (Head::Deleted, Some(&last)) = (retention.head, retention.snapshots.last()) {
+        if retention.head == Head::Deleted
+            && let Some(&last) = retention.snapshots.last()
+        {
             self.limit_damaged_layers(shard, last);
         }
         let extents = self.0.damage.update(shard, |damage| Vec::from_iter(damage.extents.keys().copied()));
@@ -461,7 +477,7 @@ impl<W: World> Lane<W> {
                     if let [(first, true), ..] = run
                         && let Some(certain) = Blocks::new(first.first(), run.len() as u32)
                     {
-                        self.mark_repaired(shard, Some(delta), (index, certain)).await?;
+                        self.mark_repaired(shard, Some(delta), index, certain).await?;
                     }
                 }
             }

@@ -5,6 +5,7 @@
 //! and no change is in flight, the batches add up to an exact copy.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Data, World};
 use futures_util::future::try_join_all;
@@ -16,7 +17,7 @@ use super::types::{DataOf, ExtentReport, LaneError, ShardMarks, ShardSlot, TailK
 use super::{Inner, Lane, ShardCondition};
 use crate::checksum::{Checksum, Checksummer};
 use crate::format::{Extent, Tag, TagKind};
-use crate::ids::{Blocks, ExtentId, ShardId};
+use crate::ids::{Blocks, ExtentId, LogicalBlock, ShardId};
 
 /// Blocks per read (128 KiB). Fits the largest buffer of every [`World`].
 const CHUNK_BLOCKS: u32 = 32;
@@ -104,25 +105,39 @@ pub struct ShardMetadata {
     pub(super) lineage: Lineage,
 }
 
+/// An aligned range of [`CHUNK_BLOCKS`] blocks of an extent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+struct Chunk {
+    extent: u32,
+    number: u32,
+}
+
+/// A completed change that an export has to repeat.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum ExportChange {
+    Changed(Blocks),
+    Freed,
+}
+
 /// The changes that have not been exported yet.
 #[derive(Debug)]
 pub(super) struct Export {
     slot: ShardSlot,
-    /// First and end block of the pending range, by extent and chunk.
-    pending: BTreeMap<(u32, u32), (u32, u32)>,
+    /// The blocks of each chunk that have yet to be read. No range is empty.
+    pending: BTreeMap<Chunk, Range<u32>>,
     freed: BTreeSet<u32>,
     /// The next chunk, so that a hot range does not starve the others.
-    cursor: (u32, u32),
+    cursor: Chunk,
     passes: u32,
 }
 
 impl Export {
     fn add(&mut self, extent: u32, blocks: Blocks) {
-        for chunk in blocks.first() / CHUNK_BLOCKS..blocks.end().div_ceil(CHUNK_BLOCKS) {
-            let first = blocks.first().max(chunk * CHUNK_BLOCKS);
-            let end = blocks.end().min((chunk + 1) * CHUNK_BLOCKS);
-            let range = self.pending.entry((extent, chunk)).or_insert((first, end));
-            *range = (range.0.min(first), range.1.max(end));
+        for number in blocks.first() / CHUNK_BLOCKS..blocks.end().div_ceil(CHUNK_BLOCKS) {
+            let first = blocks.first().max(number * CHUNK_BLOCKS);
+            let end = blocks.end().min((number + 1) * CHUNK_BLOCKS);
+            let range = self.pending.entry(Chunk { extent, number }).or_insert(first..end);
+            *range = range.start.min(first)..range.end.max(end);
         }
     }
 
@@ -131,17 +146,19 @@ impl Export {
         let mut ranges = Vec::new();
         let mut blocks = 0;
         while blocks < BATCH_BLOCKS && ranges.len() < BATCH_READS {
-            let Some((&(extent, chunk), &(first, end))) = self.pending.range(self.cursor..).next() else {
-                self.cursor = (0, 0);
+            let Some((&chunk, pending)) = self.pending.range(self.cursor..).next() else {
+                self.cursor = Chunk::default();
                 self.passes = self.passes.saturating_add(1);
                 break;
             };
-            self.pending.remove(&(extent, chunk));
-            self.cursor = (extent, chunk + 1);
-            if let Some(range) = Blocks::new(first, end - first) {
-                blocks += if may_have_data(extent, range) { range.count() } else { 0 };
-                ranges.push((extent, range));
+            let range = Blocks::new(pending.start, pending.end - pending.start)
+                .expect("a pending range lies within its chunk");
+            self.pending.remove(&chunk);
+            self.cursor = Chunk { number: chunk.number + 1, ..chunk };
+            if may_have_data(chunk.extent, range) {
+                blocks += range.count();
             }
+            ranges.push((chunk.extent, range));
         }
         ranges
     }
@@ -152,16 +169,16 @@ impl<W: World> Inner<W> {
         self.exports.borrow().contains_key(&slot)
     }
 
-    /// Records a change of `blocks`, or with `None` that the extent was freed.
+    /// Records a change if the extent's shard is being exported.
     #[cold]
-    pub(super) fn track_export(&self, extent: Extent, blocks: Option<Blocks>) {
+    pub(super) fn track_export(&self, extent: Extent, change: ExportChange) {
         let &ExtentInfo { id, shard, .. } = self.tables.borrow().info(extent);
         let mut exports = self.exports.borrow_mut();
         let Some(export) = exports.get_mut(&shard) else { return };
-        match blocks {
-            Some(_) if self.world.bug(Bug::MoveMissesWrites) => {}
-            Some(blocks) => export.add(id.index, blocks),
-            None => _ = export.freed.insert(id.index),
+        match change {
+            ExportChange::Changed(_) if self.world.bug(Bug::MoveMissesWrites) => {}
+            ExportChange::Changed(blocks) => export.add(id.index, blocks),
+            ExportChange::Freed => _ = export.freed.insert(id.index),
         }
     }
 
@@ -193,8 +210,13 @@ impl<W: World> Lane<W> {
                 return Err(TransferError::InDoubt);
             }
         }
-        let (pending, freed) = Default::default();
-        let mut export = Export { slot, pending, freed, cursor: (0, 0), passes: 0 };
+        let mut export = Export {
+            slot,
+            pending: BTreeMap::new(),
+            freed: BTreeSet::new(),
+            cursor: Chunk::default(),
+            passes: 0,
+        };
         self.extents_and_packs(slot).iter().for_each(|extent| export.add(extent.index, Blocks::ALL));
         self.0.exports.borrow_mut().insert(slot, export);
         Ok(())
@@ -280,12 +302,14 @@ impl<W: World> Lane<W> {
                 Err(LaneError::Disk(_)) if attempts < READ_ATTEMPTS => continue,
                 Err(error) => return Err(error),
             };
+            let matches = |block, bytes: &[u8], checksum: Checksum| {
+                let address =
+                    self.0.tag(id, block).map_or(LogicalBlock { extent: id.index, block }, Tag::address);
+                !checksum.has_data() || checksummer.checksum_at(address, bytes) == checksum
+            };
             let mut all = (blocks.first()..).zip(buffer.chunks_exact(BLOCK_BYTES)).zip(&checksums);
             if attempts >= READ_ATTEMPTS
-                || all.all(|((block, bytes), sum)| {
-                    let (index, block) = self.0.tag(id, block).map_or((id.index, block), Tag::address);
-                    !sum.has_data() || checksummer.for_extent(index).checksum(block, bytes) == *sum
-                })
+                || all.all(|((block, bytes), checksum)| matches(block, bytes, *checksum))
             {
                 return Ok(self.split(id, blocks, &checksums, Some(&buffer.freeze())));
             }
@@ -296,7 +320,7 @@ impl<W: World> Lane<W> {
     /// prove that a returning replica has the current data (PROTOCOL R27).
     async fn salvage(&self, id: ExtentId, blocks: Blocks) -> Result<Vec<Run<DataOf<W>>>, LaneError> {
         let mut runs = Vec::new();
-        for block in (blocks.first()..blocks.end()).filter_map(|block| Blocks::new(block, 1)) {
+        for block in blocks.singles() {
             runs.extend(match self.read_runs(id, block).await {
                 Err(LaneError::Disk(error)) => {
                     tracing::warn!(extent = %id, %error, "moved unreadable block; a read or scrub will repair it");
@@ -325,14 +349,20 @@ impl<W: World> Lane<W> {
         let mut runs: Vec<(Blocks, Tag)> = Vec::new();
         for cell in range.singles() {
             let Some(tag) = self.0.tag(id, cell.first()) else { break };
-            let joined = runs.last().and_then(|(cells, last)| Some((cells.join(cell)?, last.join(tag)?)));
-            runs.truncate(runs.len() - usize::from(joined.is_some()));
-            runs.push(joined.unwrap_or((cell, tag)));
+            if let Some((cells, last)) = runs.last_mut()
+                && let Some(joined_cells) = cells.join(cell)
+                && let Some(joined_tag) = last.join(tag)
+            {
+                *cells = joined_cells;
+                *last = joined_tag;
+            } else {
+                runs.push((cell, tag));
+            }
         }
         let run = |(blocks, tag): (Blocks, Tag)| {
             let start = (blocks.first() - range.first()) as usize;
             let end = (blocks.end() - range.first()) as usize;
-            let data = data.filter(|_| tag.kind == TagKind::Data);
+            let data = if tag.kind == TagKind::Data { data } else { None };
             let data = data.map(|data| {
                 (data.slice(start * BLOCK_BYTES..end * BLOCK_BYTES), checksums[start..end].to_vec())
             });
@@ -351,7 +381,7 @@ fn split<D: Data>(extent: u32, range: Blocks, checksums: &[Checksum], data: Opti
         if sums[0] != Checksum::UNWRITTEN
             && let Some(blocks) = Blocks::new(range.first() + start as u32, sums.len() as u32)
         {
-            let data = data.filter(|_| sums[0].has_data());
+            let data = if sums[0].has_data() { data } else { None };
             let data = data.map(|data| (data.slice(start * BLOCK_BYTES..end * BLOCK_BYTES), sums.to_vec()));
             runs.push(Run { extent, blocks, data, tag: None });
         }

@@ -108,8 +108,15 @@ pub(super) struct FlushCoalescer<W: World> {
 
 impl<W: World> FlushCoalescer<W> {
     pub(super) fn new(world: W, disk: W::Disk, lane: u32, device: Arc<DeviceFlushes>) -> Rc<Self> {
-        let (required, task_running, progressed) = Default::default();
-        Rc::new(Self { world, disk, lane, device, required, task_running, progressed })
+        Rc::new(Self {
+            world,
+            disk,
+            lane,
+            device,
+            required: Cell::new(0),
+            task_running: Cell::new(false),
+            progressed: Notify::new(),
+        })
     }
 
     #[inline]

@@ -47,9 +47,10 @@ impl<W: World> Lane<W> {
     }
 
     fn incoming(&self, id: ShardId) -> Result<ShardSlot, TransferError> {
-        self.slot(id)
-            .filter(|_| self.0.imports.borrow().contains(&id) && self.stage(id) == Some(ShardStage::Incoming))
-            .ok_or(TransferError::Canceled)
+        if !self.0.imports.borrow().contains(&id) || self.stage(id) != Some(ShardStage::Incoming) {
+            return Err(TransferError::Canceled);
+        }
+        self.slot(id).ok_or(TransferError::Canceled)
     }
 
     /// Pins the index of an incoming shard. A copy that has lost a map must not replace its source.

@@ -134,7 +134,7 @@ struct Inner<W: World> {
     staging: Staging,
     reports: Vec<ShardReport>,
     /// The shards in `reports` that have since been removed, and may have been added again.
-    removed_shards: RefCell<std::collections::BTreeSet<ShardId>>,
+    removed_shards: RefCell<BTreeSet<ShardId>>,
     /// Serializes slab acquisition and release, and space reservation on sparse devices.
     allocation_lock: FifoMutex,
     exports: RefCell<BTreeMap<ShardSlot, export::Export>>,
@@ -332,8 +332,10 @@ impl<W: World> Lane<W> {
 
     /// Returns the entry of [`Lane::reports`] for a shard, unless it describes a predecessor with the same ID.
     pub fn report(&self, shard: ShardId) -> Option<&ShardReport> {
-        let report = self.0.reports.iter().find(|report| report.shard == shard);
-        report.filter(|_| !self.0.removed_shards.borrow().contains(&shard))
+        if self.0.removed_shards.borrow().contains(&shard) {
+            return None;
+        }
+        self.0.reports.iter().find(|report| report.shard == shard)
     }
 
     /// Returns a shard's current watermarks. [`Lane::reports`] only has their values at recovery.
@@ -459,7 +461,7 @@ impl<W: World> Lane<W> {
     /// Returns used and free space. Unowned slabs count as free in every lane of the device.
     pub fn space(&self) -> Space {
         let tables = self.0.tables.borrow();
-        let (used, free) = tables.counts();
+        let Space { used, free } = tables.space();
         let unowned = self.0.slabs.unowned() * u64::from(tables.layout.extents_per_slab());
         Space { used, free: free + unowned }
     }

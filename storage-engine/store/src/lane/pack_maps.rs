@@ -64,9 +64,12 @@ impl PackMaps {
     /// Drops a map from memory if the device has it. Returns the bytes that it still takes.
     pub(super) fn evict(&mut self, pack: Extent) -> usize {
         let evict = |state: &mut MapState| {
-            state.tags.take_if(|_| !state.is_dirty && !state.is_writing);
+            if !state.is_dirty && !state.is_writing {
+                state.tags = None;
+            }
             state.bytes()
         };
+        // A pack that has been freed takes nothing.
         self.update(pack, evict).unwrap_or(0)
     }
 }

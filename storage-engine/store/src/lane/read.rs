@@ -12,7 +12,7 @@ use super::{Inner, Lane};
 use crate::checksum::{Checksum, Checksummer};
 use crate::format::Extent;
 use crate::format::checksum_page::PAGE_CHECKSUMS;
-use crate::ids::{Blocks, ExtentId};
+use crate::ids::{Blocks, ExtentId, LogicalBlock};
 
 /// Unverified block data and its expected checksums.
 #[derive(Debug)]
@@ -168,7 +168,7 @@ impl<W: World> Inner<W> {
             None => Box::pin(self.read_cold(extent, address, buffer)).await?,
         };
         if let Err(error) = result {
-            Box::pin(self.read_around_holes((extent, blocks), &mut buffer, error)).await?;
+            Box::pin(self.read_around_holes(extent, blocks, &mut buffer, error)).await?;
         }
         let read = loop {
             // The extent may have been freed during the read. The shard detects the concurrent change.
@@ -189,7 +189,8 @@ impl<W: World> Inner<W> {
     /// one would otherwise fail every read across it, and no repair could change that.
     async fn read_around_holes(
         &self,
-        (extent, blocks): (Extent, Blocks),
+        extent: Extent,
+        blocks: Blocks,
         buffer: &mut [u8],
         error: DiskError,
     ) -> Result<(), LaneError> {
@@ -226,12 +227,12 @@ impl<W: World> Inner<W> {
         page.map(|()| data)
     }
 
-    /// `logical` is the extent index and block with which the first checksum is seeded, if not its own (PROTOCOL S7).
+    /// `logical` is the address with which the first checksum is seeded, if not its own (PROTOCOL S7).
     #[inline]
     pub(super) fn verify(
         &self,
         blocks: Blocks,
-        logical: Option<(u32, u32)>,
+        logical: Option<LogicalBlock>,
         read: RawRead<W::Buffer>,
     ) -> Result<ReadData<W::Buffer>, LaneError> {
         let (extent, mut buffer) = match read {
@@ -243,8 +244,8 @@ impl<W: World> Inner<W> {
             RawRead::Data(extent, buffer) => (extent, buffer),
         };
         let &ExtentInfo { id, suspect, .. } = self.tables.borrow().info(extent);
-        let (index, first) = logical.unwrap_or((id.index, blocks.first()));
-        let checksummer = Checksummer::accelerated::<W>(ExtentId { index, ..id });
+        let first = logical.unwrap_or(LogicalBlock { extent: id.index, block: blocks.first() });
+        let checksummer = Checksummer::accelerated::<W>(ExtentId { index: first.extent, ..id });
         let mut bad = Vec::new();
         let mut is_explained = suspect;
         let mut cache = self.cache.borrow_mut();
@@ -254,7 +255,7 @@ impl<W: World> Inner<W> {
         {
             if !checksum.has_data() {
                 bytes.fill(0);
-            } else if checksummer.checksum(first + block - blocks.first(), bytes) != checksum {
+            } else if checksummer.checksum(first.block + block - blocks.first(), bytes) != checksum {
                 bad.push(block);
                 // A crash can explain unrecorded data, but not a lost checksum.
                 is_explained &=

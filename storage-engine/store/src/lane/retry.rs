@@ -110,9 +110,11 @@ async fn retry_read<W: World>(
     for backoff in BACKOFFS {
         tracing::debug!(%error, "retrying failed read");
         world.sleep(backoff).await;
-        match disk.read(block, buffer).await {
-            (Ok(()), returned) => return (Ok(()), returned),
-            (Err(next_error), returned) => (error, buffer) = (next_error, returned),
+        let (result, returned) = disk.read(block, buffer).await;
+        buffer = returned;
+        match result {
+            Ok(()) => return (Ok(()), buffer),
+            Err(next_error) => error = next_error,
         }
     }
     (Err(error), buffer)

@@ -30,20 +30,15 @@ impl<W: World> Inner<W> {
     /// and so is exempt. An [`Origin::Equalization`] counts, but is never refused.
     pub(super) fn charge_extent(&self, change: Change) -> Result<(), LaneError> {
         let limit = self.space_limit.borrow();
-        let tables = self.tables.borrow();
-        let Some(limit) =
-            limit.as_ref().filter(|limit| limit.volumes.contains(&change.extent.segment.volume))
-        else {
+        let Some(limit) = limit.as_ref() else { return Ok(()) };
+        let stage = self.tables.borrow().shards.get(&change.shard).map(|shard| shard.stage);
+        if !limit.volumes.contains(&change.extent.segment.volume) || stage == Some(ShardStage::Incoming) {
             return Ok(());
-        };
-        if tables.shards.get(&change.shard).is_some_and(|shard| shard.stage == ShardStage::Incoming)
-            || limit
-                .remaining_extents
-                .fetch_update(Relaxed, Relaxed, |left| (left > 0).then(|| left - 1))
-                .is_ok()
-            || (change.origin == Origin::Equalization && !self.world.bug(Bug::LimitEqualization))
-            || self.world.bug(Bug::IgnoreSpaceLimit)
-        {
+        }
+        let take = |left: i64| (left > 0).then(|| left - 1);
+        let is_taken = limit.remaining_extents.fetch_update(Relaxed, Relaxed, take).is_ok();
+        let may_exceed = change.origin == Origin::Equalization && !self.world.bug(Bug::LimitEqualization);
+        if is_taken || may_exceed || self.world.bug(Bug::IgnoreSpaceLimit) {
             return Ok(());
         }
         Err(LaneError::NoSpace { extent: change.extent, is_temporary: false })

@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 
 use super::census::{Census, Listing};
 use super::pack_maps::PackMaps;
-use super::types::{Occupancy, ShardSlot, ShardStage, TailKind, TailRecord, Verdict};
+use super::types::{Occupancy, ShardSlot, ShardStage, Space, TailKind, TailRecord, Verdict};
 use crate::checksum::Checksum;
 use crate::format::{
     Allocation, ChangeSubject, Entry, Extent, Layout, MapRef, PageRef, ShardEntry, Slab, TagKind,
@@ -337,7 +337,7 @@ struct ExtentIndex {
     /// Number of times that an extent or a shard was added or removed.
     changes: u64,
     /// Number of extents in each slab that has any.
-    by_slab: FxHashMap<u32, u32>,
+    by_slab: FxHashMap<Slab, u32>,
     extents_per_slab: u32,
 }
 
@@ -346,7 +346,7 @@ impl ExtentIndex {
         self.changes += 1;
         self.by_id.insert(id, extent);
         if self.by_shard.entry(shard).or_default().insert(extent) {
-            *self.by_slab.entry(extent.0 / self.extents_per_slab).or_default() += 1;
+            *self.by_slab.entry(Slab(extent.0 / self.extents_per_slab)).or_default() += 1;
         }
     }
 
@@ -356,7 +356,7 @@ impl ExtentIndex {
         if self.by_id.get(&id) == Some(&extent) {
             self.by_id.remove(&id);
         }
-        let slab = extent.0 / self.extents_per_slab;
+        let slab = Slab(extent.0 / self.extents_per_slab);
         if self.by_shard.entry(shard).or_default().remove(&extent)
             && let Some(count @ 2..) = self.by_slab.remove(&slab)
         {
@@ -604,11 +604,11 @@ impl Tables {
         }
     }
 
-    /// Returns the numbers of used and free extents.
-    pub(super) fn counts(&self) -> (u64, u64) {
+    /// Returns the space in the lane's own slabs. Staging extents count as neither used nor free.
+    pub(super) fn space(&self) -> Space {
         let all = self.slabs.iter().count() as u64 * u64::from(self.layout.extents_per_slab());
         let free = self.free.len() as u64;
-        (all - free - self.staging_extents, free)
+        Space { used: all - free - self.staging_extents, free }
     }
 
     pub(super) fn occupancy(&self) -> Occupancy {

@@ -30,6 +30,7 @@ use std::rc::Rc;
 
 use ashlar_io::{Bug, Disk, DiskError, World};
 
+use super::export::ExportChange;
 use super::journal::{SpaceClass, Ticket};
 use super::shard_guard::ShardGuard;
 use super::slabs::Owner;
@@ -150,7 +151,7 @@ impl<W: World> Lane<W> {
             inner.unindex_pack(extent);
         }
         inner.tables.borrow_mut().begin_free(extent);
-        inner.track_export(extent, None);
+        inner.track_export(extent, ExportChange::Freed);
         inner.suspects.borrow_mut().remove(extent);
         let subject = subject(change, extent);
         let ticket = inner.journal.append(&Record::Free { subject });
@@ -398,7 +399,7 @@ impl<W: World> Inner<W> {
             self.journal.checkpoint_due.notify_one();
         }
         if !self.exports.borrow().is_empty() {
-            self.track_export(extent, Some(blocks));
+            self.track_export(extent, ExportChange::Changed(blocks));
         }
         let suspect = self.tables.borrow_mut().record_write(extent, version, self.ticks.get());
         if suspect {
@@ -538,10 +539,10 @@ impl<W: World> Inner<W> {
         }
         let _guard = self.allocation_lock.lock().await;
         loop {
-            let next = self.tables.borrow().next_free();
-            let Some(next) = next.filter(|_| self.tables.borrow().find(id).is_none()) else {
+            if self.tables.borrow().find(id).is_some() {
                 return Ok(());
-            };
+            }
+            let Some(next) = self.tables.borrow().next_free() else { return Ok(()) };
             let first = self.site.layout.extent_block(next, 0);
             self.disk.reserve(first..first + u64::from(EXTENT_BLOCKS)).await?;
             // A lower-numbered extent may have been freed in the meantime.
@@ -555,7 +556,7 @@ impl<W: World> Inner<W> {
     /// for another lane to release one and returns false.
     pub(super) async fn claim_slab(&self) -> Result<bool, LaneError> {
         let guard = self.allocation_lock.lock().await;
-        if self.tables.borrow().counts().1 > 0 {
+        if self.tables.borrow().next_free().is_some() {
             return Ok(true);
         }
         let Some((slab, generation)) = self.slabs.acquire(self.site.lane) else {

@@ -88,7 +88,6 @@ pub enum Scope {
     },
     /// A volume, on a core where host requests arrive. The flows are host queues.
     Volume {
-        /// The volume.
         id: FlowId,
         /// Shared by the volume's queues on all cores.
         volume: Arc<Contention>,
@@ -293,7 +292,9 @@ impl State {
             };
             self.flow(flow).waiting -= 1;
             self.start(units);
-            waker.into_iter().for_each(Waker::wake);
+            if let Some(waker) = waker {
+                waker.wake();
+            }
         }
     }
 
@@ -343,8 +344,8 @@ impl State {
             self.next_period_ns = now_ns + PERIOD_NS;
             self.flows.retain_mut(|flow| {
                 flow.peaks = [flow.outstanding, flow.peaks[0]];
-                flow.read_ns = flow.read_ns / 2;
-                flow.write_ns = flow.write_ns / 2;
+                flow.read_ns /= 2;
+                flow.write_ns /= 2;
                 flow.demand() > 0
             });
         }
@@ -369,8 +370,10 @@ impl State {
         let Scope::Volume { id, node, .. } = &self.scope else { return mode };
         node.record_flow(*id, now_ns, until_ns);
         // Host queues of similar depth already get similar shares.
-        mode.filter(|_| flows.has_lighter_flow(heaviest, now_ns))
-            .or(node.is_shared(now_ns).then_some(Mode::Batching))
+        if mode.is_some() && flows.has_lighter_flow(heaviest, now_ns) {
+            return mode;
+        }
+        node.is_shared(now_ns).then_some(Mode::Batching)
     }
 }
 
@@ -418,7 +421,11 @@ impl Permit<'_> {
         let flow = state.flow(self.flow);
         flow.outstanding -= units;
         flow.has_completed = true;
-        *(if self.cost.is_read { &mut flow.read_ns } else { &mut flow.write_ns }) += latency_ns;
+        if self.cost.is_read {
+            flow.read_ns += latency_ns;
+        } else {
+            flow.write_ns += latency_ns;
+        }
         state.traffic.requests += 1;
         state.traffic.bytes += u64::from(units - 1) * BLOCK_BYTES as u64;
         state.traffic.latency_ns += now.as_ns().saturating_sub(self.entered_ns);

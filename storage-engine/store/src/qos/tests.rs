@@ -17,8 +17,17 @@ struct Device {
     requests: u64,
 }
 
+/// The performance of a [`Device`].
+#[derive(Debug, Clone, Copy)]
+struct Model {
+    /// Requests that are served in parallel.
+    channels: usize,
+    /// Mean service time of a 4 KiB request.
+    small_us: u64,
+}
+
 impl Device {
-    fn new((channels, small_us): (usize, u64)) -> Self {
+    fn new(Model { channels, small_us }: Model) -> Self {
         Self { free_at_ns: vec![Reverse(0); channels].into(), small_ns: small_us * 1000, requests: 0 }
     }
 
@@ -52,7 +61,7 @@ fn volume() -> Scope {
 }
 
 /// Returns each flow's share of the device's capacity in the second half of the run.
-fn shares(scope: Scope, model: (usize, u64), run_ms: u64, loads: &[Load]) -> Vec<f64> {
+fn shares(scope: Scope, model: Model, run_ms: u64, loads: &[Load]) -> Vec<f64> {
     let queues = [FairQueue::new(scope.clone()), FairQueue::new(scope)];
     let enter = |flow: usize, now_ns| {
         queues[loads[flow].core].enter(
@@ -83,8 +92,8 @@ fn shares(scope: Scope, model: (usize, u64), run_ms: u64, loads: &[Load]) -> Vec
         permit.complete(Instant::from_ns(now_ns));
         waiting[flow].push_back(enter(flow, now_ns));
         if now_ns > end_ns / 2 {
-            shares[flow] +=
-                f64::from(1 + loads[flow].blocks) * device.small_ns as f64 / (end_ns * model.0 as u64) as f64;
+            shares[flow] += f64::from(1 + loads[flow].blocks) * device.small_ns as f64
+                / (end_ns * model.channels as u64) as f64;
         }
     }
     shares
@@ -92,8 +101,12 @@ fn shares(scope: Scope, model: (usize, u64), run_ms: u64, loads: &[Load]) -> Vec
 
 #[test]
 fn light_readers_keep_their_iops_beside_a_deep_queue_on_any_core() {
-    for (model, run_ms) in [((1, 5000), 40_000), ((4, 400), 2200), ((64, 2000), 1200)] {
-        let alone = (4.0 / model.0 as f64).min(1.0 / 6.0);
+    for (model, run_ms) in [
+        (Model { channels: 1, small_us: 5000 }, 40_000),
+        (Model { channels: 4, small_us: 400 }, 2200),
+        (Model { channels: 64, small_us: 2000 }, 1200),
+    ] {
+        let alone = (4.0 / model.channels as f64).min(1.0 / 6.0);
         for (scope, core) in [(volume(), 0), (lane(), 1)] {
             let loads = [&[LIGHT; 6][..], &[Load { core, ..DEEP }]].concat();
             let shares = shares(scope, model, run_ms, &loads);
@@ -106,7 +119,7 @@ fn light_readers_keep_their_iops_beside_a_deep_queue_on_any_core() {
 #[test]
 fn device_with_730k_iops_is_saturated_with_and_without_contention() {
     for (loads, run_ms) in [(&[DEEP][..], 20), (&[DEEP, LIGHT], 160)] {
-        let total: f64 = shares(lane(), (128, 175), run_ms, loads).iter().sum();
+        let total: f64 = shares(lane(), Model { channels: 128, small_us: 175 }, run_ms, loads).iter().sum();
         assert!(total >= 0.98, "{} flows: {total}", loads.len());
     }
 }
@@ -114,7 +127,7 @@ fn device_with_730k_iops_is_saturated_with_and_without_contention() {
 #[test]
 fn heavy_flows_get_equal_cost_whatever_their_depth_and_size() {
     let loads = [DEEP, Load { depth: 128, ..DEEP }, Load { depth: 64, blocks: 32, ..DEEP }];
-    let shares = shares(lane(), (4, 400), 2000, &loads);
+    let shares = shares(lane(), Model { channels: 4, small_us: 400 }, 2000, &loads);
     assert!(shares.iter().all(|share| (0.3..0.36).contains(share)), "{shares:?}");
 }
 

@@ -52,7 +52,8 @@ const BACKLOG: f64 = 8.0;
 const PROBE_FRACTION: f64 = 1.0 / 16.0;
 
 /// Limits of the factor by which one slot changes the rate.
-const STEP_RANGE: (f64, f64) = (0.75, 2.0);
+const STEP_MIN: f64 = 0.75;
+const STEP_MAX: f64 = 2.0;
 
 /// How long a host or an [`Urgency`] counts as a user of the device after its last request.
 const ACTIVE_NS: u64 = SECOND_NS;
@@ -401,7 +402,7 @@ impl BackgroundThrottle {
         let probe_rate = if self.baseline.describes(host_iops) { used * PROBE_FRACTION } else { 0.0 };
         self.probe_rate.set(probe_rate.max(RATE_MIN));
         if self.rate.get().is_nan() {
-            self.rate.set((used * STEP_RANGE.0).max(RATE_MIN));
+            self.rate.set((used * STEP_MIN).max(RATE_MIN));
             self.schedule_probe(next_end_ns - SLOT_NS, PROBE_NS);
         } else if is_deep
             && !self.baseline.describes(host_iops)
@@ -415,12 +416,12 @@ impl BackgroundThrottle {
             self.schedule_probe((now_ns + delay_ns).next_multiple_of(CYCLE_NS) - PROBE_NS, PROBE_NS);
         } else {
             let allowed = allowance.saturated + (allowance.light - allowance.saturated) / (1.0 + depth);
-            let slowdown = self.slowdown((hosts, host_iops, depth), background);
+            let slowdown = self.slowdown(hosts, host_iops, depth, background);
             let factor = if !is_deep {
                 // Without a deep queue, latency rises abruptly at saturation, and full steps would oscillate.
                 (allowed / slowdown).sqrt()
             } else if slowdown - 1.0 < (allowed - 1.0) / 8.0 {
-                STEP_RANGE.1
+                STEP_MAX
             } else {
                 allowed / slowdown
             };
@@ -431,7 +432,7 @@ impl BackgroundThrottle {
 
     /// Returns how much slower than in the probes the device has been. `depth` is the mean number of host requests that
     /// were outstanding.
-    fn slowdown(&self, (hosts, iops, depth): (Traffic, f64, f64), background: Traffic) -> f64 {
+    fn slowdown(&self, hosts: Traffic, iops: f64, depth: f64, background: Traffic) -> f64 {
         let by_throughput = self.baseline.host_iops.get() / iops;
         let by_latency = (hosts.mean_ns() / self.baseline.host_latency_ns.get()).max(1.0);
         let of_hosts = if depth < DEEP_QUEUE {
@@ -449,7 +450,7 @@ impl BackgroundThrottle {
 
 /// Returns the next rate, given the part of `rate` that was `used`.
 fn scale(rate: f64, used: f64, factor: f64) -> f64 {
-    match factor.clamp(STEP_RANGE.0, STEP_RANGE.1) {
+    match factor.clamp(STEP_MIN, STEP_MAX) {
         factor if factor < 1.0 => rate.min(used) * factor,
         // A rate that was not used has not been shown to be harmless.
         factor => (rate * factor).min(2.0 * used).max(rate),

@@ -122,7 +122,7 @@ fn run(model: Model, hosts: Hosts, share: BackgroundShare, tasks: &[Urgency]) ->
             Event::Completion(from, entered_ns, mut permit) => {
                 permit.complete(now);
                 lane = from;
-                outcome.hosts = outcome.hosts + weight(1);
+                outcome.hosts += weight(1);
                 if now_ns / SECOND_NS == 1 {
                     outcome.hosts_at_start += model.service_ns(1) as f64 / SECOND_NS as f64;
                 }

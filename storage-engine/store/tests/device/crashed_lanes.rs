@@ -43,7 +43,8 @@ async fn writer(
     world: SimWorld,
     lane: Lane<SimWorld>,
     shard: ShardSlot,
-    (number, writer): (u32, u32),
+    number: u32,
+    writer: u32,
     sequences: Sequences,
 ) -> Result<(), LaneError> {
     let extent = ExtentId { segment: SEGMENT, index: writer * LANES + number };
@@ -144,7 +145,7 @@ fn run_with_crashes(seed: u64, settings: DeviceSettings) -> (Vec<CheckReport>, C
             for (number, (lane, shard)) in (0..).zip(open(&world, &opened, &sequences).await) {
                 for task in 0..WRITERS {
                     let writer =
-                        writer(world.clone(), lane.clone(), shard, (number, task), Rc::clone(&sequences));
+                        writer(world.clone(), lane.clone(), shard, number, task, Rc::clone(&sequences));
                     world.spawn(async move { writer.await.expect("writer succeeds") });
                 }
             }

@@ -8,7 +8,7 @@ use ashlar_store::device::inspect::EventKind;
 use ashlar_store::format::{
     Allocation, BlockLocation, ChangeSubject, DeviceId, Entry, Extent, JournalBuilder, JournalHeader,
     PageRef, Record, RecordChecksums, Root, ShardEntry, Slab, SlabEntry, SlabHeader, Slot, Superblock,
-    checksum_page, table,
+    TablePage, checksum_page, table,
 };
 use ashlar_store::lane::{Origin, ShardSlot, ShardStage};
 use ashlar_store::{Blocks, Checksum, Checksummer, ExtentId, SegmentId, ShardId, Version};
@@ -162,7 +162,13 @@ impl Fixture {
             let mut written = None;
             let address = self.superblock.layout.slab(SLAB).table_page(page, Slot::Even);
             self.put(address, |block, location| {
-                written = Some(table::encode_page(block, location, 2, (SLAB, page), entries));
+                written = Some(table::encode_page(
+                    block,
+                    location,
+                    2,
+                    TablePage { slab: SLAB, number: page },
+                    entries,
+                ));
             });
             written
         });

@@ -5,7 +5,7 @@ use ashlar_store::format::superblock::Superblock;
 use ashlar_store::format::{
     Allocation, BadBlock, BlockLocation, CatalogHeader, CatalogImage, ChangeSubject, DeviceId, Entry, Extent,
     JournalBlock, JournalBuilder, JournalHeader, Label, Layout, PageRef, Record, RecordChecksums, Root,
-    RootHeader, ShardEntry, Slab, SlabEntry, SlabHeader, Slot, checksum_page, table,
+    RootHeader, ShardEntry, Slab, SlabEntry, SlabHeader, Slot, TablePage, checksum_page, table,
 };
 use ashlar_store::lane::{Origin, ShardSlot, ShardStage};
 use ashlar_store::{Blocks, Checksum, ExtentId, SegmentId, ShardId, Version};
@@ -161,10 +161,10 @@ fn open_slab_header(bytes: &[u8]) -> Decoded {
     compare(SlabHeader::decode(bytes, slab_header_location(), &layout(), Slab(11)), &slab_header())
 }
 
-const TABLE_PAGE: (Slab, u32) = (Slab(5), 0);
+const TABLE_PAGE: TablePage = TablePage { slab: Slab(5), number: 0 };
 
 fn table_location() -> BlockLocation {
-    BlockLocation { device: DEVICE, address: layout().slab(TABLE_PAGE.0).table_page(TABLE_PAGE.1, Slot::Odd) }
+    BlockLocation { device: DEVICE, address: layout().table_page(TABLE_PAGE, Slot::Odd) }
 }
 
 fn entries() -> Vec<Entry> {

@@ -236,7 +236,7 @@ fn repairs_survive_restarts_but_not_further_damage() {
         let lane = fixture.reopen(()).await;
         let slot = lane.slot(shard(0)).expect("shard exists");
         fixture.write(&lane, slot, id(0, 0), blocks(0, 1), 9).await.expect("overwrite block");
-        lane.mark_repaired(shard(0), None, (0, blocks(0, 1))).await.expect("repair block");
+        lane.mark_repaired(shard(0), None, 0, blocks(0, 1)).await.expect("repair block");
         let mut lane = lane;
         for _ in 0..2 {
             lane = fixture.reopen(lane).await;
@@ -247,7 +247,7 @@ fn repairs_survive_restarts_but_not_further_damage() {
         let lane = fixture.reopen(()).await;
         assert_eq!(contents(&lane, 0).await, [None; 3]);
         for index in EXTENTS {
-            lane.mark_repaired(shard(0), None, (index, Blocks::ALL)).await.expect("repair extent");
+            lane.mark_repaired(shard(0), None, index, Blocks::ALL).await.expect("repair extent");
         }
         let lane = fixture.reopen(lane).await;
         assert_eq!(contents(&lane, 0).await, [Some(0); 3]);
@@ -325,7 +325,7 @@ fn lane_with_older_contents_exposes_no_older_data() {
             fixture.device.roll_back(image);
             let lane = fixture.reopen_at((), reached).await;
             assert_eq!(contents(&lane, 0).await, [None; 3]);
-            lane.mark_repaired(shard(0), None, (0, Blocks::ALL)).await.expect("repair extent");
+            lane.mark_repaired(shard(0), None, 0, Blocks::ALL).await.expect("repair extent");
             let lane = fixture.reopen_at(lane, reached).await;
             assert_eq!(contents(&lane, 0).await, [Some(1), None, None]);
         });

@@ -87,6 +87,14 @@ pub(super) struct ResumePoint {
     pub(super) previous_crc: u32,
 }
 
+/// The oldest block that recovery needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Tail {
+    pub(super) sequence: u64,
+    /// Number of the first record of that block.
+    pub(super) first_record: u64,
+}
+
 /// Determines how much of the journal a record may use (S15).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SpaceClass {
@@ -100,6 +108,14 @@ pub(super) enum SpaceClass {
 struct PendingBlock<B> {
     builder: JournalBuilder<B>,
     state: Rc<BlockState>,
+}
+
+/// A block that is ready to be written.
+struct SealedBlock<D> {
+    sequence: u64,
+    data: D,
+    /// Whether to write it with Force Unit Access.
+    wants_fua: bool,
 }
 
 /// A block that is being written.
@@ -125,8 +141,10 @@ struct JournalState<B> {
     next_sequence: u64,
     tail: u64,
     incarnation: u32,
-    /// First block of this incarnation, and the minimum incarnation of the blocks before it.
-    incarnation_start: (u64, u32),
+    /// Sequence of the first block of this incarnation.
+    incarnation_start: u64,
+    /// Minimum incarnation of the blocks before that.
+    oldest_incarnation: u32,
     previous_crc: u32,
     recent: RecentBlocks,
     /// Whether the newest block needs a successor, without which its loss could not be detected (S21).
@@ -219,7 +237,8 @@ impl<W: World> Journal<W> {
     pub(super) fn new(
         world: W,
         disk: W::Disk,
-        (site, early_bytes): (LaneLocation, usize),
+        site: LaneLocation,
+        early_bytes: usize,
         flushes: Arc<DeviceFlushes>,
         resume: ResumePoint,
     ) -> Rc<Self> {
@@ -228,7 +247,8 @@ impl<W: World> Journal<W> {
             next_sequence: resume.sequence,
             tail: resume.tail,
             incarnation: resume.incarnation,
-            incarnation_start: (resume.sequence, resume.oldest_incarnation),
+            incarnation_start: resume.sequence,
+            oldest_incarnation: resume.oldest_incarnation,
             previous_crc: resume.previous_crc,
             recent: RecentBlocks::default(),
             needs_successor: false,
@@ -314,16 +334,17 @@ impl<W: World> Journal<W> {
         self.used() + blocks < self.blocks * (100 - reserve) / 100
     }
 
-    /// Returns the furthest tail up to `target`, as (block, first record), for which there is space to carry forward
-    /// the passed records. `records` holds their numbers and sizes in ascending order.
-    pub(super) fn reachable_tail(&self, target: (u64, u64), records: &[(u64, usize)]) -> (u64, u64) {
+    /// Returns the furthest tail up to `target` for which there is space to carry forward the passed records.
+    /// `records` holds their numbers and sizes in ascending order.
+    pub(super) fn reachable_tail(&self, target: Tail, records: &[(u64, usize)]) -> Tail {
         let available = self.blocks.saturating_sub(self.used() + SPARE_BLOCKS);
         let state = self.state.borrow();
         let mut records = records.iter().peekable();
         let mut blocks = 0;
         let mut remaining = 0;
-        let mut reached = (state.tail, state.first_records.front().copied().unwrap_or(target.1));
-        for (block, first) in (state.tail..=target.0).zip(&state.first_records) {
+        let first_record = state.first_records.front().copied().unwrap_or(target.first_record);
+        let mut reached = Tail { sequence: state.tail, first_record };
+        for (sequence, first) in (state.tail..=target.sequence).zip(&state.first_records) {
             while let Some((_, bytes)) = records.next_if(|(record, _)| record < first) {
                 if *bytes > remaining {
                     blocks += 1;
@@ -334,16 +355,16 @@ impl<W: World> Journal<W> {
             if blocks > available {
                 break;
             }
-            reached = (block, *first);
+            reached = Tail { sequence, first_record: *first };
         }
         reached
     }
 
     /// Waits until records of this class may be appended.
-    pub(super) async fn wait_for_space(&self, wait_for_space: SpaceClass) -> Result<(), LaneError> {
+    pub(super) async fn wait_for_space(&self, class: SpaceClass) -> Result<(), LaneError> {
         loop {
             self.check()?;
-            if self.has_space(wait_for_space) {
+            if self.has_space(class) {
                 return Ok(());
             }
             self.checkpoint_due.notify_one();
@@ -510,24 +531,24 @@ impl<W: World> Journal<W> {
         self.world.spawn(async move {
             journal.collect_writes().await;
             journal.write_scheduled.set(false);
-            let Some((sequence, data, is_fua)) = journal.seal() else { return };
+            let Some(SealedBlock { sequence, data, wants_fua }) = journal.seal() else { return };
             // The next block may be due as well.
             journal.schedule_write();
             let address = journal.site.layout.journal_block(journal.site.lane, sequence);
-            if let Some(anchor) = journal.anchor_for(sequence)
-                && let Err(error) = journal.write_anchor(anchor).await
+            if let Some((anchor, anchor_address)) = journal.anchor_for(sequence)
+                && let Err(error) = journal.write_anchor(anchor, anchor_address).await
             {
                 return journal.stop(&format!("failed to write journal anchor: {error}"));
             }
             let started = journal.world.now();
             // A failed write is retried without Force Unit Access, so that its waiters flush.
-            let is_fua = is_fua && journal.disk.write_fua(address, data.clone()).await.is_ok();
+            let is_fua = wants_fua && journal.disk.write_fua(address, data.clone()).await.is_ok();
             let written = match is_fua {
                 true => Ok(()),
                 false => super::retry::write(&journal.world, &journal.disk, address, &data).await,
             };
             match written {
-                Ok(()) => journal.block_written((sequence, is_fua), journal.world.now().since(started)),
+                Ok(()) => journal.block_written(sequence, is_fua, journal.world.now().since(started)),
                 Err(error) => journal.stop(&format!("failed to write journal: {error}")),
             }
         });
@@ -537,12 +558,15 @@ impl<W: World> Journal<W> {
     /// run ahead of the anchor (S5).
     fn anchor_for(&self, sequence: u64) -> Option<(JournalAnchor, u64)> {
         let state = self.state.borrow();
-        let is_due = sequence.is_multiple_of(ANCHOR_INTERVAL) || sequence == state.incarnation_start.0;
-        let address = is_due.then(|| JournalAnchor::address(&self.site.layout, self.site.lane))??;
+        let is_due = sequence.is_multiple_of(ANCHOR_INTERVAL) || sequence == state.incarnation_start;
+        if !is_due {
+            return None;
+        }
+        let address = JournalAnchor::address(&self.site.layout, self.site.lane)?;
         Some((JournalAnchor { sequence, incarnation: state.incarnation }, address))
     }
 
-    async fn write_anchor(&self, (anchor, address): (JournalAnchor, u64)) -> Result<(), DiskError> {
+    async fn write_anchor(&self, anchor: JournalAnchor, address: u64) -> Result<(), DiskError> {
         let mut buffer = self.world.spare_buffer(1);
         anchor.encode(&mut buffer, self.site.device, address);
         super::retry::write(&self.world, &self.disk, address, &buffer.freeze()).await
@@ -583,9 +607,8 @@ impl<W: World> Journal<W> {
         }
     }
 
-    /// Seals the oldest pending block if a write is still due. Returns its sequence number, its contents, and whether
-    /// it needs Force Unit Access.
-    fn seal(&self) -> Option<(u64, DataOf<W>, bool)> {
+    /// Seals the oldest pending block if a write is still due.
+    fn seal(&self) -> Option<SealedBlock<DataOf<W>>> {
         if !self.should_write() {
             return None;
         }
@@ -599,9 +622,9 @@ impl<W: World> Journal<W> {
         state.next_sequence += 1;
         block.state.sequence.set(sequence);
         // Only a flush also covers an anchor.
-        let is_fua = block.state.wants_fua.get()
+        let wants_fua = block.state.wants_fua.get()
             && !sequence.is_multiple_of(ANCHOR_INTERVAL)
-            && sequence != state.incarnation_start.0;
+            && sequence != state.incarnation_start;
         // On a volatile device a block is durable once it was flushed (S5, S6).
         let durable = if self.volatile { state.flushed } else { state.written };
         let landed = state.landed;
@@ -626,18 +649,18 @@ impl<W: World> Journal<W> {
         });
         let LaneLocation { device, layout, lane } = &self.site;
         let (buffer, crc) =
-            block.builder.seal_with_copies(&header, &mut state.recent, (layout, *device, *lane));
+            block.builder.seal_with_copies(&header, &mut state.recent, layout, *device, *lane);
         state.previous_crc = crc;
         drop(state);
         self.blocks_written.set(self.blocks_written.get() + 1);
         if self.is_checkpoint_due() {
             self.checkpoint_due.notify_one();
         }
-        Some((sequence, buffer.freeze(), is_fua))
+        Some(SealedBlock { sequence, data: buffer.freeze(), wants_fua })
     }
 
     /// Handles a completed block write. Blocks are acknowledged in sequence order (S5).
-    fn block_written(self: &Rc<Self>, (sequence, is_fua): (u64, bool), latency: Duration) {
+    fn block_written(self: &Rc<Self>, sequence: u64, is_fua: bool, latency: Duration) {
         self.min_latency.update(|min| min.min(latency));
         self.mean_latency.update(|mean| mean - mean / LATENCY_SAMPLES + latency / LATENCY_SAMPLES);
         self.saturated
@@ -714,8 +737,8 @@ impl<W: World> Journal<W> {
         self.volatile && state.landed < state.progress.completed
     }
 
-    /// Returns the tail block and its first record number for a checkpoint of the currently applied records.
-    pub(super) fn next_tail(&self) -> (u64, u64) {
+    /// Returns the tail for a checkpoint of the currently applied records.
+    pub(super) fn next_tail(&self) -> Tail {
         let mut state = self.state.borrow_mut();
         self.update_watermarks(&mut state);
         let applied = match self.world.bug(Bug::CheckpointUnlanded) {
@@ -725,10 +748,9 @@ impl<W: World> Journal<W> {
         let written = (state.written - state.tail) as usize;
         // Keep the newest written block that starts at or below the applied watermark: it may be only partly applied.
         let blocks = state.first_records.iter().take(written).take_while(|&&first| first <= applied).count();
-        match blocks.checked_sub(1) {
-            None => (state.tail, state.first_records.front().copied().unwrap_or(applied)),
-            Some(last) => (state.tail + last as u64, state.first_records[last]),
-        }
+        let passed = blocks.saturating_sub(1);
+        let first_record = state.first_records.get(passed).copied().unwrap_or(applied);
+        Tail { sequence: state.tail + passed as u64, first_record }
     }
 
     /// Frees the blocks before `tail` after a checkpoint.
@@ -738,7 +760,7 @@ impl<W: World> Journal<W> {
             let freed = (tail - state.tail) as usize;
             state.first_records.drain(..freed);
             state.tail = tail;
-            state.in_doubt &= tail < state.incarnation_start.0;
+            state.in_doubt &= tail < state.incarnation_start;
             self.update_watermarks(&mut state);
         }
         self.freed.notify_all();
@@ -768,12 +790,12 @@ impl<W: World> Journal<W> {
     /// Returns whether the tail has passed all blocks of earlier incarnations.
     pub(super) fn tail_in_current_incarnation(&self) -> bool {
         let state = self.state.borrow();
-        state.tail >= state.incarnation_start.0
+        state.tail >= state.incarnation_start
     }
 
     /// Returns a lower bound on the incarnation of the blocks at or after `tail` (PROTOCOL S5).
     pub(super) fn incarnation_from(&self, tail: u64) -> u32 {
         let state = self.state.borrow();
-        if tail >= state.incarnation_start.0 { state.incarnation } else { state.incarnation_start.1 }
+        if tail >= state.incarnation_start { state.incarnation } else { state.oldest_incarnation }
     }
 }

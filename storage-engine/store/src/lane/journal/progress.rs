@@ -107,12 +107,14 @@ impl Progress {
     }
 
     pub(super) fn begin_block(&mut self) -> Rc<BlockState> {
-        let reused = self.spare.front_mut().and_then(Rc::get_mut).map(|state| {
-            *state = BlockState { waiters: std::mem::take(&mut state.waiters), ..BlockState::new(self.next) };
-        });
-        let state = reused
-            .and_then(|()| self.spare.pop_front())
-            .unwrap_or_else(|| Rc::new(BlockState::new(self.next)));
+        let state = match self.spare.front_mut().and_then(Rc::get_mut) {
+            Some(state) => {
+                *state =
+                    BlockState { waiters: std::mem::take(&mut state.waiters), ..BlockState::new(self.next) };
+                self.spare.pop_front().expect("the state is at the front")
+            }
+            None => Rc::new(BlockState::new(self.next)),
+        };
         self.blocks.push_back(Rc::clone(&state));
         state
     }

@@ -46,10 +46,13 @@ impl<W: World> Inner<W> {
 
     /// Records the deletions that `retention` implies. Must precede reclamation.
     pub(super) fn record_retention(&self, slot: ShardSlot, retention: &Retention) {
-        let unseen = Delta::new(retention.snapshots.last().copied(), Layer(u32::MAX));
-        for delta in retention.deltas().into_iter().chain(unseen.filter(|_| retention.head == Head::Deleted))
-        {
+        for delta in retention.deltas() {
             self.record_delta(slot, delta);
+        }
+        if retention.head == Head::Deleted
+            && let Some(unseen) = Delta::new(retention.snapshots.last().copied(), Layer(u32::MAX))
+        {
+            self.record_delta(slot, unseen);
         }
     }
 

@@ -49,7 +49,9 @@ impl Totals {
 
     fn remove(&mut self, run: Entry) {
         self.entries -= entry_count(run);
-        if let Some(cells) = self.data_cells.get_mut(&run.layer).filter(|_| run.kind == TagKind::Data) {
+        if run.kind == TagKind::Data
+            && let Some(cells) = self.data_cells.get_mut(&run.layer)
+        {
             *cells -= u64::from(run.blocks.count());
             if *cells == 0 {
                 self.data_cells.remove(&run.layer);
@@ -251,7 +253,9 @@ impl Index {
         index.packs.insert_full(pack);
         index.unloaded_packs.insert(pack);
         index.unread_packs.insert(pack);
-        if let Some(summary) = summary.filter(|_| index.totals.newest_layer.is_none()) {
+        if let Some(summary) = summary
+            && index.totals.newest_layer.is_none()
+        {
             index.unloaded_extents.extend(summary.extents.iter().map(|extent| (extent, summary.oldest)));
             index.totals.newest_layer = Some(summary.newest);
             index.recorded_entries = summary.entries;
@@ -271,16 +275,21 @@ impl Index {
         self.update(shard, |index| {
             let is_loaded = !index.mark_loaded(pack);
             let is_counted = !index.unread_packs.remove(&pack);
-            for run in map.filter(|_| is_counted).into_iter().flat_map(PackMap::iter) {
-                index.totals.remove(Entry::of_run(pack, run));
-                if is_loaded {
-                    index.remove(pack, run);
+            if is_counted && let Some(map) = map {
+                for run in map.iter() {
+                    index.totals.remove(Entry::of_run(pack, run));
+                    if is_loaded {
+                        index.remove(pack, run);
+                    }
                 }
             }
             index.packs.remove(pack);
         });
-        if self.get(shard).is_some_and(|index| index.packs.len() == 0) {
-            self.bytes -= self.shards.remove(&shard).map_or(0, |index| index.bytes());
+        if let Some(index) = self.shards.get(&shard)
+            && index.packs.len() == 0
+        {
+            self.bytes -= index.bytes();
+            self.shards.remove(&shard);
         }
     }
 
@@ -288,8 +297,10 @@ impl Index {
     pub(super) fn retag(
         &mut self,
         shard: ShardSlot,
-        (pack, cells): (u32, Range<u32>),
-        [old, new]: [&[CellRun]; 2],
+        pack: u32,
+        cells: Range<u32>,
+        old: &[CellRun],
+        new: &[CellRun],
     ) {
         self.update(shard, |index| {
             // Adding first keeps an extent's memory when one of its runs grows.
@@ -365,8 +376,13 @@ impl Index {
     #[inline]
     pub(super) fn run(&self, shard: ShardSlot, extent: u32, delta: Delta, blocks: Blocks) -> Option<Run> {
         let Some(index) = self.get(shard) else { return Some(Run::Absent) };
-        let versions = self.touch(index).then(|| index.extents.get(&extent))?;
-        versions.map_or(Some(Run::Absent), |versions| versions.run(delta, blocks))
+        if !self.touch(index) {
+            return None;
+        }
+        match index.extents.get(&extent) {
+            Some(versions) => versions.run(delta, blocks),
+            None => Some(Run::Absent),
+        }
     }
 
     /// Returns the entries of a loaded shard by logical extent, if it has packs.

@@ -34,8 +34,10 @@ impl<W: World> Lane<W> {
         let slot = self.0.require_shard(shard)?;
         let physical: BTreeMap<_, _> =
             self.extents_and_packs(slot).into_iter().map(|all| (all.index, all)).collect();
-        let homes = physical.range(..ExtentId::FIRST_PACK).filter(|_| delta.is_base());
-        let mut reports: BTreeMap<_, _> = homes.map(|(index, home)| (*index, *home)).collect();
+        let mut reports = BTreeMap::new();
+        if delta.is_base() {
+            reports.extend(physical.range(..ExtentId::FIRST_PACK).map(|(index, home)| (*index, *home)));
+        }
         let layers = self.0.layers.index.borrow();
         for index in layers.extents(slot) {
             let entries = layers.entries(slot, index).filter(|entry| delta.contains(entry.layer));
@@ -63,7 +65,7 @@ impl<W: World> Lane<W> {
         let slot = self.0.require_shard(shard)?;
         let (homes, packs): (Vec<_>, Vec<_>) =
             self.extents_and_packs(slot).into_iter().partition(|extent| extent.index < ExtentId::FIRST_PACK);
-        let newest = packs.iter().map(|pack| pack.last).max().unwrap_or_default();
+        let newest = packs.iter().map(|pack| pack.last).max().unwrap_or(Version::ZERO);
         let has_suspect_pack = packs.iter().any(|pack| pack.suspect);
         let mut reports: BTreeMap<_, _> = homes.into_iter().map(|home| (home.index, home)).collect();
         if let Some(layers) = self.0.layers.index.borrow().get(slot) {
@@ -133,7 +135,9 @@ impl<W: World> Lane<W> {
         let mut ranges = Vec::new();
         let mut first = 0;
         for run in sources.chunk_by(|a, b| (*a == Source::Absent) == (*b == Source::Absent)) {
-            ranges.extend(Blocks::new(first, run.len() as u32).filter(|_| run[0] != Source::Absent));
+            if run[0] != Source::Absent {
+                ranges.push(Blocks::new(first, run.len() as u32).expect("a run lies within the extent"));
+            }
             first += run.len() as u32;
         }
         Ok(ranges)

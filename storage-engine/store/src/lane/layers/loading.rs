@@ -202,7 +202,7 @@ impl<W: World> Inner<W> {
             return Ok(());
         }
         let mut index = self.layers.index.borrow_mut();
-        if let Some(index) = index.get_mut(shard).filter(|_| is_lost) {
+        if is_lost && let Some(index) = index.get_mut(shard) {
             let newest = index.totals.newest_layer.unwrap_or(Layer::BASE);
             let oldest = index.oldest_layer().unwrap_or(Layer::BASE);
             self.damage_cells(shard, index.extents_through(newest), oldest..=newest);

@@ -48,7 +48,8 @@ impl RangeLocks {
     /// Like [`Self::lock`], unless that would wait.
     #[inline]
     pub(super) fn try_lock(&self, extent: ExtentId, blocks: Blocks) -> Option<RangeGuard<'_>> {
-        Some(self.enqueue(extent, blocks)).filter(|guard| guard.is_granted(extent, blocks))
+        let guard = self.enqueue(extent, blocks);
+        guard.is_granted(extent, blocks).then_some(guard)
     }
 
     #[inline]

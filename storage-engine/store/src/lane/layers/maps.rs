@@ -40,16 +40,21 @@ impl Tables {
         let map = self.maps.states.get(&extent);
         let tag =
             map.and_then(|map| map.replayed.get(&block).copied().or_else(|| map.tags.as_ref()?.get(block)));
-        let (index, block) = tag.map_or((id.index, block), Tag::address);
-        (ExtentId { index, ..id }, block)
+        match tag {
+            Some(tag) => (ExtentId { index: tag.index, ..id }, tag.blocks.first()),
+            None => (id, block),
+        }
     }
 }
 
 impl<W: World> Inner<W> {
     /// Returns the tag of a cell of a loaded shard, or `None` if `pack` is not an allocated pack or has no such cell.
     pub(in crate::lane) fn tag(&self, pack: ExtentId, cell: u32) -> Option<Tag> {
+        if !pack.is_pack() {
+            return None;
+        }
         let tables = self.tables.borrow();
-        tables.maps.get(pack.is_pack().then(|| tables.find(pack))??)?.get(cell)
+        tables.maps.get(tables.find(pack)?)?.get(cell)
     }
 
     /// Returns the logical extents that have cells in a pack whose map is in memory, with duplicates.
@@ -60,8 +65,11 @@ impl<W: World> Inner<W> {
 
     /// Makes the tags of a written record visible, if `id` is a pack. Its shard must be pinned.
     pub(super) fn publish_tags(&self, id: ExtentId, cells: Blocks, tag: Tag) {
+        if !id.is_pack() {
+            return;
+        }
         let mut tables = self.tables.borrow_mut();
-        let Some(extent) = id.is_pack().then(|| tables.find(id)).flatten() else { return };
+        let Some(extent) = tables.find(id) else { return };
         let shard = tables.info(extent).shard;
         let cells = cells.first()..cells.end();
         debug_assert!(!self.layers.index.borrow().is_unloaded(shard, id.index), "the shard is pinned");
@@ -70,7 +78,7 @@ impl<W: World> Inner<W> {
             let [old, new] = map.fill(cells.clone(), tag);
             if old != new {
                 state.is_dirty = true;
-                self.layers.index.borrow_mut().retag(shard, (id.index, cells.clone()), [&old, &new]);
+                self.layers.index.borrow_mut().retag(shard, id.index, cells.clone(), &old, &new);
             }
         });
         drop(tables);
@@ -85,9 +93,9 @@ impl<W: World> Inner<W> {
         lost: &mut Vec<ShardSlot>,
         then: impl Fn(Extent),
     ) -> Result<(), LaneError> {
-        let packs = extents.into_iter();
         let lost = RefCell::new(lost);
-        let packs = packs.filter(|extent| self.tables.borrow().maps.states.contains_key(extent));
+        let packs =
+            extents.into_iter().filter(|extent| self.tables.borrow().maps.states.contains_key(extent));
         try_for_each_concurrent(packs, async |pack: Extent| {
             if !self.load_map(pack).await? {
                 lost.borrow_mut().push(self.tables.borrow().info(pack).shard);
@@ -115,9 +123,11 @@ impl<W: World> Inner<W> {
                 let &ExtentInfo { id, shard, suspect, open, map, .. } = tables.info(extent);
                 let is_unchanged = map.is_some() && state.tags.is_none() && state.replayed.is_empty();
                 let is_settled = is_unchanged && !suspect && open == OpenState::Closed;
-                let summary = summaries.get(&shard).copied().filter(|_| is_settled);
+                let summary = if is_settled { summaries.get(&shard).copied() } else { None };
                 index.add_unread_pack(shard, id.index, summary);
-                packs.extend(summary.is_none().then_some(extent));
+                if summary.is_none() {
+                    packs.push(extent);
+                }
             }
         }
         self.recover_maps(packs, lost, |extent| {
@@ -172,7 +182,10 @@ impl<W: World> Inner<W> {
     /// must be loaded.
     pub(in crate::lane) fn verify_unused_cells(&self, extent: Extent) {
         let &ExtentInfo { id, suspect, .. } = self.tables.borrow().info(extent);
-        for cell in Blocks::ALL.singles().take_while(|_| suspect && id.is_pack()) {
+        if !suspect || !id.is_pack() {
+            return;
+        }
+        for cell in Blocks::ALL.singles() {
             if self.tag(id, cell.first()).is_none_or(|tag| tag.kind != TagKind::Data) {
                 self.mark_verified(extent, cell);
             }
@@ -185,8 +198,10 @@ impl<W: World> Inner<W> {
             return Ok(true);
         }
         let set = |tags, is_dirty| {
-            let set = |state: &mut MapState| (state.tags, state.is_dirty) = (Some(tags), is_dirty);
-            self.tables.borrow_mut().maps.update(extent, set);
+            self.tables.borrow_mut().maps.update(extent, |state| {
+                state.tags = Some(tags);
+                state.is_dirty = is_dirty;
+            });
         };
         let &ExtentInfo { id: pack, map: Some(expected), .. } = self.tables.borrow().info(extent) else {
             set(PackMap::default(), false);
@@ -210,7 +225,10 @@ impl<W: World> Inner<W> {
         let mut tables = self.tables.borrow_mut();
         let pack = tables.info(extent).id;
         tracing::error!(device = %self.site.device, %pack, "failed to read both copies of a pack map");
-        tables.maps.update(extent, |state| (state.tags, state.is_dirty) = (Some(PackMap::default()), true));
+        tables.maps.update(extent, |state| {
+            state.tags = Some(PackMap::default());
+            state.is_dirty = true;
+        });
     }
 
     /// Reads one copy of a map. The outer error means that the device has failed.
@@ -233,7 +251,7 @@ impl<W: World> Inner<W> {
     /// Writes the dirty maps. A checkpoint calls this once, so the slot that the current root refers to stays intact.
     pub(in crate::lane) async fn write_maps(&self) -> Result<(), LaneError> {
         let loading = &self.layers.loading;
-        let unwritten_bytes = self.layers.loading.unwritten_bytes.get();
+        let unwritten_bytes = loading.unwritten_bytes.get();
         let dirty = {
             let states = &self.tables.borrow().maps.states;
             Vec::from_iter(states.iter().filter(|(_, map)| map.is_dirty).map(|(extent, _)| *extent))
@@ -248,10 +266,10 @@ impl<W: World> Inner<W> {
         let written = {
             let mut tables = self.tables.borrow_mut();
             // The pack may have been freed, and its slab released, since the list was built.
-            let Some(&ExtentInfo { id, map: old, .. }) = tables.owns(extent).then(|| tables.info(extent))
-            else {
+            if !tables.owns(extent) {
                 return Ok(());
-            };
+            }
+            let &ExtentInfo { id, map: old, .. } = tables.info(extent);
             let Some(MapState { tags: Some(tags), is_dirty, is_writing, .. }) =
                 tables.maps.states.get_mut(&extent)
             else {

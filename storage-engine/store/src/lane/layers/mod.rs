@@ -60,6 +60,14 @@ pub use self::types::{
     ViewUsage,
 };
 
+/// The allocations that have failed for lack of space.
+#[derive(Clone, Copy, Default)]
+struct Refusals {
+    count: u64,
+    /// Whether the last failure was temporary.
+    is_temporary: bool,
+}
+
 /// The layer state of a lane that is not persisted.
 #[derive(Default)]
 pub(super) struct Layers {
@@ -70,8 +78,7 @@ pub(super) struct Layers {
     pub(super) deleted: RefCell<BTreeMap<ShardSlot, DeletedSnapshots>>,
     /// See [`Lane::set_lineage`].
     pub(super) clones: RefCell<BTreeSet<ShardSlot>>,
-    /// The number of allocations that have failed for lack of space, and whether the last failure was temporary.
-    refusals: Cell<(u64, bool)>,
+    refusals: Cell<Refusals>,
     /// The shard for which a step of reclamation is running.
     reclaiming: Cell<Option<ShardId>>,
 }

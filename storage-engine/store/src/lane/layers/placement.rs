@@ -8,12 +8,14 @@ use std::rc::Rc;
 use ashlar_io::{BLOCK_BYTES, Bug, Data, World};
 use futures_util::future::join_all;
 
+use super::Refusals;
 use super::entry::{Entry, Location, PerBlock};
 use super::packs::pack_ids;
 use crate::checksum::Checksum;
 use crate::format::checksum_page::PAGE_CHECKSUMS;
 use crate::format::{ChangeSubject, Record, Tag, TagKind};
 use crate::ids::{Blocks, ExtentId, Layer, ShardId};
+use crate::lane::export::ExportChange;
 use crate::lane::journal::{SpaceClass, Ticket};
 use crate::lane::types::DataOf;
 use crate::lane::write::{Recorder, subject};
@@ -128,15 +130,12 @@ impl<W: World> Inner<W> {
             let pack = pack_ids(shard).find(|pack| self.tables.borrow().find(*pack).is_none());
             let pack = pack.ok_or(LaneError::NoSpace { extent: change.extent, is_temporary: false })?;
             // Cells may be released while the allocation waits for space, so a failure is followed by another attempt.
-            failure =
-                Box::pin(self.begin_allocation(redirect(change, pack.index))).await.err().map(|error| {
-                    match error {
-                        LaneError::NoSpace { is_temporary, .. } => {
-                            LaneError::NoSpace { extent: change.extent, is_temporary }
-                        }
-                        other => other,
-                    }
-                });
+            failure = match Box::pin(self.begin_allocation(redirect(change, pack.index))).await {
+                Err(LaneError::NoSpace { is_temporary, .. }) => {
+                    Some(LaneError::NoSpace { extent: change.extent, is_temporary })
+                }
+                result => result.err(),
+            };
         }
     }
 
@@ -146,7 +145,7 @@ impl<W: World> Inner<W> {
         self.journal.wait_for_space(SpaceClass::Ordinary).await?;
         let allocated = self.allocate(change).await;
         if let Err(LaneError::NoSpace { is_temporary, .. }) = allocated {
-            self.layers.refusals.update(|(count, _)| (count + 1, is_temporary));
+            self.layers.refusals.update(|old| Refusals { count: old.count + 1, is_temporary });
         }
         let Some(target) = allocated? else { return Ok(()) };
         let inner = Rc::clone(self);
@@ -214,11 +213,8 @@ impl<W: World> Inner<W> {
             let mut records = Vec::with_capacity(batch.len());
             for &Mark { index, blocks, tag } in batch {
                 let change = redirect(change, index);
-                let (Some(extent), Some(marker)) =
-                    (self.tables.borrow().find(change.extent), tag.kind.marker())
-                else {
-                    continue;
-                };
+                let Some(extent) = self.tables.borrow().find(change.extent) else { continue };
+                let Some(marker) = tag.kind.marker() else { continue };
                 let record = Record::Placed {
                     subject: subject(change, extent),
                     blocks,
@@ -242,8 +238,8 @@ impl<W: World> Inner<W> {
                 self.publish_tags(id, blocks, tag);
                 if marker == Checksum::UNWRITTEN && !id.is_pack() {
                     // An export skips unwritten blocks, so it has to start the extent over.
-                    self.track_export(extent, None);
-                    self.track_export(extent, Some(Blocks::ALL));
+                    self.track_export(extent, ExportChange::Freed);
+                    self.track_export(extent, ExportChange::Changed(Blocks::ALL));
                 }
                 ticket.mark_applied();
             }

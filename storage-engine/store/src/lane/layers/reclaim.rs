@@ -66,32 +66,27 @@ struct Plan {
 }
 
 /// Announces a step to exports, and reserves the drained pack, until dropped.
-struct StepGuard<'a, W: World>(&'a Inner<W>, ShardSlot);
+struct StepGuard<'a, W: World> {
+    inner: &'a Inner<W>,
+    slot: ShardSlot,
+}
 
 impl<'a, W: World> StepGuard<'a, W> {
     fn new(inner: &'a Inner<W>, shard: ShardId, slot: ShardSlot, draining: Option<u32>) -> Self {
         inner.layers.reclaiming.set(Some(shard));
-        inner
-            .layers
-            .index
-            .borrow_mut()
-            .get_mut(slot)
-            .into_iter()
-            .for_each(|index| index.packs.draining = draining);
-        Self(inner, slot)
+        if let Some(index) = inner.layers.index.borrow_mut().get_mut(slot) {
+            index.packs.draining = draining;
+        }
+        Self { inner, slot }
     }
 }
 
 impl<W: World> Drop for StepGuard<'_, W> {
     fn drop(&mut self) {
-        self.0.layers.reclaiming.set(None);
-        self.0
-            .layers
-            .index
-            .borrow_mut()
-            .get_mut(self.1)
-            .into_iter()
-            .for_each(|index| index.packs.draining = None);
+        self.inner.layers.reclaiming.set(None);
+        if let Some(index) = self.inner.layers.index.borrow_mut().get_mut(self.slot) {
+            index.packs.draining = None;
+        }
     }
 }
 
@@ -165,7 +160,9 @@ impl<W: World> Reclaimer<'_, W> {
         let is_due = std::mem::take(&mut last.is_outdated)
             || last.idle_for.as_ref() != Some(self.retention)
             || self.lane.condition(self.shard) != ShardCondition::Intact;
-        last.idle_for.take_if(|_| is_due);
+        if is_due {
+            last.idle_for = None;
+        }
         Ok(is_due)
     }
 
@@ -178,7 +175,9 @@ impl<W: World> Reclaimer<'_, W> {
             if self.lane.condition(self.shard) != ShardCondition::Intact {
                 result.corrupt_blocks += index.lost_maps;
             }
-            if let (Head::Live(head), false) = (self.retention.head, self.has_waited) {
+            if let Head::Live(head) = self.retention.head
+                && !self.has_waited
+            {
                 index.last_reclaim.head = self.retention.delta_of(head);
             }
             index.last_reclaim.idle_for =
@@ -253,12 +252,11 @@ impl<W: World> Reclaimer<'_, W> {
         let usage = self.lane.pack_usage(slot);
         let tolerated =
             u64::from(PACK_CELLS) + (usage.used_cells + usage.free_cells) * FREE_PERCENT_MAX / 100;
+        if usage.free_cells <= tolerated {
+            return Ok(None);
+        }
         let index = self.lane.0.layers.index.borrow();
-        let packs = index
-            .get(slot)
-            .filter(|_| usage.free_cells > tolerated)
-            .into_iter()
-            .flat_map(|all| all.packs.iter());
+        let packs = index.get(slot).expect("a shard with free cells has an index").packs.iter();
         let emptiest = packs.max_by_key(|(pack, free)| (*free, *pack));
         Ok(emptiest.map(|(pack, _)| pack).filter(|pack| !drained.contains(pack)))
     }
@@ -403,7 +401,7 @@ impl<W: World> Reclaimer<'_, W> {
     fn with_version_of<'e>(&self, change: Change, entries: impl Iterator<Item = &'e Entry>) -> Change {
         let tables = self.lane.0.tables.borrow();
         let packs = entries.filter_map(|entry| tables.find(redirect(change, entry.cell.index).extent));
-        Change { version: packs.map(|pack| tables.info(pack).last).max().unwrap_or_default(), ..change }
+        Change { version: packs.map(|pack| tables.info(pack).last).max().unwrap_or(Version::ZERO), ..change }
     }
 
     /// Copies data entries to new locations, and returns those that were copied.

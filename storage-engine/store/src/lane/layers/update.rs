@@ -6,9 +6,9 @@ use ashlar_io::{Bug, World};
 
 use super::entry::{Entry, Location, PerBlock, Run};
 use super::locks::RangeGuard;
-use super::logical_extent;
 use super::placement::{Mark, Reservation, redirect};
 use super::types::Lineage;
+use super::{Refusals, logical_extent};
 use crate::checksum::Checksum;
 use crate::format::{Extent, Record, Tag, TagKind};
 use crate::ids::{Blocks, Delta, ExtentId, Layer, ShardId, Version};
@@ -41,8 +41,8 @@ struct UpdateSpace<'a, W: World> {
 
 impl<'a, W: World> UpdateSpace<'a, W> {
     fn check_not_refused(&self) -> Result<(), LaneError> {
-        let (refusals, is_temporary) = self.inner.layers.refusals.get();
-        if refusals == self.refusals || self.inner.has_free_extent() {
+        let Refusals { count, is_temporary } = self.inner.layers.refusals.get();
+        if count == self.refusals || self.inner.has_free_extent() {
             return Ok(());
         }
         Err(LaneError::NoSpace { extent: self.change.extent, is_temporary })
@@ -127,7 +127,10 @@ impl<W: World> Lane<W> {
             (None, Some(reservation)) => Mark::cell(reservation.cells[0], tag),
             (None, None) => Mark { index: tag.index, blocks, tag },
         };
-        let mut marks = Vec::from_iter((!inner.world.bug(Bug::DiscardExposesInherited)).then_some(mark));
+        let mut marks = Vec::new();
+        if !inner.world.bug(Bug::DiscardExposesInherited) {
+            marks.push(mark);
+        }
         Mark::push_releases(obsolete, &mut marks);
         inner.journal_update(change, tag, &[]).await?;
         inner.place_marks(change, &marks).await?;
@@ -214,7 +217,7 @@ impl<W: World> Inner<W> {
         blocks: Blocks,
     ) -> Result<(UpdateSpace<'a, W>, UpdateGuard<'a>), LaneError> {
         let (shard, extent) = self.check_update(change)?;
-        let space = UpdateSpace { inner: self, shard, change, refusals: self.layers.refusals.get().0 };
+        let space = UpdateSpace { inner: self, shard, change, refusals: self.layers.refusals.get().count };
         let waiting = ShardGuard::new(&self.layers.loading.waiting, change.shard);
         self.wait_for_index_room().await;
         drop(waiting);
@@ -273,7 +276,7 @@ impl<W: World> Inner<W> {
 
     /// Returns the extent's home, if it is allocated and part of `delta`.
     pub(super) fn home(&self, change: Change, delta: Delta) -> Option<Extent> {
-        delta.is_base().then(|| self.tables.borrow().find(change.extent))?
+        if delta.is_base() { self.tables.borrow().find(change.extent) } else { None }
     }
 
     /// Returns whether the blocks of a write that have no cell in `delta` go to the home (SNAPSHOTS L1, L14).

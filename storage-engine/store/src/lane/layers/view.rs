@@ -9,7 +9,7 @@ use super::logical_extent;
 use super::types::{Ancestor, DeltaData, View};
 use crate::checksum::{Checksum, Checksummer};
 use crate::format::{Extent, TagKind};
-use crate::ids::{Blocks, Delta, ExtentId, Layer, ShardId};
+use crate::ids::{Blocks, Delta, ExtentId, Layer, LogicalBlock, ShardId};
 use crate::lane::read::RawRead;
 use crate::lane::{BufferSource, Inner, Lane, LaneError, ReadData};
 
@@ -220,10 +220,10 @@ impl<W: World> Inner<W> {
                 self.load_index(slot).await?;
                 continue;
             }
-            let home = delta.is_base().then(|| self.tables.borrow().find(id)).flatten();
+            let home = if delta.is_base() { self.tables.borrow().find(id) } else { None };
             let is_checked = last_home == LastHome::Checked || depth < search.ancestors.len();
             let mut stored = None;
-            if let Some(home) = home.filter(|_| is_checked) {
+            if is_checked && let Some(home) = home {
                 stored = self.cache.borrow_mut().get_all(home, blocks).map(PerBlock::from_iter);
                 if stored.is_none() {
                     let _guard = self.io_guard(home);
@@ -264,8 +264,8 @@ impl<W: World> Inner<W> {
             (0..=found_at).find_map(|depth| {
                 let (shard, delta) = search.level(depth);
                 let first = if depth == found_at { found_in.max(delta.first()) } else { delta.first() };
-                let layer =
-                    self.damage.uncertain_layer(shard, (search.index, block), first..=delta.last())?;
+                let address = LogicalBlock { extent: search.index, block };
+                let layer = self.damage.uncertain_layer(shard, address, first..=delta.last())?;
                 Some(Corrupt { block, depth, layer, is_suspect: false })
             })
         };
@@ -327,7 +327,8 @@ impl<W: World> Inner<W> {
             self.count_checksums(pack, stored, Checksum::has_data)
                 .filter(|count| *count == stored.count())?;
         }
-        self.verify(stored, Some((search.index, search.blocks.first())), read).ok()
+        let first = LogicalBlock { extent: search.index, block: search.blocks.first() };
+        self.verify(stored, Some(first), read).ok()
     }
 
     async fn read_search(
@@ -380,7 +381,8 @@ impl<W: World> Inner<W> {
         let is_whole = |span: &Span| span.count == sources.len();
         let mut buffer = Some(buffer);
         let mut read = |span: &Span| {
-            let buffer = buffer.take_if(|_| is_whole(span)).unwrap_or(BufferSource::Spare);
+            let buffer = if is_whole(span) { buffer.take() } else { None };
+            let buffer = buffer.unwrap_or(BufferSource::Spare);
             let id = search.extent(span.depth, span.start.index);
             self.read_with(id, span.start.blocks(span.count), buffer, |inner, blocks, read| {
                 Ok(inner.fetched(blocks, read))
@@ -448,7 +450,11 @@ impl<W: World> Inner<W> {
         let mut data = fetched.buffer.iter_mut().flat_map(|buffer| buffer.chunks_exact_mut(BLOCK_BYTES));
         for ((block, source), checksum) in (search.blocks.first()..).zip(sources).zip(&fetched.checksums) {
             let mut bytes = data.next();
-            bytes.take_if(|_| !checksum.has_data()).into_iter().for_each(|bytes| bytes.fill(0));
+            if !checksum.has_data()
+                && let Some(bytes) = bytes.take()
+            {
+                bytes.fill(0);
+            }
             let Source::Stored { depth, layer, location } = *source else { continue };
             let id = search.extent(depth, location.index);
             let is_valid = match bytes {

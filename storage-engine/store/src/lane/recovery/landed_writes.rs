@@ -49,7 +49,9 @@ impl LandedWrites {
 
     /// Applies and removes one region. Returns false if none is left.
     pub(super) fn apply_next(&mut self, tables: &mut Tables, cache: &mut ChecksumCache) -> bool {
-        self.0.pop().map(|mut region| apply(&mut region, tables, cache)).is_some()
+        let Some(mut region) = self.0.pop() else { return false };
+        apply(&mut region, tables, cache);
+        true
     }
 }
 

@@ -57,7 +57,7 @@ use super::{Inner, Lane, retry};
 use crate::format::layout::ENTRIES_PER_PAGE;
 use crate::format::{
     BadBlock, BlockLocation, Entry, JournalBlock, PageRef, Record, Root, RootHeader, Slab, SlabEntry, Slot,
-    table,
+    TablePage, table,
 };
 use crate::qos::{FairQueue, Scope};
 
@@ -116,7 +116,7 @@ impl<W: World> Lane<W> {
         flushes.flush().await?;
         let mut losses = Losses::default();
         let root = read_root(&world, &disk, &site, &mut losses).await?;
-        let (replay, end) = replay(&world, &disk, (&site, &slabs), (&root, config), &mut losses).await?;
+        let (replay, end) = replay(&world, &disk, &site, &slabs, &root, config, &mut losses).await?;
         let resume = ResumePoint {
             sequence: end.sequence,
             tail: end.tail,
@@ -131,7 +131,7 @@ impl<W: World> Lane<W> {
         };
         let flush_state = Arc::clone(&slabs.flushes);
         let journal =
-            Journal::new(world.clone(), disk.clone(), (site, config.early_bytes), flush_state, resume);
+            Journal::new(world.clone(), disk.clone(), site, config.early_bytes, flush_state, resume);
         journal.set_recovered(end.first_records, end.recent);
         let Replay { tables, cache, window, tails, released, lost_headers, damage, .. } = replay;
         let stage_writes = config.non_atomic_writes || disk.geometry().tearing == Tearing::Torn;
@@ -224,7 +224,10 @@ impl<W: World> Inner<W> {
 
     /// Reserves staging space, if writes are staged. A full device still opens, because reads and frees need none.
     async fn prepare_staging(self: &Rc<Self>) -> Result<(), LaneError> {
-        match if self.stage_writes { self.reserve_staging_extents().await } else { Ok(()) } {
+        if !self.stage_writes {
+            return Ok(());
+        }
+        match self.reserve_staging_extents().await {
             Err(LaneError::Full(_)) => Ok(()),
             result => result,
         }
@@ -333,19 +336,20 @@ impl<W: World> Inner<W> {
 async fn replay<W: World>(
     world: &W,
     disk: &W::Disk,
-    (site, slabs): (&LaneLocation, &Arc<SlabMap>),
-    (root, config): (&Root, LaneConfig),
+    site: &LaneLocation,
+    slabs: &Arc<SlabMap>,
+    root: &Root,
+    config: LaneConfig,
     losses: &mut Losses,
 ) -> Result<(Replay, scan::JournalEnd), OpenError> {
-    let (mut tables, lost_headers) = read_tables(world, disk, (site, slabs), root, losses).await?;
+    let (mut tables, lost_headers) = read_tables(world, disk, site, slabs, root, losses).await?;
     for entry in &root.shards {
         tables.add_shard(entry.slot, ShardState::from_entry(entry));
     }
     let cache = ChecksumCache::new(config.cache_pages);
     let damage = root.damage.clone().unwrap_or_default();
     let mut replay = Replay::new(tables, cache, site.lane, Arc::clone(slabs), lost_headers, damage);
-    let mut end =
-        scan::journal(world, disk, site, (root, config.reached), |block| replay.block(block)).await?;
+    let mut end = scan::journal(world, disk, site, root, config.reached, |block| replay.block(block)).await?;
     replay.finish(world).await;
     if end.sequence - end.tail >= site.layout.journal(site.lane).blocks {
         // A newer root was lost, and this one needs the whole ring. The new incarnation overwrites the older half,
@@ -429,7 +433,8 @@ async fn read_root_slot<W: World>(
 async fn read_tables<W: World>(
     world: &W,
     disk: &W::Disk,
-    (site, slabs): (&LaneLocation, &Arc<SlabMap>),
+    site: &LaneLocation,
+    slabs: &Arc<SlabMap>,
     root: &Root,
     losses: &mut Losses,
 ) -> Result<(Tables, Vec<(Slab, u64)>), OpenError> {
@@ -448,8 +453,7 @@ async fn read_tables<W: World>(
             _ if world.bug(Bug::ReplayOldOwner) => entries.push(entry),
             Claim::Outdated => {}
             Claim::Conflict(other) => {
-                let device = site.device;
-                let lane = site.lane;
+                let LaneLocation { device, lane, .. } = *site;
                 tracing::error!(%device, lane, slab = %entry.slab, other, "lost a slab to another lane");
                 has_lost_pages.set(true);
             }
@@ -462,8 +466,7 @@ async fn read_tables<W: World>(
         for page in lost_pages {
             has_lost_pages.set(true);
             // The next checkpoint replaces the page.
-            let first = site.layout.extents_of(entry.slab).nth((page * ENTRIES_PER_PAGE) as usize);
-            first.into_iter().for_each(|extent| _ = tables.modify(extent));
+            tables.modify(site.layout.extent(page.slab, page.number * ENTRIES_PER_PAGE));
         }
         Ok::<_, OpenError>(())
     })
@@ -486,20 +489,20 @@ async fn read_slab<W: World>(
     disk: &W::Disk,
     site: &LaneLocation,
     entry: &SlabEntry,
-) -> Result<(Vec<Entry>, Vec<u32>), OpenError> {
+) -> Result<(Vec<Entry>, Vec<TablePage>), OpenError> {
     let mut entries = Vec::new();
     let mut lost = Vec::new();
     let slab = entry.slab;
     let layout = site.layout.slab(entry.slab);
-    for (page, expected) in (0u32..).zip(&entry.pages) {
-        let end = entries.len() + layout.entries(page) as usize;
+    for (number, expected) in (0u32..).zip(&entry.pages) {
+        let page = TablePage { slab, number };
+        let end = entries.len() + layout.entries(number) as usize;
         if let Some(expected) = expected {
-            match read_page(world, disk, site, (slab, page), *expected).await? {
+            match read_page(world, disk, site, page, *expected).await? {
                 Ok(read) => entries.extend(read),
                 Err(error) => {
-                    let device = site.device;
-                    let lane = site.lane;
-                    tracing::error!(%device, lane, %slab, page, %error, "failed to read table page");
+                    let LaneLocation { device, lane, .. } = *site;
+                    tracing::error!(%device, lane, %slab, page = number, %error, "failed to read table page");
                     lost.push(page);
                 }
             }
@@ -514,10 +517,10 @@ async fn read_page<W: World>(
     world: &W,
     disk: &W::Disk,
     site: &LaneLocation,
-    (slab, page): (Slab, u32),
+    page: TablePage,
     expected: PageRef,
 ) -> Result<Result<Vec<Entry>, BadBlock>, DiskError> {
-    let address = site.layout.slab(slab).table_page(page, Slot::of(expected.generation));
+    let address = site.layout.table_page(page, Slot::of(expected.generation));
     let (mut result, mut buffer) = retry::read(world, disk, address, world.spare_buffer(1)).await;
     if result.is_err() {
         // Giving up a page is final, so the error must outlast a read that shows that the device works.
@@ -526,6 +529,6 @@ async fn read_page<W: World>(
         (result, buffer) = retry::read(world, disk, address, buffer).await;
     }
     let location = BlockLocation { device: site.device, address };
-    let decode = |()| table::decode_page(&buffer, location, expected, &site.layout, (slab, page));
+    let decode = |()| table::decode_page(&buffer, location, expected, &site.layout, page);
     Ok(result.map_or(Err(BadBlock::Unreadable), decode))
 }

@@ -156,8 +156,8 @@ impl Replay {
         }
     }
 
-    fn replay_record(&mut self, number: u64, replay_record: &Record<'_>) {
-        match replay_record {
+    fn replay_record(&mut self, number: u64, record: &Record<'_>) {
+        match record {
             Record::Write { subject, blocks, checksums } => {
                 let checksums: SmallVec<[Checksum; 4]> = checksums.iter().collect();
                 let kind = UncommittedKind::Write { blocks: *blocks, checksums: checksums.clone() };

@@ -147,7 +147,8 @@ pub(crate) async fn journal<W: World>(
     world: &W,
     disk: &W::Disk,
     site: &LaneLocation,
-    (root, reached): (&Root, JournalPosition),
+    root: &Root,
+    reached: JournalPosition,
     mut visit: impl FnMut(&JournalBlock<'_>),
 ) -> Result<JournalEnd, DiskError> {
     let ring = site.layout.journal(site.lane).blocks;
@@ -194,7 +195,7 @@ pub(crate) async fn journal<W: World>(
     }
     let is_ignored = world.bug(Bug::IgnoreGapBelowAcked) && !end.first_records.is_empty();
     if evidence.acked_through >= end.sequence && !is_ignored {
-        Box::pin(pass_gaps(world, disk, site, (&mut end, evidence), visit)).await?;
+        Box::pin(pass_gaps(world, disk, site, &mut end, evidence, visit)).await?;
     }
     let is_unreadable = |sequence| unreadable.contains(&site.layout.journal_block(site.lane, sequence));
     if is_rolled_back || (end.sequence..end.sequence + UNREADABLE_RUN_BLOCKS).all(is_unreadable) {
@@ -214,7 +215,8 @@ async fn pass_gaps<W: World>(
     world: &W,
     disk: &W::Disk,
     site: &LaneLocation,
-    (end, evidence): (&mut JournalEnd, Evidence),
+    end: &mut JournalEnd,
+    evidence: Evidence,
     mut visit: impl FnMut(&JournalBlock<'_>),
 ) -> Result<(), DiskError> {
     let ring = site.layout.journal(site.lane).blocks;

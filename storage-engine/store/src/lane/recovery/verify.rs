@@ -18,8 +18,12 @@ use crate::lane::tables::{ExtentState, Uncommitted, UncommittedKind};
 use crate::lane::types::{LaneError, Origin, ShardReport, ShardSlot, TailKind, TailRecord, Verdict};
 use crate::lane::{Inner, retry};
 
-/// A physical extent and a block index within it.
-type BlockKey = (Extent, u32);
+/// A block of a physical extent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct BlockKey {
+    extent: Extent,
+    block: u32,
+}
 
 /// The checksums that an in-doubt block may have: a floor (the oldest acceptable state) and newer candidates, oldest
 /// first.
@@ -59,7 +63,7 @@ impl<W: World> Inner<W> {
                         let committed = subject.origin == Origin::Shard
                             && shard.is_some_and(|shard| subject.version <= shard.committed);
                         for (block, checksum) in (blocks.first()..).zip(checksums) {
-                            let chain = chains.entry((extent, block)).or_default();
+                            let chain = chains.entry(BlockKey { extent, block }).or_default();
                             if committed {
                                 *chain = Chain { floor: Some(*checksum), ..Chain::default() };
                             } else {
@@ -70,22 +74,23 @@ impl<W: World> Inner<W> {
                     }
                     // Left by an interrupted recovery, whose result may differ from this one's.
                     PendingRecord::Resolved { block, checksum, .. } if allocated => {
-                        chains.entry((extent, *block)).or_default().replayed = Some(*checksum);
+                        chains.entry(BlockKey { extent, block: *block }).or_default().replayed =
+                            Some(*checksum);
                     }
                     PendingRecord::Staged { blocks, address, .. } if allocated => {
                         for (block, address) in (blocks.first()..blocks.end()).zip(*address..) {
-                            chains.entry((extent, block)).or_default().staged.push(address);
+                            chains.entry(BlockKey { extent, block }).or_default().staged.push(address);
                         }
                     }
                     // A zero record has no data that could be missing, so it becomes the new floor.
                     PendingRecord::Zero { blocks, .. } => {
                         for block in blocks.first()..blocks.end() {
-                            chains.remove(&(extent, block));
+                            chains.remove(&BlockKey { extent, block });
                         }
                     }
                     PendingRecord::Allocate { .. } | PendingRecord::Free { .. } => {
-                        let old: Vec<BlockKey> =
-                            chains.range((extent, 0)..=(extent, u32::MAX)).map(|(key, _)| *key).collect();
+                        let blocks = BlockKey { extent, block: 0 }..=BlockKey { extent, block: u32::MAX };
+                        let old: Vec<BlockKey> = chains.range(blocks).map(|(key, _)| *key).collect();
                         for key in old {
                             chains.remove(&key);
                         }
@@ -96,14 +101,14 @@ impl<W: World> Inner<W> {
             }
         }
         // Only now is it known which of the checkpointed packs still exist.
-        let extents = BTreeSet::from_iter(chains.keys().map(|(extent, _)| *extent));
+        let extents = BTreeSet::from_iter(chains.keys().map(|key| key.extent));
         self.recover_maps(extents, &mut losses.maps, drop).await?;
         let corrupt = RefCell::new(CorruptBlocks::new());
         let resolved = RefCell::new(Vec::new());
         let chains: Vec<(BlockKey, Chain)> = chains.into_iter().collect();
         try_for_each_concurrent(&chains, async |(key, chain): &(BlockKey, Chain)| {
-            let (extent, block) = *key;
-            let (checksum, is_intact) = self.resolve_block(*key, chain).await?;
+            let BlockKey { extent, block } = *key;
+            let (checksum, is_intact) = self.resolve_block(extent, block, chain).await?;
             self.cache.borrow_mut().set(extent, block, checksum);
             if !self.world.bug(Bug::KeepUnlandedCell) {
                 self.tables.borrow_mut().free_unlanded_cell(extent, block, checksum);
@@ -121,7 +126,7 @@ impl<W: World> Inner<W> {
     }
 
     /// Returns the stored checksum of a block, loading its page if necessary.
-    async fn stored_checksum(&self, (extent, block): BlockKey) -> Result<Checksum, LaneError> {
+    async fn stored_checksum(&self, extent: Extent, block: u32) -> Result<Checksum, LaneError> {
         loop {
             if let Some(checksum) = self.cache.borrow_mut().get(extent, block) {
                 return Ok(checksum);
@@ -133,7 +138,8 @@ impl<W: World> Inner<W> {
     /// Determines the checksum of one block, and whether the data on disk is valid for it.
     async fn resolve_block(
         &self,
-        (extent, block): BlockKey,
+        extent: Extent,
+        block: u32,
         chain: &Chain,
     ) -> Result<(Checksum, bool), LaneError> {
         let (id, logical) = self.tables.borrow().logical_address(extent, block);
@@ -147,7 +153,7 @@ impl<W: World> Inner<W> {
         }
         let floor = match chain.floor {
             Some(floor) => floor,
-            None => self.stored_checksum((extent, block)).await?,
+            None => self.stored_checksum(extent, block).await?,
         };
         let newest = chain.candidates.last().copied().unwrap_or(floor);
         if let Err(error) = result {
@@ -156,7 +162,7 @@ impl<W: World> Inner<W> {
                 return Err(stopped);
             }
             // A power failure during the write can leave the sector unreadable.
-            let repaired = self.repair_torn(address, (id, logical), chain).await?;
+            let repaired = self.repair_torn(address, id, logical, chain).await?;
             return Ok((repaired.unwrap_or(newest), repaired.is_some()));
         }
         let matching = || chain.candidates.iter().rev().copied().find(|checksum| *checksum == found);
@@ -166,7 +172,7 @@ impl<W: World> Inner<W> {
                 Some(checksum) => Some(checksum),
                 // If the floor reads as zeroes, any on-disk content is acceptable.
                 None => self
-                    .repair_torn(address, (id, logical), chain)
+                    .repair_torn(address, id, logical, chain)
                     .await?
                     .or_else(|| (!floor.has_data()).then_some(floor)),
             },
@@ -180,7 +186,8 @@ impl<W: World> Inner<W> {
     async fn repair_torn(
         &self,
         address: u64,
-        (id, block): (ExtentId, u32),
+        id: ExtentId,
+        block: u32,
         chain: &Chain,
     ) -> Result<Option<Checksum>, LaneError> {
         for copy in chain.staged.iter().rev() {
@@ -205,10 +212,9 @@ impl<W: World> Inner<W> {
     /// journal until they are committed.
     pub(super) async fn report(
         &self,
-        tails: FxHashMap<ShardSlot, Vec<Uncommitted>>,
+        mut tails: FxHashMap<ShardSlot, Vec<Uncommitted>>,
         corrupt: &CorruptBlocks,
     ) -> Result<Vec<ShardReport>, LaneError> {
-        let mut tails = tails;
         let slots = self.shard_slots().to_vec();
         let mut reports = Vec::with_capacity(slots.len());
         for slot in slots {
@@ -266,9 +272,9 @@ impl<W: World> Inner<W> {
         for (block, checksum) in (blocks.first()..).zip(checksums) {
             let verdict = match still_allocated {
                 false => Verdict::NotLanded,
-                true if corrupt.contains(&(subject.extent, block)) => Verdict::Corrupt,
+                true if corrupt.contains(&BlockKey { extent: subject.extent, block }) => Verdict::Corrupt,
                 true => {
-                    let stored = self.stored_checksum((subject.extent, block)).await?;
+                    let stored = self.stored_checksum(subject.extent, block).await?;
                     if stored == *checksum { Verdict::Valid } else { Verdict::NotLanded }
                 }
             };

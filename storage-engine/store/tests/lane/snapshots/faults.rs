@@ -235,8 +235,11 @@ fn flattened_clone_outlives_its_source() {
         let snapshot = clone.snapshot();
         clone.write(&fixture, &lane, 0, blocks(2, 4), 2).await.expect("write blocks");
         let inherited = clone.read(&lane, snapshot, 0, blocks(0, 8)).await.expect("read blocks");
-        let base = (clone.delta(snapshot), clone.change(&fixture, &lane, 0).await);
-        write_values(&fixture, &lane, base, blocks(0, 8), &inherited).await.expect("copy inherited blocks");
+        let base = clone.delta(snapshot);
+        let change = clone.change(&fixture, &lane, 0).await;
+        write_values(&fixture, &lane, base, change, blocks(0, 8), &inherited)
+            .await
+            .expect("copy inherited blocks");
         clone.ancestors.clear();
         lane.delete_shard(volume.shard).await.expect("delete source");
         assert_head(&lane, &clone).await;
@@ -343,7 +346,7 @@ fn lost_pack_map_never_exposes_older_versions() {
         };
         // The snapshot had no cells. The head must not inherit from it, because its own version may be lost.
         assert_eq!([is_readable(0).await, is_readable(1).await, is_readable(2).await], [true, false, false]);
-        lane.mark_repaired(shard, Some(Delta::single(Layer(1))), (0, Blocks::ALL)).await.expect("repair");
+        lane.mark_repaired(shard, Some(Delta::single(Layer(1))), 0, Blocks::ALL).await.expect("repair");
         assert!(is_readable(2).await && lane.damage().shards.is_empty());
     });
 }
@@ -361,7 +364,7 @@ fn read_that_overlaps_the_repair_of_an_ancestor_returns_the_repaired_data() {
         lane.limit_damaged_extents(source.shard, [0]);
         let repair = async |block| {
             source.write(&fixture, &lane, 0, block, 1).await.expect("write block");
-            lane.mark_repaired(source.shard, Some(source.delta(Layer::BASE)), (0, block))
+            lane.mark_repaired(source.shard, Some(source.delta(Layer::BASE)), 0, block)
                 .await
                 .expect("repair");
         };

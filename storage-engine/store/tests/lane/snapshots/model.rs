@@ -39,10 +39,17 @@ pub(super) struct Expected {
 
 impl Expected {
     fn new(volume: Volume, head: Vec<u64>) -> Self {
-        let (unflushed, hidden, uncommitted) = Default::default();
         let views = BTreeMap::from([(Layer::BASE, head)]);
         let stale = volume.retention.clone();
-        Self { volume, views, unflushed, hidden, stale, uncommitted, discards: 0 }
+        Self {
+            volume,
+            views,
+            unflushed: BTreeMap::new(),
+            hidden: BTreeSet::new(),
+            stale,
+            uncommitted: Vec::new(),
+            discards: 0,
+        }
     }
 
     pub(super) fn is_live(&self) -> bool {
@@ -179,7 +186,8 @@ impl Model {
     /// Compares the result of a read with a view. Only damaged blocks may fail.
     pub(super) fn check_read(
         &self,
-        (number, view): (usize, Layer),
+        number: usize,
+        view: Layer,
         index: u32,
         blocks: Blocks,
         read: Result<Vec<u64>, LaneError>,
@@ -222,7 +230,8 @@ impl Model {
                     (0..EXTENTS).flat_map(|index| chunks(self.window).map(move |blocks| (index, blocks)))
                 {
                     self.check_read(
-                        (number, view),
+                        number,
+                        view,
                         index,
                         blocks,
                         volume.read(lane, view, index, blocks).await,
@@ -288,7 +297,9 @@ impl Model {
             let found = lane.view_usage(volume.shard, &volume.retention).await?;
             ensure!(found == usage, "volume {number} has usage {found:?}, expected {usage:?}");
             let slot = lane.slot(volume.shard).ok_or("missing shard")?;
-            if let Some(oldest) = views.values().next().filter(|_| !volume.ancestors.is_empty()) {
+            if !volume.ancestors.is_empty()
+                && let Some(oldest) = views.values().next()
+            {
                 // A clone keeps the blocks of sparse extents in cells (L14).
                 let sparse =
                     (0..EXTENTS).filter(|index| lane.extents(slot).iter().all(|home| home.index != *index));

@@ -33,7 +33,7 @@ pub(super) async fn resync(
         extents.retain(|_, versions| versions.len() == 1 || versions.iter().any(|last| *last > base));
         for index in extents.into_keys() {
             let change = Change { origin: Origin::Copy, ..volume.change(fixture, destination, index).await };
-            copied += resync_extent(fixture, volume.shard, [source, destination], (delta, change)).await?;
+            copied += resync_extent(fixture, volume.shard, [source, destination], delta, change).await?;
         }
     }
     Ok(copied)
@@ -43,7 +43,8 @@ async fn resync_extent(
     fixture: &Fixture,
     shard: ShardId,
     [source, destination]: [&SimLane; 2],
-    (delta, change): (Delta, Change),
+    delta: Delta,
+    change: Change,
 ) -> Outcome<u64> {
     let index = change.extent.index;
     let wanted = source.delta_checksums(shard, delta, index).await?;
@@ -71,7 +72,7 @@ async fn resync_extent(
                     );
                     let values =
                         Vec::from_iter(read.buffer.ok_or("no data")?.chunks_exact(BLOCK_BYTES).map(decode));
-                    write_values(fixture, destination, (delta, change), part, &values).await?;
+                    write_values(fixture, destination, delta, change, part, &values).await?;
                     copied += u64::from(part.count());
                 }
             }
@@ -100,7 +101,7 @@ pub(super) async fn scrub(fixture: &Fixture, lane: &SimLane, model: &Model) -> O
                             origin: Origin::Copy,
                             ..volume.change(fixture, lane, report.index).await
                         };
-                        write_values(fixture, lane, (delta, change), blocks(block, 1), values).await?;
+                        write_values(fixture, lane, delta, change, blocks(block, 1), values).await?;
                     }
                 }
             }

@@ -183,7 +183,7 @@ impl Volume {
     ) -> Result<(), LaneError> {
         let change = self.change(fixture, lane, index).await;
         let values = vec![value; blocks.count() as usize];
-        write_values(fixture, lane, (self.delta(self.head()), change), blocks, &values).await
+        write_values(fixture, lane, self.delta(self.head()), change, blocks, &values).await
     }
 
     /// Writes `value` to a whole extent of the head.
@@ -226,7 +226,8 @@ impl Volume {
 pub(super) async fn write_values(
     fixture: &Fixture,
     lane: &SimLane,
-    (delta, change): (Delta, Change),
+    delta: Delta,
+    change: Change,
     blocks: Blocks,
     values: &[u64],
 ) -> Result<(), LaneError> {

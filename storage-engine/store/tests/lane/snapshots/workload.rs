@@ -39,8 +39,12 @@ impl Workload {
         let volumes =
             Vec::from_iter(self.model.borrow().volumes.iter().map(|(number, all)| (*number, all.is_live())));
         for (number, is_live) in volumes {
-            for index in (0..EXTENTS).filter(|_| is_live) {
-                self.spawn(random, async move |this, random| this.update_head(number, index, random).await);
+            if is_live {
+                for index in 0..EXTENTS {
+                    self.spawn(random, async move |this, random| {
+                        this.update_head(number, index, random).await
+                    });
+                }
             }
             self.spawn(random, async move |this, random| this.read_snapshots(number, random).await);
             if !random.one_in(3) {
@@ -89,7 +93,10 @@ impl Workload {
     async fn read_snapshots(&self, number: usize, random: &mut Random) -> Outcome {
         let snapshots = Vec::from_iter(self.volume(number).retention.snapshots);
         let window = self.model.borrow().window;
-        for _ in (0..12).filter(|_| !snapshots.is_empty()) {
+        if snapshots.is_empty() {
+            return Ok(());
+        }
+        for _ in 0..12 {
             let index = random.below(EXTENTS.into()) as u32;
             self.read(number, *random.pick(&snapshots), index, range_within(0, window, random)).await?;
         }
@@ -98,7 +105,7 @@ impl Workload {
 
     async fn read(&self, number: usize, view: Layer, index: u32, blocks: Blocks) -> Outcome {
         let read = self.volume(number).read(&self.lane, view, index, blocks).await;
-        self.model.borrow().check_read((number, view), index, blocks, read)
+        self.model.borrow().check_read(number, view, index, blocks, read)
     }
 
     /// Issues batches of requests that do not overlap.
@@ -138,7 +145,7 @@ impl Workload {
         let change = volume.change(&self.fixture, lane, index).await;
         let (positions, values) = self.expect(number, index, operation, blocks);
         match operation {
-            Operation::Write => write_values(&self.fixture, lane, (delta, change), blocks, &values).await?,
+            Operation::Write => write_values(&self.fixture, lane, delta, change, blocks, &values).await?,
             Operation::Zero => lane.zero_layer(delta, change, blocks).await?,
             _ => lane.erase_layer(delta, change, blocks).await?,
         }
