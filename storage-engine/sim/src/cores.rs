@@ -32,8 +32,13 @@ pub struct CoreQueues {
 impl CoreQueues {
     /// Creates the queues of the process of `world`.
     pub fn new(world: SimWorld) -> Rc<Self> {
-        let (queues, paused, resumed, calls) = Default::default();
-        Rc::new(Self { world, queues, paused, resumed, calls })
+        Rc::new(Self {
+            world,
+            queues: RefCell::default(),
+            paused: RefCell::default(),
+            resumed: Notify::new(),
+            calls: Cell::new(0),
+        })
     }
 
     /// Queues `task` immediately. Tasks on one route are first polled in order, and finish even if the returned future

@@ -19,12 +19,10 @@ use std::time::Duration;
 use ashlar_io::Bugs;
 use parking_lot::Mutex;
 
-use crate::disk::Device;
 use crate::log;
 use crate::process::{Process, ProcessId, ProcessSettings};
 use crate::random::Random;
 use crate::trace::{Event, Trace};
-use crate::world::SimWorld;
 
 /// Maximum virtual duration of one poll. Nonzero so that timers can fire while tasks are still ready.
 const POLL_NS_MAX: u64 = 1_000;
@@ -101,6 +99,15 @@ pub(crate) enum TimerAction {
 /// Identifies a scheduled action for cancellation: due time and a unique number.
 pub(crate) type TimerId = (u64, u64);
 
+/// Something that outlives processes and has work of theirs in flight, such as a device.
+pub(crate) trait ProcessObserver {
+    /// Called after the tasks of a process have been dropped.
+    fn process_ended(&self, process: ProcessId);
+
+    /// Drops all work at the end of a run, to break reference cycles.
+    fn run_ended(&self);
+}
+
 /// A shared handle to one simulation run.
 #[derive(Clone)]
 pub struct Simulation {
@@ -127,7 +134,7 @@ struct Inner {
     /// Tasks that wait for a number of steps, or until no other task is ready.
     yielded: RefCell<BTreeMap<TimerId, Waker>>,
     processes: RefCell<Vec<Rc<Process>>>,
-    devices: RefCell<Vec<Device>>,
+    observers: RefCell<Vec<Box<dyn ProcessObserver>>>,
     trace: RefCell<Trace>,
     failed: RefCell<Option<String>>,
     coverage: RefCell<Coverage>,
@@ -201,14 +208,14 @@ impl Simulation {
             by_step: RefCell::default(),
             yielded: RefCell::default(),
             processes: RefCell::default(),
-            devices: RefCell::default(),
+            observers: RefCell::default(),
             trace: RefCell::default(),
             coverage: RefCell::default(),
             failed: RefCell::default(),
         };
         let this = Self { inner: Rc::new(inner) };
         // The scenario runs in its own process, which is never killed.
-        let _ = this.start(ProcessSettings::named("scenario"));
+        this.start_process(ProcessSettings::named("scenario"));
         this
     }
 
@@ -271,13 +278,7 @@ impl Simulation {
         self.inner.failed.borrow_mut().get_or_insert(message.into());
     }
 
-    /// Returns the world of the scenario's own process.
-    pub fn world(&self) -> SimWorld {
-        SimWorld::new(self.clone(), self.process(ProcessId::SCENARIO))
-    }
-
-    /// Starts a process and returns its world.
-    pub fn start(&self, settings: ProcessSettings) -> SimWorld {
+    pub(crate) fn start_process(&self, settings: ProcessSettings) -> Rc<Process> {
         let process = {
             let mut processes = self.inner.processes.borrow_mut();
             let id = ProcessId(processes.len());
@@ -285,45 +286,32 @@ impl Simulation {
             Rc::clone(&processes[id.0])
         };
         self.trace(Event::Started { process: process.name() });
-        SimWorld::new(self.clone(), process)
+        process
     }
 
     pub(crate) fn process(&self, id: ProcessId) -> Rc<Process> {
         Rc::clone(&self.inner.processes.borrow()[id.0])
     }
 
-    pub(crate) fn add_device(&self, device: Device) {
-        self.inner.devices.borrow_mut().push(device);
+    pub(crate) fn add_observer(&self, observer: Box<dyn ProcessObserver>) {
+        self.inner.observers.borrow_mut().push(observer);
     }
 
     /// Kills a process and drops its tasks. Each of its in-flight device operations completes normally, partially, late
     /// or not at all (PROTOCOL S18). Completed writes are unaffected.
     pub fn kill(&self, process: ProcessId) {
-        let dropped = self.end_process(process);
-        self.trace(Event::Killed { process: self.process(process).name(), tasks: dropped });
-        for device in self.inner.devices.borrow().iter() {
-            device.process_ended(process);
+        self.end_process(process);
+        self.notify_observers(process);
+    }
+
+    pub(crate) fn notify_observers(&self, ended: ProcessId) {
+        for observer in self.inner.observers.borrow().iter() {
+            observer.process_ended(ended);
         }
     }
 
-    /// Cuts power to `processes` and `devices` simultaneously.
-    pub fn power_loss(&self, processes: &[ProcessId], devices: &[Device]) {
-        for &process in processes {
-            let dropped = self.end_process(process);
-            self.trace(Event::Killed { process: self.process(process).name(), tasks: dropped });
-        }
-        for device in devices {
-            device.lose_power();
-        }
-        // Notify the devices that still have power.
-        for &process in processes {
-            for device in self.inner.devices.borrow().iter() {
-                device.process_ended(process);
-            }
-        }
-    }
-
-    fn end_process(&self, process: ProcessId) -> usize {
+    /// Drops the tasks of a process, and leaves its submitted I/O as it is.
+    pub(crate) fn end_process(&self, process: ProcessId) {
         self.process(process).end();
         let removed: Vec<Task> = {
             let mut tasks = self.inner.tasks.borrow_mut();
@@ -331,7 +319,9 @@ impl Simulation {
                 tasks.iter().filter(|(_, task)| task.process == process).map(|(id, _)| *id).collect();
             ids.iter().filter_map(|id| tasks.remove(id)).collect()
         };
-        removed.len()
+        let tasks = removed.len();
+        drop(removed);
+        self.trace(Event::Killed { process: self.process(process).name(), tasks });
     }
 
     /// Suspends a process for `duration`. Its clock keeps running.
@@ -479,7 +469,9 @@ impl Simulation {
             return true;
         }
         let next = self.inner.events.borrow().first_key_value().map(|(id, _)| id.0);
-        next.inspect(|at| self.inner.now_ns.set(self.now_ns().max(*at))).is_some()
+        let Some(at_ns) = next else { return false };
+        self.inner.now_ns.set(self.now_ns().max(at_ns));
+        true
     }
 
     fn fire_due(&self) {
@@ -554,8 +546,8 @@ impl Simulation {
         processes.iter().for_each(|process| process.end());
         let tasks = self.inner.tasks.take();
         drop(tasks);
-        let devices = self.inner.devices.take();
-        devices.iter().for_each(Device::drop_operations);
+        let observers = self.inner.observers.take();
+        observers.iter().for_each(|observer| observer.run_ended());
         let events = self.inner.events.take();
         drop(events);
         self.inner.by_step.take();

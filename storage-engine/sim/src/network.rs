@@ -292,8 +292,8 @@ impl Dial for SimDial {
             network.changed.notified().await;
         }
         self.world.sleep(Duration::from_nanos(network.latency_ns())).await;
-        let incoming =
-            network.listening.borrow().get(&to).filter(|_| self.network.address(to) == self.to).cloned();
+        let has_address = self.network.address(to) == self.to;
+        let incoming = if has_address { network.listening.borrow().get(&to).cloned() } else { None };
         let incoming = incoming
             .ok_or_else(|| LinkError::Refused(format!("connection refused by machine {}", self.to)))?;
         let end = |machine, world: &SimWorld| Endpoint {

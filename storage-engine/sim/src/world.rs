@@ -13,7 +13,7 @@ use ashlar_io::{Bug, Instant, World};
 use crate::buffer::SimBuffer;
 use crate::disk::SimDisk;
 use crate::executor::{Simulation, TimerAction, TimerId};
-use crate::process::{Process, ProcessId};
+use crate::process::{Process, ProcessId, ProcessSettings};
 
 /// The world of one process.
 #[derive(Clone)]
@@ -28,11 +28,19 @@ impl fmt::Debug for SimWorld {
     }
 }
 
-impl SimWorld {
-    pub(crate) fn new(simulation: Simulation, process: Rc<Process>) -> Self {
-        Self { simulation, process }
+impl Simulation {
+    /// Returns the world of the scenario's own process.
+    pub fn world(&self) -> SimWorld {
+        SimWorld { simulation: self.clone(), process: self.process(ProcessId::SCENARIO) }
     }
 
+    /// Starts a process and returns its world.
+    pub fn start(&self, settings: ProcessSettings) -> SimWorld {
+        SimWorld { simulation: self.clone(), process: self.start_process(settings) }
+    }
+}
+
+impl SimWorld {
     pub fn simulation(&self) -> &Simulation {
         &self.simulation
     }

@@ -250,7 +250,9 @@ impl State {
                 let is_enabled =
                     self.nodes[node].serving.is_some_and(|serving| serving.epoch < self.epoch || is_early);
                 if is_enabled {
-                    self.nodes[node].serving = self.nodes[node].serving.filter(|_| is_early);
+                    if !is_early {
+                        self.nodes[node].serving = None;
+                    }
                     self.nodes.iter_mut().for_each(|other| other.granted = other.granted.without(node));
                 }
                 is_enabled
@@ -339,7 +341,7 @@ impl State {
                 self.grant_lease(replica, node);
                 true
             }
-            _ => self.change_membership(step, (node, &mut local), without),
+            _ => self.change_membership(step, node, &mut local, without),
         };
         if is_enabled {
             self.nodes[node].serving = Some(local);
@@ -351,7 +353,8 @@ impl State {
     fn change_membership(
         &mut self,
         step: Step,
-        (node, local): (usize, &mut PrimaryState),
+        node: usize,
+        local: &mut PrimaryState,
         without: Without,
     ) -> bool {
         let is_primary = self.is_primary(node, local.epoch);

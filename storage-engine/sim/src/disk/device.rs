@@ -7,25 +7,17 @@ use std::rc::Rc;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use ashlar_io::DiskFull;
+use ashlar_io::{DiskFull, DiskGeometry};
 
 use super::contents::{Content, Contents, Image};
 use super::fault::Faults;
-use super::handle::SimDisk;
 use super::operation::{Completion, CompletionFuture, Operation, Request};
 use super::settings::{DeviceSettings, IoCounts};
-use super::state::{Health, State, error};
-use crate::executor::{Simulation, TimerAction, nanos};
+use super::state::{Health, State, WriteObserver, Zones, error};
+use crate::executor::{ProcessObserver, Simulation, TimerAction, nanos};
 use crate::fault_matrix::Zone;
 use crate::process::ProcessId;
 use crate::trace::Event;
-use crate::world::SimWorld;
-
-/// Maps a block address to its zone.
-pub type Zones = Rc<dyn Fn(u64) -> Zone>;
-
-/// Called for each block of a submitted write, with its address, its previous content and the new one.
-pub type WriteObserver = Box<dyn FnMut(u64, Content, &Content)>;
 
 /// The device is open in another process or still has I/O in flight from a dead one (PROTOCOL S18).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -78,7 +70,8 @@ impl Device {
             observer: None,
             full: false,
             changes_left: u64::MAX,
-            slowdown_ns: (0, 0),
+            read_slowdown_ns: 0,
+            write_slowdown_ns: 0,
             random: simulation.random(),
         };
         let inner = Inner {
@@ -89,7 +82,7 @@ impl Device {
             state: RefCell::new(state),
         };
         let this = Self { inner: Rc::new(inner) };
-        simulation.add_device(this.clone());
+        simulation.add_observer(Box::new(this.clone()));
         this
     }
 
@@ -102,38 +95,23 @@ impl Device {
         self.inner.simulation.trace(Event::Fault { device: self.name(), message: message.into() });
     }
 
-    /// Opens the device exclusively for the process of `world`.
-    pub fn open(&self, world: &SimWorld) -> Result<SimDisk, Busy> {
-        Ok(self.open_locked(&self.lock(world)?))
-    }
-
-    /// Opens the device despite in-flight I/O, in violation of PROTOCOL S18.
-    pub fn open_busy(&self, world: &SimWorld) -> SimDisk {
-        self.open_locked(&self.force_lock(world))
-    }
-
-    /// Locks the device for the process of `world`.
-    pub fn lock(&self, world: &SimWorld) -> Result<DeviceLock, Busy> {
+    /// Returns whether a live process holds the lock, or any I/O is in flight.
+    pub(super) fn is_busy(&self) -> bool {
         let owner = self.inner.state.borrow().owner.upgrade();
-        if owner.is_some_and(|owner| self.inner.simulation.process(*owner).is_alive()) || self.in_flight() > 0
-        {
-            return Err(Busy);
-        }
-        Ok(self.force_lock(world))
+        owner.is_some_and(|owner| self.inner.simulation.process(*owner).is_alive()) || self.in_flight() > 0
     }
 
-    fn force_lock(&self, world: &SimWorld) -> DeviceLock {
-        let owner = Arc::new(world.process());
+    pub(super) fn force_lock(&self, process: ProcessId) -> DeviceLock {
+        let owner = Arc::new(process);
         let mut state = self.inner.state.borrow_mut();
         state.owner = Arc::downgrade(&owner);
-        state.opens = state.opens + 1;
-        state.last_owner = Some(world.process());
+        state.opens += 1;
+        state.last_owner = Some(process);
         DeviceLock(owner)
     }
 
-    /// Opens another handle under an existing lock.
-    pub fn open_locked(&self, lock: &DeviceLock) -> SimDisk {
-        SimDisk::new(self.clone(), lock.clone(), self.inner.state.borrow().geometry)
+    pub(super) fn geometry(&self) -> DiskGeometry {
+        self.inner.state.borrow().geometry
     }
 
     /// Returns whether the device is neither hung nor failed.
@@ -234,7 +212,9 @@ impl Device {
     /// Adds latency to future reads and writes.
     pub fn set_slowdown(&self, read: Duration, write: Duration) {
         self.trace_fault(format!("delays reads by {read:?} and writes by {write:?}"));
-        self.inner.state.borrow_mut().slowdown_ns = (nanos(read), nanos(write));
+        let mut state = self.inner.state.borrow_mut();
+        state.read_slowdown_ns = nanos(read);
+        state.write_slowdown_ns = nanos(write);
     }
 
     pub(super) fn now_ns(&self) -> u64 {
@@ -319,39 +299,6 @@ impl Device {
         }
         drop(state);
         drop(dropped);
-    }
-
-    /// Randomly completes, interrupts or delays each in-flight operation of a dead process.
-    pub(crate) fn process_ended(&self, process: ProcessId) {
-        let mut state = self.inner.state.borrow_mut();
-        let now = self.inner.simulation.now_ns();
-        let late_max = nanos(self.inner.settings.late_max);
-        state.disruptions += u64::from(state.last_owner == Some(process));
-        let ids: Vec<_> = state
-            .in_flight
-            .iter()
-            .filter(|(_, operation)| operation.process == process)
-            .map(|(id, _)| *id)
-            .collect();
-        let mut late = Vec::new();
-        let mut interrupted = Vec::new();
-        for id in ids {
-            match state.random.below(8) {
-                0..=3 => {}
-                4..=5 => interrupted.push(id),
-                _ => late.push((id, now + state.random.below(late_max + 1))),
-            }
-        }
-        let dropped = state.interrupt(|id| interrupted.contains(&id));
-        drop(state);
-        drop(dropped);
-        late.into_iter().for_each(|(id, due)| self.reschedule(id, due));
-    }
-
-    /// Drops all in-flight operations at the end of a run.
-    pub(crate) fn drop_operations(&self) {
-        let in_flight = std::mem::take(&mut self.inner.state.borrow_mut().in_flight);
-        drop(in_flight);
     }
 
     pub(super) fn submit(&self, process: ProcessId, mut request: Request) -> CompletionFuture {
@@ -453,5 +400,55 @@ impl Device {
         let success = result.is_ok();
         self.inner.simulation.trace(Event::Completed { device: self.name(), id, success });
         completion.complete(result);
+    }
+}
+
+impl ProcessObserver for Device {
+    /// Randomly completes, interrupts or delays each in-flight operation of a dead process.
+    fn process_ended(&self, process: ProcessId) {
+        let mut state = self.inner.state.borrow_mut();
+        let now = self.inner.simulation.now_ns();
+        let late_max = nanos(self.inner.settings.late_max);
+        state.disruptions += u64::from(state.last_owner == Some(process));
+        let ids: Vec<_> = state
+            .in_flight
+            .iter()
+            .filter(|(_, operation)| operation.process == process)
+            .map(|(id, _)| *id)
+            .collect();
+        let mut late = Vec::new();
+        let mut interrupted = Vec::new();
+        for id in ids {
+            match state.random.below(8) {
+                0..=3 => {}
+                4..=5 => interrupted.push(id),
+                _ => late.push((id, now + state.random.below(late_max + 1))),
+            }
+        }
+        let dropped = state.interrupt(|id| interrupted.contains(&id));
+        drop(state);
+        drop(dropped);
+        late.into_iter().for_each(|(id, due)| self.reschedule(id, due));
+    }
+
+    fn run_ended(&self) {
+        let in_flight = std::mem::take(&mut self.inner.state.borrow_mut().in_flight);
+        drop(in_flight);
+    }
+}
+
+impl Simulation {
+    /// Cuts power to `processes` and `devices` simultaneously.
+    pub fn power_loss(&self, processes: &[ProcessId], devices: &[Device]) {
+        for &process in processes {
+            self.end_process(process);
+        }
+        for device in devices {
+            device.lose_power();
+        }
+        // Other devices still have power, and may complete the I/O of these processes.
+        for &process in processes {
+            self.notify_observers(process);
+        }
     }
 }

@@ -8,12 +8,14 @@ mod contents;
 mod device;
 mod fault;
 mod handle;
+mod open;
 mod operation;
 mod settings;
 mod state;
 
 pub use contents::{Content, Image};
-pub use device::{Busy, Device, DeviceLock, WriteObserver, Zones};
+pub use device::{Busy, Device, DeviceLock};
 pub use fault::{Faults, Injector};
 pub use handle::SimDisk;
 pub use settings::{DeviceSettings, IoCounts, Latency};
+pub use state::{WriteObserver, Zones};

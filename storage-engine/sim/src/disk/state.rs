@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::rc::Rc;
 use std::sync::Weak;
 
 use ashlar_io::{DiskError, DiskGeometry, DiskOperation};
 
 use super::contents::{Content, Contents, interrupted_write};
-use super::device::{WriteObserver, Zones};
 use super::fault::Faults;
 use super::operation::{IoResult, Operation, Request};
 use super::settings::{DeviceSettings, IoCounts, Latency};
@@ -15,7 +15,12 @@ use crate::fault_matrix::{Fault, Zone};
 use crate::process::ProcessId;
 use crate::random::Random;
 
-/// Device health.
+/// Maps a block address to its zone.
+pub type Zones = Rc<dyn Fn(u64) -> Zone>;
+
+/// Called for each block of a submitted write, with its address, its previous content and the new one.
+pub type WriteObserver = Box<dyn FnMut(u64, Content, &Content)>;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Health {
     Healthy,
@@ -51,8 +56,9 @@ pub(super) struct State {
     pub(super) full: bool,
     /// Writes and flushes until they start to fail.
     pub(super) changes_left: u64,
-    /// Additional latency of reads and of writes, in nanoseconds.
-    pub(super) slowdown_ns: (u64, u64),
+    /// Additional latency of each request.
+    pub(super) read_slowdown_ns: u64,
+    pub(super) write_slowdown_ns: u64,
     pub(super) random: Random,
 }
 
@@ -73,11 +79,12 @@ impl State {
         // An operation that spans zones is counted in the first.
         let count = self.counts.entry(zones(blocks.start)).or_default();
         let length = blocks.end - blocks.start;
-        match operation {
-            DiskOperation::Read => {
-                (count.reads, count.blocks_read) = (count.reads + 1, count.blocks_read + length)
-            }
-            _ => (count.writes, count.blocks_written) = (count.writes + 1, count.blocks_written + length),
+        if operation == DiskOperation::Read {
+            count.reads += 1;
+            count.blocks_read += length;
+        } else {
+            count.writes += 1;
+            count.blocks_written += length;
         }
     }
 
@@ -167,8 +174,8 @@ impl State {
             Request::Discard { .. } => settings.discard,
         };
         let slowdown_ns = match request {
-            Request::Read { .. } => self.slowdown_ns.0,
-            Request::Write { .. } => self.slowdown_ns.1,
+            Request::Read { .. } => self.read_slowdown_ns,
+            Request::Write { .. } => self.write_slowdown_ns,
             Request::Flush { .. } | Request::Discard { .. } => 0,
         };
         slowdown_ns + latency.sample(&mut self.random).max(1)
@@ -215,9 +222,11 @@ impl State {
             }
             Request::Write { blocks, pieces, is_fua } => {
                 self.land(pieces);
-                blocks
-                    .filter(|_| is_fua && failed.is_none())
-                    .for_each(|block| self.contents.flush_block(block));
+                if is_fua && failed.is_none() {
+                    for block in blocks {
+                        self.contents.flush_block(block);
+                    }
+                }
             }
             Request::Flush { through } if failed.is_none() => self.contents.flush(through),
             Request::Flush { .. } => {}
