@@ -21,7 +21,7 @@ pub enum Signature {
     Ashlar(DeviceId),
     /// An Ashlar superblock that is corrupt or has an unsupported version.
     AshlarUnreadable,
-    /// An Ashlar device that predates version 0.3.
+    /// An Ashlar device with format version 1.
     AshlarObsolete,
     /// GUID partition table.
     Gpt,
@@ -75,7 +75,7 @@ impl fmt::Display for Signature {
             Signature::Ashlar(device) => return write!(f, "Ashlar device {device}"),
             Signature::Md(version) => return write!(f, "md RAID member (metadata {version})"),
             Signature::AshlarUnreadable => "unreadable Ashlar superblock",
-            Signature::AshlarObsolete => "device of Ashlar 0.2 or earlier (to migrate, see CHANGELOG.md)",
+            Signature::AshlarObsolete => "device of a version of Ashlar before 0.4",
             Signature::Gpt => "GUID partition table",
             Signature::Mbr => "DOS partition table",
             Signature::Ext2 => "ext2 file system",

@@ -36,8 +36,6 @@ pub struct ShardDamage {
     pub is_listed: bool,
     /// The repairs of each extent, from the highest layer down.
     pub extents: BTreeMap<u32, Vec<Repair>>,
-    /// Extents that are intact if the volume turns out to have no layers.
-    pub homes: BTreeSet<u32>,
 }
 
 /// Blocks of an extent that are certain again in some layers.
@@ -111,8 +109,8 @@ impl ShardDamage {
         let version = self.version.unwrap_or(Version::ZERO);
         put(out, [flags, self.top.map_or(0, |top| top.0), version.epoch]);
         out.extend([version.sequence, self.since].into_iter().flat_map(u64::to_le_bytes));
-        put(out, [self.homes.len() as u32]);
-        put(out, self.homes.iter().copied());
+        // The reserved list is empty.
+        put(out, [0]);
         put(out, [self.extents.len() as u32]);
         for (index, repairs) in &self.extents {
             put(out, [*index, repairs.len() as u32]);
@@ -142,12 +140,12 @@ impl ShardDamage {
             Some(Repair { delta, words })
         };
         let index = |input: &mut Input<'_>| input.u32().filter(|index| *index < ExtentId::FIRST_PACK);
+        let _reserved: Vec<u32> = input.list(Input::u32)?;
         Some(Self {
             since,
             version: (flags & FLAG_VERSION != 0).then_some(version),
             top: (flags & FLAG_TOP != 0).then_some(top),
             is_listed: flags & FLAG_LISTED != 0,
-            homes: input.list(index)?,
             extents: input.list(|input| Some((index(input)?, input.list(repair)?)))?,
         })
     }

@@ -1,8 +1,7 @@
 //! Copies of earlier journal blocks, stored in the unused space of later ones (PROTOCOL S21).
 //!
 //! Most journal blocks are far from full. Each therefore repeats the records of its predecessors, newest first, for as
-//! long as they fit. Where they do not fit, it lists the shards that they change. The copies follow the records, where
-//! earlier versions ignore them.
+//! long as they fit. Where they do not fit, it lists the shards that they change. The copies follow the records.
 
 use std::collections::VecDeque;
 

@@ -34,18 +34,18 @@ pub struct Root {
     /// Number of the first record of the tail block.
     pub first_record: u64,
     /// All journal blocks up to this sequence number, including those with carried-forward records, are durable before
-    /// this root is (PROTOCOL S5). 0 means unknown.
+    /// this root is (PROTOCOL S5). 0 in the initial root.
     pub acked_through: u64,
     /// Slabs that the lane owns.
     pub slabs: Vec<SlabEntry>,
     /// Shards stored in the lane.
     pub shards: Vec<ShardEntry>,
     /// What the referenced table pages list for each of `shards`, which shows whose extents a lost page had (PROTOCOL
-    /// S22). Empty if the root was written by a version that does not count them.
+    /// S22).
     pub extent_counts: Vec<ExtentCounts>,
-    /// The damage section. Versions that do not know it reject the root, and so never serve uncertain blocks.
+    /// The damage section, if any block is uncertain (PROTOCOL S22).
     pub damage: Option<LaneDamage>,
-    /// The summary section, which other versions ignore. Encoding omits the summaries that do not fit.
+    /// The summary section. Encoding omits the summaries that do not fit.
     pub summaries: Vec<(ShardSlot, CellSummary)>,
 }
 
@@ -188,7 +188,7 @@ struct RawPageRef {
 #[repr(C)]
 struct RawVersion {
     epoch: U32,
-    /// One of the shard's extent counts plus one, or 0 if it is unknown.
+    /// One of the shard's extent counts plus one. Versions before 0.4 wrote 0.
     count: U32,
     sequence: U64,
 }
@@ -214,8 +214,8 @@ const _: () = assert!(
 );
 
 impl RawVersion {
-    fn new(version: Version, count: Option<u32>) -> Self {
-        let count = count.map_or(0, |count| count.wrapping_add(1)).into();
+    fn new(version: Version, count: u32) -> Self {
+        let count = count.wrapping_add(1).into();
         Self { epoch: version.epoch.into(), count, sequence: version.sequence.into() }
     }
 
@@ -268,7 +268,7 @@ impl Root {
     /// Fails if the body exceeds the slot capacity.
     ///
     /// # Panics
-    /// If the device has no such lane.
+    /// If the device has no such lane, or a shard has no extent counts.
     pub fn encode(&self, layout: &Layout, device: DeviceId) -> Result<RootImage, RootTooLarge> {
         self.encode_reusing(RootImage::default(), layout, device)
     }
@@ -290,8 +290,9 @@ impl Root {
         body.clear();
         body.reserve((bytes as usize).next_multiple_of(BLOCK_BYTES));
         self.slabs.iter().for_each(|slab| push_slab(&mut body, slab, layout.table_pages()));
-        for (index, shard) in self.shards.iter().enumerate() {
-            push_shard(&mut body, shard, self.extent_counts.get(index));
+        assert_eq!(self.shards.len(), self.extent_counts.len(), "each shard has extent counts");
+        for (shard, counts) in self.shards.iter().zip(&self.extent_counts) {
+            push_shard(&mut body, shard, *counts);
         }
         // The last block of the slot may hold the journal anchor.
         let has_anchor = JournalAnchor::address(layout, self.lane).is_some();
@@ -354,15 +355,15 @@ fn push_slab(body: &mut Vec<u8>, entry: &SlabEntry, pages: u32) {
     }
 }
 
-fn push_shard(body: &mut Vec<u8>, entry: &ShardEntry, counts: Option<&ExtentCounts>) {
+fn push_shard(body: &mut Vec<u8>, entry: &ShardEntry, counts: ExtentCounts) {
     let raw = RawShard {
         volume: entry.shard.segment.volume.into_bytes(),
         segment: entry.shard.segment.index.into(),
         shard: entry.shard.index.into(),
         slot: entry.slot.0.into(),
         flags: entry.flags().into(),
-        committed: RawVersion::new(entry.committed, counts.map(|counts| counts.homes)),
-        base: RawVersion::new(entry.base, counts.map(|counts| counts.packs)),
+        committed: RawVersion::new(entry.committed, counts.homes),
+        base: RawVersion::new(entry.base, counts.packs),
     };
     body.extend_from_slice(raw.as_bytes());
 }
@@ -431,7 +432,7 @@ impl RootHeader {
     /// Verifies and decodes the body.
     ///
     /// # Errors
-    /// Fails if the body is truncated, has a CRC mismatch or contains an invalid entry.
+    /// Fails if the body is truncated, has a CRC mismatch, contains an invalid entry or predates version 0.4.
     pub fn decode_body(&self, body: &[u8], layout: &Layout) -> Result<Root, BadBlock> {
         let verified = |offset: u32, length: u32, stored| {
             let bytes = body.get(offset as usize..).and_then(|rest| rest.get(..length as usize));
@@ -465,11 +466,7 @@ impl RootHeader {
                 .map(|entry| slab_entry(entry, layout))
                 .collect::<Result<_, _>>()?,
             shards: shards.chunks_exact(SHARD_BYTES).map(shard_entry).collect::<Result<_, _>>()?,
-            extent_counts: shards
-                .chunks_exact(SHARD_BYTES)
-                .map(extent_counts)
-                .collect::<Option<_>>()
-                .unwrap_or_default(),
+            extent_counts: shards.chunks_exact(SHARD_BYTES).map(extent_counts).collect::<Result<_, _>>()?,
             damage,
             summaries: cell_summary::decode(summaries)
                 .ok_or_else(|| bad_field("summary section", self.summary_bytes))?,
@@ -493,12 +490,10 @@ fn slab_entry(bytes: &[u8], layout: &Layout) -> Result<SlabEntry, BadBlock> {
     Ok(SlabEntry { slab, owner_generation: block::counter("owner generation", raw.owner_generation)?, pages })
 }
 
-fn extent_counts(bytes: &[u8]) -> Option<ExtentCounts> {
-    let raw: &RawShard = block::fields(bytes, 0).ok()?;
-    Some(ExtentCounts {
-        homes: raw.committed.count.get().checked_sub(1)?,
-        packs: raw.base.count.get().checked_sub(1)?,
-    })
+fn extent_counts(bytes: &[u8]) -> Result<ExtentCounts, BadBlock> {
+    let raw: &RawShard = block::fields(bytes, 0)?;
+    let count = |raw: &RawVersion| raw.count.get().checked_sub(1).ok_or(BadBlock::Obsolete);
+    Ok(ExtentCounts { homes: count(&raw.committed)?, packs: count(&raw.base)? })
 }
 
 fn shard_entry(bytes: &[u8]) -> Result<ShardEntry, BadBlock> {

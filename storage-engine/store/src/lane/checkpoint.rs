@@ -309,7 +309,7 @@ impl<W: World> Inner<W> {
         summaries
             .extend(shards.iter().filter_map(|shard| Some((shard.slot, self.cell_summary(shard.slot)?))));
         let incarnation = self.journal.incarnation_from(tail.sequence);
-        let damage = self.damage.section(tail.first_record);
+        let damage = self.damage.section();
         let mut root = Root {
             generation,
             lane,

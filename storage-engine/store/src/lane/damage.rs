@@ -29,7 +29,7 @@ use crate::format::{LaneDamage, Record, Repaired, ShardDamage};
 use crate::ids::{Blocks, Delta, ExtentId, Layer, LogicalBlock, SegmentId, ShardId, Version};
 
 /// The only layer of a volume that never had a snapshot.
-const PLAIN: Delta = Delta::single(Layer::BASE);
+pub(super) const PLAIN: Delta = Delta::single(Layer::BASE);
 
 /// Whether a shard has uncertain blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,7 +79,7 @@ impl ShardDamage {
         (blocks.first()..blocks.end()).rev().any(is_uncertain)
     }
 
-    fn repair(&mut self, index: u32, blocks: Blocks, delta: Delta) {
+    pub(super) fn repair(&mut self, index: u32, blocks: Blocks, delta: Delta) {
         if self.is_listed && !self.extents.contains_key(&index) {
             return;
         }
@@ -108,17 +108,12 @@ impl ShardDamage {
         }
     }
 
-    /// Excludes the layers above `head`, or with `None` all that a volume without layers cannot have lost. Returns
-    /// whether anything changed.
-    pub(super) fn limit_layers(&mut self, head: Option<Layer>) -> bool {
-        let top = Some(head.unwrap_or(Layer::BASE).min(self.top.unwrap_or(Layer(u32::MAX))));
-        if top == self.top && self.homes.is_empty() {
+    /// Excludes the layers above `head`. Returns whether anything changed.
+    fn limit_layers(&mut self, head: Layer) -> bool {
+        if self.top.is_some_and(|top| top <= head) {
             return false;
         }
-        self.top = top;
-        for index in std::mem::take(&mut self.homes).into_iter().filter(|_| head.is_none()) {
-            self.repair(index, Blocks::ALL, PLAIN);
-        }
+        self.top = Some(head);
         self.prune_all();
         true
     }
@@ -129,7 +124,6 @@ pub(super) fn omit_repairs(section: &mut LaneDamage) {
     for damage in section.shards.values_mut() {
         damage.is_listed = false;
         damage.extents = BTreeMap::new();
-        damage.homes = BTreeSet::new();
     }
 }
 
@@ -137,8 +131,6 @@ pub(super) fn omit_repairs(section: &mut LaneDamage) {
 #[derive(Debug, Default)]
 pub(super) struct Damage {
     pub(super) state: RefCell<LaneDamage>,
-    /// Number of the newest journal record that only a root with a damage section may precede.
-    newest_record: Cell<Option<u64>>,
     /// Number of the newest [`Record::Damaged`].
     newest_damaged_record: Cell<Option<u64>>,
 }
@@ -163,11 +155,9 @@ impl Damage {
         self.state.borrow().shards.contains_key(&shard)
     }
 
-    /// Returns the damage section for a root whose journal starts at `first_record`. Earlier versions would take the
-    /// records of this module for corruption, so the section keeps them out until the tail has passed the last one.
-    pub(super) fn section(&self, first_record: u64) -> Option<LaneDamage> {
-        (!self.is_empty() || self.newest_record.get() >= Some(first_record))
-            .then(|| self.state.borrow().clone())
+    /// Returns the damage section for the next root.
+    pub(super) fn section(&self) -> Option<LaneDamage> {
+        (!self.is_empty()).then(|| self.state.borrow().clone())
     }
 
     /// Returns whether a replay from `first_record` would damage a shard again. That forgets the list of its extents,
@@ -197,13 +187,8 @@ impl Damage {
         Some(result)
     }
 
-    fn note_record(&self, number: u64) {
-        self.newest_record.update(|newest| newest.max(Some(number)));
-    }
-
     /// Applies a [`Record::Damaged`], unless the root already reflects it.
     pub(super) fn apply_damaged(&self, number: u64, shard: ShardId) {
-        self.note_record(number);
         self.newest_damaged_record.update(|newest| newest.max(Some(number)));
         let mut state = self.state.borrow_mut();
         if state.shards.get(&shard).is_none_or(|damage| damage.since < number) {
@@ -213,7 +198,6 @@ impl Damage {
 
     /// Applies a [`Record::Repaired`], unless the shard has been damaged again since.
     pub(super) fn apply_repaired(&self, number: u64, repaired: &Repaired) {
-        self.note_record(number);
         self.update(repaired.shard, |damage| {
             if damage.since <= number {
                 damage.top = damage.top.or(repaired.top);
@@ -259,7 +243,7 @@ impl<W: World> Inner<W> {
             return Vec::new();
         }
         let Some(shard) = self.damaged_shard_of(id) else { return Vec::new() };
-        self.limit_damaged_layers(shard, None);
+        self.limit_damaged_layers(shard, Layer::BASE);
         let is_uncertain = |block: &u32| {
             let address = LogicalBlock { extent: id.index, block: *block };
             self.damage.uncertain_layer(shard, address, Layer::BASE..=Layer::BASE).is_some()
@@ -307,7 +291,7 @@ impl<W: World> Inner<W> {
         }
     }
 
-    fn limit_damaged_layers(&self, shard: ShardId, head: Option<Layer>) {
+    fn limit_damaged_layers(&self, shard: ShardId, head: Layer) {
         if self.damage.update(shard, |damage| damage.limit_layers(head)) == Some(true) {
             self.request_checkpoint();
         }
@@ -356,7 +340,6 @@ impl<W: World> Inner<W> {
                 top: earlier.top.map(|earlier| earlier.max(top)),
                 is_listed: earlier.is_listed,
                 extents: earlier.extents.keys().chain(&extents).map(|index| (*index, Vec::new())).collect(),
-                homes: BTreeSet::new(),
             };
             if !earlier.is_listed {
                 return;
@@ -416,7 +399,7 @@ impl<W: World> Lane<W> {
     /// Tells a damaged shard that no view is above `head`, which the caller must have learned after the lane was
     /// opened. Requests without a layer imply that the volume has none.
     pub fn limit_damaged_layers(&self, shard: ShardId, head: Layer) {
-        self.0.limit_damaged_layers(shard, Some(head));
+        self.0.limit_damaged_layers(shard, head);
     }
 
     /// Makes uncertain blocks readable after a completed change has replaced them in `delta`, or with `None` in a
@@ -433,7 +416,7 @@ impl<W: World> Lane<W> {
     ) -> Result<(), LaneError> {
         let inner = &self.0;
         if delta.is_none() {
-            inner.limit_damaged_layers(shard, None);
+            inner.limit_damaged_layers(shard, Layer::BASE);
         }
         let delta = delta.unwrap_or(PLAIN);
         let top = inner

@@ -6,9 +6,9 @@ use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::disk::SimDisk;
 use ashlar_store::device::inspect::EventKind;
 use ashlar_store::format::{
-    Allocation, BlockLocation, ChangeSubject, DeviceId, Entry, Extent, JournalBuilder, JournalHeader,
-    PageRef, Record, RecordChecksums, Root, ShardEntry, Slab, SlabEntry, SlabHeader, Slot, Superblock,
-    TablePage, checksum_page, table,
+    Allocation, BlockLocation, ChangeSubject, DeviceId, Entry, Extent, ExtentCounts, JournalBuilder,
+    JournalHeader, PageRef, Record, RecordChecksums, Root, ShardEntry, Slab, SlabEntry, SlabHeader, Slot,
+    Superblock, TablePage, checksum_page, table,
 };
 use ashlar_store::lane::{Origin, ShardSlot, ShardStage};
 use ashlar_store::{Blocks, Checksum, Checksummer, ExtentId, SegmentId, ShardId, Version};
@@ -185,7 +185,7 @@ impl Fixture {
             acked_through: *JOURNAL.end() - 1,
             slabs: vec![SlabEntry { slab: SLAB, owner_generation: 1, pages }],
             shards: vec![shard()],
-            extent_counts: Vec::new(),
+            extent_counts: vec![ExtentCounts { homes: 3, packs: 0 }],
             summaries: Vec::new(),
             damage: None,
         };

@@ -4,8 +4,9 @@ use ashlar_store::format::layout::ENTRIES_PER_PAGE;
 use ashlar_store::format::superblock::Superblock;
 use ashlar_store::format::{
     Allocation, BadBlock, BlockLocation, CatalogHeader, CatalogImage, ChangeSubject, DeviceId, Entry, Extent,
-    JournalBlock, JournalBuilder, JournalHeader, Label, Layout, PageRef, Record, RecordChecksums, Root,
-    RootHeader, ShardEntry, Slab, SlabEntry, SlabHeader, Slot, TablePage, checksum_page, table,
+    ExtentCounts, JournalBlock, JournalBuilder, JournalHeader, Label, Layout, PageRef, Record,
+    RecordChecksums, Root, RootHeader, ShardEntry, Slab, SlabEntry, SlabHeader, Slot, TablePage,
+    checksum_page, table,
 };
 use ashlar_store::lane::{Origin, ShardSlot, ShardStage};
 use ashlar_store::{Blocks, Checksum, ExtentId, SegmentId, ShardId, Version};
@@ -118,10 +119,10 @@ fn root() -> Root {
         incarnation: 9,
         tail: 70_000,
         first_record: 5_000_000,
-        extent_counts: Vec::new(),
+        extent_counts: vec![ExtentCounts { homes: 0, packs: 0 }, ExtentCounts { homes: 256, packs: 7 }],
         damage: None,
         summaries: Vec::new(),
-        acked_through: 0,
+        acked_through: 70_009,
         slabs: vec![
             SlabEntry { slab: Slab(0), owner_generation: 1, pages: vec![page(3), None] },
             SlabEntry { slab: Slab(200), owner_generation: 6, pages: vec![page(2), page(u64::MAX)] },

@@ -254,7 +254,7 @@ fn repairs_survive_restarts_but_not_further_damage() {
         assert_eq!(lane.condition(shard(0)), ShardCondition::Intact);
         assert!(fixture.newest_root().damage.is_some());
         lane.close().await.expect("close lane");
-        assert_eq!(fixture.newest_root().damage, None, "earlier versions can open the lane again");
+        assert_eq!(fixture.newest_root().damage, None);
     });
 }
 

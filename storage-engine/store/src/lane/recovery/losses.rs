@@ -14,9 +14,10 @@ use ashlar_io::{Bug, World};
 
 use super::scan::Gap;
 use crate::format::{Root, ShardDamage, ShardMask};
-use crate::ids::ShardId;
+use crate::ids::{Blocks, Layer, ShardId, Version};
 use crate::lane::Inner;
 use crate::lane::census::Census;
+use crate::lane::damage::PLAIN;
 use crate::lane::tables::ExtentState;
 use crate::lane::types::{LaneLocation, ShardSlot};
 
@@ -25,8 +26,6 @@ use crate::lane::types::{LaneLocation, ShardSlot};
 enum Loss {
     /// Table entries of ordinary extents.
     Homes,
-    /// Table entries of ordinary extents or, if the volume has layers, of packs.
-    Extents,
     /// Cells, which may have hidden any block.
     Cells,
     /// Changes of any kind and version.
@@ -58,18 +57,16 @@ impl Losses {
 
     /// Compares the counts in `root` with those of the table pages that could be read.
     pub(super) fn set_lost_entries(&mut self, root: &Root, found: &Census) {
-        let shards = root.shards.iter().enumerate().filter_map(|(position, entry)| {
-            let expected = root.extent_counts.get(position);
+        let mut losses = BTreeMap::new();
+        for (entry, expected) in root.shards.iter().zip(&root.extent_counts) {
             let found = found.counts(entry.slot);
-            let loss = match expected {
-                None => Loss::Extents,
-                Some(expected) if expected.packs != found.packs => Loss::Cells,
-                Some(expected) if expected.homes != found.homes => Loss::Homes,
-                Some(_) => return None,
-            };
-            Some((entry.shard, loss))
-        });
-        self.entries = Some(shards.collect());
+            if found.packs != expected.packs {
+                losses.insert(entry.shard, Loss::Cells);
+            } else if found.homes != expected.homes {
+                losses.insert(entry.shard, Loss::Homes);
+            }
+        }
+        self.entries = Some(losses);
     }
 
     fn of(&self, slot: ShardSlot, shard: ShardId) -> Option<Loss> {
@@ -132,15 +129,15 @@ impl<W: World> Inner<W> {
             let mut damage = ShardDamage {
                 since: self.journal.next_record(),
                 version: (loss != Loss::Records)
-                    .then(|| shard.newest_version().max(earlier.unwrap_or_default())),
+                    .then(|| shard.newest_version().max(earlier.unwrap_or(Version::ZERO))),
                 ..ShardDamage::default()
             };
-            if loss <= Loss::Extents {
-                let homes = tables.extents_of(*slot).filter(|info| !info.id.is_pack());
-                damage.homes = homes.map(|info| info.id.index).collect();
-            }
             if loss == Loss::Homes {
-                damage.limit_layers(None);
+                // The packs and the remaining homes are intact.
+                damage.top = Some(Layer::BASE);
+                for home in tables.extents_of(*slot).filter(|info| !info.id.is_pack()) {
+                    damage.repair(home.id.index, Blocks::ALL, PLAIN);
+                }
             }
             state.shards.insert(shard.id, damage);
         }

@@ -165,10 +165,12 @@ pub(crate) async fn journal<W: World>(
         // The tail block's predecessor may have been overwritten.
         is_linked: false,
     };
-    // Every root except the initial one needs at least its tail block.
-    let acked_through = root.acked_through.max(if root.incarnation > 0 { root.tail } else { 0 });
-    let mut evidence =
-        Evidence { acked_through, witness: u32::MAX, newest: 0, incarnation: root.incarnation };
+    let mut evidence = Evidence {
+        acked_through: root.acked_through,
+        witness: u32::MAX,
+        newest: 0,
+        incarnation: root.incarnation,
+    };
     let unreadable = read_blocks(world, disk, site, root.tail..root.tail + ring, |position, block| {
         if let Some(block) = block {
             evidence.add(block);
@@ -177,7 +179,7 @@ pub(crate) async fn journal<W: World>(
                 visit(block);
             }
         }
-        // An anchor of an earlier incarnation is from before a version that does not write it opened the lane.
+        // An anchor of an earlier incarnation means that the device has lost a later write of it.
         let anchor = anchor.filter(|anchor| anchor.incarnation >= evidence.incarnation);
         let known = anchor.map(|anchor| anchor.sequence.max(evidence.newest).max(evidence.acked_through));
         match known {
