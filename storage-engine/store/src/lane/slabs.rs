@@ -175,9 +175,12 @@ impl SlabMap {
     }
 
     /// Makes a slab available to other lanes. The release must already be durable.
+    ///
+    /// Has no effect if the slab has a later owner. Recovery of another lane may have just restored that.
     pub(super) fn release(&self, slab: Slab, generation: u64) {
-        let owner = Owner { lane: None, generation };
-        self.words[slab.0 as usize].store(owner.word(), Ordering::Release);
+        let unowned = Owner { lane: None, generation };
+        let release = |word| (Owner::from_word(word).generation <= generation).then(|| unowned.word());
+        _ = self.words[slab.0 as usize].fetch_update(Ordering::AcqRel, Ordering::Acquire, release);
     }
 
     /// Returns whether a lane other than `lane` is waiting for a slab.

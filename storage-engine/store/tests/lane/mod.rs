@@ -14,6 +14,7 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, World};
+use ashlar_store::format::{Slab, Slot};
 use ashlar_store::lane::{ExtentReport, LaneConfig, LaneError, Order, ReadData, TailKind, Verdict};
 use ashlar_store::{Blocks, Checksum, Checksummer, SegmentId, ShardId, Version};
 use fixture::{Fixture, extent, filled, run, run_sparse};
@@ -531,6 +532,32 @@ fn empty_slabs_move_to_lane_that_needs_them() {
         }
         let written = fixture.write(&lanes[1], shards[1], extent(capacity), blocks(0, 1), 2).await;
         assert!(written.is_ok(), "{written:?}");
+    });
+}
+
+#[test]
+fn reacquired_slab_stays_owned_after_the_loss_of_both_headers() {
+    run(async |fixture: Fixture| {
+        let lanes = fixture.open_lanes(&[0, 1], LaneConfig::default()).await;
+        let shards = [fixture.shard(&lanes[0]).await, fixture.shard(&lanes[1]).await];
+        for index in 0..lanes[0].space().free as u32 {
+            fixture.write(&lanes[0], shards[0], extent(index), blocks(0, 1), 1).await.expect("fill device");
+        }
+        fixture.checkpoint(&lanes[0]).await;
+        // The first slab moves to the other lane and back.
+        for (from, to) in [(0, 1), (1, 0)] {
+            fixture.free(&lanes[from], shards[from], extent(0)).await.expect("free extent");
+            fixture.write(&lanes[to], shards[to], extent(0), blocks(0, 1), 2).await.expect("acquire slab");
+        }
+        lanes[0].flush().await.expect("flush lane");
+        fixture.kill(lanes).await;
+        for slot in Slot::BOTH {
+            fixture.device.corrupt(fixture.layout.slab(Slab(0)).header(slot));
+        }
+
+        let lane = fixture.open().await;
+        assert!(lane.contains(extent(0)));
+        assert_eq!(lane.space().free, 0, "a slab that holds data is available for allocation");
     });
 }
 

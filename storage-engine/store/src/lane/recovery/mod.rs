@@ -324,6 +324,10 @@ impl<W: World> Inner<W> {
         }
         // Finish releases that were journaled but not yet written to the slab header (S7).
         for (slab, generation) in released {
+            // If both headers were lost, replay also finds releases of slabs that have been acquired again since.
+            if self.slabs.owner(slab).generation > generation {
+                continue;
+            }
             let owner = Owner { lane: None, generation: generation + 1 };
             self.write_owner(slab, owner).await?;
             self.slabs.release(slab, generation + 1);
