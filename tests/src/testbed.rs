@@ -19,9 +19,6 @@ use crate::node::Node;
 use crate::ports::free_ports;
 use crate::{built, metrics};
 
-/// NQN of the subsystem that holds a server's static namespaces.
-const STATIC_SUBSYSTEM: &str = "nqn.2026-01.io.ashlar:bench";
-
 /// The CLI's exit code for a lost connection (docs/reference/cli.md).
 const UNAVAILABLE: i32 = 6;
 
@@ -72,15 +69,6 @@ pub fn pools(count: usize, devices: &[impl AsRef<OsStr>]) -> String {
     text
 }
 
-/// Returns configuration tables for a static 256 MiB namespace of the given kind; see [`Server::static_namespace`].
-#[must_use]
-pub fn static_namespace(kind: &str) -> String {
-    format!(
-        "[[subsystem]]\nnqn = \"{STATIC_SUBSYSTEM}\"\nallow_any_host = true\n\
-         [[subsystem.namespace]]\nnsid = 1\nbackend = {{ kind = \"{kind}\", size = \"256 MiB\" }}\n"
-    )
-}
-
 /// A daemon with one portal and a metrics endpoint.
 #[derive(Debug)]
 pub struct Server {
@@ -126,12 +114,6 @@ impl Server {
         let mut command = self.build.cli(arguments);
         command.env("ASHLAR_API", self.node.directory().join("state/api.sock"));
         command
-    }
-
-    /// Returns the namespace configured by [`static_namespace`].
-    #[must_use]
-    pub fn static_namespace(&self) -> Endpoint {
-        Endpoint { portal: self.portal, subsystem: STATIC_SUBSYSTEM.to_owned(), options: String::new() }
     }
 
     /// Adds devices with the default options.

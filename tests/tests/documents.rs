@@ -231,9 +231,7 @@ fn keys(table: &str) -> BTreeSet<String> {
     let daemon = built::binary("ashlard").expect("build binary");
     let directory = tempfile::tempdir().expect("create temp directory");
     let file = directory.path().join("ashlard.toml");
-    // A nested table needs its parent.
-    let before = if table.contains('.') { "[[subsystem]]\n" } else { "" };
-    fs::write(&file, format!("{before}{table}\nnonsense = 1\n")).expect("write file");
+    fs::write(&file, format!("{table}\nnonsense = 1\n")).expect("write file");
     let output =
         Command::new(daemon).arg("--config").arg(&file).arg("--check").output().expect("run command");
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -251,9 +249,7 @@ fn every_key_of_the_configuration_is_documented() {
         let (title, text) = section.split_once('\n').expect("section has a body");
         let named: Vec<&str> =
             title.split('`').skip(1).step_by(2).filter(|name| name.starts_with('[')).collect();
-        let mut known: BTreeSet<String> = named.iter().flat_map(|table| keys(table)).collect();
-        // Nested tables are documented in their own sections.
-        known.retain(|key| !document.contains(&format!(".{key}]]`: ")));
+        let known: BTreeSet<String> = named.iter().flat_map(|table| keys(table)).collect();
         // Skip Markdown tables that describe values instead of keys.
         let tables_of_keys = text.split("\n\n").filter(|part| {
             part.trim_start().starts_with("| key |") || part.trim_start().starts_with("| `[[")

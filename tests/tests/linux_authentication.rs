@@ -4,19 +4,19 @@ use std::error::Error;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use ashlar_tests::command::{succeed, wait_until};
 use ashlar_tests::guest::{Guest, Kernel};
 use ashlar_tests::node::Node;
 use ashlar_tests::ports::free_ports;
 use ashlar_tests::{built, metrics};
 
+use crate::linux_fixture::{HOST_NQN, HostKeys, KeyFiles, create_volume, storage_configuration};
+
 /// A run takes up to a few minutes, and several times longer on a loaded machine.
 const TIMEOUT: Duration = Duration::from_mins(15);
 
-const NQN: &str = "nqn.2014-08.io.ashlar:main";
-/// As in `linux_host/lib.sh`.
-const HOST_NQN: &str = "nqn.2014-08.org.nvmexpress:uuid:a5b1a1d0-0000-4000-8000-000000000001";
 /// The port of Linux's target inside the guest.
 const NVMET_PORT: u16 = 4420;
 
@@ -25,8 +25,11 @@ type Outcome<T> = Result<T, Box<dyn Error>>;
 /// Executes the guest's requests. Keys are stored in the node's directory, as `NAME.host` and `NAME.controller`.
 struct Fixture {
     node: Node,
-    /// The configuration, without keys.
+    /// The configuration, without `[dhchap]`.
     base: String,
+    /// The NQN of the volume, and of the subsystem of Linux's target.
+    subsystem: String,
+    keys: HostKeys,
     metrics: SocketAddr,
     nvmet: SocketAddr,
     ashlar: PathBuf,
@@ -58,34 +61,31 @@ impl Fixture {
         Ok(value.ok_or_else(|| format!("no metric {series}"))?.trim().to_owned())
     }
 
+    fn key_files(&self, name: &str) -> KeyFiles {
+        vec![
+            ("--host-key-file", self.key_file(name, "host")),
+            ("--controller-key-file", self.key_file(name, "controller")),
+        ]
+    }
+
     fn configure(&mut self, hash: &str, group: &str, keys: &[&str]) -> Outcome<()> {
-        let mut text = self.base.clone();
-        for (table, name) in keys.iter().flat_map(|name| [("subsystem", name), ("discovery", name)]) {
-            let host = self.key_file(name, "host");
-            let controller = self.key_file(name, "controller");
-            text += &format!(
-                "[[{table}.key]]\nhost = {HOST_NQN:?}\ndhchap_key_file = {host:?}\n\
-                 dhchap_controller_key_file = {controller:?}\n"
-            );
-        }
-        text += &format!("[dhchap]\nhashes = [{hash:?}]\ndh_groups = [{group:?}]\n");
         let reloads = "ashlar_config_reloads_total{result=\"applied\"}";
         let before = self.metric(reloads)?;
-        let deadline = Instant::now() + Duration::from_mins(1);
-        self.node.reload(&text)?;
-        while self.metric(reloads)? == before {
-            if Instant::now() > deadline {
-                return Err(format!("the configuration was not applied: {}", self.node.log()).into());
-            }
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        self.node
+            .reload(&format!("{}[dhchap]\nhashes = [{hash:?}]\ndh_groups = [{group:?}]\n", self.base))?;
+        wait_until("the configuration is applied", || {
+            self.metric(reloads).is_ok_and(|count| count != before)
+        });
+        let keys: Vec<KeyFiles> = keys.iter().map(|name| self.key_files(name)).collect();
+        self.keys.accept(&self.node, &keys);
         Ok(())
     }
 
     fn run_initiator(&self, host: &str, controller: Option<&str>) -> Outcome<()> {
         let mut command = Command::new(&self.ashlar);
         command.args(["io", "verify", "--length", "256k", "--yes", "--timeout", "2m"]);
-        command.args(["--address", &self.nvmet.to_string(), "--subsystem", NQN, "--host-nqn", HOST_NQN]);
+        command.args(["--address", &self.nvmet.to_string(), "--subsystem", &self.subsystem]);
+        command.args(["--host-nqn", HOST_NQN]);
         command.arg("--dhchap-key-file").arg(self.key_file(host, "host"));
         if let Some(controller) = controller {
             command.arg("--dhchap-controller-key-file").arg(self.key_file(controller, "controller"));
@@ -98,26 +98,33 @@ impl Fixture {
 /// Runs the script with the given pairs of hash function and DH group. Successive pairs use different key transforms.
 fn run(name: &str, algorithms: &[(&str, &str)]) -> Outcome<()> {
     let [portal, metrics] = free_ports(2)?[..] else { return Err("expected two ports".into()) };
-    let base = format!(
-        "[metrics]\nlisten = \"{metrics}\"\n[cores]\ncount = 2\npin = false\n[[portal]]\nlisten = \"{portal}\"\n\
-         [[subsystem]]\nnqn = {NQN:?}\nhosts = [{HOST_NQN:?}]\nrequire_authentication = true\n\
-         [[subsystem.namespace]]\nnsid = 1\nbackend = {{ kind = \"memory\", size = \"8 MiB\" }}\n"
-    );
-    let node = Node::start(&[portal], |_| base.clone())?;
+    let mut base = String::new();
+    let node = Node::start(&[portal], |directory| {
+        base = format!(
+            "[metrics]\nlisten = \"{metrics}\"\n[[portal]]\nlisten = \"{portal}\"\n{}authenticate_discovery = true\n",
+            storage_configuration(directory)
+        );
+        base.clone()
+    })?;
+    succeed(&mut node.cli(&["cluster", "init"]));
+    let subsystem =
+        create_volume(&node, "db", &["--size", "16m", "--host", HOST_NQN, "--require", "authentication"]);
     let cases = algorithms.iter().zip((0..4).cycle());
     let cases: Vec<_> =
         cases.map(|((hash, group), transform)| format!("{hash}:{group}:{transform}")).collect();
     let guest = Guest::builder(Kernel::V6_12, name)
         .variable("PORT_A", portal.port())
         .variable("NVMET_PORT", NVMET_PORT)
-        .variable("NQN", NQN)
+        .variable("NQN", &subsystem)
         .variable("CASES", cases.join(" "))
         .script(include_str!("linux_host/lib.sh"))
         .script(include_str!("linux_host/authentication.sh"))
         .forward(NVMET_PORT)
         .start()?;
     let nvmet = guest.address_of(NVMET_PORT).ok_or("the port is not forwarded")?;
-    let mut fixture = Fixture { node, base, metrics, nvmet, ashlar: built::binary("ashlar")? };
+    let keys = HostKeys::new(portal, &subsystem);
+    let mut fixture =
+        Fixture { node, base, subsystem, keys, metrics, nvmet, ashlar: built::binary("ashlar")? };
     let report = guest.finish(TIMEOUT, |words| {
         fixture.handle_request(words).unwrap_or_else(|error| error.to_string().replace('\n', " | "))
     })?;

@@ -2,23 +2,21 @@
 
 use std::error::Error;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::time::Duration;
 
 use ashlar_auth::{DhchapKey, TlsKey};
-use ashlar_tests::command::{ashlar, succeed, wait_until};
+use ashlar_tests::command::{ashlar, succeed};
 use ashlar_tests::guest::{Builder, Guest, Kernel};
 use ashlar_tests::metrics;
 use ashlar_tests::node::Node;
 use ashlar_tests::ports::free_ports;
 use ashlar_tests::relay::Relay;
 
+use crate::linux_fixture::{HOST_NQN, HostKeys, KeyFiles, create_volume, storage_configuration};
+
 /// A run takes about a minute, and several times longer on a loaded machine.
 const TIMEOUT: Duration = Duration::from_mins(15);
 
-const NQN: &str = "nqn.2014-08.io.ashlar:main";
-/// As in `linux_host/lib.sh`.
-const HOST_NQN: &str = "nqn.2014-08.org.nvmexpress:uuid:a5b1a1d0-0000-4000-8000-000000000001";
 /// The bytes 0 to 47, for SHA-384.
 const KEY_384: &str =
     "NVMeTLSkey-1:02:AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8gISIjJCUmJygpKissLS4vcSEgBQ==:";
@@ -31,42 +29,45 @@ struct Fixture {
     /// The two portals and the metrics endpoint.
     ports: Vec<SocketAddr>,
     relay: Relay,
-    /// The name of the setting that the key files are for.
-    setting: &'static str,
+    subsystem: String,
+    mechanism: Mechanism,
+    keys: HostKeys,
 }
 
-fn configuration(directory: &Path, ports: &[SocketAddr], setting: &str, keys: &[&str]) -> String {
-    let mut text = format!(
-        "[metrics]\nlisten = \"{}\"\n[cores]\ncount = 2\npin = false\n\
-         [[portal]]\nlisten = \"{}\"\n[[portal]]\nlisten = \"{}\"\nrequire_tls = true\n\
-         [[subsystem]]\nnqn = {NQN:?}\nhosts = [{HOST_NQN:?}]\n\
-         [[subsystem.namespace]]\nnsid = 1\nbackend = {{ kind = \"memory\", size = \"8 MiB\" }}\n",
-        ports[2], ports[0], ports[1]
-    );
-    for (table, name) in keys.iter().flat_map(|name| [("subsystem", name), ("discovery", name)]) {
-        text += &format!("[[{table}.key]]\nhost = {HOST_NQN:?}\n{setting} = {:?}\n", directory.join(name));
-        if setting == "dhchap_key_file" {
-            text += &format!("dhchap_controller_key_file = {:?}\n", directory.join("CONTROLLER_KEY"));
-        }
-    }
-    text
+/// How the host gets its TLS key.
+#[derive(Clone, Copy)]
+enum Mechanism {
+    PreSharedKey,
+    /// Secure concatenation, with DH-HMAC-CHAP keys.
+    Concatenation,
 }
 
 impl Fixture {
-    /// Starts a node without keys, and a guest that has each of `keys` in a variable.
+    /// Starts a node whose host has no keys, and a guest that has each of `keys` in a variable.
     fn start(
         guest: Builder,
-        setting: &'static str,
+        mechanism: Mechanism,
         keys: &[(&str, String)],
         script: &str,
     ) -> Outcome<(Self, Guest)> {
         let ports = free_ports(3)?;
-        let node = Node::start(&ports, |directory| configuration(directory, &ports, setting, &[]))?;
+        let node = Node::start(&ports, |directory| {
+            format!(
+                "[[portal]]\nlisten = \"{}\"\n[[portal]]\nlisten = \"{}\"\nrequire_tls = true\n\
+                 [metrics]\nlisten = \"{}\"\n{}",
+                ports[0],
+                ports[1],
+                ports[2],
+                storage_configuration(directory)
+            )
+        })?;
+        succeed(&mut node.cli(&["cluster", "init"]));
+        let subsystem = create_volume(&node, "db", &["--size", "16m", "--host", HOST_NQN]);
         let relay = Relay::recording(ports[0])?;
         let mut guest = guest
             .variable("PORT_A", relay.address().port())
             .variable("PORT_B", ports[1].port())
-            .variable("NQN", NQN)
+            .variable("NQN", &subsystem)
             .tls_tools()?
             .script(include_str!("linux_host/lib.sh"))
             .script(include_str!("linux_host/tls_lib.sh"));
@@ -74,7 +75,19 @@ impl Fixture {
             std::fs::write(node.directory().join(name), key)?;
             guest = guest.variable(name, key);
         }
-        Ok((Self { node, ports, relay, setting }, guest.script(script).start()?))
+        let keys = HostKeys::new(ports[0], &subsystem);
+        Ok((Self { node, ports, relay, subsystem, mechanism, keys }, guest.script(script).start()?))
+    }
+
+    fn key_files(&self, name: &str) -> KeyFiles {
+        let directory = self.node.directory();
+        match self.mechanism {
+            Mechanism::PreSharedKey => vec![("--tls-key-file", directory.join(name))],
+            Mechanism::Concatenation => vec![
+                ("--host-key-file", directory.join(name)),
+                ("--controller-key-file", directory.join("CONTROLLER_KEY")),
+            ],
+        }
     }
 
     fn metric(&self, series: &str) -> String {
@@ -85,10 +98,8 @@ impl Fixture {
     fn handle_request(&mut self, words: &[&str]) -> Outcome<String> {
         match words {
             ["keys", keys @ ..] => {
-                let reloads = "ashlar_config_reloads_total{result=\"applied\"}";
-                let before = self.metric(reloads);
-                self.node.reload(&configuration(self.node.directory(), &self.ports, self.setting, keys))?;
-                wait_until("the configuration is applied", || self.metric(reloads) != before);
+                let keys: Vec<KeyFiles> = keys.iter().map(|name| self.key_files(name)).collect();
+                self.keys.accept(&self.node, &keys);
             }
             ["restart"] => self.node.crash_and_restart()?,
             ["count", reason] => {
@@ -108,7 +119,7 @@ impl Fixture {
         let log = self.node.log();
         assert!(report.inspect_err(|_| eprintln!("{log}"))?.passed("script is complete"));
         assert!(log.contains("host authentication failed") && !log.contains("NVMeTLSkey-1"), "{log}");
-        assert!(self.relay.has_recorded(NQN.as_bytes()), "traffic bypassed the relay");
+        assert!(self.relay.has_recorded(self.subsystem.as_bytes()), "traffic bypassed the relay");
         assert!(!self.relay.has_recorded(b"confidential"), "data was sent in plaintext");
         Ok(())
     }
@@ -121,13 +132,14 @@ fn tls_interoperates_with_linux() -> Outcome<()> {
     let keys = [("KEY", generate()?), ("NEW_KEY", generate()?), ("KEY_384", KEY_384.to_owned())];
     let guest = Guest::builder(Kernel::V6_12, "tls");
     let (mut fixture, guest) =
-        Fixture::start(guest, "tls_key_file", &keys, include_str!("linux_host/tls.sh"))?;
+        Fixture::start(guest, Mechanism::PreSharedKey, &keys, include_str!("linux_host/tls.sh"))?;
     fixture.run(guest)?;
 
     // The guest cannot use SHA-384 (NVME N22).
     fixture.handle_request(&["keys", "KEY_384"])?;
     let mut verify = ashlar();
-    verify.args(["io", "verify", "--length", "256k", "--yes", "--subsystem", NQN, "--host-nqn", HOST_NQN]);
+    verify.args(["io", "verify", "--length", "256k", "--yes", "--subsystem", &fixture.subsystem]);
+    verify.args(["--host-nqn", HOST_NQN]);
     verify.args(["--address", &fixture.ports[1].to_string(), "--tls-key-file"]);
     succeed(verify.arg(fixture.node.directory().join("KEY_384")));
     Ok(fixture.node.stop()?)
@@ -140,7 +152,7 @@ fn secure_concatenation_interoperates_with_linux() -> Outcome<()> {
     let keys = [("KEY", generate()?), ("NEW_KEY", generate()?), ("CONTROLLER_KEY", generate()?)];
     let guest = Guest::builder(Kernel::Latest, "concatenation");
     let script = include_str!("linux_host/concatenation.sh");
-    let (mut fixture, guest) = Fixture::start(guest, "dhchap_key_file", &keys, script)?;
+    let (mut fixture, guest) = Fixture::start(guest, Mechanism::Concatenation, &keys, script)?;
     fixture.run(guest)?;
     Ok(fixture.node.stop()?)
 }

@@ -5,6 +5,7 @@ mod csi;
 mod documents;
 mod faults;
 mod linux_authentication;
+mod linux_fixture;
 mod linux_guest;
 mod linux_host;
 mod linux_nvmet;

@@ -11,7 +11,6 @@ use ashlar_nvme::Status;
 use ashlar_nvme::reservation::{Change, Issuer, Reservations};
 use ashlar_reactor::net::ReceivedBuf;
 use ashlar_reactor::{CoreId, IoBuf};
-use uuid::Uuid;
 
 pub use crate::cancel::CancelToken;
 
@@ -264,11 +263,6 @@ pub trait OpenBackend: Send + Sync + 'static {
 
     /// Returns the backend's constant properties, which are the same on all cores.
     fn info(&self) -> BackendInfo;
-
-    /// Returns the volume ID if the backend is a volume.
-    fn volume(&self) -> Option<Uuid> {
-        None
-    }
 
     /// Returns the name that hosts see in Identify Namespace (NVME N28).
     fn name(&self) -> Option<&str> {

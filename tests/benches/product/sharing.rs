@@ -4,12 +4,11 @@ use std::thread;
 use std::time::Duration;
 
 use ashlar_tests::command::wait_until;
-use ashlar_tests::testbed::{Build, Server, static_namespace};
+use ashlar_tests::testbed::Build;
 
 use crate::Settings;
 use crate::cpu_cost::memory_mirror;
 use crate::isolation::deep_queue;
-use crate::measure::ONE_CORE;
 use crate::report::{Goal, row};
 
 const IDLE_PERIOD: Duration = Duration::from_secs(10);
@@ -24,12 +23,12 @@ pub(crate) fn fairness(settings: &Settings) {
 }
 
 pub(crate) fn idle() {
-    let server = Server::start(&Build::current(), ONE_CORE, &static_namespace("null"));
+    let (server, volume) = memory_mirror(&Build::current());
     let load = format!("--rw read --depth 1 --rate 1 --queues 24 --time {}s", IDLE_PERIOD.as_secs() + 2);
     thread::scope(|scope| {
         // Four controllers, each with 24 I/O queues and an admin queue.
         for _ in 0..4 {
-            scope.spawn(|| server.static_namespace().perf(&load));
+            scope.spawn(|| volume.perf(&load));
         }
         wait_until("all queues are connected", || {
             server.series("ashlar_connections", "").iter().sum::<f64>() >= 100.0

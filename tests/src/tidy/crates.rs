@@ -63,6 +63,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     ("ashlar-target", &["ashlar-auth", "ashlar-nvme", "ashlar-reactor"]),
     ("ashlar-initiator", &["ashlar-auth", "ashlar-nvme", "ashlar-reactor"]),
+    ("ashlar-test-backends", &["ashlar-nvme", "ashlar-reactor", "ashlar-target"]),
     ("ashlar-telemetry", &["ashlar-proto"]),
     ("ashlar-control", &["ashlar-cipher", "ashlar-io", "ashlar-nvme"]),
     ("ashlar-control-store", &["ashlar-control"]),
@@ -91,22 +92,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "ashlar-workflows",
         ],
     ),
-    (
-        "ashlar-config",
-        &[
-            "ashlar-auth",
-            "ashlar-io",
-            "ashlar-nvme",
-            "ashlar-proto",
-            "ashlar-reactor",
-            "ashlar-target",
-            "ashlar-volume",
-        ],
-    ),
+    ("ashlar-config", &["ashlar-auth", "ashlar-io", "ashlar-proto", "ashlar-reactor", "ashlar-volume"]),
     (
         "ashlar-data-path",
         &[
-            "ashlar-config",
             "ashlar-nvme",
             "ashlar-io",
             "ashlar-reactor",
@@ -175,10 +164,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 
 /// Additional dev-dependencies: protocol peers, the simulator and the test support library.
 const ALLOWED_DEV_DEPENDENCIES: &[(&str, &[&str])] = &[
-    ("ashlar-target", &["ashlar-initiator"]),
-    ("ashlar-initiator", &["ashlar-target"]),
+    ("ashlar-target", &["ashlar-initiator", "ashlar-test-backends"]),
+    ("ashlar-initiator", &["ashlar-target", "ashlar-test-backends"]),
     ("ashlar-node", &["ashlar-initiator", "ashlar-tests"]),
-    ("ashlar-cli", &["ashlar-target", "ashlar-tests"]),
+    ("ashlar-cli", &["ashlar-target", "ashlar-test-backends", "ashlar-tests"]),
     ("ashlar-csi", &["ashlar-store"]),
     ("ashlar-store", &["ashlar-sim"]),
     ("ashlar-replication", &["ashlar-sim"]),

@@ -16,19 +16,10 @@ ln -s $kernel/subsystems/nqn.kernel $kernel/ports/1/subsystems/
 check "connects to the kernel" nvme connect -t tcp -a 127.0.0.1 -s 4420 -n nqn.kernel --hostnqn=$HOST_NQN \
     --hostid=$HOST_ID
 check "connects to Ashlar" attach "$PORT_A"
-# controller_of NQN, disk_of NQN: look devices up by NQN, because their instance numbers can differ.
+# controller_of NQN: looks a controller up by NQN, because instance numbers can differ.
 controller_of() {
     controller_entry=$(dirname "$(grep -l "^$1\$" /sys/class/nvme/*/subsysnqn | grep -m 1 .)")
     echo /dev/"${controller_entry##*/}"
-}
-disk_of() {
-    for disk_entry in /sys/block/nvme*; do
-        disk_name=${disk_entry##*/}
-        if [ -b /dev/"$disk_name" ] && [ "$(cat "$disk_entry"/device/subsysnqn)" = "$1" ] &&
-            [ "$(cat "$disk_entry"/nsid)" = 1 ]; then
-            echo /dev/"$disk_name"
-        fi
-    done | grep -m 1 .
 }
 eventually "the kernel's namespace appears" disk_of nqn.kernel
 eventually "Ashlar's namespace appears" disk_of "$NQN"

@@ -1,16 +1,16 @@
 # Block device limits, verified I/O, zeroing, discard, and nvme-cli I/O commands.
-check "connects for the device" attach "$PORT_A"
-eventually "namespaces appear for the device" all_disks 1 2
-large=$(disk 1)
-small=$(disk 2)
+check "connects for the device" attach_both "$PORT_A"
+eventually "namespaces appear for the device" both_disks
+large=$(disk_of "$NQN")
+small=$(disk_of "$SMALL_NQN")
 
 # NVME N8: the alignment hints used by file systems.
-equal "4096: logical block" "$(queue_setting 1 logical_block_size)" 4096
-equal "512: logical block" "$(queue_setting 2 logical_block_size)" 512
-for nsid in 1 2; do
-    equal "namespace $nsid: physical block" "$(queue_setting $nsid physical_block_size)" 4096
-    equal "namespace $nsid: minimum I/O size" "$(queue_setting $nsid minimum_io_size)" 4096
-    check "namespace $nsid: optimal I/O size" test "$(queue_setting $nsid optimal_io_size)" -ge 4096
+equal "4096: logical block" "$(queue_setting "$large" logical_block_size)" 4096
+equal "512: logical block" "$(queue_setting "$small" logical_block_size)" 512
+for hinted in "$large" "$small"; do
+    equal "$hinted: physical block" "$(queue_setting "$hinted" physical_block_size)" 4096
+    equal "$hinted: minimum I/O size" "$(queue_setting "$hinted" minimum_io_size)" 4096
+    check "$hinted: optimal I/O size" test "$(queue_setting "$hinted" optimal_io_size)" -ge 4096
 done
 
 check "fio verifies, 4096" fio_verify "$large" 8M
@@ -71,4 +71,4 @@ check "dsm" nvme dsm "$large" --namespace-id=1 --ad --slbs=16 --blocks=8
 refused "read beyond the end" nvme read "$large" --start-block=1000000000 --block-count=0 --data-size=4096 \
     --data=/tmp/read
 check "I/O still works after errors" fio_verify "$large" 1M
-check "disconnects after the device" detach
+check "disconnects after the device" detach_both

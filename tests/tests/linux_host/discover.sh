@@ -13,7 +13,7 @@ check "discovery accepts an unknown host" \
     output_matches 'Discovery Log' discover "$DISCOVERY_PORT" nqn.2014-08.org.nvmexpress:stranger
 refused "discovery hides the subsystem from an unknown host" file_matches /tmp/output "subnqn: +$NQN\$"
 
-# Access: denied unless the configuration allows it.
+# Access: denied unless the volume lists the host.
 refused "an unknown host cannot connect" nvme connect -t tcp -a $ADDRESS -s "$PORT_A" -n "$NQN" \
     --hostnqn=nqn.2014-08.org.nvmexpress:stranger --hostid=$HOST_ID
 refused "this host cannot connect to the forbidden subsystem" nvme connect -t tcp -a $ADDRESS -s "$PORT_A" \

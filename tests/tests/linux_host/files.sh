@@ -1,6 +1,6 @@
 # Creates, verifies and trims file systems, then checks them after a reconnect.
-check "connects for file systems" attach "$PORT_A"
-eventually "namespaces appear for file systems" all_disks 1 2
+check "connects for file systems" attach_both "$PORT_A"
+eventually "namespaces appear for file systems" both_disks
 file_system() {
     fs_type=$1
     fs_disk=$2
@@ -19,14 +19,14 @@ file_system_again() {
     equal "$1: data is intact" "$(md5sum < /mnt/keep)" "$(cat /tmp/sum."$1")"
     check "$1: unmounts again" umount /mnt
 }
-file_system xfs "$(disk 1)" -q -f
-file_system ext4 "$(disk 2)" -q -F
-check "disconnects after file systems" detach
+file_system xfs "$(disk_of "$NQN")" -q -f
+file_system ext4 "$(disk_of "$SMALL_NQN")" -q -F
+check "disconnects after file systems" detach_both
 
-check "reconnects with digests" attach "$PORT_B" --hdr-digest --data-digest
-eventually "namespaces appear again" all_disks 1 2
-file_system_again xfs "$(disk 1)"
-file_system_again ext4 "$(disk 2)"
-check "xfs: repair finds nothing" xfs_repair -n "$(disk 1)"
-check "ext4: check finds nothing" e2fsck -f -n "$(disk 2)"
-check "disconnects after fsck" detach
+check "reconnects with digests" attach_both "$PORT_B" --hdr-digest --data-digest
+eventually "namespaces appear again" both_disks
+file_system_again xfs "$(disk_of "$NQN")"
+file_system_again ext4 "$(disk_of "$SMALL_NQN")"
+check "xfs: repair finds nothing" xfs_repair -n "$(disk_of "$NQN")"
+check "ext4: check finds nothing" e2fsck -f -n "$(disk_of "$SMALL_NQN")"
+check "disconnects after fsck" detach_both

@@ -1,18 +1,16 @@
 # Identify data, log pages, features and properties, read with nvme-cli.
 check "connects for identify" attach "$PORT_A"
-eventually "namespaces appear for identify" disk 2
+eventually "namespace appears for identify" disk 1
 control=/dev/nvme0
 check "id-ctrl" nvme id-ctrl $control
 check "controller type is I/O" output_matches '^cntrltype *: 1$' nvme id-ctrl $control
 check "subsystem NQN matches" file_matches /tmp/output "^subnqn *: $NQN\$"
 check "ANA is supported" file_matches /tmp/output '^anagrpmax *: [1-9]'
 check "list-ns" output_matches '0x1$' nvme list-ns $control
-for nsid in 1 2; do
-    check "id-ns $nsid" nvme id-ns $control --namespace-id=$nsid
-    check "ns-descs $nsid has a UUID" output_matches 'uuid *: [0-9a-f]' nvme ns-descs $control --namespace-id=$nsid
-    check "ns-descs $nsid has an NGUID" file_matches /tmp/output 'nguid *: [0-9a-f]'
-    check "cmdset-ind-id-ns $nsid" nvme cmdset-ind-id-ns $control --namespace-id=$nsid
-done
+check "id-ns" nvme id-ns $control --namespace-id=1
+check "ns-descs has a UUID" output_matches 'uuid *: [0-9a-f]' nvme ns-descs $control --namespace-id=1
+check "ns-descs has an NGUID" file_matches /tmp/output 'nguid *: [0-9a-f]'
+check "cmdset-ind-id-ns" nvme cmdset-ind-id-ns $control --namespace-id=1
 refused "id-ns of a namespace beyond NN" nvme id-ns $control --namespace-id=4000000000
 check "the namespace's UUID is in sysfs" test -s /sys/block/"$(basename "$(disk 1)")"/uuid
 

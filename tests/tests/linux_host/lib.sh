@@ -1,5 +1,5 @@
-# Shared functions for NVMe host scripts. The test sets PORT_A and PORT_B (two portals), DISCOVERY_PORT, NQN (the
-# exported subsystem) and HIDDEN_NQN (a subsystem that this host may not access).
+# Shared functions for NVMe host scripts. The test sets PORT_A and PORT_B (two portals), DISCOVERY_PORT and NQN (the
+# subsystem of a volume).
 modprobe -a nvme-tcp xfs ext4
 HOST_NQN=nqn.2014-08.org.nvmexpress:uuid:a5b1a1d0-0000-4000-8000-000000000001
 HOST_ID=a5b1a1d0-0000-4000-8000-000000000001
@@ -34,22 +34,9 @@ disk() {
     disks "$1" | grep -m 1 .
 }
 
-# all_disks NSID...: every namespace has a block device. Linux 6.12 scans namespaces in parallel.
-all_disks() {
-    for all_nsid in "$@"; do
-        disk "$all_nsid" || return 1
-    done
-}
-
 # no_disk NSID
 no_disk() {
     ! disk "$1"
-}
-
-# queue_setting NSID NAME: prints a block queue attribute from sysfs.
-queue_setting() {
-    queue_disk=$(disk "$1")
-    cat /sys/block/"${queue_disk#/dev/}"/queue/"$2"
 }
 
 bytes_of() {

@@ -16,8 +16,8 @@ eventually "one path is left" live_paths 1
 equal "the test restores path B" "$(request restore)" done
 eventually "both paths are live again" live_paths 2
 
-# The raw backend keeps its data across a daemon restart, and the host reconnects automatically.
-kept=$(disk 4)
+# The volume keeps its data across a daemon restart, and the host reconnects automatically.
+kept=$(disk 1)
 check "data for the restart" dd if=/dev/urandom of=/tmp/random bs=1M count=8
 check "writes before the restart" dd if=/tmp/random of="$kept" bs=1M oflag=direct conv=fsync
 equal "the test restarts the node" "$(request restart)" done
@@ -29,5 +29,5 @@ check "disconnects both paths" detach
 # The discovery log alone is sufficient to connect.
 check "connect-all succeeds" nvme connect-all -t tcp -a $ADDRESS -s "$DISCOVERY_PORT" \
     --hostnqn=$HOST_NQN --hostid=$HOST_ID
-eventually "connect-all attaches the namespace" disk 1
-check "disconnects after connect-all" detach
+eventually "connect-all attaches both volumes" both_disks
+check "disconnects after connect-all" detach_both

@@ -518,7 +518,6 @@ impl<F: OpenBackend> Target<F> {
                 nsid: *nsid,
                 uuid: namespace.uuid,
                 bytes: namespace.blocks << namespace.lba.shift(),
-                volume: storage.storage.opener().volume(),
                 counts,
             });
         }

@@ -227,8 +227,6 @@ pub struct NamespaceMetrics {
     pub uuid: Uuid,
     /// Size in bytes.
     pub bytes: u64,
-    /// ID of the backing volume, if any.
-    pub volume: Option<Uuid>,
     /// Counters summed over all cores.
     pub counts: Counts,
 }

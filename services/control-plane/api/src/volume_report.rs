@@ -25,9 +25,8 @@ pub(crate) async fn with_usage(volumes: Vec<VolumeStatus>, target: &dyn TargetVi
         return Vec::new();
     }
     let metrics = target.metrics();
-    let by_volume =
-        metrics.namespaces.iter().filter_map(|namespace| Some((namespace.volume?.to_string(), namespace)));
-    let by_volume: BTreeMap<String, &NamespaceMetrics> = by_volume.collect();
+    let by_volume: BTreeMap<String, &NamespaceMetrics> =
+        metrics.namespaces.iter().map(|namespace| (namespace.uuid.to_string(), namespace)).collect();
     // Unresponsive cores are reported by the health check.
     let connected = target.connected().await.unwrap_or_default();
     let convert = |status: VolumeStatus| {

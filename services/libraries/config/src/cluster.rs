@@ -8,7 +8,7 @@ use ashlar_io::LinkSecurity;
 use ashlar_proto::names::check_topology;
 use toml::{Spanned, Value};
 
-use crate::document::{ClusterTable, Document};
+use crate::document::Document;
 use crate::portals::address;
 use crate::validation::Validator;
 use crate::{CLUSTER_PORT, ClusterSettings, DEFAULT_IP, Name};
@@ -29,13 +29,12 @@ const REPLICA_WAIT: Duration = Duration::from_secs(60);
 /// Maximum finite wait in seconds (one week).
 const REPLICA_WAIT_S_MAX: i64 = 7 * 24 * 3600;
 
-/// Returns `None` if the file has neither `[cluster]` nor `[[pool]]`, and so serves only static namespaces.
-pub(super) fn settings(validator: &mut Validator<'_>, document: &Document) -> Option<ClusterSettings> {
-    let defaults = (!document.pool.is_empty()).then(ClusterTable::default);
-    let table = document.cluster.as_ref().map(Spanned::get_ref).or(defaults.as_ref())?;
+pub(super) fn settings(validator: &mut Validator<'_>, document: &Document) -> ClusterSettings {
+    let table = &document.cluster;
+    let default_listen = SocketAddr::new(DEFAULT_IP, CLUSTER_PORT);
     let (span, listen) = match &table.listen {
         Some(text) => (text.span(), address(text.get_ref(), Some(CLUSTER_PORT))),
-        None => (0..0, Ok(SocketAddr::new(DEFAULT_IP, CLUSTER_PORT))),
+        None => (0..0, Ok(default_listen)),
     };
     let listen = validator.accept(span.clone(), listen);
     let data = table
@@ -61,8 +60,8 @@ pub(super) fn settings(validator: &mut Validator<'_>, document: &Document) -> Op
     let slow_threshold = Duration::from_millis(threshold_ms.into());
     let replica_wait =
         table.replica_wait_s.as_ref().map_or(Some(REPLICA_WAIT), |value| replica_wait(validator, value));
-    Some(ClusterSettings {
-        listen: listen?,
+    ClusterSettings {
+        listen: listen.unwrap_or(default_listen),
         advertise,
         seeds,
         slow_threshold,
@@ -71,7 +70,7 @@ pub(super) fn settings(validator: &mut Validator<'_>, document: &Document) -> Op
         authenticate_discovery: table.authenticate_discovery,
         name,
         topology,
-    })
+    }
 }
 
 fn replica_wait(validator: &mut Validator<'_>, value: &Spanned<Value>) -> Option<Duration> {

@@ -31,16 +31,14 @@ pub(super) struct Document {
     pub(super) encryption: EncryptionTable,
     #[serde(default)]
     pub(super) dhchap: DhchapTable,
-    pub(super) discovery: Option<Spanned<DiscoveryTable>>,
-    pub(super) cluster: Option<Spanned<ClusterTable>>,
+    #[serde(default)]
+    pub(super) cluster: ClusterTable,
     #[serde(default)]
     pub(super) pool: Vec<Spanned<PoolTable>>,
     #[serde(default)]
     pub(super) device: Vec<Spanned<DeviceTable>>,
     #[serde(default)]
     pub(super) portal: Vec<Spanned<PortalTable>>,
-    #[serde(default)]
-    pub(super) subsystem: Vec<Spanned<SubsystemTable>>,
 }
 
 #[derive(Deserialize, Default)]
@@ -122,76 +120,11 @@ pub(super) struct PortalTable {
     pub(super) require_tls: bool,
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields, expecting = "a table")]
-pub(super) struct SubsystemTable {
-    pub(super) nqn: Spanned<String>,
-    pub(super) serial: Option<Spanned<String>>,
-    pub(super) model: Option<Spanned<String>>,
-    #[serde(default)]
-    pub(super) hosts: Vec<Spanned<String>>,
-    pub(super) allow_any_host: Option<Spanned<bool>>,
-    #[serde(default)]
-    pub(super) require_authentication: bool,
-    #[serde(default)]
-    pub(super) require_tls: bool,
-    #[serde(default)]
-    pub(super) key: Vec<KeyTable>,
-    #[serde(default)]
-    pub(super) namespace: Vec<Spanned<NamespaceTable>>,
-}
-
 #[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(super) struct DhchapTable {
     pub(super) hashes: Option<Spanned<Vec<Spanned<String>>>>,
     pub(super) dh_groups: Option<Spanned<Vec<Spanned<String>>>>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields, expecting = "a table")]
-pub(super) struct DiscoveryTable {
-    #[serde(default)]
-    pub(super) require_authentication: bool,
-    #[serde(default)]
-    pub(super) key: Vec<KeyTable>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields, expecting = "a table")]
-pub(super) struct KeyTable {
-    pub(super) host: Spanned<String>,
-    pub(super) dhchap_key_file: Option<Spanned<String>>,
-    pub(super) dhchap_controller_key_file: Option<Spanned<String>>,
-    pub(super) tls_key_file: Option<Spanned<String>>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields, expecting = "a table")]
-pub(super) struct NamespaceTable {
-    pub(super) nsid: Spanned<i64>,
-    pub(super) uuid: Option<Spanned<String>>,
-    pub(super) block_size: Option<Spanned<i64>>,
-    pub(super) backend: Spanned<BackendTable>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields, expecting = "a table")]
-pub(super) struct BackendTable {
-    pub(super) kind: BackendKind,
-    pub(super) size: Option<Spanned<String>>,
-    pub(super) path: Option<Spanned<String>>,
-    pub(super) create: Option<Spanned<bool>>,
-    pub(super) page_cache: Option<Spanned<bool>>,
-    pub(super) memory_max: Option<Spanned<String>>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum BackendKind {
-    Null,
-    Memory,
-    Raw,
 }
 
 #[derive(Deserialize, Default)]

@@ -36,7 +36,7 @@ pub enum ConfigError {
 pub struct Problem {
     /// Line number, starting at 1.
     pub line: usize,
-    /// Dotted key path, such as `subsystem.namespace.nsid`. Empty if the error applies to the whole file.
+    /// Dotted key path, such as `device.path`. Empty if the error applies to the whole file.
     pub key: String,
     /// Description of the error and the expected value.
     pub message: String,

@@ -6,8 +6,7 @@
 //! | `source` | from a place in the text to its line and key |
 //! | `error` | what is wrong with a file |
 //! | `check` | the rules |
-//! | `cores`, `portals`, `subsystems`, `backend`, `pools`, `scrub`, `cluster`, `security` | those of one table each |
-//! | [`identity`] | what follows from an NQN when the file does not say it |
+//! | `cores`, `portals`, `pools`, `scrub`, `cluster`, `security` | those of one table each |
 //!
 //! `docs/configuration.md` describes every key.
 
@@ -16,23 +15,16 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_auth::SecurityPolicy;
 use ashlar_auth::dhchap::Algorithms;
 use ashlar_io::LinkSecurity;
-use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_reactor::BufferCounts;
-use ashlar_target::inventory::{HostAccess, LbaSize};
-use uuid::Uuid;
 
-mod backend;
 mod cluster;
 mod cores;
 mod document;
 mod error;
-pub mod identity;
 pub mod machine;
 mod pools;
 #[cfg(test)]
@@ -42,7 +34,6 @@ mod scrub;
 mod security;
 mod source;
 mod source_map;
-mod subsystems;
 #[cfg(test)]
 mod tests;
 mod traces;
@@ -92,18 +83,13 @@ pub struct Config {
     pub traces: Option<TraceSettings>,
     /// NVMe/TCP portals. Never empty.
     pub portals: Vec<PortalSettings>,
-    /// Static subsystems by NQN.
-    pub subsystems: BTreeMap<Nqn, SubsystemSettings>,
-    /// Keys and requirements of the discovery subsystem.
-    pub discovery_security: Arc<SecurityPolicy>,
     /// The algorithms with which hosts may authenticate.
     pub dhchap: Algorithms,
     /// Directory for persistent node state.
     pub state_directory: PathBuf,
     /// The file with the master keys of encrypted volumes.
     pub keyring: PathBuf,
-    /// Cluster settings, or `None` if the node serves only static namespaces.
-    pub cluster: Option<ClusterSettings>,
+    pub cluster: ClusterSettings,
     /// Devices by pool name. Every pool has at least one.
     pub pools: BTreeMap<Name, Vec<DeviceSource>>,
     /// Device class by pool name, for pools that set one.
@@ -195,78 +181,6 @@ pub struct PortalSettings {
     pub require_tls: bool,
 }
 
-/// One `[[subsystem]]`; its NQN is the key in [`Config::subsystems`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SubsystemSettings {
-    /// Serial number, 1 to 20 printable ASCII characters.
-    pub serial: String,
-    /// Model number, 1 to 40 printable ASCII characters.
-    pub model: String,
-    /// Hosts allowed to connect.
-    pub hosts: HostAccess,
-    /// Keys, as read from their files, and requirements.
-    pub security: Arc<SecurityPolicy>,
-    pub namespaces: BTreeMap<Nsid, NamespaceSettings>,
-}
-
-/// One `[[subsystem.namespace]]`; its nsid is the key in [`SubsystemSettings::namespaces`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NamespaceSettings {
-    /// Configured UUID, or one derived from the NQN and NSID ([`identity::namespace_uuid`]).
-    pub uuid: Uuid,
-    /// Logical block size.
-    pub block_size: LbaSize,
-    /// Backing storage.
-    pub backend: BackendSettings,
-}
-
-/// Backing storage of a namespace. Sizes are nonzero multiples of the namespace's block size.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum BackendSettings {
-    /// Discards writes and reads as zeroes.
-    Null {
-        /// Size in bytes.
-        bytes: u64,
-    },
-    /// Process memory. The contents are lost on exit.
-    Memory {
-        /// Size in bytes.
-        bytes: u64,
-        /// Optional limit on allocated memory, in bytes.
-        memory_max: Option<u64>,
-    },
-    /// A file or block device.
-    Raw {
-        /// Absolute path.
-        path: PathBuf,
-        /// How the namespace size is determined.
-        extent: RawExtent,
-        /// Whether I/O goes through the kernel's page cache.
-        page_cache: PageCache,
-    },
-}
-
-/// Whether data goes through the kernel's page cache.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PageCache {
-    /// Direct I/O.
-    Bypassed,
-    /// Buffered I/O, for file systems without direct I/O support.
-    Used,
-}
-
-/// Size of a namespace backed by a file or block device.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RawExtent {
-    /// The entire file or device.
-    Whole,
-    /// A file that is created or extended to this size as needed.
-    Create {
-        /// Size of the namespace.
-        bytes: u64,
-    },
-}
-
 impl Config {
     /// Reads a configuration file and validates it against this machine.
     ///
@@ -278,8 +192,7 @@ impl Config {
         Config::parse(path, &text, &Machine::detect())
     }
 
-    /// Parses and validates configuration text, and reads the key files that it names. `path` is used only in
-    /// error messages.
+    /// Parses and validates configuration text. `path` is used only in error messages.
     ///
     /// # Errors
     /// Fails if the configuration is invalid.

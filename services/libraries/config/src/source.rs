@@ -143,8 +143,8 @@ mod tests {
         let config = load("").expect("load defaults");
         let portals: Vec<_> = config.portals.iter().map(|portal| portal.listen.to_string()).collect();
         assert_eq!(portals, ["127.0.0.1:4420"]);
-        assert_eq!(config.cluster.expect("cluster is enabled").listen.to_string(), "127.0.0.1:4421");
-        assert!(config.subsystems.is_empty() && config.pools.is_empty());
+        assert_eq!(config.cluster.listen.to_string(), "127.0.0.1:4421");
+        assert!(config.pools.is_empty());
     }
 
     #[test]
@@ -153,7 +153,7 @@ mod tests {
         let config = config.expect("load options");
         assert!(config.state_directory.is_absolute() && config.state_directory.ends_with("a\"b"));
         assert_eq!(config.portals[0].listen.to_string(), "192.0.2.1:4420");
-        let cluster = config.cluster.expect("cluster is enabled");
+        let cluster = config.cluster;
         assert_eq!((cluster.listen.port(), cluster.name.expect("name is set").as_str()), (7, "n1"));
     }
 

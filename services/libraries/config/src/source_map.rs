@@ -35,6 +35,13 @@ impl<'a> SourceMap<'a> {
         key_in(table.get_ref(), span).unwrap_or_default()
     }
 
+    /// Returns a problem with `message` if the text has the top-level table `name`.
+    pub(super) fn forbidden_table(self, name: &str, message: &str) -> Option<Problem> {
+        let (table, _) = DeTable::parse_recoverable(self.text);
+        let (key, _) = table.get_ref().iter().find(|(key, _)| key.get_ref() == name)?;
+        Some(Problem { line: self.line(key.span().start), key: name.to_owned(), message: message.to_owned() })
+    }
+
     /// Detects `[[name]]` written in place of `[name]`. Serde would misread the array's items as struct fields.
     pub(super) fn repeated_table(self, names: &[&str]) -> Option<Problem> {
         let (table, _) = DeTable::parse_recoverable(self.text);
@@ -106,8 +113,8 @@ fn contains_start(outer: &Range<usize>, inner: &Range<usize>) -> bool {
 mod tests {
     use super::*;
 
-    const TEXT: &str = "[log]\nlevel = \"info\"\n\n[[subsystem]]\nnqn = \"a\"\nhosts = [\"x\", \"y\"]\n\
-                        [[subsystem.namespace]]\nbackend = { kind = \"null\" }\n";
+    const TEXT: &str = "[log]\nlevel = \"info\"\n\n[[pool]]\nname = \"a\"\ntags = [\"x\", \"y\"]\n\
+                        [[pool.device]]\nsource = { kind = \"file\" }\n";
 
     fn at(needle: &str) -> (usize, String) {
         let start = TEXT.find(needle).expect("needle is in the text");
@@ -119,11 +126,11 @@ mod tests {
     fn span_maps_to_line_and_key() {
         assert_eq!(at("\"info\""), (2, "log.level".to_owned()));
         assert_eq!(at("level"), (2, "log.level".to_owned()));
-        assert_eq!(at("\"a\""), (5, "subsystem.nqn".to_owned()));
-        assert_eq!(at("\"y\""), (6, "subsystem.hosts".to_owned()));
-        assert_eq!(at("[[subsystem]]"), (4, "subsystem".to_owned()));
-        assert_eq!(at("[[subsystem.namespace]]"), (7, "subsystem.namespace".to_owned()));
-        assert_eq!(at("\"null\""), (8, "subsystem.namespace.backend.kind".to_owned()));
+        assert_eq!(at("\"a\""), (5, "pool.name".to_owned()));
+        assert_eq!(at("\"y\""), (6, "pool.tags".to_owned()));
+        assert_eq!(at("[[pool]]"), (4, "pool".to_owned()));
+        assert_eq!(at("[[pool.device]]"), (7, "pool.device".to_owned()));
+        assert_eq!(at("\"file\""), (8, "pool.device.source.kind".to_owned()));
     }
 
     #[test]

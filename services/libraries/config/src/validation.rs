@@ -9,12 +9,31 @@ use super::document::{Document, PortalTable};
 use super::source_map::SourceMap;
 use super::{
     Config, LogSettings, METRICS_LISTEN, Machine, Problem, cluster, cores, pools, portals, scrub, security,
-    subsystems,
 };
+
+/// Tables that version 0.4 accepted, and what to do instead.
+const REMOVED_TABLES: [(&str, &str); 2] = [
+    (
+        "subsystem",
+        "static subsystems are no longer supported; remove the [[subsystem]] tables, and create volumes with \
+         `ashlar volume create`, or from existing data with `ashlar volume import`",
+    ),
+    (
+        "discovery",
+        "keys are no longer read from the configuration; remove [discovery], register hosts with \
+         `ashlar host create`, and set authenticate_discovery in [cluster]",
+    ),
+];
 
 /// Parses and validates configuration text.
 pub(super) fn validate(text: &str, machine: &Machine) -> Result<Config, Vec<Problem>> {
     let source = SourceMap::new(text);
+    let mut removed: Vec<Problem> =
+        REMOVED_TABLES.iter().filter_map(|(name, remedy)| source.forbidden_table(name, remedy)).collect();
+    if !removed.is_empty() {
+        removed.sort();
+        return Err(removed);
+    }
     if let Some(problem) = source.repeated_table(&[
         "cores",
         "buffers",
@@ -27,7 +46,6 @@ pub(super) fn validate(text: &str, machine: &Machine) -> Result<Config, Vec<Prob
         "cluster",
         "encryption",
         "dhchap",
-        "discovery",
     ]) {
         return Err(vec![problem]);
     }
@@ -41,8 +59,6 @@ pub(super) fn validate(text: &str, machine: &Machine) -> Result<Config, Vec<Prob
         metrics: metrics(&mut validator, &document),
         traces: super::traces::settings(&mut validator, &document.traces),
         portals: portals::settings(&mut validator, &document.portal),
-        subsystems: subsystems::settings(&mut validator, &document.subsystem),
-        discovery_security: security::discovery(&mut validator, &document),
         dhchap: security::algorithms(&mut validator, &document.dhchap),
         keyring: security::keyring(&mut validator, &document.encryption, &state_directory),
         state_directory,
@@ -93,42 +109,29 @@ impl Validator<'_> {
         }
     }
 
-    /// Returns the number of errors so far.
-    pub(super) fn problem_count(&self) -> usize {
-        self.problems.len()
-    }
-
     /// Returns the line number of `span`.
     pub(super) fn line(&self, span: Range<usize>) -> usize {
         self.source.line(span.start)
     }
 
-    /// Validates an optional integer against a range, returning `default` if it is absent.
+    /// Validates an optional integer against a range. Returns `default` if it is absent, and the lower bound
+    /// as a placeholder if it is invalid.
     pub(super) fn integer(
         &mut self,
         value: Option<&Spanned<i64>>,
         allowed: RangeInclusive<u32>,
         default: u32,
     ) -> u32 {
-        value.map_or(default, |value| self.required_integer(value, allowed))
-    }
-
-    /// Validates an integer against a range, returning the lower bound as a placeholder on error.
-    pub(super) fn required_integer(&mut self, value: &Spanned<i64>, allowed: RangeInclusive<u32>) -> u32 {
-        let fallback = *allowed.start();
-        self.integer_in(value, allowed).unwrap_or(fallback)
-    }
-
-    /// Validates an integer against a range, returning `None` on error.
-    pub(super) fn integer_in(&mut self, value: &Spanned<i64>, allowed: RangeInclusive<u32>) -> Option<u32> {
+        let Some(value) = value else { return default };
         let number = *value.get_ref();
-        let valid = u32::try_from(number).ok().filter(|valid| allowed.contains(valid));
-        if valid.is_none() {
-            let from = allowed.start();
-            let to = allowed.end();
-            self.reject(value.span(), format!("{number} is invalid; expected {from} to {to}"));
+        if let Ok(valid) = u32::try_from(number)
+            && allowed.contains(&valid)
+        {
+            return valid;
         }
-        valid
+        let (from, to) = allowed.into_inner();
+        self.reject(value.span(), format!("{number} is invalid; expected {from} to {to}"));
+        from
     }
 
     /// Returns the value of `result`, or records its error at `span`.

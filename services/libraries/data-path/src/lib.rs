@@ -6,14 +6,14 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`storage`], [`volume_backend`] | namespace backends |
+//! | [`volume_opener`], [`volume_backend`] | volumes as namespaces of the target |
 //! | [`reactor_core`] | the storage engine on a reactor thread |
 //! | [`peer_links`] | replication connections |
 
 pub mod peer_links;
 pub mod reactor_core;
-pub mod storage;
 pub mod volume_backend;
+pub mod volume_opener;
 
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -24,11 +24,11 @@ use ashlar_target::inventory::Portal;
 use ashlar_target::target::ChangeError;
 use futures_util::future::LocalBoxFuture;
 
-use crate::storage::Storage;
+use crate::volume_opener::VolumeOpener;
 
 /// Starts serving hosts on a portal. See [`Target::add_portal`].
 pub fn serve_hosts(
-    target: &Target<Storage>,
+    target: &Target<VolumeOpener>,
     portal: Portal,
 ) -> LocalBoxFuture<'_, Result<SocketAddr, ChangeError>> {
     Box::pin(target.add_portal(portal))

@@ -17,8 +17,7 @@ use ashlar_reactor::world::ReactorWorld;
 use ashlar_reactor::{FrozenBuf, IoBuf, next_iteration};
 use ashlar_replication::layout::{Layout, Piece};
 use ashlar_target::backend::{
-    Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Deallocated, Durability, Provisioning,
-    ReadData, WriteData,
+    Backend, BackendError, ByteRange, CancelToken, Clear, Durability, Provisioning, ReadData, WriteData,
 };
 use ashlar_volume::data_core::{self, IoError, IoGate, ShardResponse};
 use futures_util::stream::{self, StreamExt as _};
@@ -30,16 +29,6 @@ type ShardRequest = data_core::ShardRequest<FrozenBuf>;
 
 /// Maximum number of pieces of one request in flight. Only clears have this many: one for each shard of a segment.
 const CONCURRENT_PIECES_MAX: usize = 32;
-
-/// Properties of every volume, except for its size.
-pub(crate) const VOLUME_INFO: BackendInfo = BackendInfo {
-    bytes: 0,
-    // The shard handles sub-block writes by read-modify-write.
-    access_bytes: 512,
-    // Replicas can move to devices with a volatile write cache at any time.
-    volatile_cache: true,
-    deallocated: Deallocated::Zeroes,
-};
 
 /// One core's handle on a volume.
 pub struct VolumeBackend {

@@ -5,26 +5,27 @@
 //! |---|---|
 //! | [`cluster`] | starts the storage engine, the control plane member and the agent |
 //! | [`config`] | configuration parsing and validation |
-//! | [`config_apply`] | applies a configuration to the NVMe-oF target |
-//! | [`config_diff`] | computes the changes between two configurations |
+//! | `core_monitor` | responsiveness and busy time of the data cores |
 //! | [`dev`] | `ashlard dev`, a local development cluster |
+//! | `health_check` | the answer to `/healthz` and the systemd watchdog |
 //! | [`limits`] | resource limits and the shutdown timeout |
 //! | [`log`] | log format and level |
 //! | [`metrics`] | Prometheus metrics |
 //! | [`node`] | startup, reload and shutdown |
 //! | [`notify`] | systemd readiness and watchdog notifications |
-//! | [`observer`] | metrics snapshots and health checks |
+//! | [`observer`] | metrics snapshots |
 //! | [`platform`] | the storage engine's access to cores, devices and peers |
 //! | [`quorum_recovery`] | `ashlard control recover` |
+//! | `reload` | which configuration changes need a restart |
 //! | [`signals`] | signal handling |
 //! | [`state_directory`] | the state directory and its metadata database |
 //! | [`traces`] | OpenTelemetry trace export |
 
 mod ballast;
 pub mod cluster;
-pub mod config_apply;
-pub mod config_diff;
+mod core_monitor;
 pub mod dev;
+mod health_check;
 pub mod limits;
 pub mod log;
 pub mod metrics;
@@ -33,6 +34,7 @@ pub mod notify;
 pub mod observer;
 pub mod platform;
 pub mod quorum_recovery;
+mod reload;
 pub mod signals;
 pub mod state_directory;
 pub mod traces;

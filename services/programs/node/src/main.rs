@@ -104,7 +104,7 @@ fn main() -> ExitCode {
         false => MissingDevices::Reject,
     };
     let restore = RestoreSettings { devices: arguments.restore_from.clone(), missing_devices };
-    let name = cluster::node_name(config.cluster.as_ref());
+    let name = cluster::node_name(&config.cluster);
     let exporter = config.traces.as_ref().map(|settings| traces::start_exporter(settings, name));
     let level = log::start(config.log, arguments.output, exporter.iter().flatten().next());
     if let Some(Err(error)) = &exporter {
@@ -198,10 +198,10 @@ async fn run(
     if let Some(settings) = &config.traces {
         traces::sample_writes(settings);
     }
-    let (mut node, addresses) = Node::start(source, config, level, restore).await?;
-    report_ready(&addresses, node.applied_config(), config);
+    let (node, addresses) = Node::start(source, config, level, restore).await?;
+    report_ready(&addresses, config);
     while signals.next().await == Request::Reload {
-        // Applying a change waits for in-flight I/O, which can hang. Shutdown must still work.
+        // A reload waits for every data core, which can hang. Shutdown must still work.
         tokio::select! {
             () = node.reload() => {}
             () = signals.stop() => break,
@@ -219,15 +219,13 @@ async fn run(
     }
 }
 
-/// Logs the `ready` line and notifies systemd. `applied` is the subset of `config` that is in effect.
-fn report_ready(addresses: &Addresses, applied: &Config, config: &Config) {
+/// Logs the `ready` line and notifies systemd.
+fn report_ready(addresses: &Addresses, config: &Config) {
     let portals = addresses.portals.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(",");
     let metrics = addresses.metrics.map_or_else(|| "off".to_owned(), |address| address.to_string());
-    let namespaces: usize = applied.subsystems.values().map(|subsystem| subsystem.namespaces.len()).sum();
-    let cluster = addresses.cluster.map_or_else(|| "off".to_owned(), |address| address.to_string());
+    let cluster = addresses.cluster.to_string();
     let cores = config.cores.cpus.len();
-    let subsystems = applied.subsystems.len();
     let version = env!("CARGO_PKG_VERSION");
-    tracing::info!(portals, metrics, cluster, cores, subsystems, namespaces, version, "ready");
+    tracing::info!(portals, metrics, cluster, cores, version, "ready");
     notify::send(NotifyState::Ready);
 }

@@ -3,6 +3,7 @@
 //! The public futures are boxed. An `async fn` is compiled in each crate that polls it, and these contain the whole
 //! generic engine.
 
+use std::error::Error;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use std::time::Instant;
 
 use ashlar_api::RequestMetrics;
 use ashlar_auth::Requirement;
-use ashlar_data_path::storage::Storage;
+use ashlar_data_path::volume_opener::VolumeOpener;
 use ashlar_reactor::{Cores, CoresConfig, CoresHandle, Error as ReactorError};
 use ashlar_target::Target;
 use ashlar_target::inventory::Portal;
@@ -20,13 +21,16 @@ use futures_util::future::LocalBoxFuture;
 
 use crate::cluster::discovery::PORT_IDS;
 use crate::cluster::{Cluster, ClusterError};
-use crate::config::{Config, ConfigError, ConfigSource, PortalSettings};
-use crate::config_apply::ConfigApplier;
+use crate::config::{Config, ConfigSource, PortalSettings};
+use crate::core_monitor::CoreMonitor;
+use crate::health_check::Phase;
 use crate::limits::DRAIN_TIMEOUT;
 use crate::log::LevelHandle;
+use crate::metrics::LastReload;
 use crate::metrics::server::{self, Source as _};
 use crate::notify;
 use crate::observer::Observer;
+use crate::reload::settings_requiring_restart;
 
 /// Error starting or stopping a node.
 #[derive(Debug, thiserror::Error)]
@@ -62,9 +66,10 @@ pub enum NodeError {
 pub struct Node {
     source: ConfigSource,
     cores: Cores,
-    target: Target<Storage>,
-    cluster: Option<Cluster>,
-    applier: ConfigApplier,
+    target: Target<VolumeOpener>,
+    cluster: Cluster,
+    /// The configuration with which the node started.
+    config: Config,
     observer: Arc<Observer>,
     level: LevelHandle,
 }
@@ -76,12 +81,12 @@ pub struct Addresses {
     pub portals: Vec<SocketAddr>,
     /// The metrics endpoint, if enabled.
     pub metrics: Option<SocketAddr>,
-    /// The cluster endpoint, if `[cluster]` is configured.
-    pub cluster: Option<SocketAddr>,
+    /// The endpoint for other nodes and remote API clients.
+    pub cluster: SocketAddr,
 }
 
 impl Node {
-    /// Starts a node. Unusable storage is logged and skipped. `source` is read again on reload, and `missing`
+    /// Starts a node. Unusable devices are logged and skipped. `source` is read again on reload, and `restore`
     /// applies only if the node's state must be restored from its devices.
     ///
     /// # Errors
@@ -110,21 +115,10 @@ impl Node {
         })?;
         let target = Target::start_with(cores.handle(), crate::limits::for_target()).await?;
         let request_metrics = RequestMetrics::default();
-        let cluster = match &config.cluster {
-            None => None,
-            Some(settings) => Some(
-                Cluster::start(
-                    (config, settings),
-                    (cores.handle(), &target),
-                    restore,
-                    request_metrics.clone(),
-                )
-                .await?,
-            ),
-        };
-        let services = cluster.as_ref().map(|cluster| (Arc::clone(&cluster.plane), cluster.handle.clone()));
-        let observer =
-            Arc::new(Observer::new(cores.handle(), cores_started, target.clone(), services, request_metrics));
+        let cluster =
+            Cluster::start(config, cores.handle(), &target, restore, request_metrics.clone()).await?;
+        let core_monitor = CoreMonitor::new(cores.handle(), cores_started);
+        let observer = Arc::new(Observer::new(core_monitor, target.clone(), &cluster, request_metrics));
         let metrics = match config.metrics {
             None => None,
             Some(address) => {
@@ -134,29 +128,19 @@ impl Node {
                 Some(bound)
             }
         };
-        let mut applier = ConfigApplier::new(target.clone(), cores.handle(), config);
-        observer.record_apply(applier.apply(config).await);
-        for (nqn, subsystem) in &config.subsystems {
-            if subsystem.hosts == ashlar_target::inventory::HostAccess::default() {
-                tracing::warn!(subsystem = %nqn, "no host is allowed to connect; set hosts or allow_any_host");
-            }
-        }
-        if let Some(cluster) = &cluster {
-            cluster.wait_until_exported(&target).await;
-        }
+        target.set_dhchap_algorithms(config.dhchap.clone()).await?;
+        cluster.wait_until_exported(&target).await;
         let mut portals = Vec::new();
         for portal in assign_port_ids(config) {
             portals.push(ashlar_data_path::serve_hosts(&target, portal).await?);
         }
-        if let (Some(cluster), Some(settings)) = (&cluster, &config.cluster) {
-            cluster.start_registration(settings, &advertised_addresses(config, &portals));
-        }
-        observer.set_serving();
+        cluster.start_registration(&config.cluster, &advertised_addresses(config, &portals));
+        observer.set_phase(Phase::Serving);
         let watched = Arc::clone(&observer);
         tokio::spawn(notify::run_watchdog(async move || watched.health_error().await.is_none()));
-        let addresses =
-            Addresses { portals, metrics, cluster: cluster.as_ref().map(|cluster| cluster.listen_address) };
-        let node = Self { source: source.clone(), cores, target, cluster, applier, observer, level };
+        let addresses = Addresses { portals, metrics, cluster: cluster.listen_address };
+        let node =
+            Self { source: source.clone(), cores, target, cluster, config: config.clone(), observer, level };
         Ok((node, addresses))
     }
 
@@ -170,35 +154,35 @@ impl Node {
         &self.observer
     }
 
-    /// Returns the currently applied configuration.
-    pub fn applied_config(&self) -> &Config {
-        self.applier.config()
-    }
-
     /// Reloads and applies the configuration file. An invalid file changes nothing.
-    pub fn reload(&mut self) -> LocalBoxFuture<'_, ()> {
+    pub fn reload(&self) -> LocalBoxFuture<'_, ()> {
         Box::pin(self.apply_config_file())
     }
 
-    async fn apply_config_file(&mut self) {
-        let config = match self.source.load() {
-            Ok(config) => config,
-            Err(error) => return self.reject_config(&error),
-        };
-        self.level.set(config.log.level);
-        let outcome = self.applier.apply(&config).await;
-        self.observer.record_reload(outcome);
-        let applied = outcome.applied;
-        let failed = outcome.failed;
-        tracing::info!(applied, failed, "configuration reloaded");
+    async fn apply_config_file(&self) {
+        match self.try_reload().await {
+            Ok(()) => {
+                self.observer.record_reload(LastReload::Applied);
+                tracing::info!("configuration reloaded");
+            }
+            Err(error) => {
+                self.observer.record_reload(LastReload::Failed);
+                for line in error.to_string().lines() {
+                    tracing::error!("configuration rejected: {line}");
+                }
+                tracing::error!("keeping the previous configuration");
+            }
+        }
     }
 
-    fn reject_config(&self, error: &ConfigError) {
-        self.observer.record_rejected_reload();
-        for line in error.to_string().lines() {
-            tracing::error!("configuration rejected: {line}");
+    async fn try_reload(&self) -> Result<(), Box<dyn Error>> {
+        let config = self.source.load()?;
+        self.target.set_dhchap_algorithms(config.dhchap.clone()).await?;
+        self.level.set(config.log.level);
+        for key in settings_requiring_restart(&self.config, &config) {
+            tracing::warn!(key, "configuration change requires a restart");
         }
-        tracing::error!("keeping the previous configuration");
+        Ok(())
     }
 
     /// Disconnects hosts, drains in-flight commands and stops the cores.
@@ -210,14 +194,12 @@ impl Node {
     }
 
     async fn stop_components(self) -> Result<(), NodeError> {
-        self.observer.set_stopping();
-        if let Some(cluster) = &self.cluster {
-            cluster.stop().await;
-        }
+        self.observer.set_phase(Phase::Stopping);
+        self.cluster.stop().await;
         // The switchovers have their own timeouts, which all expire if the other nodes are stopping too.
         let start = Instant::now();
         let drained = tokio::time::timeout(DRAIN_TIMEOUT, self.target.stop()).await;
-        drop((self.applier, self.target, self.observer));
+        drop((self.target, self.observer));
         let cores = self.cores;
         let remaining = DRAIN_TIMEOUT.saturating_sub(start.elapsed());
         let stopped = tokio::task::spawn_blocking(move || cores.stop(remaining)).await;
@@ -242,10 +224,11 @@ fn advertised_addresses(config: &Config, bound: &[SocketAddr]) -> Vec<SocketAddr
 
 /// Returns the IP address that other nodes advertise for a portal, if any.
 fn advertised_ip(config: &Config, settings: &PortalSettings) -> Option<IpAddr> {
-    let ip = settings.advertise.unwrap_or(settings.listen).ip();
-    let cluster = config.cluster.as_ref().map(|cluster| cluster.listen.ip());
-    let ip = cluster.filter(|_| ip.is_unspecified()).unwrap_or(ip);
-    (!settings.discovery_only && !ip.is_unspecified()).then_some(ip)
+    if settings.discovery_only {
+        return None;
+    }
+    let portal_ip = settings.advertise.unwrap_or(settings.listen).ip();
+    [portal_ip, config.cluster.listen.ip()].into_iter().find(|ip| !ip.is_unspecified())
 }
 
 /// Assigns a PORTID to each portal. Advertised portals count up from 1, which matches how other nodes number them. The
@@ -256,7 +239,7 @@ fn assign_port_ids(config: &Config) -> Vec<Portal> {
     let number = |settings: &PortalSettings| {
         let PortalSettings { listen, advertise, discovery_only, require_tls } = *settings;
         let tls = if require_tls { Requirement::Required } else { Requirement::Optional };
-        let is_advertised = config.cluster.is_none() || advertised_ip(config, settings).is_some();
+        let is_advertised = advertised_ip(config, settings).is_some();
         let port_id = if is_advertised { advertised.next() } else { others.next() };
         // The range holds twice the maximum number of portals, so it is never exhausted.
         Portal { listen, advertise, port_id: port_id.unwrap_or(PORT_IDS), discovery_only, tls }

@@ -34,9 +34,6 @@ pub enum RecoverError {
     /// The configuration is unreadable or invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The node is not configured for a cluster.
-    #[error("the configuration has no [cluster] section, so this node is not a control plane member")]
-    NoCluster,
     /// The node is running, or its state directory is unusable.
     #[error("{0}")]
     State(#[from] DirectoryError),
@@ -51,7 +48,7 @@ pub enum RecoverError {
 /// See [`RecoverError`]. Nothing is changed on error.
 pub fn run(args: &RecoverArgs) -> Result<String, RecoverError> {
     let config = args.config.source().load()?;
-    let cluster = config.cluster.as_ref().ok_or(RecoverError::NoCluster)?;
+    let cluster = &config.cluster;
     // The lock prevents the node from starting during recovery.
     let _lock = StateDirectory::lock(&config.state_directory)?;
     let directory = config.state_directory.join(CONTROL_DIRECTORY);

@@ -11,7 +11,7 @@ use ashlar_control::ids::{MemberId, VolumeId};
 use ashlar_control::state::subsystem;
 use ashlar_control::state::{Mechanism, Node, Revision, State, Volume};
 use ashlar_control_server::ControlPlane;
-use ashlar_data_path::storage::Storage;
+use ashlar_data_path::volume_opener::VolumeOpener;
 use ashlar_nvme::ids::Nqn;
 use ashlar_target::Target;
 use ashlar_target::inventory::{Permission, RemoteSubsystem};
@@ -34,7 +34,7 @@ fn port_id_base(member: MemberId) -> u16 {
 }
 
 /// Keeps the discovery log up to date until the task is aborted.
-pub(super) async fn run(plane: Arc<ControlPlane>, target: Target<Storage>, keys: Rc<DiscoveryKeys>) {
+pub(super) async fn run(plane: Arc<ControlPlane>, target: Target<VolumeOpener>, keys: Rc<DiscoveryKeys>) {
     let mut published: Option<DiscoveryView> = None;
     loop {
         // Keeps the last entries if the member has stopped.

@@ -12,15 +12,15 @@ use ashlar_agent::{ConnectedHosts, Export, ReservationClient};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::report::BlackHole;
 use ashlar_control::state::{BlockSize, subsystem};
-use ashlar_data_path::storage::Storage;
+use ashlar_data_path::volume_opener::VolumeOpener;
 use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_nvme::reservation::{Effects, Reservations};
 use ashlar_target::Target;
 use ashlar_target::inventory::{AnaState, LbaSize};
 use ashlar_target::target::{ChangeError, Direction, NewNamespace, NewSubsystem};
 
+use super::identity;
 use super::security::volume_access;
-use crate::config::identity;
 
 /// The only namespace of a volume's subsystem.
 const NSID: Nsid = Nsid(1);
@@ -30,9 +30,9 @@ const MODEL: &str = "Ashlar volume";
 
 /// The volumes exported by this node. Calls for one volume must not overlap.
 pub(super) struct Exports {
-    pub(super) target: Target<Storage>,
+    pub(super) target: Target<VolumeOpener>,
     pub(super) reservations: ReservationClient,
-    pub(super) exported: RefCell<BTreeMap<Nqn, (VolumeId, Storage, Export)>>,
+    pub(super) exported: RefCell<BTreeMap<Nqn, (VolumeId, VolumeOpener, Export)>>,
     /// The key in `exported` of each record.
     pub(super) nqns: RefCell<BTreeMap<VolumeId, Nqn>>,
     /// The last result of [`Exports::connected`], and the connection generation for which it is valid.
@@ -63,7 +63,7 @@ impl Exports {
     pub(super) async fn apply(&self, id: VolumeId, export: &Export) -> Result<(), ChangeError> {
         let nqn = nqn(export.identity)?;
         let current = self.exported.borrow().get(&nqn).cloned();
-        let Some((owner, storage, current)) = current else { return self.create(id, nqn, export).await };
+        let Some((owner, opener, current)) = current else { return self.create(id, nqn, export).await };
         if owner != id {
             return Err(ChangeError::SubsystemExists(nqn));
         }
@@ -72,7 +72,7 @@ impl Exports {
             self.target.set_access(&nqn, hosts, security).await?;
         }
         if current.bytes != export.bytes {
-            storage.set_bytes(export.bytes);
+            opener.set_bytes(export.bytes);
             self.target.resize_namespace(&nqn, NSID, export.bytes >> lba(export.block_size).shift()).await?;
         }
         if current.name != export.name {
@@ -84,7 +84,7 @@ impl Exports {
         if current.is_primary != export.is_primary {
             self.target.set_ana_state(&nqn, NSID, ana_state(export)).await?;
         }
-        self.exported.borrow_mut().insert(nqn, (id, storage, export.clone()));
+        self.exported.borrow_mut().insert(nqn, (id, opener, export.clone()));
         Ok(())
     }
 
@@ -98,8 +98,8 @@ impl Exports {
         let lba = lba(export.block_size);
         let ana_state = ana_state(export);
         let namespace = NewNamespace { nsid: NSID, uuid, nguid, lba, blocks: None, ana_state };
-        let storage = Storage::from_volume(id.0, &export.name, export.bytes, self.reservations.clone());
-        let mut added = self.target.add_namespace(&nqn, namespace, storage.clone()).await;
+        let opener = VolumeOpener::new(id.0, &export.name, export.bytes, self.reservations.clone());
+        let mut added = self.target.add_namespace(&nqn, namespace, opener.clone()).await;
         if added.is_ok() && export.supports_reservations {
             added = self.target.enable_reservations(&nqn, NSID).await;
         }
@@ -108,7 +108,7 @@ impl Exports {
             return Err(error);
         }
         self.nqns.borrow_mut().insert(id, nqn.clone());
-        self.exported.borrow_mut().insert(nqn, (id, storage, export.clone()));
+        self.exported.borrow_mut().insert(nqn, (id, opener, export.clone()));
         // A host may have connected before the subsystem was listed here.
         self.connected.borrow_mut().0 = None;
         Ok(())

@@ -7,12 +7,14 @@
 //! | `volume_labels` | the IDs under which volume records appear in metrics |
 //! | `discovery` | discovery log entries for other nodes' portals |
 //! | `exports` | NVMe subsystems and ANA state of volumes |
+//! | `identity` | serial numbers and NGUIDs of volumes |
 //! | `keyring` | reading the master keys |
 //! | `security` | the target's security policies, from the keys of hosts |
 
 pub(crate) mod discovery;
 mod environment;
 mod exports;
+mod identity;
 mod keyring;
 mod security;
 pub mod status;
@@ -35,7 +37,7 @@ use ashlar_control_server::listener::{Acceptor, accept_loop};
 use ashlar_control_server::{ControlPlane, DynStorage, Settings};
 use ashlar_control_store::RocksStorage;
 use ashlar_data_path::peer_links::PeerConnector;
-use ashlar_data_path::storage::Storage;
+use ashlar_data_path::volume_opener::VolumeOpener;
 use ashlar_reactor::numa::Topology;
 use ashlar_reactor::world::{AnyDevice, MemoryDisk};
 use ashlar_reactor::{CoreId, CoresHandle};
@@ -119,8 +121,8 @@ pub(crate) struct Cluster {
 
 async fn start_engine(
     config: &Config,
-
-    (cores, connector): (&CoresHandle, &PeerConnector),
+    cores: &CoresHandle,
+    connector: &PeerConnector,
     restore: RestoreSettings,
 ) -> Result<Rc<Engine<NodePlatform>>, ClusterError> {
     let directory = StateDirectory::lock(&config.state_directory)?;
@@ -154,12 +156,11 @@ async fn start_engine(
     let buffers = config.cores.buffers;
     let directory = &config.state_directory;
     let platform = NodePlatform::start(cores.clone(), buffers, connector, directory, memory_devices).await?;
-    let replica_wait = config.cluster.as_ref().and_then(|cluster| cluster.replica_wait);
     let settings = EngineSettings {
         pools,
         scrub: config.scrub,
         rebuild_after: config.rebuild_after,
-        replica_wait,
+        replica_wait: config.cluster.replica_wait,
         index_bytes: config.index_bytes,
         restore,
     };
@@ -198,13 +199,15 @@ async fn route_links(cores: CoresHandle, allocator: CoreAllocator, mut links: mp
 impl Cluster {
     /// Starts all services. The control plane member runs only if the node has joined a cluster.
     pub(crate) async fn start(
-        (config, settings): (&Config, &ClusterSettings),
-        (cores, target): (CoresHandle, &Target<Storage>),
+        config: &Config,
+        cores: CoresHandle,
+        target: &Target<VolumeOpener>,
         restore: RestoreSettings,
         request_metrics: RequestMetrics,
     ) -> Result<Self, ClusterError> {
+        let settings = &config.cluster;
         let connector = PeerConnector::new(settings.data);
-        let engine = start_engine(config, (&cores, &connector), restore).await?;
+        let engine = start_engine(config, &cores, &connector, restore).await?;
         let listen_error = |error| ClusterError::Listen(settings.listen, error);
         let listener = TcpListener::bind(settings.listen).await.map_err(listen_error)?;
         let listen_address = listener.local_addr().map_err(listen_error)?;
@@ -212,7 +215,7 @@ impl Cluster {
             directory: config.state_directory.join(CONTROL_DIRECTORY),
             address: settings.advertise.clone().unwrap_or_else(|| listen_address.to_string()),
             seeds: settings.seeds.clone(),
-            name: node_name(Some(settings)),
+            name: node_name(settings),
             node: Some(engine.node()),
             rebuild_after: config.rebuild_after,
             open: open_disk,
@@ -260,7 +263,7 @@ impl Cluster {
 
     /// Waits until the known volumes are exported. If that takes too long, the target has hosts retry connections to
     /// unknown subsystems until it is done (NVME N12).
-    pub(crate) async fn wait_until_exported(&self, target: &Target<Storage>) {
+    pub(crate) async fn wait_until_exported(&self, target: &Target<VolumeOpener>) {
         let agent = Rc::clone(&self.agent);
         let target = target.clone();
         // Local replicas imply pending exports, even if the member failed to start or lost its directory.
@@ -282,7 +285,7 @@ impl Cluster {
 
     /// Starts registering this node and its portals with the control plane.
     pub(crate) fn start_registration(&self, settings: &ClusterSettings, portals: &[SocketAddr]) {
-        let name = node_name(Some(settings));
+        let name = node_name(settings);
         let addresses = portals.iter().map(SocketAddr::to_string).collect();
         self.agent.start_registration(NodeInfo {
             name,
@@ -302,8 +305,8 @@ impl Cluster {
 }
 
 /// Returns the configured node name, else the hostname if it is a valid name, else `node`.
-pub fn node_name(settings: Option<&ClusterSettings>) -> String {
-    if let Some(name) = settings.and_then(|settings| settings.name.as_ref()) {
+pub fn node_name(settings: &ClusterSettings) -> String {
+    if let Some(name) = &settings.name {
         return name.to_string();
     }
     let name = rustix::system::uname().nodename().to_string_lossy().to_lowercase();

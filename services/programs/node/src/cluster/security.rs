@@ -8,7 +8,7 @@ use ashlar_auth::{DhchapKey, DhchapKeys, HostKeys, KeyError, Requirement, Securi
 use ashlar_control::state::{
     ANY_HOST, Admission, Host, KeySet, KeyType, KeyVersion, Mechanism, Registration, Revision, State, Table,
 };
-use ashlar_data_path::storage::Storage;
+use ashlar_data_path::volume_opener::VolumeOpener;
 use ashlar_nvme::ids::Nqn;
 use ashlar_target::Target;
 use ashlar_target::inventory::{HostAccess, Permission};
@@ -72,7 +72,7 @@ pub(super) fn volume_access(export: &Export) -> (HostAccess, Arc<SecurityPolicy>
 /// Gives the discovery controller the keys of all hosts. Call [`Self::update`] before adding discovery log
 /// entries, so that none is visible before the keys that protect it apply.
 pub(super) struct DiscoveryKeys {
-    target: Target<Storage>,
+    target: Target<VolumeOpener>,
     /// Off by default, because nvme-cli passes no DH-HMAC-CHAP secret for the well-known discovery NQN.
     authenticates: bool,
     applied: Mutex<Applied>,
@@ -87,7 +87,7 @@ struct Applied {
 }
 
 impl DiscoveryKeys {
-    pub(super) fn new(target: Target<Storage>, settings: &ClusterSettings) -> Self {
+    pub(super) fn new(target: Target<VolumeOpener>, settings: &ClusterSettings) -> Self {
         Self { target, authenticates: settings.authenticate_discovery, applied: Mutex::default() }
     }
 

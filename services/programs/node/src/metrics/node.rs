@@ -16,7 +16,7 @@ const START: Descriptor = Descriptor::seconds("start_time", "Unix time at which 
 const RELOADS: Descriptor = Descriptor::count("config_reloads", "Configuration reloads, by result.");
 const VALID: Descriptor = Descriptor::count(
     "config_applied",
-    "1 if the most recently loaded configuration was fully applied, otherwise 0.",
+    "1 if the most recently loaded configuration was applied, otherwise 0.",
 );
 
 const CONNECTIONS: Descriptor = Descriptor::count(
@@ -43,9 +43,9 @@ const CALL_LATENCY: Descriptor =
 pub struct NodeCounts {
     /// Unix start time in seconds.
     pub start_s: u64,
-    /// Reloads whose changes were all applied.
+    /// Reloads of a valid configuration.
     pub reloads_applied: u64,
-    /// Reloads that were rejected or only partly applied.
+    /// Reloads that left the previous configuration in effect.
     pub reloads_failed: u64,
     /// Result of the most recent reload.
     pub last_reload: LastReload,
@@ -54,10 +54,9 @@ pub struct NodeCounts {
 /// Result of the most recent configuration load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum LastReload {
-    /// Fully applied.
     #[default]
     Applied,
-    /// Rejected or only partly applied.
+    /// The previous configuration is still in effect.
     Failed,
 }
 

@@ -56,67 +56,24 @@ const THROTTLED: Descriptor =
 const LATENCY: Descriptor =
     Descriptor::seconds("volume_latency", "Host command latency, from arrival to completion.");
 
-/// Metric sources for a volume, or for a namespace backed by memory or a raw device.
-#[derive(Default)]
-struct VolumeSources<'a> {
-    status: Option<&'a VolumeStatus>,
-    namespace: Option<&'a NamespaceMetrics>,
-}
-
-/// Joins volumes with their namespaces by ID. Skips namespaces of volumes whose primary is another node.
-fn sources_by_id<'a>(
-    volumes: &'a [VolumeStatus],
-    target: &'a Metrics,
-) -> BTreeMap<String, VolumeSources<'a>> {
-    let local = volumes
-        .iter()
-        .map(|status| (status.id.clone(), VolumeSources { status: Some(status), namespace: None }));
-    let mut sources: BTreeMap<String, VolumeSources<'_>> = local.collect();
-    for namespace in &target.namespaces {
-        match namespace.volume {
-            None => sources.entry(namespace.uuid.to_string()).or_default().namespace = Some(namespace),
-            // The UUID of the namespace is the volume's identity.
-            Some(_) => {
-                if let Some(sources) = sources.get_mut(&namespace.uuid.to_string()) {
-                    sources.namespace = Some(namespace);
-                }
-            }
-        }
-    }
-    sources
-}
-
 pub(super) fn encode(
     encoder: &mut DescriptorEncoder<'_>,
     volumes: &[VolumeStatus],
     target: &Metrics,
 ) -> Result<(), fmt::Error> {
-    let sources = sources_by_id(volumes, target);
-    encode_names(encoder, &sources)?;
-    let sizes = sources.iter().map(|(id, VolumeSources { status, namespace })| {
-        let provisioned = status.map(|status| status.provisioned_bytes);
-        let bytes = provisioned.or(namespace.map(|namespace| namespace.bytes));
-        (Labels([("volume", id.as_str())]), bytes.unwrap_or(0))
-    });
-    gauges(encoder, &SIZE, sizes)?;
+    let names = volumes.iter().map(|volume| [("volume", volume.id.clone()), ("name", volume.name.clone())]);
+    infos(encoder, &INFO, names)?;
+    gauges(encoder, &SIZE, volumes.iter().map(|volume| (volume_label(volume), volume.provisioned_bytes)))?;
     encode_replicas(encoder, volumes)?;
     encode_blocks(encoder, volumes)?;
-    let served: Vec<_> =
-        sources.iter().filter_map(|(id, sources)| Some((id.as_str(), sources.namespace?))).collect();
+    // The target also has namespaces for volumes whose primary is another node. They have no metrics here.
+    let namespaces: BTreeMap<String, &NamespaceMetrics> =
+        target.namespaces.iter().map(|namespace| (namespace.uuid.to_string(), namespace)).collect();
+    let served: Vec<_> = volumes
+        .iter()
+        .filter_map(|volume| Some((volume.id.as_str(), *namespaces.get(&volume.id)?)))
+        .collect();
     encode_commands(encoder, &served)
-}
-
-fn encode_names(
-    encoder: &mut DescriptorEncoder<'_>,
-    sources: &BTreeMap<String, VolumeSources<'_>>,
-) -> Result<(), fmt::Error> {
-    let names = sources.iter().map(|(id, VolumeSources { status, namespace })| {
-        let namespace_name =
-            || namespace.map(|namespace| format!("{}/{}", namespace.subsystem, namespace.nsid));
-        let name = status.map(|status| status.name.clone()).or_else(namespace_name);
-        [("volume", id.clone()), ("name", name.unwrap_or_default())]
-    });
-    infos(encoder, &INFO, names)
 }
 
 /// Expands each volume into one series per value of a second label.

@@ -4,7 +4,8 @@ use std::fs::File;
 use std::net::TcpListener;
 use std::process::Command;
 
-use crate::process::{SETTINGS, run, subsystem, write};
+use crate::process::{SETTINGS, empty_node, run, write};
+use crate::volumes::temp_dir;
 
 /// Runs the daemon with a configuration and returns its exit code and stderr.
 fn run_with_config(text: &str, arguments: &[&str]) -> (Option<i32>, String) {
@@ -37,13 +38,10 @@ fn check_accepts_a_valid_configuration() {
 #[test]
 fn configuration_errors_name_the_line_key_and_valid_values() {
     let unknown = "FILE:2: cores.cuonts: unknown key; expected one of `cpus`, `count`, `pin`, `spin_us`\n";
-    let size = "FILE:17: subsystem.namespace.backend: missing key `size`, such as \"10 GiB\"\n";
-    for (text, message) in [
-        ("[cores]\ncuonts = 1\n".to_owned(), unknown),
-        (format!("{SETTINGS}{}", subsystem("a", &[(1, "{ kind = \"null\" }")])), size),
-    ] {
+    let range = "FILE:2: scrub.interval_h: -1 is invalid; expected 0 to 8760\n";
+    for (text, message) in [("[cores]\ncuonts = 1\n", unknown), ("[scrub]\ninterval_h = -1\n", range)] {
         for arguments in [&[][..], &["--check"]] {
-            assert_eq!(run_with_config(&text, arguments), (Some(1), message.to_owned()));
+            assert_eq!(run_with_config(text, arguments), (Some(1), message.to_owned()));
         }
     }
 }
@@ -73,8 +71,10 @@ fn unknown_arguments_are_refused() {
 fn bind_errors_name_the_address() {
     let taken = TcpListener::bind("127.0.0.1:0").expect("bind port");
     let address = taken.local_addr().expect("get local address");
-    let metrics = SETTINGS.replacen("127.0.0.1:0", &address.to_string(), 1);
-    let portal = SETTINGS
+    let directory = temp_dir();
+    let config = empty_node(directory.path());
+    let metrics = config.replacen("127.0.0.1:0", &address.to_string(), 1);
+    let portal = config
         .replace("[[portal]]\nlisten = \"127.0.0.1:0\"", &format!("[[portal]]\nlisten = \"{address}\""));
     for (text, message) in [
         (metrics, format!("failed to listen on {address} for metrics: Address already in use")),

@@ -1,35 +1,18 @@
 //! Metrics endpoint, configuration reload, systemd notification and shutdown.
 
-use std::fs::{self, File};
 use std::net::TcpStream;
 use std::os::unix::net::UnixDatagram;
 
+use ashlar_tests::command::wait_until;
 use rustix::process::Signal;
 
-use crate::exposition::value;
-use crate::process::{Daemon, SETTINGS, subsystem, text, write};
-
-const MEMORY: &str = "{ kind = \"memory\", size = \"1 MiB\" }";
-
-fn settings_and(subsystems: &[String]) -> String {
-    format!("{SETTINGS}{}", subsystems.concat())
-}
-
-/// Returns a namespace's size according to the metrics.
-fn size_of(daemon: &Daemon, subsystem: &str, nsid: &str) -> Option<f64> {
-    let page = daemon.metrics();
-    let name = format!("nqn.2026-01.io.x:{subsystem}/{nsid}");
-    let named = page.get("ashlar_volume")?.samples.iter().find(|sample| sample.labels["name"] == name)?;
-    value(&page, "ashlar_volume_size_bytes", &[("volume", &named.labels["volume"])])
-}
-
-fn size(daemon: &Daemon, nsid: &str) -> Option<f64> {
-    size_of(daemon, "a", nsid)
-}
+use crate::process::{Daemon, empty_node, text, write};
+use crate::volumes::temp_dir;
 
 #[test]
 fn metrics_and_health_are_served() {
-    let daemon = Daemon::start(&settings_and(&[subsystem("a", &[(1, MEMORY)])]));
+    let directory = temp_dir();
+    let daemon = Daemon::start(&empty_node(directory.path()));
     let (head, body) = daemon.get("/healthz");
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
     assert_eq!(body, "ok\n");
@@ -37,7 +20,6 @@ fn metrics_and_health_are_served() {
     assert!(head.contains("content-type: application/openmetrics-text; version=1.0.0"), "{head}");
     let (head, _) = daemon.get("/elsewhere");
     assert!(head.starts_with("HTTP/1.1 404"), "{head}");
-    assert_eq!(size(&daemon, "1"), Some(1048576.0));
     assert_eq!(daemon.metric("ashlar_config_applied", &[]), Some(1.0));
     assert!(daemon.metric("ashlar_core_iterations_total", &[("core", "1")]) > Some(0.0));
 }
@@ -45,7 +27,8 @@ fn metrics_and_health_are_served() {
 #[test]
 fn idle_connections_do_not_block_health_checks() {
     const IDLE_CONNECTIONS: usize = 500;
-    let daemon = Daemon::start(SETTINGS);
+    let directory = temp_dir();
+    let daemon = Daemon::start(&empty_node(directory.path()));
     let before = daemon.descriptors();
     let idle: Vec<TcpStream> = (0..IDLE_CONNECTIONS).map(|_| daemon.connect_to_metrics()).collect();
     let (head, _) = daemon.get("/healthz");
@@ -57,7 +40,8 @@ fn idle_connections_do_not_block_health_checks() {
 
 #[test]
 fn counters_are_monotonic() {
-    let daemon = Daemon::start(SETTINGS);
+    let directory = temp_dir();
+    let daemon = Daemon::start(&empty_node(directory.path()));
     let mut before = daemon.metrics();
     for _ in 0..5 {
         let after = daemon.metrics();
@@ -73,7 +57,8 @@ fn counters_are_monotonic() {
 
 #[test]
 fn logged_portals_accept_connections() {
-    let daemon = Daemon::start(&format!("{SETTINGS}[[portal]]\nlisten = \"127.0.0.1:0\"\n"));
+    let directory = temp_dir();
+    let daemon = Daemon::start(&(empty_node(directory.path()) + "[[portal]]\nlisten = \"127.0.0.1:0\"\n"));
     let portals = daemon.portals();
     assert_eq!(portals.len(), 2);
     for portal in portals {
@@ -82,134 +67,72 @@ fn logged_portals_accept_connections() {
 }
 
 #[test]
-fn reload_adds_removes_and_resizes() {
-    let mut daemon = Daemon::start(&settings_and(&[subsystem("a", &[(1, MEMORY), (2, MEMORY)])]));
-    let larger = "{ kind = \"memory\", size = \"3 MiB\" }";
-    let changed =
-        settings_and(&[subsystem("a", &[(1, larger), (3, MEMORY)]), subsystem("b", &[(1, MEMORY)])]);
-    assert_eq!(daemon.reload(&changed), (5, 0));
-    assert_eq!(size(&daemon, "1"), Some(3145728.0));
-    assert_eq!(size(&daemon, "2"), None);
-    assert_eq!(size(&daemon, "3"), Some(1048576.0));
-    assert_eq!(size_of(&daemon, "b", "1"), Some(1048576.0));
-    // Reloading the same file is a no-op; reloading the original reverts the changes.
-    assert_eq!(daemon.reload(&changed), (0, 0));
-    let first = settings_and(&[subsystem("a", &[(1, MEMORY), (2, MEMORY)])]);
-    assert_eq!(daemon.reload(&first), (4, 0));
-    assert_eq!(size(&daemon, "1"), Some(1048576.0));
-    assert_eq!(size(&daemon, "2"), Some(1048576.0));
-    assert_eq!(size_of(&daemon, "b", "1"), None);
-    assert_eq!(daemon.metric("ashlar_config_reloads_total", &[("result", "applied")]), Some(3.0));
+fn reload_changes_the_log_level() {
+    let directory = temp_dir();
+    let config = empty_node(directory.path());
+    let mut daemon = Daemon::start(&config);
+    // At the default level, the change to `[scrub]` would log a warning.
+    let quiet = format!("{config}[log]\nlevel = \"error\"\n[scrub]\nenabled = false\n");
+    write(daemon.directory.path(), &quiet);
+    daemon.signal(Signal::HUP);
+    let reloads = || daemon.metric("ashlar_config_reloads_total", &[("result", "applied")]);
+    wait_until("the configuration is applied", || reloads() == Some(1.0));
+    daemon.reload(&config);
+    let mentions_restart = |line| text(line, "message").contains("requires a restart");
+    assert!(!daemon.seen().iter().any(mentions_restart), "{:#?}", daemon.seen());
     assert!(daemon.stop().success());
 }
 
 #[test]
-fn reload_replaces_the_backend_of_a_namespace() {
-    let mut daemon = Daemon::start(&settings_and(&[subsystem("a", &[(1, MEMORY)])]));
-    let null = "{ kind = \"null\", size = \"2 MiB\" }";
-    assert_eq!(daemon.reload(&settings_and(&[subsystem("a", &[(1, null)])])), (2, 0));
-    assert_eq!(size(&daemon, "1"), Some(2097152.0));
-}
-
-#[test]
 fn invalid_reload_changes_nothing() {
-    let good = settings_and(&[subsystem("a", &[(1, MEMORY)])]);
+    let directory = temp_dir();
+    let good = empty_node(directory.path());
     let mut daemon = Daemon::start(&good);
-    let broken = settings_and(&[subsystem("b", &[(1, "{ kind = \"tape\" }")])]);
-    write(daemon.directory.path(), &broken);
+    write(daemon.directory.path(), &format!("[log]\nlevel = \"error\"\n[scrub]\ninterval_h = -1\n{good}"));
     daemon.signal(Signal::HUP);
     let line = daemon.log_line("configuration rejected");
     let config_path = daemon.directory.path().join("ashlard.toml");
     let expected = format!(
-        "configuration rejected: {}:17: subsystem.namespace.backend.kind: unknown variant `tape`, \
-         expected one of `null`, `memory`, `raw`",
+        "configuration rejected: {}:4: scrub.interval_h: -1 is invalid; expected 0 to 8760",
         config_path.display()
     );
     assert_eq!(text(&line, "message"), expected);
     daemon.log_line("keeping the previous configuration");
-    assert_eq!(size(&daemon, "1"), Some(1048576.0));
     assert_eq!(daemon.metric("ashlar_config_applied", &[]), Some(0.0));
     assert_eq!(daemon.metric("ashlar_config_reloads_total", &[("result", "failed")]), Some(1.0));
-    assert_eq!(daemon.reload(&good), (0, 0));
+    // The valid log level in the rejected file would suppress this line.
+    daemon.signal(Signal::TERM);
+    daemon.log_line("stopping");
+}
+
+#[test]
+fn valid_reload_clears_an_earlier_failure() {
+    let directory = temp_dir();
+    let good = empty_node(directory.path());
+    let mut daemon = Daemon::start(&good);
+    write(daemon.directory.path(), "broken");
+    daemon.signal(Signal::HUP);
+    daemon.log_line("keeping the previous configuration");
+    daemon.reload(&good);
     assert_eq!(daemon.metric("ashlar_config_applied", &[]), Some(1.0));
 }
 
 #[test]
 fn reload_logs_changes_that_require_a_restart() {
-    let mut daemon = Daemon::start(SETTINGS);
-    write(daemon.directory.path(), &SETTINGS.replace("count = 2", "count = 1"));
+    let directory = temp_dir();
+    let config = empty_node(directory.path());
+    let mut daemon = Daemon::start(&config);
+    write(daemon.directory.path(), &config.replace("count = 2", "count = 1"));
     daemon.signal(Signal::HUP);
     let line = daemon.log_line("configuration change requires a restart");
     assert_eq!(text(&line, "key"), "cores and buffers");
 }
 
 #[test]
-fn backing_files_are_created_and_extended() {
-    let directory = tempfile::tempdir().expect("create directory");
-    let path = directory.path().join("disk");
-    let raw = |size: &str| {
-        let path = path.display();
-        let backend = format!(
-            "{{ kind = \"raw\", path = \"{path}\", size = \"{size}\", create = true, page_cache = true }}"
-        );
-        settings_and(&[subsystem("a", &[(1, &backend)])])
-    };
-    let mut daemon = Daemon::start(&raw("1 MiB"));
-    assert_eq!(fs::metadata(&path).expect("stat file").len(), 1 << 20);
-    assert_eq!(daemon.reload(&raw("2 MiB")), (1, 0));
-    assert_eq!(fs::metadata(&path).expect("stat file").len(), 2 << 20);
-    assert_eq!(size(&daemon, "1"), Some(2097152.0));
-    assert!(daemon.stop().success());
-}
-
-#[test]
-fn file_that_grew_is_seen_on_reload() {
-    let directory = tempfile::tempdir().expect("create directory");
-    let path = directory.path().join("disk");
-    let file = File::create(&path).expect("create file");
-    file.set_len(1 << 20).expect("resize file");
-    let backend = format!("{{ kind = \"raw\", path = \"{}\", page_cache = true }}", path.display());
-    let config = settings_and(&[subsystem("a", &[(1, &backend)])]);
-    let mut daemon = Daemon::start(&config);
-    assert_eq!(size(&daemon, "1"), Some(1048576.0));
-    assert_eq!(daemon.reload(&config), (0, 0));
-    file.set_len(2 << 20).expect("resize file");
-    assert_eq!(daemon.reload(&config), (1, 0));
-    assert_eq!(size(&daemon, "1"), Some(2097152.0));
-}
-
-#[test]
-fn disk_can_move_to_another_nsid_in_one_reload() {
-    let directory = tempfile::tempdir().expect("create directory");
-    let path = directory.path().join("disk");
-    fs::write(&path, vec![0; 8192]).expect("write file");
-    let backend = format!("{{ kind = \"raw\", path = \"{}\", page_cache = true }}", path.display());
-    let mut daemon = Daemon::start(&settings_and(&[subsystem("a", &[(2, &backend)])]));
-    let moved = settings_and(&[subsystem("a", &[(1, &backend)])]);
-    assert_eq!(daemon.reload(&moved), (2, 0));
-    assert_eq!((size(&daemon, "1"), size(&daemon, "2")), (Some(8192.0), None));
-}
-
-#[test]
-fn unusable_backend_is_skipped_and_retried_on_reload() {
-    let directory = tempfile::tempdir().expect("create directory");
-    let path = directory.path().join("disk");
-    let backend = format!("{{ kind = \"raw\", path = \"{}\", page_cache = true }}", path.display());
-    let config = settings_and(&[subsystem("a", &[(1, &backend), (2, MEMORY)])]);
-    let mut daemon = Daemon::start(&config);
-    assert_eq!((size(&daemon, "1"), size(&daemon, "2")), (None, Some(1048576.0)));
-    assert_eq!(daemon.metric("ashlar_config_applied", &[]), Some(0.0));
-    assert_eq!(daemon.reload(&config), (0, 1));
-    fs::write(&path, vec![0; 8192]).expect("write file");
-    assert_eq!(daemon.reload(&config), (1, 0));
-    assert_eq!(size(&daemon, "1"), Some(8192.0));
-    assert_eq!(daemon.metric("ashlar_config_applied", &[]), Some(1.0));
-}
-
-#[test]
 fn sigterm_and_sigint_exit_cleanly() {
     for signal in [Signal::TERM, Signal::INT] {
-        let mut daemon = Daemon::start(&settings_and(&[subsystem("a", &[(1, MEMORY)])]));
+        let directory = temp_dir();
+        let mut daemon = Daemon::start(&empty_node(directory.path()));
         let connection = TcpStream::connect(daemon.portals()[0]).expect("connect");
         daemon.signal(signal);
         assert_eq!(daemon.wait_for_exit().code(), Some(0));
@@ -222,7 +145,7 @@ fn systemd_is_notified_of_ready_and_stopping() {
     let directory = tempfile::tempdir().expect("create directory");
     let path = directory.path().join("notify");
     let supervisor = UnixDatagram::bind(&path).expect("bind socket");
-    let mut daemon = Daemon::start_with(SETTINGS, &[("NOTIFY_SOCKET", &path)]);
+    let mut daemon = Daemon::start_with(&empty_node(directory.path()), &[("NOTIFY_SOCKET", &path)]);
     assert!(daemon.stop().success());
     let mut message = [0; 64];
     let mut next = || {
@@ -238,7 +161,7 @@ fn healthy_daemon_pings_the_watchdog() {
     let path = directory.path().join("notify");
     let systemd = UnixDatagram::bind(&path).expect("bind socket");
     let environment = [("NOTIFY_SOCKET", path.as_path()), ("WATCHDOG_USEC", "2000000".as_ref())];
-    let _daemon = Daemon::start_with(SETTINGS, &environment);
+    let _daemon = Daemon::start_with(&empty_node(directory.path()), &environment);
     let mut messages = [(); 2].map(|()| {
         let mut message = [0; 64];
         let len = systemd.recv(&mut message).expect("receive notification");

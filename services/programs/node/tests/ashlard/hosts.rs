@@ -1,28 +1,32 @@
-//! Reloads, shutdown and metrics with a connected host.
+//! Resizes, revocation, shutdown and metrics with a connected host.
 
 use std::net::SocketAddr;
 use std::sync::mpsc;
 
 use ashlar_initiator::{Controller, Fua, HostConfig, IoQueue, Payload};
 use ashlar_nvme::event::AsyncEvent;
-use ashlar_nvme::ids::{HostId, Lba, Nqn, Nsid, Qid};
+use ashlar_nvme::ids::{HostId, Lba, Nqn, Qid};
+use ashlar_proto::v1::Volume;
 use ashlar_reactor::IoBuf;
 
+use crate::exposition::value;
 use crate::host_core::HostCore;
-use crate::process::{Daemon, SETTINGS, subsystem, text};
+use crate::process::text;
+use crate::replication::{eventually, update};
+use crate::single_node::SingleNode;
+use crate::volume_deletion::delete;
+use crate::volumes::{NSID, nqn};
 
 const HOST: &str = "nqn.2014-08.org.nvmexpress:uuid:47c4e13d-648a-4739-83f5-b6323569d949";
-const SUBSYSTEM: &str = "nqn.2026-01.io.x:a";
-const NSID: Nsid = Nsid(1);
 
-fn nqn(text: &str) -> Nqn {
-    Nqn::parse(text).expect("valid NQN")
+fn host_config() -> HostConfig {
+    HostConfig::new(nqn(HOST), HostId([6; 16]))
 }
 
 /// Connects as the host, with one I/O queue.
-async fn connect(portal: SocketAddr) -> (Controller, IoQueue) {
-    let config = HostConfig::new(nqn(HOST), HostId([7; 16]));
-    let controller = Controller::connect(portal, &nqn(SUBSYSTEM), &config).await.expect("connect controller");
+async fn connect(portal: SocketAddr, subsystem: &Nqn) -> (Controller, IoQueue) {
+    let controller =
+        Controller::connect(portal, subsystem, &host_config()).await.expect("connect controller");
     let queue = IoQueue::connect(&controller.connector(), Qid(1)).await.expect("connect I/O queue");
     (controller, queue)
 }
@@ -33,19 +37,15 @@ async fn disconnect(controller: Controller, queue: IoQueue) {
     controller.shut_down().await.expect("shut down controller");
 }
 
-fn memory(size: &str) -> String {
-    let backend = format!("{{ kind = \"memory\", size = \"{size}\" }}");
-    format!("{SETTINGS}{}", subsystem("a", &[(1, &backend)]))
-}
-
 #[test]
 fn connected_host_sees_the_new_size_and_its_data() {
-    let mut daemon = Daemon::start(&memory("1 MiB"));
-    let portal = daemon.portals()[0];
+    let mut node = SingleNode::in_memory(4096);
+    let portal = node.daemon().portals()[0];
+    let subsystem = nqn(&node.subsystem);
     let core = HostCore::start();
     let (connected, is_connected) = mpsc::channel();
     let host = core.run(move || async move {
-        let (controller, queue) = connect(portal).await;
+        let (controller, queue) = connect(portal, &subsystem).await;
         let block = [0x5A; 4096];
         queue.write(NSID, Lba(9), 1, Payload::copy_of(&block), Fua::No).await.expect("write");
         let before = controller.namespace(NSID).await.expect("identify namespace").blocks;
@@ -60,50 +60,56 @@ fn connected_host_sees_the_new_size_and_its_data() {
         (before, event, after, read_right)
     });
     is_connected.recv().expect("the host connects");
-    assert_eq!(daemon.reload(&memory("2 MiB")), (1, 0));
+    node.resize(400 << 20).expect("resize volume");
     let seen = host.wait();
-    assert_eq!(seen, (256, Some(AsyncEvent::NamespaceAttributeChanged), 512, true));
+    assert_eq!(seen, (51_200, Some(AsyncEvent::NamespaceAttributeChanged), 102_400, true));
     core.stop();
-    assert!(daemon.stop().success());
+    node.stop();
 }
 
 #[test]
 fn revoked_host_is_disconnected() {
-    let only =
-        |host: &str| memory("1 MiB").replace("allow_any_host = true", &format!("hosts = [\"{host}\"]"));
-    let mut daemon = Daemon::start(&only(HOST));
-    let portal = daemon.portals()[0];
+    let mut node = SingleNode::in_memory(4096);
+    let only = |host: &str| Volume { host_nqns: vec![host.to_owned()], ..Volume::default() };
+    for field in ["host_nqns", "allow_any_host"] {
+        update(&node.member, only(HOST), field).expect("update volume");
+    }
+    let portal = node.daemon().portals()[0];
+    let subsystem = nqn(&node.subsystem);
     let core = HostCore::start();
     let (connected, is_connected) = mpsc::channel();
     let host = core.run(move || async move {
-        let (controller, queue) = connect(portal).await;
+        let (controller, queue) = connect(portal, &subsystem).await;
         connected.send(()).expect("signal test thread");
         controller.lost().await;
         queue.lost().await;
-        let config = HostConfig::new(nqn(HOST), HostId([7; 16]));
-        Controller::connect(portal, &nqn(SUBSYSTEM), &config).await.is_err()
+        Controller::connect(portal, &subsystem, &host_config()).await.is_err()
     });
     is_connected.recv().expect("the host connects");
-    assert_eq!(daemon.reload(&only("nqn.2026-01.io.x:other")), (1, 0));
+    update(&node.member, only("nqn.2026-01.io.x:other"), "host_nqns").expect("update volume");
     assert!(host.wait(), "the host must not be able to reconnect");
     // Host NQNs grant access, so logs redact them.
     let redacted = "nqn.2014-08.org.nvmexpress:uuid:47c4e13d…";
-    let line = daemon.log_line_ever("host connect rejected");
+    let line = node.daemon().log_line("host connect rejected");
     let fields = ["host", "subsystem", "reason"].map(|field| text(&line, field));
-    assert_eq!(fields, [redacted, SUBSYSTEM, "Connect Invalid Host"]);
-    assert_eq!(text(&daemon.log_line_ever("host connected"), "host"), redacted);
+    assert_eq!(fields, [redacted, &node.subsystem, "Connect Invalid Host"]);
+    let is_connect = |line| text(line, "message") == "host connected" && text(line, "host") == redacted;
+    assert!(node.daemon().seen().iter().any(is_connect));
     core.stop();
 }
 
 #[test]
 fn operations_bytes_and_errors_are_counted() {
-    let mut daemon = Daemon::start(&memory("1 MiB"));
-    let portal = daemon.portals()[0];
+    let mut node = SingleNode::in_memory(4096);
+    let portal = node.daemon().portals()[0];
+    let subsystem = nqn(&node.subsystem);
     let core = HostCore::start();
+    // The fixture has already read from the volume.
+    let before = node.daemon().metrics();
     let (done, is_done) = mpsc::channel();
     let (checked, metrics_checked) = async_flag();
     let host = core.run(move || async move {
-        let (controller, queue) = connect(portal).await;
+        let (controller, queue) = connect(portal, &subsystem).await;
         for lba in 0..3 {
             queue.write(NSID, Lba(lba), 1, Payload::copy_of(&[1; 4096]), Fua::No).await.expect("write");
         }
@@ -116,6 +122,7 @@ fn operations_bytes_and_errors_are_counted() {
         disconnect(controller, queue).await;
     });
     is_done.recv().expect("the host completes its I/O");
+    let daemon = &*node.daemon();
     for (name, labels, expected) in [
         ("ashlar_volume_operations_total", vec![("operation", "write")], 3.0),
         ("ashlar_volume_operations_total", vec![("operation", "flush")], 1.0),
@@ -123,12 +130,15 @@ fn operations_bytes_and_errors_are_counted() {
         ("ashlar_volume_data_bytes_total", vec![("operation", "read")], 8192.0),
         ("ashlar_volume_latency_seconds_count", vec![("operation", "read")], 1.0),
         ("ashlar_volume_errors_total", vec![], 1.0),
-        ("ashlar_volume_commands", vec![], 0.0),
         ("ashlar_command_errors_total", vec![("status", "Compare Failure")], 1.0),
-        ("ashlar_controllers", vec![], 1.0),
-        ("ashlar_connections", vec![], 2.0),
     ] {
-        assert_eq!(daemon.metric(name, &labels), Some(expected), "{name} {labels:?}");
+        let initial = value(&before, name, &labels).unwrap_or(0.0);
+        assert_eq!(daemon.metric(name, &labels), Some(initial + expected), "{name} {labels:?}");
+    }
+    for (name, expected) in
+        [("ashlar_volume_commands", 0.0), ("ashlar_controllers", 1.0), ("ashlar_connections", 2.0)]
+    {
+        eventually(name, || daemon.metric(name, &[]), |gauge| *gauge == Some(expected));
     }
     let queues = |core| daemon.metric("ashlar_core_queues", &[("core", core), ("kind", "io")]);
     assert_eq!(queues("0").zip(queues("1")).map(|(one, other)| one + other), Some(1.0));
@@ -136,25 +146,31 @@ fn operations_bytes_and_errors_are_counted() {
     host.wait();
     core.stop();
     // Per-volume series disappear with the volume, but node-wide counters keep their values.
-    daemon.reload(SETTINGS);
-    assert_eq!(daemon.metric("ashlar_volume_errors_total", &[]), None);
+    delete(&node.member, "db").expect("delete volume");
+    let daemon = &*node.daemon();
+    eventually(
+        "the volume has no metrics",
+        || daemon.metric("ashlar_volume_errors_total", &[]),
+        Option::is_none,
+    );
     assert_eq!(daemon.metric("ashlar_command_errors_total", &[("status", "Compare Failure")]), Some(1.0));
 }
 
 #[test]
 fn daemon_exits_cleanly_with_a_connected_host() {
-    let mut daemon = Daemon::start(&memory("1 MiB"));
-    let portal = daemon.portals()[0];
+    let mut node = SingleNode::in_memory(4096);
+    let portal = node.daemon().portals()[0];
+    let subsystem = nqn(&node.subsystem);
     let core = HostCore::start();
     let (connected, is_connected) = mpsc::channel();
     let host = core.run(move || async move {
-        let (controller, queue) = connect(portal).await;
+        let (controller, queue) = connect(portal, &subsystem).await;
         connected.send(()).expect("signal test thread");
         controller.lost().await;
         queue.lost().await;
     });
     is_connected.recv().expect("the host connects");
-    assert_eq!(daemon.stop().code(), Some(0));
+    assert_eq!(node.daemon().stop().code(), Some(0));
     host.wait();
     core.stop();
 }

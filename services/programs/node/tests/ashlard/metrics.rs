@@ -137,8 +137,7 @@ fn volume_metrics_are_exported_only_by_the_primary() {
         .flat_map(|family| &family.samples)
         .filter_map(|sample| Some(sample.labels.get("volume")?.as_str()))
         .collect();
-    let in_memory = Uuid::from_u128(7).to_string();
-    assert_eq!(ids, BTreeSet::from([id.as_str(), in_memory.as_str()]));
+    assert_eq!(ids, BTreeSet::from([id.as_str()]));
 }
 
 #[test]
@@ -168,7 +167,7 @@ fn thousand_volumes_stay_within_series_and_size_limits() {
         let lost_bytes = if number % 10 == 0 { 4096 } else { 0 };
         volumes.push(VolumeStatus { id: id.to_string(), name, lost_bytes, ..volume() });
         let counts = busy();
-        namespaces.push(NamespaceMetrics { counts, ..namespace(number + 1, Some(id)) });
+        namespaces.push(NamespaceMetrics { counts, ..namespace(id) });
     }
     let target = Metrics { namespaces, ..Metrics::default() };
     let exemplar = Exemplar { trace: u128::MAX, latency: Duration::from_micros(90), ended: UNIX_EPOCH };

@@ -21,13 +21,12 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const SETTINGS: &str = "[cores]\ncount = 2\npin = false\n[buffers]\nblocks = 64\ncapsules = 32\n\
     slices = 16\n[metrics]\nlisten = \"127.0.0.1:0\"\n[[portal]]\nlisten = \"127.0.0.1:0\"\n";
 
-/// Returns the configuration of a subsystem that allows any host, given (NSID, backend) pairs.
-pub(crate) fn subsystem(name: &str, namespaces: &[(u32, &str)]) -> String {
-    let mut text = format!("[[subsystem]]\nnqn = \"nqn.2026-01.io.x:{name}\"\nallow_any_host = true\n");
-    for (nsid, backend) in namespaces {
-        text += &format!("[[subsystem.namespace]]\nnsid = {nsid}\nbackend = {backend}\n");
-    }
-    text
+/// Returns [`SETTINGS`] for a node without devices that keeps its state in `directory`.
+pub(crate) fn empty_node(directory: &Path) -> String {
+    format!(
+        "{SETTINGS}[state]\ndirectory = {:?}\n[cluster]\nlisten = \"127.0.0.1:0\"\n",
+        directory.join("state")
+    )
 }
 
 /// Runs `ashlard` to completion.
@@ -167,13 +166,11 @@ impl Daemon {
         kill_process(pid, signal).expect("send signal");
     }
 
-    /// Reloads with a new configuration and returns the numbers of applied and failed changes.
-    pub(crate) fn reload(&mut self, text: &str) -> (u64, u64) {
+    /// Replaces the configuration, and waits until the daemon has applied it.
+    pub(crate) fn reload(&mut self, text: &str) {
         write(self.directory.path(), text);
         self.signal(Signal::HUP);
-        let line = self.log_line("configuration reloaded");
-        let number = |key| line.get(key).and_then(Value::as_u64).expect("field is a number");
-        (number("applied"), number("failed"))
+        self.log_line("configuration reloaded");
     }
 
     /// Waits for the process to exit.

@@ -139,18 +139,11 @@ fn device() -> DeviceStatus {
     }
 }
 
-/// Returns the metrics of a namespace, optionally backed by a volume.
-pub(crate) fn namespace(nsid: u32, volume: Option<Uuid>) -> NamespaceMetrics {
+/// Returns the metrics of the namespace of a volume.
+pub(crate) fn namespace(volume: Uuid) -> NamespaceMetrics {
     let mut sum = counts(1);
     sum += &counts(10);
-    NamespaceMetrics {
-        subsystem: nqn(),
-        nsid: Nsid(nsid),
-        uuid: volume.unwrap_or(Uuid::from_u128(u128::from(nsid))),
-        bytes: 1 << 20,
-        volume,
-        counts: sum,
-    }
+    NamespaceMetrics { subsystem: nqn(), nsid: Nsid(1), uuid: volume, bytes: 1 << 20, counts: sum }
 }
 
 pub(crate) const SNAPSHOTS: SnapshotSummary =
@@ -225,12 +218,8 @@ pub(crate) fn snapshot() -> Snapshot {
         calls: RequestCounts { calls: [(("VolumeService/CreateVolume", "OK"), 3)].into(), latency },
         cores: vec![CoreSnapshot { counters: core, busy_ns: 500_000_000 }, CoreSnapshot::default()],
         target: Metrics {
-            // A memory namespace, the local volume, and a volume whose primary is another node.
-            namespaces: vec![
-                namespace(7, None),
-                namespace(8, Some(VOLUME)),
-                namespace(9, Some(Uuid::from_u128(4))),
-            ],
+            // The local volume, and a volume whose primary is another node.
+            namespaces: vec![namespace(VOLUME), namespace(Uuid::from_u128(4))],
             cores: vec![
                 CoreMetrics { queues: CoreQueues { io: 4, admin: 1 }, counts: counts(1) },
                 CoreMetrics { queues: CoreQueues { io: 3, admin: 2 }, counts: counts(10) },

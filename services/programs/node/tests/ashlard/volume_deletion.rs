@@ -17,7 +17,7 @@ use crate::volumes::temp_dir;
 /// Number of volumes that are deleted right after creation.
 const SHORT_LIVED: u32 = 16;
 
-fn delete(member: &Member, name: &str) -> Result<(), Status> {
+pub(crate) fn delete(member: &Member, name: &str) -> Result<(), Status> {
     // Without `force`, the request fails if a primary that is busy opening volumes takes a second to list its hosts.
     let request = DeleteVolumeRequest { name: format!("volumes/{name}"), force: true };
     api(&member.dir, async |channel| VolumeServiceClient::new(channel).delete_volume(request).await.map(drop))

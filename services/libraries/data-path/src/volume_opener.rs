@@ -1,0 +1,54 @@
+//! The NVMe-oF target's handle on a volume, from which each core opens its [`VolumeBackend`].
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use ashlar_agent::ReservationClient;
+use ashlar_reactor::CoreId;
+use ashlar_target::backend::{BackendError, BackendInfo, Deallocated, OpenBackend};
+use uuid::Uuid;
+
+use crate::volume_backend::VolumeBackend;
+
+/// An exported volume. Clones share its size.
+#[derive(Debug, Clone)]
+pub struct VolumeOpener {
+    id: Uuid,
+    name: Arc<str>,
+    bytes: Arc<AtomicU64>,
+    reservations: ReservationClient,
+}
+
+impl VolumeOpener {
+    pub fn new(id: Uuid, name: &str, bytes: u64, reservations: ReservationClient) -> Self {
+        Self { id, name: name.into(), bytes: Arc::new(bytes.into()), reservations }
+    }
+
+    /// Records a resize. Call this before resizing the namespace, which must fit in the volume.
+    pub fn set_bytes(&self, bytes: u64) {
+        self.bytes.store(bytes, Ordering::Release);
+    }
+}
+
+impl OpenBackend for VolumeOpener {
+    type Backend = VolumeBackend;
+
+    fn info(&self) -> BackendInfo {
+        BackendInfo {
+            bytes: self.bytes.load(Ordering::Acquire),
+            // The shard handles sub-block writes by read-modify-write.
+            access_bytes: 512,
+            // Replicas can move to devices with a volatile write cache at any time.
+            volatile_cache: true,
+            deallocated: Deallocated::Zeroes,
+        }
+    }
+
+    fn name(&self) -> Option<&str> {
+        Some(&self.name)
+    }
+
+    async fn open(&self, _: CoreId) -> Result<VolumeBackend, BackendError> {
+        VolumeBackend::open(self.id, self.reservations.clone())
+    }
+}
