@@ -11,32 +11,15 @@ use ashlar_nvme::ids::Nguid;
 use ashlar_nvme::{HostId, Lba, Nqn, Nsid, Status};
 use ashlar_reactor::{CoreId, Cores, CoresConfig, CoresHandle, sleep, spawn_join, timeout};
 use ashlar_target::Target;
-use ashlar_target::backend::{BackendError, BackendInfo, OpenBackend};
-use ashlar_target::backends::{AnyBackend, AnyOpener, BackendSource};
 use ashlar_target::inventory::{AnaState, HostAccess, LbaSize, Portal};
 use ashlar_target::target::{NewNamespace, NewSubsystem};
+use ashlar_test_backends::Memory;
 use uuid::Uuid;
 
 const NSID: Nsid = Nsid(1);
 const BLOCK: usize = 4096;
 /// Upper bound that only a hang exceeds.
 const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// A backend exported by several targets.
-#[derive(Clone)]
-struct SharedBackend(Arc<AnyOpener>);
-
-impl OpenBackend for SharedBackend {
-    type Backend = AnyBackend;
-
-    fn info(&self) -> BackendInfo {
-        self.0.info()
-    }
-
-    async fn open(&self, core: CoreId) -> Result<AnyBackend, BackendError> {
-        self.0.open(core).await
-    }
-}
 
 fn subsystem() -> Nqn {
     Nqn::parse("nqn.2014-08.org.example:paths").expect("parse NQN")
@@ -51,20 +34,14 @@ fn config() -> HostConfig {
 /// One of the targets.
 #[derive(Clone)]
 struct TargetFixture {
-    target: Target<SharedBackend>,
+    target: Target<Memory>,
     address: SocketAddr,
-    backend: SharedBackend,
+    backend: Memory,
 }
 
 impl TargetFixture {
     /// Starts target `number` with a namespace whose identifiers are derived from `id`.
-    async fn start(
-        cores: CoresHandle,
-        number: u16,
-        id: u8,
-        backend: SharedBackend,
-        ana_state: AnaState,
-    ) -> Self {
+    async fn start(cores: CoresHandle, number: u16, id: u8, backend: Memory, ana_state: AnaState) -> Self {
         let target = Target::start(cores).await.expect("start target");
         target.set_controller_ids(&(number * 1000..number * 1000 + 1000));
         let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
@@ -117,11 +94,7 @@ where
     let cores = Cores::start(&CoresConfig::unpinned(1)).expect("start cores");
     let handle = cores.handle();
     let serve = move || async move {
-        let source = BackendSource::Memory { bytes: 64 << 20, memory_max: None };
-        let opener = AnyOpener::prepare(source.claim().expect("create memory backend"), 1)
-            .await
-            .expect("prepare backend");
-        let backend = SharedBackend(Arc::new(opener));
+        let backend = Memory::new(64 << 20);
         let first = TargetFixture::start(handle.clone(), 1, 1, backend.clone(), AnaState::Optimized).await;
         [first, TargetFixture::start(handle, 2, second, backend, AnaState::Inaccessible).await]
     };

@@ -22,9 +22,9 @@ use ashlar_nvme::pdu::DigestUse;
 use ashlar_nvme::{CommandId, HostId, Lba, Nqn, Nsid, Qid, Status};
 use ashlar_reactor::{CoreId, Cores, CoresConfig, IoBuf, spawn_join, timeout};
 use ashlar_target::Target;
-use ashlar_target::backends::{AnyOpener, BackendSource};
 use ashlar_target::inventory::{AnaState, HostAccess, LbaSize, Portal};
 use ashlar_target::target::{NewNamespace, NewSubsystem};
+use ashlar_test_backends::Memory;
 use uuid::Uuid;
 
 const NSID: Nsid = Nsid(1);
@@ -53,15 +53,10 @@ fn namespace(nsid: u32) -> NewNamespace {
     }
 }
 
-async fn memory(bytes: u64) -> AnyOpener {
-    let source = BackendSource::Memory { bytes, memory_max: None };
-    AnyOpener::prepare(source.claim().expect("create memory backend"), 1).await.expect("prepare backend")
-}
-
 /// A running target with one namespace of 64 MiB of memory.
 struct TargetFixture {
     cores: Cores,
-    target: Arc<Target<AnyOpener>>,
+    target: Arc<Target<Memory>>,
     address: SocketAddr,
 }
 
@@ -84,7 +79,7 @@ impl TargetFixture {
                 })
                 .await
                 .expect("add subsystem");
-            let opener = memory(BLOCKS * BLOCK as u64).await;
+            let opener = Memory::new(BLOCKS * BLOCK as u64);
             target.add_namespace(&subsystem(), namespace(1), opener).await.expect("add namespace");
             let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
             let portal = Portal {
@@ -104,7 +99,7 @@ impl TargetFixture {
     /// Runs `host` on its own core, then stops both sides and checks for leaks.
     fn with_host<F, Fut>(self, host: F)
     where
-        F: FnOnce(SocketAddr, Arc<Target<AnyOpener>>) -> Fut + Send + 'static,
+        F: FnOnce(SocketAddr, Arc<Target<Memory>>) -> Fut + Send + 'static,
         Fut: Future<Output = ()> + 'static,
     {
         let cores = Cores::start(&CoresConfig::unpinned(1)).expect("start cores");
@@ -266,7 +261,7 @@ fn added_namespace_is_announced_by_an_event() {
             // The request is outstanding before anything changes, and is kept when its future is dropped.
             let early = timeout(Duration::from_millis(20), controller.next_event()).await;
             assert!(!matches!(early, Ok(Ok(_))), "nothing has happened yet");
-            let opener = memory(1 << 20).await;
+            let opener = Memory::new(1 << 20);
             target.add_namespace(&subsystem(), namespace(2), opener).await.expect("add namespace");
             let event = controller.next_event().await;
             let list = controller.active_namespaces().await;

@@ -6,7 +6,6 @@
 //! | [`inventory`] | immutable description of subsystems, portals and host access | any thread |
 //! | [`controller`] | controller state machine and admin commands; no sockets | owner core |
 //! | [`io`] | execution of I/O commands against a backend | data core |
-//! | [`backends`] | built-in backends: null, memory, raw | data core |
 //! | [`target`] | startup, reconfiguration, metrics, shutdown; per-core state | control threads, data cores |
 //! | `transport` | connections: PDUs, queues, queue placement | data core |
 //! | `cancel` | cancellation of commands that wait inside a backend | any thread |
@@ -14,7 +13,6 @@
 //! | [`limits`] | size limits and timeouts | |
 
 pub mod backend;
-pub mod backends;
 mod cancel;
 pub mod controller;
 pub mod inventory;

@@ -4,17 +4,17 @@ use crate::fixture::wire::{Sgl, read, rw};
 use crate::fixture::{Digests, Host, TIMEOUT};
 use ashlar_reactor::allocations::{self, CountingAllocator};
 use ashlar_reactor::{CoreId, Cores, CoresConfig};
-use ashlar_target::backends::memory::MemoryOpener;
+use ashlar_test_backends::Memory;
 
 #[global_allocator]
 static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 #[test]
-fn local_and_cross_core_commands_do_not_allocate() {
+fn reads_and_writes_do_not_allocate() {
     const LARGE: usize = 128 * 1024;
     let cores = Cores::start(&CoresConfig::unpinned(2)).expect("start cores");
     let (target, address) =
-        crate::fixture::start_target(&cores, crate::fixture::limits(), MemoryOpener::new(2 << 20, None, 2));
+        crate::fixture::start_target(&cores, crate::fixture::limits(), Memory::new(2 << 20));
     let host = Host::new(address, Digests::OFF);
     let mut io = host.io(1, 31, 0);
     let handle = cores.handle();
@@ -22,7 +22,6 @@ fn local_and_cross_core_commands_do_not_allocate() {
     let total = || handle.ids().map(count).sum::<u64>();
     let mut allocations_in_round = || {
         let before = total();
-        // Each core owns one MiB.
         for lba in [0, 2048].repeat(8) {
             assert_eq!(io.command(&rw(1, 1, lba, 8, Sgl::Capsule(4096)), &[1; 4096]).status(), 0);
             io.send(&io.capsule(&rw(1, 2, lba, 256, Sgl::Transport(LARGE as u32)), &[]));

@@ -8,10 +8,10 @@ use ashlar_auth::{Requirement, SecurityPolicy};
 use ashlar_nvme::ids::{Nguid, Nqn, Nsid};
 use ashlar_reactor::{BufferCounts, CoreId, Cores, CoresConfig, next_iteration};
 use ashlar_target::Target;
-use ashlar_target::backends::memory::MemoryOpener;
 use ashlar_target::inventory::{AnaState, HostAccess, LbaSize, Portal};
 use ashlar_target::limits::Limits;
 use ashlar_target::target::{NewNamespace, NewSubsystem};
+use ashlar_test_backends::Memory;
 use uuid::Uuid;
 
 use crate::input::{Input, overwrite};
@@ -41,7 +41,7 @@ const DATA_DIGEST: u8 = 2;
 /// A target on one data core.
 pub(crate) struct Server {
     cores: Cores,
-    pub(crate) target: Target<MemoryOpener>,
+    pub(crate) target: Target<Memory>,
     address: SocketAddr,
 }
 
@@ -75,7 +75,7 @@ impl Server {
                 let nguid = Nguid([id; 16]);
                 let new =
                     NewNamespace { nsid, uuid, nguid, lba, blocks: None, ana_state: AnaState::Optimized };
-                let opener = MemoryOpener::new(NAMESPACE_BYTES, None, 1);
+                let opener = Memory::new(NAMESPACE_BYTES);
                 target.add_namespace(&nqn, new, opener).await.expect("add namespace");
             }
             let listen = SocketAddr::from(([127, 0, 0, 1], 0));

@@ -26,7 +26,7 @@ fn policy(keys: &[&TlsKey]) -> SecurityPolicy {
     SecurityPolicy { hosts: [(config().host_nqn, Arc::new(keys))].into(), ..SecurityPolicy::default() }
 }
 
-fn failures(target: &Target<AnyOpener>, reason: Failure) -> u64 {
+fn failures(target: &Target<Memory>, reason: Failure) -> u64 {
     target.metrics().authentication.failed[&reason]
 }
 

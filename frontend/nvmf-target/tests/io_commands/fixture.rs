@@ -13,15 +13,13 @@ use ashlar_nvme::sgl::DataPointer;
 use ashlar_nvme::{CommandId, Lba, Nsid, Status, Wire};
 use ashlar_reactor::{BufferCounts, CoreId, Cores, CoresConfig, IoBuf, yield_now};
 use ashlar_target::WriteCache;
-use ashlar_target::backend::{
-    Backend, BackendInfo, CancelToken, Deallocated, OpenBackend, ReadData, WriteData,
-};
-use ashlar_target::backends::{AnyBackend, AnyOpener, BackendSource, PrepareError};
+use ashlar_target::backend::{Backend, BackendInfo, CancelToken, OpenBackend, ReadData, WriteData};
 use ashlar_target::inventory::{AnaState, LbaSize, Namespace};
 use ashlar_target::io::{
     DataPort, FusedRequest, NamespaceCore, SharedNamespace, Transfer, check, check_fused, execute,
     execute_fused,
 };
+use ashlar_test_backends::Memory;
 
 /// Generous timeout for stopping the cores.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,7 +27,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const NSID: Nsid = Nsid(3);
 
 thread_local! {
-    static NAMESPACE: RefCell<Option<NamespaceCore<AnyBackend>>> = const { RefCell::new(None) };
+    static NAMESPACE: RefCell<Option<NamespaceCore<Memory>>> = const { RefCell::new(None) };
 }
 
 /// A fake data port that supplies `data` and records delivered bytes.
@@ -189,26 +187,19 @@ pub(crate) fn discard(ranges: &[(u64, u32)]) -> (Sqe, Vec<u8>) {
 pub(crate) struct Fixture {
     cores: Option<Cores>,
     pub(crate) info: BackendInfo,
-    shared: Arc<SharedNamespace<AnyOpener>>,
+    shared: Arc<SharedNamespace<Memory>>,
     lba: LbaSize,
 }
 
 impl Fixture {
-    pub(crate) fn start(cores: u16, source: &BackendSource, lba: LbaSize) -> Self {
+    pub(crate) fn start(cores: u16, backend: Memory, lba: LbaSize) -> Self {
         let mut config = CoresConfig::unpinned(usize::from(cores));
         config.buffers = BufferCounts { blocks: 64, capsules: 8, slices: 4 };
         config.spin = Duration::ZERO;
         let running = Cores::start(&config).expect("start cores");
-        let storage = source.claim().expect("claim storage");
-        let opener = running
-            .handle()
-            .run_on(CoreId(0), move || async move { AnyOpener::prepare(storage, usize::from(cores)).await })
-            .wait()
-            .expect("run task on core")
-            .expect("prepare backend");
-        let info = opener.info();
+        let info = backend.info();
         assert!(lba.bytes() >= info.access_bytes, "backend must support the block size");
-        let shared = SharedNamespace::new(opener, usize::from(cores));
+        let shared = SharedNamespace::new(backend, usize::from(cores));
         let fixture = Self { cores: Some(running), info, shared, lba };
         let description = Arc::new(fixture.describe(info.bytes >> lba.shift()));
         fixture.open(&description);
@@ -232,12 +223,6 @@ impl Fixture {
         }
     }
 
-    /// Closes and reopens the namespace on all cores.
-    pub(crate) fn reopen(&self, description: &Arc<Namespace>) {
-        self.close();
-        self.open(description);
-    }
-
     fn count(&self) -> u16 {
         self.cores.as_ref().expect("cores are running").handle().count() as u16
     }
@@ -255,14 +240,6 @@ impl Fixture {
             supports_reservations: false,
             ana_state: AnaState::Optimized,
         }
-    }
-
-    pub(crate) fn zeroes_discarded(&self) -> bool {
-        self.info.deallocated == Deallocated::Zeroes
-    }
-
-    pub(crate) fn shared(&self) -> &SharedNamespace<AnyOpener> {
-        &self.shared
     }
 
     fn on_core<T: Send + 'static, Fut: Future<Output = T> + 'static>(
@@ -285,7 +262,7 @@ impl Fixture {
     pub(crate) fn spawn<T: Send + 'static, Fut: Future<Output = T> + 'static>(
         &self,
         core: u16,
-        function: impl FnOnce(NamespaceCore<AnyBackend>) -> Fut + Send + 'static,
+        function: impl FnOnce(NamespaceCore<Memory>) -> Fut + Send + 'static,
     ) -> ashlar_reactor::Reply<T> {
         self.start_on(core, move || {
             let namespace = NAMESPACE.with_borrow(Clone::clone).expect("namespace is open");
@@ -296,7 +273,7 @@ impl Fixture {
     pub(crate) fn run<T: Send + 'static, Fut: Future<Output = T> + 'static>(
         &self,
         core: u16,
-        function: impl FnOnce(NamespaceCore<AnyBackend>) -> Fut + Send + 'static,
+        function: impl FnOnce(NamespaceCore<Memory>) -> Fut + Send + 'static,
     ) -> T {
         self.spawn(core, function).wait().expect("run task on core")
     }
@@ -323,24 +300,4 @@ impl Drop for Fixture {
             cores.stop(STOP_TIMEOUT).expect("stop cores without leaks");
         }
     }
-}
-
-pub(crate) fn memory(bytes: u64) -> BackendSource {
-    BackendSource::Memory { bytes, memory_max: None }
-}
-
-/// Returns the error from preparing `source`.
-pub(crate) fn prepare_error(source: BackendSource) -> PrepareError {
-    let storage = match source.claim() {
-        Ok(storage) => storage,
-        Err(error) => return error,
-    };
-    let cores = Cores::start(&CoresConfig::unpinned(1)).expect("start cores");
-    let prepared = cores
-        .handle()
-        .run_on(CoreId(0), move || async move { AnyOpener::prepare(storage, 1).await })
-        .wait()
-        .expect("run task on core");
-    cores.stop(STOP_TIMEOUT).expect("stop cores without leaks");
-    prepared.expect_err("prepare must fail")
 }

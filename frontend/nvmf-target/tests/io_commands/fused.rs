@@ -11,11 +11,11 @@ use ashlar_target::backend::{
     Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Durability, OpenBackend, ReadData,
     WriteData,
 };
-use ashlar_target::backends::memory::{Memory, MemoryOpener};
 use ashlar_target::inventory::LbaSize;
 use ashlar_target::io::{NamespaceCore, SharedNamespace};
+use ashlar_test_backends::Memory;
 
-use crate::io_commands::fixture::{Fixture, memory, pair, perform, perform_fused, ranged};
+use crate::io_commands::fixture::{Fixture, pair, perform, perform_fused, ranged};
 
 const BLOCK: u32 = 4096;
 
@@ -55,7 +55,7 @@ async fn increment<B: Backend>(namespace: &NamespaceCore<B>, slba: u64) {
 fn concurrent_compare_and_write_loses_no_increments() {
     const TASKS: u64 = 4;
     const EACH: u64 = 25;
-    let fixture = Fixture::start(2, &memory(4 << 20), LbaSize::B4096);
+    let fixture = Fixture::start(2, Memory::new(4 << 20), LbaSize::B4096);
     // Block 300 is in the second stripe, which core 1 owns.
     let workers: Vec<_> = [0u16, 1]
         .map(|core| {
@@ -85,10 +85,9 @@ fn concurrent_compare_and_write_loses_no_increments() {
 }
 
 /// A memory backend with slow reads, which widens the window between compare and write.
-struct SlowOpener(MemoryOpener);
 struct Slow(Memory);
 
-impl OpenBackend for SlowOpener {
+impl OpenBackend for Slow {
     type Backend = Slow;
 
     fn info(&self) -> BackendInfo {
@@ -139,8 +138,8 @@ fn assert_stamps_are_monotonic(cores: u16, writer_core: u16, fused_core: u16) {
     const WRITES: u64 = 100;
     // Longer than a pair with its two slow reads, so that pairs also succeed.
     const YIELDS_BETWEEN_WRITES: usize = 100;
-    let fixture = Fixture::start(cores, &memory(4 << 20), LbaSize::B4096);
-    let slow = SlowOpener(MemoryOpener::new(4 << 20, None, usize::from(cores)));
+    let fixture = Fixture::start(cores, Memory::new(4 << 20), LbaSize::B4096);
+    let slow = Slow(Memory::new(4 << 20));
     let shared = SharedNamespace::new(slow, usize::from(cores));
     let description = Arc::new(fixture.describe(1024));
     let opened = |core| {
@@ -212,7 +211,7 @@ fn a_write_of_the_same_core_between_compare_and_write_is_never_undone() {
 
 #[test]
 fn fused_pair_is_not_starved_by_writes_to_other_blocks() {
-    let fixture = Fixture::start(2, &memory(4 << 20), LbaSize::B4096);
+    let fixture = Fixture::start(2, Memory::new(4 << 20), LbaSize::B4096);
     let writers: Vec<_> = [0u16, 1]
         .into_iter()
         .map(|core| {

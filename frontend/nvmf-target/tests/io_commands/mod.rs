@@ -4,5 +4,4 @@ mod fixture;
 mod fused;
 mod model;
 mod pipeline;
-mod raw;
 mod statuses;

@@ -3,14 +3,14 @@
 use ashlar_nvme::Status;
 use ashlar_nvme::nvm::RwControl;
 use ashlar_nvme::opcode::NvmOpcode;
-use ashlar_target::backends::{BackendSource, PageCache};
 use ashlar_target::inventory::LbaSize;
+use ashlar_test_backends::Memory;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 
-use crate::io_commands::fixture::{Fixture, discard, memory, pair, perform_fused, ranged, with_control};
+use crate::io_commands::fixture::{Fixture, discard, pair, perform_fused, ranged, with_control};
 
-/// Four stripes of the memory backend, so that ranges straddle two cores.
+/// Small enough that random ranges often overlap.
 const BYTES: u64 = 4 << 20;
 
 #[derive(Debug, Clone)]
@@ -23,13 +23,6 @@ enum Step {
     CompareAndWrite { slba: u64, seed: u8, mismatch: bool },
     Verify { slba: u64, nlb: u32 },
     Flush,
-}
-
-/// The effect of a discard on partially covered 4 KiB blocks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum PartialDiscard {
-    Zeroed,
-    Kept,
 }
 
 fn range(blocks: u64, max_blocks: u32) -> impl Strategy<Value = (u64, u32)> {
@@ -63,7 +56,6 @@ struct ModelRun {
     fixture: Fixture,
     model: Vec<u8>,
     shift: u32,
-    partial: PartialDiscard,
 }
 
 impl ModelRun {
@@ -131,13 +123,7 @@ impl ModelRun {
         prop_assert_eq!(self.fixture.status(core, sqe, list), Status::SUCCESS);
         for &(slba, nlb) in ranges {
             let span = self.span(slba, nlb);
-            let span = match self.partial {
-                PartialDiscard::Zeroed => span,
-                PartialDiscard::Kept => span.start.next_multiple_of(4096)..span.end / 4096 * 4096,
-            };
-            if !span.is_empty() {
-                self.model[span].fill(0);
-            }
+            self.model[span].fill(0);
         }
         Ok(())
     }
@@ -174,8 +160,7 @@ impl ModelRun {
         for (core, step) in steps {
             let core = core % cores;
             match step {
-                Step::Discard { ranges } if self.fixture.zeroes_discarded() => self.discard(core, ranges)?,
-                Step::Discard { .. } => {}
+                Step::Discard { ranges } => self.discard(core, ranges)?,
                 Step::CompareAndWrite { slba, seed, mismatch } => {
                     self.compare_and_write(core, *slba, *seed, *mismatch)?;
                 }
@@ -196,11 +181,11 @@ impl ModelRun {
     }
 }
 
-fn check(cores: u16, lba: LbaSize, partial: PartialDiscard, cases: u32, source: impl Fn() -> BackendSource) {
-    let config = Config { cases, failure_persistence: None, ..Config::default() };
+fn check(cores: u16, lba: LbaSize) {
+    let config = Config { cases: 24, failure_persistence: None, ..Config::default() };
     let outcome = TestRunner::new(config).run(&steps(lba), |steps| {
-        let fixture = Fixture::start(cores, &source(), lba);
-        let mut run = ModelRun { fixture, model: vec![0; BYTES as usize], shift: lba.shift(), partial };
+        let fixture = Fixture::start(cores, Memory::new(BYTES), lba);
+        let mut run = ModelRun { fixture, model: vec![0; BYTES as usize], shift: lba.shift() };
         run.run_steps(cores, &steps)
     });
     if let Err(error) = outcome {
@@ -209,44 +194,21 @@ fn check(cores: u16, lba: LbaSize, partial: PartialDiscard, cases: u32, source: 
 }
 
 #[test]
-fn memory_matches_model_on_one_core_with_4096_byte_blocks() {
-    check(1, LbaSize::B4096, PartialDiscard::Zeroed, 24, || memory(BYTES));
+fn commands_match_model_on_one_core_with_4096_byte_blocks() {
+    check(1, LbaSize::B4096);
 }
 
 #[test]
-fn memory_matches_model_on_one_core_with_512_byte_blocks() {
-    check(1, LbaSize::B512, PartialDiscard::Zeroed, 24, || memory(BYTES));
+fn commands_match_model_on_one_core_with_512_byte_blocks() {
+    check(1, LbaSize::B512);
 }
 
 #[test]
-fn memory_matches_model_on_two_cores_with_4096_byte_blocks() {
-    check(2, LbaSize::B4096, PartialDiscard::Zeroed, 24, || memory(BYTES));
+fn commands_match_model_on_two_cores_with_4096_byte_blocks() {
+    check(2, LbaSize::B4096);
 }
 
 #[test]
-fn memory_matches_model_on_two_cores_with_512_byte_blocks() {
-    check(2, LbaSize::B512, PartialDiscard::Zeroed, 24, || memory(BYTES));
-}
-
-fn check_file(cores: u16, lba: LbaSize) {
-    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("create temp directory");
-    let number = std::cell::Cell::new(0);
-    check(cores, lba, PartialDiscard::Kept, 12, || {
-        number.set(number.get() + 1);
-        BackendSource::Raw {
-            path: directory.path().join(format!("file-{}", number.get())),
-            create_bytes: Some(BYTES),
-            page_cache: PageCache::Bypassed,
-        }
-    });
-}
-
-#[test]
-fn file_matches_model_on_one_core_with_4096_byte_blocks() {
-    check_file(1, LbaSize::B4096);
-}
-
-#[test]
-fn file_matches_model_on_two_cores_with_512_byte_blocks() {
-    check_file(2, LbaSize::B512);
+fn commands_match_model_on_two_cores_with_512_byte_blocks() {
+    check(2, LbaSize::B512);
 }

@@ -14,8 +14,9 @@ use ashlar_target::backend::{
 use ashlar_target::inventory::LbaSize;
 use ashlar_target::io::SharedNamespace;
 use ashlar_target::limits::{CONCURRENT_SLICES, MAX_TRANSFER_BYTES, SLICE_BYTES};
+use ashlar_test_backends::Memory;
 
-use crate::io_commands::fixture::{Fixture, memory, perform, ranged};
+use crate::io_commands::fixture::{Fixture, perform, ranged};
 
 thread_local! {
     /// Number of backend operations that have started and that have finished their delay.
@@ -84,7 +85,7 @@ impl Backend for Reversed {
 
 /// Runs the largest command with one free pool buffer. Returns its status, its data and the final [`PROGRESS`].
 fn run(opcode: NvmOpcode, data: Vec<u8>) -> ((Status, Vec<u8>), (usize, usize)) {
-    let fixture = Fixture::start(1, &memory(4 << 20), LbaSize::B4096);
+    let fixture = Fixture::start(1, Memory::new(4 << 20), LbaSize::B4096);
     let shared = SharedNamespace::new(Reversed(fixture.info), 1);
     let description = Arc::new(fixture.describe(1024));
     fixture.run(0, move |_| async move {

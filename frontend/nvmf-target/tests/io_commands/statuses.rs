@@ -5,17 +5,17 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ashlar_nvme::Status;
-use ashlar_nvme::nvm::{DsmAttributes, DsmCommand};
+use ashlar_nvme::nvm::{DsmAttributes, DsmCommand, RwControl};
 use ashlar_nvme::opcode::NvmOpcode;
 use ashlar_nvme::sgl::DataPointer;
 use ashlar_reactor::{spawn_join, yield_now};
 use ashlar_target::WriteCache;
-use ashlar_target::backends::{BackendSource, PageCache};
 use ashlar_target::inventory::LbaSize;
 use ashlar_target::io::{check, execute, execute_fused};
+use ashlar_test_backends::Memory;
 
 use crate::io_commands::fixture::{
-    FakePort, Fixture, NSID, discard, memory, pair, perform, perform_fused, ranged,
+    FakePort, Fixture, NSID, discard, pair, perform, perform_fused, ranged, with_control,
 };
 
 const BLOCK: u32 = 4096;
@@ -26,7 +26,7 @@ fn filled(byte: u8, blocks: u32) -> Vec<u8> {
 
 #[test]
 fn one_invalid_range_prevents_the_whole_discard() {
-    let fixture = Fixture::start(1, &memory(1 << 20), LbaSize::B4096);
+    let fixture = Fixture::start(1, Memory::new(1 << 20), LbaSize::B4096);
     let write = ranged(NvmOpcode::Write, 0, 4, 4 * BLOCK);
     assert_eq!(fixture.status(0, write, filled(9, 4)), Status::SUCCESS);
     for bad in [(256, 1), (255, 2), (u64::MAX, 1), (0, u32::MAX)] {
@@ -39,7 +39,7 @@ fn one_invalid_range_prevents_the_whole_discard() {
 
 #[test]
 fn attributes_other_than_deallocate_change_nothing() {
-    let fixture = Fixture::start(1, &memory(1 << 20), LbaSize::B4096);
+    let fixture = Fixture::start(1, Memory::new(1 << 20), LbaSize::B4096);
     assert_eq!(fixture.status(0, ranged(NvmOpcode::Write, 0, 1, BLOCK), filled(9, 1)), Status::SUCCESS);
     let (mut sqe, list) = discard(&[(0, 1)]);
     let attributes = DsmAttributes(0).with_idr(true).with_idw(true);
@@ -52,7 +52,7 @@ fn attributes_other_than_deallocate_change_nothing() {
 #[test]
 fn dsm_list_padding_is_ignored() {
     // Linux sends 4 KiB regardless of NR.
-    let fixture = Fixture::start(1, &memory(1 << 20), LbaSize::B4096);
+    let fixture = Fixture::start(1, Memory::new(1 << 20), LbaSize::B4096);
     assert_eq!(fixture.status(0, ranged(NvmOpcode::Write, 0, 2, 2 * BLOCK), filled(9, 2)), Status::SUCCESS);
     let (_, mut list) = discard(&[(1, 1)]);
     list.resize(4096, 0xFF);
@@ -64,19 +64,18 @@ fn dsm_list_padding_is_ignored() {
 }
 
 #[test]
-fn a_write_beyond_the_memory_limit_is_capacity_exceeded() {
-    let source = BackendSource::Memory { bytes: 1 << 40, memory_max: Some(256 * 1024) };
-    let fixture = Fixture::start(2, &source, LbaSize::B4096);
+fn a_write_beyond_the_capacity_is_capacity_exceeded() {
+    let fixture = Fixture::start(2, Memory::new(1 << 40).with_capacity(4), LbaSize::B4096);
     let mut rejected = 0;
-    for stripe in 0..8u64 {
-        let sqe = ranged(NvmOpcode::Write, stripe * 256, 1, BLOCK);
-        match fixture.status(stripe as u16 % 2, sqe, filled(1, 1)) {
+    for number in 0..8u64 {
+        let sqe = ranged(NvmOpcode::Write, number * 256, 1, BLOCK);
+        match fixture.status(number as u16 % 2, sqe, filled(1, 1)) {
             Status::SUCCESS => {}
             Status::CAPACITY_EXCEEDED => rejected += 1,
             other => panic!("{other}"),
         }
     }
-    assert_eq!(rejected, 4, "four chunks of 64 KiB fit");
+    assert_eq!(rejected, 4, "four blocks fit");
     let (sqe, list) = discard(&[(0, u32::MAX >> 8)]);
     assert_eq!(fixture.status(1, sqe, list), Status::SUCCESS);
     assert_eq!(fixture.status(0, ranged(NvmOpcode::Write, 7 * 256, 1, BLOCK), filled(1, 1)), Status::SUCCESS);
@@ -84,7 +83,7 @@ fn a_write_beyond_the_memory_limit_is_capacity_exceeded() {
 
 #[test]
 fn a_command_that_was_checked_before_its_namespace_shrank_is_out_of_range() {
-    let fixture = Fixture::start(1, &memory(1 << 20), LbaSize::B4096);
+    let fixture = Fixture::start(1, Memory::new(1 << 20), LbaSize::B4096);
     let smaller = Arc::new(fixture.describe(8));
     let (single, fused) = fixture.run(0, move |namespace| async move {
         let sqe = ranged(NvmOpcode::Write, 8, 1, BLOCK);
@@ -105,7 +104,7 @@ fn a_command_that_was_checked_before_its_namespace_shrank_is_out_of_range() {
 
 #[test]
 fn data_is_not_written_after_transport_error() {
-    let fixture = Fixture::start(1, &memory(1 << 20), LbaSize::B4096);
+    let fixture = Fixture::start(1, Memory::new(1 << 20), LbaSize::B4096);
     let (write, fused) = fixture.run(0, |namespace| async move {
         // 64 blocks are two slices; fetching the second one fails.
         let sqe = ranged(NvmOpcode::Write, 0, 64, 64 * BLOCK);
@@ -129,7 +128,7 @@ fn data_is_not_written_after_transport_error() {
 
 #[test]
 fn reads_make_progress_during_large_discards() {
-    let fixture = Fixture::start(1, &memory(1 << 40), LbaSize::B4096);
+    let fixture = Fixture::start(1, Memory::new(1 << 40), LbaSize::B4096);
     assert_eq!(fixture.status(0, ranged(NvmOpcode::Write, 7, 1, BLOCK), filled(5, 1)), Status::SUCCESS);
     let reads = fixture.run(0, |namespace| async move {
         let ended = Rc::new(Cell::new(false));
@@ -157,18 +156,39 @@ fn reads_make_progress_during_large_discards() {
 }
 
 #[test]
-fn memory_backend_keeps_data_across_reopen() {
-    let fixture = Fixture::start(2, &memory(4 << 20), LbaSize::B4096);
-    assert_eq!(fixture.status(0, ranged(NvmOpcode::Write, 300, 1, BLOCK), filled(5, 1)), Status::SUCCESS);
-    let description = Arc::new(fixture.describe(1024));
-    fixture.reopen(&description);
-    let (status, data) = fixture.command(0, ranged(NvmOpcode::Read, 300, 1, BLOCK), Vec::new());
-    assert_eq!((status, data), (Status::SUCCESS, filled(5, 1)));
+fn fua_and_write_through_commands_reach_a_backend_with_a_write_cache() {
+    let backend = Memory::new(1 << 20).with_volatile_cache();
+    let fixture = Fixture::start(2, backend.clone(), LbaSize::B4096);
+    let fua = RwControl(0).with_fua(true);
+    let write = with_control(NvmOpcode::Write, 1, 1, BLOCK, fua);
+    assert_eq!(fixture.status(0, write, filled(1, 1)), Status::SUCCESS);
+    let status = fixture.run(1, |namespace| async move {
+        let write = ranged(NvmOpcode::Write, 2, 1, BLOCK);
+        perform(&namespace, &write, filled(2, 1), WriteCache::Disabled).await.0
+    });
+    assert_eq!(status, Status::SUCCESS);
+    let read = with_control(NvmOpcode::Read, 2, 1, BLOCK, fua);
+    assert_eq!(fixture.command(0, read, Vec::new()), (Status::SUCCESS, filled(2, 1)));
+    let zeroes = with_control(NvmOpcode::WriteZeroes, 1, 1, 0, fua);
+    assert_eq!(fixture.status(1, zeroes, Vec::new()), Status::SUCCESS);
+    assert!(backend.contents().starts_with(&[filled(0, 2), filled(2, 1)].concat()));
+}
+
+#[test]
+fn grown_namespace_is_usable_to_its_new_size() {
+    let fixture = Fixture::start(1, Memory::new(8192), LbaSize::B4096);
+    let write = ranged(NvmOpcode::Write, 255, 1, BLOCK);
+    assert_eq!(fixture.status(0, write, filled(4, 1)), Status::LBA_OUT_OF_RANGE);
+    let grown = Arc::new(fixture.describe(256));
+    fixture.run(0, move |namespace| async move { namespace.set_namespace(grown) });
+    assert_eq!(fixture.status(0, write, filled(4, 1)), Status::SUCCESS);
+    let read = ranged(NvmOpcode::Read, 255, 1, BLOCK);
+    assert_eq!(fixture.command(0, read, Vec::new()), (Status::SUCCESS, filled(4, 1)));
 }
 
 #[test]
 fn the_future_of_a_command_stays_small() {
-    let fixture = Fixture::start(1, &memory(1 << 20), LbaSize::B4096);
+    let fixture = Fixture::start(1, Memory::new(1 << 20), LbaSize::B4096);
     let bytes = fixture.run(0, |namespace| async move {
         let sqe = ranged(NvmOpcode::Read, 0, 1, BLOCK);
         let request = namespace
@@ -184,21 +204,8 @@ fn the_future_of_a_command_stays_small() {
 }
 
 #[test]
-fn canceled_commands_leave_memory_unchanged_on_any_core() {
-    assert_canceled_commands_change_nothing(&memory(1 << 20));
-}
-
-#[test]
-fn canceled_commands_leave_file_unchanged_on_any_core() {
-    let file = tempfile::NamedTempFile::new().expect("create temp file");
-    let path = file.path().to_owned();
-    let create_bytes = Some(1 << 20);
-    let source = BackendSource::Raw { path, create_bytes, page_cache: PageCache::Used };
-    assert_canceled_commands_change_nothing(&source);
-}
-
-fn assert_canceled_commands_change_nothing(source: &BackendSource) {
-    let fixture = Fixture::start(2, source, LbaSize::B4096);
+fn canceled_commands_change_nothing_on_any_core() {
+    let fixture = Fixture::start(2, Memory::new(1 << 20), LbaSize::B4096);
     assert_eq!(fixture.status(0, ranged(NvmOpcode::Write, 0, 1, BLOCK), filled(9, 1)), Status::SUCCESS);
     for core in [0, 1] {
         let statuses = fixture.run(core, |namespace| async move {

@@ -2,11 +2,9 @@
 
 use std::fs;
 use std::io::Write;
-use std::os::unix::fs::FileExt;
-use std::path::Path;
 use std::process::Stdio;
 
-use crate::fixture::{BYTES, Fixture, file, memory};
+use crate::fixture::{BYTES, Fixture, memory};
 use ashlar_target::inventory::LbaSize;
 use serde_json::Value;
 
@@ -96,45 +94,36 @@ fn check_fails(fixture: &Fixture, args: &str) -> Value {
     serde_json::from_slice(&output.stdout).expect("parse JSON output")
 }
 
-/// Copies the block at offset `from` to offset `to`.
-fn copy_block(path: &Path, from: u64, to: u64) {
-    let disk = fs::File::options().read(true).write(true).open(path).expect("open file");
-    let mut block = [0; 4096];
-    disk.read_exact_at(&mut block, from).expect("read file");
-    disk.write_all_at(&block, to).expect("write file");
-}
-
 #[test]
 fn verify_classifies_every_kind_of_corruption() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("create temp directory");
-    let disk = directory.path().join("disk");
+    let disk = memory();
     let state = directory.path().join("state");
     let verify = |phase: &str| {
         format!("io verify --tag damage --phase {phase} --length 8m --state {}", state.display())
     };
 
-    let fixture = Fixture::start(file(&disk), LbaSize::B4096);
+    let fixture = Fixture::start(disk.clone(), LbaSize::B4096);
     let address = fixture.address;
     fixture.ok(&verify("write"));
-    let old = fs::read(&disk).expect("read file");
+    let old = disk.contents();
     fixture.ok(&verify("write"));
     fixture.stop();
 
-    let fixture = Fixture::start_at(file(&disk), LbaSize::B4096, address);
+    let fixture = Fixture::start_at(disk.clone(), LbaSize::B4096, address);
     let report = fixture.json(&verify("check"));
     assert_eq!(report["check"]["blocks"]["good"], 2048);
     fixture.stop();
 
-    let raw = fs::File::options().write(true).open(&disk).expect("open file");
     let block = |number: usize| number * 4096..(number + 1) * 4096;
-    raw.write_all_at(&old[block(3)], 3 * 4096).expect("write file");
-    raw.write_all_at(&[0; 4096], 5 * 4096).expect("write file");
-    copy_block(&disk, 100 * 4096, 7 * 4096);
-    raw.write_all_at(&old[block(9)][..2048], 9 * 4096).expect("write file");
-    raw.write_all_at(&[0xFF], 11 * 4096 + 700).expect("write file");
-    raw.write_all_at(&noise(4096), 13 * 4096).expect("write file");
+    disk.write_at(3 * 4096, &old[block(3)]).expect("damage block");
+    disk.write_at(5 * 4096, &[0; 4096]).expect("damage block");
+    disk.write_at(7 * 4096, &disk.contents()[block(100)]).expect("damage block");
+    disk.write_at(9 * 4096, &old[block(9)][..2048]).expect("damage block");
+    disk.write_at(11 * 4096 + 700, &[0xFF]).expect("damage block");
+    disk.write_at(13 * 4096, &noise(4096)).expect("damage block");
 
-    let fixture = Fixture::start_at(file(&disk), LbaSize::B4096, address);
+    let fixture = Fixture::start_at(disk.clone(), LbaSize::B4096, address);
     let report = check_fails(&fixture, &verify("check"));
     let found: Vec<_> = report["check"]["wrong"]
         .as_array()
@@ -158,9 +147,9 @@ fn verify_classifies_every_kind_of_corruption() {
 #[test]
 fn acknowledged_writes_survive_a_restart_of_the_target() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("create temp directory");
-    let disk = directory.path().join("disk");
+    let disk = memory();
     let state = directory.path().join("state");
-    let fixture = Fixture::start(file(&disk), LbaSize::B4096);
+    let fixture = Fixture::start(disk.clone(), LbaSize::B4096);
     let address = fixture.address;
     let args = format!("io verify --order random --time 4s --size 16k --state {} -o json", state.display());
     let writing =
@@ -174,7 +163,7 @@ fn acknowledged_writes_survive_a_restart_of_the_target() {
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
     fixture.stop();
-    let fixture = Fixture::start_at(file(&disk), LbaSize::B4096, address);
+    let fixture = Fixture::start_at(disk.clone(), LbaSize::B4096, address);
     let output = writing.wait_with_output().expect("wait for ashlar");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let report: Value = serde_json::from_slice(&output.stdout).expect("parse JSON output");
@@ -200,9 +189,8 @@ fn buffers_do_not_count_against_the_locked_memory_limit() {
 
 #[test]
 fn write_resumes_after_target_restart() {
-    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("create temp directory");
-    let disk = directory.path().join("disk");
-    let fixture = Fixture::start(file(&disk), LbaSize::B4096);
+    let disk = memory();
+    let fixture = Fixture::start(disk.clone(), LbaSize::B4096);
     let address = fixture.address;
     let bytes = noise(4 << 20);
     let (before, after) = bytes.split_at(2 << 20);
@@ -212,12 +200,12 @@ fn write_resumes_after_target_restart() {
     input.write_all(before).expect("write first half");
     // The input exceeds the pipe buffer and the I/O window, so some of it must reach the target.
     let started = std::time::Instant::now();
-    while !fs::read(&disk).is_ok_and(|disk| disk.iter().any(|byte| *byte != 0)) {
+    while disk.is_unwritten() {
         assert!(started.elapsed().as_secs() < 30, "nothing was written");
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
     fixture.stop();
-    let fixture = Fixture::start_at(file(&disk), LbaSize::B4096, address);
+    let fixture = Fixture::start_at(disk.clone(), LbaSize::B4096, address);
     input.write_all(after).expect("write second half");
     drop(input);
     let output = copying.wait_with_output().expect("wait for ashlar");

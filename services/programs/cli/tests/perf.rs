@@ -1,13 +1,8 @@
 //! Tests of `ashlar perf` against an in-process target.
 
 use crate::fixture::{BYTES, Fixture, memory};
-use ashlar_target::backends::BackendSource;
 use ashlar_target::inventory::LbaSize;
 use serde_json::Value;
-
-fn null() -> BackendSource {
-    BackendSource::Null { bytes: BYTES }
-}
 
 fn number(report: &Value, pointer: &str) -> f64 {
     report.pointer(pointer).and_then(Value::as_f64).unwrap_or_else(|| panic!("{pointer} in {report}"))
@@ -15,7 +10,7 @@ fn number(report: &Value, pointer: &str) -> f64 {
 
 #[test]
 fn every_queue_is_driven_and_reported() {
-    let fixture = Fixture::start(null(), LbaSize::B4096);
+    let fixture = Fixture::start(memory(), LbaSize::B4096);
     let report = fixture.json(
         "perf --time 500ms --warmup 100ms --cores 2 --rw mixed --yes --read-percent 70 \
          --group few:queues=3,depth=4 --group many:queues=1,depth=64,size=16k",
@@ -54,7 +49,7 @@ fn writes_sequential_with_digests_and_flow_control() {
 
 #[test]
 fn rate_limit_is_enforced() {
-    let fixture = Fixture::start(null(), LbaSize::B4096);
+    let fixture = Fixture::start(memory(), LbaSize::B4096);
     let report = fixture.json("perf --rate 2000 --depth 16 --queues 2 --time 1s --warmup 200ms");
     let iops = number(&report, "/total/all/iops");
     // A loaded machine may fall below the limit, so only the upper bound is tight.
@@ -64,7 +59,7 @@ fn rate_limit_is_enforced() {
 
 #[test]
 fn the_table_fits_a_terminal() {
-    let fixture = Fixture::start(null(), LbaSize::B4096);
+    let fixture = Fixture::start(memory(), LbaSize::B4096);
     let table = fixture.ok("perf --time 200ms --warmup 0s");
     assert!(table.contains("p99.99") && table.contains("IOPS"), "{table}");
     assert!(table.lines().all(|line| line.chars().count() <= 80), "{table}");
@@ -73,7 +68,7 @@ fn the_table_fits_a_terminal() {
 
 #[test]
 fn invalid_workloads_fail_with_matching_exit_codes() {
-    let fixture = Fixture::start(null(), LbaSize::B4096);
+    let fixture = Fixture::start(memory(), LbaSize::B4096);
     fixture.fails("perf --size 1000", 2);
     fixture.fails("perf --size 512", 2);
     fixture.fails("perf --offset 64m", 2);

@@ -6,12 +6,11 @@ use std::net::SocketAddr;
 use ashlar_nvme::ids::{Nguid, Nqn, Nsid};
 use ashlar_reactor::{CoreId, Cores, CoresConfig, CoresHandle};
 use ashlar_target::Target;
-use ashlar_target::backends::null::NullOpener;
 use ashlar_target::inventory::{AnaState, HostAccess, LbaSize, Portal};
 use ashlar_target::target::{ChangeError, NewNamespace, NewSubsystem};
+use ashlar_test_backends::Null;
 use uuid::Uuid;
 
-/// Name of the subsystem.
 const NQN: &str = "nqn.2026-01.io.ashlar:null";
 
 /// Size of the namespace: 1 TiB.
@@ -38,7 +37,7 @@ async fn serve(cores: CoresHandle, nqn: Nqn, listen: SocketAddr) -> Result<Socke
         blocks: None,
         ana_state: AnaState::Optimized,
     };
-    target.add_namespace(&nqn, new, NullOpener::new(BYTES)).await?;
+    target.add_namespace(&nqn, new, Null::new(BYTES)).await?;
     target
         .add_portal(Portal {
             listen,

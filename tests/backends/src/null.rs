@@ -1,27 +1,26 @@
 //! Null backend, for benchmarking the target without storage.
 
 use ashlar_reactor::CoreId;
-
-use crate::backend::{
+use ashlar_target::backend::{
     Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Deallocated, Durability, OpenBackend,
     ReadData, WriteData,
 };
 
-/// Opens [`Null`].
+/// A backend that discards writes and reads zeroes.
 #[derive(Debug, Clone, Copy)]
-pub struct NullOpener {
+pub struct Null {
     bytes: u64,
 }
 
-impl NullOpener {
-    /// Creates an opener for a namespace of `bytes` bytes.
+impl Null {
+    /// Creates a namespace of `bytes` bytes.
     pub const fn new(bytes: u64) -> Self {
         Self { bytes }
     }
 }
 
-impl OpenBackend for NullOpener {
-    type Backend = Null;
+impl OpenBackend for Null {
+    type Backend = Self;
 
     fn info(&self) -> BackendInfo {
         BackendInfo {
@@ -32,14 +31,10 @@ impl OpenBackend for NullOpener {
         }
     }
 
-    async fn open(&self, _: CoreId) -> Result<Null, BackendError> {
-        Ok(Null)
+    async fn open(&self, _: CoreId) -> Result<Self, BackendError> {
+        Ok(*self)
     }
 }
-
-/// A backend that discards writes and reads zeroes.
-#[derive(Debug, Clone, Copy)]
-pub struct Null;
 
 impl Backend for Null {
     async fn read(&self, _: ByteRange, _: &CancelToken) -> Result<ReadData, BackendError> {
