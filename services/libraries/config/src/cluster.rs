@@ -5,13 +5,15 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use ashlar_io::LinkSecurity;
-use ashlar_proto::names::check_topology;
+use ashlar_proto::names::{Name, check_topology};
 use toml::{Spanned, Value};
 
 use crate::document::Document;
-use crate::portals::address;
-use crate::validation::Validator;
-use crate::{CLUSTER_PORT, ClusterSettings, DEFAULT_IP, Name};
+use crate::portals::{self, DEFAULT_IP, address};
+use crate::validator::Validator;
+
+/// Default port for traffic between nodes.
+const CLUSTER_PORT: u16 = 4421;
 
 /// Maximum address length: a DNS name plus a port.
 const ADDRESS_BYTES_MAX: usize = 253 + 6;
@@ -29,6 +31,29 @@ const REPLICA_WAIT: Duration = Duration::from_secs(60);
 /// Maximum finite wait in seconds (one week).
 const REPLICA_WAIT_S_MAX: i64 = 7 * 24 * 3600;
 
+/// `[cluster]`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClusterSettings {
+    /// Listen address for cluster traffic. Port 0 selects an ephemeral port.
+    pub listen: SocketAddr,
+    /// The `HOST:PORT` that other nodes connect to, if different from `listen`.
+    pub advertise: Option<String>,
+    /// Addresses or DNS names, as `HOST:PORT`, at which to look for nodes that have moved.
+    pub seeds: Vec<String>,
+    /// The latency below which the node, its devices and its links never count as slow.
+    pub slow_threshold: Duration,
+    /// How long replicas that may have lost their write cache wait for absent ones, or `None` for no limit.
+    pub replica_wait: Option<Duration>,
+    /// Whether replication traffic is encrypted.
+    pub data: LinkSecurity,
+    /// Whether hosts that have DH-HMAC-CHAP keys must also use them for discovery.
+    pub authenticate_discovery: bool,
+    /// Node name. Defaults to the hostname.
+    pub name: Option<Name>,
+    /// Topology labels, such as zone or rack, used as failure domains.
+    pub topology: BTreeMap<String, String>,
+}
+
 pub(super) fn settings(validator: &mut Validator<'_>, document: &Document) -> ClusterSettings {
     let table = &document.cluster;
     let default_listen = SocketAddr::new(DEFAULT_IP, CLUSTER_PORT);
@@ -43,7 +68,7 @@ pub(super) fn settings(validator: &mut Validator<'_>, document: &Document) -> Cl
         .and_then(|value| insecure(validator, value))
         .unwrap_or(LinkSecurity::Encrypted);
     if let Some(listen) = listen {
-        validator.reject_portal_conflict(span.clone(), listen, &document.portal, "cluster traffic");
+        portals::reject_conflict(validator, span.clone(), listen, &document.portal, "cluster traffic");
     }
     let advertise = table.advertise.as_ref().and_then(|text| peer_address(validator, text));
     let is_wildcard = listen.is_some_and(|listen| listen.ip().is_unspecified());

@@ -6,9 +6,9 @@ use std::time::Duration;
 use ashlar_reactor::BufferCounts;
 use ashlar_reactor::limits::SPIN_MAX;
 
-use super::document::{BuffersTable, CoresTable};
-use super::validation::Validator;
-use super::{CoreSettings, Machine};
+use crate::document::{BuffersTable, CoresTable};
+use crate::machine::Machine;
+use crate::validator::Validator;
 
 /// Maximum number of data cores, matching the limit of 128 queues per controller.
 const CORES_MAX: u32 = 128;
@@ -17,6 +17,17 @@ const CORES_MAX: u32 = 128;
 /// most likely a typo.
 const BUFFERS_MIN: u32 = 16;
 const BUFFERS_MAX: u32 = 1 << 20;
+
+/// `[cores]` and `[buffers]`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CoreSettings {
+    /// One entry per data core: the CPU to which it is pinned, or `None` to let it float.
+    pub cpus: Vec<Option<usize>>,
+    /// Longest time to poll before sleeping.
+    pub spin: Duration,
+    /// I/O buffers of each core.
+    pub buffers: BufferCounts,
+}
 
 pub(super) fn settings(
     validator: &mut Validator<'_>,
@@ -46,7 +57,9 @@ fn cpus(validator: &mut Validator<'_>, cores: &CoresTable, machine: &Machine) ->
     }
     let pin = cores.pin.as_ref().is_none_or(|pin| *pin.get_ref());
     if cores.cpus.is_some() {
-        if let Some(value) = cores.pin.as_ref().filter(|_| !pin) {
+        if let Some(value) = &cores.pin
+            && !pin
+        {
             validator.reject(
                 value.span(),
                 "pin = false conflicts with cpus; omit pin, or use count instead of cpus",
@@ -58,7 +71,12 @@ fn cpus(validator: &mut Validator<'_>, cores: &CoresTable, machine: &Machine) ->
     // The CPU count is at least 1 and always fits in a `u32`.
     let count_max = u32::try_from(available).unwrap_or(CORES_MAX).clamp(1, CORES_MAX);
     let count = validator.integer(cores.count.as_ref(), 1..=CORES_MAX, count_max);
-    if let Some(value) = cores.count.as_ref().filter(|_| pin && count > count_max) {
+    if !pin {
+        return vec![None; count as usize];
+    }
+    if let Some(value) = &cores.count
+        && count > count_max
+    {
         validator.reject(
             value.span(),
             format!(
@@ -68,11 +86,9 @@ fn cpus(validator: &mut Validator<'_>, cores: &CoresTable, machine: &Machine) ->
             ),
         );
     }
-    let cpu = |index: usize| machine.cpus.get(index).copied().filter(|_| pin);
-    (0..count as usize).map(cpu).collect()
+    machine.cpus.iter().copied().take(count as usize).map(Some).collect()
 }
 
-/// Validates and returns the `cpus` list.
 fn listed_cpus(validator: &mut Validator<'_>, cores: &CoresTable, machine: &Machine) -> Vec<usize> {
     let mut cpus = BTreeSet::new();
     let Some(list) = &cores.cpus else { return Vec::new() };

@@ -33,10 +33,9 @@ impl Machine {
                 _ => ranges.push((cpu, cpu)),
             }
         }
-        let texts = ranges.iter().map(|&(first, last)| match first == last {
-            true => first.to_string(),
-            false => format!("{first}-{last}"),
-        });
+        let texts = ranges
+            .iter()
+            .map(|&(first, last)| if first == last { first.to_string() } else { format!("{first}-{last}") });
         texts.collect::<Vec<_>>().join(",")
     }
 }

@@ -5,12 +5,14 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use ashlar_proto::names::Name;
 use ashlar_proto::size::parse_size;
 use toml::Spanned;
 
-use super::document::{DeviceTable, PoolTable, RebuildTable, SnapshotsTable, StateTable};
-use super::validation::Validator;
-use super::{DeviceSource, Name, STATE_DIRECTORY};
+use crate::document::{DeviceTable, PoolTable, RebuildTable, SnapshotsTable, StateTable};
+use crate::validator::Validator;
+
+const DEFAULT_STATE_DIRECTORY: &str = "/var/lib/ashlar";
 
 /// Path prefix that selects an in-memory device. The size follows it.
 const MEMORY_PREFIX: &str = "memory:";
@@ -20,6 +22,19 @@ const MEMORY_BYTES_MIN: u64 = 1 << 30;
 
 /// Maximum size of an in-memory device, which bounds the size of its metadata tables.
 const MEMORY_BYTES_MAX: u64 = 1 << 40;
+
+/// Location of a `[[device]]`. The device's identity comes from its superblock.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DeviceSource {
+    /// Absolute path of a file or block device.
+    Path(PathBuf),
+    /// Process memory. The contents are lost on exit.
+    Memory {
+        bytes: u64,
+        /// Whether all memory is allocated at startup.
+        preallocate: bool,
+    },
+}
 
 pub(super) fn settings(
     validator: &mut Validator<'_>,
@@ -128,7 +143,7 @@ pub(super) fn index_bytes(validator: &mut Validator<'_>, table: &SnapshotsTable)
 }
 
 pub(super) fn state_directory(validator: &mut Validator<'_>, table: &StateTable) -> PathBuf {
-    let Some(directory) = &table.directory else { return PathBuf::from(STATE_DIRECTORY) };
+    let Some(directory) = &table.directory else { return PathBuf::from(DEFAULT_STATE_DIRECTORY) };
     if !directory.get_ref().starts_with('/') {
         let message = format!("{:?} is invalid; expected an absolute path", directory.get_ref());
         validator.reject(directory.span(), message);

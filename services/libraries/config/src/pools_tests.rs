@@ -1,6 +1,7 @@
 //! Tests of the pool, device, state and scrub tables.
 
 use std::path::Path;
+use std::time::Duration;
 
 use super::*;
 
@@ -22,7 +23,7 @@ fn parses_pools_and_state_directory() {
     let custom = parse("[state]\ndirectory = \"/srv/ashlar\"\n").expect("valid");
     assert_eq!(custom.state_directory, Path::new("/srv/ashlar"));
     let config = parse("").expect("valid");
-    assert_eq!(config.state_directory, Path::new(STATE_DIRECTORY));
+    assert_eq!(config.state_directory, Path::new("/var/lib/ashlar"));
     assert_eq!(config.pools[&name("a")], [DeviceSource::Path("/dev/x".into())]);
     assert_eq!(config.pools[&name("b")], [DeviceSource::Memory { bytes: 2 << 30, preallocate: false }]);
 }

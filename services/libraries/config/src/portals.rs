@@ -1,17 +1,38 @@
 //! Validates the `[[portal]]` tables.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::Range;
 
 use toml::Spanned;
 
-use super::document::PortalTable;
-use super::validation::Validator;
-use super::{DEFAULT_IP, DISCOVERY_PORT, PORT, PortalSettings};
+use crate::document::PortalTable;
+use crate::validator::Validator;
+
+/// Default IP address of the portal and of the cluster listener. Serving other machines is an explicit choice.
+pub(super) const DEFAULT_IP: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+
+/// Default portal port (IANA: nvme).
+const PORT: u16 = 4420;
+
+/// Default port of a discovery-only portal (IANA: nvme-disc).
+const DISCOVERY_PORT: u16 = 8009;
 
 /// Maximum number of portals per node. Each adds one discovery log entry per subsystem.
 const PORTALS_MAX: usize = 64;
+
+/// One `[[portal]]`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PortalSettings {
+    /// Listen address. Port 0 selects an ephemeral port.
+    pub listen: SocketAddr,
+    /// Address reported in the discovery log, if different from `listen`.
+    pub advertise: Option<SocketAddr>,
+    /// Whether the portal serves only the discovery subsystem.
+    pub discovery_only: bool,
+    /// Whether the portal refuses connections without TLS.
+    pub require_tls: bool,
+}
 
 /// Error parsing a socket address.
 #[derive(Debug, thiserror::Error)]
@@ -70,8 +91,26 @@ pub(super) fn settings(
     portals
 }
 
+/// Records an error if `listen` conflicts with a portal's address.
+pub(super) fn reject_conflict(
+    validator: &mut Validator<'_>,
+    span: Range<usize>,
+    listen: SocketAddr,
+    portals: &[Spanned<PortalTable>],
+    purpose: &str,
+) {
+    let conflict = portals.iter().find(|portal| listens_on(portal.get_ref(), listen));
+    if let Some(portal) = conflict {
+        let line = validator.line(portal.get_ref().listen.span());
+        validator.reject(
+            span,
+            format!("{listen} is already used by a portal (line {line}); choose another port for {purpose}"),
+        );
+    }
+}
+
 /// Returns whether a portal's listen address conflicts with `other`.
-pub(super) fn listens_on(table: &PortalTable, other: SocketAddr) -> bool {
+fn listens_on(table: &PortalTable, other: SocketAddr) -> bool {
     let default_port = if table.discovery_only { DISCOVERY_PORT } else { PORT };
     let Ok(listen) = address(table.listen.get_ref(), Some(default_port)) else { return false };
     let is_wildcard = |address: SocketAddr| address.ip().is_unspecified();

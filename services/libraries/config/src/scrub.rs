@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use ashlar_proto::size::parse_size;
+use ashlar_volume::ScrubSettings;
 
-use super::ScrubSettings;
-use super::document::ScrubTable;
-use super::validation::Validator;
+use crate::document::ScrubTable;
+use crate::validator::Validator;
 
 /// Minimum rate in bytes per second. Slower passes would take impractically long.
 const RATE_MIN: u64 = 1 << 20;

@@ -6,8 +6,11 @@ use ashlar_auth::Hash;
 use ashlar_auth::dhchap::{Algorithms, DhGroup};
 use toml::Spanned;
 
-use super::document::{DhchapTable, EncryptionTable};
-use super::validation::Validator;
+use crate::document::{DhchapTable, EncryptionTable};
+use crate::validator::Validator;
+
+/// Default keyring file. It need not exist.
+const KEYRING: &str = "/etc/ashlar/keyring";
 
 /// Returns the path of the keyring. The node reads it periodically, and starts even if it is missing (ENCRYPTION E10).
 pub(super) fn keyring(
@@ -15,7 +18,7 @@ pub(super) fn keyring(
     table: &EncryptionTable,
     state_directory: &Path,
 ) -> PathBuf {
-    let Some(text) = &table.keyring else { return crate::KEYRING.into() };
+    let Some(text) = &table.keyring else { return KEYRING.into() };
     let path = PathBuf::from(text.get_ref());
     if !path.is_absolute() {
         // The value is not quoted, in case it is the key itself.

@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use toml::{Table, Value};
 
-use super::{Config, ConfigError, Machine};
+use crate::config::{Config, validate};
+use crate::error::ConfigError;
+use crate::machine::Machine;
 
 /// The file that is read if it exists and no option selects another source.
 const DEFAULT_FILE: &str = "/etc/ashlar/ashlard.toml";
@@ -83,7 +85,7 @@ impl ConfigSource {
     pub fn load(&self) -> Result<Config, ConfigError> {
         match self {
             Self::File(path) => Config::load(path),
-            Self::Flags(flags) => super::validation::validate(&flags.to_toml(), &Machine::detect())
+            Self::Flags(flags) => validate(&flags.to_toml(), &Machine::detect())
                 .map_err(|problems| ConfigError::Flags { problems }),
         }
     }

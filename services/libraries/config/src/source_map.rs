@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use toml::de::{DeTable, DeValue};
 
-use super::Problem;
+use crate::error::Problem;
 
 /// The text of a configuration file.
 #[derive(Clone, Copy)]

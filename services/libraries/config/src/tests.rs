@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use ashlar_io::LinkSecurity;
+
 use super::*;
 
 const PORTAL: &str = "[[portal]]\nlisten = \"127.0.0.1:4420\"\n";
@@ -45,7 +47,7 @@ fn everything_has_a_default() {
     assert_eq!(config.cores.spin, Duration::from_micros(50));
     assert_eq!(config.cores.buffers, ashlar_reactor::BufferCounts::default());
     assert_eq!(config.log, LogSettings { level: LogLevel::Info, format: LogFormat::Text });
-    assert_eq!(config.metrics, METRICS_LISTEN.parse().ok());
+    assert_eq!(config.metrics, "127.0.0.1:9420".parse().ok());
     assert_eq!(config.cluster.listen.to_string(), "127.0.0.1:4421");
 }
 

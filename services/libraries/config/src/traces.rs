@@ -2,15 +2,23 @@
 
 use std::num::NonZeroU32;
 
-use super::TraceSettings;
-use super::document::TracesTable;
-use super::validation::Validator;
+use crate::document::TracesTable;
+use crate::validator::Validator;
 
 /// By default, one in this many requests is traced.
 const DEFAULT_SAMPLE_EVERY: u32 = 1000;
 
 /// Maximum value of `sample_every`.
 const SAMPLE_EVERY_MAX: u32 = 1_000_000_000;
+
+/// `[traces]`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TraceSettings {
+    /// The collector: `http://HOST:PORT`.
+    pub endpoint: String,
+    /// Sampling rate: one in this many requests is traced.
+    pub sample_every: NonZeroU32,
+}
 
 pub(super) fn settings(validator: &mut Validator<'_>, table: &TracesTable) -> Option<TraceSettings> {
     let sample_every =

@@ -1,0 +1,160 @@
+//! The validated configuration, and its construction from the parsed TOML.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use ashlar_auth::dhchap::Algorithms;
+use ashlar_proto::names::Name;
+use ashlar_volume::ScrubSettings;
+
+use crate::cluster::{self, ClusterSettings};
+use crate::cores::{self, CoreSettings};
+use crate::document::{Document, LogFormat, LogLevel};
+use crate::error::{ConfigError, Problem};
+use crate::machine::Machine;
+use crate::pools::{self, DeviceSource};
+use crate::portals::{self, PortalSettings};
+use crate::source_map::SourceMap;
+use crate::traces::{self, TraceSettings};
+use crate::validator::Validator;
+use crate::{scrub, security};
+
+/// Default metrics address (loopback only).
+const METRICS_LISTEN: &str = "127.0.0.1:9420";
+
+/// Tables that version 0.4 accepted, and what to do instead.
+const REMOVED_TABLES: [(&str, &str); 2] = [
+    (
+        "subsystem",
+        "static subsystems are no longer supported; remove the [[subsystem]] tables, and create volumes with \
+         `ashlar volume create`, or from existing data with `ashlar volume import`",
+    ),
+    (
+        "discovery",
+        "keys are no longer read from the configuration; remove [discovery], register hosts with \
+         `ashlar host create`, and set authenticate_discovery in [cluster]",
+    ),
+];
+
+/// A validated configuration.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Config {
+    pub cores: CoreSettings,
+    pub log: LogSettings,
+    /// Metrics listen address, or `None` if disabled.
+    pub metrics: Option<SocketAddr>,
+    /// Tracing settings, or `None` if disabled.
+    pub traces: Option<TraceSettings>,
+    /// NVMe/TCP portals. Never empty.
+    pub portals: Vec<PortalSettings>,
+    /// The algorithms with which hosts may authenticate.
+    pub dhchap: Algorithms,
+    /// Directory for persistent node state.
+    pub state_directory: PathBuf,
+    /// The file with the master keys of encrypted volumes.
+    pub keyring: PathBuf,
+    pub cluster: ClusterSettings,
+    /// Devices by pool name. Every pool has at least one.
+    pub pools: BTreeMap<Name, Vec<DeviceSource>>,
+    /// Device class by pool name, for pools that set one.
+    pub classes: BTreeMap<Name, Name>,
+    /// Scrub rate and frequency.
+    pub scrub: ScrubSettings,
+    /// Delay before a missing device's data is rebuilt elsewhere, or `None` if disabled.
+    pub rebuild_after: Option<Duration>,
+    /// Memory for the snapshot index in bytes, or `None` for the default.
+    pub index_bytes: Option<u64>,
+}
+
+/// `[log]`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LogSettings {
+    /// Minimum severity to log.
+    pub level: LogLevel,
+    pub format: LogFormat,
+}
+
+impl Config {
+    /// Reads a configuration file and validates it against this machine.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable or invalid. Every validation error is reported with its line number.
+    pub fn load(path: &Path) -> Result<Config, ConfigError> {
+        let read_error = |source| ConfigError::Read { path: path.to_owned(), source };
+        let text = fs::read_to_string(path).map_err(read_error)?;
+        Config::parse(path, &text, &Machine::detect())
+    }
+
+    /// Parses and validates configuration text. `path` is used only in error messages.
+    ///
+    /// # Errors
+    /// Fails if the configuration is invalid.
+    pub fn parse(path: &Path, text: &str, machine: &Machine) -> Result<Config, ConfigError> {
+        validate(text, machine).map_err(|problems| ConfigError::Invalid { path: path.to_owned(), problems })
+    }
+}
+
+/// Returns the configuration, or all its problems in line order.
+pub(super) fn validate(text: &str, machine: &Machine) -> Result<Config, Vec<Problem>> {
+    let source = SourceMap::new(text);
+    let mut removed: Vec<Problem> =
+        REMOVED_TABLES.iter().filter_map(|(name, remedy)| source.forbidden_table(name, remedy)).collect();
+    if !removed.is_empty() {
+        removed.sort();
+        return Err(removed);
+    }
+    if let Some(problem) = source.repeated_table(&[
+        "cores",
+        "buffers",
+        "log",
+        "metrics",
+        "traces",
+        "state",
+        "scrub",
+        "rebuild",
+        "cluster",
+        "encryption",
+        "dhchap",
+    ]) {
+        return Err(vec![problem]);
+    }
+    let document: Document = toml::from_str(text).map_err(|error| vec![source.parse_problem(&error)])?;
+    let mut validator = Validator::new(source);
+    let pools = pools::settings(&mut validator, &document.pool, &document.device);
+    let state_directory = pools::state_directory(&mut validator, &document.state);
+    let config = Config {
+        cores: cores::settings(&mut validator, &document.cores, &document.buffers, machine),
+        log: LogSettings { level: document.log.level, format: document.log.format },
+        metrics: metrics(&mut validator, &document),
+        traces: traces::settings(&mut validator, &document.traces),
+        portals: portals::settings(&mut validator, &document.portal),
+        dhchap: security::algorithms(&mut validator, &document.dhchap),
+        keyring: security::keyring(&mut validator, &document.encryption, &state_directory),
+        state_directory,
+        cluster: cluster::settings(&mut validator, &document),
+        pools,
+        classes: pools::classes(&mut validator, &document.pool),
+        scrub: scrub::settings(&mut validator, &document.scrub),
+        rebuild_after: pools::rebuild_after(&mut validator, &document.rebuild),
+        index_bytes: pools::index_bytes(&mut validator, &document.snapshots),
+    };
+    validator.finish(config)
+}
+
+fn metrics(validator: &mut Validator<'_>, document: &Document) -> Option<SocketAddr> {
+    let table = &document.metrics;
+    let enabled = table.enabled.as_ref().is_none_or(|enabled| *enabled.get_ref());
+    let (span, text) = match &table.listen {
+        Some(listen) => (listen.span(), listen.get_ref().as_str()),
+        None => (0..0, METRICS_LISTEN),
+    };
+    let listen = validator.accept(span.clone(), portals::address(text, None))?;
+    if !enabled {
+        return None;
+    }
+    portals::reject_conflict(validator, span, listen, &document.portal, "metrics");
+    Some(listen)
+}
