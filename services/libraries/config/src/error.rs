@@ -9,16 +9,10 @@ use std::path::PathBuf;
 pub enum ConfigError {
     /// The file could not be read.
     #[error("failed to read configuration {}: {source}", path.display())]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// The underlying I/O error.
-        source: io::Error,
-    },
+    Read { path: PathBuf, source: io::Error },
     /// The file failed validation.
     #[error("{}", Listing { path, problems })]
     Invalid {
-        /// The file.
         path: PathBuf,
         /// All validation errors, sorted by line. Never empty.
         problems: Vec<Problem>,

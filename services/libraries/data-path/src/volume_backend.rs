@@ -67,7 +67,7 @@ fn backend_error(error: IoError, offset: u64, fault: fn(std::io::Error) -> Backe
 /// Submits pieces concurrently and returns the first error. No piece starts after an error, but those in flight are
 /// awaited, because a command must not modify data after it has completed.
 async fn submit_all(
-    pieces: impl Iterator<Item = Piece>,
+    mut pieces: impl Iterator<Item = Piece>,
     submit: impl AsyncFn(Piece) -> Result<(), BackendError>,
 ) -> Result<(), BackendError> {
     let failure = OnceCell::new();
@@ -76,8 +76,8 @@ async fn submit_all(
             failure.get_or_init(|| error);
         }
     };
-    let pieces = stream::iter(pieces.take_while(|_| failure.get().is_none()));
-    pieces.for_each_concurrent(CONCURRENT_PIECES_MAX, submit).await;
+    let next_piece = || if failure.get().is_some() { None } else { pieces.next() };
+    stream::iter(std::iter::from_fn(next_piece)).for_each_concurrent(CONCURRENT_PIECES_MAX, submit).await;
     failure.into_inner().map_or(Ok(()), Err)
 }
 
@@ -137,9 +137,10 @@ impl VolumeBackend {
             let start = piece.request_offset as usize;
             let part = data.subrange(start..start + piece.range.len);
             // Direct I/O needs the piece to be block-aligned in the request's buffer too.
-            let request = match piece.is_aligned() && start.is_multiple_of(BLOCK_BYTES) {
-                true => ShardRequest::Write(part, durability),
-                false => ShardRequest::PartialWrite(part, durability),
+            let request = if piece.is_aligned() && start.is_multiple_of(BLOCK_BYTES) {
+                ShardRequest::Write(part, durability)
+            } else {
+                ShardRequest::PartialWrite(part, durability)
             };
             let result = self.gate.submit(&piece, &request, Some(cancel)).await;
             write_result(result, range.offset + piece.request_offset, started)

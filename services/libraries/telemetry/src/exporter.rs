@@ -183,7 +183,8 @@ mod tests {
             span_id: 1,
             parent: None,
             kind: SpanKind::Internal,
-            time: (SystemTime::now(), SystemTime::now()),
+            start: SystemTime::now(),
+            end: SystemTime::now(),
             attributes: Vec::new(),
         };
         let shutdown = std::thread::spawn(move || {

@@ -59,10 +59,9 @@ pub struct FinishedSpan {
     pub span_id: u64,
     /// ID of the parent span; `None` for the root.
     pub parent: Option<u64>,
-    /// OpenTelemetry span kind.
     pub kind: SpanKind,
-    /// Start and end time.
-    pub time: (SystemTime, SystemTime),
+    pub start: SystemTime,
+    pub end: SystemTime,
     pub attributes: Vec<KeyValue>,
 }
 
@@ -78,8 +77,8 @@ impl FinishedSpan {
             parent_span_is_remote: self.kind == SpanKind::Server,
             span_kind: self.kind,
             name: self.name.into(),
-            start_time: self.time.0,
-            end_time: self.time.1,
+            start_time: self.start,
+            end_time: self.end,
             attributes: self.attributes,
             dropped_attributes_count: 0,
             events: SpanEvents::default(),

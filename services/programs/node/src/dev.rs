@@ -87,14 +87,7 @@ pub struct DevArgs {
 pub enum DevError {
     /// A file or process operation failed.
     #[error("failed to {operation} {}: {source}", path.display())]
-    System {
-        /// The operation that failed.
-        operation: &'static str,
-        /// The path it was applied to.
-        path: PathBuf,
-        /// The underlying I/O error.
-        source: io::Error,
-    },
+    System { operation: &'static str, path: PathBuf, source: io::Error },
     /// Another process is using the data directory.
     #[error(
         "{} is locked by process {pid}; stop that process or choose a different `--directory`",
@@ -111,12 +104,7 @@ pub enum DevError {
     Directory(DirectoryError),
     /// A port needed by a new node is unavailable.
     #[error("failed to bind 127.0.0.1:{port}: {source}; use `--port` to choose different ports")]
-    Port {
-        /// The port number.
-        port: u16,
-        /// The underlying I/O error.
-        source: io::Error,
-    },
+    Port { port: u16, source: io::Error },
     /// A node exited unexpectedly.
     #[error("node exited unexpectedly; see {}", log.display())]
     Exited {
@@ -125,12 +113,7 @@ pub enum DevError {
     },
     /// A request to a node failed.
     #[error("node {node}: {reason}")]
-    Node {
-        /// The node number.
-        node: u16,
-        /// The error message.
-        reason: String,
-    },
+    Node { node: u16, reason: String },
 }
 
 /// A running node process, killed on drop.
@@ -401,7 +384,7 @@ pub async fn run(args: &DevArgs, print: impl Fn(&str)) -> Result<(), DevError> {
         nodes.push(NodeProcess::start(args, number, device_bytes).await?);
     }
     let outcome = tokio::select! {
-        outcome = supervise(args, &mut nodes, (device_bytes, space), print) => outcome,
+        outcome = supervise(args, &mut nodes, device_bytes, space, print) => outcome,
         () = signals.stop() => Ok(()),
     };
     stop(&mut nodes).await;
@@ -412,7 +395,8 @@ pub async fn run(args: &DevArgs, print: impl Fn(&str)) -> Result<(), DevError> {
 async fn supervise(
     args: &DevArgs,
     nodes: &mut [NodeProcess],
-    (device_bytes, space): (u64, DiskSpace),
+    device_bytes: u64,
+    space: DiskSpace,
     print: impl Fn(&str),
 ) -> Result<(), DevError> {
     form_cluster(nodes).await?;

@@ -99,10 +99,8 @@ fn main() -> ExitCode {
         check_devices(&config.pools).iter().for_each(|problem| eprintln!("warning: {problem}"));
         return print(&format!("{source} is valid\n"));
     }
-    let missing_devices = match arguments.accept_missing_devices {
-        true => MissingDevices::Accept,
-        false => MissingDevices::Reject,
-    };
+    let missing_devices =
+        if arguments.accept_missing_devices { MissingDevices::Accept } else { MissingDevices::Reject };
     let restore = RestoreSettings { devices: arguments.restore_from.clone(), missing_devices };
     let name = cluster::node_name(&config.cluster);
     let exporter = config.traces.as_ref().map(|settings| traces::start_exporter(settings, name));

@@ -45,12 +45,7 @@ pub enum NodeError {
     #[error(
         "failed to listen on {address} for metrics: {source}; change [metrics] listen, or set enabled = false"
     )]
-    Metrics {
-        /// The listen address.
-        address: SocketAddr,
-        /// The underlying I/O error.
-        source: io::Error,
-    },
+    Metrics { address: SocketAddr, source: io::Error },
     /// The storage engine, the cluster port or the management API failed to start.
     #[error(transparent)]
     Cluster(#[from] ClusterError),
@@ -144,7 +139,6 @@ impl Node {
         Ok((node, addresses))
     }
 
-    /// Returns the data cores.
     pub fn cores(&self) -> CoresHandle {
         self.cores.handle()
     }

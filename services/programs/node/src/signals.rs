@@ -39,10 +39,7 @@ impl Signals {
 
     /// Waits for the next request.
     pub async fn next(&mut self) -> Request {
-        match std::mem::take(&mut self.is_reload_pending) {
-            true => Request::Reload,
-            false => self.recv().await,
-        }
+        if std::mem::take(&mut self.is_reload_pending) { Request::Reload } else { self.recv().await }
     }
 
     async fn recv(&mut self) -> Request {

@@ -22,14 +22,7 @@ const OBSOLETE_FILE: &str = "state";
 pub enum DirectoryError {
     /// A file system operation failed.
     #[error("failed to {operation} {}: {source}", path.display())]
-    System {
-        /// The operation that failed.
-        operation: &'static str,
-        /// The path it was applied to.
-        path: PathBuf,
-        /// The underlying I/O error.
-        source: io::Error,
-    },
+    System { operation: &'static str, path: PathBuf, source: io::Error },
     /// Another process holds the directory lock.
     #[error("state directory {} is in use by another process", path.display())]
     InUse {

@@ -56,11 +56,10 @@ pub fn sample_writes(settings: &TraceSettings) {
 
 /// Makes a write its volume's exemplar if the current exemplar is faster or has expired.
 fn record_exemplar(change: &ChangeId, span: &FinishedSpan) {
-    let (began, ended) = span.time;
-    let duration = ended.duration_since(began).unwrap_or_default();
-    let new = Exemplar { trace: span.trace_id, latency: duration, ended };
+    let latency = span.end.duration_since(span.start).unwrap_or_default();
+    let new = Exemplar { trace: span.trace_id, latency, ended: span.end };
     let mut exemplars = EXEMPLARS.lock();
-    exemplars.retain(|_, current| !is_expired(current, ended));
+    exemplars.retain(|_, current| !is_expired(current, span.end));
     let current = exemplars.entry(Uuid::from_u128(change.volume).to_string()).or_insert(new);
     if new.latency > current.latency {
         *current = new;
@@ -79,19 +78,25 @@ pub fn exemplars() -> BTreeMap<String, Exemplar> {
     exemplars
 }
 
-/// Derives a write's trace ID and the IDs of its `write` and `replicate` spans. All nodes derive the same values, so no
-/// trace context is sent to replicas.
-fn trace_ids(change: &ChangeId) -> (u128, u64, u64) {
+/// A write's trace ID, and the IDs of its `write` and `replicate` spans.
+struct TraceIds {
+    trace: u128,
+    host: u64,
+    replicate: u64,
+}
+
+/// All nodes derive the same IDs, so no trace context is sent to replicas.
+fn trace_ids(change: &ChangeId) -> TraceIds {
     let ChangeId { volume, segment, shard, epoch, sequence } = change;
     let name = format!("{segment}/{shard}/{epoch}/{sequence}");
     let trace = Uuid::new_v5(&Uuid::from_u128(*volume), name.as_bytes());
     let (host, replicate) = Uuid::new_v5(&trace, b"steps").as_u64_pair();
-    (trace.as_u128(), host.max(1), replicate.max(1))
+    TraceIds { trace: trace.as_u128(), host: host.max(1), replicate: replicate.max(1) }
 }
 
 fn to_span(record: &Step, time: impl Fn(Instant) -> SystemTime) -> FinishedSpan {
     let ChangeId { volume, segment, shard, epoch, sequence } = record.change;
-    let (trace, host, replicate) = trace_ids(&record.change);
+    let TraceIds { trace, host, replicate } = trace_ids(&record.change);
     let random_span_id = || Uuid::new_v4().as_u64_pair().0.max(1);
     let (name, span, parent, kind) = match record.stage {
         Stage::Host => ("write", host, None, SpanKind::Server),
@@ -114,7 +119,8 @@ fn to_span(record: &Step, time: impl Fn(Instant) -> SystemTime) -> FinishedSpan 
         span_id: span,
         parent,
         kind,
-        time: (time(record.began), time(record.ended)),
+        start: time(record.began),
+        end: time(record.ended),
         attributes,
     }
 }
@@ -135,8 +141,8 @@ mod tests {
         for child in [&replica, &store] {
             assert_eq!((child.parent, child.trace_id), (Some(shard.span_id), host.trace_id));
         }
-        assert_eq!(host.time.1.duration_since(host.time.0).ok(), Some(Duration::from_nanos(4)));
+        assert_eq!(host.end.duration_since(host.start).ok(), Some(Duration::from_nanos(4)));
         let next = ChangeId { sequence: 100, ..change };
-        assert_ne!(trace_ids(&next).0, trace_ids(&change).0);
+        assert_ne!(trace_ids(&next).trace, trace_ids(&change).trace);
     }
 }

@@ -41,13 +41,15 @@ fn read(path: &Path, state_directory: &Path) -> Result<Keyring, KeyringError> {
 /// Reads the file once, so that the node's first volumes need not move elsewhere, and then periodically.
 pub(super) async fn follow(agent: &Rc<Agent<NodeEnvironment>>, config: &Config) {
     let reader = Rc::clone(agent);
-    let paths = (config.keyring.clone(), config.state_directory.clone());
+    let path = config.keyring.clone();
+    let state_directory = config.state_directory.clone();
     let (started, has_started) = oneshot::channel::<()>();
     agent.engine().spawn(async move {
-        let failed = |cause: &dyn std::fmt::Display| format!("failed to read {}: {cause}", paths.0.display());
+        let failed = |cause: &dyn std::fmt::Display| format!("failed to read {}: {cause}", path.display());
         let mut started = Some(started);
         loop {
-            let (path, state_directory) = paths.clone();
+            let path = path.clone();
+            let state_directory = state_directory.clone();
             // A read that hangs is not repeated, because each takes a thread.
             let mut reading = spawn_blocking(move || read(&path, &state_directory));
             loop {

@@ -30,7 +30,7 @@ fn parse_keys(host: &Host) -> Result<HostKeys, KeyError> {
 }
 
 /// Returns a host's entry in a policy, or `None` if it has no usable keys.
-fn policy_entry((nqn, host): (&String, &Host)) -> Option<(Nqn, Arc<HostKeys>)> {
+fn policy_entry(nqn: &str, host: &Host) -> Option<(Nqn, Arc<HostKeys>)> {
     host.keys.current()?;
     // The API has validated the keys.
     let keys = parse_keys(host).inspect_err(|error| tracing::error!(%error, "failed to parse a host's keys"));
@@ -39,9 +39,10 @@ fn policy_entry((nqn, host): (&String, &Host)) -> Option<(Nqn, Arc<HostKeys>)> {
 
 pub(super) fn host_access(hosts: &BTreeSet<String>, permission: impl Fn(&str) -> Permission) -> HostAccess {
     let entry = |host: &String| Some((Nqn::parse(host).ok()?, permission(host)));
-    match hosts.contains(ANY_HOST) {
-        true => HostAccess::Any(permission(ANY_HOST)),
-        false => HostAccess::Listed(hosts.iter().filter_map(entry).collect()),
+    if hosts.contains(ANY_HOST) {
+        HostAccess::Any(permission(ANY_HOST))
+    } else {
+        HostAccess::Listed(hosts.iter().filter_map(entry).collect())
     }
 }
 
@@ -55,16 +56,19 @@ pub(super) fn volume_access(export: &Export) -> (HostAccess, Arc<SecurityPolicy>
     let mut allowed = admission.hosts.clone();
     let mut hosts = BTreeMap::new();
     for (nqn, host) in &admission.keys {
-        match policy_entry((nqn, host)) {
+        match policy_entry(nqn, host) {
             Some((nqn, keys)) => drop(hosts.insert(nqn, keys)),
             None => drop(allowed.remove(nqn)),
         }
     }
     let authentication = requirement(admission, Mechanism::Authentication);
     let tls = requirement(admission, Mechanism::Tls);
-    let permission = |host: &str| match export.is_read_only || export.read_only_hosts.contains(host) {
-        true => Permission::ReadOnly,
-        false => Permission::ReadWrite,
+    let permission = |host: &str| {
+        if export.is_read_only || export.read_only_hosts.contains(host) {
+            Permission::ReadOnly
+        } else {
+            Permission::ReadWrite
+        }
     };
     (host_access(&allowed, permission), Arc::new(SecurityPolicy { authentication, tls, hosts }))
 }
@@ -136,7 +140,7 @@ fn discovery_policy(
     let mut hosts = BTreeMap::new();
     let mut unusable = Vec::new();
     for (nqn, host) in state.hosts() {
-        match policy_entry((nqn, host)) {
+        match policy_entry(nqn, host) {
             Some((nqn, keys)) => drop(hosts.insert(nqn, keys)),
             None => unusable.push((nqn, host.version)),
         }

@@ -16,9 +16,7 @@ use super::volume_labels::label;
 /// Summary of the cluster as seen by this node. Volumes are keyed by their metric label.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ClusterStatus {
-    /// This node's ID.
     pub node: Uuid,
-    /// This node's name.
     pub name: String,
     /// Node counts by state.
     pub nodes: NodeCount,

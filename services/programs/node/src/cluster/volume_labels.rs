@@ -11,9 +11,10 @@ use ashlar_volume::status::VolumeStatus;
 
 /// Returns the label of a record.
 pub(super) fn label(id: VolumeId, volume: &Volume) -> String {
-    match volume.is_hidden() {
-        true => format!("{}/{}", volume.identity(id), volume.generation()),
-        false => volume.identity(id).to_string(),
+    if volume.is_hidden() {
+        format!("{}/{}", volume.identity(id), volume.generation())
+    } else {
+        volume.identity(id).to_string()
     }
 }
 

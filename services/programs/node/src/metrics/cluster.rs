@@ -44,8 +44,9 @@ const POOL: Descriptor =
 pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, status: &ClusterStatus) -> Result<(), fmt::Error> {
     infos(encoder, &NODE, [[("node", status.node.to_string()), ("name", status.name.clone())]])?;
     let by_state = |(state, count)| (Labels([("state", state)]), count);
-    let NodeCount { ready: open, cordoned, draining, unreachable: lost } = status.nodes;
-    let nodes = [("ready", open), ("cordoned", cordoned), ("draining", draining), ("unreachable", lost)];
+    let NodeCount { ready, cordoned, draining, unreachable } = status.nodes;
+    let nodes =
+        [("ready", ready), ("cordoned", cordoned), ("draining", draining), ("unreachable", unreachable)];
     gauges(encoder, &NODES, nodes.map(by_state))?;
     let available = status.volumes.values().filter(|health| health.is_available()).count() as u64;
     gauges(

@@ -11,9 +11,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 pub struct Exemplar {
     /// Trace ID.
     pub trace: u128,
-    /// Request latency.
     pub latency: Duration,
-    /// Completion time.
     pub ended: SystemTime,
 }
 
@@ -32,7 +30,8 @@ pub(super) fn add(page: &str, mut exemplars: BTreeMap<String, Exemplar>) -> Resu
     for line in page.lines() {
         text.push_str(line);
         let is_write = line.starts_with(BUCKET) && label(line, "operation") == Some("write");
-        if let Some(volume) = label(line, "volume").filter(|_| is_write)
+        if is_write
+            && let Some(volume) = label(line, "volume")
             && let Some(Exemplar { trace, latency, ended }) = exemplars.get(volume).copied()
             && label(line, "le").is_some_and(|le| le.parse().is_ok_and(|le| latency.as_secs_f64() < le))
         {

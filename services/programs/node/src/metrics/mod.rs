@@ -63,11 +63,9 @@ pub struct Snapshot {
     pub stages: Stages,
     /// Process-level counters.
     pub node: NodeCounts,
-    /// NVMe-oF target metrics.
     pub target: Metrics,
-    /// Volumes, if there are pools.
+    /// The volumes whose primary is this node.
     pub volumes: Vec<VolumeStatus>,
-    /// Devices, if there are pools.
     pub devices: Vec<DeviceStatus>,
     /// Raft member metrics, if the node runs a member.
     pub member: Option<MemberMetrics>,
@@ -84,7 +82,6 @@ pub struct Snapshot {
 /// Counters of one data core.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct CoreSnapshot {
-    /// Reactor counters.
     pub counters: CoreCounters,
     /// Time spent neither spinning nor sleeping, in nanoseconds.
     pub busy_ns: u64,

@@ -27,10 +27,13 @@ const STACK_DEPTH_MAX: u32 = 8;
 /// Returns whether `path` is an attached Ashlar volume, or a partition, logical volume or array on one. Reading it may
 /// wait for this very process.
 fn is_on_volume(path: &Path) -> bool {
-    let number =
-        fs::metadata(path).ok().filter(|found| found.file_type().is_block_device()).map(|found| found.rdev());
-    let link = |number| format!("/sys/dev/block/{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
-    number.is_some_and(|number| has_volume_below(Path::new(&link(number)), STACK_DEPTH_MAX))
+    let Ok(found) = fs::metadata(path) else { return false };
+    if !found.file_type().is_block_device() {
+        return false;
+    }
+    let number = found.rdev();
+    let link = format!("/sys/dev/block/{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
+    has_volume_below(Path::new(&link), STACK_DEPTH_MAX)
 }
 
 fn has_volume_below(sysfs: &Path, depth: u32) -> bool {
@@ -111,10 +114,8 @@ pub fn check_devices(sources: &BTreeMap<Name, Vec<DeviceSource>>) -> Vec<String>
     for path in paths {
         let Ok(found) = fs::metadata(path) else { continue };
         // Several device nodes can refer to the same block device.
-        let identity = match found.file_type().is_block_device() {
-            true => (0, found.rdev()),
-            false => (found.dev(), found.ino()),
-        };
+        let identity =
+            if found.file_type().is_block_device() { (0, found.rdev()) } else { (found.dev(), found.ino()) };
         if let Some(first) = seen.insert(identity, path) {
             problems.push(format!("{} and {} are the same device", first.display(), path.display()));
         }

@@ -37,7 +37,6 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
 /// The file in the state directory that holds the journal positions.
 const POSITIONS_FILE: &str = "journal-positions.json";
 
-/// See the [module documentation](self).
 #[derive(Debug, Clone)]
 pub(crate) struct NodePlatform {
     cores: CoresHandle,
@@ -161,7 +160,12 @@ impl Platform for NodePlatform {
 
     async fn cache_id(&self, device: &AnyDevice) -> Option<String> {
         let AnyDevice::File(file) = device.clone() else { return None };
-        spawn_blocking(move || devices::cache_id(file.path()).filter(|_| file.is_at_path())).await.ok()?
+        let identify = move || {
+            let id = devices::cache_id(file.path())?;
+            // Checked last, so that the ID cannot be that of a file that has replaced the device.
+            file.is_at_path().then_some(id)
+        };
+        spawn_blocking(identify).await.ok()?
     }
 
     async fn drive_info(&self, device: &AnyDevice) -> Option<DriveInfo> {

@@ -16,8 +16,8 @@ use tonic::Status;
 use crate::cluster::Member;
 use crate::devices::api;
 use crate::replication::{
-    cluster, create, create_named, drain, eventually, is_healthy, replica_nodes, switch_over, use_volume,
-    volume, volume_named, wait_until_moved_off,
+    Overwrite, cluster, create, create_named, drain, eventually, is_healthy, replica_nodes, switch_over,
+    use_volume, volume, volume_named, wait_until_moved_off,
 };
 use crate::volumes::{device, temp_dir};
 
@@ -39,9 +39,9 @@ fn single_replica_volume_does_not_block_other_rebuilds() {
     let dir = temp_dir();
     let members = cluster(dir.path(), "[rebuild]\nafter_min = 0\n");
     let everywhere = create(&members[0], 3).expect("create volume");
-    use_volume(&members, &everywhere.subsystem_nqn, (0, 1));
+    use_volume(&members, &everywhere.subsystem_nqn, Overwrite::any(1));
     let single = create_named(&members[0], "single", 1).expect("create volume");
-    use_volume(&members, &single.subsystem_nqn, (0, 1));
+    use_volume(&members, &single.subsystem_nqn, Overwrite::any(1));
     let lost = replica_nodes(&single)[0];
     let other = (lost + 1) % 3;
     let disk = dir.path().join(format!("{}.disk", NAMES[lost]));
@@ -55,13 +55,13 @@ fn single_replica_volume_does_not_block_other_rebuilds() {
         is_unhealthy,
     );
     eventually("the three-replica volume is healthy", || volume(&members[other]), is_healthy);
-    use_volume(&members, &everywhere.subsystem_nqn, (1, 2));
+    use_volume(&members, &everywhere.subsystem_nqn, Overwrite::verified(1, 2));
 
     eventually("the old device is added back", || add(&members[lost], &aside, "fast"), Result::is_ok);
     eventually("the single-replica volume recovers", || volume_named(&members[other], "single"), is_healthy);
-    use_volume(&members, &single.subsystem_nqn, (1, 2));
+    use_volume(&members, &single.subsystem_nqn, Overwrite::verified(1, 2));
     eventually("the three-replica volume is healthy", || volume(&members[other]), is_healthy);
-    switch_over(&members, &everywhere.subsystem_nqn, lost, (2, 3));
+    switch_over(&members, &everywhere.subsystem_nqn, lost, Overwrite::verified(2, 3));
 }
 
 /// Stale replicas on a removed node must not prevent it from hosting the same volumes after it rejoins.
@@ -72,7 +72,7 @@ fn removed_node_hosts_replicas_again_after_rejoining() {
     let mut members = cluster(dir.path(), "");
     let created = create(&members[0], 2).expect("create volume");
     let subsystem = &created.subsystem_nqn;
-    let primary = use_volume(&members, subsystem, (0, 1));
+    let primary = use_volume(&members, subsystem, Overwrite::any(1));
     let other = replica_nodes(&created)
         .into_iter()
         .find(|owner| *owner != primary)
@@ -81,7 +81,7 @@ fn removed_node_hosts_replicas_again_after_rejoining() {
     let rejection = members[primary].remove(other as u64 + 1).expect_err("the node is up and has a replica");
     assert_eq!(Reason::from_status(&rejection), Some(Reason::NodeInUse), "{rejection}");
     members[other].kill();
-    use_volume(&members, subsystem, (1, 2));
+    use_volume(&members, subsystem, Overwrite::verified(1, 2));
     // Removal is rejected until the node is detected as down.
     eventually("the node is removed", || members[primary].remove(other as u64 + 1), Result::is_ok);
     let is_at = |node: usize| {
@@ -97,7 +97,7 @@ fn removed_node_hosts_replicas_again_after_rejoining() {
     members[other].join(&token).expect("join cluster");
     eventually("the third node can be drained", || drain(&members[primary], third), Result::is_ok);
     eventually("the rejoined node has a replica", || volume(&members[primary]), is_at(other));
-    use_volume(&members, subsystem, (2, 3));
+    use_volume(&members, subsystem, Overwrite::verified(2, 3));
 }
 
 fn remove(member: &Member, device: &Device) -> Result<(), Status> {
@@ -146,7 +146,7 @@ fn removal_is_canceled_through_another_node() {
     let dir = temp_dir();
     let members = cluster(dir.path(), "[rebuild]\nenabled = false\n");
     let created = create(&members[0], 2).expect("create volume");
-    let primary = use_volume(&members, &created.subsystem_nqn, (0, 1));
+    let primary = use_volume(&members, &created.subsystem_nqn, Overwrite::any(1));
     let other =
         replica_nodes(&created).into_iter().find(|node| *node != primary).expect("find other replica");
     let device = device_of(&members[primary], other);
@@ -179,7 +179,7 @@ fn device_is_drained_before_removal_and_can_be_replaced() {
     let mut members = cluster(dir.path(), "[rebuild]\nenabled = false\n");
     let created = create(&members[0], 2).expect("create volume");
     let subsystem = &created.subsystem_nqn;
-    let primary = use_volume(&members, subsystem, (0, 1));
+    let primary = use_volume(&members, subsystem, Overwrite::any(1));
     let other = replica_nodes(&created)
         .into_iter()
         .find(|owner| *owner != primary)
@@ -187,7 +187,7 @@ fn device_is_drained_before_removal_and_can_be_replaced() {
     let third = 3 - primary - other;
     remove(&members[third], &device_of(&members[third], primary)).expect("remove device");
     wait_until_gone(&members[third], primary);
-    assert_ne!(use_volume(&members, subsystem, (1, 2)), primary);
+    assert_ne!(use_volume(&members, subsystem, Overwrite::verified(1, 2)), primary);
     let rejection =
         remove(&members[primary], &device_of(&members[primary], other)).expect_err("only one node is left");
     assert_eq!(Reason::from_status(&rejection), Some(Reason::NoSpace), "{rejection}");
@@ -214,5 +214,5 @@ fn device_is_drained_before_removal_and_can_be_replaced() {
         Result::is_ok,
     );
     wait_until_gone(&members[third], other);
-    assert_ne!(use_volume(&members, subsystem, (2, 3)), other);
+    assert_ne!(use_volume(&members, subsystem, Overwrite::verified(2, 3)), other);
 }

@@ -7,7 +7,7 @@ use tonic::Status;
 
 use crate::cluster::{Member, TIMEOUT};
 use crate::devices::api;
-use crate::replication::{cluster, create, use_volume};
+use crate::replication::{Overwrite, cluster, create, use_volume};
 use crate::volumes::temp_dir;
 
 pub(crate) fn list(member: &Member, page_size: u32, page_token: String) -> ListEventsResponse {
@@ -39,7 +39,7 @@ fn losing_the_only_device_emits_one_unavailable_and_one_available_event() {
     let dir = temp_dir();
     let members = cluster(dir.path(), "");
     let created = create(&members[0], 1).expect("create volume");
-    let primary = use_volume(&members, &created.subsystem_nqn, (0, 1));
+    let primary = use_volume(&members, &created.subsystem_nqn, Overwrite::any(1));
     let before = list(&members[0], 1, String::new()).revision;
     let disk = dir.path().join(["a.disk", "b.disk", "c.disk"][primary]);
     let aside = dir.path().join("aside");
@@ -47,7 +47,7 @@ fn losing_the_only_device_emits_one_unavailable_and_one_available_event() {
     let types = [EventType::DeviceFailed, EventType::VolumeUnavailable];
     watch(&members[0], before, &types).expect("watch events");
     std::fs::rename(&aside, &disk).expect("rename device");
-    use_volume(&members, &created.subsystem_nqn, (1, 2));
+    use_volume(&members, &created.subsystem_nqn, Overwrite::verified(1, 2));
     let events = list(&members[0], 0, String::new()).events;
     let count_of =
         |kind| events.iter().filter(|event| event.revision > before && event.r#type() == kind).count();
@@ -63,7 +63,7 @@ fn failover_events_are_identical_on_all_nodes_and_replayable() {
     let dir = temp_dir();
     let mut members = cluster(dir.path(), "");
     let created = create(&members[0], 3).expect("create volume");
-    let primary = use_volume(&members, &created.subsystem_nqn, (0, 1));
+    let primary = use_volume(&members, &created.subsystem_nqn, Overwrite::any(1));
     let before = list(&members[0], 1, String::new()).revision;
     members[primary].kill();
     let one = &members[(primary + 1) % 3];

@@ -6,7 +6,7 @@ use tonic::Status;
 use crate::cluster::Member;
 use crate::cluster_devices::devices;
 use crate::events;
-use crate::replication::{cluster, cluster_of, create, eventually, use_volume};
+use crate::replication::{Overwrite, cluster, cluster_of, create, eventually, use_volume};
 use crate::volumes::temp_dir;
 
 fn reconcile_errors(nodes: &Result<Vec<Node>, Status>) -> Option<String> {
@@ -49,7 +49,7 @@ fn device_failures_are_detected_without_a_quorum() {
     let dir = temp_dir();
     let mut members = cluster_of(dir.path(), "", &["one", "two"]);
     let created = create(&members[0], 3).expect("create volume");
-    let primary = use_volume(&members, &created.subsystem_nqn, (0, 1));
+    let primary = use_volume(&members, &created.subsystem_nqn, Overwrite::any(1));
     (1..3).for_each(|offset| members[(primary + offset) % 3].kill());
     for device in ["one", "two"] {
         let path = dir.path().join(format!("{}.{device}", ["a", "b", "c"][primary]));

@@ -99,9 +99,9 @@ fn move_to(member: &Member, node: &str) -> Result<(), Status> {
 
 /// Makes node `to` the primary and runs `verify_and_overwrite` on it. Repeats the request, because a failover on a
 /// loaded machine can undo it.
-pub(crate) fn switch_over(members: &[Member], subsystem: &str, to: usize, generations: (u8, u8)) {
+pub(crate) fn switch_over(members: &[Member], subsystem: &str, to: usize, overwrite: Overwrite) {
     let attempt =
-        || move_to(&members[to], ["a", "b", "c"][to]).map(|()| use_volume(members, subsystem, generations));
+        || move_to(&members[to], ["a", "b", "c"][to]).map(|()| use_volume(members, subsystem, overwrite));
     // The old primary may briefly keep serving.
     eventually("the primary has moved", attempt, |node| node.as_ref().is_ok_and(|node| *node == to));
 }
@@ -123,14 +123,36 @@ pub(crate) fn eventually<T: std::fmt::Debug>(
     }
 }
 
-/// Verifies generation `before` (unless 0) and writes generation `after`. Returns false if the path fails, in which
-/// case the caller retries on another.
-async fn verify_and_overwrite(queue: &IoQueue, (before, after): (u8, u8)) -> bool {
+/// Replaces the contents of the test blocks.
+#[derive(Clone, Copy)]
+pub(crate) struct Overwrite {
+    /// The generation that the blocks must have, if it is known.
+    before: Option<u8>,
+    after: u8,
+}
+
+impl Overwrite {
+    /// Writes generation `after`, whatever the blocks contain.
+    pub(crate) fn any(after: u8) -> Self {
+        Self { before: None, after }
+    }
+
+    /// Verifies generation `before`, and then writes generation `after`.
+    pub(crate) fn verified(before: u8, after: u8) -> Self {
+        Self { before: Some(before), after }
+    }
+}
+
+/// Returns false if the path fails, in which case the caller retries on another.
+async fn verify_and_overwrite(queue: &IoQueue, overwrite: Overwrite) -> bool {
+    let Overwrite { before, after } = overwrite;
     for block in BLOCKS {
         let Ok(read) = queue.read(NSID, Lba(block), 1, IoBuf::heap(4096)).await else { return false };
-        let is_expected =
-            before == 0 || [before, after].iter().any(|generation| read[..] == content(block, *generation));
-        assert!(is_expected, "block {block} is neither generation {before} nor {after}");
+        if let Some(before) = before {
+            // An earlier attempt may have written some of the blocks.
+            let is_expected = read[..] == content(block, before) || read[..] == content(block, after);
+            assert!(is_expected, "block {block} is neither generation {before} nor {after}");
+        }
     }
     for block in BLOCKS {
         let data = Payload::copy_of(&content(block, after));
@@ -142,13 +164,13 @@ async fn verify_and_overwrite(queue: &IoQueue, (before, after): (u8, u8)) -> boo
 }
 
 /// Runs `verify_and_overwrite` over each path until one works, like a multipath host. Returns the primary's index.
-pub(crate) fn use_volume(members: &[Member], subsystem: &str, generations: (u8, u8)) -> usize {
+pub(crate) fn use_volume(members: &[Member], subsystem: &str, overwrite: Overwrite) -> usize {
     let start_time = Instant::now();
     loop {
         for (index, member) in members.iter().enumerate() {
             let Some(daemon) = &member.daemon else { continue };
             let used = as_host_of(subsystem, daemon.portals()[0], move |queue| async move {
-                verify_and_overwrite(&queue, generations).await
+                verify_and_overwrite(&queue, overwrite).await
             });
             if used == Some(true) {
                 return index;
@@ -204,7 +226,7 @@ fn graceful_shutdown_switches_volumes_over() {
     let mut members = cluster(dir.path(), "");
     let created = create(&members[1], 3).expect("create volume");
     let subsystem = &created.subsystem_nqn;
-    let mut primary = use_volume(&members, subsystem, (0, 1));
+    let mut primary = use_volume(&members, subsystem, Overwrite::any(1));
     for generation in 1..6 {
         let mut daemon = members[primary].daemon.take().expect("daemon is running");
         let portal = daemon.portals()[0];
@@ -220,12 +242,12 @@ fn graceful_shutdown_switches_volumes_over() {
             assert!(daemon.stop().success());
             writer.join().expect("join writer");
         });
-        let next = use_volume(&members, subsystem, (generation, generation + 1));
+        let next = use_volume(&members, subsystem, Overwrite::verified(generation, generation + 1));
         assert_ne!(next, primary);
         members[primary].restart();
         eventually("all replicas are in sync", || volume(&members[next]), is_healthy);
         // A failover on a loaded machine may have moved the primary again.
-        primary = use_volume(&members, subsystem, (generation + 1, generation + 1));
+        primary = use_volume(&members, subsystem, Overwrite::verified(generation + 1, generation + 1));
     }
 }
 
@@ -234,7 +256,7 @@ fn graceful_shutdown_switches_volumes_over() {
 fn lose_newest(members: &mut [Member; 3]) -> (String, [usize; 3]) {
     let created = create(&members[0], 2).expect("create volume");
     let subsystem = created.subsystem_nqn.clone();
-    let newest = use_volume(members, &subsystem, (0, 1));
+    let newest = use_volume(members, &subsystem, Overwrite::any(1));
     let older = replica_nodes(&created)
         .into_iter()
         .find(|owner| *owner != newest)
@@ -243,7 +265,7 @@ fn lose_newest(members: &mut [Member; 3]) -> (String, [usize; 3]) {
     members[older].kill();
     let is_degraded = |volume: &Result<Volume, Status>| health(volume) == VolumeHealth::Degraded;
     eventually("the volume is degraded", || volume(&members[newest]), is_degraded);
-    assert_eq!(use_volume(members, &subsystem, (1, 2)), newest);
+    assert_eq!(use_volume(members, &subsystem, Overwrite::verified(1, 2)), newest);
     members[newest].kill();
     members[older].restart();
     let waits = format!("latest data is on node {}", ["a", "b", "c"][newest]);
@@ -288,10 +310,10 @@ fn recovery_from_a_stale_replica_requires_accepting_data_loss() {
     recover(older, true).expect("recover from the stale replica");
     let rejection = recover(older, true).expect_err("the volume is already recovered");
     assert_eq!(Reason::from_status(&rejection), Some(Reason::VolumeInUse), "{rejection}");
-    assert_eq!(use_volume(&members, &subsystem, (1, 3)), older);
+    assert_eq!(use_volume(&members, &subsystem, Overwrite::verified(1, 3)), older);
     members[newest].restart();
     eventually("both replicas are in sync", || volume(&members[third]), is_healthy);
-    use_volume(&members, &subsystem, (3, 4));
+    use_volume(&members, &subsystem, Overwrite::verified(3, 4));
 }
 
 /// Returns the indices of the nodes that store a replica.

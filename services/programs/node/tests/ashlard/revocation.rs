@@ -8,7 +8,7 @@ use tonic::{Code, Status};
 
 use crate::cluster::Member;
 use crate::devices::api;
-use crate::replication::{cluster, create, eventually, is_healthy, update, use_volume, volume};
+use crate::replication::{Overwrite, cluster, create, eventually, is_healthy, update, use_volume, volume};
 use crate::volumes::{HOST, can_connect, temp_dir};
 
 /// Grants a host exclusive access.
@@ -48,7 +48,7 @@ fn revocation_fences_a_stalled_primary() {
     let only = || Volume { host_nqns: vec![HOST.to_owned()], ..Volume::default() };
     update(&members[0], only(), "host_nqns").expect("update volume");
     update(&members[0], only(), "allow_any_host").expect("update volume");
-    let primary = use_volume(&members, subsystem, (0, 1));
+    let primary = use_volume(&members, subsystem, Overwrite::any(1));
     eventually("all replicas are in sync", || volume(&members[primary]), is_healthy);
     let before = volume(&members[primary]).expect("get volume");
 
@@ -77,7 +77,7 @@ fn revocation_fences_a_stalled_primary() {
 
     // Removing a host through an update also revokes it.
     update(&members[0], only(), "host_nqns").expect("update volume");
-    let primary = use_volume(&members, subsystem, (0, 2));
+    let primary = use_volume(&members, subsystem, Overwrite::any(2));
     let after = update(&members[primary], Volume::default(), "host_nqns").expect("update volume");
     assert!(after.host_nqns.is_empty() && after.revoking_host_nqns.is_empty(), "{after:?}");
     let portal = members[primary].daemon.as_ref().expect("daemon is running").portals()[0];
@@ -98,7 +98,7 @@ fn revocation_stays_pending_until_the_primary_confirms() {
     let only = || Volume { host_nqns: vec![HOST.to_owned()], ..Volume::default() };
     update(&members[0], only(), "host_nqns").expect("update volume");
     update(&members[0], only(), "allow_any_host").expect("update volume");
-    let primary = use_volume(&members, &created.subsystem_nqn, (0, 1));
+    let primary = use_volume(&members, &created.subsystem_nqn, Overwrite::any(1));
 
     let stopped = members[primary].daemon.as_ref().expect("daemon is running");
     let other = &members[(primary + 1) % 3];
