@@ -12,7 +12,6 @@ pub enum BuildError {
     Run {
         /// Description of the binary.
         what: String,
-        /// Underlying error.
         #[source]
         source: io::Error,
     },

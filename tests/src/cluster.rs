@@ -43,7 +43,7 @@ pub fn device(directory: &Path) -> std::path::PathBuf {
 pub fn configuration(directory: &Path, name: &str, portal: SocketAddr, cluster: SocketAddr) -> String {
     let device = device(directory);
     succeed(ashlar().args(["device", "format", "--create", "1g"]).arg(&device));
-    configuration_with(directory, name, (portal, cluster), &device.display().to_string())
+    configuration_with(directory, name, portal, cluster, &device.display().to_string())
 }
 
 /// Like [`configuration`], but uses an existing device.
@@ -51,7 +51,8 @@ pub fn configuration(directory: &Path, name: &str, portal: SocketAddr, cluster: 
 pub fn configuration_with(
     directory: &Path,
     name: &str,
-    (portal, cluster): (SocketAddr, SocketAddr),
+    portal: SocketAddr,
+    cluster: SocketAddr,
     device: &str,
 ) -> String {
     // Mix nodes with and without data encryption to check that they interoperate.

@@ -30,9 +30,7 @@ pub enum NodeError {
     /// A file or process operation failed.
     #[error("{context}: {source}")]
     Io {
-        /// The operation that failed.
         context: &'static str,
-        /// The underlying error.
         #[source]
         source: io::Error,
     },

@@ -72,7 +72,6 @@ pub fn pools(count: usize, devices: &[impl AsRef<OsStr>]) -> String {
 /// A daemon with one portal and a metrics endpoint.
 #[derive(Debug)]
 pub struct Server {
-    /// The process.
     pub node: Node,
     build: Build,
     portal: SocketAddr,

@@ -20,7 +20,7 @@ pub(crate) fn form(
     let nodes =
         portals.iter().zip(peers).zip(metrics).zip(NAMES).map(|(((&portal, &peer), metrics), name)| {
             let configure = |directory: &Path| {
-                let text = configuration_with(directory, name, (portal, peer), &device(directory));
+                let text = configuration_with(directory, name, portal, peer, &device(directory));
                 let metrics = format!("[metrics]\nlisten = \"{metrics}\"");
                 with_insecure(&text, insecure).replace("[metrics]\nenabled = false", &metrics)
             };

@@ -41,7 +41,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new(job: Job, mib: u64, (throttle, cap): (&Throttle, RateLimit)) -> io::Result<Self> {
+    fn new(job: Job, mib: u64, throttle: &Throttle, cap: RateLimit) -> io::Result<Self> {
         let devices = create_devices(2)?;
         let server = Server::start_cluster(&Build::current(), "", "");
         server.add_devices(&devices[..1]);
@@ -102,14 +102,15 @@ struct Outcome {
 
 fn compare(
     settings: &Settings,
-    throttle: (&Throttle, RateLimit),
+    throttle: &Throttle,
+    cap: RateLimit,
     job: Job,
     load: &str,
 ) -> (Samples, Vec<Outcome>) {
     let seconds = TIME_FACTOR * settings.seconds;
     let mut outcomes = Vec::new();
     let [idle, _] = interleave(settings.rounds.div_ceil(2), |index| {
-        let fixture = Fixture::new(job, seconds * MIB_PER_SECOND, throttle).expect("set up devices");
+        let fixture = Fixture::new(job, seconds * MIB_PER_SECOND, throttle, cap).expect("set up devices");
         if index == 0 {
             fixture.start(job);
             return fixture.measure(job, || thread::sleep(Duration::from_secs(seconds / 2))).0;
@@ -147,7 +148,7 @@ pub(crate) fn run(settings: &Settings) -> io::Result<()> {
     let throttle = Throttle::new()?;
     for job in [Job::Rebuild, Job::Move, Job::Scrub, Job::Reclamation] {
         let name = format!("{job:?}").to_lowercase();
-        let (idle, outcomes) = compare(settings, (&throttle, BANDWIDTH_CAP), job, LIGHT);
+        let (idle, outcomes) = compare(settings, &throttle, BANDWIDTH_CAP, job, LIGHT);
         rate_row(&format!("{name} beside a 10% load ÷ idle"), &idle, &outcomes, 0.6);
         let [p50, p99] = ["p50", "p99"]
             .map(|name| medians(&outcomes, &format!("/total/all/latency_ns/{name}")).map(|ns| ns / 1e3));
@@ -155,7 +156,7 @@ pub(crate) fn run(settings: &Settings) -> io::Result<()> {
         row("that load's median latency ÷ before", p50[1] / p50[0], Goal::AtMost(2.0), &details);
     }
     for (limit, cap) in [("bandwidth", BANDWIDTH_CAP), ("IOPS", IOPS_CAP)] {
-        let (idle, outcomes) = compare(settings, (&throttle, cap), Job::Rebuild, SATURATING);
+        let (idle, outcomes) = compare(settings, &throttle, cap, Job::Rebuild, SATURATING);
         rate_row(&format!("rebuild beside a load at the {limit} limit ÷ idle"), &idle, &outcomes, 0.2);
         let [before, during] = medians(&outcomes, "/total/all/iops");
         let details = format!("{during:.0} ÷ {before:.0}");

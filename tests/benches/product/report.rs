@@ -1,5 +1,7 @@
 //! The Markdown table of results and goals.
 
+use std::ops::RangeInclusive;
+
 use std::io;
 
 use crate::measure::Samples;
@@ -18,15 +20,16 @@ pub(crate) fn header() {
 }
 
 pub(crate) fn row(figure: &str, value: f64, goal: Goal, details: &str) {
-    print_row(figure, value, (value, value), goal, details);
+    print_row(figure, value, value..=value, goal, details);
 }
 
 fn ratio(figure: &str, ratios: &Samples, goal: Goal, details: &str) {
     let (low, high) = ratios.interval();
-    print_row(figure, ratios.median(), (low, high), goal, &format!("{low:.2}–{high:.2}; {details}"));
+    print_row(figure, ratios.median(), low..=high, goal, &format!("{low:.2}–{high:.2}; {details}"));
 }
 
-fn print_row(figure: &str, value: f64, (low, high): (f64, f64), goal: Goal, details: &str) {
+fn print_row(figure: &str, value: f64, noise: RangeInclusive<f64>, goal: Goal, details: &str) {
+    let (low, high) = noise.into_inner();
     let status = |is_met, is_within_noise| match (is_met, is_within_noise) {
         (true, _) => "met",
         (false, true) => "missed, within noise",

@@ -155,7 +155,7 @@ fn start_cluster(device: &str, edit: fn(&str) -> String) -> Cluster {
         let ports = free_ports(2).expect("reserve ports");
         let configure = |directory: &Path| {
             // Polling would take the CPU from the other node and the host.
-            edit(&configuration_with(directory, name, (ports[0], ports[1]), device))
+            edit(&configuration_with(directory, name, ports[0], ports[1], device))
                 .replace("[cores]\n", "[scrub]\nenabled = false\n[cores]\nspin_us = 0\n")
         };
         Node::start(&ports[..1], configure).expect("start process")

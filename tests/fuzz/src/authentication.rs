@@ -10,9 +10,9 @@ use ashlar_auth::dhchap::{AwaitingSuccess, HostTransaction, Parties};
 use ashlar_auth::{DhchapKey, DhchapKeys, HostKeys, SecurityPolicy};
 use ashlar_nvme::Nqn;
 
-use crate::Outcome;
 use crate::host::{Connection, HOST, SUBSYSTEM, Server, Sgl, command};
 use crate::input::{Input, overwrite, string};
+use crate::outcome::Outcome;
 
 /// Options. The upper bits select the hash function.
 const WRONG_HOST_KEY: u8 = 1;
@@ -90,7 +90,7 @@ impl Fixture {
         let keys = DhchapKeys { host: key(0, WRONG_HOST_KEY), controller };
         let host = HostTransaction::new(&self.parties, &keys, TRANSACTION.into());
         let mut connection = Connection::open(&self.server, 0).expect("connect");
-        connection.connect(SUBSYSTEM, (0xFFFF, 0), 0).expect("connect admin queue");
+        connection.connect(SUBSYSTEM, 0xFFFF, 0, 0).expect("connect admin queue");
 
         let mut next = Vec::new();
         let mut reply = Vec::new();

@@ -10,9 +10,9 @@ use std::sync::LazyLock;
 use ashlar_auth::SecurityPolicy;
 use ashlar_nvme::Nqn;
 
-use crate::Outcome;
 use crate::host::{CAPSULE, Connection, H2C_DATA, Pdu, R2T, SUBSYSTEM, Server, Sgl, command};
 use crate::input::{Input, overwrite, string};
+use crate::outcome::Outcome;
 
 const ADMIN: u8 = 0;
 const IO: u8 = 1;
@@ -63,9 +63,9 @@ impl Host {
         // Disables submission queue flow control for half of the options.
         let attributes = self.options >> 5 & 4;
         match index {
-            ADMIN => self.cntlid = connection.connect(SUBSYSTEM, (0xFFFF, 0), attributes)?,
-            IO => drop(connection.connect(SUBSYSTEM, (self.cntlid, 1), attributes)?),
-            DISCOVERY => drop(connection.connect(Nqn::discovery().as_str(), (0xFFFF, 0), attributes)?),
+            ADMIN => self.cntlid = connection.connect(SUBSYSTEM, 0xFFFF, 0, attributes)?,
+            IO => drop(connection.connect(SUBSYSTEM, self.cntlid, 1, attributes)?),
+            DISCOVERY => drop(connection.connect(Nqn::discovery().as_str(), 0xFFFF, 0, attributes)?),
             _ => {}
         }
         if matches!(index, ADMIN | DISCOVERY) {
@@ -143,19 +143,19 @@ pub(crate) fn run(input: &[u8]) -> Outcome {
 
 /// Each seed starts with a command that succeeds.
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
-    let step = |queue: u8, mut sqe: [u8; 64], (fuse, id): (u8, u8), data: &[u8]| {
+    let step = |queue: u8, mut sqe: [u8; 64], fuse: u8, id: u8, data: &[u8]| {
         overwrite(&mut sqe, 1, &[0x40 | fuse, id]);
         [&[COMMAND | queue], &sqe[..], &string(data)].concat()
     };
     let admin = |opcode, nsid, len, dwords: &[u8]| {
-        step(ADMIN, command(opcode, nsid, Sgl::Transport(len), dwords), (0, 9), &[])
+        step(ADMIN, command(opcode, nsid, Sgl::Transport(len), dwords), 0, 9, &[])
     };
-    let io = |opcode, sgl, blocks: u8, ids| {
-        step(IO, command(opcode, 2, sgl, &[0, 0, 0, 0, 0, 0, 0, 0, blocks - 1]), ids, &[])
+    let io = |opcode, sgl, blocks: u8, fuse, id| {
+        step(IO, command(opcode, 2, sgl, &[0, 0, 0, 0, 0, 0, 0, 0, blocks - 1]), fuse, id, &[])
     };
-    let read = io(2, Sgl::Transport(4096), 1, (0, 1));
+    let read = io(2, Sgl::Transport(4096), 1, 0, 1);
     let data = vec![DATA | IO, 0, 0, 0];
-    let long_write = io(1, Sgl::Transport(40 * 4096), 40, (0, 2));
+    let long_write = io(1, Sgl::Transport(40 * 4096), 40, 0, 2);
     let scripts = [
         vec![admin(6, 0, 4096, &[1]), admin(6, 1, 4096, &[0]), admin(2, 0, 512, &[2, 0, 127])],
         vec![
@@ -164,19 +164,14 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
             admin(12, 0, 0, &[]),
             admin(24, 0, 0, &[]),
         ],
-        vec![step(DISCOVERY, command(2, 0, Sgl::Transport(1024), &[0x70, 0, 255]), (0, 1), &[])],
-        vec![io(1, Sgl::Capsule(4096), 1, (0, 1)), read.clone(), io(0, Sgl::Transport(0), 1, (0, 1))],
+        vec![step(DISCOVERY, command(2, 0, Sgl::Transport(1024), &[0x70, 0, 255]), 0, 1, &[])],
+        vec![io(1, Sgl::Capsule(4096), 1, 0, 1), read.clone(), io(0, Sgl::Transport(0), 1, 0, 1)],
         vec![read.clone(), long_write.clone(), data.clone(), data.clone()],
         vec![read.clone(), long_write.clone(), admin(8, 0, 0, &[1, 0, 2]), data.clone()],
+        vec![read.clone(), io(5, Sgl::Capsule(4096), 1, 1, 2), io(1, Sgl::Transport(4096), 1, 2, 3), data],
         vec![
-            read.clone(),
-            io(5, Sgl::Capsule(4096), 1, (1, 2)),
-            io(1, Sgl::Transport(4096), 1, (2, 3)),
-            data,
-        ],
-        vec![
-            step(IO, command(9, 1, Sgl::Capsule(16), &[0, 0, 0, 0, 4]), (0, 1), &[0, 0, 0, 0, 9]),
-            io(8, Sgl::Transport(0), 4, (0, 2)),
+            step(IO, command(9, 1, Sgl::Capsule(16), &[0, 0, 0, 0, 4]), 0, 1, &[0, 0, 0, 0, 9]),
+            io(8, Sgl::Transport(0), 4, 0, 2),
         ],
         // A controller reset during a transfer.
         vec![
@@ -188,7 +183,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         ],
         vec![
             read,
-            step(UNBOUND, command(0x7F, 1, Sgl::Capsule(1024), &[0, 0, 0, 0, 31]), (0, 1), &[]),
+            step(UNBOUND, command(0x7F, 1, Sgl::Capsule(1024), &[0, 0, 0, 0, 31]), 0, 1, &[]),
             [&[PDU | IO, 2, 0], &string(&[0; 16])[..], &[0]].concat(),
             [&[RAW | ADMIN], &string(&[4, 0, 72, 0, 72, 0, 0, 0])[..]].concat(),
         ],

@@ -244,12 +244,7 @@ impl Connection {
     }
 
     /// Sends a Connect with CATTR `attributes`, and returns the controller ID if it succeeds.
-    pub(crate) fn connect(
-        &mut self,
-        subsystem: &str,
-        (cntlid, qid): (u16, u8),
-        attributes: u8,
-    ) -> Option<u16> {
+    pub(crate) fn connect(&mut self, subsystem: &str, cntlid: u16, qid: u8, attributes: u8) -> Option<u16> {
         let mut data = [0; 1024];
         overwrite(&mut data, 0, &[7; 16]);
         overwrite(&mut data, 16, &cntlid.to_le_bytes());

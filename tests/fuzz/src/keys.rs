@@ -8,8 +8,8 @@ use std::str::FromStr;
 use ashlar_auth::{DhchapKey, TlsKey};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 
-use crate::Outcome;
 use crate::input::{Input, string};
+use crate::outcome::Outcome;
 
 fn parses<K: FromStr + PartialEq + Debug>(text: &str, print: fn(&K) -> String) -> bool {
     let Ok(key) = text.parse() else { return false };

@@ -12,6 +12,7 @@ mod input;
 mod keys;
 mod node_state;
 mod nvme;
+mod outcome;
 mod peer_requests;
 mod peer_responses;
 mod replica;
@@ -22,20 +23,7 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-/// How far an input got. The tests use it to detect seeds that no longer match a format.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
-    /// The code under test processed the input to the end.
-    Accepted,
-    /// It returned an error.
-    Rejected,
-}
-
-impl Outcome {
-    fn accepted_if(condition: bool) -> Self {
-        if condition { Self::Accepted } else { Self::Rejected }
-    }
-}
+pub use outcome::Outcome;
 
 /// A fuzz target.
 #[derive(Debug, Clone, Copy)]
@@ -48,7 +36,6 @@ pub struct Target {
     pub seeds: fn() -> Vec<Vec<u8>>,
 }
 
-/// Every target.
 pub const TARGETS: &[Target] = &[
     Target { name: "nvme", run: nvme::run, seeds: Vec::new },
     Target { name: "connection", run: connection::run, seeds: connection::seeds },
@@ -62,7 +49,6 @@ pub const TARGETS: &[Target] = &[
 ];
 
 impl Target {
-    /// Returns the target with this name.
     pub fn named(name: &str) -> Option<&'static Self> {
         TARGETS.iter().find(|target| target.name == name)
     }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use ashlar_volume::state::{Batch, KeyValueStore, Row, State, StateError, load, save};
 use futures_util::FutureExt as _;
 
-use crate::Outcome;
+use crate::outcome::Outcome;
 
 const UUID_PREFIX: &str = "00000000-0000-0000-0000-00000000000";
 

@@ -15,7 +15,7 @@ use ashlar_nvme::pdu::*;
 use ashlar_nvme::sgl::*;
 use ashlar_nvme::wire::{DecodeError, Wire};
 
-use crate::Outcome;
+use crate::outcome::Outcome;
 
 pub(crate) fn run(data: &[u8]) -> Outcome {
     structures(data);

@@ -10,9 +10,9 @@ use ashlar_sim::network::Network;
 use ashlar_sim::{ProcessSettings, SimWorld, Simulation};
 use ashlar_store::{Checksummer, ExtentId};
 
-use crate::Outcome;
 use crate::device::{SEGMENT, open_disk, open_shard, simulate, superblock};
 use crate::input::{Input, string};
+use crate::outcome::Outcome;
 use crate::replica::{self, PRIMARY, REPLICAS};
 
 /// The string is the whole header.

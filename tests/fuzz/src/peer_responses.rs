@@ -22,9 +22,9 @@ use ashlar_sim::{SimWorld, Simulation};
 use ashlar_store::SegmentId;
 use futures_util::future::{Either, select};
 
-use crate::Outcome;
 use crate::device::{SEGMENT, apply, blocks, simulate, write};
 use crate::input::{Input, overwrite, string};
+use crate::outcome::Outcome;
 use crate::replica::{self, PRIMARY, REPLICAS};
 
 /// Flag of a patch that replaces the rest of the header.

@@ -18,11 +18,11 @@ use ashlar_sim::{ProcessSettings, SimWorld, Simulation};
 use ashlar_store::device::{self as store_device, Depth};
 use ashlar_store::{ExtentId, Version};
 
-use crate::Outcome;
 use crate::device::{
     SEGMENT, apply, blank, blocks, formatted, open_disk, open_shard, simulate, superblock, write,
 };
 use crate::input::{Input, overwrite, string};
+use crate::outcome::Outcome;
 
 /// Flag of a patch that leaves the CRCs as they are.
 const TORN: u8 = 0x80;

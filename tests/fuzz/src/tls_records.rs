@@ -7,8 +7,8 @@ use ashlar_tls::{CipherSuite, KeyLimit, Role, Session, TrafficSecret};
 use ring::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::hmac;
 
-use crate::Outcome;
 use crate::input::{Input, string};
+use crate::outcome::Outcome;
 
 /// The string is sent as it is.
 const FORGED: u8 = 1;

@@ -13,6 +13,13 @@ const CHARACTER_DEVICE: u32 = 0o020_000;
 /// QEMU and boot loaders pad archives to this; the kernel skips the zeroes in between.
 const ARCHIVE_ALIGNMENT: usize = 512;
 
+/// Identifies a device node. It is zero for other files.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct DeviceNumber {
+    pub(super) major: u32,
+    pub(super) minor: u32,
+}
+
 /// An archive being written.
 pub(super) struct Archive<W> {
     out: W,
@@ -34,23 +41,23 @@ impl<W: Write> Archive<W> {
         }
         self.parents(path)?;
         self.directories.insert(path.to_owned());
-        self.entry(path, DIRECTORY | 0o755, (0, 0), &[])
+        self.entry(path, DIRECTORY | 0o755, DeviceNumber::default(), &[])
     }
 
     /// Adds an executable file.
     pub(super) fn file(&mut self, path: &str, content: &[u8]) -> io::Result<()> {
         let path = path.trim_matches('/');
         self.parents(path)?;
-        self.entry(path, REGULAR | 0o755, (0, 0), content)
+        self.entry(path, REGULAR | 0o755, DeviceNumber::default(), content)
     }
 
     pub(super) fn symlink(&mut self, path: &str, to: &str) -> io::Result<()> {
         let path = path.trim_matches('/');
         self.parents(path)?;
-        self.entry(path, SYMLINK | 0o777, (0, 0), to.as_bytes())
+        self.entry(path, SYMLINK | 0o777, DeviceNumber::default(), to.as_bytes())
     }
 
-    pub(super) fn character_device(&mut self, path: &str, number: (u32, u32)) -> io::Result<()> {
+    pub(super) fn character_device(&mut self, path: &str, number: DeviceNumber) -> io::Result<()> {
         let path = path.trim_matches('/');
         self.parents(path)?;
         self.entry(path, CHARACTER_DEVICE | 0o600, number, &[])
@@ -58,7 +65,7 @@ impl<W: Write> Archive<W> {
 
     /// Writes the trailer and returns the underlying writer.
     pub(super) fn finish(mut self) -> io::Result<W> {
-        self.entry("TRAILER!!!", 0, (0, 0), &[])?;
+        self.entry("TRAILER!!!", 0, DeviceNumber::default(), &[])?;
         self.pad(ARCHIVE_ALIGNMENT)?;
         self.out.flush()?;
         Ok(self.out)
@@ -71,7 +78,7 @@ impl<W: Write> Archive<W> {
         }
     }
 
-    fn entry(&mut self, name: &str, mode: u32, device: (u32, u32), content: &[u8]) -> io::Result<()> {
+    fn entry(&mut self, name: &str, mode: u32, device: DeviceNumber, content: &[u8]) -> io::Result<()> {
         let size = u32::try_from(content.len()).map_err(|_| {
             io::Error::new(io::ErrorKind::InvalidInput, format!("{name} is larger than 4 GiB"))
         })?;
@@ -80,7 +87,7 @@ impl<W: Write> Archive<W> {
         let inode = self.next_inode;
         self.next_inode += 1;
         // Inode, mode, uid, gid, nlink, mtime, size, dev major/minor, rdev major/minor, name size, checksum.
-        let fields = [inode, mode, 0, 0, 1, 0, size, 0, 0, device.0, device.1, name_size, 0]
+        let fields = [inode, mode, 0, 0, 1, 0, size, 0, 0, device.major, device.minor, name_size, 0]
             .map(|f| format!("{f:08x}"));
         self.put(b"070701")?;
         self.put(fields.concat().as_bytes())?;

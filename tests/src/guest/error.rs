@@ -19,7 +19,6 @@ pub enum GuestError {
     Io {
         /// The operation that failed, and its object.
         context: String,
-        /// The underlying error.
         #[source]
         source: io::Error,
     },
@@ -36,7 +35,6 @@ pub enum GuestError {
     MissingModule {
         /// Directory of the unpacked kernel.
         kernel: PathBuf,
-        /// The module's name.
         module: String,
     },
     /// The guest did not send the expected message in time.

@@ -12,7 +12,7 @@ use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use super::GuestError;
-use super::cpio::Archive;
+use super::cpio::{Archive, DeviceNumber};
 use super::kernel::KernelFiles;
 
 const INIT: &str = include_str!("init.sh");
@@ -151,7 +151,7 @@ fn pack_base<W: Write>(
     for directory in ["dev", "proc", "sys", "etc", "bin", "sbin", "usr/bin"] {
         archive.directory(directory).map_err(context())?;
     }
-    archive.character_device("dev/console", (5, 1)).map_err(context())?;
+    archive.character_device("dev/console", DeviceNumber { major: 5, minor: 1 }).map_err(context())?;
     archive.file("init", INIT.as_bytes()).map_err(context())?;
 
     let mut libraries = BTreeSet::new();

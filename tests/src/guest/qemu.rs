@@ -457,11 +457,13 @@ fn kernel_command_line() -> String {
 
 /// Returns the TSC frequency of an x86 host, where BogoMIPS is twice that frequency in MHz.
 fn host_tsc_khz() -> Option<f64> {
-    let cpus = CpuInfo::from_file("/proc/cpuinfo").ok().filter(|_| cfg!(target_arch = "x86_64"))?;
+    if !cfg!(target_arch = "x86_64") {
+        return None;
+    }
+    let cpus = CpuInfo::from_file("/proc/cpuinfo").ok()?;
     Some(cpus.get_field(0, "bogomips")?.parse::<f64>().ok()? * 500.0)
 }
 
-/// Returns the path of the kernel console log.
 fn kernel_log_path(log_path: &Path) -> PathBuf {
     log_path.with_extension("kernel.log")
 }

@@ -80,12 +80,7 @@ fn cloned_node_does_not_displace_the_original() {
     cluster.wait_until_healthy("db");
     let clone = Node::start(&[ports[6]], |directory| {
         copy(kept.path(), directory);
-        configuration_with(
-            directory,
-            NAMES[2],
-            (ports[6], ports[7]),
-            &device(directory).display().to_string(),
-        )
+        configuration_with(directory, NAMES[2], ports[6], ports[7], &device(directory).display().to_string())
     });
     let clone = clone.expect("start process");
     wait_until("the clone reports that it is a duplicate", || {
@@ -171,7 +166,10 @@ fn moved_member_finds_a_leader_that_moved_in_its_absence() {
 fn start_token(node: &Node) -> Option<String> {
     let record = fs::read(node.directory().join("state/control/member.json")).expect("read member record");
     let tokens = &serde_json::from_slice::<Value>(&record).expect("parse JSON")["member"]["start_tokens"];
-    tokens["committed"].as_str().filter(|_| tokens["committed"] == tokens["proposed"]).map(str::to_owned)
+    if tokens["committed"] != tokens["proposed"] {
+        return None;
+    }
+    tokens["committed"].as_str().map(str::to_owned)
 }
 
 #[test]
@@ -191,12 +189,7 @@ fn outdated_clone_does_not_replace_a_node_that_is_down() {
     original.stop().expect("stop node");
     let clone = Node::start(&[ports[4]], |directory| {
         copy(kept.path(), directory);
-        configuration_with(
-            directory,
-            NAMES[1],
-            (ports[4], ports[5]),
-            &device(directory).display().to_string(),
-        )
+        configuration_with(directory, NAMES[1], ports[4], ports[5], &device(directory).display().to_string())
     });
     let clone = clone.expect("start process");
     wait_until("the clone halts", || clone.log().contains("newer copy of this control directory"));

@@ -104,7 +104,7 @@ fn recovery_survives_a_start_without_devices_and_a_mistaken_init() {
 fn devices_added_through_the_api_are_recovered_at_new_paths() {
     let ports = free_ports(2).expect("reserve ports");
     let node = Node::start(&ports[..1], |directory| {
-        let text = configuration_with(directory, "a", (ports[0], ports[1]), "");
+        let text = configuration_with(directory, "a", ports[0], ports[1], "");
         text.split_once("[[pool]]").expect("find the pool section").0.to_owned()
     });
     let mut cluster = Cluster { nodes: vec![node.expect("start node")] };

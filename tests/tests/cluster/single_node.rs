@@ -22,7 +22,7 @@ fn disk(cluster: &Cluster, name: &str, gib: u64) -> String {
 fn mirror(gib: [u64; 2]) -> (Cluster, [String; 2]) {
     let ports = free_ports(2).expect("reserve ports");
     let node = Node::start(&ports[..1], |directory| {
-        let text = configuration_with(directory, "a", (ports[0], ports[1]), "");
+        let text = configuration_with(directory, "a", ports[0], ports[1], "");
         text.split_once("[[pool]]").expect("find the pool section").0.to_owned()
     });
     let cluster = Cluster { nodes: vec![node.expect("start node")] };

@@ -38,7 +38,7 @@ impl Fixture {
             let node = Node::start(&[portals[index], metrics[index]], |directory| {
                 let device = device(directory).display().to_string();
                 succeed(ashlar().args(["device", "format", "--create", "4g", "--sparse", &device]));
-                configuration_with(directory, NAMES[index], (portals[index], peers[index]), &device).replace(
+                configuration_with(directory, NAMES[index], portals[index], peers[index], &device).replace(
                     "[metrics]\nenabled = false",
                     &format!("[metrics]\nlisten = \"{}\"", metrics[index]),
                 )

@@ -43,12 +43,22 @@ const CREDENTIAL: &str = "etc/csi-node.json";
 
 const SHELL_LIBRARIES: [&str; 2] = [include_str!("../linux_host/lib.sh"), include_str!("../volumes/lib.sh")];
 
-/// The nodes' listen address, and the address through which QEMU exposes it to the guest.
-pub(crate) const IPV4: (IpAddr, &str) = (IpAddr::V4(Ipv4Addr::LOCALHOST), HOST_ADDRESS);
-pub(crate) const IPV6: (IpAddr, &str) = (IpAddr::V6(Ipv6Addr::LOCALHOST), "[fec0::2]");
+/// How the guest reaches the nodes.
+#[derive(Clone, Copy)]
+pub(crate) struct GuestNetwork {
+    listen: IpAddr,
+    /// The address through which QEMU exposes `listen` to the guest.
+    advertised: &'static str,
+}
+
+pub(crate) const IPV4: GuestNetwork =
+    GuestNetwork { listen: IpAddr::V4(Ipv4Addr::LOCALHOST), advertised: HOST_ADDRESS };
+pub(crate) const IPV6: GuestNetwork =
+    GuestNetwork { listen: IpAddr::V6(Ipv6Addr::LOCALHOST), advertised: "[fec0::2]" };
 
 /// Starts a cluster whose portals are reachable from the guest.
-pub(crate) fn cluster(count: usize, (listen, advertised): (IpAddr, &str)) -> Cluster {
+pub(crate) fn cluster(count: usize, network: GuestNetwork) -> Cluster {
+    let GuestNetwork { listen, advertised } = network;
     let ports = free_ports(2 * count).expect("reserve ports");
     let node = |index: usize| {
         let portal = SocketAddr::new(listen, ports[index].port());

@@ -85,7 +85,7 @@ impl Fixture {
                 let Some(injection) = injection else { continue };
                 scope.spawn(move || {
                     thread::sleep(injection.after);
-                    inject_one(network, (index, node), injection);
+                    inject_one(network, index, node, injection);
                 });
             }
         });
@@ -107,7 +107,7 @@ impl Fixture {
     }
 }
 
-fn inject_one(network: &Network, (index, node): (usize, &mut Node), injection: Injection) {
+fn inject_one(network: &Network, index: usize, node: &mut Node, injection: Injection) {
     let nodes = || (0..NODES).filter(|other| *other != index);
     let hosts = || NODES..NODES + HOSTS;
     let to = |others: Vec<usize>| others.into_iter().map(|other| (index, other));

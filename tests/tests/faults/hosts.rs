@@ -228,7 +228,7 @@ impl Worker {
         (self.volume as u64) << 32 | block
     }
 
-    fn record(&mut self, block: u64, action: Action, value: Value, (start_us, end_us): (u64, u64)) {
+    fn record(&mut self, block: u64, action: Action, value: Value, start_us: u64, end_us: u64) {
         let host = self.host;
         let register = (self.volume, block);
         self.history.push(Operation { host, register, action, value, start_us, end_us });
@@ -242,7 +242,7 @@ impl Worker {
         }
         let first = Lba(blocks.start);
         let payload = Payload::copy_of(&bytes);
-        let start_time = self.now_us();
+        let start_us = self.now_us();
         let written = match writers {
             Writers::All => self.sessions.single_attempt.write(first, payload, Fua::No).await.is_ok(),
             Writers::One => {
@@ -251,20 +251,20 @@ impl Worker {
                 true
             }
         };
-        let end_time = if written { self.now_us() } else { NEVER };
-        blocks.for_each(|block| self.record(block, Action::Write, value, (start_time, end_time)));
+        let end_us = if written { self.now_us() } else { NEVER };
+        blocks.for_each(|block| self.record(block, Action::Write, value, start_us, end_us));
     }
 
     async fn read(&mut self, blocks: Range<u64>) {
         let bytes = (blocks.end - blocks.start) as usize * BLOCK_BYTES;
-        let start_time = self.now_us();
+        let start_us = self.now_us();
         let read = self.sessions.retrying.read(Lba(blocks.start), bytes as u32).await;
         let read = read.unwrap_or_else(|error| self.fail("read", &error));
-        let end_time = self.now_us();
+        let end_us = self.now_us();
         for (block, bytes) in blocks.zip(read.chunks(BLOCK_BYTES)) {
             // No write uses value 0, so the checker reports unrecognized data.
             let value = Value::decode(self.address(block), bytes).unwrap_or(Value::Write(0));
-            self.record(block, Action::Read, value, (start_time, end_time));
+            self.record(block, Action::Read, value, start_us, end_us);
         }
     }
 

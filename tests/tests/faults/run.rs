@@ -78,7 +78,10 @@ fn run(default_seconds: u64) {
     });
     let hosts: Vec<Host> = hosts.collect();
     let mut rounds = Vec::new();
-    for round in Schedule::new(seed, NODES, VOLUMES.len()).take_while(|_| start.elapsed() < time) {
+    for round in Schedule::new(seed, NODES, VOLUMES.len()) {
+        if start.elapsed() >= time {
+            break;
+        }
         let victims = fixture.victims(&round.injections);
         let start_us = u64::try_from(start.elapsed().as_micros()).expect("elapsed time fits in u64");
         println!("{:.1} s: round {}", start.elapsed().as_secs_f64(), rounds.len() + 1);

@@ -120,9 +120,10 @@ impl Iterator for Schedule {
         if let [injection] = injections.as_mut_slice() {
             injection.after = Duration::ZERO;
         }
-        let rest = match self.random.coin() {
-            true => Rest::Healthy,
-            false => Rest::Brief(Duration::from_millis(self.random.below(3_000))),
+        let rest = if self.random.coin() {
+            Rest::Healthy
+        } else {
+            Rest::Brief(Duration::from_millis(self.random.below(3_000)))
         };
         Some(Round { injections, rest })
     }
