@@ -63,8 +63,8 @@ pub use membership::{InSyncSet, Membership, MembershipEpoch, MembershipError, Re
 pub use peer::{Location, Peer, PeerError, ReplicaReport, Scope, Update};
 pub use recovery::OpenError;
 pub use resync::ResyncError;
-pub use shard::{ByteRange, CoreResources, Limits, PeerProtocol, Shard, ShardError};
+pub use shard::{ByteRange, CoreResources, Shard, ShardError};
 pub use snapshots::SnapshotError;
 pub use status::LostRange;
 pub use trace::Traced;
-pub use volume::{OpenSegment, Volume, VolumeError};
+pub use volume::{OpenSegment, Volume, VolumeError, VolumeSpec};

@@ -12,7 +12,8 @@ use crate::fake::{
 };
 use crate::peer::Provenance;
 use crate::scrub::Position;
-use crate::{Limits, LostRange, ShardError};
+use crate::shard::EVIDENCE_WAIT;
+use crate::{LostRange, ShardError};
 
 /// The block of extent 0 that the tests damage. All of the first 8 are written.
 const BLOCK: u32 = 5;
@@ -66,7 +67,7 @@ fn rot_on_the_only_replica_after_a_crash_fails_until_the_other_returns() {
             return false;
         }
         assert_eq!(volume.lost_ranges(), [], "the other replica may still be booting");
-        world.sleep(Limits::default().evidence_wait + Duration::from_secs(2)).await;
+        world.sleep(EVIDENCE_WAIT + Duration::from_secs(2)).await;
         assert_eq!((volume.lost_ranges(), read(&volume).await), (vec![LOST], Err(false)));
         shard(&volume).read(0, blocks(0, BLOCK)).await.expect("read the other blocks");
         mirror.resync(&volume, 1).await;

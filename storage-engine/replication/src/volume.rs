@@ -29,7 +29,7 @@ use crate::recovery::{self, OpenError};
 use crate::resync::progress::Progress;
 use crate::resync::{self, ResyncError};
 use crate::scrub::{Position, Scrub};
-use crate::shard::{ByteRange, CoreResources, Limits, Shard, ShardError, ShardGroup};
+use crate::shard::{ByteRange, CoreResources, Shard, ShardError, ShardGroup};
 use crate::status::{Counts, LostRange, ReplicaState, ReplicaSymptoms, SegmentStatus, VolumeStatus};
 use crate::trace::Traced;
 
@@ -45,6 +45,25 @@ const RESYNC_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Durati
 
 /// The replicas of one shard that this core can reach.
 pub type Peers<P> = Vec<(ReplicaId, Rc<P>)>;
+
+/// Parameters for opening a volume, which are the same on all cores.
+#[derive(Debug, Clone)]
+pub struct VolumeSpec {
+    pub id: Uuid,
+    pub layout: Layout,
+    /// A primary epoch under which the volume has not been opened before (PROTOCOL R1).
+    pub epoch: u32,
+    /// At least as new as the command that assigned the epoch, and without a pending snapshot.
+    pub history: History,
+    pub ancestry: Ancestry,
+}
+
+impl VolumeSpec {
+    /// Describes a volume that never had a snapshot and is not a clone.
+    pub fn plain(id: Uuid, layout: Layout, epoch: u32) -> Self {
+        Self { id, layout, epoch, history: History::default(), ancestry: Ancestry::new() }
+    }
+}
 
 /// Parameters for opening one segment.
 #[derive(Debug)]
@@ -69,7 +88,10 @@ struct Segment<W: World, P, M> {
 /// The primary's state for one volume on one core.
 pub struct Volume<W: World, P, M> {
     world: W,
+    id: Uuid,
     layout: Layout,
+    epoch: u32,
+    membership: Rc<M>,
     /// One slot per segment. It is empty if the segment is unwritten or has no shard on this core.
     segments: Box<[OnceCell<Segment<W, P, M>>]>,
     pub(crate) group: Rc<ShardGroup<W, P>>,
@@ -77,59 +99,41 @@ pub struct Volume<W: World, P, M> {
 }
 
 impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
-    /// Like [`Self::open_with_history`], for a volume that never had a snapshot and is not a clone.
+    /// Opens this core's shards. On return, every in-doubt block is identical on all in-sync replicas (PROTOCOL R8).
+    ///
+    /// `open` must include every segment that has ancestors. The lanes must allow layers unless the volume is plain.
     pub async fn open(
         world: W,
         core: Rc<CoreResources<W, P>>,
-        volume: (Uuid, Layout),
-        options: (u32, Limits),
+        spec: VolumeSpec,
         membership: &Rc<M>,
         open: Vec<OpenSegment<P>>,
     ) -> Result<Self, OpenError> {
-        Self::open_with_history(world, core, volume, options, Default::default(), membership, open).await
-    }
-
-    /// Opens this core's shards under a previously unused primary epoch (PROTOCOL R1). On return, every in-doubt block
-    /// is identical on all in-sync replicas (R8).
-    ///
-    /// `history` must be at least as new as the command that assigned the epoch, and have no pending snapshot. `open`
-    /// must include every segment that has ancestors. The lanes must allow layers unless both are the default.
-    pub async fn open_with_history(
-        world: W,
-        core: Rc<CoreResources<W, P>>,
-        (id, layout): (Uuid, Layout),
-        (epoch, limits): (u32, Limits),
-        (history, ancestry): (History, Ancestry),
-        membership: &Rc<M>,
-        open: Vec<OpenSegment<P>>,
-    ) -> Result<Self, OpenError> {
+        let VolumeSpec { id, layout, epoch, history, ancestry } = spec;
         let is_ordered = !matches!(history.head, Head::Live(head) if history.snapshots.last() >= Some(&head));
         if !is_ordered || ancestry.values().any(|ancestors| ancestors.len() > ANCESTORS_MAX) {
             return Err(OpenError::InvalidHistory { volume: id });
         }
-        let group = ShardGroup::new(world.clone(), core, limits, HistoryState::new(history, ancestry));
+        let group = ShardGroup::new(world.clone(), core, HistoryState::new(history, ancestry));
         let scrub = Scrub::new(world.clone());
         let segments = (0..layout.segments()).map(|_| OnceCell::new()).collect();
-        let volume = Self { world, layout, segments, group, scrub };
+        let volume =
+            Self { world, id, layout, epoch, membership: Rc::clone(membership), segments, group, scrub };
         stream::iter(open)
-            .map(|segment| volume.recover_segment((id, epoch), membership, segment))
+            .map(|segment| volume.recover_segment(segment))
             .buffer_unordered(CONCURRENT_SEGMENTS)
             .try_collect::<()>()
             .await?;
         Ok(volume)
     }
 
-    async fn recover_segment(
-        &self,
-        (volume, epoch): (Uuid, u32),
-        membership: &Rc<M>,
-        OpenSegment { index, set, shards }: OpenSegment<P>,
-    ) -> Result<(), OpenError> {
-        let segment = SegmentId { volume, index };
-        let members = InSyncTracker::new(self.world.clone(), segment, Rc::clone(membership), set);
+    async fn recover_segment(&self, open: OpenSegment<P>) -> Result<(), OpenError> {
+        let OpenSegment { index, set, shards } = open;
+        let segment = SegmentId { volume: self.id, index };
+        let members = InSyncTracker::new(self.world.clone(), segment, Rc::clone(&self.membership), set);
         remove_absent(&members, segment, &shards).await?;
         let opening = shards.into_iter().map(|(index, peers)| {
-            recovery::open(&self.group, &members, (ShardId { segment, index }, self.layout), epoch, peers)
+            recovery::open(&self.group, &members, ShardId { segment, index }, self.layout, self.epoch, peers)
         });
         let shards = stream::iter(opening).buffer_unordered(CONCURRENT_SHARDS).try_collect().await?;
         self.insert_segment(index, members, shards);
@@ -137,14 +141,14 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     }
 
     /// Opens an unwritten segment of an open volume. Each shard must have a peer for every in-sync replica, and those
-    /// replicas must have been empty after they accepted `epoch` (PROTOCOL R21). A segment with ancestors is never
-    /// unwritten.
-    pub fn open_unwritten(&self, (volume, epoch): (Uuid, u32), membership: &Rc<M>, open: OpenSegment<P>) {
-        let segment = SegmentId { volume, index: open.index };
-        let members = InSyncTracker::new(self.world.clone(), segment, Rc::clone(membership), open.set);
+    /// replicas must have been empty after they accepted the volume's epoch (PROTOCOL R21). A segment with ancestors is
+    /// never unwritten.
+    pub fn open_unwritten(&self, open: OpenSegment<P>) {
+        let segment = SegmentId { volume: self.id, index: open.index };
+        let members = InSyncTracker::new(self.world.clone(), segment, Rc::clone(&self.membership), open.set);
         let shards = Vec::from_iter(open.shards.into_iter().map(|(index, peers)| {
             let id = ShardId { segment, index };
-            recovery::open_empty(&self.group, &members, (id, self.layout), epoch, peers)
+            recovery::open_empty(&self.group, &members, id, self.layout, self.epoch, peers)
         }));
         self.insert_segment(open.index, members, shards);
     }

@@ -25,8 +25,6 @@ pub(crate) struct BackupProgress {
     pub(crate) stored: Cell<u64>,
     /// The last revision for which any device has stored a mark.
     pub(crate) marked: Cell<u64>,
-    /// Whether the feature level allows extending a backup.
-    pub(crate) is_incremental: Cell<bool>,
     pub(crate) finished: Notify,
     /// Notified by tasks that wait for a backup.
     pub(crate) wanted: Notify,

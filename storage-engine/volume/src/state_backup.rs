@@ -196,11 +196,6 @@ impl<P: Platform> Engine<P> {
         first.map_or(Ok(()), |(id, cause)| Err(EngineError::BackupTooLarge(*id, *cause)))
     }
 
-    /// Allows backups to be extended, which older versions cannot read.
-    pub fn enable_incremental_backups(&self) {
-        self.backups.is_incremental.set(true);
-    }
-
     /// Waits until the current state has been written to the devices, or the attempt has failed.
     pub async fn wait_for_backup(&self) {
         self.backups.wait_for_attempt(self.state().map_or(0, |state| state.revision)).await;
@@ -325,7 +320,6 @@ async fn back_up<P: Platform>(
         Some(LastWrite::Succeeded { newer, older, .. }) => (newer, older),
         Some(LastWrite::Failed) | None => (None, None),
     };
-    let older = older.filter(|_| progress.is_incremental.get());
     let (update, rewritten) = match older
         .and_then(|older| Some((older.extension(state, capacity, now)?, older.rewritten)))
     {

@@ -13,8 +13,8 @@ use ashlar_io::{Buffer, Dial, Link, LinkError, World};
 use ashlar_replication::peer::{DataOf, UpdateKind};
 use ashlar_replication::remote::{RemotePeer, Session, ShardLocation};
 use ashlar_replication::{
-    InSyncSet, Layout, Limits, Membership, MembershipEpoch, MembershipError, OpenSegment, RemovalReason,
-    ReplicaId, Volume,
+    InSyncSet, Layout, Membership, MembershipEpoch, MembershipError, OpenSegment, RemovalReason, ReplicaId,
+    Volume, VolumeSpec,
 };
 use ashlar_sim::buffer::SimBuffer;
 use ashlar_sim::network::{Network, SimDial, SimLink};
@@ -139,10 +139,8 @@ async fn run_primary(world: &SimWorld, dial: Patched<SimDial>) -> Result<(), Box
     let layout = Layout::new(16 << 20, 16 << 20, 1)?;
     let second = Rc::clone(&peers[1].1);
     let segments = vec![OpenSegment { index: 0, set, shards: vec![(0, peers)] }];
-    let identity = (SEGMENT.volume, layout);
-    let settings = (epoch, Limits::default());
-    let volume =
-        Volume::open(world.clone(), Rc::default(), identity, settings, &control_plane, segments).await?;
+    let spec = VolumeSpec::plain(SEGMENT.volume, layout, epoch);
+    let volume = Volume::open(world.clone(), Rc::default(), spec, &control_plane, segments).await?;
     let piece = |offset, len| layout.single_piece(offset, len).expect("range is within an extent");
     volume.read(&piece(0, 8192)).await?;
     volume.write_unaligned(&piece(512, 512), &[7; 512]).await?;

@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::feature_level::FeatureLevel;
 use ashlar_control::ids::{DeviceId, Instance, MemberId, PoolId, VolumeId};
 use ashlar_control::state::{State, Volume};
 use ashlar_io::Bug;
@@ -185,9 +184,6 @@ impl<E: Environment> Dispatcher<E> {
             // deleting their volume would leave no tombstones for them.
             self.replicas.wait_for_opens().await;
             return send_recovery_report(&self.node).await;
-        }
-        if state.feature_level >= FeatureLevel::HARDENING {
-            self.node.engine().enable_incremental_backups();
         }
         if let Some(registered) = state.nodes.get(&node) {
             self.node.env().set_controller_ids(registered.controller_ids());

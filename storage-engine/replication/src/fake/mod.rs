@@ -16,8 +16,8 @@ use uuid::Uuid;
 use crate::layout::Layout;
 use crate::membership::{InSyncSet, Membership, MembershipEpoch, MembershipError, RemovalReason, ReplicaId};
 use crate::recovery::OpenError;
-use crate::shard::{Limits, Shard};
-use crate::volume::{OpenSegment, Volume};
+use crate::shard::Shard;
+use crate::volume::{OpenSegment, Volume, VolumeSpec};
 
 pub(crate) use peer::{Behavior, MemoryPeer};
 
@@ -167,9 +167,8 @@ impl Mirror {
             || available.iter().map(|&index| (replica(index), Rc::clone(&self.peers[index]))).collect();
         let shards = (0..layout.shards()).map(|shard| (shard, peers())).collect();
         let open = OpenSegment { index: 0, set: self.membership.set.borrow().clone(), shards };
-        let volume = (segment().volume, layout);
-        let options = (self.epoch.get(), Limits::default());
-        Volume::open(self.world.clone(), Rc::default(), volume, options, &self.membership, vec![open]).await
+        let spec = VolumeSpec::plain(segment().volume, layout, self.epoch.get());
+        Volume::open(self.world.clone(), Rc::default(), spec, &self.membership, vec![open]).await
     }
 
     pub(crate) async fn open(&self) -> TestVolume {

@@ -133,12 +133,13 @@ struct InDoubtExtent<'a> {
 fn attach<W: World, P: Peer<W>, M: Membership>(
     group: &Rc<ShardGroup<W, P>>,
     segment: &Rc<InSyncTracker<W, M>>,
-    (id, layout): (ShardId, Layout),
+    id: ShardId,
+    layout: Layout,
     epoch: u32,
     peers: Vec<(ReplicaId, Rc<P>)>,
 ) -> Rc<ShardState<W, P>> {
     let failures: Rc<dyn FailureSink> = Rc::clone(segment) as Rc<dyn FailureSink>;
-    let shard = ShardState::new(group, (id, layout), failures, Sequence::new(epoch, 0));
+    let shard = ShardState::new(group, id, layout, failures, Sequence::new(epoch, 0));
     for (replica, peer) in peers {
         if segment.set().contains(replica) {
             shard.add_member(replica, peer, Role::InSync);
@@ -153,11 +154,12 @@ fn attach<W: World, P: Peer<W>, M: Membership>(
 pub(crate) fn open_empty<W: World, P: Peer<W>, M: Membership>(
     group: &Rc<ShardGroup<W, P>>,
     segment: &Rc<InSyncTracker<W, M>>,
-    (id, layout): (ShardId, Layout),
+    id: ShardId,
+    layout: Layout,
     epoch: u32,
     peers: Vec<(ReplicaId, Rc<P>)>,
 ) -> Shard<W, P> {
-    let shard = attach(group, segment, (id, layout), epoch, peers);
+    let shard = attach(group, segment, id, layout, epoch, peers);
     if group.history.has_ancestors(id.segment.index) {
         // Any extent may be inherited, so no discard may be skipped (SNAPSHOTS H4).
         shard.all_extents().for_each(|extent| shard.set_present(extent, true));
@@ -174,11 +176,12 @@ pub(crate) fn open_empty<W: World, P: Peer<W>, M: Membership>(
 pub(crate) async fn open<W: World, P: Peer<W>, M: Membership>(
     group: &Rc<ShardGroup<W, P>>,
     segment: &Rc<InSyncTracker<W, M>>,
-    (id, layout): (ShardId, Layout),
+    id: ShardId,
+    layout: Layout,
     epoch: u32,
     peers: Vec<(ReplicaId, Rc<P>)>,
 ) -> Result<Shard<W, P>, OpenError> {
-    let shard = attach(group, segment, (id, layout), epoch, peers);
+    let shard = attach(group, segment, id, layout, epoch, peers);
     let reports = collect_reports(&shard, segment).await?;
     // Detach replicas that left the set before reporting. They may be missing writes and must not receive the commit
     // watermark.

@@ -145,16 +145,21 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     }
 
     /// Validates the handshake. Returns the client's lease state and core, or the response that rejects it.
-    fn handshake(&self, head: &[u8]) -> Result<(Rc<LeaseHolder>, u16), HelloResponse> {
+    fn handshake(&self, header: &[u8]) -> Result<(Rc<LeaseHolder>, u16), HelloResponse> {
         let reject = |reason| Err(HelloResponse::Rejected { reason });
-        let Some(Hello { protocol, cluster, node, instance, core }) = codec::decode_exact(head) else {
-            return reject("invalid handshake".to_owned());
-        };
-        if protocol != PROTOCOL {
+        // Check the version first, because the other fields depend on it.
+        if let Some(protocol) = u32::decode(&mut &*header)
+            && protocol != PROTOCOL
+        {
             return reject(format!(
-                "node {node} uses replication protocol version {protocol}, expected {PROTOCOL}"
+                "the connecting node uses replication protocol version {protocol}, but node {} supports only version \
+                 {PROTOCOL}; upgrade the node with the lower version",
+                self.identity.node
             ));
         }
+        let Some(Hello { cluster, node, instance, core, .. }) = codec::decode_exact(header) else {
+            return reject("invalid handshake".to_owned());
+        };
         if cluster != self.identity.cluster {
             return reject(format!(
                 "node {node} belongs to cluster {cluster}, expected {}",

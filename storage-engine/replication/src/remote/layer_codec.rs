@@ -47,7 +47,7 @@ impl Codec for Delta {
     }
 }
 
-/// An optional prefix of a request. [`Scope::Plain`] takes no bytes, so that older releases understand the request.
+/// An optional prefix of a request. [`Scope::Plain`] takes no bytes.
 impl Codec for Scope {
     #[inline]
     fn encode(&self, to: &mut Vec<u8>) {

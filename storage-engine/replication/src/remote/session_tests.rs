@@ -5,7 +5,7 @@ use std::future::{pending, poll_fn};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{Link, LinkError, World};
+use ashlar_io::{Dial, Link, LinkError, World};
 use ashlar_sim::SimWorld;
 use ashlar_sim::network::{Listener, Network, SimDial, SimLink};
 use ashlar_store::Version;
@@ -13,6 +13,7 @@ use ashlar_store::lane::{Order, Origin};
 use futures_util::future::join;
 use uuid::Uuid;
 
+use super::codec::decode_exact;
 use super::connection::REQUESTS_MAX;
 use super::cross_core_tests::TestNode;
 use super::message::{
@@ -221,6 +222,24 @@ fn unanswered_renewal_is_reported_once() {
 #[test]
 fn write_future_is_small() {
     run(async |Fixture { peers, .. }| assert!(size_of_val(&peers[0].apply(&update(1))) <= 64));
+}
+
+#[test]
+fn handshake_of_another_protocol_version_is_rejected_with_the_remedy() {
+    simulate(async |world: SimWorld| {
+        let network = Network::new(world.simulation());
+        let listener = network.listen(1, &world);
+        let server = TestNode::start(&world, MemoryLedger::default(), identity(1), 1).1.remove(0);
+        world.spawn(async move { server.serve(listener.accept().await).await });
+        let link = network.dialer(0, &world, 1).dial().await.expect("connect");
+        link.send(&to_bytes(&(PROTOCOL - 1, VOLUME)), None).await.expect("send handshake");
+        let mut response = Vec::new();
+        link.receive(&mut response).await.expect("receive response");
+        let Some(HelloResponse::Rejected { reason }) = decode_exact(&response) else {
+            panic!("handshake was not rejected")
+        };
+        assert!(reason.contains("protocol version 1") && reason.contains("upgrade"), "{reason}");
+    });
 }
 
 /// A client that sends requests without reading the responses. Counts the messages that the server has received.

@@ -9,10 +9,10 @@ use ashlar_io::sync::{FifoMutex, Notify};
 use ashlar_io::{Instant, World};
 use ashlar_store::qos::TokenBucket;
 
+use super::ShardState;
 use super::flush::FlushBatch;
 use super::request::RequestPool;
 use super::watchdog::WatchdogClock;
-use super::{Limits, ShardState};
 use crate::allocation::AllocationCounter;
 use crate::dirty::DirtySet;
 use crate::history::HistoryState;
@@ -76,7 +76,6 @@ impl<W: World, P> Default for CoreResources<W, P> {
 pub(crate) struct ShardGroup<W: World, P> {
     pub(crate) world: W,
     pub(crate) core: Rc<CoreResources<W, P>>,
-    pub(super) limits: Limits,
     pub(super) opened_at: Instant,
     pub(super) shards: RefCell<Vec<Weak<ShardState<W, P>>>>,
     pub(super) locks: Rc<RangeLockTable>,
@@ -100,17 +99,11 @@ pub(crate) struct ShardGroup<W: World, P> {
 }
 
 impl<W: World, P> ShardGroup<W, P> {
-    pub(crate) fn new(
-        world: W,
-        core: Rc<CoreResources<W, P>>,
-        limits: Limits,
-        history: HistoryState,
-    ) -> Rc<Self> {
+    pub(crate) fn new(world: W, core: Rc<CoreResources<W, P>>, history: HistoryState) -> Rc<Self> {
         Rc::new(Self {
             opened_at: world.now(),
             world,
             core,
-            limits,
             shards: RefCell::default(),
             locks: Rc::default(),
             history,

@@ -8,11 +8,11 @@ use ashlar_io::{BLOCK_BYTES, Bug, World};
 use ashlar_store::lane::ReadData;
 use ashlar_store::{Blocks, Checksum, Layer};
 
+use super::ShardState;
 use super::evidence::{BlockState, Standing, StoredBlock};
-use super::{PeerProtocol, ShardState};
 use crate::history::DeltaExtent;
 use crate::member::{Member, Role};
-use crate::peer::{Location, Peer, PeerError};
+use crate::peer::{Peer, PeerError};
 use crate::range_lock::RangeLock;
 
 /// Number of times that a single block is read before it counts as unreadable. A resync makes that verdict permanent.
@@ -150,12 +150,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             for Inspection { member, .. } in inspections.iter().filter(|inspection| {
                 inspection.role.is_required() && inspection.block(block).state == BlockState::Suspect
             }) {
-                let is_remote = matches!(member.location, Location::Remote { .. });
-                if !is_remote || self.group.limits.protocol >= PeerProtocol::Provenance {
-                    let provenance =
-                        self.call(member, lock, member.peer.provenance(extent.index, block)).await;
-                    provenances.extend(provenance.ok().flatten());
-                }
+                let provenance = self.call(member, lock, member.peer.provenance(extent.index, block)).await;
+                provenances.extend(provenance.ok().flatten());
             }
         }
         let delta = extent.delta.or_else(|| self.group.history.delta_of(Layer::BASE));

@@ -45,6 +45,10 @@ pub const LOST_EXTENTS_MAX: usize = 256;
 /// Interval at which a shard with lost blocks looks for changes that may have healed them.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
+/// For this long after the volume has opened, [`ShardError::Unrecovered`] is temporary if the blocks may only need the
+/// evidence of a replica that has not returned yet (PROTOCOL R26).
+pub(crate) const EVIDENCE_WAIT: Duration = Duration::from_secs(60);
+
 /// Why no replica could provide a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Loss {
@@ -123,7 +127,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Returns whether the only in-sync replica may soon be joined by one that has crashed together with it.
     pub(super) fn awaits_replica(&self) -> bool {
         let waited = self.world.now().since(self.group.opened_at);
-        self.readers(None).len() == 1 && waited < self.group.limits.evidence_wait
+        self.readers(None).len() == 1 && waited < EVIDENCE_WAIT
     }
 
     /// Counts the blocks that a read could not provide, and returns its error.

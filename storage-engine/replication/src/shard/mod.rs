@@ -35,7 +35,6 @@ mod write;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::time::Duration;
 
 use ashlar_io::sync::Notify;
 use ashlar_io::{Bug, World};
@@ -46,6 +45,8 @@ pub(crate) use fanout::{Fanout, Recipients};
 pub use group::CoreResources;
 pub(crate) use group::ShardGroup;
 pub(crate) use layers::{Content, ExtentChecksums};
+#[cfg(test)]
+pub(crate) use lost::EVIDENCE_WAIT;
 pub use lost::LOST_EXTENTS_MAX;
 pub(crate) use request::Job;
 pub(crate) use suspects::Coverage;
@@ -60,42 +61,6 @@ use crate::peer::{Peer, PeerError, Scope};
 use crate::range_lock::{LockMode, LockRange, RangeLock};
 use crate::sequence::Sequence;
 use crate::status::Counters;
-
-/// The requests that the replica servers of all nodes understand.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum PeerProtocol {
-    /// Those for snapshots and clones.
-    Layers,
-    /// Also [`Peer::provenance`].
-    Provenance,
-    /// Also change tracking, and the urgency of [`Peer::reserve_background`].
-    Resync,
-    /// Also [`ashlar_store::lane::Origin::Equalization`].
-    Equalization,
-}
-
-/// Shard timeouts, and the limits of other nodes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
-    /// A replica that does not respond within this time is considered failed.
-    pub replica_timeout: Duration,
-    /// For this long after the volume has opened, [`ShardError::Unrecovered`] is temporary if the blocks may only need
-    /// the evidence of a replica that has not returned yet (PROTOCOL R26).
-    pub evidence_wait: Duration,
-    /// The requests that may be sent to other nodes.
-    pub protocol: PeerProtocol,
-}
-
-impl Default for Limits {
-    /// Uses a timeout of 4 s, which leaves time to remove a hung replica within 5 s, and waits for a minute.
-    fn default() -> Self {
-        Self {
-            replica_timeout: Duration::from_secs(4),
-            evidence_wait: Duration::from_secs(60),
-            protocol: PeerProtocol::Equalization,
-        }
-    }
-}
 
 /// Failure of a shard request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -118,7 +83,7 @@ pub enum ShardError {
         extent: u32,
         /// Indices of the lost blocks in the extent.
         blocks: Vec<u32>,
-        /// Whether a replica that is expected to return may still provide them. See [`Limits::evidence_wait`].
+        /// Whether a replica that is expected to return may still provide them (PROTOCOL R26).
         is_temporary: bool,
     },
     /// The last in-sync replica failed the request.
@@ -226,7 +191,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Creates a shard that has not been recovered yet (see [`crate::recovery`]).
     pub(crate) fn new(
         group: &Rc<ShardGroup<W, P>>,
-        (id, layout): (ShardId, Layout),
+        id: ShardId,
+        layout: Layout,
         failures: Rc<dyn FailureSink>,
         sequence: Sequence,
     ) -> Rc<Self> {

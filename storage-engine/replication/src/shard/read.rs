@@ -13,7 +13,7 @@ use ashlar_store::qos::{Reservation, Urgency};
 use crate::member::{Member, Role};
 use crate::peer::{Peer, PeerError, ReplicaReport, Scope};
 use crate::range_lock::{LockMode, LockRange, RangeLock};
-use crate::shard::{PeerProtocol, Shard, ShardError, ShardState};
+use crate::shard::{Shard, ShardError, ShardState};
 
 /// The outcome of an optimistic read that cannot complete immediately.
 enum Attempt<B, P> {
@@ -98,9 +98,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Waits until `member`'s device has time for background I/O on `blocks` blocks (PROTOCOL Q3). The caller must hold
     /// no lock. A failure is left for the I/O to report.
     pub(crate) async fn pace(self: &Rc<Self>, member: &Member<P>, blocks: u32, urgency: Urgency) {
-        let is_understood = self.group.limits.protocol >= PeerProtocol::Resync;
         let bytes = blocks * BLOCK_BYTES as u32;
-        let urgency = if is_understood { urgency } else { Urgency::Maintenance };
         loop {
             let lock = self.lock(0, Blocks::ALL, LockMode::Optimistic).await;
             let reservation = self.call(member, &lock, member.peer.reserve_background(bytes, urgency)).await;

@@ -14,7 +14,7 @@ use ashlar_store::{Blocks, Version};
 use crate::block_set::BlockSet;
 use crate::peer::Peer;
 use crate::range_lock::{LockMode, RangeLock};
-use crate::shard::{Fanout, Job, PeerProtocol, Recipients, ShardState};
+use crate::shard::{Fanout, Job, Recipients, ShardState};
 
 /// What the replicas were last told.
 #[derive(Debug, Default)]
@@ -28,7 +28,7 @@ pub(super) struct TrackingState {
 
 impl<W: World, P: Peer<W>> ShardState<W, P> {
     fn needs_tracking(&self) -> bool {
-        self.group.limits.protocol >= PeerProtocol::Resync && self.failures.set().has_out_of_sync
+        self.failures.set().has_out_of_sync
     }
 
     /// Starts or stops the tracking to match the in-sync set.

@@ -15,6 +15,9 @@ use crate::peer::{Peer, PeerError};
 use crate::range_lock::{MemberBits, RangeLock};
 use crate::shard::{ShardGroup, ShardState};
 
+/// A replica that does not respond within this time has failed. Leaves time to remove a hung replica within 5 s.
+const REPLICA_TIMEOUT: Duration = Duration::from_secs(4);
+
 /// Detects that this core was stalled (process stopped, machine suspended). That time does not count against replicas.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct WatchdogClock {
@@ -44,11 +47,10 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
     fn start_watchdog(self: &Rc<Self>) {
         let weak = Rc::downgrade(self);
         let world = self.world.clone();
-        let timeout = self.limits.replica_timeout;
         // The maximum interval lets the task exit soon after the last request. A timeout is reported repeatedly at the
         // minimum interval, because a report can be ignored while another membership change is pending.
-        let interval_min = timeout / 8;
-        let interval_max = timeout / 4;
+        let interval_min = REPLICA_TIMEOUT / 8;
+        let interval_max = REPLICA_TIMEOUT / 4;
         let task = async move {
             let mut interval = interval_max;
             loop {
@@ -66,13 +68,13 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
                 };
                 let now = world.now();
                 let waited = now.since(oldest.max(resumed_at));
-                interval = if waited >= timeout {
-                    group.for_each_late(timeout, |shard, member| {
+                interval = if waited >= REPLICA_TIMEOUT {
+                    group.for_each_late(REPLICA_TIMEOUT, |shard, member| {
                         shard.member_failed(member, PeerError::TimedOut)
                     });
                     interval_min
                 } else {
-                    (timeout - waited).clamp(interval_min, interval_max)
+                    (REPLICA_TIMEOUT - waited).clamp(interval_min, interval_max)
                 };
             }
         };
@@ -86,7 +88,7 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
         visit: impl FnMut(&Rc<ShardState<W, P>>, &Rc<Member<P>>),
     ) {
         let now = self.world.now();
-        if now.since(self.watchdog_clock.get().resumed_at(now)) < self.limits.replica_timeout {
+        if now.since(self.watchdog_clock.get().resumed_at(now)) < REPLICA_TIMEOUT {
             return;
         }
         let timeout_ns = u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX);

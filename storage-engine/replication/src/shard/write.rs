@@ -42,7 +42,7 @@ use crate::history::DeltaExtent;
 use crate::member::{Member, Role};
 use crate::peer::{Checksums, DataOf, Peer, PeerError, Update, UpdateKind};
 use crate::range_lock::{LockMode, MemberBits, RangeLock};
-use crate::shard::{Fanout, Job, PeerProtocol, Recipients, Shard, ShardError, ShardState, WhenFull};
+use crate::shard::{Fanout, Job, Recipients, Shard, ShardError, ShardState, WhenFull};
 use crate::trace::Traced;
 
 /// A nonempty byte range within an extent, not necessarily block-aligned.
@@ -165,12 +165,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
     /// Only a volatile cache can have lost an acknowledged write, which the recovery must then restore.
     fn copy_origin(&self) -> Origin {
-        let is_understood = self.group.limits.protocol >= PeerProtocol::Equalization;
-        if self.recovery_end.get().is_none() && is_understood && self.volatile() {
-            Origin::Equalization
-        } else {
-            Origin::Copy
-        }
+        if self.recovery_end.get().is_none() && self.volatile() { Origin::Equalization } else { Origin::Copy }
     }
 
     /// Builds a write update, computing its checksums.

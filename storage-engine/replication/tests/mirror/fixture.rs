@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use ashlar_io::{Buffer, World};
 use ashlar_replication::{
-    InSyncSet, Layout, Limits, LocalPeer, Membership, MembershipEpoch, MembershipError, OpenSegment,
-    RemovalReason, ReplicaId, Volume,
+    InSyncSet, Layout, LocalPeer, Membership, MembershipEpoch, MembershipError, OpenSegment, RemovalReason,
+    ReplicaId, Volume, VolumeSpec,
 };
 use ashlar_sim::disk::{Content, Device, DeviceSettings};
 use ashlar_sim::executor::Simulation;
@@ -220,11 +220,9 @@ impl Fixture {
         let open = OpenSegment { index: 0, set, shards: (0..SHARDS).map(shard_peers).collect() };
         self.epoch.set(self.epoch.get() + 1);
         let layout = Layout::new(64 << 20, 64 << 20, SHARDS).expect("valid layout");
-        let options = (self.epoch.get(), Limits::default());
+        let spec = VolumeSpec::plain(SEGMENT.volume, layout, self.epoch.get());
         let membership = Rc::new(self.membership.clone());
-        let volume =
-            Volume::open(world, Rc::default(), (SEGMENT.volume, layout), options, &membership, vec![open])
-                .await;
+        let volume = Volume::open(world, Rc::default(), spec, &membership, vec![open]).await;
         OpenVolume { volume: Rc::new(volume.expect("open volume")), peers }
     }
 

@@ -12,8 +12,8 @@ use ashlar_replication::remote::{
     TakeoverRecord,
 };
 use ashlar_replication::{
-    Ancestor, History, Layout, Limits, LocalPeer, Membership as _, OpenSegment, PeerError, RemovalReason,
-    Shard, ShardError, Volume,
+    Ancestor, History, Layout, LocalPeer, Membership as _, OpenSegment, PeerError, RemovalReason, Shard,
+    ShardError, Volume, VolumeSpec,
 };
 use ashlar_sim::cores::CoreQueues;
 use ashlar_sim::network::{Network, SimDial};
@@ -251,15 +251,10 @@ impl Node {
             shards: (0..SHARDS).map(|shard| (shard, of_shard(shard))).collect(),
         };
         let bytes = u64::from(EXTENTS * EXTENT_BLOCKS) * BLOCK_BYTES as u64;
-        let volume = Volume::open_with_history(
-            self.world.clone(),
-            Rc::default(),
-            (volume_id(index), Layout::new(bytes, bytes, SHARDS)?),
-            (epoch, Limits::default()),
-            (history, [(0, ancestors)].into()),
-            &self.cluster,
-            vec![segment],
-        );
+        let layout = Layout::new(bytes, bytes, SHARDS)?;
+        let spec =
+            VolumeSpec { id: volume_id(index), layout, epoch, history, ancestry: [(0, ancestors)].into() };
+        let volume = Volume::open(self.world.clone(), Rc::default(), spec, &self.cluster, vec![segment]);
         let volume = Rc::new(volume.await?);
         self.primaries.borrow_mut().insert(index, Primary { volume, epoch, peers });
         Ok(())

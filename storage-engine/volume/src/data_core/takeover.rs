@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use ashlar_io::World;
 use ashlar_replication::remote::{self, Identity, NodePeer, RemotePeer, Session, ShardLocation};
-use ashlar_replication::{Ancestry, History, Layout, Limits, OpenSegment, PeerError, ReplicaId, Volume};
+use ashlar_replication::{OpenSegment, PeerError, ReplicaId, Volume, VolumeSpec};
 use futures_util::future::join_all;
 use tokio::sync::mpsc;
 use uuid::Uuid;
@@ -216,28 +216,19 @@ impl<C: CorePlatform> DataCore<C> {
     /// Fails if a shard has no usable replica.
     pub async fn open(
         &self,
-        (id, layout): (Uuid, Layout),
-        (epoch, limits): (u32, Limits),
-        history: (History, Ancestry),
+        spec: VolumeSpec,
         sets: &InSyncSets,
         requests: mpsc::Sender<MembershipRequest>,
         first_writes: mpsc::UnboundedSender<u32>,
     ) -> Result<(), CoreError> {
+        let VolumeSpec { id, epoch, .. } = spec;
         let (segments, peers) = self.take_fenced(id, sets);
         let membership =
             Rc::new(CoreMembership { core: self.id, epoch, requests, instances: RefCell::default() });
         let world = self.world().clone();
         let first_writes = FirstWrites::new(sets, first_writes);
-        let shards = Volume::open_with_history(
-            world.clone(),
-            Rc::clone(&self.resources),
-            (id, layout),
-            (epoch, limits),
-            history,
-            &membership,
-            segments,
-        )
-        .await?;
+        let shards =
+            Volume::open(world.clone(), Rc::clone(&self.resources), spec, &membership, segments).await?;
         let peers = RefCell::new(peers);
         let (resyncs, is_probing, has_failed, closed) = Default::default();
         let volume = OpenVolume {

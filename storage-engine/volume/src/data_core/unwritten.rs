@@ -46,7 +46,7 @@ impl<C: CorePlatform> DataCore<C> {
         volume.first_writes.open.borrow_mut().extend(sets.keys());
         for segment in segments {
             let index = segment.index;
-            volume.shards.open_unwritten((id, volume.membership.epoch), &volume.membership, segment);
+            volume.shards.open_unwritten(segment);
             volume.spawn(async move |volume| volume.shards.repair_unwritten(index).await);
         }
         // Detaching a device that has failed since the fence did not see these peers.

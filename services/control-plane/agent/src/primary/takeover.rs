@@ -36,12 +36,11 @@ use std::sync::Arc;
 
 use ashlar_control::apply::Rejection;
 use ashlar_control::command::{Command, ITEMS_MAX, InSyncChange, PrimaryChange};
-use ashlar_control::feature_level::FeatureLevel;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{PrimaryChangeCause, Volume};
 use ashlar_control::takeover::{self, ReachedReplicas};
 use ashlar_io::Bug;
-use ashlar_replication::{Limits, PeerProtocol, ReplicaId};
+use ashlar_replication::{ReplicaId, VolumeSpec};
 use ashlar_volume::data_core::{CoreId, InSyncSets, ShardPlan};
 use ashlar_volume::{EngineError, Platform};
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -197,19 +196,13 @@ impl<E: Environment> Takeover<E> {
         }
         unwritten.commit_sets(primary, &state, locations).await?;
         let first_writes = unwritten.sender();
-        let history = initial_history(primary.spec());
+        let (history, ancestry) = initial_history(primary.spec());
         let (mut restarted, mut sets) = self.read_members(primary, unwritten, &reached).await?;
         let initial = Arc::clone(&sets);
         let requests = primary.membership_requests().clone();
-        let protocol = match state.feature_level {
-            level if level >= FeatureLevel::MAINTENANCE => PeerProtocol::Equalization,
-            level if level >= FeatureLevel::RESYNC => PeerProtocol::Resync,
-            FeatureLevel::INTEGRITY => PeerProtocol::Provenance,
-            _ => PeerProtocol::Layers,
-        };
-        let limits = Limits { protocol, ..Limits::default() };
+        let spec = VolumeSpec { id, layout, epoch, history, ancestry };
         let opened = self.node.engine().on_all_cores(move |core| async move {
-            core.open((id, layout), (epoch, limits), history, &initial, requests, first_writes).await
+            core.open(spec, &initial, requests, first_writes).await
         });
         opened.await?.into_iter().collect::<Result<(), _>>()?;
         // A stale epoch means that a member was removed concurrently, which can happen only once per member.
