@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::resync::EXTENT_BYTES;
+use crate::layout::EXTENT_BYTES;
 
 /// The number of allocated extents of a volume, not counting replicas. Clones share the count, and any core may read
 /// it. It is written only when an extent is allocated or freed.

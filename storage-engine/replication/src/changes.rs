@@ -13,20 +13,12 @@ use ashlar_store::lane::{LayerUpdate, TailRecord};
 use ashlar_store::{Blocks, Version};
 
 use crate::block_set::BlockSet;
-use crate::peer::Update;
+use crate::peer::{ChangedBlocks, Update};
 use crate::recovery::in_doubt::as_layer_update;
 
 /// Maximum number of extents for which a shard tracks changes: all that a shard of the standard layout has. At 150
 /// bytes each, that is 38 MiB for each TiB in which every extent changes.
 const EXTENTS_MAX: usize = 256;
-
-/// The blocks of one extent that updates above `since` have changed, in any layer. May include others.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ChangedBlocks {
-    /// The replica's commit watermark when it began to track.
-    pub since: Version,
-    pub blocks: BlockSet,
-}
 
 /// The changes of one shard replica.
 #[derive(Debug)]

@@ -12,22 +12,13 @@ use ashlar_store::lane::{Head, Lineage, Retention};
 use ashlar_store::{Delta, Layer};
 use uuid::Uuid;
 
-use crate::peer::{Scope, View};
+use crate::peer::{Ancestor, Scope, View};
 
 /// Maximum number of ancestors of a segment, and therefore of nested clones.
 pub const ANCESTORS_MAX: usize = 64;
 
 /// Maximum number of corrupt inherited extents that a core remembers. The ancestor's scrub finds any others.
 const CORRUPT_ANCESTORS_MAX: usize = 256;
-
-/// A snapshot from which a clone inherits. Its shards are in the same lanes as the clone's.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ancestor {
-    /// The snapshot's volume.
-    pub volume: Uuid,
-    /// The layer that the snapshot ended.
-    pub layer: Layer,
-}
 
 /// The ancestors of each segment that has any, by segment index: the source snapshot, then the source of that
 /// snapshot's volume, and so on. At most [`ANCESTORS_MAX`] per segment.

@@ -3,9 +3,6 @@
 use ashlar_io::BLOCK_BYTES;
 use ashlar_store::{Blocks, EXTENT_BLOCKS, ShardId};
 
-use crate::shard::ByteRange;
-
-/// Extent size in bytes.
 pub(crate) const EXTENT_BYTES: u64 = EXTENT_BLOCKS as u64 * BLOCK_BYTES as u64;
 
 /// Default segment size in bytes.
@@ -48,6 +45,17 @@ pub enum LayoutError {
         /// Requested volume size in bytes.
         bytes: u64,
     },
+}
+
+/// A nonempty byte range within an extent, not necessarily block-aligned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ByteRange {
+    /// The blocks that the range touches.
+    pub blocks: Blocks,
+    /// Byte offset of the range within its first block.
+    pub skip: usize,
+    /// Length in bytes.
+    pub len: usize,
 }
 
 /// The piece of a request that falls within one extent, and therefore one shard.

@@ -16,15 +16,23 @@ use ashlar_store::{Blocks, COUNTER_MAX, Checksum, Delta, EXTENT_BLOCKS, Layer, V
 use smallvec::SmallVec;
 use uuid::Uuid;
 
-use crate::changes::ChangedBlocks;
+use crate::block_set::BlockSet;
 use crate::digest::Digest;
-use crate::history::Ancestor;
 
 /// The immutable write payload type of a [`World`].
 pub type DataOf<W> = <<W as World>::Buffer as Buffer>::Data;
 
 /// Per-block checksums. Stored inline for up to 128 KiB, the size of the largest I/O buffer.
 pub type Checksums = SmallVec<[Checksum; 32]>;
+
+/// A snapshot from which a clone inherits. Its shards are in the same lanes as the clone's.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Ancestor {
+    /// The snapshot's volume.
+    pub volume: Uuid,
+    /// The layer that the snapshot ended.
+    pub layer: Layer,
+}
 
 /// A snapshot or the head of a segment, with everything that it inherits.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -241,6 +249,14 @@ pub struct Provenance {
     pub committed: Version,
     /// The newest update of the block above it, in any layer.
     pub update: Option<Version>,
+}
+
+/// The blocks of one extent that updates above `since` have changed, in any layer. May include others.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ChangedBlocks {
+    /// The replica's commit watermark when it began to track.
+    pub since: Version,
+    pub blocks: BlockSet,
 }
 
 /// Where a step of reclamation starts.

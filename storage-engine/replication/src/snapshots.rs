@@ -14,11 +14,11 @@ use ashlar_store::lane::{Footprint, Head, ReadData, Reclaimed, ViewUsage};
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Layer};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
-use crate::digest::group_runs;
 use crate::history::{CorruptAncestor, Cut, DeltaExtent, History, HistoryState};
 use crate::membership::Membership;
 use crate::peer::{Peer, PeerError, Scope};
 use crate::range_lock::LockMode;
+use crate::runs::group_runs;
 use crate::shard::{Shard, ShardError};
 use crate::volume::{CONCURRENT_SHARDS, Volume};
 

@@ -8,7 +8,6 @@ use ashlar_store::Layer;
 
 use crate::in_sync_set::ReplicaFailure;
 use crate::membership::{MembershipEpoch, ReplicaId};
-use crate::scrub::ScrubStatus;
 
 /// A monotonic counter.
 #[derive(Debug, Default)]
@@ -122,6 +121,32 @@ impl ResyncStatus {
         }
         self.done_bytes as f64 * 100.0 / self.total_bytes as f64
     }
+}
+
+/// Position of a scrub pass, ordered by volume address. All earlier extents have been verified.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub struct Position {
+    /// Index of the segment in the volume.
+    pub segment: u32,
+    /// Index of the extent in the segment.
+    pub extent: u32,
+}
+
+/// Scrub progress on one core. Counters accumulate across passes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ScrubStatus {
+    /// Position of the running or interrupted pass.
+    pub position: Option<Position>,
+    /// Bytes read, summed over replicas.
+    pub verified_bytes: u64,
+    /// Blocks whose first read failed, counted per replica. Those that also failed a reread were repaired or are lost.
+    pub bad_blocks: u64,
+    /// Blocks that were valid on several replicas, but different. They were repaired from a majority or are lost.
+    pub divergent_blocks: u64,
+    /// Blocks that are corrupt on every replica, or differ without a majority.
+    pub lost_blocks: u64,
+    /// Blocks that could not be read because the last replica failed.
+    pub unread_blocks: u64,
 }
 
 /// Replication state of a segment replica.

@@ -21,7 +21,7 @@ use crate::allocation::AllocationCounter;
 use crate::dirty::DirtyFlag;
 use crate::history::{ANCESTORS_MAX, Ancestry, History, HistoryState};
 use crate::in_sync_set::{FailureSink, InSyncTracker, RETRY_DELAY};
-use crate::layout::{Layout, Piece};
+use crate::layout::{ByteRange, Layout, Piece};
 use crate::member::{Member, Role};
 use crate::membership::{InSyncSet, Membership, MembershipError, RemovalReason, ReplicaId};
 use crate::peer::{DataOf, Peer, PeerError};
@@ -29,7 +29,7 @@ use crate::recovery::{self, OpenError};
 use crate::resync::progress::Progress;
 use crate::resync::{self, ResyncError};
 use crate::scrub::{Position, Scrub};
-use crate::shard::{ByteRange, CoreResources, Shard, ShardError, ShardGroup};
+use crate::shard::{CoreResources, Shard, ShardError, ShardGroup};
 use crate::status::{Counts, LostRange, ReplicaState, ReplicaSymptoms, SegmentStatus, VolumeStatus};
 use crate::trace::Traced;
 

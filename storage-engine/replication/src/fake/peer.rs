@@ -16,11 +16,11 @@ use ashlar_store::lane::{
 use ashlar_store::{Blocks, Checksum, Checksummer, Delta, EXTENT_BLOCKS, ExtentId, SegmentId, Version};
 use uuid::Uuid;
 
-use crate::changes::{ChangeTracker, ChangedBlocks};
+use crate::changes::ChangeTracker;
 use crate::digest::{self, Digest};
 use crate::peer::{
-    Condition, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom, ReclaimStep, ReplicaReport,
-    Scope, Update, UpdateKind,
+    ChangedBlocks, Condition, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom, ReclaimStep,
+    ReplicaReport, Scope, Update, UpdateKind,
 };
 
 const PLAIN_ONLY: &str = "a volume without a history sends no requests for layers";

@@ -7,8 +7,7 @@ use ashlar_store::lane::{self, BufferSource, LaneError, Lineage, ReadData, Shard
 use ashlar_store::{Blocks, Delta, Layer, SegmentId, ShardId};
 
 use super::{LocalPeer, error};
-use crate::history::Ancestor;
-use crate::peer::{Inventory, PeerError, Scope};
+use crate::peer::{Ancestor, Inventory, PeerError, Scope};
 
 impl<W: World> LocalPeer<W> {
     pub(super) async fn read_scope(

@@ -15,12 +15,12 @@ use ashlar_store::lane::{
 use ashlar_store::qos::{Cost, FlowId, Permit, Reservation, Urgency};
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ExtentId, ShardId, Version};
 
-use crate::changes::{ChangeTracker, ChangedBlocks};
+use crate::changes::ChangeTracker;
 use crate::digest::{self, Digest};
 use crate::local::reclamation::Reclamation;
 use crate::peer::{
-    Condition, DataOf, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom, ReclaimStep,
-    ReplicaReport, Scope, Update, UpdateKind,
+    ChangedBlocks, Condition, DataOf, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom,
+    ReclaimStep, ReplicaReport, Scope, Update, UpdateKind,
 };
 use crate::recovery::in_doubt::as_layer_update;
 use crate::trace::Traced;

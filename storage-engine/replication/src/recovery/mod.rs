@@ -37,7 +37,6 @@ use ashlar_store::{Blocks, COUNTER_MAX, Checksum, EXTENT_BLOCKS, ShardId, Versio
 use uuid::Uuid;
 
 use crate::block_set::BlockSet;
-use crate::digest::{chunks, group_runs, max_read_blocks};
 use crate::history::{ANCESTORS_MAX, DeltaExtent};
 use crate::in_sync_set::{FailureSink, InSyncTracker, SetListener};
 use crate::layout::Layout;
@@ -45,6 +44,7 @@ use crate::member::{Member, Role};
 use crate::membership::{Membership, RemovalReason, ReplicaId};
 use crate::peer::{Condition, DataOf, Inventory, Peer, PeerError, ReplicaReport, UpdateKind};
 use crate::range_lock::{LockMode, RangeLock};
+use crate::runs::{chunks, group_runs, max_read_blocks};
 use crate::sequence::Sequence;
 use crate::shard::{
     Content, ExtentChecksums, Fanout, Job, Listener, Recipients, Shard, ShardError, ShardGroup, ShardState,

@@ -18,11 +18,10 @@ use std::time::Duration;
 use ashlar_io::sync::{Event, Notify};
 use ashlar_io::{Bug, World};
 use ashlar_store::Version;
-use futures_util::future::{FutureExt as _, OptionFuture, select};
+use futures_util::future::{FutureExt as _, select};
 use uuid::Uuid;
 
 use super::fencing::RequestPermit;
-use super::server::ServerNode;
 use crate::local::LocalPeer;
 use crate::peer::{Peer as _, PeerError};
 
@@ -30,13 +29,32 @@ use crate::peer::{Peer as _, PeerError};
 /// journal it (PROTOCOL S1).
 const WATERMARK_DELAY: Duration = Duration::from_millis(50);
 
+/// Identifies one registration of a shard with the server of its lane's core. Never reused on that core.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RegistrationId(pub(super) u64);
+
+/// Runs tasks on the shards that are registered on a node's cores. Every [`super::ServerNode`] implements it.
+pub trait LaneCaller<W: World>: Clone + 'static {
+    /// Queues `task` for the shard with registration `id` on `core`. Tasks for one core start in order, and finish even
+    /// if the returned future is dropped. Resolves to `None` if the shard is no longer registered.
+    fn call_lane<T, F, Fut>(
+        &self,
+        core: u16,
+        id: RegistrationId,
+        task: F,
+    ) -> impl Future<Output = Option<T>> + Unpin + use<Self, W, T, F, Fut> + 'static
+    where
+        T: Send + 'static,
+        F: FnOnce(Rc<LocalPeer<W>>) -> Fut + Send + 'static,
+        Fut: Future<Output = T> + 'static;
+}
+
 /// Describes a registered shard to other cores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Registration {
     /// The core that runs the lane.
     pub(super) core: u16,
-    /// Never reused on that core.
-    pub(super) id: u64,
+    pub(super) id: RegistrationId,
     pub(super) device: Uuid,
     pub(super) is_volatile: bool,
 }
@@ -65,7 +83,7 @@ pub(super) fn lane_closed() -> PeerError {
     PeerError::Stopped { cause: "the replica or its device was closed".to_owned() }
 }
 
-impl<W: World, N: ServerNode<W>> CrossCorePeer<W, N> {
+impl<W: World, N: LaneCaller<W>> CrossCorePeer<W, N> {
     pub(super) fn new(world: W, node: N, registration: Registration) -> Rc<Self> {
         Rc::new(Self {
             world,
@@ -95,15 +113,13 @@ impl<W: World, N: ServerNode<W>> CrossCorePeer<W, N> {
         let committed = self.committed.get();
         let is_withheld = self.world.bug(Bug::CallOvertakesWatermark) && self.is_timer_running.get();
         let watermark = (!is_withheld && self.sent.replace(committed) < committed).then_some(committed);
-        let call = self.node.call(core, move |server| {
-            OptionFuture::from(server.registered(id).map(|peer| {
-                if let Some(version) = watermark {
-                    peer.set_committed(version);
-                }
-                request(peer)
-            }))
+        let call = self.node.call_lane(core, id, move |peer| {
+            if let Some(version) = watermark {
+                peer.set_committed(version);
+            }
+            request(peer)
         });
-        call.map(|result| result.flatten().unwrap_or_else(|| Err(lane_closed())))
+        call.map(|result| result.unwrap_or_else(|| Err(lane_closed())))
     }
 
     /// Runs `request` on the lane's core, and holds `permit` until the lane answers even if the future is dropped.

@@ -10,15 +10,13 @@ use ashlar_store::qos::{Reservation, Urgency};
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Version};
 use uuid::Uuid;
 
-use super::cross_core::lane_closed;
+use super::cross_core::{LaneCaller, lane_closed};
 use super::fencing::Fence;
 use super::route::{LaneRoute, Route};
-use super::server::ServerNode;
-use crate::changes::ChangedBlocks;
 use crate::digest::Digest;
 use crate::peer::{
-    DataOf, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom, ReclaimStep, ReplicaReport, Scope,
-    Update,
+    ChangedBlocks, DataOf, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom, ReclaimStep,
+    ReplicaReport, Scope, Update,
 };
 
 /// A replica on any core of this node, bound to one primary epoch. Requests fail once a newer primary has taken over.
@@ -70,7 +68,7 @@ macro_rules! modify {
     }};
 }
 
-impl<W: World, N: ServerNode<W>> FencedPeer<W, N> {
+impl<W: World, N: LaneCaller<W>> FencedPeer<W, N> {
     pub(super) fn new(route: Rc<Route<W, N>>, fence: Rc<Fence>, epoch: u32) -> Self {
         Self { route, fence, epoch }
     }
@@ -95,7 +93,7 @@ impl<W: World, N: ServerNode<W>> FencedPeer<W, N> {
     }
 }
 
-impl<W: World, N: ServerNode<W>> Peer<W> for FencedPeer<W, N> {
+impl<W: World, N: LaneCaller<W>> Peer<W> for FencedPeer<W, N> {
     async fn report(&self) -> Result<ReplicaReport, PeerError> {
         if let Some(peer) = self.route.cross_core() {
             // An abandoned request could otherwise invalidate the report (PROTOCOL R6).

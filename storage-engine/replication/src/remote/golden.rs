@@ -22,9 +22,10 @@ use super::message::{
     Watermark, encode_request, to_bytes,
 };
 use crate::digest::Digest;
-use crate::history::Ancestor;
 use crate::membership::ReplicaId;
-use crate::peer::{Condition, Inventory, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport, Scope, View};
+use crate::peer::{
+    Ancestor, Condition, Inventory, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport, Scope, View,
+};
 use crate::{BlockSet, ChangedBlocks};
 
 const VERSION: Version = Version { epoch: 3, sequence: 0x0102_0304_0506_0708 };

@@ -7,8 +7,8 @@ use ashlar_store::lane::{Footprint, Head, LayerUpdate, Lineage, Reclaimed, Reten
 use ashlar_store::{Delta, Layer};
 
 use super::codec::{Codec, impl_codec};
-use crate::history::{ANCESTORS_MAX, Ancestor};
-use crate::peer::{Inventory, ReclaimFrom, ReclaimStep, Scope, View};
+use crate::history::ANCESTORS_MAX;
+use crate::peer::{Ancestor, Inventory, ReclaimFrom, ReclaimStep, Scope, View};
 
 /// Tags of the scopes other than [`Scope::Plain`]. They differ from the tag of every request.
 const DELTA_TAG: u8 = 128;

@@ -6,12 +6,11 @@ use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Version};
 use uuid::Uuid;
 
 use super::codec::{Codec, decode_exact, impl_codec};
-use super::server::ShardLocation;
-use crate::changes::ChangedBlocks;
 use crate::digest::Digest;
 use crate::membership::ReplicaId;
 use crate::peer::{
-    Checksums, Inventory, PeerError, Provenance, ReclaimFrom, ReclaimStep, ReplicaReport, Scope,
+    ChangedBlocks, Checksums, Inventory, PeerError, Provenance, ReclaimFrom, ReclaimStep, ReplicaReport,
+    Scope,
 };
 
 /// Version of the replication protocol. A peer with another version is rejected.
@@ -36,6 +35,16 @@ pub(crate) enum HelloResponse {
     Accepted { instance: Uuid },
     /// The server rejected the session.
     Rejected { reason: String },
+}
+
+/// A shard replica and the core that runs its lane.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ShardLocation {
+    pub replica: ReplicaId,
+    /// Index of the shard in its segment.
+    pub shard: u32,
+    /// Index of the core on the replica's node.
+    pub core: u16,
 }
 
 /// Identifies the replica shard that a request is for.

@@ -29,12 +29,14 @@ mod route;
 mod server;
 mod session;
 
+pub use cross_core::{LaneCaller, RegistrationId};
 pub use fenced_peer::FencedPeer;
 pub use fencing::{LEASE, TakeoverLedger, TakeoverRecord};
+pub use message::ShardLocation;
 pub use mtu_check::drops_large_messages;
 pub use node_peer::NodePeer;
 pub use peer::{RemotePeer, fence};
-pub use server::{Identity, ReplicaServer, ServerNode, ShardLocation};
+pub use server::{Identity, ReplicaServer, ServerNode};
 pub use session::{Session, SessionActivity};
 
 #[cfg(test)]

@@ -8,11 +8,10 @@ use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Version};
 use super::fenced_peer::FencedPeer;
 use super::peer::RemotePeer;
 use super::server::ServerNode;
-use crate::changes::ChangedBlocks;
 use crate::digest::Digest;
 use crate::peer::{
-    DataOf, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom, ReclaimStep, ReplicaReport, Scope,
-    Update,
+    ChangedBlocks, DataOf, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom, ReclaimStep,
+    ReplicaReport, Scope, Update,
 };
 
 /// A replica on this node or on another one.

@@ -9,14 +9,13 @@ use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Version};
 use uuid::Uuid;
 
 use super::calls::{CallResult, PendingCall, ShardWatermark};
-use super::message::{Address, Change, Request, Response, ShardRequest};
-use super::server::{ShardLocation, shard_not_found};
+use super::message::{Address, Change, Request, Response, ShardLocation, ShardRequest};
+use super::server::shard_not_found;
 use super::session::{Session, unexpected_response};
-use crate::changes::ChangedBlocks;
 use crate::digest::Digest;
 use crate::peer::{
-    DataOf, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom, ReclaimStep, ReplicaReport, Scope,
-    Update, UpdateKind,
+    ChangedBlocks, DataOf, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom, ReclaimStep,
+    ReplicaReport, Scope, Update, UpdateKind,
 };
 
 /// A [`Peer`] that forwards requests over a [`Session`].

@@ -13,8 +13,7 @@ use ashlar_io::sync::Notify;
 use ashlar_store::Version;
 use futures_util::future::{Either, select};
 
-use super::cross_core::{CrossCorePeer, Registration};
-use super::server::ServerNode;
+use super::cross_core::{CrossCorePeer, LaneCaller, Registration};
 use crate::local::LocalPeer;
 use crate::peer::Peer as _;
 
@@ -44,7 +43,7 @@ pub(super) struct Route<W: World, N> {
     resumed: Notify,
 }
 
-impl<W: World, N: ServerNode<W>> Route<W, N> {
+impl<W: World, N: LaneCaller<W>> Route<W, N> {
     pub(super) fn new(lane: LaneRoute<W, N>, registration: Registration) -> Rc<Self> {
         let (is_paused, is_closed, is_write_through, epoch, committed, resumed) = Default::default();
         let lane = RefCell::new(lane);

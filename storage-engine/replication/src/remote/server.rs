@@ -17,13 +17,13 @@ use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Instant, World};
 use ashlar_store::lane::{BufferSource, ReadData};
 use ashlar_store::qos::Urgency;
 use ashlar_store::{ExtentId, ShardId, Version};
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::{FutureExt as _, OptionFuture, join_all, try_join_all};
 use uuid::Uuid;
 
-use super::cross_core::{CrossCorePeer, Registration};
+use super::cross_core::{CrossCorePeer, LaneCaller, Registration, RegistrationId};
 use super::fenced_peer::FencedPeer;
 use super::fencing::{Fence, LeaseHolder, TakeoverLedger, TakeoverRecord};
-use super::message::{Address, Change, Request, Response, ShardRequest};
+use super::message::{Address, Change, Request, Response, ShardLocation, ShardRequest};
 use super::route::{DRAIN_POLL_INTERVAL, LaneRoute, Route};
 use crate::local::LocalPeer;
 use crate::membership::ReplicaId;
@@ -41,16 +41,6 @@ pub struct Identity {
     pub node: Uuid,
     /// Instance ID, which changes on every restart.
     pub instance: Uuid,
-}
-
-/// A shard replica and the core that runs its lane.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ShardLocation {
-    pub replica: ReplicaId,
-    /// Index of the shard in its segment.
-    pub shard: u32,
-    /// Index of the core on the replica's node.
-    pub core: u16,
 }
 
 /// A server's access to the rest of its node.
@@ -74,6 +64,23 @@ pub trait ServerNode<W: World>: TakeoverLedger + Clone {
         Fut: Future<Output = T> + 'static;
 }
 
+impl<W: World, N: ServerNode<W>> LaneCaller<W> for N {
+    fn call_lane<T, F, Fut>(
+        &self,
+        core: u16,
+        id: RegistrationId,
+        task: F,
+    ) -> impl Future<Output = Option<T>> + Unpin + use<W, N, T, F, Fut> + 'static
+    where
+        T: Send + 'static,
+        F: FnOnce(Rc<LocalPeer<W>>) -> Fut + Send + 'static,
+        Fut: Future<Output = T> + 'static,
+    {
+        let call = self.call(core, move |server| OptionFuture::from(server.registered(id).map(task)));
+        call.map(Option::flatten)
+    }
+}
+
 /// Replica ID and shard index.
 type ShardKey = (ReplicaId, u32);
 
@@ -83,8 +90,8 @@ pub struct ReplicaServer<W: World, N> {
     node: N,
     pub(super) identity: Identity,
     started: Instant,
-    /// The shards in this core's lanes, by registration ID.
-    registered: RefCell<BTreeMap<u64, Rc<LocalPeer<W>>>>,
+    /// The shards in this core's lanes.
+    registered: RefCell<BTreeMap<RegistrationId, Rc<LocalPeer<W>>>>,
     next_registration: Cell<u64>,
     /// Number of calls to [`Self::remove_device`].
     removed_devices: Cell<u64>,
@@ -135,7 +142,8 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     pub fn register(&self, replica: ReplicaId, shard: ShardId, peer: Rc<LocalPeer<W>>) {
         let volume = self.volume(shard.segment.volume);
         volume.registrations.borrow_mut().entry((replica, shard.index)).or_insert_with(|| {
-            let id = self.next_registration.replace(self.next_registration.get() + 1);
+            let id = RegistrationId(self.next_registration.get());
+            self.next_registration.update(|next| next + 1);
             let device = peer.lane().device().0;
             let is_volatile = peer.volatile();
             self.registered.borrow_mut().insert(id, peer);
@@ -152,7 +160,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         self.volumes.borrow().get(&volume)?.registrations.borrow().get(&key).copied()
     }
 
-    pub(super) fn registered(&self, id: u64) -> Option<Rc<LocalPeer<W>>> {
+    fn registered(&self, id: RegistrationId) -> Option<Rc<LocalPeer<W>>> {
         self.registered.borrow().get(&id).cloned()
     }
 

@@ -14,14 +14,15 @@ use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Layer};
 use futures_util::future::{Either, join, join_all, select};
 
 use super::progress::Progress;
-use super::{EXTENT_BYTES, ResyncError, check_attached};
+use super::{ResyncError, check_attached};
 use crate::block_set::BlockSet;
-use crate::changes::ChangedBlocks;
-use crate::digest::{Digest, RUN_BLOCKS, chunks, group_runs, max_read_blocks, selected_runs};
+use crate::digest::Digest;
 use crate::history::DeltaExtent;
+use crate::layout::EXTENT_BYTES;
 use crate::member::Member;
-use crate::peer::{DataOf, Peer, PeerError, UpdateKind};
+use crate::peer::{ChangedBlocks, DataOf, Peer, PeerError, UpdateKind};
 use crate::range_lock::{LockMode, RangeLock};
+use crate::runs::{RUN_BLOCKS, chunks, group_runs, max_read_blocks, selected_runs};
 use crate::shard::{Content, ExtentChecksums, ShardError, ShardState};
 
 /// Length of the race window opened by the injected bugs.

@@ -38,21 +38,19 @@ pub(crate) mod progress;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use ashlar_io::{BLOCK_BYTES, Bug, World};
+use ashlar_io::{Bug, World};
 use ashlar_store::lane::{ExtentReport, Origin, TailKind};
-use ashlar_store::{Blocks, EXTENT_BLOCKS, Layer, Version};
+use ashlar_store::{Blocks, Layer, Version};
 use progress::Progress;
 
 use crate::changes::ChangeTracker;
+use crate::layout::EXTENT_BYTES;
 use crate::member::{Member, ReplicaHistory, Role};
 use crate::membership::MembershipError;
 use crate::peer::{Condition, Inventory, Peer, PeerError, ReplicaReport, Scope};
 use crate::range_lock::LockMode;
 use crate::recovery::in_doubt::{as_layer_update, contiguous_end};
 use crate::shard::{ShardError, ShardState};
-
-/// Extent size in bytes.
-pub(crate) const EXTENT_BYTES: u64 = EXTENT_BLOCKS as u64 * BLOCK_BYTES as u64;
 
 /// A base below every real version, which forces a full comparison.
 const FULL_RESYNC_BASE: Version = Version { epoch: 0, sequence: 0 };

@@ -14,11 +14,11 @@ use super::evidence::{BlockState, StoredBlock, is_filled_with};
 use super::inspection::Inspection;
 use super::lost::{Loss, mark};
 use super::{Content, ShardError, ShardState};
-use crate::digest::{chunks, max_read_blocks, selected_runs};
 use crate::history::DeltaExtent;
 use crate::member::Member;
 use crate::peer::Peer;
 use crate::range_lock::{LockMode, RangeLock};
+use crate::runs::{chunks, max_read_blocks, selected_runs};
 
 /// The blocks of a range that were valid on several replicas, but different.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

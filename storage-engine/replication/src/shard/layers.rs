@@ -10,11 +10,11 @@ use ashlar_io::{BLOCK_BYTES, Bug, World};
 use ashlar_store::lane::ReadData;
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Layer};
 
-use crate::digest::{chunks, group_runs, max_read_blocks, selected_runs};
 use crate::history::{Cut, DeltaExtent};
 use crate::member::Member;
 use crate::peer::{DataOf, Inventory, Peer, PeerError, Scope, UpdateKind};
 use crate::range_lock::{LockMode, RangeLock};
+use crate::runs::{chunks, group_runs, max_read_blocks, selected_runs};
 use crate::shard::{Fanout, Job, Recipients, ShardError, ShardGroup, ShardState};
 
 /// Interval for checking whether earlier requests have finished. Polling adds nothing to the release of a lock.

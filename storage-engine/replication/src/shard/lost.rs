@@ -31,12 +31,12 @@ use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Layer};
 
 use super::evidence::{BlockState, StoredBlock, is_filled_with, looks_erased};
 use super::{Content, ShardError, ShardState};
-use crate::digest::{chunks, group_runs, max_read_blocks, selected_runs};
 use crate::history::DeltaExtent;
 use crate::member::Member;
 use crate::membership::ReplicaId;
 use crate::peer::{DataOf, Peer, PeerError, Update, UpdateKind};
 use crate::range_lock::{LockMode, RangeLock};
+use crate::runs::{chunks, group_runs, max_read_blocks, selected_runs};
 
 /// Maximum number of extents with lost blocks that a shard lists: all of a default shard. With snapshots there can be
 /// more, which are listed once these have been dealt with and a scrub finds them again.

@@ -51,7 +51,6 @@ pub use lost::LOST_EXTENTS_MAX;
 pub(crate) use request::Job;
 pub(crate) use suspects::Coverage;
 pub(crate) use undo::WhenFull;
-pub use write::ByteRange;
 
 use crate::in_sync_set::{FailureSink, RETRY_DELAY, SetListener};
 use crate::layout::Layout;

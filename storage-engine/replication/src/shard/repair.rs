@@ -30,11 +30,11 @@ use ashlar_store::{Blocks, EXTENT_BLOCKS, Layer};
 use super::evidence::{self, BlockState, Mutability, Standing, StoredBlock};
 use super::inspection::Inspection;
 use super::lost::Loss;
-use crate::digest::group_runs;
 use crate::history::DeltaExtent;
 use crate::member::{Member, Role};
 use crate::peer::{DataOf, Peer, PeerError, Scope, UpdateKind};
 use crate::range_lock::{LockMode, RangeLock};
+use crate::runs::group_runs;
 use crate::shard::{Content, ShardError, ShardState};
 
 /// Outcome for one block after all replicas were tried.

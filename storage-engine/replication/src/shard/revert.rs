@@ -22,10 +22,10 @@ use ashlar_store::lane::{Head, ReadData};
 use ashlar_store::{Blocks, Checksum, Delta, Layer};
 
 use super::layers::ExtentChecksums;
-use crate::digest::{group_runs, max_read_blocks};
 use crate::history::DeltaExtent;
 use crate::peer::{Peer, Scope, UpdateKind};
 use crate::range_lock::LockMode;
+use crate::runs::{group_runs, max_read_blocks};
 use crate::shard::{ShardError, ShardState};
 
 /// What a revert does with a block.

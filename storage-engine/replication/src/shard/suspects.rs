@@ -14,9 +14,9 @@ use ashlar_io::{Bug, World};
 use ashlar_store::{Blocks, Checksum, Delta, Layer};
 
 use crate::block_set::BlockSet;
-use crate::digest::{chunks, max_read_blocks};
 use crate::peer::{Peer, ReplicaReport};
 use crate::range_lock::LockMode;
+use crate::runs::{chunks, max_read_blocks};
 use crate::shard::{Shard, ShardError, ShardState};
 
 /// The verified blocks of an extent. `None` until the first is verified, because a crash can leave millions

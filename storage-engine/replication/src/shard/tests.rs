@@ -11,8 +11,9 @@ use ashlar_store::lane::Order;
 use uuid::Uuid;
 
 use crate::fake::{Behavior, Mirror, blocks, data, first_byte, replica, run, shard, write};
+use crate::layout::ByteRange;
 use crate::peer::{Location, PeerError};
-use crate::shard::{ByteRange, ShardError};
+use crate::shard::ShardError;
 
 const MS: Duration = Duration::from_millis(1);
 
@@ -541,7 +542,7 @@ fn clearing_a_whole_extent_frees_it_everywhere() {
         volume.publish_allocation(allocation.clone());
         write(&world, &shard, 1, blocks(8, 1), 1).await;
         shard.clear(1, blocks(2, 2)).await.expect("clear blocks");
-        assert_eq!(allocation.bytes(), crate::resync::EXTENT_BYTES);
+        assert_eq!(allocation.bytes(), crate::layout::EXTENT_BYTES);
         assert_eq!([mirror.agreed_byte(1, 1), mirror.agreed_byte(1, 2), mirror.agreed_byte(1, 4)], [1, 0, 1]);
         shard.clear(1, Blocks::ALL).await.expect("clear blocks");
         assert!(mirror.peers.iter().all(|peer| !peer.has_extent(1)));

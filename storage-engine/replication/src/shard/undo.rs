@@ -9,11 +9,11 @@ use ashlar_io::{Buffer, World};
 use ashlar_store::Blocks;
 use ashlar_store::lane::ReadData;
 
-use crate::digest::{group_runs, max_read_blocks};
 use crate::history::DeltaExtent;
 use crate::member::{Member, Role};
 use crate::peer::{Peer, PeerError, UpdateKind};
 use crate::range_lock::RangeLock;
+use crate::runs::{group_runs, max_read_blocks};
 use crate::shard::{ShardError, ShardState};
 
 /// What happens to a replica that has no space for the copy.

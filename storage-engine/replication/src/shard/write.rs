@@ -37,24 +37,14 @@ use futures_util::future::join_all;
 
 use super::evidence::{is_filled_with, looks_erased};
 use super::request::SharedJob;
-use crate::digest::group_runs;
 use crate::history::DeltaExtent;
+use crate::layout::{ByteRange, EXTENT_BYTES};
 use crate::member::{Member, Role};
 use crate::peer::{Checksums, DataOf, Peer, PeerError, Update, UpdateKind};
 use crate::range_lock::{LockMode, MemberBits, RangeLock};
+use crate::runs::group_runs;
 use crate::shard::{Fanout, Job, Recipients, Shard, ShardError, ShardState, WhenFull};
 use crate::trace::Traced;
-
-/// A nonempty byte range within an extent, not necessarily block-aligned.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ByteRange {
-    /// The blocks that the range touches.
-    pub blocks: Blocks,
-    /// Byte offset of the range within its first block.
-    pub skip: usize,
-    /// Length in bytes.
-    pub len: usize,
-}
 
 /// An update that all replicas have accepted.
 pub(crate) struct CompletedUpdate {
@@ -270,8 +260,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     }
 
     pub(crate) fn allocated_bytes(&self) -> u64 {
-        self.present.borrow().iter().filter(|is_present| **is_present).count() as u64
-            * crate::resync::EXTENT_BYTES
+        self.present.borrow().iter().filter(|is_present| **is_present).count() as u64 * EXTENT_BYTES
     }
 }
 
