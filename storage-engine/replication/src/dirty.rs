@@ -5,6 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crossbeam_utils::CachePadded;
 
+use crate::slots::GroupSlot;
+
 /// Whether one core has unflushed updates of a volume. Only that core writes the flag, and only when its value changes.
 /// Any core may read it. Clones share the flag.
 #[derive(Debug, Clone, Default)]
@@ -20,7 +22,7 @@ impl DirtyFlag {
 /// A set of shard slots. No operation depends on the number of clean shards.
 #[derive(Debug, Default)]
 pub(crate) struct DirtySet {
-    slots: Vec<u32>,
+    slots: Vec<GroupSlot>,
     /// The index in `slots` of each dirty slot.
     indices: Vec<Option<u32>>,
     flag: DirtyFlag,
@@ -28,7 +30,7 @@ pub(crate) struct DirtySet {
 
 impl DirtySet {
     /// Returns the dirty slots, in no particular order.
-    pub(crate) fn slots(&self) -> &[u32] {
+    pub(crate) fn slots(&self) -> &[GroupSlot] {
         &self.slots
     }
 
@@ -38,24 +40,24 @@ impl DirtySet {
         self.flag = flag;
     }
 
-    pub(crate) fn insert(&mut self, slot: u32) {
+    pub(crate) fn insert(&mut self, slot: GroupSlot) {
         if self.slots.is_empty() {
             self.flag.0.store(true, Ordering::Release);
         }
-        if self.indices.len() <= slot as usize {
-            self.indices.resize(slot as usize + 1, None);
+        if self.indices.len() <= slot.index() {
+            self.indices.resize(slot.index() + 1, None);
         }
-        if let index @ None = &mut self.indices[slot as usize] {
+        if let index @ None = &mut self.indices[slot.index()] {
             *index = Some(self.slots.len() as u32);
             self.slots.push(slot);
         }
     }
 
-    pub(crate) fn remove(&mut self, slot: u32) {
-        let Some(index) = self.indices.get_mut(slot as usize).and_then(Option::take) else { return };
+    pub(crate) fn remove(&mut self, slot: GroupSlot) {
+        let Some(index) = self.indices.get_mut(slot.index()).and_then(Option::take) else { return };
         self.slots.swap_remove(index as usize);
         if let Some(&moved) = self.slots.get(index as usize) {
-            self.indices[moved as usize] = Some(index);
+            self.indices[moved.index()] = Some(index);
         }
         if self.slots.is_empty() {
             self.flag.0.store(false, Ordering::Release);
@@ -71,13 +73,17 @@ mod tests {
     fn flag_is_set_until_the_last_shard_is_clean() {
         let mut set = DirtySet::default();
         let flag = DirtyFlag::default();
-        [7, 0, 7, 3].into_iter().for_each(|slot| set.insert(slot));
+        for slot in [7, 0, 7, 3] {
+            set.insert(GroupSlot(slot));
+        }
         set.publish_to(flag.clone());
-        [7, 9, 3, 7].into_iter().for_each(|slot| set.remove(slot));
-        assert_eq!((set.slots(), flag.is_set()), (&[0][..], true));
-        set.remove(0);
+        for slot in [7, 9, 3, 7] {
+            set.remove(GroupSlot(slot));
+        }
+        assert_eq!((set.slots(), flag.is_set()), (&[GroupSlot(0)][..], true));
+        set.remove(GroupSlot(0));
         assert!(!flag.is_set());
-        set.insert(3);
+        set.insert(GroupSlot(3));
         assert!(flag.is_set());
     }
 }

@@ -46,6 +46,7 @@ mod runs;
 pub mod scrub;
 mod sequence;
 pub mod shard;
+mod slots;
 pub mod snapshots;
 pub mod status;
 mod trace;

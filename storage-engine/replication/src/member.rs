@@ -11,11 +11,8 @@ use ashlar_store::{Checksum, Delta, Version};
 use crate::history::DeltaExtent;
 use crate::membership::ReplicaId;
 use crate::peer::{Location, PeerError, Provenance};
-use crate::range_lock::MemberBits;
 use crate::read_balance::ReadQueue;
-
-/// Maximum number of replicas that a shard writes to: three in sync and one resyncing.
-pub(crate) const MEMBERS_MAX: usize = 4;
+use crate::slots::MemberSlot;
 
 /// The role of a replica in a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -105,8 +102,7 @@ pub(crate) struct Member<P> {
     pub(crate) replica: ReplicaId,
     pub(crate) peer: Rc<P>,
     pub(crate) location: Location,
-    /// The bit that identifies this member in a [`MemberBits`] mask.
-    pub(crate) bit: MemberBits,
+    pub(crate) slot: MemberSlot,
     pub(crate) role: Cell<Role>,
     /// Set if the replica failed but is the last one and cannot be removed. Its errors are then returned to the caller.
     pub(crate) is_unremovable: Cell<bool>,
@@ -132,14 +128,14 @@ impl<P> Member<P> {
         replica: ReplicaId,
         peer: Rc<P>,
         location: Location,
-        bit: MemberBits,
+        slot: MemberSlot,
         role: Role,
     ) -> Rc<Self> {
         Rc::new(Self {
             replica,
             peer,
             location,
-            bit,
+            slot,
             role: Cell::new(role),
             is_unremovable: Cell::new(false),
             is_compared: Cell::new(false),

@@ -7,6 +7,7 @@ use std::future::Future;
 use std::sync::Arc;
 
 use ashlar_io::{Buffer, Instant, World};
+use ashlar_store::format::DeviceId;
 use ashlar_store::lane::{
     BufferSource, ExtentReport, Footprint, LayerUpdate, Order, Origin, ReadData, Reclaimed, Retention,
     TailKind, TailRecord, ViewUsage,
@@ -127,15 +128,9 @@ pub struct Update<D> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Location {
     /// In a lane of the same core.
-    Core {
-        /// ID of the lane's device.
-        device: Uuid,
-    },
+    Core { device: DeviceId },
     /// In a lane of another core of this node.
-    Node {
-        /// ID of the lane's device.
-        device: Uuid,
-    },
+    Node { device: DeviceId },
     /// On another node.
     Remote {
         /// ID of the process instance that serves the replica.

@@ -21,6 +21,8 @@ use ashlar_io::Instant;
 use ashlar_store::Blocks;
 use slab::Slab;
 
+use crate::slots::{GroupSlot, MemberSet};
+
 /// Number of hash chains, as a power of two. Keeps chains short at the queue depths that one core sustains.
 const CHAIN_BITS: u32 = 8;
 
@@ -38,14 +40,14 @@ pub(crate) enum LockMode {
     Optimistic,
 }
 
-/// A set of shard members, one bit each.
-pub(crate) type MemberBits = u8;
+/// Separates the locks that were requested before a call of [`RangeLockTable::next_generation`] from later ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub(crate) struct Generation(u64);
 
 /// The blocks that a lock covers.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LockRange {
-    /// The shard's slot in its group.
-    pub(crate) shard: u32,
+    pub(crate) shard: GroupSlot,
     pub(crate) extent: u32,
     pub(crate) blocks: Blocks,
 }
@@ -59,7 +61,7 @@ impl LockRange {
     /// Fibonacci hashing, because the extents of a shard are a power of two apart.
     #[inline]
     fn chain(self) -> usize {
-        let key = u64::from(self.shard) << 32 | u64::from(self.extent);
+        let key = u64::from(self.shard.0) << 32 | u64::from(self.extent);
         (key.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (u64::BITS - CHAIN_BITS)) as usize
     }
 }
@@ -77,11 +79,11 @@ struct Entry {
     is_contended: bool,
     is_invalidated: bool,
     /// The table's generation when the lock was requested.
-    generation: u64,
+    generation: Generation,
     /// Set by [`RangeLockTable::pending_under_old_locks`], so that requests need not read the clock for it.
     first_seen: Option<Instant>,
     started: Instant,
-    pending_members: MemberBits,
+    pending_members: MemberSet,
     waker: Option<Waker>,
 }
 
@@ -118,8 +120,7 @@ struct Table {
     counts: [u32; 3],
     /// Key of the newest entry of each chain.
     chains: [u32; 1 << CHAIN_BITS],
-    /// See [`RangeLockTable::next_generation`].
-    generation: u64,
+    generation: Generation,
 }
 
 impl Table {
@@ -152,7 +153,12 @@ pub(crate) struct RangeLockTable(RefCell<Table>);
 
 impl Default for RangeLockTable {
     fn default() -> Self {
-        Self(RefCell::new(Table { entries: Slab::new(), counts: [0; _], chains: [END; _], generation: 0 }))
+        Self(RefCell::new(Table {
+            entries: Slab::new(),
+            counts: [0; _],
+            chains: [END; _],
+            generation: Generation::default(),
+        }))
     }
 }
 
@@ -189,7 +195,7 @@ impl RangeLockTable {
             generation: table.generation,
             first_seen: None,
             started: Instant::default(),
-            pending_members: 0,
+            pending_members: MemberSet::EMPTY,
             waker: None,
         });
         table.chains[range.chain()] = key as u32;
@@ -209,7 +215,7 @@ impl RangeLockTable {
     }
 
     /// Wakes the lock owners of a shard that are waiting for a replica, so that they notice if it was removed.
-    pub(crate) fn wake_all(&self, shard: u32) {
+    pub(crate) fn wake_all(&self, shard: GroupSlot) {
         let entries = &mut self.0.borrow_mut().entries;
         // Skip the vacant entries after the last lock.
         let locks = entries.len();
@@ -219,14 +225,14 @@ impl RangeLockTable {
     }
 
     /// Returns a generation that is above that of all existing locks, and not above that of any later one.
-    pub(crate) fn next_generation(&self) -> u64 {
+    pub(crate) fn next_generation(&self) -> Generation {
         let mut table = self.0.borrow_mut();
-        table.generation += 1;
+        table.generation.0 += 1;
         table.generation
     }
 
     /// Returns whether a shard has a granted or queued lock from before `generation`.
-    pub(crate) fn has_older(&self, shard: u32, generation: u64) -> bool {
+    pub(crate) fn has_older(&self, shard: GroupSlot, generation: Generation) -> bool {
         let table = self.0.borrow();
         table.entries.iter().any(|(_, entry)| entry.range.shard == shard && entry.generation < generation)
     }
@@ -234,27 +240,31 @@ impl RangeLockTable {
     /// Returns the start time of the oldest outstanding replica request.
     pub(crate) fn oldest_wait(&self) -> Option<Instant> {
         let table = self.0.borrow();
-        let waiting = table.entries.iter().filter(|(_, entry)| entry.pending_members != 0);
+        let waiting = table.entries.iter().filter(|(_, entry)| !entry.pending_members.is_empty());
         waiting.map(|(_, entry)| entry.started).min()
     }
 
     /// Returns, by shard, the members with an outstanding request that started at or before `cutoff`.
-    pub(crate) fn pending_since(&self, cutoff: Instant) -> BTreeMap<u32, MemberBits> {
+    pub(crate) fn pending_since(&self, cutoff: Instant) -> BTreeMap<GroupSlot, MemberSet> {
         self.pending(|entry| entry.started <= cutoff)
     }
 
     /// Returns, by shard, the members with an outstanding request under a blocking lock that an earlier call saw at
     /// least `age` ago. That covers queued locks, because they only wait for older ones.
-    pub(crate) fn pending_under_old_locks(&self, now: Instant, age: Duration) -> BTreeMap<u32, MemberBits> {
+    pub(crate) fn pending_under_old_locks(
+        &self,
+        now: Instant,
+        age: Duration,
+    ) -> BTreeMap<GroupSlot, MemberSet> {
         self.pending(|entry| {
             entry.mode != LockMode::Optimistic && now.since(*entry.first_seen.get_or_insert(now)) >= age
         })
     }
 
-    fn pending(&self, is_late: impl Fn(&mut Entry) -> bool) -> BTreeMap<u32, MemberBits> {
+    fn pending(&self, is_late: impl Fn(&mut Entry) -> bool) -> BTreeMap<GroupSlot, MemberSet> {
         let mut late = BTreeMap::new();
         for (_, entry) in &mut self.0.borrow_mut().entries {
-            if is_late(entry) && entry.pending_members != 0 {
+            if is_late(entry) && !entry.pending_members.is_empty() {
                 *late.entry(entry.range.shard).or_default() |= entry.pending_members;
             }
         }
@@ -305,9 +315,9 @@ impl RangeLock {
     /// Records the members that the owner is waiting for, and the waker to call if one is removed. The first call after
     /// [`Self::clear_pending`] starts the timeout.
     #[inline]
-    pub(crate) fn set_pending(&self, members: MemberBits, now: Instant, context: &Context<'_>) {
+    pub(crate) fn set_pending(&self, members: MemberSet, now: Instant, context: &Context<'_>) {
         self.with_entry(|entry| {
-            if entry.pending_members == 0 {
+            if entry.pending_members.is_empty() {
                 entry.started = now;
             }
             entry.pending_members = members;
@@ -319,7 +329,7 @@ impl RangeLock {
     #[inline]
     pub(crate) fn clear_pending(&self) {
         self.with_entry(|entry| {
-            entry.pending_members = 0;
+            entry.pending_members = MemberSet::EMPTY;
             entry.waker = None;
         });
     }
@@ -358,7 +368,7 @@ mod tests {
     use super::*;
 
     fn range(extent: u32, first: u32, count: u32) -> LockRange {
-        LockRange { shard: 0, extent, blocks: crate::fake::blocks(first, count) }
+        LockRange { shard: GroupSlot(0), extent, blocks: crate::fake::blocks(first, count) }
     }
 
     fn granted(lock: &RangeLock) -> bool {
@@ -384,7 +394,8 @@ mod tests {
     fn a_lock_is_granted_exactly_if_no_earlier_one_conflicts() {
         use LockMode::{Exclusive, Optimistic, Shared};
         let mut random = rand_xoshiro::SplitMix64::seed_from_u64(1);
-        let extents = (0..2_000).map(|index| LockRange { shard: index % 2, ..range(index / 2, 0, 1) });
+        let extents =
+            (0..2_000).map(|index| LockRange { shard: GroupSlot(index % 2), ..range(index / 2, 0, 1) });
         let colliding: Vec<_> = extents.filter(|extent| extent.chain() == 0).collect();
         assert!(colliding.len() > 2);
         let table = Rc::new(RangeLockTable::default());

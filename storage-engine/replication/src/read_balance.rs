@@ -16,6 +16,7 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use ashlar_io::Instant;
+use ashlar_store::format::DeviceId;
 use uuid::Uuid;
 
 use crate::member::Member;
@@ -66,8 +67,14 @@ struct Offload {
 
 impl Default for Offload {
     fn default() -> Self {
-        let (window_end, peak, local, remote) = Default::default();
-        Self { penalty: NETWORK_PENALTY_MAX, remote_latency: REMOTE_LATENCY, window_end, peak, local, remote }
+        Self {
+            penalty: NETWORK_PENALTY_MAX,
+            remote_latency: REMOTE_LATENCY,
+            window_end: Instant::default(),
+            peak: 0,
+            local: Latencies::default(),
+            remote: Latencies::default(),
+        }
     }
 }
 
@@ -120,8 +127,23 @@ impl Drop for ReadGuard {
     }
 }
 
-/// A local device, a remote instance, or both.
-type QueueKey = (Option<Uuid>, Option<Uuid>);
+/// What a queue counts the reads of.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum QueueKey {
+    Local(DeviceId),
+    /// A process on another node, and the local device that it relieves if the shard has one.
+    Remote {
+        instance: Uuid,
+        relieved: Option<DeviceId>,
+    },
+}
+
+/// The cost of another read from a member, in queued reads. Of two equal totals, the nearer member is cheaper.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ReadCost {
+    total: u32,
+    distance_penalty: u32,
+}
 
 /// All read queues of a core.
 #[derive(Debug, Default)]
@@ -130,32 +152,37 @@ pub(crate) struct ReadQueues(RefCell<BTreeMap<QueueKey, Weak<ReadQueue>>>);
 impl ReadQueues {
     /// Assigns a queue to each member of a shard.
     pub(crate) fn assign<P>(&self, members: &[Rc<Member<P>>]) {
-        let key = |location, local_device| match location {
-            Location::Core { device } | Location::Node { device } => (Some(device), None),
-            Location::Remote { instance } => (local_device, Some(instance)),
+        let relieved = match members.iter().map(|member| member.location).min() {
+            Some(Location::Core { device } | Location::Node { device }) => Some(device),
+            Some(Location::Remote { .. }) | None => None,
         };
-        let nearest = members.iter().map(|member| member.location).min();
-        let local_device = nearest.and_then(|location| key(location, None).0);
         for member in members {
-            member.read_queue.replace(self.queue(key(member.location, local_device)));
+            let key = match member.location {
+                Location::Core { device } | Location::Node { device } => QueueKey::Local(device),
+                Location::Remote { instance } => QueueKey::Remote { instance, relieved },
+            };
+            member.read_queue.replace(self.queue(key));
         }
     }
 
     fn queue(&self, key: QueueKey) -> Rc<ReadQueue> {
-        let local = key.0.filter(|_| key.1.is_some()).map(|device| self.queue((Some(device), None)));
+        if let Some(queue) = self.0.borrow().get(&key).and_then(Weak::upgrade) {
+            return queue;
+        }
+        let relieved = match key {
+            QueueKey::Remote { relieved: Some(device), .. } => Some(self.queue(QueueKey::Local(device))),
+            QueueKey::Remote { relieved: None, .. } | QueueKey::Local(_) => None,
+        };
+        let queue = Rc::new(ReadQueue { relieved, ..ReadQueue::default() });
         let mut queues = self.0.borrow_mut();
-        queues.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
-            queues.retain(|_, queue| queue.strong_count() > 0);
-            let queue = Rc::new(ReadQueue { relieved: local, ..ReadQueue::default() });
-            queues.insert(key, Rc::downgrade(&queue));
-            queue
-        })
+        queues.retain(|_, queue| queue.strong_count() > 0);
+        queues.insert(key, Rc::downgrade(&queue));
+        queue
     }
 }
 
 impl<P> Member<P> {
-    /// Returns the cost of another read. The member with the lowest cost is selected.
-    pub(crate) fn read_cost(&self) -> (u32, u32) {
+    pub(crate) fn read_cost(&self) -> ReadCost {
         let queue = self.read_queue.borrow();
         let penalty = match self.location {
             Location::Core { .. } => 0,
@@ -164,7 +191,7 @@ impl<P> Member<P> {
                 CROSS_CORE_PENALTY + queue.relieved.as_ref().map_or(0, |local| local.offload.borrow().penalty)
             }
         };
-        (queue.reads.get() + penalty, penalty)
+        ReadCost { total: queue.reads.get() + penalty, distance_penalty: penalty }
     }
 
     /// Counts a read as in flight until the guard is dropped.

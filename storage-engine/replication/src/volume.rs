@@ -30,6 +30,7 @@ use crate::resync::progress::Progress;
 use crate::resync::{self, ResyncError};
 use crate::scrub::{Position, Scrub};
 use crate::shard::{CoreResources, Shard, ShardError, ShardGroup};
+use crate::slots::GroupSlot;
 use crate::status::{Counts, LostRange, ReplicaState, ReplicaSymptoms, SegmentStatus, VolumeStatus};
 use crate::trace::Traced;
 
@@ -269,7 +270,8 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// Succeeds only if no other primary had served the volume before the call. Sends no request while the leases are
     /// valid. One shard's leases are enough, because a takeover fences every segment before it serves any.
     pub async fn confirm_primary(&self) -> Result<(), VolumeError> {
-        let shard = self.group.shard(0).ok_or(VolumeError::ShardNotOpen { segment: 0, shard: 0 })?;
+        let shard =
+            self.group.shard(GroupSlot(0)).ok_or(VolumeError::ShardNotOpen { segment: 0, shard: 0 })?;
         if !self.world.bug(Bug::FlushWithoutLease) {
             shard.ensure_leases().await?;
         }

@@ -9,6 +9,7 @@ use ashlar_io::sync::Notify;
 use ashlar_io::{BLOCK_BYTES, Instant, World};
 use ashlar_sim::SimWorld;
 use ashlar_sim::buffer::{SimBuffer, SimData};
+use ashlar_store::format::DeviceId;
 use ashlar_store::lane::{
     BufferSource, ExtentReport, Footprint, Order, Origin, ReadData, Retention, TailKind, TailRecord, Verdict,
     ViewUsage,
@@ -98,7 +99,7 @@ impl MemoryPeer {
             suspect: Cell::default(),
             provenance: Cell::default(),
             bad_sectors: RefCell::default(),
-            location: Cell::new(Location::Core { device: Uuid::from_u128(world.random().into()) }),
+            location: Cell::new(Location::Core { device: DeviceId(Uuid::from_u128(world.random().into())) }),
             is_volatile: Cell::default(),
             lease_expired: Cell::default(),
             flushes: Cell::default(),

@@ -428,7 +428,7 @@ impl<W: World> Peer<W> for LocalPeer<W> {
     }
 
     fn location(&self) -> Location {
-        Location::Core { device: self.lane.device().0 }
+        Location::Core { device: self.lane.device() }
     }
 
     #[inline]

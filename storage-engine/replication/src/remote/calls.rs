@@ -18,8 +18,9 @@ use ashlar_store::Version;
 use slab::Slab;
 use uuid::Uuid;
 
-use super::message::{Address, CallId, Envelope, Request, Response, Watermark, encode_request};
-use crate::membership::ReplicaId;
+use super::message::{
+    Address, CallId, CallSequence, Envelope, Request, Response, ShardKey, Watermark, encode_request,
+};
 use crate::peer::{DataOf, PeerError};
 
 /// A response and its optional payload, or the failure of the call.
@@ -46,8 +47,8 @@ impl<W: World> Call<W> {
         }
     }
 
-    fn addresses(&self, shard: (ReplicaId, u32)) -> bool {
-        matches!(&self.request.body, Request::Shard { address, .. } if (address.replica, address.shard) == shard)
+    fn addresses(&self, shard: ShardKey) -> bool {
+        matches!(&self.request.body, Request::Shard { address, .. } if address.key() == shard)
     }
 }
 
@@ -67,7 +68,7 @@ impl ShardWatermark {
 /// The outstanding requests and unsent watermarks of a session.
 pub(super) struct Calls<W: World> {
     slots: RefCell<Slab<Call<W>>>,
-    next_sequence: Cell<u64>,
+    next_sequence: Cell<CallSequence>,
     /// Notified when a call is removed from `slots`.
     removed: Notify,
     /// The process instance at the other end of the current connection. Without one, both queues are empty.
@@ -107,7 +108,8 @@ impl<W: World> Calls<W> {
         data: Option<DataOf<W>>,
     ) -> PendingCall<'_, W> {
         let mut slots = self.slots.borrow_mut();
-        let sequence = self.next_sequence.replace(self.next_sequence.get() + 1);
+        let sequence = self.next_sequence.get();
+        self.next_sequence.set(CallSequence(sequence.0 + 1));
         let id = CallId { sequence, slot: slots.vacant_key() as u32 };
         slots.insert(Call {
             to,
@@ -210,17 +212,18 @@ impl<W: World> Calls<W> {
     }
 
     /// Returns the sequence number that the next call will use.
-    pub(super) fn next_sequence(&self) -> u64 {
+    pub(super) fn next_sequence(&self) -> CallSequence {
         self.next_sequence.get()
     }
 
     /// Returns whether a call with a sequence number below `before` is outstanding.
-    pub(super) fn has_calls(&self, before: u64) -> bool {
+    pub(super) fn has_calls(&self, before: CallSequence) -> bool {
         self.slots.borrow().iter().any(|(_, call)| call.request.id.sequence < before)
     }
 
-    /// Waits for all calls to `shard` with a sequence number below `before`.
-    pub(super) async fn drain(&self, shard: (ReplicaId, u32), before: u64) {
+    /// Waits for all calls to `shard` with a sequence number below `before`. Calls that the shard has stopped waiting
+    /// for can still be resent and take effect (PROTOCOL R6).
+    pub(super) async fn drain(&self, shard: ShardKey, before: CallSequence) {
         let is_earlier = |call: &Call<W>| call.request.id.sequence < before && call.addresses(shard);
         while self.slots.borrow().iter().any(|(_, call)| is_earlier(call)) {
             self.removed.notified().await;

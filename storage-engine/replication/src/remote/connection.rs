@@ -13,7 +13,7 @@ use ashlar_io::{Link, World};
 use futures_util::future::{Either, select};
 
 use super::codec::{self, Codec};
-use super::fencing::LeaseHolder;
+use super::fencing::{LeaseHolder, ProcessId};
 use super::message::{
     Envelope, Hello, HelloResponse, PROTOCOL, Response, Watermark, decode_request, to_bytes,
 };
@@ -117,7 +117,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
                 // Watermarks take effect before the request that carries them, and before all later ones.
                 let set_committed = |Watermark { address, version }| self.set_committed(address, version);
                 let Some(request) = decode_request(&header, set_committed) else {
-                    tracing::warn!(node = %lease_holder.node, "received malformed replication request");
+                    tracing::warn!(node = %lease_holder.process.node, "received malformed replication request");
                     break;
                 };
                 let Some(Envelope { id, body }) = request else { continue };
@@ -166,6 +166,6 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
                 self.identity.cluster
             ));
         }
-        Ok((self.lease_holder(node, instance), core))
+        Ok((self.lease_holder(ProcessId { node, instance }), core))
     }
 }

@@ -18,8 +18,8 @@ use std::time::Duration;
 use ashlar_io::sync::{Event, Notify};
 use ashlar_io::{Bug, World};
 use ashlar_store::Version;
+use ashlar_store::format::DeviceId;
 use futures_util::future::{FutureExt as _, select};
-use uuid::Uuid;
 
 use super::fencing::RequestPermit;
 use crate::local::LocalPeer;
@@ -55,7 +55,7 @@ pub(super) struct Registration {
     /// The core that runs the lane.
     pub(super) core: u16,
     pub(super) id: RegistrationId,
-    pub(super) device: Uuid,
+    pub(super) device: DeviceId,
     pub(super) is_volatile: bool,
 }
 

@@ -24,7 +24,7 @@ use super::{
 use crate::peer::Scope;
 use crate::{LocalPeer, Peer, PeerError, ReplicaId};
 
-const DEVICE: Uuid = Uuid::from_u128(8);
+const DEVICE: DeviceId = DeviceId(Uuid::from_u128(8));
 const SHARD: ShardId = ShardId { segment: SegmentId { volume: VOLUME, index: 0 }, index: 0 };
 const LOCATION: ShardLocation = ShardLocation { replica: ReplicaId(Uuid::from_u128(9)), shard: 0, core: 2 };
 const VERSION: Version = Version { epoch: 1, sequence: 5 };
@@ -102,15 +102,14 @@ struct Fixture {
 }
 
 async fn fixture(world: &SimWorld) -> Fixture {
-    let id = DeviceId(DEVICE);
     let layout = Layout::plan(1 << 18, 1).expect("plan layout");
     let device =
         Device::new(world.simulation(), "disk", DeviceSettings::volatile(1 << 18), Rc::new(|_| Zone::Data));
-    let root = Root::empty(0).encode(&layout, id).expect("encode root");
+    let root = Root::empty(0).encode(&layout, DEVICE).expect("encode root");
     device.poke(root.slot.first, Content::new(root.first));
     let disk = device.open(world).expect("open device");
-    let slabs = Arc::new(SlabMap::read(world, &disk, id, &layout).await.expect("read slab headers"));
-    let location = LaneLocation { device: id, layout, lane: 0 };
+    let slabs = Arc::new(SlabMap::read(world, &disk, DEVICE, &layout).await.expect("read slab headers"));
+    let location = LaneLocation { device: DEVICE, layout, lane: 0 };
     let lane =
         Lane::open(world.clone(), disk, location, slabs, LaneConfig::default()).await.expect("open lane");
     let lane = Rc::new(LocalPeer::open(world.clone(), lane, SHARD).await.expect("open shard"));
@@ -211,10 +210,10 @@ fn takeover_waits_for_a_lease_that_another_core_granted() {
         let (_, servers) = TestNode::start(&world, MemoryLedger::default(), identity(1), 3);
         // Outlast the lease that every core assumes after a start.
         world.sleep(2 * LEASE).await;
-        let Identity { node, instance, .. } = identity(2);
+        let previous = identity(2).process();
         let granted = world.now();
-        servers[0].take_over_for((node, instance), VOLUME, 1).await.expect("take over");
-        servers[0].lease_holder(node, instance).grant_lease(granted);
+        servers[0].take_over_for(previous, VOLUME, 1).await.expect("take over");
+        servers[0].lease_holder(previous).grant_lease(granted);
         servers[2].take_over(VOLUME, 2).await.expect("take over");
         world.now().since(granted) >= LEASE
     });
@@ -224,11 +223,11 @@ fn takeover_waits_for_a_lease_that_another_core_granted() {
 fn restart_during_a_takeover_does_not_cut_the_previous_lease_short() {
     simulate(async |world: SimWorld| {
         let ledger = MemoryLedger::default();
-        let Identity { node, instance, .. } = identity(2);
+        let previous = identity(2).process();
         let (_, servers) = TestNode::start(&world, ledger.clone(), identity(1), 1);
-        servers[0].take_over_for((node, instance), VOLUME, 1).await.expect("take over");
+        servers[0].take_over_for(previous, VOLUME, 1).await.expect("take over");
         let granted = world.now();
-        servers[0].lease_holder(node, instance).grant_lease(granted);
+        servers[0].lease_holder(previous).grant_lease(granted);
         select(pin!(servers[0].take_over(VOLUME, 2)), pin!(world.sleep(LEASE / 4))).await;
         let (_, restarted) = TestNode::start(&world, ledger, identity(1), 1);
         restarted[0].take_over(VOLUME, 3).await.expect("take over");

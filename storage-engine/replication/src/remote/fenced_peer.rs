@@ -5,10 +5,10 @@
 use std::rc::Rc;
 
 use ashlar_io::{Instant, World};
+use ashlar_store::format::DeviceId;
 use ashlar_store::lane::{BufferSource, Footprint, ReadData, Retention, ViewUsage};
 use ashlar_store::qos::{Reservation, Urgency};
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Version};
-use uuid::Uuid;
 
 use super::cross_core::{LaneCaller, lane_closed};
 use super::fencing::Fence;
@@ -74,7 +74,7 @@ impl<W: World, N: LaneCaller<W>> FencedPeer<W, N> {
     }
 
     /// Returns the ID of the device that stores the replica.
-    pub fn device(&self) -> Uuid {
+    pub fn device(&self) -> DeviceId {
         self.route.registration.get().device
     }
 

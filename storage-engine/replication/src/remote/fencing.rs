@@ -41,11 +41,21 @@ pub trait TakeoverLedger: 'static {
     fn record(&self, volume: Uuid, takeover: TakeoverRecord) -> impl Future<Output = Result<(), PeerError>>;
 }
 
+/// One run of a node's daemon.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ProcessId {
+    pub(super) node: Uuid,
+    pub(super) instance: Uuid,
+}
+
+/// Counts the connections from one core of a primary process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) struct SessionNumber(u64);
+
 /// Replica-side state for one primary process. A single lease covers all volumes that the process has taken over.
 #[derive(Debug)]
 pub(super) struct LeaseHolder {
-    pub(super) node: Uuid,
-    pub(super) instance: Uuid,
+    pub(super) process: ProcessId,
     /// Expiry of the lease. No other primary can complete a takeover before then.
     lease_expiry: Cell<Instant>,
     /// Volumes that this process took over, with their epochs. Includes those that it has since lost.
@@ -60,23 +70,20 @@ pub(super) struct LeaseHolder {
 /// Session state for one core of a primary process.
 #[derive(Debug, Default)]
 pub(super) struct ClientCore {
-    /// Number of the core's newest session.
-    session: Cell<u64>,
+    newest_session: Cell<SessionNumber>,
     /// Requests in flight across all of the core's sessions.
     requests: Cell<u32>,
     ended: Notify,
 }
 
 impl LeaseHolder {
-    /// Returns the expiry time of the lease.
     pub(super) fn lease_expiry(&self) -> Instant {
         self.lease_expiry.get()
     }
 
-    pub(super) fn new(node: Uuid, instance: Uuid) -> Rc<Self> {
+    pub(super) fn new(process: ProcessId) -> Rc<Self> {
         Rc::new(Self {
-            node,
-            instance,
+            process,
             lease_expiry: Cell::default(),
             volumes: RefCell::default(),
             fenced: RefCell::default(),
@@ -86,11 +93,13 @@ impl LeaseHolder {
 
     /// Starts a session for `core` once all requests of its earlier sessions have finished (PROTOCOL R6). Returns
     /// `None` if a newer session started during the wait.
-    pub(super) async fn begin_session(&self, core: u16) -> Option<(Rc<ClientCore>, u64)> {
+    pub(super) async fn begin_session(&self, core: u16) -> Option<(Rc<ClientCore>, SessionNumber)> {
         let client = Rc::clone(self.clients.borrow_mut().entry(core).or_default());
-        let session = client.session.get() + 1;
-        client.session.set(session);
-        client.wait_below(1).await;
+        let session = SessionNumber(client.newest_session.get().0 + 1);
+        client.newest_session.set(session);
+        while client.requests.get() > 0 {
+            client.ended.notified().await;
+        }
         client.is_newest(session).then_some((client, session))
     }
 
@@ -129,15 +138,8 @@ impl LeaseHolder {
 }
 
 impl ClientCore {
-    pub(super) fn is_newest(&self, session: u64) -> bool {
-        self.session.get() == session
-    }
-
-    /// Waits until fewer than `limit` requests are in flight.
-    pub(super) async fn wait_below(&self, limit: u32) {
-        while self.requests.get() >= limit {
-            self.ended.notified().await;
-        }
+    pub(super) fn is_newest(&self, session: SessionNumber) -> bool {
+        self.newest_session.get() == session
     }
 
     pub(super) fn track_request(self: &Rc<Self>) -> RequestGuard {
@@ -251,12 +253,14 @@ impl Fence {
             self.epoch.set(epoch);
             self.stale_requests.set(self.stale_requests.get() + self.current_requests.take());
             let previous = self.lease_holder.replace(Some(Rc::clone(lease_holder)));
-            let previous = previous.filter(|previous| previous.instance != lease_holder.instance);
-            if let Some(previous) = previous.filter(|previous| previous.exclude_volume(self.volume, epoch)) {
-                self.previous_leases.borrow_mut().insert(previous.node, previous.lease_expiry.get());
+            if let Some(previous) = previous
+                && previous.process.instance != lease_holder.process.instance
+                && previous.exclude_volume(self.volume, epoch)
+            {
+                self.previous_leases.borrow_mut().insert(previous.process.node, previous.lease_expiry.get());
             }
             // A lease of the same node belongs to this process or to one that has exited, so there is no need to wait.
-            self.previous_leases.borrow_mut().remove(&lease_holder.node);
+            self.previous_leases.borrow_mut().remove(&lease_holder.process.node);
             lease_holder.add_volume(self.volume, epoch);
         }
         if epoch < self.epoch.get() { Err(self.fenced()) } else { Ok(()) }
@@ -284,9 +288,9 @@ impl Fence {
     /// Returns whether a node other than that of `lease_holder` is the primary and has a valid lease.
     fn is_leased_to_other(&self, lease_holder: &LeaseHolder, now: Instant) -> bool {
         let current = self.lease_holder.borrow();
-        current
-            .as_ref()
-            .is_some_and(|holder| holder.node != lease_holder.node && holder.lease_expiry.get() > now)
+        current.as_ref().is_some_and(|holder| {
+            holder.process.node != lease_holder.process.node && holder.lease_expiry.get() > now
+        })
     }
 
     /// Returns the time at which the last lease of a previous primary expires.
@@ -305,7 +309,7 @@ impl Fence {
     pub(super) fn release(&self, lease_holder: &LeaseHolder, epoch: u32) -> bool {
         let is_released = lease_holder.release_volume(self.volume, epoch);
         if is_released {
-            self.previous_leases.borrow_mut().remove(&lease_holder.node);
+            self.previous_leases.borrow_mut().remove(&lease_holder.process.node);
             self.changed.notify_all();
         }
         is_released

@@ -18,8 +18,8 @@ use uuid::Uuid;
 
 use super::codec::{Codec, decode_exact};
 use super::message::{
-    Address, CallId, Change, Envelope, Hello, HelloResponse, PROTOCOL, Request, Response, ShardRequest,
-    Watermark, encode_request, to_bytes,
+    Address, CallId, CallSequence, Change, Envelope, Hello, HelloResponse, PROTOCOL, Request, Response,
+    ShardRequest, Watermark, encode_request, to_bytes,
 };
 use crate::digest::Digest;
 use crate::membership::ReplicaId;
@@ -29,7 +29,7 @@ use crate::peer::{
 use crate::{BlockSet, ChangedBlocks};
 
 const VERSION: Version = Version { epoch: 3, sequence: 0x0102_0304_0506_0708 };
-const CALL: CallId = CallId { sequence: 1 << 40, slot: 2 };
+const CALL: CallId = CallId { sequence: CallSequence(1 << 40), slot: 2 };
 
 fn id(number: u128) -> Uuid {
     Uuid::from_u128(number << 64 | 0xff)

@@ -2,7 +2,7 @@
 
 use ashlar_store::lane::{Footprint, Order, Origin, Retention, ViewUsage};
 use ashlar_store::qos::{Reservation, Urgency};
-use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Version};
+use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ShardId, Version};
 use uuid::Uuid;
 
 use super::codec::{Codec, decode_exact, impl_codec};
@@ -47,6 +47,26 @@ pub struct ShardLocation {
     pub core: u16,
 }
 
+/// Identifies a shard replica within its volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ShardKey {
+    pub(crate) replica: ReplicaId,
+    /// Index of the shard in its segment.
+    pub(crate) shard: u32,
+}
+
+impl ShardKey {
+    pub(crate) fn new(replica: ReplicaId, shard: ShardId) -> Self {
+        Self { replica, shard: shard.index }
+    }
+}
+
+impl ShardLocation {
+    pub(crate) fn key(self) -> ShardKey {
+        ShardKey { replica: self.replica, shard: self.shard }
+    }
+}
+
 /// Identifies the replica shard that a request is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Address {
@@ -55,6 +75,12 @@ pub(crate) struct Address {
     pub(crate) shard: u32,
     /// The sender's primary epoch. Requests with any epoch but the current one are rejected.
     pub(crate) epoch: u32,
+}
+
+impl Address {
+    pub(crate) fn key(self) -> ShardKey {
+        ShardKey { replica: self.replica, shard: self.shard }
+    }
 }
 
 /// A request from a primary, sent after the handshake.
@@ -206,11 +232,14 @@ pub(crate) struct Watermark {
     pub(crate) version: Version,
 }
 
+/// The number of calls that a session has started before a given one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub(crate) struct CallSequence(pub(crate) u64);
+
 /// Correlates a response with its request. The server only echoes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CallId {
-    /// Number of earlier calls of the session.
-    pub(crate) sequence: u64,
+    pub(crate) sequence: CallSequence,
     /// Index in the session's table of calls. Slots are reused.
     pub(crate) slot: u32,
 }
@@ -291,6 +320,16 @@ impl_codec!(enum Response {
     26 => Provenance { provenance },
     27 => ChangedBlocks { changes },
 });
+
+impl Codec for CallSequence {
+    fn encode(&self, to: &mut Vec<u8>) {
+        self.0.encode(to);
+    }
+
+    fn decode(from: &mut &[u8]) -> Option<Self> {
+        u64::decode(from).map(Self)
+    }
+}
 
 impl<T: Codec> Codec for Envelope<T> {
     fn encode(&self, to: &mut Vec<u8>) {

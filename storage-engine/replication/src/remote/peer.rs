@@ -9,7 +9,7 @@ use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Version};
 use uuid::Uuid;
 
 use super::calls::{CallResult, PendingCall, ShardWatermark};
-use super::message::{Address, Change, Request, Response, ShardLocation, ShardRequest};
+use super::message::{Address, CallSequence, Change, Request, Response, ShardLocation, ShardRequest};
 use super::server::shard_not_found;
 use super::session::{Session, unexpected_response};
 use crate::digest::Digest;
@@ -26,8 +26,8 @@ pub struct RemotePeer<W: World, D: Dial<Buffer = W::Buffer>> {
     address: Address,
     watermark: Rc<ShardWatermark>,
     is_volatile: bool,
-    /// The session's next call ID when this peer was created. Lower IDs belong to earlier peers.
-    first_call_id: u64,
+    /// The session's next call when this peer was created. Earlier calls belong to earlier peers.
+    first_call: CallSequence,
 }
 
 impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
@@ -50,14 +50,14 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
         if found.len() != shards.len() {
             return Err(unexpected_response());
         }
-        let first_call_id = session.next_call_id();
+        let first_call = session.calls.next_sequence();
         let peers = shards.iter().zip(found).map(|(&ShardLocation { replica, shard, .. }, volatile)| {
             let is_volatile = volatile.ok_or_else(|| shard_not_found(replica, shard))?;
             session.add_peer();
             let address = Address { volume, replica, shard, epoch };
             let session = Rc::clone(session);
             let watermark = ShardWatermark::new(address);
-            Ok(Self { session, instance, address, watermark, is_volatile, first_call_id })
+            Ok(Self { session, instance, address, watermark, is_volatile, first_call })
         });
         Ok(peers.collect())
     }
@@ -147,7 +147,7 @@ fn checked_payload<B: std::ops::Deref<Target = [u8]>>(
 impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
     async fn report(&self) -> Result<ReplicaReport, PeerError> {
         // Drain requests sent by earlier peers, which could otherwise invalidate the report.
-        self.session.drain_calls((self.address.replica, self.address.shard), self.first_call_id).await;
+        self.session.calls.drain(self.address.key(), self.first_call).await;
         match self.call(ShardRequest::Report).await? {
             (Response::Report { report }, _) => Ok(report),
             _ => Err(unexpected_response()),

@@ -14,6 +14,7 @@ use std::rc::Rc;
 
 use ashlar_io::sync::{FifoMutex, Notify};
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Instant, World};
+use ashlar_store::format::DeviceId;
 use ashlar_store::lane::{BufferSource, ReadData};
 use ashlar_store::qos::Urgency;
 use ashlar_store::{ExtentId, ShardId, Version};
@@ -22,8 +23,8 @@ use uuid::Uuid;
 
 use super::cross_core::{CrossCorePeer, LaneCaller, Registration, RegistrationId};
 use super::fenced_peer::FencedPeer;
-use super::fencing::{Fence, LeaseHolder, TakeoverLedger, TakeoverRecord};
-use super::message::{Address, Change, Request, Response, ShardLocation, ShardRequest};
+use super::fencing::{Fence, LeaseHolder, ProcessId, TakeoverLedger, TakeoverRecord};
+use super::message::{Address, Change, Request, Response, ShardKey, ShardLocation, ShardRequest};
 use super::route::{DRAIN_POLL_INTERVAL, LaneRoute, Route};
 use crate::local::LocalPeer;
 use crate::membership::ReplicaId;
@@ -35,12 +36,17 @@ const INSTANCES_MAX: usize = 4;
 /// Identity of a node process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Identity {
-    /// Cluster ID. Connections from other clusters are rejected.
+    /// Connections from other clusters are rejected.
     pub cluster: Uuid,
-    /// Node ID.
     pub node: Uuid,
-    /// Instance ID, which changes on every restart.
+    /// Changes on every restart.
     pub instance: Uuid,
+}
+
+impl Identity {
+    pub(super) fn process(self) -> ProcessId {
+        ProcessId { node: self.node, instance: self.instance }
+    }
 }
 
 /// A server's access to the rest of its node.
@@ -81,9 +87,6 @@ impl<W: World, N: ServerNode<W>> LaneCaller<W> for N {
     }
 }
 
-/// Replica ID and shard index.
-type ShardKey = (ReplicaId, u32);
-
 /// The replica side of the replication protocol, one per core.
 pub struct ReplicaServer<W: World, N> {
     pub(super) world: W,
@@ -101,7 +104,7 @@ pub struct ReplicaServer<W: World, N> {
     volumes: RefCell<BTreeMap<Uuid, Rc<ServedVolume<W, N>>>>,
     /// Keyed by node and instance, so that a late handshake from a dead process cannot displace the running one's
     /// lease.
-    lease_holders: RefCell<BTreeMap<(Uuid, Uuid), Rc<LeaseHolder>>>,
+    lease_holders: RefCell<BTreeMap<ProcessId, Rc<LeaseHolder>>>,
 }
 
 /// One server's state for a volume.
@@ -141,10 +144,10 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     /// Makes a shard in one of this core's lanes available to primaries, unless it already is.
     pub fn register(&self, replica: ReplicaId, shard: ShardId, peer: Rc<LocalPeer<W>>) {
         let volume = self.volume(shard.segment.volume);
-        volume.registrations.borrow_mut().entry((replica, shard.index)).or_insert_with(|| {
+        volume.registrations.borrow_mut().entry(ShardKey::new(replica, shard)).or_insert_with(|| {
             let id = RegistrationId(self.next_registration.get());
             self.next_registration.update(|next| next + 1);
-            let device = peer.lane().device().0;
+            let device = peer.lane().device();
             let is_volatile = peer.volatile();
             self.registered.borrow_mut().insert(id, peer);
             Registration { core: self.node.core(), id, device, is_volatile }
@@ -153,7 +156,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
 
     /// Returns whether a shard of a replica is registered on this core.
     pub fn contains(&self, replica: ReplicaId, shard: ShardId) -> bool {
-        self.registration(shard.segment.volume, (replica, shard.index)).is_some()
+        self.registration(shard.segment.volume, ShardKey::new(replica, shard)).is_some()
     }
 
     fn registration(&self, volume: Uuid, key: ShardKey) -> Option<Registration> {
@@ -168,30 +171,28 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     pub fn extent_counts(&self, volume: Uuid) -> BTreeMap<ReplicaId, u64> {
         let mut counts = BTreeMap::new();
         if let Some(volume) = self.volumes.borrow().get(&volume) {
-            for ((replica, _), registration) in volume.registrations.borrow().iter() {
-                *counts.entry(*replica).or_default() +=
-                    self.registered(registration.id).map_or(0, |peer| peer.extent_count());
+            for (key, registration) in volume.registrations.borrow().iter() {
+                let peer = self.registered(registration.id).expect("each registration has a shard");
+                *counts.entry(key.replica).or_default() += peer.extent_count();
             }
         }
         counts
     }
 
     /// Removes the registrations and routes whose replica and device match.
-    fn remove_shards(&self, volume: &ServedVolume<W, N>, matches: impl Fn(ReplicaId, Uuid) -> bool) {
+    fn remove_shards(&self, volume: &ServedVolume<W, N>, matches: impl Fn(ReplicaId, DeviceId) -> bool) {
         let mut registrations = volume.registrations.borrow_mut();
-        for (_, removed) in
-            registrations.extract_if(.., |(replica, _), entry| matches(*replica, entry.device))
-        {
+        for (_, removed) in registrations.extract_if(.., |key, entry| matches(key.replica, entry.device)) {
             self.registered.borrow_mut().remove(&removed.id);
         }
         let mut routes = volume.routes.borrow_mut();
         routes
-            .extract_if(.., |(replica, _), route| matches(*replica, route.registration.get().device))
+            .extract_if(.., |key, route| matches(key.replica, route.registration.get().device))
             .for_each(|(_, route)| route.close());
     }
 
     /// Stops serving the shards on a device. Must be called on every core, after all of its lanes have stopped.
-    pub fn remove_device(&self, device: Uuid) {
+    pub fn remove_device(&self, device: DeviceId) {
         self.removed_devices.update(|count| count + 1);
         self.volumes.borrow().values().for_each(|volume| self.remove_shards(volume, |_, id| id == device));
     }
@@ -213,27 +214,35 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     fn volume(&self, id: Uuid) -> Rc<ServedVolume<W, N>> {
         let new = || {
             let fence = Fence::new(id, self.node.last(id), self.started, self.world.bug(Bug::AcceptOldEpoch));
-            let (registrations, routes, lookups, takeover, completed_epoch) = Default::default();
-            Rc::new(ServedVolume { fence, registrations, routes, lookups, takeover, completed_epoch })
+            Rc::new(ServedVolume {
+                fence,
+                registrations: RefCell::default(),
+                routes: RefCell::default(),
+                lookups: Rc::default(),
+                takeover: FifoMutex::default(),
+                completed_epoch: Cell::default(),
+            })
         };
         Rc::clone(self.volumes.borrow_mut().entry(id).or_insert_with(new))
     }
 
-    pub(super) fn lease_holder(&self, node: Uuid, instance: Uuid) -> Rc<LeaseHolder> {
+    pub(super) fn lease_holder(&self, process: ProcessId) -> Rc<LeaseHolder> {
         let mut lease_holders = self.lease_holders.borrow_mut();
-        if let Some(known) = lease_holders.get(&(node, instance)) {
+        if let Some(known) = lease_holders.get(&process) {
             return Rc::clone(known);
         }
-        let new = LeaseHolder::new(node, instance);
-        let node_range = (node, Uuid::nil())..=(node, Uuid::max());
+        let of_node =
+            ProcessId { instance: Uuid::nil(), ..process }..=ProcessId { instance: Uuid::max(), ..process };
         // A fence or connection that kept an evicted holder would not see the leases granted through its replacement.
-        let unused = lease_holders.range(node_range).filter(|(_, previous)| Rc::strong_count(previous) == 1);
-        let previous = unused.map(|(key, previous)| (previous.lease_expiry(), *key));
+        let unused = lease_holders.range(of_node).filter(|(_, previous)| Rc::strong_count(previous) == 1);
         // Evict the instance with the oldest lease, which has long since exited.
-        if let (INSTANCES_MAX.., Some((_, oldest))) = (previous.clone().count(), previous.min()) {
+        if unused.clone().count() >= INSTANCES_MAX
+            && let Some((&oldest, _)) = unused.min_by_key(|(_, previous)| previous.lease_expiry())
+        {
             lease_holders.remove(&oldest);
         }
-        lease_holders.insert((node, instance), Rc::clone(&new));
+        let new = LeaseHolder::new(process);
+        lease_holders.insert(process, Rc::clone(&new));
         new
     }
 
@@ -242,13 +251,13 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     /// # Errors
     /// Fails if another primary has a newer epoch, the takeover cannot be persisted, or the node is shutting down.
     pub async fn take_over(&self, volume: Uuid, epoch: u32) -> Result<(), PeerError> {
-        self.take_over_for((self.identity.node, self.identity.instance), volume, epoch).await
+        self.take_over_for(self.identity.process(), volume, epoch).await
     }
 
-    /// Takes over a volume for the process with the given node and instance IDs.
+    /// Like [`Self::take_over`], for a primary on any node.
     pub(super) async fn take_over_for(
         &self,
-        primary: (Uuid, Uuid),
+        primary: ProcessId,
         volume: Uuid,
         epoch: u32,
     ) -> Result<(), PeerError> {
@@ -262,22 +271,17 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         call.await.ok_or(PeerError::Detached)?
     }
 
-    async fn coordinate_takeover(
-        &self,
-        (node, instance): (Uuid, Uuid),
-        id: Uuid,
-        epoch: u32,
-    ) -> Result<(), PeerError> {
+    async fn coordinate_takeover(&self, primary: ProcessId, id: Uuid, epoch: u32) -> Result<(), PeerError> {
         let volume = self.volume(id);
         // Advance before locking, so that an older takeover that holds the lock fails.
-        volume.fence.advance(&self.world, epoch, &self.lease_holder(node, instance))?;
+        volume.fence.advance(&self.world, epoch, &self.lease_holder(primary))?;
         let _guard = volume.takeover.lock().await;
         if volume.completed_epoch.get() != Some(epoch) {
             let fence = move |server: Rc<Self>| async move {
                 server
                     .volume(id)
                     .fence
-                    .take_over(&server.world, epoch, &server.lease_holder(node, instance))
+                    .take_over(&server.world, epoch, &server.lease_holder(primary))
                     .await?;
                 server.drain(id..=id).await;
                 Ok(())
@@ -287,7 +291,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             let calls = cores.map(|core| self.node.call(core, fence));
             try_join_all(calls.map(async |call| call.await.ok_or(PeerError::Detached)?)).await?;
             // Record last. After a restart, the ledger must name the primary that may still hold a lease (R13).
-            self.node.record(id, TakeoverRecord { epoch, node }).await?;
+            self.node.record(id, TakeoverRecord { epoch, node: primary.node }).await?;
             volume.completed_epoch.set(Some(epoch));
         }
         volume.fence.check(epoch)
@@ -295,10 +299,9 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
 
     /// Ends a primary's lease on a volume on all cores.
     fn release(&self, lease_holder: &LeaseHolder, volume: Uuid, epoch: u32) {
-        let node = lease_holder.node;
-        let instance = lease_holder.instance;
+        let primary = lease_holder.process;
         let release = move |server: &Self| {
-            let lease_holder = server.lease_holder(node, instance);
+            let lease_holder = server.lease_holder(primary);
             match server.volumes.borrow().get(&volume) {
                 Some(served) => served.fence.release(&lease_holder, epoch),
                 // The volume was deleted first.
@@ -333,42 +336,43 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             self.resumed.notified().await;
         }
         let _lookup = Rc::clone(&self.volume(id).lookups);
-        let look_up_on = async |core: u16, (replica, shard): ShardKey| {
-            // The location may come from the network.
-            let core = (core < self.node.core_count()).then_some(core)?;
-            let call = self.node.call(core, move |server| async move {
-                let registration = server.registration(id, (replica, shard))?;
-                server.registered(registration.id)?.lane().stopped().is_none().then_some(registration)
-            });
-            call.await?
-        };
-        let look_up = async |&ShardLocation { replica, shard, core }: &ShardLocation| {
-            if let Some(found) = look_up_on(core, (replica, shard)).await {
-                return Some(found);
-            }
-            // The shard may have moved since it was located.
-            let cores = (0..self.node.core_count()).filter(|_| core < self.node.core_count());
-            join_all(cores.map(|core| look_up_on(core, (replica, shard)))).await.into_iter().flatten().next()
-        };
         let registrations = loop {
             let removed_devices = self.removed_devices.get();
-            let registrations = join_all(shards.iter().map(look_up)).await;
+            let registrations = join_all(shards.iter().map(|location| self.look_up(id, *location))).await;
             // A route that is added after its device was removed would never be closed.
             if self.removed_devices.get() == removed_devices {
                 break registrations;
             }
         };
         let volume = self.volume(id);
-        let peers = shards.iter().zip(registrations).map(|(&ShardLocation { replica, shard, .. }, found)| {
-            let route =
-                found.and_then(|registration| self.add_route(&volume, (replica, shard), registration));
-            Ok(FencedPeer::new(
-                route.inspect(|route| route.open(epoch)).ok_or_else(|| shard_not_found(replica, shard))?,
-                Rc::clone(&volume.fence),
-                epoch,
-            ))
+        let peers = shards.iter().zip(registrations).map(|(location, found)| {
+            let route = found.and_then(|registration| self.add_route(&volume, location.key(), registration));
+            let route = route.ok_or_else(|| shard_not_found(location.replica, location.shard))?;
+            route.open(epoch);
+            Ok(FencedPeer::new(route, Rc::clone(&volume.fence), epoch))
         });
         peers.collect()
+    }
+
+    /// Finds the registration of a shard in a working lane.
+    async fn look_up(&self, volume: Uuid, location: ShardLocation) -> Option<Registration> {
+        // The location may come from the network.
+        if location.core >= self.node.core_count() {
+            return None;
+        }
+        let key = location.key();
+        let look_up_on = async |core: u16| {
+            let call = self.node.call(core, move |server| async move {
+                let registration = server.registration(volume, key)?;
+                server.registered(registration.id)?.lane().stopped().is_none().then_some(registration)
+            });
+            call.await?
+        };
+        if let Some(found) = look_up_on(location.core).await {
+            return Some(found);
+        }
+        // The shard may have moved since it was located.
+        join_all((0..self.node.core_count()).map(&look_up_on)).await.into_iter().flatten().next()
     }
 
     fn add_route(
@@ -383,7 +387,9 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             return Some(Rc::clone(route));
         }
         let route = Route::new(self.lane_route(registration)?, registration);
-        routes.insert(key, Rc::clone(&route)).inspect(|replaced| replaced.close());
+        if let Some(replaced) = routes.insert(key, Rc::clone(&route)) {
+            replaced.close();
+        }
         Some(route)
     }
 
@@ -404,7 +410,8 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     /// Holds this core's requests to `shards` until [`Self::resume`], and waits for those in flight (PROTOCOL V3). Only
     /// one shard of a volume can be paused at a time.
     pub async fn pause(&self, shards: &[(ReplicaId, ShardId)]) {
-        let keys = shards.iter().map(|(replica, shard)| (shard.segment.volume, (*replica, shard.index)));
+        let keys =
+            shards.iter().map(|(replica, shard)| (shard.segment.volume, ShardKey::new(*replica, *shard)));
         self.paused.borrow_mut().extend(keys);
         let drains = shards.iter().map(async |(_, shard)| {
             // A route that is being opened would escape the pause.
@@ -430,15 +437,15 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     /// Removes the registration of a paused shard, but keeps its routes. Returns whether it was registered.
     pub fn unregister(&self, replica: ReplicaId, shard: ShardId) -> bool {
         let volume = self.volumes.borrow().get(&shard.segment.volume).cloned();
-        let removed =
-            volume.and_then(|volume| volume.registrations.borrow_mut().remove(&(replica, shard.index)));
+        let removed = volume
+            .and_then(|volume| volume.registrations.borrow_mut().remove(&ShardKey::new(replica, shard)));
         removed.and_then(|removed| self.registered.borrow_mut().remove(&removed.id)).is_some()
     }
 
     /// Redirects the routes of all cores to a shard that is now registered on this one. The shard must be paused
     /// everywhere. Returns `None` if a server is not running.
     pub async fn redirect(&self, replica: ReplicaId, shard: ShardId) -> Option<()> {
-        let registration = self.registration(shard.segment.volume, (replica, shard.index))?;
+        let registration = self.registration(shard.segment.volume, ShardKey::new(replica, shard))?;
         let redirect = move |server: Rc<Self>| async move {
             if let Some(route) = server.paused_route(shard.segment.volume) {
                 route.redirect(server.lane_route(registration)?, registration);
@@ -452,16 +459,13 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         join_all(calls).await.into_iter().try_for_each(Option::flatten)
     }
 
-    fn peer(
-        &self,
-        Address { volume, replica, shard, epoch }: Address,
-    ) -> Result<FencedPeer<W, N>, PeerError> {
-        let volumes = self.volumes.borrow();
-        let peer = volumes.get(&volume).and_then(|volume| {
-            let route = volume.routes.borrow().get(&(replica, shard))?.clone();
-            Some(FencedPeer::new(route, Rc::clone(&volume.fence), epoch))
-        });
-        peer.ok_or_else(|| shard_not_found(replica, shard))
+    fn peer(&self, address: Address) -> Result<FencedPeer<W, N>, PeerError> {
+        if let Some(volume) = self.volumes.borrow().get(&address.volume)
+            && let Some(route) = volume.routes.borrow().get(&address.key())
+        {
+            return Ok(FencedPeer::new(Rc::clone(route), Rc::clone(&volume.fence), address.epoch));
+        }
+        Err(shard_not_found(address.replica, address.shard))
     }
 
     async fn handle_takeover(
@@ -470,7 +474,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         (volume, epoch): (Uuid, u32),
         shards: Vec<ShardLocation>,
     ) -> Response {
-        if let Err(error) = self.take_over_for((primary.node, primary.instance), volume, epoch).await {
+        if let Err(error) = self.take_over_for(primary.process, volume, epoch).await {
             return Response::Failed { error };
         }
         let peers = self.open_routes((volume, epoch), &shards).await;

@@ -22,7 +22,6 @@ use super::codec;
 use super::fencing::{LEASE, PRIMARY_LEASE};
 use super::message::{Envelope, Hello, HelloResponse, PROTOCOL, Request, Response, to_bytes};
 use super::server::Identity;
-use crate::membership::ReplicaId;
 use crate::peer::{DataOf, PeerError};
 
 /// Initial and maximum reconnect backoff.
@@ -283,17 +282,6 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
             self.calls.complete(call.id, Err(PeerError::Detached));
         }
         call
-    }
-
-    /// Returns the ID that the next call will use.
-    pub(super) fn next_call_id(&self) -> u64 {
-        self.calls.next_sequence()
-    }
-
-    /// Waits for all calls to `shard` with an ID below `before`. Calls that the shard has stopped waiting for can still
-    /// be resent and take effect (PROTOCOL R6).
-    pub(super) async fn drain_calls(&self, shard: (ReplicaId, u32), before: u64) {
-        self.calls.drain(shard, before).await;
     }
 
     /// Renews the lease, measured from when the request was sent rather than when the response arrived (PROTOCOL R12).

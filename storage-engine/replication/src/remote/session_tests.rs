@@ -17,8 +17,8 @@ use super::codec::decode_exact;
 use super::connection::REQUESTS_MAX;
 use super::cross_core_tests::TestNode;
 use super::message::{
-    CallId, Envelope, Hello, HelloResponse, PROTOCOL, Request, Response, decode_request, encode_request,
-    to_bytes,
+    CallId, CallSequence, Envelope, Hello, HelloResponse, PROTOCOL, Request, Response, decode_request,
+    encode_request, to_bytes,
 };
 use super::session::WATERMARK_DELAY;
 use super::tests::{MemoryLedger, VOLUME, identity, simulate};
@@ -262,7 +262,8 @@ impl Link for FloodingClient {
             *header = to_bytes(&Hello { protocol: PROTOCOL, cluster, node, instance, core: 0 });
         } else {
             header.clear();
-            let request = Envelope { id: CallId { sequence: 0, slot: 0 }, body: Request::Renew };
+            let request =
+                Envelope { id: CallId { sequence: CallSequence(0), slot: 0 }, body: Request::Renew };
             encode_request(std::iter::empty(), Some(&request), header);
         }
         Ok(None)

@@ -11,8 +11,8 @@ use ashlar_sim::{ProcessSettings, SimWorld, Simulation};
 use uuid::Uuid;
 
 use super::cross_core_tests::TestNode;
-use super::fencing::{Fence, LeaseHolder, TakeoverLedger, TakeoverRecord};
-use super::message::{Address, Request, ShardRequest};
+use super::fencing::{Fence, LeaseHolder, ProcessId, TakeoverLedger, TakeoverRecord};
+use super::message::{Address, Request, ShardKey, ShardRequest};
 use super::server::Identity;
 use super::session::Session;
 use crate::membership::ReplicaId;
@@ -37,6 +37,10 @@ impl TakeoverLedger for MemoryLedger {
 pub(super) fn identity(node: u128) -> Identity {
     let node = Uuid::from_u128(node);
     Identity { cluster: VOLUME, node, instance: node }
+}
+
+fn other_process(instance: u128) -> ProcessId {
+    ProcessId { node: identity(2).node, instance: Uuid::from_u128(instance) }
 }
 
 /// Runs `test` in a simulated process and returns its result.
@@ -153,11 +157,10 @@ fn drain_waits_for_outstanding_calls_to_same_shard() {
         session.renew().await.expect("renew lease");
         network.partition(1, 0);
         let replica = ReplicaId(VOLUME);
-        let volume = VOLUME;
         let caller = Rc::clone(&session);
         let drained = Rc::new(Cell::new(false));
         local.spawn(async move {
-            let address = Address { volume, replica, shard: 0, epoch: 1 };
+            let address = Address { volume: VOLUME, replica, shard: 0, epoch: 1 };
             let request =
                 Request::Shard { address, scope: crate::Scope::Plain, request: ShardRequest::Flush };
             caller.call(None, request, None).await.expect_err("replica does not exist");
@@ -166,10 +169,10 @@ fn drain_waits_for_outstanding_calls_to_same_shard() {
         let waiting = Rc::clone(&session);
         let done = Rc::clone(&drained);
         local.spawn(async move {
-            waiting.drain_calls((replica, 0), waiting.next_call_id()).await;
+            waiting.calls.drain(ShardKey { replica, shard: 0 }, waiting.calls.next_sequence()).await;
             done.set(true);
         });
-        session.drain_calls((replica, 1), session.next_call_id()).await;
+        session.calls.drain(ShardKey { replica, shard: 1 }, session.calls.next_sequence()).await;
         local.sleep(Duration::from_secs(1)).await;
         assert!(!drained.get(), "call is still outstanding");
         network.heal();
@@ -182,8 +185,7 @@ fn drain_waits_for_outstanding_calls_to_same_shard() {
 fn takeover_waits_for_in_flight_requests() {
     assert_holds(async |world: SimWorld| {
         let fence = Fence::new(VOLUME, None, world.now(), false);
-        let [old_primary, new_primary] =
-            [1, 2].map(|node| LeaseHolder::new(identity(node).node, identity(node).instance));
+        let [old_primary, new_primary] = [1, 2].map(|node| LeaseHolder::new(identity(node).process()));
         fence.take_over(&world, 1, &old_primary).await.expect("initial takeover");
         let permit = fence.admit(1).expect("admit request of the current epoch");
         let is_complete = Rc::new(Cell::new(false));
@@ -215,7 +217,8 @@ fn lease_is_honored_after_replica_restart() {
                 .expect("record takeover");
             let started = world.now();
             let fence = Fence::new(VOLUME, ledger.last(VOLUME), started, false);
-            let lease_holder = LeaseHolder::new(identity(node).node, identity(9).instance);
+            let lease_holder =
+                LeaseHolder::new(ProcessId { node: identity(node).node, instance: identity(9).instance });
             fence.take_over(&world, 4, &lease_holder).await.expect("take over with a newer epoch");
             world.now().since(started)
         })
@@ -229,10 +232,9 @@ fn takeover_waits_for_lease_regranted_after_restart() {
     // The previous primary may still be serving reads.
     assert_holds(async |world: SimWorld| {
         let ledger = MemoryLedger::default();
-        let [old_primary, new_primary] =
-            [1, 2].map(|node| LeaseHolder::new(identity(node).node, identity(node).instance));
+        let [old_primary, new_primary] = [1, 2].map(|node| LeaseHolder::new(identity(node).process()));
         ledger
-            .record(VOLUME, TakeoverRecord { epoch: 3, node: old_primary.node })
+            .record(VOLUME, TakeoverRecord { epoch: 3, node: old_primary.process.node })
             .await
             .expect("record takeover");
         let fence = Fence::new(VOLUME, ledger.last(VOLUME), world.now(), false);
@@ -251,8 +253,7 @@ fn takeover_waits_for_lease_regranted_after_restart() {
 fn takeover_does_not_wait_for_released_lease() {
     let waited = simulate(async |world: SimWorld| {
         let fence = Fence::new(VOLUME, None, world.now(), false);
-        let [old_primary, new_primary] =
-            [1, 2].map(|node| LeaseHolder::new(identity(node).node, identity(node).instance));
+        let [old_primary, new_primary] = [1, 2].map(|node| LeaseHolder::new(identity(node).process()));
         fence.take_over(&world, 1, &old_primary).await.expect("initial takeover");
         // The lease covers all of the primary's volumes, so it remains valid after one is released.
         old_primary.grant_lease(world.now());
@@ -268,7 +269,7 @@ fn takeover_does_not_wait_for_released_lease() {
 fn release_ends_the_exclusion_even_if_the_node_missed_the_last_epoch() {
     let excluded = simulate(async |world: SimWorld| {
         let fence = Fence::new(VOLUME, None, world.now(), false);
-        let [old, new] = [1, 2].map(|node| LeaseHolder::new(identity(node).node, identity(node).instance));
+        let [old, new] = [1, 2].map(|node| LeaseHolder::new(identity(node).process()));
         fence.take_over(&world, 2, &old).await.expect("initial takeover");
         fence.take_over(&world, 4, &new).await.expect("take over with a newer epoch");
         [1, 3].map(|epoch| {
@@ -283,8 +284,7 @@ fn release_ends_the_exclusion_even_if_the_node_missed_the_last_epoch() {
 fn lease_is_held_until_switchover_is_committed() {
     assert_holds(async |world: SimWorld| {
         let fence = Fence::new(VOLUME, None, world.now(), false);
-        let [old_primary, new_primary] =
-            [1, 2].map(|node| LeaseHolder::new(identity(node).node, identity(node).instance));
+        let [old_primary, new_primary] = [1, 2].map(|node| LeaseHolder::new(identity(node).process()));
         fence.take_over(&world, 1, &old_primary).await.expect("initial takeover");
         old_primary.grant_lease(world.now());
         if world.bug(Bug::ReleaseBeforePromotion) {
@@ -317,7 +317,7 @@ fn removing_volume_clears_its_fence() {
 fn late_handshakes_do_not_evict_active_lease() {
     simulate(async |world: SimWorld| {
         let server = TestNode::start(&world, MemoryLedger::default(), identity(1), 1).1.remove(0);
-        let lease_holder = |process| server.lease_holder(identity(2).node, Uuid::from_u128(process));
+        let lease_holder = |process| server.lease_holder(other_process(process));
         let running = lease_holder(100);
         for process in 0..10 {
             world.sleep(Duration::from_secs(1)).await;
@@ -336,8 +336,8 @@ fn late_handshakes_do_not_evict_active_lease() {
 fn late_handshakes_do_not_evict_primary_that_has_no_lease_yet() {
     simulate(async |world: SimWorld| {
         let server = TestNode::start(&world, MemoryLedger::default(), identity(1), 1).1.remove(0);
-        let lease_holder = |process| server.lease_holder(identity(2).node, Uuid::from_u128(process));
-        server.take_over_for((identity(2).node, Uuid::nil()), VOLUME, 1).await.expect("initial takeover");
+        let lease_holder = |process| server.lease_holder(other_process(process));
+        server.take_over_for(other_process(0), VOLUME, 1).await.expect("initial takeover");
         (1..10).for_each(|process| drop(lease_holder(process)));
         let started = world.now();
         lease_holder(0).grant_lease(started);

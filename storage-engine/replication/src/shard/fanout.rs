@@ -14,10 +14,11 @@ use ashlar_io::{Bug, World};
 use ashlar_store::lane::Origin;
 
 use super::request::{Job, Request, RequestFuture, SharedJob};
-use crate::member::{MEMBERS_MAX, Member, Role};
+use crate::member::{Member, Role};
 use crate::peer::{DataOf, Peer, PeerError, UpdateKind};
-use crate::range_lock::{MemberBits, RangeLock};
+use crate::range_lock::RangeLock;
 use crate::shard::{ShardError, ShardState};
+use crate::slots::{MEMBERS_MAX, MemberSet};
 use crate::trace::Traced;
 
 /// Backoff before each retry of a transient error, short enough that hosts do not notice.
@@ -28,8 +29,8 @@ static RETRY_BACKOFF: [Duration; 2] = [Duration::from_millis(5), Duration::from_
 pub(crate) enum Recipients<P> {
     /// All members that receive writes.
     All,
-    /// The members in this mask that receive writes.
-    Some(MemberBits),
+    /// The members in this set that receive writes.
+    Some(MemberSet),
     /// A single member.
     One(Rc<Member<P>>),
 }
@@ -91,14 +92,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 }
 
 impl<W: World, P: Peer<W>> ReplicaRequest<W, P> {
-    /// Polls the request. Returns the member's bit if the fanout must keep waiting for it, or 0.
+    /// Is ready once the fanout need not wait for this replica any more.
     #[inline]
-    fn poll(
-        &mut self,
-        shard: &ShardState<W, P>,
-        job: &SharedJob<W>,
-        context: &mut Context<'_>,
-    ) -> MemberBits {
+    fn poll(&mut self, shard: &ShardState<W, P>, job: &SharedJob<W>, context: &mut Context<'_>) -> Poll<()> {
         while let RequestState::Waiting(future) = &mut self.state {
             let Poll::Ready(result) = future.as_mut().poll(context) else { break };
             if let RequestState::Waiting(future) = std::mem::replace(&mut self.state, RequestState::Accepted)
@@ -106,18 +102,20 @@ impl<W: World, P: Peer<W>> ReplicaRequest<W, P> {
                 shard.group.core.requests.recycle(future);
             }
             match result {
-                Ok(()) => return 0,
+                Ok(()) => return Poll::Ready(()),
                 Err(error) => self.retry_or_fail(shard, job, error),
             }
         }
         match &self.state {
-            RequestState::Accepted | RequestState::NoSpace { .. } | RequestState::Abandoned => 0,
+            RequestState::Accepted | RequestState::NoSpace { .. } | RequestState::Abandoned => {
+                Poll::Ready(())
+            }
             _ if self.member.role.get() == Role::Out || shard.demoted_by.get().is_some() => {
                 self.abandon(shard);
-                0
+                Poll::Ready(())
             }
-            RequestState::Failed(_) if self.member.is_unremovable.get() => 0,
-            RequestState::Waiting(_) | RequestState::Failed(_) => self.member.bit,
+            RequestState::Failed(_) if self.member.is_unremovable.get() => Poll::Ready(()),
+            RequestState::Waiting(_) | RequestState::Failed(_) => Poll::Pending,
         }
     }
 
@@ -162,26 +160,26 @@ impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
         let request =
             |member| Some(ReplicaRequest { state: shard.request(&member, &job, None), member, retries: 0 });
         let mut requests = [const { None }; MEMBERS_MAX];
-        let bits = match recipients {
-            Recipients::All => MemberBits::MAX,
-            Recipients::Some(bits) => bits,
+        let selected = match recipients {
+            Recipients::All => MemberSet::ALL,
+            Recipients::Some(members) => members,
             Recipients::One(member) => {
                 requests[0] = request(member);
-                0
+                MemberSet::EMPTY
             }
         };
-        for (slot, member) in requests.iter_mut().zip(shard.members.borrow().iter()) {
-            if member.role.get().receives_writes() && member.bit & bits != 0 {
-                *slot = request(Rc::clone(member));
+        for (entry, member) in requests.iter_mut().zip(shard.members.borrow().iter()) {
+            if member.role.get().receives_writes() && selected.contains(member.slot) {
+                *entry = request(Rc::clone(member));
             }
         }
         Self { shard, running: Some((lock, job)), requests, is_detached: false }
     }
 
     /// Returns the members whose request is in a state that satisfies `predicate`.
-    fn members_with(&self, predicate: impl Fn(&RequestState<W, P>) -> bool) -> MemberBits {
+    fn members_with(&self, predicate: impl Fn(&RequestState<W, P>) -> bool) -> MemberSet {
         let matching = self.requests.iter().flatten().filter(|request| predicate(&request.state));
-        matching.fold(0, |bits, request| bits | request.member.bit)
+        matching.map(|request| request.member.slot).collect()
     }
 
     /// Determines the error, and starts a rollback if the job is a replicated update.
@@ -194,11 +192,11 @@ impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
             return (Some(lock), Err(demoted));
         }
         let mut without_space = self.members_with(|state| matches!(state, RequestState::NoSpace { .. }));
-        let error = if without_space != 0 {
+        let error = if !without_space.is_empty() {
             let extent = if let Job::Update(update) = &*job { update.extent } else { 0 };
             let full =
                 self.members_with(|state| matches!(state, RequestState::NoSpace { is_temporary: false }));
-            ShardError::NoSpace { shard: shard.id, extent, is_temporary: full == 0 }
+            ShardError::NoSpace { shard: shard.id, extent, is_temporary: full.is_empty() }
         } else {
             // Like `NoSpace`, `Full` means that the update had no effect on that replica.
             without_space = self.members_with(|state| matches!(state.error(), Some(PeerError::Full { .. })));
@@ -206,7 +204,7 @@ impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
             ShardError::Failed { shard: shard.id, cause: cause.cloned().unwrap_or(PeerError::Detached) }
         };
         let Some(update) = job.replicated() else { return (Some(lock), Err(error)) };
-        if without_space == 0 {
+        if without_space.is_empty() {
             // Resyncing replicas may have accepted an update that the last in-sync replica rejected. Restart their
             // resync before the watermark passes the update. Joining replicas are kept, because they may be about
             // to replace the failed one.
@@ -251,11 +249,13 @@ impl<W: World, P: Peer<W>> Future for Fanout<'_, W, P> {
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Outcome> {
         let this = self.get_mut();
         let (shard, Some((lock, job))) = (this.shard, &this.running) else { return Poll::Pending };
-        let mut pending = 0;
+        let mut pending = MemberSet::EMPTY;
         let mut is_accepted = false;
         let mut is_rejected = false;
         for request in this.requests.iter_mut().flatten() {
-            pending |= request.poll(shard, job, context);
+            if request.poll(shard, job, context).is_pending() {
+                pending |= request.member.slot.into();
+            }
             is_accepted |= matches!(request.state, RequestState::Accepted);
             is_rejected |= matches!(request.state, RequestState::NoSpace { .. } | RequestState::Failed(_));
         }
@@ -263,7 +263,7 @@ impl<W: World, P: Peer<W>> Future for Fanout<'_, W, P> {
             let requests = this.requests.iter_mut().flatten();
             let waiting = requests.filter(|request| matches!(request.state, RequestState::Waiting(_)));
             waiting.for_each(|request| request.abandon(shard));
-        } else if pending != 0 {
+        } else if !pending.is_empty() {
             shard.group.watch(lock, pending, context);
             // A later replica's error may have demoted the shard before the waker was registered.
             if shard.demoted_by.get().is_some() {

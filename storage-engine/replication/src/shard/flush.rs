@@ -14,6 +14,7 @@ use ashlar_store::{Blocks, Version};
 use crate::peer::Peer;
 use crate::range_lock::LockMode;
 use crate::shard::{Fanout, Job, Recipients, Shard, ShardError, ShardGroup, ShardState};
+use crate::slots::GroupSlot;
 
 /// Interval between background flushes of unflushed updates, which bounds what a crash leaves in doubt (PROTOCOL S1).
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,7 +30,7 @@ const SPARE_BATCHES_MAX: usize = 128;
 #[derive(Default)]
 pub(super) struct FlushBatch {
     /// Shards that no task has started to flush.
-    slots: RefCell<Vec<u32>>,
+    slots: RefCell<Vec<GroupSlot>>,
     tasks: Cell<usize>,
     first_error: RefCell<Option<ShardError>>,
     finished: Notify,

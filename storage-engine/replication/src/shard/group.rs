@@ -19,6 +19,7 @@ use crate::history::HistoryState;
 use crate::membership::ReplicaId;
 use crate::range_lock::RangeLockTable;
 use crate::read_balance::ReadQueues;
+use crate::slots::GroupSlot;
 use crate::status::Counters;
 
 /// Maximum number of runs that the resyncs of one core compare or copy at a time. Each holds a 128 KiB buffer.
@@ -123,7 +124,7 @@ impl<W: World, P> ShardGroup<W, P> {
     }
 
     /// Returns the shard in `slot`, unless the volume has been closed.
-    pub(crate) fn shard(&self, slot: u32) -> Option<Rc<ShardState<W, P>>> {
-        self.shards.borrow().get(slot as usize)?.upgrade()
+    pub(crate) fn shard(&self, slot: GroupSlot) -> Option<Rc<ShardState<W, P>>> {
+        self.shards.borrow().get(slot.index())?.upgrade()
     }
 }

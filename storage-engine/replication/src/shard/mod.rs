@@ -59,6 +59,7 @@ use crate::membership::{InSyncSet, ReplicaId};
 use crate::peer::{Peer, PeerError, Scope};
 use crate::range_lock::{LockMode, LockRange, RangeLock};
 use crate::sequence::Sequence;
+use crate::slots::{GroupSlot, MemberSlot};
 use crate::status::Counters;
 
 /// Failure of a shard request.
@@ -136,8 +137,7 @@ pub(crate) struct ShardState<W: World, P> {
     pub(crate) checksummer: Checksummer,
     layout: Layout,
     pub(crate) group: Rc<ShardGroup<W, P>>,
-    /// The shard's slot in its group.
-    slot: u32,
+    slot: GroupSlot,
     pub(crate) members: RefCell<Vec<Rc<Member<P>>>>,
     pub(crate) failures: Rc<dyn FailureSink>,
     pub(crate) sequence: RefCell<Sequence>,
@@ -202,7 +202,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             checksummer: Checksummer::accelerated::<W>(ExtentId { segment: id.segment, index: 0 }),
             layout,
             group: Rc::clone(group),
-            slot: shards.len() as u32,
+            slot: GroupSlot(shards.len() as u32),
             members: RefCell::default(),
             failures,
             sequence: RefCell::new(sequence),
@@ -263,20 +263,19 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     pub(crate) fn add_member(&self, replica: ReplicaId, peer: Rc<P>, role: Role) -> Option<Rc<Member<P>>> {
         let mut members = self.members.borrow_mut();
         let existing = members.iter().position(|member| member.replica == replica);
-        let mut bits = (0..crate::member::MEMBERS_MAX).map(|index| 1 << index);
-        let free = bits.find(|bit| members.iter().all(|member| member.bit != *bit));
-        let (index, bit) = match (existing, free) {
-            (None, Some(bit)) => (members.len(), bit),
-            (Some(index), _) => (index, members[index].bit),
+        let free = MemberSlot::all().find(|slot| members.iter().all(|member| member.slot != *slot));
+        let (index, slot) = match (existing, free) {
+            (Some(index), _) => (index, members[index].slot),
+            (None, Some(slot)) => (members.len(), slot),
             (None, None) => {
                 let index = members.iter().position(|member| member.role.get() == Role::Out)?;
-                (index, members[index].bit)
+                (index, members[index].slot)
             }
         };
         let location = peer.location();
-        let member = Member::new(replica, peer, location, bit, role);
+        let member = Member::new(replica, peer, location, slot, role);
         match members.get_mut(index) {
-            Some(slot) => *slot = Rc::clone(&member),
+            Some(replaced) => *replaced = Rc::clone(&member),
             None => members.push(Rc::clone(&member)),
         }
         self.group.core.read_queues.assign(&members);

@@ -88,7 +88,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         } else if current_role != role && current_role != Role::InSync {
             Err(PeerError::Detached)
         } else {
-            self.group.watch(lock, member.bit, context);
+            self.group.watch(lock, member.slot.into(), context);
             return Poll::Pending;
         };
         lock.clear_pending();

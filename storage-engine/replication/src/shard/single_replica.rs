@@ -69,7 +69,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             let lock = self.lock(0, Blocks::ALL, LockMode::Optimistic).await;
             // A resync destination must not get the marker, because its copies are written in parallel order.
             let recipients = match single {
-                true => Recipients::Some(self.in_sync().iter().fold(0, |bits, member| bits | member.bit)),
+                true => Recipients::Some(self.in_sync().iter().map(|member| member.slot).collect()),
                 false => Recipients::All,
             };
             let (_lock, outcome) = Fanout::start(self, lock, Job::Single(single), recipients).await;

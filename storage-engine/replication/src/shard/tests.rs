@@ -7,6 +7,7 @@ use std::time::Duration;
 use ashlar_io::World;
 use ashlar_sim::{ProcessSettings, SimWorld};
 use ashlar_store::Blocks;
+use ashlar_store::format::DeviceId;
 use ashlar_store::lane::Order;
 use uuid::Uuid;
 
@@ -391,7 +392,7 @@ fn reads_use_the_nearest_replica_until_it_is_overloaded_and_another_node_only_if
     run(async |world| {
         let mirror = Mirror::new(&world, 3);
         mirror.peers[0].location.set(Location::Remote { instance: Uuid::nil() });
-        mirror.peers[1].location.set(Location::Node { device: Uuid::nil() });
+        mirror.peers[1].location.set(Location::Node { device: DeviceId(Uuid::nil()) });
         // No shard has more than one read in flight, as on a large volume.
         let volume = mirror.open_shards(96).await;
         mirror.peers.iter().for_each(|peer| peer.delay.set(MS / 2));

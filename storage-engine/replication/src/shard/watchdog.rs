@@ -12,8 +12,9 @@ use ashlar_io::{Instant, World};
 
 use crate::member::Member;
 use crate::peer::{Peer, PeerError};
-use crate::range_lock::{MemberBits, RangeLock};
+use crate::range_lock::RangeLock;
 use crate::shard::{ShardGroup, ShardState};
+use crate::slots::{GroupSlot, MemberSet};
 
 /// A replica that does not respond within this time has failed. Leaves time to remove a hung replica within 5 s.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(4);
@@ -36,7 +37,7 @@ impl WatchdogClock {
 impl<W: World, P: Peer<W>> ShardGroup<W, P> {
     /// Records that the owner of `lock` is waiting for `members`, until [`RangeLock::clear_pending`].
     #[inline]
-    pub(super) fn watch(self: &Rc<Self>, lock: &RangeLock, members: MemberBits, context: &Context<'_>) {
+    pub(super) fn watch(self: &Rc<Self>, lock: &RangeLock, members: MemberSet, context: &Context<'_>) {
         lock.set_pending(members, self.world.now(), context);
         if !self.watchdog_running.replace(true) {
             self.start_watchdog();
@@ -112,13 +113,13 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
 
     fn for_each_member(
         &self,
-        late: BTreeMap<u32, MemberBits>,
+        late: BTreeMap<GroupSlot, MemberSet>,
         mut visit: impl FnMut(&Rc<ShardState<W, P>>, &Rc<Member<P>>),
     ) {
         for (slot, late) in late {
             let Some(shard) = self.shard(slot) else { continue };
             let members = shard.members.borrow().clone();
-            for member in members.iter().filter(|member| member.bit & late != 0) {
+            for member in members.iter().filter(|member| late.contains(member.slot)) {
                 visit(&shard, member);
             }
         }

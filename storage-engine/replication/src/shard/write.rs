@@ -41,9 +41,10 @@ use crate::history::DeltaExtent;
 use crate::layout::{ByteRange, EXTENT_BYTES};
 use crate::member::{Member, Role};
 use crate::peer::{Checksums, DataOf, Peer, PeerError, Update, UpdateKind};
-use crate::range_lock::{LockMode, MemberBits, RangeLock};
+use crate::range_lock::{LockMode, RangeLock};
 use crate::runs::group_runs;
 use crate::shard::{Fanout, Job, Recipients, Shard, ShardError, ShardState, WhenFull};
+use crate::slots::MemberSet;
 use crate::trace::Traced;
 
 /// An update that all replicas have accepted.
@@ -177,13 +178,14 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         self: Rc<Self>,
         mut lock: RangeLock,
         job: SharedJob<W>,
-        accepted: MemberBits,
-        without_space: MemberBits,
+        accepted: MemberSet,
+        without_space: MemberSet,
     ) {
         let Some(update @ &Update { extent, delta, version, .. }) = job.replicated() else { return };
         let restored = DeltaExtent { delta, index: extent };
         let is_zeroed = delta.is_none() || self.world.bug(Bug::UndoByZeroing);
-        let unchanged = self.members.borrow().iter().find(|member| member.bit & without_space != 0).cloned();
+        let unchanged =
+            self.members.borrow().iter().find(|member| without_space.contains(member.slot)).cloned();
         // During recovery the replicas differed before the update, so it selects the source itself.
         if let Some(source) = unchanged.filter(|_| !is_zeroed && self.recovery_end.get().is_some()) {
             let blocks = lock.blocks();
@@ -201,11 +203,12 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 order: update.order,
                 kind: UpdateKind::Empty,
             };
-            let recipients = Recipients::Some(if without_space == 0 { !accepted } else { without_space });
+            let recipients =
+                Recipients::Some(if without_space.is_empty() { !accepted } else { without_space });
             match Fanout::start(&self, lock, Job::Update(empty), recipients).await {
                 (Some(lock), Ok(())) => lock,
                 // The full replica may have been removed. The others still need the rollback.
-                (Some(lock), Err(_)) if without_space != 0 => lock,
+                (Some(lock), Err(_)) if !without_space.is_empty() => lock,
                 // The last replica failed even the no-op.
                 _ => return,
             }
@@ -217,7 +220,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
         let UpdateKind::Write { blocks, .. } = &update.kind else { return };
         // `replicate` handles its own failures.
-        if without_space != 0
+        if !without_space.is_empty()
             && is_zeroed
             && self.replicate(lock, restored, UpdateKind::Zero(*blocks)).await.is_ok()
         {

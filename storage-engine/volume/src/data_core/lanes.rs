@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use ashlar_io::{DiskError, DiskOperation, World};
 use ashlar_replication::{Layout, LocalPeer, MembershipError, PeerError, ReplicaId};
+use ashlar_store::format::DeviceId;
 use ashlar_store::lane::{
     DamageReport, JournalPosition, Lane, LaneConfig, LaneLocation, Occupancy, OpenError, ShardStage, SlabMap,
     SpaceLimit,
@@ -158,13 +159,13 @@ impl<C: CorePlatform> DataCore<C> {
     pub(crate) fn detach_device(&self, device: Uuid, reason: &str) {
         self.lanes.borrow_mut().retain(|(lane_device, _), _| *lane_device != device);
         if let Ok((_, server)) = self.server() {
-            server.remove_device(device);
+            server.remove_device(DeviceId(device));
         }
         for gate in self.gates.borrow().values() {
             let Some(volume) = gate.volume() else { continue };
             let mut evictions = BTreeMap::new();
             volume.for_each_local(|(segment, replica, shard), peer| {
-                if peer.device() == device {
+                if peer.device() == DeviceId(device) {
                     let new = || Eviction { segment, replica, shards: Vec::new(), reason: reason.to_owned() };
                     evictions.entry((segment, replica)).or_insert_with(new).shards.push(shard);
                 }
