@@ -11,17 +11,16 @@ use crate::layout::EXTENT_BYTES;
 pub struct AllocationCounter(Arc<AtomicU64>);
 
 impl AllocationCounter {
-    /// Returns the total size of the extents in bytes.
     pub fn bytes(&self) -> u64 {
         self.0.load(Ordering::Relaxed) * EXTENT_BYTES
     }
 
-    /// Counts an extent that has just been allocated or freed.
-    pub(crate) fn record(&self, is_allocated: bool) {
-        match is_allocated {
-            true => self.0.fetch_add(1, Ordering::Relaxed),
-            false => self.0.fetch_sub(1, Ordering::Relaxed),
-        };
+    pub(crate) fn add_extent(&self) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn remove_extent(&self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
     }
 
     /// Adds this count to `total`, and continues counting there.

@@ -8,7 +8,9 @@ pub struct BlockSet(pub(crate) Box<[u64; EXTENT_BLOCKS as usize / 64]>);
 
 impl BlockSet {
     pub(crate) fn add(&mut self, blocks: Blocks) {
-        blocks.indices().for_each(|block| self.0[block / 64] |= 1 << (block % 64));
+        for block in blocks.indices() {
+            self.0[block / 64] |= 1 << (block % 64);
+        }
     }
 
     pub(crate) fn contains(&self, block: u32) -> bool {
@@ -24,7 +26,9 @@ impl std::ops::BitOr<&Self> for BlockSet {
     type Output = Self;
 
     fn bitor(mut self, other: &Self) -> Self {
-        self.0.iter_mut().zip(other.0.iter()).for_each(|(word, other)| *word |= other);
+        for (word, other) in self.0.iter_mut().zip(other.0.iter()) {
+            *word |= other;
+        }
         self
     }
 }

@@ -56,9 +56,12 @@ impl ChangeTracker {
 
     /// Returns the changes of an extent, unless they may be incomplete.
     pub(crate) fn changed_blocks(&self, extent: u32) -> Option<ChangedBlocks> {
-        let blocks =
-            self.extents.get(&extent).cloned().or_else(|| (!self.has_overflowed).then(BlockSet::default));
-        Some(ChangedBlocks { since: self.since, blocks: blocks? })
+        let blocks = match self.extents.get(&extent) {
+            Some(blocks) => blocks.clone(),
+            None if self.has_overflowed => return None,
+            None => BlockSet::default(),
+        };
+        Some(ChangedBlocks { since: self.since, blocks })
     }
 }
 
@@ -69,7 +72,9 @@ mod tests {
     #[test]
     fn extents_beyond_the_limit_are_unknown_and_the_others_stay_exact() {
         let mut tracker = ChangeTracker::new(Version::ZERO, &[], Vec::new());
-        (0..=EXTENTS_MAX as u32).for_each(|extent| tracker.add(extent, crate::fake::blocks(3, 1)));
+        for extent in 0..=EXTENTS_MAX as u32 {
+            tracker.add(extent, crate::fake::blocks(3, 1));
+        }
         tracker.add(0, crate::fake::blocks(5, 1));
         let first = tracker.changed_blocks(0).expect("the extent is tracked").blocks;
         assert_eq!(Vec::from_iter((0..9).filter(|block| first.contains(*block))), [3, 5]);

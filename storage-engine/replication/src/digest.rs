@@ -26,9 +26,11 @@ where
     let mut hasher = blake3::Hasher::new();
     for chunk in chunks(blocks, max_read_blocks::<W>()) {
         match peer.read_internal(scope.clone(), extent, chunk).await? {
-            ReadData::Zeroes => (0..chunk.count()).for_each(|_| {
-                hasher.update(&ZEROES);
-            }),
+            ReadData::Zeroes => {
+                for _ in 0..chunk.count() {
+                    hasher.update(&ZEROES);
+                }
+            }
             ReadData::Buffer(buffer) => {
                 hasher.update(&buffer);
             }

@@ -105,7 +105,8 @@ pub(crate) struct HistoryState {
     /// The views that exist on this core. The head is the layer being written, which is below the committed head until
     /// the cut of a pending snapshot.
     views: RefCell<Retention>,
-    /// The layer that was being written when the volume opened. Only its delta can have suspect blocks.
+    /// The layer that was being written when the volume opened. Only its delta can have suspect blocks. Above all
+    /// snapshots if the head was already deleted.
     pub(crate) opened_in: Layer,
     pub(crate) ancestry: RefCell<Ancestry>,
     pub(crate) cut: Cell<Cut>,
@@ -143,9 +144,9 @@ impl HistoryState {
         self.committed.borrow().reverting_to
     }
 
-    /// Returns whether this core no longer writes in `layer`.
-    pub(crate) fn is_behind_head(&self, layer: Layer) -> bool {
-        !matches!(self.head(), Head::Live(head) if layer >= head)
+    /// Returns whether a snapshot ends `layer`, and this core no longer writes in that layer.
+    pub(crate) fn has_cut_snapshot(&self, layer: Layer) -> bool {
+        self.has_snapshot(layer) && !matches!(self.head(), Head::Live(head) if layer >= head)
     }
 
     pub(crate) fn adopt(&self, history: &History) {
@@ -202,8 +203,14 @@ impl HistoryState {
 
     /// Returns what hosts read in a segment, or `None` if the head was deleted or is being reverted.
     pub(crate) fn head_scope(&self, segment: u32) -> Option<Scope> {
-        let (Head::Live(layer), None) = (self.head(), self.reverting_to()) else { return None };
-        Some(if self.is_plain(segment) { Scope::Plain } else { self.view(segment, self.delta_of(layer)?) })
+        let Head::Live(layer) = self.head() else { return None };
+        if self.reverting_to().is_some() {
+            return None;
+        }
+        if self.is_plain(segment) {
+            return Some(Scope::Plain);
+        }
+        Some(self.view(segment, self.delta_of(layer)?))
     }
 
     pub(crate) fn record_corrupt_ancestor(&self, extent: CorruptAncestor) {

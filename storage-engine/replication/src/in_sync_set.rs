@@ -3,12 +3,11 @@
 //! Shards report replica failures here. Duplicate reports result in one removal request, and all shards are notified
 //! once the removal is committed. Until then, I/O that needs the replica neither fails nor completes (PROTOCOL R2).
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use ashlar_io::sync::Notify;
 use ashlar_io::{Instant, World};
 use ashlar_store::SegmentId;
 
@@ -20,7 +19,6 @@ pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Notifications from a segment to its shards.
 pub(crate) trait SetListener {
-    /// Applies a new in-sync set.
     fn apply_set(&self, set: &InSyncSet);
 
     /// Reports that `replica` cannot be removed because it is the last one.
@@ -42,9 +40,7 @@ pub(crate) trait FailureSink {
 /// The failure that took a replica out of sync.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicaFailure {
-    /// Description of the failure.
     pub reason: String,
-    /// Time at which the failure was detected.
     pub detected_at: Instant,
 }
 
@@ -59,11 +55,8 @@ pub(crate) struct InSyncTracker<W, M> {
     failures: RefCell<BTreeMap<ReplicaId, ReplicaFailure>>,
     pending_removals: RefCell<Vec<ReplicaId>>,
     shards: RefCell<Vec<Weak<dyn SetListener>>>,
-    changed: Notify,
     /// Replicas whose resync must not be retried.
     pub(crate) suspended: RefCell<BTreeSet<ReplicaId>>,
-    /// Number of completed removals.
-    pub(crate) removals: Cell<u64>,
 }
 
 impl<W: World, M: Membership> InSyncTracker<W, M> {
@@ -77,13 +70,10 @@ impl<W: World, M: Membership> InSyncTracker<W, M> {
             failures: RefCell::default(),
             pending_removals: RefCell::default(),
             shards: RefCell::default(),
-            changed: Notify::new(),
             suspended: RefCell::default(),
-            removals: Cell::new(0),
         })
     }
 
-    /// Subscribes `shard` to in-sync set changes.
     pub(crate) fn subscribe(&self, shard: Weak<dyn SetListener>) {
         let mut shards = self.shards.borrow_mut();
         shards.retain(|shard| shard.strong_count() > 0);
@@ -102,13 +92,14 @@ impl<W: World, M: Membership> InSyncTracker<W, M> {
         );
         *self.set.borrow_mut() = set.clone();
         self.each_shard(|shard| shard.apply_set(&set));
-        self.changed.notify_all();
     }
 
     fn each_shard(&self, notify: impl Fn(&dyn SetListener)) {
         // Release the borrow first, because a shard may report another failure from its callback.
         let shards: Vec<_> = self.shards.borrow().iter().filter_map(Weak::upgrade).collect();
-        shards.iter().for_each(|shard| notify(&**shard));
+        for shard in &shards {
+            notify(&**shard);
+        }
     }
 
     /// Returns the replica failures that this core has recorded.
@@ -144,7 +135,6 @@ impl<W: World, M: Membership> InSyncTracker<W, M> {
             let expected_epoch = self.set.borrow().epoch;
             match self.membership.remove(self.segment, expected_epoch, replica, &fault).await {
                 Ok(set) => {
-                    self.removals.set(self.removals.get() + 1);
                     record_failure(reason);
                     self.apply_set(set);
                     // The response may arrive after the replica has been resynced and added again.

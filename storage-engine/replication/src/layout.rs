@@ -96,7 +96,6 @@ impl Layout {
         Ok(Self { bytes, segment_bytes, shards })
     }
 
-    /// Returns the volume size in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }

@@ -79,7 +79,9 @@ fn rot_on_the_only_replica_after_a_crash_fails_until_the_other_returns() {
 fn replica_that_boots_later_confirms_an_unrecorded_write() {
     run(async |world| {
         let (mirror, _) = written(&world, 2).await;
-        mirror.peers.iter().for_each(|peer| peer.write_unjournaled(0, BLOCK, 9));
+        for peer in &mirror.peers {
+            peer.write_unjournaled(0, BLOCK, 9);
+        }
         let volume = crash(&mirror).await;
         assert_eq!(read(&volume).await, Err(true));
         // The equal checksums show that the second replica is current, even if the first has restarted again.
@@ -140,7 +142,9 @@ fn copies_of_corrupt_data_are_no_evidence() {
         mirror.peers[0].write_unjournaled(0, 100, 9);
         mirror.resync(&volume, 1).await;
         assert_eq!(mirror.agreed_byte(0, 100), 9, "the block can still be accepted from either replica");
-        mirror.peers.iter().for_each(|peer| peer.suspect.set(true));
+        for peer in &mirror.peers {
+            peer.suspect.set(true);
+        }
         let volume = mirror.open().await;
         shard(&volume).read(0, blocks(100, 1)).await.expect_err("the block is lost");
     });
@@ -187,7 +191,9 @@ fn lost_checksum_is_restored_only_if_the_extent_has_not_changed() {
         shard(&volume).clear(1, blocks(BLOCK, 1)).await.expect("discard");
         mirror.peers[1].set_behavior(Behavior::Healthy);
         mirror.peers[1].suspect.set(true);
-        (0..2).for_each(|extent| mirror.peers[0].lose_checksum(extent, BLOCK));
+        for extent in 0..2 {
+            mirror.peers[0].lose_checksum(extent, BLOCK);
+        }
         mirror.resync(&volume, 1).await;
         assert_eq!(read(&volume).await, Ok(1));
         shard(&volume).read(1, blocks(BLOCK, 1)).await.expect_err("discarded data must not reappear");
@@ -198,7 +204,9 @@ fn lost_checksum_is_restored_only_if_the_extent_has_not_changed() {
 fn lost_block_is_listed_again_after_a_takeover_and_healed_by_a_write() {
     run(async |world| {
         let (mirror, _) = written(&world, 2).await;
-        mirror.peers.iter().for_each(|peer| peer.corrupt(0, BLOCK));
+        for peer in &mirror.peers {
+            peer.corrupt(0, BLOCK);
+        }
         let volume = mirror.open().await;
         volume.recheck(LostRange { first_block: 0, blocks: 8, ..LOST }).await.expect("recheck");
         assert_eq!(volume.lost_ranges(), [LOST]);
@@ -242,7 +250,9 @@ fn zeroes_within_a_write_need_no_record_first_order() {
         let (mirror, volume) = written(&world, 2).await;
         let mut buffer = world.buffer(4).await;
         let before = mirror.peers[0].record_first_writes.get();
-        buffer.chunks_exact_mut(BLOCK_BYTES).zip([0, 7, 0, 8]).for_each(|(block, fill)| block.fill(fill));
+        for (block, fill) in buffer.chunks_exact_mut(BLOCK_BYTES).zip([0, 7, 0, 8]) {
+            block.fill(fill);
+        }
         shard(&volume).write(0, blocks(1, 4), buffer.freeze()).await.expect("write blocks");
         assert_eq!([0, 1, 2, 3, 4, 5].map(|block| mirror.agreed_byte(0, block)), [1, 0, 7, 0, 8, 1]);
         assert_eq!(mirror.peers[0].record_first_writes.get(), before);

@@ -31,7 +31,6 @@ pub(crate) enum Role {
 }
 
 impl Role {
-    /// Returns whether writes are sent to a replica in this role.
     pub(crate) fn receives_writes(self) -> bool {
         !matches!(self, Role::Returning | Role::Out)
     }
@@ -77,7 +76,8 @@ impl ReplicaHistory {
     pub(crate) fn lacks_data(
         &self,
         provenance: &Provenance,
-        (extent, block): (DeltaExtent, u32),
+        extent: DeltaExtent,
+        block: u32,
         stored: Checksum,
     ) -> bool {
         let updates = self.uncommitted.iter().filter(|LayerUpdate { tag, .. }| {

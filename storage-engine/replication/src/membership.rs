@@ -6,7 +6,7 @@ use std::future::Future;
 use ashlar_store::SegmentId;
 use uuid::Uuid;
 
-/// Unique ID of a segment replica.
+/// Identifies one replica of one segment. Never reused (PROTOCOL R10).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplicaId(pub Uuid);
 
@@ -32,7 +32,6 @@ pub struct InSyncSet {
 }
 
 impl InSyncSet {
-    /// Returns whether `replica` is in sync.
     pub fn contains(&self, replica: ReplicaId) -> bool {
         self.members.contains(&replica)
     }

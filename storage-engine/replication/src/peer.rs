@@ -83,7 +83,6 @@ pub enum UpdateKind<D> {
         blocks: Blocks,
         /// One checksum per block.
         checksums: Checksums,
-        /// The data to write.
         data: D,
     },
     /// Zeroes a block range.
@@ -114,13 +113,11 @@ pub struct Update<D> {
     pub extent: u32,
     /// The delta to modify, or `None` for [`Scope::Plain`]. Fixed together with the version (SNAPSHOTS H1).
     pub delta: Option<Delta>,
-    /// The version assigned by the primary.
     pub version: Version,
     /// Whether the update goes to all replicas, or to only one for repair or resync.
     pub origin: Origin,
     /// Whether the journal record is written before the data or in parallel with it.
     pub order: Order,
-    /// The operation to perform.
     pub kind: UpdateKind<D>,
 }
 
@@ -152,7 +149,6 @@ pub enum Condition {
 /// A replica's state for one shard, used for recovery and resync.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicaReport {
-    /// Integrity of the replica.
     pub condition: Condition,
     /// Commit watermark: all updates up to this version were durable on every replica that was in sync at the time.
     pub committed: Version,
@@ -185,10 +181,7 @@ impl ReplicaReport {
     pub(crate) fn highest_version(&self) -> Version {
         let tail = self.tail.iter().map(|record| record.version);
         let extents = self.extents.iter().map(|extent| extent.last);
-        tail.chain(extents).chain(self.base).fold(self.committed, |highest, version| Version {
-            epoch: highest.epoch.max(version.epoch),
-            sequence: highest.sequence.max(version.sequence),
-        })
+        tail.chain(extents).chain(self.base).fold(self.committed, upper_bound)
     }
 
     /// Checks the numbers from which a primary derives versions and the sizes of its tables.
@@ -196,15 +189,22 @@ impl ReplicaReport {
         let allocated = self.extents.iter().map(|extent| extent.index);
         let changed = self.tail.iter().filter(|record| record.kind != TailKind::Empty);
         let last_extent = allocated.chain(changed.map(|record| record.extent)).max();
-        let cause = match (last_extent, self.highest_version().sequence) {
-            (Some(extent), _) if extent >= extents_per_segment => {
-                format!("extent {extent} is outside the segment")
-            }
-            (_, sequence) if sequence > COUNTER_MAX => format!("sequence number {sequence} is out of range"),
-            _ => return Ok(()),
-        };
-        Err(PeerError::Device { cause })
+        if let Some(extent) = last_extent
+            && extent >= extents_per_segment
+        {
+            return Err(PeerError::Device { cause: format!("extent {extent} is outside the segment") });
+        }
+        let sequence = self.highest_version().sequence;
+        if sequence > COUNTER_MAX {
+            return Err(PeerError::Device { cause: format!("sequence number {sequence} is out of range") });
+        }
+        Ok(())
     }
+}
+
+/// Returns the higher epoch and the higher sequence number of two versions, which may come from different ones.
+pub(crate) fn upper_bound(one: Version, other: Version) -> Version {
+    Version { epoch: one.epoch.max(other.epoch), sequence: one.sequence.max(other.sequence) }
 }
 
 /// What a replica has in the layers of a shard. Complements its [`ReplicaReport`], which covers only the homes.
@@ -244,6 +244,14 @@ pub struct Provenance {
     pub committed: Version,
     /// The newest update of the block above it, in any layer.
     pub update: Option<Version>,
+}
+
+/// Whether a replica records which blocks change (PROTOCOL R34).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Tracking {
+    #[default]
+    Off,
+    On,
 }
 
 /// The blocks of one extent that updates above `since` have changed, in any layer. May include others.
@@ -298,10 +306,7 @@ pub enum PeerError {
     },
     /// A device I/O error. A retry may succeed.
     #[error("device error: {cause}")]
-    Device {
-        /// The error reported by the device.
-        cause: String,
-    },
+    Device { cause: String },
     /// Data failed checksum verification.
     #[error("checksum mismatch in blocks {blocks:?} of extent {extent}")]
     Mismatch {
@@ -320,10 +325,7 @@ pub enum PeerError {
     },
     /// The replica has failed permanently and must be reopened.
     #[error("replica stopped: {cause}")]
-    Stopped {
-        /// The reason for the failure.
-        cause: String,
-    },
+    Stopped { cause: String },
     /// The replica did not respond in time.
     #[error("replica timed out")]
     TimedOut,
@@ -449,7 +451,7 @@ pub trait Peer<W: World>: 'static {
     ) -> impl Future<Output = Result<Option<Provenance>, PeerError>>;
 
     /// Starts or stops tracking which blocks change (PROTOCOL R34). Starting again keeps what has been tracked.
-    fn track_changes(&self, is_enabled: bool) -> impl Future<Output = Result<(), PeerError>>;
+    fn track_changes(&self, tracking: Tracking) -> impl Future<Output = Result<(), PeerError>>;
 
     /// Returns the tracked changes of an extent, or `None` if they are not known. Performs no device I/O.
     fn changed_blocks(&self, extent: u32) -> impl Future<Output = Result<Option<ChangedBlocks>, PeerError>>;

@@ -73,6 +73,8 @@ struct Entry {
     /// Keys of the neighbors in the chain.
     older: u32,
     newer: u32,
+    /// Number of [`RangeLock`] handles.
+    handles: u8,
     /// Number of earlier locks that conflict with this one. Zero once it is granted.
     blockers: u32,
     /// Whether a later lock has counted this one as a blocker.
@@ -107,7 +109,9 @@ impl Entry {
     }
 
     fn wake_if_granted(&mut self) {
-        if let Some(waker) = self.waker.take_if(|_| self.blockers == 0) {
+        if self.blockers == 0
+            && let Some(waker) = self.waker.take()
+        {
             waker.wake();
         }
     }
@@ -162,7 +166,7 @@ impl Default for RangeLockTable {
     }
 }
 
-/// A granted or queued range lock. Released on drop.
+/// A granted or queued range lock. Released when its last handle is dropped.
 #[derive(Debug)]
 pub(crate) struct RangeLock {
     table: Rc<RangeLockTable>,
@@ -189,6 +193,7 @@ impl RangeLockTable {
             mode,
             older,
             newer: END,
+            handles: 1,
             blockers,
             is_contended: false,
             is_invalidated: false,
@@ -279,7 +284,12 @@ impl RangeLock {
         action(&mut self.table.0.borrow_mut().entries[self.key])
     }
 
-    /// Returns the locked block range.
+    /// Returns another handle, for a request that must keep the range locked even if its caller is dropped.
+    pub(crate) fn share(&self) -> Self {
+        self.with_entry(|entry| entry.handles += 1);
+        Self { table: Rc::clone(&self.table), key: self.key }
+    }
+
     pub(crate) fn blocks(&self) -> Blocks {
         self.with_entry(|entry| entry.range.blocks)
     }
@@ -338,6 +348,11 @@ impl RangeLock {
 impl Drop for RangeLock {
     fn drop(&mut self) {
         let Table { entries, counts, chains, .. } = &mut *self.table.0.borrow_mut();
+        let handles = &mut entries[self.key].handles;
+        *handles -= 1;
+        if *handles > 0 {
+            return;
+        }
         let Entry { range, mode, older, newer, is_contended, .. } = entries.remove(self.key);
         counts[mode as usize] -= 1;
         if let Some(entry) = entries.get_mut(older as usize) {

@@ -41,7 +41,9 @@ fn commit_watermark_stays_below_a_write_that_the_last_replica_missed() {
         let shard = shard(&volume);
         write(world, &shard, 0, blocks(0, 1), 5).await;
         let committed = shard.committed();
-        mirror.peers.iter().for_each(|peer| peer.set_behavior(Behavior::Stopped));
+        for peer in &mirror.peers {
+            peer.set_behavior(Behavior::Stopped);
+        }
         shard.write(0, blocks(0, 1), data(world, 1, 6).await).await.expect_err("all replicas have stopped");
         shard.quiesce().await;
         shard.committed() == committed
@@ -66,7 +68,9 @@ fn transient_mismatch_is_not_repaired() {
         let shard = shard(&volume);
         write(world, &shard, 0, blocks(0, 1), 5).await;
         // Fail the initial read and the first read under the exclusive lock.
-        mirror.peers.iter().for_each(|peer| peer.misreads.set(2));
+        for peer in &mirror.peers {
+            peer.misreads.set(2);
+        }
         shard.read(0, blocks(0, 1)).await.expect("both replicas are intact");
         shard.counters().repaired.get() == 0
     });
@@ -82,7 +86,9 @@ fn arbitration_prefers_data_matching_another_replicas_checksum() {
         // Replica 0 has the new record and old data. Replica 1 has the new data and the old record.
         mirror.peers[0].write_unjournaled(0, 0, 5);
         mirror.peers[1].lose_record(0, 0);
-        mirror.peers.iter().for_each(|peer| peer.suspect.set(true));
+        for peer in &mirror.peers {
+            peer.suspect.set(true);
+        }
         assert_eq!(first_byte(shard.read(0, blocks(0, 1)).await.expect("read arbitrated block")), 7);
         assert_eq!((mirror.agreed_byte(0, 0), shard.counters().arbitrated.get()), (7, 1));
     });
@@ -97,8 +103,12 @@ fn suspect_block_is_stable_after_first_read() {
         drop(volume);
         // A later write reached this replica's device, but no journal recorded it.
         mirror.peers[1].write_unjournaled(0, 0, 5);
-        mirror.peers.iter().for_each(|peer| peer.suspect.set(true));
-        mirror.peers.iter().for_each(|peer| peer.is_volatile.set(true));
+        for peer in &mirror.peers {
+            peer.suspect.set(true);
+        }
+        for peer in &mirror.peers {
+            peer.is_volatile.set(true);
+        }
         let volume = mirror.open().await;
         let before = mirror.peers[1].flushes.get();
         let read = first_byte(shard(&volume).read(0, blocks(0, 1)).await.expect("read from replica 0"));

@@ -26,18 +26,17 @@ pub(crate) fn group_runs<T: PartialEq + Copy>(
     class: impl Fn(u32) -> T,
 ) -> Vec<(Blocks, T)> {
     let mut runs: Vec<(Blocks, T)> = Vec::new();
-    for block in blocks.first()..blocks.end() {
-        let current = class(block);
+    for block in blocks.singles() {
+        let current = class(block.first());
         if let Some((last, previous)) = runs.last_mut()
             && *previous == current
-            && last.end() == block
             && last.count() < size
-            && let Some(longer) = Blocks::new(last.first(), last.count() + 1)
+            && let Some(longer) = last.join(block)
         {
             *last = longer;
-            continue;
+        } else {
+            runs.push((block, current));
         }
-        runs.extend(Blocks::new(block, 1).map(|run| (run, current)));
     }
     runs
 }

@@ -11,14 +11,14 @@ use std::time::Duration;
 
 use ashlar_io::{Bug, World};
 use ashlar_store::lane::{Footprint, Head, ReadData, Reclaimed, ViewUsage};
-use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Layer};
+use ashlar_store::{Blocks, Checksum, Delta, Layer};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
-use crate::history::{CorruptAncestor, Cut, DeltaExtent, History, HistoryState};
+use crate::history::{CorruptAncestor, Cut, DeltaExtent, History};
 use crate::membership::Membership;
 use crate::peer::{Peer, PeerError, Scope};
 use crate::range_lock::LockMode;
-use crate::runs::group_runs;
+use crate::runs::selected_runs;
 use crate::shard::{Shard, ShardError};
 use crate::volume::{CONCURRENT_SHARDS, Volume};
 
@@ -29,8 +29,20 @@ pub const HOLD_TIMEOUT: Duration = Duration::from_millis(100);
 /// flush.
 const CONCURRENT_SEALS: usize = 256;
 
-/// Selects the delta whose blocks a footprint does not count.
-type ExcludedDelta = fn(&HistoryState) -> Option<Delta>;
+/// Whether a footprint counts the blocks of the head.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum HeadBlocks {
+    Included,
+    Excluded,
+}
+
+/// How far one core has come with the cut of a snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum CutState {
+    /// The snapshot's layer is still being written.
+    Pending(Cut),
+    Switched,
+}
 
 /// Failure of an operation on a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -45,7 +57,6 @@ pub enum SnapshotError {
     /// Without ancestors, a volume in layer 0 would count as plain, and its packs would be ignored.
     #[error("failed to drop the ancestors of a clone: it is still written in layer 0; raise its head first")]
     InBaseLayer,
-    /// A shard failed.
     #[error(transparent)]
     Shard(#[from] ShardError),
 }
@@ -55,7 +66,6 @@ pub enum SnapshotError {
 pub struct ChangedRange {
     /// Index of the extent in the segment.
     pub extent: u32,
-    /// The blocks in the extent.
     pub blocks: Blocks,
 }
 
@@ -77,9 +87,9 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// Fails if `layer` is not the oldest pending snapshot, or if an earlier hold for it has ended without a switch.
     pub fn hold(&self, layer: Layer) -> Result<(), SnapshotError> {
         match self.cut_state(layer)? {
-            None | Some(Cut::Holding) => return Ok(()),
-            Some(Cut::Refused) => return Err(SnapshotError::Refused { layer }),
-            Some(Cut::NotStarted) => self.group.history.cut.set(Cut::Holding),
+            CutState::Switched | CutState::Pending(Cut::Holding) => return Ok(()),
+            CutState::Pending(Cut::Refused) => return Err(SnapshotError::Refused { layer }),
+            CutState::Pending(Cut::NotStarted) => self.group.history.cut.set(Cut::Holding),
         }
         let group = Rc::downgrade(&self.group);
         let world = self.group.world.clone();
@@ -94,7 +104,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
 
     /// Ends or prevents the hold for `layer`, as its timeout does. Has no effect after the switch.
     pub fn release(&self, layer: Layer) {
-        if let Ok(Some(_)) = self.cut_state(layer) {
+        if let Ok(CutState::Pending(_)) = self.cut_state(layer) {
             self.group.history.end_hold(Cut::Refused);
         }
     }
@@ -106,24 +116,27 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// Fails unless the core is still holding for `layer` or has switched (SNAPSHOTS H2).
     pub fn switch(&self, layer: Layer) -> Result<(), SnapshotError> {
         match self.cut_state(layer)? {
-            None => return Ok(()),
-            Some(Cut::Holding) => {}
-            Some(Cut::Refused) if self.group.world.bug(Bug::SwitchAfterTimeout) => {}
-            Some(Cut::NotStarted | Cut::Refused) => return Err(SnapshotError::Refused { layer }),
+            CutState::Switched => return Ok(()),
+            CutState::Pending(Cut::Holding) => {}
+            CutState::Pending(Cut::Refused) if self.group.world.bug(Bug::SwitchAfterTimeout) => {}
+            CutState::Pending(Cut::NotStarted | Cut::Refused) => {
+                return Err(SnapshotError::Refused { layer });
+            }
         }
         self.group.history.write_from(Layer(layer.0.saturating_add(1)));
         self.group.update_heads();
         Ok(())
     }
 
-    /// Returns the state of the cut of snapshot `layer`, or `None` if this core has switched.
-    fn cut_state(&self, layer: Layer) -> Result<Option<Cut>, SnapshotError> {
+    fn cut_state(&self, layer: Layer) -> Result<CutState, SnapshotError> {
         let history = &self.group.history;
+        if !history.has_snapshot(layer) {
+            return Err(SnapshotError::NotFound { layer });
+        }
         match history.head() {
-            _ if !history.has_snapshot(layer) => Err(SnapshotError::NotFound { layer }),
-            Head::Live(head) if layer == head => Ok(Some(history.cut.get())),
+            Head::Live(head) if layer == head => Ok(CutState::Pending(history.cut.get())),
             // The head passes a snapshot only by a switch.
-            Head::Live(head) if (history.opened_in..head).contains(&layer) => Ok(None),
+            Head::Live(head) if (history.opened_in..head).contains(&layer) => Ok(CutState::Switched),
             _ => Err(SnapshotError::Refused { layer }),
         }
     }
@@ -137,8 +150,8 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// Fails if the core has not switched, the snapshot is aborted, the last replica fails or the primary is demoted.
     pub async fn seal(&self, layer: Layer) -> Result<(), SnapshotError> {
         let check_switched = || match self.cut_state(layer)? {
-            None => Ok(()),
-            Some(_) => Err(SnapshotError::Refused { layer }),
+            CutState::Switched => Ok(()),
+            CutState::Pending(_) => Err(SnapshotError::Refused { layer }),
         };
         check_switched()?;
         let shards = self.shards();
@@ -205,7 +218,8 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// Fails if a replica has no space, a changed block is lost in the snapshot, the last replica fails or the primary
     /// is demoted.
     pub async fn revert(&self) -> Result<(), ShardError> {
-        let (Some(layer), shards) = (self.group.history.reverting_to(), self.shards()) else { return Ok(()) };
+        let Some(layer) = self.group.history.reverting_to() else { return Ok(()) };
+        let shards = self.shards();
         let copies = stream::iter(&shards).map(|shard| shard.0.revert(layer));
         copies.buffer_unordered(CONCURRENT_SHARDS).try_collect().await
     }
@@ -239,7 +253,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     pub async fn usage(&self) -> Result<Vec<ViewUsage>, ShardError> {
         let shards = self.shards().into_iter().filter(|shard| !shard.0.is_plain());
         let queries = stream::iter(shards).map(async |Shard(shard)| {
-            let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+            let lock = shard.watch_lock();
             let retention = self.group.history.retention(shard.id.segment.index);
             shard
                 .query(async |member| shard.call(member, &lock, member.peer.usage(retention.clone())).await)
@@ -263,10 +277,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// # Errors
     /// Fails if no in-sync replica of a shard responds.
     pub async fn footprint(&self) -> Result<BTreeMap<u32, Footprint>, ShardError> {
-        self.measure(
-            |history| if let Head::Live(layer) = history.head() { history.delta_of(layer) } else { None },
-        )
-        .await
+        self.measure(HeadBlocks::Excluded).await
     }
 
     /// Like [`Self::footprint`], but counts the head's blocks as held too.
@@ -274,17 +285,17 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// # Errors
     /// Fails if no in-sync replica of a shard responds.
     pub async fn allocation(&self) -> Result<BTreeMap<u32, Footprint>, ShardError> {
-        self.measure(|_| None).await
+        self.measure(HeadBlocks::Included).await
     }
 
     /// Returns whether the snapshot that ended `layer` has been cut, and not deleted.
     pub fn has_snapshot(&self, layer: Layer) -> bool {
-        self.group.history.has_snapshot(layer) && self.group.history.is_behind_head(layer)
+        self.group.history.has_cut_snapshot(layer)
     }
 
-    async fn measure(&self, excluded: ExcludedDelta) -> Result<BTreeMap<u32, Footprint>, ShardError> {
+    async fn measure(&self, head_blocks: HeadBlocks) -> Result<BTreeMap<u32, Footprint>, ShardError> {
         let queries = stream::iter(self.shards()).map(async |shard| {
-            shard.footprint(excluded).await.map(|found| (shard.id().segment.index, found))
+            shard.footprint(head_blocks).await.map(|found| (shard.id().segment.index, found))
         });
         let mut queries = queries.buffer_unordered(CONCURRENT_SEALS);
         let mut segments = BTreeMap::new();
@@ -315,29 +326,35 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         let history = &self.0.group.history;
         // The lock keeps the snapshot from being reclaimed (SNAPSHOTS H8), and allows repairs.
         let lock = shard.lock(extent, blocks, LockMode::Exclusive).await;
-        let delta =
-            history.delta_of(layer).filter(|_| history.has_snapshot(layer) && history.is_behind_head(layer));
-        let view = history.view(shard.id.segment.index, delta.ok_or(SnapshotError::NotFound { layer })?);
-        let (lock, data) = shard.read_view(lock, view, (extent, blocks), None).await;
+        if !history.has_cut_snapshot(layer) {
+            return Err(SnapshotError::NotFound { layer });
+        }
+        let delta = history.delta_of(layer).ok_or(SnapshotError::NotFound { layer })?;
+        let view = history.view(shard.id.segment.index, delta);
+        let (lock, data) = shard.read_view(lock, view, extent, blocks, None).await;
         drop(lock);
         // A newer primary may have deleted and reclaimed the snapshot.
         shard.ensure_leases().await?;
         Ok(data?)
     }
 
-    async fn footprint(&self, excluded: ExcludedDelta) -> Result<Footprint, ShardError> {
+    async fn footprint(&self, head_blocks: HeadBlocks) -> Result<Footprint, ShardError> {
         let shard = &self.0;
         let history = &self.0.group.history;
-        let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
-        let head = excluded(history);
-        let mut largest = None;
+        let lock = shard.watch_lock();
+        let excluded = match (head_blocks, history.head()) {
+            (HeadBlocks::Excluded, Head::Live(layer)) => history.delta_of(layer),
+            (HeadBlocks::Included, _) | (_, Head::Deleted) => None,
+        };
+        let mut footprints = Vec::new();
         let mut cause = PeerError::Detached;
         for member in shard.in_sync() {
-            match shard.call(&member, &lock, member.peer.footprint(head)).await {
-                Ok(found) => largest = largest.into_iter().chain([found]).max_by_key(|item| item.held_blocks),
+            match shard.call(&member, &lock, member.peer.footprint(excluded)).await {
+                Ok(footprint) => footprints.push(footprint),
                 Err(error) => cause = error,
             }
         }
+        let largest = footprints.into_iter().max_by_key(|footprint| footprint.held_blocks);
         largest.ok_or(ShardError::Failed { shard: shard.id, cause })
     }
 
@@ -356,9 +373,8 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         let shard = &self.0;
         let history = &self.0.group.history;
         // The lock keeps both snapshots from being reclaimed (SNAPSHOTS H8).
-        let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
-        let exists = |layer: &Layer| history.has_snapshot(*layer) && history.is_behind_head(*layer);
-        if let Some(layer) = from.into_iter().chain([to]).find(|layer| !exists(layer)) {
+        let lock = shard.watch_lock();
+        if let Some(layer) = from.into_iter().chain([to]).find(|layer| !history.has_cut_snapshot(*layer)) {
             return Err(SnapshotError::NotFound { layer });
         }
         let delta = Delta::new(from, to).ok_or(SnapshotError::NotFound { layer: to })?;
@@ -370,11 +386,9 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         {
             let extent = DeltaExtent { delta: Some(delta), index };
             let checksums = shard.query(async |member| shard.checksums(member, &lock, extent).await).await?;
-            let runs = group_runs(Blocks::ALL, EXTENT_BLOCKS, |block| {
-                checksums[block as usize] != Checksum::UNWRITTEN
-            });
-            let changed = runs.into_iter().filter(|(_, is_changed)| *is_changed);
-            ranges.extend(changed.map(|(blocks, _)| ChangedRange { extent: index, blocks }));
+            let changed =
+                selected_runs(Blocks::ALL, |block| checksums[block as usize] != Checksum::UNWRITTEN);
+            ranges.extend(changed.into_iter().map(|blocks| ChangedRange { extent: index, blocks }));
         }
         // A newer primary may have deleted and reclaimed the snapshots.
         shard.ensure_leases().await?;

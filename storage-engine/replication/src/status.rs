@@ -18,7 +18,6 @@ impl Counter {
         self.0.set(self.0.get() + count);
     }
 
-    /// Returns the current value.
     pub fn get(&self) -> u64 {
         self.0.get()
     }

@@ -28,7 +28,7 @@ use crate::peer::{DataOf, Peer, PeerError};
 use crate::recovery::{self, OpenError};
 use crate::resync::progress::Progress;
 use crate::resync::{self, ResyncError};
-use crate::scrub::{Position, Scrub};
+use crate::scrub::{Position, Scrub, ScrubOutcome};
 use crate::shard::{CoreResources, Shard, ShardError, ShardGroup};
 use crate::slots::GroupSlot;
 use crate::status::{Counts, LostRange, ReplicaState, ReplicaSymptoms, SegmentStatus, VolumeStatus};
@@ -41,8 +41,9 @@ pub(crate) const CONCURRENT_SHARDS: usize = 8;
 const CONCURRENT_RESYNCS: usize = 32;
 /// Number of segments that open concurrently. Most have nothing to recover and only wait for round trips.
 const CONCURRENT_SEGMENTS: usize = 8;
-/// Initial and maximum backoff between resync attempts.
-const RESYNC_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
+/// Delay after the first failed resync attempt. It doubles with each further one.
+const RESYNC_BACKOFF_MIN: Duration = Duration::from_millis(100);
+const RESYNC_BACKOFF_MAX: Duration = Duration::from_secs(10);
 
 /// The replicas of one shard that this core can reach.
 pub type Peers<P> = Vec<(ReplicaId, Rc<P>)>;
@@ -218,29 +219,24 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         const ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
         let shard = self.shard_of(piece)?;
         let ByteRange { blocks, skip, len } = piece.range;
+        // All byte offsets are relative to the start of the first block.
+        let blocks_at = |offset: usize, count: usize| {
+            let first = blocks.first() + (offset / BLOCK_BYTES) as u32;
+            Blocks::new(first, count as u32).expect("a piece lies within one extent")
+        };
         let end = skip + len;
-        let first_whole = skip.div_ceil(BLOCK_BYTES);
-        let end_whole = end / BLOCK_BYTES;
-        // Byte ranges of the partial blocks at both ends, relative to the first block.
-        let head = (skip, (first_whole * BLOCK_BYTES).min(end));
-        let tail = ((end_whole * BLOCK_BYTES).max(head.1), end);
-        let whole = end_whole
-            .checked_sub(first_whole)
-            .and_then(|count| {
-                let first = blocks.first() + u32::try_from(first_whole).ok()?;
-                Blocks::new(first, u32::try_from(count).ok()?)
-            })
-            .filter(|whole| blocks.contains(*whole));
-        if let Some(whole) = whole {
-            shard.clear(piece.extent, whole).await?;
+        let whole_start = skip.next_multiple_of(BLOCK_BYTES).min(end);
+        let whole_end = (end - end % BLOCK_BYTES).max(whole_start);
+        if whole_start < whole_end {
+            shard
+                .clear(piece.extent, blocks_at(whole_start, (whole_end - whole_start) / BLOCK_BYTES))
+                .await?;
         }
-        for (from, to) in [head, tail] {
-            let block = u32::try_from(from / BLOCK_BYTES)
-                .ok()
-                .and_then(|index| Blocks::new(blocks.first() + index, 1));
-            if let (true, Some(block)) = (from < to, block) {
-                let range = ByteRange { blocks: block, skip: from % BLOCK_BYTES, len: to - from };
-                shard.write_unaligned(piece.extent, range, &ZEROES[..to - from]).await?;
+        for partial in [skip..whole_start, whole_end..end] {
+            if !partial.is_empty() {
+                let blocks = blocks_at(partial.start, 1);
+                let range = ByteRange { blocks, skip: partial.start % BLOCK_BYTES, len: partial.len() };
+                shard.write_unaligned(piece.extent, range, &ZEROES[..range.len]).await?;
             }
         }
         Ok(())
@@ -308,7 +304,9 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         while segment.members.set().contains(replica) || affected_shards().any(is_required) {
             segment.members.remove(replica, RemovalReason::Failed(reason.to_owned())).await?;
         }
-        affected_shards().for_each(|shard| shard.0.detach(replica));
+        for shard in affected_shards() {
+            shard.0.detach(replica);
+        }
         Ok(())
     }
 
@@ -336,7 +334,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
                 in_sync.iter().map(|member| failure(&member.peer)).collect();
             select(pin!(shard.0.wait_complete()), failures.next()).await;
             let members = shard.0.members.borrow().clone();
-            for member in members.iter() {
+            for member in &members {
                 select(pin!(member.drained()), pin!(failure(&member.peer))).await;
             }
         }
@@ -356,10 +354,10 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
 
     /// Verifies and repairs all in-sync replicas of this core's shards, starting at `from`. Reads at most
     /// `limit`, and less if host latency suffers. If the future is dropped, [`ScrubStatus::position`] is the
-    /// resume point. Must not be called concurrently. Returns the resume point if [`Self::stop_scrub`] ended the pass.
+    /// resume point. Must not be called concurrently.
     ///
     /// [`ScrubStatus::position`]: crate::scrub::ScrubStatus::position
-    pub async fn scrub(&self, from: Position, limit: impl Into<TokenBucket>) -> Option<Position> {
+    pub async fn scrub(&self, from: Position, limit: impl Into<TokenBucket>) -> ScrubOutcome {
         let pass = self.scrub.begin(from);
         let limit = limit.into();
         for (index, segment) in self.open_segments().skip_while(|(index, _)| *index < from.segment) {
@@ -368,7 +366,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
                 pass.advance(Position { segment: index, extent }).await;
                 if self.scrub.is_stopping.get() {
                     pass.end();
-                    return Some(Position { segment: index, extent });
+                    return ScrubOutcome::Stopped(Position { segment: index, extent });
                 }
                 if let Some(shard) = segment.shards.get(&(extent % self.layout.shards())) {
                     self.scrub.extent(shard, extent, &limit).await;
@@ -379,7 +377,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
             }
         }
         pass.end();
-        None
+        ScrubOutcome::Finished
     }
 
     /// Makes the running scrub pass return after its current extent, so that no repair is cut short.
@@ -396,10 +394,10 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         }
         for (index, segment) in self.open_segments() {
             let first_extent = u64::from(index) * u64::from(self.layout.extents_per_segment());
-            for (layer, extent, run) in segment.shards.values().flat_map(|shard| shard.0.lost_runs()) {
-                let first_block =
-                    (first_extent + u64::from(extent)) * u64::from(EXTENT_BLOCKS) + u64::from(run.first());
-                ranges.push(LostRange { layer, first_block, blocks: run.count() });
+            for run in segment.shards.values().flat_map(|shard| shard.0.lost_runs()) {
+                let extent_start = (first_extent + u64::from(run.extent)) * u64::from(EXTENT_BLOCKS);
+                let first_block = extent_start + u64::from(run.blocks.first());
+                ranges.push(LostRange { layer: run.layer, first_block, blocks: run.blocks.count() });
             }
         }
         ranges
@@ -413,22 +411,11 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
                 .any(|(_, segment)| segment.shards.values().any(|shard| shard.0.has_lost_blocks()))
     }
 
-    /// Returns the shard, extent and blocks of each part of `range` that is on this core.
-    fn parts(&self, range: LostRange) -> impl Iterator<Item = (&Shard<W, P>, u32, Blocks)> {
-        let extent_blocks = u64::from(EXTENT_BLOCKS);
-        let extents = u64::from(self.layout.extents_per_segment());
-        let end = range
-            .first_block
-            .saturating_add(range.blocks.into())
-            .min(self.layout.bytes() / BLOCK_BYTES as u64);
-        (range.first_block / extent_blocks..end.div_ceil(extent_blocks)).filter_map(move |position| {
-            let start = position * extent_blocks;
-            let extent = (position % extents) as u32;
-            let first = range.first_block.max(start);
-            let count = end.min(start + extent_blocks).checked_sub(first)?;
-            let shard = self.shard((position / extents) as u32, extent % self.layout.shards())?;
-            Some((shard, extent, Blocks::new((first - start) as u32, count as u32)?))
-        })
+    /// Returns the pieces of `range` that are on this core, each with its shard.
+    fn local_pieces(&self, range: LostRange) -> impl Iterator<Item = (&Shard<W, P>, Piece)> {
+        let offset = range.first_block.saturating_mul(BLOCK_BYTES as u64);
+        let pieces = self.layout.pieces(offset, u64::from(range.blocks) * BLOCK_BYTES as u64);
+        pieces.filter_map(|piece| Some((self.shard(piece.segment, piece.shard)?, piece)))
     }
 
     /// Verifies and repairs the parts of `range` that are on this core, so that [`Self::lost_ranges`] lists those that
@@ -438,8 +425,8 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// Fails if the last replica has failed, this node is no longer the primary, or a block cannot be judged until
     /// another replica has returned.
     pub async fn recheck(&self, range: LostRange) -> Result<(), VolumeError> {
-        for (shard, extent, blocks) in self.parts(range) {
-            shard.0.recheck((range.layer, extent), blocks).await?;
+        for (shard, piece) in self.local_pieces(range) {
+            shard.0.recheck(range.layer, piece.extent, piece.range.blocks).await?;
         }
         Ok(())
     }
@@ -452,8 +439,8 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// Fails like a write, or if `from` is not in sync.
     pub async fn accept(&self, range: LostRange, from: Option<ReplicaId>) -> Result<u64, VolumeError> {
         let mut accepted = 0;
-        for (shard, extent, blocks) in self.parts(range) {
-            accepted += shard.0.accept((range.layer, extent), blocks, from).await?;
+        for (shard, piece) in self.local_pieces(range) {
+            accepted += shard.0.accept(range.layer, piece.extent, piece.range.blocks, from).await?;
         }
         Ok(accepted)
     }
@@ -469,8 +456,11 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// Repairs the damaged replicas of a segment that [`Self::open_unwritten`] has opened. A lane that has lost
     /// metadata cannot tell that the segment was never written (PROTOCOL S23).
     pub async fn repair_unwritten(&self, segment: u32) {
-        let segment = self.segment(segment).filter(|_| !self.world.bug(Bug::SkipUnwrittenRepair));
-        for shard in segment.into_iter().flat_map(|segment| segment.shards.values()) {
+        if self.world.bug(Bug::SkipUnwrittenRepair) {
+            return;
+        }
+        let Some(segment) = self.segment(segment) else { return };
+        for shard in segment.shards.values() {
             shard.0.find_damage().await;
             self.verify_suspects_of(shard).await;
         }
@@ -491,9 +481,10 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
             let failures = segment.members.failures();
             let mut replicas: BTreeMap<ReplicaId, ReplicaState> = BTreeMap::new();
             for (replica, failure) in failures {
-                let state = match set.contains(replica) {
-                    true => ReplicaState::RemovalPending(failure),
-                    false => ReplicaState::OutOfSync(Some(failure)),
+                let state = if set.contains(replica) {
+                    ReplicaState::RemovalPending(failure)
+                } else {
+                    ReplicaState::OutOfSync(Some(failure))
                 };
                 replicas.insert(replica, state);
             }
@@ -554,8 +545,8 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         peers: Vec<(u32, Rc<P>)>,
     ) -> Result<(), ResyncError> {
         let Some(segment) = self.segment(segment) else { return Ok(()) };
-        let _progress_guard = ProgressGuard(&segment.resyncing, replica);
-        let mut backoff = RESYNC_BACKOFF.0;
+        let _progress_guard = ProgressGuard { resyncing: &segment.resyncing, replica };
+        let mut backoff = RESYNC_BACKOFF_MIN;
         segment.members.suspended.borrow_mut().remove(&replica);
         loop {
             if segment.members.set().contains(replica)
@@ -575,7 +566,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
             }
             tracing::debug!(%replica, %error, "resync failed; retrying");
             self.world.sleep(backoff).await;
-            backoff = (backoff * 2).min(RESYNC_BACKOFF.1);
+            backoff = (backoff * 2).min(RESYNC_BACKOFF_MAX);
         }
     }
 
@@ -689,11 +680,14 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
 }
 
 /// Removes a replica's resync progress entry on drop.
-struct ProgressGuard<'a>(&'a RefCell<BTreeMap<ReplicaId, Rc<Progress>>>, ReplicaId);
+struct ProgressGuard<'a> {
+    resyncing: &'a RefCell<BTreeMap<ReplicaId, Rc<Progress>>>,
+    replica: ReplicaId,
+}
 
 impl Drop for ProgressGuard<'_> {
     fn drop(&mut self) {
-        self.0.borrow_mut().remove(&self.1);
+        self.resyncing.borrow_mut().remove(&self.replica);
     }
 }
 
@@ -738,17 +732,11 @@ async fn remove_absent<W: World, P, M: Membership>(
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum VolumeError {
-    /// The shard failed the request.
     #[error(transparent)]
     Shard(#[from] ShardError),
     /// The shard does not exist or belongs to another core.
     #[error("shard {shard} of segment {segment} is not open on this core")]
-    ShardNotOpen {
-        /// Index of the segment.
-        segment: u32,
-        /// Index of the shard.
-        shard: u32,
-    },
+    ShardNotOpen { segment: u32, shard: u32 },
     /// The data length does not match the range, or the range is not block-aligned.
     #[error("write of {expected} bytes is unaligned or does not match its data length of {found} bytes")]
     InvalidWrite {

@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_replication::scrub::Position;
+use ashlar_replication::scrub::{Position, ScrubOutcome};
 use tokio::sync::SemaphorePermit;
 use uuid::Uuid;
 
@@ -172,11 +172,15 @@ impl<P: Platform> Engine<P> {
                 saved_at = self.platform.now();
             }
         };
-        let Some(positions) = Option::<Vec<_>>::from_iter(cores) else {
+        let Some(outcomes) = Option::<Vec<_>>::from_iter(cores) else {
             tracing::info!(volume = %id, "scrub interrupted; it resumes when the volume is reopened");
             return Ok(PassEnd::Interrupted);
         };
-        if let Some(position) = positions.into_iter().flatten().min() {
+        let positions = outcomes.into_iter().filter_map(|outcome| match outcome {
+            ScrubOutcome::Finished => None,
+            ScrubOutcome::Stopped(position) => Some(position),
+        });
+        if let Some(position) = positions.min() {
             tracing::info!(volume = %id, "scrub stopped");
             return Ok(PassEnd::Stopped(position));
         }

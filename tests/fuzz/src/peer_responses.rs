@@ -127,11 +127,11 @@ impl Membership for ControlPlane {
 }
 
 async fn run_primary(world: &SimWorld, dial: Patched<SimDial>) -> Result<(), Box<dyn Error>> {
-    let session = Session::new(world.clone(), dial, (PRIMARY, 0));
+    let session = Session::new(world.clone(), dial, PRIMARY, 0);
     let epoch = 2;
     let locations = [0, 1].map(|core| ShardLocation { replica: REPLICAS[usize::from(core)], shard: 0, core });
     let mut peers = Vec::new();
-    for peer in RemotePeer::take_over(&session, (SEGMENT.volume, epoch), &locations).await? {
+    for peer in RemotePeer::take_over(&session, SEGMENT.volume, epoch, &locations).await? {
         peers.push((REPLICAS[peers.len()], Rc::new(peer?)));
     }
     let set = InSyncSet { epoch: MembershipEpoch(1), members: REPLICAS.to_vec(), has_out_of_sync: false };

@@ -85,9 +85,10 @@ impl CorePlatform for ReactorCore {
     fn start_session(
         &self,
         dialer: CoreDialer,
-        local: (Identity, u16),
+        identity: Identity,
+        core: u16,
     ) -> Rc<Session<ReactorWorld, CoreDialer>> {
-        Session::new(ReactorWorld, dialer, local)
+        Session::new(ReactorWorld, dialer, identity, core)
     }
 
     fn cpu_time(&self) -> Duration {

@@ -21,7 +21,7 @@ use crate::changes::ChangeTracker;
 use crate::digest::{self, Digest};
 use crate::peer::{
     ChangedBlocks, Condition, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom, ReclaimStep,
-    ReplicaReport, Scope, Update, UpdateKind,
+    ReplicaReport, Scope, Tracking, Update, UpdateKind,
 };
 
 const PLAIN_ONLY: &str = "a volume without a history sends no requests for layers";
@@ -154,10 +154,14 @@ impl MemoryPeer {
     /// Loses the commit watermark and all data, so that no write in the journal seems to have landed.
     pub(crate) fn revert_writes(&self) {
         self.committed.set(Version::ZERO);
-        self.extents.borrow_mut().values_mut().for_each(|extent| extent.sums.fill(Checksum::UNWRITTEN));
+        for extent in self.extents.borrow_mut().values_mut() {
+            extent.sums.fill(Checksum::UNWRITTEN);
+        }
         for record in self.tail.borrow_mut().iter_mut() {
             if let TailKind::Write { checksums, .. } = &mut record.kind {
-                checksums.iter_mut().for_each(|(_, verdict)| *verdict = Verdict::NotLanded);
+                for (_, verdict) in checksums.iter_mut() {
+                    *verdict = Verdict::NotLanded;
+                }
             }
         }
     }
@@ -224,9 +228,10 @@ impl MemoryPeer {
         let kind = match &update.kind {
             UpdateKind::Write { blocks, checksums, data } => {
                 if full && !extents.contains_key(&update.extent) {
-                    return Err(match self.is_sparse.get() {
-                        true => PeerError::Full { cause: "injected fault".to_owned() },
-                        false => PeerError::NoSpace { extent: update.extent, is_temporary: false },
+                    return Err(if self.is_sparse.get() {
+                        PeerError::Full { cause: "injected fault".to_owned() }
+                    } else {
+                        PeerError::NoSpace { extent: update.extent, is_temporary: false }
                     });
                 }
                 match update.order {
@@ -314,7 +319,9 @@ impl Peer<SimWorld> for MemoryPeer {
             in_flight.swap_remove(index.expect("update is in flight"));
         }
         ready?;
-        self.changes.borrow_mut().iter_mut().for_each(|changes| changes.record(update));
+        if let Some(changes) = &mut *self.changes.borrow_mut() {
+            changes.record(update);
+        }
         self.apply_now(update)
     }
 
@@ -373,7 +380,9 @@ impl Peer<SimWorld> for MemoryPeer {
         let sums = self.sums(extent);
         if let Some(stored) = self.extents.borrow().get(&extent) {
             for (block, bytes) in (blocks.first()..).zip(buffer.chunks_mut(BLOCK_BYTES)) {
-                if let (true, Some(found)) = (sums[block as usize].has_data(), stored.bytes.get(&block)) {
+                if sums[block as usize].has_data()
+                    && let Some(found) = stored.bytes.get(&block)
+                {
                     bytes.copy_from_slice(found);
                 }
             }
@@ -399,12 +408,15 @@ impl Peer<SimWorld> for MemoryPeer {
         Ok(self.provenance.get())
     }
 
-    async fn track_changes(&self, is_enabled: bool) -> Result<(), PeerError> {
+    async fn track_changes(&self, tracking: Tracking) -> Result<(), PeerError> {
         self.inject_faults().await?;
         let tail = self.report().await?.tail;
         let start = || ChangeTracker::new(self.committed.get(), &tail, Vec::new());
         let mut changes = self.changes.borrow_mut();
-        *changes = is_enabled.then(|| changes.take().unwrap_or_else(start));
+        *changes = match tracking {
+            Tracking::On => Some(changes.take().unwrap_or_else(start)),
+            Tracking::Off => None,
+        };
         Ok(())
     }
 

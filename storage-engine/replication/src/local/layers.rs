@@ -6,7 +6,7 @@ use ashlar_io::World;
 use ashlar_store::lane::{self, BufferSource, LaneError, Lineage, ReadData, ShardCondition};
 use ashlar_store::{Blocks, Delta, Layer, SegmentId, ShardId};
 
-use super::{LocalPeer, error};
+use super::{LocalPeer, peer_error};
 use crate::peer::{Ancestor, Inventory, PeerError, Scope};
 
 impl<W: World> LocalPeer<W> {
@@ -26,8 +26,9 @@ impl<W: World> LocalPeer<W> {
                 .await
                 .map_err(|cause| self.layer_error(cause));
         }
-        let read =
-            Box::pin(self.lane.read_delta(self.id, own_delta(scope), extent, blocks)).await.map_err(error)?;
+        let read = Box::pin(self.lane.read_delta(self.id, own_delta(scope), extent, blocks))
+            .await
+            .map_err(peer_error)?;
         if !read.corrupt.is_empty() {
             return Err(PeerError::Mismatch { extent, blocks: read.corrupt, suspect: read.suspect });
         }
@@ -76,7 +77,7 @@ impl<W: World> LocalPeer<W> {
             LaneError::MissingShard { segment } if segment != self.id.segment => {
                 PeerError::MissingAncestor { volume: segment.volume }
             }
-            cause => error(cause),
+            cause => peer_error(cause),
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::digest::{self, Digest};
 use crate::local::reclamation::Reclamation;
 use crate::peer::{
     ChangedBlocks, Condition, DataOf, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom,
-    ReclaimStep, ReplicaReport, Scope, Update, UpdateKind,
+    ReclaimStep, ReplicaReport, Scope, Tracking, Update, UpdateKind,
 };
 use crate::recovery::in_doubt::as_layer_update;
 use crate::trace::Traced;
@@ -63,7 +63,7 @@ impl<W: World> LocalPeer<W> {
         id: ShardId,
         condition: Condition,
     ) -> Result<Self, PeerError> {
-        let slot = lane.shard(id).await.map_err(error)?;
+        let slot = lane.shard(id).await.map_err(peer_error)?;
         let recovered = lane.report(id).cloned();
         Ok(Self { condition, recovered: RefCell::new(recovered), ..Self::new(world, lane, id, slot) })
     }
@@ -76,10 +76,10 @@ impl<W: World> LocalPeer<W> {
 
     fn new(world: W, lane: Lane<W>, id: ShardId, slot: ShardSlot) -> Self {
         // Use the current values, because the lane may have served I/O since recovery.
-        let (committed, base, single) = match lane.marks(slot) {
-            Some(marks) => (marks.committed, (marks.base != BASE_UNSET).then_some(marks.base), marks.single),
-            None => (Version::ZERO, None, false),
-        };
+        let marks = lane.marks(slot);
+        let committed = marks.as_ref().map_or(Version::ZERO, |marks| marks.committed);
+        let base = marks.as_ref().map(|marks| marks.base).filter(|base| *base != BASE_UNSET);
+        let single = marks.is_some_and(|marks| marks.single);
         Self {
             world,
             lane,
@@ -95,7 +95,6 @@ impl<W: World> LocalPeer<W> {
         }
     }
 
-    /// Returns the lane that stores this replica.
     pub fn lane(&self) -> &Lane<W> {
         &self.lane
     }
@@ -137,10 +136,10 @@ impl<W: World> LocalPeer<W> {
             LaneError::NoSpace { .. } | LaneError::Full(_) if update.delta.is_none() => {
                 PeerError::Device { cause: cause.to_string() }
             }
-            cause => error(cause),
+            cause => peer_error(cause),
         })?;
         let Some(blocks) = update.kind.blocks() else { return Ok(()) };
-        self.lane.mark_repaired(self.id, update.delta, update.extent, blocks).await.map_err(error)
+        self.lane.mark_repaired(self.id, update.delta, update.extent, blocks).await.map_err(peer_error)
     }
 
     fn extent(&self, index: u32) -> ExtentId {
@@ -148,7 +147,7 @@ impl<W: World> LocalPeer<W> {
     }
 }
 
-fn error(error: LaneError) -> PeerError {
+fn peer_error(error: LaneError) -> PeerError {
     match error {
         LaneError::NoSpace { extent, is_temporary } => {
             PeerError::NoSpace { extent: extent.index, is_temporary }
@@ -171,7 +170,7 @@ fn error(error: LaneError) -> PeerError {
 impl<W: World> Peer<W> for LocalPeer<W> {
     async fn report(&self) -> Result<ReplicaReport, PeerError> {
         if let Some(stopped) = self.lane.stopped() {
-            return Err(error(stopped));
+            return Err(peer_error(stopped));
         }
         let committed = self.committed.get();
         let mut tail =
@@ -240,7 +239,7 @@ impl<W: World> Peer<W> for LocalPeer<W> {
             changes.record(update);
         }
         let applied = match self.lane.condition(self.id) {
-            ShardCondition::Intact => applied.map_err(error),
+            ShardCondition::Intact => applied.map_err(peer_error),
             _ => Box::pin(self.finish_damaged(update, applied)).await,
         };
         match &mut permit {
@@ -264,7 +263,9 @@ impl<W: World> Peer<W> for LocalPeer<W> {
         let mut permit = self.enqueue(Cost::read(blocks.count()));
         (&mut permit).await;
         let read = match scope {
-            Scope::Plain => self.lane.read_into(self.extent(extent), blocks, memory).await.map_err(error),
+            Scope::Plain => {
+                self.lane.read_into(self.extent(extent), blocks, memory).await.map_err(peer_error)
+            }
             _ => Box::pin(self.read_scope(&scope, extent, blocks, memory)).await,
         };
         permit.complete(self.world.now());
@@ -279,9 +280,11 @@ impl<W: World> Peer<W> for LocalPeer<W> {
     ) -> Result<ReadData<W::Buffer>, PeerError> {
         let started = self.world.now();
         let read = match scope {
-            Scope::Plain => {
-                self.lane.read_into(self.extent(extent), blocks, BufferSource::Spare).await.map_err(error)
-            }
+            Scope::Plain => self
+                .lane
+                .read_into(self.extent(extent), blocks, BufferSource::Spare)
+                .await
+                .map_err(peer_error),
             _ => Box::pin(self.read_scope(&scope, extent, blocks, BufferSource::Spare)).await,
         };
         self.record_background(started);
@@ -303,21 +306,22 @@ impl<W: World> Peer<W> for LocalPeer<W> {
     ) -> Result<(W::Buffer, Vec<Checksum>), PeerError> {
         let (buffer, checksums) = match scope.delta() {
             Some(delta) => {
-                let read =
-                    Box::pin(self.lane.read_delta(self.id, delta, extent, blocks)).await.map_err(error)?;
+                let read = Box::pin(self.lane.read_delta(self.id, delta, extent, blocks))
+                    .await
+                    .map_err(peer_error)?;
                 (read.buffer, read.checksums)
             }
-            None => match self.lane.read_unverified(self.extent(extent), blocks).await.map_err(error)? {
+            None => match self.lane.read_unverified(self.extent(extent), blocks).await.map_err(peer_error)? {
                 Some(unverified) => (Some(unverified.buffer), unverified.checksums),
                 None => (None, vec![Checksum::UNWRITTEN; blocks.count() as usize]),
             },
         };
-        let zeroes = || {
-            let mut buffer = self.world.spare_buffer(blocks.count() as usize);
-            buffer.fill(0);
-            buffer
-        };
-        Ok((buffer.unwrap_or_else(zeroes), checksums))
+        let buffer = buffer.unwrap_or_else(|| {
+            let mut zeroes = self.world.spare_buffer(blocks.count() as usize);
+            zeroes.fill(0);
+            zeroes
+        });
+        Ok((buffer, checksums))
     }
 
     async fn checksums(
@@ -329,7 +333,7 @@ impl<W: World> Peer<W> for LocalPeer<W> {
             Some(delta) => Box::pin(self.lane.delta_checksums(self.id, delta, extent)).await,
             None => self.lane.checksums(self.extent(extent)).await,
         };
-        checksums.map_err(error)
+        checksums.map_err(peer_error)
     }
 
     async fn digest(&self, scope: Scope, extent: u32, blocks: Blocks) -> Result<Digest, PeerError> {
@@ -337,25 +341,30 @@ impl<W: World> Peer<W> for LocalPeer<W> {
     }
 
     async fn provenance(&self, extent: u32, block: u32) -> Result<Option<Provenance>, PeerError> {
-        let provenance = |recovered: &ShardReport| {
-            let plain = recovered.tail.iter().filter(|record| record.origin == Origin::Shard);
-            let updates = plain.filter_map(as_layer_update).chain(recovered.layer_updates.iter().cloned());
-            let of_block = updates.filter(|update| {
-                update.tag.index == extent && update.tag.blocks.indices().contains(&(block as usize))
-            });
-            Provenance { committed: recovered.committed, update: of_block.map(|update| update.version).max() }
-        };
-        Ok(self.recovered.borrow().as_ref().map(provenance))
+        let recovered = self.recovered.borrow();
+        let Some(recovered) = recovered.as_ref() else { return Ok(None) };
+        let plain = recovered.tail.iter().filter(|record| record.origin == Origin::Shard);
+        let updates = plain.filter_map(as_layer_update).chain(recovered.layer_updates.iter().cloned());
+        let of_block = updates.filter(|update| {
+            update.tag.index == extent && update.tag.blocks.indices().contains(&(block as usize))
+        });
+        Ok(Some(Provenance {
+            committed: recovered.committed,
+            update: of_block.map(|update| update.version).max(),
+        }))
     }
 
-    async fn track_changes(&self, is_enabled: bool) -> Result<(), PeerError> {
-        let start = || {
-            let tail = self.lane.uncommitted(self.slot);
-            let layered = self.lane.uncommitted_layers(self.slot);
-            ChangeTracker::new(self.committed.get(), &tail, layered)
-        };
+    async fn track_changes(&self, tracking: Tracking) -> Result<(), PeerError> {
         let mut changes = self.changes.borrow_mut();
-        *changes = is_enabled.then(|| changes.take().unwrap_or_else(start));
+        match tracking {
+            Tracking::Off => *changes = None,
+            Tracking::On if changes.is_some() => {}
+            Tracking::On => {
+                let tail = self.lane.uncommitted(self.slot);
+                let layered = self.lane.uncommitted_layers(self.slot);
+                *changes = Some(ChangeTracker::new(self.committed.get(), &tail, layered));
+            }
+        }
         Ok(())
     }
 
@@ -368,7 +377,7 @@ impl<W: World> Peer<W> for LocalPeer<W> {
     }
 
     async fn settle(&self) -> Result<(), PeerError> {
-        Box::pin(self.lane.settle()).await.map_err(error)
+        Box::pin(self.lane.settle()).await.map_err(peer_error)
     }
 
     async fn reclaim(&self, retention: Retention, from: ReclaimFrom) -> Result<ReclaimStep, PeerError> {
@@ -376,7 +385,7 @@ impl<W: World> Peer<W> for LocalPeer<W> {
             self.reclamation.take().filter(|run| from == ReclaimFrom::LastStep && run.is_for(&retention));
         let mut run = paused.unwrap_or_else(|| Box::new(Reclamation::new(&self.lane, self.id, retention)));
         let started = self.world.now();
-        let step = run.step().await.map_err(error)?;
+        let step = run.step().await.map_err(peer_error)?;
         self.record_background(started);
         if let ReclaimStep::Paused { .. } = step {
             self.reclamation.replace(Some(run));
@@ -385,15 +394,15 @@ impl<W: World> Peer<W> for LocalPeer<W> {
     }
 
     async fn scrub_maps(&self) -> Result<u64, PeerError> {
-        Box::pin(self.lane.scrub_maps(self.id)).await.map_err(error)
+        Box::pin(self.lane.scrub_maps(self.id)).await.map_err(peer_error)
     }
 
     async fn footprint(&self, head: Option<Delta>) -> Result<Footprint, PeerError> {
-        self.lane.footprint(self.id, head).map_err(error)
+        self.lane.footprint(self.id, head).map_err(peer_error)
     }
 
     async fn usage(&self, retention: Retention) -> Result<Vec<ViewUsage>, PeerError> {
-        Box::pin(self.lane.view_usage(self.id, &retention)).await.map_err(error)
+        Box::pin(self.lane.view_usage(self.id, &retention)).await.map_err(peer_error)
     }
 
     #[inline]
@@ -404,23 +413,23 @@ impl<W: World> Peer<W> for LocalPeer<W> {
 
     async fn set_base(&self, base: Option<Version>) -> Result<(), PeerError> {
         let stored = base.map_or(BASE_UNSET, |base| base.max(BASE_MIN));
-        self.lane.set_base(self.slot, stored).await.map_err(error)?;
+        self.lane.set_base(self.slot, stored).await.map_err(peer_error)?;
         self.base.set(base);
         Ok(())
     }
 
     async fn set_single(&self, single: bool) -> Result<(), PeerError> {
-        self.lane.set_single(self.slot, single).await.map_err(error)?;
+        self.lane.set_single(self.slot, single).await.map_err(peer_error)?;
         self.single.set(single);
         Ok(())
     }
 
     async fn flush(&self) -> Result<(), PeerError> {
-        self.lane.flush().await.map_err(error)
+        self.lane.flush().await.map_err(peer_error)
     }
 
     async fn delete(&self) -> Result<(), PeerError> {
-        self.lane.delete_shard(self.id).await.map_err(error)?;
+        self.lane.delete_shard(self.id).await.map_err(peer_error)?;
         *self.recovered.borrow_mut() = None;
         self.changes.take();
         self.reclamation.take();

@@ -72,13 +72,16 @@ pub(crate) fn block_versions(report: &ReplicaReport, extent: u32) -> BlockVersio
 /// Clears the `versions` of the blocks that lack a write up to `committed`, the highest watermark of any replica, and
 /// returns these blocks. Such a write was durable, so the replica has lost both its data and the proof that it landed.
 pub(crate) fn take_regressed(
-    (report, extent): (&ReplicaReport, u32),
+    report: &ReplicaReport,
+    extent: u32,
     committed: Version,
     versions: &mut BlockVersions,
 ) -> BlockSet {
     let mut regressed = BlockSet::default();
     for record in report.tail.iter().filter(|record| record.extent == extent && record.version <= committed) {
-        let (Origin::Shard, TailKind::Write { blocks, .. }) = (record.origin, &record.kind) else { continue };
+        let TailRecord { origin: Origin::Shard, kind: TailKind::Write { blocks, .. }, .. } = record else {
+            continue;
+        };
         for block in blocks.singles() {
             if versions[block.first() as usize].take_if(|held| *held < record.version).is_some() {
                 regressed.add(block);
@@ -102,13 +105,21 @@ pub(crate) fn as_layer_update(record: &TailRecord) -> Option<LayerUpdate> {
     Some(LayerUpdate { version: record.version, tag, checksums })
 }
 
+/// An uncommitted update, and the index of the replica that has reported it.
+#[derive(Debug, Clone)]
+pub(crate) struct ReportedUpdate {
+    pub(crate) replica: usize,
+    pub(crate) update: LayerUpdate,
+}
+
 /// Returns the block versions of an extent of one delta on the replica with index `replica`.
 ///
-/// `updates` are the uncommitted updates of that extent and delta on all replicas, with their indices, in version
-/// order. `stored` are the replica's checksums, and `unwritten` is the checksum that an unwritten block is equal to.
+/// `updates` are those of that extent and delta on all replicas, in version order. `stored` are the replica's
+/// checksums, and `unwritten` is the checksum that an unwritten block is equal to.
 pub(crate) fn delta_versions(
-    (replica, committed): (usize, Version),
-    updates: &[(usize, LayerUpdate)],
+    replica: usize,
+    committed: Version,
+    updates: &[ReportedUpdate],
     stored: &[Checksum; EXTENT_BLOCKS as usize],
     unwritten: Checksum,
 ) -> BlockVersions {
@@ -117,13 +128,14 @@ pub(crate) fn delta_versions(
         stored.iter().map(|sum| (*sum != Checksum::LOST).then_some(committed)).collect();
     // For each block, the first version in each layer that was the highest so far.
     let mut layers: Vec<Vec<(Layer, Version)>> = vec![Vec::new(); EXTENT_BLOCKS as usize];
-    for &(owner, LayerUpdate { version, tag, ref checksums }) in updates {
+    for reported in updates {
+        let LayerUpdate { version, tag, ref checksums } = reported.update;
         for (offset, block) in tag.blocks.indices().enumerate() {
             if layers[block].last().is_none_or(|(highest, _)| *highest < tag.layer) {
                 layers[block].push((tag.layer, version));
             }
             let written = tag.kind.marker().or(checksums.get(offset).copied());
-            if owner == replica && written.map(normalized) == Some(normalized(stored[block])) {
+            if reported.replica == replica && written.map(normalized) == Some(normalized(stored[block])) {
                 // Arbitration and flattening write below newer layers, so they rank below the updates that hide them.
                 let rank = match layers[block].iter().find(|(layer, _)| *layer > tag.layer) {
                     Some(&(_, hiding)) => Version { sequence: hiding.sequence.saturating_sub(1), ..hiding },
@@ -231,11 +243,12 @@ mod tests {
                 Tag { kind: TagKind::Data, layer: Layer(layer), index: 0, blocks: crate::fake::blocks(3, 1) };
             LayerUpdate { version: version(sequence), tag, checksums: vec![Checksum(checksum)] }
         };
-        let updates =
-            [update(8, 1, 80), update(9, 0, 90)].map(|update| [(0, update.clone()), (1, update)]).concat();
+        let on_both =
+            |update: LayerUpdate| [0, 1].map(|replica| ReportedUpdate { replica, update: update.clone() });
+        let updates = [update(8, 1, 80), update(9, 0, 90)].map(on_both).concat();
         // The write to layer 1 has landed only on the second replica.
         let versions = [(0, 90), (1, 80)].map(|(replica, stored)| {
-            delta_versions((replica, version(4)), &updates, &[Checksum(stored); _], Checksum::UNWRITTEN)
+            delta_versions(replica, version(4), &updates, &[Checksum(stored); _], Checksum::UNWRITTEN)
         });
         assert_eq!(rank_replicas(&versions, 3), [1, 0]);
     }

@@ -28,7 +28,7 @@
 
 pub(crate) mod in_doubt;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use ashlar_io::{Buffer, Bug, World};
@@ -42,15 +42,14 @@ use crate::in_sync_set::{FailureSink, InSyncTracker, SetListener};
 use crate::layout::Layout;
 use crate::member::{Member, Role};
 use crate::membership::{Membership, RemovalReason, ReplicaId};
-use crate::peer::{Condition, DataOf, Inventory, Peer, PeerError, ReplicaReport, UpdateKind};
+use crate::peer::{Condition, DataOf, Inventory, Peer, PeerError, ReplicaReport, UpdateKind, upper_bound};
 use crate::range_lock::{LockMode, RangeLock};
 use crate::runs::{chunks, group_runs, max_read_blocks};
 use crate::sequence::Sequence;
 use crate::shard::{
-    Content, ExtentChecksums, Fanout, Job, Listener, Recipients, Shard, ShardError, ShardGroup, ShardState,
-    WhenFull,
+    Content, ExtentChecksums, Job, Listener, Recipients, Shard, ShardError, ShardGroup, ShardState, WhenFull,
 };
-use in_doubt::{BlockVersions, Scope};
+use in_doubt::{BlockVersions, ReportedUpdate, Scope};
 
 /// Sequence numbers that are skipped if every replica may have lost its newest records: more than a shard uses in a
 /// month, and few enough for millions of such takeovers.
@@ -69,7 +68,6 @@ pub enum OpenError {
         shard: ShardId,
         /// The replica that can be neither used nor removed.
         replica: ReplicaId,
-        /// The reason why the replica is unusable.
         reason: String,
     },
     /// No in-sync replica is available.
@@ -97,7 +95,7 @@ pub enum OpenError {
     Equalize(#[from] ShardError),
 }
 
-/// A member and its report.
+/// What an in-sync replica has when the shard opens.
 struct MemberReport<P> {
     member: Rc<Member<P>>,
     /// With layers, its extents are those of all deltas.
@@ -127,6 +125,16 @@ struct InDoubtExtent<'a> {
     checksums: Vec<Option<ExtentChecksums>>,
     /// See [`in_doubt::take_regressed`]. Empty with a delta.
     regressed: Vec<BlockSet>,
+}
+
+/// Where equalization takes a block from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Source {
+    NotInDoubt,
+    /// The index of the report with the newest valid version.
+    Replica(usize),
+    /// No replica has a valid version.
+    Unknown,
 }
 
 /// Creates a shard with those of `peers` that are in sync.
@@ -162,7 +170,9 @@ pub(crate) fn open_empty<W: World, P: Peer<W>, M: Membership>(
     let shard = attach(group, segment, id, layout, epoch, peers);
     if group.history.has_ancestors(id.segment.index) {
         // Any extent may be inherited, so no discard may be skipped (SNAPSHOTS H4).
-        shard.all_extents().for_each(|extent| shard.set_present(extent, true));
+        for extent in shard.all_extents() {
+            shard.mark_present(extent);
+        }
     }
     shard.init_marker(false);
     shard.update_mode();
@@ -186,19 +196,10 @@ pub(crate) async fn open<W: World, P: Peer<W>, M: Membership>(
     // Detach replicas that left the set before reporting. They may be missing writes and must not receive the commit
     // watermark.
     let has_reported = |member: &Rc<Member<P>>| reports.iter().any(|entry| Rc::ptr_eq(&entry.member, member));
-    shard
-        .members
-        .borrow()
-        .iter()
-        .filter(|member| !has_reported(member))
-        .for_each(|member| member.role.set(Role::Out));
-    let seen =
-        reports.iter().map(|entry| entry.report.highest_version()).fold(Version::ZERO, |highest, version| {
-            Version {
-                epoch: highest.epoch.max(version.epoch),
-                sequence: highest.sequence.max(version.sequence),
-            }
-        });
+    for member in shard.members.borrow().iter().filter(|member| !has_reported(member)) {
+        member.role.set(Role::Out);
+    }
+    let seen = reports.iter().map(|entry| entry.report.highest_version()).fold(Version::ZERO, upper_bound);
     if seen.epoch >= epoch {
         return Err(OpenError::StaleEpoch { shard: id, epoch, seen: seen.epoch });
     }
@@ -208,16 +209,20 @@ pub(crate) async fn open<W: World, P: Peer<W>, M: Membership>(
     let last = if shard.world.bug(Bug::RestartSequence) { 0 } else { used };
     *shard.sequence.borrow_mut() = Sequence::new(epoch, last);
     shard.sequence_at_open.set(used);
-    for extent in reports.iter().flat_map(|entry| &entry.report.extents) {
-        shard.set_present(extent.index, true);
+    for MemberReport { report, inherited, .. } in &reports {
+        for extent in &report.extents {
+            shard.mark_present(extent.index);
+        }
+        if !shard.world.bug(Bug::DropInheritedDiscard) {
+            for extent in inherited {
+                shard.mark_present(*extent);
+            }
+        }
+        shard.suspects.add(report);
+        shard.add_damage(report);
     }
-    if !shard.world.bug(Bug::DropInheritedDiscard) {
-        reports.iter().flat_map(|entry| &entry.inherited).for_each(|extent| shard.set_present(*extent, true));
-    }
-    reports.iter().for_each(|entry| shard.suspects.add(&entry.report));
-    reports.iter().for_each(|entry| shard.add_damage(&entry.report));
-    let single = reports.iter().map(|entry| entry.report.single).collect::<BTreeSet<_>>();
-    if let (1, Some(&single)) = (single.len(), single.first()) {
+    let single = reports[0].report.single;
+    if reports.iter().all(|entry| entry.report.single == single) {
         shard.init_marker(single);
     }
     shard.update_mode();
@@ -241,7 +246,6 @@ fn commit_if_unwritten<W: World, P: Peer<W>>(shard: &ShardState<W, P>) {
 }
 
 impl<W: World, P: Peer<W>> ShardState<W, P> {
-    /// Subscribes the shard to in-sync set changes.
     fn subscribe<M: Membership>(self: &Rc<Self>, segment: &InSyncTracker<W, M>) {
         let listener: Rc<dyn SetListener> = Rc::new(Listener(Rc::downgrade(self)));
         segment.subscribe(Rc::downgrade(&listener));
@@ -255,7 +259,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 }
 
 /// Collects the reports of all in-sync replicas, removing unusable ones from the set. If all are unusable, none is
-/// removed, so that a later attempt can use whichever recovers first.
+/// removed, so that a later attempt can use whichever recovers first. The result is never empty.
 async fn collect_reports<W: World, P: Peer<W>, M: Membership>(
     shard: &Rc<ShardState<W, P>>,
     segment: &Rc<InSyncTracker<W, M>>,
@@ -269,7 +273,7 @@ async fn collect_reports<W: World, P: Peer<W>, M: Membership>(
         let mut intact = 0;
         let mut to_remove: Option<(ReplicaId, RemovalReason)> = None;
         for member in members {
-            let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+            let lock = shard.watch_lock();
             let state = async {
                 Ok((shard.initial_report(&member, &lock).await?, shard.full_inventory(&member, &lock).await?))
             };
@@ -326,8 +330,9 @@ fn unusable_reason<W: World, P: Peer<W>>(
 /// (PROTOCOL S5).
 fn find_truncated<P>(reports: &[MemberReport<P>]) -> Option<(ReplicaId, RemovalReason)> {
     let committed = reports.iter().map(|entry| entry.report.committed.sequence).max()?;
-    let ends = reports.iter().map(|entry| (entry, in_doubt::contiguous_end(&entry.report).sequence));
-    let (entry, end) = ends.into_iter().find(|(_, end)| *end < committed)?;
+    let end_of = |entry: &MemberReport<P>| in_doubt::contiguous_end(&entry.report).sequence;
+    let entry = reports.iter().find(|entry| end_of(entry) < committed)?;
+    let end = end_of(entry);
     let reason = format!("journal ends at sequence {end}, but {committed} is committed");
     Some((entry.member.replica, RemovalReason::Incomplete(reason)))
 }
@@ -352,7 +357,7 @@ async fn equalize<W: World, P: Peer<W>>(
         let mut regressed = Vec::new();
         for MemberReport { report, .. } in reports {
             let mut own = in_doubt::block_versions(report, index);
-            regressed.push(in_doubt::take_regressed((report, index), committed, &mut own));
+            regressed.push(in_doubt::take_regressed(report, index, committed, &mut own));
             versions.push(own);
         }
         let extent = DeltaExtent { delta: None, index };
@@ -368,20 +373,26 @@ async fn equalize_deltas<W: World, P: Peer<W>>(
     shard: &Rc<ShardState<W, P>>,
     reports: &[MemberReport<P>],
 ) -> Result<(), ShardError> {
-    let mut extents: BTreeMap<_, Vec<(usize, LayerUpdate)>> = BTreeMap::new();
+    let mut extents: BTreeMap<_, Vec<ReportedUpdate>> = BTreeMap::new();
     for (replica, entry) in reports.iter().enumerate() {
-        let layered = entry.updates.iter().filter(|_| !shard.world.bug(Bug::SkipLayerRecovery)).cloned();
-        for update in entry.report.tail.iter().filter_map(in_doubt::as_layer_update).chain(layered) {
+        let layered: &[_] = if shard.world.bug(Bug::SkipLayerRecovery) { &[] } else { &entry.updates };
+        let plain = entry.report.tail.iter().filter_map(in_doubt::as_layer_update);
+        for update in plain.chain(layered.iter().cloned()) {
             if let Some(delta) = shard.group.history.delta_of(update.tag.layer) {
-                extents.entry((delta, update.tag.index)).or_default().push((replica, update));
+                extents
+                    .entry((delta, update.tag.index))
+                    .or_default()
+                    .push(ReportedUpdate { replica, update });
             }
         }
     }
     for ((delta, index), mut updates) in extents {
-        updates.sort_by_key(|(_, update)| update.version);
+        updates.sort_by_key(|reported| reported.update.version);
         let extent = DeltaExtent { delta: Some(delta), index };
         let mut blocks = BlockSet::default();
-        updates.iter().for_each(|(_, update)| blocks.add(update.tag.blocks));
+        for reported in &updates {
+            blocks.add(reported.update.tag.blocks);
+        }
         let unwritten = if shard.inherits(extent) { Checksum::UNWRITTEN } else { Checksum::ZERO };
         let mut versions = Vec::new();
         let mut checksums = Vec::new();
@@ -390,7 +401,7 @@ async fn equalize_deltas<W: World, P: Peer<W>>(
             let stored =
                 query_source(shard, member, async || shard.checksums(member, &lock, extent).await).await?;
             versions.push(stored.as_ref().map_or_else(Vec::new, |stored| {
-                in_doubt::delta_versions((replica, report.committed), &updates, stored, unwritten)
+                in_doubt::delta_versions(replica, report.committed, &updates, stored, unwritten)
             }));
             checksums.push(stored);
         }
@@ -407,15 +418,19 @@ async fn equalize_extent<W: World, P: Peer<W>>(
     in_doubt: &InDoubtExtent<'_>,
 ) -> Result<(), ShardError> {
     let InDoubtExtent { extent, blocks, ref versions, ref checksums, .. } = *in_doubt;
-    let newest = |block: u32| {
-        blocks.contains(block).then(|| in_doubt::rank_replicas(versions, block).first().copied())
+    let source_of = |block: u32| {
+        if !blocks.contains(block) {
+            return Source::NotInDoubt;
+        }
+        in_doubt::rank_replicas(versions, block)
+            .first()
+            .map_or(Source::Unknown, |newest| Source::Replica(*newest))
     };
-    let runs = group_runs(Blocks::ALL, EXTENT_BLOCKS, newest);
+    let runs = group_runs(Blocks::ALL, EXTENT_BLOCKS, source_of);
     if blocks.is_all()
         && extent.delta.is_none()
-        && let [(_, Some(Some(source)))] = runs[..]
-        && let Some(entry) = reports.get(source)
-        && entry.report.extents.iter().all(|stored| stored.index != extent.index)
+        && let [(_, Source::Replica(source))] = runs[..]
+        && reports[source].report.extents.iter().all(|stored| stored.index != extent.index)
     {
         // The newest update freed the whole extent.
         let lock = shard.lock_exclusive(extent.index, Blocks::ALL).await;
@@ -423,14 +438,14 @@ async fn equalize_extent<W: World, P: Peer<W>>(
         return shard.replicate(lock, extent, UpdateKind::Free).await.map(drop);
     }
     for (run, source) in runs {
-        let Some(source) = source else { continue };
         let sums = match source {
-            Some(source) if extent.delta.is_some() => checksums[source].clone(),
-            Some(source) => {
+            Source::NotInDoubt => continue,
+            Source::Replica(source) if extent.delta.is_some() => checksums[source].clone(),
+            Source::Replica(source) => {
                 let lock = shard.lock(extent.index, run, LockMode::Optimistic).await;
                 shard.checksums(&reports[source].member, &lock, extent).await.ok()
             }
-            None => None,
+            Source::Unknown => None,
         };
         // If the checksums are unavailable, assume that the block has data and read it.
         let content = |block: u32| {
@@ -440,7 +455,9 @@ async fn equalize_extent<W: World, P: Peer<W>>(
         let run_blocks = if extent.delta.is_some() { EXTENT_BLOCKS } else { max_read_blocks::<W>() };
         for (range, content) in group_runs(run, run_blocks, content) {
             shard.group.counters.equalized.add(u64::from(range.count()));
-            if let (Some(kind), Some(source)) = (content.update(range), source) {
+            if let Source::Replica(source) = source
+                && let Some(kind) = content.update(range)
+            {
                 let lock = shard.lock_exclusive(extent.index, range).await;
                 write_to_all(shard, lock, extent, kind, &reports[source].member).await?;
                 continue;
@@ -466,7 +483,7 @@ async fn equalize_range<W: World, P: Peer<W>>(
         let blocks = lock.blocks();
         let read = async || shard.read_from(member, lock, extent.scope(), extent.index, blocks).await;
         Ok::<_, ShardError>(query_source(shard, member, read).await?.map(|data| match data {
-            ReadData::Buffer(buffer) => shard.write_update(extent.index, blocks, Buffer::freeze(buffer)),
+            ReadData::Buffer(buffer) => shard.write_update(extent.index, blocks, buffer.freeze()),
             ReadData::Zeroes => {
                 let stored = checksums.get(source).and_then(Option::as_ref);
                 let content = stored.map(|stored| shard.content(extent, stored[blocks.first() as usize]));
@@ -482,7 +499,7 @@ async fn equalize_range<W: World, P: Peer<W>>(
     }
     drop(lock);
     'blocks: for block in chunk.singles() {
-        let mut lock = shard.lock_exclusive(extent.index, block).await;
+        let lock = shard.lock_exclusive(extent.index, block).await;
         for source in in_doubt::rank_replicas(versions, block.first()) {
             if let Some(kind) = read_source(source, &lock).await? {
                 write_to_all(shard, lock, extent, kind, &reports[source].member).await?;
@@ -491,13 +508,11 @@ async fn equalize_range<W: World, P: Peer<W>>(
         }
         // A regressed block passes verification, so read repair would spread it.
         for (MemberReport { member, .. }, regressed) in reports.iter().zip(&in_doubt.regressed) {
-            let marks = async || shard.marks(member, &lock, (extent, block)).await;
+            let marks = async || shard.marks(member, &lock, extent, block).await;
             if regressed.contains(block.first())
                 && let Some(mark) = query_source(shard, member, marks).await?
             {
-                let outcome;
-                (lock, outcome) = shard.apply_to_one(lock, member, extent, mark).await;
-                outcome?;
+                shard.apply_to_one(&lock, member, extent, mark).await?;
             }
         }
         // No replica has a valid version. Read repair looks for other evidence. Without it the block is lost, and
@@ -542,7 +557,7 @@ async fn write_to_all<W: World, P: Peer<W>>(
             // Only a volatile cache can have lost an acknowledged write on the full replica (SNAPSHOTS H6).
             let when_full = if shard.volatile() { WhenFull::Remove } else { WhenFull::Adopt };
             let lock = shard.lock_exclusive(extent.index, blocks).await;
-            shard.converge(lock, (extent, blocks), Rc::clone(source), when_full).await.1
+            shard.converge(&lock, extent, Rc::clone(source), when_full).await
         }
         // After `NoSpace`, the original write has been rolled back on all replicas. It either never completed, or was
         // unflushed and lost with the cache of the full device (PROTOCOL R19).
@@ -572,9 +587,7 @@ async fn commit_recovery<W: World, P: Peer<W>>(
     if are_settled {
         return Ok(());
     }
-    let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
-    let (_lock, outcome) = Fanout::start(shard, lock, Job::Base(None), Recipients::All).await;
-    outcome
+    shard.broadcast(Job::Base(None), Recipients::All).await
 }
 
 #[cfg(test)]

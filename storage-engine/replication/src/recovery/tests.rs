@@ -97,7 +97,9 @@ fn watermark_does_not_advance_until_equalization_completes() {
         drop(mirror.open().await);
         apply_to_one(&mirror, 0, 1, write_update(world, blocks(2, 1), 2).await).await;
         apply_to_one(&mirror, 0, 2, write_update(world, blocks(8, 1), 3).await).await;
-        mirror.peers.iter().for_each(|peer| peer.delay.set(MS));
+        for peer in &mirror.peers {
+            peer.delay.set(MS);
+        }
         let opening = Rc::clone(&mirror);
         let opened = Rc::new(Cell::new(false));
         let done = Rc::clone(&opened);
@@ -239,7 +241,9 @@ fn no_replica_is_removed_when_all_are_unusable() {
         let mirror = Mirror::new(&world, 2);
         write(&world, &shard(&mirror.open().await), 0, blocks(0, 2), 1).await;
         for available in [&[][..], &[0, 1]] {
-            mirror.peers.iter().for_each(|peer| peer.condition.set(Condition::Incomplete));
+            for peer in &mirror.peers {
+                peer.condition.set(Condition::Incomplete);
+            }
             let error = mirror.open_with(available).await.err();
             assert!(matches!(error, Some(OpenError::NoCompleteReplica { .. })), "{error:?}");
             assert_eq!(mirror.members().len(), 2);

@@ -26,10 +26,33 @@ use crate::peer::{DataOf, PeerError};
 /// A response and its optional payload, or the failure of the call.
 pub(super) type CallResult<W> = Result<(Response, Option<<W as World>::Buffer>), PeerError>;
 
+/// The processes that may receive a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Recipient {
+    /// Whichever runs at the session's address.
+    AnyInstance,
+    /// Only this one. The call fails if the node has restarted (PROTOCOL R3).
+    Instance(Uuid),
+}
+
+impl Recipient {
+    /// Returns whether the request may go to `instance`, which is `None` if no process is known.
+    pub(super) fn allows(self, instance: Option<Uuid>) -> bool {
+        match self {
+            Self::AnyInstance => true,
+            Self::Instance(required) => instance == Some(required),
+        }
+    }
+}
+
+/// The rest of a message whose header [`Calls::next_message`] has encoded.
+pub(super) struct Message<W: World> {
+    pub(super) payload: Option<DataOf<W>>,
+}
+
 /// An outstanding request.
 struct Call<W: World> {
-    /// If set, the only process instance that may receive the request.
-    to: Option<Uuid>,
+    to: Recipient,
     request: Envelope<Request>,
     data: Option<DataOf<W>>,
     /// See [`PendingCall::after_watermark`].
@@ -101,12 +124,7 @@ impl<W: World> Calls<W> {
     }
 
     /// Adds a call and queues it for sending.
-    pub(super) fn start(
-        &self,
-        to: Option<Uuid>,
-        body: Request,
-        data: Option<DataOf<W>>,
-    ) -> PendingCall<'_, W> {
+    pub(super) fn start(&self, to: Recipient, body: Request, data: Option<DataOf<W>>) -> PendingCall<'_, W> {
         let mut slots = self.slots.borrow_mut();
         let sequence = self.next_sequence.get();
         self.next_sequence.set(CallSequence(sequence.0 + 1));
@@ -136,7 +154,9 @@ impl<W: World> Calls<W> {
     }
 
     pub(super) fn fail_all(&self, error: &PeerError) {
-        self.slots.borrow_mut().iter_mut().for_each(|(_, call)| call.complete(Err(error.clone())));
+        for (_, call) in self.slots.borrow_mut().iter_mut() {
+            call.complete(Err(error.clone()));
+        }
     }
 
     /// Queues all calls for a new connection to `instance` in their original order, and fails those addressed to a
@@ -145,7 +165,7 @@ impl<W: World> Calls<W> {
         self.connected_to.set(Some(instance));
         let mut unsent = self.unsent.borrow_mut();
         for (_, call) in self.slots.borrow_mut().iter_mut() {
-            if call.to.is_some_and(|to| to != instance) {
+            if !call.to.allows(Some(instance)) {
                 call.complete(Err(restarted()));
             } else {
                 unsent.push_back(call.request.id);
@@ -159,7 +179,9 @@ impl<W: World> Calls<W> {
     pub(super) fn disconnect(&self) {
         self.connected_to.set(None);
         self.unsent.borrow_mut().clear();
-        self.watermarks.borrow_mut().drain(..).for_each(|watermark| watermark.is_queued.set(false));
+        for watermark in self.watermarks.borrow_mut().drain(..) {
+            watermark.is_queued.set(false);
+        }
     }
 
     /// Advances a watermark, and queues it if the session is connected to the process instance `to`.
@@ -187,8 +209,8 @@ impl<W: World> Calls<W> {
         self.message_queued.notify_waiter();
     }
 
-    /// Dequeues the next message, if there is one. Replaces `header` with its header and returns its payload.
-    pub(super) fn next_message(&self, header: &mut Vec<u8>) -> Option<Option<DataOf<W>>> {
+    /// Dequeues the next message, if there is one, and replaces `header` with its header.
+    pub(super) fn next_message(&self, header: &mut Vec<u8>) -> Option<Message<W>> {
         let slots = self.slots.borrow();
         let mut unsent = self.unsent.borrow_mut();
         let call = std::iter::from_fn(|| unsent.pop_front()).find_map(|id| {
@@ -208,7 +230,7 @@ impl<W: World> Calls<W> {
         });
         header.clear();
         encode_request(watermarks, call.map(|call| &call.request), header);
-        Some(call.and_then(|call| call.data.clone()))
+        Some(Message { payload: call.and_then(|call| call.data.clone()) })
     }
 
     /// Returns the sequence number that the next call will use.

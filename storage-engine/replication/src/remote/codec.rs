@@ -183,7 +183,9 @@ impl Codec for Blocks {
 
 impl Codec for BlockSet {
     fn encode(&self, to: &mut Vec<u8>) {
-        self.0.iter().for_each(|word| word.encode(to));
+        for word in self.0.iter() {
+            word.encode(to);
+        }
     }
 
     fn decode(from: &mut &[u8]) -> Option<Self> {
@@ -236,7 +238,9 @@ impl<T: Codec, U: Codec> Codec for (T, U) {
 
 fn encode_list<T: Codec>(list: &[T], to: &mut Vec<u8>) {
     (list.len() as u32).encode(to);
-    list.iter().for_each(|item| item.encode(to));
+    for item in list {
+        item.encode(to);
+    }
 }
 
 fn decode_list<T: Codec, L: FromIterator<T>>(from: &mut &[u8]) -> Option<L> {
@@ -270,7 +274,9 @@ impl Codec for Checksums {
 
 impl Codec for Box<[Checksum; EXTENT_BLOCKS as usize]> {
     fn encode(&self, to: &mut Vec<u8>) {
-        self.iter().for_each(|sum| sum.encode(to));
+        for sum in self.iter() {
+            sum.encode(to);
+        }
     }
 
     fn decode(from: &mut &[u8]) -> Option<Self> {

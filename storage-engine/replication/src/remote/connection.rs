@@ -116,7 +116,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             {
                 // Watermarks take effect before the request that carries them, and before all later ones.
                 let set_committed = |Watermark { address, version }| self.set_committed(address, version);
-                let Some(request) = decode_request(&header, set_committed) else {
+                let Ok(request) = decode_request(&header, set_committed) else {
                     tracing::warn!(node = %lease_holder.process.node, "received malformed replication request");
                     break;
                 };

@@ -116,7 +116,7 @@ async fn fixture(world: &SimWorld) -> Fixture {
     let (node, servers) = TestNode::start(world, MemoryLedger::default(), identity(1), 3);
     servers[2].register(LOCATION.replica, SHARD, Rc::clone(&lane));
     servers[0].take_over(VOLUME, 1).await.expect("take over");
-    let peer = servers[0].open_routes((VOLUME, 1), &[LOCATION]).await.remove(0).expect("open route");
+    let peer = servers[0].open_routes(VOLUME, 1, &[LOCATION]).await.remove(0).expect("open route");
     Fixture { node, servers, lane, peer }
 }
 
@@ -140,8 +140,10 @@ fn watermark_is_applied_before_the_next_call() {
 fn removed_replica_rejects_requests_on_every_core() {
     simulate(async |world: SimWorld| {
         let Fixture { lane, peer: cross_core, servers, .. } = fixture(&world).await;
-        let same_core = servers[2].open_routes((VOLUME, 1), &[LOCATION]).await.remove(0).expect("open route");
-        servers.iter().for_each(|server| server.remove_replica(VOLUME, LOCATION.replica));
+        let same_core = servers[2].open_routes(VOLUME, 1, &[LOCATION]).await.remove(0).expect("open route");
+        for server in &servers {
+            server.remove_replica(VOLUME, LOCATION.replica);
+        }
         for peer in [cross_core, same_core] {
             peer.set_committed(VERSION);
             assert!(matches!(peer.set_single(true).await, Err(PeerError::Stopped { .. })));
@@ -182,7 +184,7 @@ fn watermark_of_an_idle_shard_reaches_the_lane() {
 fn report_through_a_new_peer_waits_for_abandoned_calls() {
     assert_holds(async |world: SimWorld| {
         let Fixture { servers, peer, .. } = fixture(&world).await;
-        let new = servers[0].open_routes((VOLUME, 1), &[LOCATION]).await.remove(0).expect("open route");
+        let new = servers[0].open_routes(VOLUME, 1, &[LOCATION]).await.remove(0).expect("open route");
         assert_eq!(peer.set_single(true).now_or_never(), None);
         new.report().await.expect("report").single
     });
@@ -256,7 +258,9 @@ fn delayed_call_neither_holds_a_failed_device_nor_reaches_it_after_reopening() {
         node.queues.pause((0, 2));
         let mut call = pin!(peer.set_single(true));
         assert!(is_blocked(&world, &mut call).await && !peer.is_stopped());
-        servers.iter().for_each(|server| server.remove_device(DEVICE));
+        for server in &servers {
+            server.remove_device(DEVICE);
+        }
         assert!(peer.is_stopped() && Rc::strong_count(&lane) == 1);
         servers[2].register(LOCATION.replica, SHARD, lane);
         node.queues.resume();
@@ -269,7 +273,7 @@ fn shard_is_found_despite_an_outdated_location_but_not_an_invalid_one() {
     simulate(async |world: SimWorld| {
         let Fixture { servers, .. } = fixture(&world).await;
         let peers = servers[0]
-            .open_routes((VOLUME, 1), &[1, 2, 3].map(|core| ShardLocation { core, ..LOCATION }))
+            .open_routes(VOLUME, 1, &[1, 2, 3].map(|core| ShardLocation { core, ..LOCATION }))
             .await;
         assert_eq!(Vec::from_iter(peers.iter().map(Result::is_ok)), [true, true, false]);
     });

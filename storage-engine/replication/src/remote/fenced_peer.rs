@@ -16,7 +16,7 @@ use super::route::{LaneRoute, Route};
 use crate::digest::Digest;
 use crate::peer::{
     ChangedBlocks, DataOf, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom, ReclaimStep,
-    ReplicaReport, Scope, Update,
+    ReplicaReport, Scope, Tracking, Update,
 };
 
 /// A replica on any core of this node, bound to one primary epoch. Requests fail once a newer primary has taken over.
@@ -164,8 +164,8 @@ impl<W: World, N: LaneCaller<W>> Peer<W> for FencedPeer<W, N> {
         query!(self, peer => peer.provenance(extent, block))
     }
 
-    async fn track_changes(&self, is_enabled: bool) -> Result<(), PeerError> {
-        modify!(self, peer => peer.track_changes(is_enabled))
+    async fn track_changes(&self, tracking: Tracking) -> Result<(), PeerError> {
+        modify!(self, peer => peer.track_changes(tracking))
     }
 
     async fn changed_blocks(&self, extent: u32) -> Result<Option<ChangedBlocks>, PeerError> {

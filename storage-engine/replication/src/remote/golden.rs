@@ -19,12 +19,12 @@ use uuid::Uuid;
 use super::codec::{Codec, decode_exact};
 use super::message::{
     Address, CallId, CallSequence, Change, Envelope, Hello, HelloResponse, PROTOCOL, Request, Response,
-    ShardRequest, Watermark, encode_request, to_bytes,
+    ShardRequest, Watermark, WriteCache, encode_request, to_bytes,
 };
 use crate::digest::Digest;
 use crate::membership::ReplicaId;
 use crate::peer::{
-    Ancestor, Condition, Inventory, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport, Scope, View,
+    Ancestor, Condition, Inventory, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport, Scope, Tracking, View,
 };
 use crate::{BlockSet, ChangedBlocks};
 
@@ -43,7 +43,9 @@ fn line<T: Codec + PartialEq + std::fmt::Debug>(text: &mut String, name: &str, m
     let bytes = to_bytes(message);
     assert_eq!(decode_exact::<T>(&bytes).as_ref(), Some(message), "{name} round-trips");
     write!(text, "{name} ").expect("write to string");
-    bytes.iter().for_each(|byte| write!(text, "{byte:02x}").expect("write to string"));
+    for byte in &bytes {
+        write!(text, "{byte:02x}").expect("write to string");
+    }
     text.push('\n');
 }
 
@@ -100,7 +102,7 @@ fn responses() -> Vec<(&'static str, Response)> {
         ("gone", failed(PeerError::Detached)),
         ("fenced", failed(PeerError::Fenced { epoch: 4 })),
         ("renewed", Response::Renewed { fenced: vec![(id(4), 2)] }),
-        ("taken", Response::TakenOver { instance: id(3), shards: vec![None, Some(true)] }),
+        ("taken", Response::TakenOver { instance: id(3), shards: vec![None, Some(WriteCache::Volatile)] }),
         ("report", Response::Report { report }),
         ("zeroes", Response::Zeroes),
         ("bytes", Response::Bytes),
@@ -139,7 +141,7 @@ fn layer_requests() -> Vec<(&'static str, Scope, ShardRequest)> {
         ("footprint", Scope::Plain, ShardRequest::Footprint { head: None }),
         ("provenance", Scope::Plain, ShardRequest::Provenance { extent: 3, block: 4 }),
         ("reserve-urgent", Scope::Plain, ShardRequest::ReserveUrgent { bytes: 9, urgency: Urgency::Resync }),
-        ("track-changes", Scope::Plain, ShardRequest::TrackChanges { is_enabled: true }),
+        ("track-changes", Scope::Plain, ShardRequest::TrackChanges { tracking: Tracking::On }),
         ("changed-blocks", Scope::Plain, ShardRequest::ChangedBlocks { extent: 3 }),
         ("equalize", Scope::Delta(delta), erase(Origin::Equalization)),
     ]

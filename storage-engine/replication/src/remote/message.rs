@@ -10,7 +10,7 @@ use crate::digest::Digest;
 use crate::membership::ReplicaId;
 use crate::peer::{
     ChangedBlocks, Checksums, Inventory, PeerError, Provenance, ReclaimFrom, ReclaimStep, ReplicaReport,
-    Scope,
+    Scope, Tracking,
 };
 
 /// Version of the replication protocol. A peer with another version is rejected.
@@ -121,7 +121,7 @@ pub(crate) enum ShardRequest {
     Footprint { head: Option<Delta> },
     Provenance { extent: u32, block: u32 },
     ReserveUrgent { bytes: u32, urgency: Urgency },
-    TrackChanges { is_enabled: bool },
+    TrackChanges { tracking: Tracking },
     ChangedBlocks { extent: u32 },
 }
 
@@ -165,6 +165,13 @@ pub(crate) enum Change {
     Erase { blocks: Blocks },
 }
 
+/// Whether a power loss can discard what a shard's device has accepted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WriteCache {
+    Durable,
+    Volatile,
+}
+
 /// The response to a [`Request`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Response {
@@ -177,11 +184,10 @@ pub(crate) enum Response {
     Renewed {
         fenced: Vec<(Uuid, u32)>,
     },
-    /// The takeover succeeded. For each requested shard, `shards` says whether its device has a volatile cache, or is
-    /// `None` if the shard was not found.
+    /// The takeover succeeded. `shards` has an entry for each requested shard, which is `None` if it was not found.
     TakenOver {
         instance: Uuid,
-        shards: Vec<Option<bool>>,
+        shards: Vec<Option<WriteCache>>,
     },
     Report {
         report: ReplicaReport,
@@ -288,7 +294,7 @@ impl_codec!(enum ShardRequest {
     27 => Footprint { head },
     28 => Provenance { extent, block },
     29 => ReserveUrgent { bytes, urgency },
-    30 => TrackChanges { is_enabled },
+    30 => TrackChanges { tracking },
     31 => ChangedBlocks { extent },
 });
 impl_codec!(enum Change {
@@ -298,6 +304,8 @@ impl_codec!(enum Change {
     3 => Empty,
     4 => Erase { blocks },
 });
+impl_codec!(enum Tracking { 0 => Off, 1 => On });
+impl_codec!(enum WriteCache { 0 => Durable, 1 => Volatile });
 impl_codec!(enum Urgency { 0 => LastReplica, 1 => Resync, 2 => Maintenance });
 impl_codec!(enum Reservation { 0 => Granted { delay_us }, 1 => Denied });
 impl_codec!(enum Response {
@@ -349,26 +357,30 @@ pub(crate) fn encode_request(
     to: &mut Vec<u8>,
 ) {
     (watermarks.len() as u32).encode(to);
-    watermarks.for_each(|watermark| watermark.encode(to));
+    for watermark in watermarks {
+        watermark.encode(to);
+    }
     request.is_some().encode(to);
     if let Some(request) = request {
         request.encode(to);
     }
 }
 
-/// Decodes the output of [`encode_request`]: passes each watermark to `apply` and returns the optional request. Returns
-/// `None` if the header is malformed.
+/// A header that [`encode_request`] cannot have produced.
+#[derive(Debug)]
+pub(crate) struct MalformedHeader;
+
+/// Decodes the output of [`encode_request`]: passes each watermark to `apply` and returns the optional request.
 pub(crate) fn decode_request(
     mut header: &[u8],
     mut apply: impl FnMut(Watermark),
-) -> Option<Option<Envelope<Request>>> {
-    for _ in 0..u32::decode(&mut header)? {
-        apply(Watermark::decode(&mut header)?);
+) -> Result<Option<Envelope<Request>>, MalformedHeader> {
+    for _ in 0..u32::decode(&mut header).ok_or(MalformedHeader)? {
+        apply(Watermark::decode(&mut header).ok_or(MalformedHeader)?);
     }
-    decode_exact(header)
+    decode_exact(header).ok_or(MalformedHeader)
 }
 
-/// Encodes a message.
 pub(crate) fn to_bytes(message: &impl Codec) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(128);
     message.encode(&mut bytes);

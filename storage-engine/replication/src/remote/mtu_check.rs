@@ -8,6 +8,7 @@ use std::time::Duration;
 use ashlar_io::{Buffer, Dial, World};
 use futures_util::future::{Either, select};
 
+use super::calls::Recipient;
 use super::message::Request;
 use super::server::Identity;
 use super::session::Session;
@@ -31,9 +32,9 @@ pub async fn drops_large_messages<W: World, D: Dial<Buffer = W::Buffer>>(
     dial: D,
     identity: Identity,
 ) -> bool {
-    let session = Session::new(world.clone(), dial, (identity, CHECK_CORE));
+    let session = Session::new(world.clone(), dial, identity, CHECK_CORE);
     let responds = async |payload, timeout| {
-        let call = session.call(None, Request::Ping, payload);
+        let call = session.call(Recipient::AnyInstance, Request::Ping, payload);
         matches!(select(call, pin!(world.sleep(timeout))).await, Either::Left(_))
     };
     let mut large = world.spare_buffer(LARGE_BLOCKS);

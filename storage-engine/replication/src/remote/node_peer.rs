@@ -11,7 +11,7 @@ use super::server::ServerNode;
 use crate::digest::Digest;
 use crate::peer::{
     ChangedBlocks, DataOf, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom, ReclaimStep,
-    ReplicaReport, Scope, Update,
+    ReplicaReport, Scope, Tracking, Update,
 };
 
 /// A replica on this node or on another one.
@@ -100,8 +100,8 @@ impl<W: World, D: Dial<Buffer = W::Buffer>, N: ServerNode<W>> Peer<W> for NodePe
         either!(self, peer => peer.provenance(extent, block).await)
     }
 
-    async fn track_changes(&self, is_enabled: bool) -> Result<(), PeerError> {
-        either!(self, peer => peer.track_changes(is_enabled).await)
+    async fn track_changes(&self, tracking: Tracking) -> Result<(), PeerError> {
+        either!(self, peer => peer.track_changes(tracking).await)
     }
 
     async fn changed_blocks(&self, extent: u32) -> Result<Option<ChangedBlocks>, PeerError> {

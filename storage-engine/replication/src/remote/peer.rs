@@ -8,14 +8,16 @@ use ashlar_store::qos::{Reservation, Urgency};
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Version};
 use uuid::Uuid;
 
-use super::calls::{CallResult, PendingCall, ShardWatermark};
-use super::message::{Address, CallSequence, Change, Request, Response, ShardLocation, ShardRequest};
+use super::calls::{CallResult, PendingCall, Recipient, ShardWatermark};
+use super::message::{
+    Address, CallSequence, Change, Request, Response, ShardLocation, ShardRequest, WriteCache,
+};
 use super::server::shard_not_found;
 use super::session::{Session, unexpected_response};
 use crate::digest::Digest;
 use crate::peer::{
     ChangedBlocks, DataOf, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom, ReclaimStep,
-    ReplicaReport, Scope, Update, UpdateKind,
+    ReplicaReport, Scope, Tracking, Update, UpdateKind,
 };
 
 /// A [`Peer`] that forwards requests over a [`Session`].
@@ -39,11 +41,13 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
     /// Fails if another primary has a newer epoch.
     pub async fn take_over(
         session: &Rc<Session<W, D>>,
-        (volume, epoch): (Uuid, u32),
+        volume: Uuid,
+        epoch: u32,
         shards: &[ShardLocation],
     ) -> Result<Vec<Result<Self, PeerError>>, PeerError> {
         let request = Request::TakeOver { volume, epoch, shards: shards.to_vec() };
-        let (Response::TakenOver { instance, shards: found }, _) = session.call(None, request, None).await?
+        let (Response::TakenOver { instance, shards: found }, _) =
+            session.call(Recipient::AnyInstance, request, None).await?
         else {
             return Err(unexpected_response());
         };
@@ -51,8 +55,8 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
             return Err(unexpected_response());
         }
         let first_call = session.calls.next_sequence();
-        let peers = shards.iter().zip(found).map(|(&ShardLocation { replica, shard, .. }, volatile)| {
-            let is_volatile = volatile.ok_or_else(|| shard_not_found(replica, shard))?;
+        let peers = shards.iter().zip(found).map(|(&ShardLocation { replica, shard, .. }, cache)| {
+            let is_volatile = cache.ok_or_else(|| shard_not_found(replica, shard))? == WriteCache::Volatile;
             session.add_peer();
             let address = Address { volume, replica, shard, epoch };
             let session = Rc::clone(session);
@@ -77,12 +81,16 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
     }
 
     fn call_in(&self, scope: Scope, request: ShardRequest, data: Option<DataOf<W>>) -> PendingCall<'_, W> {
-        self.session.call(Some(self.instance), Request::Shard { address: self.address, scope, request }, data)
+        self.session.call(
+            Recipient::Instance(self.instance),
+            Request::Shard { address: self.address, scope, request },
+            data,
+        )
     }
 
     /// Queues an update. Not part of [`Peer::apply`], so that its future does not have to store the request.
     fn call_apply(&self, update: &Update<DataOf<W>>) -> PendingCall<'_, W> {
-        let Update { extent, delta, version, origin, order, kind } = update;
+        let Update { extent, delta, version, origin, order, ref kind } = *update;
         let (change, data) = match kind {
             UpdateKind::Write { blocks, checksums, data } => {
                 (Change::Write { blocks: *blocks, checksums: checksums.clone() }, Some(data.clone()))
@@ -92,11 +100,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
             UpdateKind::Free => (Change::Free, None),
             UpdateKind::Empty => (Change::Empty, None),
         };
-        let extent = *extent;
-        let version = *version;
-        let origin = *origin;
-        let order = *order;
-        self.call_in((*delta).into(), ShardRequest::Apply { extent, version, origin, order, change }, data)
+        self.call_in(delta.into(), ShardRequest::Apply { extent, version, origin, order, change }, data)
     }
 }
 
@@ -122,7 +126,10 @@ pub async fn fence<W: World, D: Dial<Buffer = W::Buffer>>(
     volume: Uuid,
     epoch: u32,
 ) -> Result<Uuid, PeerError> {
-    match session.call(None, Request::TakeOver { volume, epoch, shards: Vec::new() }, None).await? {
+    match session
+        .call(Recipient::AnyInstance, Request::TakeOver { volume, epoch, shards: Vec::new() }, None)
+        .await?
+    {
         (Response::TakenOver { instance, .. }, _) => Ok(instance),
         _ => Err(unexpected_response()),
     }
@@ -180,6 +187,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
     }
 
     async fn reserve_background(&self, bytes: u32, urgency: Urgency) -> Result<Reservation, PeerError> {
+        // Peers that run 0.4 send both requests, so both remain part of the protocol.
         let request = match urgency {
             Urgency::Maintenance => ShardRequest::ReserveBackground { bytes },
             _ => ShardRequest::ReserveUrgent { bytes, urgency },
@@ -229,8 +237,8 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
         }
     }
 
-    async fn track_changes(&self, is_enabled: bool) -> Result<(), PeerError> {
-        check_done::<W>(self.call(ShardRequest::TrackChanges { is_enabled }).await)
+    async fn track_changes(&self, tracking: Tracking) -> Result<(), PeerError> {
+        check_done::<W>(self.call(ShardRequest::TrackChanges { tracking }).await)
     }
 
     async fn changed_blocks(&self, extent: u32) -> Result<Option<ChangedBlocks>, PeerError> {
@@ -309,7 +317,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
 
     fn has_lease(&self, now: Instant) -> bool {
         let Address { volume, epoch, .. } = self.address;
-        self.session.has_lease((volume, epoch), self.instance, now)
+        self.session.has_lease(volume, epoch, self.instance, now)
     }
 
     async fn renew_lease(&self) -> Result<(), PeerError> {

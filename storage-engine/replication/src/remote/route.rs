@@ -45,18 +45,15 @@ pub(super) struct Route<W: World, N> {
 
 impl<W: World, N: LaneCaller<W>> Route<W, N> {
     pub(super) fn new(lane: LaneRoute<W, N>, registration: Registration) -> Rc<Self> {
-        let (is_paused, is_closed, is_write_through, epoch, committed, resumed) = Default::default();
-        let lane = RefCell::new(lane);
-        let registration = Cell::new(registration);
         Rc::new(Self {
-            lane,
-            registration,
-            is_paused,
-            is_closed,
-            is_write_through,
-            epoch,
-            committed,
-            resumed,
+            lane: RefCell::new(lane),
+            registration: Cell::new(registration),
+            is_paused: Cell::new(false),
+            is_closed: Cell::new(false),
+            is_write_through: Cell::new(false),
+            epoch: Cell::default(),
+            committed: Cell::new(Version::ZERO),
+            resumed: Notify::new(),
         })
     }
 

@@ -21,10 +21,10 @@ use ashlar_store::{ExtentId, ShardId, Version};
 use futures_util::future::{FutureExt as _, OptionFuture, join_all, try_join_all};
 use uuid::Uuid;
 
-use super::cross_core::{CrossCorePeer, LaneCaller, Registration, RegistrationId};
+use super::cross_core::{CrossCorePeer, LaneCaller, Registration, RegistrationId, lane_closed};
 use super::fenced_peer::FencedPeer;
 use super::fencing::{Fence, LeaseHolder, ProcessId, TakeoverLedger, TakeoverRecord};
-use super::message::{Address, Change, Request, Response, ShardKey, ShardLocation, ShardRequest};
+use super::message::{Address, Change, Request, Response, ShardKey, ShardLocation, ShardRequest, WriteCache};
 use super::route::{DRAIN_POLL_INTERVAL, LaneRoute, Route};
 use crate::local::LocalPeer;
 use crate::membership::ReplicaId;
@@ -186,15 +186,19 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             self.registered.borrow_mut().remove(&removed.id);
         }
         let mut routes = volume.routes.borrow_mut();
-        routes
-            .extract_if(.., |key, route| matches(key.replica, route.registration.get().device))
-            .for_each(|(_, route)| route.close());
+        for (_, route) in
+            routes.extract_if(.., |key, route| matches(key.replica, route.registration.get().device))
+        {
+            route.close();
+        }
     }
 
     /// Stops serving the shards on a device. Must be called on every core, after all of its lanes have stopped.
     pub fn remove_device(&self, device: DeviceId) {
         self.removed_devices.update(|count| count + 1);
-        self.volumes.borrow().values().for_each(|volume| self.remove_shards(volume, |_, id| id == device));
+        for volume in self.volumes.borrow().values() {
+            self.remove_shards(volume, |_, id| id == device);
+        }
     }
 
     /// Stops serving a replica. Must be called on every core.
@@ -261,9 +265,10 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         volume: Uuid,
         epoch: u32,
     ) -> Result<(), PeerError> {
-        let coordinator = match self.world.bug(Bug::FenceEntryCoreOnly) {
-            true => self.node.core(),
-            false => (volume.as_u128() % u128::from(self.node.core_count())) as u16,
+        let coordinator = if self.world.bug(Bug::FenceEntryCoreOnly) {
+            self.node.core()
+        } else {
+            (volume.as_u128() % u128::from(self.node.core_count())) as u16
         };
         let call = self.node.call(coordinator, move |server| async move {
             server.coordinate_takeover(primary, volume, epoch).await
@@ -329,7 +334,8 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     /// A shard yields an error unless it is registered in a working lane.
     pub async fn open_routes(
         &self,
-        (id, epoch): (Uuid, u32),
+        id: Uuid,
+        epoch: u32,
         shards: &[ShardLocation],
     ) -> Vec<Result<FencedPeer<W, N>, PeerError>> {
         while self.paused.borrow().contains_key(&id) {
@@ -394,12 +400,10 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     }
 
     fn lane_route(&self, registration: Registration) -> Option<LaneRoute<W, N>> {
-        Some(match registration.core == self.node.core() {
-            true => LaneRoute::SameCore(self.registered(registration.id)?),
-            false => {
-                LaneRoute::CrossCore(CrossCorePeer::new(self.world.clone(), self.node.clone(), registration))
-            }
-        })
+        if registration.core == self.node.core() {
+            return self.registered(registration.id).map(LaneRoute::SameCore);
+        }
+        Some(LaneRoute::CrossCore(CrossCorePeer::new(self.world.clone(), self.node.clone(), registration)))
     }
 
     fn paused_route(&self, volume: Uuid) -> Option<Rc<Route<W, N>>> {
@@ -429,7 +433,9 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
 
     /// Ends a pause.
     pub fn resume(&self) {
-        self.paused.borrow().keys().filter_map(|id| self.paused_route(*id)).for_each(|route| route.resume());
+        for route in self.paused.borrow().keys().filter_map(|id| self.paused_route(*id)) {
+            route.resume();
+        }
         self.paused.take();
         self.resumed.notify_all();
     }
@@ -443,20 +449,24 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     }
 
     /// Redirects the routes of all cores to a shard that is now registered on this one. The shard must be paused
-    /// everywhere. Returns `None` if a server is not running.
-    pub async fn redirect(&self, replica: ReplicaId, shard: ShardId) -> Option<()> {
-        let registration = self.registration(shard.segment.volume, ShardKey::new(replica, shard))?;
+    /// everywhere. Fails if a server is not running, or the shard is no longer registered.
+    pub async fn redirect(&self, replica: ReplicaId, shard: ShardId) -> Result<(), PeerError> {
+        let registration = self.registration(shard.segment.volume, ShardKey::new(replica, shard));
+        let registration = registration.ok_or_else(lane_closed)?;
         let redirect = move |server: Rc<Self>| async move {
             if let Some(route) = server.paused_route(shard.segment.volume) {
-                route.redirect(server.lane_route(registration)?, registration);
+                route.redirect(server.lane_route(registration).ok_or_else(lane_closed)?, registration);
                 if server.world.bug(Bug::MoveHidesVolatileCache) {
                     route.is_write_through.set(false);
                 }
             }
-            Some(())
+            Ok::<(), PeerError>(())
         };
         let calls = (0..self.node.core_count()).map(|core| self.node.call(core, redirect));
-        join_all(calls).await.into_iter().try_for_each(Option::flatten)
+        for response in join_all(calls).await {
+            response.ok_or(PeerError::Detached)??;
+        }
+        Ok(())
     }
 
     fn peer(&self, address: Address) -> Result<FencedPeer<W, N>, PeerError> {
@@ -471,14 +481,17 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     async fn handle_takeover(
         &self,
         primary: &LeaseHolder,
-        (volume, epoch): (Uuid, u32),
+        volume: Uuid,
+        epoch: u32,
         shards: Vec<ShardLocation>,
     ) -> Response {
         if let Err(error) = self.take_over_for(primary.process, volume, epoch).await {
             return Response::Failed { error };
         }
-        let peers = self.open_routes((volume, epoch), &shards).await;
-        let shards = peers.into_iter().map(|peer| Some(peer.ok()?.volatile())).collect();
+        let peers = self.open_routes(volume, epoch, &shards).await;
+        let cache =
+            |peer: FencedPeer<W, N>| if peer.volatile() { WriteCache::Volatile } else { WriteCache::Durable };
+        let shards = peers.into_iter().map(|peer| peer.ok().map(cache)).collect();
         Response::TakenOver { instance: self.identity.instance, shards }
     }
 
@@ -502,7 +515,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
                 (Response::Renewed { fenced: lease_holder.grant_lease(self.world.now()) }, None)
             }
             Request::TakeOver { volume, epoch, shards } => {
-                (Box::pin(self.handle_takeover(lease_holder, (volume, epoch), shards)).await, None)
+                (Box::pin(self.handle_takeover(lease_holder, volume, epoch, shards)).await, None)
             }
             Request::Release { volume, epoch } => {
                 self.release(lease_holder, volume, epoch);
@@ -586,8 +599,8 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             ShardRequest::Provenance { extent, block } => {
                 Response::Provenance { provenance: peer.provenance(extent, block).await? }
             }
-            ShardRequest::TrackChanges { is_enabled } => {
-                peer.track_changes(is_enabled).await.map(|()| Response::Done)?
+            ShardRequest::TrackChanges { tracking } => {
+                peer.track_changes(tracking).await.map(|()| Response::Done)?
             }
             ShardRequest::ChangedBlocks { extent } => {
                 Response::ChangedBlocks { changes: peer.changed_blocks(extent).await? }

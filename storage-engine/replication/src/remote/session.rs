@@ -17,15 +17,16 @@ use futures_util::future::{Either, join_all, select};
 use futures_util::task::AtomicWaker;
 use uuid::Uuid;
 
-use super::calls::{Calls, PendingCall, restarted};
+use super::calls::{Calls, Message, PendingCall, Recipient, restarted};
 use super::codec;
 use super::fencing::{LEASE, PRIMARY_LEASE};
 use super::message::{Envelope, Hello, HelloResponse, PROTOCOL, Request, Response, to_bytes};
 use super::server::Identity;
 use crate::peer::{DataOf, PeerError};
 
-/// Initial and maximum reconnect backoff.
-const RECONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
+/// Delay before a reconnect. It doubles with each failed attempt.
+const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(10);
+const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Lease renewal interval, short enough that one missed renewal does not let the lease expire.
 const RENEW_INTERVAL: Duration = LEASE.checked_div(4).expect("divisor is nonzero");
 /// Time without a renewal response after which the session reconnects.
@@ -81,7 +82,7 @@ pub struct Session<W: World, D: Dial<Buffer = W::Buffer>> {
 
 impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     /// Creates a session for one core and starts connecting in the background.
-    pub fn new(world: W, dial: D, (identity, core): (Identity, u16)) -> Rc<Self> {
+    pub fn new(world: W, dial: D, identity: Identity, core: u16) -> Rc<Self> {
         let session = Rc::new(Self {
             world: world.clone(),
             dial,
@@ -137,7 +138,6 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         self.close();
     }
 
-    /// Returns whether the session currently has a connection.
     pub fn is_connected(&self) -> bool {
         self.link.borrow().is_some()
     }
@@ -170,15 +170,15 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         let mut payload = self.world.spare_buffer(1);
         payload.fill(0);
         self.pings.update(|pings| pings + 1);
-        self.call(None, Request::Ping, Some(payload.freeze())).await.map(drop)
+        self.call(Recipient::AnyInstance, Request::Ping, Some(payload.freeze())).await.map(drop)
     }
 
     async fn connect(&self) {
-        let mut backoff = RECONNECT_BACKOFF.0;
+        let mut backoff = RECONNECT_BACKOFF_MIN;
         loop {
             match self.handshake().await {
                 Ok(link) => {
-                    backoff = RECONNECT_BACKOFF.0;
+                    backoff = RECONNECT_BACKOFF_MIN;
                     self.is_refused.set(false);
                     select(pin!(self.receive_responses(&link)), pin!(self.send_requests(&link))).await;
                     self.calls.disconnect();
@@ -195,7 +195,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
                         self.is_refusal_new.set(true);
                         self.refusal_waker.wake();
                     }
-                    backoff = (backoff * 2).min(RECONNECT_BACKOFF.1);
+                    backoff = (backoff * 2).min(RECONNECT_BACKOFF_MAX);
                 }
             }
             self.world.sleep(backoff).await;
@@ -227,10 +227,10 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     async fn send_requests(&self, link: &D::Link) {
         let mut header = Vec::new();
         loop {
-            while let Some(data) = self.calls.next_message(&mut header) {
-                self.count_payload(data.as_deref());
+            while let Some(Message { payload }) = self.calls.next_message(&mut header) {
+                self.count_payload(payload.as_deref());
                 // If the send fails, the request is resent after the reconnect.
-                let _sent = link.send(&header, data).await;
+                let _sent = link.send(&header, payload).await;
             }
             self.calls.message_queued.notified().await;
         }
@@ -267,16 +267,15 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         }
     }
 
-    /// Queues a request, which is resent after each reconnect until its response arrives. If `to` is set, the call
-    /// fails unless the remote process is that instance.
+    /// Queues a request, which is resent after each reconnect until its response arrives.
     pub(super) fn call(
         &self,
-        to: Option<Uuid>,
+        to: Recipient,
         request: Request,
         data: Option<DataOf<W>>,
     ) -> PendingCall<'_, W> {
         let call = self.calls.start(to, request, data);
-        if to.is_some() && to != self.remote_instance.get() {
+        if !to.allows(self.remote_instance.get()) {
             self.calls.complete(call.id, Err(restarted()));
         } else if self.is_closed.get() {
             self.calls.complete(call.id, Err(PeerError::Detached));
@@ -287,7 +286,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     /// Renews the lease, measured from when the request was sent rather than when the response arrived (PROTOCOL R12).
     pub(super) async fn renew(&self) -> Result<(), PeerError> {
         let sent_at = self.world.now();
-        let to = self.remote_instance.get();
+        let to = self.remote_instance.get().map_or(Recipient::AnyInstance, Recipient::Instance);
         let (response, _) = self.call(to, Request::Renew, None).await?;
         let Response::Renewed { fenced } = response else { return Err(unexpected_response()) };
         // Record exclusions first, so that the extended lease never appears to cover a fenced volume.
@@ -303,7 +302,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         self.fenced.borrow_mut().remove(&volume);
         if self.is_connected() {
             // Best effort: an unreleased lease only delays the next takeover.
-            let _ = self.call(None, Request::Release { volume, epoch }, None).await;
+            let _ = self.call(Recipient::AnyInstance, Request::Release { volume, epoch }, None).await;
         } else {
             self.unreleased.borrow_mut().insert(volume, epoch);
         }
@@ -315,8 +314,14 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         let sampled = self.calls.next_sequence();
         if self.calls.has_calls(sampled) {
             self.world.sleep(STALL_TIME).await;
-            self.stalls.update(|stalls| stalls.saturating_add(self.calls.has_calls(sampled).into()));
+            if self.calls.has_calls(sampled) {
+                self.record_stall();
+            }
         }
+    }
+
+    fn record_stall(&self) {
+        self.stalls.update(|stalls| stalls.saturating_add(1));
     }
 
     async fn renew_leases(&self) {
@@ -324,23 +329,30 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
             self.sample_calls().await;
             if self.is_connected() && !self.unreleased.borrow().is_empty() {
                 // Otherwise every renewal would list these volumes as excluded.
-                let release = |(volume, epoch)| self.call(None, Request::Release { volume, epoch }, None);
+                let release = |(volume, epoch)| {
+                    self.call(Recipient::AnyInstance, Request::Release { volume, epoch }, None)
+                };
                 let releases = join_all(self.unreleased.take().into_iter().map(release));
                 select(pin!(releases), pin!(self.world.sleep(RENEW_INTERVAL))).await;
             }
-            let Some(link) = self.link.borrow().clone().filter(|_| self.peers.get() > 0) else { continue };
+            if self.peers.get() == 0 {
+                continue;
+            }
+            let Some(link) = self.link.borrow().clone() else { continue };
             let stalled_at = self.world.now() + STALL_TIME;
             if let Either::Right(_) = select(pin!(self.renew()), pin!(self.world.sleep(RENEW_TIMEOUT))).await
             {
                 self.has_timed_out.set(true);
                 link.close();
             }
-            self.stalls.update(|stalls| stalls.saturating_add((self.world.now() >= stalled_at).into()));
+            if self.world.now() >= stalled_at {
+                self.record_stall();
+            }
         }
     }
 
     /// Returns whether the primary of `epoch` holds a valid lease on `volume` from `instance`.
-    pub(super) fn has_lease(&self, (volume, epoch): (Uuid, u32), instance: Uuid, now: Instant) -> bool {
+    pub(super) fn has_lease(&self, volume: Uuid, epoch: u32, instance: Uuid, now: Instant) -> bool {
         let is_held = self.remote_instance.get() == Some(instance) && now < self.lease_expiry.get();
         (is_held || self.world.bug(Bug::ReadWithoutLease)) && self.fenced_by(volume, epoch).is_none()
     }

@@ -13,12 +13,13 @@ use ashlar_store::lane::{Order, Origin};
 use futures_util::future::join;
 use uuid::Uuid;
 
+use super::calls::Recipient;
 use super::codec::decode_exact;
 use super::connection::REQUESTS_MAX;
 use super::cross_core_tests::TestNode;
 use super::message::{
-    CallId, CallSequence, Envelope, Hello, HelloResponse, PROTOCOL, Request, Response, decode_request,
-    encode_request, to_bytes,
+    CallId, CallSequence, Envelope, Hello, HelloResponse, PROTOCOL, Request, Response, WriteCache,
+    decode_request, encode_request, to_bytes,
 };
 use super::session::WATERMARK_DELAY;
 use super::tests::{MemoryLedger, VOLUME, identity, simulate};
@@ -79,12 +80,12 @@ fn run(test: impl AsyncFnOnce(&Fixture) + 'static) {
     simulate(async |world: SimWorld| {
         let network = Network::new(world.simulation());
         let listener = network.listen(1, &world);
-        let session = Session::new(world.clone(), network.dialer(0, &world, 1), (identity(1), 0));
+        let session = Session::new(world.clone(), network.dialer(0, &world, 1), identity(1), 0);
         let server = ScriptedServer::accept(&listener, INSTANCE).await;
         let shards = [0, 1].map(|shard| super::ShardLocation { replica: ReplicaId(VOLUME), shard, core: 0 });
-        let found = Response::TakenOver { instance: INSTANCE, shards: vec![Some(false); 2] };
+        let found = Response::TakenOver { instance: INSTANCE, shards: vec![Some(WriteCache::Durable); 2] };
         let (peers, _) =
-            join(RemotePeer::take_over(&session, (VOLUME, 1), &shards), server.respond(found)).await;
+            join(RemotePeer::take_over(&session, VOLUME, 1, &shards), server.respond(found)).await;
         let peers = peers.expect("take over").into_iter().flatten().collect();
         test(&Fixture { world, listener, server, session, peers }).await;
     });
@@ -102,7 +103,7 @@ fn refused_session_fails_for_good_once_the_restart_is_known() {
     simulate(async |world: SimWorld| {
         let network = Network::new(world.simulation());
         let listener = network.listen(1, &world);
-        let session = Session::new(world.clone(), network.dialer(0, &world, 1), (identity(1), 0));
+        let session = Session::new(world.clone(), network.dialer(0, &world, 1), identity(1), 0);
         let server = ScriptedServer::accept(&listener, INSTANCE).await;
         // The address goes to a machine on which nothing listens.
         network.set_address(1, 9);
@@ -113,7 +114,7 @@ fn refused_session_fails_for_good_once_the_restart_is_known() {
         assert!(session.is_refused());
         session.close_after_restart();
         assert!(!session.is_refused());
-        let result = session.call(Some(INSTANCE), Request::Renew, None).await;
+        let result = session.call(Recipient::Instance(INSTANCE), Request::Renew, None).await;
         assert!(matches!(result, Err(PeerError::Stopped { .. })));
     });
 }
@@ -172,7 +173,7 @@ fn restarted_node_receives_no_watermarks_of_earlier_peers() {
         peers[0].set_committed(version(1));
         let restarted = ScriptedServer::accept(listener, Uuid::max()).await;
         for _ in 0..2 {
-            let call = session.call(None, Request::Renew, None);
+            let call = session.call(Recipient::AnyInstance, Request::Renew, None);
             assert_eq!(join(call, restarted.respond(Response::Done)).await.1, []);
             peers[0].set_committed(version(2));
         }
@@ -182,7 +183,7 @@ fn restarted_node_receives_no_watermarks_of_earlier_peers() {
 #[test]
 fn requests_are_resent_in_their_original_order() {
     run(async |Fixture { listener, server, session, .. }| {
-        let call = || session.call(None, Request::Renew, None);
+        let call = || session.call(Recipient::AnyInstance, Request::Renew, None);
         let canceled = call();
         let first = call();
         drop(canceled);
@@ -197,8 +198,8 @@ fn requests_are_resent_in_their_original_order() {
 #[test]
 fn late_response_does_not_complete_the_next_call_in_its_slot() {
     run(async |Fixture { server, session, .. }| {
-        let canceled = session.call(None, Request::Renew, None).id;
-        let call = session.call(None, Request::Renew, None);
+        let canceled = session.call(Recipient::AnyInstance, Request::Renew, None).id;
+        let call = session.call(Recipient::AnyInstance, Request::Renew, None);
         assert_eq!(call.id.slot, canceled.slot);
         for id in [canceled, CallId { slot: u32::MAX, ..call.id }] {
             server.send(Some(id), Response::Done).await;

@@ -10,6 +10,7 @@ use ashlar_sim::network::Network;
 use ashlar_sim::{ProcessSettings, SimWorld, Simulation};
 use uuid::Uuid;
 
+use super::calls::Recipient;
 use super::cross_core_tests::TestNode;
 use super::fencing::{Fence, LeaseHolder, ProcessId, TakeoverLedger, TakeoverRecord};
 use super::message::{Address, Request, ShardKey, ShardRequest};
@@ -95,9 +96,9 @@ fn lease_starts_when_request_is_sent() {
     assert_holds(async |local: SimWorld| {
         let network = Network::new(local.simulation());
         start_server(&local, &network);
-        let session = Session::new(local.clone(), network.dialer(0, &local, 1), (identity(1), 0));
+        let session = Session::new(local.clone(), network.dialer(0, &local, 1), identity(1), 0);
         session.renew().await.expect("renew lease");
-        let has_lease = |now| session.has_lease((VOLUME, 1), identity(2).instance, now);
+        let has_lease = |now| session.has_lease(VOLUME, 1, identity(2).instance, now);
         assert!(has_lease(local.now()), "lease was just renewed");
         // Delay the next renewal response by five seconds.
         network.partition(1, 0);
@@ -116,7 +117,7 @@ fn mtu_check_tells_dropped_payloads_from_a_partition_and_spares_other_sessions()
     simulate(async |local: SimWorld| {
         let network = Network::new(local.simulation());
         let accepted = start_server(&local, &network);
-        let session = Session::new(local.clone(), network.dialer(0, &local, 1), (identity(1), 0));
+        let session = Session::new(local.clone(), network.dialer(0, &local, 1), identity(1), 0);
         session.renew().await.expect("renew lease");
         let check = || super::drops_large_messages(&local, network.dialer(0, &local, 1), identity(1));
         assert!(!check().await, "the link is healthy");
@@ -135,7 +136,7 @@ fn sessions_from_different_cores_coexist() {
     let connections = simulate(async |local: SimWorld| {
         let network = Network::new(local.simulation());
         let accepted = start_server(&local, &network);
-        let session = |core| Session::new(local.clone(), network.dialer(0, &local, 1), (identity(1), core));
+        let session = |core| Session::new(local.clone(), network.dialer(0, &local, 1), identity(1), core);
         let sessions = [session(0), session(1)];
         for _ in 0..5 {
             for session in &sessions {
@@ -153,7 +154,7 @@ fn drain_waits_for_outstanding_calls_to_same_shard() {
     simulate(async |local: SimWorld| {
         let network = Network::new(local.simulation());
         start_server(&local, &network);
-        let session = Session::new(local.clone(), network.dialer(0, &local, 1), (identity(1), 0));
+        let session = Session::new(local.clone(), network.dialer(0, &local, 1), identity(1), 0);
         session.renew().await.expect("renew lease");
         network.partition(1, 0);
         let replica = ReplicaId(VOLUME);
@@ -163,7 +164,7 @@ fn drain_waits_for_outstanding_calls_to_same_shard() {
             let address = Address { volume: VOLUME, replica, shard: 0, epoch: 1 };
             let request =
                 Request::Shard { address, scope: crate::Scope::Plain, request: ShardRequest::Flush };
-            caller.call(None, request, None).await.expect_err("replica does not exist");
+            caller.call(Recipient::AnyInstance, request, None).await.expect_err("replica does not exist");
         });
         local.sleep(Duration::from_millis(1)).await;
         let waiting = Rc::clone(&session);
@@ -338,7 +339,9 @@ fn late_handshakes_do_not_evict_primary_that_has_no_lease_yet() {
         let server = TestNode::start(&world, MemoryLedger::default(), identity(1), 1).1.remove(0);
         let lease_holder = |process| server.lease_holder(other_process(process));
         server.take_over_for(other_process(0), VOLUME, 1).await.expect("initial takeover");
-        (1..10).for_each(|process| drop(lease_holder(process)));
+        for process in 1..10 {
+            drop(lease_holder(process));
+        }
         let started = world.now();
         lease_holder(0).grant_lease(started);
         server.take_over(VOLUME, 2).await.expect("take over with a newer epoch");
@@ -353,10 +356,10 @@ fn takeover_succeeds_while_previous_primary_holds_a_lease() {
         let network = Network::new(local.simulation());
         start_server(&local, &network);
         let [old, new] =
-            [1, 3].map(|node| Session::new(local.clone(), network.dialer(0, &local, 1), (identity(node), 0)));
+            [1, 3].map(|node| Session::new(local.clone(), network.dialer(0, &local, 1), identity(node), 0));
         let takeover = |epoch| Request::TakeOver { volume: VOLUME, epoch, shards: Vec::new() };
-        old.call(None, takeover(1), None).await.expect("first takeover");
+        old.call(Recipient::AnyInstance, takeover(1), None).await.expect("first takeover");
         old.renew().await.expect("renew lease");
-        new.call(None, takeover(2), None).await.is_ok()
+        new.call(Recipient::AnyInstance, takeover(2), None).await.is_ok()
     });
 }

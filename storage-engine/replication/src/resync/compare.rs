@@ -32,6 +32,8 @@ const RACE_WINDOW: Duration = Duration::from_millis(10);
 /// IOPS in bursts, and the few shards of a lost device do not keep a drive busy.
 const PARALLEL_RUNS: u32 = 2;
 
+const FIRST_BLOCK: Blocks = Blocks::new(0, 1).expect("an extent has blocks");
+
 /// Resync action for one block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Action {
@@ -45,6 +47,14 @@ enum Action {
     Zero,
     /// The source inherits the block.
     Erase,
+}
+
+/// Result of an attempt to resync a whole extent with a single update.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Shortcut {
+    Done,
+    /// A concurrent write or snapshot has made it necessary to compare the blocks.
+    RuledOut,
 }
 
 fn action_for(source: Checksum, destination: Checksum) -> Action {
@@ -75,10 +85,12 @@ struct ExtentResync<'a, W: World, P> {
 
 impl<W: World, P> Clone for ExtentResync<'_, W, P> {
     fn clone(&self) -> Self {
-        let extent = self.extent.clone();
-        let changed = self.changed.clone();
-        let is_modified = self.is_modified.clone();
-        Self { extent, changed, is_modified, ..*self }
+        Self {
+            extent: self.extent.clone(),
+            changed: self.changed.clone(),
+            is_modified: self.is_modified.clone(),
+            ..*self
+        }
     }
 }
 
@@ -87,7 +99,8 @@ impl<W: World, P> Clone for ExtentResync<'_, W, P> {
 pub(super) async fn resync_extent<W: World, P: Peer<W>>(
     shard: &Rc<ShardState<W, P>>,
     member: &Rc<Member<P>>,
-    (layer, index): (Layer, u32),
+    layer: Layer,
+    index: u32,
     own: Option<ChangedBlocks>,
     progress: &Progress,
 ) -> Result<(), ResyncError> {
@@ -104,7 +117,7 @@ pub(super) async fn resync_extent<W: World, P: Peer<W>>(
     };
     if shard.is_plain() && !shard.is_present(index) {
         extent.apply_limit(BLOCK_BYTES as u64).await;
-        if extent.free().await? {
+        if extent.free().await? == Shortcut::Done {
             progress.compared(EXTENT_BYTES);
             return Ok(());
         }
@@ -117,13 +130,14 @@ pub(super) async fn resync_extent<W: World, P: Peer<W>>(
     }
     // Most deltas are sparse, and so are tracked changes. New updates reach both sides, so a run that has nothing to do
     // now needs no lock.
-    let found = match extent.extent.get().delta.is_some() || extent.changed.is_some() {
-        true => shard.checksums(member, &lock, extent.extent.get()).await.ok(),
-        false => None,
+    let found = if extent.extent.get().delta.is_some() || extent.changed.is_some() {
+        shard.checksums(member, &lock, extent.extent.get()).await.ok()
+    } else {
+        None
     };
     drop(lock);
     if checksums.as_ref().is_some_and(|checksums| extent.whole_update(checksums).is_some())
-        && extent.clear().await?
+        && extent.clear().await? == Shortcut::Done
     {
         progress.compared(EXTENT_BYTES);
         return Ok(());
@@ -141,17 +155,24 @@ pub(super) async fn resync_extent<W: World, P: Peer<W>>(
     // The replica may have missed writes that later writes reverted. Copy one block to advance the extent's version.
     // Otherwise, as a future resync source, it would skip the extent for a replica that missed only the revert
     // (PROTOCOL R5). In a delta, only a block that it holds has a version.
-    let stored = checksums.filter(|_| extent.extent.get().delta.is_some()).and_then(|all| {
-        all.iter()
-            .position(|sum| sum.has_data())
-            .or_else(|| all.iter().position(|sum| *sum == Checksum::ZERO))
-    });
-    if let (false, Some(block)) = (extent.is_modified.get(), Blocks::new(stored.unwrap_or(0) as u32, 1))
-        && let Some(lock) = extent.lock(block, LockMode::Exclusive).await
-    {
-        extent.copy(lock, block).await?;
+    if !extent.is_modified.get() {
+        let block = match &checksums {
+            Some(checksums) if extent.extent.get().delta.is_some() => first_stored_block(checksums),
+            _ => FIRST_BLOCK,
+        };
+        if let Some(lock) = extent.lock(block, LockMode::Exclusive).await {
+            extent.copy(lock, block).await?;
+        }
     }
     Ok(())
+}
+
+/// Returns a block that a delta holds, preferably one with data, or the first block if it holds none.
+fn first_stored_block(checksums: &ExtentChecksums) -> Blocks {
+    let checksum = |block: &Blocks| checksums[block.first() as usize];
+    let with_data = Blocks::ALL.singles().find(|block| checksum(block).has_data());
+    let zeroed = Blocks::ALL.singles().find(|block| checksum(block) == Checksum::ZERO);
+    with_data.or(zeroed).unwrap_or(FIRST_BLOCK)
 }
 
 impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
@@ -191,23 +212,28 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
 
     /// Returns a single update that gives a delta these checksums and frees its home, if there is one.
     fn whole_update(&self, checksums: &ExtentChecksums) -> Option<UpdateKind<DataOf<W>>> {
-        let extent = Some(self.extent.get()).filter(|extent| extent.delta.is_some())?;
+        let extent = self.extent.get();
         let content = self.shard.content(extent, checksums[0]);
         let is_uniform = checksums.iter().all(|sum| self.shard.content(extent, *sum) == content);
+        if extent.delta.is_none() || !is_uniform {
+            return None;
+        }
         // With nothing to hide, zeroes need no cell.
         let needs_nothing = content == Content::Zeroes && !self.shard.inherits(extent);
         let content = if needs_nothing { Content::Inherited } else { content };
-        content.update(Blocks::ALL).filter(|_| is_uniform)
+        content.update(Blocks::ALL)
     }
 
-    /// Applies [`Self::whole_update`]. Returns `false` if a concurrent write has ruled it out.
-    async fn clear(&self) -> Result<bool, ResyncError> {
+    /// Applies [`Self::whole_update`]. Reads the checksums again, under an exclusive lock.
+    async fn clear(&self) -> Result<Shortcut, ResyncError> {
         self.apply_limit(BLOCK_BYTES as u64).await;
-        let Some(lock) = self.lock(Blocks::ALL, LockMode::Exclusive).await else { return Ok(true) };
-        match self.source_checksums(&lock).await.and_then(|checksums| self.whole_update(&checksums)) {
-            Some(kind) => self.apply(lock, kind).await.map(|_| true),
-            None => Ok(false),
-        }
+        let Some(lock) = self.lock(Blocks::ALL, LockMode::Exclusive).await else { return Ok(Shortcut::Done) };
+        let checksums = self.source_checksums(&lock).await;
+        let Some(kind) = checksums.and_then(|checksums| self.whole_update(&checksums)) else {
+            return Ok(Shortcut::RuledOut);
+        };
+        self.apply(&lock, kind).await?;
+        Ok(Shortcut::Done)
     }
 
     /// Waits until the volume's resync limit allows another `bytes`. A new limit replaces the wait, which can
@@ -234,28 +260,27 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
         self.shard.pace(self.member, blocks, urgency).await;
     }
 
-    /// Frees an extent that the source does not have. Returns `false` after a concurrent write or snapshot.
-    async fn free(&self) -> Result<bool, ResyncError> {
+    /// Frees an extent that the source does not have.
+    async fn free(&self) -> Result<Shortcut, ResyncError> {
         let racing = self.shard.world.bug(Bug::FreeRacingWrite);
         let mode = if racing { LockMode::Optimistic } else { LockMode::Exclusive };
         let lock = self.shard.lock(self.index, Blocks::ALL, mode).await;
         if !self.shard.is_plain() || !racing && self.shard.is_present(self.index) {
-            return Ok(false);
+            return Ok(Shortcut::RuledOut);
         }
         if racing {
             self.shard.world.sleep(RACE_WINDOW).await;
         }
-        self.apply(lock, UpdateKind::Free).await?;
-        Ok(true)
+        self.apply(&lock, UpdateKind::Free).await?;
+        Ok(Shortcut::Done)
     }
 
     /// Applies an update to the destination only.
-    async fn apply(&self, lock: RangeLock, kind: UpdateKind<DataOf<W>>) -> Result<RangeLock, ResyncError> {
+    async fn apply(&self, lock: &RangeLock, kind: UpdateKind<DataOf<W>>) -> Result<(), ResyncError> {
         check_attached(self.member)?;
         self.is_modified.update(|is_modified| is_modified || !matches!(kind, UpdateKind::Erase(_)));
-        let (lock, outcome) = self.shard.apply_to_one(lock, self.member, self.extent.get(), kind).await;
-        match outcome {
-            Ok(()) => Ok(lock),
+        match self.shard.apply_to_one(lock, self.member, self.extent.get(), kind).await {
+            Ok(()) => Ok(()),
             Err(ShardError::Failed { cause, .. }) => {
                 let recorded = self.member.failure.borrow().clone();
                 Err(ResyncError::Replica(recorded.unwrap_or(cause)))
@@ -299,15 +324,14 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
         let source = self.source_checksums(&lock).await;
         let block_action = |block| self.action(block, source.as_ref(), destination.as_ref());
         for (range, action) in group_runs(blocks, max_read_blocks::<W>(), block_action) {
-            lock = match action {
-                Action::Skip => lock,
-                Action::Zero if self.shard.world.bug(Bug::ForgetDeallocations) => lock,
-                Action::Zero => self.apply(lock, UpdateKind::Zero(range)).await?,
-                Action::Erase => self.apply(lock, UpdateKind::Erase(range)).await?,
-                Action::Copy => self.copy(lock, range).await?,
-                Action::CompareDigest if self.digests_match(&lock, range).await? => lock,
-                Action::CompareDigest => self.copy(lock, range).await?,
-            };
+            match action {
+                Action::Skip => {}
+                Action::Zero if self.shard.world.bug(Bug::ForgetDeallocations) => {}
+                Action::Zero => self.apply(&lock, UpdateKind::Zero(range)).await?,
+                Action::Erase => self.apply(&lock, UpdateKind::Erase(range)).await?,
+                Action::CompareDigest if self.digests_match(&lock, range).await? => {}
+                Action::CompareDigest | Action::Copy => lock = self.copy(lock, range).await?,
+            }
         }
         Ok(())
     }
@@ -363,7 +387,8 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
                 }
                 self.progress.copied(u64::from(range.count()) * BLOCK_BYTES as u64);
                 self.shard.group.counters.copied.add(u64::from(range.count()));
-                self.store(lock, range, data).await
+                self.store(&lock, range, data).await?;
+                Ok(lock)
             }
             Err(ShardError::Unrecovered { blocks, .. }) => self.copy_around_lost(lock, range, &blocks).await,
             Err(error) => Err(ResyncError::Source(error)),
@@ -373,10 +398,10 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
     /// Gives the destination the content that was read from a source.
     async fn store(
         &self,
-        mut lock: RangeLock,
+        lock: &RangeLock,
         range: Blocks,
         data: ReadData<W::Buffer>,
-    ) -> Result<RangeLock, ResyncError> {
+    ) -> Result<(), ResyncError> {
         let extent = self.extent.get();
         if extent.delta.is_none() {
             let kind = match data {
@@ -387,10 +412,10 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
         }
         let unknown =
             ResyncError::Source(ShardError::Failed { shard: self.shard.id, cause: PeerError::Detached });
-        for (_, kind) in self.shard.copies(&lock, (extent, range), &data, |_| true).await.ok_or(unknown)? {
-            lock = self.apply(lock, kind).await?;
+        for (_, kind) in self.shard.copies(lock, extent, range, &data, |_| true).await.ok_or(unknown)? {
+            self.apply(lock, kind).await?;
         }
-        Ok(lock)
+        Ok(())
     }
 
     /// Copies the blocks of `range` that are not `lost`, and marks the others, so that reads from the destination fail
@@ -404,22 +429,22 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
         let shard = self.shard;
         let extent = self.extent.get();
         for run in selected_runs(range, |block| !lost.contains(&block)) {
-            lock = match shard.read_and_repair(lock, extent, run, None).await {
-                (lock, Ok(data)) => self.store(lock, run, data).await?,
-                // The source is getting worse. The next attempt starts from what is readable then.
-                (_, Err(error)) => return Err(ResyncError::Source(error)),
-            };
+            let (returned, data) = shard.read_and_repair(lock, extent, run, None).await;
+            lock = returned;
+            // If this fails, the source is getting worse. The next attempt starts from what is readable then.
+            self.store(&lock, run, data.map_err(ResyncError::Source)?).await?;
         }
-        if let Some(source) = shard.in_sync().first().filter(|_| shard.world.bug(Bug::StopResyncAtBadSector))
+        if shard.world.bug(Bug::StopResyncAtBadSector)
+            && let Some(source) = shard.in_sync().first()
         {
             let read = source.peer.read_unverified(extent.scope(), self.index, range);
             let failed = |cause| ResyncError::Source(ShardError::Failed { shard: shard.id, cause });
             shard.call(source, &lock, read).await.map_err(failed)?;
         }
         for run in selected_runs(range, |block| lost.contains(&block)) {
-            let marks = shard.marks(self.member, &lock, (extent, run)).await.map_err(ResyncError::Replica)?;
+            let marks = shard.marks(self.member, &lock, extent, run).await.map_err(ResyncError::Replica)?;
             self.member.has_marks.set(true);
-            lock = self.apply(lock, marks).await?;
+            self.apply(&lock, marks).await?;
         }
         Ok(lock)
     }

@@ -40,7 +40,7 @@ use std::rc::Rc;
 
 use ashlar_io::{Bug, World};
 use ashlar_store::lane::{ExtentReport, Origin, TailKind};
-use ashlar_store::{Blocks, Layer, Version};
+use ashlar_store::{Layer, Version};
 use progress::Progress;
 
 use crate::changes::ChangeTracker;
@@ -48,7 +48,6 @@ use crate::layout::EXTENT_BYTES;
 use crate::member::{Member, ReplicaHistory, Role};
 use crate::membership::MembershipError;
 use crate::peer::{Condition, Inventory, Peer, PeerError, ReplicaReport, Scope};
-use crate::range_lock::LockMode;
 use crate::recovery::in_doubt::{as_layer_update, contiguous_end};
 use crate::shard::{ShardError, ShardState};
 
@@ -137,11 +136,11 @@ fn record_history<P>(
 }
 
 /// Returns the extents that exist on both sides and have not changed above `base` on either.
-fn unchanged_extents(base: Version, sides: [&[ExtentReport]; 2]) -> BTreeSet<u32> {
-    let [source, destination] = sides.map(|extents| {
-        BTreeSet::from_iter(extents.iter().filter(|extent| extent.last <= base).map(|extent| extent.index))
-    });
-    &source & &destination
+fn unchanged_extents(base: Version, source: &[ExtentReport], destination: &[ExtentReport]) -> BTreeSet<u32> {
+    let unchanged = |extents: &[ExtentReport]| -> BTreeSet<u32> {
+        extents.iter().filter(|extent| extent.last <= base).map(|extent| extent.index).collect()
+    };
+    &unchanged(source) & &unchanged(destination)
 }
 
 /// Returns the extents that may differ between source and destination. `uncommitted` are those in which the destination
@@ -149,7 +148,8 @@ fn unchanged_extents(base: Version, sides: [&[ExtentReport]; 2]) -> BTreeSet<u32
 fn changed_extents<W: World>(
     world: &W,
     base: Version,
-    [source, destination]: [&[ExtentReport]; 2],
+    source: &[ExtentReport],
+    destination: &[ExtentReport],
     uncommitted: impl Iterator<Item = u32>,
 ) -> BTreeSet<u32> {
     let above = |extents: &[ExtentReport]| -> BTreeSet<u32> {
@@ -182,13 +182,12 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
     member: &Rc<Member<P>>,
     progress: &Progress,
 ) -> Result<(), ResyncError> {
-    let replica_error = ResyncError::Replica;
     if member.role.get() == Role::Out {
         // Drain only a detached replica. One that stayed attached has no stale requests and may never be idle.
         member.drained().await;
         // A member that has lost its slot receives no writes, whatever its role.
         if shard.member(member.replica).is_none_or(|current| !Rc::ptr_eq(&current, member)) {
-            return Err(replica_error(PeerError::Detached));
+            return Err(ResyncError::Replica(PeerError::Detached));
         }
         member.is_compared.set(false);
         member.is_ahead.set(false);
@@ -197,9 +196,9 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
     }
     shard.wait_for_tracking().await;
     let was_full = matches!(member.failure.take(), Some(PeerError::NoSpace { .. }));
-    let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
-    let destination = shard.initial_report(member, &lock).await.map_err(replica_error)?;
-    let inventory = shard.full_inventory(member, &lock).await.map_err(replica_error)?;
+    let lock = shard.watch_lock();
+    let destination = shard.initial_report(member, &lock).await.map_err(ResyncError::Replica)?;
+    let inventory = shard.full_inventory(member, &lock).await.map_err(ResyncError::Replica)?;
     let committed = destination.committed;
     let source_sequence = shard.sequence_at_open.get();
     if committed.epoch < shard.sequence.borrow().newest().epoch && committed.sequence > source_sequence {
@@ -208,10 +207,10 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
     let base = base(&shard.world, &destination);
     record_history(member, &destination, inventory.as_ref(), base);
     if !shard.world.bug(Bug::BaseDuringResync) {
-        shard.call(member, &lock, member.peer.set_base(Some(base))).await.map_err(replica_error)?;
+        shard.call(member, &lock, member.peer.set_base(Some(base))).await.map_err(ResyncError::Replica)?;
     }
     if destination.single {
-        shard.call(member, &lock, member.peer.set_single(false)).await.map_err(replica_error)?;
+        shard.call(member, &lock, member.peer.set_single(false)).await.map_err(ResyncError::Replica)?;
     }
     drop(lock);
     if was_full {
@@ -244,15 +243,14 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
         let own =
             is_known.then(|| ChangeTracker::new(contiguous_end(&destination), &destination.tail, layered));
         for ChangedExtent { layer, index, is_suspect } in changed {
-            let own = own.as_ref().filter(|_| !is_suspect).and_then(|own| own.changed_blocks(index));
-            compare::resync_extent(shard, member, (layer, index), own, progress).await?;
+            let own = if is_suspect { None } else { own.as_ref().and_then(|own| own.changed_blocks(index)) };
+            compare::resync_extent(shard, member, layer, index, own, progress).await?;
         }
     }
     join(shard, member, base).await
 }
 
 /// An extent to compare.
-#[derive(Clone)]
 struct ChangedExtent {
     /// A layer of its delta.
     layer: Layer,
@@ -271,7 +269,7 @@ async fn find_changes<W: World, P: Peer<W>>(
     uncommitted: &[(Layer, u32)],
 ) -> Result<Vec<ChangedExtent>, ResyncError> {
     // One lock for all listings, so that reclamation moves no block from one listed delta to another (SNAPSHOTS H8).
-    let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+    let lock = shard.watch_lock();
     let is_plain = shard.is_plain();
     let mut deltas = shard.group.history.deltas();
     if shard.world.bug(Bug::ResyncHeadOnly) {
@@ -280,9 +278,10 @@ async fn find_changes<W: World, P: Peer<W>>(
     let mut freed = Vec::new();
     let mut kept = Vec::new();
     for delta in deltas {
-        let list = async |member: &Member<P>| match is_plain {
-            true => shard.report(member, &lock).await.map(|report| report.extents),
-            false => {
+        let list = async |member: &Member<P>| {
+            if is_plain {
+                shard.report(member, &lock).await.map(|report| report.extents)
+            } else {
                 shard.inventory(member, &lock, Scope::Delta(delta)).await.map(|inventory| inventory.extents)
             }
         };
@@ -294,7 +293,7 @@ async fn find_changes<W: World, P: Peer<W>>(
         };
         let uncommitted =
             uncommitted.iter().filter(|(layer, _)| delta.contains(*layer)).map(|(_, extent)| *extent);
-        let mut unchanged = unchanged_extents(base, [&source, &found]);
+        let mut unchanged = unchanged_extents(base, &source, &found);
         // A damaged source also lists holes. They are holes indeed if a replica with all its updates has nothing there.
         let holes = source.iter().filter(|extent| {
             shard.damaged.borrow().contains(&extent.index)
@@ -303,7 +302,9 @@ async fn find_changes<W: World, P: Peer<W>>(
                 && found.iter().all(|other| other.index != extent.index)
         });
         unchanged.extend(holes.map(|extent| extent.index));
-        uncommitted.clone().for_each(|extent| _ = unchanged.remove(&extent));
+        for extent in uncommitted.clone() {
+            unchanged.remove(&extent);
+        }
         member.history.borrow_mut().unchanged.extend(unchanged.into_iter().map(|extent| (delta, extent)));
         // A shard that was re-created since then has no base.
         if base.epoch > 0 && shard.group.absent_at_open.borrow().contains(&member.replica) {
@@ -318,7 +319,7 @@ async fn find_changes<W: World, P: Peer<W>>(
                 .extend(unwritten.map(|extent| (delta, extent.index)));
         }
         let on_source = BTreeSet::from_iter(source.iter().map(|extent| extent.index));
-        let mut changed = changed_extents(&shard.world, base, [&source, &found], uncommitted);
+        let mut changed = changed_extents(&shard.world, base, &source, &found, uncommitted);
         // The replica may have what the source has lost (PROTOCOL S23).
         let uncertain = source.iter().filter(|extent| extent.suspect).map(|extent| extent.index);
         changed.extend(uncertain.filter(|extent| shard.damaged.borrow().contains(extent)));
@@ -327,10 +328,15 @@ async fn find_changes<W: World, P: Peer<W>>(
         for index in changed {
             let is_kept = if is_plain { shard.is_present(index) } else { on_source.contains(&index) };
             let extent = ChangedExtent { layer: delta.last(), index, is_suspect: suspects.contains(&index) };
-            if is_kept { &mut kept } else { &mut freed }.push(extent);
+            if is_kept {
+                kept.push(extent);
+            } else {
+                freed.push(extent);
+            }
         }
     }
-    Ok([freed, kept].concat())
+    freed.append(&mut kept);
+    Ok(freed)
 }
 
 /// Marks a resynced replica as joining, after which only a membership change can drop it (PROTOCOL R2).
@@ -347,7 +353,7 @@ async fn join<W: World, P: Peer<W>>(
     shard.wait_complete().await;
     shard.flush().await.map_err(ResyncError::Source)?;
     member.peer.set_committed(shard.committed.get());
-    let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+    let lock = shard.watch_lock();
     if !shard.is_plain() || member.has_marks.get() {
         // The copies belong to snapshots that were sealed without this replica (SNAPSHOTS H7). And recovery would undo
         // a mark that is still in doubt, because the data matches its previous checksum (PROTOCOL R27).
@@ -363,7 +369,7 @@ pub(crate) async fn unfreeze_base<W: World, P: Peer<W>>(
     member: &Rc<Member<P>>,
 ) -> Result<(), ResyncError> {
     member.peer.set_committed(shard.committed.get());
-    let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+    let lock = shard.watch_lock();
     shard.call(member, &lock, member.peer.set_base(None)).await.map_err(ResyncError::Replica)
 }
 

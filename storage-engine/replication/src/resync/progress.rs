@@ -11,8 +11,10 @@ use crate::status::ResyncStatus;
 #[derive(Debug)]
 pub(crate) struct Progress {
     pub(crate) started: Instant,
-    /// Number of shards that have yet to report their size, and the bytes that are allocated to them.
-    pending: Cell<(u64, u64)>,
+    /// Number of shards that have yet to report their size.
+    pending_shards: Cell<u64>,
+    /// Bytes that are allocated to those shards.
+    pending_allocated: Cell<u64>,
     /// Bytes that are allocated to the shards whose size is in `total`. `None` before the first.
     sampled: Cell<Option<u64>>,
     /// Bytes to compare, summed over the shards that have reported.
@@ -23,9 +25,15 @@ pub(crate) struct Progress {
 
 impl Progress {
     pub(crate) fn new(started: Instant, shards: u64, allocated_bytes: u64) -> Self {
-        let pending = Cell::new((shards, allocated_bytes));
-        let sampled = Cell::new(None);
-        Self { started, pending, sampled, total: Cell::new(0), done: Cell::new(0), copied: Cell::new(0) }
+        Self {
+            started,
+            pending_shards: Cell::new(shards),
+            pending_allocated: Cell::new(allocated_bytes),
+            sampled: Cell::new(None),
+            total: Cell::new(0),
+            done: Cell::new(0),
+            copied: Cell::new(0),
+        }
     }
 
     /// Records the number of bytes that one more shard has to compare.
@@ -37,17 +45,22 @@ impl Progress {
 
     /// Records a shard that an earlier attempt has compared.
     pub(crate) fn skip_shard(&self, allocated_bytes: u64) {
-        let (shards, bytes) = self.pending.get();
-        self.pending.set((shards.saturating_sub(1), bytes.saturating_sub(allocated_bytes)));
+        self.pending_shards.update(|shards| shards - 1);
+        // Hosts may have allocated more since the resync started.
+        self.pending_allocated.update(|bytes| bytes.saturating_sub(allocated_bytes));
     }
 
     /// Estimates the bytes that the remaining shards have to compare: the same share of their data as the others.
     fn pending_bytes(&self) -> u64 {
-        match (self.pending.get(), self.sampled.get()) {
-            ((0, _), _) | (_, None) => 0,
-            ((_, bytes), Some(sampled)) if self.total.get() >= sampled => bytes,
-            ((_, bytes), Some(sampled)) => (bytes as f64 * self.total.get() as f64 / sampled as f64) as u64,
+        let Some(sampled) = self.sampled.get() else { return 0 };
+        if self.pending_shards.get() == 0 {
+            return 0;
         }
+        let allocated = self.pending_allocated.get();
+        if self.total.get() >= sampled {
+            return allocated;
+        }
+        (allocated as f64 * self.total.get() as f64 / sampled as f64) as u64
     }
 
     pub(crate) fn compared(&self, bytes: u64) {

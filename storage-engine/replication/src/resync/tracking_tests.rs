@@ -105,7 +105,9 @@ fn read_amplification(shards: u32) -> f64 {
         let volume = mirror.open_shards(1).await;
         for extent in 0..EXTENTS {
             write(&world, &shard(&volume), extent, blocks(0, 1), 1).await;
-            mirror.peers.iter().for_each(|peer| peer.fill(extent));
+            for peer in &mirror.peers {
+                peer.fill(extent);
+            }
         }
         mirror.peers[1].set_behavior(Behavior::Stopped);
         for _ in 0..WRITES {

@@ -12,13 +12,20 @@ use ashlar_store::qos::{TokenBucket, Urgency};
 use ashlar_store::{Blocks, Layer};
 
 use crate::peer::Peer;
-use crate::range_lock::LockMode;
 use crate::shard::{Coverage, Shard, ShardError, ShardState};
 use crate::status::Counter;
 pub use crate::status::{Position, ScrubStatus};
 
 /// Number of extents visited between yields, so that skipping unallocated extents does not starve other tasks.
 const EXTENTS_PER_YIELD: u32 = 1024;
+
+/// How a scrub pass on one core has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ScrubOutcome {
+    Finished,
+    /// [`crate::Volume::stop_scrub`] has ended the pass, which can resume at this position.
+    Stopped(Position),
+}
 
 /// Scrub state of one volume on one core.
 #[derive(Debug)]
@@ -73,9 +80,12 @@ impl<W: World> Scrub<W> {
     /// Verifies and repairs the pack maps of a shard on all in-sync replicas.
     pub(crate) async fn maps<P: Peer<W>>(&self, shard: &Shard<W, P>) {
         let shard = &shard.0;
-        for member in shard.in_sync().into_iter().filter(|_| !shard.is_plain()) {
+        for member in shard.in_sync() {
+            if shard.is_plain() {
+                return;
+            }
             shard.pace(&member, 1, Urgency::Maintenance).await;
-            let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+            let lock = shard.watch_lock();
             match shard.call(&member, &lock, member.peer.scrub_maps()).await {
                 Ok(corrupt) => self.bad.add(corrupt.min(u32::MAX.into())),
                 Err(_) => self.unread.add(1),
@@ -87,17 +97,12 @@ impl<W: World> Scrub<W> {
     pub(crate) async fn extent<P: Peer<W>>(&self, shard: &Shard<W, P>, extent: u32, limit: &TokenBucket) {
         if shard.0.is_present(extent) {
             for layer in shard.0.views() {
-                self.delta(shard, (layer, extent), limit).await;
+                self.delta(shard, layer, extent, limit).await;
             }
         }
     }
 
-    async fn delta<P: Peer<W>>(
-        &self,
-        shard: &Shard<W, P>,
-        (layer, extent): (Layer, u32),
-        limit: &TokenBucket,
-    ) {
+    async fn delta<P: Peer<W>>(&self, shard: &Shard<W, P>, layer: Layer, extent: u32, limit: &TokenBucket) {
         let shard = &shard.0;
         let holes = shard.chunks_with_other_holes(layer, extent).await;
         let mut chunks = shard.chunks_to_verify(layer, extent, Coverage::Home).await;
@@ -113,26 +118,35 @@ impl<W: World> Scrub<W> {
                 shard.pace(&member, chunk.count(), Urgency::Maintenance).await;
                 self.verified.add(bytes);
             }
-            if holes.contains(&chunk) || !shard.is_identical((layer, extent), chunk).await {
-                self.repair(shard, (layer, extent), chunk).await;
+            if holes.contains(&chunk) || !shard.is_identical(layer, extent, chunk).await {
+                self.repair(shard, layer, extent, chunk).await;
             }
         }
     }
 
     /// Repairs blocks that are corrupt on some replica or differ between replicas.
-    async fn repair<P: Peer<W>>(&self, shard: &Rc<ShardState<W, P>>, at: (Layer, u32), chunk: Blocks) {
+    async fn repair<P: Peer<W>>(
+        &self,
+        shard: &Rc<ShardState<W, P>>,
+        layer: Layer,
+        extent: u32,
+        chunk: Blocks,
+    ) {
         for member in shard.in_sync() {
-            let (bad, outcome) = shard.verify_replica(member, at, chunk).await;
-            self.bad.add(bad);
-            match outcome {
+            let verification = shard.verify_replica(member, layer, extent, chunk).await;
+            self.bad.add(verification.bad_blocks);
+            match verification.result {
                 Ok(()) => continue,
                 Err(ShardError::Unrecovered { blocks, .. }) => self.lost.add(blocks.len() as u64),
-                Err(_) => return self.unread.add(u64::from(chunk.count())),
+                Err(_) => {
+                    self.unread.add(u64::from(chunk.count()));
+                    return;
+                }
             }
             // The failed repair has already read all replicas.
             break;
         }
-        match shard.resolve_divergence(at, chunk).await {
+        match shard.resolve_divergence(layer, extent, chunk).await {
             Ok(divergence) => {
                 self.divergent.add(divergence.blocks);
                 self.lost.add(divergence.lost);

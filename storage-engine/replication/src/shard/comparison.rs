@@ -46,7 +46,7 @@ fn agrees(left: &StoredBlock, right: &StoredBlock) -> bool {
 
 impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Reads blocks of the delta of `layer` from all in-sync replicas. Returns whether all are valid and identical.
-    pub(crate) async fn is_identical(self: &Rc<Self>, (layer, index): (Layer, u32), blocks: Blocks) -> bool {
+    pub(crate) async fn is_identical(self: &Rc<Self>, layer: Layer, index: u32, blocks: Blocks) -> bool {
         let lock = self.lock(index, blocks, LockMode::Shared).await;
         let Some(extent) = self.in_layer(layer, index) else { return true };
         let mut first = None;
@@ -84,21 +84,24 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Finds the blocks of the delta of `layer` that differ between in-sync replicas, and repairs or marks them.
     pub(crate) async fn resolve_divergence(
         self: &Rc<Self>,
-        (layer, index): (Layer, u32),
+        layer: Layer,
+        index: u32,
         range: Blocks,
     ) -> Result<Divergence, ShardError> {
-        let mut lock = self.lock(index, range, LockMode::Exclusive).await;
+        let lock = self.lock(index, range, LockMode::Exclusive).await;
         let mut divergence = Divergence::default();
-        let extent = self.in_layer(layer, index).filter(|_| !self.world.bug(Bug::ScrubSkipsComparison));
-        let Some(extent) = extent else { return Ok(divergence) };
-        let replicas = self.inspect_all(self.readers(None), &lock, (extent, range)).await;
+        if self.world.bug(Bug::ScrubSkipsComparison) {
+            return Ok(divergence);
+        }
+        let Some(extent) = self.in_layer(layer, index) else { return Ok(divergence) };
+        let replicas = self.inspect_all(self.readers(None), &lock, extent, range).await;
         let mut lost = Vec::new();
         for single in range.singles() {
             let block = single.first();
             let valid =
                 replicas.iter().filter(|replica| matches!(replica.block(block).state, BlockState::Valid(_)));
             let valid = Vec::from_iter(valid);
-            if !self.differ(&valid, &lock, (extent, single)).await {
+            if !self.differ(&valid, &lock, extent, single).await {
                 continue;
             }
             divergence.blocks += 1;
@@ -113,18 +116,14 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             for replica in valid.iter().filter(|replica| !agrees(majority, replica.block(block))) {
                 let write = || self.write_of(single, |_| (&majority.bytes, majority.stored));
                 let kind = content.update(single).unwrap_or_else(write);
-                let outcome;
-                (lock, outcome) = self.apply_to_one(lock, &replica.member, extent, kind).await;
-                outcome?;
+                self.apply_to_one(&lock, &replica.member, extent, kind).await?;
                 self.group.counters.repaired.add(1);
             }
         }
         for run in selected_runs(range, |block| lost.contains(&block)) {
             for replica in &replicas {
                 let kind = self.write_of(run, |block| mark(replica.block(block), None));
-                let outcome;
-                (lock, outcome) = self.apply_to_one(lock, &replica.member, extent, kind).await;
-                outcome?;
+                self.apply_to_one(&lock, &replica.member, extent, kind).await?;
             }
         }
         if !lost.is_empty() {
@@ -141,7 +140,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         self: &Rc<Self>,
         valid: &[&Inspection<P>],
         lock: &RangeLock,
-        (extent, block): (DeltaExtent, Blocks),
+        extent: DeltaExtent,
+        block: Blocks,
     ) -> bool {
         let blocks = Vec::from_iter(valid.iter().map(|replica| replica.block(block.first())));
         if blocks.windows(2).all(|pair| agrees(pair[0], pair[1])) {
@@ -152,7 +152,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
         // Each replica reclaims space by itself, and may drop zeroes that hide nothing.
         for replica in valid {
-            if self.shows_data(&replica.member, lock, (extent, block)).await {
+            if self.shows_data(&replica.member, lock, extent, block).await {
                 return true;
             }
         }
@@ -164,7 +164,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         self: &Rc<Self>,
         member: &Member<P>,
         lock: &RangeLock,
-        (extent, block): (DeltaExtent, Blocks),
+        extent: DeltaExtent,
+        block: Blocks,
     ) -> bool {
         let Some(delta) = extent.delta else { return false };
         let view = self.group.history.view(self.id.segment.index, delta);

@@ -7,12 +7,12 @@
 use std::rc::Rc;
 
 use ashlar_io::World;
-use ashlar_store::{Blocks, Delta};
+use ashlar_store::Delta;
 
 use crate::history::DeltaExtent;
 use crate::member::Member;
 use crate::peer::{Condition, Peer, PeerError, ReplicaReport};
-use crate::range_lock::{LockMode, RangeLock};
+use crate::range_lock::RangeLock;
 use crate::shard::ShardState;
 
 impl<W: World, P: Peer<W>> ShardState<W, P> {
@@ -43,9 +43,11 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// replica that fails is examined by its resync.
     pub(crate) async fn find_damage(self: &Rc<Self>) {
         for member in self.in_sync() {
-            let lock = self.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+            let lock = self.watch_lock();
             let report = self.initial_report(&member, &lock).await;
-            if let Some(report) = report.ok().filter(|report| report.condition == Condition::Damaged) {
+            if let Ok(report) = report
+                && report.condition == Condition::Damaged
+            {
                 self.add_damage(&report);
                 self.suspects.add(&report);
             }
@@ -57,7 +59,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     pub(super) async fn is_damaged(self: &Rc<Self>, lock: &RangeLock, extent: u32) -> bool {
         if !self.damaged.borrow().contains(&extent) {
             for member in self.in_sync() {
-                self.report(&member, lock).await.iter().for_each(|report| self.add_damage(report));
+                if let Ok(report) = self.report(&member, lock).await {
+                    self.add_damage(&report);
+                }
             }
         }
         self.damaged.borrow().contains(&extent)

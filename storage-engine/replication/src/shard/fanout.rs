@@ -55,12 +55,30 @@ struct ReplicaRequest<W: World, P> {
     retries: u8,
 }
 
-/// The lock is `None` after a failed update, because the rollback task holds it until the replicas match again.
-type Outcome = (Option<RangeLock>, Result<(), ShardError>);
+/// How a fanout has ended, and who has its range lock.
+#[must_use]
+pub(super) enum FanoutOutcome {
+    /// Each recipient has accepted the request, or has been removed.
+    Completed(RangeLock),
+    /// The request has failed, and this primary has nothing to undo.
+    Failed(RangeLock, ShardError),
+    /// A replicated update has failed. A background task holds the lock until the replicas match again.
+    RollingBack(ShardError),
+}
+
+impl FanoutOutcome {
+    /// Drops the caller's handle of the lock, without waiting for a rollback.
+    pub(super) fn into_result(self) -> Result<(), ShardError> {
+        match self {
+            Self::Completed(_) => Ok(()),
+            Self::Failed(_, error) | Self::RollingBack(error) => Err(error),
+        }
+    }
+}
 
 /// Future that waits for all replicas and then returns the range lock.
 #[must_use = "a dropped fanout continues in the background and its result is lost"]
-pub(crate) struct Fanout<'a, W: World, P: Peer<W>> {
+pub(super) struct Fanout<'a, W: World, P: Peer<W>> {
     shard: &'a Rc<ShardState<W, P>>,
     /// `None` once the fanout has completed.
     running: Option<(RangeLock, SharedJob<W>)>,
@@ -70,6 +88,15 @@ pub(crate) struct Fanout<'a, W: World, P: Peer<W>> {
 }
 
 impl<W: World, P: Peer<W>> ShardState<W, P> {
+    /// Sends a request that addresses no blocks, and waits for all `recipients`.
+    pub(crate) async fn broadcast(
+        self: &Rc<Self>,
+        job: Job<DataOf<W>>,
+        recipients: Recipients<P>,
+    ) -> Result<(), ShardError> {
+        Fanout::start(self, self.watch_lock(), job, recipients).await.into_result()
+    }
+
     #[inline]
     fn request(
         &self,
@@ -78,16 +105,14 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         backoff: Option<&'static Duration>,
     ) -> RequestState<W, P> {
         let traced = job.replicated().and_then(|update| Traced::begin(&self.world, self.id, update));
-        let world = self.world.clone();
-        let recipient = member.track_update();
-        let job = Rc::clone(job);
-        RequestState::Waiting(self.group.core.requests.start(Request {
-            world,
-            recipient,
-            job,
+        let request = Request {
+            world: self.world.clone(),
+            recipient: member.track_update(),
+            job: Rc::clone(job),
             backoff,
             traced,
-        }))
+        };
+        RequestState::Waiting(self.group.core.requests.start(request))
     }
 }
 
@@ -150,7 +175,7 @@ impl<W: World, P: Peer<W>> ReplicaRequest<W, P> {
 impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
     /// Creates the replica requests. They are sent when the returned future is first polled.
     #[inline(always)]
-    pub(crate) fn start(
+    pub(super) fn start(
         shard: &'a Rc<ShardState<W, P>>,
         lock: RangeLock,
         job: Job<DataOf<W>>,
@@ -184,12 +209,12 @@ impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
 
     /// Determines the error, and starts a rollback if the job is a replicated update.
     #[cold]
-    fn fail(&self, lock: RangeLock, job: SharedJob<W>) -> Outcome {
+    fn fail(&self, lock: RangeLock, job: SharedJob<W>) -> FanoutOutcome {
         let shard = self.shard;
         if let Err(demoted) = shard.check_primary() {
             // Fail even if some replicas accepted the update, because the others may never do so. A demoted primary
             // serves no reads, so the new primary can resolve the update instead of a rollback here.
-            return (Some(lock), Err(demoted));
+            return FanoutOutcome::Failed(lock, demoted);
         }
         let mut without_space = self.members_with(|state| matches!(state, RequestState::NoSpace { .. }));
         let error = if !without_space.is_empty() {
@@ -203,7 +228,7 @@ impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
             let cause = self.requests.iter().flatten().rev().find_map(|request| request.state.error());
             ShardError::Failed { shard: shard.id, cause: cause.cloned().unwrap_or(PeerError::Detached) }
         };
-        let Some(update) = job.replicated() else { return (Some(lock), Err(error)) };
+        let Some(update) = job.replicated() else { return FanoutOutcome::Failed(lock, error) };
         if without_space.is_empty() {
             // Resyncing replicas may have accepted an update that the last in-sync replica rejected. Restart their
             // resync before the watermark passes the update. Joining replicas are kept, because they may be about
@@ -224,11 +249,11 @@ impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
         if matches!(update.kind, UpdateKind::Empty) {
             // A failed no-op needs no rollback, because the replicas have not diverged.
             shard.finish(update.version);
-            return (Some(lock), Err(error));
+            return FanoutOutcome::Failed(lock, error);
         }
         let accepted = self.members_with(|state| matches!(state, RequestState::Accepted));
         shard.world.spawn(Rc::clone(shard).roll_back(lock, job, accepted, without_space));
-        (None, Err(error))
+        FanoutOutcome::RollingBack(error)
     }
 
     /// Moves the requests to a background task.
@@ -238,17 +263,18 @@ impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
         let running = self.running.take();
         let requests = std::mem::take(&mut self.requests);
         self.shard.world.spawn(async move {
-            let (_lock, _outcome) = Fanout { shard: &shard, running, requests, is_detached: true }.await;
+            let _outcome = Fanout { shard: &shard, running, requests, is_detached: true }.await;
         });
     }
 }
 
 impl<W: World, P: Peer<W>> Future for Fanout<'_, W, P> {
-    type Output = Outcome;
+    type Output = FanoutOutcome;
 
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Outcome> {
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<FanoutOutcome> {
         let this = self.get_mut();
-        let (shard, Some((lock, job))) = (this.shard, &this.running) else { return Poll::Pending };
+        let shard = this.shard;
+        let Some((lock, job)) = &this.running else { return Poll::Pending };
         let mut pending = MemberSet::EMPTY;
         let mut is_accepted = false;
         let mut is_rejected = false;
@@ -260,9 +286,11 @@ impl<W: World, P: Peer<W>> Future for Fanout<'_, W, P> {
             is_rejected |= matches!(request.state, RequestState::NoSpace { .. } | RequestState::Failed(_));
         }
         if is_accepted && shard.world.bug(Bug::AcknowledgeBeforeAll) {
-            let requests = this.requests.iter_mut().flatten();
-            let waiting = requests.filter(|request| matches!(request.state, RequestState::Waiting(_)));
-            waiting.for_each(|request| request.abandon(shard));
+            for request in this.requests.iter_mut().flatten() {
+                if matches!(request.state, RequestState::Waiting(_)) {
+                    request.abandon(shard);
+                }
+            }
         } else if !pending.is_empty() {
             shard.group.watch(lock, pending, context);
             // A later replica's error may have demoted the shard before the waker was registered.
@@ -284,7 +312,7 @@ impl<W: World, P: Peer<W>> Future for Fanout<'_, W, P> {
             shard.finish(update.version);
         }
         shard.group.core.requests.recycle_job(job);
-        Poll::Ready((Some(lock), Ok(())))
+        Poll::Ready(FanoutOutcome::Completed(lock))
     }
 }
 

@@ -9,11 +9,10 @@ use std::time::Duration;
 
 use ashlar_io::sync::Notify;
 use ashlar_io::{Bug, World};
-use ashlar_store::{Blocks, Version};
+use ashlar_store::Version;
 
-use crate::peer::Peer;
-use crate::range_lock::LockMode;
-use crate::shard::{Fanout, Job, Recipients, Shard, ShardError, ShardGroup, ShardState};
+use crate::peer::{Peer, PeerError};
+use crate::shard::{Job, Recipients, Shard, ShardError, ShardGroup, ShardState};
 use crate::slots::GroupSlot;
 
 /// Interval between background flushes of unflushed updates, which bounds what a crash leaves in doubt (PROTOCOL S1).
@@ -178,14 +177,13 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         if self.flush.failed.get() {
             return Err(ShardError::Failed {
                 shard: self.id,
-                cause: crate::peer::PeerError::Stopped { cause: "an earlier flush failed".to_owned() },
+                cause: PeerError::Stopped { cause: "an earlier flush failed".to_owned() },
             });
         }
         if self.world.bug(Bug::CleanBeforeFlushed) {
             self.group.dirty.borrow_mut().remove(self.slot);
         }
-        let lock = self.lock(0, Blocks::ALL, LockMode::Optimistic).await;
-        let (_lock, outcome) = Fanout::start(self, lock, Job::Flush, Recipients::All).await;
+        let outcome = self.broadcast(Job::Flush, Recipients::All).await;
         match outcome {
             Ok(()) => self.mark_durable(complete, updates).await,
             Err(_) => self.flush.failed.set(self.check_primary().is_ok()),

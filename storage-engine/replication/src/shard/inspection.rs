@@ -43,11 +43,12 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         self: &Rc<Self>,
         member: &Rc<Member<P>>,
         lock: &RangeLock,
-        (extent, range): (DeltaExtent, Blocks),
+        extent: DeltaExtent,
+        range: Blocks,
     ) -> Result<Inspection<P>, PeerError> {
         let role = member.role.get();
         let mut blocks = Vec::new();
-        match self.classify(member, lock, (extent, range)).await? {
+        match self.classify(member, lock, extent, range).await? {
             Some(all) => blocks = all,
             None => {
                 let stored = match self.checksums(member, lock, extent).await {
@@ -63,7 +64,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                     };
                     let mut found = None;
                     for _ in 0..READ_ATTEMPTS {
-                        found = self.classify(member, lock, (extent, block)).await?;
+                        found = self.classify(member, lock, extent, block).await?;
                         if found.is_some() {
                             break;
                         }
@@ -81,7 +82,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         self: &Rc<Self>,
         member: &Member<P>,
         lock: &RangeLock,
-        (extent, range): (DeltaExtent, Blocks),
+        extent: DeltaExtent,
+        range: Blocks,
     ) -> Result<Option<Vec<StoredBlock>>, PeerError> {
         let inconclusive =
             |error: PeerError| if error.bad_blocks(range).is_some() { Ok(None) } else { Err(error) };
@@ -120,11 +122,12 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         self: &Rc<Self>,
         members: impl IntoIterator<Item = Rc<Member<P>>>,
         lock: &RangeLock,
-        range: (DeltaExtent, Blocks),
+        extent: DeltaExtent,
+        range: Blocks,
     ) -> Vec<Inspection<P>> {
         let mut inspections = Vec::new();
         for member in members {
-            match self.inspect(&member, lock, range).await {
+            match self.inspect(&member, lock, extent, range).await {
                 Ok(inspection) => inspections.push(inspection),
                 Err(error) => self.member_failed(&member, error),
             }
@@ -143,7 +146,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         self: &Rc<Self>,
         inspections: &[Inspection<P>],
         lock: &RangeLock,
-        (extent, block): (DeltaExtent, u32),
+        extent: DeltaExtent,
+        block: u32,
     ) -> Vec<Standing> {
         let mut provenances = Vec::new();
         if inspections.iter().any(|inspection| !inspection.role.is_required()) {
@@ -171,15 +175,17 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             let is_confirmed =
                 inspections.iter().any(|it| it.role.is_required() && it.block(block).actual == stored);
             let has_data =
-                |provenance| is_confirmed || !history.lacks_data(provenance, (extent, block), stored);
+                |provenance| is_confirmed || !history.lacks_data(provenance, extent, block, stored);
             let is_current = is_in(&history.unchanged)
                 || is_unknown && is_in(&history.unwritten_since_open)
                 || provenances.iter().any(|provenance| history.covers(provenance) && has_data(provenance))
                 || self.world.bug(Bug::TrustOutdatedReplica);
-            match role.is_required() {
-                true => Standing::InSync,
-                false if is_current => Standing::Current,
-                false => Standing::Unknown,
+            if role.is_required() {
+                Standing::InSync
+            } else if is_current {
+                Standing::Current
+            } else {
+                Standing::Unknown
             }
         };
         inspections.iter().map(standing).collect()

@@ -3,7 +3,7 @@
 //! A deletion merges deltas, so work that outlives a range lock refers to a layer, and looks up its delta again under
 //! each lock.
 
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Bug, World};
@@ -15,7 +15,7 @@ use crate::member::Member;
 use crate::peer::{DataOf, Inventory, Peer, PeerError, Scope, UpdateKind};
 use crate::range_lock::{LockMode, RangeLock};
 use crate::runs::{chunks, group_runs, max_read_blocks, selected_runs};
-use crate::shard::{Fanout, Job, Recipients, ShardError, ShardGroup, ShardState};
+use crate::shard::{Job, Recipients, ShardError, ShardGroup, ShardState};
 
 /// Interval for checking whether earlier requests have finished. Polling adds nothing to the release of a lock.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -45,7 +45,7 @@ impl Content {
 impl<W: World, P> ShardGroup<W, P> {
     /// Makes the shards follow a change of the history.
     pub(crate) fn update_heads(&self) {
-        for shard in self.shards.borrow().iter().filter_map(std::rc::Weak::upgrade) {
+        for shard in self.shards.borrow().iter().filter_map(Weak::upgrade) {
             shard.head.replace(self.history.head_scope(shard.id.segment.index));
         }
     }
@@ -143,7 +143,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         if inventory.inherited == [Inventory::ANY_EXTENT] {
             inventory.inherited = self.all_extents().collect();
         }
-        inventory.validate(self.layout.extents_per_segment()).map(|()| inventory)
+        inventory.validate(self.layout.extents_per_segment())?;
+        Ok(inventory)
     }
 
     /// Lists all layers and the ancestors. Returns `None`, without a request, if the shard is plain.
@@ -171,7 +172,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 Err(error) => cause = error,
             }
         }
-        self.check_primary().and(Err(ShardError::Failed { shard: self.id, cause }))
+        Err(self.no_replica_error(cause))
     }
 
     /// Waits for all requests that have asked for a lock, and may therefore have looked up a delta.
@@ -205,16 +206,16 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             // The last in-sync replica has missed an update (PROTOCOL R5).
             return Err(ShardError::Failed { shard: self.id, cause: PeerError::Detached });
         }
-        let lock = self.lock(0, Blocks::ALL, LockMode::Optimistic).await;
-        Fanout::start(self, lock, Job::Settle, Recipients::All).await.1
+        self.broadcast(Job::Settle, Recipients::All).await
     }
 
     /// Copies the data that the base delta inherits from ancestors into it, on all members. No view changes.
     pub(crate) async fn flatten(self: &Rc<Self>) -> Result<(), ShardError> {
-        let lock = self.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+        let lock = self.watch_lock();
         let inventory = self.query(async |member| self.full_inventory(member, &lock).await).await?;
         drop(lock);
-        for index in inventory.unwrap_or_default().inherited {
+        let inherited = inventory.map(|inventory| inventory.inherited).unwrap_or_default();
+        for index in inherited {
             for chunk in chunks(Blocks::ALL, max_read_blocks::<W>()) {
                 // One block stands for the checksums.
                 let cost = self.flatten_blocks(index, chunk).await? + 1;
@@ -231,7 +232,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             return Ok(0);
         };
         let scope = self.group.history.view(self.id.segment.index, base);
-        let (mut lock, data) = self.read_view(lock, scope, (index, blocks), None).await;
+        let (mut lock, data) = self.read_view(lock, scope, index, blocks, None).await;
         // The read has also repaired any lost checksums.
         let ReadData::Buffer(buffer) = data? else { return Ok(0) };
         let own = self.contents(&lock, extent).await;
@@ -269,7 +270,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     pub(crate) async fn copies(
         self: &Rc<Self>,
         lock: &RangeLock,
-        (extent, whole): (DeltaExtent, Blocks),
+        extent: DeltaExtent,
+        whole: Blocks,
         data: &ReadData<W::Buffer>,
         selected: impl Fn(u32) -> bool,
     ) -> Option<Vec<(Blocks, UpdateKind<DataOf<W>>)>> {
@@ -285,21 +287,21 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             Some(_) if is_ambiguous => Some(self.contents(lock, extent).await),
             _ => None,
         };
-        let content = |block: u32| {
-            selected(block).then(|| match &stored {
-                _ if has_bytes(block) => Some(Content::Data),
-                Some(stored) => {
-                    stored[block as usize].filter(|content| *content != Content::Data || !bytes.is_empty())
-                }
-                // All-zero blocks need no data write.
-                None => Some(Content::Zeroes),
-            })
+        let content = |block: u32| match &stored {
+            _ if has_bytes(block) => Some(Content::Data),
+            Some(stored) => {
+                stored[block as usize].filter(|content| *content != Content::Data || !bytes.is_empty())
+            }
+            // All-zero blocks need no data write.
+            None => Some(Content::Zeroes),
         };
-        let runs = group_runs(whole, EXTENT_BLOCKS, content).into_iter();
-        let updates = runs.filter_map(|(run, content)| Some((run, content?))).map(|(run, content)| {
-            let write = || self.write_update(extent.index, run, self.copy_range(whole, bytes, run));
-            Some((run, content?.update(run).unwrap_or_else(write)))
-        });
-        updates.collect()
+        let mut updates = Vec::new();
+        for range in selected_runs(whole, &selected) {
+            for (run, content) in group_runs(range, EXTENT_BLOCKS, content) {
+                let write = || self.write_update(extent.index, run, self.copy_range(whole, bytes, run));
+                updates.push((run, content?.update(run).unwrap_or_else(write)));
+            }
+        }
+        Some(updates)
     }
 }

@@ -6,11 +6,9 @@
 use std::rc::Rc;
 
 use ashlar_io::{Bug, World};
-use ashlar_store::Blocks;
 
 use crate::member::Member;
 use crate::peer::Peer;
-use crate::range_lock::LockMode;
 use crate::shard::{Shard, ShardError, ShardState};
 
 impl<W: World, P: Peer<W>> ShardState<W, P> {
@@ -63,7 +61,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         loop {
             self.check_primary()?;
             let Some(member) = self.expired_lease() else { return Ok(()) };
-            let lock = self.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+            let lock = self.watch_lock();
             match self.call(&member, &lock, member.peer.renew_lease()).await {
                 Ok(()) => self.world.yield_now().await,
                 Err(error) => self.report_and_back_off(&member, error).await?,

@@ -63,6 +63,23 @@ struct LostExtent {
     loss: Loss,
 }
 
+/// Consecutive lost blocks.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LostRun {
+    /// A layer of the delta that holds the blocks.
+    pub(crate) layer: Layer,
+    pub(crate) extent: u32,
+    pub(crate) blocks: Blocks,
+}
+
+/// Everything but overwrites that can change whether a block is lost.
+#[derive(Debug, PartialEq, Eq)]
+struct HealingState {
+    in_sync: Vec<ReplicaId>,
+    deltas: Vec<Delta>,
+    awaits_replica: bool,
+}
+
 /// The known lost blocks of a shard, by extent and by a layer of their delta.
 #[derive(Debug, Default)]
 pub(super) struct LostBlocks {
@@ -80,16 +97,14 @@ impl LostBlocks {
     }
 
     #[cold]
-    fn remove_listed(&self, DeltaExtent { delta, index }: DeltaExtent, blocks: Blocks) {
-        let delta = delta.unwrap_or(Delta::single(Layer::BASE));
-        let layers = (index, Layer::BASE)..=(index, Layer(u32::MAX));
-        let is_healed = |(_, layer): &(u32, Layer), lost: &mut LostExtent| {
-            delta.contains(*layer) && {
-                lost.blocks[blocks.indices()].fill(false);
-                !lost.blocks.contains(&true)
-            }
+    fn remove_listed(&self, extent: DeltaExtent, blocks: Blocks) {
+        let delta = extent.delta.unwrap_or(Delta::single(Layer::BASE));
+        let layers = (extent.index, delta.first())..=(extent.index, delta.last());
+        let heal = |_: &_, lost: &mut LostExtent| {
+            lost.blocks[blocks.indices()].fill(false);
+            !lost.blocks.contains(&true)
         };
-        self.extents.borrow_mut().extract_if(layers, is_healed).for_each(drop);
+        self.extents.borrow_mut().extract_if(layers, heal).for_each(drop);
     }
 
     /// Forgets the blocks that a completed update has replaced.
@@ -100,13 +115,13 @@ impl LostBlocks {
     }
 
     /// Returns the runs of lost blocks in the extents whose loss `is_selected`.
-    fn runs(&self, is_selected: impl Fn(Loss) -> bool) -> Vec<(Layer, u32, Blocks)> {
+    fn runs(&self, is_selected: impl Fn(Loss) -> bool) -> Vec<LostRun> {
         let mut runs = Vec::new();
         for (&(extent, layer), lost) in
             self.extents.borrow().iter().filter(|(_, lost)| is_selected(lost.loss))
         {
             let selected = selected_runs(Blocks::ALL, |block| lost.blocks[block as usize]);
-            runs.extend(selected.into_iter().map(|run| (layer, extent, run)));
+            runs.extend(selected.into_iter().map(|blocks| LostRun { layer, extent, blocks }));
         }
         runs
     }
@@ -154,7 +169,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let new = || LostExtent { blocks: Box::new([false; EXTENT_BLOCKS as usize]), loss };
         let lost = extents.entry(key).or_insert_with(new);
         self.group.has_listed_loss.set(true);
-        blocks.iter().for_each(|block| lost.blocks[*block as usize] = true);
+        for block in blocks {
+            lost.blocks[*block as usize] = true;
+        }
         if loss == Loss::Damage {
             lost.loss = loss;
         }
@@ -163,8 +180,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
     }
 
-    /// Returns the lost blocks as layer, extent and range. Omits those that are still waiting for a replica.
-    pub(crate) fn lost_runs(&self) -> Vec<(Layer, u32, Blocks)> {
+    /// Returns the lost blocks, except those that are still waiting for a replica.
+    pub(crate) fn lost_runs(&self) -> Vec<LostRun> {
         self.lost.runs(|loss| loss == Loss::Damage)
     }
 
@@ -173,15 +190,17 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         self.lost.extents.borrow().values().any(|lost| lost.loss == Loss::Damage)
     }
 
-    /// Returns everything but overwrites that can change whether a block is lost.
-    fn healing_state(&self) -> (Vec<ReplicaId>, Vec<Delta>, bool) {
-        let in_sync = self.in_sync().iter().map(|member| member.replica).collect();
-        (in_sync, self.group.history.deltas(), self.awaits_replica())
+    fn healing_state(&self) -> HealingState {
+        HealingState {
+            in_sync: self.in_sync().iter().map(|member| member.replica).collect(),
+            deltas: self.group.history.deltas(),
+            awaits_replica: self.awaits_replica(),
+        }
     }
 
     /// Verifies the listed blocks again whenever a replica has returned or a snapshot was deleted. Reading them
     /// periodically instead would make a failing drive spend its time on error recovery.
-    async fn watch_lost(shard: Weak<Self>, world: W, mut seen: (Vec<ReplicaId>, Vec<Delta>, bool)) {
+    async fn watch_lost(shard: Weak<Self>, world: W, mut seen: HealingState) {
         loop {
             world.sleep(WATCH_INTERVAL).await;
             let Some(shard) = shard.upgrade().filter(|shard| shard.check_primary().is_ok()) else { return };
@@ -191,12 +210,15 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 .borrow_mut()
                 .retain(|(_, layer), _| shard.group.history.delta_of(*layer).is_some());
             if shard.lost.extents.borrow().is_empty() {
-                return shard.lost.is_watched.set(false);
+                shard.lost.is_watched.set(false);
+                return;
             }
-            if std::mem::replace(&mut seen, shard.healing_state()) != seen {
-                for (layer, extent, run) in shard.lost.runs(|_| true) {
+            let current = shard.healing_state();
+            if current != seen {
+                seen = current;
+                for run in shard.lost.runs(|_| true) {
                     // A failed replica leads to another change.
-                    let _ = Box::pin(shard.recheck((layer, extent), run)).await;
+                    let _ = Box::pin(shard.recheck(run.layer, run.extent, run.blocks)).await;
                 }
             }
         }
@@ -204,10 +226,15 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
     /// Verifies and repairs blocks of the delta of `layer`, and lists those that are lost. They are an error only
     /// while the verdict waits for a replica, because they are then neither listed nor readable.
-    pub(crate) async fn recheck(self: &Rc<Self>, at: (Layer, u32), blocks: Blocks) -> Result<(), ShardError> {
+    pub(crate) async fn recheck(
+        self: &Rc<Self>,
+        layer: Layer,
+        extent: u32,
+        blocks: Blocks,
+    ) -> Result<(), ShardError> {
         for chunk in chunks(blocks, max_read_blocks::<W>()) {
             self.pace_in_sync(chunk.count()).await;
-            match self.verify_blocks(at, chunk).await {
+            match self.verify_blocks(layer, extent, chunk).await {
                 Ok(()) | Err(ShardError::Unrecovered { is_temporary: false, .. }) => {}
                 Err(error) => return Err(error),
             }
@@ -239,10 +266,11 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         self: &Rc<Self>,
         member: &Rc<Member<P>>,
         lock: &RangeLock,
-        (extent, run): (DeltaExtent, Blocks),
+        extent: DeltaExtent,
+        run: Blocks,
     ) -> Result<UpdateKind<DataOf<W>>, PeerError> {
-        let sources = self.inspect_all(self.readers(None), lock, (extent, run)).await;
-        let own = self.inspect(member, lock, (extent, run)).await?;
+        let sources = self.inspect_all(self.readers(None), lock, extent, run).await;
+        let own = self.inspect(member, lock, extent, run).await?;
         let source = |block| as_it_is(sources.iter().map(|source| source.block(block)));
         Ok(self.write_of(run, |block| mark(own.block(block), source(block))))
     }
@@ -251,7 +279,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// the newest data. Returns their number.
     pub(crate) async fn accept(
         self: &Rc<Self>,
-        (layer, index): (Layer, u32),
+        layer: Layer,
+        index: u32,
         blocks: Blocks,
         from: Option<ReplicaId>,
     ) -> Result<u64, ShardError> {
@@ -266,7 +295,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             };
             let mut sources = self.readers(None);
             sources.retain(|member| from.is_none_or(|from| from == member.replica));
-            let sources = self.inspect_all(sources, &lock, (extent, chunk)).await;
+            let sources = self.inspect_all(sources, &lock, extent, chunk).await;
             let Some(first) = sources.first() else {
                 return Err(ShardError::Failed { shard: self.id, cause: PeerError::Detached });
             };
@@ -279,23 +308,27 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             // Most uncertain blocks were never written in this delta. Storing zeroes for them would allocate every
             // hole, and hide what they inherit (PROTOCOL S23).
             let is_damaged = self.is_damaged(&lock, index).await;
-            let content = |index| match is_damaged && is_filled_with(block(index).0, 0) {
-                true => self.content(extent, Checksum::UNWRITTEN),
-                false => Content::Data,
+            let content = |index| {
+                if is_damaged && is_filled_with(block(index).0, 0) {
+                    self.content(extent, Checksum::UNWRITTEN)
+                } else {
+                    Content::Data
+                }
             };
             for (run, content) in
                 group_runs(chunk, EXTENT_BLOCKS, |at| lost.contains(&at).then(|| content(at)))
             {
-                lock = match content.map(|content| content.update(run)) {
-                    None => continue,
-                    Some(None) => self.replicate(lock, extent, self.write_of(run, block)).await?.lock,
-                    Some(Some(kind)) => self.reconstruct(lock, extent, kind).await?,
+                let Some(content) = content else { continue };
+                lock = match content.update(run) {
+                    None => self.replicate(lock, extent, self.write_of(run, block)).await?.lock,
+                    Some(kind) => self.reconstruct(lock, extent, kind).await?,
                 };
                 self.lost.remove(extent, run);
                 accepted += u64::from(run.count());
             }
         }
-        self.flush().await.map(|()| accepted)
+        self.flush().await?;
+        Ok(accepted)
     }
 }
 

@@ -34,14 +34,15 @@ mod watchdog;
 mod write;
 
 use std::cell::{Cell, RefCell};
-use std::rc::Rc;
+use std::collections::BTreeSet;
+use std::rc::{Rc, Weak};
 
 use ashlar_io::sync::Notify;
 use ashlar_io::{Bug, World};
 use ashlar_store::lane::Order;
 use ashlar_store::{Blocks, Checksummer, ExtentId, Layer, ShardId, Version};
 
-pub(crate) use fanout::{Fanout, Recipients};
+pub(crate) use fanout::Recipients;
 pub use group::CoreResources;
 pub(crate) use group::ShardGroup;
 pub(crate) use layers::{Content, ExtentChecksums};
@@ -119,7 +120,7 @@ pub enum ShardError {
     },
 }
 
-/// A reference-counted handle to an open shard.
+/// A handle to an open shard. Clones refer to the same shard.
 #[derive(Debug)]
 pub struct Shard<W: World, P>(pub(crate) Rc<ShardState<W, P>>);
 
@@ -166,7 +167,7 @@ pub(crate) struct ShardState<W: World, P> {
     rollbacks: Cell<u64>,
     next_reader: Cell<usize>,
     /// The extents in which an in-sync replica had uncertain blocks when the shard opened (PROTOCOL S23).
-    pub(crate) damaged: RefCell<std::collections::BTreeSet<u32>>,
+    pub(crate) damaged: RefCell<BTreeSet<u32>>,
     /// Blocks that may differ between replicas after a crash (PROTOCOL S2).
     pub(crate) suspects: suspects::Suspects,
     lost: lost::LostBlocks,
@@ -231,16 +232,20 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         shard
     }
 
-    /// Stores the shard's in-sync set listener.
     pub(crate) fn set_listener(&self, listener: Rc<dyn SetListener>) {
         *self.listener.borrow_mut() = Some(listener);
     }
 
-    /// Acquires a range lock.
     pub(crate) async fn lock(self: &Rc<Self>, extent: u32, blocks: Blocks, mode: LockMode) -> RangeLock {
         let lock = self.enqueue(extent, blocks, mode);
         lock.granted().await;
         lock
+    }
+
+    /// Returns a lock for requests that need no blocks to stay unchanged. It excludes nothing, but lets the watchdog
+    /// time the requests and [`Self::drain_requests`] wait for them.
+    pub(crate) fn watch_lock(&self) -> RangeLock {
+        self.enqueue(0, Blocks::ALL, LockMode::Optimistic)
     }
 
     /// Requests a range lock without waiting for it.
@@ -312,7 +317,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     pub(crate) fn member_failed(&self, member: &Member<P>, error: PeerError) {
         if let PeerError::Fenced { epoch } = error {
             // The replica is healthy; this primary is stale.
-            return self.demote(epoch);
+            self.demote(epoch);
+            return;
         }
         let reason = error.to_string();
         *member.failure.borrow_mut() = Some(error);
@@ -333,6 +339,15 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 self.wake_requests();
             }
             Role::Out => {}
+        }
+    }
+
+    /// Returns the error of a request that no replica could serve. A demotion takes precedence over `cause`, so that
+    /// the host retries on the new primary.
+    fn no_replica_error(&self, cause: PeerError) -> ShardError {
+        match self.check_primary() {
+            Ok(()) => ShardError::Failed { shard: self.id, cause },
+            Err(demoted) => demoted,
         }
     }
 
@@ -359,7 +374,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let (ahead, behind): (Vec<_>, Vec<_>) =
             self.in_sync().into_iter().partition(|member| member.is_ahead.get());
         if behind.is_empty() {
-            ahead.iter().for_each(|member| member.is_ahead.set(false));
+            for member in &ahead {
+                member.is_ahead.set(false);
+            }
         } else if !ahead.is_empty() {
             for member in behind {
                 self.failures.report_failure(member.replica, "replica has missed an update".to_owned());
@@ -398,7 +415,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             return;
         }
         if self.tracking.is_changing.get() {
-            return self.tracking.held_back.update(|held_back| held_back.max(version));
+            self.tracking.held_back.update(|held_back| held_back.max(version));
+            return;
         }
         self.committed.set(version);
         for member in self.members.borrow().iter().filter(|member| member.role.get().receives_writes()) {
@@ -438,7 +456,7 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
 
 /// Forwards in-sync set changes to a shard. Holds a weak reference, which is upgraded to spawn tasks.
 #[derive(Debug)]
-pub(crate) struct Listener<W: World, P>(pub(crate) std::rc::Weak<ShardState<W, P>>);
+pub(crate) struct Listener<W: World, P>(pub(crate) Weak<ShardState<W, P>>);
 
 impl<W: World, P: Peer<W>> SetListener for Listener<W, P> {
     fn apply_set(&self, set: &InSyncSet) {

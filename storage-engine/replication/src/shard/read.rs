@@ -34,7 +34,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     #[inline]
     fn select_reader(&self) -> Option<Rc<Member<P>>> {
         let members = self.members.borrow();
-        let start = Some(self.next_reader.get()).filter(|start| *start < members.len()).unwrap_or(0);
+        let next = self.next_reader.get();
+        let start = if next < members.len() { next } else { 0 };
         self.next_reader.set(start + 1);
         let stale = self.world.bug(Bug::ReadStaleReplica);
         let rotated = members[start..].iter().chain(&members[..start]);
@@ -55,7 +56,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let _guard = member.track_read();
         let role = member.role.get();
         let mut request = pin!(request);
-        poll_fn(|context| self.poll_call((member, role), lock, request.as_mut(), context)).await
+        poll_fn(|context| self.poll_call(member, role, lock, request.as_mut(), context)).await
     }
 
     /// Requests the report of `member`. One whose numbers are out of range counts as a device error.
@@ -65,14 +66,16 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         lock: &RangeLock,
     ) -> Result<ReplicaReport, PeerError> {
         let report = self.call(member, lock, member.peer.report()).await?;
-        report.validate(self.layout.extents_per_segment()).map(|()| report)
+        report.validate(self.layout.extents_per_segment())?;
+        Ok(report)
     }
 
     /// Polls the request of a [`Self::call`] that started while `member` had `role`.
     #[inline(always)]
     fn poll_call<T>(
         &self,
-        (member, role): (&Member<P>, Role),
+        member: &Member<P>,
+        role: Role,
         lock: &RangeLock,
         request: Pin<&mut impl Future<Output = Result<T, PeerError>>>,
         context: &mut Context<'_>,
@@ -100,7 +103,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     pub(crate) async fn pace(self: &Rc<Self>, member: &Member<P>, blocks: u32, urgency: Urgency) {
         let bytes = blocks * BLOCK_BYTES as u32;
         loop {
-            let lock = self.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+            let lock = self.watch_lock();
             let reservation = self.call(member, &lock, member.peer.reserve_background(bytes, urgency)).await;
             drop(lock);
             if reservation.unwrap_or(Reservation::IMMEDIATE).wait(&self.world).await {
@@ -150,7 +153,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
         if failed.is_none() {
             let lock = self.lock(extent, blocks, LockMode::Shared).await;
-            if let (Some(member), Some(scope)) = (self.select_reader(), self.head_scope()) {
+            if let Some(member) = self.select_reader()
+                && let Some(scope) = self.head_scope()
+            {
                 // Spare memory, because requests queued behind the lock may hold all pool buffers.
                 match self
                     .call(&member, &lock, member.peer.read(scope, extent, blocks, BufferSource::Spare))
@@ -194,8 +199,7 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
             let role = member.role.get();
             let started = shard.world.now();
             let mut read = pin!(member.peer.read(scope, extent, blocks, BufferSource::Provided(buffer)));
-            let read =
-                poll_fn(|context| shard.poll_call((&member, role), &lock, read.as_mut(), context)).await;
+            let read = poll_fn(|context| shard.poll_call(&member, role, &lock, read.as_mut(), context)).await;
             guard.record(started, shard.world.now());
             match read {
                 Ok(data) if lock.is_invalidated() && !ignores_writes() => {

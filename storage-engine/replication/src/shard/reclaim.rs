@@ -5,14 +5,19 @@ use std::rc::Rc;
 
 use ashlar_io::sync::Event;
 use ashlar_io::{Bug, World};
+use ashlar_store::EXTENT_BLOCKS;
 use ashlar_store::lane::{Reclaimed, Retention};
 use ashlar_store::qos::Urgency;
-use ashlar_store::{Blocks, EXTENT_BLOCKS};
 
 use crate::member::Member;
 use crate::peer::{Peer, PeerError, ReclaimFrom, ReclaimStep};
-use crate::range_lock::LockMode;
 use crate::shard::{ShardError, ShardState};
+
+/// Passes the result of a step from the task that runs it to the caller.
+struct StepResponse {
+    result: Cell<Option<Result<ReclaimStep, PeerError>>>,
+    arrived: Event,
+}
 
 impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Frees what no view sees on `member`. A failure of the replica defers the work.
@@ -35,7 +40,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             self.pace(member, copied + 1, Urgency::Maintenance).await;
             match self.reclaim_step(member, retention.clone(), from).await {
                 Ok(ReclaimStep::Paused { blocks }) => {
-                    (from, copied) = (ReclaimFrom::LastStep, blocks.min(EXTENT_BLOCKS))
+                    from = ReclaimFrom::LastStep;
+                    copied = blocks.min(EXTENT_BLOCKS);
                 }
                 Ok(ReclaimStep::Finished { reclaimed }) => return Ok(reclaimed),
                 Err(cause) => break cause,
@@ -45,7 +51,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         if matches!(cause, PeerError::Stopped { .. } | PeerError::Fenced { .. }) {
             self.member_failed(member, cause);
         }
-        self.check_primary().map(|()| Reclaimed { is_deferred: true, ..Reclaimed::default() })
+        self.check_primary()?;
+        Ok(Reclaimed { is_deferred: true, ..Reclaimed::default() })
     }
 
     /// Runs a step in its own task. Like an update, it finishes and counts as in flight even if the caller gives up.
@@ -55,17 +62,17 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         retention: Retention,
         from: ReclaimFrom,
     ) -> Result<ReclaimStep, PeerError> {
-        let lock = self.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+        let lock = self.watch_lock();
         let step = async {
-            let response = Rc::new((Event::new(), Cell::new(Err(PeerError::Detached))));
+            let response = Rc::new(StepResponse { result: Cell::new(None), arrived: Event::new() });
             let recipient = member.track_update();
             let sender = Rc::clone(&response);
             self.world.spawn(async move {
-                sender.1.set(recipient.member().peer.reclaim(retention, from).await);
-                sender.0.set();
+                sender.result.set(Some(recipient.member().peer.reclaim(retention, from).await));
+                sender.arrived.set();
             });
-            response.0.wait().await;
-            response.1.replace(Err(PeerError::Detached))
+            response.arrived.wait().await;
+            response.result.take().expect("the result is stored before it is announced")
         };
         self.call(member, &lock, step).await
     }

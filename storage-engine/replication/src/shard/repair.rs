@@ -47,6 +47,18 @@ enum BlockOutcome {
     Lost,
 }
 
+/// Result of [`ShardState::verify_replica`].
+pub(crate) struct Verification {
+    /// Number of blocks that failed the first read.
+    pub(crate) bad_blocks: u64,
+    /// An error if some of them could not be recovered.
+    pub(crate) result: Result<(), ShardError>,
+}
+
+impl Verification {
+    const CLEAN: Self = Self { bad_blocks: 0, result: Ok(()) };
+}
+
 /// A replica and the blocks that it failed to read.
 struct FailedRead<P> {
     member: Rc<Member<P>>,
@@ -116,7 +128,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             match self.read_with_retry(member, &lock, extent.scope(), extent.index, blocks).await {
                 Ok(data) => {
                     self.lost.remove(extent, blocks);
-                    return self.repair(lock, (extent, blocks), data, failed_reads).await;
+                    self.repair(&lock, extent, blocks, &data, failed_reads).await;
+                    return (lock, Ok(data));
                 }
                 Err(error) => {
                     match error.bad_blocks(blocks) {
@@ -131,9 +144,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             }
         }
         if failed_reads.is_empty() {
-            return (lock, self.check_primary().and(Err(ShardError::Failed { shard: self.id, cause })));
+            return (lock, Err(self.no_replica_error(cause)));
         }
-        self.read_per_block(lock, (extent, blocks), failed_reads).await
+        self.read_per_block(lock, extent, blocks, failed_reads).await
     }
 
     /// Reads blocks and retries once, so that a transient error is not treated as corruption.
@@ -157,20 +170,20 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     async fn read_per_block(
         self: &Rc<Self>,
         mut lock: RangeLock,
-        (extent, blocks): (DeltaExtent, Blocks),
-        failed_reads: Vec<FailedRead<P>>,
+        extent: DeltaExtent,
+        blocks: Blocks,
+        mut failed_reads: Vec<FailedRead<P>>,
     ) -> (RangeLock, Result<ReadData<W::Buffer>, ShardError>) {
         let failed = failed_reads.iter().map(|failed| Rc::clone(&failed.member));
         let members = Vec::from_iter(failed.chain(self.with_role(Role::Attached)));
-        let replicas = self.inspect_all(members, &lock, (extent, blocks)).await;
+        let replicas = self.inspect_all(members, &lock, extent, blocks).await;
         if !replicas.iter().any(|replica| replica.role.is_required()) {
-            let failed = ShardError::Failed { shard: self.id, cause: PeerError::Detached };
-            return (lock, self.check_primary().and(Err(failed)));
+            return (lock, Err(self.no_replica_error(PeerError::Detached)));
         }
         let mut buffer = self.world.spare_buffer(blocks.count() as usize);
         let mut outcomes = Vec::new();
         for (block, bytes) in (blocks.first()..).zip(buffer.chunks_exact_mut(BLOCK_BYTES)) {
-            outcomes.push(self.recover_block(&replicas, &lock, (extent, block), bytes).await);
+            outcomes.push(self.recover_block(&replicas, &lock, extent, block, bytes).await);
         }
         let outcome_of = |block: u32| outcomes[(block - blocks.first()) as usize];
         for (run, outcome) in group_runs(blocks, EXTENT_BLOCKS, outcome_of) {
@@ -187,17 +200,16 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let lost = Vec::from_iter(
             (blocks.first()..blocks.end()).filter(|&block| outcome_of(block) == BlockOutcome::Lost),
         );
-        let repairable = failed_reads.into_iter().map(|mut failed| {
+        for failed in &mut failed_reads {
             failed.blocks.retain(|&block| {
                 blocks.indices().contains(&(block as usize)) && outcome_of(block) == BlockOutcome::Valid
             });
-            failed
-        });
-        let (lock, data) =
-            self.repair(lock, (extent, blocks), ReadData::Buffer(buffer), repairable.collect()).await;
+        }
+        let data = ReadData::Buffer(buffer);
+        self.repair(&lock, extent, blocks, &data, failed_reads).await;
         self.lost.remove(extent, blocks);
         if lost.is_empty() {
-            return (lock, data);
+            return (lock, Ok(data));
         }
         let is_awaited = self.awaits_replica() && lost.iter().all(|block| is_suspect(&replicas, *block));
         let loss = if is_awaited { Loss::AwaitingReplica } else { Loss::Damage };
@@ -210,7 +222,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         self: &Rc<Self>,
         replicas: &[Inspection<P>],
         lock: &RangeLock,
-        (extent, block): (DeltaExtent, u32),
+        extent: DeltaExtent,
+        block: u32,
         bytes: &mut [u8],
     ) -> BlockOutcome {
         let in_sync = || in_sync_blocks(replicas, block);
@@ -218,16 +231,17 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             bytes.copy_from_slice(&valid.bytes);
             return BlockOutcome::Valid;
         }
-        let standings = self.standings(replicas, lock, (extent, block)).await;
+        let standings = self.standings(replicas, lock, extent, block).await;
         let candidates: Vec<(Standing, _)> =
             standings.into_iter().zip(replicas.iter().map(|replica| replica.block(block))).collect();
         let is_sealed = self.is_sealed(extent) && !self.world.bug(Bug::ArbitrateSnapshot);
         let mutability = if is_sealed { Mutability::Sealed } else { Mutability::Writable };
-        let guess = || {
+        let mut selected = evidence::select(&candidates, mutability);
+        if selected.is_none() && self.world.bug(Bug::AcceptWithoutEvidence) {
             let suspect = in_sync().find(|stored| stored.state == BlockState::Suspect);
-            Some((suspect.filter(|_| self.world.bug(Bug::AcceptWithoutEvidence))?, Content::Data))
-        };
-        let Some((selected, content)) = evidence::select(&candidates, mutability).or_else(guess) else {
+            selected = suspect.map(|suspect| (suspect, Content::Data));
+        }
+        let Some((selected, content)) = selected else {
             bytes.fill(0);
             return BlockOutcome::Lost;
         };
@@ -246,15 +260,14 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         if let UpdateKind::Erase(_) = kind {
             // An erasure leaves no version, so it cannot be a replicated update.
             for member in self.readers(None) {
-                let outcome;
-                (lock, outcome) = self.apply_to_one(lock, &member, extent, kind.clone()).await;
-                outcome?;
+                self.apply_to_one(&lock, &member, extent, kind.clone()).await?;
             }
         } else {
             lock = self.replicate(lock, extent, kind).await?.lock;
             self.record_repair();
         }
-        self.flush_repairs().await.map(|()| lock)
+        self.flush_repairs().await?;
+        Ok(lock)
     }
 
     fn count_reconstructed(&self, replicas: &[Inspection<P>], run: Blocks) {
@@ -270,21 +283,21 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
     }
 
-    /// Rewrites corrupt blocks from the valid `data`, and returns `data`.
+    /// Rewrites corrupt blocks from `data`, the valid content of the range `whole`.
     async fn repair(
         self: &Rc<Self>,
-        mut lock: RangeLock,
-        (extent, whole): (DeltaExtent, Blocks),
-        data: ReadData<W::Buffer>,
+        lock: &RangeLock,
+        extent: DeltaExtent,
+        whole: Blocks,
+        data: &ReadData<W::Buffer>,
         failed_reads: Vec<FailedRead<P>>,
-    ) -> (RangeLock, Result<ReadData<W::Buffer>, ShardError>) {
+    ) {
         for FailedRead { member, blocks } in failed_reads {
             self.group.counters.corrupted.add(blocks.len() as u64);
-            let copies = self.copies(&lock, (extent, whole), &data, |block| blocks.contains(&block)).await;
-            for (range, kind) in copies.into_iter().flatten() {
-                let outcome;
-                (lock, outcome) = self.apply_to_one(lock, &member, extent, kind).await;
-                if outcome.is_ok() {
+            let copies = self.copies(lock, extent, whole, data, |block| blocks.contains(&block)).await;
+            let Some(copies) = copies else { continue };
+            for (range, kind) in copies {
+                if self.apply_to_one(lock, &member, extent, kind).await.is_ok() {
                     self.group.counters.repaired.add(u64::from(range.count()));
                     tracing::debug!(
                         shard = %self.id, extent = extent.index, blocks = %range, replica = %member.replica,
@@ -293,7 +306,6 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 }
             }
         }
-        (lock, Ok(data))
     }
 
     /// Copies `range` out of `bytes`, which holds the blocks of `whole`, into a new write buffer.
@@ -324,28 +336,28 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         });
     }
 
-    /// Verifies blocks in the delta of `layer` on one replica, and repairs them if needed. Returns the number of blocks
-    /// that failed the first read, and an error if any could not be recovered.
+    /// Verifies blocks in the delta of `layer` on one replica, and repairs them if needed.
     pub(crate) async fn verify_replica(
         self: &Rc<Self>,
         member: Rc<Member<P>>,
-        (layer, index): (Layer, u32),
+        layer: Layer,
+        index: u32,
         range: Blocks,
-    ) -> (u64, Result<(), ShardError>) {
+    ) -> Verification {
         let lock = self.lock(index, range, LockMode::Shared).await;
-        let Some(extent) = self.in_layer(layer, index) else { return (0, Ok(())) };
-        let failed = match self.read_from(&member, &lock, extent.scope(), index, range).await {
+        let Some(extent) = self.in_layer(layer, index) else { return Verification::CLEAN };
+        let bad_blocks = match self.read_from(&member, &lock, extent.scope(), index, range).await {
             Ok(_) => {
                 self.lost.remove(extent, range);
-                return (0, Ok(()));
+                return Verification::CLEAN;
             }
             Err(error) => error.bad_blocks(range).map_or(0, |blocks| blocks.len() as u64),
         };
         drop(lock);
         // Confirm the failure under an exclusive lock to rule out a concurrent write (PROTOCOL S8).
         let lock = self.lock(index, range, LockMode::Exclusive).await;
-        let Some(extent) = self.in_layer(layer, index) else { return (0, Ok(())) };
+        let Some(extent) = self.in_layer(layer, index) else { return Verification::CLEAN };
         let (_lock, data) = self.read_and_repair(lock, extent, range, Some(member)).await;
-        (failed, data.map(drop))
+        Verification { bad_blocks, result: data.map(drop) }
     }
 }

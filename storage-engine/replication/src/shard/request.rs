@@ -17,7 +17,7 @@ use ashlar_store::lane::Origin;
 use pin_project_lite::pin_project;
 
 use crate::member::{Role, UpdateGuard};
-use crate::peer::{DataOf, Peer, PeerError, Update};
+use crate::peer::{DataOf, Peer, PeerError, Tracking, Update};
 use crate::trace::Traced;
 
 /// Maximum number of idle requests, and of idle jobs, per core: 32 full host queues of mirrored writes, about 10 MiB.
@@ -35,7 +35,7 @@ pub(crate) enum Job<D> {
     /// See [`Peer::set_base`].
     Base(Option<Version>),
     /// See [`Peer::track_changes`].
-    TrackChanges(bool),
+    TrackChanges(Tracking),
     /// See [`Peer::settle`].
     Settle,
 }
@@ -78,7 +78,7 @@ impl<W: World, P: Peer<W>> Request<W, P> {
             Job::Flush => member.peer.flush().await,
             Job::Single(single) => Box::pin(member.peer.set_single(*single)).await,
             Job::Base(base) => Box::pin(member.peer.set_base(*base)).await,
-            Job::TrackChanges(is_enabled) => Box::pin(member.peer.track_changes(*is_enabled)).await,
+            Job::TrackChanges(tracking) => Box::pin(member.peer.track_changes(*tracking)).await,
             Job::Settle => Box::pin(member.peer.settle()).await,
         };
         if let Some(traced) = &self.traced {

@@ -25,7 +25,7 @@ use super::layers::ExtentChecksums;
 use crate::history::DeltaExtent;
 use crate::peer::{Peer, Scope, UpdateKind};
 use crate::range_lock::LockMode;
-use crate::runs::{group_runs, max_read_blocks};
+use crate::runs::{chunks, group_runs, max_read_blocks, selected_runs};
 use crate::shard::{ShardError, ShardState};
 
 /// What a revert does with a block.
@@ -49,7 +49,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let Some(later) = Delta::new(Some(layer), head) else { return Ok(()) };
         // One replica answers for all, so they must agree.
         self.verify_suspects().await?;
-        let lock = self.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+        let lock = self.watch_lock();
         let changed =
             self.query(async |member| self.inventory(member, &lock, Scope::Delta(later)).await).await?;
         drop(lock);
@@ -59,9 +59,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             let changes = self.query(async |member| self.checksums(member, &lock, extent).await).await?;
             drop(lock);
             let is_changed = |block| changes[block as usize] != Checksum::UNWRITTEN;
-            let runs = group_runs(Blocks::ALL, max_read_blocks::<W>(), is_changed).into_iter();
-            for (blocks, _) in runs.filter(|(_, is_changed)| *is_changed) {
-                let cost = self.revert_blocks([layer, head], (index, blocks), &changes).await?;
+            let runs = selected_runs(Blocks::ALL, is_changed);
+            for blocks in runs.into_iter().flat_map(|run| chunks(run, max_read_blocks::<W>())) {
+                let cost = self.revert_blocks(layer, head, index, blocks, &changes).await?;
                 self.pace_in_sync(cost).await;
             }
         }
@@ -71,21 +71,23 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Reverts blocks that have the checksums `changes` in the head. Returns the cost in blocks.
     async fn revert_blocks(
         self: &Rc<Self>,
-        layers: [Layer; 2],
-        (index, blocks): (u32, Blocks),
+        snapshot: Layer,
+        head: Layer,
+        index: u32,
+        blocks: Blocks,
         changes: &ExtentChecksums,
     ) -> Result<u32, ShardError> {
         let lock = self.lock(index, blocks, LockMode::Exclusive).await;
         let history = &self.group.history;
-        let [Some(snapshot), Some(head)] = layers.map(|layer| history.delta_of(layer)) else {
-            return Err(ShardError::NoHead { shard: self.id });
-        };
+        let delta_of = |layer| history.delta_of(layer).ok_or(ShardError::NoHead { shard: self.id });
+        let snapshot = delta_of(snapshot)?;
+        let head = delta_of(head)?;
         let view = |delta| history.view(self.id.segment.index, delta);
-        let (mut lock, wanted) = self.read_view(lock, view(snapshot), (index, blocks), None).await;
+        let (mut lock, wanted) = self.read_view(lock, view(snapshot), index, blocks, None).await;
         let wanted = wanted?;
         let mut current = None;
         if let ReadData::Buffer(_) = wanted {
-            let (returned, read) = self.read_view(lock, view(head), (index, blocks), None).await;
+            let (returned, read) = self.read_view(lock, view(head), index, blocks, None).await;
             // Blocks that the head has lost are simply replaced.
             lock = returned;
             current = read.ok();

@@ -9,12 +9,10 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use ashlar_io::World;
-use ashlar_store::Blocks;
 use ashlar_store::lane::Order;
 
 use crate::peer::Peer;
-use crate::range_lock::LockMode;
-use crate::shard::{Fanout, Job, Recipients, ShardState};
+use crate::shard::{Job, Recipients, ShardState};
 
 /// State of the single-replica marker.
 #[derive(Debug, Default)]
@@ -66,14 +64,13 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             }
             // Replicas may disagree until the fanout completes.
             self.mode.marker.set(None);
-            let lock = self.lock(0, Blocks::ALL, LockMode::Optimistic).await;
             // A resync destination must not get the marker, because its copies are written in parallel order.
-            let recipients = match single {
-                true => Recipients::Some(self.in_sync().iter().map(|member| member.slot).collect()),
-                false => Recipients::All,
+            let recipients = if single {
+                Recipients::Some(self.in_sync().iter().map(|member| member.slot).collect())
+            } else {
+                Recipients::All
             };
-            let (_lock, outcome) = Fanout::start(self, lock, Job::Single(single), recipients).await;
-            if outcome.is_err() {
+            if self.broadcast(Job::Single(single), recipients).await.is_err() {
                 // The last replica failed. Keep record-first order and retry on the next in-sync set change.
                 return;
             }

@@ -69,7 +69,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// own read to report.
     pub(super) async fn resolve_suspects(self: &Rc<Self>, extent: u32, blocks: Blocks) {
         if self.suspects.contains(extent, blocks) && !self.world.bug(Bug::ReadSuspectFromOneReplica) {
-            let _reported_by_read = self.verify_blocks((self.group.history.opened_in, extent), blocks).await;
+            let _reported_by_read = self.verify_blocks(self.group.history.opened_in, extent, blocks).await;
         }
     }
 
@@ -82,14 +82,15 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Verifies and repairs blocks in the delta of `layer` on all in-sync replicas.
     pub(super) async fn verify_blocks(
         self: &Rc<Self>,
-        (layer, extent): (Layer, u32),
+        layer: Layer,
+        extent: u32,
         blocks: Blocks,
     ) -> Result<(), ShardError> {
         // Continue after an error, so that the recoverable blocks are repaired on every replica.
         let mut outcome = Ok(());
         let resolves_suspects = self.may_be_suspect(layer);
         for member in self.in_sync() {
-            outcome = self.verify_replica(member, (layer, extent), blocks).await.1.and(outcome);
+            outcome = self.verify_replica(member, layer, extent, blocks).await.result.and(outcome);
         }
         outcome?;
         self.flush_repairs().await?;
@@ -139,7 +140,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let resolves_suspects = self.may_be_suspect(layer);
         for chunk in self.chunks_to_verify(layer, extent, coverage).await {
             self.pace_in_sync(chunk.count()).await;
-            let verified = self.verify_blocks((layer, extent), chunk).await;
+            let verified = self.verify_blocks(layer, extent, chunk).await;
             if matches!(outcome, Ok(()) | Err(ShardError::Unrecovered { .. })) {
                 outcome = verified.and(outcome);
             }

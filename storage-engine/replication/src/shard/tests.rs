@@ -395,7 +395,9 @@ fn reads_use_the_nearest_replica_until_it_is_overloaded_and_another_node_only_if
         mirror.peers[1].location.set(Location::Node { device: DeviceId(Uuid::nil()) });
         // No shard has more than one read in flight, as on a large volume.
         let volume = mirror.open_shards(96).await;
-        mirror.peers.iter().for_each(|peer| peer.delay.set(MS / 2));
+        for peer in &mirror.peers {
+            peer.delay.set(MS / 2);
+        }
         let reads_at_depth = async |depth, rounds| {
             let read =
                 async |index| volume.shard(0, index).expect("shard is open").read(index, blocks(0, 1)).await;
@@ -407,7 +409,9 @@ fn reads_use_the_nearest_replica_until_it_is_overloaded_and_another_node_only_if
         assert_eq!(reads_at_depth(1, 3).await, [0, 0, 3]);
         assert_eq!(reads_at_depth(5, 3).await, [0, 6, 9]);
         assert_eq!(reads_at_depth(96, 600).await[0], 0, "the queues are long, but nothing is slow");
-        mirror.peers[1..].iter().for_each(|peer| peer.delay.set(20 * MS));
+        for peer in mirror.peers[1..].iter() {
+            peer.delay.set(20 * MS);
+        }
         reads_at_depth(96, 50).await;
         assert_eq!(reads_at_depth(96, 3).await, [87, 99, 102]);
         mirror.peers[0].delay.set(20 * MS);
@@ -481,7 +485,9 @@ fn read_error_lists_exactly_the_lost_blocks() {
         let volume = mirror.open().await;
         let shard = shard(&volume);
         write(&world, &shard, 0, blocks(0, 8), 5).await;
-        mirror.peers.iter().for_each(|peer| peer.corrupt(0, 2));
+        for peer in &mirror.peers {
+            peer.corrupt(0, 2);
+        }
         mirror.peers[0].corrupt(0, 3);
         let lost = shard.read(0, blocks(0, 8)).await;
         let Err(ShardError::Unrecovered { extent: 0, blocks: lost, .. }) = lost else { panic!("{lost:?}") };

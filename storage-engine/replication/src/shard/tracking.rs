@@ -9,17 +9,17 @@ use std::rc::Rc;
 
 use ashlar_io::sync::Notify;
 use ashlar_io::{Bug, World};
-use ashlar_store::{Blocks, Version};
+use ashlar_store::Version;
 
 use crate::block_set::BlockSet;
-use crate::peer::Peer;
-use crate::range_lock::{LockMode, RangeLock};
-use crate::shard::{Fanout, Job, Recipients, ShardState};
+use crate::peer::{Peer, Tracking};
+use crate::range_lock::RangeLock;
+use crate::shard::{Job, Recipients, ShardState};
 
 /// What the replicas were last told.
 #[derive(Debug, Default)]
 pub(super) struct TrackingState {
-    is_enabled: Cell<bool>,
+    requested: Cell<Tracking>,
     pub(super) is_changing: Cell<bool>,
     /// The version that the commit watermark would have reached during the change.
     pub(super) held_back: Cell<Version>,
@@ -27,25 +27,24 @@ pub(super) struct TrackingState {
 }
 
 impl<W: World, P: Peer<W>> ShardState<W, P> {
-    fn needs_tracking(&self) -> bool {
-        self.failures.set().has_out_of_sync
+    fn needed_tracking(&self) -> Tracking {
+        if self.failures.set().has_out_of_sync { Tracking::On } else { Tracking::Off }
     }
 
     /// Starts or stops the tracking to match the in-sync set.
     pub(crate) fn update_tracking(self: &Rc<Self>) {
-        if self.needs_tracking() == self.tracking.is_enabled.get() || self.tracking.is_changing.replace(true)
+        if self.needed_tracking() == self.tracking.requested.get() || self.tracking.is_changing.replace(true)
         {
             return;
         }
         let shard = Rc::clone(self);
         self.world.spawn(async move {
             let state = &shard.tracking;
-            while state.is_enabled.replace(shard.needs_tracking()) != state.is_enabled.get() {
-                let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+            while state.requested.get() != shard.needed_tracking() {
+                state.requested.set(shard.needed_tracking());
                 // A replica that does not track only makes a later resync read more.
                 let _best_effort =
-                    Fanout::start(&shard, lock, Job::TrackChanges(state.is_enabled.get()), Recipients::All)
-                        .await;
+                    shard.broadcast(Job::TrackChanges(state.requested.get()), Recipients::All).await;
             }
             state.is_changing.set(false);
             state.changed.notify_all();
@@ -68,12 +67,16 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         extent: u32,
         version: Version,
     ) -> Option<BlockSet> {
-        for member in self.in_sync().into_iter().filter(|_| self.tracking.is_enabled.get()) {
+        for member in self.in_sync() {
+            if self.tracking.requested.get() == Tracking::Off {
+                return None;
+            }
             if let Ok(Some(mut changes)) = self.call(&member, lock, member.peer.changed_blocks(extent)).await
                 && (changes.since <= version || self.world.bug(Bug::TrustLateTracking))
             {
-                let lost = self.lost_runs().into_iter().filter(|(_, index, _)| *index == extent);
-                lost.for_each(|(_, _, run)| changes.blocks.add(run));
+                for run in self.lost_runs().into_iter().filter(|run| run.extent == extent) {
+                    changes.blocks.add(run.blocks);
+                }
                 return Some(changes.blocks);
             }
         }

@@ -6,7 +6,6 @@
 use std::rc::Rc;
 
 use ashlar_io::{Buffer, World};
-use ashlar_store::Blocks;
 use ashlar_store::lane::ReadData;
 
 use crate::history::DeltaExtent;
@@ -14,7 +13,7 @@ use crate::member::{Member, Role};
 use crate::peer::{Peer, PeerError, UpdateKind};
 use crate::range_lock::RangeLock;
 use crate::runs::{group_runs, max_read_blocks};
-use crate::shard::{ShardError, ShardState};
+use crate::shard::{Content, ShardError, ShardState};
 
 /// What happens to a replica that has no space for the copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,27 +24,37 @@ pub(crate) enum WhenFull {
     Adopt,
 }
 
-/// The replica that made a copy fail, and its error.
-type Failure<P> = (Rc<Member<P>>, PeerError);
+/// The replica that made a copy fail, whether as its source or its destination.
+struct CopyFailure<P> {
+    member: Rc<Member<P>>,
+    cause: PeerError,
+}
+
+impl<P> CopyFailure<P> {
+    fn new(member: &Rc<Member<P>>, cause: PeerError) -> Self {
+        Self { member: Rc::clone(member), cause }
+    }
+}
 
 impl<W: World, P: Peer<W>> ShardState<W, P> {
-    /// Gives all members the content that `source` has for `blocks`. If `source` has to be removed, they get that of
-    /// another in-sync replica.
+    /// Gives all members the content that `source` has for the locked blocks. If `source` has to be removed, they get
+    /// that of another in-sync replica.
     ///
     /// # Errors
     /// Fails if the shard is demoted, or if a replica can be neither used nor removed.
     pub(crate) async fn converge(
         self: &Rc<Self>,
-        mut lock: RangeLock,
-        (extent, blocks): (DeltaExtent, Blocks),
+        lock: &RangeLock,
+        extent: DeltaExtent,
         mut source: Rc<Member<P>>,
         when_full: WhenFull,
-    ) -> (RangeLock, Result<(), ShardError>) {
+    ) -> Result<(), ShardError> {
         let mut has_adopted = false;
         loop {
-            let outcome;
-            (lock, outcome) = self.copy_to_others(lock, (extent, blocks), &source).await;
-            let Err((failed, cause)) = outcome else { return (lock, Ok(())) };
+            let Err(CopyFailure { member: failed, cause }) = self.copy_to_others(lock, extent, &source).await
+            else {
+                return Ok(());
+            };
             let is_source = Rc::ptr_eq(&failed, &source);
             let can_adopt = !has_adopted && !is_source && failed.role.get() == Role::InSync;
             let is_full = can_adopt && matches!(cause, PeerError::NoSpace { .. });
@@ -58,16 +67,19 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 Ok(()) if !is_source => {}
                 Ok(()) => match self.in_sync().into_iter().next() {
                     Some(next) => source = next,
-                    None => return (lock, Err(ShardError::Failed { shard: self.id, cause })),
+                    None => return Err(ShardError::Failed { shard: self.id, cause }),
                 },
                 // The replica must stay, so the others have to follow it.
-                Err(ShardError::Failed { .. }) if can_adopt => (source, has_adopted) = (failed, true),
+                Err(ShardError::Failed { .. }) if can_adopt => {
+                    source = failed;
+                    has_adopted = true;
+                }
                 Err(error) => {
                     let members = self.members.borrow().clone();
                     for other in members.iter().filter(|other| !Rc::ptr_eq(other, &failed)) {
                         let _must_stay = self.evict(other, &PeerError::Detached).await;
                     }
-                    return (lock, Err(error));
+                    return Err(error);
                 }
             }
         }
@@ -83,56 +95,49 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
     async fn copy_to_others(
         self: &Rc<Self>,
-        mut lock: RangeLock,
-        (extent, blocks): (DeltaExtent, Blocks),
+        lock: &RangeLock,
+        extent: DeltaExtent,
         source: &Rc<Member<P>>,
-    ) -> (RangeLock, Result<(), Failure<P>>) {
+    ) -> Result<(), CopyFailure<P>> {
         let members = self.members.borrow().clone();
-        let others = members.iter().filter(|member| !Rc::ptr_eq(member, source));
-        for member in others.filter(|member| member.role.get().receives_writes()) {
-            let outcome;
-            (lock, outcome) = self.copy_blocks(lock, (extent, blocks), source, member).await;
-            if outcome.is_err() {
-                return (lock, outcome);
+        for member in &members {
+            if !Rc::ptr_eq(member, source) && member.role.get().receives_writes() {
+                self.copy_blocks(lock, extent, source, member).await?;
             }
         }
-        (lock, Ok(()))
+        Ok(())
     }
 
     async fn copy_blocks(
         self: &Rc<Self>,
-        mut lock: RangeLock,
-        (extent, blocks): (DeltaExtent, Blocks),
+        lock: &RangeLock,
+        extent: DeltaExtent,
         source: &Rc<Member<P>>,
         destination: &Rc<Member<P>>,
-    ) -> (RangeLock, Result<(), Failure<P>>) {
-        let mut checksums = Vec::new();
-        for member in [source, destination] {
-            match self.checksums(member, &lock, extent).await {
-                Ok(found) => checksums.push(found),
-                Err(cause) => return (lock, Err((Rc::clone(member), cause))),
-            }
-        }
+    ) -> Result<(), CopyFailure<P>> {
+        let source_failed = |cause| CopyFailure::new(source, cause);
+        let destination_failed = |cause| CopyFailure::new(destination, cause);
+        let wanted = self.checksums(source, lock, extent).await.map_err(source_failed)?;
+        let found = self.checksums(destination, lock, extent).await.map_err(destination_failed)?;
         // Data is copied even if its checksum matches, because CRCs can collide (PROTOCOL S13).
         let difference = |block: u32| {
-            let [wanted, found] = [0, 1].map(|side| self.content(extent, checksums[side][block as usize]));
-            (wanted != found || checksums[0][block as usize].has_data()).then_some(wanted)
+            let content = self.content(extent, wanted[block as usize]);
+            (content == Content::Data || content != self.content(extent, found[block as usize]))
+                .then_some(content)
         };
-        for (run, content) in group_runs(blocks, max_read_blocks::<W>(), difference) {
-            let kind = match content.map(|content| content.update(run)) {
-                None => continue,
-                Some(Some(kind)) => kind,
-                Some(None) => {
-                    match self.read_with_retry(source, &lock, extent.scope(), extent.index, run).await {
-                        Ok(ReadData::Buffer(buffer)) => self.write_update(extent.index, run, buffer.freeze()),
-                        Ok(ReadData::Zeroes) => UpdateKind::Zero(run),
-                        Err(cause) => return (lock, Err((Rc::clone(source), cause))),
+        for (run, content) in group_runs(lock.blocks(), max_read_blocks::<W>(), difference) {
+            let Some(content) = content else { continue };
+            let kind = match content.update(run) {
+                Some(kind) => kind,
+                None => {
+                    let read = self.read_with_retry(source, lock, extent.scope(), extent.index, run).await;
+                    match read.map_err(source_failed)? {
+                        ReadData::Buffer(buffer) => self.write_update(extent.index, run, buffer.freeze()),
+                        ReadData::Zeroes => UpdateKind::Zero(run),
                     }
                 }
             };
-            let outcome;
-            (lock, outcome) = self.apply_to_one(lock, destination, extent, kind).await;
-            let cause = match outcome {
+            let cause = match self.apply_to_one(lock, destination, extent, kind).await {
                 Ok(()) => continue,
                 Err(ShardError::NoSpace { extent, is_temporary, .. }) => {
                     PeerError::NoSpace { extent, is_temporary }
@@ -140,8 +145,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 Err(ShardError::Failed { cause, .. }) => cause,
                 Err(_) => PeerError::Detached,
             };
-            return (lock, Err((Rc::clone(destination), cause)));
+            return Err(destination_failed(cause));
         }
-        (lock, Ok(()))
+        Ok(())
     }
 }

@@ -29,7 +29,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             Some(Scope::Plain) => {
                 self.read_and_repair(lock, DeltaExtent { delta: None, index }, blocks, first).await
             }
-            Some(scope) => Box::pin(self.read_view(lock, scope, (index, blocks), first)).await,
+            Some(scope) => Box::pin(self.read_view(lock, scope, index, blocks, first)).await,
             None => (lock, Err(ShardError::NoHead { shard: self.id })),
         }
     }
@@ -39,14 +39,16 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         self: &Rc<Self>,
         mut lock: RangeLock,
         view: Scope,
-        (index, blocks): (u32, Blocks),
+        index: u32,
+        blocks: Blocks,
         first: Option<Rc<Member<P>>>,
     ) -> (RangeLock, Result<ReadData<W::Buffer>, ShardError>) {
         if let Err(error) = self.check_size(blocks) {
             return (lock, Err(error));
         }
         let mut corrupt = Vec::new();
-        let mut counted = None;
+        // Set once the repair of a delta has counted lost blocks.
+        let mut counted_loss = None;
         let mut cause = PeerError::Detached;
         for member in self.readers(first) {
             let mut repaired = Vec::new();
@@ -65,7 +67,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                     let first = Some(Rc::clone(&member));
                     let (returned, outcome) = self.read_and_repair(lock, extent, blocks, first).await;
                     if let Err(ShardError::Unrecovered { is_temporary, .. }) = outcome {
-                        counted = Some(is_temporary);
+                        counted_loss = Some(if is_temporary { Loss::AwaitingReplica } else { Loss::Damage });
                     }
                     lock = returned;
                     repaired.push(delta);
@@ -77,14 +79,15 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             }
         }
         if corrupt.is_empty() {
-            return (lock, self.check_primary().and(Err(ShardError::Failed { shard: self.id, cause })));
+            return (lock, Err(self.no_replica_error(cause)));
         }
-        let (buffer, lost) = self.assemble(&lock, &view, (index, blocks), &corrupt).await;
+        let (buffer, lost) = self.assemble(&lock, &view, index, blocks, &corrupt).await;
         if lost.is_empty() {
             return (lock, Ok(ReadData::Buffer(buffer)));
         }
-        let error = match counted {
-            Some(is_temporary) => {
+        let error = match counted_loss {
+            Some(loss) => {
+                let is_temporary = loss == Loss::AwaitingReplica;
                 ShardError::Unrecovered { shard: self.id, extent: index, blocks: lost, is_temporary }
             }
             None => self.unrecovered(index, lost, Loss::Damage),
@@ -127,7 +130,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         self: &Rc<Self>,
         lock: &RangeLock,
         view: &Scope,
-        (index, blocks): (u32, Blocks),
+        index: u32,
+        blocks: Blocks,
         members: &[Rc<Member<P>>],
     ) -> (W::Buffer, Vec<u32>) {
         let mut buffer = self.world.spare_buffer(blocks.count() as usize);

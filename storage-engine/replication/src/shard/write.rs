@@ -30,12 +30,13 @@
 use std::rc::Rc;
 
 use ashlar_io::trace::Stage;
-use ashlar_io::{BLOCK_BYTES, Bug, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
 use ashlar_store::lane::{Order, Origin, ReadData};
 use ashlar_store::{Blocks, EXTENT_BLOCKS, Version};
 use futures_util::future::join_all;
 
 use super::evidence::{is_filled_with, looks_erased};
+use super::fanout::{Fanout, FanoutOutcome};
 use super::request::SharedJob;
 use crate::history::DeltaExtent;
 use crate::layout::{ByteRange, EXTENT_BYTES};
@@ -43,7 +44,7 @@ use crate::member::{Member, Role};
 use crate::peer::{Checksums, DataOf, Peer, PeerError, Update, UpdateKind};
 use crate::range_lock::{LockMode, RangeLock};
 use crate::runs::group_runs;
-use crate::shard::{Fanout, Job, Recipients, Shard, ShardError, ShardState, WhenFull};
+use crate::shard::{Job, Recipients, Shard, ShardError, ShardState, WhenFull};
 use crate::slots::MemberSet;
 use crate::trace::Traced;
 
@@ -61,10 +62,11 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     fn start_update(
         self: &Rc<Self>,
         lock: RangeLock,
-        DeltaExtent { delta, index: extent }: DeltaExtent,
+        extent: DeltaExtent,
         kind: UpdateKind<DataOf<W>>,
         traced: &mut Option<Traced>,
     ) -> Fanout<'_, W, P> {
+        let DeltaExtent { delta, index: extent } = extent;
         let mut order = self.order.get();
         if let UpdateKind::Write { data, .. } = &kind {
             // Without its record, such data could not be told from an erased block after a crash (PROTOCOL R26). A new
@@ -75,7 +77,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             {
                 order = Order::RecordFirst;
             }
-            self.set_present(extent, true);
+            self.mark_present(extent);
         }
         let version = self.sequence.borrow_mut().assign();
         lock.invalidate_readers();
@@ -108,21 +110,20 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let frees = matches!(kind, UpdateKind::Free) && !self.inherits(extent);
         let blocks = lock.blocks();
         let mut traced = None;
-        let (lock, outcome) = self.start_update(lock, extent, kind, &mut traced).await;
-        match outcome {
-            Err(error) if lock.is_none() => {
+        let outcome = self.start_update(lock, extent, kind, &mut traced).await;
+        let lock = match outcome {
+            FanoutOutcome::Completed(lock) => lock,
+            FanoutOutcome::Failed(_, error) => return Err(error),
+            FanoutOutcome::RollingBack(error) => {
                 return Err(self.wait_for_rollback(extent.index, blocks, error).await);
             }
-            outcome => outcome?,
-        }
+        };
         if frees {
-            self.set_present(extent.index, false);
+            self.mark_freed(extent.index);
         }
         if let Some(traced) = &traced {
             traced.end(&self.world, Stage::Shard);
         }
-        // A successful fanout always returns the lock.
-        let lock = lock.ok_or(ShardError::Failed { shard: self.id, cause: PeerError::Detached })?;
         Ok(CompletedUpdate { lock, traced })
     }
 
@@ -133,25 +134,22 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     }
 
     /// Applies a repair or resync update to one replica. Reuses the newest version instead of consuming a sequence
-    /// number (PROTOCOL S3).
+    /// number (PROTOCOL S3). `lock` must be exclusive.
     pub(crate) async fn apply_to_one(
         self: &Rc<Self>,
-        lock: RangeLock,
+        lock: &RangeLock,
         member: &Rc<Member<P>>,
-        DeltaExtent { delta, index: extent }: DeltaExtent,
+        extent: DeltaExtent,
         kind: UpdateKind<DataOf<W>>,
-    ) -> (RangeLock, Result<(), ShardError>) {
-        let blocks = lock.blocks();
+    ) -> Result<(), ShardError> {
+        let DeltaExtent { delta, index: extent } = extent;
         let newest = self.sequence.borrow().newest();
         let version = if self.world.bug(Bug::AdoptWithoutVersion) { Version::ZERO } else { newest };
         // A resync destination is never in single-replica mode, which would cost a flush per copy (PROTOCOL S2).
         let order = if member.role.get() == Role::Attached { Order::Parallel } else { self.order.get() };
         let update = Update { extent, delta, version, origin: self.copy_origin(), order, kind };
-        match Fanout::start(self, lock, Job::Update(update), Recipients::One(Rc::clone(member))).await {
-            (Some(lock), outcome) => (lock, outcome),
-            // Only the rollback of a replicated update takes the lock.
-            (None, outcome) => (self.lock(extent, blocks, LockMode::Exclusive).await, outcome),
-        }
+        let recipient = Recipients::One(Rc::clone(member));
+        Fanout::start(self, lock.share(), Job::Update(update), recipient).await.into_result()
     }
 
     /// Only a volatile cache can have lost an acknowledged write, which the recovery must then restore.
@@ -176,20 +174,23 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// H6).
     pub(super) async fn roll_back(
         self: Rc<Self>,
-        mut lock: RangeLock,
+        lock: RangeLock,
         job: SharedJob<W>,
         accepted: MemberSet,
         without_space: MemberSet,
     ) {
-        let Some(update @ &Update { extent, delta, version, .. }) = job.replicated() else { return };
+        let update = job.replicated().expect("only replicated updates are rolled back");
+        let Update { extent, delta, version, .. } = *update;
         let restored = DeltaExtent { delta, index: extent };
         let is_zeroed = delta.is_none() || self.world.bug(Bug::UndoByZeroing);
         let unchanged =
             self.members.borrow().iter().find(|member| without_space.contains(member.slot)).cloned();
         // During recovery the replicas differed before the update, so it selects the source itself.
-        if let Some(source) = unchanged.filter(|_| !is_zeroed && self.recovery_end.get().is_some()) {
-            let blocks = lock.blocks();
-            lock = Box::pin(self.converge(lock, (restored, blocks), source, WhenFull::Remove)).await.0;
+        if !is_zeroed
+            && self.recovery_end.get().is_some()
+            && let Some(source) = unchanged
+        {
+            let _best_effort = Box::pin(self.converge(&lock, restored, source, WhenFull::Remove)).await;
         }
         let lock = if self.world.bug(Bug::LeaveSequenceUnfilled) {
             self.finish(version);
@@ -206,11 +207,12 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             let recipients =
                 Recipients::Some(if without_space.is_empty() { !accepted } else { without_space });
             match Fanout::start(&self, lock, Job::Update(empty), recipients).await {
-                (Some(lock), Ok(())) => lock,
+                FanoutOutcome::Completed(lock) => lock,
                 // The full replica may have been removed. The others still need the rollback.
-                (Some(lock), Err(_)) if !without_space.is_empty() => lock,
+                FanoutOutcome::Failed(lock, _) if !without_space.is_empty() => lock,
                 // The last replica failed even the no-op.
-                _ => return,
+                FanoutOutcome::Failed(..) => return,
+                FanoutOutcome::RollingBack(_) => unreachable!("a no-op is never rolled back"),
             }
         };
         // The in-sync replica works again, so those that are ahead of it can be resynced, which releases the watermark.
@@ -232,7 +234,10 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     async fn free_if_zero(self: &Rc<Self>, extent: u32) {
         let lock = self.lock(extent, Blocks::ALL, LockMode::Exclusive).await;
         let plain = DeltaExtent { delta: None, index: extent };
-        for member in self.in_sync().into_iter().take_while(|_| self.is_plain()) {
+        for member in self.in_sync() {
+            if !self.is_plain() {
+                return;
+            }
             let sums = self.checksums(&member, &lock, plain).await;
             let is_zero = sums.is_ok_and(|sums| !sums.iter().any(|sum| sum.has_data()));
             if is_zero && self.is_present(extent) {
@@ -247,14 +252,23 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         self.rollbacks.set(self.rollbacks.get() + 1);
     }
 
-    pub(crate) fn set_present(&self, extent: u32, is_present: bool) {
+    /// Records that some view may have data in an extent.
+    pub(crate) fn mark_present(&self, extent: u32) {
         let slot = self.extent_slot(extent);
         let mut present = self.present.borrow_mut();
         if present.len() <= slot {
             present.resize(slot + 1, false);
         }
-        if std::mem::replace(&mut present[slot], is_present) != is_present {
-            self.group.allocation.borrow().record(is_present);
+        if !present[slot] {
+            present[slot] = true;
+            self.group.allocation.borrow().add_extent();
+        }
+    }
+
+    fn mark_freed(&self, extent: u32) {
+        if self.is_present(extent) {
+            self.present.borrow_mut()[self.extent_slot(extent)] = false;
+            self.group.allocation.borrow().remove_extent();
         }
     }
 
@@ -293,11 +307,14 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         let head = shard.in_head(extent)?;
         let kind = shard.write_update(extent, blocks, data);
         let rollback = match shard.start_update(lock, head, kind, &mut traced).await {
-            (_, Ok(())) => {
-                return Ok(traced.inspect(|traced| traced.end(&shard.world, Stage::Shard)));
+            FanoutOutcome::Completed(_lock) => {
+                if let Some(traced) = &traced {
+                    traced.end(&shard.world, Stage::Shard);
+                }
+                return Ok(traced);
             }
-            (Some(_), Err(error)) => return Err(error),
-            (None, Err(error)) => Box::pin(shard.wait_for_rollback(extent, blocks, error)),
+            FanoutOutcome::Failed(_, error) => return Err(error),
+            FanoutOutcome::RollingBack(error) => Box::pin(shard.wait_for_rollback(extent, blocks, error)),
         };
         Err(rollback.await)
     }
@@ -321,9 +338,10 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
             async move {
                 lock.granted().await;
                 let head = shard.writable_head(extent).await?;
-                let kind = match is_zero {
-                    true => UpdateKind::Zero(run),
-                    false => shard.write_update(extent, run, shard.copy_range(blocks, data, run)),
+                let kind = if is_zero {
+                    UpdateKind::Zero(run)
+                } else {
+                    shard.write_update(extent, run, shard.copy_range(blocks, data, run))
                 };
                 shard.replicate(lock, head, kind).await.map(drop)
             }
@@ -344,9 +362,10 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         let bytes = &bytes[..range.len.min(bytes.len())];
         buffer[range.skip..range.skip + bytes.len()].copy_from_slice(bytes);
         let head = self.0.writable_head(extent).await?;
-        let kind = match is_filled_with(&buffer, 0) && self.0.is_present(extent) {
-            true => UpdateKind::Zero(range.blocks),
-            false => self.0.write_update(extent, range.blocks, ashlar_io::Buffer::freeze(buffer)),
+        let kind = if is_filled_with(&buffer, 0) && self.0.is_present(extent) {
+            UpdateKind::Zero(range.blocks)
+        } else {
+            self.0.write_update(extent, range.blocks, buffer.freeze())
         };
         self.0.replicate(lock, head, kind).await.map(|completed| completed.traced)
     }
@@ -374,7 +393,7 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         };
         if let Some(index) = mismatch {
             self.0.ensure_leases().await?;
-            let block = blocks.first() + u32::try_from(index).unwrap_or(0);
+            let block = blocks.first() + u32::try_from(index).expect("the range is within one extent");
             return Err(ShardError::Miscompare { extent, block });
         }
         let head = self.0.writable_head(extent).await?;

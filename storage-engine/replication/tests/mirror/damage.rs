@@ -79,7 +79,9 @@ fn damaged_replica_is_repaired_in_place() {
 fn replicas_with_different_damage_complement_each_other() {
     run(1, devices(), async |fixture: Fixture| {
         populate(&fixture).await;
-        [(0, 0), (0, 1), (1, 2)].into_iter().for_each(|(index, slab)| fixture.lose_table_page(index, slab));
+        for (index, slab) in [(0, 0), (0, 1), (1, 2)] {
+            fixture.lose_table_page(index, slab);
+        }
         let open = fixture.open(&[0, 1]).await;
         assert_eq!(contents(&open).await, EXPECTED);
         assert_eq!(fixture.members().len(), 2);

@@ -199,7 +199,9 @@ impl Fixture {
     /// Corrupts the table page of the `slab`th extent that a device has allocated.
     pub(crate) fn lose_table_page(&self, index: usize, slab: u32) {
         let slab = self.layout.slab(Slab(slab));
-        Slot::BOTH.into_iter().for_each(|slot| self.devices[index].corrupt(slab.table_page(0, slot)));
+        for slot in Slot::BOTH {
+            self.devices[index].corrupt(slab.table_page(0, slot));
+        }
     }
 
     /// Opens the volume on lanes that are already open and may have served I/O.
@@ -240,7 +242,7 @@ impl Fixture {
             let world = self.world.borrow().clone();
             self.world.borrow().spawn(async move {
                 loop {
-                    fixture.random_io(&world, &open, (worker, workers), &mut random).await;
+                    fixture.random_io(&world, &open, worker, workers, &mut random).await;
                 }
             });
         }
@@ -250,7 +252,7 @@ impl Fixture {
     pub(crate) async fn write_some(&self, open: &OpenVolume, random: &mut Random) {
         let world = self.world.borrow().clone();
         for _ in 0..100 {
-            self.random_io(&world, open, (0, 1), random).await;
+            self.random_io(&world, open, 0, 1, random).await;
         }
     }
 
@@ -258,7 +260,8 @@ impl Fixture {
         &self,
         world: &SimWorld,
         open: &OpenVolume,
-        (worker, workers): (u32, u32),
+        worker: u32,
+        workers: u32,
         random: &mut Random,
     ) {
         let extent = random.below(u64::from(EXTENTS)) as u32;

@@ -34,7 +34,8 @@ fn block(index: u32) -> Blocks {
 fn spawn_writers(
     fixture: &Fixture,
     open: &OpenVolume,
-    (allowed, fills): (&Allowed, &'static [u8]),
+    allowed: &Allowed,
+    fills: &'static [u8],
     random: &mut Random,
 ) {
     let is_volatile = open.peers.iter().any(|(_, _, peer)| peer.lane().is_volatile());
@@ -66,7 +67,7 @@ async fn cut_power(fixture: &Fixture, boot: Boot, fills: &'static [u8]) -> u64 {
     let allowed: Allowed = Rc::new(RefCell::new(vec![vec![0]; BLOCKS as usize]));
     let mut open = fixture.open(&[0, 1]).await;
     for _ in 0..4 {
-        spawn_writers(fixture, &open, (&allowed, fills), &mut random);
+        spawn_writers(fixture, &open, &allowed, fills, &mut random);
         fixture.simulation.world().sleep(std::time::Duration::from_millis(10)).await;
         sleep_random(fixture, &mut random, 2_000).await;
         fixture.simulation.power_loss(&[fixture.world.borrow().process()], &fixture.devices);
@@ -94,7 +95,7 @@ async fn cut_power(fixture: &Fixture, boot: Boot, fills: &'static [u8]) -> u64 {
 }
 
 /// Asserts that all seeds pass and some needed evidence.
-fn check(settings: &DeviceSettings, (boot, fills): (Boot, &'static [u8])) {
+fn check(settings: &DeviceSettings, boot: Boot, fills: &'static [u8]) {
     let reconstructed = Rc::new(Cell::new(0));
     let run = |seed| {
         let total = Rc::clone(&reconstructed);
@@ -103,7 +104,9 @@ fn check(settings: &DeviceSettings, (boot, fills): (Boot, &'static [u8])) {
             total.update(|total| total + count);
         })
     };
-    SEEDS.for_each(|seed| assert_eq!(run(seed), Ok(()), "seed {seed}"));
+    for seed in SEEDS {
+        assert_eq!(run(seed), Ok(()), "seed {seed}");
+    }
     assert!(reconstructed.get() > 0, "no power cut left a block without a valid replica");
 }
 
@@ -111,16 +114,16 @@ const DATA: &[u8] = &[1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16];
 
 #[test]
 fn hot_blocks_survive_the_loss_of_all_caches() {
-    check(&DeviceSettings::volatile(DEVICE_BLOCKS), (Boot::Together, DATA));
+    check(&DeviceSettings::volatile(DEVICE_BLOCKS), Boot::Together, DATA);
 }
 
 #[test]
 fn data_that_looks_erased_survives() {
     let fills = &[0, u8::MAX, 1, 2];
-    check(&DeviceSettings::durable(DEVICE_BLOCKS), (Boot::Together, fills));
+    check(&DeviceSettings::durable(DEVICE_BLOCKS), Boot::Together, fills);
 }
 
 #[test]
 fn blocks_heal_when_the_second_replica_boots_later() {
-    check(&DeviceSettings::durable(DEVICE_BLOCKS), (Boot::Later, DATA));
+    check(&DeviceSettings::durable(DEVICE_BLOCKS), Boot::Later, DATA);
 }

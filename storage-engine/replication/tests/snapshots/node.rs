@@ -138,7 +138,7 @@ impl Node {
                 spawner.spawn(Rc::clone(&remote).serve(listener.accept().await));
             }
         });
-        let session = Session::new(world.clone(), network.dialer(0, &world, 1), (identity(local), 0));
+        let session = Session::new(world.clone(), network.dialer(0, &world, 1), identity(local), 0);
         let cluster = Rc::clone(cluster);
         let lanes = RefCell::default();
         let primaries = RefCell::default();
@@ -205,11 +205,12 @@ impl Node {
 
     /// Returns the lane of a device that is open and has not failed.
     pub(crate) fn lane(&self, device: usize) -> Option<Lane<SimWorld>> {
-        self.lanes.borrow()[device].clone().filter(|_| self.cluster.devices[device].0.is_healthy())
+        let (drive, _) = &self.cluster.devices[device];
+        if drive.is_healthy() { self.lanes.borrow()[device].clone() } else { None }
     }
 
     /// Creates or opens the shards of a volume on a device, and returns their peers.
-    async fn connect(&self, (volume, epoch): (usize, u32), device: usize) -> Outcome<Vec<Rc<TestPeer>>> {
+    async fn connect(&self, volume: usize, epoch: u32, device: usize) -> Outcome<Vec<Rc<TestPeer>>> {
         let lane = self.lane(device).ok_or("device is not open")?;
         let servers = &self.servers[device];
         let core = servers.len() - 1;
@@ -222,10 +223,10 @@ impl Node {
         let id = volume_id(volume);
         let peers: Result<Vec<_>, _> = if device == self.local {
             servers[0].take_over(id, epoch).await?;
-            let peers = servers[0].open_routes((id, epoch), &locations).await;
+            let peers = servers[0].open_routes(id, epoch, &locations).await;
             peers.into_iter().map(|peer| peer.map(NodePeer::Local)).collect()
         } else {
-            let peers = RemotePeer::take_over(&self.session, (id, epoch), &locations).await?;
+            let peers = RemotePeer::take_over(&self.session, id, epoch, &locations).await?;
             peers.into_iter().map(|peer| peer.map(NodePeer::Remote)).collect()
         };
         Ok(peers?.into_iter().map(Rc::new).collect())
@@ -239,7 +240,7 @@ impl Node {
         let ready = self.cluster.record(index).ready;
         self.cluster.record_mut(index).history.snapshots.retain(|layer| ready.contains_key(layer));
         for device in (0..2).filter(|device| self.lane(*device).is_some()) {
-            peers.insert(device, self.connect((index, epoch), device).await?);
+            peers.insert(device, self.connect(index, epoch, device).await?);
         }
         let of_shard = |shard| {
             peers.iter().map(|(device, all)| (replica(*device), Rc::clone(&all[shard as usize]))).collect()
@@ -280,7 +281,7 @@ impl Node {
         };
         let peers = match known {
             Some(peers) => peers,
-            None => self.connect((volume, epoch), device).await?,
+            None => self.connect(volume, epoch, device).await?,
         };
         self.primaries
             .borrow_mut()
@@ -381,7 +382,8 @@ impl Node {
         let ancestors = self.cluster.record(volume).ancestors;
         let mut found = Vec::new();
         for device in (0..2).filter(|device| self.cluster.is_in_sync(volume, *device)) {
-            let (Some(lane), mut images) = (self.lane(device), Vec::new()) else { continue };
+            let Some(lane) = self.lane(device) else { continue };
+            let mut images = Vec::new();
             for extent in 0..EXTENTS {
                 let shard = shard_id(volume, extent % SHARDS);
                 let in_lane = |&Ancestor { volume, layer }| lane::Ancestor {

@@ -44,7 +44,9 @@ fn blocks_inherit_again_when_a_map_that_was_lost_after_the_takeover_is_accepted(
             let extents = (0..layout.slabs()).flat_map(|slab| layout.extents_of(Slab(slab)));
             let maps =
                 extents.flat_map(|extent| Slot::BOTH.map(|slot| PackMap::addresses(layout, extent, slot)));
-            maps.flatten().for_each(|block| device.corrupt(block));
+            for block in maps.flatten() {
+                device.corrupt(block);
+            }
         }
         assert!(node.read(0, 0).await.is_err(), "the takeover has read the map");
         node.volume(0).scrub(Default::default(), 1_u64 << 40).await;

@@ -98,7 +98,9 @@ fn clone_discards_extent_that_its_damaged_source_cannot_list() {
         let node = Node::new(&cluster, 0, 2);
         for (index, (device, layout)) in cluster.devices.iter().enumerate() {
             let pages = (0..layout.device_blocks()).filter(|block| zone(layout, *block) == Zone::TablePage);
-            pages.for_each(|block| device.corrupt(block));
+            for block in pages {
+                device.corrupt(block);
+            }
             node.open_device(index).await?;
             node.allow_layers(index)?;
         }
@@ -180,7 +182,9 @@ fn reclamation_waits_for_a_read_of_the_deleted_head() {
         let node = with_snapshot(&cluster).await?;
         node.write(0, 0, blocks(0, 1), 2).await?;
         let slow = Duration::from_secs(2);
-        cluster.devices.iter().for_each(|(device, _)| device.set_slowdown(slow, Duration::ZERO));
+        for (device, _) in &cluster.devices {
+            device.set_slowdown(slow, Duration::ZERO);
+        }
         let delete = async {
             node.sleep_ms(300).await;
             node.change_history(0, |history| history.head = Head::Deleted);

@@ -108,9 +108,10 @@ pub trait CorePlatform: Sized + 'static {
     fn start_session(
         &self,
         dialer: Self::Dialer,
-        local: (Identity, CoreId),
+        identity: Identity,
+        core: CoreId,
     ) -> Rc<Session<Self::World, Self::Dialer>> {
-        Session::new(self.world().clone(), dialer, local)
+        Session::new(self.world().clone(), dialer, identity, core)
     }
 
     /// Returns the CPU time that this core's thread has used, if the platform measures it.

@@ -236,7 +236,7 @@ impl<C: CorePlatform> DataCore<C> {
                     shard,
                     Rc::new(LocalPeer::moved(core.world().clone(), lane, shard)?),
                 );
-                server.redirect(replica, shard).await
+                server.redirect(replica, shard).await.ok()
             });
             if registered.await.flatten().is_none() {
                 // Only at shutdown. Some routes may still lead to the retired copy.

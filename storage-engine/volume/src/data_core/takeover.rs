@@ -103,14 +103,14 @@ impl<C: CorePlatform> DataCore<C> {
         // There is no server after shutdown, so no session is created that would never be closed.
         let (identity, server) = self.server().map_err(|_| PeerError::Detached)?;
         let Some(to) = remote else {
-            let peers = server.open_routes((volume, epoch), shards).await;
+            let peers = server.open_routes(volume, epoch, shards).await;
             return Ok(peers
                 .into_iter()
                 .map(|peer| Ok((identity.instance, NodePeer::Local(peer?))))
                 .collect());
         };
         let session = self.session(identity, to);
-        let call = RemotePeer::take_over(&session, (volume, epoch), shards);
+        let call = RemotePeer::take_over(&session, volume, epoch, shards);
         let peers = until(self.world().sleep(FENCE_TIMEOUT), call).await.ok_or(PeerError::TimedOut)??;
         Ok(peers.into_iter().map(|peer| peer.map(|peer| (peer.instance(), NodePeer::Remote(peer)))).collect())
     }
@@ -181,7 +181,7 @@ impl<C: CorePlatform> DataCore<C> {
 
     pub(crate) fn session(&self, identity: Identity, to: SocketAddr) -> Rc<Session<C::World, C::Dialer>> {
         let key = ConnectionKey::new(identity.node, self.id);
-        let new = || self.platform.start_session(self.platform.dialer(to, key), (identity, self.id));
+        let new = || self.platform.start_session(self.platform.dialer(to, key), identity, self.id);
         Rc::clone(self.sessions.borrow_mut().entry(to).or_insert_with(new))
     }
 

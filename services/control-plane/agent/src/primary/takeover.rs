@@ -201,9 +201,10 @@ impl<E: Environment> Takeover<E> {
         let initial = Arc::clone(&sets);
         let requests = primary.membership_requests().clone();
         let spec = VolumeSpec { id, layout, epoch, history, ancestry };
-        let opened = self.node.engine().on_all_cores(move |core| async move {
-            core.open(spec, &initial, requests, first_writes).await
-        });
+        let opened = self
+            .node
+            .engine()
+            .on_all_cores(move |core| async move { core.open(spec, &initial, requests, first_writes).await });
         opened.await?.into_iter().collect::<Result<(), _>>()?;
         // A stale epoch means that a member was removed concurrently, which can happen only once per member.
         while !restarted.is_empty() {
