@@ -104,15 +104,16 @@ struct Record {
     source: String,
     /// The request body, as far as the handler has read it.
     body: Arc<Mutex<Vec<u8>>>,
-    outcome: (Code, Option<Reason>),
+    /// `Cancelled` until the handler has responded.
+    code: Code,
+    reason: Option<Reason>,
 }
 
 impl Drop for Record {
     fn drop(&mut self) {
         let principal = self.principal.0.get();
-        let (code, reason) = self.outcome;
         let mut suppressed = 0;
-        if principal.is_none() && code != Code::Ok {
+        if principal.is_none() && self.code != Code::Ok {
             let Some(count) = ANONYMOUS.lock().admit(Instant::now()) else { return };
             suppressed = count;
         }
@@ -122,8 +123,8 @@ impl Drop for Record {
             principal = principal.map_or("anonymous", String::as_str),
             source = self.source,
             request = %recorded_fields(self.method, &self.body.lock()),
-            outcome = code_name(code),
-            reason = reason.map(Reason::text),
+            outcome = code_name(self.code),
+            reason = self.reason.map(Reason::text),
             suppressed = (suppressed > 0).then_some(suppressed),
             "API call"
         );
@@ -166,24 +167,31 @@ fn redact_hosts(value: Value) -> Value {
     }
 }
 
-/// Returns where a request comes from, and its principal if the Unix socket identifies it.
-fn origin(request: &Request) -> (String, Option<String>) {
+/// Where a request comes from.
+struct Origin {
+    source: String,
+    /// The principal, if the Unix socket identifies it.
+    local_user: Option<String>,
+}
+
+fn origin(request: &Request) -> Origin {
     let extensions = request.extensions();
     if let Some(peer) = extensions.get::<UdsConnectInfo>().and_then(|info| info.peer_cred) {
-        return (format!("pid:{}", peer.pid().unwrap_or(0)), Some(format!("uid:{}", peer.uid())));
+        let source = format!("pid:{}", peer.pid().unwrap_or(0));
+        return Origin { source, local_user: Some(format!("uid:{}", peer.uid())) };
     }
     let address =
         extensions.get::<TlsConnectInfo<TcpConnectInfo>>().and_then(|info| info.get_ref().remote_addr());
-    (address.map(|address| address.to_string()).unwrap_or_default(), None)
+    Origin { source: address.map(|address| address.to_string()).unwrap_or_default(), local_user: None }
 }
 
 async fn audit(mut request: Request, next: Next) -> Response {
     let Some(method) = audited_method(request.uri().path()) else { return next.run(request).await };
-    let (source, local_user) = origin(&request);
+    let Origin { source, local_user } = origin(&request);
     let principal = Principal(Arc::new(local_user.map(OnceLock::from).unwrap_or_default()));
     request.extensions_mut().insert(principal.clone());
     let mut record =
-        Record { method, principal, source, body: Arc::default(), outcome: (Code::Cancelled, None) };
+        Record { method, principal, source, body: Arc::default(), code: Code::Cancelled, reason: None };
     // Copy the body as it is read, so that a rejected caller cannot make this node buffer anything.
     let copy = Arc::clone(&record.body);
     let request = request.map(|body| {
@@ -195,7 +203,8 @@ async fn audit(mut request: Request, next: Next) -> Response {
     });
     let response = next.run(request).await;
     let status = Status::from_header_map(response.headers());
-    record.outcome = status.map_or((Code::Ok, None), |status| (status.code(), Reason::from_status(&status)));
+    record.code = status.as_ref().map_or(Code::Ok, Status::code);
+    record.reason = status.as_ref().and_then(Reason::from_status);
     response
 }
 

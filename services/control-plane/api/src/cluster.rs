@@ -214,8 +214,8 @@ impl ClusterService for Api {
         let id = MemberId(request.get_ref().member_id);
         let raft = self.plane.member()?;
         let node = raft.read_local(move |member| member.state().node_of_member(id).map(|(node, _)| node));
-        let node = node.await.map_err(raft_error_status)?.filter(|_| !is_forwarded);
-        if let Some(node) = node {
+        let node = node.await.map_err(raft_error_status)?;
+        if !is_forwarded && let Some(node) = node {
             let live_nodes = self.plane.live_nodes().await?;
             let reports = self.plane.reports().await;
             let checked = self.plane.read(move |state| {
@@ -262,7 +262,6 @@ impl Api {
     }
 }
 
-/// Adds a member as a learner.
 async fn add_learner(raft: &RaftHandle, member: ControlMember) -> Result<AddMemberResponse, Status> {
     let id = match raft.change(MemberChange::Add(vec![member])).await {
         Ok(new) => new.first().copied(),

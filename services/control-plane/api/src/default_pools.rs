@@ -16,7 +16,8 @@ pub(crate) enum Deployment {
 /// Returns the pool for a device of `medium` at `path`, given the node's other `devices`.
 pub(crate) fn default_pool(
     devices: &[DeviceStatus],
-    (path, medium): (&str, &str),
+    path: &str,
+    medium: &str,
     deployment: Deployment,
 ) -> String {
     if let Some(predecessor) = devices.iter().find(|device| device.path == path) {
@@ -40,13 +41,14 @@ mod tests {
 
     /// Adds devices of the given media and sizes, and returns their pools.
     fn add(devices: &mut Vec<DeviceStatus>, new: &[(&str, u64)], deployment: Deployment) -> Vec<String> {
-        let add = |&(medium, free_bytes)| {
+        let mut pools = Vec::new();
+        for &(medium, free_bytes) in new {
             let path = format!("/dev/disk{}", devices.len());
-            let pool = default_pool(devices, (&path, medium), deployment);
+            let pool = default_pool(devices, &path, medium, deployment);
             devices.push(DeviceStatus { path, pool: pool.clone(), free_bytes, ..DeviceStatus::default() });
-            pool.replace("auto-", "")
-        };
-        new.iter().map(add).collect()
+            pools.push(pool.replace("auto-", ""));
+        }
+        pools
     }
 
     #[test]

@@ -65,11 +65,17 @@ fn remote_nodes(state: &State, local: NodeId) -> Vec<RemoteNode> {
     state.nodes.iter().filter(|(id, _)| **id != local).map(remote).collect()
 }
 
-/// Returns the name of the node that owns a remote device, and its address if it is still a member. Returns `None` for
-/// a local or unknown device.
-fn remote_owner(state: &State, device: DeviceId, local: NodeId) -> Option<(String, Option<String>)> {
+/// The node that has a device.
+struct Owner {
+    name: String,
+    /// `None` if the node is no longer a member.
+    address: Option<String>,
+}
+
+/// Returns `None` for a local or unknown device.
+fn remote_owner(state: &State, device: DeviceId, local: NodeId) -> Option<Owner> {
     let node = state.node_of(state.devices.get(&device)?.pool).filter(|node| *node != local)?;
-    Some((state.node_name(node), state.address(node)))
+    Some(Owner { name: state.node_name(node), address: state.address(node) })
 }
 
 impl Api {
@@ -109,7 +115,7 @@ impl Api {
         let deployment = if has_peers { Deployment::Cluster } else { Deployment::SingleNode };
         // Opening the device reports a bad path.
         let medium = blocking(Path::new(path), medium).await.flatten().unwrap_or("file");
-        Ok(default_pool(devices, (path, medium), deployment))
+        Ok(default_pool(devices, path, medium, deployment))
     }
 
     /// Waits until the control plane lists a device. The node registers the pool's capacity before the device.
@@ -151,16 +157,12 @@ impl DeviceService for Api {
         let plane = &self.plane;
         let local = self.agent.local();
         if !request.get_ref().local_only && plane.identity().is_some() {
-            let view = plane.read_local(move |state| {
-                let draining =
-                    state.devices.keys().filter_map(|id| Some((id.to_string(), removal(state, *id)?)));
-                (
-                    state.node_name(local.node),
-                    remote_nodes(state, local.node),
-                    draining.collect::<BTreeMap<_, _>>(),
-                )
-            });
-            let (name, remote_nodes, draining) = view.await?;
+            let state = plane.read_local(State::clone).await?;
+            let name = state.node_name(local.node);
+            let draining =
+                state.devices.keys().filter_map(|id| Some((id.to_string(), removal(&state, *id)?)));
+            let draining = BTreeMap::from_iter(draining);
+            let remote_nodes = remote_nodes(&state, local.node);
             devices.iter_mut().for_each(|device| device.node.clone_from(&name));
             let call = remote_nodes.into_iter().map(|remote| self.list_remote(plane, remote));
             devices.extend(join_all(call).await.into_iter().flatten());
@@ -217,7 +219,7 @@ impl DeviceService for Api {
         let local = self.agent.local();
         if self.origin == RequestOrigin::Local
             && plane.identity().is_some()
-            && let Some((node, address)) =
+            && let Some(Owner { name: node, address }) =
                 plane.read_local(move |state| remote_owner(state, DeviceId(device), local.node)).await?
         {
             let Some(channel) = address.and_then(|address| plane.channel(&address)) else {
@@ -249,12 +251,16 @@ impl DeviceService for Api {
         self.check_caller(request.metadata()).await?;
         let device = DeviceId(device_id(&request.get_ref().name)?);
         let refusal = |cause| Err(Reason::DeviceUnusable.status(format!("device {device} {cause}")));
-        match self.plane.read(move |state| state.devices.get(&device).cloned()).await? {
-            None => Err(Reason::NoSuchResource.status(format!("device {device} not found"))),
-            Some(found) if found.draining.is_none() => refusal("is not being removed"),
-            Some(found) if found.is_missing => refusal("is missing; reattach it first"),
-            Some(_) => self.commit(Command::DrainDevice { device, replicas: None }).await.map(drop),
-        }?;
+        let Some(found) = self.plane.read(move |state| state.devices.get(&device).cloned()).await? else {
+            return Err(Reason::NoSuchResource.status(format!("device {device} not found")));
+        };
+        if found.draining.is_none() {
+            return refusal("is not being removed");
+        }
+        if found.is_missing {
+            return refusal("is missing; reattach it first");
+        }
+        self.commit(Command::DrainDevice { device, replicas: None }).await?;
         Ok(Response::new(CancelDeviceRemovalResponse {}))
     }
 }
@@ -267,12 +273,8 @@ fn device_id(name: &str) -> Result<Uuid, Status> {
 
 fn to_proto(device: DeviceStatus) -> Device {
     let drive = device.drive.map(describe_drive);
-    let warnings = drive
-        .iter()
-        .flat_map(|drive| &drive.smart)
-        .map(|smart| smart.warnings.join("; "))
-        .next()
-        .unwrap_or_default();
+    let smart = drive.as_ref().and_then(|drive| drive.smart.as_ref());
+    let warnings = smart.map(|smart| smart.warnings.join("; ")).unwrap_or_default();
     let health = match (device.missing_since_s, &device.failure) {
         (Some(_), _) => DeviceHealth::Missing,
         (None, Some(_)) => DeviceHealth::Damaged,

@@ -22,7 +22,6 @@ use tonic::{Request, Response, Status};
 use crate::authorization::WatchPermit;
 use crate::context::Api;
 
-/// Default page size.
 const PAGE_DEFAULT: u32 = 100;
 
 /// Maximum page size (a few hundred kilobytes).
@@ -76,7 +75,7 @@ impl EventService for Api {
         let permit = WatchPermit::acquire(&request)?;
         // Slow clients get backpressure. No buffer is needed, because unsent events remain in the state.
         let (sender, receiver) = mpsc::channel(1);
-        tokio::spawn(stream_events(Arc::clone(&self.plane), (first, permit), revisions, sender));
+        tokio::spawn(stream_events(Arc::clone(&self.plane), first, permit, revisions, sender));
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
 }
@@ -88,20 +87,21 @@ fn revision_gone() -> Status {
 /// Streams events from sequence number `next` until the client disconnects.
 async fn stream_events(
     plane: Arc<ControlPlane>,
-    (mut next, permit): (u64, WatchPermit),
+    mut next: u64,
+    permit: WatchPermit,
     mut revisions: watch::Receiver<u64>,
     sender: mpsc::Sender<WatchResult>,
 ) {
     loop {
         revisions.borrow_and_update();
         let batch = match permit.check(&plane).await {
-            Ok(()) => plane.read_local(move |state| page(state, next)).await,
+            Ok(()) => plane.read_local(move |state| read_batch(state, next)).await,
             Err(status) => Err(status),
         };
         let result = match batch {
-            Ok(Some((response, after))) => {
-                next = after;
-                Ok(response)
+            Ok(Some(batch)) => {
+                next = batch.next;
+                Ok(batch.response)
             }
             Ok(None) => Err(revision_gone()),
             Err(status) => Err(status),
@@ -130,25 +130,32 @@ async fn stream_events(
     }
 }
 
-/// Returns a batch of events from `next` and the following sequence number, or `None` if some were dropped.
-fn page(state: &State, next: u64) -> Option<(WatchEventsResponse, u64)> {
+/// One response of a watch.
+struct Batch {
+    response: WatchEventsResponse,
+    /// The sequence number with which the next batch starts.
+    next: u64,
+}
+
+/// Returns the events from sequence number `next`, or `None` if some were dropped.
+fn read_batch(state: &State, mut next: u64) -> Option<Batch> {
     if state.events.keys().next().is_some_and(|oldest| *oldest > next) {
         return None;
     }
-    let mut page: Vec<(u64, &state::Event)> = Vec::new();
+    let mut events: Vec<Event> = Vec::new();
     for (number, event) in state.events.range(next..) {
         // Never split the events of one revision across batches.
-        let is_full = page.len() >= PAGE_MAX as usize;
-        if is_full && page.last().is_some_and(|(_, last)| last.revision != event.revision) {
-            let revision = page.last().map_or(0, |(_, last)| last.revision);
-            let events = page.into_iter().map(|(_, event)| to_proto(event)).collect();
-            return Some((WatchEventsResponse { events, revision }, *number));
+        if events.len() >= PAGE_MAX as usize
+            && let Some(last) = events.last()
+            && last.revision != event.revision
+        {
+            let response = WatchEventsResponse { revision: last.revision, events };
+            return Some(Batch { response, next: *number });
         }
-        page.push((*number, event));
+        events.push(to_proto(event));
+        next = number + 1;
     }
-    let after = page.last().map_or(next, |(number, _)| number + 1);
-    let events = page.into_iter().map(|(_, event)| to_proto(event)).collect();
-    Some((WatchEventsResponse { events, revision: state.revision }, after))
+    Some(Batch { response: WatchEventsResponse { events, revision: state.revision }, next })
 }
 
 fn to_proto(event: &state::Event) -> Event {

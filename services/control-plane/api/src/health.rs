@@ -67,7 +67,10 @@ impl Api {
             Ok(observation) => observation,
             Err(condition) => {
                 let condition = to_proto(&State::new(Uuid::nil()), &condition);
-                return nodes.iter_mut().for_each(|node| node.conditions.push(condition.clone()));
+                for node in nodes {
+                    node.conditions.push(condition.clone());
+                }
+                return;
             }
         };
         for condition in observation.infrastructure_conditions() {

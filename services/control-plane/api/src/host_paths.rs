@@ -12,31 +12,38 @@ use crate::context::Api;
 /// Time for a node to commit its paths. With the wait of a switchover, it stays below the CLI's timeout.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The outcome of [`Api::refresh_host_paths`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Refresh {
+    Committed,
+    /// The node is down or has failed to respond, so its last report applies.
+    NoResponse,
+}
+
 impl Api {
     /// Makes `node` commit the paths of hosts that have connected since its last report. A node that does not respond
-    /// must not block the operation that takes it out of service, so its last report then applies. Returns
-    /// false in that case.
-    pub(crate) async fn refresh_host_paths(&self, node: NodeId) -> Result<bool, Status> {
+    /// is not an error, because it must not block the operation that takes it out of service.
+    pub(crate) async fn refresh_host_paths(&self, node: NodeId) -> Result<Refresh, Status> {
         let address =
-            self.plane.read_local(move |state| state.address(node).filter(|_| !state.is_down(node)));
+            self.plane.read_local(move |state| if state.is_down(node) { None } else { state.address(node) });
         let channel = address.await?.and_then(|address| self.plane.channel(&address));
         let report = async {
             if node == self.agent.local().node {
-                return self
-                    .agent
-                    .report_host_paths()
-                    .await
-                    .map(|()| true)
-                    .map_err(|error| error.to_string());
+                self.agent.report_host_paths().await.map_err(|error| error.to_string())?;
+            } else {
+                let Some(channel) = channel else { return Ok(Refresh::NoResponse) };
+                let request = self.plane.peer_request(ReportHostPathsRequest {});
+                let response = ReplicaServiceClient::new(channel).report_host_paths(request).await;
+                response.map_err(|status| status.message().to_owned())?;
             }
-            let Some(mut client) = channel.map(ReplicaServiceClient::new) else { return Ok(false) };
-            let response = client.report_host_paths(self.plane.peer_request(ReportHostPathsRequest {})).await;
-            response.map(|_| true).map_err(|status| status.message().to_owned())
+            Ok(Refresh::Committed)
         };
-        let result = tokio::time::timeout(REPORT_TIMEOUT, report).await;
-        Ok(result.unwrap_or_else(|_| Err("timed out".to_owned())).unwrap_or_else(|error| {
-            tracing::warn!(%node, error, "failed to refresh host paths; using the node's last report");
-            false
-        }))
+        let error = match tokio::time::timeout(REPORT_TIMEOUT, report).await {
+            Ok(Ok(refresh)) => return Ok(refresh),
+            Ok(Err(error)) => error,
+            Err(_) => "timed out".to_owned(),
+        };
+        tracing::warn!(%node, error, "failed to refresh host paths; using the node's last report");
+        Ok(Refresh::NoResponse)
     }
 }

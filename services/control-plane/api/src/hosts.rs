@@ -1,6 +1,6 @@
 //! `HostService` handlers: the keys of hosts (CONTROL C24).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use ashlar_auth::{DhchapKey, KeyError, TlsKey};
 use ashlar_control::Command;
@@ -15,12 +15,14 @@ use ashlar_proto::v1::{
     ListConnectionsResponse, ListHostsRequest, ListHostsResponse, RevokeHostKeysRequest,
     RevokeHostKeysResponse, RotateHostKeysRequest, RotateHostKeysResponse,
 };
+use ashlar_workflows::lookup::page_size;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
 use crate::context::Api;
 use crate::convert::timestamp;
+use crate::pagination::truncate_page;
 use crate::volume_requests::read_or_stale;
 
 /// Maximum number of hosts per page: about 250 kB.
@@ -67,8 +69,10 @@ fn requested_keys(imported: Option<HostKeys>, generate: &[i32]) -> Result<KeySet
         (KeyType::Controller, "controller_key", controller_key),
         (KeyType::Tls, "tls_key", tls_key),
     ] {
+        if text.is_empty() {
+            continue;
+        }
         let canonical = match key_type {
-            _ if text.is_empty() => continue,
             KeyType::Host | KeyType::Controller => text.parse().map(|key: DhchapKey| key.expose_text()),
             KeyType::Tls => text.parse().map(|key: TlsKey| key.expose_text()),
         };
@@ -98,18 +102,17 @@ fn to_proto(nqn: &str, host: &state::Host) -> Host {
 
 /// Returns the requested page. Hosts are ordered by a hash of their NQN, so that the token does not reveal one.
 fn page(state: &State, request: &ListHostsRequest) -> Result<ListHostsResponse, Status> {
-    let token = Some(&request.page_token).filter(|token| !token.is_empty());
-    let after = token.map(|token| Uuid::parse_str(token)).transpose();
-    let after = after.map_err(|_| Reason::InvalidField.status("invalid page_token"))?;
+    let after = match request.page_token.as_str() {
+        "" => None,
+        token => Some(Uuid::parse_str(token).map_err(|_| Reason::InvalidField.status("invalid page_token"))?),
+    };
     let all = state.hosts().map(|host| (Uuid::new_v5(&Uuid::NAMESPACE_OID, host.0.as_bytes()), host));
-    let remaining = BTreeMap::from_iter(all.filter(|(key, _)| Some(*key) > after));
-    let size =
-        Some(request.page_size as usize).filter(|size| (1..=PAGE_MAX).contains(size)).unwrap_or(PAGE_MAX);
-    let last = remaining.keys().nth(size - 1).filter(|_| remaining.len() > size);
-    Ok(ListHostsResponse {
-        hosts: remaining.values().take(size).map(|(nqn, host)| to_proto(nqn, host)).collect(),
-        next_page_token: last.map(Uuid::to_string).unwrap_or_default(),
-    })
+    let mut hosts = Vec::from_iter(all.filter(|(key, _)| Some(*key) > after));
+    hosts.sort_by_key(|(key, _)| *key);
+    let last = truncate_page(&mut hosts, page_size(request.page_size, PAGE_MAX));
+    let next_page_token = last.map(|(key, _)| key.to_string()).unwrap_or_default();
+    let hosts = hosts.into_iter().map(|(_, (nqn, host))| to_proto(nqn, host)).collect();
+    Ok(ListHostsResponse { hosts, next_page_token })
 }
 
 fn host_not_found(nqn: &str) -> Status {

@@ -33,18 +33,27 @@ async fn next_message(messages: &mut Streaming<ImportImageRequest>) -> Result<Im
     messages.message().await?.ok_or_else(|| Status::aborted("the image ended before its last message"))
 }
 
+/// The position in the messages of an import.
+enum Cursor {
+    /// The first message has been received, but its ranges have not been passed on.
+    First(Box<ImportImageRequest>),
+    Later,
+    Finished,
+}
+
 /// Returns the ranges of each message up to the last.
 fn batches(
     first: ImportImageRequest,
     rest: Streaming<ImportImageRequest>,
 ) -> impl Stream<Item = Result<Vec<DataRange>, Status>> {
-    stream::try_unfold(Some((Some(first), rest)), async |next| {
-        let Some((first, mut rest)) = next else { return Ok(None) };
-        let message = match first {
-            Some(first) => first,
-            None => next_message(&mut rest).await?,
+    stream::try_unfold((Cursor::First(Box::new(first)), rest), async |(cursor, mut rest)| {
+        let message = match cursor {
+            Cursor::First(first) => *first,
+            Cursor::Later => next_message(&mut rest).await?,
+            Cursor::Finished => return Ok(None),
         };
-        Ok(Some((ranges_from_proto(message.ranges), (!message.last).then_some((None, rest)))))
+        let cursor = if message.last { Cursor::Finished } else { Cursor::Later };
+        Ok(Some((ranges_from_proto(message.ranges), (cursor, rest))))
     })
 }
 

@@ -88,8 +88,11 @@ impl Api {
         let responses: Vec<_> = responses.take_until(tokio::time::sleep(MEASURE_TIMEOUT)).collect().await;
         let measured = BTreeMap::from_iter(responses.into_iter().flatten());
         for (entry, snapshot) in entries.iter().zip(snapshots) {
-            let views = measured.get(&entry.record).filter(|_| entry.snapshot.state == SnapshotState::Ready);
-            snapshot.space = views.and_then(|views| views.get(&entry.layer.0)).copied();
+            if entry.snapshot.state == SnapshotState::Ready
+                && let Some(views) = measured.get(&entry.record)
+            {
+                snapshot.space = views.get(&entry.layer.0).copied();
+            }
         }
     }
 }

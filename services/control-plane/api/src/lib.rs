@@ -16,6 +16,7 @@
 //! | `images`, `backups`, `transfer_thread` | the image and backup services, and the thread that runs them |
 //! | `rebalance` | the settings and progress of rebalancing |
 //! | `health` | health conditions in API form |
+//! | `integrity` | requested scrubs and lost blocks |
 //! | `reservations` | NVMe reservations in API form |
 //! | `revocation` | waiting for a revoked host's I/O to drain |
 //! | `maintenance` | checking whether nodes can be stopped |
@@ -27,7 +28,8 @@
 //! | `default_pools` | the pool of a device that is added without one |
 //! | `device_format` | formatting of devices that are being added |
 //! | `request_metrics` | request counts and latency |
-//! | `context`, `workflow_client`, `target_view`, `convert` | handler state and conversions |
+//! | `context`, `workflow_client`, `target_view` | handler state |
+//! | `convert`, `pagination` | conversions, and the pages of listings |
 
 mod audit;
 mod authorization;
@@ -53,6 +55,7 @@ mod maintenance;
 mod member;
 mod nodes;
 mod operations;
+mod pagination;
 mod rebalance;
 mod replicas;
 mod request_metrics;

@@ -10,6 +10,7 @@ use futures_util::future::try_join_all;
 use tonic::Status;
 
 use crate::context::Api;
+use crate::host_paths::Refresh;
 
 /// Maximum length of the reason for a maintenance, which is part of the replicated state.
 const REASON_BYTES_MAX: usize = 200;
@@ -23,7 +24,9 @@ impl Api {
         let responses = BTreeMap::from_iter(all.into_iter().zip(responses));
         let observed = self.plane.observe_confirmed().await;
         let mut observation = observed.map_err(|condition| Reason::NotReady.status(condition.cause))?;
-        observation.live_nodes.retain(|node| nodes.contains(node) || responses.get(node) == Some(&true));
+        observation
+            .live_nodes
+            .retain(|node| nodes.contains(node) || responses.get(node) == Some(&Refresh::Committed));
         Ok(observation)
     }
 
@@ -53,9 +56,10 @@ impl Api {
             Err(blockers) => return Ok(blockers),
         };
         // Replicas and primaries may have been placed on the node since the check, so only the next call can succeed.
-        Ok(vec![match self.plane.propose(command).await? {
+        let blocker = match self.plane.propose(command).await? {
             Ok(_) => "the node is entering maintenance".to_owned(),
             Err(rejection) => rejection.to_string(),
-        }])
+        };
+        Ok(vec![blocker])
     }
 }

@@ -1,6 +1,7 @@
 //! `MemberService`: Raft messages, forwarded proposals, probes and requests for certificates from other members.
 
 use ashlar_control::Entry;
+use ashlar_control::raft::Envelope;
 use ashlar_control_server::leader::raft_error_status;
 use ashlar_control_server::pki::{Peer, PeerError};
 use ashlar_control_server::wire;
@@ -36,26 +37,23 @@ impl MemberService for Api {
             };
             let raft = self.plane.member()?;
             self.plane.check_raft_sender(peer, envelope.disk).await?;
-            if !std::mem::replace(&mut is_checked, true) {
-                let from = envelope.from;
-                let cluster = envelope.cluster;
-                let incarnation = envelope.incarnation;
-                let is_removed = raft.read_local(move |member| {
+            if !is_checked {
+                let Envelope { cluster, incarnation, from, .. } = envelope;
+                let checked = raft.read_local(move |member| {
                     let state = member.state();
                     let local = member.identity();
                     // Member IDs from another cluster or incarnation are not comparable.
                     if cluster != local.cluster || incarnation != local.incarnation {
-                        return None;
+                        return Err(Reason::OtherCluster.status(OLD_INCARNATION_MESSAGE));
                     }
-                    Some(from <= state.last_member && !state.members.contains_key(&from))
+                    if from <= state.last_member && !state.members.contains_key(&from) {
+                        return Err(Reason::MemberRemoved.status(format!("member {from} was removed")));
+                    }
+                    Ok(())
                 });
-                let is_removed = is_removed.await.map_err(raft_error_status)?;
-                let is_removed =
-                    is_removed.ok_or_else(|| Reason::OtherCluster.status(OLD_INCARNATION_MESSAGE))?;
-                if is_removed {
-                    return Err(Reason::MemberRemoved.status(format!("member {from} was removed")));
-                }
+                checked.await.map_err(raft_error_status)??;
                 self.plane.accept_stream(&metadata, &envelope)?;
+                is_checked = true;
             }
             raft.receive(envelope, bytes).await;
         }

@@ -140,8 +140,8 @@ impl NodeService for Api {
             _ => self.resolve_node(name).await?,
         };
         let portals = self.plane.read(move |state| state.nodes.get(&node).map(|node| node.addresses.clone()));
-        if let Some(portal) = first_reachable(portals.await?.unwrap_or_default()).await.filter(|_| !replaced)
-        {
+        let portals = portals.await?.unwrap_or_default();
+        if !replaced && let Some(portal) = first_reachable(portals).await {
             let text = format!(
                 "the node's portal {portal} still accepts connections; if the node is running, rejoin it \
                  with `ashlar cluster join TOKEN --leave-current`; if another machine has its address, \

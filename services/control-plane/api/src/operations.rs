@@ -11,7 +11,7 @@ use ashlar_proto::v1::operation_service_server::OperationService;
 use ashlar_proto::v1::{
     BackgroundPriority, GetBackgroundPriorityRequest, GetBackgroundPriorityResponse, GetOperationRequest,
     GetOperationResponse, GetRebalanceSettingsRequest, GetRebalanceSettingsResponse, ListOperationsRequest,
-    ListOperationsResponse, Operation, OperationType, RequestedScrubState, ScrubStage,
+    ListOperationsResponse, Operation, OperationType, Replica, RequestedScrubState, ScrubStage,
     SetBackgroundPriorityRequest, SetBackgroundPriorityResponse, UpdateRebalanceSettingsRequest,
     UpdateRebalanceSettingsResponse, Volume, WatchOperationsRequest, WatchOperationsResponse,
 };
@@ -23,6 +23,7 @@ use tonic::{Request, Response, Status};
 
 use crate::authorization::WatchPermit;
 use crate::context::Api;
+use crate::pagination::truncate_page;
 use crate::rebalance;
 
 /// Maximum page size, which keeps a response below the 4 MiB gRPC message limit.
@@ -81,9 +82,10 @@ fn flatten_operation(volume: &Volume) -> Option<Operation> {
     let failure = volume.conditions.iter().find(|condition| condition.kind == Kind::ReconcileFailing.name());
     let origin = volume.origin.as_ref()?;
     // A hidden volume has no subsystem.
-    let message = match volume.subsystem_nqn.is_empty() {
-        true => format!("copying snapshot {}@{} for further clones", origin.volume, origin.snapshot),
-        false => format!("flattening volume {}", volume.display_name),
+    let message = if volume.subsystem_nqn.is_empty() {
+        format!("copying snapshot {}@{} for further clones", origin.volume, origin.snapshot)
+    } else {
+        format!("flattening volume {}", volume.display_name)
     };
     origin.flattening.then(|| Operation {
         name: flatten_operation_name(volume_key(volume)),
@@ -189,6 +191,17 @@ fn resyncs(volumes: &[Volume]) -> Resyncs {
     all
 }
 
+/// Returns why `replica` is not being resynced.
+fn offline_reason(volume: &Volume, replica: &Replica) -> String {
+    if !volume.reason.is_empty() {
+        volume.reason.clone()
+    } else if !replica.reason.is_empty() {
+        replica.reason.clone()
+    } else {
+        format!("the replica in pool {} is offline", replica.pool)
+    }
+}
+
 /// Returns the operation for a volume's resyncing or offline replicas, if it has any.
 fn sync_operation(volume: &Volume) -> Option<Operation> {
     let degraded =
@@ -206,12 +219,10 @@ fn sync_operation(volume: &Volume) -> Option<Operation> {
     };
     let progress: Vec<_> = degraded.clone().filter_map(|replica| replica.resync.as_ref()).collect();
     let total_bytes: u64 = progress.iter().map(|resync| resync.total_bytes).sum();
-    let blocked =
-        degraded.clone().find(|_| progress.is_empty()).map(|replica| match replica.reason.as_str() {
-            _ if !volume.reason.is_empty() => volume.reason.clone(),
-            "" => format!("the replica in pool {} is offline", replica.pool),
-            reason => reason.to_owned(),
-        });
+    let blocked_reason = match degraded.clone().next() {
+        Some(replica) if progress.is_empty() => offline_reason(volume, replica),
+        _ => String::new(),
+    };
     Some(Operation {
         name: format!("operations/sync-{}", volume_key(volume)),
         r#type: OperationType::SyncReplicas.into(),
@@ -225,7 +236,7 @@ fn sync_operation(volume: &Volume) -> Option<Operation> {
             .iter()
             .filter_map(|resync| resync.remaining)
             .max_by_key(|remaining| remaining.seconds),
-        blocked_reason: blocked.unwrap_or_default(),
+        blocked_reason,
         ..Operation::default()
     })
 }
@@ -233,10 +244,7 @@ fn sync_operation(volume: &Volume) -> Option<Operation> {
 /// Returns the requested page of `all`, which must be sorted by name.
 fn page(mut all: Vec<Operation>, request: &ListOperationsRequest) -> ListOperationsResponse {
     all.retain(|operation| operation.name > request.page_token);
-    let size = page_size(request.page_size, PAGE_MAX);
-    let is_last = all.len() <= size;
-    all.truncate(size);
-    let last = all.last().filter(|_| !is_last);
+    let last = truncate_page(&mut all, page_size(request.page_size, PAGE_MAX));
     let next_page_token = last.map_or_else(String::new, |last| last.name.clone());
     ListOperationsResponse { operations: all, next_page_token }
 }
@@ -386,7 +394,7 @@ impl OperationService for Api {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_proto::v1::{Replica, Resync};
+    use ashlar_proto::v1::Resync;
 
     use super::*;
 
@@ -405,12 +413,12 @@ mod tests {
         assert_eq!(sync_operation(&Volume::default()), None);
         let progress = Resync { done_bytes: 30, total_bytes: 100, bytes_per_second: 7, remaining: None };
         let running = sync_operation(&volume("1", Some(progress))).expect("volume has a sync operation");
-        assert_eq!(
-            (running.remaining_bytes, running.total_bytes, running.blocked_reason.as_str()),
-            (70, Some(100), "")
-        );
+        assert_eq!(running.remaining_bytes, 70);
+        assert_eq!(running.total_bytes, Some(100));
+        assert_eq!(running.blocked_reason, "");
         let waiting = sync_operation(&volume("1", None)).expect("volume has a sync operation");
-        assert_eq!((waiting.total_bytes, waiting.blocked_reason.contains("b/fast")), (None, true));
+        assert_eq!(waiting.total_bytes, None);
+        assert!(waiting.blocked_reason.contains("b/fast"), "{}", waiting.blocked_reason);
         assert!(running.message.starts_with("syncing replicas"), "{}", running.message);
         assert!(waiting.message.starts_with("waiting to sync offline replicas"), "{}", waiting.message);
     }
@@ -420,8 +428,10 @@ mod tests {
         let all: Vec<_> =
             ["1", "2", "3"].iter().filter_map(|uid| sync_operation(&volume(uid, None))).collect();
         let first = page(all.clone(), &ListOperationsRequest { page_size: 2, page_token: String::new() });
-        assert_eq!((first.operations.len(), first.next_page_token.is_empty()), (2, false));
+        assert_eq!(first.operations.len(), 2);
+        assert_ne!(first.next_page_token, "");
         let rest = page(all, &ListOperationsRequest { page_size: 2, page_token: first.next_page_token });
-        assert_eq!((rest.operations.len(), rest.next_page_token.as_str()), (1, ""));
+        assert_eq!(rest.operations.len(), 1);
+        assert_eq!(rest.next_page_token, "");
     }
 }

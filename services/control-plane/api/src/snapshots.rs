@@ -17,6 +17,7 @@ use ashlar_workflows::snapshot_catalog::{Entry, Selector, to_proto};
 use tonic::{Request, Response, Status};
 
 use crate::context::Api;
+use crate::pagination::truncate_page;
 
 /// Maximum page size, which keeps a response below the 4 MiB gRPC message limit.
 const PAGE_MAX: usize = 1000;
@@ -38,10 +39,7 @@ fn page(entries: &mut Vec<Entry<'_>>, request: &ListSnapshotsRequest) -> Result<
             .ok_or_else(|| Reason::InvalidField.status("invalid page_token"))?;
         entries.retain(|entry| entry.sort_key() > after);
     }
-    let size = page_size(request.page_size, PAGE_MAX);
-    let has_more = entries.len() > size;
-    entries.truncate(size);
-    let last = entries.last().filter(|_| has_more).map(Entry::sort_key);
+    let last = truncate_page(entries, page_size(request.page_size, PAGE_MAX)).map(Entry::sort_key);
     Ok(last.map(|(time, snapshot, volume)| format!("{time}/{snapshot}/{volume}")).unwrap_or_default())
 }
 

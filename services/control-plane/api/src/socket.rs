@@ -32,11 +32,11 @@ const PREFIX_MAX: u8 = 0x7f;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Position {
     /// In the preface or in a payload that is not examined, with this many bytes left.
-    Skipping(usize),
+    Skipping { left: usize },
     /// In a frame header, of which this many bytes have been read.
-    FrameHeader([u8; FRAME_HEADER_BYTES], usize),
+    FrameHeader { header: [u8; FRAME_HEADER_BYTES], filled: usize },
     /// In a header block, with this many bytes left.
-    Headers(usize, Field),
+    Headers { left: usize, field: Field },
 }
 
 /// The position in the search for the authority.
@@ -63,7 +63,9 @@ impl Field {
             Self::Length => Self::Value(usize::from(PREFIX_MAX) + usize::from(*byte)),
             Self::Value(0) => Self::Name(0),
             Self::Value(left) => {
-                *byte = if *byte == b'%' { b'-' } else { *byte };
+                if *byte == b'%' {
+                    *byte = b'-';
+                }
                 Self::Value(left - 1)
             }
         }
@@ -71,30 +73,38 @@ impl Field {
 }
 
 impl Position {
+    /// Returns the position at the start of a frame's payload.
+    fn payload([high, middle, low, kind, ..]: [u8; FRAME_HEADER_BYTES]) -> Self {
+        let left = u32::from_be_bytes([0, high, middle, low]) as usize;
+        if kind == HEADERS { Self::Headers { left, field: Field::Name(0) } } else { Self::Skipping { left } }
+    }
+
     /// Advances over `bytes`, and repairs any authority in them.
     fn advance(&mut self, mut bytes: &mut [u8]) {
         while let Some(first) = bytes.first_mut() {
-            let consumed;
-            (*self, consumed) = match *self {
-                Self::Skipping(0) | Self::Headers(0, _) => (Self::FrameHeader(Default::default(), 0), 0),
-                Self::Skipping(left) => {
-                    (Self::Skipping(left.saturating_sub(bytes.len())), left.min(bytes.len()))
+            let consumed = match self {
+                Self::Skipping { left: 0 } | Self::Headers { left: 0, .. } => {
+                    *self = Self::FrameHeader { header: [0; FRAME_HEADER_BYTES], filled: 0 };
+                    0
                 }
-                Self::Headers(left, field) => (Self::Headers(left - 1, field.advance(first)), 1),
-                Self::FrameHeader(mut header, filled) if filled < FRAME_HEADER_BYTES => {
-                    header[filled] = *first;
-                    (Self::FrameHeader(header, filled + 1), 1)
+                Self::Skipping { left } => {
+                    let skipped = bytes.len().min(*left);
+                    *left -= skipped;
+                    skipped
                 }
-                Self::FrameHeader([high, middle, low, kind, ..], _) => {
-                    let length = u32::from_be_bytes([0, high, middle, low]) as usize;
-                    (
-                        if kind == HEADERS {
-                            Self::Headers(length, Field::Name(0))
-                        } else {
-                            Self::Skipping(length)
-                        },
-                        0,
-                    )
+                Self::Headers { left, field } => {
+                    *field = field.advance(first);
+                    *left -= 1;
+                    1
+                }
+                Self::FrameHeader { header, filled: FRAME_HEADER_BYTES } => {
+                    *self = Self::payload(*header);
+                    0
+                }
+                Self::FrameHeader { header, filled } => {
+                    header[*filled] = *first;
+                    *filled += 1;
+                    1
                 }
             };
             bytes = &mut bytes[consumed..];
@@ -111,7 +121,7 @@ pub(crate) struct SocketConnection {
 
 impl SocketConnection {
     pub(crate) fn new(stream: UnixStream) -> Self {
-        Self { stream, position: Position::Skipping(PREFACE_BYTES) }
+        Self { stream, position: Position::Skipping { left: PREFACE_BYTES } }
     }
 }
 
@@ -173,7 +183,7 @@ mod tests {
             };
             for chunk_bytes in [1, 7, 4096] {
                 let mut bytes = stream("a%2F");
-                let mut position = Position::Skipping(PREFACE_BYTES);
+                let mut position = Position::Skipping { left: PREFACE_BYTES };
                 bytes.chunks_mut(chunk_bytes).for_each(|chunk| position.advance(chunk));
                 assert_eq!(bytes, stream("a-2F"));
             }

@@ -16,7 +16,7 @@ impl Api {
             "this node's devices hold replicas of cluster {id}; run `ashlar cluster join` if that cluster is \
              running, or `ashlar cluster recover` if it is lost. With `--force`, a new cluster is created, and \
              the replicas stay hidden and keep using space"
-)))
+        )))
     }
 
     /// Returns the roster of cluster `uid`. If `uid` is empty, the node must know exactly one cluster.

@@ -94,10 +94,11 @@ impl Api {
         let id = self.resolve_mutable(name_or_id).await?;
         let before = self.get(id).await?;
         let changes = validate_update(&before, desired, mask)?;
-        let any =
-            if mask.iter().any(|path| path == "allow_any_host") { desired } else { &before }.allow_any_host;
+        let is_updated = |field: &str| mask.iter().any(|path| path == field);
+        let allows_any_host =
+            if is_updated("allow_any_host") { desired.allow_any_host } else { before.allow_any_host };
         self.workflows().execute(Request::UpdateVolume { volume: id, update: changes }).await?;
-        if mask.iter().any(|path| ["host_nqns", "allow_any_host"].contains(&path.as_str())) && !any {
+        if (is_updated("host_nqns") || is_updated("allow_any_host")) && !allows_any_host {
             self.wait_for_all_revocations(id, before.allow_any_host).await?;
         }
         self.get(id).await
@@ -141,8 +142,10 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
     }
     let primary = volume.primary.and_then(|primary| state.nodes.get(&primary.node));
     let exporters = state.advertised_nodes(id, volume).into_iter().filter_map(|node| state.nodes.get(&node));
-    let addresses: BTreeSet<String> =
-        exporters.filter(|_| !volume.is_hidden()).flat_map(|node| node.addresses.clone()).collect();
+    let mut addresses = BTreeSet::new();
+    if !volume.is_hidden() {
+        addresses.extend(exporters.flat_map(|node| node.addresses.clone()));
+    }
     let placement = volume.requested_placement();
     Volume {
         name: resource_name(id, volume),
@@ -187,7 +190,7 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
         master_key_id: volume
             .encryption
             .as_ref()
-            .map(|it| it.data_key.master_key.to_string())
+            .map(|encryption| encryption.data_key.master_key.to_string())
             .unwrap_or_default(),
         lost_ranges: integrity::lost_ranges(state, id, volume),
         accepting_lost_blocks: volume.integrity.acceptance.is_some(),

@@ -31,6 +31,7 @@ use crate::hosts::{DEFAULT_KEY_TYPES, generate_keys};
 use crate::operations::{
     accept_operation_name, flatten_operation_name, revert_operation_name, scrub_operation_name,
 };
+use crate::pagination::truncate_page;
 use crate::volume_requests::find;
 
 /// Page limits in volumes and bytes. They keep a response below the 4 MiB gRPC message limit even after live status is
@@ -61,9 +62,7 @@ fn page(mut all: Vec<Volume>, request: &ListVolumesRequest) -> Result<ListVolume
         bytes <= PAGE_BYTES_MAX
     });
     let size = size.min(fitting.count().max(1));
-    let is_last = all.len() <= size;
-    all.truncate(size);
-    let last = all.last().filter(|_| !is_last);
+    let last = truncate_page(&mut all, size);
     let next_page_token = last.map_or_else(String::new, |last| format!("{}/{}", last.display_name, last.uid));
     Ok(ListVolumesResponse { volumes: all, next_page_token })
 }
@@ -184,8 +183,13 @@ impl VolumeService for Api {
         let spec = validate_create(request.into_inner().request.unwrap_or_default())?;
         let volume = VolumeId(Uuid::new_v4());
         let state = self.workflows().dry_run(operator::Request::CreateVolume { volume, spec }).await?;
-        let (name, uid, subsystem_nqn) = Default::default();
-        let volume = find(&state, volume).map(|volume| Volume { name, uid, subsystem_nqn, ..volume });
+        // The volume does not exist, so it has no identifiers.
+        let volume = find(&state, volume).map(|volume| Volume {
+            name: String::new(),
+            uid: String::new(),
+            subsystem_nqn: String::new(),
+            ..volume
+        });
         Ok(Response::new(CheckVolumeResponse { volume }))
     }
 
@@ -238,16 +242,16 @@ impl VolumeService for Api {
         let GrantHostRequest { name, host_nqn: host, exclusive, read_only, generate_keys: is_keyed } =
             request.into_inner();
         let volume = self.resolve_for_host(&name, &host).await?;
-        let command = match read_only {
-            _ if is_keyed => {
-                let keys = generate_keys(DEFAULT_KEY_TYPES)?;
-                Command::ChangeHost {
-                    nqn: host,
-                    change: HostChange::Attach { volume, exclusive, read_only, keys },
-                }
+        let command = if is_keyed {
+            let keys = generate_keys(DEFAULT_KEY_TYPES)?;
+            Command::ChangeHost {
+                nqn: host,
+                change: HostChange::Attach { volume, exclusive, read_only, keys },
             }
-            true => Command::GrantReadOnlyHost { volume, host, exclusive },
-            false => Command::GrantHost { volume, host, exclusive },
+        } else if read_only {
+            Command::GrantReadOnlyHost { volume, host, exclusive }
+        } else {
+            Command::GrantHost { volume, host, exclusive }
         };
         self.workflows().submit(command).await?;
         Ok(Response::new(GrantHostResponse { volume: Some(self.get(volume).await?) }))
@@ -373,11 +377,10 @@ impl VolumeService for Api {
         request: Request<DeleteVolumeRequest>,
     ) -> Result<Response<DeleteVolumeResponse>, Status> {
         let volume = self.resolve(resource_id("volumes", &request.get_ref().name)?).await?;
-        if self
+        let is_hidden = self
             .plane
-            .read_local(move |state| state.volumes.get(&volume).is_some_and(|item| item.is_hidden()))
-            .await?
-        {
+            .read_local(move |state| state.volumes.get(&volume).is_some_and(|item| item.is_hidden()));
+        if is_hidden.await? {
             return Err(Reason::CloneDependency.status(
                 "the volume is hidden and remains only for its snapshots; delete them, and flatten or delete their \
                  clones",
