@@ -20,11 +20,13 @@ impl AllocationCounter {
     }
 
     pub(crate) fn remove_extent(&self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
+        let previous = self.0.fetch_sub(1, Ordering::Relaxed);
+        debug_assert!(previous > 0, "a freed extent was counted when it was allocated");
     }
 
     /// Adds this count to `total`, and continues counting there.
     pub(crate) fn merge_into(&mut self, total: Self) {
+        debug_assert!(!Arc::ptr_eq(&self.0, &total.0), "a count is added to the total only once");
         total.0.fetch_add(self.0.load(Ordering::Relaxed), Ordering::Relaxed);
         *self = total;
     }

@@ -32,6 +32,11 @@ where
                 }
             }
             ReadData::Buffer(buffer) => {
+                assert_eq!(
+                    buffer.len(),
+                    chunk.count() as usize * BLOCK_BYTES,
+                    "a digest covers every byte of its blocks"
+                );
                 hasher.update(&buffer);
             }
         }

@@ -55,7 +55,8 @@ impl DirtySet {
 
     pub(crate) fn remove(&mut self, slot: GroupSlot) {
         let Some(index) = self.indices.get_mut(slot.index()).and_then(Option::take) else { return };
-        self.slots.swap_remove(index as usize);
+        let removed = self.slots.swap_remove(index as usize);
+        assert_eq!(removed, slot, "only the flushed shard becomes clean");
         if let Some(&moved) = self.slots.get(index as usize) {
             self.indices[moved.index()] = Some(index);
         }

@@ -54,6 +54,14 @@ impl Default for History {
 }
 
 impl History {
+    /// Returns whether all snapshots are below the head.
+    pub(crate) fn is_ordered(&self) -> bool {
+        match self.head {
+            Head::Live(head) => self.snapshots.iter().all(|snapshot| *snapshot < head),
+            Head::Deleted => true,
+        }
+    }
+
     /// Combines two revisions in either order. Heads only rise and deletions are final.
     fn merge(&self, other: &Self) -> Self {
         let head = match (self.head, other.head) {
@@ -117,6 +125,7 @@ pub(crate) struct HistoryState {
 
 impl HistoryState {
     pub(crate) fn new(history: History, ancestry: Ancestry) -> Self {
+        debug_assert!(history.is_ordered(), "a volume opens only with its snapshots below its head");
         let History { snapshots, head, .. } = history.clone();
         Self {
             committed: RefCell::new(history),
@@ -161,12 +170,20 @@ impl HistoryState {
             Head::Live(newest) => Head::Live(snapshots.split_off(&from).pop_first().unwrap_or(newest)),
             Head::Deleted => Head::Deleted,
         };
-        if self.views.replace(Retention { snapshots, head, lineage: Lineage::Original }).head != head {
+        let previous = self.views.replace(Retention { snapshots, head, lineage: Lineage::Original }).head;
+        if let Head::Live(layer) = head {
+            assert!(
+                matches!(previous, Head::Live(earlier) if earlier <= layer),
+                "writes never return to an earlier layer or a deleted head"
+            );
+        }
+        if previous != head {
             self.end_hold(Cut::NotStarted);
         }
     }
 
     pub(crate) fn end_hold(&self, cut: Cut) {
+        debug_assert_ne!(cut, Cut::Holding, "writes resume when a hold ends");
         self.cut.set(cut);
         self.resumed.notify_all();
     }

@@ -191,6 +191,10 @@ impl<W: World, M: Membership> FailureSink for InSyncTracker<W, M> {
         tracing::debug!(segment = %self.segment, %replica, reason, "replica failed");
         self.world.spawn(async move {
             let outcome = this.remove(replica, RemovalReason::Failed(reason)).await;
+            debug_assert!(
+                this.pending_removals.borrow().contains(&replica),
+                "only its own task ends a removal"
+            );
             this.pending_removals.borrow_mut().retain(|pending| *pending != replica);
             if let Err(MembershipError::LastMember(_)) = outcome {
                 this.each_shard(|shard| shard.removal_rejected(replica));

@@ -153,7 +153,13 @@ impl Layout {
         let mut next = offset;
         std::iter::from_fn(move || {
             let piece = layout.piece(offset, next, end)?;
-            next += piece.range.len as u64;
+            let ByteRange { blocks, skip, len } = piece.range;
+            debug_assert_eq!(
+                (skip + len).div_ceil(BLOCK_BYTES),
+                blocks.count() as usize,
+                "a piece names exactly the blocks that it touches"
+            );
+            next += len as u64;
             Some(piece)
         })
     }

@@ -103,7 +103,7 @@ pub(crate) struct Member<P> {
     pub(crate) peer: Rc<P>,
     pub(crate) location: Location,
     pub(crate) slot: MemberSlot,
-    pub(crate) role: Cell<Role>,
+    role: Cell<Role>,
     /// Set if the replica failed but is the last one and cannot be removed. Its errors are then returned to the caller.
     pub(crate) is_unremovable: Cell<bool>,
     /// Set once a resync has compared all changed extents. Valid for as long as the replica receives every write.
@@ -147,6 +147,33 @@ impl<P> Member<P> {
             drained: Notify::new(),
             failure: RefCell::new(None),
         })
+    }
+
+    #[inline]
+    pub(crate) fn role(&self) -> Role {
+        self.role.get()
+    }
+
+    /// Changes the role. A replica can leave at any time, but returns only through each step of a resync.
+    pub(crate) fn set_role(&self, role: Role) {
+        let previous = self.role.replace(role);
+        if role == previous {
+            return;
+        }
+        match role {
+            Role::InSync => assert_eq!(previous, Role::Joining, "only a resynced replica becomes in sync"),
+            Role::Joining => assert!(
+                previous.receives_writes() && self.is_compared.get(),
+                "a joining replica was compared, and has received every write since"
+            ),
+            Role::Attached => {
+                assert_ne!(previous, Role::Out, "a replica is queried before it receives writes again")
+            }
+            Role::Returning => {
+                debug_assert_eq!(previous, Role::Out, "a replica that receives writes does not return")
+            }
+            Role::Out => {}
+        }
     }
 
     /// Counts an update as in flight until the guard is dropped.

@@ -149,6 +149,19 @@ impl Table {
             });
         }
     }
+
+    /// Returns whether the lock `key` conflicts with no other granted lock.
+    fn is_sole_owner(&mut self, key: usize) -> bool {
+        let Entry { range, mode, .. } = self.entries[key];
+        let mut conflicts = 0;
+        self.for_each_in_chain(range, |other| {
+            if other.blockers == 0 && other.conflicts_with(range, mode) {
+                conflicts += 1;
+            }
+        });
+        // An exclusive lock conflicts with itself.
+        conflicts == u32::from(mode == LockMode::Exclusive)
+    }
 }
 
 /// All granted and queued range locks of a shard group.
@@ -208,6 +221,11 @@ impl RangeLockTable {
             older.newer = key as u32;
         }
         table.counts[mode as usize] += 1;
+        debug_assert_eq!(
+            table.counts.iter().sum::<u32>() as usize,
+            table.entries.len(),
+            "each lock is counted once"
+        );
         RangeLock { table: Rc::clone(self), key }
     }
 
@@ -286,6 +304,7 @@ impl RangeLock {
 
     /// Returns another handle, for a request that must keep the range locked even if its caller is dropped.
     pub(crate) fn share(&self) -> Self {
+        debug_assert!(self.is_granted(), "only a granted lock is shared");
         self.with_entry(|entry| entry.handles += 1);
         Self { table: Rc::clone(&self.table), key: self.key }
     }
@@ -294,17 +313,34 @@ impl RangeLock {
         self.with_entry(|entry| entry.range.blocks)
     }
 
+    #[inline]
+    fn is_granted(&self) -> bool {
+        self.with_entry(|entry| entry.blockers == 0)
+    }
+
+    /// Returns the mode in which this lock holds all of `range`, or `None` if it is still queued or does not cover it.
+    #[inline]
+    pub(crate) fn mode_on(&self, range: LockRange) -> Option<LockMode> {
+        self.with_entry(|entry| {
+            let covers = entry.range.shard == range.shard
+                && entry.range.extent == range.extent
+                && entry.range.blocks.contains(range.blocks);
+            (covers && entry.blockers == 0).then_some(entry.mode)
+        })
+    }
+
     /// Waits until all earlier conflicting locks are released.
     #[inline]
     pub(crate) fn granted(&self) -> impl Future<Output = ()> {
         poll_fn(|context| {
-            self.with_entry(|entry| {
-                if entry.blockers == 0 {
-                    return Poll::Ready(());
-                }
+            let mut table = self.table.0.borrow_mut();
+            let entry = &mut table.entries[self.key];
+            if entry.blockers > 0 {
                 entry.register(context);
-                Poll::Pending
-            })
+                return Poll::Pending;
+            }
+            debug_assert!(table.is_sole_owner(self.key), "conflicting locks are never granted together");
+            Poll::Ready(())
         })
     }
 
@@ -312,20 +348,26 @@ impl RangeLock {
     #[inline]
     pub(crate) fn invalidate_readers(&self) {
         let mut table = self.table.0.borrow_mut();
-        let range = table.entries[self.key].range;
+        let Entry { range, mode, .. } = table.entries[self.key];
+        debug_assert_eq!(mode, LockMode::Exclusive, "only a writer invalidates reads");
         table.for_each_overlap(range, LockMode::Optimistic, |entry| entry.is_invalidated = true);
     }
 
     /// Returns whether an overlapping write started while this optimistic lock was held.
     #[inline]
     pub(crate) fn is_invalidated(&self) -> bool {
-        self.with_entry(|entry| entry.is_invalidated)
+        self.with_entry(|entry| {
+            debug_assert_eq!(entry.mode, LockMode::Optimistic, "other locks exclude writes instead");
+            entry.is_invalidated
+        })
     }
 
     /// Records the members that the owner is waiting for, and the waker to call if one is removed. The first call after
     /// [`Self::clear_pending`] starts the timeout.
     #[inline]
     pub(crate) fn set_pending(&self, members: MemberSet, now: Instant, context: &Context<'_>) {
+        debug_assert!(!members.is_empty(), "a waiting request names its replicas");
+        debug_assert!(self.is_granted(), "no request is sent under a queued lock");
         self.with_entry(|entry| {
             if entry.pending_members.is_empty() {
                 entry.started = now;
@@ -366,6 +408,7 @@ impl Drop for RangeLock {
         while let Some(later) = entries.get_mut(key as usize) {
             key = later.newer;
             if later.conflicts_with(range, mode) {
+                assert!(later.blockers > 0, "a lock stays queued while an earlier one conflicts with it");
                 later.blockers -= 1;
                 later.wake_if_granted();
             }

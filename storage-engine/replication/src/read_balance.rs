@@ -113,6 +113,7 @@ impl ReadGuard {
         let latencies = if self.0.relieved.is_some() { &mut offload.remote } else { &mut offload.local };
         latencies.total_ns += now.as_ns().saturating_sub(started.as_ns());
         latencies.count += 1;
+        debug_assert!(self.0.reads.get() > 0, "a read counts in its queue until its guard is dropped");
         offload.peak = offload.peak.max(local.reads.get());
         if now >= offload.window_end {
             offload.end_window(now);

@@ -13,7 +13,7 @@ pub(crate) fn max_read_blocks<W: World>() -> u32 {
 
 /// Splits `blocks` into chunks of at most `size` blocks.
 pub(crate) fn chunks(blocks: Blocks, size: u32) -> impl Iterator<Item = Blocks> {
-    let size = size.max(1);
+    debug_assert!(size > 0, "a chunk has at least one block");
     (blocks.first()..blocks.end())
         .step_by(size as usize)
         .filter_map(move |first| Blocks::new(first, size.min(blocks.end() - first)))
@@ -38,6 +38,11 @@ pub(crate) fn group_runs<T: PartialEq + Copy>(
             runs.push((block, current));
         }
     }
+    debug_assert_eq!(
+        runs.iter().map(|(run, _)| run.count()).sum::<u32>(),
+        blocks.count(),
+        "each block is in one run"
+    );
     runs
 }
 

@@ -26,6 +26,11 @@ impl Sequence {
     pub(crate) fn assign(&mut self) -> Version {
         self.assigned += 1;
         self.done.push_back(false);
+        debug_assert_eq!(
+            self.done.len() as u64,
+            self.assigned - self.complete,
+            "each open version has a flag"
+        );
         self.newest()
     }
 
@@ -43,9 +48,10 @@ impl Sequence {
     /// update.
     #[inline]
     pub(crate) fn finish(&mut self, version: Version) -> Option<Version> {
+        assert_eq!(version.epoch, self.epoch, "a primary finishes only its own updates");
+        assert!(version.sequence <= self.assigned, "a version is assigned before it is finished");
         let index = version.sequence.checked_sub(self.complete + 1)?;
-        let done = self.done.get_mut(usize::try_from(index).ok()?)?;
-        *done = true;
+        self.done[index as usize] = true;
         let before = self.complete;
         while self.done.front() == Some(&true) {
             self.done.pop_front();

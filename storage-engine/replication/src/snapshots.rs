@@ -96,6 +96,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         self.group.world.spawn(async move {
             world.sleep(HOLD_TIMEOUT).await;
             if let Some(group) = group.upgrade().filter(|group| group.history.head() == Head::Live(layer)) {
+                debug_assert_ne!(group.history.cut.get(), Cut::NotStarted, "only a new layer resets the cut");
                 group.history.end_hold(Cut::Refused);
             }
         });
@@ -124,6 +125,8 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
             }
         }
         self.group.history.write_from(Layer(layer.0.saturating_add(1)));
+        debug_assert!(self.group.history.has_cut_snapshot(layer), "a switch ends the snapshot's layer");
+        debug_assert_eq!(self.group.history.cut.get(), Cut::NotStarted, "a switch ends the hold");
         self.group.update_heads();
         Ok(())
     }
@@ -176,7 +179,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
                 shard.verify_suspects().await?;
             }
             let members = shard.members.borrow().clone();
-            let members = members.into_iter().filter(|member| member.role.get().receives_writes());
+            let members = members.into_iter().filter(|member| member.role().receives_writes());
             replicas.extend(members.map(|member| (Rc::clone(&shard), member)));
         }
         let add = async |total: Reclaimed, next: Reclaimed| {

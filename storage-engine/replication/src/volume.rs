@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Bug, World};
-use ashlar_store::lane::{Head, ReadData};
+use ashlar_store::lane::ReadData;
 use ashlar_store::qos::TokenBucket;
 use ashlar_store::{Blocks, EXTENT_BLOCKS, SegmentId, ShardId};
 use futures_util::future::select;
@@ -112,8 +112,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         open: Vec<OpenSegment<P>>,
     ) -> Result<Self, OpenError> {
         let VolumeSpec { id, layout, epoch, history, ancestry } = spec;
-        let is_ordered = !matches!(history.head, Head::Live(head) if history.snapshots.last() >= Some(&head));
-        if !is_ordered || ancestry.values().any(|ancestors| ancestors.len() > ANCESTORS_MAX) {
+        if !history.is_ordered() || ancestry.values().any(|ancestors| ancestors.len() > ANCESTORS_MAX) {
             return Err(OpenError::InvalidHistory { volume: id });
         }
         let group = ShardGroup::new(world.clone(), core, HistoryState::new(history, ancestry));
@@ -297,9 +296,8 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         // A resync that kept retrying would attach the replica again.
         segment.members.suspended.borrow_mut().insert(replica);
         let affected_shards = || shards.iter().filter_map(|shard| segment.shards.get(shard));
-        let is_required = |shard: &Shard<W, P>| {
-            shard.0.member(replica).is_some_and(|member| member.role.get().is_required())
-        };
+        let is_required =
+            |shard: &Shard<W, P>| shard.0.member(replica).is_some_and(|member| member.role().is_required());
         // The replica may have resynced while the removal was pending. Remove it again to cancel its pending addition.
         while segment.members.set().contains(replica) || affected_shards().any(is_required) {
             segment.members.remove(replica, RemovalReason::Failed(reason.to_owned())).await?;
@@ -317,7 +315,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         segment.members.suspended.borrow_mut().insert(replica);
         segment.members.record_resync_failure(replica, reason.to_owned());
         for shard in segment.shards.values() {
-            if let Some(member) = shard.0.member(replica).filter(|member| member.role.get() != Role::Out) {
+            if let Some(member) = shard.0.member(replica).filter(|member| member.role() != Role::Out) {
                 shard.0.member_failed(&member, PeerError::TimedOut);
             }
         }
@@ -594,7 +592,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
             let member = match shard.0.member(replica) {
                 Some(member) if Rc::ptr_eq(&member.peer, peer) => member,
                 // The replica was reopened. An update through the old peer could still overwrite a copy (PROTOCOL R6).
-                Some(previous) if previous.role.get() == Role::Out => {
+                Some(previous) if previous.role() == Role::Out => {
                     previous.drained().await;
                     attach()?
                 }
@@ -618,7 +616,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         let steps = joining.iter().map(|(shard, member)| {
             let progress = &progress;
             async move {
-                if member.role.get() == Role::Joining {
+                if member.role() == Role::Joining {
                     // This shard finished in an earlier attempt, which failed on another shard.
                     progress.skip_shard(shard.allocated_bytes());
                     return Ok(());
@@ -632,7 +630,11 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
             outcome?;
         }
         drop(steps);
-        let is_resynced = || joining.iter().all(|(_, member)| member.role.get().is_required());
+        debug_assert!(
+            joining.iter().all(|(_, member)| member.role() != Role::Returning),
+            "no shard is still querying the replica when its addition is requested"
+        );
+        let is_resynced = || joining.iter().all(|(_, member)| member.role().is_required());
         self.add(segment, replica, is_resynced).await?;
         for (shard, member) in &joining {
             resync::unfreeze_base(shard, member).await?;
@@ -696,8 +698,8 @@ struct ReturningGuard<'a, P>(&'a Member<P>);
 
 impl<P> Drop for ReturningGuard<'_, P> {
     fn drop(&mut self) {
-        if self.0.role.get() == Role::Returning {
-            self.0.role.set(Role::Out);
+        if self.0.role() == Role::Returning {
+            self.0.set_role(Role::Out);
         }
     }
 }

@@ -210,6 +210,11 @@ impl<W: World> Peer<W> for LocalPeer<W> {
         let applied = match (&update.kind, update.delta) {
             (UpdateKind::Empty, _) => self.lane.empty(self.slot, update.version).await,
             (UpdateKind::Write { blocks, checksums, data }, delta) => {
+                debug_assert_eq!(
+                    checksums.len(),
+                    blocks.count() as usize,
+                    "a write has one checksum per block"
+                );
                 let write = Write { change, blocks: *blocks, checksums, data, order: update.order };
                 match delta {
                     None => self.lane.write(&write).await,

@@ -123,6 +123,10 @@ pub(crate) fn delta_versions(
     stored: &[Checksum; EXTENT_BLOCKS as usize],
     unwritten: Checksum,
 ) -> BlockVersions {
+    debug_assert!(
+        updates.is_sorted_by_key(|reported| reported.update.version),
+        "updates are in version order"
+    );
     let normalized = |sum: Checksum| if sum == Checksum::UNWRITTEN { unwritten } else { sum };
     let mut versions: BlockVersions =
         stored.iter().map(|sum| (*sum != Checksum::LOST).then_some(committed)).collect();

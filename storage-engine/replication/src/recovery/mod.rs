@@ -197,7 +197,7 @@ pub(crate) async fn open<W: World, P: Peer<W>, M: Membership>(
     // watermark.
     let has_reported = |member: &Rc<Member<P>>| reports.iter().any(|entry| Rc::ptr_eq(&entry.member, member));
     for member in shard.members.borrow().iter().filter(|member| !has_reported(member)) {
-        member.role.set(Role::Out);
+        member.set_role(Role::Out);
     }
     let seen = reports.iter().map(|entry| entry.report.highest_version()).fold(Version::ZERO, upper_bound);
     if seen.epoch >= epoch {
@@ -207,7 +207,8 @@ pub(crate) async fn open<W: World, P: Peer<W>, M: Membership>(
     let used =
         seen.sequence + if are_damaged && seen.sequence < COUNTER_MAX / 2 { LOST_SEQUENCES_MAX } else { 0 };
     let last = if shard.world.bug(Bug::RestartSequence) { 0 } else { used };
-    *shard.sequence.borrow_mut() = Sequence::new(epoch, last);
+    let unused = shard.sequence.replace(Sequence::new(epoch, last));
+    assert_eq!(unused.newest().sequence, 0, "no version is assigned before all replicas have reported");
     shard.sequence_at_open.set(used);
     for MemberReport { report, inherited, .. } in &reports {
         for extent in &report.extents {
@@ -228,6 +229,7 @@ pub(crate) async fn open<W: World, P: Peer<W>, M: Membership>(
     shard.update_mode();
     equalize(&shard, &reports).await?;
     let newest = shard.sequence.borrow().newest();
+    assert_eq!(shard.committed.get(), Version::ZERO, "nothing is committed while blocks are in doubt");
     shard.recovery_end.set(Some(newest));
     commit_recovery(&shard, &reports).await?;
     if seen == Version::ZERO {
@@ -288,7 +290,7 @@ async fn collect_reports<W: World, P: Peer<W>, M: Membership>(
                     reports.push(MemberReport::new(member, report, inventory));
                 }
                 // The replica was removed during the request.
-                Err(PeerError::Detached) if member.role.get() != Role::InSync => {}
+                Err(PeerError::Detached) if member.role() != Role::InSync => {}
                 Err(error) => {
                     to_remove = Some((
                         member.replica,
@@ -308,7 +310,7 @@ async fn collect_reports<W: World, P: Peer<W>, M: Membership>(
             return Err(OpenError::NoCompleteReplica { shard: shard.id, replica, reason: fault.to_string() });
         }
         if let Some(member) = shard.member(replica) {
-            member.role.set(Role::Out);
+            member.set_role(Role::Out);
         }
     }
 }
@@ -418,6 +420,7 @@ async fn equalize_extent<W: World, P: Peer<W>>(
     in_doubt: &InDoubtExtent<'_>,
 ) -> Result<(), ShardError> {
     let InDoubtExtent { extent, blocks, ref versions, ref checksums, .. } = *in_doubt;
+    assert_eq!(versions.len(), reports.len(), "all replicas are considered as the source");
     let source_of = |block: u32| {
         if !blocks.contains(block) {
             return Source::NotInDoubt;
@@ -532,11 +535,11 @@ async fn query_source<W: World, P: Peer<W>, T>(
     member: &Member<P>,
     request: impl AsyncFn() -> Result<T, PeerError>,
 ) -> Result<Option<T>, ShardError> {
-    while member.role.get() == Role::InSync {
+    while member.role() == Role::InSync {
         match request().await {
             Ok(response) => return Ok(Some(response)),
             Err(error) if error.bad_blocks(Blocks::ALL).is_some() => break,
-            Err(_) if member.role.get() != Role::InSync => break,
+            Err(_) if member.role() != Role::InSync => break,
             Err(error) => shard.report_and_back_off(member, error).await?,
         }
     }
@@ -551,6 +554,7 @@ async fn write_to_all<W: World, P: Peer<W>>(
     kind: UpdateKind<DataOf<W>>,
     source: &Rc<Member<P>>,
 ) -> Result<(), ShardError> {
+    debug_assert!(shard.recovery_end.get().is_none(), "equalization ends before the shard serves I/O");
     let blocks = lock.blocks();
     match shard.replicate(lock, extent, kind).await {
         Err(ShardError::NoSpace { .. }) if extent.delta.is_some() => {
@@ -573,6 +577,7 @@ async fn commit_recovery<W: World, P: Peer<W>>(
     shard: &Rc<ShardState<W, P>>,
     reports: &[MemberReport<P>],
 ) -> Result<(), ShardError> {
+    debug_assert!(shard.recovery_end.get().is_some(), "a recovery is committed after its last write");
     // A damaged replica needs a watermark of the new epoch as the bound of the versions that it has lost.
     let unsettled = |report: &ReplicaReport| {
         !report.tail.is_empty() || report.base.is_some() || report.condition == Condition::Damaged

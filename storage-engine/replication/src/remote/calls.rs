@@ -138,7 +138,12 @@ impl<W: World> Calls<W> {
             waker: None,
         });
         if self.connected_to.get().is_some() {
-            self.unsent.borrow_mut().push_back(id);
+            let mut unsent = self.unsent.borrow_mut();
+            debug_assert!(
+                unsent.back().is_none_or(|last| last.sequence < sequence),
+                "calls are sent in order"
+            );
+            unsent.push_back(id);
             self.message_queued.notify_waiter();
         }
         PendingCall { calls: self, id }
@@ -162,8 +167,11 @@ impl<W: World> Calls<W> {
     /// Queues all calls for a new connection to `instance` in their original order, and fails those addressed to a
     /// different process instance.
     pub(super) fn connect(&self, instance: Uuid) {
-        self.connected_to.set(Some(instance));
+        let previous = self.connected_to.replace(Some(instance));
+        debug_assert!(previous.is_none(), "a session has one connection at a time");
+        debug_assert!(!self.has_watermarks(), "no watermark outlasts its connection");
         let mut unsent = self.unsent.borrow_mut();
+        assert!(unsent.is_empty(), "a call is sent at most once on each connection");
         for (_, call) in self.slots.borrow_mut().iter_mut() {
             if !call.to.allows(Some(instance)) {
                 call.complete(Err(restarted()));
@@ -216,6 +224,10 @@ impl<W: World> Calls<W> {
         let call = std::iter::from_fn(|| unsent.pop_front()).find_map(|id| {
             slots.get(id.slot as usize).filter(|call| call.request.id == id && call.result.is_none())
         });
+        debug_assert!(
+            call.is_none_or(|call| call.to.allows(self.connected_to.get())),
+            "a restarted node receives no call for its earlier process"
+        );
         let are_watermarks_due = self.are_watermarks_due.take() && self.has_watermarks();
         if call.is_none() && !are_watermarks_due {
             return None;
@@ -289,7 +301,8 @@ impl<W: World> Future for PendingCall<'_, W> {
 
 impl<W: World> Drop for PendingCall<'_, W> {
     fn drop(&mut self) {
-        let call = self.calls.slots.borrow_mut().try_remove(self.id.slot as usize);
+        let call = self.calls.slots.borrow_mut().remove(self.id.slot as usize);
+        debug_assert_eq!(call.request.id, self.id, "a slot is not reused while its call is pending");
         drop(call);
         self.calls.removed.notify_all();
     }

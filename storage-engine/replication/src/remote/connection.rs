@@ -61,6 +61,10 @@ impl<W: World> ResponseQueue<W> {
     }
 
     fn push(&self, response: QueuedResponse<W>) {
+        debug_assert!(
+            self.ready.borrow().len() < self.reserved.get() as usize,
+            "each response has a reservation"
+        );
         self.ready.borrow_mut().push_back(response);
         self.queued.notify_waiter();
     }
@@ -78,6 +82,10 @@ impl<W: World> ResponseQueue<W> {
             let _sent = link.send(&header, data).await;
             header.clear();
             header.shrink_to(HEADER_BYTES_KEPT);
+            debug_assert!(
+                (1..=REQUESTS_MAX).contains(&self.reserved.get()),
+                "reservations stay within the limit"
+            );
             self.reserved.set(self.reserved.get() - 1);
             self.sent.notify_waiter();
         }

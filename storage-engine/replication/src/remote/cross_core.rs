@@ -111,6 +111,7 @@ impl<W: World, N: LaneCaller<W>> CrossCorePeer<W, N> {
     {
         let Registration { core, id, .. } = self.registration;
         let committed = self.committed.get();
+        debug_assert!(self.sent.get() <= committed, "a call carries only a watermark that was set");
         let is_withheld = self.world.bug(Bug::CallOvertakesWatermark) && self.is_timer_running.get();
         let watermark = (!is_withheld && self.sent.replace(committed) < committed).then_some(committed);
         let call = self.node.call_lane(core, id, move |peer| {
@@ -157,6 +158,7 @@ impl<W: World, N: LaneCaller<W>> CrossCorePeer<W, N> {
 
     async fn deliver_watermark(&self) {
         let committed = self.committed.get();
+        debug_assert!(self.delivered.get() <= committed, "the lane has no watermark that was not set");
         if self.delivered.get() < committed {
             // A closed replica needs no watermark.
             let _closed = self.call(|_| async { Ok(()) }).await;

@@ -23,6 +23,9 @@ const REPLICA_LEASE: Duration = LEASE.saturating_mul(101).checked_div(100).expec
 pub(super) const PRIMARY_LEASE: Duration =
     LEASE.saturating_mul(99).checked_div(100).expect("divisor is nonzero");
 
+const _: () =
+    assert!(PRIMARY_LEASE.as_nanos() < REPLICA_LEASE.as_nanos(), "a lease ends first on the primary");
+
 /// The most recent takeover of a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TakeoverRecord {
@@ -105,7 +108,9 @@ impl LeaseHolder {
 
     /// Extends the lease from `now`. Returns the volumes that the lease excludes, with the epochs that fenced them.
     pub(super) fn grant_lease(&self, now: Instant) -> Vec<(Uuid, u32)> {
-        self.lease_expiry.set(now + REPLICA_LEASE);
+        let expiry = now + REPLICA_LEASE;
+        assert!(expiry >= self.lease_expiry.get(), "a renewal never shortens a lease");
+        self.lease_expiry.set(expiry);
         self.fenced.borrow().iter().map(|(volume, epoch)| (*volume, *epoch)).collect()
     }
 
@@ -118,11 +123,10 @@ impl LeaseHolder {
     /// Excludes `volume` from future renewals after a takeover by another primary. Returns `false` if this process has
     /// already released the volume.
     fn exclude_volume(&self, volume: Uuid, epoch: u32) -> bool {
-        let is_leased = self.volumes.borrow().contains_key(&volume);
-        if is_leased {
-            self.fenced.borrow_mut().insert(volume, epoch);
-        }
-        is_leased
+        let Some(&leased_epoch) = self.volumes.borrow().get(&volume) else { return false };
+        debug_assert!(leased_epoch < epoch, "only a newer epoch ends a lease");
+        self.fenced.borrow_mut().insert(volume, epoch);
+        true
     }
 
     /// Releases the lease on `volume`. Returns `false` unless the process holds one from `epoch` or earlier.
@@ -153,6 +157,7 @@ pub(super) struct RequestGuard(Rc<ClientCore>);
 
 impl Drop for RequestGuard {
     fn drop(&mut self) {
+        assert!(self.0.requests.get() > 0, "a request stays counted across sessions");
         self.0.requests.set(self.0.requests.get() - 1);
         self.0.ended.notify_all();
     }
@@ -250,6 +255,10 @@ impl Fence {
         }
         let is_known = epoch == self.epoch.get() && self.lease_holder.borrow().is_some();
         if epoch >= self.epoch.get() && !is_known {
+            debug_assert!(
+                epoch > self.epoch.get() || self.current_requests.get() == 0,
+                "no request is admitted before the first takeover since the start"
+            );
             self.epoch.set(epoch);
             self.stale_requests.set(self.stale_requests.get() + self.current_requests.take());
             let previous = self.lease_holder.replace(Some(Rc::clone(lease_holder)));
@@ -282,7 +291,18 @@ impl Fence {
             let remaining = self.previous_lease_expiry().since(world.now());
             select(pin!(world.sleep(remaining)), pin!(self.changed.notified())).await;
         }
-        if self.epoch.get() == epoch { Ok(()) } else { Err(self.fenced()) }
+        if self.epoch.get() != epoch {
+            return Err(self.fenced());
+        }
+        assert!(
+            self.stale_requests.get() == 0 || self.accepts_stale,
+            "no request of an older epoch outlasts a takeover"
+        );
+        assert!(
+            self.previous_lease_expiry() <= world.now(),
+            "no lease of another primary outlasts a takeover"
+        );
+        Ok(())
     }
 
     /// Returns whether a node other than that of `lease_holder` is the primary and has a valid lease.
@@ -328,6 +348,7 @@ impl Drop for RequestPermit {
     fn drop(&mut self) {
         let fence = &self.fence;
         let count = fence.request_count(self.epoch);
+        assert!(count.get() > 0, "a request stays counted across takeovers");
         count.set(count.get() - 1);
         if self.epoch != fence.epoch.get() {
             fence.changed.notify_all();

@@ -112,6 +112,7 @@ impl<W: World, N: LaneCaller<W>> Route<W, N> {
 
     /// Switches a paused and drained route to another lane.
     pub(super) fn redirect(&self, lane: LaneRoute<W, N>, registration: Registration) {
+        debug_assert!(self.is_paused.get(), "no request enters a route while it is redirected");
         // Stays set across further moves, because the primary may still assume a durable cache.
         let is_trusted = !self.is_volatile();
         self.is_write_through.set(is_trusted && registration.is_volatile);

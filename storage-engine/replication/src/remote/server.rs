@@ -149,7 +149,8 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             self.next_registration.update(|next| next + 1);
             let device = peer.lane().device();
             let is_volatile = peer.volatile();
-            self.registered.borrow_mut().insert(id, peer);
+            let previous = self.registered.borrow_mut().insert(id, peer);
+            assert!(previous.is_none(), "a registration ID is never reused");
             Registration { core: self.node.core(), id, device, is_volatile }
         });
     }
@@ -183,7 +184,8 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     fn remove_shards(&self, volume: &ServedVolume<W, N>, matches: impl Fn(ReplicaId, DeviceId) -> bool) {
         let mut registrations = volume.registrations.borrow_mut();
         for (_, removed) in registrations.extract_if(.., |key, entry| matches(key.replica, entry.device)) {
-            self.registered.borrow_mut().remove(&removed.id);
+            let peer = self.registered.borrow_mut().remove(&removed.id);
+            debug_assert!(peer.is_some(), "each registration has a shard");
         }
         let mut routes = volume.routes.borrow_mut();
         for (_, route) in
@@ -297,7 +299,8 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             try_join_all(calls.map(async |call| call.await.ok_or(PeerError::Detached)?)).await?;
             // Record last. After a restart, the ledger must name the primary that may still hold a lease (R13).
             self.node.record(id, TakeoverRecord { epoch, node: primary.node }).await?;
-            volume.completed_epoch.set(Some(epoch));
+            let previous = volume.completed_epoch.replace(Some(epoch));
+            debug_assert!(previous < Some(epoch), "takeovers complete in the order of their epochs");
         }
         volume.fence.check(epoch)
     }

@@ -37,6 +37,9 @@ pub(super) const WATERMARK_DELAY: Duration = Duration::from_millis(5);
 /// Duration of a sampled call that counts as a stall.
 const STALL_TIME: Duration = Duration::from_millis(10);
 
+const _: () =
+    assert!(2 * RENEW_INTERVAL.as_nanos() < PRIMARY_LEASE.as_nanos(), "a lease survives one missed renewal");
+
 /// A session's traffic over some period.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct SessionActivity {
@@ -293,6 +296,10 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         self.fenced.borrow_mut().extend(fenced);
         let from = if self.world.bug(Bug::CountLeaseFromResponse) { self.world.now() } else { sent_at };
         self.lease_expiry.set(self.lease_expiry.get().max(from + PRIMARY_LEASE));
+        debug_assert!(
+            self.lease_expiry.get() <= self.world.now() + PRIMARY_LEASE,
+            "renewals do not add up to a longer lease"
+        );
         Ok(())
     }
 
@@ -384,6 +391,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     }
 
     pub(super) fn remove_peer(&self) {
+        debug_assert!(self.peers.get() > 0, "each peer was counted when it was created");
         self.peers.set(self.peers.get() - 1);
     }
 }

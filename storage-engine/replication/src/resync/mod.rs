@@ -182,7 +182,7 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
     member: &Rc<Member<P>>,
     progress: &Progress,
 ) -> Result<(), ResyncError> {
-    if member.role.get() == Role::Out {
+    if member.role() == Role::Out {
         // Drain only a detached replica. One that stayed attached has no stale requests and may never be idle.
         member.drained().await;
         // A member that has lost its slot receives no writes, whatever its role.
@@ -192,7 +192,7 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
         member.is_compared.set(false);
         member.is_ahead.set(false);
         member.history.borrow_mut().forget_extents();
-        member.role.set(Role::Returning);
+        member.set_role(Role::Returning);
     }
     shard.wait_for_tracking().await;
     let was_full = matches!(member.failure.take(), Some(PeerError::NoSpace { .. }));
@@ -205,6 +205,10 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
         return Err(ResyncError::SourceRolledBack { replica_version: committed, source_sequence });
     }
     let base = base(&shard.world, &destination);
+    assert!(
+        base <= committed,
+        "updates above the commit watermark may have gaps, so they are not in the base"
+    );
     record_history(member, &destination, inventory.as_ref(), base);
     if !shard.world.bug(Bug::BaseDuringResync) {
         shard.call(member, &lock, member.peer.set_base(Some(base))).await.map_err(ResyncError::Replica)?;
@@ -217,8 +221,8 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
         // The replica may have missed the deletion of a snapshot.
         shard.reclaim(member).await.map_err(ResyncError::Source)?;
     }
-    if member.role.get() == Role::Returning {
-        member.role.set(Role::Attached);
+    if member.role() == Role::Returning {
+        member.set_role(Role::Attached);
     }
     shard.wait_complete().await;
     // Any in-sync set change demotes a joining replica to attached, but it has missed no write. The frozen base shows
@@ -275,6 +279,7 @@ async fn find_changes<W: World, P: Peer<W>>(
     if shard.world.bug(Bug::ResyncHeadOnly) {
         deltas.drain(..deltas.len().saturating_sub(1));
     }
+    debug_assert_ne!(member.role(), Role::Returning, "a replica is attached before its changes are listed");
     let mut freed = Vec::new();
     let mut kept = Vec::new();
     for delta in deltas {
@@ -348,7 +353,7 @@ async fn join<W: World, P: Peer<W>>(
     check_attached(member)?;
     member.is_compared.set(true);
     member.history.borrow_mut().forget_extents();
-    member.role.set(Role::Joining);
+    member.set_role(Role::Joining);
     // Make all updates so far durable, so that a crash after the addition leaves no gap in the replica's history.
     shard.wait_complete().await;
     shard.flush().await.map_err(ResyncError::Source)?;
@@ -375,7 +380,7 @@ pub(crate) async fn unfreeze_base<W: World, P: Peer<W>>(
 
 /// Returns the replica's last error if it has been detached.
 fn check_attached<P>(member: &Member<P>) -> Result<(), ResyncError> {
-    if member.role.get().receives_writes() {
+    if member.role().receives_writes() {
         return Ok(());
     }
     Err(ResyncError::Replica(member.failure.borrow().clone().unwrap_or(PeerError::Detached)))

@@ -45,6 +45,7 @@ impl Progress {
 
     /// Records a shard that an earlier attempt has compared.
     pub(crate) fn skip_shard(&self, allocated_bytes: u64) {
+        debug_assert!(self.pending_shards.get() > 0, "each shard reports its size once");
         self.pending_shards.update(|shards| shards - 1);
         // Hosts may have allocated more since the resync started.
         self.pending_allocated.update(|bytes| bytes.saturating_sub(allocated_bytes));
@@ -65,6 +66,7 @@ impl Progress {
 
     pub(crate) fn compared(&self, bytes: u64) {
         self.done.set(self.done.get() + bytes);
+        debug_assert!(self.done.get() <= self.total.get(), "only extents that were listed are compared");
     }
 
     pub(crate) fn copied(&self, bytes: u64) {

@@ -34,7 +34,7 @@ async fn degraded(world: &SimWorld) -> (Mirror, TestVolume) {
 }
 
 async fn wait_until_joining(world: &SimWorld, volume: &TestVolume) {
-    while shard(volume).0.member(replica(1)).is_none_or(|member| member.role.get() != Role::Joining) {
+    while shard(volume).0.member(replica(1)).is_none_or(|member| member.role() != Role::Joining) {
         world.sleep(MS / 10).await;
     }
 }
@@ -240,7 +240,7 @@ fn failure_on_one_shard_releases_the_slots_on_the_others() {
         });
         volume.resync(0, replica(1), (0..).zip(peers).collect()).await.expect_err("a peer has stopped");
         let member = shard(&volume).0.member(replica(1)).expect("the resync had started");
-        assert_eq!(member.role.get(), Role::Out);
+        assert_eq!(member.role(), Role::Out);
     });
 }
 
@@ -440,7 +440,7 @@ fn destination_stays_out_of_single_replica_mode_when_a_source_fails() {
         mirror.peers[2].set_behavior(Behavior::Healthy);
         mirror.peers[2].delay.set(10 * MS);
         let failure = async {
-            while shard.0.member(replica(2)).is_none_or(|member| member.role.get() != Role::Attached) {
+            while shard.0.member(replica(2)).is_none_or(|member| member.role() != Role::Attached) {
                 world.sleep(MS / 10).await;
             }
             mirror.peers[1].set_behavior(Behavior::Stopped);

@@ -95,6 +95,7 @@ impl<W: World> Scrub<W> {
 
     /// Verifies an extent in all deltas on all in-sync replicas. Inherited data is left to the ancestor's scrub.
     pub(crate) async fn extent<P: Peer<W>>(&self, shard: &Shard<W, P>, extent: u32, limit: &TokenBucket) {
+        debug_assert!(shard.0.owns(extent), "an extent is scrubbed by the shard that orders its writes");
         if shard.0.is_present(extent) {
             for layer in shard.0.views() {
                 self.delta(shard, layer, extent, limit).await;
@@ -148,6 +149,7 @@ impl<W: World> Scrub<W> {
         }
         match shard.resolve_divergence(layer, extent, chunk).await {
             Ok(divergence) => {
+                debug_assert!(divergence.lost <= divergence.blocks, "only divergent blocks lack a majority");
                 self.divergent.add(divergence.blocks);
                 self.lost.add(divergence.lost);
             }

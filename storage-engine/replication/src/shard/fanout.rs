@@ -135,7 +135,7 @@ impl<W: World, P: Peer<W>> ReplicaRequest<W, P> {
             RequestState::Accepted | RequestState::NoSpace { .. } | RequestState::Abandoned => {
                 Poll::Ready(())
             }
-            _ if self.member.role.get() == Role::Out || shard.demoted_by.get().is_some() => {
+            _ if self.member.role() == Role::Out || shard.demoted_by.get().is_some() => {
                 self.abandon(shard);
                 Poll::Ready(())
             }
@@ -146,7 +146,7 @@ impl<W: World, P: Peer<W>> ReplicaRequest<W, P> {
 
     #[cold]
     fn retry_or_fail(&mut self, shard: &ShardState<W, P>, job: &SharedJob<W>, error: PeerError) {
-        let role = self.member.role.get();
+        let role = self.member.role();
         let backoff = RETRY_BACKOFF.get(usize::from(self.retries));
         self.state = if let PeerError::NoSpace { is_temporary, .. } = error
             && role.is_required()
@@ -181,6 +181,14 @@ impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
         job: Job<DataOf<W>>,
         recipients: Recipients<P>,
     ) -> Self {
+        if let Job::Update(update) = &job
+            && let Some(blocks) = update.kind.blocks()
+        {
+            assert!(
+                shard.is_exclusive(&lock, update.extent, blocks),
+                "an update is sent only under an exclusive lock on its blocks"
+            );
+        }
         let job = shard.group.core.requests.share(job);
         let request =
             |member| Some(ReplicaRequest { state: shard.request(&member, &job, None), member, retries: 0 });
@@ -194,7 +202,7 @@ impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
             }
         };
         for (entry, member) in requests.iter_mut().zip(shard.members.borrow().iter()) {
-            if member.role.get().receives_writes() && selected.contains(member.slot) {
+            if member.role().receives_writes() && selected.contains(member.slot) {
                 *entry = request(Rc::clone(member));
             }
         }
@@ -205,6 +213,13 @@ impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
     fn members_with(&self, predicate: impl Fn(&RequestState<W, P>) -> bool) -> MemberSet {
         let matching = self.requests.iter().flatten().filter(|request| predicate(&request.state));
         matching.map(|request| request.member.slot).collect()
+    }
+
+    /// Returns whether each in-sync or joining replica has accepted the request.
+    fn is_accepted_by_required(&self) -> bool {
+        let accepted = self.members_with(|state| matches!(state, RequestState::Accepted));
+        let members = self.shard.members.borrow();
+        members.iter().all(|member| !member.role().is_required() || accepted.contains(member.slot))
     }
 
     /// Determines the error, and starts a rollback if the job is a replicated update.
@@ -234,7 +249,7 @@ impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
             // resync before the watermark passes the update. Joining replicas are kept, because they may be about
             // to replace the failed one.
             for ReplicaRequest { member, state, .. } in self.requests.iter().flatten() {
-                match (state, member.role.get()) {
+                match (state, member.role()) {
                     (RequestState::Accepted, Role::Attached) => {
                         shard.member_failed(member, PeerError::Detached)
                     }
@@ -308,6 +323,11 @@ impl<W: World, P: Peer<W>> Future for Fanout<'_, W, P> {
             return Poll::Ready(this.fail(lock, job));
         }
         if let Some(update) = job.replicated() {
+            // A no-op goes only to the replicas that lack its version.
+            debug_assert!(
+                matches!(update.kind, UpdateKind::Empty) || this.is_accepted_by_required(),
+                "an update completes only after all in-sync and joining replicas have accepted it"
+            );
             shard.lost.remove_updated(update);
             shard.finish(update.version);
         }

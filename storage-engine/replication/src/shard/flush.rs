@@ -63,6 +63,10 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
             return shard.flush().await;
         }
         let batch = self.spare_flush_batches.borrow_mut().pop().unwrap_or_default();
+        debug_assert!(
+            batch.tasks.get() == 0 && batch.slots.borrow().is_empty(),
+            "only a finished batch is reused"
+        );
         batch.slots.borrow_mut().extend_from_slice(self.dirty.borrow().slots());
         batch.tasks.set(batch.slots.borrow().len().min(CONCURRENT_FLUSHES_MAX));
         // Unlike a set of futures, tasks need no allocation.
@@ -72,6 +76,7 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
         while batch.tasks.get() > 0 {
             batch.finished.notified().await;
         }
+        assert!(batch.slots.borrow().is_empty(), "a flush visits every shard that was dirty at its start");
         let error = batch.first_error.take();
         let mut spare = self.spare_flush_batches.borrow_mut();
         if spare.len() < SPARE_BATCHES_MAX {
@@ -129,6 +134,10 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
 impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Records an update that may be in a volatile cache. Must be called before the update is acknowledged or visible.
     pub(super) fn mark_dirty(&self) {
+        debug_assert!(
+            self.flush.durable.get() <= self.flush.updates.get(),
+            "no flush covers a future update"
+        );
         self.flush.updates.update(|updates| updates + 1);
         self.group.dirty.borrow_mut().insert(self.slot);
         self.group.start_flush_timer();
@@ -136,6 +145,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
     /// Records that everything was flushed when the shard had this watermark and update count.
     async fn mark_durable(&self, complete: Version, updates: u64) {
+        assert!(updates <= self.flush.updates.get(), "a flush covers only updates that have completed");
         // Callers rely on the watermark having advanced.
         self.wait_for_tracking().await;
         self.commit(complete);

@@ -51,6 +51,10 @@ impl ResyncSlots {
 
 impl Drop for ResyncSlot<'_> {
     fn drop(&mut self) {
+        debug_assert!(
+            (1..=RESYNC_RUNS_MAX).contains(&self.0.used.get()),
+            "slots in use stay within the limit"
+        );
         self.0.used.update(|used| used - 1);
         self.0.released.notify_all();
     }

@@ -46,7 +46,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         extent: DeltaExtent,
         range: Blocks,
     ) -> Result<Inspection<P>, PeerError> {
-        let role = member.role.get();
+        debug_assert!(self.is_exclusive(lock, extent.index, range), "blocks do not change between the reads");
+        let role = member.role();
         let mut blocks = Vec::new();
         match self.classify(member, lock, extent, range).await? {
             Some(all) => blocks = all,
@@ -73,6 +74,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 }
             }
         }
+        debug_assert_eq!(blocks.len(), range.count() as usize, "each block is classified");
         Ok(Inspection { member: Rc::clone(member), role, range, blocks })
     }
 

@@ -77,10 +77,11 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Returns where a host write goes. It must be assigned its version before the next await (SNAPSHOTS H1).
     #[inline]
     pub(super) fn in_head(&self, index: u32) -> Result<DeltaExtent, ShardError> {
-        match &*self.head.borrow() {
-            Some(scope) => Ok(DeltaExtent { delta: scope.delta(), index }),
-            None => Err(ShardError::NoHead { shard: self.id }),
-        }
+        let head = self.head.borrow();
+        let Some(scope) = &*head else { return Err(ShardError::NoHead { shard: self.id }) };
+        let extent = DeltaExtent { delta: scope.delta(), index };
+        assert!(!self.is_sealed(extent), "hosts never write to a sealed snapshot");
+        Ok(extent)
     }
 
     /// Returns an extent in the delta of `layer`, or `None` if no view sees the layer. The result stays usable while a
@@ -187,6 +188,11 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
     /// Makes the snapshot that ended `layer` complete and immutable on all members (SNAPSHOTS H3).
     pub(crate) async fn seal(self: &Rc<Self>, layer: Layer) -> Result<(), ShardError> {
+        debug_assert_eq!(
+            self.head_scope(),
+            self.group.history.head_scope(self.id.segment.index),
+            "a shard follows the switch before it is sealed"
+        );
         if self.world.bug(Bug::SealIncomplete) {
             return Ok(());
         }

@@ -36,7 +36,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     fn expired_lease(&self) -> Option<Rc<Member<P>>> {
         let now = self.world.now();
         let members = self.members.borrow();
-        let mut required = members.iter().filter(|member| member.role.get().is_required());
+        let mut required = members.iter().filter(|member| member.role().is_required());
         if self.world.bug(Bug::CoverByLocalReplica)
             && required.clone().any(|member| member.peer.has_lease(now))
         {

@@ -161,6 +161,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
     /// Adds blocks to the list.
     pub(super) fn record_lost(self: &Rc<Self>, extent: DeltaExtent, blocks: &[u32], loss: Loss) {
+        debug_assert!(!blocks.is_empty(), "a listed extent has a lost block");
         let mut extents = self.lost.extents.borrow_mut();
         let key = (extent.index, extent.delta.map_or(Layer::BASE, Delta::last));
         if extents.len() >= LOST_EXTENTS_MAX && !extents.contains_key(&key) {
@@ -204,6 +205,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         loop {
             world.sleep(WATCH_INTERVAL).await;
             let Some(shard) = shard.upgrade().filter(|shard| shard.check_primary().is_ok()) else { return };
+            debug_assert!(shard.lost.is_watched.get(), "one task watches the lost blocks of a shard");
             shard
                 .lost
                 .extents

@@ -60,7 +60,7 @@ use crate::membership::{InSyncSet, ReplicaId};
 use crate::peer::{Peer, PeerError, Scope};
 use crate::range_lock::{LockMode, LockRange, RangeLock};
 use crate::sequence::Sequence;
-use crate::slots::{GroupSlot, MemberSlot};
+use crate::slots::{GroupSlot, MEMBERS_MAX, MemberSlot};
 use crate::status::Counters;
 
 /// Failure of a shard request.
@@ -254,6 +254,24 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         self.group.locks.enqueue(LockRange { shard: self.slot, extent, blocks }, mode)
     }
 
+    /// Returns whether `lock` keeps all other requests from reading or changing the blocks.
+    #[inline]
+    fn is_exclusive(&self, lock: &RangeLock, extent: u32, blocks: Blocks) -> bool {
+        lock.mode_on(LockRange { shard: self.slot, extent, blocks }) == Some(LockMode::Exclusive)
+    }
+
+    /// Returns whether `lock` keeps other requests from changing the blocks.
+    fn is_stable(&self, lock: &RangeLock, extent: u32, blocks: Blocks) -> bool {
+        let mode = lock.mode_on(LockRange { shard: self.slot, extent, blocks });
+        matches!(mode, Some(LockMode::Exclusive | LockMode::Shared))
+    }
+
+    /// Returns whether an extent of the segment belongs to this shard.
+    #[inline]
+    pub(crate) fn owns(&self, extent: u32) -> bool {
+        extent % self.layout.shards() == self.id.index
+    }
+
     /// Wakes the requests that are waiting for a replica, so that they notice a role change or a demotion.
     fn wake_requests(&self) {
         self.group.locks.wake_all(self.slot);
@@ -273,16 +291,20 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             (Some(index), _) => (index, members[index].slot),
             (None, Some(slot)) => (members.len(), slot),
             (None, None) => {
-                let index = members.iter().position(|member| member.role.get() == Role::Out)?;
+                let index = members.iter().position(|member| member.role() == Role::Out)?;
                 (index, members[index].slot)
             }
         };
         let location = peer.location();
         let member = Member::new(replica, peer, location, slot, role);
         match members.get_mut(index) {
-            Some(replaced) => *replaced = Rc::clone(&member),
+            Some(replaced) => {
+                assert!(!replaced.role().receives_writes(), "a member is detached before it is replaced");
+                *replaced = Rc::clone(&member);
+            }
             None => members.push(Rc::clone(&member)),
         }
+        assert!(members.len() <= MEMBERS_MAX, "a fanout has room for every member");
         self.group.core.read_queues.assign(&members);
         Some(member)
     }
@@ -290,7 +312,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Drops a replica that has left the in-sync set. Its in-flight updates finish in the background.
     pub(crate) fn detach(&self, replica: ReplicaId) {
         let Some(member) = self.member(replica) else { return };
-        member.role.set(Role::Out);
+        assert!(!member.role().is_required(), "a replica leaves the in-sync set before it is dropped");
+        member.set_role(Role::Out);
         self.members.borrow_mut().retain(|other| !Rc::ptr_eq(other, &member));
         self.wake_requests();
     }
@@ -304,13 +327,13 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     }
 
     fn with_role(&self, role: Role) -> Vec<Rc<Member<P>>> {
-        self.members.borrow().iter().filter(|member| member.role.get() == role).cloned().collect()
+        self.members.borrow().iter().filter(|member| member.role() == role).cloned().collect()
     }
 
     /// Returns whether any replica that receives writes has a volatile write cache.
     pub(crate) fn volatile(&self) -> bool {
         let members = self.members.borrow();
-        members.iter().any(|member| member.role.get().receives_writes() && member.peer.volatile())
+        members.iter().any(|member| member.role().receives_writes() && member.peer.volatile())
     }
 
     /// Handles an error or timeout from a replica.
@@ -322,10 +345,10 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
         let reason = error.to_string();
         *member.failure.borrow_mut() = Some(error);
-        match member.role.get() {
+        match member.role() {
             Role::InSync | Role::Joining => {
                 if self.world.bug(Bug::DropReplicaBeforeCommit) {
-                    member.role.set(Role::Out);
+                    member.set_role(Role::Out);
                     self.wake_requests();
                 }
                 self.failures.report_failure(member.replica, reason);
@@ -335,7 +358,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                     shard = %self.id, replica = %member.replica, reason,
                     "detaching out-of-sync replica after failure"
                 );
-                member.role.set(Role::Out);
+                member.set_role(Role::Out);
                 self.wake_requests();
             }
             Role::Out => {}
@@ -409,7 +432,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 && matches!(*member.failure.borrow(), Some(PeerError::Stopped { .. } | PeerError::Detached))
         };
         let has_diverged = |member: &Rc<Member<P>>| {
-            has_stopped(member) || member.is_ahead.get() && member.role.get().receives_writes()
+            has_stopped(member) || member.is_ahead.get() && member.role().receives_writes()
         };
         if self.members.borrow().iter().any(has_diverged) && !self.world.bug(Bug::CommitWithoutLastReplica) {
             return;
@@ -418,8 +441,11 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             self.tracking.held_back.update(|held_back| held_back.max(version));
             return;
         }
+        let complete = self.sequence.borrow().complete();
+        assert!(version <= complete, "the commit watermark never passes an incomplete update");
+        assert_eq!(version.epoch, complete.epoch, "a primary commits only watermarks of its own epoch");
         self.committed.set(version);
-        for member in self.members.borrow().iter().filter(|member| member.role.get().receives_writes()) {
+        for member in self.members.borrow().iter().filter(|member| member.role().receives_writes()) {
             member.peer.set_committed(version);
         }
     }
@@ -471,7 +497,7 @@ impl<W: World, P: Peer<W>> SetListener for Listener<W, P> {
         }
         for member in members {
             member.is_unremovable.set(false);
-            let role = match (set.contains(member.replica), member.role.get()) {
+            let role = match (set.contains(member.replica), member.role()) {
                 (true, Role::InSync | Role::Joining) => Role::InSync,
                 (true, role) => {
                     // Never trust a replica that this shard has not resynced.
@@ -486,7 +512,11 @@ impl<W: World, P: Peer<W>> SetListener for Listener<W, P> {
                 (false, Role::InSync | Role::Joining) => Role::Out,
                 (false, role) => role,
             };
-            member.role.set(role);
+            member.set_role(role);
+            assert!(
+                role != Role::InSync || set.contains(member.replica),
+                "only members of the committed set serve reads"
+            );
         }
         shard.remove_replicas_behind();
         shard.wake_requests();

@@ -40,7 +40,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let stale = self.world.bug(Bug::ReadStaleReplica);
         let rotated = members[start..].iter().chain(&members[..start]);
         rotated
-            .filter(|member| stale || member.role.get() == Role::InSync && !member.is_ahead.get())
+            .filter(|member| stale || member.role() == Role::InSync && !member.is_ahead.get())
             .min_by_key(|member| member.read_cost())
             .cloned()
     }
@@ -54,7 +54,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         request: impl Future<Output = Result<T, PeerError>>,
     ) -> Result<T, PeerError> {
         let _guard = member.track_read();
-        let role = member.role.get();
+        let role = member.role();
         let mut request = pin!(request);
         poll_fn(|context| self.poll_call(member, role, lock, request.as_mut(), context)).await
     }
@@ -80,7 +80,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         request: Pin<&mut impl Future<Output = Result<T, PeerError>>>,
         context: &mut Context<'_>,
     ) -> Poll<Result<T, PeerError>> {
-        let current_role = member.role.get();
+        let current_role = member.role();
         let response = if current_role == Role::Out {
             // A request to a detached replica would never time out, and its response may be stale.
             Err(PeerError::Detached)
@@ -128,6 +128,10 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         extent: u32,
         blocks: Blocks,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
+        debug_assert!(
+            self.is_stable(lock, extent, blocks),
+            "no write changes blocks during an internal read"
+        );
         self.call(member, lock, member.peer.read_internal(scope, extent, blocks)).await
     }
 
@@ -177,6 +181,7 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
     #[inline]
     pub async fn read(&self, extent: u32, blocks: Blocks) -> Result<ReadData<W::Buffer>, ShardError> {
         let shard = &self.0;
+        debug_assert!(shard.owns(extent), "a read is routed to the shard that orders its extent");
         shard.check_size(blocks)?;
         // Everything but the optimistic read is boxed, because this future is part of every host command.
         if shard.suspects.contains(extent, blocks) {
@@ -196,7 +201,7 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
             let Some(member) = shard.select_reader() else { break 'attempt Attempt::Skipped };
             let Some(scope) = shard.head_scope() else { break 'attempt Attempt::Skipped };
             let guard = member.track_read();
-            let role = member.role.get();
+            let role = member.role();
             let started = shard.world.now();
             let mut read = pin!(member.peer.read(scope, extent, blocks, BufferSource::Provided(buffer)));
             let read = poll_fn(|context| shard.poll_call(&member, role, &lock, read.as_mut(), context)).await;

@@ -119,6 +119,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         blocks: Blocks,
         first: Option<Rc<Member<P>>>,
     ) -> (RangeLock, Result<ReadData<W::Buffer>, ShardError>) {
+        assert!(self.is_exclusive(&lock, extent.index, blocks), "no write overtakes a repair");
         if let Err(error) = self.check_size(blocks) {
             return (lock, Err(error));
         }
@@ -232,6 +233,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             return BlockOutcome::Valid;
         }
         let standings = self.standings(replicas, lock, extent, block).await;
+        debug_assert_eq!(standings.len(), replicas.len(), "each replica has a standing");
         let candidates: Vec<(Standing, _)> =
             standings.into_iter().zip(replicas.iter().map(|replica| replica.block(block))).collect();
         let is_sealed = self.is_sealed(extent) && !self.world.bug(Bug::ArbitrateSnapshot);
@@ -315,6 +317,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         bytes: &[u8],
         range: Blocks,
     ) -> <W::Buffer as Buffer>::Data {
+        debug_assert!(whole.contains(range), "only blocks that were read are copied");
         let mut buffer = self.world.spare_buffer(range.count() as usize);
         let first = (range.first() - whole.first()) as usize * BLOCK_BYTES;
         let len = range.count() as usize * BLOCK_BYTES;

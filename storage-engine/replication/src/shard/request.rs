@@ -69,7 +69,7 @@ impl<W: World, P: Peer<W>> Request<W, P> {
             self.world.sleep(*backoff).await;
         }
         let member = self.recipient.member();
-        if member.role.get() == Role::Out {
+        if member.role() == Role::Out {
             // The replica may have been reattached through a new peer and be receiving newer updates.
             return Err(PeerError::Detached);
         }

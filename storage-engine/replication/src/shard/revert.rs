@@ -45,6 +45,10 @@ fn nonzero_block<B: std::ops::Deref<Target = [u8]>>(data: &ReadData<B>, offset: 
 impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Makes the head read like the snapshot that ended `layer`, durably on all members. No host may write meanwhile.
     pub(crate) async fn revert(self: &Rc<Self>, layer: Layer) -> Result<(), ShardError> {
+        assert!(
+            self.group.history.reverting_to().is_none() || self.head_scope().is_none(),
+            "hosts have no access during a revert"
+        );
         let Head::Live(head) = self.group.history.head() else { return Ok(()) };
         let Some(later) = Delta::new(Some(layer), head) else { return Ok(()) };
         // One replica answers for all, so they must agree.

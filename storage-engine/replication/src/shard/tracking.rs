@@ -41,6 +41,10 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         self.world.spawn(async move {
             let state = &shard.tracking;
             while state.requested.get() != shard.needed_tracking() {
+                debug_assert!(
+                    state.is_changing.get(),
+                    "the watermark is held back until the replicas are told"
+                );
                 state.requested.set(shard.needed_tracking());
                 // A replica that does not track only makes a later resync read more.
                 let _best_effort =

@@ -49,6 +49,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         mut source: Rc<Member<P>>,
         when_full: WhenFull,
     ) -> Result<(), ShardError> {
+        debug_assert!(extent.delta.is_some(), "a plain extent is restored by zeroing");
         let mut has_adopted = false;
         loop {
             let Err(CopyFailure { member: failed, cause }) = self.copy_to_others(lock, extent, &source).await
@@ -56,7 +57,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 return Ok(());
             };
             let is_source = Rc::ptr_eq(&failed, &source);
-            let can_adopt = !has_adopted && !is_source && failed.role.get() == Role::InSync;
+            let can_adopt = !has_adopted && !is_source && failed.role() == Role::InSync;
             let is_full = can_adopt && matches!(cause, PeerError::NoSpace { .. });
             if is_full && when_full == WhenFull::Adopt {
                 source = failed;
@@ -87,7 +88,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
     /// Waits until `member` receives no more requests.
     async fn evict(&self, member: &Member<P>, cause: &PeerError) -> Result<(), ShardError> {
-        while member.role.get() != Role::Out {
+        while member.role() != Role::Out {
             self.report_and_back_off(member, cause.clone()).await?;
         }
         self.check_primary()
@@ -101,7 +102,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     ) -> Result<(), CopyFailure<P>> {
         let members = self.members.borrow().clone();
         for member in &members {
-            if !Rc::ptr_eq(member, source) && member.role.get().receives_writes() {
+            if !Rc::ptr_eq(member, source) && member.role().receives_writes() {
                 self.copy_blocks(lock, extent, source, member).await?;
             }
         }

@@ -61,6 +61,7 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
                 }
                 world.sleep(interval).await;
                 let Some(group) = weak.upgrade() else { return };
+                debug_assert!(group.watchdog_running.get(), "a group has at most one watchdog");
                 let resumed_at = group.watchdog_clock.get().resumed_at(world.now());
                 group.watchdog_clock.set(WatchdogClock { deadline: None, resumed_at });
                 let Some(oldest) = group.locks.oldest_wait() else {

@@ -80,6 +80,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             self.mark_present(extent);
         }
         let version = self.sequence.borrow_mut().assign();
+        debug_assert!(self.demoted_by.get().is_none(), "a demoted primary starts no update");
+        debug_assert!(version > self.committed.get(), "recovery sees each new update as uncommitted");
         lock.invalidate_readers();
         let update = Update { extent, delta, version, origin: Origin::Shard, order, kind };
         *traced = Traced::begin(&self.world, self.id, &update);
@@ -145,8 +147,12 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let DeltaExtent { delta, index: extent } = extent;
         let newest = self.sequence.borrow().newest();
         let version = if self.world.bug(Bug::AdoptWithoutVersion) { Version::ZERO } else { newest };
+        debug_assert!(
+            version >= self.committed.get(),
+            "a copy is no older than the updates that it contains"
+        );
         // A resync destination is never in single-replica mode, which would cost a flush per copy (PROTOCOL S2).
-        let order = if member.role.get() == Role::Attached { Order::Parallel } else { self.order.get() };
+        let order = if member.role() == Role::Attached { Order::Parallel } else { self.order.get() };
         let update = Update { extent, delta, version, origin: self.copy_origin(), order, kind };
         let recipient = Recipients::One(Rc::clone(member));
         Fanout::start(self, lock.share(), Job::Update(update), recipient).await.into_result()
@@ -160,6 +166,11 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Builds a write update, computing its checksums.
     #[inline]
     pub(crate) fn write_update(&self, extent: u32, blocks: Blocks, data: DataOf<W>) -> UpdateKind<DataOf<W>> {
+        debug_assert_eq!(
+            data.len(),
+            blocks.count() as usize * BLOCK_BYTES,
+            "a write has data for each block"
+        );
         let checksums: Checksums =
             self.checksummer.for_extent(extent).checksums(blocks.first(), &data).collect();
         UpdateKind::Write { blocks, checksums, data }
@@ -181,6 +192,14 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     ) {
         let update = job.replicated().expect("only replicated updates are rolled back");
         let Update { extent, delta, version, .. } = *update;
+        assert!(
+            version > self.sequence.borrow().complete(),
+            "a failed update is incomplete until its rollback"
+        );
+        debug_assert!(
+            (accepted & without_space).is_empty(),
+            "a replica that had no space has not applied it"
+        );
         let restored = DeltaExtent { delta, index: extent };
         let is_zeroed = delta.is_none() || self.world.bug(Bug::UndoByZeroing);
         let unchanged =
@@ -294,6 +313,7 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
     ) -> Result<Option<Traced>, ShardError> {
         // Equivalent to `lock` and `replicate`, but without nested futures that would each store the update.
         let shard = &self.0;
+        debug_assert!(shard.owns(extent), "a write is routed to the shard that orders its extent");
         let mut traced = None;
         if data.chunks_exact(BLOCK_BYTES).any(|block| is_filled_with(block, 0)) && shard.is_present(extent) {
             return Box::pin(self.write_around_zeroes(extent, blocks, data)).await.map(|()| None);
@@ -403,6 +423,7 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
 
     /// Zeroes blocks, or frees the extent if the range covers all of it.
     pub async fn clear(&self, extent: u32, blocks: Blocks) -> Result<(), ShardError> {
+        debug_assert!(self.0.owns(extent), "a discard is routed to the shard that orders its extent");
         let lock = self.0.lock(extent, blocks, LockMode::Exclusive).await;
         if !self.0.is_present(extent) {
             self.0.in_head(extent)?;
