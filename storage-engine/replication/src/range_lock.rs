@@ -509,6 +509,18 @@ mod tests {
     }
 
     #[test]
+    fn lock_is_held_until_its_last_handle_is_dropped() {
+        let table = Rc::new(RangeLockTable::default());
+        let first = table.enqueue(range(0, 0, 1), LockMode::Exclusive);
+        let handle = first.share();
+        let second = table.enqueue(range(0, 0, 1), LockMode::Exclusive);
+        drop(first);
+        assert!(!granted(&second));
+        drop(handle);
+        assert!(granted(&second));
+    }
+
+    #[test]
     fn optimistic_lock_detects_overlapping_write() {
         let table = Rc::new(RangeLockTable::default());
         let optimistic = table.enqueue(range(0, 0, 2), LockMode::Optimistic);

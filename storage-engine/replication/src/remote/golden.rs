@@ -120,18 +120,16 @@ fn layer_requests() -> Vec<(&'static str, Scope, ShardRequest)> {
     let view = Scope::View(Arc::new(View { delta: Delta::through(Layer(4)), ancestors }));
     let retention = |head, lineage| Retention { snapshots: [Layer(1)].into(), head, lineage };
     let erase = |origin| {
-        let order = Order::Parallel;
         let change = Change::Erase { blocks: blocks() };
-        ShardRequest::Apply { extent: 7, version: VERSION, origin, order, change }
+        ShardRequest::Apply { extent: 7, version: VERSION, origin, order: Order::Parallel, change }
     };
     let live = retention(Head::Live(Layer(4)), Lineage::Clone);
-    let from = ReclaimFrom::LastStep;
     vec![
         ("erase", Scope::Delta(delta), erase(Origin::Copy)),
         ("read-view", view, ShardRequest::Read { extent: 7, blocks: blocks() }),
         ("inventory", Scope::Delta(delta), ShardRequest::Inventory),
         ("settle", Scope::Plain, ShardRequest::Settle),
-        ("reclaim", Scope::Plain, ShardRequest::Reclaim { retention: live, from }),
+        ("reclaim", Scope::Plain, ShardRequest::Reclaim { retention: live, from: ReclaimFrom::LastStep }),
         ("scrub-maps", Scope::Plain, ShardRequest::ScrubMaps),
         (
             "usage",

@@ -381,7 +381,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             return Some(found);
         }
         // The shard may have moved since it was located.
-        join_all((0..self.node.core_count()).map(&look_up_on)).await.into_iter().flatten().next()
+        join_all((0..self.node.core_count()).map(look_up_on)).await.into_iter().flatten().next()
     }
 
     fn add_route(

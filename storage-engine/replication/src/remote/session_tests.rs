@@ -92,9 +92,14 @@ fn run(test: impl AsyncFnOnce(&Fixture) + 'static) {
 }
 
 fn update(sequence: u64) -> Update<DataOf<SimWorld>> {
-    let origin = Origin::Shard;
-    let order = Order::Parallel;
-    Update { extent: 0, delta: None, version: version(sequence), origin, order, kind: UpdateKind::Empty }
+    Update {
+        extent: 0,
+        delta: None,
+        version: version(sequence),
+        origin: Origin::Shard,
+        order: Order::Parallel,
+        kind: UpdateKind::Empty,
+    }
 }
 
 /// Otherwise a primary would wait forever for a last in-sync replica that needs a takeover.
@@ -257,10 +262,13 @@ impl Link for FloodingClient {
         let received = self.0.replace(self.0.get() + 1);
         assert!(received < 2 * REQUESTS_MAX, "server receives without limit");
         if received == 0 {
-            let cluster = VOLUME;
-            let node = INSTANCE;
-            let instance = INSTANCE;
-            *header = to_bytes(&Hello { protocol: PROTOCOL, cluster, node, instance, core: 0 });
+            *header = to_bytes(&Hello {
+                protocol: PROTOCOL,
+                cluster: VOLUME,
+                node: INSTANCE,
+                instance: INSTANCE,
+                core: 0,
+            });
         } else {
             header.clear();
             let request =

@@ -144,13 +144,18 @@ pub(super) async fn resync_extent<W: World, P: Peer<W>>(
     }
     let parts = chunks(Blocks::ALL, EXTENT_BLOCKS / PARALLEL_RUNS).map(|blocks| {
         let part = extent.clone();
-        let checksums = checksums.as_ref();
+        let source = checksums.as_ref();
         let found = found.as_ref();
-        async move { part.resync_part(blocks, checksums, found).await.map(|()| part.is_modified.get()) }
+        async move {
+            part.resync_part(blocks, source, found).await?;
+            Ok::<_, ResyncError>(part.is_modified.get())
+        }
     });
-    // No part is cancelled, because its requests must complete under its lock.
+    // No part is canceled, because its requests must complete under its lock.
     for is_modified in join_all(parts).await {
-        extent.is_modified.set(is_modified? || extent.is_modified.get());
+        if is_modified? {
+            extent.is_modified.set(true);
+        }
     }
     // The replica may have missed writes that later writes reverted. Copy one block to advance the extent's version.
     // Otherwise, as a future resync source, it would skip the extent for a replica that missed only the revert

@@ -39,7 +39,8 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use ashlar_io::{Bug, World};
-use ashlar_store::lane::{ExtentReport, Origin, TailKind};
+use ashlar_store::format::Tag;
+use ashlar_store::lane::{ExtentReport, Origin};
 use ashlar_store::{Layer, Version};
 use progress::Progress;
 
@@ -231,27 +232,38 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
         progress.skip_shard(shard.allocated_bytes());
     } else if !shard.world.bug(Bug::TrustReturnedInstance) {
         member.is_compared.set(false);
-        let plain = destination.tail.iter().filter(|record| record.kind != TailKind::Empty);
-        let layered = inventory.iter().flat_map(|inventory| &inventory.updates);
-        let uncommitted = plain.map(|record| (Layer::BASE, record.extent));
-        let uncommitted =
-            Vec::from_iter(uncommitted.chain(layered.map(|update| (update.tag.layer, update.tag.index))));
-        let changed = find_changes(shard, member, base, &destination, &uncommitted).await?;
-        progress.add_shard(changed.len() as u64 * EXTENT_BYTES, shard.allocated_bytes());
-        tracing::debug!(
-            shard = %shard.id, replica = %member.replica, %base, extents = changed.len(), "starting resync"
-        );
-        // The tail has all of the replica's own changes only if its base is the commit watermark.
-        let is_known = destination.condition == Condition::Intact && destination.base.is_none();
-        let layered = inventory.map(|inventory| inventory.updates).unwrap_or_default();
-        let own =
-            is_known.then(|| ChangeTracker::new(contiguous_end(&destination), &destination.tail, layered));
-        for ChangedExtent { layer, index, is_suspect } in changed {
-            let own = if is_suspect { None } else { own.as_ref().and_then(|own| own.changed_blocks(index)) };
-            compare::resync_extent(shard, member, layer, index, own, progress).await?;
-        }
+        compare_changes(shard, member, base, &destination, inventory, progress).await?;
     }
     join(shard, member, base).await
+}
+
+/// Compares every extent that may differ between the in-sync replicas and `member`, which has reported `destination`
+/// and `inventory`, and copies the differences.
+async fn compare_changes<W: World, P: Peer<W>>(
+    shard: &Rc<ShardState<W, P>>,
+    member: &Rc<Member<P>>,
+    base: Version,
+    destination: &ReplicaReport,
+    inventory: Option<Inventory>,
+    progress: &Progress,
+) -> Result<(), ResyncError> {
+    let layered = inventory.map(|inventory| inventory.updates).unwrap_or_default();
+    let plain = destination.tail.iter().filter_map(as_layer_update);
+    let uncommitted =
+        Vec::from_iter(plain.map(|update| update.tag).chain(layered.iter().map(|update| update.tag)));
+    let changed = find_changes(shard, member, base, destination, &uncommitted).await?;
+    progress.add_shard(changed.len() as u64 * EXTENT_BYTES, shard.allocated_bytes());
+    tracing::debug!(
+        shard = %shard.id, replica = %member.replica, %base, extents = changed.len(), "starting resync"
+    );
+    // The tail has all of the replica's own changes only if its base is the commit watermark.
+    let is_known = destination.condition == Condition::Intact && destination.base.is_none();
+    let own = is_known.then(|| ChangeTracker::new(contiguous_end(destination), &destination.tail, layered));
+    for ChangedExtent { layer, index, is_suspect } in changed {
+        let own = if is_suspect { None } else { own.as_ref().and_then(|own| own.changed_blocks(index)) };
+        compare::resync_extent(shard, member, layer, index, own, progress).await?;
+    }
+    Ok(())
 }
 
 /// An extent to compare.
@@ -270,7 +282,7 @@ async fn find_changes<W: World, P: Peer<W>>(
     member: &Member<P>,
     base: Version,
     destination: &ReplicaReport,
-    uncommitted: &[(Layer, u32)],
+    uncommitted: &[Tag],
 ) -> Result<Vec<ChangedExtent>, ResyncError> {
     // One lock for all listings, so that reclamation moves no block from one listed delta to another (SNAPSHOTS H8).
     let lock = shard.watch_lock();
@@ -280,6 +292,9 @@ async fn find_changes<W: World, P: Peer<W>>(
         deltas.drain(..deltas.len().saturating_sub(1));
     }
     debug_assert_ne!(member.role(), Role::Returning, "a replica is attached before its changes are listed");
+    // A replica that is new, was re-created or is not intact proves nothing about earlier versions.
+    let has_base = base.epoch > FULL_RESYNC_BASE.epoch;
+    let is_damaged = |extent: &ExtentReport| shard.damaged.borrow().contains(&extent.index);
     let mut freed = Vec::new();
     let mut kept = Vec::new();
     for delta in deltas {
@@ -296,13 +311,12 @@ async fn find_changes<W: World, P: Peer<W>>(
         } else {
             list(member).await.map_err(ResyncError::Replica)?
         };
-        let uncommitted =
-            uncommitted.iter().filter(|(layer, _)| delta.contains(*layer)).map(|(_, extent)| *extent);
+        let uncommitted = uncommitted.iter().filter(|tag| delta.contains(tag.layer)).map(|tag| tag.index);
         let mut unchanged = unchanged_extents(base, &source, &found);
         // A damaged source also lists holes. They are holes indeed if a replica with all its updates has nothing there.
         let holes = source.iter().filter(|extent| {
-            shard.damaged.borrow().contains(&extent.index)
-                && base.epoch > 0
+            is_damaged(extent)
+                && has_base
                 && extent.last <= base
                 && found.iter().all(|other| other.index != extent.index)
         });
@@ -311,23 +325,18 @@ async fn find_changes<W: World, P: Peer<W>>(
             unchanged.remove(&extent);
         }
         member.history.borrow_mut().unchanged.extend(unchanged.into_iter().map(|extent| (delta, extent)));
-        // A shard that was re-created since then has no base.
-        if base.epoch > 0 && shard.group.absent_at_open.borrow().contains(&member.replica) {
-            let unwritten = source.iter().filter(|extent| {
-                shard.damaged.borrow().contains(&extent.index)
-                    && Some(extent.last) <= shard.recovery_end.get()
-            });
-            member
-                .history
-                .borrow_mut()
-                .unwritten_since_open
-                .extend(unwritten.map(|extent| (delta, extent.index)));
+        if has_base && shard.group.absent_at_open.borrow().contains(&member.replica) {
+            let recovery_end =
+                shard.recovery_end.get().expect("a shard is recovered before it resyncs a replica");
+            let unwritten = source.iter().filter(|extent| is_damaged(extent) && extent.last <= recovery_end);
+            let mut history = member.history.borrow_mut();
+            history.unwritten_since_open.extend(unwritten.map(|extent| (delta, extent.index)));
         }
         let on_source = BTreeSet::from_iter(source.iter().map(|extent| extent.index));
         let mut changed = changed_extents(&shard.world, base, &source, &found, uncommitted);
         // The replica may have what the source has lost (PROTOCOL S23).
-        let uncertain = source.iter().filter(|extent| extent.suspect).map(|extent| extent.index);
-        changed.extend(uncertain.filter(|extent| shard.damaged.borrow().contains(extent)));
+        let uncertain = source.iter().filter(|extent| extent.suspect && is_damaged(extent));
+        changed.extend(uncertain.map(|extent| extent.index));
         let suspects = source.iter().chain(&found).filter(|extent| extent.suspect);
         let suspects = BTreeSet::from_iter(suspects.map(|extent| extent.index));
         for index in changed {

@@ -302,7 +302,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             None => Some(Content::Zeroes),
         };
         let mut updates = Vec::new();
-        for range in selected_runs(whole, &selected) {
+        for range in selected_runs(whole, selected) {
             for (run, content) in group_runs(range, EXTENT_BLOCKS, content) {
                 let write = || self.write_update(extent.index, run, self.copy_range(whole, bytes, run));
                 updates.push((run, content?.update(run).unwrap_or_else(write)));

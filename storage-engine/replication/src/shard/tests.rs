@@ -21,13 +21,13 @@ const MS: Duration = Duration::from_millis(1);
 /// Spawns a write. The returned cell receives its completion time in virtual nanoseconds.
 fn start(world: &SimWorld, shard: &crate::fake::TestShard, range: Blocks, fill: u8) -> Rc<Cell<Option<u64>>> {
     let done = Rc::new(Cell::new(None));
-    let world2 = world.clone();
+    let task_world = world.clone();
     let shard = shard.clone();
     let completed_at = Rc::clone(&done);
     world.spawn(async move {
-        let data = data(&world2, range.count(), fill).await;
+        let data = data(&task_world, range.count(), fill).await;
         shard.write(0, range, data).await.expect("write blocks");
-        completed_at.set(Some(world2.now().as_ns()));
+        completed_at.set(Some(task_world.now().as_ns()));
     });
     done
 }
@@ -350,12 +350,12 @@ fn concurrent_read_does_not_expose_incomplete_write() {
         mirror.peers[0].delay.set(5 * MS);
         mirror.peers[1].delay.set(5 * MS);
         for _ in 0..2 {
-            let world2 = world.clone();
+            let task_world = world.clone();
             let shard = shard.clone();
             let seen = Rc::clone(&seen);
             world.spawn(async move {
                 let byte = first_byte(shard.read(0, blocks(0, 1)).await.expect("read blocks"));
-                seen.borrow_mut().push((world2.now().as_ns(), byte));
+                seen.borrow_mut().push((task_world.now().as_ns(), byte));
             });
         }
         world.sleep(MS).await;
@@ -409,7 +409,7 @@ fn reads_use_the_nearest_replica_until_it_is_overloaded_and_another_node_only_if
         assert_eq!(reads_at_depth(1, 3).await, [0, 0, 3]);
         assert_eq!(reads_at_depth(5, 3).await, [0, 6, 9]);
         assert_eq!(reads_at_depth(96, 600).await[0], 0, "the queues are long, but nothing is slow");
-        for peer in mirror.peers[1..].iter() {
+        for peer in &mirror.peers[1..] {
             peer.delay.set(20 * MS);
         }
         reads_at_depth(96, 50).await;
