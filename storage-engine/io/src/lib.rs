@@ -10,6 +10,7 @@ mod bug;
 mod clock;
 mod disk;
 mod drive;
+mod epoch;
 pub mod latency;
 mod link;
 pub mod sync;
@@ -23,6 +24,7 @@ pub use bug::{Bug, Bugs, UnknownBug};
 pub use clock::Instant;
 pub use disk::{Disk, DiskError, DiskFull, DiskGeometry, DiskOperation, Tearing};
 pub use drive::{DriveInfo, Smart};
+pub use epoch::{MembershipEpoch, PrimaryEpoch};
 pub use link::{Dial, KEY_BYTES, Link, LinkError, LinkKeys, LinkSecurity};
 
 /// Per-core runtime environment of the storage engine.

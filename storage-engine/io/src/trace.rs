@@ -4,7 +4,7 @@
 use rand::{RngCore, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
-use crate::Instant;
+use crate::{Instant, PrimaryEpoch};
 
 /// Cluster-wide unique identifier of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -16,7 +16,7 @@ pub struct ChangeId {
     /// Index of the shard.
     pub shard: u32,
     /// Primary epoch of the change's version.
-    pub epoch: u32,
+    pub epoch: PrimaryEpoch,
     /// Sequence number of the change's version.
     pub sequence: u64,
 }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use ashlar_io::{Instant, World};
+use ashlar_io::{Instant, PrimaryEpoch, World};
 use ashlar_store::SegmentId;
 
 use crate::membership::{InSyncSet, Membership, MembershipError, RemovalReason, ReplicaId};
@@ -25,7 +25,7 @@ pub(crate) trait SetListener {
     fn removal_rejected(&self, replica: ReplicaId);
 
     /// Reports that another primary has taken over under `epoch`.
-    fn demote(&self, epoch: u32);
+    fn demote(&self, epoch: PrimaryEpoch);
 }
 
 /// Interface through which shards report replica failures to their segment.
@@ -87,7 +87,7 @@ impl<W: World, M: Membership> InSyncTracker<W, M> {
         }
         self.failures.borrow_mut().retain(|replica, _| !set.contains(*replica));
         tracing::debug!(
-            segment = %self.segment, epoch = set.epoch.0, members = set.members.len(),
+            segment = %self.segment, epoch = %set.epoch, members = set.members.len(),
             "in-sync set changed"
         );
         *self.set.borrow_mut() = set.clone();
@@ -209,11 +209,11 @@ impl<W: World, M: Membership> FailureSink for InSyncTracker<W, M> {
 
 #[cfg(test)]
 mod tests {
+    use ashlar_io::MembershipEpoch;
     use futures_util::future::join;
 
     use super::*;
     use crate::fake::{Mirror, run, segment};
-    use crate::membership::MembershipEpoch;
 
     #[test]
     fn late_response_to_a_removal_leaves_no_failure_on_a_returned_replica() {

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::future::Future;
 
+use ashlar_io::{MembershipEpoch, PrimaryEpoch};
 use ashlar_store::SegmentId;
 use uuid::Uuid;
 
@@ -15,10 +16,6 @@ impl fmt::Display for ReplicaId {
         self.0.fmt(f)
     }
 }
-
-/// Version number of a segment's in-sync set.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct MembershipEpoch(pub u64);
 
 /// The in-sync set of a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,7 +55,7 @@ impl fmt::Display for RemovalReason {
 #[non_exhaustive]
 pub enum MembershipError {
     /// The expected epoch is out of date. Contains the current set.
-    #[error("in-sync set was changed concurrently and is now at epoch {}", .0.epoch.0)]
+    #[error("in-sync set was changed concurrently and is now at epoch {}", .0.epoch)]
     Stale(InSyncSet),
     /// The replica is the last member, or may be the only one that has some data (PROTOCOL R3).
     #[error("cannot remove {0}: it may be the last complete replica")]
@@ -70,7 +67,7 @@ pub enum MembershipError {
     #[error("no longer the primary: the volume is now at primary epoch {epoch}")]
     NotPrimary {
         /// The current primary epoch.
-        epoch: u32,
+        epoch: PrimaryEpoch,
     },
     /// The membership service is temporarily unavailable. The caller should retry.
     #[error("in-sync set cannot be updated at the moment: {0}")]

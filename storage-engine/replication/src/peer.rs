@@ -6,7 +6,7 @@
 use std::future::Future;
 use std::sync::Arc;
 
-use ashlar_io::{Buffer, Instant, World};
+use ashlar_io::{Buffer, Instant, PrimaryEpoch, World};
 use ashlar_store::format::DeviceId;
 use ashlar_store::lane::{
     BufferSource, ExtentReport, Footprint, LayerUpdate, Order, Origin, ReadData, Reclaimed, Retention,
@@ -336,7 +336,7 @@ pub enum PeerError {
     #[error("fenced: the volume is now at primary epoch {epoch}")]
     Fenced {
         /// The current primary epoch.
-        epoch: u32,
+        epoch: PrimaryEpoch,
     },
     /// Data that a view inherits failed checksum verification.
     #[error("checksum mismatch in extent {extent} of layer {layer} of volume {volume}")]
@@ -519,7 +519,8 @@ mod tests {
     #[test]
     fn report_with_numbers_out_of_range_is_invalid() {
         let validate = |index, sequence| {
-            let extent = ExtentReport { index, last: Version { epoch: 1, sequence }, suspect: false };
+            let extent =
+                ExtentReport { index, last: Version { epoch: PrimaryEpoch(1), sequence }, suspect: false };
             ReplicaReport { extents: vec![extent], ..ReplicaReport::blank() }.validate(8)
         };
         assert_eq!(validate(7, COUNTER_MAX), Ok(()));

@@ -2,12 +2,13 @@
 
 use std::collections::VecDeque;
 
+use ashlar_io::PrimaryEpoch;
 use ashlar_store::Version;
 
 /// Assigns consecutive versions and tracks their completion.
 #[derive(Debug)]
 pub(crate) struct Sequence {
-    epoch: u32,
+    epoch: PrimaryEpoch,
     assigned: u64,
     complete: u64,
     /// Completion flags of the sequence numbers above `complete`, in order.
@@ -17,7 +18,7 @@ pub(crate) struct Sequence {
 impl Sequence {
     /// Continues after `last`, the highest sequence number that any replica has seen. Sequences never restart (PROTOCOL
     /// R15).
-    pub(crate) fn new(epoch: u32, last: u64) -> Self {
+    pub(crate) fn new(epoch: PrimaryEpoch, last: u64) -> Self {
         Self { epoch, assigned: last, complete: last, done: VecDeque::new() }
     }
 
@@ -67,10 +68,10 @@ mod tests {
 
     #[test]
     fn watermark_never_passes_incomplete_version() {
-        let mut sequence = Sequence::new(3, 10);
+        let mut sequence = Sequence::new(PrimaryEpoch(3), 10);
         let first = sequence.assign();
         let second = sequence.assign();
-        assert_eq!((first.sequence, second.sequence, first.epoch), (11, 12, 3));
+        assert_eq!((first.sequence, second.sequence, first.epoch), (11, 12, PrimaryEpoch(3)));
         assert_eq!(sequence.finish(second), None);
         assert_eq!(sequence.complete().sequence, 10);
         assert_eq!(sequence.finish(first), Some(second));

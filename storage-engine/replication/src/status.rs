@@ -4,10 +4,11 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use ashlar_io::MembershipEpoch;
 use ashlar_store::Layer;
 
 use crate::in_sync_set::ReplicaFailure;
-use crate::membership::{MembershipEpoch, ReplicaId};
+use crate::membership::ReplicaId;
 
 /// A monotonic counter.
 #[derive(Debug, Default)]

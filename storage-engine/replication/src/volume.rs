@@ -9,7 +9,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Bug, World};
+use ashlar_io::{BLOCK_BYTES, Bug, PrimaryEpoch, World};
 use ashlar_store::lane::ReadData;
 use ashlar_store::qos::TokenBucket;
 use ashlar_store::{Blocks, EXTENT_BLOCKS, SegmentId, ShardId};
@@ -54,7 +54,7 @@ pub struct VolumeSpec {
     pub id: Uuid,
     pub layout: Layout,
     /// A primary epoch under which the volume has not been opened before (PROTOCOL R1).
-    pub epoch: u32,
+    pub epoch: PrimaryEpoch,
     /// At least as new as the command that assigned the epoch, and without a pending snapshot.
     pub history: History,
     pub ancestry: Ancestry,
@@ -62,7 +62,7 @@ pub struct VolumeSpec {
 
 impl VolumeSpec {
     /// Describes a volume that never had a snapshot and is not a clone.
-    pub fn plain(id: Uuid, layout: Layout, epoch: u32) -> Self {
+    pub fn plain(id: Uuid, layout: Layout, epoch: PrimaryEpoch) -> Self {
         Self { id, layout, epoch, history: History::default(), ancestry: Ancestry::new() }
     }
 }
@@ -92,7 +92,7 @@ pub struct Volume<W: World, P, M> {
     world: W,
     id: Uuid,
     layout: Layout,
-    epoch: u32,
+    epoch: PrimaryEpoch,
     membership: Rc<M>,
     /// One slot per segment. It is empty if the segment is unwritten or has no shard on this core.
     segments: Box<[OnceCell<Segment<W, P, M>>]>,

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::{Buffer, Bugs, World};
+use ashlar_io::{Buffer, Bugs, PrimaryEpoch, World};
 use ashlar_store::format::Layout;
 use ashlar_store::format::layout::{AreaArray, Geometry};
 use ashlar_store::lane::{Change, Lane, LaneConfig, LaneLocation, Order, Origin, ShardSlot, SlabMap, Write};
@@ -69,7 +69,7 @@ struct Shard {
 
 impl Shard {
     async fn write(&self, index: u32, block: u32, data: &SimData) {
-        let version = |sequence| Version { epoch: 1, sequence };
+        let version = |sequence| Version { epoch: PrimaryEpoch(1), sequence };
         let extent = ExtentId { segment: self.segment, index };
         let sequence = self.sequence.get() + 1;
         self.sequence.set(sequence);

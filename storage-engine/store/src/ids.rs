@@ -3,6 +3,7 @@
 use std::fmt;
 use std::ops::Range;
 
+use ashlar_io::PrimaryEpoch;
 use uuid::Uuid;
 
 /// Number of blocks per extent.
@@ -77,14 +78,14 @@ pub const COUNTER_MAX: u64 = 1 << 62;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Version {
     /// Primary epoch of the volume.
-    pub epoch: u32,
+    pub epoch: PrimaryEpoch,
     /// Sequence number within the shard, from 1.
     pub sequence: u64,
 }
 
 impl Version {
     /// Orders before the version of any write.
-    pub const ZERO: Self = Self { epoch: 0, sequence: 0 };
+    pub const ZERO: Self = Self { epoch: PrimaryEpoch::ZERO, sequence: 0 };
 }
 
 impl fmt::Display for Version {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_io::{DriveInfo, Instant};
+use ashlar_io::{DriveInfo, Instant, PrimaryEpoch};
 use ashlar_replication::scrub::{Position, ScrubStatus};
 use ashlar_replication::status::{Counts, ReplicaState};
 use ashlar_replication::{Layout, ReplicaId};
@@ -52,7 +52,7 @@ pub struct VolumeStatus {
     /// Bytes allocated per replica, counting only segments stored on this node.
     pub used_bytes: u64,
     /// Current primary epoch.
-    pub primary_epoch: u32,
+    pub primary_epoch: PrimaryEpoch,
     /// Desired number of replicas.
     pub replica_count: u64,
     /// Smallest number of in-sync replicas of any segment.
@@ -164,7 +164,7 @@ pub struct VolumeSpec {
     /// Geometry, if valid.
     pub layout: Option<Layout>,
     /// Current primary epoch.
-    pub primary_epoch: u32,
+    pub primary_epoch: PrimaryEpoch,
     /// Desired number of replicas.
     pub replica_count: u64,
     /// Size of the blocks that are recorded as lost.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
 
-use ashlar_io::{BLOCK_BYTES, World as _};
+use ashlar_io::{BLOCK_BYTES, PrimaryEpoch, World as _};
 use ashlar_replication::layout::Piece;
 use ashlar_replication::{SnapshotError, VolumeError};
 use ashlar_store::Layer;
@@ -117,7 +117,7 @@ impl<C: CorePlatform> DataCore<C> {
     /// Runs `work` unless the volume is not open in `epoch`, or until it closes. The next epoch waits for that.
     async fn in_epoch<T>(
         &self,
-        (id, epoch): (Uuid, u32),
+        (id, epoch): (Uuid, PrimaryEpoch),
         work: impl AsyncFnOnce(&IoGate<C>, &OpenVolume<C>) -> Result<T, IoError>,
     ) -> Result<T, IoError> {
         let (gate, volume) = self.gate(id).zip(self.volume(id)).ok_or(IoError::NotPrimary)?;
@@ -126,7 +126,7 @@ impl<C: CorePlatform> DataCore<C> {
 
     async fn transfer(
         self: Rc<Self>,
-        volume: (Uuid, u32),
+        volume: (Uuid, PrimaryEpoch),
         transfer: Transfer,
         parts: Vec<Part>,
     ) -> Result<Vec<DataRange>, IoError> {
@@ -151,7 +151,7 @@ impl<P: Platform> Engine<P> {
     /// Fails like host I/O. A snapshot that the primary does not know yet, or no longer, is [`IoError::NotReady`].
     pub async fn transfer(
         &self,
-        volume: (Uuid, u32),
+        volume: (Uuid, PrimaryEpoch),
         transfer: Transfer,
         ranges: Vec<DataRange>,
     ) -> Result<Vec<DataRange>, IoError> {
@@ -185,7 +185,7 @@ impl<P: Platform> Engine<P> {
     ///
     /// # Errors
     /// Fails like a host's Flush.
-    pub async fn flush_transfers(&self, volume: (Uuid, u32)) -> Result<(), IoError> {
+    pub async fn flush_transfers(&self, volume: (Uuid, PrimaryEpoch)) -> Result<(), IoError> {
         let flush = self.platform.run_on(0, move |core| async move {
             core.in_epoch(volume, async |gate, _| gate.flush().await).await
         });

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use ashlar_io::PrimaryEpoch;
 use ashlar_reactor::now;
 use ashlar_tests::statistics::median;
 
@@ -18,7 +19,8 @@ const EXTENTS: u64 = 500;
 pub(crate) async fn cpu(settings: Settings) -> Result<(), String> {
     let devices = fixture::loop_devices(2, 2048)?;
     let disks = devices.iter().map(|device| fixture::file(device.path())).collect::<Result<_, _>>()?;
-    let fixture: Rc<Fixture> = Rc::new(Fixture::open(&FixtureConfig::mirror(disks, 4, 128), 1).await?);
+    let fixture: Rc<Fixture> =
+        Rc::new(Fixture::open(&FixtureConfig::mirror(disks, 4, 128), PrimaryEpoch(1)).await?);
     fixture.fill().await?;
     let mut points = Vec::new();
     for _ in 0..settings.rounds {
@@ -56,14 +58,14 @@ async fn latency_us(fixture: &Fixture<SlowWorld>, work: Workload) -> Result<f64,
 pub(crate) async fn latency(settings: Settings) -> Result<(), String> {
     let mut shape = FixtureConfig::mirror(vec![fixture::memory(20), fixture::memory(20)], 4, 0);
     shape.span = Span { blocks: EXTENTS, stride: 1024 };
-    let fixture = Fixture::open(&shape, 1).await?;
+    let fixture = Fixture::open(&shape, PrimaryEpoch(1)).await?;
     fixture.fill().await?;
     latency_us(&fixture, Workload::RawWrites).await?;
     fixture.close().await?;
     drop(fixture);
     let mut points = Vec::new();
     // Rounds are short and noisy, so run more of them.
-    for epoch in (2..).take(settings.rounds * 5) {
+    for epoch in (2..).map(PrimaryEpoch).take(settings.rounds * 5) {
         let fixture = Fixture::open(&shape, epoch).await?;
         let raw = latency_us(&fixture, Workload::RawWrites).await?;
         let cold = latency_us(&fixture, Workload::MirroredWrites).await?;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ashlar_io::{BLOCK_BYTES, Disk, World};
+use ashlar_io::{BLOCK_BYTES, Disk, PrimaryEpoch, World};
 use ashlar_reactor::world::{AnyDevice, AnyDisk, FileDevice, MemoryDisk, ReactorWorld};
 use ashlar_reactor::{IoBuf, next_iteration};
 use ashlar_replication::{Layout, LocalPeer, OpenSegment, ReplicaId, Volume, VolumeSpec};
@@ -157,12 +157,12 @@ async fn open_lanes<W: OpenDevice>(disk: &W::Disk, config: LaneConfig) -> Result
 
 impl<W: OpenDevice> Fixture<W> {
     /// Opens the volume at `epoch`. Epoch 1 formats the devices first.
-    pub(crate) async fn open(shape: &FixtureConfig, epoch: u32) -> Result<Self, String> {
+    pub(crate) async fn open(shape: &FixtureConfig, epoch: PrimaryEpoch) -> Result<Self, String> {
         let disks: Result<Vec<_>, _> = shape.devices.iter().map(W::open).collect();
         let disks = disks.map_err(error_context("open a device"))?;
         let mut lanes = Vec::new();
         for disk in &disks {
-            if epoch == 1 {
+            if epoch == PrimaryEpoch(1) {
                 format::<W>(disk, shape.lanes).await?;
             }
             lanes.push(open_lanes::<W>(disk, shape.config).await?);

@@ -3,7 +3,8 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use ashlar_replication::{InSyncSet, Membership, MembershipEpoch, MembershipError, RemovalReason, ReplicaId};
+use ashlar_io::MembershipEpoch;
+use ashlar_replication::{InSyncSet, Membership, MembershipError, RemovalReason, ReplicaId};
 use ashlar_store::SegmentId;
 
 /// Accepts every in-sync set change immediately.
@@ -27,7 +28,7 @@ impl FakeMembership {
         let set = sets.get_mut(&segment);
         let set = set.ok_or_else(|| MembershipError::Unavailable("unknown segment".to_owned()))?;
         change(&mut set.members);
-        set.epoch.0 += 1;
+        set.epoch.advance();
         Ok(set.clone())
     }
 }

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use ashlar_io::PrimaryEpoch;
 use ashlar_tests::statistics::median;
 
 use crate::Settings;
@@ -14,7 +15,7 @@ pub(crate) async fn run(settings: Settings) -> Result<(), String> {
         settings.devices.get(at).map_or_else(|| Ok(fixture::memory(4)), |path| fixture::file(path))
     });
     let shape = FixtureConfig::mirror(devices.collect::<Result<_, _>>()?, settings.lanes, settings.span);
-    let fixture: Rc<Fixture> = Rc::new(Fixture::open(&shape, 1).await?);
+    let fixture: Rc<Fixture> = Rc::new(Fixture::open(&shape, PrimaryEpoch(1)).await?);
     fixture.fill().await?;
     for number in 0..fixture.span.blocks {
         fixture.operation(Workload::RawWrites, number).await?;

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use ashlar_io::PrimaryEpoch;
 use ashlar_store::lane::LaneConfig;
 use ashlar_tests::loop_device::RateLimit;
 use ashlar_tests::statistics::median;
@@ -31,7 +32,7 @@ pub(crate) async fn run(settings: Settings) -> Result<(), String> {
         if !cached {
             shape.config = LaneConfig { cache_pages: 4, ..LaneConfig::default() };
         }
-        let fixture: Rc<Fixture> = Rc::new(Fixture::open(&shape, 1).await?);
+        let fixture: Rc<Fixture> = Rc::new(Fixture::open(&shape, PrimaryEpoch(1)).await?);
         fixture.fill().await?;
         let throttle = fixture::throttled(&devices, RateLimit::Iops(cap))?;
         let mut points = Vec::new();

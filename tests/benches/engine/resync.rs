@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use ashlar_io::PrimaryEpoch;
 use ashlar_reactor::now;
 use ashlar_tests::loop_device::RateLimit;
 use ashlar_tests::statistics::median;
@@ -17,7 +18,7 @@ const MIB: u64 = 256;
 pub(crate) async fn run(settings: Settings) -> Result<(), String> {
     let devices = fixture::loop_devices(2, 2048)?;
     let disks = devices.iter().map(|device| fixture::file(device.path())).collect::<Result<_, _>>()?;
-    let fixture: Fixture = Fixture::open(&FixtureConfig::mirror(disks, 4, MIB), 1).await?;
+    let fixture: Fixture = Fixture::open(&FixtureConfig::mirror(disks, 4, MIB), PrimaryEpoch(1)).await?;
     fixture.fill().await?;
     let replica =
         fixture.peers.iter().map(|(_, _, replica, _)| *replica).max().ok_or("volume has no replicas")?;

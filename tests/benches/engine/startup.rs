@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::rc::Rc;
 
+use ashlar_io::PrimaryEpoch;
 use ashlar_reactor::now;
 use ashlar_store::format::Layout;
 use ashlar_store::lane::{Lane, LaneConfig};
@@ -63,7 +64,7 @@ pub(crate) async fn stage(settings: Settings, stage: usize) -> Result<(), String
     let spread_writes = SPREAD_WRITES_PER_EXTENT * settings.extents;
     match stage {
         0 => {
-            let fixture: Fixture = Fixture::open(&shape, 1).await?;
+            let fixture: Fixture = Fixture::open(&shape, PrimaryEpoch(1)).await?;
             fixture.fill().await?;
             fixture.close().await
         }
@@ -71,17 +72,18 @@ pub(crate) async fn stage(settings: Settings, stage: usize) -> Result<(), String
             let layout = Layout::plan_for(shape.devices[0].geometry(), LANES)
                 .map_err(error_context("compute the layout"))?;
             let few = Span { blocks: HOT_EXTENTS, ..shape.span };
-            let fixture = open(&FixtureConfig { span: few, ..shape }, 2, "after a stop").await?;
+            let fixture =
+                open(&FixtureConfig { span: few, ..shape }, PrimaryEpoch(2), "after a stop").await?;
             fill_journals(&fixture, JOURNAL_BLOCKS_MAX.min(layout.journal(0).blocks * JOURNAL_PERCENT / 100))
                 .await
         }
         2 => {
-            let fixture = open(&shape, 3, "after a kill, small working set").await?;
+            let fixture = open(&shape, PrimaryEpoch(3), "after a kill, small working set").await?;
             load::run(&fixture, Workload::MirroredWrites, 128, Until::Count(spread_writes)).await.map(drop)
         }
         _ => {
             let after = format!("after a kill, {spread_writes} random writes across the device");
-            open(&shape, 4, &after).await?.close().await
+            open(&shape, PrimaryEpoch(4), &after).await?.close().await
         }
     }
 }
@@ -103,7 +105,7 @@ fn resident() -> Result<f64, String> {
     Ok(pages.resident as f64 * 4096.0)
 }
 
-async fn open(shape: &FixtureConfig, epoch: u32, after: &str) -> Result<Rc<Fixture>, String> {
+async fn open(shape: &FixtureConfig, epoch: PrimaryEpoch, after: &str) -> Result<Rc<Fixture>, String> {
     let start_time = now();
     let before = resident()?;
     let fixture: Fixture = Fixture::open(shape, epoch).await?;

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use ashlar_io::PrimaryEpoch;
 use ashlar_tests::loop_device::RateLimit;
 use ashlar_tests::statistics::median;
 
@@ -48,7 +49,7 @@ pub(crate) async fn throttled(settings: Settings) -> Result<(), String> {
         let devices = fixture::loop_devices(2, 2048)?;
         let disks = devices.iter().map(|device| fixture::file(device.path())).collect::<Result<_, _>>()?;
         let fixture: Rc<Fixture> =
-            Rc::new(Fixture::open(&FixtureConfig::mirror(disks, lanes, MIB), 1).await?);
+            Rc::new(Fixture::open(&FixtureConfig::mirror(disks, lanes, MIB), PrimaryEpoch(1)).await?);
         fixture.fill().await?;
         let throttle = fixture::throttled(&devices, RateLimit::Iops(settings.cap))?;
         for queues in [1, 32] {
@@ -78,7 +79,7 @@ pub(crate) async fn paced(settings: Settings) -> Result<(), String> {
     print_header();
     for lanes in LANES {
         let shape = FixtureConfig::mirror(vec![fixture::memory(4), fixture::memory(4)], lanes, MIB);
-        let fixture = Rc::new(Fixture::<SlowWorld>::open(&shape, 1).await?);
+        let fixture = Rc::new(Fixture::<SlowWorld>::open(&shape, PrimaryEpoch(1)).await?);
         fixture.fill().await?;
         let mut points = Vec::new();
         for _ in 0..settings.rounds {

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Buffer, Bugs, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, Bugs, PrimaryEpoch, World};
 use ashlar_replication::peer::{DataOf, UpdateKind};
 use ashlar_replication::{LocalPeer, Peer, PeerError, Update};
 use ashlar_sim::disk::{Content, Device, DeviceSettings, SimDisk};
@@ -121,7 +121,7 @@ pub(crate) async fn apply(
     extent: u32,
     kind: UpdateKind<DataOf<SimWorld>>,
 ) -> Result<(), PeerError> {
-    let version = Version { epoch: 1, sequence };
+    let version = Version { epoch: PrimaryEpoch(1), sequence };
     peer.apply(&Update { extent, delta: None, version, origin: Origin::Shard, order: Order::Parallel, kind })
         .await
 }

@@ -9,12 +9,11 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{Buffer, Dial, Link, LinkError, World};
+use ashlar_io::{Buffer, Dial, Link, LinkError, MembershipEpoch, PrimaryEpoch, World};
 use ashlar_replication::peer::{DataOf, UpdateKind};
 use ashlar_replication::remote::{RemotePeer, Session, ShardLocation};
 use ashlar_replication::{
-    InSyncSet, Layout, Membership, MembershipEpoch, MembershipError, OpenSegment, RemovalReason, ReplicaId,
-    Volume, VolumeSpec,
+    InSyncSet, Layout, Membership, MembershipError, OpenSegment, RemovalReason, ReplicaId, Volume, VolumeSpec,
 };
 use ashlar_sim::buffer::SimBuffer;
 use ashlar_sim::network::{Network, SimDial, SimLink};
@@ -96,11 +95,8 @@ impl ControlPlane {
         if members.is_empty() {
             return Err(MembershipError::LastMember(removed));
         }
-        *set = InSyncSet {
-            epoch: MembershipEpoch(set.epoch.0 + 1),
-            has_out_of_sync: members.len() < REPLICAS.len(),
-            members,
-        };
+        *set =
+            InSyncSet { epoch: set.epoch.next(), has_out_of_sync: members.len() < REPLICAS.len(), members };
         Ok(set.clone())
     }
 }
@@ -128,7 +124,7 @@ impl Membership for ControlPlane {
 
 async fn run_primary(world: &SimWorld, dial: Patched<SimDial>) -> Result<(), Box<dyn Error>> {
     let session = Session::new(world.clone(), dial, PRIMARY, 0);
-    let epoch = 2;
+    let epoch = PrimaryEpoch(2);
     let locations = [0, 1].map(|core| ShardLocation { replica: REPLICAS[usize::from(core)], shard: 0, core });
     let mut peers = Vec::new();
     for peer in RemotePeer::take_over(&session, SEGMENT.volume, epoch, &locations).await? {

@@ -8,7 +8,7 @@ use std::error::Error;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, World};
+use ashlar_io::{BLOCK_BYTES, PrimaryEpoch, World};
 use ashlar_replication::peer::UpdateKind;
 use ashlar_replication::{Peer, Scope};
 use ashlar_sim::disk::{Content, Device};
@@ -66,7 +66,7 @@ async fn crash(simulation: Simulation) -> Image {
         apply(&peer, u64::from(extent) + 1, extent, kind).await.expect("write");
     }
     peer.flush().await.expect("flush");
-    peer.set_committed(Version { epoch: 1, sequence: 3 });
+    peer.set_committed(Version { epoch: PrimaryEpoch(1), sequence: 3 });
     peer.lane().close().await.expect("close lane");
     let peer = open_shard(&world, &disk, &superblock).await.expect("reopen shard");
     let updates = [
@@ -79,7 +79,7 @@ async fn crash(simulation: Simulation) -> Image {
     ];
     for (sequence, (extent, kind)) in (4..).zip(updates) {
         apply(&peer, sequence, extent, kind).await.expect("update");
-        peer.set_committed(Version { epoch: 1, sequence: sequence.min(5) });
+        peer.set_committed(Version { epoch: PrimaryEpoch(1), sequence: sequence.min(5) });
     }
     peer.set_single(true).await.expect("set marker");
     apply(&peer, 10, 0, write(&world, 0, blocks(2, 1), 5)).await.expect("overwrite");
@@ -174,7 +174,7 @@ async fn exercise(world: &SimWorld, device: &Device) -> Result<(), Box<dyn Error
     apply(&peer, 11, 2, write(world, 2, blocks(1, 1), 6)).await?;
     apply(&peer, 12, 5, write(world, 5, blocks(0, 1), 7)).await?;
     apply(&peer, 13, 3, UpdateKind::Free).await?;
-    peer.set_committed(Version { epoch: 1, sequence: 13 });
+    peer.set_committed(Version { epoch: PrimaryEpoch(1), sequence: 13 });
     world.sleep(Duration::from_secs(2)).await;
     peer.lane().close().await?;
     open_shard(world, &disk, &superblock).await?.delete().await?;

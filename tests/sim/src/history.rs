@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use ashlar_control::ids::{Instance, VolumeId};
 use ashlar_control::state::Volume;
+use ashlar_io::PrimaryEpoch;
 use ashlar_sim::model::{Durability, Model};
 
 use crate::oracle::Oracle;
@@ -26,9 +27,9 @@ pub(crate) struct History {
     /// Number of times that unflushed writes may have been lost.
     pub(crate) cache_losses: u64,
     /// The highest primary epoch assigned to each instance.
-    pub(crate) epochs: BTreeMap<Instance, u32>,
+    pub(crate) epochs: BTreeMap<Instance, PrimaryEpoch>,
     /// The highest primary epoch whose takeover is known to have finished.
-    pub(crate) served_epoch: u32,
+    pub(crate) served_epoch: PrimaryEpoch,
     /// Number of acknowledged data writes, by the first block of their extent.
     pub(crate) writes: BTreeMap<u64, u64>,
     /// Whether the operator has requested the volume's deletion.
@@ -41,7 +42,7 @@ impl History {
             model: Model::new(durability),
             cache_losses: 0,
             epochs: BTreeMap::new(),
-            served_epoch: 0,
+            served_epoch: PrimaryEpoch::ZERO,
             writes: BTreeMap::new(),
             may_be_deleted: false,
         }

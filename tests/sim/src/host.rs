@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::EXTENT_BYTES;
-use ashlar_io::{BLOCK_BYTES, Buffer, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, PrimaryEpoch, World};
 use ashlar_sim::buffer::{SimBuffer, SimData};
 use ashlar_sim::model::{Model, ReadId};
 use ashlar_sim::value::Value;
@@ -470,14 +470,15 @@ impl HostPath {
         let agent = self.process.agent.get().expect("a node with exports has an agent");
         let (served_epoch, cache_losses) = {
             let mut history = self.cluster.history(self.volume);
-            history.served_epoch = history.served_epoch.max(agent.open_epoch(self.volume).unwrap_or(0));
+            history.served_epoch =
+                history.served_epoch.max(agent.open_epoch(self.volume).unwrap_or(PrimaryEpoch::ZERO));
             (history.served_epoch, history.cache_losses)
         };
         let pending = PendingRequest::start(&self.cluster, self.volume, agent.local());
         let response =
             pending.finish(run_in(&self.process.world, request).await.ok_or(IoError::NotPrimary)?)?;
         let history = self.cluster.history(self.volume);
-        let epoch = history.epochs.get(&agent.local().instance).copied().unwrap_or(0);
+        let epoch = history.epochs.get(&agent.local().instance).copied().unwrap_or(PrimaryEpoch::ZERO);
         if epoch < served_epoch {
             self.cluster.simulation.fail(format!(
                 "volume {} was served in epoch {epoch} after the takeover in epoch {served_epoch} (D5)",

@@ -18,7 +18,7 @@ use ashlar_control::state::{
     ANY_HOST, BlockSize, EXTENT_BYTES, FailureDomain, PathPolicy, RebalanceUpdate, SchedulingState, State,
 };
 use ashlar_control::{ClusterView, Command};
-use ashlar_io::World;
+use ashlar_io::{PrimaryEpoch, World};
 use ashlar_sim::Random;
 use ashlar_volume::OnOtherPool;
 use ashlar_volume::task::until;
@@ -285,7 +285,7 @@ impl Operator {
                 .histories
                 .borrow_mut()
                 .values_mut()
-                .for_each(|history| history.may_be_deleted |= history.served_epoch == 0);
+                .for_each(|history| history.may_be_deleted |= history.served_epoch == PrimaryEpoch::ZERO);
             self.cluster.bootstrap(&founder, Some(backup));
         } else if !self.is_removing.get() && !self.is_recovering() {
             self.backup.replace(Some(self.cluster.versioned_state()));

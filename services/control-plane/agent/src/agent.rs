@@ -9,6 +9,7 @@ use std::time::Duration;
 use ashlar_cipher::Keyring;
 use ashlar_control::ids::{Layer, VolumeId};
 use ashlar_control::state::Primary;
+use ashlar_io::PrimaryEpoch;
 use ashlar_nvme::Status;
 use ashlar_nvme::reservation::{Change, Issuer, Reservations};
 use ashlar_volume::status::VolumeStatus;
@@ -206,7 +207,7 @@ impl<E: Environment> Agent<E> {
     }
 
     /// Returns a volume's primary epoch, if it is open on this node.
-    pub fn open_epoch(&self, volume: VolumeId) -> Option<u32> {
+    pub fn open_epoch(&self, volume: VolumeId) -> Option<PrimaryEpoch> {
         self.volumes.open_epoch(volume)
     }
 

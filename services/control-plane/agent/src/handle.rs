@@ -7,6 +7,7 @@ use std::rc::Rc;
 use ashlar_cipher::Keyring;
 use ashlar_control::ids::{Layer, VolumeId};
 use ashlar_control::state::Primary;
+use ashlar_io::PrimaryEpoch;
 use ashlar_volume::status::{DeviceStatus, VolumeStatus};
 use ashlar_volume::{DataRange, OnOtherPool, OpenedReplicas};
 use futures_util::{StreamExt as _, stream};
@@ -34,7 +35,7 @@ enum Request {
     ViewUsage(VolumeId, Reply<BTreeMap<Layer, ViewSpace>>),
     ChangedRanges(VolumeId, ChangeQuery, Reply<ChangedRanges>),
     Transfer(VolumeId, DataRequest, Reply<Vec<DataRange>>),
-    OpenEpoch(VolumeId, Reply<Option<u32>>),
+    OpenEpoch(VolumeId, Reply<Option<PrimaryEpoch>>),
     BackUpRecord(VolumeId, Reply<()>),
     ReportHostPaths(Reply<()>),
     VolumeStatuses(Reply<Vec<VolumeStatus>>),
@@ -121,7 +122,7 @@ impl AgentHandle {
     }
 
     /// See [`Agent::open_epoch`].
-    pub async fn open_epoch(&self, volume: VolumeId) -> Option<u32> {
+    pub async fn open_epoch(&self, volume: VolumeId) -> Option<PrimaryEpoch> {
         self.call(|reply| Request::OpenEpoch(volume, reply)).await.ok()?
     }
 

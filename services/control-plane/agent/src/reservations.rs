@@ -20,7 +20,7 @@ use ashlar_control::apply::Rejection;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{ReservationRecord, Revision, Volume};
 use ashlar_control::{Command, FeatureLevel};
-use ashlar_io::Bug;
+use ashlar_io::{Bug, PrimaryEpoch};
 use ashlar_nvme::Status;
 use ashlar_nvme::reservation::{Change, Effects, Issuer, Reservations};
 use ashlar_volume::data_core::IoError;
@@ -65,11 +65,11 @@ struct Enforced {
     record: ReservationRecord,
     as_of: Revision,
     /// The primary epoch in which the target finished enforcing `record`, unless that was interrupted.
-    epoch: Option<u32>,
+    epoch: Option<PrimaryEpoch>,
 }
 
 impl Enforced {
-    fn is(&self, record: &ReservationRecord, epoch: u32) -> bool {
+    fn is(&self, record: &ReservationRecord, epoch: PrimaryEpoch) -> bool {
         self.record == *record && (self.epoch == Some(epoch) || record.is_unused())
     }
 }
@@ -77,7 +77,7 @@ impl Enforced {
 /// A volume in one of this node's primary epochs.
 struct Session {
     id: VolumeId,
-    epoch: u32,
+    epoch: PrimaryEpoch,
     slot: Rc<VolumeSlot>,
     reservations: Rc<VolumeReservations>,
 }
@@ -181,7 +181,7 @@ impl<E: Environment> ReservationExecutor<E> {
         self.node.timeout(COMMAND_TIMEOUT, run).await.unwrap_or(Err(Status::NAMESPACE_NOT_READY))
     }
 
-    fn session(&self, id: VolumeId, epoch: u32) -> Option<Session> {
+    fn session(&self, id: VolumeId, epoch: PrimaryEpoch) -> Option<Session> {
         let slot = self.volumes.get(id)?;
         let reservations = Rc::clone(self.by_volume.borrow_mut().entry(id).or_default());
         Some(Session { id, epoch, slot, reservations })
@@ -227,7 +227,7 @@ impl<E: Environment> ReservationExecutor<E> {
     pub(crate) async fn load(
         &self,
         id: VolumeId,
-        epoch: u32,
+        epoch: PrimaryEpoch,
         versioned: &VersionedState,
     ) -> Result<(), AgentError> {
         let session = self.session(id, epoch).ok_or(AgentError::Superseded)?;
@@ -244,7 +244,12 @@ impl<E: Environment> ReservationExecutor<E> {
 
     /// Returns whether `desired` is enforced on an open volume, and otherwise starts to catch up. The caller must not
     /// wait for that: writes in flight may depend on its next pass.
-    pub(crate) fn reconcile(self: &Rc<Self>, id: VolumeId, epoch: u32, desired: &ReservationRecord) -> bool {
+    pub(crate) fn reconcile(
+        self: &Rc<Self>,
+        id: VolumeId,
+        epoch: PrimaryEpoch,
+        desired: &ReservationRecord,
+    ) -> bool {
         let Some(session) = self.session(id, epoch) else { return true };
         let reservations = &session.reservations;
         let is_current = reservations.enforced.try_lock().is_ok_and(|enforced| enforced.is(desired, epoch));

@@ -24,7 +24,7 @@ use ashlar_control::ids::VolumeId;
 use ashlar_control::report::VolumeSymptoms;
 use ashlar_control::state::{Access, Volume};
 use ashlar_control::{Command, FeatureLevel};
-use ashlar_io::Bug;
+use ashlar_io::{Bug, PrimaryEpoch};
 use ashlar_volume::data_core::Protection;
 use ashlar_volume::task::until;
 use futures_util::future::join;
@@ -59,7 +59,7 @@ enum Role<E: Environment> {
 }
 
 impl<E: Environment> Role<E> {
-    fn epoch(&self) -> Option<u32> {
+    fn epoch(&self) -> Option<PrimaryEpoch> {
         match self {
             Self::Standby => None,
             Self::Primary(primary) => Some(primary.epoch()),

@@ -6,6 +6,7 @@ use std::time::Duration;
 use ashlar_agent::{ChangeQuery, DataRequest, ViewSpace};
 use ashlar_control::ids::{Layer, VolumeId};
 use ashlar_control::state::{SnapshotState, State};
+use ashlar_io::PrimaryEpoch;
 use ashlar_proto::control::v1::layer_service_client::LayerServiceClient;
 use ashlar_proto::control::v1::layer_service_server::LayerService;
 use ashlar_proto::control::v1::transfer_data_request::Operation;
@@ -49,9 +50,9 @@ impl Api {
         let blank = |ranges: Vec<_>| ranges.into_iter().map(DataRange::blank).collect();
         let (operation, ranges) = match request {
             DataRequest::ReadSnapshot(Layer(layer), ranges) => (Operation::ReadLayer(layer), blank(ranges)),
-            DataRequest::Read(epoch, ranges) => (Operation::ReadEpoch(epoch), blank(ranges)),
-            DataRequest::Write(epoch, ranges) => (Operation::WriteEpoch(epoch), ranges),
-            DataRequest::Flush(epoch) => (Operation::FlushEpoch(epoch), Vec::new()),
+            DataRequest::Read(epoch, ranges) => (Operation::ReadEpoch(epoch.0), blank(ranges)),
+            DataRequest::Write(epoch, ranges) => (Operation::WriteEpoch(epoch.0), ranges),
+            DataRequest::Flush(epoch) => (Operation::FlushEpoch(epoch.0), Vec::new()),
         };
         let operation = Some(operation);
         let ranges = ranges_to_proto(ranges);
@@ -123,9 +124,9 @@ impl LayerService for Api {
         let request =
             match operation.ok_or_else(|| Reason::InvalidField.status("the operation is missing"))? {
                 Operation::ReadLayer(layer) => DataRequest::ReadSnapshot(Layer(layer), offsets()),
-                Operation::ReadEpoch(epoch) => DataRequest::Read(epoch, offsets()),
-                Operation::WriteEpoch(epoch) => DataRequest::Write(epoch, ranges),
-                Operation::FlushEpoch(epoch) => DataRequest::Flush(epoch),
+                Operation::ReadEpoch(epoch) => DataRequest::Read(PrimaryEpoch(epoch), offsets()),
+                Operation::WriteEpoch(epoch) => DataRequest::Write(PrimaryEpoch(epoch), ranges),
+                Operation::FlushEpoch(epoch) => DataRequest::Flush(PrimaryEpoch(epoch)),
             };
         let ranges = self.agent.transfer(volume_id(&volume)?, request).await;
         let ranges = ranges_to_proto(ranges.map_err(|error| transfer_status(&error))?);

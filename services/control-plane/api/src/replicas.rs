@@ -3,6 +3,7 @@
 use ashlar_agent::{OpenScope, ReplicaId};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::subsystem;
+use ashlar_io::PrimaryEpoch;
 use ashlar_nvme::ids::Nqn;
 use ashlar_proto::control::v1::replica_service_server::ReplicaService;
 use ashlar_proto::control::v1::{
@@ -23,7 +24,7 @@ impl Api {
     async fn revocation_pending_reason(
         &self,
         volume: VolumeId,
-        epoch: u32,
+        epoch: PrimaryEpoch,
         host: &Nqn,
     ) -> Option<&'static str> {
         if self.agent.open_epoch(volume).await != Some(epoch) {
@@ -121,7 +122,9 @@ impl ReplicaService for Api {
         let ConfirmRevokedRequest { volume, primary_epoch, host_nqn } = request.get_ref();
         let volume = volume_id(volume)?;
         let host = Nqn::parse(host_nqn).map_err(|_| Reason::InvalidField.status("invalid host_nqn"))?;
-        if let Some(reason) = self.revocation_pending_reason(volume, *primary_epoch, &host).await {
+        if let Some(reason) =
+            self.revocation_pending_reason(volume, PrimaryEpoch(*primary_epoch), &host).await
+        {
             return Err(Reason::HostRemains.status(reason));
         }
         // Otherwise a recovery from the devices could admit the host again (CONTROL C13).

@@ -84,8 +84,11 @@ impl Api {
         let Some(channel) = address.and_then(|address| plane.channel(&address)) else {
             return Ok(Some("the volume has no primary".to_owned()));
         };
-        let request =
-            ConfirmRevokedRequest { volume: volume.to_string(), primary_epoch, host_nqn: host.to_owned() };
+        let request = ConfirmRevokedRequest {
+            volume: volume.to_string(),
+            primary_epoch: primary_epoch.0,
+            host_nqn: host.to_owned(),
+        };
         let result = ReplicaServiceClient::new(channel).confirm_revoked(plane.peer_request(request)).await;
         Ok(result.err().map(|status| status.message().to_owned()))
     }

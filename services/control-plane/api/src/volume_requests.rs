@@ -153,7 +153,7 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
         display_name: volume.display_name(id),
         size_bytes: volume.bytes,
         health: VolumeHealth::Unknown.into(),
-        primary_epoch: volume.primary_epoch,
+        primary_epoch: volume.primary_epoch.0,
         replicas: replicas.into_values().collect(),
         subsystem_nqn: if volume.is_hidden() { String::new() } else { subsystem(volume.identity(id)) },
         primary_node: primary.map(|node| node.name.clone()).unwrap_or_default(),

@@ -11,6 +11,7 @@ mod snapshots;
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
+use ashlar_io::{MembershipEpoch, PrimaryEpoch};
 use serde::{Deserialize, Serialize};
 
 use crate::feature_level::{FeatureLevel, UnsupportedFeatureLevel};
@@ -59,7 +60,7 @@ pub struct Placement {
 pub struct PrimaryChange {
     pub volume: VolumeId,
     /// The expected primary epoch (compare-and-set).
-    pub epoch: u32,
+    pub epoch: PrimaryEpoch,
     /// The new primary, or `None` to leave the volume without one.
     pub primary: Option<Primary>,
     /// The reason for the change.
@@ -72,9 +73,9 @@ pub struct PrimaryChange {
 pub struct InSyncChange {
     pub segment: SegmentId,
     /// The expected membership epoch (compare-and-set).
-    pub epoch: u64,
+    pub epoch: MembershipEpoch,
     /// The proposer's primary epoch. Changes from an earlier epoch are rejected.
-    pub primary_epoch: u32,
+    pub primary_epoch: PrimaryEpoch,
     pub replica: ReplicaId,
     /// The instance that joins the in-sync set, or `None` to remove the replica from it.
     pub joins: Option<Instance>,
@@ -90,7 +91,7 @@ pub struct UnwrittenSet {
     /// The pool and instance of each member. Not empty.
     pub members: BTreeMap<PoolId, Instance>,
     /// The expected membership epoch (compare-and-set) by segment index.
-    pub segments: BTreeMap<u32, u64>,
+    pub segments: BTreeMap<u32, MembershipEpoch>,
 }
 
 /// A node's report about one volume after a control plane restore or recovery (PROTOCOL R10).
@@ -99,7 +100,7 @@ pub struct UnwrittenSet {
 pub struct VolumeReport {
     pub volume: VolumeId,
     /// The highest primary epoch the node has seen.
-    pub epoch: u32,
+    pub epoch: PrimaryEpoch,
     /// The last takeover of the node's replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fence: Option<Fence>,
@@ -491,7 +492,7 @@ pub enum Command {
         /// The proposer, which must be the current primary.
         primary: Primary,
         /// The proposer's primary epoch.
-        primary_epoch: u32,
+        primary_epoch: PrimaryEpoch,
         /// The new sets.
         sets: Vec<UnwrittenSet>,
     },
@@ -501,7 +502,7 @@ pub enum Command {
         /// The proposer, which must be the current primary.
         primary: Primary,
         /// The proposer's primary epoch.
-        primary_epoch: u32,
+        primary_epoch: PrimaryEpoch,
         /// The successor of the stored record (compare-and-set).
         record: ReservationRecord,
     },
@@ -511,7 +512,7 @@ pub enum Command {
     PlaceReplica {
         segment: SegmentId,
         /// The expected membership epoch (compare-and-set).
-        epoch: u64,
+        epoch: MembershipEpoch,
         /// The new replica.
         new: Placement,
         /// The out-of-sync replica to replace.
@@ -522,14 +523,14 @@ pub enum Command {
     RemoveReplica {
         segment: SegmentId,
         /// The expected membership epoch (compare-and-set).
-        epoch: u64,
+        epoch: MembershipEpoch,
         replica: ReplicaId,
     },
     /// Recovers a volume without the nodes and pools that may have its latest data (PROTOCOL R32).
     AcceptDataLoss {
         volume: VolumeId,
         /// The expected primary epoch (compare-and-set).
-        epoch: u32,
+        epoch: PrimaryEpoch,
         /// The node whose replicas become authoritative for the affected segments.
         from: NodeId,
         /// The unreachable nodes.

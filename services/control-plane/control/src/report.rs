@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_cipher::KeyId;
+use ashlar_io::PrimaryEpoch;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
@@ -163,7 +164,7 @@ pub struct MoveReport {
 #[serde(default)]
 pub struct VolumeReport {
     /// The primary epoch in which this node has the volume open.
-    pub open_epoch: Option<u32>,
+    pub open_epoch: Option<PrimaryEpoch>,
     /// Why this node cannot decrypt the open volume.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lock_cause: Option<String>,

@@ -13,6 +13,8 @@
 
 use std::collections::BTreeMap;
 
+use ashlar_io::MembershipEpoch;
+
 use crate::command::InSyncChange;
 use crate::ids::{Instance, ReplicaId, SegmentId, VolumeId};
 use crate::state::{Segment, Standing, State, Volume};
@@ -42,7 +44,7 @@ fn change(
     id: VolumeId,
     volume: &Volume,
     index: u32,
-    epoch: u64,
+    epoch: MembershipEpoch,
     update: (ReplicaId, Option<Instance>),
 ) -> InSyncChange {
     let segment = SegmentId { volume: id, index };
@@ -97,7 +99,7 @@ pub fn begin(
             return Err(TakeoverBlocked::RequiredReplicaUnreachable { segment: index, replica });
         }
         let leave = |(epoch, replica)| change(id, volume, index, epoch, (replica, None));
-        changes.extend((segment.membership_epoch..).zip(leaving).map(leave));
+        changes.extend(segment.membership_epoch.onward().zip(leaving).map(leave));
     }
     Ok(changes)
 }
@@ -109,7 +111,7 @@ pub fn confirm(id: VolumeId, volume: &Volume, reached: &ReachedReplicas) -> Vec<
             let instance = reached.get(&(index, *id)).copied()?;
             (replica.in_sync? != instance || replica.is_blank).then_some((*id, Some(instance)))
         });
-        let restarted: Vec<_> = (segment.membership_epoch..).zip(restarted).collect();
+        let restarted: Vec<_> = segment.membership_epoch.onward().zip(restarted).collect();
         restarted
             .into_iter()
             .map(|(epoch, update)| change(id, volume, index, epoch, update))

@@ -9,7 +9,7 @@ use ashlar_agent::{AgentError, DataRequest, TRANSFER_BYTES_MAX, TRANSFER_RANGES_
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::SnapshotRef;
 use ashlar_control::{FeatureLevel, State};
-use ashlar_io::BLOCK_BYTES;
+use ashlar_io::{BLOCK_BYTES, PrimaryEpoch};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{self, ListChangedRangesRequest};
 use ashlar_volume::DataRange;
@@ -149,7 +149,7 @@ impl<C: DataClient> Workflows<'_, C> {
     pub(crate) async fn populate(
         &self,
         (cached, id): (&RefCell<State>, VolumeId),
-        request: impl Fn(u32) -> DataRequest,
+        request: impl Fn(PrimaryEpoch) -> DataRequest,
     ) -> Result<Vec<DataRange>, Status> {
         let call = async |state: &State| {
             let volume = state.known_record(id).filter(|volume| volume.history.is_populating());

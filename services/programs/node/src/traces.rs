@@ -127,11 +127,13 @@ fn to_span(record: &Step, time: impl Fn(Instant) -> SystemTime) -> FinishedSpan 
 
 #[cfg(test)]
 mod tests {
+    use ashlar_io::PrimaryEpoch;
+
     use super::*;
 
     #[test]
     fn trace_ids_are_derived_without_propagation() {
-        let change = ChangeId { volume: 7, segment: 0, shard: 3, epoch: 2, sequence: 99 };
+        let change = ChangeId { volume: 7, segment: 0, shard: 3, epoch: PrimaryEpoch(2), sequence: 99 };
         let at = |ns| Instant::from_ns(ns);
         let record = |stage| Step { change, stage, began: at(5), ended: at(9), bytes: 4096 };
         let time = |at: Instant| SystemTime::UNIX_EPOCH + Duration::from_nanos(at.as_ns());

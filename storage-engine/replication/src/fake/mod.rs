@@ -6,7 +6,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Buffer, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, MembershipEpoch, PrimaryEpoch, World};
 use ashlar_sim::buffer::{SimBuffer, SimData};
 use ashlar_sim::{SimWorld, Simulation};
 use ashlar_store::lane::ReadData;
@@ -14,7 +14,7 @@ use ashlar_store::{Blocks, SegmentId};
 use uuid::Uuid;
 
 use crate::layout::Layout;
-use crate::membership::{InSyncSet, Membership, MembershipEpoch, MembershipError, RemovalReason, ReplicaId};
+use crate::membership::{InSyncSet, Membership, MembershipError, RemovalReason, ReplicaId};
 use crate::recovery::OpenError;
 use crate::shard::Shard;
 use crate::volume::{OpenSegment, Volume, VolumeSpec};
@@ -66,7 +66,7 @@ impl MemoryMembership {
         }
         change(&mut set.members)?;
         set.has_out_of_sync = set.members.len() < self.replicas;
-        set.epoch.0 += 1;
+        set.epoch.advance();
         if self.lost_replies.get() > 0 {
             self.lost_replies.set(self.lost_replies.get() - 1);
             return Err(MembershipError::Unavailable("the reply was lost".to_owned()));
@@ -116,7 +116,7 @@ pub(crate) struct Mirror {
     pub(crate) world: SimWorld,
     pub(crate) membership: Rc<MemoryMembership>,
     pub(crate) peers: Vec<Rc<MemoryPeer>>,
-    pub(crate) epoch: Cell<u32>,
+    pub(crate) epoch: Cell<PrimaryEpoch>,
 }
 
 pub(crate) fn replica(index: usize) -> ReplicaId {
@@ -145,7 +145,7 @@ impl Mirror {
                 lost_replies: Cell::new(0),
             }),
             peers: (0..replicas).map(|_| MemoryPeer::new(world, segment())).collect(),
-            epoch: Cell::new(0),
+            epoch: Cell::new(PrimaryEpoch::ZERO),
         }
     }
 
@@ -162,7 +162,7 @@ impl Mirror {
     }
 
     async fn open_layout(&self, available: &[usize], layout: Layout) -> Result<TestVolume, OpenError> {
-        self.epoch.set(self.epoch.get() + 1);
+        self.epoch.set(self.epoch.get().next());
         let peers =
             || available.iter().map(|&index| (replica(index), Rc::clone(&self.peers[index]))).collect();
         let shards = (0..layout.shards()).map(|shard| (shard, peers())).collect();

@@ -7,7 +7,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 
 use ashlar_io::trace::Stage;
-use ashlar_io::{Bug, Instant, World};
+use ashlar_io::{Bug, Instant, PrimaryEpoch, World};
 use ashlar_store::lane::{
     BufferSource, Change, Footprint, Lane, LaneError, Origin, ReadData, Retention, ShardCondition,
     ShardReport, ShardSlot, ViewUsage, Write,
@@ -29,7 +29,7 @@ use crate::trace::Traced;
 const BASE_UNSET: Version = Version::ZERO;
 /// Stored value for a frozen base below every real version: the smallest value other than [`BASE_UNSET`]. Real epochs
 /// start at 1.
-const BASE_MIN: Version = Version { epoch: 0, sequence: 1 };
+const BASE_MIN: Version = Version { epoch: PrimaryEpoch::ZERO, sequence: 1 };
 
 /// A replica of a shard, stored in a lane that this core owns.
 #[derive(Debug)]

@@ -174,10 +174,12 @@ pub(crate) fn contiguous_end(report: &ReplicaReport) -> Version {
 
 #[cfg(test)]
 mod tests {
+    use ashlar_io::PrimaryEpoch;
+
     use super::*;
 
     fn version(sequence: u64) -> Version {
-        Version { epoch: 1, sequence }
+        Version { epoch: PrimaryEpoch(1), sequence }
     }
 
     fn write(sequence: u64, block: u32, verdict: Verdict) -> TailRecord {

@@ -31,7 +31,7 @@ pub(crate) mod in_doubt;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use ashlar_io::{Buffer, Bug, World};
+use ashlar_io::{Buffer, Bug, PrimaryEpoch, World};
 use ashlar_store::lane::{LayerUpdate, ReadData};
 use ashlar_store::{Blocks, COUNTER_MAX, Checksum, EXTENT_BLOCKS, ShardId, Version};
 use uuid::Uuid;
@@ -80,9 +80,9 @@ pub enum OpenError {
     StaleEpoch {
         shard: ShardId,
         /// The requested epoch.
-        epoch: u32,
+        epoch: PrimaryEpoch,
         /// The highest epoch found on any replica.
-        seen: u32,
+        seen: PrimaryEpoch,
     },
     /// The history or the ancestors are out of range.
     #[error(
@@ -143,7 +143,7 @@ fn attach<W: World, P: Peer<W>, M: Membership>(
     segment: &Rc<InSyncTracker<W, M>>,
     id: ShardId,
     layout: Layout,
-    epoch: u32,
+    epoch: PrimaryEpoch,
     peers: Vec<(ReplicaId, Rc<P>)>,
 ) -> Rc<ShardState<W, P>> {
     let failures: Rc<dyn FailureSink> = Rc::clone(segment) as Rc<dyn FailureSink>;
@@ -164,7 +164,7 @@ pub(crate) fn open_empty<W: World, P: Peer<W>, M: Membership>(
     segment: &Rc<InSyncTracker<W, M>>,
     id: ShardId,
     layout: Layout,
-    epoch: u32,
+    epoch: PrimaryEpoch,
     peers: Vec<(ReplicaId, Rc<P>)>,
 ) -> Shard<W, P> {
     let shard = attach(group, segment, id, layout, epoch, peers);
@@ -188,7 +188,7 @@ pub(crate) async fn open<W: World, P: Peer<W>, M: Membership>(
     segment: &Rc<InSyncTracker<W, M>>,
     id: ShardId,
     layout: Layout,
-    epoch: u32,
+    epoch: PrimaryEpoch,
     peers: Vec<(ReplicaId, Rc<P>)>,
 ) -> Result<Shard<W, P>, OpenError> {
     let shard = attach(group, segment, id, layout, epoch, peers);

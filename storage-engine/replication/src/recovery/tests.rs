@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{Buffer, World};
+use ashlar_io::{Buffer, PrimaryEpoch, World};
 use ashlar_sim::SimWorld;
 use ashlar_sim::buffer::SimData;
 use ashlar_store::lane::{Order, Origin};
@@ -47,7 +47,10 @@ fn partially_replicated_writes_are_equalized_on_open() {
         assert_eq!(found, [1, 1, 2, 2, 2, 1, 0, 1]);
         assert_eq!(shard(&volume).counters().equalized.get(), 4);
         let committed = shard(&volume).committed();
-        assert!(committed.epoch == 2 && committed.sequence > 3, "sequence continues in the new epoch");
+        assert!(
+            committed.epoch == PrimaryEpoch(2) && committed.sequence > 3,
+            "sequence continues in the new epoch"
+        );
     });
 }
 
@@ -83,10 +86,10 @@ fn clean_shard_opens_without_writing() {
         drop(volume);
         let epochs = || mirror.peers.iter().map(|peer| peer.committed.get().epoch).collect::<Vec<_>>();
         drop(mirror.open().await);
-        assert_eq!(epochs(), [1, 1]);
+        assert_eq!(epochs(), [PrimaryEpoch(1); 2]);
         apply_to_one(&mirror, 1, 2, write_update(&world, blocks(2, 1), 2).await).await;
         drop(mirror.open().await);
-        assert_eq!(epochs(), [3, 3], "in-doubt write forces a commit in the new epoch");
+        assert_eq!(epochs(), [PrimaryEpoch(3); 2], "in-doubt write forces a commit in the new epoch");
     });
 }
 
@@ -262,9 +265,15 @@ fn epoch_cannot_be_reused() {
         let volume = mirror.open().await;
         write(&world, &shard(&volume), 0, blocks(0, 2), 1).await;
         drop(volume);
-        mirror.epoch.set(0);
+        mirror.epoch.set(PrimaryEpoch::ZERO);
         let rejected = mirror.open_with(&[0, 1]).await.err();
-        assert!(matches!(rejected, Some(OpenError::StaleEpoch { epoch: 1, seen: 1, .. })), "{rejected:?}");
+        assert!(
+            matches!(
+                rejected,
+                Some(OpenError::StaleEpoch { epoch: PrimaryEpoch(1), seen: PrimaryEpoch(1), .. })
+            ),
+            "{rejected:?}"
+        );
     });
 }
 

@@ -1,5 +1,6 @@
 //! Wire encoding of replication messages: little-endian fields in order, with length-prefixed lists.
 
+use ashlar_io::PrimaryEpoch;
 use ashlar_store::lane::{ExtentReport, Order, Origin, TailKind, TailRecord, Verdict};
 use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
 use smallvec::SmallVec;
@@ -88,6 +89,16 @@ macro_rules! impl_codec {
     };
 }
 pub(super) use impl_codec;
+
+impl Codec for PrimaryEpoch {
+    fn encode(&self, to: &mut Vec<u8>) {
+        self.0.encode(to);
+    }
+
+    fn decode(from: &mut &[u8]) -> Option<Self> {
+        u32::decode(from).map(Self)
+    }
+}
 
 impl_codec!(struct Version { epoch, sequence });
 impl_codec!(struct ExtentReport { index, last, suspect });
@@ -296,7 +307,7 @@ mod tests {
     }
 
     fn report() -> ReplicaReport {
-        let version = Version { epoch: 3, sequence: 1 << 40 };
+        let version = Version { epoch: PrimaryEpoch(3), sequence: 1 << 40 };
         let blocks = Blocks::new(5, 2).expect("block range fits in an extent");
         let sums = vec![(Checksum(9), Verdict::Valid), (Checksum(10), Verdict::Corrupt)];
         let record = |kind| TailRecord { extent: 7, version, origin: Origin::Copy, kind };

@@ -6,7 +6,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::World;
+use ashlar_io::{PrimaryEpoch, World};
 use ashlar_sim::SimWorld;
 use ashlar_sim::cores::CoreQueues;
 use ashlar_sim::disk::{Content, Device, DeviceSettings};
@@ -27,7 +27,7 @@ use crate::{LocalPeer, Peer, PeerError, ReplicaId};
 const DEVICE: DeviceId = DeviceId(Uuid::from_u128(8));
 const SHARD: ShardId = ShardId { segment: SegmentId { volume: VOLUME, index: 0 }, index: 0 };
 const LOCATION: ShardLocation = ShardLocation { replica: ReplicaId(Uuid::from_u128(9)), shard: 0, core: 2 };
-const VERSION: Version = Version { epoch: 1, sequence: 5 };
+const VERSION: Version = Version { epoch: PrimaryEpoch(1), sequence: 5 };
 
 type Server = ReplicaServer<SimWorld, TestNode>;
 
@@ -115,8 +115,9 @@ async fn fixture(world: &SimWorld) -> Fixture {
     let lane = Rc::new(LocalPeer::open(world.clone(), lane, SHARD).await.expect("open shard"));
     let (node, servers) = TestNode::start(world, MemoryLedger::default(), identity(1), 3);
     servers[2].register(LOCATION.replica, SHARD, Rc::clone(&lane));
-    servers[0].take_over(VOLUME, 1).await.expect("take over");
-    let peer = servers[0].open_routes(VOLUME, 1, &[LOCATION]).await.remove(0).expect("open route");
+    servers[0].take_over(VOLUME, PrimaryEpoch(1)).await.expect("take over");
+    let peer =
+        servers[0].open_routes(VOLUME, PrimaryEpoch(1), &[LOCATION]).await.remove(0).expect("open route");
     Fixture { node, servers, lane, peer }
 }
 
@@ -140,7 +141,8 @@ fn watermark_is_applied_before_the_next_call() {
 fn removed_replica_rejects_requests_on_every_core() {
     simulate(async |world: SimWorld| {
         let Fixture { lane, peer: cross_core, servers, .. } = fixture(&world).await;
-        let same_core = servers[2].open_routes(VOLUME, 1, &[LOCATION]).await.remove(0).expect("open route");
+        let same_core =
+            servers[2].open_routes(VOLUME, PrimaryEpoch(1), &[LOCATION]).await.remove(0).expect("open route");
         for server in &servers {
             server.remove_replica(VOLUME, LOCATION.replica);
         }
@@ -175,7 +177,7 @@ fn watermark_of_an_idle_shard_reaches_the_lane() {
         world.sleep(Duration::from_secs(1)).await;
         assert_eq!(lane.report().await.expect("report").committed, VERSION);
         peer.set_committed(Version { sequence: 6, ..VERSION });
-        servers[1].take_over(VOLUME, 2).await.expect("take over");
+        servers[1].take_over(VOLUME, PrimaryEpoch(2)).await.expect("take over");
         assert_eq!(lane.report().await.expect("report").committed.sequence, 6);
     });
 }
@@ -184,7 +186,8 @@ fn watermark_of_an_idle_shard_reaches_the_lane() {
 fn report_through_a_new_peer_waits_for_abandoned_calls() {
     assert_holds(async |world: SimWorld| {
         let Fixture { servers, peer, .. } = fixture(&world).await;
-        let new = servers[0].open_routes(VOLUME, 1, &[LOCATION]).await.remove(0).expect("open route");
+        let new =
+            servers[0].open_routes(VOLUME, PrimaryEpoch(1), &[LOCATION]).await.remove(0).expect("open route");
         assert_eq!(peer.set_single(true).now_or_never(), None);
         new.report().await.expect("report").single
     });
@@ -196,12 +199,12 @@ fn takeover_waits_for_a_call_that_entered_on_another_core() {
         let Fixture { node, servers, peer, lane } = fixture(&world).await;
         node.queues.pause((0, 2));
         assert_eq!(peer.set_single(true).now_or_never(), None);
-        if !is_blocked(&world, servers[1].take_over(VOLUME, 2)).await {
+        if !is_blocked(&world, servers[1].take_over(VOLUME, PrimaryEpoch(2))).await {
             return false;
         }
-        assert_eq!(peer.flush().await, Err(PeerError::Fenced { epoch: 2 }));
+        assert_eq!(peer.flush().await, Err(PeerError::Fenced { epoch: PrimaryEpoch(2) }));
         node.queues.resume();
-        servers[1].take_over(VOLUME, 2).await.expect("take over");
+        servers[1].take_over(VOLUME, PrimaryEpoch(2)).await.expect("take over");
         lane.report().await.expect("report").single
     });
 }
@@ -214,9 +217,9 @@ fn takeover_waits_for_a_lease_that_another_core_granted() {
         world.sleep(2 * LEASE).await;
         let previous = identity(2).process();
         let granted = world.now();
-        servers[0].take_over_for(previous, VOLUME, 1).await.expect("take over");
+        servers[0].take_over_for(previous, VOLUME, PrimaryEpoch(1)).await.expect("take over");
         servers[0].lease_holder(previous).grant_lease(granted);
-        servers[2].take_over(VOLUME, 2).await.expect("take over");
+        servers[2].take_over(VOLUME, PrimaryEpoch(2)).await.expect("take over");
         world.now().since(granted) >= LEASE
     });
 }
@@ -227,12 +230,12 @@ fn restart_during_a_takeover_does_not_cut_the_previous_lease_short() {
         let ledger = MemoryLedger::default();
         let previous = identity(2).process();
         let (_, servers) = TestNode::start(&world, ledger.clone(), identity(1), 1);
-        servers[0].take_over_for(previous, VOLUME, 1).await.expect("take over");
+        servers[0].take_over_for(previous, VOLUME, PrimaryEpoch(1)).await.expect("take over");
         let granted = world.now();
         servers[0].lease_holder(previous).grant_lease(granted);
-        select(pin!(servers[0].take_over(VOLUME, 2)), pin!(world.sleep(LEASE / 4))).await;
+        select(pin!(servers[0].take_over(VOLUME, PrimaryEpoch(2))), pin!(world.sleep(LEASE / 4))).await;
         let (_, restarted) = TestNode::start(&world, ledger, identity(1), 1);
-        restarted[0].take_over(VOLUME, 3).await.expect("take over");
+        restarted[0].take_over(VOLUME, PrimaryEpoch(3)).await.expect("take over");
         assert!(world.now().since(granted) >= LEASE);
     });
 }
@@ -242,7 +245,7 @@ fn takeover_from_all_cores_is_performed_once() {
     simulate(async |world: SimWorld| {
         let (node, servers) = TestNode::start(&world, MemoryLedger::default(), identity(1), 32);
         assert!(
-            join_all(servers.iter().map(|server| server.take_over(VOLUME, 1)))
+            join_all(servers.iter().map(|server| server.take_over(VOLUME, PrimaryEpoch(1))))
                 .await
                 .iter()
                 .all(Result::is_ok)
@@ -273,7 +276,7 @@ fn shard_is_found_despite_an_outdated_location_but_not_an_invalid_one() {
     simulate(async |world: SimWorld| {
         let Fixture { servers, .. } = fixture(&world).await;
         let peers = servers[0]
-            .open_routes(VOLUME, 1, &[1, 2, 3].map(|core| ShardLocation { core, ..LOCATION }))
+            .open_routes(VOLUME, PrimaryEpoch(1), &[1, 2, 3].map(|core| ShardLocation { core, ..LOCATION }))
             .await;
         assert_eq!(Vec::from_iter(peers.iter().map(Result::is_ok)), [true, true, false]);
     });

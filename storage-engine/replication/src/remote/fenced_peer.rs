@@ -4,7 +4,7 @@
 
 use std::rc::Rc;
 
-use ashlar_io::{Instant, World};
+use ashlar_io::{Instant, PrimaryEpoch, World};
 use ashlar_store::format::DeviceId;
 use ashlar_store::lane::{BufferSource, Footprint, ReadData, Retention, ViewUsage};
 use ashlar_store::qos::{Reservation, Urgency};
@@ -23,7 +23,7 @@ use crate::peer::{
 pub struct FencedPeer<W: World, N> {
     route: Rc<Route<W, N>>,
     fence: Rc<Fence>,
-    epoch: u32,
+    epoch: PrimaryEpoch,
 }
 
 /// Waits for the end of a pause, and checks the epoch and the route. The request must borrow the lane before its next
@@ -69,7 +69,7 @@ macro_rules! modify {
 }
 
 impl<W: World, N: LaneCaller<W>> FencedPeer<W, N> {
-    pub(super) fn new(route: Rc<Route<W, N>>, fence: Rc<Fence>, epoch: u32) -> Self {
+    pub(super) fn new(route: Rc<Route<W, N>>, fence: Rc<Fence>, epoch: PrimaryEpoch) -> Self {
         Self { route, fence, epoch }
     }
 

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{Bug, Instant, World};
+use ashlar_io::{Bug, Instant, PrimaryEpoch, World};
 use futures_util::future::select;
 use uuid::Uuid;
 
@@ -30,7 +30,7 @@ const _: () =
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TakeoverRecord {
     /// The primary epoch.
-    pub epoch: u32,
+    pub epoch: PrimaryEpoch,
     /// The primary's node ID.
     pub node: Uuid,
 }
@@ -62,10 +62,10 @@ pub(super) struct LeaseHolder {
     /// Expiry of the lease. No other primary can complete a takeover before then.
     lease_expiry: Cell<Instant>,
     /// Volumes that this process took over, with their epochs. Includes those that it has since lost.
-    volumes: RefCell<BTreeMap<Uuid, u32>>,
+    volumes: RefCell<BTreeMap<Uuid, PrimaryEpoch>>,
     /// Volumes lost to another primary, with the new epochs. Renewals list only these, because a primary can have
     /// thousands of volumes and loses few.
-    fenced: RefCell<BTreeMap<Uuid, u32>>,
+    fenced: RefCell<BTreeMap<Uuid, PrimaryEpoch>>,
     /// Session state for each core of the primary.
     clients: RefCell<BTreeMap<u16, Rc<ClientCore>>>,
 }
@@ -107,7 +107,7 @@ impl LeaseHolder {
     }
 
     /// Extends the lease from `now`. Returns the volumes that the lease excludes, with the epochs that fenced them.
-    pub(super) fn grant_lease(&self, now: Instant) -> Vec<(Uuid, u32)> {
+    pub(super) fn grant_lease(&self, now: Instant) -> Vec<(Uuid, PrimaryEpoch)> {
         let expiry = now + REPLICA_LEASE;
         assert!(expiry >= self.lease_expiry.get(), "a renewal never shortens a lease");
         self.lease_expiry.set(expiry);
@@ -115,14 +115,14 @@ impl LeaseHolder {
     }
 
     /// Records that this process took over `volume`.
-    fn add_volume(&self, volume: Uuid, epoch: u32) {
+    fn add_volume(&self, volume: Uuid, epoch: PrimaryEpoch) {
         self.volumes.borrow_mut().insert(volume, epoch);
         self.fenced.borrow_mut().remove(&volume);
     }
 
     /// Excludes `volume` from future renewals after a takeover by another primary. Returns `false` if this process has
     /// already released the volume.
-    fn exclude_volume(&self, volume: Uuid, epoch: u32) -> bool {
+    fn exclude_volume(&self, volume: Uuid, epoch: PrimaryEpoch) -> bool {
         let Some(&leased_epoch) = self.volumes.borrow().get(&volume) else { return false };
         debug_assert!(leased_epoch < epoch, "only a newer epoch ends a lease");
         self.fenced.borrow_mut().insert(volume, epoch);
@@ -130,7 +130,7 @@ impl LeaseHolder {
     }
 
     /// Releases the lease on `volume`. Returns `false` unless the process holds one from `epoch` or earlier.
-    pub(super) fn release_volume(&self, volume: Uuid, epoch: u32) -> bool {
+    pub(super) fn release_volume(&self, volume: Uuid, epoch: PrimaryEpoch) -> bool {
         let mut volumes = self.volumes.borrow_mut();
         let is_last = volumes.get(&volume).is_some_and(|last| *last <= epoch);
         if is_last {
@@ -167,7 +167,7 @@ impl Drop for RequestGuard {
 #[derive(Debug)]
 pub(super) struct Fence {
     volume: Uuid,
-    epoch: Cell<u32>,
+    epoch: Cell<PrimaryEpoch>,
     lease_holder: RefCell<Option<Rc<LeaseHolder>>>,
     /// Lease expiry times of previous primaries, by node.
     previous_leases: RefCell<BTreeMap<Uuid, Instant>>,
@@ -192,7 +192,7 @@ impl Fence {
         let previous_leases = last.map(|takeover| (takeover.node, started + REPLICA_LEASE));
         Rc::new(Self {
             volume,
-            epoch: Cell::new(last.map_or(0, |takeover| takeover.epoch)),
+            epoch: Cell::new(last.map_or(PrimaryEpoch::ZERO, |takeover| takeover.epoch)),
             lease_holder: RefCell::default(),
             previous_leases: RefCell::new(previous_leases.into_iter().collect()),
             current_requests: Cell::default(),
@@ -204,7 +204,7 @@ impl Fence {
 
     /// Returns the newest primary epoch seen.
     #[inline]
-    pub(super) fn epoch(&self) -> u32 {
+    pub(super) fn epoch(&self) -> PrimaryEpoch {
         self.epoch.get()
     }
 
@@ -215,19 +215,19 @@ impl Fence {
     /// Returns whether requests from the primary of `epoch` are admitted. After a restart the primary must repeat its
     /// takeover, because this process has not granted it a lease.
     #[inline]
-    pub(super) fn accepts(&self, epoch: u32) -> bool {
+    pub(super) fn accepts(&self, epoch: PrimaryEpoch) -> bool {
         let current = self.epoch.get();
         (epoch == current || epoch < current && self.accepts_stale) && self.lease_holder.borrow().is_some()
     }
 
     /// Fails unless requests from the primary of `epoch` are admitted.
     #[inline]
-    pub(super) fn check(&self, epoch: u32) -> Result<(), PeerError> {
+    pub(super) fn check(&self, epoch: PrimaryEpoch) -> Result<(), PeerError> {
         if self.accepts(epoch) { Ok(()) } else { Err(self.rejection(epoch)) }
     }
 
     #[cold]
-    fn rejection(&self, epoch: u32) -> PeerError {
+    fn rejection(&self, epoch: PrimaryEpoch) -> PeerError {
         if epoch < self.epoch.get() {
             return self.fenced();
         }
@@ -236,7 +236,7 @@ impl Fence {
 
     /// Admits a request from the primary of `epoch`. Takeovers wait until the permit is dropped.
     #[inline]
-    pub(super) fn admit(self: &Rc<Self>, epoch: u32) -> Result<RequestPermit, PeerError> {
+    pub(super) fn admit(self: &Rc<Self>, epoch: PrimaryEpoch) -> Result<RequestPermit, PeerError> {
         self.check(epoch)?;
         let count = self.request_count(epoch);
         count.set(count.get() + 1);
@@ -247,7 +247,7 @@ impl Fence {
     pub(super) fn advance<W: World>(
         &self,
         world: &W,
-        epoch: u32,
+        epoch: PrimaryEpoch,
         lease_holder: &Rc<LeaseHolder>,
     ) -> Result<(), PeerError> {
         if world.bug(Bug::ObjectToTakeover) && self.is_leased_to_other(lease_holder, world.now()) {
@@ -280,7 +280,7 @@ impl Fence {
     pub(super) async fn take_over<W: World>(
         &self,
         world: &W,
-        epoch: u32,
+        epoch: PrimaryEpoch,
         lease_holder: &Rc<LeaseHolder>,
     ) -> Result<(), PeerError> {
         self.advance(world, epoch, lease_holder)?;
@@ -320,13 +320,13 @@ impl Fence {
 
     /// Returns the in-flight counter for requests of `epoch`.
     #[inline]
-    fn request_count(&self, epoch: u32) -> &Cell<u32> {
+    fn request_count(&self, epoch: PrimaryEpoch) -> &Cell<u32> {
         if epoch == self.epoch.get() { &self.current_requests } else { &self.stale_requests }
     }
 
     /// Ends the lease on this volume early, because `lease_holder` has stopped serving under `epoch`. Returns
     /// `false` if there was nothing to release.
-    pub(super) fn release(&self, lease_holder: &LeaseHolder, epoch: u32) -> bool {
+    pub(super) fn release(&self, lease_holder: &LeaseHolder, epoch: PrimaryEpoch) -> bool {
         let is_released = lease_holder.release_volume(self.volume, epoch);
         if is_released {
             self.previous_leases.borrow_mut().remove(&lease_holder.process.node);
@@ -340,7 +340,7 @@ impl Fence {
 #[derive(Debug)]
 pub(super) struct RequestPermit {
     fence: Rc<Fence>,
-    epoch: u32,
+    epoch: PrimaryEpoch,
 }
 
 impl Drop for RequestPermit {

@@ -6,6 +6,7 @@
 use std::fmt::Write as _;
 use std::sync::Arc;
 
+use ashlar_io::PrimaryEpoch;
 use ashlar_store::format::{Tag, TagKind};
 use ashlar_store::lane::{
     ExtentReport, Footprint, Head, LayerUpdate, Lineage, Order, Origin, Reclaimed, Retention, TailKind,
@@ -28,7 +29,7 @@ use crate::peer::{
 };
 use crate::{BlockSet, ChangedBlocks};
 
-const VERSION: Version = Version { epoch: 3, sequence: 0x0102_0304_0506_0708 };
+const VERSION: Version = Version { epoch: PrimaryEpoch(3), sequence: 0x0102_0304_0506_0708 };
 const CALL: CallId = CallId { sequence: CallSequence(1 << 40), slot: 2 };
 
 fn id(number: u128) -> Uuid {
@@ -100,8 +101,8 @@ fn responses() -> Vec<(&'static str, Response)> {
         ("stopped", failed(PeerError::Stopped { cause: cause() })),
         ("hung", failed(PeerError::TimedOut)),
         ("gone", failed(PeerError::Detached)),
-        ("fenced", failed(PeerError::Fenced { epoch: 4 })),
-        ("renewed", Response::Renewed { fenced: vec![(id(4), 2)] }),
+        ("fenced", failed(PeerError::Fenced { epoch: PrimaryEpoch(4) })),
+        ("renewed", Response::Renewed { fenced: vec![(id(4), PrimaryEpoch(2))] }),
         ("taken", Response::TakenOver { instance: id(3), shards: vec![None, Some(WriteCache::Volatile)] }),
         ("report", Response::Report { report }),
         ("zeroes", Response::Zeroes),
@@ -195,7 +196,7 @@ fn encoding_matches_golden_file() {
     );
     line(&mut text, "welcome", &HelloResponse::Accepted { instance: id(3) });
     line(&mut text, "refused", &HelloResponse::Rejected { reason: "no".to_owned() });
-    let address = Address { volume: id(4), replica: ReplicaId(id(5)), shard: 6, epoch: 3 };
+    let address = Address { volume: id(4), replica: ReplicaId(id(5)), shard: 6, epoch: PrimaryEpoch(3) };
     let mut add_request = |name: &str, body| line(&mut text, name, &Envelope { id: CALL, body });
     add_request("renew", Request::Renew);
     add_request("ping", Request::Ping);
@@ -203,11 +204,11 @@ fn encoding_matches_golden_file() {
         "take-over",
         Request::TakeOver {
             volume: id(4),
-            epoch: 4,
+            epoch: PrimaryEpoch(4),
             shards: vec![super::ShardLocation { replica: ReplicaId(id(5)), shard: 6, core: 7 }],
         },
     );
-    add_request("release", Request::Release { volume: id(4), epoch: 4 });
+    add_request("release", Request::Release { volume: id(4), epoch: PrimaryEpoch(4) });
     for (name, request) in shard_requests() {
         add_request(&format!("ask-{name}"), Request::Shard { address, scope: Scope::Plain, request });
     }

@@ -1,5 +1,6 @@
 //! Messages of the replication protocol.
 
+use ashlar_io::PrimaryEpoch;
 use ashlar_store::lane::{Footprint, Order, Origin, Retention, ViewUsage};
 use ashlar_store::qos::{Reservation, Urgency};
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ShardId, Version};
@@ -74,7 +75,7 @@ pub(crate) struct Address {
     pub(crate) replica: ReplicaId,
     pub(crate) shard: u32,
     /// The sender's primary epoch. Requests with any epoch but the current one are rejected.
-    pub(crate) epoch: u32,
+    pub(crate) epoch: PrimaryEpoch,
 }
 
 impl Address {
@@ -91,9 +92,9 @@ pub(crate) enum Request {
     /// Does nothing, and ignores its payload. Measures the link (CONTROL C19).
     Ping,
     /// Fences primaries older than `epoch` (PROTOCOL R1, R6) and looks up `shards`.
-    TakeOver { volume: Uuid, epoch: u32, shards: Vec<ShardLocation> },
+    TakeOver { volume: Uuid, epoch: PrimaryEpoch, shards: Vec<ShardLocation> },
     /// Releases the lease on a volume that the primary of `epoch` has stopped serving (PROTOCOL R13, R16).
-    Release { volume: Uuid, epoch: u32 },
+    Release { volume: Uuid, epoch: PrimaryEpoch },
     /// Performs an operation on one replica shard. Operations that do not address blocks ignore `scope`.
     Shard { address: Address, scope: Scope, request: ShardRequest },
 }
@@ -182,7 +183,7 @@ pub(crate) enum Response {
     /// The lease was renewed, except for the listed volumes, which were taken over under the given epochs (PROTOCOL
     /// R13).
     Renewed {
-        fenced: Vec<(Uuid, u32)>,
+        fenced: Vec<(Uuid, PrimaryEpoch)>,
     },
     /// The takeover succeeded. `shards` has an entry for each requested shard, which is `None` if it was not found.
     TakenOver {

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use ashlar_io::{BLOCK_BYTES, Dial, Instant, World};
+use ashlar_io::{BLOCK_BYTES, Dial, Instant, PrimaryEpoch, World};
 use ashlar_store::lane::{BufferSource, Footprint, ReadData, Retention, ViewUsage};
 use ashlar_store::qos::{Reservation, Urgency};
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Version};
@@ -42,7 +42,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
     pub async fn take_over(
         session: &Rc<Session<W, D>>,
         volume: Uuid,
-        epoch: u32,
+        epoch: PrimaryEpoch,
         shards: &[ShardLocation],
     ) -> Result<Vec<Result<Self, PeerError>>, PeerError> {
         let request = Request::TakeOver { volume, epoch, shards: shards.to_vec() };
@@ -124,7 +124,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Drop for RemotePeer<W, D> {
 pub async fn fence<W: World, D: Dial<Buffer = W::Buffer>>(
     session: &Session<W, D>,
     volume: Uuid,
-    epoch: u32,
+    epoch: PrimaryEpoch,
 ) -> Result<Uuid, PeerError> {
     match session
         .call(Recipient::AnyInstance, Request::TakeOver { volume, epoch, shards: Vec::new() }, None)

@@ -8,8 +8,8 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::World;
 use ashlar_io::sync::Notify;
+use ashlar_io::{PrimaryEpoch, World};
 use ashlar_store::Version;
 use futures_util::future::{Either, select};
 
@@ -37,7 +37,7 @@ pub(super) struct Route<W: World, N> {
     /// The shard has moved to a volatile cache that its primary does not know about, so every update is flushed.
     pub(super) is_write_through: Cell<bool>,
     /// The newest primary epoch that has opened the route.
-    epoch: Cell<u32>,
+    epoch: Cell<PrimaryEpoch>,
     /// The newest commit watermark that arrived during a pause.
     committed: Cell<Version>,
     resumed: Notify,
@@ -58,7 +58,7 @@ impl<W: World, N: LaneCaller<W>> Route<W, N> {
     }
 
     /// Records that the primary of `epoch` uses the route. A new primary learns the current type of write cache.
-    pub(super) fn open(&self, epoch: u32) {
+    pub(super) fn open(&self, epoch: PrimaryEpoch) {
         if epoch > self.epoch.get() {
             self.epoch.set(epoch);
             self.is_write_through.set(false);

@@ -13,7 +13,7 @@ use std::ops::RangeBounds;
 use std::rc::Rc;
 
 use ashlar_io::sync::{FifoMutex, Notify};
-use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Instant, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Instant, PrimaryEpoch, World};
 use ashlar_store::format::DeviceId;
 use ashlar_store::lane::{BufferSource, ReadData};
 use ashlar_store::qos::Urgency;
@@ -119,7 +119,7 @@ struct ServedVolume<W: World, N> {
     /// Held by the coordinator during a takeover.
     takeover: FifoMutex,
     /// On the coordinator, the last epoch for which all cores were fenced.
-    completed_epoch: Cell<Option<u32>>,
+    completed_epoch: Cell<Option<PrimaryEpoch>>,
 }
 
 impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
@@ -256,7 +256,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     ///
     /// # Errors
     /// Fails if another primary has a newer epoch, the takeover cannot be persisted, or the node is shutting down.
-    pub async fn take_over(&self, volume: Uuid, epoch: u32) -> Result<(), PeerError> {
+    pub async fn take_over(&self, volume: Uuid, epoch: PrimaryEpoch) -> Result<(), PeerError> {
         self.take_over_for(self.identity.process(), volume, epoch).await
     }
 
@@ -265,7 +265,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         &self,
         primary: ProcessId,
         volume: Uuid,
-        epoch: u32,
+        epoch: PrimaryEpoch,
     ) -> Result<(), PeerError> {
         let coordinator = if self.world.bug(Bug::FenceEntryCoreOnly) {
             self.node.core()
@@ -278,7 +278,12 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         call.await.ok_or(PeerError::Detached)?
     }
 
-    async fn coordinate_takeover(&self, primary: ProcessId, id: Uuid, epoch: u32) -> Result<(), PeerError> {
+    async fn coordinate_takeover(
+        &self,
+        primary: ProcessId,
+        id: Uuid,
+        epoch: PrimaryEpoch,
+    ) -> Result<(), PeerError> {
         let volume = self.volume(id);
         // Advance before locking, so that an older takeover that holds the lock fails.
         volume.fence.advance(&self.world, epoch, &self.lease_holder(primary))?;
@@ -306,7 +311,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     }
 
     /// Ends a primary's lease on a volume on all cores.
-    fn release(&self, lease_holder: &LeaseHolder, volume: Uuid, epoch: u32) {
+    fn release(&self, lease_holder: &LeaseHolder, volume: Uuid, epoch: PrimaryEpoch) {
         let primary = lease_holder.process;
         let release = move |server: &Self| {
             let lease_holder = server.lease_holder(primary);
@@ -338,7 +343,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     pub async fn open_routes(
         &self,
         id: Uuid,
-        epoch: u32,
+        epoch: PrimaryEpoch,
         shards: &[ShardLocation],
     ) -> Vec<Result<FencedPeer<W, N>, PeerError>> {
         while self.paused.borrow().contains_key(&id) {
@@ -485,7 +490,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         &self,
         primary: &LeaseHolder,
         volume: Uuid,
-        epoch: u32,
+        epoch: PrimaryEpoch,
         shards: Vec<ShardLocation>,
     ) -> Response {
         if let Err(error) = self.take_over_for(primary.process, volume, epoch).await {

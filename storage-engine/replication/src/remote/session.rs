@@ -12,7 +12,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Dial, Instant, Link, LinkError, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Dial, Instant, Link, LinkError, PrimaryEpoch, World};
 use futures_util::future::{Either, join_all, select};
 use futures_util::task::AtomicWaker;
 use uuid::Uuid;
@@ -65,9 +65,9 @@ pub struct Session<W: World, D: Dial<Buffer = W::Buffer>> {
     /// Expiry of the lease granted by the remote side.
     lease_expiry: Cell<Instant>,
     /// Volumes excluded from the lease, with the epochs that fenced them.
-    fenced: RefCell<BTreeMap<Uuid, u32>>,
+    fenced: RefCell<BTreeMap<Uuid, PrimaryEpoch>>,
     /// Volumes that were closed while the session had no connection, with their last epochs.
-    unreleased: RefCell<BTreeMap<Uuid, u32>>,
+    unreleased: RefCell<BTreeMap<Uuid, PrimaryEpoch>>,
     /// Number of peers that use this session.
     peers: Cell<u32>,
     payload_bytes: Cell<usize>,
@@ -305,7 +305,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
 
     /// Releases the lease on a volume that this process has stopped serving in `epoch` and has not reopened (PROTOCOL
     /// R13, R16). Without a connection, returns immediately and sends the release later.
-    pub async fn release(&self, volume: Uuid, epoch: u32) {
+    pub async fn release(&self, volume: Uuid, epoch: PrimaryEpoch) {
         self.fenced.borrow_mut().remove(&volume);
         if self.is_connected() {
             // Best effort: an unreleased lease only delays the next takeover.
@@ -359,7 +359,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     }
 
     /// Returns whether the primary of `epoch` holds a valid lease on `volume` from `instance`.
-    pub(super) fn has_lease(&self, volume: Uuid, epoch: u32, instance: Uuid, now: Instant) -> bool {
+    pub(super) fn has_lease(&self, volume: Uuid, epoch: PrimaryEpoch, instance: Uuid, now: Instant) -> bool {
         let is_held = self.remote_instance.get() == Some(instance) && now < self.lease_expiry.get();
         (is_held || self.world.bug(Bug::ReadWithoutLease)) && self.fenced_by(volume, epoch).is_none()
     }
@@ -382,7 +382,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     }
 
     /// Returns the newer epoch that fenced `epoch` of `volume`, if one is known.
-    pub(super) fn fenced_by(&self, volume: Uuid, epoch: u32) -> Option<u32> {
+    pub(super) fn fenced_by(&self, volume: Uuid, epoch: PrimaryEpoch) -> Option<PrimaryEpoch> {
         self.fenced.borrow().get(&volume).copied().filter(|newer| *newer > epoch)
     }
 

@@ -5,7 +5,7 @@ use std::future::{pending, poll_fn};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{Dial, Link, LinkError, World};
+use ashlar_io::{Dial, Link, LinkError, PrimaryEpoch, World};
 use ashlar_sim::SimWorld;
 use ashlar_sim::network::{Listener, Network, SimDial, SimLink};
 use ashlar_store::Version;
@@ -30,7 +30,7 @@ use crate::peer::{DataOf, Peer, PeerError, Update, UpdateKind};
 const INSTANCE: Uuid = Uuid::from_u128(2);
 
 fn version(sequence: u64) -> Version {
-    Version { epoch: 1, sequence }
+    Version { epoch: PrimaryEpoch(1), sequence }
 }
 
 /// The server's end of a connection.
@@ -85,7 +85,8 @@ fn run(test: impl AsyncFnOnce(&Fixture) + 'static) {
         let shards = [0, 1].map(|shard| super::ShardLocation { replica: ReplicaId(VOLUME), shard, core: 0 });
         let found = Response::TakenOver { instance: INSTANCE, shards: vec![Some(WriteCache::Durable); 2] };
         let (peers, _) =
-            join(RemotePeer::take_over(&session, VOLUME, 1, &shards), server.respond(found)).await;
+            join(RemotePeer::take_over(&session, VOLUME, PrimaryEpoch(1), &shards), server.respond(found))
+                .await;
         let peers = peers.expect("take over").into_iter().flatten().collect();
         test(&Fixture { world, listener, server, session, peers }).await;
     });

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{Bug, World};
+use ashlar_io::{Bug, PrimaryEpoch, World};
 use ashlar_sim::network::Network;
 use ashlar_sim::{ProcessSettings, SimWorld, Simulation};
 use uuid::Uuid;
@@ -98,7 +98,7 @@ fn lease_starts_when_request_is_sent() {
         start_server(&local, &network);
         let session = Session::new(local.clone(), network.dialer(0, &local, 1), identity(1), 0);
         session.renew().await.expect("renew lease");
-        let has_lease = |now| session.has_lease(VOLUME, 1, identity(2).instance, now);
+        let has_lease = |now| session.has_lease(VOLUME, PrimaryEpoch(1), identity(2).instance, now);
         assert!(has_lease(local.now()), "lease was just renewed");
         // Delay the next renewal response by five seconds.
         network.partition(1, 0);
@@ -161,7 +161,7 @@ fn drain_waits_for_outstanding_calls_to_same_shard() {
         let caller = Rc::clone(&session);
         let drained = Rc::new(Cell::new(false));
         local.spawn(async move {
-            let address = Address { volume: VOLUME, replica, shard: 0, epoch: 1 };
+            let address = Address { volume: VOLUME, replica, shard: 0, epoch: PrimaryEpoch(1) };
             let request =
                 Request::Shard { address, scope: crate::Scope::Plain, request: ShardRequest::Flush };
             caller.call(Recipient::AnyInstance, request, None).await.expect_err("replica does not exist");
@@ -187,19 +187,25 @@ fn takeover_waits_for_in_flight_requests() {
     assert_holds(async |world: SimWorld| {
         let fence = Fence::new(VOLUME, None, world.now(), false);
         let [old_primary, new_primary] = [1, 2].map(|node| LeaseHolder::new(identity(node).process()));
-        fence.take_over(&world, 1, &old_primary).await.expect("initial takeover");
-        let permit = fence.admit(1).expect("admit request of the current epoch");
+        fence.take_over(&world, PrimaryEpoch(1), &old_primary).await.expect("initial takeover");
+        let permit = fence.admit(PrimaryEpoch(1)).expect("admit request of the current epoch");
         let is_complete = Rc::new(Cell::new(false));
         let done = Rc::clone(&is_complete);
         let task_fence = Rc::clone(&fence);
         let task_world = world.clone();
         world.spawn(async move {
-            task_fence.take_over(&task_world, 2, &new_primary).await.expect("take over with a newer epoch");
+            task_fence
+                .take_over(&task_world, PrimaryEpoch(2), &new_primary)
+                .await
+                .expect("take over with a newer epoch");
             done.set(true);
         });
         world.sleep(Duration::from_secs(10)).await;
         let waits = !is_complete.get();
-        assert!(matches!(fence.admit(1), Err(PeerError::Fenced { epoch: 2 })), "new requests are fenced");
+        assert!(
+            matches!(fence.admit(PrimaryEpoch(1)), Err(PeerError::Fenced { epoch: PrimaryEpoch(2) })),
+            "new requests are fenced"
+        );
         drop(permit);
         world.sleep(Duration::from_secs(1)).await;
         assert!(is_complete.get());
@@ -213,14 +219,17 @@ fn lease_is_honored_after_replica_restart() {
         simulate(async move |world: SimWorld| {
             let ledger = MemoryLedger::default();
             ledger
-                .record(VOLUME, TakeoverRecord { epoch: 3, node: identity(1).node })
+                .record(VOLUME, TakeoverRecord { epoch: PrimaryEpoch(3), node: identity(1).node })
                 .await
                 .expect("record takeover");
             let started = world.now();
             let fence = Fence::new(VOLUME, ledger.last(VOLUME), started, false);
             let lease_holder =
                 LeaseHolder::new(ProcessId { node: identity(node).node, instance: identity(9).instance });
-            fence.take_over(&world, 4, &lease_holder).await.expect("take over with a newer epoch");
+            fence
+                .take_over(&world, PrimaryEpoch(4), &lease_holder)
+                .await
+                .expect("take over with a newer epoch");
             world.now().since(started)
         })
     };
@@ -235,17 +244,20 @@ fn takeover_waits_for_lease_regranted_after_restart() {
         let ledger = MemoryLedger::default();
         let [old_primary, new_primary] = [1, 2].map(|node| LeaseHolder::new(identity(node).process()));
         ledger
-            .record(VOLUME, TakeoverRecord { epoch: 3, node: old_primary.process.node })
+            .record(VOLUME, TakeoverRecord { epoch: PrimaryEpoch(3), node: old_primary.process.node })
             .await
             .expect("record takeover");
         let fence = Fence::new(VOLUME, ledger.last(VOLUME), world.now(), false);
-        assert!(fence.admit(3).is_err(), "no takeover since the restart");
-        fence.take_over(&world, 3, &old_primary).await.expect("repeat takeover with the current epoch");
+        assert!(fence.admit(PrimaryEpoch(3)).is_err(), "no takeover since the restart");
+        fence
+            .take_over(&world, PrimaryEpoch(3), &old_primary)
+            .await
+            .expect("repeat takeover with the current epoch");
         world.sleep(Duration::from_secs(60)).await;
         assert_eq!(old_primary.grant_lease(world.now()), [], "no volume is fenced yet");
         let started = world.now();
-        fence.take_over(&world, 4, &new_primary).await.expect("take over with a newer epoch");
-        assert_eq!(old_primary.grant_lease(world.now()), [(VOLUME, 4)]);
+        fence.take_over(&world, PrimaryEpoch(4), &new_primary).await.expect("take over with a newer epoch");
+        assert_eq!(old_primary.grant_lease(world.now()), [(VOLUME, PrimaryEpoch(4))]);
         world.now().since(started) >= super::LEASE
     });
 }
@@ -255,12 +267,12 @@ fn takeover_does_not_wait_for_released_lease() {
     let waited = simulate(async |world: SimWorld| {
         let fence = Fence::new(VOLUME, None, world.now(), false);
         let [old_primary, new_primary] = [1, 2].map(|node| LeaseHolder::new(identity(node).process()));
-        fence.take_over(&world, 1, &old_primary).await.expect("initial takeover");
+        fence.take_over(&world, PrimaryEpoch(1), &old_primary).await.expect("initial takeover");
         // The lease covers all of the primary's volumes, so it remains valid after one is released.
         old_primary.grant_lease(world.now());
-        fence.release(&old_primary, 1);
+        fence.release(&old_primary, PrimaryEpoch(1));
         let started = world.now();
-        fence.take_over(&world, 2, &new_primary).await.expect("take over with a newer epoch");
+        fence.take_over(&world, PrimaryEpoch(2), &new_primary).await.expect("take over with a newer epoch");
         world.now().since(started)
     });
     assert!(waited < Duration::from_millis(10), "switchover must not wait for lease expiry");
@@ -271,10 +283,10 @@ fn release_ends_the_exclusion_even_if_the_node_missed_the_last_epoch() {
     let excluded = simulate(async |world: SimWorld| {
         let fence = Fence::new(VOLUME, None, world.now(), false);
         let [old, new] = [1, 2].map(|node| LeaseHolder::new(identity(node).process()));
-        fence.take_over(&world, 2, &old).await.expect("initial takeover");
-        fence.take_over(&world, 4, &new).await.expect("take over with a newer epoch");
+        fence.take_over(&world, PrimaryEpoch(2), &old).await.expect("initial takeover");
+        fence.take_over(&world, PrimaryEpoch(4), &new).await.expect("take over with a newer epoch");
         [1, 3].map(|epoch| {
-            fence.release(&old, epoch);
+            fence.release(&old, PrimaryEpoch(epoch));
             old.grant_lease(world.now()).len()
         })
     });
@@ -286,14 +298,14 @@ fn lease_is_held_until_switchover_is_committed() {
     assert_holds(async |world: SimWorld| {
         let fence = Fence::new(VOLUME, None, world.now(), false);
         let [old_primary, new_primary] = [1, 2].map(|node| LeaseHolder::new(identity(node).process()));
-        fence.take_over(&world, 1, &old_primary).await.expect("initial takeover");
+        fence.take_over(&world, PrimaryEpoch(1), &old_primary).await.expect("initial takeover");
         old_primary.grant_lease(world.now());
         if world.bug(Bug::ReleaseBeforePromotion) {
-            fence.release(&old_primary, 1);
+            fence.release(&old_primary, PrimaryEpoch(1));
         }
         // The old primary is unaware of this takeover and serves reads until its lease expires.
         let started = world.now();
-        fence.take_over(&world, 2, &new_primary).await.expect("take over with a newer epoch");
+        fence.take_over(&world, PrimaryEpoch(2), &new_primary).await.expect("take over with a newer epoch");
         world.now().since(started) >= super::LEASE
     });
 }
@@ -303,12 +315,12 @@ fn removing_volume_clears_its_fence() {
     let is_removed = simulate(async |world: SimWorld| {
         let ledger = MemoryLedger::default();
         let server = TestNode::start(&world, ledger.clone(), identity(1), 1).1.remove(0);
-        server.take_over(VOLUME, 5).await.expect("initial takeover");
-        let rejected = server.take_over(VOLUME, 4).await;
-        assert!(matches!(rejected, Err(PeerError::Fenced { epoch: 5 })), "{rejected:?}");
+        server.take_over(VOLUME, PrimaryEpoch(5)).await.expect("initial takeover");
+        let rejected = server.take_over(VOLUME, PrimaryEpoch(4)).await;
+        assert!(matches!(rejected, Err(PeerError::Fenced { epoch: PrimaryEpoch(5) })), "{rejected:?}");
         ledger.0.borrow_mut().clear();
         server.remove_volume(VOLUME);
-        server.take_over(VOLUME, 4).await.is_ok()
+        server.take_over(VOLUME, PrimaryEpoch(4)).await.is_ok()
     });
     assert!(is_removed);
 }
@@ -338,13 +350,13 @@ fn late_handshakes_do_not_evict_primary_that_has_no_lease_yet() {
     simulate(async |world: SimWorld| {
         let server = TestNode::start(&world, MemoryLedger::default(), identity(1), 1).1.remove(0);
         let lease_holder = |process| server.lease_holder(other_process(process));
-        server.take_over_for(other_process(0), VOLUME, 1).await.expect("initial takeover");
+        server.take_over_for(other_process(0), VOLUME, PrimaryEpoch(1)).await.expect("initial takeover");
         for process in 1..10 {
             drop(lease_holder(process));
         }
         let started = world.now();
         lease_holder(0).grant_lease(started);
-        server.take_over(VOLUME, 2).await.expect("take over with a newer epoch");
+        server.take_over(VOLUME, PrimaryEpoch(2)).await.expect("take over with a newer epoch");
         assert!(world.now().since(started) >= super::LEASE, "takeover did not wait for the lease");
     });
 }
@@ -358,8 +370,8 @@ fn takeover_succeeds_while_previous_primary_holds_a_lease() {
         let [old, new] =
             [1, 3].map(|node| Session::new(local.clone(), network.dialer(0, &local, 1), identity(node), 0));
         let takeover = |epoch| Request::TakeOver { volume: VOLUME, epoch, shards: Vec::new() };
-        old.call(Recipient::AnyInstance, takeover(1), None).await.expect("first takeover");
+        old.call(Recipient::AnyInstance, takeover(PrimaryEpoch(1)), None).await.expect("first takeover");
         old.renew().await.expect("renew lease");
-        new.call(Recipient::AnyInstance, takeover(2), None).await.is_ok()
+        new.call(Recipient::AnyInstance, takeover(PrimaryEpoch(2)), None).await.is_ok()
     });
 }

@@ -38,7 +38,7 @@ pub(crate) mod progress;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use ashlar_io::{Bug, World};
+use ashlar_io::{Bug, PrimaryEpoch, World};
 use ashlar_store::format::Tag;
 use ashlar_store::lane::{ExtentReport, Origin};
 use ashlar_store::{Layer, Version};
@@ -53,7 +53,7 @@ use crate::recovery::in_doubt::{as_layer_update, contiguous_end};
 use crate::shard::{ShardError, ShardState};
 
 /// A base below every real version, which forces a full comparison.
-const FULL_RESYNC_BASE: Version = Version { epoch: 0, sequence: 0 };
+const FULL_RESYNC_BASE: Version = Version { epoch: PrimaryEpoch::ZERO, sequence: 0 };
 
 /// Failure of a resync.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

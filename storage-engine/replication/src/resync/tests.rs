@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::World;
+use ashlar_io::{MembershipEpoch, World};
 use ashlar_sim::SimWorld;
 use ashlar_store::Blocks;
 
@@ -12,7 +12,7 @@ use crate::fake::{
     shard, write,
 };
 use crate::member::Role;
-use crate::membership::{InSyncSet, MembershipEpoch, MembershipError};
+use crate::membership::{InSyncSet, MembershipError};
 use crate::resync::ResyncError;
 use crate::status::ReplicaState;
 
@@ -670,7 +670,7 @@ fn replica_that_misses_a_write_after_the_comparison_is_compared_again() {
         mirror.membership.delay.set(1000 * MS);
         let miss_write = async {
             world.sleep(500 * MS).await;
-            mirror.membership.set.borrow_mut().epoch.0 += 1;
+            mirror.membership.set.borrow_mut().epoch.advance();
             volume.apply_set(0, mirror.membership.set.borrow().clone());
             mirror.peers[1].set_behavior(Behavior::Stopped);
             write(&world, &shard(&volume), 2, blocks(0, 1), 9).await;

@@ -5,7 +5,7 @@
 
 use std::rc::Rc;
 
-use ashlar_io::{Bug, World};
+use ashlar_io::{Bug, PrimaryEpoch, World};
 
 use crate::member::Member;
 use crate::peer::Peer;
@@ -13,9 +13,9 @@ use crate::shard::{Shard, ShardError, ShardState};
 
 impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Records that another primary took over under `epoch`, and wakes all pending requests so that they fail.
-    pub(crate) fn demote(&self, epoch: u32) {
+    pub(crate) fn demote(&self, epoch: PrimaryEpoch) {
         if self.demoted_by.get().is_none_or(|known| known < epoch) {
-            tracing::debug!(shard = %self.id, epoch, "demoted by a newer primary");
+            tracing::debug!(shard = %self.id, %epoch, "demoted by a newer primary");
             self.demoted_by.set(Some(epoch));
         }
         self.group.is_demoted.set(true);
@@ -72,7 +72,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
 impl<W: World, P> Shard<W, P> {
     /// Returns the epoch of the primary that replaced this one, if known.
-    pub fn demoted_by(&self) -> Option<u32> {
+    pub fn demoted_by(&self) -> Option<PrimaryEpoch> {
         self.0.demoted_by.get()
     }
 }

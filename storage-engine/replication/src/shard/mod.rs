@@ -38,7 +38,7 @@ use std::collections::BTreeSet;
 use std::rc::{Rc, Weak};
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{Bug, World};
+use ashlar_io::{Bug, PrimaryEpoch, World};
 use ashlar_store::lane::Order;
 use ashlar_store::{Blocks, Checksummer, ExtentId, Layer, ShardId, Version};
 
@@ -107,7 +107,7 @@ pub enum ShardError {
     Demoted {
         shard: ShardId,
         /// The current primary epoch.
-        epoch: u32,
+        epoch: PrimaryEpoch,
     },
     /// The volume is being reverted, or it was deleted and only its snapshots remain.
     #[error("shard {shard} cannot serve hosts: its volume was deleted and has only snapshots")]
@@ -145,7 +145,7 @@ pub(crate) struct ShardState<W: World, P> {
     /// Highest sequence number on any in-sync replica when the shard opened.
     pub(crate) sequence_at_open: Cell<u64>,
     /// The epoch of the primary that replaced this one, once known.
-    demoted_by: Cell<Option<u32>>,
+    demoted_by: Cell<Option<PrimaryEpoch>>,
     /// Notified when the *complete* watermark advances.
     pub(crate) completed: Notify,
     pub(crate) committed: Cell<Version>,
@@ -524,7 +524,7 @@ impl<W: World, P: Peer<W>> SetListener for Listener<W, P> {
         shard.update_tracking();
     }
 
-    fn demote(&self, epoch: u32) {
+    fn demote(&self, epoch: PrimaryEpoch) {
         if let Some(shard) = self.0.upgrade() {
             shard.demote(epoch);
         }

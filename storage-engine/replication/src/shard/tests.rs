@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::World;
+use ashlar_io::{PrimaryEpoch, World};
 use ashlar_sim::{ProcessSettings, SimWorld};
 use ashlar_store::Blocks;
 use ashlar_store::format::DeviceId;
@@ -569,8 +569,8 @@ fn demoted_primary_fails_no_op_requests() {
         let shard = shard(&volume);
         shard.clear(1, Blocks::ALL).await.expect("clear unallocated extent");
         shard.flush().await.expect("flush clean shard");
-        shard.0.demote(2);
-        let demoted = Err(ShardError::Demoted { shard: shard.id(), epoch: 2 });
+        shard.0.demote(PrimaryEpoch(2));
+        let demoted = Err(ShardError::Demoted { shard: shard.id(), epoch: PrimaryEpoch(2) });
         assert_eq!(shard.clear(1, Blocks::ALL).await, demoted);
         assert_eq!(shard.flush().await, demoted);
     });

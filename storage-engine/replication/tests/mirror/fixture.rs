@@ -6,10 +6,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::{Buffer, World};
+use ashlar_io::{Buffer, MembershipEpoch, PrimaryEpoch, World};
 use ashlar_replication::{
-    InSyncSet, Layout, LocalPeer, Membership, MembershipEpoch, MembershipError, OpenSegment, RemovalReason,
-    ReplicaId, Volume, VolumeSpec,
+    InSyncSet, Layout, LocalPeer, Membership, MembershipError, OpenSegment, RemovalReason, ReplicaId, Volume,
+    VolumeSpec,
 };
 use ashlar_sim::disk::{Content, Device, DeviceSettings};
 use ashlar_sim::executor::Simulation;
@@ -50,7 +50,7 @@ impl FakeMembership {
         }
         change(&mut set.members)?;
         set.has_out_of_sync = set.members.len() < 2;
-        set.epoch.0 += 1;
+        set.epoch.advance();
         Ok(set.clone())
     }
 }
@@ -96,7 +96,7 @@ pub(crate) struct Fixture {
     layout: DeviceLayout,
     pub(crate) world: Rc<RefCell<SimWorld>>,
     membership: FakeMembership,
-    epoch: Rc<Cell<u32>>,
+    epoch: Rc<Cell<PrimaryEpoch>>,
     pub(crate) model: Model,
     /// Whether blocks with an interrupted write may be lost, because one replica has served alone (PROTOCOL R27).
     pub(crate) may_lose_blocks: Rc<Cell<bool>>,
@@ -220,7 +220,7 @@ impl Fixture {
         };
         let set = self.membership.0.borrow().clone();
         let open = OpenSegment { index: 0, set, shards: (0..SHARDS).map(shard_peers).collect() };
-        self.epoch.set(self.epoch.get() + 1);
+        self.epoch.set(self.epoch.get().next());
         let layout = Layout::new(64 << 20, 64 << 20, SHARDS).expect("valid layout");
         let spec = VolumeSpec::plain(SEGMENT.volume, layout, self.epoch.get());
         let membership = Rc::new(self.membership.clone());

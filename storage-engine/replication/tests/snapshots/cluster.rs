@@ -4,9 +4,9 @@ use std::cell::{Cell, RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use ashlar_io::BLOCK_BYTES;
+use ashlar_io::{BLOCK_BYTES, MembershipEpoch, PrimaryEpoch};
 use ashlar_replication::{
-    Ancestor, History, InSyncSet, Membership, MembershipEpoch, MembershipError, RemovalReason, ReplicaId,
+    Ancestor, History, InSyncSet, Membership, MembershipError, RemovalReason, ReplicaId,
 };
 use ashlar_sim::Simulation;
 use ashlar_sim::disk::{Content, Device, DeviceSettings};
@@ -56,7 +56,7 @@ pub(crate) struct Cluster {
     pub(crate) simulation: Simulation,
     pub(crate) devices: [(Device, Layout); 2],
     pub(crate) records: RefCell<Vec<Record>>,
-    pub(crate) epoch: Cell<u32>,
+    pub(crate) epoch: Cell<PrimaryEpoch>,
 }
 
 pub(crate) fn volume_id(volume: usize) -> Uuid {
@@ -111,7 +111,7 @@ pub(crate) fn simulate(
         simulation: simulation.clone(),
         devices: [0, 1].map(|index| format(&simulation, setup, index)),
         records: RefCell::new(vec![record]),
-        epoch: Cell::new(0),
+        epoch: Cell::new(PrimaryEpoch::ZERO),
     });
     let result = simulation.run(async move { test(cluster).await });
     let result =
@@ -180,7 +180,7 @@ impl Cluster {
             return Err(MembershipError::Stale(set.clone()));
         }
         change(&mut set.members)?;
-        set.epoch.0 += 1;
+        set.epoch.advance();
         self.simulation.note(format!("volume {volume}: {set:?}"));
         Ok(set.clone())
     }

@@ -6,7 +6,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Buffer, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, PrimaryEpoch, World};
 use ashlar_replication::remote::{
     Identity, NodePeer, RemotePeer, ReplicaServer, ServerNode, Session, ShardLocation, TakeoverLedger,
     TakeoverRecord,
@@ -101,7 +101,7 @@ fn decode(data: ReadData<<SimWorld as World>::Buffer>) -> Outcome<Image> {
 /// An open volume, with its epoch and the peers of each device that it has used.
 struct Primary {
     volume: Rc<TestVolume>,
-    epoch: u32,
+    epoch: PrimaryEpoch,
     peers: BTreeMap<usize, Vec<Rc<TestPeer>>>,
 }
 
@@ -210,7 +210,7 @@ impl Node {
     }
 
     /// Creates or opens the shards of a volume on a device, and returns their peers.
-    async fn connect(&self, volume: usize, epoch: u32, device: usize) -> Outcome<Vec<Rc<TestPeer>>> {
+    async fn connect(&self, volume: usize, epoch: PrimaryEpoch, device: usize) -> Outcome<Vec<Rc<TestPeer>>> {
         let lane = self.lane(device).ok_or("device is not open")?;
         let servers = &self.servers[device];
         let core = servers.len() - 1;
@@ -234,7 +234,7 @@ impl Node {
 
     /// Opens a volume under a new epoch, which aborts its pending snapshots.
     pub(crate) async fn open_volume(&self, index: usize) -> Outcome {
-        self.cluster.epoch.update(|epoch| epoch + 1);
+        self.cluster.epoch.update(|epoch| epoch.next());
         let epoch = self.cluster.epoch.get();
         let mut peers = BTreeMap::new();
         let ready = self.cluster.record(index).ready;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_io::PrimaryEpoch;
 use uuid::Uuid;
 
 use crate::ids::{Blocks, Delta, EXTENT_BLOCKS, ExtentId, Layer, SegmentId, ShardId, Version};
@@ -107,7 +108,7 @@ impl ShardDamage {
             | flag(self.version.is_some(), FLAG_VERSION)
             | flag(self.top.is_some(), FLAG_TOP);
         let version = self.version.unwrap_or(Version::ZERO);
-        put(out, [flags, self.top.map_or(0, |top| top.0), version.epoch]);
+        put(out, [flags, self.top.map_or(0, |top| top.0), version.epoch.0]);
         out.extend([version.sequence, self.since].into_iter().flat_map(u64::to_le_bytes));
         // The reserved list is empty.
         put(out, [0]);
@@ -127,7 +128,7 @@ impl ShardDamage {
     fn decode(input: &mut Input<'_>) -> Option<Self> {
         let flags = input.u32()?;
         let top = Layer(input.u32()?);
-        let version = Version { epoch: input.u32()?, sequence: input.u64()? };
+        let version = Version { epoch: PrimaryEpoch(input.u32()?), sequence: input.u64()? };
         let since = input.u64()?;
         let repair = |input: &mut Input<'_>| {
             let delta = Delta::new(input.u32()?.checked_sub(1).map(Layer), Layer(input.u32()?))?;

@@ -1,5 +1,6 @@
 //! Encoding and decoding of journal records.
 
+use ashlar_io::PrimaryEpoch;
 use uuid::Uuid;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -336,13 +337,13 @@ pub const WRITE_BYTES: usize = HEAD_BYTES + size_of::<RawBlocks>();
 
 impl From<Version> for RawVersion {
     fn from(version: Version) -> Self {
-        Self { epoch: version.epoch.into(), sequence: version.sequence.into() }
+        Self { epoch: version.epoch.0.into(), sequence: version.sequence.into() }
     }
 }
 
 impl RawVersion {
     fn get(&self) -> Version {
-        Version { epoch: self.epoch.get(), sequence: self.sequence.get() }
+        Version { epoch: PrimaryEpoch(self.epoch.get()), sequence: self.sequence.get() }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Lane roots. The root is written last in each checkpoint; it references the current table pages and records where
 //! journal replay starts (PROTOCOL S4).
 
-use ashlar_io::BLOCK_BYTES;
+use ashlar_io::{BLOCK_BYTES, PrimaryEpoch};
 use uuid::Uuid;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -216,11 +216,11 @@ const _: () = assert!(
 impl RawVersion {
     fn new(version: Version, count: u32) -> Self {
         let count = count.wrapping_add(1).into();
-        Self { epoch: version.epoch.into(), count, sequence: version.sequence.into() }
+        Self { epoch: version.epoch.0.into(), count, sequence: version.sequence.into() }
     }
 
     fn get(&self) -> Version {
-        Version { epoch: self.epoch.get(), sequence: self.sequence.get() }
+        Version { epoch: PrimaryEpoch(self.epoch.get()), sequence: self.sequence.get() }
     }
 }
 

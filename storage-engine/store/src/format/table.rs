@@ -1,5 +1,6 @@
 //! Extent table pages, which map a slab's physical extents to logical extents.
 
+use ashlar_io::PrimaryEpoch;
 use uuid::Uuid;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -99,7 +100,7 @@ impl From<&Entry> for RawEntry {
             raw.segment = allocation.extent.segment.index.into();
             raw.index = allocation.extent.index.into();
             raw.shard = allocation.shard.0.into();
-            raw.epoch = allocation.last.epoch.into();
+            raw.epoch = allocation.last.epoch.0.into();
             raw.sequence = allocation.last.sequence.into();
             raw.state = STATE_ALLOCATED;
             raw.flags = if allocation.open { FLAG_OPEN } else { 0 }
@@ -133,7 +134,7 @@ impl RawEntry {
                 Some(Allocation {
                     extent: ExtentId { segment, index: self.index.get() },
                     shard: ShardSlot(self.shard.get()),
-                    last: Version { epoch: self.epoch.get(), sequence: self.sequence.get() },
+                    last: Version { epoch: PrimaryEpoch(self.epoch.get()), sequence: self.sequence.get() },
                     open: self.flags & FLAG_OPEN != 0,
                     suspect: self.flags & FLAG_SUSPECT != 0,
                     page_crc,

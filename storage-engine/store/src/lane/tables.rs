@@ -705,6 +705,7 @@ impl Tables {
 
 #[cfg(test)]
 mod tests {
+    use ashlar_io::PrimaryEpoch;
     use uuid::Uuid;
 
     use super::*;
@@ -723,7 +724,7 @@ mod tests {
     fn out_of_order_records_are_kept_until_committed() {
         let segment = SegmentId { volume: Uuid::nil(), index: 0 };
         let mut shard = ShardState::new(ShardId { segment, index: 0 });
-        let version = |sequence| Version { epoch: 1, sequence };
+        let version = |sequence| Version { epoch: PrimaryEpoch(1), sequence };
         for sequence in [1, 3, 4, 2] {
             let subject = ChangeSubject::empty(ShardSlot(0), version(sequence));
             shard.track_uncommitted(Uncommitted { record: 0, subject, kind: UncommittedKind::Empty });

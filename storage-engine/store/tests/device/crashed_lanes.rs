@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::{Buffer, World};
+use ashlar_io::{Buffer, PrimaryEpoch, World};
 use ashlar_sim::disk::{Device, DeviceSettings, SimDisk};
 use ashlar_sim::executor::Simulation;
 use ashlar_sim::fault_matrix::Zone;
@@ -63,7 +63,7 @@ async fn writer(
             sequence.in_flight.insert(assigned);
             assigned
         };
-        let version = Version { epoch: 1, sequence: assigned };
+        let version = Version { epoch: PrimaryEpoch(1), sequence: assigned };
         let change = Change { shard, extent, version, origin: Origin::Shard };
         match world.random() % 40 {
             0 => lane.free(change).await?,
@@ -80,7 +80,7 @@ async fn writer(
             sequence.in_flight.remove(&assigned);
             sequence.in_flight.first().map_or(sequence.last, |open| open - 1)
         };
-        lane.mark_committed(shard, Version { epoch: 1, sequence: committed });
+        lane.mark_committed(shard, Version { epoch: PrimaryEpoch(1), sequence: committed });
     }
 }
 
@@ -111,7 +111,7 @@ async fn open(world: &SimWorld, disk: &SimDisk, sequences: &Sequences) -> Vec<(L
         // There is no replication in this test, so treat interrupted changes as committed.
         let mut sequence = sequences[lane as usize].borrow_mut();
         sequence.in_flight.clear();
-        opened.mark_committed(shard, Version { epoch: 1, sequence: sequence.last });
+        opened.mark_committed(shard, Version { epoch: PrimaryEpoch(1), sequence: sequence.last });
         drop(sequence);
         lanes.push((opened, shard));
     }

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use ashlar_io::BLOCK_BYTES;
+use ashlar_io::{BLOCK_BYTES, PrimaryEpoch};
 use ashlar_sim::disk::SimDisk;
 use ashlar_store::device::inspect::EventKind;
 use ashlar_store::format::{
@@ -66,7 +66,7 @@ pub(crate) fn checksum(index: u32, block: u32, version: u8) -> Checksum {
 }
 
 pub(crate) fn version(sequence: u64) -> Version {
-    Version { epoch: 1, sequence }
+    Version { epoch: PrimaryEpoch(1), sequence }
 }
 
 fn shard() -> ShardEntry {

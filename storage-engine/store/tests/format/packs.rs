@@ -1,5 +1,6 @@
 //! Tests the encoding of pack maps, their summaries and layer records.
 
+use ashlar_io::PrimaryEpoch;
 use ashlar_store::format::pack::PACK_CELLS;
 use ashlar_store::format::record::BadRecord;
 use ashlar_store::format::{
@@ -28,7 +29,7 @@ fn tag(kind: TagKind, blocks: Blocks) -> Tag {
 }
 
 fn records() -> [Record<'static>; 5] {
-    let version = Version { epoch: 3, sequence: 0x1_0000_0002 };
+    let version = Version { epoch: PrimaryEpoch(3), sequence: 0x1_0000_0002 };
     let subject =
         ChangeSubject { extent: Extent(9), index: PACK.index, ..ChangeSubject::empty(ShardSlot(4), version) };
     let copy = ChangeSubject { origin: Origin::Copy, ..subject };

@@ -1,5 +1,6 @@
 //! Tests for journal record round trips and rejection of malformed records.
 
+use ashlar_io::PrimaryEpoch;
 use ashlar_store::format::journal::{MAX_WRITE_BLOCKS, RECORD_BYTES};
 use ashlar_store::format::record::BadRecord;
 use ashlar_store::format::{
@@ -32,7 +33,8 @@ impl OwnedRecord {
 }
 
 fn version() -> impl Strategy<Value = Version> {
-    (any::<u32>(), any::<u64>()).prop_map(|(epoch, sequence)| Version { epoch, sequence })
+    (any::<u32>(), any::<u64>())
+        .prop_map(|(epoch, sequence)| Version { epoch: PrimaryEpoch(epoch), sequence })
 }
 
 fn extent() -> impl Strategy<Value = Extent> {

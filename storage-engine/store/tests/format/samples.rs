@@ -1,5 +1,6 @@
 //! A fully populated sample of each on-disk structure.
 
+use ashlar_io::PrimaryEpoch;
 use ashlar_store::format::layout::ENTRIES_PER_PAGE;
 use ashlar_store::format::superblock::Superblock;
 use ashlar_store::format::{
@@ -106,8 +107,8 @@ pub(crate) fn shard_entry(slot: u32) -> ShardEntry {
         shard: ShardId { segment: SEGMENT, index: slot % 32 },
         single: slot.is_multiple_of(2),
         stage: ShardStage::Live,
-        committed: Version { epoch: 4, sequence: 1000 + u64::from(slot) },
-        base: Version { epoch: 3, sequence: 900 },
+        committed: Version { epoch: PrimaryEpoch(4), sequence: 1000 + u64::from(slot) },
+        base: Version { epoch: PrimaryEpoch(3), sequence: 900 },
     }
 }
 
@@ -173,7 +174,7 @@ fn entries() -> Vec<Entry> {
         map: None,
         extent: ExtentId { segment: SEGMENT, index },
         shard: ShardSlot(index % 32),
-        last: Version { epoch: 4, sequence: 0x1_0000_0000 + u64::from(index) },
+        last: Version { epoch: PrimaryEpoch(4), sequence: 0x1_0000_0000 + u64::from(index) },
         open: index.is_multiple_of(2),
         suspect: index.is_multiple_of(3),
         page_crc: (!index.is_multiple_of(5)).then_some(0xdead_0000 | index),
@@ -223,7 +224,7 @@ fn subject(origin: Origin, carried: bool) -> ChangeSubject {
         extent: Extent(70),
         shard: ShardSlot(3),
         index: 8000,
-        version: Version { epoch: 4, sequence: 77 },
+        version: Version { epoch: PrimaryEpoch(4), sequence: 77 },
         origin,
         carried,
     }
@@ -235,7 +236,7 @@ const CHECKSUMS: [Checksum; 3] = [Checksum(2), Checksum(0xffff_ffff), Checksum(0
 pub(crate) fn records() -> Vec<Record<'static>> {
     let extent = Extent(70);
     let shard = ShardSlot(3);
-    let version = Version { epoch: 4, sequence: 0x1_0000_0001 };
+    let version = Version { epoch: PrimaryEpoch(4), sequence: 0x1_0000_0001 };
     let blocks = |first, count| Blocks::new(first, count).expect("valid block range");
     vec![
         Record::Write {

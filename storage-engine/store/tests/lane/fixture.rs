@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Buffer, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, PrimaryEpoch, World};
 use ashlar_sim::disk::{Content, Device, DeviceSettings, Faults, SimDisk};
 use ashlar_sim::executor::Simulation;
 use ashlar_sim::fault_matrix::{Fault, Zone};
@@ -152,7 +152,7 @@ impl Fixture {
 
     pub(crate) fn change(&self, shard: ShardSlot, extent: ExtentId) -> Change {
         self.version.set(self.version.get() + 1);
-        let version = Version { epoch: 1, sequence: self.version.get() };
+        let version = Version { epoch: PrimaryEpoch(1), sequence: self.version.get() };
         Change { shard, extent, version, origin: Origin::Shard }
     }
 

@@ -3,7 +3,8 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use ashlar_replication::{InSyncSet, Membership, MembershipEpoch, MembershipError, RemovalReason, ReplicaId};
+use ashlar_io::{MembershipEpoch, PrimaryEpoch};
+use ashlar_replication::{InSyncSet, Membership, MembershipError, RemovalReason, ReplicaId};
 use ashlar_store::SegmentId;
 use tokio::sync::{mpsc, oneshot};
 use uuid::Uuid;
@@ -35,7 +36,7 @@ pub struct MembershipRequest {
 /// One core's [`Membership`] for one primary epoch of a volume.
 pub struct CoreMembership {
     pub(super) core: CoreId,
-    pub(super) epoch: u32,
+    pub(super) epoch: PrimaryEpoch,
     pub(super) requests: mpsc::Sender<MembershipRequest>,
     /// The instance against which each replica is being resynced.
     pub(super) instances: RefCell<BTreeMap<ReplicaId, Uuid>>,
@@ -53,7 +54,7 @@ impl CoreMembership {
         // A failed send drops `reply`.
         let _ =
             self.requests.send(MembershipRequest { segment, expected_epoch, replica, change, reply }).await;
-        response.await.unwrap_or(Err(MembershipError::NotPrimary { epoch: self.epoch + 1 }))
+        response.await.unwrap_or(Err(MembershipError::NotPrimary { epoch: self.epoch.next() }))
     }
 }
 

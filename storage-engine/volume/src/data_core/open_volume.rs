@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Instant, World};
+use ashlar_io::{BLOCK_BYTES, Instant, PrimaryEpoch, World};
 use ashlar_replication::remote::{FencedPeer, NodePeer};
 use ashlar_replication::status::Counts;
 use ashlar_replication::{InSyncSet, MembershipError, ReplicaId, ResyncError, Volume};
@@ -130,7 +130,7 @@ impl<C: CorePlatform> OpenVolume<C> {
     /// Runs an operation on the shards. Cancels it and returns `None` if the volume closes, or is not open in `epoch`.
     pub async fn run_in_epoch<T>(
         &self,
-        epoch: u32,
+        epoch: PrimaryEpoch,
         operation: impl AsyncFnOnce(&Shards<C>) -> T,
     ) -> Option<T> {
         if self.membership.epoch != epoch {

@@ -3,6 +3,7 @@
 
 use std::rc::Rc;
 
+use ashlar_io::PrimaryEpoch;
 use ashlar_replication::PeerError;
 use ashlar_replication::remote::{ReplicaServer, ServerNode, TakeoverLedger, TakeoverRecord};
 use futures_util::future::{FutureExt as _, OptionFuture};
@@ -62,7 +63,7 @@ impl<C: CorePlatform> TakeoverLedger for CoreNode<C> {
 
     async fn record(&self, volume: Uuid, takeover: TakeoverRecord) -> Result<(), PeerError> {
         let update = self.metadata.update(move |state| {
-            let last = state.takeovers.get(&volume).map_or(0, |last| last.epoch);
+            let last = state.takeovers.get(&volume).map_or(PrimaryEpoch::ZERO, |last| last.epoch);
             if last < takeover.epoch {
                 state.takeovers.insert(volume, TakeoverState { epoch: takeover.epoch, node: takeover.node });
             }

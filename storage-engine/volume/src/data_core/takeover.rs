@@ -23,7 +23,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::World;
+use ashlar_io::{PrimaryEpoch, World};
 use ashlar_replication::remote::{self, Identity, NodePeer, RemotePeer, Session, ShardLocation};
 use ashlar_replication::{OpenSegment, PeerError, ReplicaId, Volume, VolumeSpec};
 use futures_util::future::join_all;
@@ -74,7 +74,7 @@ impl<C: CorePlatform> DataCore<C> {
     pub(super) async fn fence_replicas(
         &self,
         volume: Uuid,
-        epoch: u32,
+        epoch: PrimaryEpoch,
         shards: impl Iterator<Item = (ReplicaShard, ReplicaLocation)>,
     ) -> BTreeMap<ReplicaShard, FenceResult<C>> {
         let mut by_node = BTreeMap::<_, Vec<_>>::new();
@@ -96,7 +96,7 @@ impl<C: CorePlatform> DataCore<C> {
     async fn fence_at(
         &self,
         volume: Uuid,
-        epoch: u32,
+        epoch: PrimaryEpoch,
         remote: Option<SocketAddr>,
         shards: &[ShardLocation],
     ) -> Result<Vec<FenceResult<C>>, PeerError> {
@@ -123,7 +123,7 @@ impl<C: CorePlatform> DataCore<C> {
     pub async fn fence(
         &self,
         volume: Uuid,
-        epoch: u32,
+        epoch: PrimaryEpoch,
         plans: Vec<ShardPlan>,
     ) -> Result<Vec<(u32, ReplicaId, Uuid)>, CoreError> {
         self.server()?.1.take_over(volume, epoch).await?;
@@ -166,7 +166,7 @@ impl<C: CorePlatform> DataCore<C> {
     pub async fn fence_node(
         &self,
         volume: Uuid,
-        epoch: u32,
+        epoch: PrimaryEpoch,
         remote: Option<SocketAddr>,
     ) -> Result<Uuid, PeerError> {
         let (identity, server) = self.server().map_err(|_| PeerError::Detached)?;
@@ -291,7 +291,7 @@ impl<C: CorePlatform> DataCore<C> {
     }
 
     /// Releases a volume's leases for the whole node, so that the next primary need not wait for them to expire.
-    pub async fn release_leases(&self, volume: Uuid, epoch: u32) {
+    pub async fn release_leases(&self, volume: Uuid, epoch: PrimaryEpoch) {
         let sessions: Vec<_> = self.sessions.borrow().values().cloned().collect();
         let releases = join_all(sessions.iter().map(|session| session.release(volume, epoch)));
         // Best effort: an unreleased lease expires on its own.

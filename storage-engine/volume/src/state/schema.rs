@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use ashlar_io::PrimaryEpoch;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -79,7 +80,7 @@ pub struct State {
 #[serde(deny_unknown_fields)]
 pub struct TakeoverState {
     /// The primary epoch.
-    pub epoch: u32,
+    pub epoch: PrimaryEpoch,
     /// The primary's node ID.
     pub node: Uuid,
 }

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{Bug, Tearing, World};
+use ashlar_io::{Bug, PrimaryEpoch, Tearing, World};
 use ashlar_sim::disk::{Device, DeviceSettings, Latency, SimDisk};
 use ashlar_sim::executor::{RunError, Simulation};
 use ashlar_sim::model::{Durability, Model};
@@ -62,7 +62,7 @@ impl Scenario for Lanes {
         let simulation = simulation.clone();
         simulation.clone().run(async move {
             for round in 0..random.between(3, 10) {
-                engine.run_process(round as u32, &mut random).await;
+                engine.run_process(PrimaryEpoch(round as u32), &mut random).await;
             }
             match engine.medium {
                 Medium::Damaged(damage) => engine.verify_damage(damage, &mut random).await,
@@ -179,7 +179,7 @@ impl Engine {
     }
 
     /// Runs one process: opens the lanes, runs the workload, then crashes.
-    async fn run_process(&self, epoch: u32, random: &mut Random) {
+    async fn run_process(&self, epoch: PrimaryEpoch, random: &mut Random) {
         let world = self.simulation.start(ProcessSettings::named(&format!("process {epoch}")));
         let process_state = Rc::<ProcessState>::default();
         let engine = self.clone();
@@ -246,7 +246,7 @@ impl Engine {
     }
 
     /// Opens the device and its lanes. On error, fails the run and returns `None`.
-    async fn open(&self, world: &SimWorld, epoch: u32) -> Option<Vec<Lane<SimWorld>>> {
+    async fn open(&self, world: &SimWorld, epoch: PrimaryEpoch) -> Option<Vec<Lane<SimWorld>>> {
         match self.open_lanes(world).await {
             Ok(lanes) => {
                 self.simulation.note("lanes are open");
@@ -299,7 +299,7 @@ impl Engine {
         let engine = self.clone();
         let fork = random.fork();
         self.run_verifier(async move |world| {
-            if let Some(lanes) = engine.open(&world, u32::MAX).await {
+            if let Some(lanes) = engine.open(&world, PrimaryEpoch(u32::MAX)).await {
                 engine.read_all(&world, &lanes, fork).await;
             }
         })
@@ -322,7 +322,7 @@ impl Engine {
                 (Err(OpenError::JournalFull { .. } | OpenError::NoRoot { .. }), Damage::Root)
                     if is_damaged => {}
                 (Ok(lanes), _) => {
-                    engine.recover_shards(&lanes, u32::MAX).await;
+                    engine.recover_shards(&lanes, PrimaryEpoch(u32::MAX)).await;
                     engine.read_all(&world, &lanes, fork.fork()).await;
                     if damage == Damage::Data {
                         // Corrupt data only now that no extent is suspect.

@@ -1,5 +1,6 @@
 //! Checks lane recovery reports and resumes the shards, as replication would (PROTOCOL S1).
 
+use ashlar_io::PrimaryEpoch;
 use ashlar_sim::world::SimWorld;
 use ashlar_store::ids::{Blocks, Version};
 use ashlar_store::lane::{Lane, Order, ShardReport, TailKind, TailRecord, Verdict};
@@ -10,7 +11,7 @@ use super::shard::Shard;
 
 impl Engine {
     /// Checks the reports of newly opened lanes and starts a new epoch for each shard.
-    pub(super) async fn recover_shards(&self, lanes: &[Lane<SimWorld>], epoch: u32) {
+    pub(super) async fn recover_shards(&self, lanes: &[Lane<SimWorld>], epoch: PrimaryEpoch) {
         let mut random = self.simulation.random();
         let shards = self.state.borrow().shards.len();
         for index in 0..shards {

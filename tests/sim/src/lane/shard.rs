@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use ashlar_io::PrimaryEpoch;
 use ashlar_io::sync::Notify;
 use ashlar_sim::random::Random;
 use ashlar_store::ids::{Blocks, EXTENT_BLOCKS, ExtentId, SegmentId, ShardId, Version};
@@ -54,7 +55,7 @@ pub(super) struct Shard {
     pub(super) order: Order,
     /// Whether the shard is in single-replica mode for the whole run, so that a crash never explains a mismatch.
     pub(super) always_single: bool,
-    epoch: u32,
+    epoch: PrimaryEpoch,
     sequence: u64,
     /// In-flight updates by version.
     running: BTreeMap<Version, PendingUpdate>,
@@ -79,7 +80,7 @@ impl Shard {
             slot: ShardSlot(0),
             order: if always_single { Order::RecordFirst } else { Order::Parallel },
             always_single,
-            epoch: 0,
+            epoch: PrimaryEpoch::ZERO,
             sequence: 0,
             running: BTreeMap::new(),
             assigned: BTreeSet::new(),
@@ -105,7 +106,7 @@ impl Shard {
     }
 
     /// Starts a new epoch after a restart.
-    pub(super) fn begin(&mut self, epoch: u32, slot: ShardSlot, order: Order) {
+    pub(super) fn begin(&mut self, epoch: PrimaryEpoch, slot: ShardSlot, order: Order) {
         self.epoch = epoch;
         self.slot = slot;
         self.order = order;

@@ -18,6 +18,7 @@ use std::time::Duration;
 use ashlar_control::Command;
 use ashlar_control::ids::{NodeId, PoolId, VolumeId};
 use ashlar_control::state::{State, Volume};
+use ashlar_io::PrimaryEpoch;
 use ashlar_replication::PeerError;
 use ashlar_volume::{DeviceBackup, DeviceError, EngineError, ImportedPool, Platform};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -167,7 +168,7 @@ impl<E: Environment> PoolImporter<E> {
             return Ok(false);
         };
         // The newest epoch that has no current primary. The import created one.
-        let epoch = volume.primary_epoch.saturating_sub(volume.primary.is_some().into());
+        let epoch = PrimaryEpoch(volume.primary_epoch.0.saturating_sub(volume.primary.is_some().into()));
         let fenced = self
             .node
             .platform()

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use ashlar_control::ids::Layer;
-use ashlar_io::BLOCK_BYTES;
+use ashlar_io::{BLOCK_BYTES, PrimaryEpoch};
 use ashlar_volume::{DataRange, Transfer};
 
 use crate::conversions::store_layer;
@@ -28,11 +28,11 @@ pub enum DataRequest {
     /// Reads from the ready snapshot that ended a layer.
     ReadSnapshot(Layer, Vec<Range<u64>>),
     /// Reads from a volume that is being populated, in a primary epoch.
-    Read(u32, Vec<Range<u64>>),
+    Read(PrimaryEpoch, Vec<Range<u64>>),
     /// Writes to such a volume.
-    Write(u32, Vec<DataRange>),
+    Write(PrimaryEpoch, Vec<DataRange>),
     /// Waits for all earlier writes to such a volume, and makes them durable.
-    Flush(u32),
+    Flush(PrimaryEpoch),
 }
 
 /// Returns whether `ranges` are whole blocks, and within the limits of a request.

@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::ids::VolumeId;
+use ashlar_io::PrimaryEpoch;
 use ashlar_io::sync::Notify;
 use ashlar_volume::Platform;
 
@@ -26,9 +27,9 @@ pub(crate) struct IsolationMonitor<E: Environment> {
     node: Rc<LocalNode<E>>,
     volumes: Rc<VolumeTable>,
     /// The volumes whose I/O waits for another node, with the epoch in which they are open.
-    blocked: RefCell<BTreeMap<VolumeId, u32>>,
+    blocked: RefCell<BTreeMap<VolumeId, PrimaryEpoch>>,
     /// The same, while the control plane is unreachable too.
-    isolated: RefCell<BTreeMap<VolumeId, u32>>,
+    isolated: RefCell<BTreeMap<VolumeId, PrimaryEpoch>>,
     blocked_changed: Notify,
 }
 
@@ -43,7 +44,7 @@ impl<E: Environment> IsolationMonitor<E> {
         }
     }
 
-    pub(super) fn set_blocked(&self, id: VolumeId, epoch: u32) {
+    pub(super) fn set_blocked(&self, id: VolumeId, epoch: PrimaryEpoch) {
         debug_assert_eq!(self.volumes.open_epoch(id), Some(epoch), "only an open volume can be blocked");
         if self.blocked.borrow_mut().insert(id, epoch) != Some(epoch) {
             self.blocked_changed.notify_one();
@@ -57,7 +58,7 @@ impl<E: Environment> IsolationMonitor<E> {
     }
 
     /// Returns whether the path of a volume that is open in `epoch` must be inaccessible.
-    pub(crate) fn is_isolated(&self, id: VolumeId, epoch: u32) -> bool {
+    pub(crate) fn is_isolated(&self, id: VolumeId, epoch: PrimaryEpoch) -> bool {
         self.isolated.borrow().get(&id) == Some(&epoch)
     }
 
@@ -87,7 +88,7 @@ impl<E: Environment> IsolationMonitor<E> {
     }
 
     /// Wakes the volumes for which this is a change.
-    fn set_isolated(&self, isolated: &BTreeMap<VolumeId, u32>) {
+    fn set_isolated(&self, isolated: &BTreeMap<VolumeId, PrimaryEpoch>) {
         let previous = self.isolated.replace(isolated.clone());
         for id in BTreeSet::from_iter(previous.keys().chain(isolated.keys())) {
             if previous.get(id) != isolated.get(id)

@@ -7,7 +7,7 @@ use ashlar_control::Command;
 use ashlar_control::command::VolumeReport;
 use ashlar_control::ids::{NodeId, PoolId, ReplicaId, VolumeId};
 use ashlar_control::state::{self as control, Revision, Volume};
-use ashlar_io::Bug;
+use ashlar_io::{Bug, PrimaryEpoch};
 use ashlar_replication::remote::Identity;
 use ashlar_volume::BackupCoverage;
 use ashlar_volume::state::{State as NodeState, VolumeRecord};
@@ -59,10 +59,10 @@ fn report(local: &NodeState, id: Uuid) -> Result<VolumeReport, AgentError> {
     let stored =
         local.replicas.get(&id).into_iter().flatten().flatten().filter(|replica| !replica.devices.is_empty());
     let record = local.volume_records.get(&id).map(decode).transpose()?;
-    let mut epoch = local.takeovers.get(&id).map_or(0, |takeover| takeover.epoch);
+    let mut epoch = local.takeovers.get(&id).map_or(PrimaryEpoch::ZERO, |takeover| takeover.epoch);
     if local.is_restored {
-        let recorded = record.as_ref().map_or(0, |record| record.volume.primary_epoch);
-        epoch = epoch.max(recorded).saturating_add(RESTORED_EPOCH_MARGIN);
+        let recorded = record.as_ref().map_or(PrimaryEpoch::ZERO, |record| record.volume.primary_epoch);
+        epoch = PrimaryEpoch(epoch.max(recorded).0.saturating_add(RESTORED_EPOCH_MARGIN));
     }
     Ok(VolumeReport {
         volume: VolumeId(id),
@@ -192,7 +192,7 @@ pub(crate) async fn send_recovery_report<E: Environment>(node: &LocalNode<E>) ->
             discard_abandoned(node, &local, id, &record.volume).await?;
         }
         if node.bug(Bug::LowerEpochAtRestore) {
-            report.epoch = 0;
+            report.epoch = PrimaryEpoch::ZERO;
             report.record = None;
         }
         segments += 1 + report

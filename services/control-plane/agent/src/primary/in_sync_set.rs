@@ -11,8 +11,8 @@ use ashlar_control::apply::Rejection;
 use ashlar_control::command::{Command, InSyncChange};
 use ashlar_control::ids::{self, Instance, VolumeId};
 use ashlar_control::state::Segment;
-use ashlar_io::Bug;
-use ashlar_replication::{InSyncSet, MembershipEpoch, MembershipError, RemovalReason, ReplicaId};
+use ashlar_io::{Bug, MembershipEpoch, PrimaryEpoch};
+use ashlar_replication::{InSyncSet, MembershipError, RemovalReason, ReplicaId};
 use ashlar_volume::data_core::{CoreId, MemberChange, MembershipRequest, ShardRoute};
 use ashlar_volume::task::CancelSignal;
 use futures_util::{StreamExt as _, stream};
@@ -33,7 +33,7 @@ type Reply = oneshot::Sender<ChangeResult>;
 pub(crate) fn in_sync_set_of(segment: &Segment) -> InSyncSet {
     let members = segment.in_sync().map(|replica| ReplicaId(replica.0)).collect();
     let has_out_of_sync = segment.replicas.values().any(|replica| replica.in_sync.is_none());
-    InSyncSet { epoch: MembershipEpoch(segment.membership_epoch), members, has_out_of_sync }
+    InSyncSet { epoch: segment.membership_epoch, members, has_out_of_sync }
 }
 
 fn unavailable(error: impl ToString) -> MembershipError {
@@ -112,7 +112,7 @@ impl ProposerHandle {
     pub(crate) fn start<E: Environment>(
         node: &Rc<LocalNode<E>>,
         volume: VolumeId,
-        epoch: u32,
+        epoch: PrimaryEpoch,
         route: ShardRoute,
     ) -> Self {
         let (requests, mut receiver) = mpsc::channel(REQUESTS_MAX);
@@ -145,7 +145,7 @@ impl Drop for ProposerHandle {
 struct Proposer<E: Environment> {
     node: Rc<LocalNode<E>>,
     volume: VolumeId,
-    epoch: u32,
+    epoch: PrimaryEpoch,
     route: Rc<RefCell<ShardRoute>>,
     ballots: RefCell<Ballots>,
 }
@@ -170,7 +170,7 @@ impl<E: Environment> Proposer<E> {
         };
         let proposal = InSyncChange {
             segment: ids::SegmentId { volume: self.volume, index: segment },
-            epoch: expected_epoch.0,
+            epoch: expected_epoch,
             primary_epoch: self.epoch,
             replica: ids::ReplicaId(replica.0),
             joins,
@@ -209,7 +209,7 @@ impl<E: Environment> Proposer<E> {
             return Err(match versioned.state.may_be_stale(self.volume, self.node.id()) {
                 true => unavailable("control plane recovery is waiting for node reports"),
                 // The volume was deleted.
-                false => MembershipError::NotPrimary { epoch: self.epoch + 1 },
+                false => MembershipError::NotPrimary { epoch: self.epoch.next() },
             });
         };
         let set = in_sync_set_of(

@@ -153,6 +153,7 @@ impl MissingDevices {
 mod tests {
     use ashlar_control::state::{BlockSize, FailureDomain, List, Replica};
     use ashlar_control::{Command, Entry, apply, ids};
+    use ashlar_io::{MembershipEpoch, PrimaryEpoch};
 
     use super::*;
     use ashlar_volume::data_core::ReplicaLocation;
@@ -163,7 +164,7 @@ mod tests {
         let id = Uuid::from_u128(1);
         let mut segments = List::default();
         segments.push(Segment {
-            membership_epoch: 1,
+            membership_epoch: MembershipEpoch::FIRST,
             replicas: [(ids::ReplicaId(id), replica(1, true))].into(),
             history: Default::default(),
         });
@@ -206,7 +207,7 @@ mod tests {
             required_security: BTreeSet::new(),
             labels: BTreeMap::new(),
             format: None,
-            primary_epoch: 1,
+            primary_epoch: PrimaryEpoch(1),
             primary: None,
             blocked_nodes: BTreeSet::new(),
             reservations: Default::default(),
@@ -244,7 +245,7 @@ mod tests {
         let replicas = [(1, true), (2, false)]
             .map(|(pool, is_in_sync)| (ids::ReplicaId(id(pool)), replica(pool, is_in_sync)));
         segments.push(Segment {
-            membership_epoch: 1,
+            membership_epoch: MembershipEpoch::FIRST,
             replicas: replicas.into(),
             history: Default::default(),
         });
@@ -265,7 +266,11 @@ mod tests {
         for (first, in_sync) in [(10, true), (20, false)] {
             let replicas = [(first, replica(1, in_sync)), (first + 1, replica(2, true))];
             let replicas = replicas.map(|(number, replica)| (ids::ReplicaId(id(number)), replica)).into();
-            segments.push(Segment { membership_epoch: 1, replicas, history: Default::default() });
+            segments.push(Segment {
+                membership_epoch: MembershipEpoch::FIRST,
+                replicas,
+                history: Default::default(),
+            });
         }
         let volume = volume(segments);
         let stored = ShardCores::from([((0, ReplicaId(id(10)), 1), 0)]);

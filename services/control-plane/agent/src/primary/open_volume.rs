@@ -8,7 +8,7 @@ use ashlar_control::command::{Command, PrimaryChange};
 use ashlar_control::ids::{self, Instance, VolumeId};
 use ashlar_control::state::{PrimaryChangeCause, State, Volume};
 use ashlar_control::takeover::ReachedReplicas;
-use ashlar_io::Bug;
+use ashlar_io::{Bug, PrimaryEpoch};
 use ashlar_replication::{InSyncSet, ReplicaId};
 use ashlar_store::qos::TokenBucket;
 use ashlar_volume::data_core::{CoreId, Eviction, MembershipRequest, ShardPlan, ShardRoute};
@@ -49,7 +49,7 @@ pub(crate) async fn change_primary<E: Environment>(
 pub(crate) struct OpenVolume<E: Environment> {
     node: Rc<LocalNode<E>>,
     id: VolumeId,
-    epoch: u32,
+    epoch: PrimaryEpoch,
     route: ShardRoute,
     /// The description that was last applied. Its size and its primary epoch never change.
     spec: Rc<Volume>,
@@ -68,7 +68,7 @@ impl<E: Environment> OpenVolume<E> {
         self.id
     }
 
-    pub(crate) fn epoch(&self) -> u32 {
+    pub(crate) fn epoch(&self) -> PrimaryEpoch {
         self.epoch
     }
 

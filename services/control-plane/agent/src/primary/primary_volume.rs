@@ -6,7 +6,7 @@
 use std::rc::Rc;
 
 use ashlar_control::state::{State, Volume};
-use ashlar_io::Bug;
+use ashlar_io::{Bug, PrimaryEpoch};
 
 use crate::environment::Environment;
 use crate::error::AgentError;
@@ -53,7 +53,7 @@ impl<E: Environment> PrimaryVolume<E> {
         }
     }
 
-    pub(crate) fn epoch(&self) -> u32 {
+    pub(crate) fn epoch(&self) -> PrimaryEpoch {
         self.open.epoch()
     }
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use ashlar_control::ids::NodeId;
 use ashlar_control::state::State;
-use ashlar_io::Bug;
-use ashlar_replication::{MembershipEpoch, RemovalReason, ReplicaId};
+use ashlar_io::{Bug, MembershipEpoch};
+use ashlar_replication::{RemovalReason, ReplicaId};
 use ashlar_volume::data_core::{MemberChange, MembershipRequest};
 use futures_util::future::join_all;
 use tokio::sync::oneshot;
@@ -81,9 +81,9 @@ pub(super) async fn avoid_slow_replicas<E: Environment>(
         in_sync.retain(|(index, segment, _)| {
             slow.good(state, segment).any(|good| located.shard_count(*index, good) == volume.shards)
         });
-        let removals = in_sync.into_iter().map(|(index, segment, replica)| {
-            remove(primary, index, MembershipEpoch(segment.membership_epoch), replica)
-        });
+        let removals = in_sync
+            .into_iter()
+            .map(|(index, segment, replica)| remove(primary, index, segment.membership_epoch, replica));
         // The next pass reconsiders a removal that fails.
         node.timeout(REMOVAL_TIMEOUT, join_all(removals)).await;
     }

@@ -39,7 +39,7 @@ use ashlar_control::command::{Command, ITEMS_MAX, InSyncChange, PrimaryChange};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{PrimaryChangeCause, Volume};
 use ashlar_control::takeover::{self, ReachedReplicas};
-use ashlar_io::Bug;
+use ashlar_io::{Bug, PrimaryEpoch};
 use ashlar_replication::{ReplicaId, VolumeSpec};
 use ashlar_volume::data_core::{CoreId, InSyncSets, ShardPlan};
 use ashlar_volume::{EngineError, Platform};
@@ -72,7 +72,7 @@ pub(crate) struct Takeover<E: Environment> {
     host_paths: Rc<HostPaths<E>>,
     /// The highest primary epoch in which this process has tried to open each volume. An entry outlives its volume,
     /// because a control plane restore can undo the deletion (PROTOCOL R1).
-    used_epochs: RefCell<BTreeMap<VolumeId, u32>>,
+    used_epochs: RefCell<BTreeMap<VolumeId, PrimaryEpoch>>,
     /// Limits concurrent takeovers of volumes without connected hosts.
     permits: Semaphore,
 }
@@ -98,7 +98,7 @@ impl<E: Environment> Takeover<E> {
 
     /// Claims the only takeover that an epoch permits. Returns false if the volume has failed in this epoch, or a restored
     /// control plane has returned to it (PROTOCOL R1).
-    pub(crate) fn claim_epoch(&self, id: VolumeId, epoch: u32) -> bool {
+    pub(crate) fn claim_epoch(&self, id: VolumeId, epoch: PrimaryEpoch) -> bool {
         let mut used_epochs = self.used_epochs.borrow_mut();
         if used_epochs.get(&id).is_some_and(|used| *used >= epoch) {
             return false;
@@ -155,7 +155,7 @@ impl<E: Environment> Takeover<E> {
             primary.close().await?;
             return Err(error);
         }
-        tracing::info!(volume = %volume.name, %id, epoch, "opened volume as primary");
+        tracing::info!(volume = %volume.name, %id, %epoch, "opened volume as primary");
         Ok(PrimaryVolume::new(&self.node, &self.locator, primary, unwritten))
     }
 

@@ -214,6 +214,7 @@ impl<E: Environment> GarbageCollector<E> {
 #[cfg(test)]
 mod tests {
     use ashlar_control::state::Tombstone;
+    use ashlar_io::PrimaryEpoch;
     use ashlar_volume::state::TakeoverState;
 
     use super::*;
@@ -238,7 +239,7 @@ mod tests {
         let mut state = State::new(Uuid::nil());
         let mut local = NodeState::new(Uuid::nil());
         for volume in [with_replica, foreign, metadata_only] {
-            local.takeovers.insert(volume, TakeoverState { epoch: 1, node: Uuid::nil() });
+            local.takeovers.insert(volume, TakeoverState { epoch: PrimaryEpoch(1), node: Uuid::nil() });
         }
         let replica = ReplicaState { id, pool, devices: BTreeSet::new(), parent: None };
         local.replicas.insert(with_replica, vec![vec![replica.clone()]]);

@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use ashlar_control::ids::Layer;
 use ashlar_control::state::Volume;
+use ashlar_io::PrimaryEpoch;
 use ashlar_io::sync::Notify;
 use ashlar_volume::task::CancelSignal;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -21,7 +22,7 @@ const WRITES_MAX: u32 = 32;
 /// The history of a volume in one of this node's primary epochs.
 #[derive(Debug)]
 pub(crate) struct OpenHistory {
-    epoch: u32,
+    epoch: PrimaryEpoch,
     /// The newest record of the epoch.
     committed: RefCell<Rc<Volume>>,
     /// The newest record whose history is in effect on the data cores.
@@ -57,7 +58,7 @@ impl OpenHistory {
         }
     }
 
-    pub(crate) fn epoch(&self) -> u32 {
+    pub(crate) fn epoch(&self) -> PrimaryEpoch {
         self.epoch
     }
 

@@ -9,6 +9,7 @@ use std::rc::Rc;
 
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::Volume;
+use ashlar_io::PrimaryEpoch;
 use ashlar_io::sync::Notify;
 
 use crate::state::open_history::OpenHistory;
@@ -21,9 +22,9 @@ pub(crate) enum Phase {
     /// Exported as an inaccessible path.
     Standby,
     /// Being taken over in this primary epoch.
-    Opening(u32),
+    Opening(PrimaryEpoch),
     /// Open in this primary epoch.
-    Open(u32),
+    Open(PrimaryEpoch),
 }
 
 impl Phase {
@@ -135,7 +136,7 @@ impl VolumeTable {
         Some(self.slots.borrow().get(&id)?.phase())
     }
 
-    pub(crate) fn open_epoch(&self, id: VolumeId) -> Option<u32> {
+    pub(crate) fn open_epoch(&self, id: VolumeId) -> Option<PrimaryEpoch> {
         if let Phase::Open(epoch) = self.phase(id)? { Some(epoch) } else { None }
     }
 

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_io::PrimaryEpoch;
+
 use super::records::add_tombstone;
 use super::{Rejection, clones, encryption, host_keys, snapshot_adoption};
 use crate::command::VolumeReport;
@@ -147,7 +149,12 @@ fn merge_report(state: &mut State, report: &VolumeReport) {
         (None, Some(record)) => {
             // Keep the report even if the node has no replica left: it may be the only record of where the replica
             // moved, without which a stale replica would be taken for the newest.
-            Adoption { newest: record.clone(), epoch: 0, fence: None, stored_replicas: BTreeMap::new() }
+            Adoption {
+                newest: record.clone(),
+                epoch: PrimaryEpoch::ZERO,
+                fence: None,
+                stored_replicas: BTreeMap::new(),
+            }
         }
         (Some(known), Some(record)) if record.as_of > known.newest.as_of => {
             Adoption { newest: record.clone(), ..known }
@@ -234,7 +241,10 @@ fn resolve(state: &State, id: VolumeId, adoption: &Adoption) -> Option<ResolvedV
         let known = gone.filter(|(_, replica)| state.pools.contains_key(&replica.pool));
         let bytes = volume.segment_space(index.into());
         resolved.discarded.extend(known.map(|(id, replica)| (replica.pool, *id, bytes)));
-        let membership_epoch = segment.membership_epoch + u64::from(retained != segment.replicas);
+        let mut membership_epoch = segment.membership_epoch;
+        if retained != segment.replicas {
+            membership_epoch.advance();
+        }
         let history = segment.history.clone();
         resolved.volume.segments.push(Segment { membership_epoch, replicas: retained, history });
     }
@@ -244,7 +254,7 @@ fn resolve(state: &State, id: VolumeId, adoption: &Adoption) -> Option<ResolvedV
         instance == Some(primary.instance) && *epoch == volume.primary_epoch
     });
     resolved.volume.primary = live_primary;
-    resolved.volume.primary_epoch = if live_primary.is_some() { *epoch } else { epoch + 1 };
+    resolved.volume.primary_epoch = if live_primary.is_some() { *epoch } else { epoch.next() };
     Some(resolved)
 }
 

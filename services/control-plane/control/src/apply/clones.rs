@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use ashlar_io::Bug;
+use ashlar_io::{Bug, MembershipEpoch, PrimaryEpoch};
 
 use super::records::{self, CapacityDemand};
 use super::snapshot_space::update;
@@ -69,7 +69,11 @@ pub(crate) fn draft(
     for index in 0..Volume::segment_count(bytes, parent.segment_bytes) {
         let ancestors = parent.ancestors_for_clone(copy.unwrap_or(source.volume), layer, index as usize);
         let history = SegmentHistory { ancestors, ..SegmentHistory::default() };
-        segments.push(Segment { membership_epoch: 1, replicas: BTreeMap::new(), history });
+        segments.push(Segment {
+            membership_epoch: MembershipEpoch::FIRST,
+            replicas: BTreeMap::new(),
+            history,
+        });
     }
     Ok(Volume {
         name: name.to_owned(),
@@ -90,7 +94,7 @@ pub(crate) fn draft(
         revoking_hosts: BTreeSet::new(),
         keyed_hosts: BTreeMap::new(),
         required_security: BTreeSet::new(),
-        primary_epoch: 0,
+        primary_epoch: PrimaryEpoch::ZERO,
         primary: None,
         blocked_nodes: BTreeSet::new(),
         format: snapshot.format.clone(),
@@ -131,7 +135,7 @@ fn insert(state: &mut State, layout: &CloneLayout, mut volume: Volume) -> Result
             let parent = segment.parent().and_then(|volume| state.segment(SegmentId { volume, index }));
             if let Some(parent) = parent.filter(|parent| !parent.is_in_sync_in(pool)) {
                 // The parent has changed since the command was planned.
-                return Err(Rejection::StaleEpoch { epoch: parent.membership_epoch });
+                return Err(Rejection::StaleEpoch { epoch: parent.membership_epoch.0 });
             }
             segment.replicas.insert(replica, Replica { pool, in_sync: Some(instance), is_blank: false });
             demand.add(pool, bytes);
@@ -234,7 +238,7 @@ pub(crate) fn draft_revert(state: &State, id: VolumeId, source: SnapshotRef) -> 
 pub(super) fn revert(state: &mut State, id: VolumeId, layout: &CloneLayout) -> Result<(), Rejection> {
     let volume = draft_revert(state, id, layout.source)?;
     if (volume.bytes, volume.replica_count) != (layout.bytes, layout.replica_count) {
-        return Err(Rejection::StaleEpoch { epoch: records::visible(state, id)?.primary_epoch.into() });
+        return Err(Rejection::StaleEpoch { epoch: records::visible(state, id)?.primary_epoch.0.into() });
     }
     insert(state, layout, volume)?;
     hide(state, id);
@@ -252,7 +256,7 @@ pub(super) fn drop_head(volume: &mut Volume) -> BTreeMap<String, KeyVersion> {
     volume.history.schedules.clear();
     (volume.hosts, volume.read_only_hosts, volume.revoking_hosts) = Default::default();
     volume.primary = None;
-    volume.primary_epoch = volume.primary_epoch + 1;
+    volume.primary_epoch.advance();
     std::mem::take(&mut volume.keyed_hosts)
 }
 
@@ -314,7 +318,9 @@ pub(super) fn report_copied(state: &mut State, proposer: Proposer) -> Result<(),
             let stale =
                 segment.replicas.values_mut().filter(|replica| replica.in_sync.is_none() && !keeps_stale);
             let invalidated = stale.map(|replica| replica.is_blank = true).count();
-            segment.membership_epoch += u64::from(invalidated > 0);
+            if invalidated > 0 {
+                segment.membership_epoch.advance();
+            }
         });
     });
     Ok(())

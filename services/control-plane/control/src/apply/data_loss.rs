@@ -12,6 +12,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_io::PrimaryEpoch;
+
 use super::records::{self, add_tombstone};
 use super::{Rejection, family, snapshots};
 use crate::feature_level::FeatureLevel;
@@ -57,12 +59,12 @@ fn is_rolled_back(state: &State, segment: &Segment, integrity: &Integrity, from:
 pub(super) fn accept(
     state: &mut State,
     id: VolumeId,
-    (epoch, from): (u32, NodeId),
+    (epoch, from): (PrimaryEpoch, NodeId),
     (lost, failed): (&BTreeSet<NodeId>, &BTreeSet<PoolId>),
 ) -> Result<(), Rejection> {
     let mut volume = records::find(state, id)?.clone();
     if volume.primary_epoch != epoch {
-        return Err(Rejection::StaleEpoch { epoch: volume.primary_epoch.into() });
+        return Err(Rejection::StaleEpoch { epoch: volume.primary_epoch.0.into() });
     }
     let known = state.nodes.get(&from).filter(|_| !lost.contains(&from));
     let name = state.node_name(from);
@@ -115,7 +117,7 @@ pub(super) fn accept(
                 segment.replicas = BTreeMap::from([(kept, Replica { in_sync: Some(instance), ..replica })]);
             }
         }
-        segment.membership_epoch += 1;
+        segment.membership_epoch.advance();
     }
     let newer_pools = std::mem::take(&mut volume.integrity.newer_pools);
     if evicted.is_empty() && discarded.is_empty() && newer_pools.is_empty() {
@@ -131,7 +133,7 @@ pub(super) fn accept(
         )));
     }
     volume.primary = None;
-    volume.primary_epoch = volume.primary_epoch + 1;
+    volume.primary_epoch.advance();
     if state.feature_level >= FeatureLevel::INTEGRITY {
         volume.blocked_nodes.clear();
     }

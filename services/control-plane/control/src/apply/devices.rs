@@ -94,7 +94,7 @@ pub(super) fn invalidate_replicas(
             && let Some(replica) = segment.replicas.get_mut(replica)
         {
             replica.is_blank = true;
-            segment.membership_epoch += 1;
+            segment.membership_epoch.advance();
         }
     }
     Ok(())

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use ashlar_cipher::{KeyId, Wrapped};
-use ashlar_io::Bug;
+use ashlar_io::{Bug, PrimaryEpoch};
 
 use super::records::{find, invalid};
 use super::{Rejection, check_count};
@@ -27,7 +27,10 @@ pub(super) fn apply(state: &mut State, change: &EncryptionChange) -> Result<(), 
         EncryptionChange::Encrypt { volume, data_key } => {
             let generation = check_current(state, data_key)?;
             let volume = find(state, *volume)?;
-            if volume.primary_epoch > 0 || volume.encryption.is_some() || volume.history.origin.is_some() {
+            if volume.primary_epoch > PrimaryEpoch::ZERO
+                || volume.encryption.is_some()
+                || volume.history.origin.is_some()
+            {
                 return invalid(format!("volume {} can be encrypted only when it is created", volume.name));
             }
             volume.encryption =

@@ -60,11 +60,11 @@ pub(super) fn remove_dependents(state: &mut State, id: SegmentId, pool: PoolId) 
         let bytes = volume.segment_space(id.index.into());
         if let Some(segment) = volume.segments.get_mut(id.index as usize) {
             segment.replicas.remove(&replica);
-            segment.membership_epoch += 1;
+            segment.membership_epoch.advance();
         }
         // The primary uses local and in-sync replicas until it closes the volume.
         if is_local || info.in_sync.is_some() {
-            volume.primary_epoch += 1;
+            volume.primary_epoch.advance();
             snapshots::on_new_epoch(state, id.volume);
         }
         add_tombstone(state, id.volume, pool, replica, bytes);
@@ -81,7 +81,7 @@ pub(super) fn invalidate_dependents(state: &mut State, id: SegmentId, pool: Pool
             && let Some(replica) = segment.replicas.values_mut().find(|replica| replica.pool == pool)
         {
             replica.is_blank = true;
-            segment.membership_epoch += 1;
+            segment.membership_epoch.advance();
         }
     }
 }

@@ -192,7 +192,7 @@ mod tests {
         let cause = PrimaryChangeCause::Requested;
         let moves = vec![PrimaryChange { volume: VOLUME, epoch, primary: Some(primary), cause }];
         apply_ok(state, Command::ChangePrimaries { moves });
-        Proposer { volume: VOLUME, primary, epoch: epoch + 1 }
+        Proposer { volume: VOLUME, primary, epoch: epoch.next() }
     }
 
     fn run(state: &mut State, change: IntegrityChange) -> Integrity {
@@ -242,7 +242,7 @@ mod tests {
                 &mut state,
                 IntegrityChange::ReportRollback { proposer, newer_pools: [PoolId(id(2))].into() },
             );
-            let epoch = proposer.epoch + 1;
+            let epoch = proposer.epoch.next();
             let cause = PrimaryChangeCause::Requested;
             let promotion = PrimaryChange { volume: VOLUME, epoch, primary: Some(proposer.primary), cause };
             assert!(matches!(replicas::change_primary(&mut state, &promotion), Err(Rejection::InUse(_))));
@@ -273,7 +273,7 @@ mod tests {
             crate::apply::data_loss::accept(
                 &mut state,
                 VOLUME,
-                (proposer.epoch + 1, NodeId(id(node))),
+                (proposer.epoch.next(), NodeId(id(node))),
                 failed,
             )
         };

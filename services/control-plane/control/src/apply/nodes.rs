@@ -232,7 +232,7 @@ fn discard_replicas(state: &mut State, id: NodeId) -> Result<(), Rejection> {
         let bytes = info.segment_space(index as u64);
         let Some(segment) = info.segments.get_mut(index) else { continue };
         let removed: Vec<_> = segment.replicas.extract_if(.., |_, replica| is_on_node(replica)).collect();
-        segment.membership_epoch += 1;
+        segment.membership_epoch.advance();
         for (replica, info) in removed {
             records::add_tombstone(state, volume, info.pool, replica, bytes);
         }

@@ -1,5 +1,7 @@
 //! Imports, restores and standbys (BACKUP B8, B9).
 
+use ashlar_io::PrimaryEpoch;
+
 use super::records::invalid;
 use super::{Rejection, backups, records, reverts, snapshots};
 use crate::ids::VolumeId;
@@ -10,7 +12,7 @@ pub(super) fn start(state: &mut State, id: VolumeId, population: &Population) ->
         backups::find_target(state, &restore.target)?;
     }
     let volume = records::find(state, id)?;
-    if volume.primary_epoch > 0 || !volume.history.is_plain() {
+    if volume.primary_epoch > PrimaryEpoch::ZERO || !volume.history.is_plain() {
         return invalid(format!("volume {} is not new", volume.name));
     }
     volume.history.population = Some(population.clone());
@@ -18,23 +20,23 @@ pub(super) fn start(state: &mut State, id: VolumeId, population: &Population) ->
 }
 
 /// Returns a volume that is being populated in a primary epoch.
-fn in_epoch(state: &mut State, (id, epoch): (VolumeId, u32)) -> Result<&mut Volume, Rejection> {
+fn in_epoch(state: &mut State, (id, epoch): (VolumeId, PrimaryEpoch)) -> Result<&mut Volume, Rejection> {
     let volume = records::find(state, id)?;
     if volume.primary_epoch != epoch || !volume.history.is_populating() {
-        return Err(Rejection::StaleEpoch { epoch: volume.primary_epoch.into() });
+        return Err(Rejection::StaleEpoch { epoch: volume.primary_epoch.0.into() });
     }
     Ok(volume)
 }
 
 pub(super) fn update(
     state: &mut State,
-    (id, epoch): (VolumeId, u32),
+    (id, epoch): (VolumeId, PrimaryEpoch),
     old: &Restore,
     new: &Restore,
 ) -> Result<(), Rejection> {
     let history = &mut in_epoch(state, (id, epoch))?.history;
     if history.restore() != Some(old) {
-        return Err(Rejection::StaleEpoch { epoch: epoch.into() });
+        return Err(Rejection::StaleEpoch { epoch: epoch.0.into() });
     }
     history.population = Some(Population::Restore(Box::new(new.clone())));
     old.reached
@@ -43,9 +45,9 @@ pub(super) fn update(
     Ok(())
 }
 
-pub(super) fn finish(state: &mut State, (id, epoch): (VolumeId, u32)) -> Result<(), Rejection> {
+pub(super) fn finish(state: &mut State, (id, epoch): (VolumeId, PrimaryEpoch)) -> Result<(), Rejection> {
     // The takeover fences the last writes.
-    in_epoch(state, (id, epoch))?.primary_epoch += 1;
+    in_epoch(state, (id, epoch))?.primary_epoch.advance();
     snapshots::abort(state, id, AbortCause::PrimaryChanged);
     admit_hosts(state, id);
     Ok(())

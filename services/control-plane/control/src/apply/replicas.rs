@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_io::Bug;
+use ashlar_io::{Bug, MembershipEpoch, PrimaryEpoch};
 
 use super::records::{self, CapacityDemand, add_tombstone};
 use super::{Outcome, Rejection, apply_batch, family, paths, snapshots};
@@ -23,14 +23,18 @@ pub(super) fn check_instance(state: &State, node: NodeId, instance: Instance) ->
 }
 
 /// Returns the segment if its membership epoch is still `epoch`.
-fn segment_at_epoch(state: &mut State, id: SegmentId, epoch: u64) -> Result<&mut Segment, Rejection> {
+fn segment_at_epoch(
+    state: &mut State,
+    id: SegmentId,
+    epoch: MembershipEpoch,
+) -> Result<&mut Segment, Rejection> {
     let skips_check = state.has_bug(Bug::DecideUnderOldEpoch);
     let volume = records::find(state, id.volume)?;
     let segment = volume.segments.get_mut(id.index as usize);
     let segment = segment.ok_or_else(|| Rejection::NotFound(format!("segment {id}")))?;
     match segment.membership_epoch {
         current if current == epoch || skips_check => Ok(segment),
-        epoch => Err(Rejection::StaleEpoch { epoch }),
+        current => Err(Rejection::StaleEpoch { epoch: current.0 }),
     }
 }
 
@@ -46,21 +50,21 @@ fn check_no_rollback(id: VolumeId, volume: &Volume) -> Result<(), Rejection> {
 }
 
 /// Sets or clears a volume's primary. Always raises the epoch, even if the primary stays the same.
-pub(super) fn change_primary(state: &mut State, request: &PrimaryChange) -> Result<u32, Rejection> {
+pub(super) fn change_primary(state: &mut State, request: &PrimaryChange) -> Result<PrimaryEpoch, Rejection> {
     if let Some(Primary { node, instance }) = request.primary {
         check_instance(state, node, instance)?;
     }
     let forgets_lost_blocks = state.has_bug(Bug::ForgetLostBlocks);
     let volume = records::find(state, request.volume)?;
     if volume.primary_epoch != request.epoch {
-        return Err(Rejection::StaleEpoch { epoch: volume.primary_epoch.into() });
+        return Err(Rejection::StaleEpoch { epoch: volume.primary_epoch.0.into() });
     }
     if request.primary.is_some() {
         check_no_rollback(request.volume, volume)?;
     }
     volume.integrity.lost.retain(|_| !forgets_lost_blocks);
     let before = std::mem::replace(&mut volume.primary, request.primary);
-    volume.primary_epoch += 1;
+    volume.primary_epoch.advance();
     let epoch = volume.primary_epoch;
     snapshots::on_new_epoch(state, request.volume);
     let [from, to] = [before, request.primary].map(|primary| primary.map(|primary| primary.node));
@@ -134,7 +138,11 @@ fn check_removal(state: &State, request: &InSyncChange) -> Result<Removal, Rejec
 
 /// Adds a replica to the in-sync set or removes it. Removal raises the epoch even if the replica is not in the set,
 /// which cancels an addition whose outcome is unknown (PROTOCOL R2).
-fn change_in_sync(state: &mut State, primary: Primary, request: &InSyncChange) -> Result<u64, Rejection> {
+fn change_in_sync(
+    state: &mut State,
+    primary: Primary,
+    request: &InSyncChange,
+) -> Result<MembershipEpoch, Rejection> {
     let id = request.segment;
     let volume = records::find(state, id.volume)?;
     if volume.primary != Some(primary) || volume.primary_epoch != request.primary_epoch {
@@ -146,7 +154,7 @@ fn change_in_sync(state: &mut State, primary: Primary, request: &InSyncChange) -
             return Err(Rejection::NotFound(format!("replica {}", request.replica)));
         }
         // The replica has been replaced, so it is already out of the set.
-        segment.membership_epoch += 1;
+        segment.membership_epoch.advance();
         return Ok(segment.membership_epoch);
     };
     if let Some(instance) = request.joins {
@@ -174,7 +182,7 @@ fn change_in_sync(state: &mut State, primary: Primary, request: &InSyncChange) -
     if request.joins.is_some() {
         segment.history.missed.remove(&request.replica);
     }
-    segment.membership_epoch += 1;
+    segment.membership_epoch.advance();
     let epoch = segment.membership_epoch;
     match (replica.in_sync, request.joins) {
         (None, Some(_)) => state.record_replica_event(id.volume, replica.pool, ReplicaChange::InSync),
@@ -188,7 +196,7 @@ fn change_in_sync(state: &mut State, primary: Primary, request: &InSyncChange) -
 pub(super) fn place(
     state: &mut State,
     id: SegmentId,
-    epoch: u64,
+    epoch: MembershipEpoch,
     new: Placement,
     old: Option<ReplicaId>,
 ) -> Result<(), Rejection> {
@@ -218,7 +226,7 @@ pub(super) fn place(
     demand.provision(state)?;
     let segment = segment_at_epoch(state, id, epoch)?;
     segment.replicas.insert(new.replica, Replica { pool: new.pool, in_sync: None, is_blank: true });
-    segment.membership_epoch += 1;
+    segment.membership_epoch.advance();
     if let Some((old, pool)) = replaced {
         segment.replicas.remove(&old);
         add_tombstone(state, id.volume, pool, old, bytes);
@@ -233,7 +241,7 @@ pub(super) fn place(
 pub(super) fn remove(
     state: &mut State,
     id: SegmentId,
-    epoch: u64,
+    epoch: MembershipEpoch,
     replica: ReplicaId,
 ) -> Result<(), Rejection> {
     let volume = records::find(state, id.volume)?;
@@ -260,12 +268,12 @@ pub(super) fn remove(
     family::check_unused(state, id, known.pool)?;
     let segment = segment_at_epoch(state, id, epoch)?;
     segment.replicas.remove(&replica);
-    segment.membership_epoch += 1;
+    segment.membership_epoch.advance();
     add_tombstone(state, id.volume, known.pool, replica, bytes);
     state.record_replica_event(id.volume, known.pool, ReplicaChange::Removed);
     if state.volumes.get(&id.volume).is_some_and(|volume| state.is_on_primary(volume, &known)) {
         // The primary uses its local replicas until it closes the volume.
-        records::find(state, id.volume)?.primary_epoch += 1;
+        records::find(state, id.volume)?.primary_epoch.advance();
         snapshots::on_new_epoch(state, id.volume);
     }
     family::remove_dependents(state, id, known.pool);
@@ -273,7 +281,7 @@ pub(super) fn remove(
 }
 
 pub(super) fn change_primaries(state: &mut State, moves: &[PrimaryChange]) -> Result<Outcome, Rejection> {
-    apply_batch(moves, |item| change_primary(state, item).map(u64::from))
+    apply_batch(moves, |item| change_primary(state, item).map(|epoch| epoch.0.into()))
 }
 
 /// A segment's changes build on each other. After a rejection, the epoch that the next one expects may be the result of
@@ -287,6 +295,7 @@ pub(super) fn change_in_sync_sets(
     apply_batch(changes, |item| match rejected.get(&item.segment) {
         Some(rejection) => Err(rejection.clone()),
         None => change_in_sync(state, primary, item)
+            .map(|epoch| epoch.0)
             .inspect_err(|rejection| _ = rejected.insert(item.segment, rejection.clone())),
     })
 }

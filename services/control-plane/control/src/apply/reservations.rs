@@ -1,6 +1,6 @@
 //! Stores the NVMe reservations of volumes (CONTROL C30).
 
-use ashlar_io::Bug;
+use ashlar_io::{Bug, PrimaryEpoch};
 
 use super::{Rejection, records};
 use crate::ids::VolumeId;
@@ -10,7 +10,7 @@ use crate::state::{Primary, ReservationRecord, State};
 pub(super) fn set(
     state: &mut State,
     id: VolumeId,
-    (primary, epoch): (Primary, u32),
+    (primary, epoch): (Primary, PrimaryEpoch),
     record: &ReservationRecord,
 ) -> Result<(), Rejection> {
     let checks_primary = !state.has_bug(Bug::AcceptStaleReservation);
@@ -55,7 +55,7 @@ mod tests {
             let cause = PrimaryChangeCause::Requested;
             let moves = vec![PrimaryChange { volume, epoch, primary: Some(primary), cause }];
             apply_ok(state, Command::ChangePrimaries { moves });
-            (primary, epoch + 1)
+            (primary, epoch.next())
         };
         let register = |record: &ReservationRecord, new| {
             let change =

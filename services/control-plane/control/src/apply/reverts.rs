@@ -39,7 +39,7 @@ pub(super) fn begin(state: &mut State, source: SnapshotRef) -> Result<(), Reject
     volume.history.reverting = Some(InPlaceRevert { layer, stage: CopyStage::Copying });
     volume.history.revision += 1;
     // The takeover fences the last writes of hosts, and the copy of a revert that this one replaces.
-    volume.primary_epoch += 1;
+    volume.primary_epoch.advance();
     snapshots::collect(state, [id]);
     Ok(())
 }

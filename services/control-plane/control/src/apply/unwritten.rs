@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use ashlar_io::PrimaryEpoch;
+
 use super::replicas::check_instance;
 use super::{Rejection, family, records};
 use crate::command::UnwrittenSet;
@@ -20,7 +22,7 @@ fn check_set(state: &State, (id, volume): (VolumeId, &Volume), set: &UnwrittenSe
         let segment = volume.segments.get(index as usize);
         let segment = segment.ok_or_else(|| Rejection::NotFound(format!("segment {index}")))?;
         if segment.membership_epoch != epoch {
-            return Err(Rejection::StaleEpoch { epoch: segment.membership_epoch });
+            return Err(Rejection::StaleEpoch { epoch: segment.membership_epoch.0 });
         }
         let is_unused = |pool: &&PoolId| segment.replicas.values().all(|replica| replica.pool != **pool);
         if let Some(pool) = set.members.keys().find(is_unused) {
@@ -37,7 +39,7 @@ fn check_set(state: &State, (id, volume): (VolumeId, &Volume), set: &UnwrittenSe
 pub(super) fn replace_sets(
     state: &mut State,
     id: VolumeId,
-    (primary, epoch): (Primary, u32),
+    (primary, epoch): (Primary, PrimaryEpoch),
     sets: &[UnwrittenSet],
 ) -> Result<(), Rejection> {
     let volume = state.volumes.get(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")))?;
@@ -50,7 +52,7 @@ pub(super) fn replace_sets(
     for set in sets {
         for index in set.segments.keys() {
             let Some(segment) = volume.segments.get_mut(*index as usize) else { continue };
-            segment.membership_epoch += 1;
+            segment.membership_epoch.advance();
             for replica in segment.replicas.values_mut() {
                 let in_sync = set.members.get(&replica.pool).copied();
                 if in_sync.is_some() != replica.in_sync.is_some() {

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_io::{MembershipEpoch, PrimaryEpoch};
+
 use super::records::{
     CapacityDemand, check_name, check_new, check_replica_count, find, invalid, visible, writable,
 };
@@ -70,7 +72,7 @@ pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Resu
         required_security: BTreeSet::new(),
         labels: BTreeMap::new(),
         format: None,
-        primary_epoch: 0,
+        primary_epoch: PrimaryEpoch::ZERO,
         primary: None,
         blocked_nodes: BTreeSet::new(),
         reservations: Default::default(),
@@ -182,7 +184,11 @@ fn add_segments(
         {
             return Err(Rejection::NoSpace { pool, free_bytes: 0 });
         }
-        volume.segments.push(Segment { membership_epoch: 1, replicas, history: Default::default() });
+        volume.segments.push(Segment {
+            membership_epoch: MembershipEpoch::FIRST,
+            replicas,
+            history: Default::default(),
+        });
     }
     check_new(state, &ids)
 }

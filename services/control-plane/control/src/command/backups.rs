@@ -1,5 +1,6 @@
 //! The commands for backups, restores and imports (`docs/design/backup.md`).
 
+use ashlar_io::PrimaryEpoch;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{SeriesId, VolumeId};
@@ -63,7 +64,7 @@ pub enum BackupChange {
     UpdateRestore {
         volume: VolumeId,
         /// The primary epoch in which the progress was made.
-        epoch: u32,
+        epoch: PrimaryEpoch,
         /// The expected state (compare-and-set).
         old: Box<Restore>,
         /// The new state.
@@ -73,7 +74,7 @@ pub enum BackupChange {
     FinishPopulation {
         volume: VolumeId,
         /// The primary epoch in which it was flushed.
-        epoch: u32,
+        epoch: PrimaryEpoch,
     },
     /// Makes a standby an ordinary volume, with the contents of the last backup that it has applied in full.
     Promote { volume: VolumeId },

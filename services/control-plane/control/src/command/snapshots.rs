@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_io::PrimaryEpoch;
 use serde::{Deserialize, Serialize};
 
 use super::Placement;
@@ -18,7 +19,7 @@ pub struct Proposer {
     /// The process.
     pub primary: Primary,
     /// The primary epoch in which it has opened the volume.
-    pub epoch: u32,
+    pub epoch: PrimaryEpoch,
 }
 
 /// The storage of a new clone.

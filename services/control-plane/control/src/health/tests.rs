@@ -1,5 +1,7 @@
 //! Tests of the rules on three nodes and a volume with replicas on the first two.
 
+use ashlar_io::PrimaryEpoch;
+
 use super::*;
 use crate::MissingPath;
 use crate::fixture::{cluster, id, nodes, set_scheduling};
@@ -85,7 +87,7 @@ fn stale_reports_are_never_healthy() {
 #[test]
 fn report_of_an_earlier_epoch_or_another_instance_proves_nothing() {
     let mut seen = healthy();
-    volume(&mut seen).primary_epoch += 1;
+    volume(&mut seen).primary_epoch.advance();
     expect(&seen, VolumeHealth::Unavailable, &["n1 is opening"]);
     report(&mut seen, 1, |report| report.summary.instance = Some(Instance(id(9))));
     expect(&seen, VolumeHealth::Unavailable, &["n1 has restarted", "Unknown node n1"]);
@@ -294,7 +296,7 @@ fn thick_snapshots_warn_before_they_are_refused() {
 
     let mut seen = healthy();
     let primary = volume(&mut seen).primary.expect("volume has a primary");
-    let proposer = Proposer { volume: VOLUME, primary, epoch: 0 };
+    let proposer = Proposer { volume: VOLUME, primary, epoch: PrimaryEpoch::ZERO };
     let change =
         |seen: &mut Observation, change| apply_ok(&mut seen.state, Command::ChangeSnapshots { change });
     change(&mut seen, SnapshotChange::SetProvisioning { volume: VOLUME, provisioning: Provisioning::Thick });

@@ -1,5 +1,7 @@
 //! Tests of operator request planning.
 
+use ashlar_io::PrimaryEpoch;
+
 use super::*;
 use crate::fixture::{SEGMENT_BYTES, add_pool, apply_ok, cluster, id, new_volume, start, view};
 use crate::ids::{DiskId, MemberId, PoolId};
@@ -175,7 +177,7 @@ fn retry_after_lost_response_reports_success() {
     let command = try_plan(&state, &Request::MoveVolume { volume, to: node, paths: PathPolicy::Preserve })
         .expect("plan move");
     apply_twice(&mut state, command);
-    assert_eq!(state.volumes[&volume].primary_epoch, 1);
+    assert_eq!(state.volumes[&volume].primary_epoch, PrimaryEpoch(1));
     let member = ControlMember { disk: DiskId(id(9)), address: String::new() };
     state.reset_for_recovery(1, (MemberId(9), member), ClusterChange::Restored);
     apply_twice(&mut state, Command::MarkNodeLost { node });

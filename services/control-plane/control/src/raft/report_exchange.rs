@@ -115,6 +115,7 @@ impl ReportExchange {
 
 #[cfg(test)]
 mod tests {
+    use ashlar_io::PrimaryEpoch;
     use uuid::Uuid;
 
     use super::*;
@@ -125,7 +126,11 @@ mod tests {
     const NODE: NodeId = NodeId(Uuid::nil());
     const SENDER: MemberId = MemberId(1);
 
-    fn open(sender: &mut ReportExchange, volumes: std::ops::Range<u128>, epoch: Option<u32>) -> Update {
+    fn open(
+        sender: &mut ReportExchange,
+        volumes: std::ops::Range<u128>,
+        epoch: Option<PrimaryEpoch>,
+    ) -> Update {
         let mut report = sender.sent.clone();
         volumes.for_each(|volume| {
             report.update_volume(VolumeId(id(volume)), |volume| volume.open_epoch = epoch)
@@ -137,8 +142,10 @@ mod tests {
     #[test]
     fn update_size_does_not_depend_on_the_number_of_volumes() {
         let (mut sender, mut receiver) = <(ReportExchange, ReportExchange)>::default();
-        assert!(receiver.apply(SENDER, open(&mut sender, 0..10_000, Some(1))));
-        for (volumes, epoch) in [(0..10_000, Some(1)), (7..8, Some(2)), (8..9, None)] {
+        assert!(receiver.apply(SENDER, open(&mut sender, 0..10_000, Some(PrimaryEpoch(1)))));
+        for (volumes, epoch) in
+            [(0..10_000, Some(PrimaryEpoch(1))), (7..8, Some(PrimaryEpoch(2))), (8..9, None)]
+        {
             let update = open(&mut sender, volumes, epoch);
             assert!(serde_json::to_vec(&update).expect("encode update").len() < 1000);
             assert!(receiver.apply(SENDER, update));
@@ -166,10 +173,10 @@ mod tests {
     #[test]
     fn report_keeps_aging_after_a_lost_change_until_a_full_update_arrives() {
         let (mut sender, mut receiver) = <(ReportExchange, ReportExchange)>::default();
-        assert!(receiver.apply(SENDER, open(&mut sender, 0..2, Some(1))));
+        assert!(receiver.apply(SENDER, open(&mut sender, 0..2, Some(PrimaryEpoch(1)))));
         open(&mut sender, 0..0, None);
         assert!(receiver.apply(SENDER, open(&mut sender, 0..0, None)), "the lost update had no changes");
-        let delayed = open(&mut sender, 0..2, Some(2));
+        let delayed = open(&mut sender, 0..2, Some(PrimaryEpoch(2)));
         let latest = open(&mut sender, 0..1, None);
         receiver.reports.advance(TICK, |_| true);
         assert!(!receiver.apply(SENDER, latest.clone()));

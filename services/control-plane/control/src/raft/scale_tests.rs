@@ -6,6 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use ashlar_io::PrimaryEpoch;
+
 use super::fake_storage::FakeStorage;
 use super::{Identity, Member, Role, Settings, TICK, bootstrap_from_state};
 use crate::command::{InSyncChange, Placement, PrimaryChange, Proposer, SnapshotChange};
@@ -74,14 +76,18 @@ fn new_volume(state: &mut State, number: u128) -> (VolumeId, Volume) {
     };
     apply_ok(state, create);
     let primary = Primary { node: NodeId(id(first)), instance: Instance(id(first)) };
-    let assign =
-        PrimaryChange { volume, epoch: 0, primary: Some(primary), cause: PrimaryChangeCause::Requested };
+    let assign = PrimaryChange {
+        volume,
+        epoch: PrimaryEpoch::ZERO,
+        primary: Some(primary),
+        cause: PrimaryChangeCause::Requested,
+    };
     apply_ok(state, Command::ChangePrimaries { moves: vec![assign] });
     for index in 0..SNAPSHOTS_PER_VOLUME {
         let snapshot = SnapshotId(id(number << 8 | index));
         let layer: Layer = state.volumes[&volume].history.head;
         let name = format!("s{number}-{index}");
-        let proposer = Proposer { volume, primary, epoch: 1 };
+        let proposer = Proposer { volume, primary, epoch: PrimaryEpoch(1) };
         let create = SnapshotChange::Create { snapshot, name, volumes: [volume].into(), schedule: None };
         for change in [create, SnapshotChange::Seal { proposer, layer, segments: BTreeMap::new() }] {
             apply_ok(state, Command::ChangeSnapshots { change });

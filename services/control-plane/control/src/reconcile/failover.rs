@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ashlar_io::Bug;
+use ashlar_io::{Bug, MembershipEpoch};
 
 use super::candidates::Candidates;
 use super::classifier::Classifier;
@@ -204,7 +204,7 @@ fn in_sync_removals(
             continue;
         }
         let segment_id = SegmentId { volume, index };
-        let leave = |(epoch, (replica, _)): (u64, (&ReplicaId, _))| InSyncChange {
+        let leave = |(epoch, (replica, _)): (MembershipEpoch, (&ReplicaId, _))| InSyncChange {
             segment: segment_id,
             epoch,
             primary_epoch,
@@ -212,7 +212,7 @@ fn in_sync_removals(
             joins: None,
             is_incomplete: false,
         };
-        changes.extend((segment.membership_epoch..).zip(local).map(leave));
+        changes.extend(segment.membership_epoch.onward().zip(local).map(leave));
     }
     changes
 }

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_io::Bug;
+use ashlar_io::{Bug, PrimaryEpoch};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -40,7 +40,7 @@ pub struct VolumeRecord {
 #[serde(deny_unknown_fields)]
 pub struct Fence {
     /// The primary epoch.
-    pub epoch: u32,
+    pub epoch: PrimaryEpoch,
     /// The primary's node.
     pub node: NodeId,
 }
@@ -52,7 +52,7 @@ pub struct Adoption {
     /// The newest record seen so far.
     pub newest: VolumeRecord,
     /// The highest primary epoch reported by any node.
-    pub epoch: u32,
+    pub epoch: PrimaryEpoch,
     /// The newest takeover reported by any node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fence: Option<Fence>,

@@ -29,6 +29,7 @@ impl State {
 mod tests {
     use std::collections::BTreeMap;
 
+    use ashlar_io::PrimaryEpoch;
     use uuid::Uuid;
 
     use super::super::{Adoption, BlockSize, FailureDomain, List, Revision, Volume, VolumeRecord};
@@ -56,7 +57,7 @@ mod tests {
             required_security: BTreeSet::new(),
             labels: BTreeMap::new(),
             format: None,
-            primary_epoch: 1,
+            primary_epoch: PrimaryEpoch(1),
             primary: None,
             blocked_nodes: BTreeSet::new(),
             reservations: Default::default(),
@@ -69,13 +70,14 @@ mod tests {
         (1..=100).for_each(|number| drop(before.volumes.insert(id(number), volume.clone())));
         let mut after = before.clone();
         after.volumes.remove(&id(7));
-        after.volumes.get_mut(&id(30)).expect("volume exists").primary_epoch = 2;
+        after.volumes.get_mut(&id(30)).expect("volume exists").primary_epoch = PrimaryEpoch(2);
         assert!(after.volumes.get_mut(&id(31)).is_some(), "mutable access alone is not a change");
         after.volumes.remove(&id(50));
         let newest = VolumeRecord { as_of: Revision::default(), volume: volume.clone() };
-        after
-            .adoptions
-            .insert(id(50), Adoption { newest, epoch: 1, fence: None, stored_replicas: [].into() });
+        after.adoptions.insert(
+            id(50),
+            Adoption { newest, epoch: PrimaryEpoch(1), fence: None, stored_replicas: [].into() },
+        );
         after.volumes.insert(id(200), volume);
         assert_eq!(after.changed_volumes(&before), BTreeSet::from([7, 30, 50, 200].map(id)));
         assert_eq!(after.changed_volumes(&after.clone()), BTreeSet::new());

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::num::NonZeroU64;
 
+use ashlar_io::{MembershipEpoch, PrimaryEpoch};
 use serde::{Deserialize, Serialize};
 
 use super::filesystem::Format;
@@ -150,7 +151,7 @@ pub struct Volume {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub required_security: BTreeSet<Mechanism>,
     /// The fencing token, incremented on every primary change (PROTOCOL R1, R15).
-    pub primary_epoch: u32,
+    pub primary_epoch: PrimaryEpoch,
     /// The process that serves the volume and orders its writes, if any.
     pub primary: Option<Primary>,
     /// Nodes that failed to serve the volume because of a missing device. Cleared when a node or device recovers.
@@ -187,7 +188,7 @@ pub struct Primary {
 #[serde(deny_unknown_fields)]
 pub struct Segment {
     /// Incremented on every change to the replicas or the in-sync set (PROTOCOL R15).
-    pub membership_epoch: u64,
+    pub membership_epoch: MembershipEpoch,
     /// The replicas, each in a different pool.
     pub replicas: BTreeMap<ReplicaId, Replica>,
     /// The ancestors, and the space that snapshots use.

@@ -1,5 +1,7 @@
 //! Takeovers and forced recoveries after an outage on volatile write caches (PROTOCOL R30–R32).
 
+use ashlar_io::PrimaryEpoch;
+
 use super::*;
 use crate::command::PrimaryChange;
 use crate::fixture::{apply_ok, cluster, id, nodes, start, view};
@@ -34,7 +36,9 @@ fn after_outage() -> State {
     let cause = PrimaryChangeCause::NodeDown;
     apply_ok(
         &mut state,
-        Command::ChangePrimaries { moves: vec![PrimaryChange { volume: VOLUME, epoch: 0, primary, cause }] },
+        Command::ChangePrimaries {
+            moves: vec![PrimaryChange { volume: VOLUME, epoch: PrimaryEpoch::ZERO, primary, cause }],
+        },
     );
     state
 }

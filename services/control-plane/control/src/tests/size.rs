@@ -9,6 +9,7 @@ use crate::command::{InSyncChange, Placement, PrimaryChange};
 use crate::ids::{Instance, MemberId, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::state::{BlockSize, FailureDomain, Primary, PrimaryChangeCause, Row};
 use crate::{Command, Entry, State};
+use ashlar_io::{MembershipEpoch, PrimaryEpoch};
 use uuid::Uuid;
 
 /// Segment size, which makes the largest volume 64 TiB.
@@ -103,7 +104,7 @@ fn state_scales_to_ten_thousand_volumes() {
     let volume = VolumeId(id(3, 77));
     let moves = vec![PrimaryChange {
         volume,
-        epoch: 0,
+        epoch: PrimaryEpoch::ZERO,
         primary: Some(primary()),
         cause: PrimaryChangeCause::Requested,
     }];
@@ -126,7 +127,7 @@ fn state_of_largest_volume_is_compact() {
     let volume = VolumeId(id(3, 0));
     let moves = vec![PrimaryChange {
         volume,
-        epoch: 0,
+        epoch: PrimaryEpoch::ZERO,
         primary: Some(primary()),
         cause: PrimaryChangeCause::Requested,
     }];
@@ -134,8 +135,8 @@ fn state_of_largest_volume_is_compact() {
     state.take_changes().expect("serialize rows");
     let change = InSyncChange {
         segment: SegmentId { volume, index: 5 },
-        epoch: 1,
-        primary_epoch: 1,
+        epoch: MembershipEpoch(1),
+        primary_epoch: PrimaryEpoch(1),
         replica: ReplicaId(id(4, 5 * 3 + 1)),
         joins: None,
         is_incomplete: false,

@@ -14,8 +14,8 @@ use ashlar_backup::LiveObjects;
 use ashlar_control::command::SeriesChange;
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::state::{Series, SeriesJob, SeriesKey, State};
-use ashlar_io::Instant;
 use ashlar_io::sync::Notify;
+use ashlar_io::{Instant, PrimaryEpoch};
 use ashlar_proto::reason::Reason;
 use ashlar_volume::task::{CancelSignal, until};
 use futures_util::future::join;
@@ -51,7 +51,7 @@ enum Job {
     /// Publishes a rename and deletes garbage. With an abandoned attempt, first waits until that can add no object.
     Collect(SeriesRef, Option<u64>),
     /// Populates a volume in a primary epoch.
-    Restore(VolumeId, u32),
+    Restore(VolumeId, PrimaryEpoch),
 }
 
 /// A job that is due on this node.

@@ -15,7 +15,7 @@ use ashlar_control::command::BackupChange;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::{Request, VolumeUpdate};
 use ashlar_control::state::{Restore, RestoreGoal, State};
-use ashlar_io::BLOCK_BYTES;
+use ashlar_io::{BLOCK_BYTES, PrimaryEpoch};
 use ashlar_proto::reason::Reason;
 use ashlar_volume::DataRange;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
@@ -41,7 +41,7 @@ pub(super) fn restore_goal(name: &BackupName, manifest: Manifest) -> RestoreGoal
 /// One attempt on a volume.
 pub(super) struct Attempt {
     id: VolumeId,
-    epoch: u32,
+    epoch: PrimaryEpoch,
     state: RefCell<State>,
     volume_bytes: u64,
     /// What is committed.
@@ -55,7 +55,7 @@ impl Attempt {
 }
 
 impl<C: DataClient> Workflows<'_, C> {
-    pub(super) async fn begin_restore(&self, id: VolumeId, epoch: u32) -> Result<Attempt, Status> {
+    pub(super) async fn begin_restore(&self, id: VolumeId, epoch: PrimaryEpoch) -> Result<Attempt, Status> {
         let state = self.0.read().await?;
         let volume =
             state.volumes.get(&id).filter(|it| it.primary_epoch == epoch && it.history.is_populating());
@@ -90,7 +90,7 @@ impl<C: DataClient> Workflows<'_, C> {
     pub(super) async fn record_restore_failure(
         &self,
         id: VolumeId,
-        epoch: u32,
+        epoch: PrimaryEpoch,
         status: &Status,
     ) -> Result<(), Status> {
         let mut job = self.begin_restore(id, epoch).await?;

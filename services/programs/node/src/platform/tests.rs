@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ashlar_data_path::peer_links::PeerConnector;
 use ashlar_data_path::reactor_core::{current_core, start};
-use ashlar_io::LinkSecurity;
+use ashlar_io::{LinkSecurity, PrimaryEpoch};
 use ashlar_reactor::world::{AnyDevice, MemoryDisk, ReactorWorld};
 use ashlar_reactor::{CoreId, Cores, CoresConfig};
 use ashlar_replication::ReplicaId;
@@ -36,7 +36,7 @@ async fn lane_open_and_takeover_during_shutdown_leak_no_tasks() {
             let remote =
                 ReplicaLocation::Remote(CoreAddress { address: ([127, 0, 0, 1], 1).into(), core: 0 });
             let plan = ShardPlan { segment: 0, shard: 0, replicas: vec![(ReplicaId(Uuid::nil()), remote)] };
-            assert!(core.fence(Uuid::nil(), 1, vec![plan]).await.is_err());
+            assert!(core.fence(Uuid::nil(), PrimaryEpoch(1), vec![plan]).await.is_err());
         });
     };
     cores.handle().run_on(CoreId(0), run).await.expect("run on core");

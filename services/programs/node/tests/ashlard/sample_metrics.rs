@@ -10,7 +10,7 @@ use ashlar_control::ids::{MemberId, NodeId, PoolId};
 use ashlar_control::raft::SnapshotCounts;
 use ashlar_control::state::Pool;
 use ashlar_control_server::metrics::{MemberMetrics, RaftMetrics};
-use ashlar_io::DiskOperation;
+use ashlar_io::{DiskOperation, PrimaryEpoch};
 use ashlar_node::cluster::status::{ClusterStatus, NodeCount, SnapshotSummary};
 use ashlar_node::metrics::{CoreSnapshot, HealthMetrics, LastReload, NodeCounts, Snapshot};
 use ashlar_nvme::Status;
@@ -84,7 +84,7 @@ pub(crate) fn volume() -> VolumeStatus {
         id: VOLUME.to_string(),
         provisioned_bytes: 1 << 30,
         used_bytes: 1 << 22,
-        primary_epoch: 4,
+        primary_epoch: PrimaryEpoch(4),
         replica_count: 2,
         replicas_in_sync: 1,
         replicas: vec![replica],

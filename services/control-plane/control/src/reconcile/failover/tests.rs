@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use ashlar_io::{MembershipEpoch, PrimaryEpoch};
+
 use super::*;
 use crate::command::PathChange;
 use crate::fixture::{apply_ok, cluster, id, nodes, set_scheduling, start, view};
@@ -241,7 +243,12 @@ fn failed_switchover_returns_to_the_previous_primary_at_once() {
         state.volumes[&volume].primary.map(|primary| primary.node.0.as_u128())
     };
     assert_eq!(pass(&mut state), Some(3));
-    let moves = vec![PrimaryChange { volume, epoch: 2, primary: None, cause: PrimaryChangeCause::Failed }];
+    let moves = vec![PrimaryChange {
+        volume,
+        epoch: PrimaryEpoch(2),
+        primary: None,
+        cause: PrimaryChangeCause::Failed,
+    }];
     apply_ok(&mut state, Command::ChangePrimaries { moves });
     assert_eq!([pass(&mut state), pass(&mut state)], [Some(1); 2], "node 3 is in backoff");
 }
@@ -272,8 +279,14 @@ fn restarted_node_is_promoted_only_as_last_resort() {
     let segment = SegmentId { volume: VolumeId(id(1)), index: 0 };
     let primary_epoch = state.volumes[&VolumeId(id(1))].primary_epoch;
     let replica = ReplicaId(id(11));
-    let change =
-        InSyncChange { segment, epoch: 1, primary_epoch, replica, joins: None, is_incomplete: false };
+    let change = InSyncChange {
+        segment,
+        epoch: MembershipEpoch(1),
+        primary_epoch,
+        replica,
+        joins: None,
+        is_incomplete: false,
+    };
     let primary = Primary { node: NodeId(id(2)), instance: Instance(id(2)) };
     apply_ok(&mut state, Command::ChangeInSyncSets { primary, changes: vec![change] });
     start(&mut state, 2, 12);
@@ -305,7 +318,7 @@ fn backoff_does_not_apply_to_new_instance() {
         Command::ChangePrimaries {
             moves: vec![PrimaryChange {
                 volume,
-                epoch: 0,
+                epoch: PrimaryEpoch::ZERO,
                 primary: Some(primary),
                 cause: PrimaryChangeCause::Requested,
             }],
@@ -313,8 +326,8 @@ fn backoff_does_not_apply_to_new_instance() {
     );
     let change = |epoch, joins| InSyncChange {
         segment,
-        epoch,
-        primary_epoch: 1,
+        epoch: MembershipEpoch(epoch),
+        primary_epoch: PrimaryEpoch(1),
         replica: ReplicaId(id(12)),
         joins,
         is_incomplete: false,
@@ -324,7 +337,12 @@ fn backoff_does_not_apply_to_new_instance() {
         &mut state,
         Command::ChangeInSyncSets { primary, changes: vec![change(2, Some(Instance(id(12))))] },
     );
-    let moves = vec![PrimaryChange { volume, epoch: 1, primary: None, cause: PrimaryChangeCause::Failed }];
+    let moves = vec![PrimaryChange {
+        volume,
+        epoch: PrimaryEpoch(1),
+        primary: None,
+        cause: PrimaryChangeCause::Failed,
+    }];
     apply_ok(&mut state, Command::ChangePrimaries { moves });
     let new = Primary { node: NodeId(id(2)), instance: Instance(id(12)) };
     assert_eq!(planned(&state), [Some(new)]);
@@ -336,14 +354,14 @@ fn shutdown_never_removes_last_live_in_sync_replica() {
     let volume = VolumeId(id(1));
     let node = NodeId(id(2));
     let leaves = in_sync_removals(&state, volume, node, |_| true);
-    assert_eq!(leaves.iter().map(|item| (item.epoch, item.joins)).collect::<Vec<_>>(), [(1, None)]);
+    assert_eq!(leaves.iter().map(|item| (item.epoch.0, item.joins)).collect::<Vec<_>>(), [(1, None)]);
     let primary = Primary { node, instance: Instance(id(2)) };
     apply_ok(
         &mut state,
         Command::ChangePrimaries {
             moves: vec![PrimaryChange {
                 volume,
-                epoch: 0,
+                epoch: PrimaryEpoch::ZERO,
                 primary: Some(primary),
                 cause: PrimaryChangeCause::Requested,
             }],

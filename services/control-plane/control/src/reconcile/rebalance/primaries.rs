@@ -6,6 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use ashlar_io::PrimaryEpoch;
+
 use super::Blocker;
 use super::constraints::is_healthy;
 use crate::command::PrimaryChange;
@@ -134,7 +136,7 @@ fn plan_moves(
         load.get(&from)?.checked_sub(*load.get(&to)?).filter(|difference| *difference >= 2)
     };
     // Grouped by source and destination, so that the cost of a step does not depend on the number of volumes.
-    let mut options = BTreeMap::<(NodeId, Primary), BTreeMap<VolumeId, u32>>::new();
+    let mut options = BTreeMap::<(NodeId, Primary), BTreeMap<VolumeId, PrimaryEpoch>>::new();
     for (&id, volume) in &state.volumes {
         let Some(Primary { node: from, .. }) = volume.primary else { continue };
         let replica_nodes = volume.pools().into_iter().filter_map(|pool| state.node_of(pool));

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use ashlar_io::PrimaryEpoch;
+
 use super::*;
 use crate::command::{InSyncChange, PrimaryChange};
 use crate::fixture::{add_pool, apply_ok, cluster, id, nodes, set_scheduling, start, view};
@@ -353,7 +355,11 @@ fn replica_on_primary_waits_for_switchover() {
     };
     let mut raced = state.clone();
     apply_ok(&mut raced, remove);
-    assert_eq!(raced.volumes[&VolumeId(id(1))].primary_epoch, 2, "a primary reopens without its replica");
+    assert_eq!(
+        raced.volumes[&VolumeId(id(1))].primary_epoch,
+        PrimaryEpoch(2),
+        "a primary reopens without its replica"
+    );
     set_primary(&mut state, 1, 2);
     steps(&state).into_iter().for_each(|command| apply_ok(&mut state, command));
     assert_eq!(pools(&state), [2, 3].into());
@@ -525,7 +531,7 @@ fn failure_domain_change_spreads_a_mirror_over_nodes() {
     let after = &state.volumes[&volume];
     assert_eq!(
         (after.primary, after.primary_epoch),
-        (before.primary, before.primary_epoch + 1),
+        (before.primary, before.primary_epoch.next()),
         "the primary reopens the volume without its second replica"
     );
 }

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_io::PrimaryEpoch;
+
 use crate::command::SnapshotChange;
 use crate::ids::{Layer, ReplicaId, SegmentId, SnapshotId, VolumeId};
 use crate::state::{Ancestor, Segment, SnapshotState};
@@ -12,7 +14,7 @@ use crate::{Command, State};
 struct Attempt {
     id: SnapshotId,
     /// The primary epoch at the time of the request.
-    epoch: u32,
+    epoch: PrimaryEpoch,
     /// The segments that had shards, once the primary has sealed the snapshot.
     segments: Option<BTreeSet<u32>>,
     state: Option<SnapshotState>,

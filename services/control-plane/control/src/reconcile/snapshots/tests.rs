@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use ashlar_io::PrimaryEpoch;
+
 use super::model::{HELD_BYTES, Model};
 use super::*;
 use crate::command::{PrimaryChange, UnwrittenSet};
@@ -750,9 +752,10 @@ fn remedy_for_a_lost_hidden_record_does_not_name_the_current_volume() {
     let volume = state.volumes[&root].clone();
     state.volumes.remove(&root);
     let newest = VolumeRecord { as_of: Default::default(), volume };
-    state
-        .adoptions
-        .insert(root, Adoption { newest, epoch: 0, fence: None, stored_replicas: BTreeMap::new() });
+    state.adoptions.insert(
+        root,
+        Adoption { newest, epoch: PrimaryEpoch::ZERO, fence: None, stored_replicas: BTreeMap::new() },
+    );
     let remedy = adoption_condition(&state, root).expect("record awaits adoption").remedy;
     let name = remedy.trim_end_matches('`').rsplit(' ').next().expect("remedy ends with a name");
     assert_eq!((state.find_volume(name), state.find_hidden(name)), (None, Some(root)));

@@ -12,6 +12,7 @@ use crate::command::{InSyncChange, Placement, PrimaryChange};
 use crate::ids::{DeviceId, Instance, MemberId, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::state::{BlockSize, FailureDomain, Format, Primary, PrimaryChangeCause, SchedulingState};
 use crate::{Command, Entry, State, takeover};
+use ashlar_io::{MembershipEpoch, PrimaryEpoch};
 use proptest::prelude::*;
 use uuid::Uuid;
 
@@ -57,6 +58,14 @@ fn placements() -> impl Strategy<Value = Vec<Vec<Placement>>> {
 
 fn segment() -> impl Strategy<Value = SegmentId> {
     (volume(), 0..2u32).prop_map(|(volume, index)| SegmentId { volume, index })
+}
+
+fn primary_epoch() -> impl Strategy<Value = PrimaryEpoch> {
+    (0..4u32).prop_map(PrimaryEpoch)
+}
+
+fn membership_epoch() -> impl Strategy<Value = MembershipEpoch> {
+    (0..6u64).prop_map(MembershipEpoch)
 }
 
 fn scheduling() -> impl Strategy<Value = SchedulingState> {
@@ -124,26 +133,26 @@ fn command() -> impl Strategy<Value = Command> {
             Command::SetResyncLimit { volume, bytes_per_s: NonZeroU64::new(bytes) }
         }),
         1 => volume().prop_map(|volume| Command::DeleteVolume { volume }),
-        4 => (volume(), 0..4u32, prop::option::of(primary()))
+        4 => (volume(), primary_epoch(), prop::option::of(primary()))
             .prop_map(|(volume, epoch, primary)| Command::ChangePrimaries {
                 moves: vec![PrimaryChange { volume, epoch, primary, cause: PrimaryChangeCause::NodeDown }],
             }),
-        6 => (primary(), segment(), (0..6u64, 0..4u32), replica(), prop::option::of(instance())).prop_map(
+        6 => (primary(), segment(), (membership_epoch(), primary_epoch()), replica(), prop::option::of(instance())).prop_map(
             |(primary, segment, (epoch, primary_epoch), replica, joins)| Command::ChangeInSyncSets {
                 primary,
                 changes: vec![InSyncChange { segment, epoch, primary_epoch, replica, joins, is_incomplete: false }],
             }
         ),
-        3 => (segment(), 0..6u64, replica(), pool(), prop::option::of(replica())).prop_map(
+        3 => (segment(), membership_epoch(), replica(), pool(), prop::option::of(replica())).prop_map(
             |(segment, epoch, replica, pool, old)| Command::PlaceReplica {
                 segment, epoch, new: Placement { replica, pool }, old,
             }
         ),
-        3 => (segment(), 0..6u64, replica())
+        3 => (segment(), membership_epoch(), replica())
             .prop_map(|(segment, epoch, replica)| Command::RemoveReplica { segment, epoch, replica }),
         1 => (node(), any::<bool>()).prop_map(|(node, is_down)| Command::SetNodeDown { node, is_down }),
         1 => (node(), scheduling()).prop_map(|(node, scheduling)| Command::SetScheduling { node, scheduling }),
-        1 => (volume(), 0..4u32, node(), prop::collection::btree_set(node(), 0..4))
+        1 => (volume(), primary_epoch(), node(), prop::collection::btree_set(node(), 0..4))
             .prop_map(|(volume, epoch, from, lost)| {
                 Command::AcceptDataLoss { volume, epoch, from, lost, failed_pools: [].into() }
             }),
@@ -165,9 +174,9 @@ fn should_flush(state: &State) -> bool {
 fn epochs(state: &State) -> BTreeMap<(VolumeId, Option<usize>), u64> {
     let mut epochs = BTreeMap::new();
     for (id, volume) in &state.volumes {
-        epochs.insert((*id, None), u64::from(volume.primary_epoch));
+        epochs.insert((*id, None), u64::from(volume.primary_epoch.0));
         for (index, segment) in volume.segments.iter().enumerate() {
-            epochs.insert((*id, Some(index)), segment.membership_epoch);
+            epochs.insert((*id, Some(index)), segment.membership_epoch.0);
         }
     }
     epochs
@@ -384,7 +393,7 @@ fn fixture() -> (State, VolumeId, [ReplicaId; 2], Primary) {
     let primary = Primary { node: NodeId(uuid(1, 0)), instance: Instance(uuid(5, 0)) };
     let moves = vec![PrimaryChange {
         volume,
-        epoch: 0,
+        epoch: PrimaryEpoch::ZERO,
         primary: Some(primary),
         cause: PrimaryChangeCause::Requested,
     }];
@@ -402,7 +411,14 @@ fn change(
 ) -> Result<u64, Rejection> {
     let primary_epoch = state.volumes[&volume].primary_epoch;
     let segment = SegmentId { volume, index: 0 };
-    let changes = vec![InSyncChange { segment, epoch, primary_epoch, replica, joins, is_incomplete: false }];
+    let changes = vec![InSyncChange {
+        segment,
+        epoch: MembershipEpoch(epoch),
+        primary_epoch,
+        replica,
+        joins,
+        is_incomplete: false,
+    }];
     match apply(state, &entry(Command::ChangeInSyncSets { primary, changes })) {
         Ok(Outcome::Items(items)) => items.into_iter().next().expect("batch has one item"),
         other => panic!("{other:?}"),
@@ -419,7 +435,7 @@ fn batch_does_not_undo_a_concurrent_removal() {
         let joins = state.volumes[&volume].segments[0].replicas[&replica].in_sync;
         InSyncChange { segment, epoch, primary_epoch, replica, joins, is_incomplete: false }
     };
-    let changes = [(1, first), (2, second)].map(confirm).into();
+    let changes = [(MembershipEpoch(1), first), (MembershipEpoch(2), second)].map(confirm).into();
     assert_eq!(change(&mut state, primary, (volume, 1), second, None), Ok(2));
     let outcome = apply(&mut state, &entry(Command::ChangeInSyncSets { primary, changes }));
     assert_eq!(outcome, Ok(Outcome::Items(vec![Err(Rejection::StaleEpoch { epoch: 2 }); 2])));
@@ -461,7 +477,12 @@ fn in_sync_changes_require_primary_and_current_instance() {
 #[test]
 fn retried_request_returns_cached_result() {
     let (mut state, volume, ..) = fixture();
-    let moves = vec![PrimaryChange { volume, epoch: 1, primary: None, cause: PrimaryChangeCause::Requested }];
+    let moves = vec![PrimaryChange {
+        volume,
+        epoch: PrimaryEpoch(1),
+        primary: None,
+        cause: PrimaryChangeCause::Requested,
+    }];
     let mut submit = |id: u32, now_ms| {
         let request = Some(id.to_string());
         apply(
@@ -486,7 +507,12 @@ fn deleted_volume_stays_provisioned_until_freed() {
     let (mut state, volume, [first, _], primary) = fixture();
     let delete = entry(Command::DeleteVolume { volume });
     assert!(matches!(apply(&mut state, &delete), Err(Rejection::InUse(_))));
-    let moves = vec![PrimaryChange { volume, epoch: 1, primary: None, cause: PrimaryChangeCause::Requested }];
+    let moves = vec![PrimaryChange {
+        volume,
+        epoch: PrimaryEpoch(1),
+        primary: None,
+        cause: PrimaryChangeCause::Requested,
+    }];
     apply(&mut state, &entry(Command::ChangePrimaries { moves })).expect("volume exists");
     apply(&mut state, &delete).expect("delete volume");
     let pool = PoolId(uuid(2, 0));
@@ -543,14 +569,18 @@ fn in_sync_change_from_old_primary_epoch_is_rejected() {
     let segment = SegmentId { volume, index: 0 };
     let late = InSyncChange {
         segment,
-        epoch: 1,
-        primary_epoch: 1,
+        epoch: MembershipEpoch(1),
+        primary_epoch: PrimaryEpoch(1),
         replica: second,
         joins: None,
         is_incomplete: false,
     };
-    let again =
-        PrimaryChange { volume, epoch: 1, primary: Some(primary), cause: PrimaryChangeCause::Requested };
+    let again = PrimaryChange {
+        volume,
+        epoch: PrimaryEpoch(1),
+        primary: Some(primary),
+        cause: PrimaryChangeCause::Requested,
+    };
     apply(&mut state, &entry(Command::ChangePrimaries { moves: vec![again] })).expect("assign primary");
     let late = apply(&mut state, &entry(Command::ChangeInSyncSets { primary, changes: vec![late] }));
     assert_eq!(late, Ok(Outcome::Items(vec![Err(Rejection::NotPrimary(volume))])));
@@ -592,8 +622,12 @@ fn takeover_with_volatile_caches_requires_all_replicas() {
             }
         }
         let primary = Primary { node: NodeId(uuid(1, 0)), instance: Instance(uuid(6, 0)) };
-        let again =
-            PrimaryChange { volume, epoch: 1, primary: Some(primary), cause: PrimaryChangeCause::NodeDown };
+        let again = PrimaryChange {
+            volume,
+            epoch: PrimaryEpoch(1),
+            primary: Some(primary),
+            cause: PrimaryChangeCause::NodeDown,
+        };
         apply(&mut state, &entry(Command::ChangePrimaries { moves: vec![again] })).expect("assign primary");
         let begin = |state: &State, reachable: &[(ReplicaId, u8)]| {
             let reached = reachable.iter().map(|(id, node)| ((0, *id), Instance(uuid(6, *node)))).collect();
@@ -639,7 +673,13 @@ fn invalidated_replica_is_unusable_until_rebuilt() {
     assert_eq!(late, Err(Rejection::StaleEpoch { epoch: 3 }));
     let from = NodeId(uuid(1, 1));
     let lost = BTreeSet::from([primary.node]);
-    let accept = entry(Command::AcceptDataLoss { volume, epoch: 1, from, lost, failed_pools: [].into() });
+    let accept = entry(Command::AcceptDataLoss {
+        volume,
+        epoch: PrimaryEpoch(1),
+        from,
+        lost,
+        failed_pools: [].into(),
+    });
     assert!(matches!(apply(&mut state, &accept), Err(Rejection::Invalid(_))));
     assert_eq!(change(&mut state, primary, (volume, 3), second, Some(current)), Ok(4));
     assert_eq!(

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_io::{MembershipEpoch, PrimaryEpoch};
+
 use crate::backup::{Backup, BackupError};
 use crate::command::VolumeReport;
 use crate::feature_level::FeatureLevel;
@@ -63,7 +65,7 @@ impl NodeModel {
         let own = self.stored_replicas.iter().filter(|((owner, _), _)| *owner == node);
         let report = |((_, volume), stored_replicas): (&(NodeId, VolumeId), &BTreeMap<ReplicaId, PoolId>)| {
             let record = self.records.get(&(node, *volume)).filter(|_| bug == Bug::None).cloned();
-            let epoch = record.as_ref().map_or(0, |record| record.volume.primary_epoch);
+            let epoch = record.as_ref().map_or(PrimaryEpoch::ZERO, |record| record.volume.primary_epoch);
             VolumeReport {
                 volume: *volume,
                 epoch,
@@ -174,7 +176,7 @@ fn stale_backup() -> (State, State, NodeModel, VolumeId) {
     assert_eq!(change(&mut state, primary, (volume, 1), second, None), Ok(2));
     let moves = vec![PrimaryChange {
         volume,
-        epoch: 1,
+        epoch: PrimaryEpoch(1),
         primary: Some(primary),
         cause: PrimaryChangeCause::Requested,
     }];
@@ -283,7 +285,7 @@ fn stale_replica_is_not_adopted_while_reports_are_pending() {
         let replica_in = |id, number| (id, Replica { pool: PoolId(uuid(2, number)), ..*template });
         let replicas = [replica_in(newest, 2), replica_in(other, 3)].into();
         newer.segments.push(Segment {
-            membership_epoch: segment.membership_epoch + 4,
+            membership_epoch: MembershipEpoch(segment.membership_epoch.0 + 4),
             replicas,
             ..segment.clone()
         });
