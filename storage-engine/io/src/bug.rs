@@ -469,6 +469,8 @@ bugs! {
     UndoRotationAtRecovery = "E12",
     /// A maintenance starts although its check did not know of another.
     AdmitConcurrentMaintenance = "C51",
+    /// A resize does not add the new space to the provisioned bytes of its pools.
+    GrowWithoutProvisioning = "C11",
     /// The log is compacted without syncing the state first.
     StateIsNotSynced = "C4",
     /// The applied index is not written atomically with the state.

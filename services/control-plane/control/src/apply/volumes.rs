@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_io::{MembershipEpoch, PrimaryEpoch};
+use ashlar_io::{Bug, MembershipEpoch, PrimaryEpoch};
 
 use super::records::{
     CapacityDemand, check_name, check_new, check_replica_count, find, invalid, visible, writable,
@@ -214,7 +214,9 @@ pub(super) fn grow(
     }
     add_segments(state, &mut volume, new, &mut demand)?;
     family_limits::check_size(state, id, &volume)?;
-    demand.provision(state)?;
+    if !state.has_bug(Bug::GrowWithoutProvisioning) {
+        demand.provision(state)?;
+    }
     state.volumes.insert(id, volume);
     state.record_volume_event(id, VolumeChange::Resized);
     Ok(())
@@ -247,8 +249,9 @@ pub(super) fn clear_tombstones(
     let pool = state.pools.get_mut(&id).ok_or_else(|| Rejection::NotFound(format!("pool {id}")))?;
     if let Some(tombstones) = state.tombstones.get_mut(&id) {
         // Replicas without a tombstone were already reported as freed.
-        let bytes: u64 = replicas.iter().filter_map(|replica| Some(tombstones.remove(replica)?.bytes)).sum();
-        pool.provisioned_bytes = pool.provisioned_bytes.saturating_sub(bytes);
+        for tombstone in replicas.iter().filter_map(|replica| tombstones.remove(replica)) {
+            pool.provisioned_bytes = pool.provisioned_bytes.saturating_sub(tombstone.bytes);
+        }
         if tombstones.is_empty() {
             state.tombstones.remove(&id);
         }
