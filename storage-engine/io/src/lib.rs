@@ -25,7 +25,7 @@ pub use clock::Instant;
 pub use disk::{Disk, DiskError, DiskFull, DiskGeometry, DiskOperation, Tearing};
 pub use drive::{DriveInfo, Smart};
 pub use epoch::{MembershipEpoch, PrimaryEpoch};
-pub use link::{Dial, KEY_BYTES, Link, LinkError, LinkKeys, LinkSecurity};
+pub use link::{Dial, Link, LinkError, LinkSecurity};
 
 /// Per-core runtime environment of the storage engine.
 pub trait World: Clone + 'static {

@@ -28,24 +28,6 @@ impl LinkError {
     }
 }
 
-/// Key length in bytes.
-pub const KEY_BYTES: usize = 32;
-
-/// Encryption keys for one end of a connection.
-#[derive(Clone, PartialEq, Eq)]
-pub struct LinkKeys {
-    /// Key for outgoing messages.
-    pub sent: [u8; KEY_BYTES],
-    /// Key for incoming messages.
-    pub received: [u8; KEY_BYTES],
-}
-
-impl fmt::Debug for LinkKeys {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("LinkKeys(..)")
-    }
-}
-
 /// A connection to another node. A message is a short header and an optional payload of whole blocks. Messages are
 /// delivered intact, in order and exactly once, or the connection fails.
 pub trait Link: 'static {

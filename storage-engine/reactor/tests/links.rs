@@ -1,11 +1,10 @@
 //! Tests of peer links: messages arrive intact, or the connection fails.
 
+use std::io::Write;
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
-use std::io::Write;
-
-use ashlar_io::{Dial, KEY_BYTES, Link, LinkKeys, World};
+use ashlar_io::{Dial, Link, World};
 use ashlar_reactor::net::{Gather, Listener, MaybeTlsStream, Stream, StreamOptions};
 use ashlar_reactor::sync::first;
 use ashlar_reactor::world::{ReactorWorld, TcpDialer, TcpLink};
@@ -46,20 +45,6 @@ async fn encrypted_pair(listener: Listener) -> (TcpLink, TcpLink) {
     let (client, server) = streams(listener).await;
     let link = |stream, role| TcpLink::encrypted(stream, session(role)).expect("derive keys");
     (link(client, Role::Client), link(server, Role::Server))
-}
-
-async fn legacy_pair(listener: Listener) -> (TcpLink, TcpLink) {
-    let (client, server) = streams(listener).await;
-    let link = |stream, sent, received| {
-        let keys = LinkKeys { sent: [sent; KEY_BYTES], received: [received; KEY_BYTES] };
-        TcpLink::legacy_encrypted(stream, &keys).expect("initialize cipher")
-    };
-    (link(client, 1, 2), link(server, 2, 1))
-}
-
-#[test]
-fn messages_with_legacy_encryption_arrive_intact_and_in_order() {
-    check_delivery(legacy_pair);
 }
 
 #[test]

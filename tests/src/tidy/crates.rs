@@ -105,6 +105,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "ashlar-target",
             "ashlar-control",
             "ashlar-control-server",
+            "ashlar-tls",
         ],
     ),
     (

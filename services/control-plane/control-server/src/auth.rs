@@ -17,7 +17,7 @@ use crate::clock::now_ms;
 use crate::connection_limits::ConnectionClass;
 use crate::data_links::{self, Link, SecretLog};
 use crate::listener::Connection;
-use crate::pki::{ALPN_LINK, ALPN_LINK_LEGACY, ALPN_MEMBER, Closing, fingerprint};
+use crate::pki::{ALPN_LINK, ALPN_MEMBER, Closing, fingerprint};
 use crate::plane::ControlPlane;
 
 /// Timeout for each step of the connection handshake.
@@ -67,8 +67,7 @@ pub async fn accept_tls(
                 Ok(Err(error)) => return tracing::debug!(%error, "TLS handshake failed"),
                 Err(_) => return,
             };
-            let is_data_link =
-                matches!(stream.get_ref().1.alpn_protocol(), Some(ALPN_LINK | ALPN_LINK_LEGACY));
+            let is_data_link = stream.get_ref().1.alpn_protocol() == Some(ALPN_LINK);
             if is_data_link {
                 Arc::clone(&plane).probe_removals_if_due().await;
             }

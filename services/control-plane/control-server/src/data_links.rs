@@ -9,7 +9,6 @@ use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 
-use ashlar_io::{KEY_BYTES, LinkKeys};
 use ashlar_proto::SERVER_NAME;
 use ashlar_tls::{CipherSuite, KeyLimit, Role, Session, TrafficSecret};
 use parking_lot::Mutex;
@@ -25,7 +24,7 @@ use zeroize::Zeroizing;
 use crate::auth::HANDSHAKE_MAX;
 use crate::connection_limits::{ConnectionClass, ConnectionSlot};
 use crate::listener::Connection;
-use crate::pki::{ALPN_LINK_LEGACY, Closing, PeerGuard};
+use crate::pki::{Closing, PeerGuard};
 use crate::plane::ControlPlane;
 
 /// The start of a data link's preamble. The connection key follows.
@@ -41,8 +40,8 @@ pub struct Link {
     pub stream: TcpStream,
     /// Identifies the source. Connections with equal keys must be served by the same core.
     pub connection_key: u16,
-    /// Encryption keys, or `None` for plaintext.
-    pub keys: Option<LinkEncryption>,
+    /// The TLS session to continue, or `None` for plaintext.
+    pub session: Option<Session>,
     /// The listener slot, to be held until the connection closes.
     pub slot: ConnectionSlot,
 }
@@ -69,15 +68,6 @@ pub(crate) fn is_preamble_prefix(bytes: &[u8]) -> bool {
 
 /// Sent by the server once it has consumed the whole handshake.
 const READY: u8 = b'.';
-
-/// How an authenticated link is encrypted, as negotiated by ALPN.
-#[derive(Debug)]
-pub enum LinkEncryption {
-    /// TLS records.
-    Tls(Session),
-    /// The records of version 0.3, during a rolling upgrade.
-    Legacy(LinkKeys),
-}
 
 /// Collects the traffic secrets of one connection. rustls's secret extraction yields only the keys derived from them,
 /// which are not enough for a KeyUpdate.
@@ -122,14 +112,11 @@ impl SecretLog {
     }
 
     /// Ends rustls's part in a connection and returns what a data core needs to continue it.
-    fn extract(&self, connection: rustls::Connection) -> Result<LinkEncryption, TlsError> {
+    fn extract(&self, connection: rustls::Connection) -> Result<Session, TlsError> {
         let role = match connection {
             rustls::Connection::Client(_) => Role::Client,
             rustls::Connection::Server(_) => Role::Server,
         };
-        if connection.alpn_protocol() == Some(ALPN_LINK_LEGACY) {
-            return export_legacy_keys(&connection, role).map(LinkEncryption::Legacy);
-        }
         let suite =
             connection.negotiated_cipher_suite().and_then(|suite| CipherSuite::from_id(suite.suite().into()));
         let suite = suite.ok_or(PeerIncompatible::NoCipherSuitesInCommon)?;
@@ -137,18 +124,8 @@ impl SecretLog {
         let (by_client, by_server) = if role == Role::Client { (sent, received) } else { (received, sent) };
         let client = TrafficSecret::new(&self.client.lock(), by_client);
         let server = TrafficSecret::new(&self.server.lock(), by_server);
-        Ok(LinkEncryption::Tls(Session { role, suite, client, server, key_limit: KeyLimit::STANDARD }))
+        Ok(Session { role, suite, client, server, key_limit: KeyLimit::STANDARD })
     }
-}
-
-/// Exports the keys that version 0.3 uses (RFC 5705): client-to-server first, then server-to-client.
-fn export_legacy_keys(connection: &rustls::Connection, role: Role) -> Result<LinkKeys, TlsError> {
-    let mut keys = [[0; KEY_BYTES]; 2];
-    connection.export_keying_material(keys.as_flattened_mut(), b"EXPORTER-ashlar-link", None)?;
-    if role == Role::Server {
-        keys.reverse();
-    }
-    Ok(LinkKeys { sent: keys[0], received: keys[1] })
 }
 
 /// Detaches a socket from tokio for use by a data core.
@@ -167,7 +144,7 @@ pub async fn connect(
     plane: &ControlPlane,
     address: SocketAddr,
     connection_key: u16,
-) -> io::Result<(TcpStream, LinkEncryption, PeerGuard)> {
+) -> io::Result<(TcpStream, Session, PeerGuard)> {
     let connecting = async {
         let unknown = || io::Error::new(ErrorKind::NotConnected, "this node has no certificate yet");
         let config = plane.pki.link().ok_or_else(unknown)?;
@@ -196,10 +173,10 @@ pub(crate) async fn accept(mut stream: TlsStream<Connection>, secrets: &SecretLo
     // The client waits for this byte, so TLS cannot have buffered anything meant for the data core.
     stream.write_all(&[READY]).await?;
     stream.flush().await?;
-    let (connection, session) = stream.into_inner();
-    let keys = secrets.extract(session.into()).map_err(io::Error::other)?;
+    let (connection, handshake) = stream.into_inner();
+    let session = secrets.extract(handshake.into()).map_err(io::Error::other)?;
     let (stream, slot) = connection.into_parts();
-    Ok(Link { stream: detach(stream)?, connection_key, keys: Some(keys), slot })
+    Ok(Link { stream: detach(stream)?, connection_key, session: Some(session), slot })
 }
 
 /// Accepts a plaintext data link and consumes its preamble.
@@ -210,7 +187,7 @@ pub(crate) async fn accept_plaintext(
 ) -> io::Result<Link> {
     slot.classify(ConnectionClass::DataLink)?;
     stream.read_exact(&mut [0; PREAMBLE_BYTES]).await?;
-    Ok(Link { stream: detach(stream)?, connection_key, keys: None, slot })
+    Ok(Link { stream: detach(stream)?, connection_key, session: None, slot })
 }
 
 #[cfg(test)]

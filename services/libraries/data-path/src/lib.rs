@@ -18,10 +18,10 @@ pub mod volume_opener;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 
-use ashlar_control_server::data_links::LinkEncryption;
 use ashlar_target::Target;
 use ashlar_target::inventory::Portal;
 use ashlar_target::target::ChangeError;
+use ashlar_tls::Session;
 use futures_util::future::LocalBoxFuture;
 
 use crate::volume_opener::VolumeOpener;
@@ -35,9 +35,10 @@ pub fn serve_hosts(
 }
 
 /// Serves another node's replication connection on the calling data core, until either of them closes.
-pub fn serve_peer(socket: OwnedFd, keys: Option<LinkEncryption>) -> LocalBoxFuture<'static, ()> {
+pub fn serve_peer(socket: OwnedFd, session: Option<Session>) -> LocalBoxFuture<'static, ()> {
     Box::pin(async move {
-        if let (Some(core), Ok(link)) = (reactor_core::current_core(), peer_links::accept_link(socket, keys))
+        if let Some(core) = reactor_core::current_core()
+            && let Ok(link) = peer_links::accept_link(socket, session)
         {
             core.serve(link).await;
         }

@@ -9,12 +9,13 @@ use std::rc::Rc;
 use std::sync::{Arc, OnceLock, Weak};
 
 use ashlar_control_server::ControlPlane;
-use ashlar_control_server::data_links::{self, LinkEncryption};
+use ashlar_control_server::data_links;
 use ashlar_control_server::pki::PeerGuard;
 use ashlar_io::{Dial, LinkError, LinkSecurity};
 use ashlar_reactor::IoBuf;
 use ashlar_reactor::net::{Stream, StreamOptions};
 use ashlar_reactor::world::TcpLink;
+use ashlar_tls::Session;
 use ashlar_volume::ConnectionKey;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -49,20 +50,17 @@ impl PeerConnector {
         // If the core has stopped, the connection is dropped.
         self.runtime
             .spawn(async move { drop(sender.send(data_links::connect(&plane, address, key.0).await)) });
-        let (stream, keys, guard) = receiver.await.map_err(io::Error::other)??;
-        Ok((accept_link(stream.into(), Some(keys))?, guard))
+        let (stream, session, guard) = receiver.await.map_err(io::Error::other)??;
+        Ok((accept_link(stream.into(), Some(session))?, guard))
     }
 }
 
 /// Moves an established connection to the calling data core.
-pub(crate) fn accept_link(socket: OwnedFd, keys: Option<LinkEncryption>) -> io::Result<TcpLink> {
+pub(crate) fn accept_link(socket: OwnedFd, session: Option<Session>) -> io::Result<TcpLink> {
     let stream = Stream::from_fd(socket);
     stream.set_options(StreamOptions::default())?;
-    match keys {
-        Some(LinkEncryption::Tls(session)) => TcpLink::encrypted(stream, session).map_err(io::Error::other),
-        Some(LinkEncryption::Legacy(keys)) => {
-            TcpLink::legacy_encrypted(stream, &keys).map_err(io::Error::other)
-        }
+    match session {
+        Some(session) => TcpLink::encrypted(stream, session).map_err(io::Error::other),
         None => Ok(TcpLink::new(stream)),
     }
 }

@@ -7,12 +7,11 @@ use std::cell::Cell;
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-use ashlar_io::{BLOCK_BYTES, Dial, Link, LinkError, LinkKeys, World};
+use ashlar_io::{BLOCK_BYTES, Dial, Link, LinkError, World};
 use ashlar_tls::{Decryptor, Encryptor, Session};
 
 use super::ReactorWorld;
 use super::framing::{Framing, tls_error};
-use super::legacy_cipher::LegacyCipher;
 use super::records::{RecordReader, RecordWriter, broken};
 use crate::buffer::IoBuf;
 use crate::frozen::FrozenBuf;
@@ -51,16 +50,6 @@ impl TcpLink {
     pub fn encrypted(stream: Stream, session: Session) -> Result<Self, LinkError> {
         let (sent, received) = session.into_halves().map_err(tls_error)?;
         Ok(Self::with_framing(stream, Framing::Tls(Box::new(sent)), Framing::Tls(Box::new(received))))
-    }
-
-    /// Creates an encrypted link to a node of version 0.3.
-    ///
-    /// # Errors
-    /// If the cipher cannot be initialized.
-    pub fn legacy_encrypted(stream: Stream, keys: &LinkKeys) -> Result<Self, LinkError> {
-        let sent = LegacyCipher::new(&keys.sent)?;
-        let received = LegacyCipher::new(&keys.received)?;
-        Ok(Self::with_framing(stream, Framing::Legacy(sent), Framing::Legacy(received)))
     }
 
     fn with_framing(stream: Stream, sent: Framing<Encryptor>, received: Framing<Decryptor>) -> Self {

@@ -14,7 +14,6 @@
 //! | `link` | connections to other nodes |
 //! | `records` | the batched, protected byte stream under a link |
 //! | `framing` | record formats: TLS, or a checksum |
-//! | `legacy_cipher` | the encryption of version 0.3, for rolling upgrades |
 
 mod any;
 mod atomicity;
@@ -25,7 +24,6 @@ mod device;
 mod discard;
 mod disk;
 mod framing;
-mod legacy_cipher;
 mod link;
 mod medium;
 mod memory;

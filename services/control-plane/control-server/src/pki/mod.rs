@@ -41,7 +41,7 @@ pub(crate) use self::issuance::state_and_voters;
 pub(crate) use self::keyring::{Keyring, join_key};
 use self::removals::Removals;
 use self::tls::TlsConfigs;
-pub(crate) use self::tls::{ALPN_LINK, ALPN_LINK_LEGACY, ALPN_MEMBER, anonymous_config, join_config};
+pub(crate) use self::tls::{ALPN_LINK, ALPN_MEMBER, anonymous_config, join_config};
 pub use self::trust::{Peer, PeerError};
 
 /// Failure to generate, parse, load or store a key or certificate.

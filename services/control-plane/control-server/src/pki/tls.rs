@@ -20,8 +20,6 @@ use super::{Keyring, PkiError, fingerprint};
 const ALPN_CLIENT: &[u8] = b"h2";
 pub(crate) const ALPN_MEMBER: &[u8] = b"ashlar-member/1";
 pub(crate) const ALPN_LINK: &[u8] = b"ashlar-link/2";
-/// Data links of version 0.3, which do not use TLS records after the handshake.
-pub(crate) const ALPN_LINK_LEGACY: &[u8] = b"ashlar-link/1";
 
 pub(super) fn provider() -> Arc<CryptoProvider> {
     #[expect(deprecated, reason = "the alternative provider builds a C library that dominates compile time")]
@@ -149,7 +147,7 @@ impl TlsConfigs {
             ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&version::TLS13])?;
         let server = server.with_client_cert_verifier(Arc::<Verifier>::clone(&verifier));
         let mut server = server.with_single_cert(all.clone(), key.clone_key())?;
-        server.alpn_protocols = [ALPN_CLIENT, ALPN_MEMBER, ALPN_LINK, ALPN_LINK_LEGACY].map(Vec::from).into();
+        server.alpn_protocols = [ALPN_CLIENT, ALPN_MEMBER, ALPN_LINK].map(Vec::from).into();
         let client =
             ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&version::TLS13])?;
         let client = client.dangerous().with_custom_certificate_verifier(verifier);
@@ -158,7 +156,7 @@ impl TlsConfigs {
         client.resumption = Resumption::disabled();
         client.alpn_protocols = vec![ALPN_MEMBER.to_vec()];
         let mut link = client.clone();
-        link.alpn_protocols = vec![ALPN_LINK.to_vec(), ALPN_LINK_LEGACY.to_vec()];
+        link.alpn_protocols = vec![ALPN_LINK.to_vec()];
         Ok(Some(Self { server: Arc::new(server), client: Arc::new(client), link: Arc::new(link) }))
     }
 }

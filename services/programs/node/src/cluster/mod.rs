@@ -185,12 +185,12 @@ fn check_preallocation(config: &Config) -> Result<(), ClusterError> {
 async fn route_links(cores: CoresHandle, allocator: CoreAllocator, mut links: mpsc::Receiver<Link>) {
     let numa_nodes =
         tokio::task::spawn_blocking(|| Topology::system().address_nodes()).await.unwrap_or_default();
-    while let Some(Link { connection_key, stream, keys, slot }) = links.recv().await {
+    while let Some(Link { connection_key, stream, session, slot }) = links.recv().await {
         let numa_node = stream.local_addr().ok().and_then(|local| numa_nodes.get(&local.ip().to_canonical()));
         let core = allocator.connection_core(ConnectionKey(connection_key), numa_node.map(|node| node.0));
         // If the core cannot take the connection, it is closed and the peer dials again.
         drop(cores.run_on(CoreId(core), move || async move {
-            ashlar_data_path::serve_peer(stream.into(), keys).await;
+            ashlar_data_path::serve_peer(stream.into(), session).await;
             drop(slot);
         }));
     }
