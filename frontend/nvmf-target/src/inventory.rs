@@ -6,13 +6,12 @@ use std::sync::Arc;
 
 use ashlar_auth::dhchap::Algorithms;
 use ashlar_auth::{Credentials, Requirement, SecurityPolicy};
+use ashlar_backend::BackendInfo;
 use ashlar_nvme::Status;
 use ashlar_nvme::ids::{Nguid, Nqn, Nsid};
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use uuid::Uuid;
-
-use crate::backend::BackendInfo;
 
 /// Size of a logical block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]

@@ -1,16 +1,17 @@
 //! Reservations as a host sees them, and the fencing of commands that are in progress (NVME N25 to N27).
 
 use std::net::SocketAddr;
+use std::ops::Deref;
 use std::sync::Arc;
 
+use ashlar_backend::{
+    Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Durability, ReadData, WriteData,
+};
 use ashlar_nvme::reservation::{Change, Issuer, Reservations};
 use ashlar_nvme::{Nsid, Status};
 use ashlar_reactor::{CoreId, Cores, CoresConfig};
 use ashlar_target::Target;
-use ashlar_target::backend::{
-    Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Durability, OpenBackend, ReadData,
-    WriteData,
-};
+use ashlar_target::backend::{OpenBackend, ReservationStore};
 use ashlar_target::inventory::{HostAccess, Permission};
 use parking_lot::Mutex;
 
@@ -86,7 +87,7 @@ impl Backend for Reservable {
     async fn write(
         &self,
         range: ByteRange,
-        data: WriteData,
+        data: WriteData<impl Deref<Target = [u8]>>,
         durability: Durability,
         cancel: &CancelToken,
     ) -> Result<(), BackendError> {
@@ -106,7 +107,9 @@ impl Backend for Reservable {
     ) -> Result<(), BackendError> {
         self.disk.clear(range, mode, durability, cancel).await
     }
+}
 
+impl ReservationStore for Reservable {
     async fn reservations(&self) -> Result<Arc<Reservations>, Status> {
         Ok(Arc::clone(&self.shared.lock().state))
     }

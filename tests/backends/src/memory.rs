@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::ops::Range;
+use std::ops::{Deref, Range};
 use std::sync::Arc;
 
-use ashlar_reactor::{CoreId, IoBuf};
-use ashlar_target::backend::{
-    Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Deallocated, Durability, OpenBackend,
-    ReadData, WriteData,
+use ashlar_backend::{
+    Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Deallocated, Durability, ReadData,
+    WriteData,
 };
+use ashlar_reactor::{CoreId, IoBuf};
+use ashlar_target::backend::{OpenBackend, ReservationStore};
 use parking_lot::Mutex;
 
 /// Unit of allocation.
@@ -140,7 +141,7 @@ impl Backend for Memory {
     async fn write(
         &self,
         range: ByteRange,
-        data: WriteData,
+        data: WriteData<impl Deref<Target = [u8]>>,
         _: Durability,
         cancel: &CancelToken,
     ) -> Result<(), BackendError> {
@@ -173,3 +174,5 @@ impl Backend for Memory {
         Ok(())
     }
 }
+
+impl ReservationStore for Memory {}

@@ -1,10 +1,13 @@
 //! Null backend, for benchmarking the target without storage.
 
-use ashlar_reactor::CoreId;
-use ashlar_target::backend::{
-    Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Deallocated, Durability, OpenBackend,
-    ReadData, WriteData,
+use std::ops::Deref;
+
+use ashlar_backend::{
+    Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Deallocated, Durability, ReadData,
+    WriteData,
 };
+use ashlar_reactor::CoreId;
+use ashlar_target::backend::{OpenBackend, ReservationStore};
 
 /// A backend that discards writes and reads zeroes.
 #[derive(Debug, Clone, Copy)]
@@ -44,7 +47,7 @@ impl Backend for Null {
     async fn write(
         &self,
         _: ByteRange,
-        _: WriteData,
+        _: WriteData<impl Deref<Target = [u8]>>,
         _: Durability,
         _: &CancelToken,
     ) -> Result<(), BackendError> {
@@ -65,3 +68,5 @@ impl Backend for Null {
         Ok(())
     }
 }
+
+impl ReservationStore for Null {}

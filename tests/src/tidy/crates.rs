@@ -61,9 +61,11 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "ashlar-volume",
         ],
     ),
-    ("ashlar-target", &["ashlar-auth", "ashlar-nvme", "ashlar-reactor"]),
+    // Must stay independent of the frontend protocols.
+    ("ashlar-backend", &["ashlar-reactor"]),
+    ("ashlar-target", &["ashlar-auth", "ashlar-backend", "ashlar-nvme", "ashlar-reactor"]),
     ("ashlar-initiator", &["ashlar-auth", "ashlar-nvme", "ashlar-reactor"]),
-    ("ashlar-test-backends", &["ashlar-nvme", "ashlar-reactor", "ashlar-target"]),
+    ("ashlar-test-backends", &["ashlar-backend", "ashlar-nvme", "ashlar-reactor", "ashlar-target"]),
     ("ashlar-telemetry", &["ashlar-proto"]),
     ("ashlar-control", &["ashlar-cipher", "ashlar-io", "ashlar-nvme"]),
     ("ashlar-control-store", &["ashlar-control"]),
@@ -96,6 +98,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "ashlar-data-path",
         &[
+            "ashlar-backend",
             "ashlar-nvme",
             "ashlar-io",
             "ashlar-reactor",

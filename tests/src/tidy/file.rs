@@ -43,6 +43,8 @@ const FORBIDDEN_APIS: &[(&[&str], &[&str])] = &[
         &["frontend/nvme/src/", "storage-engine/io/"],
         &["ashlar_reactor", "tokio", "io_uring", "std::net", "std::fs", "std::thread"],
     ),
+    // The reactor's `net` module is TCP.
+    (&["frontend/backend/src/"], &["net"]),
 ];
 
 pub(super) fn findings(source: &Source) -> Vec<Finding> {

@@ -1,8 +1,7 @@
 //! Values that change with I/O: the counters of the SMART / Health Information log, and namespace utilization.
 
+use ashlar_backend::Provisioning;
 use ashlar_nvme::Nsid;
-
-use crate::backend::Provisioning;
 
 /// Counters of the subsystem since the target started (NVMe Base 2.0 figure 208).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

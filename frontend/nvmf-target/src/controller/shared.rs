@@ -2,13 +2,13 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
+use ashlar_backend::CancelToken;
 use ashlar_nvme::ids::{Cntlid, HostId, Nqn};
 use ashlar_nvme::reservation::Issuer;
 use ashlar_reactor::{CoreId, Instant};
 
 use super::paths::HostPath;
 use crate::WriteCache;
-use crate::cancel::CancelToken;
 use crate::inventory::Permission;
 
 /// Discovery or I/O controller.

@@ -1,12 +1,12 @@
 //! Validation of I/O commands before any data is transferred.
 
+use ashlar_backend::ByteRange;
 use ashlar_nvme::command::{Psdt, Sqe};
 use ashlar_nvme::nvm::{DsmCommand, DsmRange, RwCommand};
 use ashlar_nvme::opcode::NvmOpcode;
 use ashlar_nvme::reservation::{ChangeOpcode, CommandGroup, report_bytes};
 use ashlar_nvme::{Nsid, Status, Wire};
 
-use crate::backend::ByteRange;
 use crate::inventory::{Namespace, Permission};
 use crate::limits::{MAX_TRANSFER_BYTES, NAMESPACES_MAX, WRITE_ZEROES_BYTES_MAX};
 
@@ -230,13 +230,13 @@ fn dataset_management(sqe: &Sqe, data_bytes: u32) -> Result<Request, Status> {
 
 #[cfg(test)]
 mod tests {
+    use ashlar_backend::{BackendInfo, Deallocated};
     use ashlar_nvme::ids::Nguid;
     use ashlar_nvme::nvm::{DsmAttributes, RwControl};
     use ashlar_nvme::sgl::DataPointer;
     use ashlar_nvme::{CommandId, Lba};
 
     use super::*;
-    use crate::backend::{BackendInfo, Deallocated};
     use crate::inventory::{AnaState, LbaSize};
 
     const BLOCKS: u64 = 1 << 20;

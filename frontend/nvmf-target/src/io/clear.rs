@@ -1,12 +1,12 @@
 //! Write Zeroes and Dataset Management.
 
+use ashlar_backend::{Backend, ByteRange, Clear, Durability};
 use ashlar_nvme::Status;
 use ashlar_nvme::nvm::DsmRange;
 use ashlar_reactor::yield_now;
 
 use super::execute::{error_status, slices};
 use super::{DataPort, NamespaceCore};
-use crate::backend::{Backend, ByteRange, Clear, Durability};
 
 /// Maximum bytes cleared before a waiting fused pair may run. Backends also yield internally (NVME N10).
 const CLEAR_SLICE_BYTES: u64 = 1024 * 1024 * 1024;

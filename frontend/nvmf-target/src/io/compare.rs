@@ -1,11 +1,11 @@
 //! Compare and Verify: reads that return no data to the host.
 
+use ashlar_backend::{Backend, ByteRange, CancelToken, ReadData};
 use ashlar_nvme::Status;
 use ashlar_reactor::yield_now;
 
 use super::execute::{error_status, slices};
 use super::{DataPort, NamespaceCore};
-use crate::backend::{Backend, ByteRange, CancelToken, ReadData};
 use crate::limits::SLICE_BYTES;
 
 /// Compares the range with the host's data.

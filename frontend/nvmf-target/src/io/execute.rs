@@ -1,18 +1,19 @@
 //! Execution of validated I/O commands: Read, Write and Flush, and dispatch of the others.
 
+use ashlar_backend::{Backend, BackendError, ByteRange, Durability};
 use ashlar_nvme::Status;
 
 use super::check::{Action, Request};
 use super::{DataPort, NamespaceCore, clear, compare, pipeline, reservation};
 use crate::WriteCache;
-use crate::backend::{Backend, BackendError, ByteRange, Durability};
+use crate::backend::ReservationStore;
 use crate::limits::SLICE_BYTES;
 
 /// Executes `request`, which [`super::check`] validated for this namespace.
 ///
 /// If the future is dropped, the command may or may not have taken effect, and its remaining device I/O could overlap a
 /// fused pair. The transport therefore runs started commands to completion even if their connection is lost (NVME N6).
-pub async fn execute<B: Backend, P: DataPort>(
+pub async fn execute<B: Backend + ReservationStore, P: DataPort>(
     namespace: &NamespaceCore<B>,
     request: &Request,
     port: &P,
@@ -40,7 +41,7 @@ pub async fn execute<B: Backend, P: DataPort>(
     outcome.err().unwrap_or(Status::SUCCESS)
 }
 
-async fn execute_slow_path<B: Backend, P: DataPort>(
+async fn execute_slow_path<B: Backend + ReservationStore, P: DataPort>(
     namespace: &NamespaceCore<B>,
     request: &Request,
     port: &P,
@@ -74,10 +75,16 @@ async fn execute_slow_path<B: Backend, P: DataPort>(
     }
 }
 
-/// Converts a backend error to an NVMe status.
-#[expect(clippy::needless_pass_by_value, reason = "map_err passes the error by value")]
+/// Returns the status that reports a backend's error to the host (NVME N12).
 pub(super) fn error_status(error: BackendError) -> Status {
-    error.status()
+    match error {
+        BackendError::Unrecovered { .. } | BackendError::ReadFault(_) => Status::UNRECOVERED_READ,
+        BackendError::WriteFault(_) => Status::UNRECOVERED_WRITE,
+        BackendError::CapacityExceeded => Status::CAPACITY_EXCEEDED,
+        BackendError::PathLost => Status::INTERNAL_PATH_ERROR,
+        BackendError::NotReady => Status::NAMESPACE_NOT_READY,
+        BackendError::Canceled => Status::ABORTED_SQ_DELETION,
+    }
 }
 
 /// Splits `range` into slices of at most `max_bytes`, each paired with its offset in the transfer.

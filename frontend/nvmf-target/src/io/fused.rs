@@ -1,5 +1,6 @@
 //! Fused Compare-and-Write: pairing the two commands and executing them atomically.
 
+use ashlar_backend::{Backend, WriteData};
 use ashlar_nvme::Status;
 use ashlar_nvme::command::{FusedOperation, Sqe};
 use ashlar_nvme::opcode::NvmOpcode;
@@ -8,10 +9,9 @@ use ashlar_reactor::spawn_join;
 
 use super::check::{Request, check};
 use super::compare::equal;
-use super::execute::durability;
+use super::execute::{durability, error_status};
 use super::{DataPort, NamespaceCore, gate};
 use crate::WriteCache;
-use crate::backend::{Backend, WriteData};
 use crate::inventory::Namespace;
 
 /// Largest Compare-and-Write in bytes: one store block, which it may not straddle (NACWU; NVME N8).
@@ -94,7 +94,7 @@ async fn fetch_and_run<B: Backend, P: DataPort>(
         Err(statuses) => return statuses,
     };
     let new = match wait_unless_aborted(halves, write_port.fetch(0, len)).await {
-        Ok(Ok(data)) => data.into_buffer(),
+        Ok(Ok(data)) => WriteData::<P::Lent>::Buffer(data.into_buffer()),
         Ok(Err(status)) => return (Status::ABORTED_FAILED_FUSED, status),
         Err(statuses) => return statuses,
     };
@@ -111,16 +111,16 @@ async fn fetch_and_run<B: Backend, P: DataPort>(
         }
         let backend = owned_namespace.backend();
         if flush_first && let Err(error) = backend.flush().await {
-            return (error.status(), Status::ABORTED_FAILED_FUSED);
+            return (error_status(error), Status::ABORTED_FAILED_FUSED);
         }
         match backend.read(range, &cancel).await {
             Ok(stored) if equal(&stored, &expected) => {}
             Ok(_) => return (Status::COMPARE_FAILURE, Status::ABORTED_FAILED_FUSED),
-            Err(error) => return (error.status(), Status::ABORTED_FAILED_FUSED),
+            Err(error) => return (error_status(error), Status::ABORTED_FAILED_FUSED),
         }
-        match backend.write(range, WriteData::Buffer(new), durability, &cancel).await {
+        match backend.write(range, new, durability, &cancel).await {
             Ok(()) => (Status::SUCCESS, Status::SUCCESS),
-            Err(error) => (Status::ABORTED_FAILED_FUSED, error.status()),
+            Err(error) => (Status::ABORTED_FAILED_FUSED, error_status(error)),
         }
     };
     let outcome = spawn_join(gate::run_exclusive(id, home, range, pair)).await;
@@ -203,13 +203,13 @@ impl<T> Pairing<T> {
 
 #[cfg(test)]
 mod tests {
+    use ashlar_backend::{BackendInfo, Deallocated};
     use ashlar_nvme::ids::Nguid;
     use ashlar_nvme::nvm::{RwCommand, RwControl};
     use ashlar_nvme::sgl::DataPointer;
     use ashlar_nvme::{CommandId, Lba, Nsid};
 
     use super::*;
-    use crate::backend::{BackendInfo, Deallocated};
     use crate::inventory::{AnaState, LbaSize};
 
     const BLOCK: u32 = 4096;

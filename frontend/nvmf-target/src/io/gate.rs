@@ -25,9 +25,8 @@ use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use ashlar_backend::ByteRange;
 use ashlar_reactor::{CoreId, Notify, call, core_count};
-
-use crate::backend::ByteRange;
 
 /// Identifies a namespace's gate on all cores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

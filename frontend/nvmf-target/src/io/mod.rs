@@ -18,11 +18,11 @@
 //! | `reservation` | the reservation check, and the reservation commands |
 
 use std::future::Future;
+use std::ops::Deref;
 
+use ashlar_backend::{CancelToken, ReadData, WriteData};
 use ashlar_nvme::Status;
 use ashlar_nvme::reservation::Issuer;
-
-use crate::backend::{CancelToken, ReadData, WriteData};
 
 mod check;
 mod clear;
@@ -47,6 +47,9 @@ pub use reservation::Ticket;
 /// [`crate::limits::SLICE_BYTES`] (the last may be shorter), so the transport can prefetch. Only one call is in
 /// progress at a time, and no call follows a failed one.
 pub trait DataPort {
+    /// Host data that is still in the transport's own memory.
+    type Lent: Deref<Target = [u8]> + 'static;
+
     /// Returns the token that is canceled when the command's queue closes or its controller ends.
     fn cancel_token(&self) -> &CancelToken;
 
@@ -54,7 +57,7 @@ pub trait DataPort {
     fn issuer(&self) -> (&Issuer, Ticket);
 
     /// Receives `len` bytes of host data at `offset`.
-    fn fetch(&self, offset: u32, len: u32) -> impl Future<Output = Result<WriteData, Status>>;
+    fn fetch(&self, offset: u32, len: u32) -> impl Future<Output = Result<WriteData<Self::Lent>, Status>>;
 
     /// Awaits `future`, failing early if the host aborts the command.
     fn wait<T>(&self, future: impl Future<Output = T>) -> impl Future<Output = Result<T, Status>> {

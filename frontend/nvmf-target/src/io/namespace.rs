@@ -5,6 +5,7 @@ use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use ashlar_backend::{Backend, BackendError, ByteRange};
 use ashlar_nvme::reservation::CommandGroup;
 use ashlar_nvme::{Nsid, Status};
 use ashlar_reactor::CoreId;
@@ -12,7 +13,7 @@ use ashlar_reactor::CoreId;
 use super::DataPort;
 use super::gate::{self, Gate, GateId, WriteGuard};
 use super::reservation::Fence;
-use crate::backend::{Backend, BackendError, ByteRange, OpenBackend};
+use crate::backend::OpenBackend;
 use crate::inventory::Namespace;
 
 /// Namespace state shared by all cores. Must be opened on every core before any core serves it.

@@ -7,13 +7,13 @@
 
 use std::cell::Cell;
 
+use ashlar_backend::{Backend, BackendError, ByteRange, Durability};
 use ashlar_nvme::Status;
 use ashlar_reactor::Notify;
 use futures_util::future::join4;
 
 use super::execute::error_status;
 use super::{DataPort, NamespaceCore};
-use crate::backend::{Backend, BackendError, ByteRange, Durability};
 use crate::limits::{CONCURRENT_SLICES, SLICE_BYTES};
 
 struct Pipeline<'a, P> {

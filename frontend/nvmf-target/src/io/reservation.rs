@@ -9,13 +9,14 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use ashlar_backend::{Backend, ByteRange, ReadData};
 use ashlar_nvme::reservation::{Change, ChangeOpcode, CommandGroup, Issuer, Reservations};
 use ashlar_nvme::{HostId, Status};
 use ashlar_reactor::IoBuf;
 
 use super::execute::slices;
 use super::{DataPort, NamespaceCore};
-use crate::backend::{Backend, ByteRange, ReadData};
+use crate::backend::ReservationStore;
 use crate::limits::SLICE_BYTES;
 
 /// The version of a [`Fence`] that admitted a command.
@@ -74,7 +75,7 @@ impl Fence {
 }
 
 /// Executes Reservation Register, Acquire or Release.
-pub(super) async fn change<B: Backend, P: DataPort>(
+pub(super) async fn change<B: Backend + ReservationStore, P: DataPort>(
     namespace: &NamespaceCore<B>,
     (opcode, cdw10): (ChangeOpcode, u32),
     data_bytes: u8,
@@ -85,7 +86,7 @@ pub(super) async fn change<B: Backend, P: DataPort>(
 }
 
 /// Executes Reservation Report. The data is truncated or zero-filled to `bytes`.
-pub(super) async fn report<B: Backend, P: DataPort>(
+pub(super) async fn report<B: Backend + ReservationStore, P: DataPort>(
     namespace: &NamespaceCore<B>,
     bytes: u32,
     port: &P,

@@ -12,12 +12,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ashlar_auth::Credentials;
+use ashlar_backend::{Backend, Provisioning};
 use ashlar_nvme::Qid;
 use ashlar_nvme::fabrics::{ConnectCommand, ConnectData};
 use ashlar_nvme::ids::{CommandId, Nqn, Nsid};
 use ashlar_reactor::{CoreId, FifoMutex, Notify};
 
-use crate::backend::{Backend, OpenBackend, Provisioning};
+use crate::backend::OpenBackend;
 use crate::controller::connect::{ConnectRejection, IoQueueAdmission};
 use crate::controller::{
     AbortFuture, Aborted, Controller, ControllerKind, ControllerShared, ControllerState, HealthCounters,

@@ -5,11 +5,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use ashlar_auth::SecurityPolicy;
+use ashlar_backend::{BackendError, BackendInfo};
 use ashlar_nvme::ids::{Nguid, Nqn, Nsid};
 use ashlar_reactor::Error as ReactorError;
 use uuid::Uuid;
 
-use crate::backend::{BackendError, BackendInfo, OpenBackend};
+use crate::backend::OpenBackend;
 use crate::inventory::{AnaState, HostAccess, Inventory, LbaSize, Namespace, Subsystem};
 use crate::limits::NAMESPACES_MAX;
 

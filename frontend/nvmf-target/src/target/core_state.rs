@@ -8,11 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use ashlar_backend::{Backend, BackendError};
 use ashlar_nvme::Status;
 use ashlar_nvme::ids::{Cntlid, Nqn, Nsid};
 use ashlar_reactor::{BufferCounts, CoreId, Instant, Notify};
 
-use crate::backend::{Backend, BackendError, OpenBackend};
+use crate::backend::OpenBackend;
 use crate::controller::{Access, ControllerKey, ControllerShared, ControllerState};
 use crate::inventory::{Inventory, Namespace};
 use crate::io::{NamespaceCore, SharedNamespace};

@@ -3,11 +3,12 @@
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
+use ashlar_backend::Backend;
 use ashlar_nvme::reservation::{Change, Effects, Issuer, Reservations};
 use ashlar_nvme::{HostId, Nqn, Nsid, Status};
 use futures_util::future::LocalBoxFuture;
 
-use crate::backend::{Backend, OpenBackend};
+use crate::backend::{OpenBackend, ReservationStore};
 use crate::controller::PersistenceFeature;
 use crate::target::ChangeError;
 use crate::target::core_state::{CoreState, NamespaceGuard, ServedNamespace};

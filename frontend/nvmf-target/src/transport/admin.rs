@@ -2,13 +2,14 @@
 
 use std::rc::Rc;
 
+use ashlar_backend::ReadData;
 use ashlar_nvme::fabrics::{self, PropertyCommand, PropertySize};
 use ashlar_nvme::opcode::{AdminOpcode, DataDirection, FABRICS, FabricsType};
 use ashlar_nvme::sgl::DataPointer;
 use ashlar_nvme::{Cqe, Sqe, Status};
 use ashlar_reactor::{IoBuf, first};
 
-use crate::backend::{OpenBackend, ReadData};
+use crate::backend::OpenBackend;
 use crate::controller::{AdminReply, Controller, PropertyEffect};
 use crate::io::DataPort;
 use crate::limits::{ADMIN_IN_CAPSULE_BYTES, SLICE_BYTES};

@@ -4,10 +4,11 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_backend::Backend;
 use ashlar_nvme::Status;
 use ashlar_reactor::{FifoMutex, Notify, first};
 
-use crate::backend::{Backend, OpenBackend};
+use crate::backend::OpenBackend;
 use crate::io::{DataPort, Request};
 use crate::target::core_state::NamespaceGuard;
 use crate::transport::budget::{Budget, BudgetPermit, HostAccount, buffer_bytes};

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use ashlar_backend::{CancelToken, ReadData, WriteData};
 use ashlar_nvme::command::Psdt;
 use ashlar_nvme::opcode::DataDirection;
 use ashlar_nvme::pdu::data::Last;
@@ -12,7 +13,7 @@ use ashlar_nvme::{CommandId, Sqe, Status};
 use ashlar_reactor::IoBuf;
 use ashlar_reactor::net::ReceivedBuf;
 
-use crate::backend::{CancelToken, OpenBackend, ReadData, WriteData};
+use crate::backend::OpenBackend;
 use crate::controller::connect::FlowControl;
 use crate::io::{DataPort, Ticket};
 use crate::limits::{R2TS_PER_COMMAND, SLICE_BYTES};
@@ -206,7 +207,7 @@ impl<'a, F: OpenBackend> HostData<'a, F> {
         self.success.set(FlowControl::Enabled);
     }
 
-    fn in_capsule(&self, offset: usize, len: usize) -> Result<WriteData, Status> {
+    fn in_capsule(&self, offset: usize, len: usize) -> Result<WriteData<ReceivedBuf>, Status> {
         match self.capsule.replace(CapsuleBytes::None) {
             CapsuleBytes::None => Err(Status::INTERNAL_ERROR),
             CapsuleBytes::Received(received) => {
@@ -214,7 +215,7 @@ impl<'a, F: OpenBackend> HostData<'a, F> {
                 if offset + len < received.len() {
                     self.capsule.set(CapsuleBytes::Received(received));
                 }
-                Ok(WriteData::Received(slice))
+                Ok(WriteData::Lent(slice))
             }
             CapsuleBytes::Buffer(buffer) if offset == 0 && len == buffer.len() => {
                 Ok(WriteData::Buffer(buffer))
@@ -236,7 +237,7 @@ impl<'a, F: OpenBackend> HostData<'a, F> {
         }
     }
 
-    async fn fetch_by_r2t(&self, offset: u32, len: u32) -> Result<WriteData, Status> {
+    async fn fetch_by_r2t(&self, offset: u32, len: u32) -> Result<WriteData<ReceivedBuf>, Status> {
         let queue = self.queue;
         if self.window.get().len == 0 {
             if offset != self.window.get().next {
@@ -308,6 +309,8 @@ impl<'a, F: OpenBackend> HostData<'a, F> {
 }
 
 impl<F: OpenBackend> DataPort for HostData<'_, F> {
+    type Lent = ReceivedBuf;
+
     fn cancel_token(&self) -> &CancelToken {
         &self.queue.cancel
     }
@@ -316,7 +319,7 @@ impl<F: OpenBackend> DataPort for HostData<'_, F> {
         (&self.queue.controller.issuer, self.ticket)
     }
 
-    async fn fetch(&self, offset: u32, len: u32) -> Result<WriteData, Status> {
+    async fn fetch(&self, offset: u32, len: u32) -> Result<WriteData<ReceivedBuf>, Status> {
         match self.pointer {
             DataPointer::None => Err(Status::DATA_SGL_LENGTH_INVALID),
             DataPointer::InCapsule { offset: base, .. } => {

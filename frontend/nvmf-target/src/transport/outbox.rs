@@ -13,6 +13,7 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
+use ashlar_backend::ReadData;
 use ashlar_nvme::digest::{Crc32c, DIGEST_SIZE, crc32c};
 use ashlar_nvme::pdu::data::Last;
 use ashlar_nvme::pdu::header::Framing;
@@ -21,7 +22,6 @@ use ashlar_nvme::{CommandId, Cqe, Wire};
 use ashlar_reactor::net::{Gather, MaybeTlsStream};
 use ashlar_reactor::{FifoMutex, Instant, Notify};
 
-use crate::backend::ReadData;
 use crate::limits::UNSENT_BYTES_MAX;
 use crate::transport::batch_limit::BatchLimit;
 use crate::transport::budget::{Budget, HostAccount};

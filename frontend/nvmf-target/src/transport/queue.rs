@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_auth::Credentials;
+use ashlar_backend::CancelToken;
 use ashlar_nvme::command::FusedOperation;
 use ashlar_nvme::opcode::{AdminOpcode, DataDirection, FABRICS};
 use ashlar_nvme::pdu::header::Framing;
@@ -20,7 +21,7 @@ use ashlar_nvme::{CommandId, Cqe, Qid, Sqe, Status};
 use ashlar_reactor::net::{MaybeTlsStream, TcpStatus};
 use ashlar_reactor::{Instant, Notify};
 
-use crate::backend::{CancelToken, OpenBackend};
+use crate::backend::OpenBackend;
 use crate::controller::connect::FlowControl;
 use crate::controller::{Aborted, Controller, ControllerShared, ControllerState};
 use crate::io::Pairing;

@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_backend::{Backend, BackendInfo, CancelToken, ReadData, WriteData};
 use ashlar_nvme::command::Sqe;
 use ashlar_nvme::ids::Nguid;
 use ashlar_nvme::nvm::{DsmAttributes, DsmCommand, DsmRange, RwCommand, RwControl};
@@ -13,7 +14,7 @@ use ashlar_nvme::sgl::DataPointer;
 use ashlar_nvme::{CommandId, Lba, Nsid, Status, Wire};
 use ashlar_reactor::{BufferCounts, CoreId, Cores, CoresConfig, IoBuf, yield_now};
 use ashlar_target::WriteCache;
-use ashlar_target::backend::{Backend, BackendInfo, CancelToken, OpenBackend, ReadData, WriteData};
+use ashlar_target::backend::{OpenBackend, ReservationStore};
 use ashlar_target::inventory::{AnaState, LbaSize, Namespace};
 use ashlar_target::io::{
     DataPort, FusedRequest, NamespaceCore, SharedNamespace, Transfer, check, check_fused, execute,
@@ -68,6 +69,8 @@ impl FakePort {
 }
 
 impl DataPort for FakePort {
+    type Lent = &'static [u8];
+
     fn issuer(&self) -> (&Issuer, ashlar_target::io::Ticket) {
         static HOST: std::sync::LazyLock<Issuer> = std::sync::LazyLock::new(|| {
             Issuer::new(
@@ -82,7 +85,7 @@ impl DataPort for FakePort {
         &self.cancel
     }
 
-    async fn fetch(&self, offset: u32, len: u32) -> Result<WriteData, Status> {
+    async fn fetch(&self, offset: u32, len: u32) -> Result<WriteData<Self::Lent>, Status> {
         self.check(offset)?;
         yield_now().await;
         let offset = offset as usize;
@@ -112,7 +115,7 @@ impl DataPort for FakePort {
 }
 
 /// Checks and executes a command on the current core.
-pub(crate) async fn perform<B: Backend>(
+pub(crate) async fn perform<B: Backend + ReservationStore>(
     namespace: &NamespaceCore<B>,
     sqe: &Sqe,
     data: Vec<u8>,

@@ -1,16 +1,17 @@
 //! Atomicity of Compare-and-Write against other pairs and ordinary writes, on one and two cores.
 
+use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use ashlar_backend::{
+    Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Durability, ReadData, WriteData,
+};
 use ashlar_nvme::Status;
 use ashlar_nvme::opcode::NvmOpcode;
 use ashlar_reactor::{CoreId, spawn_join, yield_now};
 use ashlar_target::WriteCache;
-use ashlar_target::backend::{
-    Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Durability, OpenBackend, ReadData,
-    WriteData,
-};
+use ashlar_target::backend::{OpenBackend, ReservationStore};
 use ashlar_target::inventory::LbaSize;
 use ashlar_target::io::{NamespaceCore, SharedNamespace};
 use ashlar_test_backends::Memory;
@@ -111,7 +112,7 @@ impl Backend for Slow {
     async fn write(
         &self,
         range: ByteRange,
-        data: WriteData,
+        data: WriteData<impl Deref<Target = [u8]>>,
         durability: Durability,
         cancel: &CancelToken,
     ) -> Result<(), BackendError> {
@@ -132,6 +133,8 @@ impl Backend for Slow {
         self.0.clear(range, mode, durability, cancel).await
     }
 }
+
+impl ReservationStore for Slow {}
 
 /// Writes increasing stamps on one core while fused pairs rewrite the current stamp. The stamp must never decrease.
 fn assert_stamps_are_monotonic(cores: u16, writer_core: u16, fused_core: u16) {

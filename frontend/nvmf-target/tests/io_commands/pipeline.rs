@@ -1,16 +1,17 @@
 //! Commands of several slices, on a backend that completes them out of order.
 
 use std::cell::Cell;
+use std::ops::Deref;
 use std::sync::Arc;
 
+use ashlar_backend::{
+    Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Durability, ReadData, WriteData,
+};
 use ashlar_nvme::Status;
 use ashlar_nvme::opcode::NvmOpcode;
 use ashlar_reactor::{CoreId, IoBuf, yield_now};
 use ashlar_target::WriteCache;
-use ashlar_target::backend::{
-    Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Durability, OpenBackend, ReadData,
-    WriteData,
-};
+use ashlar_target::backend::{OpenBackend, ReservationStore};
 use ashlar_target::inventory::LbaSize;
 use ashlar_target::io::SharedNamespace;
 use ashlar_target::limits::{CONCURRENT_SLICES, MAX_TRANSFER_BYTES, SLICE_BYTES};
@@ -60,7 +61,7 @@ impl Backend for Reversed {
     async fn write(
         &self,
         range: ByteRange,
-        _: WriteData,
+        _: WriteData<impl Deref<Target = [u8]>>,
         _: Durability,
         _: &CancelToken,
     ) -> Result<(), BackendError> {
@@ -82,6 +83,8 @@ impl Backend for Reversed {
         Ok(())
     }
 }
+
+impl ReservationStore for Reversed {}
 
 /// Runs the largest command with one free pool buffer. Returns its status, its data and the final [`PROGRESS`].
 fn run(opcode: NvmOpcode, data: Vec<u8>) -> ((Status, Vec<u8>), (usize, usize)) {

@@ -6,11 +6,11 @@ use std::net::SocketAddr;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
+use ashlar_backend::CancelToken;
 use ashlar_reactor::CoreId;
 use ashlar_reactor::stages::{self, Direction, Stage};
 use ashlar_reactor::world::{AnyDevice, AnyDisk, DiskCounts, ReactorWorld};
 use ashlar_replication::remote::{Identity, Session};
-use ashlar_target::backend::CancelToken;
 use ashlar_volume::ConnectionKey;
 use ashlar_volume::data_core::{
     CorePlatform, DataCore, OperationCounts, RequestOf, RequestStage, ShardRequest,

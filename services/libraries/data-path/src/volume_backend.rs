@@ -5,10 +5,14 @@
 
 use std::cell::{OnceCell, RefCell};
 use std::fmt;
+use std::ops::Deref;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use ashlar_agent::ReservationClient;
+use ashlar_backend::{
+    Backend, BackendError, ByteRange, CancelToken, Clear, Durability, Provisioning, ReadData, WriteData,
+};
 use ashlar_control::ids::VolumeId;
 use ashlar_io::{BLOCK_BYTES, Instant, World as _};
 use ashlar_nvme::Status;
@@ -16,9 +20,7 @@ use ashlar_nvme::reservation::{Change, Issuer, Reservations};
 use ashlar_reactor::world::ReactorWorld;
 use ashlar_reactor::{FrozenBuf, IoBuf, next_iteration};
 use ashlar_replication::layout::{Layout, Piece};
-use ashlar_target::backend::{
-    Backend, BackendError, ByteRange, CancelToken, Clear, Durability, Provisioning, ReadData, WriteData,
-};
+use ashlar_target::backend::ReservationStore;
 use ashlar_volume::data_core::{self, IoError, IoGate, ShardResponse};
 use futures_util::stream::{self, StreamExt as _};
 use uuid::Uuid;
@@ -211,7 +213,7 @@ impl Backend for VolumeBackend {
     async fn write(
         &self,
         range: ByteRange,
-        data: WriteData,
+        data: WriteData<impl Deref<Target = [u8]>>,
         durability: Durability,
         cancel: &CancelToken,
     ) -> Result<(), BackendError> {
@@ -219,8 +221,8 @@ impl Backend for VolumeBackend {
         let durability = shard_durability(durability);
         let sealed = match data {
             WriteData::Buffer(buffer) => self.gate.seal(range.offset, None, buffer),
-            WriteData::Received(slice) => {
-                self.gate.seal(range.offset, Some(&slice), IoBuf::allocate(slice.len()))
+            WriteData::Lent(slice) => {
+                self.gate.seal(range.offset, Some(&*slice), IoBuf::allocate(slice.len()))
             }
         };
         let data = sealed.map_err(|error| backend_error(error, range.offset, BackendError::WriteFault))?;
@@ -252,7 +254,9 @@ impl Backend for VolumeBackend {
         };
         submit_all(clear_pieces(self.gate.layout(), range), clear).await
     }
+}
 
+impl ReservationStore for VolumeBackend {
     async fn reservations(&self) -> Result<Arc<Reservations>, Status> {
         self.reservations.reservations(VolumeId(self.id)).await
     }

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use ashlar_agent::ReservationClient;
+use ashlar_backend::{BackendError, BackendInfo, Deallocated};
 use ashlar_reactor::CoreId;
-use ashlar_target::backend::{BackendError, BackendInfo, Deallocated, OpenBackend};
+use ashlar_target::backend::OpenBackend;
 use uuid::Uuid;
 
 use crate::volume_backend::VolumeBackend;

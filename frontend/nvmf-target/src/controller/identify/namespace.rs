@@ -1,5 +1,6 @@
 //! Identify Namespace (CNS 00h, 03h, 05h, 08h); NVME N3, N8–N10, N28.
 
+use ashlar_backend::{Deallocated, Provisioning};
 use ashlar_nvme::identify::independent::NSTAT_NRDY;
 use ashlar_nvme::identify::namespace::{NMIC_SHARED, NSATTR_WRITE_PROTECTED, dlfeat, nsfeat};
 use ashlar_nvme::identify::{
@@ -14,7 +15,6 @@ use ashlar_nvme::{Status, Wire};
 
 use super::super::Controller;
 use super::is_within_nn;
-use crate::backend::{Deallocated, Provisioning};
 use crate::inventory::{AnaState, LbaSize, Namespace, Permission};
 use crate::io::ATOMIC_BYTES;
 use crate::limits;

@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use ashlar_backend::{BackendInfo, Deallocated, Provisioning};
 use ashlar_nvme::admin::{GetFeaturesCommand, GetLogPageCommand, IdentifyCommand, SetFeaturesCommand};
 use ashlar_nvme::fabrics::{ConnectAttributes, ConnectCommand, ConnectData, PropertySize};
 use ashlar_nvme::feature::{FeatureId, Select};
@@ -33,7 +34,6 @@ use ashlar_reactor::{CoreId, Instant};
 use uuid::Uuid;
 
 use super::*;
-use crate::backend::{BackendInfo, Deallocated, Provisioning};
 use crate::controller::connect::{ConnectRejection, IoQueueAdmission};
 use crate::inventory::{AnaState, HostAccess, Inventory, LbaSize, Namespace, Permission, Portal, Subsystem};
 

@@ -1,11 +1,11 @@
 //! Identify Namespace, byte by byte (NVME N3, N8–N10).
 
+use ashlar_backend::Deallocated;
 use ashlar_nvme::Wire;
 use ashlar_nvme::identify::IdentifyNamespace;
 
 use super::identify::{assert_same, page};
 use super::*;
-use crate::backend::Deallocated;
 
 #[test]
 fn namespace_with_512_byte_blocks_matches_golden_bytes() {

@@ -8,6 +8,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use crate::error::BackendError;
+
 /// A one-way cancellation flag that any core can read without locking. Clones share the flag.
 #[derive(Debug, Clone, Default)]
 pub struct CancelToken(Arc<Flag>);
@@ -23,7 +25,7 @@ struct Flag {
 
 impl CancelToken {
     /// Creates a token that is canceled together with this one, and can also be canceled on its own.
-    pub(crate) fn child(&self) -> Self {
+    pub fn child(&self) -> Self {
         static NEXT_ID: AtomicU64 = AtomicU64::new(1);
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         Self(Arc::new(Flag { id, canceled: AtomicBool::new(false), parent: Some(self.clone()) }))
@@ -44,5 +46,11 @@ impl CancelToken {
     #[inline]
     pub fn is_canceled(&self) -> bool {
         self.0.canceled.load(Ordering::Acquire) || self.0.parent.as_ref().is_some_and(Self::is_canceled)
+    }
+
+    /// Fails with [`BackendError::Canceled`] if the token has been canceled.
+    #[inline]
+    pub fn check(&self) -> Result<(), BackendError> {
+        if self.is_canceled() { Err(BackendError::Canceled) } else { Ok(()) }
     }
 }
