@@ -22,4 +22,5 @@ mod transport;
 mod write_cache;
 
 pub use target::Target;
+pub use transport::binding::TCP_BINDING;
 pub use write_cache::WriteCache;

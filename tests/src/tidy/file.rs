@@ -45,6 +45,18 @@ const FORBIDDEN_APIS: &[(&[&str], &[&str])] = &[
     ),
     // The reactor's `net` module is TCP.
     (&["frontend/backend/src/"], &["net"]),
+    // The NVMe command layer works with any transport.
+    (
+        &["frontend/nvmf-target/src/io/", "frontend/nvmf-target/src/controller/"],
+        &[
+            "crate::transport",
+            "crate::target",
+            "ashlar_reactor::net",
+            "pdu",
+            "TransportType::Tcp",
+            "TcpSecurity",
+        ],
+    ),
 ];
 
 pub(super) fn findings(source: &Source) -> Vec<Finding> {
@@ -189,8 +201,9 @@ fn forbidden_apis(source: &Source, report: &mut impl FnMut(Rule, usize, String))
         }
         for name in *names {
             for at in words(source.code(), name) {
-                let message =
-                    format!("'{name}' is not allowed in this crate (docs/design/architecture.md, section 4)");
+                let message = format!(
+                    "'{name}' is not allowed in this directory (docs/design/architecture.md, section 4)"
+                );
                 report(Rule::ForbiddenApi, line_of(source.code(), at), message);
             }
         }

@@ -162,7 +162,7 @@ impl Controller {
     }
 
     fn discovery_changed(&self, new: &Inventory) {
-        let entries = discovery::entries(new, &self.shared.host_nqn, self.local_address);
+        let entries = discovery::entries(new, &self.shared.host_nqn, self.binding, self.local_address);
         if self.discovery.borrow_mut().replace(entries, new.revision)
             && self.features.borrow().async_events().discovery_change()
         {

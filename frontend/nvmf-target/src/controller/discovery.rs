@@ -8,10 +8,11 @@ use ashlar_nvme::identify::ascii_field;
 use ashlar_nvme::ids::{Cntlid, Nqn};
 use ashlar_nvme::log::discovery::{
     AddressFamily, DiscoveryEntry, DiscoveryHeader, SecureChannel, SubsystemType, TREQ_DISABLE_SQ_FLOW,
-    TcpSecurity, TransportType, eflags,
+    eflags,
 };
 use ashlar_nvme::wire::{U16, U64};
 
+use super::binding::Binding;
 use crate::inventory::{HostAccess, Inventory, Portal};
 use crate::limits;
 
@@ -52,13 +53,16 @@ impl DiscoveryView {
 /// wildcard) the local address of this host's connection. Returns `None` if there is no usable non-wildcard address.
 fn advertised_address(portal: &Portal, local: SocketAddr) -> Option<SocketAddr> {
     let usable = |address: &SocketAddr| !address.ip().is_unspecified() && address.port() != 0;
-    portal.advertise.filter(usable).or_else(|| {
-        let listen_ip = portal.listen.ip();
-        let ip = if listen_ip.is_unspecified() { local.ip() } else { listen_ip }.to_canonical();
-        // A wildcard listener accepts only its own address family.
-        let same_family = portal.listen.is_ipv4() == ip.is_ipv4();
-        Some(SocketAddr::new(ip, portal.listen.port())).filter(usable).filter(|_| same_family)
-    })
+    if let Some(configured) = portal.advertise.filter(usable) {
+        return Some(configured);
+    }
+    let listen_ip = portal.listen.ip();
+    let ip = if listen_ip.is_unspecified() { local.ip() } else { listen_ip }.to_canonical();
+    // A wildcard listener accepts only its own address family.
+    if portal.listen.is_ipv4() != ip.is_ipv4() {
+        return None;
+    }
+    Some(SocketAddr::new(ip, portal.listen.port())).filter(usable)
 }
 
 /// Returns whether `portal` accepted the connection with this local address.
@@ -69,6 +73,7 @@ fn accepts(portal: &Portal, local: SocketAddr) -> bool {
 }
 
 fn entry(
+    binding: Binding,
     subtype: SubsystemType,
     nqn: &Nqn,
     address: SocketAddr,
@@ -76,16 +81,16 @@ fn entry(
     tls: Requirement,
 ) -> DiscoveryEntry {
     let mut entry = DiscoveryEntry::zeroed();
-    entry.trtype = TransportType::Tcp.code();
+    entry.trtype = binding.trtype.code();
     entry.adrfam = match address.ip() {
         IpAddr::V4(_) => AddressFamily::Ipv4.code(),
         IpAddr::V6(_) => AddressFamily::Ipv6.code(),
     };
     entry.subtype = subtype.code();
-    let (secure_channel, security) = match tls {
-        Requirement::Required => (SecureChannel::Required, TcpSecurity::Tls13),
+    let secure_channel = match tls {
+        Requirement::Required => SecureChannel::Required,
         // This host has no key. With "not required", nvme-cli would request TLS from the kernel anyway (NVME N13).
-        Requirement::Optional => (SecureChannel::NotSpecified, TcpSecurity::None),
+        Requirement::Optional => SecureChannel::NotSpecified,
     };
     entry.treq = secure_channel.code() | TREQ_DISABLE_SQ_FLOW;
     entry.portid = U16::new(port_id);
@@ -98,44 +103,47 @@ fn entry(
     entry.trsvcid = ascii_field(&address.port().to_string());
     entry.subnqn = nqn.to_field();
     entry.traddr = ascii_field(&address.ip().to_string());
-    if let Some(sectype) = entry.tsas.first_mut() {
-        *sectype = security.code();
-    }
+    entry.tsas = (binding.address_subtype)(tls);
     entry
 }
 
 /// Returns the discovery entries for `host` connected at `local`: the discovery subsystem on that portal, and each
 /// accessible subsystem on each local or remote portal.
-pub fn entries(inventory: &Inventory, host: &Nqn, local: SocketAddr) -> Vec<DiscoveryEntry> {
-    let port = |portal: &Portal| {
-        let port_id = portal.port_id.saturating_add(inventory.port_id_base);
-        advertised_address(portal, local).map(|address| (address, port_id, portal.tls))
+pub fn entries(
+    inventory: &Inventory,
+    host: &Nqn,
+    binding: Binding,
+    local: SocketAddr,
+) -> Vec<DiscoveryEntry> {
+    let port_id = |portal: &Portal| portal.port_id.saturating_add(inventory.port_id_base);
+    let tls = |policy: &SecurityPolicy, otherwise| {
+        if policy.requires_tls(host) { Requirement::Required } else { otherwise }
     };
-    let tls = |policy: &SecurityPolicy, portal| {
-        if policy.requires_tls(host) { Requirement::Required } else { portal }
-    };
-    let current_portal = inventory.portals.iter().find(|portal| accepts(portal, local));
-    let discovery_entry = current_portal.and_then(port).map(|(address, port_id, portal)| {
-        let tls = tls(&inventory.discovery_security, portal);
-        entry(SubsystemType::CurrentDiscovery, &Nqn::discovery(), address, port_id, tls)
-    });
-    let portals: Vec<_> =
-        inventory.portals.iter().filter(|portal| !portal.discovery_only).filter_map(port).collect();
-    let allowed = inventory.subsystems.values().filter(|subsystem| subsystem.hosts.allows(host));
-    let subsystems = allowed.flat_map(|subsystem| {
-        portals.iter().map(move |&(address, port_id, portal)| {
-            entry(SubsystemType::Nvm, &subsystem.nqn, address, port_id, tls(&subsystem.security, portal))
-        })
-    });
-    let remote = inventory.remote_subsystems.iter().filter(|(_, subsystem)| subsystem.hosts.allows(host));
-    let remote = remote.flat_map(|(nqn, subsystem)| {
+    let mut entries = Vec::new();
+    if let Some(portal) = inventory.portals.iter().find(|portal| accepts(portal, local))
+        && let Some(address) = advertised_address(portal, local)
+    {
+        let tls = tls(&inventory.discovery_security, portal.tls);
+        let subtype = SubsystemType::CurrentDiscovery;
+        entries.push(entry(binding, subtype, &Nqn::discovery(), address, port_id(portal), tls));
+    }
+    for subsystem in inventory.subsystems.values().filter(|subsystem| subsystem.hosts.allows(host)) {
+        for portal in inventory.portals.iter().filter(|portal| !portal.discovery_only) {
+            let Some(address) = advertised_address(portal, local) else { continue };
+            let tls = tls(&subsystem.security, portal.tls);
+            entries.push(entry(binding, SubsystemType::Nvm, &subsystem.nqn, address, port_id(portal), tls));
+        }
+    }
+    for (nqn, subsystem) in inventory.remote_subsystems.iter().filter(|(_, remote)| remote.hosts.allows(host))
+    {
         // In a cluster, a host has the same keys for discovery and for every volume that lists it.
         let tls = match subsystem.hosts {
             HostAccess::Listed(_) => tls(&inventory.discovery_security, subsystem.tls),
             HostAccess::Any(_) => subsystem.tls,
         };
-        let portals = subsystem.portals.iter();
-        portals.map(move |&(address, port_id)| entry(SubsystemType::Nvm, nqn, address, port_id, tls))
-    });
-    discovery_entry.into_iter().chain(subsystems).chain(remote).collect()
+        for &(address, port_id) in &subsystem.portals {
+            entries.push(entry(binding, SubsystemType::Nvm, nqn, address, port_id, tls));
+        }
+    }
+    entries
 }

@@ -26,6 +26,7 @@
 //! | module | contents |
 //! |---|---|
 //! | [`connect`] | Connect validation |
+//! | `binding` | what the controller knows about its transport |
 //! | `property` | CAP, VS, CC, CSTS, CRTO |
 //! | `execute` | dispatch by opcode |
 //! | `identify` | Identify, by CNS |
@@ -39,6 +40,7 @@
 //! | `keep_alive` | association timeouts |
 
 mod abort;
+mod binding;
 mod changes;
 pub mod connect;
 pub mod discovery;
@@ -77,6 +79,8 @@ use logs::errors::ErrorLog;
 use property::Registers;
 use reservations::Notifications;
 
+pub(crate) use binding::AdminConnection;
+pub use binding::Binding;
 pub use changes::Access;
 pub use execute::AdminReply;
 pub use health::{HealthCounters, HealthSource};
@@ -93,6 +97,8 @@ pub struct ControllerSettings {
     pub inventory: Arc<Inventory>,
     /// KATO requested at Connect, in milliseconds ([`connect::AdminAdmission::kato_ms`]).
     pub kato_ms: u32,
+    /// The transport of the admin queue.
+    pub binding: Binding,
     /// Local address of the admin connection, which discovery reports for wildcard portals (NVME N13).
     pub local_address: SocketAddr,
     /// Access to the controller's queues, for Abort.
@@ -117,6 +123,7 @@ enum ReportedCache {
 pub struct Controller {
     shared: Arc<ControllerShared>,
     inventory: RefCell<Arc<Inventory>>,
+    binding: Binding,
     local_address: SocketAddr,
     queues: Rc<dyn Queues>,
     health: Rc<dyn HealthSource>,
@@ -149,14 +156,18 @@ impl Controller {
         });
         let reported_cache = if cached { ReportedCache::Present } else { ReportedCache::Absent };
         let entries = match shared.kind {
-            ControllerKind::Discovery => {
-                discovery::entries(&settings.inventory, &shared.host_nqn, settings.local_address)
-            }
+            ControllerKind::Discovery => discovery::entries(
+                &settings.inventory,
+                &shared.host_nqn,
+                settings.binding,
+                settings.local_address,
+            ),
             ControllerKind::Io => Vec::new(),
         };
         let discovery = DiscoveryView { entries, generation: settings.inventory.revision };
         let controller = Controller {
             inventory: RefCell::new(settings.inventory),
+            binding: settings.binding,
             local_address: settings.local_address,
             queues: settings.queues,
             health: settings.health,
@@ -194,7 +205,7 @@ impl Controller {
 
     /// Records a failed command from any queue in the error log.
     pub fn record_error(&self, error: CommandError) {
-        self.errors.borrow_mut().record(error);
+        self.errors.borrow_mut().record(error, self.binding.trtype);
     }
 
     /// Performs a Controller Level Reset (NVMe Base 2.0 §3.7.2). The keep-alive timeout belongs to the association and

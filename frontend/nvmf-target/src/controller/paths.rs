@@ -19,9 +19,9 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use ashlar_reactor::Instant;
-use ashlar_reactor::clock;
-use ashlar_reactor::net::TcpWatch;
+use ashlar_reactor::{Instant, clock};
+
+use super::binding::AdminConnection;
 
 const STALL_HOLD: Duration = Duration::from_secs(1);
 
@@ -80,13 +80,13 @@ impl Siblings {
 /// A controller's state as one of its host's paths to this target.
 #[derive(Debug, Default)]
 pub(crate) struct HostPath {
-    admin: OnceLock<TcpWatch>,
+    admin: OnceLock<Box<dyn AdminConnection>>,
     siblings: OnceLock<(PathId, Arc<Siblings>)>,
 }
 
 impl HostPath {
     /// Records the connection of the admin queue.
-    pub(crate) fn watch(&self, admin: TcpWatch) {
+    pub(crate) fn watch(&self, admin: Box<dyn AdminConnection>) {
         self.admin.get_or_init(|| admin);
     }
 

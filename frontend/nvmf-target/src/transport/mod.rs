@@ -14,6 +14,7 @@ mod admin;
 mod admission;
 mod authentication;
 pub(crate) mod batch_limit;
+pub(crate) mod binding;
 pub(crate) mod budget;
 mod cids;
 mod commands;

@@ -26,6 +26,7 @@ use crate::target::reservations::BackendPersistence;
 use crate::target::shared::QueueKind;
 use crate::transport::accept::ConnectionSlot;
 use crate::transport::authentication::{self, AuthenticationRequest};
+use crate::transport::binding::TCP_BINDING;
 use crate::transport::handshake::{self, Connect, HandshakeError};
 use crate::transport::queue::{ConnectionParams, Queue, QueueParts, QueueRole};
 use crate::transport::tasks;
@@ -295,6 +296,7 @@ fn open_admin<F: OpenBackend>(
         ControllerSettings {
             inventory: Arc::clone(&state.inventory.borrow()),
             kato_ms,
+            binding: TCP_BINDING,
             local_address: local,
             queues: Rc::new(queues),
             health: Rc::new(health),
@@ -324,7 +326,7 @@ fn open_admin<F: OpenBackend>(
     if kind == ControllerKind::Io
         && let Ok(admin) = queue.stream.watch()
     {
-        shared.path.watch(admin);
+        shared.path.watch(Box::new(admin));
     }
     let host = redact_host_nqn(shared.host_nqn.as_str());
     let subsystem = &shared.subsystem;

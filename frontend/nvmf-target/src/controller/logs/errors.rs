@@ -42,7 +42,7 @@ pub(in super::super) struct ErrorLog {
 }
 
 impl ErrorLog {
-    pub(in super::super) fn record(&mut self, error: CommandError) {
+    pub(in super::super) fn record(&mut self, error: CommandError, trtype: TransportType) {
         self.count += 1;
         let mut entry = ErrorEntry::zeroed();
         entry.error_count = U64::new(self.count);
@@ -52,7 +52,7 @@ impl ErrorLog {
         entry.location = U16::new(NO_LOCATION);
         entry.lba = U64::new(error.lba.0);
         entry.nsid = U32::new(error.nsid.0);
-        entry.trtype = TransportType::Tcp.code();
+        entry.trtype = trtype.code();
         self.newest.truncate(limits::ERROR_LOG_ENTRIES - 1);
         self.newest.push_front(entry);
     }

@@ -57,7 +57,7 @@ fn tls_is_advertised_where_the_portal_or_the_subsystem_requires_it() {
     let portals =
         vec![portal("192.0.2.7:4420"), Portal { tls: Requirement::Required, ..portal("192.0.2.7:4421") }];
     let local = portals[0].listen;
-    let entries = entries_for(&with_portals(subsystems, portals, 1), &nqn(HOST), local);
+    let entries = entries_for(&with_portals(subsystems, portals, 1), &nqn(HOST), TCP_BINDING, local);
     let advertised: Vec<_> = entries.iter().map(|entry| (entry.treq & 3, entry.tsas[0])).collect();
     let plaintext = (0, 0);
     let tls = (1, 2);
@@ -112,7 +112,7 @@ fn remote_entry_requires_tls_only_if_the_remote_target_does() {
             ..Inventory::default()
         };
         let local = "192.0.2.7:4420".parse().expect("parse address");
-        let entries = entries_for(&inventory, &nqn(HOST), local);
+        let entries = entries_for(&inventory, &nqn(HOST), TCP_BINDING, local);
         assert_eq!(entries[0].treq & !TREQ_DISABLE_SQ_FLOW, expected.code(), "{inventory:?}");
     }
 }
@@ -169,7 +169,7 @@ fn wildcard_address_is_never_advertised() {
         ("0.0.0.0:4420", vec![]),
     ] {
         let local = local.parse().expect("parse address");
-        let entries = entries_for(&exported, &nqn(HOST), local);
+        let entries = entries_for(&exported, &nqn(HOST), TCP_BINDING, local);
         let advertised: Vec<_> =
             entries.iter().map(|entry| entry.address().expect("decode ASCII field")).collect();
         assert_eq!(advertised, expected, "{local}");

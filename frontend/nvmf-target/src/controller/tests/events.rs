@@ -269,6 +269,7 @@ fn aborts_above_limit_are_rejected() {
         ControllerSettings {
             inventory: inventory([subsystem(SUBSYSTEM, [])], 1),
             kato_ms: 0,
+            binding: TCP_BINDING,
             local_address: "192.0.2.7:4420".parse().expect("parse address"),
             queues: Rc::new(StalledQueues),
             health: Rc::new(FixedHealth),

@@ -34,6 +34,7 @@ use ashlar_reactor::{CoreId, Instant};
 use uuid::Uuid;
 
 use super::*;
+use crate::TCP_BINDING;
 use crate::controller::connect::{ConnectRejection, IoQueueAdmission};
 use crate::inventory::{AnaState, HostAccess, Inventory, LbaSize, Namespace, Permission, Portal, Subsystem};
 
@@ -188,6 +189,7 @@ impl Fixture {
             ControllerSettings {
                 inventory,
                 kato_ms,
+                binding: TCP_BINDING,
                 local_address: local,
                 queues: Rc::clone(&queues) as Rc<dyn Queues>,
                 health: Rc::new(FixedHealth),
