@@ -5,8 +5,10 @@ use ashlar_nvme::Status;
 use ashlar_nvme::nvm::DsmRange;
 use ashlar_reactor::yield_now;
 
-use super::execute::{error_status, slices};
-use super::{DataPort, NamespaceCore};
+use super::namespace::NamespaceCore;
+use super::port::DataPort;
+use super::slices::slices;
+use super::status::error_status;
 
 /// Maximum bytes cleared before a waiting fused pair may run. Backends also yield internally (NVME N10).
 const CLEAR_SLICE_BYTES: u64 = 1024 * 1024 * 1024;

@@ -4,8 +4,10 @@ use ashlar_backend::{Backend, ByteRange, CancelToken, ReadData};
 use ashlar_nvme::Status;
 use ashlar_reactor::yield_now;
 
-use super::execute::{error_status, slices};
-use super::{DataPort, NamespaceCore};
+use super::namespace::NamespaceCore;
+use super::port::DataPort;
+use super::slices::slices;
+use super::status::error_status;
 use crate::limits::SLICE_BYTES;
 
 /// Compares the range with the host's data.

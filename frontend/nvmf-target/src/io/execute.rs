@@ -1,10 +1,13 @@
 //! Execution of validated I/O commands: Read, Write and Flush, and dispatch of the others.
 
-use ashlar_backend::{Backend, BackendError, ByteRange, Durability};
+use ashlar_backend::{Backend, ByteRange, Durability};
 use ashlar_nvme::Status;
 
 use super::check::{Action, Request};
-use super::{DataPort, NamespaceCore, clear, compare, pipeline, reservation};
+use super::namespace::NamespaceCore;
+use super::port::DataPort;
+use super::status::error_status;
+use super::{clear, compare, pipeline, reservation};
 use crate::WriteCache;
 use crate::backend::ReservationStore;
 use crate::limits::SLICE_BYTES;
@@ -25,8 +28,8 @@ pub async fn execute<B: Backend + ReservationStore, P: DataPort>(
         return Status::LBA_OUT_OF_RANGE;
     }
     // The command may have waited for a rate limit since it arrived.
-    if let Some(Err(status)) =
-        request.command_group().map(|group| namespace.fence().check(port.issuer(), group))
+    if let Some(group) = request.command_group()
+        && let Err(status) = namespace.fence().check(port.issuer(), port.ticket(), group)
     {
         return status;
     }
@@ -69,31 +72,10 @@ async fn execute_slow_path<B: Backend + ReservationStore, P: DataPort>(
             if deallocate { clear::discard(namespace, &list, durability, port).await } else { Ok(()) }
         }
         Action::ChangeReservations { opcode, cdw10, data_bytes } => {
-            reservation::change(namespace, (opcode, cdw10), data_bytes, port).await
+            reservation::change(namespace, opcode, cdw10, data_bytes, port).await
         }
         Action::ReportReservations { bytes } => reservation::report(namespace, bytes, port).await,
     }
-}
-
-/// Returns the status that reports a backend's error to the host (NVME N12).
-pub(super) fn error_status(error: BackendError) -> Status {
-    match error {
-        BackendError::Unrecovered { .. } | BackendError::ReadFault(_) => Status::UNRECOVERED_READ,
-        BackendError::WriteFault(_) => Status::UNRECOVERED_WRITE,
-        BackendError::CapacityExceeded => Status::CAPACITY_EXCEEDED,
-        BackendError::PathLost => Status::INTERNAL_PATH_ERROR,
-        BackendError::NotReady => Status::NAMESPACE_NOT_READY,
-        BackendError::Canceled => Status::ABORTED_SQ_DELETION,
-    }
-}
-
-/// Splits `range` into slices of at most `max_bytes`, each paired with its offset in the transfer.
-pub(super) fn slices(range: ByteRange, max_bytes: u64) -> impl Iterator<Item = (u64, ByteRange)> {
-    let count = range.len.div_ceil(max_bytes);
-    (0..count).map(move |index| {
-        let offset = index * max_bytes;
-        (offset, ByteRange { offset: range.offset + offset, len: max_bytes.min(range.len - offset) })
-    })
 }
 
 /// Reads a single slice.

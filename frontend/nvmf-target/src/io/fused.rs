@@ -1,5 +1,7 @@
 //! Fused Compare-and-Write: pairing the two commands and executing them atomically.
 
+use std::future::Future;
+
 use ashlar_backend::{Backend, WriteData};
 use ashlar_nvme::Status;
 use ashlar_nvme::command::{FusedOperation, Sqe};
@@ -9,8 +11,11 @@ use ashlar_reactor::spawn_join;
 
 use super::check::{Request, check};
 use super::compare::equal;
-use super::execute::{durability, error_status};
-use super::{DataPort, NamespaceCore, gate};
+use super::execute::durability;
+use super::gate;
+use super::namespace::NamespaceCore;
+use super::port::DataPort;
+use super::status::error_status;
 use crate::WriteCache;
 use crate::inventory::Namespace;
 
@@ -87,13 +92,12 @@ async fn fetch_and_run<B: Backend, P: DataPort>(
         return (Status::LBA_OUT_OF_RANGE, Status::ABORTED_FAILED_FUSED);
     }
     let len = range.len as u32;
-    let halves = (compare_port, write_port);
-    let expected = match wait_unless_aborted(halves, compare_port.fetch(0, len)).await {
+    let expected = match wait_unless_aborted(compare_port, write_port, compare_port.fetch(0, len)).await {
         Ok(Ok(data)) => data.into_buffer(),
         Ok(Err(status)) => return (status, Status::ABORTED_FAILED_FUSED),
         Err(statuses) => return statuses,
     };
-    let new = match wait_unless_aborted(halves, write_port.fetch(0, len)).await {
+    let new = match wait_unless_aborted(compare_port, write_port, write_port.fetch(0, len)).await {
         Ok(Ok(data)) => WriteData::<P::Lent>::Buffer(data.into_buffer()),
         Ok(Err(status)) => return (Status::ABORTED_FAILED_FUSED, status),
         Err(statuses) => return statuses,
@@ -104,9 +108,10 @@ async fn fetch_and_run<B: Backend, P: DataPort>(
     let home = namespace.home();
     let owned_namespace = namespace.clone();
     let cancel = write_port.cancel_token().clone();
-    let (&host, ticket) = write_port.issuer();
+    let host = *write_port.issuer();
+    let ticket = write_port.ticket();
     let pair = async move {
-        if let Err(status) = owned_namespace.fence().check((&host, ticket), CommandGroup::Write) {
+        if let Err(status) = owned_namespace.fence().check(&host, ticket, CommandGroup::Write) {
             return (Status::ABORTED_FAILED_FUSED, status);
         }
         let backend = owned_namespace.backend();
@@ -130,7 +135,8 @@ async fn fetch_and_run<B: Backend, P: DataPort>(
 
 /// Awaits `future` on behalf of both commands. Aborting either one fails both.
 async fn wait_unless_aborted<P: DataPort, T>(
-    (compare, write): (&P, &P),
+    compare: &P,
+    write: &P,
     future: impl Future<Output = T>,
 ) -> Result<T, (Status, Status)> {
     match compare.wait(write.wait(future)).await {

@@ -10,9 +10,9 @@ use ashlar_nvme::reservation::CommandGroup;
 use ashlar_nvme::{Nsid, Status};
 use ashlar_reactor::CoreId;
 
-use super::DataPort;
+use super::fence::Fence;
 use super::gate::{self, Gate, GateId, WriteGuard};
-use super::reservation::Fence;
+use super::port::DataPort;
 use crate::backend::OpenBackend;
 use crate::inventory::Namespace;
 
@@ -123,7 +123,8 @@ impl<B: Backend> NamespaceCore<B> {
         port: &impl DataPort,
     ) -> Result<WriteGuard<'_>, Status> {
         let guard = port.wait(self.inner.gate.enter(range)).await?;
-        self.fence().check(port.issuer(), CommandGroup::Write).map(|()| guard)
+        self.fence().check(port.issuer(), port.ticket(), CommandGroup::Write)?;
+        Ok(guard)
     }
 
     /// Like [`Self::start_write`], but returns `None` instead of waiting.
@@ -134,7 +135,8 @@ impl<B: Backend> NamespaceCore<B> {
         port: &impl DataPort,
     ) -> Result<Option<WriteGuard<'_>>, Status> {
         let Some(guard) = self.inner.gate.try_enter(range) else { return Ok(None) };
-        self.fence().check(port.issuer(), CommandGroup::Write).map(|()| Some(guard))
+        self.fence().check(port.issuer(), port.ticket(), CommandGroup::Write)?;
+        Ok(Some(guard))
     }
 
     pub(crate) fn fence(&self) -> &Fence {

@@ -12,8 +12,9 @@ use ashlar_nvme::Status;
 use ashlar_reactor::Notify;
 use futures_util::future::join4;
 
-use super::execute::error_status;
-use super::{DataPort, NamespaceCore};
+use super::namespace::NamespaceCore;
+use super::port::DataPort;
+use super::status::error_status;
 use crate::limits::{CONCURRENT_SLICES, SLICE_BYTES};
 
 struct Pipeline<'a, P> {
@@ -31,17 +32,26 @@ struct Pipeline<'a, P> {
 
 impl<'a, P: DataPort> Pipeline<'a, P> {
     fn new(port: &'a P, range: ByteRange) -> Self {
-        let (next, turn, in_backend, changed) = Default::default();
-        Self { port, range, next, turn, in_backend, outcome: Cell::new(Ok(())), changed }
+        Self {
+            port,
+            range,
+            next: Cell::new(0),
+            turn: Cell::new(0),
+            in_backend: Cell::new(0),
+            outcome: Cell::new(Ok(())),
+            changed: Notify::new(),
+        }
     }
 
     /// Calls `process` with each slice and its offset in the transfer. Returns the first error.
     async fn run(&self, process: impl AsyncFn(u32, ByteRange) -> Result<(), Status>) -> Result<(), Status> {
         let worker = async |index: usize| {
-            let permit = (index > 0).then(|| self.port.try_reserve_slice());
-            if let Some(None) = permit {
-                return;
-            }
+            let _permit = if index == 0 {
+                None
+            } else {
+                let Some(permit) = self.port.try_reserve_slice() else { return };
+                Some(permit)
+            };
             while let Some((offset, slice)) = self.next_slice() {
                 if let Err(status) = process(offset, slice).await {
                     self.outcome.update(|first| first.and(Err(status)));
@@ -79,11 +89,13 @@ impl<'a, P: DataPort> Pipeline<'a, P> {
         &self,
         call: impl AsyncFnOnce() -> Result<T, BackendError>,
     ) -> Result<T, Status> {
-        if self.in_backend.replace(self.in_backend.get() + 1) == 0 {
+        if self.in_backend.get() == 0 {
             self.port.backend_started();
         }
+        self.in_backend.update(|slices| slices + 1);
         let result = call().await;
-        if self.in_backend.replace(self.in_backend.get() - 1) == 1 {
+        self.in_backend.update(|slices| slices - 1);
+        if self.in_backend.get() == 0 {
             self.port.backend_finished();
         }
         result.map_err(error_status)

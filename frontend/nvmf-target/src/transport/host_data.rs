@@ -315,8 +315,12 @@ impl<F: OpenBackend> DataPort for HostData<'_, F> {
         &self.queue.cancel
     }
 
-    fn issuer(&self) -> (&Issuer, Ticket) {
-        (&self.queue.controller.issuer, self.ticket)
+    fn issuer(&self) -> &Issuer {
+        &self.queue.controller.issuer
+    }
+
+    fn ticket(&self) -> Ticket {
+        self.ticket
     }
 
     async fn fetch(&self, offset: u32, len: u32) -> Result<WriteData<ReceivedBuf>, Status> {

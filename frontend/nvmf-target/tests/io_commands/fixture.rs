@@ -17,7 +17,7 @@ use ashlar_target::WriteCache;
 use ashlar_target::backend::{OpenBackend, ReservationStore};
 use ashlar_target::inventory::{AnaState, LbaSize, Namespace};
 use ashlar_target::io::{
-    DataPort, FusedRequest, NamespaceCore, SharedNamespace, Transfer, check, check_fused, execute,
+    DataPort, FusedRequest, NamespaceCore, SharedNamespace, Ticket, Transfer, check, check_fused, execute,
     execute_fused,
 };
 use ashlar_test_backends::Memory;
@@ -71,14 +71,18 @@ impl FakePort {
 impl DataPort for FakePort {
     type Lent = &'static [u8];
 
-    fn issuer(&self) -> (&Issuer, ashlar_target::io::Ticket) {
+    fn issuer(&self) -> &Issuer {
         static HOST: std::sync::LazyLock<Issuer> = std::sync::LazyLock::new(|| {
             Issuer::new(
                 ashlar_nvme::HostId([7; 16]),
                 &ashlar_nvme::Nqn::parse("nqn.2014-08.org.example:host").expect("parse NQN"),
             )
         });
-        (&HOST, Default::default())
+        &HOST
+    }
+
+    fn ticket(&self) -> Ticket {
+        Ticket::default()
     }
 
     fn cancel_token(&self) -> &CancelToken {
